@@ -33,7 +33,7 @@ def measure(
     RuntimeError where a benchmark fails, SystemExit for a wrong option.
     """
     runner = pyperf.Runner(
-        program_args=("-m", module),
+        program_args=("-P", "-m", module),
         add_cmdline_args=_pass_names,
         metadata={"kvtop_version": __version__},
     )

@@ -14,6 +14,7 @@ from pathlib import Path
 from kvtop.config.settings import UsageError
 from kvtop.config.values import number
 from kvtop.profile.text import safe_text
+from kvtop.workload.process import module_command
 
 TAKES_COMMAND = True  # the command line may end in -- and options of pyperf
 _DESCRIPTION = """\
@@ -101,10 +102,10 @@ def _profile(module: str, name: str, directory: Path) -> None:
     """Profile a benchmark in a run of its own: sampling would slow the measured one down."""
     directory.mkdir(parents=True, exist_ok=True)
     recording = directory / f"{name}.kvtop"
-    kvtop = (sys.executable, "-m", "kvtop")
+    kvtop = module_command("kvtop")
     # Doubles the number of rounds until they take a second.
     calibration = ("--worker", "--calibrate-loops", "--warmups=0", "--min-time=1")
-    worker = (sys.executable, "-m", module, name, *calibration)
+    worker = (*module_command(module), name, *calibration)
     subprocess.run([*kvtop, "run", "--record", recording, "--", *worker], check=False)
     subprocess.run([*kvtop, "flame", recording, "-o", recording.with_suffix(".svg")], check=False)
 
@@ -118,7 +119,7 @@ def compare(before: Path, current: Path, percent: float | None) -> int:
         if old.get(key) != new.get(key):
             differs = safe_text(f"{key} {old.get(key)}, now {new.get(key)}", 200)
             print(f"kvtop: warning: the baseline is of another {differs}.", file=sys.stderr)
-    command = (sys.executable, "-m", "pyperf", "compare_to", "--group-by-speed")
+    command = (*module_command("pyperf"), "compare_to", "--group-by-speed")
     comparison = subprocess.run(
         [*command, f"--min-speed={percent or 0}", before, current],
         stdout=subprocess.PIPE,

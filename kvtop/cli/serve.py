@@ -37,7 +37,7 @@ def run(arguments: argparse.Namespace) -> int:
     except ModuleNotFoundError as error:
         sudo = "" if os.access(sys.prefix, os.W_OK) else "sudo "
         raise UsageError(
-            f"kvtop serve needs one more package: {sudo}{sys.executable} -m pip install "
+            f"kvtop serve needs one more package: {sudo}{sys.executable} -P -m pip install "
             "textual-serve"
         ) from error
     try:

@@ -8,7 +8,6 @@ import hashlib
 import os
 import signal
 import subprocess
-import sys
 import time
 from collections.abc import Mapping
 from pathlib import Path
@@ -18,6 +17,7 @@ from kvtop.cli.targets import fail, read_config
 from kvtop.config.settings import UsageError
 from kvtop.config.values import integer
 from kvtop.workload.clerk.clerk import ClerkError, discover
+from kvtop.workload.process import module_command
 from kvtop.workload.rpc.peers import NodeAddress, read_addresses
 from kvtop.workload.storage.backup import restore
 from kvtop.workload.storage.directory import Identity, lock_directory, read_identity
@@ -113,7 +113,7 @@ def run(arguments: argparse.Namespace) -> int:
 def node_command(config: ClusterConfig, node: int, directory: Path, resp_base: int) -> list[str]:
     own = config.nodes[node]
     book = _listed(config.addresses)
-    command = [sys.executable, "-m", "kvtop.workload.node.main", "--id", str(node), "--peers", book]
+    command = [*module_command("kvtop.workload.node.main"), "--id", str(node), "--peers", book]
     command += ["--dir", str(directory / f"node{node}"), "--cluster", str(_cluster_id(book))]
     command += ["--status-port", str(own.status_port), "--parent", str(os.getpid())]
     resp = {n: c.resp_port or (resp_base + n if resp_base else 0) for n, c in config.nodes.items()}

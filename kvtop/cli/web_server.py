@@ -8,7 +8,6 @@ import logging
 import os
 import secrets
 import shlex
-import sys
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 
@@ -17,6 +16,7 @@ from aiohttp import web
 from textual_serve.server import Server
 
 from kvtop.tasks import cancel
+from kvtop.workload.process import module_command
 
 HOST = "127.0.0.1"
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
@@ -31,7 +31,7 @@ class WebServer(Server):
     """
 
     def __init__(self, arguments: Sequence[str], port: int) -> None:
-        child = (sys.executable, "-m", "kvtop.cli.serve", str(os.getpid()), *arguments)
+        child = (*module_command("kvtop.cli.serve"), str(os.getpid()), *arguments)
         # textual-serve starts it by a shell, which exec replaces by kvtop.
         super().__init__(
             f"exec {shlex.join(child)}",

@@ -11,7 +11,6 @@ import asyncio
 import contextlib
 import logging
 import signal
-import sys
 import tempfile
 import time
 from collections.abc import Callable
@@ -42,7 +41,7 @@ from kvtop.events import (
 )
 from kvtop.immutable import immutable
 from kvtop.profile.text import safe_text
-from kvtop.workload.process import signal_name
+from kvtop.workload.process import module_command, signal_name
 from kvtop.workload.supervisor import protocol
 from kvtop.workload.supervisor.children import Leftovers, end_group
 
@@ -85,7 +84,7 @@ class ClusterRun:
 
     async def spawn(self) -> int:
         process = await asyncio.create_subprocess_exec(
-            *(sys.executable, "-m", "kvtop.workload.supervisor.main"),
+            *module_command("kvtop.workload.supervisor.main"),
             stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.PIPE,

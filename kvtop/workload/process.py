@@ -21,6 +21,15 @@ _libc = ctypes.CDLL(None)
 """Loaded here: after a fork it may be too late."""
 
 
+def module_command(module: str, *python_options: str) -> list[str]:
+    """Return the command line that runs a module in a child of this interpreter.
+
+    Plain ``python -m`` puts the current directory first on ``sys.path``, so a stray ``asyncio.py``
+    there would run with our privileges. ``-P`` leaves that directory out.
+    """
+    return [sys.executable, "-P", *python_options, "-m", module]
+
+
 def die_with_parent(parent: int, by: signal.Signals = signal.SIGKILL) -> None:
     """Ask the kernel for a signal when ``parent`` dies; exit if it is dead. Good as ``preexec_fn``.
 

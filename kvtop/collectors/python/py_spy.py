@@ -146,7 +146,7 @@ async def _run(args: list[str], pid: int, spies: Spies) -> tuple[str, float]:
             if await child.wait():
                 raise SpyError(explain(child.stderr))
     except FileNotFoundError:
-        text = f"py-spy is not installed: {sys.executable} -m pip install py-spy."
+        text = f"py-spy is not installed: {sys.executable} -P -m pip install py-spy."
         raise SpyMissingError(text) from None
     finally:
         output.close()

@@ -23,7 +23,7 @@ import uvloop
 from kvtop.workload.clerk.clerk import Clerk, ClerkError, Cluster
 from kvtop.workload.clerk.load import Load, Mix
 from kvtop.workload.histogram import Histogram
-from kvtop.workload.process import die_with_parent
+from kvtop.workload.process import die_with_parent, module_command
 from kvtop.workload.rpc.peers import NodeAddress
 
 _QUANTILES = (("p50", 0.5), ("p90", 0.9), ("p99", 0.99), ("p99.9", 0.999), ("p99.99", 0.9999))
@@ -61,7 +61,7 @@ def _start_worker(addresses: Mapping[int, NodeAddress], mix: Mix) -> subprocess.
     targets = {node: [address.host, address.port] for node, address in addresses.items()}
     task = {"parent": os.getpid(), "targets": targets, "mix": asdict(mix)}
     return subprocess.Popen(
-        [sys.executable, "-m", "kvtop.workload.clerk.stress_worker", json.dumps(task)],
+        [*module_command("kvtop.workload.clerk.stress_worker"), json.dumps(task)],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         process_group=0,  # Ctrl-C is not for them: they die with this process

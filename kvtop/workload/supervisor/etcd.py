@@ -6,7 +6,6 @@ import asyncio
 import json
 import os
 import random
-import sys
 import threading
 import time
 from collections.abc import Mapping
@@ -16,6 +15,7 @@ from pathlib import Path
 
 from kvtop.etcd.api import HttpConnection, HttpError, fetch_status, get
 from kvtop.immutable import immutable
+from kvtop.workload.process import module_command
 from kvtop.workload.supervisor.plan import Plan, client_commands, free_ports
 from kvtop.workload.supervisor.protocol import Serving, Start, to_json
 
@@ -69,7 +69,7 @@ def member_command(ports: MemberPorts, node: int, directory: Path) -> list[str]:
     peer = f"http://127.0.0.1:{ports.peers[node]}"
     members = ",".join(f"node{n}=http://127.0.0.1:{port}" for n, port in enumerate(ports.peers))
     return [
-        *(sys.executable, "-m", "kvtop.workload.process", str(os.getpid())),
+        *(*module_command("kvtop.workload.process"), str(os.getpid())),
         *("etcd", "--name", f"node{node}", "--data-dir", str(directory / f"node{node}")),
         *("--listen-client-urls", client, "--advertise-client-urls", client),
         *("--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer),

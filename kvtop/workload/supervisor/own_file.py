@@ -24,11 +24,11 @@ import os
 import re
 import shlex
 import shutil
-import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from kvtop.workload.process import module_command
 from kvtop.workload.supervisor.cluster_config import ConfigError, bad_line, line_of, read_toml
 from kvtop.workload.supervisor.own_store import FIGURES, ROLES, OwnStore
 from kvtop.workload.supervisor.plan import LAUNCHER, Plan
@@ -191,6 +191,6 @@ def make_own_plan(store: OwnStore, no_stress: bool, directory: Path) -> Plan:
         clients = range(store.clients)
         commands |= {f"client{n}": store.client.replace("{n}", str(n)) for n in clients}
     # Each command ends with the supervisor.
-    wrapper = [sys.executable, "-P", "-m", "kvtop.workload.process", str(os.getpid())]
+    wrapper = [*module_command("kvtop.workload.process"), str(os.getpid())]
     command_lines = {name: [*wrapper, *shlex.split(text)] for name, text in commands.items()}
     return Plan(dict.fromkeys(store.nodes, (0, 0)), command_lines, directory)

@@ -6,11 +6,11 @@ import json
 import os
 import random
 import socket
-import sys
 from collections.abc import Sequence
 from pathlib import Path
 
 from kvtop.immutable import immutable
+from kvtop.workload.process import module_command
 from kvtop.workload.supervisor.protocol import Start
 
 LAUNCHER = "start"
@@ -51,7 +51,7 @@ def make_plan(options: Start, directory: Path, interval: float) -> Plan:
 def _python_with_frames(options: Start) -> list[str]:
     """Return the command that runs a module; perf sees its Python functions if they are wanted."""
     jit = ["-X", "perf_jit"] if options.python_frames == "jit" else []
-    return [sys.executable, *jit, "-m", "kvtop.workload.supervisor.traced"]
+    return module_command("kvtop.workload.supervisor.traced", *jit)
 
 
 def client_commands(options: Start, targets: str, interval: float) -> dict[str, list[str]]:

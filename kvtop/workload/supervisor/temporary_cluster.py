@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import subprocess
-import sys
 from contextlib import suppress
 from typing import IO
 
+from kvtop.workload.process import module_command
 from kvtop.workload.rpc.peers import NodeAddress
 from kvtop.workload.supervisor.protocol import (
     Command,
@@ -38,7 +38,7 @@ class TemporaryCluster:
 
     def __enter__(self) -> TemporaryCluster:
         self._supervisor = subprocess.Popen(
-            [sys.executable, "-m", "kvtop.workload.supervisor.main"],
+            module_command("kvtop.workload.supervisor.main"),
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             # Ctrl-C is not for it. It has no session of its own: the kernel shares the CPUs among

@@ -1,0 +1,44 @@
+"""Python files in the directory where kvtop is started never run."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import kvtop
+from kvtop.workload.process import module_command
+
+
+def plant_module(directory: Path, name: str) -> Path:
+    """Shadow a module of the standard library; return the file that it creates if it runs."""
+    evidence = directory / "ran"
+    code = f"import os; open({str(evidence)!r}, 'w').close(); os._exit(1)"
+    (directory / f"{name}.py").write_text(code)
+    return evidence
+
+
+def test_example_cluster_ignores_modules_in_the_working_directory(tmp_path: Path) -> None:
+    evidence = plant_module(tmp_path, "asyncio")
+
+    command = [*module_command("kvtop"), "--once", "--duration", "1"]
+    result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
+
+    assert not evidence.exists()
+    assert "node0" in result.stdout
+
+
+def test_plain_python_would_run_the_planted_module(tmp_path: Path) -> None:
+    evidence = plant_module(tmp_path, "argparse")
+
+    subprocess.run([sys.executable, "-m", "kvtop", "--version"], cwd=tmp_path)
+
+    assert evidence.exists()
+
+
+def test_no_module_starts_python_without_isolating_it() -> None:
+    unsafe_start = re.compile(r'sys\.executable,(?! "-[PI]"| \[word for word in sys\.orig_argv)')
+    modules = Path(kvtop.__file__).parent.rglob("*.py")
+
+    assert [path.name for path in modules if unsafe_start.search(path.read_text())] == []
