@@ -26,11 +26,11 @@ import psutil
 
 from kvtop.cli.main import build_parser
 from kvtop.collectors.off_cpu.collector import count_switches
-from kvtop.collectors.subprocesses import raise_priority, usual_priority
 from kvtop.collectors.tools.run_queue import SchedLatency
 from kvtop.collectors.tools.syscalls import Syscalls
 from kvtop.config.settings import load
 from kvtop.events import Event, SampleBatch, WaitStats
+from kvtop.linux.subprocesses import raise_priority, usual_priority
 from kvtop.session import make_session
 from kvtop.session.local import LocalSession
 from kvtop.tool_events import BlockRow, Tool, ToolReading

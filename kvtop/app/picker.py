@@ -13,10 +13,10 @@ from textual import events, work
 from textual.app import ComposeResult
 
 from kvtop.app.base import BaseApp
-from kvtop.collectors.procfs import schedstat
 from kvtop.collectors.targets.attach import AttachError, resolve
 from kvtop.config.settings import Config
 from kvtop.events import ListedProcess
+from kvtop.linux.procfs import schedstat
 from kvtop.profile.ring import SampleRing
 from kvtop.profile.stacks import StackTable
 from kvtop.store import RunInfo, Store

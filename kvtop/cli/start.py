@@ -18,8 +18,8 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from kvtop.cli.ending import Ending
-from kvtop.collectors.subprocesses import raise_priority, usual_priority
 from kvtop.config.settings import Config
+from kvtop.linux.subprocesses import raise_priority, usual_priority
 from kvtop.profile.text import safe_text
 from kvtop.session import make_session, own_store
 from kvtop.session.base import Session, StartError

@@ -20,11 +20,11 @@ from collections.abc import Sequence
 from kvtop.collectors.machine import Machine
 from kvtop.collectors.own_usage import OwnCost
 from kvtop.collectors.process_activity import Process, Started
-from kvtop.collectors.procfs import ProcStat, read_stat, threads_of
 from kvtop.collectors.reporting import Reporting
 from kvtop.collectors.sockets import Sockets
 from kvtop.collectors.thread_state import doing
 from kvtop.events import Emit, ProcessUsage, Role, Target
+from kvtop.linux.procfs import ProcStat, read_stat, threads_of
 from kvtop.tasks import STARTUP_SECONDS
 
 INTERVAL = 1.0

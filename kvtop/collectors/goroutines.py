@@ -11,9 +11,9 @@ from collections.abc import Iterator
 from dataclasses import replace
 from functools import lru_cache
 
-from kvtop.collectors.procfs import Memory, proc_link, read_mappings
 from kvtop.collectors.symbols.elf import ElfFile, ElfSection, read_object
 from kvtop.collectors.symbols.go import GoTable, go_table, other_module
+from kvtop.linux.procfs import Memory, proc_link, read_mappings
 from kvtop.profile.frames import Frame, make_frame
 from kvtop.profile.owners import Owner, owner
 from kvtop.profile.text import safe_text

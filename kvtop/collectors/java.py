@@ -21,11 +21,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from kvtop.collectors.procfs import threads_by_number_inside
 from kvtop.collectors.runtime_stacks import RuntimeStacks
-from kvtop.collectors.subprocesses import output_of
 from kvtop.collectors.symbols.runtimes import RUNTIMES
 from kvtop.events import Emit, SpiedBatch, StackSample
+from kvtop.linux.procfs import threads_by_number_inside
+from kvtop.linux.subprocesses import output_of
 from kvtop.profile.frames import Frame, python_frame
 from kvtop.profile.text import safe_text
 

@@ -6,8 +6,8 @@ import os
 from operator import sub
 from typing import NamedTuple
 
-from kvtop.collectors.procfs import all_pids, proc_bytes, read_stat
 from kvtop.events import MachineActivity
+from kvtop.linux.procfs import all_pids, proc_bytes, read_stat
 from kvtop.profile.text import safe_text
 
 _SECONDS_BETWEEN_SEARCHES = 8.0

@@ -20,12 +20,12 @@ import time
 from contextlib import suppress
 from itertools import pairwise
 
-from kvtop.collectors.procfs import ThreadTimes, proc_text, read_mappings, schedstat
 from kvtop.collectors.runtime_stacks import RuntimeStacks
 from kvtop.collectors.symbols.elf import ElfFile, read_object
 from kvtop.collectors.symbols.perf_map import find_map
 from kvtop.collectors.symbols.runtimes import RUNTIMES
 from kvtop.events import Emit, SpiedBatch, StackSample
+from kvtop.linux.procfs import ThreadTimes, proc_text, read_mappings, schedstat
 from kvtop.profile.frames import Frame, Kind, short_source
 from kvtop.profile.text import safe_text
 

@@ -6,8 +6,8 @@ import os
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 
-from kvtop.collectors.procfs import ProcStat, read_stat
 from kvtop.events import OwnUsage
+from kvtop.linux.procfs import ProcStat, read_stat
 
 
 class OwnCost:

@@ -14,9 +14,9 @@ from contextlib import suppress
 from errno import ENOSYS, EPERM
 from pathlib import Path
 
-from kvtop.collectors.rights import Rights, perf_errno, read_paranoid, read_rights
-from kvtop.collectors.subprocesses import output_of
 from kvtop.immutable import immutable
+from kvtop.linux.permissions import Rights, perf_errno, read_paranoid, read_rights
+from kvtop.linux.subprocesses import output_of
 from kvtop.profile.text import safe_text
 
 OLDEST_PERF = (5, 12)  # the first that answers "ping" on its control pipe

@@ -11,8 +11,8 @@ from collections.abc import Collection
 from contextlib import suppress
 from functools import lru_cache
 
-from kvtop.collectors.procfs import Memory, proc_text, read_mappings, read_stat
 from kvtop.collectors.symbols.elf import read_object
+from kvtop.linux.procfs import Memory, proc_text, read_mappings, read_stat
 from kvtop.profile.text import safe_text
 
 _MAX_QUERY_LENGTH = 200

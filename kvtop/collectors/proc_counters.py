@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import NamedTuple
 
-from kvtop.collectors.procfs import proc_bytes, threads_of
+from kvtop.linux.procfs import proc_bytes, threads_of
 
 
 class Counts(NamedTuple):

@@ -19,13 +19,14 @@ from operator import sub
 from pathlib import Path
 from statistics import fmean
 
-from kvtop.collectors import procfs
-from kvtop.collectors.cgroup_limits import full_memory, limited_group, read_limit
 from kvtop.collectors.postgres import query_of, runs_query, transaction_holder
-from kvtop.collectors.procfs import ProcStat, ThreadTimes, private_memory, proc_bytes
-from kvtop.collectors.sock_diag import Connection
 from kvtop.collectors.sockets import NO_UPSTREAM, PacketCounts, SlowClient, Sockets, Upstream
+from kvtop.collectors.thread_names import ThreadNames
 from kvtop.events import Doing, ProcessActivity, ThreadActivity
+from kvtop.linux import procfs
+from kvtop.linux.cgroups import full_memory, limited_group, read_limit
+from kvtop.linux.procfs import ProcStat, ThreadTimes, private_memory, proc_bytes
+from kvtop.linux.sock_diag import Connection
 from kvtop.profile.text import safe_text
 
 Started = Callable[[int, bool], int | None]
@@ -64,7 +65,7 @@ class Process:
         self.pid = pid
         self.sockets = sockets
         self.seen = _Seen()
-        self._names = procfs.ThreadNames()
+        self._names = ThreadNames()
         self._started = started
 
         # Sums at the last reading.

@@ -19,10 +19,10 @@ from math import inf
 from pathlib import Path
 from typing import NamedTuple
 
-from kvtop.collectors import sock_diag
 from kvtop.collectors.postgres import query_and_holder, query_for
-from kvtop.collectors.procfs import all_pids, proc_link, proc_text, read_stat
-from kvtop.collectors.sock_diag import SECONDS_OF_RECEIPT, SLOW_SECONDS, Connection
+from kvtop.linux import sock_diag
+from kvtop.linux.procfs import all_pids, proc_link, proc_text, read_stat
+from kvtop.linux.sock_diag import SECONDS_OF_RECEIPT, SLOW_SECONDS, Connection
 from kvtop.profile.text import safe_text
 
 CPU_BUDGET, _LATER_CPU_BUDGET = 0.008, 0.002

@@ -9,9 +9,9 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 
 from kvtop.collectors.goroutines import Goroutines
-from kvtop.collectors.procfs import Memory
 from kvtop.collectors.python.coroutines import Coroutines
 from kvtop.events import TASKS, Emit, SpiedBatch, StackSample
+from kvtop.linux.procfs import Memory
 from kvtop.profile.frames import Frame
 from kvtop.profile.stacks import StackTable
 

@@ -11,9 +11,9 @@ import re
 from contextlib import suppress
 
 from kvtop.collectors.process_activity import Process, socket_inode
-from kvtop.collectors.procfs import Memory, proc_bytes, proc_link
 from kvtop.collectors.tools import syscall_names
 from kvtop.events import Doing
+from kvtop.linux.procfs import Memory, proc_bytes, proc_link
 
 _CALLS = syscall_names.names()
 _FUTEX_WAIT, _FUTEX_WAIT_BITSET, _FUTEX_CLOCK_REALTIME = 0, 9, 256

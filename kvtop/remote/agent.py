@@ -18,12 +18,12 @@ from typing import Any
 
 from kvtop.collectors.checks.environment import all_checks
 from kvtop.collectors.perf.source_places import AnnotateError, Span
-from kvtop.collectors.procfs import read_stat
 from kvtop.collectors.python.interpreter import InterpreterError, InterpreterRequest
 from kvtop.collectors.python.py_spy import is_installed
-from kvtop.collectors.subprocesses import raise_priority, wait_readable
 from kvtop.config.settings import Config, NoTargetError, UsageError
 from kvtop.events import Batch, Event, Flaw, FlawKind, PipelineStats, TargetsChanged
+from kvtop.linux.procfs import read_stat
+from kvtop.linux.subprocesses import raise_priority, wait_readable
 from kvtop.profile.frames import Frame
 from kvtop.recording.codec import DecodeError, Decoder, pack
 from kvtop.recording.samples import SampleEncoder

@@ -11,8 +11,8 @@ from contextlib import suppress
 from itertools import count
 from typing import Any
 
-from kvtop.collectors.subprocesses import Child, big_pipe, wait_readable
 from kvtop.config.values import Address
+from kvtop.linux.subprocesses import Child, big_pipe, wait_readable
 from kvtop.profile.text import safe_text
 from kvtop.recording.codec import DecodeError, Decoder, number
 from kvtop.remote.messages import HELLO, MAX_SECONDS_OF_SILENCE, Lines, Outbox

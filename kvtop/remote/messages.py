@@ -17,8 +17,8 @@ from collections.abc import Callable, Iterable
 from dataclasses import fields, is_dataclass
 from typing import Any
 
-from kvtop.collectors.subprocesses import write_all
 from kvtop.events import Batch, Event
+from kvtop.linux.subprocesses import write_all
 from kvtop.recording.codec import DecodeError, dump_line
 
 HELLO = "hello"

@@ -17,14 +17,12 @@ from pathlib import Path
 from kvtop.config.values import Address
 from kvtop.profile.text import safe_text
 
+_PACKAGES = "collectors", "config", "etcd", "linux", "profile", "recording", "remote", "session"
 MODULES = (
     "*.py",
     "analysis/__init__.py",
     "analysis/activity.py",
-    *(
-        f"{name}/**/*.py"
-        for name in ("collectors", "config", "etcd", "profile", "recording", "remote", "session")
-    ),
+    *(f"{package}/**/*.py" for package in _PACKAGES),
     "workload/*.py",
     "workload/supervisor/*.py",
 )

@@ -8,11 +8,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from kvtop.collectors.perf_errors import PerfFacts, probe
-from kvtop.collectors.procfs import process_exists
 from kvtop.collectors.targets.attach import AttachError
 from kvtop.collectors.targets.cluster import ClusterCollector, LogCollector
 from kvtop.config.settings import Config, UsageError
 from kvtop.events import CollectorStatus, Event, Health, LogLine, NodeState, SampleBatch, Target
+from kvtop.linux.procfs import process_exists
 from kvtop.session.base import FaultError, StartError
 from kvtop.session.cluster_kinds import choose_kind
 from kvtop.session.jobs import check_options

@@ -10,9 +10,9 @@ from typing import Generic, Protocol, TypeVar
 
 from kvtop.collectors.perf.events import check_sampling, split_events
 from kvtop.collectors.perf.stat import default_events, with_sampled
-from kvtop.collectors.rights import call_graph_options
 from kvtop.config.settings import Config, UsageError
 from kvtop.events import CollectorStatus, Emit, Health, LogLine, Marker, MarkerKind, Target
+from kvtop.linux.permissions import call_graph_options
 
 _log = logging.getLogger("kvtop.collecting")
 RESTART_DELAYS = (0.5, 1.0, 2.0, 5.0, 10.0)

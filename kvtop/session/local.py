@@ -10,14 +10,14 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from kvtop.collectors.perf_errors import PerfFacts, machine_closed, probe
-from kvtop.collectors.procfs import EVERY_PID, all_pids, arguments, read_stat
-from kvtop.collectors.rights import may_sample_machine
 from kvtop.collectors.targets.attach import AttachError, children, python_support, resolve
 from kvtop.collectors.targets.rules import MAX_TARGETS, Selection, find
 from kvtop.collectors.targets.watch import TargetWatch
 from kvtop.config.settings import Config, NoTargetError, UsageError
 from kvtop.events import Emit, Event, LogLine, Role, SampleBatch, Target, TargetsChanged
 from kvtop.formatting import plural
+from kvtop.linux.permissions import may_sample_machine
+from kvtop.linux.procfs import EVERY_PID, all_pids, arguments, read_stat
 from kvtop.profile.ring import SampleRing
 from kvtop.profile.stacks import StackTable
 from kvtop.profile.text import safe_text

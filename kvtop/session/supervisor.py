@@ -18,7 +18,6 @@ from dataclasses import asdict, replace
 from pathlib import Path
 
 from kvtop.collectors.etcd_log import to_trace
-from kvtop.collectors.subprocesses import usual_priority
 from kvtop.config.settings import Config
 from kvtop.etcd.traces import LoggedRequest
 from kvtop.events import (
@@ -40,6 +39,7 @@ from kvtop.events import (
     TargetsChanged,
 )
 from kvtop.immutable import immutable
+from kvtop.linux.subprocesses import usual_priority
 from kvtop.profile.text import safe_text
 from kvtop.workload.process import module_command, signal_name
 from kvtop.workload.supervisor import protocol

@@ -22,8 +22,8 @@ from textual.widgets import Static
 
 from kvtop.app.app import KvtopApp
 from kvtop.app.base import BaseApp
-from kvtop.collectors.procfs import schedstat
 from kvtop.config.options import THEMES
+from kvtop.linux.procfs import schedstat
 from kvtop.profile.frames import Frame, Kind
 from kvtop.profile.layers import BUILT_IN_LAYERS, OTHER
 from kvtop.widgets.contrast import contrast

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from kvtop.collectors.machine import Machine, _OtherPrograms
-from kvtop.collectors.procfs import all_pids, ancestors, read_stat
 from kvtop.events import MachineActivity
+from kvtop.linux.procfs import all_pids, ancestors, read_stat
 from tests.collectors.helpers import SPIN, processes
 from tests.machine import on_machine
 

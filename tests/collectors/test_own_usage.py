@@ -6,8 +6,8 @@ from collections.abc import Callable
 
 from kvtop.collectors.activity import ActivityCollector
 from kvtop.collectors.own_usage import OwnCost
-from kvtop.collectors.procfs import read_stat
 from kvtop.events import Event, OwnUsage, ProcessUsage, Role, Target
+from kvtop.linux.procfs import read_stat
 from tests.collectors.helpers import SPIN, collect, processes
 
 

@@ -14,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvtop.collectors.perf_errors import explain, explain_refusal, perf_missing, probe
-from kvtop.collectors.rights import Rights
+from kvtop.linux.permissions import Rights
 from tests.collectors.helpers import compiled
 from tests.machine import on_machine
 

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.collectors.sock_diag import Connection
 from kvtop.collectors.sockets import Sockets
+from kvtop.linux.sock_diag import Connection
 
 
 def test_who_only_writes_waits_for_no_answer() -> None:

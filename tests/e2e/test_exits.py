@@ -12,7 +12,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from kvtop.collectors.procfs import arguments
+from kvtop.linux.procfs import arguments
 from tests.collectors.helpers import KVTOP
 from tests.e2e.leftovers import Footprint
 from tests.e2e.terminal import Terminal

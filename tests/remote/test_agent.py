@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.collectors.procfs import arguments, descendants
 from kvtop.config.settings import Config, NoTargetError
 from kvtop.config.values import Address
 from kvtop.events import Health, LogLine
+from kvtop.linux.procfs import arguments, descendants
 from kvtop.remote.session import RemoteSession
 from kvtop.session.base import StartError
 from kvtop.tool_events import Tool

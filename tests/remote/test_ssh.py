@@ -10,9 +10,9 @@ import pytest
 
 from kvtop.collectors import perf_errors
 from kvtop.collectors.python import py_spy
-from kvtop.collectors.rights import Rights
 from kvtop.collectors.targets import attach, rules
 from kvtop.config.values import Address
+from kvtop.linux.permissions import Rights
 from kvtop.remote.ssh import explain_ssh, make_bundle, reword, ssh_command
 from kvtop.session import local
 

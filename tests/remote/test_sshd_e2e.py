@@ -18,10 +18,10 @@ from pathlib import Path
 import pytest
 
 from kvtop.collectors.checks.environment import all_checks
-from kvtop.collectors.procfs import arguments, descendants
 from kvtop.config.settings import Config
 from kvtop.config.values import Address
 from kvtop.events import Health, MarkerKind
+from kvtop.linux.procfs import arguments, descendants
 from kvtop.profile.hotspots import hotspots
 from kvtop.remote.session import RemoteSession
 from kvtop.workload.supervisor.own_store import OwnStore

@@ -17,7 +17,6 @@ import pytest
 
 from kvtop.app.app import KvtopApp
 from kvtop.collectors.perf_errors import perf_missing
-from kvtop.collectors.procfs import process_exists
 from kvtop.collectors.python.interpreter import InterpreterRequest
 from kvtop.collectors.targets.attach import children
 from kvtop.config.settings import Config, UsageError
@@ -32,6 +31,7 @@ from kvtop.events import (
     StackSample,
     TargetsChanged,
 )
+from kvtop.linux.procfs import process_exists
 from kvtop.profile.frames import Frame, Kind, make_frame
 from kvtop.profile.ring import Filter
 from kvtop.session import make_session

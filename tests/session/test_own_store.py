@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from kvtop.cli.main import main
-from kvtop.collectors.procfs import process_exists
 from kvtop.config.settings import Config, UsageError
 from kvtop.events import MarkerKind, NodeState, Role
+from kvtop.linux.procfs import process_exists
 from kvtop.session import make_session
 from kvtop.session.cluster import ClusterSession, stress_text
 from kvtop.session.supervisor import ClusterRun, Member

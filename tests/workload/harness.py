@@ -10,8 +10,8 @@ from functools import cached_property
 from pathlib import Path
 from typing import TypeVar
 
-from kvtop.collectors.procfs import process_exists
 from kvtop.etcd.api import HttpError
+from kvtop.linux.procfs import process_exists
 from kvtop.workload.clerk.clerk import Cluster
 from kvtop.workload.rpc.peers import NodeAddress
 from kvtop.workload.status import NodeReport, fetch_status

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.collectors.procfs import arguments
+from kvtop.linux.procfs import arguments
 from kvtop.workload.clerk.clerk import Clerk
 from kvtop.workload.supervisor.protocol import (
     Error,

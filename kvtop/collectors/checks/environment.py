@@ -15,10 +15,10 @@ from dataclasses import replace
 from pathlib import Path
 
 from kvtop.collectors.checks.perf import Check, as_typed, ok, perf_checks
-from kvtop.collectors.procfs import read_mappings
-from kvtop.collectors.rights import read_rights
-from kvtop.collectors.subprocesses import output_of
 from kvtop.collectors.symbols.elf import ElfFile, read_object
+from kvtop.linux.permissions import read_rights
+from kvtop.linux.procfs import read_mappings
+from kvtop.linux.subprocesses import output_of
 from kvtop.profile.text import safe_text
 
 _DEBUG_FILES = Path("/usr/lib/debug/.build-id")

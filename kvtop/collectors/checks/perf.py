@@ -16,12 +16,12 @@ from itertools import islice
 from pathlib import Path
 
 from kvtop.collectors import perf_errors
-from kvtop.collectors.cgroup_limits import limited_group, read_limit
 from kvtop.collectors.perf.stack_flaws import most_frames
-from kvtop.collectors.procfs import proc_text
-from kvtop.collectors.rights import WANTED_BUFFER, Rights, buffer_size, perf_errno, read_paranoid
-from kvtop.collectors.subprocesses import output_of
 from kvtop.immutable import immutable
+from kvtop.linux.cgroups import limited_group, read_limit
+from kvtop.linux.permissions import WANTED_BUFFER, Rights, buffer_size, perf_errno, read_paranoid
+from kvtop.linux.procfs import proc_text
+from kvtop.linux.subprocesses import output_of
 
 _NO_PERF = "no samples and no counters by perf"
 _HARDWARE = "cycles", "cache-misses", "branch-misses"

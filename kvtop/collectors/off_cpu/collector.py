@@ -29,11 +29,12 @@ from kvtop.collectors.perf.stream import Stream
 from kvtop.collectors.perf.unreachable_files import SubstituteFiles
 from kvtop.collectors.perf.unwinding import choose_call_graph
 from kvtop.collectors.perf_errors import THREAD_ENDED, kernel_closed
-from kvtop.collectors.procfs import ThreadNames, schedstat
 from kvtop.collectors.reporting import Following, GiveUpError
 from kvtop.collectors.symbols.objects import ObjectSymbols
+from kvtop.collectors.thread_names import ThreadNames
 from kvtop.events import CollectorStatus, Emit, Health, StackSample, WaitBatch, WaitState, WaitStats
 from kvtop.immutable import immutable
+from kvtop.linux.procfs import schedstat
 from kvtop.profile.frames import Frame, Kind
 from kvtop.profile.runtime_frames import ASLEEP_BEFORE
 from kvtop.profile.stacks import StackTable

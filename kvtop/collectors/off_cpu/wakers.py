@@ -17,9 +17,10 @@ from collections.abc import Callable, Collection
 from kvtop.collectors.off_cpu.waits import PIECE_NS
 from kvtop.collectors.perf.command import tracepoints_command
 from kvtop.collectors.perf.trace import GAP, TraceEvent, TraceStream
-from kvtop.collectors.procfs import EVERY_PID, ThreadNames
+from kvtop.collectors.thread_names import ThreadNames
 from kvtop.collectors.tools.tracepoints import TracepointError, read_formats
 from kvtop.events import StackSample, WaitState
+from kvtop.linux.procfs import EVERY_PID
 from kvtop.profile.frames import Frame, Kind
 from kvtop.profile.stacks import StackTable
 

@@ -17,8 +17,8 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import NamedTuple, Protocol
 
-from kvtop.collectors.procfs import proc_bytes
-from kvtop.collectors.subprocesses import Child
+from kvtop.linux.procfs import proc_bytes
+from kvtop.linux.subprocesses import Child
 from kvtop.tasks import in_step, until_next
 
 _PING_INTERVAL, _LATER_INTERVAL = 0.5, 1.0

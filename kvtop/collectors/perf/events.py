@@ -10,7 +10,7 @@ import re
 from itertools import pairwise
 
 from kvtop.collectors.perf_errors import count_once, explain, perf_missing
-from kvtop.collectors.subprocesses import output_of
+from kvtop.linux.subprocesses import output_of
 from kvtop.profile.text import safe_text
 
 NO_LBR = (

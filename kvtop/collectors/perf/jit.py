@@ -31,8 +31,8 @@ from kvtop.collectors.perf.jit_dump import JitDumpReader
 from kvtop.collectors.perf.jit_elf import TEXT_OFFSET, CodeRun, jit_elf, make_runs
 from kvtop.collectors.perf.made_records import as_ours, file_id, make_mmap2
 from kvtop.collectors.perf.pipe import EventAttr, MmapRecord, Record
-from kvtop.collectors.procfs import read_mappings, shares_our_files
 from kvtop.immutable import immutable
+from kvtop.linux.procfs import read_mappings, shares_our_files
 
 _DUMP_NAME = re.compile(rb"(?:^|/)jit-\d+\.dump$")
 JIT_OBJECT_DIRECTORY = f"/proc/{os.getpid()}/fd/"

@@ -21,10 +21,10 @@ from kvtop.collectors.perf.source_places import (
     Span,
     parse_places,
 )
-from kvtop.collectors.subprocesses import output_of
 from kvtop.collectors.symbols.elf import ElfError, ElfFile, paths_of
 from kvtop.collectors.symbols.objects import CodePlace, debug_file, linked_address
 from kvtop.events import FunctionPlace
+from kvtop.linux.subprocesses import output_of
 from kvtop.profile.frames import Frame, Kind
 from kvtop.profile.text import safe_text
 

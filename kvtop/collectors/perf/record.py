@@ -28,9 +28,7 @@ from kvtop.collectors.perf.unreachable_files import SubstituteFiles
 from kvtop.collectors.perf.unwinding import Unwinding, is_large_machine
 from kvtop.collectors.perf.window import PipeWindow
 from kvtop.collectors.perf_errors import more_rights, not_permitted, perf_missing
-from kvtop.collectors.procfs import EVERY_PID, family_cpu, process_exists, started_since
 from kvtop.collectors.reporting import ALL_EXITED, Reporting
-from kvtop.collectors.rights import may_lock_all, may_sample_machine
 from kvtop.collectors.symbols.objects import CodePlace, ObjectSymbols
 from kvtop.events import (
     ENOUGH_SAMPLES,
@@ -42,6 +40,8 @@ from kvtop.events import (
     SampleBatch,
     StackSample,
 )
+from kvtop.linux.permissions import may_lock_all, may_sample_machine
+from kvtop.linux.procfs import EVERY_PID, family_cpu, process_exists, started_since
 from kvtop.profile.frames import Frame
 from kvtop.profile.runtime_frames import is_idle
 from kvtop.profile.stacks import StackTable

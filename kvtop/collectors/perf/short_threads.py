@@ -11,7 +11,7 @@ from collections.abc import Iterable
 
 from kvtop.collectors.perf import pipe
 from kvtop.collectors.perf.pipe import Record
-from kvtop.collectors.procfs import all_pids
+from kvtop.linux.procfs import all_pids
 
 _RECORDS_OF_PROCESSES = {pipe.COMM, pipe.EXIT, pipe.FORK, pipe.MMAP2, pipe.SAMPLE}
 _KERNEL_PID = (1 << 32) - 1

@@ -29,11 +29,11 @@ from typing import NamedTuple
 
 from kvtop.collectors.perf.pipe import SAMPLE, EventAttr, as_record
 from kvtop.collectors.perf.window import PipeWindow
-from kvtop.collectors.subprocesses import Child
 from kvtop.collectors.symbols.elf import ElfFile, read_object
 from kvtop.collectors.symbols.objects import CodePlace, debug_file, linked_address
 from kvtop.events import FunctionPlace, InlinedPath
 from kvtop.immutable import immutable
+from kvtop.linux.subprocesses import Child
 from kvtop.profile.demangle import MANGLED_PREFIXES
 from kvtop.profile.frames import Frame, make_frame
 from kvtop.profile.labels import strip_arguments

@@ -12,10 +12,10 @@ from functools import cache
 from pathlib import Path
 
 from kvtop.collectors.perf_errors import more_rights
-from kvtop.collectors.procfs import proc_text
 from kvtop.collectors.symbols.perf_map import find_map
 from kvtop.collectors.symbols.runtimes import runtime_of
 from kvtop.events import Flaw, FlawKind
+from kvtop.linux.procfs import proc_text
 from kvtop.profile.frames import UNKNOWN_SYMBOL, Kind
 from kvtop.profile.stacks import StackTable
 

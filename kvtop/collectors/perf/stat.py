@@ -25,11 +25,11 @@ from kvtop.collectors.perf.stream import open_pipe
 from kvtop.collectors.perf_errors import explain, perf_missing
 from kvtop.collectors.proc_counters import EVENTS as PROC_EVENTS
 from kvtop.collectors.proc_counters import read_counts
-from kvtop.collectors.procfs import EVERY_PID, process_exists, started_since
 from kvtop.collectors.reporting import Reporting
-from kvtop.collectors.subprocesses import Child, wait_readable
 from kvtop.events import EVENT_MODIFIERS, CounterReading, Emit, Health, Target
 from kvtop.immutable import immutable
+from kvtop.linux.procfs import EVERY_PID, process_exists, started_since
+from kvtop.linux.subprocesses import Child, wait_readable
 from kvtop.profile.text import safe_text
 from kvtop.tasks import cancel, in_step
 

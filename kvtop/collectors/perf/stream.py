@@ -23,8 +23,8 @@ from kvtop.collectors.perf.pipe import PIPE_HEADER, PipeFormatError, PipeReader,
 from kvtop.collectors.perf.rewriter import BYTES_HELD_BY_PERF_SCRIPT, Rewriter
 from kvtop.collectors.perf.script import FIELDS, ScriptParser
 from kvtop.collectors.perf_errors import explain, perf_missing
-from kvtop.collectors.subprocesses import Child, big_pipe, wait_readable, write_all
 from kvtop.events import StackSample
+from kvtop.linux.subprocesses import Child, big_pipe, wait_readable, write_all
 from kvtop.tasks import cancel
 
 _CHUNK = 1 << 20

@@ -17,7 +17,7 @@ from kvtop.collectors.perf import pipe
 from kvtop.collectors.perf.control import RecordControl
 from kvtop.collectors.perf.pipe import EventAttr, PipeFormatError, Record
 from kvtop.collectors.perf.stream import RecordStream
-from kvtop.collectors.procfs import ThreadNames
+from kvtop.collectors.thread_names import ThreadNames
 
 GAP = -1
 """The type of a `TraceEvent` beside the kernel's ids: events may be missing here."""

@@ -20,7 +20,7 @@ from kvtop.collectors.perf import pipe
 from kvtop.collectors.perf.jit import JIT_OBJECT_DIRECTORY, JitObjects
 from kvtop.collectors.perf.made_records import as_ours, rename_mmap2
 from kvtop.collectors.perf.pipe import EventAttr, MmapRecord, Record
-from kvtop.collectors.procfs import read_mappings, shares_our_files
+from kvtop.linux.procfs import read_mappings, shares_our_files
 
 VDSO = "[vdso]"
 _DIRECTORY = f"/proc/{os.getpid()}/task/{os.getpid()}/fd/"

@@ -15,12 +15,12 @@ from functools import lru_cache
 from pathlib import Path
 
 from kvtop.collectors.perf.stack_flaws import COPY_MORE, MORE_FRAMES, TRY_DWARF, TRY_FP
-from kvtop.collectors.procfs import EVERY_PID, started_since
-from kvtop.collectors.rights import buffer_size
 from kvtop.collectors.symbols.elf import ElfError, ElfFile, read_object
 from kvtop.collectors.symbols.go import GO_TABLES
 from kvtop.collectors.symbols.runtimes import runtime_of
 from kvtop.collectors.targets.attach import python_support
+from kvtop.linux.permissions import buffer_size
+from kvtop.linux.procfs import EVERY_PID, started_since
 
 _MODE_OF_REMEDY = {TRY_DWARF: "dwarf", TRY_FP: "fp", COPY_MORE: "fp"}
 _NOTES_OF_CHANGES = {

@@ -15,13 +15,14 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
-from kvtop.collectors.procfs import ThreadNames, process_exists, read_stat, schedstat
 from kvtop.collectors.python import py_spy
 from kvtop.collectors.python.history import LineHistory
 from kvtop.collectors.python.py_spy import Place, Spies, SpyError, SpyMissingError, SpyRecording
 from kvtop.collectors.reporting import Reporting
 from kvtop.collectors.targets.attach import python_support
+from kvtop.collectors.thread_names import ThreadNames
 from kvtop.events import WALL_CLOCK, Emit, Health, SpiedBatch, StackSample, Target
+from kvtop.linux.procfs import process_exists, read_stat, schedstat
 from kvtop.profile.stacks import StackTable
 from kvtop.tasks import cancel, set_within, until_next
 

@@ -15,8 +15,8 @@ from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 
-from kvtop.collectors.procfs import Memory, read_mappings
 from kvtop.collectors.symbols.elf import ElfFile, read_object
+from kvtop.linux.procfs import Memory, read_mappings
 from kvtop.profile.frames import Frame, python_frame
 
 _CPU_SHARE_OF_SEARCHES = 0.003

@@ -19,11 +19,11 @@ from enum import StrEnum
 from pathlib import Path
 
 from kvtop.collectors.perf_errors import rights_to_look_inside
-from kvtop.collectors.procfs import proc_text, process_exists
 from kvtop.collectors.python import announce
-from kvtop.collectors.subprocesses import output_of
 from kvtop.collectors.task_stacks import look, reader_of
 from kvtop.formatting import plural
+from kvtop.linux.procfs import proc_text, process_exists
+from kvtop.linux.subprocesses import output_of
 from kvtop.profile.owners import Owner, owner
 from kvtop.profile.text import safe_text
 

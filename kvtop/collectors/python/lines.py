@@ -11,13 +11,13 @@ from collections.abc import Iterable
 from math import inf
 
 from kvtop.collectors.perf.source_places import AnnotateError, Span
-from kvtop.collectors.procfs import process_exists, read_stat
 from kvtop.collectors.python import py_spy
 from kvtop.collectors.python.collector import PySpy
 from kvtop.collectors.python.history import FunctionLines, LineHistory
 from kvtop.collectors.python.py_spy import Spies, SpyError, SpyMissingError
 from kvtop.collectors.symbols.source_text import SourceError, python_function, read_source
 from kvtop.collectors.targets.attach import python_support
+from kvtop.linux.procfs import process_exists, read_stat
 from kvtop.profile.frames import Frame, Kind
 from kvtop.profile.listing import Listing, SourceFile
 from kvtop.profile.text import safe_text

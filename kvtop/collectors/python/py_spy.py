@@ -15,8 +15,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from kvtop.collectors.perf_errors import rights_to_look_inside
-from kvtop.collectors.procfs import proc_link, proc_text, read_stat, threads_by_number_inside
-from kvtop.collectors.subprocesses import Child, big_pipe, read_to_end
+from kvtop.linux.procfs import proc_link, proc_text, read_stat, threads_by_number_inside
+from kvtop.linux.subprocesses import Child, big_pipe, read_to_end
 from kvtop.profile.frames import Frame, Kind, python_frame
 from kvtop.profile.text import safe_text
 

@@ -10,11 +10,11 @@ from concurrent.futures import Future
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
-from kvtop.collectors.procfs import read_mappings, shares_our_files
 from kvtop.collectors.symbols.elf import ElfFile, named_functions, read_object
 from kvtop.collectors.symbols.go import go_table
 from kvtop.collectors.symbols.perf_map import PerfMap, map_pid
 from kvtop.collectors.symbols.stripped import function_starts, mini_debug_table
+from kvtop.linux.procfs import read_mappings, shares_our_files
 
 if TYPE_CHECKING:
     from kvtop.collectors.symbols.debuginfod import DebugFile

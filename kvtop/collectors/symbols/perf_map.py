@@ -14,7 +14,7 @@ import stat
 from bisect import bisect_right, insort
 from pathlib import Path
 
-from kvtop.collectors.procfs import number_inside
+from kvtop.linux.procfs import number_inside
 
 _NAME = re.compile(r"/tmp/perf-(\d+)\.map")
 

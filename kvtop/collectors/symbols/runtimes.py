@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from kvtop.collectors.procfs import proc_text
 from kvtop.immutable import immutable
+from kvtop.linux.procfs import proc_text
 
 
 @immutable

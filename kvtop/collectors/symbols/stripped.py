@@ -20,7 +20,6 @@ from collections.abc import Collection, Mapping
 from contextlib import closing, suppress
 from pathlib import Path
 
-from kvtop.collectors.procfs import read_mappings
 from kvtop.collectors.symbols.elf import (
     STT_GNU_IFUNC,
     ElfError,
@@ -31,6 +30,7 @@ from kvtop.collectors.symbols.elf import (
     text_at,
 )
 from kvtop.immutable import immutable
+from kvtop.linux.procfs import read_mappings
 from kvtop.profile.frames import nameless
 
 _EH_FRAME_HDR = struct.Struct("<4BiI")

@@ -10,11 +10,11 @@ from contextlib import suppress
 from pathlib import Path
 
 from kvtop.collectors.perf_errors import more_rights
-from kvtop.collectors.procfs import arguments, descendants, proc_text, process_exists
-from kvtop.collectors.rights import may_profile
 from kvtop.collectors.symbols.perf_map import find_map
 from kvtop.events import Role, Target
 from kvtop.immutable import immutable
+from kvtop.linux.permissions import may_profile
+from kvtop.linux.procfs import arguments, descendants, proc_text, process_exists
 from kvtop.profile.text import safe_text
 
 _PYTHON = re.compile(r"(?:^|/)(?:python|pypy)[\d.]*[a-z]*$")

@@ -22,11 +22,11 @@ from pathlib import Path
 
 from kvtop.collectors.etcd_log import to_trace
 from kvtop.collectors.perf.unwinding import has_unwind_tables
-from kvtop.collectors.subprocesses import big_pipe, read_to_end, usual_priority, wait_readable
 from kvtop.collectors.symbols.runtimes import is_runtime
 from kvtop.collectors.targets.attach import AttachError, program_names
 from kvtop.etcd.traces import read_trace
 from kvtop.events import Emit, LogLine, Role, Target
+from kvtop.linux.subprocesses import big_pipe, read_to_end, usual_priority, wait_readable
 from kvtop.profile.text import safe_text
 from kvtop.tasks import set_within
 from kvtop.workload.process import die_with_parent, signal_name

@@ -14,9 +14,9 @@ from itertools import pairwise
 from pathlib import Path
 
 from kvtop.collectors.perf_errors import more_rights
-from kvtop.collectors.procfs import all_pids, ancestors, arguments, proc_text, read_stat
 from kvtop.collectors.targets.attach import AttachError, attachable
 from kvtop.immutable import immutable
+from kvtop.linux.procfs import all_pids, ancestors, arguments, proc_text, read_stat
 from kvtop.patterns import SIMPLIFY, search
 from kvtop.profile.text import safe_text
 

@@ -11,10 +11,10 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from kvtop.collectors.procfs import all_pids, arguments, read_stat
 from kvtop.collectors.targets.attach import AttachError, resolve
 from kvtop.collectors.targets.cluster import LogCollector, TargetsCallback, follow
 from kvtop.events import Emit, LogLine, NodeState, Role, Target
+from kvtop.linux.procfs import all_pids, arguments, read_stat
 from kvtop.patterns import SIMPLIFY, search
 from kvtop.profile.text import safe_text
 from kvtop.workload.supervisor.own_store import OwnStore, RoleWatch, why_no_leader

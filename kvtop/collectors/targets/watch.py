@@ -13,10 +13,10 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import replace
 
-from kvtop.collectors.procfs import all_pids, proc_text, process_exists, read_stat
 from kvtop.collectors.targets.attach import AttachError, comm_of, target_of
 from kvtop.collectors.targets.rules import Selection, find
 from kvtop.events import Emit, LogLine, Marker, MarkerKind, StackSample, Target, TargetsChanged
+from kvtop.linux.procfs import all_pids, proc_text, process_exists, read_stat
 from kvtop.profile.text import safe_text
 from kvtop.tasks import until_next
 

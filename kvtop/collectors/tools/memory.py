@@ -14,10 +14,10 @@ from pathlib import Path
 from typing import ClassVar
 
 from kvtop.collectors.perf_errors import explain, perf_missing
-from kvtop.collectors.procfs import process_exists
 from kvtop.collectors.reporting import Following
-from kvtop.collectors.subprocesses import Child, output_of
 from kvtop.events import CollectorStatus, Emit, Health
+from kvtop.linux.procfs import process_exists
+from kvtop.linux.subprocesses import Child, output_of
 from kvtop.profile.text import safe_text
 from kvtop.tool_events import MemoryRow, Recording, Tool, ToolReading
 

@@ -16,10 +16,10 @@ from typing import ClassVar
 
 from kvtop.collectors.perf.command import tracepoints_command
 from kvtop.collectors.perf.trace import GAP, TraceEvent
-from kvtop.collectors.procfs import EVERY_PID, ThreadTimes, schedstat, threads_of
 from kvtop.collectors.tools.tool import Tally, TraceTool
 from kvtop.collectors.tools.tracepoints import TracepointFormat
 from kvtop.events import Emit, Health
+from kvtop.linux.procfs import EVERY_PID, ThreadTimes, schedstat, threads_of
 from kvtop.tool_events import QueueRow, Tool
 
 _WAKEUP, _WAKEUP_NEW = "sched:sched_wakeup", "sched:sched_wakeup_new"

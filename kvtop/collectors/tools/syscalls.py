@@ -15,11 +15,11 @@ from pathlib import Path
 from typing import ClassVar, NamedTuple
 
 from kvtop.collectors.perf.trace import GAP, TraceEvent
-from kvtop.collectors.procfs import proc_link
 from kvtop.collectors.sockets import Sockets
 from kvtop.collectors.tools.syscall_names import names
 from kvtop.collectors.tools.tool import Tally, TraceTool
 from kvtop.collectors.tools.tracepoints import TracepointError, TracepointFormat, read_formats
+from kvtop.linux.procfs import proc_link
 from kvtop.profile.text import safe_text
 from kvtop.tool_events import SyscallRow, Tool
 

@@ -12,10 +12,11 @@ from typing import Any, ClassVar, Generic, NoReturn, Protocol, TypeVar
 from kvtop.collectors.perf.command import tracepoints_command
 from kvtop.collectors.perf.control import RecordControl
 from kvtop.collectors.perf.trace import TraceEvent, TraceStream
-from kvtop.collectors.procfs import EVERY_PID, ThreadNames
 from kvtop.collectors.reporting import Following
+from kvtop.collectors.thread_names import ThreadNames
 from kvtop.collectors.tools.tracepoints import TracepointError, TracepointFormat, read_formats
 from kvtop.events import Emit, Health
+from kvtop.linux.procfs import EVERY_PID
 from kvtop.tasks import first_completed
 from kvtop.tool_events import Latency, Recording, Row, Tool, ToolReading
 

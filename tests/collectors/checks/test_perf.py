@@ -33,7 +33,7 @@ from kvtop.collectors.checks.perf import (
     perf_checks,
 )
 from kvtop.collectors.perf_errors import open_tracefs, tracepoints_unreadable
-from kvtop.collectors.rights import Rights, read_rights
+from kvtop.linux.permissions import Rights, read_rights
 from tests.machine import NOBODY, on_machine
 
 ROOT = Rights(frozenset({"PERFMON", "SYS_ADMIN", "SYS_PTRACE", "IPC_LOCK"}), 0, 0)

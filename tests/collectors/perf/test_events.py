@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvtop.collectors.perf.events import check_sampling, split_events
-from kvtop.collectors.subprocesses import output_of
+from kvtop.linux.subprocesses import output_of
 
 
 @given(st.lists(st.sampled_from(["a", "{b,c}:S", "cpu/event=1,umask=2/", "s:t"]), max_size=5))

@@ -16,8 +16,8 @@ from pathlib import Path
 import pytest
 
 from kvtop.collectors.perf.record import PerfRecord
-from kvtop.collectors.procfs import descendants
 from kvtop.events import Event, PipelineStats
+from kvtop.linux.procfs import descendants
 from kvtop.tasks import cancel
 from kvtop.workload.supervisor.plan import free_ports
 from tests.collectors.helpers import (

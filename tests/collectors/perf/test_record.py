@@ -20,9 +20,9 @@ import pytest
 from kvtop.collectors.perf.pipe import LOST
 from kvtop.collectors.perf.record import PerfRecord
 from kvtop.collectors.perf.stream import write_script_text
-from kvtop.collectors.rights import call_graph_options, read_paranoid
-from kvtop.collectors.subprocesses import output_of
 from kvtop.events import Health, Marker, StackSample
+from kvtop.linux.permissions import call_graph_options, read_paranoid
+from kvtop.linux.subprocesses import output_of
 from tests.collectors.helpers import (
     FIXTURES,
     Heard,

@@ -14,9 +14,9 @@ import pytest
 from kvtop.collectors.perf.record import PerfRecord
 from kvtop.collectors.perf.stack_flaws import COPY_MORE, MORE_FRAMES, TRY_DWARF, most_frames
 from kvtop.collectors.perf.unwinding import Unwinding
-from kvtop.collectors.procfs import EVERY_PID, started_since
 from kvtop.collectors.targets.attach import comm_of
 from kvtop.events import Flaw, FlawKind, Marker, PipelineStats
+from kvtop.linux.procfs import EVERY_PID, started_since
 from tests.collectors.helpers import (
     Heard,
     compiled,

@@ -13,9 +13,9 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.collectors.procfs import process_exists
 from kvtop.collectors.python import interpreter
 from kvtop.collectors.python.interpreter import InterpreterError, InterpreterRequest, ask
+from kvtop.linux.procfs import process_exists
 from tests.collectors.helpers import fake_python, until
 from tests.machine import NOBODY, on_machine
 

@@ -15,10 +15,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvtop.collectors.procfs import shares_our_files
 from kvtop.collectors.symbols.elf import ElfFile, ElfSection
 from kvtop.collectors.symbols.objects import ObjectSymbols
 from kvtop.collectors.symbols.stripped import function_starts
+from kvtop.linux.procfs import shares_our_files
 from kvtop.profile.frames import Kind, make_frame
 from kvtop.profile.labels import shorten
 from kvtop.profile.stacks import StackTable

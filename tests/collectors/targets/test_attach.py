@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 
 from kvtop.collectors.perf.unwinding import choose_call_graph
-from kvtop.collectors.procfs import arguments
 from kvtop.collectors.targets.attach import AttachError, python_support, resolve
 from kvtop.events import Role
+from kvtop.linux.procfs import arguments
 from tests.collectors.helpers import answer, needs_perf_jit, processes, until
 
 

@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.collectors.procfs import descendants
 from kvtop.collectors.targets.attach import AttachError, children
 from kvtop.collectors.targets.rules import MAX_TARGETS, Selection, find
+from kvtop.linux.procfs import descendants
 from tests.collectors.helpers import answer, processes
 from tests.machine import make_process, on_machine
 

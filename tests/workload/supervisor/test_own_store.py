@@ -15,11 +15,11 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.collectors.procfs import arguments
 from kvtop.collectors.targets.attach import AttachError
 from kvtop.collectors.targets.cluster import LogCollector
 from kvtop.collectors.targets.running_store import StoreCollector
 from kvtop.events import CollectorStatus, Event, Health, NodeState, NodeStatus, Role, Target
+from kvtop.linux.procfs import arguments
 from kvtop.workload.supervisor import own_store
 from kvtop.workload.supervisor.cluster_config import ConfigError
 from kvtop.workload.supervisor.own_file import load_store

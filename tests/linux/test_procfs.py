@@ -12,7 +12,7 @@ from pathlib import Path
 import psutil
 
 from kvtop.collectors.perf.pipe import COMM, FORK, Record
-from kvtop.collectors.procfs import (
+from kvtop.linux.procfs import (
     ThreadNames,
     all_pids,
     ancestors,

@@ -5,17 +5,13 @@ from __future__ import annotations
 import os
 import re
 import struct
-import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from io import FileIO
-from math import inf
 from pathlib import Path
 from typing import NamedTuple
 
-from kvtop.collectors.perf.pipe import COMM, FORK, Record
 from kvtop.immutable import immutable
-from kvtop.profile.text import safe_text
 
 _TICK = 1 / os.sysconf("SC_CLK_TCK")
 _PAGE = os.sysconf("SC_PAGE_SIZE")
@@ -32,9 +28,6 @@ _STATES = {
 }
 _CHUNK = 65536
 _NAMESPACE_PIDS = re.compile(r"^NSpid:.*\s(\d+)$", re.MULTILINE)
-_NAME_OFFSET_IN_COMM = 16
-_FORK_RECORD = struct.Struct("=8xIIII")
-"""PID, parent's PID, TID, parent's TID."""
 
 
 @immutable
@@ -252,43 +245,6 @@ def shares_our_files(pid: int) -> bool:
     with suppress(OSError):
         return Path(f"/proc/{pid}/ns/mnt").samefile("/proc/self/ns/mnt")
     return True
-
-
-class ThreadNames:
-    """Names of threads; they are read again from /proc after so many ``seconds``."""
-
-    def __init__(self, seconds: float = 5.0) -> None:
-        self._seconds = seconds
-        self._known: dict[int, tuple[str, float]] = {}
-        """By thread: its name, and when that was learned."""
-
-    def name(self, pid: int, tid: int) -> str:
-        """Return a thread's name, safe to show; the last known one if it has ended, or ''."""
-        known_name, learned_at = self._known.get(tid, ("", -inf))
-        if time.monotonic() - learned_at <= self._seconds:
-            return known_name
-        text = proc_text(f"{pid}/task/{tid}/comm")
-        name = safe_text(text.removesuffix("\n"), 40) if text else known_name
-        self.learn(tid, name)
-        return name
-
-    def learn(self, tid: int, name: str) -> None:
-        if len(self._known) >= 20_000 and tid not in self._known:
-            self._known.clear()
-        self._known[tid] = name, time.monotonic()
-
-    def take(self, record: Record) -> None:
-        """Learn names from perf's stream, also of threads that end before /proc is read."""
-        data = record.data
-        if record.type == COMM and len(data) > _NAME_OFFSET_IN_COMM:
-            name = data[_NAME_OFFSET_IN_COMM:].partition(b"\0")[0].decode(errors="replace")
-            self.learn(int.from_bytes(data[12:16], "little"), safe_text(name, 40))
-        elif record.type == FORK and len(data) >= _FORK_RECORD.size:
-            _, parent_pid, tid, parent_tid = _FORK_RECORD.unpack_from(data)
-            _, learned_at = self._known.get(tid, ("", -inf))
-            # Its own name may have been read before, from another CPU's buffer.
-            if time.monotonic() - learned_at > self._seconds:
-                self.learn(tid, self.name(parent_pid, parent_tid))
 
 
 EVERY_PID = 0

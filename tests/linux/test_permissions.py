@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from kvtop.collectors.perf.unwinding import Unwinding
-from kvtop.collectors.rights import WANTED_BUFFER, buffer_options, largest_buffer
+from kvtop.linux.permissions import WANTED_BUFFER, buffer_options, largest_buffer
 from tests.machine import NOBODY, on_machine
 
 

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.collectors.cgroup_limits import CpuLimit, full_memory, limited_group, read_limit
 from kvtop.collectors.process_activity import Process
-from kvtop.collectors.procfs import ProcStat, proc_text
 from kvtop.collectors.sockets import Sockets
+from kvtop.linux.cgroups import CpuLimit, full_memory, limited_group, read_limit
+from kvtop.linux.procfs import ProcStat, proc_text
 from tests.collectors.helpers import SPIN, processes
 from tests.machine import on_machine
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.collectors.subprocesses import output_of, raise_priority, usual_priority
+from kvtop.linux.subprocesses import output_of, raise_priority, usual_priority
 
 
 @pytest.mark.skipif(

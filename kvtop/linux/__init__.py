@@ -1,0 +1,1 @@
+"""Interfaces of the Linux kernel: /proc, permissions, child processes and access to files."""
