@@ -43,7 +43,6 @@ class KvtopApp(ScreenApp):
         self.baseline: Baseline | None = None
         self.paused = False
         self.waits_kept = False
-        self.named_programs: set[int] = set()
         """PIDs of Python programs that were told to name their functions."""
         self.first = self.overview = OverviewScreen(self)
         self.answer = self.overview.answer

@@ -22,7 +22,7 @@ REPLAY_KEYS = (
     Key("", "edge(0)", "to the beginning"),
     Key("", "edge(1)", "to the end: all of it at once"),
 )
-_LIVE_ACTIONS = {"save.toggle_recording", "python.switch_names", "python.show_tasks",
+_LIVE_ACTIONS = {"save.toggle_recording", "task_list.show_tasks",
     "faults.disturb", "keep_waits", "wakers", "again"}  # fmt: skip
 
 

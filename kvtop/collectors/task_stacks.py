@@ -5,14 +5,18 @@ from __future__ import annotations
 import asyncio
 import random
 import time
+from collections import Counter
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from pathlib import Path
 
 from kvtop.collectors.goroutines import Goroutines
 from kvtop.collectors.python.coroutines import Coroutines
 from kvtop.events import TASKS, Emit, SpiedBatch, StackSample
+from kvtop.formatting import plural
 from kvtop.linux.procfs import Memory
 from kvtop.profile.frames import Frame
+from kvtop.profile.owners import Owner, owner
 from kvtop.profile.stacks import StackTable
 
 _CPU_SHARE = 0.005
@@ -20,6 +24,10 @@ _SECONDS_BETWEEN_LOOKS = 0.5
 _CPU_SECONDS_AT_ONCE = 0.5
 """What the looks may take beyond their share, so that the first answer has enough of them."""
 Reader = Coroutines | Goroutines
+
+
+class TaskListError(Exception):
+    """A process has no tasks to list; the message says why."""
 
 
 class TaskStacks:
@@ -69,3 +77,23 @@ def look(pid: int, reader: Reader) -> tuple[list[tuple[Frame, ...]], float]:
     with suppress(OSError), Memory(pid) as memory:
         tasks = reader.tasks(memory)
     return tasks, time.thread_time() - began
+
+
+def describe_tasks(pid: int) -> str:
+    """Return the stacks of a process's waiting tasks as printable text, the most common first.
+
+    Raises TaskListError if the process has none, or its runtime is not supported.
+    """
+    reader = reader_of(pid)
+    stacks = Counter(look(pid, reader)[0] if reader is not None else ())
+    if not stacks:
+        raise TaskListError("The program has no waiting asyncio task (Python 3.11+) or goroutine.")
+    lines = []
+    for stack, count in stacks.most_common():
+        lines.append(plural(count, "task"))
+        # The frames above the first application frame are the same for all of a server's requests.
+        first = next((depth for depth, frame in enumerate(stack) if owner(frame) >= Owner.ENTRY), 0)
+        for frame in stack[first:]:
+            location = f" ({Path(frame.file).name}:{frame.line})" if frame.line else ""
+            lines.append(f"  {frame.symbol}{location}")
+    return "\n".join(lines)

@@ -18,8 +18,8 @@ from typing import Any
 
 from kvtop.collectors.checks.environment import all_checks
 from kvtop.collectors.perf.source_places import AnnotateError, Span
-from kvtop.collectors.python.interpreter import InterpreterError, InterpreterRequest
 from kvtop.collectors.python.py_spy import is_installed
+from kvtop.collectors.task_stacks import TaskListError
 from kvtop.config.settings import Config, NoTargetError, UsageError
 from kvtop.events import Batch, Event, Flaw, FlawKind, PipelineStats, TargetsChanged
 from kvtop.linux.procfs import read_stat
@@ -145,7 +145,7 @@ class Agent:
         except UsageError as error:
             kind = "target" if isinstance(error, NoTargetError) else "usage"
             answer = ["error", number, kind, str(error)]
-        except (StartError, AnnotateError, InterpreterError) as error:
+        except (StartError, AnnotateError, TaskListError) as error:
             answer = ["error", number, "failed", str(error)]
         except OSError as error:
             answer = ["error", number, "failed", f"{error.strerror or error}."]
@@ -186,8 +186,8 @@ class Agent:
             case "annotate", (frame, start, end, pids):
                 span = Span(start, end, None if pids is None else frozenset(pids))
                 return await collectors.annotate_processes(Decoder().value(Frame, frame), span)
-            case "ask_python", (int() as pid, str() as request):
-                return await collectors.ask_python(pid, InterpreterRequest(request))
+            case "list_tasks", (int() as pid,):
+                return await collectors.list_tasks(pid)
             case _:
                 raise DecodeError(f"there is no call {method}")
         return None

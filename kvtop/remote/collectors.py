@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from kvtop.collectors.perf.source_places import AnnotateError
-from kvtop.collectors.python.interpreter import InterpreterError, InterpreterRequest
+from kvtop.collectors.task_stacks import TaskListError
 from kvtop.events import PIDS_PER_HOST, CollectorStatus, Emit, Health, LogLine, pid_on_host
 from kvtop.profile.frames import Frame
 from kvtop.profile.listing import Listing
@@ -126,12 +126,12 @@ class RemoteCollectors(Collectors):
             raise AnnotateError(self._reword(str(error))) from None
         return replace(listing, remark=listing.remark and self._reword(listing.remark))
 
-    async def ask_python(self, pid: int, request: InterpreterRequest) -> str:
+    async def list_tasks(self, pid: int) -> str:
         try:
-            answer_json = await self._call("ask_python", pid_on_host(pid), request)
+            answer_json = await self._call("list_tasks", pid_on_host(pid))
             answer: str = Decoder().value(str, answer_json)
         except _FAILURES as error:
-            raise InterpreterError(self._reword(str(error))) from None
+            raise TaskListError(self._reword(str(error))) from None
         return answer
 
     async def save_perf_data(self, directory: Path, window: float) -> None:
@@ -194,9 +194,9 @@ class HostsCollectors(Collectors):
         remark = f"Samples of {host} alone, not of {', '.join(also)}." if also else ""
         return replace(listing, remark=" ".join(filter(None, (remark, listing.remark))))
 
-    async def ask_python(self, pid: int, request: InterpreterRequest) -> str:
+    async def list_tasks(self, pid: int) -> str:
         host = [*self._by_host.values()][pid // PIDS_PER_HOST - 1]
-        return await host.ask_python(pid, request)
+        return await host.list_tasks(pid)
 
     async def save_perf_data(self, directory: Path, window: float) -> None:
         raise ValueError(NO_PERF_DATA)

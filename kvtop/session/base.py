@@ -14,7 +14,6 @@ from kvtop.session import debug_log
 
 if TYPE_CHECKING:
     from kvtop.collectors.perf.source_places import Span
-    from kvtop.collectors.python.interpreter import InterpreterRequest
     from kvtop.collectors.symbols.objects import CodePlace
     from kvtop.config.settings import Config
     from kvtop.events import Event, FunctionPlace
@@ -73,8 +72,8 @@ class Collectors:
         """
         raise NotImplementedError
 
-    async def ask_python(self, pid: int, request: InterpreterRequest) -> str:
-        """Return a running Python program's answer. Raises InterpreterError."""
+    async def list_tasks(self, pid: int) -> str:
+        """Return where the asyncio tasks or goroutines of a process wait; TaskListError."""
         raise NotImplementedError
 
     def code_place(self, frame: Frame) -> CodePlace | None:

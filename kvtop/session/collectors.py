@@ -51,7 +51,6 @@ if TYPE_CHECKING:
     from kvtop.collectors.otlp import SpanListener
     from kvtop.collectors.perf.source_places import Span
     from kvtop.collectors.python.collector import PySpy
-    from kvtop.collectors.python.interpreter import InterpreterRequest
     from kvtop.collectors.python.lines import PythonLines
     from kvtop.collectors.symbols.objects import CodePlace
     from kvtop.collectors.tools.memory import Memory
@@ -85,7 +84,6 @@ class LocalCollectors(Collectors):
         # Python
         self._spy: PySpy | None = None
         self._lines: PythonLines | None = None
-        self._asked_to_name: set[int] = set()  # PIDs of programs that name their functions since
         # Only while somebody looks
         self.waits: OnDemand[OffCpu] = OnDemand(self.launch)
         self._tool: OnDemand[RecordingTool | Memory] = OnDemand(self.launch)
@@ -160,7 +158,7 @@ class LocalCollectors(Collectors):
             self.launch(TaskStacks(self._store.table, lambda: processes_with_loop(self._store)))
 
     def _nameless(self) -> frozenset[int]:
-        return nameless_processes(self._store, self._asked_to_name)
+        return nameless_processes(self._store)
 
     def launch(self, collector: Collector, emit: Emit | None = None) -> asyncio.Task[None]:
         # Those that have ended are let go; the others are awaited in `stop`, so perf is reaped.
@@ -183,10 +181,6 @@ class LocalCollectors(Collectors):
         if self._lines is not None:
             await self._lines.stop()
         await cancel(*tasks)
-        if self._asked_to_name:
-            from kvtop.collectors.python.interpreter import remove_dumps
-
-            remove_dumps(self._asked_to_name)
 
     def child_pids(self) -> tuple[int, ...]:
         sources = (self.record, self._stat, self.waits, self._bursts, self._tool)
@@ -343,18 +337,10 @@ class LocalCollectors(Collectors):
             raise AnnotateError("perf does not run.")
         return await self.record.annotate(frame, span)
 
-    async def ask_python(self, pid: int, request: InterpreterRequest) -> str:
-        from kvtop.collectors.python.interpreter import InterpreterRequest, ask
+    async def list_tasks(self, pid: int) -> str:
+        from kvtop.collectors.task_stacks import describe_tasks
 
-        answer = await ask(pid, request)
-        if request is InterpreterRequest.NAME:
-            self._asked_to_name.add(pid)
-        if (
-            request in (InterpreterRequest.NAME, InterpreterRequest.END_NAMES)
-            and self._spy is not None
-        ):
-            self._spy.retarget(tuple(self._store.targets.values()))
-        return answer
+        return await asyncio.to_thread(describe_tasks, pid)
 
     def code_place(self, frame: Frame) -> CodePlace | None:
         return None if self.record is None else self.record.code_place(frame)

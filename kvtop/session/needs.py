@@ -4,7 +4,6 @@ functions, and whose waits should be known?"""
 from __future__ import annotations
 
 import time
-from collections.abc import Collection
 from itertools import accumulate, takewhile
 
 from kvtop.events import Doing, ThreadActivity
@@ -14,7 +13,7 @@ from kvtop.store import Store
 
 _SECONDS_TO_JUDGE_CPU, _MIN_CPUS_WANTED, _MIN_SHARE_QUEUED = 5.0, 0.5, 0.2
 _SECONDS_TO_JUDGE_NAMES, _SAMPLES_TO_JUDGE_NAMES = 30.0, 50
-_MIN_SHARE_NAMED, _MIN_SHARE_NAMED_AFTER_ASKING = 0.1, 0.9
+_MIN_SHARE_NAMED = 0.1
 _WAITS_OF_INTEREST = frozenset(Doing) - {Doing.RUNNING, Doing.EVENTS, Doing.OTHER}
 """Waits whose callers should be known."""
 
@@ -36,12 +35,8 @@ def is_cpu_short(store: Store) -> bool:
     return has_work and queued >= _MIN_SHARE_QUEUED * wanted
 
 
-def nameless_processes(store: Store, asked_to_name: Collection[int]) -> frozenset[int]:
-    """The processes whose stacks lately had hardly any Python function.
-
-    Those that were asked for names are nameless until nearly all samples have names: what ran
-    before that has none.
-    """
+def nameless_processes(store: Store) -> frozenset[int]:
+    """Return the processes whose recent stacks have hardly any Python frames."""
     nameless = set()
     recent = Filter(start=time.monotonic() - _SECONDS_TO_JUDGE_NAMES)
     for label, counts in store.ring.fold_by(recent, GroupKey.LABEL).items():
@@ -49,8 +44,7 @@ def nameless_processes(store: Store, asked_to_name: Collection[int]) -> frozense
         if label not in store.targets or samples < _SAMPLES_TO_JUDGE_NAMES:
             continue
         pid = store.targets[label].pid
-        share = _MIN_SHARE_NAMED_AFTER_ASKING if pid in asked_to_name else _MIN_SHARE_NAMED
-        if not _are_named(store.table, counts, share * samples):
+        if not _are_named(store.table, counts, _MIN_SHARE_NAMED * samples):
             nameless.add(pid)
     return frozenset(nameless)
 

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from kvtop.collectors.perf.source_places import AnnotateError
-from kvtop.collectors.python.interpreter import InterpreterError, InterpreterRequest
+from kvtop.collectors.task_stacks import TaskListError
 from kvtop.config.settings import Config, UsageError
 from kvtop.config.values import TimeOfDay
 from kvtop.events import WALL_CLOCK, CollectorStatus, Health
@@ -139,8 +139,8 @@ class ReplayCollectors(Collectors):
             total=total,
         )
 
-    async def ask_python(self, pid: int, request: InterpreterRequest) -> NoReturn:
-        raise InterpreterError("This is a replay: only running programs can be asked.")
+    async def list_tasks(self, pid: int) -> NoReturn:
+        raise TaskListError("This is a replay. Only the tasks of a running program can be listed.")
 
     async def save_perf_data(self, directory: Path, window: float) -> None:
         raise ValueError("a recording has no raw samples to write perf.data from")

@@ -50,22 +50,6 @@ def processes(
                 Path("/tmp", name).unlink(missing_ok=True)
 
 
-@contextmanager
-def fake_python(directory: Path, script: str) -> Iterator[int]:
-    """The PID of a program that is no Python, but whose file is a shell script of that name now.
-
-    Its arguments are ``-I -S -VV``, or ``-I -S -c CODE PID FILE``.
-    """
-    program = directory / "python3.14"
-    shutil.copy(shutil.which("sleep") or "sleep", program)
-    with processes([program, "60"]) as (process,):
-        program.unlink()
-        version = 'test "$3" = -VV && exec echo "Python 3.14.9 (main)"'
-        program.write_text(f"#!/bin/sh\n{version}\n{script}")
-        program.chmod(0o755)
-        yield process.pid
-
-
 def kvtop(*argv: str | Path, **options: Any) -> subprocess.CompletedProcess[str]:
     """Run it to its end, without a terminal; ``options`` are those of `subprocess.run`."""
     usual: dict[str, Any] = {"stdin": subprocess.DEVNULL, "capture_output": True, "timeout": 120}

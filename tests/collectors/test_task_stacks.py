@@ -10,8 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.collectors.python.interpreter import InterpreterError, InterpreterRequest, ask
-from kvtop.collectors.task_stacks import look, reader_of
+from kvtop.collectors.task_stacks import TaskListError, describe_tasks, look, reader_of
 from tests.collectors.helpers import processes
 
 PYTHON = """import asyncio, contextlib, sys
@@ -58,7 +57,7 @@ async def waiting(*command: str) -> tuple[list[tuple[int, str]], str]:
             lines = (next((one.line for one in task if one.line), 0) for task in tasks)
             names = (">".join(one.symbol for one in task) for task in tasks)
             found = sorted(one for one in zip(lines, names, strict=True) if one[0] in (6, 7))
-        text = await ask(process.pid, InterpreterRequest.TASKS)
+        text = describe_tasks(process.pid)
     assert look(process.pid, reader)[0] == []
     return found, text
 
@@ -88,5 +87,5 @@ async def test_goroutines_have_their_own_line_where_a_lock_is_inlined(
 
 
 async def test_other_programs_have_no_tasks() -> None:
-    with processes(["sleep", "60"]) as (process,), pytest.raises(InterpreterError, match="No wait"):
-        await ask(process.pid, InterpreterRequest.TASKS)
+    with processes(["sleep", "60"]) as (process,), pytest.raises(TaskListError, match="no waiting"):
+        describe_tasks(process.pid)

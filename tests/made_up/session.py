@@ -7,7 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from kvtop.cli.main import build_parser
-from kvtop.collectors.python.interpreter import InterpreterError, InterpreterRequest
+from kvtop.collectors.task_stacks import TaskListError
 from kvtop.config.settings import Config, load
 from kvtop.session.base import Session
 from kvtop.session.collectors import LocalCollectors
@@ -40,10 +40,10 @@ class FakeCollectors(LocalCollectors):
         (directory / "perf.data").write_text(f"{window:.0f}")
         (directory / "perf.unfold").write_text(str(time.time()))
 
-    async def ask_python(self, pid: int, request: InterpreterRequest) -> str:
+    async def list_tasks(self, pid: int) -> str:
         if self.refusal:
-            raise InterpreterError(self.refusal)
-        return "└── (T) [b]Task-1" if request is InterpreterRequest.TASKS else ""
+            raise TaskListError(self.refusal)
+        return "└── (T) [b]Task-1"
 
     def follow_waits(self, on: bool) -> None:
         self.followed.append(on)

@@ -16,7 +16,6 @@ from hypothesis import strategies as st
 
 from kvtop.analysis.findings.judge import Judge
 from kvtop.app.app import KvtopApp
-from kvtop.collectors.python.interpreter import InterpreterRequest
 from kvtop.config.settings import Config
 from kvtop.config.values import Address, hosts, names_of
 from kvtop.events import (
@@ -95,7 +94,7 @@ class FakeConnection:
         self.calls.append((method, *arguments))
         if method == "annotate":
             return travelled(Listing(samples=5))
-        if method == "ask_python":
+        if method == "list_tasks":
             return "main"
         if method == "start":
             self.say(TargetsChanged(self.now, (Target(f"shop({PID})", PID, Role.OTHER),)))
@@ -334,11 +333,9 @@ async def test_what_is_asked_goes_to_the_right_host(there: Hosts) -> None:
             (asked,) = [call for call in there[name].calls if call[0] == "annotate"]
             assert asked[1] == HOT and asked[4] == [PID]
             assert asked[2] == pytest.approx(now - 9 + 100, abs=0.1)
-        await run.collectors.ask_python(
-            run.store.targets["db2: shop(7)"].pid, InterpreterRequest.TASKS
-        )
-        assert ("ask_python", PID, InterpreterRequest.TASKS) in there["db2"].calls
-        assert "ask_python" not in [call[0] for call in there["db1"].calls]
+        await run.collectors.list_tasks(run.store.targets["db2: shop(7)"].pid)
+        assert ("list_tasks", PID) in there["db2"].calls
+        assert "list_tasks" not in [call[0] for call in there["db1"].calls]
         run.collectors.follow_tool(Tool.MEMORY)
         assert "works with one host" in run.store.health(Tool.MEMORY).reason.lower()
 

@@ -8,7 +8,6 @@ import signal
 import subprocess
 import sys
 import sysconfig
-import time
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -17,7 +16,6 @@ import pytest
 
 from kvtop.app.app import KvtopApp
 from kvtop.collectors.perf_errors import perf_missing
-from kvtop.collectors.python.interpreter import InterpreterRequest
 from kvtop.collectors.targets.attach import children
 from kvtop.config.settings import Config, UsageError
 from kvtop.events import (
@@ -27,12 +25,8 @@ from kvtop.events import (
     LogLine,
     MarkerKind,
     NodeState,
-    SampleBatch,
-    StackSample,
-    TargetsChanged,
 )
 from kvtop.linux.procfs import process_exists
-from kvtop.profile.frames import Frame, Kind, make_frame
 from kvtop.profile.ring import Filter
 from kvtop.session import make_session
 from kvtop.session.base import FaultError
@@ -41,10 +35,10 @@ from kvtop.session.collectors import LocalCollectors
 from kvtop.session.local import AttachedSession
 from kvtop.session.supervisor import ClusterRun
 from kvtop.workload.supervisor.protocol import Kill, Pause, Restart, Resume
-from tests.collectors.helpers import fake_python, needs_perf, needs_perf_jit, processes, until
+from tests.collectors.helpers import needs_perf, needs_perf_jit, processes, until
 from tests.collectors.perf.test_record import remove_dump
 from tests.faults.helpers import attached, started
-from tests.made_up.run import make_store, targets
+from tests.made_up.run import make_store
 from tests.made_up.session import config
 from tests.widgets.render import screen_text
 
@@ -203,28 +197,6 @@ async def test_a_collector_that_fails_is_started_again_and_the_gap_is_marked() -
     assert "planted" in store.health("flaky").reason
     assert [line.level for line in store.logs.items] == ["error", "error", "info"]
     await collectors.stop()
-
-
-async def test_py_spy_goes_on_while_a_function_runs_that_perf_was_told_no_name_of(
-    tmp_path: Path,
-) -> None:
-    store = make_store()
-    collectors = LocalCollectors(config(), store, store.apply)
-    with fake_python(tmp_path, 'printf done > "$6"') as pid:
-        store.apply(TargetsChanged(0.0, (replace(targets()[0], pid=pid),)))
-        table = store.table
-        start, loop = (make_frame(s, "/usr/bin/python3.14") for s in ("_start", "_PyEval_Default"))
-        named = Frame("handle", "shop.py", Kind.PYTHON, "/srv/shop.py")
-        stacks = [
-            table.stack_id([table.intern(f) for f in path])
-            for path in ([start, loop], [start, loop, named])
-        ]
-        sample = StackSample(time.monotonic(), pid, pid, "app", "cpu-clock", 1, 0)
-        store.apply(SampleBatch(tuple(sample._replace(stack=s) for s in stacks * 50)))
-        assert collectors._nameless() == frozenset()
-        await collectors.ask_python(pid, InterpreterRequest.NAME)
-        assert collectors._nameless() == {pid}
-        await collectors.stop()
 
 
 @pytest.mark.parametrize("pid", [4194305, 999999999])
