@@ -20,7 +20,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import psutil
 
@@ -30,7 +30,7 @@ from kvtop.collectors.tools.run_queue import SchedLatency
 from kvtop.collectors.tools.syscalls import Syscalls
 from kvtop.config.settings import load
 from kvtop.events import Event, SampleBatch, WaitStats
-from kvtop.linux.subprocesses import raise_priority, usual_priority
+from kvtop.linux.scheduling import usual_priority, yielding_cpu
 from kvtop.session import make_session
 from kvtop.session.local import LocalSession
 from kvtop.tool_events import BlockRow, Tool, ToolReading
@@ -100,7 +100,8 @@ class Count:
 def running(*codes: str) -> Iterator[list[int]]:
     """Python programs that have said that they begin, by PID."""
     commands = [[sys.executable, "-c", code] for code in codes]
-    children = [subprocess.Popen(command, stdout=subprocess.PIPE) for command in commands]
+    options: dict[str, Any] = {"stdout": subprocess.PIPE, "preexec_fn": usual_priority}
+    children = [subprocess.Popen(command, **options) for command in commands]
     try:
         for child in children:
             assert child.stdout is not None
@@ -140,7 +141,6 @@ async def by_kvtop(way: str, seconds: float) -> Measured:
 
         session.emit = listen  # type: ignore[method-assign]
         began = time.monotonic()
-        raise_priority()  # as kvtop's command does
         try:
             await session.start()
             if way == "waits":
@@ -161,7 +161,6 @@ async def by_kvtop(way: str, seconds: float) -> Measured:
                 await asyncio.sleep(0.05)
         finally:
             await session.stop()
-            usual_priority()  # or perf would have kvtop's
         if count.rates:
             # The first are of seconds in which it began.
             shown = statistics.mean(count.rates[2:]) * (end - first)
@@ -235,7 +234,8 @@ def main() -> None:
         for way in options.ways:
             mine, plain = [], []
             for _ in range(options.rounds):
-                mine.append(asyncio.run(by_kvtop(way, options.seconds)))
+                with yielding_cpu():  # as kvtop's command does
+                    mine.append(asyncio.run(by_kvtop(way, options.seconds)))
                 plain.append(by_perf(way, options.seconds))
             shares = [statistics.mean(one.share for one in some) for some in (mine, plain)]
             firsts = [statistics.mean(one.first for one in some) for some in (mine, plain)]

@@ -276,6 +276,18 @@ class FunctionSource:
 
 
 @immutable
+class SourceExcerpt:
+    """The parts of a source file that sampled stacks refer to."""
+
+    time: float
+    file: str
+    lines: tuple[tuple[int, str], ...]
+    """The number and text of each line."""
+    first_lines: tuple[tuple[str, int], ...]
+    """The qualified name of each Python function, and the line where it starts."""
+
+
+@immutable
 class Target:
     """A process under study: its label is the node's name ("node0"), "client0" or "comm(pid)"."""
 
@@ -709,6 +721,7 @@ Event = (
     | CounterReading
     | FunctionPlace
     | FunctionSource
+    | SourceExcerpt
     | TargetsChanged
     | NodeStatus
     | ProcessUsage

@@ -33,6 +33,7 @@ from kvtop.events import (
     RequestTrace,
     Role,
     SampleBatch,
+    SourceExcerpt,
     SpiedBatch,
     StackSample,
     StressStats,
@@ -47,6 +48,7 @@ from kvtop.profile.frames import Frame, Kind
 from kvtop.profile.ring import END_OF_HOST_NAME, SampleRing
 from kvtop.profile.series import Series
 from kvtop.profile.stacks import StackTable
+from kvtop.state.sources import SourceIndex
 from kvtop.tool_events import ToolReading
 
 
@@ -123,8 +125,7 @@ class Store:
         self.own_over_time: deque[OwnUsage] = deque(maxlen=points)
         self.places: dict[tuple[str, str], FunctionPlace] = {}
         """Compiled functions by name and object."""
-        self.sources: dict[tuple[str, str], FunctionSource] = {}
-        """Recorded functions by name and file."""
+        self.sources = SourceIndex()
         self.targets: dict[str, Target] = {}
         self.all_targets: dict[tuple[str, int], Target] = {}
         """Also those that have ended, by label and PID."""
@@ -175,7 +176,9 @@ class Store:
             case FunctionPlace():
                 self._add_place(event)
             case FunctionSource():
-                self.sources[event.symbol, event.file] = event
+                self.sources.add_function(event)
+            case SourceExcerpt():
+                self.sources.add_excerpt(event)
             case Marker():
                 self._add_marker(event)
             case LogLine():

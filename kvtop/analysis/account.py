@@ -22,7 +22,6 @@ from kvtop.analysis.slices import Slice, seconds_of, thread_count, totals
 from kvtop.analysis.stack_summary import StackSummary, summarize
 from kvtop.analysis.task_waits import divide_loop
 from kvtop.analysis.wait_state import State, hidden_wait, state_of
-from kvtop.collectors.symbols.source_text import source_line
 from kvtop.events import TASKS, Doing, Role, WaitState
 from kvtop.immutable import immutable
 from kvtop.profile.frames import Frame, Kind
@@ -58,7 +57,7 @@ class Accountant:
     def __init__(self, store: Store) -> None:
         self._store = store
         self._table = store.table
-        self._version = self._table.generation, self._table.renamed
+        self._version = self._table.generation, self._table.renamed, store.sources.revision
         self._summaries: dict[int, StackSummary] = {}
 
     def account(
@@ -226,7 +225,7 @@ class Accountant:
     def summary(self, stack: int | None) -> StackSummary:
         if stack is None:
             return StackSummary()
-        version = self._table.generation, self._table.renamed
+        version = self._table.generation, self._table.renamed, self._store.sources.revision
         if version != self._version:
             self._version = version
             self._summaries.clear()
@@ -236,10 +235,7 @@ class Accountant:
 
     def _source_line(self, frame: Frame) -> str | None:
         """The line that a frame was in, as it was recorded; None where it cannot be read."""
-        source = self._store.sources.get((frame.symbol, frame.file))
-        if source is not None and 0 <= frame.line - source.first < len(source.lines):
-            return source.lines[frame.line - source.first]
-        return source_line(frame.file, frame.line)
+        return self._store.sources.line(frame.file, frame.line, frame.symbol)
 
     def _wait_stacks(
         self, chosen: Filter, known: Collection[tuple[int, int]], native: bool

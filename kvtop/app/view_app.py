@@ -87,7 +87,8 @@ class ViewApp(ScreenApp):
         for caller in function.callers:
             weight, symbol = amount(caller.weight, unit), caller.frame.symbol
             callers = "".join(f" ← {caller.symbol}" for caller in caller.callers)
-            lines.append(f"{weight:>16}  {symbol}  {place(caller.frame)}{callers}")
+            location = place(self.store.sources, caller.frame)
+            lines.append(f"{weight:>16}  {symbol}  {location}{callers}")
         self.push_screen(TextScreen("\n".join(lines), frame.symbol))
 
     @work(exclusive=True)

@@ -5,14 +5,18 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
+import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from types import FrameType
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from textual.app import App
+
+_MAX_SECONDS_TO_JOIN_THREADS = 4.0
 
 
 class Ending:
@@ -69,3 +73,28 @@ class Ending:
         self._act = lambda code: None
         if self._last_resort is not None:
             self._last_resort.cancel()
+
+
+def run_event_loop(main: Coroutine[None, None, int]) -> int:
+    """Run like `asyncio.run`, but exit the process if a thread is stuck when ``main`` is over.
+
+    A read of the target's memory can block for good, for example on a page of a dead FUSE mount.
+    """
+    exit_code = 1
+
+    def exit_now() -> None:
+        with suppress(OSError, ValueError):
+            sys.stdout.flush()
+        os._exit(exit_code)
+
+    watchdog = threading.Timer(_MAX_SECONDS_TO_JOIN_THREADS, exit_now)
+    watchdog.daemon = True
+    try:
+        with asyncio.Runner() as runner:
+            try:
+                exit_code = runner.run(main)
+            finally:
+                watchdog.start()
+    finally:
+        watchdog.cancel()
+    return exit_code

@@ -11,6 +11,7 @@ import shlex
 import shutil
 import sys
 from collections.abc import Iterable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from enum import Enum
 from errno import EACCES, EDQUOT, ELOOP, ENAMETOOLONG, ENOSPC, EROFS
 from typing import NoReturn
@@ -42,6 +43,7 @@ COMMANDS = {
 }
 """Verb -> module with ``add_arguments(parser)`` and ``run(arguments) -> exit code``, and with
 ``TAKES_COMMAND`` where the line may end in ``-- COMMAND``."""
+_PROFILING_COMMANDS = ("run", "watch")
 ABOUT = "Show why a program is slow: a live profile of any Linux process, by perf."
 _DESCRIPTION = """\
 {about}
@@ -168,7 +170,8 @@ def _main(argv: Sequence[str]) -> int:
     importlib.import_module("kvtop.config.layer_rules").user_rules(config.layers)
     if not config.headless:
         _check_terminal()
-    return int(importlib.import_module("kvtop.cli.start").run(config))
+    with _yielding_cpu():
+        return int(importlib.import_module("kvtop.cli.start").run(config))
 
 
 def _split(argv: Sequence[str]) -> tuple[Sequence[str], Sequence[str]]:
@@ -187,6 +190,18 @@ def _command(name: str, argv: Sequence[str]) -> int:
         if not hint and shutil.which(name):
             hint = f"; to start a program: kvtop -- {shlex.join((name, *argv))}"
         raise UsageError(f"there is no command {name!r}{hint or '; see kvtop --help.'}")
+    with _yielding_cpu() if name in _PROFILING_COMMANDS else nullcontext():
+        return _run_command(name, argv)
+
+
+def _yielding_cpu() -> AbstractContextManager[None]:
+    """Lower our priority before the slow imports, which would already delay the target."""
+    from kvtop.linux.scheduling import yielding_cpu  # --help must not wait for this import
+
+    return yielding_cpu()
+
+
+def _run_command(name: str, argv: Sequence[str]) -> int:
     module = importlib.import_module(COMMANDS[name][0])
     command: Sequence[str] | None = None
     if hasattr(module, "TAKES_COMMAND"):

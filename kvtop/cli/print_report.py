@@ -20,7 +20,6 @@ from kvtop.analysis.findings.judge import MAX_FINDINGS, Judge
 from kvtop.analysis.python_names import named_fold
 from kvtop.analysis.wait_state import State
 from kvtop.collectors.perf.native_lines import NativeLines
-from kvtop.collectors.symbols.source_text import line_of
 from kvtop.config.settings import Config
 from kvtop.events import EVENT_MODIFIERS, TASK_CLOCK, FlawKind, Health, is_cpu_time, pid_on_host
 from kvtop.formatting import clock, duration, plural
@@ -28,7 +27,6 @@ from kvtop.profile.hotspots import Hotspot, hotspots
 from kvtop.profile.labels import shorten
 from kvtop.profile.ring import Filter, GroupKey
 from kvtop.profile.scope import WHOLE_RUN, Scope
-from kvtop.profile.stacks import StackTable
 from kvtop.profile.text import safe_text
 from kvtop.session.base import Session
 from kvtop.store import Store
@@ -79,6 +77,7 @@ async def judge_with_lines(session: Session, scope: Scope) -> Judge:
     lines = _native_lines(session)
     Judge(session.store, lines.look_into, over=True).findings(scope)
     await lines.answered()
+    await session.collectors.wait_for_sources()
     return Judge(session.store, over=True)
 
 
@@ -255,9 +254,9 @@ def _profile(session: Session, window: float, judge: Judge) -> dict[str, Any]:
         "event": store.ring.event or (pipeline.event if pipeline else None),
         "events": _samples_by_event(store, window),
         "stream": dataclasses.asdict(pipeline) if pipeline else None,
-        "functions": [_hotspot(store.table, function, named_samples) for function in functions],
+        "functions": [_hotspot(store, function, named_samples) for function in functions],
         "spied_percent": 100 * named.spied,
-        "hot_symbols": [_hotspot(store.table, symbol, samples) for symbol in symbols],
+        "hot_symbols": [_hotspot(store, symbol, samples) for symbol in symbols],
     }
 
 
@@ -398,13 +397,13 @@ def _leading(by_self: list[Hotspot]) -> list[Hotspot]:
     return leading + [spot for spot in by_total if spot.frame_id not in frame_ids]
 
 
-def _hotspot(table: StackTable, spot: Hotspot, total: int) -> dict[str, Any]:
-    frame = table.shown(spot.frame)
+def _hotspot(store: Store, spot: Hotspot, total: int) -> dict[str, Any]:
+    frame = store.table.shown(spot.frame)
     return {
         "symbol": frame.symbol,
         "object": frame.object,
         "file": frame.file,
-        "line": line_of(frame),
+        "line": store.sources.line_number(frame),
         "kind": frame.kind.name.lower(),
         "samples": spot.self_weight,
         "self_percent": 100 * spot.self_weight / total,

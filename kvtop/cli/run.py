@@ -31,7 +31,7 @@ from kvtop.store import Store
 
 TAKES_COMMAND = True  # the command line may end in -- COMMAND
 _UNUSED_OPTIONS = (
-    "pick", "theme", "no_mouse", "readonly", "layers", "output", "batch", "once", "count",
+    "pick", "theme", "no_mouse", "layers", "output", "batch", "once", "count",
 )  # fmt: skip
 _DESCRIPTION = """\
 Run without a screen until --duration is over, the targets have ended, or SIGINT or SIGTERM comes;

@@ -17,9 +17,8 @@ from collections.abc import Callable, Coroutine
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from kvtop.cli.ending import Ending
+from kvtop.cli.ending import Ending, run_event_loop
 from kvtop.config.settings import Config
-from kvtop.linux.subprocesses import raise_priority, usual_priority
 from kvtop.profile.text import safe_text
 from kvtop.session import make_session, own_store
 from kvtop.session.base import Session, StartError
@@ -40,7 +39,7 @@ def run(config: Config, reports: Reports | None = None, reconnect: bool = False)
 
     Without a screen, broken connections to other machines are restored only with ``reconnect``.
     """
-    return asyncio.run(_run(config, reports, reconnect))
+    return run_event_loop(_run(config, reports, reconnect))
 
 
 async def show(session: Session, make_app: Callable[[Session], KvtopApp]) -> int:
@@ -70,7 +69,6 @@ async def _run(config: Config, reports: Reports | None, reconnect: bool) -> int:
     if reports is None and config.headless:
         reports = _reports
     session = _make_session(config, reconnect=reconnect or reports is None)
-    raise_priority()
     try:
         start = asyncio.create_task(session.start())
         ending.cancel_on_signal(start)
@@ -98,7 +96,6 @@ async def _run(config: Config, reports: Reports | None, reconnect: bool) -> int:
     finally:
         ending.ignore_signals()
         await session.stop()
-        usual_priority()
         for line in session.output:
             print(safe_text(line.expandtabs()), file=sys.stderr)
         if session.epilogue:

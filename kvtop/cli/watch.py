@@ -52,7 +52,7 @@ from kvtop.session.incidents import (
 
 TAKES_COMMAND = True  # the command line may end in -- COMMAND
 _UNUSED_OPTIONS = (
-    "pick", "theme", "no_mouse", "readonly", "layers", "output", "window", "refresh",
+    "pick", "theme", "no_mouse", "layers", "output", "window", "refresh",
     "batch", "json", "once", "count", "record",
 )  # fmt: skip
 DEFAULT_FREQUENCY = "19"

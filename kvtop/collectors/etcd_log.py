@@ -7,12 +7,14 @@ import os
 import time
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
-from os.path import samestat
+from io import FileIO
 from pathlib import Path
 from typing import BinaryIO
 
 from kvtop.etcd.traces import LoggedRequest, read_trace
 from kvtop.events import Emit, RequestTrace, Step, Target, TimedRequest
+from kvtop.linux import gateway
+from kvtop.linux.procfs import proc_link
 from kvtop.profile.text import safe_text
 from kvtop.tasks import in_step
 
@@ -71,16 +73,19 @@ def _open_log(pid: int, opened: Iterable[BinaryIO]) -> BinaryIO | None:
 
     None if there is none, or the process is no etcd.
     """
-    log = Path(f"/proc/{pid}/fd/2")
+    if Path(proc_link(f"{pid}/exe")).name != "etcd":
+        return None
+    if not proc_link(f"{pid}/fd/2").startswith("/"):  # a pipe or a socket
+        return None
     try:
-        if Path(f"/proc/{pid}/exe").readlink().name != "etcd" or not log.is_file():
-            return None
-        for file in opened:
-            if samestat(os.fstat(file.fileno()), log.stat()):
-                return file
-        file = log.open("rb", buffering=0)
+        # A copy would never grow, so a log on a network file system is not followed.
+        file = FileIO(gateway.open_proc_link(pid, "fd/2", max_bytes=-1))
     except OSError:
         return None
+    for other in opened:
+        if os.path.sameopenfile(file.fileno(), other.fileno()):
+            file.close()
+            return other
     file.seek(0, os.SEEK_END)
     return file
 

@@ -10,7 +10,6 @@ from collections.abc import Sequence
 
 from kvtop.analysis.findings.finding import named, percent
 from kvtop.analysis.program import ProgramFunction
-from kvtop.collectors.symbols.source_text import line_of
 from kvtop.compare.functions import Basis, FunctionChange, Normalizer, best_basis, function_changes
 from kvtop.compare.gate import MAX_NAMELESS_SHARE, Gate, GateCondition, Verdict
 from kvtop.compare.model import (
@@ -183,7 +182,7 @@ class Comparison:
     def _function_text(self, function: FunctionChange) -> str:
         total, frame = function.total, function.frame
         place = self.pair.after[0].places.get((frame.symbol, frame.object), frame)
-        line = place.line or line_of(frame)
+        line = place.line or frame.line
         name = named(ProgramFunction(frame, place.file, line, 0.0, 0.0, 0, 0))
         shares = f"{percent(total.after_share)} of {self._whole}, {percent(total.before_share)}"
         p_text = "p < 0.001" if (total.p or 0.0) < 0.001 else f"p = {total.p:.1g}"

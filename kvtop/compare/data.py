@@ -9,7 +9,6 @@ from math import isfinite
 from typing import Any
 
 from kvtop import __version__
-from kvtop.collectors.symbols.source_text import line_of
 from kvtop.compare.comparison import Comparison
 from kvtop.compare.functions import Figure
 from kvtop.compare.gate import Verdict
@@ -76,7 +75,7 @@ def _figure(figure: Figure, alpha: float) -> dict[str, Any]:
 
 
 def _frame(frame: Frame) -> dict[str, Any]:
-    return {**asdict(frame), "kind": frame.kind.name.lower(), "line": line_of(frame)}
+    return {**asdict(frame), "kind": frame.kind.name.lower()}
 
 
 def _verdict(verdict: Verdict) -> dict[str, Any]:

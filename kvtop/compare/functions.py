@@ -88,7 +88,8 @@ def function_changes(normalizer: Normalizer) -> list[FunctionChange]:
     changes = []
     for frame_id in own:
         frame = pair.table.frame(frame_id)
-        with_line = replace(frame, line=pair.lines.get(frame, 0))
+        line = pair.lines.get(frame, 0) or pair.after[0].sources.line_number(frame)
+        with_line = replace(frame, line=line)
         changes.append(FunctionChange(frame_id, with_line, own[frame_id], total[frame_id]))
     changes.sort(
         key=lambda c: (-abs(c.own.delta), -abs(c.total.delta), c.frame.symbol, c.frame.object)

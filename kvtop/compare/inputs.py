@@ -197,7 +197,7 @@ def _read_store(name: str, profile: Profile, store: Store, choice: Choice) -> Ru
         notes.append(f"{left_out} of {len(times) - 1} blocks have gaps in their samples")
     whole = figures.whole(begin + choice.skip, last)
     run = Run(Path(name).name, whole, blocks, sampled, notes=notes)
-    run.waiting, run.places = figures.waiting, store.places
+    run.waiting, run.places, run.sources = figures.waiting, store.places, store.sources
     return run
 
 

@@ -19,6 +19,7 @@ from kvtop.immutable import immutable
 from kvtop.profile.frames import Frame
 from kvtop.profile.stacks import StackTable, add_up, remap
 from kvtop.profile.text import safe_text
+from kvtop.state.sources import SourceIndex
 
 OPS, SECONDS = "ops", "seconds"
 CPU = TASK_CLOCK
@@ -77,6 +78,7 @@ class Run:
     """State of threads -> the function that is in it most."""
     places: Mapping[tuple[str, str], FunctionPlace] = field(default_factory=dict)
     """(name, object) of a compiled function -> its source line."""
+    sources: SourceIndex = field(default_factory=SourceIndex)
     hidden_python: set[str] = field(default_factory=set)
     """Python's functions that are missing because the interpreter's are compared."""
 

@@ -8,7 +8,6 @@ from collections.abc import Iterator, Sequence
 from itertools import chain
 from math import isinf
 
-from kvtop.collectors.symbols.source_text import line_of
 from kvtop.compare.comparison import Comparison
 from kvtop.compare.functions import MIN_SAMPLES_TO_COMPARE, Basis, Figure, FunctionChange
 from kvtop.compare.gate import Verdict
@@ -103,8 +102,8 @@ def method_text(comparison: Comparison) -> str:
 def function_name(function: FunctionChange, limit: int = 120) -> str:
     frame = function.frame
     where = safe_text(frame.object.rsplit("/", 1)[-1], 24).strip("[]")
-    if line := line_of(frame):
-        where += f":{line}"
+    if frame.line:
+        where += f":{frame.line}"
     if not where or where == frame.symbol.strip("[]"):
         return safe_text(frame.symbol, limit)
     return f"{safe_text(frame.symbol, limit - len(where) - 4)}  [{where}]"

@@ -101,6 +101,8 @@ GROUPS: dict[str, tuple[Option, ...]] = {
         Option("python_frames", value.choice("auto", "jit", "off"), "MODE",
             "auto, jit or off: run the cluster under -X perf_jit (auto)",
             choices=("auto", "jit", "off")),
+        Option("readonly", value.switch, "",
+            "never signal or pause a target: no Java thread dumps, no fault keys"),
         Option("window", value.number(1, 600), "SECONDS", "length of the profile window (30)"),
         Option("layers", Path, "FILE", "layer rules for your code (~/.config/kvtop/layers.toml)"),
         Option("output", Path, "DIR", "existing directory for saved files (the current one)"),
@@ -110,7 +112,6 @@ GROUPS: dict[str, tuple[Option, ...]] = {
         Option("theme", value.choice(*THEMES), "NAME",
             "colours: dark, light, ansi, mono, nord ... (auto)", choices=tuple(THEMES)),
         Option("no_mouse", value.switch, "", "let the terminal select text with the mouse"),
-        Option("readonly", value.switch, "", "disable the keys that kill, pause and restart"),
         Option("duration", value.number(0.1, 1e7), "SECONDS", "quit after this time"),
     ),
     "output": (

@@ -140,6 +140,7 @@ class _RecordedNames(ObjectSymbols):
     def __init__(self, perf_data: str) -> None:
         super().__init__(_SECONDS_TO_FETCH_DEBUG_FILE)
         self._perf_data = perf_data
+        self._is_ours = Path(perf_data).stat().st_uid == os.geteuid()
         self._recorded_at = 0.0
         self._in_memory = False
         """Whether this perf script printed addresses in memory, not offsets in the file."""
@@ -151,6 +152,10 @@ class _RecordedNames(ObjectSymbols):
         if facts.get("hostname") == os.uname().nodename:
             self._recorded_at = _parse_captured_on(facts.get("captured on", ""))
 
+    def reader_pid(self, pid: int) -> int:
+        """Return our own PID for our own recording, else 0, which has no special permissions."""
+        return os.getpid() if self._is_ours else 0
+
     def name(self, pid: int, path: str, address: int) -> str | None:
         """Look a name up by the path alone: the process is over."""
         try:
@@ -160,7 +165,7 @@ class _RecordedNames(ObjectSymbols):
             return None
         if self._in_memory:
             address = self._offset(pid, path, address)
-        return super().name(0, path, address)
+        return super().name(self.reader_pid(pid), path, address)
 
     def _offset(self, pid: int, path: str, address: int) -> int:
         """Turn an address into an offset in the file; without a mapping there it is returned."""

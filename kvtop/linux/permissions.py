@@ -22,7 +22,7 @@ from kvtop.linux.procfs import proc_text
 WANTED_BUFFER = 4 << 20
 _DEFAULT_BUFFER = 512 << 10
 _RIGHTS_TO_PROFILE = frozenset({"PERFMON", "SYS_ADMIN"})
-_CAPABILITIES = {"PERFMON": 38, "SYS_ADMIN": 21, "SYS_PTRACE": 19, "IPC_LOCK": 14}
+_CAPABILITIES = {"PERFMON": 38, "SYS_ADMIN": 21, "SYS_PTRACE": 19, "IPC_LOCK": 14, "SYS_NICE": 23}
 _PERF_EVENT_OPEN = {"x86_64": 298, "aarch64": 241}.get(platform.machine())
 _OWN_CLOCK = struct.pack("=IIQQQQQ", 1, 112, 1, 0, 0, 0, 1 | 1 << 5 | 1 << 6).ljust(112, b"\0")
 """struct perf_event_attr of task-clock:u; its last bits: disabled, no kernel, no hypervisor."""

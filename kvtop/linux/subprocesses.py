@@ -6,48 +6,67 @@ Callers give pipes as file descriptors of their own; stderr is drained and its e
 from __future__ import annotations
 
 import asyncio
+import errno
 import fcntl
 import logging
 import os
+import resource
 import shlex
+import shutil
 import signal
-from collections.abc import Sequence
+import subprocess
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from io import FileIO
-from pathlib import Path
 from typing import Self
 
+from kvtop.immutable import immutable
+from kvtop.linux import scheduling
+from kvtop.linux.confined import MAX_ADDRESS_SPACE_BYTES
+from kvtop.linux.credentials import Credentials, drop_privileges
 from kvtop.workload.process import die_with_parent
 
 _log = logging.getLogger("kvtop.children")
-_USUAL_NICE = os.getpriority(os.PRIO_PROCESS, 0)
 
 
-def raise_priority() -> None:
-    """Let kvtop and what it starts have the CPU when all are busy, where the user may (root).
+@immutable
+class Confinement:
+    """How to run a program that parses what a target controls."""
 
-    -10 gives ten times the CPU share of a usual program; kvtop and its perfs mostly sleep.
-    """
-    with suppress(PermissionError):
-        os.setpriority(os.PRIO_PROCESS, 0, min(-10, _USUAL_NICE))
+    credentials: Credentials
+    descriptors: tuple[int, ...] = ()
+    """Open files that the program inherits."""
+    prepare: Callable[[], None] | None = None
+    """Called in the child while it still has our privileges."""
+    executable: str = ""
+    """The program to run, if it is not the first argument."""
 
 
-def usual_priority() -> None:
-    """Undo `raise_priority` in a child, such as a program to profile (``preexec_fn``)."""
-    os.setpriority(os.PRIO_PROCESS, 0, _USUAL_NICE)
-
-
-def _prepare_child(parent: int, graceful: bool) -> None:
+def _prepare_child(parent: int, graceful: bool, confinement: Confinement | None) -> None:
     """For ``preexec_fn`` of a child in a session of its own."""
     if graceful:
         signal.signal(signal.SIGPIPE, signal.SIG_IGN)
+    if confinement is not None:
+        _confine(confinement)
+    # Last, because changing the user cancels it.
     die_with_parent(parent, signal.SIGINT if graceful else signal.SIGKILL)
-    nice = os.getpriority(os.PRIO_PROCESS, 0)
-    if nice < _USUAL_NICE:
-        # A process's nice value counts only within its session, which has one too (sched(7)).
-        with suppress(OSError):
-            Path("/proc/self/autogroup").write_text(str(nice))
+
+
+def _confine(confinement: Confinement) -> None:
+    if confinement.prepare is not None:
+        confinement.prepare()
+    with suppress(ValueError):  # The limit is lower already.
+        resource.setrlimit(resource.RLIMIT_AS, (MAX_ADDRESS_SPACE_BYTES, MAX_ADDRESS_SPACE_BYTES))
+    os.chdir("/")
+    drop_privileges(confinement.credentials)
+
+
+def _find_program(name: str) -> str:
+    path = name if "/" in name else shutil.which(name)
+    if path is None:
+        raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), name)
+    return path
 
 
 class Child:
@@ -71,26 +90,33 @@ class Child:
         stdin: int = asyncio.subprocess.DEVNULL,
         stdout: int = asyncio.subprocess.DEVNULL,
         graceful: bool = False,
-        user: tuple[int, int] | None = None,
+        confinement: Confinement | None = None,
     ) -> Self:
-        """Start ``args`` without a shell, messages in English. Raises OSError if that fails.
+        """Start ``args`` without a shell, with messages in English. Raises OSError if that fails.
 
-        ``user`` is the UID and GID to run as, if not our own. A ``graceful`` program tidies up on
-        SIGINT: it gets SIGINT when it is stopped or its parent dies, others get TERM or KILL.
+        A ``graceful`` program cleans up on SIGINT: it gets SIGINT when it is stopped or its parent
+        dies, while others get SIGTERM or SIGKILL. With ``confinement`` the program runs under
+        other credentials and sees none of our environment.
         """
-        uid, gid = user or (None, None)
-        process = await asyncio.create_subprocess_exec(
-            *args,
-            user=uid,
-            group=gid,
-            extra_groups=None if user is None else (),
-            stdin=stdin,
-            stdout=stdout,
-            stderr=asyncio.subprocess.PIPE,
-            start_new_session=True,
-            preexec_fn=partial(_prepare_child, os.getpid(), graceful),
-            env={**os.environ, "LC_ALL": "C"},
-        )
+        executable, environment = None, {**os.environ, "LC_ALL": "C"}
+        if confinement is not None:
+            executable = confinement.executable or _find_program(args[0])
+            environment = {"LC_ALL": "C"}
+        try:
+            process = await asyncio.create_subprocess_exec(
+                *args,
+                executable=executable,
+                stdin=stdin,
+                stdout=stdout,
+                stderr=asyncio.subprocess.PIPE,
+                pass_fds=() if confinement is None else confinement.descriptors,
+                start_new_session=True,
+                preexec_fn=partial(_prepare_child, os.getpid(), graceful, confinement),
+                env=environment,
+            )
+        except subprocess.SubprocessError as error:
+            raise OSError(errno.EPERM, "its privileges could not be dropped") from error
+        scheduling.add_helper(process.pid)
         _log.info("PID %d started: %s", process.pid, shlex.join(args))
         return cls(args, process, graceful)
 
@@ -126,6 +152,7 @@ class Child:
                 self.send(signal.SIGKILL)
                 await self._process.wait()
             self._drain.cancel()
+            scheduling.remove_helper(self.pid)
             if not self._logged:
                 self._logged = True
                 last = self.stderr.strip().rpartition("\n")[2]
@@ -151,13 +178,13 @@ class Child:
 
 
 async def output_of(
-    args: Sequence[str], within: float = 5.0, user: tuple[int, int] | None = None
+    args: Sequence[str], within: float = 5.0, confinement: Confinement | None = None
 ) -> tuple[int, str, str]:
     """Exit status, stdout and stderr of a short command; TimeoutError after ``within`` seconds."""
     reader, writer = os.pipe()
     with FileIO(reader):
         with FileIO(writer, "w"):
-            child = await Child.spawn(args, stdout=writer, user=user)
+            child = await Child.spawn(args, stdout=writer, confinement=confinement)
         async with child, asyncio.timeout(within):
             output = await read_to_end(reader)
             return await child.wait(), output.decode(errors="replace"), child.stderr

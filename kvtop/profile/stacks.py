@@ -23,6 +23,9 @@ from kvtop.profile.frames import Frame, Kind, make_frame
 
 _MIN_NEW_TO_COMPACT = 4096
 MAX_BYTES_OF_STACKS = 1 << 29
+MAX_LIVE_FRAMES = 250_000
+"""About 100 MB. A hostile program can invent any number of function names."""
+OVERFLOW_FRAME = Frame("[too many functions]", "kvtop", Kind.UNKNOWN)
 FRAME_CODE: Final = "I"  # type code of a packed frame id: 4 bytes
 
 
@@ -38,10 +41,12 @@ def unpack(packed: bytes) -> tuple[int, ...]:
 class StackTable:
     """Frames by id and stacks (tuples of frame ids, ROOT first) by id.
 
-    MemoryError where the stacks take more than ``max_bytes``.
+    MemoryError where the stacks take more than ``max_bytes``. Frames beyond ``max_frames`` all
+    become `OVERFLOW_FRAME`.
     """
 
-    def __init__(self, max_bytes: float = inf) -> None:
+    def __init__(self, max_bytes: float = inf, max_frames: float = inf) -> None:
+        self._max_frames = max_frames
         self._bytes_left = max_bytes
         self.generation = 0
         """Counts compactions: ids that were cached in an earlier one must be dropped."""
@@ -87,6 +92,9 @@ class StackTable:
 
     def intern(self, frame: Frame) -> int:
         frame_id = self._frame_ids.get(frame)
+        if frame_id is None and len(self._frames) >= self._max_frames:
+            frame = OVERFLOW_FRAME
+            frame_id = self._frame_ids.get(frame)
         if frame_id is None:
             frame_id = self._next_frame
             self._next_frame += 1

@@ -29,6 +29,7 @@ from kvtop.events import (
     NodeStatus,
     PipelineStats,
     SampleBatch,
+    SourceExcerpt,
     SpiedBatch,
     StackSample,
     Target,
@@ -44,7 +45,7 @@ _MAX_EVENTS = 60_000
 """600 s of a hundred a second."""
 _EVENTS_IN_A_PIECE = 250
 """To pack them takes some milliseconds."""
-_EVENTS_IN_STORE = Batch | LogLine | Marker
+_EVENTS_IN_STORE = Batch | LogLine | Marker | SourceExcerpt
 _Rings = list[tuple[type[Batch], SampleRing]]
 
 

@@ -11,7 +11,7 @@ from kvtop.recording.codec import DecodeError, Decoder
 from kvtop.store import RunInfo
 
 MAGIC = "kvtop-recording"
-VERSION = (1, 0)
+VERSION = (1, 1)
 """A reader refuses a higher first number, and skips what a higher second one has brought."""
 
 

@@ -15,6 +15,7 @@ from kvtop.events import (
     FunctionPlace,
     FunctionSource,
     NodeStatus,
+    SourceExcerpt,
     TargetsChanged,
 )
 from kvtop.recording.reader import Recording, times_of
@@ -32,7 +33,7 @@ class Player:
         self._events: list[Event] = []
         newest = -inf
         for event in recording.events():
-            if isinstance(event, Batch | FunctionPlace | FunctionSource):
+            if isinstance(event, Batch | FunctionPlace | FunctionSource | SourceExcerpt):
                 # Where functions are is true at any moment.
                 whole.apply(event)
                 continue

@@ -23,7 +23,8 @@ from kvtop.collectors.task_stacks import TaskListError
 from kvtop.config.settings import Config, NoTargetError, UsageError
 from kvtop.events import Batch, Event, Flaw, FlawKind, PipelineStats, TargetsChanged
 from kvtop.linux.procfs import read_stat
-from kvtop.linux.subprocesses import raise_priority, wait_readable
+from kvtop.linux.scheduling import yielding_cpu
+from kvtop.linux.subprocesses import wait_readable
 from kvtop.profile.frames import Frame
 from kvtop.recording.codec import DecodeError, Decoder, pack
 from kvtop.recording.samples import SampleEncoder
@@ -42,7 +43,7 @@ _SCREEN_CHECKS = ("terminal", "python")
 OPTIONS_OF_HOST = (
     *("attach", "attach_name", "cgroup", "container", "unit", "all"),
     *("frequency", "event", "period", "delay", "call_graph", "python_frames", "refresh"),
-    "cluster",
+    *("cluster", "readonly"),
 )
 
 
@@ -67,6 +68,7 @@ class SendingSession(LocalSession):
         self._dropped = 0
 
     def emit(self, event: Event) -> None:
+        self.collectors.note_source_locations(event)
         if isinstance(event, Batch):
             self._emit_samples(event)
             return
@@ -231,5 +233,5 @@ def main() -> None:
     os.dup2(2, 1)
     # perf and its children are looked for where an administrator's shell looks, too.
     os.environ["PATH"] = f"{os.environ.get('PATH', '/usr/bin:/bin')}:/usr/local/bin:/usr/sbin:/sbin"
-    raise_priority()
-    asyncio.run(Agent(0, sink).run())
+    with yielding_cpu():
+        asyncio.run(Agent(0, sink).run())

@@ -17,7 +17,18 @@ from pathlib import Path
 from kvtop.config.values import Address
 from kvtop.profile.text import safe_text
 
-_PACKAGES = "collectors", "config", "etcd", "linux", "profile", "recording", "remote", "session"
+_PACKAGES = (
+    "collectors",
+    "config",
+    "etcd",
+    "linux",
+    "profile",
+    "recording",
+    "remote",
+    "session",
+    "state",
+    "symbols",
+)
 MODULES = (
     "*.py",
     "analysis/__init__.py",
@@ -33,7 +44,7 @@ import os, sys
 data = sys.stdin.buffer.read({size})
 file = os.memfd_create("kvtop", os.MFD_CLOEXEC)
 os.write(file, data)
-sys.path.insert(0, "/proc/self/fd/%d" % file)
+sys.path.insert(0, "/proc/%d/fd/%d" % (os.getpid(), file))
 from kvtop.remote.agent import main
 main()
 """

@@ -49,6 +49,9 @@ class Collectors:
     async def finish(self, within: float) -> None:
         """Stop sampling and counting; return when the last figures have come."""
 
+    async def wait_for_sources(self) -> None:
+        """Wait, for a few seconds at most, until the source of all sampled frames has been read."""
+
     def spare(self) -> None:
         """Save CPU and memory in runs of days: hold no raw samples, and let py-spy look seldom."""
 

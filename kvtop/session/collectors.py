@@ -21,8 +21,10 @@ from kvtop.collectors.perf.record import PerfRecord
 from kvtop.collectors.perf.stat import PerfStat
 from kvtop.collectors.perf.stream import write_script_text
 from kvtop.collectors.perf_errors import PerfFacts
+from kvtop.collectors.source_code import SourceCollector
 from kvtop.config.settings import Config
 from kvtop.events import (
+    Batch,
     CollectorStatus,
     Emit,
     Event,
@@ -32,6 +34,7 @@ from kvtop.events import (
     Target,
     WaitBatch,
 )
+from kvtop.linux import gateway
 from kvtop.profile.frames import Frame, Kind
 from kvtop.profile.ring import Filter
 from kvtop.session.base import Collectors
@@ -81,6 +84,7 @@ class LocalCollectors(Collectors):
         self._activity = ActivityCollector(started=self._count_started, own_cost=own_cost)
         self._etcd_logs = EtcdLogs()
         self._spans: SpanListener | None = None
+        self._sources = SourceCollector(store.table, store.sources)
         # Python
         self._spy: PySpy | None = None
         self._lines: PythonLines | None = None
@@ -136,6 +140,7 @@ class LocalCollectors(Collectors):
     def launch_processes(self) -> None:
         self.launch(self._activity)
         self.launch(self._etcd_logs)
+        self.launch(self._sources)
         if self._config.otlp is not None:
             from kvtop.collectors.otlp import SpanListener
 
@@ -144,16 +149,16 @@ class LocalCollectors(Collectors):
 
     def launch_py_spy(self) -> None:
         """Look into Python, JVMs and Node.js for the functions that perf has no names for."""
-        from kvtop.collectors.java import JavaStacks
-        from kvtop.collectors.node import NodeStacks
         from kvtop.collectors.python.collector import PySpy
+        from kvtop.collectors.runtimes.java import JavaStacks
+        from kvtop.collectors.runtimes.nodejs import NodeStacks
         from kvtop.collectors.task_stacks import TaskStacks
 
         targets = tuple(self._store.targets.values())
         self._spy = PySpy(self._store.table, targets, self._nameless)
         self.launch(self._spy)
-        for kind in (JavaStacks, NodeStacks):
-            self.launch(kind(self._store.table, lambda: self._pids))
+        self.launch(JavaStacks(self._store.table, lambda: self._pids, self._config.readonly))
+        self.launch(NodeStacks(self._store.table, lambda: self._pids))
         if not self._store.info.has_cluster:
             self.launch(TaskStacks(self._store.table, lambda: processes_with_loop(self._store)))
 
@@ -181,17 +186,34 @@ class LocalCollectors(Collectors):
         if self._lines is not None:
             await self._lines.stop()
         await cancel(*tasks)
+        gateway.stop_worker()
 
     def child_pids(self) -> tuple[int, ...]:
         sources = (self.record, self._stat, self.waits, self._bursts, self._tool)
         running = (*sources, self._spy, self._lines)
-        return tuple(pid for c in running if c is not None for pid in c.child_pids)
+        pids = tuple(pid for c in running if c is not None for pid in c.child_pids)
+        return pids + gateway.worker_pids()
 
     def _spy_cpu(self) -> float:
         return sum(spy.cpu for spy in (self._spy, self._lines) if spy is not None)
 
     def _count_started(self, pid: int, processes: bool) -> int | None:
         return None if self.record is None else self.record.started(pid, processes)
+
+    # Source code
+
+    def note_source_locations(self, event: Event) -> None:
+        """Have the source read that an event refers to."""
+        if isinstance(event, Batch):
+            self._sources.note_samples(event.samples)
+        elif isinstance(event, FunctionPlace):
+            code = self.code_place(Frame(event.within or event.symbol, event.object, Kind.NATIVE))
+            if code is not None:
+                frame = Frame(event.symbol, event.object, Kind.NATIVE, event.file, event.line)
+                self._sources.note_frame(code.pid, frame)
+
+    async def wait_for_sources(self) -> None:
+        await self._sources.wait_until_idle(gateway.TIMEOUT_SECONDS)
 
     # Steering
 
@@ -327,12 +349,12 @@ class LocalCollectors(Collectors):
 
         if frame.kind is Kind.PYTHON:
             if self._config.python_frames == "off":
-                return await function_source(frame, OFF)
+                return await function_source(frame, span.pids, OFF)
             if self._lines is None:
                 self._lines = PythonLines(self._spy)
             return await self._lines.listing(frame, span)
         if frame.file:
-            return await function_source(frame, "Samples by line are not known of it.")
+            return await function_source(frame, span.pids, "Samples per line are not available.")
         if self.record is None:
             raise AnnotateError("perf does not run.")
         return await self.record.annotate(frame, span)
@@ -364,7 +386,7 @@ def pids_of(
     store: Store, frame: Frame, start: float, end: float, label: str | None
 ) -> frozenset[int] | None:
     """The processes in which a function's lines are looked up; None for all."""
-    if frame.kind is Kind.PYTHON:
+    if frame.kind is Kind.PYTHON or frame.file:
         from kvtop.profile.hotspots import processes_of
 
         return processes_of((store.ring, store.spied), frame, start, end, label)

@@ -19,7 +19,7 @@ from kvtop.formatting import plural
 from kvtop.linux.permissions import may_sample_machine
 from kvtop.linux.procfs import EVERY_PID, all_pids, arguments, read_stat
 from kvtop.profile.ring import SampleRing
-from kvtop.profile.stacks import StackTable
+from kvtop.profile.stacks import MAX_BYTES_OF_STACKS, MAX_LIVE_FRAMES, StackTable
 from kvtop.profile.text import safe_text
 from kvtop.session.base import Session
 from kvtop.session.collectors import LocalCollectors
@@ -45,7 +45,7 @@ class LocalSession(Session):
 
     def __init__(self, config: Config) -> None:
         super().__init__(config)
-        self._ring = SampleRing(StackTable())
+        self._ring = SampleRing(StackTable(MAX_BYTES_OF_STACKS, MAX_LIVE_FRAMES))
         self._owned: ClusterRun | Command | None = None
         """The command or cluster that kvtop started, and has to end."""
 
@@ -62,6 +62,7 @@ class LocalSession(Session):
     def emit(self, event: Event) -> None:
         if isinstance(event, TargetsChanged):
             self._retarget(event.targets)
+        self.collectors.note_source_locations(event)
         super().emit(event)
 
     def _retarget(self, targets: tuple[Target, ...]) -> None:

@@ -18,7 +18,6 @@ from contextlib import suppress
 from pathlib import Path
 
 from kvtop import __version__
-from kvtop.collectors.symbols.source_text import SourceError, python_function, read_source
 from kvtop.config.settings import Config, UsageError
 from kvtop.events import CollectorStatus, Event, FunctionSource, Health, LogLine
 from kvtop.immutable import immutable
@@ -88,7 +87,7 @@ class Recorder:
         self._stop.clear()
         past = self._history.events(self._store, past_seconds) if past_seconds else iter(())
         # The stacks of events that wait live on in the store's rings.
-        waiting: list[Event] = []
+        waiting: list[Event] = list(self._store.sources.excerpts(self._store.newest))
         self._take_event = waiting.append
         self._task = asyncio.create_task(self._record(writer, past, waiting))
 
@@ -109,6 +108,7 @@ class Recorder:
         writer = RecordingWriter(path, run_facts(self._store, self._config), self._store.table)
         try:
             await _write(writer, self._history.events(self._store, past_seconds))
+            await _write(writer, self._store.sources.excerpts(self._store.newest))
             for source in sources_of(self._store):
                 writer.write(source)
             await asyncio.to_thread(writer.close, time.monotonic())
@@ -161,7 +161,7 @@ async def _write(writer: RecordingWriter, past: Iterator[Event]) -> None:
 
 
 def sources_of(store: Store) -> Iterator[FunctionSource]:
-    """Read the source of the busiest functions, which may be different where it is replayed."""
+    """Yield the source of the busiest functions, so that a replay can show it."""
     # Not at the top: on other hosts, which have this module, there is no kvtop.analysis.
     from kvtop.analysis.program import OwnStacks
     from kvtop.analysis.python_names import named_fold
@@ -169,17 +169,19 @@ def sources_of(store: Store) -> Iterator[FunctionSource]:
     functions = OwnStacks(store.table).functions(named_fold(store.ring, store.spied).counts)
     for function in sorted(functions, key=lambda function: -function.total)[:_MAX_SOURCES]:
         file, _, line = store.source_of(function.frame).rpartition(":")
-        try:
-            if function.frame.kind is Kind.PYTHON:
-                file = function.file
-                lines, first, last = python_function(file, function.frame.symbol)
-            else:
-                lines, first = read_source(file), int(line or 0)
-                last = first + _LINES_OF_COMPILED_FUNCTION
-        except (SourceError, ValueError):
+        is_python = function.frame.kind is Kind.PYTHON
+        if is_python:
+            file = function.file
+        source = store.sources.file(file)
+        if source is None:
             continue
+        if is_python:
+            first, last = source.python_function(function.frame.symbol)
+        else:
+            first = int(line or 0)
+            last = first + _LINES_OF_COMPILED_FUNCTION
         if first:
-            text = lines[first - 1 : min(last, first + _MAX_LINES)]
+            text = source.lines[first - 1 : min(last, first + _MAX_LINES)]
             yield FunctionSource(time.monotonic(), function.frame.symbol, file, first, text)
 
 

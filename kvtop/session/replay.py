@@ -116,7 +116,7 @@ class ReplayCollectors(Collectors):
         """Put the recorded source together with the lines in py-spy's stacks."""
         store = self._player.store
         file = frame.file or store.source_of(frame).rpartition(":")[0]
-        source = store.sources.get((frame.symbol, file))
+        source = store.sources.functions.get((frame.symbol, file))
         own, totals, total = Counter[int](), Counter[int](), 0
         chosen = Filter(start, end, None if label is None else frozenset((label,)))
         for stack, count in store.spied.fold(chosen).items():

@@ -39,7 +39,7 @@ from kvtop.events import (
     TargetsChanged,
 )
 from kvtop.immutable import immutable
-from kvtop.linux.subprocesses import usual_priority
+from kvtop.linux.scheduling import usual_priority
 from kvtop.profile.text import safe_text
 from kvtop.workload.process import module_command, signal_name
 from kvtop.workload.supervisor import protocol

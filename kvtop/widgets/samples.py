@@ -8,11 +8,11 @@ from functools import cache
 from typing import NamedTuple
 
 from kvtop.analysis.python_names import Named, named_fold
-from kvtop.collectors.symbols.source_text import line_of
 from kvtop.profile.frames import Frame, Kind
 from kvtop.profile.labels import object_name
 from kvtop.profile.owners import Owner, owner
 from kvtop.profile.stacks import StackTable
+from kvtop.state.sources import SourceIndex
 from kvtop.widgets.viewer import Viewer
 
 
@@ -91,10 +91,10 @@ def _callers(table: StackTable, paths: Mapping[tuple[int, ...], int]) -> list[Ca
     return sorted(callers, key=lambda caller: -caller.weight)
 
 
-def place(frame: Frame, full: bool = False) -> str:
+def place(sources: SourceIndex, frame: Frame, full: bool = False) -> str:
     """Where a frame's code is: ``file:line``, or the object where no source is known."""
     name = frame.file if full and frame.file else object_name(frame.object)
     if frame.file and not full and frame.kind is Kind.NATIVE:  # Its object is the whole program.
         name = frame.file.rpartition("/")[2]
-    line = line_of(frame) if frame.file else 0
+    line = sources.line_number(frame) if frame.file else 0
     return f"{name}:{line}" if line else name

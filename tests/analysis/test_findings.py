@@ -34,6 +34,7 @@ from kvtop.events import (
     ProcessUsage,
     Role,
     SampleBatch,
+    SourceExcerpt,
     SpiedBatch,
     StackSample,
     Target,
@@ -1394,21 +1395,23 @@ def test_how_long_requests_take_stays_in_the_sentence_while_few_waits_are_seen()
         assert "; slow requests take about 500ms" in judge.findings(Scope(seconds)).found[0].text
 
 
-def test_a_program_that_sleeps_is_told_where(tmp_path: Path) -> None:
-    source = tmp_path / "mail.py"
-    source.write_text("time.sleep(60)\n")
-    poll = Frame("poll", "mail.py", Kind.PYTHON, str(source), 1)
+def test_a_program_that_sleeps_is_told_where() -> None:
+    poll = Frame("poll", "mail.py", Kind.PYTHON, "/srv/mail.py", 1)
+    source = SourceExcerpt(1.0, poll.file, ((1, "time.sleep(60)"),), ())
     run = Run().did(ASLEEP).sampled(900, poll, wall=True)
+    run.store.apply(source)
     assert (
         run.findings.neutral.startswith("poll (mail.py:1) sleeps 100 % of the time")
         and not run.findings.found
     )
     run = Run().did(ASLEEP, ran=0.2).sampled(900, poll, wall=True).sampled(90, own("mix", 6))
+    run.store.apply(source)
     assert run.findings.neutral.endswith(
         "80 % of the time; mix (shop.py:6) takes 100 % of the CPU time"
     )
     # It is no pause between two rounds if a server's library calls it.
     run = Run().did(ASLEEP, queue_looks=1).sampled(900, POST, poll, wall=True)
+    run.store.apply(source)
     assert run.findings.neutral.startswith("poll (mail.py:1) sleeps 100 % of the time")
 
 

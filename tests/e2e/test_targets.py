@@ -62,12 +62,15 @@ def test_the_last_words_of_a_command_are_on_the_first_screen_and_in_the_terminal
 
 def test_a_command_does_not_inherit_the_priority_of_kvtop(tmp_path: Path) -> None:
     log = tmp_path / "log"
-    told = "import os; print(os.getpriority(0, 0), os.getpriority(0, os.getppid()))"
+    code = """if True:
+        import os
+        for pid in 0, os.getppid():
+            print(os.getpriority(os.PRIO_PROCESS, pid), os.sched_getscheduler(pid))"""
     command = [*KVTOP, "--once", "--duration", "0.2", "--command-log", str(log)]
-    subprocess.run([*command, "--", sys.executable, "-c", told], stdout=subprocess.PIPE, timeout=60)
-    its, kvtops = map(int, log.read_text().split())
-    assert its == os.getpriority(os.PRIO_PROCESS, 0)
-    assert os.geteuid() or kvtops < its
+    subprocess.run([*command, "--", sys.executable, "-c", code], stdout=subprocess.PIPE, timeout=60)
+    nice, policy, _, kvtop_policy = map(int, log.read_text().split())
+    assert (nice, policy) == (os.getpriority(os.PRIO_PROCESS, 0), os.SCHED_OTHER)
+    assert kvtop_policy == os.SCHED_BATCH
 
 
 def test_the_whole_machine(spin: Path) -> None:

@@ -12,8 +12,8 @@ from pathlib import Path
 import psutil
 
 from kvtop.collectors.perf.pipe import COMM, FORK, Record
+from kvtop.collectors.thread_names import ThreadNames
 from kvtop.linux.procfs import (
-    ThreadNames,
     all_pids,
     ancestors,
     arguments,

@@ -13,6 +13,7 @@ from kvtop.profile.frames import Frame, Kind
 from kvtop.recording.reader import Recording
 from kvtop.session.recorder import Recorder
 from kvtop.session.replay import ReplaySession
+from kvtop.symbols.source_text import SourceText
 from tests.made_up.run import START, make_store, play
 from tests.made_up.session import config
 
@@ -28,6 +29,7 @@ async def test_the_source_and_its_lines_are_in_the_recording(tmp_path: Path) -> 
     recorder = Recorder(store, config())
     recorder.start(tmp_path / "run.kvtop")
     store.apply(TargetsChanged(START, (Target("shop", 7, Role.OTHER),)))
+    store.sources.add_file(str(shop), SourceText(TEXT))
     price = Frame("price", "shop.py", Kind.PYTHON, str(shop))
     for line, count in ((5, 3), (6, 7)):
         frame = Frame("price", "shop.py", Kind.PYTHON, str(shop), line)

@@ -165,8 +165,6 @@ class OffCpu(Following):
             stack_rate = (stacks - stacks_before) / (now - counted_at)
             counted_at, switches_before, stacks_before = now, switches, stacks
 
-            for recording in recordings:
-                recording.update_names()
             first_times = [r.first for r in recordings if r.first is not None]
             since = min(first_times, default=now)
             lost = sum(r.lost for r in recordings if r.first is not None)
@@ -228,9 +226,6 @@ class _Recording(Stream):
     @property
     def lost(self) -> int:
         return self.rewriter.lost - self._lost_before
-
-    def update_names(self) -> None:
-        self._parser.frames.update_names()
 
     def _filter(self, records: list[Record]) -> list[Record]:
         for record in records:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+import shlex
 import shutil
 import time
 from collections import Counter
@@ -19,11 +20,12 @@ from kvtop.collectors.perf import source_places
 from kvtop.collectors.perf.source_places import UNKNOWN_PLACE, AnnotateError, Calls, Place, Span
 from kvtop.collectors.perf.window import PipeWindow
 from kvtop.collectors.symbols.objects import CodePlace
-from kvtop.collectors.symbols.source_text import SourceError, read_source
 from kvtop.immutable import immutable
+from kvtop.linux.gateway import isolated_python_command
 from kvtop.profile.frames import UNKNOWN_SYMBOL, Frame, Kind
 from kvtop.profile.listing import Instruction, Listing, SourceFile
 from kvtop.profile.text import safe_text
+from kvtop.symbols.source_text import SourceError, read_source
 
 _BLOCK_HEAD = re.compile(r"^.*\|\s*Source code & Disassembly of (.*?) for \S.*\((\d+) samples")
 _INSTRUCTION = re.compile(r"^\s*(\d+)\s*:\s*([0-9a-f]+):\s*(.*?)\s*$")
@@ -54,12 +56,13 @@ async def annotate(window: PipeWindow, frame: Frame, code: CodePlace | None, spa
     async with source_places.recording(window, codes, span) as (data, debug_files):
         block, own_calls = await _read_recording(data, debug_files, frame, code)
         debug = None if code is None else debug_files[code]
-        places = await _places(block, debug, data.parent)
+        places = await _places(block, code, debug)
     instructions = tuple(
         replace(instruction, file=safe_text(file), line=line)
         for instruction, (file, line) in zip(block.instructions, places, strict=True)
     )
-    files = await asyncio.to_thread(_source_files, block, places, own_calls)
+    pid = 0 if code is None else code.pid
+    files = await asyncio.to_thread(_source_files, block, places, own_calls, pid)
     if not files:
         remarks.append("Its lines are unknown: compile it with -g, or see kvtop doctor.")
     return Listing(
@@ -75,7 +78,7 @@ async def _read_recording(
     symbol = frame.symbol if code is None else code.symbol
     perf = source_places.perf_command("annotate", debug, symbol, data.parent)
     blocks, calls = await asyncio.gather(
-        _perf_annotate(perf, data, symbol, data.parent),
+        _perf_annotate(perf, data, symbol),
         source_places.find_calls(data, debug_files),
         return_exceptions=True,
     )
@@ -90,13 +93,11 @@ async def _read_recording(
     raise blocks
 
 
-async def _perf_annotate(
-    perf: list[str], data: Path, symbol: str, directory: Path
-) -> list[InstructionBlock]:
-    command = [*perf, "--stdio", "-n", "-P", "--no-source", "-i", str(data)]
-    text, error = await source_places.run_tool(
-        [*command, f"--symbol={symbol}"], directory / "annotate"
-    )
+async def _perf_annotate(perf: list[str], data: Path, symbol: str) -> list[InstructionBlock]:
+    objdump = [*isolated_python_command("kvtop.linux.confined"), shutil.which("objdump") or ""]
+    options = ["--stdio", "-n", "-P", "--no-source", f"--objdump={shlex.join(objdump)}"]
+    command = [*perf, *options, "-i", str(data), f"--symbol={symbol}"]
+    text, error = await source_places.run_tool(command)
     blocks = await asyncio.to_thread(parse_annotate, text)
     if not blocks and "has no samples" in error:
         raise AnnotateError(
@@ -149,15 +150,19 @@ def _own_block(blocks: Sequence[InstructionBlock], frame: Frame) -> InstructionB
     return max(own or blocks, key=lambda block: block.samples)
 
 
-async def _places(block: InstructionBlock, debug: Path | None, directory: Path) -> list[Place]:
+async def _places(
+    block: InstructionBlock, code: CodePlace | None, debug: Path | None
+) -> list[Place]:
     addresses = [instruction.address for instruction in block.instructions]
-    text = await source_places.addr2line(str(debug or block.object), addresses, directory)
+    text = ""
+    if code is not None:
+        text = await source_places.addr2line(code.pid, code.path, debug, addresses)
     places = await asyncio.to_thread(source_places.parse_places, text)
     return places if len(places) == len(addresses) else [UNKNOWN_PLACE] * len(addresses)
 
 
 def _source_files(
-    block: InstructionBlock, places: Sequence[Place], calls: Calls
+    block: InstructionBlock, places: Sequence[Place], calls: Calls, pid: int
 ) -> tuple[SourceFile, ...]:
     """The files with the function's lines, its own first, then those of what is inlined into it."""
     # By file and line: samples in its instructions; ``totals`` also has those in what it calls.
@@ -186,7 +191,7 @@ def _source_files(
         if not counts and name not in totals and name != own_file:
             continue
         try:
-            lines = read_source(name)
+            lines = read_source(pid, name).lines
         except SourceError:
             lines = ()
         begin = first_line if name == own_file else 0

@@ -24,7 +24,6 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import takewhile
-from pathlib import Path
 
 from kvtop.collectors.perf import pipe
 from kvtop.collectors.perf.jit_dump import JitDumpReader
@@ -32,9 +31,14 @@ from kvtop.collectors.perf.jit_elf import TEXT_OFFSET, CodeRun, jit_elf, make_ru
 from kvtop.collectors.perf.made_records import as_ours, file_id, make_mmap2
 from kvtop.collectors.perf.pipe import EventAttr, MmapRecord, Record
 from kvtop.immutable import immutable
+from kvtop.linux import gateway
 from kvtop.linux.procfs import read_mappings, shares_our_files
 
 _DUMP_NAME = re.compile(rb"(?:^|/)jit-\d+\.dump$")
+_MAX_DUMP_BYTES = 128 << 20
+"""Functions beyond this point of a dump stay unnamed: everything that is read is kept in memory."""
+_MAX_OBJECT_BYTES = 256 << 20
+"""The total size of all ELF objects."""
 JIT_OBJECT_DIRECTORY = f"/proc/{os.getpid()}/fd/"
 """What the file names of all JIT objects begin with, as perf script prints them."""
 
@@ -114,17 +118,14 @@ class JitDumps:
     def _open(self, pid: int, filename: bytes) -> None:
         if pid in self._processes:
             self._close(self._processes[pid])
-        # The process may see another /tmp than we do, with another process's dump of this name.
-        for path in (f"/proc/{pid}/root".encode() + filename, filename):
-            with suppress(OSError):
-                fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK | os.O_NOFOLLOW)
-                if Path(f"/proc/self/fd/{fd}").is_file():
-                    dump = self.objects.share(fd)
-                    mapped = self._inherited.pop(pid, None) or _MappedCode()
-                    self._processes[pid] = _Process(pid, dump, mapped, shares_our_files(pid))
-                    self.opened += 1
-                    return
-                os.close(fd)
+        try:
+            descriptor = gateway.open_private_file(pid, os.fsdecode(filename), _MAX_DUMP_BYTES)
+        except OSError:
+            return
+        dump = self.objects.share(descriptor)
+        mapped = self._inherited.pop(pid, None) or _MappedCode()
+        self._processes[pid] = _Process(pid, dump, mapped, shares_our_files(pid))
+        self.opened += 1
 
     def _close(self, process: _Process) -> None:
         self.objects.unshare(process.dump)
@@ -181,6 +182,7 @@ class SharedDump:
         self.has_more = True
         self._fd = fd
         self._reader = JitDumpReader()
+        self._bytes_read = 0
 
     @property
     def broken(self) -> bool:
@@ -188,7 +190,11 @@ class SharedDump:
 
     def read_on(self) -> None:
         """Read up to 1 MiB of what was written since the last call."""
+        if self._bytes_read >= _MAX_DUMP_BYTES:
+            self.has_more = False
+            return
         chunks = list(takewhile(bool, (os.read(self._fd, 1 << 16) for _ in range(16))))
+        self._bytes_read += sum(map(len, chunks))
         self.has_more = len(chunks) == 16
         for first, run in make_runs([load for c in chunks for load in self._reader.feed(c)]):
             self.runs.append((first.tid, first.time_ns, first.address, run))
@@ -211,6 +217,7 @@ class JitObjects:
         """How many objects there may be; each costs a descriptor and a few pages of memory."""
         self._objects: dict[tuple[CodeRun, int], JitObject] = {}
         self._dumps: dict[tuple[int, int], SharedDump] = {}
+        self._total_bytes = 0
 
     def __len__(self) -> int:
         return len(self._objects)
@@ -223,7 +230,8 @@ class JitObjects:
         key = run, used[run]
         used[run] += 1
         jit_object = self._objects.get(key)
-        if jit_object is None and len(self._objects) < self.limit:
+        has_room = len(self._objects) < self.limit and self._total_bytes < _MAX_OBJECT_BYTES
+        if jit_object is None and has_room:
             jit_object = self._make(run)
             if jit_object is not None:
                 self._objects[key] = jit_object
@@ -252,13 +260,12 @@ class JitObjects:
             os.close(jit_object.fd)
         self._objects.clear()
 
-    @staticmethod
-    def _make(run: CodeRun) -> JitObject | None:
+    def _make(self, run: CodeRun) -> JitObject | None:
         try:
             fd = os.memfd_create("kvtop-jit", os.MFD_CLOEXEC)
         except OSError:
             return None
-        os.write(fd, jit_elf(run))
+        self._total_bytes += os.write(fd, jit_elf(run))
         return JitObject(fd, file_id(os.fstat(fd)), run.length)
 
 

@@ -107,6 +107,8 @@ def _read_tables(data: bytes, index_size: int, mapped_bytes: int) -> UnwindTable
     index_at = len(data) - index_size
     if index_size != _INDEX.size or index_at < 0:
         return None
+    if mapped_bytes > _MAX_SIZE:
+        return None
     encodings, _, count, _, distance = _INDEX.unpack_from(data, index_at)
     own_at = index_at + distance
     if (encodings, count) != (ENCODINGS, 1) or not 0 < own_at < index_at:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import mmap
 import os
 import struct
 
 from kvtop.collectors.perf import pipe
 from kvtop.collectors.perf.pipe import HEAD, MMAP2_BODY, EventAttr, MmapRecord, Record, as_record
+from kvtop.collectors.symbols.perf_map import UNREADABLE_DIRECTORY
 
 _USER_MODE = 2
 ROUND = struct.pack("=IHH", pipe.FINISHED_ROUND, 0, 8)
@@ -32,6 +34,31 @@ def rename_mmap2(data: bytes, attr: EventAttr, filename: bytes, offset: int) -> 
     body += filename + bytes(8 - len(filename) % 8)
     body += data[len(data) - len(attr.sample_id(0, 0, 0)) :]
     return HEAD.pack(pipe.MMAP2, HEAD.unpack_from(data)[1], 8 + len(body)) + body
+
+
+_ANONYMOUS_MEMORY = b"//anon", b"/dev/zero", b"/anon_hugepage", b"[stack", b"/SYSV", b"[heap]"
+"""For executable memory whose name starts like this, perf opens /tmp/perf-PID.map (util/map.c)."""
+_PERF_MAP_PREFIX = b"/tmp/perf-"
+
+
+def hide_perf_map(record: Record, attr: EventAttr) -> Record | None:
+    """Rename a mapping for which perf would open a perf map; return None for any other record.
+
+    perf then prints the raw addresses, and `kvtop.collectors.symbols.perf_map` resolves them.
+    """
+    mapped = pipe.read_mmap2(record.data) if record.type == pipe.MMAP2 else None
+    if mapped is None:
+        return None
+    if mapped.filename.startswith(_PERF_MAP_PREFIX):
+        # perf would take this file for a map, by its name alone.
+        same_file = mapped.filename.replace(b"/tmp/", b"/tmp/./", 1)
+        return record._replace(data=rename_mmap2(record.data, attr, same_file, mapped.offset))
+    *_, protection, _ = MMAP2_BODY.unpack_from(record.data, 8)
+    if not protection & mmap.PROT_EXEC or not mapped.filename.startswith(_ANONYMOUS_MEMORY):
+        return None
+    name = f"{UNREADABLE_DIRECTORY}/perf-{mapped.pid}.map".encode()
+    # With its address as the file offset, a mapping has the same addresses in both forms.
+    return record._replace(data=rename_mmap2(record.data, attr, name, mapped.address))
 
 
 def as_ours(data: bytes, attr: EventAttr) -> bytes:

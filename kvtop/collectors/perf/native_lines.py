@@ -15,16 +15,16 @@ from math import inf
 from pathlib import Path
 
 from kvtop.collectors.perf.source_places import (
-    TOOL_SECONDS,
     UNKNOWN_PLACE,
+    AnnotateError,
     Place,
     Span,
+    addr2line,
     parse_places,
 )
-from kvtop.collectors.symbols.elf import ElfError, ElfFile, paths_of
+from kvtop.collectors.symbols.elf import ElfFile, read_object
 from kvtop.collectors.symbols.objects import CodePlace, debug_file, linked_address
 from kvtop.events import FunctionPlace
-from kvtop.linux.subprocesses import output_of
 from kvtop.profile.frames import Frame, Kind
 from kvtop.profile.text import safe_text
 
@@ -104,32 +104,40 @@ class NativeLines:
 
 
 async def first_line(code: CodePlace) -> Place:
+    """Return the source location where the function at ``code`` begins, or `UNKNOWN_PLACE`."""
     if shutil.which("addr2line") is None:
         return UNKNOWN_PLACE
-    start = await asyncio.to_thread(_find_function_start, code)
-    if start is None:
+    debug = await asyncio.to_thread(debug_file, code)
+    address = await asyncio.to_thread(_find_function_start, code, debug)
+    if address is None:
         return UNKNOWN_PLACE
-    file, address = start
     try:
-        _, text, _ = await output_of(["addr2line", "-i", "-e", file, f"{address:x}"], TOOL_SECONDS)
-    except (OSError, TimeoutError):
+        text = await addr2line(code.pid, code.path, debug, [address], "-i")
+    except (OSError, AnnotateError):
         return UNKNOWN_PLACE
     # Functions that are inlined there come first.
     name, line = parse_places(text)[-1]
     return safe_text(name), line
 
 
-def _find_function_start(code: CodePlace) -> tuple[str, int] | None:
-    """Return the file with the function's debug data, and the address where it begins there."""
-    debug = debug_file(code)
-    for file in paths_of(code.pid, code.path):
-        with suppress(OSError, ElfError), closing(ElfFile(Path(file))) as elf:
-            address = linked_address(elf, code)
-            if address is None:
-                continue
-            with closing(ElfFile(debug or Path(file))) as symbols:
-                for table in (".symtab", ".dynsym"):
-                    for begin, size, _ in symbols.functions(table):
-                        if begin <= address < begin + size:
-                            return str(debug or file), begin
+def _find_function_start(code: CodePlace, debug: Path | None) -> int | None:
+    """Return the linked address where the function at ``code`` begins."""
+
+    def read(elf: ElfFile) -> int | None:
+        address = linked_address(elf, code)
+        if address is None:
+            return None
+        if debug is None:
+            return _start_of_function_at(elf, address)
+        with closing(ElfFile(debug)) as symbols:
+            return _start_of_function_at(symbols, address)
+
+    return read_object(code.pid, code.path, read)
+
+
+def _start_of_function_at(elf: ElfFile, address: int) -> int | None:
+    for table in (".symtab", ".dynsym"):
+        for begin, size, _ in elf.functions(table):
+            if begin <= address < begin + size:
+                return begin
     return None

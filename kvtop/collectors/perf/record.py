@@ -282,7 +282,6 @@ class PerfRecord(Reporting):
         await asyncio.sleep(max(0.0, self._delay_until - time.monotonic()))
         self._sampling_since = time.monotonic()
         while True:
-            self._parser.frames.update_names()
             if mappings.send_after_loss():
                 # What was cut off until now is no fault of the program's.
                 self._parser.flaws.put_aside()

@@ -19,6 +19,7 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Mapping
+from itertools import filterfalse
 from math import inf
 
 from kvtop.collectors.perf.made_records import PADDING_MARK
@@ -94,6 +95,32 @@ class ScriptParser:
         Samples from the future get the time ``now`` (CLOCK_MONOTONIC, seconds). Dated hours ahead,
         they would make the ring drop all later ones as too old.
         """
+        return self._samples_in(self._take_complete_samples(data), now)
+
+    async def feed_live(self, data: bytes, now: float) -> list[StackSample]:
+        """Like `feed`, but the event loop keeps running while the target's files are read."""
+        text = self._take_complete_samples(data)
+        if new_lines := self._new_lines(text):
+            await self.frames.prefetch(new_lines)
+        return self._samples_in(text, now)
+
+    def _new_lines(self, text: str) -> dict[str, int]:
+        """Return the lines of stacks that were not parsed before, each with the PID it is from."""
+        self._check_generation()
+        pid_by_line: dict[str, int] = {}
+        for block in text.split("\n\n"):
+            if hash(block.split(_FIELD_END, 2)[-1]) in self._stack_by_hash:
+                continue
+            lines = block.strip("\n").split("\n")
+            header_lines, header = _find_header(lines)
+            if header is None:
+                continue
+            for line in filterfalse(self.frames.is_known, lines[header_lines:]):
+                pid_by_line.setdefault(line, int(header["pid"]))
+        return pid_by_line
+
+    def _take_complete_samples(self, data: bytes) -> str:
+        """Return the text of the samples that ``data`` completes, and keep the rest."""
         text = self._unfinished + data if self._unfinished else data
         if PADDING_MARK in text:
             text = _without_padding(text)
@@ -103,9 +130,12 @@ class ScriptParser:
             if len(text) > 4 << 20:
                 self._unfinished = b""
                 self.malformed += 1
-            return []
+            return ""
         self._unfinished = text[end + 2 :]
-        samples = self._parse(text[:end].decode(errors="replace"))
+        return text[:end].decode(errors="replace")
+
+    def _samples_in(self, text: str, now: float) -> list[StackSample]:
+        samples = self._parse(text)
         latest = now + 1.0
         if all(sample.time <= latest for sample in samples):
             return samples
@@ -116,10 +146,13 @@ class ScriptParser:
         self.malformed += bool(self._unfinished.strip())
         self._unfinished = b""
 
-    def _parse(self, text: str) -> list[StackSample]:
+    def _check_generation(self) -> None:
         if self._generation != self._table.generation:
             self._generation = self._table.generation
             self._forget_ids()
+
+    def _parse(self, text: str) -> list[StackSample]:
+        self._check_generation()
         threads, events = self._thread_by_text, self._event_and_period_by_text
         stacks, flaws_by_stack = self._stack_by_hash, self._flaws_by_stack
         samples: list[StackSample] = []

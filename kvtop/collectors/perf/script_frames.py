@@ -10,11 +10,13 @@ send first (debuginfod) is put in its place later.
 
 from __future__ import annotations
 
+import asyncio
 import re
+import threading
 import time
 from collections.abc import Mapping
 from dataclasses import replace
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 from kvtop.collectors.perf.stack_flaws import KERNEL_OBJECT, KERNEL_SPACE, RUN_TIME_CODE
 from kvtop.collectors.perf.unwinding import keeps_frame_pointers
@@ -33,6 +35,17 @@ _FUNCTION_AT = 18
 _CALLED_BY_STARTS = frozenset(
     ("__libc_start_call_main", "start_thread", "runtime.goexit", "runtime.goexit.abi0")
 )
+
+
+class _ResolvedLine(NamedTuple):
+    """What a line of a stack means, as far as finding that out needs the target's files."""
+
+    code: CodePlace
+    shown_symbol: str
+    object_name: str
+    perf_has_name: bool
+    is_in_perf_map: bool
+    lacks_frame_pointers: bool
 
 
 class FrameParser:
@@ -55,6 +68,9 @@ class FrameParser:
         self._awaiting_name: dict[int, tuple[Frame, str]] = {}
         """Functions whose names are being fetched, and their file's path; old ids are skipped."""
         self._names_updated_at = 0.0
+        self._prefetched: dict[str, _ResolvedLine | None] = {}
+        self._symbols_lock = threading.Lock()
+        """The thread of a cancelled stream may still use ``symbols`` when the next one starts."""
         self.by_frame_pointers = False
         """Whether perf unwinds by frame pointers."""
         self.without_frame_pointer: set[int] = set()
@@ -76,7 +92,21 @@ class FrameParser:
                 frames[at] = self._parse_line(line, pid)
         return [frame for frame in frames if frame is not None]
 
-    def _parse_line(self, line: str, pid: int) -> int | None:
+    def is_known(self, line: str) -> bool:
+        """Return whether a line can be parsed without reading any file."""
+        return line[_FUNCTION_AT:] in self._frames or line in self._frames
+
+    async def prefetch(self, pid_by_line: Mapping[str, int]) -> None:
+        """Read the files that these lines need in a thread, so that `parse` does not block."""
+
+        def resolve_all() -> dict[str, _ResolvedLine | None]:
+            with self._symbols_lock:
+                return {line: self._resolve(line, pid) for line, pid in pid_by_line.items()}
+
+        self._prefetched = await asyncio.to_thread(resolve_all)
+
+    def _resolve(self, line: str, pid: int) -> _ResolvedLine | None:
+        """Look a line up in the target's files; None if it is no frame. Changes no table."""
         # Where the end is missing, looking for it would take the square of the line's length.
         parts = _LINE.fullmatch(line) if line.endswith(")") else None
         parts = parts or _OTHER_LINE.fullmatch(line)
@@ -86,19 +116,42 @@ class FrameParser:
         address = int(parts[1], 16)
         symbol, path = parts[2] or UNKNOWN_SYMBOL, parts[3] or UNKNOWN_SYMBOL
         perf_has_name = symbol != UNKNOWN_SYMBOL
+        if self._symbols is None:
+            # Text from a file: the paths and PIDs in it say nothing about this machine.
+            code = CodePlace(pid, path, address, True, symbol)
+            object_name = self._object_name(path, address)
+            return _ResolvedLine(code, symbol, object_name, perf_has_name, False, False)
+        is_file = path.startswith("/")
         # Of code compiled at run time perf may print an old name: it reads the map only once.
-        is_in_map = self._symbols is not None and map_pid(path) is not None
-        if self._symbols is not None and path[0] == "/" and (is_in_map or not perf_has_name):
+        is_in_map = map_pid(path) is not None
+        if is_file and (is_in_map or not perf_has_name):
             symbol = self._symbols.name(pid, path, address) or symbol
-        object_name = other_module(pid, path, symbol) or self._object_name(path, address)
-        frame_id = self._table.frame_id(with_own_name(pid, path, symbol), object_name)
-        if not perf_has_name:
-            self._await_name(frame_id, path)
-        is_raw = self._symbols is None or self._symbols.raw
-        self._note_properties(frame_id, CodePlace(pid, path, address, is_raw, symbol))
-        is_certain = perf_has_name and not is_in_map and _USUAL_LINE.match(line)
+        pid = self._symbols.reader_pid(pid)
+        checks_frame_pointers = self.by_frame_pointers and is_file and not is_in_map
+        return _ResolvedLine(
+            CodePlace(pid, path, address, self._symbols.raw, symbol),
+            shown_symbol=with_own_name(pid, path, symbol),
+            object_name=other_module(pid, path, symbol) or self._object_name(path, address),
+            perf_has_name=perf_has_name,
+            is_in_perf_map=is_in_map,
+            lacks_frame_pointers=checks_frame_pointers and not keeps_frame_pointers(pid, path),
+        )
+
+    def _parse_line(self, line: str, pid: int) -> int | None:
+        is_prefetched = line in self._prefetched
+        resolved = self._prefetched.pop(line) if is_prefetched else self._resolve(line, pid)
+        if resolved is None:
+            return None
+        frame_id = self._table.frame_id(resolved.shown_symbol, resolved.object_name)
+        if not resolved.perf_has_name:
+            self._await_name(frame_id, resolved.code.path)
+        if resolved.lacks_frame_pointers:
+            self.without_frame_pointer.add(frame_id)
+        self._note_properties(frame_id, resolved.code)
+        has_final_name = resolved.perf_has_name and not resolved.is_in_perf_map
+        key = line[_FUNCTION_AT:] if has_final_name and _USUAL_LINE.match(line) else line
         clear_if_full(self._frames, self._cache_size)
-        self._frames[line[_FUNCTION_AT:] if is_certain else line] = frame_id
+        self._frames[key] = frame_id
         return frame_id
 
     def _object_name(self, path: str, address: int) -> str:
@@ -116,8 +169,6 @@ class FrameParser:
             self.unnamed_code.add(frame_id)
         if code.path[0] != "/":
             return
-        if self.by_frame_pointers and not keeps_frame_pointers(code.pid, code.path):
-            self.without_frame_pointer.add(frame_id)
         if not is_unknown and len(self._place_by_frame) < 50_000:
             self._place_by_frame.setdefault(frame, code)
 
@@ -136,13 +187,13 @@ class FrameParser:
             # Two files of one name have a function there: not the same one.
             self._awaiting_name[frame_id] = frame, ""
 
-    def update_names(self) -> None:
+    async def update_names(self) -> None:
         """Use function names that were fetched meanwhile; call it every second or so."""
         now = time.monotonic()
         if self._symbols is None or now - self._names_updated_at < 3.0:
             return
         self._names_updated_at = now
-        if not self._symbols.has_new_names():
+        if not await asyncio.to_thread(self._has_new_names, self._symbols):
             return
         names = {}
         for frame_id, (frame, path) in self._awaiting_name.items():
@@ -153,6 +204,10 @@ class FrameParser:
         self._table.name_frames(names)
         if not self._symbols.is_waiting:
             self._awaiting_name.clear()
+
+    def _has_new_names(self, symbols: ObjectSymbols) -> bool:
+        with self._symbols_lock:
+            return symbols.has_new_names()
 
     def set_perf_version(self, version: str) -> None:
         """Versions differ in what they print as the address of a function without a name."""

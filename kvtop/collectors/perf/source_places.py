@@ -14,6 +14,7 @@ tells what is there, which may be several functions if some are inlined (`parse_
 from __future__ import annotations
 
 import asyncio
+import os
 import re
 import shutil
 import tempfile
@@ -23,23 +24,27 @@ from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
+from io import FileIO
 from itertools import chain
 from pathlib import Path
 from typing import NamedTuple
 
 from kvtop.collectors.perf.pipe import SAMPLE, EventAttr, as_record
 from kvtop.collectors.perf.window import PipeWindow
-from kvtop.collectors.symbols.elf import ElfFile, read_object
+from kvtop.collectors.symbols.elf import ElfFile, open_object, read_object
 from kvtop.collectors.symbols.objects import CodePlace, debug_file, linked_address
 from kvtop.events import FunctionPlace, InlinedPath
 from kvtop.immutable import immutable
-from kvtop.linux.subprocesses import Child
+from kvtop.linux import gateway
+from kvtop.linux.confined import share_file
+from kvtop.linux.subprocesses import Child, Confinement, big_pipe, read_to_end
 from kvtop.profile.demangle import MANGLED_PREFIXES
 from kvtop.profile.frames import Frame, make_frame
 from kvtop.profile.labels import strip_arguments
 from kvtop.profile.text import safe_text
 
 TOOL_SECONDS = 20.0
+_MAX_OUTPUT_BYTES = 32 << 20
 Place = tuple[str, int]
 """A source file and a line in it; '' and 0 if unknown."""
 UNKNOWN_PLACE: Place = ("", 0)
@@ -192,7 +197,7 @@ async def find_calls(
         with suppress(AnnotateError):
             if command not in printed:
                 options = "-F", "pid,ip,sym,dso", "--no-inline"
-                printed[command], _ = await run_tool((*command, *options), directory / "chains")
+                printed[command], _ = await run_tool((*command, *options))
             text = printed[command]
             pid, chains = await asyncio.to_thread(parse_chains, text, code.symbol, code.path)
             addresses = sorted({call.address for calls in chains for call in calls})
@@ -200,8 +205,7 @@ async def find_calls(
             # binutils names an inlined function wrongly when it is asked for it the first time: ask
             # for all addresses twice, and take the second answers.
             twice = 2 * list(linked.values())
-            path = str(debug or code.path)
-            inlined = parse_inlined(await addr2line(path, twice, directory, "-a", "-i", "-f"))
+            inlined = parse_inlined(await addr2line(pid, code.path, debug, twice, "-a", "-i", "-f"))
             result[code] = Calls(chains, dict(zip(linked, inlined[len(linked) :], strict=False)))
     return result
 
@@ -278,34 +282,61 @@ def perf_command(verb: str, debug: Path | None, symbol: str, directory: Path) ->
     return ["perf", "--buildid-dir", str(directory), verb, *keep_mangled]
 
 
-async def addr2line(path: str, addresses: Sequence[int], directory: Path, *options: str) -> str:
+async def addr2line(
+    pid: int, path: str, debug: Path | None, addresses: Sequence[int], *options: str
+) -> str:
+    """Return addr2line's output for linked addresses in an object that a process maps.
+
+    ``debug`` is the object's debug file from debuginfod, if there is one. The result is '' if
+    addr2line is missing or the object cannot be opened. Raises AnnotateError on a timeout.
+    """
     if not addresses or shutil.which("addr2line") is None or not path.startswith("/"):
         return ""
-    input_path = directory / "addresses"
-    input_path.write_text("".join(f"{address:x}\n" for address in addresses))
-    text, _ = await run_tool(["addr2line", *options, "-e", path], directory / "places", input_path)
+    credentials = gateway.credentials_for_tools(pid)
+
+    def open_for_addr2line() -> FileIO:
+        with FileIO(open_object(pid, path) if debug is None else debug) as file:
+            return FileIO(share_file(file.fileno(), credentials))
+
+    try:
+        file = await asyncio.to_thread(open_for_addr2line)
+    except OSError:
+        return ""
+    with file:
+        text, _ = await run_tool(
+            ["addr2line", *options, "-e", f"/proc/self/fd/{file.fileno()}"],
+            "".join(f"{address:x}\n" for address in addresses),
+            confinement=Confinement(credentials, (file.fileno(),)),
+        )
     return text
 
 
 async def run_tool(
     command: Sequence[str],
-    path: Path,
-    stdin: Path = Path("/dev/null"),
+    input_text: str = "",
     timeout: float = TOOL_SECONDS,
+    confinement: Confinement | None = None,
 ) -> tuple[str, str]:
-    """Return stdout, which goes through the file ``path``, and stderr. Raises AnnotateError."""
-    try:
-        with path.open("wb") as output, stdin.open("rb") as source:
-            child = await Child.spawn(command, stdin=source.fileno(), stdout=output.fileno())
-            async with child, asyncio.timeout(timeout):
-                await child.wait()
-    except TimeoutError:
-        raise AnnotateError(f"{command[0]} took longer than {timeout:g} s.") from None
-    except FileNotFoundError:
-        raise AnnotateError(f"{command[0]} is missing.") from None
-    return await asyncio.to_thread(_read, path), child.stderr
+    """Run a tool, and return the start of its stdout and the end of its stderr.
 
-
-def _read(path: Path) -> str:
-    with path.open("rb") as file:
-        return file.read(32 << 20).decode("utf-8", "replace")
+    Raises AnnotateError if the tool is missing or takes longer than ``timeout`` seconds.
+    """
+    with FileIO(os.memfd_create("kvtop-input"), "r+") as stdin:
+        os.pwrite(stdin.fileno(), input_text.encode(), 0)
+        reader, writer = big_pipe()
+        try:
+            with FileIO(reader) as output:
+                with FileIO(writer, "w"):
+                    child = await Child.spawn(
+                        command, stdin=stdin.fileno(), stdout=writer, confinement=confinement
+                    )
+                async with child, asyncio.timeout(timeout):
+                    data = await read_to_end(reader, _MAX_OUTPUT_BYTES)
+                    # A tool that has more to say must not wait for us to read it.
+                    output.close()
+                    await child.wait()
+        except TimeoutError:
+            raise AnnotateError(f"{command[0]} took longer than {timeout:g} s.") from None
+        except FileNotFoundError:
+            raise AnnotateError(f"{command[0]} is missing.") from None
+    return data.decode("utf-8", "replace"), child.stderr

@@ -12,7 +12,7 @@ from functools import cache
 from pathlib import Path
 
 from kvtop.collectors.perf_errors import more_rights
-from kvtop.collectors.symbols.perf_map import find_map
+from kvtop.collectors.symbols.perf_map import has_perf_map
 from kvtop.collectors.symbols.runtimes import runtime_of
 from kvtop.events import Flaw, FlawKind
 from kvtop.linux.procfs import proc_text
@@ -194,7 +194,7 @@ def _map_pid(culprit: str) -> int | None:
 def _explain_nameless(culprit: str, jit_dumps: bool) -> tuple[str, str]:
     pid = _map_pid(culprit)
     runtime = None if pid is None else runtime_of(pid)
-    if pid is not None and find_map(pid) is not None:
+    if pid is not None and has_perf_map(pid):
         if runtime is not None and runtime.write_map_again:
             cause = f"compiled by {runtime.name} since it wrote its map"
             return cause, runtime.write_map_again.format(pid=pid)

@@ -188,7 +188,8 @@ class Stream(RecordStream):
             if not data:
                 return
             self._parser.frames.set_perf_version(self.rewriter.perf_version)
-            samples = self._parser.feed(data, time.monotonic())
+            await self._parser.frames.update_names()
+            samples = await self._parser.feed_live(data, time.monotonic())
             self._deliver(self.rewriter.thinning.weigh(samples))
 
 

@@ -18,9 +18,11 @@ from pathlib import Path
 
 from kvtop.collectors.perf import pipe
 from kvtop.collectors.perf.jit import JIT_OBJECT_DIRECTORY, JitObjects
-from kvtop.collectors.perf.made_records import as_ours, rename_mmap2
+from kvtop.collectors.perf.made_records import as_ours, hide_perf_map, rename_mmap2
 from kvtop.collectors.perf.pipe import EventAttr, MmapRecord, Record
-from kvtop.linux.procfs import read_mappings, shares_our_files
+from kvtop.collectors.symbols.elf import MAGIC, MAX_FILE_BYTES
+from kvtop.linux import gateway
+from kvtop.linux.procfs import proc_link, read_mappings, shares_our_files
 
 VDSO = "[vdso]"
 _DIRECTORY = f"/proc/{os.getpid()}/task/{os.getpid()}/fd/"
@@ -50,6 +52,8 @@ class SubstituteFiles:
         mapped = pipe.read_mmap2(record.data)
         if mapped is None:
             return record
+        if (hidden := hide_perf_map(record, attr)) is not None:
+            return hidden
         key = _key(mapped)
         has_room = len(self._descriptors) < 128 and self._closer.alive
         if key not in self._descriptors and has_room and self._is_ambiguous(record, mapped):
@@ -108,18 +112,16 @@ def _open_mapped(mapped: MmapRecord) -> int | None:
     """
     area = f"map_files/{mapped.address:x}-{mapped.address + mapped.length:x}"
     for link in (area, "exe"):
-        path = Path(f"/proc/{mapped.pid}/{link}")
         try:
-            # The name is that which the process itself sees, the inode may be an overlay's.
-            same_name = os.fsencode(path.readlink()) == mapped.filename
-            if not same_name and path.stat().st_ino != int.from_bytes(mapped.file[8:], "little"):
-                continue
-            fd = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
+            descriptor = gateway.open_proc_link(mapped.pid, link, MAX_FILE_BYTES)
         except OSError:
             continue
-        if os.pread(fd, 4, 0) == b"\x7fELF":
-            return fd
-        os.close(fd)
+        # The name is that which the process itself sees, the inode may be an overlay's.
+        same_name = os.fsencode(proc_link(f"{mapped.pid}/{link}")) == mapped.filename
+        same_inode = os.fstat(descriptor).st_ino == int.from_bytes(mapped.file[8:], "little")
+        if (same_name or same_inode) and os.pread(descriptor, len(MAGIC), 0) == MAGIC:
+            return descriptor
+        os.close(descriptor)
     return None
 
 

@@ -10,17 +10,15 @@ from __future__ import annotations
 import os
 import platform
 from collections.abc import Sequence
-from contextlib import closing
 from functools import lru_cache
-from pathlib import Path
 
 from kvtop.collectors.perf.stack_flaws import COPY_MORE, MORE_FRAMES, TRY_DWARF, TRY_FP
-from kvtop.collectors.symbols.elf import ElfError, ElfFile, read_object
+from kvtop.collectors.symbols.elf import ElfFile, read_object
 from kvtop.collectors.symbols.go import GO_TABLES
 from kvtop.collectors.symbols.runtimes import runtime_of
 from kvtop.collectors.targets.attach import python_support
 from kvtop.linux.permissions import buffer_size
-from kvtop.linux.procfs import EVERY_PID, started_since
+from kvtop.linux.procfs import EVERY_PID, proc_link, started_since
 
 _MODE_OF_REMEDY = {TRY_DWARF: "dwarf", TRY_FP: "fp", COPY_MORE: "fp"}
 _NOTES_OF_CHANGES = {
@@ -53,20 +51,20 @@ def choose_call_graph(pids: Sequence[int], asked: str = "auto") -> str:
     if any(s.is_python and (s.jit_dump or not s.perf_map) for s in supports):
         return "dwarf"
     lacks_tables = any(s.perf_map for s in supports) or any(
-        runtime_of(pid) is not None or not has_unwind_tables(Path(f"/proc/{pid}/exe"))
+        runtime_of(pid) is not None or not has_unwind_tables(pid, proc_link(f"{pid}/exe"))
         for pid in pids
     )
     return "fp" if lacks_tables else "dwarf"
 
 
-def has_unwind_tables(program: Path) -> bool:
-    """Whether perf can unwind a program by DWARF; True if that cannot be seen."""
-    try:
-        with closing(ElfFile(program)) as elf:
-            # Go has tables for the C parts at most.
-            return elf.section(".eh_frame_hdr") is not None and elf.section(*GO_TABLES) is None
-    except (OSError, ElfError):
-        return True
+def has_unwind_tables(pid: int, program: str) -> bool:
+    """Return whether perf can unwind a process's program by DWARF; True if that is unknown."""
+
+    def read(elf: ElfFile) -> bool:
+        # Go has tables for the C parts at most.
+        return elf.section(".eh_frame_hdr") is not None and elf.section(*GO_TABLES) is None
+
+    return not program or read_object(pid, program, read) is not False
 
 
 @lru_cache(maxsize=1024)

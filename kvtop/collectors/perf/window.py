@@ -7,13 +7,15 @@ import shutil
 import struct
 from collections import deque
 from collections.abc import Callable, Iterable
+from functools import cache
 from itertools import chain
 from pathlib import Path
 
 from kvtop.collectors.perf import pipe
 from kvtop.collectors.perf.jit import JIT_OBJECT_DIRECTORY
-from kvtop.collectors.perf.made_records import as_ours, file_id, make_mmap2
+from kvtop.collectors.perf.made_records import as_ours, file_id, hide_perf_map, make_mmap2
 from kvtop.collectors.perf.pipe import EventAttr, MmapRecord, Record
+from kvtop.collectors.symbols.perf_map import has_perf_map
 
 _HEADER = struct.Struct("=8s8Q32s")
 _SECTION = struct.Struct("=QQ")
@@ -117,6 +119,7 @@ class PipeWindow:
         samples = [pieces for arrived_at, pieces in self._samples if arrived_at >= since]
         copies: dict[Path, tuple[Path, bytes]] = {}
         state = [self._with_copied_file(record, objects, copies, attr) for _, record in self._state]
+        state = _without_untrusted_perf_maps(state, attr)
         write_perf_file(path, state, chain.from_iterable(samples))
         return len(samples)
 
@@ -176,6 +179,19 @@ class PipeWindow:
     def _filter_state(self, wanted: Callable[[Record], bool]) -> None:
         self._state = [s for s in self._state if s[1].type >= pipe.FIRST_OF_PERF or wanted(s[1])]
         self._state_bytes = sum(len(record.data) for _, record in self._state)
+
+
+def _without_untrusted_perf_maps(records: list[Record], attr: EventAttr) -> list[Record]:
+    """Keep perf from opening a perf map that the process did not write itself."""
+    is_trusted = cache(has_perf_map)
+    result = []
+    for record in records:
+        hidden = hide_perf_map(record, attr)
+        if hidden is None or is_trusted(pipe.record_pid(record.data)):
+            result.append(record)
+        else:
+            result.append(hidden)
+    return result
 
 
 def write_perf_file(path: Path, state: Iterable[Record], samples: Iterable[bytes]) -> None:

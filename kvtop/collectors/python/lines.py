@@ -15,12 +15,12 @@ from kvtop.collectors.python import py_spy
 from kvtop.collectors.python.collector import PySpy
 from kvtop.collectors.python.history import FunctionLines, LineHistory
 from kvtop.collectors.python.py_spy import Spies, SpyError, SpyMissingError
-from kvtop.collectors.symbols.source_text import SourceError, python_function, read_source
 from kvtop.collectors.targets.attach import python_support
 from kvtop.linux.procfs import process_exists, read_stat
 from kvtop.profile.frames import Frame, Kind
 from kvtop.profile.listing import Listing, SourceFile
 from kvtop.profile.text import safe_text
+from kvtop.symbols.source_text import SourceError, read_source
 from kvtop.tasks import cancel
 
 SAMPLER = f"py-spy, up to {py_spy.LOOKS_A_SECOND} Hz"
@@ -48,7 +48,7 @@ class PythonLines(Spies):
         Recordings count whose middle is in the span. If there is none of a past span, later ones
         count, and the remark says so.
         """
-        source = await function_source(frame)
+        source = await function_source(frame, span.pids)
         pids = span.pids or frozenset()
         lines = self._history.lines(frame, span.start, span.end, pids)
         # A view that follows the run ends later than that.
@@ -125,18 +125,21 @@ class PythonLines(Spies):
         )
 
 
-async def function_source(frame: Frame, remark: str = "") -> Listing:
-    """Return the source of an interpreted function, without samples per line; AnnotateError."""
+async def function_source(frame: Frame, pids: Iterable[int] | None, remark: str = "") -> Listing:
+    """Return the source of an interpreted function, without samples per line.
+
+    ``pids`` are the processes that ran the function. Raises AnnotateError.
+    """
+    # Of several workers, prefer one that is still running.
+    pid = max(sorted(pids or ()), key=process_exists, default=0)
     try:
-        if frame.kind is Kind.PYTHON:
-            lines, first, _ = await asyncio.to_thread(python_function, frame.file, frame.symbol)
-        else:
-            lines, first = await asyncio.to_thread(read_source, frame.file), frame.line
+        source = await asyncio.to_thread(read_source, pid, frame.file)
     except SourceError as error:
         raise AnnotateError(str(error)) from None
+    first = source.python_function(frame.symbol).first if frame.kind is Kind.PYTHON else frame.line
     if not first:
         remark = f"{safe_text(frame.symbol, 80)} is not in the file as it is now. {remark}".rstrip()
-    return Listing(0, (SourceFile(frame.file, lines, first),), (), remark)
+    return Listing(0, (SourceFile(frame.file, source.lines, first),), (), remark)
 
 
 def _explain_unseen(lines: FunctionLines) -> str:

@@ -10,13 +10,18 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Mapping
+from functools import partial
 from io import FileIO
 from pathlib import Path
 from typing import NamedTuple
 
 from kvtop.collectors.perf_errors import rights_to_look_inside
-from kvtop.linux.procfs import proc_link, proc_text, read_stat, threads_by_number_inside
-from kvtop.linux.subprocesses import Child, big_pipe, read_to_end
+from kvtop.linux import gateway
+from kvtop.linux.container_proc import show_threads_by_inner_id
+from kvtop.linux.credentials import CAP_SYS_PTRACE
+from kvtop.linux.permissions import read_rights
+from kvtop.linux.procfs import proc_link, read_stat, threads_by_number_inside
+from kvtop.linux.subprocesses import Child, Confinement, big_pipe, read_to_end
 from kvtop.profile.frames import Frame, Kind, python_frame
 from kvtop.profile.text import safe_text
 
@@ -77,9 +82,8 @@ class Spies:
 
 
 def _cpu(pid: int) -> float:
-    """Return the CPU seconds of py-spy, which is a child of nsenter for programs in containers."""
-    pids = pid, *map(int, proc_text(f"{pid}/task/{pid}/children").split())
-    return sum(stat.cpu for relative in pids if (stat := read_stat(relative)) is not None)
+    stat = read_stat(pid)
+    return 0.0 if stat is None else stat.cpu
 
 
 def rate_for(threads: int) -> int:
@@ -94,13 +98,20 @@ def _outer_ids(pid: int) -> dict[int, int]:
     return threads_by_number_inside(pid)
 
 
-def _command(pid: int, inner_pid: int) -> list[str]:
-    """Return py-spy's command line. Only with a container's own /proc it sees threads sleep."""
-    spy = [_find_py_spy() or "py-spy", "record", "--pid", str(inner_pid)]
-    if inner_pid == pid or os.geteuid():
-        return [*spy[:-1], str(pid)]
-    enter = ["nsenter", "--target", str(pid), "--pid", "unshare", "--mount"]
-    return [*enter, "sh", "-c", 'mount -t proc proc /proc && exec "$@"', "sh", *spy]
+def _confinement(pid: int, executable: int, outer_ids: Mapping[int, int]) -> Confinement:
+    """Run py-spy as the target's user, with the one extra right to read the target's memory.
+
+    py-spy opens and parses the files that the target has mapped. It always stays outside of a
+    container's namespaces, where the container's processes could take control of it.
+    """
+    credentials = gateway.context_of(pid).credentials
+    credentials = credentials._replace(capabilities=credentials.capabilities | CAP_SYS_PTRACE)
+    prepare = None
+    if outer_ids and "SYS_ADMIN" in read_rights().capabilities:
+        prepare = partial(show_threads_by_inner_id, pid, outer_ids)
+    return Confinement(
+        credentials, (executable,), prepare, executable=f"/proc/self/fd/{executable}"
+    )
 
 
 async def record(
@@ -108,24 +119,29 @@ async def record(
 ) -> SpyRecording:
     """Record running threads, with ``idle`` also sleeping ones, for some seconds; SpyError."""
     outer_ids = _outer_ids(pid)
-    inner_pid = next((inner for inner, outer in outer_ids.items() if outer == pid), pid)
-    args = [*_command(pid, inner_pid), "--nonblocking", "--threads"]
+    args = ["py-spy", "record", "--pid", str(pid), "--nonblocking", "--threads"]
     args += ["--full-filenames", "--format", "raw", "--rate", str(rate)]
     args += ["--duration", str(seconds), "--output", "/dev/stdout"]
     args += ["--idle"] * idle
     began = time.monotonic()
-    text, cpu = await _run(args, pid, spies)
+    text, cpu = await _run(args, pid, spies, outer_ids)
     stacks = [stack._replace(tid=outer_ids.get(stack.tid, stack.tid)) for stack in parse_raw(text)]
     return SpyRecording((began + time.monotonic()) / 2, pid, float(seconds), stacks, cpu)
 
 
-async def _run(args: list[str], pid: int, spies: Spies) -> tuple[str, float]:
+async def _run(
+    args: list[str], pid: int, spies: Spies, outer_ids: Mapping[int, int]
+) -> tuple[str, float]:
     """Return py-spy's output and the CPU seconds that it took. Raises SpyError."""
     source, sink = big_pipe()
     output, cpu = FileIO(source), 0.0
     try:
-        with FileIO(sink, "w"):
-            child = await Child.spawn(args, stdout=sink, graceful=True)
+        # Started by descriptor, because the target's user may be unable to enter its directory.
+        with FileIO(sink, "w"), FileIO(_find_py_spy() or "") as program:
+            # py-spy reopens the pipe as /dev/stdout, which checks its mode.
+            os.fchmod(sink, 0o622)
+            confinement = _confinement(pid, program.fileno(), outer_ids)
+            child = await Child.spawn(args, stdout=sink, graceful=True, confinement=confinement)
         async with child:
             spies.pids[pid] = child.pid
 
@@ -148,6 +164,8 @@ async def _run(args: list[str], pid: int, spies: Spies) -> tuple[str, float]:
     except FileNotFoundError:
         text = f"py-spy is not installed: {sys.executable} -P -m pip install py-spy."
         raise SpyMissingError(text) from None
+    except OSError as error:
+        raise SpyError(f"py-spy cannot be started: {error.strerror}.") from None
     finally:
         output.close()
         spies.pids.pop(pid, None)

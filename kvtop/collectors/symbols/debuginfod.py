@@ -23,6 +23,10 @@ from kvtop.workload.process import die_with_parent
 
 _log = logging.getLogger("kvtop.debuginfod")
 _one_at_a_time = threading.Lock()
+_MAX_FETCHES = 500
+"""Per run. A target can load any number of libraries, each with a new build ID."""
+_DEFAULT_LIMITS = {"DEBUGINFOD_MAXSIZE": str(1 << 30), "DEBUGINFOD_MAXTIME": "300"}
+"""Bytes and seconds per download, unless the user has set these variables."""
 
 
 class DebugFile(NamedTuple):
@@ -34,6 +38,8 @@ def fetch_names(elf: ElfFile) -> Future[DebugFile | None] | None:
     """Ask for the names of a stripped file; None if it has them, or has no build id."""
     build_id = elf.build_id()
     if not build_id or elf.section(".symtab", ".gnu_debugdata") is not None:
+        return None
+    if fetch.cache_info().currsize >= _MAX_FETCHES:
         return None
     return fetch(build_id)
 
@@ -79,6 +85,7 @@ def _run_debuginfod_find(build_id: str) -> str:
         capture_output=True,
         text=True,
         check=False,
+        env=_DEFAULT_LIMITS | dict(os.environ),
         preexec_fn=partial(die_with_parent, os.getpid(), signal.SIGKILL),
     )
     if result.returncode:

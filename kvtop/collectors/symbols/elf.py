@@ -6,7 +6,9 @@ Parts are read when they are wanted. The file is not mapped: one that shrinks wo
 
 from __future__ import annotations
 
+import errno
 import os
+import re
 import stat
 import struct
 from array import array
@@ -18,8 +20,10 @@ from pathlib import Path
 from typing import TypeVar
 
 from kvtop.immutable import immutable
+from kvtop.linux import gateway
 
 _Answer = TypeVar("_Answer")
+MAGIC = b"\x7fELF"
 _HEADER = struct.Struct("<16sHHIQQQIHHHHHH")
 _SEGMENT = struct.Struct("<IIQQQQQQ")
 _SECTION = struct.Struct("<IIQQQQIIQQ")
@@ -31,6 +35,14 @@ _STT_OBJECT, _STT_FUNC, STT_GNU_IFUNC = 1, 2, 10
 """The loader calls the second kind, and it says which variant of a function suits the CPU."""
 _LOAD, _EXECUTE = 1, 1
 _NOBITS, _RELA_TYPE = 8, 4
+
+MAX_FILE_BYTES = 512 << 20
+"""The largest object that is copied from a network file system."""
+MAX_BYTES_READ = 192 << 20
+"""The most that is read from one file. Its headers may claim any size, and it may be sparse."""
+MAX_SYMBOLS = 1 << 20
+"""Chromium, one of the largest programs, has about a million symbols."""
+_OWN_DESCRIPTOR = re.compile(r"/proc/(\d+)(?:/task/\1)?/fd/(\d{1,9})")
 
 
 class ElfError(Exception):
@@ -49,10 +61,13 @@ class ElfSection:
 class ElfFile:
     """An open ELF file; `close` it. Reading gives nothing behind its end."""
 
-    def __init__(self, path: Path) -> None:
-        """Raises OSError if it cannot be read, ElfError if it is no such file."""
-        # Whoever runs the target may have put a pipe in the file's place: never wait for it.
-        self._fd = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
+    def __init__(self, file: Path | int) -> None:
+        """Open a file of kvtop's own, or take over a descriptor from `open_object`.
+
+        Raises OSError if the file cannot be read, and ElfError if it is not a supported ELF file.
+        """
+        self._fd = file if isinstance(file, int) else os.open(file, os.O_RDONLY | os.O_NONBLOCK)
+        self.bytes_read = 0
         try:
             if not stat.S_ISREG(os.fstat(self._fd).st_mode):
                 raise ElfError("no regular file")
@@ -69,8 +84,11 @@ class ElfFile:
 
     def read(self, section: ElfSection) -> bytes:
         """A section's content; ElfError if it is not wholly there or larger than any is."""
-        if section.type == _NOBITS or section.size > 1 << 28:
+        if section.type == _NOBITS:
             raise ElfError("no such content")
+        if self.bytes_read + section.size > MAX_BYTES_READ:
+            raise ElfError("too large")
+        self.bytes_read += section.size
         data = self._at(section.offset, section.size)
         if len(data) < section.size:
             raise ElfError("cut off")
@@ -84,7 +102,7 @@ class ElfFile:
 
     def _read_headers(self) -> None:
         head = self._at(0, _HEADER.size)
-        if head[:6] != b"\x7fELF\x02\x01":
+        if head[:6] != MAGIC + b"\x02\x01":
             raise ElfError("not a 64-bit little-endian ELF file")
         fields = _HEADER.unpack(head)
         segments_at, sections_at = fields[5:7]
@@ -112,7 +130,7 @@ class ElfFile:
         """Address, size and place of the name of the functions in a symbol table."""
         section = self.section(table)
         data = b"" if section is None else self.read(section)
-        whole = data[: len(data) - len(data) % _SYMBOL.size]
+        whole = memoryview(data)[: min(len(data) // _SYMBOL.size, 2 * MAX_SYMBOLS) * _SYMBOL.size]
         for name, info, _, _, address, size in _SYMBOL.iter_unpack(whole):
             if size and info & 0xF in kinds:
                 yield address, size, name
@@ -155,16 +173,26 @@ class ElfFile:
         return None
 
 
-def paths_of(pid: int, path: str) -> tuple[str, str]:
-    """Where an object can be read that a process maps: as the process sees it, then as we do."""
-    return f"/proc/{pid}/root{path}", path
+def open_object(pid: int, path: str) -> int:
+    """Open an object that a process maps, with that process's permissions; raises OSError.
+
+    ``path`` may also be a file that kvtop holds open for perf, as ``/proc/KVTOP/fd/N``.
+    """
+    own = _OWN_DESCRIPTOR.fullmatch(path)
+    if own is None or int(own[1]) != os.getpid():
+        return gateway.open_mapped_file(pid, path, MAX_FILE_BYTES)
+    descriptor = os.dup(int(own[2]))
+    with suppress(OSError):
+        if os.pread(descriptor, len(MAGIC), 0) == MAGIC:
+            return descriptor
+    os.close(descriptor)
+    raise OSError(errno.ENOEXEC, os.strerror(errno.ENOEXEC))
 
 
 def read_object(pid: int, path: str, read: Callable[[ElfFile], _Answer | None]) -> _Answer | None:
     """Return what ``read`` finds in an object that a process maps; None if it cannot be opened."""
-    for file in paths_of(pid, path):
-        with suppress(OSError, ElfError), closing(ElfFile(Path(file))) as elf:
-            return read(elf)
+    with suppress(OSError, ElfError), closing(ElfFile(open_object(pid, path))) as elf:
+        return read(elf)
     return None
 
 
@@ -215,7 +243,7 @@ def symbol_table(path: Path) -> SymbolTable | None:
 def named_functions(
     elf: ElfFile, table: str = ".symtab", strings: str = ".strtab"
 ) -> SymbolTable | None:
-    functions = sorted(islice(elf.functions(table), 1 << 20))
+    functions = sorted(islice(elf.functions(table), MAX_SYMBOLS))
     names = elf.section(strings)
     if not functions or names is None:
         return None

@@ -18,6 +18,7 @@ import re
 import struct
 from bisect import bisect_right
 from collections.abc import Iterator
+from functools import lru_cache
 
 from kvtop.collectors.symbols.elf import ElfError, ElfFile, ElfSection, read_object, text_at
 from kvtop.immutable import immutable
@@ -28,6 +29,7 @@ _GO_1_2, _GO_1_16, _GO_1_18, _GO_1_20 = 0xFFFFFFFB, 0xFFFFFFFA, 0xFFFFFFF0, 0xFF
 _VARINT = re.compile(rb"[\x80-\xff]{0,4}[\x00-\x7f]")
 _TEXT_IN_MODULEDATA = 22 * 8
 _MODULE_PATH = re.compile(r"[\w-]+(\.[\w-]+)+/")
+_MAX_BUILD_INFO_BYTES = 1 << 20  # Kubernetes, with 200 modules, needs 20 kB
 _DEPENDENCY = re.compile(rb"\ndep\t(\S+)\t")
 
 
@@ -148,13 +150,24 @@ def go_table(elf: ElfFile) -> GoTable | None:
 
 
 def other_module(pid: int, path: str, symbol: str) -> str:
-    """``[github.com/lib/pq]`` for a function of that module, '' for the program's own."""
-    name = symbol.replace("%2e", ".").encode()
+    """Return ``[github.com/lib/pq]`` for a function of that module, or '' for the program's own."""
+    if not _MODULE_PATH.match(symbol):
+        return ""
+    name = symbol.replace("%2e", ".")
+    for module in _dependencies(pid, path):
+        if name.startswith((f"{module}/", f"{module}.")):
+            return f"[{module}]"
+    return ""
 
-    def look(elf: ElfFile) -> str | None:
+
+@lru_cache(maxsize=64)
+def _dependencies(pid: int, path: str) -> tuple[str, ...]:
+    """Return the modules that a Go program was built with."""
+
+    def read(elf: ElfFile) -> tuple[str, ...]:
         info = elf.section(".go.buildinfo")
-        modules = [] if info is None else _DEPENDENCY.findall(elf.read(info))
-        found = (one for one in modules if name.startswith((one + b"/", one + b".")))
-        return next((f"[{one.decode()}]" for one in found), None)
+        if info is None or info.size > _MAX_BUILD_INFO_BYTES:
+            return ()
+        return tuple(name.decode(errors="replace") for name in _DEPENDENCY.findall(elf.read(info)))
 
-    return (_MODULE_PATH.match(symbol) and read_object(pid, path, look)) or ""
+    return read_object(pid, path, read) or ()

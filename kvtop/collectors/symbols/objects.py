@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from kvtop.collectors.symbols.elf import ElfFile, named_functions, read_object
 from kvtop.collectors.symbols.go import go_table
-from kvtop.collectors.symbols.perf_map import PerfMap, map_pid
+from kvtop.collectors.symbols.perf_map import MAX_FUNCTIONS, PerfMap, map_pid
 from kvtop.collectors.symbols.stripped import function_starts, mini_debug_table
 from kvtop.linux.procfs import read_mappings, shares_our_files
 
@@ -21,6 +21,8 @@ if TYPE_CHECKING:
 
 _MAX_TABLES, _MAX_START_TABLES = 8, 64
 """Tables that are kept in memory. Those without names are small."""
+_MAX_BYTES_PER_CACHE = 256 << 20
+_MAX_MAPS = 64
 _CYTHON_GENERATOR = re.compile(r"__pyx_gb_(\w*_)(\d+)generator\d*")
 
 
@@ -63,6 +65,10 @@ class ObjectSymbols:
         numbers = re.match(r"(\d+)\.(\d+)", version)
         if numbers is not None:
             self.raw = not (5, 13) <= (int(numbers[1]), int(numbers[2])) < (6, 4)
+
+    def reader_pid(self, pid: int) -> int:
+        """Return the process with whose permissions the files of a sampled process are opened."""
+        return pid
 
     def name(self, pid: int, path: str, address: int) -> str | None:
         """Return the function at an address that perf script printed, or None.
@@ -114,7 +120,9 @@ class ObjectSymbols:
     def _map(self, pid: int) -> PerfMap:
         known = self._maps.get(pid)
         if known is None:
-            if len(self._maps) >= 64:
+            while (
+                len(self._maps) >= _MAX_MAPS or sum(map(len, self._maps.values())) > MAX_FUNCTIONS
+            ):
                 self._maps.popitem(last=False)
             known = self._maps[pid] = PerfMap(pid)
         self._maps.move_to_end(pid)
@@ -128,7 +136,7 @@ class _Table(Protocol):
 class _TableCache:
     """Function tables of the ``limit`` objects that were used last, by path.
 
-    Objects are read through /proc/PID/root, so also in containers. Where two files have one path,
+    Objects are read through the gateway, so also in containers. Where two files have one path,
     the second has another one in the stream (`SubstituteFiles`).
     """
 
@@ -148,13 +156,16 @@ class _TableCache:
             self._paths_without_table.add(code.path)
             return None
         if code.path not in self._known:
-            if len(self._known) >= self._limit:
-                self._known.popitem(last=False)
             self._known[code.path] = known
+            while len(self._known) > self._limit or self._bytes_held() > _MAX_BYTES_PER_CACHE:
+                self._known.popitem(last=False)
         self._known.move_to_end(code.path)
         elf, table = known
         linked = linked_address(elf, code)
         return None if linked is None else table.name(linked)
+
+    def _bytes_held(self) -> int:
+        return sum(elf.bytes_read for elf, _ in self._known.values())
 
     def linked_name(self, path: str, address: int) -> str | None:
         known = self._known.get(path)

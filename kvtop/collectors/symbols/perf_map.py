@@ -1,59 +1,78 @@
-"""Reads ``/tmp/perf-PID.map``, in which a run-time compiler names its functions, as it grows.
+"""Reads ``/tmp/perf-PID.map``, in which a JIT compiler names its functions, as the file grows.
 
-A line is ``START SIZE NAME``, the numbers in hexadecimal (jit-interface.txt in perf's sources).
-perf script reads such a file once, at the first sample in compiled code. It never names functions
-that are written there later. Where a compiler uses memory again, as V8 does all the time, it gives
-the old name. It also ignores a file of another user: as root, those of all users' programs.
+A line is ``START SIZE NAME``, with the numbers in hexadecimal (jit-interface.txt in perf's
+sources). kvtop keeps ``perf script`` away from these files, for two reasons. perf reads a map only
+once, so it misses new functions and shows stale names where V8 reuses memory. And perf 6.1 trusts
+any file of that name, although every user can write to /tmp.
 """
 
 from __future__ import annotations
 
 import os
 import re
-import stat
+import time
 from bisect import bisect_right, insort
-from pathlib import Path
+from contextlib import suppress
+from io import FileIO
+from math import inf
 
+from kvtop.linux import gateway
 from kvtop.linux.procfs import number_inside
 
-_NAME = re.compile(r"/tmp/perf-(\d+)\.map")
+UNREADABLE_DIRECTORY = "/dev/null"
+"""Takes the place of /tmp in the names that perf sees: no file can exist below it."""
+_NAME = re.compile(rf"(?:/tmp|{UNREADABLE_DIRECTORY})/perf-(\d{{1,10}})\.map")
+_MAX_BYTES = 64 << 20
+_MAX_BYTES_PER_READ = 1 << 20
+_MAX_NAME_BYTES = 4096
+MAX_FUNCTIONS = 500_000
+"""About 100 MB of memory. A large JVM has 100,000 compiled methods."""
+_REOPEN_SECONDS = 1.0
 
 
 def map_pid(path: str) -> int | None:
-    """The PID in the name of an object that is a map; None for other objects."""
+    """Return the PID in the name of a perf map, or None if the path is another kind of object."""
     match = _NAME.fullmatch(path)
     return None if match is None else int(match[1])
 
 
-def find_map(pid: int) -> Path | None:
-    """Where the map of a process is, in its own mount and PID namespace or in ours.
+def has_perf_map(pid: int) -> bool:
+    """Return whether a process has a perf map that its own user or root wrote."""
+    file = _open_map(pid)
+    if file is None:
+        return False
+    file.close()
+    return True
 
-    None if there is none, or one that neither its owner nor root wrote.
-    """
-    inside = number_inside(str(pid)) or pid
-    for path in (Path(f"/proc/{pid}/root/tmp/perf-{inside}.map"), Path(f"/tmp/perf-{pid}.map")):
-        try:
-            status = path.lstat()
-        except OSError:
-            continue
-        if stat.S_ISREG(status.st_mode) and status.st_uid in (0, os.geteuid(), _owner(pid)):
-            return path
+
+def _open_map(pid: int) -> FileIO | None:
+    path = f"/tmp/perf-{number_inside(str(pid)) or pid}.map"
+    # Most processes have no map, and asking the gateway costs a thousand times more than this.
+    if gateway.context_of(pid).shares_root and not os.path.lexists(path):
+        return None
+    with suppress(OSError):
+        return FileIO(gateway.open_private_file(pid, path, _MAX_BYTES))
     return None
 
 
-def _owner(pid: int) -> int | None:
-    try:
-        return Path(f"/proc/{pid}").stat().st_uid
-    except OSError:
-        return None
-
-
 class PerfMap:
+    """The functions in the map of one process."""
+
     def __init__(self, pid: int) -> None:
         self._pid = pid
+        self._file: FileIO | None = None
+        self._opened_at = -inf
+        self._links_when_opened = 0
         self._forget()
         self._answers: dict[int, str | None] = {}
         self._has_grown = False
+
+    def __len__(self) -> int:
+        return len(self._functions)
+
+    def __del__(self) -> None:
+        if self._file is not None:
+            self._file.close()
 
     def name(self, address: int) -> str | None:
         self._read_new_lines()
@@ -85,7 +104,6 @@ class PerfMap:
         return self._functions[start][2].decode(errors="replace")
 
     def _forget(self) -> None:
-        self._file = 0, 0
         self._tail = b""
         """The last bytes that were read: if they have changed, the file was written anew."""
         self._bytes_read = 0
@@ -93,42 +111,55 @@ class PerfMap:
         self._functions: dict[int, tuple[int, int, bytes]] = {}
         """By start: a number that rises from line to line of the map, the end, the name."""
 
-    def _read_new_lines(self) -> None:
-        path = find_map(self._pid)
-        if path is None:
-            return
-        try:
-            fd = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW | os.O_CLOEXEC)
-        except OSError:
-            return
-        try:
-            status = os.fstat(fd)
-            tail = self._tail
-            if (status.st_dev, status.st_ino) != self._file or (
-                os.pread(fd, len(tail), self._bytes_read - len(tail)) != tail
-            ):
+    def _current_file(self) -> FileIO | None:
+        """Return the open map. It is opened again if it was replaced, or is only a copy."""
+        links = 0 if self._file is None else os.fstat(self._file.fileno()).st_nlink
+        if links:
+            return self._file
+        was_replaced = self._links_when_opened > 0
+        if not was_replaced and time.monotonic() - self._opened_at < _REOPEN_SECONDS:
+            return self._file
+        if self._file is not None:
+            self._file.close()
+        self._file, self._opened_at = _open_map(self._pid), time.monotonic()
+        self._links_when_opened = 0
+        if self._file is not None:
+            self._links_when_opened = os.fstat(self._file.fileno()).st_nlink
+            if was_replaced:
                 self._forget()
-                self._file = status.st_dev, status.st_ino
-            size = max(0, min(status.st_size, 64 << 20) - self._bytes_read)
-            new = os.pread(fd, size, self._bytes_read)
-        except OSError:
-            return
-        finally:
-            os.close(fd)
+        return self._file
+
+    def _read_new_lines(self) -> None:
+        with suppress(OSError):
+            file = self._current_file()
+            while file is not None and self._read_chunk(file.fileno()):
+                pass
+
+    def _read_chunk(self, descriptor: int) -> bool:
+        """Read the next complete lines, and return whether there were any."""
+        if os.pread(descriptor, len(self._tail), self._bytes_read - len(self._tail)) != self._tail:
+            self._forget()
+        if len(self._functions) >= MAX_FUNCTIONS:
+            return False
+        unread = min(os.fstat(descriptor).st_size, _MAX_BYTES) - self._bytes_read
+        new = os.pread(descriptor, max(0, min(unread, _MAX_BYTES_PER_READ)), self._bytes_read)
         complete_lines = new[: new.rfind(b"\n") + 1]
         if complete_lines:
             self._bytes_read += len(complete_lines)
             self._tail = (self._tail + complete_lines)[-256:]
             self._add_functions(complete_lines)
             self._has_grown = True
+        return bool(complete_lines)
 
     def _add_functions(self, text: bytes) -> None:
         new_starts: list[int] = []
         for number, line in enumerate(text.splitlines(), self._bytes_read - len(text)):
+            if len(self._functions) >= MAX_FUNCTIONS:
+                break
             parts = line.split(None, 2)
             try:
                 start, size = int(parts[0], 16), int(parts[1], 16)
-                name = parts[2]
+                name = parts[2][:_MAX_NAME_BYTES]
             except (IndexError, ValueError):
                 continue
             if start not in self._functions:

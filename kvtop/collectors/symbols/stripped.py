@@ -18,6 +18,7 @@ from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Collection, Mapping
 from contextlib import closing, suppress
+from itertools import islice
 from pathlib import Path
 
 from kvtop.collectors.symbols.elf import (
@@ -42,6 +43,8 @@ _BYTES_FROM_ADDRESS_TO_RULE = 8
 _FUNCTION_BEFORE = {"__libc_start_main": "__libc_start_call_main", "pthread_create": "start_thread"}
 """Exported functions of glibc, and the function that stands before each in its code: the callers of
 ``main`` and of what a thread runs."""
+_MAX_THREAD_STARTS = 1000  # glibc has three
+_MAX_MINI_DEBUG_BYTES = 64 << 20
 _FLOAT_N_SUFFIX = re.compile(r"f\d+x?$")
 """The end of the names of <math.h>'s functions for _Float32, _Float64x and so on."""
 
@@ -99,7 +102,7 @@ def _thread_starts(elf: ElfFile, base: int, starts: array[int]) -> dict[int, str
         return {}
     data = elf.read(section)
     names = {}
-    for rule in _NO_CALLER.finditer(data, _BYTES_FROM_ADDRESS_TO_RULE):
+    for rule in islice(_NO_CALLER.finditer(data, _BYTES_FROM_ADDRESS_TO_RULE), _MAX_THREAD_STARTS):
         # The function's address is relative to the place where it stands.
         place = rule.start() - _BYTES_FROM_ADDRESS_TO_RULE
         distance = int.from_bytes(data[place : place + 4], "little", signed=True)
@@ -165,8 +168,9 @@ def mini_debug_table(elf: ElfFile) -> SymbolTable | None:
     section = elf.section(".gnu_debugdata")
     if section is None:
         return None
+    decompressor = lzma.LZMADecompressor(memlimit=2 * _MAX_MINI_DEBUG_BYTES)
     try:
-        data = lzma.LZMADecompressor().decompress(elf.read(section), 64 << 20)
+        data = decompressor.decompress(elf.read(section), _MAX_MINI_DEBUG_BYTES)
         fd = os.memfd_create("kvtop-debug", os.MFD_CLOEXEC)
         try:
             os.write(fd, data)

@@ -7,14 +7,16 @@ import pwd
 import re
 from collections.abc import Sequence
 from contextlib import suppress
+from io import FileIO
 from pathlib import Path
 
 from kvtop.collectors.perf_errors import more_rights
-from kvtop.collectors.symbols.perf_map import find_map
+from kvtop.collectors.symbols.perf_map import has_perf_map
 from kvtop.events import Role, Target
 from kvtop.immutable import immutable
+from kvtop.linux import gateway
 from kvtop.linux.permissions import may_profile
-from kvtop.linux.procfs import arguments, descendants, proc_text, process_exists
+from kvtop.linux.procfs import arguments, descendants, proc_link, proc_text, process_exists
 from kvtop.profile.text import safe_text
 
 _PYTHON = re.compile(r"(?:^|/)(?:python|pypy)[\d.]*[a-z]*$")
@@ -63,7 +65,7 @@ def python_support(pid: int) -> PythonSupport:
     command = arguments(pid)
     is_python = _LIBPYTHON.search(maps) is not None
     is_python = is_python or bool(command and _PYTHON.search(command[0]))
-    perf_map = is_python and not jit and find_map(pid) is not None
+    perf_map = is_python and not jit and has_perf_map(pid)
     return PythonSupport(is_python, is_python and jit, perf_map)
 
 
@@ -106,11 +108,19 @@ def target_of(pid: int) -> Target:
 
 
 def _names_of(pid: int) -> tuple[str, str]:
-    with suppress(OSError):
-        program = Path(f"/proc/{pid}/exe").readlink()
-        started_as = Path("".join(arguments(pid)[:1]).partition(" ")[0]).name
-        if Path(f"/proc/{pid}/root{program.parent}", started_as).samefile(f"/proc/{pid}/exe"):
-            return program_names(program.name, started_as)
+    """Return `program_names`, if the first argument is another name of the process's executable."""
+    program = Path(proc_link(f"{pid}/exe"))
+    started_as = Path("".join(arguments(pid)[:1]).partition(" ")[0]).name
+    names = program_names(program.name, started_as)
+    if not any(names):
+        return names
+    with (
+        suppress(OSError),
+        FileIO(gateway.open_file(pid, str(program.parent / started_as), max_bytes=0)) as alias,
+        FileIO(gateway.open_proc_link(pid, "exe", max_bytes=0)) as executable,
+    ):
+        if os.path.sameopenfile(alias.fileno(), executable.fileno()):
+            return names
     return "", ""
 
 

@@ -26,7 +26,9 @@ from kvtop.collectors.symbols.runtimes import is_runtime
 from kvtop.collectors.targets.attach import AttachError, program_names
 from kvtop.etcd.traces import read_trace
 from kvtop.events import Emit, LogLine, Role, Target
-from kvtop.linux.subprocesses import big_pipe, read_to_end, usual_priority, wait_readable
+from kvtop.linux import gateway
+from kvtop.linux.scheduling import usual_priority
+from kvtop.linux.subprocesses import big_pipe, read_to_end, wait_readable
 from kvtop.profile.text import safe_text
 from kvtop.tasks import set_within
 from kvtop.workload.process import die_with_parent, signal_name
@@ -117,8 +119,9 @@ class Command:
         # What Python compiles under -X perf has no unwind tables.
         is_under_perf = _is_python(self._program) and match is not None and not match[1]
         program = Path(self._program)
-        lacks_tables = is_under_perf or is_runtime(program) or not has_unwind_tables(program)
-        return "fp" if lacks_tables else "dwarf"
+        if is_under_perf or is_runtime(program):
+            return "fp"
+        return "dwarf" if has_unwind_tables(os.getpid(), str(program.absolute())) else "fp"
 
     async def prepare(self) -> None:
         """Make the process, which waits for `start_program`."""
@@ -149,6 +152,8 @@ class Command:
         self._reaping = asyncio.create_task(self._reap(process))
         # From then on it only waits, and has nothing left to be sampled.
         await wait_readable(self._ready)
+        # A short command may have exited by the time that its files are read.
+        gateway.context_of(self.pid)
 
     async def _reap(self, process: asyncio.subprocess.Process) -> None:
         self.returncode = await process.wait()

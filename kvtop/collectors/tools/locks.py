@@ -116,7 +116,6 @@ class _Recording(Stream):
         super().__init__(command, pids, rewriter, self.timer, parser, self._add_to_tally)
 
     def _add_to_tally(self, samples: list[StackSample]) -> None:
-        self._parser.frames.update_names()
         for sample in samples:
             length, flags = split_period(sample.period)
             stack = [self._table.frame(frame) for frame in self._table.frames(sample.stack)]

@@ -10,15 +10,17 @@ import errno
 import time
 from collections.abc import Sequence
 from functools import cache, lru_cache
+from io import FileIO
 from math import inf
-from pathlib import Path
 from typing import ClassVar, NamedTuple
 
 from kvtop.collectors.perf.trace import GAP, TraceEvent
 from kvtop.collectors.sockets import Sockets
+from kvtop.collectors.symbols.elf import MAX_FILE_BYTES
 from kvtop.collectors.tools.syscall_names import names
 from kvtop.collectors.tools.tool import Tally, TraceTool
 from kvtop.collectors.tools.tracepoints import TracepointError, TracepointFormat, read_formats
+from kvtop.linux import gateway
 from kvtop.linux.procfs import proc_link
 from kvtop.profile.text import safe_text
 from kvtop.tool_events import SyscallRow, Tool
@@ -153,7 +155,7 @@ def error_name(number: int) -> str:
 @lru_cache(maxsize=1000)
 def _is_32_bit(pid: int) -> bool:
     try:
-        with Path(f"/proc/{pid}/exe").open("rb") as file:
+        with FileIO(gateway.open_proc_link(pid, "exe", MAX_FILE_BYTES)) as file:
             return file.read(5) == b"\x7fELF\x01"
     except OSError:
         return False

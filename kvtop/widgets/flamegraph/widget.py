@@ -24,6 +24,7 @@ from kvtop.profile.labels import object_name
 from kvtop.profile.layout import Box
 from kvtop.profile.stacks import StackTable
 from kvtop.profile.tree import Groups, TreeOptions
+from kvtop.state.sources import SourceIndex
 from kvtop.widgets.base import LineWidget
 from kvtop.widgets.flamegraph.rows import COMPONENTS, BoxStyle, Palette, draw_plain_row, draw_row
 from kvtop.widgets.flamegraph.state import FlameState
@@ -278,7 +279,8 @@ class Flamegraph(LineWidget):
         source_of = getattr(self.app, "source_of", None)
         source = "" if source_of is None else source_of(frame)
         frame = self.state.table.shown(frame)
-        parts = KIND_NAMES[frame.kind], place(frame, full=True), source
+        sources = self.app.store.sources if hasattr(self.app, "store") else SourceIndex()
+        parts = KIND_NAMES[frame.kind], place(sources, frame, full=True), source
         origin = "  ".join(filter(None, parts))
         cells = max(width // 2, width - width_of(origin) - 3)
         pieces: list[Piece] = [(clip_middle(frame.symbol, cells), self.style("bold")), ("  ", dim)]

@@ -85,7 +85,7 @@ class Callers(LiveTable[Caller]):
         return {
             "share": Cell(f"{100 * item.weight / (self.function.total or 1):.0f}%", "bold"),
             "caller": Cell("", function=item.frame.symbol),
-            "place": Cell(place(self.store.table.shown(item.frame)), "dim"),
+            "place": Cell(place(self.store.sources, self.store.table.shown(item.frame)), "dim"),
             "way": Cell(callers, "dim"),
         }
 

@@ -12,7 +12,6 @@ from kvtop.analysis.findings.judge import MAX_FINDINGS, Judge
 from kvtop.analysis.program import own_stacks
 from kvtop.analysis.slices import seconds_of
 from kvtop.analysis.wait_state import State
-from kvtop.collectors.symbols.source_text import source_line
 from kvtop.formatting import count
 from kvtop.profile.text import safe_text
 from kvtop.widgets.base import Pane
@@ -120,7 +119,7 @@ class Answer(Pane):
     def data_revision(self) -> object:
         self.quality.update()
         self._problem = self.quality.problem(self._nameless_share)
-        return self._judge.revision(self._viewer.scope), self._problem
+        return self._judge.revision(self._viewer.scope), self._problem, self.store.sources.revision
 
     def update_data(self) -> None:
         self.findings = self._judge.latest(self._viewer.scope)
@@ -169,7 +168,8 @@ class Answer(Pane):
         texts = wrap(self.first_line, width, max_lines=max(2, height - 1 - bool(others)))
         lines: list[tuple[int, list[Piece]]] = [(0, [(text, style)]) for text in texts]
         who = first.function
-        if who and who.line and (code := (source_line(who.file, who.line) or "").strip()):
+        source_line = who and self.store.sources.line(who.file, who.line, who.frame.symbol)
+        if who and source_line and (code := source_line.strip()):
             place = safe_text(f"{who.file.rpartition('/')[2]}:{who.line}")
             lines.append((0, [(f"{place}  ", self.style("dim")), (code, self.plain)]))
         for number, finding in enumerate(others, 1):

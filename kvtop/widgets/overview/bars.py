@@ -89,7 +89,9 @@ class Account(LiveTable[AccountEntry]):
             frame = self.store.table.shown(item.function)
             source = "" if frame.line else self._viewer.source_of(frame)
             row["function"] = Cell("", function=frame.symbol)
-            row["place"] = Cell(source.rpartition("/")[2] or place(frame), "dim")
+            row["place"] = Cell(
+                source.rpartition("/")[2] or place(self.store.sources, frame), "dim"
+            )
         return row
 
     def empty_text(self, width: int) -> list[str]:

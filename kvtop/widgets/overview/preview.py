@@ -7,26 +7,28 @@ from collections.abc import Iterator, Sequence
 from textual.strip import Strip
 
 from kvtop.analysis.slices import Slice, microseconds
-from kvtop.collectors.symbols.source_text import SourceError, python_function, read_source
 from kvtop.profile.frames import Frame, Kind
+from kvtop.state.sources import SourceIndex
 from kvtop.widgets.base import Pane
 from kvtop.widgets.samples import Caller, Function, function_in, place
 from kvtop.widgets.viewer import RunViewer
 
 
-def _source(frame: Frame, begins_at: str) -> tuple[tuple[str, ...], int]:
+def _source(sources: SourceIndex, frame: Frame, begins_at: str) -> tuple[tuple[str, ...], int]:
     """The lines of a function's file, and the number of its busiest line or else its first one.
 
     ``begins_at`` is "file:line" of a compiled function.
     """
     file, _, line = (frame.file, "", frame.line) if frame.file else begins_at.rpartition(":")
-    try:
+    text = sources.file(file)
+    if text is not None:
         if frame.kind is Kind.PYTHON and not line:
-            text, line, _ = python_function(file, frame.symbol)
-            return text, line
-        return read_source(file), int(line or 0)
-    except SourceError:
+            line = text.python_function(frame.symbol).first
+        return text.lines, int(line or 0)
+    recorded = sources.functions.get((frame.symbol, file))
+    if recorded is None:
         return (), 0
+    return ("",) * (recorded.first - 1) + recorded.lines, int(line or recorded.first)
 
 
 class Preview(Pane, can_focus=False):
@@ -46,19 +48,21 @@ class Preview(Pane, can_focus=False):
         self.refresh_data()
 
     def data_revision(self) -> object:
-        return self._frame, id(self._slices)
+        return self._frame, id(self._slices), self.store.sources.revision
 
     def update_data(self) -> None:
         frame = self._frame
         self._function, self._text = None, ()
         if frame is not None:
             self._function = function_in(self.store.table, microseconds(self._slices), frame)
-            self._text, self._line = _source(frame, self._viewer.source_of(frame))
+            self._text, self._line = _source(
+                self.store.sources, frame, self._viewer.source_of(frame)
+            )
 
     def update_border(self) -> None:
         if self._frame is not None:
             self.border_title = self._frame.symbol.replace("[", r"\[")
-            self.set_subtitle(place(self.store.table.shown(self._frame)))
+            self.set_subtitle(self._place(self._frame))
 
     def draw(self, width: int, height: int) -> list[Strip]:
         if self._function is None:
@@ -69,6 +73,9 @@ class Preview(Pane, can_focus=False):
             lines += [self.blank(), *self._source_lines(free_lines)]
         return lines
 
+    def _place(self, frame: Frame) -> str:
+        return place(self.store.sources, self.store.table.shown(frame))
+
     def _caller_line(self, caller: Caller) -> Strip:
         dim = self.style("dim")
         callers = "".join(f" ← {frame.symbol}" for frame in caller.callers[:2])
@@ -76,7 +83,7 @@ class Preview(Pane, can_focus=False):
             ("called by ", dim),
             (f"{self._percent_text(caller.weight)}  ", dim),
             (caller.frame.symbol, self.plain),
-            (f"  {place(self.store.table.shown(caller.frame))}{callers}", dim),
+            (f"  {self._place(caller.frame)}{callers}", dim),
         ]
         return self.line(pieces)
 

@@ -84,6 +84,9 @@ class Quality:
         ended_with_samples = store.ended is not None and store.ring.last_time is not None
         if status.health is Health.UNAVAILABLE and not store.perf_starts and not ended_with_samples:
             return safe_text(status.reason, 300)
+        for runtime in ("java", "node"):
+            if store.health(runtime).health is Health.UNAVAILABLE:
+                return safe_text(store.health(runtime).reason, 300)
         for share, flaw in self.flaws():
             lacks_name = flaw.kind in (FlawKind.UNRESOLVED, FlawKind.UNNAMED)
             if share > _SERIOUS_PERCENT and not (lacks_name and nameless < _MIN_SHARE_NAMELESS):

@@ -199,7 +199,7 @@ async def test_perf_is_asked_by_the_name_that_it_has(tmp_path: Path) -> None:
 
 async def test_what_takes_too_long_is_ended(tmp_path: Path) -> None:
     with pytest.raises(AnnotateError, match=r"sleep took longer than 0\.1 s"):
-        await run_tool(["sleep", "60"], tmp_path / "answer", timeout=0.1)
+        await run_tool(["sleep", "60"], timeout=0.1)
     assert "sleep" not in [child.name() for child in psutil.Process().children()]
 
 

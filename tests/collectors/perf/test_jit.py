@@ -6,7 +6,9 @@ import mmap
 import os
 import struct
 import subprocess
+import tempfile
 from collections import Counter
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -169,8 +171,16 @@ def event(kind: int, body: bytes, misc: int = 0) -> Record:
     return Record(kind, misc, struct.pack("=IHH", kind, misc, 8 + len(body)) + body)
 
 
-def test_a_dump_seen_in_the_stream_is_followed_until_the_process_exits(tmp_path: Path) -> None:
-    dump = tmp_path / "jit-7.dump"
+@pytest.fixture
+def public_dir() -> Iterator[Path]:
+    """Provide a directory that anyone can read: the PIDs in these tests belong to no process."""
+    with tempfile.TemporaryDirectory(dir="/tmp") as name:
+        Path(name).chmod(0o755)
+        yield Path(name)
+
+
+def test_a_dump_seen_in_the_stream_is_followed_until_the_process_exits(public_dir: Path) -> None:
+    dump = public_dir / "jit-7.dump"
     dump.write_bytes(HEADER + load(b"py::early:/x.py"))
     objects = JitObjects()
     dumps = JitDumps(objects)
@@ -197,12 +207,12 @@ def test_a_dump_seen_in_the_stream_is_followed_until_the_process_exits(tmp_path:
     objects.close()
 
 
-def test_a_forked_child_gets_objects_of_its_own_until_it_execs(tmp_path: Path) -> None:
+def test_a_forked_child_gets_objects_of_its_own_until_it_execs(public_dir: Path) -> None:
     for pid in (7, 8, 9):
-        (tmp_path / f"jit-{pid}.dump").write_bytes(HEADER + load(b"py::f:/x.py"))
+        (public_dir / f"jit-{pid}.dump").write_bytes(HEADER + load(b"py::f:/x.py"))
     objects = JitObjects()
     dumps = JitDumps(objects)
-    dumps.passes(mmap2(7, os.fsencode(tmp_path / "jit-7.dump")))
+    dumps.passes(mmap2(7, os.fsencode(public_dir / "jit-7.dump")))
     dumps.poll(ATTR)
     for child in (8, 9):
         dumps.passes(event(FORK, struct.pack("=IIIIQ", child, 7, child, 7, 0)))
@@ -210,24 +220,24 @@ def test_a_forked_child_gets_objects_of_its_own_until_it_execs(tmp_path: Path) -
     assert list(dumps.code_of(8)) == [0x1000] and not dumps.code_of(9)
     names = set()
     for child in (8, 9):
-        dumps.passes(mmap2(child, os.fsencode(tmp_path / f"jit-{child}.dump")))
+        dumps.passes(mmap2(child, os.fsencode(public_dir / f"jit-{child}.dump")))
         names |= {read_mmap2(r).filename for _, r in dumps.poll(ATTR)}  # type: ignore[union-attr]
     assert len(names) == len(objects) == 2
     dumps.close()
     objects.close()
 
 
-def test_what_is_no_regular_file_is_not_opened(tmp_path: Path) -> None:
+def test_what_is_no_regular_file_is_not_opened(public_dir: Path) -> None:
     dumps = JitDumps(JitObjects(limit=1))
-    os.mkfifo(tmp_path / "jit-7.dump")
-    (tmp_path / "jit-8.dump").symlink_to("/etc/passwd")
+    os.mkfifo(public_dir / "jit-7.dump")
+    (public_dir / "jit-8.dump").symlink_to("/etc/passwd")
     for pid in (7, 8, 9):
-        dumps.passes(mmap2(pid, os.fsencode(tmp_path / f"jit-{pid}.dump")))
+        dumps.passes(mmap2(pid, os.fsencode(public_dir / f"jit-{pid}.dump")))
     assert not dumps.pids
 
 
-def test_two_streams_of_a_process_read_its_dump_once(tmp_path: Path) -> None:
-    path = tmp_path / "jit-7.dump"
+def test_two_streams_of_a_process_read_its_dump_once(public_dir: Path) -> None:
+    path = public_dir / "jit-7.dump"
     path.write_bytes(HEADER + load(b"py::a") + load(b"py::b", 0x9000))
     objects = JitObjects()
     first, second = JitDumps(objects), JitDumps(objects)
@@ -246,8 +256,10 @@ def test_two_streams_of_a_process_read_its_dump_once(tmp_path: Path) -> None:
     objects.close()
 
 
-def test_a_dump_that_the_stream_did_not_tell_of_is_found_among_the_mappings(tmp_path: Path) -> None:
-    path = tmp_path / "jit-7.dump"
+def test_a_dump_that_the_stream_did_not_tell_of_is_found_among_the_mappings(
+    public_dir: Path,
+) -> None:
+    path = public_dir / "jit-7.dump"
     path.write_bytes(HEADER + load(b"hot"))
     dumps = JitDumps(JitObjects())
     with path.open("rb") as file, mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ):

@@ -48,12 +48,20 @@ def test_a_mapping_of_the_vdso_names_a_file_with_its_code(substitutes: Substitut
 
 
 def test_all_other_records_stay_as_they_are(substitutes: SubstituteFiles) -> None:
-    for name in (b"/usr/lib/libc.so.6", b"[vsyscall]", b"//anon", b"/not/there (deleted)"):
+    for name in (b"/usr/lib/libc.so.6", b"[vsyscall]", b"/not/there (deleted)"):
         record = as_record(mapping(name))
         assert substitutes.substitute(record, ATTR) is record
     substitutes.close()
     record = as_record(mapping(VDSO.encode()))
     assert substitutes.substitute(record, ATTR) is record
+
+
+@pytest.mark.parametrize("name", [b"//anon", b"[heap]", b"/dev/zero (deleted)", b"/tmp/perf-1.map"])
+def test_perf_is_never_sent_to_a_perf_map(name: bytes, substitutes: SubstituteFiles) -> None:
+    renamed = read_mmap2(substitutes.substitute(as_record(mapping(name)), ATTR).data)
+
+    assert renamed is not None
+    assert renamed.filename.startswith((b"/dev/null/perf-", b"/tmp/./perf-"))
 
 
 def test_a_build_id_stays_in_its_place(substitutes: SubstituteFiles) -> None:

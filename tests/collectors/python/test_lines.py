@@ -101,17 +101,21 @@ def test_names_without_end_are_forgotten() -> None:
 async def test_a_python_function_is_shown_without_figures(tmp_path: Path) -> None:
     file = tmp_path / "service.py"
     file.write_text("import os\n\nclass Raft:\n    def step(self):\n        return os\n")
-    listing = await function_source(function("Raft.step", str(file)), "No lines.")
+    listing = await function_source(function("Raft.step", str(file)), [os.getpid()], "No lines.")
     (source,) = listing.files
     assert (listing.remark, source.first, source.samples) == ("No lines.", 4, {})
     assert source.lines[3] == "    def step(self):"
-    gone = await function_source(function("Raft.gone", str(file)), "No lines.")
+    gone = await function_source(function("Raft.gone", str(file)), [os.getpid()], "No lines.")
     assert gone.remark == "Raft.gone is not in the file as it is now. No lines."
     file.write_text("\n\n\nclass Raft:\n    def step(self):\n        return None\n")
-    assert (await function_source(function("Raft.step", str(file)))).files[0].first == 5
-    assert (await function_source(make_frame(f"JS:*step {file}:3:1", ""))).files[0].first == 3
-    with pytest.raises(AnnotateError, match="cannot be read here: No such file"):
-        await function_source(function("f", str(tmp_path / "x.py")))
+    assert (await function_source(function("Raft.step", str(file)), [os.getpid()])).files[
+        0
+    ].first == 5
+    assert (await function_source(make_frame(f"JS:*step {file}:3:1", ""), [os.getpid()])).files[
+        0
+    ].first == 3
+    with pytest.raises(AnnotateError, match="cannot be read: No such file"):
+        await function_source(function("f", str(tmp_path / "x.py")), [os.getpid()])
 
 
 async def test_a_time_that_was_recorded_is_shown_and_nothing_is_recorded_for_it(
@@ -123,15 +127,17 @@ async def test_a_time_that_was_recorded_is_shown_and_nothing_is_recorded_for_it(
     frames = (function("a", str(file)), function("b", str(file)))
     now = time.monotonic()
     stacks = [SpiedStack(1, "T", frames, 7, (2, 9)), SpiedStack(1, "T", frames[:1], 3, (3,))]
-    spy.history.add(SpyRecording(now - 100, 7, 2.0, stacks))
+    spy.history.add(SpyRecording(now - 100, os.getpid(), 2.0, stacks))
     lines = PythonLines(spy)
-    listing = await lines.listing(frames[0], Span(now - 101, now - 99, frozenset((7,))))
+    listing = await lines.listing(frames[0], Span(now - 101, now - 99, frozenset((os.getpid(),))))
     assert (listing.total, listing.samples, listing.seconds) == (10, 3, 2.0)
     assert (listing.sampler, listing.more, listing.remark) == (SAMPLER, False, "")
     (source,) = listing.files
     assert (source.totals, source.samples) == ({2: 7, 3: 3}, {3: 3})
-    # Another process, which is gone: no figure is another's.
-    listing = await lines.listing(frames[0], Span(now - 101, now - 99, frozenset((0,))))
+    # Another process, which py-spy cannot read: no figure is another's.
+    with processes(["sleep", "60"]) as (other,):
+        span = Span(now - 101, now - 99, frozenset((other.pid,)))
+        listing = await lines.listing(frames[0], span)
     assert (listing.total, listing.more) == (0, False)
     assert "no process is left" in listing.remark
     assert lines.child_pids == ()

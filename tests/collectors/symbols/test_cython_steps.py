@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from kvtop.collectors.perf.script import ScriptParser
-from kvtop.collectors.symbols.objects import with_own_name
+from kvtop.collectors.symbols.objects import ObjectSymbols, with_own_name
 from kvtop.profile.stacks import StackTable
 from tests.collectors.perf.test_unwinding import build
 
@@ -29,9 +29,10 @@ def module(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def test_a_generator_is_named_after_who_makes_it(module: Path) -> None:
-    text = f"a 1/1 1.0:  5 cycles: \n\t{1:16x} __pyx_gb_3pkg_3mod_11generator1 ({module})\n\n"
+    pid, symbol = os.getpid(), "__pyx_gb_3pkg_3mod_11generator1"
+    text = f"a {pid}/{pid} 1.0:  5 cycles: \n\t{1:16x} {symbol} ({module})\n\n"
     table = StackTable()
-    (sample,) = ScriptParser(table).feed(text.encode())
+    (sample,) = ScriptParser(table, symbols=ObjectSymbols()).feed(text.encode())
     assert [table.frame(f).symbol for f in table.frames(sample.stack)] == [
         "pkg.mod.gen_it [generator]"
     ]

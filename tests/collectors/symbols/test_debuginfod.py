@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import shutil
 import subprocess
@@ -156,7 +157,7 @@ def test_what_was_sampled_before_its_name_came_has_it_too(server: Server, stripp
     debuginfod.fetch(stripped.build_id).result(60)
     # In between nothing changes: or one function would have two frames.
     assert sampled("leaf", 2) == early
-    parser.frames.update_names()
+    asyncio.run(parser.frames.update_names())
     assert symbol(early) == "leaf"
     assert not table.leaf_unresolved(early)
     assert sampled("leaf", 3) == early

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from kvtop.collectors.perf.record import PerfRecord
 from kvtop.collectors.perf.script import ScriptParser
 from kvtop.collectors.symbols.objects import ObjectSymbols
-from kvtop.collectors.symbols.perf_map import PerfMap, find_map, map_pid
+from kvtop.collectors.symbols.perf_map import PerfMap, has_perf_map, map_pid
 from kvtop.events import SampleBatch
 from kvtop.profile.stacks import StackTable
 from tests.collectors.helpers import FIXTURES, Heard, answer, needs_perf, processes, running, until
@@ -117,21 +117,20 @@ def test_only_a_map_is_one() -> None:
 
 
 def test_a_map_of_this_process_and_nothing_else_in_its_place(own_map: Path, tmp_path: Path) -> None:
-    assert find_map(os.getpid()) is None
+    assert not has_perf_map(os.getpid())
     (tmp_path / "other").write_text("1000 20 f\n")
     own_map.symlink_to(tmp_path / "other")
-    assert find_map(os.getpid()) is None
+    assert not has_perf_map(os.getpid())
     own_map.unlink()
     os.mkfifo(own_map)
-    assert find_map(os.getpid()) is None
+    assert not has_perf_map(os.getpid())
     own_map.unlink()
     own_map.write_text("1000 20 f\n")
-    found = find_map(os.getpid())
-    assert found is not None and found.samefile(own_map)
+    assert has_perf_map(os.getpid())
     if os.geteuid() == 0:
         # Anybody may write to /tmp.
         os.chown(own_map, 65534, 65534)
-        assert find_map(os.getpid()) is None
+        assert not has_perf_map(os.getpid())
 
 
 def tell(pid: int, line: str) -> None:

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.collectors.node import NodeStacks
 from kvtop.collectors.python.collector import PySpy
+from kvtop.collectors.runtimes.nodejs import NodeStacks
 from kvtop.events import WALL_CLOCK, Event, SpiedBatch
 from kvtop.profile.stacks import StackTable
 from kvtop.tasks import cancel

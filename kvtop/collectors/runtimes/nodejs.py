@@ -7,68 +7,182 @@ JavaScript has its frame on the stack, in words of 8 bytes:
     +3   the function, if it is one in C++, such as JSON.parse
      0   the address of the caller's frame, which is further up
     -2   the function
+
+The process is never stopped. The kernel copies the stack of a running thread (`StackSampler`), and
+the stack of a sleeping thread is read from /proc.
 """
 
 from __future__ import annotations
 
 import asyncio
-import ctypes
 import os
 import re
+import select
 import struct
+import threading
 import time
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import closing
 from itertools import pairwise
+from typing import NamedTuple
 
-from kvtop.collectors.runtime_stacks import RuntimeStacks
+from kvtop.collectors.python.collector import PySpy
+from kvtop.collectors.runtimes.base import RuntimeStacks
 from kvtop.collectors.symbols.elf import ElfFile, read_object
-from kvtop.collectors.symbols.perf_map import find_map
+from kvtop.collectors.symbols.perf_map import has_perf_map
 from kvtop.collectors.symbols.runtimes import RUNTIMES
-from kvtop.events import Emit, SpiedBatch, StackSample
-from kvtop.linux.procfs import ThreadTimes, proc_text, read_mappings, schedstat
+from kvtop.events import WALL_CLOCK, Emit, Health, SpiedBatch, StackSample
+from kvtop.linux.procfs import ThreadTimes, proc_text, process_exists, read_mappings, schedstat
+from kvtop.linux.stack_sampler import STACK_BYTES, StackCopy, StackSampler
+from kvtop.linux.subprocesses import wait_readable
 from kvtop.profile.frames import Frame, Kind, short_source
 from kvtop.profile.text import safe_text
 
-_MAX_STACK, _MAX_TEXT = 32 << 10, 4 << 20
+_INTERVAL_SECONDS = 0.03
+_MAX_CPU_SHARE = 0.04  # of one core, for each process
+_MAX_SAMPLED_THREADS = 32
+_MAX_TEXT = 4 << 20
 _MAX_NAMED_LOCALS = 75  # With more, V8 has their names in a table.
 _SECONDS_UNTIL_FORGOTTEN = 10.0  # Functions are moved, and others take their place.
 _EVENT_LOOP = Frame("uv_run", "node", Kind.NATIVE)
-_SEIZE, _INTERRUPT, _DETACH, _GET_REGISTERS = 0x4206, 0x4207, 17, 0x4204
-_GENERAL_REGISTERS, _ALL_THREADS = 1, 0x40000000
 _IS_ARM = os.uname().machine == "aarch64"
-_REGISTERS = (8, 1, 2, 31, 29) if _IS_ARM else (15, 13, 12, 19, 4)
-"""Places of the system call, its second and third argument, and the pointers to stack and frame."""
-_POLLS, _EVENT_SIZE = ((22,), 16) if _IS_ARM else ((232, 281), 12)
-"""epoll_wait and epoll_pwait, which write events of so many bytes."""
-_libc = ctypes.CDLL(None, use_errno=True)
-_libc.ptrace.argtypes = [ctypes.c_long, ctypes.c_long, ctypes.c_void_p, ctypes.c_void_p]
+_EPOLL_SYSCALLS = (22,) if _IS_ARM else (232, 281)  # epoll_wait, epoll_pwait
+_EPOLL_EVENT_BYTES = 16 if _IS_ARM else 12
+_LIBUV_MAX_EVENTS = 1024
+"""The length of the array that uv__io_poll keeps on its stack and passes to epoll."""
+
+Stack = tuple[Frame, ...]
 
 
 class NodeStacks(RuntimeStacks):
+    """Samples Node.js processes that do not write a perf map."""
+
     name = "node"
     RUNTIME = RUNTIMES["node"]
 
     async def _follow(self, pid: int, emit: Emit) -> None:
-        """Look until the process ends; not at all if it tells perf its names."""
-        if find_map(pid) is not None:
+        if await asyncio.to_thread(has_perf_map, pid):
             return
-        with suppress(OSError, LookupError):  # it is another user's, or has other names
+        try:
             memory = await asyncio.to_thread(V8Memory, pid)
-            seen: dict[int, tuple[ThreadTimes, tuple[Frame, ...]]] = {}
-            while times := schedstat(pid):
-                began, samples = time.monotonic(), list[StackSample]()
-                for tid, now in times.items():
-                    before, frames = seen.get(tid, (ThreadTimes(), ()))
-                    runs = False
-                    if now != before:
-                        runs, frames = await asyncio.to_thread(memory.look, tid)
-                        seen[tid] = now, frames
-                    if tid == pid and not frames:
-                        frames = (_EVENT_LOOP,)
-                    if frames:
-                        samples += self._samples(began, pid, tid, "node", frames, runs)
+            with closing(_ThreadSamplers(pid, memory)) as threads:
+                await self._sample_until_exit(pid, threads, emit)
+        except OSError as error:
+            reason = f"the process cannot be inspected ({error.strerror})"
+        except LookupError:
+            reason = "this build of Node.js has no debugger metadata"
+        else:
+            return
+        if process_exists(pid):
+            self._report(emit, Health.UNAVAILABLE, f"JavaScript names are missing: {reason}.")
+
+    async def _sample_until_exit(self, pid: int, threads: _ThreadSamplers, emit: Emit) -> None:
+        polled_at, interval = time.monotonic(), _INTERVAL_SECONDS
+        while process_exists(pid):
+            await wait_readable(threads.fileno(), max(0.0, polled_at + interval - time.monotonic()))
+            now = time.monotonic()
+            is_poll_due = now >= polled_at + interval
+            stacks, cpu_seconds = await asyncio.to_thread(
+                threads.read, now if is_poll_due else None
+            )
+            samples = []
+            for sampled_at, tid, event, frames in stacks:
+                seconds = now - polled_at if event == WALL_CLOCK else _INTERVAL_SECONDS
+                weight, stack = round(1e9 * seconds), self._stack_id(frames)
+                samples.append(StackSample(sampled_at, pid, tid, "node", event, weight, stack))
+            if samples:
                 emit(SpiedBatch(tuple(samples)))
-                await self._pause(pid, time.monotonic() - began)
+            if is_poll_due:
+                polled_at, interval = now, max(_INTERVAL_SECONDS, cpu_seconds / _MAX_CPU_SHARE)
+            if cpu_seconds > _INTERVAL_SECONDS:
+                # The kernel drops the samples that arrive meanwhile.
+                await asyncio.sleep(cpu_seconds / _MAX_CPU_SHARE)
+
+
+class _ThreadStack(NamedTuple):
+    time: float
+    tid: int
+    event: str
+    frames: Stack
+
+
+class _ThreadSamplers:
+    """The stack samplers of one process. The descriptor is readable when one has a sample."""
+
+    def __init__(self, pid: int, memory: V8Memory) -> None:
+        self._pid = pid
+        self._memory = memory
+        self._epoll = select.epoll()
+        self._samplers: dict[int, StackSampler] = {}
+        self._lock = threading.Lock()
+        self._last_running: dict[int, Stack] = {}
+        self._last_polled: dict[int, tuple[ThreadTimes, Stack]] = {}
+        """A thread that has not run since the last poll is still where it was."""
+
+    def fileno(self) -> int:
+        return self._epoll.fileno()
+
+    def close(self) -> None:
+        with self._lock:
+            for sampler in self._samplers.values():
+                sampler.close()
+            self._samplers.clear()
+            self._epoll.close()
+
+    def read(self, poll_time: float | None) -> tuple[list[_ThreadStack], float]:
+        """Return the new CPU samples, and the CPU seconds that reading them took.
+
+        With ``poll_time``, every thread also gets a wall-clock sample of that time.
+        """
+        cpu_before = time.thread_time()
+        with self._lock:
+            if self._epoll.closed:
+                return [], 0.0
+            stacks = list(self._cpu_samples())
+            if poll_time is not None:
+                stacks += self._wall_clock_samples(poll_time)
+        return stacks, time.thread_time() - cpu_before
+
+    def _cpu_samples(self) -> Iterator[_ThreadStack]:
+        hung_up = {fd for fd, events in self._epoll.poll(0) if events & select.EPOLLHUP}
+        for tid, sampler in list(self._samplers.items()):
+            for copy in sampler.read():
+                frames = self._or_event_loop(tid, self._memory.running_stack(copy))
+                self._last_running[tid] = frames
+                if frames:
+                    yield _ThreadStack(copy.time, tid, PySpy.name, frames)
+            if sampler.fileno() in hung_up:
+                self._epoll.unregister(sampler)
+                self._samplers.pop(tid).close()
+                self._last_running.pop(tid, None)
+
+    def _wall_clock_samples(self, now: float) -> Iterator[_ThreadStack]:
+        before, self._last_polled = self._last_polled, {}
+        for tid, times in sorted(schedstat(self._pid).items())[:_MAX_SAMPLED_THREADS]:
+            self._start_sampler(tid)
+            times_before, frames = before.get(tid, (None, ()))
+            if times != times_before:
+                sleeping = self._memory.sleeping_stack(tid)
+                frames = self._last_running.get(tid, ()) if sleeping is None else sleeping
+            self._last_polled[tid] = times, frames
+            if frames := self._or_event_loop(tid, frames):
+                yield _ThreadStack(now, tid, WALL_CLOCK, frames)
+
+    def _start_sampler(self, tid: int) -> None:
+        if tid in self._samplers:
+            return
+        try:
+            self._samplers[tid] = StackSampler(tid, _INTERVAL_SECONDS)
+        except OSError:
+            # Another thread may just have exited, or may exceed this user's locked memory.
+            if tid == self._pid:
+                raise
+            return
+        self._epoll.register(self._samplers[tid], select.EPOLLIN)
+
+    def _or_event_loop(self, tid: int, frames: Stack) -> Stack:
+        """Return the event loop for a main thread that is outside of JavaScript."""
+        return (_EVENT_LOOP,) if tid == self._pid and not frames else frames
 
 
 class V8Memory:
@@ -93,42 +207,36 @@ class V8Memory:
         if hasattr(self, "_memory"):
             os.close(self._memory)
 
-    def look(self, tid: int) -> tuple[bool, tuple[Frame, ...]]:
-        """Return whether a thread runs, and its functions of JavaScript, the root first."""
+    def running_stack(self, copy: StackCopy) -> Stack:
+        """Return the JavaScript functions in a copy of a running thread's stack, the root first."""
+        frame = copy.frame_pointer
+        points_into_stack = 0 <= copy.second_argument - copy.stack_pointer < len(copy.stack)
+        if points_into_stack and copy.third_argument == _LIBUV_MAX_EVENTS:
+            frame = _end_of_events(copy.second_argument, copy.third_argument)
+        return self._stack(copy.stack_pointer, frame, copy.stack)
+
+    def sleeping_stack(self, tid: int) -> Stack | None:
+        """Return the JavaScript functions of a sleeping thread, the root first; None if it runs."""
+        # The system call's number, its six arguments, the stack pointer and the program counter.
+        state = proc_text(f"{self._pid}/task/{tid}/syscall").split()
+        if state == ["running"]:
+            return None
+        if len(state) != 9:
+            return ()
+        events, count, stack_pointer = (int(state[index], 16) for index in (2, 3, 7))
+        frame = _end_of_events(events, count) if int(state[0]) in _EPOLL_SYSCALLS else 0
+        try:
+            stack = os.pread(self._memory, STACK_BYTES, stack_pointer)
+        except (OSError, OverflowError):
+            return ()
+        return self._stack(stack_pointer, frame, stack)
+
+    def _stack(self, start: int, frame: int, stack: bytes) -> Stack:
         if time.monotonic() > self._forget_at:
             self._functions.clear()
             self._forget_at = time.monotonic() + _SECONDS_UNTIL_FORGOTTEN
-        state = proc_text(f"{self._pid}/task/{tid}/syscall").split()
-        runs = state == ["running"]
-        if runs:
-            try:
-                (call, events, count, start, frame), stack = self._stop(tid)
-            except ProcessLookupError:
-                return False, ()
-        elif len(state) == 9:  # the system call, its arguments, two pointers
-            call, frame = int(state[0]), 0
-            events, count, start = (int(state[at], 16) for at in (2, 3, 7))
-            stack = os.pread(self._memory, _MAX_STACK, start)
-        else:
-            return False, ()
-        if call in _POLLS:
-            # libuv has its events on the stack, and what was there before is still in them.
-            frame = events + _EVENT_SIZE * count
-        return runs, tuple(self._frames(start, frame, stack)[::-1])
-
-    def _stop(self, tid: int) -> tuple[list[int], bytes]:
-        """Stop a thread that runs for a moment; return its ``_REGISTERS`` and its stack."""
-        if _libc.ptrace(_SEIZE, tid, None, None):
-            raise OSError(ctypes.get_errno(), "ptrace")
-        _libc.ptrace(_INTERRUPT, tid, None, None)
-        os.waitpid(tid, _ALL_THREADS)
-        values = (ctypes.c_uint64 * 64)()
-        place = (ctypes.c_size_t * 2)(ctypes.addressof(values), ctypes.sizeof(values))
-        _libc.ptrace(_GET_REGISTERS, tid, _GENERAL_REGISTERS, place)
-        registers = [values[at] for at in _REGISTERS]
-        stack = os.pread(self._memory, _MAX_STACK, registers[3])
-        _libc.ptrace(_DETACH, tid, None, None)
-        return registers, stack
+        whole_words = stack[: len(stack) - len(stack) % 8]
+        return tuple(self._frames(start, frame, whole_words)[::-1])
 
     def _frames(self, start: int, frame: int, stack: bytes) -> list[Frame]:
         """Return the functions on a stack that begins at ``start``, the innermost first.
@@ -159,7 +267,7 @@ class V8Memory:
             comes_from_cpp = words[next_at - 1] in self._entries
             if is_exit or comes_from_cpp:
                 certain = len(found)
-        if len(stack) < _MAX_STACK and not comes_from_cpp:
+        if len(stack) < STACK_BYTES and not comes_from_cpp:
             del found[certain:]  # Node.js is in C++ and has not called JavaScript.
         return found
 
@@ -232,6 +340,11 @@ class V8Memory:
 
     def _word(self, address: int) -> int:
         return int(struct.unpack("Q", os.pread(self._memory, 8, address))[0])
+
+
+def _end_of_events(address: int, count: int) -> int:
+    """Return the end of libuv's event array, which still holds the frames of earlier calls."""
+    return address + _EPOLL_EVENT_BYTES * count
 
 
 def _constants(elf: ElfFile) -> dict[str, int]:

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvtop.collectors.java import JavaStacks, parse_dump
+from kvtop.collectors.runtimes.java import JavaStacks, parse_dump
 from kvtop.events import WALL_CLOCK
 from kvtop.profile.stacks import StackTable
 from tests.collectors.helpers import collect, processes

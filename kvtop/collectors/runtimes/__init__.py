@@ -1,0 +1,1 @@
+"""Reads the stacks of managed runtimes, whose functions perf cannot name."""

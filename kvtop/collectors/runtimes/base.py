@@ -1,0 +1,46 @@
+"""The base class of the collectors for JIT runtimes that give perf no symbols: Java and Node.js."""
+
+from __future__ import annotations
+
+import asyncio
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable, Sequence
+from typing import ClassVar
+
+from kvtop.collectors.reporting import Reporting
+from kvtop.collectors.symbols.runtimes import Runtime, runtime_of
+from kvtop.events import Emit
+from kvtop.profile.frames import Frame
+from kvtop.profile.stacks import StackTable
+
+_SEARCH_INTERVAL_SECONDS = 2.0
+
+
+class RuntimeStacks(Reporting, ABC):
+    """Emits SpiedBatch as py-spy does: wall-clock samples of all threads, and CPU samples."""
+
+    RUNTIME: ClassVar[Runtime]
+
+    def __init__(self, table: StackTable, pids: Callable[[], Iterable[int]]) -> None:
+        """``pids`` returns the current targets; those with another runtime are ignored."""
+        self._table = table
+        self._pids = pids
+        self._followed: set[int] = set()
+
+    async def run(self, emit: Emit) -> None:
+        """Follow every target that uses the runtime, until cancelled."""
+        self._followed.clear()
+        async with asyncio.TaskGroup() as tasks:
+            while True:
+                await asyncio.sleep(_SEARCH_INTERVAL_SECONDS)
+                for pid in set(self._pids()) - self._followed:
+                    if runtime_of(pid) is self.RUNTIME:
+                        self._followed.add(pid)
+                        tasks.create_task(self._follow(pid, emit))
+
+    @abstractmethod
+    async def _follow(self, pid: int, emit: Emit) -> None:
+        """Sample one process for as long as that is possible."""
+
+    def _stack_id(self, frames: Sequence[Frame]) -> int:
+        return self._table.stack_id([self._table.intern(frame) for frame in frames])

@@ -1,0 +1,209 @@
+"""Java's functions and lines, from thread dumps such as jstack prints.
+
+perf has no names of what the JVM compiles, and no callers without an option at its start. A thread
+in a dump looks like this; it has run if its ``cpu`` has grown since the dump before:
+
+    "main" #1 prio=5 cpu=1413.84ms elapsed=7.20s tid=0x07 nid=0x5b2d runnable  [0x0]
+       java.lang.Thread.State: RUNNABLE
+            at java.util.ArrayList.add(java.base@21/ArrayList.java:454)
+            at Letters.statement(Letters.java:32)
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import time
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from functools import lru_cache
+from statistics import median_low
+from typing import NamedTuple
+
+from kvtop.collectors.python.collector import PySpy
+from kvtop.collectors.runtimes.base import RuntimeStacks
+from kvtop.collectors.runtimes.hotspot import SafepointClock
+from kvtop.collectors.runtimes.jvm_attach import (
+    AttachRefusedError,
+    open_attach_socket,
+    request_thread_dump,
+)
+from kvtop.collectors.symbols.runtimes import RUNTIMES
+from kvtop.events import WALL_CLOCK, Emit, Health, SpiedBatch, StackSample
+from kvtop.linux.procfs import process_exists, read_stat, threads_by_number_inside
+from kvtop.profile.frames import Frame, python_frame
+from kvtop.profile.stacks import StackTable
+from kvtop.profile.text import safe_text
+
+MAX_PAUSE_SHARE = 0.01
+"""A thread dump stops all of the JVM's threads. They never lose more of their time than this."""
+_MAX_CPU_SHARE = 0.04  # of one core, for parsing
+_MIN_INTERVAL_SECONDS = 0.05
+_SECONDS_UNTIL_RECHECK = 2.0
+_CHECKS_WHILE_STARTING = 5
+_SECONDS_UNTIL_REATTACH = 60.0
+_MAX_THREADS = 2000
+_MAX_DEPTH = 1024  # the JVM's own default, MaxJavaStackTraceDepth
+_MAX_LINE_LENGTH = 1000
+_CPU_TIME = re.compile(r"\bcpu=(\d{1,15}\.\d{1,9})ms ")
+_NATIVE_ID = re.compile(r"\bnid=(0x[0-9a-f]{1,6}|[1-9]\d{0,6}) ")
+_CALL = re.compile(r"\tat ([^(]+)\((?:([^/()]+)/)?([^:()]+)(?::(\d{1,9}))?\)$")
+_BLOCKED = "Thread.State: BLOCKED"
+_LIBRARIES = re.compile(
+    r"(org\.(apache|springframework|eclipse|hibernate|postgresql|jboss|slf4j)|com\.(google|mysql"
+    r"|fasterxml|zaxxer)|io\.(netty|micrometer|vertx|undertow)|ch\.qos|reactor|kotlin|scala)\."
+)
+
+
+class JavaThread(NamedTuple):
+    name: str
+    tid: int
+    cpu_ms: float
+    """Milliseconds that it has run so far."""
+    frames: tuple[Frame, ...]
+    """Root first."""
+
+    def runs(self, cpu_ms_before: float) -> bool:
+        """Whether the program runs there, or has the JVM's own threads collect its garbage."""
+        innermost = self.frames[-1]
+        if innermost.symbol == "Runtime.gc":
+            return True
+        # The JVM's threads for references, and idle ones of pools, run a moment between two looks.
+        rests = innermost.file.endswith("/Native Method") and all(
+            frame.file.startswith("java/") for frame in self.frames
+        )
+        # Who waits at a monitor has run where its holder is now.
+        return self.cpu_ms > cpu_ms_before and not rests and innermost.symbol != "synchronized"
+
+
+def parse_dump(text: str) -> Iterator[JavaThread]:
+    """Yield the threads that run Java code; none for JVMs before 11, which omit CPU times."""
+    for block in text.split("\n\n", _MAX_THREADS)[:_MAX_THREADS]:
+        head, *lines = block.strip("\n").split("\n", _MAX_DEPTH)
+        name, _, details = head[:_MAX_LINE_LENGTH].rpartition('" ')
+        cpu_time, native_id = _CPU_TIME.search(details), _NATIVE_ID.search(details)
+        if not name.startswith('"') or cpu_time is None or native_id is None:
+            continue
+        calls = (_CALL.match(line[:_MAX_LINE_LENGTH]) for line in lines)
+        frames = tuple(_frame(*call.groups()) for call in calls if call is not None)
+        if not frames:
+            continue
+        if _BLOCKED in block:
+            frames = (_frame("synchronized", "java.base", "Native Method", None), *frames)
+        tid = int(native_id[1], 0)
+        yield JavaThread(safe_text(name[1:], 40), tid, float(cpu_time[1]), frames[::-1])
+
+
+@lru_cache(maxsize=20_000)
+def _frame(name: str, module: str | None, file: str, line: str | None) -> Frame:
+    """Mark library code in the file name: the JDK's has a module, others a known package."""
+    if module or _LIBRARIES.match(name):
+        file = f"java/{module or 'lib'}/{file}"
+    # As of Python: what only looks from outside can name is treated alike everywhere.
+    return python_frame(".".join(name.split(".")[-2:]), file, int(line or 0))
+
+
+class PauseBudget:
+    """Spaces thread dumps so that the JVM is paused for `MAX_PAUSE_SHARE` of the time at most."""
+
+    MAX_TIMES_TYPICAL = 4.0
+    """A dump that takes longer than this has mostly waited for a garbage collection to end."""
+    HEADROOM = 0.8
+    """The part of the limit that is planned with. The rest covers dumps that really were slow."""
+
+    def __init__(self) -> None:
+        self._recent_pauses: deque[float] = deque(maxlen=20)
+
+    def interval_after(self, pause_seconds: float) -> float:
+        """Return the seconds to wait after a dump that took ``pause_seconds``."""
+        self._recent_pauses.append(pause_seconds)
+        longest_own_pause = self.MAX_TIMES_TYPICAL * median_low(self._recent_pauses)
+        own_pause = min(pause_seconds, longest_own_pause)
+        return max(_MIN_INTERVAL_SECONDS, own_pause / (self.HEADROOM * MAX_PAUSE_SHARE))
+
+
+class JavaStacks(RuntimeStacks):
+    """Samples JVMs by thread dumps. With ``readonly`` it only reports that names are missing."""
+
+    name = "java"
+    RUNTIME = RUNTIMES["libjvm.so"]
+
+    def __init__(
+        self, table: StackTable, pids: Callable[[], Iterable[int]], readonly: bool = False
+    ) -> None:
+        super().__init__(table, pids)
+        self._readonly = readonly
+
+    async def _follow(self, pid: int, emit: Emit) -> None:
+        if self._readonly:
+            self._report_missing(emit, "--readonly forbids thread dumps, which pause the JVM")
+            return
+        try:
+            while process_exists(pid):
+                await self._attach(pid)
+                await self._sample_until_failure(pid, emit)
+                await asyncio.sleep(_SECONDS_UNTIL_REATTACH)
+        except AttachRefusedError as error:
+            self._report_missing(emit, str(error))
+        except OSError as error:
+            if process_exists(pid):
+                self._report_missing(emit, f"attaching failed ({error.strerror or error})")
+
+    def _report_missing(self, emit: Emit, reason: str) -> None:
+        self._report(emit, Health.UNAVAILABLE, f"Java method names are missing: {reason}.")
+
+    @staticmethod
+    async def _attach(pid: int) -> None:
+        """Open the attach socket, giving a JVM that is still starting some time."""
+        stat = read_stat(pid)
+        age = time.clock_gettime(time.CLOCK_BOOTTIME) - (stat.started if stat else 0.0)
+        is_young = age < _CHECKS_WHILE_STARTING * _SECONDS_UNTIL_RECHECK
+        for _ in range(_CHECKS_WHILE_STARTING if is_young else 0):
+            with suppress(AttachRefusedError):
+                return await asyncio.to_thread(open_attach_socket, pid)
+            await asyncio.sleep(_SECONDS_UNTIL_RECHECK)
+        await asyncio.to_thread(open_attach_socket, pid)
+
+    async def _sample_until_failure(self, pid: int, emit: Emit) -> None:
+        """Emit samples until a dump fails. Raises OSError if the very first one does."""
+        budget = PauseBudget()
+        clock = await asyncio.to_thread(SafepointClock, pid)
+        outer_ids = threads_by_number_inside(pid)
+        previous_cpu_ms: dict[int, float] | None = None
+        while True:
+            sampled_at = time.monotonic()
+            try:
+                dump = await asyncio.to_thread(_dump_threads, pid, clock)
+            except OSError:
+                if previous_cpu_ms is None:
+                    raise
+                return
+            threads, pause_seconds, cpu_seconds = dump
+            if any(thread.tid not in outer_ids for thread in threads):
+                outer_ids = threads_by_number_inside(pid)
+            interval = max(budget.interval_after(pause_seconds), cpu_seconds / _MAX_CPU_SHARE)
+            samples = []
+            for thread in threads:
+                tid = outer_ids.get(thread.tid, thread.tid)
+                stack, weight = self._stack_id(thread.frames), round(1e9 * interval)
+                sample = StackSample(sampled_at, pid, tid, thread.name, WALL_CLOCK, weight, stack)
+                samples.append(sample)
+                if thread.runs((previous_cpu_ms or {}).get(thread.tid, thread.cpu_ms)):
+                    samples.append(sample._replace(event=PySpy.name))
+            previous_cpu_ms = {thread.tid: thread.cpu_ms for thread in threads}
+            self._report(emit, Health.OK)
+            emit(SpiedBatch(tuple(samples)))
+            await asyncio.sleep(interval)
+
+
+def _dump_threads(pid: int, clock: SafepointClock) -> tuple[list[JavaThread], float, float]:
+    """Return a JVM's threads, how long it was paused, and our own CPU time, both in seconds."""
+    cpu_before, paused_before = time.thread_time(), clock.seconds()
+    dump = request_thread_dump(pid)
+    pause_seconds, paused_after = dump.pause_seconds, clock.seconds()
+    if paused_before is not None and paused_after is not None:
+        # The response time also includes the waits of kvtop and of the JVM for a CPU.
+        pause_seconds = min(pause_seconds, paused_after - paused_before)
+    threads = list(parse_dump(dump.text))
+    return threads, pause_seconds, time.thread_time() - cpu_before

@@ -1,0 +1,113 @@
+"""Reads the source lines that sampled stacks refer to, in the background."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Iterable
+
+from kvtop.events import Emit, SourceExcerpt, StackSample
+from kvtop.profile.frames import Frame, Kind
+from kvtop.profile.stacks import StackTable
+from kvtop.state.sources import MAX_ENTRIES, SourceIndex
+from kvtop.symbols.source_text import SourceError, SourceText, read_source
+from kvtop.tasks import set_within
+
+_MAX_REMEMBERED_STACKS = 100_000
+_MAX_FILES = 5000
+
+
+class SourceCollector:
+    """Emits a SourceExcerpt for the frames that it is shown.
+
+    A file is read with the permissions of the process whose stack named it.
+    """
+
+    name = "source"
+
+    def __init__(self, table: StackTable, index: SourceIndex) -> None:
+        self._table = table
+        self._index = index
+        self._generation = table.generation
+        self._seen_stacks: set[int] = set()
+        self._seen_frames: set[Frame] = set()
+        self._seen_files: set[str] = set()
+        self._readable: set[tuple[int, str]] = set()
+        self._unreadable: set[tuple[int, str]] = set()
+        self._pending: dict[tuple[int, str], list[Frame]] = {}
+        """The frames that wait for their source, by PID and file."""
+        self._has_work = asyncio.Event()
+        self._is_idle = asyncio.Event()
+        self._is_idle.set()
+
+    def note_samples(self, samples: Iterable[StackSample]) -> None:
+        """Queue the frames of all stacks that are new."""
+        table = self._table
+        if self._generation != table.generation or len(self._seen_stacks) > _MAX_REMEMBERED_STACKS:
+            self._generation = table.generation
+            self._seen_stacks.clear()
+        for sample in samples:
+            if sample.stack in self._seen_stacks:
+                continue
+            self._seen_stacks.add(sample.stack)
+            for frame_id in table.frames(sample.stack):
+                self.note_frame(sample.pid, table.frame(frame_id))
+
+    def note_frame(self, pid: int, frame: Frame) -> None:
+        """Queue a frame of process ``pid``, if it names a file and is new."""
+        if not frame.file.startswith("/") or frame in self._seen_frames:
+            return
+        if len(self._seen_frames) >= MAX_ENTRIES or (pid, frame.file) in self._unreadable:
+            return
+        if frame.file not in self._seen_files and len(self._seen_files) >= _MAX_FILES:
+            return
+        self._seen_files.add(frame.file)
+        self._seen_frames.add(frame)
+        self._pending.setdefault((pid, frame.file), []).append(frame)
+        self._has_work.set()
+        self._is_idle.clear()
+
+    async def wait_until_idle(self, within: float) -> None:
+        """Wait until every queued frame has been looked up, for ``within`` seconds at most."""
+        await set_within(self._is_idle, within)
+
+    async def run(self, emit: Emit) -> None:
+        """Work through the queue until cancelled."""
+        while True:
+            await self._has_work.wait()
+            while self._pending:
+                pid, path = next(iter(self._pending))
+                frames = self._pending.pop((pid, path))
+                text = await self._read(pid, path)
+                if text is not None:
+                    emit(await asyncio.to_thread(_make_excerpt, path, text, frames))
+            self._has_work.clear()
+            self._is_idle.set()
+
+    async def _read(self, pid: int, path: str) -> SourceText | None:
+        # One process's permission to read a file says nothing about another's.
+        cached = self._index.file(path) if (pid, path) in self._readable else None
+        if cached is not None:
+            return cached
+        try:
+            text = await asyncio.to_thread(read_source, pid, path)
+        except SourceError:
+            self._unreadable.add((pid, path))
+            return None
+        self._readable.add((pid, path))
+        self._index.add_file(path, text)
+        return text
+
+
+def _make_excerpt(path: str, text: SourceText, frames: list[Frame]) -> SourceExcerpt:
+    functions = sorted({frame.symbol for frame in frames if frame.kind is Kind.PYTHON})
+    first_lines = {name: text.python_function(name).first for name in functions}
+    # A frame without a line is shown with the first line of its function.
+    numbers = {frame.line or first_lines.get(frame.symbol, 0) for frame in frames}
+    lines = [(number, text.line(number)) for number in sorted(numbers)]
+    return SourceExcerpt(
+        time.monotonic(),
+        path,
+        lines=tuple((number, line) for number, line in lines if line is not None),
+        first_lines=tuple((name, number) for name, number in first_lines.items() if number),
+    )

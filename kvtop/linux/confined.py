@@ -1,0 +1,46 @@
+"""Runs a program that parses a target's binary, such as addr2line or objdump, without privileges.
+
+binutils is not hardened against malicious files, and follows the paths inside them
+(``.gnu_debuglink``, ``.gnu_debugaltlink``). So it never runs as root on behalf of another user, and
+it gets the file as an open descriptor.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+import sys
+
+from kvtop.linux.credentials import NOBODY, Credentials, drop_privileges
+from kvtop.linux.gateway_worker import copy_to_memory
+
+MAX_ADDRESS_SPACE_BYTES = 8 << 30
+"""addr2line needs about three times the size of the debug information, which can be 2 GB."""
+_MAX_COPY_BYTES = 1 << 30
+
+
+def share_file(descriptor: int, credentials: Credentials) -> int:
+    """Return a new descriptor that a child with ``credentials`` can reopen as /proc/self/fd/N.
+
+    Reopening checks the file's mode again, so a file that the child may not read is copied.
+    """
+    status = os.fstat(descriptor)
+    is_owner = os.geteuid() != 0 or status.st_uid == credentials.uid
+    if is_owner or status.st_mode & stat.S_IROTH:
+        return os.dup(descriptor)
+    return copy_to_memory(descriptor, min(status.st_size, _MAX_COPY_BYTES))
+
+
+def main() -> None:
+    """Run ``PROGRAM OPTION... FILE`` from the command line as nobody.
+
+    ``perf annotate`` starts objdump itself, and is given this wrapper in its place.
+    """
+    program, *options, path = sys.argv[1:]
+    handle = os.open(path, os.O_PATH)
+    if not stat.S_ISREG(os.fstat(handle).st_mode):
+        sys.exit(f"{path} is not a regular file")
+    descriptor = share_file(os.open(f"/proc/self/fd/{handle}", os.O_RDONLY), NOBODY)
+    os.set_inheritable(descriptor, True)
+    drop_privileges(NOBODY)
+    os.execve(program, [program, *options, f"/proc/self/fd/{descriptor}"], {"LC_ALL": "C"})

@@ -1,0 +1,113 @@
+"""Reads the credentials of a process, and gives up our own privileges in favour of them.
+
+The gateway's worker process imports this module, so it must stay quick to import.
+Sources: credentials(7), capabilities(7), prctl(2) and proc_pid_status(5).
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import struct
+from typing import NamedTuple
+
+# Capabilities, as bits of a capability set (linux/capability.h).
+CAP_DAC_OVERRIDE = 1 << 1
+CAP_DAC_READ_SEARCH = 1 << 2
+CAP_SYS_PTRACE = 1 << 19
+
+_PR_SET_DUMPABLE = 4
+_PR_SET_KEEPCAPS = 8
+_PR_SET_NO_NEW_PRIVS = 38
+_PR_CAP_AMBIENT = 47
+_PR_CAP_AMBIENT_RAISE = 2
+_LINUX_CAPABILITY_VERSION_3 = 0x20080522
+
+# Loaded at import: dlopen(3) is not safe between fork and exec.
+_libc = ctypes.CDLL(None, use_errno=True)
+
+
+class Credentials(NamedTuple):
+    """The identity under which kvtop acts on behalf of a process."""
+
+    uid: int
+    gid: int
+    groups: tuple[int, ...] = ()
+    capabilities: int = 0
+    """A set of ``CAP_*`` bits."""
+
+
+NOBODY = Credentials(uid=65534, gid=65534)
+"""Used when the real owner of a name is unknown. It can read what every user can read."""
+
+
+def parse_credentials(status: str, shares_user_namespace: bool) -> Credentials:
+    """Return the credentials to use for a process, given the text of its /proc/PID/status.
+
+    They never allow more than the process, or the user who controls it, can do already. A setuid
+    program counts as the user who started it. All capabilities are left out, except that a process
+    which may read every file keeps that right: otherwise the source of ``sudo python app.py`` in a
+    private home directory could not be shown.
+
+    Raises KeyError or ValueError if the text is not such a file.
+    """
+    fields = {}
+    for line in status.split("\n"):
+        name, _, value = line.partition(":")
+        fields[name] = value.split()
+    real_uid, effective_uid = map(int, fields["Uid"][:2])
+    real_gid, effective_gid = map(int, fields["Gid"][:2])
+    # A daemon that only called seteuid(2) still has root as its real user.
+    uid = real_uid or effective_uid
+    gid = real_gid or effective_gid
+    effective_capabilities = int(fields["CapEff"][0], 16)
+    reads_every_file = bool(effective_capabilities & (CAP_DAC_OVERRIDE | CAP_DAC_READ_SEARCH))
+    # Capabilities in another user namespace mean nothing in ours.
+    keeps_read_access = reads_every_file and shares_user_namespace and uid == effective_uid
+    capabilities = CAP_DAC_READ_SEARCH if keeps_read_access else 0
+    return Credentials(uid, gid, tuple(map(int, fields["Groups"])), capabilities)
+
+
+def drop_privileges(credentials: Credentials) -> None:
+    """Switch this single-threaded process to ``credentials``, for good.
+
+    Only root can change its user; other users keep theirs. Capabilities that this process does not
+    have are left out. The remaining ones survive execve(2), and what was root cannot regain more.
+
+    Raises OSError if the kernel refuses any step. The caller must not continue then.
+    """
+    if os.geteuid() == 0:
+        _prctl(_PR_SET_NO_NEW_PRIVS, 1)
+        _prctl(_PR_SET_KEEPCAPS, 1)
+        # A user namespace may forbid setgroups(2) even if it would change nothing.
+        if set(os.getgroups()) != set(credentials.groups):
+            os.setgroups(credentials.groups)
+        os.setresgid(credentials.gid, credentials.gid, credentials.gid)
+        os.setresuid(credentials.uid, credentials.uid, credentials.uid)
+    _limit_capabilities(credentials.capabilities)
+    # Keeps processes of the same user from attaching a debugger or reading our descriptors.
+    _prctl(_PR_SET_DUMPABLE, 0)
+
+
+def _limit_capabilities(wanted: int) -> None:
+    header = ctypes.create_string_buffer(struct.pack("=Ii", _LINUX_CAPABILITY_VERSION_3, 0))
+    # Effective, permitted and inheritable sets: first the low 32 bits of each, then the high ones.
+    sets = (ctypes.c_uint32 * 6)()
+    check_libc_result(_libc.capget(header, sets))
+    kept = wanted & sets[1]
+    check_libc_result(_libc.capset(header, (ctypes.c_uint32 * 6)(kept, kept, kept)))
+    for number in range(kept.bit_length()):
+        if kept & (1 << number):
+            _prctl(_PR_CAP_AMBIENT, _PR_CAP_AMBIENT_RAISE, number)
+
+
+def _prctl(option: int, first: int, second: int = 0) -> None:
+    arguments = map(ctypes.c_ulong, (first, second, 0, 0))
+    check_libc_result(_libc.prctl(option, *arguments))
+
+
+def check_libc_result(result: int) -> None:
+    """Raise OSError with the current errno if a libc function returned -1."""
+    if result == -1:
+        number = ctypes.get_errno()
+        raise OSError(number, os.strerror(number))

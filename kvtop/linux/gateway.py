@@ -1,0 +1,381 @@
+"""The only way for kvtop to open a file or socket whose name came from a profiled process.
+
+A target chooses these names freely, and kvtop is often root. So every request is carried out by a
+separate process (`kvtop.linux.gateway_worker`) that has the target's user, groups and root
+directory, an empty environment, and a time limit. A target gains nothing by naming a path: it could
+have opened that path itself.
+
+All functions block, for `TIMEOUT_SECONDS` at most, and raise OSError. Call them from a thread.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import errno
+import json
+import os
+import socket
+import struct
+import subprocess
+import sys
+import threading
+import time
+from collections import OrderedDict, defaultdict, deque
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import NamedTuple
+
+import kvtop
+from kvtop.linux import scheduling
+from kvtop.linux.credentials import NOBODY, Credentials, parse_credentials
+from kvtop.linux.gateway_worker import MAX_MESSAGE_BYTES, Operation, Request
+from kvtop.linux.procfs import ancestors, proc_link, read_mappings
+
+TIMEOUT_SECONDS = 3.0
+_MAX_PATH_BYTES = 4096  # PATH_MAX
+_MAX_REMEMBERED_PROCESSES = 4096
+_UCRED = struct.Struct("=iII")  # struct ucred: PID, UID, GID
+
+
+class TargetContext(NamedTuple):
+    """Who a process is, and how its view of the system relates to kvtop's."""
+
+    credentials: Credentials
+    shares_mount_namespace: bool = True
+    shares_root: bool = True
+    """False in a container, and after chroot(2)."""
+    shares_user_namespace: bool = True
+
+
+def open_file(pid: int, path: str, max_bytes: int) -> int:
+    """Open a regular file for reading as process ``pid`` would, and return the descriptor.
+
+    Reading from the descriptor cannot hang: a file on a network or FUSE file system is copied into
+    memory first, unless it has more than ``max_bytes``. The caller limits how much it reads.
+    """
+    return _open(pid, Operation.OPEN, path, max_bytes)
+
+
+def open_private_file(pid: int, path: str, max_bytes: int) -> int:
+    """Like `open_file`, for a file in a directory such as /tmp where other users can write.
+
+    The file must belong to the process's user or to root, and must not be a link.
+    """
+    return _open(pid, Operation.OPEN_PRIVATE, path, max_bytes)
+
+
+def open_proc_link(pid: int, link: str, max_bytes: int) -> int:
+    """Like `open_file`, for the file behind a link in /proc/PID, such as ``exe`` or ``fd/2``."""
+    return _open(pid, Operation.OPEN_PROC_LINK, link, max_bytes)
+
+
+def open_mapped_file(pid: int, path: str, max_bytes: int) -> int:
+    """Like `open_file`, for a program or library that the process has mapped."""
+    try:
+        return open_file(pid, path, max_bytes)
+    except TimeoutError:
+        raise
+    except OSError:
+        # After chroot(2) or setuid(2), a process may be unable to reach its own files by name.
+        link = _link_to_mapping(pid, path)
+        if link is None:
+            raise
+    return open_proc_link(pid, link, max_bytes)
+
+
+def _link_to_mapping(pid: int, path: str) -> str | None:
+    # Only root may follow the links in map_files.
+    if proc_link(f"{pid}/exe") == path:
+        return "exe"
+    for mapping in read_mappings(pid):
+        if mapping.file == path:
+            return f"map_files/{mapping.start:x}-{mapping.end:x}"
+    return None
+
+
+def connect(pid: int, path: str) -> socket.socket:
+    """Connect to a Unix socket as process ``pid`` would. That process must be the listener."""
+    descriptor = _send_request(pid, Request(Operation.CONNECT, path, NOBODY, TIMEOUT_SECONDS))
+    connection = socket.socket(fileno=descriptor)
+    peer = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _UCRED.size)
+    if _UCRED.unpack(peer)[0] != pid:
+        connection.close()
+        raise OSError(errno.EPERM, "another process listens on the socket")
+    return connection
+
+
+def signal_with_trigger_file(pid: int, signal_number: int, trigger: str, awaited: str) -> None:
+    """Signal a process while the empty file ``trigger`` exists, until the file ``awaited`` appears.
+
+    This is how a JVM is asked to open its attach socket. The trigger is removed in every case.
+    """
+    request = Request(
+        Operation.TRIGGER,
+        trigger,
+        NOBODY,
+        TIMEOUT_SECONDS,
+        signal_number=signal_number,
+        awaited_path=awaited,
+    )
+    _send_request(pid, request)
+
+
+def context_of(pid: int) -> TargetContext:
+    """Return the current context of a process, and remember it for the time after its exit."""
+    with _open_process(pid) as (context, _):
+        return context
+
+
+def credentials_for_tools(pid: int) -> Credentials:
+    """Return the credentials for a program of ours that parses the files of a process.
+
+    Such a program runs in our root directory, where the user of a container has no business.
+    """
+    context = context_of(pid)
+    return context.credentials if context.shares_root else NOBODY
+
+
+def worker_pids() -> tuple[int, ...]:
+    """Return the PID of the worker process if it runs."""
+    return _worker.pids
+
+
+def stop_worker() -> None:
+    """End the worker process. The next request starts a new one."""
+    _worker.stop()
+
+
+def _open(pid: int, operation: Operation, path: str, max_bytes: int) -> int:
+    return _send_request(
+        pid, Request(operation, path, NOBODY, TIMEOUT_SECONDS, max_bytes=max_bytes)
+    )
+
+
+def _send_request(pid: int, request: Request) -> int:
+    """Fill in the context of ``pid``, and return the descriptor from the worker, or -1."""
+    if "\0" in request.path or len(request.path) > _MAX_PATH_BYTES:
+        raise OSError(errno.EINVAL, "it is not a valid path")
+    with _open_process(pid) as (context, proc_fd):
+        if proc_fd is None:
+            opens_path = request.operation in (Operation.OPEN, Operation.OPEN_PRIVATE)
+            if not opens_path or not context.shares_root:
+                raise OSError(errno.ESRCH, "the process has exited")
+        request = request._replace(
+            credentials=context.credentials,
+            uses_our_root=context.shares_root,
+            trusts_overlayfs=context.shares_user_namespace,
+        )
+        with _stalls.limit(context.credentials.uid):
+            return _worker.call(request, proc_fd)
+
+
+# Contexts
+
+_contexts_after_exit: OrderedDict[int, TargetContext] = OrderedDict()
+_contexts_lock = threading.Lock()
+
+
+@contextmanager
+def _open_process(pid: int) -> Iterator[tuple[TargetContext, int | None]]:
+    """Yield the context of a process, and its open /proc directory; None once it has exited."""
+    try:
+        proc_fd = os.open(f"/proc/{pid}", os.O_RDONLY | os.O_DIRECTORY)
+    except OSError:
+        yield _context_after_exit(pid), None
+        return
+    try:
+        context = _read_context(proc_fd)
+        if context is None:
+            yield _context_after_exit(pid), None
+        else:
+            _remember(pid, context)
+            yield context, proc_fd
+    finally:
+        os.close(proc_fd)
+
+
+def _read_context(proc_fd: int) -> TargetContext | None:
+    """Return None if the process has exited, or kvtop may not inspect it."""
+
+    def link(name: str) -> str:
+        return os.readlink(name, dir_fd=proc_fd)
+
+    try:
+        shares_mount_namespace = link("ns/mnt") == proc_link("self/ns/mnt")
+        shares_root = shares_mount_namespace and link("root") == "/"
+        with os.fdopen(os.open("status", os.O_RDONLY, dir_fd=proc_fd), "rb") as file:
+            status = file.read().decode(errors="replace")
+        # Read after the status: a process that entered a user namespace in between would be
+        # credited with the capabilities that it has only there.
+        shares_user_namespace = link("ns/user") == proc_link("self/ns/user")
+        credentials = parse_credentials(status, shares_user_namespace)
+    except (OSError, KeyError, ValueError):
+        return None
+    return TargetContext(credentials, shares_mount_namespace, shares_root, shares_user_namespace)
+
+
+def _remember(pid: int, context: TargetContext) -> None:
+    """Keep a context for names that arrive after the process has exited."""
+    # A root process may become any user just before it exits, so its last known credentials prove
+    # nothing. The exception is a command that kvtop started: the user chose to run that as root.
+    if context.credentials.uid == 0 and os.getpid() not in ancestors(pid):
+        context = context._replace(credentials=NOBODY)
+    with _contexts_lock:
+        _contexts_after_exit[pid] = context
+        _contexts_after_exit.move_to_end(pid)
+        if len(_contexts_after_exit) > _MAX_REMEMBERED_PROCESSES:
+            _contexts_after_exit.popitem(last=False)
+
+
+def _context_after_exit(pid: int) -> TargetContext:
+    with _contexts_lock:
+        return _contexts_after_exit.get(pid, TargetContext(NOBODY))
+
+
+# Time limits
+
+
+class _StallBudget:
+    """Limits the total time that one user's slow file systems can cost kvtop.
+
+    A time limit per request is not enough: a target can name thousands of files on a dead mount.
+    """
+
+    WINDOW_SECONDS = 60.0
+    MIN_STALL_SECONDS = 0.5  # a local request takes about 2 ms, and 100 ms on an overloaded machine
+    MAX_SECONDS_IN_THREADS = 4 * TIMEOUT_SECONDS
+    MAX_SECONDS_ON_EVENT_LOOP = TIMEOUT_SECONDS / 2
+
+    def __init__(self) -> None:
+        self._stalls: defaultdict[int, deque[tuple[float, float]]] = defaultdict(deque)
+        """For each user ID: when each recent stall ended, and how long it took."""
+        self._lock = threading.Lock()
+
+    @contextmanager
+    def limit(self, uid: int) -> Iterator[None]:
+        """Time a request, or raise TimeoutError at once if the user's budget is used up."""
+        started_at = time.monotonic()
+        allowed = self.MAX_SECONDS_IN_THREADS
+        if _is_on_event_loop():
+            allowed = self.MAX_SECONDS_ON_EVENT_LOOP
+        if self._stalled_seconds(uid, since=started_at - self.WINDOW_SECONDS) >= allowed:
+            raise _timeout_error()
+        try:
+            yield
+        finally:
+            now = time.monotonic()
+            if now - started_at >= self.MIN_STALL_SECONDS:
+                with self._lock:
+                    self._stalls[uid].append((now, now - started_at))
+
+    def _stalled_seconds(self, uid: int, since: float) -> float:
+        with self._lock:
+            stalls = self._stalls.get(uid, deque())
+            while stalls and stalls[0][0] < since:
+                stalls.popleft()
+            return sum(seconds for _, seconds in stalls)
+
+
+def _is_on_event_loop() -> bool:
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    return True
+
+
+def _timeout_error() -> TimeoutError:
+    return TimeoutError(errno.ETIMEDOUT, "the file system does not respond")
+
+
+# The worker process
+
+
+def isolated_python_command(module: str) -> list[str]:
+    """Return a command line that runs ``main()`` of a kvtop module in a bare interpreter.
+
+    It loads no site-packages, and also works on an ``--ssh`` host, where kvtop is not installed.
+    """
+    location = str(Path(kvtop.__file__).parents[1])
+    code = f"import sys; sys.path.append({location!r}); from {module} import main; main()"
+    return [sys.executable, "-I", "-S", "-c", code]
+
+
+class _Worker:
+    """The connection to the worker process, which starts with the first request."""
+
+    def __init__(self) -> None:
+        self.forget()
+
+    def forget(self) -> None:
+        """Start from scratch. A forked process must not use the worker of its parent."""
+        self._lock = threading.Lock()
+        self._process: subprocess.Popen[bytes] | None = None
+        self._control: socket.socket | None = None
+
+    @property
+    def pids(self) -> tuple[int, ...]:
+        return () if self._process is None else (self._process.pid,)
+
+    def call(self, request: Request, proc_fd: int | None) -> int:
+        """Return the descriptor that the worker replies with, or -1 if the reply has none."""
+        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        with ours:
+            with theirs, self._lock:
+                descriptors = [theirs.fileno()] if proc_fd is None else [theirs.fileno(), proc_fd]
+                socket.send_fds(self._connect(), [request.encode()], descriptors)
+            ours.settimeout(request.timeout_seconds)
+            try:
+                reply, descriptors, _, _ = socket.recv_fds(ours, MAX_MESSAGE_BYTES, 1)
+            except TimeoutError:
+                raise _timeout_error() from None
+        if not reply:
+            raise OSError(errno.EIO, "kvtop's helper process was killed")
+        if error := json.loads(reply):
+            raise OSError(*error)
+        if not descriptors:
+            return -1
+        os.set_inheritable(descriptors[0], False)
+        return descriptors[0]
+
+    def stop(self) -> None:
+        with self._lock:
+            process, control = self._process, self._control
+            self._process = self._control = None
+        if process is None or control is None:
+            return
+        scheduling.remove_helper(process.pid)
+        control.close()
+        with suppress(subprocess.TimeoutExpired):
+            process.wait(TIMEOUT_SECONDS)
+
+    def _connect(self) -> socket.socket:
+        is_running = self._process is not None and self._process.poll() is None
+        if is_running and self._control is not None:
+            return self._control
+        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        # Some Python builds cannot start without this variable.
+        environment = {name: os.environ[name] for name in ["LD_LIBRARY_PATH"] if name in os.environ}
+        with theirs:
+            # It exits when the socket closes, so it ends with kvtop even after SIGKILL.
+            self._process = subprocess.Popen(
+                isolated_python_command("kvtop.linux.gateway_worker"),
+                stdin=theirs.fileno(),
+                stdout=subprocess.DEVNULL,
+                stderr=subprocess.DEVNULL,
+                cwd="/",
+                env=environment,
+                start_new_session=True,
+            )
+        scheduling.add_helper(self._process.pid)
+        ours.settimeout(TIMEOUT_SECONDS)
+        self._control = ours
+        return ours
+
+
+_stalls = _StallBudget()
+_worker = _Worker()
+atexit.register(_worker.stop)
+os.register_at_fork(after_in_child=_worker.forget)

@@ -1,0 +1,164 @@
+"""Keeps kvtop and its helper processes from competing with the target for the CPU.
+
+kvtop normally runs at nice 10 under SCHED_BATCH, so its wake-ups never preempt the target. On a
+saturated machine it would then starve and lose samples. So a thread watches how long kvtop waits
+for a CPU, and raises its priority for as long as it is falling behind. See sched(7).
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from kvtop.linux.permissions import read_rights
+from kvtop.linux.procfs import ThreadTimes, read_stat, schedstat, threads_of
+
+NICE_LEVELS = (10, 0, -10)
+"""From yielding to insisting. Each step gives about nine times the CPU share of the one before."""
+
+_USUAL_NICE = os.getpriority(os.PRIO_PROCESS, 0)
+_USUAL_POLICY = os.sched_getscheduler(0)
+_STARTUP_SECONDS = 5.0
+_CHECK_INTERVAL_AT_STARTUP = 0.2
+_CHECK_INTERVAL = 0.5
+
+_helper_pids: set[int] = set()
+
+
+class PriorityLadder:
+    """Chooses the nice value from how long kvtop's threads wait for a CPU."""
+
+    MIN_WAITING_SHARE = 0.5
+    """A thread that waits for less of the time is keeping up with its work."""
+    MIN_WAIT_PER_CPU_SECOND = 3.0
+    """Below this, kvtop's own processes may merely be competing with each other."""
+    CALM_SECONDS = 5.0
+
+    def __init__(self, levels: tuple[int, ...] = NICE_LEVELS) -> None:
+        self._levels = levels
+        self._step = 0
+        self._calm_seconds = 0.0
+
+    @property
+    def nice(self) -> int:
+        return self._levels[self._step]
+
+    def update(self, seconds: float, threads: list[tuple[float, float]]) -> None:
+        """Account for an interval. ``threads`` has each thread's seconds running and waiting."""
+        if any(self._is_starved(seconds, ran, waited) for ran, waited in threads):
+            self._step = min(self._step + 1, len(self._levels) - 1)
+            self._calm_seconds = 0.0
+            return
+        self._calm_seconds += seconds
+        if self._calm_seconds >= self.CALM_SECONDS:
+            self._step = max(self._step - 1, 0)
+            self._calm_seconds = 0.0
+
+    def _is_starved(self, seconds: float, ran: float, waited: float) -> bool:
+        if waited < self.MIN_WAITING_SHARE * seconds:
+            return False
+        return waited >= self.MIN_WAIT_PER_CPU_SECOND * ran
+
+
+@contextmanager
+def yielding_cpu() -> Iterator[None]:
+    """Run this process and its helpers at low priority within the block.
+
+    A user without CAP_SYS_NICE could never lower a nice value again, so for them only the policy
+    changes. If kvtop was started under nice(1), it never rises above that priority.
+    """
+    if _USUAL_POLICY != os.SCHED_OTHER:
+        yield  # The user has chosen a policy with chrt(1).
+        return
+    levels: tuple[int, ...] = (_USUAL_NICE,)
+    if "SYS_NICE" in read_rights().capabilities:
+        lowest = _USUAL_NICE if _USUAL_NICE > 0 else min(NICE_LEVELS)
+        levels = tuple(max(level, lowest) for level in NICE_LEVELS)
+    ladder = PriorityLadder(levels)
+    _set_process_priority(os.getpid(), os.SCHED_BATCH, ladder.nice)
+    stop = threading.Event()
+    watcher = threading.Thread(target=_watch, args=(ladder, stop), name="priority", daemon=True)
+    if len(set(levels)) > 1:
+        watcher.start()
+    try:
+        yield
+    finally:
+        stop.set()
+        if watcher.is_alive():
+            watcher.join()
+        _set_process_priority(os.getpid(), _USUAL_POLICY, _USUAL_NICE)
+
+
+def add_helper(pid: int) -> None:
+    """Let a child in a session of its own follow kvtop's priority, until `remove_helper`."""
+    _helper_pids.add(pid)
+    nice = os.getpriority(os.PRIO_PROCESS, 0)
+    if nice != _USUAL_NICE:
+        _set_session_priority(pid, nice)
+
+
+def remove_helper(pid: int) -> None:
+    """Forget a child that has exited, before its PID can be reused."""
+    _helper_pids.discard(pid)
+
+
+def usual_priority() -> None:
+    """Restore the priority that kvtop was started with, in a child such as a profiled command."""
+    _set_thread_priority(0, _USUAL_POLICY, _USUAL_NICE)
+
+
+def _watch(ladder: PriorityLadder, stop: threading.Event) -> None:
+    started_at = checked_at = time.monotonic()
+    before = _thread_times()
+    while True:
+        is_starting = checked_at - started_at < _STARTUP_SECONDS
+        if stop.wait(_CHECK_INTERVAL_AT_STARTUP if is_starting else _CHECK_INTERVAL):
+            return
+        now, after = time.monotonic(), _thread_times()
+        threads = []
+        for tid, times in after.items():
+            earlier = before.get(tid, ThreadTimes())
+            ran_ns, waited_ns = times.ran_ns - earlier.ran_ns, times.queued_ns - earlier.queued_ns
+            threads.append((ran_ns / 1e9, waited_ns / 1e9))
+        nice_before = ladder.nice
+        ladder.update(now - checked_at, threads)
+        checked_at, before = now, after
+        if ladder.nice != nice_before:
+            _set_process_priority(os.getpid(), os.SCHED_BATCH, ladder.nice)
+            for pid in _running_helpers():
+                _set_process_priority(pid, os.SCHED_BATCH, ladder.nice)
+                _set_session_priority(pid, ladder.nice)
+
+
+def _running_helpers() -> list[int]:
+    stats = (read_stat(pid) for pid in _helper_pids.copy())
+    return [stat.pid for stat in stats if stat is not None and stat.parent == os.getpid()]
+
+
+def _thread_times() -> dict[int, ThreadTimes]:
+    times: dict[int, ThreadTimes] = {}
+    for pid in (os.getpid(), *_helper_pids.copy()):
+        times |= schedstat(pid)
+    return times
+
+
+def _set_process_priority(pid: int, policy: int, nice: int) -> None:
+    for tid in threads_of(pid):
+        _set_thread_priority(tid, policy, nice)
+
+
+def _set_thread_priority(tid: int, policy: int, nice: int) -> None:
+    with suppress(OSError):  # The thread has exited, or a sandbox forbids the call.
+        if os.sched_getscheduler(tid) != policy:
+            os.sched_setscheduler(tid, policy, os.sched_param(0))
+        os.setpriority(os.PRIO_PROCESS, tid, nice)
+
+
+def _set_session_priority(pid: int, nice: int) -> None:
+    """With autogroups, a nice value counts only within a session, which has its own."""
+    with suppress(OSError):
+        Path(f"/proc/{pid}/autogroup").write_text(str(nice))

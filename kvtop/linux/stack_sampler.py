@@ -1,0 +1,143 @@
+"""Has the kernel copy the registers and the stack of a running thread, without stopping it.
+
+This is what ``perf record --call-graph dwarf`` does, for callers that must look at the thread's
+heap right after each sample. Source: perf_event_open(2).
+"""
+
+from __future__ import annotations
+
+import ctypes
+import mmap
+import os
+import platform
+import struct
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from kvtop.linux.credentials import check_libc_result
+
+STACK_BYTES = 32 << 10
+_BUFFER_BYTES = 128 << 10  # three samples; must be a power of two
+
+_SYSCALL_NUMBER = {"x86_64": 298, "aarch64": 241}.get(platform.machine(), -1)
+_PERF_TYPE_SOFTWARE = 1
+_PERF_COUNT_SW_TASK_CLOCK = 1
+_PERF_SAMPLE_TIME = 1 << 2
+_PERF_SAMPLE_REGS_USER = 1 << 12
+_PERF_SAMPLE_STACK_USER = 1 << 13
+_EXCLUDE_KERNEL = 1 << 5
+_USE_CLOCKID = 1 << 25
+_CLOCK_MONOTONIC = 1
+_PERF_FLAG_FD_CLOEXEC = 1 << 3
+_PERF_RECORD_SAMPLE = 9
+_PERF_SAMPLE_REGS_ABI_64 = 2
+
+# The kernel's numbers of the registers that we need (asm/perf_regs.h).
+_REGISTER_NUMBERS = (
+    {"frame_pointer": 29, "stack_pointer": 31, "second_argument": 1, "third_argument": 2}
+    if platform.machine() == "aarch64"
+    else {"frame_pointer": 6, "stack_pointer": 7, "second_argument": 4, "third_argument": 3}
+)
+_REGISTERS_IN_SAMPLE = sorted(_REGISTER_NUMBERS, key=_REGISTER_NUMBERS.__getitem__)
+
+# struct perf_event_attr, up to clockid: type, size, config, sample_period, sample_type,
+# read_format, flags, wakeup_events, bp_type, config1, config2, branch_sample_type,
+# sample_regs_user, sample_stack_user, clockid.
+_ATTR = struct.Struct("=IIQQQQQIIQQQQIi")
+_RECORD_HEADER = struct.Struct("=IHH")  # type, misc, size
+_SAMPLE_START = struct.Struct("=8xQQ4QQ")  # time, register ABI, four registers, size of the stack
+_POSITION = struct.Struct("=Q")
+_DATA_HEAD_OFFSET = 1024  # in struct perf_event_mmap_page
+_DATA_TAIL_OFFSET = 1032
+
+_libc = ctypes.CDLL(None, use_errno=True)
+
+
+class StackCopy(NamedTuple):
+    """A thread's state in user space at one moment."""
+
+    time: float
+    """Seconds on CLOCK_MONOTONIC."""
+    stack: bytes
+    """Up to `STACK_BYTES`, starting at the stack pointer."""
+    stack_pointer: int
+    frame_pointer: int
+    second_argument: int
+    third_argument: int
+    """The argument registers. They are meaningful if the thread was in a system call."""
+
+
+class StackSampler:
+    """Samples one thread each time that it has used ``period_seconds`` of CPU time.
+
+    The descriptor from `fileno` becomes readable with every sample. Always `close` the sampler.
+    """
+
+    def __init__(self, tid: int, period_seconds: float) -> None:
+        """Raises OSError if the thread has exited, or this user may not profile it."""
+        try:
+            self._fd = _open_event(tid, period_seconds, flags=_USE_CLOCKID)
+        except PermissionError:
+            self._fd = _open_event(tid, period_seconds, flags=_USE_CLOCKID | _EXCLUDE_KERNEL)
+        try:
+            self._buffer = mmap.mmap(self._fd, mmap.PAGESIZE + _BUFFER_BYTES)
+        except OSError:
+            os.close(self._fd)
+            raise
+
+    def fileno(self) -> int:
+        return self._fd
+
+    def close(self) -> None:
+        self._buffer.close()
+        os.close(self._fd)
+
+    def read(self) -> list[StackCopy]:
+        """Return the samples since the last call, the oldest first."""
+        samples = (_parse_sample(record) for record in self._records())
+        return [sample for sample in samples if sample is not None]
+
+    def _records(self) -> Iterator[bytes]:
+        (head,) = _POSITION.unpack_from(self._buffer, _DATA_HEAD_OFFSET)
+        (tail,) = _POSITION.unpack_from(self._buffer, _DATA_TAIL_OFFSET)
+        while tail < head:
+            kind, _, size = _RECORD_HEADER.unpack(self._bytes_at(tail, _RECORD_HEADER.size))
+            if kind == _PERF_RECORD_SAMPLE:
+                yield self._bytes_at(tail, size)
+            tail += max(size, _RECORD_HEADER.size)
+        _POSITION.pack_into(self._buffer, _DATA_TAIL_OFFSET, head)
+
+    def _bytes_at(self, position: int, size: int) -> bytes:
+        start = mmap.PAGESIZE + position % _BUFFER_BYTES
+        data = self._buffer[start : start + size]
+        wrapped = self._buffer[mmap.PAGESIZE : mmap.PAGESIZE + size - len(data)]
+        return data + wrapped
+
+
+def _open_event(tid: int, period_seconds: float, flags: int) -> int:
+    attr = _ATTR.pack(
+        *(_PERF_TYPE_SOFTWARE, _ATTR.size, _PERF_COUNT_SW_TASK_CLOCK, round(period_seconds * 1e9)),
+        _PERF_SAMPLE_TIME | _PERF_SAMPLE_REGS_USER | _PERF_SAMPLE_STACK_USER,
+        *(0, flags, 1, 0, 0, 0, 0),
+        sum(1 << number for number in _REGISTER_NUMBERS.values()),
+        *(STACK_BYTES, _CLOCK_MONOTONIC),
+    )
+    any_cpu = no_group = -1
+    arguments = map(ctypes.c_long, (tid, any_cpu, no_group, _PERF_FLAG_FD_CLOEXEC))
+    descriptor: int = _libc.syscall(_SYSCALL_NUMBER, ctypes.create_string_buffer(attr), *arguments)
+    check_libc_result(descriptor)
+    return descriptor
+
+
+def _parse_sample(record: bytes) -> StackCopy | None:
+    """Return None for a sample without 64-bit user registers, such as one of an exiting thread."""
+    if len(record) < _SAMPLE_START.size:
+        return None
+    time_ns, abi, *registers, reserved_bytes = _SAMPLE_START.unpack_from(record)
+    if abi != _PERF_SAMPLE_REGS_ABI_64 or not reserved_bytes:
+        return None
+    (used_bytes,) = _POSITION.unpack_from(record, _SAMPLE_START.size + reserved_bytes)
+    stack = record[_SAMPLE_START.size : _SAMPLE_START.size + used_bytes]
+    return StackCopy(
+        time_ns / 1e9, stack, **dict(zip(_REGISTERS_IN_SAMPLE, registers, strict=True))
+    )

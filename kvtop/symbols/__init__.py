@@ -1,0 +1,1 @@
+"""Reads what a program's files say about its functions."""

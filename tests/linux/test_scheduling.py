@@ -1,0 +1,86 @@
+"""kvtop yields the CPU, and insists on it only while it is falling behind."""
+
+from __future__ import annotations
+
+import os
+import time
+from pathlib import Path
+
+import pytest
+
+from kvtop.linux.permissions import read_rights
+from kvtop.linux.scheduling import PriorityLadder, yielding_cpu
+from kvtop.linux.subprocesses import Child
+from tests.collectors.helpers import SPIN, processes
+
+STARVED = [(0.05, 0.45)]
+"""A thread that ran for a tenth of half a second, and waited for the rest."""
+needs_nice = pytest.mark.skipif(
+    "SYS_NICE" not in read_rights().capabilities, reason="needs CAP_SYS_NICE, to restore priority"
+)
+
+
+def own_nice() -> int:
+    return os.getpriority(os.PRIO_PROCESS, 0)
+
+
+def test_priority_rises_one_step_per_starved_interval() -> None:
+    ladder = PriorityLadder()
+    levels = [ladder.nice]
+    for _ in range(3):
+        ladder.update(0.5, STARVED)
+        levels.append(ladder.nice)
+
+    assert levels == [10, 0, -10, -10]
+
+
+@pytest.mark.parametrize(
+    "threads", [[(0.01, 0.2)], [(0.2, 0.3)]], ids=["short wait", "competing with ourselves"]
+)
+def test_priority_stays_low_without_starvation(threads: list[tuple[float, float]]) -> None:
+    ladder = PriorityLadder()
+
+    ladder.update(0.5, threads)
+
+    assert ladder.nice == 10
+
+
+@pytest.mark.parametrize(("calm_seconds", "nice"), [(4.5, 0), (5.0, 10)])
+def test_priority_drops_again_after_a_calm_period(calm_seconds: float, nice: int) -> None:
+    ladder = PriorityLadder()
+    ladder.update(0.5, STARVED)
+
+    ladder.update(calm_seconds, [(0.1, 0.0)])
+
+    assert ladder.nice == nice
+
+
+def test_policy_is_batch_within_the_block_only() -> None:
+    nice_before = own_nice()
+
+    with yielding_cpu():
+        assert os.sched_getscheduler(0) == os.SCHED_BATCH
+
+    assert (os.sched_getscheduler(0), own_nice()) == (os.SCHED_OTHER, nice_before)
+
+
+@needs_nice
+@pytest.mark.skipif(not Path("/proc/self/autogroup").exists(), reason="needs autogroups")
+async def test_helper_sessions_follow_our_priority() -> None:
+    with yielding_cpu():
+        async with await Child.spawn(["sleep", "60"]) as child:
+            autogroup = Path(f"/proc/{child.pid}/autogroup").read_text()  # noqa: ASYNC240
+
+    assert autogroup.split()[-2:] == ["nice", "10"]
+
+
+@needs_nice
+@pytest.mark.e2e
+def test_priority_rises_on_a_saturated_machine() -> None:
+    hogs = [SPIN] * (2 * len(os.sched_getaffinity(0)))
+    give_up_at = time.monotonic() + 60
+
+    with processes(*hogs), yielding_cpu():
+        while own_nice() == 10 and time.monotonic() < give_up_at:
+            pass
+        assert own_nice() < 10

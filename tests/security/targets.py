@@ -1,0 +1,90 @@
+"""Runs kvtop against a target, and builds the targets that several attacks need."""
+
+from __future__ import annotations
+
+import gzip
+import json
+import os
+import shutil
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.collectors.helpers import kvtop
+
+BUSY_C_PROGRAM = """
+#include <stdio.h>
+#include <unistd.h>
+__attribute__((noinline)) void work(void) { for (volatile int i = 0; i < 5000000; i++); }
+int main(void) { puts("ready"); fflush(stdout); for (;;) { work(); usleep(10000); } }
+"""
+
+
+def profile(pid: int, *options: str | Path, seconds: float = 4) -> dict[str, Any]:
+    """Run ``kvtop --once --json`` on a process, and return the report."""
+    result = kvtop("--once", "--json", "--duration", str(seconds), *options, str(pid))
+    assert result.returncode == 0, result.stderr
+    report: dict[str, Any] = json.loads(result.stdout)
+    return report
+
+
+def function_names(report: dict[str, Any]) -> set[str]:
+    """Return the names of all functions in a report."""
+    rows = report["profile"]["functions"] + report["profile"]["hot_symbols"]
+    return {row["symbol"] for row in rows}
+
+
+def recorded_text(recording: Path) -> str:
+    """Return the uncompressed content of a recording."""
+    return gzip.decompress(recording.read_bytes()).decode()
+
+
+def compile_c(source: str, output: Path, *flags: str) -> Path:
+    """Compile a C program that every user may run."""
+    if shutil.which("gcc") is None:
+        pytest.skip("needs gcc")
+    source_file = output.with_suffix(".c")
+    source_file.write_text(source)
+    subprocess.run(["gcc", "-O1", "-g", "-w", "-o", output, source_file, *flags], check=True)
+    output.chmod(0o755)
+    source_file.chmod(0o644)
+    return output
+
+
+def container_command() -> list[str]:
+    """Return the start of a command line that runs a program in new PID and mount namespaces."""
+    unshare = ["unshare", "--pid", "--fork", "--mount-proc", "--kill-child"]
+    if subprocess.run([*unshare, "true"], capture_output=True).returncode:
+        pytest.skip("needs permission to create namespaces")
+    return unshare
+
+
+def wait_until_ready(process: subprocess.Popen[bytes]) -> subprocess.Popen[bytes]:
+    """Wait for the first line that a process prints."""
+    assert process.stdout is not None
+    assert process.stdout.readline(), "the target exited before it was ready"
+    return process
+
+
+@contextmanager
+def dead_mount(directory: Path) -> Iterator[Path]:
+    """Mount a FUSE file system that never answers, as an unreachable NFS server does."""
+    directory.mkdir()
+    try:
+        device = os.open("/dev/fuse", os.O_RDWR)
+    except OSError:
+        pytest.skip("needs /dev/fuse")
+    options = f"fd={device},rootmode=40000,user_id=0,group_id=0,allow_other"
+    command = ["mount", "-i", "-t", "fuse", "-o", options, "dead", directory]
+    if subprocess.run(command, pass_fds=(device,), capture_output=True).returncode:
+        os.close(device)
+        pytest.skip("needs permission to mount FUSE")
+    try:
+        yield directory
+    finally:
+        os.close(device)
+        subprocess.run(["umount", "--lazy", directory], check=True)

@@ -1,0 +1,115 @@
+"""The programs that parse a target's files never run as root on behalf of another user."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+import psutil
+import pytest
+
+from kvtop.collectors.perf.record import PerfRecord
+from kvtop.collectors.perf.source_places import Span
+from kvtop.collectors.python import py_spy
+from kvtop.linux.credentials import CAP_SYS_PTRACE, NOBODY
+from kvtop.linux.procfs import proc_link, proc_text
+from kvtop.profile.frames import Frame, Kind
+from kvtop.profile.stacks import StackTable
+from kvtop.tasks import first_completed
+from tests.collectors.helpers import needs_perf, running, until
+from tests.security.attacker import ATTACKER, Sandbox
+from tests.security.targets import BUSY_C_PROGRAM, compile_c, container_command, wait_until_ready
+
+pytestmark = pytest.mark.e2e
+
+MOSTLY_ASLEEP = """
+import time
+def compute():
+    end = time.thread_time() + 0.02
+    while time.thread_time() < end: pass
+def rest():
+    time.sleep(0.1)
+print("ready")
+while True: compute(); rest()
+"""
+
+
+@pytest.fixture
+def containerized_python(sandbox: Sandbox) -> int:
+    """Provide the PID of an ordinary user's Python in its own PID and mount namespaces."""
+    user = f"--setuid={ATTACKER}", f"--setgid={ATTACKER}"
+    command = [*container_command(), *user, "python3", "-u", "-c", MOSTLY_ASLEEP]
+    container = wait_until_ready(sandbox.start(*command, user=0, group=0))
+    (python,) = psutil.Process(container.pid).children()
+    return python.pid
+
+
+async def test_py_spy_stays_outside_of_a_container(containerized_python: int) -> None:
+    spies = py_spy.Spies()
+
+    async def inspect_py_spy() -> tuple[str, str, str]:
+        (pid,) = await until(lambda: spies.child_pids)
+        return proc_text(f"{pid}/status"), proc_text(f"{pid}/environ"), proc_link(f"{pid}/ns/pid")
+
+    status, environment, pid_namespace = await first_completed(
+        inspect_py_spy(), py_spy.record(containerized_python, 30, spies)
+    )
+
+    assert pid_namespace == proc_link("self/ns/pid")
+    assert f"Uid:\t{ATTACKER}\t{ATTACKER}\t{ATTACKER}" in status
+    assert f"CapPrm:\t{CAP_SYS_PTRACE:016x}" in status
+    assert environment == "LC_ALL=C\0"
+
+
+async def test_py_spy_tells_sleeping_from_running_in_a_container(containerized_python: int) -> None:
+    recording = await py_spy.record(containerized_python, 3, py_spy.Spies())
+
+    def samples_in(function: str) -> int:
+        return sum(s.samples for s in recording.stacks if s.frames[-1].symbol == function)
+
+    assert samples_in("compute") > samples_in("rest")
+
+
+@pytest.fixture
+def log_user_of(sandbox: Sandbox, monkeypatch: pytest.MonkeyPatch) -> Callable[[str], Path]:
+    """Provide a function that wraps a program, and returns the file where it logs its user ID."""
+    wrappers = sandbox.directory / "bin"
+    wrappers.mkdir()
+    wrappers.chmod(0o755)
+
+    def wrap(name: str) -> Path:
+        program = shutil.which(name)
+        if program is None:
+            pytest.skip(f"needs {name}")
+        log = wrappers / f"{name}.log"
+        log.touch()
+        log.chmod(0o666)
+        (wrappers / name).write_text(f'#!/bin/sh\n/usr/bin/id -u >>{log}\nexec {program} "$@"\n')
+        (wrappers / name).chmod(0o755)
+        return log
+
+    monkeypatch.setenv("PATH", f"{wrappers}:{os.environ['PATH']}")
+    return wrap
+
+
+@needs_perf
+@pytest.mark.parametrize(("tool", "uid"), [("addr2line", ATTACKER), ("objdump", NOBODY.uid)])
+async def test_binutils_run_without_privileges(
+    tool: str, uid: int, sandbox: Sandbox, log_user_of: Callable[[str], Path]
+) -> None:
+    log = log_user_of(tool)
+    program = compile_c(BUSY_C_PROGRAM, sandbox.directory / "busy")
+    target = wait_until_ready(sandbox.start(program))
+    record = PerfRecord(StackTable(), (target.pid,), frequency=499)
+    work = Frame("work", "busy", Kind.NATIVE)
+
+    async with running(record, lambda event: None):
+        await until(lambda: record.code_place(work))
+        listing = await record.annotate(work, Span(0, time.monotonic()))
+
+    assert listing.instructions
+    assert any("volatile" in line for line in listing.files[0].lines)
+    assert set(log.read_text().split()) == {str(uid)}
