@@ -18,6 +18,8 @@ settings.load_profile("kvtop")
 
 # Some distributions set it for everybody: names would come from the internet.
 os.environ.pop("DEBUGINFOD_URLS", None)
+# After `sudo make test`, kvtop would give its output files to the invoking user.
+os.environ.pop("SUDO_UID", None)
 
 TESTS = Path(__file__).parent
 ALONE = {

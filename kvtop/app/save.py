@@ -15,8 +15,8 @@ from kvtop.app.saved_files import (
     save_all_files,
     save_diff_file,
     save_svg_file,
-    unused_path,
-    write_text,
+    save_text,
+    timestamped_path,
 )
 from kvtop.profile.scope import shown_event
 from kvtop.recording.meta import RecordingError
@@ -47,7 +47,7 @@ async def _save_shown(app: KvtopApp) -> None:
 async def save_picture(app: KvtopApp) -> Path:
     """Save a picture of the screen, without the fonts that Textual loads from the network."""
     svg = re.sub(r"@font-face\s*{[^}]*}", "", app.export_screenshot(title=app.store.info.title))
-    return write_text(unused_path(app.session.config.output, ".svg"), svg)
+    return save_text(app.session.config.output, ".svg", svg)
 
 
 def save_all(app: KvtopApp) -> None:
@@ -115,7 +115,7 @@ def toggle_recording(app: KvtopApp) -> None:
     elif recorder.current is not None:
         _run_in_background(app, _end_recording(app, recorder))
     else:
-        path = unused_path(app.session.config.output, ".kvtop")
+        path = timestamped_path(app.session.config.output, ".kvtop")
         try:
             recorder.start(path, past_seconds=inf)
         except RecordingError as error:

@@ -17,10 +17,10 @@ from kvtop.formats.svg import SvgMeta, SvgView, write_svg
 from kvtop.formats.svg_diff import DiffMeta, write_svg_diff, write_svg_net
 from kvtop.formatting import clock
 from kvtop.immutable import immutable
+from kvtop.linux.output_files import OutputDirectory, new_directory, unused_path, write_new_file
 from kvtop.profile.scope import shown_event
 from kvtop.profile.stacks import StackTable
 from kvtop.profile.tree import TreeOptions, ViewOptions
-from kvtop.recording.files import unused
 from kvtop.session.base import Session
 from kvtop.store import Store
 from kvtop.widgets.flamegraph.comparisons import Difference
@@ -59,7 +59,7 @@ async def save_view(directory: Path, shown: ViewOptions, table: StackTable, meta
     view = SvgView(callers=shown.options.inverted, plumbing=not shown.options.fold_runtime)
     write = write_svg_net if is_difference(shown.groups) else write_svg
     svg = await asyncio.to_thread(write, shown.groups, table, meta, view)
-    return write_text(unused_path(directory, ".svg"), svg)
+    return save_text(directory, ".svg", svg)
 
 
 async def save_all_files(session: Session, request: SaveRequest) -> Path:
@@ -68,23 +68,30 @@ async def save_all_files(session: Session, request: SaveRequest) -> Path:
     They also have what the flamegraph hides. perf.data and perf.unfold hold every target, from the
     beginning of the window until now; they are missing where the weights are no samples.
     """
-    directory = unused_path(session.config.output, "")
     table = session.store.table
     svg = await asyncio.to_thread(write_svg, {"": request.counts}, table, _meta(session, request))
+    texts = {"perf.folded": write_folded(request.counts, table), "perf.svg": svg}
+    path = timestamped_path(session.config.output, "")
     try:
-        directory.mkdir(parents=True)
+        with new_directory(path) as directory:
+            for name, text in texts.items():
+                with directory.new_file(name) as file:
+                    file.write(text.encode())
+            if request.unit == "samples":
+                await _save_raw_samples(session, request, directory)
     except OSError as error:
-        raise SaveError(f"cannot make {directory}: {error.strerror}.") from error
-    write_text(directory / "perf.folded", write_folded(request.counts, table))
-    write_text(directory / "perf.svg", svg)
-    if request.unit != "samples":
-        return directory.absolute()
+        raise SaveError(f"cannot write {path}: {error.strerror}.") from error
+    return path.absolute()
+
+
+async def _save_raw_samples(
+    session: Session, request: SaveRequest, directory: OutputDirectory
+) -> None:
+    seconds_ago = 0.0 if request.until is None else session.now - request.until
     try:
-        seconds_ago = 0.0 if request.until is None else session.now - request.until
         await session.collectors.save_perf_data(directory, request.window + max(0.0, seconds_ago))
     except (OSError, ValueError) as error:
-        raise SaveError(f"{directory} has perf.svg and perf.folded only: {error}.") from error
-    return directory.absolute()
+        raise SaveError(f"{directory.path} has perf.svg and perf.folded only: {error}.") from error
 
 
 def raw_remark(session: Session, request: SaveRequest) -> str:
@@ -116,17 +123,19 @@ async def save_diff_file(session: Session, shown: Difference) -> Path:
     view = SvgView(callers=shown.options.inverted)
     folds = {"": before.counts}, {"": after.counts}
     text = await asyncio.to_thread(write_svg_diff, *folds, store.table, meta, diff, view)
-    return write_text(unused_path(session.config.output, ".diff.svg"), text)
+    return save_text(session.config.output, ".diff.svg", text)
 
 
-def unused_path(directory: Path, suffix: str) -> Path:
-    return unused(directory / f"kvtop-{datetime.now():%Y%m%d-%H%M%S}", suffix)
+def timestamped_path(directory: Path, suffix: str) -> Path:
+    """Return an unused name with the present date and time."""
+    return unused_path(directory / f"kvtop-{datetime.now():%Y%m%d-%H%M%S}", suffix)
 
 
-def write_text(path: Path, text: str) -> Path:
+def save_text(directory: Path, suffix: str, text: str) -> Path:
+    """Write text to a new file in ``directory`` and return its path. Raises SaveError."""
+    path = timestamped_path(directory, suffix)
     try:
-        path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_text(text, encoding="utf-8")
+        write_new_file(path, text.encode())
     except OSError as error:
         raise SaveError(f"cannot write {path}: {error.strerror}.") from error
     return path.absolute()

@@ -9,13 +9,17 @@ import argparse
 import os
 import signal
 import sys
-from collections.abc import Mapping, Sequence
+import tempfile
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from functools import cache
+from pathlib import Path
 
 import pyperf  # type: ignore[import-untyped]
 
 from kvtop import __version__
 from kvtop.bench.benchmark import CLUSTER, Benchmark
+from kvtop.linux.output_files import open_own_file, write_file, write_new_file
 from kvtop.workload.clerk.stress_worker import StressFailed
 from kvtop.workload.process import die_with_parent
 from kvtop.workload.supervisor.temporary_cluster import ClusterError
@@ -46,20 +50,44 @@ def measure(
         # Ends by an exception, so that files and clusters are removed.
         signal.signal(signal.SIGTERM, signal.default_int_handler)
         die_with_parent(os.getppid(), signal.SIGTERM)
-    measured = []
-    for name in runner.args.names:
-        benchmark = benchmarks[name]
-        # `cache`: the data are made once, and only in a process that measures.
-        prepared = cache(benchmark.prepare)
-        measured.append(
-            runner.bench_time_func(
-                name,
-                lambda rounds, prepared=prepared: prepared()(rounds),
-                inner_loops=benchmark.operations,
-                metadata={"description": benchmark.text},
+    with _redirected(runner.args, "output"), _redirected(runner.args, "append"):
+        measured = []
+        for name in runner.args.names:
+            benchmark = benchmarks[name]
+            # `cache`: the data are made once, and only in a process that measures.
+            prepared = cache(benchmark.prepare)
+            measured.append(
+                runner.bench_time_func(
+                    name,
+                    lambda rounds, prepared=prepared: prepared()(rounds),
+                    inner_loops=benchmark.operations,
+                    metadata={"description": benchmark.text},
+                )
             )
-        )
     return pyperf.BenchmarkSuite(measured)
+
+
+@contextmanager
+def _redirected(arguments: argparse.Namespace, option: str) -> Iterator[None]:
+    """Let pyperf write a private copy of the file of this option, and save that at the end.
+
+    pyperf itself would follow a symlink that another user has planted.
+    """
+    name = getattr(arguments, option)
+    if not name:
+        yield
+        return
+    path = Path(name)
+    with tempfile.TemporaryDirectory(prefix="kvtop-bench-") as scratch:
+        copy = Path(scratch, path.name)  # pyperf compresses it if the name ends in .gz
+        with suppress(FileNotFoundError), open_own_file(path) as earlier:
+            write_new_file(copy, earlier.read())
+        setattr(arguments, option, str(copy))
+        try:
+            yield
+        finally:
+            if copy.exists():
+                write_file(path, copy.read_bytes())
 
 
 def _pass_names(command: list[str], arguments: argparse.Namespace) -> None:

@@ -13,6 +13,7 @@ from pathlib import Path
 
 from kvtop.config.settings import UsageError
 from kvtop.config.values import number
+from kvtop.linux.output_files import unused_path, write_new_file
 from kvtop.profile.text import safe_text
 from kvtop.workload.process import module_command
 
@@ -100,14 +101,16 @@ def _check(baseline: Path) -> None:
 
 def _profile(module: str, name: str, directory: Path) -> None:
     """Profile a benchmark in a run of its own: sampling would slow the measured one down."""
-    directory.mkdir(parents=True, exist_ok=True)
     recording = directory / f"{name}.kvtop"
+    flamegraph = unused_path(directory / name, ".svg")
     kvtop = module_command("kvtop")
     # Doubles the number of rounds until they take a second.
     calibration = ("--worker", "--calibrate-loops", "--warmups=0", "--min-time=1")
     worker = (*module_command(module), name, *calibration)
     subprocess.run([*kvtop, "run", "--record", recording, "--", *worker], check=False)
-    subprocess.run([*kvtop, "flame", recording, "-o", recording.with_suffix(".svg")], check=False)
+    flame = subprocess.run([*kvtop, "flame", recording], stdout=subprocess.PIPE, check=False)
+    if flame.returncode == 0:
+        write_new_file(flamegraph, flame.stdout)
 
 
 def compare(before: Path, current: Path, percent: float | None) -> int:

@@ -14,12 +14,13 @@ from typing import Any
 from kvtop.cli.targets import VARIABLE, add_target_arguments, fail, find_cluster
 from kvtop.config.settings import UsageError
 from kvtop.config.values import integer, number
+from kvtop.linux.output_files import replace_durably
 from kvtop.workload.clerk.clerk import Clerk, ClerkError, Cluster
 from kvtop.workload.rpc.channel import Channel, RpcError
 from kvtop.workload.rpc.kv_pb2 import Change
 from kvtop.workload.rpc.peers import NodeAddress
 from kvtop.workload.status import NodeReport
-from kvtop.workload.storage.backup import save_backup
+from kvtop.workload.storage.backup import write_backup
 
 Action = Callable[[argparse.Namespace, dict[int, NodeAddress]], Coroutine[Any, Any, int]]
 
@@ -155,7 +156,8 @@ async def _back_up(arguments: argparse.Namespace, addresses: dict[int, NodeAddre
     async with _clerk(arguments, addresses) as clerk:
         pieces = [piece async for piece in clerk.copy_state()]
     try:
-        size = save_backup(arguments.file, pieces)
+        with replace_durably(arguments.file) as file:
+            size = write_backup(file, pieces)
     except OSError as error:
         return fail(f"cannot write {arguments.file}: {error.strerror}")
     print(f"{arguments.file}: {size:,} bytes")

@@ -9,6 +9,7 @@ from pathlib import Path
 from kvtop.cli.streams import write_output
 from kvtop.config.layer_rules import load_rules
 from kvtop.config.settings import UsageError
+from kvtop.linux.output_files import unused_path
 from kvtop.profile.text import safe_text
 from kvtop.report.compose import compose
 from kvtop.report.html import write_html
@@ -20,7 +21,7 @@ Write a report: one HTML page that needs nothing else, or Markdown for a pull re
 FILE is a recording (kvtop run --record FILE), or any profile that kvtop flame reads, of which
 there is less to tell.
 
-  kvtop report out.kvtop                            writes out.html
+  kvtop report out.kvtop                  writes out.html, or out_2.html if that exists
   kvtop report out.kvtop -o out.md
   kvtop report perf.data -o - > perf.html
 """
@@ -47,7 +48,7 @@ def run(arguments: argparse.Namespace) -> int:
     html = form == "html"
     report = compose(material, arguments.title or "", flames=html)
     text = write_html(report) if html else write_markdown(report)
-    if not write_output(output, text.encode()):
+    if not write_output(output, text.encode(), may_replace=arguments.output is not None):
         return 1
     if output != _STDOUT and sys.stderr.isatty():
         print(f"kvtop: wrote {safe_text(output)}.", file=sys.stderr)
@@ -61,10 +62,10 @@ def _target(arguments: argparse.Namespace) -> tuple[str, str]:
         if arguments.file == _STDOUT:
             return _STDOUT, form
         stem = arguments.file.removesuffix(Path(arguments.file).suffix)
-        output = stem + (".html" if form == "html" else ".md")
-        if output == arguments.file:
+        suffix = ".html" if form == "html" else ".md"
+        if stem + suffix == arguments.file:
             raise UsageError("name the report with -o FILE: its name would be that of the input.")
-        return output, form
+        return str(unused_path(Path(stem), suffix)), form
     form = form or ("html" if output == _STDOUT else _ENDS.get(Path(output).suffix.lower()))
     if form is None:
         raise UsageError(f"{output!r} must end in .html or .md, or add --format.")

@@ -14,7 +14,7 @@ from pathlib import Path
 from types import FrameType
 
 from kvtop.cli.targets import fail, read_config
-from kvtop.config.settings import UsageError
+from kvtop.config.settings import UsageError, prepare_store_directory
 from kvtop.config.values import integer
 from kvtop.workload.clerk.clerk import ClerkError, discover
 from kvtop.workload.process import module_command
@@ -83,6 +83,7 @@ def run(arguments: argparse.Namespace) -> int:
     config = read_config(arguments.config)
     _check_node(arguments, config)
     directory = arguments.dir or config.directory or arguments.config.parent / "kvtop-data"
+    prepare_store_directory(directory)
     chosen = sorted(config.nodes) if arguments.node is None else [arguments.node]
     try:
         for node in chosen:

@@ -9,6 +9,7 @@ import sys
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from kvtop.linux.output_files import UnsafePathError, write_file, write_new_file
 from kvtop.profile.text import safe_text
 
 if TYPE_CHECKING:
@@ -75,16 +76,20 @@ def _text(raw: io.FileIO, before: io.TextIOWrapper | None, by_line: bool) -> io.
     )
 
 
-def write_output(name: str, data: bytes) -> bool:
-    """Write a file, or standard output for ``-``; False after an error, which is printed."""
+def write_output(name: str, data: bytes, *, may_replace: bool = True) -> bool:
+    """Write a file, or standard output for ``-``; False after an error, which is printed.
+
+    ``may_replace`` is False for a name that kvtop chose.
+    """
     if name == "-":
         sys.stdout.buffer.write(data)
         sys.stdout.buffer.flush()
         return True
-    from kvtop.formats.write import write_file
-
+    write = write_file if may_replace else write_new_file
     try:
-        write_file(Path(name), data)
+        write(Path(name), data)
+    except UnsafePathError:
+        raise  # bad input, which `main` reports with exit code 2
     except OSError as error:
         print(f"kvtop: cannot write {safe_text(name)}: {error.strerror}.", file=sys.stderr)
         return False

@@ -32,8 +32,8 @@ from kvtop.config.options import OPTIONS
 from kvtop.config.settings import Config, NoTargetError, UsageError, add_options, load, log_path
 from kvtop.config.values import size, span
 from kvtop.events import Health
-from kvtop.formats.write import write_file
 from kvtop.formatting import clock, span_text
+from kvtop.linux.output_files import ROOT_STATE_DIRECTORY, open_own_file, write_file, write_new_file
 from kvtop.profile.scope import Scope, TimeRange
 from kvtop.profile.text import safe_text
 from kvtop.recording.files import RecordingFiles
@@ -68,7 +68,6 @@ condition is met, the minute around it is kept with a report, and its cause is p
 Figures: {", ".join(FIGURES)}; events: {", ".join(EVENTS)}.
 A service that ends is watched again when it comes back, if it was named by a rule.
 """
-_DIRECTORY_OF_ROOT = Path("/var/lib/kvtop")
 INDEX = "incidents.txt"
 _MAX_INCIDENTS_IN_INDEX = 1000
 _SECONDS_KEPT_BEFORE, _SECONDS_JUDGED_BEFORE = 30.0, 10.0
@@ -149,7 +148,7 @@ def _check_measured(conditions: Iterable[Condition], config: Config) -> None:
 
 def default_directory() -> Path:
     if os.geteuid() == 0:
-        return _DIRECTORY_OF_ROOT
+        return ROOT_STATE_DIRECTORY
     return log_path(os.environ).with_name("watch")
 
 
@@ -160,16 +159,22 @@ def _lock(directory: Path) -> int:
     return descriptor
 
 
+def _read_index(directory: Path) -> list[str]:
+    """Return the lines of the index. Raises OSError, also if it leads to another user's file."""
+    with open_own_file(directory / INDEX) as file:
+        return file.read().decode(errors="replace").splitlines()
+
+
 def _list(directory: Path) -> int:
     name = safe_text(str(directory))
     try:
-        for line in (directory / INDEX).read_text().splitlines():
+        for line in _read_index(directory):
             text, _, file = line.rpartition("  ")
             is_gone = file.startswith("incident-") and not (directory / file).exists()
             print(f"{text}  (its file was deleted)" if is_gone else line)
     except FileNotFoundError:
         print(f"No incidents in {name}.")
-        if _DIRECTORY_OF_ROOT.is_dir() and directory != _DIRECTORY_OF_ROOT:
+        if ROOT_STATE_DIRECTORY.is_dir() and directory != ROOT_STATE_DIRECTORY:
             print("For those that root recorded: sudo kvtop watch --list")
     except OSError as error:
         raise UsageError(f"cannot read {name}/{INDEX}: {error.strerror}.") from None
@@ -317,9 +322,9 @@ class Watch:
         index = self.files.directory / INDEX
         date = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(wall))
         with suppress(OSError):
-            before = index.read_text().splitlines() if index.exists() else []
+            before = _read_index(index.parent) if index.exists() else []
             lines = [*before[1 - _MAX_INCIDENTS_IN_INDEX :], plain(f"{date} {text}")]
-            _write(index, "".join(f"{line}\n" for line in lines))
+            write_file(index, "".join(f"{line}\n" for line in lines).encode())
 
 
 def cause(incident: Incident, findings: Sequence[Finding]) -> str:
@@ -340,10 +345,5 @@ def write_report(recording: Path, title: str, findings: Findings) -> Path:
 
     path = recording.with_suffix(".html")
     material = open_material(str(recording), load_rules(None))
-    _write(path, write_html(compose(material, title, findings=findings)))
+    write_new_file(path, write_html(compose(material, title, findings=findings)).encode())
     return path
-
-
-def _write(path: Path, text: str) -> None:
-    write_file(path, text.encode())
-    path.chmod(0o600)

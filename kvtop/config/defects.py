@@ -6,6 +6,7 @@ import os
 import traceback
 
 from kvtop.config.settings import log_path
+from kvtop.linux.output_files import write_file
 from kvtop.profile.text import safe_text
 
 
@@ -13,9 +14,9 @@ def report_defect(error: Exception) -> str:
     """Write the traceback to ``crash.log``; returns a sentence with the error and that path."""
     text = safe_text(f"{type(error).__name__}: {error}", 200)
     path = log_path(os.environ).with_name("crash.log")
+    details = "".join(traceback.format_exception(error))
     try:
-        path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_text("".join(traceback.format_exception(error)))
+        write_file(path, details.encode(errors="backslashreplace"), make_parents=True)
     except OSError:
         return f"{text}. Please report it."
     return f"{text}. Please report it with {path}."

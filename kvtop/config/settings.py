@@ -12,10 +12,13 @@ from typing import Any
 from kvtop.config.options import DEFAULT_LOG, GROUPS, OPTIONS, Option
 from kvtop.config.values import Address
 from kvtop.immutable import immutable
+from kvtop.linux.output_files import prepare_data_directory
 
 _TARGETS = ("attach", "attach_name", "cgroup", "container", "unit", "all", "pick", "endpoints")
 """Options that say what to profile."""
 _OPTIONS_OF_BUILT_IN_STORES = "nodes", "clients", "mix", "value_size", "keys", "rate"
+_FILES_OF_STORE = "node[0-9]*", "cluster-id", "etcd-cluster.json"
+"""Glob patterns for everything that the built-in stores open in their data directory."""
 
 
 class UsageError(Exception):
@@ -166,6 +169,18 @@ def _check_directory(path: Path | None) -> None:
         raise UsageError(f"--dir {path}: {existing} is not a directory.")
     if existing != path and not os.access(existing, os.W_OK | os.X_OK):
         raise UsageError(f"--dir {path}: it cannot be made, because {existing} cannot be written.")
+
+
+def prepare_store_directory(path: Path) -> None:
+    """Create the data directory of a cluster. Raises UsageError if root must not use it.
+
+    The nodes open their files by path, so a directory that another user can change is refused
+    before they start. Under sudo the data stays root's, like the nodes that write it.
+    """
+    try:
+        prepare_data_directory(path, _FILES_OF_STORE, hand_over=False)
+    except OSError as error:
+        raise UsageError(f"--dir {path}: {error.strerror}.") from error
 
 
 def _check_remote(config: Config) -> None:

@@ -27,6 +27,7 @@ from kvtop.formats.model import Profile, ProfileError, ReadOptions, Sink
 from kvtop.formats.perf_samples import PerfSamples
 from kvtop.formats.perf_text import PerfText
 from kvtop.formats.svg import SvgMeta
+from kvtop.linux.output_files import invoking_user
 from kvtop.profile.frames import UNKNOWN_SYMBOL
 from kvtop.profile.stacks import StackTable
 
@@ -50,6 +51,8 @@ def read_perf_data(path: str, options: ReadOptions, sink: Sink | None = None) ->
     if _has_no_end(path):
         raise ProfileError(_DAMAGED)
     command = ["perf", "script", "-i", path, "--header", *SCRIPT_OPTIONS]
+    if _belongs_to_invoking_user(path):
+        command.append("--force")
     with tempfile.TemporaryFile() as errors:
         try:
             child = subprocess.Popen(
@@ -78,6 +81,12 @@ def read_perf_data(path: str, options: ReadOptions, sink: Sink | None = None) ->
         share_text = f"{lost[1]} % of the" if lost[1] else "some"
         profile.notes.append(f"perf lost {share_text} samples as it recorded: use a lower -F")
     return profile
+
+
+def _belongs_to_invoking_user(path: str) -> bool:
+    """Return whether the file is one that kvtop saves under sudo, which root's perf refuses."""
+    user = invoking_user()
+    return user is not None and Path(path).stat().st_uid == user.uid
 
 
 def _has_no_end(path: str) -> bool:

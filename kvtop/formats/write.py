@@ -1,11 +1,8 @@
-"""Writes a profile as a file, in the format that the end of its name says."""
+"""Renders a profile in the format that the suffix of a file name selects."""
 
 from __future__ import annotations
 
-import contextlib
-import os
 from enum import StrEnum
-from pathlib import Path
 
 from kvtop.formats.differences import fallen_and_risen, is_difference, split_by_sign
 from kvtop.formats.firefox import write_firefox, write_firefox_fold
@@ -79,22 +76,3 @@ def _firefox(content: Content) -> str:
     offset = content.start - first if content.start else 0.0
     interval = content.duration / max(len(ring), 1)
     return write_firefox(ring, meta.title, offset, interval, "" if in_samples else meta.unit)
-
-
-def write_file(path: Path, data: bytes) -> None:
-    """Replace a file by ``data`` in one step, so that nobody sees half of it; OSError.
-
-    What is no regular file (a pipe, a terminal) is written to as it is.
-    """
-    target = path.resolve()
-    if target.exists() and not target.is_file():
-        target.write_bytes(data)
-        return
-    temporary = target.with_name(f".{target.name[:200]}.{os.getpid()}")
-    try:
-        temporary.write_bytes(data)
-        temporary.replace(target)
-    except BaseException:
-        with contextlib.suppress(OSError):
-            temporary.unlink()
-        raise

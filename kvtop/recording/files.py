@@ -9,7 +9,11 @@ from contextlib import suppress
 from math import inf
 from pathlib import Path
 
+from kvtop.linux.output_files import prepare_data_directory, remove_file, unused_path
+
 _INCIDENT = "incident-"
+_TIMESTAMPED = "[0-9][0-9][0-9][0-9]-??-??_??-??-??*.kvtop"
+"""Matches only names that `RecordingFiles` generates: no other file may be deleted."""
 
 
 class RecordingFiles:
@@ -20,15 +24,15 @@ class RecordingFiles:
     """
 
     def __init__(self, directory: Path, size: float, keep: float) -> None:
-        """OSError if the directory cannot be made."""
-        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        """Raises OSError if the directory cannot be made, or root must not record into it."""
+        prepare_data_directory(directory, hand_over=True)
         self.directory = directory
         self.max_file_size = size / 20
         self._size = size
         self._keep = keep
         # Their order is kept here, as clocks may be set back.
-        self._ring = deque(recordings_in(directory))
-        self._incidents = deque(_oldest_first(directory, f"{_INCIDENT}*.kvtop"))
+        self._ring = deque(_oldest_first(directory, _TIMESTAMPED))
+        self._incidents = deque(_oldest_first(directory, _INCIDENT + _TIMESTAMPED))
 
     def next(self, wall: float) -> Path:
         """Return the path of the next file; make room for it and an incident."""
@@ -45,7 +49,7 @@ class RecordingFiles:
 
     def _path(self, prefix: str, wall: float) -> Path:
         stamp = time.strftime("%Y-%m-%d_%H-%M-%S", time.localtime(wall))
-        return unused(self.directory / (prefix + stamp), ".kvtop")
+        return unused_path(self.directory / (prefix + stamp), ".kvtop")
 
     def _make_room(self) -> None:
         """Leave room for what is being written: the next file, an incident and its report."""
@@ -78,17 +82,8 @@ def recordings_in(directory: Path) -> list[Path]:
     return _oldest_first(directory, "[0-9]*.kvtop")
 
 
-def unused(stem: Path, suffix: str) -> Path:
-    """Return the path of a new file: with a number, if there is one of that name."""
-    path, number = stem.with_name(stem.name + suffix), 2
-    while path.exists():
-        path = stem.with_name(f"{stem.name}_{number}{suffix}")
-        number += 1
-    return path
-
-
 def _oldest_first(directory: Path, pattern: str) -> list[Path]:
-    return sorted(directory.glob(pattern), key=lambda path: path.stat().st_mtime)
+    return sorted(directory.glob(pattern), key=lambda path: path.lstat().st_mtime)
 
 
 def _age(path: Path) -> float:
@@ -109,4 +104,4 @@ def _size(path: Path) -> int:
 
 def _remove(path: Path) -> None:
     for file in (path, path.with_suffix(".html")):
-        file.unlink(missing_ok=True)
+        remove_file(file)

@@ -10,12 +10,13 @@ from contextlib import suppress
 from dataclasses import is_dataclass
 from functools import cache
 from pathlib import Path
-from typing import Any, get_args, get_type_hints
+from typing import Any, BinaryIO, get_args, get_type_hints
 
 from kvtop.events import Batch, Event
+from kvtop.linux.output_files import create_file, remove_file
 from kvtop.profile.stacks import StackTable
 from kvtop.recording.codec import dump_line, field_names, pack
-from kvtop.recording.meta import RecordingError, RecordingMeta
+from kvtop.recording.meta import MAGIC, RecordingError, RecordingMeta
 from kvtop.recording.samples import SampleEncoder
 
 END = "end"
@@ -45,6 +46,16 @@ def schema() -> dict[str, list[str]]:
     return names_by_class
 
 
+def starts_like_recording(file: BinaryIO) -> bool:
+    """Return whether a file begins as `RecordingWriter` begins one, in any version."""
+    start = f'{{"{MAGIC}"'.encode()
+    compressed = file.read(4096)  # far more than gzip's header and the first Huffman tables
+    try:
+        return zlib.decompressobj(GZIP_FORMAT).decompress(compressed, len(start)) == start
+    except zlib.error:
+        return False
+
+
 class RecordingWriter:
     """One new file. ``write`` encodes, ``flush`` (in any one thread) brings it to the disk.
 
@@ -56,10 +67,7 @@ class RecordingWriter:
         self.path = path
         self.size = 0
         try:
-            path.parent.mkdir(parents=True, exist_ok=True)
-            # Never over another file, and readable for its owner alone.
-            flags = os.O_CREAT | os.O_EXCL | os.O_WRONLY | os.O_APPEND | os.O_CLOEXEC
-            self._file = os.open(path, flags, 0o600)
+            self._file = create_file(path)
             with suppress(OSError):  # Not every file system has locks.
                 fcntl.flock(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:
@@ -75,7 +83,7 @@ class RecordingWriter:
             self.flush(dump_line({**meta.head(), "schema": schema()}), end=True)
         except OSError as error:
             self.abandon()
-            path.unlink()
+            remove_file(path)
             raise RecordingError(f"cannot write {path}: {error.strerror}") from error
 
     def write(self, event: Event) -> None:

@@ -10,12 +10,12 @@ import time
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from pathlib import Path
 from typing import Any
 
 from kvtop.collectors.perf.source_places import AnnotateError
 from kvtop.collectors.task_stacks import TaskListError
 from kvtop.events import PIDS_PER_HOST, CollectorStatus, Emit, Health, LogLine, pid_on_host
+from kvtop.linux.output_files import OutputDirectory
 from kvtop.profile.frames import Frame
 from kvtop.profile.listing import Listing
 from kvtop.profile.ring import Filter, host_of
@@ -134,7 +134,7 @@ class RemoteCollectors(Collectors):
             raise TaskListError(self._reword(str(error))) from None
         return answer
 
-    async def save_perf_data(self, directory: Path, window: float) -> None:
+    async def save_perf_data(self, directory: OutputDirectory, window: float) -> None:
         raise ValueError(NO_PERF_DATA)
 
 
@@ -198,7 +198,7 @@ class HostsCollectors(Collectors):
         host = [*self._by_host.values()][pid // PIDS_PER_HOST - 1]
         return await host.list_tasks(pid)
 
-    async def save_perf_data(self, directory: Path, window: float) -> None:
+    async def save_perf_data(self, directory: OutputDirectory, window: float) -> None:
         raise ValueError(NO_PERF_DATA)
 
 

@@ -6,9 +6,9 @@ import asyncio
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Sequence
-from pathlib import Path
 from typing import TYPE_CHECKING
 
+from kvtop.linux.output_files import OutputDirectory
 from kvtop.profile.ring import Filter
 from kvtop.session import debug_log
 
@@ -87,7 +87,7 @@ class Collectors:
         """Find where in compiled functions the time goes, and in functions inlined into them."""
         return []
 
-    async def save_perf_data(self, directory: Path, window: float) -> None:
+    async def save_perf_data(self, directory: OutputDirectory, window: float) -> None:
         """Write perf.data and perf.unfold of the last ``window`` seconds.
 
         Raises ValueError if perf recorded nothing, OSError if a file cannot be written.

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from kvtop.collectors.perf_errors import PerfFacts, probe
 from kvtop.collectors.targets.attach import AttachError
 from kvtop.collectors.targets.cluster import ClusterCollector, LogCollector
-from kvtop.config.settings import Config, UsageError
+from kvtop.config.settings import Config, UsageError, prepare_store_directory
 from kvtop.events import CollectorStatus, Event, Health, LogLine, NodeState, SampleBatch, Target
 from kvtop.linux.procfs import process_exists
 from kvtop.session.base import FaultError, StartError
@@ -56,6 +56,8 @@ class ClusterSession(LocalSession):
 
     async def start(self) -> None:
         await check_options(self.config)
+        if self.config.dir is not None:
+            prepare_store_directory(self.config.dir)
         kind = await choose_kind(self.config, self._own_store)
         config = self.config = kind.config
         self._status = kind.collector

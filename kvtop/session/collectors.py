@@ -11,7 +11,6 @@ import asyncio
 import time
 from collections.abc import Iterable
 from dataclasses import replace
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 from kvtop.collectors.activity import ActivityCollector
@@ -35,6 +34,7 @@ from kvtop.events import (
     WaitBatch,
 )
 from kvtop.linux import gateway
+from kvtop.linux.output_files import OutputDirectory
 from kvtop.profile.frames import Frame, Kind
 from kvtop.profile.ring import Filter
 from kvtop.session.base import Collectors
@@ -374,12 +374,11 @@ class LocalCollectors(Collectors):
     def raw_since(self) -> float | None:
         return None if self.record is None else self.record.window.oldest
 
-    async def save_perf_data(self, directory: Path, window: float) -> None:
+    async def save_perf_data(self, directory: OutputDirectory, window: float) -> None:
         if self.record is None:
             raise ValueError("perf does not run, so there is no perf.data to keep")
-        data = directory / "perf.data"
-        self.record.window.write(data, time.monotonic() - window)
-        await write_script_text(data, directory / "perf.unfold")
+        self.record.window.write(directory, time.monotonic() - window)
+        await write_script_text(directory)
 
 
 def pids_of(

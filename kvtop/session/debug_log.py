@@ -9,19 +9,22 @@ from __future__ import annotations
 import logging
 import os
 import platform
+import re
 import shlex
+import stat
 import sys
-from io import TextIOWrapper
-from logging.handlers import RotatingFileHandler
+from itertools import count
 from pathlib import Path
 
 from kvtop import __version__
 from kvtop.config.settings import UsageError
 from kvtop.events import CollectorStatus, Event, LogLine, Marker, TargetsChanged, pid_on_host
+from kvtop.linux.output_files import open_for_append, open_own_file, rename_file
 from kvtop.profile.text import safe_text
 
 MAX_BYTES = 8 << 20
 """The size at which a new log begins; the old one is kept beside it, as FILE.1."""
+_START_OF_LOG = re.compile(rb"[\d-]{10} [\d:.]{12} [A-Z]+ (kvtop|asyncio)\b")
 _log = logging.getLogger("kvtop.session")
 # Without --debug nothing may reach the terminal, which is where logging's last resort writes.
 logging.getLogger("kvtop").addHandler(logging.NullHandler())
@@ -34,19 +37,62 @@ class _Clean(logging.Formatter):
         return "\n".join(map(safe_text, super().format(record).splitlines()))
 
 
-class _Private(RotatingFileHandler):
-    """A log file that only its owner may read, also after a new one begins."""
+class LogFileHandler(logging.Handler):
+    """Appends to a log, and starts a new one after ``max_bytes``.
 
-    def _open(self) -> TextIOWrapper:
-        flags = os.O_CREAT | os.O_WRONLY | os.O_APPEND | os.O_CLOEXEC
-        log = os.open(self.baseFilename, flags, 0o600)
-        return os.fdopen(log, "a", encoding=self.encoding, errors="backslashreplace")
+    The standard library's RotatingFileHandler opens, renames and removes files by path.
+    """
+
+    def __init__(self, path: Path) -> None:
+        """Raises OSError if the log cannot be opened."""
+        super().__init__()
+        self.max_bytes = MAX_BYTES
+        self._path = path.absolute()
+        self._descriptor = open_for_append(path, make_parents=True)
+
+    def emit(self, record: logging.LogRecord) -> None:
+        try:
+            line = f"{self.format(record)}\n".encode(errors="backslashreplace")
+            if self._is_full(len(line)):
+                self._rotate()
+            os.write(self._descriptor, line)
+        except Exception:
+            self.handleError(record)
+
+    def close(self) -> None:
+        if self._descriptor >= 0:
+            os.close(self._descriptor)
+            self._descriptor = -1
+        super().close()
+
+    def _is_full(self, more_bytes: int) -> bool:
+        if os.fstat(self._descriptor).st_size + more_bytes <= self.max_bytes:
+            return False
+        # /dev/stderr, and any other link, must keep its name.
+        return stat.S_ISREG(self._path.lstat().st_mode)
+
+    def _rotate(self) -> None:
+        backups = (Path(f"{self._path}.{number}") for number in count(1))
+        rename_file(self._path, next(filter(_may_replace, backups)).name)
+        descriptor = open_for_append(self._path)
+        os.close(self._descriptor)
+        self._descriptor = descriptor
+
+
+def _may_replace(backup: Path) -> bool:
+    """Return whether this name is unused, or that of an earlier debug log."""
+    if not os.path.lexists(backup):
+        return True
+    try:
+        with open_own_file(backup) as file:
+            return _START_OF_LOG.match(file.read(100)) is not None
+    except OSError:
+        return False
 
 
 def start(path: Path, argv: list[str]) -> None:
     try:
-        path.parent.mkdir(parents=True, exist_ok=True)
-        handler = _Private(path, maxBytes=MAX_BYTES, backupCount=1, encoding="utf-8")
+        handler = LogFileHandler(path)
     except OSError as error:
         raise UsageError(f"--debug cannot write {path}: {error.strerror}.") from error
     handler.setFormatter(

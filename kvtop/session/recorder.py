@@ -21,12 +21,12 @@ from kvtop import __version__
 from kvtop.config.settings import Config, UsageError
 from kvtop.events import CollectorStatus, Event, FunctionSource, Health, LogLine
 from kvtop.immutable import immutable
+from kvtop.linux.output_files import open_own_file, rename_file
 from kvtop.profile.frames import Kind
 from kvtop.profile.text import safe_text
 from kvtop.recording.history import PastEvents
 from kvtop.recording.meta import RecordingError, RecordingMeta
-from kvtop.recording.reader import Recording
-from kvtop.recording.writer import RecordingWriter
+from kvtop.recording.writer import RecordingWriter, starts_like_recording
 from kvtop.session.base import StartError
 from kvtop.store import Store
 from kvtop.tasks import set_within
@@ -200,20 +200,35 @@ def open_recorder(store: Store, config: Config) -> Recorder:
 
 
 def make_room(path: Path) -> None:
-    """Rename an older recording of this name to FILE.old, as ``perf record`` does."""
-    if not path.exists() and not path.is_symlink():
+    """Rename an older recording of this name to FILE.old, as ``perf record`` does.
+
+    Raises RecordingError if that would move or replace anything but a recording.
+    """
+    if not os.path.lexists(path):
         return
+    old = path.with_name(f"{path.name}.old")
+    _check_is_recording(path)
+    if os.path.lexists(old):
+        _check_is_recording(old)
     try:
-        if path.is_file() and path.stat().st_size:
-            Recording.open(path)
-        elif not path.is_file():
-            raise RecordingError("it is a folder or a device")
-        path.replace(path.with_name(f"{path.name}.old"))
+        rename_file(path, old.name)
     except OSError as error:
         raise RecordingError(f"cannot rename {safe_text(str(path))}: {error.strerror}") from error
-    except RecordingError as error:
-        name = safe_text(str(path))
-        raise RecordingError(f"{name} exists and is no recording: name another file") from error
+
+
+def _check_is_recording(path: Path) -> None:
+    """Raise RecordingError unless this is a recording of ours, or an empty file."""
+    name = safe_text(str(path))
+    refusal = f"{name} exists and is no recording: name another file"
+    try:
+        with open_own_file(path) as file:
+            is_empty = os.fstat(file.fileno()).st_size == 0
+            if not is_empty and not starts_like_recording(file):
+                raise RecordingError(refusal)
+    except PermissionError as error:
+        raise RecordingError(f"cannot replace {name}: {error.strerror}") from error
+    except OSError as error:
+        raise RecordingError(refusal) from error
 
 
 def run_facts(store: Store, config: Config) -> RecordingMeta:

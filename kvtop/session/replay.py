@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from pathlib import Path
 from typing import NoReturn
 
 from kvtop.collectors.perf.source_places import AnnotateError
@@ -13,6 +12,7 @@ from kvtop.config.settings import Config, UsageError
 from kvtop.config.values import TimeOfDay
 from kvtop.events import WALL_CLOCK, CollectorStatus, Health
 from kvtop.formatting import clock, moment
+from kvtop.linux.output_files import OutputDirectory
 from kvtop.profile.frames import Frame
 from kvtop.profile.listing import Listing, SourceFile
 from kvtop.profile.ring import Filter
@@ -142,7 +142,7 @@ class ReplayCollectors(Collectors):
     async def list_tasks(self, pid: int) -> NoReturn:
         raise TaskListError("This is a replay. Only the tasks of a running program can be listed.")
 
-    async def save_perf_data(self, directory: Path, window: float) -> None:
+    async def save_perf_data(self, directory: OutputDirectory, window: float) -> None:
         raise ValueError("a recording has no raw samples to write perf.data from")
 
     def follow_waits(self, on: bool) -> None:

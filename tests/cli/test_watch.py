@@ -127,7 +127,7 @@ def test_on_another_machine_it_waits_for_the_service_there(tmp_path: Path) -> No
         (("--keep", "7"), "must be a number with its unit, as in 12h or 7d"),
         (("--max-size", "5 elephants"), "as in 500MB or 5GB"),
         (("--max-size", "400KB"), "must be at least 10MB"),
-        (("--output", "/dev/null"), "File exists"),
+        (("--output", "/dev/null"), "Not a directory"),
         (("--attach", "1", "--output", "."), "another kvtop watch records into"),
     ],
 )

@@ -9,6 +9,7 @@ from pathlib import Path
 from kvtop.cli.main import build_parser
 from kvtop.collectors.task_stacks import TaskListError
 from kvtop.config.settings import Config, load
+from kvtop.linux.output_files import OutputDirectory
 from kvtop.session.base import Session
 from kvtop.session.collectors import LocalCollectors
 from kvtop.session.recorder import Recorder
@@ -35,10 +36,12 @@ class FakeCollectors(LocalCollectors):
         self.refusal = ""
         """Why no Python program does what it is asked for."""
 
-    async def save_perf_data(self, directory: Path, window: float) -> None:
+    async def save_perf_data(self, directory: OutputDirectory, window: float) -> None:
         """Write files that say how far back they were asked to go."""
-        (directory / "perf.data").write_text(f"{window:.0f}")
-        (directory / "perf.unfold").write_text(str(time.time()))
+        with directory.new_file("perf.data") as file:
+            file.write(f"{window:.0f}".encode())
+        with directory.new_file("perf.unfold") as file:
+            file.write(str(time.time()).encode())
 
     async def list_tasks(self, pid: int) -> str:
         if self.refusal:

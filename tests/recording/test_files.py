@@ -83,6 +83,7 @@ def test_where_the_disk_gets_full_the_oldest_give_way() -> None:
     disk = Path("/mnt")
 
     def record() -> None:
+        disk.chmod(0o755)  # root refuses a directory that others can write to
         files = RecordingFiles(disk, 1e9, 1e9)
         made = [fill(files.next(WALL()), 80_000) for _ in range(9)]
         assert files.has_room() and made[0].exists()

@@ -75,6 +75,28 @@ class Sandbox:
         assert process.stdout.readline(), "the attacker's script exited before it was ready"
         return process
 
+    def plant(self, kind: str, path: Path, target: Path) -> None:
+        """Leave a "symlink" or "hard link" to ``target``, or a "fifo" or "file", for root to find.
+
+        Root makes it in the attacker's name, so that the result does not depend on the machine's
+        fs.protected_* settings.
+        """
+        if kind == "hard link":
+            path.hardlink_to(target)
+            return
+        if kind == "symlink":
+            path.symlink_to(target)
+        elif kind == "fifo":
+            os.mkfifo(path)
+        else:
+            assert kind == "file"
+            path.touch()
+        os.lchown(path, ATTACKER, ATTACKER)
+
+    def attacker_finds(self, text: str, path: Path) -> bool:
+        """Return whether the attacker can read ``text`` in a file, or anywhere in a directory."""
+        return self.start("grep", "-rqsaF", text, path).wait() == 0
+
     def write_secret_file(self, name: str = "secret") -> Path:
         """Create a file that only root may read, with `secret` in every line."""
         path = self.root_only / name

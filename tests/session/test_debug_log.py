@@ -78,8 +78,8 @@ def test_hostile_text_and_the_rights_of_the_file(file: Path) -> None:
 
 def test_a_log_that_is_full_begins_anew(file: Path) -> None:
     log = logging.getLogger("kvtop")
-    handler = next(h for h in log.handlers if isinstance(h, debug_log.RotatingFileHandler))
-    handler.maxBytes = 300
+    handler = next(h for h in log.handlers if isinstance(h, debug_log.LogFileHandler))
+    handler.max_bytes = 300
     for number in range(10):
         log.info("line %d %s", number, "x" * 100)
     assert file.stat().st_size <= 300

@@ -50,6 +50,7 @@ def test_a_full_disk_is_told_once(room: int, reason: str) -> None:
     async def record() -> list[str]:
         store, said, disk = make_store(), list[str](), Path("/mnt")
         recorder = Recorder(store, config())
+        await asyncio.to_thread(disk.chmod, 0o755)  # root refuses a world-writable directory
         files = RecordingFiles(disk, 1e9, 1e9)
         recording = FlightRecorder(store, recorder, files, said.append)
         await recording.keep(0.0)

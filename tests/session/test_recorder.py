@@ -142,7 +142,7 @@ def test_a_full_disk_is_a_sentence() -> None:
 async def test_where_nothing_can_be_written(tmp_path: Path) -> None:
     recorder = Recorder(make_store(), config())
     (tmp_path / "file").touch()
-    with pytest.raises(RecordingError, match=r"cannot write .*file/a\.kvtop: File exists"):
+    with pytest.raises(RecordingError, match=r"cannot write .*file/a\.kvtop: Not a directory"):
         recorder.start(tmp_path / "file" / "a.kvtop")
     assert recorder.current is None
     assert await recorder.stop() is None

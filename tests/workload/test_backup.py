@@ -17,7 +17,7 @@ from kvtop.workload.node.backups import PIECE
 from kvtop.workload.node.main import Node
 from kvtop.workload.node.state_machine import StateMachine
 from kvtop.workload.rpc.peers import NodeAddress
-from kvtop.workload.storage.backup import restore, save_backup
+from kvtop.workload.storage.backup import restore, write_backup
 from kvtop.workload.storage.directory import Identity
 from kvtop.workload.storage.snapshots import open_snapshot
 from kvtop.workload.supervisor.plan import free_ports
@@ -78,7 +78,8 @@ async def test_a_new_cluster_starts_from_a_backup(
 def test_a_damaged_backup_is_refused(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     config, backup = tmp_path / "new.conf", tmp_path / "backup"
     config.write_text("node0ip=127.0.0.1\nnode0port=7000\n")
-    save_backup(backup, [bytes(100)])
+    with backup.open("wb") as file:
+        write_backup(file, [bytes(100)])
     data = bytearray(backup.read_bytes())
     data[-50] ^= 1
     backup.write_bytes(data)

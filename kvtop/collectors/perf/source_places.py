@@ -37,6 +37,7 @@ from kvtop.events import FunctionPlace, InlinedPath
 from kvtop.immutable import immutable
 from kvtop.linux import gateway
 from kvtop.linux.confined import share_file
+from kvtop.linux.output_files import existing_directory
 from kvtop.linux.subprocesses import Child, Confinement, big_pipe, read_to_end
 from kvtop.profile.demangle import MANGLED_PREFIXES
 from kvtop.profile.frames import Frame, make_frame
@@ -91,12 +92,13 @@ async def recording(
     cut = window.cut(_wanted(window.attr, span))
     with (
         tempfile.TemporaryDirectory(prefix="kvtop-annotate-") as name,
+        existing_directory(Path(name)) as output,
         # Waits for the thread at the end: else it would write into a directory that is deleted.
         ThreadPoolExecutor(1) as writer,
     ):
         directory = Path(name)
         data = directory / "perf.data"
-        await asyncio.get_running_loop().run_in_executor(writer, cut.write, data, 0.0)
+        await asyncio.get_running_loop().run_in_executor(writer, cut.write, output, 0.0)
         debug_files = {code: await asyncio.to_thread(debug_file, code) for code in codes}
         for debug in set(filter(None, debug_files.values())):
             # Where perf looks for it.

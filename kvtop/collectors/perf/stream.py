@@ -15,7 +15,6 @@ from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack, suppress
 from io import FileIO
 from mmap import mmap
-from pathlib import Path
 from typing import ClassVar
 
 from kvtop.collectors.perf.control import Control
@@ -24,6 +23,7 @@ from kvtop.collectors.perf.rewriter import BYTES_HELD_BY_PERF_SCRIPT, Rewriter
 from kvtop.collectors.perf.script import FIELDS, ScriptParser
 from kvtop.collectors.perf_errors import explain, perf_missing
 from kvtop.events import StackSample
+from kvtop.linux.output_files import OutputDirectory, invoking_user
 from kvtop.linux.subprocesses import Child, big_pipe, wait_readable, write_all
 from kvtop.tasks import cancel
 
@@ -193,10 +193,12 @@ class Stream(RecordStream):
             self._deliver(self.rewriter.thinning.weigh(samples))
 
 
-async def write_script_text(perf_data: Path, path: Path) -> None:
-    """Save ``perf script``'s text of a perf.data; OSError if that fails."""
-    command = ["perf", "script", "-i", str(perf_data), *SCRIPT_OPTIONS]
-    with path.open("wb") as file:
+async def write_script_text(directory: OutputDirectory) -> None:
+    """Save ``perf script``'s text of the directory's perf.data as perf.unfold. Raises OSError."""
+    command = ["perf", "script", "-i", str(directory.stable_path / "perf.data"), *SCRIPT_OPTIONS]
+    if invoking_user() is not None:
+        command.append("--force")  # root's perf refuses a file that belongs to another user
+    with directory.new_file("perf.unfold") as file:
         async with await Child.spawn(command, stdout=file.fileno(), graceful=True) as child:
             if await child.wait():
                 raise OSError(explain(child.stderr))

@@ -7,15 +7,18 @@ import shutil
 import struct
 from collections import deque
 from collections.abc import Callable, Iterable
+from contextlib import ExitStack
 from functools import cache
 from itertools import chain
 from pathlib import Path
+from typing import BinaryIO
 
 from kvtop.collectors.perf import pipe
 from kvtop.collectors.perf.jit import JIT_OBJECT_DIRECTORY
 from kvtop.collectors.perf.made_records import as_ours, file_id, hide_perf_map, make_mmap2
 from kvtop.collectors.perf.pipe import EventAttr, MmapRecord, Record
 from kvtop.collectors.symbols.perf_map import has_perf_map
+from kvtop.linux.output_files import OutputDirectory
 
 _HEADER = struct.Struct("=8s8Q32s")
 _SECTION = struct.Struct("=QQ")
@@ -106,25 +109,31 @@ class PipeWindow:
         cut._with_vdso = True
         return cut
 
-    def write(self, path: Path, since: float) -> int:
-        """Write what arrived from ``since`` on to a perf.data; return the number of samples.
+    def write(self, directory: OutputDirectory, since: float) -> int:
+        """Write what arrived from ``since`` on to a new perf.data; return the number of samples.
 
         ``perf script -i`` and ``perf report -i`` read it. Objects of compiled code, and programs
-        that were replaced, are copied into the directory ``path`` + ``.jit``. OSError if that
+        that were replaced, are copied into perf.data.jit beside it. OSError if that
         cannot be written, ValueError if nothing was recorded.
         """
         if (attr := self.attr) is None:
             raise ValueError("perf has recorded nothing yet")
-        objects = path.with_name(path.name + ".jit")
         samples = [pieces for arrived_at, pieces in self._samples if arrived_at >= since]
         copies: dict[Path, tuple[Path, bytes]] = {}
-        state = [self._with_copied_file(record, objects, copies, attr) for _, record in self._state]
+        state = [
+            self._with_copied_file(record, directory, copies, attr) for _, record in self._state
+        ]
         state = _without_untrusted_perf_maps(state, attr)
-        write_perf_file(path, state, chain.from_iterable(samples))
+        with directory.new_file("perf.data") as file:
+            write_perf_file(file, state, chain.from_iterable(samples))
         return len(samples)
 
     def _with_copied_file(
-        self, record: Record, objects: Path, copies: dict[Path, tuple[Path, bytes]], attr: EventAttr
+        self,
+        record: Record,
+        directory: OutputDirectory,
+        copies: dict[Path, tuple[Path, bytes]],
+        attr: EventAttr,
     ) -> Record:
         """Return the record; if only kvtop has the mapped file, copy that and name the copy."""
         mapped = pipe.read_mmap2(record.data) if record.type == pipe.MMAP2 else None
@@ -137,16 +146,12 @@ class PipeWindow:
             return record
         if source not in copies:
             name = Path(os.fsdecode(mapped.filename).removesuffix(" (deleted)")).name
-            copy = objects / (f"jitted-{len(copies)}.so" if compiled else f"{len(copies)}/{name}")
-            copy.parent.mkdir(parents=True, exist_ok=True)
-            # One that an earlier run left under this name holds other functions.
-            copy.unlink(missing_ok=True)
+            copy_name = f"jitted-{len(copies)}.so" if compiled else f"{len(copies)}/{name}"
             try:
-                shutil.copyfile(source, copy)
+                copies[source] = _copy_object(source, directory, Path("perf.data.jit", copy_name))
             except FileNotFoundError:
                 # Code that was compiled at run time is let go at the end of a run.
                 return record
-            copies[source] = copy.absolute(), file_id(copy.stat())
         copy, file = copies[source]
         mapped = mapped._replace(filename=os.fsencode(copy), file=file)
         mapped = mapped._replace(offset=0) if is_vdso else mapped
@@ -194,7 +199,18 @@ def _without_untrusted_perf_maps(records: list[Record], attr: EventAttr) -> list
     return result
 
 
-def write_perf_file(path: Path, state: Iterable[Record], samples: Iterable[bytes]) -> None:
+def _copy_object(source: Path, directory: OutputDirectory, relative: Path) -> tuple[Path, bytes]:
+    """Copy a file to a path below ``directory``; return the copy's absolute path and `file_id`."""
+    with ExitStack() as stack:
+        original = stack.enter_context(source.open("rb"))
+        for name in relative.parent.parts:
+            directory = stack.enter_context(directory.subdirectory(name))
+        copy = stack.enter_context(directory.new_file(relative.name))
+        shutil.copyfileobj(original, copy)
+        return directory.path / relative.name, file_id(os.fstat(copy.fileno()))
+
+
+def write_perf_file(file: BinaryIO, state: Iterable[Record], samples: Iterable[bytes]) -> None:
     """Write a perf.data (tools/perf/Documentation/perf.data-file-format.txt). It has these parts:
 
     header, ids of the samples of each event, events, data, places of the features, features
@@ -217,25 +233,24 @@ def write_perf_file(path: Path, state: Iterable[Record], samples: Iterable[bytes
             features[1] = data[int.from_bytes(data[6:8], "little") :]
         else:
             state_data.append(data)
-    with path.open("wb") as file:
-        file.write(bytes(_HEADER.size))
-        sections = [(file.tell(), file.write(ids)) for _, ids in attrs]
-        attrs_at = file.tell()
-        for (attr, _), section in zip(attrs, sections, strict=True):
-            file.write(attr + _SECTION.pack(*section))
-        data_at = file.tell()
-        file.writelines(state_data)
-        file.writelines(samples)
-        data_end = file.tell()
-        # The table of the features stands right behind the data, in order of their numbers.
-        kinds = sorted(kind for kind in features if kind < 256)
-        position = data_end + len(kinds) * _SECTION.size
-        for kind in kinds:
-            file.write(_SECTION.pack(position, len(features[kind])))
-            position += len(features[kind])
-        file.writelines(features[kind] for kind in kinds)
-        bits = sum(1 << kind for kind in kinds).to_bytes(32, "little")
-        attr_size = len(attrs[0][0]) + _SECTION.size if attrs else 0
-        places = attrs_at, data_at - attrs_at, data_at, data_end - data_at
-        file.seek(0)
-        file.write(_HEADER.pack(pipe.MAGIC, _HEADER.size, attr_size, *places, 0, 0, bits))
+    file.write(bytes(_HEADER.size))
+    sections = [(file.tell(), file.write(ids)) for _, ids in attrs]
+    attrs_at = file.tell()
+    for (attr, _), section in zip(attrs, sections, strict=True):
+        file.write(attr + _SECTION.pack(*section))
+    data_at = file.tell()
+    file.writelines(state_data)
+    file.writelines(samples)
+    data_end = file.tell()
+    # The table of the features stands right behind the data, in order of their numbers.
+    kinds = sorted(kind for kind in features if kind < 256)
+    position = data_end + len(kinds) * _SECTION.size
+    for kind in kinds:
+        file.write(_SECTION.pack(position, len(features[kind])))
+        position += len(features[kind])
+    file.writelines(features[kind] for kind in kinds)
+    bits = sum(1 << kind for kind in kinds).to_bytes(32, "little")
+    attr_size = len(attrs[0][0]) + _SECTION.size if attrs else 0
+    places = attrs_at, data_at - attrs_at, data_at, data_end - data_at
+    file.seek(0)
+    file.write(_HEADER.pack(pipe.MAGIC, _HEADER.size, attr_size, *places, 0, 0, bits))

@@ -27,6 +27,7 @@ from kvtop.collectors.targets.attach import AttachError, program_names
 from kvtop.etcd.traces import read_trace
 from kvtop.events import Emit, LogLine, Role, Target
 from kvtop.linux import gateway
+from kvtop.linux.output_files import open_for_append
 from kvtop.linux.scheduling import usual_priority
 from kvtop.linux.subprocesses import big_pipe, read_to_end, wait_readable
 from kvtop.profile.text import safe_text
@@ -82,8 +83,7 @@ class Command:
                 self._output, self._writer = big_pipe()
                 os.set_blocking(self._output, False)
             else:
-                flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC
-                self._writer = os.open(log, flags, 0o644)
+                self._writer = open_for_append(log)
         except OSError as error:
             raise AttachError(f"cannot write {log}: {error.strerror}") from error
         self._ready = self._start_pipe = self._failed = -1

@@ -2,24 +2,21 @@
 
 from __future__ import annotations
 
-import errno
 from collections.abc import Iterable
 from pathlib import Path
+from typing import BinaryIO
 
 from kvtop.workload.raft.types import Configuration, SnapshotMeta
 from kvtop.workload.storage.directory import Identity, make_directory, remember_identity
-from kvtop.workload.storage.snapshots import SnapshotFile, save_snapshot, write_snapshot
+from kvtop.workload.storage.snapshots import SnapshotFile, encode_snapshot, save_snapshot
 
 _PIECE = 1 << 20
 
 
-def save_backup(path: Path, pieces: Iterable[bytes]) -> int:
-    """Write a backup, and return the size of its data. After an OSError there is no file."""
-    path = path.resolve()
-    if path.exists() and not path.is_file():
-        # The new file would take its place, and a machine needs its /dev/null.
-        raise OSError(errno.EINVAL, "it is a folder or a device")
-    return write_snapshot(path, _meta(()), pieces).size
+def write_backup(file: BinaryIO, pieces: Iterable[bytes]) -> int:
+    """Write a backup to an open regular file, and return the size of its data. Raises OSError."""
+    _, size, _ = encode_snapshot(file, _meta(()), pieces)
+    return size
 
 
 def restore(backup: SnapshotFile, directory: Path, identity: Identity) -> None:

@@ -12,6 +12,7 @@ import struct
 import zlib
 from collections.abc import Iterable
 from pathlib import Path
+from typing import BinaryIO
 
 from kvtop.immutable import immutable
 from kvtop.workload.raft.types import Configuration, SnapshotMeta
@@ -54,6 +55,24 @@ def save_snapshot(directory: Path, meta: SnapshotMeta, pieces: Iterable[bytes]) 
 
 def write_snapshot(path: Path, meta: SnapshotMeta, pieces: Iterable[bytes]) -> SnapshotFile:
     """Write a durable snapshot, whose data comes in ``pieces``. After an error there is no file."""
+    temporary = path.with_name(f"{path.name}.tmp")
+    try:
+        with temporary.open("wb", buffering=_BUFFER_BYTES) as file:
+            offset, size, crc = encode_snapshot(file, meta, pieces)
+            file.flush()
+            os.fsync(file.fileno())
+        temporary.rename(path)
+    except BaseException:
+        temporary.unlink(missing_ok=True)
+        raise
+    sync_directory(path.parent)
+    return SnapshotFile(path, meta, offset, size, crc)
+
+
+def encode_snapshot(
+    file: BinaryIO, meta: SnapshotMeta, pieces: Iterable[bytes]
+) -> tuple[int, int, int]:
+    """Write a snapshot to an open regular file; return the offset, size and CRC of its data."""
     meta_json = json.dumps(
         {
             "index": meta.index,
@@ -63,29 +82,19 @@ def write_snapshot(path: Path, meta: SnapshotMeta, pieces: Iterable[bytes]) -> S
             "bootstrapped": sorted(meta.config.bootstrapped),
         }
     ).encode()
-    temporary = path.with_name(f"{path.name}.tmp")
     head = _HEADER.pack(_MAGIC, _VERSION, len(meta_json), zlib.crc32(meta_json)) + meta_json
     size = crc = unsynced = 0
-    try:
-        with temporary.open("wb", buffering=_BUFFER_BYTES) as file:
-            file.write(head)
-            for piece in pieces:
-                crc = zlib.crc32(piece, crc)
-                size += len(piece)
-                unsynced += file.write(piece)
-                if unsynced >= _MAX_UNSYNCED_BYTES:
-                    file.flush()
-                    os.fdatasync(file.fileno())
-                    unsynced = 0
-            file.write(_CRC.pack(crc))
+    file.write(head)
+    for piece in pieces:
+        crc = zlib.crc32(piece, crc)
+        size += len(piece)
+        unsynced += file.write(piece)
+        if unsynced >= _MAX_UNSYNCED_BYTES:
             file.flush()
-            os.fsync(file.fileno())
-        temporary.rename(path)
-    except BaseException:
-        temporary.unlink(missing_ok=True)
-        raise
-    sync_directory(path.parent)
-    return SnapshotFile(path, meta, len(head), size, crc)
+            os.fdatasync(file.fileno())
+            unsynced = 0
+    file.write(_CRC.pack(crc))
+    return len(head), size, crc
 
 
 def newest_snapshot(directory: Path) -> SnapshotFile | None:

@@ -12,11 +12,49 @@ from contextlib import suppress
 from pathlib import Path
 from typing import IO
 
+from kvtop.workload.supervisor.plan import PYTHON_WITH_JIT, PYTHON_WITHOUT_JIT
+
 MAX_LINE = 1 << 20
 MAX_DEAD_WITH_FILES = 20
 """So many dead processes keep their perf files: perf may still look for names in them."""
 UNKNOWN_EXIT_CODE = 256
 """For a process whose exit code another process has taken."""
+
+
+def _start(arguments: list[str], directory: Path | None) -> subprocess.Popen[bytes]:
+    """Start a child. One that cannot have a jitdump file of its own runs without one."""
+    if arguments[: len(PYTHON_WITH_JIT)] != PYTHON_WITH_JIT:
+        return _spawn(arguments, directory)
+    try:
+        return _spawn(arguments, directory, before_exec=claim_jit_dump)
+    except subprocess.SubprocessError:
+        return _spawn([*PYTHON_WITHOUT_JIT, *arguments[len(PYTHON_WITH_JIT) :]], directory)
+
+
+def _spawn(
+    arguments: list[str], directory: Path | None, before_exec: Callable[[], None] | None = None
+) -> subprocess.Popen[bytes]:
+    return subprocess.Popen(
+        arguments,
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        process_group=0,
+        cwd=directory,
+        bufsize=0,
+        preexec_fn=before_exec,
+    )
+
+
+def claim_jit_dump() -> None:
+    """Create /tmp/jit-PID.dump for this process, before Python opens it. Raises OSError.
+
+    Under -X perf_jit, CPython truncates whatever that predictable name leads to, even through a
+    symlink. Once the file is ours, the sticky bit of /tmp keeps other users from replacing it.
+    """
+    path = Path(f"/tmp/jit-{os.getpid()}.dump")
+    path.unlink(missing_ok=True)
+    os.close(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600))
 
 
 class SupervisedChild:
@@ -25,15 +63,7 @@ class SupervisedChild:
     ) -> None:
         self.name = name
         self.kind = kind
-        self.process = subprocess.Popen(
-            arguments,
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.PIPE,
-            process_group=0,
-            cwd=directory,
-            bufsize=0,
-        )
+        self.process = _start(arguments, directory)
         self.pid = self.process.pid
 
     @property
@@ -194,5 +224,7 @@ def remove_perf_files(pid: int, directory: Path = Path("/tmp")) -> None:
     """Remove what -X perf, -X perf_jit and ``perf inject --jit`` write for one process."""
     paths = [directory / f"jit-{pid}.dump", directory / f"perf-{pid}.map"]
     for path in [*paths, *directory.glob(f"jitted-{pid}-*.so")]:
-        with suppress(OSError):  # it may be another user's
-            path.unlink(missing_ok=True)
+        with suppress(OSError):
+            # The PID is free again, so the name may be another user's by now.
+            if path.lstat().st_uid == os.geteuid():
+                path.unlink()

@@ -15,6 +15,8 @@ from kvtop.workload.supervisor.protocol import Start
 
 LAUNCHER = "start"
 """The name of the program that starts all nodes of somebody's own store, if one does."""
+PYTHON_WITH_JIT = module_command("kvtop.workload.supervisor.traced", "-X", "perf_jit")
+PYTHON_WITHOUT_JIT = module_command("kvtop.workload.supervisor.traced")
 
 
 @immutable
@@ -50,8 +52,7 @@ def make_plan(options: Start, directory: Path, interval: float) -> Plan:
 
 def _python_with_frames(options: Start) -> list[str]:
     """Return the command that runs a module; perf sees its Python functions if they are wanted."""
-    jit = ["-X", "perf_jit"] if options.python_frames == "jit" else []
-    return module_command("kvtop.workload.supervisor.traced", *jit)
+    return PYTHON_WITH_JIT if options.python_frames == "jit" else PYTHON_WITHOUT_JIT
 
 
 def client_commands(options: Start, targets: str, interval: float) -> dict[str, list[str]]:

@@ -41,6 +41,7 @@ from kvtop.collectors.perf.pipe import (
     read_perf_version,
 )
 from kvtop.collectors.perf.window import PipeWindow
+from kvtop.linux.output_files import existing_directory
 
 TID, TIME, ID, IDENTIFIER = 1 << 1, 1 << 2, 1 << 6, 1 << 16
 
@@ -146,6 +147,12 @@ def mapping(pid: int, name: bytes) -> Record:
     return as_record(make_mmap2(mapped, attr(), 5))
 
 
+def save(window: PipeWindow, path: Path, since: float) -> int:
+    path.mkdir(exist_ok=True)
+    with existing_directory(path) as directory:
+        return window.write(directory, since)
+
+
 def made_window(seconds: float = 60.0, max_bytes: int = 48 << 20) -> PipeWindow:
     window = PipeWindow(seconds, max_bytes)
     window.attr = attr()
@@ -196,7 +203,7 @@ def test_what_samples_have_in_common_is_held_once_and_written_as_it_was(tmp_path
     finally:
         tracemalloc.stop()
     assert held < 0.6 * window.size == 0.6 * sum(map(len, samples))
-    assert window.write(tmp_path / "perf.data", 0.0) == len(samples)
+    assert save(window, tmp_path, 0.0) == len(samples)
     assert [found.data for found in written(tmp_path / "perf.data")] == samples
 
 
@@ -205,7 +212,7 @@ def test_what_is_written_begins_with_all_state_and_ends_with_the_newest(tmp_path
     window.keep(mapping(1, b"/bin/x"), 0.0)
     for second in range(5):
         window.keep(Record(SAMPLE, 0, record(SAMPLE, bytes([second] * 8))), float(second))
-    assert window.write(tmp_path / "perf.data", 3.0) == 2
+    assert save(window, tmp_path, 3.0) == 2
     found = written(tmp_path / "perf.data")
     assert [r.type for r in found] == [MMAP2, SAMPLE, SAMPLE]
     assert found[-1].data[8:] == bytes([4] * 8)
@@ -219,14 +226,15 @@ def test_objects_of_compiled_code_are_copied_beside_and_never_stale(tmp_path: Pa
         os.write(object_file, content)
         window = made_window()
         window.keep(mapping(7, f"{JIT_OBJECT_DIRECTORY}{object_file}".encode()), 0.0)
-        window.write(tmp_path / "perf.data", 0.0)
+        directory = tmp_path / content.decode()
+        save(window, directory, 0.0)
         os.close(object_file)
-        (found,) = written(tmp_path / "perf.data")
+        (found,) = written(directory / "perf.data")
         mapped = read_mmap2(found.data)
         assert mapped is not None and (mapped.pid, mapped.address) == (7, 0x1000)
         assert attr().time_of(found) == 5
         copy = Path(os.fsdecode(mapped.filename))
-        assert copy.parent == tmp_path / "perf.data.jit" and copy.read_bytes() == content
+        assert copy.parent == directory / "perf.data.jit" and copy.read_bytes() == content
 
 
 def test_perf_annotate_gets_the_vdso_as_a_file_for_it_leaves_its_own_copy(tmp_path: Path) -> None:
@@ -235,9 +243,9 @@ def test_perf_annotate_gets_the_vdso_as_a_file_for_it_leaves_its_own_copy(tmp_pa
     window.find_copy = lambda mapped: tmp_path / "page" if mapped.filename == b"[vdso]" else None
     window.keep(mapping(7, b"[vdso]"), 0.0)
     names = []
-    for one in (window, window.cut(lambda sample: True)):
-        one.write(tmp_path / "perf.data", 0.0)
-        mapped = read_mmap2(written(tmp_path / "perf.data")[0].data)
+    for name, saved in (("whole", window), ("cut", window.cut(lambda sample: True))):
+        save(saved, tmp_path / name, 0.0)
+        mapped = read_mmap2(written(tmp_path / name / "perf.data")[0].data)
         names.append(os.fsdecode(mapped.filename))
     assert names[0] == "[vdso]"
     assert Path(names[1]).read_bytes() == b"code"

@@ -21,6 +21,7 @@ from kvtop.collectors.perf.pipe import LOST
 from kvtop.collectors.perf.record import PerfRecord
 from kvtop.collectors.perf.stream import write_script_text
 from kvtop.events import Health, Marker, StackSample
+from kvtop.linux.output_files import existing_directory
 from kvtop.linux.permissions import call_graph_options, read_paranoid
 from kvtop.linux.subprocesses import output_of
 from tests.collectors.helpers import (
@@ -176,8 +177,9 @@ async def test_what_is_past_can_be_saved_and_read_by_perf(
         async with live([program.pid]) as run:
             await run.more(100, lambda s: True)
             data = tmp_path / "perf.data"
-            saved = run.record.window.write(data, 0.0)
-            await write_script_text(data, tmp_path / "perf.unfold")
+            with existing_directory(tmp_path) as directory:
+                saved = run.record.window.write(directory, 0.0)
+                await write_script_text(directory)
     assert saved >= 100
     assert (tmp_path / "perf.unfold").read_text().count("by_three") > saved / 2
     report = ["perf", "report", "-i", str(data), "--stdio", "--children", "-g", "none", "-F"]
@@ -196,7 +198,8 @@ async def test_a_saved_profile_holds_the_program_that_was_replaced(
         program.unlink()
         async with live([server.pid]) as run:
             await run.more(50, lambda _: True)
-            assert run.record.window.write(tmp_path / "perf.data", 0.0) >= 50
+            with existing_directory(tmp_path) as directory:
+                assert run.record.window.write(directory, 0.0) >= 50
     report = ["perf", "report", "-i", str(tmp_path / "perf.data"), "--stdio", "--sort", "dso,sym"]
     _, text, _ = await output_of(report, 60)
     assert re.search(r"\bserver +\[\.\] leaf\b", text)
