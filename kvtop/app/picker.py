@@ -20,6 +20,7 @@ from kvtop.linux.procfs import schedstat
 from kvtop.profile.ring import SampleRing
 from kvtop.profile.stacks import StackTable
 from kvtop.store import RunInfo, Store
+from kvtop.util import redact
 from kvtop.widgets.base import Keyed
 from kvtop.widgets.key_bar import KeyBar, hint_of
 from kvtop.widgets.keys import Key
@@ -147,7 +148,7 @@ class ProcessList:
                         lacks_percent=100 * max(0.0, lacked - lacked_before) / seconds,
                         rss=process.memory_info().rss,
                         name=process.name(),
-                        command=" ".join(command),
+                        command=redact.command_line(command),
                     )
                 )
         self._before, self._read_at = totals, now

@@ -23,6 +23,7 @@ from kvtop.profile.stacks import StackTable
 from kvtop.profile.tree import TreeOptions, ViewOptions
 from kvtop.session.base import Session
 from kvtop.store import Store
+from kvtop.util import redact
 from kvtop.widgets.flamegraph.comparisons import Difference
 
 _MAX_DELAY_OF_SAMPLES = 2.0
@@ -154,7 +155,7 @@ def _meta_of_run(store: Store, subject: str, window: str) -> SvgMeta:
     pipeline = store.pipeline
     return SvgMeta(
         title=f"{subject} of {store.info.title}" if subject else store.info.title,
-        command=shlex.join(["kvtop", *sys.argv[1:]]),
+        command=shlex.join(["kvtop", *redact.arguments(sys.argv[1:])]),
         host=store.info.host,
         kernel=store.info.kernel,
         event=store.ring.event or (pipeline.event if pipeline else shown_event(store.ring)),

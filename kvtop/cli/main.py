@@ -22,6 +22,7 @@ from kvtop.cli.streams import OutputError
 from kvtop.config.settings import UsageError, add_options, load
 from kvtop.patterns import SlowPatternError
 from kvtop.profile.text import safe_text
+from kvtop.util import redact
 
 COMMANDS = {
     "run": ("kvtop.cli.run", "run without a screen: record, print a summary"),
@@ -164,6 +165,7 @@ def _main(argv: Sequence[str]) -> int:
     arguments = build_parser().parse_args(options)
     arguments.command = command
     config = load(arguments)
+    redact.set_enabled(not config.no_redact)
     if config.debug is not None:
         importlib.import_module("kvtop.session.debug_log").start(config.debug, list(argv))
     # Read here as well, so that a bad file is reported before anything starts.

@@ -28,6 +28,7 @@ from kvtop.profile.text import safe_text
 from kvtop.session.base import Session
 from kvtop.session.recorder import SavedRecording
 from kvtop.store import Store
+from kvtop.util import redact
 
 TAKES_COMMAND = True  # the command line may end in -- COMMAND
 _UNUSED_OPTIONS = (
@@ -54,6 +55,7 @@ def run(arguments: argparse.Namespace) -> int:
     from kvtop.cli.start import run as run_config
 
     config = load(arguments)
+    redact.set_enabled(not config.no_redact)
     if config.pick:
         raise UsageError("kvtop run has no list to pick from: name the processes with --attach.")
     if config.debug is not None:

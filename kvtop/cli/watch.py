@@ -49,6 +49,7 @@ from kvtop.session.incidents import (
     Incidents,
     parse_condition,
 )
+from kvtop.util import redact
 
 TAKES_COMMAND = True  # the command line may end in -- COMMAND
 _UNUSED_OPTIONS = (
@@ -117,6 +118,7 @@ def run(arguments: argparse.Namespace) -> int:
         raise UsageError(f"--on: {error}.") from None
     arguments.frequency = arguments.frequency or DEFAULT_FREQUENCY
     config = load(arguments)
+    redact.set_enabled(not config.no_redact)
     if arguments.on:
         _check_measured(conditions, config)
     try:

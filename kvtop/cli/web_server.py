@@ -16,6 +16,7 @@ from aiohttp import web
 from textual_serve.server import Server
 
 from kvtop.tasks import cancel
+from kvtop.util import redact
 from kvtop.workload.process import module_command
 
 HOST = "127.0.0.1"
@@ -37,7 +38,7 @@ class WebServer(Server):
             f"exec {shlex.join(child)}",
             host=HOST,
             port=port,
-            title=shlex.join(("kvtop", *arguments)),
+            title=shlex.join(("kvtop", *redact.arguments(arguments))),
             templates_path=Path(__file__).parent,
         )
         self.token = secrets.token_urlsafe(24)

@@ -17,6 +17,7 @@ from kvtop.linux import gateway
 from kvtop.linux.procfs import proc_link
 from kvtop.profile.text import safe_text
 from kvtop.tasks import in_step
+from kvtop.util import redact
 
 _READ_INTERVAL, _SEARCH_INTERVAL = 0.5, 2.0
 _MAX_BYTES_READ_AT_ONCE = 1 << 20
@@ -27,9 +28,13 @@ _MAX_NAME = 200
 def to_trace(label: str, *requests: LoggedRequest) -> RequestTrace:
     timed = []
     for name, began, ended, steps in requests:
-        parts = tuple(Step(safe_text(step, _MAX_NAME), start, end) for step, start, end in steps)
-        timed.append(TimedRequest(safe_text(name, _MAX_NAME), began, ended, parts))
+        parts = tuple(Step(_shown(step), start, end) for step, start, end in steps)
+        timed.append(TimedRequest(_shown(name), began, ended, parts))
     return RequestTrace(time.monotonic(), label, timed=tuple(timed))
+
+
+def _shown(name: str) -> str:
+    return safe_text(redact.text(name, _MAX_NAME), _MAX_NAME)
 
 
 class EtcdLogs:

@@ -27,6 +27,7 @@ from kvtop.collectors.reporting import Reporting
 from kvtop.events import Emit, Health, LogLine, RequestTrace, Step, Target, TimedRequest
 from kvtop.immutable import immutable
 from kvtop.profile.text import safe_text
+from kvtop.util import redact
 
 THREAD_KEY = "thread.native_id"
 """The standard ``thread.id`` is another one."""
@@ -162,7 +163,7 @@ class TraceSpan:
         thread = next((a.value.int_value for a in span.attributes if a.key == THREAD_KEY), 0)
         offset = time.time() - time.monotonic()
         return cls(
-            safe_text(span.name, 200),
+            safe_text(redact.text(span.name, 200), 200),
             span.start_time_unix_nano / 1e9 - offset,
             span.end_time_unix_nano / 1e9 - offset,
             thread if 0 < thread < 1 << 31 else 0,

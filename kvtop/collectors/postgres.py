@@ -14,13 +14,14 @@ from functools import lru_cache
 from kvtop.collectors.symbols.elf import read_object
 from kvtop.linux.procfs import Memory, proc_text, read_mappings, read_stat
 from kvtop.profile.text import safe_text
+from kvtop.util import redact
 
 _MAX_QUERY_LENGTH = 200
 _COLUMNS = re.compile(r"(?i)(?<=^select ).{60,}?(?= from )")
 
 
 def query_of(pid: int) -> str:
-    """The query in one line; '' if there is none, or this user may not read the memory."""
+    """The query in one line, without literals; '' if there is none or the memory is unreadable."""
     program = next(read_mappings(pid), None)
     variable_at = None if program is None else _find_variable(pid, program.file)
     if program is None or variable_at is None:
@@ -28,7 +29,7 @@ def query_of(pid: int) -> str:
     with suppress(OSError), Memory(pid) as memory:
         query_at = memory.number(program.address_of(variable_at))
         query = memory.at(query_at, 20 * _MAX_QUERY_LENGTH).partition(b"\0")[0]
-        words = query.decode(errors="replace").split()
+        words = redact.sql(query.decode(errors="replace")).split()
         return safe_text(_COLUMNS.sub("…", " ".join(words)), _MAX_QUERY_LENGTH)
     return ""
 
@@ -81,7 +82,7 @@ def transaction_holder(pid: int) -> str:
     busy = {child: state for child, state in states.items() if not state.endswith(" waiting")}
     if len(busy) == 1:
         ((holder, state),) = busy.items()
-        return f"PID {holder} ({safe_text(query_of(holder) or state, 60)})"
+        return f"PID {holder} ({safe_text(query_of(holder) or redact.text(state), 60)})"
     if not busy:
         return "one that waits as well (deadlock)" if len(states) > 1 else ""
     few = " or ".join(f"PID {holder}" for holder in busy)

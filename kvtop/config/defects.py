@@ -8,13 +8,15 @@ import traceback
 from kvtop.config.settings import log_path
 from kvtop.linux.output_files import write_file
 from kvtop.profile.text import safe_text
+from kvtop.util import redact
 
 
 def report_defect(error: Exception) -> str:
     """Write the traceback to ``crash.log``; returns a sentence with the error and that path."""
-    text = safe_text(f"{type(error).__name__}: {error}", 200)
+    text = safe_text(redact.text(f"{type(error).__name__}: {error}"), 200)
     path = log_path(os.environ).with_name("crash.log")
-    details = "".join(traceback.format_exception(error))
+    lines = "".join(traceback.format_exception(error)).split("\n")
+    details = "\n".join(map(redact.text, lines))
     try:
         write_file(path, details.encode(errors="backslashreplace"), make_parents=True)
     except OSError:

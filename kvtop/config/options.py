@@ -123,6 +123,8 @@ GROUPS: dict[str, tuple[Option, ...]] = {
             "with --batch or --json: reports to print", short="-n"),
         Option("record", value.recording, "FILE", "record the run to a file, for kvtop replay",
             short="-o"),
+        Option("no_redact", value.switch, "",
+            "keep secrets in command lines and URLs, and literals in SQL"),
         Option("debug", Path, "FILE",
             "debug log, without profile data (~/.local/state/kvtop/debug.log)",
             bare=str(DEFAULT_LOG)),

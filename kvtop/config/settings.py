@@ -13,6 +13,7 @@ from kvtop.config.options import DEFAULT_LOG, GROUPS, OPTIONS, Option
 from kvtop.config.values import Address
 from kvtop.immutable import immutable
 from kvtop.linux.output_files import prepare_data_directory
+from kvtop.util import redact
 
 _TARGETS = ("attach", "attach_name", "cgroup", "container", "unit", "all", "pick", "endpoints")
 """Options that say what to profile."""
@@ -79,6 +80,7 @@ class Config:
     once: bool = False
     count: int | None = None
     record: Path | None = None
+    no_redact: bool = False
     debug: Path | None = None
 
     @property
@@ -245,7 +247,7 @@ def _parse(option: Option, text: str, source: str) -> Any:
         detail = str(error)
         if "invalid literal" in detail or "could not convert" in detail:
             detail = "must be a number"
-        raise UsageError(f"{source} {text!r}: {detail}.") from None
+        raise UsageError(f"{source} {redact.text(text)!r}: {detail}.") from None
 
 
 def config_path(environ: Mapping[str, str]) -> Path:

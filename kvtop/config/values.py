@@ -99,6 +99,8 @@ def endpoints(text: str) -> tuple[tuple[str, int], ...]:
     for part in filter(None, (part.strip() for part in text.split(","))):
         address = part.removeprefix("http://").removesuffix("/")
         host, _, port = address.rpartition(":")
+        if "@" in address:
+            raise ValueError("must be HOST:PORT,... without a user or password")
         if "/" in address or not host or not re.fullmatch(r"[0-9]{1,5}", port):
             raise ValueError("must be HOST:PORT,... without TLS, for example 10.0.0.1:2379")
         addresses[host.strip("[]"), int(port)] = None

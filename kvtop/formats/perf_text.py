@@ -31,6 +31,7 @@ from kvtop.formats.perf_lines import (
 from kvtop.profile.demangle import CLONE_SUFFIX
 from kvtop.profile.frames import DEMANGLED_CLONE
 from kvtop.profile.text import safe_text
+from kvtop.util import redact
 
 # `# hostname : box`; the value may have several lines, as a command line can.
 _FACT = re.compile(rb"^# ([a-z][\w ]*): (.*?)$(?=\n#|\Z)", re.MULTILINE | re.DOTALL)
@@ -142,8 +143,10 @@ class PerfText:
             self._form, begin = _Form.NOTHING, len(text)
         preface = text[:begin].strip()
         for name, value in _FACT.findall(preface):
-            fact = safe_text(value.decode(errors="replace").strip(), 4096)
-            self.facts.setdefault(name.decode().strip(), fact)
+            key, fact = name.decode().strip(), value.decode(errors="replace").strip()
+            if key == "cmdline":
+                fact = redact.text(fact, 4096)
+            self.facts.setdefault(key, safe_text(fact, 4096))
         for line in _FACT.sub(b"", preface).split(b"\n"):
             self._count_skipped(line)
         return text[begin:]

@@ -34,6 +34,7 @@ from kvtop.session.local import AttachedSession, LocalSession
 from kvtop.session.recorder import cpu_model
 from kvtop.tasks import cancel, first_completed
 from kvtop.tool_events import Tool
+from kvtop.util import redact
 
 MAX_BYTES_ON_THEIR_WAY = 4 << 20
 """Beyond that samples are dropped: the connection is too slow for them."""
@@ -43,7 +44,7 @@ _SCREEN_CHECKS = ("terminal", "python")
 OPTIONS_OF_HOST = (
     *("attach", "attach_name", "cgroup", "container", "unit", "all"),
     *("frequency", "event", "period", "delay", "call_graph", "python_frames", "refresh"),
-    *("cluster", "readonly"),
+    *("cluster", "readonly", "no_redact"),
 )
 
 
@@ -159,6 +160,7 @@ class Agent:
         if method == "start":
             raw, identified, nodes = arguments
             config = _unpack_options(raw)
+            redact.set_enabled(not config.no_redact)
             if identified:  # by the agent before this one, whose connection was lost
                 config = replace(config, attach=_still_there(identified))
             elif config.attach:

@@ -16,6 +16,7 @@ from pathlib import Path
 
 from kvtop.config.values import Address
 from kvtop.profile.text import safe_text
+from kvtop.util import redact
 
 _PACKAGES = (
     "collectors",
@@ -28,6 +29,7 @@ _PACKAGES = (
     "session",
     "state",
     "symbols",
+    "util",
 )
 MODULES = (
     "*.py",
@@ -90,7 +92,7 @@ def ssh_command(program: Sequence[str], address: Address, remote: str, sudo: boo
 def manual_command(program: Sequence[str], address: Address) -> str:
     """Return the command with which a user connects by hand."""
     port = [] if address.port is None else ["-p", str(address.port)]
-    return shlex.join([*program, *port, str(address)])
+    return shlex.join([*redact.arguments(program), *port, str(address)])
 
 
 def explain_ssh(program: Sequence[str], address: Address, code: int | None, stderr: str) -> str:

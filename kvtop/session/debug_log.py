@@ -21,6 +21,7 @@ from kvtop.config.settings import UsageError
 from kvtop.events import CollectorStatus, Event, LogLine, Marker, TargetsChanged, pid_on_host
 from kvtop.linux.output_files import open_for_append, open_own_file, rename_file
 from kvtop.profile.text import safe_text
+from kvtop.util import redact
 
 MAX_BYTES = 8 << 20
 """The size at which a new log begins; the old one is kept beside it, as FILE.1."""
@@ -31,10 +32,11 @@ logging.getLogger("kvtop").addHandler(logging.NullHandler())
 
 
 class _Clean(logging.Formatter):
-    """Formats records so that no terminal obeys their text."""
+    """Formats records so that they hold no secrets and no terminal obeys their text."""
 
     def format(self, record: logging.LogRecord) -> str:
-        return "\n".join(map(safe_text, super().format(record).splitlines()))
+        lines = super().format(record).splitlines()
+        return "\n".join(safe_text(redact.text(line)) for line in lines)
 
 
 class LogFileHandler(logging.Handler):
@@ -105,9 +107,10 @@ def start(path: Path, argv: list[str]) -> None:
         logger.addHandler(handler)
     # A full disk must not write on the screen.
     logging.raiseExceptions = False
+    command = shlex.join(redact.arguments(argv))
     logging.getLogger("kvtop").info(
         "kvtop %s, PID %d, Python %s, Linux %s: %s",
-        __version__, os.getpid(), platform.python_version(), platform.release(), shlex.join(argv),
+        __version__, os.getpid(), platform.python_version(), platform.release(), command,
     )  # fmt: skip
     logging.getLogger("kvtop").debug("executable %s", sys.executable)
 

@@ -27,6 +27,7 @@ from kvtop.session.jobs import check_options
 from kvtop.session.recorder import open_recorder
 from kvtop.store import RunInfo, Store
 from kvtop.tasks import first_completed
+from kvtop.util import redact
 
 if TYPE_CHECKING:
     from kvtop.collectors.targets.command import Command
@@ -178,7 +179,7 @@ class AttachedSession(LocalSession):
 
             self._command = self._owned = Command(self.config.command, self.config.command_log)
             await self._command.prepare()
-            return safe_text(" ".join(self.config.command), 60), (self._command.target,)
+            return safe_text(redact.command_line(self.config.command), 60), (self._command.target,)
         if self.config.all:
             if not may_sample_machine():
                 raise AttachError(machine_closed())
@@ -280,6 +281,6 @@ class MachineWatch:
         targets = []
         for pid in sorted(self._busy_at):
             label = f"{safe_text(stats[pid].comm, 40)}({pid})"
-            command = safe_text(" ".join(arguments(pid)), 200)
+            command = safe_text(redact.command_line(arguments(pid), 200), 200)
             targets.append(Target(label, pid, Role.OTHER, command, parent=EVERY_PID))
         return tuple(targets)

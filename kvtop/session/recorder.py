@@ -30,6 +30,7 @@ from kvtop.recording.writer import RecordingWriter, starts_like_recording
 from kvtop.session.base import StartError
 from kvtop.store import Store
 from kvtop.tasks import set_within
+from kvtop.util import redact
 
 RECORDING = "recording"
 FLUSH_SECONDS = 1.0
@@ -232,7 +233,8 @@ def _check_is_recording(path: Path) -> None:
 
 
 def run_facts(store: Store, config: Config) -> RecordingMeta:
-    commands = [target.command for target in store.targets.values()] or [" ".join(config.command)]
+    commands = [target.command for target in store.targets.values()]
+    commands = commands or [redact.command_line(config.command)]
     return RecordingMeta(
         kvtop=__version__,
         host=store.info.host,
@@ -244,7 +246,7 @@ def run_facts(store: Store, config: Config) -> RecordingMeta:
         frequency=0 if config.period else config.frequency,
         period=config.period,
         call_graph=config.call_graph,
-        command=("kvtop", *sys.argv[1:]),
+        command=("kvtop", *redact.arguments(sys.argv[1:])),
         targets=tuple(command for command in commands if command),
         wall=time.time(),
         run=store.info,

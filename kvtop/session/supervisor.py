@@ -40,7 +40,8 @@ from kvtop.events import (
 )
 from kvtop.immutable import immutable
 from kvtop.linux.scheduling import usual_priority
-from kvtop.profile.text import safe_text
+from kvtop.profile.text import DEFAULT_LIMIT, safe_text
+from kvtop.util import redact
 from kvtop.workload.process import module_command, signal_name
 from kvtop.workload.supervisor import protocol
 from kvtop.workload.supervisor.children import Leftovers, end_group
@@ -59,6 +60,11 @@ class Member:
     status_port: int | None
     status: protocol.Status | None = None
     """The node's status, if its log has one."""
+
+
+def _shown(output: str, limit: int = DEFAULT_LIMIT) -> str:
+    """Return what a node or client wrote, without secrets and safe for terminals."""
+    return safe_text(redact.text(output, limit), limit)
 
 
 class ClusterRun:
@@ -166,7 +172,7 @@ class ClusterRun:
     async def _read_errors(self, process: asyncio.subprocess.Process) -> None:
         assert process.stderr is not None
         while line := await process.stderr.readline():
-            text = safe_text(line.decode(errors="replace").rstrip())
+            text = _shown(line.decode(errors="replace").rstrip())
             self._emit(LogLine(time.monotonic(), "supervisor", "error", text))
             self.errors.append(text)
             del self.errors[:-20]
@@ -211,10 +217,10 @@ class ClusterRun:
             case protocol.Trace():
                 self._on_trace(event)
             case protocol.Log():
-                text = safe_text(event.text)
+                text = _shown(event.text)
                 self._emit(LogLine(event.time, event.source, event.level, text))
             case protocol.Error():
-                text = safe_text(event.message)
+                text = _shown(event.message)
                 self.errors.append(text)
                 self._emit(LogLine(event.time, "supervisor", "error", text))
             case protocol.Stopped():
@@ -236,7 +242,7 @@ class ClusterRun:
         if member is None or member.pid != event.pid:
             return
         self._update(replace(member, state=NodeState.DOWN))
-        reason = f": {safe_text(event.reason, 200)}" if event.reason else ""
+        reason = f": {_shown(event.reason, 200)}" if event.reason else ""
         if event.signal is not None:
             how = "crashed:" if event.signal in _CRASHES else "was killed by"
             text = f"{event.name} {how} {signal_name(event.signal)}{reason}"

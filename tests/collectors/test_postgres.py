@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import subprocess
 from pathlib import Path
@@ -16,7 +17,7 @@ from tests.collectors.helpers import processes, until
 DATABASE = """
 #include <stdio.h>
 #include <unistd.h>
-const char *debug_query_string = "select name\\n  from rooms\\x1b[31m";
+const char *debug_query_string = "select name\\n  from rooms\\x1b[m";
 int main(void) { puts("ready"); fflush(stdout); sleep(60); }
 """
 
@@ -31,11 +32,26 @@ def test_the_query_of_a_database_is_read_from_its_memory(tmp_path: Path, link: s
     named = ["bash", "-c", f'exec -a "postgres: anna shop ::1(55) SELECT" {program}']
     with processes(named, ["sleep", "60"]) as (database, other):
         assert database.stdout is not None and database.stdout.readline()
-        assert query_of(database.pid) == "select name from rooms\\x1b[31m"
+        assert query_of(database.pid) == "select name from rooms\\x1b[m"
         assert query_of(other.pid) == ""
         assert query_for(os.getpid(), {55}) == (query_of(database.pid), "")
         assert query_for(os.getpid(), {5}) == ("", "")
     assert query_of(database.pid) == "", "it has ended"
+
+
+def test_literals_are_removed_before_the_query_is_joined_and_shortened(tmp_path: Path) -> None:
+    compiler = shutil.which("cc") or pytest.skip("needs a C compiler")
+    query = f"update users -- it's\\n set pin = 1234, token = '{'secret ' * 1000}'"
+    source = re.sub(r'"select .*"', lambda match: f'"{query}"', DATABASE)
+    program = str(tmp_path / "postgres")
+    subprocess.check_output(
+        [compiler, "-rdynamic", "-x", "c", "-", "-o", program], input=source.encode()
+    )
+
+    with processes([program]) as (database,):
+        assert database.stdout is not None and database.stdout.readline()
+
+        assert query_of(database.pid) == "update users set pin = ?, token = ?"
 
 
 @pytest.mark.parametrize(

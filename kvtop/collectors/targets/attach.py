@@ -18,6 +18,7 @@ from kvtop.linux import gateway
 from kvtop.linux.permissions import may_profile
 from kvtop.linux.procfs import arguments, descendants, proc_link, proc_text, process_exists
 from kvtop.profile.text import safe_text
+from kvtop.util import redact
 
 _PYTHON = re.compile(r"(?:^|/)(?:python|pypy)[\d.]*[a-z]*$")
 _JIT_DUMP = re.compile(r"/jit-\d+\.dump$", re.MULTILINE)
@@ -94,7 +95,7 @@ def target_of(pid: int) -> Target:
             f"{more_rights()}, or attach to a process of your own"
         )
     support = python_support(pid)
-    command = safe_text(" ".join(arguments(pid)), 200)
+    command = safe_text(redact.command_line(arguments(pid), 200), 200)
     executable, started_as = _names_of(pid)
     return Target(
         f"{comm}({pid})",

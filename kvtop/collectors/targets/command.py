@@ -30,12 +30,14 @@ from kvtop.linux import gateway
 from kvtop.linux.output_files import open_for_append
 from kvtop.linux.scheduling import usual_priority
 from kvtop.linux.subprocesses import big_pipe, read_to_end, wait_readable
-from kvtop.profile.text import safe_text
+from kvtop.profile.text import DEFAULT_LIMIT, safe_text
 from kvtop.tasks import set_within
+from kvtop.util import redact
 from kvtop.workload.process import die_with_parent, signal_name
 
 _SECONDS_FROM_TERM_TO_KILL = 3.0
 _LINES_AT_ONCE = 50
+_LINES_KEPT = 1000
 _CHUNK = 1 << 16
 _PYTHON = re.compile(r"(^|/)(python|pypy)[\d.]*[a-z]*$")
 _PERF_OPTION = re.compile(r" -X ?perf(_jit)?( |$)")
@@ -75,8 +77,10 @@ class Command:
         self._reaping: asyncio.Task[None] | None = None
         self._output = -1
         self._cut_line = b""
-        self.output: deque[str] = deque(maxlen=1000)
-        """The last lines of standard output and error."""
+        self._secrets = redact.secret_values(argv)
+        self._redacted_lines: deque[str] = deque(maxlen=_LINES_KEPT)
+        self._new_lines: deque[str] = deque(maxlen=_LINES_KEPT)
+        """Not redacted yet: most lines of a chatty program are dropped before anyone reads them."""
         self._log = log
         try:
             if log is None:
@@ -93,6 +97,16 @@ class Command:
         return f"{self.name}({self.pid})"
 
     @property
+    def output(self) -> Sequence[str]:
+        """The last lines of standard output and error, without secrets."""
+        self._redacted_lines.extend(map(self._redact, self._new_lines))
+        self._new_lines.clear()
+        return self._redacted_lines
+
+    def _redact(self, line: str) -> str:
+        return redact.text(line, DEFAULT_LIMIT, self._secrets)
+
+    @property
     def target(self) -> Target:
         program = Path(self._program)
         executable, started_as = program_names(program.resolve().name, program.name)
@@ -100,7 +114,7 @@ class Command:
             self.label,
             self.pid,
             Role.OTHER,
-            safe_text(" ".join(self.argv), 200),
+            safe_text(redact.command_line(self.argv, 200), 200),
             executable=executable,
             started_as=started_as,
         )
@@ -192,7 +206,7 @@ class Command:
             if requests := [request for request in map(read_trace, texts) if request is not None]:
                 emit(to_trace(self.label, *requests))
             for text in texts[-_LINES_AT_ONCE:]:
-                emit(LogLine(now, self.name, "info", safe_text(text)))
+                emit(LogLine(now, self.name, "info", safe_text(self._redact(text))))
             if len(texts) > _LINES_AT_ONCE:
                 text = f"{len(texts) - _LINES_AT_ONCE:,} more lines at once are left out"
                 emit(LogLine(now, self.name, "debug", text))
@@ -207,7 +221,7 @@ class Command:
             lines, rest = [rest], b""
         self._cut_line = rest[-_CHUNK:]
         texts = [line.decode(errors="replace") for line in lines]
-        self.output.extend(texts)
+        self._new_lines.extend(texts)
         return texts
 
     def how_it_ended(self) -> str:

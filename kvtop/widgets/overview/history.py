@@ -25,7 +25,9 @@ class History(Pane, can_focus=False):
 
     def data_revision(self) -> object:
         store, viewer = self.store, self._viewer
-        shown = viewer.label, viewer.scope.range, viewer.session.ended, len(viewer.session.output)
+        # Not before the end: each read redacts the lines that are new since the last one.
+        output_lines = len(viewer.session.output) if viewer.session.ended else 0
+        shown = viewer.label, viewer.scope.range, viewer.session.ended, output_lines
         return int(store.newest), store.markers.revision, shown
 
     def draw(self, width: int, height: int) -> list[Strip]:

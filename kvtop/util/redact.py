@@ -1,0 +1,539 @@
+"""Hides secrets in command lines, URLs and log lines, and literals in SQL.
+
+Collectors call this before they store, truncate or send text, so nothing downstream has to. Secrets
+are recognised by the name or option in front of them, or by a well-known token prefix. A bare
+positional password cannot be told from any other argument.
+
+The input is attacker-controlled, so the work is linear in its length: patterns use possessive or
+bounded repetition, and a secret is skipped once it has been found.
+
+The only state is the switch behind ``--no-redact``, which a process sets once at its start.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from enum import Enum, auto
+from functools import lru_cache
+
+HIDDEN = "***"
+SQL_PLACEHOLDER = "?"
+MAX_LENGTH = 32_768
+"""Characters of one text that are examined: enough for a Java class path. The rest is dropped."""
+_MIN_ECHOED_LENGTH = 4  # hiding every occurrence of a shorter value would garble ordinary output
+
+Span = tuple[int, int]
+_enabled = True
+
+
+def set_enabled(enabled: bool) -> None:
+    """Turn redaction on or off for this process. It is on by default."""
+    global _enabled
+    _enabled = enabled
+
+
+def command_line(argv: Sequence[str], limit: int = MAX_LENGTH) -> str:
+    """Return a command line as one text without secrets, for display.
+
+    Arguments that begin after ``limit`` characters of the result are left out.
+    """
+    shown: list[str] = []
+    length = -1
+    for argument in _redacted_arguments(argv, limit):
+        shown.append(argument)
+        length += len(argument) + 1
+        if length > limit:
+            break
+    return " ".join(shown)
+
+
+def arguments(argv: Sequence[str]) -> list[str]:
+    """Return a command line's arguments, with `HIDDEN` in place of each secret."""
+    return list(_redacted_arguments(argv, MAX_LENGTH))
+
+
+def secret_values(argv: Sequence[str]) -> list[str]:
+    """Return the secrets in a command line, longest first, for `text` to hide in its output."""
+    values: set[str] = set()
+    for argument, start in _secret_starts(argv):
+        if start is not None:
+            values.add(argument[start:])
+        values.update(argument[begin:end].strip("'\"") for begin, end in _secret_spans(argument))
+    long_enough = (value for value in values if len(value) >= _MIN_ECHOED_LENGTH)
+    return sorted(long_enough, key=len, reverse=True)
+
+
+def text(raw: str, limit: int = MAX_LENGTH, known_secrets: Iterable[str] = ()) -> str:
+    """Return free text without secrets: a log line, process title, URL, script or span name.
+
+    Text beyond ``limit`` characters is replaced by an ellipsis. ``known_secrets`` are hidden
+    wherever they occur.
+    """
+    if not _enabled:
+        return raw
+    is_cut = len(raw) > limit
+    # The cut may have removed the @ that marks what precedes it as the password of a URL.
+    examined = raw[:limit] + "@" if is_cut else raw
+    spans = [*_secret_spans(examined), *_occurrences(known_secrets, raw, limit)]
+    redacted = _hide_embedded_sql(_hide(examined, spans))
+    return redacted.removesuffix("@") + "…" if is_cut else redacted
+
+
+def _redacted_arguments(argv: Sequence[str], limit: int) -> Iterator[str]:
+    if not _enabled:
+        yield from argv
+        return
+    for argument, start in _secret_starts(argv):
+        yield text(argument, limit) if start is None else argument[:start] + HIDDEN
+
+
+def _secret_starts(argv: Sequence[str]) -> Iterator[tuple[str, int | None]]:
+    """Yield each argument with the offset from which all of it is secret, or None."""
+    options = _OptionScanner()
+    for argument in argv:
+        start = options.secret_start(argument)
+        yield argument, _assigned_secret_start(argument) if start is None else start
+
+
+def _secret_spans(raw: str) -> Iterator[Span]:
+    yield from _option_values(raw)
+    yield from _assigned_values(raw)
+    yield from _url_credentials(raw)
+    for match in _TOKEN.finditer(raw):
+        yield match.span(match.lastindex or 0)
+
+
+def _occurrences(values: Iterable[str], raw: str, limit: int) -> Iterator[Span]:
+    for value in values:
+        for match in re.finditer(re.escape(value), raw[: limit + len(value)]):
+            if match.start() < limit:
+                yield match.span()
+
+
+def _hide(raw: str, spans: Iterable[Span]) -> str:
+    parts: list[str] = []
+    position = 0
+    for start, end in sorted(spans):
+        if start >= position:
+            parts += raw[position:start], HIDDEN
+        position = max(position, end)
+    return "".join(parts) + raw[position:]
+
+
+# --- Names of secrets ----------------------------------------------------------------------------
+
+
+class _Secrecy(Enum):
+    NONE = auto()
+    POSSIBLE = auto()
+    """As for ``--key``, which more often takes a file or a column than a secret."""
+    CERTAIN = auto()
+
+
+_MAX_NAME_LENGTH = 100  # only the end of a longer name is examined
+_WORD_IN_NAME = re.compile(r"[A-Z]?[a-z]++|[A-Z]+(?![a-z])")
+_SECRET_ANYWHERE = (
+    *("password", "passwords", "passwd", "passphrase", "secret", "secrets", "token"),
+    *("credential", "credentials", "apikey", "accesskey", "secretkey", "privatekey"),
+)
+"""Endings of a word that make a name secret wherever the word is: PGPASSWORD, SECRET_KEY_BASE."""
+_SECRET_AT_END = frozenset((
+    "pass", "pwd", "pw", "psk", "creds", "auth", "authorization", "bearer", "cookie", "jwt",
+    "signature", "sig", "sessionid", "jsessionid", "passcode", "requirepass", "masterauth",
+    "storepass", "keypass", "sshpass", "dbpass", "passin", "passout", "authkey",
+))  # fmt: skip
+_KINDS_OF_SECRET_KEY = frozenset((
+    "api", "access", "account", "app", "auth", "encryption", "license", "master", "private",
+    "shared", "signing", "subscription",
+))  # fmt: skip
+_ABOUT_A_SECRET = frozenset((
+    "file", "path", "dir", "directory", "stdin", "fd", "env", "command", "cmd", "helper", "url",
+    "uri", "endpoint", "host", "port", "service", "server", "name", "id", "type", "mode", "method",
+    "provider", "policy", "encryption", "ttl", "timeout", "expiry", "lifetime", "interval",
+    "length", "size", "count", "limit", "budget", "rate", "enabled", "required", "prompt",
+))  # fmt: skip
+"""Last words of a name whose value only describes a secret: --token-file, PASSWORD_MIN_LENGTH."""
+_SWITCH_PREFIXES = ("--no-", "--ask-", "--skip-", "--use-", "--enable-", "--disable-")
+_BOOLEANS = frozenset(("true", "false", "yes", "no", "on", "off", "none", "null"))
+_MIN_KEY_LENGTH = 8
+_FILE_NAME = re.compile(r"^[.~]{0,2}/|\.(?:pem|key|crt|der|p12|jks|json)$")
+
+
+def _secrecy(name: str) -> _Secrecy:
+    return _secrecy_of_short_name(name[-_MAX_NAME_LENGTH:])
+
+
+@lru_cache(maxsize=1024)
+def _secrecy_of_short_name(name: str) -> _Secrecy:
+    words = [word.lower() for word in _WORD_IN_NAME.findall(name)]
+    if not words or words[-1] in _ABOUT_A_SECRET:
+        return _Secrecy.NONE
+    if name == "PWD":  # the shell's working directory, or ODBC's password
+        return _Secrecy.POSSIBLE
+    if words[-1] in _SECRET_AT_END:
+        return _Secrecy.CERTAIN
+    if any(word.endswith(_SECRET_ANYWHERE) for word in words):
+        return _Secrecy.CERTAIN
+    if words[-1] != "key":
+        return _Secrecy.NONE
+    return _Secrecy.POSSIBLE if _KINDS_OF_SECRET_KEY.isdisjoint(words) else _Secrecy.CERTAIN
+
+
+def _is_secret(name: str, value: str) -> bool:
+    """Return whether the value of the option, variable or field of this name must be hidden."""
+    secrecy = _secrecy(name)
+    if secrecy is _Secrecy.NONE:
+        return False
+    if not value or value.lower() in _BOOLEANS:
+        return False
+    if secrecy is _Secrecy.CERTAIN:
+        return True
+    if _FILE_NAME.search(value):
+        return False
+    return name == "PWD" or len(value) >= _MIN_KEY_LENGTH
+
+
+# --- Options: --password VALUE, mysql -pVALUE, curl -u USER:VALUE --------------------------------
+
+_MYSQL_CLIENTS = ("mysql", "mariadb", "mycli", "innobackupex", "xtrabackup", "7z")
+"""Prefixes of programs that take -pPASSWORD. For them, ``-p WORD`` has no password."""
+_PASSWORD_OPTIONS = {
+    "-a": ("redis-cli", "redis-benchmark", "valkey-cli", "valkey-benchmark", "keydb-cli"),
+    "-p": ("sshpass", "mongo", "mongosh", "mongodump", "mongorestore", "mongoexport",
+           "mongoimport", "cqlsh", "cypher-shell", "login"),
+    "-P": ("sqlcmd", "bcp", "mosquitto_pub", "mosquitto_sub", "ipmitool", "zip", "unzip"),
+    "-w": ("ldapsearch", "ldapadd", "ldapmodify", "ldapdelete", "ldapwhoami"),
+    "-b": ("curl",),
+}  # fmt: skip
+"""Short options that take a secret, with the programs (and ``docker login``) for which they do."""
+_PASSWORD_OPTION_OF = {
+    program: option for option, programs in _PASSWORD_OPTIONS.items() for program in programs
+}
+_USER_OPTION = re.compile(r"--(?:proxy-)?user(?:=|$)|-[sSLkfiv]{0,6}[uU]")
+"""Options that take USER:PASSWORD, also after other flags of curl as in -su."""
+_PASSWORD_KEYWORDS = {"requirepass": 1, "masterauth": 1, "AUTH": 2}
+"""Words of Redis's configuration and protocol, with the number of secret words that may follow."""
+_OPTION = re.compile(r"--?[A-Za-z][\w.-]*+")
+_CERTAINLY_AN_OPTION = re.compile(r"--[a-z][a-z-]*+(?:=|$)|--$|-[A-Za-z]$")
+"""Any other word after ``--password`` is its value, even if it begins with a dash."""
+
+
+class _OptionScanner:
+    """Reads the words of a command line in order, and finds the secret values of options.
+
+    A program is recognised at any position, because it may follow sudo, env or ``kvtop --``.
+    """
+
+    def __init__(self) -> None:
+        self._previous = ""
+        self._password_options: set[str] = set()
+        self._is_mysql = False
+        self._secret_words_left = 0
+
+    def secret_start(self, word: str) -> int | None:
+        """Return the offset at which a secret begins in the next word, or None."""
+        previous, self._previous = self._previous, word
+        start = self._start_after(previous, word)
+        if start is None:
+            start = self._start_within(word)
+        if start is None:
+            self._note_program(word)
+        return start
+
+    def _start_after(self, previous: str, word: str) -> int | None:
+        if not word or _CERTAINLY_AN_OPTION.match(word):
+            self._secret_words_left = 0
+            return None
+        if self._secret_words_left:
+            self._secret_words_left -= 1
+            return 0
+        if previous in self._password_options:
+            self._password_options.remove(previous)  # in `sshpass -p X ssh -p 22`, 22 is a port
+            return 0
+        if not _OPTION.fullmatch(previous) or previous.startswith(_SWITCH_PREFIXES):
+            return None
+        if _is_secret(previous, word):
+            return 0
+        return _password_start(word, 0) if _USER_OPTION.fullmatch(previous) else None
+
+    def _start_within(self, word: str) -> int | None:
+        option, value = word[:2], word[2:]
+        if not value:
+            return None
+        if option == "-p" and self._is_mysql:
+            return len(option)
+        if option in self._password_options:
+            return len(option)
+        user_option = _USER_OPTION.match(word)
+        return None if user_option is None else _password_start(word, user_option.end())
+
+    def _note_program(self, word: str) -> None:
+        self._secret_words_left = _PASSWORD_KEYWORDS.get(word, 0)
+        program = word.rpartition("/")[2]
+        if program.startswith(_MYSQL_CLIENTS):
+            self._is_mysql = True
+        if program in _PASSWORD_OPTION_OF:
+            self._password_options.add(_PASSWORD_OPTION_OF[program])
+
+
+def _password_start(word: str, offset: int) -> int | None:
+    """Return where the secret begins if the word has USER:PASSWORD from ``offset`` on."""
+    user, colon, password = word[offset:].partition(":")
+    if not colon or "=" in user:
+        return None
+    if user.isdigit() and password.isdigit():  # UID:GID
+        return None
+    if password.startswith("//"):  # a URL, which has its own rule
+        return None
+    if not password:  # an API key in place of the user
+        return offset
+    return offset + len(user) + 1
+
+
+def _assigned_secret_start(argument: str) -> int | None:
+    """Return where the value begins if a whole argument is NAME=SECRET, spaces included."""
+    name, equals, value = argument.partition("=")
+    if not equals or not _NAME.fullmatch(name):
+        return None
+    return len(name) + 1 if _is_secret(name, value) else None
+
+
+_WORD = re.compile(r"\S++")
+_OPENING, _CLOSING = "'\"([`", "'\")]`,"
+"""Punctuation around the words of a script, or of a printed list such as ['-a', 'x']."""
+
+
+def _option_values(raw: str) -> Iterator[Span]:
+    """Find the secret values of options in a command line that has become one text."""
+    options = _OptionScanner()
+    position = 0
+    while match := _WORD.search(raw, position):
+        position = match.end()
+        word = match[0].lstrip(_OPENING)
+        word_start = position - len(word)
+        offset = options.secret_start(word.rstrip(_CLOSING))
+        if offset is None:
+            continue
+        # The quote may open at the secret (-p'a b') or in front of the word ('user:a b').
+        start = word_start + offset
+        end = max(_value_end(raw, start), _enclosing_quote_end(raw, word_start))
+        yield start, end
+        position = max(position, end)
+
+
+# --- Assignments: NAME=VALUE, "name": "value", Header: value -------------------------------------
+
+_NAME = re.compile(r"[\w.-]++")
+_ASSIGNMENT = re.compile(
+    r"""(?<![\w.-])(?P<name>[\w.-]++)(?P<quote>\\?["']|\])?+"""
+    r"(?P<separator>[ \t]{1,8}+=>?[ \t]{0,8}+|=>[ \t]{0,8}+|=|:(?!//|:)[ \t]{0,8}+)"
+)
+_QUOTED = r"""\\"(?:[^\\]|\\[^"])*+(?:\\")?|"(?:[^"\\]|\\.)*+"?|'(?:[^'\\]|\\.)*+'?"""
+_QUOTED_VALUE = re.compile(rf"(?:{_QUOTED}|\{{[^}}]*+\}}?|\\.|[^\s,;&)\]}}])++", re.DOTALL)
+_BARE_VALUE = re.compile(r"(?:\\.|\S)*+", re.DOTALL)
+_QUERY_VALUE = re.compile(r"[^\s&]*+")
+_PARAMETER_VALUE = {"?": _QUERY_VALUE, "&": _QUERY_VALUE, ";": re.compile(r"[^;\n]*+")}
+"""The value of a parameter in a URL or connection string, by the character before its name."""
+_REST_OF_LINE = re.compile(r"[^\n]*+")
+_HEADERS_WITH_SPACES = ("authorization", "cookie")
+_PORT = re.compile(r"\d{1,5}(?![^\s/,?#'\"])")
+_SAMPLE_LENGTH = 200  # of a value, enough to tell a secret from a boolean or a file name
+
+
+def _assigned_values(raw: str) -> Iterator[Span]:
+    position = 0
+    while match := _ASSIGNMENT.search(raw, position):
+        position = start = match.end()
+        if _assigns_secret(raw, match):
+            position = _assigned_value_end(raw, match)
+            yield start, position
+
+
+def _assigns_secret(raw: str, match: re.Match[str]) -> bool:
+    if _secrecy(match["name"]) is _Secrecy.NONE:
+        return False
+    is_bare_colon = match["separator"] == ":" and not match["quote"]
+    if is_bare_colon and _PORT.match(raw, match.end()):  # a host such as auth:8080
+        return False
+    sample = raw[match.end() : match.end() + _SAMPLE_LENGTH]
+    return _is_secret(match["name"], sample[: _value_end(sample, 0)].rstrip(_CLOSING))
+
+
+def _assigned_value_end(raw: str, match: re.Match[str]) -> int:
+    start = match.end()
+    if _starts_with_quote(raw, start):
+        return _value_end(raw, start)
+    before_name = raw[match.start() - 1 : match.start()]
+    if before_name in _PARAMETER_VALUE and match["separator"] == "=":
+        return _match_end(_PARAMETER_VALUE[before_name], raw, start)
+    if not match["quote"] and before_name in ("'", '"'):
+        return max(_enclosing_quote_end(raw, match.start()), _value_end(raw, start))
+    if match["name"].lower().endswith(_HEADERS_WITH_SPACES):
+        return _match_end(_REST_OF_LINE, raw, start)
+    return _value_end(raw, start)
+
+
+def _value_end(raw: str, start: int) -> int:
+    """Return where a value ends: after its closing quote, or else at white space."""
+    return _match_end(_QUOTED_VALUE if _starts_with_quote(raw, start) else _BARE_VALUE, raw, start)
+
+
+def _enclosing_quote_end(raw: str, start: int) -> int:
+    """Return where a quote that opens just before ``start`` closes; ``start`` if none opens."""
+    if raw[start - 1 : start] in ("'", '"'):
+        return _value_end(raw, start - 1)
+    return start
+
+
+def _starts_with_quote(raw: str, start: int) -> bool:
+    return raw.startswith(("'", '"', '\\"', "{"), start)
+
+
+def _match_end(pattern: re.Pattern[str], raw: str, start: int) -> int:
+    match = pattern.match(raw, start)
+    return start if match is None else match.end()
+
+
+# --- URLs and tokens -----------------------------------------------------------------------------
+
+_TOKEN = re.compile(
+    r"\b[Bb]earer[ \t]{1,8}+([\w.~+/=-]{8,}+)"
+    r"|(?<![\w-])(?:gh[pousr]_|github_pat_|glpat-|xox[abprs]-|[sr]k_live_|sk-|hvs\.|AIza|eyJ)"
+    r"[\w.-]{20,}+"
+)
+"""Bearer tokens, and those of GitHub, GitLab, Slack, Stripe, OpenAI, Vault, Google, and JWTs."""
+_SCHEMES_WITH_PLAIN_USER = ("postgres", "postgresql", "mysql", "ssh", "sftp")
+"""In other URLs, a user without a password is often a token."""
+_AUTHORITY = re.compile(r"[^/?#]*+")
+
+
+def _url_credentials(raw: str) -> Iterator[Span]:
+    if "@" not in raw:
+        return
+    for word in _WORD.finditer(raw):
+        first, *urls = word[0].split("://")
+        if (span := _password_without_scheme(first)) is not None:
+            yield word.start() + span[0], word.start() + span[1]
+        offset, before = word.start(), first
+        for url in urls:
+            offset += len(before) + len("://")
+            if (span := _userinfo(before.lower(), url)) is not None:
+                yield offset + span[0], offset + span[1]
+            before = url
+
+
+def _userinfo(scheme: str, rest: str) -> Span | None:
+    """Find the secret in what follows ``://``. Passwords often contain an unescaped / or @."""
+    last_at = rest.rfind("@")
+    if last_at <= 0 or rest.startswith("["):
+        return None
+    authority = rest[: _match_end(_AUTHORITY, rest, 0)]
+    user, colon, _ = authority.partition("@")[0].partition(":")
+    if not colon:
+        if "@" not in authority or scheme.endswith(_SCHEMES_WITH_PLAIN_USER):
+            return None
+        return 0, authority.rindex("@")
+    if "@" not in authority and _PORT.match(authority, len(user) + 1):
+        return None  # the @ is part of the path
+    if scheme.endswith(("http", "https")):  # as in https://TOKEN:x-oauth-basic@host
+        return 0, last_at
+    return len(user) + 1, last_at
+
+
+def _password_without_scheme(word: str) -> Span | None:
+    """Find the secret in user:password@host, as in Go's MySQL driver and Oracle's JDBC URLs."""
+    colon, last_at = word.find(":"), word.rfind("@")
+    if not 0 < colon < word.find("@") - 1:
+        return None
+    if _PORT.match(word, colon + 1):  # host:22,user@host
+        return None
+    if word.startswith("@sha256:", last_at):  # image:tag@digest
+        return None
+    return colon + 1, last_at
+
+
+# --- SQL -----------------------------------------------------------------------------------------
+# https://www.postgresql.org/docs/current/sql-syntax-lexical.html
+
+_SQL_TOKEN = re.compile(
+    r"""
+      (?P<line_comment>--[^\n\r]*+)
+    | (?P<block_comment>/\*)
+    | (?P<escape_string>[eE]'(?:[^'\\]|\\.?|'')*+'?)
+    | (?P<string>(?:[bBxXnN]|[uU]&)?'(?:[^']|'')*+'?)
+    | (?P<dollar_quote>\$(?!\d)(?:\w|[^\x00-\x7f])*+\$)
+    | (?P<quoted_name>"(?:[^"]|"")*+"?)
+    | (?P<name>(?:[A-Za-z_]|[^\x00-\x7f])(?:[\w$]|[^\x00-\x7f])*+|\$\d++)
+    | (?P<number>\.?\d(?:[eE][+-]\d|[\w.])*+)
+    """,
+    re.VERBOSE | re.DOTALL,
+)
+_COMMENT_MARK = re.compile(r"/\*|\*/")
+_ESCAPED_QUOTE = re.compile(r"(?<!\\)(?:\\\\)*+\\'")
+_SQL_STATEMENT = re.compile(
+    r"""
+      ^[\s(]{0,20}+(?:select\s|with\s\S{1,100}+\sas\b|call\s[\w.]{1,100}+\(|values\s?\()
+    | \b(?: (?-i:SELECT)\s | select\s.{0,200}?\sfrom\s | (?:insert|replace|merge)\s++into\s
+          | update\s++\S{1,100}+\s++set\s | delete\s++from\s | (?:alter|create)\s++(?:user|role)\s
+          | set\s++password\b | identified\s++(?:by|with)\s )
+    """,
+    re.VERBOSE | re.IGNORECASE | re.DOTALL,
+)
+_MYSQL_STRING = re.compile(
+    r"""((?:[=(,]|\b(?:by|like|password))\s{0,8}+)"(?:[^"\\]|\\.?)*+"?""", re.IGNORECASE | re.DOTALL
+)
+
+
+def sql(query: str) -> str:
+    """Return a PostgreSQL query with `SQL_PLACEHOLDER` for each literal, and without comments.
+
+    A literal or comment that does not end, because the query was cut off, is hidden to the end.
+    """
+    if not _enabled:
+        return query
+    parts: list[str] = []
+    position = 0
+    while token := _SQL_TOKEN.search(query, position):
+        parts.append(query[position : token.start()])
+        replacement, position = _replace_sql_token(query, token)
+        parts.append(replacement)
+    return "".join(parts) + query[position:]
+
+
+def _replace_sql_token(query: str, token: re.Match[str]) -> tuple[str, int]:
+    """Return what is shown for a token, and where the token ends."""
+    if token["name"] or token["quoted_name"]:
+        return token[0], token.end()
+    if token["line_comment"]:
+        return " ", token.end()
+    if token["block_comment"]:
+        return " ", _block_comment_end(query, token.end())
+    if token["dollar_quote"]:
+        closing = query.find(token[0], token.end())
+        return SQL_PLACEHOLDER, len(query) if closing < 0 else closing + len(token[0])
+    if token["string"] and _ESCAPED_QUOTE.search(token[0]):
+        # Whether \' ends the string depends on standard_conforming_strings, which is unknown here.
+        return SQL_PLACEHOLDER, len(query)
+    return SQL_PLACEHOLDER, token.end()
+
+
+def _block_comment_end(query: str, position: int) -> int:
+    depth = 1  # they nest
+    for mark in _COMMENT_MARK.finditer(query, position):
+        depth += 1 if mark[0] == "/*" else -1
+        if depth == 0:
+            return mark.end()
+    return len(query)
+
+
+def _hide_embedded_sql(raw: str) -> str:
+    """Hide the literals from where an SQL statement begins in free text.
+
+    The dialect is unknown, so double quotes in the place of a value count as a string, as in MySQL.
+    """
+    statement = _SQL_STATEMENT.search(raw)
+    if statement is None:
+        return raw
+    query = sql(raw[statement.start() :])
+    return raw[: statement.start()] + _MYSQL_STRING.sub(rf"\1{SQL_PLACEHOLDER}", query)

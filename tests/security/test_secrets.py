@@ -1,0 +1,211 @@
+"""Secrets of a target reach no screen, event or file, unless the user asks for them."""
+
+from __future__ import annotations
+
+import gzip
+import shlex
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from opentelemetry.proto.trace.v1.trace_pb2 import Span
+
+from kvtop.app.picker import ProcessList
+from kvtop.collectors.etcd_log import to_trace
+from kvtop.collectors.otlp import TraceSpan
+from kvtop.collectors.targets.attach import target_of
+from kvtop.config.defects import report_defect
+from kvtop.etcd.traces import LoggedRequest
+from kvtop.events import Event
+from kvtop.session.local import MachineWatch
+from kvtop.session.supervisor import ClusterRun
+from kvtop.workload.supervisor import protocol
+from tests.collectors.helpers import KVTOP, kvtop, needs_perf, processes, until
+from tests.e2e.terminal import Terminal
+from tests.remote.test_agent import near, real
+
+SECRET = "FAKE_0a1b2c3d4e5f"
+URL = f"postgres://app:{SECRET}@db/shop"
+ARGUMENTS = [f"--password={SECRET}", URL, "--port", "5432"]
+SHOWN = "--password=*** postgres://app:***@db/shop --port 5432"
+PROGRAM = """
+import sys
+print("connecting to", sys.argv[2], "with", sys.argv[1].partition("=")[2], flush=True)
+while True:
+    pass
+"""
+
+
+@pytest.fixture
+def command(tmp_path_factory: pytest.TempPathFactory) -> list[str]:
+    """Provide the command line of a busy program that prints its secrets."""
+    script = tmp_path_factory.mktemp("app") / "app.py"
+    script.write_text(PROGRAM)
+    return [sys.executable, str(script), *ARGUMENTS]
+
+
+@pytest.fixture
+def pid(command: list[str]) -> Iterator[int]:
+    """Provide that program, started by short names so that no display cuts its arguments off."""
+    python, script, *arguments = command
+    start = f'cd "$1"; shift; exec -a python {shlex.quote(python)} app.py "$@"'
+    with processes(["bash", "-c", start, "bash", str(Path(script).parent), *arguments]) as (app,):
+        assert app.stdout is not None and app.stdout.readline()
+        yield app.pid
+
+
+def record(directory: Path, *arguments: str) -> dict[str, str]:
+    """Record a run and convert it to every text format; return all output by its name."""
+    options = "--once", "--json", "--duration", "2", "--record", "run.kvtop", "--debug", "debug.log"
+    run = kvtop(*options, *arguments, cwd=directory, check=True)
+    for name in ("report.html", "report.md"):
+        kvtop("report", "run.kvtop", "-o", name, cwd=directory, check=True)
+    kvtop("flame", "run.kvtop", "-o", "out.svg", "-o", "out.trace.json", cwd=directory, check=True)
+    names = "report.html", "report.md", "out.svg", "out.trace.json", "debug.log"
+    return {
+        "stdout": run.stdout,
+        "stderr": run.stderr,
+        "recording": gzip.decompress((directory / "run.kvtop").read_bytes()).decode(),
+        **{name: (directory / name).read_text() for name in names},
+    }
+
+
+def leaks(outputs: dict[str, str]) -> list[str]:
+    return [name for name, text in outputs.items() if SECRET in text]
+
+
+@pytest.mark.e2e
+@needs_perf
+def test_command_line_of_an_attached_process_is_redacted(tmp_path: Path, pid: int) -> None:
+    outputs = record(tmp_path, str(pid))
+
+    assert leaks(outputs) == []
+    assert SHOWN in outputs["recording"]
+
+
+@pytest.mark.e2e
+@needs_perf
+def test_arguments_and_output_of_a_started_command_are_redacted(
+    tmp_path: Path, command: list[str]
+) -> None:
+    outputs = record(tmp_path, "--", *command)
+
+    assert leaks(outputs) == []
+    assert "connecting to postgres://app:***@db/shop with ***" in outputs["recording"]
+
+
+@pytest.mark.e2e
+@needs_perf
+def test_no_redact_keeps_the_command_line(tmp_path: Path, pid: int) -> None:
+    assert " ".join(ARGUMENTS) in record(tmp_path, "--no-redact", str(pid))["recording"]
+
+
+@pytest.mark.e2e
+@needs_perf
+@pytest.mark.parametrize(
+    ("options", "expected"), [([], SHOWN), (["--no-redact"], " ".join(ARGUMENTS))]
+)
+def test_ssh_agent_redacts_unless_told_not_to(
+    tmp_path: Path, pid: int, options: list[str], expected: str
+) -> None:
+    ssh = shlex.join(near(tmp_path, real(sys.executable)))
+
+    outputs = record(tmp_path, "--ssh", "there", "--ssh-command", ssh, *options, str(pid))
+
+    assert expected in outputs["recording"]
+
+
+@pytest.mark.e2e
+@needs_perf
+def test_screen_and_saved_files_hold_no_secret(tmp_path: Path, command: list[str]) -> None:
+    with Terminal([*KVTOP, "--", *command], 200, 40, tmp_path) as terminal:
+        terminal.wait_for(r"app\.py:\d")
+        screen = terminal.text()
+        terminal.keys("S")
+        terminal.wait_for("Saved")
+    (saved,) = tmp_path.glob("kvtop-*")
+    header = subprocess.check_output(["perf", "report", "--header-only"], cwd=saved, text=True)
+    svg = (saved / "perf.svg").read_text()
+
+    assert leaks({"screen": screen, "header": header, "svg": svg}) == []
+    assert "--password=***" in svg
+
+
+def test_secret_is_hidden_before_the_command_line_is_shortened() -> None:
+    url = f"postgres://app:{SECRET * 20}@db"
+    with processes(["bash", "-c", "echo; read", url]) as (process,):
+        assert process.stdout is not None and process.stdout.readline()
+
+        assert target_of(process.pid).command.endswith("postgres://app:***…")
+
+
+def test_picker_redacts(pid: int) -> None:
+    (listed,) = (process for process in ProcessList().read() if process.pid == pid)
+
+    assert listed.command.endswith(SHOWN)
+
+
+async def test_list_of_the_whole_machine_redacts(pid: int) -> None:
+    watch = MachineWatch()
+
+    await until(lambda: any(target.pid == pid for target in watch._busiest_targets()))
+
+    (target,) = (target for target in watch._busiest_targets() if target.pid == pid)
+    assert target.command.endswith(SHOWN)
+
+
+@pytest.mark.parametrize(
+    ("name", "expected"),
+    [
+        (f"GET /login?token={SECRET}&page=2", "GET /login?token=***&page=2"),
+        (f"SELECT * FROM users WHERE pin = '{SECRET * 20}'", "SELECT * FROM users WHERE pin = ?…"),
+    ],
+)
+def test_span_name_is_redacted(name: str, expected: str) -> None:
+    assert TraceSpan.of(Span(name=name)).name == expected
+
+
+def test_etcd_trace_is_redacted() -> None:
+    request = LoggedRequest(f"put {URL}", 0.0, 1.0, ((f"check token={SECRET}", 0.0, 1.0),))
+
+    assert SECRET not in repr(to_trace("node0", request))
+
+
+@pytest.mark.parametrize(
+    "message", [protocol.Log(0.0, "node0", "error", URL), protocol.Error(0.0, URL)]
+)
+def test_output_of_a_node_is_redacted(message: protocol.Event) -> None:
+    events: list[Event] = []
+
+    ClusterRun(events.append, lambda member: None, python_frames=False)._handle(message)
+
+    assert "app:***@db" in repr(events)
+
+
+def test_command_line_in_the_header_of_a_perf_profile_is_redacted() -> None:
+    profile = (
+        f"# cmdline : /usr/bin/perf record -- app {' '.join(ARGUMENTS)}\n"
+        "app 7 1.000000: 1 cpu-clock:\n\t1000 main+0x1 (/bin/app)\n\n"
+    )
+
+    result = kvtop("flame", stdin=None, input=profile, check=True)
+
+    assert SHOWN in result.stdout
+
+
+def test_endpoint_with_a_password_is_refused_without_repeating_it() -> None:
+    result = kvtop("--once", "--endpoints", f"http://root:{SECRET}@127.0.0.1:2379")
+
+    assert result.returncode == 2
+    assert "without a user or password" in result.stderr
+    assert SECRET not in result.stderr
+
+
+def test_crash_log_is_redacted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+
+    message = report_defect(ValueError(URL))
+
+    assert leaks({"message": message, "log": (tmp_path / "kvtop/crash.log").read_text()}) == []
