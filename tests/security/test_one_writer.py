@@ -19,8 +19,6 @@ EXEMPT = {
     "linux/subprocesses.py": "/proc/self/autogroup",
     "cli/streams.py": "/dev/null and the standard streams",
     "collectors/perf/source_places.py": "a private temporary directory",
-    "collectors/python/interpreter.py": "a script in the target's /tmp",
-    "collectors/python/announce.py": "runs inside the target",
 }
 """Paths in the package that may write by themselves, and what they write."""
 
