@@ -98,9 +98,16 @@ def test_leaving_while_the_cluster_starts(tmp_path: Path) -> None:
 
 
 def test_a_cluster_that_cannot_start_ends_the_screen(tmp_path: Path) -> None:
-    with Terminal([*KVTOP, "--dir", "/proc/nowhere"], 120, 40, tmp_path) as terminal:
+    (tmp_path / "data" / "cluster-id").mkdir(parents=True)
+    with Terminal([*KVTOP, "--dir", "data"], 120, 40, tmp_path) as terminal:
         assert terminal.wait_exit() == 1
-        terminal.wait_for("the cluster did not start: .*/proc/nowhere")
+        terminal.wait_for("the cluster did not start: .*Is a directory")
+
+
+def test_a_data_directory_that_cannot_be_created_is_bad_usage(tmp_path: Path) -> None:
+    with Terminal([*KVTOP, "--dir", "/proc/nowhere"], 120, 40, tmp_path) as terminal:
+        assert terminal.wait_exit() == 2
+        terminal.wait_for("--dir /proc/nowhere: ")
 
 
 def test_a_crash_of_the_screen_leaves_nothing(tmp_path: Path) -> None:

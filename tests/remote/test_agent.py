@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 import shutil
 import subprocess
 import sys
@@ -40,7 +41,8 @@ def near(directory: Path, python: str, path: str = "/usr/bin:/bin") -> tuple[str
     (directory / "home").mkdir()
     (directory / "bin").mkdir()
     script(directory / "bin" / "python3", python)
-    text = _SSH.format(home=directory / "home", path=f"{directory / 'bin'}:{path}")
+    home, path = str(directory / "home"), f"{directory / 'bin'}:{path}"
+    text = _SSH.format(home=shlex.quote(home), path=shlex.quote(path))
     return (str(script(directory / "ssh", text)),)
 
 
@@ -53,7 +55,7 @@ def real(name: str) -> str:
     told = subprocess.run([found, "-c", code], check=False, capture_output=True, text=True)
     if told.returncode:
         pytest.skip(f"{name} does not run")
-    return f'#!/bin/sh\nexec {told.stdout.strip()} "$@"\n'
+    return f'#!/bin/sh\nexec {shlex.quote(told.stdout.strip())} "$@"\n'
 
 
 def session(
