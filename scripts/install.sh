@@ -26,8 +26,13 @@ if [ "${1:-}" = remove ]; then
     exit
 fi
 scripts/system-packages.sh run
-"${PYTHON:-$(scripts/find-python.sh)}" -m venv --clear "$home"
-"$home/bin/python" -m pip install --disable-pip-version-check .
+"${PYTHON:-$(scripts/find-python.sh)}" -I -m venv --clear "$home"
+interpreter=$(readlink -f "$home/bin/python")
+if [ "$(id -u)" = 0 ] && [ "$(stat -c %u "$interpreter")" != 0 ]; then
+    echo "Warning: $interpreter belongs to $(stat -c %U "$interpreter"), who can make sudo kvtop run anything." >&2
+    echo "To use the system's Python instead: PYTHON=/usr/bin/python3 make install" >&2
+fi
+"$home/bin/python" -I -m pip install --disable-pip-version-check .
 mkdir -p "$bin" "${man%/*}" "${bash%/*}" "${zsh%/*}" "${fish%/*}"
 ln -sf "$home/bin/kvtop" "$bin/kvtop"
 if [ "$(id -u)" = 0 ] && command -v sudo >/dev/null && ! sudo -n sh -c "command -v kvtop" >/dev/null; then

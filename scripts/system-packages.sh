@@ -22,11 +22,12 @@ perf_apt=linux-perf
 . /etc/os-release 2>/dev/null && [ "${ID:-}" = ubuntu ] && perf_apt="linux-tools-generic linux-tools-$(uname -r)"
 
 want perf "$perf_apt" perf perf
-if [ "$manager" = apt-get ] && ! python3 -c 'import ensurepip' 2>/dev/null; then
+if [ "$manager" = apt-get ] && ! python3 -I -c 'import ensurepip' 2>/dev/null; then
     missing="$missing python3-venv"
 fi
 if [ "$mode" = test ]; then
     want tmux tmux tmux tmux
+    want strace strace strace strace
     want gcc gcc gcc gcc
     want g++ g++ gcc-c++ gcc
     want go golang-go golang go

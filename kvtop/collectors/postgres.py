@@ -17,6 +17,8 @@ from kvtop.profile.text import safe_text
 from kvtop.util import redact
 
 _MAX_QUERY_LENGTH = 200
+_MAX_TITLE_LENGTH = 300
+"""User and database names have 63 bytes at most. A longer title would only slow the regex down."""
 _COLUMNS = re.compile(r"(?i)(?<=^select ).{60,}?(?= from )")
 
 
@@ -42,7 +44,8 @@ _TITLE_OF_BUSY_CLIENT = re.compile(
 
 
 def _busy_client(pid: int) -> re.Match[str] | None:
-    return _TITLE_OF_BUSY_CLIENT.fullmatch(proc_text(f"{pid}/cmdline").partition("\0")[0])
+    title = proc_text(f"{pid}/cmdline").partition("\0")[0]
+    return _TITLE_OF_BUSY_CLIENT.fullmatch(title[:_MAX_TITLE_LENGTH])
 
 
 def _busy_clients(server: int) -> dict[int, re.Match[str]]:

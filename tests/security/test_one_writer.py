@@ -16,7 +16,9 @@ EXEMPT = {
     "workload/storage/": "the store's data, in a directory that was checked before it started",
     "workload/supervisor/": "the same directory, and the jitdump files of the nodes",
     "workload/process.py": "/proc/self/task/TID/comm",
-    "linux/subprocesses.py": "/proc/self/autogroup",
+    "linux/scheduling.py": "/proc/PID/autogroup",
+    "linux/container_proc.py": "a tmpfs in a private mount namespace",
+    "linux/gateway_worker.py": "the JVM's attach trigger, created as the target's user",
     "cli/streams.py": "/dev/null and the standard streams",
     "collectors/perf/source_places.py": "a private temporary directory",
 }
