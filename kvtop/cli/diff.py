@@ -8,6 +8,7 @@ from enum import StrEnum
 from pathlib import Path
 
 from kvtop import __version__
+from kvtop.cli.input_limits import add_limit_argument, with_input_limits
 from kvtop.cli.streams import write_output
 from kvtop.compare.comparison import Comparison, compare
 from kvtop.compare.data import write_json
@@ -107,8 +108,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         metavar="N",
         help=f"functions per table ({ROWS}; JSON: all)",
     )
+    add_limit_argument(parser)
 
 
+@with_input_limits
 def run(arguments: argparse.Namespace) -> int:
     """Compare two profiles; return the exit code. UsageError says what is wrong with the input."""
     form = _form(arguments)

@@ -13,6 +13,8 @@ from contextlib import suppress
 from types import FrameType
 from typing import TYPE_CHECKING
 
+from kvtop.util import budget
+
 if TYPE_CHECKING:
     from textual.app import App
 
@@ -59,7 +61,11 @@ class Ending:
         self.on_signal(lambda code: app.exit(return_code=code))
         if os.isatty(0):
             threading.Thread(target=self._watch_terminal, daemon=True).start()
-        await app.run_async(mouse=mouse)
+        renewal = asyncio.create_task(budget.renew_while_responsive())
+        try:
+            await app.run_async(mouse=mouse)
+        finally:
+            renewal.cancel()
         return self.code or app.return_code or 0
 
     def _watch_terminal(self) -> None:

@@ -8,6 +8,7 @@ import sys
 from dataclasses import replace
 from math import inf
 
+from kvtop.cli.input_limits import add_limit_argument, with_input_limits
 from kvtop.cli.streams import write_output
 from kvtop.config.settings import UsageError
 from kvtop.config.values import moment
@@ -63,6 +64,7 @@ def add_input_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--title", help="title (the file's name)")
     parser.add_argument("--only", type=pattern, metavar="REGEX", help="only stacks that match")
     parser.add_argument("--exclude", type=pattern, metavar="REGEX", help="no stacks that match")
+    add_limit_argument(parser)
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -106,6 +108,7 @@ def pattern(text: str) -> UserPattern:
         raise argparse.ArgumentTypeError(f"{text!r} is no regular expression: {error}") from None
 
 
+@with_input_limits
 def run(arguments: argparse.Namespace) -> int:
     """Convert a profile; return the exit code. UsageError says what is wrong with the input."""
     targets = _targets(arguments)

@@ -10,6 +10,7 @@ from dataclasses import replace
 from math import inf
 from pathlib import Path
 
+from kvtop.cli.input_limits import add_limit_argument, with_input_limits
 from kvtop.config.settings import UsageError, add_options, load
 from kvtop.config.values import TimeOfDay, moment, time_of_day
 from kvtop.profile.text import safe_text
@@ -44,9 +45,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--at", type=time_of_day, metavar="TIME", help="start at a time of day, the last 03:12"
     )
     parser.add_argument("--to-end", action="store_true", help="show the whole recording at once")
+    add_limit_argument(parser)
     add_options(parser, SCREEN_OPTIONS)
 
 
+@with_input_limits
 def run(arguments: argparse.Namespace) -> int:
     chosen = {name: getattr(arguments, name) for name in SCREEN_OPTIONS}
     # A replay puts no load on anything and records nothing.

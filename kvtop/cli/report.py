@@ -6,6 +6,7 @@ import argparse
 import sys
 from pathlib import Path
 
+from kvtop.cli.input_limits import add_limit_argument, with_input_limits
 from kvtop.cli.streams import write_output
 from kvtop.config.layer_rules import load_rules
 from kvtop.config.settings import UsageError
@@ -38,8 +39,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--format", choices=FORMATS, help="output format (by name, or html)")
     add("--title", help="title of the report")
     add("--layers", type=Path, metavar="FILE", help="layer rules for your code")
+    add_limit_argument(parser)
 
 
+@with_input_limits
 def run(arguments: argparse.Namespace) -> int:
     output, form = _target(arguments)
     material = open_material(arguments.file, load_rules(arguments.layers))

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 from kvtop.cli.ending import Ending
 from kvtop.cli.flame import add_input_arguments, open_input
+from kvtop.cli.input_limits import with_input_limits
 from kvtop.config.settings import UsageError, add_options, load
 from kvtop.formats.detect import READS
 from kvtop.formats.read import STDIN
@@ -35,6 +36,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add_options(parser, SCREEN_OPTIONS)
 
 
+@with_input_limits
 def run(arguments: argparse.Namespace) -> int:
     name = arguments.file or STDIN
     config = load(argparse.Namespace(**{key: getattr(arguments, key) for key in SCREEN_OPTIONS}))

@@ -23,6 +23,7 @@ from kvtop.profile.ring import SampleRing
 from kvtop.profile.stacks import StackTable
 from kvtop.profile.text import safe_text
 from kvtop.profile.tree import Groups
+from kvtop.util.bounded import LimitError
 
 _CATEGORIES = {
     Kind.PYTHON: ("Python", "green"),
@@ -268,6 +269,8 @@ def read_firefox(
         whole_folds, unit = integer_weights(
             folds, _UNITS.get(kinds[0], "samples") if kinds else "samples"
         )
+    except LimitError:
+        raise
     except DAMAGE_ERRORS as error:
         raise ValueError("not a profile of the Firefox Profiler, or a damaged one") from error
     notes = []

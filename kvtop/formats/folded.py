@@ -95,7 +95,12 @@ def read_weighted(
     """
     counts: dict[int, float] = {}
     ids: dict[str, int] = {}
+    # Some profilers write one line per sample, so most lines have been seen before.
+    parsed_lines: dict[str, tuple[int, float]] = {}
     for number, line in enumerate(lines, 1):
+        if (parsed := parsed_lines.get(line)) is not None:
+            counts[parsed[0]] += parsed[1]
+            continue
         text = line.rstrip("\r\n")
         if _is_blank_or_comment(text):
             continue
@@ -119,6 +124,7 @@ def read_weighted(
             ids.update((name, frame_of(name, table)) for name in names if name not in ids)
             stack = table.stack_id([ids[name] for name in names])
         counts[stack] = counts.get(stack, 0) + weight
+        parsed_lines[line] = stack, weight
     return counts
 
 
@@ -129,11 +135,18 @@ def with_decimal_points(text: str) -> str:
 
 def split_difference(lines: list[str]) -> tuple[list[str], list[str]] | None:
     """Split the lines of a difference (``stack before after``) into those of each side."""
-    matches = [_TWO_WEIGHTS.fullmatch(line) for line in lines if not _is_blank_or_comment(line)]
+    matches = []
+    for line in lines:
+        if _is_blank_or_comment(line):
+            continue
+        match = _TWO_WEIGHTS.fullmatch(line)
+        if match is None:
+            return None
+        matches.append(match)
     # "CPU 0 12" alone is a thread's name and a weight.
-    if not all(matches) or not any(match and ";" in match["stack"] for match in matches):
+    if not any(";" in match["stack"] for match in matches):
         return None
-    before, after = ([m["stack"] + m[side] for m in matches if m] for side in ("before", "after"))
+    before, after = ([m["stack"] + m[side] for m in matches] for side in ("before", "after"))
     return before, after
 
 

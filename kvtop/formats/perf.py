@@ -5,31 +5,31 @@ from __future__ import annotations
 import os
 import re
 import shutil
-import signal
+import stat
 import struct
-import subprocess
 import sys
 import tempfile
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import IO, NamedTuple
 
 from kvtop.collectors.perf.pipe import AUXTRACE, MAGIC, PIPE_HEADER
 from kvtop.collectors.perf.script import ScriptParser
 from kvtop.collectors.perf.stream import SCRIPT_OPTIONS
-from kvtop.collectors.perf_errors import explain, perf_missing
+from kvtop.collectors.perf_errors import explain
 from kvtop.collectors.symbols.objects import ObjectSymbols
 from kvtop.formats.detect import UnknownFormat
 from kvtop.formats.model import Profile, ProfileError, ReadOptions, Sink
+from kvtop.formats.perf_process import PerfData, PerfScript
 from kvtop.formats.perf_samples import PerfSamples
 from kvtop.formats.perf_text import PerfText
 from kvtop.formats.svg import SvgMeta
-from kvtop.linux.output_files import invoking_user
 from kvtop.profile.frames import UNKNOWN_SYMBOL
 from kvtop.profile.stacks import StackTable
+from kvtop.util import budget
 
 _MAPPED = re.compile(
     r" PERF_RECORD_MMAP2 (\d+)/\d+: \[(0x[0-9a-f]+)\((0x[0-9a-f]+)\) @ (\w+) .*?\]: \S+ (/.*)"
@@ -47,31 +47,23 @@ _SECONDS_TO_FETCH_DEBUG_FILE = 60.0
 _BYTES_READ_AT_ONCE = 1 << 20
 
 
-def read_perf_data(path: str, options: ReadOptions, sink: Sink | None = None) -> Profile:
-    if _has_no_end(path):
-        raise ProfileError(_DAMAGED)
-    command = ["perf", "script", "-i", path, "--header", *SCRIPT_OPTIONS]
-    if _belongs_to_invoking_user(path):
-        command.append("--force")
-    with tempfile.TemporaryFile() as errors:
-        try:
-            child = subprocess.Popen(
-                command,
-                stdin=subprocess.DEVNULL,
-                stdout=subprocess.PIPE,
-                stderr=errors,
-                process_group=0,
-            )
-        except FileNotFoundError:
-            raise ProfileError(perf_missing()) from None
-        assert child.stdout is not None
-        try:
-            profile = read_perf_text(b"", child.stdout, options, sink, _RecordedNames(path))
-            failed = child.wait()
-        finally:
-            _end(child)
-        errors.seek(0)
-        error_text = errors.read(1 << 16).decode(errors="replace")
+def read_perf_data(
+    path: str, options: ReadOptions, sink: Sink | None = None, copied_from_uid: int | None = None
+) -> Profile:
+    """Read a perf.data file. If it is our copy, ``copied_from_uid`` owns the original."""
+    with PerfData.open(path, copied_from_uid) as data:
+        if _has_no_end(data.file):
+            raise ProfileError(_DAMAGED)
+        budget.credit_read(data.size)
+        with data.script("--header", *SCRIPT_OPTIONS) as script:
+            names = _RecordedNames(data)
+            profile = read_perf_text(b"", script, options, sink, names)
+            failed, error_text = script.finish()
+    if data.user is not None:
+        profile.notes.append(
+            f"perf ran as the file's owner (UID {data.user.uid}), so some symbols may be missing: "
+            "if you trust the file, chown it to root"
+        )
     if failed and not profile.folds:
         raise ProfileError(_perf_failed(error_text, failed))
     if failed:
@@ -83,40 +75,33 @@ def read_perf_data(path: str, options: ReadOptions, sink: Sink | None = None) ->
     return profile
 
 
-def _belongs_to_invoking_user(path: str) -> bool:
-    """Return whether the file is one that kvtop saves under sudo, which root's perf refuses."""
-    user = invoking_user()
-    return user is not None and Path(path).stat().st_uid == user.uid
-
-
-def _has_no_end(path: str) -> bool:
+def _has_no_end(file: IO[bytes]) -> bool:
     """Whether perf may never stop reading: its data end within a record, or at 2**63 or later.
 
     The header says where the data are: one record after the other, each with its type and size
     first. False also for a file that was cut short: perf itself reports that.
     """
-    with Path(path).open("rb") as file:
-        head = file.read(_PERF_DATA_HEADER.size)
-        if len(head) < _PERF_DATA_HEADER.size or not head.startswith(MAGIC):
+    head = file.read(_PERF_DATA_HEADER.size)
+    if len(head) < _PERF_DATA_HEADER.size or not head.startswith(MAGIC):
+        return False
+    size, position, length = _PERF_DATA_HEADER.unpack(head)
+    if size <= len(PIPE_HEADER):
+        return False
+    end: int = position + length
+    if end >= 1 << 63:
+        return True
+    last = os.fstat(file.fileno()).st_size - _TYPE_AND_SIZE.size
+    while position + _TYPE_AND_SIZE.size <= end:
+        if position > last:
             return False
-        size, position, length = _PERF_DATA_HEADER.unpack(head)
-        if size <= len(PIPE_HEADER):
+        file.seek(position)
+        kind, size = _TYPE_AND_SIZE.unpack(file.read(_TYPE_AND_SIZE.size))
+        if kind == AUXTRACE:
+            size += int.from_bytes(file.read(8), sys.byteorder)
+        if size < _TYPE_AND_SIZE.size:
             return False
-        end: int = position + length
-        if end >= 1 << 63:
-            return True
-        last = os.fstat(file.fileno()).st_size - _TYPE_AND_SIZE.size
-        while position + _TYPE_AND_SIZE.size <= end:
-            if position > last:
-                return False
-            file.seek(position)
-            kind, size = _TYPE_AND_SIZE.unpack(file.read(_TYPE_AND_SIZE.size))
-            if kind == AUXTRACE:
-                size += int.from_bytes(file.read(8), sys.byteorder)
-            if size < _TYPE_AND_SIZE.size:
-                return False
-            position += size
-        return bool(position != end)
+        position += size
+    return bool(position != end)
 
 
 def _perf_failed(error_text: str, code: int) -> str:
@@ -126,14 +111,6 @@ def _perf_failed(error_text: str, code: int) -> str:
     if code < 0 or not error_text.strip() or _DAMAGE_MESSAGE.search(error_text):
         return _DAMAGED
     return explain(error_text)
-
-
-def _end(child: subprocess.Popen[bytes]) -> None:
-    if child.poll() is None:
-        os.killpg(child.pid, signal.SIGKILL)
-        child.wait()
-    if child.stdout is not None:
-        child.stdout.close()
 
 
 class _Mapping(NamedTuple):
@@ -146,10 +123,10 @@ class _Mapping(NamedTuple):
 class _RecordedNames(ObjectSymbols):
     """Finds names in objects that are unchanged since perf recorded on this machine."""
 
-    def __init__(self, perf_data: str) -> None:
+    def __init__(self, perf_data: PerfData) -> None:
         super().__init__(_SECONDS_TO_FETCH_DEBUG_FILE)
         self._perf_data = perf_data
-        self._is_ours = Path(perf_data).stat().st_uid == os.geteuid()
+        self._credited_objects: set[tuple[int, int]] = set()
         self._recorded_at = 0.0
         self._in_memory = False
         """Whether this perf script printed addresses in memory, not offsets in the file."""
@@ -163,15 +140,29 @@ class _RecordedNames(ObjectSymbols):
 
     def reader_pid(self, pid: int) -> int:
         """Return our own PID for our own recording, else 0, which has no special permissions."""
-        return os.getpid() if self._is_ours else 0
+        return os.getpid() if self._perf_data.user is None else 0
+
+    def may_open(self, path: str) -> bool:
+        """Allow only unchanged regular files, named by our own recording from this machine."""
+        if self._perf_data.user is not None or not self._recorded_at:
+            return False
+        if not path.startswith("/"):
+            return False
+        try:
+            status = Path(path).stat()
+        except (OSError, ValueError):
+            return False
+        if not stat.S_ISREG(status.st_mode) or status.st_mtime > self._recorded_at:
+            return False
+        identity = status.st_dev, status.st_ino
+        if identity not in self._credited_objects:
+            # Reading a symbol table takes time that depends on the object, not on perf.data.
+            self._credited_objects.add(identity)
+            budget.credit_read(status.st_size)
+        return True
 
     def name(self, pid: int, path: str, address: int) -> str | None:
         """Look a name up by the path alone: the process is over."""
-        try:
-            if Path(path).stat().st_mtime > self._recorded_at:
-                return None
-        except OSError:
-            return None
         if self._in_memory:
             address = self._offset(pid, path, address)
         return super().name(self.reader_pid(pid), path, address)
@@ -186,9 +177,9 @@ class _RecordedNames(ObjectSymbols):
     @cached_property
     def _mappings(self) -> dict[str, list[_Mapping]]:
         # No sample is in this time, which makes it quick.
-        command = ["perf", "script", "-i", self._perf_data, "--show-mmap-events"]
-        command += ["--time", "0,0.000001", "-F", "comm"]
-        text = subprocess.run(command, capture_output=True, check=False).stdout
+        arguments = "--show-mmap-events", "--time", "0,0.000001", "-F", "comm"
+        with self._perf_data.script(*arguments) as script:
+            text = b"".join(iter(partial(script.read, _BYTES_READ_AT_ONCE), b""))
         mappings: dict[str, list[_Mapping]] = {}
         for pid, *numbers, path in _MAPPED.findall(text.decode(errors="replace")):
             begin, length, offset = (int(number, 16) for number in numbers)
@@ -198,7 +189,7 @@ class _RecordedNames(ObjectSymbols):
 
 def read_perf_text(
     head: bytes,
-    file: IO[bytes],
+    file: IO[bytes] | PerfScript,
     options: ReadOptions,
     sink: Sink | None,
     names: _RecordedNames | None = None,

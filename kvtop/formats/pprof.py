@@ -26,7 +26,6 @@ from kvtop.profile.text import safe_text
 
 _GROUP_LABELS = ("group", "comm", "thread_comm", "thread name")  # the first is kvtop's own
 _ARGUMENTS = re.compile(r"(?<!operator)\((?!anonymous namespace\)).*", re.DOTALL)
-_MAX_TIMES_UNPACKED = 20
 _FIELDS_OF_MESSAGES = {
     "Profile": "sample_type 1 *ValueType, sample 2 *Sample, mapping 3 *Mapping, "
     "location 4 *Location, function 5 *Function, string_table 6 *bytes, drop_frames 7 int64, "
@@ -199,7 +198,7 @@ def _unpack(data: bytes) -> bytes:
     if not data.startswith(GZIP):
         return data
     try:
-        return unpacked(data, io.BytesIO(), _MAX_TIMES_UNPACKED).read()
+        return unpacked(data, io.BytesIO()).read()
     except ValueError as error:
         raise NotPprof(str(error)) from error
 

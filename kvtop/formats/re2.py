@@ -41,7 +41,7 @@ def compile_re2(text: str) -> re.Pattern[str]:
         raise ValueError("it may take for ever")
     try:
         return re.compile(_TOKEN.sub(_translated, text), re.ASCII)
-    except (re.error, KeyError, OverflowError) as error:
+    except (re.error, KeyError, OverflowError, RecursionError) as error:
         raise ValueError("it is not understood") from error
 
 

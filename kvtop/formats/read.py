@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Callable
 from contextlib import nullcontext
@@ -21,10 +22,11 @@ from kvtop.formats.speedscope import read_speedscope
 from kvtop.formats.svg import SvgMeta, read_svg
 from kvtop.formats.svg_read import read_flamegraph_svg
 from kvtop.formats.units import integer_weights
-from kvtop.formats.unpacked import in_utf8, unpacked
+from kvtop.formats.unpacked import in_utf8, metered, unpacked
 from kvtop.formatting import amount
 from kvtop.profile.stacks import StackTable
 from kvtop.profile.text import safe_text
+from kvtop.util import budget
 
 STDIN = "-"
 
@@ -52,9 +54,9 @@ def open_run(name: str, options: ReadOptions | None = None, sink: Sink | None = 
         raise ProfileError(f"cannot read {safe_name}: {error.strerror or error}.") from error
     except UnknownFormat as error:
         raise ProfileError(f"{safe_name} is not a profile that can be read: {error}.") from error
-    except (MemoryError, ValueError) as error:
-        reason = str(error) or "there is not enough memory"
-        raise ProfileError(f"cannot read {safe_name}: {reason}.") from error
+    except ValueError as error:
+        raise ProfileError(f"cannot read {safe_name}: {error}.") from error
+    budget.credit_parsed()
     if profile.store is None:
         _check_samples(profile, name, options)
     if profile.is_difference:
@@ -86,6 +88,9 @@ def _read(
     # perf must open its files itself, and cannot open packed ones or pipes: those are copied first.
     source = name if Path(name).is_file() else STDIN
     is_packed = head.startswith(GZIP) and not is_recording(head)
+    original = file
+    if not is_recording(head):  # a recording meters itself
+        file = metered(head, file, compressed=is_packed)
     if is_packed:
         file = unpacked(head, file)
         head = file.read(HEAD_SIZE)
@@ -96,8 +101,11 @@ def _read(
     head, file = in_utf8(head, file)
     form = options.format or detect(head, unpacked=is_packed)
     table = StackTable(options.max_bytes_of_stacks)
-    if form in (Format.PERF_DATA, Format.PERF_SCRIPT):
-        profile = _read_perf(form, head, file, source, options, sink)
+    if form is Format.PERF_SCRIPT:
+        profile = _read_perf_text(head, file, options, sink)
+    elif form is Format.PERF_DATA:
+        owner = os.fstat(original.fileno()).st_uid
+        profile = _read_perf_data(head, file, source, owner, options, sink)
     elif form is Format.RECORDING:
         profile = _read_recorded(head, file, source, options)
     elif options.has_range:
@@ -121,19 +129,25 @@ def _read(
     return replace(profile, meta=meta)
 
 
-def _read_perf(
-    form: Format, head: bytes, file: IO[bytes], name: str, options: ReadOptions, sink: Sink | None
+def _read_perf_text(
+    head: bytes, file: IO[bytes], options: ReadOptions, sink: Sink | None
 ) -> Profile:
     # Loaded here, because its modules take longer to load than most profiles to read.
     from kvtop.formats import perf
 
-    if form is Format.PERF_SCRIPT:
-        return perf.read_perf_text(head, file, options, sink)
-    if name == STDIN:
-        # perf cannot read them from a pipe.
-        with perf.copied(head, file, ".perf.data") as path:
-            return perf.read_perf_data(path, options, sink)
-    return perf.read_perf_data(name, options, sink)
+    return perf.read_perf_text(head, file, options, sink)
+
+
+def _read_perf_data(
+    head: bytes, file: IO[bytes], name: str, owner: int, options: ReadOptions, sink: Sink | None
+) -> Profile:
+    from kvtop.formats import perf
+
+    if name != STDIN:
+        return perf.read_perf_data(name, options, sink)
+    # perf cannot read them from a pipe.
+    with perf.copied(head, file, ".perf.data") as path:
+        return perf.read_perf_data(path, options, sink, copied_from_uid=owner)
 
 
 def _read_recorded(head: bytes, file: IO[bytes], name: str, options: ReadOptions) -> Profile:
@@ -203,7 +217,10 @@ def _read_speedscope(data: bytes, table: StackTable) -> Profile:
 
 def _read_firefox(data: bytes, table: StackTable, name: str) -> Profile:
     beside = [Path(name).with_suffix(".syms.json"), Path(f"{name}.syms.json")]
-    names = next((path.read_text("utf-8", "replace") for path in beside if path.is_file()), "")
+    names = ""
+    if names_path := next((path for path in beside if path.is_file()), None):
+        with names_path.open("rb") as file:
+            names = _text(metered(b"", file, compressed=False).read())
     folds, unit, notes = read_firefox(_text(data), table, names)
     return Profile(table, SvgMeta("", unit=unit), folds, notes)
 

@@ -12,6 +12,7 @@ from kvtop.profile.frames import Frame, frame_in, is_python, make_frame, whole_f
 from kvtop.profile.stacks import StackTable
 from kvtop.profile.text import safe_text
 from kvtop.profile.tree import Groups
+from kvtop.util.bounded import LimitError
 
 SCHEMA = "https://www.speedscope.app/file-format-schema.json"
 _UNITS = {
@@ -101,7 +102,7 @@ def read_speedscope(
                 stack = table.stack_id([frames[index] for index in path])
                 counts[stack] = counts.get(stack, 0) + weight
             profiles.append((name, counts, str(profile.get("unit", "none"))))
-    except _Disorder:
+    except (_Disorder, LimitError):
         raise
     except DAMAGE_ERRORS as error:
         reason = "a damaged file of speedscope: export it again" if "shared" in text else OTHER_JSON

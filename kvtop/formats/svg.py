@@ -23,6 +23,7 @@ from kvtop.profile.runtime_frames import is_runtime_frame
 from kvtop.profile.stacks import StackTable
 from kvtop.profile.text import safe_text
 from kvtop.profile.tree import CallTree, Groups, call_tree
+from kvtop.util.bounded import LimitError
 
 FORMAT = 1
 _OPEN = '<metadata id="kvtop-profile">'
@@ -139,7 +140,7 @@ def read_svg(text: str, table: StackTable) -> tuple[dict[int, int], SvgMeta]:
         for path, weight in _paths(data["depth"], data["frame"], weights):
             stack = table.stack_id([frames[index] for index in path])
             counts[stack] = counts.get(stack, 0) + weight
-    except NotOurSvg:
+    except (NotOurSvg, LimitError):
         raise
     except DAMAGE_ERRORS as error:
         raise NotOurSvg("the profile in this file is damaged") from error

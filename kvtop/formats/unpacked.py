@@ -5,69 +5,70 @@ The size is bounded: a small file may unpack to more than any machine has memory
 
 from __future__ import annotations
 
-import gzip
 import io
-import zlib
+import sys
+from functools import partial
 from typing import IO, cast
 
-_BYTES_ANY_FILE_MAY_UNPACK_TO = 16 << 20
-_MAX_TIMES_UNPACKED = 100
-_PIECE = 1 << 20
+from kvtop.util import budget
+from kvtop.util.bounded import LimitError, gunzip
+
+_CHUNK_BYTES = 1 << 20
 
 
-def unpacked(head: bytes, file: IO[bytes], max_times: int = _MAX_TIMES_UNPACKED) -> IO[bytes]:
-    """Unpack a gzipped file, of which ``head`` was read already.
+def unpacked(head: bytes, file: IO[bytes]) -> IO[bytes]:
+    """Decompress a gzipped file, of which ``head`` was read already.
 
-    Reading it raises ValueError where it is damaged, or more than ``max_times`` times its size.
+    Reading the result raises ValueError if the data is damaged or expands too much.
     """
-    return cast(IO[bytes], _Unpacked(head, file, max_times))
+    return cast(IO[bytes], _Unpacked(head, file))
 
 
 class _Unpacked(io.RawIOBase):
-    def __init__(self, head: bytes, file: IO[bytes], max_times: int) -> None:
-        self._packed = _Joined(head, file)
-        self._file = gzip.GzipFile(fileobj=self._packed)
-        self._max_times = max_times
-        self._unpacked_bytes = 0
-
-    def readable(self) -> bool:
-        return True
-
-    def read(self, size: int = -1) -> bytes:
-        parts = []
-        while size:
-            try:
-                part = self._file.read(min(size, _PIECE) if size > 0 else _PIECE)
-            except (EOFError, OSError, zlib.error) as error:
-                raise ValueError("its gzip data is damaged") from error
-            if not part:
-                break
-            self._unpacked_bytes += len(part)
-            max_bytes = max(_BYTES_ANY_FILE_MAY_UNPACK_TO, self._max_times * self._packed.taken)
-            if self._unpacked_bytes > max_bytes:
-                raise ValueError(
-                    f"it unpacks to more than {self._max_times} times its size, as no profile "
-                    "does; if it is one, unpack it with gunzip first"
-                )
-            parts.append(part)
-            size = max(size - len(part), -1)
-        return b"".join(parts)
-
-
-class _Joined(io.RawIOBase):
-    """Joins what was read of a file and the rest of it; ``taken`` counts the bytes."""
-
     def __init__(self, head: bytes, file: IO[bytes]) -> None:
         self._head = io.BytesIO(head)
         self._file = file
-        self.taken = 0
+        self._chunks = gunzip(self._read_compressed, budget.max_compression_ratio())
+        self._buffer = bytearray()
 
     def readable(self) -> bool:
         return True
 
     def read(self, size: int = -1) -> bytes:
-        data = self._head.read(size) or self._file.read(size)
-        self.taken += len(data)
+        wanted = sys.maxsize if size < 0 else size
+        try:
+            while len(self._buffer) < wanted and (chunk := next(self._chunks, None)):
+                self._buffer += chunk.data
+        except LimitError as error:
+            raise LimitError(f"{error}; if you trust it, add --no-limits") from None
+        data = bytes(memoryview(self._buffer)[:wanted])
+        del self._buffer[:wanted]
+        return data
+
+    def _read_compressed(self, size: int) -> bytes:
+        return self._head.read(size) or self._file.read(size)
+
+
+def metered(head: bytes, file: IO[bytes], compressed: bool) -> IO[bytes]:
+    """Wrap a file so that ``head``, and every byte that is read later, grows the budget."""
+    budget.credit_read(len(head), compressed)
+    return cast(IO[bytes], _Metered(file, compressed))
+
+
+class _Metered(io.RawIOBase):
+    def __init__(self, file: IO[bytes], compressed: bool) -> None:
+        self._file = file
+        self._compressed = compressed
+
+    def readable(self) -> bool:
+        return True
+
+    def read(self, size: int = -1) -> bytes:
+        if size < 0:
+            # In chunks: the memory budget has to grow before the memory is needed.
+            return b"".join(iter(partial(self.read, _CHUNK_BYTES), b""))
+        data = self._file.read(size)
+        budget.credit_read(len(data), self._compressed)
         return data
 
 

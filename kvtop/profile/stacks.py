@@ -20,6 +20,7 @@ from typing import Final
 
 from kvtop.events import InlinedPath
 from kvtop.profile.frames import Frame, Kind, make_frame
+from kvtop.util.bounded import LimitError
 
 _MIN_NEW_TO_COMPACT = 4096
 MAX_BYTES_OF_STACKS = 1 << 29
@@ -27,6 +28,9 @@ MAX_LIVE_FRAMES = 250_000
 """About 100 MB. A hostile program can invent any number of function names."""
 OVERFLOW_FRAME = Frame("[too many functions]", "kvtop", Kind.UNKNOWN)
 FRAME_CODE: Final = "I"  # type code of a packed frame id: 4 bytes
+_BYTES_PER_FRAME = array(FRAME_CODE).itemsize
+MAX_STACK_DEPTH = 1 << 16
+"""Profilers truncate stacks long before this: perf at 127 by default, async-profiler at 2,048."""
 
 
 def pack(frames: Sequence[int]) -> bytes:
@@ -41,13 +45,14 @@ def unpack(packed: bytes) -> tuple[int, ...]:
 class StackTable:
     """Frames by id and stacks (tuples of frame ids, ROOT first) by id.
 
-    MemoryError where the stacks take more than ``max_bytes``. Frames beyond ``max_frames`` all
-    become `OVERFLOW_FRAME`.
+    With ``max_bytes`` it raises LimitError if the stacks take more, or one is absurdly deep. Frames
+    beyond ``max_frames`` all become `OVERFLOW_FRAME`.
     """
 
     def __init__(self, max_bytes: float = inf, max_frames: float = inf) -> None:
         self._max_frames = max_frames
         self._bytes_left = max_bytes
+        self._max_bytes_of_one = inf if max_bytes == inf else MAX_STACK_DEPTH * _BYTES_PER_FRAME
         self.generation = 0
         """Counts compactions: ids that were cached in an earlier one must be dropped."""
         self.renamed = 0
@@ -143,9 +148,11 @@ class StackTable:
         """The id of a stack whose frames are packed, with glue as it is."""
         stack = self._stack_ids.get(packed)
         if stack is None:
+            if len(packed) > self._max_bytes_of_one:
+                raise LimitError(f"a stack has more than {MAX_STACK_DEPTH:,} frames")
             self._bytes_left -= len(packed)
             if self._bytes_left < 0:
-                raise MemoryError("its stacks are too many and too deep")
+                raise LimitError("its stacks are too many and too deep")
             stack = self._next_stack
             self._next_stack += 1
             self._stacks[stack] = packed

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import dataclasses
 import json
+import reprlib
 from collections.abc import Callable, Mapping
 from enum import Enum
 from functools import cache
@@ -24,6 +25,8 @@ Schema = Mapping[str, list[str]]
 """Names of the fields of every dataclass, in the order of the file."""
 _MAX_TEXT = 16_384
 MAX_INT = (1 << 63) - 1
+MAX_LINE_NUMBER = 1 << 20
+"""Views allocate a row for each line before a function. SQLite's amalgamation has 260,000."""
 _types_of_fields = cache(get_type_hints)
 
 
@@ -90,7 +93,7 @@ class Decoder:
         def decode(raw: object) -> Any:
             name = raw[0] if isinstance(raw, list) and raw else None
             if not isinstance(name, str) or name not in named:
-                raise DecodeError(f"{name!r} is none of {', '.join(named)}")
+                raise DecodeError(f"{reprlib.repr(name)} is none of {', '.join(named)}")
             return self.value(named[name], raw)
 
         return decode
@@ -125,6 +128,8 @@ class Decoder:
             for name in buckets:
                 if any(not 0 <= number <= 64 for number, _ in values.get(name, ())):
                     raise DecodeError("there is no such bucket")
+            if not 0 <= values.get("first", 0) <= MAX_LINE_NUMBER:
+                raise DecodeError("the line number is out of range")
             try:
                 return cls(**values)
             except TypeError as error:

@@ -7,8 +7,6 @@ yields the lines, `_Reading` turns them into events, and `Recording` is what oth
 from __future__ import annotations
 
 import fcntl
-import json
-import zlib
 from collections import deque
 from collections.abc import Iterator
 from math import inf
@@ -22,15 +20,25 @@ from kvtop.profile.text import safe_text
 from kvtop.recording.codec import DecodeError, Decoder, integer
 from kvtop.recording.meta import MAGIC, VERSION, RecordingError, RecordingMeta
 from kvtop.recording.samples import KINDS, SampleDecoder
-from kvtop.recording.writer import END, GZIP_FORMAT
+from kvtop.recording.writer import END
 from kvtop.store import Store
+from kvtop.util import budget
+from kvtop.util.bounded import (
+    DamagedGzip,
+    LimitError,
+    LineSplitter,
+    TruncatedGzip,
+    gunzip,
+    load_json,
+)
 
 _ALL_SAMPLES = 1 << 62
 _MAX_FIGURES = 1 << 20
 """Six days of two a second."""
 _MAX_SECONDS_FROM_START = 1e8
 _MAX_MEMBER = 64 << 20
-_CHUNK = 1 << 16
+_MAX_VALUES_PER_LINE = 4 << 20
+"""Enough for a batch of a million samples."""
 
 
 class Recording:
@@ -54,7 +62,7 @@ class Recording:
             with path.open("rb") as file:
                 first = next(_Unpacker(file).lines(), None)
                 empty = first is None and not file.tell()
-        except OSError as error:
+        except (OSError, LimitError) as error:
             raise _unreadable(path, error) from error
         if empty:
             raise RecordingError(f"{_name(path)} is empty.")
@@ -65,14 +73,15 @@ class Recording:
         """Every event in order of arrival. Once all are read, ``cut`` and ``skipped`` are known."""
         try:
             with self.path.open("rb") as file:
-                unpacker = _Unpacker(file)
+                unpacker = _Unpacker(file, earns_budget=True)
                 lines = unpacker.lines()
                 decoder, self.meta = _head(self.path, next(lines, b""))
                 reading = _Reading(decoder, self.table, self.meta.run.started)
                 yield from reading.events(lines)
                 is_growing = not reading.ended and _is_locked(file)
-        except (OSError, MemoryError) as error:
+        except (OSError, LimitError) as error:
             raise _unreadable(self.path, error) from error
+        budget.credit_parsed()
         self.skipped = reading.skipped
         why = unpacker.cut or reading.cut or ("" if reading.ended else "it has no end")
         self._span = reading.span or (self.meta.run.started, self.meta.run.started)
@@ -115,44 +124,44 @@ class Recording:
 class _Unpacker:
     """Yields the lines of a file; ``cut`` says afterwards why it ended early, if it did."""
 
-    def __init__(self, file: BinaryIO) -> None:
+    def __init__(self, file: BinaryIO, earns_budget: bool = False) -> None:
         self._file = file
+        self._earns_budget = earns_budget
         self.cut = ""
 
     def lines(self) -> Iterator[bytes]:
-        """Every whole line; a member that is damaged ends it."""
-        rest = b""
-        for text in self._members():
-            whole, end, tail = (rest + text).rpartition(b"\n")
-            rest = tail
-            if end:
-                yield from whole.split(b"\n")
-        if rest and not self.cut:
+        """Yield every complete line up to the first damaged member. Raises LimitError."""
+        splitter = LineSplitter()
+        for chunk in self._verified_chunks():
+            yield from splitter.feed(chunk)
+        if splitter.has_partial_line and not self.cut:
             self.cut = "it ends in the middle of a line"
 
-    def _members(self) -> Iterator[bytes]:
-        """The text of each member; a member ends anywhere in the ``data`` that was read."""
-        data = self._file.read(_CHUNK)
-        while data:
-            member = zlib.decompressobj(GZIP_FORMAT)
-            parts: list[bytes] = []
-            size = 0
-            try:
-                while data and not member.eof:
-                    parts.append(member.decompress(data, _MAX_MEMBER + 1 - size))
-                    size += len(parts[-1])
-                    if size > _MAX_MEMBER:
-                        raise zlib.error("too large")
-                    data = member.unconsumed_tail or self._file.read(_CHUNK)
-            except zlib.error:
-                self.cut = "it is damaged"
-                return
-            if not member.eof:
-                # Nothing vouches for this text, but all lines that were flushed are in it.
-                self.cut = "it ends in the middle"
-            else:
-                data = member.unused_data + data  # the next member begins here
-            yield b"".join(parts)
+    def _verified_chunks(self) -> Iterator[bytes]:
+        """Yield the text of each gzip member, but only after its checksum has been verified."""
+        member: list[bytes] = []
+        member_size = 0
+        try:
+            for chunk in gunzip(self._read, budget.max_compression_ratio()):
+                member.append(chunk.data)
+                member_size += len(chunk.data)
+                if member_size > _MAX_MEMBER:
+                    raise DamagedGzip("kvtop never writes a member of this size")
+                if chunk.ends_member:
+                    yield from member
+                    member, member_size = [], 0
+        except TruncatedGzip:
+            # This text has no checksum yet, but it contains every line that was flushed.
+            self.cut = "it ends in the middle"
+            yield from member
+        except DamagedGzip:
+            self.cut = "it is damaged"
+
+    def _read(self, size: int) -> bytes:
+        data = self._file.read(size)
+        if self._earns_budget:
+            budget.credit_read(len(data), compressed=True)
+        return data
 
 
 class _Reading:
@@ -171,8 +180,10 @@ class _Reading:
         """The events; what an unknown line holds is skipped, after a broken one nothing is read."""
         for raw in lines:
             try:
-                line = json.loads(raw)
-            except (ValueError, RecursionError):
+                line = load_json(raw, _MAX_VALUES_PER_LINE)
+            except LimitError:
+                raise
+            except ValueError:
                 self.cut = "a line of it is damaged"
                 return
             if not isinstance(line, list) or not line or not isinstance(line[0], str):
@@ -219,10 +230,10 @@ def times_of(event: Event) -> tuple[float, ...]:
 def _head(path: Path, line: bytes) -> tuple[Decoder, RecordingMeta]:
     name = _name(path)
     try:
-        head = json.loads(line)
+        head = load_json(line)
         version = head[MAGIC]
         major, minor = map(integer, version)
-    except (ValueError, TypeError, KeyError, RecursionError):
+    except (ValueError, TypeError, KeyError):
         raise RecordingError(f"{name} is not a recording of kvtop.") from None
     if major > VERSION[0]:
         raise RecordingError(
@@ -255,9 +266,10 @@ def _is_locked(file: BinaryIO) -> bool:
     return False
 
 
-def _unreadable(path: Path, error: OSError | MemoryError) -> RecordingError:
-    reason = getattr(error, "strerror", "") or str(error) or "there is not enough memory"
-    return RecordingError(f"cannot read {_name(path)}: {reason}.")
+def _unreadable(path: Path, error: OSError | LimitError) -> RecordingError:
+    if isinstance(error, LimitError):
+        return RecordingError(f"cannot read {_name(path)}: {error}, unlike any real recording.")
+    return RecordingError(f"cannot read {_name(path)}: {error.strerror or error}.")
 
 
 def _name(path: Path) -> str:

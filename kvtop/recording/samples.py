@@ -17,12 +17,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import accumulate, pairwise
+from math import inf
 from typing import Any, get_args
 
 from kvtop.events import Batch, StackSample
 from kvtop.profile.frames import Frame, Kind
 from kvtop.profile.stacks import StackTable
 from kvtop.recording.codec import MAX_INT, DecodeError, integer, text
+from kvtop.util.bounded import LimitError
 
 KINDS: dict[str, type[Batch]] = {kind.__name__: kind for kind in get_args(Batch)}
 FRAMES, STACKS, ORIGINS = "frames", "stacks", "origins"
@@ -110,9 +112,11 @@ class SampleEncoder:
 
 
 class SampleDecoder:
-    """Lines to batches, whose stacks are interned in ``table``. DecodeError for nonsense."""
+    """Lines to batches, whose stacks are interned in ``table``. Raises DecodeError, LimitError."""
 
-    def __init__(self, table: StackTable) -> None:
+    def __init__(self, table: StackTable, max_new_frames: float = inf) -> None:
+        """``max_new_frames`` limits the total depth of the new stacks in one batch."""
+        self._max_new_frames = max_new_frames
         self._table = table
         self._generation = table.generation
         self._stack_of_node: dict[int, int] = {}
@@ -147,12 +151,16 @@ class SampleDecoder:
             self._stack_of_node.clear()
             self._table_ids.clear()
         samples = []
+        new_frames = 0
         stacks, origins = self._stack_of_node, self._origins
         rows = zip(accumulate(differences), origin_ids, periods, nodes, strict=True)
         for time_ns, origin_id, period, node in rows:
             stack = stacks.get(node)
             if stack is None:
                 stack = self._stack(node)
+                new_frames += self._nodes[node][2]
+                if new_frames > self._max_new_frames:
+                    raise LimitError("its stacks are too many and too deep")
             if not 1 <= origin_id <= len(origins):
                 raise DecodeError("there is no such origin")
             if not abs(time_ns) <= MAX_INT:

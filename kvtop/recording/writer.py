@@ -18,6 +18,7 @@ from kvtop.profile.stacks import StackTable
 from kvtop.recording.codec import dump_line, field_names, pack
 from kvtop.recording.meta import MAGIC, RecordingError, RecordingMeta
 from kvtop.recording.samples import SampleEncoder
+from kvtop.util.bounded import GZIP_FORMAT
 
 END = "end"
 
@@ -25,8 +26,6 @@ END = "end"
 # The file is gzip members (RFC 1952) one after the other, which hold lines of text. A member ends
 # after some seconds with the checksum of what it held: damage costs what comes after it, and that
 # much before. Meanwhile it is flushed, so that all that was written can be read, wherever it ends.
-
-GZIP_FORMAT = 16 + zlib.MAX_WBITS
 
 
 @cache

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections import Counter
 from typing import NoReturn
 
@@ -44,7 +43,8 @@ class ReplaySession(Session):
         self.player: Player
 
     async def start(self) -> None:
-        self.player = await asyncio.to_thread(Player, self._recording)
+        # Not in a thread: the CPU and memory budget can interrupt only the main one.
+        self.player = Player(self._recording)
         self.store = self.player.store
         self.collectors = ReplayCollectors(self.player)
         start = self.player.start + self._start

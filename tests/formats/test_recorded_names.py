@@ -5,12 +5,14 @@ from __future__ import annotations
 import io
 import os
 import time
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from kvtop.formats import perf
 from kvtop.formats.model import ReadOptions
+from kvtop.formats.perf_process import PerfData
 from tests.collectors.helpers import compiled
 from tests.collectors.symbols.test_objects import addresses
 
@@ -27,8 +29,9 @@ def leaf(program: Path, address: int, host: str, recorded: float, version: str =
         f"# ========\n# captured on    : {stamp}\n# hostname : {host}\n# perf version : {version}\n"
         f"# ========\n#\ngo 7/8 1.5: 1 cycles: \n\t          {address:x} [unknown] ({program})\n\n"
     )
-    names = perf._RecordedNames("perf.data")
-    profile = perf.read_perf_text(b"", io.BytesIO(text.encode()), ReadOptions(), None, names)
+    with PerfData.open(__file__) as any_file:
+        names = perf._RecordedNames(replace(any_file, user=None))
+        profile = perf.read_perf_text(b"", io.BytesIO(text.encode()), ReadOptions(), None, names)
     ((stack,),) = (counts for counts in profile.folds.values())
     assert abs(profile.start - recorded) < 1.5
     return profile.table.frame(profile.table.frames(stack)[0]).symbol

@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 
 from kvtop.events import Event, SampleBatch, SpiedBatch, StackSample, WaitBatch
 from kvtop.profile.stacks import StackTable
+from kvtop.recording.codec import MAX_LINE_NUMBER
 from kvtop.recording.meta import RecordingMeta
 from kvtop.recording.writer import RecordingWriter
 from kvtop.store import RunInfo
@@ -83,6 +84,8 @@ def field_strategy(name: str, hint: Any, table: StackTable) -> st.SearchStrategy
     """What a field holds: a time near the start, buckets that exist, or anything of its type."""
     if name == "time":
         return times
+    if name == "first":
+        return st.integers(0, MAX_LINE_NUMBER)
     if name.endswith("buckets"):
         return st.lists(st.tuples(st.integers(0, 40), st.integers(0, 10**9)), max_size=3).map(tuple)
     return strategy(hint, table)

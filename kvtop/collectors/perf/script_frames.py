@@ -116,7 +116,7 @@ class FrameParser:
         address = int(parts[1], 16)
         symbol, path = parts[2] or UNKNOWN_SYMBOL, parts[3] or UNKNOWN_SYMBOL
         perf_has_name = symbol != UNKNOWN_SYMBOL
-        if self._symbols is None:
+        if self._symbols is None or not self._symbols.may_open(path):
             # Text from a file: the paths and PIDs in it say nothing about this machine.
             code = CodePlace(pid, path, address, True, symbol)
             object_name = self._object_name(path, address)

@@ -70,6 +70,10 @@ class ObjectSymbols:
         """Return the process with whose permissions the files of a sampled process are opened."""
         return pid
 
+    def may_open(self, path: str) -> bool:
+        """Return whether an object may be read. A live target's may; a saved profile's may not."""
+        return True
+
     def name(self, pid: int, path: str, address: int) -> str | None:
         """Return the function at an address that perf script printed, or None.
 

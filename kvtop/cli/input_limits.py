@@ -1,0 +1,46 @@
+"""Runs the commands that read recordings and profiles within a CPU and memory budget."""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Callable
+from functools import wraps
+
+from kvtop.config.defects import report_defect
+from kvtop.config.settings import UsageError
+from kvtop.formats.detect import DAMAGE_ERRORS
+from kvtop.util import budget
+
+Command = Callable[[argparse.Namespace], int]
+
+
+def add_limit_argument(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--no-limits", action="store_true", help="trust the input: do not limit CPU time and memory"
+    )
+
+
+def with_input_limits(run: Command) -> Command:
+    """Decorate a command so that no input file can end it with anything but a UsageError."""
+
+    @wraps(run)
+    def limited(arguments: argparse.Namespace) -> int:
+        try:
+            with budget.trusted() if arguments.no_limits else budget.enforced():
+                return run(arguments)
+        except budget.BudgetExceeded as error:
+            raise UsageError(
+                f"the input needs more than {error}, too much for its size. "
+                "If you trust it, add --no-limits."
+            ) from None
+        except MemoryError:
+            raise UsageError("there is not enough memory for this input.") from None
+        except UsageError:
+            raise
+        except DAMAGE_ERRORS as error:
+            # Each value passed its reader's checks, but together they may be impossible.
+            raise UsageError(
+                f"the input is damaged, or kvtop has a bug: {report_defect(error)}"
+            ) from error
+
+    return limited

@@ -1,0 +1,192 @@
+"""Limits the CPU time and memory that a command spends on its input files.
+
+A small file can demand unbounded work in more ways than any reader can check for: a regular
+expression that backtracks, a loop over an absurd time span, stacks that grow with the square of the
+file. So the whole process gets a budget, which grows with the bytes that it has really read.
+Readers report those with `credit_read` and `credit_parsed`; without an active budget both do
+nothing.
+
+A CPU timer checks the budget and raises `BudgetExceeded` in the main thread. Python code and the
+``re`` module can be interrupted that way. One call into C, such as ``json.loads``, cannot, so
+RLIMIT_DATA makes its allocations fail instead.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import resource
+import signal
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from math import inf
+from pathlib import Path
+from typing import NamedTuple
+
+from kvtop.util.bounded import MAX_COMPRESSION_RATIO
+
+MB = 1 << 20
+BASE_CPU_SECONDS = 3.5
+BASE_MEMORY_BYTES = 350 * MB
+"""With the interpreter's start and the backstop, a small file stays below 5 s and 500 MB."""
+READING_CPU_SECONDS_PER_MB = 5.0
+PROCESSING_CPU_SECONDS_PER_MB = 15.0
+MEMORY_BYTES_PER_BYTE = 250
+"""The densest real profiles need 6 s and 75 MB per MB in total, less than a third of these."""
+COMPRESSED_BYTE_WEIGHT = 4
+"""A compressed byte earns as much as this many plain ones. Output earns nothing: it is free."""
+_BACKSTOP_FACTOR = 1.2
+"""RLIMIT_DATA is this far above the budget, which leaves memory to report the error."""
+_CHECK_CPU_SECONDS = 0.02
+_UNWIND_CPU_SECONDS = 1.0
+"""Time for ``finally`` blocks. After it the exception is raised again, in case it was swallowed."""
+_HEARTBEAT_SECONDS = 0.25
+
+
+class BudgetExceeded(SystemExit):
+    """The input needs more CPU time or memory than its size justifies.
+
+    It is a SystemExit so that neither ``except Exception`` nor an asyncio task can swallow it.
+    """
+
+
+class _Memory(NamedTuple):
+    """Bytes that this process uses, from /proc/self/statm."""
+
+    resident: int
+    data: int
+    """Private writable mappings, which RLIMIT_DATA limits."""
+
+    @classmethod
+    def now(cls) -> _Memory:
+        pages = Path("/proc/self/statm").read_bytes().split()
+        return cls(int(pages[1]) * resource.getpagesize(), int(pages[5]) * resource.getpagesize())
+
+
+class _Budget:
+    def __init__(self) -> None:
+        self.bytes_read = 0
+        self.bytes_parsed = 0
+        self.cpu_at_start = time.process_time()
+        self.has_backstop = True
+        self._memory_at_start = _Memory.now()
+        self._original_rlimit = resource.getrlimit(resource.RLIMIT_DATA)
+        self._next_check = 0.0
+
+    @property
+    def cpu_seconds(self) -> float:
+        reading = READING_CPU_SECONDS_PER_MB * self.bytes_read / MB
+        processing = PROCESSING_CPU_SECONDS_PER_MB * self.bytes_parsed / MB
+        return max(BASE_CPU_SECONDS, reading + processing)
+
+    @property
+    def memory_bytes(self) -> int:
+        return max(BASE_MEMORY_BYTES, MEMORY_BYTES_PER_BYTE * self.bytes_read)
+
+    def memory_error(self) -> BudgetExceeded:
+        return BudgetExceeded(f"{self.memory_bytes // MB:,} MB of memory")
+
+    def update_backstop(self) -> None:
+        if not self.has_backstop:
+            return
+        soft, hard = self._original_rlimit
+        limit = self._memory_at_start.data + int(_BACKSTOP_FACTOR * self.memory_bytes)
+        if soft != resource.RLIM_INFINITY:
+            limit = min(limit, soft)
+        resource.setrlimit(resource.RLIMIT_DATA, (limit, hard))
+
+    def remove_backstop(self) -> None:
+        resource.setrlimit(resource.RLIMIT_DATA, self._original_rlimit)
+        self.has_backstop = False
+
+    def check(self, signal_number: int, frame: object) -> None:
+        now = time.process_time()
+        if now < self._next_check:
+            return
+        if now - self.cpu_at_start > self.cpu_seconds:
+            error = BudgetExceeded(f"{self.cpu_seconds:,.1f} s of CPU time")
+        elif _Memory.now().resident - self._memory_at_start.resident > self.memory_bytes:
+            error = self.memory_error()
+        else:
+            return
+        self._next_check = now + _UNWIND_CPU_SECONDS
+        raise error
+
+
+_active: _Budget | None = None
+_is_trusted = False
+
+
+@contextmanager
+def enforced() -> Iterator[None]:
+    """Enforce a budget on the ``with`` block, in the main thread. Raises BudgetExceeded."""
+    global _active
+    budget = _active = _Budget()
+    previous_handler = signal.signal(signal.SIGPROF, budget.check)
+    try:
+        try:
+            budget.update_backstop()
+            signal.setitimer(signal.ITIMER_PROF, _CHECK_CPU_SECONDS, _CHECK_CPU_SECONDS)
+            yield
+        finally:
+            # The timer may still raise here. It cannot in the outer block: it is then either
+            # stopped, or has just raised.
+            signal.setitimer(signal.ITIMER_PROF, 0)
+            budget.remove_backstop()
+    except MemoryError:
+        raise budget.memory_error() from None
+    finally:
+        signal.setitimer(signal.ITIMER_PROF, 0)
+        budget.remove_backstop()
+        signal.signal(signal.SIGPROF, previous_handler)
+        _active = None
+
+
+@contextmanager
+def trusted() -> Iterator[None]:
+    """Run the ``with`` block without a budget and without a limit on the compression ratio."""
+    global _is_trusted
+    _is_trusted = True
+    try:
+        yield
+    finally:
+        _is_trusted = False
+
+
+def is_trusted() -> bool:
+    return _is_trusted
+
+
+def max_compression_ratio() -> float:
+    return inf if _is_trusted else MAX_COMPRESSION_RATIO
+
+
+def credit_read(size: int, compressed: bool = False) -> None:
+    """Grow the budget for ``size`` bytes that were read from an input file."""
+    if _active is not None:
+        _active.bytes_read += size * COMPRESSED_BYTE_WEIGHT if compressed else size
+        _active.update_backstop()
+
+
+def credit_parsed() -> None:
+    """Grow the budget for analysis and output, once everything read so far has been parsed."""
+    if _active is not None:
+        _active.bytes_parsed = _active.bytes_read
+
+
+def remove_backstop() -> None:
+    """Restore RLIMIT_DATA. A child process calls this before ``exec``, or it would inherit ours."""
+    if _active is not None:
+        _active.remove_backstop()
+
+
+async def renew_while_responsive() -> None:
+    """Apply the CPU budget to each stall of the event loop instead of the whole run.
+
+    An interactive screen may run for hours. It also starts threads, whose stacks count against
+    RLIMIT_DATA, so from here on only the timer checks memory.
+    """
+    remove_backstop()
+    while _active is not None:
+        _active.cpu_at_start = time.process_time()
+        await asyncio.sleep(_HEARTBEAT_SECONDS)

@@ -1,0 +1,64 @@
+"""The CPU and memory budget interrupts runaway work and leaves the process as it found it."""
+
+from __future__ import annotations
+
+import asyncio
+import resource
+import signal
+import time
+from contextlib import suppress
+
+import pytest
+
+from kvtop.util import budget
+
+
+def burn_cpu(seconds: float) -> None:
+    end = time.process_time() + seconds
+    while time.process_time() < end:
+        pass
+
+
+def test_except_exception_does_not_swallow_the_overrun(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(budget, "BASE_CPU_SECONDS", 0.05)
+
+    with pytest.raises(budget.BudgetExceeded), budget.enforced(), suppress(Exception):
+        burn_cpu(10)
+
+
+def test_one_huge_allocation_is_an_overrun() -> None:
+    with pytest.raises(budget.BudgetExceeded, match="memory"), budget.enforced():
+        bytes(2 * budget.BASE_MEMORY_BYTES)
+
+
+def test_reading_input_earns_memory() -> None:
+    size = 2 * budget.BASE_MEMORY_BYTES
+
+    with budget.enforced():
+        budget.credit_read(size // budget.MEMORY_BYTES_PER_BYTE)
+
+        assert len(bytes(size)) == size
+
+
+def test_limits_and_timer_are_restored() -> None:
+    before = resource.getrlimit(resource.RLIMIT_DATA), signal.getsignal(signal.SIGPROF)
+
+    with budget.enforced():
+        budget.credit_read(1)
+
+    assert (resource.getrlimit(resource.RLIMIT_DATA), signal.getsignal(signal.SIGPROF)) == before
+    assert signal.getitimer(signal.ITIMER_PROF) == (0, 0)
+
+
+async def test_a_responsive_event_loop_may_outlast_the_budget(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(budget, "BASE_CPU_SECONDS", 0.8)
+
+    with budget.enforced():
+        renewal = asyncio.create_task(budget.renew_while_responsive())
+        for _ in range(24):
+            burn_cpu(0.05)
+            await asyncio.sleep(0)
+
+    await renewal
