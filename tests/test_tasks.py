@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import time
+from types import SimpleNamespace
 
 import pytest
 
-from kvtop.tasks import first_completed, in_step
+from kvtop.tasks import CpuThrottle, first_completed, in_step
 
 
 async def test_the_others_have_ended_when_the_first_result_is_there() -> None:
@@ -54,3 +55,22 @@ def test_what_is_done_again_and_again_wakes_kvtop_up_together(interval: float) -
         due = (after + pause + 1e-6) // interval * interval
         assert before + pause - 1e-6 <= due
         time.sleep(0.03)
+
+
+async def test_throttle_rests_about_as_long_as_the_work_took(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    clock = SimpleNamespace(now=100.0)
+
+    async def advance(seconds: float) -> None:
+        clock.now += seconds
+
+    monkeypatch.setattr("kvtop.tasks.time", SimpleNamespace(monotonic=lambda: clock.now))
+    monkeypatch.setattr("kvtop.tasks.asyncio", SimpleNamespace(sleep=advance))
+    throttle = CpuThrottle()
+
+    with throttle:
+        clock.now += 3.0
+    await throttle.pause()
+
+    assert clock.now == 100.0 + 2 * 3.0

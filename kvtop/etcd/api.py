@@ -7,15 +7,18 @@ and what is zero is left out.
 from __future__ import annotations
 
 import asyncio
-import json
 import os
 import re
 from base64 import b64encode
 from typing import Any
 
 from kvtop.immutable import immutable
+from kvtop.util.bounded import load_json, to_counter
 
-MAX_BODY = 32 << 20
+MAX_BODY = 8 << 20
+"""etcd's metrics are about 150 kB, and its largest value is 2 MB in base64."""
+MAX_STATUS_VALUES = 50_000
+"""JSON values in a status. The largest one, etcd's /debug/vars, has about 1,500."""
 _LENGTH = re.compile(rb"\r\ncontent-length:[ \t]*(\d{1,12})[ \t]*\r\n", re.IGNORECASE)
 _CHUNKED = re.compile(rb"\r\ntransfer-encoding:[ \t]*chunked[ \t]*\r\n", re.IGNORECASE)
 _CLOSING = re.compile(rb"\r\nconnection:[ \t]*close[ \t]*\r\n", re.IGNORECASE)
@@ -35,11 +38,17 @@ class Response:
     status: int
     body: bytes
 
+    def json(self) -> Any:
+        """Parse the body as a status document. Raises ValueError."""
+        return load_json(self.body, MAX_STATUS_VALUES)
+
 
 class HttpConnection:
     """Connects at the first request, and again after a failure or where the server closed."""
 
-    def __init__(self, host: str, port: int) -> None:
+    def __init__(self, host: str, port: int, host_header: str = "") -> None:
+        """``host_header`` replaces the usual ``Host: host:port`` of each request."""
+        self._host_header = host_header or f"{host}:{port}"
         self.host = host
         self.port = port
         self._streams: tuple[asyncio.StreamReader, asyncio.StreamWriter] | None = None
@@ -59,7 +68,8 @@ class HttpConnection:
             self._streams = None
 
     async def _request(self, line: str, body: bytes, timeout: float) -> Response:
-        head = f"{line} HTTP/1.1\r\nHost: {self}\r\nContent-Length: {len(body)}\r\n\r\n"
+        head = f"{line} HTTP/1.1\r\nHost: {self._host_header}\r\n"
+        head += f"Content-Length: {len(body)}\r\n\r\n"
         may_reuse = False
         try:
             async with asyncio.timeout(timeout):
@@ -168,10 +178,10 @@ class MemberStatus:
             assert isinstance(data, dict)
             header = data["header"]
             return cls(
-                member=int(header["member_id"]),
-                leader=int(data.get("leader", 0)),
-                term=int(data.get("raftTerm", header.get("raft_term", 0))),
-                commit=int(data.get("raftIndex", 0)),
+                member=_member_id(header["member_id"]),
+                leader=_member_id(data.get("leader", 0)),
+                term=to_counter(data.get("raftTerm", header.get("raft_term", 0))),
+                commit=to_counter(data.get("raftIndex", 0)),
                 applied=_optional(data, "raftAppliedIndex"),
                 db_size=_optional(data, "dbSize"),
                 version=str(data["version"]),
@@ -181,16 +191,20 @@ class MemberStatus:
             raise ValueError("the answer is no status of an etcd member") from None
 
 
+def _member_id(value: Any) -> int:
+    return to_counter(value, maximum=(1 << 64) - 1)
+
+
 def _optional(data: dict[str, Any], name: str) -> int | None:
-    return int(data[name]) if name in data else None
+    return to_counter(data[name]) if name in data else None
 
 
 async def fetch_status(connection: HttpConnection, timeout: float) -> MemberStatus:
     """Fetch a member's status, for which it needs no other member. Raises HttpError."""
     response = await _post(connection, "/v3/maintenance/status", b"{}", timeout)
     try:
-        return MemberStatus.from_json(json.loads(response.body))
-    except (ValueError, RecursionError):
+        return MemberStatus.from_json(response.json())
+    except ValueError:
         raise HttpError(f"{connection}: the answer is no status of an etcd member") from None
 
 
@@ -222,8 +236,8 @@ async def _post(connection: HttpConnection, path: str, body: bytes, timeout: flo
 def _complaint(response: Response) -> str:
     """Return the gateway's error text ({"error": ..., "code": ...}), else the HTTP status."""
     try:
-        return str(json.loads(response.body)["error"])
-    except (ValueError, KeyError, TypeError, RecursionError):
+        return str(response.json()["error"])
+    except (ValueError, KeyError, TypeError):
         return f"HTTP status {response.status}"
 
 
@@ -231,6 +245,6 @@ async def fetch_raft_state(connection: HttpConnection, timeout: float) -> str:
     """Return Raft's state from ``/debug/vars``, such as "StateCandidate"; "" if it is not there."""
     try:
         response = await connection.get("/debug/vars", timeout)
-        return str(json.loads(response.body)["raft.status"]["raftState"])
-    except (HttpError, ValueError, KeyError, TypeError, RecursionError):
+        return str(response.json()["raft.status"]["raftState"])
+    except (HttpError, ValueError, KeyError, TypeError):
         return ""

@@ -15,6 +15,7 @@ from collections.abc import Collection
 from dataclasses import field
 
 from kvtop.immutable import immutable
+from kvtop.util.bounded import to_counter
 
 _LINE = re.compile(
     r"^[ \t]*([a-zA-Z_:][a-zA-Z0-9_:]*)"
@@ -23,6 +24,10 @@ _LINE = re.compile(
 """Name, labels and value."""
 _BOUND = re.compile(r'[ \t]*le[ \t]*=[ \t]*"([^"]*)"[ \t]*,?[ \t]*')
 """The only label of a bucket that counts all observations."""
+_MAX_LINES = 100_000
+_MAX_LINE_LENGTH = 1024
+_MAX_BUCKETS = 1000
+"""etcd sends about 2,000 lines. The wanted ones are short, and its histograms have 15 buckets."""
 Buckets = tuple[tuple[float, float], ...]
 """(upper bound, observations at or below it), by rising bound; the last bound is infinite."""
 
@@ -35,8 +40,10 @@ class Metrics:
     histograms: dict[str, Buckets] = field(default_factory=dict)
 
     def as_integer(self, name: str) -> int | None:
-        value = self.values.get(name)
-        return int(value) if value is not None and math.isfinite(value) else None
+        try:
+            return to_counter(self.values.get(name))
+        except ValueError:
+            return None
 
 
 def parse(text: str, wanted: Collection[str]) -> Metrics:
@@ -44,7 +51,9 @@ def parse(text: str, wanted: Collection[str]) -> Metrics:
     values: dict[str, float] = {}
     buckets: dict[str, list[tuple[float, float]]] = {}
     prefixes = tuple(wanted)
-    for line in text.split("\n"):
+    for line in text.split("\n", _MAX_LINES)[:_MAX_LINES]:
+        if len(line) > _MAX_LINE_LENGTH:
+            continue
         match = _LINE.match(line) if line.lstrip().startswith(prefixes) else None
         if match is None:
             continue
@@ -64,6 +73,8 @@ def parse(text: str, wanted: Collection[str]) -> Metrics:
 
 
 def _is_complete(buckets: Buckets) -> bool:
+    if len(buckets) > _MAX_BUCKETS:
+        return False
     *bounds, last_bound = [bound for bound, _ in buckets]
     counts = [count for _, count in buckets]
     are_numbers = all(map(math.isfinite, bounds + counts))

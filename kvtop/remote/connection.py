@@ -6,7 +6,7 @@ import asyncio
 import logging
 import os
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from itertools import count
 from typing import Any
@@ -17,7 +17,7 @@ from kvtop.profile.text import safe_text
 from kvtop.recording.codec import DecodeError, Decoder, number
 from kvtop.remote.messages import HELLO, MAX_SECONDS_OF_SILENCE, Lines, Outbox
 from kvtop.remote.ssh import explain_ssh, make_bundle, ssh_command
-from kvtop.tasks import cancel, first_completed
+from kvtop.tasks import CpuThrottle, cancel, first_completed
 
 _log = logging.getLogger("kvtop.remote")
 START_WITHIN = 30.0
@@ -159,6 +159,7 @@ class AgentConnection:
     async def _read(self) -> None:
         lines: Lines | None = None
         login_output = b""
+        throttle = CpuThrottle()
         while True:
             await wait_readable(self._source)
             data = os.read(self._source, 1 << 20)
@@ -173,8 +174,19 @@ class AgentConnection:
                         raise DecodeError("its login shell prints too much")
                     continue
                 lines, data = Lines(), login_output[start + 1 :]
-            for message in lines.feed(data):
-                self._receive(message)
+            messages = lines.feed(data)
+            while self._receive_next(messages, throttle):
+                await throttle.pause()
+
+    def _receive_next(self, messages: Iterator[list[Any]], throttle: CpuThrottle) -> bool:
+        """Parse and handle one message. Return False if there is none left."""
+        with throttle:
+            message = next(messages, None)
+            if message is None:
+                return False
+            self.heard_at = time.monotonic()
+            self._receive(message)
+            return True
 
     def _receive(self, message: list[Any]) -> None:
         try:
@@ -193,7 +205,7 @@ class AgentConnection:
                     self._hello.set()
                 case _:
                     self._handle(message)
-        except (TypeError, ValueError, IndexError, KeyError, AttributeError) as error:
+        except (TypeError, ValueError, LookupError, AttributeError, ArithmeticError) as error:
             _log.warning("what came cannot be read", exc_info=True)
             raise DecodeError(safe_text(str(error), 120)) from error
 

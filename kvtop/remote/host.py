@@ -14,6 +14,7 @@ from kvtop.collectors.perf.stat import PerfStat
 from kvtop.config.settings import Config
 from kvtop.config.values import Address
 from kvtop.events import (
+    Batch,
     CollectorStatus,
     Emit,
     Event,
@@ -37,14 +38,21 @@ from kvtop.recording.samples import KINDS, SampleDecoder
 from kvtop.remote.agent import pack_options
 from kvtop.remote.collectors import CONNECTION, RemoteCollectors
 from kvtop.remote.connection import AgentCallFailed, AgentConnection, ConnectionFailed
+from kvtop.remote.memory_ceiling import MemoryCeiling
 from kvtop.remote.merging import add_earlier_stream
 from kvtop.remote.messages import ANEW, with_offset
 from kvtop.remote.ssh import reword
 from kvtop.store import RunInfo, Store
 from kvtop.tasks import cancel
+from kvtop.util.bounded import LimitError
 
 _log = logging.getLogger("kvtop.remote")
 PAUSES = (1.0, 2.0, 5.0, 10.0, 20.0, 30.0)  # seconds between two attempts to connect
+_MAX_NEW_FRAMES = 1 << 22
+"""Per batch, where a few bytes can refer to a deep stack. Fits 32,000 stacks of 127 frames."""
+_SAMPLES_PER_SLICE = 1000
+_MAX_CPU_SECONDS_PER_BATCH = 2.0
+"""An honest batch takes milliseconds."""
 _STARTED = tuple[RunInfo, tuple[tuple[int, float, str], ...]]
 """What the agent answers to "start": the run, and the ``identities`` of ``--attach``."""
 
@@ -88,8 +96,9 @@ class Host:
         self._keeping_connected: asyncio.Task[None] | None = None
         self._decoder = Decoder()
         self._table = table
-        self._samples = SampleDecoder(table)
+        self._samples = SampleDecoder(table, _MAX_NEW_FRAMES)
         self._emit = emit
+        self._memory_ceiling = MemoryCeiling(len(config.ssh))
         self._early: list[Event] | None = []
         """Events from before there was a store to keep them in."""
         self._identities: tuple[Any, ...] = ()
@@ -143,7 +152,7 @@ class Host:
             self._config.ssh_sudo,
             handle=lambda message: self._take(connection, message),
         )
-        self._samples = SampleDecoder(self._table)
+        self._samples = SampleDecoder(self._table, _MAX_NEW_FRAMES)
         try:
             await connection.open()
             self._report_collectors(Health.STARTING)
@@ -181,8 +190,9 @@ class Host:
 
     def _take(self, connection: AgentConnection, message: list[Any]) -> None:
         """Turn a message into an event in this machine's times, and pass it on."""
+        self._memory_ceiling.check()
         if message[0] == ANEW:
-            self._samples = SampleDecoder(self._table)
+            self._samples = SampleDecoder(self._table, _MAX_NEW_FRAMES)
         elif not self._samples.define(message):
             if message[0] in KINDS:
                 event: Event = self._samples.batch(message)
@@ -194,7 +204,18 @@ class Host:
                 return
             if isinstance(event, PipelineStats) and self.name:
                 self._report_host(HostStatus(event.time, self.name, True, connection.clock.error))
-            self._emit(event)
+            if isinstance(event, Batch):
+                self._emit_in_slices(event)
+            else:
+                self._emit(event)
+
+    def _emit_in_slices(self, batch: Batch) -> None:
+        """Pass a batch on, unless that takes too long: each late sample shifts the whole ring."""
+        began = time.thread_time()
+        for start in range(0, len(batch.samples), _SAMPLES_PER_SLICE):
+            if time.thread_time() - began > _MAX_CPU_SECONDS_PER_BATCH:
+                raise LimitError("a batch of samples takes too long to store")
+            self._emit(type(batch)(batch.samples[start : start + _SAMPLES_PER_SLICE]))
 
     def _localize(self, event: Event) -> Event:
         """Correct what only this side knows: delays, the end of the run, wording of remedies."""

@@ -11,15 +11,15 @@ Events, frames and stacks are written as in a recording (``kvtop.recording``). B
 from __future__ import annotations
 
 import asyncio
-import json
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import fields, is_dataclass
 from typing import Any
 
 from kvtop.events import Batch, Event
 from kvtop.linux.subprocesses import write_all
 from kvtop.recording.codec import DecodeError, dump_line
+from kvtop.util.bounded import LimitError, LineSplitter, load_json
 
 HELLO = "hello"
 ANEW = "anew"
@@ -29,23 +29,22 @@ MAX_SECONDS_OF_SILENCE = 20.0
 
 class Lines:
     def __init__(self) -> None:
-        self._rest = bytearray()
+        self._splitter = LineSplitter()
 
-    def feed(self, data: bytes) -> list[list[Any]]:
-        self._rest += data
-        if b"\n" not in data:
-            if len(self._rest) > 1 << 24:
-                raise DecodeError("a line does not end")
-            return []
-        *lines, rest = bytes(self._rest).split(b"\n")
-        self._rest = bytearray(rest)
-        return [_message(line) for line in lines]
+    def feed(self, data: bytes) -> Iterator[list[Any]]:
+        """Yield the messages that ``data`` completes, parsing one at a time. Raises DecodeError."""
+        try:
+            yield from map(_message, self._splitter.feed(data))
+        except LimitError as error:
+            raise DecodeError(str(error)) from None
 
 
 def _message(line: bytes) -> list[Any]:
     try:
-        message = json.loads(line)
-    except (ValueError, RecursionError):
+        message = load_json(line)
+    except LimitError:
+        raise
+    except ValueError:
         raise DecodeError("a line is no JSON") from None
     if not isinstance(message, list) or not message or not isinstance(message[0], str):
         raise DecodeError("a line is no message")

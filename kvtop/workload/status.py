@@ -5,9 +5,10 @@ Times are seconds, sizes bytes; a figure that does not exist yet is None.
 
 from __future__ import annotations
 
-import json
-from dataclasses import asdict, fields
-from typing import Any
+from dataclasses import asdict, is_dataclass
+from functools import cache
+from types import UnionType
+from typing import Any, get_args, get_origin, get_type_hints
 
 from kvtop.etcd.api import HttpConnection, HttpError
 from kvtop.immutable import immutable
@@ -90,25 +91,51 @@ class NodeReport:
 
     @classmethod
     def from_json(cls, data: Any) -> NodeReport:
+        """Check the type and range of every field. Raises ValueError."""
         try:
-            values: dict[str, Any] = {field.name: data[field.name] for field in fields(cls)}
-            for name in ("voters", "learners"):
-                values[name] = tuple(values[name])
-            values["peers"] = tuple(PeerProgress(**peer) for peer in values["peers"])
-            values["fdatasync_buckets"] = tuple(map(tuple, values["fdatasync_buckets"]))
+            report: NodeReport = _checked(cls, data)
+            if any(exponent > _MAX_BUCKET_EXPONENT for exponent, _ in report.fdatasync_buckets):
+                raise TypeError("a histogram bucket is out of range")
         except (KeyError, TypeError) as error:
             raise ValueError(f"this is no report of a node: {error!r}") from None
-        return cls(**values)
+        return report
+
+
+_MAX_BUCKET_EXPONENT = 64
+_MAX_NUMBER = 1 << 64
+"""Cluster IDs use all 64 bits."""
+_field_types = cache(get_type_hints)
+
+
+def _checked(expected: Any, value: Any) -> Any:
+    """Convert parsed JSON to the type ``expected``. Raises KeyError or TypeError."""
+    origin, arguments = get_origin(expected), get_args(expected)
+    if origin is UnionType:  # always X | None
+        return None if value is None else _checked(arguments[0], value)
+    if origin is tuple:
+        types = [arguments[0]] * len(value) if arguments[-1] is Ellipsis else arguments
+        if len(types) != len(value):
+            raise TypeError(f"expected {len(types)} items")
+        return tuple(map(_checked, types, value))
+    if isinstance(expected, type) and is_dataclass(expected):
+        hints = _field_types(expected)
+        return expected(**{name: _checked(hint, value[name]) for name, hint in hints.items()})
+    if not isinstance(value, int | float if expected is float else expected):
+        raise TypeError(f"expected {expected.__name__}")
+    if isinstance(value, int | float) and not 0 <= value < _MAX_NUMBER:
+        raise TypeError("a number is out of range")
+    return value
 
 
 async def fetch_status(host: str, port: int, timeout: float = 1.0) -> NodeReport:
     """Fetch the report of a node. Raises HttpError."""
-    connection = HttpConnection(host, port)
+    # A node refuses Host names that it does not know, and ours may be a DNS alias.
+    connection = HttpConnection(host, port, host_header="localhost")
     try:
         response = await connection.get("/status", timeout)
         if response.status != 200:
             raise ValueError(f"HTTP status {response.status}")
-        return NodeReport.from_json(json.loads(response.body))
+        return NodeReport.from_json(response.json())
     except ValueError as error:
         raise HttpError(f"no report from {connection}: {error}") from None
     finally:

@@ -37,14 +37,14 @@ def test_lines_come_whole_however_they_are_cut(messages: list[tuple[str, Any]], 
 @pytest.mark.parametrize("data", [b"x\n", b"{}\n", b"[]\n", b"[1]\n", b"\xff\n", DEEP])
 def test_what_is_no_message_is_refused(data: bytes) -> None:
     with pytest.raises(DecodeError):
-        Lines().feed(data)
+        list(Lines().feed(data))
 
 
 def test_a_line_without_an_end_is_not_kept() -> None:
     lines = Lines()
     with pytest.raises(DecodeError):
         for _ in range(20):
-            lines.feed(b"x" * (1 << 20))
+            list(lines.feed(b"x" * (1 << 20)))
 
 
 TABLE = table_of()

@@ -27,6 +27,8 @@ _ROLES = {
     "pre-candidate": Role.CANDIDATE,
 }
 TIMEOUT = 0.8
+_MAX_MEMBER_IDS = 1000
+"""A hostile server could claim a new ID in every response."""
 
 
 @immutable
@@ -227,6 +229,8 @@ class EtcdMember:
         """
         status = await fetch_member(self._connection, TIMEOUT)
         self.version = status.version
+        if len(names) >= _MAX_MEMBER_IDS:
+            names.clear()
         names[status.member] = name
         role = Role.LEADER if status.leader == status.member else Role.FOLLOWER
         if not status.leader:

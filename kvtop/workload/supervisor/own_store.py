@@ -5,22 +5,21 @@ It also runs on other machines, where only the standard library is installed.
 
 from __future__ import annotations
 
-import json
 import os
 import queue
 import re
 import time
-import urllib.request
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import field
-from functools import cache
 from http.client import HTTPException
 from pathlib import Path
 from typing import Any
 
 from kvtop.immutable import immutable
 from kvtop.patterns import SIMPLIFY, search
+from kvtop.util.bounded import to_counter
+from kvtop.util.http_fetch import fetch_json
 from kvtop.workload.process import start_thread
 from kvtop.workload.supervisor.protocol import Status
 
@@ -31,7 +30,6 @@ _MAX_LINE = 4096
 """Characters of a log line that are searched: a pattern may take minutes for a megabyte."""
 _MAX_OLD_BYTES = 1 << 20
 """Bytes at the end of an old log in which the last election is looked for."""
-_MAX_PAGE_BYTES = 1 << 20
 
 
 @immutable
@@ -134,8 +132,8 @@ class RoleWatch:
             return
         fields = self.started(name)
         for key, value in figures.items():
-            with suppress(TypeError, ValueError):
-                fields[key] = int(value)
+            with suppress(ValueError):
+                fields[key] = to_counter(value)
         term = fields.get("term", self._leader_term)
         if role == "leader" and term < self._leader_term:
             role = "follower"  # it has not heard of the newer leader yet
@@ -152,6 +150,10 @@ class RoleWatch:
 
 def read_text(line: bytes) -> str:
     return line[:_MAX_LINE].decode(errors="replace").rstrip()
+
+
+def _open_nonblocking(path: str, flags: int) -> int:
+    return os.open(path, flags | os.O_NONBLOCK | os.O_NOCTTY)
 
 
 class LogFiles:
@@ -177,7 +179,8 @@ class LogFiles:
             if size == position:
                 continue
             position = max(position, size - _MAX_OLD_BYTES)
-            with suppress(OSError), path.open("rb") as file:
+            # Non-blocking, because the log may have been replaced by a FIFO since `_size`.
+            with suppress(OSError), open(path, "rb", opener=_open_nonblocking) as file:
                 file.seek(position)
                 whole_lines, newline, _ = file.read(_MAX_OLD_BYTES).rpartition(b"\n")
                 self._positions[name] = position + len(whole_lines) + len(newline)
@@ -199,28 +202,14 @@ class StatusPages:
     def _ask_always(self, name: str, url: str) -> None:
         while True:
             with suppress(*_NO_PAGE):
-                data = _fetch(url)
+                data = fetch_json(url)
                 fields = {key: _field(data, path) for key, path in self._fields.items()}
                 role = role_of(fields.pop("role", ""))
                 self.answers.put({"name": name, "role": role, **fields})
             time.sleep(POLL_SECONDS)
 
 
-_NO_PAGE = OSError, ValueError, HTTPException, RecursionError
-# A proxy of the environment is for other machines. To make an opener loads all certificates.
-_opener = cache(lambda: urllib.request.build_opener(urllib.request.ProxyHandler({})))
-
-
-def _fetch(url: str, timeout: float = 1.0) -> Any:
-    """Return the JSON at an address. Raises one of `_NO_PAGE`."""
-    opener = _opener()
-    body, end = b"", time.monotonic() + timeout
-    with opener.open(url, timeout=timeout) as answer:
-        while len(body) < _MAX_PAGE_BYTES and (part := answer.read1(_MAX_PAGE_BYTES)):
-            body += part
-            if time.monotonic() > end:
-                raise TimeoutError("the page has no end")
-    return json.loads(body)
+_NO_PAGE = OSError, ValueError, HTTPException
 
 
 def why_no_leader(store: OwnStore, directory: Path) -> str:
@@ -238,10 +227,9 @@ def why_no_leader(store: OwnStore, directory: Path) -> str:
             return f"No line of the log says {who}, or first."
     url = store.for_node(store.status["url"], store.nodes[0])
     try:
-        data = _fetch(url)
+        data = fetch_json(url)
     except _NO_PAGE as error:
-        why = getattr(error, "reason", "") or error
-        return f"{url} {'is no JSON' if isinstance(error, ValueError) else f'fails: {why}'}."
+        return f"{url} {'is no JSON' if isinstance(error, ValueError) else f'fails: {error}'}."
     path = store.status["role"]
     if (role := _field(data, path)) is None:
         return f"{url} has no {path}: correct role in [status]."

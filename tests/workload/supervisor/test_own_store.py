@@ -20,6 +20,7 @@ from kvtop.collectors.targets.cluster import LogCollector
 from kvtop.collectors.targets.running_store import StoreCollector
 from kvtop.events import CollectorStatus, Event, Health, NodeState, NodeStatus, Role, Target
 from kvtop.linux.procfs import arguments
+from kvtop.util.http_fetch import fetch_json
 from kvtop.workload.supervisor import own_store
 from kvtop.workload.supervisor.cluster_config import ConfigError
 from kvtop.workload.supervisor.own_file import load_store
@@ -206,7 +207,7 @@ def test_a_status_page_without_end_is_left() -> None:
             time.sleep(0.02)
 
     with serving(page) as address, pytest.raises(TimeoutError, match="no end"):
-        own_store._fetch(f"{address}/", 0.2)
+        fetch_json(f"{address}/", 0.2)
 
 
 def test_a_log_that_was_emptied_is_read_from_its_start(tmp_path: Path) -> None:

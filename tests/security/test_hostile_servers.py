@@ -1,0 +1,180 @@
+"""An --ssh host or a status endpoint that sends garbage gets an error, and costs little."""
+
+from __future__ import annotations
+
+import json
+import shlex
+import socket
+import sys
+import threading
+import time
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import contextmanager, suppress
+from http.client import HTTPException
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from kvtop.etcd.api import HttpError, MemberStatus
+from kvtop.etcd.prometheus import parse
+from kvtop.recording.codec import dump_line
+from kvtop.util.http_fetch import fetch_json
+from kvtop.workload.status import NodeReport, fetch_status
+from tests.made_up.recordings import RUN
+from tests.security.measured import MB, run_kvtop
+from tests.workload.conftest import start_node
+
+_FAKE_SSH = """
+import json, sys, time
+def send(message):
+    print(json.dumps(message), flush=True)
+print()
+send(["hello", {{"cpus": 1, "cpu": ""}}])
+for line in sys.stdin.buffer:
+    if b'["ping",' in line:
+        send(["pong", time.monotonic(), time.monotonic()])
+    elif line.startswith(b'["call",1,"start"'):
+        break
+send(["result", 1, [json.loads({run!r}), []]])
+time.sleep(0.5)
+send(["frames", ["f", "app", "native", "", 0]])
+send(["origins", [7, 7, "app", "cycles"]])
+now = time.monotonic_ns()
+{attack}
+sys.stdin.buffer.read()
+"""
+SSH_ATTACKS = {
+    "more than 1,048,576 JSON values": "send(['x'] + [[]] * 3_000_000)",
+    "a line is longer": "while True: sys.stdout.write('x' * 100_000)",
+    "MB of memory": "while True: send(['frames', ['f' * 16_000, '', 'glue', '', 0]])",
+    "too many and too deep": (
+        "n = 16_000; send(['stacks', [1] * n, [1] * n])\n"
+        "send(['SampleBatch', [now] + [1] * (n - 1), [1] * n, [1], list(range(1, n + 1))])"
+    ),
+    "takes too long to store": (
+        "n = 200_000; send(['stacks', [1], [1]])\n"
+        "send(['SampleBatch', [now] + [-1] * (n - 1), [1] * n, [1], [1] * n])"
+    ),
+}
+"""By the error that each must cause."""
+
+
+@pytest.mark.parametrize("error", SSH_ATTACKS)
+def test_a_hostile_ssh_host_is_disconnected(error: str, tmp_path: Path) -> None:
+    script = tmp_path / "ssh.py"
+    script.write_text(_FAKE_SSH.format(run=dump_line(RUN), attack=SSH_ATTACKS[error]))
+    ssh = "--ssh", "host", "--ssh-command", shlex.join((sys.executable, str(script)))
+    lower_limits = (
+        "from kvtop.remote import host, memory_ceiling\n"
+        f"memory_ceiling.BASE_BYTES, memory_ceiling.BYTES_PER_HOST = {200 * MB}, 0\n"
+        "host._MAX_CPU_SECONDS_PER_BATCH = 0.2"
+    )
+
+    result = run_kvtop(*ssh, "--attach", "7", "--once", "--duration", "60", setup=lower_limits)
+
+    assert result.code == 1
+    assert error in result.stderr
+    assert result.peak_bytes < 300 * MB
+
+
+@contextmanager
+def http_server(respond: Callable[[socket.socket], object]) -> Iterator[int]:
+    """Answer one request in a thread, and yield the port."""
+
+    def serve() -> None:
+        with suppress(OSError), listener.accept()[0] as connection:
+            connection.recv(4096)
+            respond(connection)
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        threading.Thread(target=serve, daemon=True).start()
+        yield listener.getsockname()[1]
+
+
+def trickle_headers(connection: socket.socket) -> None:
+    connection.sendall(b"HTTP/1.1 200 OK\r\nX: ")
+    while True:
+        connection.sendall(b"x")
+        time.sleep(0.05)
+
+
+def send_endless_body(connection: socket.socket) -> None:
+    connection.sendall(b"HTTP/1.1 200 OK\r\nContent-Length: 99999999999999\r\n\r\n")
+    while True:
+        connection.sendall(bytes(MB))
+
+
+def test_a_status_page_that_trickles_times_out() -> None:
+    with http_server(trickle_headers) as port, pytest.raises(TimeoutError):
+        fetch_json(f"http://127.0.0.1:{port}/", timeout=0.3)
+
+
+def test_an_endless_status_page_is_cut_off() -> None:
+    with http_server(send_endless_body) as port, pytest.raises(HTTPException, match="larger"):
+        fetch_json(f"http://127.0.0.1:{port}/", timeout=60)
+
+
+def test_a_status_page_cannot_redirect() -> None:
+    redirect = b"HTTP/1.1 302 Found\r\nLocation: http://127.0.0.1:1/\r\n\r\n"
+
+    with (
+        http_server(lambda connection: connection.sendall(redirect)) as port,
+        pytest.raises(HTTPException, match="302"),
+    ):
+        fetch_json(f"http://127.0.0.1:{port}/", timeout=60)
+
+
+@pytest.mark.parametrize(
+    ("body", "error"),
+    [(b"[" * 40_000, "nested"), (b"[" + b"[]," * MB + b"0]", "JSON values")],
+    ids=["deep", "wide"],
+)
+async def test_an_endpoints_json_is_bounded(body: bytes, error: str) -> None:
+    response = b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body)
+
+    with (
+        http_server(lambda connection: connection.sendall(response)) as port,
+        pytest.raises(HttpError, match=f"{error}|Expecting value"),
+    ):
+        await fetch_status("127.0.0.1", port, timeout=60)
+
+
+@pytest.fixture
+async def report(tmp_path: Path) -> AsyncIterator[dict[str, Any]]:
+    node = await start_node(tmp_path)
+    yield json.loads(json.dumps(node.report().to_json()))
+    await node.stop()
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"pid": "1"},
+        {"leader": 5},
+        {"role": []},
+        {"commit": 10**400},
+        {"fdatasync_p99": float("nan")},
+        {"fdatasync_buckets": [[10**12, 1]]},
+        {"fdatasync_buckets": [[1]]},
+        {"peers": [{}]},
+    ],
+    ids=lambda change: next(iter(change)),
+)
+async def test_a_node_report_with_a_bad_field_is_refused(
+    report: dict[str, Any], change: dict[str, Any]
+) -> None:
+    with pytest.raises(ValueError, match="no report of a node"):
+        NodeReport.from_json(report | change)
+
+
+@pytest.mark.parametrize("index", [float("inf"), "9" * 400], ids=["infinite", "huge"])
+def test_an_etcd_status_with_an_absurd_index_is_refused(index: object) -> None:
+    with pytest.raises(ValueError, match="no status"):
+        MemberStatus.from_json({"header": {"member_id": "1"}, "version": "3", "raftIndex": index})
+
+
+def test_a_histogram_with_absurdly_many_buckets_is_ignored() -> None:
+    text = "".join(f'h_bucket{{le="{bound}"}} 1\n' for bound in [*range(50_000), "+Inf"])
+
+    assert parse(text, ["h"]).histograms == {}
