@@ -11,15 +11,23 @@ import shlex
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 
+import aiohttp_jinja2
 import psutil
 from aiohttp import web
 from textual_serve.server import Server
 
 from kvtop.tasks import cancel
 from kvtop.util import redact
+from kvtop.util.http_guard import refusal
 from kvtop.workload.process import module_command
 
 HOST = "127.0.0.1"
+MAX_WINDOWS = 8
+"""Each window runs its own kvtop and perf, and may start its own cluster."""
+_RESPONSE_HEADERS = {
+    "Referrer-Policy": "no-referrer",  # the URL contains the token
+    "Content-Security-Policy": "frame-ancestors 'none'",
+}
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 
@@ -27,8 +35,8 @@ class WebServer(Server):
     """textual-serve's, with a page that loads nothing from elsewhere, and a secret link.
 
     Whoever may open the page runs kvtop as this user; other users of the machine and other
-    pages of the browser must not. The link has a token; the browser keeps it as a cookie that
-    it sends to this host alone, and with no request that another site makes.
+    pages of the browser must not. So every request needs the link's token in its URL. A cookie
+    would not do: browsers send it to all ports of a host, including other users' servers.
     """
 
     def __init__(self, arguments: Sequence[str], port: int) -> None:
@@ -42,8 +50,6 @@ class WebServer(Server):
             templates_path=Path(__file__).parent,
         )
         self.token = secrets.token_urlsafe(24)
-        self.cookie = f"kvtop-token-{port}"
-        """It has the port, because browsers send cookies to all ports of a host."""
         self._windows: set[asyncio.Task[object]] = set()
 
     @property
@@ -55,24 +61,26 @@ class WebServer(Server):
 
     async def _make_app(self) -> web.Application:
         app = await super()._make_app()
+        aiohttp_jinja2.get_env(app).globals["token"] = self.token
         app.middlewares.append(self._only_invited)
         return app
 
     @web.middleware
     async def _only_invited(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        if reason := refusal(request.headers.get("Host"), request.headers.get("Origin")):
+            raise web.HTTPForbidden(text=f"{reason}\n")
         given = request.query.get("token", "")
-        if not any(
-            hmac.compare_digest(token.encode(), self.token.encode())
-            for token in (given, request.cookies.get(self.cookie, ""))
-        ):
+        if not hmac.compare_digest(given.encode(errors="replace"), self.token.encode()):
             raise web.HTTPForbidden(text="Open the link that kvtop serve has printed.\n")
         response = await handler(request)
-        if given and not response.prepared:
-            response.set_cookie(self.cookie, self.token, httponly=True, samesite="Strict")
+        if not response.prepared:
+            response.headers.update(_RESPONSE_HEADERS)
         return response
 
     async def handle_websocket(self, request: web.Request) -> web.WebSocketResponse:
         """Run a kvtop for one window until that is closed."""
+        if len(self._windows) >= MAX_WINDOWS:
+            raise web.HTTPServiceUnavailable(text=f"{MAX_WINDOWS} windows are open: close one.\n")
         task = asyncio.current_task()
         assert task is not None
         self._windows.add(task)

@@ -7,39 +7,41 @@ other end of the connection, whatever service they name.
 from __future__ import annotations
 
 import asyncio
-import re
 import time
-import zlib
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from heapq import nlargest
 from itertools import islice
 from statistics import median
 
 import psutil
 from google.protobuf.message import DecodeError
-from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
 from opentelemetry.proto.trace.v1 import trace_pb2
 
+from kvtop.collectors.otlp_request import RequestHead, parse_spans, read_head
 from kvtop.collectors.reporting import Reporting
 from kvtop.events import Emit, Health, LogLine, RequestTrace, Step, Target, TimedRequest
 from kvtop.immutable import immutable
 from kvtop.profile.text import safe_text
+from kvtop.tasks import CpuThrottle
 from kvtop.util import redact
 
 THREAD_KEY = "thread.native_id"
 """The standard ``thread.id`` is another one."""
 _HOST = "127.0.0.1"
-_MAX_MESSAGE_BYTES = 8 << 20
+MAX_CONNECTIONS = 64
+"""Beyond this the oldest is closed, so idle clients cannot lock exporters out."""
+_MAX_BODIES_IN_MEMORY = 4
+_REQUEST_SECONDS = 10.0
+"""The default timeout of OpenTelemetry's exporters."""
+_MAX_ATTRIBUTES = 256
+"""Attributes of a span that are searched. The SDKs send at most 128 by default."""
 _MAX_WAITING_SPANS = 20_000
 _MAX_REQUESTS, _MAX_STEPS, _MAX_DEPTH = 10, 100, 50
 _MAX_KEPT, _MAX_NAMES = 200, 1000
-_LENGTH = re.compile(rb"\r\ncontent-length:[ \t]*(\d{1,9})[ \t]*\r\n", re.IGNORECASE)
-_PROTOBUF = re.compile(rb"\r\ncontent-type:[ \t]*application/x-protobuf[ \t;\r]", re.IGNORECASE)
-"""Browsers send this type to other servers only after asking them (CORS)."""
-_GZIP = re.compile(rb"\r\ncontent-encoding:[ \t]*gzip[ \t]*\r\n", re.IGNORECASE)
 _REMOTE_PARENT = 0x300
 _ENTRIES = trace_pb2.Span.SPAN_KIND_SERVER, trace_pb2.Span.SPAN_KIND_CONSUMER
 
@@ -51,7 +53,10 @@ class SpanListener(Reporting):
         self.port = port
         self._spans: dict[int, SpanTrees] = {}
         self._slowest: dict[int, list[TimedRequest]] = {}
-        self._slots = asyncio.Semaphore(4)
+        self._slots = asyncio.Semaphore(_MAX_BODIES_IN_MEMORY)
+        self._deadlines: dict[asyncio.StreamWriter, asyncio.Timeout] = {}
+        """The open connections, oldest first."""
+        self._throttle = CpuThrottle()
         self._warned_of_stranger = False
         self.retarget(targets)
 
@@ -60,19 +65,8 @@ class SpanListener(Reporting):
         self._spans = {pid: self._spans.get(pid) or SpanTrees() for pid in self._labels}
 
     async def run(self, emit: Emit) -> None:
-        async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            status = b"400 Bad Request"
-            with suppress(OSError, EOFError, ValueError, zlib.error, DecodeError):
-                async with self._slots, asyncio.timeout(10.0):
-                    message = ExportTraceServiceRequest.FromString(await _read(reader))
-                    self._take(writer.get_extra_info("peername")[1], message, emit)
-                    status = b"200 OK"
-            head = b"\r\nContent-Type: application/x-protobuf\r\nContent-Length: 0\r\n"
-            writer.write(b"HTTP/1.1 " + status + head + b"Connection: close\r\n\r\n")
-            writer.close()
-
         try:
-            server = await asyncio.start_server(serve, _HOST, self.port)
+            server = await asyncio.start_server(partial(self._serve, emit), _HOST, self.port)
         except OSError as error:
             reason = f"Port {self.port} is not free ({error.strerror}): choose another for --otlp."
             self._report(emit, Health.UNAVAILABLE, reason)
@@ -88,24 +82,61 @@ class SpanListener(Reporting):
         finally:
             server.close()
 
-    def _take(self, port: int, message: ExportTraceServiceRequest, emit: Emit) -> None:
-        pid = _find_sender(port, self.port, self._labels)
-        now = time.monotonic()
+    async def _serve(
+        self, emit: Emit, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
+        status = b"400 Bad Request"
+        try:
+            with suppress(OSError, EOFError, ValueError, DecodeError):
+                async with asyncio.timeout(_REQUEST_SECONDS) as deadline:
+                    self._admit(writer, deadline)
+                    head = await read_head(reader)
+                    await self._receive(head, reader, writer.get_extra_info("peername")[1], emit)
+                    status = b"200 OK"
+            fields = b"\r\nContent-Type: application/x-protobuf\r\nContent-Length: 0\r\n"
+            writer.write(b"HTTP/1.1 " + status + fields + b"Connection: close\r\n\r\n")
+        finally:
+            self._deadlines.pop(writer, None)
+            writer.close()
+
+    def _admit(self, writer: asyncio.StreamWriter, deadline: asyncio.Timeout) -> None:
+        """Register a connection. If there are too many, let the oldest one time out now."""
+        self._deadlines[writer] = deadline
+        if len(self._deadlines) > MAX_CONNECTIONS:
+            oldest = self._deadlines.pop(next(iter(self._deadlines)))
+            if not oldest.expired():
+                oldest.reschedule(0)
+
+    async def _receive(
+        self, head: RequestHead, reader: asyncio.StreamReader, port: int, emit: Emit
+    ) -> None:
+        """Read a body. Only those of profiled processes are kept in memory and parsed."""
+        await self._throttle.pause()
+        with self._throttle:
+            pid = _find_sender(port, self.port, self._labels)
         if pid is None:
-            if not self._warned_of_stranger:
-                self._warned_of_stranger = True
-                text = "Spans of a process that is not profiled are left out: see --attach."
-                emit(LogLine(now, self.name, "warning", text))
+            await head.discard_body(reader)
+            self._warn_of_stranger(emit)
             return
-        spans = (
-            span
-            for resource in message.resource_spans
-            for scope in resource.scope_spans
-            for span in scope.spans
-        )
-        requests = self._slowest.get(pid, []) + self._spans[pid].add(
-            map(TraceSpan.of, islice(spans, _MAX_WAITING_SPANS))
-        )
+        async with self._slots:
+            body = await reader.readexactly(head.length)
+            await self._throttle.pause()
+            with self._throttle:
+                self._take(pid, parse_spans(body, head.is_gzip), emit)
+
+    def _warn_of_stranger(self, emit: Emit) -> None:
+        if not self._warned_of_stranger:
+            self._warned_of_stranger = True
+            text = "Spans of a process that is not profiled are left out: see --attach."
+            emit(LogLine(time.monotonic(), self.name, "warning", text))
+
+    def _take(self, pid: int, spans: Iterator[trace_pb2.Span], emit: Emit) -> None:
+        trees = self._spans.get(pid)
+        if trees is None:
+            return  # the process exited while its body was being read
+        # A list first: a malformed span must not leave the trees half updated.
+        parsed = [TraceSpan.of(span) for span in islice(spans, _MAX_WAITING_SPANS)]
+        requests = self._slowest.get(pid, []) + trees.add(parsed)
         self._slowest[pid] = nlargest(_MAX_REQUESTS, requests, key=lambda r: r.ended - r.began)
         self._report(emit, Health.OK)
 
@@ -116,24 +147,6 @@ class SpanListener(Reporting):
                 usual = self._spans[pid].usual
                 timed = tuple(replace(request, usual=usual(request.name)) for request in requests)
                 emit(RequestTrace(time.monotonic(), self._labels[pid], timed=timed))
-
-
-async def _read(reader: asyncio.StreamReader) -> bytes:
-    """Return the body of a request. ValueError if it has no spans."""
-    try:
-        head = await reader.readuntil(b"\r\n\r\n")
-    except asyncio.LimitOverrunError as error:
-        raise ValueError("too long") from error
-    length = _LENGTH.search(head)
-    if not head.startswith(b"POST /v1/traces ") or not _PROTOBUF.search(head) or length is None:
-        raise ValueError("no spans")
-    if int(length[1]) > _MAX_MESSAGE_BYTES:
-        raise ValueError("too long")
-    body = await reader.readexactly(int(length[1]))
-    if _GZIP.search(head):
-        unpacking = zlib.decompressobj(zlib.MAX_WBITS | 16)
-        body = unpacking.decompress(body, _MAX_MESSAGE_BYTES)
-    return body
 
 
 def _find_sender(port: int, server_port: int, pids: Iterable[int]) -> int | None:
@@ -160,7 +173,8 @@ class TraceSpan:
     @classmethod
     def of(cls, span: trace_pb2.Span) -> TraceSpan:
         entry = span.kind in _ENTRIES or span.flags & _REMOTE_PARENT == _REMOTE_PARENT
-        thread = next((a.value.int_value for a in span.attributes if a.key == THREAD_KEY), 0)
+        attributes = islice(span.attributes, _MAX_ATTRIBUTES)
+        thread = next((a.value.int_value for a in attributes if a.key == THREAD_KEY), 0)
         offset = time.time() - time.monotonic()
         return cls(
             safe_text(redact.text(span.name, 200), 200),
@@ -191,9 +205,9 @@ class SpanTrees:
                 entries.append(span)
         while self._count > _MAX_WAITING_SPANS:
             self._count -= len(self._children.popitem(last=False)[1])
-        if len(self._seconds) > _MAX_NAMES:
-            self._seconds.clear()
         for span in entries:
+            if len(self._seconds) > _MAX_NAMES:
+                self._seconds.clear()
             self._seconds[span.name].append(span.ended - span.began)
         return [self._request(span) for span in entries]
 

@@ -13,12 +13,14 @@ import urllib.request
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import psutil
 import pyte
 import pytest
 from playwright.sync_api import Page, WebSocket, sync_playwright
 
+from kvtop.cli.web_server import MAX_WINDOWS
 from kvtop.workload.supervisor.plan import free_ports
 from tests.browser import CHROMIUM, FLAGS, needs_chromium
 
@@ -156,6 +158,41 @@ def test_a_closed_window_and_an_ended_server_leave_nothing(served: Served) -> No
         browser.close()
 
 
+def handshake(served: Served, host: str = "", origin: str = "") -> tuple[int, socket.socket]:
+    """Open the websocket with the right token. Return the HTTP status and the connection."""
+    link = urlsplit(served.link)
+    connection = socket.create_connection((link.hostname, link.port), timeout=30)
+    host = host or link.netloc
+    connection.sendall(
+        f"GET /ws?{link.query} HTTP/1.1\r\nHost: {host}\r\nOrigin: {origin or f'http://{host}'}\r\n"
+        "Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\n"
+        "Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n".encode()
+    )
+    return int(connection.recv(4096).split()[1]), connection
+
+
+@pytest.mark.parametrize(
+    "headers",
+    [{"origin": "http://evil.example"}, {"origin": "http://127.0.0.1:1"}, {"host": "evil.example"}],
+)
+def test_another_site_cannot_open_the_websocket_even_with_the_token(
+    served: Served, headers: dict[str, str]
+) -> None:
+    status, connection = handshake(served, **headers)
+    connection.close()
+
+    assert status == 403
+    assert served.screens() == []
+
+
+def test_the_number_of_windows_is_limited(served: Served) -> None:
+    windows = [handshake(served) for _ in range(MAX_WINDOWS + 1)]
+    for _, connection in windows:
+        connection.close()
+
+    assert [status for status, _ in windows] == [101] * MAX_WINDOWS + [503]
+
+
 def test_nobody_enters_without_the_link(served: Served) -> None:
     page = served.link.partition("?")[0]
     for path in ("", "?token=wrong", "ws", "static/js/textual.js", "download/x"):
@@ -165,6 +202,7 @@ def test_nobody_enters_without_the_link(served: Served) -> None:
         caught.value.close()
     assert served.screens() == []
     with urllib.request.urlopen(served.link, timeout=10) as answer:
-        cookie = answer.headers["Set-Cookie"]
-        assert "HttpOnly" in cookie and "SameSite=Strict" in cookie
+        # Browsers would send a cookie to other users' servers on 127.0.0.1 as well.
+        assert "Set-Cookie" not in answer.headers
+        assert answer.headers["Referrer-Policy"] == "no-referrer"
         assert "googleapis" not in answer.read().decode()

@@ -103,7 +103,7 @@ class Node:
         self.server = KvServer(options, self._report_changes)
         self.provider = Provider()
         KvService(self.server, self.report).register(self.provider)
-        self.status = StatusServer(self.report)
+        self.status = StatusServer(self.report, (listen.host, options.peers[options.id].host))
         password = os.environ.get(PASSWORD_VARIABLE, "").encode()
         commands = RespCommands(self.server, resp, self.report)
         self.resp_server = RespServer(commands.table(), commands.execute, password)

@@ -17,6 +17,7 @@ UNTRUSTED_WORDS, UNTRUSTED_BYTES = 10, 16 << 10
 _MAX_LINE = 64 << 10
 _MAX_LENGTH_LINE = 32
 _ARRAY, _BULK = b"*$"
+_TLS_HANDSHAKE = b"\x16\x03"
 _LINES_OF_REQUEST = {b"*%d" % words: 2 * words + 1 for words in range(1, UNTRUSTED_WORDS + 1)}
 """By the first line of a request: one that begins with ``*2`` has five."""
 _LENGTH_LINES = [b"$%d" % length for length in range(4096)]
@@ -65,6 +66,7 @@ class RequestParser:
                     _check_line(end - position, _MAX_LINE)
                     break
                 if words := data[position:line_end].split():
+                    _refuse_browser(words)
                     yield words
                 position = line_end + 1
                 continue
@@ -135,6 +137,20 @@ def _split_plain(data: bytes) -> list[list[bytes]] | None:
     except LookupError:
         return None
     return None if position > last or lines[last] else requests
+
+
+def _refuse_browser(words: list[bytes]) -> None:
+    """Raise RespError for an inline request that is really a line of HTTP or TLS.
+
+    Any web page can make the browser send a POST to this port. Without this check, each line of
+    its body would run as a command. Redis looks for ``POST`` and ``Host:``. The request line is
+    checked here for any method, because ``SET /key HTTP/1.1`` is a valid command.
+    """
+    is_request_line = len(words) == 3 and words[1][:1] == b"/" and words[2].startswith(b"HTTP/")
+    if is_request_line or words[0].upper() in (b"POST", b"HOST:"):
+        raise RespError("this port speaks RESP, not HTTP")
+    if words[0].startswith(_TLS_HANDSHAKE):
+        raise RespError("this port speaks RESP, not TLS")
 
 
 def _check_line(size: int, max_size: int) -> None:

@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import socket
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 
+from kvtop.util.http_guard import parse_headers, refusal
 from kvtop.workload.node.kvserver import KvServer
 from kvtop.workload.raft.types import RaftRole
 from kvtop.workload.rpc.flow import FlowControlled
@@ -112,14 +114,19 @@ class _Request(FlowControlled):
 
 
 class StatusServer(Listener):
-    def __init__(self, report: Callable[[], NodeReport]) -> None:
+    def __init__(self, report: Callable[[], NodeReport], names: Collection[str] = ()) -> None:
+        """``names`` are DNS names by which clients may address this node."""
         super().__init__(lambda: _Request(self))
         self._report = report
+        self._names = (*names, socket.gethostname())
 
     def answer(self, head: bytes) -> bytes:
         words = head.split(b"\r\n", 1)[0].split(b" ")
         if len(head) > MAX_HEAD or len(words) != 3 or words[0] != b"GET":
             return _response("400 Bad Request", "text/plain", "bad request\n")
+        headers = parse_headers(head)
+        if reason := refusal(headers.get("host"), headers.get("origin"), self._names):
+            return _response("403 Forbidden", "text/plain", f"{reason}\n")
         path = words[1].split(b"?", 1)[0]
         if path == b"/status":
             text = json.dumps(self._report().to_json()) + "\n"

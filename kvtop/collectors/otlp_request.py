@@ -1,0 +1,123 @@
+"""Reads an OTLP/HTTP export request within fixed limits.
+
+Parsing a whole ``ExportTraceServiceRequest`` takes 30 to 100 times its size if it consists of tiny
+messages. So the outer levels are walked here (https://protobuf.dev/programming-guides/encoding/),
+and protobuf parses one span at a time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import io
+from collections.abc import Iterator
+from itertools import islice
+from typing import NamedTuple
+
+from opentelemetry.proto.trace.v1.trace_pb2 import ResourceSpans, ScopeSpans, Span, TracesData
+
+from kvtop.util.bounded import LimitError, gunzip, to_counter
+from kvtop.util.http_guard import parse_headers, refusal
+
+MAX_BODY_BYTES = 8 << 20
+"""Both as sent and after decompression."""
+MAX_SPAN_BYTES = 256 << 10
+"""Larger spans are skipped. One with a stack trace has about 10 kB."""
+MAX_FIELDS = 100_000
+"""Spans, scopes and resources of one request. An exporter's batch has 512 spans by default."""
+_PATH_TO_SPANS = (
+    TracesData.RESOURCE_SPANS_FIELD_NUMBER,  # an export request has the same layout
+    ResourceSpans.SCOPE_SPANS_FIELD_NUMBER,
+    ScopeSpans.SPANS_FIELD_NUMBER,
+)
+_VARINT, _FIXED64, _LENGTH_DELIMITED, _FIXED32 = 0, 1, 2, 5
+_FIXED_SIZES = {_FIXED64: 8, _FIXED32: 4}
+_MAX_VARINT_BYTES = 10
+_DISCARD_CHUNK_BYTES = 64 << 10
+_MAX_GZIP_CHUNKS = 1000
+"""The largest body has about 130. Each gzip member adds one, even if it is empty."""
+
+
+class RequestHead(NamedTuple):
+    length: int
+    is_gzip: bool
+
+    async def discard_body(self, reader: asyncio.StreamReader) -> None:
+        for start in range(0, self.length, _DISCARD_CHUNK_BYTES):
+            await reader.readexactly(min(_DISCARD_CHUNK_BYTES, self.length - start))
+
+
+async def read_head(reader: asyncio.StreamReader) -> RequestHead:
+    """Read the request line and headers. Raises ValueError unless an exporter sent them."""
+    try:
+        head = await reader.readuntil(b"\r\n\r\n")
+    except asyncio.LimitOverrunError as error:
+        raise LimitError("the headers are too long") from error
+    if not head.startswith(b"POST /v1/traces "):
+        raise ValueError("not an export of spans")
+    headers = parse_headers(head)
+    if reason := refusal(headers.get("host"), headers.get("origin")):
+        raise ValueError(reason)
+    media_type = headers.get("content-type", "").partition(";")[0]
+    if media_type.strip().lower() != "application/x-protobuf":
+        raise ValueError("the body is not protobuf")
+    length = to_counter(headers.get("content-length"), maximum=MAX_BODY_BYTES)
+    return RequestHead(length, headers.get("content-encoding", "").lower() == "gzip")
+
+
+def parse_spans(body: bytes, is_gzip: bool) -> Iterator[Span]:
+    """Yield the spans of a request. Raises ValueError, or protobuf's DecodeError."""
+    if is_gzip:
+        chunks = gunzip(io.BytesIO(body).read, max_bytes=MAX_BODY_BYTES)
+        body = b"".join(chunk.data for chunk in islice(chunks, _MAX_GZIP_CHUNKS))
+        if next(chunks, None) is not None:
+            raise LimitError("the body has too many gzip members")
+    for encoded in _Walker().find(memoryview(body), _PATH_TO_SPANS):
+        if len(encoded) <= MAX_SPAN_BYTES:
+            yield Span.FromString(bytes(encoded))
+
+
+class _Walker:
+    """Finds nested messages in protobuf's wire format, and visits at most `MAX_FIELDS` fields."""
+
+    def __init__(self) -> None:
+        self._visited = 0
+
+    def find(self, message: memoryview, path: tuple[int, ...]) -> Iterator[memoryview]:
+        """Yield the messages that are reached by following the field numbers in ``path``."""
+        if not path:
+            yield message
+            return
+        for number, payload in self._nested_fields(message):
+            if number == path[0]:
+                yield from self.find(payload, path[1:])
+
+    def _nested_fields(self, message: memoryview) -> Iterator[tuple[int, memoryview]]:
+        position = 0
+        while position < len(message):
+            self._visited += 1
+            if self._visited > MAX_FIELDS:
+                raise LimitError("the request has too many fields")
+            tag, position = _read_varint(message, position)
+            wire_type = tag & 7
+            if wire_type == _VARINT:
+                _, position = _read_varint(message, position)
+            elif wire_type in _FIXED_SIZES:
+                position += _FIXED_SIZES[wire_type]
+            elif wire_type == _LENGTH_DELIMITED:
+                length, start = _read_varint(message, position)
+                position = start + length
+                yield tag >> 3, message[start:position]
+            else:
+                raise ValueError("unknown wire type")
+        if position > len(message):
+            raise ValueError("the last field is truncated")
+
+
+def _read_varint(message: memoryview, start: int) -> tuple[int, int]:
+    """Return a varint's value and the position after it."""
+    value = 0
+    for index, byte in enumerate(message[start : start + _MAX_VARINT_BYTES]):
+        value |= (byte & 0x7F) << 7 * index
+        if byte < 0x80:
+            return value, start + index + 1
+    raise ValueError("a varint does not end")
