@@ -29,10 +29,7 @@ def with_input_limits(run: Command) -> Command:
             with budget.trusted() if arguments.no_limits else budget.enforced():
                 return run(arguments)
         except budget.BudgetExceeded as error:
-            raise UsageError(
-                f"the input needs more than {error}, too much for its size. "
-                "If you trust it, add --no-limits."
-            ) from None
+            raise UsageError(f"the input needs more than {error}, {budget.ADVICE}") from None
         except MemoryError:
             raise UsageError("there is not enough memory for this input.") from None
         except UsageError:

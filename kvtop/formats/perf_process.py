@@ -120,7 +120,7 @@ class PerfData:
 
 def _limit_child(parent: int, max_memory: int) -> None:
     die_with_parent(parent)
-    budget.remove_backstop()
+    budget.restore_rlimit()
     if budget.is_trusted():
         return
     soft, _ = resource.getrlimit(resource.RLIMIT_DATA)

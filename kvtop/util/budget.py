@@ -6,9 +6,9 @@ file. So the whole process gets a budget, which grows with the bytes that it has
 Readers report those with `credit_read` and `credit_parsed`; without an active budget both do
 nothing.
 
-A CPU timer checks the budget and raises `BudgetExceeded` in the main thread. Python code and the
-``re`` module can be interrupted that way. One call into C, such as ``json.loads``, cannot, so
-RLIMIT_DATA makes its allocations fail instead.
+A CPU timer checks the budget and raises `BudgetExceeded` in the main thread. That cannot interrupt
+one long call into C, such as ``json.loads`` or some regular expressions. For those there are two
+backstops: RLIMIT_DATA makes allocations fail, and a `KillSwitch` ends the process.
 """
 
 from __future__ import annotations
@@ -24,23 +24,27 @@ from pathlib import Path
 from typing import NamedTuple
 
 from kvtop.util.bounded import MAX_COMPRESSION_RATIO
+from kvtop.util.kill_switch import KillSwitch
 
 MB = 1 << 20
 BASE_CPU_SECONDS = 3.5
 BASE_MEMORY_BYTES = 350 * MB
-"""With the interpreter's start and the backstop, a small file stays below 5 s and 500 MB."""
+"""With the interpreter's start and the backstops, a small file stays below 5 s and 500 MB."""
 READING_CPU_SECONDS_PER_MB = 5.0
 PROCESSING_CPU_SECONDS_PER_MB = 15.0
 MEMORY_BYTES_PER_BYTE = 250
 """The densest real profiles need 6 s and 75 MB per MB in total, less than a third of these."""
 COMPRESSED_BYTE_WEIGHT = 4
 """A compressed byte earns as much as this many plain ones. Output earns nothing: it is free."""
-_BACKSTOP_FACTOR = 1.2
+_RLIMIT_FACTOR = 1.2
 """RLIMIT_DATA is this far above the budget, which leaves memory to report the error."""
 _CHECK_CPU_SECONDS = 0.02
 _UNWIND_CPU_SECONDS = 1.0
 """Time for ``finally`` blocks. After it the exception is raised again, in case it was swallowed."""
+_KILL_DELAY_CPU_SECONDS = 0.6
+"""How long a call into C may go on after the budget has run out."""
 _HEARTBEAT_SECONDS = 0.25
+ADVICE = "too much for its size. If you trust it, add --no-limits."
 
 
 class BudgetExceeded(SystemExit):
@@ -68,10 +72,11 @@ class _Budget:
         self.bytes_read = 0
         self.bytes_parsed = 0
         self.cpu_at_start = time.process_time()
-        self.has_backstop = True
+        self.has_rlimit = True
         self._memory_at_start = _Memory.now()
         self._original_rlimit = resource.getrlimit(resource.RLIMIT_DATA)
         self._next_check = 0.0
+        self.kill_switch = KillSwitch(f"the input needs a lot of CPU time, {ADVICE}", exit_code=2)
 
     @property
     def cpu_seconds(self) -> float:
@@ -86,20 +91,25 @@ class _Budget:
     def memory_error(self) -> BudgetExceeded:
         return BudgetExceeded(f"{self.memory_bytes // MB:,} MB of memory")
 
-    def update_backstop(self) -> None:
-        if not self.has_backstop:
+    def update_kill_switch(self) -> None:
+        seconds_left = self.cpu_at_start + self.cpu_seconds - time.process_time()
+        self.kill_switch.set(max(seconds_left, 0) + _KILL_DELAY_CPU_SECONDS)
+
+    def update_rlimit(self) -> None:
+        if not self.has_rlimit:
             return
         soft, hard = self._original_rlimit
-        limit = self._memory_at_start.data + int(_BACKSTOP_FACTOR * self.memory_bytes)
+        limit = self._memory_at_start.data + int(_RLIMIT_FACTOR * self.memory_bytes)
         if soft != resource.RLIM_INFINITY:
             limit = min(limit, soft)
         resource.setrlimit(resource.RLIMIT_DATA, (limit, hard))
 
-    def remove_backstop(self) -> None:
+    def restore_rlimit(self) -> None:
         resource.setrlimit(resource.RLIMIT_DATA, self._original_rlimit)
-        self.has_backstop = False
+        self.has_rlimit = False
 
     def check(self, signal_number: int, frame: object) -> None:
+        self.update_kill_switch()
         now = time.process_time()
         if now < self._next_check:
             return
@@ -125,19 +135,21 @@ def enforced() -> Iterator[None]:
     previous_handler = signal.signal(signal.SIGPROF, budget.check)
     try:
         try:
-            budget.update_backstop()
+            budget.update_rlimit()
+            budget.update_kill_switch()
             signal.setitimer(signal.ITIMER_PROF, _CHECK_CPU_SECONDS, _CHECK_CPU_SECONDS)
             yield
         finally:
             # The timer may still raise here. It cannot in the outer block: it is then either
             # stopped, or has just raised.
             signal.setitimer(signal.ITIMER_PROF, 0)
-            budget.remove_backstop()
+            budget.restore_rlimit()
     except MemoryError:
         raise budget.memory_error() from None
     finally:
         signal.setitimer(signal.ITIMER_PROF, 0)
-        budget.remove_backstop()
+        budget.restore_rlimit()
+        budget.kill_switch.close()
         signal.signal(signal.SIGPROF, previous_handler)
         _active = None
 
@@ -165,19 +177,21 @@ def credit_read(size: int, compressed: bool = False) -> None:
     """Grow the budget for ``size`` bytes that were read from an input file."""
     if _active is not None:
         _active.bytes_read += size * COMPRESSED_BYTE_WEIGHT if compressed else size
-        _active.update_backstop()
+        _active.update_rlimit()
+        _active.update_kill_switch()
 
 
 def credit_parsed() -> None:
     """Grow the budget for analysis and output, once everything read so far has been parsed."""
     if _active is not None:
         _active.bytes_parsed = _active.bytes_read
+        _active.update_kill_switch()
 
 
-def remove_backstop() -> None:
+def restore_rlimit() -> None:
     """Restore RLIMIT_DATA. A child process calls this before ``exec``, or it would inherit ours."""
     if _active is not None:
-        _active.remove_backstop()
+        _active.restore_rlimit()
 
 
 async def renew_while_responsive() -> None:
@@ -186,7 +200,7 @@ async def renew_while_responsive() -> None:
     An interactive screen may run for hours. It also starts threads, whose stacks count against
     RLIMIT_DATA, so from here on only the timer checks memory.
     """
-    remove_backstop()
+    restore_rlimit()
     while _active is not None:
         _active.cpu_at_start = time.process_time()
         await asyncio.sleep(_HEARTBEAT_SECONDS)

@@ -143,6 +143,14 @@ CAUGHT_BY_BUDGET: Files = {
     "empty-samples.pb.gz": lambda: gzip.compress(_pprof() + b"\x12\0" * (7 * MB)),
     "clones.folded": lambda: b"a;a" + b".cold" * 60_000 + b"x 1\n",
     "javascript.folded": lambda: b"a;JS:" + b" /" * 150_000 + b" 1\n",
+    "long-brackets.perf.txt.gz": lambda: gzip.compress(
+        b"app 7/7 1.0: 1 cycles: \n\t1 f (/a)\n\t1 f" + b" [clone " * 120_000 + b"\n\n"
+    ),
+    "long-title.svg.gz": lambda: gzip.compress(
+        SVG_HEAD
+        + b'<title>all (1 samples, 100%)</title><rect x="0" y="0" width="9"/></svg><text '
+        + b'id="title"' * MB
+    ),
     "brackets.perf.txt": lambda: b"app 7/7 1.0: 1 cycles: \n\t1 f" + b" [clone " * 40_000 + b"\n\n",
 }
 """Files that pass those checks. Each uses up the whole CPU or memory budget."""

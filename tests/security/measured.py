@@ -18,13 +18,15 @@ _MAIN = """
 import sys
 from kvtop.__main__ import main
 {setup}
-try:
-    sys.exit(main())
-finally:
-    # Unlike ru_maxrss, VmHWM does not include the parent's memory from before exec.
-    peak = next(line for line in open("/proc/self/status") if line.startswith("VmHWM"))
-    open({peak_file!r}, "w").write(peak.split()[1])
+sys.exit(main())
 """
+_LAUNCHER = """
+import resource, subprocess, sys
+code = subprocess.call(sys.argv[2:])
+open(sys.argv[1], "w").write(str(resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss))
+sys.exit(code if code >= 0 else f"killed by signal {-code}")
+"""
+"""A child's ru_maxrss starts at its parent's size, so pytest must not be the parent."""
 
 
 class Result(NamedTuple):
@@ -40,19 +42,17 @@ def _limit_child() -> None:
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
 
 
-def run_kvtop(*arguments: str | Path, stdin: bytes | int = b"", setup: str = "") -> Result:
+def run_kvtop(*arguments: str | Path, stdin: bytes = b"", setup: str = "") -> Result:
     """Run kvtop. ``setup`` is Python code that runs first, for example to lower a limit."""
     with tempfile.TemporaryDirectory() as directory:
         peak_file = Path(directory, "peak")
-        code = _MAIN.format(setup=setup, peak_file=str(peak_file))
+        kvtop = [sys.executable, "-P", "-c", _MAIN.format(setup=setup), *arguments]
         done = subprocess.run(
-            [sys.executable, "-P", "-c", code, *arguments],
-            input=stdin if isinstance(stdin, bytes) else None,
-            stdin=None if isinstance(stdin, bytes) else stdin,
+            [sys.executable, "-I", "-c", _LAUNCHER, peak_file, *kvtop],
+            input=stdin,
             capture_output=True,
             env={**os.environ, "XDG_STATE_HOME": directory},
             preexec_fn=_limit_child,
         )
-        assert done.returncode >= 0, f"kvtop was killed by signal {-done.returncode}"
         peak_bytes = int(peak_file.read_text()) * 1024
     return Result(done.returncode, done.stdout.decode(), done.stderr.decode(), peak_bytes)
