@@ -25,9 +25,9 @@ def with_input_limits(run: Command) -> Command:
 
     @wraps(run)
     def limited(arguments: argparse.Namespace) -> int:
+        call = budget.run_trusted if arguments.no_limits else budget.run_limited
         try:
-            with budget.trusted() if arguments.no_limits else budget.enforced():
-                return run(arguments)
+            return call(lambda: run(arguments))
         except budget.BudgetExceeded as error:
             raise UsageError(f"the input needs more than {error}, {budget.ADVICE}") from None
         except MemoryError:

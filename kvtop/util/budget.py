@@ -17,15 +17,15 @@ import asyncio
 import resource
 import signal
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from math import inf
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 from kvtop.util.bounded import MAX_COMPRESSION_RATIO
 from kvtop.util.kill_switch import KillSwitch
 
+T = TypeVar("T")
 MB = 1 << 20
 BASE_CPU_SECONDS = 3.5
 BASE_MEMORY_BYTES = 350 * MB
@@ -127,9 +127,11 @@ _active: _Budget | None = None
 _is_trusted = False
 
 
-@contextmanager
-def enforced() -> Iterator[None]:
-    """Enforce a budget on the ``with`` block, in the main thread. Raises BudgetExceeded."""
+def run_limited(function: Callable[[], T]) -> T:
+    """Call a function within a budget, in the main thread. Raises BudgetExceeded.
+
+    This is not a context manager: the timer could raise on entry to ``__exit__`` and skip cleanup.
+    """
     global _active
     budget = _active = _Budget()
     previous_handler = signal.signal(signal.SIGPROF, budget.check)
@@ -138,7 +140,7 @@ def enforced() -> Iterator[None]:
             budget.update_rlimit()
             budget.update_kill_switch()
             signal.setitimer(signal.ITIMER_PROF, _CHECK_CPU_SECONDS, _CHECK_CPU_SECONDS)
-            yield
+            return function()
         finally:
             # The timer may still raise here. It cannot in the outer block: it is then either
             # stopped, or has just raised.
@@ -154,13 +156,12 @@ def enforced() -> Iterator[None]:
         _active = None
 
 
-@contextmanager
-def trusted() -> Iterator[None]:
-    """Run the ``with`` block without a budget and without a limit on the compression ratio."""
+def run_trusted(function: Callable[[], T]) -> T:
+    """Call a function without a budget and without a limit on the compression ratio."""
     global _is_trusted
     _is_trusted = True
     try:
-        yield
+        return function()
     finally:
         _is_trusted = False
 

@@ -22,43 +22,47 @@ def burn_cpu(seconds: float) -> None:
 def test_except_exception_does_not_swallow_the_overrun(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(budget, "BASE_CPU_SECONDS", 0.05)
 
-    with pytest.raises(budget.BudgetExceeded), budget.enforced(), suppress(Exception):
-        burn_cpu(10)
+    def careless() -> None:
+        with suppress(Exception):
+            burn_cpu(10)
+
+    with pytest.raises(budget.BudgetExceeded):
+        budget.run_limited(careless)
 
 
 def test_one_huge_allocation_is_an_overrun() -> None:
-    with pytest.raises(budget.BudgetExceeded, match="memory"), budget.enforced():
-        bytes(2 * budget.BASE_MEMORY_BYTES)
+    with pytest.raises(budget.BudgetExceeded, match="memory"):
+        budget.run_limited(lambda: bytes(2 * budget.BASE_MEMORY_BYTES))
 
 
 def test_reading_input_earns_memory() -> None:
     size = 2 * budget.BASE_MEMORY_BYTES
 
-    with budget.enforced():
+    def read_and_allocate() -> int:
         budget.credit_read(size // budget.MEMORY_BYTES_PER_BYTE)
+        return len(bytes(size))
 
-        assert len(bytes(size)) == size
+    assert budget.run_limited(read_and_allocate) == size
 
 
 def test_limits_and_timer_are_restored() -> None:
     before = resource.getrlimit(resource.RLIMIT_DATA), signal.getsignal(signal.SIGPROF)
 
-    with budget.enforced():
-        budget.credit_read(1)
+    budget.run_limited(lambda: budget.credit_read(1))
 
     assert (resource.getrlimit(resource.RLIMIT_DATA), signal.getsignal(signal.SIGPROF)) == before
     assert signal.getitimer(signal.ITIMER_PROF) == (0, 0)
 
 
-async def test_a_responsive_event_loop_may_outlast_the_budget(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_a_responsive_event_loop_may_outlast_the_budget(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(budget, "BASE_CPU_SECONDS", 0.8)
 
-    with budget.enforced():
+    async def work_in_short_steps() -> str:
         renewal = asyncio.create_task(budget.renew_while_responsive())
         for _ in range(24):
             burn_cpu(0.05)
             await asyncio.sleep(0)
+        renewal.cancel()
+        return "finished"
 
-    await renewal
+    assert budget.run_limited(lambda: asyncio.run(work_in_short_steps())) == "finished"
