@@ -78,7 +78,7 @@ CONNECT_WITHIN = 10
 SSH_OPTIONS = (
     *("-T", "-o", "BatchMode=yes", "-o", f"ConnectTimeout={CONNECT_WITHIN}"),
     *("-o", "ServerAliveInterval=5", "-o", "ServerAliveCountMax=3"),
-    *("-o", "ClearAllForwardings=yes"),
+    *("-o", "ClearAllForwardings=yes", "-o", "ForwardAgent=no", "-o", "ForwardX11=no"),
 )
 """No terminal, no questions under the screen, and a dead connection is noticed within 15 s."""
 

@@ -12,6 +12,7 @@ from kvtop.profile.stacks import StackTable
 from kvtop.recording.samples import KINDS, SampleDecoder
 from kvtop.remote.agent import MAX_BYTES_ON_THEIR_WAY, AgentSession, pack_options
 from kvtop.remote.messages import ANEW, Outbox
+from kvtop.session.collectors import LocalCollectors
 from kvtop.store import RunInfo, Store
 
 INFO = RunInfo("", "", "", "", "off", 0.0, 0.0, False)
@@ -23,6 +24,7 @@ def agent() -> tuple[AgentSession, Outbox]:
     session = AgentSession(Config(attach=(1,)))
     session.outbox = outbox
     session.store = Store(INFO, SampleRing(session._ring.table))
+    session.collectors = LocalCollectors(session.config, session.store, session.emit)
     return session, outbox
 
 
