@@ -26,14 +26,14 @@ import psutil
 
 from kvtop.cli.main import build_parser
 from kvtop.collectors.off_cpu.collector import count_switches
-from kvtop.collectors.tools.run_queue import SchedLatency
-from kvtop.collectors.tools.syscalls import Syscalls
+from kvtop.collectors.trace.run_queue import SchedLatency
+from kvtop.collectors.trace.syscalls import Syscalls
 from kvtop.config.settings import load
 from kvtop.events import Event, SampleBatch, WaitStats
+from kvtop.events.trace import BlockRow, Tool, ToolReading
 from kvtop.linux.scheduling import usual_priority, yielding_cpu
 from kvtop.session import make_session
 from kvtop.session.local import LocalSession
-from kvtop.tool_events import BlockRow, Tool, ToolReading
 from kvtop.workload.supervisor.protocol import Start
 from kvtop.workload.supervisor.temporary_cluster import TemporaryCluster
 

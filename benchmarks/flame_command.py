@@ -20,7 +20,7 @@ from pathlib import Path
 
 from benchmarks.micro.profile import make_fold
 from kvtop.formats.folded import write_folded
-from kvtop.formats.svg import SvgMeta, write_svg
+from kvtop.formats.svg.write import SvgMeta, write_svg
 from kvtop.profile.stacks import StackTable
 
 SAMPLES = 100_000

@@ -21,14 +21,14 @@ from typing import Any
 
 import psutil
 
+from kvtop.analysis.app_frames import own_stacks
 from kvtop.analysis.findings.judge import Judge
-from kvtop.analysis.program import own_stacks
 from kvtop.events import Event, SampleBatch, SpiedBatch
 from kvtop.profile.ring import Filter, SampleRing
 from kvtop.profile.scope import Scope
 from kvtop.profile.stacks import StackTable
 from kvtop.recording.reader import Recording
-from kvtop.store import Store
+from kvtop.state.run_state import Store
 
 WINDOW = 30.0
 

@@ -43,7 +43,7 @@ from kvtop.recording.meta import RecordingMeta
 from kvtop.recording.player import Player
 from kvtop.recording.reader import Recording
 from kvtop.recording.writer import RecordingWriter
-from kvtop.store import RunInfo
+from kvtop.state.run_state import RunInfo
 
 SECONDS, RATE, STACKS = 600, 5 * 99, 20_000
 START = 10_000.0

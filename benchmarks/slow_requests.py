@@ -26,7 +26,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from benchmarks.tables import show
-from kvtop.analysis.slow_requests import Explanation, explain
+from kvtop.analysis.requests.tail_latency import Explanation, explain
 from kvtop.cli.main import build_parser
 from kvtop.config.settings import load
 from kvtop.events import Event, HoldKind, RequestTrace, StressStats

@@ -17,11 +17,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from kvtop.collectors.off_cpu.collector import OffCpu, switch_rates
-from kvtop.collectors.perf.unreachable_files import SubstituteFiles
+from kvtop.collectors.perf.substitute_files import SubstituteFiles
 from kvtop.events import Event, WaitBatch
 from kvtop.profile.stacks import StackTable
 from kvtop.session.collectors import SECONDS_BETWEEN_WAITS, SECONDS_OF_WAITS
-from kvtop.tasks import cancel
+from kvtop.util.async_tasks import cancel
 
 PORT = "16399"
 

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvtop.formatting import MISSING, count, digits3, duration, percent, size, span
+from kvtop.util.formatting import MISSING, count, digits3, duration, percent, size, span
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from kvtop.immutable import immutable
+from kvtop.util.immutable import immutable
 
 
 @immutable

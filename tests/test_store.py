@@ -30,7 +30,7 @@ from kvtop.events import (
 )
 from kvtop.profile.ring import EVERYTHING, GroupKey, SampleRing
 from kvtop.profile.stacks import StackTable
-from kvtop.store import RunInfo, Store
+from kvtop.state.run_state import RunInfo, Store
 
 INFO = RunInfo("t", "host", "6.1", "6.1", "on", 100.0, 1_000_000.0, has_cluster=True)
 

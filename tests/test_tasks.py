@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvtop.tasks import CpuThrottle, first_completed, in_step
+from kvtop.util.async_tasks import CpuThrottle, first_completed, in_step
 
 
 async def test_the_others_have_ended_when_the_first_result_is_there() -> None:
@@ -65,8 +65,8 @@ async def test_throttle_rests_about_as_long_as_the_work_took(
     async def advance(seconds: float) -> None:
         clock.now += seconds
 
-    monkeypatch.setattr("kvtop.tasks.time", SimpleNamespace(monotonic=lambda: clock.now))
-    monkeypatch.setattr("kvtop.tasks.asyncio", SimpleNamespace(sleep=advance))
+    monkeypatch.setattr("kvtop.util.async_tasks.time", SimpleNamespace(monotonic=lambda: clock.now))
+    monkeypatch.setattr("kvtop.util.async_tasks.asyncio", SimpleNamespace(sleep=advance))
     throttle = CpuThrottle()
 
     with throttle:

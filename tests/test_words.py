@@ -5,9 +5,9 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvtop import formatting
 from kvtop.report.blocks import Chart, Line, Mark
 from kvtop.report.plots import chart_svg, linear_ticks, log_ticks, time_ticks
+from kvtop.util import formatting
 
 
 def plain(text: str) -> str:

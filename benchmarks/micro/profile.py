@@ -11,7 +11,7 @@ from kvtop.bench.benchmark import Benchmark, Timer
 from kvtop.collectors.perf.script import ScriptParser
 from kvtop.events import Role, StackSample
 from kvtop.formats.folded import read_weighted, write_folded
-from kvtop.formats.svg import SvgMeta, read_svg, write_svg
+from kvtop.formats.svg.write import SvgMeta, read_svg, write_svg
 from kvtop.profile.hotspots import hotspots
 from kvtop.profile.layout import layout
 from kvtop.profile.ring import Filter, GroupKey, SampleRing

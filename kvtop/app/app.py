@@ -7,29 +7,31 @@ from functools import cached_property, partial
 from importlib import import_module
 from typing import TYPE_CHECKING, ClassVar, TypeVar
 
+from textual.screen import Screen
+
 from kvtop.app.base import ScreenApp
+from kvtop.app.screens.base import SCREENS, ProfileScreen
+from kvtop.app.screens.dashboard import OverviewScreen
 from kvtop.events import FunctionPlace, Health
+from kvtop.events.trace import Tool
 from kvtop.profile.frames import Frame
 from kvtop.profile.scope import Scope, TimeRange, shown_event
 from kvtop.session.base import Session
-from kvtop.store import Store
-from kvtop.tool_events import Tool
-from kvtop.widgets.base import LineWidget
+from kvtop.state.run_state import Store
 from kvtop.widgets.dialogs import YES_OR_NO, AskScreen, TextScreen
 from kvtop.widgets.keys import KEYS, MORE, Key
-from kvtop.widgets.overview.screen import OverviewScreen
-from kvtop.widgets.screen import SCREENS, ProfileScreen
+from kvtop.widgets.toolkit.pane import LineWidget
 
 if TYPE_CHECKING:
     # Loaded at run time only when needed, because they take long to load.
     from kvtop.analysis.findings.finding import Finding
-    from kvtop.collectors.perf.native_lines import NativeLines
+    from kvtop.collectors.perf.annotate.resolver import NativeLines
     from kvtop.widgets.flamegraph.comparisons import Baseline
 
 _FIRST_DATA_INTERVAL, _FIRST_DATA_TIMEOUT = 0.02, 10.0  # seconds
 _SCREEN_BY_PROOF = {"wall_clock": "all_time", "off_cpu": "waits", "slow_requests": "requests",
            "time_map": "time"}  # fmt: skip
-Opened = TypeVar("Opened", bound=ProfileScreen)
+Opened = TypeVar("Opened", bound=Screen[None])
 
 
 class KvtopApp(ScreenApp):
@@ -99,13 +101,14 @@ class KvtopApp(ScreenApp):
             self.pop_screen()
         return screens[-1] if screens else None
 
-    def open_screen(self, screen: ProfileScreen) -> None:
+    def open_screen(self, screen: Screen[None]) -> None:
+        assert isinstance(screen, ProfileScreen)
         if self.opened(type(screen)) is None:
             screen.set_banner(self.banner)
             self.push_screen(screen, lambda _: self.top.refresh_data())
 
     def show_function(self, frame: Frame) -> None:
-        from kvtop.widgets.function.screen import FunctionScreen
+        from kvtop.app.screens.function import FunctionScreen
 
         self.push_screen(FunctionScreen(self, frame), lambda _: self.top.refresh_data())
 
@@ -129,7 +132,7 @@ class KvtopApp(ScreenApp):
     # The keys of all screens
 
     def action_open(self, name: str) -> None:
-        import_module(f"kvtop.widgets.{SCREENS[name]}").show(self, name)
+        import_module(f"kvtop.app.screens.{SCREENS[name]}").show(self, name)
 
     def action_pause(self) -> None:
         """Hold what is shown: the time range stands still, and nothing is drawn anew."""
@@ -169,7 +172,7 @@ class KvtopApp(ScreenApp):
         self.set_scope(self.scope.longer() if step > 0 else self.scope.shorter())
 
     def action_tool(self, name: str) -> None:
-        from kvtop.widgets.tools import ToolScreen
+        from kvtop.app.screens.trace import ToolScreen
 
         self.open_screen(ToolScreen(self, Tool(name)))
 
@@ -199,7 +202,7 @@ class KvtopApp(ScreenApp):
         self.tick()
 
     def follow_waits(self, on: bool) -> None:
-        from kvtop.widgets.flamegraph.screen import FlamegraphScreen
+        from kvtop.app.screens.flamegraph import FlamegraphScreen
 
         graphs = [graph for graph in self.screen_stack if isinstance(graph, FlamegraphScreen)]
         on = on or self.waits_kept or any(graph.clock != "CPU" for graph in graphs)
@@ -216,7 +219,7 @@ class KvtopApp(ScreenApp):
 
     @cached_property
     def native_lines(self) -> NativeLines:
-        from kvtop.collectors.perf.native_lines import NativeLines
+        from kvtop.collectors.perf.annotate.resolver import NativeLines
 
         collectors = self.session.collectors
         return NativeLines(collectors.code_place, collectors.busiest_places, self._on_place_found)

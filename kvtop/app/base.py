@@ -17,11 +17,11 @@ from textual.command import CommandPalette, DiscoveryHit, Hit, Hits, Provider
 from textual.driver import Driver
 from textual.drivers.linux_driver import LinuxDriver
 
+from kvtop.app.screens.base import Command, ProfileScreen
 from kvtop.config.options import THEMES
-from kvtop.patterns import SlowPatternError, UserPattern
-from kvtop.profile.text import safe_text
-from kvtop.widgets.base import Keyed
-from kvtop.widgets.screen import Command, ProfileScreen
+from kvtop.util.sanitize import safe_text
+from kvtop.util.user_regex import SlowPatternError, UserPattern
+from kvtop.widgets.toolkit.pane import Keyed
 
 Result = TypeVar("Result")
 _ESCAPE_SECONDS, _TYPING_SECONDS = 0.1, 1.0

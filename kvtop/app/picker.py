@@ -19,12 +19,12 @@ from kvtop.events import ListedProcess
 from kvtop.linux.procfs import schedstat
 from kvtop.profile.ring import SampleRing
 from kvtop.profile.stacks import StackTable
-from kvtop.store import RunInfo, Store
+from kvtop.state.run_state import RunInfo, Store
 from kvtop.util import redact
-from kvtop.widgets.base import Keyed
 from kvtop.widgets.key_bar import KeyBar, hint_of
 from kvtop.widgets.keys import Key
 from kvtop.widgets.process_picker import ProcessPicker, SearchLine
+from kvtop.widgets.toolkit.pane import Keyed
 
 
 class PickerApp(Keyed, BaseApp[tuple[int, ...]]):

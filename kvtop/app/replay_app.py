@@ -6,9 +6,9 @@ import time
 from typing import ClassVar
 
 from kvtop.app.app import KvtopApp
+from kvtop.events.trace import Tool
 from kvtop.session.base import Session
 from kvtop.session.replay import ReplaySession
-from kvtop.tool_events import Tool
 from kvtop.widgets.keys import Key
 
 FRAME_SECONDS = 0.1

@@ -33,7 +33,7 @@ def save_shown(app: KvtopApp) -> None:
 
 
 async def _save_shown(app: KvtopApp) -> None:
-    from kvtop.widgets.flamegraph.screen import FlamegraphScreen
+    from kvtop.app.screens.flamegraph import FlamegraphScreen
 
     screen = app.top
     if not isinstance(screen, FlamegraphScreen):
@@ -91,7 +91,7 @@ def _request_with_samples(app: KvtopApp) -> SaveRequest | None:
 
 def save_request(app: KvtopApp) -> SaveRequest:
     """What is to be saved: the flamegraph if it is open, else all samples of the shown time."""
-    from kvtop.widgets.flamegraph.screen import FlamegraphScreen
+    from kvtop.app.screens.flamegraph import FlamegraphScreen
 
     store, scope, screen = app.store, app.scope, app.top
     start, end = scope.bounds(store.newest)

@@ -13,17 +13,17 @@ from pathlib import Path
 from kvtop import __version__
 from kvtop.formats.differences import is_difference
 from kvtop.formats.folded import write_folded
-from kvtop.formats.svg import SvgMeta, SvgView, write_svg
-from kvtop.formats.svg_diff import DiffMeta, write_svg_diff, write_svg_net
-from kvtop.formatting import clock
-from kvtop.immutable import immutable
+from kvtop.formats.svg.diff import DiffMeta, write_svg_diff, write_svg_net
+from kvtop.formats.svg.write import SvgMeta, SvgView, write_svg
 from kvtop.linux.output_files import OutputDirectory, new_directory, unused_path, write_new_file
 from kvtop.profile.scope import shown_event
 from kvtop.profile.stacks import StackTable
 from kvtop.profile.tree import TreeOptions, ViewOptions
 from kvtop.session.base import Session
-from kvtop.store import Store
+from kvtop.state.run_state import Store
 from kvtop.util import redact
+from kvtop.util.formatting import clock
+from kvtop.util.immutable import immutable
 from kvtop.widgets.flamegraph.comparisons import Difference
 
 _MAX_DELAY_OF_SAMPLES = 2.0

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from kvtop.collectors.task_stacks import TaskListError
-from kvtop.profile.text import safe_text
+from kvtop.collectors.runtimes.async_tasks import TaskListError
+from kvtop.util.sanitize import safe_text
 from kvtop.widgets.dialogs import TextScreen
 
 if TYPE_CHECKING:

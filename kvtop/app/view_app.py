@@ -8,18 +8,18 @@ from typing import ClassVar
 
 from textual import work
 
-from kvtop.analysis.program import own_stacks
+from kvtop.analysis.app_frames import own_stacks
 from kvtop.app.base import ScreenApp
+from kvtop.app.screens.flamegraph import GraphScreen
 from kvtop.formats.model import Profile, Split
-from kvtop.formatting import amount
 from kvtop.profile.frames import Frame
 from kvtop.profile.ring import SampleRing
 from kvtop.profile.scope import Scope
 from kvtop.profile.stacks import add_up
 from kvtop.profile.tree import Groups
-from kvtop.store import RunInfo, Store
+from kvtop.state.run_state import RunInfo, Store
+from kvtop.util.formatting import amount
 from kvtop.widgets.dialogs import TextScreen
-from kvtop.widgets.flamegraph.screen import GraphScreen
 from kvtop.widgets.keys import KEYS, Key
 from kvtop.widgets.samples import function_in, place
 

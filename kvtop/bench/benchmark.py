@@ -10,7 +10,7 @@ import math
 from collections.abc import Callable
 from functools import partial
 
-from kvtop.immutable import immutable
+from kvtop.util.immutable import immutable
 from kvtop.workload.clerk.load import Mix
 from kvtop.workload.clerk.stress_worker import StressFailed, run_load
 from kvtop.workload.supervisor.protocol import Start

@@ -21,8 +21,8 @@ from kvtop.config.settings import UsageError
 from kvtop.config.values import integer, number
 from kvtop.formats.detect import READS
 from kvtop.formats.read import STDIN
-from kvtop.formats.svg import SvgMeta
-from kvtop.formats.svg_diff import DiffMeta, write_svg_diff
+from kvtop.formats.svg.diff import DiffMeta, write_svg_diff
+from kvtop.formats.svg.write import SvgMeta
 
 ROWS = 15
 _DESCRIPTION = f"""\

@@ -13,14 +13,14 @@ import textwrap
 from collections.abc import Iterator, Sequence
 from itertools import groupby
 
-from kvtop.collectors.checks.environment import all_checks
-from kvtop.collectors.checks.perf import Check, CheckState
 from kvtop.config.settings import Config, add_options, read_options
 from kvtop.config.values import Address, names_of
-from kvtop.profile.text import safe_text
+from kvtop.doctor.environment import all_checks
+from kvtop.doctor.perf import Check, CheckState
 from kvtop.recording.codec import Decoder
 from kvtop.remote.connection import AgentCallFailed, AgentConnection, ConnectionFailed
 from kvtop.session.base import StartError
+from kvtop.util.sanitize import safe_text
 
 _DESCRIPTION = """\
 Look at everything that kvtop needs: perf, permissions, limits, events, stacks, Python frames,

@@ -17,12 +17,12 @@ from kvtop.formats.detect import READS, Format
 from kvtop.formats.model import Content, Profile, ReadOptions, Sink, Split
 from kvtop.formats.read import STDIN, open_profile
 from kvtop.formats.run import samples_of
-from kvtop.formats.svg import SvgView
+from kvtop.formats.svg.write import SvgView
 from kvtop.formats.units import UNIT_OF_COUNTS, parse_unit, split_unit
 from kvtop.formats.write import KNOWN, Output, output_of, render
-from kvtop.patterns import Pattern, UserPattern
 from kvtop.profile.ring import SampleRing
 from kvtop.recording.reader import Recording
+from kvtop.util.user_regex import Pattern, UserPattern
 
 _DESCRIPTION = f"""\
 Convert a profile without opening a screen.

@@ -6,7 +6,7 @@ import argparse
 from collections.abc import Callable
 from functools import wraps
 
-from kvtop.config.defects import report_defect
+from kvtop.config.crash_log import report_defect
 from kvtop.config.settings import UsageError
 from kvtop.formats.detect import DAMAGE_ERRORS
 from kvtop.util import budget

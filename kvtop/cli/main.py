@@ -20,9 +20,9 @@ from kvtop import __version__
 from kvtop.cli import streams
 from kvtop.cli.streams import OutputError
 from kvtop.config.settings import UsageError, add_options, load
-from kvtop.patterns import SlowPatternError
-from kvtop.profile.text import safe_text
 from kvtop.util import redact
+from kvtop.util.sanitize import safe_text
+from kvtop.util.user_regex import SlowPatternError
 
 COMMANDS = {
     "run": ("kvtop.cli.run", "run without a screen: record, print a summary"),
@@ -32,11 +32,11 @@ COMMANDS = {
     "view": ("kvtop.cli.view", "show a profile as a flamegraph in the terminal"),
     "report": ("kvtop.cli.report", "write a report as HTML or Markdown"),
     "diff": ("kvtop.cli.diff", "compare two runs; exit 1 if a condition fails"),
-    "server": ("kvtop.cli.server", "run nodes of the Raft store"),
-    "stress": ("kvtop.cli.stress", "load the store with a fixed number of operations"),
-    "simple-stress": ("kvtop.cli.simple_stress", "load the CPU only"),
-    "kv": ("kvtop.cli.kv", "get, put, append, delete, scan, status"),
-    "bench": ("kvtop.cli.bench", "benchmark kvtop, compare with a baseline"),
+    "server": ("kvtop.cli.store.server", "run nodes of the Raft store"),
+    "stress": ("kvtop.cli.store.stress", "load the store with a fixed number of operations"),
+    "simple-stress": ("kvtop.cli.store.simple_stress", "load the CPU only"),
+    "kv": ("kvtop.cli.store.kv", "get, put, append, delete, scan, status"),
+    "bench": ("kvtop.cli.store.bench", "benchmark kvtop, compare with a baseline"),
     "doctor": ("kvtop.cli.doctor", "check what works here, and how to fix the rest"),
     "serve": ("kvtop.cli.serve", "show the screen in a browser"),
     "completion": ("kvtop.cli.completion", "print a completion script for bash, zsh or fish"),
@@ -149,7 +149,7 @@ def main(argv: Sequence[str] | None = None) -> int:
             name = safe_text(os.fsdecode(error.filename))
             print(f"kvtop: cannot use {name}: {error.strerror}.", file=sys.stderr)
             return 2
-        description = importlib.import_module("kvtop.config.defects").report_defect(error)
+        description = importlib.import_module("kvtop.config.crash_log").report_defect(error)
         print(f"kvtop: a defect of kvtop ended it: {description}", file=sys.stderr)
         return 1
 

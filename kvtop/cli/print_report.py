@@ -13,23 +13,23 @@ from collections.abc import Callable
 from math import inf
 from typing import Any
 
-from kvtop.analysis.account import NO_NAME, entries
 from kvtop.analysis.findings.answer import MIN_SHARE_OF_CAUSE
 from kvtop.analysis.findings.finding import Finding
 from kvtop.analysis.findings.judge import MAX_FINDINGS, Judge
-from kvtop.analysis.python_names import named_fold
-from kvtop.analysis.wait_state import State
-from kvtop.collectors.perf.native_lines import NativeLines
+from kvtop.analysis.merge_stacks import named_fold
+from kvtop.analysis.wall_time.breakdown import NO_NAME, entries
+from kvtop.analysis.wall_time.wait_state import State
+from kvtop.collectors.perf.annotate.resolver import NativeLines
 from kvtop.config.settings import Config
 from kvtop.events import EVENT_MODIFIERS, TASK_CLOCK, FlawKind, Health, is_cpu_time, pid_on_host
-from kvtop.formatting import clock, duration, plural
 from kvtop.profile.hotspots import Hotspot, hotspots
 from kvtop.profile.labels import shorten
 from kvtop.profile.ring import Filter, GroupKey
 from kvtop.profile.scope import WHOLE_RUN, Scope
-from kvtop.profile.text import safe_text
 from kvtop.session.base import Session
-from kvtop.store import Store
+from kvtop.state.run_state import Store
+from kvtop.util.formatting import clock, duration, plural
+from kvtop.util.sanitize import safe_text
 
 COLUMNS = 100
 DEFAULT_SECONDS_OF_ONCE = 12.0

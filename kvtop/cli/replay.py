@@ -13,10 +13,10 @@ from pathlib import Path
 from kvtop.cli.input_limits import add_limit_argument, with_input_limits
 from kvtop.config.settings import UsageError, add_options, load
 from kvtop.config.values import TimeOfDay, moment, time_of_day
-from kvtop.profile.text import safe_text
 from kvtop.recording.files import recordings_in
 from kvtop.recording.meta import RecordingError
 from kvtop.recording.reader import Recording
+from kvtop.util.sanitize import safe_text
 
 SCREEN_OPTIONS = ("theme", "no_mouse", "refresh", "window", "layers", "output")
 _DESCRIPTION = """\

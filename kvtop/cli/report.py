@@ -11,11 +11,11 @@ from kvtop.cli.streams import write_output
 from kvtop.config.layer_rules import load_rules
 from kvtop.config.settings import UsageError
 from kvtop.linux.output_files import unused_path
-from kvtop.profile.text import safe_text
 from kvtop.report.compose import compose
 from kvtop.report.html import write_html
 from kvtop.report.markdown import write_markdown
 from kvtop.report.source import open_material
+from kvtop.util.sanitize import safe_text
 
 _DESCRIPTION = """\
 Write a report: one HTML page that needs nothing else, or Markdown for a pull request.

@@ -11,7 +11,7 @@ import time
 from typing import Any
 
 from kvtop import __version__
-from kvtop.analysis import figures
+from kvtop.analysis import run_metrics as figures
 from kvtop.analysis.findings.judge import Judge
 from kvtop.cli.print_report import (
     format_report,
@@ -22,13 +22,13 @@ from kvtop.cli.print_report import (
 )
 from kvtop.config.options import OPTIONS
 from kvtop.config.settings import Config, UsageError, add_options, load
-from kvtop.formatting import plural, size
 from kvtop.profile.scope import WHOLE_RUN
-from kvtop.profile.text import safe_text
 from kvtop.session.base import Session
 from kvtop.session.recorder import SavedRecording
-from kvtop.store import Store
+from kvtop.state.run_state import Store
 from kvtop.util import redact
+from kvtop.util.formatting import plural, size
+from kvtop.util.sanitize import safe_text
 
 TAKES_COMMAND = True  # the command line may end in -- COMMAND
 _UNUSED_OPTIONS = (

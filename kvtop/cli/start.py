@@ -19,10 +19,10 @@ from typing import TYPE_CHECKING
 
 from kvtop.cli.ending import Ending, run_event_loop
 from kvtop.config.settings import Config
-from kvtop.profile.text import safe_text
 from kvtop.session import make_session, own_store
 from kvtop.session.base import Session, StartError
-from kvtop.tasks import cancel, first_completed
+from kvtop.util.async_tasks import cancel, first_completed
+from kvtop.util.sanitize import safe_text
 
 if TYPE_CHECKING:
     from kvtop.app.app import KvtopApp

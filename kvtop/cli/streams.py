@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from kvtop.linux.output_files import UnsafePathError, write_file, write_new_file
-from kvtop.profile.text import safe_text
+from kvtop.util.sanitize import safe_text
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer

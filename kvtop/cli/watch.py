@@ -23,8 +23,8 @@ from pathlib import Path
 from kvtop.analysis.findings.finding import Finding, Findings
 from kvtop.cli.print_report import judge_with_lines
 from kvtop.cli.streams import OutputError
+from kvtop.collectors.base import ALL_EXITED
 from kvtop.collectors.perf.record import PerfRecord
-from kvtop.collectors.reporting import ALL_EXITED
 from kvtop.collectors.targets.attach import AttachError
 from kvtop.collectors.targets.rules import Selection, find
 from kvtop.config.layer_rules import load_rules
@@ -32,14 +32,12 @@ from kvtop.config.options import OPTIONS
 from kvtop.config.settings import Config, NoTargetError, UsageError, add_options, load, log_path
 from kvtop.config.values import size, span
 from kvtop.events import Health
-from kvtop.formatting import clock, span_text
 from kvtop.linux.output_files import ROOT_STATE_DIRECTORY, open_own_file, write_file, write_new_file
 from kvtop.profile.scope import Scope, TimeRange
-from kvtop.profile.text import safe_text
 from kvtop.recording.files import RecordingFiles
 from kvtop.recording.meta import RecordingError
 from kvtop.session.base import Session
-from kvtop.session.flight import FlightRecorder
+from kvtop.session.flight_recorder import FlightRecorder
 from kvtop.session.incidents import (
     EVENTS,
     FIGURES,
@@ -50,6 +48,8 @@ from kvtop.session.incidents import (
     parse_condition,
 )
 from kvtop.util import redact
+from kvtop.util.formatting import clock, span_text
+from kvtop.util.sanitize import safe_text
 
 TAKES_COMMAND = True  # the command line may end in -- COMMAND
 _UNUSED_OPTIONS = (

@@ -16,8 +16,8 @@ import psutil
 from aiohttp import web
 from textual_serve.server import Server
 
-from kvtop.tasks import cancel
 from kvtop.util import redact
+from kvtop.util.async_tasks import cancel
 from kvtop.util.http_guard import refusal
 from kvtop.workload.process import module_command
 

@@ -21,13 +21,13 @@ import psutil
 from google.protobuf.message import DecodeError
 from opentelemetry.proto.trace.v1 import trace_pb2
 
+from kvtop.collectors.base import Reporting
 from kvtop.collectors.otlp_request import RequestHead, parse_spans, read_head
-from kvtop.collectors.reporting import Reporting
 from kvtop.events import Emit, Health, LogLine, RequestTrace, Step, Target, TimedRequest
-from kvtop.immutable import immutable
-from kvtop.profile.text import safe_text
-from kvtop.tasks import CpuThrottle
 from kvtop.util import redact
+from kvtop.util.async_tasks import CpuThrottle
+from kvtop.util.immutable import immutable
+from kvtop.util.sanitize import safe_text
 
 THREAD_KEY = "thread.native_id"
 """The standard ``thread.id`` is another one."""

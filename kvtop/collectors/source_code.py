@@ -11,7 +11,7 @@ from kvtop.profile.frames import Frame, Kind
 from kvtop.profile.stacks import StackTable
 from kvtop.state.sources import MAX_ENTRIES, SourceIndex
 from kvtop.symbols.source_text import SourceError, SourceText, read_source
-from kvtop.tasks import set_within
+from kvtop.util.async_tasks import set_within
 
 _MAX_REMEMBERED_STACKS = 100_000
 _MAX_FILES = 5000

@@ -8,7 +8,7 @@ from math import inf
 
 from kvtop.collectors.perf.pipe import COMM, FORK, Record
 from kvtop.linux.procfs import proc_text
-from kvtop.profile.text import safe_text
+from kvtop.util.sanitize import safe_text
 
 _NAME_OFFSET_IN_COMM = 16
 _FORK_RECORD = struct.Struct("=8xIIII")

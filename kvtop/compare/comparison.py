@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from kvtop.analysis.app_frames import ProgramFunction
 from kvtop.analysis.findings.finding import named, percent
-from kvtop.analysis.program import ProgramFunction
 from kvtop.compare.functions import Basis, FunctionChange, Normalizer, best_basis, function_changes
 from kvtop.compare.gate import MAX_NAMELESS_SHARE, Gate, GateCondition, Verdict
 from kvtop.compare.model import (
@@ -22,8 +22,8 @@ from kvtop.compare.model import (
 from kvtop.config.settings import UsageError
 from kvtop.events import is_cpu_time
 from kvtop.formats.units import UNIT_OF_COUNTS
-from kvtop.immutable import immutable
-from kvtop.profile.text import safe_text
+from kvtop.util.immutable import immutable
+from kvtop.util.sanitize import safe_text
 
 _MIN_RATIO_OF_LOSS_TO_GAIN = 1.5
 """Only so much greater a loss is named before a gain, because each gain lowers all other shares."""

@@ -23,9 +23,9 @@ from kvtop.compare.statistics import (
     summed,
 )
 from kvtop.formats.units import UNIT_OF_COUNTS
-from kvtop.immutable import immutable
 from kvtop.profile.frames import Frame, Kind
 from kvtop.profile.hotspots import Hotspot, hotspots
+from kvtop.util.immutable import immutable
 
 _MIN_SAMPLES_A_BLOCK = 5
 MIN_SAMPLES_TO_COMPARE = 10

@@ -12,9 +12,9 @@ from kvtop.compare.functions import Basis, Figure, FunctionChange, Normalizer, g
 from kvtop.compare.model import MetricChange, Pair
 from kvtop.config.settings import UsageError
 from kvtop.config.values import comparison
-from kvtop.immutable import immutable
-from kvtop.patterns import Pattern, UserPattern
-from kvtop.profile.text import safe_text
+from kvtop.util.immutable import immutable
+from kvtop.util.sanitize import safe_text
+from kvtop.util.user_regex import Pattern, UserPattern
 
 MAX_GUILTY = 5
 MAX_NAMELESS_SHARE = 0.5

@@ -15,13 +15,13 @@ from itertools import pairwise
 from math import inf, nextafter
 from pathlib import Path
 
-from kvtop.analysis import activity
-from kvtop.analysis.account import Accountant
-from kvtop.analysis.figures import cores, fdatasync_p99, load, middle, rate
-from kvtop.analysis.program import OwnStacks
-from kvtop.analysis.python_names import Named, named_fold, spied_threads
-from kvtop.analysis.thread_to_blame import explain_store
-from kvtop.analysis.wait_state import State
+from kvtop.analysis.app_frames import OwnStacks
+from kvtop.analysis.merge_stacks import Named, named_fold, spied_threads
+from kvtop.analysis.requests.blocking_thread import explain_store
+from kvtop.analysis.run_metrics import cores, fdatasync_p99, load, middle, rate
+from kvtop.analysis.wall_time import process_totals as activity
+from kvtop.analysis.wall_time.breakdown import Accountant
+from kvtop.analysis.wall_time.wait_state import State
 from kvtop.compare.model import (
     CPU,
     ERRORS,
@@ -49,8 +49,8 @@ from kvtop.profile.ring import Filter, SampleRing
 from kvtop.profile.scope import is_clock
 from kvtop.profile.series import Cumulative
 from kvtop.profile.stacks import StackTable, add_up
-from kvtop.profile.text import safe_text
-from kvtop.store import RunInfo, Store
+from kvtop.state.run_state import RunInfo, Store
+from kvtop.util.sanitize import safe_text
 
 _MIN_NAMED_SHARE = 0.8
 

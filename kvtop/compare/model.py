@@ -11,15 +11,15 @@ from dataclasses import dataclass, field, replace
 from math import sqrt
 from typing import Literal
 
-from kvtop.analysis.wait_state import State
+from kvtop.analysis.wall_time.wait_state import State
 from kvtop.compare.statistics import Estimate, EstimatedDifference, Unit, difference, estimate
 from kvtop.events import TASK_CLOCK, FunctionPlace
 from kvtop.formats.units import UNIT_OF_COUNTS
-from kvtop.immutable import immutable
 from kvtop.profile.frames import Frame
 from kvtop.profile.stacks import StackTable, add_up, remap
-from kvtop.profile.text import safe_text
 from kvtop.state.sources import SourceIndex
+from kvtop.util.immutable import immutable
+from kvtop.util.sanitize import safe_text
 
 OPS, SECONDS = "ops", "seconds"
 CPU = TASK_CLOCK

@@ -15,7 +15,7 @@ from itertools import pairwise
 from math import exp, inf, isinf, lgamma, log, log1p, sqrt
 from statistics import NormalDist, median
 
-from kvtop.immutable import immutable
+from kvtop.util.immutable import immutable
 
 MIN_BLOCKS = 4
 _MIN_EXPECTED_COUNT = 5

@@ -12,8 +12,8 @@ from kvtop.compare.comparison import Comparison
 from kvtop.compare.functions import MIN_SAMPLES_TO_COMPARE, Basis, Figure, FunctionChange
 from kvtop.compare.gate import Verdict
 from kvtop.compare.model import Metric, MetricChange, Run
-from kvtop.formatting import amount, number
-from kvtop.profile.text import safe_text
+from kvtop.util.formatting import amount, number
+from kvtop.util.sanitize import safe_text
 
 _UNITS = {"us": " µs", "percent": " %", "bytes": " MiB", "count": ""}
 

@@ -38,8 +38,8 @@ def user_rules(chosen: Path | None, environ: Mapping[str, str] = os.environ) -> 
             return ()
         raise UsageError(f"cannot read {path}: {error.strerror}.") from error
     # Few users have such a file: nobody else waits for the parser to load.
-    from kvtop.patterns import UserPattern
     from kvtop.profile.layers import RuleError, parse_rules
+    from kvtop.util.user_regex import UserPattern
 
     if len(raw) > _MAX_BYTES:
         raise UsageError(f"{path} is longer than a file of rules can be ({_MAX_BYTES >> 20} MiB).")

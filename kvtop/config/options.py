@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from kvtop.config import values as value
-from kvtop.immutable import immutable
+from kvtop.util.immutable import immutable
 
 THEMES = {
     "auto": "",

@@ -11,9 +11,9 @@ from typing import Any
 
 from kvtop.config.options import DEFAULT_LOG, GROUPS, OPTIONS, Option
 from kvtop.config.values import Address
-from kvtop.immutable import immutable
 from kvtop.linux.output_files import prepare_data_directory
 from kvtop.util import redact
+from kvtop.util.immutable import immutable
 
 _TARGETS = ("attach", "attach_name", "cgroup", "container", "unit", "all", "pick", "endpoints")
 """Options that say what to profile."""

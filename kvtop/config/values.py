@@ -11,7 +11,7 @@ from datetime import time as datetime_time
 from pathlib import Path
 from typing import NamedTuple
 
-from kvtop.immutable import immutable
+from kvtop.util.immutable import immutable
 
 CALL_GRAPHS = ("auto", "fp", "dwarf", "lbr")
 _HOST_OR_USER = re.compile(r"[A-Za-z0-9_.][A-Za-z0-9_.+%-]*")

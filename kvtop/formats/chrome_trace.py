@@ -27,8 +27,8 @@ from kvtop.events import (
 )
 from kvtop.profile.frames import Kind
 from kvtop.profile.stacks import StackTable
-from kvtop.profile.text import safe_text
 from kvtop.recording.reader import Recording
+from kvtop.util.sanitize import safe_text
 
 _TRACK_OF_RUN = "kvtop"
 _UNKNOWN_PIDS = 1 << 30

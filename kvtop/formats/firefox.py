@@ -21,9 +21,9 @@ from kvtop.formats.units import TIMES, integer_weights, split_unit
 from kvtop.profile.frames import NO_STACK, Frame, Kind, frame_in
 from kvtop.profile.ring import SampleRing
 from kvtop.profile.stacks import StackTable
-from kvtop.profile.text import safe_text
 from kvtop.profile.tree import Groups
 from kvtop.util.bounded import LimitError
+from kvtop.util.sanitize import safe_text
 
 _CATEGORIES = {
     Kind.PYTHON: ("Python", "green"),

@@ -13,7 +13,7 @@ from math import isfinite
 from kvtop.formats.detect import FULL, WEIGHT
 from kvtop.profile.frames import NO_STACK, PYTHON_FILE, Frame, Kind, python_frame, whole_function
 from kvtop.profile.stacks import StackTable
-from kvtop.profile.text import safe_text
+from kvtop.util.sanitize import safe_text
 
 _KERNEL_SUFFIX = "_[k]"
 _NUMBER = re.compile(WEIGHT)

@@ -16,15 +16,15 @@ from kvtop.config.settings import UsageError
 from kvtop.events import StackSample, pid_on_host
 from kvtop.formats.detect import Format
 from kvtop.formats.differences import is_difference, split_by_sign
-from kvtop.formats.svg import PLAIN, SvgMeta, SvgView
-from kvtop.immutable import immutable
+from kvtop.formats.svg.write import PLAIN, SvgMeta, SvgView
 from kvtop.profile.ring import END_OF_HOST_NAME, SampleRing, host_of
 from kvtop.profile.stacks import MAX_BYTES_OF_STACKS, StackTable
 from kvtop.profile.tree import Groups
+from kvtop.util.immutable import immutable
 
 if TYPE_CHECKING:
     from kvtop.recording.reader import Recording
-    from kvtop.store import Store
+    from kvtop.state.run_state import Store
 
 Sink = Callable[[list[StackSample]], None]
 """Called with the samples that have a time, in the order of the file, as they are read."""

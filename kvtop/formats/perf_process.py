@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import IO, NamedTuple
 
-from kvtop.collectors.perf_errors import perf_missing
+from kvtop.collectors.perf.errors import perf_missing
 from kvtop.formats.model import ProfileError
 from kvtop.linux.procfs import proc_bytes, read_stat
 from kvtop.util import budget

@@ -14,15 +14,15 @@ from google.protobuf.message import DecodeError
 from kvtop.formats.detect import GZIP
 from kvtop.formats.model import Content, Profile, Thread
 from kvtop.formats.re2 import compile_re2
-from kvtop.formats.svg import SvgMeta
+from kvtop.formats.svg.write import SvgMeta
 from kvtop.formats.units import integer_weights
 from kvtop.formats.unpacked import unpacked
-from kvtop.immutable import immutable
 from kvtop.profile.demangle import demangle
 from kvtop.profile.frames import UNKNOWN_SYMBOL, frame_in
 from kvtop.profile.scope import is_clock
 from kvtop.profile.stacks import StackTable
-from kvtop.profile.text import safe_text
+from kvtop.util.immutable import immutable
+from kvtop.util.sanitize import safe_text
 
 _GROUP_LABELS = ("group", "comm", "thread_comm", "thread name")  # the first is kvtop's own
 _ARGUMENTS = re.compile(r"(?<!operator)\((?!anonymous namespace\)).*", re.DOTALL)

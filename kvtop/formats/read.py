@@ -19,14 +19,14 @@ from kvtop.formats.folded import read_weighted, split_difference, unit_of, with_
 from kvtop.formats.model import Profile, ProfileError, ReadOptions, Sink, Thread
 from kvtop.formats.pprof import read_pprof
 from kvtop.formats.speedscope import read_speedscope
-from kvtop.formats.svg import SvgMeta, read_svg
-from kvtop.formats.svg_read import read_flamegraph_svg
+from kvtop.formats.svg.read import read_flamegraph_svg
+from kvtop.formats.svg.write import SvgMeta, read_svg
 from kvtop.formats.units import integer_weights
 from kvtop.formats.unpacked import in_utf8, metered, unpacked
-from kvtop.formatting import amount
 from kvtop.profile.stacks import StackTable
-from kvtop.profile.text import safe_text
 from kvtop.util import budget
+from kvtop.util.formatting import amount
+from kvtop.util.sanitize import safe_text
 
 STDIN = "-"
 
@@ -133,7 +133,7 @@ def _read_perf_text(
     head: bytes, file: IO[bytes], options: ReadOptions, sink: Sink | None
 ) -> Profile:
     # Loaded here, because its modules take longer to load than most profiles to read.
-    from kvtop.formats import perf
+    from kvtop.formats.perf import read as perf
 
     return perf.read_perf_text(head, file, options, sink)
 
@@ -141,7 +141,7 @@ def _read_perf_text(
 def _read_perf_data(
     head: bytes, file: IO[bytes], name: str, owner: int, options: ReadOptions, sink: Sink | None
 ) -> Profile:
-    from kvtop.formats import perf
+    from kvtop.formats.perf import read as perf
 
     if name != STDIN:
         return perf.read_perf_data(name, options, sink)
@@ -151,7 +151,7 @@ def _read_perf_data(
 
 
 def _read_recorded(head: bytes, file: IO[bytes], name: str, options: ReadOptions) -> Profile:
-    from kvtop.formats.perf import copied
+    from kvtop.formats.perf.read import copied
     from kvtop.formats.run import read_run
 
     if name != STDIN:

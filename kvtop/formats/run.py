@@ -12,17 +12,17 @@ from collections.abc import Sequence
 from dataclasses import replace
 from math import inf, nextafter
 
-from kvtop.analysis.python_names import named_fold
+from kvtop.analysis.merge_stacks import named_fold
 from kvtop.events import TASKS, WALL_CLOCK, StackSample
 from kvtop.formats.model import Profile, ProfileError, ReadOptions, Thread
-from kvtop.formats.perf_samples import no_event, unit_of_event
-from kvtop.formats.svg import SvgMeta
+from kvtop.formats.perf.samples import no_event, unit_of_event
+from kvtop.formats.svg.write import SvgMeta
 from kvtop.profile.ring import EVERYTHING, Filter, Origin, Weight
 from kvtop.profile.scope import shown_event
-from kvtop.profile.text import safe_text
 from kvtop.recording.meta import RecordingError
 from kvtop.recording.reader import Recording
-from kvtop.store import Store
+from kvtop.state.run_state import Store
+from kvtop.util.sanitize import safe_text
 
 
 def read_run(path: str, options: ReadOptions) -> Profile:

@@ -10,9 +10,9 @@ from kvtop.formats.detect import DAMAGE_ERRORS, OTHER_JSON
 from kvtop.formats.units import UNIT_OF_COUNTS, common_unit, integer_weights, split_unit
 from kvtop.profile.frames import Frame, frame_in, is_python, make_frame, whole_function
 from kvtop.profile.stacks import StackTable
-from kvtop.profile.text import safe_text
 from kvtop.profile.tree import Groups
 from kvtop.util.bounded import LimitError
+from kvtop.util.sanitize import safe_text
 
 SCHEMA = "https://www.speedscope.app/file-format-schema.json"
 _UNITS = {

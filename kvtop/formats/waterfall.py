@@ -6,8 +6,8 @@ from collections import defaultdict
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from kvtop.analysis.request_stages import Request, Stage
-from kvtop.formatting import duration
+from kvtop.analysis.requests.stages import Request, Stage
+from kvtop.util.formatting import duration
 
 
 class Bar(NamedTuple):

@@ -10,8 +10,8 @@ from kvtop.formats.folded import write_folded, write_folded_diff
 from kvtop.formats.model import Content
 from kvtop.formats.pprof import write_pprof
 from kvtop.formats.speedscope import write_speedscope
-from kvtop.formats.svg import write_svg
-from kvtop.formats.svg_diff import write_svg_net
+from kvtop.formats.svg.diff import write_svg_net
+from kvtop.formats.svg.write import write_svg
 from kvtop.formats.units import split_unit
 
 

@@ -8,8 +8,8 @@ from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
-from kvtop.immutable import immutable
 from kvtop.linux.procfs import proc_text
+from kvtop.util.immutable import immutable
 
 
 @immutable

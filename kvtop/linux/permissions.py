@@ -16,8 +16,8 @@ import resource
 import struct
 from pathlib import Path
 
-from kvtop.immutable import immutable
 from kvtop.linux.procfs import proc_text
+from kvtop.util.immutable import immutable
 
 WANTED_BUFFER = 4 << 20
 _DEFAULT_BUFFER = 512 << 10

@@ -21,10 +21,10 @@ from functools import partial
 from io import FileIO
 from typing import Self
 
-from kvtop.immutable import immutable
 from kvtop.linux import scheduling
 from kvtop.linux.confined import MAX_ADDRESS_SPACE_BYTES
 from kvtop.linux.credentials import Credentials, drop_privileges
+from kvtop.util.immutable import immutable
 from kvtop.workload.process import die_with_parent
 
 _log = logging.getLogger("kvtop.children")

@@ -16,10 +16,10 @@ from dataclasses import replace
 from math import copysign, log, sqrt
 from typing import Literal
 
-from kvtop.immutable import immutable
 from kvtop.profile.frames import Frame
 from kvtop.profile.stacks import StackTable
 from kvtop.profile.tree import CallTree, Groups, call_tree
+from kvtop.util.immutable import immutable
 
 MIN_Z = 3.291
 """The z outside of which a change is called significant: one function in a thousand by chance.

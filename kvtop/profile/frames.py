@@ -6,10 +6,10 @@ import re
 from dataclasses import replace
 from enum import IntEnum
 
-from kvtop.immutable import immutable
 from kvtop.profile.cython import source_name
 from kvtop.profile.demangle import CLONE_SUFFIX, MANGLED_PREFIXES, demangle
-from kvtop.profile.text import safe_text
+from kvtop.util.immutable import immutable
+from kvtop.util.sanitize import safe_text
 
 UNKNOWN_SYMBOL = "[unknown]"
 NO_STACK = "[no stack]"

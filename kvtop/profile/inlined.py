@@ -1,6 +1,6 @@
 """Functions that the compiler put into others: perf's samples name the outer one alone.
 
-For some samples of an outer function, `collectors/perf/source_places.py` finds the inlined
+For some samples of an outer function, `collectors/perf/annotate/source_lines.py` finds the inlined
 functions that they were in. Here all samples of it are divided in the same proportions. If 30 of 40
 were in ``tax``, 6 of 8 samples with the stack ``main, serve`` get the stack ``main, serve, tax``.
 """

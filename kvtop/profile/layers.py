@@ -18,11 +18,11 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from typing import Any
 
-from kvtop.immutable import immutable
-from kvtop.patterns import Pattern
 from kvtop.profile.frames import Frame, Kind
 from kvtop.profile.stacks import StackTable
-from kvtop.profile.text import safe_text
+from kvtop.util.immutable import immutable
+from kvtop.util.sanitize import safe_text
+from kvtop.util.user_regex import Pattern
 
 OTHER = "other"
 SCHEDULER = "scheduler"

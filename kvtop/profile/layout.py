@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from kvtop.immutable import immutable
 from kvtop.profile.tree import ROOT, CallTree
+from kvtop.util.immutable import immutable
 
 
 class Box(NamedTuple):

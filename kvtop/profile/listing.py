@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import field
 
-from kvtop.immutable import immutable
+from kvtop.util.immutable import immutable
 
 
 @immutable

@@ -18,8 +18,8 @@ from math import inf
 from typing import Literal, NamedTuple, TypeVar
 
 from kvtop.events import Role, StackSample, pid_on_host
-from kvtop.immutable import immutable
 from kvtop.profile.stacks import StackTable
+from kvtop.util.immutable import immutable
 
 Weight = Literal["samples", "period"]
 Number = TypeVar("Number", int, float)

@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from dataclasses import replace
 from math import inf, nextafter
 
-from kvtop.immutable import immutable
 from kvtop.profile.ring import Filter, SampleRing
+from kvtop.util.immutable import immutable
 
 WINDOWS = (5.0, 10.0, 30.0, 60.0, 120.0, 300.0, 600.0)  # seconds
 

@@ -11,7 +11,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
 from math import inf, isnan, nan
 
-from kvtop.immutable import immutable
+from kvtop.util.immutable import immutable
 
 _MAX_GAP_SHARE = 0.25  # of an interval
 Points = Sequence[tuple[float, float | None]]

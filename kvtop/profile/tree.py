@@ -20,11 +20,11 @@ from functools import cached_property
 from itertools import accumulate, repeat
 from operator import attrgetter
 
-from kvtop.immutable import immutable
 from kvtop.profile.frames import Frame, Kind
 from kvtop.profile.runtime_frames import is_runtime_frame
 from kvtop.profile.stacks import FRAME_CODE, StackTable
-from kvtop.profile.text import safe_text
+from kvtop.util.immutable import immutable
+from kvtop.util.sanitize import safe_text
 
 Groups = Mapping[str, Mapping[int, int]]
 """Group name -> fold (stack id -> weight); one group named '' where nothing is grouped."""

@@ -18,7 +18,7 @@ from math import isfinite
 from types import NoneType, UnionType
 from typing import Any, Union, get_args, get_origin, get_type_hints
 
-from kvtop.profile.text import safe_text
+from kvtop.util.sanitize import safe_text
 
 Decode = Callable[[object], Any]
 Schema = Mapping[str, list[str]]

@@ -37,9 +37,9 @@ from kvtop.events import (
     WaitBatch,
     WaitStats,
 )
+from kvtop.events.trace import ToolReading
 from kvtop.profile.ring import Filter, SampleRing
-from kvtop.store import RunInfo, Store
-from kvtop.tool_events import ToolReading
+from kvtop.state.run_state import RunInfo, Store
 
 _MAX_EVENTS = 60_000
 """600 s of a hundred a second."""

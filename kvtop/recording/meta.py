@@ -6,9 +6,9 @@ from dataclasses import asdict
 from typing import Any
 
 from kvtop.config.settings import UsageError
-from kvtop.immutable import immutable
 from kvtop.recording.codec import DecodeError, Decoder
-from kvtop.store import RunInfo
+from kvtop.state.run_state import RunInfo
+from kvtop.util.immutable import immutable
 
 MAGIC = "kvtop-recording"
 VERSION = (1, 1)

@@ -18,9 +18,9 @@ from kvtop.events import (
     SourceExcerpt,
     TargetsChanged,
 )
+from kvtop.events.trace import Tool, ToolReading
 from kvtop.recording.reader import Recording, times_of
-from kvtop.store import Store
-from kvtop.tool_events import Tool, ToolReading
+from kvtop.state.run_state import Store
 
 
 class Player:

@@ -16,12 +16,11 @@ from typing import Any, BinaryIO
 from kvtop.events import Batch, Event
 from kvtop.profile.ring import SampleRing, WaitRing
 from kvtop.profile.stacks import MAX_BYTES_OF_STACKS, StackTable
-from kvtop.profile.text import safe_text
 from kvtop.recording.codec import DecodeError, Decoder, integer
 from kvtop.recording.meta import MAGIC, VERSION, RecordingError, RecordingMeta
 from kvtop.recording.samples import KINDS, SampleDecoder
 from kvtop.recording.writer import END
-from kvtop.store import Store
+from kvtop.state.run_state import Store
 from kvtop.util import budget
 from kvtop.util.bounded import (
     DamagedGzip,
@@ -31,6 +30,7 @@ from kvtop.util.bounded import (
     gunzip,
     load_json,
 )
+from kvtop.util.sanitize import safe_text
 
 _ALL_SAMPLES = 1 << 62
 _MAX_FIGURES = 1 << 20

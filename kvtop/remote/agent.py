@@ -16,12 +16,13 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from kvtop.collectors.checks.environment import all_checks
-from kvtop.collectors.perf.source_places import AnnotateError, Span
-from kvtop.collectors.python.py_spy import is_installed
-from kvtop.collectors.task_stacks import TaskListError
+from kvtop.collectors.perf.annotate.source_lines import AnnotateError, Span
+from kvtop.collectors.runtimes.async_tasks import TaskListError
+from kvtop.collectors.runtimes.python.py_spy import is_installed
 from kvtop.config.settings import Config, NoTargetError, UsageError
+from kvtop.doctor.environment import all_checks
 from kvtop.events import Batch, Event, Flaw, FlawKind, PipelineStats, TargetsChanged
+from kvtop.events.trace import Tool
 from kvtop.linux.procfs import read_stat
 from kvtop.linux.scheduling import yielding_cpu
 from kvtop.linux.subprocesses import wait_readable
@@ -32,9 +33,8 @@ from kvtop.remote.messages import ANEW, HELLO, MAX_SECONDS_OF_SILENCE, Lines, Ou
 from kvtop.session.base import StartError
 from kvtop.session.local import AttachedSession, LocalSession
 from kvtop.session.recorder import cpu_model
-from kvtop.tasks import cancel, first_completed
-from kvtop.tool_events import Tool
 from kvtop.util import redact
+from kvtop.util.async_tasks import cancel, first_completed
 
 MAX_BYTES_ON_THEIR_WAY = 4 << 20
 """Beyond that samples are dropped: the connection is too slow for them."""

@@ -12,9 +12,10 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
-from kvtop.collectors.perf.source_places import AnnotateError
-from kvtop.collectors.task_stacks import TaskListError
+from kvtop.collectors.perf.annotate.source_lines import AnnotateError
+from kvtop.collectors.runtimes.async_tasks import TaskListError
 from kvtop.events import PIDS_PER_HOST, CollectorStatus, Emit, Health, LogLine, pid_on_host
+from kvtop.events.trace import Tool
 from kvtop.linux.output_files import OutputDirectory
 from kvtop.profile.frames import Frame
 from kvtop.profile.listing import Listing
@@ -24,9 +25,8 @@ from kvtop.remote.connection import AgentCallFailed, AgentConnection, Connection
 from kvtop.remote.merging import Merger
 from kvtop.session.base import Collectors
 from kvtop.session.collectors import pids_of
-from kvtop.store import Store
-from kvtop.tasks import cancel
-from kvtop.tool_events import Tool
+from kvtop.state.run_state import Store
+from kvtop.util.async_tasks import cancel
 
 CONNECTION = "ssh"
 NO_PERF_DATA = "perf.data can be read on its own host only and is not fetched"

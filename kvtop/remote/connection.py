@@ -13,11 +13,11 @@ from typing import Any
 
 from kvtop.config.values import Address
 from kvtop.linux.subprocesses import Child, big_pipe, wait_readable
-from kvtop.profile.text import safe_text
 from kvtop.recording.codec import DecodeError, Decoder, number
 from kvtop.remote.messages import HELLO, MAX_SECONDS_OF_SILENCE, Lines, Outbox
 from kvtop.remote.ssh import explain_ssh, make_bundle, ssh_command
-from kvtop.tasks import CpuThrottle, cancel, first_completed
+from kvtop.util.async_tasks import CpuThrottle, cancel, first_completed
+from kvtop.util.sanitize import safe_text
 
 _log = logging.getLogger("kvtop.remote")
 START_WITHIN = 30.0

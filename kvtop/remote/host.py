@@ -29,10 +29,7 @@ from kvtop.events import (
     SampleBatch,
     TargetsChanged,
 )
-from kvtop.formatting import clock
-from kvtop.immutable import immutable
 from kvtop.profile.stacks import StackTable
-from kvtop.profile.text import safe_text
 from kvtop.recording.codec import DecodeError, Decoder
 from kvtop.recording.samples import KINDS, SampleDecoder
 from kvtop.remote.agent import pack_options
@@ -42,9 +39,12 @@ from kvtop.remote.memory_ceiling import MemoryCeiling
 from kvtop.remote.merging import add_earlier_stream
 from kvtop.remote.messages import ANEW, with_offset
 from kvtop.remote.ssh import reword
-from kvtop.store import RunInfo, Store
-from kvtop.tasks import cancel
+from kvtop.state.run_state import RunInfo, Store
+from kvtop.util.async_tasks import cancel
 from kvtop.util.bounded import LimitError
+from kvtop.util.formatting import clock
+from kvtop.util.immutable import immutable
+from kvtop.util.sanitize import safe_text
 
 _log = logging.getLogger("kvtop.remote")
 PAUSES = (1.0, 2.0, 5.0, 10.0, 20.0, 30.0)  # seconds between two attempts to connect

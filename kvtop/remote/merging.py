@@ -7,7 +7,7 @@ from dataclasses import replace
 from functools import partial, reduce
 from typing import Any
 
-from kvtop.collectors.targets.cluster import ClusterCollector, with_lag
+from kvtop.collectors.cluster.status import ClusterCollector, with_lag
 from kvtop.events import (
     PIDS_PER_HOST,
     CollectorStatus,
@@ -28,9 +28,9 @@ from kvtop.events import (
     WaitBatch,
     WaitStats,
 )
+from kvtop.events.trace import Tool, ToolReading
 from kvtop.profile.ring import END_OF_HOST_NAME, host_of
 from kvtop.remote.messages import with_fields
-from kvtop.tool_events import Tool, ToolReading
 
 _IDS = frozenset(("pid", "tid", "parent", "thread"))
 _NAMES = frozenset(("label", "device"))

@@ -9,11 +9,11 @@ import re
 from pathlib import Path
 from typing import Any
 
-from kvtop.collectors.targets.running_store import StoreCollector
+from kvtop.collectors.cluster.external import StoreCollector
 from kvtop.config.values import Address
 from kvtop.remote.agent import SendingSession
 from kvtop.session.cluster import WatchedSession
-from kvtop.workload.supervisor.own_store import OwnStore
+from kvtop.workload.external.monitor import OwnStore
 
 
 class NodesSession(WatchedSession, SendingSession):

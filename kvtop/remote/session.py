@@ -19,11 +19,11 @@ from kvtop.remote.host import Host
 from kvtop.remote.merging import Merger
 from kvtop.session.base import Session, StartError
 from kvtop.session.recorder import open_recorder
-from kvtop.store import RunInfo, Store
-from kvtop.tasks import cancel
+from kvtop.state.run_state import RunInfo, Store
+from kvtop.util.async_tasks import cancel
 
 if TYPE_CHECKING:
-    from kvtop.workload.supervisor.own_store import OwnStore
+    from kvtop.workload.external.monitor import OwnStore
 
 
 class RemoteSession(Session):

@@ -15,13 +15,14 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from kvtop.config.values import Address
-from kvtop.profile.text import safe_text
 from kvtop.util import redact
+from kvtop.util.sanitize import safe_text
 
 _PACKAGES = (
     "collectors",
     "config",
-    "etcd",
+    "doctor",
+    "events",
     "linux",
     "profile",
     "recording",
@@ -34,10 +35,11 @@ _PACKAGES = (
 MODULES = (
     "*.py",
     "analysis/__init__.py",
-    "analysis/activity.py",
+    "analysis/wall_time/__init__.py",
+    "analysis/wall_time/process_totals.py",
     *(f"{package}/**/*.py" for package in _PACKAGES),
     "workload/*.py",
-    "workload/supervisor/*.py",
+    *(f"workload/{package}/*.py" for package in ("etcd", "external", "supervisor")),
 )
 """Files in kvtop; what the agent imports is among them, and needs no other package."""
 OLDEST_PYTHON = (3, 11)

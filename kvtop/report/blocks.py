@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from kvtop.analysis.findings.finding import Findings
-from kvtop.immutable import immutable
+from kvtop.util.immutable import immutable
 
 Points = tuple[tuple[float, float | None], ...]
 """(seconds since the report's beginning, figure), in time order; None is a gap."""

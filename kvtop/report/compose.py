@@ -6,7 +6,6 @@ import shlex
 
 from kvtop import __version__
 from kvtop.analysis.findings.finding import Findings
-from kvtop.formatting import span_text
 from kvtop.report.blocks import Block, Code, Report, Section, Text
 from kvtop.report.figures import figure_blocks, tiles
 from kvtop.report.flames import flame_blocks
@@ -15,6 +14,7 @@ from kvtop.report.method import method_blocks
 from kvtop.report.source import ReportInput
 from kvtop.report.structure import date, environment_blocks, structure_blocks
 from kvtop.report.tools import tool_parts
+from kvtop.util.formatting import span_text
 
 
 def compose(

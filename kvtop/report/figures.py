@@ -5,9 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from math import inf
 
-from kvtop.analysis.figures import ClientLoad, cores, counted, fdatasync_p99, load, middle
+from kvtop.analysis.run_metrics import ClientLoad, cores, counted, fdatasync_p99, load, middle
 from kvtop.events import Role
-from kvtop.formatting import (
+from kvtop.report.blocks import Block, Chart, Line, Points, Table, Text, Tile
+from kvtop.report.source import Recorded, ReportInput
+from kvtop.report.structure import marks_of
+from kvtop.state.run_state import Store
+from kvtop.util.formatting import (
     MISSING,
     amount,
     latency,
@@ -17,10 +21,6 @@ from kvtop.formatting import (
     span_text,
     whole_text,
 )
-from kvtop.report.blocks import Block, Chart, Line, Points, Table, Text, Tile
-from kvtop.report.source import Recorded, ReportInput
-from kvtop.report.structure import marks_of
-from kvtop.store import Store
 
 _CHARTED = ("context-switches", "page-faults", "cycles", "instructions")
 _MAX_LINES = 8

@@ -5,15 +5,15 @@ from __future__ import annotations
 from dataclasses import replace
 from math import inf
 
-from kvtop.analysis.program import OwnStacks
-from kvtop.analysis.python_names import named_fold
-from kvtop.formats.svg import SvgMeta, SvgView, write_svg
-from kvtop.formatting import span_text
+from kvtop.analysis.app_frames import OwnStacks
+from kvtop.analysis.merge_stacks import named_fold
+from kvtop.formats.svg.write import SvgMeta, SvgView, write_svg
 from kvtop.profile.ring import EVERYTHING, GroupKey, grouped
 from kvtop.profile.scope import milliseconds
 from kvtop.profile.tree import Groups
 from kvtop.report.blocks import Block, Flame
 from kvtop.report.source import ReportInput
+from kvtop.util.formatting import span_text
 
 _VIEW = SvgView(inverted=True, plumbing=False)
 """The root on top: a page is read downwards."""

@@ -5,14 +5,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from math import inf, sqrt
 
+from kvtop.analysis.app_frames import OwnStacks, main_suspect
 from kvtop.analysis.findings.finding import Finding, Findings, named, percent
 from kvtop.analysis.findings.judge import Judge
-from kvtop.analysis.program import OwnStacks, main_suspect
-from kvtop.analysis.python_names import named_fold
-from kvtop.analysis.thread_to_blame import explain_store
+from kvtop.analysis.merge_stacks import named_fold
+from kvtop.analysis.requests.blocking_thread import explain_store
 from kvtop.events import Role
 from kvtop.formats.waterfall import lines
-from kvtop.formatting import amount, percent_text, whole_text
 from kvtop.profile.frames import Frame
 from kvtop.profile.hotspots import Hotspot, hotspots
 from kvtop.profile.layers import Layers
@@ -20,6 +19,7 @@ from kvtop.profile.ring import Filter, GroupKey, grouped
 from kvtop.profile.scope import WHOLE_RUN
 from kvtop.report.blocks import Block, Code, Table, Text
 from kvtop.report.source import ReportInput
+from kvtop.util.formatting import amount, percent_text, whole_text
 
 MAX_FUNCTIONS = 15
 _ROLES = (

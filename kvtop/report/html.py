@@ -16,9 +16,9 @@ from html import escape
 from importlib.resources import files
 
 from kvtop.analysis.findings.finding import Findings
-from kvtop.profile.text import safe_text
 from kvtop.report.blocks import Chart, Code, Flame, Report, Section, Table, Text, no_finding_text
 from kvtop.report.plots import NARROW_PIXELS, WIDE_PIXELS, chart_svg, figures
+from kvtop.util.sanitize import safe_text
 
 _MAX_LENGTH_OF_CELL = 600
 _FRAME_STYLE = (

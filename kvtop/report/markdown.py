@@ -6,9 +6,9 @@ import re
 from collections.abc import Iterator
 from html import escape
 
-from kvtop.profile.text import safe_text
 from kvtop.report.blocks import Block, Chart, Code, Report, Table, Text, no_finding_text
 from kvtop.report.plots import figures
+from kvtop.util.sanitize import safe_text
 
 _MAX_LENGTH = 300
 _SPECIAL = re.compile(r"([\\`*_\[\]<>|#~&!])")

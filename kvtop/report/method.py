@@ -4,9 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from kvtop.analysis.figures import middle
+from kvtop.analysis.run_metrics import middle
 from kvtop.events import FlawKind, Health, PipelineStats
-from kvtop.formatting import (
+from kvtop.report.blocks import Block, Table, Text
+from kvtop.report.source import Recorded, ReportInput
+from kvtop.state.run_state import Store
+from kvtop.util.formatting import (
     amount,
     listing,
     moment,
@@ -15,9 +18,6 @@ from kvtop.formatting import (
     plural,
     span_text,
 )
-from kvtop.report.blocks import Block, Table, Text
-from kvtop.report.source import Recorded, ReportInput
-from kvtop.store import Store
 
 
 def method_blocks(material: ReportInput) -> tuple[Block, ...]:

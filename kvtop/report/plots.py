@@ -7,10 +7,10 @@ from html import escape
 from math import ceil, floor, isfinite, log10
 from statistics import median
 
-from kvtop.formatting import moment
-from kvtop.immutable import immutable
-from kvtop.profile.text import safe_text
 from kvtop.report.blocks import Chart, Line, Points
+from kvtop.util.formatting import moment
+from kvtop.util.immutable import immutable
+from kvtop.util.sanitize import safe_text
 
 WIDE_PIXELS, NARROW_PIXELS = 920, 360
 _LEFT, _RIGHT, _TOP, _BOTTOM = 62, 14, 24, 26

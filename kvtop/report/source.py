@@ -13,7 +13,7 @@ from kvtop.profile.ring import EVERYTHING, GroupKey
 from kvtop.profile.stacks import StackTable, add_up
 from kvtop.profile.tree import Groups
 from kvtop.recording.meta import RecordingMeta
-from kvtop.store import Store
+from kvtop.state.run_state import Store
 
 
 @dataclass(slots=True)

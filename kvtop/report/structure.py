@@ -5,11 +5,19 @@ from __future__ import annotations
 import shlex
 from datetime import UTC, datetime
 
-from kvtop.analysis.figures import load
+from kvtop.analysis.run_metrics import load
 from kvtop.events import Marker, MarkerKind, NodeState, Role, pid_on_host
-from kvtop.formatting import MISSING, latency, moment, percent_text, plural, span_text, whole_text
 from kvtop.report.blocks import Block, Mark, Table, Text
 from kvtop.report.source import Recorded, ReportInput
+from kvtop.util.formatting import (
+    MISSING,
+    latency,
+    moment,
+    percent_text,
+    plural,
+    span_text,
+    whole_text,
+)
 
 SECONDS_COMPARED = 5.0
 MOST_EVENTS = 60

@@ -5,10 +5,18 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 
 from kvtop.events import pid_on_host
-from kvtop.formatting import latency, moment, number, percent_text, plural, size_text, span_text
+from kvtop.events.trace import Recording, ToolReading
 from kvtop.report.blocks import Block, Table, Text
 from kvtop.report.source import Recorded
-from kvtop.tool_events import Recording, ToolReading
+from kvtop.util.formatting import (
+    latency,
+    moment,
+    number,
+    percent_text,
+    plural,
+    size_text,
+    span_text,
+)
 from kvtop.widgets.tool_tables import FIGURES, TABLES, TEXTS, ToolLine, ToolTable, merged
 
 _MAX_ROWS = 8

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from kvtop.config.settings import Config
     from kvtop.session.local import LocalSession
-    from kvtop.workload.supervisor.own_store import OwnStore
+    from kvtop.workload.external.monitor import OwnStore
 
 
 def make_session(config: Config) -> LocalSession:

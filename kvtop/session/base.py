@@ -13,15 +13,15 @@ from kvtop.profile.ring import Filter
 from kvtop.session import debug_log
 
 if TYPE_CHECKING:
-    from kvtop.collectors.perf.source_places import Span
-    from kvtop.collectors.symbols.objects import CodePlace
+    from kvtop.collectors.perf.annotate.source_lines import Span
     from kvtop.config.settings import Config
     from kvtop.events import Event, FunctionPlace
+    from kvtop.events.trace import Tool
     from kvtop.profile.frames import Frame
     from kvtop.profile.listing import Listing
     from kvtop.session.recorder import Recorder
-    from kvtop.store import Store
-    from kvtop.tool_events import Tool
+    from kvtop.state.run_state import Store
+    from kvtop.symbols.objects import CodePlace
     from kvtop.workload.supervisor.protocol import Fault
 
 

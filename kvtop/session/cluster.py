@@ -7,9 +7,9 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from kvtop.collectors.perf_errors import PerfFacts, probe
+from kvtop.collectors.cluster.status import ClusterCollector, LogCollector
+from kvtop.collectors.perf.errors import PerfFacts, probe
 from kvtop.collectors.targets.attach import AttachError
-from kvtop.collectors.targets.cluster import ClusterCollector, LogCollector
 from kvtop.config.settings import Config, UsageError, prepare_store_directory
 from kvtop.events import CollectorStatus, Event, Health, LogLine, NodeState, SampleBatch, Target
 from kvtop.linux.procfs import process_exists
@@ -18,13 +18,13 @@ from kvtop.session.cluster_kinds import choose_kind
 from kvtop.session.jobs import check_options
 from kvtop.session.local import LocalSession
 from kvtop.session.supervisor import ClusterRun, Member
-from kvtop.tasks import first_completed
+from kvtop.util.async_tasks import first_completed
 from kvtop.workload.supervisor.protocol import Fault, Kill, Pause
 
 if TYPE_CHECKING:
-    from kvtop.collectors.targets.endpoints import EndpointsCollector
-    from kvtop.collectors.targets.running_store import StoreCollector
-    from kvtop.workload.supervisor.own_store import OwnStore
+    from kvtop.collectors.cluster.endpoints import EndpointsCollector
+    from kvtop.collectors.cluster.external import StoreCollector
+    from kvtop.workload.external.monitor import OwnStore
 
 MAX_SECONDS_TO_SERVE = 20.0
 _SPIED_CLUSTER = (
@@ -166,10 +166,10 @@ class WatchedSession(LocalSession):
 
     def _watch(self) -> EndpointsCollector | StoreCollector:
         if self._own_store is None:
-            from kvtop.collectors.targets.endpoints import EndpointsCollector
+            from kvtop.collectors.cluster.endpoints import EndpointsCollector
 
             return EndpointsCollector(self.config.endpoints, self._members_moved)
-        from kvtop.collectors.targets.running_store import StoreCollector
+        from kvtop.collectors.cluster.external import StoreCollector
 
         return StoreCollector(self._own_store, Path(self.config.cluster), self._members_moved)
 

@@ -11,15 +11,15 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from kvtop.collectors.checks.environment import has_perf_jit
-from kvtop.collectors.targets.cluster import ClusterCollector, EtcdCollector, LogCollector
+from kvtop.collectors.cluster.status import ClusterCollector, EtcdCollector, LogCollector
 from kvtop.config.settings import Config, UsageError
 from kvtop.config.values import Address
-from kvtop.immutable import immutable
-from kvtop.profile.text import safe_text
+from kvtop.doctor.environment import has_perf_jit
+from kvtop.util.immutable import immutable
+from kvtop.util.sanitize import safe_text
 
 if TYPE_CHECKING:
-    from kvtop.workload.supervisor.own_store import OwnStore
+    from kvtop.workload.external.monitor import OwnStore
 
 OLDEST_ETCD = (3, 4)
 """The first version whose gateway speaks /v3/ and whose log is JSON."""
@@ -43,7 +43,7 @@ class ClusterKind:
 
 async def choose_kind(config: Config, own: OwnStore | None = None) -> ClusterKind:
     if own is not None:
-        from kvtop.workload.supervisor.own_store import why_no_leader
+        from kvtop.workload.external.monitor import why_no_leader
 
         title = f"{len(own.nodes)}-node store of {safe_text(Path(config.cluster).name, 40)}"
         why = partial(why_no_leader, own, _directory(config))
@@ -95,8 +95,8 @@ def find_etcd_version() -> str:
 def load_own(config: Config) -> OwnStore:
     """Read the file of ``--cluster``; UsageError."""
     # Imported only here, so that kvtop's own cluster has data sooner.
+    from kvtop.workload.external.config import load_store
     from kvtop.workload.supervisor.cluster_config import ConfigError
-    from kvtop.workload.supervisor.own_file import load_store
 
     try:
         store = load_store(Path(config.cluster), _directory(config))

@@ -13,13 +13,13 @@ from collections.abc import Iterable
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from kvtop.collectors.activity import ActivityCollector
-from kvtop.collectors.etcd_log import EtcdLogs
-from kvtop.collectors.own_usage import OwnCost
+from kvtop.collectors.cluster.etcd_log import EtcdLogs
+from kvtop.collectors.perf.errors import PerfFacts
 from kvtop.collectors.perf.record import PerfRecord
 from kvtop.collectors.perf.stat import PerfStat
 from kvtop.collectors.perf.stream import write_script_text
-from kvtop.collectors.perf_errors import PerfFacts
+from kvtop.collectors.proc.collector import ActivityCollector
+from kvtop.collectors.proc.overhead import OwnCost
 from kvtop.collectors.source_code import SourceCollector
 from kvtop.config.settings import Config
 from kvtop.events import (
@@ -33,6 +33,7 @@ from kvtop.events import (
     Target,
     WaitBatch,
 )
+from kvtop.events.trace import Tool
 from kvtop.linux import gateway
 from kvtop.linux.output_files import OutputDirectory
 from kvtop.profile.frames import Frame, Kind
@@ -45,20 +46,19 @@ from kvtop.session.needs import (
     processes_with_loop,
     waiting_processes,
 )
-from kvtop.store import Store
-from kvtop.tasks import cancel, set_within
-from kvtop.tool_events import Tool
+from kvtop.state.run_state import Store
+from kvtop.util.async_tasks import cancel, set_within
 
 if TYPE_CHECKING:
     from kvtop.collectors.off_cpu.collector import OffCpu
     from kvtop.collectors.otlp import SpanListener
-    from kvtop.collectors.perf.source_places import Span
-    from kvtop.collectors.python.collector import PySpy
-    from kvtop.collectors.python.lines import PythonLines
-    from kvtop.collectors.symbols.objects import CodePlace
-    from kvtop.collectors.tools.memory import Memory
-    from kvtop.collectors.tools.tool import RecordingTool
+    from kvtop.collectors.perf.annotate.source_lines import Span
+    from kvtop.collectors.runtimes.python.collector import PySpy
+    from kvtop.collectors.runtimes.python.lines import PythonLines
+    from kvtop.collectors.trace.base import RecordingTool
+    from kvtop.collectors.trace.memory import Memory
     from kvtop.profile.listing import Listing
+    from kvtop.symbols.objects import CodePlace
 
 
 SECONDS_OF_WAITS = 2.0
@@ -149,10 +149,10 @@ class LocalCollectors(Collectors):
 
     def launch_py_spy(self) -> None:
         """Look into Python, JVMs and Node.js for the functions that perf has no names for."""
-        from kvtop.collectors.python.collector import PySpy
+        from kvtop.collectors.runtimes.async_tasks import TaskStacks
         from kvtop.collectors.runtimes.java import JavaStacks
         from kvtop.collectors.runtimes.nodejs import NodeStacks
-        from kvtop.collectors.task_stacks import TaskStacks
+        from kvtop.collectors.runtimes.python.collector import PySpy
 
         targets = tuple(self._store.targets.values())
         self._spy = PySpy(self._store.table, targets, self._nameless)
@@ -270,11 +270,11 @@ class LocalCollectors(Collectors):
 
     def _make_tool(self, tool: Tool, record: PerfRecord) -> RecordingTool | Memory:
         # Imported when one is opened, so that --attach has data sooner.
-        from kvtop.collectors.tools.block_io import BlockIo
-        from kvtop.collectors.tools.locks import Locks
-        from kvtop.collectors.tools.memory import Memory
-        from kvtop.collectors.tools.run_queue import SchedLatency
-        from kvtop.collectors.tools.syscalls import Syscalls
+        from kvtop.collectors.trace.block_io import BlockIo
+        from kvtop.collectors.trace.locks import Locks
+        from kvtop.collectors.trace.memory import Memory
+        from kvtop.collectors.trace.run_queue import SchedLatency
+        from kvtop.collectors.trace.syscalls import Syscalls
 
         if tool is Tool.LOCKS:
             graph = self._call_graph(record)
@@ -331,7 +331,7 @@ class LocalCollectors(Collectors):
     # A function line by line, and raw samples
 
     async def annotate(self, frame: Frame, start: float, end: float, label: str | None) -> Listing:
-        from kvtop.collectors.perf.source_places import Span
+        from kvtop.collectors.perf.annotate.source_lines import Span
 
         sampled = self._store.sampled_as(frame)
         pids = pids_of(self._store, sampled, start, end, label)
@@ -344,8 +344,8 @@ class LocalCollectors(Collectors):
 
     async def annotate_processes(self, frame: Frame, span: Span) -> Listing:
         """Annotate a function for processes instead of a label."""
-        from kvtop.collectors.perf.source_places import AnnotateError
-        from kvtop.collectors.python.lines import OFF, PythonLines, function_source
+        from kvtop.collectors.perf.annotate.source_lines import AnnotateError
+        from kvtop.collectors.runtimes.python.lines import OFF, PythonLines, function_source
 
         if frame.kind is Kind.PYTHON:
             if self._config.python_frames == "off":
@@ -360,7 +360,7 @@ class LocalCollectors(Collectors):
         return await self.record.annotate(frame, span)
 
     async def list_tasks(self, pid: int) -> str:
-        from kvtop.collectors.task_stacks import describe_tasks
+        from kvtop.collectors.runtimes.async_tasks import describe_tasks
 
         return await asyncio.to_thread(describe_tasks, pid)
 

@@ -20,8 +20,8 @@ from kvtop import __version__
 from kvtop.config.settings import UsageError
 from kvtop.events import CollectorStatus, Event, LogLine, Marker, TargetsChanged, pid_on_host
 from kvtop.linux.output_files import open_for_append, open_own_file, rename_file
-from kvtop.profile.text import safe_text
 from kvtop.util import redact
+from kvtop.util.sanitize import safe_text
 
 MAX_BYTES = 8 << 20
 """The size at which a new log begins; the old one is kept beside it, as FILE.1."""

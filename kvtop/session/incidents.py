@@ -12,13 +12,13 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from math import inf
 
-from kvtop.analysis.activity import Activity, add_up
+from kvtop.analysis.wall_time.process_totals import Activity, add_up
 from kvtop.config.values import UNIT_BYTES, UNIT_SECONDS, comparison
 from kvtop.events import MarkerKind
-from kvtop.formatting import latency, number, percent_text, size_text
-from kvtop.immutable import immutable
 from kvtop.profile.series import Series
-from kvtop.store import Store
+from kvtop.state.run_state import Store
+from kvtop.util.formatting import latency, number, percent_text, size_text
+from kvtop.util.immutable import immutable
 
 SECONDS_BETWEEN_INCIDENTS = 60.0
 SECONDS_FOLLOWED = 30.0

@@ -9,25 +9,25 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from kvtop.collectors.perf_errors import PerfFacts, machine_closed, probe
+from kvtop.collectors.perf.errors import PerfFacts, machine_closed, probe
 from kvtop.collectors.targets.attach import AttachError, children, python_support, resolve
 from kvtop.collectors.targets.rules import MAX_TARGETS, Selection, find
 from kvtop.collectors.targets.watch import TargetWatch
 from kvtop.config.settings import Config, NoTargetError, UsageError
 from kvtop.events import Emit, Event, LogLine, Role, SampleBatch, Target, TargetsChanged
-from kvtop.formatting import plural
 from kvtop.linux.permissions import may_sample_machine
 from kvtop.linux.procfs import EVERY_PID, all_pids, arguments, read_stat
 from kvtop.profile.ring import SampleRing
 from kvtop.profile.stacks import MAX_BYTES_OF_STACKS, MAX_LIVE_FRAMES, StackTable
-from kvtop.profile.text import safe_text
 from kvtop.session.base import Session
 from kvtop.session.collectors import LocalCollectors
 from kvtop.session.jobs import check_options
 from kvtop.session.recorder import open_recorder
-from kvtop.store import RunInfo, Store
-from kvtop.tasks import first_completed
+from kvtop.state.run_state import RunInfo, Store
 from kvtop.util import redact
+from kvtop.util.async_tasks import first_completed
+from kvtop.util.formatting import plural
+from kvtop.util.sanitize import safe_text
 
 if TYPE_CHECKING:
     from kvtop.collectors.targets.command import Command

@@ -9,7 +9,7 @@ from itertools import accumulate, takewhile
 from kvtop.events import Doing, ThreadActivity
 from kvtop.profile.ring import Filter, GroupKey
 from kvtop.profile.stacks import StackTable
-from kvtop.store import Store
+from kvtop.state.run_state import Store
 
 _SECONDS_TO_JUDGE_CPU, _MIN_CPUS_WANTED, _MIN_SHARE_QUEUED = 5.0, 0.5, 0.2
 _SECONDS_TO_JUDGE_NAMES, _SAMPLES_TO_JUDGE_NAMES = 30.0, 50

@@ -20,17 +20,17 @@ from pathlib import Path
 from kvtop import __version__
 from kvtop.config.settings import Config, UsageError
 from kvtop.events import CollectorStatus, Event, FunctionSource, Health, LogLine
-from kvtop.immutable import immutable
 from kvtop.linux.output_files import open_own_file, rename_file
 from kvtop.profile.frames import Kind
-from kvtop.profile.text import safe_text
 from kvtop.recording.history import PastEvents
 from kvtop.recording.meta import RecordingError, RecordingMeta
 from kvtop.recording.writer import RecordingWriter, starts_like_recording
 from kvtop.session.base import StartError
-from kvtop.store import Store
-from kvtop.tasks import set_within
+from kvtop.state.run_state import Store
 from kvtop.util import redact
+from kvtop.util.async_tasks import set_within
+from kvtop.util.immutable import immutable
+from kvtop.util.sanitize import safe_text
 
 RECORDING = "recording"
 FLUSH_SECONDS = 1.0
@@ -164,8 +164,8 @@ async def _write(writer: RecordingWriter, past: Iterator[Event]) -> None:
 def sources_of(store: Store) -> Iterator[FunctionSource]:
     """Yield the source of the busiest functions, so that a replay can show it."""
     # Not at the top: on other hosts, which have this module, there is no kvtop.analysis.
-    from kvtop.analysis.program import OwnStacks
-    from kvtop.analysis.python_names import named_fold
+    from kvtop.analysis.app_frames import OwnStacks
+    from kvtop.analysis.merge_stacks import named_fold
 
     functions = OwnStacks(store.table).functions(named_fold(store.ring, store.spied).counts)
     for function in sorted(functions, key=lambda function: -function.total)[:_MAX_SOURCES]:

@@ -5,21 +5,21 @@ from __future__ import annotations
 from collections import Counter
 from typing import NoReturn
 
-from kvtop.collectors.perf.source_places import AnnotateError
-from kvtop.collectors.task_stacks import TaskListError
+from kvtop.collectors.perf.annotate.source_lines import AnnotateError
+from kvtop.collectors.runtimes.async_tasks import TaskListError
 from kvtop.config.settings import Config, UsageError
 from kvtop.config.values import TimeOfDay
 from kvtop.events import WALL_CLOCK, CollectorStatus, Health
-from kvtop.formatting import clock, moment
+from kvtop.events.trace import Tool
 from kvtop.linux.output_files import OutputDirectory
 from kvtop.profile.frames import Frame
 from kvtop.profile.listing import Listing, SourceFile
 from kvtop.profile.ring import Filter
-from kvtop.profile.text import safe_text
 from kvtop.recording.player import Player
 from kvtop.recording.reader import Recording
 from kvtop.session.base import Collectors, Session
-from kvtop.tool_events import Tool
+from kvtop.util.formatting import clock, moment
+from kvtop.util.sanitize import safe_text
 
 SPEEDS = (0.25, 0.5, 1.0, 2.0, 4.0, 8.0, 16.0, 32.0)
 

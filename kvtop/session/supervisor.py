@@ -17,9 +17,8 @@ from collections.abc import Callable
 from dataclasses import asdict, replace
 from pathlib import Path
 
-from kvtop.collectors.etcd_log import to_trace
+from kvtop.collectors.cluster.etcd_log import to_trace
 from kvtop.config.settings import Config
-from kvtop.etcd.traces import LoggedRequest
 from kvtop.events import (
     ClientRequest,
     CollectorStatus,
@@ -38,10 +37,11 @@ from kvtop.events import (
     Target,
     TargetsChanged,
 )
-from kvtop.immutable import immutable
 from kvtop.linux.scheduling import usual_priority
-from kvtop.profile.text import DEFAULT_LIMIT, safe_text
 from kvtop.util import redact
+from kvtop.util.immutable import immutable
+from kvtop.util.sanitize import DEFAULT_LIMIT, safe_text
+from kvtop.workload.etcd.traces import LoggedRequest
 from kvtop.workload.process import module_command, signal_name
 from kvtop.workload.supervisor import protocol
 from kvtop.workload.supervisor.children import Leftovers, end_group

@@ -14,7 +14,7 @@ from io import FileIO
 from typing import NamedTuple
 
 from kvtop.linux import gateway
-from kvtop.profile.text import safe_text
+from kvtop.util.sanitize import safe_text
 
 MAX_BYTES = 4 << 20
 _MAX_LINES = 200_000

@@ -15,8 +15,8 @@ from textual.content import Content
 from textual.screen import ModalScreen, Screen
 from textual.widgets import Button, Input, Label, Static
 
-from kvtop.patterns import Pattern, UserPattern
-from kvtop.profile.text import safe_text
+from kvtop.util.sanitize import safe_text
+from kvtop.util.user_regex import Pattern, UserPattern
 
 
 # A plain class at run time, because Textual takes the CSS of the first base that is a widget.

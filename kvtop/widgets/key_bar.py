@@ -11,9 +11,9 @@ from textual.app import App
 from textual.strip import Strip
 from textual.widget import Widget
 
-from kvtop.widgets.base import LineWidget
 from kvtop.widgets.keys import Key
-from kvtop.widgets.line import Piece, width_of
+from kvtop.widgets.toolkit.line import Piece, width_of
+from kvtop.widgets.toolkit.pane import LineWidget
 
 _HINT_GAP = 2
 

@@ -6,7 +6,7 @@ A letter has one meaning everywhere.
 
 from __future__ import annotations
 
-from kvtop.immutable import immutable
+from kvtop.util.immutable import immutable
 
 _SHOWN = {
     "up": "↑", "down": "↓", "left": "←", "right": "→", "pageup": "pgup", "pagedown": "pgdn",

@@ -8,12 +8,12 @@ from typing import ClassVar
 from textual.strip import Strip
 
 from kvtop.events import ListedProcess
-from kvtop.formatting import percent, size, whole
-from kvtop.profile.text import safe_text
-from kvtop.store import Store
-from kvtop.widgets.base import LineWidget
+from kvtop.state.run_state import Store
+from kvtop.util.formatting import percent, size, whole
+from kvtop.util.sanitize import safe_text
 from kvtop.widgets.keys import Key
-from kvtop.widgets.table import Cell, Column, LiveTable, Row, figure
+from kvtop.widgets.toolkit.pane import LineWidget
+from kvtop.widgets.toolkit.table import Cell, Column, LiveTable, Row, figure
 
 _FOLDERS = re.compile(r"^/\S*/|(?<= )/\S*/(?=[^/\s]+/[^/\s]+)")
 """All before the program's name, and all but the last folder of its arguments."""

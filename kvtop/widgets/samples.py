@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from functools import cache
 from typing import NamedTuple
 
-from kvtop.analysis.python_names import Named, named_fold
+from kvtop.analysis.merge_stacks import Named, named_fold
 from kvtop.profile.frames import Frame, Kind
 from kvtop.profile.labels import object_name
 from kvtop.profile.owners import Owner, owner

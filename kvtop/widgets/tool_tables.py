@@ -11,9 +11,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from kvtop.events import pid_on_host
-from kvtop.immutable import immutable
-from kvtop.profile.labels import object_name
-from kvtop.tool_events import (
+from kvtop.events.trace import (
     BlockRow,
     Latency,
     LockRow,
@@ -24,6 +22,8 @@ from kvtop.tool_events import (
     SyscallRow,
     Tool,
 )
+from kvtop.profile.labels import object_name
+from kvtop.util.immutable import immutable
 
 Who = Callable[[int, str], str]
 """What a process is called, by its PID and name."""

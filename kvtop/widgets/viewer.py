@@ -5,17 +5,18 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, ClassVar, Protocol, TypeVar
 
 if TYPE_CHECKING:
+    from textual.screen import Screen
+
     from kvtop.analysis.findings.finding import Finding
     from kvtop.profile.frames import Frame
     from kvtop.profile.scope import Scope
     from kvtop.session.base import Session
-    from kvtop.store import Store
+    from kvtop.state.run_state import Store
     from kvtop.widgets.flamegraph.comparisons import Baseline
     from kvtop.widgets.keys import Key
     from kvtop.widgets.overview.answer import Answer
-    from kvtop.widgets.screen import ProfileScreen
 
-Opened = TypeVar("Opened", bound="ProfileScreen")
+Opened = TypeVar("Opened", bound="Screen[None]")
 
 
 class Viewer(Protocol):
@@ -47,17 +48,13 @@ class RunViewer(Viewer, Protocol):
     def answer(self) -> Answer:
         """The answer to why the program is slow, as on the first screen."""
 
-    @property
-    def top(self) -> ProfileScreen:
-        """The upper screen; dialogs above it do not count."""
-
     def set_scope(self, scope: Scope) -> None:
         """Show another time on every screen."""
 
     def set_label(self, label: str | None) -> None:
         """Show the samples of one target alone, or of all."""
 
-    def open_screen(self, screen: ProfileScreen) -> None:
+    def open_screen(self, screen: Screen[None]) -> None:
         """Put a screen over the others; there is only one of each kind."""
 
     def opened(self, kind: type[Opened]) -> Opened | None:

@@ -1,4 +1,5 @@
-"""Records slow requests, and what held up this process meanwhile, for `analysis/slow_requests.py`.
+"""Records slow requests, and what held up this process meanwhile, for
+`analysis/requests/tail_latency.py`.
 
 Clients, leader and followers call it from their hot paths, where it costs a clock and a comparison.
 Code that may hold up the event loop says so itself (`Tracer.hold`). Anything else is noticed by a

@@ -11,9 +11,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvtop.analysis.account import Accountant, divide_waits, entries
-from kvtop.analysis.activity import add_up
-from kvtop.analysis.wait_state import State
+from kvtop.analysis.wall_time.breakdown import Accountant, divide_waits, entries
+from kvtop.analysis.wall_time.process_totals import add_up
+from kvtop.analysis.wall_time.wait_state import State
 from kvtop.events import Doing
 from kvtop.profile.frames import Frame, Kind
 from kvtop.recording.player import Player

@@ -11,10 +11,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvtop.analysis.account import Accountant, entries
 from kvtop.analysis.findings.finding import Finding, Findings
 from kvtop.analysis.findings.judge import Judge, settled
-from kvtop.analysis.wait_state import State
+from kvtop.analysis.wall_time.breakdown import Accountant, entries
+from kvtop.analysis.wall_time.wait_state import State
 from kvtop.events import (
     TASKS,
     WALL_CLOCK,
@@ -43,12 +43,12 @@ from kvtop.events import (
     WaitBatch,
     WaitState,
 )
-from kvtop.formats.svg import SvgMeta, write_svg
+from kvtop.formats.svg.write import SvgMeta, write_svg
 from kvtop.profile.frames import Frame, Kind, make_frame
 from kvtop.profile.ring import EVERYTHING, SampleRing
 from kvtop.profile.scope import Scope, TimeRange
 from kvtop.profile.stacks import StackTable
-from kvtop.store import RunInfo, Store
+from kvtop.state.run_state import RunInfo, Store
 from tests.machine import make_process, on_machine
 
 PID = 7

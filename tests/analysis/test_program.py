@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from kvtop.analysis.program import OwnStacks, ProgramFunction, main_suspect
-from kvtop.analysis.python_names import named_fold
+from kvtop.analysis.app_frames import OwnStacks, ProgramFunction, main_suspect
+from kvtop.analysis.merge_stacks import named_fold
 from kvtop.events import Role, StackSample
 from kvtop.profile.frames import Frame, Kind, make_frame, short_source
 from kvtop.profile.ring import Filter, SampleRing

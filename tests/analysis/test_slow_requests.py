@@ -6,9 +6,9 @@ from dataclasses import replace
 
 import pytest
 
-from kvtop.analysis.request_stages import Cause
-from kvtop.analysis.slow_requests import Explanation, explain
-from kvtop.analysis.thread_to_blame import explain_store, ran_meanwhile
+from kvtop.analysis.requests.blocking_thread import explain_store, ran_meanwhile
+from kvtop.analysis.requests.stages import Cause
+from kvtop.analysis.requests.tail_latency import Explanation, explain
 from kvtop.events import (
     ClientRequest,
     Hold,

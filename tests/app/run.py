@@ -7,7 +7,7 @@ from pathlib import Path
 from textual.pilot import Pilot
 
 from kvtop.app.app import KvtopApp
-from kvtop.store import Store
+from kvtop.state.run_state import Store
 from tests.made_up.run import START, play
 from tests.made_up.session import FakeSession, config
 from tests.widgets.render import screen_text

@@ -15,9 +15,16 @@ from textual.actions import parse
 import kvtop.app.picker
 import kvtop.app.replay_app
 import kvtop.app.view_app
+from kvtop.analysis.app_frames import ProgramFunction
 from kvtop.analysis.findings.finding import Finding, Findings
-from kvtop.analysis.program import ProgramFunction
 from kvtop.app.app import KvtopApp
+from kvtop.app.screens.base import SCREENS
+from kvtop.app.screens.dashboard import OverviewScreen
+from kvtop.app.screens.flamegraph import CLOCKS, FlamegraphScreen
+from kvtop.app.screens.function import FunctionScreen
+from kvtop.app.screens.requests import RequestsScreen
+from kvtop.app.screens.timeline import TimeScreen
+from kvtop.app.screens.trace import ToolScreen
 from kvtop.events import (
     WALL_CLOCK,
     Doing,
@@ -35,21 +42,14 @@ from kvtop.events import (
     TargetsChanged,
     ThreadActivity,
 )
+from kvtop.events.trace import Tool
 from kvtop.profile.frames import Frame, Kind, make_frame
 from kvtop.profile.ring import Filter
 from kvtop.recording.reader import Recording
-from kvtop.store import Store
-from kvtop.tool_events import Tool
-from kvtop.widgets.base import Keyed
+from kvtop.state.run_state import Store
 from kvtop.widgets.dialogs import AskScreen
-from kvtop.widgets.flamegraph.screen import CLOCKS, FlamegraphScreen
-from kvtop.widgets.function.screen import FunctionScreen
 from kvtop.widgets.keys import KEYS
-from kvtop.widgets.overview.screen import OverviewScreen
-from kvtop.widgets.requests.screen import RequestsScreen
-from kvtop.widgets.screen import SCREENS
-from kvtop.widgets.timeline import TimeScreen
-from kvtop.widgets.tools import ToolScreen
+from kvtop.widgets.toolkit.pane import Keyed
 from tests.app.run import Run
 from tests.made_up.run import START, filled, make_store
 from tests.widgets import golden

@@ -22,12 +22,12 @@ from textual.widgets import Static
 
 from kvtop.app.app import KvtopApp
 from kvtop.app.base import BaseApp
+from kvtop.app.screens.flamegraph import FlamegraphScreen
 from kvtop.config.options import THEMES
 from kvtop.linux.procfs import schedstat
 from kvtop.profile.frames import Frame, Kind
 from kvtop.profile.layers import BUILT_IN_LAYERS, OTHER
-from kvtop.widgets.contrast import contrast
-from kvtop.widgets.flamegraph.screen import FlamegraphScreen
+from kvtop.widgets.toolkit.contrast import contrast
 from tests.app.run import Run
 from tests.app.test_app import program
 from tests.collectors.helpers import until

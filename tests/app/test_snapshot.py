@@ -20,7 +20,7 @@ from kvtop.profile.diff import Side
 from kvtop.profile.ring import Filter
 from kvtop.profile.scope import Scope, TimeRange
 from kvtop.profile.tree import TreeOptions, ViewOptions
-from kvtop.store import Store
+from kvtop.state.run_state import Store
 from kvtop.widgets.flamegraph.comparisons import Difference, NamedSide
 from tests.made_up.run import START, change, filled, make_store
 from tests.made_up.session import FakeSession, config

@@ -17,8 +17,8 @@ from benchmarks.micro.profile import make_text, profile_benchmarks
 from benchmarks.micro.store import STORE
 from kvtop.bench.__main__ import BENCHMARKS as OF_STORE
 from kvtop.bench.benchmark import Benchmark
-from kvtop.cli.bench import chosen
 from kvtop.cli.main import command_parser
+from kvtop.cli.store.bench import chosen
 from kvtop.collectors.perf.script import ScriptParser
 from kvtop.profile.stacks import StackTable
 from tests.docs.pages import ROOT

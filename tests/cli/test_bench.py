@@ -11,8 +11,8 @@ import pytest
 
 from benchmarks.micro.__main__ import BENCHMARKS
 from kvtop.bench.__main__ import BENCHMARKS as OF_STORE
-from kvtop.cli.bench import chosen, compare
 from kvtop.cli.main import main
+from kvtop.cli.store.bench import chosen, compare
 from tests.collectors.helpers import needs_perf
 
 QUICK = ["--", "-q", "--processes", "2", "--values", "2", "--warmups", "0", "--loops", "16"]

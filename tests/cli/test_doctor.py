@@ -12,7 +12,7 @@ import pytest
 
 from kvtop.cli import doctor
 from kvtop.cli.main import main
-from kvtop.collectors.checks.perf import Check, CheckState
+from kvtop.doctor.perf import Check, CheckState
 
 OK = Check("perf", "perf", CheckState.OK, "version 6.1", needed=True)
 SLOW = Check(

@@ -27,8 +27,8 @@ from kvtop.events import (
     Target,
     TargetsChanged,
 )
-from kvtop.profile.text import safe_text
-from kvtop.store import Store
+from kvtop.state.run_state import Store
+from kvtop.util.sanitize import safe_text
 from tests.analysis.test_findings import waits
 from tests.made_up.run import filled, make_store
 from tests.made_up.session import FakeSession, config

@@ -10,18 +10,18 @@ import pytest
 from textual.pilot import Pilot
 
 from kvtop.app.replay_app import REPLAY_KEYS, ReplayApp
+from kvtop.app.screens.flamegraph import FlamegraphScreen
+from kvtop.app.screens.requests import RequestsScreen
+from kvtop.app.screens.timeline import TimeScreen
 from kvtop.cli.main import main
 from kvtop.cli.replay import _find
 from kvtop.config.settings import UsageError
 from kvtop.config.values import time_of_day
 from kvtop.events import HostStatus, LogLine, TargetsChanged
-from kvtop.formatting import clock
 from kvtop.profile.stacks import StackTable
 from kvtop.recording.reader import Recording
 from kvtop.session.replay import ReplaySession
-from kvtop.widgets.flamegraph.screen import FlamegraphScreen
-from kvtop.widgets.requests.screen import RequestsScreen
-from kvtop.widgets.timeline import TimeScreen
+from kvtop.util.formatting import clock
 from tests.made_up.recordings import META, write
 from tests.made_up.run import START, make_store, play, targets
 from tests.made_up.session import config

@@ -17,7 +17,7 @@ import pytest
 from kvtop.app.view_app import ViewApp
 from kvtop.formats.model import Split
 from kvtop.formats.read import open_profile
-from kvtop.formats.svg import read_svg
+from kvtop.formats.svg.write import read_svg
 from kvtop.profile.frames import make_frame
 from kvtop.profile.stacks import StackTable
 from tests.collectors.helpers import kvtop

@@ -16,7 +16,7 @@ import pytest
 
 from kvtop.events import CollectorStatus, Emit, Event, SampleBatch, StackSample
 from kvtop.profile.stacks import StackTable
-from kvtop.tasks import cancel
+from kvtop.util.async_tasks import cancel
 
 T = TypeVar("T")
 FIXTURES = Path(__file__).parent.parent / "fixtures"

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.collectors.activity import ActivityCollector
-from kvtop.collectors.sockets import Sockets
+from kvtop.collectors.proc.collector import ActivityCollector
+from kvtop.collectors.proc.sockets import Sockets
 from kvtop.events import Doing, Event, MachineActivity, ProcessActivity, Role, Target
 from tests.collectors.helpers import SPIN, answer, collect, processes
 from tests.machine import on_machine

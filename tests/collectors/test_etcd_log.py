@@ -8,7 +8,7 @@ import subprocess
 from contextlib import ExitStack
 from pathlib import Path
 
-from kvtop.collectors.etcd_log import EtcdLogs
+from kvtop.collectors.cluster.etcd_log import EtcdLogs
 from kvtop.events import Role, Target
 from tests.etcd.test_traces import as_json
 

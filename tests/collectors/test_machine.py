@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.collectors.machine import Machine, _OtherPrograms
+from kvtop.collectors.proc.machine import Machine, _OtherPrograms
 from kvtop.events import MachineActivity
 from kvtop.linux.procfs import all_pids, ancestors, read_stat
 from tests.collectors.helpers import SPIN, processes

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from kvtop.collectors.activity import ActivityCollector
-from kvtop.collectors.own_usage import OwnCost
+from kvtop.collectors.proc.collector import ActivityCollector
+from kvtop.collectors.proc.overhead import OwnCost
 from kvtop.events import Event, OwnUsage, ProcessUsage, Role, Target
 from kvtop.linux.procfs import read_stat
 from tests.collectors.helpers import SPIN, collect, processes

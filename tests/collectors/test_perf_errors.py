@@ -13,7 +13,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvtop.collectors.perf_errors import explain, explain_refusal, perf_missing, probe
+from kvtop.collectors.perf.errors import explain, explain_refusal, perf_missing, probe
 from kvtop.linux.permissions import Rights
 from tests.collectors.helpers import compiled
 from tests.machine import on_machine
@@ -56,7 +56,7 @@ def test_without_perf_the_package_of_the_distribution_is_named(
     system: str, package: str, tmp_path: Path
 ) -> None:
     (tmp_path / "release").write_text(system)
-    asked = "from kvtop.collectors import perf_errors; print(perf_errors.perf_missing())"
+    asked = "from kvtop.collectors.perf import errors; print(errors.perf_missing())"
     command = [sys.executable, "-c", asked]
     files = {"/etc/os-release": tmp_path / "release"}
     assert package in on_machine(files, lambda: subprocess.check_output(command, text=True))
@@ -109,7 +109,7 @@ def test_refusals_have_the_remedy_that_works_there(
 
 
 PROBE = (
-    "import asyncio; from kvtop.collectors.perf_errors import probe; print(asyncio.run(probe()))"
+    "import asyncio; from kvtop.collectors.perf.errors import probe; print(asyncio.run(probe()))"
 )
 
 

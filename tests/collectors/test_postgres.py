@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.collectors.postgres import query_for, query_of, transaction_holder
+from kvtop.collectors.proc.postgres import query_for, query_of, transaction_holder
 from kvtop.linux.procfs import proc_bytes
 from tests.collectors.helpers import processes, until
 

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.collectors.sockets import Sockets
+from kvtop.collectors.proc.sockets import Sockets
 from kvtop.linux.sock_diag import Connection
 
 

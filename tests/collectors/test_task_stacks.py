@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.collectors.task_stacks import TaskListError, describe_tasks, look, reader_of
+from kvtop.collectors.runtimes.async_tasks import TaskListError, describe_tasks, look, reader_of
 from tests.collectors.helpers import processes
 
 PYTHON = """import asyncio, contextlib, sys

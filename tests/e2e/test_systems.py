@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.collectors.checks.environment import has_perf_jit
+from kvtop.doctor.environment import has_perf_jit
 from kvtop.events import SampleBatch, SpiedBatch, StackSample
 from kvtop.profile.frames import Frame, Kind
 from kvtop.recording.reader import Recording

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvtop.etcd.api import (
+from kvtop.workload.etcd.api import (
     EtcdRefused,
     HttpConnection,
     HttpError,

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvtop.etcd.prometheus import Buckets, RecentQuantile, increase, parse, quantile
+from kvtop.workload.etcd.prometheus import Buckets, RecentQuantile, increase, parse, quantile
 
 TEXT = """\
 # HELP etcd_disk_wal_fsync_duration_seconds The latency distributions of fsync called by WAL.

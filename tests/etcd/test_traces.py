@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from kvtop.etcd.traces import read_trace
+from kvtop.workload.etcd.traces import read_trace
 
 FIELDS = {
     "detail": "{range_begin:k; range_end:l; response_count:19000; }",

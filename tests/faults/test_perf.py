@@ -9,7 +9,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from kvtop.collectors.perf_errors import probe
+from kvtop.collectors.perf.errors import probe
 from kvtop.events import Health, MarkerKind, SampleBatch
 from tests.collectors.helpers import SPIN, compiled, needs_perf, of_kind, processes, running, until
 from tests.collectors.perf.test_record import Live

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from kvtop.events import Health
+from kvtop.events.trace import Tool
 from kvtop.session import make_session
-from kvtop.tool_events import Tool
 from tests.collectors.helpers import needs_perf, until
 from tests.faults.helpers import put_before_perf, started, symbols_of
 from tests.made_up.session import config

@@ -10,7 +10,7 @@ from kvtop.formats.folded import write_folded
 from kvtop.formats.model import Content
 from kvtop.formats.pprof import write_pprof
 from kvtop.formats.speedscope import write_speedscope
-from kvtop.formats.svg import SvgMeta, write_svg
+from kvtop.formats.svg.write import SvgMeta, write_svg
 from kvtop.profile.stacks import StackTable
 from tests.made_up.stacks import STACKS, Stacks, fold
 

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from kvtop.collectors.perf.script import ScriptParser
 from kvtop.formats.detect import Format, detect
-from kvtop.formats.perf_text import PerfText
+from kvtop.formats.perf.text import PerfText
 from kvtop.profile.stacks import StackTable
 
 HEADER = b"""\

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from kvtop.formats.model import Content
 from kvtop.formats.pprof import write_pprof
-from kvtop.formats.svg import SvgMeta
+from kvtop.formats.svg.write import SvgMeta
 from kvtop.profile.frames import Frame, Kind
 from kvtop.profile.stacks import StackTable
 from tests.made_up.stacks import STACKS, Stacks, fold

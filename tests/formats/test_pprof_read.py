@@ -9,7 +9,7 @@ from hypothesis import given
 
 from kvtop.formats.model import Content, Profile, Thread
 from kvtop.formats.pprof import NotPprof, read_pprof, write_pprof
-from kvtop.formats.svg import SvgMeta
+from kvtop.formats.svg.write import SvgMeta
 from kvtop.profile.frames import Frame, Kind
 from kvtop.profile.stacks import StackTable
 from tests.formats.test_pprof import PROFILE

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.formats import perf
 from kvtop.formats.model import ReadOptions
+from kvtop.formats.perf import read as perf
 from kvtop.formats.perf_process import PerfData
 from tests.collectors.helpers import compiled
 from tests.collectors.symbols.test_objects import addresses

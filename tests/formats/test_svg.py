@@ -8,7 +8,7 @@ import xml.etree.ElementTree as ET
 import pytest
 from hypothesis import given
 
-from kvtop.formats.svg import NotOurSvg, SvgMeta, read_svg, write_svg
+from kvtop.formats.svg.write import NotOurSvg, SvgMeta, read_svg, write_svg
 from kvtop.profile.frames import Frame, Kind
 from kvtop.profile.stacks import StackTable
 from tests.made_up.stacks import STACKS, Stacks, fold, stack

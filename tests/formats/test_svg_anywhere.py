@@ -6,7 +6,7 @@ from pathlib import Path
 
 from playwright.sync_api import Browser, Locator, Page
 
-from kvtop.formats.svg import SvgMeta, write_svg
+from kvtop.formats.svg.write import SvgMeta, write_svg
 from kvtop.profile.stacks import StackTable
 from tests.formats.test_svg_browser import (
     box,

@@ -7,7 +7,7 @@ from itertools import pairwise
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvtop.formats.svg_boxes import SvgBox, boxes_of, boxes_without
+from kvtop.formats.svg.boxes import SvgBox, boxes_of, boxes_without
 from kvtop.profile.frames import Frame, Kind
 from kvtop.profile.stacks import StackTable
 from kvtop.profile.tree import CallTree, TreeOptions, call_tree

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import Browser, Page
 
-from kvtop.formats import svg
-from kvtop.formats.svg import SvgMeta, SvgView, write_svg
-from kvtop.formats.svg_static import WIDTH
+from kvtop.formats.svg import write as svg
+from kvtop.formats.svg.static import WIDTH
+from kvtop.formats.svg.write import SvgMeta, SvgView, write_svg
 from kvtop.profile.frames import Frame, Kind
 from kvtop.profile.labels import shorten
 from kvtop.profile.stacks import StackTable, pack

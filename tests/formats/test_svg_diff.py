@@ -9,8 +9,8 @@ import xml.etree.ElementTree as ET
 import pytest
 from hypothesis import given, settings
 
-from kvtop.formats.svg import NotOurSvg, SvgMeta, read_svg
-from kvtop.formats.svg_diff import DiffMeta, write_svg_diff
+from kvtop.formats.svg.diff import DiffMeta, write_svg_diff
+from kvtop.formats.svg.write import NotOurSvg, SvgMeta, read_svg
 from kvtop.profile.diff import Side, strength
 from kvtop.profile.stacks import StackTable
 from kvtop.profile.tree import TreeOptions

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import Page
 
-from kvtop.formats.svg_diff import DiffMeta, write_svg_diff, write_svg_net
+from kvtop.formats.svg.diff import DiffMeta, write_svg_diff, write_svg_net
 from kvtop.profile.stacks import StackTable
 from tests.browser import browser as browser
 from tests.formats.test_svg import META

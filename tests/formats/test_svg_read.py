@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.formats.svg_read import read_flamegraph_svg
+from kvtop.formats.svg.read import read_flamegraph_svg
 from kvtop.profile.frames import Kind
 from kvtop.profile.stacks import StackTable
 

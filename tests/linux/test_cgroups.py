@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.collectors.process_activity import Process
-from kvtop.collectors.sockets import Sockets
+from kvtop.collectors.proc.process import Process
+from kvtop.collectors.proc.sockets import Sockets
 from kvtop.linux.cgroups import CpuLimit, full_memory, limited_group, read_limit
 from kvtop.linux.procfs import ProcStat, proc_text
 from tests.collectors.helpers import SPIN, processes

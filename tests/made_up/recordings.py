@@ -16,7 +16,7 @@ from kvtop.profile.stacks import StackTable
 from kvtop.recording.codec import MAX_LINE_NUMBER
 from kvtop.recording.meta import RecordingMeta
 from kvtop.recording.writer import RecordingWriter
-from kvtop.store import RunInfo
+from kvtop.state.run_state import RunInfo
 
 STARTED = 1000.0
 RUN = RunInfo("a run", "host", "6.1.0", "6.1.1", "on", STARTED, 1.7e9, has_cluster=True)

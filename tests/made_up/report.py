@@ -30,10 +30,7 @@ from kvtop.events import (
     WaitState,
     WaitStats,
 )
-from kvtop.profile.frames import Frame, Kind
-from kvtop.profile.stacks import StackTable
-from kvtop.recording.meta import RecordingMeta
-from kvtop.tool_events import (
+from kvtop.events.trace import (
     BlockRow,
     Latency,
     LockRow,
@@ -45,6 +42,9 @@ from kvtop.tool_events import (
     Tool,
     ToolReading,
 )
+from kvtop.profile.frames import Frame, Kind
+from kvtop.profile.stacks import StackTable
+from kvtop.recording.meta import RecordingMeta
 from tests.made_up.recordings import META, STARTED, write
 
 SECONDS = 40

@@ -39,7 +39,7 @@ from kvtop.events import (
 )
 from kvtop.profile.ring import SampleRing
 from kvtop.profile.stacks import StackTable
-from kvtop.store import RunInfo, Store
+from kvtop.state.run_state import RunInfo, Store
 
 START = 1000.0
 WALL = 1_700_000_000.0 - START

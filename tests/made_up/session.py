@@ -7,14 +7,14 @@ from dataclasses import replace
 from pathlib import Path
 
 from kvtop.cli.main import build_parser
-from kvtop.collectors.task_stacks import TaskListError
+from kvtop.collectors.runtimes.async_tasks import TaskListError
 from kvtop.config.settings import Config, load
+from kvtop.events.trace import Tool
 from kvtop.linux.output_files import OutputDirectory
 from kvtop.session.base import Session
 from kvtop.session.collectors import LocalCollectors
 from kvtop.session.recorder import Recorder
-from kvtop.store import Store
-from kvtop.tool_events import Tool
+from kvtop.state.run_state import Store
 from kvtop.workload.supervisor.protocol import Fault
 from tests.made_up.run import filled
 

@@ -7,7 +7,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from kvtop.profile.labels import shorten, strip_arguments
-from kvtop.profile.text import safe_text
+from kvtop.util.sanitize import safe_text
 
 
 @pytest.mark.parametrize(

@@ -9,10 +9,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvtop.config.layer_rules import BUILT_IN
-from kvtop.patterns import UserPattern
 from kvtop.profile.frames import Frame, Kind, make_frame
 from kvtop.profile.layers import BUILT_IN_LAYERS, Layers, RuleError, layer_names, parse_rules
 from kvtop.profile.stacks import StackTable
+from kvtop.util.user_regex import UserPattern
 
 BUILT_IN_RULES = parse_rules(BUILT_IN.read_text())
 KERNEL = "[kernel.kallsyms]"

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvtop.profile.text import safe_text
+from kvtop.util.sanitize import safe_text
 from tests.made_up.stacks import ANY_TEXT
 
 

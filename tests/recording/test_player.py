@@ -10,7 +10,7 @@ from kvtop.events import SampleBatch, TargetsChanged, WaitBatch
 from kvtop.profile.ring import Filter, GroupKey
 from kvtop.recording.player import Player
 from kvtop.recording.reader import Recording
-from kvtop.store import Store
+from kvtop.state.run_state import Store
 from tests.made_up.recordings import write
 from tests.made_up.run import START, make_store, play, targets
 

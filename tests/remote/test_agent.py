@@ -15,10 +15,10 @@ import pytest
 from kvtop.config.settings import Config, NoTargetError
 from kvtop.config.values import Address
 from kvtop.events import Health, LogLine
+from kvtop.events.trace import Tool
 from kvtop.linux.procfs import arguments, descendants
 from kvtop.remote.session import RemoteSession
 from kvtop.session.base import StartError
-from kvtop.tool_events import Tool
 from tests.collectors.helpers import SPIN, needs_perf, processes, until
 from tests.faults.helpers import started
 

@@ -38,6 +38,7 @@ from kvtop.events import (
     ThreadActivity,
     pid_on_host,
 )
+from kvtop.events.trace import QueueRow, Recording, Tool, ToolReading
 from kvtop.profile.frames import Frame, Kind
 from kvtop.profile.listing import Listing
 from kvtop.profile.ring import Filter, GroupKey
@@ -50,9 +51,8 @@ from kvtop.remote.host import Host
 from kvtop.remote.merging import Merger, with_unique_ids
 from kvtop.remote.session import RemoteSession
 from kvtop.session.base import StartError
-from kvtop.store import RunInfo
-from kvtop.tool_events import QueueRow, Recording, Tool, ToolReading
-from kvtop.workload.supervisor.own_store import OwnStore
+from kvtop.state.run_state import RunInfo
+from kvtop.workload.external.monitor import OwnStore
 from tests.collectors.helpers import until
 from tests.faults.helpers import started
 from tests.made_up.recordings import EVENT_CLASSES, strategy, table_of

@@ -12,7 +12,7 @@ from kvtop.profile.ring import SampleRing
 from kvtop.profile.stacks import StackTable
 from kvtop.remote.host import Loss
 from kvtop.remote.merging import add_earlier_stream
-from kvtop.store import RunInfo, Store
+from kvtop.state.run_state import RunInfo, Store
 
 _KINDS = st.sampled_from(FlawKind)
 _FLAWS = st.lists(

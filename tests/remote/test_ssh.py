@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.collectors import perf_errors
-from kvtop.collectors.python import py_spy
+from kvtop.collectors.perf import errors as perf_errors
+from kvtop.collectors.runtimes.python import py_spy
 from kvtop.collectors.targets import attach, rules
 from kvtop.config.values import Address
 from kvtop.linux.permissions import Rights

@@ -17,14 +17,14 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.collectors.checks.environment import all_checks
 from kvtop.config.settings import Config
 from kvtop.config.values import Address
+from kvtop.doctor.environment import all_checks
 from kvtop.events import Health, MarkerKind
 from kvtop.linux.procfs import arguments, descendants
 from kvtop.profile.hotspots import hotspots
 from kvtop.remote.session import RemoteSession
-from kvtop.workload.supervisor.own_store import OwnStore
+from kvtop.workload.external.monitor import OwnStore
 from tests.collectors.helpers import SPIN, compiled, needs_perf, processes, until
 from tests.faults.helpers import started
 from tests.remote.host import Host, sshd

@@ -8,11 +8,11 @@ import pytest
 
 from kvtop.config.layer_rules import load_rules
 from kvtop.events import Role, Target, TargetsChanged
+from kvtop.events.trace import MemoryRow, QueueRow, Recording, Tool, ToolReading
 from kvtop.profile.stacks import StackTable
 from kvtop.report.blocks import Report, Table, Text
 from kvtop.report.compose import compose
 from kvtop.report.source import open_material
-from kvtop.tool_events import MemoryRow, QueueRow, Recording, Tool, ToolReading
 from tests.made_up import report as made
 from tests.made_up.recordings import STARTED, write
 

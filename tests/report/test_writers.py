@@ -13,12 +13,12 @@ from markdown_it import MarkdownIt
 
 from kvtop.analysis.findings.finding import Finding, Findings
 from kvtop.config.layer_rules import load_rules
-from kvtop.formatting import number
 from kvtop.report.blocks import Chart, Code, Line, Report, Section, Table, Text, Tile
 from kvtop.report.compose import compose
 from kvtop.report.html import write_html
 from kvtop.report.markdown import write_markdown
 from kvtop.report.source import open_material
+from kvtop.util.formatting import number
 from tests.formats.test_svg import HOSTILE
 from tests.made_up import report as made
 

@@ -11,14 +11,14 @@ from pathlib import Path
 import psutil
 import pytest
 
+from kvtop.collectors.perf.annotate.source_lines import Span
 from kvtop.collectors.perf.record import PerfRecord
-from kvtop.collectors.perf.source_places import Span
-from kvtop.collectors.python import py_spy
+from kvtop.collectors.runtimes.python import py_spy
 from kvtop.linux.credentials import CAP_SYS_PTRACE, NOBODY
 from kvtop.linux.procfs import proc_link, proc_text
 from kvtop.profile.frames import Frame, Kind
 from kvtop.profile.stacks import StackTable
-from kvtop.tasks import first_completed
+from kvtop.util.async_tasks import first_completed
 from tests.collectors.helpers import needs_perf, running, until
 from tests.security.attacker import ATTACKER, Sandbox
 from tests.security.targets import BUSY_C_PROGRAM, compile_c, container_command, wait_until_ready

@@ -16,10 +16,10 @@ from typing import Any
 
 import pytest
 
-from kvtop.etcd.api import HttpError, MemberStatus
-from kvtop.etcd.prometheus import parse
 from kvtop.recording.codec import dump_line
 from kvtop.util.http_fetch import fetch_json
+from kvtop.workload.etcd.api import HttpError, MemberStatus
+from kvtop.workload.etcd.prometheus import parse
 from kvtop.workload.status import NodeReport, fetch_status
 from tests.made_up.recordings import RUN
 from tests.security.measured import MB, run_kvtop

@@ -11,13 +11,13 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from kvtop.collectors.perf.jit_dump import ENCODINGS, JitDumpReader
-from kvtop.collectors.perf.jit_elf import jit_elf, make_runs
-from kvtop.collectors.symbols import perf_map
-from kvtop.collectors.symbols.elf import MAX_BYTES_READ, ElfError, ElfFile, ElfSection
-from kvtop.collectors.symbols.objects import ObjectSymbols
+from kvtop.collectors.perf.jit.elf_writer import jit_elf, make_runs
+from kvtop.collectors.perf.jit.jitdump import ENCODINGS, JitDumpReader
 from kvtop.profile.frames import python_frame
 from kvtop.profile.stacks import OVERFLOW_FRAME, StackTable
+from kvtop.symbols import perf_map
+from kvtop.symbols.elf import MAX_BYTES_READ, ElfError, ElfFile, ElfSection
+from kvtop.symbols.objects import ObjectSymbols
 from tests.collectors.perf.test_jit import HEADER, load
 from tests.security.targets import BUSY_C_PROGRAM, compile_c
 

@@ -20,7 +20,7 @@ EXEMPT = {
     "linux/container_proc.py": "a tmpfs in a private mount namespace",
     "linux/gateway_worker.py": "the JVM's attach trigger, created as the target's user",
     "cli/streams.py": "/dev/null and the standard streams",
-    "collectors/perf/source_places.py": "a private temporary directory",
+    "collectors/perf/annotate/source_lines.py": "a private temporary directory",
 }
 """Paths in the package that may write by themselves, and what they write."""
 

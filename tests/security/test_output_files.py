@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.collectors.checks.environment import has_perf_jit
-from kvtop.config.defects import report_defect
+from kvtop.config.crash_log import report_defect
+from kvtop.doctor.environment import has_perf_jit
 from kvtop.linux import output_files
 from kvtop.linux.output_files import (
     UnsafePathError,

@@ -13,14 +13,14 @@ import pytest
 from opentelemetry.proto.trace.v1.trace_pb2 import Span
 
 from kvtop.app.picker import ProcessList
-from kvtop.collectors.etcd_log import to_trace
+from kvtop.collectors.cluster.etcd_log import to_trace
 from kvtop.collectors.otlp import TraceSpan
 from kvtop.collectors.targets.attach import target_of
-from kvtop.config.defects import report_defect
-from kvtop.etcd.traces import LoggedRequest
+from kvtop.config.crash_log import report_defect
 from kvtop.events import Event
 from kvtop.session.local import MachineWatch
 from kvtop.session.supervisor import ClusterRun
+from kvtop.workload.etcd.traces import LoggedRequest
 from kvtop.workload.supervisor import protocol
 from tests.collectors.helpers import KVTOP, kvtop, needs_perf, processes, until
 from tests.e2e.terminal import Terminal

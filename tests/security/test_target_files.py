@@ -12,12 +12,12 @@ from pathlib import Path
 import pytest
 
 from kvtop.collectors.perf.script import ScriptParser
-from kvtop.collectors.symbols.objects import ObjectSymbols
 from kvtop.events import SampleBatch, SpiedBatch, StackSample
 from kvtop.linux import gateway
 from kvtop.profile.frames import python_frame
 from kvtop.profile.stacks import StackTable
 from kvtop.session.recorder import Recorder
+from kvtop.symbols.objects import ObjectSymbols
 from tests.collectors.helpers import KVTOP, kvtop, needs_perf
 from tests.e2e.terminal import Terminal
 from tests.made_up.run import START, make_store

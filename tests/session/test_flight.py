@@ -9,7 +9,7 @@ import pytest
 
 from kvtop.recording.files import RecordingFiles, recordings_in
 from kvtop.recording.reader import Recording
-from kvtop.session.flight import MAX_SECONDS_OF_FILE, SECONDS_OF_OVERLAP, FlightRecorder
+from kvtop.session.flight_recorder import MAX_SECONDS_OF_FILE, SECONDS_OF_OVERLAP, FlightRecorder
 from kvtop.session.recorder import Recorder
 from tests.collectors.helpers import until
 from tests.machine import leave_room, on_machine

@@ -15,7 +15,7 @@ from kvtop.session.incidents import (
     Incidents,
     parse_condition,
 )
-from kvtop.store import Store
+from kvtop.state.run_state import Store
 from tests.made_up.run import START, fill, make_store
 
 

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from kvtop.app.app import KvtopApp
-from kvtop.collectors.perf_errors import perf_missing
+from kvtop.collectors.perf.errors import perf_missing
 from kvtop.collectors.targets.attach import children
 from kvtop.config.settings import Config, UsageError
 from kvtop.events import (

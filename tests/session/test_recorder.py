@@ -15,7 +15,7 @@ from kvtop.recording.history import PastEvents
 from kvtop.recording.meta import RecordingError
 from kvtop.recording.reader import Recording
 from kvtop.session.recorder import Recorder, make_room
-from kvtop.store import Store
+from kvtop.state.run_state import Store
 from tests.machine import leave_room, on_machine
 from tests.made_up.run import START, make_store, play, targets
 from tests.made_up.session import config

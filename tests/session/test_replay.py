@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.collectors.perf.source_places import AnnotateError
+from kvtop.collectors.perf.annotate.source_lines import AnnotateError
 from kvtop.events import Role, SampleBatch, SpiedBatch, StackSample, Target, TargetsChanged
 from kvtop.profile.frames import Frame, Kind
 from kvtop.recording.reader import Recording

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.analysis.slow_requests import explain
+from kvtop.analysis.requests.tail_latency import explain
 from kvtop.events import Event, HoldKind, RequestTrace
 from kvtop.session.supervisor import ClusterRun
 from tests.made_up.session import config

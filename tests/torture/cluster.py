@@ -12,7 +12,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from kvtop.tasks import cancel, first_completed
+from kvtop.util.async_tasks import cancel, first_completed
 from kvtop.workload.rpc.peers import NodeAddress
 from kvtop.workload.supervisor.plan import free_ports
 

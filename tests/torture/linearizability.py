@@ -11,7 +11,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from enum import Enum
 
-from kvtop.immutable import immutable
+from kvtop.util.immutable import immutable
 
 
 class OpKind(Enum):

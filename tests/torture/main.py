@@ -26,7 +26,7 @@ from pathlib import Path
 
 import uvloop
 
-from kvtop.tasks import cancel
+from kvtop.util.async_tasks import cancel
 from kvtop.workload.clerk.clerk import Clerk, ClerkError, Cluster
 from kvtop.workload.rpc.channel import RpcError
 from kvtop.workload.rpc.kv_pb2 import Change

@@ -7,7 +7,7 @@ import time
 from collections.abc import Sequence
 
 from kvtop.workload.clerk.clerk import OutcomeUnknown, Refused
-from kvtop.workload.node.resp_types import array, bulk
+from kvtop.workload.resp.types import array, bulk
 from kvtop.workload.rpc.peers import NodeAddress, parse_address
 
 _TIMEOUT = 3.0

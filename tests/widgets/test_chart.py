@@ -5,8 +5,8 @@ from __future__ import annotations
 from rich.style import Style
 
 from kvtop.events import Marker, MarkerKind
-from kvtop.formatting import count
-from kvtop.widgets.chart import (
+from kvtop.util.formatting import count
+from kvtop.widgets.toolkit.plot import (
     Points,
     TimeSpan,
     Track,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvtop.events import CounterReading, Role, Target, TargetsChanged
-from kvtop.store import Store
+from kvtop.state.run_state import Store
 from kvtop.widgets.overview.counters import ALL_TARGETS, event_lines
 from tests.made_up.run import START, make_store
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from textual.strip import Strip
 
-from kvtop.widgets.base import Pane
+from kvtop.widgets.toolkit.pane import Pane
 from tests.made_up.run import make_store
 from tests.widgets.app import WidgetApp
 from tests.widgets.render import widget_text

@@ -5,7 +5,7 @@ from __future__ import annotations
 from textual.app import App, ComposeResult
 from textual.strip import Strip
 
-from kvtop.widgets.base import LineWidget
+from kvtop.widgets.toolkit.pane import LineWidget
 
 
 class _Plain(LineWidget):

@@ -6,8 +6,16 @@ from hypothesis import given
 from hypothesis import strategies as st
 from rich.style import Style
 
-from kvtop.profile.text import safe_text
-from kvtop.widgets.line import MIN_LABEL_WIDTH, clip, clip_middle, fit, shorten, strip_of, width_of
+from kvtop.util.sanitize import safe_text
+from kvtop.widgets.toolkit.line import (
+    MIN_LABEL_WIDTH,
+    clip,
+    clip_middle,
+    fit,
+    shorten,
+    strip_of,
+    width_of,
+)
 
 TEXTS = st.text(max_size=40).map(safe_text)
 

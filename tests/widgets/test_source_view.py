@@ -10,7 +10,7 @@ from rich.style import Style
 from textual.pilot import Pilot
 
 from kvtop.profile.listing import Instruction, Listing, SourceFile
-from kvtop.widgets.function.source_view import MAX_HIGHLIGHTED, SourceView, highlight, remarks_on
+from kvtop.widgets.source import MAX_HIGHLIGHTED, SourceView, highlight, remarks_on
 from tests.widgets.app import WidgetApp
 from tests.widgets.render import screen_text
 

@@ -7,8 +7,8 @@ from collections.abc import Hashable
 
 import pytest
 
-from kvtop.store import Store
-from kvtop.widgets.table import Cell, Column, LiveTable, Row, figure, fit_columns
+from kvtop.state.run_state import Store
+from kvtop.widgets.toolkit.table import Cell, Column, LiveTable, Row, figure, fit_columns
 from tests.made_up.run import make_store
 from tests.widgets.app import WidgetApp
 from tests.widgets.render import widget_text

@@ -16,7 +16,7 @@ import psutil
 import pytest
 
 from kvtop.cli.main import command_parser, main
-from kvtop.cli.targets import find_cluster
+from kvtop.cli.store.endpoints import find_cluster
 from kvtop.workload.node.main import Node
 from kvtop.workload.rpc.peers import NodeAddress
 from kvtop.workload.supervisor.plan import free_ports

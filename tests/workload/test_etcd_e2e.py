@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.etcd.api import HttpConnection, fetch_status
-from kvtop.etcd.traces import read_log_line
 from kvtop.linux.procfs import arguments, process_exists
-from kvtop.workload.supervisor.etcd import PORTS_FILE, load_ports
+from kvtop.workload.etcd.api import HttpConnection, fetch_status
+from kvtop.workload.etcd.cluster import PORTS_FILE, load_ports
+from kvtop.workload.etcd.traces import read_log_line
 from kvtop.workload.supervisor.protocol import (
     Exited,
     Kill,

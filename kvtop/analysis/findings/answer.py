@@ -13,17 +13,24 @@ from dataclasses import replace
 from functools import cached_property
 from statistics import fmean
 
-from kvtop.analysis.account import Account, Accountant
+from kvtop.analysis.app_frames import OwnStacks, ProgramFunction, main_suspect
 from kvtop.analysis.findings.finding import FACT, Finding, named, percent
 from kvtop.analysis.findings.reasons import Processes, reason_for
 from kvtop.analysis.findings.sentences import BLOCKING, Part, Sentences
-from kvtop.analysis.program import OwnStacks, ProgramFunction, main_suspect
-from kvtop.analysis.slices import Slice, main_state, microseconds, mostly, seconds_of, totals
-from kvtop.analysis.wait_state import MIN_BUSY, State
+from kvtop.analysis.wall_time.breakdown import Account, Accountant
+from kvtop.analysis.wall_time.slices import (
+    Slice,
+    main_state,
+    microseconds,
+    mostly,
+    seconds_of,
+    totals,
+)
+from kvtop.analysis.wall_time.wait_state import MIN_BUSY, State
 from kvtop.events import Doing, FunctionPlace
-from kvtop.formatting import duration
 from kvtop.profile.frames import Frame
 from kvtop.profile.owners import Owner, owner
+from kvtop.util.formatting import duration
 
 MIN_SHARE_OF_CAUSE = 0.02
 """What takes less of a single thread's time explains no wait."""

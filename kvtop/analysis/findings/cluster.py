@@ -6,10 +6,10 @@ from collections.abc import Iterable, Mapping
 
 from kvtop.analysis.findings.finding import Finding
 from kvtop.analysis.findings.limits import MORE_CPUS
-from kvtop.analysis.slow_requests import Explanation
+from kvtop.analysis.requests.tail_latency import Explanation
 from kvtop.events import HoldKind, Marker, MarkerKind, NodeState, NodeStatus, pid_on_host
-from kvtop.formatting import listing, span
-from kvtop.store import Store
+from kvtop.state.run_state import Store
+from kvtop.util.formatting import listing, span
 
 _REMEDIES = {
     HoldKind.FDATASYNC: "use a faster disk, or find out who else writes to it",

@@ -5,13 +5,13 @@ from __future__ import annotations
 import re
 from dataclasses import field
 
-from kvtop.analysis.account import Account
-from kvtop.analysis.program import ProgramFunction
-from kvtop.analysis.slow_requests import Explanation
-from kvtop.immutable import immutable
+from kvtop.analysis.app_frames import ProgramFunction
+from kvtop.analysis.requests.tail_latency import Explanation
+from kvtop.analysis.wall_time.breakdown import Account
 from kvtop.profile.frames import Frame
 from kvtop.profile.labels import shorten, strip_arguments
 from kvtop.profile.owners import MAX_NAME_LENGTH
+from kvtop.util.immutable import immutable
 
 FACT = "fact"
 """The kind of a sentence that accuses nobody."""

@@ -10,24 +10,24 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 
-from kvtop.analysis.account import Accountant
-from kvtop.analysis.activity import add_up
+from kvtop.analysis.app_frames import OwnStacks, main_suspect
 from kvtop.analysis.findings.answer import Diagnosis
 from kvtop.analysis.findings.cluster import left_behind, majority, slow_requests
 from kvtop.analysis.findings.finding import Finding, Findings, named
 from kvtop.analysis.findings.limits import growth, limits, machine_lacks
 from kvtop.analysis.findings.reasons import Processes
-from kvtop.analysis.program import OwnStacks, main_suspect
-from kvtop.analysis.thread_to_blame import explain_store
-from kvtop.config.defects import report_defect
+from kvtop.analysis.requests.blocking_thread import explain_store
+from kvtop.analysis.wall_time.breakdown import Accountant
+from kvtop.analysis.wall_time.process_totals import add_up
+from kvtop.config.crash_log import report_defect
 from kvtop.events import WALL_CLOCK, FunctionPlace, Health, pid_on_host
-from kvtop.formatting import plural
 from kvtop.profile.frames import Frame
 from kvtop.profile.hotspots import Sampled
 from kvtop.profile.owners import Owner, owner
 from kvtop.profile.ring import Filter, host_of
 from kvtop.profile.scope import Scope
-from kvtop.store import Store
+from kvtop.state.run_state import Store
+from kvtop.util.formatting import plural
 
 MAX_FINDINGS = 3
 _MIN_SECONDS_TO_JUDGE = 4.0

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 
-from kvtop.analysis.activity import Activity, commonest
 from kvtop.analysis.findings.finding import Finding, percent
 from kvtop.analysis.findings.reasons import NAGLE, NO_DELAY, Processes
-from kvtop.analysis.wait_state import MIN_BUSY
+from kvtop.analysis.wall_time.process_totals import Activity, commonest
+from kvtop.analysis.wall_time.wait_state import MIN_BUSY
 from kvtop.events import MachineActivity
-from kvtop.tool_events import Tool
+from kvtop.events.trace import Tool
 
 MORE_CPUS = "end or move what else computes here, or give the machine more CPUs"
 

@@ -8,18 +8,18 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from statistics import median, mode
 from typing import NamedTuple
 
-from kvtop.analysis.activity import Activity, ThreadSums, commonest
 from kvtop.analysis.findings.finding import percent
-from kvtop.analysis.slices import Slice, seconds_of, threads_at_a_time
-from kvtop.analysis.wait_state import MIN_BUSY, MIN_PROCESSES_A_SECOND, State
-from kvtop.collectors.symbols.runtimes import RUNTIMES, runtime_of
+from kvtop.analysis.wall_time.process_totals import Activity, ThreadSums, commonest
+from kvtop.analysis.wall_time.slices import Slice, seconds_of, threads_at_a_time
+from kvtop.analysis.wall_time.wait_state import MIN_BUSY, MIN_PROCESSES_A_SECOND, State
 from kvtop.events import Doing, ProcessActivity, pid_on_host
-from kvtop.formatting import plural
-from kvtop.immutable import immutable
 from kvtop.linux.sock_diag import NAME_SERVER
 from kvtop.profile.frames import Kind
 from kvtop.profile.hotspots import Sampled
 from kvtop.profile.owners import library_name
+from kvtop.symbols.runtimes import RUNTIMES, runtime_of
+from kvtop.util.formatting import plural
+from kvtop.util.immutable import immutable
 
 
 class Reason(NamedTuple):

@@ -12,13 +12,13 @@ from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
-from kvtop.analysis.account import Accountant, entries
-from kvtop.analysis.activity import commonest
+from kvtop.analysis.app_frames import OwnStacks, ProgramFunction, main_suspect
 from kvtop.analysis.findings import reasons
 from kvtop.analysis.findings.finding import Finding, named, percent
 from kvtop.analysis.findings.reasons import Processes, Reason, few_connections, reason_for
-from kvtop.analysis.program import OwnStacks, ProgramFunction, main_suspect
-from kvtop.analysis.slices import (
+from kvtop.analysis.wall_time.breakdown import Accountant, entries
+from kvtop.analysis.wall_time.process_totals import commonest
+from kvtop.analysis.wall_time.slices import (
     Slice,
     main_state,
     microseconds,
@@ -27,11 +27,11 @@ from kvtop.analysis.slices import (
     thread_count,
     totals,
 )
-from kvtop.analysis.stack_summary import StackSummary
-from kvtop.analysis.wait_state import State
-from kvtop.immutable import immutable
+from kvtop.analysis.wall_time.stack_traits import StackSummary
+from kvtop.analysis.wall_time.wait_state import State
 from kvtop.profile.frames import Frame
 from kvtop.profile.owners import Owner, owner
+from kvtop.util.immutable import immutable
 
 BLOCKING = frozenset((State.SLEEP, State.ANSWER, State.DISK, State.CHILD, State.OUTPUT))
 _HAND_OVER = "hand the call to a thread or process, or use its asynchronous form"

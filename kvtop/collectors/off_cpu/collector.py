@@ -17,28 +17,28 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from math import inf
 from typing import NoReturn
 
+from kvtop.collectors.base import Following, GiveUpError
 from kvtop.collectors.off_cpu.waits import Unseen, Waits, is_kernel_only, split_period
 from kvtop.collectors.off_cpu.wakers import Wakers
 from kvtop.collectors.perf.command import switches_command
 from kvtop.collectors.perf.control import Control
+from kvtop.collectors.perf.errors import THREAD_ENDED, kernel_closed
 from kvtop.collectors.perf.pipe import COMM, FORK, Record
 from kvtop.collectors.perf.rewriter import Rewriter
 from kvtop.collectors.perf.script import ScriptParser
-from kvtop.collectors.perf.stack_flaws import FlawCounts, flaws_of
+from kvtop.collectors.perf.stack_quality import FlawCounts, flaws_of
 from kvtop.collectors.perf.stream import Stream
-from kvtop.collectors.perf.unreachable_files import SubstituteFiles
+from kvtop.collectors.perf.substitute_files import SubstituteFiles
 from kvtop.collectors.perf.unwinding import choose_call_graph
-from kvtop.collectors.perf_errors import THREAD_ENDED, kernel_closed
-from kvtop.collectors.reporting import Following, GiveUpError
-from kvtop.collectors.symbols.objects import ObjectSymbols
 from kvtop.collectors.thread_names import ThreadNames
 from kvtop.events import CollectorStatus, Emit, Health, StackSample, WaitBatch, WaitState, WaitStats
-from kvtop.immutable import immutable
 from kvtop.linux.procfs import schedstat
 from kvtop.profile.frames import Frame, Kind
 from kvtop.profile.runtime_frames import ASLEEP_BEFORE
 from kvtop.profile.stacks import StackTable
-from kvtop.tasks import first_completed
+from kvtop.symbols.objects import ObjectSymbols
+from kvtop.util.async_tasks import first_completed
+from kvtop.util.immutable import immutable
 
 NOT_SAMPLED = Frame("[stack not sampled]", "", Kind.UNKNOWN)
 USER_NOT_SAMPLED = Frame("[program's part not sampled]", "", Kind.UNKNOWN)

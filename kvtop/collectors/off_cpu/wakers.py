@@ -18,7 +18,7 @@ from kvtop.collectors.off_cpu.waits import PIECE_NS
 from kvtop.collectors.perf.command import tracepoints_command
 from kvtop.collectors.perf.trace import GAP, TraceEvent, TraceStream
 from kvtop.collectors.thread_names import ThreadNames
-from kvtop.collectors.tools.tracepoints import TracepointError, read_formats
+from kvtop.collectors.trace.tracepoints import TracepointError, read_formats
 from kvtop.events import StackSample, WaitState
 from kvtop.linux.procfs import EVERY_PID
 from kvtop.profile.frames import Frame, Kind

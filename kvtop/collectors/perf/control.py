@@ -19,7 +19,7 @@ from typing import NamedTuple, Protocol
 
 from kvtop.linux.procfs import proc_bytes
 from kvtop.linux.subprocesses import Child
-from kvtop.tasks import in_step, until_next
+from kvtop.util.async_tasks import in_step, until_next
 
 _PING_INTERVAL, _LATER_INTERVAL = 0.5, 1.0
 """Seconds between two orders to pass on what the buffers hold, at first and later.

@@ -9,9 +9,9 @@ import asyncio
 import re
 from itertools import pairwise
 
-from kvtop.collectors.perf_errors import count_once, explain, perf_missing
+from kvtop.collectors.perf.errors import count_once, explain, perf_missing
 from kvtop.linux.subprocesses import output_of
-from kvtop.profile.text import safe_text
+from kvtop.util.sanitize import safe_text
 
 NO_LBR = (
     "--call-graph lbr needs the branch records of an Intel processor, which this machine does not "

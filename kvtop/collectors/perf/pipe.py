@@ -18,7 +18,7 @@ from bisect import bisect_right
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from kvtop.immutable import immutable
+from kvtop.util.immutable import immutable
 
 MAGIC = b"PERFILE2"
 PIPE_HEADER = MAGIC + struct.pack("=Q", 16)

@@ -16,20 +16,19 @@ from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, NoReturn
 
+from kvtop.collectors.base import ALL_EXITED, Reporting
 from kvtop.collectors.perf.command import Sampling
 from kvtop.collectors.perf.control import Control
+from kvtop.collectors.perf.errors import more_rights, not_permitted, perf_missing
 from kvtop.collectors.perf.lost_mappings import LostMappings
+from kvtop.collectors.perf.raw_buffer import PipeWindow
 from kvtop.collectors.perf.rewriter import Rewriter
 from kvtop.collectors.perf.script import ScriptParser
 from kvtop.collectors.perf.short_threads import Coverage, ProcessTreeFilter
 from kvtop.collectors.perf.stream import ENDED, Stream
 from kvtop.collectors.perf.stream_stats import StreamStats
-from kvtop.collectors.perf.unreachable_files import SubstituteFiles
+from kvtop.collectors.perf.substitute_files import SubstituteFiles
 from kvtop.collectors.perf.unwinding import Unwinding, is_large_machine
-from kvtop.collectors.perf.window import PipeWindow
-from kvtop.collectors.perf_errors import more_rights, not_permitted, perf_missing
-from kvtop.collectors.reporting import ALL_EXITED, Reporting
-from kvtop.collectors.symbols.objects import CodePlace, ObjectSymbols
 from kvtop.events import (
     ENOUGH_SAMPLES,
     Emit,
@@ -45,10 +44,11 @@ from kvtop.linux.procfs import EVERY_PID, family_cpu, process_exists, started_si
 from kvtop.profile.frames import Frame
 from kvtop.profile.runtime_frames import is_idle
 from kvtop.profile.stacks import StackTable
-from kvtop.tasks import first_completed, set_within
+from kvtop.symbols.objects import CodePlace, ObjectSymbols
+from kvtop.util.async_tasks import first_completed, set_within
 
 if TYPE_CHECKING:
-    from kvtop.collectors.perf.source_places import Span
+    from kvtop.collectors.perf.annotate.source_lines import Span
     from kvtop.profile.listing import Listing
 
 _STATS_INTERVAL = 1.0
@@ -206,7 +206,7 @@ class PerfRecord(Reporting):
         return self._parser.frames.code_place(frame)
 
     async def busiest_places(self, frames: Iterable[Frame], span: Span) -> list[FunctionPlace]:
-        from kvtop.collectors.perf.source_places import busiest_places
+        from kvtop.collectors.perf.annotate.source_lines import busiest_places
 
         codes = {frame: code for frame in frames if (code := self.code_place(frame)) is not None}
         return await busiest_places(self.window, codes, span)
@@ -214,7 +214,7 @@ class PerfRecord(Reporting):
     async def annotate(self, frame: Frame, span: Span) -> Listing:
         """Samples per line and instruction of a function that is no Python's; AnnotateError."""
         # Imported when it is asked for, so that --attach has data sooner.
-        from kvtop.collectors.perf.annotate import annotate
+        from kvtop.collectors.perf.annotate.disassembly import annotate
 
         return await annotate(self.window, frame, self.code_place(frame), span)
 

@@ -18,11 +18,11 @@ from heapq import heappop, heappush
 from random import randrange
 
 from kvtop.collectors.perf import pipe
-from kvtop.collectors.perf.jit import JitDumps, mappings
-from kvtop.collectors.perf.made_records import ROUND, forget_mappings, padding
+from kvtop.collectors.perf.jit.injector import JitDumps, mappings
 from kvtop.collectors.perf.pipe import EventAttr, Record, trim_stack
-from kvtop.collectors.perf.unreachable_files import SubstituteFiles
-from kvtop.collectors.perf.window import PipeWindow
+from kvtop.collectors.perf.raw_buffer import PipeWindow
+from kvtop.collectors.perf.substitute_files import SubstituteFiles
+from kvtop.collectors.perf.synthetic_records import ROUND, forget_mappings, padding
 from kvtop.events import StackSample
 
 RecordFilter = Callable[[list[Record]], list[Record]]

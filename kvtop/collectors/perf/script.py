@@ -22,14 +22,14 @@ from collections.abc import Mapping
 from itertools import filterfalse
 from math import inf
 
-from kvtop.collectors.perf.made_records import PADDING_MARK
 from kvtop.collectors.perf.script_frames import FrameParser, clear_if_full
-from kvtop.collectors.perf.stack_flaws import FlawCounts, FlawKey, flaws_of
-from kvtop.collectors.symbols.objects import ObjectSymbols
+from kvtop.collectors.perf.stack_quality import FlawCounts, FlawKey, flaws_of
+from kvtop.collectors.perf.synthetic_records import PADDING_MARK
 from kvtop.events import EVENT_MODIFIERS, FlawKind, StackSample
 from kvtop.profile.frames import Kind
 from kvtop.profile.stacks import StackTable
-from kvtop.profile.text import safe_text
+from kvtop.symbols.objects import ObjectSymbols
+from kvtop.util.sanitize import safe_text
 
 FIELDS = "comm,pid,tid,time,event,period,ip,sym,dso"
 

@@ -18,13 +18,13 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any, NamedTuple, cast
 
-from kvtop.collectors.perf.stack_flaws import KERNEL_OBJECT, KERNEL_SPACE, RUN_TIME_CODE
+from kvtop.collectors.perf.stack_quality import KERNEL_OBJECT, KERNEL_SPACE, RUN_TIME_CODE
 from kvtop.collectors.perf.unwinding import keeps_frame_pointers
-from kvtop.collectors.symbols.go import other_module
-from kvtop.collectors.symbols.objects import CodePlace, ObjectSymbols, with_own_name
-from kvtop.collectors.symbols.perf_map import map_pid
 from kvtop.profile.frames import UNKNOWN_SYMBOL, Frame, Kind, nameless_address
 from kvtop.profile.stacks import StackTable
+from kvtop.symbols.gopclntab import other_module
+from kvtop.symbols.objects import CodePlace, ObjectSymbols, with_own_name
+from kvtop.symbols.perf_map import map_pid
 
 # The object is what stands in the last parentheses that open with a path or a bracket.
 _LINE = re.compile(r"\s*([0-9a-f]{1,16}) (?:(.*) )?\(([/\[].*)\)", re.DOTALL)

@@ -19,19 +19,19 @@ from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
 
+from kvtop.collectors.base import Reporting
+from kvtop.collectors.perf.errors import explain, perf_missing
 from kvtop.collectors.perf.events import split_events
 from kvtop.collectors.perf.pipe import HARDWARE
 from kvtop.collectors.perf.stream import open_pipe
-from kvtop.collectors.perf_errors import explain, perf_missing
-from kvtop.collectors.proc_counters import EVENTS as PROC_EVENTS
-from kvtop.collectors.proc_counters import read_counts
-from kvtop.collectors.reporting import Reporting
+from kvtop.collectors.proc.counters import EVENTS as PROC_EVENTS
+from kvtop.collectors.proc.counters import read_counts
 from kvtop.events import EVENT_MODIFIERS, CounterReading, Emit, Health, Target
-from kvtop.immutable import immutable
 from kvtop.linux.procfs import EVERY_PID, process_exists, started_since
 from kvtop.linux.subprocesses import Child, wait_readable
-from kvtop.profile.text import safe_text
-from kvtop.tasks import cancel, in_step
+from kvtop.util.async_tasks import cancel, in_step
+from kvtop.util.immutable import immutable
+from kvtop.util.sanitize import safe_text
 
 EVENTS = "task-clock", "context-switches", "cpu-migrations", "page-faults", *HARDWARE[:6]
 TOPDOWN = ("slots", "topdown-retiring", "topdown-bad-spec", "topdown-fe-bound", "topdown-be-bound")

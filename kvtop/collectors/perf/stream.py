@@ -18,14 +18,14 @@ from mmap import mmap
 from typing import ClassVar
 
 from kvtop.collectors.perf.control import Control
+from kvtop.collectors.perf.errors import explain, perf_missing
 from kvtop.collectors.perf.pipe import PIPE_HEADER, PipeFormatError, PipeReader, Record
 from kvtop.collectors.perf.rewriter import BYTES_HELD_BY_PERF_SCRIPT, Rewriter
 from kvtop.collectors.perf.script import FIELDS, ScriptParser
-from kvtop.collectors.perf_errors import explain, perf_missing
 from kvtop.events import StackSample
 from kvtop.linux.output_files import OutputDirectory, invoking_user
 from kvtop.linux.subprocesses import Child, big_pipe, wait_readable, write_all
-from kvtop.tasks import cancel
+from kvtop.util.async_tasks import cancel
 
 _CHUNK = 1 << 20
 SCRIPT_OPTIONS = ("--ns", "--no-inline", "--max-stack", "1024", "-F", FIELDS)

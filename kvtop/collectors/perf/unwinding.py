@@ -12,13 +12,13 @@ import platform
 from collections.abc import Sequence
 from functools import lru_cache
 
-from kvtop.collectors.perf.stack_flaws import COPY_MORE, MORE_FRAMES, TRY_DWARF, TRY_FP
-from kvtop.collectors.symbols.elf import ElfFile, read_object
-from kvtop.collectors.symbols.go import GO_TABLES
-from kvtop.collectors.symbols.runtimes import runtime_of
+from kvtop.collectors.perf.stack_quality import COPY_MORE, MORE_FRAMES, TRY_DWARF, TRY_FP
 from kvtop.collectors.targets.attach import python_support
 from kvtop.linux.permissions import buffer_size
 from kvtop.linux.procfs import EVERY_PID, proc_link, started_since
+from kvtop.symbols.elf import ElfFile, read_object
+from kvtop.symbols.gopclntab import GO_TABLES
+from kvtop.symbols.runtimes import runtime_of
 
 _MODE_OF_REMEDY = {TRY_DWARF: "dwarf", TRY_FP: "fp", COPY_MORE: "fp"}
 _NOTES_OF_CHANGES = {

@@ -7,11 +7,11 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
 from typing import ClassVar
 
-from kvtop.collectors.reporting import Reporting
-from kvtop.collectors.symbols.runtimes import Runtime, runtime_of
+from kvtop.collectors.base import Reporting
 from kvtop.events import Emit
 from kvtop.profile.frames import Frame
 from kvtop.profile.stacks import StackTable
+from kvtop.symbols.runtimes import Runtime, runtime_of
 
 _SEARCH_INTERVAL_SECONDS = 2.0
 

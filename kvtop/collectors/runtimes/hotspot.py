@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 
-from kvtop.collectors.symbols.elf import ElfFile, read_object
 from kvtop.linux.procfs import Memory, read_mappings
+from kvtop.symbols.elf import ElfFile, read_object
 
 _MAX_TABLE_ENTRIES = 5000  # HotSpot has about 900 fields, 800 types and 1,300 flags
 _MAX_NAME_BYTES = 64

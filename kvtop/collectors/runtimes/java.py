@@ -21,7 +21,6 @@ from functools import lru_cache
 from statistics import median_low
 from typing import NamedTuple
 
-from kvtop.collectors.python.collector import PySpy
 from kvtop.collectors.runtimes.base import RuntimeStacks
 from kvtop.collectors.runtimes.hotspot import SafepointClock
 from kvtop.collectors.runtimes.jvm_attach import (
@@ -29,12 +28,13 @@ from kvtop.collectors.runtimes.jvm_attach import (
     open_attach_socket,
     request_thread_dump,
 )
-from kvtop.collectors.symbols.runtimes import RUNTIMES
+from kvtop.collectors.runtimes.python.collector import PySpy
 from kvtop.events import WALL_CLOCK, Emit, Health, SpiedBatch, StackSample
 from kvtop.linux.procfs import process_exists, read_stat, threads_by_number_inside
 from kvtop.profile.frames import Frame, python_frame
 from kvtop.profile.stacks import StackTable
-from kvtop.profile.text import safe_text
+from kvtop.symbols.runtimes import RUNTIMES
+from kvtop.util.sanitize import safe_text
 
 MAX_PAUSE_SHARE = 0.01
 """A thread dump stops all of the JVM's threads. They never lose more of their time than this."""

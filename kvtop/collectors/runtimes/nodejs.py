@@ -26,17 +26,17 @@ from contextlib import closing
 from itertools import pairwise
 from typing import NamedTuple
 
-from kvtop.collectors.python.collector import PySpy
 from kvtop.collectors.runtimes.base import RuntimeStacks
-from kvtop.collectors.symbols.elf import ElfFile, read_object
-from kvtop.collectors.symbols.perf_map import has_perf_map
-from kvtop.collectors.symbols.runtimes import RUNTIMES
+from kvtop.collectors.runtimes.python.collector import PySpy
 from kvtop.events import WALL_CLOCK, Emit, Health, SpiedBatch, StackSample
 from kvtop.linux.procfs import ThreadTimes, proc_text, process_exists, read_mappings, schedstat
 from kvtop.linux.stack_sampler import STACK_BYTES, StackCopy, StackSampler
 from kvtop.linux.subprocesses import wait_readable
 from kvtop.profile.frames import Frame, Kind, short_source
-from kvtop.profile.text import safe_text
+from kvtop.symbols.elf import ElfFile, read_object
+from kvtop.symbols.perf_map import has_perf_map
+from kvtop.symbols.runtimes import RUNTIMES
+from kvtop.util.sanitize import safe_text
 
 _INTERVAL_SECONDS = 0.03
 _MAX_CPU_SHARE = 0.04  # of one core, for each process

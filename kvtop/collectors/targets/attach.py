@@ -10,15 +10,15 @@ from contextlib import suppress
 from io import FileIO
 from pathlib import Path
 
-from kvtop.collectors.perf_errors import more_rights
-from kvtop.collectors.symbols.perf_map import has_perf_map
+from kvtop.collectors.perf.errors import more_rights
 from kvtop.events import Role, Target
-from kvtop.immutable import immutable
 from kvtop.linux import gateway
 from kvtop.linux.permissions import may_profile
 from kvtop.linux.procfs import arguments, descendants, proc_link, proc_text, process_exists
-from kvtop.profile.text import safe_text
+from kvtop.symbols.perf_map import has_perf_map
 from kvtop.util import redact
+from kvtop.util.immutable import immutable
+from kvtop.util.sanitize import safe_text
 
 _PYTHON = re.compile(r"(?:^|/)(?:python|pypy)[\d.]*[a-z]*$")
 _JIT_DUMP = re.compile(r"/jit-\d+\.dump$", re.MULTILINE)

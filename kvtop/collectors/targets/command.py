@@ -20,19 +20,19 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from kvtop.collectors.etcd_log import to_trace
+from kvtop.collectors.cluster.etcd_log import to_trace
 from kvtop.collectors.perf.unwinding import has_unwind_tables
-from kvtop.collectors.symbols.runtimes import is_runtime
 from kvtop.collectors.targets.attach import AttachError, program_names
-from kvtop.etcd.traces import read_trace
 from kvtop.events import Emit, LogLine, Role, Target
 from kvtop.linux import gateway
 from kvtop.linux.output_files import open_for_append
 from kvtop.linux.scheduling import usual_priority
 from kvtop.linux.subprocesses import big_pipe, read_to_end, wait_readable
-from kvtop.profile.text import DEFAULT_LIMIT, safe_text
-from kvtop.tasks import set_within
+from kvtop.symbols.runtimes import is_runtime
 from kvtop.util import redact
+from kvtop.util.async_tasks import set_within
+from kvtop.util.sanitize import DEFAULT_LIMIT, safe_text
+from kvtop.workload.etcd.traces import read_trace
 from kvtop.workload.process import die_with_parent, signal_name
 
 _SECONDS_FROM_TERM_TO_KILL = 3.0

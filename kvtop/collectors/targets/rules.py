@@ -13,12 +13,12 @@ from contextlib import suppress
 from itertools import pairwise
 from pathlib import Path
 
-from kvtop.collectors.perf_errors import more_rights
+from kvtop.collectors.perf.errors import more_rights
 from kvtop.collectors.targets.attach import AttachError, attachable
-from kvtop.immutable import immutable
 from kvtop.linux.procfs import all_pids, ancestors, arguments, proc_text, read_stat
-from kvtop.patterns import SIMPLIFY, search
-from kvtop.profile.text import safe_text
+from kvtop.util.immutable import immutable
+from kvtop.util.sanitize import safe_text
+from kvtop.util.user_regex import SIMPLIFY, search
 
 MAX_TARGETS = 64
 """Processes that are attached to at once: perf holds a descriptor per thread and CPU."""

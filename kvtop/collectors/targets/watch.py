@@ -17,8 +17,8 @@ from kvtop.collectors.targets.attach import AttachError, comm_of, target_of
 from kvtop.collectors.targets.rules import Selection, find
 from kvtop.events import Emit, LogLine, Marker, MarkerKind, StackSample, Target, TargetsChanged
 from kvtop.linux.procfs import all_pids, proc_text, process_exists, read_stat
-from kvtop.profile.text import safe_text
-from kvtop.tasks import until_next
+from kvtop.util.async_tasks import until_next
+from kvtop.util.sanitize import safe_text
 
 _POLL_INTERVAL, _LATER_INTERVAL = 0.5, 1.0
 _POLLS_PER_SEARCH = 4

@@ -9,19 +9,19 @@ from __future__ import annotations
 from dataclasses import replace
 from itertools import combinations
 
-from kvtop.analysis.program import own_stacks
-from kvtop.analysis.python_names import named_fold
+from kvtop.analysis.app_frames import own_stacks
+from kvtop.analysis.merge_stacks import named_fold
 from kvtop.events import Role
-from kvtop.formatting import clock
-from kvtop.immutable import immutable
 from kvtop.profile.diff import Normalise, Side
 from kvtop.profile.ring import Filter, GroupKey, SampleRing
 from kvtop.profile.scope import Scope
 from kvtop.profile.stacks import HeldStacks, StackTable
-from kvtop.profile.text import safe_text
 from kvtop.profile.tree import TreeOptions
-from kvtop.store import Store
-from kvtop.widgets.screen import time_text
+from kvtop.state.run_state import Store
+from kvtop.util.formatting import clock
+from kvtop.util.immutable import immutable
+from kvtop.util.sanitize import safe_text
+from kvtop.widgets.time_labels import time_text
 from kvtop.widgets.viewer import RunViewer
 
 

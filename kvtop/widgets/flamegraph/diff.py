@@ -12,13 +12,13 @@ from rich.style import Style
 from textual.color import Color
 from textual.strip import Strip
 
-from kvtop.formatting import percent
 from kvtop.profile.diff import MIN_Z, Change, Side, strength
 from kvtop.profile.stacks import StackTable
+from kvtop.util.formatting import percent
 from kvtop.widgets.flamegraph.rows import BoxStyle, filled
 from kvtop.widgets.flamegraph.state import DiffState
 from kvtop.widgets.flamegraph.widget import Flamegraph
-from kvtop.widgets.line import Piece, shorten, width_of
+from kvtop.widgets.toolkit.line import Piece, shorten, width_of
 
 _COLOUR_BY_STEP = (0.0, 0.4, 0.7, 1.0)
 

@@ -21,8 +21,8 @@ from textual.strip import Strip
 from kvtop.profile.frames import Frame, Kind
 from kvtop.profile.layers import BUILT_IN_LAYERS, OTHER
 from kvtop.profile.layout import Box
-from kvtop.widgets.contrast import black_or_white
-from kvtop.widgets.line import fit
+from kvtop.widgets.toolkit.contrast import black_or_white
+from kvtop.widgets.toolkit.line import fit
 
 _LEFT_EIGHTHS = " ▏▎▍▌▋▊▉"
 SHADES = 7

@@ -6,12 +6,12 @@ tree changes under them.
 
 from __future__ import annotations
 
-from kvtop.patterns import Pattern
 from kvtop.profile.diff import Change, Scale, Side, both_trees
 from kvtop.profile.frames import Frame, Kind
 from kvtop.profile.layout import Box, Layout, layout
 from kvtop.profile.stacks import HeldStacks, StackTable
 from kvtop.profile.tree import ROOT, Groups, TreeOptions, call_tree
+from kvtop.util.user_regex import Pattern
 
 MIN_CELLS_OF_BOX = 0.25
 

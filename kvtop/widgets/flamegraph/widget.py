@@ -17,20 +17,20 @@ from textual.geometry import Offset, Size
 from textual.message import Message
 from textual.strip import Strip
 
-from kvtop.formatting import amount, percent
-from kvtop.patterns import Pattern
 from kvtop.profile.frames import KIND_NAMES, Frame, Kind
 from kvtop.profile.labels import object_name
 from kvtop.profile.layout import Box
 from kvtop.profile.stacks import StackTable
 from kvtop.profile.tree import Groups, TreeOptions
 from kvtop.state.sources import SourceIndex
-from kvtop.widgets.base import LineWidget
+from kvtop.util.formatting import amount, percent
+from kvtop.util.user_regex import Pattern
 from kvtop.widgets.flamegraph.rows import COMPONENTS, BoxStyle, Palette, draw_plain_row, draw_row
 from kvtop.widgets.flamegraph.state import FlameState
 from kvtop.widgets.keys import NEXT, Key
-from kvtop.widgets.line import Piece, clip_middle, shorten, width_of, wrap
 from kvtop.widgets.samples import place
+from kvtop.widgets.toolkit.line import Piece, clip_middle, shorten, width_of, wrap
+from kvtop.widgets.toolkit.pane import LineWidget
 
 _CALLERS_ABOVE_ZOOM = 2
 

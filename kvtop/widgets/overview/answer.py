@@ -7,19 +7,19 @@ from typing import ClassVar, NamedTuple
 from textual import events
 from textual.strip import Strip
 
+from kvtop.analysis.app_frames import own_stacks
 from kvtop.analysis.findings.finding import Finding, Findings
 from kvtop.analysis.findings.judge import MAX_FINDINGS, Judge
-from kvtop.analysis.program import own_stacks
-from kvtop.analysis.slices import seconds_of
-from kvtop.analysis.wait_state import State
-from kvtop.formatting import count
-from kvtop.profile.text import safe_text
-from kvtop.widgets.base import Pane
-from kvtop.widgets.chart import tracks
+from kvtop.analysis.wall_time.slices import seconds_of
+from kvtop.analysis.wall_time.wait_state import State
+from kvtop.util.formatting import count
+from kvtop.util.sanitize import safe_text
 from kvtop.widgets.keys import Key
-from kvtop.widgets.line import Piece, clip, width_of, wrap
 from kvtop.widgets.overview.quality import Quality
-from kvtop.widgets.screen import time_text
+from kvtop.widgets.time_labels import time_text
+from kvtop.widgets.toolkit.line import Piece, clip, width_of, wrap
+from kvtop.widgets.toolkit.pane import Pane
+from kvtop.widgets.toolkit.plot import tracks
 from kvtop.widgets.viewer import RunViewer
 
 _RANKS = {"requests/s": 0, "commits/s": 0, "p99": 1, "CPU": 2, "memory": 3}

@@ -6,13 +6,13 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import ClassVar
 
-from kvtop.analysis.account import NO_NAME, AccountEntry, entries
-from kvtop.analysis.slices import Slice
-from kvtop.analysis.wait_state import State
-from kvtop.widgets.line import width_of
+from kvtop.analysis.wall_time.breakdown import NO_NAME, AccountEntry, entries
+from kvtop.analysis.wall_time.slices import Slice
+from kvtop.analysis.wall_time.wait_state import State
 from kvtop.widgets.overview.answer import Answer
 from kvtop.widgets.samples import place
-from kvtop.widgets.table import Cell, Column, LiveTable, Row
+from kvtop.widgets.toolkit.line import width_of
+from kvtop.widgets.toolkit.table import Cell, Column, LiveTable, Row
 from kvtop.widgets.viewer import RunViewer
 
 _CELLS_OF_OTHER_COLUMNS = 30

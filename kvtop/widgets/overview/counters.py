@@ -13,12 +13,12 @@ from typing import NamedTuple
 from textual.strip import Strip
 
 from kvtop.events import Role
-from kvtop.formatting import MISSING, count, digits3
 from kvtop.profile.ring import host_of
-from kvtop.profile.text import safe_text
-from kvtop.store import Store
-from kvtop.widgets.line import clip_middle, wrap
-from kvtop.widgets.table import Cell, Column, LiveTable, Row, fit_columns
+from kvtop.state.run_state import Store
+from kvtop.util.formatting import MISSING, count, digits3
+from kvtop.util.sanitize import safe_text
+from kvtop.widgets.toolkit.line import clip_middle, wrap
+from kvtop.widgets.toolkit.table import Cell, Column, LiveTable, Row, fit_columns
 from kvtop.widgets.viewer import RunViewer
 
 ALL_TARGETS = "all"

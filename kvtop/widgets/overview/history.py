@@ -6,11 +6,11 @@ import textwrap
 
 from textual.strip import Strip
 
-from kvtop.formatting import clock, span
-from kvtop.profile.text import safe_text
-from kvtop.widgets.base import Pane
-from kvtop.widgets.chart import FIGURE_CELLS, NAME_CELLS, curve, marker_row, run_span, tracks
-from kvtop.widgets.line import fit, width_of
+from kvtop.util.formatting import clock, span
+from kvtop.util.sanitize import safe_text
+from kvtop.widgets.toolkit.line import fit, width_of
+from kvtop.widgets.toolkit.pane import Pane
+from kvtop.widgets.toolkit.plot import FIGURE_CELLS, NAME_CELLS, curve, marker_row, run_span, tracks
 from kvtop.widgets.viewer import RunViewer
 
 

@@ -6,10 +6,10 @@ from collections.abc import Sequence
 from typing import ClassVar
 
 from kvtop.events import NodeState, NodeStatus, ProcessUsage, Role, pid_on_host
-from kvtop.formatting import duration, in_bytes, percent, plural, whole
 from kvtop.profile.ring import END_OF_HOST_NAME
-from kvtop.profile.text import safe_text
-from kvtop.widgets.table import Cell, Column, LiveTable, Row, figure, widened
+from kvtop.util.formatting import duration, in_bytes, percent, plural, whole
+from kvtop.util.sanitize import safe_text
+from kvtop.widgets.toolkit.table import Cell, Column, LiveTable, Row, figure, widened
 from kvtop.widgets.viewer import RunViewer
 
 _ROLES = {Role.LEADER: "good", Role.FOLLOWER: "", Role.CANDIDATE: "warn"}

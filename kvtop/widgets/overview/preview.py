@@ -6,11 +6,11 @@ from collections.abc import Iterator, Sequence
 
 from textual.strip import Strip
 
-from kvtop.analysis.slices import Slice, microseconds
+from kvtop.analysis.wall_time.slices import Slice, microseconds
 from kvtop.profile.frames import Frame, Kind
 from kvtop.state.sources import SourceIndex
-from kvtop.widgets.base import Pane
 from kvtop.widgets.samples import Caller, Function, function_in, place
+from kvtop.widgets.toolkit.pane import Pane
 from kvtop.widgets.viewer import RunViewer
 
 

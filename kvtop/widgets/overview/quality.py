@@ -6,9 +6,9 @@ import os
 from collections import deque
 
 from kvtop.events import ENOUGH_SAMPLES, Flaw, FlawKind, Health, PipelineStats
-from kvtop.formatting import count, percent, size
-from kvtop.profile.text import safe_text
-from kvtop.store import Store
+from kvtop.state.run_state import Store
+from kvtop.util.formatting import count, percent, size
+from kvtop.util.sanitize import safe_text
 
 _SERIOUS_PERCENT = 5.0
 _MIN_SHARE_NAMELESS = 0.2

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import ClassVar
 
-from kvtop.formatting import count, percent
 from kvtop.profile.frames import Frame
 from kvtop.profile.hotspots import Hotspot, hotspots
 from kvtop.profile.labels import object_name
 from kvtop.profile.scope import shown_event
-from kvtop.widgets.table import Cell, Column, LiveTable, Row
+from kvtop.util.formatting import count, percent
+from kvtop.widgets.toolkit.table import Cell, Column, LiveTable, Row
 from kvtop.widgets.viewer import RunViewer
 
 

@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 
 from google.protobuf.message import DecodeError
 
-from kvtop.tasks import cancel
+from kvtop.util.async_tasks import cancel
 from kvtop.workload.rpc import kv_pb2 as kv
 from kvtop.workload.rpc.channel import CallFailed, Channel, DeadlineExceeded, NotConnected, RpcError
 from kvtop.workload.rpc.peers import NodeAddress, read_addresses

@@ -17,7 +17,7 @@ from functools import lru_cache
 from itertools import accumulate, count
 from typing import Any, Protocol
 
-from kvtop.immutable import immutable
+from kvtop.util.immutable import immutable
 from kvtop.workload.clerk.clerk import ClerkError
 from kvtop.workload.histogram import Histogram
 from kvtop.workload.tracing import MIN_HOLD_SECONDS, Row, Slowest

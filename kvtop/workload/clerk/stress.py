@@ -20,9 +20,7 @@ from typing import Any
 
 import uvloop
 
-from kvtop.etcd import api
-from kvtop.etcd.api import HttpConnection
-from kvtop.tasks import cancel
+from kvtop.util.async_tasks import cancel
 from kvtop.workload.clerk.clerk import (
     ATTEMPT_SECONDS,
     Clerk,
@@ -32,6 +30,8 @@ from kvtop.workload.clerk.clerk import (
     Refused,
 )
 from kvtop.workload.clerk.load import Client, Load, Mix
+from kvtop.workload.etcd import api
+from kvtop.workload.etcd.api import HttpConnection
 from kvtop.workload.process import die_with_parent
 from kvtop.workload.rpc.peers import NodeAddress, parse_peers
 from kvtop.workload.tracing import Tracer, write_trace

@@ -22,7 +22,7 @@ from dataclasses import replace
 from itertools import accumulate
 from pathlib import Path
 
-from kvtop.immutable import immutable
+from kvtop.util.immutable import immutable
 from kvtop.workload.node.expiries import unix_ms
 from kvtop.workload.node.limits import (
     MAX_BYTES_TO_SHARE_ENTRY,

@@ -22,13 +22,13 @@ from typing import Any, NoReturn
 import uvloop
 
 from kvtop.workload.node.kvserver import KvServer, Options
-from kvtop.workload.node.resp import RespServer
-from kvtop.workload.node.resp_commands import RespCommands
 from kvtop.workload.node.service import KvService
 from kvtop.workload.node.status_server import StatusServer, build_report
 from kvtop.workload.process import die_with_parent, raise_open_files
 from kvtop.workload.raft.core import Raft
 from kvtop.workload.raft.types import RaftRole
+from kvtop.workload.resp.commands import RespCommands
+from kvtop.workload.resp.server import RespServer
 from kvtop.workload.rpc.peers import NodeAddress, parse_address, parse_peers
 from kvtop.workload.rpc.provider import MAX_CONNECTIONS, Provider
 from kvtop.workload.rpc.secret import VARIABLE as SECRET_VARIABLE

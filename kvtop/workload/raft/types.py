@@ -9,7 +9,7 @@ from __future__ import annotations
 from enum import Enum, IntEnum
 from typing import NamedTuple
 
-from kvtop.immutable import immutable
+from kvtop.util.immutable import immutable
 
 
 @immutable

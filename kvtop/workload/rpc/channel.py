@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 
 from google.protobuf.message import DecodeError
 
-from kvtop.tasks import set_within
+from kvtop.util.async_tasks import set_within
 from kvtop.workload.rpc.envelope_pb2 import NONE, Failure, Reply, Request
 from kvtop.workload.rpc.frames import MAX_CALLS, FrameConnection
 from kvtop.workload.rpc.secret import (

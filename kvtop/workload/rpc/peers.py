@@ -10,7 +10,7 @@ import asyncio
 import logging
 from collections.abc import Collection, Mapping
 
-from kvtop.immutable import immutable
+from kvtop.util.immutable import immutable
 from kvtop.workload.raft.types import AppendEntries, InstallSnapshot, Message
 from kvtop.workload.rpc.channel import Channel
 from kvtop.workload.rpc.kv_pb2 import Members

@@ -9,7 +9,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import IO
 
-from kvtop.immutable import immutable
+from kvtop.util.immutable import immutable
 
 REPLACE_NODE = (
     "Remove this node from the cluster (kvtop kv member remove), then let it join again with an "

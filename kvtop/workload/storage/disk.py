@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 
-from kvtop.immutable import immutable
+from kvtop.util.immutable import immutable
 from kvtop.workload.histogram import RecentTimes
 from kvtop.workload.raft.entries import EntryCodec
 from kvtop.workload.raft.types import Message, Ready, SnapshotMeta

@@ -17,7 +17,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
-from kvtop.immutable import immutable
+from kvtop.util.immutable import immutable
 from kvtop.workload.process import start_thread
 from kvtop.workload.raft.base import bootstrap
 from kvtop.workload.raft.entries import EntryCodec

@@ -14,7 +14,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import BinaryIO
 
-from kvtop.immutable import immutable
+from kvtop.util.immutable import immutable
 from kvtop.workload.raft.types import Configuration, SnapshotMeta
 from kvtop.workload.storage.directory import REPLACE_NODE, sync_directory
 

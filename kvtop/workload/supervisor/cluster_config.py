@@ -12,7 +12,7 @@ import tomllib
 from pathlib import Path
 from typing import Any
 
-from kvtop.immutable import immutable
+from kvtop.util.immutable import immutable
 from kvtop.workload.rpc.peers import NodeAddress
 
 

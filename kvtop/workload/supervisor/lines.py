@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from kvtop.etcd.traces import read_log_line, read_trace
+from kvtop.workload.etcd.traces import read_log_line, read_trace
 from kvtop.workload.histogram import Histogram
 from kvtop.workload.supervisor.protocol import Error, Event, Log, Serving, Stress, Trace
 

@@ -62,7 +62,7 @@ from kvtop.workload.supervisor.protocol import (
 )
 
 if TYPE_CHECKING:
-    from kvtop.workload.supervisor.own_lines import OwnStoreLines
+    from kvtop.workload.external.log_parser import OwnStoreLines
 
 _SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 _PAUSE_SECONDS = 0.01
@@ -208,14 +208,14 @@ class Supervisor:
         if options.cluster == "raft":
             self._plan = make_plan(options, directory, INTERVAL)
         elif options.cluster == "etcd":
-            from kvtop.workload.supervisor.etcd import make_etcd_plan, watch_leaders
+            from kvtop.workload.etcd.cluster import make_etcd_plan, watch_leaders
 
             self._plan = make_etcd_plan(options, directory, INTERVAL)
             ports = {name: port for name, (port, _) in self._plan.ports.items()}
             self._listen(watch_leaders(ports), lambda line: self._emit(event_from_json(line)))
         else:
-            from kvtop.workload.supervisor.own_file import load_store, make_own_plan
-            from kvtop.workload.supervisor.own_lines import OwnStoreLines
+            from kvtop.workload.external.config import load_store, make_own_plan
+            from kvtop.workload.external.log_parser import OwnStoreLines
 
             store = load_store(Path(options.cluster), directory)
             self._lines = OwnStoreLines(store, directory, self._emit)

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from dataclasses import fields
 from typing import Any, get_args
 
-from kvtop.immutable import immutable
+from kvtop.util.immutable import immutable
 
 
 class ProtocolError(ValueError):
@@ -156,7 +156,7 @@ class Stress:
 @immutable
 class Trace:
     """What one child tells of slow requests; rows are those of ``workload/tracing.py``, and
-    ``timed`` those of ``etcd/traces.py``."""
+    ``timed`` those of ``workload/etcd/traces.py``."""
 
     time: float
     name: str

@@ -10,7 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.collectors.checks.environment import (
+from kvtop.collectors.perf.errors import open_tracefs, tracepoints_unreadable
+from kvtop.doctor.environment import (
     check_debug_information,
     check_debuginfod,
     check_python_frames,
@@ -18,7 +19,7 @@ from kvtop.collectors.checks.environment import (
     check_terminal,
     check_tools,
 )
-from kvtop.collectors.checks.perf import (
+from kvtop.doctor.perf import (
     Check,
     CheckState,
     check_capabilities,
@@ -32,7 +33,6 @@ from kvtop.collectors.checks.perf import (
     container_kind,
     perf_checks,
 )
-from kvtop.collectors.perf_errors import open_tracefs, tracepoints_unreadable
 from kvtop.linux.permissions import Rights, read_rights
 from tests.machine import NOBODY, on_machine
 
@@ -174,7 +174,7 @@ def test_tools_and_room() -> None:
     assert "binutils" in tools["objdump"].remedy and tools["stdbuf"].state is CheckState.OK
     full = {tempfile.gettempdir(): Path("/proc")}
     assert mendable(on_machine(full, check_temporary_files))
-    asked = "from kvtop.collectors.checks import environment as e; print(e.check_temporary_files())"
+    asked = "from kvtop.doctor import environment as e; print(e.check_temporary_files())"
     command = ["prlimit", "--fsize=0", sys.executable, "-c", asked]
     nowhere = subprocess.check_output(command, text=True)
     assert "No usable temporary directory" in nowhere

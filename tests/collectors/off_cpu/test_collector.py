@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 
 from kvtop.collectors.off_cpu.collector import OffCpu
-from kvtop.collectors.perf.unreachable_files import SubstituteFiles
-from kvtop.collectors.perf_errors import read_paranoid
+from kvtop.collectors.perf.errors import read_paranoid
+from kvtop.collectors.perf.substitute_files import SubstituteFiles
 from kvtop.events import Health, StackSample, WaitBatch, WaitState, WaitStats
 from tests.collectors.helpers import (
     FIXTURES,

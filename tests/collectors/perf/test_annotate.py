@@ -16,11 +16,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvtop.collectors.perf.annotate import InstructionBlock, annotate, parse_annotate
-from kvtop.collectors.perf.native_lines import NativeLines
-from kvtop.collectors.perf.pipe import EventAttr
-from kvtop.collectors.perf.record import PerfRecord
-from kvtop.collectors.perf.source_places import (
+from kvtop.collectors.perf.annotate.disassembly import InstructionBlock, annotate, parse_annotate
+from kvtop.collectors.perf.annotate.resolver import NativeLines
+from kvtop.collectors.perf.annotate.source_lines import (
     AnnotateError,
     Calls,
     CallSite,
@@ -31,12 +29,14 @@ from kvtop.collectors.perf.source_places import (
     parse_places,
     run_tool,
 )
-from kvtop.collectors.perf.window import PipeWindow
-from kvtop.collectors.symbols.objects import CodePlace
+from kvtop.collectors.perf.pipe import EventAttr
+from kvtop.collectors.perf.raw_buffer import PipeWindow
+from kvtop.collectors.perf.record import PerfRecord
 from kvtop.events import FunctionPlace, InlinedPath
 from kvtop.profile.frames import Frame, Kind
 from kvtop.profile.listing import Instruction, Listing
 from kvtop.profile.stacks import StackTable
+from kvtop.symbols.objects import CodePlace
 from tests.collectors.helpers import FIXTURES, processes, running, until
 from tests.machine import on_machine
 

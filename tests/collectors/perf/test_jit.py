@@ -15,10 +15,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvtop.collectors.perf.jit import JitDumps, JitObjects
-from kvtop.collectors.perf.jit_dump import CodeLoad, JitDumpReader, UnwindTables
-from kvtop.collectors.perf.jit_elf import TEXT_OFFSET, CodeRun, jit_elf, make_runs
-from kvtop.collectors.perf.made_records import file_id, make_mmap2
+from kvtop.collectors.perf.jit.elf_writer import TEXT_OFFSET, CodeRun, jit_elf, make_runs
+from kvtop.collectors.perf.jit.injector import JitDumps, JitObjects
+from kvtop.collectors.perf.jit.jitdump import CodeLoad, JitDumpReader, UnwindTables
 from kvtop.collectors.perf.pipe import (
     COMM,
     EXIT,
@@ -30,6 +29,7 @@ from kvtop.collectors.perf.pipe import (
     as_record,
     read_mmap2,
 )
+from kvtop.collectors.perf.synthetic_records import file_id, make_mmap2
 
 ATTR = EventAttr(1, 0, 6, True, False)
 HEADER = struct.pack("=IIIIIIQQ", 0x4A695444, 1, 40, 0, 0, 7, 0, 0)

@@ -18,7 +18,7 @@ import pytest
 from kvtop.collectors.perf.record import PerfRecord
 from kvtop.events import Event, PipelineStats
 from kvtop.linux.procfs import descendants
-from kvtop.tasks import cancel
+from kvtop.util.async_tasks import cancel
 from kvtop.workload.supervisor.plan import free_ports
 from tests.collectors.helpers import (
     Heard,

@@ -9,13 +9,13 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.collectors.perf.native_lines import NativeLines, first_line
+from kvtop.collectors.perf.annotate.resolver import NativeLines, first_line
+from kvtop.collectors.perf.annotate.source_lines import Span
 from kvtop.collectors.perf.script import ScriptParser
-from kvtop.collectors.perf.source_places import Span
-from kvtop.collectors.symbols.objects import CodePlace
 from kvtop.events import FunctionPlace
 from kvtop.profile.frames import Frame, Kind
 from kvtop.profile.stacks import StackTable
+from kvtop.symbols.objects import CodePlace
 
 SOURCE = """\
 #include <string>

@@ -13,8 +13,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvtop.collectors.perf.jit import JIT_OBJECT_DIRECTORY
-from kvtop.collectors.perf.made_records import forget_mappings, make_mmap2
+from kvtop.collectors.perf.jit.injector import JIT_OBJECT_DIRECTORY
 from kvtop.collectors.perf.pipe import (
     AUXTRACE,
     COMM,
@@ -40,7 +39,8 @@ from kvtop.collectors.perf.pipe import (
     read_mmap2,
     read_perf_version,
 )
-from kvtop.collectors.perf.window import PipeWindow
+from kvtop.collectors.perf.raw_buffer import PipeWindow
+from kvtop.collectors.perf.synthetic_records import forget_mappings, make_mmap2
 from kvtop.linux.output_files import existing_directory
 
 TID, TIME, ID, IDENTIFIER = 1 << 1, 1 << 2, 1 << 6, 1 << 16

@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.collectors.perf.made_records import ROUND
 from kvtop.collectors.perf.pipe import (
     COMM,
     FORK,
@@ -24,7 +23,8 @@ from kvtop.collectors.perf.pipe import (
     read_mmap2,
 )
 from kvtop.collectors.perf.rewriter import Rewriter
-from kvtop.collectors.perf.unreachable_files import SubstituteFiles
+from kvtop.collectors.perf.substitute_files import SubstituteFiles
+from kvtop.collectors.perf.synthetic_records import ROUND
 from tests.collectors.perf.test_jit import ATTR, HEADER, event, load, mmap2
 
 

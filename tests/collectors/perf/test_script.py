@@ -7,9 +7,9 @@ import tracemalloc
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvtop.collectors.perf.made_records import padding
 from kvtop.collectors.perf.pipe import EventAttr
 from kvtop.collectors.perf.script import ScriptParser
+from kvtop.collectors.perf.synthetic_records import padding
 from kvtop.events import StackSample
 from kvtop.profile.stacks import StackTable
 

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.collectors.perf.made_records import ROUND
 from kvtop.collectors.perf.pipe import FORK, SAMPLE, Record, as_record
 from kvtop.collectors.perf.record import PerfRecord
 from kvtop.collectors.perf.short_threads import Coverage, ProcessTreeFilter
+from kvtop.collectors.perf.synthetic_records import ROUND
 from kvtop.events import Health
 from kvtop.linux.permissions import may_lock_all, may_sample_machine
 from tests.collectors.helpers import SPIN, Heard, compiled, needs_perf, processes, running, until

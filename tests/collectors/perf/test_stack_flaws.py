@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from kvtop.collectors.perf.script import ScriptParser
-from kvtop.collectors.perf.stack_flaws import FlawCounts
+from kvtop.collectors.perf.stack_quality import FlawCounts
 from kvtop.events import Flaw, FlawKind
 from kvtop.profile.stacks import StackTable
 from tests.machine import NOBODY, on_machine

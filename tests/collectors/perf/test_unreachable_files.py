@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.collectors.perf.made_records import make_mmap2
 from kvtop.collectors.perf.pipe import EventAttr, MmapRecord, as_record, read_mmap2
-from kvtop.collectors.perf.unreachable_files import VDSO, SubstituteFiles
+from kvtop.collectors.perf.substitute_files import VDSO, SubstituteFiles
+from kvtop.collectors.perf.synthetic_records import make_mmap2
 from tests.collectors.helpers import processes, until
 
 ATTR = EventAttr(1, 0, 1 << 1 | 1 << 2 | 1 << 7, sample_id_all=True, exclude_kernel=False)

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from kvtop.collectors.perf.record import PerfRecord
-from kvtop.collectors.perf.stack_flaws import COPY_MORE, MORE_FRAMES, TRY_DWARF, most_frames
+from kvtop.collectors.perf.stack_quality import COPY_MORE, MORE_FRAMES, TRY_DWARF, most_frames
 from kvtop.collectors.perf.unwinding import Unwinding
 from kvtop.collectors.targets.attach import comm_of
 from kvtop.events import Flaw, FlawKind, Marker, PipelineStats

@@ -13,8 +13,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvtop.collectors.python.collector import Budget, PySpy
-from kvtop.collectors.python.py_spy import (
+from kvtop.collectors.runtimes.python.collector import Budget, PySpy
+from kvtop.collectors.runtimes.python.py_spy import (
     CUT_OFF,
     LOOKS_A_SECOND,
     Spies,
@@ -29,7 +29,7 @@ from kvtop.collectors.targets.attach import target_of
 from kvtop.events import CollectorStatus, Event, Health, SpiedBatch, StackSample
 from kvtop.profile.frames import Frame, Kind
 from kvtop.profile.stacks import StackTable
-from kvtop.profile.text import safe_text
+from kvtop.util.sanitize import safe_text
 from tests.collectors.helpers import SPIN, answer, collect, order, processes, running, until
 from tests.machine import on_machine
 

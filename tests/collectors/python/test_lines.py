@@ -17,11 +17,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvtop.collectors.perf.source_places import AnnotateError, Span
-from kvtop.collectors.python.collector import PySpy
-from kvtop.collectors.python.history import FunctionLines, LineHistory
-from kvtop.collectors.python.lines import SAMPLER, PythonLines, function_source
-from kvtop.collectors.python.py_spy import SpiedStack, SpyRecording
+from kvtop.collectors.perf.annotate.source_lines import AnnotateError, Span
+from kvtop.collectors.runtimes.python.collector import PySpy
+from kvtop.collectors.runtimes.python.history import FunctionLines, LineHistory
+from kvtop.collectors.runtimes.python.lines import SAMPLER, PythonLines, function_source
+from kvtop.collectors.runtimes.python.py_spy import SpiedStack, SpyRecording
 from kvtop.profile.frames import Frame, Kind, make_frame
 from kvtop.profile.listing import Listing
 from kvtop.profile.stacks import StackTable

@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.collectors.python.collector import PySpy
 from kvtop.collectors.runtimes.nodejs import NodeStacks
+from kvtop.collectors.runtimes.python.collector import PySpy
 from kvtop.events import WALL_CLOCK, Event, SpiedBatch
 from kvtop.profile.stacks import StackTable
-from kvtop.tasks import cancel
+from kvtop.util.async_tasks import cancel
 from tests.collectors.helpers import processes, until
 
 PROGRAM = """

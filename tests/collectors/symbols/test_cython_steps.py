@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from kvtop.collectors.perf.script import ScriptParser
-from kvtop.collectors.symbols.objects import ObjectSymbols, with_own_name
 from kvtop.profile.stacks import StackTable
+from kvtop.symbols.objects import ObjectSymbols, with_own_name
 from tests.collectors.perf.test_unwinding import build
 
 SOURCE = """\

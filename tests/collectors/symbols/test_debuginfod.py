@@ -14,17 +14,17 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.collectors.perf.native_lines import first_line
+from kvtop.collectors.perf.annotate.resolver import first_line
+from kvtop.collectors.perf.annotate.source_lines import Span
 from kvtop.collectors.perf.record import PerfRecord
 from kvtop.collectors.perf.script import ScriptParser
-from kvtop.collectors.perf.source_places import Span
-from kvtop.collectors.symbols import debuginfod
-from kvtop.collectors.symbols.elf import ElfFile
-from kvtop.collectors.symbols.objects import ObjectSymbols
 from kvtop.formats.model import ReadOptions
-from kvtop.formats.perf import read_perf_data
+from kvtop.formats.perf.read import read_perf_data
 from kvtop.profile.frames import Frame, Kind
 from kvtop.profile.stacks import StackTable
+from kvtop.symbols import debuginfod
+from kvtop.symbols.elf import ElfFile
+from kvtop.symbols.objects import ObjectSymbols
 from tests.collectors.helpers import compiled, processes, running, until
 from tests.collectors.perf.test_annotate import HOT, build
 from tests.collectors.symbols.test_objects import addresses, strip

@@ -11,11 +11,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvtop.collectors.symbols.elf import ElfError, ElfFile
-from kvtop.collectors.symbols.go import go_table, other_module
-from kvtop.collectors.symbols.objects import ObjectSymbols
 from kvtop.profile.frames import make_frame
 from kvtop.profile.owners import Owner, owner
+from kvtop.symbols.elf import ElfError, ElfFile
+from kvtop.symbols.gopclntab import go_table, other_module
+from kvtop.symbols.objects import ObjectSymbols
 
 TEXT_AT, TABLE_AT, RELA_AT = 0x1000, 0x2000, 0x3000
 FUNCTIONS = [(0x10, "runtime.text"), (0x80, "main.(*Raft).Step"), (0x200, "main.work.func1")]

@@ -15,13 +15,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvtop.collectors.symbols.elf import ElfFile, ElfSection
-from kvtop.collectors.symbols.objects import ObjectSymbols
-from kvtop.collectors.symbols.stripped import function_starts
 from kvtop.linux.procfs import shares_our_files
 from kvtop.profile.frames import Kind, make_frame
 from kvtop.profile.labels import shorten
 from kvtop.profile.stacks import StackTable
+from kvtop.symbols.elf import ElfFile, ElfSection
+from kvtop.symbols.objects import ObjectSymbols
+from kvtop.symbols.stripped import function_starts
 from tests.collectors.helpers import compiled, processes, until
 
 FUNCTIONS = "leaf", "by_three", "by_one", "main"

@@ -13,10 +13,10 @@ from hypothesis import strategies as st
 
 from kvtop.collectors.perf.record import PerfRecord
 from kvtop.collectors.perf.script import ScriptParser
-from kvtop.collectors.symbols.objects import ObjectSymbols
-from kvtop.collectors.symbols.perf_map import PerfMap, has_perf_map, map_pid
 from kvtop.events import SampleBatch
 from kvtop.profile.stacks import StackTable
+from kvtop.symbols.objects import ObjectSymbols
+from kvtop.symbols.perf_map import PerfMap, has_perf_map, map_pid
 from tests.collectors.helpers import FIXTURES, Heard, answer, needs_perf, processes, running, until
 
 ME = os.getpid()

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.collectors.symbols.runtimes import runtime_of
 from kvtop.events import Flaw, FlawKind
+from kvtop.symbols.runtimes import runtime_of
 from tests.collectors.helpers import compiled, processes, until
 from tests.collectors.perf.test_stack_flaws import found
 from tests.collectors.symbols.test_perf_map import tell

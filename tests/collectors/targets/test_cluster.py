@@ -7,7 +7,7 @@ import json
 from collections.abc import Callable
 from dataclasses import MISSING, fields
 
-from kvtop.collectors.targets.cluster import ClusterCollector
+from kvtop.collectors.cluster.status import ClusterCollector
 from kvtop.events import CollectorStatus, Health, NodeState, NodeStatus, Role
 from kvtop.workload.status import NodeReport
 from tests.collectors.helpers import collect, of_kind

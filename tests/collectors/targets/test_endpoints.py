@@ -7,8 +7,8 @@ import os
 
 import pytest
 
-from kvtop.collectors.targets.cluster import EtcdCollector
-from kvtop.collectors.targets.endpoints import EndpointsCollector, find_listeners
+from kvtop.collectors.cluster.endpoints import EndpointsCollector, find_listeners
+from kvtop.collectors.cluster.status import EtcdCollector
 from kvtop.events import Event, NodeState, NodeStatus, Role, TargetsChanged
 from kvtop.workload.supervisor.plan import free_ports
 from kvtop.workload.supervisor.protocol import Start, Stress

@@ -13,10 +13,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvtop.collectors.perf.trace import GAP, TraceEvent
-from kvtop.collectors.tools.block_io import BlockIo, bucket_of, operation
-from kvtop.collectors.tools.tracepoints import parse_format
+from kvtop.collectors.trace.block_io import BlockIo, bucket_of, operation
+from kvtop.collectors.trace.tracepoints import parse_format
 from kvtop.events import Event
-from kvtop.tool_events import BlockRow, ToolReading
+from kvtop.events.trace import BlockRow, ToolReading
 from tests.collectors.helpers import SPIN, processes, running, until
 from tests.collectors.tools.test_tracepoints import RECORDED
 

@@ -13,13 +13,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvtop.collectors.perf.pipe import HEADER_ATTR, LOST, SAMPLE, Record
-from kvtop.collectors.perf.unreachable_files import SubstituteFiles
-from kvtop.collectors.tools.lock_waits import FUTEX, LockPoint, LockWaits, split_period
-from kvtop.collectors.tools.locks import Locks, futex_caller, kernel_caller, kernel_kind
+from kvtop.collectors.perf.substitute_files import SubstituteFiles
+from kvtop.collectors.trace.lock_waits import FUTEX, LockPoint, LockWaits, split_period
+from kvtop.collectors.trace.locks import Locks, futex_caller, kernel_caller, kernel_kind
 from kvtop.events import Event
+from kvtop.events.trace import LockRow, ToolReading
 from kvtop.profile.frames import Frame, make_frame
 from kvtop.profile.stacks import StackTable
-from kvtop.tool_events import LockRow, ToolReading
 from tests.collectors.helpers import processes, running, until
 
 BEGIN, END, ENTER, EXIT = 408, 407, 522, 521

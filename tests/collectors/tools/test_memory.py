@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvtop.collectors.tools.memory import explain_list, parse_report
+from kvtop.collectors.trace.memory import explain_list, parse_report
 from tests.collectors.helpers import FIXTURES
 
 

@@ -12,8 +12,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvtop.collectors.perf.trace import GAP, TraceEvent
-from kvtop.collectors.tools.run_queue import SchedLatency, filters_for
-from kvtop.collectors.tools.tracepoints import Field, TracepointFormat
+from kvtop.collectors.trace.run_queue import SchedLatency, filters_for
+from kvtop.collectors.trace.tracepoints import Field, TracepointFormat
 from tests.collectors.helpers import processes, running, until
 
 WAKE, NEW, SWITCH = 374, 375, 376

@@ -16,11 +16,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvtop.collectors.perf.trace import GAP, TraceEvent
-from kvtop.collectors.tools.syscall_names import names
-from kvtop.collectors.tools.syscalls import OpenFiles, Syscalls, error_name
-from kvtop.collectors.tools.tracepoints import Field, TracepointFormat
+from kvtop.collectors.trace.syscalls import OpenFiles, Syscalls, error_name
+from kvtop.collectors.trace.tracepoints import Field, TracepointFormat
 from kvtop.events import Event
-from kvtop.tool_events import SyscallRow, ToolReading
+from kvtop.events.trace import SyscallRow, ToolReading
+from kvtop.linux.syscall_names import names
 from tests.collectors.helpers import order, processes, running, until
 
 ENTER, EXIT = 443, 442

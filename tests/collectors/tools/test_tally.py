@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvtop.collectors.tools.tool import SECONDS_SUMMED_UP, Sum, Tally
+from kvtop.collectors.trace.base import SECONDS_SUMMED_UP, Sum, Tally
 
 
 def test_only_the_last_turns_count() -> None:

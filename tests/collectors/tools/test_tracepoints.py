@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvtop.collectors.tools.tracepoints import TracepointError, parse_format, read_formats
+from kvtop.collectors.trace.tracepoints import TracepointError, parse_format, read_formats
 from tests.machine import NOBODY, on_machine
 
 # Linux 6.18, x86-64, events/block/block_rq_complete/format.

@@ -10,7 +10,7 @@ from textual.strip import Strip
 
 from kvtop.profile.layout import Box
 from kvtop.widgets.flamegraph.rows import BoxStyle, draw_plain_row, draw_row
-from kvtop.widgets.line import shorten
+from kvtop.widgets.toolkit.line import shorten
 
 BACK = Style(bgcolor="#000000")
 COLOURS = [Color.parse(c) for c in ("#aa0000", "#00aa00", "#0000aa")]

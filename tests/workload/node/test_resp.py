@@ -14,8 +14,8 @@ from hypothesis import strategies as st
 
 from kvtop.workload.node.limits import MAX_READ
 from kvtop.workload.node.main import Node
-from kvtop.workload.node.patterns import matcher
-from kvtop.workload.node.resp_commands import MAX_CURSORS
+from kvtop.workload.resp.commands import MAX_CURSORS
+from kvtop.workload.resp.glob import matcher
 from tests.collectors.helpers import until
 from tests.workload.node.exchange import exchange
 

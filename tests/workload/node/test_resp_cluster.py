@@ -6,7 +6,7 @@ import redis.asyncio
 from redis.asyncio.cluster import RedisCluster
 
 from kvtop.workload.node.main import Node
-from kvtop.workload.node.resp_cluster import hash_slot
+from kvtop.workload.resp.cluster import hash_slot
 from tests.workload.conftest import leader_of
 
 

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvtop.workload.node.main import Node
-from kvtop.workload.node.resp_parser import (
+from kvtop.workload.resp.parser import (
     MAX_REQUEST,
     UNTRUSTED_BYTES,
     UNTRUSTED_WORDS,

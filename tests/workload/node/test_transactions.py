@@ -7,7 +7,7 @@ import redis.asyncio
 
 from kvtop.workload.node.limits import MAX_KEYS
 from kvtop.workload.node.main import Node
-from kvtop.workload.node.resp import MAX_TRANSACTION_BYTES
+from kvtop.workload.resp.server import MAX_TRANSACTION_BYTES
 from tests.workload.node.exchange import exchange
 
 

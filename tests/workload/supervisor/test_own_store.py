@@ -15,16 +15,16 @@ from pathlib import Path
 
 import pytest
 
+from kvtop.collectors.cluster.external import StoreCollector
+from kvtop.collectors.cluster.status import LogCollector
 from kvtop.collectors.targets.attach import AttachError
-from kvtop.collectors.targets.cluster import LogCollector
-from kvtop.collectors.targets.running_store import StoreCollector
 from kvtop.events import CollectorStatus, Event, Health, NodeState, NodeStatus, Role, Target
 from kvtop.linux.procfs import arguments
 from kvtop.util.http_fetch import fetch_json
-from kvtop.workload.supervisor import own_store
+from kvtop.workload.external import monitor as own_store
+from kvtop.workload.external.config import load_store
+from kvtop.workload.external.monitor import RoleWatch, StatusPages, why_no_leader
 from kvtop.workload.supervisor.cluster_config import ConfigError
-from kvtop.workload.supervisor.own_file import load_store
-from kvtop.workload.supervisor.own_store import RoleWatch, StatusPages, why_no_leader
 from kvtop.workload.supervisor.protocol import Status
 from tests.collectors.helpers import answer, order, processes, until
 from tests.machine import NOBODY, on_machine

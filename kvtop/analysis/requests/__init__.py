@@ -1,0 +1,1 @@
+"""Explains what the slowest requests waited for."""

@@ -1,0 +1,1 @@
+"""Breaks wall-clock time down by thread state and function."""

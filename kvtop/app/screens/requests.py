@@ -1,0 +1,94 @@
+"""Why were requests slow? The sentence, the slowest ones, and one of them as a waterfall."""
+
+from __future__ import annotations
+
+from typing import ClassVar
+
+from textual.app import ComposeResult
+from textual.widgets import Static
+
+from kvtop.analysis.requests.blocking_thread import ran_meanwhile
+from kvtop.analysis.requests.tail_latency import Explanation
+from kvtop.app.screens.base import PaneScreen
+from kvtop.widgets.key_bar import KeyBar
+from kvtop.widgets.requests import RequestTable, Waterfall
+from kvtop.widgets.time_labels import time_text
+from kvtop.widgets.viewer import RunViewer
+
+_ZOOMED = "zoomed"
+
+
+class RequestsScreen(PaneScreen):
+    WORDS: ClassVar[dict[str, str]] = {"enter": "waterfall", "r": ""}
+    DEFAULT_CSS = """
+    RequestsScreen {
+        & > Static { height: auto; max-height: 4; padding: 0 1; text-style: bold; }
+        & > RequestTable { height: 1fr; }
+        & > Waterfall { height: 1fr; }
+        &.zoomed > RequestTable { display: none; }
+    }
+    """
+
+    viewer: RunViewer
+
+    def __init__(self, viewer: RunViewer) -> None:
+        super().__init__(viewer)
+        self.explanation = Explanation()
+        self._sentence = Static(markup=False)
+        self.waterfall = Waterfall(self.store, id="waterfall")
+        self.pane = self.table = RequestTable(viewer, self.waterfall)
+
+    def compose(self) -> ComposeResult:
+        yield self._sentence
+        yield self.table
+        yield self.waterfall
+        yield KeyBar()
+
+    def on_mount(self) -> None:
+        self._show()
+
+    def refresh_data(self) -> None:
+        self.viewer.answer.refresh_data()
+        if self.viewer.answer.findings.requests is not self.explanation:
+            self._show()
+
+    def _show(self) -> None:
+        self.explanation = self.viewer.answer.findings.requests
+        self._sentence.update(self._text())
+        self.table.show(list(self.explanation.requests), time_text(self.store, self.viewer.scope))
+        self.waterfall.display = bool(self.explanation.requests)
+
+    def _text(self) -> str:
+        if not self.explanation.requests:
+            return self.viewer.answer.first_line
+        start, end = self.viewer.scope.bounds(self.store.ring.last_time)
+        if not self.explanation.text or start is None or end is None:
+            return self.explanation.sentence
+        # The text of the first screen, which changes only with the cause.
+        texts = (f.text for f in self.viewer.answer.findings.found if f.kind == "requests")
+        text = next(texts, self.explanation.text)
+        ran = ran_meanwhile(self.store, self.explanation, start, end)
+        functions = ", ".join(
+            f"{f.function.symbol} {100 * f.share:.0f} % (usually {100 * f.usual:.0f} %)"
+            for f in ran[:2]
+        )
+        return f"{text}\n{self.explanation.label} ran {functions}" if ran else text
+
+    def look_closer(self) -> None:
+        """Show the waterfall alone, or the table again."""
+        if not self.waterfall.display:
+            return
+        self.toggle_class(_ZOOMED)
+        (self.waterfall if self.has_class(_ZOOMED) else self.table).focus()
+
+    def back(self) -> None:
+        if self.has_class(_ZOOMED):
+            self.look_closer()
+        elif self.table.pattern is not None:
+            self.table.set_filter(None)
+        else:
+            self.dismiss()
+
+
+def show(viewer: RunViewer, name: str) -> None:
+    viewer.open_screen(RequestsScreen(viewer))

@@ -1,0 +1,1 @@
+"""The commands that run, load and query the Raft store."""

@@ -1,0 +1,66 @@
+"""Which cluster a command talks to: --config FILE, --target HOST:PORT,..., or KVTOP_TARGET."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import os
+import sys
+from pathlib import Path
+
+from kvtop.config.settings import UsageError
+from kvtop.config.values import OutOfRange
+from kvtop.util.sanitize import safe_text
+from kvtop.workload.clerk.clerk import discover
+from kvtop.workload.rpc.peers import NodeAddress, parse_address, read_addresses
+from kvtop.workload.supervisor.cluster_config import ClusterConfig, ConfigError, load_config
+
+VARIABLE = "KVTOP_TARGET"
+
+
+def targets(text: str) -> tuple[NodeAddress, ...]:
+    try:
+        return tuple(map(parse_address, text.split(",")))
+    except ValueError as error:
+        raise OutOfRange(str(error)) from None
+
+
+def add_target_arguments(parser: argparse.ArgumentParser) -> None:
+    group = parser.add_mutually_exclusive_group()
+    group.add_argument("--config", type=Path, metavar="FILE", help="file with the nodes")
+    group.add_argument(
+        "--target",
+        type=targets,
+        metavar="HOST:PORT,...",
+        help=f"one or more nodes; one that answers is enough (${VARIABLE})",
+    )
+
+
+def find_cluster(
+    arguments: argparse.Namespace, deadline: float = 5
+) -> dict[int, NodeAddress] | None:
+    """The nodes of the cluster that options or environment name. Raises UsageError, ClerkError."""
+    if arguments.config is not None and arguments.target is not None:
+        raise UsageError("--config and --target name a cluster each; give one of them.")
+    if arguments.config is not None:
+        return read_config(arguments.config).addresses
+    target = arguments.target
+    if target is None and os.environ.get(VARIABLE):
+        try:
+            target = targets(os.environ[VARIABLE])
+        except ValueError as error:
+            raise UsageError(f"${VARIABLE}: {error}") from None
+    return None if target is None else read_addresses(asyncio.run(discover(target, deadline)))
+
+
+def read_config(path: Path) -> ClusterConfig:
+    try:
+        return load_config(path)
+    except ConfigError as error:
+        raise UsageError(str(error)) from None
+
+
+def fail(error: object) -> int:
+    """Print why a command failed, and return its exit code."""
+    print(f"kvtop: {safe_text(str(error))}", file=sys.stderr)
+    return 1

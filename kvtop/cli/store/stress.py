@@ -1,0 +1,108 @@
+"""``kvtop stress``: a fixed number of operations against a cluster, and how long they took."""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import json
+from typing import Any
+
+from kvtop.cli.store.endpoints import add_target_arguments, fail, find_cluster
+from kvtop.config.values import integer, mix
+from kvtop.workload.clerk.clerk import ClerkError
+from kvtop.workload.clerk.load import Mix
+from kvtop.workload.clerk.stress_worker import StressFailed, run_load
+from kvtop.workload.supervisor.protocol import Start
+from kvtop.workload.supervisor.temporary_cluster import ClusterError, TemporaryCluster
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.description = (
+        "Run a fixed number of reads and writes and print throughput and latencies.\n"
+        "Without a target, three nodes are started for it on this machine."
+    )
+    add_target_arguments(parser)
+    add = parser.add_argument
+    count = integer(1, 1_000_000_000)
+    add("--threads", type=integer(1, 1024), default=8, metavar="N", help="concurrent clients (8)")
+    add(
+        "--operations",
+        type=count,
+        default=10_000,
+        metavar="N",
+        help="operations per client (10000)",
+    )
+    add(
+        "--mix",
+        type=mix,
+        default=(50, 50),
+        metavar="READ:WRITE",
+        help="shares of reads and writes (50:50)",
+    )
+    add(
+        "--value-size",
+        type=integer(1, 1 << 20),
+        default=256,
+        metavar="BYTES",
+        help="size of a value (256)",
+    )
+    add(
+        "--keys",
+        type=integer(1, 100_000_000),
+        default=10_000,
+        metavar="N",
+        help="number of different keys (10000)",
+    )
+    add(
+        "--distribution",
+        choices=("uniform", "zipf"),
+        default="uniform",
+        help="distribution of the keys (uniform)",
+    )
+    add(
+        "--pipeline",
+        type=integer(1, 1024),
+        default=1,
+        metavar="N",
+        help="operations in flight per client (1)",
+    )
+    add("--json", action="store_true", help="print JSON")
+
+
+def run(arguments: argparse.Namespace) -> int:
+    reads, writes = arguments.mix
+    load = Mix(
+        clients=arguments.threads * arguments.pipeline,
+        reads=reads,
+        writes=writes,
+        value_size=arguments.value_size,
+        keys=arguments.keys,
+        operations=max(1, arguments.operations // arguments.pipeline),
+        zipf=arguments.distribution == "zipf",
+    )
+    result = {"threads": arguments.threads, "pipeline": arguments.pipeline}
+    try:
+        addresses = find_cluster(arguments)
+        with contextlib.ExitStack() as stack:
+            if addresses is None:
+                start = Start(no_stress=True)
+                addresses = stack.enter_context(TemporaryCluster(start)).addresses
+            result |= run_load(addresses, load)
+    except (ClerkError, ClusterError, StressFailed) as error:
+        return fail(error)
+    print(json.dumps(result) if arguments.json else _as_text(result))
+    return 1 if result["errors"] else 0
+
+
+def _as_text(result: dict[str, Any]) -> str:
+    quantiles = "  ".join(
+        f"{name} {value * 1e3:.2f} ms"
+        for name, value in result["latency_seconds"].items()
+        if value is not None
+    )
+    return (
+        f"{result['operations']:,} operations ({result['reads']:,} reads, "
+        f"{result['writes']:,} writes) of {result['threads']} clients in "
+        f"{result['seconds']:.2f} s: {result['operations_per_second']:,.0f}/s, "
+        f"{result['errors']:,} errors\n{quantiles}"
+    )

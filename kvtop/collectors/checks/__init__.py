@@ -1,1 +1,0 @@
-"""What works on this machine, and how to make the rest work."""

@@ -1,0 +1,1 @@
+"""Collectors for the state of a Raft or etcd cluster."""

@@ -1,0 +1,131 @@
+"""A user's own Raft store that runs already: its processes, its log files, its status pages."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import time
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+from kvtop.collectors.cluster.status import LogCollector, TargetsCallback, follow
+from kvtop.collectors.targets.attach import AttachError, resolve
+from kvtop.events import Emit, LogLine, NodeState, Role, Target
+from kvtop.linux.procfs import all_pids, arguments, read_stat
+from kvtop.util.sanitize import safe_text
+from kvtop.util.user_regex import SIMPLIFY, search
+from kvtop.workload.external.monitor import OwnStore, RoleWatch, why_no_leader
+
+
+class StoreCollector(LogCollector):
+    """Emits NodeStatus per node, TargetsChanged when their processes are others."""
+
+    def __init__(
+        self, store: OwnStore, path: Path, on_change: TargetsCallback, interval: float = 0.5
+    ) -> None:
+        # Old lines are read at once.
+        self.warn_after_seconds = 2.0
+        self.may_be_down = False
+        """Whether it may begin while no node runs."""
+        super().__init__(partial(why_no_leader, store, path.parent), interval)
+        self.title = f"{len(store.nodes)} nodes of {path.name}"
+        self._store = store
+        self._on_change = on_change
+        self._roles = RoleWatch(store, path.parent)
+        self._known: dict[str, int] = {}
+        """PIDs by node, if only the order of their start distinguishes the nodes."""
+
+    async def find_at_start(self) -> tuple[Target, ...]:
+        """Return the nodes that run. AttachError if none may be profiled."""
+        targets = await self._find()
+        if not targets and (pids := [node.pid for node in self._nodes.values() if node.pid]):
+            resolve(pids)  # says why they may not be profiled
+        if not targets and not self.may_be_down:
+            pattern = safe_text(self._store.find, 60)
+            raise AttachError(f"no process has a command line that matches {pattern!r}")
+        return targets
+
+    async def run(self, emit: Emit) -> None:
+        await self._read(emit)
+        async with asyncio.TaskGroup() as group:
+            group.create_task(super().run(emit))
+            group.create_task(self._read_logs(emit))
+            group.create_task(follow(self._find, self._on_change, emit))
+
+    async def _read_logs(self, emit: Emit) -> None:
+        while True:
+            await asyncio.sleep(self.interval / 2)
+            await self._read(emit)
+
+    async def _read(self, emit: Emit) -> None:
+        for name, text in self._roles.lines():
+            self._roles.read(name, text)
+            if self._roles.problem:
+                emit(LogLine(time.monotonic(), self.name, "error", self._roles.problem))
+                self._roles.problem = ""
+            await asyncio.sleep(0)  # for whatever else the view has to do
+        statuses = self._roles.statuses(time.monotonic())
+        self.status_by_node = {status.name: status for status in statuses}
+
+    async def _find(self) -> tuple[Target, ...]:
+        commands = await asyncio.to_thread(
+            lambda: {pid: " ".join(arguments(pid)) for pid in all_pids()}
+        )
+        try:
+            pids = self._pids(commands)
+        except TimeoutError:
+            raise AttachError(f"find takes too long: {SIMPLIFY}") from None
+        targets = []
+        for name in self._store.nodes:
+            pid = pids.get(name)
+            state = NodeState.UP if pid else NodeState.DOWN
+            self.set_process(name, pid, state, host="", status_port=0)
+            if pid is None:
+                self._roles.ended(name)
+                continue
+            self._roles.started(name)
+            with suppress(AttachError):  # it is another user's, or has just ended
+                (target,) = resolve((pid,))
+                targets.append(replace(target, label=name, role=Role.UNKNOWN))
+        return tuple(targets)
+
+    def _pids(self, commands: Mapping[int, str]) -> dict[str, int]:
+        """Assign processes to nodes by the number in their command lines or their start order."""
+        find, names = self._store.find, self._store.nodes
+        if "{n}" in find:
+            patterns = {name: self._store.for_node(find, name) for name in names}
+            matches = {name: _matching(p, commands, one_node=True) for name, p in patterns.items()}
+            return {name: pids[0] for name, pids in matches.items() if pids}
+        pids = _matching(find, commands)
+        if not self._known and 0 < len(pids) < len(names):
+            raise AttachError(
+                f"{len(pids)} of {len(names)} nodes run, and nothing tells which: "
+                "start the others, or have the number {n} in find"
+            )
+        # One that has just forked has a child with its command line.
+        regex = re.compile(find)
+        self._known = {n: p for n, p in self._known.items() if search(regex, commands.get(p, ""))}
+        missing = (name for name in names if name not in self._known)
+        new = (pid for pid in pids if pid not in self._known.values())
+        self._known |= dict(zip(missing, new, strict=False))
+        return self._known
+
+
+def _matching(pattern: str, commands: Mapping[int, str], one_node: bool = False) -> list[int]:
+    """Return processes whose command lines match, the oldest first, without parents of others.
+
+    If the pattern is that of ``one_node``, its forks have the same command line and are no nodes.
+    """
+    regex = re.compile(pattern)
+    stats = [read_stat(pid) for pid, command in commands.items() if search(regex, command)]
+    alive = [stat for stat in stats if stat is not None and not stat.ended]
+    parents = {
+        stat.parent
+        for stat in alive
+        if not one_node or commands[stat.pid] != commands.get(stat.parent)
+    }
+    alive.sort(key=lambda stat: (stat.started, stat.pid))
+    return [stat.pid for stat in alive if stat.pid not in parents]

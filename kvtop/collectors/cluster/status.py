@@ -1,0 +1,277 @@
+"""Asks nodes of the store and members of etcd for their status twice a second."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from typing import ClassVar
+
+from kvtop.collectors.base import Reporting
+from kvtop.events import Emit, Health, NodeState, NodeStatus, Role, Target, TargetsChanged
+from kvtop.util.async_tasks import in_step, set_within
+from kvtop.util.immutable import immutable
+from kvtop.util.sanitize import safe_text
+from kvtop.workload.etcd.api import HttpConnection, HttpError, fetch_metrics, fetch_raft_state
+from kvtop.workload.etcd.api import fetch_status as fetch_member
+from kvtop.workload.etcd.prometheus import Metrics, RecentQuantile, parse
+from kvtop.workload.status import NodeReport, fetch_status
+from kvtop.workload.supervisor.protocol import Status
+
+_ROLES = {
+    "leader": Role.LEADER,
+    "follower": Role.FOLLOWER,
+    "learner": Role.FOLLOWER,
+    "candidate": Role.CANDIDATE,
+    "pre-candidate": Role.CANDIDATE,
+}
+TIMEOUT = 0.8
+_MAX_MEMBER_IDS = 1000
+"""A hostile server could claim a new ID in every response."""
+
+
+@immutable
+class _Node:
+    name: str
+    pid: int | None
+    state: NodeState
+    host: str
+    port: int
+    known_since: float
+
+
+TargetsCallback = Callable[[tuple[Target, ...]], None]
+"""Called with the new targets whenever they change."""
+
+
+async def follow(
+    find: Callable[[], Awaitable[tuple[Target, ...]]], on_change: TargetsCallback, emit: Emit
+) -> None:
+    """Find the nodes' processes every few seconds, and report changes."""
+    known: tuple[Target, ...] | None = None
+    while True:
+        targets = await find()
+        if targets != known:
+            emit(TargetsChanged(time.monotonic(), targets))
+            if known is not None:
+                on_change(targets)
+            known = targets
+        await asyncio.sleep(2.0)  # each search reads all of /proc
+
+
+class ClusterCollector(Reporting):
+    """Emits NodeStatus per node, ``interval`` seconds apart.
+
+    The supervisor says whether a process is up, paused or down (`set_process`); the node says the
+    rest. A node that does not answer has an ``error``, unless its process has just been started.
+    """
+
+    name = "cluster"
+    state_if_silent: ClassVar[NodeState | None] = None
+    """State of a node that does not answer, if it has no supervisor."""
+
+    def __init__(self, interval: float = 0.5, max_start: float = 15.0) -> None:
+        self.interval, self._max_start = interval, max_start
+        self._nodes: dict[str, _Node] = {}
+        self._answered: set[tuple[str, int | None]] = set()
+        self._changed = asyncio.Event()
+        self._warning = ""
+        """Why the nodes' status may be wrong."""
+
+    def set_process(
+        self, name: str, pid: int | None, state: NodeState, host: str, status_port: int
+    ) -> None:
+        before = self._nodes.get(name)
+        is_same = before is not None and before.pid == pid
+        since = before.known_since if before is not None and is_same else time.monotonic()
+        self._nodes[name] = _Node(name, pid, state, host, status_port, since)
+        self._changed.set()
+
+    async def run(self, emit: Emit) -> None:
+        while True:
+            self._changed.clear()
+            nodes = sorted(self._nodes.values(), key=lambda node: node.name)
+            statuses = with_lag(await asyncio.gather(*map(self._read_status, nodes)))
+            for status in statuses:
+                # The supervisor may have said something newer while the node was being asked.
+                if self._nodes[status.name] in nodes:
+                    emit(status)
+            self._report_health(statuses, emit)
+            await set_within(self._changed, in_step(self.interval))
+
+    async def ask(self, name: str, pid: int | None, host: str, port: int) -> NodeStatus:
+        return from_report(name, await fetch_status(host, port, TIMEOUT))
+
+    async def _read_status(self, node: _Node) -> NodeStatus:
+        now = time.monotonic()
+        if node.state in (NodeState.DOWN, NodeState.PAUSED):
+            return NodeStatus(now, node.name, node.pid, node.state)
+        try:
+            status = await self.ask(node.name, node.pid, node.host, node.port)
+        except HttpError as error:
+            starting = node.state is NodeState.STARTING
+            never = (node.name, node.pid) not in self._answered
+            if starting and never and now - node.known_since < self._max_start:
+                return NodeStatus(now, node.name, node.pid, node.state)
+            state = self.state_if_silent or (NodeState.UP if starting else node.state)
+            text = safe_text(str(error), 200)
+            return NodeStatus(time.monotonic(), node.name, node.pid, state, error=text)
+        self._answered.add((node.name, node.pid))
+        return status
+
+    def _report_health(self, statuses: list[NodeStatus], emit: Emit) -> None:
+        silent = [s for s in statuses if s.error]
+        health = (Health.DEGRADED, self._warning) if self._warning else (Health.OK, "")
+        if silent and len(silent) == len(statuses):
+            health = (Health.UNAVAILABLE, f"No node answers: {silent[0].error}.")
+        elif silent:
+            names = ", ".join(s.name for s in silent)
+            health = (Health.DEGRADED, f"{names}: {silent[0].error}.")
+        if any(status.state is not NodeState.STARTING for status in statuses):
+            self._report(emit, *health)
+
+
+class LogCollector(ClusterCollector):
+    """Nodes of a user's own store, whose status comes from their logs."""
+
+    warn_after_seconds = 15.0
+    """A node should lead by then."""
+
+    def __init__(self, why_no_leader: Callable[[], str], interval: float = 0.5) -> None:
+        """``why_no_leader`` looks for the reason, which may take a second."""
+        super().__init__(interval)
+        self._why_no_leader = why_no_leader
+        self.status_by_node: dict[str, Status] = {}
+
+    async def run(self, emit: Emit) -> None:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(super().run(emit))
+            group.create_task(self._look_for_leader())
+
+    async def _look_for_leader(self) -> None:
+        """Warn until a node has led. Later a missing leader is an election, not a wrong file."""
+        end = time.monotonic() + self.warn_after_seconds
+        while all(status.role != "leader" for status in self.status_by_node.values()):
+            if time.monotonic() >= end:
+                self._warning = await asyncio.to_thread(self._why_no_leader)
+            await asyncio.sleep(self.interval)
+        self._warning = ""
+
+    async def ask(self, name: str, pid: int | None, host: str, port: int) -> NodeStatus:
+        """Return the status from the node's log; without any, only that it runs."""
+        status = NodeStatus(time.monotonic(), name, pid, NodeState.UP)
+        logged = self.status_by_node.get(name)
+        if logged is None:
+            return status
+        return replace(
+            status,
+            role=_ROLES.get(logged.role, Role.UNKNOWN),
+            leader=logged.leader,
+            term=logged.term,
+            commit=logged.commit,
+            applied=logged.applied,
+        )
+
+
+def from_report(name: str, report: NodeReport) -> NodeStatus:
+    return NodeStatus(
+        time.monotonic(),
+        name,
+        report.pid,
+        NodeState.UP,
+        role=_ROLES.get(report.role, Role.UNKNOWN),
+        term=report.term,
+        leader=None if report.leader is None else safe_text(report.leader, 80),
+        commit=report.commit,
+        applied=report.applied,
+        last_index=report.last_index,
+        fdatasync_p99=report.fdatasync_p99,
+        fdatasyncs=report.fdatasyncs,
+        fdatasync_buckets=report.fdatasync_buckets,
+        keys=report.keys,
+        error=safe_text(report.failure, 200),
+    )
+
+
+def with_lag(statuses: list[NodeStatus]) -> list[NodeStatus]:
+    """Fill ``lag``: entries behind the commit index of the leader with the highest term."""
+    leaders = [s for s in statuses if s.role is Role.LEADER and s.commit is not None]
+    if not leaders:
+        return statuses
+    commit = max(leaders, key=lambda s: s.term or 0).commit or 0
+    return [s if s.commit is None else replace(s, lag=max(0, commit - s.commit)) for s in statuses]
+
+
+FSYNC = "etcd_disk_wal_fsync_duration_seconds"
+KEYS = "etcd_debugging_mvcc_keys_total"
+STARTED = "process_start_time_seconds"
+
+
+class EtcdMember:
+    def __init__(self, host: str, port: int) -> None:
+        self.version = ""
+        self._connection = HttpConnection(host, port)
+        self._quantile = RecentQuantile(0.99)
+        self._metrics_read_at = float("-inf")
+        self._metrics = Metrics()
+        self._fsync_p99: float | None = None
+
+    @property
+    def started(self) -> float | None:
+        """When the process was started, by its own account; Unix time."""
+        return self._metrics.values.get(STARTED)
+
+    async def read(self, name: str, pid: int | None, names: dict[int, str]) -> NodeStatus:
+        """Fetch the status, and every two seconds the metrics. Raises HttpError.
+
+        ``names`` has the members' names by their ids; this one's is added.
+        """
+        status = await fetch_member(self._connection, TIMEOUT)
+        self.version = status.version
+        if len(names) >= _MAX_MEMBER_IDS:
+            names.clear()
+        names[status.member] = name
+        role = Role.LEADER if status.leader == status.member else Role.FOLLOWER
+        if not status.leader:
+            state = await fetch_raft_state(self._connection, TIMEOUT)
+            role = Role.CANDIDATE if state.endswith("Candidate") else Role.UNKNOWN
+        # The text is 150 kB long, which costs a member some milliseconds to write.
+        if time.monotonic() - self._metrics_read_at >= 2.0:
+            self._metrics_read_at = time.monotonic()
+            text = await fetch_metrics(self._connection, TIMEOUT)
+            self._metrics = parse(text, (FSYNC, f"{FSYNC}_count", KEYS, STARTED))
+            fsyncs = self._metrics.histograms.get(FSYNC)
+            if fsyncs is not None:
+                self._fsync_p99 = self._quantile.update(self._metrics_read_at, fsyncs)
+        return NodeStatus(
+            time.monotonic(),
+            name,
+            pid,
+            NodeState.UP,
+            role=role,
+            term=status.term,
+            leader=names.get(status.leader, f"{status.leader:x}") if status.leader else None,
+            commit=status.commit,
+            applied=status.applied,
+            fdatasync_p99=self._fsync_p99,
+            fdatasyncs=self._metrics.as_integer(f"{FSYNC}_count"),
+            keys=self._metrics.as_integer(KEYS),
+            db_size=status.db_size,
+            error=safe_text("; ".join(status.errors), 200),
+        )
+
+    def close(self) -> None:
+        self._connection.close()
+
+
+class EtcdCollector(ClusterCollector):
+    def __init__(self) -> None:
+        super().__init__()
+        self._members: dict[tuple[str, int], EtcdMember] = {}
+        self._names: dict[int, str] = {}
+
+    async def ask(self, name: str, pid: int | None, host: str, port: int) -> NodeStatus:
+        """Ask the member for its status, but not for its PID. Raises HttpError."""
+        member = self._members.setdefault((host, port), EtcdMember(host, port))
+        return await member.read(name, pid, self._names)

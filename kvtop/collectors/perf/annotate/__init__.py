@@ -1,0 +1,1 @@
+"""Attributes the samples of compiled functions to instructions and source lines."""

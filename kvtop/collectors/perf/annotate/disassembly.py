@@ -1,0 +1,205 @@
+"""Samples per instruction and per source line of one function, by ``perf annotate``.
+
+``perf annotate`` counts only samples in the function itself. Those in what a line calls are in the
+call chains of the same recording (`find_calls`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import shlex
+import shutil
+import time
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from kvtop.collectors.perf.annotate import source_lines as source_places
+from kvtop.collectors.perf.annotate.source_lines import (
+    UNKNOWN_PLACE,
+    AnnotateError,
+    Calls,
+    Place,
+    Span,
+)
+from kvtop.collectors.perf.raw_buffer import PipeWindow
+from kvtop.linux.gateway import isolated_python_command
+from kvtop.profile.frames import UNKNOWN_SYMBOL, Frame, Kind
+from kvtop.profile.listing import Instruction, Listing, SourceFile
+from kvtop.symbols.objects import CodePlace
+from kvtop.symbols.source_text import SourceError, read_source
+from kvtop.util.immutable import immutable
+from kvtop.util.sanitize import safe_text
+
+_BLOCK_HEAD = re.compile(r"^.*\|\s*Source code & Disassembly of (.*?) for \S.*\((\d+) samples")
+_INSTRUCTION = re.compile(r"^\s*(\d+)\s*:\s*([0-9a-f]+):\s*(.*?)\s*$")
+
+
+async def annotate(window: PipeWindow, frame: Frame, code: CodePlace | None, span: Span) -> Listing:
+    """Return the lines and instructions of a compiled function; AnnotateError, OSError.
+
+    ``code`` has the object's path and perf's name of the function, which may differ from the one on
+    the screen; without it there are no samples of what the lines call. If the samples of the time
+    span are no longer in the window, the newest ones are used, and a remark says so.
+    """
+    nameless = frame.symbol in (UNKNOWN_SYMBOL, f"[{frame.object}]")
+    if frame.kind in (Kind.UNKNOWN, Kind.GROUP) or nameless:
+        raise AnnotateError("What has no name cannot be annotated.")
+    if shutil.which("objdump") is None:
+        raise AnnotateError("objdump is missing: install the package binutils.")
+    remarks = []
+    if (oldest := window.oldest) is not None and span.end < oldest:
+        # Frozen, or chosen, longer ago than raw samples are kept.
+        span = replace(span, start=oldest, end=time.monotonic())
+        remarks.append(
+            f"These are the newest samples: addresses are kept for {window.seconds:g} s, "
+            "and the time in view is longer ago."
+        )
+    seconds = span.end - max(span.start, oldest or span.end)
+    codes = [] if code is None else [code]
+    async with source_places.recording(window, codes, span) as (data, debug_files):
+        block, own_calls = await _read_recording(data, debug_files, frame, code)
+        debug = None if code is None else debug_files[code]
+        places = await _places(block, code, debug)
+    instructions = tuple(
+        replace(instruction, file=safe_text(file), line=line)
+        for instruction, (file, line) in zip(block.instructions, places, strict=True)
+    )
+    pid = 0 if code is None else code.pid
+    files = await asyncio.to_thread(_source_files, block, places, own_calls, pid)
+    if not files:
+        remarks.append("Its lines are unknown: compile it with -g, or see kvtop doctor.")
+    return Listing(
+        block.samples, files, instructions, " ".join(remarks), seconds, total=own_calls.total
+    )
+
+
+async def _read_recording(
+    data: Path, debug_files: Mapping[CodePlace, Path | None], frame: Frame, code: CodePlace | None
+) -> tuple[InstructionBlock, Calls]:
+    """Return the samples of a function's instructions, and those of what it calls."""
+    debug = None if code is None else debug_files[code]
+    symbol = frame.symbol if code is None else code.symbol
+    perf = source_places.perf_command("annotate", debug, symbol, data.parent)
+    blocks, calls = await asyncio.gather(
+        _perf_annotate(perf, data, symbol),
+        source_places.find_calls(data, debug_files),
+        return_exceptions=True,
+    )
+    if isinstance(calls, BaseException):
+        raise calls
+    own_calls = calls[code] if code is not None else Calls()
+    if not isinstance(blocks, BaseException):
+        return _own_block(blocks, frame), own_calls
+    if isinstance(blocks, AnnotateError) and code is not None and own_calls.total:
+        # It only calls others.
+        return InstructionBlock(code.path, 0, ()), own_calls
+    raise blocks
+
+
+async def _perf_annotate(perf: list[str], data: Path, symbol: str) -> list[InstructionBlock]:
+    objdump = [*isolated_python_command("kvtop.linux.confined"), shutil.which("objdump") or ""]
+    options = ["--stdio", "-n", "-P", "--no-source", f"--objdump={shlex.join(objdump)}"]
+    command = [*perf, *options, "-i", str(data), f"--symbol={symbol}"]
+    text, error = await source_places.run_tool(command)
+    blocks = await asyncio.to_thread(parse_annotate, text)
+    if not blocks and "has no samples" in error:
+        raise AnnotateError(
+            "perf annotate finds no sample taken in the code of a function of this name."
+        )
+    if not blocks:
+        raise AnnotateError(f"perf annotate cannot: {_reason(error)}.")
+    return blocks
+
+
+def _reason(error: str) -> str:
+    lines = [line.strip() for line in error.splitlines()]
+    headings = "", "Error:"
+    messages = [m for m in lines if m not in headings and not m.startswith("Couldn't annotate")]
+    text = " ".join(messages).partition(". ")[0].partition("Note that")[0]
+    return safe_text(text.strip().rstrip("."), 200) or "it says nothing"
+
+
+@immutable
+class InstructionBlock:
+    """The instructions of a function in one object, with their samples."""
+
+    object: str
+    samples: int
+    instructions: tuple[Instruction, ...]
+
+
+def parse_annotate(text: str) -> list[InstructionBlock]:
+    """Read ``perf annotate --stdio -n -P --no-source``: a block for each object, such as this.
+
+    Samples | Source code & Disassembly of /srv/hot for cpu-clock (15 samples, ...)
+         13 :   1164:   mov    0x2ebd(%rip),%r9
+    """
+    heads: list[tuple[str, int]] = []
+    bodies: list[list[Instruction]] = []
+    for line in text.split("\n"):
+        if head := _BLOCK_HEAD.match(line):
+            heads.append((head[1], int(head[2])))
+            bodies.append([])
+        elif bodies and len(bodies[-1]) < 50_000 and (match := _INSTRUCTION.match(line)):
+            code = safe_text(match[3].expandtabs(8), 200)
+            bodies[-1].append(Instruction(int(match[2], 16), int(match[1]), code))
+    blocks = zip(heads, bodies, strict=True)
+    return [InstructionBlock(name, samples, tuple(body)) for (name, samples), body in blocks]
+
+
+def _own_block(blocks: Sequence[InstructionBlock], frame: Frame) -> InstructionBlock:
+    """The block of the frame's object, else the one with the most samples."""
+    own = [block for block in blocks if block.object.rpartition("/")[2] == frame.object]
+    return max(own or blocks, key=lambda block: block.samples)
+
+
+async def _places(
+    block: InstructionBlock, code: CodePlace | None, debug: Path | None
+) -> list[Place]:
+    addresses = [instruction.address for instruction in block.instructions]
+    text = ""
+    if code is not None:
+        text = await source_places.addr2line(code.pid, code.path, debug, addresses)
+    places = await asyncio.to_thread(source_places.parse_places, text)
+    return places if len(places) == len(addresses) else [UNKNOWN_PLACE] * len(addresses)
+
+
+def _source_files(
+    block: InstructionBlock, places: Sequence[Place], calls: Calls, pid: int
+) -> tuple[SourceFile, ...]:
+    """The files with the function's lines, its own first, then those of what is inlined into it."""
+    # By file and line: samples in its instructions; ``totals`` also has those in what it calls.
+    samples: dict[str, Counter[int]] = {}
+    for instruction, (file, line) in zip(block.instructions, places, strict=True):
+        if line:
+            samples.setdefault(file, Counter())[line] += instruction.samples
+    totals: dict[str, dict[int, int]] = {}
+    totals_by_line = calls.lines()
+    for (file, line), count in totals_by_line.items():
+        samples.setdefault(file, Counter())
+        totals.setdefault(file, {})[line] = count
+    # The outermost function at an address is the function itself, the others are inlined into it.
+    own_files = Counter(
+        inlined[-1].file for inlined in calls.places.values() if inlined and inlined[-1].line
+    )
+    first_place = next(
+        (place for place in places if place[1]), source_places.most_frequent(totals_by_line)
+    )
+    own_file = max(own_files, key=own_files.__getitem__, default=first_place[0])
+    first_line = next((line for file, line in places if line and file == own_file), 0)
+    names = sorted(samples, key=lambda name: (name != own_file, -samples[name].total(), name))
+    files = []
+    for name in names[:8]:
+        counts = {line: n for line, n in samples[name].items() if n}
+        if not counts and name not in totals and name != own_file:
+            continue
+        try:
+            lines = read_source(pid, name).lines
+        except SourceError:
+            lines = ()
+        begin = first_line if name == own_file else 0
+        files.append(SourceFile(safe_text(name), lines, begin, counts, totals.get(name, {})))
+    return tuple(files)

@@ -1,0 +1,1 @@
+"""Gives ``perf script`` the symbols and unwind tables of JIT-compiled code."""

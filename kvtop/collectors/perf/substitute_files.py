@@ -1,0 +1,140 @@
+"""Lets perf script read files that it cannot open by their path:
+
+- The kernel's ``[vdso]`` is no file. perf would write a copy of it to ``/tmp/perf-vdso.so-XXXXXX``
+  (tools/perf/util/vdso.c), and leave it there when it is killed.
+- Builds and upgrades delete or replace programs and libraries that still run.
+- Two files may have one path, in two containers or before and after a build. perf script would
+  print the same for both.
+
+kvtop holds these files open, and perf reads them as ``/proc/PID/task/PID/fd/N``. So no copy is left
+behind, however either ends.
+"""
+
+from __future__ import annotations
+
+import os
+import weakref
+from pathlib import Path
+
+from kvtop.collectors.perf import pipe
+from kvtop.collectors.perf.jit.injector import JIT_OBJECT_DIRECTORY, JitObjects
+from kvtop.collectors.perf.pipe import EventAttr, MmapRecord, Record
+from kvtop.collectors.perf.synthetic_records import as_ours, hide_perf_map, rename_mmap2
+from kvtop.linux import gateway
+from kvtop.linux.procfs import proc_link, read_mappings, shares_our_files
+from kvtop.symbols.elf import MAGIC, MAX_FILE_BYTES
+
+VDSO = "[vdso]"
+_DIRECTORY = f"/proc/{os.getpid()}/task/{os.getpid()}/fd/"
+"""JIT objects have another one (`JIT_OBJECT_DIRECTORY`), which tells them apart."""
+_DELETED = b" (deleted)"
+_Key = tuple[bytes, bytes]
+"""Path of a file, and its id (`MmapRecord.file`)."""
+
+
+class SubstituteFiles:
+    """Open files that perf reads instead; several streams of the same processes share them."""
+
+    def __init__(self) -> None:
+        self.jit = JitObjects()
+        self.names = {JIT_OBJECT_DIRECTORY: "jit"}
+        """Names to show, by the path or directory that perf script prints."""
+        self._descriptors: dict[_Key, int | None] = {}
+        """None stands for a file that cannot be opened."""
+        self._first_file_of_path: dict[tuple[bytes, int], bytes] = {}
+        """File ids by path, and by whether the id is an inode or a build id."""
+        # A collector that is cancelled before it ran never comes to close them.
+        self._closer = weakref.finalize(self, _close, self._descriptors, self.jit)
+        self._remember((VDSO.encode(), b""), _copy_vdso())
+
+    def substitute(self, record: Record, attr: EventAttr) -> Record:
+        """Return the record of a mapping, with the path of the open file where it needs one."""
+        mapped = pipe.read_mmap2(record.data)
+        if mapped is None:
+            return record
+        if (hidden := hide_perf_map(record, attr)) is not None:
+            return hidden
+        key = _key(mapped)
+        has_room = len(self._descriptors) < 128 and self._closer.alive
+        if key not in self._descriptors and has_room and self._is_ambiguous(record, mapped):
+            self._remember(key, _open_mapped(mapped))
+        fd = self._descriptors.get(key)
+        if fd is None:
+            return record
+        # The vdso is mapped from its beginning, whatever the record says.
+        offset = 0 if mapped.filename == VDSO.encode() else mapped.offset
+        data = rename_mmap2(record.data, attr, f"{_DIRECTORY}{fd}".encode(), offset)
+        if not shares_our_files(mapped.pid):
+            data += as_ours(data, attr)
+        return record._replace(data=data)
+
+    def path(self, mapped: MmapRecord) -> Path | None:
+        """Return where an unreachable file can be read; None if its own path will do."""
+        fd = self._descriptors.get(_key(mapped))
+        return None if fd is None else Path(f"{_DIRECTORY}{fd}")
+
+    def close(self) -> None:
+        """Close the files; records that name them cannot be read any more."""
+        self._closer()
+
+    def _is_ambiguous(self, record: Record, mapped: MmapRecord) -> bool:
+        if not mapped.filename.startswith(b"/") or mapped.filename.startswith(b"//"):
+            return False
+        if len(self._first_file_of_path) >= 20_000:
+            self._first_file_of_path.clear()
+        # perf 7 asks for build ids, and the kernel has one of some mappings of a file only.
+        key = mapped.filename, record.misc & pipe.MISC_BUILD_ID
+        first = self._first_file_of_path.setdefault(key, mapped.file)
+        return first != mapped.file or mapped.filename.endswith(_DELETED)
+
+    def _remember(self, key: _Key, fd: int | None) -> None:
+        self._descriptors[key] = fd
+        if fd is not None:
+            self.names[f"{_DIRECTORY}{fd}"] = os.fsdecode(key[0].removesuffix(_DELETED))
+
+
+def _key(mapped: MmapRecord) -> _Key:
+    return mapped.filename, b"" if mapped.filename == VDSO.encode() else mapped.file
+
+
+def _close(descriptors: dict[_Key, int | None], jit: JitObjects) -> None:
+    jit.close()
+    for fd in descriptors.values():
+        if fd is not None:
+            os.close(fd)
+    descriptors.clear()
+
+
+def _open_mapped(mapped: MmapRecord) -> int | None:
+    """The program or library behind a mapping; None if there is none, or not for this user.
+
+    Only root may follow links in map_files; the program itself is open to who may profile it.
+    """
+    area = f"map_files/{mapped.address:x}-{mapped.address + mapped.length:x}"
+    for link in (area, "exe"):
+        try:
+            descriptor = gateway.open_proc_link(mapped.pid, link, MAX_FILE_BYTES)
+        except OSError:
+            continue
+        # The name is that which the process itself sees, the inode may be an overlay's.
+        same_name = os.fsencode(proc_link(f"{mapped.pid}/{link}")) == mapped.filename
+        same_inode = os.fstat(descriptor).st_ino == int.from_bytes(mapped.file[8:], "little")
+        if (same_name or same_inode) and os.pread(descriptor, len(MAGIC), 0) == MAGIC:
+            return descriptor
+        os.close(descriptor)
+    return None
+
+
+def _copy_vdso() -> int | None:
+    mapping = next((mapped for mapped in read_mappings(os.getpid()) if mapped.file == VDSO), None)
+    if mapping is None:
+        return None
+    try:
+        with Path("/proc/self/mem").open("rb", buffering=0) as memory:
+            memory.seek(mapping.start)
+            code = memory.read(mapping.end - mapping.start)
+        fd = os.memfd_create("kvtop-vdso", os.MFD_CLOEXEC)
+    except OSError:
+        return None
+    os.write(fd, code)
+    return fd

@@ -1,0 +1,107 @@
+"""Makes and changes records of perf's stream, before perf script reads it."""
+
+from __future__ import annotations
+
+import mmap
+import os
+import struct
+
+from kvtop.collectors.perf import pipe
+from kvtop.collectors.perf.pipe import HEAD, MMAP2_BODY, EventAttr, MmapRecord, Record, as_record
+from kvtop.symbols.perf_map import UNREADABLE_DIRECTORY
+
+_USER_MODE = 2
+ROUND = struct.pack("=IHH", pipe.FINISHED_ROUND, 0, 8)
+"""Tells perf script that it may put out what it held back to sort by time."""
+
+
+def make_mmap2(mapped: MmapRecord, attr: EventAttr, time_ns: int) -> bytes:
+    name = mapped.filename + bytes(8 - len(mapped.filename) % 8)
+    # PROT_READ | PROT_EXEC, MAP_PRIVATE
+    body = struct.pack("=IIQQQ16sQII", *mapped[:5], mapped.file, 0, 5, 2)
+    body += name + attr.sample_id(mapped.pid, mapped.tid, time_ns)
+    return HEAD.pack(pipe.MMAP2, _USER_MODE, 8 + len(body)) + body
+
+
+def file_id(status: os.stat_result) -> bytes:
+    """Return what identifies a file in `MmapRecord`."""
+    return struct.pack("=IIQ", os.major(status.st_dev), os.minor(status.st_dev), status.st_ino)
+
+
+def rename_mmap2(data: bytes, attr: EventAttr, filename: bytes, offset: int) -> bytes:
+    pid, tid, address, length, _, *rest = MMAP2_BODY.unpack_from(data, 8)
+    body = MMAP2_BODY.pack(pid, tid, address, length, offset, *rest)
+    body += filename + bytes(8 - len(filename) % 8)
+    body += data[len(data) - len(attr.sample_id(0, 0, 0)) :]
+    return HEAD.pack(pipe.MMAP2, HEAD.unpack_from(data)[1], 8 + len(body)) + body
+
+
+_ANONYMOUS_MEMORY = b"//anon", b"/dev/zero", b"/anon_hugepage", b"[stack", b"/SYSV", b"[heap]"
+"""For executable memory whose name starts like this, perf opens /tmp/perf-PID.map (util/map.c)."""
+_PERF_MAP_PREFIX = b"/tmp/perf-"
+
+
+def hide_perf_map(record: Record, attr: EventAttr) -> Record | None:
+    """Rename a mapping for which perf would open a perf map; return None for any other record.
+
+    perf then prints the raw addresses, and `kvtop.symbols.perf_map` resolves them.
+    """
+    mapped = pipe.read_mmap2(record.data) if record.type == pipe.MMAP2 else None
+    if mapped is None:
+        return None
+    if mapped.filename.startswith(_PERF_MAP_PREFIX):
+        # perf would take this file for a map, by its name alone.
+        same_file = mapped.filename.replace(b"/tmp/", b"/tmp/./", 1)
+        return record._replace(data=rename_mmap2(record.data, attr, same_file, mapped.offset))
+    *_, protection, _ = MMAP2_BODY.unpack_from(record.data, 8)
+    if not protection & mmap.PROT_EXEC or not mapped.filename.startswith(_ANONYMOUS_MEMORY):
+        return None
+    name = f"{UNREADABLE_DIRECTORY}/perf-{mapped.pid}.map".encode()
+    # With its address as the file offset, a mapping has the same addresses in both forms.
+    return record._replace(data=rename_mmap2(record.data, attr, name, mapped.address))
+
+
+def as_ours(data: bytes, attr: EventAttr) -> bytes:
+    """Return an MMAP2 record that says that kvtop has mapped the same file.
+
+    perf looks for a file in the mount namespace of the process that mapped it last. In that of a
+    container it would not find the files that kvtop holds.
+    """
+    _, _, _, _, _, *rest = MMAP2_BODY.unpack_from(data, 8)
+    pid, unused = os.getpid(), 0x1000
+    body = MMAP2_BODY.pack(pid, pid, unused, unused, 0, *rest)
+    body += data[pipe.MMAP2_NAME_AT : len(data) - len(attr.sample_id(0, 0, 0))]
+    body += attr.sample_id(pid, pid, attr.time_of(as_record(data)))
+    return HEAD.pack(pipe.MMAP2, HEAD.unpack_from(data)[1], 8 + len(body)) + body
+
+
+def forget_mappings(record: Record, attr: EventAttr) -> bytes:
+    """Return the FORK record that has to precede the COMM record of an exec; nothing for others.
+
+    perf (seen in 6.1) keeps the mappings that a process had inherited before its exec, and where a
+    library was mapped lower by the parent, DWARF unwinding through it fails ever after. A FORK
+    record of the kind that perf synthesises makes it begin anew.
+    """
+    if record.type != pipe.COMM or not record.misc & pipe.MISC_EXEC or len(record.data) < 16:
+        return b""
+    pid, tid = struct.unpack_from("=II", record.data, 8)
+    time_ns = attr.time_of(record)
+    body = struct.pack("=IIIIQ", pid, 0, tid, 0, time_ns) + attr.sample_id(pid, tid, time_ns)
+    return HEAD.pack(pipe.FORK, pipe.MISC_EXEC, 8 + len(body)) + body
+
+
+PADDING_MARK = b"PERF_RECORD_CGROUP cgroup: 1 /kvtop-padding/"
+"""The line that perf script prints for a padding record contains this."""
+
+
+def padding(attr: EventAttr, size: int) -> bytes:
+    """A record for which ``perf script --show-cgroup-events`` prints more than ``size`` bytes.
+
+    Without a time, so that it is printed at once. It pushes out what perf's standard output still
+    holds, which no signal or option does; line buffering (stdbuf -oL) would take as much CPU time
+    again as unwinding the stacks. kvtop asks perf for no CGROUP records, so there are no others.
+    """
+    path = b"/kvtop-padding/" + b"-" * size
+    path += bytes(8 - len(path) % 8)
+    body = struct.pack("=Q", 1) + path + attr.sample_id(0, 0, 0)
+    return HEAD.pack(pipe.CGROUP, _USER_MODE, 8 + len(body)) + body

@@ -1,0 +1,1 @@
+"""Collectors that poll /proc: threads, sockets, the machine and kvtop's own overhead."""

@@ -1,0 +1,1 @@
+"""Reads the stacks and asyncio tasks of Python programs."""

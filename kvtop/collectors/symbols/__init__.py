@@ -1,1 +1,0 @@
-"""Names and source lines of addresses."""

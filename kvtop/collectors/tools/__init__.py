@@ -1,1 +1,0 @@
-"""System calls, locks, run queue, block I/O, memory: perf's other tools."""

@@ -1,0 +1,1 @@
+"""Collectors based on tracepoints: system calls, locks, run queue, block I/O and memory."""

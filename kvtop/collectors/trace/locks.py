@@ -1,0 +1,184 @@
+"""Waits for locks by caller: those of the kernel, and the futexes that programs' locks end in.
+
+The stack is taken where a wait begins, and the caller is the innermost function that is no part of
+the lock: ``handle`` in ``main > handle > pthread_mutex_lock > futex_wait``. If there are many
+waits, their beginnings are recorded a part of the time. The ends always are: so long waits are
+timed, too. `LockWaits` joins both, and gives each sample the length of its wait.
+"""
+
+from __future__ import annotations
+
+import re
+import time
+from collections.abc import Sequence
+from typing import ClassVar, NamedTuple
+
+from kvtop.collectors.perf.command import record_command
+from kvtop.collectors.perf.control import RecordControl
+from kvtop.collectors.perf.rewriter import Rewriter
+from kvtop.collectors.perf.script import ScriptParser
+from kvtop.collectors.perf.stream import Stream
+from kvtop.collectors.perf.substitute_files import SubstituteFiles
+from kvtop.collectors.perf.unwinding import choose_call_graph
+from kvtop.collectors.trace.base import RecordingTool, Tally
+from kvtop.collectors.trace.lock_waits import FUTEX, LockPoint, LockWaits, split_period
+from kvtop.collectors.trace.tracepoints import TracepointError, TracepointFormat, read_formats
+from kvtop.events import StackSample
+from kvtop.events.trace import LockRow, Tool
+from kvtop.profile.frames import UNKNOWN_SYMBOL, Frame, Kind
+from kvtop.profile.stacks import StackTable
+from kvtop.symbols.objects import ObjectSymbols
+
+_BEGIN, _END = "lock:contention_begin", "lock:contention_end"
+_ENTER, _EXIT = "syscalls:sys_enter_futex", "syscalls:sys_exit_futex"
+_DWARF_STACKS, _STACKS = 250, 3000
+"""Waits a second to record with their stacks; a DWARF one costs the target about 0.1 ms."""
+# FUTEX_WAIT, LOCK_PI, WAIT_BITSET, WAIT_REQUEUE_PI, LOCK_PI2; PRIVATE and CLOCK_REALTIME or not.
+_WAITS = [op + flags for op in (0, 6, 9, 11, 13) for flags in (0, 128, 256, 384)]
+_FILTER = " || ".join(f"op == {op}" for op in _WAITS)
+
+
+class _Key(NamedTuple):
+    kind: str
+    caller: str
+    object: str
+    pid: int
+    comm: str
+
+
+class Locks(RecordingTool):
+    TOOL = Tool.LOCKS
+    EVENTS: ClassVar[tuple[str, ...]] = (_ENTER, _EXIT)
+    _tally: Tally[_Key]
+
+    def __init__(
+        self,
+        table: StackTable,
+        pids: Sequence[int],
+        substitutes: SubstituteFiles,
+        call_graph: str = "auto",
+    ) -> None:
+        super().__init__(pids)
+        self._table = table
+        self._substitutes = substitutes
+        self._call_graph = call_graph
+        self._points: dict[int, LockPoint] = {}
+
+    def prepare(self, formats: dict[str, TracepointFormat]) -> None:
+        self._points = {
+            formats[_ENTER].id: LockPoint(True, None),
+            formats[_EXIT].id: LockPoint(False, None),
+        }
+        try:
+            kernel = read_formats((_BEGIN, _END))
+        except TracepointError:
+            self._missing = "This kernel does not tell of its own locks (5.19 does): futexes only."
+            return
+        begin, end = kernel[_BEGIN], kernel[_END]
+        self._points[begin.id] = LockPoint(True, begin.reader("lock_addr", "flags"))
+        self._points[end.id] = LockPoint(False, end.reader("lock_addr"))
+
+    def record(self, pids: tuple[int, ...]) -> _Recording:
+        graph = choose_call_graph(pids, self._call_graph)
+        return _Recording(pids, graph, self._points, self._table, self._substitutes, self._tally)
+
+    def rows(self) -> tuple[LockRow, ...]:
+        return tuple(LockRow(*key, totals.latency) for key, totals in self._tally.sums().items())
+
+
+class _Recording(Stream):
+    def __init__(
+        self,
+        pids: tuple[int, ...],
+        call_graph: str,
+        points: dict[int, LockPoint],
+        table: StackTable,
+        substitutes: SubstituteFiles,
+        tally: Tally[_Key],
+    ) -> None:
+        self._waits = LockWaits(points)
+        has_kernel_locks = len(points) > len(Locks.EVENTS)
+        begins = (_BEGIN, _ENTER) if has_kernel_locks else (_ENTER,)
+        self._table, self._tally = table, tally
+        self.timer = RecordControl(
+            self._waits,
+            _DWARF_STACKS if call_graph.startswith("dwarf") else _STACKS,
+            shortest=0.05,
+            begin=("enable",),
+            on=tuple(f"enable {event}" for event in begins),
+            off=tuple(f"disable {event}" for event in begins),
+        )
+        parser = ScriptParser(table, substitutes.names, symbols=ObjectSymbols())
+        rewriter = Rewriter(
+            substitutes, filter=lambda records: self._waits.feed(records, time.monotonic_ns())
+        )
+        command = locks_command(pids, call_graph, has_kernel_locks)
+        super().__init__(command, pids, rewriter, self.timer, parser, self._add_to_tally)
+
+    def _add_to_tally(self, samples: list[StackSample]) -> None:
+        for sample in samples:
+            length, flags = split_period(sample.period)
+            stack = [self._table.frame(frame) for frame in self._table.frames(sample.stack)]
+            if flags == FUTEX:
+                kind, caller = futex_caller(stack)
+            else:
+                kind, caller = kernel_kind(flags), kernel_caller(stack)
+            name, object_name = UNKNOWN_SYMBOL, ""
+            if caller is not None:
+                name, object_name = caller.symbol, caller.object
+            self._tally.sum_of(_Key(kind, name, object_name, sample.pid, sample.comm)).add(length)
+
+
+def locks_command(pids: Sequence[int], call_graph: str, kernel: bool) -> list[str]:
+    """``kernel``: whether this kernel has tracepoints of its own locks."""
+    events = ["-e", _BEGIN, "-e", f"{_END}/call-graph=no/"] if kernel else []
+    events += ["-e", _ENTER, "--filter", _FILTER, "-e", f"{_EXIT}/call-graph=no/"]
+    return record_command(events, pids, call_graph, off_at_first=True)
+
+
+# Flags of lock:contention_begin, include/trace/events/lock.h.
+_SPIN, _READ_LOCK, _WRITE, _RT, _PERCPU, _MUTEX = (1 << bit for bit in range(6))
+_KERNEL_LOCKS = re.compile(
+    r"(__)?traceiter_|trace_|perf_|_*(raw_)?(spin|read|write)_(un)?(try)?lock|_*mutex_"
+    r"|(native_|__pv_|pv_)?queued_|ww_mutex|_*rwsem|_*down(_|$)|_*rt_(mutex|spin|read|write)"
+    r"|rtlock|_*percpu_|_*lock_|osq_|do_raw_|__bpf|bpf_|futex_"
+)
+_USER_LOCKS = re.compile(
+    r"_*(GI_)*_*(pthread_(mutex|rwlock|cond|spin|barrier|join|clockjoin)|lll_|futex|sem_|new_sem_)"
+    r"|do_futex|syscall$|_*libc_(lock|futex)|___pthread|PyThread_(acquire|release)_|take_gil"
+    r"|_PySemaphore|_?PyMutex|_PyParkingLot|_PyRawMutex|_PyEvent|uv_(mutex|cond|sem|rwlock)_"
+    r"|std::(__\w+::)?(mutex|condition_variable|recursive_mutex|shared_mutex|__atomic_futex)"
+    r"|(std::sys|parking_lot|std::sync)|runtime\.(futex|lock|note|sema|gopark|mPark|stopm)"
+)
+
+
+def kernel_kind(flags: int) -> str:
+    side = ", read" if flags & _READ_LOCK else ", write" if flags & _WRITE else ""
+    if flags & _MUTEX:
+        return "mutex"
+    if flags & _PERCPU:
+        return f"percpu-rwsem{side}"
+    if flags & _RT:
+        return f"rt rwlock{side}" if side else "rt mutex"
+    if flags & _SPIN:
+        return f"rwlock{side}" if side else "spinlock"
+    return f"rwsem{side}" if side else "semaphore"
+
+
+def kernel_caller(stack: Sequence[Frame]) -> Frame | None:
+    """Return the innermost function that is not part of the lock itself."""
+    for frame in reversed(stack):
+        if not _KERNEL_LOCKS.match(frame.symbol):
+            return frame
+    return stack[-1] if stack else None
+
+
+def futex_caller(stack: Sequence[Frame]) -> tuple[str, Frame | None]:
+    """Return the kind of lock and its caller: a Python function if there is one in the stack."""
+    user_frames = [frame for frame in stack if frame.kind is not Kind.KERNEL]
+    kind = "GIL (futex)" if any(frame.symbol == "take_gil" for frame in user_frames) else "futex"
+    callers = [frame for frame in user_frames if not _USER_LOCKS.match(frame.symbol)]
+    python = [frame for frame in callers if frame.kind is Kind.PYTHON]
+    named = [frame for frame in callers if frame.kind is not Kind.UNKNOWN]
+    candidates = python or named or user_frames or stack
+    return kind, candidates[-1] if candidates else None

@@ -1,0 +1,1 @@
+"""The checks of ``kvtop doctor``: what works on this machine, and how to fix the rest."""

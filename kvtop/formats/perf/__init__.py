@@ -1,0 +1,1 @@
+"""Reads perf.data files and the text output of ``perf script``."""

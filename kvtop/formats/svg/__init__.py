@@ -1,0 +1,1 @@
+"""Writes interactive SVG flamegraphs, and reads them back."""

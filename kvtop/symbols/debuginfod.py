@@ -1,0 +1,93 @@
+"""Fetches names of functions in stripped files from the servers in ``DEBUGINFOD_URLS``.
+
+elfutils' ``debuginfod-find`` fetches them, into the cache that gdb and perf use too.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import signal
+import subprocess
+import threading
+from concurrent.futures import Future
+from contextlib import suppress
+from errno import ENOENT
+from functools import cache, partial
+from pathlib import Path
+from typing import NamedTuple
+
+from kvtop.symbols.elf import ElfError, ElfFile, SymbolTable, symbol_table
+from kvtop.util.sanitize import safe_text
+from kvtop.workload.process import die_with_parent
+
+_log = logging.getLogger("kvtop.debuginfod")
+_one_at_a_time = threading.Lock()
+_MAX_FETCHES = 500
+"""Per run. A target can load any number of libraries, each with a new build ID."""
+_DEFAULT_LIMITS = {"DEBUGINFOD_MAXSIZE": str(1 << 30), "DEBUGINFOD_MAXTIME": "300"}
+"""Bytes and seconds per download, unless the user has set these variables."""
+
+
+class DebugFile(NamedTuple):
+    path: Path
+    names: SymbolTable
+
+
+def fetch_names(elf: ElfFile) -> Future[DebugFile | None] | None:
+    """Ask for the names of a stripped file; None if it has them, or has no build id."""
+    build_id = elf.build_id()
+    if not build_id or elf.section(".symtab", ".gnu_debugdata") is not None:
+        return None
+    if fetch.cache_info().currsize >= _MAX_FETCHES:
+        return None
+    return fetch(build_id)
+
+
+def fetched_file(elf: ElfFile) -> Path | None:
+    """The debug file of a stripped one, where it was fetched."""
+    fetching = fetch_names(elf)
+    debug_file = fetching.result() if fetching is not None and fetching.done() else None
+    return None if debug_file is None else debug_file.path
+
+
+@cache
+def fetch(build_id: str) -> Future[DebugFile | None]:
+    """Fetch a debug file in the background; its result is None if no server has it."""
+    future: Future[DebugFile | None] = Future()
+    threading.Thread(target=_fetch, args=(build_id, future), daemon=True).start()
+    return future
+
+
+def _fetch(build_id: str, future: Future[DebugFile | None]) -> None:
+    debug_file = None
+    try:
+        with _one_at_a_time, suppress(ElfError):
+            path = Path(_run_debuginfod_find(build_id))
+            names = symbol_table(path)
+            debug_file = None if names is None else DebugFile(path, names)
+    except OSError as error:
+        _warn_once(safe_text(str(error), 200))
+    finally:
+        future.set_result(debug_file)
+
+
+@cache
+def _warn_once(why: str) -> None:
+    if not why.endswith(os.strerror(ENOENT)):
+        _log.warning("names of functions are missing: %s", why)
+
+
+def _run_debuginfod_find(build_id: str) -> str:
+    """The path of the file; OSError if no server has it, or debuginfod-find is missing."""
+    result = subprocess.run(
+        ["debuginfod-find", "debuginfo", build_id],
+        capture_output=True,
+        text=True,
+        check=False,
+        env=_DEFAULT_LIMITS | dict(os.environ),
+        preexec_fn=partial(die_with_parent, os.getpid(), signal.SIGKILL),
+    )
+    if result.returncode:
+        raise OSError(result.stderr.strip())
+    return result.stdout.strip()

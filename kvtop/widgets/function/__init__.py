@@ -1,1 +1,0 @@
-"""One function: callers and callees, or its source."""

@@ -1,0 +1,26 @@
+"""Labels for the span of time that a screen shows."""
+
+from __future__ import annotations
+
+from math import ceil
+
+from kvtop.profile.scope import Scope, TimeRange
+from kvtop.state.run_state import Store
+from kvtop.util.formatting import clock, span
+
+
+def clock_text(unix_seconds: float) -> str:
+    seconds, hundredths = divmod(round(unix_seconds * 100), 100)
+    return clock(seconds) + (f".{hundredths:02d}" if hundredths else "")
+
+
+def range_text(range: TimeRange, wall_offset: float) -> str:
+    return f"{clock_text(range.start + wall_offset)}–{clock_text(range.end + wall_offset)}"
+
+
+def time_text(store: Store, scope: Scope) -> str:
+    """Return "last 30s", less while the run is younger, or a chosen time as start and end."""
+    if scope.range is not None:
+        return range_text(scope.range, store.info.wall_offset)
+    age = max(1, ceil(store.newest - store.info.started))
+    return f"last {span(min(scope.window, age))}"

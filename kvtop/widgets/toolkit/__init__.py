@@ -1,0 +1,1 @@
+"""The building blocks of all panes: lines, tables, plots and the theme."""

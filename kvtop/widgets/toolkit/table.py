@@ -1,0 +1,341 @@
+"""The live table that the panes build on.
+
+New data come to ``update_items``. Filtered and sorted, the items are ``shown``; ``draw`` makes rows
+of those that are on the screen. Sort, filter and cursor survive new data, and a row changes places
+only for a clear reason.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+from dataclasses import replace
+from typing import Any, ClassVar, Generic, NamedTuple, TypeVar
+
+from rich.style import Style
+from textual import events
+from textual.geometry import Size
+from textual.strip import Strip
+
+from kvtop.state.run_state import Store
+from kvtop.util.immutable import immutable
+from kvtop.util.user_regex import Pattern
+from kvtop.widgets.keys import Key
+from kvtop.widgets.toolkit.line import (
+    Piece,
+    bar,
+    clip,
+    clip_middle,
+    fit,
+    shorten,
+    strip_of,
+    width_of,
+)
+from kvtop.widgets.toolkit.pane import Pane
+
+_COLUMN_GAP = 2
+_MAX_STEADY_ROWS = 50
+_MIN_LEAD, _MIN_LEAD_ON_BAR = 0.25, 0.06
+"""How much more a row needs to overtake one: shares of that row's figure, and of the largest."""
+
+
+@immutable
+class Column:
+    """A column; the one with the highest ``rank`` number leaves first when room is short.
+
+    ``grow`` columns share what room is left; ``middle`` cuts long text in its middle.
+    ``descending`` is the order that the first sort by this column uses.
+    """
+
+    key: str
+    title: str
+    width: int
+    rank: int = 0
+    right: bool = True
+    grow: int = 0
+    middle: bool = False
+    descending: bool = True
+
+
+class Cell(NamedTuple):
+    """Text (safe already) and the name of its style.
+
+    ``function`` is a function's name that follows the text, and is cut as names are. ``value`` is
+    what the column sorts by, None last; '' stands for the text. With ``bar`` (0..1) the cell is a
+    bar of such a length.
+    """
+
+    text: str
+    style: str = ""
+    function: str = ""
+    value: float | str | None = ""
+    bar: float | None = None
+
+
+def figure(show: Callable[[Any], str], value: float | None, style: str = "") -> Cell:
+    return Cell(show(value), style, value=value)
+
+
+Row = dict[str, Cell]
+Item = TypeVar("Item")
+
+
+def fit_columns(columns: Sequence[Column], width: int) -> list[tuple[Column, int]]:
+    kept = list(columns)
+    while len(kept) > 1 and sum(c.width for c in kept) + _COLUMN_GAP * (len(kept) - 1) > width:
+        kept.remove(max(reversed(kept), key=lambda c: c.rank))
+    free_cells = width - sum(c.width for c in kept) - _COLUMN_GAP * (len(kept) - 1)
+    shares = sum(c.grow for c in kept)
+    result = []
+    for column in kept:
+        extra = free_cells * column.grow // shares if shares and free_cells > 0 else 0
+        free_cells -= extra
+        shares -= column.grow
+        result.append((column, column.width + extra))
+    return result
+
+
+def widened(column: Column, names: Iterable[str]) -> Column:
+    """The column with room for each of the names, if they are not very long."""
+    longest = max(map(width_of, names), default=0)
+    return replace(column, width=max(column.width, min(longest, 24)))
+
+
+class LiveTable(Pane, Generic[Item]):
+    """A pane with a row for each item. A subclass says how an item is named (``identity``),
+    searched (``filter_text``) and shown (``row``)."""
+
+    COLUMNS: ClassVar[tuple[Column, ...]] = ()
+    SORTABLE: ClassVar[bool] = True
+    KEYS: ClassVar[tuple[Key, ...]] = (
+        Key("up,k down,j", "cursor(-1) cursor(1)"),
+        Key("pageup pagedown", "page(-1) page(1)"),
+        Key("home end", "edge(0) edge(1)"),
+    )
+    sort_key: str | None = None
+    descending = True
+    flows = False
+    """Whether the cursor goes on to the pane above or below at the first and the last row."""
+
+    def __init__(self, store: Store, *, id: str | None = None, classes: str | None = None) -> None:
+        super().__init__(store, id=id, classes=classes)
+        self.items: list[Item] = []
+        self.shown: list[Item] = []
+        self._cursor = 0
+        self._cursor_identity: Hashable | None = None
+        self._column_widths: list[tuple[Column, int]] = []
+        self._order_was_chosen = False
+        """Whether the user chose a column: then rows do not keep their places."""
+
+    # What a subclass says of its items
+
+    def columns(self) -> Sequence[Column]:
+        return self.COLUMNS
+
+    def identity(self, item: Item) -> Hashable:
+        """What stays the same when the item's figures change."""
+        raise NotImplementedError
+
+    def sort_value(self, item: Item, key: str) -> float | str | None:
+        """What the column sorts by; None sorts last. Override it where there are many rows."""
+        cell = self.row(item)[key]
+        return cell.text if cell.value == "" else cell.value
+
+    def filter_text(self, item: Item) -> str:
+        return str(self.identity(item))
+
+    def row(self, item: Item) -> Row:
+        raise NotImplementedError
+
+    # Items
+
+    def update_items(self, items: list[Item]) -> None:
+        self.items = items
+        self._arrange()
+
+    def set_filter(self, pattern: Pattern | None) -> None:
+        self.pattern = pattern
+        self._arrange()
+        self.update_border()
+        self.redraw()
+
+    @property
+    def chosen(self) -> Item | None:
+        return self.shown[self._cursor] if self.shown else None
+
+    def _arrange(self) -> None:
+        items = self.items
+        if self.pattern is not None:
+            items = [item for item in items if self.matches_filter(self.filter_text(item))]
+        if self.sort_key is not None:
+            items = self._sorted(items, self.sort_key)
+            if self.descending and not self._order_was_chosen:
+                items = self._keep_places(items, self.sort_key)
+        self.shown = items
+        self._find_cursor()
+        self.set_content_size(Size(self.size.width, len(self.shown) + self.head_height))
+
+    def _keep_places(self, items: list[Item], key: str) -> list[Item]:
+        """Leave the first rows in their old order, unless one has clearly more than one above it.
+
+        If a had 32 and b 30, a stays first at a=30, b=31; at a=30, b=40 b overtakes it.
+        """
+        old_rows = {self.identity(item): n for n, item in enumerate(self.shown[:_MAX_STEADY_ROWS])}
+        top, rest = items[:_MAX_STEADY_ROWS], items[_MAX_STEADY_ROWS:]
+        top.sort(key=lambda item: old_rows.get(self.identity(item), _MAX_STEADY_ROWS))
+        values = [self.sort_value(item, key) for item in top]
+        numbers = [value if isinstance(value, int | float) else 0.0 for value in values]
+        lead_on_bar = _MIN_LEAD_ON_BAR * max(numbers, default=0.0)
+        settled: list[tuple[float, Item]] = []
+        for number, item in zip(numbers, top, strict=True):
+            row = 0
+            while row < len(settled):
+                other, _ = settled[row]
+                if number - other > min(_MIN_LEAD * abs(other), lead_on_bar):
+                    break
+                row += 1
+            settled.insert(row, (number, item))
+        steady = [item for _, item in settled]
+        if self.has_focus:
+            self._keep_cursor_row(steady, old_rows)
+        return steady + rest
+
+    def _keep_cursor_row(self, items: list[Item], old_rows: Mapping[Hashable, int]) -> None:
+        """Put the item under the cursor back in its row."""
+        identities = [self.identity(item) for item in items]
+        if self._cursor_identity in old_rows and self._cursor_identity in identities:
+            item = items.pop(identities.index(self._cursor_identity))
+            items.insert(old_rows[self._cursor_identity], item)
+
+    def _sorted(self, items: list[Item], key: str) -> list[Item]:
+        valued = [(self.sort_value(item, key), item) for item in items]
+        pairs = [pair for pair in valued if pair[0] is not None]
+        pairs.sort(key=lambda pair: pair[0], reverse=self.descending)  # type: ignore[arg-type,return-value]
+        return [item for _, item in pairs] + [item for value, item in valued if value is None]
+
+    def _find_cursor(self) -> None:
+        if not self.shown:
+            self._cursor = 0
+            return
+        if self._cursor_identity is not None:
+            for index, item in enumerate(self.shown):
+                if self.identity(item) == self._cursor_identity:
+                    self._cursor = index
+                    return
+        self._cursor = min(self._cursor, len(self.shown) - 1)
+
+    # Drawing
+
+    def fitting_columns(self) -> list[tuple[Column, int]]:
+        return fit_columns(self.columns(), self.inner_width)
+
+    @property
+    def head_height(self) -> int:
+        return 1 + len(self.complaint_lines())
+
+    def draw(self, width: int, height: int) -> list[Strip]:
+        self._column_widths = self.fitting_columns()
+        lines = [self.line([(text, self.style("warn"))]) for text in self.complaint_lines()]
+        lines.append(self._title_strip())
+        first = self.scroll_offset.y
+        last = first + max(0, height - len(lines))
+        cursor = self._cursor
+        for index, item in enumerate(self.shown[first:last], first):
+            lines.append(self._row_strip(self.row(item), index == cursor, width))
+        if not self.shown:
+            lines += [self.line([(text, self.style("dim"))]) for text in self.empty_text(width)]
+        return lines
+
+    def empty_text(self, width: int) -> list[str]:
+        return ["nothing matches the filter" if self.pattern else "waiting for data"]
+
+    def _title_strip(self) -> Strip:
+        pieces: list[Piece] = []
+        head, sorted_ = self.style("head"), self.style("sorted")
+        for column, cells in self._column_widths:
+            if column.key == self.sort_key:
+                mark = "" if not self._order_was_chosen else "▼" if self.descending else "▲"
+                title = clip(column.title, max(1, cells - len(mark)))
+                text = mark + title if column.right else title + mark
+                pieces.append((fit(text, cells, column.right), sorted_))
+            else:
+                pieces.append((fit(column.title, cells, column.right), head))
+            pieces.append((" " * _COLUMN_GAP, Style.null()))
+        return self.line(pieces[:-1])
+
+    def _row_strip(self, row: Row, cursor: bool, width: int) -> Strip:
+        base = self.plain
+        is_focused = cursor and self.has_focus
+        if cursor:
+            base += self.style("cursor")
+        pieces: list[Piece] = []
+        null = Style.null()
+        empty = Cell("")
+        for column, cells in self._column_widths:
+            cell = row.get(column.key, empty)
+            style = self.style(cell.style) if cell.style and not is_focused else null
+            if cell.bar is not None:
+                text = bar(cell.bar, cells)
+            elif cell.function:
+                text = cell.text + shorten(cell.function, cells - width_of(cell.text))
+            else:
+                text = clip_middle(cell.text, cells) if column.middle else cell.text
+            pieces.append((fit(text, cells, column.right), style))
+            pieces.append((" " * _COLUMN_GAP, null))
+        return strip_of(pieces[:-1], width, base)
+
+    # Keys and mouse
+
+    def _move_to(self, index: int) -> None:
+        if not self.shown:
+            return
+        self._cursor = max(0, min(index, len(self.shown) - 1))
+        self._cursor_identity = self.identity(self.shown[self._cursor])
+        height = max(1, self.size.height - self.head_height)
+        self.scroll_into_view(self._cursor, height)
+        self.redraw()
+
+    def action_cursor(self, step: int) -> None:
+        if self.flows and not 0 <= self._cursor + step < len(self.shown):
+            (self.screen.focus_next if step > 0 else self.screen.focus_previous)()
+        else:
+            self._move_to(self._cursor + step)
+
+    def action_page(self, step: int) -> None:
+        self._move_to(self._cursor + step * max(1, self.size.height - self.head_height))
+
+    def action_edge(self, last: int) -> None:
+        self._move_to(len(self.shown) - 1 if last else 0)
+
+    def action_sort_by(self, step: int) -> None:
+        keys = [c.key for c, _ in self.fitting_columns()]
+        if not self.SORTABLE or not keys:
+            return
+        index = keys.index(self.sort_key) if self.sort_key in keys else (-1 if step > 0 else 0)
+        self.sort_by(keys[(index + step) % len(keys)])
+
+    def sort_by(self, key: str) -> None:
+        if key == self.sort_key:
+            self.descending = not self.descending
+        else:
+            self.sort_key = key
+            self.descending = next(c.descending for c in self.columns() if c.key == key)
+        self._order_was_chosen = True
+        self._arrange()
+        self.update_border()
+        self.redraw()
+
+    def on_click(self, event: events.Click) -> None:
+        if (offset := event.get_content_offset(self)) is None:
+            return
+        (x, y), head = offset, self.head_height
+        if y == head - 1:
+            left = 0
+            for column, cells in self._column_widths:
+                if left <= x < left + cells + _COLUMN_GAP and self.SORTABLE:
+                    self.sort_by(column.key)
+                    return
+                left += cells + _COLUMN_GAP
+        elif y >= head and (row := self.scroll_offset.y + y - head) < len(self.shown):
+            self._move_to(row)
+            if event.chain > 1:
+                self.look_closer()

@@ -1,0 +1,1 @@
+"""Runs and monitors a store that the user describes in a TOML file."""

@@ -1,0 +1,1 @@
+"""The Redis protocol (RESP) front end of the store."""
