@@ -7,6 +7,7 @@ import time
 from collections.abc import Iterable
 
 from kvtop.events import Emit, SourceExcerpt, StackSample
+from kvtop.linux import gateway
 from kvtop.profile.frames import Frame, Kind
 from kvtop.profile.stacks import StackTable
 from kvtop.state.sources import MAX_ENTRIES, SourceIndex
@@ -61,6 +62,7 @@ class SourceCollector:
             return
         if frame.file not in self._seen_files and len(self._seen_files) >= _MAX_FILES:
             return
+        gateway.remember(pid)
         self._seen_files.add(frame.file)
         self._seen_frames.add(frame)
         self._pending.setdefault((pid, frame.file), []).append(frame)

@@ -16,6 +16,9 @@ CAP_DAC_OVERRIDE = 1 << 1
 CAP_DAC_READ_SEARCH = 1 << 2
 CAP_SYS_PTRACE = 1 << 19
 
+# Entries of the auxiliary vector (getauxval(3)).
+_AT_UID, _AT_EUID, _AT_GID, _AT_EGID, _AT_SECURE = 11, 12, 13, 14, 23
+
 _PR_SET_DUMPABLE = 4
 _PR_SET_KEEPCAPS = 8
 _PR_SET_NO_NEW_PRIVS = 38
@@ -66,6 +69,36 @@ def parse_credentials(status: str, shares_user_namespace: bool) -> Credentials:
     keeps_read_access = reads_every_file and shares_user_namespace and uid == effective_uid
     capabilities = CAP_DAC_READ_SEARCH if keeps_read_access else 0
     return Credentials(uid, gid, tuple(map(int, fields["Groups"])), capabilities)
+
+
+def without_gains_from_exec(credentials: Credentials, auxv: bytes) -> Credentials:
+    """Return ``credentials`` without what a setuid program or file capabilities have added.
+
+    A process can name a file and then execute a program such as sudo, which makes root its real
+    user for a while. ``auxv``, the content of /proc/PID/auxv, still says who executed the program.
+    A process can forge it with PR_SET_MM_MAP, so it only ever takes permissions away.
+    """
+    entries = _parse_auxv(auxv)
+    if entries.get(_AT_SECURE) == 0 or entries.get(_AT_UID) == 0:
+        return credentials
+    if not entries:
+        # During execve(2): the capabilities are new already, but the program has not run yet.
+        return credentials if credentials.uid == 0 else credentials._replace(capabilities=0)
+    real_ids = entries.get(_AT_UID), entries.get(_AT_GID)
+    is_set_id = real_ids != (entries.get(_AT_EUID), entries.get(_AT_EGID))
+    has_changed_ids = real_ids != (credentials.uid, credentials.gid)
+    if has_changed_ids and (is_set_id or credentials.uid == 0):
+        return NOBODY
+    return credentials._replace(capabilities=0)
+
+
+def _parse_auxv(auxv: bytes) -> dict[int, int]:
+    """Return the entries by type, for a 64-bit or a 32-bit process; none during execve(2)."""
+    for entry in struct.Struct("=QQ"), struct.Struct("=II"):
+        entries = dict(entry.iter_unpack(auxv[: len(auxv) - len(auxv) % entry.size]))
+        if _AT_SECURE in entries:
+            return entries
+    return {}
 
 
 def drop_privileges(credentials: Credentials) -> None:

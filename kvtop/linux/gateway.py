@@ -29,13 +29,14 @@ from typing import NamedTuple
 
 import kvtop
 from kvtop.linux import scheduling
-from kvtop.linux.credentials import NOBODY, Credentials, parse_credentials
+from kvtop.linux.credentials import NOBODY, Credentials, parse_credentials, without_gains_from_exec
 from kvtop.linux.gateway_worker import MAX_MESSAGE_BYTES, Operation, Request
 from kvtop.linux.procfs import ancestors, proc_link, read_mappings
 
 TIMEOUT_SECONDS = 3.0
 _MAX_PATH_BYTES = 4096  # PATH_MAX
-_MAX_REMEMBERED_PROCESSES = 4096
+_MAX_REMEMBERED_PROCESSES = 65_536  # twice the default pid_max; about 30 MB
+_START_TIME_FIELD = 19  # in /proc/PID/stat, counted from the field after the name
 _UCRED = struct.Struct("=iII")  # struct ucred: PID, UID, GID
 
 
@@ -128,6 +129,12 @@ def context_of(pid: int) -> TargetContext:
         return context
 
 
+def remember(pid: int) -> None:
+    """Note who a process is, before its PID is stored with a path that is opened later."""
+    if pid not in _history:
+        context_of(pid)
+
+
 def credentials_for_tools(pid: int) -> Credentials:
     """Return the credentials for a program of ours that parses the files of a process.
 
@@ -173,8 +180,80 @@ def _send_request(pid: int, request: Request) -> int:
 
 # Contexts
 
-_contexts_after_exit: OrderedDict[int, TargetContext] = OrderedDict()
-_contexts_lock = threading.Lock()
+
+class _Sighting(NamedTuple):
+    """What /proc says about a process at one moment."""
+
+    context: TargetContext
+    mount_namespace: str = ""
+    start_ticks: int = -1
+    """Tells processes with the same PID apart."""
+
+    @property
+    def is_host_root(self) -> bool:
+        return self.context.credentials.uid == 0 and self.context.shares_root
+
+
+class _History:
+    """Remembers processes, because kvtop may open a path long after a process has named it.
+
+    By then the process may have exited or gained privileges, or its PID may belong to another.
+    """
+
+    def __init__(self) -> None:
+        self._weakest: OrderedDict[int, _Sighting] = OrderedDict()
+        """By PID: the latest sighting that gained nothing over the earlier ones."""
+        self._started_by_us: set[int] = set()
+        self._lock = threading.Lock()
+
+    def __contains__(self, pid: int) -> bool:
+        return pid in self._weakest
+
+    def context_while_running(self, pid: int, sighting: _Sighting) -> TargetContext:
+        """Record a sighting, and return a context that is safe for all earlier uses of the PID."""
+        is_our_root_command = sighting.context.credentials.uid == 0 and os.getpid() in ancestors(
+            pid
+        )
+        with self._lock:
+            earlier = self._weakest.get(pid)
+            if earlier is not None and not self._gains_nothing(earlier, sighting):
+                self._weakest.move_to_end(pid)
+                return sighting.context._replace(credentials=NOBODY)
+            self._store(pid, sighting)
+            if is_our_root_command:
+                self._started_by_us.add(pid)
+        return sighting.context
+
+    def context_after_exit(self, pid: int) -> TargetContext:
+        """Return the last context of a process, or that of nobody if it was never seen."""
+        with self._lock:
+            sighting = self._weakest.get(pid)
+            if sighting is None:
+                sighting = _Sighting(TargetContext(NOBODY))
+                self._store(pid, sighting)
+            # A root process may become any user just before it exits, so its last credentials prove
+            # nothing. The exception is a command that kvtop started: the user chose to run that.
+            if sighting.context.credentials.uid == 0 and pid not in self._started_by_us:
+                return sighting.context._replace(credentials=NOBODY)
+            return sighting.context
+
+    @staticmethod
+    def _gains_nothing(earlier: _Sighting, later: _Sighting) -> bool:
+        if earlier.is_host_root:
+            return True
+        earlier_uid, later_uid = earlier.context.credentials.uid, later.context.credentials.uid
+        if earlier.start_ticks == later.start_ticks:
+            # In a user namespace of its own, a process can only become a user of that namespace.
+            return earlier_uid in (0, later_uid) or not later.context.shares_user_namespace
+        return earlier_uid == later_uid and earlier.mount_namespace == later.mount_namespace
+
+    def _store(self, pid: int, sighting: _Sighting) -> None:
+        self._started_by_us.discard(pid)
+        self._weakest[pid] = sighting
+        self._weakest.move_to_end(pid)
+        if len(self._weakest) > _MAX_REMEMBERED_PROCESSES:
+            forgotten, _ = self._weakest.popitem(last=False)
+            self._started_by_us.discard(forgotten)
 
 
 @contextmanager
@@ -183,55 +262,44 @@ def _open_process(pid: int) -> Iterator[tuple[TargetContext, int | None]]:
     try:
         proc_fd = os.open(f"/proc/{pid}", os.O_RDONLY | os.O_DIRECTORY)
     except OSError:
-        yield _context_after_exit(pid), None
+        yield _history.context_after_exit(pid), None
         return
     try:
-        context = _read_context(proc_fd)
-        if context is None:
-            yield _context_after_exit(pid), None
+        sighting = _inspect(proc_fd)
+        if sighting is None:
+            yield _history.context_after_exit(pid), None
         else:
-            _remember(pid, context)
-            yield context, proc_fd
+            yield _history.context_while_running(pid, sighting), proc_fd
     finally:
         os.close(proc_fd)
 
 
-def _read_context(proc_fd: int) -> TargetContext | None:
+def _inspect(proc_fd: int) -> _Sighting | None:
     """Return None if the process has exited, or kvtop may not inspect it."""
 
     def link(name: str) -> str:
         return os.readlink(name, dir_fd=proc_fd)
 
+    def read(name: str) -> bytes:
+        with os.fdopen(os.open(name, os.O_RDONLY, dir_fd=proc_fd), "rb") as file:
+            return file.read()
+
     try:
-        shares_mount_namespace = link("ns/mnt") == proc_link("self/ns/mnt")
+        mount_namespace = link("ns/mnt")
+        shares_mount_namespace = mount_namespace == proc_link("self/ns/mnt")
         shares_root = shares_mount_namespace and link("root") == "/"
-        with os.fdopen(os.open("status", os.O_RDONLY, dir_fd=proc_fd), "rb") as file:
-            status = file.read().decode(errors="replace")
+        status = read("status").decode(errors="replace")
         # Read after the status: a process that entered a user namespace in between would be
-        # credited with the capabilities that it has only there.
+        # credited with the capabilities that it has only there. The same goes for an exec.
         shares_user_namespace = link("ns/user") == proc_link("self/ns/user")
         credentials = parse_credentials(status, shares_user_namespace)
-    except (OSError, KeyError, ValueError):
+        if os.geteuid() == 0:  # Other users cannot take on credentials, nor always read auxv.
+            credentials = without_gains_from_exec(credentials, read("auxv"))
+        start_ticks = int(read("stat").rpartition(b")")[2].split()[_START_TIME_FIELD])
+    except (OSError, LookupError, ValueError):
         return None
-    return TargetContext(credentials, shares_mount_namespace, shares_root, shares_user_namespace)
-
-
-def _remember(pid: int, context: TargetContext) -> None:
-    """Keep a context for names that arrive after the process has exited."""
-    # A root process may become any user just before it exits, so its last known credentials prove
-    # nothing. The exception is a command that kvtop started: the user chose to run that as root.
-    if context.credentials.uid == 0 and os.getpid() not in ancestors(pid):
-        context = context._replace(credentials=NOBODY)
-    with _contexts_lock:
-        _contexts_after_exit[pid] = context
-        _contexts_after_exit.move_to_end(pid)
-        if len(_contexts_after_exit) > _MAX_REMEMBERED_PROCESSES:
-            _contexts_after_exit.popitem(last=False)
-
-
-def _context_after_exit(pid: int) -> TargetContext:
-    with _contexts_lock:
-        return _contexts_after_exit.get(pid, TargetContext(NOBODY))
+    context = TargetContext(credentials, shares_mount_namespace, shares_root, shares_user_namespace)
+    return _Sighting(context, mount_namespace, start_ticks)
 
 
 # Time limits
@@ -375,6 +443,7 @@ class _Worker:
         return ours
 
 
+_history = _History()
 _stalls = _StallBudget()
 _worker = _Worker()
 atexit.register(_worker.stop)

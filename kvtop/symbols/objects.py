@@ -10,6 +10,7 @@ from concurrent.futures import Future
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
+from kvtop.linux import gateway
 from kvtop.linux.procfs import read_mappings, shares_our_files
 from kvtop.symbols.elf import ElfFile, named_functions, read_object
 from kvtop.symbols.gopclntab import go_table
@@ -68,6 +69,7 @@ class ObjectSymbols:
 
     def reader_pid(self, pid: int) -> int:
         """Return the process with whose permissions the files of a sampled process are opened."""
+        gateway.remember(pid)
         return pid
 
     def may_open(self, path: str) -> bool:

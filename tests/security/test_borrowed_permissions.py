@@ -1,0 +1,109 @@
+"""A target cannot have a path that it names opened with another process's permissions."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import struct
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from kvtop.linux import gateway
+from kvtop.linux.credentials import CAP_DAC_READ_SEARCH, NOBODY
+from kvtop.symbols.source_text import SourceError, read_source
+from tests.security.attacker import Sandbox
+from tests.security.targets import compile_c, container_command, wait_until_ready
+
+pytestmark = pytest.mark.e2e
+
+BECOMES_ROOT = """
+#include <stdio.h>
+#include <unistd.h>
+int main(int count, char **arguments) {
+    setgid(0); setuid(0);
+    if (count > 1) execv(arguments[1], arguments + 1);
+    puts("ready"); fflush(stdout); pause();
+}
+"""
+"""Like sudo while it checks its policy; with arguments, like sudo once it has allowed a command."""
+_VFS_CAP_REVISION_2_EFFECTIVE = 0x02000001  # linux/capability.h
+
+
+@pytest.fixture
+def program(sandbox: Sandbox) -> Path:
+    if os.statvfs(sandbox.directory).f_flag & os.ST_NOSUID:
+        pytest.skip("needs a /tmp that allows setuid programs")
+    return compile_c(BECOMES_ROOT, sandbox.directory / "elevate")
+
+
+def make_setuid(program: Path, sandbox: Sandbox) -> Path:
+    """Make a program setuid root, for the attacker alone."""
+    shutil.chown(program, group=sandbox.attacker_home.stat().st_gid)
+    program.chmod(0o4750)
+    return program
+
+
+def assert_secret_is_unreadable(pid: int, sandbox: Sandbox) -> None:
+    with pytest.raises(SourceError, match="may not read it"):
+        read_source(pid, str(sandbox.write_secret_file()))
+
+
+def test_executing_a_setuid_program_gains_nothing(program: Path, sandbox: Sandbox) -> None:
+    target = wait_until_ready(sandbox.start(make_setuid(program, sandbox)))
+
+    assert_secret_is_unreadable(target.pid, sandbox)
+
+
+def test_executing_a_program_with_capabilities_gains_nothing(
+    program: Path, sandbox: Sandbox
+) -> None:
+    capability = struct.pack("<5I", _VFS_CAP_REVISION_2_EFFECTIVE, CAP_DAC_READ_SEARCH, 0, 0, 0)
+    try:
+        os.setxattr(program, "security.capability", capability)
+    except OSError:
+        pytest.skip("needs file capabilities in /tmp")
+    target = wait_until_ready(sandbox.start(program))
+
+    assert_secret_is_unreadable(target.pid, sandbox)
+
+
+def test_a_process_that_becomes_root_later_gains_nothing(program: Path, sandbox: Sandbox) -> None:
+    script = f"echo ready; read line; exec {make_setuid(program, sandbox)} {program}"
+    target = wait_until_ready(sandbox.start("sh", "-c", script))
+    gateway.remember(target.pid)
+    assert target.stdin is not None
+    target.stdin.write(b"\n")
+    target.stdin.flush()
+    wait_until_ready(target)
+
+    assert_secret_is_unreadable(target.pid, sandbox)
+
+
+REUSES_A_PID = """
+import subprocess
+from pathlib import Path
+from kvtop.linux import gateway
+
+first = subprocess.Popen(["sleep", "60"], user=54321, group=54321)
+gateway.remember(first.pid)
+first.kill()
+first.wait()
+Path("/proc/sys/kernel/ns_last_pid").write_text(str(first.pid - 1))
+second = subprocess.Popen(["sleep", "60"])
+assert second.pid == first.pid
+print(gateway.context_of(second.pid).credentials.uid)
+"""
+
+
+@pytest.mark.usefixtures("sandbox")
+def test_root_process_that_reuses_a_pid_lends_nothing() -> None:
+    if not Path("/proc/sys/kernel/ns_last_pid").exists():
+        pytest.skip("needs a kernel with checkpoint and restore")
+    command = [*container_command(), sys.executable, "-P", "-c", REUSES_A_PID]
+
+    uid = subprocess.run(command, capture_output=True, text=True, check=True).stdout
+
+    assert int(uid) == NOBODY.uid
