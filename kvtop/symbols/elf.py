@@ -42,7 +42,7 @@ MAX_BYTES_READ = 192 << 20
 """The most that is read from one file. Its headers may claim any size, and it may be sparse."""
 MAX_SYMBOLS = 1 << 20
 """Chromium, one of the largest programs, has about a million symbols."""
-_OWN_DESCRIPTOR = re.compile(r"/proc/(\d+)(?:/task/\1)?/fd/(\d{1,9})")
+_OWN_DESCRIPTOR = re.compile(r"/proc/(\d+)(?:/task/\1)?/fd/\d{1,9}")
 
 
 class ElfError(Exception):
@@ -173,15 +173,20 @@ class ElfFile:
         return None
 
 
+def is_held_by_kvtop(path: str) -> bool:
+    """Return whether a path stands for one of kvtop's own descriptors."""
+    own = _OWN_DESCRIPTOR.fullmatch(path)
+    return own is not None and int(own[1]) == os.getpid()
+
+
 def open_object(pid: int, path: str) -> int:
     """Open an object that a process maps, with that process's permissions; raises OSError.
 
     ``path`` may also be a file that kvtop holds open for perf, as ``/proc/KVTOP/fd/N``.
     """
-    own = _OWN_DESCRIPTOR.fullmatch(path)
-    if own is None or int(own[1]) != os.getpid():
+    if not is_held_by_kvtop(path):
         return gateway.open_mapped_file(pid, path, MAX_FILE_BYTES)
-    descriptor = os.dup(int(own[2]))
+    descriptor = os.dup(int(path.rpartition("/")[2]))
     with suppress(OSError):
         if os.pread(descriptor, len(MAGIC), 0) == MAGIC:
             return descriptor

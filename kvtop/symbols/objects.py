@@ -12,7 +12,8 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from kvtop.linux import gateway
 from kvtop.linux.procfs import read_mappings, shares_our_files
-from kvtop.symbols.elf import ElfFile, named_functions, read_object
+from kvtop.profile.frames import make_frame
+from kvtop.symbols.elf import ElfFile, is_held_by_kvtop, named_functions, read_object
 from kvtop.symbols.gopclntab import go_table
 from kvtop.symbols.perf_map import MAX_FUNCTIONS, PerfMap, map_pid
 from kvtop.symbols.stripped import function_starts, mini_debug_table
@@ -88,7 +89,12 @@ class ObjectSymbols:
         name = self._named.name(code)
         if name is None and not shares_our_files(pid):
             name = self._unreadable_for_perf.name(code)
-        return name or self._fetched.name(code) or self._nameless.name(code)
+        name = name or self._fetched.name(code) or self._nameless.name(code)
+        if name is None or is_held_by_kvtop(path):
+            return name
+        # Tables are shared by path, so this one may be from another user's file. A name such as
+        # py::main:/etc/shadow would have that file read with this process's permissions.
+        return None if make_frame(name, path).file else name
 
     @property
     def is_waiting(self) -> bool:

@@ -11,11 +11,26 @@ from pathlib import Path
 
 import pytest
 
+from kvtop.collectors.perf.jit.injector import JIT_OBJECT_DIRECTORY, JitDumps, JitObjects
+from kvtop.collectors.perf.pipe import MmapRecord, as_record
+from kvtop.collectors.perf.synthetic_records import make_mmap2
 from kvtop.linux import gateway
 from kvtop.linux.credentials import CAP_DAC_READ_SEARCH, NOBODY
+from kvtop.symbols.elf import symbol_table
+from kvtop.symbols.objects import ObjectSymbols
 from kvtop.symbols.source_text import SourceError, read_source
+from tests.collectors.helpers import needs_perf
+from tests.collectors.perf.test_jit import ATTR
 from tests.security.attacker import Sandbox
-from tests.security.targets import compile_c, container_command, wait_until_ready
+from tests.security.targets import (
+    BUSY_C_PROGRAM,
+    compile_c,
+    container_command,
+    function_names,
+    profile,
+    recorded_text,
+    wait_until_ready,
+)
 
 pytestmark = pytest.mark.e2e
 
@@ -80,6 +95,45 @@ def test_a_process_that_becomes_root_later_gains_nothing(program: Path, sandbox:
     wait_until_ready(target)
 
     assert_secret_is_unreadable(target.pid, sandbox)
+
+
+def forge_sample_of(pid: int, symbol: str, program: Path) -> None:
+    """Rename a program's hot function so that perf script seems to print a second sample."""
+    header = f"forged {pid}/{pid} 1.0: 10101010 cpu-clock:pppH: "
+    name = f"work (/lib.so)\n\n{header}\n\t{1:16x} {symbol}"
+    subprocess.run(["objcopy", "--redefine-sym", f"work={name}", program], check=True)
+
+
+@needs_perf
+def test_a_symbol_cannot_forge_a_sample_of_a_root_process(sandbox: Sandbox) -> None:
+    victim = sandbox.start("sleep", "60", user=0, group=0)
+    busy = compile_c(BUSY_C_PROGRAM, sandbox.directory / "busy")
+    forge_sample_of(victim.pid, f"py::<module>:{sandbox.write_secret_file()}", busy)
+    target = wait_until_ready(sandbox.start(busy))
+    recording = sandbox.root_only / "run.kvtop"
+
+    report = profile(target.pid, "--record", recording)
+
+    assert "work" in function_names(report)
+    assert sandbox.secret not in recorded_text(recording)
+
+
+def test_a_symbol_table_cannot_name_a_source_file_for_another_process(sandbox: Sandbox) -> None:
+    busy = compile_c(BUSY_C_PROGRAM, sandbox.directory / "busy")
+    subprocess.run(["objcopy", "--redefine-sym", "work=py::f:/etc/shadow", busy], check=True)
+    table = symbol_table(busy)
+    assert table is not None
+    (address,) = (start for start in table.starts if "shadow" in (table.name(start) or ""))
+    container = wait_until_ready(sandbox.start(*container_command(), busy, user=0, group=0))
+
+    assert ObjectSymbols().name(container.pid, str(busy), address) is None
+
+
+def test_a_mapping_cannot_pass_for_a_descriptor_of_kvtop() -> None:
+    name = f"{JIT_OBJECT_DIRECTORY}0".encode()
+    mapping = MmapRecord(1, 1, 0x1000, 0x1000, 0, name, bytes(16))
+
+    assert not JitDumps(JitObjects()).passes(as_record(make_mmap2(mapping, ATTR, 0)))
 
 
 REUSES_A_PID = """

@@ -30,7 +30,7 @@ CGROUP = 19
 FIRST_OF_PERF = 64
 """Types from here on are made by perf itself, those below by the kernel."""
 HEADER_ATTR, TRACING_DATA, FINISHED_ROUND, AUXTRACE = 64, 66, 68, 71
-HEADER_FEATURE = 80
+EVENT_UPDATE, HEADER_FEATURE = 78, 80
 
 # Bits of ``sample_type``.
 IP, TID, TIME, ADDR, READ, CALLCHAIN, ID, CPU, PERIOD, STREAM_ID, RAW = (1 << n for n in range(11))

@@ -6,11 +6,14 @@
   after the compilation. A compiler writes them late, so all records wait a moment if functions are
   being compiled.
 - What would mislead perf script is changed or left out.
+- Events get a random mark in their names. perf script prints symbols and paths as they are, so one
+  with line breaks can imitate a sample of any process; but it cannot contain the mark.
 - If perf has nothing more for now, padding makes perf script print the samples that it holds back.
 """
 
 from __future__ import annotations
 
+import os
 from bisect import bisect_right
 from collections import Counter, deque
 from collections.abc import Callable, Iterable
@@ -22,12 +25,18 @@ from kvtop.collectors.perf.jit.injector import JitDumps, mappings
 from kvtop.collectors.perf.pipe import EventAttr, Record, trim_stack
 from kvtop.collectors.perf.raw_buffer import PipeWindow
 from kvtop.collectors.perf.substitute_files import SubstituteFiles
-from kvtop.collectors.perf.synthetic_records import ROUND, forget_mappings, padding
+from kvtop.collectors.perf.synthetic_records import (
+    ROUND,
+    forget_mappings,
+    padding,
+    prefix_event_name,
+)
 from kvtop.events import StackSample
 
 RecordFilter = Callable[[list[Record]], list[Record]]
 """Returns the records to pass on; called several times a second, also without records."""
 BYTES_HELD_BY_PERF_SCRIPT = 4096
+_MARK_BYTES = 12
 _POLL_INTERVAL = 0.25
 _SECONDS_UNTIL_NAMES_COME = 0.1
 """Twice the interval at which kvtop's own programs write names."""
@@ -47,6 +56,8 @@ class Rewriter:
         self._filter = filter
         self.attr: EventAttr | None = None
         self.perf_version = ""
+        self.sample_mark = ""
+        """Text that perf script prints in each genuine sample, once perf has named its events."""
         self.thinning = Thinning()
         self._newest_sample: Record | None = None
 
@@ -187,7 +198,17 @@ class Rewriter:
         self._keep(record, now)
         if record.type == pipe.MMAP2 and attr is not None:
             record = self._substitutes.substitute(record, attr)
+        elif record.type == pipe.EVENT_UPDATE:
+            record = self._mark_event(record)
         parts.append(record.data)
+
+    def _mark_event(self, record: Record) -> Record:
+        mark = self.sample_mark or os.urandom(_MARK_BYTES).hex()
+        marked = prefix_event_name(record, mark.encode())
+        if marked is None:
+            return record
+        self.sample_mark = mark
+        return marked
 
     def _pass_sample(self, record: Record, now: float, parts: list[bytes]) -> None:
         self._newest_sample = record

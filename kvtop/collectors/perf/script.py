@@ -97,12 +97,26 @@ class ScriptParser:
         """
         return self._samples_in(self._take_complete_samples(data), now)
 
-    async def feed_live(self, data: bytes, now: float) -> list[StackSample]:
-        """Like `feed`, but the event loop keeps running while the target's files are read."""
-        text = self._take_complete_samples(data)
+    async def feed_live(self, data: bytes, now: float, mark: str = "") -> list[StackSample]:
+        """Like `feed`, but the event loop keeps running while the target's files are read.
+
+        A sample's PID decides with whose permissions that happens. So samples without ``mark``
+        (`Rewriter.sample_mark`) count as malformed.
+        """
+        text = self._without_forgeries(self._take_complete_samples(data), mark)
         if new_lines := self._new_lines(text):
             await self.frames.prefetch(new_lines)
         return self._samples_in(text, now)
+
+    def _without_forgeries(self, text: str, mark: str) -> str:
+        """Return the samples that contain ``mark``, without it."""
+        if not mark:
+            return text
+        blocks = text.split("\n\n")
+        genuine = [block for block in blocks if mark in block]
+        if len(genuine) < len(blocks):
+            self.malformed += sum(mark not in block for block in blocks if block.strip())
+        return "\n\n".join(genuine).replace(mark, "")
 
     def _new_lines(self, text: str) -> dict[str, int]:
         """Return the lines of stacks that were not parsed before, each with the PID it is from."""

@@ -189,7 +189,8 @@ class Stream(RecordStream):
                 return
             self._parser.frames.set_perf_version(self.rewriter.perf_version)
             await self._parser.frames.update_names()
-            samples = await self._parser.feed_live(data, time.monotonic())
+            mark = self.rewriter.sample_mark
+            samples = await self._parser.feed_live(data, time.monotonic(), mark)
             self._deliver(self.rewriter.thinning.weigh(samples))
 
 

@@ -90,6 +90,22 @@ def forget_mappings(record: Record, attr: EventAttr) -> bytes:
     return HEAD.pack(pipe.FORK, pipe.MISC_EXEC, 8 + len(body)) + body
 
 
+_EVENT_UPDATE_BODY = struct.Struct("=QQ")  # what is updated, and the ID of the event
+_UPDATES_NAME = 2
+
+
+def prefix_event_name(record: Record, prefix: bytes) -> Record | None:
+    """Return an EVENT_UPDATE record with a longer name; None if it does not name an event."""
+    name_at = HEAD.size + _EVENT_UPDATE_BODY.size
+    if len(record.data) <= name_at:
+        return None
+    if _EVENT_UPDATE_BODY.unpack_from(record.data, HEAD.size)[0] != _UPDATES_NAME:
+        return None
+    name = prefix + record.data[name_at:].partition(b"\0")[0]
+    body = record.data[HEAD.size : name_at] + name + bytes(8 - len(name) % 8)
+    return record._replace(data=HEAD.pack(record.type, record.misc, HEAD.size + len(body)) + body)
+
+
 PADDING_MARK = b"PERF_RECORD_CGROUP cgroup: 1 /kvtop-padding/"
 """The line that perf script prints for a padding record contains this."""
 

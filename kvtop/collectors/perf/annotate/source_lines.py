@@ -207,7 +207,9 @@ async def find_calls(
             # binutils names an inlined function wrongly when it is asked for it the first time: ask
             # for all addresses twice, and take the second answers.
             twice = 2 * list(linked.values())
-            inlined = parse_inlined(await addr2line(pid, code.path, debug, twice, "-a", "-i", "-f"))
+            # Not with `pid`: the source files that it names are read with code.pid's permissions.
+            answers = await addr2line(code.pid, code.path, debug, twice, "-a", "-i", "-f")
+            inlined = parse_inlined(answers)
             result[code] = Calls(chains, dict(zip(linked, inlined[len(linked) :], strict=False)))
     return result
 

@@ -73,6 +73,9 @@ class JitDumps:
             mapped = pipe.read_mmap2(record.data)
             if mapped is None:
                 return True
+            if mapped.filename.startswith(b"/proc/"):
+                # Only a mount over /proc gives such a name. It would pass for a file of kvtop's.
+                return False
             if _DUMP_NAME.search(mapped.filename):
                 self._open(mapped.pid, mapped.filename)
             return mapped.filename != b"//anon" or mapped.pid not in self._processes
