@@ -16,7 +16,7 @@ from kvtop.app.base import BaseApp
 from kvtop.collectors.targets.attach import AttachError, resolve
 from kvtop.config.settings import Config
 from kvtop.events import ListedProcess
-from kvtop.linux.procfs import schedstat
+from kvtop.linux.procfs import arguments, schedstat
 from kvtop.profile.ring import SampleRing
 from kvtop.profile.stacks import StackTable
 from kvtop.state.run_state import RunInfo, Store
@@ -130,7 +130,7 @@ class ProcessList:
         processes = []
         for process in psutil.process_iter():
             with suppress(psutil.Error), process.oneshot():
-                command = process.cmdline()
+                command = arguments(process.pid)
                 if process.pid == own_pid or not command or process.status() == "zombie":
                     continue
                 times, started_at = process.cpu_times(), process.create_time()

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
-from kvtop.linux.procfs import proc_text
+from kvtop.linux.procfs import proc_lines
 from kvtop.util.immutable import immutable
 
 
@@ -31,7 +32,7 @@ def limited_group(pid: int) -> Path | None:
 def _groups(pid: int, controller: str) -> Iterator[Path]:
     """The directories of the groups that limit a process by a controller, such as "cpu"."""
     paths = {}
-    for line in proc_text(f"{pid}/cgroup").splitlines():
+    for line in map(os.fsdecode, proc_lines(f"{pid}/cgroup")):
         _, controllers, path = line.split(":", 2)  # as in 4:cpu,cpuacct:/system.slice
         paths.update(dict.fromkeys(controllers.split(","), path))
     for tree in _trees(controller):
@@ -55,11 +56,11 @@ def _trees(controller: str) -> tuple[_Tree, ...]:
     """Cached: mounts stay where they are, and the kernel takes milliseconds to list them."""
     trees = []
     # 36 25 0:31 / /sys/fs/cgroup rw,nosuid shared:9 - cgroup2 cgroup rw
-    for line in proc_text("self/mountinfo").splitlines():
+    for line in map(os.fsdecode, proc_lines("self/mountinfo")):
         mount, _, source = line.partition(" - ")
         kind, _, options = source.split(" ", 2)
         if kind == "cgroup2" or (kind == "cgroup" and controller in options.split(",")):
-            root, mount_point = mount.split()[3:5]
+            root, mount_point = mount.split(" ")[3:5]
             trees.append(_Tree(controller if kind == "cgroup" else "", root, mount_point))
     return tuple(trees)
 

@@ -174,7 +174,8 @@ def _send_request(pid: int, request: Request) -> int:
             uses_our_root=context.shares_root,
             trusts_overlayfs=context.shares_user_namespace,
         )
-        with _stalls.limit(context.credentials.uid):
+        uid = context.credentials.uid
+        with _stalls.limit(uid), _event_loop_budget.limit(uid):
             return _worker.call(request, proc_fd)
 
 
@@ -346,6 +347,32 @@ class _StallBudget:
             return sum(seconds for _, seconds in stalls)
 
 
+class _EventLoopBudget:
+    """Limits the share of time that one user's requests, even quick ones, block the event loop."""
+
+    BURST_SECONDS = 2.0  # 500 processes that start at once and write JIT dumps
+    SHARE = 0.1
+
+    def __init__(self) -> None:
+        self._repaid_at: dict[int, float] = {}
+        """For each user ID: when the time that it has used so far will be within `SHARE`."""
+
+    @contextmanager
+    def limit(self, uid: int) -> Iterator[None]:
+        """Time a request, or raise TimeoutError at once if the user's budget is used up."""
+        if not _is_on_event_loop():
+            yield
+            return
+        started_at = time.monotonic()
+        repaid_at = max(self._repaid_at.get(uid, 0.0), started_at)
+        if (repaid_at - started_at) * self.SHARE >= self.BURST_SECONDS:
+            raise TimeoutError(errno.ETIMEDOUT, "the process names too many files")
+        try:
+            yield
+        finally:
+            self._repaid_at[uid] = repaid_at + (time.monotonic() - started_at) / self.SHARE
+
+
 def _is_on_event_loop() -> bool:
     try:
         asyncio.get_running_loop()
@@ -445,6 +472,7 @@ class _Worker:
 
 _history = _History()
 _stalls = _StallBudget()
+_event_loop_budget = _EventLoopBudget()
 _worker = _Worker()
 atexit.register(_worker.stop)
 os.register_at_fork(after_in_child=_worker.forget)

@@ -27,6 +27,10 @@ _STATES = {
     "I": "idle",
 }
 _CHUNK = 65536
+MAX_FILE_BYTES = 16 << 20
+"""Enough for 200,000 ordinary mappings. With long paths, /proc/PID/maps can have gigabytes."""
+MAX_COMMAND_LINE_BYTES = 128 << 10
+"""The kernel's limit for one argument. PR_SET_MM_MAP makes a command line as long as memory."""
 _NAMESPACE_PIDS = re.compile(r"^NSpid:.*\s(\d+)$", re.MULTILINE)
 
 
@@ -56,8 +60,8 @@ class ProcStat:
         return self.state in ("zombie", "dead")
 
 
-def proc_bytes(name: str) -> bytes:
-    """A file of /proc, such as "123/maps"; b'' if it is gone or closed to this user.
+def proc_bytes(name: str, max_bytes: int = MAX_FILE_BYTES) -> bytes:
+    """The start of a file of /proc, such as "123/maps"; b'' if it is gone or closed to this user.
 
     Path.read_bytes() takes three times the CPU, and many of these are read each second.
     """
@@ -66,9 +70,10 @@ def proc_bytes(name: str) -> bytes:
     except OSError:
         return b""
     try:
-        parts = [os.read(fd, _CHUNK)]
-        while parts[-1]:
-            parts.append(os.read(fd, _CHUNK))
+        parts = []
+        while part := os.read(fd, min(_CHUNK, max_bytes)):
+            parts.append(part)
+            max_bytes -= len(part)
         return b"".join(parts)
     except OSError:
         return b""
@@ -78,6 +83,14 @@ def proc_bytes(name: str) -> bytes:
 
 def proc_text(name: str) -> str:
     return proc_bytes(name).decode(errors="replace")
+
+
+def proc_lines(name: str) -> list[bytes]:
+    """Return the complete lines of a file of /proc.
+
+    Only a line feed ends one. `splitlines` also splits at characters that a path may contain.
+    """
+    return proc_bytes(name).split(b"\n")[:-1]
 
 
 def read_stat(pid: int) -> ProcStat | None:
@@ -141,7 +154,7 @@ class Mapping(NamedTuple):
 
 def read_mappings(pid: int) -> Iterator[Mapping]:
     """Yield nothing if the process has exited or is another user's (proc_pid_maps(5))."""
-    for line in proc_bytes(f"{pid}/maps").splitlines():
+    for line in proc_lines(f"{pid}/maps"):
         span, _, offset, device, inode, *file = line.split(None, 5)
         start, end = (int(address, 16) for address in span.split(b"-"))
         path = os.fsdecode(b"".join(file))
@@ -236,8 +249,13 @@ def ancestors(pid: int) -> list[int]:
 
 
 def arguments(pid: int) -> list[str]:
-    raw = proc_bytes(f"{pid}/cmdline")
+    raw = proc_bytes(f"{pid}/cmdline", MAX_COMMAND_LINE_BYTES)
     return [os.fsdecode(part) for part in raw.rstrip(b"\0").split(b"\0")] if raw else []
+
+
+def process_title(pid: int) -> bytes:
+    """Return the first argument, which servers overwrite with what they are doing."""
+    return proc_bytes(f"{pid}/cmdline", MAX_COMMAND_LINE_BYTES).partition(b"\0")[0]
 
 
 def shares_our_files(pid: int) -> bool:

@@ -28,6 +28,8 @@ from kvtop.util.immutable import immutable
 from kvtop.workload.process import die_with_parent
 
 _log = logging.getLogger("kvtop.children")
+MAX_HEAP_BYTES = 4 << 30
+"""For each child. perf copies every name in a symbol table, and the names may all overlap."""
 
 
 @immutable
@@ -47,6 +49,7 @@ def _prepare_child(parent: int, graceful: bool, confinement: Confinement | None)
     """For ``preexec_fn`` of a child in a session of its own."""
     if graceful:
         signal.signal(signal.SIGPIPE, signal.SIG_IGN)
+    _lower_limit(resource.RLIMIT_DATA, MAX_HEAP_BYTES)
     if confinement is not None:
         _confine(confinement)
     # Last, because changing the user cancels it.
@@ -56,10 +59,15 @@ def _prepare_child(parent: int, graceful: bool, confinement: Confinement | None)
 def _confine(confinement: Confinement) -> None:
     if confinement.prepare is not None:
         confinement.prepare()
-    with suppress(ValueError):  # The limit is lower already.
-        resource.setrlimit(resource.RLIMIT_AS, (MAX_ADDRESS_SPACE_BYTES, MAX_ADDRESS_SPACE_BYTES))
+    _lower_limit(resource.RLIMIT_AS, MAX_ADDRESS_SPACE_BYTES)
     os.chdir("/")
     drop_privileges(confinement.credentials)
+
+
+def _lower_limit(kind: int, limit: int) -> None:
+    soft, _ = resource.getrlimit(kind)
+    if soft == resource.RLIM_INFINITY or soft > limit:
+        resource.setrlimit(kind, (limit, limit))
 
 
 def _find_program(name: str) -> str:

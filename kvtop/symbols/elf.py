@@ -42,6 +42,8 @@ MAX_BYTES_READ = 192 << 20
 """The most that is read from one file. Its headers may claim any size, and it may be sparse."""
 MAX_SYMBOLS = 1 << 20
 """Chromium, one of the largest programs, has about a million symbols."""
+MAX_DECODED_NAMES = 10_000
+"""For one search. Names may overlap, so a small string table can hold gigabytes of them."""
 _OWN_DESCRIPTOR = re.compile(r"/proc/(\d+)(?:/task/\1)?/fd/\d{1,9}")
 
 
@@ -139,9 +141,10 @@ class ElfFile:
         """Name and address of the exported variables whose names begin so."""
         section = self.section(".dynstr")
         names = b"" if section is None else self.read(section)
-        for address, _, name_at in self.functions(".dynsym", (_STT_OBJECT,)):
-            if names.startswith(prefix, name_at):
-                yield text_at(names, name_at), address
+        symbols = self.functions(".dynsym", (_STT_OBJECT,))
+        matching = ((at, address) for address, _, at in symbols if names.startswith(prefix, at))
+        for name_at, address in islice(matching, MAX_DECODED_NAMES):
+            yield text_at(names, name_at), address
 
     def build_id(self) -> str:
         """The linker's hash of the file, which its debug file has as well; empty without one."""

@@ -24,6 +24,7 @@ from pathlib import Path
 from kvtop.linux.procfs import read_mappings
 from kvtop.profile.frames import nameless
 from kvtop.symbols.elf import (
+    MAX_DECODED_NAMES,
     STT_GNU_IFUNC,
     ElfError,
     ElfFile,
@@ -124,18 +125,18 @@ def _cpu_variants(elf: ElfFile) -> dict[int, str]:
     chosen the same for kvtop, if it is the same library.
     """
     strings = elf.section(".dynstr")
-    names_at = {name_at for _, _, name_at in elf.functions(".dynsym", (STT_GNU_IFUNC,))}
+    variants = islice(elf.functions(".dynsym", (STT_GNU_IFUNC,)), MAX_DECODED_NAMES)
+    names_at = {name_at for _, _, name_at in variants}
     if not names_at or strings is None:
         return {}
     text = elf.read(strings)
     # Of several names for one the last stays: memmove, not memcpy, as in glibc's debug symbols.
     names = sorted({text_at(text, name_at) for name_at in names_at}, key=_plainness)
     own_libraries = ctypes.CDLL(None)
-    addresses = {
-        name: ctypes.cast(getattr(own_libraries, name), ctypes.c_void_p).value or 0
-        for name in names
-        if hasattr(own_libraries, name)
-    }
+    addresses = {}
+    for name in names:
+        with suppress(AttributeError):  # Not with getattr: the file may name __class__.
+            addresses[name] = ctypes.cast(own_libraries[name], ctypes.c_void_p).value or 0
     base = _load_address(elf.build_id(), addresses.values())
     if not base:
         return {}

@@ -18,6 +18,7 @@ from kvtop.profile.stacks import OVERFLOW_FRAME, StackTable
 from kvtop.symbols import perf_map
 from kvtop.symbols.elf import MAX_BYTES_READ, ElfError, ElfFile, ElfSection
 from kvtop.symbols.objects import ObjectSymbols
+from kvtop.symbols.stripped import function_starts
 from tests.collectors.perf.test_jit import HEADER, load
 from tests.security.targets import BUSY_C_PROGRAM, compile_c
 
@@ -60,6 +61,24 @@ def test_sparse_sections_are_read_only_up_to_a_total(program: Path, tmp_path: Pa
         elf.read(section)
         with pytest.raises(ElfError, match="too large"):
             elf.read(section)
+
+
+def test_only_a_bounded_number_of_variable_names_is_decoded(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvtop.symbols.elf.MAX_DECODED_NAMES", 2)
+    library = compile_c("int Py_a, Py_b, Py_c;", tmp_path / "library", "-shared")
+
+    with closing(ElfFile(library)) as elf:
+        assert len(list(elf.variables(b"Py"))) == 2
+
+
+def test_a_symbol_is_not_taken_for_a_python_attribute(tmp_path: Path) -> None:
+    source = 'void *f(void) { return 0; } void __class__(void) __attribute__((ifunc("f")));'
+    library = compile_c(source, tmp_path / "library", "-shared")
+
+    with closing(ElfFile(library)) as elf:
+        assert function_starts(elf) is not None
 
 
 def test_jit_dump_cannot_claim_a_huge_mapping() -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 import struct
 from collections import deque
 from collections.abc import Callable, Iterable
@@ -16,6 +15,7 @@ from typing import BinaryIO
 from kvtop.collectors.perf import pipe
 from kvtop.collectors.perf.jit.injector import JIT_OBJECT_DIRECTORY
 from kvtop.collectors.perf.pipe import EventAttr, MmapRecord, Record
+from kvtop.collectors.perf.substitute_files import MAX_TOTAL_BYTES
 from kvtop.collectors.perf.synthetic_records import as_ours, file_id, hide_perf_map, make_mmap2
 from kvtop.linux.output_files import OutputDirectory
 from kvtop.symbols.perf_map import has_perf_map
@@ -23,6 +23,7 @@ from kvtop.symbols.perf_map import has_perf_map
 _HEADER = struct.Struct("=8s8Q32s")
 _SECTION = struct.Struct("=QQ")
 _PIECE = 1024
+_COPY_CHUNK_BYTES = 1 << 20
 _MAX_BYTES = 48 << 20
 """Holds the 30 s that the screen shows of a hundred samples a second of the deepest stacks."""
 
@@ -206,7 +207,10 @@ def _copy_object(source: Path, directory: OutputDirectory, relative: Path) -> tu
         for name in relative.parent.parts:
             directory = stack.enter_context(directory.subdirectory(name))
         copy = stack.enter_context(directory.new_file(relative.name))
-        shutil.copyfileobj(original, copy)
+        # The target may still have the file open, and make it grow without end.
+        bytes_left = min(os.fstat(original.fileno()).st_size, MAX_TOTAL_BYTES)
+        while chunk := original.read(min(bytes_left, _COPY_CHUNK_BYTES)):
+            bytes_left -= copy.write(chunk)
         return directory.path / relative.name, file_id(os.fstat(copy.fileno()))
 
 

@@ -28,6 +28,8 @@ VDSO = "[vdso]"
 _DIRECTORY = f"/proc/{os.getpid()}/task/{os.getpid()}/fd/"
 """JIT objects have another one (`JIT_OBJECT_DIRECTORY`), which tells them apart."""
 _DELETED = b" (deleted)"
+MAX_TOTAL_BYTES = 1 << 30
+"""Held files are copied to disk beside each perf.data, and a sparse one can claim any size."""
 _Key = tuple[bytes, bytes]
 """Path of a file, and its id (`MmapRecord.file`)."""
 
@@ -40,7 +42,8 @@ class SubstituteFiles:
         self.names = {JIT_OBJECT_DIRECTORY: "jit"}
         """Names to show, by the path or directory that perf script prints."""
         self._descriptors: dict[_Key, int | None] = {}
-        """None stands for a file that cannot be opened."""
+        """None stands for a file that cannot be opened, or is too large."""
+        self._total_bytes = 0
         self._first_file_of_path: dict[tuple[bytes, int], bytes] = {}
         """File ids by path, and by whether the id is an inode or a build id."""
         # A collector that is cancelled before it ran never comes to close them.
@@ -88,9 +91,16 @@ class SubstituteFiles:
         return first != mapped.file or mapped.filename.endswith(_DELETED)
 
     def _remember(self, key: _Key, fd: int | None) -> None:
+        self._descriptors[key] = None
+        if fd is None:
+            return
+        size = os.fstat(fd).st_size
+        if self._total_bytes + size > MAX_TOTAL_BYTES:
+            os.close(fd)
+            return
+        self._total_bytes += size
         self._descriptors[key] = fd
-        if fd is not None:
-            self.names[f"{_DIRECTORY}{fd}"] = os.fsdecode(key[0].removesuffix(_DELETED))
+        self.names[f"{_DIRECTORY}{fd}"] = os.fsdecode(key[0].removesuffix(_DELETED))
 
 
 def _key(mapped: MmapRecord) -> _Key:

@@ -11,7 +11,7 @@ from collections.abc import Collection
 from contextlib import suppress
 from functools import lru_cache
 
-from kvtop.linux.procfs import Memory, proc_text, read_mappings, read_stat
+from kvtop.linux.procfs import Memory, proc_text, process_title, read_mappings, read_stat
 from kvtop.symbols.elf import read_object
 from kvtop.util import redact
 from kvtop.util.sanitize import safe_text
@@ -44,7 +44,7 @@ _TITLE_OF_BUSY_CLIENT = re.compile(
 
 
 def _busy_client(pid: int) -> re.Match[str] | None:
-    title = proc_text(f"{pid}/cmdline").partition("\0")[0]
+    title = process_title(pid).decode(errors="replace")
     return _TITLE_OF_BUSY_CLIENT.fullmatch(title[:_MAX_TITLE_LENGTH])
 
 

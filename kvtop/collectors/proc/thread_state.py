@@ -13,7 +13,7 @@ from contextlib import suppress
 from kvtop.collectors.proc.process import Process, socket_inode
 from kvtop.events import Doing
 from kvtop.linux import syscall_names
-from kvtop.linux.procfs import Memory, proc_bytes, proc_link
+from kvtop.linux.procfs import Memory, proc_bytes, proc_link, process_title
 
 _CALLS = syscall_names.names()
 _FUTEX_WAIT, _FUTEX_WAIT_BITSET, _FUTEX_CLOCK_REALTIME = 0, 9, 256
@@ -62,7 +62,7 @@ def doing(process: Process, tid: int) -> Doing | None:
         return _disk_or(Doing.PIPE if call in _WRITES else Doing.OTHER, thread)
     if found is Doing.EVENTS and process.is_postgres:
         # PostgreSQL says in the title of a process what it does.
-        title = proc_bytes(f"{process.pid}/cmdline").partition(b"\0")[0]
+        title = process_title(process.pid)
         return Doing.TRANSACTION if title.rstrip().endswith(b" waiting") else found
     if found in (Doing.CHILD, Doing.POLL) or (found is Doing.EVENTS and tid == process.pid):
         process.look_for_children(tid)

@@ -24,6 +24,7 @@ import time
 from collections.abc import Iterator
 from contextlib import closing
 from itertools import pairwise
+from math import inf
 from typing import NamedTuple
 
 from kvtop.collectors.runtimes.base import RuntimeStacks
@@ -41,6 +42,8 @@ from kvtop.util.sanitize import safe_text
 _INTERVAL_SECONDS = 0.03
 _MAX_CPU_SHARE = 0.04  # of one core, for each process
 _MAX_SAMPLED_THREADS = 32
+_MAX_CPU_SECONDS_PER_READ = 0.5
+"""Forged objects can make one stack take minutes, and kvtop cannot exit during a read."""
 _MAX_TEXT = 4 << 20
 _MAX_NAMED_LOCALS = 75  # With more, V8 has their names in a table.
 _SECONDS_UNTIL_FORGOTTEN = 10.0  # Functions are moved, and others take their place.
@@ -138,6 +141,7 @@ class _ThreadSamplers:
         with self._lock:
             if self._epoll.closed:
                 return [], 0.0
+            self._memory.cpu_deadline = cpu_before + _MAX_CPU_SECONDS_PER_READ
             stacks = list(self._cpu_samples())
             if poll_time is not None:
                 stacks += self._wall_clock_samples(poll_time)
@@ -185,6 +189,10 @@ class _ThreadSamplers:
         return (_EVENT_LOOP,) if tid == self._pid and not frames else frames
 
 
+class _OutOfTimeError(Exception):
+    """`V8Memory.cpu_deadline` has passed."""
+
+
 class V8Memory:
     """Reads the stacks of one process."""
 
@@ -202,6 +210,8 @@ class V8Memory:
         }
         self._functions: dict[int, Frame | None] = {}
         self._forget_at = 0.0
+        self.cpu_deadline = inf
+        """The `time.thread_time` after which a stack with a new function is returned empty."""
 
     def __del__(self) -> None:
         if hasattr(self, "_memory"):
@@ -236,7 +246,10 @@ class V8Memory:
             self._functions.clear()
             self._forget_at = time.monotonic() + _SECONDS_UNTIL_FORGOTTEN
         whole_words = stack[: len(stack) - len(stack) % 8]
-        return tuple(self._frames(start, frame, whole_words)[::-1])
+        try:
+            return tuple(self._frames(start, frame, whole_words)[::-1])
+        except _OutOfTimeError:
+            return ()
 
     def _frames(self, start: int, frame: int, stack: bytes) -> list[Frame]:
         """Return the functions on a stack that begins at ``start``, the innermost first.
@@ -278,6 +291,8 @@ class V8Memory:
         try:
             shared = self._part(pointer, "JSFunction__shared")
             if shared not in self._functions:
+                if time.thread_time() > self.cpu_deadline:
+                    raise _OutOfTimeError
                 self._functions[shared] = self._describe(shared)
             return self._functions[shared]
         except (OSError, OverflowError, struct.error):

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from kvtop.collectors.perf.errors import more_rights
 from kvtop.collectors.targets.attach import AttachError, attachable
-from kvtop.linux.procfs import all_pids, ancestors, arguments, proc_text, read_stat
+from kvtop.linux.procfs import all_pids, ancestors, arguments, proc_lines, read_stat
 from kvtop.util.immutable import immutable
 from kvtop.util.sanitize import safe_text
 from kvtop.util.user_regex import SIMPLIFY, search
@@ -160,7 +160,7 @@ def _whole_name(comm: str, command: Sequence[str]) -> str:
 
 def cgroups_of(pid: int) -> list[str]:
     """Paths of a process in every hierarchy (cgroups(7)), without those at the root."""
-    lines = proc_text(f"{pid}/cgroup").splitlines()
+    lines = map(os.fsdecode, proc_lines(f"{pid}/cgroup"))
     paths = (line.split(":", 2)[2] for line in lines if line.count(":") >= 2)
     return [path for path in paths if path != "/"]
 
@@ -191,7 +191,7 @@ def _by_cgroup(text: str) -> list[int]:
 
 
 def _cgroup_mounts() -> list[str]:
-    halves = (line.partition(" - ") for line in proc_text("self/mountinfo").splitlines())
+    halves = (line.partition(" - ") for line in map(os.fsdecode, proc_lines("self/mountinfo")))
     mounts = [first.split()[4] for first, _, kind in halves if kind.startswith("cgroup")]
     return sorted(mounts, key=len, reverse=True)
 

@@ -18,6 +18,7 @@ import os
 import re
 import resource
 import struct
+import time
 from bisect import insort
 from collections import Counter
 from collections.abc import Iterable, Sequence
@@ -36,7 +37,14 @@ from kvtop.util.immutable import immutable
 
 _DUMP_NAME = re.compile(rb"(?:^|/)jit-\d+\.dump$")
 _MAX_DUMP_BYTES = 128 << 20
-"""Functions beyond this point of a dump stay unnamed: everything that is read is kept in memory."""
+MAX_RUNS = 100_000
+"""Both hold for all open dumps together, which are kept in memory. The rest stays unnamed."""
+MAX_OPENS_PER_PROCESS = 16
+"""A process maps its dump once per exec. Opening it costs kvtop far more than that."""
+_MAX_RUNS_PER_POLL = 2000
+_MAX_POLL_CPU_SECONDS = 0.25
+_MAX_POLL_CPU_SHARE = 0.2
+"""Dumps are read on the event loop. After a poll that was cut short, the next one has to wait."""
 _MAX_OBJECT_BYTES = 256 << 20
 """The total size of all ELF objects."""
 JIT_OBJECT_DIRECTORY = f"/proc/{os.getpid()}/fd/"
@@ -51,7 +59,9 @@ class JitDumps:
         self.opened = 0
         self._processes: dict[int, _Process] = {}
         self._inherited: dict[int, _MappedCode] = {}
-        """What children mapped when they were forked and did not exec yet."""
+        """What children mapped when they were forked and did not exec yet. Never changed."""
+        self._opens: Counter[int] = Counter()
+        self._next_poll_at = 0.0
 
     @property
     def pids(self) -> frozenset[int]:
@@ -82,15 +92,17 @@ class JitDumps:
         if record.type == pipe.FORK:
             pid, parent = struct.unpack_from("=II", record.data, 8)
             process = self._processes.get(parent)
-            mapped_by_parent = self._inherited.get(parent) if process is None else process.mapped
-            if pid != parent and mapped_by_parent is not None:
-                self._inherited[pid] = mapped_by_parent.copy()
+            if pid != parent and process is not None:
+                self._inherited[pid] = process.snapshot = process.snapshot or process.mapped.copy()
+            elif pid != parent and parent in self._inherited:
+                self._inherited[pid] = self._inherited[parent]
         elif record.type == pipe.COMM and record.misc & pipe.MISC_EXEC:
             self._inherited.pop(pipe.record_pid(record.data), None)
         elif record.type == pipe.EXIT:
             pid, _, tid = struct.unpack_from("=III", record.data, 8)
             if pid == tid:
                 self._inherited.pop(pid, None)
+                self._opens.pop(pid, None)
                 if pid in self._processes:
                     self._processes[pid].exited = True
         return True
@@ -107,11 +119,20 @@ class JitDumps:
     def poll(self, attr: EventAttr) -> list[tuple[int, bytes]]:
         """Return time (ns) and mapping record of the functions compiled since the last call."""
         records: list[tuple[int, bytes]] = []
+        if time.monotonic() < self._next_poll_at:
+            return records
+        cpu_before = time.thread_time()
         for process in list(self._processes.values()):
-            process.dump.read_on()
+            # To the end of the queue, in case this poll is cut short.
+            self._processes[process.pid] = self._processes.pop(process.pid)
+            self.objects.read_on(process.dump)
             records += self._map_new_runs(process, attr)
-            if process.dump.broken or (process.exited and not process.dump.has_more):
+            if process.is_finished:
                 self._close(process)
+            cpu_seconds = time.thread_time() - cpu_before
+            if cpu_seconds > _MAX_POLL_CPU_SECONDS:
+                self._next_poll_at = time.monotonic() + cpu_seconds / _MAX_POLL_CPU_SHARE
+                break
         return records
 
     def close(self) -> None:
@@ -119,6 +140,9 @@ class JitDumps:
             self._close(process)
 
     def _open(self, pid: int, filename: bytes) -> None:
+        self._opens[pid] += 1
+        if self._opens[pid] > MAX_OPENS_PER_PROCESS:
+            return
         if pid in self._processes:
             self._close(self._processes[pid])
         try:
@@ -126,7 +150,7 @@ class JitDumps:
         except OSError:
             return
         dump = self.objects.share(descriptor)
-        mapped = self._inherited.pop(pid, None) or _MappedCode()
+        mapped = self._inherited.pop(pid, _MappedCode()).copy()
         self._processes[pid] = _Process(pid, dump, mapped, shares_our_files(pid))
         self.opened += 1
 
@@ -136,9 +160,13 @@ class JitDumps:
 
     def _map_new_runs(self, process: _Process, attr: EventAttr) -> list[tuple[int, bytes]]:
         records: list[tuple[int, bytes]] = []
-        new_runs = process.dump.runs[process.runs_passed_on :]
+        first = process.runs_passed_on
+        new_runs = process.dump.runs[first : first + _MAX_RUNS_PER_POLL]
         process.runs_passed_on += len(new_runs)
-        for tid, time_ns, address, run in new_runs:
+        now_ns = time.monotonic_ns()
+        for tid, claimed_ns, address, run in new_runs:
+            time_ns = min(claimed_ns, now_ns)  # A record is kept until its time has come.
+            process.snapshot = None
             insort(process.mapped.addresses, address)
             jit_object = self.objects.get(run, process.mapped.counts)
             if jit_object is None:
@@ -173,6 +201,14 @@ class _Process:
     shares_our_files: bool
     runs_passed_on: int = 0
     exited: bool = False
+    snapshot: _MappedCode | None = None
+    """A copy of ``mapped`` that children share until it changes."""
+
+    @property
+    def is_finished(self) -> bool:
+        if self.runs_passed_on < len(self.dump.runs):
+            return False
+        return self.dump.broken or (self.exited and not self.dump.has_more)
 
 
 class SharedDump:
@@ -185,7 +221,7 @@ class SharedDump:
         self.has_more = True
         self._fd = fd
         self._reader = JitDumpReader()
-        self._bytes_read = 0
+        self.bytes_read = 0
 
     @property
     def broken(self) -> bool:
@@ -193,11 +229,8 @@ class SharedDump:
 
     def read_on(self) -> None:
         """Read up to 1 MiB of what was written since the last call."""
-        if self._bytes_read >= _MAX_DUMP_BYTES:
-            self.has_more = False
-            return
         chunks = list(takewhile(bool, (os.read(self._fd, 1 << 16) for _ in range(16))))
-        self._bytes_read += sum(map(len, chunks))
+        self.bytes_read += sum(map(len, chunks))
         self.has_more = len(chunks) == 16
         for first, run in make_runs([load for c in chunks for load in self._reader.feed(c)]):
             self.runs.append((first.tid, first.time_ns, first.address, run))
@@ -221,6 +254,7 @@ class JitObjects:
         self._objects: dict[tuple[CodeRun, int], JitObject] = {}
         self._dumps: dict[tuple[int, int], SharedDump] = {}
         self._total_bytes = 0
+        self._dump_bytes = self._dump_runs = 0
 
     def __len__(self) -> int:
         return len(self._objects)
@@ -252,10 +286,22 @@ class JitObjects:
         dump.users += 1
         return dump
 
+    def read_on(self, dump: SharedDump) -> None:
+        """Read more of a dump, unless the open dumps hold too much already."""
+        if self._dump_bytes >= _MAX_DUMP_BYTES or self._dump_runs >= MAX_RUNS:
+            dump.has_more = False
+            return
+        bytes_before, runs_before = dump.bytes_read, len(dump.runs)
+        dump.read_on()
+        self._dump_bytes += dump.bytes_read - bytes_before
+        self._dump_runs += len(dump.runs) - runs_before
+
     def unshare(self, dump: SharedDump) -> None:
         dump.users -= 1
         if not dump.users:
             dump.close()
+            self._dump_bytes -= dump.bytes_read
+            self._dump_runs -= len(dump.runs)
             self._dumps = {key: other for key, other in self._dumps.items() if other is not dump}
 
     def close(self) -> None:

@@ -141,7 +141,7 @@ async def _run(
             # py-spy reopens the pipe as /dev/stdout, which checks its mode.
             os.fchmod(sink, 0o622)
             confinement = _confinement(pid, program.fileno(), outer_ids)
-            child = await Child.spawn(args, stdout=sink, graceful=True, confinement=confinement)
+            child = await Child.spawn(args, stdout=sink, confinement=confinement)
         async with child:
             spies.pids[pid] = child.pid
 

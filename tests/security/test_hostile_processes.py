@@ -1,0 +1,210 @@
+"""A target cannot exhaust kvtop, or break its parsers, by what it maps or shows in /proc."""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import psutil
+import pytest
+
+from kvtop.collectors.perf import substitute_files
+from kvtop.collectors.perf.jit import injector
+from kvtop.collectors.perf.jit.injector import JitDumps, JitObjects
+from kvtop.collectors.perf.pipe import MmapRecord, Record, as_record
+from kvtop.collectors.perf.synthetic_records import file_id, make_mmap2
+from kvtop.collectors.runtimes.nodejs import V8Memory
+from kvtop.linux import gateway, procfs
+from kvtop.linux.subprocesses import MAX_HEAP_BYTES, output_of
+from tests.collectors.helpers import until
+from tests.collectors.perf.test_jit import ATTR, HEADER, load
+from tests.security.attacker import ATTACKER, Sandbox
+from tests.security.targets import BUSY_C_PROGRAM, compile_c, wait_until_ready
+
+pytestmark = pytest.mark.e2e
+
+LONG_COMMAND_LINE = """
+#include <stdio.h>
+#include <string.h>
+#include <sys/mman.h>
+#include <sys/prctl.h>
+#include <unistd.h>
+int main(void) {
+    unsigned long size = 8 << 20, heap = (unsigned long)sbrk(0);
+    char *text = memset(mmap(0, size, 3, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0), 'x', size - 1);
+    unsigned long start = (unsigned long)text, end = start + size;
+    struct prctl_mm_map map = {
+        heap, heap + 1, heap, heap, heap, heap, heap, start, end, end - 1, end - 1};
+    map.exe_fd = -1;
+    printf("%d\\n", prctl(PR_SET_MM, PR_SET_MM_MAP, &map, sizeof map, 0)); fflush(stdout); pause();
+}
+"""
+LONG_MAPS = """
+import ctypes, os, time
+for _ in range(60):
+    os.mkdir("d" * 250)
+    os.chdir("d" * 250)
+file = os.open("f", os.O_CREAT | os.O_RDWR)
+for _ in range(3000):
+    ctypes.CDLL(None).mmap(None, 4096, 1, 2, file, 0)
+print("ready")
+time.sleep(60)
+"""
+CARRIAGE_RETURN_IN_A_PATH = """
+import mmap, time
+file = open("a\\rb", "w+b")
+file.truncate(4096)
+mapping = mmap.mmap(file.fileno(), 0)
+print("ready")
+time.sleep(60)
+"""
+
+
+def test_a_command_line_is_cut_off(sandbox: Sandbox) -> None:
+    target = sandbox.start(compile_c(LONG_COMMAND_LINE, sandbox.directory / "long"))
+    assert target.stdout is not None
+    if int(target.stdout.readline()):
+        pytest.skip("needs a kernel with PR_SET_MM_MAP")
+
+    (argument,) = procfs.arguments(target.pid)
+
+    assert len(argument) == procfs.MAX_COMMAND_LINE_BYTES
+
+
+def test_a_memory_map_is_cut_off(sandbox: Sandbox) -> None:
+    target = sandbox.start_python(LONG_MAPS)
+
+    path_bytes = sum(len(mapping.file) for mapping in procfs.read_mappings(target.pid))
+
+    assert 0 < path_bytes <= procfs.MAX_FILE_BYTES
+
+
+def test_a_carriage_return_does_not_end_a_mapping(sandbox: Sandbox) -> None:
+    target = sandbox.start_python(CARRIAGE_RETURN_IN_A_PATH)
+
+    paths = [mapping.file for mapping in procfs.read_mappings(target.pid)]
+
+    assert str(sandbox.attacker_home / "a\rb") in paths
+
+
+def mapping_record(pid: int, path: str, file: bytes = bytes(16)) -> Record:
+    mapping = MmapRecord(pid, pid, 0x1000, 0x1000, 0, path.encode(), file)
+    return as_record(make_mmap2(mapping, ATTR, 0))
+
+
+def test_a_huge_deleted_program_is_not_held(sandbox: Sandbox) -> None:
+    program = compile_c(BUSY_C_PROGRAM, sandbox.directory / "sparse")
+    os.truncate(program, substitute_files.MAX_TOTAL_BYTES + 1)
+    target = wait_until_ready(sandbox.start(program))
+    record = mapping_record(target.pid, f"{program} (deleted)", file_id(program.stat()))
+    program.unlink()
+
+    assert substitute_files.SubstituteFiles().substitute(record, ATTR) == record
+
+
+@pytest.fixture
+def dumps() -> Iterator[JitDumps]:
+    objects = JitObjects()
+    dumps = JitDumps(objects)
+    yield dumps
+    dumps.close()
+    objects.close()
+
+
+def map_dump(dumps: JitDumps, directory: Path, content: bytes) -> None:
+    path = directory / "jit-1.dump"
+    path.write_bytes(HEADER + content)
+    dumps.passes(mapping_record(os.getpid(), str(path)))
+
+
+def test_a_jit_dump_is_not_opened_again_and_again(dumps: JitDumps, tmp_path: Path) -> None:
+    for _ in range(2 * injector.MAX_OPENS_PER_PROCESS):
+        map_dump(dumps, tmp_path, b"")
+
+    assert dumps.opened == injector.MAX_OPENS_PER_PROCESS
+
+
+def test_a_jit_dump_is_read_only_up_to_a_number_of_functions(
+    dumps: JitDumps, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(injector, "MAX_RUNS", 1)
+    map_dump(dumps, tmp_path, load(b"first"))
+    assert dumps.poll(ATTR)
+
+    with (tmp_path / "jit-1.dump").open("ab") as file:
+        file.write(load(b"second", address=0x100000))
+
+    assert not dumps.poll(ATTR)
+
+
+def test_a_function_from_the_future_is_not_kept_forever(dumps: JitDumps, tmp_path: Path) -> None:
+    map_dump(dumps, tmp_path, load(b"f", time=1 << 62))
+
+    ((time_ns, _),) = dumps.poll(ATTR)
+
+    assert time_ns <= time.monotonic_ns()
+
+
+async def test_quick_requests_cannot_occupy_the_event_loop(
+    sandbox: Sandbox, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(gateway, "_event_loop_budget", gateway._EventLoopBudget())
+    monkeypatch.setattr(gateway._EventLoopBudget, "BURST_SECONDS", 0.05)
+    target = sandbox.start("sleep", "60", user=ATTACKER + 2)
+
+    def open_many_files() -> None:
+        for _ in range(1000):
+            os.close(gateway.open_file(target.pid, "/etc/passwd", 1 << 20))
+
+    with pytest.raises(TimeoutError, match="too many files"):
+        open_many_files()
+
+
+async def test_a_helper_cannot_take_memory_without_bound() -> None:
+    allocate = f"import mmap; mmap.mmap(-1, {MAX_HEAP_BYTES}, mmap.MAP_PRIVATE)"
+
+    _, _, error = await output_of([sys.executable, "-I", "-c", allocate], within=60)
+
+    assert "Cannot allocate memory" in error
+
+
+RUNS_PY_SPY = """
+import asyncio, sys
+from kvtop.collectors.runtimes.python import py_spy
+asyncio.run(py_spy.record(int(sys.argv[1]), 60, py_spy.Spies()))
+"""
+
+
+async def test_a_stopped_py_spy_does_not_outlive_kvtop(sandbox: Sandbox) -> None:
+    target = sandbox.start_python("print(1)\nwhile True: pass")
+    parent = sandbox.start(
+        sys.executable, "-P", "-c", RUNS_PY_SPY, str(target.pid), user=0, group=0
+    )
+    (spy,) = await until(lambda: psutil.Process(parent.pid).children())
+    await until(lambda: spy.cmdline()[:1] == ["py-spy"])
+    spy.send_signal(signal.SIGSTOP)  # as its user may
+    await until(lambda: spy.status() == psutil.STATUS_STOPPED)
+
+    parent.kill()
+
+    try:
+        await until(lambda: not procfs.process_exists(spy.pid))
+    finally:
+        with suppress(psutil.NoSuchProcess):
+            spy.kill()
+
+
+async def test_reading_a_javascript_stack_stops_at_the_deadline(sandbox: Sandbox) -> None:
+    script = "function ask() { console.log(1); require('fs').readSync(0, Buffer.alloc(1)) }; ask()"
+    target = wait_until_ready(sandbox.start("node", "-e", script))
+    await until(lambda: V8Memory(target.pid).sleeping_stack(target.pid))
+    memory = V8Memory(target.pid)
+
+    memory.cpu_deadline = 0.0
+
+    assert memory.sleeping_stack(target.pid) == ()
