@@ -44,6 +44,7 @@ MAX_SYMBOLS = 1 << 20
 """Chromium, one of the largest programs, has about a million symbols."""
 MAX_DECODED_NAMES = 10_000
 """For one search. Names may overlap, so a small string table can hold gigabytes of them."""
+_MAX_FILE_NAME_BYTES = 255  # NAME_MAX
 _OWN_DESCRIPTOR = re.compile(r"/proc/(\d+)(?:/task/\1)?/fd/\d{1,9}")
 
 
@@ -154,6 +155,14 @@ class ElfFile:
         note = self._at(section.offset, section.size)
         return note[16:].hex() if note[8:16] == _BUILD_ID_NOTE else ""
 
+    def debug_link(self) -> str:
+        """Return the name of the separate debug file; '' if there is none, or it is a path."""
+        section = self.section(".gnu_debuglink")
+        if section is None:
+            return ""
+        name = text_at(self._at(section.offset, _MAX_FILE_NAME_BYTES), 0)
+        return "" if "/" in name else name
+
     def address(self, offset: int) -> int | None:
         """Address of the code at a file offset, as linked; None if there is no code."""
         for begin, address, size in self._code:
@@ -195,6 +204,21 @@ def open_object(pid: int, path: str) -> int:
             return descriptor
     os.close(descriptor)
     raise OSError(errno.ENOEXEC, os.strerror(errno.ENOEXEC))
+
+
+def open_debug_info(pid: int, path: str) -> int:
+    """Like `open_object`, but prefer the file beside it that ``.gnu_debuglink`` names.
+
+    binutils gets a descriptor, so it finds separate debug files only under /usr/lib/debug.
+    """
+    link = read_object(pid, path, lambda elf: (elf.debug_link(), elf.build_id()))
+    name, build_id = link or ("", "")
+    if name and build_id:
+        directory = path.rpartition("/")[0]
+        for candidate in f"{directory}/{name}", f"{directory}/.debug/{name}":
+            if candidate != path and read_object(pid, candidate, ElfFile.build_id) == build_id:
+                return open_object(pid, candidate)
+    return open_object(pid, path)
 
 
 def read_object(pid: int, path: str, read: Callable[[ElfFile], _Answer | None]) -> _Answer | None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shutil
+import subprocess
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -11,13 +12,14 @@ from pathlib import Path
 import psutil
 import pytest
 
-from kvtop.collectors.perf.annotate.source_lines import Span
+from kvtop.collectors.perf.annotate.source_lines import Span, addr2line
 from kvtop.collectors.perf.record import PerfRecord
 from kvtop.collectors.runtimes.python import py_spy
 from kvtop.linux.credentials import CAP_SYS_PTRACE, NOBODY
 from kvtop.linux.procfs import proc_link, proc_text
 from kvtop.profile.frames import Frame, Kind
 from kvtop.profile.stacks import StackTable
+from kvtop.symbols.elf import symbol_table
 from kvtop.util.async_tasks import first_completed
 from tests.collectors.helpers import needs_perf, running, until
 from tests.security.attacker import ATTACKER, Sandbox
@@ -113,3 +115,49 @@ async def test_binutils_run_without_privileges(
     assert listing.instructions
     assert any("volatile" in line for line in listing.files[0].lines)
     assert set(log.read_text().split()) == {str(uid)}
+
+
+def address_of_work(program: Path) -> int:
+    table = symbol_table(program)
+    assert table is not None
+    return next(start for start in table.starts if table.name(start) == "work")
+
+
+async def test_a_fetched_debug_file_is_kept_from_the_targets_user(
+    sandbox: Sandbox, log_user_of: Callable[[str], Path]
+) -> None:
+    log = log_user_of("addr2line")
+    fetched = compile_c(BUSY_C_PROGRAM, sandbox.root_only / "busy")
+    target = sandbox.start("sleep", "60")
+
+    place = await addr2line(target.pid, "/bin/sleep", fetched, [address_of_work(fetched)])
+
+    assert "busy.c:" in place
+    assert int(log.read_text()) == NOBODY.uid
+
+
+def split_debug_info(program: Path, debug_file: Path) -> None:
+    subprocess.run(["objcopy", "--only-keep-debug", program, debug_file], check=True)
+    subprocess.run(["objcopy", "-g", f"--add-gnu-debuglink={debug_file}", program], check=True)
+    debug_file.chmod(0o644)
+
+
+async def test_a_debug_link_beside_the_program_gives_lines(sandbox: Sandbox) -> None:
+    program = compile_c(BUSY_C_PROGRAM, sandbox.directory / "busy")
+    split_debug_info(program, sandbox.directory / "busy.debug")
+    target = wait_until_ready(sandbox.start(program))
+
+    place = await addr2line(target.pid, str(program), None, [address_of_work(program)])
+
+    assert "busy.c:4" in place
+
+
+async def test_a_debug_link_cannot_lead_to_a_root_only_file(sandbox: Sandbox) -> None:
+    program = compile_c(BUSY_C_PROGRAM, sandbox.directory / "busy")
+    split_debug_info(program, sandbox.root_only / "busy.debug")
+    sandbox.plant("symlink", sandbox.directory / "busy.debug", sandbox.root_only / "busy.debug")
+    target = wait_until_ready(sandbox.start(program))
+
+    place = await addr2line(target.pid, str(program), None, [address_of_work(program)])
+
+    assert "busy.c:4" not in place

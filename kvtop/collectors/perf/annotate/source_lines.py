@@ -34,12 +34,13 @@ from kvtop.collectors.perf.raw_buffer import PipeWindow
 from kvtop.events import FunctionPlace, InlinedPath
 from kvtop.linux import gateway
 from kvtop.linux.confined import share_file
+from kvtop.linux.credentials import NOBODY
 from kvtop.linux.output_files import existing_directory
 from kvtop.linux.subprocesses import Child, Confinement, big_pipe, read_to_end
 from kvtop.profile.demangle import MANGLED_PREFIXES
 from kvtop.profile.frames import Frame, make_frame
 from kvtop.profile.labels import strip_arguments
-from kvtop.symbols.elf import ElfFile, open_object, read_object
+from kvtop.symbols.elf import ElfFile, is_held_by_kvtop, open_debug_info, read_object
 from kvtop.symbols.objects import CodePlace, debug_file, linked_address
 from kvtop.util.immutable import immutable
 from kvtop.util.sanitize import safe_text
@@ -297,9 +298,12 @@ async def addr2line(
     if not addresses or shutil.which("addr2line") is None or not path.startswith("/"):
         return ""
     credentials = gateway.credentials_for_tools(pid)
+    if credentials.uid != 0 and (debug is not None or is_held_by_kvtop(path)):
+        # The target did not open this file itself, and its user could trace addr2line to get it.
+        credentials = NOBODY
 
     def open_for_addr2line() -> FileIO:
-        with FileIO(open_object(pid, path) if debug is None else debug) as file:
+        with FileIO(open_debug_info(pid, path) if debug is None else debug) as file:
             return FileIO(share_file(file.fileno(), credentials))
 
     try:
