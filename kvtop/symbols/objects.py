@@ -100,6 +100,11 @@ class ObjectSymbols:
     def is_waiting(self) -> bool:
         return bool(self._being_fetched)
 
+    @property
+    def has_finished_download(self) -> bool:
+        """Whether a debug file has arrived that `has_new_names` has not taken yet."""
+        return any(fetched.file.done() for fetched in self._being_fetched.copy())
+
     def late_name(self, path: str, begin: int | None) -> str | None:
         """Return the fetched name of the function that begins at a linked address."""
         return None if begin is None else self._fetched.linked_name(path, begin)

@@ -7,6 +7,7 @@ import shutil
 import subprocess
 import time
 from collections.abc import Callable
+from concurrent.futures import Future
 from pathlib import Path
 
 import psutil
@@ -14,12 +15,15 @@ import pytest
 
 from kvtop.collectors.perf.annotate.source_lines import Span, addr2line
 from kvtop.collectors.perf.record import PerfRecord
+from kvtop.collectors.perf.script import ScriptParser
 from kvtop.collectors.runtimes.python import py_spy
 from kvtop.linux.credentials import CAP_SYS_PTRACE, NOBODY
 from kvtop.linux.procfs import proc_link, proc_text
 from kvtop.profile.frames import Frame, Kind
 from kvtop.profile.stacks import StackTable
+from kvtop.symbols import debuginfod
 from kvtop.symbols.elf import symbol_table
+from kvtop.symbols.objects import ObjectSymbols
 from kvtop.util.async_tasks import first_completed
 from tests.collectors.helpers import needs_perf, running, until
 from tests.security.attacker import ATTACKER, Sandbox
@@ -161,3 +165,24 @@ async def test_a_debug_link_cannot_lead_to_a_root_only_file(sandbox: Sandbox) ->
     place = await addr2line(target.pid, str(program), None, [address_of_work(program)])
 
     assert "busy.c:4" not in place
+
+
+async def test_fetched_names_are_used_as_soon_as_they_arrive(
+    sandbox: Sandbox, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    program = compile_c(BUSY_C_PROGRAM, sandbox.directory / "busy")
+    names, address = symbol_table(program), address_of_work(program)
+    assert names is not None
+    compile_c(BUSY_C_PROGRAM, program, "-s")
+    download: Future[debuginfod.DebugFile | None] = Future()
+    monkeypatch.setenv("DEBUGINFOD_URLS", "http://127.0.0.1:1")
+    monkeypatch.setattr(debuginfod, "fetch_names", lambda elf: download)
+    table = StackTable()
+    frames = ScriptParser(table, symbols=ObjectSymbols()).frames
+    (frame_id,) = frames.parse([f"\t{address:16x} [unknown] ({program})"], os.getpid())
+    await frames.update_names()
+
+    download.set_result(debuginfod.DebugFile(program, names))
+    await frames.update_names()
+
+    assert table.frame(frame_id).symbol == "work"

@@ -190,7 +190,10 @@ class FrameParser:
     async def update_names(self) -> None:
         """Use function names that were fetched meanwhile; call it every second or so."""
         now = time.monotonic()
-        if self._symbols is None or now - self._names_updated_at < 3.0:
+        if self._symbols is None:
+            return
+        # At once after a download: frames cannot be renamed once another stream uses the new names.
+        if now - self._names_updated_at < 3.0 and not self._symbols.has_finished_download:
             return
         self._names_updated_at = now
         if not await asyncio.to_thread(self._has_new_names, self._symbols):
