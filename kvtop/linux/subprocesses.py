@@ -28,6 +28,8 @@ from kvtop.util.immutable import immutable
 from kvtop.workload.process import die_with_parent
 
 _log = logging.getLogger("kvtop.children")
+_SECONDS_TO_DIE = 2.0
+"""A process that waits for a FUSE server's response ignores even SIGKILL, and is left behind."""
 MAX_HEAP_BYTES = 4 << 30
 """For each child. perf copies every name in a symbol table, and the names may all overlap."""
 
@@ -158,13 +160,14 @@ class Child:
         finally:
             if self.returncode is None:
                 self.send(signal.SIGKILL)
-                await self._process.wait()
+                with suppress(TimeoutError):
+                    await asyncio.wait_for(self._process.wait(), _SECONDS_TO_DIE)
             self._drain.cancel()
             scheduling.remove_helper(self.pid)
             if not self._logged:
                 self._logged = True
                 last = self.stderr.strip().rpartition("\n")[2]
-                _log.info("PID %d (%s) ended: %d %s", self.pid, self.args[0], self.returncode, last)
+                _log.info("PID %d (%s) ended: %s %s", self.pid, self.args[0], self.returncode, last)
 
     async def __aenter__(self) -> Self:
         return self

@@ -7,6 +7,7 @@ import json
 import os
 import shutil
 import subprocess
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -22,6 +23,13 @@ BUSY_C_PROGRAM = """
 __attribute__((noinline)) void work(void) { for (volatile int i = 0; i < 5000000; i++); }
 int main(void) { puts("ready"); fflush(stdout); for (;;) { work(); usleep(10000); } }
 """
+SILENT_FUSE_SERVER = """
+import os, struct
+(request_id,) = struct.unpack_from("=Q", os.read(0, 1 << 20), 8)
+os.write(0, struct.pack("=IiQ6I", 40, 0, request_id, 7, 22, 0, 0, 0, 4096))
+while True: os.read(0, 1 << 20)
+"""
+"""Answers FUSE_INIT and nothing else (fuse(4))."""
 
 
 def profile(pid: int, *options: str | Path, seconds: float = 4) -> dict[str, Any]:
@@ -71,9 +79,12 @@ def wait_until_ready(process: subprocess.Popen[bytes]) -> subprocess.Popen[bytes
 
 
 @contextmanager
-def dead_mount(directory: Path) -> Iterator[Path]:
-    """Mount a FUSE file system that never answers, as an unreachable NFS server does."""
-    directory.mkdir()
+def dead_mount(directory: Path, unkillable: bool = False) -> Iterator[Path]:
+    """Mount a FUSE file system that never answers, as an unreachable NFS server does.
+
+    With ``unkillable`` it accepts each request first. Not even SIGKILL ends the wait then.
+    """
+    directory.mkdir(exist_ok=True)
     try:
         device = os.open("/dev/fuse", os.O_RDWR)
     except OSError:
@@ -83,8 +94,14 @@ def dead_mount(directory: Path) -> Iterator[Path]:
     if subprocess.run(command, pass_fds=(device,), capture_output=True).returncode:
         os.close(device)
         pytest.skip("needs permission to mount FUSE")
+    server = None
     try:
+        if unkillable:
+            server = subprocess.Popen([sys.executable, "-Ic", SILENT_FUSE_SERVER], stdin=device)
         yield directory
     finally:
+        if server is not None:
+            server.kill()
+            server.wait()
         os.close(device)
         subprocess.run(["umount", "--lazy", directory], check=True)

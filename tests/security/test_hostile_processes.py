@@ -21,10 +21,10 @@ from kvtop.collectors.perf.synthetic_records import file_id, make_mmap2
 from kvtop.collectors.runtimes.nodejs import V8Memory
 from kvtop.linux import gateway, procfs
 from kvtop.linux.subprocesses import MAX_HEAP_BYTES, output_of
-from tests.collectors.helpers import until
+from tests.collectors.helpers import KVTOP, needs_perf, until
 from tests.collectors.perf.test_jit import ATTR, HEADER, load
 from tests.security.attacker import ATTACKER, Sandbox
-from tests.security.targets import BUSY_C_PROGRAM, compile_c, wait_until_ready
+from tests.security.targets import BUSY_C_PROGRAM, compile_c, dead_mount, wait_until_ready
 
 pytestmark = pytest.mark.e2e
 
@@ -208,3 +208,44 @@ async def test_reading_a_javascript_stack_stops_at_the_deadline(sandbox: Sandbox
     memory.cpu_deadline = 0.0
 
     assert memory.sleeping_stack(target.pid) == ()
+
+
+def blocked_children(pid: int) -> list[psutil.Process]:
+    blocked = []
+    for child in psutil.Process(pid).children():
+        with suppress(psutil.NoSuchProcess):
+            if child.name() == "perf" and "fuse" in procfs.proc_text(f"{child.pid}/wchan"):
+                blocked.append(child)
+    return blocked
+
+
+def start_in_directory(sandbox: Sandbox) -> tuple[int, Path]:
+    """Start a busy program, and return its PID and the directory of its executable."""
+    directory = sandbox.directory / "bin"
+    directory.mkdir()
+    directory.chmod(0o755)
+    program = compile_c(BUSY_C_PROGRAM, directory / "busy")
+    return wait_until_ready(sandbox.start(program)).pid, directory
+
+
+@needs_perf
+async def test_perf_on_a_dead_mount_does_not_outlive_kvtop(sandbox: Sandbox) -> None:
+    pid, directory = start_in_directory(sandbox)
+    with dead_mount(directory):
+        parent = sandbox.start(*KVTOP, "--once", "--duration", "60", str(pid), user=0, group=0)
+        perf, *_ = await until(lambda: blocked_children(parent.pid))
+
+        parent.kill()
+
+        await until(lambda: not procfs.process_exists(perf.pid))
+
+
+@needs_perf
+def test_kvtop_exits_although_perf_cannot_be_killed(sandbox: Sandbox) -> None:
+    pid, directory = start_in_directory(sandbox)
+    with dead_mount(directory, unkillable=True):
+        parent = sandbox.start(*KVTOP, "--once", "--duration", "1", str(pid), user=0, group=0)
+
+        exit_code = parent.wait(timeout=60)
+
+    assert exit_code == 1  # no samples

@@ -143,7 +143,7 @@ class Stream(RecordStream):
         buffered = ["stdbuf", f"-o{BYTES_HELD_BY_PERF_SCRIPT}"] if shutil.which("stdbuf") else []
         command = [*buffered, "perf", "script", "-i", "-", "--show-cgroup-events", *SCRIPT_OPTIONS]
         script = await stack.enter_async_context(
-            await Child.spawn(command, stdin=source.fileno(), stdout=sink.fileno(), graceful=True)
+            await Child.spawn(command, stdin=source.fileno(), stdout=sink.fileno())
         )
         source.close()
         sink.close()
