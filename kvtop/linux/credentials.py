@@ -78,6 +78,8 @@ def without_gains_from_exec(credentials: Credentials, auxv: bytes) -> Credential
     user for a while. ``auxv``, the content of /proc/PID/auxv, still says who executed the program.
     A process can forge it with PR_SET_MM_MAP, so it only ever takes permissions away.
     """
+    if not auxv:
+        return NOBODY  # The process is exiting, and has given up its memory already.
     entries = _parse_auxv(auxv)
     if entries.get(_AT_SECURE) == 0 or entries.get(_AT_UID) == 0:
         return credentials

@@ -15,7 +15,12 @@ from kvtop.collectors.perf.jit.injector import JIT_OBJECT_DIRECTORY, JitDumps, J
 from kvtop.collectors.perf.pipe import MmapRecord, as_record
 from kvtop.collectors.perf.synthetic_records import make_mmap2
 from kvtop.linux import gateway
-from kvtop.linux.credentials import CAP_DAC_READ_SEARCH, NOBODY
+from kvtop.linux.credentials import (
+    CAP_DAC_READ_SEARCH,
+    NOBODY,
+    Credentials,
+    without_gains_from_exec,
+)
 from kvtop.symbols.elf import symbol_table
 from kvtop.symbols.objects import ObjectSymbols
 from kvtop.symbols.source_text import SourceError, read_source
@@ -83,6 +88,10 @@ def test_executing_a_program_with_capabilities_gains_nothing(
     target = wait_until_ready(sandbox.start(program))
 
     assert_secret_is_unreadable(target.pid, sandbox)
+
+
+def test_an_exiting_process_cannot_hide_that_it_was_setuid() -> None:
+    assert without_gains_from_exec(Credentials(uid=0, gid=0), auxv=b"") == NOBODY
 
 
 def test_a_process_that_becomes_root_later_gains_nothing(program: Path, sandbox: Sandbox) -> None:

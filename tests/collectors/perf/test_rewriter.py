@@ -57,7 +57,7 @@ def give(rewriter: Rewriter, *records: Record, now: float) -> list[str | int]:
 def test_samples_wait_for_the_names_of_a_young_dump(rewriter: Rewriter, tmp_path: Path) -> None:
     dump = tmp_path / "jit-7.dump"
     dump.write_bytes(HEADER)
-    found = mmap2(7, os.fsencode(dump))
+    found = mmap2(os.getpid(), os.fsencode(dump))
     assert give(rewriter, sample(1), now=100) == [1]
     assert give(rewriter, sample(2), found, sample(5), now=100) == [2, "jit-7.dump"]
     assert give(rewriter, sample(6), now=100) == []
@@ -103,7 +103,13 @@ def test_what_has_waited_long_enough_comes_with_the_names(
     dump = tmp_path / "jit-7.dump"
     loads = [load(b"py::f:/x.py", at * 4096, at) for at in (4, 6, 6, 9)]
     dump.write_bytes(HEADER + b"".join(loads))
-    records = [mmap2(7, os.fsencode(dump)), sample(3), sample(5), as_record(ROUND), sample(6)]
+    records = [
+        mmap2(os.getpid(), os.fsencode(dump)),
+        sample(3),
+        sample(5),
+        as_record(ROUND),
+        sample(6),
+    ]
     assert give(rewriter, *records, now=1) == ["jit-7.dump"]
     assert give(rewriter, now=60) == [3, "name", 5, "round", "name", "name", 6]
     assert give(rewriter, sample(10), now=120) == ["name", 10]
