@@ -143,7 +143,7 @@ def test_what_was_sampled_before_its_name_came_has_it_too(server: Server, stripp
 
     def sampled(function: str, time: int) -> int:
         at = f"{stripped.begins[function] + 9:16x} [unknown] ({stripped.path})"
-        (sample,) = parser.feed(f"spin 7/7 {time}.5: 1 cycles: \n\t{at}\n\n".encode())
+        (sample,) = parser.feed(f"spin {os.getpid()}/7 {time}.5: 1 cycles: \n\t{at}\n\n".encode())
         return sample.stack
 
     def symbol(stack: int) -> str:
