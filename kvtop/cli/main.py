@@ -18,9 +18,9 @@ from typing import NoReturn
 
 from kvtop import __version__
 from kvtop.cli import streams
+from kvtop.cli.global_options import apply_global_options
 from kvtop.cli.streams import OutputError
 from kvtop.config.settings import UsageError, add_options, load
-from kvtop.util import redact
 from kvtop.util.sanitize import safe_text
 from kvtop.util.user_regex import SlowPatternError
 
@@ -165,9 +165,7 @@ def _main(argv: Sequence[str]) -> int:
     arguments = build_parser().parse_args(options)
     arguments.command = command
     config = load(arguments)
-    redact.set_enabled(not config.no_redact)
-    if config.debug is not None:
-        importlib.import_module("kvtop.session.debug_log").start(config.debug, list(argv))
+    apply_global_options(config)
     # Read here as well, so that a bad file is reported before anything starts.
     importlib.import_module("kvtop.config.layer_rules").user_rules(config.layers)
     if not config.headless:

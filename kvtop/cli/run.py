@@ -13,6 +13,7 @@ from typing import Any
 from kvtop import __version__
 from kvtop.analysis import run_metrics as figures
 from kvtop.analysis.findings.judge import Judge
+from kvtop.cli.global_options import apply_global_options
 from kvtop.cli.print_report import (
     format_report,
     judge_with_lines,
@@ -26,7 +27,6 @@ from kvtop.profile.scope import WHOLE_RUN
 from kvtop.session.base import Session
 from kvtop.session.recorder import SavedRecording
 from kvtop.state.run_state import Store
-from kvtop.util import redact
 from kvtop.util.formatting import plural, size
 from kvtop.util.sanitize import safe_text
 
@@ -55,13 +55,9 @@ def run(arguments: argparse.Namespace) -> int:
     from kvtop.cli.start import run as run_config
 
     config = load(arguments)
-    redact.set_enabled(not config.no_redact)
+    apply_global_options(config)
     if config.pick:
         raise UsageError("kvtop run has no list to pick from: name the processes with --attach.")
-    if config.debug is not None:
-        from kvtop.session import debug_log
-
-        debug_log.start(config.debug, sys.argv[1:])
     return run_config(config, _go)
 
 

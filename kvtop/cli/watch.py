@@ -21,6 +21,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from kvtop.analysis.findings.finding import Finding, Findings
+from kvtop.cli.global_options import apply_global_options
 from kvtop.cli.print_report import judge_with_lines
 from kvtop.cli.streams import OutputError
 from kvtop.collectors.base import ALL_EXITED
@@ -47,7 +48,6 @@ from kvtop.session.incidents import (
     Incidents,
     parse_condition,
 )
-from kvtop.util import redact
 from kvtop.util.formatting import clock, span_text
 from kvtop.util.sanitize import safe_text
 
@@ -118,7 +118,7 @@ def run(arguments: argparse.Namespace) -> int:
         raise UsageError(f"--on: {error}.") from None
     arguments.frequency = arguments.frequency or DEFAULT_FREQUENCY
     config = load(arguments)
-    redact.set_enabled(not config.no_redact)
+    apply_global_options(config)
     if arguments.on:
         _check_measured(conditions, config)
     try:

@@ -118,6 +118,17 @@ def test_on_another_machine_it_waits_for_the_service_there(tmp_path: Path) -> No
             assert kvtop.wait() == 143
 
 
+def test_debug_starts_a_log(tmp_path: Path) -> None:
+    log = tmp_path / "debug.log"
+    command = [sys.executable, "-m", "kvtop", "watch", "--attach-name", f"^absent-{os.getpid()}$"]
+    command += ["--output", str(tmp_path / "kept"), "--debug", str(log)]
+
+    with processes(command) as (kvtop,):
+        assert answer(kvtop).endswith(b" Waiting for it.\n")
+
+        assert f"PID {kvtop.pid}" in log.read_text()
+
+
 @pytest.mark.parametrize(
     ("arguments", "reason"),
     [
@@ -153,7 +164,7 @@ def test_the_unit_of_the_documents(tmp_path: Path) -> None:
     command = re.search(r"ExecStart=(\S+) watch (.*)", unit)
     assert command is not None
     file = tmp_path / "kvtop-watch.service"
-    file.write_text(unit.replace(command[1], sys.executable))
+    file.write_text(unit.replace(command[1], f'"{sys.executable}"'))
     verify = ["systemd-analyze", "verify", str(file)]
     told = subprocess.run(verify, capture_output=True, text=True, check=False)
     assert (told.returncode, told.stderr) == (0, "")
