@@ -75,6 +75,8 @@ class Listener:
     async def stop(self) -> None:
         if self._server is not None:
             self._server.close()
+            # A connection that was just accepted registers itself in the next loop iteration.
+            await asyncio.sleep(0)
         for connection in list(self.connections):
             connection.close()
 

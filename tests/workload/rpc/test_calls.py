@@ -17,6 +17,7 @@ from kvtop.workload.rpc.channel import (
     NotConnected,
 )
 from kvtop.workload.rpc.envelope_pb2 import BAD_REQUEST, INTERNAL, UNKNOWN_METHOD
+from kvtop.workload.rpc.flow import FlowControlled
 from kvtop.workload.rpc.frames import pack_frame
 from kvtop.workload.rpc.kv_pb2 import Get
 from kvtop.workload.rpc.provider import Call, Provider, parse
@@ -180,3 +181,22 @@ async def test_waits_for_a_server_that_starts_later() -> None:
     assert await channel.wait_connected(5)
     channel.close()
     await service.provider.stop()
+
+
+async def test_stop_closes_a_connection_that_is_just_being_accepted() -> None:
+    provider = Provider()
+    accept = provider._accept
+    stopping: list[asyncio.Task[None]] = []
+
+    def stop_and_accept() -> FlowControlled:
+        stopping.append(asyncio.create_task(provider.stop()))
+        return accept()
+
+    provider._accept = stop_and_accept
+    await provider.start("127.0.0.1", 0)
+
+    reader, writer = await asyncio.open_connection("127.0.0.1", provider.port)
+
+    assert await asyncio.wait_for(reader.read(), 30) == b""
+    await asyncio.gather(*stopping)
+    writer.close()
