@@ -69,6 +69,10 @@ class SourceCollector:
         self._has_work.set()
         self._is_idle.clear()
 
+    def readers_of(self, path: str) -> frozenset[int]:
+        """Return the processes that have named a file and were allowed to read it."""
+        return frozenset(pid for pid, readable_path in self._readable if readable_path == path)
+
     async def wait_until_idle(self, within: float) -> None:
         """Wait until every queued frame has been looked up, for ``within`` seconds at most."""
         await set_within(self._is_idle, within)

@@ -347,14 +347,16 @@ class LocalCollectors(Collectors):
         from kvtop.collectors.perf.annotate.source_lines import AnnotateError
         from kvtop.collectors.runtimes.python.lines import OFF, PythonLines, function_source
 
+        # A function that did not run within the span still has its source shown.
+        readers = span.pids or self._sources.readers_of(frame.file)
         if frame.kind is Kind.PYTHON:
             if self._config.python_frames == "off":
-                return await function_source(frame, span.pids, OFF)
+                return await function_source(frame, readers, OFF)
             if self._lines is None:
                 self._lines = PythonLines(self._spy)
-            return await self._lines.listing(frame, span)
+            return await self._lines.listing(frame, span, readers)
         if frame.file:
-            return await function_source(frame, span.pids, "Samples per line are not available.")
+            return await function_source(frame, readers, "Samples per line are not available.")
         if self.record is None:
             raise AnnotateError("perf does not run.")
         return await self.record.annotate(frame, span)

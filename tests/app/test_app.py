@@ -51,6 +51,7 @@ from kvtop.widgets.dialogs import AskScreen
 from kvtop.widgets.keys import KEYS
 from kvtop.widgets.toolkit.pane import Keyed
 from tests.app.run import Run
+from tests.collectors.helpers import processes
 from tests.made_up.run import START, filled, make_store
 from tests.widgets import golden
 from tests.widgets.conftest import _utc as _utc
@@ -62,11 +63,18 @@ SOURCE = (
 )
 
 
-def program(file: Path) -> Store:
+@pytest.fixture
+def pid() -> Iterator[int]:
+    """Provide a real process, because source files are read with the target's permissions."""
+    with processes(["sleep", "infinity"]) as (process,):
+        yield process.pid
+
+
+def program(file: Path, pid: int) -> Store:
     """A run of a Python program: build is called by main, nearly always in line 10."""
     file.write_text(SOURCE)
     store = make_store(has_cluster=False)
-    store.apply(TargetsChanged(START, (Target("python3(7)", 7, Role.OTHER),)))
+    store.apply(TargetsChanged(START, (Target("python3(7)", pid, Role.OTHER),)))
     table = store.table
 
     def stack(line: int) -> int:
@@ -77,7 +85,7 @@ def program(file: Path) -> Store:
     for second in range(40):
         lines = [10] * 9 + [9]
         samples = (
-            StackSample(START + second + n / 10, 7, 7, "python3", "cpu-clock", 1, stack(line))
+            StackSample(START + second + n / 10, pid, pid, "python3", "cpu-clock", 1, stack(line))
             for n, line in enumerate(lines)
         )
         store.apply(SampleBatch(tuple(samples)))
@@ -92,9 +100,10 @@ def run(tmp_path: Path) -> Run:
 # The tasks of somebody who has read the line of keys only
 
 
-async def test_the_slow_line_and_who_calls_it_are_one_key_away(tmp_path: Path) -> None:
+async def test_the_slow_line_and_who_calls_it_are_one_key_away(tmp_path: Path, pid: int) -> None:
     file = tmp_path / "slow.py"
-    run = Run(tmp_path, "--attach", "1", store=program(file))
+    run = Run(tmp_path, "--attach", "1", store=program(file, pid))
+    await run.session.collectors.read_sources()
     frame = Frame("build", "slow.py", Kind.PYTHON, str(file))
     text = "build takes 100 % of the CPU time" + "; a reason" * 30 + "; the last one"
     found = Finding("cpu", text, 1.0, "flamegraph", "", ProgramFunction(frame, str(file), 10))
@@ -115,23 +124,38 @@ async def test_the_slow_line_and_who_calls_it_are_one_key_away(tmp_path: Path) -
 
 @pytest.mark.parametrize(("doing", "size"), [(Doing.MUTEX, (80, 24)), (Doing.SYNC, (200, 50))])
 async def test_the_lines_of_a_function_that_waits_are_those_of_the_account(
-    tmp_path: Path, doing: Doing, size: tuple[int, int]
+    tmp_path: Path, pid: int, doing: Doing, size: tuple[int, int]
 ) -> None:
     file = tmp_path / "slow.py"
-    store, frame = program(file), Frame("build", "slow.py", Kind.PYTHON, str(file))
+    store, frame = program(file, pid), Frame("build", "slow.py", Kind.PYTHON, str(file))
     waits = store.table.stack_id([store.table.intern(replace(frame, line=9))])
-    store.apply(SpiedBatch((StackSample(START, 7, 7, "python3", WALL_CLOCK, 1, waits),)))
-    thread = ThreadActivity(7, "python3", 1.0, 0.0, 9, ((doing, 9),))
+    store.apply(SpiedBatch((StackSample(START, pid, pid, "python3", WALL_CLOCK, 1, waits),)))
+    thread = ThreadActivity(pid, "python3", 1.0, 0.0, 9, ((doing, 9),))
     sums = 1.0, 0.0, 0, 1, 0, 0, 0, 0, 0.0, 0, 0, ""
-    store.apply(ProcessActivity(START, 10.0, "python3(7)", 7, *sums, (thread,)))
+    store.apply(ProcessActivity(START, 10.0, "python3(7)", pid, *sums, (thread,)))
     store.apply(MachineActivity(START, 10.0, 1.0, 2))
     run = Run(tmp_path, "--attach", "1", store=store)
+    await run.session.collectors.read_sources()
     async with run.app.run_test(size=size) as run.pilot:
         if size == (200, 50):
             assert re.search(r"90% +9 +text = ''", await run.text()), "beside the bars"
         run.app.show_function(frame)
         text = await run.text()
         assert re.search(r"▶ +90.0% +9000 +9 +text = ''", text)
+
+
+async def test_private_source_is_shown_after_the_function_stops_running(
+    tmp_path: Path, pid: int
+) -> None:
+    file = tmp_path / "slow.py"
+    collectors = Run(tmp_path, "--attach", "1", store=program(file, pid)).session.collectors
+    file.chmod(0o600)
+    await collectors.read_sources()
+    frame = Frame("build", "slow.py", Kind.PYTHON, str(file))
+
+    listing = await collectors.annotate(frame, START + 100, START + 101, None)
+
+    assert "def build():" in listing.files[0].lines
 
 
 async def test_what_a_request_waited_for_is_one_key_away(run: Run) -> None:

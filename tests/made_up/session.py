@@ -11,11 +11,13 @@ from kvtop.collectors.runtimes.async_tasks import TaskListError
 from kvtop.config.settings import Config, load
 from kvtop.events.trace import Tool
 from kvtop.linux.output_files import OutputDirectory
+from kvtop.profile.ring import Filter
 from kvtop.session.base import Session
 from kvtop.session.collectors import LocalCollectors
 from kvtop.session.recorder import Recorder
 from kvtop.state.run_state import Store
 from kvtop.workload.supervisor.protocol import Fault
+from tests.collectors.helpers import running
 from tests.made_up.run import filled
 
 
@@ -42,6 +44,12 @@ class FakeCollectors(LocalCollectors):
             file.write(f"{window:.0f}".encode())
         with directory.new_file("perf.unfold") as file:
             file.write(str(time.time()).encode())
+
+    async def read_sources(self) -> None:
+        """Read the source of all samples in the store, as a running session does."""
+        self._sources.note_samples(item[0] for item in self._store.ring.iter_samples(Filter()))
+        async with running(self._sources, self._store.apply):
+            await self._sources.wait_until_idle(within=60)
 
     async def list_tasks(self, pid: int) -> str:
         if self.refusal:

@@ -42,13 +42,14 @@ class PythonLines(Spies):
         self._record_until: dict[int, float] = {}
         self._problems: dict[int, str] = {}
 
-    async def listing(self, frame: Frame, span: Span) -> Listing:
+    async def listing(self, frame: Frame, span: Span, readers: Iterable[int] = ()) -> Listing:
         """Return the source of a function with py-spy's samples of ``span.pids``; AnnotateError.
 
         Recordings count whose middle is in the span. If there is none of a past span, later ones
-        count, and the remark says so.
+        count, and the remark says so. The source is read with the permissions of one of
+        ``readers``, or else of ``span.pids``.
         """
-        source = await function_source(frame, span.pids)
+        source = await function_source(frame, readers or span.pids)
         pids = span.pids or frozenset()
         lines = self._history.lines(frame, span.start, span.end, pids)
         # A view that follows the run ends later than that.
