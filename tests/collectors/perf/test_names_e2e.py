@@ -22,6 +22,7 @@ from kvtop.util.async_tasks import cancel
 from kvtop.workload.supervisor.plan import free_ports
 from tests.collectors.helpers import (
     Heard,
+    answer,
     collect,
     compiled,
     needs_perf,
@@ -37,6 +38,8 @@ function hotNumbers(n) {
     for (let i = 0; i < n; i++) sum = (sum + i * i) % 1000003;
     return sum;
 }
+for (let i = 0; i < 20; i++) hotNumbers(300000);
+require("fs").writeSync(1, "compiled\\n");
 for (;;) hotNumbers(300000);
 """
 
@@ -134,15 +137,16 @@ async def test_functions_of_a_jit_by_its_map_and_the_remedy_without(
     options = ["--perf-basic-prof"] if named else []
     # Where it runs it leaves a log of its own.
     with processes(["node", *options, "-e", NODE_SOURCE], cwd=tmp_path) as (node,):
+        # perf misses memory that is mapped while it attaches, so let V8 finish starting.
+        assert answer(node) == b"compiled\n"
         seen = Seen(node.pid)
-        # V8 compiles what is hot within a second.
         await seen.run(600)
     hot = seen.share(lambda names: any("hotNumbers" in name for name in names))
     if named:
         assert hot > 0.5
     else:
         assert hot == 0
-        assert any("--perf-basic-prof" in f.remedy for f in seen.stats.flaws)
+        assert any("--perf-basic-prof" in f.remedy for f in seen.stats.flaws), seen.stats.flaws
 
 
 @pytest.mark.parametrize("graph", ["fp", "dwarf"])

@@ -139,6 +139,7 @@ async def test_a_program_that_was_not_started_for_perf(program: subprocess.Popen
 
 
 @pytest.mark.e2e
+@pytest.mark.alone  # it sets the CPU contention itself
 async def test_threads_that_were_only_woken_do_not_work_where_they_slept() -> None:
     code = """
 import threading, time
