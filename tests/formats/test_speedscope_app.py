@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import shutil
 import subprocess
-import tarfile
 from pathlib import Path
 
 import pytest
@@ -37,8 +36,10 @@ def release(tmp_path_factory: pytest.TempPathFactory) -> Path:
     except (subprocess.CalledProcessError, subprocess.TimeoutExpired):
         pytest.skip("npm cannot fetch speedscope here")
     (archive,) = folder.glob("*.tgz")
-    with tarfile.open(archive) as unpacked:
-        unpacked.extractall(folder, filter="data")
+    # tarfile cannot extract safely before Python 3.11.4.
+    subprocess.run(
+        ["tar", "--extract", "--no-same-owner", "--file", archive], cwd=folder, check=True
+    )
     return folder / "package" / "dist" / "release"
 
 
