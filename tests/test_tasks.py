@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvtop.util.async_tasks import CpuThrottle, first_completed, in_step
+from kvtop.util.async_tasks import CpuThrottle, cancel, first_completed, in_step, set_within
 
 
 async def test_the_others_have_ended_when_the_first_result_is_there() -> None:
@@ -74,3 +74,32 @@ async def test_throttle_rests_about_as_long_as_the_work_took(
     await throttle.pause()
 
     assert clock.now == 100.0 + 2 * 3.0
+
+
+async def test_a_cancellation_is_not_lost_when_the_event_is_set_at_the_same_time() -> None:
+    event = asyncio.Event()
+    waiting = asyncio.create_task(set_within(event, 60))
+    await asyncio.sleep(0.01)
+
+    event.set()
+    waiting.cancel()
+
+    await asyncio.wait([waiting])
+    assert waiting.cancelled()
+
+
+async def test_a_time_limit_works_while_a_cancelled_task_cleans_up() -> None:
+    results = []
+
+    async def work() -> None:
+        try:
+            await asyncio.Event().wait()
+        finally:
+            results.append(await set_within(asyncio.Event(), 0.01))
+
+    task = asyncio.create_task(work())
+    await asyncio.sleep(0)
+
+    await cancel(task)
+
+    assert results == [False]

@@ -24,6 +24,7 @@ from typing import Self
 from kvtop.linux import scheduling
 from kvtop.linux.confined import MAX_ADDRESS_SPACE_BYTES
 from kvtop.linux.credentials import Credentials, drop_privileges
+from kvtop.util.async_tasks import result_within
 from kvtop.util.immutable import immutable
 from kvtop.workload.process import die_with_parent
 
@@ -147,7 +148,7 @@ class Child:
         code = await self._process.wait()
         with suppress(TimeoutError):
             # A grandchild that holds stderr open must not hold us.
-            await asyncio.wait_for(asyncio.shield(self._drain), 0.5)
+            await result_within(asyncio.shield(self._drain), 0.5)
         return code
 
     async def stop(self, within: float = 1.0) -> None:
@@ -156,7 +157,7 @@ class Child:
             if self.returncode is None:
                 self.send(self._first_signal)
                 with suppress(TimeoutError):
-                    await asyncio.wait_for(self._process.wait(), within)
+                    await result_within(self._process.wait(), within)
         finally:
             if self.returncode is None:
                 self.send(signal.SIGKILL)

@@ -26,7 +26,7 @@ from kvtop.remote.merging import Merger
 from kvtop.session.base import Collectors
 from kvtop.session.collectors import pids_of
 from kvtop.state.run_state import Store
-from kvtop.util.async_tasks import cancel
+from kvtop.util.async_tasks import cancel, result_within
 
 CONNECTION = "ssh"
 NO_PERF_DATA = "perf.data can be read on its own host only and is not fetched"
@@ -61,7 +61,7 @@ class RemoteCollectors(Collectors):
 
     async def finish(self, within: float) -> None:
         with suppress(TimeoutError):
-            await asyncio.wait_for(self._call_and_log("finish"), within)
+            await result_within(self._call_and_log("finish"), within)
 
     def spare(self) -> None:
         self._record("spare")

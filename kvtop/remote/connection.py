@@ -16,7 +16,7 @@ from kvtop.linux.subprocesses import Child, big_pipe, wait_readable
 from kvtop.recording.codec import DecodeError, Decoder, number
 from kvtop.remote.messages import HELLO, MAX_SECONDS_OF_SILENCE, Lines, Outbox
 from kvtop.remote.ssh import explain_ssh, make_bundle, ssh_command
-from kvtop.util.async_tasks import CpuThrottle, cancel, first_completed
+from kvtop.util.async_tasks import CpuThrottle, cancel, first_completed, result_within
 from kvtop.util.sanitize import safe_text
 
 _log = logging.getLogger("kvtop.remote")
@@ -149,7 +149,7 @@ class AgentConnection:
         if not reason:
             assert self._child is not None
             try:
-                code = await asyncio.wait_for(self._child.wait(), 2.0)
+                code = await result_within(self._child.wait(), 2.0)
             except TimeoutError:
                 code = None
             reason = explain_ssh(self._program, self._address, code, self._child.stderr)

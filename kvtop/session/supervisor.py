@@ -39,6 +39,7 @@ from kvtop.events import (
 )
 from kvtop.linux.scheduling import usual_priority
 from kvtop.util import redact
+from kvtop.util.async_tasks import result_within
 from kvtop.util.immutable import immutable
 from kvtop.util.sanitize import DEFAULT_LIMIT, safe_text
 from kvtop.workload.etcd.traces import LoggedRequest
@@ -136,7 +137,7 @@ class ClusterRun:
         if process.stdin is not None:
             process.stdin.close()
         try:
-            await asyncio.wait_for(process.wait(), MAX_SECONDS_TO_STOP)
+            await result_within(process.wait(), MAX_SECONDS_TO_STOP)
         except TimeoutError:
             # Its children die with it (PR_SET_PDEATHSIG), but not what they started.
             process.kill()

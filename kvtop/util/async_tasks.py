@@ -75,10 +75,28 @@ async def cancel(*tasks: asyncio.Future[Any]) -> None:
     await asyncio.gather(*tasks, return_exceptions=True)
 
 
+async def result_within(work: Awaitable[T], seconds: float) -> T:
+    """Return the result of ``work``, or cancel it and raise TimeoutError after ``seconds``.
+
+    This replaces `asyncio.wait_for`, which in Python 3.11 drops a cancellation that arrives just as
+    the work ends (CPython issue 86296), so that the cancelled task runs on. Unlike the
+    `asyncio.timeout` of Python 3.11.2, it also works while a cancelled task cleans up.
+    """
+    task = asyncio.ensure_future(work)
+    try:
+        await asyncio.wait([task], timeout=seconds)
+        if not task.done():
+            raise TimeoutError
+    finally:
+        if not task.done():
+            await cancel(task)
+    return task.result()
+
+
 async def set_within(event: asyncio.Event, seconds: float) -> bool:
     """Whether an event was set within the time; returns when it is."""
     try:
-        await asyncio.wait_for(event.wait(), seconds)
+        await result_within(event.wait(), seconds)
     except TimeoutError:
         return False
     return True

@@ -25,7 +25,7 @@ from kvtop.collectors.perf.script import FIELDS, ScriptParser
 from kvtop.events import StackSample
 from kvtop.linux.output_files import OutputDirectory, invoking_user
 from kvtop.linux.subprocesses import Child, big_pipe, wait_readable, write_all
-from kvtop.util.async_tasks import cancel
+from kvtop.util.async_tasks import cancel, result_within
 
 _CHUNK = 1 << 20
 SCRIPT_OPTIONS = ("--ns", "--no-inline", "--max-stack", "1024", "-F", FIELDS)
@@ -217,7 +217,7 @@ _NO_FAULT = 0, None, -signal.SIGPIPE, -signal.SIGINT
 async def _explain_end(children: Sequence[Child], pump: asyncio.Task[None]) -> str:
     for child in children:
         with suppress(TimeoutError):
-            await asyncio.wait_for(child.wait(), 1.0)
+            await result_within(child.wait(), 1.0)
     error = None if pump.cancelled() else pump.exception()
     if isinstance(error, PipeFormatError):
         return f"perf record sent what kvtop cannot read: {error}."
