@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import shlex
 import signal
 import sys
 
@@ -36,9 +37,9 @@ def run(arguments: argparse.Namespace) -> int:
         from kvtop.cli.web_server import WebServer
     except ModuleNotFoundError as error:
         sudo = "" if os.access(sys.prefix, os.W_OK) else "sudo "
+        python = shlex.quote(sys.executable)
         raise UsageError(
-            f"kvtop serve needs one more package: {sudo}{sys.executable} -P -m pip install "
-            "textual-serve"
+            f"kvtop serve needs one more package: {sudo}{python} -P -m pip install textual-serve"
         ) from error
     try:
         WebServer(arguments.arguments, arguments.port).serve()

@@ -6,6 +6,7 @@ import os
 import platform
 import re
 import resource
+import shlex
 import shutil
 import sys
 from collections.abc import Sequence
@@ -170,7 +171,7 @@ def run_container(options: str) -> str:
 def sudo_kvtop() -> str:
     """Return the command that starts this kvtop as root; sudo has a PATH of its own."""
     path = shutil.which("kvtop", path="/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin")
-    return "sudo kvtop" if path else f"sudo {sys.executable} -P -m kvtop"
+    return "sudo kvtop" if path else f"sudo {shlex.quote(sys.executable)} -P -m kvtop"
 
 
 def check_seccomp(rights: Rights, error: int) -> Check:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import re
+import shlex
 import shutil
 import sys
 import time
@@ -162,7 +163,8 @@ async def _run(
             if await child.wait():
                 raise SpyError(explain(child.stderr))
     except FileNotFoundError:
-        text = f"py-spy is not installed: {sys.executable} -P -m pip install py-spy."
+        python = shlex.quote(sys.executable)
+        text = f"py-spy is not installed: {python} -P -m pip install py-spy."
         raise SpyMissingError(text) from None
     except OSError as error:
         raise SpyError(f"py-spy cannot be started: {error.strerror}.") from None
