@@ -12,8 +12,9 @@ _SEEDS = 200
 _BEGIN = {
     "LongerLogWins": 20,
     "VotesOfOldTermCount": 40,
-    "CommitOfOldTerm": 50,
-    "OldProgressKept": 28,
+    "CommitOfOldTerm": 151,
+    "OldProgressKept": 83,
+    "ReadWithoutQuorum": 11,
     "ReadsPutHeartbeatsOff": 3,
 }
 """The first seed for those that few seeds show: seconds are saved, and any seed would do."""
