@@ -15,6 +15,7 @@ EXEMPT = {
     "linux/output_files.py": "the writer",
     "workload/storage/": "the store's data, in a directory that was checked before it started",
     "workload/supervisor/": "the same directory, and the jitdump files of the nodes",
+    "workload/etcd/cluster.py": "the same directory",
     "workload/process.py": "/proc/self/task/TID/comm",
     "linux/scheduling.py": "/proc/PID/autogroup",
     "linux/container_proc.py": "a tmpfs in a private mount namespace",
