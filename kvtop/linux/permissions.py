@@ -39,8 +39,7 @@ def call_graph_options(mode: str) -> list[str]:
 
     Older kernels leave that out by themselves; Linux 7.3 refuses the whole event.
     """
-    sees_kernel = read_rights().perfmon or (read_paranoid() or 0) <= 1
-    return ["--call-graph", mode, *([] if sees_kernel else ["--user-callchains"])]
+    return ["--call-graph", mode, *([] if may_sample_kernel() else ["--user-callchains"])]
 
 
 def buffer_size() -> int:
@@ -116,6 +115,11 @@ class Rights:
     def on_host(self) -> bool:
         """Whether root may mount and set what kernel.* has; containers find it read-only."""
         return "SYS_ADMIN" in self.of_root
+
+
+def may_sample_kernel() -> bool:
+    """Return whether this user may see what a process does in the kernel (perf_event_open(2))."""
+    return read_rights().perfmon or (read_paranoid() or 0) <= 1
 
 
 def may_sample_machine() -> bool:

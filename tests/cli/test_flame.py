@@ -16,6 +16,7 @@ from subprocess import PIPE
 import pytest
 
 from kvtop.cli.main import main
+from kvtop.linux.permissions import call_graph_options
 from tests.collectors.helpers import kvtop
 from tests.formats.test_elsewhere import CASES
 from tests.formats.test_perf_text import FRAMES, HEADS
@@ -168,7 +169,18 @@ def test_an_svg_does_not_go_to_a_terminal(tmp_path: Path) -> None:
 def test_perf_data_as_a_file_and_through_a_pipe(tmp_path: Path) -> None:
     data = tmp_path / "perf.data"
     work = "sum(n * n for n in range(2_000_000))"
-    record = ["perf", "record", "-qB", "-e", "cpu-clock:u", "-F", "499", "-g", "-o", data]
+    record = [
+        "perf",
+        "record",
+        "-qB",
+        "-e",
+        "cpu-clock:u",
+        "-F",
+        "499",
+        *call_graph_options("fp"),
+        "-o",
+        data,
+    ]
     subprocess.run([*record, "--", sys.executable, "-c", work], check=True, timeout=60)
     script = subprocess.run(["perf", "script", "-i", data], capture_output=True, timeout=60)
     samples = script.stdout.count(b"\n\n")

@@ -23,6 +23,7 @@ from kvtop.profile.stacks import StackTable
 from tests.collectors.helpers import kvtop
 from tests.e2e.terminal import Terminal
 from tests.formats.test_perf_text import FRAMES, HEADER
+from tests.programs import PYTHON_IN_SHELL
 from tests.widgets.render import screen_text
 
 FOLDED = "_start;main;work;malloc 60\n_start;main;rest 30\n_start;idle 10\n"
@@ -143,7 +144,7 @@ def test_without_a_terminal_it_says_what_to_use(argv: list[str]) -> None:
 @pytest.mark.parametrize("way", ["q", "SIGTERM"])
 def test_a_profile_through_a_pipe_and_keys_from_the_terminal(tmp_path: Path, way: str) -> None:
     (tmp_path / "in.folded").write_text(FOLDED)
-    line = f"cat in.folded | {sys.executable} -m kvtop view -"
+    line = f"cat in.folded | {PYTHON_IN_SHELL} -m kvtop view -"
     with Terminal(["sh", "-c", line], 100, 30, tmp_path) as terminal:
         terminal.wait_for("all · 100 samples")
         terminal.keys("/")

@@ -15,6 +15,7 @@ import psutil
 import pytest
 
 from kvtop.events import CollectorStatus, Emit, Event, SampleBatch, StackSample
+from kvtop.linux.permissions import may_sample_kernel, may_sample_machine
 from kvtop.profile.stacks import StackTable
 from kvtop.util.async_tasks import cancel
 
@@ -23,6 +24,9 @@ FIXTURES = Path(__file__).parent.parent / "fixtures"
 SPIN = (sys.executable, "-c", "while True: pass")
 KVTOP = (sys.executable, "-m", "kvtop")
 needs_perf = pytest.mark.skipif(shutil.which("perf") is None, reason="needs perf")
+needs_all_cpus = pytest.mark.skipif(
+    not may_sample_machine(), reason="needs the right to sample all CPUs"
+)
 needs_perf_jit = pytest.mark.skipif(sys.version_info < (3, 13), reason="needs Python 3.13")
 needs_etcd = pytest.mark.skipif(not shutil.which("etcd"), reason="needs etcd (Debian: etcd-server)")
 
@@ -54,6 +58,11 @@ def kvtop(*argv: str | Path, **options: Any) -> subprocess.CompletedProcess[str]
     """Run it to its end, without a terminal; ``options`` are those of `subprocess.run`."""
     usual: dict[str, Any] = {"stdin": subprocess.DEVNULL, "capture_output": True, "timeout": 120}
     return subprocess.run([*KVTOP, *argv], text=True, **usual | options)
+
+
+def sampled_name(event: str) -> str:
+    """Return the name that perf gives to an event: ``:u`` is added if the kernel is off limits."""
+    return event if may_sample_kernel() else f"{event}:u"
 
 
 def order(process: subprocess.Popen[bytes], words: bytes) -> None:

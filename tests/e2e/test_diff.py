@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from kvtop.linux.permissions import call_graph_options
 from tests.collectors.helpers import compiled, kvtop
 
 pytestmark = pytest.mark.e2e
@@ -23,7 +24,8 @@ def profiles(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
     found = {}
     for name, percent in (("one", 0), ("two", 0), ("slow", 66)):
         found[name] = directory / f"{name}.data"
-        perf = ["perf", "record", "-qB", "-e", "cpu-clock:u", "-F", "999", "-g", "-o", found[name]]
+        perf = ["perf", "record", "-qB", "-e", "cpu-clock:u", "-F", "999", "-o", found[name]]
+        perf += call_graph_options("fp")
         subprocess.run([*perf, program, str(ROUNDS), str(percent)], check=True, timeout=60)
     return found
 

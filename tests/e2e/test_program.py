@@ -47,7 +47,7 @@ def test_the_function_that_copies_strings_stands_above_memmove(tmp_path: Path) -
         terminal.keys("Escape")
         terminal.wait_for(r"total_of +(computes +)?reports\.py:6")
         terminal.keys("q")
-        terminal.wait_for("quit, and end")
+        terminal.wait_for(r"quit,[\s│]+and[\s│]+end")  # where it wraps depends on the path
         terminal.keys("y")
         assert terminal.wait_exit() == 0
 
@@ -101,7 +101,7 @@ def test_who_blocks_the_event_loop_is_named_and_proven(tmp_path: Path) -> None:
         terminal.keys("Escape")
         terminal.wait_for(r"the event loop is blocked in charge_card")
         terminal.keys("q")
-        terminal.wait_for("quit, and end")
+        terminal.wait_for(r"quit,[\s│]+and[\s│]+end")  # where it wraps depends on the path
         terminal.keys("y")
         assert terminal.wait_exit() == 0
 

@@ -12,7 +12,7 @@ import psutil
 import pytest
 
 from kvtop.cli.main import main
-from tests.collectors.helpers import KVTOP, compiled, kvtop, processes
+from tests.collectors.helpers import KVTOP, compiled, kvtop, needs_all_cpus, processes
 from tests.e2e.leftovers import Footprint
 from tests.e2e.terminal import Terminal
 
@@ -73,6 +73,7 @@ def test_a_command_does_not_inherit_the_priority_of_kvtop(tmp_path: Path) -> Non
     assert kvtop_policy == os.SCHED_BATCH
 
 
+@needs_all_cpus
 def test_the_whole_machine(spin: Path) -> None:
     with processes([spin]) as (process,):
         done = kvtop("--json", "-a", "-n", "8", "--refresh", "1", check=True)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import shutil
-import sys
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from pathlib import Path
@@ -16,6 +15,7 @@ from kvtop.session import make_session
 from kvtop.session.base import Session
 from kvtop.session.local import LocalSession
 from tests.made_up.session import config
+from tests.programs import write_python_program
 
 AnySession = TypeVar("AnySession", bound=Session)
 
@@ -47,7 +47,5 @@ def symbols_of(session: LocalSession) -> set[str]:
 
 def put_before_perf(directory: Path, code: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """A Python program called perf that is found before the real one, which is ``REAL`` in it."""
-    program = directory / "perf"
-    program.write_text(f"#!{sys.executable}\nREAL = {shutil.which('perf')!r}\n{code}")
-    program.chmod(0o755)
+    write_python_program(directory / "perf", f"REAL = {shutil.which('perf')!r}\n{code}")
     monkeypatch.setenv("PATH", f"{directory}{os.pathsep}{os.environ['PATH']}")

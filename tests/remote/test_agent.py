@@ -16,6 +16,7 @@ from kvtop.config.settings import Config, NoTargetError
 from kvtop.config.values import Address
 from kvtop.events import Health, LogLine
 from kvtop.events.trace import Tool
+from kvtop.linux.permissions import may_sample_kernel
 from kvtop.linux.procfs import arguments, descendants
 from kvtop.remote.session import RemoteSession
 from kvtop.session.base import StartError
@@ -84,7 +85,11 @@ async def test_it_runs_by_the_standard_library_alone_and_leaves_no_file(
                 await until(lambda tool=tool: tool in store.collectors)
             await until(lambda: here.fold(60) and store.counters.labels and store.cluster.usage)
             assert store.info.cpus == os.cpu_count()
-            assert store.health("off_cpu").health in (Health.OK, Health.STARTING)
+            off_cpu = store.health("off_cpu")
+            if may_sample_kernel():
+                assert off_cpu.health in (Health.OK, Health.STARTING)
+            else:
+                assert "perf_event_paranoid" in off_cpu.reason
             agents = [p for p in descendants(os.getpid()) if "-ISBc" in arguments(p)]
             assert agents
             assert not [one for one in store.logs.items if one.level == "error"]

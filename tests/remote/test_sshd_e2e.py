@@ -25,7 +25,7 @@ from kvtop.linux.procfs import arguments, descendants
 from kvtop.profile.hotspots import hotspots
 from kvtop.remote.session import RemoteSession
 from kvtop.workload.external.monitor import OwnStore
-from tests.collectors.helpers import SPIN, compiled, needs_perf, processes, until
+from tests.collectors.helpers import SPIN, compiled, needs_perf, processes, sampled_name, until
 from tests.faults.helpers import started
 from tests.remote.host import Host, sshd
 
@@ -147,7 +147,7 @@ async def test_a_connection_that_breaks_is_made_anew_with_what_was_followed(host
             await until(lambda: store.health("perf_record").health is not Health.UNAVAILABLE)
             # What was chosen goes on, and so do the counts from where they were.
             await until(lambda: (store.pipeline or before).samples > before.samples)
-            assert store.ring.events == ["task-clock"]
+            assert store.ring.events == [sampled_name("task-clock")]
             spin.kill()
             spin.wait()
             for pid in descendants(os.getpid()):

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import re
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -23,6 +22,7 @@ from tests.collectors.helpers import until
 from tests.faults.helpers import started
 from tests.machine import NOBODY, on_machine
 from tests.made_up.session import config
+from tests.programs import PYTHON_IN_SHELL
 
 STORE = """
 for n in 0 1 2; do
@@ -36,7 +36,7 @@ done
 DESCRIBED = f"""
 nodes = 3
 start = "/bin/sh store.sh"
-client = "{sys.executable} -c 'import time; time.sleep(1000)'"
+client = "{PYTHON_IN_SHELL} -c 'import time; time.sleep(1000)'"
 
 [log]
 leader = 'node (?P<node>\\d) 当选 term (?P<term>\\d+)'

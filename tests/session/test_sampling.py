@@ -20,7 +20,7 @@ from kvtop.events import (
 )
 from kvtop.session.collectors import LocalCollectors
 from kvtop.session.jobs import counted_events
-from tests.collectors.helpers import SPIN, kvtop, processes, until
+from tests.collectors.helpers import SPIN, kvtop, processes, sampled_name, until
 from tests.faults.helpers import attached
 from tests.made_up.run import make_store
 from tests.made_up.session import config
@@ -57,9 +57,10 @@ def test_a_bad_event_is_one_sentence_and_exit_code_2(options: tuple[str, ...]) -
 
 @pytest.mark.e2e
 async def test_several_events_are_sampled_and_counted() -> None:
-    events = {"task-clock", "cpu-clock"}
+    chosen = "task-clock", "cpu-clock"
+    events = set(map(sampled_name, chosen))
     with processes(SPIN) as (process,):
-        async with attached(process.pid, options=("-e", ",".join(events), "-D", "100")) as session:
+        async with attached(process.pid, options=("-e", ",".join(chosen), "-D", "100")) as session:
             store = session.store
             await until(lambda: events <= {origin.event for origin in store.ring.origins})
             await until(lambda: store.pipeline is not None and set(store.pipeline.events) == events)

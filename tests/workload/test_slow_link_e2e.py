@@ -6,13 +6,13 @@ import asyncio
 import os
 import shutil
 import subprocess
-import sys
 
 import pytest
 
 from kvtop.workload.clerk.clerk import Clerk
 from kvtop.workload.node.limits import MAX_VALUE
 from kvtop.workload.supervisor.protocol import Start
+from tests.programs import PYTHON_IN_SHELL
 from tests.workload.harness import SupervisedCluster
 
 # Packets as on a real network: on loopback one would be longer than what the filter lets through.
@@ -32,7 +32,7 @@ async def _write_large_value() -> None:
 @pytest.mark.skipif(os.geteuid() != 0 or not shutil.which("tc"), reason="needs root and tc")
 def test_a_large_value_does_not_depose_the_leader() -> None:
     """Heartbeats would come too late behind 8 MB: then nobody leads long enough for one write."""
-    command = f"{{ {SLOW}; }} || exit {NO_NAMESPACE}; exec {sys.executable} -m {__name__}"
+    command = f"{{ {SLOW}; }} || exit {NO_NAMESPACE}; exec {PYTHON_IN_SHELL} -m {__name__}"
     done = subprocess.run(["unshare", "-n", "sh", "-c", command], capture_output=True, text=True)
     if done.returncode == NO_NAMESPACE:
         pytest.skip(f"no slow link can be made here: {done.stderr.strip()}")

@@ -101,7 +101,10 @@ def test_packets_that_are_sent_again_are_told_as_the_network() -> None:
         two.recv(100)
         tracer.tick(now := time.monotonic(), now)
         assert told == []
-        two.setsockopt(socket.SOL_SOCKET, SO_ATTACH_FILTER, program)
+        try:
+            two.setsockopt(socket.SOL_SOCKET, SO_ATTACH_FILTER, program)
+        except PermissionError:
+            pytest.skip("this kernel requires CAP_NET_ADMIN for a filter on a TCP socket")
         one.send(b"lost")
         while not told:
             time.sleep(0.05)

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import re
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from kvtop.collectors.perf.events import check_sampling, split_events
 from kvtop.linux.subprocesses import output_of
+from tests.collectors.helpers import sampled_name
 
 
 @given(st.lists(st.sampled_from(["a", "{b,c}:S", "cpu/event=1,umask=2/", "s:t"]), max_size=5))
@@ -44,4 +43,5 @@ async def test_an_event_that_perf_would_replace_silently_is_refused() -> None:
         pytest.skip("this machine counts cycles")
     sentence = await check_sampling("cpu-clock,cycles")
     # perf 7 refuses it by itself.
-    assert re.match(r"cycles(: not supported by| cannot be sampled on) this machine", sentence)
+    unsupported = f"{sampled_name('cycles')}: not supported by this machine"
+    assert sentence.startswith((unsupported, "cycles cannot be sampled on this machine"))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import base64
 import json
+import shlex
 import shutil
 import subprocess
 import sys
@@ -178,7 +179,7 @@ def runs(pid: int, program: Path) -> bool:
 @needs_perf_jit
 async def test_python_functions_in_a_container() -> None:
     # There neither kvtop's processes nor its files are to be seen.
-    command = f"exec {INTERPRETER} -X perf_jit -c '{FLUSHING}'"
+    command = f"exec {shlex.quote(str(INTERPRETER))} -X perf_jit -c '{FLUSHING}'"
     inside = ["sh", "-c", f"mount -t tmpfs none /tmp && {command}"]
     own_pids = "--pid", "--mount-proc", "--fork", "--kill-child"
     with processes([*container(*own_pids), *inside]) as (outer,):

@@ -13,6 +13,7 @@ import pytest
 
 from kvtop.collectors.perf.script import FIELDS, ScriptParser
 from kvtop.events import Role
+from kvtop.linux.permissions import call_graph_options
 from kvtop.profile.frames import Kind
 from kvtop.profile.hotspots import hotspots
 from kvtop.profile.ring import SampleRing
@@ -74,7 +75,7 @@ def test_the_figures_are_those_of_perf_report(tmp_path: Path, what: str, graph: 
         command = [str(compiled(tmp_path, "recursive.cc", "-O1", flag))]
     data = tmp_path / "perf.data"
     # An odd period: what is weighed is time, not the number of samples.
-    record = "perf", "record", "-q", "-e", "cpu-clock", "-c", "1234567", "--call-graph", graph
+    record = "perf", "record", "-q", "-e", "cpu-clock", "-c", "1234567", *call_graph_options(graph)
     run(*record, "-o", str(data), *command)
     table = StackTable()
     ring = SampleRing(table)

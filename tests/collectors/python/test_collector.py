@@ -32,6 +32,7 @@ from kvtop.profile.stacks import StackTable
 from kvtop.util.sanitize import safe_text
 from tests.collectors.helpers import SPIN, answer, collect, order, processes, running, until
 from tests.machine import on_machine
+from tests.programs import PYTHON_IN_SHELL
 
 PROGRAM = """
 import threading
@@ -161,7 +162,7 @@ for _ in range(4): threading.Thread(target=work).start()
 
 @pytest.mark.e2e
 async def test_a_script_that_becomes_a_python_program_is_looked_at() -> None:
-    script = f"read line; exec {sys.executable} -c 'input()'"
+    script = f"read line; exec {PYTHON_IN_SHELL} -c 'input()'"
     python = sys.executable, "-c", "input()"
     with processes(("/bin/sh", "-c", script), python) as (process, other):
         spy = PySpy(StackTable(), [target_of(process.pid), target_of(other.pid)])

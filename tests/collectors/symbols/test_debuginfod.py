@@ -20,6 +20,7 @@ from kvtop.collectors.perf.record import PerfRecord
 from kvtop.collectors.perf.script import ScriptParser
 from kvtop.formats.model import ReadOptions
 from kvtop.formats.perf.read import read_perf_data
+from kvtop.linux.permissions import call_graph_options
 from kvtop.profile.frames import Frame, Kind
 from kvtop.profile.stacks import StackTable
 from kvtop.symbols import debuginfod
@@ -172,7 +173,8 @@ def test_a_recording_is_read_with_fetched_names(
     # One that changed in the second of the recording may be another one.
     os.utime(stripped.path, (0, 0))
     data = str(tmp_path / "perf.data")
-    command = ["perf", "record", "-g", "-o", data, "prlimit", "--cpu=1", stripped.path]
+    command = ["perf", "record", *call_graph_options("fp"), "-o", data]
+    command += ["prlimit", "--cpu=1", stripped.path]
     subprocess.run(command, capture_output=True, check=False)
     profile = read_perf_data(data, ReadOptions())
     table = profile.table

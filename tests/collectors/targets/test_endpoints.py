@@ -36,7 +36,11 @@ async def test_a_listener_is_found_by_its_address() -> None:
 
 
 async def test_what_does_not_answer_and_what_is_no_member_are_told_apart() -> None:
-    server = await asyncio.start_server(lambda r, w: w.write(b"hello\n"), "127.0.0.1", 0)
+    def greet_and_close(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writer.write(b"hello\n")
+        writer.close()
+
+    server = await asyncio.start_server(greet_and_close, "127.0.0.1", 0)
     port, (closed,) = server.sockets[0].getsockname()[1], free_ports(1)
     collector = EndpointsCollector([("127.0.0.1", port), ("127.0.0.1", closed)], lambda t: None)
     events = await collect(collector, lambda events: len(last(events)) == 2)
