@@ -134,7 +134,7 @@ def test_behind_a_seccomp_filter_it_is_named(tmp_path: Path) -> None:
 def test_root_of_a_container_is_not_told_to_use_sudo(container: list[str], remedy: str) -> None:
     if subprocess.run([*container, "true"], capture_output=True, check=False).returncode:
         pytest.skip("no user namespaces here, as below chroot")
-    asked = "from kvtop.collectors import perf_errors; print(perf_errors.more_rights(1))"
+    asked = "from kvtop.collectors.perf import errors; print(errors.more_rights(1))"
     said = subprocess.check_output([*container, sys.executable, "-c", asked], text=True)
     assert remedy in said and "sudo" not in said
 
