@@ -13,6 +13,7 @@ from pathlib import Path
 import psutil
 import pytest
 
+from kvtop.collectors.runtimes.hotspot import GarbageCollectionWatch
 from kvtop.collectors.runtimes.java import MAX_PAUSE_SHARE, JavaStacks, PauseBudget
 from kvtop.collectors.runtimes.jvm_attach import (
     MAX_DUMP_BYTES,
@@ -156,7 +157,25 @@ def test_one_dump_behind_a_garbage_collection_does_not_stop_sampling() -> None:
     for _ in range(5):
         budget.interval_after(0.001)
 
-    assert budget.interval_after(0.5) == pytest.approx(0.5)
+    assert budget.interval_after(0.5, has_collected=True) == pytest.approx(0.5)
+
+
+def test_one_slow_dump_counts_in_full_without_a_garbage_collection() -> None:
+    budget = PauseBudget()
+    for _ in range(5):
+        budget.interval_after(0.001)
+
+    assert budget.interval_after(0.1) >= 0.1 / MAX_PAUSE_SHARE
+
+
+def test_a_garbage_collection_is_detected_once(start_jvm: StartJvm) -> None:
+    jvm = start_jvm("-XX:-UsePerfData")
+    collections = GarbageCollectionWatch(jvm.pid)
+
+    subprocess.run(["jcmd", str(jvm.pid), "GC.run"], check=True, capture_output=True)
+
+    assert collections.has_collected()
+    assert not collections.has_collected()
 
 
 def test_readonly_leaves_a_jvm_alone_and_says_what_is_missing(start_jvm: StartJvm) -> None:

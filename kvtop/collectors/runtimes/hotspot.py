@@ -48,6 +48,26 @@ class SafepointClock:
             return sum(map(memory.number, self._addresses)) / 1e9  # A tick is 1 ns on Linux.
 
 
+class GarbageCollectionWatch:
+    """Detects garbage collections, also in a JVM that runs with -XX:-UsePerfData."""
+
+    def __init__(self, pid: int) -> None:
+        self._pid = pid
+        self._address: int | None = None
+        self._count = 0
+        with suppress(OSError, KeyError), _open_vm_structs(pid) as structs:
+            self._address = structs.collection_count_address()
+
+    def has_collected(self) -> bool:
+        """Return whether a collection began since the last call; False if that is unknown."""
+        if self._address is None:
+            return False
+        count_before = self._count
+        with Memory(self._pid) as memory:
+            self._count = memory.number(self._address, size=4)
+        return self._count != count_before
+
+
 @contextmanager
 def _open_vm_structs(pid: int) -> Iterator[_VmStructs]:
     symbols = {}
@@ -101,6 +121,13 @@ class _VmStructs:
                 return entry + memory.number(entry + _ENTRY_DATA_OFFSET, size=4)
             entry += memory.number(entry, size=4)
         raise KeyError(name)
+
+    def collection_count_address(self) -> int:
+        """Return the address of the number of garbage collections so far (collectedHeap.hpp)."""
+        heap_field = self._fields("Universe")["_collectedHeap"]
+        heap = self._memory.number(self._column("Struct", heap_field, "Address"))
+        count_field = self._fields("CollectedHeap")["_total_collections"]
+        return heap + self._column("Struct", count_field, "Offset")
 
     def _fields(self, type_name: str) -> dict[str, int]:
         """Return the table entry of each field of a type, by the field's name."""

@@ -22,7 +22,7 @@ from statistics import median_low
 from typing import NamedTuple
 
 from kvtop.collectors.runtimes.base import RuntimeStacks
-from kvtop.collectors.runtimes.hotspot import SafepointClock
+from kvtop.collectors.runtimes.hotspot import GarbageCollectionWatch, SafepointClock
 from kvtop.collectors.runtimes.jvm_attach import (
     AttachRefusedError,
     open_attach_socket,
@@ -108,18 +108,23 @@ class PauseBudget:
     """Spaces thread dumps so that the JVM is paused for `MAX_PAUSE_SHARE` of the time at most."""
 
     MAX_TIMES_TYPICAL = 4.0
-    """A dump that takes longer than this has mostly waited for a garbage collection to end."""
+    """After a garbage collection, a dump that takes longer has mostly waited for it to end."""
     HEADROOM = 0.8
     """The part of the limit that is planned with. The rest covers dumps that really were slow."""
 
     def __init__(self) -> None:
         self._recent_pauses: deque[float] = deque(maxlen=20)
 
-    def interval_after(self, pause_seconds: float) -> float:
-        """Return the seconds to wait after a dump that took ``pause_seconds``."""
+    def interval_after(self, pause_seconds: float, has_collected: bool = False) -> float:
+        """Return the seconds to wait after a dump that took ``pause_seconds``.
+
+        Without a garbage collection since the last dump, all of the pause is kvtop's doing: on a
+        busy machine the JVM stays stopped while its threads wait for a CPU.
+        """
         self._recent_pauses.append(pause_seconds)
-        longest_own_pause = self.MAX_TIMES_TYPICAL * median_low(self._recent_pauses)
-        own_pause = min(pause_seconds, longest_own_pause)
+        own_pause = pause_seconds
+        if has_collected:
+            own_pause = min(own_pause, self.MAX_TIMES_TYPICAL * median_low(self._recent_pauses))
         return max(_MIN_INTERVAL_SECONDS, own_pause / (self.HEADROOM * MAX_PAUSE_SHARE))
 
 
@@ -169,12 +174,14 @@ class JavaStacks(RuntimeStacks):
         """Emit samples until a dump fails. Raises OSError if the very first one does."""
         budget = PauseBudget()
         clock = await asyncio.to_thread(SafepointClock, pid)
+        collections = await asyncio.to_thread(GarbageCollectionWatch, pid)
         outer_ids = threads_by_number_inside(pid)
         previous_cpu_ms: dict[int, float] | None = None
         while True:
             sampled_at = time.monotonic()
             try:
                 dump = await asyncio.to_thread(_dump_threads, pid, clock)
+                has_collected = await asyncio.to_thread(collections.has_collected)
             except OSError:
                 if previous_cpu_ms is None:
                     raise
@@ -182,7 +189,8 @@ class JavaStacks(RuntimeStacks):
             threads, pause_seconds, cpu_seconds = dump
             if any(thread.tid not in outer_ids for thread in threads):
                 outer_ids = threads_by_number_inside(pid)
-            interval = max(budget.interval_after(pause_seconds), cpu_seconds / _MAX_CPU_SHARE)
+            interval = budget.interval_after(pause_seconds, has_collected)
+            interval = max(interval, cpu_seconds / _MAX_CPU_SHARE)
             samples = []
             for thread in threads:
                 tid = outer_ids.get(thread.tid, thread.tid)
