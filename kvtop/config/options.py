@@ -85,7 +85,7 @@ GROUPS: dict[str, tuple[Option, ...]] = {
         Option("value_size", value.integer(1, 1 << 20), "BYTES", "size of a value (256)"),
         Option("keys", value.integer(1, 100_000_000), "N", "number of different keys (10000)"),
         Option("rate", value.integer(0, 10_000_000), "OPS",
-            "operations per second; 0: no limit (100)"),
+            "operations per second; 0: no limit (1000; 200 on one CPU)"),
     ),
     "profile": (
         Option("frequency", value.integer(1, 10_000), "HZ",

@@ -6,6 +6,7 @@ from __future__ import annotations
 import os
 from argparse import Action, ArgumentParser, Namespace
 from collections.abc import Collection, Mapping
+from dataclasses import field
 from pathlib import Path
 from typing import Any
 
@@ -28,6 +29,17 @@ class UsageError(Exception):
 
 class NoTargetError(UsageError):
     """What is to be profiled does not run now, or not for this user."""
+
+
+DEFAULT_RATE = 1_000
+"""The cluster, its clients and kvtop then use about one CPU in all."""
+DEFAULT_RATE_ON_ONE_CPU = 200
+"""They use about half a CPU even at 100 ops/s, so half the rate would leave no room."""
+
+
+def default_rate() -> int:
+    """Return a load, in operations per second, that leaves CPU time for other programs."""
+    return DEFAULT_RATE if len(os.sched_getaffinity(0)) > 1 else DEFAULT_RATE_ON_ONE_CPU
 
 
 @immutable
@@ -55,8 +67,7 @@ class Config:
     mix: tuple[int, int] = (50, 50)
     value_size: int = 256
     keys: int = 10_000
-    rate: int = 100
-    """The example then needs half a core in all, and leaves the rest to other programs."""
+    rate: int = field(default_factory=default_rate)
     dir: Path | None = None
     frequency: int = 99
     event: str | None = None

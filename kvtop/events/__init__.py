@@ -57,6 +57,11 @@ class MarkerKind(StrEnum):
     EXIT = "exit"
     GAP = "gap"
     NOTE = "note"
+    PARTITION = "partition"
+    HEAL = "heal"
+    SLOW_DISK = "slow disk"
+    DISK_RESTORED = "disk restored"
+    LOAD = "load"
 
 
 class Health(StrEnum):
@@ -356,6 +361,14 @@ class NodeStatus:
     """Bytes of the state machine's file, of stores that keep one (etcd)."""
     fdatasync_buckets: tuple[tuple[int, int], ...] = ()
     """fdatasyncs of the last 5 to 10 s: bucket N counts what took 2**N to 2**(N+1) microseconds."""
+    partitioned: bool = False
+    """Whether kvtop has cut the node off from its peers."""
+    disk_delay: float = 0.0
+    """Seconds that kvtop adds to each fdatasync of the node."""
+    fdatasync_seconds: float | None = None
+    """Cumulative duration of the ``fdatasyncs``."""
+    leader_seconds: float | None = None
+    """For how long the node has been the leader, if it is and reports that."""
 
 
 @immutable
@@ -559,6 +572,8 @@ class StressStats:
     clients: int
     total_operations: int
     total_errors: int
+    target_rate: float | None = None
+    """Operations per second that the clients aim for: 0 for unlimited, None if unknown."""
 
     @property
     def rate(self) -> float:

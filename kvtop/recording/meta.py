@@ -11,7 +11,7 @@ from kvtop.state.run_state import RunInfo
 from kvtop.util.immutable import immutable
 
 MAGIC = "kvtop-recording"
-VERSION = (1, 1)
+VERSION = (1, 2)
 """A reader refuses a higher first number, and skips what a higher second one has brought."""
 
 

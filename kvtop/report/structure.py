@@ -30,8 +30,20 @@ LETTERS = {
     MarkerKind.EXIT: "X",
     MarkerKind.GAP: "G",
     MarkerKind.NOTE: "N",
+    MarkerKind.PARTITION: "I",  # isolated
+    MarkerKind.HEAL: "H",
+    MarkerKind.SLOW_DISK: "S",
+    MarkerKind.DISK_RESTORED: "D",
+    MarkerKind.LOAD: "L",
 }
-_COSTLY = (MarkerKind.ELECTION, MarkerKind.KILL, MarkerKind.PAUSE, MarkerKind.RESTART)
+_COSTLY = (
+    MarkerKind.ELECTION,
+    MarkerKind.KILL,
+    MarkerKind.PAUSE,
+    MarkerKind.RESTART,
+    MarkerKind.PARTITION,
+    MarkerKind.SLOW_DISK,
+)
 
 
 def environment_blocks(material: ReportInput) -> tuple[Block, ...]:

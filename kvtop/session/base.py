@@ -176,6 +176,21 @@ class Session(ABC):
         """Why nothing may be killed, paused or restarted here; '' if it may."""
         return "--readonly disables faults" if self.config.readonly else ""
 
+    @property
+    def supported_faults(self) -> frozenset[type]:
+        """The classes of faults that `inject` accepts."""
+        return frozenset()
+
+    @property
+    def load(self) -> int | None:
+        """The stress clients' target in ops/s: 0 for unlimited, None if it cannot be changed."""
+        return None
+
+    def change_load(self, faster: bool) -> None:
+        """Raise or lower `load` by one step; do nothing at the last step or if it is None."""
+        return
+
     def inject(self, fault: Fault) -> None:
+        """Apply or undo a fault. Raises FaultError."""
         reason = self.no_faults or "kvtop did not start this target, so it does not touch it"
         raise FaultError(reason)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, get_args
 
 from kvtop.collectors.cluster.status import ClusterCollector, LogCollector
 from kvtop.collectors.perf.errors import PerfFacts, probe
@@ -19,7 +19,17 @@ from kvtop.session.jobs import check_options
 from kvtop.session.local import LocalSession
 from kvtop.session.supervisor import ClusterRun, Member
 from kvtop.util.async_tasks import first_completed
-from kvtop.workload.supervisor.protocol import Fault, Kill, Pause
+from kvtop.workload.supervisor.protocol import (
+    Fault,
+    Heal,
+    Kill,
+    Partition,
+    Pause,
+    RestoreDisk,
+    SetLoad,
+    SignalFault,
+    SlowDisk,
+)
 
 if TYPE_CHECKING:
     from kvtop.collectors.cluster.endpoints import EndpointsCollector
@@ -36,7 +46,18 @@ _NO_MEMBER_HERE = (
     "No endpoint is a process of this machine that may be profiled: run kvtop where the members "
     "run, with sudo where they belong to another user."
 )
-_NEEDS_UP: dict[type[Fault], str] = {Kill: " already", Pause: "; restart it first"}
+LOAD_STEPS = (100, 200, 500, 1_000, 2_000, 5_000, 10_000)
+"""Operations per second. The step above the last one is unlimited."""
+UNLIMITED = 0
+
+
+def next_load(load: int, faster: bool) -> int:
+    """Return the step above or below ``load``, which need not be a step itself."""
+    if load == UNLIMITED:
+        return UNLIMITED if faster else LOAD_STEPS[-1]
+    if faster:
+        return min((step for step in LOAD_STEPS if step > load), default=UNLIMITED)
+    return max((step for step in LOAD_STEPS if step < load), default=load)
 
 
 class ClusterSession(LocalSession):
@@ -53,6 +74,7 @@ class ClusterSession(LocalSession):
         self._cluster: ClusterRun | None = None
         self._status: ClusterCollector | None = None
         self._supervisor_pid = 0
+        self._load = config.rate
 
     async def start(self) -> None:
         await check_options(self.config)
@@ -114,7 +136,13 @@ class ClusterSession(LocalSession):
                 self._status.status_by_node[member.name] = member.status
             pid = None if member.state is NodeState.DOWN else member.pid
             self._status.set_process(
-                member.name, pid, member.state, host="127.0.0.1", status_port=member.status_port
+                member.name,
+                pid,
+                member.state,
+                host="127.0.0.1",
+                status_port=member.status_port,
+                partitioned=member.partitioned,
+                disk_delay=member.disk_delay,
             )
 
     @property
@@ -124,17 +152,64 @@ class ClusterSession(LocalSession):
         left = " ".join(str(pid) for pid in alive if process_exists(pid))
         return left and f"what runs as another user goes on: end it with sudo kill {left}"
 
+    @property
+    def supported_faults(self) -> frozenset[type]:
+        if self.no_faults:
+            return frozenset()
+        if self.config.cluster != "raft":
+            return frozenset(get_args(SignalFault))
+        faults = frozenset(get_args(Fault))
+        if self.config.nodes == 1:
+            return faults - {Partition, Heal}  # It has no peers to be cut off from.
+        return faults
+
+    @property
+    def load(self) -> int | None:
+        if self.config.readonly or self.config.no_stress or self._own_store is not None:
+            return None
+        return self._load
+
+    def change_load(self, faster: bool) -> None:
+        if self.load is None or self._cluster is None:
+            return
+        load = next_load(self._load, faster)
+        if load != self._load:
+            self._load = load
+            self._cluster.send(SetLoad(load))
+
     def inject(self, fault: Fault) -> None:
         cluster = self._cluster
         if self.no_faults or cluster is None:
             super().inject(fault)
             return
+        if type(fault) not in self.supported_faults:
+            raise FaultError(f"this cluster does not support the fault {type(fault).__name__}")
         member = cluster.members.get(fault.name)
         if member is None or cluster.gone.is_set():
             raise FaultError(f"there is no {fault.name} any more")
-        if member.state is NodeState.DOWN and type(fault) in _NEEDS_UP:
-            raise FaultError(f"{fault.name} is down{_NEEDS_UP[type(fault)]}")
+        if reason := _why_not_applicable(fault, member):
+            raise FaultError(f"{fault.name} {reason}")
         cluster.send(fault)
+
+
+def _why_not_applicable(fault: Fault, member: Member) -> str:
+    """Return why a fault makes no sense in the member's current state, or ''."""
+    is_down = member.state is NodeState.DOWN
+    match fault:
+        case Kill() if is_down:
+            return "is down already"
+        case Pause() | Partition() | SlowDisk() if is_down:
+            return "is down; restart it first"
+        case Partition() if member.partitioned:
+            return "is partitioned already"
+        case Heal() if not member.partitioned:
+            return "is not partitioned"
+        case SlowDisk() if member.disk_delay:
+            return "has a slow disk already"
+        case RestoreDisk() if not member.disk_delay:
+            return "has no injected disk delay"
+        case _:
+            return ""
 
 
 class WatchedSession(LocalSession):

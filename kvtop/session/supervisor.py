@@ -61,11 +61,26 @@ class Member:
     status_port: int | None
     status: protocol.Status | None = None
     """The node's status, if its log has one."""
+    partitioned: bool = False
+    disk_delay: float = 0.0
 
 
 def _shown(output: str, limit: int = DEFAULT_LIMIT) -> str:
     """Return what a node or client wrote, without secrets and safe for terminals."""
     return safe_text(redact.text(output, limit), limit)
+
+
+def _ended(member: Member) -> Member:
+    """Return a member whose process has ended, and with it the faults injected into it."""
+    return replace(member, state=NodeState.DOWN, partitioned=False, disk_delay=0.0)
+
+
+def _describe_signal(number: int) -> str:
+    if number == signal.SIGKILL:
+        return "killed"
+    if number in _CRASHES:
+        return f"crashed: {signal_name(number)}"
+    return f"killed by {signal_name(number)}"
 
 
 class ClusterRun:
@@ -193,7 +208,7 @@ class ClusterRun:
         for member in list(self.members.values()):
             if member.state is not NodeState.DOWN:
                 end_group(member.pid)
-            self._update(replace(member, state=NodeState.DOWN))
+            self._update(_ended(member))
 
     def _handle(self, event: protocol.Event) -> None:
         match event:
@@ -208,8 +223,15 @@ class ClusterRun:
             case protocol.Resumed():
                 self._set_state(event.name, NodeState.UP)
                 self._mark(event.time, MarkerKind.RESUME, f"{event.name} resumed", event.name)
+            case protocol.PartitionChanged():
+                self._on_partition_changed(event)
+            case protocol.DiskDelayChanged():
+                self._on_disk_delay_changed(event)
+            case protocol.LoadChanged():
+                load = f"{event.rate:,.0f} ops/s" if event.rate else "unlimited"
+                self._emit(Marker(event.time, MarkerKind.LOAD, f"load {load}"))
             case protocol.Serving():
-                self.serving.set()
+                self._on_serving(event)
             case protocol.Status():
                 if (member := self.members.get(event.name)) is not None:
                     self._update(replace(member, status=event))
@@ -227,6 +249,27 @@ class ClusterRun:
             case protocol.Stopped():
                 pass
 
+    def _on_serving(self, event: protocol.Serving) -> None:
+        self.serving.set()
+        if (leader := self.members.get(event.leader)) is not None:
+            self._changed(leader)  # Show the new leader now instead of at the next poll.
+
+    def _on_partition_changed(self, event: protocol.PartitionChanged) -> None:
+        name = event.name
+        self._update(replace(self.members[name], partitioned=event.partitioned))
+        if event.partitioned:
+            self._mark(event.time, MarkerKind.PARTITION, f"{name} partitioned", name)
+        else:
+            self._mark(event.time, MarkerKind.HEAL, f"{name} reconnected", name)
+
+    def _on_disk_delay_changed(self, event: protocol.DiskDelayChanged) -> None:
+        name = event.name
+        self._update(replace(self.members[name], disk_delay=event.delay))
+        if event.delay:
+            self._mark(event.time, MarkerKind.SLOW_DISK, f"{name} disk slowed", name)
+        else:
+            self._mark(event.time, MarkerKind.DISK_RESTORED, f"{name} disk restored", name)
+
     def _on_started(self, event: protocol.Started) -> None:
         self.started.set()
         self.down.clear()
@@ -234,19 +277,17 @@ class ClusterRun:
         member = Member(event.name, event.kind, event.pid, NodeState.STARTING, event.status_port)
         self._update(member)
         if before is not None and event.kind == "node":
-            text = f"{event.name} restarted (PID {event.pid})"
-            self._mark(event.time, MarkerKind.RESTART, text, event.name)
+            self._mark(event.time, MarkerKind.RESTART, f"{event.name} restarted", event.name)
         self._emit_targets(event.time)
 
     def _on_exited(self, event: protocol.Exited) -> None:
         member = self.members.get(event.name)
         if member is None or member.pid != event.pid:
             return
-        self._update(replace(member, state=NodeState.DOWN))
+        self._update(_ended(member))
         reason = f": {_shown(event.reason, 200)}" if event.reason else ""
         if event.signal is not None:
-            how = "crashed:" if event.signal in _CRASHES else "was killed by"
-            text = f"{event.name} {how} {signal_name(event.signal)}{reason}"
+            text = f"{event.name} {_describe_signal(event.signal)}{reason}"
             self._mark(event.time, MarkerKind.KILL, text, event.name)
         else:
             code = "" if event.returncode is None else f" with code {event.returncode}"

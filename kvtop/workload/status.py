@@ -80,6 +80,10 @@ class NodeReport:
     fdatasync_buckets: tuple[tuple[int, int], ...] = ()
     """How long fdatasync took: bucket N counts durations of 2**N to 2**(N+1) microseconds."""
     cluster: int = 0
+    fdatasync_seconds: float | None = None
+    """The time that all ``fdatasyncs`` took together."""
+    leader_seconds: float | None = None
+    """For how long this node has been the leader."""
 
     @property
     def problem(self) -> str:
@@ -119,7 +123,9 @@ def _checked(expected: Any, value: Any) -> Any:
         return tuple(map(_checked, types, value))
     if isinstance(expected, type) and is_dataclass(expected):
         hints = _field_types(expected)
-        return expected(**{name: _checked(hint, value[name]) for name, hint in hints.items()})
+        # An older node lacks the newest fields, which have defaults.
+        names = [name for name in hints if name in value]
+        return expected(**{name: _checked(hints[name], value[name]) for name in names})
     if not isinstance(value, int | float if expected is float else expected):
         raise TypeError(f"expected {expected.__name__}")
     if isinstance(value, int | float) and not 0 <= value < _MAX_NUMBER:

@@ -42,6 +42,15 @@ async def test_a_report_survives_json(node: Node) -> None:
     assert NodeReport.from_json(json.loads(json.dumps(report.to_json()))) == report
 
 
+async def test_a_report_of_an_older_node_is_accepted(node: Node) -> None:
+    data = node.report().to_json()
+    del data["fdatasync_seconds"], data["leader_seconds"]
+
+    report = NodeReport.from_json(data)
+
+    assert (report.fdatasync_seconds, report.leader_seconds) == (None, None)
+
+
 @pytest.mark.parametrize("data", [None, [], {}, {"name": "node0"}])
 def test_what_is_no_report_is_refused(data: object) -> None:
     with pytest.raises(ValueError):

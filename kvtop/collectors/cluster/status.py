@@ -39,6 +39,8 @@ class _Node:
     host: str
     port: int
     known_since: float
+    partitioned: bool
+    disk_delay: float
 
 
 TargetsCallback = Callable[[tuple[Target, ...]], None]
@@ -80,12 +82,23 @@ class ClusterCollector(Reporting):
         """Why the nodes' status may be wrong."""
 
     def set_process(
-        self, name: str, pid: int | None, state: NodeState, host: str, status_port: int
+        self,
+        name: str,
+        pid: int | None,
+        state: NodeState,
+        host: str,
+        status_port: int,
+        *,
+        partitioned: bool = False,
+        disk_delay: float = 0.0,
     ) -> None:
+        """Register a node's process and its injected faults, and poll all nodes at once."""
         before = self._nodes.get(name)
         is_same = before is not None and before.pid == pid
         since = before.known_since if before is not None and is_same else time.monotonic()
-        self._nodes[name] = _Node(name, pid, state, host, status_port, since)
+        self._nodes[name] = _Node(
+            name, pid, state, host, status_port, since, partitioned, disk_delay
+        )
         self._changed.set()
 
     async def run(self, emit: Emit) -> None:
@@ -104,6 +117,10 @@ class ClusterCollector(Reporting):
         return from_report(name, await fetch_status(host, port, TIMEOUT))
 
     async def _read_status(self, node: _Node) -> NodeStatus:
+        status = await self._poll(node)
+        return replace(status, partitioned=node.partitioned, disk_delay=node.disk_delay)
+
+    async def _poll(self, node: _Node) -> NodeStatus:
         now = time.monotonic()
         if node.state in (NodeState.DOWN, NodeState.PAUSED):
             return NodeStatus(now, node.name, node.pid, node.state)
@@ -191,12 +208,15 @@ def from_report(name: str, report: NodeReport) -> NodeStatus:
         fdatasync_buckets=report.fdatasync_buckets,
         keys=report.keys,
         error=safe_text(report.failure, 200),
+        fdatasync_seconds=report.fdatasync_seconds,
+        leader_seconds=report.leader_seconds,
     )
 
 
 def with_lag(statuses: list[NodeStatus]) -> list[NodeStatus]:
     """Fill ``lag``: entries behind the commit index of the leader with the highest term."""
     leaders = [s for s in statuses if s.role is Role.LEADER and s.commit is not None]
+    leaders = [leader for leader in leaders if not leader.partitioned]
     if not leaders:
         return statuses
     commit = max(leaders, key=lambda s: s.term or 0).commit or 0
@@ -240,7 +260,7 @@ class EtcdMember:
         if time.monotonic() - self._metrics_read_at >= 2.0:
             self._metrics_read_at = time.monotonic()
             text = await fetch_metrics(self._connection, TIMEOUT)
-            self._metrics = parse(text, (FSYNC, f"{FSYNC}_count", KEYS, STARTED))
+            self._metrics = parse(text, (FSYNC, f"{FSYNC}_count", f"{FSYNC}_sum", KEYS, STARTED))
             fsyncs = self._metrics.histograms.get(FSYNC)
             if fsyncs is not None:
                 self._fsync_p99 = self._quantile.update(self._metrics_read_at, fsyncs)
@@ -256,6 +276,7 @@ class EtcdMember:
             applied=status.applied,
             fdatasync_p99=self._fsync_p99,
             fdatasyncs=self._metrics.as_integer(f"{FSYNC}_count"),
+            fdatasync_seconds=self._metrics.as_seconds(f"{FSYNC}_sum"),
             keys=self._metrics.as_integer(KEYS),
             db_size=status.db_size,
             error=safe_text("; ".join(status.errors), 200),

@@ -39,6 +39,11 @@ _SHORT_MARKER_TEXTS = {
     MarkerKind.EXIT: "ended",
     MarkerKind.GAP: "gap",
     MarkerKind.NOTE: "",
+    MarkerKind.PARTITION: "partitioned",
+    MarkerKind.HEAL: "reconnected",
+    MarkerKind.SLOW_DISK: "slow disk",
+    MarkerKind.DISK_RESTORED: "disk restored",
+    MarkerKind.LOAD: "load",
 }
 MARKER_STYLES = {
     MarkerKind.ELECTION: "accent",
@@ -49,6 +54,11 @@ MARKER_STYLES = {
     MarkerKind.EXIT: "bad",
     MarkerKind.GAP: "warn",
     MarkerKind.NOTE: "dim",
+    MarkerKind.PARTITION: "bad",
+    MarkerKind.HEAL: "good",
+    MarkerKind.SLOW_DISK: "warn",
+    MarkerKind.DISK_RESTORED: "good",
+    MarkerKind.LOAD: "dim",
 }
 
 

@@ -7,6 +7,7 @@ of operations).
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import random
 import time
@@ -23,6 +24,8 @@ from kvtop.workload.histogram import Histogram
 from kvtop.workload.tracing import MIN_HOLD_SECONDS, Row, Slowest
 
 _DIFFERENT_VALUES = 64
+_MAX_SLEEP_SECONDS = 0.25
+"""At a low rate, a waiting client still notices a new rate within this time."""
 ZIPF_EXPONENT = 0.99  # as YCSB's default (Cooper et al., 2010)
 
 
@@ -62,6 +65,24 @@ class Client(Protocol):
         """Write a key."""
 
 
+class Schedule:
+    """The times at which one client's operations are due, ``interval`` seconds apart."""
+
+    def __init__(self, start: float, interval: float, max_backlog: float) -> None:
+        self.interval = interval
+        self._due = start
+        self._max_backlog = max_backlog
+
+    def next_due(self, now: float) -> float:
+        """Return the next due time, skipping operations that are over ``max_backlog`` late."""
+        self._due += self.interval
+        excess = now - self._due - self._max_backlog
+        if excess > 0:
+            # Whole intervals, so that the clients stay evenly spread.
+            self._due += math.ceil(excess / self.interval) * self.interval
+        return self._due
+
+
 class Load:
     """Runs the clients of a mix until cancelled.
 
@@ -70,16 +91,31 @@ class Load:
     """
 
     def __init__(
-        self, mix: Mix, connect: Callable[[int], Client], on_error: Callable[[ClerkError], None]
+        self,
+        mix: Mix,
+        connect: Callable[[int], Client],
+        on_error: Callable[[ClerkError], None],
+        max_backlog: float = math.inf,
     ) -> None:
-        """``connect`` makes the client with this number, in the loop that runs it."""
+        """``connect`` makes the client with this number, in the loop that runs it.
+
+        After a stall, a client makes up for at most ``max_backlog`` seconds of missed operations.
+        """
         self.mix = mix
+        self._rate = mix.rate
+        self._max_backlog = max_backlog
+        self._schedules: dict[int, Schedule] = {}
         self.slowest: Slowest | None = None
         """Gets the slowest operations, if the clients are clerks."""
         self.counts = OperationCounts()
         self._connect = connect
         self._on_error = on_error
         self._values = [os.urandom(mix.value_size) for _ in range(_DIFFERENT_VALUES)]
+
+    def set_rate(self, rate: float) -> None:
+        """Change the operations per second of all clients while they run; 0 is unlimited."""
+        self._rate = rate
+        self._schedules.clear()
 
     def take_counts(self) -> OperationCounts:
         counts, self.counts = self.counts, OperationCounts()
@@ -97,16 +133,12 @@ class Load:
         draw = random.Random().random  # randrange costs five times as much
         read_share = mix.reads / (mix.reads + mix.writes)
         choose_key = key_chooser(mix.keys, mix.zipf)
-        interval = mix.clients / mix.rate if mix.rate else 0.0
-        due = now() + interval * number / mix.clients
         for _ in count() if mix.operations is None else range(mix.operations):
-            if interval:
-                due += interval
-                if due > now():
-                    await asyncio.sleep(due - now())
-            started = now()
-            if not interval:
-                due = started
+            if self._rate:
+                due = await self._wait_until_due(number)
+                started = now()
+            else:
+                due = started = now()
             is_read = draw() < read_share
             key = choose_key()
             try:
@@ -130,6 +162,24 @@ class Load:
                 counts.reads += 1
             else:
                 counts.writes += 1
+
+    async def _wait_until_due(self, number: int) -> float:
+        """Wait until a client's next operation is due, and return that time."""
+        now = time.monotonic()
+        schedule = self._schedules.get(number)
+        if schedule is None:
+            interval = self.mix.clients / self._rate
+            schedule = Schedule(now + number / self._rate, interval, self._max_backlog)
+            self._schedules[number] = schedule
+        due = schedule.next_due(now)
+        while due - now > _MAX_SLEEP_SECONDS:
+            await asyncio.sleep(_MAX_SLEEP_SECONDS)
+            now = time.monotonic()
+            if number not in self._schedules:
+                return now  # The rate has changed.
+        if due > now:
+            await asyncio.sleep(due - now)
+        return due
 
 
 def _row(clerk: Any, due: float, started: float, ended: float, write: bool) -> Row:

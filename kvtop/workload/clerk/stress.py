@@ -3,8 +3,9 @@
 The supervisor starts it, and `supervisor/plan.py` writes the JSON: addresses and the load.
 
 Every interval it prints one JSON object: ``{"event": "interval", "time", "interval",
-"operations", "errors", "reads", "writes", "clients", "latency": histogram}``. Intervals end at
-multiples of their length on CLOCK_MONOTONIC, so that several processes can be added up.
+"operations", "errors", "reads", "writes", "clients", "target_rate", "latency": histogram}``.
+Intervals end at multiples of their length on CLOCK_MONOTONIC, so that several processes can be
+added up. The supervisor changes the target rate through standard input.
 """
 
 from __future__ import annotations
@@ -34,10 +35,15 @@ from kvtop.workload.etcd import api
 from kvtop.workload.etcd.api import HttpConnection
 from kvtop.workload.process import die_with_parent
 from kvtop.workload.rpc.peers import NodeAddress, parse_peers
+from kvtop.workload.supervisor.control import listen_for_commands
+from kvtop.workload.supervisor.protocol import Command, SetLoad
 from kvtop.workload.tracing import Tracer, write_trace
 
 _MIN_PAUSE_SECONDS, _MAX_PAUSE_SECONDS = 0.01, 0.3
 _TICK_SECONDS, _DEADLINE_SECONDS = 0.1, 5.0
+MAX_BACKLOG_SECONDS = 0.1
+"""Short stalls are made up for, so that the target rate is met. After an outage, the burst adds at
+most a fifth to one half-second interval."""
 
 
 class EtcdClient:
@@ -83,6 +89,20 @@ class EtcdClient:
             pause = min(2 * pause, _MAX_PAUSE_SECONDS)
 
 
+class TargetRate:
+    """The target of all client processes together, of which this process generates its share."""
+
+    def __init__(self, load: Load, total_clients: int) -> None:
+        self.total = 0.0
+        self._load = load
+        self._share = load.mix.clients / total_clients
+
+    def apply(self, command: Command) -> None:
+        if isinstance(command, SetLoad):
+            self.total = command.rate
+            self._load.set_rate(command.rate * self._share)
+
+
 async def _run(task: dict[str, Any]) -> None:
     stopping = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
@@ -95,13 +115,16 @@ async def _run(task: dict[str, Any]) -> None:
             return EtcdClient(members, number)
         return Clerk(cluster, deadline=_DEADLINE_SECONDS)
 
-    load = Load(Mix(**task["mix"]), connect, _log_error)
+    load = Load(Mix(**task["mix"]), connect, _log_error, MAX_BACKLOG_SECONDS)
+    target = TargetRate(load, task["total_clients"])
+    target.apply(SetLoad(task["total_rate"]))
+    listen_for_commands(target.apply)
     if task["trace"]:
         tracer = Tracer(write_trace)
         load.slowest = tracer.slowest
         _tick(tracer, time.monotonic())
     clients = asyncio.create_task(load.run())
-    reports = asyncio.create_task(_report(load, task["interval"]))
+    reports = asyncio.create_task(_report(load, target, task["interval"]))
     await stopping.wait()
     await cancel(clients, reports)
     await cluster.close()
@@ -118,7 +141,7 @@ def next_end(last_end: float, now: float, interval: float) -> float:
     return max(last_end + interval, (now // interval + 1) * interval)
 
 
-async def _report(load: Load, interval: float) -> None:
+async def _report(load: Load, target: TargetRate, interval: float) -> None:
     ended = time.monotonic()
     due = ended - ended % interval
     while True:
@@ -136,6 +159,7 @@ async def _report(load: Load, interval: float) -> None:
             "reads": counts.reads,
             "writes": counts.writes,
             "clients": load.mix.clients,
+            "target_rate": target.total,
             "latency": counts.latency.to_json(),
         }
         sys.stdout.write(json.dumps(line, separators=(",", ":")) + "\n")

@@ -42,7 +42,7 @@ def make_etcd_plan(options: Start, directory: Path, interval: float) -> Plan:
     if not options.no_stress:
         targets = ",".join(f"{n}=127.0.0.1:{port}" for n, port in enumerate(members.clients))
         commands |= client_commands(options, targets, interval)
-    return Plan(ports, commands)
+    return Plan(ports, commands, controlled=frozenset(commands.keys() - ports.keys()))
 
 
 def load_ports(directory: Path, options: Start) -> MemberPorts:

@@ -28,6 +28,8 @@ _MAX_LINES = 100_000
 _MAX_LINE_LENGTH = 1024
 _MAX_BUCKETS = 1000
 """etcd sends about 2,000 lines. The wanted ones are short, and its histograms have 15 buckets."""
+_MAX_SECONDS = 1e12
+"""Over 30,000 years. A recording refuses much larger numbers."""
 Buckets = tuple[tuple[float, float], ...]
 """(upper bound, observations at or below it), by rising bound; the last bound is infinite."""
 
@@ -44,6 +46,11 @@ class Metrics:
             return to_counter(self.values.get(name))
         except ValueError:
             return None
+
+    def as_seconds(self, name: str) -> float | None:
+        """Return a duration; None if it is missing, negative, NaN or implausibly large."""
+        seconds = self.values.get(name, math.nan)
+        return seconds if 0 <= seconds <= _MAX_SECONDS else None
 
 
 def parse(text: str, wanted: Collection[str]) -> Metrics:

@@ -146,6 +146,8 @@ class KvServer:
         """Whether this node leads and has committed an entry of its term."""
         self.elections = 0
         self.leader_changes = 0
+        self.elected_at: float | None = None
+        """When this node became leader; None while it is not."""
         self.requests = 0
         self._loop = asyncio.get_running_loop()
         self._codec = EntryCodec()
@@ -531,7 +533,10 @@ class KvServer:
         before, self._soft_state = self._soft_state, state
         leading = state.role is RaftRole.LEADER
         self.writes.fail_other_terms(state.term if leading else None, "the leader changed")
+        if leading and self.elected_at is None:
+            self.elected_at = time.monotonic()
         if not leading:
+            self.elected_at = None
             self.serving = False
             self.reads.fail_unconfirmed(not_leader(state.leader))
             if self._turns is not None:

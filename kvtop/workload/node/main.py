@@ -36,6 +36,8 @@ from kvtop.workload.status import NodeReport, node_name
 from kvtop.workload.storage.directory import DirectoryInUse
 from kvtop.workload.storage.snapshots import DamagedSnapshot
 from kvtop.workload.storage.wal import SEGMENT_SIZE, DamagedLog
+from kvtop.workload.supervisor import protocol
+from kvtop.workload.supervisor.control import listen_for_commands
 from kvtop.workload.tracing import Tracer, write_trace
 
 PASSWORD_VARIABLE = "KVTOP_RESP_PASSWORD"
@@ -64,6 +66,7 @@ def build_parser() -> argparse.ArgumentParser:
     parser.add_argument("--segment-size", type=int, default=SEGMENT_SIZE, metavar="BYTES")
     parser.add_argument("--trace", action="store_true", help="tell what slows requests down")
     parser.add_argument("--parent", type=int, default=0, help="process to die with")
+    parser.add_argument("--control", action="store_true", help="read faults from standard input")
     return parser
 
 
@@ -141,6 +144,18 @@ class Node:
         await self.status.stop()
         await self.server.stop()
 
+    def apply_fault(self, command: protocol.Command) -> None:
+        """Inject or remove a fault at the supervisor's command."""
+        match command:
+            case protocol.Partition():
+                self.server.peers.partitioned = True
+            case protocol.Heal():
+                self.server.peers.partitioned = False
+            case protocol.SlowDisk():
+                self.server.persister.sync_delay = protocol.SLOW_DISK_DELAY
+            case protocol.RestoreDisk():
+                self.server.persister.sync_delay = 0.0
+
     def _report_changes(self) -> None:
         server = self.server
         self._log_role(server.raft)
@@ -210,6 +225,8 @@ async def _run(arguments: argparse.Namespace) -> int:
         return 2 if isinstance(error, DirectoryInUse) else 1
     if arguments.trace:
         node.server.trace(Tracer(write_trace, max_rows=20, min_rows=10))
+    if arguments.control:
+        listen_for_commands(node.apply_fault)
     await stopping.wait()
     await node.stop()
     return 0

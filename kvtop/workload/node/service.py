@@ -51,6 +51,8 @@ class KvService:
         provider.register("backup", self._backups.serve)
 
     def _raft_message(self, body: bytes) -> None:
+        if self._server.peers.partitioned:
+            return
         try:
             message = self._server.messages.decode(body)
         except ValueError:

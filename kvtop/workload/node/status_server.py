@@ -23,8 +23,9 @@ def build_report(server: KvServer, provider: Provider, started: float) -> NodeRe
     snapshot = persister.snapshot
     config = raft.configuration
     learner = options.id in config.learners and raft.role is RaftRole.FOLLOWER
+    now = time.monotonic()
     return NodeReport(
-        time=time.monotonic(),
+        time=now,
         name=node_name(options.id),
         id=options.id,
         pid=os.getpid(),
@@ -57,10 +58,12 @@ def build_report(server: KvServer, provider: Provider, started: float) -> NodeRe
         snapshot_index=snapshot.meta.index if snapshot else None,
         snapshot_size=snapshot.size if snapshot else None,
         snapshot_running=server.disk.saving_snapshot,
-        uptime=time.monotonic() - started,
+        uptime=now - started,
         fdatasync_buckets=tuple(sorted(times.by_powers().items())),
         failure=server.failure or server.disk.trouble,
         cluster=options.cluster,
+        fdatasync_seconds=server.disk.sync_seconds,
+        leader_seconds=None if server.elected_at is None else now - server.elected_at,
     )
 
 

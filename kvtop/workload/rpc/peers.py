@@ -92,6 +92,8 @@ class Peers:
         self._links = {
             node: _Link(addresses[node], self._greeting) for node in addresses if node != own_id
         }
+        self.partitioned = False
+        """An injected fault: while it is set, all messages to and from other nodes are lost."""
         self._started = False
         self._warned = False
 
@@ -141,6 +143,8 @@ class Peers:
 
     def send(self, message: Message) -> bool:
         """Return False if the message was dropped: the peer is not connected or too slow."""
+        if self.partitioned:
+            return True  # As in a real partition, the sender does not learn of the loss.
         link = self._links.get(message.receiver)
         return link is not None and link.send(message, self._codec.encode(message))
 

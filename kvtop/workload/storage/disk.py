@@ -67,6 +67,7 @@ class Disk:
         self.times = RecentTimes()
         """Seconds that fdatasync took."""
         self.syncs = 0
+        self.sync_seconds = 0.0
         self.bytes_written = 0
         self.bytes_unsynced = 0
         self.bytes_since_snapshot = 0
@@ -155,6 +156,7 @@ class Disk:
         # After the messages: others wait for those.
         self.times.add(report.seconds)
         self.syncs += 1
+        self.sync_seconds += report.seconds
         self.bytes_written += report.size
         self.bytes_unsynced -= report.size
         self.bytes_since_snapshot += report.size

@@ -176,6 +176,8 @@ class Persister:
         """Whether a write or sync was begun and did not succeed: nothing may be written then."""
         self._waits_for_space = False
         self._tracer: Tracer | None = None
+        self.sync_delay = 0.0
+        """An injected fault: seconds that are added to the fdatasync of each batch."""
         # The threads.
         self._queue: queue.SimpleQueue[LogWrite | int | None] = queue.SimpleQueue()
         """Writes; the index of a snapshot, which replaces older segments; None to stop."""
@@ -381,6 +383,8 @@ class Persister:
         end = self._write(payload)
         started = time.monotonic()
         self._failed = True
+        if self.sync_delay:
+            time.sleep(self.sync_delay)
         os.fdatasync(self._descriptor)
         self._failed = False
         seconds = time.monotonic() - started

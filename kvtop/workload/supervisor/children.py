@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import IO
 
 from kvtop.workload.supervisor.plan import PYTHON_WITH_JIT, PYTHON_WITHOUT_JIT
+from kvtop.workload.supervisor.protocol import Command, to_json
 
 MAX_LINE = 1 << 20
 MAX_DEAD_WITH_FILES = 20
@@ -21,22 +22,25 @@ UNKNOWN_EXIT_CODE = 256
 """For a process whose exit code another process has taken."""
 
 
-def _start(arguments: list[str], directory: Path | None) -> subprocess.Popen[bytes]:
+def _start(arguments: list[str], directory: Path | None, stdin: int) -> subprocess.Popen[bytes]:
     """Start a child. One that cannot have a jitdump file of its own runs without one."""
     if arguments[: len(PYTHON_WITH_JIT)] != PYTHON_WITH_JIT:
-        return _spawn(arguments, directory)
+        return _spawn(arguments, directory, stdin)
     try:
-        return _spawn(arguments, directory, before_exec=claim_jit_dump)
+        return _spawn(arguments, directory, stdin, before_exec=claim_jit_dump)
     except subprocess.SubprocessError:
-        return _spawn([*PYTHON_WITHOUT_JIT, *arguments[len(PYTHON_WITH_JIT) :]], directory)
+        return _spawn([*PYTHON_WITHOUT_JIT, *arguments[len(PYTHON_WITH_JIT) :]], directory, stdin)
 
 
 def _spawn(
-    arguments: list[str], directory: Path | None, before_exec: Callable[[], None] | None = None
+    arguments: list[str],
+    directory: Path | None,
+    stdin: int,
+    before_exec: Callable[[], None] | None = None,
 ) -> subprocess.Popen[bytes]:
     return subprocess.Popen(
         arguments,
-        stdin=subprocess.DEVNULL,
+        stdin=stdin,
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
         process_group=0,
@@ -59,12 +63,28 @@ def claim_jit_dump() -> None:
 
 class SupervisedChild:
     def __init__(
-        self, name: str, kind: str, arguments: list[str], directory: Path | None = None
+        self,
+        name: str,
+        kind: str,
+        arguments: list[str],
+        directory: Path | None = None,
+        takes_commands: bool = False,
     ) -> None:
+        """With ``takes_commands``, the child's standard input is a pipe that `send` writes to."""
         self.name = name
         self.kind = kind
-        self.process = _start(arguments, directory)
+        stdin = subprocess.PIPE if takes_commands else subprocess.DEVNULL
+        self.process = _start(arguments, directory, stdin)
         self.pid = self.process.pid
+        if self.process.stdin is not None:
+            # A paused child reads nothing, and must not block the supervisor.
+            os.set_blocking(self.process.stdin.fileno(), False)
+
+    def send(self, command: Command) -> None:
+        """Pass a command to the child. Raises OSError if it has ended or its pipe is full."""
+        assert self.process.stdin is not None
+        # The line is shorter than PIPE_BUF, so it is written whole or not at all.
+        os.write(self.process.stdin.fileno(), to_json(command).encode() + b"\n")
 
     @property
     def pipes(self) -> tuple[IO[bytes], ...]:

@@ -103,6 +103,7 @@ class ClusterLines:
                 p50=latency.quantile(0.5),
                 p99=latency.quantile(0.99),
                 p999=latency.quantile(0.999),
+                target_rate=parts[-1].get("target_rate"),
                 total_operations=self._total_operations,
                 total_errors=self._total_errors,
                 **sums,

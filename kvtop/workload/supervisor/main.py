@@ -40,18 +40,28 @@ from kvtop.workload.supervisor.children import (
 from kvtop.workload.supervisor.lines import INTERVAL, ClusterLines
 from kvtop.workload.supervisor.plan import LAUNCHER, Plan, make_plan
 from kvtop.workload.supervisor.protocol import (
+    SLOW_DISK_DELAY,
     Command,
+    DiskDelayChanged,
     Error,
     Event,
     Exited,
+    Heal,
+    InternalFault,
     Kill,
+    LoadChanged,
+    Partition,
+    PartitionChanged,
     Pause,
     Paused,
     ProtocolError,
     Restart,
+    RestoreDisk,
     Resume,
     Resumed,
     Serving,
+    SetLoad,
+    SlowDisk,
     Start,
     Started,
     Stop,
@@ -98,6 +108,8 @@ class Supervisor:
         """PIDs that run on after the launcher."""
         self._first_seen: dict[int, float] = {}
         """By PID of a launcher's child that is no node yet: when it was first seen."""
+        self._changed_load: SetLoad | None = None
+        """The newest load change, for clients that start after it."""
         self._stopping = False
 
     def run(self) -> int:
@@ -168,8 +180,42 @@ class Supervisor:
                 self._emit(Resumed(time.monotonic(), name))
             case Restart(name):
                 self._restart(name)
+            case Partition(name) | Heal(name):
+                self._send_to_node(command)
+                partitioned = isinstance(command, Partition)
+                self._emit(PartitionChanged(time.monotonic(), name, partitioned))
+            case SlowDisk(name) | RestoreDisk(name):
+                self._send_to_node(command)
+                delay = SLOW_DISK_DELAY if isinstance(command, SlowDisk) else 0.0
+                self._emit(DiskDelayChanged(time.monotonic(), name, delay))
+            case SetLoad():
+                self._set_load(command)
             case Stop():
                 self._stopping = True
+
+    def _send_to_node(self, fault: InternalFault) -> None:
+        node = self._node(fault.name)
+        if fault.name not in self._plan.controlled:
+            raise ValueError("only kvtop's own store supports partitions and slow disks")
+        assert isinstance(node, SupervisedChild)
+        node.send(fault)
+
+    def _set_load(self, command: SetLoad) -> None:
+        clients = self._plan.controlled - self._plan.ports.keys()
+        if not clients:
+            raise ValueError("the load cannot be changed: kvtop runs no stress clients here")
+        self._changed_load = command
+        for name in clients:
+            self._send_load(name)
+        self._emit(LoadChanged(time.monotonic(), command.rate))
+
+    def _send_load(self, name: str) -> None:
+        client = self._children.get(name)
+        if isinstance(client, SupervisedChild) and self._changed_load is not None:
+            with suppress(
+                BrokenPipeError
+            ):  # It has just ended, and gets the load when it restarts.
+                client.send(self._changed_load)
 
     def _node(self, name: str) -> SupervisedChild | ForkedNode:
         child = self._children.get(name)
@@ -234,9 +280,13 @@ class Supervisor:
         for name in self._plan.commands.keys() - self._plan.ports.keys() - self._children.keys():
             if name not in (LAUNCHER, *self._failed_clients):
                 self._launch(name, "client")
+                self._send_load(name)
 
     def _launch(self, name: str, kind: str) -> None:
-        child = SupervisedChild(name, kind, self._plan.commands[name], self._plan.directory)
+        plan = self._plan
+        child = SupervisedChild(
+            name, kind, plan.commands[name], plan.directory, takes_commands=name in plan.controlled
+        )
         output, errors = child.pipes
         # The lambdas keep the child, and so its pipes: a launcher's nodes write to them after it.
         self._listen(output.fileno(), lambda line: self._lines.output(child.name, line))
@@ -314,6 +364,8 @@ class Supervisor:
                     continue  # nodes that run on write to it
                 self._selector.unregister(pipe.fileno())
             pipe.close()
+        if isinstance(child, SupervisedChild) and child.process.stdin is not None:
+            child.process.stdin.close()
 
     def _end_everything(self) -> None:
         for number in _SIGNALS:

@@ -26,6 +26,8 @@ class Plan:
     commands: dict[str, list[str]]
     directory: Path | None = None
     """Where they run; None for the supervisor's own."""
+    controlled: frozenset[str] = frozenset()
+    """The children that read commands from their standard input (`control.py`)."""
 
 
 def make_plan(options: Start, directory: Path, interval: float) -> Plan:
@@ -39,7 +41,7 @@ def make_plan(options: Start, directory: Path, interval: float) -> Plan:
         f"node{node}": [
             *(*python, "kvtop.workload.node.main", "--id", str(node), "--peers", peers),
             *("--dir", str(directory / f"node{node}"), "--status-port", str(status_ports[node])),
-            *("--cluster", str(cluster), "--parent", str(os.getpid())),
+            *("--cluster", str(cluster), "--parent", str(os.getpid()), "--control"),
             *(("--trace",) if options.trace else ()),
         ]
         for node in range(options.nodes)
@@ -47,7 +49,8 @@ def make_plan(options: Start, directory: Path, interval: float) -> Plan:
     if not options.no_stress:
         commands |= client_commands(options, peers, interval)
     pairs = zip(node_ports, status_ports, strict=True)
-    return Plan({f"node{node}": pair for node, pair in enumerate(pairs)}, commands)
+    ports = {f"node{node}": pair for node, pair in enumerate(pairs)}
+    return Plan(ports, commands, controlled=frozenset(commands))
 
 
 def _python_with_frames(options: Start) -> list[str]:
@@ -62,6 +65,8 @@ def client_commands(options: Start, targets: str, interval: float) -> dict[str, 
         "targets": targets,
         "cluster": options.cluster,
         "interval": interval,
+        "total_rate": options.rate,
+        "total_clients": options.clients,
         "trace": options.trace and options.cluster == "raft",
     }
     commands = {}
@@ -73,7 +78,6 @@ def client_commands(options: Start, targets: str, interval: float) -> dict[str, 
             "writes": options.mix[1],
             "value_size": options.value_size,
             "keys": options.keys,
-            "rate": options.rate * clients / options.clients,
         }
         program = "kvtop.workload.clerk.stress", json.dumps(task | {"mix": mix})
         commands[f"client{number}"] = [*_python_with_frames(options), *program]

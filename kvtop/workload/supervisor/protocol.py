@@ -66,13 +66,55 @@ class Restart:
 
 
 @immutable
+class Partition:
+    """Drop all Raft messages to and from a node. Clients and the status port still reach it."""
+
+    name: str
+
+
+@immutable
+class Heal:
+    """End the partition of a node."""
+
+    name: str
+
+
+SLOW_DISK_DELAY = 0.05
+"""Seconds. Far above a healthy disk's latency, and far below the election timeout of 250 ms."""
+
+
+@immutable
+class SlowDisk:
+    """Add `SLOW_DISK_DELAY` to each fdatasync of a node's write-ahead log."""
+
+    name: str
+
+
+@immutable
+class RestoreDisk:
+    """Remove the delay that `SlowDisk` added."""
+
+    name: str
+
+
+@immutable
+class SetLoad:
+    """Set the target of all stress clients together, in operations per second; 0 is unlimited."""
+
+    rate: float
+
+
+@immutable
 class Stop:
     """End everything and exit."""
 
 
-Fault = Kill | Pause | Resume | Restart
-"""The first three send SIGKILL, SIGSTOP and SIGCONT to a node."""
-Command = Start | Fault | Stop
+SignalFault = Kill | Pause | Resume | Restart
+"""Faults that work on any process, with SIGKILL, SIGSTOP and SIGCONT."""
+InternalFault = Partition | Heal | SlowDisk | RestoreDisk
+"""Faults that a node of kvtop's own store applies to itself. They end with its process."""
+Fault = SignalFault | InternalFault
+Command = Start | Fault | SetLoad | Stop
 
 
 @immutable
@@ -114,6 +156,26 @@ class Resumed:
 
 
 @immutable
+class PartitionChanged:
+    time: float
+    name: str
+    partitioned: bool
+
+
+@immutable
+class DiskDelayChanged:
+    time: float
+    name: str
+    delay: float
+
+
+@immutable
+class LoadChanged:
+    time: float
+    rate: float
+
+
+@immutable
 class Serving:
     """``leader`` has committed an entry of its term: the cluster takes reads and writes."""
 
@@ -151,6 +213,7 @@ class Stress:
     p50: float | None = None
     p99: float | None = None
     p999: float | None = None
+    target_rate: float | None = None
 
 
 @immutable
@@ -192,7 +255,20 @@ class Stopped:
 
 
 Event = (
-    Started | Exited | Paused | Resumed | Serving | Status | Stress | Trace | Log | Error | Stopped
+    Started
+    | Exited
+    | Paused
+    | Resumed
+    | PartitionChanged
+    | DiskDelayChanged
+    | LoadChanged
+    | Serving
+    | Status
+    | Stress
+    | Trace
+    | Log
+    | Error
+    | Stopped
 )
 
 
