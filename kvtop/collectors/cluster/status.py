@@ -27,6 +27,8 @@ _ROLES = {
     "pre-candidate": Role.CANDIDATE,
 }
 TIMEOUT = 0.8
+_MAX_TIMER_DELAY = 0.05
+"""Seconds by which a timer fires late at most while the event loop is responsive."""
 _MAX_MEMBER_IDS = 1000
 """A hostile server could claim a new ID in every response."""
 
@@ -117,7 +119,11 @@ class ClusterCollector(Reporting):
         return from_report(name, await fetch_status(host, port, TIMEOUT))
 
     async def _read_status(self, node: _Node) -> NodeStatus:
+        asked_at = time.monotonic()
         status = await self._poll(node)
+        if status.error and time.monotonic() - asked_at > TIMEOUT + _MAX_TIMER_DELAY:
+            # The timeout itself came late, so kvtop was stalled, and the node may be fine.
+            status = await self._poll(node)
         return replace(status, partitioned=node.partitioned, disk_delay=node.disk_delay)
 
     async def _poll(self, node: _Node) -> NodeStatus:

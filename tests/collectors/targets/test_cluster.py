@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import json
+import time
 from collections.abc import Callable
 from dataclasses import MISSING, fields
 
-from kvtop.collectors.cluster.status import ClusterCollector
+from kvtop.collectors.cluster.status import TIMEOUT, ClusterCollector
 from kvtop.events import CollectorStatus, Health, NodeState, NodeStatus, Role
 from kvtop.workload.status import NodeReport
 from tests.collectors.helpers import collect, of_kind
@@ -77,13 +78,33 @@ async def test_silence_is_no_figure_and_down_is_not_asked() -> None:
     silent = next(e for e in events if isinstance(e, NodeStatus))
     assert silent.state is NodeState.UP and silent.role is Role.UNKNOWN
     assert silent.commit is silent.lag is silent.keys is None and "no answer" in silent.error
-    assert asked == 1
+    assert asked
+    asked = 0
     collector.set_process("node0", 7, NodeState.PAUSED, "127.0.0.1", port)
     events = await collect(collector, lambda es: any(isinstance(e, NodeStatus) for e in es))
     paused = next(e for e in events if isinstance(e, NodeStatus))
     assert (paused.state, paused.pid, paused.error) == (NodeState.PAUSED, 7, "")
-    assert asked == 1
+    assert not asked
     server.close()
+
+
+async def test_a_node_is_not_blamed_for_a_timeout_while_kvtop_was_stalled() -> None:
+    body = json.dumps(report("node0", "leader", 100).to_json()).encode()
+    answers = [None, body]
+
+    def stall_the_first_time() -> bytes | None:
+        if len(answers) > 1:
+            time.sleep(1.5 * TIMEOUT)  # The collector shares this event loop.
+        return answers.pop(0)
+
+    server, port = await serve(stall_the_first_time)
+    collector = ClusterCollector(interval=10)
+    collector.set_process("node0", 7, NodeState.UP, "127.0.0.1", port)
+
+    events = await collect(collector, lambda events: bool(of_kind(events, NodeStatus)))
+
+    server.close()
+    assert of_kind(events, NodeStatus)[0].role is Role.LEADER
 
 
 async def test_a_node_that_starts_is_up_once_it_answers() -> None:
