@@ -158,7 +158,7 @@ def test_the_leader_is_the_live_one_of_the_highest_term_and_a_change_is_marked(
     marks = [(m.time, m.kind, m.label, m.text) for m in store.markers.items]
     assert marks == [
         (1.0, MarkerKind.ELECTION, "node0", "node0 is leader in term 3"),
-        (3.0, MarkerKind.ELECTION, "node1", "node1 is leader in term 4"),
+        (3.0, MarkerKind.ELECTION, "node1", "node1 elected (term 4) after about 1.0 s"),
     ]
     assert store.cluster.leader == "node0"
 

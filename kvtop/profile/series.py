@@ -50,6 +50,11 @@ class Series:
     def highest(self) -> float | None:
         return max((value for value in self._values if not isnan(value)), default=None)
 
+    def value_at(self, time: float) -> float | None:
+        """Return the newest value at or before ``time``."""
+        index = bisect_right(self._times, time)
+        return _known(self._values[index - 1]) if index else None
+
     def since(self, start: float) -> list[tuple[float, float | None]]:
         first = bisect_left(self._times, start)
         return list(zip(self._times[first:], map(_known, self._values[first:]), strict=True))

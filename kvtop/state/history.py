@@ -9,7 +9,7 @@ from collections import defaultdict, deque
 from collections.abc import Collection
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Generic, TypeVar
+from typing import Generic, NamedTuple, TypeVar
 
 from kvtop.events import (
     CounterReading,
@@ -26,9 +26,15 @@ from kvtop.events.trace import Tool, ToolReading
 from kvtop.profile.ring import SampleRing, WaitRing
 from kvtop.profile.series import Cumulative, Series
 from kvtop.profile.stacks import StackTable
+from kvtop.state.leadership import LeaderTracker
+from kvtop.util.immutable import immutable
 
 MIN_SHARE_NOT_MULTIPLEXED = 0.99
 _MAX_PROCESSES = 50
+MAX_ROLE_CHANGES = 500
+"""Per node. An election makes about three."""
+_MAX_FDATASYNC_TOTALS = 40
+"""Per node: 20 seconds of status polls."""
 _T = TypeVar("_T")
 
 
@@ -233,6 +239,24 @@ class UsageSeries:
         self.threads.append(usage.time, usage.threads)
 
 
+@immutable
+class RoleChange:
+    """What a node was from ``time`` until the next change."""
+
+    time: float
+    state: NodeState
+    role: Role
+    partitioned: bool
+
+
+class FdatasyncTotal(NamedTuple):
+    """The number and duration of a node's fdatasync calls from its start until ``time``."""
+
+    time: float
+    calls: int
+    seconds: float
+
+
 @dataclass(slots=True)
 class ClusterStore:
     """The nodes of a cluster, and what the targets of any run use."""
@@ -247,14 +271,21 @@ class ClusterStore:
     fdatasync_p99: dict[str, Series] = field(default_factory=dict)
     spent: dict[str, dict[tuple[NodeState, Role], float]] = field(default_factory=dict)
     """Seconds that each node was in each state and role."""
+    role_history: dict[str, deque[RoleChange]] = field(default_factory=dict)
+    fdatasync_totals: dict[str, deque[FdatasyncTotal]] = field(default_factory=dict)
+    last_connected: dict[str, NodeStatus] = field(default_factory=dict)
+    """The newest status in which each node led or knew a leader, and was not partitioned."""
+    leaderless_since: dict[str, float] = field(default_factory=dict)
+    """For the nodes that report a term but no leader: since when they have done so."""
+    leadership: LeaderTracker = field(default_factory=LeaderTracker)
     usage: dict[str, ProcessUsage] = field(default_factory=dict)
     usage_over_time: dict[str, UsageSeries] = field(default_factory=dict)
 
     @property
     def leader(self) -> str | None:
-        """Name of the live leader with the highest term, or None."""
+        """Name of the live, unpartitioned leader with the highest term, or None."""
         up = [node for node in self.nodes.values() if node.state is NodeState.UP]
-        leaders = [node for node in up if node.role is Role.LEADER]
+        leaders = [node for node in up if node.role is Role.LEADER and not node.partitioned]
         return max(leaders, key=lambda node: node.term or 0).name if leaders else None
 
     def add_usage(self, usage: ProcessUsage) -> None:
@@ -283,7 +314,38 @@ class ClusterStore:
             self.commits[name] = Series(self.points)
         if status.commit is not None:
             self.commits[name].append(status.time, status.commit)
+        self._add_role(status)
+        self._add_fdatasync_total(status)
+        self._add_connectivity(status)
+        leader = self.leader
+        if leader is None:
+            self.leadership.add_no_leader()
+        elif leader == name:
+            self.leadership.add_leader(status)
         self.revision += 1
+
+    def _add_role(self, status: NodeStatus) -> None:
+        history = self.role_history.setdefault(status.name, deque(maxlen=MAX_ROLE_CHANGES))
+        current = status.state, status.role, status.partitioned
+        if not history or (history[-1].state, history[-1].role, history[-1].partitioned) != current:
+            history.append(RoleChange(status.time, *current))
+
+    def _add_fdatasync_total(self, status: NodeStatus) -> None:
+        totals = self.fdatasync_totals.setdefault(status.name, deque(maxlen=_MAX_FDATASYNC_TOTALS))
+        if status.fdatasyncs is None or status.fdatasync_seconds is None:
+            totals.clear()  # The next totals may be another process's, or include a pause.
+        else:
+            totals.append(FdatasyncTotal(status.time, status.fdatasyncs, status.fdatasync_seconds))
+
+    def _add_connectivity(self, status: NodeStatus) -> None:
+        knows_leader = status.role is Role.LEADER or status.leader is not None
+        if knows_leader and not status.partitioned:
+            self.last_connected[status.name] = status
+        # An injected partition is known anyway, and the time since it was healed is what counts.
+        if knows_leader or status.term is None or status.partitioned:
+            self.leaderless_since.pop(status.name, None)
+        else:
+            self.leaderless_since.setdefault(status.name, status.time)
 
 
 class EventList(Generic[_T]):

@@ -48,6 +48,7 @@ from kvtop.profile.ring import END_OF_HOST_NAME, SampleRing
 from kvtop.profile.series import Series
 from kvtop.profile.stacks import StackTable
 from kvtop.state import history as parts
+from kvtop.state.leadership import Election, describe_election
 from kvtop.state.sources import SourceIndex
 from kvtop.util.immutable import immutable
 
@@ -134,8 +135,6 @@ class Store:
         self._labels: dict[int, tuple[str, Role]] = {}
         self._gap_at = float("-inf")
         """When samples were missed for the last time."""
-        self._elected: tuple[str, int | None] | None = None
-        """The newest leader and its term, so that an election is marked once."""
 
     @property
     def table(self) -> StackTable:
@@ -280,27 +279,27 @@ class Store:
         if marker.kind is MarkerKind.GAP and not marker.label:
             self._gap_at = max(marker.time, self.sample_rate.last_time or marker.time)
             self.sample_rate.append(self._gap_at, None)
+        self.cluster.leadership.add_marker(marker)
         self.markers.add(marker)
 
     def _add_status(self, status: NodeStatus) -> None:
         before = self.cluster.nodes.get(status.name)
+        election_before = self.cluster.leadership.election
         self.cluster.add_status(status)
         if status.pid is not None and (before is None or before.role is not status.role):
             self._labels[status.pid] = (status.name, status.role)
-        if self.cluster.leader == status.name:
-            self._mark_election(status)
+        election = self.cluster.leadership.election
+        if election is not None and election is not election_before:
+            self._mark_election(election)
 
-    def _mark_election(self, status: NodeStatus) -> None:
-        """Mark when the leader, or its term, is another one than at the last status."""
-        leader = status.name, status.term
-        if leader == self._elected:
-            return
-        self._elected = leader
-        term = "" if status.term is None else f" in term {status.term}"
-        text = f"{status.name} is leader{term}"
+    def _mark_election(self, election: Election) -> None:
+        key = election.time, MarkerKind.ELECTION, election.leader
         # A recording that began later has the marker itself.
-        if not any(text == marker.text for marker in self.markers.items):
-            self._add_marker(Marker(status.time, MarkerKind.ELECTION, text, status.name))
+        if not any(
+            (marker.time, marker.kind, marker.label) == key for marker in self.markers.items
+        ):
+            text = describe_election(election)
+            self._add_marker(Marker(election.time, MarkerKind.ELECTION, text, election.leader))
 
     def _add_pipeline(self, stats: PipelineStats) -> None:
         """Keep the counts of a stream of samples: they grow until perf starts a new stream at 0."""

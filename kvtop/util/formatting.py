@@ -140,6 +140,22 @@ def latency(seconds: float | None) -> str:
     return f"{number(seconds * 1e6)}{_NO_BREAK_SPACE}µs" if seconds else f"0{_NO_BREAK_SPACE}s"
 
 
+def significant(value: float, digits: int) -> float:
+    """Round to a number of significant digits."""
+    return float(f"{value:.{digits}g}")
+
+
+def duration_text(seconds: float) -> str:
+    """Format a duration for a message: 850 µs, 4.9 ms, 40 ms, 203 ms, 1.2 s."""
+    for unit, scale in (("s", 1.0), ("ms", 1e-3), ("µs", 1e-6)):
+        value = seconds / scale
+        if value >= 9.95:
+            return f"{value:,.0f} {unit}"
+        if value >= 0.9995:
+            return f"{significant(value, 2):g} {unit}"
+    return "0 s"
+
+
 def percent_text(share: float | None, places: int = 1) -> str:
     """A share (0..1): 12.3 %."""
     return MISSING if share is None else f"{100 * share:.{places}f}{_NO_BREAK_SPACE}%"
