@@ -12,7 +12,6 @@ import kvtop
 PARTIAL = {
     "_KIND_AND_REMEDY",  # who rests or has no CPU is not told with a function
     "_READERS",  # the other formats need options
-    "_WAITED",  # steps and queues have sentences of their own
     "GROUP_NAMES",  # of those that can be chosen
 }
 """Tables whose users look up nothing else, without a check."""
@@ -64,4 +63,4 @@ def test_tables_over_an_enumeration_know_all_its_members() -> None:
                 if (module, name) in used and name not in PARTIAL:
                     lacking[module, name] = missing(module, node.value)
     assert not {table: members for table, members in lacking.items() if members}
-    assert lacking["kvtop.analysis.findings.cluster", "_REMEDIES"] == set()
+    assert lacking["kvtop.analysis.requests.messages", "RECOMMENDATIONS"] == set()

@@ -261,7 +261,9 @@ def _profile(session: Session, window: float, judge: Judge) -> dict[str, Any]:
 
 
 def _finding(finding: Finding) -> dict[str, Any]:
-    told = {key: getattr(finding, key) for key in ("kind", "text", "share", "remedy", "host")}
+    told = {
+        key: getattr(finding, key) for key in ("kind", "text", "detail", "share", "remedy", "host")
+    }
     who = finding.function
     name, file, line = ("", "", 0) if who is None else (who.symbol, who.file, who.line)
     return told | {"function": name, "file": file, "line": line}
@@ -279,9 +281,10 @@ def _samples_by_event(store: Store, window: float) -> dict[str, int]:
 def format_report(report: dict[str, Any]) -> str:
     profile = report["profile"]
     lines = [f"{clock(report['time'])}  {report['target']}"]
-    lines += [
-        f"{n}. {finding['text']}" for n, finding in enumerate(report["findings"][:MAX_FINDINGS], 1)
-    ]
+    for number, finding in enumerate(report["findings"][:MAX_FINDINGS], 1):
+        lines.append(f"{number}. {finding['text']}")
+        if finding["detail"]:
+            lines.append(f"   {finding['detail']}")
     if report["no_findings"]:
         lines.append(report["no_findings"])
     for host in report["hosts"]:
@@ -328,9 +331,18 @@ def _node_table(nodes: list[dict[str, Any]]) -> list[str]:
     return [title] + [
         f"{node['name']:<{width}}{_cell(node['pid']):>8}  {node['role']:<10}"
         f"{_cell(node['term']):>5}{_cell(node['commit']):>11}{_cell(node['lag']):>7}  "
-        f"{node['state']}"
+        f"{_node_state(node)}"
         for node in nodes
     ]
+
+
+def _node_state(node: dict[str, Any]) -> str:
+    parts = [node["state"]]
+    if node["partitioned"]:
+        parts.append("partitioned")
+    if node["disk_delay"]:
+        parts.append("slow disk")
+    return ", ".join(parts)
 
 
 def _sample_count(profile: dict[str, Any]) -> str:

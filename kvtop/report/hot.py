@@ -156,4 +156,6 @@ def request_blocks(material: ReportInput) -> tuple[Block, ...]:
     slow = explain_store(store, -inf, inf)
     if not slow.requests:
         return ()
-    return Text(f"{slow.sentence}."), Code(tuple(lines(slow.requests[0])))
+    return Text(f"{slow.sentence}. {slow.message.detail}".rstrip()), Code(
+        tuple(lines(slow.requests[0]))
+    )

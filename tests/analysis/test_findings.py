@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -37,6 +36,7 @@ from kvtop.events import (
     SourceExcerpt,
     SpiedBatch,
     StackSample,
+    StressStats,
     Target,
     TargetsChanged,
     ThreadActivity,
@@ -407,58 +407,38 @@ def test_functions_that_the_compiler_put_into_others_are_named() -> None:
     assert first().startswith("tax_of (tax.cpp:8) waits"), "waits are in them as well"
 
 
-def test_a_cluster_without_a_majority_is_told_first() -> None:
+def test_a_cluster_without_a_quorum_outranks_a_hot_function() -> None:
     run = Run().did(BUSY, ran=0.9).sampled(900, own("main"), own("build_csv", 11))
-    for name, state in (("a", NodeState.DOWN), ("b", NodeState.UP), ("c", NodeState.UP)):
+
+    for name, state in (("a", NodeState.DOWN), ("b", NodeState.DOWN), ("c", NodeState.UP)):
         run.store.apply(NodeStatus(1.0, name, 1, state))
-    assert run.first.kind == "cpu"
-    run.store.apply(NodeStatus(2.0, "b", 2, NodeState.DOWN))
-    assert run.first.text == "a and b are down: without a majority of the nodes nothing is written"
-    run.store.apply(Marker(2.0, MarkerKind.EXIT, "b exited with code 1: Address in use", "b"))
-    assert run.first.text == (
-        "a and b are down, and nothing is written: b exited with code 1: Address in use"
-    )
+
+    assert [finding.kind for finding in run.findings.found] == ["no-quorum", "cpu"]
 
 
-def followed(*commits: float, **of_last: Any) -> Finding | None:
-    """What is said of a follower that had these commit indexes, one a second, while its leader
-    committed a hundred entries a second."""
-    run = Run().did(BUSY, ran=0.1)
-    for second, commit in enumerate(commits):
-        state = of_last if second == len(commits) - 1 else {}
-        leader = NodeStatus(second, "a", 1, NodeState.UP, Role.LEADER, commit=100 * second)
-        late = NodeStatus(second, "b", 2, **{"state": NodeState.UP, "commit": int(commit)} | state)
-        for status in (leader, late, replace(leader, name="c", pid=3, role=Role.FOLLOWER)):
-            run.store.apply(status)
-    return next((one for one in run.findings.found if one.kind == "behind"), None)
+def test_an_undone_fault_takes_the_cached_findings_of_its_time_with_it() -> None:
+    run = Run().did(BUSY, ran=0.9).sampled(900, own("main"), own("build_csv", 11))
+    run.store.apply(NodeStatus(1.0, "a", 1, NodeState.UP, Role.LEADER, term=1))
+    judge = Judge(run.store)
+    assert judge.latest(Scope(SECONDS)).found
+
+    run.store.apply(Marker(SECONDS, MarkerKind.DISK_RESTORED, "a disk restored", "a"))
+
+    assert not judge.latest(Scope(SECONDS)).found
 
 
-STUCK = (100, 200, *[300] * 15)
-
-
-@pytest.mark.parametrize(
-    ("commits", "last", "text"),
-    [
-        (STUCK, {}, "b takes no new entries and is 12s (1,300 entries) behind"),
-        (
-            STUCK,
-            {"commit": None, "state": NodeState.SILENT},
-            "b does not answer and may be 12s (1,300 entries) behind",
-        ),
-        ([50 * n for n in range(40)], {}, "b cannot keep up and is 19s (1,950 entries) behind"),
-        ([100 * n for n in range(40)], {}, ""),  # keeps up
-        ([max(0, 100 * n - 90) for n in range(40)], {}, ""),  # and is always a moment late
-        ([150 * n - 3000 for n in range(20, 50)], {}, ""),  # catches up
-        (STUCK[:8], {}, ""),  # has only begun to fall behind
-        (STUCK, {"state": NodeState.PAUSED, "commit": None}, ""),  # by its user
-    ],
-)
-def test_a_follower_that_falls_behind_is_named(
-    commits: Sequence[float], last: dict[str, Any], text: str
+@pytest.mark.parametrize(("rate", "kinds"), [(1000, []), (500, ["overloaded", "cpu"])])
+def test_a_hot_function_is_a_problem_only_if_stress_clients_suffer(
+    rate: int, kinds: list[str]
 ) -> None:
-    found = followed(*commits, **last)
-    why = "the cluster cannot lose another node; see its log, disk and CPU"
-    assert (found.text if found else "") == (f"{text}: {why}" if text else "")
+    run = Run().did(BUSY, ran=0.9).sampled(900, own("main"), own("build_csv", 11))
+    run.store.apply(NodeStatus(1.0, "a", 1, NodeState.UP, Role.LEADER, term=1))
+
+    for second in range(1, SECONDS + 1):
+        latencies = 0.001, 0.002, 0.003
+        run.store.apply(StressStats(second, 1.0, rate, 0, 0, rate, *latencies, 8, 0, 0, 1000))
+
+    assert [finding.kind for finding in run.findings.found] == kinds
 
 
 @pytest.mark.parametrize(

@@ -80,6 +80,10 @@ class Cluster:
         return explain(traces, 0.0, 20.0, usual, markers)
 
 
+def lines_of(explanation: Explanation) -> tuple[str, str]:
+    return explanation.message.headline, explanation.message.detail
+
+
 def test_undisturbed_requests_claim_nothing() -> None:
     cluster = Cluster()
     for second in range(10):
@@ -87,15 +91,15 @@ def test_undisturbed_requests_claim_nothing() -> None:
     found = cluster.explain()
     assert not found.text
     assert len(found.requests) == 10
-    assert found.sentence == "no request stands out: the slowest took 2.00ms"
+    assert found.sentence == "No slow requests; the slowest took 2 ms"
 
 
 @pytest.mark.parametrize(
     ("slow", "sentence"),
     [
-        (1, "1 slow request: the slowest took 801ms (majority node1: 800ms)"),
-        (4, "4 slow requests: the slowest took 801ms (majority node1:"),
-        (6, """6 of the 6 slowest requests spent their time in node1's "majority": 800ms of 801"""),
+        (1, "1 slow request; the slowest took 801 ms (majority node1: 800 ms)"),
+        (4, "4 slow requests; the slowest took 801 ms (majority node1:"),
+        (6, 'Slow requests spend 800 ms in "majority" on node1'),
     ],
 )
 def test_where_slow_requests_without_a_known_cause_were_is_told_all_the_same(
@@ -113,18 +117,18 @@ def test_slow_requests_in_different_places_have_no_common_cause() -> None:
     cluster = Cluster()
     for second in range(6):
         cluster.ask(float(second), **{("before", "majority", "after")[second % 3]: 0.8})
-    assert cluster.explain().sentence.startswith("6 slow requests: the slowest took")
+    assert cluster.explain().sentence.startswith("6 slow requests; the slowest took")
 
 
 @pytest.mark.parametrize(
-    ("kind", "text"),
+    ("kind", "text", "delay"),
     [
-        (HoldKind.GC, "waited while node1 collected garbage: 39.0ms of 41.0ms"),
-        (None, """spent their time in node1's "majority": 40.0ms of 41.0ms"""),
+        (HoldKind.GC, "p99 spike: garbage collection on node1 took 39 ms", "39 ms"),
+        (None, 'Slow requests spend 40 ms in "majority" on node1', "40 ms"),
     ],
 )
 def test_what_five_of_six_slow_requests_share_is_the_sentence(
-    kind: HoldKind | None, text: str
+    kind: HoldKind | None, text: str, delay: str
 ) -> None:
     cluster = Cluster()
     for second in range(5):
@@ -133,7 +137,10 @@ def test_what_five_of_six_slow_requests_share_is_the_sentence(
             cluster.hold(FOLLOWER, kind, second + 0.001, second + 0.04, loop=True)
     cluster.ask(5.0, before=2.0)
     cluster.hold(LEADER, HoldKind.APPLY, 5.0, 7.0, loop=True)
-    assert cluster.explain().text == f"5 of the 6 slowest requests {text}"
+    assert lines_of(cluster.explain()) == (
+        text,
+        f"5 of the 6 slowest requests spent {delay} of 41 ms on this.",
+    )
 
 
 def test_what_waited_for_the_request_before_has_the_cause_of_that_one() -> None:
@@ -145,7 +152,10 @@ def test_what_waited_for_the_request_before_has_the_cause_of_that_one() -> None:
             told = ClientRequest(second + 0.01, second + 0.203, True, PORT, 99, second + 0.201)
             cluster.requests.append(told)
     found = cluster.explain()
-    assert found.text == "5 of the 5 slowest writes waited for node1's fdatasync: 199ms of 201ms"
+    assert lines_of(found) == (
+        "p99 spike: fdatasync on node1 stalled for 199 ms",
+        "5 of the 5 slowest writes spent 199 ms of 201 ms on this.",
+    )
     assert len(found.requests) == 50
 
 
@@ -156,8 +166,9 @@ def test_names_the_disk_of_the_follower_that_completed_the_majority() -> None:
         cluster.hold(FOLLOWER, HoldKind.FDATASYNC, second + 0.001, second + 0.041, loop=False)
         cluster.hold(OTHER, HoldKind.FDATASYNC, second + 0.001, second + 0.4, loop=False)
     found = cluster.explain()
-    assert (
-        found.text == "10 of the 10 slowest writes waited for node1's fdatasync: 40.0ms of 42.0ms"
+    assert lines_of(found) == (
+        "p99 spike: fdatasync on node1 stalled for 40 ms",
+        "10 of the 10 slowest writes spent 40 ms of 42 ms on this.",
     )
     assert (found.kind, found.label) == (HoldKind.FDATASYNC, FOLLOWER)
     assert found.requests[0].longest.name == "majority"
@@ -184,7 +195,7 @@ def test_names_both_disks_where_either_may_decide() -> None:
         by = (FOLLOWER, OTHER)[second % 2]
         cluster.ask(float(second), majority=0.041, by=by)
         cluster.hold(by, HoldKind.FDATASYNC, second + 0.001, second + 0.041, loop=False)
-    assert "node1's or node2's fdatasync" in cluster.explain().text
+    assert "fdatasync on node1 or node2" in cluster.explain().text
 
 
 LOOP_HOLDS = (
@@ -202,7 +213,8 @@ def test_names_what_held_the_loop_of_the_leader(kind: HoldKind) -> None:
         cluster.hold(LEADER, HoldKind.BLOCKED, second + 0.001, second + 0.041, loop=True)
     found = cluster.explain()
     assert (found.kind, found.label) == (kind, LEADER)
-    assert "10 of the 10 slowest reads" in found.text
+    assert "10 of the 10 slowest reads" in found.message.detail
+    assert LEADER in found.text
 
 
 def test_who_had_no_cpu_did_not_wait_for_the_disk() -> None:
@@ -211,7 +223,7 @@ def test_who_had_no_cpu_did_not_wait_for_the_disk() -> None:
         cluster.ask(float(second), majority=0.041)
         for kind in (HoldKind.FDATASYNC, HoldKind.NO_CPU):
             cluster.hold(FOLLOWER, kind, second + 0.001, second + 0.041, loop=False)
-    assert "waited for a CPU" in cluster.explain().text
+    assert "waited 40 ms for a CPU" in cluster.explain().text
 
 
 @pytest.mark.parametrize("loser", [LEADER, FOLLOWER])
@@ -222,8 +234,9 @@ def test_packets_that_were_lost_explain_what_nothing_else_does(loser: str) -> No
         cluster.hold(loser, HoldKind.NETWORK, second - 0.2, second + 0.3, loop=False)
         cluster.hold(FOLLOWER, HoldKind.GC, second + 0.2, second + 0.21, loop=True)
     found = cluster.explain()
-    assert (
-        found.text == "10 of the 10 slowest writes waited for the network to node1: 200ms of 211ms"
+    assert lines_of(found) == (
+        "p99 spike: TCP retransmits to node1 cost 200 ms",
+        "10 of the 10 slowest writes spent 200 ms of 211 ms on this.",
     )
     assert (found.kind, found.label) == (HoldKind.NETWORK, FOLLOWER)
 
@@ -234,14 +247,28 @@ def test_a_killed_leader_is_a_stage_of_its_own() -> None:
         cluster.ask(tenth / 10)
     cluster.ask(1.0, retried=1.2, leader=OTHER)
     found = cluster.explain()
-    assert found.text == "one write waited for a new leader: 1.20s of 1.20s"
+    assert lines_of(found) == (
+        "Leader node0 lost; a new leader was elected",
+        "One write spent 1.2 s of 1.2 s on this.",
+    )
     stage = found.requests[0].stages[0]
     assert (stage.name, stage.label) == ("no leader", LEADER)
     assert sum("no leader" in line for line in lines(found.requests[0])) == 1
-    killed = Marker(0.99, MarkerKind.KILL, "node0 was killed by SIGKILL", LEADER)
-    assert cluster.explain(USUAL, killed).text == (
-        "one write waited 1.20s of 1.20s: node0 was killed by SIGKILL, so a new leader was elected"
-    )
+
+
+@pytest.mark.parametrize(
+    ("kind", "text"),
+    [(MarkerKind.KILL, "node0 killed"), (MarkerKind.PARTITION, "node0 partitioned")],
+)
+def test_markers_name_the_fault_and_the_election(kind: MarkerKind, text: str) -> None:
+    cluster = Cluster()
+    cluster.ask(0.5)
+    cluster.ask(1.0, retried=0.6, leader=OTHER)
+    election = Marker(1.47, MarkerKind.ELECTION, "node2 elected (term 2) after 480 ms", OTHER)
+
+    found = cluster.explain(USUAL, Marker(0.99, kind, text, LEADER), election)
+
+    assert found.text == f"Leader {text}; {election.text}"
 
 
 def test_an_election_has_the_reason_for_which_the_leader_was_lost() -> None:
@@ -253,9 +280,10 @@ def test_an_election_has_the_reason_for_which_the_leader_was_lost() -> None:
     cluster.hold(LEADER, HoldKind.GC, 1.105, 1.405, loop=True)
     cluster.hold(OTHER, HoldKind.NO_LEADER, 1.05, 1.5, loop=False)
     found = cluster.explain()
-    assert found.text == (
-        "10 of the 10 slowest writes waited 600ms of 602ms: "
-        "node0 was silent for 400ms (garbage collection), so a new leader was elected"
+    assert lines_of(found) == (
+        "Leader node0 stalled for 400 ms (garbage collection)",
+        "Then a new leader was elected. "
+        "10 of the 10 slowest writes spent 600 ms of 602 ms on this.",
     )
     assert (found.kind, found.label) == (HoldKind.GC, LEADER)
 
@@ -267,8 +295,7 @@ def test_a_leader_that_was_cut_off_was_lost_for_that() -> None:
     cluster.hold(LEADER, HoldKind.NETWORK, 0.9, 1.4, loop=False)
     cluster.hold(OTHER, HoldKind.NO_LEADER, 1.0, 1.5, loop=False)
     assert cluster.explain().text == (
-        "one write waited 600ms of 602ms: node0 was silent for 400ms (the network), "
-        "so a new leader was elected"
+        "Leader node0 stalled for 400 ms (the network); a new leader was elected"
     )
 
 
@@ -280,7 +307,7 @@ def test_what_was_sent_before_there_was_a_leader_hides_nothing() -> None:
         cluster.ask(float(second), majority=0.041)
         cluster.hold(FOLLOWER, HoldKind.FDATASYNC, second + 0.001, second + 0.041, loop=False)
     found = cluster.explain()
-    assert found.text.startswith("10 of the 10 slowest writes waited for node1's fdatasync")
+    assert found.text.startswith("p99 spike: fdatasync on node1")
     assert len(found.requests) == 10
 
 
@@ -290,9 +317,7 @@ def test_without_an_election_nobody_waited_for_one() -> None:
         cluster.ask(float(second))
         cluster.ask(second + 0.1, retried=0.6)
         cluster.hold(LEADER, HoldKind.GC, second + 0.1, second + 0.7, loop=True)
-    assert cluster.explain().text == (
-        "10 of the 10 slowest writes waited while node0 collected garbage: 600ms of 602ms"
-    )
+    assert cluster.explain().text == "p99 spike: garbage collection on node0 took 600 ms"
 
 
 def test_a_request_that_the_leader_does_not_tell_of_was_slow_elsewhere() -> None:
@@ -313,7 +338,9 @@ def test_a_disk_that_is_always_slow_is_named_too() -> None:
     for second in range(10):
         cluster.ask(float(second), majority=0.038)
         cluster.hold(FOLLOWER, HoldKind.FDATASYNC, second + 0.001, second + 0.033, loop=False)
-    assert cluster.explain(0.039).text == "writes wait for fdatasync: 82 % of their latency"
+    assert (
+        cluster.explain(0.039).text == "Writes are disk-bound: fdatasync takes 82% of their latency"
+    )
 
 
 def test_stages_add_up_and_what_is_not_known_is_left_open() -> None:
@@ -334,8 +361,9 @@ def test_names_the_step_of_requests_that_the_program_has_timed() -> None:
         for second in range(10)
     )
     found = explain([RequestTrace(10.0, "etcd", timed=timed)], 0.0, 20.0)
-    assert found.text == (
-        '10 of the 10 slowest requests spent their time in etcd\'s "read": 160ms of 200ms'
+    assert lines_of(found) == (
+        'Slow requests spend 160 ms in "read" on etcd',
+        "10 of the 10 slowest requests spent 160 ms of 200 ms on this.",
     )
     stages = [(stage.name, round(stage.seconds, 3)) for stage in found.requests[0].stages]
     assert stages == [("range", 0.01), ("read", 0.16), ("range", 0.03)]
@@ -359,7 +387,8 @@ def test_requests_that_take_longer_than_usual_count_before_the_others() -> None:
         )
         timed.append(TimedRequest("GET /", second, steps[-1].ended, steps, usual=0.05))
     found = explain([RequestTrace(50.0, "app", timed=tuple(timed))], 0.0, 60.0)
-    assert found.text.startswith('7 of the 7 slowest requests spent their time in app\'s "lock"')
+    assert found.text.endswith('in "lock" on app')
+    assert found.message.detail.startswith("7 of the 7 slowest requests")
 
 
 def test_what_the_thread_ran_meanwhile_is_set_against_what_it_runs_as_a_rule() -> None:
@@ -368,7 +397,7 @@ def test_what_the_thread_ran_meanwhile_is_set_against_what_it_runs_as_a_rule() -
     change(store, START + 60, 1.0, 2, 300)
     held = (START + 60.1, START + 60.9)
     causes = (Cause(HoldKind.CODE, "node1", *held), Cause(HoldKind.CODE, "node1", *held))
-    found = Explanation("", HoldKind.CODE, "node1", causes=causes)
+    found = Explanation(None, HoldKind.CODE, "node1", causes=causes)
     first, *_ = ran_meanwhile(store, found, START, START + 61)
     assert first.share > 0.9 > 0.5 > first.usual > 0
     assert ran_meanwhile(store, replace(found, kind=HoldKind.FDATASYNC), START, START + 61) == []
@@ -377,8 +406,8 @@ def test_what_the_thread_ran_meanwhile_is_set_against_what_it_runs_as_a_rule() -
 @pytest.mark.parametrize(
     ("ran", "queued", "p50", "told"),
     [
-        (0.2, 0.75, 0.8, "800ms: they queue for node0, which waits 75 % of the time for a CPU"),
-        (0.9, 0.05, 0.8, "800ms: they queue for node0, which computes all the time"),
+        (0.2, 0.75, 0.8, "Its event loop runs 20% of the time, and waits for a CPU 75%."),
+        (0.9, 0.05, 0.8, "Its event loop runs 90% of the time, and waits for a CPU 5%."),
         (0.9, 0.05, 0.02, ""),
         (0.2, 0.05, 0.8, ""),
     ],
@@ -398,4 +427,5 @@ def test_where_all_requests_are_slow_the_leader_cannot_keep_up(
                 *(0, 0.0, 0, 0, "", threads),
             )
         )
-    assert explain_store(store, 0.0, 20.0).text == (told and f"requests take {told}")
+    headline = "Leader node0 is saturated: requests take 800 ms" if told else ""
+    assert lines_of(explain_store(store, 0.0, 20.0)) == (headline, told)

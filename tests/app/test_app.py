@@ -163,7 +163,7 @@ async def test_what_a_request_waited_for_is_one_key_away(run: Run) -> None:
         text = await run.press("r")
         assert isinstance(run.app.screen, RequestsScreen)
         assert run.app.screen.explanation is run.app.answer.findings.requests, "one judgement"
-        assert "no request stands out: the slowest took " in text and "majority node2" in text
+        assert "No slow requests; the slowest took " in text and "majority node2" in text
         assert "fdatasync" in text and "write of client0" in text
         assert "Slowest requests" not in await run.press("enter")
         assert "Slowest requests" in await run.press("escape")
@@ -515,7 +515,7 @@ async def test_pictures(tmp_path: Path, size: tuple[int, int], key: str) -> None
 async def test_a_small_terminal_says_why_and_where(run: Run) -> None:
     async with run.app.run_test(size=(40, 10)) as run.pilot:
         text = await run.text()
-        assert "at work" in text and "20%  Core.append_entries" in text
+        assert "Healthy" in text and "20%  Core.append_entries" in text
         for key in ("f", "escape"):
             await run.pilot.resize_terminal(20, 5)
             await run.press(key, "down", "up")

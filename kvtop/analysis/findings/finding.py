@@ -31,6 +31,8 @@ class Finding:
     remedy: str
     function: ProgramFunction | None = None
     host: str = ""
+    detail: str = ""
+    """The evidence for ``text``, as a second line; may be empty."""
 
     @property
     def identity(self) -> tuple[str, Frame | None]:
@@ -51,6 +53,8 @@ class Findings:
     requests: Explanation = field(default=Explanation(), compare=False)
     seconds: float = field(default=0.0, compare=False)
     """For how long the program was watched."""
+    failed: bool = False
+    """Whether ``missing`` reports an internal error."""
 
     @property
     def neutral(self) -> str:

@@ -11,11 +11,18 @@ from collections.abc import Callable, Iterable
 from dataclasses import replace
 
 from kvtop.analysis.app_frames import OwnStacks, main_suspect
+from kvtop.analysis.cluster_diagnosis import (
+    ClientImpact,
+    ClusterDiagnoser,
+    ClusterDiagnosis,
+    ClusterFinding,
+)
 from kvtop.analysis.findings.answer import Diagnosis
-from kvtop.analysis.findings.cluster import left_behind, majority, slow_requests
+from kvtop.analysis.findings.cluster import slow_requests, with_current_state
 from kvtop.analysis.findings.finding import Finding, Findings, named
 from kvtop.analysis.findings.limits import growth, limits, machine_lacks
 from kvtop.analysis.findings.reasons import Processes
+from kvtop.analysis.message import Message
 from kvtop.analysis.requests.blocking_thread import explain_store
 from kvtop.analysis.wall_time.breakdown import Accountant
 from kvtop.analysis.wall_time.process_totals import add_up
@@ -54,9 +61,15 @@ class Judge:
         self._last: tuple[Finding, ...] = ()
         """What was said: the problems, or where the time goes."""
         self._latest: tuple[object, Findings] = None, Findings()
+        self._cluster = ClusterDiagnoser(store)
+        self._settled_at = ClusterDiagnosis().settled_at
 
     def revision(self, scope: Scope) -> object:
-        """Changes when there may be news: every second at first, later every five seconds."""
+        """Changes when there may be news; at once if the state of a cluster changes."""
+        return self._window_revision(scope), self._current_state(scope)
+
+    def _window_revision(self, scope: Scope) -> object:
+        """Changes every second at first, later every five seconds."""
         machine = self.store.activity.machine
         if not machine:
             return scope, None
@@ -65,34 +78,51 @@ class Judge:
 
     def latest(self, scope: Scope) -> Findings:
         """As `findings`, judged again where there may be news."""
-        revision = self.revision(scope)
+        cluster = self._current_state(scope)
+        revision = self._window_revision(scope)
         if revision != self._latest[0]:
-            self._latest = revision, self.findings(scope)
-        return self._latest[1]
+            self._latest = revision, self._window_findings(scope, cluster)
+        elif cluster.settled_at != self._settled_at:
+            # They describe the time before a fault. Judging again now would delay showing it.
+            self._latest = revision, replace(self._latest[1], found=())
+        self._settled_at = cluster.settled_at
+        return with_current_state(self._latest[1], cluster)
 
     def findings(self, scope: Scope) -> Findings:
+        cluster = self._current_state(scope)
+        return with_current_state(self._window_findings(scope, cluster), cluster)
+
+    def _current_state(self, scope: Scope) -> ClusterDiagnosis:
+        try:
+            return self._cluster.diagnose() if scope.range is None else ClusterDiagnosis()
+        except Exception as error:
+            message = Message("Internal error in the cluster diagnosis", report_defect(error))
+            return ClusterDiagnosis((ClusterFinding("internal-error", message),))
+
+    def _window_findings(self, scope: Scope, cluster: ClusterDiagnosis) -> Findings:
         """A defect ends the judgement and nothing else."""
         try:
-            return self._findings(scope)
+            return self._findings(scope, cluster)
         except Exception as error:
-            return Findings(missing=f"a defect of kvtop: {report_defect(error)}")
+            return Findings(missing=f"a defect of kvtop: {report_defect(error)}", failed=True)
 
-    def _findings(self, scope: Scope) -> Findings:
+    def _findings(self, scope: Scope, cluster: ClusterDiagnosis) -> Findings:
         store, is_range = self.store, scope.range is not None
         start, end = self._bounds(scope)
         if start is None or end is None or not store.activity.machine:
             return Findings(missing="looking")
         over = self._over or is_range or not store.targets
-        hosts = [self._judge(host, start, end, over) for host in store.info.hosts or ("",)]
+        # A live diagnosis leaves out what led to the last fault: that may have been undone.
+        recent = start if over else max(start, cluster.settled_at)
+        impact = ClientImpact.THROUGHPUT if is_range else self._cluster.client_impact(recent, end)
+        hosts = [self._judge(host, start, end, over, impact) for host in store.info.hosts or ("",)]
         busiest = max(hosts, key=lambda host: host.account.seconds)
         seconds = max(host.seconds for host in hosts)
         requests = explain_store(store, start, end)
         found = [one for host in hosts for one in host.found]
-        if any(host.fact for host in hosts):
-            found += filter(None, [slow_requests(requests, found)])
-        if not is_range:
-            nodes = majority(store.cluster.nodes, store.markers.items), left_behind(store)
-            found += filter(None, nodes)
+        if any(host.fact for host in hosts) and impact is not ClientImpact.NONE:
+            why = requests if recent == start else explain_store(store, recent, end)
+            found += filter(None, [slow_requests(why, found)])
         if store.info.has_cluster and seconds < _SECONDS_UNTIL_SURE and not self._over:
             found = []  # too early: nodes that start look like nodes with problems
         problems = settled(self._last, ranked(found))
@@ -126,7 +156,9 @@ class Judge:
             start = max(start, store.info.started + 4.0)
         return start, end
 
-    def _judge(self, host: str, start: float, end: float, over: bool) -> Findings:
+    def _judge(
+        self, host: str, start: float, end: float, over: bool, impact: ClientImpact
+    ) -> Findings:
         """What is found on one host, '' where there is but one; ``over``: no more is to come."""
         store = self.store
         activities = [
@@ -151,12 +183,13 @@ class Judge:
         answer = Diagnosis(self.accountant, account, processes, self.stacks, self._place_of, before)
         # What nodes of a cluster wait for, they tell themselves: `slow_requests`.
         is_cluster = store.info.has_cluster
-        found = [one for one in answer.problems() if not is_cluster or one.kind != "network"]
+        problems = answer.problems() if impact is ClientImpact.THROUGHPUT else []
+        found = [one for one in problems if not is_cluster or one.kind != "network"]
         for one in judged:
             name = one.label if len(judged) > 1 else "the program"
             found += [*limits(one, name), *growth(one, "libjvm.so" in processes.sampled.objects)]
         machine = [m for m in store.activity.machine if m.host == host and start <= m.time <= end]
-        if machine and answer.is_waited_for:
+        if machine and answer.is_waited_for and impact is not ClientImpact.NONE:
             found += machine_lacks(machine, processes)
         fact, *found = (replace(one, host=host) for one in (answer.fact(), *found))
         return Findings(tuple(found), fact=fact, account=account, seconds=seconds)
@@ -258,4 +291,4 @@ def _steady(before: Finding, now: Finding) -> Finding:
         return now
     shares = iter(_SHARE.findall(now.text))
     text = _SHARE.sub(lambda old: next(shares, old[0]), before.text)
-    return replace(now, text=text, function=before.function)
+    return replace(now, text=text, function=before.function, detail=before.detail)

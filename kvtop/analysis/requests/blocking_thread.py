@@ -14,6 +14,7 @@ from statistics import median
 from typing import NamedTuple
 
 from kvtop.analysis.app_frames import OwnStacks, ProgramFunction, main_suspect
+from kvtop.analysis.requests.evidence import SaturatedLeader
 from kvtop.analysis.requests.stages import Cause
 from kvtop.analysis.requests.tail_latency import Explanation, explain
 from kvtop.analysis.wall_time.process_totals import add_up
@@ -22,7 +23,6 @@ from kvtop.profile.owners import is_event_loop
 from kvtop.profile.ring import Filter
 from kvtop.profile.stacks import add_up as add_folds
 from kvtop.state.run_state import Store
-from kvtop.util.formatting import duration
 
 
 def explain_store(store: Store, start: float, end: float) -> Explanation:
@@ -48,10 +48,8 @@ def _explain_queue(store: Store, start: float, end: float) -> Explanation | None
     loop = activity.threads.get(activity.pid) if activity is not None else None
     if loop is None or loop.ran + loop.queued < 0.85 * loop.seconds:
         return None
-    waits = f"waits {100 * loop.queued / loop.seconds:.0f} % of the time for a CPU"
-    why = waits if loop.queued > loop.ran else "computes all the time"
-    text = f"requests take {duration(usual)}: they queue for {leader}, which {why}"
-    return Explanation(text, HoldKind.QUEUE, leader, 1.0)
+    evidence = SaturatedLeader(leader, usual, loop.ran / loop.seconds, loop.queued / loop.seconds)
+    return Explanation(evidence, HoldKind.QUEUE, leader, 1.0)
 
 
 class Ran(NamedTuple):

@@ -1,8 +1,8 @@
-"""Why were the slowest requests slow? `explain` turns their traces into one sentence.
+"""Finds the common cause of the slowest requests in their traces.
 
 A request has stages, such as "majority", and causes: what held up the thread that a stage waited
-for. The cause that explains most is named: "8 of the 10 slowest writes waited for node2's
-fdatasync: 30 ms of 40 ms"; without one, the longest stage. Times are monotonic seconds.
+for. `explain` returns the cause that accounts for the most time, or else the longest stage.
+`messages.py` has the wording. Times are monotonic seconds.
 """
 
 from __future__ import annotations
@@ -14,9 +14,19 @@ from heapq import nlargest
 from itertools import chain
 from statistics import median, mode
 
+from kvtop.analysis.message import Message
+from kvtop.analysis.requests.evidence import (
+    Affected,
+    CommonStall,
+    DiskBoundWrites,
+    Evidence,
+    LeaderChange,
+    SlowStage,
+)
+from kvtop.analysis.requests.messages import describe, describe_unexplained
 from kvtop.analysis.requests.stages import Cause, Request, Stage, Traces, timed_request, total
 from kvtop.events import HoldKind, Marker, MarkerKind, RequestTrace
-from kvtop.util.formatting import duration, plural
+from kvtop.state.leadership import LEADER_LOSS_MARKERS
 from kvtop.util.immutable import immutable
 
 MAX_REQUESTS = 200
@@ -31,31 +41,35 @@ _SECONDS_AROUND = 5.0
 
 @immutable
 class Explanation:
-    """``text`` is the sentence, '' where nothing stands out; ``requests`` the slowest first."""
+    """``evidence`` is None if no cause stands out; ``requests`` has the slowest first."""
 
-    text: str = ""
+    evidence: Evidence | None = None
     kind: HoldKind | None = None
     label: str = ""
     """The process in which the requests were held up."""
     share: float = 0.0
     """The part (0..1) of the slow requests' time that this explains."""
     causes: tuple[Cause, ...] = ()
-    """Every wait that ``text`` counts."""
+    """Every wait that ``evidence`` counts."""
     requests: tuple[Request, ...] = ()
     slow: int = 0
     """How many requests were slow; time in the queue behind an earlier request does not count."""
 
     @property
+    def message(self) -> Message:
+        return Message("") if self.evidence is None else describe(self.evidence)
+
+    @property
+    def text(self) -> str:
+        """The headline; '' if no cause stands out."""
+        return self.message.headline
+
+    @property
     def sentence(self) -> str:
         """``text``, else what is known of the slowest request; '' without requests."""
-        if self.text or not self.requests:
+        if self.evidence is not None or not self.requests:
             return self.text
-        slowest = self.requests[0]
-        took = f"the slowest took {duration(slowest.seconds)}"
-        if not self.slow:
-            return f"no request stands out: {took}"
-        longest = f"{slowest.longest_name}: {duration(slowest.longest.seconds)}"
-        return f"{plural(self.slow, 'slow request')}: {took} ({longest})"
+        return describe_unexplained(self.requests[0], self.slow)
 
 
 def explain(
@@ -81,10 +95,10 @@ def explain(
     # Requests with a name have a usual duration of their own.
     unusual = [one for one in slow if one.name and one.seconds > MIN_TIMES_USUAL * one.usual]
     explanation = _strongest([_explain_waits(slow), _explain_longest_stage(unusual)])
-    if not explanation.text:
+    if explanation.evidence is None:
         explanation = _explain_slow_disk(requests, usual)
     explanation = _with_election_reason(explanation, markers)
-    if not explanation.text:
+    if explanation.evidence is None:
         explanation = _explain_longest_stage(slow)
     return replace(explanation, requests=tuple(requests), slow=len(slow))
 
@@ -116,28 +130,13 @@ def _strongest(explanations: Iterable[Explanation]) -> Explanation:
 
 # ---- what they waited for -----------------------------------------------------------------------
 
-_WAITED = {
-    HoldKind.FDATASYNC: "for {}'s fdatasync",
-    HoldKind.GC: "while {} collected garbage",
-    HoldKind.APPLY: "while {} applied entries",
-    HoldKind.SNAPSHOT: "while {} copied its data for a snapshot",
-    HoldKind.NO_CPU: "for a CPU",
-    HoldKind.NO_LEADER: "for a new leader",
-    HoldKind.PAUSED: "while {} was paused",
-    HoldKind.CODE: "while {}'s event loop ran other code",
-    HoldKind.BLOCKED: "for a blocking call in {}'s event loop",
-    HoldKind.GIL: "while another thread of {} held the GIL",
-    HoldKind.LARGE: "while {} handled a large value",
-    HoldKind.NETWORK: "for the network to {}",
-}
-
 
 def _explain_waits(slow: Iterable[Request]) -> Explanation:
     """Name what writes waited for, or reads; if neither have a common cause, all together."""
     slow = [request for request in slow if not request.name]
     by_kind = ([request for request in slow if request.write is write] for write in (True, False))
     found = _strongest(_explain_waits_of(requests) for requests in by_kind)
-    return found if found.text else _explain_waits_of(slow)
+    return found if found.evidence else _explain_waits_of(slow)
 
 
 def _explain_waits_of(slow: Sequence[Request]) -> Explanation:
@@ -147,11 +146,13 @@ def _explain_waits_of(slow: Sequence[Request]) -> Explanation:
         weights[cause.kind] += cause.seconds**2
     kinds = sorted(weights, key=weights.__getitem__, reverse=True)
     explanations = (_explain_waits_of_kind(kind, slow) for kind in kinds)
-    return next((explanation for explanation in explanations if explanation.text), Explanation())
+    return next(
+        (explanation for explanation in explanations if explanation.evidence), Explanation()
+    )
 
 
 def _explain_waits_of_kind(kind: HoldKind, slow: Sequence[Request]) -> Explanation:
-    """``8 of the 10 slowest writes waited for node0's or node2's fdatasync: 30.0ms of 40.0ms``"""
+    """Explain the slow requests by one kind of stall, if enough of them waited for it."""
     waits = [[cause for cause in request.causes if cause.kind is kind] for request in slow]
     seconds = defaultdict[str, float](float)
     for cause in chain.from_iterable(waits):
@@ -160,23 +161,20 @@ def _explain_waits_of_kind(kind: HoldKind, slow: Sequence[Request]) -> Explanati
     if kind is not HoldKind.NO_CPU:  # Only of the processes that mattered.
         labels = [label for label in labels if seconds[label] >= 0.4 * seconds[labels[0]]]
         waits = [[cause for cause in causes if cause.label in labels] for causes in waits]
-    count, time, share = _spent_mostly(waits, slow)
+    operation = slow[0].kind if len({request.write for request in slow}) == 1 else "request"
+    affected, share = _spent_mostly(waits, slow, operation)
     fewest = 1 if kind is HoldKind.NO_LEADER else MIN_SLOW_REQUESTS
-    if count < fewest or (share < 0.25 and count < len(slow) / 2):
+    if affected.count < fewest or (share < 0.25 and affected.count < len(slow) / 2):
         return Explanation()
-    what = slow[0].kind if len({one.write for one in slow}) == 1 else "request"
-    which = f"{count} of the {len(slow)} slowest {what}s" if len(slow) > 1 else f"one {what}"
-    waited = _WAITED[kind]
-    whose = ("'s or " if "{}'s" in waited else " or ").join(sorted(labels[:2]))
-    text = f"{which} waited {waited.format(whose)}: {time}"
-    return Explanation(text, kind, labels[0], share, tuple(chain.from_iterable(waits)))
+    evidence = CommonStall(kind, tuple(sorted(labels[:2])), affected)
+    return Explanation(evidence, kind, labels[0], share, tuple(chain.from_iterable(waits)))
 
 
 def _spent_mostly(
-    spent: Iterable[Iterable[Cause | Stage]], slow: Sequence[Request]
-) -> tuple[int, str, float]:
-    """How many requests spent most of their time in ``spent``, which has a list for each of them;
-    their median as a text ("30 ms of 40 ms"); and the share of all requests' time."""
+    spent: Iterable[Iterable[Cause | Stage]], slow: Sequence[Request], operation: str
+) -> tuple[Affected, float]:
+    """Return the requests that spent most of their time in ``spent``, which has a list for each
+    request, and the share of all requests' time that ``spent`` takes."""
     parts = [total(waits) for waits in spent]
     mostly = [
         (part, request.seconds)
@@ -185,30 +183,37 @@ def _spent_mostly(
     ]
     part, whole = map(median, zip(*mostly, strict=True)) if mostly else (0.0, 0.0)
     share = sum(parts) / sum(request.seconds for request in slow)
-    return len(mostly), f"{duration(part)} of {duration(whole)}", share
+    return Affected(len(mostly), len(slow), operation, part, whole), share
 
 
 def _with_election_reason(found: Explanation, markers: Iterable[Marker]) -> Explanation:
-    if found.kind is not HoldKind.NO_LEADER:
+    """If requests waited for a new leader, add why the old one was lost."""
+    if found.kind is not HoldKind.NO_LEADER or not isinstance(found.evidence, CommonStall):
         return found
-    reasons = max((cause.reasons for cause in found.causes), key=total)
-    began, ended = found.causes[0].began, found.causes[0].ended
-    gone = [
-        marker.text
-        for marker in markers
-        if marker.label == found.label
-        and marker.kind in (MarkerKind.KILL, MarkerKind.EXIT, MarkerKind.PAUSE)
-        and began - _SECONDS_AROUND < marker.time < ended
-    ]
-    if gone:
-        why = gone[-1]
-    elif reasons:
-        why = f"{found.label} was silent for {duration(total(reasons))} ({reasons[0].kind})"
-        found = replace(found, kind=reasons[0].kind, causes=reasons)
-    else:
-        return found
-    text = found.text.replace(f" {_WAITED[HoldKind.NO_LEADER]}: ", " ", 1)
-    return replace(found, text=f"{text}: {why}, so a new leader was elected")
+    longest = max(found.causes, key=lambda cause: cause.seconds)
+    fault, election = _leader_change_markers(longest, markers)
+    change = LeaderChange(longest.label, found.evidence.affected, fault, election)
+    stalls = max((cause.reasons for cause in found.causes), key=total)
+    if fault or not stalls:
+        return replace(found, evidence=change)
+    change = replace(change, stall=stalls[0].kind, stall_seconds=total(stalls))
+    return replace(found, evidence=change, kind=stalls[0].kind, causes=stalls)
+
+
+def _leader_change_markers(wait: Cause, markers: Iterable[Marker]) -> tuple[str, str]:
+    """Return the texts of the fault that began a wait for a leader, and the election that ended it.
+
+    Either may be ''.
+    """
+    fault = election = ""
+    for marker in markers:
+        is_fault = marker.kind in LEADER_LOSS_MARKERS and marker.label == wait.label
+        if is_fault and wait.began - _SECONDS_AROUND < marker.time < wait.ended:
+            fault = marker.text
+        is_first_election = marker.kind is MarkerKind.ELECTION and not election
+        if is_first_election and wait.began < marker.time < wait.ended + _SECONDS_AROUND:
+            election = marker.text
+    return fault, election
 
 
 # ---- without a common wait ----------------------------------------------------------------------
@@ -222,17 +227,16 @@ def _explain_longest_stage(slow: Sequence[Request]) -> Explanation:
         [stage for stage in request.stages if (stage.name, stage.label) == (name, label)]
         for request in slow
     ]
-    count, time, share = _spent_mostly(spent, slow)
+    affected, share = _spent_mostly(spent, slow, "request")
+    count = affected.count
     kind = HoldKind.STEP if slow[0].name else None
     if count < MIN_SLOW_REQUESTS or (kind is None and count <= _MIN_EXPLAINED * len(slow)):
         return Explanation()
-    where = f'{label}\'s "{name}"' if label else f'"{name}"'
-    text = f"{count} of the {len(slow)} slowest requests spent their time in {where}: {time}"
     causes = tuple(
         Cause(HoldKind.STEP, label, stage.began, stage.ended, thread=stage.thread)
         for stage in chain.from_iterable(spent)
     )
-    return Explanation(text, kind, label, share, causes)
+    return Explanation(SlowStage(name, label, affected), kind, label, share, causes)
 
 
 def _explain_slow_disk(requests: Sequence[Request], usual: float) -> Explanation:
@@ -244,5 +248,4 @@ def _explain_slow_disk(requests: Sequence[Request], usual: float) -> Explanation
     share = total(causes) / sum(write.seconds for write in writes)
     if share < _MIN_EXPLAINED:
         return Explanation()
-    text = f"writes wait for fdatasync: {100 * share:.0f} % of their latency"
-    return Explanation(text, HoldKind.FDATASYNC, causes[0].label, share, causes)
+    return Explanation(DiskBoundWrites(share), HoldKind.FDATASYNC, causes[0].label, share, causes)

@@ -1,0 +1,29 @@
+"""The three lines of text in which a diagnosis is presented."""
+
+from __future__ import annotations
+
+from kvtop.util.immutable import immutable
+
+MAX_HEADLINE_LENGTH = 72
+"""Fits 80 columns together with a pane's frame and an icon."""
+
+
+@immutable
+class Message:
+    headline: str
+    """Without a final period."""
+    detail: str = ""
+    """The evidence, in full sentences."""
+    recommendation: str = ""
+    """An imperative in lower case, which reads well after "Try: "."""
+
+
+def first_that_fits(*headlines: str) -> str:
+    """Return the first headline that is short enough, or else the last one, truncated.
+
+    Names of endpoints, hosts and spans can have any length.
+    """
+    for headline in headlines:
+        if len(headline) <= MAX_HEADLINE_LENGTH:
+            return headline
+    return headlines[-1][: MAX_HEADLINE_LENGTH - 1] + "…"

@@ -1,0 +1,74 @@
+"""What was found out about slow requests, as data. `messages.py` has the wording."""
+
+from __future__ import annotations
+
+from kvtop.events import HoldKind
+from kvtop.util.immutable import immutable
+
+
+@immutable
+class Affected:
+    """The slow requests that spent most of their time in one way."""
+
+    count: int
+    slow_requests: int
+    """All slow requests of this ``operation``, affected or not."""
+    operation: str
+    """"read", "write", or "request" for a mix."""
+    delay_seconds: float
+    """The median time that they lost in this way."""
+    latency_seconds: float
+    """Their median latency."""
+
+
+@immutable
+class CommonStall:
+    """Slow requests waited for the same kind of stall."""
+
+    kind: HoldKind
+    processes: tuple[str, ...]
+    affected: Affected
+
+
+@immutable
+class LeaderChange:
+    """Slow requests waited for a new leader."""
+
+    old_leader: str
+    affected: Affected
+    fault: str = ""
+    """The text of the marker that ended the old leader, if there is one."""
+    election: str = ""
+    """The text of the marker of the election, if there is one."""
+    stall: HoldKind | None = None
+    stall_seconds: float = 0.0
+    """Without a fault: what kept the old leader from sending heartbeats, if that is known."""
+
+
+@immutable
+class SlowStage:
+    """Slow requests spent their time in the same stage, for no known reason."""
+
+    stage: str
+    process: str
+    affected: Affected
+
+
+@immutable
+class DiskBoundWrites:
+    """No write stands out, because all of them wait for fdatasync."""
+
+    share_of_latency: float
+
+
+@immutable
+class SaturatedLeader:
+    """All requests are slow, because they queue for the leader's event loop."""
+
+    leader: str
+    latency_seconds: float
+    cpu_share: float
+    run_queue_share: float
+
+
+Evidence = CommonStall | LeaderChange | SlowStage | DiskBoundWrites | SaturatedLeader

@@ -1,0 +1,131 @@
+"""The wording for slow requests. `tail_latency.py` and `blocking_thread.py` detect the causes."""
+
+from __future__ import annotations
+
+from kvtop.analysis.message import Message, first_that_fits
+from kvtop.analysis.requests.evidence import (
+    Affected,
+    CommonStall,
+    DiskBoundWrites,
+    Evidence,
+    LeaderChange,
+    SaturatedLeader,
+    SlowStage,
+)
+from kvtop.analysis.requests.stages import Request
+from kvtop.events import HoldKind
+from kvtop.util.formatting import duration_text, plural
+
+_STALLS = {
+    HoldKind.FDATASYNC: "fdatasync on {process} stalled for {time}",
+    HoldKind.GC: "garbage collection on {process} took {time}",
+    HoldKind.APPLY: "applying entries on {process} took {time}",
+    HoldKind.SNAPSHOT: "a snapshot blocked {process} for {time}",
+    HoldKind.NO_CPU: "requests waited {time} for a CPU",
+    HoldKind.NO_LEADER: "requests waited {time} for a new leader",
+    HoldKind.PAUSED: "{process} was paused for {time}",
+    HoldKind.CODE: "other code blocked the event loop of {process} for {time}",
+    HoldKind.BLOCKED: "a blocking call stalled {process} for {time}",
+    HoldKind.GIL: "another thread of {process} held the GIL for {time}",
+    HoldKind.LARGE: "a large value blocked {process} for {time}",
+    HoldKind.NETWORK: "TCP retransmits to {process} cost {time}",
+    HoldKind.STEP: "one step in {process} took {time}",
+    HoldKind.QUEUE: "requests queued at {process} for {time}",
+}
+RECOMMENDATIONS = {
+    HoldKind.FDATASYNC: "use a faster disk, or find out what else writes to it",
+    HoldKind.GC: "keep fewer objects, or collect less often",
+    HoldKind.APPLY: "make commands cheaper to apply: each one delays all others",
+    HoldKind.SNAPSHOT: "take snapshots less often",
+    HoldKind.NO_CPU: "stop other programs, or add CPUs",
+    HoldKind.NO_LEADER: "read the old leader's log to see why it was lost",
+    HoldKind.PAUSED: "find out what sent it SIGSTOP",
+    HoldKind.CODE: "move that code to another thread or process",
+    HoldKind.BLOCKED: "move the call to a thread, or use its asynchronous form",
+    HoldKind.GIL: "move that thread's work to another process",
+    HoldKind.LARGE: "split the value, or store it elsewhere",
+    HoldKind.NETWORK: "run ss -ti to see which connections retransmit",
+    HoldKind.STEP: "profile that step",
+    HoldKind.QUEUE: "send fewer concurrent requests, or give the leader more CPU time",
+}
+
+
+def describe(evidence: Evidence) -> Message:
+    match evidence:
+        case CommonStall():
+            return _common_stall(evidence)
+        case LeaderChange():
+            return _leader_change(evidence)
+        case SlowStage():
+            return _slow_stage(evidence)
+        case DiskBoundWrites():
+            return _disk_bound_writes(evidence)
+        case SaturatedLeader():
+            return _saturated_leader(evidence)
+
+
+def describe_unexplained(slowest: Request, slow_requests: int) -> str:
+    """Return a line about the slowest request, for when there is no common cause."""
+    took = f"the slowest took {duration_text(slowest.seconds)}"
+    if not slow_requests:
+        return f"No slow requests; {took}"
+    longest = f"{slowest.longest_name}: {duration_text(slowest.longest.seconds)}"
+    return f"{plural(slow_requests, 'slow request')}; {took} ({longest})"
+
+
+def _common_stall(stall: CommonStall) -> Message:
+    template, time = _STALLS[stall.kind], duration_text(stall.affected.delay_seconds)
+    headline = first_that_fits(
+        "p99 spike: " + template.format(process=" or ".join(stall.processes), time=time),
+        "p99 spike: " + template.format(process=stall.processes[0], time=time),
+    )
+    return Message(headline, _impact(stall.affected), RECOMMENDATIONS[stall.kind])
+
+
+def _leader_change(change: LeaderChange) -> Message:
+    election = change.election or "a new leader was elected"
+    detail = _impact(change.affected)
+    if change.fault:
+        cause = f"Leader {change.fault}"
+    elif change.stall is not None:
+        stalled = f"stalled for {duration_text(change.stall_seconds)}"
+        cause = f"Leader {change.old_leader} {stalled} ({change.stall})"
+    else:
+        cause = f"Leader {change.old_leader} lost"
+    headline = first_that_fits(f"{cause}; {election}", cause)
+    if election not in headline:
+        detail = f"Then {election}. {detail}"
+    return Message(headline, detail, RECOMMENDATIONS[change.stall or HoldKind.NO_LEADER])
+
+
+def _slow_stage(slow: SlowStage) -> Message:
+    spent = f'Slow requests spend {duration_text(slow.affected.delay_seconds)} in "{slow.stage}"'
+    headline = first_that_fits(f"{spent} on {slow.process}" if slow.process else spent, spent)
+    return Message(headline, _impact(slow.affected), RECOMMENDATIONS[HoldKind.STEP])
+
+
+def _disk_bound_writes(writes: DiskBoundWrites) -> Message:
+    return Message(
+        f"Writes are disk-bound: fdatasync takes {writes.share_of_latency:.0%} of their latency",
+        "A write completes only when a majority of the nodes has synced it.",
+        RECOMMENDATIONS[HoldKind.FDATASYNC],
+    )
+
+
+def _saturated_leader(saturated: SaturatedLeader) -> Message:
+    latency = duration_text(saturated.latency_seconds)
+    return Message(
+        first_that_fits(f"Leader {saturated.leader} is saturated: requests take {latency}"),
+        f"Its event loop runs {saturated.cpu_share:.0%} of the time, "
+        f"and waits for a CPU {saturated.run_queue_share:.0%}.",
+        RECOMMENDATIONS[HoldKind.QUEUE],
+    )
+
+
+def _impact(affected: Affected) -> str:
+    if affected.slow_requests == 1:
+        which = f"One {affected.operation}"
+    else:
+        which = f"{affected.count} of the {affected.slow_requests} slowest {affected.operation}s"
+    delay, latency = duration_text(affected.delay_seconds), duration_text(affected.latency_seconds)
+    return f"{which} spent {delay} of {latency} on this."

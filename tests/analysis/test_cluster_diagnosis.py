@@ -1,0 +1,244 @@
+"""The first line of the diagnosis of a made-up cluster."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable
+
+import pytest
+
+from kvtop.analysis.client_load import MIN_STALL_SECONDS, SPIKE_SECONDS
+from kvtop.analysis.cluster_diagnosis import RECENT_ELECTION_SECONDS, ClientImpact, ClusterDiagnoser
+from kvtop.analysis.findings.judge import Judge
+from kvtop.analysis.message import MAX_HEADLINE_LENGTH
+from kvtop.events import MarkerKind, NodeState
+from kvtop.profile.scope import Scope
+from tests.made_up.cluster import POLL_SECONDS, RATE, FakeCluster
+
+WINDOW = Scope(30)
+HEALTHY = "Healthy: keeping up with 1,000 ops/s, p99 typically under 10 ms"
+ELECTED = "node2 elected (term 2) after 480 ms"
+Inject = Callable[[FakeCluster, str], None]
+OUTAGES = [
+    (FakeCluster.kill, "killed"),
+    (FakeCluster.pause, "paused"),
+    (FakeCluster.partition, "partitioned"),
+    (FakeCluster.restart, "restarted"),
+]
+
+
+def first_line(judge: Judge) -> str:
+    findings = judge.latest(WINDOW)
+    if findings.found:
+        return findings.found[0].text
+    return findings.missing or findings.neutral
+
+
+def headline(cluster: FakeCluster) -> str:
+    return first_line(Judge(cluster.store))
+
+
+def test_a_healthy_cluster_is_described_without_waiting_for_samples() -> None:
+    assert headline(FakeCluster()) == HEALTHY
+
+
+@pytest.mark.parametrize(("inject", "verb"), OUTAGES)
+def test_a_fault_on_a_follower_is_named_at_once(inject: Inject, verb: str) -> None:
+    cluster = FakeCluster()
+    judge = Judge(cluster.store)
+    first_line(judge)
+    revision = judge.revision(WINDOW)
+
+    inject(cluster, "node1")
+
+    assert judge.revision(WINDOW) != revision
+    assert first_line(judge) == f"Follower node1 {verb}; quorum holds with 2 of 3 nodes"
+
+
+@pytest.mark.parametrize(("inject", "verb"), OUTAGES)
+def test_a_fault_on_the_leader_is_named_during_the_election(inject: Inject, verb: str) -> None:
+    cluster = FakeCluster()
+
+    inject(cluster, "node0")
+
+    assert headline(cluster) == f"Leader node0 {verb}; election in progress"
+
+
+@pytest.mark.parametrize(("inject", "verb"), OUTAGES)
+def test_a_fault_on_the_leader_is_named_with_its_successor(inject: Inject, verb: str) -> None:
+    cluster = FakeCluster()
+
+    inject(cluster, "node0")
+    cluster.elect("node2")
+
+    assert headline(cluster) == f"Leader node0 {verb}; {ELECTED}"
+
+
+@pytest.mark.parametrize(("node", "role"), [("node0", "Leader"), ("node1", "Follower")])
+def test_a_slow_disk_is_named_with_its_measured_latency(node: str, role: str) -> None:
+    cluster = FakeCluster()
+
+    cluster.slow_disk(node, 0.051)
+    cluster.run(2)
+
+    assert headline(cluster) == f"{role} {node} has a slow disk: fdatasync takes about 50 ms"
+
+
+def test_a_restart_stays_readable_after_the_node_is_back() -> None:
+    cluster = FakeCluster()
+    cluster.restart("node0")
+    cluster.elect("node2")
+
+    cluster.recover("node0")
+
+    assert headline(cluster) == f"Leader node0 restarted; {ELECTED}"
+
+
+def test_no_quorum_outranks_the_last_election() -> None:
+    cluster = FakeCluster()
+    cluster.kill("node0")
+    cluster.elect("node2")
+
+    cluster.pause("node2")
+
+    assert headline(cluster) == "NO QUORUM: node0 killed, node2 paused"
+
+
+def test_the_reason_why_a_node_exited_is_in_the_detail() -> None:
+    cluster = FakeCluster()
+    cluster.kill("node0")
+    cluster.kill("node1")
+    ending = "exited with code 1: cannot listen on 127.0.0.1:7001: Address already in use"
+    cluster.mark(MarkerKind.EXIT, "node1", ending)
+
+    finding = Judge(cluster.store).latest(WINDOW).found[0]
+
+    assert finding.text == "NO QUORUM: node0 is down, node1 is down"
+    assert ending in finding.detail
+
+
+def test_an_election_is_still_reported_just_after_its_cause_is_undone() -> None:
+    cluster = FakeCluster()
+    cluster.pause("node0")
+    cluster.elect("node2")
+
+    cluster.recover("node0")
+
+    assert headline(cluster) == ELECTED
+
+
+@pytest.mark.parametrize(
+    "inject", [FakeCluster.pause, FakeCluster.partition, FakeCluster.slow_disk]
+)
+def test_a_fault_is_dropped_at_the_next_poll_after_it_is_undone(inject: Inject) -> None:
+    cluster = FakeCluster()
+    inject(cluster, "node1")
+    cluster.run(5)
+
+    cluster.recover("node1")
+    cluster.run(POLL_SECONDS)
+
+    assert headline(cluster).startswith("Healthy")
+
+
+def test_an_outage_is_forgotten_while_it_is_still_in_the_time_window() -> None:
+    cluster = FakeCluster()
+    cluster.pause("node0")
+    cluster.run(5)
+    cluster.elect("node2")
+    cluster.recover("node0")
+
+    cluster.run(RECENT_ELECTION_SECONDS + 1)
+
+    assert headline(cluster) == HEALTHY
+
+
+@pytest.mark.parametrize("lost", [1, 3])
+def test_headlines_fit_with_long_endpoint_names(lost: int) -> None:
+    cluster = FakeCluster(size=5, prefix="etcd.production.eu-west-1.internal.example.com:238")
+    cluster.leader = None
+    for name in cluster.names[:lost]:
+        cluster.overrides[name] = {"state": NodeState.SILENT, "error": "timed out"}
+
+    cluster.run(1)
+
+    assert len(headline(cluster)) <= MAX_HEADLINE_LENGTH
+
+
+def test_the_summary_stays_the_same_while_latency_and_rate_are_noisy() -> None:
+    cluster, noise = FakeCluster(), random.Random(1)
+    judge = Judge(cluster.store)
+    lines = set()
+
+    for _ in range(600):
+        # The median is on a step of the ladder of bounds.
+        cluster.p99 = 0.005 * noise.lognormvariate(0, 0.5)
+        cluster.rate = round(RATE * noise.uniform(0.9, 1.1))
+        cluster.run(POLL_SECONDS)
+        lines.add(first_line(judge))
+
+    assert lines == {HEALTHY}
+
+
+def test_the_summary_follows_a_lasting_change_in_latency() -> None:
+    cluster = FakeCluster()
+    judge = Judge(cluster.store)
+    first_line(judge)
+
+    cluster.p99 = 0.02
+    cluster.run(30)
+
+    assert first_line(judge).endswith("under 50 ms")
+
+
+def test_a_cluster_that_misses_its_target_rate_is_overloaded() -> None:
+    cluster = FakeCluster()
+    cluster.target_rate, cluster.rate = 10_000, 5_230
+
+    cluster.run(2)
+
+    (finding,) = Judge(cluster.store).latest(WINDOW).found
+    assert finding.text == "Overloaded: the cluster cannot keep up with 10,000 ops/s"
+    assert finding.detail == "It serves about 5,200 ops/s."
+
+
+def test_a_cluster_with_high_latency_is_not_called_healthy() -> None:
+    cluster = FakeCluster()
+    cluster.p99 = 0.09
+
+    cluster.run(30)
+
+    assert headline(cluster).startswith("Slow")
+
+
+def client_impact(cluster: FakeCluster) -> ClientImpact:
+    return ClusterDiagnoser(cluster.store).client_impact(cluster.now - 30, cluster.now)
+
+
+@pytest.mark.parametrize(
+    ("p99", "seconds", "impact"),
+    [
+        (2 * SPIKE_SECONDS, 2, ClientImpact.NONE),
+        (2 * SPIKE_SECONDS, 10, ClientImpact.SPIKES),
+        (MIN_STALL_SECONDS, POLL_SECONDS, ClientImpact.SPIKES),
+    ],
+)
+def test_only_frequent_spikes_and_long_stalls_are_a_problem(
+    p99: float, seconds: float, impact: ClientImpact
+) -> None:
+    cluster = FakeCluster()
+    cluster.run(20)
+
+    cluster.p99 = p99
+    cluster.run(seconds)
+
+    assert client_impact(cluster) is impact
+
+
+def test_every_use_of_time_matters_at_unlimited_load() -> None:
+    cluster = FakeCluster()
+    cluster.target_rate = 0
+
+    cluster.run(2)
+
+    assert client_impact(cluster) is ClientImpact.THROUGHPUT
