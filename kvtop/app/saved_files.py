@@ -57,7 +57,7 @@ async def save_svg_file(session: Session, request: SaveRequest) -> Path:
 
 
 async def save_view(directory: Path, shown: ViewOptions, table: StackTable, meta: SvgMeta) -> Path:
-    view = SvgView(callers=shown.options.inverted, plumbing=not shown.options.fold_runtime)
+    view = SvgView(callers=shown.options.inverted)
     write = write_svg_net if is_difference(shown.groups) else write_svg
     svg = await asyncio.to_thread(write, shown.groups, table, meta, view)
     return save_text(directory, ".svg", svg)

@@ -36,6 +36,8 @@ _LIBRARY_FILES = re.compile(
     r"/(site|dist)-packages/|/lib(64)?/python3?[\d.]*/|python\d+\.zip/|/node_modules/"
     r"|^<(?!stdin|console|\w+-input)|^java/|^node:|^(file://)?/usr/(share|lib)/node"
 )
+_EXAMPLE_CLUSTER = "/kvtop/workload/"
+"""The Raft store is the application even when kvtop is installed in site-packages."""
 REGEX_PREFIX = "RegExp:"
 _COMMANDS = re.compile(r"/bin/[^/.]+$")
 """A script that pip writes to start a program, whose code is elsewhere."""
@@ -78,7 +80,7 @@ def owner(frame: Frame) -> Owner:
     if frame.kind not in (Kind.PYTHON, Kind.NATIVE):
         return Owner.SYSTEM
     if frame.file:
-        if _LIBRARY_FILES.search(frame.file):
+        if _LIBRARY_FILES.search(frame.file) and _EXAMPLE_CLUSTER not in frame.file:
             return Owner.LIBRARY
         if frame.symbol == "<module>" and _COMMANDS.search(frame.file):
             return Owner.RUNTIME

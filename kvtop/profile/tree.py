@@ -21,7 +21,6 @@ from itertools import accumulate, repeat
 from operator import attrgetter
 
 from kvtop.profile.frames import Frame, Kind
-from kvtop.profile.runtime_frames import is_runtime_frame
 from kvtop.profile.stacks import FRAME_CODE, StackTable
 from kvtop.util.immutable import immutable
 from kvtop.util.sanitize import safe_text
@@ -39,12 +38,10 @@ class TreeOptions:
 
     inverted: bool = False
     """The functions that ran are the root's children, and their callers are below them."""
-    fold_runtime: bool = False
-    """Leave out what starts programs and threads and turns the event loop."""
 
     def hides(self, frame: Frame) -> bool:
-        """Whether a frame is left out; the interpreter's calling machinery always is."""
-        return frame.kind is Kind.GLUE or (self.fold_runtime and is_runtime_frame(frame))
+        """Return whether a frame is left out, which the interpreter's call machinery always is."""
+        return frame.kind is Kind.GLUE
 
 
 @immutable

@@ -13,7 +13,32 @@ from kvtop.profile.labels import object_name
 from kvtop.profile.owners import Owner, owner
 from kvtop.profile.stacks import StackTable
 from kvtop.state.sources import SourceIndex
+from kvtop.util.formatting import percent
 from kvtop.widgets.viewer import Viewer
+
+MIN_SAMPLES_FOR_PERCENTAGES = 10
+"""With fewer samples, a single one is worth more than ten percentage points."""
+
+
+def has_too_few_samples(total: int, unit: str = "samples") -> bool:
+    """Return whether percentages of ``total`` would suggest more than was measured."""
+    return unit == "samples" and total < MIN_SAMPLES_FOR_PERCENTAGES
+
+
+def share_text(weight: int, total: int, unit: str = "samples") -> str:
+    """Format a share as "60.6%", or as "2 of 3" if there are too few samples."""
+    if has_too_few_samples(total, unit):
+        return f"{weight} of {total}"
+    return f"{percent(100 * weight / (total or 1))}%"
+
+
+def location(viewer: Viewer, frame: Frame) -> str:
+    """Return ``file:line`` if it is known without a new lookup, or else the object's name."""
+    store = viewer.store
+    source = store.source_of(frame)
+    if source:
+        return source.rpartition("/")[2]
+    return place(store.sources, store.table.shown(frame))
 
 
 def samples(viewer: Viewer) -> Named:

@@ -9,28 +9,23 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from pathlib import PurePath
 from typing import ClassVar
 
-from rich import get_console
 from rich.style import Style
-from rich.text import Text
 from textual import events, work
-from textual.color import Color
 from textual.geometry import Size
 from textual.strip import Strip
 
 from kvtop.profile.listing import Instruction, Listing, SourceFile
 from kvtop.util.formatting import percent, plural
 from kvtop.widgets.keys import NEXT, Key
-from kvtop.widgets.toolkit.contrast import legible
 from kvtop.widgets.toolkit.line import Piece, clip_middle, fit, strip_of, wrap
 from kvtop.widgets.toolkit.pane import LineWidget
+from kvtop.widgets.toolkit.syntax import highlight_lines
 
 HOT, WARM = 0.1, 0.01
 """Shares of the samples from which on a line is red, and coloured at all."""
 _HEADINGS_OF_FIGURES = f"{'total':>7} {'self':>7} {'count':>6}"
-MAX_HIGHLIGHTED = 300_000
 
 
 class SourceView(LineWidget):
@@ -135,19 +130,11 @@ class SourceView(LineWidget):
 
     @work(exclusive=True)
     async def _highlight(self, file: SourceFile) -> None:
-        dark = self.app.current_theme.dark
-        highlighted = await asyncio.to_thread(highlight, file.name, file.lines, dark)
-        code = [[(text, self._legible(style)) for text, style in line] for line in highlighted]
-        if file in self.listing.files:
-            self._coloured_lines[file.name] = code
+        dark, ansi = self.app.current_theme.dark, self.app.native_ansi_color
+        highlighted = await asyncio.to_thread(highlight_lines, file.lines, file.name, dark, ansi)
+        if any(shown.lines == file.lines for shown in self.listing.files):
+            self._coloured_lines[file.name] = highlighted
             self.redraw()
-
-    def _legible(self, style: Style) -> Style:
-        """Choose the colour that a highlighter gives by number, and make it legible."""
-        if style.color is None or self.app.native_ansi_color:
-            return style
-        colour = Color.from_rich_color(style.color, self.app.ansi_theme)
-        return style + Style(color=legible(colour, self.background_colors[1]).rich_color)
 
     def _fit_height(self) -> None:
         self.set_content_size(Size(self.size.width, len(self.weights()) + len(self._head_lines())))
@@ -285,28 +272,6 @@ class SourceView(LineWidget):
 
 def _place(instruction: Instruction) -> str:
     return f"{instruction.file.rpartition('/')[2]}:{instruction.line}" if instruction.line else ""
-
-
-def highlight(name: str, lines: Sequence[str], dark: bool) -> list[list[Piece]]:
-    """Colour source lines; they stay plain where the language is not known."""
-    if sum(map(len, lines)) > MAX_HIGHLIGHTED:
-        return [[(line, Style.null())] for line in lines]
-    # Loaded here, because no other part of kvtop needs the hundreds of lexers.
-    from rich.syntax import Syntax
-
-    code, theme = "\n".join(lines), "ansi_dark" if dark else "ansi_light"
-    is_cpp = PurePath(name).suffix in ("", ".h", ".inl", ".tcc")  # as <vector> and what it includes
-    lexer = "cpp" if is_cpp else Syntax.guess_lexer(name, code)
-    text = Syntax("", lexer, theme=theme).highlight(code)
-    pieces = [_pieces(line) for line in text.split("\n", allow_blank=True)][: len(lines)]
-    # A highlighter strips blank lines at the end.
-    return pieces + [[] for _ in range(len(lines) - len(pieces))]
-
-
-def _pieces(line: Text) -> list[Piece]:
-    """Cut a line where its style changes."""
-    parts = ((text, style or Style.null()) for text, style, _ in line.render(get_console()))
-    return [(text, Style(color=s.color, bold=s.bold, italic=s.italic)) for text, s in parts]
 
 
 def remarks_on(listing: Listing) -> list[str]:

@@ -436,9 +436,8 @@ async def test_the_flamegraph_of_cpu_all_time_and_waits(run: Run) -> None:
 
 async def test_the_flamegraph_by_kind_of_work_by_process_and_with_all_code(run: Run) -> None:
     async with run.app.run_test(size=(200, 50)) as run.pilot:
-        assert "ext4_sync_file" not in await run.press("f")
-        assert "ext4_sync_file" in await run.press("a")
-        text = await run.press("a", "g")
+        assert "ext4_sync_file" in await run.press("f")
+        text = await run.press("g")
         assert "by process" in text and all(f"node{n}" in text for n in range(3))
         text = await run.press("c")
         assert "by kind of work" in text and "log I/O" in text and "network" in text
@@ -449,7 +448,7 @@ async def test_the_difference_is_a_switch_of_the_flamegraph(run: Run) -> None:
     async with run.app.run_test(size=SIZE) as run.pilot:
         await run.press("f", "b")
         text = await run.press("d")
-        assert "baseline" in text and "may be noise" in text
+        assert "baseline" in text and "within noise" in text
         assert "leader" in await run.press("d")
         text = await run.press("escape")
         assert "Flamegraph:" in text and isinstance(run.app.screen, FlamegraphScreen)

@@ -5,12 +5,10 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-import pytest
-from rich.style import Style
 from textual.pilot import Pilot
 
 from kvtop.profile.listing import Instruction, Listing, SourceFile
-from kvtop.widgets.source import MAX_HIGHLIGHTED, SourceView, highlight, remarks_on
+from kvtop.widgets.source import SourceView, remarks_on
 from tests.widgets.app import WidgetApp
 from tests.widgets.render import screen_text
 
@@ -170,25 +168,10 @@ async def test_lines_without_a_file_have_their_numbers() -> None:
         assert bench.view.cursor == 1
 
 
-@pytest.mark.parametrize("name", ["a.c", "x.py", "vector", "a.unknown", "b.rs"])
-def test_colours_change_no_text(name: str) -> None:
-    lines = ("int main(void) {", "", "  /* [b]x[/] */", '  return "a" + 1;', "}", "", "")
-    found = highlight(name, lines, dark=True)
-    assert ["".join(text for text, _ in line) for line in found] == list(lines)
-    assert all(style.bgcolor is None for line in found for _, style in line)
-    assert (name == "a.unknown") == all(
-        style == Style.null() for line in found for _, style in line
-    )
+async def test_keywords_are_drawn_in_color() -> None:
+    async with opened(WAITING) as bench:
+        segments = [segment for y in range(10) for segment in bench.view.render_line(y)]
 
-
-def test_very_long_files_stay_plain() -> None:
-    lines = ("x" * 1000,) * (MAX_HIGHLIGHTED // 1000 + 1)
-    assert highlight("x.py", lines, True) == [[(line, Style.null())] for line in lines]
-
-
-async def test_a_theme_of_true_colours_shows_no_numbered_ones() -> None:
-    async with opened(LISTING, 30) as bench:
-        strips = bench.view.screen._compositor.render_strips()
-        colours = [s.style.color for strip in strips for s in strip if s.style is not None]
-        numbered = [colour for colour in colours if colour is not None and colour.triplet is None]
-        assert not numbered and len(set(colours)) > 5
+        (keyword,) = (segment for segment in segments if segment.text == "while")
+        assert keyword.style is not None and keyword.style.color is not None
+        assert len(set(keyword.style.color.get_truecolor())) > 1, "grey has three equal channels"

@@ -14,8 +14,8 @@ from typing import ClassVar, Literal
 from textual.app import ComposeResult
 from textual.content import Content
 
-from kvtop.analysis.app_frames import OwnStacks, own_stacks
 from kvtop.analysis.merge_stacks import named_fold
+from kvtop.analysis.trim_stacks import trimmer_for
 from kvtop.analysis.wall_time.breakdown import Accountant
 from kvtop.app.screens.base import ProfileScreen
 from kvtop.config.layer_rules import load_rules
@@ -125,12 +125,11 @@ class GraphScreen(ProfileScreen):
 
         self.app.push_screen(PromptScreen("Search", graph.state.pattern, graph.search), done)
 
-    def on_flamegraph_function_asked(self, event: Flamegraph.FunctionAsked) -> None:
+    def on_flamegraph_source_requested(self, event: Flamegraph.SourceRequested) -> None:
         self.viewer.show_function(event.frame)
 
     def action_everything(self) -> None:
         self.viewer.scope = replace(self.viewer.scope, everything=not self.viewer.scope.everything)
-        self.flamegraph.show_runtime(self.viewer.scope.everything)
         self.rebuild()
 
 
@@ -160,7 +159,6 @@ class FlamegraphScreen(GraphScreen):
         self.compared: Difference | None = None
         self._layers = Layers(self.store.table, load_rules(viewer.session.config.layers))
         self._accountant = Accountant(self.store)
-        self._own_waits = OwnStacks(self.store.table, with_callee=True)
         self._with_idle = self._with_wakers = False
         self._drawn_revision: object = None
         self._drawn_until = 0.0
@@ -171,7 +169,6 @@ class FlamegraphScreen(GraphScreen):
 
     def on_mount(self) -> None:
         self.diff.display = False
-        self.flamegraph.show_runtime(self.viewer.scope.everything)
 
     def on_unmount(self) -> None:
         if self._with_wakers:
@@ -201,7 +198,7 @@ class FlamegraphScreen(GraphScreen):
     def rebuild(self) -> None:
         self._drawn_until = self.store.newest
         self.flamegraph.unit = "samples" if self.clock == "CPU" else "ms"
-        self.flamegraph.empty = self._why_empty()
+        self.flamegraph.empty_message = self._why_empty()
         if self.pair is not None:
             self._compare(self.pair)
         super().rebuild()
@@ -210,7 +207,7 @@ class FlamegraphScreen(GraphScreen):
 
     def _groups(self) -> Groups:
         """Stacks with all code, or else with the program's own functions alone."""
-        scope, by_layer = self.viewer.scope, self.flamegraph.by_layer
+        scope, by_layer = self.viewer.scope, self.flamegraph.color_by_layer
         grouping = None if by_layer else self.grouping
         chosen = scope.filter(self.store.newest, self.viewer.label)
         if self.clock == "CPU":
@@ -219,9 +216,8 @@ class FlamegraphScreen(GraphScreen):
             groups = self._wait_groups(chosen, grouping, native=scope.everything)
         if by_layer:
             groups = self._by_layer(groups.get("", {}))
-        if not scope.everything:
-            own = own_stacks(self.store.table) if self.clock == "CPU" else self._own_waits
-            groups = {name: own.fold(counts) for name, counts in groups.items()}
+        trimmer = trimmer_for(self.store.table)
+        groups = {name: trimmer.trim(counts, scope.everything) for name, counts in groups.items()}
         return {name: counts for name, counts in groups.items() if counts} or {"": {}}
 
     def _cpu_groups(self, chosen: Filter, grouping: GroupKey | None) -> Groups:
@@ -259,7 +255,7 @@ class FlamegraphScreen(GraphScreen):
         return [
             time_text(self.store, viewer.scope),
             "" if viewer.label is None else f"only {viewer.label}",
-            "by kind of work" if self.flamegraph.by_layer else _GROUPINGS[self.grouping],
+            "by kind of work" if self.flamegraph.color_by_layer else _GROUPINGS[self.grouping],
             "all code" if viewer.scope.everything else "the program's functions",
             "idle waits too" if self.clock != "CPU" and self._with_idle else "",
         ]
@@ -293,7 +289,7 @@ class FlamegraphScreen(GraphScreen):
         self.rebuild()
 
     def action_work(self) -> None:
-        self.flamegraph.by_layer = not self.flamegraph.by_layer
+        self.flamegraph.color_by_layer = not self.flamegraph.color_by_layer
         self.flamegraph.restyle()
         self.rebuild()
 

@@ -1,7 +1,7 @@
-"""The differential flamegraph: boxes coloured by what changed, grey where it may be noise.
+"""The differential flamegraph: red frames grew, blue frames shrank, grey ones are within noise.
 
-The colour has steps from -3 (half as much time as before, or less) over 0 (it may be noise) to 3
-(twice as much, or more).
+Color intensity goes in steps from -3 (half the previous share or less) through 0 (not significant)
+to 3 (twice the previous share or more).
 """
 
 from __future__ import annotations
@@ -9,29 +9,32 @@ from __future__ import annotations
 from typing import ClassVar
 
 from rich.style import Style
-from textual.color import Color
 from textual.strip import Strip
 
 from kvtop.profile.diff import MIN_Z, Change, Side, strength
 from kvtop.profile.stacks import StackTable
 from kvtop.util.formatting import percent
-from kvtop.widgets.flamegraph.rows import BoxStyle, filled
+from kvtop.widgets.flamegraph.palette import FADED_OPACITY, Emphasis, FrameStyle, filled
 from kvtop.widgets.flamegraph.state import DiffState
 from kvtop.widgets.flamegraph.widget import Flamegraph
-from kvtop.widgets.toolkit.line import Piece, shorten, width_of
+from kvtop.widgets.toolkit.line import MIN_LABEL_WIDTH, Piece, shorten, width_of
 
-_COLOUR_BY_STEP = (0.0, 0.4, 0.7, 1.0)
+_INTENSITY_BY_STEP = (0.0, 0.4, 0.7, 1.0)
+_MAX_STEP = len(_INTENSITY_BY_STEP) - 1
 
 
-def _points(change: Change) -> str:
-    """The change of the share in percentage points."""
+def _delta_text(change: Change) -> str:
+    """Format a change of share in percentage points."""
     size = percent(100 * abs(change.delta))
-    sign = "" if float(size) == 0 else "+" if change.delta > 0 else "−"
-    return f"{sign}{size}%"
+    if float(size) == 0:
+        return f"{size}%"
+    return f"+{size}%" if change.delta > 0 else f"−{size}%"
 
 
 class DiffGraph(Flamegraph):
-    NAME = "Difference"
+    """Draws the two profiles given to ``set_sides``."""
+
+    NAME = "Differential flamegraph"
     COMPONENT_CLASSES: ClassVar[set[str]] = {"diff--more", "diff--less", "diff--same"}
     DEFAULT_CSS = """
     DiffGraph {
@@ -50,7 +53,7 @@ class DiffGraph(Flamegraph):
     def __init__(self, table: StackTable, *, id: str | None = None) -> None:
         super().__init__(table, id=id)
         self.state = DiffState(table, self.state.options)
-        self._fill_styles: dict[tuple[int, bool], BoxStyle] = {}
+        self._step_styles: dict[tuple[int, bool], FrameStyle] = {}
 
     def set_sides(self, before: Side, after: Side, caption: str) -> None:
         self.state.set_sides(before, after)
@@ -59,80 +62,71 @@ class DiffGraph(Flamegraph):
 
     def restyle(self) -> None:
         super().restyle()
-        self._fill_styles.clear()
+        self._step_styles.clear()
 
-    def _box_style(self, node: int) -> BoxStyle:
-        if node == self.hovered and node != self.state.selected:
+    def _unselected_style(self, node: int, emphasis: Emphasis) -> FrameStyle:
+        if emphasis is Emphasis.HOVERED:
             return self._component_style("flame--selected")
-        return super()._box_style(node)
+        return self._step_style(strength(self.state.change(node)), emphasis is Emphasis.FADED)
 
-    def _steady_style(self, node: int) -> BoxStyle:
-        state = self.state
-        if state.matches(node):
-            return self._component_style("flame--match")
-        is_above_zoom = state.tree.depth[node] < state.tree.depth[state.zoom]
-        faded = is_above_zoom or state.pattern is not None
-        return self._fill_style(strength(state.change(node)), faded)
+    def _step_style(self, step: int, faded: bool) -> FrameStyle:
+        if (step, faded) not in self._step_styles:
+            self._step_styles[step, faded] = self._make_step_style(step, faded)
+        return self._step_styles[step, faded]
 
-    def _fill_style(self, step: int, faded: bool) -> BoxStyle:
-        style = self._fill_styles.get((step, faded))
-        if style is None:
-            style = self._fill_styles[step, faded] = self._make_fill(step, faded)
-        return style
-
-    def _make_fill(self, step: int, faded: bool) -> BoxStyle:
+    def _make_step_style(self, step: int, faded: bool) -> FrameStyle:
         if self.palette.mono:
-            bold, reverse = step != 0 or None, step > 0 or None
-            return BoxStyle(
-                Style(underline=True, bold=bold, italic=step < 0, reverse=reverse), None
-            )
-        same = self.get_component_styles("diff--same").background
-        name = "diff--same" if step == 0 else "diff--more" if step > 0 else "diff--less"
-        base = self.get_component_styles(name).background
-        if base.ansi is not None:
-            text = Color.parse("ansi_black").rich_color
-            return BoxStyle(Style(color=text, bgcolor=base.rich_color, bold=abs(step) > 1), None)
-        colour = same.blend(base, _COLOUR_BY_STEP[abs(step)])
-        return filled(self.background_colors[1].blend(colour, 0.4) if faded else colour)
+            style = Style(underline=True, bold=step != 0, italic=step < 0, reverse=step > 0)
+            return FrameStyle(style, None)
+        neutral = color = self.get_component_styles("diff--same").background
+        if step:
+            color = self.get_component_styles("diff--more" if step > 0 else "diff--less").background
+        if color.ansi is not None:
+            fill = color.rich_color
+            return FrameStyle(Style(color="black", bgcolor=fill, bold=abs(step) > 1), fill)
+        color = neutral.blend(color, _INTENSITY_BY_STEP[abs(step)])
+        return filled(self.background_colors[1].blend(color, FADED_OPACITY) if faded else color)
 
     def _label(self, node: int, width: int) -> str:
         change = self.state.change(node)
         if change.significant(MIN_Z):
-            delta = _points(change)
-            free = width - width_of(delta) - 2
-            name = shorten(self.state.tree.frame_at(node).symbol, free) if free > 3 else ""
-            if name:
-                return f"{name}  {delta}"
+            suffix = f"  {_delta_text(change)}"
+            name_cells = width - width_of(suffix)
+            if name_cells > MIN_LABEL_WIDTH:
+                return shorten(self.state.tree.frame_at(node).symbol, name_cells) + suffix
         return super()._label(node, width)
 
-    def _weight_line(self, width: int) -> Strip:
-        state, node = self.state, self._described_node()
-        dim, null = self.style("dim"), self.style("")
-        pieces: list[Piece] = []
-        for name, change in (("total", state.change(node)), ("self", state.own_change(node))):
-            before, after = (
-                percent(100 * rate) for rate in (change.before_rate, change.after_rate)
-            )
-            doubt = "" if change.significant(MIN_Z) else "may be noise"
-            pieces += [
-                (f"{name} ", dim),
-                (f"{before}% → {after}%", null),
-                (f" ({change.before:,} → {change.after:,} samples) ", dim),
-                (f"{_points(change)}  ", self._delta_style(change)),
-                (f"{doubt}   ", dim),
-            ]
-        if sum(width_of(text) for text, _ in pieces) > width:
-            del pieces[len(pieces) // 2 :]
-        return self.line(pieces)
+    @property
+    def footer_height(self) -> int:
+        return super().footer_height + 1
+
+    def _footer_lines(self, width: int) -> list[Strip]:
+        details, legend = super()._footer_lines(width)
+        self_change = self.state.self_change(self._described_node)
+        return [details, self.line(self._change_pieces("self", self_change)), legend]
+
+    def _weight_pieces(self, node: int) -> list[Piece]:
+        return self._change_pieces("total", self.state.change(node))
+
+    def _change_pieces(self, name: str, change: Change) -> list[Piece]:
+        dim = self.style("dim")
+        before, after = percent(100 * change.before_rate), percent(100 * change.after_rate)
+        return [
+            (f"{name} ", dim),
+            (f"{before}% → {after}%", self.style("")),
+            (f" ({change.before:,} → {change.after:,} samples) ", dim),
+            (_delta_text(change), self._delta_style(change)),
+            ("" if change.significant(MIN_Z) else " within noise", dim),
+        ]
 
     def _delta_style(self, change: Change) -> Style:
         step = strength(change)
-        return self.style("bad" if step > 0 else "first" if step < 0 else "dim")
+        if step == 0:
+            return self.style("dim")
+        return self.style("bad" if step > 0 else "first")
 
-    def _legend_line(self, width: int) -> Strip:
-        null = self.style("")
+    def _legend_pieces(self) -> list[Piece]:
         pieces: list[Piece] = []
-        for name, step in ((" ▲ more ", 3), (" ▼ less ", -3), (" may be noise ", 0)):
-            pieces += [(name, self._fill_style(step, False).style), (" ", null)]
-        pieces.append((" as wide as after", self.style("dim")))
-        return self.line(pieces)
+        for name, step in (("▲ more", _MAX_STEP), ("▼ less", -_MAX_STEP), ("within noise", 0)):
+            pieces += [(f" {name} ", self._step_style(step, False).text), (" ", self.style(""))]
+        return [*pieces, (' widths show "after" ', self.style("dim"))]

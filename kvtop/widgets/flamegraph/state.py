@@ -1,7 +1,6 @@
-"""The zoom, selection and search of a flamegraph, and how keys move them. No drawing.
+"""The zoom, selection and search of a flamegraph, independent of how it is drawn.
 
-Zoom and selection are remembered as paths of frames, so they stay where they are while the
-tree changes under them.
+Zoom and selection are stored as paths of frames, so they survive when the tree is rebuilt.
 """
 
 from __future__ import annotations
@@ -13,183 +12,221 @@ from kvtop.profile.stacks import HeldStacks, StackTable
 from kvtop.profile.tree import ROOT, Groups, TreeOptions, call_tree
 from kvtop.util.user_regex import Pattern
 
-MIN_CELLS_OF_BOX = 0.25
+_MIN_FRAME_CELLS = 0.5
+"""A narrower frame would be exaggerated more than twofold if it were rounded up to a cell."""
+
+
+def snap_to_cells(exact: Layout) -> Layout:
+    """Round the edges of all frames to cell boundaries, and drop the frames that vanish."""
+    rows = []
+    pruned = exact.pruned
+    for exact_row in exact.rows:
+        rounded = [Box(node, row, round(x0), round(x1)) for node, row, x0, x1 in exact_row]
+        visible = tuple(box for box in rounded if box.x1 > box.x0)
+        pruned += len(rounded) - len(visible)
+        if not visible:
+            break
+        rows.append(visible)
+    return Layout(tuple(rows), pruned)
 
 
 class FlameState:
+    """A call tree with its layout. ``zoom`` and ``selected`` are nodes of ``tree``."""
+
     def __init__(self, table: StackTable, options: TreeOptions) -> None:
         self.table = table
         self.options = options
-        self.revision = 0  # counts how often the tree was built
+        self.revision = 0
+        """Incremented each time the tree is rebuilt."""
+        self.groups: Groups = {}
         self.tree = call_tree({}, table)
         self.layout = Layout((), 0)
         self.zoom = ROOT
         self.selected = ROOT
         self.pattern: Pattern | None = None
-        self._groups: Groups = {}
         self._zoom_path: tuple[Frame, ...] = ()
-        self._earlier_zoom_paths: list[tuple[Frame, ...]] = []
+        self._zoom_history: list[tuple[Frame, ...]] = []
         self._selected_path: tuple[Frame, ...] = ()
         self._layout_key: object = None
         self._renamed = table.renamed
-        self._known_matches: dict[Frame, bool] = {}
-        self._held = HeldStacks(table)  # keeps the shown stacks, even if the ring drops them
+        self._match_cache: dict[Frame, bool] = {}
+        self._matched_weight: int | None = None
+        self._held = HeldStacks(table)  # The ring may drop stacks that are still on the screen.
 
     # Data
 
     def set_groups(self, groups: Groups) -> bool:
-        """Build the tree of these groups; False where they are the same as before."""
-        before = self._groups, self._renamed
-        self._groups, self._renamed = groups, self.table.renamed
-        if (self._groups, self._renamed) == before:
+        """Rebuild the tree from these stack counts. Return False if nothing changed."""
+        if groups == self.groups and self.table.renamed == self._renamed:
             return False
+        self.groups, self._renamed = groups, self.table.renamed
         self._held.hold(stack for counts in groups.values() for stack in counts)
         self._build()
         return True
 
-    def let_go(self) -> None:
+    def release_stacks(self) -> None:
         self._held.let_go()
 
     def set_options(self, options: TreeOptions) -> None:
         if options.inverted is not self.options.inverted:
             self._zoom_path = self._selected_path = ()
-            self._earlier_zoom_paths.clear()
+            self._zoom_history.clear()
         self.options = options
         self._build()
 
     def _build(self) -> None:
         options = self.options
         self.tree = call_tree(
-            self._groups, self.table, options.hides, reverse=options.inverted, raw=True
+            self.groups, self.table, options.hides, reverse=options.inverted, raw=True
         )
         self._on_tree_built()
 
     def _on_tree_built(self) -> None:
         self.revision += 1
+        self._matched_weight = None
         self.zoom = self.tree.find(self._zoom_path)
         self.selected = self.tree.find(self._selected_path)
 
-    def lay_out(self, width: int) -> bool:
+    def lay_out(self, width: int) -> None:
+        """Update ``layout`` for a width in cells, unless it is up to date."""
         key = self.revision, self.zoom, width
-        if key == self._layout_key:
-            return False
-        self._layout_key = key
-        self.layout = layout(self.tree, width, self.zoom, min_width=MIN_CELLS_OF_BOX)
-        return True
+        if key != self._layout_key:
+            self._layout_key = key
+            self.layout = snap_to_cells(layout(self.tree, width, self.zoom, _MIN_FRAME_CELLS))
+
+    def boxes_in(self, row: int) -> tuple[Box, ...]:
+        return self.layout.rows[row] if 0 <= row < len(self.layout.rows) else ()
 
     # Search
 
     def search(self, pattern: Pattern | None) -> None:
         self.pattern = pattern
-        self._known_matches.clear()
+        self._match_cache.clear()
+        self._matched_weight = None
 
     def matches(self, node: int) -> bool:
-        """Whether the search matches this box; the root and the names of groups never do."""
+        """Return whether the search matches a node. The root and group names never match."""
         if self.pattern is None or node == ROOT:
             return False
         frame = self.tree.frame_at(node)
         if frame.kind is Kind.GROUP and self.tree.depth[node] == 1:
             return False
-        matches = self._known_matches.get(frame)
-        if matches is None:
-            matches = self._known_matches[frame] = self.pattern.search(frame.symbol) is not None
-        return matches
+        if frame not in self._match_cache:
+            self._match_cache[frame] = self.pattern.search(frame.symbol) is not None
+        return self._match_cache[frame]
 
     def matched_weight(self) -> int:
-        """The weight of all matching boxes; those inside of others count once."""
-        tree, weight, node = self.tree, 0, ROOT
-        while self.pattern is not None and node < len(tree):
-            if self.matches(node):
-                weight += tree.total[node]
-                node = tree.ends[node]
-            else:
-                node += 1
-        return weight
+        """Return the total weight of all matches. Nested matches count once."""
+        if self._matched_weight is None:
+            weight, node = 0, ROOT
+            while node < len(self.tree):
+                if self.matches(node):
+                    weight += self.tree.total[node]
+                    node = self.tree.ends[node]
+                else:
+                    node += 1
+            self._matched_weight = weight
+        return self._matched_weight
 
-    def next_match(self, step: int) -> bool:
-        """Select the widest match that is drawn, then the next ones (with -1, the ones before)."""
-        drawn = [b for row in self.layout.rows for b in row if self.matches(b.node)]
-        if not drawn:
+    def select_next_match(self, step: int) -> bool:
+        """Select the widest visible match, or step from the selected match to another one.
+
+        Return False if no match is visible.
+        """
+        nodes = [box.node for row in self.layout.rows for box in row if self.matches(box.node)]
+        if not nodes:
             return False
-        boxes = [box.node for box in drawn]
-        if self.selected in boxes:
-            index = (boxes.index(self.selected) + step) % len(boxes)
+        if self.selected in nodes:
+            self.select(nodes[(nodes.index(self.selected) + step) % len(nodes)])
         else:
-            index = drawn.index(max(drawn, key=lambda box: box.x1 - box.x0))
-        self.select(boxes[index])
+            self.select(self._heaviest(nodes))
         return True
 
     def zoom_to_match(self) -> bool:
-        """Zoom to the heaviest match; for when all are too narrow to be drawn."""
-        matches = filter(self.matches, range(len(self.tree)))
-        node = max(matches, key=self.tree.total.__getitem__, default=ROOT)
-        if node != ROOT:
-            self.zoom_to(self.tree.parent[node])
-            self.select(node)
-        return node != ROOT
+        """Select the heaviest match and zoom to its caller. Return False if nothing matches."""
+        nodes = [node for node in range(len(self.tree)) if self.matches(node)]
+        if not nodes:
+            return False
+        node = self._heaviest(nodes)
+        self.zoom_to(self.tree.parent[node])
+        self.select(node)
+        return True
 
-    # Moving
+    def _heaviest(self, nodes: list[int]) -> int:
+        return max(nodes, key=self.tree.total.__getitem__)
+
+    # Selection
 
     def select(self, node: int) -> None:
         self.selected = node
         self._selected_path = self.tree.names(node)
 
     @property
-    def row(self) -> int:
+    def selected_row(self) -> int:
         return self.tree.depth[self.selected]
 
-    def _row_boxes(self, row: int) -> tuple[Box, ...]:
-        return self.layout.rows[row] if 0 <= row < len(self.layout.rows) else ()
+    def is_selected_function(self, node: int) -> bool:
+        """Return whether a node is a call of the same function as the selected node."""
+        return self.tree.frame[node] == self.tree.frame[self.selected]
 
-    def to_parent(self) -> None:
+    def select_function(self, function: Frame) -> None:
+        """Select the heaviest call of a function, zooming out until one is within the zoom."""
+        if function not in self.tree.frames:
+            return
+        frame_index = self.tree.frames.index(function)
+        calls = [node for node, index in enumerate(self.tree.frame) if index == frame_index]
+        while calls:
+            callers = self.tree.path(self.zoom)
+            callees = range(self.zoom, self.tree.ends[self.zoom])
+            in_view = [node for node in calls if node in callees or node in callers]
+            if in_view:
+                self.select(self._heaviest(in_view))
+                return
+            self.zoom_out()
+
+    def select_parent(self) -> None:
         if self.selected != ROOT:
             self.select(self.tree.parent[self.selected])
 
-    def to_child(self) -> None:
-        parent = self.tree.parent
-        children = [b for b in self._row_boxes(self.row + 1) if parent[b.node] == self.selected]
+    def select_child(self) -> None:
+        """Select the widest visible callee."""
+        below = self.boxes_in(self.selected_row + 1)
+        children = [box.node for box in below if self.tree.parent[box.node] == self.selected]
         if children:
-            self.select(max(children, key=lambda b: b.x1 - b.x0).node)
+            self.select(self._heaviest(children))
 
-    def to_sibling(self, step: int) -> None:
-        nodes = [box.node for box in self._row_boxes(self.row)]
-        if self.selected in nodes:
-            index = nodes.index(self.selected) + step
-            if 0 <= index < len(nodes):
-                self.select(nodes[index])
-
-    def ensure_drawn(self) -> None:
-        """Move a selection that is not drawn (zoomed away, too narrow) to a box that is."""
-        node = self.selected
-        while node >= 0:
-            if any(b.node == node for b in self._row_boxes(self.tree.depth[node])):
-                break
-            node = self.tree.parent[node]
-        if node != self.selected:
-            self.select(node if node >= 0 else self.zoom)
+    def select_neighbor(self, step: int) -> None:
+        """Select the next visible frame in the same row, to the left (-1) or right (1)."""
+        # Nodes are numbered depth first, so within a row their numbers ascend from left to right.
+        nodes = [box.node for box in self.boxes_in(self.selected_row)]
+        if step > 0:
+            self.select(min((n for n in nodes if n > self.selected), default=self.selected))
+        else:
+            self.select(max((n for n in nodes if n < self.selected), default=self.selected))
 
     # Zoom
 
     def zoom_to(self, node: int) -> None:
         if node == self.zoom:
             return
-        self._earlier_zoom_paths.append(self._zoom_path)
+        self._zoom_history.append(self._zoom_path)
         self._set_zoom(self.tree.names(node))
         self.select(node)
 
     def zoom_out(self) -> bool:
+        """Return to the previous zoom. Return False if the graph was not zoomed."""
         if not self._zoom_path:
             return False
-        self._set_zoom(self._earlier_zoom_paths.pop() if self._earlier_zoom_paths else ())
+        self._set_zoom(self._zoom_history.pop() if self._zoom_history else ())
         return True
 
-    def _set_zoom(self, names: tuple[Frame, ...]) -> None:
-        self._zoom_path = names
-        self.zoom = self.tree.find(names)
+    def _set_zoom(self, path: tuple[Frame, ...]) -> None:
+        self._zoom_path = path
+        self.zoom = self.tree.find(path)
 
 
 class DiffState(FlameState):
-    """The state of a difference: trees of two sides, with boxes as wide as after."""
+    """The state of a differential flamegraph. Frame widths come from the "after" side."""
 
     _sides = Side({}, 1.0), Side({}, 1.0)
 
@@ -212,7 +249,9 @@ class DiffState(FlameState):
         self._on_tree_built()
 
     def change(self, node: int) -> Change:
+        """Return how the total weight of a node changed."""
         return self._scale.change(self._before.total[node], self.tree.total[node])
 
-    def own_change(self, node: int) -> Change:
+    def self_change(self, node: int) -> Change:
+        """Return how the self weight of a node changed."""
         return self._scale.change(self._before.self_weight[node], self.tree.self_weight[node])

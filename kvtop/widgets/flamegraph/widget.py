@@ -1,13 +1,13 @@
-"""The flamegraph widget: boxes in rows, and lines that say what the box under the cursor is. Keys
-and mouse move over the boxes, zoom, search and turn them.
+"""The flamegraph widget: rows of frames, and a footer that describes the selected frame.
 
-Each box is a node of the call tree in `FlameState`, which also knows selection, zoom and search. A
-node is a number, 0 for "all". Its depth is its row; on which line that is depends on the scrolling,
-and on whether the root is at the bottom.
+Each frame on the screen is a node of the call tree in `FlameState`, which also holds the selection,
+the zoom and the search. A node's depth is its row. The screen line of a row depends on the scroll
+position and on whether the root is at the bottom.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
 from typing import ClassVar
 
@@ -17,26 +17,29 @@ from textual.geometry import Offset, Size
 from textual.message import Message
 from textual.strip import Strip
 
-from kvtop.profile.frames import KIND_NAMES, Frame, Kind
+from kvtop.profile.categories import Category, category
+from kvtop.profile.frames import Frame, Kind
 from kvtop.profile.labels import object_name
-from kvtop.profile.layout import Box
 from kvtop.profile.stacks import StackTable
-from kvtop.profile.tree import Groups, TreeOptions
-from kvtop.state.sources import SourceIndex
-from kvtop.util.formatting import amount, percent
+from kvtop.profile.tree import ROOT, Groups, TreeOptions
+from kvtop.util.formatting import amount
 from kvtop.util.user_regex import Pattern
-from kvtop.widgets.flamegraph.rows import COMPONENTS, BoxStyle, Palette, draw_plain_row, draw_row
+from kvtop.widgets.flamegraph.palette import COMPONENT_OF_CATEGORY, Emphasis, FrameStyle, Palette
+from kvtop.widgets.flamegraph.rows import draw_row
 from kvtop.widgets.flamegraph.state import FlameState
 from kvtop.widgets.keys import NEXT, Key
-from kvtop.widgets.samples import place
-from kvtop.widgets.toolkit.line import Piece, clip_middle, shorten, width_of, wrap
+from kvtop.widgets.samples import has_too_few_samples, share_text
+from kvtop.widgets.toolkit.line import Piece, clip, clip_middle, shorten, width_of, wrap
 from kvtop.widgets.toolkit.pane import LineWidget
 
 _CALLERS_ABOVE_ZOOM = 2
+_MIN_HEIGHT_FOR_LEGEND = 14
+_RIGHT_MOUSE_BUTTON = 3
+_LEGEND = Category.APPLICATION, Category.LIBRARY, Category.KERNEL, Category.UNSYMBOLIZED
 
 
 class Flamegraph(LineWidget):
-    """The colours of kinds are those of Okabe and Ito, which the colour-blind can tell apart."""
+    """Draws the stack counts given to ``set_groups``, with keyboard and mouse navigation."""
 
     NAME = "Flamegraph"
     KEYS: ClassVar[tuple[Key, ...]] = (
@@ -45,49 +48,62 @@ class Flamegraph(LineWidget):
         Key("pageup pagedown", "page(-1) page(1)"),
         Key("home end", "edge(0) edge(1)"),
         Key("N n", "match(-1) match(1)", NEXT, shown="n N"),
-        Key("", "invert", "upside down: root at the bottom"),
-        Key("", "reverse", "callers first: functions that ran, then who called them"),
-        Key("", "copy_name", "copy the function's name"),
+        Key("", "invert", "flip the flamegraph: root at the top or at the bottom"),
+        Key("", "reverse", "reverse the stacks: leaf functions first, then their callers"),
+        Key("", "copy_name", "send the function name to the terminal's clipboard"),
     )
 
-    class FunctionAsked(Message):
-        """Somebody wants to see the lines of a function."""
+    class SourceRequested(Message):
+        """The user asked for the source of a function."""
 
         def __init__(self, frame: Frame) -> None:
             super().__init__()
             self.frame = frame
 
+    class SelectionChanged(Message):
+        """The user selected another frame, or zoomed."""
+
     COMPONENT_CLASSES: ClassVar[set[str]] = {
-        *COMPONENTS.values(),
+        *COMPONENT_OF_CATEGORY.values(),
         "flame--selected",
+        "flame--same-function",
         "flame--match",
     }
     DEFAULT_CSS = """
     Flamegraph {
         overflow-y: scroll;
-        & > .flame--python { background: #e69f00; }
-        & > .flame--native { background: #56b4e9; }
-        & > .flame--kernel { background: #cc79a7; }
-        & > .flame--glue { background: #009e73; }
-        & > .flame--unknown { background: #4d4d4d; }
-        & > .flame--group { background: $panel-lighten-1; }
-        & > .flame--selected { color: $background; background: $foreground; text-style: bold; }
-        & > .flame--match {
-            color: #000000;
-            background: #f0e442;
-            text-style: bold;
+        & > .flame--application { background: #e9b04f; }
+        & > .flame--library { background: #62a6ee; }
+        & > .flame--kernel { background: #b388eb; }
+        & > .flame--unsymbolized { background: #7f8698; }
+        & > .flame--group { background: #aab1c5; }
+        & > .flame--selected { color: #000000; background: #ffffff; text-style: bold; }
+        & > .flame--same-function { color: #000000; background: #dfe3ee; }
+        & > .flame--match { color: #000000; background: #7fd88f; text-style: bold; }
+        &:light {
+            & > .flame--application { background: #f0bd66; }
+            & > .flame--library { background: #85baf2; }
+            & > .flame--kernel { background: #c4a2f0; }
+            & > .flame--unsymbolized { background: #b4b8c2; }
+            & > .flame--group { background: #d3d6df; }
+            & > .flame--selected { color: #ffffff; background: #22242c; }
+            & > .flame--same-function { color: #ffffff; background: #565b6b; }
         }
         &:ansi {
-            & > .flame--python { background: ansi_yellow; }
-            & > .flame--native { background: ansi_cyan; }
+            & > .flame--application { background: ansi_yellow; }
+            & > .flame--library { background: ansi_cyan; }
             & > .flame--kernel { background: ansi_magenta; }
-            & > .flame--glue { background: ansi_green; }
-            & > .flame--unknown { background: ansi_white; }
+            & > .flame--unsymbolized { background: ansi_white; }
             & > .flame--group { background: ansi_white; }
             & > .flame--selected {
                 color: ansi_default;
                 background: ansi_default;
                 text-style: bold reverse;
+            }
+            & > .flame--same-function {
+                color: ansi_default;
+                background: ansi_default;
+                text-style: reverse;
             }
             & > .flame--match {
                 color: ansi_black;
@@ -100,35 +116,34 @@ class Flamegraph(LineWidget):
 
     def __init__(self, table: StackTable, *, id: str | None = None) -> None:
         super().__init__(id=id)
-        self.state = FlameState(table, TreeOptions(fold_runtime=True))
+        self.state = FlameState(table, TreeOptions())
         self.unit = "samples"
         self.caption = ""
-        self.empty = ""
-        """Text while there are no boxes; by default it says that there are no samples."""
+        self.empty_message = ""
+        """Replaces the default message of a graph without samples."""
         self.root_at_bottom = False
-        self.mouse: Offset | None = None
-        """The cell where the mouse rests; None when it is elsewhere or a key came after it."""
-        self.hovered: int | None = None
-        """The box under the mouse; it changes when boxes move under a resting mouse."""
-        self.by_layer = False
+        self.color_by_layer = False
+        self.is_linked = False
+        """Whether a table drives the selection, which then stays visible without the focus."""
+        self._mouse: Offset | None = None
+        """The cell under the pointer; None if it is elsewhere or a key was pressed since."""
+        self._hovered: int | None = None
         self._palette: Palette | None = None
-        self._rows: dict[int, Strip] = {}
-        self._matched_key: object = None
-        self._matched = 0
+        self.locate: Callable[[Frame], str] = lambda frame: object_name(table.shown(frame).object)
+        """Returns the location for the footer. Replace it where source lines are known."""
 
     # Data
 
     def set_groups(self, groups: Groups, caption: str = "") -> None:
-        moved = self.state.set_groups(groups)
-        has_new_caption = caption != self.caption
+        """Show stack counts by group name. ``caption`` goes into the bottom border."""
         self._set_caption(caption)
-        if moved:
+        if self.state.set_groups(groups):
             self._lay_out()
-        elif has_new_caption:
+        else:
             self.redraw()
 
     def on_unmount(self) -> None:
-        self.state.let_go()
+        self.state.release_stacks()
 
     def _set_caption(self, caption: str) -> None:
         self.caption = caption
@@ -138,264 +153,236 @@ class Flamegraph(LineWidget):
         self.set_subtitle(*self.caption.split(" · "))
 
     def _lay_out(self) -> None:
-        self._rows.clear()
-        width = self.inner_width
-        if width:
-            self.state.lay_out(width)
-            self.state.ensure_drawn()
-            self._fit_height()
+        if self.inner_width:
+            self.state.lay_out(self.inner_width)
+            self.set_content_size(Size(self.size.width, self._row_count + self.footer_height))
         self.redraw()
 
     def on_resize(self, event: events.Resize) -> None:
-        if self._geometry == self._drawn_geometry:
-            return  # Textual also sends this when a screen comes back.
         self._lay_out()
-        self.update_border()
         if self.root_at_bottom:
-            self.scroll_to(y=self.max_scroll_y, animate=False)
+            self._scroll_to_root()
 
     def restyle(self) -> None:
         super().restyle()
         self._palette = None
-        self._rows.clear()
 
-    # Drawing
-
-    def draw(self, width: int, height: int) -> list[Strip]:
-        if self.state.lay_out(width):
-            self._rows.clear()
-        self.hovered = None if self.mouse is None else self.node_at(self.mouse)
-        lines = [self._row_strip(self._row_at(y), width) for y in range(self.visible_rows)]
-        if not self.state.tree.total[0]:
-            reason = wrap(self.empty or f"no {self.unit} in this time", width)[: self.visible_rows]
-            lines[: len(reason)] = [self.line([(text, self.style("dim"))]) for text in reason]
-        foot = (self._name_line, self._weight_line, self._legend_line)[: self.foot_height]
-        return lines + [draw_line(width) for draw_line in foot]
+    # Geometry
 
     @property
-    def foot_height(self) -> int:
-        return 3 if self.size.height >= 14 else 2 if self.size.height >= 8 else 1
+    def footer_height(self) -> int:
+        return 2 if self.size.height >= _MIN_HEIGHT_FOR_LEGEND else 1
 
     @property
     def visible_rows(self) -> int:
-        return max(1, self.size.height - self.foot_height)
+        return max(1, self.size.height - self.footer_height)
 
     @property
     def _row_count(self) -> int:
-        """The rows to scroll through, blank ones included."""
+        """The number of rows to scroll through, including blank ones."""
         return max(len(self.state.layout.rows), self.visible_rows)
-
-    def _fit_height(self) -> None:
-        self.set_content_size(Size(self.size.width, self._row_count + self.foot_height))
 
     def _line_of(self, row: int) -> int:
         return self._row_count - 1 - row if self.root_at_bottom else row
 
     def _row_at(self, y: int) -> int:
-        line = y + self.scroll_offset.y
-        return self._row_count - 1 - line if self.root_at_bottom else line
+        return self._line_of(y + self.scroll_offset.y)
 
-    def node_at(self, cell: Offset) -> int | None:
+    def _node_at(self, cell: Offset | None) -> int | None:
+        if cell is None:
+            return None
         if not 0 <= cell.y < self.visible_rows:
             return None
-        row = self._row_at(cell.y)
-        # Several narrow boxes can share a cell: the one in its middle counts most.
-        tries = (self.state.layout.at(row, cell.x + part) for part in (0.5, 0.1, 0.9))
-        return next((box.node for box in tries if box is not None), None)
+        box = self.state.layout.at(self._row_at(cell.y), cell.x)
+        return None if box is None else box.node
+
+    # Frames
+
+    def draw(self, width: int, height: int) -> list[Strip]:
+        self.state.lay_out(width)
+        if not self.state.tree.total[ROOT]:
+            message = self.empty_message or "No samples in this time window"
+            return [self.line([(text, self.style("dim"))]) for text in wrap(message, width)]
+        self._hovered = self._node_at(self._mouse)
+        rows = [self.state.boxes_in(self._row_at(y)) for y in range(self.visible_rows)]
+        lines = [draw_row(row, width, self._frame_style, self._label, self.plain) for row in rows]
+        if self.footer_height:
+            lines += self._footer_lines(width)[: self.footer_height]
+        return lines
 
     @property
     def palette(self) -> Palette:
         if self._palette is None:
-            bases = {
-                kind: self.get_component_styles(name).background
-                for kind, name in COMPONENTS.items()
+            colors = {
+                frame_category: self.get_component_styles(component).background
+                for frame_category, component in COMPONENT_OF_CATEGORY.items()
             }
-            app = self.app
-            mono = app.no_color and app.native_ansi_color
-            self._palette = Palette(bases, self.background_colors[1], mono)
+            mono = self.app.no_color and self.app.native_ansi_color
+            self._palette = Palette(colors, self.background_colors[1], mono)
         return self._palette
 
-    def _row_strip(self, row: int, width: int) -> Strip:
-        """Draw a row; it is kept unless the cursor or the mouse is in it."""
-        boxes = self.state.layout.rows[row] if 0 <= row < len(self.state.layout.rows) else ()
-        if not boxes:
-            return self.blank()
-        depth = self.state.tree.depth
-        if any(n is not None and depth[n] == row for n in (self.state.selected, self.hovered)):
-            return self._draw_row(boxes, width)
-        strip = self._rows.get(row)
-        if strip is None:
-            strip = self._rows[row] = self._draw_row(boxes, width)
-        return strip
-
-    def _draw_row(self, boxes: tuple[Box, ...], width: int) -> Strip:
-        draw = draw_plain_row if self.palette.mono else draw_row
-        return draw(boxes, width, self._box_style, self._label, self.plain)
-
-    def _box_style(self, node: int) -> BoxStyle:
-        if node == self.state.selected and (node or self.has_focus):
-            return self._component_style("flame--selected")
-        if node == self.hovered:
-            return self.palette.style_of(self.state.tree.frame_at(node), "bright")
-        return self._steady_style(node)
-
-    def _steady_style(self, node: int) -> BoxStyle:
-        """The style of a box without cursor and mouse."""
+    def _frame_style(self, node: int) -> FrameStyle:
         state = self.state
-        frame = state.tree.frame_at(node)
+        if self.has_focus or self.is_linked:
+            if node == state.selected:
+                return self._component_style("flame--selected")
+            if state.is_selected_function(node):
+                return self._component_style("flame--same-function")
         if state.matches(node):
             return self._component_style("flame--match")
-        is_above_zoom = state.tree.depth[node] < state.tree.depth[state.zoom]
-        emphasis = "faded" if is_above_zoom or state.pattern is not None else ""
-        if self.by_layer and node:
-            # The colour is that of the kind of work, which is the group's name in the first row.
-            while state.tree.depth[node] > 1:
-                node = state.tree.parent[node]
-            return self.palette.style_of_layer(state.tree.frame_at(node).symbol, emphasis)
-        return self.palette.style_of(frame, emphasis)
+        return self._unselected_style(node, self._emphasis(node))
 
-    def _component_style(self, component: str) -> BoxStyle:
+    def _emphasis(self, node: int) -> Emphasis:
+        state = self.state
+        if node == self._hovered:
+            return Emphasis.HOVERED
+        if state.pattern is not None:
+            return Emphasis.FADED
+        if state.tree.depth[node] < state.tree.depth[state.zoom]:
+            return Emphasis.FADED
+        return Emphasis.NORMAL
+
+    def _unselected_style(self, node: int, emphasis: Emphasis) -> FrameStyle:
+        tree = self.state.tree
+        if self.color_by_layer and node != ROOT:
+            layer = tree.frame_at(tree.path(node)[1]).symbol
+            return self.palette.layer_style(layer, emphasis)
+        return self.palette.frame_style(tree.frame_at(node), emphasis)
+
+    def _component_style(self, component: str) -> FrameStyle:
         style = self._style_of_component(component)
         if self.palette.mono:
-            return BoxStyle(style + Style(color="default", bgcolor="default"), None)
-        return BoxStyle(style, None if style.reverse else style.bgcolor)
+            return FrameStyle(style + Style(color="default", bgcolor="default", reverse=True), None)
+        return FrameStyle(style, None if style.reverse else style.bgcolor)
 
     def _label(self, node: int, width: int) -> str:
-        frame = self.state.table.shown(self.state.tree.frame_at(node))
-        if node == 0:
-            return shorten(f"all · {amount(self.state.tree.total[0], self.unit)}", width)
-        is_file = frame.kind is Kind.PYTHON and frame.symbol == "<module>"
-        return shorten(object_name(frame.object) if is_file else frame.symbol, width)
+        if node == ROOT:
+            return clip(self._root_label(width), width)
+        return shorten(self._frame_name(self.state.tree.frame_at(node)), width)
 
-    def _described_node(self) -> int:
-        return self.state.selected if self.hovered is None else self.hovered
+    def _root_label(self, width: int) -> str:
+        total = self.state.tree.total[ROOT]
+        if has_too_few_samples(total, self.unit):
+            return f"all · only {amount(total, self.unit)}"
+        return f"all · {amount(total, self.unit)}"
 
-    def _name_line(self, width: int) -> Strip:
-        node = self._described_node()
-        frame = self.state.tree.frame_at(node)
-        dim = self.style("dim")
-        if node == 0:
-            return self.line([("all", self.style("bold"))])
-        source_of = getattr(self.app, "source_of", None)
-        source = "" if source_of is None else source_of(frame)
+    def _frame_name(self, frame: Frame) -> str:
         frame = self.state.table.shown(frame)
-        sources = self.app.store.sources if hasattr(self.app, "store") else SourceIndex()
-        parts = KIND_NAMES[frame.kind], place(sources, frame, full=True), source
-        origin = "  ".join(filter(None, parts))
-        cells = max(width // 2, width - width_of(origin) - 3)
-        pieces: list[Piece] = [(clip_middle(frame.symbol, cells), self.style("bold")), ("  ", dim)]
-        width_left = width - sum(width_of(text) for text, _ in pieces)
-        pieces.append((clip_middle(origin, width_left), dim))
-        if self.foot_height == 1:
-            total = self.state.tree.total[node]
-            share_text = f"{percent(self._percent_of_all(total))}%  "
-            pieces.insert(0, (share_text, self.style("accent")))
-        return self.line(pieces)
+        if frame.kind is Kind.PYTHON and frame.symbol == "<module>":
+            return object_name(frame.object)
+        return frame.symbol
 
-    def _percent_of_all(self, weight: int) -> float:
-        total = self.state.tree.total[0]
-        return 100 * weight / total if total else 0.0
+    # Footer
 
-    def _weight_line(self, width: int) -> Strip:
-        tree = self.state.tree
-        node = self._described_node()
-        dim, null = self.style("dim"), self.style("")
-        total, own = tree.total[node], tree.self_weight[node]
-        pieces: list[Piece] = [
-            ("total ", dim),
-            (f"{total:,} ({percent(self._percent_of_all(total))}%)", null),
-            ("   self ", dim),
-            (f"{own:,} ({percent(self._percent_of_all(own))}%)", null),
-        ]
-        parent = tree.parent[node]
-        if parent >= 0 and tree.total[parent]:
-            share_text = percent(100 * total / tree.total[parent])
-            pieces += [("   of parent ", dim), (f"{share_text}%", null)]
-        pieces.append((f"   {self.unit}", dim))
+    def _footer_lines(self, width: int) -> list[Strip]:
+        """Return the footer, most important line first. Short panes drop the last lines."""
+        return [self._details_line(width), self._legend_line(width)]
+
+    @property
+    def _described_node(self) -> int:
+        return self.state.selected if self._hovered is None else self._hovered
+
+    def _details_line(self, width: int) -> Strip:
+        """Describe the hovered or selected frame: name, weights and location."""
+        node = self._described_node
+        frame = self.state.tree.frame_at(node)
+        weights = self._weight_pieces(node)
         if self.state.pattern is not None:
-            matched = self._matched_weight()
-            pieces += [
-                ("   matched ", dim),
-                (f"{percent(self._percent_of_all(matched))}%", self.style("accent")),
-            ]
-        while sum(width_of(text) for text, _ in pieces) > width and len(pieces) > 2:
-            pieces.pop()
-        return self.line(pieces)
+            matched = self._share(self.state.matched_weight())
+            weights.append((f"  matched {matched}", self.style("accent")))
+        free_cells = width - sum(width_of(text) for text, _ in weights) - 2
+        name = clip_middle(self.state.table.shown(frame).symbol, max(width // 3, free_cells))
+        location = "" if frame.kind is Kind.GROUP else self.locate(frame)
+        location = clip_middle(location, max(0, free_cells - width_of(name) - 2))
+        return self.line(
+            [(f"{name}  ", self.style("bold")), *weights, (f"  {location}", self.style("dim"))]
+        )
 
-    def _matched_weight(self) -> int:
-        key = self.state.revision, self.state.pattern
-        if key != self._matched_key:
-            self._matched_key = key
-            self._matched = self.state.matched_weight()
-        return self._matched
+    def _weight_pieces(self, node: int) -> list[Piece]:
+        tree = self.state.tree
+        dim, plain = self.style("dim"), self.style("")
+        pieces = [
+            ("total ", dim),
+            (self._share(tree.total[node]), plain),
+            (", self ", dim),
+            (self._share(tree.self_weight[node]), plain),
+        ]
+        if not has_too_few_samples(tree.total[ROOT], self.unit):
+            pieces.append((f" ({amount(tree.total[node], self.unit)})", dim))
+        return pieces
+
+    def _share(self, weight: int) -> str:
+        return share_text(weight, self.state.tree.total[ROOT], self.unit)
 
     def _legend_line(self, width: int) -> Strip:
-        if self.by_layer:
-            return self.line([("a colour for each kind of work", self.style("dim"))])
-        pieces: list[Piece] = []
-        for kind in (Kind.PYTHON, Kind.NATIVE, Kind.KERNEL):
-            name = KIND_NAMES[kind]
-            frame = Frame(name, "", kind)
-            pieces += [(f" {name} ", self.palette.style_of(frame).style), (" ", self.style(""))]
-        modes = []
-        options = self.state.options
-        if options.inverted:
-            modes.append("callers first")
-        if self.state.zoom:
-            modes.append("zoomed: esc goes back, enter shows the lines")
+        pieces = self._legend_pieces()
+        notes = []
+        if self.state.options.inverted:
+            notes.append("leaf functions first")
+        if self.state.zoom != ROOT:
+            notes.append("zoomed")
         if self.state.layout.pruned:
-            modes.append(f"{self.state.layout.pruned:,} too narrow to draw")
-        used = sum(width_of(text) for text, _ in pieces)
-        while modes and used + 1 + len(" · ".join(modes)) > width:
-            modes.pop()
-        pieces.append((" " + " · ".join(modes), self.style("dim")))
-        return self.line(pieces)
+            notes.append(f"{self.state.layout.pruned:,} too narrow to draw")
+        free_cells = width - sum(width_of(text) for text, _ in pieces) - 1
+        while notes and width_of(" · ".join(notes)) > free_cells:
+            notes.pop()
+        return self.line([*pieces, (" " + " · ".join(notes), self.style("dim"))])
 
-    # Keys
+    def _legend_pieces(self) -> list[Piece]:
+        if self.color_by_layer:
+            return [("one color per layer ", self.style("dim"))]
+        present = set(map(category, self.state.tree.frames))
+        pieces: list[Piece] = []
+        for frame_category in _LEGEND:
+            if frame_category in present:
+                style = self.palette.category_style(frame_category).text
+                pieces += [(f" {frame_category.name.lower()} ", style), (" ", self.style(""))]
+        return pieces
 
-    def _on_selection_moved(self) -> None:
-        self.mouse = None
-        self._show_selected()
+    # Selection, zoom and search
+
+    @property
+    def selected_function(self) -> Frame | None:
+        """The selected frame, or None if that is the root or a group."""
+        frame = self.state.tree.frame_at(self.state.selected)
+        return None if frame.kind is Kind.GROUP else frame
+
+    def select_function(self, function: Frame) -> None:
+        """Select the widest frame of a function, without posting `SelectionChanged`."""
+        self.state.select_function(function)
+        self._lay_out()
+        self._reveal_selection()
+
+    def _reveal_selection(self) -> None:
+        self._mouse = None
+        row = min(self.state.selected_row, len(self.state.layout.rows) - 1)
+        self.scroll_into_view(self._line_of(row), self.visible_rows)
         self.redraw()
 
-    def _show_selected(self) -> None:
-        self.scroll_into_view(self._line_of(self.state.row), self.visible_rows)
-
-    def action_climb(self, up: bool) -> None:
-        if up == self.root_at_bottom:
-            self.state.to_child()
-        else:
-            self.state.to_parent()
-        self._on_selection_moved()
-
-    def action_sibling(self, step: int) -> None:
-        self.state.to_sibling(step)
-        self._on_selection_moved()
-
-    def action_page(self, step: int) -> None:
-        self.scroll_to(y=self.scroll_offset.y + step * (self.visible_rows - 1), animate=False)
-
-    def action_edge(self, last: int) -> None:
-        self.scroll_to(y=self.max_scroll_y if last else 0, animate=False)
+    def _selection_changed(self) -> None:
+        self._reveal_selection()
+        self.post_message(self.SelectionChanged())
 
     def look_closer(self) -> None:
-        """Zoom into the box; if it has the whole width already, show its lines."""
-        if self.state.selected == self.state.zoom:
-            self._ask_for_lines()
-            return
-        self.state.zoom_to(self.state.selected)
-        self._on_zoomed()
+        """Zoom to the selected frame, or open its source if it is zoomed already."""
+        if self.state.selected != self.state.zoom:
+            self.state.zoom_to(self.state.selected)
+            self._zoom_changed()
+        elif self.selected_function is not None:
+            self.open_source(self.selected_function)
+
+    def open_source(self, frame: Frame) -> None:
+        self.post_message(self.SourceRequested(frame))
 
     def zoom_out(self) -> bool:
-        """Undo the last zoom; False where there was none."""
+        """Undo the last zoom. Return False if the graph was not zoomed."""
         if not self.state.zoom_out():
             return False
-        self._on_zoomed()
+        self._zoom_changed()
         return True
 
-    def _on_zoomed(self) -> None:
-        """Scroll to the zoomed box, with few of its callers above."""
-        self.mouse = None
+    def _zoom_changed(self) -> None:
+        """Scroll to the zoomed frame, leaving room for a few of its callers."""
         self._lay_out()
         line = self._line_of(self.state.tree.depth[self.state.zoom])
         if self.root_at_bottom:
@@ -403,84 +390,89 @@ class Flamegraph(LineWidget):
         else:
             top = line - _CALLERS_ABOVE_ZOOM
         self.scroll_to(y=max(0, top), animate=False, immediate=True)
-        self._show_selected()
-
-    def action_match(self, step: int) -> None:
-        """Select the next box that matches the search; of narrow ones zoom to the heaviest."""
-        if self.state.next_match(step):
-            self._on_selection_moved()
-        elif self.state.zoom_to_match():
-            self._on_zoomed()
-        else:
-            hint = ": a shows all code." if self.state.options.fold_runtime else "."
-            self.notify(f"No function matches{hint}", timeout=4, markup=False)
+        self._selection_changed()
 
     def search(self, pattern: Pattern | None) -> None:
+        """Highlight the frames whose name matches. None ends the search."""
         self.state.search(pattern)
-        self._rows.clear()
         self.redraw()
+
+    def _scroll_to_root(self) -> None:
+        self.scroll_to(y=self.max_scroll_y if self.root_at_bottom else 0, animate=False)
+
+    # Keys
+
+    def action_climb(self, up: bool) -> None:
+        if up == self.root_at_bottom:
+            self.state.select_child()
+        else:
+            self.state.select_parent()
+        self._selection_changed()
+
+    def action_sibling(self, step: int) -> None:
+        self.state.select_neighbor(step)
+        self._selection_changed()
+
+    def action_page(self, step: int) -> None:
+        self.scroll_to(y=self.scroll_offset.y + step * (self.visible_rows - 1), animate=False)
+
+    def action_edge(self, last: int) -> None:
+        self.scroll_to(y=self.max_scroll_y if last else 0, animate=False)
+
+    def action_match(self, step: int) -> None:
+        """Select the next match. If all matches are too narrow to draw, zoom to the widest."""
+        if self.state.pattern is None:
+            self.notify("Press / to search first.", timeout=3)
+        elif self.state.select_next_match(step):
+            self._selection_changed()
+        elif self.state.zoom_to_match():
+            self._zoom_changed()
+        else:
+            self.notify("No frame matches.", timeout=3)
 
     def action_invert(self) -> None:
         self.root_at_bottom = not self.root_at_bottom
         self._lay_out()
-        self._show_root()
-
-    def _show_root(self) -> None:
-        self.scroll_to(y=self.max_scroll_y if self.root_at_bottom else 0, animate=False)
-
-    def _set_options(self, options: TreeOptions) -> None:
-        self.mouse = None
-        self.state.set_options(options)
-        self._lay_out()
+        self._scroll_to_root()
 
     def action_reverse(self) -> None:
         options = self.state.options
-        self._set_options(replace(options, inverted=not options.inverted))
-        self._show_root()
-
-    def show_runtime(self, shown: bool) -> None:
-        """Show or hide the code that starts threads and runs the event loop."""
-        if shown is self.state.options.fold_runtime:
-            self._set_options(replace(self.state.options, fold_runtime=not shown))
-
-    def _ask_for_lines(self) -> None:
-        frame = self.state.tree.frame_at(self.state.selected)
-        if frame.kind is not Kind.GROUP:
-            self.post_message(self.FunctionAsked(frame))
+        self.state.set_options(replace(options, inverted=not options.inverted))
+        self._lay_out()
+        self._scroll_to_root()
+        self._selection_changed()
 
     def action_copy_name(self) -> None:
-        """Copy the selected function's name to the clipboard (OSC 52)."""
-        name = self.state.tree.frame_at(self.state.selected).symbol
-        self.app.copy_to_clipboard(name)
-        self.notify("name copied", timeout=2)
+        """Send the selected name to the terminal, which never confirms that it copied it."""
+        self.app.copy_to_clipboard(self.state.tree.frame_at(self.state.selected).symbol)
+        self.notify("Sent the name to the terminal (OSC 52). Some terminals ignore it.", timeout=4)
 
     # Mouse
 
     def on_mouse_move(self, event: events.MouseMove) -> None:
-        self.mouse = event.get_content_offset(self)
-        if self.mouse is None or self.node_at(self.mouse) != self.hovered:
+        self._mouse = event.get_content_offset(self)
+        if self._node_at(self._mouse) != self._hovered:
             self.redraw()
 
     def on_leave(self, event: events.Leave) -> None:
-        self.mouse = None
+        self._mouse = None
         self.redraw()
 
     def on_click(self, event: events.Click) -> None:
-        """Zoom into the box; on the zoomed box, go back; the right button shows its lines."""
+        """Zoom to the frame, or out of it if it is zoomed. The right button opens its source."""
         if event.chain > 1:
-            # The second half of a double click would go back at once.
-            return
-        offset = event.get_content_offset(self)
-        node = None if offset is None else self.node_at(offset)
+            return  # The second half of a double click would undo the zoom.
+        node = self._node_at(event.get_content_offset(self))
         if node is None:
             return
         self.state.select(node)
-        if event.button == 3:
-            self._on_selection_moved()
-            self._ask_for_lines()
+        if event.button == _RIGHT_MOUSE_BUTTON:
+            self._selection_changed()
+            if self.selected_function is not None:
+                self.open_source(self.selected_function)
             return
         if node == self.state.zoom:
             self.state.zoom_out()
         else:
             self.state.zoom_to(node)
-        self._on_zoomed()
+        self._zoom_changed()

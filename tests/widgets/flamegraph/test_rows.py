@@ -1,4 +1,4 @@
-"""Rows of boxes: edges on eighths, gaps, exact width, names only where they fit."""
+"""Drawing one row of a flamegraph."""
 
 from __future__ import annotations
 
@@ -8,88 +8,50 @@ from rich.color import Color
 from rich.style import Style
 from textual.strip import Strip
 
-from kvtop.profile.layout import Box
-from kvtop.widgets.flamegraph.rows import BoxStyle, draw_plain_row, draw_row
+from kvtop.profile.layout import Box, Layout
+from kvtop.widgets.flamegraph.palette import FrameStyle
+from kvtop.widgets.flamegraph.rows import RIGHT_EDGE, draw_row
+from kvtop.widgets.flamegraph.state import snap_to_cells
 from kvtop.widgets.toolkit.line import shorten
 
-BACK = Style(bgcolor="#000000")
-COLOURS = [Color.parse(c) for c in ("#aa0000", "#00aa00", "#0000aa")]
+BACKGROUND = Style(bgcolor="#000000")
+RED = Color.parse("#aa0000")
+FILLED = FrameStyle(Style(color="#ffffff", bgcolor=RED), RED)
+UNFILLED = FrameStyle(Style(underline=True), None)
 
 
-def look(node: int) -> BoxStyle:
-    colour = COLOURS[node % 3]
-    return BoxStyle(Style(color="#ffffff", bgcolor=colour), colour)
-
-
-def row(*edges: tuple[float, float], width: int = 10) -> Strip:
-    boxes = [Box(n, 1, a, b) for n, (a, b) in enumerate(edges)]
-    return draw_row(boxes, width, look, lambda n, w: shorten(f"fn{n}name", w), BACK)
-
-
-def cells(strip: Strip) -> list[tuple[str, str | None, str | None]]:
-    """(character, foreground, background) per cell."""
-
-    def name(colour: Color | None) -> str | None:
-        return None if colour is None else colour.name
-
-    return [
-        (char, name(s.style.color), name(s.style.bgcolor))
-        for s in strip
-        if s.style is not None
-        for char in s.text
-    ]
-
-
-def test_whole_cells_carry_the_name() -> None:
-    assert row((0, 10)).text == " fn0name  "
-    assert row((0, 6), (6, 10)).text == "fn0na…fn1…", "where there is little room it has all of it"
-
-
-def test_a_shared_cell_is_split_at_the_eighth() -> None:
-    drawn = cells(row((0, 4.5), (4.5, 10)))
-    assert drawn[4] == ("▌", "#aa0000", "#00aa00")
-    drawn = cells(row((0, 4.125), (4.125, 10)))
-    assert drawn[4] == ("▏", "#aa0000", "#00aa00")
-
-
-def test_an_end_in_the_air_shows_the_background() -> None:
-    drawn = cells(row((0, 4.25)))
-    assert drawn[4] == ("▎", "#aa0000", "#000000")
-    assert drawn[5] == (" ", None, "#000000")
-    drawn = cells(row((2.5, 6)))
-    assert drawn[1] == (" ", None, "#000000")
-    assert drawn[2] == ("▌", "#000000", "#aa0000")
-
-
-def test_the_terminals_own_background_is_swapped_in() -> None:
-    strip = draw_row([Box(0, 1, 2.5, 6)], 10, look, lambda n, w: "", Style(bgcolor="default"))
-    style = next(s.style for s in strip if s.text == "▌")
-    assert style is not None and style.reverse
-    assert (style.color, style.bgcolor) == (COLOURS[0], Color.parse("default"))
-
-
-def test_neighbours_of_one_colour_have_a_line_between() -> None:
-    boxes = [Box(0, 1, 0, 5), Box(3, 1, 5, 10)]
-    strip = draw_row(boxes, 10, look, lambda n, w: "", BACK)
-    assert cells(strip)[5] == ("▏", "#000000", "#aa0000")
-
-
-def test_boxes_without_colour_begin_with_a_bar() -> None:
-    boxes = [Box(0, 1, 0, 5), Box(1, 1, 5, 10)]
-    strip = draw_plain_row(
-        boxes, 10, lambda n: BoxStyle(Style(underline=True), None), lambda n, w: "ab", BACK
+def row(*edges: tuple[float, float], width: int = 12, style: FrameStyle = FILLED) -> Strip:
+    boxes = tuple(Box(node, 0, x0, x1) for node, (x0, x1) in enumerate(edges))
+    snapped = [box for boxes in snap_to_cells(Layout((boxes,), 0)).rows for box in boxes]
+    return draw_row(
+        snapped,
+        width,
+        lambda _: style,
+        lambda node, cells: shorten(f"name{node}", cells),
+        BACKGROUND,
     )
-    assert strip.text == "▏ab  ▏ab  "
 
 
-_EDGES = st.lists(st.floats(0, 30), min_size=2, max_size=30).map(sorted)
+def test_a_wide_frame_has_a_padded_label() -> None:
+    assert row((0, 12)).text == " name0     ▊"
 
 
-@given(_EDGES, st.integers(1, 30))
-def test_any_row_has_exactly_its_width(edges: list[float], width: int) -> None:
-    scale = width / 30
-    pairs = list(zip(edges[::2], edges[1::2], strict=False))
-    boxes = [Box(n, 1, a * scale, b * scale) for n, (a, b) in enumerate(pairs)]
-    for draw in (draw_row, draw_plain_row):
-        strip = draw(boxes, width, look, lambda n, w: shorten("function", w), BACK)
-        assert sum(segment.cell_length for segment in strip) == width
+def test_a_narrow_frame_uses_all_its_cells_for_the_label() -> None:
+    assert row((0, 6), (6, 11), (11, 12)).text == "name0▊nam…▊▊"
+
+
+def test_neighbors_of_the_same_color_are_separated_by_the_background() -> None:
+    edges = [segment.style for segment in row((0, 5.3), (5.3, 12)) if segment.text == RIGHT_EDGE]
+
+    assert edges == [Style(color=RED, bgcolor=BACKGROUND.bgcolor)] * 2
+
+
+def test_frames_without_color_start_with_a_bar() -> None:
+    assert row((0, 6), (6, 12), style=UNFILLED).text == "▏name0▏name1"
+
+
+@given(st.lists(st.floats(0, 1), min_size=2, max_size=30).map(sorted), st.integers(1, 30))
+def test_every_row_has_exactly_the_requested_width(edges: list[float], width: int) -> None:
+    frames = [(x0 * width, x1 * width) for x0, x1 in zip(edges[::2], edges[1::2], strict=False)]
+
+    assert sum(segment.cell_length for segment in row(*frames, width=width)) == width

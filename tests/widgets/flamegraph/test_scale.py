@@ -32,7 +32,7 @@ async def test_a_hundred_thousand_stacks() -> None:
         for _ in range(5):
             graph.look_closer()
             await pilot.press("down")
-        assert "total 1 (0.0%)   self 1 (0.0%)   of parent 10.0%" in widget_text(graph)
+        assert "total 0.0%, self 0.0% (1 sample)" in widget_text(graph)
         while graph.zoom_out():
             pass
         graph.search(re.compile("f4_7"))
@@ -40,7 +40,7 @@ async def test_a_hundred_thousand_stacks() -> None:
         assert "matched 10.0%" in widget_text(graph)
         assert "f4_7" not in widget_text(graph), "too narrow to be drawn"
         await pilot.press("n")
-        assert "f4_7  native  x" in widget_text(graph)
+        assert "f4_7  total" in widget_text(graph)
 
 
 async def test_stacks_of_two_thousand_frames() -> None:
@@ -64,10 +64,10 @@ async def test_stacks_of_two_thousand_frames() -> None:
         await pilot.press("home")
         graph.search(re.compile("other49"))
         await pilot.press("n")
-        assert "other49  native  x" in widget_text(graph)
+        assert "other49  total" in widget_text(graph)
         graph.look_closer()
         await pilot.pause()
-        assert "total 3 (30.0%)   self 3 (30.0%)" in widget_text(graph)
+        assert "total 30.0%, self 30.0% (3 samples)" in widget_text(graph)
         graph.zoom_out()
         graph.action_reverse()
         await pilot.press("home")

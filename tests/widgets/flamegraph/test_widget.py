@@ -93,9 +93,9 @@ async def test_zoom_by_key_and_back() -> None:
 async def test_zoom_by_click_and_hover() -> None:
     async with ready() as (bench, pilot):
         await pilot.hover(bench.graph, offset=(96, 3))
-        assert "gamma  native" in widget_text(bench.graph)
+        assert "gamma  total" in widget_text(bench.graph)
         await pilot.hover(bench.graph, offset=(50, 12))
-        assert "gamma  native" not in widget_text(bench.graph)
+        assert "gamma  total" not in widget_text(bench.graph)
         await pilot.double_click(bench.graph, offset=(70, 3))
         assert (bench.zoomed, bench.selected) == ("beta", "beta"), "the second click is no way back"
         await pilot.click(bench.graph, offset=(60, 3))
@@ -105,15 +105,15 @@ async def test_zoom_by_click_and_hover() -> None:
 async def test_the_mouse_rests_while_boxes_move_and_are_built_again() -> None:
     async with ready() as (bench, pilot):
         await pilot.hover(bench.graph, offset=(50, 3))
-        assert "alpha" in bench.row(-5)
+        assert "alpha" in bench.row(-4)
         epoch = bench.graph.state.revision
         bench.table.renamed += 1  # as when a symbol file was read late: all boxes are built again
         alpha = next(iter(bench.counts))
         bench.load(bench.counts | {alpha: 41})
         assert bench.graph.state.revision > epoch
-        assert "alpha" in bench.row(-5)
+        assert "alpha" in bench.row(-4)
         bench.load({alpha: 1, list(bench.counts)[2]: 9})
-        assert "beta" in bench.row(-5)
+        assert "beta" in bench.row(-4)
 
 
 async def test_selection_and_zoom_follow_the_path_when_data_moves() -> None:
@@ -152,14 +152,14 @@ async def test_upside_down_and_callers_first() -> None:
         bench.graph.action_invert()
         await pilot.pause()
         lines = widget_text(bench.graph).splitlines()
-        assert "all · 100" in lines[-5]
-        assert "alpha" in lines[-7]
+        assert "all · 100" in lines[-4]
+        assert "alpha" in lines[-6]
         await pilot.press("up", "up")
         assert bench.selected == "alpha"
         bench.graph.action_invert()
         bench.graph.action_reverse()
         await pilot.pause()
-        assert "callers first" in widget_text(bench.graph)
+        assert "leaf functions first" in widget_text(bench.graph)
         assert bench.row(1).split("│")[1].split()[:1] == ["alpha"]
         assert "leaf" in bench.row(1) and "main" in bench.row(2)
 
@@ -216,15 +216,12 @@ async def test_nothing_in_a_time_that_is_over_is_not_said_to_come() -> None:
     async with WidgetApp(graph).run_test(size=(80, 24)) as pilot:
         graph.set_groups({"": {}})
         await pilot.pause()
-        assert "no samples in this time" in screen_text(pilot.app)
+        assert "No samples in this time window" in screen_text(pilot.app)
 
 
 async def test_details_tell_where_a_compiled_function_begins() -> None:
-    class Sources(WidgetApp):
-        def source_of(self, frame: Frame) -> str:
-            return "/src/main.cc:12" if frame.symbol == "main" else ""
-
-    async with ready(Sources) as (bench, pilot):
+    async with ready() as (bench, pilot):
+        bench.graph.locate = lambda frame: "/src/main.cc:12" if frame.symbol == "main" else ""
         await pilot.press("down")
         assert "/src/main.cc:12" in widget_text(bench.graph)
         await pilot.press("down")

@@ -1,0 +1,40 @@
+"""The category of a frame, which decides its color in the terminal and in SVG files."""
+
+from __future__ import annotations
+
+from enum import IntEnum
+from functools import lru_cache
+
+from kvtop.profile.frames import Frame, Kind
+from kvtop.profile.owners import Owner, owner
+
+
+class Category(IntEnum):
+    """Whose code a frame is. SVG files store these numbers."""
+
+    APPLICATION = 0
+    """The program's functions, in any language."""
+    LIBRARY = 1
+    """Packages, standard and system libraries, and the language runtime."""
+    KERNEL = 2
+    INTERPRETER = 3
+    """CPython's call machinery between two Python frames."""
+    UNSYMBOLIZED = 4
+    GROUP = 5
+    """Not code: the root, or the process, thread or role that stacks are grouped by."""
+
+
+_CATEGORY_OF_KIND = {
+    Kind.KERNEL: Category.KERNEL,
+    Kind.GLUE: Category.INTERPRETER,
+    Kind.UNKNOWN: Category.UNSYMBOLIZED,
+    Kind.GROUP: Category.GROUP,
+}
+
+
+@lru_cache(maxsize=16384)
+def category(frame: Frame) -> Category:
+    """Classify a frame by its kind, and by its file or object if it is user-space code."""
+    if frame.kind in _CATEGORY_OF_KIND:
+        return _CATEGORY_OF_KIND[frame.kind]
+    return Category.APPLICATION if owner(frame) >= Owner.ENTRY else Category.LIBRARY

@@ -1,0 +1,116 @@
+"""A compact flamegraph of recent CPU samples, for embedding in the dashboard."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from textual import events
+
+from kvtop.analysis.trim_stacks import collapse_trunk, trimmer_for
+from kvtop.config.crash_log import report_defect
+from kvtop.events import Health
+from kvtop.profile.frames import Frame
+from kvtop.profile.tree import ROOT
+from kvtop.util.sanitize import safe_text
+from kvtop.widgets.flamegraph.widget import Flamegraph
+from kvtop.widgets.samples import location, samples
+from kvtop.widgets.toolkit.line import width_of
+from kvtop.widgets.viewer import RunViewer
+
+_MIN_NEW_SHARE_OF_WINDOW = 1 / 20
+"""Rebuild once this share of the displayed time is new. Less would barely move a frame."""
+_MIN_HEIGHT_FOR_DETAILS = 14
+_TRUNK_SEPARATOR = " › "
+
+
+class LiveFlamegraph(Flamegraph):
+    """Follows the viewer's time window and target. Call ``refresh_data`` on every tick.
+
+    If the stacks are deeper than the pane, the outermost frames that nearly all samples share are
+    collapsed into the label of the root.
+    """
+
+    DEFAULT_CSS = "LiveFlamegraph { scrollbar-size-vertical: 0; }"
+
+    def __init__(self, viewer: RunViewer, *, id: str | None = None) -> None:
+        super().__init__(viewer.store.table, id=id)
+        self._viewer = viewer
+        self.locate = partial(location, viewer)
+        self._trunk: list[Frame] = []
+        self._built_for: object = None
+        self._built_revision: object = None
+        self._built_until = 0.0
+
+    def on_mount(self) -> None:
+        self.refresh_data()
+
+    def on_resize(self, event: events.Resize) -> None:
+        self.refresh_data()
+
+    def refresh_data(self) -> None:
+        """Rebuild the graph if the view changed or enough new samples have arrived."""
+        viewer, store = self._viewer, self._viewer.store
+        view = (
+            viewer.scope,
+            viewer.label,
+            store.ring.event,
+            store.table.renamed,
+            store.health("perf_record").health,
+            self.visible_rows,
+        )
+        revision = store.ring.revision, store.spied.revision, store.newest
+        if view == self._built_for:
+            if revision == self._built_revision:
+                return
+            if self._has_too_little_new_data():
+                return
+        self._built_for, self._built_revision = view, revision
+        self._built_until = store.newest
+        try:
+            self._defect = ""
+            self._rebuild()
+        except Exception as error:
+            self._defect = report_defect(error)
+            self.redraw()
+
+    def _has_too_little_new_data(self) -> bool:
+        store = self._viewer.store
+        if not self.state.tree.total[ROOT]:
+            return False
+        if store.ended is not None:
+            return False
+        shown_seconds = min(self._viewer.scope.window, store.newest - store.info.started)
+        return 0 <= store.newest - self._built_until < _MIN_NEW_SHARE_OF_WINDOW * shown_seconds
+
+    def _rebuild(self) -> None:
+        store = self._viewer.store
+        status = store.health("perf_record")
+        is_unavailable = status.health is Health.UNAVAILABLE
+        self.empty_message = safe_text(status.reason, 400) if is_unavailable else ""
+        trimmer = trimmer_for(store.table)
+        counts = trimmer.trim(samples(self._viewer).counts, self._viewer.scope.everything)
+        self._trunk, counts = collapse_trunk(
+            store.table, counts, self.visible_rows - 1, self._trunk
+        )
+        self.set_groups({"": counts})
+
+    @property
+    def footer_height(self) -> int:
+        return 1 if self.size.height >= _MIN_HEIGHT_FOR_DETAILS else 0
+
+    def update_border(self) -> None:
+        """Leave the border to the dashboard."""
+
+    def open_source(self, frame: Frame) -> None:
+        self._viewer.show_function(frame)
+
+    def _root_label(self, width: int) -> str:
+        """Append the collapsed frames, dropping the outermost ones that do not fit."""
+        label = super()._root_label(width)
+        names = [self._frame_name(frame) for frame in self._trunk]
+        for skipped in range(len(names)):
+            ellipsis = ["…"] if skipped else []
+            with_trunk = _TRUNK_SEPARATOR.join([label, *ellipsis, *names[skipped:]])
+            if width_of(with_trunk) < width:
+                return with_trunk
+        return label

@@ -1,0 +1,137 @@
+"""The colors of flamegraph frames in the current theme."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from enum import Enum, auto
+from typing import NamedTuple
+from zlib import crc32
+
+from rich.color import Color as RichColor
+from rich.style import Style
+from textual.color import Color
+
+from kvtop.profile.categories import Category, category
+from kvtop.profile.frames import Frame
+from kvtop.profile.layers import BUILT_IN_LAYERS, OTHER
+from kvtop.widgets.toolkit.contrast import black_or_white
+
+COMPONENT_OF_CATEGORY = {
+    Category.APPLICATION: "flame--application",
+    Category.LIBRARY: "flame--library",
+    Category.KERNEL: "flame--kernel",
+    Category.INTERPRETER: "flame--library",
+    Category.UNSYMBOLIZED: "flame--unsymbolized",
+    Category.GROUP: "flame--group",
+}
+# Each shade shifts the base color by (hue in degrees, saturation factor, lightness).
+_SHADES = (
+    (0, 1.0, 0.0),
+    (-3, 0.88, -0.07),
+    (2, 1.02, 0.08),
+    (-7, 0.78, -0.05),
+    (4, 0.95, 0.04),
+    (-5, 1.0, 0.03),
+    (1, 0.85, -0.04),
+)
+# Without color, the text style tells the categories apart.
+_MONO_STYLES = {
+    Category.APPLICATION: Style(bold=True),
+    Category.KERNEL: Style(italic=True),
+}
+_LAYER_COLORS = (
+    "#88ccee", "#117733", "#cc6677", "#44aa99", "#ddcc77", "#999933", "#aa4499", "#332288",
+    "#882255", "#dddddd", "#8866ff",
+)  # fmt: skip
+"""One for each built-in layer and OTHER, from Paul Tol's colorblind-safe "muted" scheme."""
+FADED_OPACITY = 0.4
+_HOVER_LIGHTENING = 0.1
+
+
+class FrameStyle(NamedTuple):
+    """The style of a frame's label, and its fill color if it has one."""
+
+    text: Style
+    fill: RichColor | None
+
+
+class Emphasis(Enum):
+    NORMAL = auto()
+    FADED = auto()
+    HOVERED = auto()
+
+
+class Palette:
+    """Frame styles for one theme.
+
+    ``colors`` has the base color of each category. ANSI colors cannot be shaded and are used as
+    they are. With ``mono``, no color is used at all.
+    """
+
+    def __init__(self, colors: Mapping[Category, Color], background: Color, mono: bool) -> None:
+        self.mono = mono
+        self._colors = colors
+        self._background = background
+        self._frame_styles: dict[tuple[Category, int, Emphasis], FrameStyle] = {}
+        self._layer_styles: dict[tuple[str, Emphasis], FrameStyle] = {}
+
+    def frame_style(self, frame: Frame, emphasis: Emphasis = Emphasis.NORMAL) -> FrameStyle:
+        """Return the style of a frame. A function has the same shade wherever it appears."""
+        frame_category = category(frame)
+        if frame_category is Category.GROUP:
+            return self.category_style(frame_category, 0, emphasis)
+        shade = crc32(frame.symbol.encode("utf-8", "replace")) % len(_SHADES)
+        return self.category_style(frame_category, shade, emphasis)
+
+    def category_style(
+        self, frame_category: Category, shade: int = 0, emphasis: Emphasis = Emphasis.NORMAL
+    ) -> FrameStyle:
+        key = frame_category, shade, emphasis
+        if key not in self._frame_styles:
+            self._frame_styles[key] = self._make_style(frame_category, shade, emphasis)
+        return self._frame_styles[key]
+
+    def _make_style(self, frame_category: Category, shade: int, emphasis: Emphasis) -> FrameStyle:
+        if self.mono:
+            style = Style(underline=True, dim=emphasis is Emphasis.FADED)
+            return FrameStyle(style + _MONO_STYLES.get(frame_category), None)
+        color = self._colors[frame_category]
+        if color.ansi is not None:
+            fill = color.rich_color
+            style = Style(color="black", bgcolor=fill, bold=emphasis is Emphasis.HOVERED)
+            return FrameStyle(style, fill)
+        return self._emphasized(_shaded(color, shade), emphasis)
+
+    def layer_style(self, layer: str, emphasis: Emphasis = Emphasis.NORMAL) -> FrameStyle:
+        """Return the style of all frames in a layer, such as "network"."""
+        if self.mono or self._background.ansi is not None:
+            return FrameStyle(Style(underline=True), None)
+        if (layer, emphasis) not in self._layer_styles:
+            layers = (*BUILT_IN_LAYERS, OTHER)
+            index = layers.index(layer) if layer in layers else crc32(layer.encode()) % len(layers)
+            color = Color.parse(_LAYER_COLORS[index])
+            self._layer_styles[layer, emphasis] = self._emphasized(color, emphasis)
+        return self._layer_styles[layer, emphasis]
+
+    def _emphasized(self, color: Color, emphasis: Emphasis) -> FrameStyle:
+        if emphasis is Emphasis.FADED:
+            return filled(self._background.blend(color, FADED_OPACITY))
+        if emphasis is Emphasis.HOVERED:
+            return filled(color.lighten(_HOVER_LIGHTENING))
+        return filled(color)
+
+
+def filled(color: Color) -> FrameStyle:
+    """Return the style of a frame with this fill color and a legible label."""
+    fill = color.rich_color
+    return FrameStyle(Style(color=black_or_white(color).rich_color, bgcolor=fill), fill)
+
+
+def _shaded(base: Color, shade: int) -> Color:
+    hue, saturation, lightness = base.hsl
+    degrees, saturation_factor, lightness_shift = _SHADES[shade]
+    return Color.from_hsl(
+        (hue + degrees / 360) % 1,
+        min(1.0, saturation * saturation_factor),
+        min(1.0, max(0.0, lightness + lightness_shift)),
+    )
