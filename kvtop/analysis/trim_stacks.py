@@ -12,8 +12,7 @@ becomes ``handle, Reply.__init__, send, __x64_sys_sendto, tcp_sendmsg``.
 from __future__ import annotations
 
 import re
-from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from typing import NamedTuple
 
@@ -27,6 +26,8 @@ _KERNEL_ENTRY = re.compile(
     r"|el0t?_(64_sync(_handler)?|svc(_common.*)?)|do_el0_svc|invoke_syscall.*"
 )
 """The frames that every system call, fault or interrupt passes through on x86-64 and arm64."""
+_CPYTHON = re.compile(r"(lib)?python[\d.]*[a-z]*(\.so[\d.]*)?")
+_OBJECT_PROTOCOL = re.compile(r"_?Py\w+|slot_\w+|\w+_(dealloc|getattro)|initialize_locals")
 
 
 class _FrameInfo(NamedTuple):
@@ -39,6 +40,11 @@ class _FrameInfo(NamedTuple):
     is_startup: bool
     """Whether it only starts the program or dispatches callbacks."""
     is_interpreter_call: bool
+    is_eval_loop: bool
+    is_in_cpython: bool
+    is_object_protocol: bool
+    """Whether it is a CPython function that bytecode calls implicitly, such as PyObject_GetAttr."""
+    is_import_machinery: bool
     is_kernel_entry: bool
 
 
@@ -88,6 +94,7 @@ class StackTrimmer:
         frame_owner = owner(frame)
         is_dispatcher = calls_back(frame)
         is_python_runtime = frame.kind is Kind.PYTHON and frame_owner is Owner.RUNTIME
+        is_in_cpython = frame.kind is not Kind.PYTHON and bool(_CPYTHON.fullmatch(frame.object))
         info = self._frame_infos[frame_id] = _FrameInfo(
             function_id=self._table.intern(frame.function),
             kind=frame.kind,
@@ -95,6 +102,10 @@ class StackTrimmer:
             is_dispatcher=is_dispatcher,
             is_startup=is_dispatcher or is_python_runtime or is_runtime_frame(frame),
             is_interpreter_call=_is_interpreter_call(frame),
+            is_eval_loop=frame.symbol.startswith("_PyEval_EvalFrame"),
+            is_in_cpython=is_in_cpython,
+            is_object_protocol=is_in_cpython and bool(_OBJECT_PROTOCOL.fullmatch(frame.symbol)),
+            is_import_machinery=frame.file.startswith("<frozen importlib"),
             is_kernel_entry=frame.kind is Kind.KERNEL
             and bool(_KERNEL_ENTRY.fullmatch(frame.symbol)),
         )
@@ -119,100 +130,64 @@ def _is_interpreter_call(frame: Frame) -> bool:
 
 
 def _trim(frames: Sequence[_FrameInfo]) -> list[_FrameInfo]:
-    if not frames:
-        return []
-    first = _first_shown_index(frames)
-    last_caller = first
-    for index in range(first, len(frames)):
-        if frames[index].kind is Kind.PYTHON or frames[index].owner >= Owner.LIBRARY:
-            last_caller = index
-    callers = [frame for frame in frames[first + 1 : last_caller + 1] if not _is_plumbing(frame)]
-    callees = [frame for frame in frames[last_caller + 1 :] if not frame.is_interpreter_call]
-    # The leaf stays, so that the self time of each kernel function is the same as in perf report.
-    callees[:-1] = [frame for frame in callees[:-1] if not frame.is_kernel_entry]
-    return [frames[first], *callers, *callees]
-
-
-def _is_plumbing(frame: _FrameInfo) -> bool:
-    """Return whether a frame between two application or library frames only passes the call on."""
-    if frame.kind is Kind.PYTHON:
-        return False
-    if frame.is_dispatcher:
-        return False
-    return frame.owner is Owner.RUNTIME or frame.is_startup
-
-
-def _first_shown_index(frames: Sequence[_FrameInfo]) -> int:
-    """Return the index of the outermost frame that is not start-up code or an event loop."""
+    """Remove the start-up frames of a stack, and the plumbing between the remaining ones."""
     dispatchers = [index for index, frame in enumerate(frames) if frame.is_dispatcher]
-    callback_start = dispatchers[-1] if dispatchers else 0
+    if dispatchers:
+        frames = frames[dispatchers[-1] :]  # What started an event loop did not cause its work.
     for min_owner in (Owner.ENTRY, Owner.LIBRARY):
-        for index in range(callback_start, len(frames)):
-            if frames[index].owner >= min_owner:
-                return index
-    # Only the runtime is at work. Its innermost frame says on whose behalf.
-    for index in reversed(range(len(frames))):
-        if frames[index].is_startup and not frames[index].is_interpreter_call:
-            return index
-    return 0
+        for index, frame in enumerate(frames):
+            if frame.owner >= min_owner:
+                return _without_plumbing(frames[index:])
+    return _trim_runtime_stack(frames)
 
 
-MIN_TRUNK_SHARE = 0.9
-"""A frame with this share of all samples says nothing about where the time splits."""
-_MIN_SHARE_TO_STAY_IN_TRUNK = 0.8
-"""Lower than MIN_TRUNK_SHARE, so that a live view does not flip between two layouts."""
-_MIN_VISIBLE_SHARE = 0.05
-"""The deepest stacks, up to this share of the samples, may be cut off at the bottom."""
+def _trim_runtime_stack(frames: Sequence[_FrameInfo]) -> list[_FrameInfo]:
+    """Trim a stack without application or library frames to its innermost runtime frame."""
+    anchors = [
+        index
+        for index, frame in enumerate(frames)
+        if frame.is_eval_loop or (frame.is_startup and not frame.is_interpreter_call)
+        if frame.kind is not Kind.GLUE
+    ]
+    if not anchors:
+        return _without_plumbing(frames)
+    trimmed = _without_plumbing(frames[anchors[-1] :])
+    if frames[0].is_dispatcher and anchors[-1] > 0 and not trimmed[0].is_eval_loop:
+        return [frames[0], *trimmed]  # Gathers the event loop's own work under one frame.
+    return trimmed
 
 
-def collapse_trunk(
-    table: StackTable, counts: Mapping[int, int], rows: int, previous: Collection[Frame] = ()
-) -> tuple[list[Frame], dict[int, int]]:
-    """Remove the outermost frames that nearly all samples share, until the stacks fit in ``rows``.
+def _is_bytecode_work(callees: Sequence[_FrameInfo]) -> bool:
+    """Return whether the native frames below a Python function merely execute its bytecode.
 
-    Return the removed frames, outermost first, and the counts of the shortened stacks.
-    ``previous`` holds the frames that the last call removed.
+    Attribute lookups and allocations count as the function's self time. Calls of built-in
+    functions do not, and neither does anything that reaches another library or the kernel.
     """
-    total = sum(counts.values())
-    stacks = [(table.frames(stack), weight) for stack, weight in counts.items()]
-    trunk: list[int] = []
-    on_trunk = stacks
-    for depth in range(_typical_depth(stacks, total) - rows):
-        weights = Counter[int]()
-        for frames, weight in on_trunk:
-            if len(frames) > depth + 1:  # A leaf is where time is spent, so it is never removed.
-                weights[frames[depth]] += weight
-        if not weights:
-            break
-        frame, weight = weights.most_common(1)[0]
-        was_in_trunk = table.frame(frame) in previous
-        if weight < total * (_MIN_SHARE_TO_STAY_IN_TRUNK if was_in_trunk else MIN_TRUNK_SHARE):
-            break
-        trunk.append(frame)
-        on_trunk = [stack for stack in on_trunk if stack[0][depth : depth + 1] == (frame,)]
-    if not trunk:
-        return [], dict(counts)
-    shortened = Counter[int]()
-    for frames, weight in stacks:
-        shortened[table.packed_id(pack(_without_prefix(frames, trunk)))] += weight
-    return [table.frame(frame) for frame in trunk], dict(shortened)
+    if not callees:
+        return False
+    return callees[0].is_object_protocol and all(frame.is_in_cpython for frame in callees)
 
 
-def _typical_depth(stacks: Sequence[tuple[Sequence[int], int]], total: int) -> int:
-    """Return the number of rows that holds all stacks but the deepest few."""
-    deeper = 0
-    for frames, weight in sorted(stacks, key=lambda stack: -len(stack[0])):
-        deeper += weight
-        if deeper > _MIN_VISIBLE_SHARE * total:
-            return len(frames)
-    return 0
+def _without_plumbing(frames: Sequence[_FrameInfo]) -> list[_FrameInfo]:
+    """Keep the first frame, the leaf, and those in between that do more than pass a call on."""
+    frames = [frame for frame in frames if frame.kind is not Kind.GLUE]
+    last_python = max((i for i, frame in enumerate(frames) if frame.kind is Kind.PYTHON), default=0)
+    if _is_bytecode_work(frames[last_python + 1 :]) and frames[last_python].kind is Kind.PYTHON:
+        frames = frames[: last_python + 1]
+    last_owned = max((i for i, frame in enumerate(frames) if frame.owner >= Owner.ENTRY), default=0)
 
+    def is_kept(index: int, frame: _FrameInfo) -> bool:
+        # Keeping the leaf keeps the self time of native functions the same as in perf report.
+        if index in (0, last_python, len(frames) - 1):
+            return True
+        if frame.is_kernel_entry or frame.is_interpreter_call or frame.is_import_machinery:
+            return False
+        if frame.kind is Kind.PYTHON or frame.owner >= Owner.LIBRARY:
+            return True
+        if index < last_python:
+            return False  # CPython's C functions between two Python functions
+        if index < last_owned:
+            return not (frame.is_startup or frame.owner is Owner.RUNTIME)
+        return True
 
-def _without_prefix(frames: Sequence[int], trunk: Sequence[int]) -> Sequence[int]:
-    """Remove as much of the trunk as the stack starts with, but never its leaf."""
-    shared = 0
-    for frame, trunk_frame in zip(frames[:-1], trunk, strict=False):
-        if frame != trunk_frame:
-            break
-        shared += 1
-    return frames[shared:]
+    return [frame for index, frame in enumerate(frames) if is_kept(index, frame)]

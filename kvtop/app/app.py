@@ -40,6 +40,7 @@ class KvtopApp(ScreenApp):
     def __init__(self, session: Session) -> None:
         super().__init__(session.config.theme)
         self.session = session
+        self.saved_paths = session.saved_paths
         self.scope = Scope(session.config.window)
         self.label: str | None = None
         self.baseline: Baseline | None = None
@@ -147,7 +148,7 @@ class KvtopApp(ScreenApp):
     def action_save(self) -> None:
         from kvtop.app import save
 
-        save.save_shown(self)
+        save.save_flamegraph(self)
 
     def action_quit_at_once(self) -> None:
         self.exit(0)

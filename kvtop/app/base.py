@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from codecs import getincrementaldecoder
 from collections.abc import Iterator
+from pathlib import Path
 from select import select
 from time import monotonic
 from typing import Any, TypeVar
@@ -73,6 +74,8 @@ class ScreenApp(Keyed, BaseApp[int]):
     CSS_PATH = "kvtop.tcss"
     ENABLE_COMMAND_PALETTE = False
     first: ProfileScreen
+    saved_paths: list[Path]
+    """The files that the user saved. They are listed on exit."""
 
     def get_default_screen(self) -> ProfileScreen:
         return self.first

@@ -76,4 +76,5 @@ class ReplayApp(KvtopApp):
 
     def _go(self, time: float) -> None:
         self.replay.seek(time)
+        self.top.on_scope_changed()
         self.tick()

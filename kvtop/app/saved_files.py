@@ -1,4 +1,4 @@
-"""Writes flamegraphs and samples into the output directory, for the keys that save."""
+"""Write flamegraphs and raw samples to the output directory."""
 
 from __future__ import annotations
 
@@ -26,19 +26,20 @@ from kvtop.util.formatting import clock
 from kvtop.util.immutable import immutable
 from kvtop.widgets.flamegraph.comparisons import Difference
 
-_MAX_DELAY_OF_SAMPLES = 2.0
+_MAX_SAMPLE_DELAY_S = 2.0
+"""perf.data counts as complete if it starts no more than this after the window."""
 
 
 class SaveError(Exception):
-    """A file that could not be written: one sentence with the reason."""
+    """A file could not be written. The message gives the path and the reason."""
 
 
 @immutable
 class SaveRequest:
-    """What is to be saved: ``counts`` (stack id -> weight) of ``window`` seconds.
+    """The untrimmed stack ``counts`` (stack ID -> weight) of ``window`` seconds.
 
-    The window ends at ``until``, in monotonic seconds; None means now. With a ``label`` it is
-    limited to that target. ``shown`` is how a flamegraph shows the stacks.
+    The window ends at ``until``, in monotonic seconds; None means now. A ``label`` limits it to
+    one target. ``shown`` has the same samples as the flamegraph draws them.
     """
 
     counts: Mapping[int, int]
@@ -51,12 +52,13 @@ class SaveRequest:
 
 
 async def save_svg_file(session: Session, request: SaveRequest) -> Path:
-    """Write what is shown as an interactive SVG into the output directory; returns its path."""
+    """Write the displayed stacks to an interactive SVG file and return its path."""
     directory, table, meta = session.config.output, session.store.table, _meta(session, request)
     return await save_view(directory, request.shown, table, meta)
 
 
 async def save_view(directory: Path, shown: ViewOptions, table: StackTable, meta: SvgMeta) -> Path:
+    """Write stacks to a new SVG file in ``directory`` and return its path."""
     view = SvgView(callers=shown.options.inverted)
     write = write_svg_net if is_difference(shown.groups) else write_svg
     svg = await asyncio.to_thread(write, shown.groups, table, meta, view)
@@ -64,10 +66,11 @@ async def save_view(directory: Path, shown: ViewOptions, table: StackTable, meta
 
 
 async def save_all_files(session: Session, request: SaveRequest) -> Path:
-    """Write perf.data, perf.unfold, perf.folded and perf.svg into a directory of their own.
+    """Write perf.data, perf.unfold, perf.folded and perf.svg to a new directory.
 
-    They also have what the flamegraph hides. perf.data and perf.unfold hold every target, from the
-    beginning of the window until now; they are missing where the weights are no samples.
+    perf.folded and perf.svg hold untrimmed stacks, with py-spy's stacks where perf has no Python
+    frames. perf.data and perf.unfold hold perf's raw samples of every target, from the start of
+    the window until now. They are written only for CPU time.
     """
     table = session.store.table
     svg = await asyncio.to_thread(write_svg, {"": request.counts}, table, _meta(session, request))
@@ -95,27 +98,27 @@ async def _save_raw_samples(
         raise SaveError(f"{directory.path} has perf.svg and perf.folded only: {error}.") from error
 
 
-def raw_remark(session: Session, request: SaveRequest) -> str:
-    """Explain why perf.data is missing or lacks a part of the window; '' where it is complete.
+def perf_data_warning(session: Session, request: SaveRequest) -> str:
+    """Explain why perf.data is missing or covers only part of the window; '' if it is complete.
 
-    Stacks are kept for ten minutes; perf's raw samples, a hundred times larger, for about one.
+    Stacks are kept for ten minutes. Raw samples are a hundred times larger, and kept for about one.
     """
     until = session.now if request.until is None else request.until
     since, first = session.collectors.raw_since, session.store.ring.first_time
     if request.unit != "samples":
-        unit = request.unit
-        return f"Without perf.data and perf.unfold, which hold samples: weighed by {unit} here."
+        return "perf.data and perf.unfold were not written: they hold CPU samples only."
     if since is None or first is None:
         return ""
-    if since <= max(first, until - request.window) + _MAX_DELAY_OF_SAMPLES:
+    if since <= max(first, until - request.window) + _MAX_SAMPLE_DELAY_S:
         return ""
     wall = session.store.wall
     if since >= until:
-        return f"perf.data begins at {clock(wall(since))} only, after all of the window."
-    return f"perf.data begins at {clock(wall(since))} only; the other files hold the whole window."
+        return f"perf.data starts at {clock(wall(since))}, after the end of the window."
+    return f"perf.data starts at {clock(wall(since))}; perf.svg covers the whole window."
 
 
 async def save_diff_file(session: Session, shown: Difference) -> Path:
+    """Write a differential flamegraph to a new SVG file and return its path."""
     store, (before, after) = session.store, (shown.before.side, shown.after.side)
     names = shown.before.name, shown.after.name
     window = "  ·  ".join(filter(None, (shown.time_text, shown.before.remark, shown.after.remark)))
@@ -128,7 +131,7 @@ async def save_diff_file(session: Session, shown: Difference) -> Path:
 
 
 def timestamped_path(directory: Path, suffix: str) -> Path:
-    """Return an unused name with the present date and time."""
+    """Return an unused path whose name has the current date and time."""
     return unused_path(directory / f"kvtop-{datetime.now():%Y%m%d-%H%M%S}", suffix)
 
 

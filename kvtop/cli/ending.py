@@ -8,17 +8,21 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterable
 from contextlib import suppress
+from pathlib import Path
 from types import FrameType
 from typing import TYPE_CHECKING
 
 from kvtop.util import budget
+from kvtop.util.sanitize import safe_text
 
 if TYPE_CHECKING:
     from textual.app import App
 
 _MAX_SECONDS_TO_JOIN_THREADS = 4.0
+
+_MAX_PATH_LENGTH = 4096
 
 
 class Ending:
@@ -79,6 +83,13 @@ class Ending:
         self._act = lambda code: None
         if self._last_resort is not None:
             self._last_resort.cancel()
+
+
+def print_saved_paths(paths: Iterable[Path]) -> None:
+    """List the files that were saved from the screen, whose notifications are gone with it."""
+    with suppress(OSError):  # The terminal may be gone.
+        for path in paths:
+            print(f"kvtop: saved {safe_text(str(path), _MAX_PATH_LENGTH)}", file=sys.stderr)
 
 
 def run_event_loop(main: Coroutine[None, None, int]) -> int:

@@ -255,7 +255,7 @@ def _profile(session: Session, window: float, judge: Judge) -> dict[str, Any]:
         "events": _samples_by_event(store, window),
         "stream": dataclasses.asdict(pipeline) if pipeline else None,
         "functions": [_hotspot(store, function, named_samples) for function in functions],
-        "spied_percent": 100 * named.spied,
+        "spied_percent": 100 * named.replaced_share,
         "hot_symbols": [_hotspot(store, symbol, samples) for symbol in symbols],
     }
 

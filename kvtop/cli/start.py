@@ -17,7 +17,7 @@ from collections.abc import Callable, Coroutine
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from kvtop.cli.ending import Ending, run_event_loop
+from kvtop.cli.ending import Ending, print_saved_paths, run_event_loop
 from kvtop.config.settings import Config
 from kvtop.session import make_session, own_store
 from kvtop.session.base import Session, StartError
@@ -57,6 +57,7 @@ async def show(session: Session, make_app: Callable[[Session], KvtopApp]) -> int
     finally:
         ending.ignore_signals()
         await session.stop()
+        print_saved_paths(session.saved_paths)
 
 
 async def _run(config: Config, reports: Reports | None, reconnect: bool) -> int:
@@ -100,6 +101,7 @@ async def _run(config: Config, reports: Reports | None, reconnect: bool) -> int:
             print(safe_text(line.expandtabs()), file=sys.stderr)
         if session.epilogue:
             print(f"kvtop: {session.epilogue}.", file=sys.stderr)
+        print_saved_paths(session.saved_paths)
         _log.info("ended")
 
 

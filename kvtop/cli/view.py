@@ -9,7 +9,7 @@ import os
 import sys
 from typing import TYPE_CHECKING
 
-from kvtop.cli.ending import Ending
+from kvtop.cli.ending import Ending, print_saved_paths
 from kvtop.cli.flame import add_input_arguments, open_input
 from kvtop.cli.input_limits import with_input_limits
 from kvtop.config.settings import UsageError, add_options, load
@@ -60,6 +60,7 @@ async def _show(app: ViewApp, mouse: bool) -> int:
         return await ending.run(app, mouse)
     finally:
         ending.ignore_signals()
+        print_saved_paths(app.saved_paths)
 
 
 def _keys_from_terminal() -> None:

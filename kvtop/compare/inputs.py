@@ -292,9 +292,9 @@ class _StoreFigures:
     def block(self, start: float, end: float) -> Block:
         named = self._named(start, nextafter(end, -inf))
         block = Block(end - start, named.counts)
-        if named.spied:
+        if named.replaced_share:
             # Of the samples that py-spy named; a program that waits for a CPU has fewer of them.
-            block.looks = named.looks / (named.spied * block.samples)
+            block.looks = named.effective_samples / (named.replaced_share * block.samples)
         for name, totals in self._amounts.items():
             amount = _amount(totals, start, end)
             if amount is not None:

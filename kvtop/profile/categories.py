@@ -6,7 +6,7 @@ from enum import IntEnum
 from functools import lru_cache
 
 from kvtop.profile.frames import Frame, Kind
-from kvtop.profile.owners import Owner, owner
+from kvtop.profile.owners import Owner, is_own_event_loop, owner
 
 
 class Category(IntEnum):
@@ -24,6 +24,7 @@ class Category(IntEnum):
     """Not code: the root, or the process, thread or role that stacks are grouped by."""
 
 
+LEGEND = Category.APPLICATION, Category.LIBRARY, Category.KERNEL, Category.UNSYMBOLIZED
 _CATEGORY_OF_KIND = {
     Kind.KERNEL: Category.KERNEL,
     Kind.GLUE: Category.INTERPRETER,
@@ -37,4 +38,6 @@ def category(frame: Frame) -> Category:
     """Classify a frame by its kind, and by its file or object if it is user-space code."""
     if frame.kind in _CATEGORY_OF_KIND:
         return _CATEGORY_OF_KIND[frame.kind]
-    return Category.APPLICATION if owner(frame) >= Owner.ENTRY else Category.LIBRARY
+    if owner(frame) >= Owner.ENTRY or is_own_event_loop(frame):
+        return Category.APPLICATION
+    return Category.LIBRARY

@@ -30,16 +30,6 @@ class Kind(IntEnum):
     """No code: the root, or a node, thread or role that stacks are grouped under."""
 
 
-KIND_NAMES = {
-    Kind.PYTHON: "Python",
-    Kind.NATIVE: "native",
-    Kind.KERNEL: "kernel",
-    Kind.GLUE: "interpreter",
-    Kind.UNKNOWN: "unknown",
-    Kind.GROUP: "group",
-}
-
-
 @immutable
 class Frame:
     """A function as the screen names it; equal frames merge in every view.

@@ -139,6 +139,15 @@ def calls_back(frame: Frame) -> bool:
     return frame.kind is Kind.NATIVE and _NATIVE_LOOPS.fullmatch(frame.symbol) is not None
 
 
+def is_own_event_loop(frame: Frame) -> bool:
+    """Return whether a frame is an event loop in the program's executable, as redis's aeMain is."""
+    if frame.kind is not Kind.NATIVE or not calls_back(frame):
+        return False
+    if _SHARED_OBJECT.fullmatch(frame.object) or _INTERPRETERS.fullmatch(frame.object):
+        return False
+    return not is_runtime_frame(frame) and not _RUNTIME_OF_GO.fullmatch(frame.symbol)
+
+
 _STARTS_THREAD = re.compile(
     r"(.*\.)?(_bootstrap(_inner)?|_worker|serve_forever|process_request_thread)|start_thread"
 )

@@ -6,6 +6,7 @@ import asyncio
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Sequence
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from kvtop.linux.output_files import OutputDirectory
@@ -113,6 +114,8 @@ class Session(ABC):
 
     def __init__(self, config: Config) -> None:
         self.config = config
+        self.saved_paths: list[Path] = []
+        """The files that the user saved from the screen."""
         self.opened = asyncio.Event()
         """Set once there is a store to show, though `start` still goes on."""
         self._finished: float | None = None

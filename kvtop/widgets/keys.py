@@ -56,7 +56,7 @@ KEYS = (
     Key("slash", "search", "search by name (a regex)", "search", rank=2),
     Key("tab", "focus_next", "next part of the screen", "next part", rank=3),
     Key("space", "pause", "pause: everything stands still", "pause", rank=3),
-    Key("s", "save", "save a picture of what is shown (SVG)", "save", rank=1),
+    Key("s", "save", "Save the flamegraph as SVG", "save SVG"),
     Key("question_mark", "help", "help: everything that can be done here", "more"),
     Key("q", "quit", "quit", "quit"),
 )
@@ -68,6 +68,7 @@ MORE = (
     Key("R", "call('save.toggle_recording')",
         "start or stop a recording (includes the last 10 minutes)"),
     Key("S", "call('save.save_all')", "save perf.data, perf.unfold, perf.folded and perf.svg"),
+    Key("", "call('save.save_screenshot')", "Save a screenshot of the terminal as SVG"),
     Key("", "show_quality", "profile quality: what is missing, why, how to fix it"),
     Key("", "tool('syscalls')", "system calls: number, errors, time"),
     Key("", "tool('locks')", "locks: who waits for which"),

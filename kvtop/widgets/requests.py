@@ -57,8 +57,8 @@ class RequestTable(LiveTable[Request]):
     def update_border(self) -> None:
         self.set_subtitle(self._time_text)
 
-    def _move_to(self, index: int) -> None:
-        super()._move_to(index)
+    def move_cursor_to(self, index: int) -> None:
+        super().move_cursor_to(index)
         self._waterfall.show(self.chosen)
 
     def look_closer(self) -> None:

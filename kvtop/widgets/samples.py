@@ -1,4 +1,4 @@
-"""The samples that a screen shows now, and what they say of one function: callers and lines."""
+"""The samples that a viewer shows, and the weight, callers and location of a function in them."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from functools import cache
 from typing import NamedTuple
 
 from kvtop.analysis.merge_stacks import Named, named_fold
+from kvtop.profile.categories import Category, category
 from kvtop.profile.frames import Frame, Kind
 from kvtop.profile.labels import object_name
 from kvtop.profile.owners import Owner, owner
@@ -32,50 +33,39 @@ def share_text(weight: int, total: int, unit: str = "samples") -> str:
     return f"{percent(100 * weight / (total or 1))}%"
 
 
-def location(viewer: Viewer, frame: Frame) -> str:
-    """Return ``file:line`` if it is known without a new lookup, or else the object's name."""
-    store = viewer.store
-    source = store.source_of(frame)
-    if source:
-        return source.rpartition("/")[2]
-    return place(store.sources, store.table.shown(frame))
-
-
 def samples(viewer: Viewer) -> Named:
-    """Stack id -> samples on the CPU, with Python's functions wherever somebody knows them."""
-    ring = viewer.store.ring
-    return named_fold(
-        ring, viewer.store.spied, viewer.scope.filter(viewer.store.newest, viewer.label)
-    )
+    """Return the CPU samples of the viewer's target and time window."""
+    store = viewer.store
+    window = viewer.scope.filter(store.newest, viewer.label)
+    return named_fold(store.ring, store.spied, window)
 
 
 class Caller(NamedTuple):
-    """Who calls a function; the line is that of the most frequent path."""
+    """A direct caller. The line of ``frame`` is that of its heaviest call path."""
 
     frame: Frame
     weight: int
     callers: tuple[Frame, ...]
-    """Who calls the caller most, the nearest first."""
+    """The rest of that path, innermost first."""
 
 
 class Function(NamedTuple):
-    """A function in a fold; ``own`` is its weight without what it calls."""
+    """The weights of one function in a profile."""
 
-    own: int
+    self_weight: int
     total: int
-    total_of_all: int
-    """The weight of all stacks, whether the function is on them or not."""
+    profile_total: int
+    """The weight of all stacks, with or without the function."""
     callers: list[Caller]
     lines: Mapping[int, int]
-    """Line number -> weight, where lines are known."""
+    """Line number -> weight, for the samples that have a line."""
 
 
 def function_in(table: StackTable, counts: Mapping[int, int], function: Frame) -> Function:
-    """Add up a function's weight, callers and lines in a fold (stack id -> weight).
+    """Sum a function's weights, callers and lines over stack counts (stack ID -> weight).
 
-    In a stack ``main → handle → parse`` the function ``handle`` has the caller ``main``, and the
-    line that called ``parse``. If a function called itself, the callers are those of the outermost
-    call, the line is that of the innermost. Callers in the interpreter and the system are left out.
+    In a recursion, the callers are those of the outermost call and the line is that of the
+    innermost. Runtime and system frames are skipped as callers of application and library code.
     """
     function = function.function
     min_owner = min(owner(function), Owner.LIBRARY)
@@ -84,26 +74,28 @@ def function_in(table: StackTable, counts: Mapping[int, int], function: Frame) -
     def is_function(frame: int) -> bool:
         return table.frame(frame).function == function
 
+    @cache
+    def is_listed_as_caller(frame: int) -> bool:
+        return frame not in table.glue and owner(table.frame(frame)) >= min_owner
+
     paths, lines = Counter[tuple[int, ...]](), Counter[int]()
-    own = 0
+    self_weight = 0
     for stack, weight in counts.items():
         frames = table.frames(stack)
         depths = [depth for depth, frame in enumerate(frames) if is_function(frame)]
         if not depths:
             continue
         outermost, innermost = depths[0], depths[-1]
-        callers = (f for f in frames[:outermost] if owner(table.frame(f)) >= min_owner)
-        paths[tuple(callers)] += weight
+        paths[tuple(filter(is_listed_as_caller, frames[:outermost]))] += weight
         lines[table.frame(frames[innermost]).line] += weight
         if innermost == len(frames) - 1:
-            own += weight
-    del lines[0]  # the samples without a known line
-    return Function(own, paths.total(), sum(counts.values()), _callers(table, paths), lines)
+            self_weight += weight
+    del lines[0]  # samples without a line
+    return Function(self_weight, paths.total(), sum(counts.values()), _callers(table, paths), lines)
 
 
 def _callers(table: StackTable, paths: Mapping[tuple[int, ...], int]) -> list[Caller]:
-    """``paths`` are the callers of each call, the outermost first, with their weights. The last one
-    called the function; whoever called that one most is shown as well."""
+    """Group weighted call paths (outermost frame first) by their last frame, heaviest first."""
     by_caller: dict[Frame, list[tuple[int, tuple[int, ...]]]] = {}
     for path, weight in paths.items():
         if path:
@@ -111,15 +103,31 @@ def _callers(table: StackTable, paths: Mapping[tuple[int, ...], int]) -> list[Ca
     callers = []
     for weighted_paths in by_caller.values():
         _, heaviest = max(weighted_paths)
-        nearest, *others = map(table.frame, reversed(heaviest))
-        callers.append(Caller(nearest, sum(weight for weight, _ in weighted_paths), tuple(others)))
+        direct, *indirect = map(table.frame, reversed(heaviest))
+        total = sum(weight for weight, _ in weighted_paths)
+        callers.append(Caller(direct, total, tuple(indirect)))
     return sorted(callers, key=lambda caller: -caller.weight)
 
 
 def place(sources: SourceIndex, frame: Frame, full: bool = False) -> str:
-    """Where a frame's code is: ``file:line``, or the object where no source is known."""
+    """Return ``file:line`` if the frame names a source file, or else the name of its object."""
     name = frame.file if full and frame.file else object_name(frame.object)
     if frame.file and not full and frame.kind is Kind.NATIVE:  # Its object is the whole program.
         name = frame.file.rpartition("/")[2]
     line = sources.line_number(frame) if frame.file else 0
     return f"{name}:{line}" if line else name
+
+
+def location(viewer: Viewer, frame: Frame, detailed: bool = False) -> str:
+    """Return a frame's `place`, or its source line from debug information once that is known.
+
+    Each lookup runs addr2line, so tables look up application functions only. ``detailed`` is for
+    a single selected frame: it looks up any function, and returns the full path.
+    """
+    if detailed or category(frame) is Category.APPLICATION:
+        source = viewer.source_of(frame)
+    else:
+        source = viewer.store.source_of(frame)
+    if source:
+        return source if detailed else source.rpartition("/")[2]
+    return place(viewer.store.sources, viewer.store.table.shown(frame), full=detailed)

@@ -1,9 +1,4 @@
-"""The lines of a function with the samples taken in each, or its instructions.
-
-A row is a line of the file that is shown, or an instruction; ``weights`` has the samples of each.
-``show`` takes a new function and puts the cursor on its busiest row. ``update`` takes new figures
-of the same lines, and the cursor stays.
-"""
+"""The source lines or the instructions of a function, with the samples of each."""
 
 from __future__ import annotations
 
@@ -17,79 +12,96 @@ from textual.geometry import Size
 from textual.strip import Strip
 
 from kvtop.profile.listing import Instruction, Listing, SourceFile
-from kvtop.util.formatting import percent, plural
+from kvtop.util.formatting import plural
 from kvtop.widgets.keys import NEXT, Key
+from kvtop.widgets.samples import has_too_few_samples, share_text
 from kvtop.widgets.toolkit.line import Piece, clip_middle, fit, strip_of, wrap
 from kvtop.widgets.toolkit.pane import LineWidget
 from kvtop.widgets.toolkit.syntax import highlight_lines
 
-HOT, WARM = 0.1, 0.01
-"""Shares of the samples from which on a line is red, and coloured at all."""
-_HEADINGS_OF_FIGURES = f"{'total':>7} {'self':>7} {'count':>6}"
+_MIN_HOT_SHARE = 0.1
+_MIN_WARM_SHARE = 0.01
+_COLUMN_HEADINGS = f"{'total':>7} {'self':>7} {'count':>6}"
+_SHARE_CELLS, _COUNT_CELLS = 7, 6
+_ADDRESS_CELLS, _LOCATION_CELLS = 9, 24
 
 
 class SourceView(LineWidget):
-    """Shows one of the files of a `Listing`: there are several if code of others is inlined."""
+    """Shows one file of a `Listing` at a time. There are several if code was inlined.
+
+    A row is a source line or an instruction.
+    """
 
     NAME = "Source"
     KEYS: ClassVar[tuple[Key, ...]] = (
         Key("up,k down,j", "cursor(-1) cursor(1)"),
         Key("pageup pagedown", "page(-1) page(1)"),
         Key("home end", "edge(0) edge(1)"),
-        Key("N n", "hot(-1) hot(1)", NEXT, "busiest line", 1, "n N"),
-        Key("i", "instructions", "instructions, or the source again"),
-        Key("", "file(1)", "the next file: code inlined from it"),
+        Key("N n", "hot(-1) hot(1)", NEXT, "next hot line", 1, "n N"),
+        Key("i", "instructions", "Switch between source and disassembly", "disassembly", 1),
+        Key("", "file(1)", "Show the next file that code was inlined from"),
     )  # fmt: skip
+    COMPONENT_CLASSES: ClassVar[set[str]] = {"source--cursor"}
+    DEFAULT_CSS = """
+    SourceView {
+        & > .source--cursor { background: $panel; text-style: bold; }
+        &:ansi > .source--cursor { background: ansi_default; text-style: reverse; }
+        &:nocolor > .source--cursor { text-style: reverse; }
+    }
+    """
 
     def __init__(self, *, id: str | None = None) -> None:
         super().__init__(id=id)
         self.listing = Listing()
-        self.head: tuple[str, ...] = ()
+        self.notes: tuple[str, ...] = ()
         self.by_instruction = False
-        self._file = 0
+        self._file_index = 0
         self.cursor = 0
         self._cursor_was_moved = False
-        self._coloured_lines: dict[str, list[list[Piece]]] = {}
+        self._highlighted: dict[str, list[list[Piece]]] = {}
+        self._highlighted_theme = ""
 
     # Data
 
-    def show(self, listing: Listing, *head: str) -> None:
-        if not self._same_text(listing):
-            self._coloured_lines.clear()
+    def show(self, listing: Listing, *notes: str) -> None:
+        """Show a new listing below some notes, with the cursor on its hottest row."""
+        if not self._has_same_text(listing):
+            self._highlighted.clear()
         self.listing = listing
-        self.head = head
-        self._file = 0
+        self.notes = notes
+        self._file_index = 0
         self._cursor_was_moved = False
         self.by_instruction = self.by_instruction and bool(listing.instructions)
         if not listing.files and listing.instructions:
             self.by_instruction = True
-        self._begin_anew()
+        self._reset_cursor()
 
-    def update(self, listing: Listing, *head: str) -> None:
+    def update(self, listing: Listing, *notes: str) -> None:
+        """Show new counts for the same lines, and leave the cursor where it is."""
         has_no_samples_yet = not any(self.weights()) and not self._cursor_was_moved
-        if has_no_samples_yet or not self._same_text(listing):
-            self.show(listing, *head)
+        if has_no_samples_yet or not self._has_same_text(listing):
+            self.show(listing, *notes)
             return
         lines = self._line_numbers
         line = lines[self.cursor] if self.cursor < len(lines) else 0
         self.listing = listing
-        self.head = head
+        self.notes = notes
         self._put_cursor_on(line)
         self._fit_height()
         self.update_border()
         self.redraw()
 
-    def _same_text(self, listing: Listing) -> bool:
+    def _has_same_text(self, listing: Listing) -> bool:
         shown = [(file.name, file.lines) for file in self.listing.files]
         return shown == [(file.name, file.lines) for file in listing.files]
 
     @property
     def file(self) -> SourceFile | None:
         files = self.listing.files
-        return files[self._file % len(files)] if files else None
+        return files[self._file_index % len(files)] if files else None
 
     def weights(self) -> list[int]:
-        """The samples of each row, with those of its callees where they are known."""
+        """Return the samples of each row, including those of its callees if they are known."""
         if self.by_instruction:
             return [instruction.samples for instruction in self.listing.instructions]
         file = self.file
@@ -100,7 +112,7 @@ class SourceView(LineWidget):
 
     @property
     def _line_numbers(self) -> Sequence[int]:
-        """The line numbers of the rows; only lines with samples where the text is missing."""
+        """The line number of each row. Without the text, only lines with samples are rows."""
         file = self.file
         if file is None or self.by_instruction:
             return ()
@@ -108,23 +120,34 @@ class SourceView(LineWidget):
             range(1, len(file.lines) + 1) if file.lines else sorted({*file.samples, *file.totals})
         )
 
-    def _begin_anew(self) -> None:
-        """Put the cursor on `Listing.line`, or the busiest row, or the function's first one."""
+    def _reset_cursor(self) -> None:
+        """Put the cursor on `Listing.line`, or the hottest row, or the function's first line."""
         weights, file = self.weights(), self.file
         self.cursor = weights.index(max(weights)) if weights else 0
         if file is not None and not any(weights):
             self._put_cursor_on(file.first)
-        if self._file == 0:
+        if self._file_index == 0:
             self._put_cursor_on(self.listing.line)
         self._fit_height()
         self.update_border()
         self.redraw()
-        self.call_after_refresh(self._to_cursor, 0.5 if any(weights) else 0.15)
-        if file is not None and file.name not in self._coloured_lines and file.lines:
+        self.call_after_refresh(self._scroll_to_cursor, 0.5 if any(weights) else 0.15)
+        self._ensure_highlighted()
+
+    def restyle(self) -> None:
+        super().restyle()
+        if self.app.theme != self._highlighted_theme:
+            self._highlighted_theme = self.app.theme
+            self._highlighted.clear()
+            self._ensure_highlighted()
+
+    def _ensure_highlighted(self) -> None:
+        file = self.file
+        if file is not None and file.lines and file.name not in self._highlighted:
             self._highlight(file)
 
     def _put_cursor_on(self, line: int) -> None:
-        """Leave it where it is if there is no row of this line."""
+        """Move the cursor to a line, if it has a row."""
         if line in self._line_numbers:
             self.cursor = self._line_numbers.index(line)
 
@@ -133,11 +156,13 @@ class SourceView(LineWidget):
         dark, ansi = self.app.current_theme.dark, self.app.native_ansi_color
         highlighted = await asyncio.to_thread(highlight_lines, file.lines, file.name, dark, ansi)
         if any(shown.lines == file.lines for shown in self.listing.files):
-            self._coloured_lines[file.name] = highlighted
+            self._highlighted[file.name] = highlighted
             self.redraw()
 
     def _fit_height(self) -> None:
-        self.set_content_size(Size(self.size.width, len(self.weights()) + len(self._head_lines())))
+        self.set_content_size(
+            Size(self.size.width, len(self.weights()) + len(self._header_lines()))
+        )
 
     def on_resize(self, event: events.Resize) -> None:
         self._fit_height()
@@ -148,8 +173,12 @@ class SourceView(LineWidget):
         if self.by_instruction:
             self.set_subtitle(f"{len(self.listing.instructions):,} instructions")
         elif file is not None:
-            place = f"file {self._file % len(files) + 1} of {len(files)}" if len(files) > 1 else ""
-            self.set_subtitle(clip_middle(file.name, max(10, self.size.width - 30)), place)
+            position = (
+                f"file {self._file_index % len(files) + 1} of {len(files)}"
+                if len(files) > 1
+                else ""
+            )
+            self.set_subtitle(clip_middle(file.name, max(10, self.size.width - 30)), position)
         else:
             self.set_subtitle("")
 
@@ -157,16 +186,16 @@ class SourceView(LineWidget):
 
     @property
     def _total(self) -> int:
-        """Samples of the function with its callees, 0 where only its own are known."""
+        """The samples of the function and its callees; 0 if only its self time is known."""
         return 0 if self.by_instruction else self.listing.total
 
-    def _head_lines(self) -> list[str]:
+    def _header_lines(self) -> list[str]:
         width = max(20, self.inner_width - 2)
-        lines = [line for text in self.head for line in wrap(text, width)[:3]]
-        return [*lines, _HEADINGS_OF_FIGURES] if self._total else lines
+        lines = [line for text in self.notes for line in wrap(text, width)[:3]]
+        return [*lines, _COLUMN_HEADINGS] if self._total else lines
 
     def draw(self, width: int, height: int) -> list[Strip]:
-        head = self._head_lines()
+        head = self._header_lines()
         lines = [self.line([(f" {text}", self.style("dim"))]) for text in head]
         rows_that_fit = max(0, height - len(lines))
         weights = self.weights()
@@ -176,27 +205,38 @@ class SourceView(LineWidget):
         rows = range(top, min(top + rows_that_fit, len(weights)))
         return lines + [self._row(row, weights[row], row == hottest, width) for row in rows]
 
-    def _row(self, row: int, samples: int, hottest: bool, width: int) -> Strip:
-        is_cursor = row == self.cursor
-        is_focused = is_cursor and self.has_focus
-        base = self.plain + self.style("cursor") if is_cursor else self.plain
-        share = samples / (self._total or self.listing.samples or 1)
-        style = self.style("bad" if share >= HOT else "warn" if share >= WARM else "dim")
-        pieces = [("▶" if hottest else " ", style), (self._figures(row, samples, share), style)]
+    def _row(self, row: int, samples: int, is_hottest: bool, width: int) -> Strip:
+        base = self.plain
+        if row == self.cursor:
+            base += self._style_of_component("source--cursor")
+        style = self.style(self._heat(samples))
+        pieces = [("▶" if is_hottest else " ", style), (self._counts_text(row, samples), style)]
         pieces += self._instruction(row, width) if self.by_instruction else self._source_line(row)
-        if is_focused:
-            pieces = [(text, Style.null()) for text, _ in pieces]
+        if base.reverse:
+            pieces = [(text, Style.null()) for text, _ in pieces]  # Colors would be backgrounds.
         return strip_of(pieces, width, base)
 
-    def _figures(self, row: int, samples: int, share: float) -> str:
-        """Share and number of samples; with callees also the share of the line itself."""
-        share_text = f"{percent(100 * share):>6}% " if samples else " " * 8
-        count_text = f"{samples:>6} " if samples else " " * 7
-        if self._total:
-            own = self.file.samples.get(self._line_numbers[row], 0) if self.file is not None else 0
-            own_text = f"{percent(100 * own / self._total):>6}% " if own else " " * 8
-            return share_text + own_text + count_text
-        return share_text + count_text if self.listing.samples else ""
+    @property
+    def _all_samples(self) -> int:
+        return self._total or self.listing.samples
+
+    def _heat(self, samples: int) -> str:
+        """Return the style name for a row's counts."""
+        share = samples / (self._all_samples or 1)
+        if share >= _MIN_HOT_SHARE:
+            return "bad"
+        return "warn" if share >= _MIN_WARM_SHARE else "dim"
+
+    def _counts_text(self, row: int, samples: int) -> str:
+        """Return the columns left of the code: total share, self share if known, and count."""
+        if not self._all_samples:
+            return ""
+        weights = [samples]
+        if self._total and self.file is not None:
+            weights.append(self.file.samples.get(self._line_numbers[row], 0))
+        shares = [share_text(weight, self._all_samples) if weight else "" for weight in weights]
+        columns = [share.rjust(_SHARE_CELLS) for share in shares]
+        return " ".join([*columns, str(samples or "").rjust(_COUNT_CELLS), ""])
 
     def _source_line(self, row: int) -> list[Piece]:
         file = self.file
@@ -204,43 +244,53 @@ class SourceView(LineWidget):
         pieces: list[Piece] = [(f"{self._line_numbers[row]:>6} ", self.style("dim"))]
         if not file.lines:
             return pieces
-        coloured = self._coloured_lines.get(file.name)
-        return pieces + (coloured[row] if coloured else [(file.lines[row], Style.null())])
+        highlighted = self._highlighted.get(file.name)
+        return pieces + (highlighted[row] if highlighted else [(file.lines[row], Style.null())])
 
     def _instruction(self, row: int, width: int) -> list[Piece]:
         instructions = self.listing.instructions
         instruction = instructions[row]
         dim = self.style("dim")
-        place = _place(instruction)
-        if row and row != self.scroll_offset.y and place == _place(instructions[row - 1]):
-            place = ""
-        text_cells = max(20, width - 16 - 9 - 24)
+        location = _location(instruction)
+        if row and row != self.scroll_offset.y and location == _location(instructions[row - 1]):
+            location = ""
+        count_cells = len(self._counts_text(row, 0)) + 1
+        text_cells = max(20, width - count_cells - _ADDRESS_CELLS - _LOCATION_CELLS)
         return [
             (f"{instruction.address:>7x}  ", dim),
             (fit(instruction.text, text_cells), Style.null()),
-            (f" {clip_middle(place, 23)}", dim),
+            (f" {clip_middle(location, _LOCATION_CELLS - 1)}", dim),
         ]
 
     # Keys and mouse
 
-    def _to_cursor(self, part_above: float | None = None) -> None:
-        height = max(1, self.size.height - len(self._head_lines()))
-        if part_above is not None:
-            self.scroll_to(y=max(0, self.cursor - int(height * part_above)), animate=False)
+    def _scroll_to_cursor(self, share_above: float | None = None) -> None:
+        height = max(1, self.size.height - len(self._header_lines()))
+        if share_above is not None:
+            self.scroll_to(y=max(0, self.cursor - int(height * share_above)), animate=False)
         else:
             self.scroll_into_view(self.cursor, height)
         self.redraw()
 
-    def _move_to(self, row: int, part_above: float | None = None) -> None:
+    def _move_to(self, row: int, share_above: float | None = None) -> None:
         self._cursor_was_moved = True
         self.cursor = max(0, min(row, len(self.weights()) - 1))
-        self._to_cursor(part_above)
+        self._scroll_to_cursor(share_above)
+
+    def offers(self, action: str) -> bool:
+        if action.startswith("hot"):
+            return any(weight and row != self.cursor for row, weight in enumerate(self.weights()))
+        if action == "instructions":
+            return bool(self.listing.instructions and self.listing.files)
+        if action.startswith("file"):
+            return len(self.listing.files) > 1 and not self.by_instruction
+        return True
 
     def action_cursor(self, step: int) -> None:
         self._move_to(self.cursor + step)
 
     def action_page(self, step: int) -> None:
-        self._move_to(self.cursor + step * max(1, self.size.height - len(self._head_lines()) - 1))
+        self._move_to(self.cursor + step * max(1, self.size.height - len(self._header_lines()) - 1))
 
     def action_edge(self, last: int) -> None:
         self._move_to(len(self.weights()) - 1 if last else 0)
@@ -250,45 +300,49 @@ class SourceView(LineWidget):
         rows = sorted((r for r, n in enumerate(weights) if n), key=lambda r: -weights[r])
         if rows:
             index = rows.index(self.cursor) + step if self.cursor in rows else 0
-            self._move_to(rows[index % len(rows)], part_above=0.5)
+            self._move_to(rows[index % len(rows)], share_above=0.5)
 
     def action_instructions(self) -> None:
         if self.listing.instructions and self.listing.files:
             self.by_instruction = not self.by_instruction
-            self._begin_anew()
+            self._reset_cursor()
 
     def action_file(self, step: int) -> None:
         if len(self.listing.files) > 1 and not self.by_instruction:
-            self._file = (self._file + step) % len(self.listing.files)
-            self._begin_anew()
+            self._file_index = (self._file_index + step) % len(self.listing.files)
+            self._reset_cursor()
 
     def on_click(self, event: events.Click) -> None:
         offset = event.get_content_offset(self)
-        if offset is not None and offset.y >= len(self._head_lines()):
-            row = self.scroll_offset.y + offset.y - len(self._head_lines())
+        if offset is not None and offset.y >= len(self._header_lines()):
+            row = self.scroll_offset.y + offset.y - len(self._header_lines())
             if row < len(self.weights()):
                 self._move_to(row)
 
 
-def _place(instruction: Instruction) -> str:
+def _location(instruction: Instruction) -> str:
     return f"{instruction.file.rpartition('/')[2]}:{instruction.line}" if instruction.line else ""
 
 
-def remarks_on(listing: Listing) -> list[str]:
+def describe_listing(listing: Listing) -> list[str]:
+    """Return sentences on where a listing's samples come from and what is missing."""
     sentences = []
     samples = listing.total or listing.samples
     if samples:
-        sampler = f" by {listing.sampler}" if listing.sampler else ""
-        text = f"Per line: {plural(samples, 'sample')}{sampler}"
+        text = plural(samples, "sample")
+        if has_too_few_samples(samples):
+            text = f"Only {text}"
         if listing.seconds is not None:
             text += f" in {listing.seconds:.0f} s"
-        samples_with_line = sum(file.weight for file in listing.files)
-        if not listing.sampler and listing.files and samples_with_line < listing.samples:
-            text += f", {listing.samples - samples_with_line:,} of them without a line"
+        if listing.sampler:
+            text += f" ({listing.sampler})"
+        without_line = listing.samples - sum(file.weight for file in listing.files)
+        if listing.files and not listing.sampler and without_line > 0:
+            text += f", {without_line:,} without a line number"
         sentences.append(f"{text}.")
     missing = [file.name for file in listing.files if not file.lines]
     if missing:
-        sentences.append(f"{missing[0]} cannot be read here: its lines have numbers only.")
+        sentences.append(f"Cannot read {missing[0]}; showing line numbers only.")
     if listing.remark:
         sentences.append(listing.remark)
     return sentences

@@ -39,6 +39,9 @@ class Viewer(Protocol):
     def show_function(self, frame: Frame) -> None:
         """Open the lines and the callers of a function."""
 
+    def source_of(self, frame: Frame) -> str:
+        """``file:line`` where a compiled function begins, '' where that is unknown (yet)."""
+
 
 class RunViewer(Viewer, Protocol):
     session: Session
@@ -65,9 +68,6 @@ class RunViewer(Viewer, Protocol):
 
     def follow_waits(self, on: bool) -> None:
         """Record waits while they are shown, or always if the user asked for that."""
-
-    def source_of(self, frame: Frame) -> str:
-        """``file:line`` where a compiled function begins, '' where that is unknown (yet)."""
 
     def look_into(self, frame: Frame) -> None:
         """Find out where in a compiled function the time goes."""

@@ -87,7 +87,7 @@ def test_what_perf_has_no_names_for_is_divided_as_py_spy_saw_it_by_thread() -> N
         ("/srv/app/shop.py", 3),
     ]
     named = named_fold(run.perf, run.spy)
-    assert named.spied == 1
+    assert named.replaced_share == 1
     assert sum(named.counts.values()) == 100
 
 
@@ -110,7 +110,7 @@ def test_what_py_spy_tells_of_many_threads_is_worth_as_many_looks() -> None:
     for tid in range(11, 31):
         many.sample(50, "_PyEval_EvalFrameDefault /usr/bin/python3.13", tid=tid)
         many.spied(5, python("handle"), tid=tid)
-    assert [named_fold(run.perf, run.spy).looks for run in (uneven, many)] == [36, 100]
+    assert [named_fold(run.perf, run.spy).effective_samples for run in (uneven, many)] == [36, 100]
 
 
 def test_threads_that_live_for_one_request_are_taken_together() -> None:

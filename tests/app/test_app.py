@@ -20,7 +20,7 @@ from kvtop.analysis.findings.finding import Finding, Findings
 from kvtop.app.app import KvtopApp
 from kvtop.app.screens.base import SCREENS
 from kvtop.app.screens.dashboard import OverviewScreen
-from kvtop.app.screens.flamegraph import CLOCKS, FlamegraphScreen
+from kvtop.app.screens.flamegraph import Clock, FlamegraphScreen
 from kvtop.app.screens.function import FunctionScreen
 from kvtop.app.screens.requests import RequestsScreen
 from kvtop.app.screens.timeline import TimeScreen
@@ -114,10 +114,10 @@ async def test_the_slow_line_and_who_calls_it_are_one_key_away(tmp_path: Path, p
         assert "enter lines" in text and "the last one" in text
         text = await run.press("enter")
         assert isinstance(run.app.screen, FunctionScreen)
-        assert "100%  main" in text and "slow.py:5" in text, "who calls it"
+        assert "100.0%  main" in text and "slow.py:5" in text, "who calls it"
         assert "10     text += 'x'" in text, "and its lines"
         text = await run.press("enter")
-        assert "def main():" in text and "nobody: it is the program's start" in text
+        assert "def main():" in text and "No callers outside the runtime" in text
         await run.press("escape", "escape")
         assert run.app.screen is run.app.overview
 
@@ -220,8 +220,7 @@ async def test_three_minutes_ago_is_three_keys_away(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     ("keys", "words"),
-    [(["s"], "Connection.receive"), (["f", "s"], "SkipList.insert"), (["f", "d", "s"], "leader"),
-     (["r", "s"], "fdatasync"), (["t", "s"], "restarted")],
+    [(["s"], "Connection.receive"), (["f", "s"], "SkipList.insert"), (["f", "d", "s"], "leader")],
 )  # fmt: skip
 async def test_a_picture_is_saved_of_what_is_shown(run: Run, keys: list[str], words: str) -> None:
     async with run.app.run_test(size=SIZE) as run.pilot:
@@ -426,7 +425,7 @@ async def test_the_flamegraph_of_cpu_all_time_and_waits(run: Run) -> None:
         assert "SkipList.insert" in text and run.session.collectors.followed == []
         await run.press("v")
         screen = run.app.screen
-        assert isinstance(screen, FlamegraphScreen) and screen.clock == CLOCKS[1]
+        assert isinstance(screen, FlamegraphScreen) and screen.clock == Clock.WALL
         assert run.session.collectors.followed == [True], "waits are recorded while one looks"
         await run.press("v", "v")
         assert screen.clock == "CPU" and run.session.collectors.followed == [True, False]
@@ -440,7 +439,7 @@ async def test_the_flamegraph_by_kind_of_work_by_process_and_with_all_code(run: 
         text = await run.press("g")
         assert "by process" in text and all(f"node{n}" in text for n in range(3))
         text = await run.press("c")
-        assert "by kind of work" in text and "log I/O" in text and "network" in text
+        assert "by layer" in text and "log I/O" in text and "network" in text
         assert "by process" in await run.press("c")
 
 
@@ -451,7 +450,7 @@ async def test_the_difference_is_a_switch_of_the_flamegraph(run: Run) -> None:
         assert "baseline" in text and "within noise" in text
         assert "leader" in await run.press("d")
         text = await run.press("escape")
-        assert "Flamegraph:" in text and isinstance(run.app.screen, FlamegraphScreen)
+        assert "Flamegraph · CPU" in text and isinstance(run.app.screen, FlamegraphScreen)
 
 
 async def test_a_baseline_has_the_names_of_py_spy_as_what_it_is_compared_with(run: Run) -> None:

@@ -25,6 +25,7 @@ from kvtop.app.base import BaseApp
 from kvtop.app.screens.flamegraph import FlamegraphScreen
 from kvtop.config.options import THEMES
 from kvtop.linux.procfs import schedstat
+from kvtop.profile.categories import LEGEND
 from kvtop.profile.frames import Frame, Kind
 from kvtop.profile.layers import BUILT_IN_LAYERS, OTHER
 from kvtop.widgets.toolkit.contrast import contrast
@@ -236,10 +237,9 @@ async def test_kinds_of_code_and_of_work_differ_to_the_colour_blind(run: Run, ey
         graph = run.app.screen
         assert isinstance(graph, FlamegraphScreen)
         palette = graph.flamegraph.palette
-        kinds = [kind for kind in Kind if kind is not Kind.GROUP]
         for looks in (
-            [palette.style_of(Frame("f", "", kind)) for kind in kinds],
-            [palette.style_of_layer(name) for name in (*BUILT_IN_LAYERS, OTHER)],
+            [palette.category_style(category) for category in LEGEND],
+            [palette.layer_style(name) for name in (*BUILT_IN_LAYERS, OTHER)],
         ):
             colours = [Color.from_rich_color(one.fill) for one in looks]
             for one, other in combinations(colours, 2):

@@ -10,7 +10,7 @@ import pytest
 
 from kvtop.app.saved_files import (
     SaveRequest,
-    raw_remark,
+    perf_data_warning,
     save_all_files,
     save_diff_file,
     save_svg_file,
@@ -87,8 +87,8 @@ async def test_perf_data_is_asked_for_from_the_beginning_of_the_range(tmp_path: 
         (None, ""),
         (START + 9, ""),
         (START + 11.5, ""),
-        (START + 14, "perf.data begins at 22:13:34 only; the other files hold the whole window."),
-        (START + 40, "perf.data begins at 22:14:00 only, after all of the window."),
+        (START + 14, "perf.data starts at 22:13:34; perf.svg covers the whole window."),
+        (START + 40, "perf.data starts at 22:14:00, after the end of the window."),
     ],
 )
 def test_what_the_raw_samples_do_not_reach_is_said(since: float | None, remark: str) -> None:
@@ -96,8 +96,8 @@ def test_what_the_raw_samples_do_not_reach_is_said(since: float | None, remark: 
     session = FakeSession(config(), store)
     session.collectors.raw_since = since
     request = request_of(store, TimeRange(START + 10, START + 15))
-    assert raw_remark(session, request) == remark
-    assert "Without perf.data" in raw_remark(session, replace(request, unit="ms"))
+    assert perf_data_warning(session, request) == remark
+    assert "were not written" in perf_data_warning(session, replace(request, unit="ms"))
 
 
 def test_at_the_beginning_of_a_run_nothing_is_missing() -> None:
@@ -105,7 +105,7 @@ def test_at_the_beginning_of_a_run_nothing_is_missing() -> None:
     session = FakeSession(config(), store)
     session.collectors.raw_since = START + 0.5
     counts = store.ring.fold()
-    assert raw_remark(session, SaveRequest(counts, 30.0, START + 10)) == ""
+    assert perf_data_warning(session, SaveRequest(counts, 30.0, START + 10)) == ""
 
 
 def two_sides(store: Store) -> Difference:

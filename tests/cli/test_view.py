@@ -57,9 +57,34 @@ async def test_it_shows_the_file_and_says_what_it_is(tmp_path: Path) -> None:
         text = screen_text(app)
     assert "all · 100 samples" in text
     assert "malloc" in text and "rest" in text
-    assert "100 samples · in.folded" in text
+    assert "in.folded" in text
     # Nothing here moves: no window, nothing to freeze, and no sentence of a live run.
     assert "pause" not in text and "time span" not in text and "waits" not in text
+
+
+async def test_a_file_has_the_table_of_functions(tmp_path: Path) -> None:
+    app = view(tmp_path)
+    async with app.run_test(size=(120, 40)) as pilot:
+        await pilot.press("tab", "down")
+        await pilot.pause()
+
+        assert "Callers of rest" in screen_text(app)
+
+
+@pytest.mark.e2e
+def test_saved_files_are_listed_on_exit(tmp_path: Path) -> None:
+    (tmp_path / "in.folded").write_text(FOLDED)
+    with Terminal(
+        [sys.executable, "-m", "kvtop", "view", "in.folded"], 250, 30, tmp_path
+    ) as terminal:
+        terminal.wait_for("all · 100 samples")
+        terminal.keys("s")
+        terminal.wait_for("Saved")
+        terminal.keys("q")
+
+        assert terminal.wait_exit() == 0
+        (saved,) = tmp_path.glob("kvtop-*.svg")
+        assert f"kvtop: saved {saved}" in terminal.text()
 
 
 async def test_grouping_by_what_the_file_tells(tmp_path: Path) -> None:
@@ -75,7 +100,7 @@ async def test_grouping_by_what_the_file_tells(tmp_path: Path) -> None:
         await pilot.press("g")
         app.show_function(make_frame("leaf", "/bin/x"))
         await pilot.pause()
-        assert "3 samples in it" in screen_text(app), "those of all groups"
+        assert "total 3 samples" in screen_text(app), "those of all groups"
     assert seen == [
         (Split.COMMAND, {"web", "db"}),
         (Split.PROCESS, {"web (1)", "db (3)"}),
@@ -114,8 +139,7 @@ async def test_callers_and_help_open_over_it(tmp_path: Path) -> None:
         await pilot.pause()
         text = screen_text(app)
         assert (
-            "60 samples in it, 60 samples without what it calls" in text
-            and "work" in text.partition("Called by")[2]
+            "total 60 samples, self 60 samples" in text and "work" in text.partition("Callers")[2]
         )
         await pilot.press("escape", "question_mark")
         await pilot.pause(0.2)
@@ -150,7 +174,7 @@ def test_a_profile_through_a_pipe_and_keys_from_the_terminal(tmp_path: Path, way
         terminal.keys("/")
         terminal.wait_for("Search")
         terminal.keys("malloc", "Enter")
-        terminal.wait_for(r"60\.0%")
+        terminal.wait_for(r"malloc  total 60\.0%")
         if way == "q":
             terminal.keys("q")
             assert terminal.wait_exit() == 0

@@ -47,29 +47,32 @@ def test_mouse_callers_and_source(process: subprocess.Popen[bytes], tmp_path: Pa
     kvtop = [sys.executable, "-m", "kvtop", "--attach", str(process.pid)]
     with Terminal(kvtop, 120, 40, tmp_path) as terminal:
         terminal.wait_for(r"\d% .*divide")
-        terminal.keys("f")
-        terminal.wait_for(r"\A[^\n]*Flamegraph: CPU[\s\S]*left +\S* ?right")
+        terminal.keys("f", "l")
+        terminal.wait_for(r"\A[^\n]*Flamegraph · CPU[\s\S]*left +\S* ?right")
 
         # A click zooms into a box, one on the same box goes back; the details follow the mouse.
         lines = terminal.text().splitlines()
         row = next(n for n, line in enumerate(lines) if re.search(r"left .*right", line))
         column = lines[row].index("right") + 10  # the box moves a little with every sample
         terminal.mouse(column, row, button=35)
-        terminal.wait_for(r"right  native  divide")
+        terminal.wait_for(r"right  total \d")
         terminal.mouse(column, row)
-        terminal.wait_for("zoomed: esc goes back")
+        terminal.wait_for("esc zoom out")
         terminal.wait_for(rf"\A(?:[^\n]*\n){{{row}}}[^\n]{{0,4}}right(?![^\n]*left)")
         terminal.mouse(60, row)
         terminal.wait_for(r"left +\S* ?right")
 
         # Who calls it, and the samples per line; then on to the function that it calls.
         terminal.keys("Escape", "Down", "Enter", "Enter")
-        terminal.wait_for(r"100%  main")
+        terminal.wait_for(r"100\.0%  main")
         terminal.keys("Escape", "Escape", "/", "divide", "Enter", "Enter", "Enter")
         terminal.wait_for(r"\d+%  right[\s\S]*\d+%  left")
         match = terminal.wait_for(r"▶ +\d+\.\d% +(\d+\.\d)% +\d+ +7  .*i \| 11")
         assert float(match[1]) >= 90
         terminal.keys("i")
         terminal.wait_for(r"▶ +\d+\.\d% +\d+ +[0-9a-f]+  \w+")
+        terminal.keys("s")
+        terminal.wait_for("Saved")
         terminal.keys("q")
         assert terminal.wait_exit() == 0
+        assert "kvtop: saved /" in terminal.text()

@@ -417,7 +417,7 @@ def test_crash_log_does_not_follow_a_planted_symlink(
 @needs_perf
 @pytest.mark.parametrize(
     ("key", "suffix", "notice"),
-    [("s", ".svg", "Saved"), ("S", "", "Saved"), ("R", ".kvtop", "R ends")],
+    [("s", ".svg", "Saved"), ("S", "", "Saved"), ("R", ".kvtop", "Press R to stop")],
 )
 def test_key_does_not_follow_symlinks_under_the_coming_names(
     sandbox: Sandbox, key: str, suffix: str, notice: str

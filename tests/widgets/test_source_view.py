@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 from textual.pilot import Pilot
 
 from kvtop.profile.listing import Instruction, Listing, SourceFile
-from kvtop.widgets.source import SourceView, remarks_on
+from kvtop.widgets.source import SourceView, describe_listing
 from tests.widgets.app import WidgetApp
 from tests.widgets.render import screen_text
 
@@ -50,7 +50,7 @@ async def opened(listing: Listing, height: int = 20) -> AsyncIterator[Bench]:
     async with WidgetApp(view).run_test(size=(100, height)) as pilot:
         view.focus()
         await pilot.pause()
-        view.show(listing, *remarks_on(listing))
+        view.show(listing, *describe_listing(listing))
         await pilot.pause()
         await pilot.app.workers.wait_for_complete()
         await pilot.pause()
@@ -62,7 +62,7 @@ async def test_the_hottest_line_is_pointed_at_and_in_sight() -> None:
         (line,) = (line for line in bench.text.splitlines() if "▶" in line)
         assert "▶  89.1%     90     60     total += table[60]" in line
         assert bench.pointed == 60
-        assert "Per line: 101 samples in 30 s, 1 of them without a line." in bench.text
+        assert "101 samples in 30 s, 1 without a line number." in bench.text
         walk = []
         for key in ("n", "n", "n", "N", "up", "home", "end"):
             await bench.pilot.press(key)
@@ -120,13 +120,13 @@ async def test_lines_of_python_fill_in_by_themselves() -> None:
     async with opened(WAITING) as bench:
 
         async def update(*lines: tuple[int, int, int]) -> None:
-            bench.view.update(listing := spied(*lines), *remarks_on(listing))
+            bench.view.update(listing := spied(*lines), *describe_listing(listing))
             await bench.pilot.pause()
 
         assert "py-spy is recording …" in bench.text
         assert bench.pointed == 1 and "%" not in bench.text.partition("recording")[2]
         await update((4, 0, 140), (6, 60, 60))
-        assert "Per line: 200 samples by py-spy, 50 Hz in 4 s." in bench.text
+        assert "200 samples in 4 s (py-spy, 50 Hz)." in bench.text
         assert "▶  70.0%            140      4         answer = apply(request)" in bench.text
         assert "   30.0%   30.0%     60      6         send(answer)" in bench.text
         assert bench.pointed == 4
@@ -157,7 +157,7 @@ async def test_lines_without_a_file_have_their_numbers() -> None:
     async with opened(
         Listing(10, (SourceFile("/gone/x.c", (), 3, {7: 9, 5: 1}),), INSTRUCTIONS)
     ) as bench:
-        assert "/gone/x.c cannot be read here" in bench.text
+        assert "Cannot read /gone/x.c" in bench.text
         assert "▶  90.0%      9      7" in bench.text
         # The cursor stays on its line when others come before it.
         for cursor, samples in (1, {7: 9, 5: 1}), (2, {7: 9, 5: 1, 2: 3}):

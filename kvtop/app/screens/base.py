@@ -12,6 +12,7 @@ from textual.screen import Screen
 from kvtop.state.run_state import Store
 from kvtop.widgets.dialogs import Closing, PromptScreen
 from kvtop.widgets.key_bar import KeyBar, KeyHint, hint_of
+from kvtop.widgets.keys import Key
 from kvtop.widgets.toolkit.pane import Keyed, LineWidget, Pane
 from kvtop.widgets.viewer import Viewer
 
@@ -67,27 +68,36 @@ class ProfileScreen(Closing, Keyed, Screen[None]):
         focused = self.focused
         return [focused, self] if isinstance(focused, LineWidget) else [self]
 
+    def footer_word(self, key: Key) -> str:
+        """Return the word for a key of all screens in this screen's footer; '' hides the key."""
+        return self.WORDS.get(key.label, key.footer)
+
+    def _offers(self, node: object, key: Key) -> bool:
+        if isinstance(node, LineWidget) and not node.offers(key.action):
+            return False
+        return self.viewer.offers(key.action)
+
     def hints(self) -> list[KeyHint]:
-        common = []
-        for key in self.viewer.KEYS:
-            word = self.WORDS.get(key.label, key.footer)
-            if word and self.viewer.offers(key.action):
-                common.append(hint_of(key, self.app)._replace(text=word))
-        own = [
+        """Return the footer: enter first, then this screen's keys, then those of all screens."""
+        hints = [
             hint_of(key, node)
             for node in self._nodes_with_keys
             for key in node.KEYS
-            if key.footer and self.viewer.offers(key.action)
+            if key.footer and self._offers(node, key)
         ]
-        first, *others = common
-        return [first, *own, *others]
+        for key in self.viewer.KEYS:
+            word = self.footer_word(key)
+            if word and self.viewer.offers(key.action):
+                position = 0 if key.key == "enter" else len(hints)
+                hints.insert(position, hint_of(key, self.app)._replace(text=word))
+        return hints
 
     def commands(self) -> Iterator[Command]:
         """Everything that can be done here; commands of the focused widget come first."""
         nodes: list[Any] = [*self._nodes_with_keys, self.app]
         for node in nodes:
             for key in node.KEYS:
-                if key.text and self.WORDS.get(key.label) != "" and self.viewer.offers(key.action):
+                if key.text and self.WORDS.get(key.label) != "" and self._offers(node, key):
                     _, action = key.actions[-1]
                     yield key.label, key.text, partial(node.run_action, action)
 

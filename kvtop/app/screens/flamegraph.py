@@ -1,361 +1,420 @@
-"""The flamegraph: of CPU time, of all time or of waits; by kind of work; against another time.
+"""The flamegraph screen of a live or replayed run: CPU, wall-clock or off-CPU time.
 
-``rebuild`` folds the samples of the shown time into groups of stacks and gives them to the widget
-`Flamegraph`, which draws the boxes. A key changes a setting and rebuilds. While two times, roles or
-targets are compared, the widget `DiffGraph` is in its place.
+It shows a snapshot, which stays still, or follows the newest samples. While two times, roles or
+targets are compared, a differential flamegraph takes the whole screen.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import replace
-from typing import ClassVar, Literal
+from enum import StrEnum
+from functools import partial
+from typing import ClassVar
 
-from textual.app import ComposeResult
-from textual.content import Content
-
-from kvtop.analysis.merge_stacks import named_fold
-from kvtop.analysis.trim_stacks import trimmer_for
 from kvtop.analysis.wall_time.breakdown import Accountant
-from kvtop.app.screens.base import ProfileScreen
+from kvtop.app.screens.function import FunctionScreen
+from kvtop.app.screens.graph import GraphScreen
 from kvtop.config.layer_rules import load_rules
 from kvtop.events import Health
+from kvtop.profile.frames import Frame
 from kvtop.profile.layers import Layers
-from kvtop.profile.ring import Filter, GroupKey, grouped
+from kvtop.profile.ring import GroupKey, Origin, grouped
 from kvtop.profile.scope import milliseconds
-from kvtop.profile.tree import Groups, ViewOptions
-from kvtop.util.formatting import amount
+from kvtop.profile.stacks import add_up
+from kvtop.profile.tree import ROOT, Groups
+from kvtop.util.formatting import plural
 from kvtop.util.sanitize import safe_text
-from kvtop.widgets.dialogs import PromptScreen
 from kvtop.widgets.flamegraph.comparisons import (
     Baseline,
+    Comparison,
     Difference,
-    FlamegraphPair,
-    difference,
-    pairs,
+    available_comparisons,
+    compare,
 )
 from kvtop.widgets.flamegraph.diff import DiffGraph
+from kvtop.widgets.flamegraph.snapshot import Snapshot
 from kvtop.widgets.flamegraph.widget import Flamegraph
-from kvtop.widgets.key_bar import KeyBar
 from kvtop.widgets.keys import Key
-from kvtop.widgets.time_labels import time_text
-from kvtop.widgets.viewer import RunViewer, Viewer
+from kvtop.widgets.samples import location
+from kvtop.widgets.viewer import RunViewer
 
-Clock = Literal["CPU", "all time", "waits"]
-CLOCKS: tuple[Clock, ...] = ("CPU", "all time", "waits")
-_GROUPINGS = {
+
+class Clock(StrEnum):
+    """The kind of time that frame widths stand for."""
+
+    CPU = "CPU"
+    WALL = "wall clock"
+    OFF_CPU = "off-CPU"
+
+    @property
+    def next(self) -> Clock:
+        clocks = list(Clock)
+        return clocks[(clocks.index(self) + 1) % len(clocks)]
+
+
+_CLOCK_OF_SCREEN_NAME = {"waits": Clock.OFF_CPU, "all_time": Clock.WALL}
+_GROUPING_NAMES = {
     None: "",
     GroupKey.LABEL: "by process",
     GroupKey.THREAD: "by thread",
     GroupKey.HOST: "by host",
     GroupKey.ROLE: "by role",
 }
-_MIN_NEW_PART_TO_REDRAW = 1 / 200
-"""Fold again only if so much of the time shown is new: less would not move a box by a character,
-and the waits of ten minutes take a tenth of a second to add up."""
+_MIN_NEW_SHARE_OF_WINDOW = 1 / 200
+"""Less new data would not move a frame by one cell, and ten minutes of waits take 0.1 s to sum."""
 
 
-class GraphScreen(ProfileScreen):
-    """A flamegraph of what ``_groups`` returns: stacks with their weights, in groups by name."""
+class NativeGraph(Flamegraph):
+    """perf's stacks of the threads whose functions were named by another sampler, such as py-spy.
 
-    WORDS: ClassVar[dict[str, str]] = {"enter": "zoom", "f": ""}
-    KEYS: ClassVar[tuple[Key, ...]] = (
-        Key("g", "group", "group by process, thread, role, or not at all", "group", rank=1),
-        Key("a", "everything", "all code, also libraries, C and kernel; or the program's alone",
-            "all code", rank=1),
-    )  # fmt: skip
-    DEFAULT_CSS = "GraphScreen > Flamegraph { height: 1fr; }"
+    The two samplers run at different moments, so nothing says which native stack belongs under
+    which Python frame. They get a graph of their own instead of a guessed place in the main one.
+    """
 
-    def __init__(self, viewer: Viewer) -> None:
-        super().__init__(viewer)
-        self.flamegraph = Flamegraph(self.store.table, id="flamegraph")
-        self.grouping: GroupKey | None = None
-
-    def compose(self) -> ComposeResult:
-        yield self.flamegraph
-        yield KeyBar()
-
-    def on_mount(self) -> None:
-        self.graph.focus()
-        self.rebuild()
+    NAME = "Native and kernel frames of the same threads"
 
     @property
-    def graph(self) -> Flamegraph:
-        """The widget that is seen, to which the keys go."""
-        return self.flamegraph
-
-    def _groups(self) -> Groups:
-        raise NotImplementedError
-
-    def _caption(self) -> list[str]:
-        raise NotImplementedError
-
-    def shown(self) -> ViewOptions:
-        return ViewOptions(self._groups(), self.flamegraph.state.options)
-
-    def on_scope_changed(self) -> None:
-        self.rebuild()
-
-    def rebuild(self) -> None:
-        groups = self._groups()
-        weight = sum(sum(counts.values()) for counts in groups.values())
-        parts = [amount(weight, self.flamegraph.unit), *self._caption()]
-        caption = safe_text(" · ".join(filter(None, parts)))
-        self.flamegraph.set_groups(groups, caption)
-
-    def look_closer(self) -> None:
-        self.graph.look_closer()
-
-    def back(self) -> None:
-        """End the search, else zoom out, else leave."""
-        if self.graph.state.pattern is not None:
-            self.graph.search(None)
-        elif not self.graph.zoom_out():
-            self.leave()
-
-    def leave(self) -> None:
-        self.dismiss()
-
-    def search(self) -> None:
-        graph = self.graph
-
-        def done(text: str | None) -> None:
-            if text:
-                graph.action_match(1)
-
-        self.app.push_screen(PromptScreen("Search", graph.state.pattern, graph.search), done)
-
-    def on_flamegraph_source_requested(self, event: Flamegraph.SourceRequested) -> None:
-        self.viewer.show_function(event.frame)
-
-    def action_everything(self) -> None:
-        self.viewer.scope = replace(self.viewer.scope, everything=not self.viewer.scope.everything)
-        self.rebuild()
+    def footer_height(self) -> int:
+        return 1
 
 
 class FlamegraphScreen(GraphScreen):
-    """The flamegraph of a run. Waits are recorded while they are shown.
-
-    While ``pair`` is set, it is compared, and ``compared`` has the samples of both sides.
-    """
+    """The flamegraph of a run. Off-CPU time is recorded while it is shown."""
 
     KEYS: ClassVar[tuple[Key, ...]] = (
-        Key("v", "clock", "CPU time, all time, or waits alone", "CPU, all time, waits", rank=1),
-        Key("d", "compare", "difference: with the baseline or the time before, leader, processes",
-            "difference", rank=1),
-        Key("b", "baseline", "make what is shown the baseline of the difference"),
-        Key("c", "work", "by kind of work: network, locks, memory ...", "kind of work", rank=2),
+        Key("l", "toggle_live", "Follow new samples, or hold a snapshot", "live", rank=1),
+        Key("v", "next_clock", "Switch between CPU, wall-clock and off-CPU time", "clock", rank=3),
         *GraphScreen.KEYS,
-        Key("", "idle", "show idle waits as well: event loops, workers without work"),
-        Key("", "wakers", "record who ends the waits (needs root)"),
+        Key("d", "compare", "Compare with the baseline, an earlier time or another process",
+            "compare", rank=5),
+        Key("b", "set_baseline", "Use these samples as the baseline for comparisons"),
+        Key("c", "toggle_layers", "Group the stacks by layer: network, locks, memory and so on",
+            "layers", rank=8),
+        Key("", "idle", "Include or exclude idle waits, such as event loops without work"),
+        Key("", "wakers", "Record which thread ends each wait (needs root)"),
     )  # fmt: skip
     viewer: RunViewer
 
-    def __init__(self, viewer: RunViewer, clock: Clock = "CPU") -> None:
+    def __init__(self, viewer: RunViewer, clock: Clock = Clock.CPU) -> None:
         super().__init__(viewer)
-        self.clock: Clock = clock
+        self.clock = clock
+        self.is_live = clock is not Clock.CPU  # Waits are recorded only from now on.
+        self.snapshot = Snapshot(viewer)
+        self.grouping: GroupKey | None = None
+        self.native = NativeGraph(self.store.table, id="native")
         self.diff = DiffGraph(self.store.table, id="difference")
-        self.pair: FlamegraphPair | None = None
-        self.compared: Difference | None = None
+        for graph in self.native, self.diff:
+            graph.display = False
+            graph.locate = partial(location, viewer, detailed=True)
+        self.comparison: Comparison | None = None
+        self.difference: Difference | None = None
+        """The samples of both sides while `comparison` is set."""
         self._layers = Layers(self.store.table, load_rules(viewer.session.config.layers))
         self._accountant = Accountant(self.store)
-        self._with_idle = self._with_wakers = False
-        self._drawn_revision: object = None
-        self._drawn_until = 0.0
-
-    def compose(self) -> ComposeResult:
-        yield self.diff
-        yield from super().compose()
-
-    def on_mount(self) -> None:
-        self.diff.display = False
+        self._includes_idle = False
+        self._records_wakers = False
+        self._seen_revision: object = None
+        self._seen_renames = self.store.table.renamed
 
     def on_unmount(self) -> None:
-        if self._with_wakers:
+        self.snapshot.release()
+        if self._records_wakers:
             self.viewer.session.collectors.follow_wakers(False)
         self.viewer.follow_waits(False)
 
     @property
-    def graph(self) -> Flamegraph:
-        return self.diff if self.pair is not None else self.flamegraph
+    def graphs(self) -> list[Flamegraph]:
+        return [self.diff, self.flamegraph, self.native]
+
+    @property
+    def has_tables(self) -> bool:
+        return self.comparison is None and super().has_tables
 
     def set_clock(self, clock: Clock) -> None:
+        """Show another clock: CPU time as a new snapshot, the others live."""
         self.clock = clock
-        self._leave_difference()
-        self.viewer.follow_waits(clock != "CPU")
-        self.rebuild()
+        self.is_live = clock is not Clock.CPU
+        self._end_comparison()
+        self.viewer.follow_waits(clock is not Clock.CPU)
+        self.on_scope_changed()
+
+    def open_function(self, function: Frame) -> None:
+        snapshot = None if self.is_live or self.comparison else self.snapshot
+        self.app.push_screen(FunctionScreen(self.viewer, function, snapshot))
 
     # Data
 
+    def on_scope_changed(self) -> None:
+        self._take_snapshot()
+        self.rebuild()
+
+    def _take_snapshot(self) -> None:
+        self.snapshot.release()
+        self.snapshot = Snapshot(self.viewer)
+
     def refresh_data(self) -> None:
-        revision = self.store.newest, self.store.health("off_cpu"), self.store.table.renamed
-        new_seconds = self.store.newest - self._drawn_until
-        has_little_new = 0 < new_seconds < _MIN_NEW_PART_TO_REDRAW * self.viewer.scope.window
-        if revision != self._drawn_revision and not has_little_new:
-            self.rebuild()
-            self._drawn_revision = revision
+        store = self.store
+        if not self.snapshot.matches(self.viewer):  # The user changed it on another screen.
+            self.on_scope_changed()
+            return
+        if self.comparison is None and not self.is_live:
+            if store.table.renamed != self._seen_renames:  # Symbols that were resolved late.
+                self.rebuild()
+            return
+        revision = store.newest, store.ring.revision, store.health("off_cpu"), store.table.renamed
+        if revision == self._seen_revision:
+            return
+        new_seconds = store.newest - self.snapshot.taken_at
+        if 0 < new_seconds < _MIN_NEW_SHARE_OF_WINDOW * self.viewer.scope.window:
+            return
+        self._seen_revision = revision
+        if self.is_live:
+            self._take_snapshot()
+        self._update_graphs()
+        self.arrange_panes(may_shrink=False)
 
     def rebuild(self) -> None:
-        self._drawn_until = self.store.newest
-        self.flamegraph.unit = "samples" if self.clock == "CPU" else "ms"
-        self.flamegraph.empty_message = self._why_empty()
-        if self.pair is not None:
-            self._compare(self.pair)
-        super().rebuild()
-        names = ((f" {name} ", "reverse" if name == self.clock else "") for name in CLOCKS)
-        self.flamegraph.border_title = Content.assemble("Flamegraph:", *names)
+        self._update_graphs()
+        self.arrange_panes()
 
-    def _groups(self) -> Groups:
-        """Stacks with all code, or else with the program's own functions alone."""
-        scope, by_layer = self.viewer.scope, self.flamegraph.color_by_layer
+    def _update_graphs(self) -> None:
+        self._seen_renames = self.store.table.renamed
+        if self.comparison is not None:
+            self.difference = diff = compare(self.viewer, self.comparison, self.diff.state.options)
+            self.diff.set_sides(diff.before.side, diff.after.side, diff.caption)
+            self.show_hints()
+            return
+        groups, native_groups = self._groups()
+        if not any(groups.values()):
+            self.is_live = True  # An empty snapshot would stay empty.
+        self.native.display = any(native_groups.values())
+        if self.graph is self.native and not self.native.display:
+            self.activate(self.flamegraph)
+            self.flamegraph.focus()
+        self.flamegraph.unit = self.native.unit = "samples" if self.clock is Clock.CPU else "ms"
+        self.flamegraph.empty_message = self._empty_message()
+        self.flamegraph.set_title(f"Flamegraph · {self.clock} · {self._mode_text()}")
+        self.show_groups(self.flamegraph, groups, self._caption())
+        self.show_groups(self.native, native_groups, ["sampled separately from the frames above"])
+
+    def _groups(self) -> tuple[Groups, Groups]:
+        """Return the raw stacks of the main graph and of the native graph."""
+        by_layer = self.flamegraph.color_by_layer
         grouping = None if by_layer else self.grouping
-        chosen = scope.filter(self.store.newest, self.viewer.label)
-        if self.clock == "CPU":
-            groups = self._cpu_groups(chosen, grouping)
+        if self.clock is Clock.CPU:
+            groups = _grouped(self.snapshot.cpu.threads, grouping)
+            native_groups = _grouped(self.snapshot.cpu.native_threads, grouping)
         else:
-            groups = self._wait_groups(chosen, grouping, native=scope.everything)
+            groups = self._wait_groups(grouping, native=False)
+            native_groups = self._native_wait_groups(groups, grouping)
         if by_layer:
-            groups = self._by_layer(groups.get("", {}))
-        trimmer = trimmer_for(self.store.table)
-        groups = {name: trimmer.trim(counts, scope.everything) for name, counts in groups.items()}
-        return {name: counts for name, counts in groups.items() if counts} or {"": {}}
+            return self._by_layer(groups), self._by_layer(native_groups)
+        return groups, native_groups
 
-    def _cpu_groups(self, chosen: Filter, grouping: GroupKey | None) -> Groups:
-        """Samples on the CPU: as perf took them if all code is shown, else with Python's functions,
-        which perf may not know, by name."""
-        ring, spied = self.store.ring, self.store.spied
-        if self.viewer.scope.everything:
-            return ring.fold_by(chosen, grouping) if grouping else {"": ring.fold(chosen)}
-        named = named_fold(ring, spied, chosen)
-        return grouped(named.threads, grouping) if grouping else {"": named.counts}
-
-    def _wait_groups(self, chosen: Filter, grouping: GroupKey | None, native: bool) -> Groups:
-        """Milliseconds of waits, and for "all time" also of computing."""
-        waits_only = self.clock == "waits"
-        folds = self._accountant.folds(chosen, grouping, waits_only, self._with_idle, native=native)
+    def _wait_groups(self, grouping: GroupKey | None, native: bool) -> Groups:
+        """Return milliseconds off the CPU, and for the wall clock also those on it."""
+        off_cpu_only = self.clock is Clock.OFF_CPU
+        folds = self._accountant.folds(
+            self.snapshot.filter, grouping, off_cpu_only, self._includes_idle, native=native
+        )
         return {name: milliseconds(counts) for name, counts in folds.items()}
 
-    def _by_layer(self, counts: Mapping[int, int]) -> dict[str, dict[int, int]]:
-        """Group stacks by their kind of work: network, locks, memory ..."""
-        groups: dict[str, dict[int, int]] = {}
-        for stack, weight in counts.items():
-            work = self._layers.layer(stack, self.clock == "waits")
-            groups.setdefault(work, {})[stack] = weight
-        return groups
+    def _native_wait_groups(self, shown: Groups, grouping: GroupKey | None) -> Groups:
+        """Return perf's stacks of the waits that the main graph shows with py-spy's stacks."""
+        if not len(self.store.spied):
+            return {}
+        shown_stacks = add_up(shown.values())
+        table = self.store.table
+        return {
+            name: {
+                stack: weight
+                for stack, weight in counts.items()
+                if stack not in shown_stacks and not table.has_python(stack)
+            }
+            for name, counts in self._wait_groups(grouping, native=True).items()
+        }
+
+    def _by_layer(self, groups: Groups) -> Groups:
+        layers: dict[str, dict[int, int]] = {}
+        for stack, weight in add_up(groups.values()).items():
+            layer = self._layers.layer(stack, self.clock is Clock.OFF_CPU)
+            layers.setdefault(layer, {})[stack] = weight
+        return layers
 
     def counts(self) -> Mapping[int, int]:
-        """What is shown, in one group and with all code."""
-        chosen = self.viewer.scope.filter(self.store.newest, self.viewer.label)
-        if self.clock == "CPU":
-            return self.store.ring.fold(chosen)
-        return self._wait_groups(chosen, None, native=True).get("", {})
+        """Return the untrimmed, ungrouped stacks of the main graph."""
+        if self.clock is Clock.CPU:
+            return self.snapshot.cpu.counts
+        return self._wait_groups(None, native=False).get("", {})
+
+    # Text
+
+    def _mode_text(self) -> str:
+        if self.viewer.scope.range is not None:
+            return "fixed time range"
+        if self.is_live:
+            return "live"
+        return self.snapshot.title
 
     def _caption(self) -> list[str]:
-        viewer = self.viewer
+        label = self.viewer.label
+        shows_idle = self._includes_idle and self.clock is not Clock.CPU
         return [
-            time_text(self.store, viewer.scope),
-            "" if viewer.label is None else f"only {viewer.label}",
-            "by kind of work" if self.flamegraph.color_by_layer else _GROUPINGS[self.grouping],
-            "all code" if viewer.scope.everything else "the program's functions",
-            "idle waits too" if self.clock != "CPU" and self._with_idle else "",
+            self.snapshot.window_text,
+            "" if label is None else f"only {label}",
+            "by layer" if self.flamegraph.color_by_layer else _GROUPING_NAMES[self.grouping],
+            "including idle waits" if shows_idle else "",
         ]
 
-    def _why_empty(self) -> str:
-        """The reason why there can be no box; '' where there is merely none in this time."""
-        name = "perf_record" if self.clock == "CPU" else "off_cpu"
-        status = self.store.health(name)
+    def _empty_message(self) -> str:
+        """Explain an empty graph; '' if there merely are no samples in the time window."""
+        status = self.store.health("perf_record" if self.clock is Clock.CPU else "off_cpu")
         if status.health is Health.UNAVAILABLE:
             return safe_text(status.reason, 400)
-        if self.clock == "CPU":
+        if self.clock is Clock.CPU:
             return ""
         if status.health is Health.STARTING:
-            return "recording: a wait is shown once it is over …"
-        return "" if self._with_idle else "threads waited for work only; ? has idle waits"
+            return "Recording. A wait appears once it has ended."
+        if self._includes_idle:
+            return ""
+        return "All waits were idle. To include them, press ? and type idle."
+
+    def hint_words(self) -> dict[str, str]:
+        words = super().hint_words()
+        words |= {"l": "snapshot" if self.is_live else "live", "v": self.clock.next.value}
+        words |= {"f": "new snapshot" if self.clock is Clock.CPU else "CPU snapshot", "w": ""}
+        if not self.is_live:
+            words["space"] = ""
+        if self.comparison is not None:
+            words["d"] = "next comparison" if len(self._comparisons()) > 1 else ""
+        return words
+
+    def _offers(self, node: object, key: Key) -> bool:
+        if node is self and not self._is_applicable(key.action):
+            return False
+        return super()._offers(node, key)
+
+    def _is_applicable(self, action: str) -> bool:
+        """Return whether one of this screen's actions would do anything now."""
+        if action in ("idle", "wakers"):
+            return self.clock is not Clock.CPU
+        if action == "compare":
+            return self.clock is Clock.CPU and bool(self._comparisons())
+        if action == "set_baseline":
+            return self.clock is Clock.CPU
+        if action == "toggle_live":
+            return self.comparison is None and self.viewer.scope.range is None
+        if action in ("group", "toggle_layers"):
+            return self.comparison is None and bool(self.graph.state.tree.total[ROOT])
+        return True
 
     # Keys
 
-    def action_clock(self) -> None:
-        self.set_clock(CLOCKS[(CLOCKS.index(self.clock) + 1) % len(CLOCKS)])
+    def action_toggle_live(self) -> None:
+        if self._is_applicable("toggle_live"):
+            self.is_live = not self.is_live
+            self.on_scope_changed()
+
+    def action_next_clock(self) -> None:
+        self.set_clock(self.clock.next)
 
     def action_group(self) -> None:
-        info = self.store.info
-        groupings = [
-            key
-            for key in _GROUPINGS
-            if (key is not GroupKey.HOST or info.hosts)
-            and (key is not GroupKey.ROLE or info.has_cluster)
-        ]
+        groupings = list(_GROUPING_NAMES)
+        if not self.store.info.hosts:
+            groupings.remove(GroupKey.HOST)
+        if not self.store.info.has_cluster:
+            groupings.remove(GroupKey.ROLE)
         self.grouping = groupings[(groupings.index(self.grouping) + 1) % len(groupings)]
+        self.flamegraph.color_by_layer = self.native.color_by_layer = False
         self.rebuild()
 
-    def action_work(self) -> None:
-        self.flamegraph.color_by_layer = not self.flamegraph.color_by_layer
-        self.flamegraph.restyle()
+    def action_toggle_layers(self) -> None:
+        by_layer = not self.flamegraph.color_by_layer
+        self.flamegraph.color_by_layer = self.native.color_by_layer = by_layer
         self.rebuild()
 
     def action_idle(self) -> None:
-        self._with_idle = not self._with_idle
+        self._includes_idle = not self._includes_idle
         self.rebuild()
 
     def action_wakers(self) -> None:
-        self._with_wakers = not self._with_wakers
-        self.viewer.session.collectors.follow_wakers(self._with_wakers)
-        text = "Who ends a wait is its last box from now on." if self._with_wakers else "No more."
-        self.notify(text, timeout=4, markup=False)
+        self._records_wakers = not self._records_wakers
+        self.viewer.session.collectors.follow_wakers(self._records_wakers)
+        if self._records_wakers:
+            self.notify("Recording wakers. Each new wait ends in a frame for its waker.", timeout=4)
+        else:
+            self.notify("Stopped recording wakers.", timeout=4)
 
-    # The difference
+    # Comparisons
 
-    def action_baseline(self) -> None:
-        if self.clock != "CPU":
-            self.notify("Only samples on the CPU can be compared.", severity="warning")
+    def _comparisons(self) -> list[Comparison]:
+        viewer = self.viewer
+        has_baseline = viewer.baseline is not None
+        return available_comparisons(self.store, has_baseline, viewer.scope, viewer.label)
+
+    def action_set_baseline(self) -> None:
+        if self.clock is not Clock.CPU:
+            self.notify("Only CPU samples can be compared.", severity="warning")
             return
-        before, new = self.viewer.baseline, Baseline(self.viewer)
-        if not new.side.counts:
-            self.notify("There are no samples to compare with.", severity="warning")
+        if not self.snapshot.cpu.counts:
+            self.notify("There are no samples to use as a baseline.", severity="warning")
             return
-        self.viewer.baseline = new
-        if before is not None:
-            before.let_go()
-        text = f"Baseline: {new.side.weight:,} samples until {new.text}. d compares."
+        if self.viewer.baseline is not None:
+            self.viewer.baseline.release()
+        baseline = Baseline(
+            self.store, self.snapshot.cpu.counts, self.snapshot.scope, self.viewer.label
+        )
+        self.viewer.baseline = baseline
+        samples = plural(baseline.side.weight, "sample")
+        text = f"Baseline: {samples} up to {baseline.description}. Press d to compare."
         self.notify(text, timeout=4, markup=False)
+        self.show_hints()
 
     def action_compare(self) -> None:
-        """Compare the next pair: baseline or before and now, followers and leader, processes."""
-        viewer = self.viewer
-        all_pairs = pairs(self.store, viewer.baseline is not None, viewer.scope, viewer.label)
-        if not all_pairs:
-            self.notify("Nothing to compare yet: b makes what is shown the baseline.", markup=False)
+        """Show the next comparison: with the baseline or earlier samples, by role, by process."""
+        if self.clock is not Clock.CPU:
+            self.notify("Only CPU samples can be compared.", severity="warning")
             return
-        self.app.clear_notifications()  # They would hide the figures.
-        index = all_pairs.index(self.pair) + 1 if self.pair in all_pairs else 0
-        self._compare(all_pairs[index % len(all_pairs)])
-        self.flamegraph.display, self.diff.display = False, True
+        comparisons = self._comparisons()
+        if not comparisons:
+            self.notify("Nothing to compare yet. Press b to set a baseline.")
+            return
+        self.app.clear_notifications()  # They would cover the footer of the graph.
+        index = comparisons.index(self.comparison) + 1 if self.comparison in comparisons else 0
+        self.comparison = comparisons[index % len(comparisons)]
+        self.diff.display = True
+        self.flamegraph.display = self.native.display = False
+        self.activate(self.diff)
         self.diff.focus()
+        self.rebuild()
 
-    def _compare(self, pair: FlamegraphPair) -> None:
-        self.pair = pair
-        self.compared = shown = difference(self.viewer, pair, self.diff.state.options)
-        self.diff.set_sides(shown.before.side, shown.after.side, shown.caption)
-
-    def _leave_difference(self) -> None:
-        if self.pair is not None:
-            self.pair = self.compared = None
-            self.flamegraph.display, self.diff.display = True, False
-            self.flamegraph.focus()
+    def _end_comparison(self) -> None:
+        if self.comparison is None:
+            return
+        self.comparison = self.difference = None
+        self.flamegraph.display = True
+        self.diff.display = False
+        self.activate(self.flamegraph)
+        self.flamegraph.focus()
 
     def leave(self) -> None:
-        if self.pair is not None:
-            self._leave_difference()
-        else:
+        if self.comparison is None:
             self.dismiss()
+        else:
+            self._end_comparison()
+            self.rebuild()
+
+
+def _grouped(threads: Mapping[Origin, Mapping[int, int]], grouping: GroupKey | None) -> Groups:
+    return {"": add_up(threads.values())} if grouping is None else grouped(threads, grouping)
 
 
 def show(viewer: RunViewer, name: str) -> None:
-    """Open the flamegraph, or switch the one that is open."""
-    clock: Clock = "waits" if name == "waits" else "all time" if name == "all_time" else "CPU"
+    """Open the flamegraph screen, or return to the open one and set its clock."""
+    clock = _CLOCK_OF_SCREEN_NAME.get(name, Clock.CPU)
     screen = viewer.opened(FlamegraphScreen)
     if screen is None:
         viewer.open_screen(FlamegraphScreen(viewer, clock))
-        viewer.follow_waits(clock != "CPU")
+        viewer.follow_waits(clock is not Clock.CPU)
     else:
         screen.set_clock(clock)

@@ -1,79 +1,115 @@
-"""One function: who calls it, and its lines with the samples taken in each."""
+"""The screen of one function: its callers, and its source with samples per line."""
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Mapping
 from dataclasses import replace
 from typing import ClassVar
 
 from textual import work
 from textual.app import ComposeResult
 
+from kvtop.analysis.trim_stacks import trimmer_for
 from kvtop.analysis.wall_time.breakdown import Accountant
 from kvtop.analysis.wall_time.wait_state import State
 from kvtop.app.screens.base import PaneScreen
 from kvtop.collectors.perf.annotate.source_lines import AnnotateError
 from kvtop.profile.frames import Frame, Kind
 from kvtop.profile.listing import Listing
-from kvtop.util.formatting import duration, percent
-from kvtop.util.sanitize import safe_text
+from kvtop.profile.scope import Scope
+from kvtop.profile.stacks import add_up
+from kvtop.util.formatting import duration, plural
+from kvtop.widgets.flamegraph.snapshot import Snapshot
 from kvtop.widgets.key_bar import KeyBar
 from kvtop.widgets.keys import Key
-from kvtop.widgets.samples import Caller, Function, function_in, place, samples
-from kvtop.widgets.source import SourceView, remarks_on
+from kvtop.widgets.samples import Caller, Function, function_in, location, samples, share_text
+from kvtop.widgets.source import SourceView, describe_listing
 from kvtop.widgets.time_labels import time_text
 from kvtop.widgets.toolkit.table import Cell, Column, LiveTable, Row
 from kvtop.widgets.viewer import RunViewer, Viewer
 
+_MAX_CALLER_ROWS = 6
+_BORDER_AND_HEADER_LINES = 3
+_POLL_INTERVAL_S = 1.0
+_NS_PER_MS = 1e6
+
 
 class Callers(LiveTable[Caller]):
-    NAME = "Called by"
+    """The callers of a function, by CPU time, or by wall-clock time if it mostly waits."""
+
+    NAME = "Callers"
     COLUMNS: ClassVar[tuple[Column, ...]] = (
-        Column("share", "calls", 6),
-        Column("caller", "called by", 20, right=False, grow=1),
-        Column("place", "line", 14, rank=1, right=False, grow=1, middle=True),
-        Column("way", "which is called by", 20, rank=2, right=False, grow=2),
+        Column("share", "share", 6),
+        Column("caller", "caller", 20, right=False, grow=1),
+        Column("location", "location", 14, rank=1, right=False, grow=1, middle=True),
+        Column("path", "called from", 20, rank=2, right=False, grow=2),
     )
     sort_key = "share"
 
-    def __init__(self, viewer: Viewer, frame: Frame) -> None:
+    def __init__(self, viewer: Viewer, frame: Frame, snapshot: Snapshot | None) -> None:
         super().__init__(viewer.store)
         self._viewer = viewer
         self._frame = frame
+        self.snapshot = snapshot
         self.function = Function(0, 0, 0, [], {})
-        self.seconds: dict[State, float] = {}
-        """What the function does, in seconds, where it does not mostly compute."""
+        self.wait_seconds: dict[State, float] = {}
+        """Seconds by thread state; empty if the function mostly runs on the CPU."""
         self._accountant = Accountant(viewer.store)
 
+    @property
+    def scope(self) -> Scope:
+        return self._viewer.scope if self.snapshot is None else self.snapshot.scope
+
+    @property
+    def _unit(self) -> str:
+        return "ns" if self.wait_seconds else "samples"
+
     def data_revision(self) -> object:
-        return self.store.ring.revision, self._viewer.scope, self._viewer.label
+        return self.store.ring.revision, self.scope, self._viewer.label
 
     def update_data(self) -> None:
-        """Find the callers in the samples on the CPU, or in all time if it mostly waits."""
-        table, viewer = self.store.table, self._viewer
-        chosen = viewer.scope.filter(self.store.newest, viewer.label)
-        seconds_by_state = self._accountant.seconds_in(self._frame.function, chosen)
-        main_state = next(iter(seconds_by_state), State.COMPUTES)
-        if main_state is State.COMPUTES:
-            self.seconds = {}
-            self.function = function_in(table, samples(viewer).counts, self._frame)
+        window = self.scope.filter(self.store.newest, self._viewer.label)
+        seconds_by_state = self._accountant.seconds_in(self._frame.function, window)
+        if next(iter(seconds_by_state), State.COMPUTES) is State.COMPUTES:
+            self.wait_seconds = {}
+            counts = self._cpu_counts()
         else:
-            self.seconds = seconds_by_state
-            times = self._accountant.folds(chosen, None, waits_only=False, with_rest=True)
-            self.function = function_in(table, times.get("", {}), self._frame)
+            self.wait_seconds = seconds_by_state
+            folds = self._accountant.folds(window, None, waits_only=False, with_rest=True)
+            counts = folds.get("", {})
+        self.function = function_in(self.store.table, counts, self._frame)
+        if self._frame.kind is Kind.PYTHON:
+            # Count the interpreter's work as self time, as the flamegraph does.
+            trimmed = trimmer_for(self.store.table).trim(counts)
+            self_weight = function_in(self.store.table, trimmed, self._frame).self_weight
+            self.function = self.function._replace(self_weight=self_weight)
         self.update_items(self.function.callers)
 
+    def _cpu_counts(self) -> Mapping[int, int]:
+        """Return the stacks to search: perf's own if the function is only in those."""
+        cpu = samples(self._viewer) if self.snapshot is None else self.snapshot.cpu
+        if self._frame.kind is Kind.PYTHON or not cpu.native_threads:
+            return cpu.counts
+        native_counts = add_up(cpu.native_threads.values())
+        in_native = function_in(self.store.table, native_counts, self._frame).total
+        in_named = function_in(self.store.table, cpu.counts, self._frame).total
+        return native_counts if in_native > in_named else cpu.counts
+
     def update_border(self) -> None:
+        self.set_title(self._frame.symbol)
+        window = time_text(self.store, self.scope) if self.snapshot is None else self.snapshot.title
+        if self.wait_seconds:
+            states = (
+                f"{state} {duration(seconds)}" for state, seconds in self.wait_seconds.items()
+            )
+            self.set_subtitle(", ".join(states), window)
+            return
         function = self.function
-        total, own = (
-            percent(100 * weight / (function.total_of_all or 1))
-            for weight in (function.total, function.own)
-        )
-        self.border_title = safe_text(self._frame.symbol, 100).replace("[", r"\[")
-        text = f"{total}% of the CPU time, {own}% without what it calls"
-        if self.seconds:
-            text = ", ".join(f"{state} {duration(n)}" for state, n in self.seconds.items())
-        self.set_subtitle(text, time_text(self.store, self._viewer.scope))
+        total = share_text(function.total, function.profile_total)
+        self_share = share_text(function.self_weight, function.profile_total)
+        count = plural(function.total, "sample")
+        self.set_subtitle(f"total {total}, self {self_share}", count, window)
 
     def identity(self, item: Caller) -> object:
         return item.frame.function
@@ -82,34 +118,36 @@ class Callers(LiveTable[Caller]):
         return item.weight if key == "share" else super().sort_value(item, key)
 
     def row(self, item: Caller) -> Row:
-        callers = " ← ".join(frame.symbol for frame in item.callers)
         return {
-            "share": Cell(f"{100 * item.weight / (self.function.total or 1):.0f}%", "bold"),
+            "share": Cell(share_text(item.weight, self.function.total, self._unit), "bold"),
             "caller": Cell("", function=item.frame.symbol),
-            "place": Cell(place(self.store.sources, self.store.table.shown(item.frame)), "dim"),
-            "way": Cell(callers, "dim"),
+            "location": Cell(location(self._viewer, item.frame), "dim"),
+            "path": Cell(" ← ".join(frame.symbol for frame in item.callers), "dim"),
         }
 
     def empty_text(self, width: int) -> list[str]:
-        return [
-            "nobody: it is the program's start" if self.function.total else "no samples of it now"
-        ]
+        if self.items:
+            return ["No caller matches"]
+        if self.function.total:
+            return ["No callers outside the runtime"]
+        return ["No samples of this function in this time window"]
 
 
 class FunctionScreen(PaneScreen):
+    """Shows a function. With a ``snapshot``, its weights match the flamegraph that opened it."""
+
     SEARCH = "Search callers"
     AUTO_FOCUS = "SourceView"
-    WORDS: ClassVar[dict[str, str]] = {"enter": "caller"}
     KEYS: ClassVar[tuple[Key, ...]] = (
-        Key("", "again", "measure the lines again, with the samples of now"),
+        Key("", "again", "Reload the source lines with the newest samples"),
     )
     DEFAULT_CSS = "FunctionScreen > SourceView { height: 1fr; }"
     viewer: RunViewer
 
-    def __init__(self, viewer: RunViewer, frame: Frame) -> None:
+    def __init__(self, viewer: RunViewer, frame: Frame, snapshot: Snapshot | None = None) -> None:
         super().__init__(viewer)
         self.frame = frame
-        self.pane = self.callers = Callers(viewer, frame)
+        self.pane = self.callers = Callers(viewer, frame, snapshot)
         self.source = SourceView(id="source")
 
     def compose(self) -> ComposeResult:
@@ -123,41 +161,58 @@ class FunctionScreen(PaneScreen):
 
     def refresh_data(self) -> None:
         self.callers.refresh_data()
-        rows = max(1, min(len(self.callers.items), 6))
-        self.callers.styles.height = 3 + rows
+        rows = max(1, min(len(self.callers.items), _MAX_CALLER_ROWS))
+        self.callers.styles.height = _BORDER_AND_HEADER_LINES + rows
+        self.show_hints()
 
     def on_scope_changed(self) -> None:
+        self.callers.snapshot = None
         self.refresh_data()
         self.action_again()
 
+    def footer_word(self, key: Key) -> str:
+        if key.key == "enter":
+            return "" if self.callers.chosen is None else "open caller"
+        if key.key == "slash":
+            return "search callers" if len(self.callers.items) > 1 else ""
+        return super().footer_word(key)
+
     def look_closer(self) -> None:
-        if self.callers.chosen is not None:
-            self.viewer.show_function(self.callers.chosen.frame)
+        caller = self.callers.chosen
+        if caller is not None:
+            self.app.push_screen(FunctionScreen(self.viewer, caller.frame, self.callers.snapshot))
 
     @work(exclusive=True)
     async def action_again(self) -> None:
-        self.source.show(Listing(), "Reading samples, line table and source …")
-        listing = await self._load()
-        if self.callers.seconds and self.callers.function.lines and listing.files:
-            lines = {line: round(ns / 1e6) for line, ns in self.callers.function.lines.items()}
-            waits = Listing(sum(lines.values()), (replace(listing.files[0], samples=lines),))
-            self.source.show(waits, "It mostly waits. Per line: milliseconds of all threads.")
+        """Load the source, and keep updating it while py-spy adds samples."""
+        self.source.show(Listing(), "Reading the samples, the line table and the source…")
+        listing = await self._load_listing()
+        if self.callers.wait_seconds and self.callers.function.lines and listing.files:
+            self._show_waits(listing)
             return
-        self.source.show(listing, *remarks_on(listing))
+        self.source.show(listing, *describe_listing(listing))
+        self.show_hints()
         while listing.more:
-            await asyncio.sleep(1.0)
-            listing = await self._load()
-            self.source.update(listing, *remarks_on(listing))
+            await asyncio.sleep(_POLL_INTERVAL_S)
+            listing = await self._load_listing()
+            self.source.update(listing, *describe_listing(listing))
 
-    async def _load(self) -> Listing:
-        viewer, frame = self.viewer, self.frame
-        start, end = viewer.scope.bounds(self.store.newest)
-        if end is None or (viewer.scope.range is None and frame.kind is Kind.PYTHON):
-            # py-spy samples while this screen is open, so that its samples are newer than the time
-            # shown.
+    def _show_waits(self, listing: Listing) -> None:
+        lines = {line: round(ns / _NS_PER_MS) for line, ns in self.callers.function.lines.items()}
+        waits = Listing(sum(lines.values()), (replace(listing.files[0], samples=lines),))
+        self.source.show(waits, "Mostly off-CPU. Counts are milliseconds, summed over all threads.")
+        self.show_hints()
+
+    async def _load_listing(self) -> Listing:
+        viewer = self.viewer
+        start, end = self.callers.scope.bounds(self.store.newest)
+        # py-spy samples lines only while this screen is open, and perf's raw samples of an old
+        # snapshot may be gone. Both need the time up to now, unless the user chose another time.
+        needs_new_samples = self.frame.kind is Kind.PYTHON or self.callers.snapshot is not None
+        if end is None or (needs_new_samples and viewer.scope.range is None):
             end = viewer.session.now
         try:
             collectors = viewer.session.collectors
-            return await collectors.annotate(frame, start or 0.0, end, viewer.label)
+            return await collectors.annotate(self.frame, start or 0.0, end, viewer.label)
         except (AnnotateError, OSError) as error:
             return Listing(remark=str(error))

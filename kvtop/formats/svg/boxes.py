@@ -9,20 +9,21 @@ from itertools import accumulate
 from typing import NamedTuple
 from zlib import crc32
 
-from kvtop.profile.frames import Frame, Kind
+from kvtop.profile.categories import Category, category
+from kvtop.profile.frames import Frame
 from kvtop.profile.tree import CallTree
 
 SHADES = 8
 _Range = tuple[int, int]
 _Page = tuple[int, int, int]
 # Hues in degrees, then (saturation, lightness from, lightness to) in % for light and dark pages.
-_HUES: dict[Kind, tuple[_Range, _Page, _Page]] = {
-    Kind.PYTHON: ((30, 46), (86, 66, 77), (62, 25, 34)),
-    Kind.NATIVE: ((204, 220), (64, 70, 81), (46, 27, 37)),
-    Kind.KERNEL: ((346, 360), (60, 71, 81), (44, 31, 41)),
-    Kind.GLUE: ((146, 172), (26, 74, 82), (20, 32, 39)),
-    Kind.UNKNOWN: ((276, 292), (24, 76, 82), (20, 33, 39)),
-    Kind.GROUP: ((220, 220), (10, 84, 88), (8, 24, 28)),
+_HUES: dict[Category, tuple[_Range, _Page, _Page]] = {
+    Category.APPLICATION: ((30, 46), (86, 66, 77), (62, 25, 34)),
+    Category.LIBRARY: ((204, 220), (64, 70, 81), (46, 27, 37)),
+    Category.KERNEL: ((268, 284), (60, 73, 83), (40, 35, 45)),
+    Category.INTERPRETER: ((146, 172), (26, 74, 82), (20, 32, 39)),
+    Category.UNSYMBOLIZED: ((220, 230), (8, 72, 79), (7, 33, 39)),
+    Category.GROUP: ((220, 220), (10, 84, 88), (8, 24, 28)),
 }
 
 
@@ -91,7 +92,7 @@ def shade(frame: Frame) -> int:
 
 
 def fill_class(frame: Frame) -> str:
-    return f"k{frame.kind:d}s{shade(frame)}"
+    return f"k{category(frame):d}s{shade(frame)}"
 
 
 @cache
@@ -101,7 +102,7 @@ def stylesheet() -> str:
     return f"{light}\n@media screen and (prefers-color-scheme: dark){{\n{dark}\n}}\n"
 
 
-def _rules(pages: dict[Kind, tuple[_Range, _Page]]) -> list[str]:
+def _rules(pages: dict[Category, tuple[_Range, _Page]]) -> list[str]:
     return [
         f".k{kind:d}s{shade},.k{kind:d}s{shade}>rect{{fill:{_colour(hues, page, shade)}}}"
         for kind, (hues, page) in pages.items()

@@ -9,6 +9,7 @@
   const DIFF_KEYS = "  ·  w widths of before or after  ·  p shares or rates";
   const VIEWS = ["icicle", "callers", "glue", "program", "old", "rates"];
   const KINDS = ["Python", "native", "kernel", "interpreter glue", "unknown", ""];
+  const CATEGORIES = ["application", "library", "kernel", "interpreter", "unsymbolized", ""];
   const GLUE = 3, GROUP = 5;
   const svg = document.documentElement.localName === "svg"
     ? document.documentElement : document.querySelector("svg.kvtop");
@@ -456,9 +457,9 @@
     rows.forEach((row, at) => {
       const y = top + (state.icicle ? at * ROW : room - (at + 1) * ROW);
       for (const [node, x0, x1] of row) {
-        const [symbol, object, kind, file, line, shade] = profile.frames[node.frame];
+        const [symbol, object, kind, file, line, shade, , category] = profile.frames[node.frame];
         const wide = Math.max(x1 - x0 - (x1 - x0 > 3 ? 0.8 : 0), 0.3);
-        const classes = ["box", diff ? stepClass(node) : "k" + kind + "s" + shade];
+        const classes = ["box", diff ? stepClass(node) : "k" + category + "s" + shade];
         if (at < faded) classes.push("above");
         if (node.id === state.selected) classes.push("selected");
         const group = make("g", { class: classes.join(" ") }, fresh);
@@ -494,9 +495,9 @@
 
   function drawFoot(y) {
     foot.replaceChildren();
-    const kinds = [...new Set(profile.frames.map((f) => f[2]))].filter((k) => KINDS[k]).sort();
+    const kinds = [...new Set(profile.frames.map((f) => f[7]))].filter((k) => CATEGORIES[k]).sort();
     const colours = diff ? diff.legend
-      : kinds.filter((k) => k !== GLUE || state.glue).map((k) => [`k${k}s3`, KINDS[k]]);
+      : kinds.filter((k) => k !== GLUE || state.glue).map((k) => [`k${k}s3`, CATEGORIES[k]]);
     let x = PAD, row = y;
     for (const [fill, words] of colours) {
       const wide = 16 + words.length * NOTE + 18;

@@ -6,7 +6,8 @@ from collections.abc import Iterator, Sequence
 from html import escape
 
 from kvtop.formats.svg.boxes import SvgBox, fill_class
-from kvtop.profile.frames import KIND_NAMES, Frame, Kind
+from kvtop.profile.categories import LEGEND, category
+from kvtop.profile.frames import Frame
 from kvtop.profile.labels import shorten
 from kvtop.util.formatting import amount
 from kvtop.util.immutable import immutable
@@ -17,7 +18,6 @@ ROW = 18
 _CHARACTER_WIDTH = 7.23
 _MIN_PIXELS_OF_BOX = 0.5
 HEIGHT_OF_HEAD = 64
-_KINDS_IN_LEGEND = Kind.PYTHON, Kind.NATIVE, Kind.KERNEL, Kind.UNKNOWN
 _NOTE_CHARACTER = 6.65
 
 
@@ -69,7 +69,7 @@ def static_parts(page: Page) -> Iterator[str]:
     if page.total:
         yield from _boxes(page)
     y = page.foot
-    yield from _legend(_kinds(page.frames) if page.legend is None else page.legend, y)
+    yield from _legend(_categories(page.frames) if page.legend is None else page.legend, y)
     longest = int((WIDTH - 2 * PAD) / _NOTE_CHARACTER)
     for index, note in enumerate(page.notes):
         text = escape(note[:longest])
@@ -106,9 +106,9 @@ def _boxes(page: Page) -> Iterator[str]:
         )
 
 
-def _kinds(frames: list[Frame]) -> list[tuple[str, str]]:
-    kinds = {f.kind for f in frames}
-    return [(f"k{kind:d}s3", KIND_NAMES[kind]) for kind in _KINDS_IN_LEGEND if kind in kinds]
+def _categories(frames: list[Frame]) -> list[tuple[str, str]]:
+    present = set(map(category, frames))
+    return [(f"k{entry:d}s3", entry.name.lower()) for entry in LEGEND if entry in present]
 
 
 def _legend(entries: Sequence[tuple[str, str]], y: int) -> Iterator[str]:

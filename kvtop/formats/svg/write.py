@@ -16,6 +16,7 @@ from importlib.resources import files
 from kvtop.formats.detect import DAMAGE_ERRORS
 from kvtop.formats.svg.boxes import boxes_of, boxes_without, shade, stylesheet
 from kvtop.formats.svg.static import WIDTH, Page, min_drawn_weight, static_parts
+from kvtop.profile.categories import category
 from kvtop.profile.frames import Frame, Kind
 from kvtop.profile.runtime_frames import is_runtime_frame
 from kvtop.profile.stacks import StackTable
@@ -196,14 +197,16 @@ def profile_json(
         "meta": asdict(meta),
         "notes": notes,
         "view": asdict(view),
-        "frames": [
-            [f.symbol, f.object, int(f.kind), f.file, f.line, shade(f), int(is_runtime_frame(f))]
-            for f in profile.frames
-        ],
+        "frames": [_frame_row(frame) for frame in profile.frames],
         "depth": profile.depth,
         "frame": profile.frame,
         "self": profile.self_weight,
     }
+
+
+def _frame_row(frame: Frame) -> list[object]:
+    identity = frame.symbol, frame.object, int(frame.kind), frame.file, frame.line
+    return [*identity, shade(frame), int(is_runtime_frame(frame)), int(category(frame))]
 
 
 def _embed(data: Mapping[str, object]) -> str:

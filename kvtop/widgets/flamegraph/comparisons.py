@@ -1,21 +1,18 @@
-"""What the differential flamegraph can compare, and the samples of both sides.
-
-``pairs`` lists the choices: a baseline or another time with now, followers with the leader, one
-target with another. ``difference`` folds the samples of one of them.
-"""
+"""The comparisons that the differential flamegraph offers, and the samples of their two sides."""
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import replace
 from itertools import combinations
 
-from kvtop.analysis.app_frames import own_stacks
 from kvtop.analysis.merge_stacks import named_fold
+from kvtop.analysis.trim_stacks import trimmer_for
 from kvtop.events import Role
 from kvtop.profile.diff import Normalise, Side
 from kvtop.profile.ring import Filter, GroupKey, SampleRing
 from kvtop.profile.scope import Scope
-from kvtop.profile.stacks import HeldStacks, StackTable
+from kvtop.profile.stacks import HeldStacks
 from kvtop.profile.tree import TreeOptions
 from kvtop.state.run_state import Store
 from kvtop.util.formatting import clock
@@ -24,67 +21,67 @@ from kvtop.util.sanitize import safe_text
 from kvtop.widgets.time_labels import time_text
 from kvtop.widgets.viewer import RunViewer
 
+_MAX_COMPARED_TARGETS = 8
+"""Eight targets make 28 pairs, and one key steps through all of them."""
+
 
 class Baseline:
-    """The samples that are shown, put aside with their stacks until ``let_go``."""
+    """Stack counts that are kept for later comparisons, until `release` is called."""
 
-    def __init__(self, viewer: RunViewer) -> None:
-        store = viewer.store
-        self.side = _named_side(viewer, FlamegraphSide(label=viewer.label)).side
-        until = viewer.scope.bounds(store.newest)[1] or store.newest
-        whose = "" if viewer.label is None else f" of {safe_text(viewer.label)}"
-        self.text = clock(store.wall(until)) + whose
-        self.let_go = HeldStacks(store.table, self.side.counts).let_go
+    def __init__(
+        self, store: Store, counts: Mapping[int, int], scope: Scope, label: str | None
+    ) -> None:
+        self.side = Side(counts, _sampled_seconds(store.ring, scope, store.newest))
+        end = scope.bounds(store.newest)[1] or store.newest
+        target = "" if label is None else f" of {safe_text(label)}"
+        self.description = clock(store.wall(end)) + target
+        self._held = HeldStacks(store.table, counts)
+
+    def release(self) -> None:
+        self._held.let_go()
 
 
 @immutable
-class FlamegraphSide:
-    """One side of a pair: the samples of the time shown, of a role or a target alone if given."""
+class Selector:
+    """Selects one side of a comparison: by default, all samples in the displayed time window."""
 
     role: Role | None = None
     label: str | None = None
     baseline: bool = False
-    """The baseline instead."""
-    rest: bool = False
-    """The samples of all other times instead."""
+    outside_window: bool = False
 
 
 @immutable
-class FlamegraphPair:
-    before: FlamegraphSide
-    after: FlamegraphSide
+class Comparison:
+    before: Selector
+    after: Selector
 
 
-def pairs(
-    store: Store, baseline: bool, scope: Scope, label: str | None = None
-) -> list[FlamegraphPair]:
-    """The pairs that can be compared now, in the order in which the key offers them."""
-    ring, shown = store.ring, FlamegraphSide(label=label)
-    pairs = [FlamegraphPair(FlamegraphSide(baseline=True), shown)] if baseline else []
-    has_rest = covered(ring, scope, ring.last_time) < _held_seconds(ring, ring.last_time)
-    rest = [FlamegraphPair(replace(shown, rest=True), shown)] if has_rest else []
-    if scope.range is not None:
-        pairs += rest
-    roles = {origin.role for origin in ring.origins}
-    if {Role.LEADER, Role.FOLLOWER} <= roles:
-        pairs.append(
-            FlamegraphPair(FlamegraphSide(role=Role.FOLLOWER), FlamegraphSide(role=Role.LEADER))
-        )
-    if scope.range is None:
-        pairs += rest
-    targets = [t.label for t in store.targets.values() if t.role is not Role.CLIENT]
-    for before, after in combinations(sorted(targets)[:8], 2):
-        pairs.append(FlamegraphPair(FlamegraphSide(label=before), FlamegraphSide(label=after)))
-    return pairs
-
-
-def _held_seconds(ring: SampleRing, until: float | None) -> float:
-    return 0.0 if ring.first_time is None or until is None else until - ring.first_time
+def available_comparisons(
+    store: Store, has_baseline: bool, scope: Scope, label: str | None = None
+) -> list[Comparison]:
+    """Return the comparisons that have data, the most relevant first."""
+    ring, current = store.ring, Selector(label=label)
+    with_baseline, by_time, by_role = [], [], []
+    if has_baseline:
+        with_baseline = [Comparison(Selector(baseline=True), current)]
+    if _sampled_seconds(ring, scope, ring.last_time) < _retained_seconds(ring, ring.last_time):
+        by_time = [Comparison(replace(current, outside_window=True), current)]
+    if {Role.LEADER, Role.FOLLOWER} <= {origin.role for origin in ring.origins}:
+        by_role = [Comparison(Selector(role=Role.FOLLOWER), Selector(role=Role.LEADER))]
+    labels = [target.label for target in store.targets.values() if target.role is not Role.CLIENT]
+    by_target = [
+        Comparison(Selector(label=before), Selector(label=after))
+        for before, after in combinations(sorted(labels)[:_MAX_COMPARED_TARGETS], 2)
+    ]
+    if scope.range is not None:  # The user chose this time, probably because it stands out.
+        return with_baseline + by_time + by_role + by_target
+    return with_baseline + by_role + by_time + by_target
 
 
 @immutable
 class NamedSide:
-    """A side and its name; ``remark`` says how its figures have to be read."""
+    """One side of a comparison. ``remark`` is a caveat about its numbers."""
 
     side: Side
     name: str
@@ -93,7 +90,7 @@ class NamedSide:
 
 @immutable
 class Difference:
-    """What the differential flamegraph shows, to be saved; ``caption`` is all of it in one line."""
+    """Everything needed to draw or save a differential flamegraph."""
 
     before: NamedSide
     after: NamedSide
@@ -103,47 +100,50 @@ class Difference:
     options: TreeOptions
 
 
-def difference(viewer: RunViewer, pair: FlamegraphPair, options: TreeOptions) -> Difference:
-    """Fold both sides of a pair; ``options`` are how the graph shows them."""
-    before, after = (_named_side(viewer, part) for part in (pair.before, pair.after))
-    if not viewer.scope.everything:
-        before, after = (_without_libraries(viewer.store.table, side) for side in (before, after))
-    names = " → ".join(f"{one.name} ({one.side.weight:,} samples)" for one in (before, after))
-    shown_time = time_text(viewer.store, viewer.scope)
-    caption = " · ".join(filter(None, (names, shown_time, before.remark, after.remark)))
-    return Difference(before, after, "share", shown_time, safe_text(caption), options)
+def compare(viewer: RunViewer, comparison: Comparison, options: TreeOptions) -> Difference:
+    """Collect the trimmed stacks of both sides."""
+    before = _trimmed(viewer, _select(viewer, comparison.before))
+    after = _trimmed(viewer, _select(viewer, comparison.after))
+    names = " → ".join(f"{side.name} ({side.side.weight:,} samples)" for side in (before, after))
+    window = time_text(viewer.store, viewer.scope)
+    caption = " · ".join(filter(None, (names, window, before.remark, after.remark)))
+    return Difference(before, after, "share", window, safe_text(caption), options)
 
 
-def _without_libraries(table: StackTable, named: NamedSide) -> NamedSide:
-    counts = own_stacks(table).fold(named.side.counts)
+def _trimmed(viewer: RunViewer, named: NamedSide) -> NamedSide:
+    counts = trimmer_for(viewer.store.table).trim(named.side.counts, viewer.scope.everything)
     return replace(named, side=replace(named.side, counts=counts))
 
 
-def _named_side(viewer: RunViewer, part: FlamegraphSide) -> NamedSide:
+def _select(viewer: RunViewer, selector: Selector) -> NamedSide:
     store, scope = viewer.store, viewer.scope
-    if part.baseline and viewer.baseline is not None:
-        return NamedSide(viewer.baseline.side, f"baseline {viewer.baseline.text}")
-    wanted = scope.filter(store.newest, part.label)
-    seconds = covered(store.ring, scope, store.newest)
-    if part.rest:
-        return _rest(store, wanted, seconds, scope.range is not None)
-    if part.role is Role.FOLLOWER:
-        return _followers(store, wanted, seconds)
-    if part.role is not None:
-        wanted, name = replace(wanted, roles=frozenset((part.role,))), part.role.value
-    elif part.label is not None:
-        name = safe_text(part.label)
+    if selector.baseline and viewer.baseline is not None:
+        return NamedSide(viewer.baseline.side, f"baseline {viewer.baseline.description}")
+    window = scope.filter(store.newest, selector.label)
+    seconds = _sampled_seconds(store.ring, scope, store.newest)
+    if selector.outside_window:
+        return _outside_window(store, window, seconds, scope.range is not None)
+    if selector.role is Role.FOLLOWER:
+        return _followers(store, window, seconds)
+    if selector.role is not None:
+        window, name = replace(window, roles=frozenset((selector.role,))), selector.role.value
+    elif selector.label is not None:
+        name = safe_text(selector.label)
     else:
         name = "now" if scope.range is None else "selected"
-    return NamedSide(Side(_fold(store, wanted), seconds), name)
+    return NamedSide(Side(_counts(store, window), seconds), name)
 
 
-def _fold(store: Store, wanted: Filter) -> dict[int, int]:
-    return named_fold(store.ring, store.spied, wanted).counts
+def _counts(store: Store, window: Filter) -> dict[int, int]:
+    return named_fold(store.ring, store.spied, window).counts
 
 
-def covered(ring: SampleRing, scope: Scope, until: float | None) -> float:
-    """Seconds of a scope for which there are samples, from the first that the ring holds on."""
+def _retained_seconds(ring: SampleRing, until: float | None) -> float:
+    return 0.0 if ring.first_time is None or until is None else until - ring.first_time
+
+
+def _sampled_seconds(ring: SampleRing, scope: Scope, until: float | None) -> float:
+    """Return how many seconds of a scope lie between the ring's oldest and newest sample."""
     start, end = scope.bounds(until)
     first, last = ring.first_time, ring.last_time
     if start is None or end is None or first is None or last is None:
@@ -151,30 +151,26 @@ def covered(ring: SampleRing, scope: Scope, until: float | None) -> float:
     return max(0.0, min(end, last) - max(start, first))
 
 
-def _followers(store: Store, wanted: Filter, seconds: float) -> NamedSide:
-    """All followers; three that ran for 10 seconds cover 30, so that their mean is compared."""
-    wanted = replace(wanted, roles=frozenset((Role.FOLLOWER,)))
-    counts = _fold(store, wanted)
-    followers = store.ring.fold_by(wanted, GroupKey.LABEL)
-    leaders = store.ring.fold_by(replace(wanted, roles=frozenset((Role.LEADER,))), GroupKey.LABEL)
+def _followers(store: Store, window: Filter, seconds: float) -> NamedSide:
+    """Select all followers. Three followers over 10 s count as 30 s, which yields their mean."""
+    window = replace(window, roles=frozenset((Role.FOLLOWER,)))
+    counts = _counts(store, window)
+    followers = store.ring.fold_by(window, GroupKey.LABEL)
+    leaders = store.ring.fold_by(replace(window, roles=frozenset((Role.LEADER,))), GroupKey.LABEL)
     if followers.keys() & leaders.keys():
-        # How long each node followed is not known, so that no mean of them can be made.
-        side = Side(counts, seconds)
-        return NamedSide(side, "followers together", "the leader changed meanwhile")
-    number = max(1, len(followers))
-    name = "follower" if number == 1 else f"mean of {number} followers"
-    return NamedSide(Side(counts, seconds * number), name)
+        # A mean would need the time that each node spent as a follower, which is unknown.
+        return NamedSide(Side(counts, seconds), "all followers", "the leader changed meanwhile")
+    count = max(1, len(followers))
+    name = "follower" if count == 1 else f"mean of {count} followers"
+    return NamedSide(Side(counts, seconds * count), name)
 
 
-def _rest(store: Store, shown: Filter, seconds: float, has_range: bool) -> NamedSide:
-    """All samples that are held but those of the time shown, which covers ``seconds``.
-
-    For a range that was chosen these are the times before and after it, for "now" those before.
-    """
-    ring, last = store.ring, store.ring.last_time if has_range else shown.end
-    counts = _fold(store, replace(shown, start=None, end=None if has_range else shown.end))
-    for stack, samples in _fold(store, shown).items():
+def _outside_window(store: Store, window: Filter, seconds: float, is_fixed: bool) -> NamedSide:
+    """Select the samples before a moving window, or before and after a fixed one."""
+    end = store.ring.last_time if is_fixed else window.end
+    counts = _counts(store, replace(window, start=None, end=None if is_fixed else window.end))
+    for stack, samples in _counts(store, window).items():
         counts[stack] = counts.get(stack, 0) - samples
     counts = {stack: samples for stack, samples in counts.items() if samples > 0}
-    side = Side(counts, max(0.0, _held_seconds(ring, last) - seconds))
-    return NamedSide(side, "the rest" if has_range else "before")
+    side = Side(counts, max(0.0, _retained_seconds(store.ring, end) - seconds))
+    return NamedSide(side, "all other times" if is_fixed else "before")

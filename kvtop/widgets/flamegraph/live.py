@@ -6,7 +6,8 @@ from functools import partial
 
 from textual import events
 
-from kvtop.analysis.trim_stacks import collapse_trunk, trimmer_for
+from kvtop.analysis.compact_stacks import Compacted, compact
+from kvtop.analysis.trim_stacks import trimmer_for
 from kvtop.config.crash_log import report_defect
 from kvtop.events import Health
 from kvtop.profile.frames import Frame
@@ -26,8 +27,8 @@ _TRUNK_SEPARATOR = " › "
 class LiveFlamegraph(Flamegraph):
     """Follows the viewer's time window and target. Call ``refresh_data`` on every tick.
 
-    If the stacks are deeper than the pane, the outermost frames that nearly all samples share are
-    collapsed into the label of the root.
+    If the stacks are deeper than the pane, the trunk that nearly all samples share moves into the
+    label of the root, and frames that only pass a call on are left out.
     """
 
     DEFAULT_CSS = "LiveFlamegraph { scrollbar-size-vertical: 0; }"
@@ -36,7 +37,7 @@ class LiveFlamegraph(Flamegraph):
         super().__init__(viewer.store.table, id=id)
         self._viewer = viewer
         self.locate = partial(location, viewer)
-        self._trunk: list[Frame] = []
+        self._compacted = Compacted({})
         self._built_for: object = None
         self._built_revision: object = None
         self._built_until = 0.0
@@ -89,10 +90,8 @@ class LiveFlamegraph(Flamegraph):
         self.empty_message = safe_text(status.reason, 400) if is_unavailable else ""
         trimmer = trimmer_for(store.table)
         counts = trimmer.trim(samples(self._viewer).counts, self._viewer.scope.everything)
-        self._trunk, counts = collapse_trunk(
-            store.table, counts, self.visible_rows - 1, self._trunk
-        )
-        self.set_groups({"": counts})
+        self._compacted = compact(store.table, counts, self.visible_rows - 1, self._compacted)
+        self.set_groups({"": self._compacted.counts})
 
     @property
     def footer_height(self) -> int:
@@ -107,10 +106,11 @@ class LiveFlamegraph(Flamegraph):
     def _root_label(self, width: int) -> str:
         """Append the collapsed frames, dropping the outermost ones that do not fit."""
         label = super()._root_label(width)
-        names = [self._frame_name(frame) for frame in self._trunk]
+        note = " · pass-through frames hidden" if self._compacted.skipped_calls else ""
+        names = [self._frame_name(frame) for frame in self._compacted.trunk]
         for skipped in range(len(names)):
             ellipsis = ["…"] if skipped else []
-            with_trunk = _TRUNK_SEPARATOR.join([label, *ellipsis, *names[skipped:]])
+            with_trunk = _TRUNK_SEPARATOR.join([label, *ellipsis, *names[skipped:]]) + note
             if width_of(with_trunk) < width:
                 return with_trunk
-        return label
+        return label + note

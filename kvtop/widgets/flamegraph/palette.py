@@ -44,6 +44,8 @@ _LAYER_COLORS = (
     "#882255", "#dddddd", "#8866ff",
 )  # fmt: skip
 """One for each built-in layer and OTHER, from Paul Tol's colorblind-safe "muted" scheme."""
+_MIN_LIGHTNESS_TO_DARKEN = 0.605
+"""Darker shades of a dark color would need white labels among the black ones."""
 FADED_OPACITY = 0.4
 _HOVER_LIGHTENING = 0.1
 
@@ -130,6 +132,8 @@ def filled(color: Color) -> FrameStyle:
 def _shaded(base: Color, shade: int) -> Color:
     hue, saturation, lightness = base.hsl
     degrees, saturation_factor, lightness_shift = _SHADES[shade]
+    if lightness < _MIN_LIGHTNESS_TO_DARKEN:
+        lightness_shift = max(lightness_shift, -lightness_shift / 2)
     return Color.from_hsl(
         (hue + degrees / 360) % 1,
         min(1.0, saturation * saturation_factor),

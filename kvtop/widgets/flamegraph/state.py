@@ -165,6 +165,10 @@ class FlameState:
     def selected_row(self) -> int:
         return self.tree.depth[self.selected]
 
+    @property
+    def is_selection_drawn(self) -> bool:
+        return any(box.node == self.selected for box in self.boxes_in(self.selected_row))
+
     def is_selected_function(self, node: int) -> bool:
         """Return whether a node is a call of the same function as the selected node."""
         return self.tree.frame[node] == self.tree.frame[self.selected]

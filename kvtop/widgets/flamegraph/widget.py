@@ -17,12 +17,12 @@ from textual.geometry import Offset, Size
 from textual.message import Message
 from textual.strip import Strip
 
-from kvtop.profile.categories import Category, category
+from kvtop.profile.categories import LEGEND, category
 from kvtop.profile.frames import Frame, Kind
 from kvtop.profile.labels import object_name
 from kvtop.profile.stacks import StackTable
 from kvtop.profile.tree import ROOT, Groups, TreeOptions
-from kvtop.util.formatting import amount
+from kvtop.util.formatting import amount, plural
 from kvtop.util.user_regex import Pattern
 from kvtop.widgets.flamegraph.palette import COMPONENT_OF_CATEGORY, Emphasis, FrameStyle, Palette
 from kvtop.widgets.flamegraph.rows import draw_row
@@ -33,9 +33,10 @@ from kvtop.widgets.toolkit.line import Piece, clip, clip_middle, shorten, width_
 from kvtop.widgets.toolkit.pane import LineWidget
 
 _CALLERS_ABOVE_ZOOM = 2
-_MIN_HEIGHT_FOR_LEGEND = 14
+_MIN_TERMINAL_HEIGHT_FOR_LEGEND = 30
+_MIN_SHARE_FOR_HEIGHT = 0.015
+"""Narrower frames have no room for a label, so the pane does not grow for them."""
 _RIGHT_MOUSE_BUTTON = 3
-_LEGEND = Category.APPLICATION, Category.LIBRARY, Category.KERNEL, Category.UNSYMBOLIZED
 
 
 class Flamegraph(LineWidget):
@@ -43,14 +44,14 @@ class Flamegraph(LineWidget):
 
     NAME = "Flamegraph"
     KEYS: ClassVar[tuple[Key, ...]] = (
-        Key("up,k down,j", "climb(True) climb(False)"),
+        Key("up,k down,j", "climb(True) climb(False)", footer="select", rank=2, shown="↑↓"),
         Key("left right", "sibling(-1) sibling(1)"),
         Key("pageup pagedown", "page(-1) page(1)"),
         Key("home end", "edge(0) edge(1)"),
-        Key("N n", "match(-1) match(1)", NEXT, shown="n N"),
-        Key("", "invert", "flip the flamegraph: root at the top or at the bottom"),
-        Key("", "reverse", "reverse the stacks: leaf functions first, then their callers"),
-        Key("", "copy_name", "send the function name to the terminal's clipboard"),
+        Key("N n", "match(-1) match(1)", NEXT, "next match", rank=1, shown="n N"),
+        Key("", "invert", "Flip the flamegraph: root at the top or at the bottom"),
+        Key("", "reverse", "Reverse the stacks: leaf functions first, then their callers"),
+        Key("", "copy_name", "Send the function name to the terminal's clipboard"),
     )
 
     class SourceRequested(Message):
@@ -69,12 +70,13 @@ class Flamegraph(LineWidget):
         "flame--same-function",
         "flame--match",
     }
+    # The purple is darker and warmer than the blue, so that colorblind users can tell them apart.
     DEFAULT_CSS = """
     Flamegraph {
         overflow-y: scroll;
         & > .flame--application { background: #e9b04f; }
         & > .flame--library { background: #62a6ee; }
-        & > .flame--kernel { background: #b388eb; }
+        & > .flame--kernel { background: #ae6ec4; }
         & > .flame--unsymbolized { background: #7f8698; }
         & > .flame--group { background: #aab1c5; }
         & > .flame--selected { color: #000000; background: #ffffff; text-style: bold; }
@@ -83,7 +85,7 @@ class Flamegraph(LineWidget):
         &:light {
             & > .flame--application { background: #f0bd66; }
             & > .flame--library { background: #85baf2; }
-            & > .flame--kernel { background: #c4a2f0; }
+            & > .flame--kernel { background: #b686c4; }
             & > .flame--unsymbolized { background: #b4b8c2; }
             & > .flame--group { background: #d3d6df; }
             & > .flame--selected { color: #ffffff; background: #22242c; }
@@ -95,16 +97,8 @@ class Flamegraph(LineWidget):
             & > .flame--kernel { background: ansi_magenta; }
             & > .flame--unsymbolized { background: ansi_white; }
             & > .flame--group { background: ansi_white; }
-            & > .flame--selected {
-                color: ansi_default;
-                background: ansi_default;
-                text-style: bold reverse;
-            }
-            & > .flame--same-function {
-                color: ansi_default;
-                background: ansi_default;
-                text-style: reverse;
-            }
+            & > .flame--selected { color: ansi_bright_white; background: ansi_blue; }
+            & > .flame--same-function { color: ansi_white; background: ansi_blue; }
             & > .flame--match {
                 color: ansi_black;
                 background: ansi_bright_green;
@@ -171,7 +165,15 @@ class Flamegraph(LineWidget):
 
     @property
     def footer_height(self) -> int:
-        return 2 if self.size.height >= _MIN_HEIGHT_FOR_LEGEND else 1
+        return 2 if self.app.size.height >= _MIN_TERMINAL_HEIGHT_FOR_LEGEND else 1
+
+    @property
+    def preferred_height(self) -> int:
+        """The number of lines that shows all but the narrowest frames, without the border."""
+        tree = self.state.tree
+        min_weight = _MIN_SHARE_FOR_HEIGHT * tree.total[ROOT]
+        depths = zip(tree.depth, tree.total, strict=True)
+        return max(depth for depth, total in depths if total >= min_weight) + 1 + self.footer_height
 
     @property
     def visible_rows(self) -> int:
@@ -223,7 +225,7 @@ class Flamegraph(LineWidget):
 
     def _frame_style(self, node: int) -> FrameStyle:
         state = self.state
-        if self.has_focus or self.is_linked:
+        if node != ROOT and (self.has_focus or self.is_linked):
             if node == state.selected:
                 return self._component_style("flame--selected")
             if state.is_selected_function(node):
@@ -253,12 +255,15 @@ class Flamegraph(LineWidget):
         style = self._style_of_component(component)
         if self.palette.mono:
             return FrameStyle(style + Style(color="default", bgcolor="default", reverse=True), None)
-        return FrameStyle(style, None if style.reverse else style.bgcolor)
+        return FrameStyle(style, style.bgcolor)
 
     def _label(self, node: int, width: int) -> str:
         if node == ROOT:
             return clip(self._root_label(width), width)
-        return shorten(self._frame_name(self.state.tree.frame_at(node)), width)
+        frame = self.state.tree.frame_at(node)
+        if frame.symbol == "<module>":
+            return clip(self._frame_name(frame), width)  # shorten() would leave only "py".
+        return shorten(self._frame_name(frame), width)
 
     def _root_label(self, width: int) -> str:
         total = self.state.tree.total[ROOT]
@@ -301,14 +306,21 @@ class Flamegraph(LineWidget):
     def _weight_pieces(self, node: int) -> list[Piece]:
         tree = self.state.tree
         dim, plain = self.style("dim"), self.style("")
+        if node == ROOT:
+            return [(amount(tree.total[ROOT], self.unit), plain)]
         pieces = [
             ("total ", dim),
             (self._share(tree.total[node]), plain),
             (", self ", dim),
             (self._share(tree.self_weight[node]), plain),
         ]
-        if not has_too_few_samples(tree.total[ROOT], self.unit):
+        if has_too_few_samples(tree.total[ROOT], self.unit):
+            pieces.append((" samples", dim))
+        else:
             pieces.append((f" ({amount(tree.total[node], self.unit)})", dim))
+        call_paths = tree.frame.count(tree.frame[node])
+        if call_paths > 1:  # The table of functions shows the sum of all of them.
+            pieces.append((f" on 1 of {call_paths:,} paths", dim))
         return pieces
 
     def _share(self, weight: int) -> str:
@@ -319,10 +331,12 @@ class Flamegraph(LineWidget):
         notes = []
         if self.state.options.inverted:
             notes.append("leaf functions first")
+        if not self.state.is_selection_drawn:
+            notes.append("the selected frame is too narrow to draw")
         if self.state.zoom != ROOT:
             notes.append("zoomed")
         if self.state.layout.pruned:
-            notes.append(f"{self.state.layout.pruned:,} too narrow to draw")
+            notes.append(f"{plural(self.state.layout.pruned, 'narrow frame')} hidden")
         free_cells = width - sum(width_of(text) for text, _ in pieces) - 1
         while notes and width_of(" · ".join(notes)) > free_cells:
             notes.pop()
@@ -333,7 +347,7 @@ class Flamegraph(LineWidget):
             return [("one color per layer ", self.style("dim"))]
         present = set(map(category, self.state.tree.frames))
         pieces: list[Piece] = []
-        for frame_category in _LEGEND:
+        for frame_category in LEGEND:
             if frame_category in present:
                 style = self.palette.category_style(frame_category).text
                 pieces += [(f" {frame_category.name.lower()} ", style), (" ", self.style(""))]
@@ -351,12 +365,14 @@ class Flamegraph(LineWidget):
         """Select the widest frame of a function, without posting `SelectionChanged`."""
         self.state.select_function(function)
         self._lay_out()
+        # Stay as close to the root as possible, or browsing a table would lose the overview.
+        self._scroll_to_root()
         self._reveal_selection()
 
     def _reveal_selection(self) -> None:
         self._mouse = None
-        row = min(self.state.selected_row, len(self.state.layout.rows) - 1)
-        self.scroll_into_view(self._line_of(row), self.visible_rows)
+        if self.state.is_selection_drawn:
+            self.scroll_into_view(self._line_of(self.state.selected_row), self.visible_rows)
         self.redraw()
 
     def _selection_changed(self) -> None:
@@ -398,9 +414,18 @@ class Flamegraph(LineWidget):
         self.redraw()
 
     def _scroll_to_root(self) -> None:
-        self.scroll_to(y=self.max_scroll_y if self.root_at_bottom else 0, animate=False)
+        self.scroll_to(
+            y=self.max_scroll_y if self.root_at_bottom else 0, animate=False, immediate=True
+        )
 
     # Keys
+
+    def offers(self, action: str) -> bool:
+        if action.startswith("match"):
+            return self.state.pattern is not None
+        if action == "copy_name":
+            return self.selected_function is not None
+        return bool(self.state.tree.total[ROOT])
 
     def action_climb(self, up: bool) -> None:
         if up == self.root_at_bottom:

@@ -52,6 +52,7 @@ class LineWidget(Keyed, StyledWidget, can_focus=True):
     def __init__(self, *, id: str | None = None, classes: str | None = None) -> None:
         super().__init__(id=id, classes=classes)
         self.border_title = Content(self.NAME)
+        self._title = self.NAME
         self._subtitle = ""
         self._lines: list[Strip] = []
         """What was drawn last."""
@@ -71,6 +72,10 @@ class LineWidget(Keyed, StyledWidget, can_focus=True):
 
     def update_border(self) -> None:
         """Put the state into the border's subtitle; called when data or size moved."""
+
+    def offers(self, action: str) -> bool:
+        """Return whether one of the widget's keys would do anything now."""
+        return True
 
     # Drawing
 
@@ -166,6 +171,13 @@ class LineWidget(Keyed, StyledWidget, can_focus=True):
             # An assignment would lay out the whole screen, but only the scrollbar changes.
             self.set_reactive(Widget.virtual_size, size)
             self._scroll_update(size)
+
+    def set_title(self, title: str) -> None:
+        """Set the title in the frame. The text is sanitized."""
+        title = safe_text(title)
+        if title != self._title:
+            self._title = title
+            self.border_title = Content(title)
 
     def set_subtitle(self, *parts: str) -> None:
         """Set the border's subtitle to safe text, without the last parts where it is narrow."""

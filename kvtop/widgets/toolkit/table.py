@@ -285,7 +285,8 @@ class LiveTable(Pane, Generic[Item]):
 
     # Keys and mouse
 
-    def _move_to(self, index: int) -> None:
+    def move_cursor_to(self, index: int) -> None:
+        """Select a row for the user. From now on the cursor follows its item."""
         if not self.shown:
             return
         self._cursor = max(0, min(index, len(self.shown) - 1))
@@ -298,13 +299,13 @@ class LiveTable(Pane, Generic[Item]):
         if self.flows and not 0 <= self._cursor + step < len(self.shown):
             (self.screen.focus_next if step > 0 else self.screen.focus_previous)()
         else:
-            self._move_to(self._cursor + step)
+            self.move_cursor_to(self._cursor + step)
 
     def action_page(self, step: int) -> None:
-        self._move_to(self._cursor + step * max(1, self.size.height - self.head_height))
+        self.move_cursor_to(self._cursor + step * max(1, self.size.height - self.head_height))
 
     def action_edge(self, last: int) -> None:
-        self._move_to(len(self.shown) - 1 if last else 0)
+        self.move_cursor_to(len(self.shown) - 1 if last else 0)
 
     def action_sort_by(self, step: int) -> None:
         keys = [c.key for c, _ in self.fitting_columns()]
@@ -336,6 +337,6 @@ class LiveTable(Pane, Generic[Item]):
                     return
                 left += cells + _COLUMN_GAP
         elif y >= head and (row := self.scroll_offset.y + y - head) < len(self.shown):
-            self._move_to(row)
+            self.move_cursor_to(row)
             if event.chain > 1:
                 self.look_closer()

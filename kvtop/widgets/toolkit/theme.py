@@ -23,7 +23,7 @@ class StyledWidget(ScrollView):
     COMPONENT_CLASSES: ClassVar[set[str]] = {
         "pane--dim", "pane--head", "pane--sorted", "pane--cursor", "pane--good", "pane--warn",
         "pane--bad", "pane--accent", "pane--first", "pane--second", "pane--third", "pane--loud",
-        "pane--match", "pane--bold",
+        "pane--match", "pane--bold", "pane--app", "pane--native", "pane--kernel",
     }  # fmt: skip
     DEFAULT_CSS = """
     StyledWidget {
@@ -50,6 +50,9 @@ class StyledWidget(ScrollView):
         & > .pane--first { color: $text-primary; }
         & > .pane--second { color: $text-warning; }
         & > .pane--third { color: $text-success; }
+        & > .pane--app { color: $text-warning; }
+        & > .pane--native { color: $text-primary; }
+        & > .pane--kernel { color: #b388eb; }
         & > .pane--loud { color: $background; background: $error; text-style: bold; }
         & > .pane--match { text-style: underline; }
         & > .pane--bold { text-style: bold; }
@@ -70,6 +73,7 @@ class StyledWidget(ScrollView):
             & > .pane--dim { color: ansi_default; }
             & > .pane--head { color: ansi_default; text-style: dim; }
             & > .pane--sorted { color: ansi_default; text-style: bold; }
+            & > .pane--kernel { color: ansi_magenta; }
             & > .pane--cursor { text-style: bold; }
             & > .pane--loud {
                 color: ansi_default;

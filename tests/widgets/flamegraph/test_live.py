@@ -51,7 +51,7 @@ async def test_a_tall_pane_collapses_nothing(tmp_path: Path) -> None:
 
 
 async def test_frames_use_the_full_width_even_if_they_overflow(tmp_path: Path) -> None:
-    async with shown(Run(tmp_path), height=5) as (graph, _):
+    async with shown(Run(tmp_path), height=4) as (graph, _):
         assert len(graph.state.layout.rows) > graph.size.height
         assert graph.state.boxes_in(0)[0].x1 == graph.size.width
 

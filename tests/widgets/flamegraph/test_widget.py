@@ -57,7 +57,7 @@ class Bench:
 @asynccontextmanager
 async def ready(app: type[WidgetApp] = WidgetApp) -> AsyncIterator[tuple[Bench, Pilot[object]]]:
     bench = Bench(app)
-    async with bench.app.run_test(size=(102, 20)) as pilot:
+    async with bench.app.run_test(size=(102, 30)) as pilot:
         bench.load()
         bench.graph.focus()
         await pilot.pause()
@@ -164,11 +164,14 @@ async def test_upside_down_and_callers_first() -> None:
         assert "leaf" in bench.row(1) and "main" in bench.row(2)
 
 
-async def test_the_name_is_copied() -> None:
+async def test_copying_a_name_claims_only_that_it_was_sent() -> None:
     async with ready() as (bench, pilot):
         await pilot.press("down")
         bench.graph.action_copy_name()
+        await pilot.pause()
         assert bench.app.clipboard == "main"
+        (notification,) = bench.app._notifications
+        assert "OSC 52" in notification.message and "copied" not in notification.message
 
 
 async def test_hostile_names_are_text() -> None:

@@ -1,0 +1,296 @@
+"""The base of the flamegraph screens: a flamegraph with linked tables of functions below it.
+
+The selection is shared. Selecting a frame moves the cursor of the top-functions table, moving that
+cursor selects the function's widest frame, and both update the callers and callees.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import partial
+from typing import ClassVar
+
+from textual import events
+from textual.app import ComposeResult
+from textual.containers import Container, Horizontal
+
+from kvtop.analysis.trim_stacks import trimmer_for
+from kvtop.app.screens.base import ProfileScreen
+from kvtop.profile.frames import Frame, Kind
+from kvtop.profile.neighbors import neighbors
+from kvtop.profile.stacks import add_up
+from kvtop.profile.tree import ROOT, Groups, ViewOptions
+from kvtop.util.user_regex import Pattern
+from kvtop.widgets.dialogs import PromptScreen
+from kvtop.widgets.flamegraph.tables import FunctionTable, NeighborTable, TopFunctions
+from kvtop.widgets.flamegraph.widget import Flamegraph
+from kvtop.widgets.key_bar import KeyBar, KeyHint
+from kvtop.widgets.keys import Key
+from kvtop.widgets.samples import location
+from kvtop.widgets.viewer import Viewer
+
+_MIN_HEIGHT_FOR_TABLES = 18
+_MIN_SIZE_FOR_NEIGHBORS = 100, 30
+_MIN_WIDTH_FOR_THREE_TABLES = 170
+_MAX_SHARE_OF_GRAPHS = {1: 0.63, 2: 0.7}
+"""By the number of graphs. The rest of the height shows six or four functions at 80x24."""
+_BORDER_LINES = 2
+_MIN_GRAPH_HEIGHT = 7
+_RARELY_NEEDED_KEYS = ("f", "t", "r", "w", "space", "[ ]", "+/-")
+"""Keys of all screens that yield their place in the footer to this screen's keys."""
+_LAST_RANK = 9
+
+
+class GraphScreen(ProfileScreen):
+    """Shows the stacks that a subclass passes to ``show_groups`` in its ``rebuild``."""
+
+    KEYS: ClassVar[tuple[Key, ...]] = (
+        Key("a", "toggle_all_frames", "Show or hide start-up, event-loop and interpreter frames",
+            "all frames", rank=3),
+        Key("g", "group", "Group the stacks by process, thread or role", "group", rank=4),
+    )  # fmt: skip
+    DEFAULT_CSS = """
+    GraphScreen {
+        & > Flamegraph { height: 1fr; }
+        & > #tables { height: 1fr; }
+        & TopFunctions { width: 3fr; }
+        & #neighbors { width: 2fr; }
+        & NeighborTable { width: 1fr; height: 1fr; }
+        &.wide #neighbors { layout: horizontal; width: 4fr; }
+    }
+    """
+
+    def __init__(self, viewer: Viewer) -> None:
+        super().__init__(viewer)
+        self.flamegraph = Flamegraph(self.store.table, id="flamegraph")
+        self.flamegraph.locate = partial(location, viewer, detailed=True)
+        self.graph = self.flamegraph
+        """The graph that the tables are linked to, and that the keys act on."""
+        self.functions = TopFunctions(viewer)
+        self.callers = NeighborTable(viewer, "Callers")
+        self.callees = NeighborTable(viewer, "Callees")
+        self._neighbor_tables = Container(self.callers, self.callees, id="neighbors")
+        self._tables = Horizontal(self.functions, self._neighbor_tables, id="tables")
+
+    # Subclasses implement these
+
+    def rebuild(self) -> None:
+        """Recompute the stacks after a setting has changed."""
+        raise NotImplementedError
+
+    @property
+    def graphs(self) -> list[Flamegraph]:
+        """All graphs, from top to bottom, including hidden ones."""
+        return [self.flamegraph]
+
+    @property
+    def has_tables(self) -> bool:
+        return self.app.size.height >= _MIN_HEIGHT_FOR_TABLES
+
+    def leave(self) -> None:
+        self.dismiss()
+
+    def open_function(self, function: Frame) -> None:
+        self.viewer.show_function(function)
+
+    def open_word(self, function: Frame) -> str:
+        """Return the footer's word for `open_function`."""
+        return "source" if function.kind in (Kind.PYTHON, Kind.NATIVE) else "callers"
+
+    # Layout
+
+    def compose(self) -> ComposeResult:
+        yield from self.graphs
+        yield self._tables
+        yield KeyBar()
+
+    def on_mount(self) -> None:
+        self.graph.focus()
+        self.rebuild()
+
+    def on_resize(self, event: events.Resize) -> None:
+        self.arrange_panes()
+
+    def arrange_panes(self, may_shrink: bool = True) -> None:
+        """Give each graph the height of its stacks, up to a limit, and the rest to the tables."""
+        width, height = self.app.size
+        min_width, min_height = _MIN_SIZE_FOR_NEIGHBORS
+        self._tables.display = self.has_tables
+        self._neighbor_tables.display = width >= min_width and height >= min_height
+        self.set_class(width >= _MIN_WIDTH_FOR_THREE_TABLES, "wide")
+        graphs = [graph for graph in self.graphs if graph.display]
+        if not self.has_tables:
+            for graph in graphs:
+                graph.styles.height = "1fr"
+            return
+        free_lines = int((height - 1) * _MAX_SHARE_OF_GRAPHS[len(graphs)])
+        for graph in graphs:
+            wanted = graph.preferred_height + _BORDER_LINES
+            if not may_shrink:
+                wanted = max(wanted, graph.outer_size.height)
+            reserved = 0 if graph is graphs[-1] else max(_MIN_GRAPH_HEIGHT, free_lines // 3)
+            lines = max(_MIN_GRAPH_HEIGHT, min(wanted, free_lines - reserved))
+            graph.styles.height = lines
+            free_lines -= lines
+
+    # Data
+
+    def show_groups(self, graph: Flamegraph, groups: Groups, caption: list[str]) -> None:
+        """Trim raw stacks and show them in a graph, and in the tables if they are linked to it."""
+        trimmer, all_frames = trimmer_for(self.store.table), self.viewer.scope.everything
+        trimmed = {
+            name: trimmer.trim(stacks, all_frames) for name, stacks in groups.items() if stacks
+        }
+        parts = [*caption, "all frames" if all_frames else ""]
+        graph.set_groups(trimmed or {"": {}}, " · ".join(filter(None, parts)))
+        if graph is self.graph:
+            self._update_tables()
+
+    def shown(self) -> ViewOptions:
+        """Return the stacks in the active graph, for saving."""
+        return ViewOptions(self.graph.state.groups, self.graph.state.options)
+
+    def on_scope_changed(self) -> None:
+        self.rebuild()
+
+    # The shared selection
+
+    def activate(self, graph: Flamegraph) -> None:
+        """Link the tables to another graph."""
+        self.graph.is_linked = False
+        self.graph.redraw()
+        self.graph = graph
+        self.functions.set_filter(graph.state.pattern)
+        self._update_tables()
+
+    def on_descendant_focus(self) -> None:
+        focused = self.focused
+        if isinstance(focused, Flamegraph) and focused is not self.graph:
+            self.activate(focused)
+        self.graph.is_linked = isinstance(focused, FunctionTable)
+        if focused is self.functions:
+            self._follow_table()
+        self.graph.redraw()
+
+    def _update_tables(self) -> None:
+        self.functions.show_profile(add_up(self.graph.state.groups.values()), self.graph.unit)
+        if self.functions.has_focus:
+            self._follow_table()
+        else:
+            self._follow_graph()
+
+    def on_flamegraph_selection_changed(self) -> None:
+        self._follow_graph()
+
+    def on_top_functions_cursor_moved(self) -> None:
+        self._follow_table()
+
+    def _follow_graph(self) -> None:
+        if self.graph.selected_function is not None:
+            self.functions.reveal(self.graph.selected_function)
+        self._update_neighbors()
+
+    def _follow_table(self) -> None:
+        row = self.functions.chosen
+        if row is not None and row.frame != self.graph.selected_function:
+            self.graph.select_function(row.frame)
+        self._update_neighbors()
+
+    def _update_neighbors(self) -> None:
+        function = self.graph.selected_function
+        if function is None and self.functions.chosen is not None:
+            function = self.functions.chosen.frame
+        table, counts = self.store.table, self.functions.counts
+        callers, callees = (
+            neighbors(table, counts, table.intern(function)) if function else ({}, {})
+        )
+        name = table.shown(function).symbol if function else ""
+        total = self.graph.state.tree.total[ROOT]
+        self.callers.show_calls(name, callers, total, self.graph.unit)
+        self.callees.show_calls(name, callees, total, self.graph.unit)
+        self.show_hints()
+
+    def on_flamegraph_source_requested(self, event: Flamegraph.SourceRequested) -> None:
+        self.open_function(event.frame)
+
+    def on_function_table_chosen(self, event: FunctionTable.Chosen) -> None:
+        if event.table is self.functions:
+            self.open_function(event.function)
+        else:
+            self.graph.select_function(event.function)
+            self._follow_graph()
+
+    # Keys
+
+    def look_closer(self) -> None:
+        focused = self.focused
+        (focused if isinstance(focused, FunctionTable) else self.graph).look_closer()
+
+    def back(self) -> None:
+        """End the search, or else zoom out, or else leave."""
+        if self.graph.state.pattern is not None:
+            self._set_pattern(None)
+        elif not self.graph.zoom_out():
+            self.leave()
+
+    def search(self) -> None:
+        def go_to_first_match(text: str | None) -> None:
+            if text:
+                self.graph.action_match(1)
+
+        prompt = PromptScreen("Search", self.graph.state.pattern, self._set_pattern)
+        self.app.push_screen(prompt, go_to_first_match)
+
+    def _set_pattern(self, pattern: Pattern | None) -> None:
+        self.graph.search(pattern)
+        self.functions.set_filter(pattern)
+        self._follow_graph()
+
+    def action_toggle_all_frames(self) -> None:
+        self.viewer.scope = replace(self.viewer.scope, everything=not self.viewer.scope.everything)
+        self.rebuild()
+
+    # Footer
+
+    def hint_words(self) -> dict[str, str]:
+        """Return the footer's words that depend on the state, by key. '' hides a key."""
+        state = self.graph.state
+        words = {"enter": self._enter_word(), "tab": self._tab_word()}
+        if state.pattern is not None:
+            words["esc"] = "end search"
+        elif state.zoom != ROOT:
+            words["esc"] = "zoom out"
+        if self.viewer.scope.everything:
+            words["a"] = "fewer frames"
+        if not state.tree.total[ROOT]:
+            words |= {"s": "", "/": "", "a": "", "g": "", "tab": ""}
+        return words
+
+    def _enter_word(self) -> str:
+        focused = self.focused
+        if isinstance(focused, FunctionTable):
+            if focused.chosen is None:
+                return ""
+            return self.open_word(focused.chosen.frame) if focused is self.functions else "select"
+        if self.graph.state.selected != self.graph.state.zoom:
+            return "zoom"
+        function = self.graph.selected_function
+        return "" if function is None else self.open_word(function)
+
+    def _tab_word(self) -> str:
+        if not self.has_tables:
+            return ""
+        last_graph = [graph for graph in self.graphs if graph.display][-1]
+        return "functions" if self.focused is last_graph else "next pane"
+
+    def hints(self) -> list[KeyHint]:
+        words = self.hint_words()
+        hints = []
+        for hint in super().hints():
+            rank = _LAST_RANK if hint.key in _RARELY_NEEDED_KEYS else hint.rank
+            if hint.key == "tab":
+                rank = 1
+            text = words.get(hint.key, hint.text)
+            if text:
+                hints.append(hint._replace(text=text, rank=rank))
+        return hints

@@ -1,0 +1,33 @@
+"""The direct callers and callees of a function, as in speedscope's sandwich view."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+from itertools import pairwise
+from typing import NamedTuple
+
+from kvtop.profile.stacks import StackTable, pack
+
+
+class Neighbors(NamedTuple):
+    """Weights by frame ID. A stack counts once for each neighbor, even if it is recursive."""
+
+    callers: Counter[int]
+    callees: Counter[int]
+
+
+def neighbors(table: StackTable, counts: Mapping[int, int], frame_id: int) -> Neighbors:
+    """Find the neighbors of a frame in stack counts, skipping the interpreter's call machinery."""
+    callers, callees = Counter[int](), Counter[int]()
+    packed_frame = pack([frame_id])
+    for stack, weight in counts.items():
+        if packed_frame not in table.packed(stack):  # Rules out most stacks without unpacking them.
+            continue
+        frames = [frame for frame in table.frames(stack) if frame not in table.glue]
+        calls = list(pairwise(frames))
+        for caller in {caller for caller, callee in calls if callee == frame_id}:
+            callers[caller] += weight
+        for callee in {callee for caller, callee in calls if caller == frame_id}:
+            callees[callee] += weight
+    return Neighbors(callers, callees)

@@ -1,0 +1,52 @@
+"""A snapshot of the samples that a viewer shows."""
+
+from __future__ import annotations
+
+from functools import cached_property
+
+from kvtop.analysis.merge_stacks import Named, named_fold
+from kvtop.profile.scope import TimeRange
+from kvtop.profile.stacks import HeldStacks, add_up
+from kvtop.util.formatting import clock
+from kvtop.widgets.time_labels import time_text
+from kvtop.widgets.viewer import Viewer
+
+_RANGE_END_MARGIN_S = 1e-6
+"""A `TimeRange` excludes its end, but the newest sample may be exactly there."""
+
+
+class Snapshot:
+    """The time window and the CPU samples that a viewer showed at one moment."""
+
+    def __init__(self, viewer: Viewer) -> None:
+        store = self._store = viewer.store
+        self._selection = _selection(viewer)
+        self._held = HeldStacks(store.table)
+        self.taken_at = store.newest
+        self.filter = viewer.scope.filter(store.newest, viewer.label)
+        self.window_text = time_text(store, viewer.scope)
+        self.title = self.window_text
+        self.scope = viewer.scope
+        """The viewer's scope, with a fixed range in place of its moving window."""
+        if viewer.scope.range is None:
+            self.title = f"snapshot at {clock(store.wall(store.newest))}"
+            start = max(store.newest - viewer.scope.window, store.info.started)
+            self.scope = self.scope.limited_to(TimeRange(start, store.newest + _RANGE_END_MARGIN_S))
+
+    @cached_property
+    def cpu(self) -> Named:
+        """The CPU samples. They stay valid until `release`, even if the ring drops them."""
+        samples = named_fold(self._store.ring, self._store.spied, self.filter)
+        self._held.hold({*samples.counts, *add_up(samples.native_threads.values())})
+        return samples
+
+    def matches(self, viewer: Viewer) -> bool:
+        """Return whether the viewer still has the same time window, target and event."""
+        return _selection(viewer) == self._selection
+
+    def release(self) -> None:
+        self._held.let_go()
+
+
+def _selection(viewer: Viewer) -> object:
+    return viewer.scope.window, viewer.scope.range, viewer.label, viewer.store.ring.event

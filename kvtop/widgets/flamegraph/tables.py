@@ -1,0 +1,181 @@
+"""The tables below the flamegraph: top functions, and the callers and callees of one of them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from math import ceil
+from typing import ClassVar
+
+from textual import events
+from textual.message import Message
+
+from kvtop.profile.categories import Category, category
+from kvtop.profile.frames import Frame, Kind
+from kvtop.profile.hotspots import Hotspot, hotspots
+from kvtop.util.formatting import plural
+from kvtop.widgets.keys import Key
+from kvtop.widgets.samples import location, share_text
+from kvtop.widgets.toolkit.table import Cell, Column, LiveTable, Row
+from kvtop.widgets.viewer import Viewer
+
+_BAR_CELLS = 8
+_STYLE_OF_CATEGORY = {
+    Category.APPLICATION: "app",
+    Category.LIBRARY: "native",
+    Category.KERNEL: "kernel",
+}
+
+
+class FunctionTable(LiveTable[Hotspot]):
+    """Functions with their share of a profile. The screen supplies the rows."""
+
+    class Chosen(Message):
+        """The user pressed Enter on a row, or double-clicked it."""
+
+        def __init__(self, table: FunctionTable, function: Frame) -> None:
+            super().__init__()
+            self.table = table
+            self.function = function
+
+    def __init__(self, viewer: Viewer, *, id: str | None = None) -> None:
+        super().__init__(viewer.store, id=id)
+        self._viewer = viewer
+        self._total = 0
+        self._unit = "samples"
+
+    def data_revision(self) -> object:
+        return None
+
+    def identity(self, item: Hotspot) -> Frame:
+        return item.frame
+
+    def filter_text(self, item: Hotspot) -> str:
+        return item.frame.symbol
+
+    def sort_value(self, item: Hotspot, key: str) -> float | str | None:
+        if key == "total":
+            return item.total
+        if key == "function":
+            return item.frame.symbol
+        if key == "location":
+            return item.frame.object
+        return item.self_weight
+
+    def row(self, item: Hotspot) -> Row:
+        style = _STYLE_OF_CATEGORY.get(category(item.frame), "dim")
+        return {
+            "self": Cell(share_text(item.self_weight, self._total, self._unit)),
+            "total": Cell(share_text(item.total, self._total, self._unit)),
+            "function": Cell("", style, function=self.store.table.shown(item.frame).symbol),
+            "location": Cell(location(self._viewer, item.frame), "dim"),
+        }
+
+    def look_closer(self) -> None:
+        if self.chosen is not None:
+            self.post_message(self.Chosen(self, self.chosen.frame))
+
+
+class TopFunctions(FunctionTable):
+    """Every function in the flamegraph, by self or total weight."""
+
+    NAME = "Top functions"
+    COLUMNS: ClassVar[tuple[Column, ...]] = (
+        Column("self", "self", 6),
+        Column("total", "total", 6),
+        Column("bar", "", _BAR_CELLS, rank=2, right=False),
+        Column("function", "function", 24, right=False, grow=3, descending=False),
+        Column("location", "location", 18, 1, right=False, grow=1, middle=True, descending=False),
+    )
+    KEYS: ClassVar[tuple[Key, ...]] = (
+        *FunctionTable.KEYS,
+        Key("greater_than_sign,less_than_sign", "toggle_order", "Sort by self or by total",
+            "sort", rank=1),
+    )  # fmt: skip
+
+    class CursorMoved(Message):
+        """The user moved the cursor."""
+
+    def __init__(self, viewer: Viewer) -> None:
+        super().__init__(viewer, id="functions")
+        self.counts: Mapping[int, int] = {}
+        self._max_weights = {"self": 1, "total": 1}
+
+    def on_mount(self) -> None:
+        self.sort_by("self")
+
+    def on_resize(self, event: events.Resize) -> None:
+        if self.chosen is not None and self.chosen is not self.shown[0]:
+            self.reveal(self.chosen.frame)
+
+    def show_profile(self, counts: Mapping[int, int], unit: str) -> None:
+        """List the functions in stack counts whose weights are in ``unit``."""
+        self.counts, self._total, self._unit = counts, sum(counts.values()), unit
+        functions = hotspots(self.store.table, counts, fold_glue=True)
+        functions = [function for function in functions if function.frame.kind is not Kind.GROUP]
+        self._max_weights = {
+            "self": max((function.self_weight for function in functions), default=0) or 1,
+            "total": max((function.total for function in functions), default=0) or 1,
+        }
+        self.update_items(functions)
+        self.update_border()
+        self.redraw()
+
+    def update_border(self) -> None:
+        count = plural(len(self.shown), "function")
+        self.set_subtitle(count if self.pattern is None else f"{count} of {len(self.items):,}")
+
+    def row(self, item: Hotspot) -> Row:
+        row = super().row(item)
+        if self.sort_key == "total":
+            share = item.total / self._max_weights["total"]
+        else:
+            share = item.self_weight / self._max_weights["self"]
+        return row | {"bar": Cell("━" * ceil(share * _BAR_CELLS), row["function"].style)}
+
+    def empty_text(self, width: int) -> list[str]:
+        return ["No function matches" if self.items else "No samples"]
+
+    def reveal(self, function: Frame) -> None:
+        """Move the cursor to a function, without posting `CursorMoved`."""
+        for index, item in enumerate(self.shown):
+            if item.frame == function:
+                super().move_cursor_to(index)
+                return
+
+    def move_cursor_to(self, index: int) -> None:
+        super().move_cursor_to(index)
+        self.post_message(self.CursorMoved())
+
+    def action_toggle_order(self) -> None:
+        self.sort_by("total" if self.sort_key == "self" else "self")
+        self.move_cursor_to(0)
+
+
+class NeighborTable(FunctionTable):
+    """The direct callers or callees of a function, with the weight of those calls."""
+
+    COLUMNS: ClassVar[tuple[Column, ...]] = (
+        Column("total", "total", 6),
+        Column("function", "function", 18, right=False, grow=3),
+        Column("location", "location", 14, rank=1, right=False, grow=1, middle=True),
+    )
+    SORTABLE = False
+    DEFAULT_CSS = "NeighborTable:blur > .pane--cursor { background: $background; }"
+
+    def __init__(self, viewer: Viewer, relation: str) -> None:
+        """``relation`` is "Callers" or "Callees"."""
+        super().__init__(viewer, id=relation.lower())
+        self._relation = relation
+
+    def show_calls(self, function: str, weights: Mapping[int, int], total: int, unit: str) -> None:
+        """List the neighbors (frame ID -> weight) of a function as shares of ``total``."""
+        self._total, self._unit = total, unit
+        frame = self.store.table.frame
+        rows = [Hotspot(frame_id, frame(frame_id), 0, n) for frame_id, n in weights.items()]
+        self.update_items(sorted(rows, key=lambda row: (-row.total, row.frame.symbol)))
+        self.can_focus = bool(rows) or self.has_focus
+        self.set_title(f"{self._relation} of {function}" if function else self._relation)
+        self.redraw()
+
+    def empty_text(self, width: int) -> list[str]:
+        return [f"No {self._relation.lower()} in this view"]

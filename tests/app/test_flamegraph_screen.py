@@ -1,0 +1,312 @@
+"""The flamegraph screen: snapshots, linked tables, the footer, and saving."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import pytest
+
+from kvtop.app.screens.flamegraph import FlamegraphScreen
+from kvtop.app.screens.function import FunctionScreen
+from kvtop.events import ProcessUsage, SampleBatch, SpiedBatch, StackSample
+from kvtop.formats.svg.write import read_svg
+from kvtop.profile.frames import Frame, make_frame, python_frame
+from kvtop.profile.stacks import StackTable
+from kvtop.profile.tree import ROOT
+from kvtop.state.run_state import Store
+from tests.app.run import Run
+from tests.made_up.run import START, make_store
+from tests.made_up.stacks import stack
+from tests.widgets.conftest import _utc as _utc
+from tests.widgets.render import widget_text
+
+PROFILE = {
+    "_start main parse hash": 40,
+    "_start main parse": 5,
+    "_start main render hash": 20,
+    "_start main render k:vfs_write": 35,
+}
+
+
+def advance(store: Store, seconds: float) -> None:
+    store.apply(ProcessUsage(START + seconds, "app", 7, 1.0, 1, 1, "running"))
+
+
+def samples(stack_id: int, count: int, seconds: float) -> tuple[StackSample, ...]:
+    return (StackSample(START + seconds, 7, 7, "app", "cpu-clock", 1, stack_id),) * count
+
+
+def add_samples(store: Store, profile: dict[str, int], seconds: float) -> None:
+    for names, count in profile.items():
+        store.apply(SampleBatch(samples(stack(store.table, *names.split()), count, seconds)))
+    advance(store, seconds + 1)
+
+
+def c_program(profile: dict[str, int] = PROFILE) -> Store:
+    store = make_store(has_cluster=False)
+    add_samples(store, profile, seconds=1)
+    return store
+
+
+def python_without_perf_support() -> Store:
+    """Return a run in which perf saw memmove, and py-spy saw build_csv in the same thread."""
+    store = make_store(has_cluster=False)
+
+    def stack_of(*frames: Frame) -> int:
+        return store.table.stack_id([store.table.intern(frame) for frame in frames])
+
+    eval_loop = make_frame("_PyEval_EvalFrameDefault", "python3.11")
+    store.apply(
+        SampleBatch(samples(stack_of(eval_loop, make_frame("memmove", "libc.so.6")), 50, 1))
+    )
+    store.apply(SpiedBatch(samples(stack_of(python_frame("build_csv", "/srv/slow.py", 17)), 20, 1)))
+    advance(store, 2)
+    return store
+
+
+@asynccontextmanager
+async def dashboard(
+    directory: Path, store: Store, size: tuple[int, int] = (120, 40)
+) -> AsyncIterator[Run]:
+    run = Run(directory, "--attach", "1", store=store)
+    async with run.app.run_test(size=size) as run.pilot:
+        yield run
+
+
+@asynccontextmanager
+async def flamegraph(
+    directory: Path, store: Store, size: tuple[int, int] = (120, 40)
+) -> AsyncIterator[tuple[Run, FlamegraphScreen]]:
+    async with dashboard(directory, store, size) as run:
+        await run.press("f")
+        assert isinstance(run.app.screen, FlamegraphScreen)
+        yield run, run.app.screen
+
+
+def footer(text: str) -> str:
+    return text.splitlines()[-1]
+
+
+def saved_stacks(path: Path) -> dict[str, int]:
+    table = StackTable()
+    counts, _ = read_svg(path.read_text(), table)
+    return {" ".join(table.frame(f).symbol for f in table.frames(s)): n for s, n in counts.items()}
+
+
+# Snapshots
+
+
+async def test_a_snapshot_ignores_new_samples(tmp_path: Path) -> None:
+    async with flamegraph(tmp_path, c_program()) as (run, _):
+        before = await run.text()
+
+        add_samples(run.session.store, {"main later": 500}, seconds=10)
+
+        assert await run.text() == before
+        assert re.search(r"snapshot at \d\d:\d\d:\d\d", before.splitlines()[0])
+
+
+async def test_a_snapshot_outlives_the_samples_in_the_ring(tmp_path: Path) -> None:
+    async with flamegraph(tmp_path, c_program()) as (run, _):
+        store = run.session.store
+        add_samples(store, {"main later": 500}, seconds=2 * store.ring.seconds)
+        store.table.compact()
+        store.table.compact()
+
+        text = await run.press("a")
+
+        assert "all · 100 samples" in text and "_start" in text
+
+
+async def test_l_follows_new_samples(tmp_path: Path) -> None:
+    async with flamegraph(tmp_path, c_program()) as (run, _):
+        await run.press("l")
+        add_samples(run.session.store, {"main later": 500}, seconds=10)
+
+        text = await run.text()
+
+        assert "all · 600 samples" in text and "live" in text.splitlines()[0]
+        assert "l snapshot" in footer(text)
+
+
+async def test_l_again_holds_a_snapshot(tmp_path: Path) -> None:
+    async with flamegraph(tmp_path, c_program()) as (run, _):
+        await run.press("l", "l")
+        add_samples(run.session.store, {"main later": 500}, seconds=10)
+
+        assert "all · 100 samples" in await run.text()
+
+
+async def test_a_snapshot_before_the_first_sample_goes_live(tmp_path: Path) -> None:
+    async with flamegraph(tmp_path, make_store(has_cluster=False)) as (run, _):
+        add_samples(run.session.store, PROFILE, seconds=1)
+
+        assert "all · 100 samples" in await run.text()
+
+
+async def test_the_source_screen_has_the_weights_of_the_snapshot(tmp_path: Path) -> None:
+    async with flamegraph(tmp_path, c_program()) as (run, _):
+        add_samples(run.session.store, {"main later": 500}, seconds=10)
+
+        assert "total 60.0%, self 60.0%" in await run.press("tab", "enter")
+
+
+# Tables
+
+
+@pytest.mark.parametrize("size", [(80, 24), (120, 40), (200, 50)])
+async def test_the_table_lists_self_and_total_by_self(
+    tmp_path: Path, size: tuple[int, int]
+) -> None:
+    async with flamegraph(tmp_path, c_program(), size) as (_, screen):
+        rows = re.findall(r"([\d.]+)% +([\d.]+)% +━* +(\w+)", widget_text(screen.functions))
+
+        assert rows[:3] == [
+            ("60.0", "60.0", "hash"),
+            ("35.0", "35.0", "vfs_write"),
+            ("5.0", "45.0", "parse"),
+        ]
+
+
+async def test_the_table_can_be_sorted_by_total(tmp_path: Path) -> None:
+    async with flamegraph(tmp_path, c_program()) as (run, screen):
+        await run.press("tab", "greater_than_sign")
+
+        assert [row.total for row in screen.functions.shown] == [100, 60, 55, 45, 35]
+
+
+async def test_selecting_a_frame_moves_the_table_cursor(tmp_path: Path) -> None:
+    async with flamegraph(tmp_path, c_program()) as (run, screen):
+        await run.press("down", "down")
+
+        assert screen.functions.chosen is not None
+        assert screen.functions.chosen.frame.symbol == "render"
+
+
+async def test_the_table_cursor_selects_the_widest_frame_of_its_function(tmp_path: Path) -> None:
+    async with flamegraph(tmp_path, c_program()) as (run, screen):
+        await run.press("tab", "down", "up")
+
+        state = screen.flamegraph.state
+        assert [f.symbol for f in state.tree.names(state.selected)] == ["main", "parse", "hash"]
+
+
+async def test_selecting_a_function_outside_the_zoom_zooms_out(tmp_path: Path) -> None:
+    async with flamegraph(tmp_path, c_program()) as (run, screen):
+        await run.press("down", "down", "left", "enter", "tab", "up")
+
+        assert screen.flamegraph.state.zoom == ROOT
+        assert screen.flamegraph.selected_function == make_frame("vfs_write", "[kernel.kallsyms]")
+
+
+async def test_callers_and_callees_follow_the_selection(tmp_path: Path) -> None:
+    async with flamegraph(tmp_path, c_program()) as (run, screen):
+        await run.press("down", "down")
+
+        assert re.search(r"55.0% +main", widget_text(screen.callers))
+        assert re.search(r"35.0% +vfs_write.*\n.*20.0% +hash", widget_text(screen.callees))
+
+
+async def test_enter_on_a_caller_selects_it(tmp_path: Path) -> None:
+    async with flamegraph(tmp_path, c_program()) as (run, _):
+        assert "Callers of parse" in await run.press("tab", "tab", "enter")
+
+
+async def test_enter_on_a_row_opens_the_source(tmp_path: Path) -> None:
+    async with flamegraph(tmp_path, c_program()) as (run, _):
+        assert "enter source" in footer(await run.press("tab"))
+        await run.press("enter")
+
+        assert isinstance(run.app.screen, FunctionScreen)
+        assert run.app.screen.frame.symbol == "hash"
+
+
+async def test_a_stray_sample_is_not_shown_as_a_percentage(tmp_path: Path) -> None:
+    async with flamegraph(tmp_path, c_program({"main stray": 1})) as (run, _):
+        graph_text = await run.press("down")
+        source_text = await run.press("tab", "enter")
+
+        assert "only 1 sample" in graph_text and "%" not in graph_text
+        assert "total 1 of 1" in source_text and "%" not in source_text
+
+
+# Python frames from py-spy
+
+
+@pytest.mark.parametrize("keys", [(), ("a",)], ids=["default", "all frames"])
+async def test_py_spy_and_perf_frames_are_shown_but_not_joined(
+    tmp_path: Path, keys: tuple[str, ...]
+) -> None:
+    async with flamegraph(tmp_path, python_without_perf_support()) as (run, screen):
+        await run.press(*keys)
+
+        python, native = widget_text(screen.flamegraph), widget_text(screen.native)
+        assert "build_csv" in python and "memmove" not in python
+        assert "memmove" in native and "build_csv" not in native
+
+
+async def test_a_function_of_the_native_graph_has_samples_on_its_screen(tmp_path: Path) -> None:
+    async with flamegraph(tmp_path, python_without_perf_support()) as (run, _):
+        text = await run.press("tab", "tab", "enter")
+
+        assert "memmove" in text and "50 samples" in text
+
+
+# Footer
+
+
+async def test_the_footer_names_what_enter_does(tmp_path: Path) -> None:
+    async with flamegraph(tmp_path, c_program()) as (run, _):
+        assert "enter" not in footer(await run.text())
+        assert "enter zoom" in footer(await run.press("down"))
+        assert "enter source" in footer(await run.press("enter"))
+
+
+async def test_compare_is_offered_only_with_something_to_compare(tmp_path: Path) -> None:
+    async with flamegraph(tmp_path, c_program(), (200, 50)) as (run, _):
+        assert "d compare" not in footer(await run.text())
+        assert "d compare" in footer(await run.press("b"))
+
+
+# Saving
+
+
+@pytest.mark.parametrize("keys", ["s", "fs", "ts", "rs"])
+async def test_s_saves_the_displayed_flamegraph_from_any_screen(tmp_path: Path, keys: str) -> None:
+    async with dashboard(tmp_path, c_program()) as run:
+        await run.press(*keys)
+
+        (path,) = run.session.saved_paths
+        assert saved_stacks(path) == {
+            names.removeprefix("_start ").replace("k:", ""): n for names, n in PROFILE.items()
+        }
+
+
+async def test_s_saves_the_snapshot_not_the_newest_samples(tmp_path: Path) -> None:
+    async with flamegraph(tmp_path, c_program()) as (run, _):
+        add_samples(run.session.store, {"main later": 500}, seconds=10)
+
+        await run.press("s")
+
+        assert sum(saved_stacks(run.session.saved_paths[0]).values()) == 100
+
+
+@pytest.mark.parametrize("name", ["perf.folded", "perf.svg"])
+async def test_capital_s_includes_python_names(tmp_path: Path, name: str) -> None:
+    async with dashboard(tmp_path, python_without_perf_support()) as run:
+        await run.press("S")
+
+        assert "build_csv" in (run.session.saved_paths[0] / name).read_text()
+
+
+async def test_a_screenshot_is_a_command_and_loads_no_web_fonts(tmp_path: Path) -> None:
+    async with flamegraph(tmp_path, c_program()) as (run, screen):
+        (save,) = (command for _, text, command in screen.commands() if "screenshot" in text)
+        await save()  # type: ignore[misc]
+        await run.text()
+
+        svg = run.session.saved_paths[0].read_text()
+        assert "functions" in svg and "@font-face" not in svg
