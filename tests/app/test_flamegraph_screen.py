@@ -178,6 +178,11 @@ async def test_the_table_can_be_sorted_by_total(tmp_path: Path) -> None:
         assert [row.total for row in screen.functions.shown] == [100, 60, 55, 45, 35]
 
 
+async def test_off_cpu_time_is_sorted_by_total(tmp_path: Path) -> None:
+    async with dashboard(tmp_path, c_program()) as run:
+        assert "▼total" in await run.press("w")
+
+
 async def test_selecting_a_frame_moves_the_table_cursor(tmp_path: Path) -> None:
     async with flamegraph(tmp_path, c_program()) as (run, screen):
         await run.press("down", "down")

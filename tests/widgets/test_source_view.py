@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
+import pytest
 from textual.pilot import Pilot
 
 from kvtop.profile.listing import Instruction, Listing, SourceFile
@@ -166,6 +167,19 @@ async def test_lines_without_a_file_have_their_numbers() -> None:
             assert bench.view.cursor == cursor
         bench.view.show(bench.view.listing)
         assert bench.view.cursor == 1
+
+
+@pytest.mark.parametrize(("listing", "is_offered"), [(LISTING, True), (WAITING, False)])
+async def test_disassembly_is_offered_only_if_there_is_one(
+    listing: Listing, is_offered: bool
+) -> None:
+    async with opened(listing) as bench:
+        assert bench.view.offers("instructions") is is_offered
+
+
+async def test_a_stray_sample_is_not_shown_as_a_percentage() -> None:
+    async with opened(spied((4, 1, 1))) as bench:
+        assert "Only 1 sample" in bench.text and "%" not in bench.text
 
 
 async def test_keywords_are_drawn_in_color() -> None:

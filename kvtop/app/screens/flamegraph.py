@@ -116,6 +116,13 @@ class FlamegraphScreen(GraphScreen):
         self._seen_revision: object = None
         self._seen_renames = self.store.table.renamed
 
+    def on_mount(self) -> None:
+        self._set_default_order()
+
+    def _set_default_order(self) -> None:
+        # Every wait ends in the scheduler, so self time would say nothing about off-CPU time.
+        self.functions.order_by("total" if self.clock is Clock.OFF_CPU else "self")
+
     def on_unmount(self) -> None:
         self.snapshot.release()
         if self._records_wakers:
@@ -135,6 +142,7 @@ class FlamegraphScreen(GraphScreen):
         self.clock = clock
         self.is_live = clock is not Clock.CPU
         self._end_comparison()
+        self._set_default_order()
         self.viewer.follow_waits(clock is not Clock.CPU)
         self.on_scope_changed()
 

@@ -101,7 +101,12 @@ class TopFunctions(FunctionTable):
         self._max_weights = {"self": 1, "total": 1}
 
     def on_mount(self) -> None:
-        self.sort_by("self")
+        self.order_by(self.sort_key or "self")
+
+    def order_by(self, column: str) -> None:
+        """Sort by a column. Unlike a click on its title, a second call does not reverse it."""
+        self.sort_key = None
+        self.sort_by(column)
 
     def on_resize(self, event: events.Resize) -> None:
         if self.chosen is not None and self.chosen is not self.shown[0]:
@@ -147,7 +152,7 @@ class TopFunctions(FunctionTable):
         self.post_message(self.CursorMoved())
 
     def action_toggle_order(self) -> None:
-        self.sort_by("total" if self.sort_key == "self" else "self")
+        self.order_by("total" if self.sort_key == "self" else "self")
         self.move_cursor_to(0)
 
 

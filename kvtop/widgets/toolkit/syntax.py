@@ -28,12 +28,12 @@ class _Color(NamedTuple):
     ansi: str
 
 
-_PURPLE = _Color("#b388eb", "#7a3fc4", "magenta")
-_BLUE = _Color("#62a6ee", "#1c63b7", "blue")
-_CYAN = _Color("#5fd0d6", "#0b6f78", "cyan")
-_GREEN = _Color("#7fd88f", "#22702f", "green")
-_AMBER = _Color("#e9b04f", "#8f5a00", "yellow")
-_GREY = _Color("#8b90a3", "#666a75", "bright_black")
+_PURPLE = _Color("#b388eb", "#6a32b0", "magenta")
+_BLUE = _Color("#62a6ee", "#14539e", "blue")
+_CYAN = _Color("#5fd0d6", "#085a62", "cyan")
+_GREEN = _Color("#7fd88f", "#1a5f26", "green")
+_AMBER = _Color("#e9b04f", "#774a00", "yellow")
+_GREY = _Color("#9aa0b4", "#50545e", "bright_black")
 
 # Keys are Pygments token types. A token without an entry takes the color of its parent type.
 _TOKEN_COLORS: dict[tuple[str, ...], _Color] = {
