@@ -195,7 +195,7 @@ class FlamegraphScreen(GraphScreen):
         groups, native_groups = self._groups()
         if not any(groups.values()):
             self.is_live = True  # An empty snapshot would stay empty.
-        self.native.display = any(native_groups.values())
+        self.set_visible(self.native, any(native_groups.values()))
         if self.graph is self.native and not self.native.display:
             self.activate(self.flamegraph)
             self.flamegraph.focus()
@@ -390,7 +390,7 @@ class FlamegraphScreen(GraphScreen):
         self.app.clear_notifications()  # They would cover the footer of the graph.
         index = comparisons.index(self.comparison) + 1 if self.comparison in comparisons else 0
         self.comparison = comparisons[index % len(comparisons)]
-        self.diff.display = True
+        self.set_visible(self.diff, True)
         self.flamegraph.display = self.native.display = False
         self.activate(self.diff)
         self.diff.focus()

@@ -49,14 +49,13 @@ class GraphScreen(ProfileScreen):
             "all frames", rank=3),
         Key("g", "group", "Group the stacks by process, thread or role", "group", rank=4),
     )  # fmt: skip
+    AUTO_FOCUS = "#flamegraph"
     DEFAULT_CSS = """
     GraphScreen {
         & > Flamegraph { height: 1fr; }
         & > #tables { height: 1fr; }
         & TopFunctions { width: 3fr; }
-        & #neighbors { width: 2fr; }
         & NeighborTable { width: 1fr; height: 1fr; }
-        &.wide #neighbors { layout: horizontal; width: 4fr; }
     }
     """
 
@@ -80,7 +79,7 @@ class GraphScreen(ProfileScreen):
 
     @property
     def graphs(self) -> list[Flamegraph]:
-        """All graphs, from top to bottom, including hidden ones."""
+        """All graphs, including hidden ones. The visible ones are in order from top to bottom."""
         return [self.flamegraph]
 
     @property
@@ -100,13 +99,18 @@ class GraphScreen(ProfileScreen):
     # Layout
 
     def compose(self) -> ComposeResult:
-        yield from self.graphs
+        yield self.flamegraph
         yield self._tables
         yield KeyBar()
 
     def on_mount(self) -> None:
-        self.graph.focus()
         self.rebuild()
+
+    def set_visible(self, graph: Flamegraph, visible: bool) -> None:
+        """Show or hide a graph. Mounting it only when it is first shown opens the screen faster."""
+        graph.display = visible
+        if visible and graph.parent is None:
+            self.mount(graph, before=self._tables)
 
     def on_resize(self, event: events.Resize) -> None:
         self.arrange_panes()
@@ -117,7 +121,10 @@ class GraphScreen(ProfileScreen):
         min_width, min_height = _MIN_SIZE_FOR_NEIGHBORS
         self._tables.display = self.has_tables
         self._neighbor_tables.display = width >= min_width and height >= min_height
-        self.set_class(width >= _MIN_WIDTH_FOR_THREE_TABLES, "wide")
+        # Inline styles, because toggling a CSS class would restyle the whole screen.
+        is_wide = width >= _MIN_WIDTH_FOR_THREE_TABLES
+        self._neighbor_tables.styles.layout = "horizontal" if is_wide else "vertical"
+        self._neighbor_tables.styles.width = "4fr" if is_wide else "2fr"
         graphs = [graph for graph in self.graphs if graph.display]
         if not self.has_tables:
             for graph in graphs:

@@ -18,8 +18,8 @@ from kvtop.widgets.samples import location, samples
 from kvtop.widgets.toolkit.line import width_of
 from kvtop.widgets.viewer import RunViewer
 
-_MIN_NEW_SHARE_OF_WINDOW = 1 / 20
-"""Rebuild once this share of the displayed time is new. Less would barely move a frame."""
+_MIN_NEW_SHARE_OF_WINDOW = 1 / 10
+"""Rebuild once this share of the displayed time is new. That is every 3 s by default."""
 _MIN_HEIGHT_FOR_DETAILS = 14
 _TRUNK_SEPARATOR = " › "
 

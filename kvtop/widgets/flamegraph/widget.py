@@ -123,6 +123,7 @@ class Flamegraph(LineWidget):
         """The cell under the pointer; None if it is elsewhere or a key was pressed since."""
         self._hovered: int | None = None
         self._palette: Palette | None = None
+        self._row_cache: dict[int, tuple[object, Strip]] = {}
         self.locate: Callable[[Frame], str] = lambda frame: object_name(table.shown(frame).object)
         """Returns the location for the footer. Replace it where source lines are known."""
 
@@ -160,6 +161,7 @@ class Flamegraph(LineWidget):
     def restyle(self) -> None:
         super().restyle()
         self._palette = None
+        self._row_cache.clear()
 
     # Geometry
 
@@ -206,11 +208,26 @@ class Flamegraph(LineWidget):
             message = self.empty_message or "No samples in this time window"
             return [self.line([(text, self.style("dim"))]) for text in wrap(message, width)]
         self._hovered = self._node_at(self._mouse)
-        rows = [self.state.boxes_in(self._row_at(y)) for y in range(self.visible_rows)]
-        lines = [draw_row(row, width, self._frame_style, self._label, self.plain) for row in rows]
+        lines = [self._row_strip(self._row_at(y), width) for y in range(self.visible_rows)]
         if self.footer_height:
             lines += self._footer_lines(width)[: self.footer_height]
         return lines
+
+    def _row_strip(self, row: int, width: int) -> Strip:
+        """Draw a row, or reuse it. Moving the selection changes only a few rows."""
+        state = self.state
+        boxes = state.boxes_in(row)
+        marked = [
+            (box.node, self._frame_style(box.node))
+            for box in boxes
+            if box.node == self._hovered or state.is_selected_function(box.node)
+        ]
+        key = state.revision, state.zoom, width, state.pattern, self.color_by_layer, marked
+        cached = self._row_cache.get(row)
+        if cached is None or cached[0] != key or row == 0:  # Subclasses vary the root's label.
+            strip = draw_row(boxes, width, self._frame_style, self._label, self.plain)
+            cached = self._row_cache[row] = key, strip
+        return cached[1]
 
     @property
     def palette(self) -> Palette:
