@@ -22,7 +22,7 @@ from typing import Any
 import psutil
 
 from kvtop.analysis.app_frames import own_stacks
-from kvtop.analysis.findings.judge import Judge
+from kvtop.diagnosis.diagnoser import Diagnoser
 from kvtop.events import Event, SampleBatch, SpiedBatch
 from kvtop.profile.ring import Filter, SampleRing
 from kvtop.profile.scope import Scope
@@ -53,7 +53,7 @@ class Replay:
         self._chance = random.Random(1)
         self.store = Store(recording.meta.run, SampleRing(StackTable()))
         self._own = own_stacks(self.store.table)
-        self._judge = Judge(self.store, stacks=self._own)
+        self._diagnoser = Diagnoser(self.store, stacks=self._own)
         self._looked = 0.0
 
     def play(self, number: int) -> None:
@@ -64,7 +64,7 @@ class Replay:
             if now - self._looked >= WINDOW:
                 self._looked = now
                 self._own.hotspots(self.store.ring.fold(Filter(start=now - WINDOW)))
-                self._judge.findings(Scope(WINDOW))
+                self._diagnoser.diagnosis(Scope(WINDOW))
 
     def _later(self, event: Event, seconds: float) -> Event:
         if isinstance(event, SampleBatch | SpiedBatch):

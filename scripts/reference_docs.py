@@ -1,4 +1,4 @@
-"""Writes the generated parts of documents: options and keys from kvtop's tables, the list of files.
+"""Writes the generated parts of documents: options, keys, diagnosis rules and the list of files.
 
 ``python scripts/reference_docs.py`` rewrites the pages; ``tests/docs`` fails where one is old.
 A part stands between ``<!-- NAME -->`` and ``<!-- /NAME -->``.
@@ -7,13 +7,19 @@ A part stands between ``<!-- NAME -->`` and ``<!-- /NAME -->``.
 from __future__ import annotations
 
 import re
+import sys
+from collections import defaultdict
 from pathlib import Path
 
 from kvtop.config.options import GROUPS
+from kvtop.diagnosis.explain import states_explained_by
+from kvtop.diagnosis.impact import ImpactThresholds
+from kvtop.diagnosis.rules import ALL_RULES
+from kvtop.diagnosis.rules.base import BottleneckRule, Rule, thresholds_of
 from kvtop.widgets.keys import KEYS, MORE
 
 _ROOT = Path(__file__).parents[1]
-PAGES = [_ROOT / "docs" / name for name in ("reference.md", "architecture.md")]
+PAGES = [_ROOT / "docs" / name for name in ("reference.md", "architecture.md", "rules.md")]
 _PART = re.compile(r"(<!-- (\w+) -->\n).*?(<!-- /\2 -->)", re.DOTALL)
 
 
@@ -48,9 +54,48 @@ def files() -> str:
     return "\n".join(lines)
 
 
+def rules() -> str:
+    """Return every diagnosis rule with its thresholds, grouped by module."""
+    by_module = defaultdict[str, list[type[Rule]]](list)
+    for rule in ALL_RULES:
+        by_module[rule.__module__].append(rule)
+    lines: list[str] = []
+    for module, members in sorted(by_module.items()):
+        lines += [f"### {module.rpartition('.')[2]}.py", "", _first_line(sys.modules[module]), ""]
+        for rule in members:
+            lines += [_rule_description(rule), ""]
+            if thresholds_of(rule):
+                lines += [*_threshold_table(rule), ""]
+    return "\n".join(lines[:-1])
+
+
+def _rule_description(rule: type[Rule]) -> str:
+    text = f"**`{rule.id}`**: {_first_line(rule)}"
+    if issubclass(rule, BottleneckRule):
+        text += f" Explains: {', '.join(states_explained_by(rule))}."
+    return text
+
+
+def _threshold_table(owner: type) -> list[str]:
+    rows = [
+        f"| `{item.name}` | {_cell(str(item))} | {item.reason} |" for item in thresholds_of(owner)
+    ]
+    return ["| threshold | value | reason |", "|---|---|---|", *rows]
+
+
+def _first_line(documented: object) -> str:
+    return (documented.__doc__ or "").partition("\n")[0]
+
+
 def generated() -> dict[str, str]:
     """Part -> text."""
-    return {"keys": keys(), "options": options(), "files": files()}
+    return {
+        "keys": keys(),
+        "options": options(),
+        "files": files(),
+        "impact": "\n".join(_threshold_table(ImpactThresholds)),
+        "rules": rules(),
+    }
 
 
 def rewritten(text: str) -> str:

@@ -10,7 +10,6 @@ from pathlib import Path
 import kvtop
 
 PARTIAL = {
-    "_KIND_AND_REMEDY",  # who rests or has no CPU is not told with a function
     "_READERS",  # the other formats need options
     "GROUP_NAMES",  # of those that can be chosen
 }

@@ -1,7 +1,7 @@
 """Assesses the current condition of a Raft cluster from the newest status of its nodes.
 
 `assess_cluster` is pure. It reads only the store, and takes the time of the newest status as the
-present, so a replay gives the same result. `cluster_messages.py` has the wording.
+present, so a replay gives the same result. The diagnosis has the wording.
 """
 
 from __future__ import annotations

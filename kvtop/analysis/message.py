@@ -10,7 +10,7 @@ MAX_HEADLINE_LENGTH = 72
 
 @immutable
 class Message:
-    headline: str
+    headline: str = ""
     """Without a final period."""
     detail: str = ""
     """The evidence, in full sentences."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from functools import cached_property, partial
+from functools import partial
 from importlib import import_module
 from typing import TYPE_CHECKING, ClassVar, TypeVar
 
@@ -12,7 +12,7 @@ from textual.screen import Screen
 from kvtop.app.base import ScreenApp
 from kvtop.app.screens.base import SCREENS, ProfileScreen
 from kvtop.app.screens.dashboard import OverviewScreen
-from kvtop.events import FunctionPlace, Health
+from kvtop.events import Health
 from kvtop.events.trace import Tool
 from kvtop.profile.frames import Frame
 from kvtop.profile.scope import Scope, TimeRange, shown_event
@@ -24,8 +24,7 @@ from kvtop.widgets.toolkit.pane import LineWidget
 
 if TYPE_CHECKING:
     # Loaded at run time only when needed, because they take long to load.
-    from kvtop.analysis.findings.finding import Finding
-    from kvtop.collectors.perf.annotate.resolver import NativeLines
+    from kvtop.diagnosis.model import Finding
     from kvtop.widgets.flamegraph.comparisons import Baseline
 
 _FIRST_DATA_INTERVAL, _FIRST_DATA_TIMEOUT = 0.02, 10.0  # seconds
@@ -41,6 +40,7 @@ class KvtopApp(ScreenApp):
         super().__init__(session.config.theme)
         self.session = session
         self.saved_paths = session.saved_paths
+        session.on_place_found = self._on_place_found
         self.scope = Scope(session.config.window)
         self.label: str | None = None
         self.baseline: Baseline | None = None
@@ -114,7 +114,7 @@ class KvtopApp(ScreenApp):
         self.push_screen(FunctionScreen(self, frame), lambda _: self.top.refresh_data())
 
     def show_proof(self, finding: Finding) -> None:
-        proof = self.session.proof(finding.proof)
+        proof = self.session.proof(finding.view)
         if finding.function is not None:
             self.show_function(finding.function.frame)
         elif proof in tuple(Tool):
@@ -213,20 +213,9 @@ class KvtopApp(ScreenApp):
             self.session.collectors.follow_waits(on)
 
     def source_of(self, frame: Frame) -> str:
-        return self.store.source_of(frame) or self.native_lines.source_of(frame)
+        return self.store.source_of(frame) or self.session.native_lines.source_of(frame)
 
-    def look_into(self, frame: Frame) -> None:
-        self.native_lines.look_into(frame)
-
-    @cached_property
-    def native_lines(self) -> NativeLines:
-        from kvtop.collectors.perf.annotate.resolver import NativeLines
-
-        collectors = self.session.collectors
-        return NativeLines(collectors.code_place, collectors.busiest_places, self._on_place_found)
-
-    def _on_place_found(self, place: FunctionPlace) -> None:
-        self.session.emit(place)
+    def _on_place_found(self) -> None:
         for pane in self.top.query(LineWidget):
             pane.redraw()
 

@@ -9,19 +9,19 @@ import os
 import sys
 import textwrap
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from math import inf
-from typing import Any
+from typing import Any, TypeVar
 
-from kvtop.analysis.findings.answer import MIN_SHARE_OF_CAUSE
-from kvtop.analysis.findings.finding import Finding
-from kvtop.analysis.findings.judge import MAX_FINDINGS, Judge
-from kvtop.analysis.merge_stacks import named_fold
+from kvtop.analysis.app_frames import ProgramFunction
 from kvtop.analysis.wall_time.breakdown import NO_NAME, entries
 from kvtop.analysis.wall_time.wait_state import State
-from kvtop.collectors.perf.annotate.resolver import NativeLines
 from kvtop.config.settings import Config
+from kvtop.diagnosis.explain import explain
+from kvtop.diagnosis.model import MAX_FINDINGS_SHOWN, Diagnosis, Finding
+from kvtop.diagnosis.snapshot import MIN_RELEVANT_SHARE
 from kvtop.events import EVENT_MODIFIERS, TASK_CLOCK, FlawKind, Health, is_cpu_time, pid_on_host
+from kvtop.profile.frames import Frame
 from kvtop.profile.hotspots import Hotspot, hotspots
 from kvtop.profile.labels import shorten
 from kvtop.profile.ring import Filter, GroupKey
@@ -43,17 +43,18 @@ _POLL_SECONDS = 0.1
 _MIN_SECONDS_TO_BE_IDLE = 2.0
 _MAX_MISSED_SAMPLES = 5
 
+Row = TypeVar("Row")
+
 
 async def print_reports(session: Session, config: Config) -> int:
     if config.once:
         await sample_for(session, config.duration or DEFAULT_SECONDS_OF_ONCE)
         await session.finish()
-        judge = await judge_with_lines(session, WHOLE_RUN)
-        _print(make_report(session, WHOLE_RUN.window, judge), config)
+        diagnosis = await session.final_diagnosis(WHOLE_RUN)
+        _print(make_report(session, WHOLE_RUN.window, diagnosis), config)
         return report_missing_samples(session)
     await wait_for_first_data(session)
     deadline = inf if config.duration is None else time.monotonic() + config.duration
-    judge = Judge(session.store, _native_lines(session).look_into)
     printed, is_last = 0, False
     while not is_last:
         # Nobody reads more than one table a second; scripts may ask for more JSON.
@@ -62,23 +63,8 @@ async def print_reports(session: Session, config: Config) -> int:
         is_last = printed == config.count or session.ended or time.monotonic() >= deadline
         if is_last and session.store.ring.last_time is None:
             await session.finish()
-        _print(make_report(session, config.window, judge), config)
+        _print(make_report(session, config.window), config)
     return report_missing_samples(session)
-
-
-def _native_lines(session: Session) -> NativeLines:
-    collectors = session.collectors
-    return NativeLines(collectors.code_place, collectors.busiest_places, session.emit)
-
-
-async def judge_with_lines(session: Session, scope: Scope) -> Judge:
-    """Judge once to learn which compiled functions matter, wait for their lines, and return a new
-    judge that has them."""
-    lines = _native_lines(session)
-    Judge(session.store, lines.look_into, over=True).findings(scope)
-    await lines.answered()
-    await session.collectors.wait_for_sources()
-    return Judge(session.store, over=True)
 
 
 async def sample_for(
@@ -184,14 +170,15 @@ def _print(report: dict[str, Any], config: Config) -> None:
     print(json.dumps(report) if config.json else format_report(report), flush=True)
 
 
-def make_report(session: Session, window: float, judge: Judge | None = None) -> dict[str, Any]:
+def make_report(
+    session: Session, window: float, diagnosis: Diagnosis | None = None
+) -> dict[str, Any]:
     """What the screen shows at this moment, as plain data; absent figures are null.
 
-    An infinite ``window`` is the whole run. Whoever asks again and again keeps a ``judge`` for it.
+    An infinite ``window`` is the whole run. ``diagnosis`` replaces the session's live one.
     """
     store = session.store
-    judge = judge or Judge(store)
-    findings = judge.latest(Scope(window))
+    diagnosis = diagnosis or session.diagnosis(Scope(window))
     return {
         "time": store.wall(time.monotonic()),
         "target": store.info.title,
@@ -212,9 +199,11 @@ def make_report(session: Session, window: float, judge: Judge | None = None) -> 
             for event in store.counters.events
             if (reading := store.counters.last(label, event)) is not None
         ],
-        "profile": _profile(session, window, judge),
-        "findings": [_finding(finding) for finding in findings.found],
-        "no_findings": None if findings.found else findings.missing or findings.neutral,
+        "profile": _profile(session, window),
+        "findings": [_finding(finding) for finding in diagnosis.findings],
+        "summary": _finding(diagnosis.summary) if diagnosis.summary else None,
+        "no_findings": _why_no_findings(diagnosis),
+        "explain": explain(diagnosis) if session.config.explain else None,
         "account": [
             {
                 "function": entry.function and entry.function.symbol,
@@ -226,7 +215,7 @@ def make_report(session: Session, window: float, judge: Judge | None = None) -> 
                 "seconds": entry.seconds,
                 "share": entry.share,
             }
-            for entry in entries(findings.account.active)
+            for entry in entries(diagnosis.breakdown.active)
         ],
         "own": dataclasses.asdict(store.own) if store.own else None,
         "collectors": {
@@ -236,14 +225,13 @@ def make_report(session: Session, window: float, judge: Judge | None = None) -> 
     }
 
 
-def _profile(session: Session, window: float, judge: Judge) -> dict[str, Any]:
+def _profile(session: Session, window: float) -> dict[str, Any]:
     store, start = session.store, session.until - window
     counts = session.fold(window)
     samples = sum(counts.values())
-    named = named_fold(store.ring, store.spied, Filter(start=start))
-    named_samples = sum(named.counts.values())
-    functions = _leading(judge.stacks.hotspots(named.counts))
-    symbols = _leading(hotspots(store.table, counts))
+    cpu = session.cpu_functions(Scope(window))
+    functions = _leading(cpu.functions, lambda function: function.total)
+    symbols = _leading(hotspots(store.table, counts), lambda symbol: symbol.total)
     pipeline = store.pipeline
     seconds = store.sampled_seconds(start)
     return {
@@ -254,19 +242,34 @@ def _profile(session: Session, window: float, judge: Judge) -> dict[str, Any]:
         "event": store.ring.event or (pipeline.event if pipeline else None),
         "events": _samples_by_event(store, window),
         "stream": dataclasses.asdict(pipeline) if pipeline else None,
-        "functions": [_hotspot(store, function, named_samples) for function in functions],
-        "spied_percent": 100 * named.replaced_share,
-        "hot_symbols": [_hotspot(store, symbol, samples) for symbol in symbols],
+        "functions": [_function_row(store, function) for function in functions],
+        "spied_percent": 100 * cpu.runtime_sampled_share,
+        "hot_symbols": [_symbol_row(store, symbol, samples) for symbol in symbols],
     }
 
 
 def _finding(finding: Finding) -> dict[str, Any]:
-    told = {
-        key: getattr(finding, key) for key in ("kind", "text", "detail", "share", "remedy", "host")
+    function = finding.function
+    return {
+        "rule": finding.rule_id,
+        "kind": finding.kind,
+        "severity": finding.severity.name.lower(),
+        "text": finding.text,
+        "headline": finding.headline,
+        "detail": finding.detail,
+        "recommendation": finding.recommendation,
+        "cost": finding.cost,
+        "host": finding.host,
+        "function": function.symbol if function else "",
+        "file": function.file if function else "",
+        "line": function.line if function else 0,
     }
-    who = finding.function
-    name, file, line = ("", "", 0) if who is None else (who.symbol, who.file, who.line)
-    return told | {"function": name, "file": file, "line": line}
+
+
+def _why_no_findings(diagnosis: Diagnosis) -> str | None:
+    if diagnosis.findings:
+        return None
+    return diagnosis.summary.text if diagnosis.summary else diagnosis.pending
 
 
 def _samples_by_event(store: Store, window: float) -> dict[str, int]:
@@ -281,10 +284,8 @@ def _samples_by_event(store: Store, window: float) -> dict[str, int]:
 def format_report(report: dict[str, Any]) -> str:
     profile = report["profile"]
     lines = [f"{clock(report['time'])}  {report['target']}"]
-    for number, finding in enumerate(report["findings"][:MAX_FINDINGS], 1):
-        lines.append(f"{number}. {finding['text']}")
-        if finding["detail"]:
-            lines.append(f"   {finding['detail']}")
+    for number, finding in enumerate(report["findings"][:MAX_FINDINGS_SHOWN], 1):
+        lines += _finding_lines(number, finding)
     if report["no_findings"]:
         lines.append(report["no_findings"])
     for host in report["hosts"]:
@@ -305,7 +306,7 @@ def format_report(report: dict[str, Any]) -> str:
     waited = sum(entry["seconds"] for entry in account if entry["state"] != State.COMPUTES)
     active = sum(entry["seconds"] for entry in account)
     waits = waited > max(
-        MAX_SHARE_OF_HIDDEN_WAITS * active, MIN_SHARE_OF_CAUSE * profile["seconds"]
+        MAX_SHARE_OF_HIDDEN_WAITS * active, MIN_RELEVANT_SHARE * profile["seconds"]
     )
     lines += _account_table(account) if waits else []
     lines.append(_sample_count(profile))
@@ -322,7 +323,18 @@ def format_report(report: dict[str, Any]) -> str:
             lines.append(f"{name}: {status['reason']}")
     if profile["stream"]:
         lines += _flaws(profile["stream"], "\n".join(lines))
+    if report["explain"]:
+        lines += ["", "RULES", *report["explain"]]
     return "\n".join(part for line in lines for part in _wrapped(safe_text(line))) + "\n"
+
+
+def _finding_lines(number: int, finding: dict[str, Any]) -> list[str]:
+    """Return the headline, with the evidence and the recommendation indented below it."""
+    lines, indent = [f"{number}. {finding['headline']}"], "   "
+    recommendation = f"Try: {finding['recommendation']}" if finding["recommendation"] else ""
+    for text in (finding["detail"], recommendation):
+        lines += textwrap.wrap(text, COLUMNS, initial_indent=indent, subsequent_indent=indent)
+    return lines
 
 
 def _node_table(nodes: list[dict[str, Any]]) -> list[str]:
@@ -401,25 +413,37 @@ def _wrapped(line: str) -> list[str]:
     return textwrap.wrap(line, COLUMNS, subsequent_indent="  ") if len(line) > COLUMNS else [line]
 
 
-def _leading(by_self: list[Hotspot]) -> list[Hotspot]:
-    """The functions with the most own samples, then those with the most total ones."""
-    by_total = sorted(by_self, key=lambda spot: -spot.total)[:JSON_ROWS]
-    leading = by_self[:JSON_ROWS]
-    frame_ids = {spot.frame_id for spot in leading}
-    return leading + [spot for spot in by_total if spot.frame_id not in frame_ids]
+def _leading(by_self: Sequence[Row], total: Callable[[Row], float]) -> list[Row]:
+    """Return the functions with the most self samples, then those with the most total samples."""
+    by_total = sorted(by_self, key=total, reverse=True)[:JSON_ROWS]
+    leading = list(by_self[:JSON_ROWS])
+    return leading + [row for row in by_total if row not in leading]
 
 
-def _hotspot(store: Store, spot: Hotspot, total: int) -> dict[str, Any]:
+def _function_row(store: Store, function: ProgramFunction) -> dict[str, Any]:
+    frame = store.table.shown(function.frame)
+    if frame.file:  # Compiled functions are listed by their object file, as in kvtop diff.
+        frame = dataclasses.replace(frame, line=function.line)
+    return _row(store, frame, function.samples, function.own, function.total)
+
+
+def _symbol_row(store: Store, spot: Hotspot, samples: int) -> dict[str, Any]:
     frame = store.table.shown(spot.frame)
+    return _row(store, frame, spot.self_weight, spot.self_weight / samples, spot.total / samples)
+
+
+def _row(
+    store: Store, frame: Frame, samples: int, self_share: float, total_share: float
+) -> dict[str, Any]:
     return {
         "symbol": frame.symbol,
         "object": frame.object,
         "file": frame.file,
         "line": store.sources.line_number(frame),
         "kind": frame.kind.name.lower(),
-        "samples": spot.self_weight,
-        "self_percent": 100 * spot.self_weight / total,
-        "total_percent": 100 * spot.total / total,
+        "samples": samples,
+        "self_percent": 100 * self_share,
+        "total_percent": 100 * total_share,
     }
 
 

@@ -12,17 +12,16 @@ from typing import Any
 
 from kvtop import __version__
 from kvtop.analysis import run_metrics as figures
-from kvtop.analysis.findings.judge import Judge
 from kvtop.cli.global_options import apply_global_options
 from kvtop.cli.print_report import (
     format_report,
-    judge_with_lines,
     make_report,
     report_missing_samples,
     sample_for,
 )
 from kvtop.config.options import OPTIONS
 from kvtop.config.settings import Config, UsageError, add_options, load
+from kvtop.diagnosis.model import Diagnosis
 from kvtop.profile.scope import WHOLE_RUN
 from kvtop.session.base import Session
 from kvtop.session.recorder import SavedRecording
@@ -65,11 +64,11 @@ async def _go(session: Session, config: Config) -> int:
     """Wait for the end, also by a signal, and print the summary."""
     started_at = time.monotonic()
     progress = _Progress(session, config)
-    interrupted, judge = False, None
+    interrupted, diagnosis = False, None
     try:
         seconds = await sample_for(session, config.duration, progress.show)
         await session.finish()
-        judge = await judge_with_lines(session, WHOLE_RUN)
+        diagnosis = await session.final_diagnosis(WHOLE_RUN)
     except asyncio.CancelledError:
         interrupted = True
         seconds = time.monotonic() - started_at
@@ -77,7 +76,7 @@ async def _go(session: Session, config: Config) -> int:
     progress.clear()
     recorder = session.recorder
     # The recording ends right after this, so that both hold the same samples.
-    report = summary(session, config, seconds, interrupted, judge)
+    report = summary(session, config, seconds, interrupted, diagnosis)
     recorded = await recorder.stop() if recorder is not None else None
     problem = recorder.problem if recorder is not None else ""
     report["run"] |= recording_facts(recorded, problem)
@@ -127,7 +126,11 @@ class _Progress:
 
 
 def summary(
-    session: Session, config: Config, seconds: float, interrupted: bool, judge: Judge | None = None
+    session: Session,
+    config: Config,
+    seconds: float,
+    interrupted: bool,
+    diagnosis: Diagnosis | None = None,
 ) -> dict[str, Any]:
     """A report of ``kvtop --json`` over the whole run, with ``run``, ``load`` and ``totals``.
 
@@ -135,7 +138,7 @@ def summary(
     added to ``run`` later.
     """
     store = session.store
-    report = make_report(session, WHOLE_RUN.window, judge)
+    report = make_report(session, WHOLE_RUN.window, diagnosis)
     return {
         "run": {
             "kvtop": __version__,

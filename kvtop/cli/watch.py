@@ -20,9 +20,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from kvtop.analysis.findings.finding import Finding, Findings
 from kvtop.cli.global_options import apply_global_options
-from kvtop.cli.print_report import judge_with_lines
 from kvtop.cli.streams import OutputError
 from kvtop.collectors.base import ALL_EXITED
 from kvtop.collectors.perf.record import PerfRecord
@@ -32,6 +30,7 @@ from kvtop.config.layer_rules import load_rules
 from kvtop.config.options import OPTIONS
 from kvtop.config.settings import Config, NoTargetError, UsageError, add_options, load, log_path
 from kvtop.config.values import size, span
+from kvtop.diagnosis.model import Diagnosis, Finding
 from kvtop.events import Health
 from kvtop.linux.output_files import ROOT_STATE_DIRECTORY, open_own_file, write_file, write_new_file
 from kvtop.profile.scope import Scope, TimeRange
@@ -54,7 +53,7 @@ from kvtop.util.sanitize import safe_text
 TAKES_COMMAND = True  # the command line may end in -- COMMAND
 _UNUSED_OPTIONS = (
     "pick", "theme", "no_mouse", "layers", "output", "window", "refresh",
-    "batch", "json", "once", "count", "record",
+    "batch", "json", "once", "explain", "count", "record",
 )  # fmt: skip
 DEFAULT_FREQUENCY = "19"
 DEFAULT_CONDITIONS = ("election", "exit", "errors>1", "cpu-wait>50%")
@@ -298,9 +297,9 @@ class Watch:
             return
         self.kept.append(now)
         scope = Scope(range=TimeRange(incident.time - _SECONDS_JUDGED_BEFORE, now))
-        findings = (await judge_with_lines(session, scope)).findings(scope)
-        fact = (findings.fact,) if findings.fact is not None else ()
-        text = incident.text + cause(incident, findings.found or fact)
+        diagnosis = await session.final_diagnosis(scope)
+        summary = (diagnosis.summary,) if diagnosis.summary is not None else ()
+        text = incident.text + cause(incident, diagnosis.findings or summary)
         assert session.recorder is not None
         try:
             path = self.files.next_incident(wall)
@@ -311,7 +310,7 @@ class Watch:
         try:
             if report:
                 path = await asyncio.to_thread(
-                    write_report, path, f"{clock(wall)} {text}", findings
+                    write_report, path, f"{clock(wall)} {text}", diagnosis
                 )
         except OSError as error:
             text += f" (no report: {error.strerror})"
@@ -335,10 +334,10 @@ def cause(incident: Incident, findings: Sequence[Finding]) -> str:
     for finding in findings:
         if finding.kind in wanted:
             return f": {finding.text}"
-    return f"; meanwhile {findings[0].text}" if findings else "; nothing else stands out"
+    return f"; meanwhile: {findings[0].text}" if findings else "; nothing else stands out"
 
 
-def write_report(recording: Path, title: str, findings: Findings) -> Path:
+def write_report(recording: Path, title: str, diagnosis: Diagnosis) -> Path:
     """Write a page with the findings around the incident."""
     # Loaded when there is an incident: it takes some MB.
     from kvtop.report.compose import compose
@@ -347,5 +346,5 @@ def write_report(recording: Path, title: str, findings: Findings) -> Path:
 
     path = recording.with_suffix(".html")
     material = open_material(str(recording), load_rules(None))
-    write_new_file(path, write_html(compose(material, title, findings=findings)).encode())
+    write_new_file(path, write_html(compose(material, title, diagnosis=diagnosis)).encode())
     return path

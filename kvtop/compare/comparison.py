@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from kvtop.analysis.app_frames import ProgramFunction
-from kvtop.analysis.findings.finding import named, percent
 from kvtop.compare.functions import Basis, FunctionChange, Normalizer, best_basis, function_changes
 from kvtop.compare.gate import MAX_NAMELESS_SHARE, Gate, GateCondition, Verdict
 from kvtop.compare.model import (
@@ -20,6 +19,8 @@ from kvtop.compare.model import (
     measure,
 )
 from kvtop.config.settings import UsageError
+from kvtop.diagnosis.phrases import function_location
+from kvtop.diagnosis.units import percent
 from kvtop.events import is_cpu_time
 from kvtop.formats.units import UNIT_OF_COUNTS
 from kvtop.util.immutable import immutable
@@ -183,7 +184,7 @@ class Comparison:
         total, frame = function.total, function.frame
         place = self.pair.after[0].places.get((frame.symbol, frame.object), frame)
         line = place.line or frame.line
-        name = named(ProgramFunction(frame, place.file, line, 0.0, 0.0, 0, 0))
+        name = function_location(ProgramFunction(frame, place.file, line, 0.0, 0.0, 0, 0))
         shares = f"{percent(total.after_share)} of {self._whole}, {percent(total.before_share)}"
         p_text = "p < 0.001" if (total.p or 0.0) < 0.001 else f"p = {total.p:.1g}"
         return f"{name} takes {shares} before ({p_text})"

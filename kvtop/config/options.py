@@ -119,6 +119,8 @@ GROUPS: dict[str, tuple[Option, ...]] = {
         Option("json", value.switch, "", "no screen: print one JSON object a line"),
         Option("once", value.switch, "",
             "no screen: print one report after --duration seconds (12)"),
+        Option("explain", value.switch, "",
+            "no screen: also print each diagnosis rule's measurements and thresholds"),
         Option("count", value.integer(1, 10_000_000), "N",
             "with --batch or --json: reports to print", short="-n"),
         Option("record", value.recording, "FILE", "record the run to a file, for kvtop replay",

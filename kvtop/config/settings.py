@@ -89,6 +89,7 @@ class Config:
     batch: bool = False
     json: bool = False
     once: bool = False
+    explain: bool = False
     count: int | None = None
     record: Path | None = None
     no_redact: bool = False
@@ -113,6 +114,8 @@ def load(flags: Namespace, environ: Mapping[str, str] = os.environ) -> Config:
     values = read_options(flags, [option.name for option in OPTIONS], environ, only_flags)
     if values.get("debug") == DEFAULT_LOG:
         values["debug"] = log_path(environ)
+    if values.get("explain") and not (values.get("batch") or values.get("json")):
+        values["once"] = True
     config = Config(**values, command=command)
     _check_targets(config)
     for option in OPTIONS:

@@ -122,6 +122,8 @@ class Flaw:
     samples: int
     cause: str
     remedy: str
+    runtime: str = ""
+    """The name of the runtime that compiled the code, if ``object`` is a perf map."""
 
 
 @immutable

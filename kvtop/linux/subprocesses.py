@@ -162,7 +162,7 @@ class Child:
             if self.returncode is None:
                 self.send(signal.SIGKILL)
                 with suppress(TimeoutError):
-                    await asyncio.wait_for(self._process.wait(), _SECONDS_TO_DIE)
+                    await result_within(self._process.wait(), _SECONDS_TO_DIE)
             self._drain.cancel()
             scheduling.remove_helper(self.pid)
             if not self._logged:

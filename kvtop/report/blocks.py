@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from kvtop.analysis.findings.finding import Findings
+from kvtop.diagnosis.model import Diagnosis
 from kvtop.util.immutable import immutable
 
 Points = tuple[tuple[float, float | None], ...]
@@ -97,7 +97,7 @@ class Tile:
 class Report:
     title: str
     subtitle: str
-    findings: Findings
+    diagnosis: Diagnosis
     tiles: tuple[Tile, ...]
     sections: tuple[Section, ...]
     made: str
@@ -106,7 +106,7 @@ class Report:
     """One sentence for each part of a report that this file has no data for."""
 
 
-def no_finding_text(findings: Findings) -> str:
-    if findings.missing:
-        return f"Nothing can be said: {findings.missing}."
-    return findings.neutral or "No function stands out."
+def no_finding_text(diagnosis: Diagnosis) -> str:
+    """Return where the time goes in a healthy program, or why that is unknown."""
+    text = diagnosis.summary.text if diagnosis.summary else diagnosis.pending
+    return f"{text.removesuffix('.')}."

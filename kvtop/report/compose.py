@@ -5,11 +5,11 @@ from __future__ import annotations
 import shlex
 
 from kvtop import __version__
-from kvtop.analysis.findings.finding import Findings
+from kvtop.diagnosis.model import Diagnosis
 from kvtop.report.blocks import Block, Code, Report, Section, Text
 from kvtop.report.figures import figure_blocks, tiles
 from kvtop.report.flames import flame_blocks
-from kvtop.report.hot import findings_of, hot_blocks, layer_blocks, request_blocks
+from kvtop.report.hot import diagnosis_of, hot_blocks, layer_blocks, request_blocks
 from kvtop.report.method import method_blocks
 from kvtop.report.source import ReportInput
 from kvtop.report.structure import date, environment_blocks, structure_blocks
@@ -18,9 +18,9 @@ from kvtop.util.formatting import span_text
 
 
 def compose(
-    material: ReportInput, title: str = "", flames: bool = True, findings: Findings | None = None
+    material: ReportInput, title: str = "", flames: bool = True, diagnosis: Diagnosis | None = None
 ) -> Report:
-    """Make the report of a file, with these findings or else those of all its time."""
+    """Make the report of a file, with this diagnosis or else that of all its time."""
     recorded = material.recorded
     flame, more_flames = flame_blocks(material) if flames else ((), ())
     shown: list[tuple[str, str, tuple[Block, ...]]] = [("flame", "Flamegraph", flame)]
@@ -48,7 +48,7 @@ def compose(
     return Report(
         title or title_of_file or material.name,
         _subtitle(material),
-        findings or findings_of(material),
+        diagnosis or diagnosis_of(material),
         tiles=tiles(material),
         sections=tuple(sections),
         made=f"Made by kvtop {__version__} of {material.name}. Every figure is from that file.",

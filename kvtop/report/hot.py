@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from math import inf, sqrt
 
-from kvtop.analysis.app_frames import OwnStacks, main_suspect
-from kvtop.analysis.findings.finding import Finding, Findings, named, percent
-from kvtop.analysis.findings.judge import Judge
+from kvtop.analysis.app_frames import OwnStacks
 from kvtop.analysis.merge_stacks import named_fold
 from kvtop.analysis.requests.blocking_thread import explain_store
+from kvtop.diagnosis.diagnoser import Diagnoser
+from kvtop.diagnosis.model import Diagnosis
+from kvtop.diagnosis.profile_only import diagnose_profile
 from kvtop.events import Role
 from kvtop.formats.waterfall import lines
 from kvtop.profile.frames import Frame
@@ -133,19 +134,12 @@ def layer_blocks(material: ReportInput) -> tuple[Block, ...]:
     return text, Table(("Layer", *groups), "l" + "r" * len(groups), tuple(rows), caption)
 
 
-def findings_of(material: ReportInput) -> Findings:
+def diagnosis_of(material: ReportInput) -> Diagnosis:
+    """Diagnose a whole recording, or else a file that has only stacks."""
     recorded = material.recorded
     if recorded is not None and recorded.store.activity.machine:
-        return Judge(recorded.store, over=True).findings(WHOLE_RUN)
-    if material.unit != "samples":
-        return Findings(missing=f"the weights are {material.unit}, and findings need samples")
-    # A file of stacks alone tells whom the CPU was for, but no waits.
-    if sum(material.counts.values()) < 50:
-        return Findings(missing="fewer than 50 samples are too few to judge by")
-    if (who := main_suspect(OwnStacks(material.table).functions(material.counts))) is None:
-        return Findings()
-    text = f"{named(who)} takes {percent(who.total)} of the CPU time"
-    return Findings((Finding("cpu", text, who.total, "flamegraph", "", who),))
+        return Diagnoser(recorded.store, is_final=True).diagnosis(WHOLE_RUN)
+    return diagnose_profile(material.table, material.counts, material.unit)
 
 
 def request_blocks(material: ReportInput) -> tuple[Block, ...]:

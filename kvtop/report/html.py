@@ -15,7 +15,7 @@ from hashlib import sha256
 from html import escape
 from importlib.resources import files
 
-from kvtop.analysis.findings.finding import Findings
+from kvtop.diagnosis.model import Diagnosis
 from kvtop.report.blocks import Chart, Code, Flame, Report, Section, Table, Text, no_finding_text
 from kvtop.report.plots import NARROW_PIXELS, WIDE_PIXELS, chart_svg, figures
 from kvtop.util.sanitize import safe_text
@@ -77,7 +77,7 @@ def _body(report: Report) -> Iterator[str]:
     yield f"<header>\n<h1>{_text(report.title)}</h1>\n"
     yield f'<p class="quiet">{_text(report.subtitle)}</p>\n'
     yield "</header>\n<main>\n"
-    yield from _findings(report.findings)
+    yield from _findings(report.diagnosis)
     yield '<dl class="tiles">'
     for tile in report.tiles:
         yield (
@@ -91,14 +91,15 @@ def _body(report: Report) -> Iterator[str]:
     yield f"</main>\n<footer><p>{_text(report.made)}</p></footer>\n"
 
 
-def _findings(findings: Findings) -> Iterator[str]:
+def _findings(diagnosis: Diagnosis) -> Iterator[str]:
     yield '<section id="findings">\n<h2>Why it is slow</h2>\n<ol>'
-    for finding in findings.found:
-        remedy = f"<p>Try: {_text(finding.remedy)}.</p>" if finding.remedy else ""
-        yield f"<li><p>{_text(finding.text)}</p>{remedy}</li>"
+    for finding in diagnosis.findings:
+        recommendation = f"Try: {finding.recommendation}." if finding.recommendation else ""
+        lines = filter(None, (finding.headline, finding.detail, recommendation))
+        yield f"<li>{''.join(f'<p>{_text(line)}</p>' for line in lines)}</li>"
     yield "</ol>\n"
-    if not findings.found:
-        yield f"<p>{_text(no_finding_text(findings))}</p>\n"
+    if not diagnosis.findings:
+        yield f"<p>{_text(no_finding_text(diagnosis))}</p>\n"
     yield "</section>\n"
 
 

@@ -21,11 +21,12 @@ def write_markdown(report: Report) -> str:
 def _lines(report: Report) -> Iterator[str]:
     yield from (f"# {text(report.title)}", "", f"{text(report.subtitle)}", "")
     yield from ("## Why it is slow", "")
-    for number, finding in enumerate(report.findings.found, 1):
-        remedy = f" Try: {text(finding.remedy)}." if finding.remedy else ""
-        yield f"{number}. **{text(finding.text)}**{remedy}"
-    if not report.findings.found:
-        yield text(no_finding_text(report.findings))
+    for number, finding in enumerate(report.diagnosis.findings, 1):
+        recommendation = f"Try: {finding.recommendation}." if finding.recommendation else ""
+        rest = " ".join(filter(None, (finding.detail, recommendation)))
+        yield f"{number}. **{text(finding.headline)}.** {text(rest)}".rstrip()
+    if not report.diagnosis.findings:
+        yield text(no_finding_text(report.diagnosis))
     yield ""
     for sentence in report.left_out:
         yield from (f"*{text(sentence)}*", "")

@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -14,12 +15,17 @@ from kvtop.profile.ring import Filter
 from kvtop.session import debug_log
 
 if TYPE_CHECKING:
+    from kvtop.analysis.function_tables import CpuFunctions, WaitFunction
+    from kvtop.collectors.perf.annotate.resolver import NativeLines
     from kvtop.collectors.perf.annotate.source_lines import Span
     from kvtop.config.settings import Config
+    from kvtop.diagnosis.diagnoser import Diagnoser
+    from kvtop.diagnosis.model import Diagnosis
     from kvtop.events import Event, FunctionPlace
     from kvtop.events.trace import Tool
     from kvtop.profile.frames import Frame
     from kvtop.profile.listing import Listing
+    from kvtop.profile.scope import Scope
     from kvtop.session.recorder import Recorder
     from kvtop.state.run_state import Store
     from kvtop.symbols.objects import CodePlace
@@ -118,6 +124,8 @@ class Session(ABC):
         """The files that the user saved from the screen."""
         self.opened = asyncio.Event()
         """Set once there is a store to show, though `start` still goes on."""
+        self.on_place_found: Callable[[], object] = lambda: None
+        """Called when the source line of a compiled function has been resolved."""
         self._finished: float | None = None
 
     @abstractmethod
@@ -149,6 +157,59 @@ class Session(ABC):
 
     def fold(self, window: float) -> dict[int, int]:
         return self.store.ring.fold(Filter(start=self.until - window))
+
+    def diagnosis(self, scope: Scope) -> Diagnosis:
+        """Return why the targets are slow.
+
+        This is cheap enough for every screen refresh, and returns the same object until something
+        in it changes.
+        """
+        return self._diagnoser.diagnosis(scope)
+
+    def cpu_functions(self, scope: Scope, label: str | None = None) -> CpuFunctions:
+        """Return the application's functions by CPU time. Findings quote their ``total`` share."""
+        return self._diagnoser.cpu_functions(scope, label)
+
+    def wait_functions(self, scope: Scope, label: str | None = None) -> tuple[WaitFunction, ...]:
+        """Return where threads are blocked, the longest wait first. Findings quote these shares."""
+        return self._diagnoser.wait_functions(scope, label)
+
+    async def final_diagnosis(self, scope: Scope) -> Diagnosis:
+        """Diagnose what has been measured, however little, and wait for its source lines."""
+        # The first pass only finds out which compiled functions need a line.
+        self._new_diagnoser(is_final=True).diagnosis(scope)
+        await self.native_lines.answered()
+        await self.collectors.wait_for_sources()
+        return self._new_diagnoser(is_final=True).diagnosis(scope)
+
+    @cached_property
+    def native_lines(self) -> NativeLines:
+        """Resolves the source lines of compiled functions in the background."""
+        # Imported late, so that the first samples arrive sooner.
+        from kvtop.collectors.perf.annotate.resolver import NativeLines
+
+        def emit_place(place: FunctionPlace) -> None:
+            self.emit(place)
+            self.on_place_found()
+
+        return NativeLines(self.collectors.code_place, self.collectors.busiest_places, emit_place)
+
+    @cached_property
+    def _diagnoser(self) -> Diagnoser:
+        return self._new_diagnoser(is_final=False)
+
+    def _new_diagnoser(self, is_final: bool) -> Diagnoser:
+        # Imported late: --ssh ships this module to other hosts, but not these.
+        from kvtop.analysis.app_frames import own_stacks
+        from kvtop.diagnosis.diagnoser import Diagnoser
+
+        return Diagnoser(
+            self.store,
+            resolve=self.native_lines.look_into,
+            stacks=own_stacks(self.store.table),
+            is_final=is_final,
+            exhaustive=self.config.explain,
+        )
 
     def proof(self, action: str) -> str:
         """The action that shows what a finding is based on, or another if that was not recorded."""

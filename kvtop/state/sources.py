@@ -16,6 +16,7 @@ from kvtop.symbols.source_text import SourceText
 MAX_ENTRIES = 50_000
 """Lines and function positions. A large web application has about 10,000 in its stacks."""
 _MAX_CHARACTERS_OF_FILES = 8 << 20
+_MAX_FUNCTION_LINES = 200
 
 
 class SourceIndex:
@@ -69,7 +70,20 @@ class SourceIndex:
         source = self.functions.get((function, path))
         if source is not None and 0 <= number - source.first < len(source.lines):
             return source.lines[number - source.first]
-        return None
+        file = self._files.get(path)
+        return None if file is None else file.line(number)
+
+    def function_lines(self, path: str, function: str) -> list[tuple[int, str]]:
+        """Return the number and text of each line of a Python function; empty if it is unknown."""
+        source = self.functions.get((function, path))
+        if source is not None:
+            return list(enumerate(source.lines, source.first))
+        file = self._files.get(path)
+        if file is None:
+            return []
+        first, last = file.python_function(function)
+        numbers = range(first, min(last, first + _MAX_FUNCTION_LINES) + 1)
+        return [(number, text) for number in numbers if (text := file.line(number)) is not None]
 
     def line_number(self, frame: Frame) -> int:
         """Return the line of a frame, or else the first line of its function, or else 0."""

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, ClassVar, Protocol, TypeVar
 if TYPE_CHECKING:
     from textual.screen import Screen
 
-    from kvtop.analysis.findings.finding import Finding
+    from kvtop.diagnosis.model import Finding
     from kvtop.profile.frames import Frame
     from kvtop.profile.scope import Scope
     from kvtop.session.base import Session
@@ -68,6 +68,3 @@ class RunViewer(Viewer, Protocol):
 
     def follow_waits(self, on: bool) -> None:
         """Record waits while they are shown, or always if the user asked for that."""
-
-    def look_into(self, frame: Frame) -> None:
-        """Find out where in a compiled function the time goes."""

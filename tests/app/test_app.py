@@ -16,7 +16,6 @@ import kvtop.app.picker
 import kvtop.app.replay_app
 import kvtop.app.view_app
 from kvtop.analysis.app_frames import ProgramFunction
-from kvtop.analysis.findings.finding import Finding, Findings
 from kvtop.app.app import KvtopApp
 from kvtop.app.screens.base import SCREENS
 from kvtop.app.screens.dashboard import OverviewScreen
@@ -25,6 +24,8 @@ from kvtop.app.screens.function import FunctionScreen
 from kvtop.app.screens.requests import RequestsScreen
 from kvtop.app.screens.timeline import TimeScreen
 from kvtop.app.screens.trace import ToolScreen
+from kvtop.diagnosis.model import Diagnosis, Finding, Severity
+from kvtop.diagnosis.model import Kind as FindingKind
 from kvtop.events import (
     WALL_CLOCK,
     Doing,
@@ -47,6 +48,7 @@ from kvtop.profile.frames import Frame, Kind, make_frame
 from kvtop.profile.ring import Filter
 from kvtop.recording.reader import Recording
 from kvtop.state.run_state import Store
+from kvtop.symbols.source_text import SourceText
 from kvtop.widgets.dialogs import AskScreen
 from kvtop.widgets.keys import KEYS
 from kvtop.widgets.toolkit.pane import Keyed
@@ -74,6 +76,7 @@ def program(file: Path, pid: int) -> Store:
     """A run of a Python program: build is called by main, nearly always in line 10."""
     file.write_text(SOURCE)
     store = make_store(has_cluster=False)
+    store.sources.add_file(str(file), SourceText(SOURCE))
     store.apply(TargetsChanged(START, (Target("python3(7)", pid, Role.OTHER),)))
     table = store.table
 
@@ -105,12 +108,16 @@ async def test_the_slow_line_and_who_calls_it_are_one_key_away(tmp_path: Path, p
     run = Run(tmp_path, "--attach", "1", store=program(file, pid))
     await run.session.collectors.read_sources()
     frame = Frame("build", "slow.py", Kind.PYTHON, str(file))
-    text = "build takes 100 % of the CPU time" + "; a reason" * 30 + "; the last one"
-    found = Finding("cpu", text, 1.0, "flamegraph", "", ProgramFunction(frame, str(file), 10))
-    run.app.overview.answer._judge.latest = lambda scope: Findings((found,))  # type: ignore[method-assign]
+    headline, detail = "build uses 100% of CPU time", "Some detail. " * 25 + "the last one"
+    function = ProgramFunction(frame, str(file), 10)
+    found = Finding(
+        "cpu-hotspot", FindingKind.CPU, Severity.WARNING, headline, detail, "", function
+    )
+    diagnosis = Diagnosis((found,))
+    run.session.diagnosis = lambda scope: diagnosis  # type: ignore[method-assign]
     async with run.app.run_test(size=(80, 24)) as run.pilot:
         text = await run.text()
-        assert "build takes 100 % of the CPU time" in text and "slow.py:10  text += 'x'" in text
+        assert headline in text and "slow.py:10  text += 'x'" in text
         assert "enter lines" in text and "the last one" in text
         text = await run.press("enter")
         assert isinstance(run.app.screen, FunctionScreen)
@@ -162,7 +169,7 @@ async def test_what_a_request_waited_for_is_one_key_away(run: Run) -> None:
     async with run.app.run_test(size=SIZE) as run.pilot:
         text = await run.press("r")
         assert isinstance(run.app.screen, RequestsScreen)
-        assert run.app.screen.explanation is run.app.answer.findings.requests, "one judgement"
+        assert run.app.screen.explanation is run.app.answer.diagnosis.requests, "one judgement"
         assert "No slow requests; the slowest took " in text and "majority node2" in text
         assert "fdatasync" in text and "write of client0" in text
         assert "Slowest requests" not in await run.press("enter")
@@ -171,13 +178,15 @@ async def test_what_a_request_waited_for_is_one_key_away(run: Run) -> None:
 
 async def test_what_is_said_of_requests_is_the_same_as_on_the_first_screen(tmp_path: Path) -> None:
     run = Run(tmp_path, "--attach", "1", store=filled(has_cluster=False))
-    answer = run.app.answer
-    late = Finding("network", "requests take over 320ms: load waits", 0.9, "wall_clock", "")
-    answer._judge.latest = lambda scope: Findings((late,))  # type: ignore[method-assign]
+    late = Finding(
+        "upstream-wait", FindingKind.NETWORK, Severity.WARNING, "load waits for a server"
+    )
+    diagnosis = Diagnosis((late,))
+    run.session.diagnosis = lambda scope: diagnosis  # type: ignore[method-assign]
     async with run.app.run_test(size=(120, 40)) as run.pilot:
         assert "r requests" in (await run.text()).splitlines()[-1]
         text = await run.press("r")
-        assert "requests take over 320ms: load waits" in text and "w shows what all" in text
+        assert late.headline in text and "w shows what all" in text
 
 
 async def test_what_happened_a_while_ago_is_shown_on_every_screen(run: Run) -> None:

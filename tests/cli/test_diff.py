@@ -55,7 +55,7 @@ def test_folded_files_name_the_function(
     assert guilty["symbol"] == "encode"
     assert guilty["change"] == pytest.approx(5000 / 11010 - 0.4)
     # Not `batch`, which is new and calls it.
-    assert found["headline"] == "encode takes 45 % of the CPU time, 40 % before (p < 0.001)"
+    assert found["headline"] == "encode takes 45% of the CPU time, 40% before (p < 0.001)"
     by_name = {f["symbol"]: f for f in found["functions"]}
     assert by_name["encode"]["self"]["significant"]
     assert "main" not in by_name  # there is more to say than that it is in main
@@ -204,7 +204,7 @@ def test_every_format_is_written_by_the_name(
     assert "cpu/op" in text and "worse" in text and "encode" in text
     assert max(map(len, text.splitlines())) <= 110
     markdown = (tmp_path / "out.md").read_text()
-    assert markdown.startswith("### encode takes 34 % of the CPU time, 25 % before")
+    assert markdown.startswith("### encode takes 34% of the CPU time, 25% before")
     assert "cpu/op" in markdown and "worse" in markdown
     root = ET.fromstring((tmp_path / "out.svg").read_text())
     assert any("more" in (e.get("class") or "") for e in root.iter())
@@ -231,10 +231,10 @@ RECORDED_PAIRS = Path(__file__).parents[1] / "fixtures" / "pairs"
 @pytest.mark.parametrize(
     ("before", "after", "answer", "condition", "code"),
     [
-        ("before", "after", "build (after.py:9) takes 59 % of the CPU time, 32 %", "build>2pp", 1),
-        ("after", "before", "load (before.py:2) takes 51 % of the CPU time, 32 %", "build>2pp", 0),
-        ("go-qa", "go-qb", "main.buildPage takes 41 % of", "buildPage>2pp", 1),
-        ("awake", "asleep", "charge sleeps 33 % of the time, 5 % before", "charge>2pp", 0),
+        ("before", "after", "build (after.py:9) takes 59% of the CPU time, 32%", "build>2pp", 1),
+        ("after", "before", "load (before.py:2) takes 51% of the CPU time, 32%", "build>2pp", 0),
+        ("go-qa", "go-qb", "main.buildPage takes 41% of", "buildPage>2pp", 1),
+        ("awake", "asleep", "charge sleeps 33% of the time, 5% before", "charge>2pp", 0),
         ("awake", "awake-again", "Nothing changed by more than noise.", "price>2pp", 0),
         # Of the interpreter's functions Python's program has none.
         ("before", "after", "", "PyObject>2pp", 2),

@@ -29,7 +29,7 @@ from kvtop.events import (
 )
 from kvtop.state.run_state import Store
 from kvtop.util.sanitize import safe_text
-from tests.analysis.test_findings import waits
+from tests.diagnosis.scenario import blocked
 from tests.made_up.run import filled, make_store
 from tests.made_up.session import FakeSession, config
 
@@ -106,8 +106,33 @@ def test_tables_fit_100_columns() -> None:
 
 
 def test_of_a_program_that_waits_the_table_is_the_account_of_time() -> None:
-    text = report_text(session(store=waits(Doing.MUTEX, threads=3).store))
+    text = report_text(session(store=blocked(Doing.MUTEX, threads=3).store))
     assert "95%       3  sell waits for a lock  [shop.py:4]" in text and "FUNCTION" not in text
+
+
+def test_a_finding_is_printed_as_headline_evidence_and_recommendation() -> None:
+    made = session(store=blocked(Doing.SYNC).store)
+    [finding] = make_report(made, made.config.window)["findings"]
+    headline, detail, *rest = report_text(made).splitlines()[1:]
+    assert headline == f"1. {finding['headline']}"
+    assert detail.strip() and finding["detail"].startswith(detail.strip())
+    assert f"   Try: {finding['recommendation']}" in rest
+
+
+def test_json_has_the_rule_the_source_line_and_the_whole_text_of_a_finding() -> None:
+    made = session(store=blocked(Doing.SYNC).store)
+    [finding] = make_report(made, made.config.window)["findings"]
+    assert (finding["rule"], finding["kind"], finding["severity"]) == ("fsync", "disk", "warning")
+    assert (finding["function"], finding["file"], finding["line"]) == ("sell", "/srv/shop.py", 4)
+    assert finding["text"] == f"{finding['headline']}. {finding['detail']}"
+
+
+async def test_explain_prints_one_report_with_the_rules(capsys: pytest.CaptureFixture[str]) -> None:
+    made = FakeSession(config("--explain", "--duration", "0.1"), blocked(Doing.SYNC).store)
+    made.ended = True
+    assert made.config.once
+    await print_reports(made, made.config)
+    assert "fsync [sell]: REPORTED" in capsys.readouterr().out.splitlines()
 
 
 def test_a_table_says_which_collector_does_not_work() -> None:

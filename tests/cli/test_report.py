@@ -125,7 +125,7 @@ def test_an_empty_recording_and_one_of_a_process(tmp_path: Path) -> None:
     ]
     one = write(tmp_path / "one.kvtop", events, table)
     report = compose(open_material(str(one), ()))
-    assert report.findings.found[0].text == "hot takes 100 % of the CPU time"
+    assert report.diagnosis.findings[0].text == "hot uses 100% of CPU time"
     tiles = [(tile.name, tile.value) for tile in report.tiles]
     assert tiles == [("CPU", "0.5"), ("Samples", "300")]
     flames = next(part for part in report.sections if part.id == "flames").blocks

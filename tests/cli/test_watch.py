@@ -71,15 +71,15 @@ def test_an_incident_is_kept_with_its_cause(
     _, line, *more = capsys.readouterr().out.splitlines()
     assert not more
     match = re.fullmatch(
-        r"[0-9:]{8} p99 27.\d ms; meanwhile at work .+ in Node.step.+  (.*)\.html", line
+        r"[0-9:]{8} p99 27.\d ms; meanwhile: Busy .+ Node.step.+  (.*)\.html", line
     )
     assert match is not None, line
     minute = Recording.open(tmp_path / f"{match[1]}.kvtop")
     assert 30 < minute.span[1] - minute.span[0] < 35
     report = (tmp_path / f"{match[1]}.html").read_text()
-    assert "in Node.step" in report
+    assert "Node.step (node.py) uses" in report
     # The line and its report are of one judgement.
-    assert f"<p>{line.partition('; meanwhile ')[2].rpartition('  ')[0]}</p>" in report
+    assert f"<p>{line.partition('; meanwhile: ')[2].rpartition('  ')[0]}</p>" in report
     assert f" from {date(minute.meta.run.wall_offset + minute.span[0])}" in report
     assert main(["watch", "--list", "--output", str(tmp_path)]) == 0
     assert capsys.readouterr().out.endswith(f" {line}\n")

@@ -68,7 +68,9 @@ def test_a_program_without_work_has_no_shares_of_nothing(tmp_path: Path) -> None
     code = "import socket; socket.create_server(('127.0.0.1', 0)).accept()"
     with subprocess.Popen([sys.executable, "-c", code]) as program:
         with Terminal([*KVTOP, "--attach", str(program.pid)], 80, 24, tmp_path) as terminal:
-            terminal.wait_for(r"it waits for work[\s\S]*next to no active time")
+            terminal.wait_for(
+                r"Idle: all threads are waiting for work[\s\S]*next to no active time"
+            )
         program.kill()
 
 

@@ -14,10 +14,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvtop.analysis.findings.judge import Judge
 from kvtop.app.app import KvtopApp
 from kvtop.config.settings import Config
 from kvtop.config.values import Address, hosts, names_of
+from kvtop.diagnosis.diagnoser import Diagnoser
 from kvtop.events import (
     CollectorStatus,
     CounterReading,
@@ -315,9 +315,9 @@ async def test_findings_name_the_host_and_each_machine_is_judged_by_itself(there
             for name, full in (("db1", 0.1), ("db2", 2.0)):
                 there[name].say(busy(begun + second, 0.4, 0.0 if name == "db1" else 0.6))
                 there[name].say(MachineActivity(begun + second, 1.0, full, 2))
-        found = Judge(run.store).findings(Scope()).found
+        found = Diagnoser(run.store).diagnosis(Scope()).findings
         (waits,) = [one for one in found if one.kind == "cpu-wait"]
-        assert waits.text.startswith("db2: the machine is full") and waits.host == "db2"
+        assert waits.text.startswith("db2: Host CPUs are saturated") and waits.host == "db2"
         assert all(one.text.startswith(("db1", "db2")) for one in found)
 
 

@@ -10,8 +10,8 @@ from statistics import median
 
 import pytest
 
-from kvtop.analysis.findings.judge import Judge
 from kvtop.config.layer_rules import load_rules
+from kvtop.diagnosis.diagnoser import Diagnoser
 from kvtop.events import Role
 from kvtop.profile.scope import Scope, TimeRange
 from kvtop.profile.stacks import StackTable
@@ -167,11 +167,12 @@ def test_findings_are_those_of_the_screen(report: Report, tmp_path: Path) -> Non
     for event in events:
         store.apply(event)
     whole = Scope(range=TimeRange(START - 1, START + 31))
-    screen = Judge(store).findings(whole)
-    shown = compose(open_material(str(path), ()), flames=False).findings
-    assert shown == screen and shown.neutral == screen.neutral != ""
+    screen = Diagnoser(store).diagnosis(whole)
+    shown = compose(open_material(str(path), ()), flames=False).diagnosis
+    assert shown.summary is not None and screen.summary is not None
+    assert (shown.findings, shown.summary.text) == (screen.findings, screen.summary.text)
     # Older recordings do not say what the processes did: their samples still name the function.
-    assert re.search(r"takes \d+ % of the CPU time", report.findings.found[0].text)
+    assert re.search(r"uses \d+% of CPU time", report.diagnosis.findings[0].text)
 
 
 def test_what_answers_is_open_and_comes_first(report: Report) -> None:

@@ -155,7 +155,5 @@ async def test_what_two_outputs_show_is_the_same(
                 assert abs(one.value - other.value) <= one.error + other.error, (key, told)
     assert shared >= 12
     found = [one["text"] for one in said["--json"]["findings"]]
-    listed = re.findall(
-        r"^\d+\. \*\*(.*?)\*\*(?: Try|$)", said["report"].replace("\\", ""), re.MULTILINE
-    )
-    assert [text.replace("\u00a0", " ") for text in found] == listed
+    listed = re.findall(r"^\d+\. (.*?) Try: ", re.sub(r"\\|\*\*", "", said["report"]), re.MULTILINE)
+    assert [text.removesuffix(".") + "." for text in found] == listed

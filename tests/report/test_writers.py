@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 from markdown_it import MarkdownIt
 
-from kvtop.analysis.findings.finding import Finding, Findings
 from kvtop.config.layer_rules import load_rules
+from kvtop.diagnosis.model import Diagnosis, Finding, Kind, Severity
 from kvtop.report.blocks import Chart, Code, Line, Report, Section, Table, Text, Tile
 from kvtop.report.compose import compose
 from kvtop.report.html import write_html
@@ -84,7 +84,9 @@ def hostile_report() -> Report:
     return Report(
         title=nasty,
         subtitle=nasty,
-        findings=Findings((Finding("cpu", nasty, 0.5, "flamegraph", nasty),)),
+        diagnosis=Diagnosis(
+            (Finding("cpu-hotspot", Kind.CPU, Severity.WARNING, nasty, nasty, nasty),)
+        ),
         tiles=(tile,),
         sections=(Section("x", nasty, blocks),),
         made=nasty,

@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 
 from kvtop.analysis.cluster_health import ClusterCondition, ClusterHealth, assess_cluster
-from kvtop.analysis.findings.judge import Judge
 from kvtop.events import MarkerKind, NodeStatus, Role, StressStats
 from kvtop.profile.scope import Scope
 from kvtop.session import make_session
@@ -46,7 +45,6 @@ class Observer:
     def __init__(self, session: Session) -> None:
         self.session = session
         self.store = session.store
-        self._judge = Judge(session.store)
 
     @property
     def health(self) -> ClusterHealth:
@@ -65,8 +63,9 @@ class Observer:
         return [marker.text for marker in self.store.markers.items if marker.kind is kind]
 
     def first_line(self) -> str:
-        findings = self._judge.latest(Scope(30))
-        return findings.found[0].text if findings.found else findings.missing or findings.neutral
+        diagnosis = self.session.diagnosis(Scope(30))
+        shown = diagnosis.findings[0] if diagnosis.findings else diagnosis.summary
+        return shown.headline if shown else diagnosis.pending
 
     async def wait(self, condition: Callable[[], object]) -> None:
         try:
@@ -231,9 +230,12 @@ async def test_the_load_changes_without_restarting_the_clients(cluster: Observer
 
 
 async def test_a_healthy_cluster_is_summarized(cluster: Observer) -> None:
-    judge = Judge(cluster.store)
 
-    await cluster.wait(lambda: f"keeping up with {RATE} ops/s" in judge.latest(Scope(30)).neutral)
+    def summary() -> str:
+        finding = cluster.session.diagnosis(Scope(30)).summary
+        return finding.headline if finding else ""
+
+    await cluster.wait(lambda: f"keeping up with {RATE} ops/s" in summary())
 
 
 @needs_etcd

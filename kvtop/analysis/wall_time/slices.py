@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import NamedTuple, TypeVar
 
 from kvtop.analysis.wall_time.stack_traits import StackSummary
@@ -68,3 +68,18 @@ def mostly(slices: Collection[Slice], key: Callable[[Slice], Key]) -> Key | None
     sums = totals(slices, key)
     half = sum(sums.values()) / 2
     return next((one for one, seconds in sums.items() if seconds > half), None)
+
+
+def with_reliable_stacks(slices: Sequence[Slice]) -> Sequence[Slice]:
+    """Leave out waits whose stack is from just before or after them, unless there are no others.
+
+    Thread states and stacks are sampled at different moments.
+    """
+    reliable = [piece for piece in slices if _has_reliable_stack(piece)]
+    return reliable or slices
+
+
+def _has_reliable_stack(piece: Slice) -> bool:
+    if piece.state is State.COMPUTES or piece.tasks:
+        return True
+    return piece.summary.tells_its_wait or piece.summary.is_client

@@ -10,6 +10,7 @@ from textual.widgets import Static
 from kvtop.analysis.requests.blocking_thread import ran_meanwhile
 from kvtop.analysis.requests.tail_latency import Explanation
 from kvtop.app.screens.base import PaneScreen
+from kvtop.diagnosis.model import Kind
 from kvtop.widgets.key_bar import KeyBar
 from kvtop.widgets.requests import RequestTable, Waterfall
 from kvtop.widgets.time_labels import time_text
@@ -49,11 +50,11 @@ class RequestsScreen(PaneScreen):
 
     def refresh_data(self) -> None:
         self.viewer.answer.refresh_data()
-        if self.viewer.answer.findings.requests is not self.explanation:
+        if self.viewer.answer.diagnosis.requests is not self.explanation:
             self._show()
 
     def _show(self) -> None:
-        self.explanation = self.viewer.answer.findings.requests
+        self.explanation = self.viewer.answer.diagnosis.requests
         self._sentence.update(self._text())
         self.table.show(list(self.explanation.requests), time_text(self.store, self.viewer.scope))
         self.waterfall.display = bool(self.explanation.requests)
@@ -65,7 +66,8 @@ class RequestsScreen(PaneScreen):
         if not self.explanation.text or start is None or end is None:
             return self.explanation.sentence
         # The text of the first screen, which changes only with the cause.
-        texts = (f.text for f in self.viewer.answer.findings.found if f.kind == "requests")
+        findings = self.viewer.answer.diagnosis.findings
+        texts = (finding.text for finding in findings if finding.kind is Kind.REQUESTS)
         text = next(texts, self.explanation.text)
         ran = ran_meanwhile(self.store, self.explanation, start, end)
         functions = ", ".join(

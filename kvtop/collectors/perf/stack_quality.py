@@ -110,7 +110,13 @@ class FlawCounts:
         ``lost``: samples that perf said it had no room for. ``dwarf_fails``: it was tried.
         """
         flaws = [
-            Flaw(kind, culprit, samples, *_explain(kind, culprit, call_graph, jit_dumps))
+            Flaw(
+                kind,
+                culprit,
+                samples,
+                *_explain(kind, culprit, call_graph, jit_dumps),
+                runtime=_runtime_name(culprit),
+            )
             for (kind, object_name), samples in self._counts.items()
             if samples and (culprit := self._shown.get(object_name, object_name))
         ]
@@ -189,6 +195,12 @@ def _explain_replaced(culprit: str) -> tuple[str, str]:
 def _map_pid(culprit: str) -> int | None:
     match = re.fullmatch(r"perf-(\d+)\.map", culprit)
     return None if match is None else int(match[1])
+
+
+def _runtime_name(culprit: str) -> str:
+    pid = _map_pid(culprit)
+    runtime = None if pid is None else runtime_of(pid)
+    return "" if runtime is None else runtime.name
 
 
 def _explain_nameless(culprit: str, jit_dumps: bool) -> tuple[str, str]:

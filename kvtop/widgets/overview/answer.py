@@ -7,11 +7,9 @@ from typing import ClassVar, NamedTuple
 from textual import events
 from textual.strip import Strip
 
-from kvtop.analysis.app_frames import own_stacks
-from kvtop.analysis.findings.finding import Finding, Findings
-from kvtop.analysis.findings.judge import MAX_FINDINGS, Judge
 from kvtop.analysis.wall_time.slices import seconds_of
 from kvtop.analysis.wall_time.wait_state import State
+from kvtop.diagnosis.model import MAX_FINDINGS_SHOWN, Diagnosis, Finding
 from kvtop.util.formatting import count
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets.keys import Key
@@ -105,9 +103,8 @@ class Answer(Pane):
     def __init__(self, viewer: RunViewer) -> None:
         super().__init__(viewer.store)
         self._viewer = viewer
-        self.findings = Findings()
+        self.diagnosis = Diagnosis()
         self.cursor = 0
-        self._judge = Judge(viewer.store, viewer.look_into, own_stacks(viewer.store.table))
         self.quality = Quality(viewer.store)
         self._problem = ""
         """What is wrong with the samples, '' for nothing serious."""
@@ -119,27 +116,32 @@ class Answer(Pane):
     def data_revision(self) -> object:
         self.quality.update()
         self._problem = self.quality.problem(self._nameless_share)
-        return self._judge.revision(self._viewer.scope), self._problem, self.store.sources.revision
+        self.diagnosis = self._viewer.session.diagnosis(self._viewer.scope)
+        return (
+            self.diagnosis,
+            id(self.diagnosis.breakdown),
+            self._problem,
+            self.store.sources.revision,
+        )
 
     def update_data(self) -> None:
-        self.findings = self._judge.latest(self._viewer.scope)
         self.cursor = max(0, min(self.cursor, len(self.shown) - 1))
-        computes = [one for one in self.findings.account.active if one.state is State.COMPUTES]
+        computes = [one for one in self.diagnosis.breakdown.active if one.state is State.COMPUTES]
         nameless = (one for one in computes if one.summary.function is None)
         self._nameless_share = seconds_of(nameless) / (seconds_of(computes) or 1.0)
 
     @property
     def shown(self) -> tuple[Finding, ...]:
         """The problems, or else where the time goes."""
-        problems, fact = self.findings.found[:MAX_FINDINGS], self.findings.fact
-        return problems if problems or fact is None or self.findings.missing else (fact,)
+        problems, summary = self.diagnosis.findings[:MAX_FINDINGS_SHOWN], self.diagnosis.summary
+        return problems if problems or summary is None else (summary,)
 
     @property
     def first_line(self) -> str:
         if self.shown:
             return safe_text(self.shown[0].text, 600)
         session = self._viewer.session
-        return safe_text((session.ended and session.epilogue) or self.findings.missing, 400)
+        return safe_text((session.ended and session.epilogue) or self.diagnosis.pending, 400)
 
     def lines_needed(self) -> int:
         """For the whole first sentence; never fewer than before, so that nothing below jumps."""
@@ -164,7 +166,7 @@ class Answer(Pane):
         if not self.shown:
             return [(0, [(text, self.plain)]) for text in wrap(self.first_line, width)]
         first, *others = self.shown
-        style = self.style("bad" if self.findings.found else "bold")
+        style = self.style("bad" if self.diagnosis.findings else "bold")
         texts = wrap(self.first_line, width, max_lines=max(2, height - 1 - bool(others)))
         lines: list[tuple[int, list[Piece]]] = [(0, [(text, style)]) for text in texts]
         who = first.function

@@ -39,13 +39,13 @@ class Account(LiveTable[AccountEntry]):
         """What the bars are made of."""
 
     def data_revision(self) -> object:
-        return id(self._answer.findings), self._viewer.label
+        return id(self._answer.diagnosis.breakdown), self._viewer.label
 
     def update_data(self) -> None:
         # Waits for a CPU are left out: the answer above says who uses the CPUs.
-        active, fact = self._answer.findings.account.active, self._answer.findings.fact
+        active, summary = self._answer.diagnosis.breakdown.active, self._answer.diagnosis.summary
         slices = [slice for slice in active if slice.state is not State.NO_CPU]
-        if fact is not None and fact.share < 0.005:
+        if summary is not None and summary.rule_id == "idle":
             slices = []  # shares of next to nothing would say nothing
         if self._viewer.label is not None:
             target = self.store.targets.get(self._viewer.label)
@@ -99,7 +99,7 @@ class Account(LiveTable[AccountEntry]):
             return ["nothing matches the search"]
         if self.store.perf_starts:
             return ["starting perf ..."]
-        if self._answer.findings.missing.startswith("looking"):
+        if self._answer.diagnosis.pending:
             return ["adding up the time ..."]
         return ["next to no active time was measured"]
 

@@ -42,6 +42,7 @@ async def test_the_compiler_is_named_with_its_own_remedy(
         cut_off = flaw_of(program.pid, FlawKind.BROKEN)
         unwound = flaw_of(program.pid, FlawKind.BROKEN, "dwarf,32768")
     assert flaw.cause == f"compiled by {name} without a map"
+    assert flaw.runtime == cut_off.runtime == name
     assert remedy.format(pid=program.pid) in flaw.remedy
     # The last report comes when the program has ended.
     assert flaw_of(program.pid, FlawKind.BROKEN, "fp") == cut_off

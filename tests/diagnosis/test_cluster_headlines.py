@@ -8,9 +8,10 @@ from collections.abc import Callable
 import pytest
 
 from kvtop.analysis.client_load import MIN_STALL_SECONDS, SPIKE_SECONDS
-from kvtop.analysis.cluster_diagnosis import RECENT_ELECTION_SECONDS, ClientImpact, ClusterDiagnoser
-from kvtop.analysis.findings.judge import Judge
 from kvtop.analysis.message import MAX_HEADLINE_LENGTH
+from kvtop.diagnosis.cluster_state import ClientImpact, ClusterMonitor
+from kvtop.diagnosis.diagnoser import Diagnoser
+from kvtop.diagnosis.rules.cluster import NewLeader
 from kvtop.events import MarkerKind, NodeState
 from kvtop.profile.scope import Scope
 from tests.made_up.cluster import POLL_SECONDS, RATE, FakeCluster
@@ -27,15 +28,14 @@ OUTAGES = [
 ]
 
 
-def first_line(judge: Judge) -> str:
-    findings = judge.latest(WINDOW)
-    if findings.found:
-        return findings.found[0].text
-    return findings.missing or findings.neutral
+def first_line(diagnoser: Diagnoser) -> str:
+    diagnosis = diagnoser.diagnosis(WINDOW)
+    shown = diagnosis.findings[0] if diagnosis.findings else diagnosis.summary
+    return shown.headline if shown else diagnosis.pending
 
 
 def headline(cluster: FakeCluster) -> str:
-    return first_line(Judge(cluster.store))
+    return first_line(Diagnoser(cluster.store))
 
 
 def test_a_healthy_cluster_is_described_without_waiting_for_samples() -> None:
@@ -45,14 +45,12 @@ def test_a_healthy_cluster_is_described_without_waiting_for_samples() -> None:
 @pytest.mark.parametrize(("inject", "verb"), OUTAGES)
 def test_a_fault_on_a_follower_is_named_at_once(inject: Inject, verb: str) -> None:
     cluster = FakeCluster()
-    judge = Judge(cluster.store)
-    first_line(judge)
-    revision = judge.revision(WINDOW)
+    diagnoser = Diagnoser(cluster.store)
+    first_line(diagnoser)
 
     inject(cluster, "node1")
 
-    assert judge.revision(WINDOW) != revision
-    assert first_line(judge) == f"Follower node1 {verb}; quorum holds with 2 of 3 nodes"
+    assert first_line(diagnoser) == f"Follower node1 {verb}; quorum holds with 2 of 3 nodes"
 
 
 @pytest.mark.parametrize(("inject", "verb"), OUTAGES)
@@ -111,9 +109,9 @@ def test_the_reason_why_a_node_exited_is_in_the_detail() -> None:
     ending = "exited with code 1: cannot listen on 127.0.0.1:7001: Address already in use"
     cluster.mark(MarkerKind.EXIT, "node1", ending)
 
-    finding = Judge(cluster.store).latest(WINDOW).found[0]
+    finding = Diagnoser(cluster.store).diagnosis(WINDOW).findings[0]
 
-    assert finding.text == "NO QUORUM: node0 is down, node1 is down"
+    assert finding.headline == "NO QUORUM: node0 is down, node1 is down"
     assert ending in finding.detail
 
 
@@ -148,7 +146,7 @@ def test_an_outage_is_forgotten_while_it_is_still_in_the_time_window() -> None:
     cluster.elect("node2")
     cluster.recover("node0")
 
-    cluster.run(RECENT_ELECTION_SECONDS + 1)
+    cluster.run(NewLeader.MAX_AGE.limit + 1)
 
     assert headline(cluster) == HEALTHY
 
@@ -167,7 +165,7 @@ def test_headlines_fit_with_long_endpoint_names(lost: int) -> None:
 
 def test_the_summary_stays_the_same_while_latency_and_rate_are_noisy() -> None:
     cluster, noise = FakeCluster(), random.Random(1)
-    judge = Judge(cluster.store)
+    diagnoser = Diagnoser(cluster.store)
     lines = set()
 
     for _ in range(600):
@@ -175,20 +173,20 @@ def test_the_summary_stays_the_same_while_latency_and_rate_are_noisy() -> None:
         cluster.p99 = 0.005 * noise.lognormvariate(0, 0.5)
         cluster.rate = round(RATE * noise.uniform(0.9, 1.1))
         cluster.run(POLL_SECONDS)
-        lines.add(first_line(judge))
+        lines.add(first_line(diagnoser))
 
     assert lines == {HEALTHY}
 
 
 def test_the_summary_follows_a_lasting_change_in_latency() -> None:
     cluster = FakeCluster()
-    judge = Judge(cluster.store)
-    first_line(judge)
+    diagnoser = Diagnoser(cluster.store)
+    first_line(diagnoser)
 
     cluster.p99 = 0.02
     cluster.run(30)
 
-    assert first_line(judge).endswith("under 50 ms")
+    assert first_line(diagnoser).endswith("under 50 ms")
 
 
 def test_a_cluster_that_misses_its_target_rate_is_overloaded() -> None:
@@ -197,8 +195,8 @@ def test_a_cluster_that_misses_its_target_rate_is_overloaded() -> None:
 
     cluster.run(2)
 
-    (finding,) = Judge(cluster.store).latest(WINDOW).found
-    assert finding.text == "Overloaded: the cluster cannot keep up with 10,000 ops/s"
+    (finding,) = Diagnoser(cluster.store).diagnosis(WINDOW).findings
+    assert finding.headline == "Overloaded: the cluster cannot keep up with 10,000 ops/s"
     assert finding.detail == "It serves about 5,200 ops/s."
 
 
@@ -212,7 +210,7 @@ def test_a_cluster_with_high_latency_is_not_called_healthy() -> None:
 
 
 def client_impact(cluster: FakeCluster) -> ClientImpact:
-    return ClusterDiagnoser(cluster.store).client_impact(cluster.now - 30, cluster.now)
+    return ClusterMonitor(cluster.store).client_impact(cluster.now - 30, cluster.now)
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""The wording of a cluster's condition. `cluster_health.py` and `client_load.py` detect it.
+"""The wording of a cluster's condition. `messages.py` uses it for the cluster rules.
 
 A headline has no value that changes from poll to poll, so it stays the same while its cause lasts.
 """
@@ -38,6 +38,7 @@ _LAG_TRENDS = {
 
 
 def no_quorum(health: ClusterHealth) -> Message:
+    """Describe the loss of the quorum, and the nodes that are missing from it."""
     lost = [problem for problem in health.problems if problem.kind.loses_vote]
     headline = first_that_fits(
         "NO QUORUM: " + ", ".join(map(_what_happened, lost)),
@@ -53,6 +54,7 @@ def no_quorum(health: ClusterHealth) -> Message:
 
 
 def no_leader() -> Message:
+    """Describe an election that has no known cause."""
     return Message(
         "No leader; election in progress",
         "Requests wait until a majority of the nodes agrees on a leader.",
@@ -86,6 +88,7 @@ def node_restarted(node: str, health: ClusterHealth, caused: Election | None) ->
 
 
 def new_leader(election: Election, health: ClusterHealth) -> Message:
+    """Describe a recent election that no current problem accounts for."""
     headline = first_that_fits(describe_election(election), f"{election.leader} elected")
     return Message(
         headline,
@@ -94,6 +97,7 @@ def new_leader(election: Election, health: ClusterHealth) -> Message:
 
 
 def overloaded(load: LoadSummary) -> Message:
+    """Describe a cluster that misses the target rate of its stress clients."""
     return Message(
         f"Overloaded: the cluster cannot keep up with {load.target_rate:,.0f} ops/s",
         f"It serves about {load.rate:,.0f} ops/s.",
@@ -102,6 +106,7 @@ def overloaded(load: LoadSummary) -> Message:
 
 
 def healthy(health: ClusterHealth, load: LoadSummary | None) -> Message:
+    """Describe a healthy cluster, with its load if kvtop generates that."""
     term = "" if health.term is None else f" in term {health.term}"
     leads = f"{health.leader} leads{term}"
     if load is None:

@@ -1,0 +1,125 @@
+"""Finds the source line to show for a function: its busiest line, wherever that is known.
+
+There are three sources. py-spy's samples have lines. Compiled functions are resolved in the
+background, and the result arrives as a `FunctionPlace` event. Python functions that perf names
+(``-X perf``) have no lines at all, but their callee often identifies one: time in ``fdatasync``
+belongs to the only line of the function that calls ``fdatasync``.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from itertools import islice
+
+from kvtop.analysis.app_frames import ProgramFunction
+from kvtop.profile.frames import Frame, Kind
+from kvtop.state.run_state import Store
+
+MIN_SHARE_OF_CALL_SITE = 0.5
+"""A line with more than this share of its function's time is certainly the busiest one."""
+MAX_NATIVE_CALLEES = 3
+"""A Python call to C passes through a wrapper or two: ``os_fdatasync``, then ``fdatasync``."""
+_MAX_CACHED_STACKS = 50_000
+_CALLED_NAME = re.compile(r"(\w+)\(")
+_DEFINITION = re.compile(r"\s*(async\s+)?def\s")
+
+
+class SourceLocator:
+    """Adds files and lines to functions. It reads only the run's state."""
+
+    def __init__(
+        self, store: Store, resolve: Callable[[Frame], object] = lambda frame: None
+    ) -> None:
+        """``resolve`` starts the search for the busiest line of a compiled function."""
+        self._store = store
+        self._resolve = resolve
+        self._version: object = None
+        self._call_lines: dict[int, dict[str, int]] = {}
+        """By frame ID: the line that calls each name, or 0 if several lines do."""
+        self._call_sites: dict[int, dict[int, int]] = {}
+        """By stack: the line that each Python frame without one is in, or 0."""
+
+    def request(self, frame: Frame) -> None:
+        """Ask for the busiest line of a function, if it is compiled. It arrives later."""
+        self._resolve(self._store.sampled_as(frame))
+
+    def locate(
+        self, functions: Sequence[ProgramFunction], weights: Mapping[int, int]
+    ) -> list[ProgramFunction]:
+        """Return the functions with their file and busiest line. ``weights`` are by stack."""
+        lacks_lines = any(item.frame.kind is Kind.PYTHON and not item.line for item in functions)
+        call_sites = self._busiest_call_sites(weights) if lacks_lines else {}
+        return [self._locate(function, call_sites) for function in functions]
+
+    def _locate(
+        self, function: ProgramFunction, call_sites: Mapping[Frame, int]
+    ) -> ProgramFunction:
+        frame = function.frame
+        if function.file:
+            return function._replace(line=function.line or call_sites.get(frame, 0))
+        place = self._store.places.get((frame.symbol, frame.object))
+        return function if place is None else function._replace(file=place.file, line=place.line)
+
+    def _busiest_call_sites(self, weights: Mapping[int, int]) -> dict[Frame, int]:
+        """Return the line that takes most of each function's time, where its callees tell."""
+        self._drop_stale_caches()
+        by_function = defaultdict[int, Counter[int]](Counter)
+        for stack, weight in weights.items():
+            if stack not in self._call_sites:
+                self._call_sites[stack] = self._find_call_sites(stack)
+            for frame_id, line in self._call_sites[stack].items():
+                by_function[frame_id][line] += weight
+        busiest = {}
+        for frame_id, by_line in by_function.items():
+            [(line, weight)] = by_line.most_common(1)
+            if weight > MIN_SHARE_OF_CALL_SITE * by_line.total():
+                busiest[self._store.table.frame(frame_id)] = line
+        return busiest
+
+    def _drop_stale_caches(self) -> None:
+        table = self._store.table
+        version = table.generation, table.renamed, self._store.sources.revision
+        if version != self._version or len(self._call_sites) > _MAX_CACHED_STACKS:
+            self._version = version
+            self._call_lines.clear()
+            self._call_sites.clear()
+
+    def _find_call_sites(self, stack: int) -> dict[int, int]:
+        table = self._store.table
+        frame_ids = table.frames(stack)
+        sites = {}
+        for depth, frame_id in enumerate(frame_ids):
+            frame = table.frame(frame_id)
+            if frame.kind is not Kind.PYTHON or frame.line:
+                continue
+            if frame_id not in self._call_lines:
+                self._call_lines[frame_id] = self._index_calls(frame)
+            if call_lines := self._call_lines[frame_id]:
+                callees = _callee_names(map(table.frame, islice(frame_ids, depth + 1, None)))
+                sites[frame_id] = next((call_lines[n] for n in callees if n in call_lines), 0)
+        return sites
+
+    def _index_calls(self, frame: Frame) -> dict[str, int]:
+        lines: dict[str, int] = {}
+        for number, text in self._store.sources.function_lines(frame.file, frame.symbol):
+            if _DEFINITION.match(text):
+                continue
+            for name in set(_CALLED_NAME.findall(text)):
+                lines[name] = 0 if name in lines else number
+        return lines
+
+
+def _callee_names(callees: Iterable[Frame]) -> list[str]:
+    """Return the names that a Python function may have called to reach the frames below it."""
+    names: list[str] = []
+    for frame in callees:
+        if frame.kind is Kind.PYTHON:
+            return [frame.symbol.rpartition(".")[2]]
+        if frame.kind is Kind.KERNEL:
+            break
+        if frame.kind is Kind.NATIVE and len(names) < MAX_NATIVE_CALLEES:
+            # CPython calls the implementation of os.fdatasync "os_fdatasync".
+            names.append(frame.symbol.removeprefix("os_"))
+    return names

@@ -1,0 +1,237 @@
+"""Applies the rules to all hosts of a run, once enough has been measured.
+
+This is the expensive part of a diagnosis. Its result has no text and no function percentages.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field, replace
+
+from kvtop.analysis.requests.blocking_thread import explain_store
+from kvtop.analysis.requests.tail_latency import Explanation
+from kvtop.analysis.wall_time.breakdown import Account
+from kvtop.analysis.wall_time.process_totals import Activity, add_up
+from kvtop.diagnosis.cluster_state import ClientImpact, ClusterMonitor
+from kvtop.diagnosis.detection import Detection, standalone_detection
+from kvtop.diagnosis.engine import diagnose
+from kvtop.diagnosis.hysteresis import stabilize
+from kvtop.diagnosis.model import Kind
+from kvtop.diagnosis.ranking import rank
+from kvtop.diagnosis.rules.base import BottleneckRule, HostRule, Rule
+from kvtop.diagnosis.rules.cluster import SlowRequests
+from kvtop.diagnosis.snapshot import StackQueries, take_snapshot
+from kvtop.diagnosis.thresholds import Evaluation
+from kvtop.events import WALL_CLOCK, Health, HoldKind, ProcessUsage
+from kvtop.profile.ring import Filter, host_of
+from kvtop.profile.scope import Scope
+from kvtop.state.run_state import Store
+
+SECONDS_FOR_SUMMARY = 3.0
+"""A summary accuses nobody, so it can be shown as soon as its percentages are roughly right."""
+SECONDS_FOR_PROBLEMS = 4.0
+"""Every process is busy while it starts, and sockets have been polled too rarely before this."""
+MAX_SECONDS_WITHOUT_PYTHON_STACKS = 10.0
+"""py-spy normally delivers within 3 s. If it has not by now, the diagnosis does without it."""
+CLUSTER_WARM_UP_SECONDS = 4.0
+"""Nodes import their code and elect a leader in this time, which is left out of the diagnosis."""
+CLUSTER_MIN_WARM_UP_SECONDS = 1.5
+"""The first summary leaves out only this much, so that it comes within 6 s."""
+SECONDS_FOR_CLUSTER_PROBLEMS = 10.0
+"""Until then, the slowest requests are still those that waited for the nodes to start."""
+_HARMLESS_RULES: dict[ClientImpact, tuple[type[Rule], ...]] = {
+    ClientImpact.NONE: (BottleneckRule, HostRule, SlowRequests),
+    ClientImpact.SPIKES: (BottleneckRule,),
+    ClientImpact.THROUGHPUT: (),
+}
+
+
+@dataclass
+class Analysis:
+    """What the rules found in one time range."""
+
+    problems: list[Detection] = field(default_factory=list)
+    summary: Detection | None = None
+    breakdowns: list[Account] = field(default_factory=list)
+    """One for each host."""
+    requests: Explanation = field(default_factory=Explanation)
+    evaluations: list[Evaluation] = field(default_factory=list)
+    seconds: float = 0.0
+    """How long the program was measured within the range."""
+
+    @property
+    def shown(self) -> list[Detection]:
+        """The problems, or else the summary."""
+        return self.problems or ([self.summary] if self.summary else [])
+
+    @property
+    def breakdown(self) -> Account:
+        """The breakdown of the host with the most thread time."""
+        return max(self.breakdowns, key=lambda breakdown: breakdown.seconds, default=Account())
+
+
+@dataclass(frozen=True)
+class Analyzer:
+    """Analyzes time ranges of one run."""
+
+    store: Store
+    stacks: StackQueries
+    cluster: ClusterMonitor
+    is_final: bool
+    """Whether measuring is over, so that there is no point in waiting for more data."""
+    exhaustive: bool
+    """Whether to run even the rules whose result cannot be reported."""
+
+    def is_complete(self, scope: Scope) -> bool:
+        """Return whether no more data will arrive for this scope."""
+        return self.is_final or scope.range is not None or not self.store.targets
+
+    def analyze(self, scope: Scope, previous: Analysis) -> Analysis:
+        """Run the rules. The result stays close to ``previous`` unless the evidence has changed."""
+        store, analysis = self.store, Analysis()
+        if not store.activity.machine:
+            return analysis
+        start, end = self._time_range(scope)
+        summaries: list[tuple[float, Detection]] = []
+        for host in store.info.hosts or ("",):
+            shown = [detection for detection in previous.shown if detection.host == host]
+            summary = self._analyze_host(analysis, host, scope, _headline_of(shown))
+            if summary is not None:
+                summaries.append((analysis.breakdowns[-1].seconds, summary))
+
+        analysis.requests = explain_store(store, start, end)
+        # A live diagnosis leaves out what led up to the last fault, which may have been undone.
+        recent = start if self.is_complete(scope) else max(start, self.cluster.settled_at())
+        if summaries:
+            requests = analysis.requests if recent == start else explain_store(store, recent, end)
+            _add_slow_requests(analysis, requests)
+            _, busiest = max(summaries, key=lambda pair: pair[0])
+            [analysis.summary] = stabilize(
+                [previous.summary] if previous.summary else [], [busiest]
+            )
+        if scope.range is None:
+            _drop_what_clients_do_not_notice(analysis, self.cluster.client_impact(recent, end))
+        if not self.is_final and store.info.has_cluster:
+            _drop_during_cluster_start(analysis, scope)
+        analysis.problems = stabilize(previous.problems, rank(analysis.problems))
+        return analysis
+
+    def _time_range(self, scope: Scope) -> tuple[float, float]:
+        store = self.store
+        newest = store.activity.machine[-1].time
+        if store.ended is not None:
+            # perf samples a process up to its exit, which is later than the last poll.
+            newest = max(store.ended, store.ring.last_time or 0.0)
+        start, end = scope.bounds(newest)
+        assert start is not None and end is not None
+        if store.info.has_cluster and scope.range is None:
+            affordable = newest - store.info.started - SECONDS_FOR_SUMMARY
+            warm_up = min(CLUSTER_WARM_UP_SECONDS, max(CLUSTER_MIN_WARM_UP_SECONDS, affordable))
+            start = max(start, store.info.started + warm_up)
+        return start, end
+
+    def _analyze_host(
+        self, analysis: Analysis, host: str, scope: Scope, previous: Detection | None
+    ) -> Detection | None:
+        """Add one host's results to the analysis, and return its summary if it has one yet."""
+        start, end = self._time_range(scope)
+        measured = self._processes(host, start, end)
+        seconds = max((process.seconds for process in measured), default=0.0)
+        analysis.seconds = max(analysis.seconds, seconds)
+        stopped = stopped_targets(self.store)
+        running = [process for process in measured if process.label not in stopped]
+        if not running:
+            return None
+
+        is_complete = self.is_complete(scope)
+        mature = [item for item in running if is_complete or item.seconds >= SECONDS_FOR_PROBLEMS]
+        snapshot = take_snapshot(
+            self.store, self.stacks, mature or running, host, Filter(start, end)
+        )
+        analysis.breakdowns.append(snapshot.breakdown)
+        if not is_complete and not self._has_enough_data(snapshot.program.seconds):
+            return None
+
+        result = diagnose(snapshot, previous, self.exhaustive)
+        for evaluation in result.evaluations:
+            evaluation.subject = evaluation.subject or host
+        analysis.evaluations += result.evaluations
+        problems = [replace(problem, host=host) for problem in result.problems]
+        if not mature:
+            _reject(problems, "too little has been measured yet")
+        else:
+            analysis.problems += self._without_replication_waits(problems)
+        return result.summary and replace(result.summary, host=host)
+
+    def _processes(self, host: str, start: float, end: float) -> list[Activity]:
+        histories = self.store.activity.processes.values()
+        on_host = (item for item in histories if not host or host_of(item[-1].label) == host)
+        totals = (add_up(history, start, end) for history in on_host)
+        return [process for process in totals if process is not None]
+
+    def _has_enough_data(self, seconds: float) -> bool:
+        if seconds < SECONDS_FOR_SUMMARY:
+            return False
+        return seconds >= MAX_SECONDS_WITHOUT_PYTHON_STACKS or not awaits_python_stacks(self.store)
+
+    def _without_replication_waits(self, problems: Sequence[Detection]) -> Sequence[Detection]:
+        """Drop the network waits of cluster nodes, which their request traces explain better."""
+        if not self.store.info.has_cluster:
+            return problems
+        network = [problem for problem in problems if problem.kind is Kind.NETWORK]
+        _reject(network, "cluster nodes always wait for each other")
+        return [problem for problem in problems if problem.kind is not Kind.NETWORK]
+
+
+def awaits_python_stacks(store: Store) -> bool:
+    """Return whether py-spy runs but has not yet delivered a sample of all threads."""
+    py_spy = store.collectors.get("py-spy")
+    if py_spy is None or py_spy.health not in (Health.STARTING, Health.OK):
+        return False
+    return WALL_CLOCK not in store.spied.events
+
+
+def stopped_targets(store: Store) -> dict[str, ProcessUsage]:
+    """Return the targets that a signal has stopped, by label."""
+    usages = store.cluster.usage.items()
+    live = ((label, usage) for label, usage in usages if label in store.targets)
+    return {label: usage for label, usage in live if usage.status == "stopped"}
+
+
+def _headline_of(shown: Sequence[Detection]) -> Detection | None:
+    """Return the first detection that is about the program itself, or else the first."""
+    own = (detection for detection in shown if detection.kind is not Kind.CPU_WAIT)
+    return next(own, shown[0] if shown else None)
+
+
+def _add_slow_requests(analysis: Analysis, requests: Explanation) -> None:
+    checks = Evaluation(SlowRequests.id)
+    analysis.evaluations.append(checks)
+    checks.evidence = evidence = SlowRequests.detect(requests, checks)
+    if evidence is None:
+        return
+    host_is_saturated = any(problem.kind is Kind.CPU_WAIT for problem in analysis.problems)
+    if evidence.cause is HoldKind.NO_CPU and host_is_saturated:
+        checks.reject("superseded by host-cpu-saturated")
+    else:
+        analysis.problems.append(standalone_detection(evidence, checks))
+
+
+def _drop_what_clients_do_not_notice(analysis: Analysis, impact: ClientImpact) -> None:
+    """Apply what kvtop's own stress clients measured, which beats any estimate from sockets."""
+    harmless = _HARMLESS_RULES[impact]
+    problems = analysis.problems
+    dropped = [problem for problem in problems if isinstance(problem.evidence, harmless)]
+    _reject(dropped, "the stress clients do not suffer from it")
+    analysis.problems = [problem for problem in problems if problem not in dropped]
+
+
+def _drop_during_cluster_start(analysis: Analysis, scope: Scope) -> None:
+    if analysis.seconds < min(SECONDS_FOR_CLUSTER_PROBLEMS, scope.window):
+        _reject(analysis.problems, "the cluster is still starting")
+        analysis.problems.clear()
+
+
+def _reject(detections: Iterable[Detection], reason: str) -> None:
+    for detection in detections:
+        detection.evaluation.reject(reason)

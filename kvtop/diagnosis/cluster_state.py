@@ -1,0 +1,93 @@
+"""Follows the current state of a cluster, which outranks anything in the time window."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import Enum
+from math import inf
+
+from kvtop.analysis.client_load import (
+    LoadSummary,
+    client_intervals,
+    has_latency_problem,
+    summarize_load,
+)
+from kvtop.analysis.cluster_health import (
+    ClusterHealth,
+    assess_cluster,
+)
+from kvtop.events import MarkerKind
+from kvtop.state.run_state import Store
+
+SETTLE_SECONDS = 2.0
+"""After a fault or its end, clients time out (1 s), find the leader and work off their backlog."""
+LOAD_WINDOW_SECONDS = 30.0
+"""The summary describes the load of at most this much time."""
+_UNRELATED_MARKERS = (MarkerKind.GAP, MarkerKind.NOTE)
+
+
+class ClientImpact(Enum):
+    """What kvtop's stress clients experienced, and so which findings are problems."""
+
+    NONE = "none"
+    """They were served well. Neither the hottest function nor the slowest request matters."""
+    SPIKES = "spikes"
+    """They reached their target rate, but saw stalls. The causes of slow requests matter."""
+    THROUGHPUT = "throughput"
+    """They missed their target rate, have none, or are not kvtop's. Every use of time matters."""
+
+
+@dataclass(frozen=True)
+class ClusterState:
+    """Everything that a cluster rule may read."""
+
+    health: ClusterHealth
+    load: LoadSummary | None
+    """None without kvtop's stress clients, and just after a fault."""
+
+
+class ClusterMonitor:
+    """Assesses one cluster again and again. Its only state is for hysteresis."""
+
+    def __init__(self, store: Store) -> None:
+        self._store = store
+        self._load: LoadSummary | None = None
+        self._had_latency_problem = False
+
+    def current_state(self) -> ClusterState | None:
+        """Return the state now; None without a cluster. This is cheap enough for every redraw."""
+        health = assess_cluster(self._store)
+        if health is None:
+            return None
+        start = max(self.settled_at(), health.time - LOAD_WINDOW_SECONDS)
+        load = summarize_load(client_intervals(self._store, start, inf), self._load)
+        self._load = load or self._load
+        return ClusterState(health, load)
+
+    def client_impact(self, start: float, end: float) -> ClientImpact:
+        """Return how the stress clients fared in a time range."""
+        newest = self._store.stress.last
+        if newest is None or not newest.target_rate:
+            return ClientImpact.THROUGHPUT
+        intervals = client_intervals(self._store, start, end)
+        self._had_latency_problem = has_latency_problem(intervals, self._had_latency_problem)
+        load = summarize_load(intervals, self._load)
+        if load is not None and load.is_overloaded:
+            return ClientImpact.THROUGHPUT
+        return ClientImpact.SPIKES if self._had_latency_problem else ClientImpact.NONE
+
+    def settled_at(self) -> float:
+        """Return when the effects of the last fault, election or change of load were over."""
+        if not self._store.cluster.nodes:
+            return -inf
+        first_election = None
+        for marker in self._store.markers.items:
+            if marker.kind is MarkerKind.ELECTION:
+                first_election = marker
+                break
+        for marker in reversed(self._store.markers.items):
+            if marker is first_election:
+                return marker.time  # The clients start after it.
+            if marker.kind not in _UNRELATED_MARKERS:
+                return marker.time + SETTLE_SECONDS
+        return -inf

@@ -1,0 +1,295 @@
+"""Describes a bottleneck, whatever its cause: who waits, for whom, and in which calls."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, field
+from enum import StrEnum
+
+from kvtop.analysis.app_frames import ProgramFunction, main_suspect
+from kvtop.analysis.wall_time.process_totals import commonest
+from kvtop.analysis.wall_time.slices import (
+    Slice,
+    main_state,
+    mostly,
+    seconds_of,
+    totals,
+    with_reliable_stacks,
+)
+from kvtop.analysis.wall_time.wait_state import State
+from kvtop.diagnosis.bottleneck import Bottleneck
+from kvtop.diagnosis.metrics import command_name
+from kvtop.diagnosis.snapshot import Snapshot
+from kvtop.diagnosis.unnamed_code import identify_unnamed_code
+from kvtop.profile.owners import Owner, owner
+
+LOCK_STATES = (State.LOCK, State.CONNECTION, State.GIL)
+
+MIN_SELF_SHARE_OF_WAIT = 0.7
+"""Below this, a function's row in the table of waits would understate what its callees wait."""
+MIN_CPU_SHARE_OF_HOLDER = 0.3
+"""Every thread computes a little on its way to a lock. Less than this share of the wait is that."""
+MAX_CONCURRENT_HOLDERS = 1.2
+"""A lock has one holder. If clearly more threads work in the function, they are outside of it."""
+MIN_OVERLAP_OF_BLOCKER = 0.7
+"""A function elsewhere may hold the lock only if it runs for about as long as a waiter waits."""
+
+
+class Waiter(StrEnum):
+    """What it is that waits."""
+
+    THREAD = "thread"
+    TASK = "task"
+    GOROUTINE = "goroutine"
+
+
+@dataclass(frozen=True)
+class Wait:
+    """A thread state, with the other party if that is known."""
+
+    state: State
+    counterpart: str = ""
+    """The server that owes a response, or the process that holds a file lock."""
+
+
+@dataclass(frozen=True)
+class Calls:
+    """The library calls in which most of a function's time is spent."""
+
+    entry_points: tuple[str, ...] = ()
+    """The call that takes most of the time, or two that do so together."""
+    innermost: str = field(default="", compare=False)
+    """The deepest call below it that still does. It flips often, so hysteresis ignores it."""
+
+
+@dataclass(frozen=True)
+class Blocker:
+    """What the thread that others wait for is doing."""
+
+    wait: Wait
+    function: ProgramFunction | None
+    call: str = ""
+    holds_lock: bool = False
+    """True if it is inside the function that waits; False if it is merely busy at the time."""
+
+
+@dataclass(frozen=True)
+class Context:
+    """What a finding says about its bottleneck."""
+
+    wait: Wait
+    function: ProgramFunction | None = None
+    process: str = ""
+    """Without a function: the process concerned, unless it is the whole program."""
+    code: str = ""
+    """Without a function: the runtime, file or library function that uses the CPU."""
+    code_is_part: bool = False
+    """Whether `code` is just the largest part of the code outside of application functions."""
+    code_cpu_share: float = 0.0
+    """The share of CPU time outside of application functions."""
+    waiters: int = 1
+    waiter: Waiter = Waiter.THREAD
+    waits_itself: bool = True
+    """Whether the wait is in the function itself, as opposed to application functions it calls."""
+    calls: Calls = Calls()
+    package: str = ""
+    """The installed package on whose behalf the standard library computes."""
+    blocker: Blocker | None = None
+
+
+def describe(snapshot: Snapshot, bottleneck: Bottleneck) -> Context:
+    """Return the context of a bottleneck."""
+    if bottleneck.function is not None:
+        return _describe_function(snapshot, bottleneck, bottleneck.function)
+    if bottleneck.state is State.COMPUTES and bottleneck.is_outside_application:
+        return _describe_unnamed_code(snapshot, bottleneck)
+    caller = _find_client_function(snapshot) if bottleneck.state is State.ANSWER else None
+    return Context(
+        wait=_describe_wait(snapshot, bottleneck.state, bottleneck.slices),
+        function=caller,
+        process=_process_name(snapshot, bottleneck.pids),
+        waits_itself=_is_mostly_in(caller, bottleneck.slices),
+    )
+
+
+def find_calls(bottleneck: Bottleneck) -> Calls:
+    """Return the library calls in which a function spends most of its time."""
+    if bottleneck.function is None:
+        return Calls()
+    if bottleneck.state is State.OUTPUT and not bottleneck.stack.in_library:
+        # The source line names the wrong call: json.dumps in print(json.dumps(row)).
+        return Calls()
+    slices = with_reliable_stacks(bottleneck.slices)
+    if chain := _dominant_calls(slices):
+        return Calls((chain[0],), chain[-1] if len(chain) > 1 else "")
+
+    # If the hot function belongs to a library itself, its callees are not listed as calls.
+    innermost = mostly(slices, lambda piece: piece.summary.function)
+    is_library = innermost is not None and owner(innermost) is Owner.LIBRARY
+    if innermost and is_library and innermost.function != bottleneck.function.frame:
+        return Calls((innermost.symbol,))
+
+    seconds = totals(slices, lambda piece: "".join(piece.summary.calls[:1]))
+    top_two = [call for call in list(seconds)[:2] if call]
+    if sum(seconds[call] for call in top_two) > seconds_of(slices) / 2:
+        return Calls(tuple(sorted(top_two)))
+    return Calls()
+
+
+def _describe_function(
+    snapshot: Snapshot, bottleneck: Bottleneck, function: ProgramFunction
+) -> Context:
+    wait = _describe_wait(snapshot, bottleneck.state, bottleneck.slices)
+    calls = find_calls(bottleneck)
+    if bottleneck.state is State.COMPUTES:
+        package = mostly(bottleneck.slices, lambda piece: piece.summary.package)
+        return Context(wait, function, calls=calls, package=package or "")
+    waiter = Waiter.THREAD
+    if bottleneck.has_tasks:
+        waiter = Waiter.TASK if bottleneck.stack.is_python else Waiter.GOROUTINE
+    return Context(
+        wait,
+        function,
+        waiters=bottleneck.waiters,
+        waiter=waiter,
+        waits_itself=_is_mostly_in(function, bottleneck.slices),
+        calls=calls,
+        blocker=_find_blocker(snapshot, bottleneck, function),
+    )
+
+
+def _describe_unnamed_code(snapshot: Snapshot, bottleneck: Bottleneck) -> Context:
+    unnamed = identify_unnamed_code(snapshot)
+    code = unnamed.name or _generic_name(bottleneck.slices)
+    call = mostly(bottleneck.slices, lambda piece: "".join(piece.summary.calls))
+    on_cpu = (piece for piece in snapshot.breakdown.active if piece.state is State.COMPUTES)
+    return Context(
+        Wait(State.COMPUTES),
+        code=code,
+        code_is_part=bool(unnamed.name) and unnamed.runtime is None,
+        code_cpu_share=seconds_of(bottleneck.slices) / seconds_of(on_cpu),
+        calls=Calls((call,)) if call and call != code else Calls(),
+    )
+
+
+def _generic_name(slices: Collection[Slice]) -> str:
+    if mostly(slices, lambda piece: piece.summary.in_event_loop):
+        return "The event loop"
+    if mostly(slices, lambda piece: piece.summary.owner is Owner.RUNTIME):
+        return "The interpreter"
+    return "Code outside the application"
+
+
+def _describe_wait(snapshot: Snapshot, state: State, slices: Collection[Slice]) -> Wait:
+    program = snapshot.program.only({piece.pid for piece in slices})
+    if state is State.ANSWER:
+        return Wait(state, commonest(item.peer or item.upstream for item in program.intervals))
+    if state is State.FILE_LOCK:
+        return Wait(state, program.lock_holder)
+    return Wait(state)
+
+
+def _is_mostly_in(function: ProgramFunction | None, slices: Collection[Slice]) -> bool:
+    """Return whether this is the innermost application function for most of the time."""
+    seconds = totals(slices, lambda piece: (frame := piece.summary.function) and frame.function)
+    self_seconds = seconds.get(function.frame if function else None, 0.0)
+    return self_seconds >= MIN_SELF_SHARE_OF_WAIT * seconds_of(slices)
+
+
+def _process_name(snapshot: Snapshot, pids: Collection[int]) -> str:
+    """Return the label or the common command of some processes; empty if they are all of them."""
+    processes = snapshot.program.processes
+    if len(pids) == len(processes):
+        return ""
+    labels = {process.label for process in processes if process.pid in pids}
+    names = labels if len(labels) == 1 else set(map(command_name, labels))
+    return names.pop() if len(names) == 1 else ""
+
+
+def _find_client_function(snapshot: Snapshot) -> ProgramFunction | None:
+    """Return the function that calls other servers, judging by its CPU time in client libraries.
+
+    An event loop waits for the responses in epoll, where no application function is on the stack.
+    """
+    in_client_library = [piece for piece in snapshot.work if piece.summary.is_client]
+    function = main_suspect(snapshot.stacks.functions(in_client_library))
+    if function is None or owner(function.frame) < Owner.PROGRAM:
+        return None
+    return function
+
+
+def _dominant_calls(slices: Collection[Slice]) -> list[str]:
+    """Return the calls that are on the stack more than half of the time, outermost first."""
+    seconds, depths = defaultdict[str, float](float), defaultdict[str, int](int)
+    for piece in slices:
+        for depth, call in enumerate(piece.summary.calls):
+            seconds[call] += piece.seconds
+            depths[call] = max(depth, depths[call])
+    half = seconds_of(slices) / 2
+    return sorted((call for call in seconds if seconds[call] > half), key=depths.__getitem__)
+
+
+def _find_blocker(
+    snapshot: Snapshot, bottleneck: Bottleneck, function: ProgramFunction
+) -> Blocker | None:
+    """Return what the holder of a lock, or the consumer of a full queue, is doing."""
+    if bottleneck.state is State.QUEUE:
+        return _find_concurrent_work(snapshot, function, wait_seconds=0.0)
+    if bottleneck.state not in LOCK_STATES:
+        return None
+    longest_wait = max(totals(bottleneck.slices, lambda piece: piece.tid).values())
+    if holding := _holder_slices(snapshot, bottleneck, function, longest_wait):
+        return _describe_holder(snapshot, holding, function)
+    # Tasks share their thread's time.
+    tasks = max(1.0, sum(piece.tasks for piece in bottleneck.slices))
+    return _find_concurrent_work(snapshot, function, longest_wait / tasks)
+
+
+def _holder_slices(
+    snapshot: Snapshot, bottleneck: Bottleneck, function: ProgramFunction, longest_wait: float
+) -> list[Slice]:
+    """Return the time that is spent while holding the lock; empty if that cannot be told."""
+    is_mutex = bottleneck.state is State.LOCK
+    candidates = snapshot.work
+    if is_mutex:
+        # Idle time is included, because a holder that sleeps counts as idle.
+        candidates = snapshot.stacks.within(function, snapshot.breakdown.slices)
+    not_holding = (*LOCK_STATES, State.REST)
+    holding = [item for item in candidates if item.state not in not_holding or item.summary.sleeps]
+
+    cpu_seconds = seconds_of(piece for piece in holding if piece.state is State.COMPUTES)
+    # An event loop computes for all of its tasks, not just for the holder.
+    has_tasks = any(piece.tasks for piece in holding)
+    if has_tasks or cpu_seconds < MIN_CPU_SHARE_OF_HOLDER * longest_wait:
+        holding = [piece for piece in holding if piece.state is not State.COMPUTES]
+    if is_mutex and seconds_of(holding) > MAX_CONCURRENT_HOLDERS * snapshot.program.seconds:
+        return []
+    return holding
+
+
+def _describe_holder(
+    snapshot: Snapshot, holding: Sequence[Slice], waiting_function: ProgramFunction
+) -> Blocker:
+    state = main_state(holding)
+    slices = [piece for piece in holding if piece.state is state]
+    wait = _describe_wait(snapshot, State.SLEEP if state is State.REST else state, slices)
+    stack = max(slices, key=lambda piece: piece.seconds).summary
+    frame, call = stack.function, stack.calls[-1] if stack.calls else ""
+    # The waiting function is named already, so its library call says more.
+    if frame is None or (call and frame.function == waiting_function.frame):
+        return Blocker(wait, None, call, holds_lock=True)
+    return Blocker(wait, ProgramFunction(frame.function, frame.file, frame.line), holds_lock=True)
+
+
+def _find_concurrent_work(
+    snapshot: Snapshot, waiting_function: ProgramFunction, wait_seconds: float
+) -> Blocker | None:
+    working = [piece for piece in snapshot.work if piece.state not in LOCK_STATES]
+    functions = snapshot.stacks.functions(working, without=waiting_function)
+    if not functions:
+        return None
+    slices = snapshot.stacks.within(functions[0], working)
+    if seconds_of(slices) <= MIN_OVERLAP_OF_BLOCKER * wait_seconds:
+        return None
+    return Blocker(_describe_wait(snapshot, main_state(slices), slices), functions[0])

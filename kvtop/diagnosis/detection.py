@@ -1,0 +1,58 @@
+"""A finding before it is put into words."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from kvtop.analysis.app_frames import ProgramFunction
+from kvtop.diagnosis.context import Context
+from kvtop.diagnosis.model import Kind, View
+from kvtop.diagnosis.rules.base import Rule, StandaloneRule
+from kvtop.diagnosis.thresholds import Evaluation
+from kvtop.profile.frames import Frame
+
+
+@dataclass(frozen=True)
+class SlowClients:
+    """The statement that clients wait for slow responses."""
+
+    latency_seconds: float | None
+    """None if too few slow requests were seen to tell."""
+
+
+@dataclass(frozen=True)
+class Detection:
+    """The evidence of a rule that matched, and what it is about."""
+
+    evidence: Rule
+    kind: Kind
+    view: View
+    cost: float = field(compare=False)
+    function: ProgramFunction | None = None
+    context: Context | None = None
+    cause: Rule | None = None
+    """A second rule that explains `evidence`."""
+    slow_clients: SlowClients | None = None
+    process: str = ""
+    """The process that a `ProcessRule` matched, if the program has several."""
+    host: str = ""
+    other_hosts: tuple[str, ...] = ()
+    """Hosts with the same problem, at a lower cost."""
+    companion: Detection | None = None
+    """A second detection that is reported in the same finding."""
+    evaluation: Evaluation = field(default_factory=lambda: Evaluation(""), compare=False)
+
+    @property
+    def frame(self) -> Frame | None:
+        """The function's frame, without a line."""
+        return None if self.function is None else self.function.frame
+
+    @property
+    def identity(self) -> tuple[Kind, Frame | None]:
+        """What stays the same while the evidence changes."""
+        return self.kind, self.frame
+
+
+def standalone_detection(evidence: StandaloneRule, evaluation: Evaluation) -> Detection:
+    """Return the detection for a rule that is not about a function."""
+    return Detection(evidence, evidence.kind, evidence.view, evidence.cost, evaluation=evaluation)

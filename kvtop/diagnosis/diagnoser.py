@@ -1,0 +1,231 @@
+"""Keeps the diagnosis of a run up to date, at a cost that allows asking on every screen refresh."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from itertools import chain
+from math import ceil, inf
+
+from kvtop.analysis.app_frames import OwnStacks
+from kvtop.analysis.function_tables import CpuFunctions, WaitFunction, cpu_functions, wait_functions
+from kvtop.analysis.source_locations import SourceLocator
+from kvtop.analysis.wall_time.breakdown import Accountant
+from kvtop.config.crash_log import report_defect
+from kvtop.diagnosis.analyzer import (
+    SECONDS_FOR_PROBLEMS,
+    SECONDS_FOR_SUMMARY,
+    Analysis,
+    Analyzer,
+    awaits_python_stacks,
+    stopped_targets,
+)
+from kvtop.diagnosis.cluster_state import ClusterMonitor
+from kvtop.diagnosis.engine import diagnose_cluster
+from kvtop.diagnosis.model import Diagnosis, Finding
+from kvtop.diagnosis.ranking import pair_with_cpu_saturation
+from kvtop.diagnosis.render import render
+from kvtop.diagnosis.snapshot import StackQueries
+from kvtop.diagnosis.statement import Tables
+from kvtop.events import pid_on_host
+from kvtop.profile.frames import Frame
+from kvtop.profile.ring import host_of
+from kvtop.profile.scope import Scope
+from kvtop.state.run_state import Store
+from kvtop.util.formatting import duration_text, plural
+from kvtop.util.sanitize import safe_text
+
+EARLY_SECONDS = 15.0
+"""While a run is this young, every new measurement can change the diagnosis."""
+SECONDS_BETWEEN_ANALYSES = 5.0
+"""After that, the rules run only this often: they take tens of milliseconds."""
+MAX_CACHED_SCOPES = 4
+
+
+@dataclass
+class _ScopeCache:
+    """Everything that was computed for one scope."""
+
+    analysis: Analysis = field(default_factory=Analysis)
+    analysis_revision: object = None
+    cluster_settled_at: float = -inf
+    diagnosis: Diagnosis = field(default_factory=Diagnosis)
+    cpu_tables: dict[str | None, CpuFunctions] = field(default_factory=dict)
+    """By label."""
+    cpu_revision: object = None
+    wait_tables: dict[str | None, tuple[WaitFunction, ...]] = field(default_factory=dict)
+
+
+class Diagnoser:
+    """The diagnosis of one run, and the function tables that its percentages come from."""
+
+    def __init__(
+        self,
+        store: Store,
+        *,
+        resolve: Callable[[Frame], object] = lambda frame: None,
+        stacks: OwnStacks | None = None,
+        is_final: bool = False,
+        exhaustive: bool = False,
+    ) -> None:
+        """Create a diagnoser that has shown nothing yet.
+
+        ``resolve`` is called with compiled functions whose source line is wanted. ``stacks`` shares
+        a cache with other views. See `Analyzer` for ``is_final`` and ``exhaustive``.
+        """
+        self._store = store
+        self._stacks = StackQueries(
+            Accountant(store), stacks or OwnStacks(store.table), SourceLocator(store, resolve)
+        )
+        self._cluster = ClusterMonitor(store)
+        self._analyzer = Analyzer(store, self._stacks, self._cluster, is_final, exhaustive)
+        self._caches: dict[Scope, _ScopeCache] = {}
+        self._failure = "", Diagnosis()
+
+    def diagnosis(self, scope: Scope) -> Diagnosis:
+        """Return the diagnosis: the same object as last time, unless something in it has changed.
+
+        An internal error is written to the crash log and shown as `Diagnosis.pending`.
+        """
+        try:
+            return self._diagnosis(scope)
+        except Exception as error:
+            if self._failure[0] != repr(error):
+                message = f"Internal error in the diagnosis: {report_defect(error)}"
+                self._failure = repr(error), Diagnosis(pending=message)
+            return self._failure[1]
+
+    def cpu_functions(self, scope: Scope, label: str | None = None) -> CpuFunctions:
+        """Return the application's functions by CPU time, for one target or host, or for all."""
+        store, cache = self._store, self._cache(scope)
+        samples = scope.filter(self._newest(), label)
+        revisions = store.ring.revision, store.spied.revision, store.sources.revision
+        revision = revisions, store.table.renamed, samples.start, tuple(store.places.values())
+        if revision != cache.cpu_revision:
+            cache.cpu_revision, cache.cpu_tables = revision, {}
+        if label not in cache.cpu_tables:
+            stacks, locator = self._stacks.own_stacks, self._stacks.locator
+            cache.cpu_tables[label] = cpu_functions(store, stacks, locator, samples)
+        return cache.cpu_tables[label]
+
+    def wait_functions(self, scope: Scope, label: str | None = None) -> tuple[WaitFunction, ...]:
+        """Return where threads are blocked, for one target or host, or for all."""
+        self.diagnosis(scope)
+        return self._wait_table(self._cache(scope), label)
+
+    def _wait_table(self, cache: _ScopeCache, label: str | None) -> tuple[WaitFunction, ...]:
+        if label not in cache.wait_tables:
+            pids = self._pids(label)
+            slices = chain.from_iterable(item.slices for item in cache.analysis.breakdowns)
+            selected = (piece for piece in slices if piece.pid in pids)
+            cache.wait_tables[label] = wait_functions(selected, self._stacks.locator)
+        return cache.wait_tables[label]
+
+    def _pids(self, label: str | None) -> set[int]:
+        labels = {pid: items[-1].label for pid, items in self._store.activity.processes.items()}
+        return {pid for pid, name in labels.items() if label in (None, name, host_of(name))}
+
+    def _newest(self) -> float:
+        store = self._store
+        return max(store.newest, store.ring.last_time or 0.0, store.spied.last_time or 0.0)
+
+    def _cache(self, scope: Scope) -> _ScopeCache:
+        cache = self._caches.pop(scope, None) or _ScopeCache()
+        self._caches[scope] = cache  # The most recently used one is last.
+        if len(self._caches) > MAX_CACHED_SCOPES:
+            del self._caches[next(iter(self._caches))]
+        return cache
+
+    def _diagnosis(self, scope: Scope) -> Diagnosis:
+        cache = self._cache(scope)
+        revision = self._analysis_revision()
+        is_new_analysis = revision != cache.analysis_revision
+        if is_new_analysis:
+            cache.analysis = self._analyzer.analyze(scope, cache.analysis)
+            cache.analysis_revision, cache.wait_tables = revision, {}
+        settled_at = self._cluster.settled_at() if scope.range is None else -inf
+        if settled_at != cache.cluster_settled_at and not is_new_analysis:
+            # They describe the time before a fault. A new analysis now would delay showing it.
+            cache.analysis.problems.clear()
+        cache.cluster_settled_at = settled_at
+        diagnosis = self._render(scope, cache)
+        if is_new_analysis or diagnosis != cache.diagnosis:
+            cache.diagnosis = diagnosis
+        return cache.diagnosis
+
+    def _analysis_revision(self) -> object:
+        """Return a value that changes whenever the rules should run again."""
+        store = self._store
+        if not store.activity.machine:
+            return "no data"
+        age = store.activity.machine[-1].time - store.info.started
+        if age < EARLY_SECONDS:
+            period: object = age, awaits_python_stacks(store)
+        else:
+            period = age // SECONDS_BETWEEN_ANALYSES
+        return period, bool(store.targets), sorted(stopped_targets(store))
+
+    def _render(self, scope: Scope, cache: _ScopeCache) -> Diagnosis:
+        analysis = cache.analysis
+        tables = Tables(lambda: self.cpu_functions(scope), lambda: self._wait_table(cache, None))
+        caveat = self._caveat(scope, analysis)
+        problems = pair_with_cpu_saturation(analysis.problems)
+        findings = [render(problem, tables, caveat) for problem in problems[:1]]
+        findings += [render(problem, tables) for problem in problems[1:]]
+        pending = self._why_pending(scope, analysis)
+        summary = None
+        if analysis.summary is not None and (findings or not pending):
+            summary = render(analysis.summary, tables, caveat)
+        evaluations = analysis.evaluations
+
+        # The current state of a cluster outranks the time window, but a fixed range is history.
+        cluster = self._cluster.current_state() if scope.range is None else None
+        if cluster is not None:
+            result = diagnose_cluster(cluster)
+            current = [render(problem, tables) for problem in result.problems]
+            findings = _without_repetitions([*current, *findings])
+            summary = render(result.summary, tables) if result.summary else summary
+            evaluations = [*evaluations, *result.evaluations]
+        return Diagnosis(
+            findings=tuple(findings),
+            summary=summary,
+            pending="" if findings or summary else pending,
+            breakdown=analysis.breakdown,
+            requests=analysis.requests,
+            evaluations=tuple(evaluations),
+        )
+
+    def _why_pending(self, scope: Scope, analysis: Analysis) -> str:
+        """Return why not even a summary can be shown; empty if it can."""
+        stopped = stopped_targets(self._store) if scope.range is None else {}
+        for label, usage in stopped.items():
+            command = f"kill -CONT {pid_on_host(usage.pid)}"
+            return f"{safe_text(label)} is stopped. Resume it with {command}"
+        if analysis.summary is not None:
+            return ""
+        has_begun = bool(self._store.activity.machine)
+        if self._analyzer.is_final or (has_begun and self._analyzer.is_complete(scope)):
+            return f"Too short for a diagnosis ({self._sample_count()})"
+        if analysis.seconds >= SECONDS_FOR_SUMMARY and awaits_python_stacks(self._store):
+            return "Collecting samples (waiting for Python stacks)"
+        seconds_left = max(1, ceil(SECONDS_FOR_SUMMARY - analysis.seconds))
+        return f"Collecting samples ({seconds_left} s left)"
+
+    def _caveat(self, scope: Scope, analysis: Analysis) -> str:
+        """Return a warning if the program ended before a diagnosis would normally be made."""
+        if scope.range is not None or not self._analyzer.is_complete(scope):
+            return ""
+        if analysis.summary is None or analysis.seconds >= SECONDS_FOR_PROBLEMS:
+            return ""
+        return f"Measured for only {duration_text(analysis.seconds)} ({self._sample_count()})."
+
+    def _sample_count(self) -> str:
+        return plural(len(self._store.ring) or len(self._store.spied), "sample")
+
+
+def _without_repetitions(findings: Sequence[Finding]) -> list[Finding]:
+    """Keep the first of equal headlines: an election is both current state and a cause of delay."""
+    by_headline: dict[str, Finding] = {}
+    for finding in findings:
+        by_headline.setdefault(finding.headline, finding)
+    return list(by_headline.values())

@@ -1,0 +1,183 @@
+"""Runs the rules on a snapshot. The same input always gives the same result."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from statistics import fmean
+
+from kvtop.analysis.cluster_health import ClusterCondition
+from kvtop.analysis.wall_time.wait_state import State
+from kvtop.diagnosis.bottleneck import Bottleneck, find_hot_functions, select_bottlenecks
+from kvtop.diagnosis.cluster_state import ClusterState
+from kvtop.diagnosis.context import describe
+from kvtop.diagnosis.detection import Detection, SlowClients, standalone_detection
+from kvtop.diagnosis.impact import Impact, assess_impact, is_long_polling
+from kvtop.diagnosis.model import Kind, View
+from kvtop.diagnosis.rules import BOTTLENECK_RULES, CLUSTER_RULES, HOST_RULES, PROCESS_RULES
+from kvtop.diagnosis.rules.base import BottleneckRule, FallbackRule
+from kvtop.diagnosis.rules.summary import ClusterHealthy
+from kvtop.diagnosis.snapshot import Snapshot
+from kvtop.diagnosis.summary import MAX_MOSTLY_IDLE_SHARE, summarize
+from kvtop.diagnosis.thresholds import Evaluation
+
+IMPACT_ID = "impact"
+"""The ID under which ``--explain`` lists the checks of `kvtop.diagnosis.impact`."""
+MIN_INTERVALS_TO_STATE_LATENCY = 10
+"""The mean of fewer intervals with slow requests is too uncertain to print."""
+MIN_INTERVALS_TO_KEEP_LATENCY = 3
+"""Once the latency is shown, it stays down to this many."""
+
+
+@dataclass(frozen=True)
+class Result:
+    """What the rules found on one host, or in a cluster. The detections are not ranked yet."""
+
+    problems: tuple[Detection, ...]
+    summary: Detection | None
+    evaluations: tuple[Evaluation, ...]
+
+
+@dataclass
+class _RuleRunner:
+    """Applies rules to a snapshot, and keeps the record of their checks."""
+
+    snapshot: Snapshot
+    evaluations: list[Evaluation] = field(default_factory=list)
+
+    def start(self, rule_id: str, subject: str = "") -> Evaluation:
+        self.evaluations.append(Evaluation(rule_id, subject))
+        return self.evaluations[-1]
+
+    def match(self, bottleneck: Bottleneck) -> list[tuple[BottleneckRule, Evaluation]]:
+        """Return the rules that explain a bottleneck, in order of precedence."""
+        subject = bottleneck.function.symbol if bottleneck.function else ""
+        matches = []
+        for rule in BOTTLENECK_RULES[bottleneck.state]:
+            if rule.needs_counters and not bottleneck.is_primary:
+                continue
+            checks = self.start(rule.id, subject)
+            checks.evidence = evidence = rule.detect(self.snapshot, bottleneck, checks)
+            if evidence is not None:
+                matches.append((evidence, checks))
+        return matches
+
+    def explain(self, bottleneck: Bottleneck) -> Detection:
+        """Return the best explanation of a bottleneck."""
+        (evidence, evaluation), *others = self.match(bottleneck)
+        runner_up = others[0][0] if others else None
+        cause = None
+        if evidence.is_symptom and not isinstance(runner_up, FallbackRule):
+            cause, _ = others.pop(0)
+        for _, loser in others:
+            loser.reject(f"superseded by {evidence.id}")
+        fallback = BOTTLENECK_RULES[bottleneck.state][-1]
+        context = describe(self.snapshot, bottleneck)
+        return Detection(
+            evidence,
+            kind=fallback.kind if evidence.inherits_kind else evidence.kind,
+            view=View.FLAMEGRAPH if bottleneck.state is State.COMPUTES else View.WALL_CLOCK,
+            cost=bottleneck.share,
+            function=context.function,
+            context=context,
+            cause=cause,
+            evaluation=evaluation,
+        )
+
+    def check_processes(self) -> Iterator[Detection]:
+        processes = self.snapshot.program.processes
+        for process in processes:
+            label = process.label if len(processes) > 1 else ""
+            for rule in PROCESS_RULES:
+                checks = self.start(rule.id, label)
+                checks.evidence = evidence = rule.detect(self.snapshot, process, checks)
+                if evidence is not None:
+                    yield replace(standalone_detection(evidence, checks), process=label)
+
+    def check_host(self) -> Iterator[Detection]:
+        for rule in HOST_RULES:
+            checks = self.start(rule.id)
+            checks.evidence = evidence = rule.detect(self.snapshot, checks)
+            if evidence is not None:
+                yield standalone_detection(evidence, checks)
+
+
+def diagnose(
+    snapshot: Snapshot, previous: Detection | None = None, exhaustive: bool = False
+) -> Result:
+    """Find the problems of the program on one host.
+
+    ``previous`` is what was shown first last time; it stays unless the evidence clearly changes.
+    ``exhaustive`` also runs the rules whose result cannot be reported, for ``--explain``.
+    """
+    runner = _RuleRunner(snapshot)
+    hot_functions = find_hot_functions(snapshot, previous.frame if previous else None)
+
+    impact_checks = runner.start(IMPACT_ID)
+    was_problem = previous is not None and previous.kind is not Kind.SUMMARY
+    impact_checks.evidence = impact = assess_impact(
+        snapshot, hot_functions, was_problem, impact_checks
+    )
+    slow_clients = _slow_clients(snapshot, previous) if impact is Impact.CLIENTS_WAIT else None
+    long_polling = is_long_polling(snapshot, impact_checks)
+
+    problems: list[Detection] = []
+    bottlenecks = select_bottlenecks(snapshot, hot_functions, slow_clients is not None)
+    if impact is not Impact.NONE and not long_polling:
+        problems += [runner.explain(bottleneck) for bottleneck in bottlenecks]
+        problems[:1] = [replace(first, slow_clients=slow_clients) for first in problems[:1]]
+    elif exhaustive:
+        reason = "clients use long polling" if long_polling else impact.value
+        _dry_run(runner, bottlenecks, reason)
+
+    problems += runner.check_processes()
+    for detection in runner.check_host():
+        if impact is Impact.NONE:
+            detection.evaluation.reject(impact.value)
+        else:
+            problems.append(detection)
+
+    summary = summarize(snapshot, hot_functions, slow_clients if long_polling else None)
+    return Result(tuple(problems), _with_cpu_cause(snapshot, summary), tuple(runner.evaluations))
+
+
+def diagnose_cluster(cluster: ClusterState) -> Result:
+    """Find what is wrong with a cluster right now. There is a summary only if it is healthy."""
+    problems, evaluations = [], []
+    for rule in CLUSTER_RULES:
+        checks = Evaluation(rule.id)
+        evaluations.append(checks)
+        for evidence in rule.detect(cluster, checks):
+            checks.evidence = evidence
+            problems.append(standalone_detection(evidence, checks))
+
+    summary = None
+    is_overloaded = cluster.load is not None and cluster.load.is_overloaded
+    if cluster.health.condition is ClusterCondition.HEALTHY and not is_overloaded:
+        view = View.TIMELINE if cluster.load is None else View.SLOW_REQUESTS
+        summary = Detection(ClusterHealthy(cluster.health, cluster.load), Kind.SUMMARY, view, 0.0)
+    return Result(tuple(problems), summary, tuple(evaluations))
+
+
+def _dry_run(runner: _RuleRunner, bottlenecks: Sequence[Bottleneck], reason: str) -> None:
+    """Run the bottleneck rules only for the record of their checks."""
+    for bottleneck in bottlenecks:
+        for _, evaluation in runner.match(bottleneck):
+            evaluation.reject(reason)
+
+
+def _slow_clients(snapshot: Snapshot, previous: Detection | None) -> SlowClients:
+    shown = previous.slow_clients if previous else None
+    was_stated = shown is not None and shown.latency_seconds is not None
+    needed = MIN_INTERVALS_TO_KEEP_LATENCY if was_stated else MIN_INTERVALS_TO_STATE_LATENCY
+    latencies = snapshot.program.slow_latencies
+    return SlowClients(fmean(latencies) if len(latencies) >= needed else None)
+
+
+def _with_cpu_cause(snapshot: Snapshot, summary: Detection) -> Detection:
+    """Add what the CPU time is spent on to the summary of a busy program without a hot function."""
+    if summary.function is not None or summary.cost < MAX_MOSTLY_IDLE_SHARE:
+        return summary
+    whole_program = Bottleneck(None, State.COMPUTES, (), (), 1.0, snapshot.program)
+    (best, _), *_ = _RuleRunner(snapshot).match(whole_program)
+    return summary if isinstance(best, FallbackRule) else replace(summary, cause=best)

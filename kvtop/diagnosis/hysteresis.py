@@ -1,0 +1,63 @@
+"""Keeps the order and the numbers of findings steady while the measurements merely fluctuate."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import fields, is_dataclass, replace
+from math import isclose
+
+from kvtop.analysis.app_frames import ProgramFunction
+from kvtop.diagnosis.bottleneck import INCUMBENT_ADVANTAGE
+from kvtop.diagnosis.detection import Detection
+from kvtop.profile.frames import Kind as FrameKind
+
+RELATIVE_TOLERANCE = 0.1
+"""A number that is shown is kept until the measurement differs from it by more than this."""
+
+
+def stabilize(shown: Sequence[Detection], current: Iterable[Detection]) -> list[Detection]:
+    """Return the current detections in the order, and with the evidence, that is already shown.
+
+    A detection moves up only if it clearly costs more than the one above it.
+    """
+    previous = {detection.identity: detection for detection in shown}
+    positions = {identity: position for position, identity in enumerate(previous)}
+    ordered: list[Detection] = []
+    for detection in sorted(current, key=lambda item: positions.get(item.identity, len(positions))):
+        position = len(ordered)
+        while position and detection.cost > INCUMBENT_ADVANTAGE * ordered[position - 1].cost:
+            position -= 1
+        ordered.insert(position, _keep_evidence(previous.get(detection.identity), detection))
+    return ordered
+
+
+def _keep_evidence(shown: Detection | None, current: Detection) -> Detection:
+    if shown is None or not _is_similar(shown, current):
+        return current
+    return replace(shown, cost=current.cost, evaluation=current.evaluation)
+
+
+def _is_similar(old: object, new: object) -> bool:
+    """Compare two values field by field, allowing numbers to differ a little.
+
+    Evidence of two different rules is never similar. Fields with ``compare=False`` are ignored.
+    """
+    if type(old) is not type(new):
+        return False
+    if isinstance(old, ProgramFunction) and isinstance(new, ProgramFunction):
+        return _is_same_function(old, new)
+    if isinstance(old, int | float) and isinstance(new, int | float):
+        return isclose(old, new, rel_tol=RELATIVE_TOLERANCE)
+    if is_dataclass(old):
+        names = (field.name for field in fields(old) if field.compare)
+        return all(_is_similar(getattr(old, name), getattr(new, name)) for name in names)
+    return old == new
+
+
+def _is_same_function(old: ProgramFunction, new: ProgramFunction) -> bool:
+    if (old.frame, old.file, old.within) != (new.frame, new.file, new.within):
+        return False
+    # Neighboring Python lines take turns as the busiest one. Other lines change only when a better
+    # one has been resolved.
+    both_sampled = old.frame.kind is FrameKind.PYTHON and old.line > 0 and new.line > 0
+    return both_sampled or old.line == new.line

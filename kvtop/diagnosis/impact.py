@@ -1,0 +1,241 @@
+"""Decides whether anybody waits for the program.
+
+Every program has a hottest function. It is a problem only if clients wait for responses, if
+somebody waits for a busy batch job to finish, or if a server has no capacity left.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from enum import Enum
+
+from kvtop.analysis.wall_time.process_totals import Activity
+from kvtop.analysis.wall_time.slices import Slice, main_state, totals
+from kvtop.analysis.wall_time.wait_state import MIN_BUSY, State
+from kvtop.diagnosis.bottleneck import BLOCKING_STATES, Bottleneck
+from kvtop.diagnosis.metrics import ProgramMetrics
+from kvtop.diagnosis.snapshot import Snapshot
+from kvtop.diagnosis.thresholds import Above, AtLeast, Evaluation, ratio
+from kvtop.diagnosis.units import Unit
+from kvtop.events import Doing
+
+RELEASE_FACTOR = 0.5
+"""Once a problem is shown, it stays until the measurements fall to this part of the thresholds."""
+MAX_CPU_SECONDS_OF_CHEAP_REQUEST = 0.01
+"""Above this, requests are CPU-bound, and the process's CPU use is its utilization."""
+MIN_CLIENTS_TO_SEE_BROADCAST = 3
+"""With fewer, an overloaded server also answers all or none of them in most intervals."""
+
+
+class Impact(Enum):
+    """Who is affected by the program's speed."""
+
+    CLIENTS_WAIT = "clients wait for slow responses"
+    BATCH_JOB_BUSY = "a job or an event loop is held up"
+    WORKERS_SATURATED = "a thread, process or lock is saturated"
+    NONE = "nobody waits for this program"
+
+
+class ImpactThresholds:
+    """The limits from which on somebody is considered to wait for the program."""
+
+    MIN_SLOW_CLIENT_SHARE = AtLeast(
+        0.2, Unit.SHARE, "Healthy servers have slow responses too, but not a fifth of the time."
+    )
+    MIN_SLOW_CLIENT_SECONDS = AtLeast(
+        3.0, Unit.SECONDS, "Sockets are polled, so one or two slow intervals may be chance."
+    )
+    MIN_JOB_BUSY_SHARE = AtLeast(
+        MIN_BUSY, Unit.SHARE, "A program that works less is a daemon with periodic tasks."
+    )
+    MIN_QUEUE_WORKER_BUSY_SHARE = AtLeast(
+        2 * MIN_BUSY, Unit.SHARE, "Jobs do not queue up for a worker that is free half the time."
+    )
+    MIN_UTILIZATION = AtLeast(
+        0.9, Unit.SHARE, "Queues grow quickly above this, even before responses are slow."
+    )
+    MIN_BROADCAST_SHARE = Above(
+        0.75, Unit.SHARE, "A long-polling server answers all waiting clients at once, or none."
+    )
+    MIN_IMMEDIATE_RESEND_SHARE = Above(
+        0.5, Unit.SHARE, "Long-polling clients send the next request right after a response."
+    )
+
+
+def assess_impact(
+    snapshot: Snapshot, hot_functions: Sequence[Bottleneck], was_problem: bool, checks: Evaluation
+) -> Impact:
+    """Return who waits for the program. ``was_problem`` lowers the thresholds."""
+    factor = RELEASE_FACTOR if was_problem else 1.0
+    if _clients_wait(snapshot.program, factor, checks):
+        return Impact.CLIENTS_WAIT
+    if _job_is_busy(snapshot, factor, checks):
+        return Impact.BATCH_JOB_BUSY
+    utilization = _highest_utilization(snapshot, hot_functions)
+    if checks.passes(ImpactThresholds.MIN_UTILIZATION.scaled(factor), utilization):
+        return Impact.WORKERS_SATURATED
+    return Impact.NONE
+
+
+def is_long_polling(snapshot: Snapshot, checks: Evaluation) -> bool:
+    """Return whether requests are slow by design, and so must not be reported.
+
+    Load generators resend immediately too, so the traffic pattern counts only if the server waits
+    for a timer or a future that no rule explains.
+    """
+    program = snapshot.program
+    if main_state(snapshot.work) is not State.TASK or program.is_nginx:
+        return False
+    if checks.passes(ImpactThresholds.MIN_BROADCAST_SHARE, _broadcast_share(program)):
+        return True
+    immediate = program.total(lambda interval: interval.asked_at_once)
+    resend_share = ratio(immediate, program.total(lambda interval: interval.clients))
+    return checks.passes(ImpactThresholds.MIN_IMMEDIATE_RESEND_SHARE, resend_share)
+
+
+def busiest_thread_share(program: ProgramMetrics, slices: Iterable[Slice]) -> float:
+    """Return the largest share of any one thread's wall time that these slices take."""
+    processes = {process.pid: process for process in program.processes}
+    shares = defaultdict[tuple[int, int], float](float)
+    for piece in slices:
+        process = processes[piece.pid]
+        shares[piece.pid, piece.tid] += process.part(process.threads[piece.tid], piece.seconds)
+    return max(shares.values(), default=0.0)
+
+
+def _clients_wait(program: ProgramMetrics, factor: float, checks: Evaluation) -> bool:
+    # Shares are added up, because each of a server's processes may see only a few clients.
+    share = sum(process.clients_wait for process in program.processes)
+    if not checks.passes(ImpactThresholds.MIN_SLOW_CLIENT_SHARE.scaled(factor), share):
+        return False
+    seconds = sum(process.clients_wait * process.seconds for process in program.processes)
+    return checks.passes(ImpactThresholds.MIN_SLOW_CLIENT_SECONDS.scaled(factor), seconds)
+
+
+def _job_is_busy(snapshot: Snapshot, factor: float, checks: Evaluation) -> bool:
+    program = snapshot.program
+    critical = _critical_slices(snapshot)
+    runnable = [piece for piece in critical if piece.state is State.NO_CPU]
+    working = [piece for piece in critical if piece.state is not State.NO_CPU]
+    # Time in the run queue counts neither for nor against the program.
+    schedulable_share = 1 - busiest_thread_share(program, runnable)
+    working_share = busiest_thread_share(program, working)
+    busy_share = working_share / schedulable_share if schedulable_share > 0 else 1.0
+
+    threshold = ImpactThresholds.MIN_JOB_BUSY_SHARE
+    if any(piece.summary.in_worker for piece in critical):
+        threshold = ImpactThresholds.MIN_QUEUE_WORKER_BUSY_SHARE
+    return checks.passes(threshold.scaled(factor), busy_share)
+
+
+def _critical_slices(snapshot: Snapshot) -> list[Slice]:
+    """Return the slices during which somebody waits, however much capacity is left."""
+    processes = {process.pid: process for process in snapshot.program.processes}
+    is_server = snapshot.program.is_server
+    return [
+        piece
+        for piece in snapshot.breakdown.active
+        if _is_critical(piece, processes[piece.pid], is_server)
+    ]
+
+
+def _is_critical(piece: Slice, process: Activity, is_server: bool) -> bool:
+    stack = piece.summary
+    if piece.state in BLOCKING_STATES and stack.in_event_loop and stack.function is not None:
+        return True  # All other tasks of the event loop are stalled.
+    if piece.state is State.TRANSACTION:
+        return True
+    if piece.state is State.OUTPUT and piece.tasks > 0:
+        return True  # A task that cannot send delays everything that it would send next.
+    if is_server:
+        return False  # Whether its clients wait is measured separately.
+    return not _waits_for_next_job(piece, process)
+
+
+def _waits_for_next_job(piece: Slice, process: Activity) -> bool:
+    """Return whether a wait for a server is a worker's blocking read from its job queue."""
+    if piece.state is not State.ANSWER:
+        return False
+    if piece.summary.in_worker or process.goes_on_after_timeouts:
+        return False  # It has a job already.
+    thread = process.threads[piece.tid]
+    if thread.asleep > thread.seconds / 2:
+        return True  # It does not run at all for seconds at a time.
+    is_idle_loop = piece.doing is Doing.EVENTS and not piece.tasks
+    return is_idle_loop and not process.total(lambda interval: interval.questions)
+
+
+def _highest_utilization(snapshot: Snapshot, hot_functions: Sequence[Bottleneck]) -> float:
+    """Return the utilization of the busiest thread, process or lock. It may exceed 1."""
+    return max(
+        _thread_utilization(snapshot),
+        _process_utilization(snapshot),
+        _lock_utilization(snapshot.program, hot_functions),
+    )
+
+
+def _thread_utilization(snapshot: Snapshot) -> float:
+    program = snapshot.program
+    processes = {process.pid: process for process in program.processes}
+    is_server = program.is_server
+    occupied = (
+        piece
+        for piece in snapshot.breakdown.active
+        if _occupies_thread(piece, processes[piece.pid])
+        or _is_critical(piece, processes[piece.pid], is_server)
+    )
+    return busiest_thread_share(program, occupied)
+
+
+def _occupies_thread(piece: Slice, process: Activity) -> bool:
+    """Return whether a slice keeps its thread from taking another request."""
+    if piece.state in (State.COMPUTES, State.NO_CPU):
+        return True
+    if piece.state is not State.ANSWER or piece.tasks:
+        return False
+    # A request handler that hardly runs may be relaying an event stream.
+    thread = process.threads[piece.tid]
+    return piece.summary.is_called_back and thread.ran >= MIN_BUSY * thread.seconds
+
+
+def _process_utilization(snapshot: Snapshot) -> float:
+    """Return the highest CPU use among the processes that more threads would not speed up."""
+    pids_with_gil = {piece.pid for piece in snapshot.breakdown.active if piece.summary.has_gil}
+    cpu_bound = (
+        process
+        for process in snapshot.program.processes
+        if process.pid in pids_with_gil or _has_costly_requests(process)
+    )
+    return max((process.ran for process in cpu_bound), default=0.0)
+
+
+def _has_costly_requests(process: Activity) -> bool:
+    requests_per_second = process.rate(lambda interval: interval.requests)
+    if not requests_per_second:
+        return False
+    return process.ran / requests_per_second > MAX_CPU_SECONDS_OF_CHEAP_REQUEST
+
+
+def _lock_utilization(program: ProgramMetrics, hot_functions: Sequence[Bottleneck]) -> float:
+    """Return the highest mean number of threads that queue for a lock in one function."""
+    queue_lengths = [0.0]
+    for function in hot_functions:
+        seconds = totals(function.inclusive_slices, lambda piece: piece.state)
+        # Unless the holder computes in the same function, the threads may be waiting for an event.
+        if seconds.get(State.COMPUTES, 0.0) >= MIN_BUSY * program.seconds:
+            queue_lengths.append(seconds.get(State.LOCK, 0.0) / program.seconds)
+    return max(queue_lengths)
+
+
+def _broadcast_share(program: ProgramMetrics) -> float:
+    """Return the share of intervals in which either all waiting clients were answered or none.
+
+    An overloaded server works through its clients one by one. The share is 0 unless both occur.
+    """
+    crowded = [item for item in program.intervals if item.clients >= MIN_CLIENTS_TO_SEE_BROADCAST]
+    none_served = sum(interval.answered == 0 for interval in crowded)
+    all_served = sum(interval.answered == interval.clients for interval in crowded)
+    if none_served == 0 or all_served == 0:
+        return 0.0
+    return (none_served + all_served) / len(crowded)

@@ -1,0 +1,334 @@
+"""The kernel's counters for a program and its host, under the names that rules use.
+
+All values cover the time range of one diagnosis. Rates are per second of wall time. kvtop polls
+sockets instead of tracing requests, so counts of requests are counts of packets that carried data.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from statistics import fmean, median, mode
+
+from kvtop.analysis.wall_time.process_totals import Activity, ThreadSums, commonest
+from kvtop.analysis.wall_time.slices import Slice, seconds_of, threads_at_a_time
+from kvtop.diagnosis.thresholds import ratio
+from kvtop.events import Doing, MachineActivity, ProcessActivity
+
+MIN_INTERVALS_WITH_UPSTREAM_CALLS = 5
+"""A single poll often finds fewer connections in use than there usually are."""
+
+Metric = Callable[[ProcessActivity], float | None]
+
+
+def command_name(label: str) -> str:
+    """Return ``gzip`` for the process label ``gzip(4211)``."""
+    return label.partition("(")[0]
+
+
+@dataclass(frozen=True)
+class UpstreamCalls:
+    """The intervals in which a program waited for another server."""
+
+    intervals: tuple[ProcessActivity, ...]
+
+    @property
+    def server(self) -> str:
+        """The server that it waited for most often."""
+        return commonest(interval.upstream for interval in self.intervals)
+
+    @property
+    def query(self) -> str:
+        """The query that it waited for most often; empty if unknown."""
+        return commonest(interval.query for interval in self.intervals)
+
+    @property
+    def seconds(self) -> float:
+        """The total length of these intervals."""
+        return sum(interval.interval for interval in self.intervals)
+
+    @property
+    def waiting_clients(self) -> float:
+        """The median number of its own clients that waited at the same time."""
+        return median(interval.clients for interval in self.intervals)
+
+    @cached_property
+    def concurrency(self) -> int:
+        """The most common number of calls in flight."""
+        return mode(interval.asked for interval in self.intervals)
+
+    @property
+    def steady_share(self) -> float:
+        """The share of intervals with exactly `concurrency` calls in flight."""
+        return fmean(interval.asked == self.concurrency for interval in self.intervals)
+
+    @property
+    def capped_share(self) -> float:
+        """The share of intervals with `concurrency` calls in flight and more clients than that."""
+        steady = [interval for interval in self.intervals if interval.asked == self.concurrency]
+        capped = [interval for interval in steady if interval.clients > self.concurrency]
+        return len(capped) / len(self.intervals)
+
+
+@dataclass(frozen=True)
+class ProgramMetrics:
+    """The sum over one or more processes."""
+
+    processes: tuple[Activity, ...]
+
+    def only(self, pids: Collection[int]) -> ProgramMetrics:
+        """Return the metrics of some of the processes."""
+        return ProgramMetrics(tuple(process for process in self.processes if process.pid in pids))
+
+    def total(self, metric: Metric) -> float:
+        """Add up a counter."""
+        return sum(process.total(metric) for process in self.processes)
+
+    def rate(self, metric: Metric) -> float:
+        """Return a counter's increase per second."""
+        return sum(process.rate(metric) for process in self.processes)
+
+    def share_of_thread_time(self, slices: Collection[Slice]) -> float:
+        """Return the share of their own threads' wall time that some slices take."""
+        return ratio(seconds_of(slices), threads_at_a_time(slices) * self.seconds)
+
+    @cached_property
+    def seconds(self) -> float:
+        """How long the longest-lived process was measured."""
+        return max(process.seconds for process in self.processes)
+
+    @cached_property
+    def intervals(self) -> list[ProcessActivity]:
+        """The measurement intervals of all processes, about one per second each."""
+        return [interval for process in self.processes for interval in process.intervals]
+
+    @cached_property
+    def threads(self) -> list[ThreadSums]:
+        """The threads of all processes."""
+        return [thread for process in self.processes for thread in process.threads.values()]
+
+    def polls_in(self, wait: Doing) -> int:
+        """Return how many polls found a thread in this kind of wait."""
+        return sum(thread.doing[wait] for thread in self.threads)
+
+    # CPU
+
+    @cached_property
+    def cpu_cores(self) -> float:
+        """The mean number of cores in use."""
+        return sum(process.ran for process in self.processes)
+
+    @property
+    def kernel_cores(self) -> float:
+        """The part of `cpu_cores` that is spent in the kernel."""
+        return self.rate(lambda interval: interval.system)
+
+    @property
+    def runnable_threads(self) -> float:
+        """The mean number of threads that wait for a CPU."""
+        return sum(process.queued for process in self.processes)
+
+    def cpu_share_of_threads(self, name: re.Pattern[str]) -> float:
+        """Return the share of CPU time that threads with a matching name use."""
+        matching = sum(thread.ran for thread in self.threads if name.match(thread.name))
+        return ratio(matching, sum(thread.ran for thread in self.threads))
+
+    # Threads and child processes
+
+    @property
+    def threads_started_per_second(self) -> float:
+        """The rate of thread creation."""
+        return self.rate(lambda interval: interval.threads_started)
+
+    @property
+    def processes_started_per_second(self) -> float:
+        """The rate of process creation. Without perf, most short-lived processes are missed."""
+        return self.rate(lambda interval: interval.children)
+
+    # I/O
+
+    @property
+    def io_calls_per_second(self) -> float:
+        """The rate of read and write system calls."""
+        return self.rate(lambda interval: interval.io_calls)
+
+    @property
+    def io_bytes_per_second(self) -> float:
+        """The data that read and write system calls move."""
+        return self.rate(lambda interval: interval.io_bytes)
+
+    @property
+    def disk_read_bytes_per_second(self) -> float:
+        """The data that is read from block devices."""
+        return self.rate(lambda interval: interval.disk_read)
+
+    # As a server
+
+    @property
+    def is_server(self) -> bool:
+        """Whether any process listens on a socket."""
+        return any(process.serves for process in self.processes)
+
+    @property
+    def is_nginx(self) -> bool:
+        """Whether the first process is called nginx."""
+        return self.processes[0].label.startswith("nginx")
+
+    @cached_property
+    def requests(self) -> float:
+        """The number of requests from clients."""
+        return self.total(lambda interval: interval.requests)
+
+    @property
+    def waiting_clients(self) -> float:
+        """The mean number of clients that wait for a slow response."""
+        return self.rate(lambda interval: interval.clients * interval.interval)
+
+    @property
+    def slow_latencies(self) -> list[float]:
+        """The mean latency of slow requests, in seconds, for each interval that had some."""
+        return [interval.client_waits for interval in self.intervals if interval.client_waits]
+
+    @property
+    def unread_request_share(self) -> float:
+        """The share of socket polls that found requests which nobody had read yet."""
+        unread = self.total(lambda interval: interval.queue_full)
+        return ratio(unread, self.total(lambda interval: interval.queue_looks))
+
+    # As a client
+
+    @cached_property
+    def outbound_requests(self) -> float:
+        """The number of requests to other servers."""
+        return self.total(lambda interval: interval.questions)
+
+    @property
+    def outbound_requests_per_second(self) -> float:
+        """The rate of requests to other servers."""
+        return self.rate(lambda interval: interval.questions)
+
+    @property
+    def new_connections(self) -> float:
+        """The number of connections that were opened. Most short-lived ones are missed."""
+        return self.total(lambda interval: interval.connected)
+
+    @property
+    def new_connections_per_second(self) -> float:
+        """The rate of `new_connections`."""
+        return self.rate(lambda interval: interval.connected)
+
+    @property
+    def received_bytes(self) -> float:
+        """The size of all responses from other servers."""
+        return self.total(lambda interval: interval.fetched)
+
+    @cached_property
+    def peer(self) -> str:
+        """The server that threads were blocked on most often; empty if there is none."""
+        return commonest(interval.peer for interval in self.intervals)
+
+    @property
+    def peer_cpu_share(self) -> float:
+        """The median CPU utilization of `peer`; 0 unless it runs on the same host."""
+        shares = [item.peer_ran / item.interval for item in self.intervals if item.peer]
+        return median(shares) if shares else 0.0
+
+    @property
+    def intervals_with_timeouts(self) -> int:
+        """The number of intervals in which a call to `peer` got no response."""
+        if not self.peer:
+            return 0
+        return sum(interval.unanswered == self.peer for interval in self.intervals)
+
+    @cached_property
+    def upstream_calls(self) -> UpstreamCalls | None:
+        """The waits for other servers; None if too few were seen.
+
+        For a server, only those count during which its own clients waited.
+        """
+        waiting = (interval for interval in self.intervals if interval.upstream)
+        relevant = tuple(item for item in waiting if item.clients or not item.queue_looks)
+        if len(relevant) < MIN_INTERVALS_WITH_UPSTREAM_CALLS:
+            return None
+        return UpstreamCalls(relevant)
+
+    # Databases and locks
+
+    @cached_property
+    def query(self) -> str:
+        """The query that was run or waited for most often; empty if unknown."""
+        return commonest(interval.query for interval in self.intervals)
+
+    @cached_property
+    def executing_query(self) -> str:
+        """The query that this database server executed most often; empty for other programs."""
+        local = (interval for interval in self.intervals if not interval.peer)
+        return commonest(interval.query for interval in local if not interval.lock_holder)
+
+    @cached_property
+    def lock_holder(self) -> str:
+        """Who most often held the file lock or row lock that it waited for; empty if unknown."""
+        return commonest(interval.lock_holder for interval in self.intervals)
+
+    @property
+    def blocked_query(self) -> str:
+        """The query that waited for `lock_holder`, or else `query`."""
+        if not self.lock_holder:
+            return self.query
+        return commonest(interval.query for interval in self.intervals if interval.lock_holder)
+
+    @property
+    def blocked_query_share(self) -> float:
+        """The share of observed queries that were waiting for a lock."""
+        blocked = [bool(interval.lock_holder) for interval in self.intervals if interval.query]
+        return fmean(blocked) if blocked else 0.0
+
+
+@dataclass(frozen=True)
+class HostMetrics:
+    """Means over the whole host."""
+
+    intervals: Sequence[MachineActivity]
+
+    def _mean(self, metric: Callable[[MachineActivity], float]) -> float:
+        return fmean(map(metric, self.intervals)) if self.intervals else 0.0
+
+    @property
+    def cores(self) -> int:
+        """The number of CPUs."""
+        return self.intervals[-1].cpus if self.intervals else 0
+
+    @property
+    def busy_cores(self) -> float:
+        """The mean number of CPUs in use."""
+        return self._mean(lambda interval: interval.busy)
+
+    @property
+    def stolen_cores(self) -> float:
+        """The CPU time that this virtual machine wanted but did not get from the hypervisor."""
+        return self._mean(lambda interval: interval.stolen)
+
+    @property
+    def swap_ins_per_second(self) -> float:
+        """The rate of pages that are read back from swap."""
+        return self._mean(lambda interval: interval.swapped)
+
+    @property
+    def retransmits_per_second(self) -> float:
+        """The rate of TCP segments that are sent again."""
+        return self._mean(lambda interval: interval.resent)
+
+    @property
+    def segments_per_second(self) -> float:
+        """The rate of TCP segments that are sent for the first time."""
+        return self._mean(lambda interval: interval.packets)
+
+    def busiest_neighbor(self) -> tuple[str, float]:
+        """Return the busiest program that is not profiled, and its share of the host's CPUs."""
+        # The collector looks for one only after it has seen the host saturated.
+        known = [interval for interval in self.intervals if interval.other]
+        name = commonest(interval.other for interval in known)
+        used = sum(item.other_busy / item.cpus for item in known if item.other == name)
+        return name, ratio(used, len(known))

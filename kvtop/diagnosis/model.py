@@ -1,0 +1,117 @@
+"""The result of a diagnosis, as screens, reports and JSON output use it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from enum import IntEnum, StrEnum
+
+from kvtop.analysis.app_frames import ProgramFunction
+from kvtop.analysis.requests.tail_latency import Explanation
+from kvtop.analysis.wall_time.breakdown import Account
+from kvtop.diagnosis.thresholds import Evaluation
+from kvtop.events.trace import Tool
+
+MAX_FINDINGS_SHOWN = 3
+"""Screens and ``--once`` show this many findings. JSON and reports have all of them."""
+
+
+class Severity(IntEnum):
+    """How urgent a finding is."""
+
+    INFO = 0
+    """A statement of where the time goes. It is not a problem."""
+    WARNING = 1
+    """Somebody waits, or a resource is running out."""
+    CRITICAL = 2
+    """Work is failing now."""
+
+
+class Kind(StrEnum):
+    """A family of related rules. A function gets at most one finding of each kind."""
+
+    SUMMARY = "summary"
+    CPU = "cpu"
+    GC = "gc"
+    GIL = "gil"
+    SYSCALLS = "syscalls"
+    THREAD_CHURN = "thread-churn"
+    PROCESSES = "processes"
+    CHILD = "child"
+    LOCK = "lock"
+    TRANSACTION = "transaction"
+    DISK = "disk"
+    OUTPUT = "output"
+    NETWORK = "network"
+    NAGLE = "nagle"
+    EVENT_LOOP = "event-loop"
+    SLEEP = "sleep"
+    QUEUE = "queue"
+    BACKLOG = "backlog"
+    CPU_LIMIT = "cpu-limit"
+    MEMORY_LIMIT = "memory-limit"
+    MEMORY = "memory"
+    FILES = "files"
+    THREADS = "threads"
+    CPU_WAIT = "cpu-wait"
+    STEAL = "steal"
+    SWAP = "swap"
+    PACKETS = "packets"
+    REQUESTS = "requests"
+    CLUSTER = "cluster"
+
+
+class View(StrEnum):
+    """The screen that shows the measurements behind a finding."""
+
+    FLAMEGRAPH = "flamegraph"
+    WALL_CLOCK = "wall_clock"
+    OFF_CPU = "off_cpu"
+    TIMELINE = "time_map"
+    SLOW_REQUESTS = "slow_requests"
+    RUN_QUEUE = Tool.RUN_QUEUE.value
+    MEMORY = Tool.MEMORY.value
+
+
+@dataclass(frozen=True)
+class Finding:
+    """One statement about a program. Each of its three texts is a single printable line."""
+
+    rule_id: str
+    kind: Kind
+    severity: Severity
+    headline: str
+    """Fits into an 80-column pane. It has no final period."""
+    detail: str = ""
+    """The evidence, in full sentences."""
+    recommendation: str = ""
+    """An imperative in lower case, which reads well after "Try: "."""
+    function: ProgramFunction | None = None
+    view: View = View.FLAMEGRAPH
+    cost: float = 0.0
+    """The ranking score: about the share of time that is lost, and above 1 if it is urgent."""
+    host: str = ""
+    """The host's name if several are profiled."""
+    evidence: object = None
+    """The instance of the rule that matched."""
+
+    @property
+    def text(self) -> str:
+        """The headline and the evidence on one line."""
+        return f"{self.headline}. {self.detail}" if self.detail else self.headline
+
+
+@dataclass(frozen=True)
+class Diagnosis:
+    """Everything that is known about why a program is slow."""
+
+    findings: tuple[Finding, ...] = ()
+    """The problems, worst first. A healthy program has none."""
+    summary: Finding | None = None
+    """Where the time goes, whether or not there is a problem."""
+    pending: str = ""
+    """Why there are neither findings nor a summary; otherwise empty."""
+    breakdown: Account = field(default=Account(), compare=False)
+    """The wall-time breakdown; of the busiest host if there are several."""
+    requests: Explanation = field(default=Explanation(), compare=False)
+    evaluations: tuple[Evaluation, ...] = field(default=(), compare=False)
+    """Every check that was made, for ``--explain``."""

@@ -1,0 +1,109 @@
+"""The phrases that describe a function and what it does, for all findings."""
+
+from __future__ import annotations
+
+from kvtop.analysis.app_frames import ProgramFunction
+from kvtop.analysis.wall_time.wait_state import State
+from kvtop.diagnosis.context import Blocker, Calls, Context, Wait, Waiter
+from kvtop.profile.labels import shorten, strip_arguments
+from kvtop.profile.owners import MAX_NAME_LENGTH
+
+STATE_NAMES = {
+    State.COMPUTES: "CPU time",
+    State.NO_CPU: "run-queue delay",
+    State.LOCK: "a lock",
+    State.GIL: "the GIL",
+    State.CONNECTION: "a connection pool",
+    State.FILE_LOCK: "a file lock",
+    State.TRANSACTION: "a transaction lock",
+    State.DISK: "disk I/O",
+    State.ANSWER: "another server",
+    State.CHILD: "a child process",
+    State.OUTPUT: "blocked output",
+    State.QUEUE: "a full queue",
+    State.SLEEP: "a sleep",
+    State.TASK: "a timer or task",
+    State.CLIENT: "a slow client",
+    State.REST: "idle time",
+}
+"""Each thread state as the name of a bottleneck."""
+_ACTIVITIES = {
+    State.COMPUTES: "runs on the CPU",
+    State.NO_CPU: "waits for a CPU",
+    State.LOCK: "waits for a lock",
+    State.GIL: "waits for Python's GIL",
+    State.CONNECTION: "waits for a free pool connection",
+    State.FILE_LOCK: "waits for a file lock",
+    State.TRANSACTION: "waits for another transaction's lock",
+    State.DISK: "waits for disk I/O",
+    State.ANSWER: "waits for a response",
+    State.CHILD: "waits for a child process",
+    State.OUTPUT: "waits for its output to be read",
+    State.QUEUE: "waits for space in a full queue",
+    State.SLEEP: "sleeps",
+    State.TASK: "waits for a timer or another task",
+    State.CLIENT: "waits for one client while others queue",
+    State.REST: "is idle",
+}
+
+
+def function_name(function: ProgramFunction) -> str:
+    """Return a function's name without arguments, at a readable length."""
+    return _short_name(function.symbol)
+
+
+def function_location(function: ProgramFunction) -> str:
+    """Return ``build_csv (slow.py:11)``, or ``dictNext (in keysCommand)`` without a source file."""
+    name = function_name(function)
+    if function.file:
+        file = function.file.rpartition("/")[2]
+        return f"{name} ({file}:{function.line})" if function.line else f"{name} ({file})"
+    if function.within:
+        return f"{name} (in {_short_name(function.within)})"
+    return name
+
+
+def activity(wait: Wait) -> str:
+    """Return a predicate such as ``waits for a response from 10.0.0.5:5432``."""
+    text = _ACTIVITIES[wait.state]
+    if not wait.counterpart:
+        return text
+    preposition = "from" if wait.state is State.ANSWER else "held by"
+    return f"{text} {preposition} {wait.counterpart}"
+
+
+def context_sentences(context: Context) -> list[str]:
+    """Return what is known about a bottleneck besides its function, state and share."""
+    sentences = []
+    place = _call_path(context.calls)
+    if context.waiters > 1:
+        predicate = f"wait in {place}" if place else "are waiting"
+        sentences.append(f"{context.waiters:,} {context.waiter}s {predicate}.")
+    elif place and context.wait.state is State.COMPUTES:
+        sentences.append(f"Most of that is in {place}.")
+    elif place:
+        subject = "It" if context.waiter is Waiter.THREAD else f"One {context.waiter}"
+        sentences.append(f"{subject} waits in {place}.")
+    if context.package:
+        sentences.append(f"It is called by the package {context.package}.")
+    if context.blocker is not None:
+        sentences.append(_blocker_sentence(context.blocker))
+    return sentences
+
+
+def _short_name(symbol: str) -> str:
+    return shorten(strip_arguments(symbol), MAX_NAME_LENGTH)
+
+
+def _call_path(calls: Calls) -> str:
+    entry_points = " and ".join(calls.entry_points)
+    return f"{calls.innermost} via {entry_points}" if calls.innermost else entry_points
+
+
+def _blocker_sentence(blocker: Blocker) -> str:
+    place = function_location(blocker.function) if blocker.function else blocker.call
+    if not blocker.holds_lock:
+        return f"Meanwhile, {place} {activity(blocker.wait)}."
+    if not place:
+        return f"The holder {activity(blocker.wait)}."
+    return f"The holder {activity(blocker.wait)} in {place}."

@@ -1,0 +1,45 @@
+"""Orders detections by cost, and removes those that say the same thing twice."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
+
+from kvtop.diagnosis.detection import Detection
+from kvtop.diagnosis.model import Kind
+
+
+def rank(detections: Iterable[Detection]) -> list[Detection]:
+    """Return the costliest detection of each kind and function, the worst first."""
+    ordered = sorted(detections, key=lambda detection: detection.cost, reverse=True)
+    explained = {item.frame for item in ordered if item.frame and item.kind is not Kind.CPU}
+    groups = defaultdict[object, list[Detection]](list)
+    for detection in ordered:
+        if detection.kind is Kind.CPU and detection.frame in explained:
+            detection.evaluation.reject("another finding says more about this function")
+        else:
+            groups[detection.identity].append(detection)
+    return [_merge(*group) for group in groups.values()]
+
+
+def _merge(worst: Detection, *others: Detection) -> Detection:
+    for other in others:
+        other.evaluation.reject(f"merged into a costlier {worst.evidence.id}")
+    hosts = dict.fromkeys(other.host for other in others if other.host != worst.host)
+    return replace(worst, other_hosts=tuple(hosts))
+
+
+def pair_with_cpu_saturation(problems: Sequence[Detection]) -> Sequence[Detection]:
+    """Combine the top two problems into one if either is host CPU saturation.
+
+    On a saturated host, neither tells the whole story: the program would be faster with more CPU
+    time, and also if it needed less.
+    """
+    match problems:
+        case [first, second, *rest] if Kind.CPU_WAIT in (first.kind, second.kind):
+            # The requests screen shows that finding by itself, and hosts may differ.
+            if Kind.REQUESTS in (first.kind, second.kind) or first.host:
+                return problems
+            return [replace(first, companion=second), *rest]
+    return problems

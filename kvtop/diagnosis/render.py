@@ -1,0 +1,132 @@
+"""Puts a detection into words: a headline, the evidence and a recommendation."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import replace
+
+from kvtop.analysis.message import MAX_HEADLINE_LENGTH, Message
+from kvtop.diagnosis.detection import Detection, SlowClients
+from kvtop.diagnosis.messages import message_for
+from kvtop.diagnosis.model import Finding, Kind
+from kvtop.diagnosis.phrases import context_sentences, function_name
+from kvtop.diagnosis.statement import Statement, Tables, make_statement
+from kvtop.util.formatting import duration_text, listing, significant
+from kvtop.util.sanitize import safe_text
+
+
+def render(detection: Detection, tables: Tables, note: str = "") -> Finding:
+    """Return the finding for a detection. ``note`` is a last sentence for its detail."""
+    finding = _render_alone(detection, tables)
+    if detection.companion is not None:
+        finding = _combine(finding, _render_alone(detection.companion, tables))
+    return replace(finding, detail=_join([finding.detail, note]))
+
+
+def _render_alone(detection: Detection, tables: Tables) -> Finding:
+    message = message_for(detection.evidence)
+    statement = make_statement(detection.context, tables) if detection.context else None
+    if detection.evidence.has_own_headline:
+        headline, sentences = _lead_with_own_headline(detection, message, statement)
+    else:
+        headline, sentences = _lead_with_statement(detection, message, statement)
+    sentences += _evidence_sentences(detection, message, statement)
+
+    function = detection.function
+    if statement is not None and statement.is_about(function):
+        function = statement.function  # It has the current line and shares.
+    return Finding(
+        rule_id=detection.evidence.id,
+        kind=detection.kind,
+        severity=detection.evidence.severity,
+        headline=safe_text(headline, MAX_HEADLINE_LENGTH),
+        detail=_join(sentences),
+        recommendation=safe_text(message.recommendation),
+        function=function,
+        view=detection.view,
+        cost=detection.cost,
+        host=detection.host,
+        evidence=detection.evidence,
+    )
+
+
+def _combine(first: Finding, second: Finding) -> Finding:
+    """Return one finding for host CPU saturation and the program's own bottleneck, in any order."""
+    own = second if first.kind is Kind.CPU_WAIT else first
+    return replace(
+        first,
+        detail=_join([first.detail, f"{second.headline}.", second.detail]),
+        function=own.function,
+        view=own.view,
+    )
+
+
+def _join(sentences: Iterable[str]) -> str:
+    return safe_text(" ".join(filter(None, sentences)))
+
+
+def _lead_with_own_headline(
+    detection: Detection, message: Message, statement: Statement | None
+) -> tuple[str, list[str]]:
+    """Return the rule's own headline, and the sentences that the detail starts with."""
+    headline = _prefix(detection) + message.headline
+    sentences = [f"{statement.full}."] if statement else []
+    if not _fits(headline):
+        return headline, [f"{headline}.", *sentences]
+    if detection.function and statement and statement.is_about(detection.function):
+        with_name = f"{headline} (in {function_name(detection.function)})"
+        return with_name if _fits(with_name) else headline, sentences
+    return headline, sentences
+
+
+def _lead_with_statement(
+    detection: Detection, message: Message, statement: Statement | None
+) -> tuple[str, list[str]]:
+    """Return a headline that says where the time goes, and what did not fit into it."""
+    prefix = _prefix(detection)
+    if statement is None:
+        return prefix + message.headline, []
+    if message.headline:
+        prefix += f"{message.headline}. "
+    if _fits(prefix + statement.full):
+        return prefix + statement.full, []
+    if _fits(prefix + statement.without_share):
+        return prefix + statement.without_share, [f"That is {statement.wait_share}."]
+    return prefix + statement.shortest, [f"{statement.full}."]
+
+
+def _prefix(detection: Detection) -> str:
+    # A process's label starts with its host.
+    where = detection.process or detection.host
+    return f"{where}: " if where else ""
+
+
+def _fits(headline: str) -> bool:
+    return len(headline) <= MAX_HEADLINE_LENGTH
+
+
+def _evidence_sentences(
+    detection: Detection, message: Message, statement: Statement | None
+) -> Iterable[str]:
+    if detection.context is not None:
+        yield from context_sentences(detection.context)
+    if statement is not None:
+        yield statement.note
+    yield message.detail
+    if detection.cause is not None:
+        cause = message_for(detection.cause)
+        if cause.headline:
+            yield f"{cause.headline}."
+        yield cause.detail
+    if detection.slow_clients is not None:
+        yield _slow_clients_sentence(detection.slow_clients)
+    if detection.other_hosts:
+        yield f"Also on {listing(detection.other_hosts)}."
+
+
+def _slow_clients_sentence(slow_clients: SlowClients) -> str:
+    if slow_clients.latency_seconds is None:
+        return "Requests are waiting."
+    # Latencies come from polling, so a third digit would be false precision.
+    rounded = significant(slow_clients.latency_seconds, 2)
+    return f"Slow requests take about {duration_text(rounded)}."

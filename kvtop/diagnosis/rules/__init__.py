@@ -1,0 +1,162 @@
+"""All rules, in their order of precedence. docs/rules.md explains how to add one."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from itertools import chain
+
+from kvtop.analysis.wall_time.wait_state import State
+from kvtop.diagnosis.rules import (
+    cluster,
+    cpu,
+    disk,
+    event_loop,
+    gc,
+    host,
+    locks,
+    network,
+    postgres,
+    resources,
+    subprocess,
+    summary,
+)
+from kvtop.diagnosis.rules.base import BottleneckRule, HostRule, ProcessRule, Rule
+
+BOTTLENECK_RULES: Mapping[State, tuple[type[BottleneckRule], ...]] = {
+    State.COMPUTES: (
+        postgres.CorrelatedSubquery,
+        postgres.QuerySort,
+        postgres.QueryTempFiles,
+        postgres.SequentialScan,
+        postgres.ExpensiveQuery,
+        network.LargeResult,
+        gc.GarbageCollection,
+        cpu.SmallIo,
+        subprocess.ThreadChurn,
+        subprocess.ProcessChurn,
+        cpu.UnoptimizedBuild,
+        network.NPlusOneQueries,
+        cpu.BusyPolling,
+        network.ConnectStorm,
+        cpu.TracingOverhead,
+        cpu.RegexMatching,
+        cpu.MemoryCopying,
+        cpu.SyscallOverhead,
+        network.ConnectionChurn,
+        cpu.UnevenLoad,
+        locks.GilContention,
+        cpu.JitSymbolsMissing,
+        cpu.SymbolsMissing,
+        cpu.CpuHotspot,
+    ),
+    State.ANSWER: (
+        event_loop.EventLoopBlocked,
+        network.NagleOnRequests,
+        network.SlowDns,
+        network.UpstreamTimeout,
+        postgres.QueryBlocked,
+        network.NPlusOneQueries,
+        network.LargeResult,
+        postgres.SlowQuery,
+        network.BusyUpstream,
+        network.ConnectionChurn,
+        event_loop.WorkersBusy,
+        network.TooFewConnections,
+        network.SequentialCalls,
+        network.FixedConcurrency,
+        network.UpstreamWait,
+    ),
+    State.DISK: (
+        event_loop.EventLoopBlocked,
+        disk.FsyncWait,
+        disk.DiskReads,
+        event_loop.WorkersBusy,
+        disk.DiskWait,
+    ),
+    State.CHILD: (
+        event_loop.EventLoopBlocked,
+        subprocess.SlowImports,
+        subprocess.ProcessChurn,
+        subprocess.SlowChild,
+        event_loop.WorkersBusy,
+        subprocess.ChildWait,
+    ),
+    State.SLEEP: (
+        event_loop.EventLoopBlocked,
+        locks.SqliteBusy,
+        network.ConnectionChurn,
+        event_loop.WorkersBusy,
+        event_loop.SleepWait,
+    ),
+    State.LOCK: (
+        subprocess.ThreadChurn,
+        gc.GarbageCollection,
+        network.ConnectionChurn,
+        locks.LockContention,
+    ),
+    State.TASK: (event_loop.NginxDelay, network.ConnectionChurn, event_loop.TaskWait),
+    State.OUTPUT: (event_loop.EventLoopBlocked, disk.OutputBlocked),
+    State.GIL: (locks.GilWait,),
+    State.CONNECTION: (locks.PoolExhausted,),
+    State.FILE_LOCK: (locks.FileLockWait,),
+    State.QUEUE: (locks.QueueFull,),
+    State.TRANSACTION: (postgres.TransactionLockWait,),
+    State.CLIENT: (event_loop.SlowClientBlocksServer,),
+    # Neither of these is ever a bottleneck.
+    State.NO_CPU: (),
+    State.REST: (),
+}
+"""The rules that explain each thread state. The first match wins, so specific rules come first.
+The last one is the state's `FallbackRule`."""
+
+PROCESS_RULES: tuple[type[ProcessRule], ...] = (
+    resources.CpuThrottled,
+    resources.NagleOnResponses,
+    resources.ListenBacklogFull,
+    resources.MemoryLimitReached,
+    resources.FileLimitReached,
+    resources.ThreadLeak,
+    resources.FileLeak,
+    resources.MemoryGrowth,
+)
+
+HOST_RULES: tuple[type[HostRule], ...] = (
+    host.HostCpuSaturated,
+    host.CpuSteal,
+    host.Swapping,
+    host.PacketLoss,
+)
+
+CLUSTER_RULES: tuple[type[cluster.ClusterRule], ...] = (
+    cluster.NoQuorum,
+    cluster.NoLeader,
+    cluster.NodeDown,
+    cluster.NodePaused,
+    cluster.NodePartitioned,
+    cluster.NodeUnreachable,
+    cluster.NodeFailed,
+    cluster.NodeRestarting,
+    cluster.NodeSlowDisk,
+    cluster.NodeLagging,
+    cluster.NewLeader,
+    cluster.NodeRestarted,
+    cluster.Overloaded,
+)
+"""All that match are reported, in this order and before any other finding."""
+
+SUMMARIES: tuple[type[summary.Summary], ...] = (
+    summary.ClusterHealthy,
+    summary.LongPolling,
+    summary.Sleeping,
+    summary.Idle,
+    summary.Busy,
+)
+
+ALL_RULES: tuple[type[Rule], ...] = (
+    *dict.fromkeys(chain.from_iterable(BOTTLENECK_RULES.values())),
+    *PROCESS_RULES,
+    *HOST_RULES,
+    cluster.SlowRequests,
+    *CLUSTER_RULES,
+    *SUMMARIES,
+)

@@ -1,0 +1,102 @@
+"""The base classes of rules. They differ in what a rule is applied to."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from dataclasses import dataclass
+from typing import ClassVar, Self
+
+from kvtop.analysis.wall_time.process_totals import Activity
+from kvtop.diagnosis.bottleneck import Bottleneck
+from kvtop.diagnosis.model import Kind, Severity, View
+from kvtop.diagnosis.snapshot import Snapshot
+from kvtop.diagnosis.thresholds import Evaluation, Threshold
+
+
+@dataclass(frozen=True)
+class Rule:
+    """A class is a rule, and an instance is its evidence: measured values, but no wording.
+
+    The first line of a rule's docstring and its thresholds are published in docs/rules.md.
+    """
+
+    id: ClassVar[str]
+    """Stable across releases: scripts match on it in JSON output."""
+    kind: ClassVar[Kind]
+    has_own_headline: ClassVar[bool] = True
+    """Whether the headline is the rule's own. Otherwise it says where the time goes."""
+
+    @property
+    def severity(self) -> Severity:
+        """How urgent the finding is."""
+        return Severity.WARNING
+
+
+@dataclass(frozen=True)
+class BottleneckRule(Rule, ABC):
+    """Explains why a bottleneck takes its time. The finding's cost is the bottleneck's share."""
+
+    inherits_kind: ClassVar[bool] = False
+    """Whether it has no kind of its own, and takes that of the thread state."""
+    needs_counters: ClassVar[bool] = True
+    """Whether it reads per-process counters, which can explain only the top bottleneck."""
+    is_symptom: ClassVar[bool] = False
+    """Whether the next rule that matches is reported with it, as its cause."""
+
+    @classmethod
+    @abstractmethod
+    def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
+        """Return the evidence, or None if the rule does not match."""
+
+
+@dataclass(frozen=True)
+class FallbackRule(BottleneckRule):
+    """Reports a bottleneck that no other rule explains. Every thread state has one."""
+
+    has_own_headline = False
+    needs_counters = False
+
+    @classmethod
+    def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
+        """Match any bottleneck."""
+        return cls()
+
+
+@dataclass(frozen=True)
+class StandaloneRule(Rule, ABC):
+    """Reports a problem that belongs to no function."""
+
+    view: ClassVar[View] = View.TIMELINE
+
+    @property
+    @abstractmethod
+    def cost(self) -> float:
+        """The ranking score. For comparison, a function that takes all of the time has 1."""
+
+
+@dataclass(frozen=True)
+class ProcessRule(StandaloneRule):
+    """Applied to every process, whether or not anybody waits for it."""
+
+    @classmethod
+    @abstractmethod
+    def detect(cls, snapshot: Snapshot, process: Activity, checks: Evaluation) -> Self | None:
+        """Return the evidence, or None if the rule does not match."""
+
+
+@dataclass(frozen=True)
+class HostRule(StandaloneRule):
+    """Applied to every host. It is reported only if somebody waits for the program."""
+
+    @classmethod
+    @abstractmethod
+    def detect(cls, snapshot: Snapshot, checks: Evaluation) -> Self | None:
+        """Return the evidence, or None if the rule does not match."""
+
+
+def thresholds_of(owner: type) -> list[Threshold]:
+    """Return the thresholds that a class declares or inherits."""
+    attributes: dict[str, object] = {}
+    for base in reversed(owner.__mro__):
+        attributes |= vars(base)
+    return [value for value in attributes.values() if isinstance(value, Threshold)]

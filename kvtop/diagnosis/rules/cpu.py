@@ -1,0 +1,277 @@
+"""Rules that explain time on the CPU."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from typing import ClassVar, Self
+
+from kvtop.analysis.wall_time.slices import totals
+from kvtop.analysis.wall_time.wait_state import MIN_BUSY
+from kvtop.diagnosis.bottleneck import Bottleneck
+from kvtop.diagnosis.model import Kind
+from kvtop.diagnosis.rules.base import BottleneckRule, FallbackRule
+from kvtop.diagnosis.snapshot import Snapshot
+from kvtop.diagnosis.thresholds import AtLeast, AtMost, Below, Evaluation
+from kvtop.diagnosis.units import Unit
+from kvtop.diagnosis.unnamed_code import identify_unnamed_code
+from kvtop.symbols.runtimes import Runtime
+
+
+@dataclass(frozen=True)
+class CpuHotspot(FallbackRule):
+    """A function uses a large share of the CPU time."""
+
+    id = "cpu-hotspot"
+    kind = Kind.CPU
+
+
+@dataclass(frozen=True)
+class SmallIo(BottleneckRule):
+    """Unbuffered I/O: the kernel's cost per call dwarfs the data that is moved.
+
+    Typical cause: read(1) or an unbuffered write per record, inside a loop.
+    """
+
+    id = "small-io"
+    kind = Kind.SYSCALLS
+
+    calls_per_second: float
+    mean_bytes_per_call: float
+
+    MIN_CALLS_PER_CPU_SECOND = AtLeast(
+        100_000, Unit.PER_SECOND, "This leaves at most 10 µs of CPU time between two calls."
+    )
+    MAX_MEAN_BYTES = AtMost(512, Unit.BYTES, "Library buffers hold 4 KiB or more.")
+    MIN_KERNEL_SHARE = AtLeast(0.3, Unit.SHARE, "Below this, a buffer would save too little.")
+
+    @classmethod
+    def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
+        """Compare the rate and the size of read and write calls."""
+        program = bottleneck.program
+        calls = program.io_calls_per_second
+        if not checks.holds("the program uses CPU time", program.cpu_cores > 0):
+            return None
+        if not checks.passes(cls.MIN_CALLS_PER_CPU_SECOND, calls / program.cpu_cores):
+            return None
+        mean_bytes = program.io_bytes_per_second / calls
+        if not checks.passes(cls.MAX_MEAN_BYTES, mean_bytes):
+            return None
+        if not checks.passes(cls.MIN_KERNEL_SHARE, program.kernel_cores / program.cpu_cores):
+            return None
+        return cls(calls, mean_bytes)
+
+
+@dataclass(frozen=True)
+class SyscallOverhead(BottleneckRule):
+    """System calls use most of the CPU time."""
+
+    id = "syscall-overhead"
+    kind = Kind.SYSCALLS
+
+    cpu_share: float
+    syscalls: tuple[str, ...]
+
+    SYSCALL_ENTRY = "do_syscall_64|el0_svc"  # x86-64 and arm64
+    MIN_CPU_SHARE = AtLeast(0.5, Unit.SHARE, "The kernel then costs more than the application.")
+
+    @classmethod
+    def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
+        """Measure the samples below the kernel's system call entry."""
+        share = snapshot.profile.share(cls.SYSCALL_ENTRY)
+        if not checks.passes(cls.MIN_CPU_SHARE, share):
+            return None
+        syscalls = tuple(snapshot.profile.system_calls())
+        if not checks.holds("the system calls have names", bool(syscalls)):
+            return None
+        return cls(share, syscalls)
+
+
+@dataclass(frozen=True)
+class BusyPolling(BottleneckRule):
+    """The program polls with a zero timeout instead of blocking."""
+
+    id = "busy-polling"
+    kind = Kind.CPU
+
+    poll_share: float
+
+    POLL_CALLS = r"_*(epoll_p?wait|p?poll|p?select|sched_yield)"
+    TRANSFER_CALLS = (
+        r"(\w*sys_|_*(libc_)?)(recv(from|m?msg)?|send(to|m?msg)?|readv?|writev?|accept4?)"
+    )
+    MIN_POLL_SHARE = AtLeast(0.1, Unit.SHARE, "A poll that blocks uses almost no CPU time.")
+    MAX_TRANSFER_SHARE = Below(
+        0.005, Unit.SHARE, "A busy server polls often too, but then it reads or writes."
+    )
+    MIN_DEMAND = AtLeast(
+        MIN_BUSY, Unit.CORES, "An idle event loop has few samples, and most are in its poll."
+    )
+
+    @classmethod
+    def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
+        """Look for many samples in poll calls and none in calls that move data."""
+        poll_share = snapshot.profile.share(cls.POLL_CALLS)
+        if not checks.passes(cls.MIN_POLL_SHARE, poll_share):
+            return None
+        if not checks.passes(cls.MAX_TRANSFER_SHARE, snapshot.profile.share(cls.TRANSFER_CALLS)):
+            return None
+        program = bottleneck.program
+        if not checks.passes(cls.MIN_DEMAND, program.cpu_cores + program.runnable_threads):
+            return None
+        return cls(poll_share)
+
+
+@dataclass(frozen=True)
+class UnoptimizedBuild(BottleneckRule):
+    """A C++ or Rust program was compiled without optimization."""
+
+    id = "unoptimized-build"
+    kind = Kind.CPU
+
+    trivial_functions: int
+
+    ALWAYS_INLINED = re.compile(
+        r"<?(std|core|alloc|__gnu_cxx)::.*::"
+        r"(operator\W+|begin|end|size|deref|index|next|add|sqrt|precondition_check)"
+    )
+    MIN_TRIVIAL_FUNCTIONS = AtLeast(
+        3, Unit.COUNT, "An optimizer may leave one or two such functions out of line."
+    )
+
+    @classmethod
+    def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
+        """Count the sampled standard library functions that any optimizer would inline."""
+        leaves = snapshot.profile.leaves()
+        trivial = [frame for frame in leaves if cls.ALWAYS_INLINED.fullmatch(frame.symbol)]
+        if not checks.passes(cls.MIN_TRIVIAL_FUNCTIONS, len(trivial)):
+            return None
+        return cls(len(trivial))
+
+
+@dataclass(frozen=True)
+class DominantWorkRule(BottleneckRule):
+    """Base class: one kind of work, known by its native functions, uses most of the CPU time."""
+
+    kind = Kind.CPU
+    has_own_headline = False
+    FUNCTIONS: ClassVar[str]
+
+    cpu_share: float
+
+    MIN_CPU_SHARE = AtLeast(0.5, Unit.SHARE, "It then costs more than all other work together.")
+
+    @classmethod
+    def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
+        """Measure the samples that have one of `FUNCTIONS` on their stack."""
+        share = snapshot.profile.share(cls.FUNCTIONS)
+        if not checks.passes(cls.MIN_CPU_SHARE, share):
+            return None
+        return cls(share)
+
+
+@dataclass(frozen=True)
+class TracingOverhead(DominantWorkRule):
+    """A Python tracing hook, such as tracemalloc or sys.settrace, uses most of the CPU time."""
+
+    id = "tracing-overhead"
+    FUNCTIONS = r"tracemalloc_.*|traceback_new|\w*trace_trampoline"
+
+
+@dataclass(frozen=True)
+class RegexMatching(DominantWorkRule):
+    """A regular expression engine uses most of the CPU time."""
+
+    id = "regex"
+    FUNCTIONS = r"v8::.*RegExp.*|sre_ucs.*|pcre2?_.*"
+
+
+@dataclass(frozen=True)
+class MemoryCopying(DominantWorkRule):
+    """Copying and allocating memory use most of the CPU time."""
+
+    id = "memory-copying"
+    FUNCTIONS = (
+        r"_*(GI_|libc_|int_|[jtm][eci]_)*([mc]alloc|realloc|free|mem(cpy|move))\w*"
+        r"|operator (new|delete).*|runtime\.(mallocgc|memmove|growslice)|asm_exc_page_fault"
+    )
+
+
+@dataclass(frozen=True)
+class UnevenLoad(BottleneckRule):
+    """One of several worker processes does nearly all of the work."""
+
+    id = "uneven-load"
+    kind = Kind.CPU
+
+    processes: int
+    busiest_share: float
+
+    MIN_PROCESSES = AtLeast(2, Unit.COUNT, "A single process has nobody to share work with.")
+    MIN_BUSIEST_SHARE = AtLeast(
+        0.8, Unit.SHARE, "One worker then does four times as much as all others together."
+    )
+
+    @classmethod
+    def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
+        """Compare the processes that run, or wait in, the functions on the hot path."""
+        if not checks.exists(bottleneck.function, "a function stands out"):
+            return None
+        on_hot_path = snapshot.stacks.functions(bottleneck.inclusive_slices)
+        frames = {function.frame for function in on_hot_path}
+        workers = {
+            piece.pid
+            for piece in snapshot.breakdown.slices
+            if piece.summary.function is not None and piece.summary.function.function in frames
+        }
+        if not checks.passes(cls.MIN_PROCESSES, len(workers)):
+            return None
+        seconds = totals(bottleneck.inclusive_slices, lambda piece: piece.pid).values()
+        busiest_share = max(seconds) / sum(seconds)
+        if not checks.passes(cls.MIN_BUSIEST_SHARE, busiest_share):
+            return None
+        return cls(len(workers), busiest_share)
+
+
+@dataclass(frozen=True)
+class JitSymbolsMissing(BottleneckRule):
+    """The hot code was compiled by a JIT that wrote no perf map, so it has no function names."""
+
+    id = "jit-symbols-missing"
+    kind = Kind.CPU
+    has_own_headline = False
+
+    runtime: Runtime
+    pid: str
+    """Not a number, because hysteresis lets numbers differ a little."""
+
+    @classmethod
+    def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
+        """Check whether the unnamed code belongs to a known runtime."""
+        if not checks.holds("the time has no function names", bottleneck.is_outside_application):
+            return None
+        code = identify_unnamed_code(snapshot)
+        if not checks.exists(code.runtime, "the code is JIT-compiled"):
+            return None
+        return cls(code.runtime, str(code.pid))
+
+
+@dataclass(frozen=True)
+class SymbolsMissing(BottleneckRule):
+    """The hot code is in a stripped executable or library."""
+
+    id = "symbols-missing"
+    kind = Kind.CPU
+    has_own_headline = False
+
+    is_shared_library: bool
+
+    @classmethod
+    def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
+        """Check whether the unnamed code is in a file without symbols."""
+        if not checks.holds("the time has no function names", bottleneck.is_outside_application):
+            return None
+        code = identify_unnamed_code(snapshot)
+        if not checks.holds("the hottest file has no symbols", code.is_stripped):
+            return None
+        return cls(".so" in code.name)

@@ -1,0 +1,73 @@
+"""Rules for threads that are blocked on storage or on their output."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Self
+
+from kvtop.diagnosis.bottleneck import Bottleneck
+from kvtop.diagnosis.model import Kind
+from kvtop.diagnosis.rules.base import BottleneckRule, FallbackRule
+from kvtop.diagnosis.snapshot import Snapshot
+from kvtop.diagnosis.thresholds import Above, AtLeast, Evaluation, ratio
+from kvtop.diagnosis.units import Unit
+from kvtop.events import Doing
+
+
+@dataclass(frozen=True)
+class DiskWait(FallbackRule):
+    """A function waits for disk I/O."""
+
+    id = "disk-wait"
+    kind = Kind.DISK
+
+
+@dataclass(frozen=True)
+class OutputBlocked(FallbackRule):
+    """A write blocks, because the reader of a pipe, socket or terminal is slow."""
+
+    id = "output-blocked"
+    kind = Kind.OUTPUT
+
+
+@dataclass(frozen=True)
+class FsyncWait(BottleneckRule):
+    """The program waits for fsync or fdatasync, as it does for every commit."""
+
+    id = "fsync"
+    kind = Kind.DISK
+
+    MIN_SYNC_SHARE = Above(
+        0.5, Unit.SHARE, "Flushes then cause more of the disk waits than reads do."
+    )
+
+    @classmethod
+    def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
+        """Compare the polls that found a flush with those that found other disk I/O."""
+        syncs = bottleneck.program.polls_in(Doing.SYNC)
+        others = bottleneck.program.polls_in(Doing.DISK)
+        if not checks.passes(cls.MIN_SYNC_SHARE, ratio(syncs, syncs + others)):
+            return None
+        return cls()
+
+
+@dataclass(frozen=True)
+class DiskReads(BottleneckRule):
+    """The program reads data that is not in the page cache."""
+
+    id = "disk-reads"
+    kind = Kind.DISK
+
+    bytes_per_second: float
+
+    MIN_BYTES_PER_SECOND = AtLeast(
+        1e5, Unit.BYTES_PER_SECOND, "Even 25 random reads per second keep a slow disk busy."
+    )
+
+    @classmethod
+    def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
+        """Measure the data that is read from block devices."""
+        rate = bottleneck.program.disk_read_bytes_per_second
+        if not checks.passes(cls.MIN_BYTES_PER_SECOND, rate):
+            return None
+        return cls(rate)

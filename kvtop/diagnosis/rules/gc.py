@@ -1,0 +1,58 @@
+"""The rule for garbage collection."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from typing import Self
+
+from kvtop.analysis.wall_time.wait_state import MIN_BUSY, State
+from kvtop.diagnosis.bottleneck import Bottleneck
+from kvtop.diagnosis.model import Kind
+from kvtop.diagnosis.rules.base import BottleneckRule
+from kvtop.diagnosis.snapshot import Snapshot
+from kvtop.diagnosis.thresholds import AtLeast, Evaluation
+from kvtop.diagnosis.units import Unit
+
+
+@dataclass(frozen=True)
+class GarbageCollection(BottleneckRule):
+    """The garbage collector of Python, Java, Node.js, Go or .NET uses much of the CPU time.
+
+    It explains lock waits too: application threads block while the collector stops the world.
+    """
+
+    id = "garbage-collection"
+    kind = Kind.GC
+
+    cpu_share: float
+
+    COLLECTOR_FUNCTIONS = (
+        r"(gc_\w|visit_(decref|reachable|move)|deduce_unreachable|\w+_traverse).*"
+        r"|(v8::internal::)?(Scaveng|MarkCompact|MarkingVisitor|Sweeper).*"
+        r"|runtime\.(gcBgMark|scanobj).*"
+    )
+    COLLECTOR_THREADS = re.compile(r"GC |G1 |VM Thread|ZGC|ZWorker|Shenandoah|\.NET GC")
+    MIN_CPU_SHARE = AtLeast(
+        0.3, Unit.SHARE, "Healthy programs that allocate a lot spend up to a quarter on it."
+    )
+    MIN_CORES_TO_EXPLAIN_LOCK_WAITS = AtLeast(
+        MIN_BUSY, Unit.CORES, "In a process that hardly runs, pauses are too short to matter."
+    )
+
+    @classmethod
+    def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
+        """Measure the collector by its threads and by its functions, and take the larger share."""
+        program = bottleneck.program
+        is_lock_wait = bottleneck.state is State.LOCK
+        if is_lock_wait and not checks.passes(
+            cls.MIN_CORES_TO_EXPLAIN_LOCK_WAITS, program.cpu_cores
+        ):
+            return None
+        share = max(
+            program.cpu_share_of_threads(cls.COLLECTOR_THREADS),
+            snapshot.profile.share(cls.COLLECTOR_FUNCTIONS),
+        )
+        if not checks.passes(cls.MIN_CPU_SHARE, share):
+            return None
+        return cls(share)

@@ -1,0 +1,181 @@
+"""Rules for a host that lacks a resource which the program needs."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Self
+
+from kvtop.analysis.wall_time.wait_state import MIN_BUSY
+from kvtop.diagnosis.metrics import ProgramMetrics
+from kvtop.diagnosis.model import Kind, View
+from kvtop.diagnosis.rules.base import HostRule
+from kvtop.diagnosis.snapshot import Snapshot
+from kvtop.diagnosis.thresholds import Above, AtLeast, Evaluation, ratio
+from kvtop.diagnosis.units import Unit
+
+CPU_SHORTAGE_WEIGHT = 1.2
+"""From 83% of the time on, a CPU shortage outranks a function that has all of the CPU time."""
+
+
+@dataclass(frozen=True)
+class HostCpuSaturated(HostRule):
+    """Other programs keep the CPUs busy, so the program's threads wait in the run queue."""
+
+    id = "host-cpu-saturated"
+    kind = Kind.CPU_WAIT
+    view = View.RUN_QUEUE
+
+    run_queue_share: float
+    """Of the wall time of the thread that waits most."""
+    neighbor: str
+    """The busiest other program; empty if none stands out."""
+    neighbor_share: float
+
+    MIN_UTILIZATION = AtLeast(
+        0.95, Unit.SHARE, "With idle CPUs, run-queue delay has another cause."
+    )
+    MIN_SHARE_USED_BY_OTHERS = AtLeast(
+        0.5, Unit.SHARE, "Otherwise the program's own threads mostly compete with each other."
+    )
+    MIN_RUN_QUEUE_SHARE = AtLeast(0.3, Unit.SHARE, "Shorter delays are normal on a shared host.")
+    MIN_NEIGHBOR_SHARE = Above(0.2, Unit.SHARE, "Stopping a smaller program would not help much.")
+
+    @classmethod
+    def detect(cls, snapshot: Snapshot, checks: Evaluation) -> Self | None:
+        """Check that the host is saturated by others, and that the program suffers from it."""
+        host, program = snapshot.host, snapshot.program
+        if not checks.passes(cls.MIN_UTILIZATION, ratio(host.busy_cores, host.cores)):
+            return None
+        other_cores = host.busy_cores - _cores_including_children(program)
+        if not checks.passes(cls.MIN_SHARE_USED_BY_OTHERS, ratio(other_cores, host.cores)):
+            return None
+        run_queue_share = _worst_run_queue_share(program)
+        if not checks.passes(cls.MIN_RUN_QUEUE_SHARE, run_queue_share):
+            return None
+        neighbor, neighbor_share = host.busiest_neighbor()
+        if not checks.passes(cls.MIN_NEIGHBOR_SHARE, neighbor_share):
+            neighbor, neighbor_share = "", 0.0
+        return cls(run_queue_share, neighbor, neighbor_share)
+
+    @property
+    def cost(self) -> float:
+        """The weighted share of time in the run queue."""
+        return CPU_SHORTAGE_WEIGHT * self.run_queue_share
+
+
+def _cores_including_children(program: ProgramMetrics) -> float:
+    # A process's children may be targets themselves, so the two estimates cannot be added.
+    families = (
+        process.ran + process.rate(lambda interval: interval.children_cpu)
+        for process in program.processes
+    )
+    return max(program.cpu_cores, *families)
+
+
+def _worst_run_queue_share(program: ProgramMetrics) -> float:
+    shares = [0.0]
+    for process in program.processes:
+        # The kernel counts cgroup throttling as run-queue delay, but no neighbor causes that.
+        throttled = process.rate(lambda interval: interval.limited)
+        threads = process.threads.values()
+        shares += [process.part(thread, thread.queued) - throttled for thread in threads]
+    return max(shares)
+
+
+@dataclass(frozen=True)
+class CpuSteal(HostRule):
+    """The hypervisor withholds CPU time from this virtual machine."""
+
+    id = "cpu-steal"
+    kind = Kind.STEAL
+    view = View.RUN_QUEUE
+
+    steal_share: float
+
+    MIN_STEAL_SHARE = AtLeast(0.1, Unit.SHARE, "A few percent are normal in any cloud.")
+    MIN_STOLEN_CORES = AtLeast(0.1, Unit.CORES, "On an idle host, the share is noise.")
+    MIN_PROGRAM_CORES = AtLeast(
+        MIN_BUSY, Unit.CORES, "A program that hardly computes loses little."
+    )
+
+    @classmethod
+    def detect(cls, snapshot: Snapshot, checks: Evaluation) -> Self | None:
+        """Compare steal time with the CPU time that the host asked for."""
+        host = snapshot.host
+        share = host.stolen_cores / host.busy_cores if host.busy_cores else 0.0
+        if not checks.passes(cls.MIN_STEAL_SHARE, share):
+            return None
+        if not checks.passes(cls.MIN_STOLEN_CORES, host.stolen_cores):
+            return None
+        if not checks.passes(cls.MIN_PROGRAM_CORES, snapshot.program.cpu_cores):
+            return None
+        return cls(share)
+
+    @property
+    def cost(self) -> float:
+        """The weighted share of steal time."""
+        return CPU_SHORTAGE_WEIGHT * self.steal_share
+
+
+@dataclass(frozen=True)
+class Swapping(HostRule):
+    """The host is out of memory and reads pages back from swap."""
+
+    id = "swapping"
+    kind = Kind.SWAP
+    view = View.MEMORY
+
+    pages_per_second: float
+
+    MIN_SWAP_INS = AtLeast(
+        100, Unit.PER_SECOND, "Idle programs that wake up read back a few pages."
+    )
+
+    @classmethod
+    def detect(cls, snapshot: Snapshot, checks: Evaluation) -> Self | None:
+        """Measure the rate of swap-ins."""
+        rate = snapshot.host.swap_ins_per_second
+        if not checks.passes(cls.MIN_SWAP_INS, rate):
+            return None
+        return cls(rate)
+
+    @property
+    def cost(self) -> float:
+        """It is the cause of the disk waits, so it ranks at least as high as they do."""
+        return 1.0
+
+
+@dataclass(frozen=True)
+class PacketLoss(HostRule):
+    """The network loses packets, so TCP retransmits them."""
+
+    id = "packet-loss"
+    kind = Kind.PACKETS
+    view = View.OFF_CPU
+
+    retransmits_per_second: float
+    retransmit_share: float
+
+    MIN_RETRANSMITS = AtLeast(
+        3, Unit.PER_SECOND, "A single dead connection retransmits less often."
+    )
+    MIN_RETRANSMIT_SHARE = AtLeast(0.02, Unit.SHARE, "Healthy networks lose well under 1%.")
+
+    @classmethod
+    def detect(cls, snapshot: Snapshot, checks: Evaluation) -> Self | None:
+        """Compare retransmitted segments with new ones."""
+        host, program = snapshot.host, snapshot.program
+        if not checks.passes(cls.MIN_RETRANSMITS, host.retransmits_per_second):
+            return None
+        share = host.retransmits_per_second / max(1.0, host.segments_per_second)
+        if not checks.passes(cls.MIN_RETRANSMIT_SHARE, share):
+            return None
+        uses_network = program.requests + program.outbound_requests > 0
+        if not checks.holds("the program uses the network", uses_network):
+            return None
+        return cls(host.retransmits_per_second, share)
+
+    @property
+    def cost(self) -> float:
+        """Each loss costs a timeout of many round trips. A clear bottleneck still comes first."""
+        return min(0.9, 10 * self.retransmit_share)

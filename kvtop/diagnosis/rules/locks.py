@@ -1,0 +1,108 @@
+"""Rules for threads that wait for each other."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from typing import Self
+
+from kvtop.analysis.wall_time.slices import thread_count
+from kvtop.analysis.wall_time.wait_state import State
+from kvtop.diagnosis.bottleneck import Bottleneck
+from kvtop.diagnosis.context import find_calls
+from kvtop.diagnosis.model import Kind
+from kvtop.diagnosis.rules.base import BottleneckRule, FallbackRule
+from kvtop.diagnosis.snapshot import Snapshot
+from kvtop.diagnosis.thresholds import AtLeast, Evaluation
+from kvtop.diagnosis.units import Unit
+
+
+@dataclass(frozen=True)
+class LockContention(FallbackRule):
+    """Threads or tasks wait for a mutex or a semaphore."""
+
+    id = "lock-contention"
+    kind = Kind.LOCK
+
+
+@dataclass(frozen=True)
+class PoolExhausted(FallbackRule):
+    """Threads or tasks wait for a free connection of a pool."""
+
+    id = "pool-exhausted"
+    kind = Kind.LOCK
+
+
+@dataclass(frozen=True)
+class FileLockWait(FallbackRule):
+    """A thread waits for a file lock."""
+
+    id = "file-lock"
+    kind = Kind.LOCK
+
+
+@dataclass(frozen=True)
+class QueueFull(FallbackRule):
+    """A producer waits for space in a bounded queue."""
+
+    id = "queue-full"
+    kind = Kind.OUTPUT
+
+
+@dataclass(frozen=True)
+class GilWait(FallbackRule):
+    """A function waits for Python's global interpreter lock."""
+
+    id = "gil-wait"
+    kind = Kind.GIL
+
+
+@dataclass(frozen=True)
+class GilContention(BottleneckRule):
+    """A CPU-bound function holds Python's global interpreter lock while other threads need it."""
+
+    id = "gil-contention"
+    kind = Kind.GIL
+
+    threads: int
+    wait_share: float
+    """Of the waiting threads' wall time."""
+
+    MIN_THREADS = AtLeast(2, Unit.COUNT, "A single waiter is often just a timer or logging thread.")
+    MIN_WAIT_SHARE = AtLeast(
+        0.1, Unit.SHARE, "Every threaded Python program waits briefly for the GIL."
+    )
+
+    @classmethod
+    def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
+        """Measure how long other threads wait for the GIL."""
+        if not checks.exists(bottleneck.function, "a function stands out"):
+            return None
+        waits = [piece for piece in snapshot.work if piece.state is State.GIL]
+        threads = thread_count(waits) if waits else 0
+        if not checks.passes(cls.MIN_THREADS, threads):
+            return None
+        share = snapshot.program.share_of_thread_time(waits)
+        if not checks.passes(cls.MIN_WAIT_SHARE, share):
+            return None
+        return cls(threads, share)
+
+
+@dataclass(frozen=True)
+class SqliteBusy(BottleneckRule):
+    """A database call sleeps, as SQLite's busy handler does while the database is locked."""
+
+    id = "sqlite-busy"
+    kind = Kind.LOCK
+    needs_counters = False
+
+    DATABASE_CALL = re.compile(r"\.(execute\w*|commit)\b")
+
+    @classmethod
+    def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
+        """Check whether the sleep happens inside a DB-API call."""
+        calls = find_calls(bottleneck)
+        in_database = any(map(cls.DATABASE_CALL.search, (*calls.entry_points, calls.innermost)))
+        if not checks.holds("the sleep is inside execute() or commit()", in_database):
+            return None
+        return cls()

@@ -1,0 +1,367 @@
+"""Rules for programs that talk to other servers."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import ClassVar, Self
+
+from kvtop.analysis.wall_time.slices import mostly
+from kvtop.analysis.wall_time.wait_state import State
+from kvtop.diagnosis.bottleneck import Bottleneck
+from kvtop.diagnosis.metrics import ProgramMetrics, UpstreamCalls
+from kvtop.diagnosis.model import Kind
+from kvtop.diagnosis.rules.base import BottleneckRule, FallbackRule
+from kvtop.diagnosis.snapshot import Snapshot
+from kvtop.diagnosis.thresholds import Above, AtLeast, AtMost, Evaluation, ratio
+from kvtop.diagnosis.units import Unit
+from kvtop.events import Doing
+from kvtop.linux.sock_diag import NAME_SERVER
+
+_CALLS_UPSTREAM = "the program waits for another server"
+_LOOP_NOT_BLOCKED = "no blocked event loop is what limits the concurrency"
+
+
+@dataclass(frozen=True)
+class UpstreamWait(FallbackRule):
+    """The program waits for responses from another server."""
+
+    id = "upstream-wait"
+    kind = Kind.NETWORK
+
+
+@dataclass(frozen=True)
+class NagleOnRequests(BottleneckRule):
+    """Nagle's algorithm delays the requests that the program sends in several small writes."""
+
+    id = "nagle-requests"
+    kind = Kind.NAGLE
+
+    @classmethod
+    def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
+        """Check whether most socket polls found a small segment that was held back."""
+        is_delayed = any(process.is_held_back for process in bottleneck.program.processes)
+        if not checks.holds("small segments mostly wait for an ACK", is_delayed):
+            return None
+        return cls()
+
+
+@dataclass(frozen=True)
+class SlowDns(BottleneckRule):
+    """The program waits for a DNS server."""
+
+    id = "slow-dns"
+    kind = Kind.NETWORK
+
+    server: str
+
+    @classmethod
+    def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
+        """Check the port of the server that it waits for."""
+        peer = bottleneck.program.peer
+        if not checks.holds("the peer's port is 53", peer.endswith(NAME_SERVER)):
+            return None
+        return cls(peer)
+
+
+@dataclass(frozen=True)
+class UpstreamTimeout(BottleneckRule):
+    """Calls to another server time out, or it does not accept connections."""
+
+    id = "upstream-timeout"
+    kind = Kind.NETWORK
+
+    server: str
+    cannot_connect: bool
+
+    MIN_INTERVALS_WITH_TIMEOUTS = AtLeast(
+        2, Unit.COUNT, "A single call without a response may have been cancelled."
+    )
+
+    @classmethod
+    def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
+        """Count the intervals in which a call was given up."""
+        program = bottleneck.program
+        if not checks.passes(cls.MIN_INTERVALS_WITH_TIMEOUTS, program.intervals_with_timeouts):
+            return None
+        return cls(program.peer, any(interval.cannot_connect for interval in program.intervals))
+
+
+@dataclass(frozen=True)
+class ChattyCallsRule(BottleneckRule):
+    """Base class: the program makes many small calls to one server."""
+
+    kind = Kind.NETWORK
+    MIN_CALLS_PER_REQUEST: ClassVar[AtLeast]
+    MIN_CALLS_PER_SECOND: ClassVar[AtLeast]
+
+    server: str
+    query: str
+    calls: float
+    is_per_request: bool
+    """Whether `calls` is per incoming request. For programs without clients it is per second."""
+    connection_limit: int
+    """The number of connections that concurrent calls share; 0 if the calls are sequential."""
+    reconnects: bool
+    """Whether each call opens a connection. Many of these are missed, so `calls` is too low."""
+
+    MIN_CAPPED_SHARE = Above(
+        0.5, Unit.SHARE, "A pool size shows as the same concurrency in most intervals."
+    )
+    MIN_CONNECTIONS_PER_CALL = Above(0.5, Unit.RATIO, "Most calls then open their own connection.")
+
+    @classmethod
+    def _count_calls(cls, program: ProgramMetrics, checks: Evaluation) -> Self | None:
+        upstream = program.upstream_calls
+        if not checks.exists(upstream, _CALLS_UPSTREAM):
+            return None
+        if program.requests:
+            calls = program.outbound_requests / program.requests
+            threshold = cls.MIN_CALLS_PER_REQUEST
+        else:
+            calls = program.outbound_requests / upstream.seconds
+            threshold = cls.MIN_CALLS_PER_SECOND
+        if not checks.passes(threshold, calls):
+            return None
+        connections_per_call = program.new_connections / program.outbound_requests
+        return cls(
+            server=upstream.server,
+            query=upstream.query,
+            calls=calls,
+            is_per_request=bool(program.requests),
+            connection_limit=cls._connection_limit(program, upstream, checks),
+            reconnects=checks.passes(cls.MIN_CONNECTIONS_PER_CALL, connections_per_call),
+        )
+
+    @classmethod
+    def _connection_limit(
+        cls, program: ProgramMetrics, upstream: UpstreamCalls, checks: Evaluation
+    ) -> int:
+        # Threads that block on a socket make one call at a time. Only event loops fan out.
+        if upstream.concurrency <= 1 or program.polls_in(Doing.PEER):
+            return 0
+        is_capped = checks.passes(cls.MIN_CAPPED_SHARE, upstream.capped_share)
+        return upstream.concurrency if is_capped else 0
+
+
+@dataclass(frozen=True)
+class NPlusOneQueries(ChattyCallsRule):
+    """The program makes many small calls to one server, where one large call would do.
+
+    Typical cause: an ORM loads a related row for each item of a list.
+    """
+
+    id = "n-plus-one"
+
+    MIN_CALLS_PER_REQUEST = AtLeast(
+        10, Unit.COUNT, "Ordinary request handlers make a handful of calls."
+    )
+    MIN_CALLS_PER_SECOND = AtLeast(
+        100, Unit.PER_SECOND, "At this rate, round trips rather than slow calls take the time."
+    )
+    MAX_CPU_PER_CALL = AtMost(
+        0.003, Unit.SECONDS, "Client libraries need less, so more CPU time has another cause."
+    )
+
+    @classmethod
+    def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
+        """Compare the number of outbound calls with the number of incoming requests."""
+        program = bottleneck.program
+        if bottleneck.state is State.COMPUTES:
+            cpu_per_call = ratio(program.cpu_cores, program.outbound_requests_per_second)
+            if not checks.passes(cls.MAX_CPU_PER_CALL, cpu_per_call):
+                return None
+        return cls._count_calls(program, checks)
+
+
+@dataclass(frozen=True)
+class SequentialCalls(ChattyCallsRule):
+    """Each slow request makes several calls to one server, one after the other.
+
+    This is weaker evidence than `NPlusOneQueries`, so it counts only if nothing else explains why
+    clients wait.
+    """
+
+    id = "sequential-calls"
+
+    MIN_CALLS_PER_REQUEST = AtLeast(
+        4, Unit.COUNT, "Batching them would save at least three round trips."
+    )
+    MIN_CALLS_PER_SECOND = AtLeast(
+        40, Unit.PER_SECOND, "It applies when the requests themselves could not be counted."
+    )
+    MIN_CLIENTS_PER_CALL_IN_FLIGHT = AtLeast(
+        1, Unit.RATIO, "With more calls in flight than clients, the calls are concurrent."
+    )
+
+    @classmethod
+    def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
+        """Check that each waiting client has at most one call in flight."""
+        if not checks.holds(_LOOP_NOT_BLOCKED, not bottleneck.blocks_event_loop):
+            return None
+        upstream = snapshot.program.upstream_calls
+        if not checks.exists(upstream, _CALLS_UPSTREAM):
+            return None
+        clients_per_call = ratio(upstream.waiting_clients, upstream.concurrency)
+        if not checks.passes(cls.MIN_CLIENTS_PER_CALL_IN_FLIGHT, clients_per_call):
+            return None
+        return cls._count_calls(snapshot.program, checks)
+
+
+@dataclass(frozen=True)
+class LargeResult(BottleneckRule):
+    """Each request fetches a large amount of data from another server."""
+
+    id = "large-result"
+    kind = Kind.NETWORK
+
+    server: str
+    query: str
+    bytes_per_request: float
+
+    MIN_BYTES_PER_REQUEST = AtLeast(
+        1e6, Unit.BYTES, "Receiving and parsing this much takes tens of milliseconds."
+    )
+
+    @classmethod
+    def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
+        """Divide the data that was received from servers by the number of incoming requests."""
+        program = bottleneck.program
+        if not checks.holds("the program serves requests", program.requests > 0):
+            return None
+        bytes_per_request = program.received_bytes / program.requests
+        if not checks.passes(cls.MIN_BYTES_PER_REQUEST, bytes_per_request):
+            return None
+        return cls(program.peer, program.query, bytes_per_request)
+
+
+@dataclass(frozen=True)
+class BusyUpstream(BottleneckRule):
+    """The program waits for a CPU-bound server on the same host."""
+
+    id = "busy-upstream"
+    kind = Kind.NETWORK
+
+    server: str
+    cpu_share: float
+
+    MIN_CPU_SHARE = AtLeast(
+        0.7, Unit.SHARE, "The server then computes for most of the time that it is waited for."
+    )
+
+    @classmethod
+    def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
+        """Measure the CPU utilization of the server that it waits for."""
+        program = bottleneck.program
+        if not checks.passes(cls.MIN_CPU_SHARE, program.peer_cpu_share):
+            return None
+        return cls(program.peer, program.peer_cpu_share)
+
+
+@dataclass(frozen=True)
+class ConnectStorm(BottleneckRule):
+    """The kernel spends CPU time on hundreds of connection attempts per second."""
+
+    id = "connect-storm"
+    kind = Kind.CPU
+
+    are_refused: bool
+
+    MIN_CONNECT_SHARE = AtLeast(
+        0.03, Unit.SHARE, "A connect() costs about 0.1 ms, so this is hundreds per second."
+    )
+    MIN_RESET_SHARE = AtLeast(
+        0.003, Unit.SHARE, "Handling a reset costs about a tenth of the attempt."
+    )
+
+    @classmethod
+    def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
+        """Measure the samples in connect(), and in the handling of TCP resets."""
+        if not checks.passes(cls.MIN_CONNECT_SHARE, snapshot.profile.share("__sys_connect")):
+            return None
+        return cls(checks.passes(cls.MIN_RESET_SHARE, snapshot.profile.share("tcp_reset")))
+
+
+@dataclass(frozen=True)
+class ConnectionChurn(BottleneckRule):
+    """A function spends most of its time opening connections instead of reusing them."""
+
+    id = "connection-churn"
+    inherits_kind = True
+
+    MIN_CONNECTIONS_PER_SECOND = AtLeast(
+        0.5, Unit.PER_SECOND, "At a lower rate, the wait is for one connection that is slow."
+    )
+
+    @classmethod
+    def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
+        """Check whether the time is spent in a library's connect call."""
+        if not checks.exists(bottleneck.function, "a function stands out"):
+            return None
+        connects = bool(mostly(bottleneck.slices, lambda piece: piece.summary.connects))
+        if not checks.holds("most of the time is in a connect call", connects):
+            return None
+        if bottleneck.state is State.COMPUTES:
+            return cls()
+        rate = bottleneck.program.new_connections_per_second
+        if not checks.passes(cls.MIN_CONNECTIONS_PER_SECOND, rate):
+            return None
+        return cls()
+
+
+@dataclass(frozen=True)
+class TooFewConnections(BottleneckRule):
+    """Many clients wait while only a few calls to the upstream server are in flight."""
+
+    id = "too-few-connections"
+    kind = Kind.NETWORK
+
+    concurrency: int
+    waiting_clients: float
+
+    MIN_WAITING_CLIENTS = AtLeast(3, Unit.COUNT, "One or two waiting clients are not a queue.")
+    MIN_CLIENTS_PER_CALL_IN_FLIGHT = AtLeast(
+        2, Unit.RATIO, "At least half of the clients then wait for a connection."
+    )
+
+    @classmethod
+    def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
+        """Compare the number of waiting clients with the number of calls in flight."""
+        if not checks.holds(_LOOP_NOT_BLOCKED, not bottleneck.blocks_event_loop):
+            return None
+        upstream = snapshot.program.upstream_calls
+        if not checks.exists(upstream, _CALLS_UPSTREAM):
+            return None
+        if not checks.passes(cls.MIN_WAITING_CLIENTS, upstream.waiting_clients):
+            return None
+        clients_per_call = ratio(upstream.waiting_clients, upstream.concurrency)
+        if not checks.passes(cls.MIN_CLIENTS_PER_CALL_IN_FLIGHT, clients_per_call):
+            return None
+        return cls(upstream.concurrency, upstream.waiting_clients)
+
+
+@dataclass(frozen=True)
+class FixedConcurrency(BottleneckRule):
+    """A batch job always has the same number of calls in flight, which limits its throughput."""
+
+    id = "fixed-concurrency"
+    kind = Kind.NETWORK
+
+    concurrency: int
+
+    MIN_STEADY_SHARE = Above(
+        0.75, Unit.SHARE, "Without a limit, the number of calls in flight would vary."
+    )
+
+    @classmethod
+    def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
+        """Check whether the number of calls in flight is constant."""
+        if not checks.holds(_LOOP_NOT_BLOCKED, not bottleneck.blocks_event_loop):
+            return None
+        upstream = snapshot.program.upstream_calls
+        if not checks.exists(upstream, _CALLS_UPSTREAM):
+            return None
+        if not checks.holds("no clients wait", upstream.waiting_clients == 0):
+            return None
+        if not checks.passes(cls.MIN_STEADY_SHARE, upstream.steady_share):
+            return None
+        return cls(upstream.concurrency)

@@ -1,0 +1,208 @@
+"""Rules for PostgreSQL's backends, and for clients that wait for them.
+
+The backends' stacks show which executor nodes run, so these rules need no access to the database.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Self
+
+from kvtop.diagnosis.bottleneck import Bottleneck
+from kvtop.diagnosis.model import Kind
+from kvtop.diagnosis.rules.base import BottleneckRule, FallbackRule
+from kvtop.diagnosis.snapshot import Snapshot
+from kvtop.diagnosis.thresholds import Above, AtLeast, Below, Evaluation, ratio
+from kvtop.diagnosis.units import Unit
+
+_SEQUENTIAL_SCAN = r"(ExecSeqScan|heap_getnextslot|heapgettup(_pagemode)?|SeqNext)(@.*)?"
+_EXECUTES_QUERY = "the program is a database that executes a query"
+
+
+@dataclass(frozen=True)
+class CorrelatedSubquery(BottleneckRule):
+    """A query runs its subquery again for every row."""
+
+    id = "correlated-subquery"
+    kind = Kind.CPU
+
+    query: str
+
+    SUBPLAN = "ExecSubPlan"
+    HASH_LOOKUP = "(Find|Lookup)TupleHashEntry"
+    MIN_SUBPLAN_SHARE = Above(0.5, Unit.SHARE, "The subquery then costs more than the rest.")
+    MIN_SUBPLAN_TO_SCAN_RATIO = Above(
+        2, Unit.RATIO, "If the subquery mostly scans a table, the missing index is the cause."
+    )
+    MAX_HASH_LOOKUP_SHARE = Below(
+        0.1, Unit.SHARE, "A hashed subplan runs only once, and rows are looked up in its result."
+    )
+
+    @classmethod
+    def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
+        """Measure the samples in subplans."""
+        query, profile = bottleneck.program.executing_query, snapshot.profile
+        if not checks.holds(_EXECUTES_QUERY, bool(query)):
+            return None
+        subplan_share = profile.share(cls.SUBPLAN)
+        if not checks.passes(cls.MIN_SUBPLAN_SHARE, subplan_share):
+            return None
+        scan_share = profile.share(_SEQUENTIAL_SCAN)
+        if not checks.passes(cls.MIN_SUBPLAN_TO_SCAN_RATIO, ratio(subplan_share, scan_share)):
+            return None
+        if not checks.passes(cls.MAX_HASH_LOOKUP_SHARE, profile.share(cls.HASH_LOOKUP)):
+            return None
+        return cls(query)
+
+
+@dataclass(frozen=True)
+class QuerySort(BottleneckRule):
+    """A query spends most of its time sorting rows."""
+
+    id = "query-sort"
+    kind = Kind.CPU
+
+    query: str
+
+    SORT = r"tuplesort_\w+"
+    MIN_SORT_SHARE = Above(0.5, Unit.SHARE, "Sorting then costs more than the rest.")
+
+    @classmethod
+    def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
+        """Measure the samples in the tuple sorter."""
+        query = bottleneck.program.executing_query
+        if not checks.holds(_EXECUTES_QUERY, bool(query)):
+            return None
+        if not checks.passes(cls.MIN_SORT_SHARE, snapshot.profile.share(cls.SORT)):
+            return None
+        return cls(query)
+
+
+@dataclass(frozen=True)
+class QueryTempFiles(BottleneckRule):
+    """A query spills rows to temporary files."""
+
+    id = "query-temp-files"
+    kind = Kind.CPU
+
+    query: str
+
+    TEMP_FILE_IO = r"BufFile\w+"
+    MIN_TEMP_FILE_SHARE = AtLeast(
+        0.1, Unit.SHARE, "The I/O itself is only a small part of what spilling costs."
+    )
+
+    @classmethod
+    def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
+        """Measure the samples in temporary file I/O."""
+        query = bottleneck.program.executing_query
+        if not checks.holds(_EXECUTES_QUERY, bool(query)):
+            return None
+        if not checks.passes(cls.MIN_TEMP_FILE_SHARE, snapshot.profile.share(cls.TEMP_FILE_IO)):
+            return None
+        return cls(query)
+
+
+@dataclass(frozen=True)
+class SequentialScan(BottleneckRule):
+    """A query reads a whole table, because it has no index to use."""
+
+    id = "sequential-scan"
+    kind = Kind.CPU
+
+    query: str
+    checks_foreign_key: bool
+
+    FOREIGN_KEY_TRIGGER = ".*RI_FKey_.*"
+    MIN_SCAN_SHARE = AtLeast(
+        0.1, Unit.SHARE, "Fetching the next row is cheap compared with filtering it."
+    )
+    MIN_FOREIGN_KEY_SHARE = Above(
+        0.5, Unit.SHARE, "The scan is then of the referencing table, not of the queried one."
+    )
+
+    @classmethod
+    def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
+        """Measure the samples in heap scans."""
+        query, profile = bottleneck.program.executing_query, snapshot.profile
+        if not checks.holds(_EXECUTES_QUERY, bool(query)):
+            return None
+        if not checks.passes(cls.MIN_SCAN_SHARE, profile.share(_SEQUENTIAL_SCAN)):
+            return None
+        trigger_share = profile.share(cls.FOREIGN_KEY_TRIGGER)
+        return cls(query, checks.passes(cls.MIN_FOREIGN_KEY_SHARE, trigger_share))
+
+
+@dataclass(frozen=True)
+class ExpensiveQuery(BottleneckRule):
+    """A database spends its CPU time on one query."""
+
+    id = "expensive-query"
+    kind = Kind.CPU
+
+    query: str
+
+    @classmethod
+    def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
+        """Match whenever the running query is known."""
+        query = bottleneck.program.executing_query
+        if not checks.holds(_EXECUTES_QUERY, bool(query)):
+            return None
+        return cls(query)
+
+
+@dataclass(frozen=True)
+class TransactionLockWait(FallbackRule):
+    """A database backend waits for a lock that another transaction holds."""
+
+    id = "transaction-lock"
+    kind = Kind.TRANSACTION
+
+    holder: str
+    query: str
+
+    @classmethod
+    def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
+        """Match any such wait, with the holder and the query as far as they are known."""
+        return cls(bottleneck.program.lock_holder, bottleneck.program.blocked_query)
+
+
+@dataclass(frozen=True)
+class QueryBlocked(BottleneckRule):
+    """A client waits for a query that is blocked by another transaction's lock."""
+
+    id = "query-blocked"
+    kind = Kind.TRANSACTION
+
+    holder: str
+    query: str
+
+    MIN_BLOCKED_SHARE = Above(
+        0.5, Unit.SHARE, "Short lock waits are normal; they must be the larger part."
+    )
+
+    @classmethod
+    def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
+        """Measure how often the awaited query was waiting for a lock."""
+        program = bottleneck.program
+        if not checks.passes(cls.MIN_BLOCKED_SHARE, program.blocked_query_share):
+            return None
+        return cls(program.lock_holder, program.blocked_query)
+
+
+@dataclass(frozen=True)
+class SlowQuery(BottleneckRule):
+    """A client waits for one query most of the time."""
+
+    id = "slow-query"
+    kind = Kind.NETWORK
+
+    query: str
+
+    @classmethod
+    def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
+        """Match whenever the awaited query is known."""
+        query = bottleneck.program.query
+        if not checks.holds("the awaited query is known", bool(query)):
+            return None
+        return cls(query)

@@ -1,0 +1,253 @@
+"""Rules for a process that has reached a limit, or that is heading for one."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import ClassVar, Self
+
+from kvtop.analysis.wall_time.process_totals import Activity
+from kvtop.diagnosis.model import Kind, Severity, View
+from kvtop.diagnosis.rules.base import ProcessRule
+from kvtop.diagnosis.snapshot import Snapshot
+from kvtop.diagnosis.thresholds import Above, AtLeast, Evaluation, ratio
+from kvtop.diagnosis.units import Unit
+
+
+@dataclass(frozen=True)
+class CpuThrottled(ProcessRule):
+    """The cgroup of a process has used up its CPU quota."""
+
+    id = "cpu-throttled"
+    kind = Kind.CPU_LIMIT
+    view = View.RUN_QUEUE
+
+    throttled_share: float
+    quota_cores: float
+
+    MIN_THROTTLED_SHARE = AtLeast(
+        0.1, Unit.SHARE, "Short bursts are throttled now and then in any container."
+    )
+
+    @classmethod
+    def detect(cls, snapshot: Snapshot, process: Activity, checks: Evaluation) -> Self | None:
+        """Measure the time in which the cgroup was throttled."""
+        share = process.rate(lambda interval: interval.limited)
+        if not checks.passes(cls.MIN_THROTTLED_SHARE, share):
+            return None
+        return cls(share, process.intervals[-1].cpu_limit)
+
+    @property
+    def cost(self) -> float:
+        """From a third of the time on, it outranks a function that has all of the CPU time."""
+        return 3 * self.throttled_share
+
+
+@dataclass(frozen=True)
+class NagleOnResponses(ProcessRule):
+    """Nagle's algorithm delays the responses that a server sends in several small writes."""
+
+    id = "nagle-responses"
+    kind = Kind.NAGLE
+    view = View.OFF_CPU
+
+    @classmethod
+    def detect(cls, snapshot: Snapshot, process: Activity, checks: Evaluation) -> Self | None:
+        """Check whether most socket polls found a small segment that was held back."""
+        if not checks.holds("the process is a server", process.serves):
+            return None
+        if not checks.holds("small segments mostly wait for an ACK", process.is_held_back):
+            return None
+        return cls()
+
+    @property
+    def cost(self) -> float:
+        """The delay is 40 ms at most, so anything that makes clients wait longer comes first."""
+        return 0.3
+
+
+@dataclass(frozen=True)
+class ListenBacklogFull(ProcessRule):
+    """A server's accept queue overflows, so the kernel drops new connections."""
+
+    id = "listen-backlog-full"
+    kind = Kind.BACKLOG
+
+    drops_per_second: float
+
+    MIN_DROPS_PER_SECOND = AtLeast(
+        1, Unit.PER_SECOND, "A single burst of connections drops fewer on average."
+    )
+
+    @classmethod
+    def detect(cls, snapshot: Snapshot, process: Activity, checks: Evaluation) -> Self | None:
+        """Read the drop counters of its listening sockets."""
+        rate = process.rate(lambda interval: interval.dropped)
+        if not checks.passes(cls.MIN_DROPS_PER_SECOND, rate):
+            return None
+        return cls(rate)
+
+    @property
+    def cost(self) -> float:
+        """Whatever keeps the server from accepting connections comes first."""
+        return 0.3
+
+
+@dataclass(frozen=True)
+class MemoryLimitReached(ProcessRule):
+    """The cgroup of a process is at its memory limit, and evicted pages are read back from disk."""
+
+    id = "memory-limit"
+    kind = Kind.MEMORY_LIMIT
+    view = View.MEMORY
+
+    limit_bytes: int
+    major_faults_per_second: float
+
+    MIN_MAJOR_FAULTS_PER_SECOND = AtLeast(
+        200, Unit.PER_SECOND, "The page cache fills any cgroup; only rereading it costs time."
+    )
+
+    @classmethod
+    def detect(cls, snapshot: Snapshot, process: Activity, checks: Evaluation) -> Self | None:
+        """Count the major faults while the cgroup was full."""
+        rate = process.rate(lambda interval: interval.disk_faults if interval.full_memory else 0)
+        if not checks.passes(cls.MIN_MAJOR_FAULTS_PER_SECOND, rate):
+            return None
+        return cls(max(interval.full_memory for interval in process.intervals), rate)
+
+    @property
+    def cost(self) -> float:
+        """It is the cause of the disk waits, so it ranks at least as high as they do."""
+        return 1.0
+
+
+@dataclass(frozen=True)
+class FileLimitReached(ProcessRule):
+    """A process has as many open files as RLIMIT_NOFILE allows."""
+
+    id = "file-limit"
+    kind = Kind.FILES
+
+    limit: int
+
+    MIN_SHARE_OF_LIMIT = AtLeast(
+        0.99, Unit.SHARE, "A process at its limit keeps closing and opening a few files."
+    )
+
+    @classmethod
+    def detect(cls, snapshot: Snapshot, process: Activity, checks: Evaluation) -> Self | None:
+        """Compare the latest number of open files with the limit."""
+        latest = process.intervals[-1]
+        limit = latest.most_files or 0
+        if not checks.holds("the process has a limit", limit > 0):
+            return None
+        if not checks.passes(cls.MIN_SHARE_OF_LIMIT, (latest.files or 0) / limit):
+            return None
+        return cls(limit)
+
+    @property
+    def severity(self) -> Severity:
+        """It can neither open a file nor accept a connection."""
+        return Severity.CRITICAL
+
+    @property
+    def cost(self) -> float:
+        """Calls are failing, which is worse than any slowness."""
+        return 1.4
+
+
+@dataclass(frozen=True)
+class GrowthRule(ProcessRule):
+    """Base class: a resource grows steadily, and never shrinks."""
+
+    current: float
+    growth_per_second: float
+    clients_wait: bool
+
+    SLOW_CLIENT_SHARE: ClassVar[float] = 0.2
+
+    @property
+    def cost(self) -> float:
+        """A leak is a future problem, so it yields to whatever makes clients wait now."""
+        return 0.2 if self.clients_wait else 0.7
+
+    @classmethod
+    def _of(cls, process: Activity, current: float, growth_per_second: float) -> Self:
+        return cls(current, growth_per_second, process.clients_wait >= cls.SLOW_CLIENT_SHARE)
+
+
+@dataclass(frozen=True)
+class ThreadLeak(GrowthRule):
+    """The number of threads grows steadily."""
+
+    id = "thread-leak"
+    kind = Kind.THREADS
+
+    MIN_GROWTH = AtLeast(2, Unit.PER_SECOND, "Thread pools that warm up grow more slowly.")
+
+    @classmethod
+    def detect(cls, snapshot: Snapshot, process: Activity, checks: Evaluation) -> Self | None:
+        """Measure the sustained growth of the thread count."""
+        growth = process.growth(lambda interval: interval.thread_count)
+        if not checks.passes(cls.MIN_GROWTH, growth):
+            return None
+        return cls._of(process, process.intervals[-1].thread_count, growth)
+
+
+@dataclass(frozen=True)
+class FileLeak(GrowthRule):
+    """The number of open files grows steadily."""
+
+    id = "file-leak"
+    kind = Kind.FILES
+
+    MIN_GROWTH = AtLeast(2, Unit.PER_SECOND, "Connection pools that warm up grow more slowly.")
+    MIN_SECONDS = Above(15, Unit.SECONDS, "The garbage collector may still close forgotten files.")
+
+    @classmethod
+    def detect(cls, snapshot: Snapshot, process: Activity, checks: Evaluation) -> Self | None:
+        """Measure the sustained growth of the number of file descriptors."""
+        growth = process.growth(lambda interval: interval.files)
+        if not checks.passes(cls.MIN_GROWTH, growth):
+            return None
+        if not checks.passes(cls.MIN_SECONDS, process.seconds):
+            return None
+        return cls._of(process, process.intervals[-1].files or 0, growth)
+
+
+@dataclass(frozen=True)
+class MemoryGrowth(GrowthRule):
+    """The resident memory of a process grows steadily."""
+
+    id = "memory-growth"
+    kind = Kind.MEMORY
+    view = View.MEMORY
+
+    URGENT_BYTES_PER_SECOND = 20e6  # about a gigabyte per minute
+    MIN_GROWTH = AtLeast(1e6, Unit.BYTES_PER_SECOND, "Caches and fragmentation grow more slowly.")
+    MIN_GROWTH_SHARE_OF_RSS = AtLeast(
+        0.3, Unit.SHARE, "A large heap varies by many megabytes without leaking."
+    )
+    MIN_SECONDS = Above(15, Unit.SECONDS, "Every program grows while it warms up.")
+
+    @classmethod
+    def detect(cls, snapshot: Snapshot, process: Activity, checks: Evaluation) -> Self | None:
+        """Measure the sustained growth of the resident set size."""
+        # The JVM grows up to its maximum heap size before it collects in earnest.
+        if not checks.holds(
+            "the program is not a JVM", "libjvm.so" not in snapshot.profile.objects
+        ):
+            return None
+        growth, rss = process.growth(lambda interval: interval.rss), process.intervals[-1].rss
+        if not checks.passes(cls.MIN_GROWTH, growth):
+            return None
+        if not checks.passes(cls.MIN_GROWTH_SHARE_OF_RSS, ratio(growth * process.seconds, rss)):
+            return None
+        if not checks.passes(cls.MIN_SECONDS, process.seconds):
+            return None
+        return cls._of(process, rss, growth)
+
+    @property
+    def cost(self) -> float:
+        """Slow growth may be results that are meant to stay. Fast growth outranks other leaks."""
+        return min(1.3 * super().cost, self.growth_per_second / self.URGENT_BYTES_PER_SECOND)

@@ -1,0 +1,164 @@
+"""Rules for programs that start threads and child processes."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Self
+
+from kvtop.analysis.app_frames import ProgramFunction
+from kvtop.analysis.wall_time.wait_state import MIN_PROCESSES_A_SECOND
+from kvtop.diagnosis.bottleneck import Bottleneck
+from kvtop.diagnosis.metrics import ProgramMetrics, command_name
+from kvtop.diagnosis.model import Kind
+from kvtop.diagnosis.rules.base import BottleneckRule, FallbackRule
+from kvtop.diagnosis.snapshot import Snapshot
+from kvtop.diagnosis.thresholds import AtLeast, Evaluation, ratio
+from kvtop.diagnosis.units import Unit
+from kvtop.events import Doing
+
+
+@dataclass(frozen=True)
+class ChildWait(FallbackRule):
+    """A function waits for a child process that could not be identified."""
+
+    id = "child-wait"
+    kind = Kind.CHILD
+
+
+@dataclass(frozen=True)
+class SlowChild(BottleneckRule):
+    """A function waits for a known child process."""
+
+    id = "slow-child"
+    kind = Kind.CHILD
+
+    commands: tuple[str, ...]
+    function: ProgramFunction | None
+    """Where the child spends its time."""
+    starts_per_second: float
+    """0 unless the child is started again and again."""
+
+    MIN_RESTART_RATE = AtLeast(
+        0.5, Unit.PER_SECOND, "At a lower rate, start-up time is not the likely cost."
+    )
+
+    @classmethod
+    def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
+        """Name the short-lived children, or else the busiest process that waits for no child."""
+        program, children = bottleneck.program, snapshot.children
+        commands = children.commands or _busiest_leaf_command(program)
+        if not checks.holds("the child process is known", bool(commands)):
+            return None
+        rate = program.processes_started_per_second
+        restarts = checks.passes(cls.MIN_RESTART_RATE, rate)
+        return cls(commands, children.function, rate if restarts else 0.0)
+
+
+def _busiest_leaf_command(program: ProgramMetrics) -> tuple[str, ...]:
+    leaves = [
+        process
+        for process in program.processes
+        if not any(Doing.CHILD in thread.doing for thread in process.threads.values())
+    ]
+    if not leaves:
+        return ()
+    return (command_name(max(leaves, key=lambda process: process.ran).label),)
+
+
+@dataclass(frozen=True)
+class SlowImports(BottleneckRule):
+    """Python child processes spend much of their CPU time importing modules."""
+
+    id = "slow-imports"
+    kind = Kind.CPU
+
+    cpu_share: float
+    commands: tuple[str, ...]
+    starts_per_second: float
+
+    IMPORT_FUNCTIONS = "_find_and_load|PyImport_ImportModuleLevelObject"
+    MIN_CPU_SHARE = AtLeast(
+        0.3, Unit.SHARE, "Below this, a long-lived process would save too little."
+    )
+
+    @classmethod
+    def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
+        """Measure the samples in Python's import machinery."""
+        profiles = snapshot.profile, snapshot.children.profile
+        share = max(profile.share(cls.IMPORT_FUNCTIONS) for profile in profiles)
+        if not checks.passes(cls.MIN_CPU_SHARE, share):
+            return None
+        rate = bottleneck.program.processes_started_per_second
+        return cls(share, snapshot.children.commands, rate)
+
+
+@dataclass(frozen=True)
+class ProcessChurn(BottleneckRule):
+    """The program starts a process for each small task."""
+
+    id = "process-churn"
+    kind = Kind.PROCESSES
+
+    starts_per_second: float
+    commands: tuple[str, ...]
+
+    CPU_SECONDS_PER_START = 0.002  # fork and exec of a small program
+    MIN_STARTS_PER_SECOND = AtLeast(
+        MIN_PROCESSES_A_SECOND, Unit.PER_SECOND, "Fewer children are slow by themselves."
+    )
+    MIN_ESTIMATED_CPU_SHARE = AtLeast(
+        0.1, Unit.SHARE, "At 2 ms per start, they must explain part of the CPU time."
+    )
+
+    @classmethod
+    def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
+        """Estimate what starting the processes costs."""
+        program = bottleneck.program
+        rate = program.processes_started_per_second
+        if not checks.passes(cls.MIN_STARTS_PER_SECOND, rate):
+            return None
+        estimated_share = ratio(rate * cls.CPU_SECONDS_PER_START, program.cpu_cores)
+        if not checks.passes(cls.MIN_ESTIMATED_CPU_SHARE, estimated_share):
+            return None
+        return cls(rate, snapshot.children.commands)
+
+
+@dataclass(frozen=True)
+class ThreadChurn(BottleneckRule):
+    """The program starts a thread for each small task."""
+
+    id = "thread-churn"
+    kind = Kind.THREAD_CHURN
+
+    starts_per_second: float
+
+    CPU_SECONDS_PER_START = 0.0001  # pthread_create and exit
+    NODEJS_WORKER_START = "node::(NewIsolate|CreateEnvironment)"
+    MIN_STARTS_PER_SECOND = AtLeast(
+        30, Unit.PER_SECOND, "Thread pools that grow and shrink start fewer."
+    )
+    MIN_ESTIMATED_CPU_SHARE = AtLeast(
+        0.1, Unit.SHARE, "At 0.1 ms per start, they must explain part of the CPU time."
+    )
+    MIN_WORKERS_PER_SECOND = AtLeast(
+        1, Unit.PER_SECOND, "A Node.js worker takes tens of milliseconds to start."
+    )
+    MIN_WORKER_START_SHARE = AtLeast(
+        0.1, Unit.SHARE, "Starting Node.js workers must explain part of the CPU time."
+    )
+
+    @classmethod
+    def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
+        """Estimate what starting the threads costs; for Node.js workers, measure it."""
+        program = bottleneck.program
+        rate = program.threads_started_per_second
+        if checks.passes(cls.MIN_WORKERS_PER_SECOND, rate):
+            worker_share = snapshot.profile.share(cls.NODEJS_WORKER_START)
+            if checks.passes(cls.MIN_WORKER_START_SHARE, worker_share):
+                return cls(rate)
+        if not checks.passes(cls.MIN_STARTS_PER_SECOND, rate):
+            return None
+        estimated_share = ratio(rate * cls.CPU_SECONDS_PER_START, program.cpu_cores)
+        if not checks.passes(cls.MIN_ESTIMATED_CPU_SHARE, estimated_share):
+            return None
+        return cls(rate)

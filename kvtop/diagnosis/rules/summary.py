@@ -1,0 +1,75 @@
+"""The informational findings, which say where the time goes even if the program is healthy."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from kvtop.analysis.app_frames import ProgramFunction
+from kvtop.analysis.client_load import LoadSummary
+from kvtop.analysis.cluster_health import ClusterHealth
+from kvtop.diagnosis.model import Kind, Severity
+from kvtop.diagnosis.rules.base import Rule
+
+
+@dataclass(frozen=True)
+class Summary(Rule):
+    """Base class. `kvtop.diagnosis.summary` chooses one of these."""
+
+    kind = Kind.SUMMARY
+    has_own_headline = False
+
+    @property
+    def severity(self) -> Severity:
+        """A summary is never a problem."""
+        return Severity.INFO
+
+
+@dataclass(frozen=True)
+class ClusterHealthy(Summary):
+    """A cluster has a leader and all of its nodes, and keeps up with its load."""
+
+    id = "cluster-healthy"
+
+    health: ClusterHealth = field(compare=False)
+    load: LoadSummary | None
+
+
+@dataclass(frozen=True)
+class LongPolling(Summary):
+    """Clients wait by design, for events or for a timer."""
+
+    id = "long-polling"
+    has_own_headline = True
+
+    latency_seconds: float | None
+    function: ProgramFunction | None
+
+
+@dataclass(frozen=True)
+class Sleeping(Summary):
+    """The program sleeps between rounds of work for longer than it works."""
+
+    id = "sleeping"
+    has_own_headline = True
+
+    sleep_share: float
+    function: ProgramFunction
+
+
+@dataclass(frozen=True)
+class Idle(Summary):
+    """No thread does a measurable amount of work."""
+
+    id = "idle"
+
+
+@dataclass(frozen=True)
+class Busy(Summary):
+    """The share of time in which the busiest thread runs, is runnable or is blocked."""
+
+    id = "busy"
+
+    busy_share: float
+    is_mostly_runnable: bool = False
+    is_spread_out: bool = False
+    """Whether there are enough samples to say that no function stands out."""

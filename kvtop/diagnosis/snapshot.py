@@ -1,0 +1,157 @@
+"""Everything that rules may read about one host during one time range."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property
+
+from kvtop.analysis.app_frames import OwnStacks, ProgramFunction, main_suspect
+from kvtop.analysis.source_locations import SourceLocator
+from kvtop.analysis.wall_time.breakdown import Account, Accountant
+from kvtop.analysis.wall_time.process_totals import Activity
+from kvtop.analysis.wall_time.slices import Slice, microseconds, seconds_of, with_reliable_stacks
+from kvtop.analysis.wall_time.wait_state import State
+from kvtop.diagnosis.metrics import HostMetrics, ProgramMetrics
+from kvtop.events import WALL_CLOCK, Flaw
+from kvtop.profile.hotspots import Sampled
+from kvtop.profile.owners import Owner, owner
+from kvtop.profile.ring import Filter
+from kvtop.state.run_state import Store
+
+MIN_RELEVANT_SHARE = 0.02
+"""Anything that takes less than this share of one thread's time explains no slowness."""
+MIN_SHARE_OF_CHILD_COMMAND = 0.1
+"""Commands with a smaller share of the child processes' CPU time are not worth naming."""
+MAX_CHILD_COMMANDS = 3
+
+
+@dataclass(frozen=True)
+class StackQueries:
+    """Looks up functions in the stacks of a wall-time breakdown. Its caches outlive a snapshot."""
+
+    accountant: Accountant
+    own_stacks: OwnStacks
+    locator: SourceLocator
+
+    def functions(
+        self, slices: Iterable[Slice], without: ProgramFunction | None = None
+    ) -> list[ProgramFunction]:
+        """Return the application's functions, weighted by wall time, highest self time first.
+
+        ``without`` leaves out the stacks that contain that function.
+        """
+        return self.own_stacks.functions(microseconds(slices), without)
+
+    def within(self, function: ProgramFunction, slices: Collection[Slice]) -> list[Slice]:
+        """Return the slices that have a function on their stack."""
+        return self.accountant.within(function.frame, slices)
+
+    def locate(self, function: ProgramFunction, slices: Sequence[Slice]) -> ProgramFunction:
+        """Set the file, and the line that takes most of these slices, as far as they are known."""
+        reliable = with_reliable_stacks(slices)
+        lines = {other.frame: other.line for other in self.functions(reliable)}
+        function = function._replace(line=lines.get(function.frame, function.line))
+        return self.locator.locate([function], microseconds(reliable))[0]
+
+
+@dataclass(frozen=True)
+class ShortLivedChildren:
+    """The child processes that exit too soon to have metrics of their own."""
+
+    commands: tuple[str, ...]
+    function: ProgramFunction | None
+    """The application function that they spend most of their time in."""
+    profile: Sampled
+
+
+@dataclass(frozen=True)
+class Snapshot:
+    """The measurements of one host during one time range."""
+
+    program: ProgramMetrics
+    host: HostMetrics
+    breakdown: Account
+    """Every second of every thread, by state and stack."""
+    profile: Sampled
+    """The CPU samples, with native and kernel frames."""
+    children: ShortLivedChildren
+    stack_issues: Sequence[Flaw]
+    stacks: StackQueries
+
+    @property
+    def min_relevant_seconds(self) -> float:
+        """The thread time below which nothing is worth reporting."""
+        return MIN_RELEVANT_SHARE * self.program.seconds
+
+    @cached_property
+    def work(self) -> Sequence[Slice]:
+        """The slices among which bottlenecks are found: time on a CPU or blocked.
+
+        Run-queue delay belongs to no function, and the host rules report it. Overhead is left out
+        as well, unless there is almost nothing else.
+        """
+        active = [piece for piece in self.breakdown.active if piece.state is not State.NO_CPU]
+        useful = [piece for piece in active if not self._is_overhead(piece)]
+        return useful if seconds_of(useful) >= self.min_relevant_seconds else active
+
+    def _is_overhead(self, piece: Slice) -> bool:
+        """Return whether a slice is only a side effect of what application functions do."""
+        if piece.summary.function is not None:
+            return False
+        if piece.state is State.OUTPUT:
+            # Back pressure in a pipeline: the slow reader is another process of the program.
+            return len(self.program.processes) > 1
+        # Python's event loops and thread pools run on behalf of the functions that they call.
+        return piece.state is State.COMPUTES and piece.summary.is_python
+
+
+def take_snapshot(
+    store: Store, stacks: StackQueries, processes: Sequence[Activity], host: str, span: Filter
+) -> Snapshot:
+    """Collect the measurements of some processes of one host.
+
+    ``host`` is empty unless several are profiled. ``span`` must have a start and an end.
+    """
+    start, end = span.start, span.end
+    assert start is not None and end is not None
+    program = ProgramMetrics(tuple(processes))
+    pids = frozenset(process.pid for process in processes)
+    host_intervals = [interval for interval in store.activity.machine if interval.host == host]
+    children = ShortLivedChildren((), None, Sampled(store.table, {}))
+    if program.processes_started_per_second:
+        on_host = replace(span, labels=frozenset([host]) if host else None)
+        children = _find_children(store, stacks, on_host, pids)
+    return Snapshot(
+        program=program,
+        host=HostMetrics([item for item in host_intervals if start <= item.time <= end]),
+        breakdown=stacks.accountant.account(processes, start, end),
+        profile=Sampled(store.table, store.ring.fold(replace(span, pids=pids))),
+        children=children,
+        stack_issues=store.pipeline.flaws if store.pipeline else (),
+        stacks=stacks,
+    )
+
+
+def _find_children(
+    store: Store, stacks: StackQueries, span: Filter, known_pids: Collection[int]
+) -> ShortLivedChildren:
+    """Summarize the samples of all processes other than the known ones."""
+    samples_by_command, samples_by_stack, pids = Counter[str](), Counter[int](), set[int]()
+    for origin, counts in store.ring.folds(span).items():
+        # perf writes ":1234" for a process whose name it missed.
+        if origin.pid in known_pids or origin.comm.startswith(":"):
+            continue
+        samples_by_command[origin.comm] += sum(counts.values())
+        samples_by_stack.update(counts)
+        pids.add(origin.pid)
+    min_samples = MIN_SHARE_OF_CHILD_COMMAND * samples_by_command.total()
+    busiest = samples_by_command.most_common(MAX_CHILD_COMMANDS)
+    commands = tuple(command for command, samples in busiest if samples >= min_samples)
+
+    wall_clock = replace(span, pids=frozenset(pids), events=frozenset([WALL_CLOCK]))
+    function = main_suspect(stacks.own_stacks.functions(store.spied.fold(wall_clock)))
+    if function is not None and owner(function.frame) < Owner.ENTRY:
+        function = None
+    return ShortLivedChildren(commands, function, Sampled(store.table, samples_by_stack))

@@ -1,0 +1,91 @@
+"""Chooses the informational finding that says where a program's time goes."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from kvtop.analysis.app_frames import ProgramFunction
+from kvtop.analysis.wall_time.slices import main_state, mostly
+from kvtop.analysis.wall_time.wait_state import State
+from kvtop.diagnosis.bottleneck import Bottleneck
+from kvtop.diagnosis.context import Context, describe
+from kvtop.diagnosis.detection import Detection, SlowClients
+from kvtop.diagnosis.impact import busiest_thread_share
+from kvtop.diagnosis.model import Kind, View
+from kvtop.diagnosis.rules.summary import Busy, Idle, LongPolling, Sleeping, Summary
+from kvtop.diagnosis.snapshot import MIN_RELEVANT_SHARE, Snapshot
+from kvtop.profile.owners import Owner, owner
+
+MAX_IDLE_SHARE = 0.005
+"""Anything less is shown as 0%."""
+MAX_MOSTLY_IDLE_SHARE = 0.15
+"""Below this there are so few samples that the hottest library function changes all the time."""
+MIN_SHARE_OF_HOT_FUNCTION = 0.1
+"""A function with less of the work says nothing about the program."""
+
+
+def summarize(
+    snapshot: Snapshot, hot_functions: Sequence[Bottleneck], long_polls: SlowClients | None
+) -> Detection:
+    """Return the summary. ``long_polls`` is set if clients wait by design."""
+    program, active = snapshot.program, snapshot.breakdown.active
+    # A mean would let idle threads and processes hide the one that works.
+    busy_share = busiest_thread_share(program, active)
+    hottest = hot_functions[0] if hot_functions else None
+
+    def detection(
+        evidence: Summary, view: View, function: ProgramFunction | None, context: Context | None
+    ) -> Detection:
+        return Detection(evidence, Kind.SUMMARY, view, busy_share, function, context)
+
+    if long_polls is not None:
+        function = hottest.function if hottest else None
+        long_polling = LongPolling(long_polls.latency_seconds, function)
+        return detection(long_polling, View.WALL_CLOCK, function, None)
+
+    sleeper, sleep_share = _find_sleep(snapshot)
+    if sleeper is not None and sleep_share > busy_share:
+        context = None
+        if hottest and busy_share >= MIN_RELEVANT_SHARE and not _is_in(hottest, sleeper):
+            context = describe(snapshot, hottest)
+        return detection(Sleeping(sleep_share, sleeper), View.WALL_CLOCK, sleeper, context)
+
+    if busy_share < MAX_IDLE_SHARE:
+        return detection(Idle(), View.FLAMEGRAPH, None, None)
+
+    busy = Busy(busy_share, main_state(active) is State.NO_CPU)
+    notable = _notable_function(hot_functions, busy_share)
+    if notable is None:
+        if busy_share >= MAX_MOSTLY_IDLE_SHARE and snapshot.profile.objects:
+            busy = replace(busy, is_spread_out=True)
+        return detection(busy, View.FLAMEGRAPH, None, None)
+    return detection(busy, View.FLAMEGRAPH, notable.function, describe(snapshot, notable))
+
+
+def _is_in(bottleneck: Bottleneck, function: ProgramFunction) -> bool:
+    return bottleneck.function is not None and bottleneck.function.frame == function.frame
+
+
+def _notable_function(hot_functions: Sequence[Bottleneck], busy_share: float) -> Bottleneck | None:
+    """Return the hottest function that is worth naming."""
+    for bottleneck in hot_functions:
+        assert bottleneck.function is not None
+        is_library = owner(bottleneck.function.frame) < Owner.ENTRY
+        if is_library and busy_share < MAX_MOSTLY_IDLE_SHARE:
+            continue
+        return bottleneck if bottleneck.share >= MIN_SHARE_OF_HOT_FUNCTION else None
+    return None
+
+
+def _find_sleep(snapshot: Snapshot) -> tuple[ProgramFunction | None, float]:
+    """Return the application function that sleeps between rounds of work, and its share of time."""
+    if snapshot.program.is_server:
+        return None, 0.0  # A server's sleeping threads are housekeeping.
+    idle = (piece for piece in snapshot.breakdown.slices if piece.state is State.REST)
+    sleeps = [item for item in idle if item.summary.sleeps and item.summary.owner >= Owner.ENTRY]
+    frame = mostly(sleeps, lambda piece: piece.summary.function)
+    if frame is None:
+        return None, 0.0
+    function = ProgramFunction(frame.function, frame.file, frame.line)
+    return snapshot.stacks.locate(function, sleeps), snapshot.program.share_of_thread_time(sleeps)

@@ -1,0 +1,202 @@
+"""The rules that explain time on the CPU."""
+
+from __future__ import annotations
+
+import pytest
+
+from kvtop.diagnosis.context import Calls
+from kvtop.diagnosis.rules.cpu import (
+    BusyPolling,
+    CpuHotspot,
+    DominantWorkRule,
+    JitSymbolsMissing,
+    MemoryCopying,
+    RegexMatching,
+    SmallIo,
+    SymbolsMissing,
+    SyscallOverhead,
+    TracingOverhead,
+    UnevenLoad,
+    UnoptimizedBuild,
+)
+from kvtop.events import (
+    Flaw,
+    FlawKind,
+    PipelineStats,
+)
+from kvtop.symbols.runtimes import RUNTIMES
+from tests.diagnosis.scenario import (
+    PARKED,
+    PID,
+    RUNNING,
+    Scenario,
+    cpu_bound,
+    with_share,
+)
+from tests.diagnosis.stacks import (
+    NATIVE_READ,
+    POOL_RESULT,
+    app,
+)
+
+SYSCALL = "do_syscall_64 [kernel.kallsyms]"
+JIT_CODE = "[unknown] /tmp/perf-7.map"
+
+
+def unbuffered(calls: int = 500_000, size: float = 1, kernel: float = 0.5) -> Scenario:
+    scenario = cpu_bound(kernel=kernel, io_calls=calls, io_bytes=round(calls * size))
+    return scenario.cpu_samples(900, *NATIVE_READ)
+
+
+def test_small_io_reports_the_rate_and_the_size_of_calls() -> None:
+    assert unbuffered().first.evidence == SmallIo(calls_per_second=500_000, mean_bytes_per_call=1)
+
+
+@pytest.mark.parametrize(("calls", "expected"), [(101_000, True), (99_000, False)])
+def test_small_io_needs_many_calls(calls: int, expected: bool) -> None:
+    assert unbuffered(calls=calls).matches(SmallIo) is expected
+
+
+@pytest.mark.parametrize(("size", "expected"), [(512, True), (513, False)])
+def test_small_io_needs_small_calls(size: int, expected: bool) -> None:
+    assert unbuffered(size=size).matches(SmallIo) is expected
+
+
+@pytest.mark.parametrize(("kernel", "expected"), [(0.31, True), (0.29, False)])
+def test_small_io_needs_time_in_the_kernel(kernel: float, expected: bool) -> None:
+    assert unbuffered(kernel=kernel).matches(SmallIo) is expected
+
+
+def test_syscall_overhead_names_the_calls() -> None:
+    scenario = cpu_bound().cpu_samples(900, *NATIVE_READ, SYSCALL, "ksys_read [kernel.kallsyms]")
+    assert scenario.first.evidence == SyscallOverhead(1.0, ("read",))
+    assert scenario.context.calls == Calls(("read",))
+
+
+@pytest.mark.parametrize(("share", "expected"), [(0.51, True), (0.49, False)])
+def test_syscall_overhead_needs_half_of_the_samples(share: float, expected: bool) -> None:
+    scenario = with_share(share, SYSCALL, "ksys_read [kernel.kallsyms]")
+    assert scenario.matches(SyscallOverhead) is expected
+
+
+def test_syscall_overhead_needs_named_calls() -> None:
+    assert not with_share(0.9, SYSCALL).matches(SyscallOverhead)
+
+
+def test_an_event_loop_that_only_polls_is_spinning() -> None:
+    scenario = cpu_bound().cpu_samples(30, "uv_run node", "epoll_pwait libc.so.6")
+    scenario.cpu_samples(30, "uv_run node", "clock_gettime libc.so.6")
+    assert scenario.first.evidence == BusyPolling(0.5)
+    assert scenario.context.code == "The event loop"
+
+
+@pytest.mark.parametrize(("share", "expected"), [(0.11, True), (0.09, False)])
+def test_busy_polling_needs_samples_in_a_poll(share: float, expected: bool) -> None:
+    assert with_share(share, "epoll_wait libc.so.6").matches(BusyPolling) is expected
+
+
+@pytest.mark.parametrize(("reads", "expected"), [(4, True), (6, False)])
+def test_a_loop_that_moves_data_is_not_spinning(reads: int, expected: bool) -> None:
+    scenario = with_share(0.5, "epoll_wait libc.so.6").cpu_samples(reads, *NATIVE_READ)
+    assert scenario.matches(BusyPolling) is expected
+
+
+@pytest.mark.parametrize(("cpu", "expected"), [(0.31, True), (0.29, False)])
+def test_an_idle_loop_is_not_spinning(cpu: float, expected: bool) -> None:
+    assert with_share(0.5, "epoll_wait libc.so.6", cpu=cpu).matches(BusyPolling) is expected
+
+
+@pytest.mark.parametrize(("count", "expected"), [(3, True), (2, False)])
+def test_an_unoptimized_build_has_several_trivial_library_functions(
+    count: int, expected: bool
+) -> None:
+    trivial = (
+        "<core::slice::iter::Iter<T> as Iterator>::next",
+        "core::num::<impl u64>::add",
+        "core::ops::range::Range<T>::next",
+    )
+    scenario = cpu_bound()
+    for name in ("<shop::Price as core::ops::arith::Add>::add", *trivial[:count]):
+        scenario.cpu_samples(300, "shop::total shop", f"{name} shop")
+    assert (scenario.first.rule_id == UnoptimizedBuild.id) is expected
+
+
+@pytest.mark.parametrize(("share", "expected"), [(0.51, True), (0.49, False)])
+@pytest.mark.parametrize(
+    ("rule", "function"),
+    [
+        (RegexMatching, "sre_ucs1_match python3"),
+        (TracingOverhead, "tracemalloc_alloc python3"),
+        (MemoryCopying, "_int_malloc libc.so.6"),
+    ],
+)
+def test_one_kind_of_work_must_take_half_of_the_samples(
+    rule: type[DominantWorkRule], function: str, share: float, expected: bool
+) -> None:
+    assert with_share(share, function).first.evidence == (rule(share) if expected else CpuHotspot())
+
+
+def worker_pool(idle_workers: int) -> Scenario:
+    scenario = cpu_bound(0.9).cpu_samples(900, app("work"), app("check", 4))
+    for pid in range(PID + 1, PID + 1 + idle_workers):
+        scenario.process(PARKED, pid=pid).wall_samples(9, app("work"), POOL_RESULT, pid=pid)
+    return scenario
+
+
+def test_uneven_load_counts_the_idle_workers() -> None:
+    assert worker_pool(2).first.evidence == UnevenLoad(processes=3, busiest_share=1.0)
+
+
+@pytest.mark.parametrize(("idle_workers", "expected"), [(1, True), (0, False)])
+def test_uneven_load_needs_a_second_process(idle_workers: int, expected: bool) -> None:
+    assert worker_pool(idle_workers).matches(UnevenLoad) is expected
+
+
+@pytest.mark.parametrize(("share", "expected"), [(0.81, True), (0.79, False)])
+def test_uneven_load_needs_one_process_to_do_most_of_the_work(share: float, expected: bool) -> None:
+    scenario = cpu_bound(share).cpu_samples(900, app("check"))
+    scenario.process(RUNNING, cpu=1 - share, pid=9).cpu_samples(200, app("check"), pid=9)
+    assert scenario.matches(UnevenLoad) is expected
+
+
+def test_jit_code_without_a_perf_map_names_the_runtime() -> None:
+    scenario = cpu_bound().cpu_samples(900, "main node", "Builtins_CreateDataProperty node")
+    assert scenario.first.evidence == JitSymbolsMissing(RUNTIMES["node"], str(PID))
+    assert scenario.context.code == "Node.js"
+
+
+@pytest.mark.parametrize(("jit_samples", "expected"), [(510, True), (490, False)])
+def test_jit_symbols_matter_if_half_of_the_samples_need_them(
+    jit_samples: int, expected: bool
+) -> None:
+    scenario = cpu_bound().cpu_samples(jit_samples, JIT_CODE)
+    scenario.cpu_samples(1000 - jit_samples, "worker node", "sha512_block_data_order node")
+    assert scenario.matches(JitSymbolsMissing) is expected
+
+
+def test_a_runtime_with_truncated_stacks_is_known_from_the_stack_quality_report() -> None:
+    issue = Flaw(FlawKind.UNRESOLVED, f"perf-{PID}.map", 900, "", "", runtime="Java")
+    scenario = cpu_bound().cpu_samples(900, f"[unknown] perf-{PID}.map")
+    scenario.event(PipelineStats(1.0, 900, 0, 0, 900, 0.0, "cpu-clock", 99, "fp", (issue,)))
+    assert scenario.first.evidence == JitSymbolsMissing(RUNTIMES["libjvm.so"], str(PID))
+
+
+def test_jit_code_with_a_perf_map_is_reported_by_function() -> None:
+    scenario = cpu_bound()
+    for name in ("price_of", "sum_up", "tax_of", "ship_to"):
+        scenario.cpu_samples(225, "main node", f"{name} perf-77.map")
+    function = scenario.first.function
+    assert function is not None and (function.symbol, function.total) == ("price_of", 0.25)
+
+
+@pytest.mark.parametrize(("file", "is_library"), [("liblzma.so.5", True), ("orders", False)])
+def test_a_stripped_file_is_named(file: str, is_library: bool) -> None:
+    scenario = cpu_bound().cpu_samples(900, f"[unknown 0x15ae0] /opt/{file}")
+    assert scenario.first.evidence == SymbolsMissing(is_library)
+    assert scenario.context.code == file
+
+
+def test_a_runtimes_own_named_code_needs_no_symbols() -> None:
+    scenario = cpu_bound().cpu_samples(900, "worker node", "sha512_block_data_order_avx2 node")
+    assert scenario.first.evidence == CpuHotspot()
+    assert scenario.context.code == "sha512_block_data_order"

@@ -1,0 +1,154 @@
+"""The rules for event loops, worker pools and timers."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from kvtop.analysis.wall_time.wait_state import State
+from kvtop.diagnosis.context import Wait
+from kvtop.diagnosis.rules.disk import FsyncWait
+from kvtop.diagnosis.rules.event_loop import (
+    EventLoopBlocked,
+    NginxDelay,
+    SleepWait,
+    SlowClientBlocksServer,
+    TaskWait,
+    WorkersBusy,
+)
+from kvtop.diagnosis.rules.network import (
+    UpstreamWait,
+)
+from kvtop.events import (
+    Doing,
+)
+from tests.diagnosis.scenario import (
+    IN_EPOLL,
+    READING,
+    SERVER,
+    SLOW_CLIENTS,
+    Scenario,
+    blocked,
+)
+from tests.diagnosis.stacks import (
+    CELERY_WORKER,
+    COMMUNICATE,
+    EVENT_LOOP,
+    HTTP_POST,
+    SELECT,
+    app,
+    package,
+)
+
+
+def test_a_sleep_in_a_library_names_the_outermost_and_innermost_call() -> None:
+    backoff = package("Retry._sleep_backoff", "urllib3/util/retry.py")
+    scenario = blocked(Doing.SLEEP, HTTP_POST, backoff)
+    calls = scenario.context.calls
+    assert scenario.rule_ids == [SleepWait.id]
+    assert calls.entry_points == ("requests.Session.post",)
+    assert calls.innermost == "urllib3.Retry._sleep_backoff"
+
+
+def test_an_idle_loop_with_slow_clients_waits_for_a_task() -> None:
+    scenario = Scenario().process({**IN_EPOLL, Doing.MUTEX: 1}, requests=5, **SLOW_CLIENTS)
+    assert scenario.cpu_samples(9).rule_ids == [TaskWait.id]
+
+
+def test_a_server_that_reads_from_one_client_while_others_queue() -> None:
+    scenario = Scenario().process({Doing.OTHER: 20}, queue_looks=5, queue_full=3, requests=2)
+    assert scenario.rule_ids == [SlowClientBlocksServer.id]
+
+
+def test_delays_in_nginx_are_not_mistaken_for_long_polling() -> None:
+    scenario = Scenario().process(
+        IN_EPOLL, requests=5, **SLOW_CLIENTS, asked_at_once=14, label="nginx"
+    )
+    assert scenario.rule_ids == [NginxDelay.id]
+
+
+@pytest.mark.parametrize("fields", [SLOW_CLIENTS, SERVER], ids=["clients wait", "nobody waits yet"])
+def test_a_blocking_call_stalls_the_event_loop(fields: dict[str, Any]) -> None:
+    scenario = Scenario().process({Doing.PEER: 14, Doing.EVENTS: 6}, cpu=0.05, **fields)
+    scenario.wall_samples(700, *EVENT_LOOP, app("handle", 8), app("charge_card", 4))
+    [finding] = scenario.wall_samples(300, *EVENT_LOOP, SELECT).diagnose().findings
+    assert finding.evidence == EventLoopBlocked(pytest.approx(0.665))
+    assert finding.function is not None and finding.function.symbol == "charge_card"
+
+
+def test_a_wait_for_a_child_process_stalls_the_event_loop() -> None:
+    scenario = Scenario().process({Doing.CHILD: 20})
+    scenario.wall_samples(9, *EVENT_LOOP, app("save", 4), COMMUNICATE)
+    assert scenario.rule_ids == [EventLoopBlocked.id]
+    assert scenario.context.wait == Wait(State.CHILD)
+
+
+def test_gevent_is_an_event_loop() -> None:
+    gevent = package("_handle_and_close_when_done", "gevent/baseserver.py")
+    scenario = Scenario().process(READING, **SLOW_CLIENTS).wall_samples(9, gevent, app("sell", 4))
+    assert scenario.rule_ids == [EventLoopBlocked.id]
+
+
+def test_a_blocked_event_loop_is_reported_with_its_cause() -> None:
+    scenario = Scenario().process({Doing.SYNC: 20}).wall_samples(9, *EVENT_LOOP, app("save", 4))
+    assert (scenario.detection.evidence.id, scenario.detection.cause) == (
+        EventLoopBlocked.id,
+        FsyncWait(),
+    )
+
+
+def test_low_concurrency_is_an_effect_of_a_blocked_event_loop_and_not_its_cause() -> None:
+    scenario = Scenario().process(READING, **SLOW_CLIENTS, upstream="10.0.0.5:80", asked=1)
+    detection = scenario.wall_samples(9, *EVENT_LOOP, app("sell", 4)).detection
+    assert (detection.evidence.id, detection.cause) == (EventLoopBlocked.id, None)
+
+
+def test_a_blocking_call_in_an_ordinary_thread_stalls_no_event_loop() -> None:
+    assert not blocked(Doing.PEER).matches(EventLoopBlocked)
+
+
+def test_busy_workers_are_counted_with_their_queue() -> None:
+    evidence = blocked(Doing.PEER, threads=3, **SLOW_CLIENTS).first.evidence
+    assert evidence == WorkersBusy(workers=3, queued_requests=11)
+
+
+def test_the_worker_of_a_job_queue_is_assumed_to_have_a_backlog() -> None:
+    scenario = (
+        Scenario().process(READING).wall_samples(90, CELERY_WORKER, app("sell", 4), HTTP_POST)
+    )
+    assert scenario.first.evidence == WorkersBusy(workers=1, queued_requests=0)
+
+
+def test_a_server_that_reads_every_request_at_once_has_free_workers() -> None:
+    scenario = Scenario().process(READING, **SLOW_CLIENTS | {"clients": 1})
+    assert not scenario.wall_samples(90, CELERY_WORKER, app("sell"), HTTP_POST).matches(WorkersBusy)
+
+
+@pytest.mark.parametrize(("cpu", "expected"), [(0.19, True), (0.21, False)])
+def test_busy_workers_must_be_blocked_most_of_the_time(cpu: float, expected: bool) -> None:
+    assert blocked(Doing.PEER, cpu=cpu, **SLOW_CLIENTS).matches(WorkersBusy) is expected
+
+
+@pytest.mark.parametrize(("clients", "expected"), [(3, True), (2, False)])
+def test_a_queue_for_one_worker_needs_two_more_requests(clients: int, expected: bool) -> None:
+    assert (
+        blocked(Doing.PEER, **SLOW_CLIENTS | {"clients": clients}).matches(WorkersBusy) is expected
+    )
+
+
+@pytest.mark.parametrize(("clients", "expected"), [(12, True), (11, False)])
+def test_a_queue_for_a_large_pool_needs_half_as_many_requests_again(
+    clients: int, expected: bool
+) -> None:
+    scenario = blocked(Doing.PEER, threads=8, **SLOW_CLIENTS | {"clients": clients})
+    assert scenario.matches(WorkersBusy) is expected
+
+
+@pytest.mark.parametrize(("unread", "expected"), [(81, True), (79, False)])
+def test_unread_requests_show_a_backlog_if_most_polls_find_some(
+    unread: int, expected: bool
+) -> None:
+    fields = SLOW_CLIENTS | {"clients": 1, "queue_looks": 100, "queue_full": unread, "requests": 12}
+    evidence = WorkersBusy(workers=1, queued_requests=0) if expected else UpstreamWait()
+    assert blocked(Doing.PEER, **fields).first.evidence == evidence

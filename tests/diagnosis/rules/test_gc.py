@@ -1,0 +1,72 @@
+"""The rule for garbage collection."""
+
+from __future__ import annotations
+
+import pytest
+
+from kvtop.analysis.wall_time.wait_state import State
+from kvtop.diagnosis.context import Wait
+from kvtop.diagnosis.rules.cpu import (
+    CpuHotspot,
+)
+from kvtop.diagnosis.rules.gc import GarbageCollection
+from kvtop.events import (
+    Doing,
+    ThreadActivity,
+)
+from kvtop.profile.frames import Frame
+from kvtop.profile.frames import Kind as FrameKind
+from tests.diagnosis.scenario import (
+    PARKED,
+    PID,
+    SLOW_CLIENTS,
+    Scenario,
+    with_share,
+)
+from tests.diagnosis.stacks import (
+    JAVA_PARK,
+    java,
+)
+
+
+def collector_thread(name: str, cpu: float) -> tuple[ThreadActivity]:
+    return (ThreadActivity(99, name, cpu, 0.0, 9, ((Doing.RUNNING, 20),)),)
+
+
+def stopped_workers(worker_cpu: float, collector_cpu: float) -> Scenario:
+    """Return three idle Java threads that block on a JVM mutex while the VM thread collects."""
+    collector = collector_thread("VM Thread", collector_cpu)
+    scenario = Scenario().process(
+        *[{Doing.MUTEX: 20}] * 3, cpu=worker_cpu, more_threads=collector, **SLOW_CLIENTS
+    )
+    for tid in range(PID, PID + 3):
+        scenario.wall_samples(900, java("LinkedBlockingQueue.take"), *JAVA_PARK, tid=tid)
+    return scenario
+
+
+@pytest.mark.parametrize(("share", "expected"), [(0.31, True), (0.29, False)])
+def test_the_collectors_functions_must_take_a_large_share(share: float, expected: bool) -> None:
+    scenario = with_share(share, "gc_collect_main libpython3.13")
+    assert scenario.first.evidence == (GarbageCollection(share) if expected else CpuHotspot())
+
+
+def test_the_collector_is_known_by_its_threads_while_the_application_is_stopped() -> None:
+    visit = Frame("Sessions.visit", "Sessions.java", FrameKind.PYTHON, "Sessions.java", 11)
+    scenario = Scenario().process(PARKED, more_threads=collector_thread("GC Thread#0", 0.9))
+    scenario.cpu_samples(900, "[unknown] libjvm.so", tid=99)
+    scenario.wall_samples(900, java("Thread.run"), visit)
+    scenario.wall_samples(900, visit, java("Unsafe.allocateUninitializedArray"))
+    assert scenario.first.evidence == GarbageCollection(1.0)
+
+
+def test_the_collector_explains_lock_waits() -> None:
+    scenario = stopped_workers(worker_cpu=0.2, collector_cpu=0.9)
+    assert scenario.first.evidence == GarbageCollection(pytest.approx(0.6))
+    assert scenario.context.wait == Wait(State.LOCK)
+
+
+@pytest.mark.parametrize(("cores", "expected"), [(0.31, True), (0.29, False)])
+def test_the_collector_explains_lock_waits_only_in_a_busy_process(
+    cores: float, expected: bool
+) -> None:
+    assert stopped_workers(cores / 3, collector_cpu=0.9).matches(GarbageCollection) is expected

@@ -1,0 +1,150 @@
+"""The rules for PostgreSQL's backends and their clients."""
+
+from __future__ import annotations
+
+import pytest
+
+from kvtop.diagnosis.rules.base import (
+    Rule,
+)
+from kvtop.diagnosis.rules.cpu import (
+    CpuHotspot,
+)
+from kvtop.diagnosis.rules.postgres import (
+    CorrelatedSubquery,
+    ExpensiveQuery,
+    QueryBlocked,
+    QuerySort,
+    QueryTempFiles,
+    SequentialScan,
+    SlowQuery,
+    TransactionLockWait,
+)
+from kvtop.events import (
+    Doing,
+)
+from tests.diagnosis.scenario import (
+    CALLS_UPSTREAM,
+    PID,
+    READING,
+    SERVER,
+    SLEEPING,
+    Scenario,
+    blocked,
+    cpu_bound,
+    with_share,
+)
+from tests.diagnosis.stacks import (
+    HTTP_POST,
+    app,
+    java,
+)
+
+QUERY = "delete from cart"
+
+
+def backend(*stacks: tuple[int, str]) -> Scenario:
+    """Return a busy backend with 1,000 samples. Each stack is a count and its function names."""
+    scenario = cpu_bound(peer="", query=QUERY)
+    for count, names in stacks:
+        scenario.cpu_samples(count, *(f"{name} postgres" for name in ("PortalRun", *names.split())))
+    rest = 1000 - sum(count for count, _ in stacks)
+    return scenario.cpu_samples(rest, "PortalRun postgres")
+
+
+@pytest.mark.parametrize(
+    ("stack", "evidence"),
+    [
+        ("ExecSeqScan", SequentialScan(QUERY, checks_foreign_key=False)),
+        ("ExecSubPlan ExecSeqScan", SequentialScan(QUERY, checks_foreign_key=False)),
+        ("RI_FKey_cascade_del SeqNext", SequentialScan(QUERY, checks_foreign_key=True)),
+        ("ExecSubPlan ExecMaterial", CorrelatedSubquery(QUERY)),
+        ("tuplesort_performsort", QuerySort(QUERY)),
+        ("BufFileRead", QueryTempFiles(QUERY)),
+        ("ExecHashJoin", ExpensiveQuery(QUERY)),
+    ],
+)
+def test_the_executor_nodes_identify_the_cause(stack: str, evidence: Rule) -> None:
+    assert backend((1000, stack)).first.evidence == evidence
+
+
+def test_a_program_that_runs_no_query_is_not_a_database() -> None:
+    assert with_share(1.0, "ExecSeqScan shop").first.evidence == CpuHotspot()
+
+
+@pytest.mark.parametrize(("samples", "expected"), [(510, True), (490, False)])
+def test_a_subquery_must_take_half_of_the_time(samples: int, expected: bool) -> None:
+    assert backend((samples, "ExecSubPlan")).matches(CorrelatedSubquery) is expected
+
+
+@pytest.mark.parametrize(("scans", "expected"), [(440, True), (460, False)])
+def test_a_subquery_must_cost_twice_as_much_as_its_scans(scans: int, expected: bool) -> None:
+    scenario = backend((scans, "ExecSubPlan SeqNext"), (900 - scans, "ExecSubPlan"))
+    assert scenario.matches(CorrelatedSubquery) is expected
+
+
+@pytest.mark.parametrize(("lookups", "expected"), [(90, True), (110, False)])
+def test_a_hashed_subquery_runs_only_once(lookups: int, expected: bool) -> None:
+    scenario = backend((lookups, "ExecSubPlan FindTupleHashEntry"), (800, "ExecSubPlan"))
+    assert scenario.matches(CorrelatedSubquery) is expected
+
+
+@pytest.mark.parametrize(("samples", "expected"), [(510, True), (490, False)])
+def test_a_sort_must_take_half_of_the_time(samples: int, expected: bool) -> None:
+    assert backend((samples, "tuplesort_performsort")).matches(QuerySort) is expected
+
+
+@pytest.mark.parametrize(("samples", "expected"), [(110, True), (90, False)])
+def test_temporary_files_must_take_a_tenth_of_the_time(samples: int, expected: bool) -> None:
+    assert backend((samples, "BufFileRead")).matches(QueryTempFiles) is expected
+
+
+@pytest.mark.parametrize(("samples", "expected"), [(110, True), (90, False)])
+def test_a_scan_must_take_a_tenth_of_the_time(samples: int, expected: bool) -> None:
+    assert backend((samples, "SeqNext")).matches(SequentialScan) is expected
+
+
+@pytest.mark.parametrize(("samples", "expected"), [(510, True), (490, False)])
+def test_a_foreign_key_check_must_take_half_of_the_time(samples: int, expected: bool) -> None:
+    scenario = backend((samples, "RI_FKey_cascade_del SeqNext"))
+    assert scenario.evidence(SequentialScan) == SequentialScan(QUERY, checks_foreign_key=expected)
+
+
+def test_a_transaction_lock_is_a_problem_even_if_its_holder_is_unknown() -> None:
+    scenario = Scenario().process({Doing.TRANSACTION: 20})
+    assert scenario.first.evidence == TransactionLockWait(holder="", query="")
+
+
+def test_idle_backends_do_not_hide_one_that_waits_for_a_lock() -> None:
+    scenario = Scenario().process(
+        {Doing.TRANSACTION: 20}, label="postgres(8)", lock_holder="PID 9", query=QUERY
+    )
+    for pid in range(PID + 1, PID + 20):
+        scenario.process(SLEEPING, pid=pid, **SERVER)
+    scenario.process({Doing.EVENTS: 16, Doing.RUNNING: 4}, cpu=0.2, pid=PID + 20)
+    assert scenario.first.evidence == TransactionLockWait("PID 9", QUERY)
+    assert scenario.context.process == "postgres(8)"
+
+
+def test_a_blocked_query_supersedes_the_number_of_queries() -> None:
+    scenario = blocked(
+        Doing.PEER, **CALLS_UPSTREAM, questions=300, query=QUERY, lock_holder="PID 9"
+    )
+    assert scenario.first.evidence == QueryBlocked("PID 9", QUERY)
+
+
+@pytest.mark.parametrize(("seconds", "expected"), [(16, True), (14, False)])
+def test_a_query_must_be_blocked_for_half_of_the_time(seconds: int, expected: bool) -> None:
+    scenario = Scenario().process(
+        READING, cpu=0.05, query=QUERY, lock_holder="PID 9", until=seconds
+    )
+    scenario.process(READING, cpu=0.05, query=QUERY, since=seconds)
+    assert scenario.wall_samples(90, app("sell"), HTTP_POST).matches(QueryBlocked) is expected
+
+
+def test_a_client_names_the_query_that_it_waits_for() -> None:
+    jdbc = map(java, ("PgStatement.execute", "PGStream.receiveChar", "Net.poll"))
+    scenario = blocked(Doing.PEER, *jdbc, query=QUERY)
+    assert scenario.first.evidence == SlowQuery(QUERY)
+    calls = scenario.context.calls
+    assert (calls.entry_points, calls.innermost) == (("PgStatement.execute",), "Net.poll")

@@ -1,0 +1,129 @@
+"""The rules for threads and child processes."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from kvtop.diagnosis.context import Calls
+from kvtop.diagnosis.rules.cpu import (
+    CpuHotspot,
+)
+from kvtop.diagnosis.rules.subprocess import (
+    ChildWait,
+    ProcessChurn,
+    SlowChild,
+    SlowImports,
+    ThreadChurn,
+)
+from kvtop.events import (
+    Doing,
+)
+from tests.diagnosis.scenario import (
+    IN_EPOLL,
+    RUNNING,
+    Scenario,
+    blocked,
+    cpu_bound,
+    with_share,
+)
+from tests.diagnosis.stacks import (
+    COMMUNICATE,
+    SELECT,
+    app,
+    package,
+)
+
+
+def test_a_wait_for_an_unknown_child() -> None:
+    scenario = blocked(Doing.CHILD, COMMUNICATE, SELECT, children=1)
+    assert scenario.rule_ids == [ChildWait.id]
+    assert scenario.context.calls == Calls(("subprocess.Popen._communicate",))
+
+
+def test_a_long_lived_child_is_named_by_its_command() -> None:
+    scenario = blocked(Doing.CHILD, COMMUNICATE, SELECT, children_cpu=1)
+    scenario.process(RUNNING, pid=9, label="xz(9)")
+    assert scenario.first.evidence == SlowChild(("xz",), None, 0.0)
+
+
+def test_a_short_lived_child_is_named_with_its_function() -> None:
+    scenario = Scenario().process({Doing.CHILD: 20}, children=1)
+    scenario.wall_samples(90, package("Worker.wait_for_horse", "rq/worker/base.py"))
+    scenario.cpu_samples(9, "main python", pid=99, comm="python")
+    evidence = scenario.wall_samples(90, app("address_of", 10), pid=99).first.evidence
+    assert isinstance(evidence, SlowChild) and evidence.function is not None
+    assert evidence.commands == ("python",)
+    assert (evidence.function.symbol, evidence.function.line) == ("address_of", 10)
+
+
+@pytest.mark.parametrize(
+    "fields", [{}, {"queue_looks": 5, "queue_full": 4}], ids=["celery", "gunicorn"]
+)
+def test_a_supervisor_whose_workers_keep_restarting(fields: dict[str, Any]) -> None:
+    scenario = Scenario().process(IN_EPOLL, children=1, children_cpu=1, **fields)
+    scenario.cpu_samples(9, "main worker", pid=99, comm="worker")
+    assert scenario.first.evidence == SlowChild(("worker",), None, starts_per_second=1.0)
+
+
+@pytest.mark.parametrize(("rate", "expected"), [(0.51, True), (0.49, False)])
+def test_restarts_are_stated_from_a_minimum_rate(rate: float, expected: bool) -> None:
+    scenario = blocked(Doing.CHILD, children=rate).cpu_samples(9, "main xz", pid=99, comm="xz")
+    assert scenario.first.evidence == SlowChild(
+        ("xz",), None, pytest.approx(rate if expected else 0)
+    )
+
+
+@pytest.mark.parametrize(("samples", "expected"), [(31, True), (29, False)])
+def test_imports_must_take_a_large_share(samples: int, expected: bool) -> None:
+    scenario = blocked(Doing.CHILD, children_cpu=1).cpu_samples(100 - samples, "main sh")
+    scenario.cpu_samples(samples, "PyImport_ImportModuleLevelObject sh")
+    assert (scenario.first.rule_id == SlowImports.id) is expected
+
+
+def test_process_churn_names_the_commands() -> None:
+    scenario = blocked(Doing.CHILD, children=20).cpu_samples(9, "main grep", pid=99, comm="grep")
+    assert scenario.first.evidence == ProcessChurn(20, ("grep",))
+
+
+def test_an_event_loop_that_starts_processes_waits_for_them() -> None:
+    scenario = Scenario().process(IN_EPOLL, cpu=0.01, children=5, with_children=0.95)
+    assert scenario.first.evidence == ProcessChurn(5, ())
+
+
+@pytest.mark.parametrize(("rate", "expected"), [(3.1, True), (2.9, False)])
+def test_process_churn_needs_a_minimum_rate(rate: float, expected: bool) -> None:
+    assert blocked(Doing.CHILD, children=rate).matches(ProcessChurn) is expected
+
+
+@pytest.mark.parametrize(("rate", "expected"), [(51, True), (49, False)])
+def test_process_churn_must_explain_part_of_the_cpu_time(rate: int, expected: bool) -> None:
+    assert with_share(0, children=rate).matches(ProcessChurn) is expected
+
+
+@pytest.mark.parametrize(("rate", "expected"), [(1010, True), (990, False)])
+def test_thread_churn_must_explain_part_of_the_cpu_time(rate: int, expected: bool) -> None:
+    evidence = ThreadChurn(rate) if expected else CpuHotspot()
+    assert with_share(0, threads_started=rate).first.evidence == evidence
+
+
+@pytest.mark.parametrize(("rate", "expected"), [(30, True), (29, False)])
+def test_thread_churn_needs_a_minimum_rate(rate: int, expected: bool) -> None:
+    assert blocked(Doing.MUTEX, cpu=0.01, threads_started=rate).matches(ThreadChurn) is expected
+
+
+@pytest.mark.parametrize(("rate", "expected"), [(1.1, True), (0.9, False)])
+def test_a_few_nodejs_workers_per_second_are_churn(rate: float, expected: bool) -> None:
+    scenario = cpu_bound(threads_started=rate).cpu_samples(9, "node::NewIsolate node")
+    assert (scenario.first.rule_id == ThreadChurn.id) is expected
+
+
+@pytest.mark.parametrize(("share", "expected"), [(0.11, True), (0.09, False)])
+def test_starting_nodejs_workers_must_be_visible_in_the_samples(
+    share: float, expected: bool
+) -> None:
+    assert (
+        with_share(share, "node::NewIsolate node", threads_started=8).matches(ThreadChurn)
+        is expected
+    )

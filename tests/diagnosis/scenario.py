@@ -1,0 +1,272 @@
+"""Builds the state of a made-up run: a program that does the same for 30 s on two CPUs."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any, Self, TypeVar
+
+from kvtop.analysis.app_frames import OwnStacks
+from kvtop.analysis.source_locations import SourceLocator
+from kvtop.analysis.wall_time.breakdown import Accountant
+from kvtop.diagnosis.analyzer import Analysis, Analyzer
+from kvtop.diagnosis.cluster_state import ClusterMonitor
+from kvtop.diagnosis.context import Context
+from kvtop.diagnosis.detection import Detection
+from kvtop.diagnosis.diagnoser import Diagnoser
+from kvtop.diagnosis.model import Diagnosis, Finding
+from kvtop.diagnosis.rules.base import Rule
+from kvtop.diagnosis.snapshot import StackQueries
+from kvtop.events import (
+    TASKS,
+    WALL_CLOCK,
+    Batch,
+    Doing,
+    Event,
+    MachineActivity,
+    ProcessActivity,
+    Role,
+    SampleBatch,
+    SpiedBatch,
+    StackSample,
+    Target,
+    TargetsChanged,
+    ThreadActivity,
+    WaitBatch,
+    WaitState,
+)
+from kvtop.profile.frames import Frame, make_frame
+from kvtop.profile.ring import SampleRing
+from kvtop.profile.scope import Scope
+from kvtop.profile.stacks import StackTable
+from kvtop.state.run_state import RunInfo, Store
+from tests.diagnosis.stacks import app, asyncio_call
+
+PID = 7
+SECONDS = 30
+SCOPE = Scope(60.0)
+PEER = "10.0.0.5:5432"
+UPSTREAM = "10.0.0.5:80"
+
+# What 20 polls per second find a thread doing.
+RUNNING = {Doing.RUNNING: 20}
+PARKED = {Doing.FUTEX: 20}
+SLEEPING = {Doing.SLEEP: 20}
+IN_EPOLL = {Doing.EVENTS: 20}
+READING = {Doing.PEER: 20}
+
+# Fields of ProcessActivity.
+SERVER: dict[str, Any] = {"queue_looks": 5}
+SLOW_CLIENTS: dict[str, Any] = {**SERVER, "client_waits": 0.52, "clients": 14}
+CALLS_UPSTREAM: dict[str, Any] = {"upstream": UPSTREAM, "asked": 14}
+
+_DEFAULT_FIELDS: dict[str, Any] = {
+    "rss": 10 << 20,
+    "files": 4,
+    "io_calls": 0,
+    "io_bytes": 0,
+    "children": 0,
+    "children_cpu": 0,
+    "queue_looks": 0,
+    "queue_full": 0,
+    "peer": PEER,
+}
+
+AnyRule = TypeVar("AnyRule", bound=Rule)
+
+
+class Scenario:
+    """A frame is a `Frame`, or a native one as ``"symbol object"``. Stacks start at the root."""
+
+    def __init__(self, seconds: int = SECONDS, has_cluster: bool = False, **host: Any) -> None:
+        """``host`` has fields of `MachineActivity`."""
+        info = RunInfo("shop", "lab", "6.1", "6.1", "on", 0.0, 0.0, has_cluster)
+        self.store = Store(info, SampleRing(StackTable()))
+        self.seconds = seconds
+        self._host = replace(MachineActivity(0.0, 1.0, busy=0.4, cpus=2), **host)
+        self._task_samples: list[StackSample] = []
+        self.event(TargetsChanged(0.0, (Target("shop", PID, Role.OTHER),)))
+        for second in range(1, seconds + 1):
+            self.event(replace(self._host, time=float(second)))
+
+    def event(self, event: Event) -> Self:
+        self.store.apply(event)
+        return self
+
+    def extend(self, seconds: int, *threads: Mapping[Doing, int], **fields: Any) -> Self:
+        """Let the run go on, with a process as for `process`."""
+        since, self.seconds = self.seconds, self.seconds + seconds
+        for second in range(since + 1, self.seconds + 1):
+            self.event(replace(self._host, time=float(second)))
+        return self.process(*threads, since=since, **fields)
+
+    def process(
+        self,
+        *threads: Mapping[Doing, int],
+        cpu: float = 0.0,
+        runnable: float = 0.0,
+        kernel: float = 0.0,
+        since: int = 0,
+        until: int | None = None,
+        label: str = "shop",
+        pid: int = PID,
+        more_threads: tuple[ThreadActivity, ...] = (),
+        growth: Mapping[str, float] | None = None,
+        **fields: Any,
+    ) -> Self:
+        """Add a process. ``cpu`` and ``runnable`` are shares of each thread's time.
+
+        ``fields`` are those of `ProcessActivity`, per second. ``growth`` adds to some every second.
+        """
+        fields = {**_DEFAULT_FIELDS, "thread_count": len(threads), **fields}
+        activities = tuple(
+            ThreadActivity(pid + index, "shop", cpu, runnable, 50, tuple(polls.items()))
+            for index, polls in enumerate(threads)
+        )
+        for second in range(since + 1, (until or self.seconds) + 1):
+            grown = {name: fields[name] + step * second for name, step in (growth or {}).items()}
+            self.event(
+                ProcessActivity(
+                    time=float(second),
+                    interval=1.0,
+                    label=label,
+                    pid=pid,
+                    user=cpu * len(threads) - kernel,
+                    system=kernel,
+                    threads=activities + more_threads,
+                    **fields | grown,
+                )
+            )
+        return self
+
+    def cpu_samples(self, count: int, *stack: Frame | str, **origin: Any) -> Self:
+        """Add perf's samples. ``origin`` may have ``pid``, ``tid`` and ``comm``."""
+        return self._samples(SampleBatch, "cpu-clock", count, stack, **origin)
+
+    def wall_samples(self, count: int, *stack: Frame | str, **origin: Any) -> Self:
+        """Add py-spy's samples of a thread that may be running or waiting."""
+        return self._samples(SpiedBatch, WALL_CLOCK, count, stack, **origin)
+
+    def off_cpu_samples(self, count: int, *stack: Frame | str) -> Self:
+        return self._samples(WaitBatch, WaitState.BLOCKED, count, stack)
+
+    def tasks(self, count: float, *stack: Frame | str) -> Self:
+        """Add coroutines or goroutines that wait in one stack; ``count`` is their mean number."""
+        frames = [make_frame(frame, "shop") if isinstance(frame, str) else frame for frame in stack]
+        stack_id = self._stack_id(frames)
+        times = (1.0 + index % self.seconds for index in range(round(count * self.seconds)))
+        self._task_samples += [StackSample(t, PID, PID, "task", TASKS, 1, stack_id) for t in times]
+        return self
+
+    def diagnose(self, scope: Scope = SCOPE, **options: Any) -> Diagnosis:
+        """Return what a new `Diagnoser` with these options says."""
+        self._flush_tasks()
+        diagnosis = Diagnoser(self.store, **options).diagnosis(scope)
+        assert "Internal error" not in diagnosis.pending, diagnosis.pending
+        return diagnosis
+
+    @property
+    def first(self) -> Finding:
+        return self.diagnose().findings[0]
+
+    @property
+    def rule_ids(self) -> list[str]:
+        """The rules of all findings, worst first."""
+        return [finding.rule_id for finding in self.diagnose().findings]
+
+    @property
+    def summary(self) -> Finding:
+        summary = self.diagnose().summary
+        assert summary is not None
+        return summary
+
+    @property
+    def detection(self) -> Detection:
+        """The data behind the first finding, or else behind the summary."""
+        self._flush_tasks()
+        store = self.store
+        stacks = StackQueries(Accountant(store), OwnStacks(store.table), SourceLocator(store))
+        analyzer = Analyzer(store, stacks, ClusterMonitor(store), is_final=False, exhaustive=False)
+        return analyzer.analyze(SCOPE, Analysis()).shown[0]
+
+    @property
+    def context(self) -> Context:
+        context = self.detection.context
+        assert context is not None
+        return context
+
+    def evidence(self, rule: type[AnyRule]) -> AnyRule | None:
+        """Return what a rule detects, even if another rule wins. The rule must have been run."""
+        evaluations = self.diagnose(exhaustive=True).evaluations
+        results = [item.evidence for item in evaluations if item.rule_id == rule.id]
+        assert results, f"{rule.id} was not evaluated"
+        return next((result for result in results if isinstance(result, rule)), None)
+
+    def matches(self, rule: type[Rule]) -> bool:
+        return self.evidence(rule) is not None
+
+    def _samples(
+        self,
+        batch: type[Batch],
+        event: str,
+        count: int,
+        stack: tuple[Frame | str, ...],
+        pid: int = PID,
+        tid: int | None = None,
+        comm: str = "shop",
+    ) -> Self:
+        frames = [make_frame(*f.rsplit(" ", 1)) if isinstance(f, str) else f for f in stack]
+        stack_id, thread = self._stack_id(frames), pid if tid is None else tid
+        times = (self.seconds * index / count for index in range(1, count + 1))
+        samples = (StackSample(time, pid, thread, comm, event, 1, stack_id) for time in times)
+        return self.event(batch(tuple(samples)))
+
+    def _stack_id(self, frames: list[Frame]) -> int:
+        return self.store.table.stack_id([self.store.table.intern(frame) for frame in frames])
+
+    def _flush_tasks(self) -> None:
+        self.event(SpiedBatch(tuple(sorted(self._task_samples))))
+        self._task_samples.clear()
+
+
+def cpu_bound(cpu: float = 1.0, **fields: Any) -> Scenario:
+    """Return a batch job with one thread that computes, and no samples yet."""
+    return Scenario().process(RUNNING, cpu=cpu, **fields)
+
+
+def with_share(share: float, *callees: str, cpu: float = 1.0, **fields: Any) -> Scenario:
+    """Return a CPU-bound job that spends a share of its samples in some native functions."""
+    inside = round(1000 * share)
+    scenario = cpu_bound(cpu, **fields).cpu_samples(inside, "main shop", *callees)
+    return scenario.cpu_samples(1000 - inside, "main shop")
+
+
+def blocked(
+    wait: Doing, *callees: Frame, cpu: float = 0.05, threads: int = 1, **fields: Any
+) -> Scenario:
+    """Return a program whose threads nearly always wait in ``sell``, on line 4."""
+    scenario = Scenario().process(*[{wait: 19, Doing.RUNNING: 1}] * threads, cpu=cpu, **fields)
+    for tid in range(PID, PID + threads):
+        scenario.wall_samples(900, app("<module>"), app("sell", 4), *callees, tid=tid)
+    return scenario
+
+
+def async_server(**fields: Any) -> Scenario:
+    """Return an idle event loop whose clients wait. One task sleeps in the background."""
+    scenario = Scenario().process(IN_EPOLL, **{"requests": 5, **SLOW_CLIENTS, **fields})
+    return scenario.tasks(1, app("tidy", 2), asyncio_call("sleep"))
+
+
+def proxy(**fields: Any) -> Scenario:
+    """Return a server without stacks whose 14 slow clients wait for 14 upstream calls."""
+    return Scenario().process(IN_EPOLL, **{**SLOW_CLIENTS, **CALLS_UPSTREAM, **fields})
+
+
+def stalling_server(stall: Mapping[Doing, int], cpu: float = 0.0) -> Scenario:
+    """Return a server that answers nobody for three seconds out of every ten."""
+    scenario = Scenario()
+    for start in range(0, SECONDS, 10):
+        scenario.process(stall, cpu=cpu, **SERVER, since=start, until=start + 3)
+        scenario.process(IN_EPOLL, **SERVER, client_waits=3.0, since=start + 3, until=start + 4)
+        scenario.process(IN_EPOLL, **SERVER, since=start + 4, until=start + 10)
+    return scenario

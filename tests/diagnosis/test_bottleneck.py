@@ -1,0 +1,350 @@
+"""Which function and which thread state a diagnosis names."""
+
+from __future__ import annotations
+
+import pytest
+
+from kvtop.analysis.wall_time.breakdown import Accountant, entries
+from kvtop.analysis.wall_time.slices import seconds_of
+from kvtop.analysis.wall_time.wait_state import State
+from kvtop.diagnosis.context import Blocker, Calls, Wait, Waiter
+from kvtop.diagnosis.model import Finding, Kind
+from kvtop.diagnosis.rules.base import (
+    Rule,
+)
+from kvtop.diagnosis.rules.cpu import (
+    CpuHotspot,
+)
+from kvtop.diagnosis.rules.event_loop import (
+    SleepWait,
+    TaskWait,
+)
+from kvtop.diagnosis.rules.locks import (
+    LockContention,
+)
+from kvtop.diagnosis.rules.postgres import (
+    QueryTempFiles,
+)
+from kvtop.events import (
+    Doing,
+    FunctionPlace,
+    InlinedPath,
+    ThreadActivity,
+)
+from kvtop.profile.frames import Frame
+from kvtop.profile.ring import EVERYTHING
+from tests.diagnosis.scenario import (
+    CALLS_UPSTREAM,
+    IN_EPOLL,
+    PEER,
+    PID,
+    READING,
+    SECONDS,
+    SERVER,
+    SLOW_CLIENTS,
+    Scenario,
+    async_server,
+    cpu_bound,
+)
+from tests.diagnosis.stacks import (
+    AIOHTTP,
+    EVENT_LOOP,
+    FLASK,
+    HTTP_POST,
+    REDIS_GET,
+    SELECT,
+    SOCKET_READ,
+    app,
+    asyncio_call,
+    java,
+    package,
+    stdlib,
+)
+
+
+def named(finding: Finding) -> tuple[str, int]:
+    assert finding.function is not None
+    return finding.function.symbol, finding.function.line
+
+
+def active_seconds(scenario: Scenario) -> float:
+    return seconds_of(scenario.diagnose().breakdown.active)
+
+
+# CPU time
+
+
+def test_hot_functions_are_listed_by_share_with_their_lines() -> None:
+    scenario = cpu_bound(0.9).cpu_samples(600, app("main"), app("build_csv", 11))
+    findings = scenario.cpu_samples(400, app("main"), app("load", 5)).diagnose().findings
+    assert list(map(named, findings)) == [("build_csv", 11), ("load", 5)]
+    assert [finding.cost for finding in findings] == pytest.approx([0.6, 0.4])
+    assert findings[0].function is not None and findings[0].function.file == "/srv/shop.py"
+
+
+@pytest.mark.parametrize(
+    "callers", [[app("main")], [app("main"), app("run")]], ids=["flat", "nested"]
+)
+def test_work_that_is_spread_over_many_functions_is_no_finding(callers: list[Frame]) -> None:
+    scenario = cpu_bound(0.9)
+    for step in range(10):
+        scenario.cpu_samples(100, *callers, app(f"step_{step}"))
+    assert scenario.rule_ids == []
+
+
+@pytest.mark.parametrize(("samples", "expected"), [(210, True), (190, False)])
+def test_a_second_function_needs_a_fifth_of_the_time(samples: int, expected: bool) -> None:
+    scenario = (
+        cpu_bound().cpu_samples(1000 - samples, app("build_csv")).cpu_samples(samples, app("load"))
+    )
+    assert len(scenario.rule_ids) == (2 if expected else 1)
+
+
+def test_slow_clients_get_a_finding_even_if_no_function_stands_out() -> None:
+    scenario = cpu_bound(0.8, query="select 1", peer="", **SLOW_CLIENTS)
+    scenario.cpu_samples(100, "step_0 shop", "BufFileRead shop")
+    for step in range(1, 10):
+        scenario.cpu_samples(100, f"step_{step} shop")
+    assert (scenario.first.rule_id, scenario.first.function) == (QueryTempFiles.id, None)
+
+
+def test_a_function_without_source_is_named_with_the_command_that_it_dominates() -> None:
+    scenario = cpu_bound(0.9)
+    for name, count in (("nextEntry", 600), ("isEqual", 290), ("reply", 10)):
+        scenario.cpu_samples(count, "main store", "lremCommand store", f"{name} store")
+    function = scenario.first.function
+    assert function is not None and (function.symbol, function.within) == (
+        "nextEntry",
+        "lremCommand",
+    )
+
+
+def test_a_function_without_source_is_named_with_a_caller_that_also_works() -> None:
+    scenario = cpu_bound(0.9).cpu_samples(150, "main store", "keysCommand store")
+    function = scenario.cpu_samples(
+        850, "main store", "keysCommand store", "dictNext store"
+    ).first.function
+    assert function is not None and (function.symbol, function.within) == (
+        "dictNext",
+        "keysCommand",
+    )
+
+
+def test_module_level_code_is_named_by_its_line() -> None:
+    assert named(cpu_bound(0.9).cpu_samples(900, app("<module>", 17)).first) == ("<module>", 17)
+
+
+def test_back_pressure_in_a_pipeline_does_not_hide_its_slow_stage() -> None:
+    scenario = cpu_bound(0.9).cpu_samples(900, app("parse", 3))
+    scenario.process({Doing.PIPE: 20}, pid=98).process({Doing.PIPE: 20}, pid=99)
+    assert (named(scenario.first), scenario.first.cost) == (("parse", 3), 1.0)
+
+
+def test_an_event_loops_own_cpu_time_does_not_hide_the_function_that_it_calls() -> None:
+    scenario = Scenario().process({Doing.SYNC: 4, Doing.RUNNING: 16}, cpu=0.8, **SERVER)
+    scenario.wall_samples(900, *EVENT_LOOP, app("keep", 12))
+    scenario.cpu_samples(900, *EVENT_LOOP, app("keep", 12)).cpu_samples(2000, *EVENT_LOOP)
+    assert (scenario.first.rule_id, named(scenario.first)) == (CpuHotspot.id, ("keep", 12))
+
+
+def test_the_go_scheduler_is_not_a_lock() -> None:
+    stack = "main.find shop", "regexp.MustCompile shop"
+    scenario = Scenario().process({Doing.FUTEX: 12, Doing.RUNNING: 8}, cpu=0.1, **SLOW_CLIENTS)
+    scenario.cpu_samples(300, *stack, "runtime.futex.abi0 shop", "futex_wait [kernel.kallsyms]")
+    scenario.cpu_samples(500, *stack)
+    assert (scenario.first.rule_id, named(scenario.first)) == (CpuHotspot.id, ("main.find", 0))
+    assert scenario.context.calls == Calls(("regexp.MustCompile",))
+
+
+def test_waiting_for_the_next_job_is_not_blamed_on_the_code_that_handles_jobs() -> None:
+    stack = app("<module>"), app("sell", 4), package("PrettyPrinter.format", "python3.11/pprint.py")
+    scenario = Scenario().process({Doing.FUTEX: 12, Doing.RUNNING: 8}, cpu=0.4, **SLOW_CLIENTS)
+    scenario.wall_samples(900, *stack).cpu_samples(900, *stack)
+    assert (scenario.first.rule_id, named(scenario.first)) == (CpuHotspot.id, ("sell", 4))
+
+
+def test_an_idle_loop_is_not_waiting_if_its_cpu_time_explains_the_slow_clients() -> None:
+    scenario = Scenario().process(IN_EPOLL, until=15, cpu=0.3, **SERVER, requests=5)
+    scenario.process(IN_EPOLL, since=15, cpu=0.3, **SLOW_CLIENTS, requests=5)
+    breakdown = scenario.cpu_samples(900, app("hash", 2)).diagnose().breakdown
+    assert {piece.state for piece in breakdown.active} == {State.COMPUTES}
+
+
+# Compiled functions
+
+
+def compiled_program() -> Scenario:
+    return cpu_bound(0.9).cpu_samples(900, "main shop", "Shop::price_of(int) shop")
+
+
+def with_inlined_function() -> Scenario:
+    host = "Shop::price_of(int)"
+    paths = InlinedPath("", ("tax_of",), 9), InlinedPath("", (), 1)
+    scenario = compiled_program()
+    scenario.event(FunctionPlace(2.0, host, "shop", "/srv/shop.cpp", 30, inlined=paths))
+    return scenario.event(FunctionPlace(2.0, "tax_of", "shop", "/srv/tax.cpp", 8, within=host))
+
+
+def test_the_source_line_of_a_hot_compiled_function_is_requested_and_then_shown() -> None:
+    scenario, requested = compiled_program(), list[Frame]()
+    assert named(scenario.diagnose(resolve=requested.append).findings[0])[1] == 0
+
+    scenario.event(
+        FunctionPlace(1.0, requested[-1].symbol, requested[-1].object, "/srv/shop.cpp", 30)
+    )
+    assert named(scenario.first) == ("Shop::price_of(int)", 30)
+
+
+def test_an_inlined_function_is_named_and_its_host_is_resolved() -> None:
+    requested = list[Frame]()
+    finding = with_inlined_function().diagnose(resolve=requested.append).findings[0]
+    assert (named(finding), finding.cost) == (("tax_of", 8), pytest.approx(0.9))
+    assert {frame.symbol for frame in requested} == {"Shop::price_of(int)"}
+
+
+def test_waits_are_attributed_to_inlined_functions_too() -> None:
+    scenario = with_inlined_function().process({Doing.MUTEX: 20})
+    finding = scenario.off_cpu_samples(9, "main shop", "Shop::price_of(int) shop").first
+    assert (finding.kind, named(finding)) == (Kind.LOCK, ("tax_of", 8))
+
+
+# Threads that come and go
+
+
+def test_workers_that_replace_one_another_count_as_one() -> None:
+    scenario = Scenario().process(IN_EPOLL)
+    for start in range(0, SECONDS, 5):
+        scenario.process({Doing.SYNC: 20}, pid=90 + start, since=start, until=start + 5)
+        scenario.wall_samples(90, app("sell"), pid=90 + start)
+    assert (named(scenario.first), scenario.context.waiters) == (("sell", 1), 1)
+    assert entries(scenario.diagnose().breakdown.active)[0].threads == 1
+
+
+def thread_per_request_server() -> Scenario:
+    """Return a server with six threads at a time, none of which is sampled twice."""
+    threads = ThreadActivity(
+        0, "others", 0.3, 0.0, 90, ((Doing.OTHER, 110), (Doing.RUNNING, 10)), 6.0
+    )
+    scenario = Scenario().process(
+        more_threads=(threads,), thread_count=7, client_waits=0.3, **SERVER
+    )
+    for tid in range(PID + 1, PID + 201):
+        scenario.wall_samples(1, app("show_item", 22), app("fetch_price", 18), SOCKET_READ, tid=tid)
+    return scenario.cpu_samples(60, app("show_item", 23), app("sign", 9), tid=PID + 300)
+
+
+def test_threads_that_live_for_one_request_are_counted_together() -> None:
+    scenario = thread_per_request_server()
+    assert (scenario.first.kind, named(scenario.first)) == (Kind.NETWORK, ("fetch_price", 18))
+    assert scenario.context.waiters == 6
+
+
+def test_threads_that_live_for_one_request_keep_their_stacks_in_the_off_cpu_profile() -> None:
+    store = thread_per_request_server().store
+    counts = Accountant(store).folds(EVERYTHING, None, waits_only=True, with_rest=False)[""]
+    heaviest = store.table.frames(max(counts, key=counts.__getitem__))
+    assert store.table.frame(heaviest[-2]).symbol == "fetch_price"
+
+
+def test_a_thread_keeps_its_stack_after_it_is_merged_into_the_remaining_threads() -> None:
+    remaining = ThreadActivity(0, "others", 0.0, 0.0, 9, ((Doing.PEER, 20), (Doing.FUTEX, 60)), 4.0)
+    scenario = Scenario().process(READING, until=1, **SLOW_CLIENTS)
+    scenario.process(more_threads=(remaining,), since=1, **SLOW_CLIENTS)
+    scenario.wall_samples(30, app("sell", 4), HTTP_POST, SOCKET_READ)
+    scenario.wall_samples(90, stdlib("Queue.get", "queue.py"), tid=99)
+    assert (scenario.first.kind, named(scenario.first)) == (Kind.NETWORK, ("sell", 4))
+    assert active_seconds(scenario) == pytest.approx(SECONDS)
+
+
+# Waits
+
+
+def test_idle_java_threads_are_not_blamed_for_the_jvms_locks() -> None:
+    scenario = (
+        Scenario().process({Doing.EVENTS: 9, Doing.MUTEX: 9}).wall_samples(90, java("EPoll.wait"))
+    )
+    assert (scenario.first.rule_id, scenario.first.function) == (LockContention.id, None)
+
+
+def test_workers_that_wait_for_the_next_connection_wait_for_no_server() -> None:
+    accept = package("SyncWorker.wait", "gunicorn/workers/sync.py")
+    fields = {**SERVER, **CALLS_UPSTREAM, "client_waits": 0.27, "clients": 1, "requests": 1}
+    scenario = Scenario()
+    for pid in range(PID, PID + 4):
+        scenario.process({Doing.EVENTS: 14, Doing.PEER: 6}, cpu=0.01, pid=pid, **fields)
+        scenario.wall_samples(700, accept, pid=pid)
+        scenario.wall_samples(300, accept, app("fetch", 13), SOCKET_READ, pid=pid)
+    assert list(map(named, scenario.diagnose().findings)) == [("fetch", 13)]
+    assert scenario.context.waiters == 4
+
+
+def test_a_request_that_waits_for_a_lock_comes_before_the_background_thread_that_holds_it() -> None:
+    scenario = Scenario().process({Doing.MUTEX: 15, Doing.EVENTS: 5}, **SLOW_CLIENTS)
+    scenario.wall_samples(9, FLASK, app("sell"))
+    scenario.process(READING, pid=99).wall_samples(900, app("refresh", 8), HTTP_POST, pid=99)
+    assert list(map(named, scenario.diagnose().findings)) == [("sell", 1), ("refresh", 8)]
+    assert scenario.context.blocker is not None and not scenario.context.blocker.holds_lock
+
+
+def test_an_event_loop_without_stacks_waits_for_its_upstream() -> None:
+    scenario = Scenario().process(
+        {Doing.EVENTS: 19, Doing.RUNNING: 1}, cpu=0.02, questions=9, **CALLS_UPSTREAM
+    )
+    assert (scenario.first.kind, scenario.first.function) == (Kind.NETWORK, None)
+    assert scenario.context.wait == Wait(State.ANSWER, PEER)
+
+
+# Tasks of an event loop
+
+
+@pytest.mark.parametrize(
+    ("calls", "state"),
+    [
+        ([asyncio_call("Lock.acquire")], State.LOCK),
+        ([asyncio_call("Semaphore.acquire")], State.LOCK),
+        (
+            [package(name, "sqlalchemy/util.py") for name in ("greenlet_spawn", "wait_for")],
+            State.CONNECTION,
+        ),
+    ],
+    ids=["lock", "semaphore", "pool"],
+)
+def test_an_idle_loop_waits_for_what_its_tasks_wait_for(calls: list[Frame], state: State) -> None:
+    scenario = async_server(**CALLS_UPSTREAM).tasks(9, AIOHTTP, app("rate", 4), *calls)
+    scenario.tasks(1, AIOHTTP, app("rate", 5), REDIS_GET)
+    scenario.tasks(50, AIOHTTP, app("chat"), package("WebSocket.receive", "aiohttp/web_ws.py"))
+    context, breakdown = scenario.context, scenario.diagnose().breakdown
+    assert named(scenario.first) == ("rate", 4)
+    assert (context.wait.state, context.waiters, context.waiter) == (state, 9, Waiter.TASK)
+    assert context.blocker == Blocker(
+        Wait(State.ANSWER, PEER), None, "redis.Redis.get", holds_lock=True
+    )
+    assert seconds_of(breakdown.slices) == pytest.approx(breakdown.seconds)
+
+
+@pytest.mark.parametrize(("calls", "rule"), [([asyncio_call("sleep")], SleepWait), ([], TaskWait)])
+def test_request_handlers_that_pause(calls: list[Frame], rule: type[Rule]) -> None:
+    scenario = async_server().tasks(14, AIOHTTP, app("pause", 3), *calls)
+    assert (scenario.first.rule_id, named(scenario.first)) == (rule.id, ("pause", 3))
+    assert scenario.context.waiters == 14
+
+
+def test_a_background_task_is_not_blamed_for_slow_clients() -> None:
+    assert async_server().first.function is None
+
+
+def test_request_handlers_are_blamed_rather_than_more_numerous_background_tasks() -> None:
+    scenario = async_server().tasks(5, app("heartbeat"), asyncio_call("sleep"))
+    assert named(scenario.tasks(3, AIOHTTP, app("join")).first) == ("join", 1)
+
+
+def test_a_rarely_sampled_thread_stack_does_not_override_the_tasks() -> None:
+    scenario = Scenario().process(
+        {Doing.EVENTS: 99, Doing.PEER: 1}, requests=5, **SLOW_CLIENTS, **CALLS_UPSTREAM
+    )
+    scenario.wall_samples(99, *EVENT_LOOP, SELECT).wall_samples(
+        1, *EVENT_LOOP, app("rate", 4), SOCKET_READ
+    )
+    context = scenario.tasks(9, AIOHTTP, app("rate", 5), REDIS_GET).context
+    assert (context.waiters, context.waiter) == (9, Waiter.TASK)
+    assert context.calls == Calls(("redis.Redis.get",))

@@ -1,0 +1,283 @@
+"""What a finding says about its bottleneck: library calls, and whoever holds the lock."""
+
+from __future__ import annotations
+
+import pytest
+
+from kvtop.analysis.wall_time.wait_state import State
+from kvtop.diagnosis.context import Blocker, Calls, Wait, Waiter
+from kvtop.diagnosis.model import Kind
+from kvtop.diagnosis.rules.cpu import (
+    JitSymbolsMissing,
+)
+from kvtop.diagnosis.rules.disk import FsyncWait
+from kvtop.events import (
+    Doing,
+    FunctionSource,
+    Role,
+    Target,
+    TargetsChanged,
+)
+from kvtop.formats.svg.write import SvgMeta, write_svg
+from kvtop.profile.frames import Frame, make_frame
+from kvtop.profile.frames import Kind as FrameKind
+from tests.diagnosis.scenario import (
+    CALLS_UPSTREAM,
+    PEER,
+    PID,
+    Scenario,
+    async_server,
+    blocked,
+    cpu_bound,
+)
+from tests.diagnosis.stacks import (
+    AIOHTTP,
+    CELERY_WORKER,
+    HTTP_POST,
+    JAVA_PARK,
+    REDIS_GET,
+    app,
+    asyncio_call,
+    java,
+    package,
+    stdlib,
+)
+
+
+def call_path(scenario: Scenario) -> tuple[str, ...]:
+    calls = scenario.context.calls
+    return tuple(filter(None, (*calls.entry_points, calls.innermost)))
+
+
+@pytest.mark.parametrize(
+    ("self_samples", "open_samples", "expected"),
+    [(0, 0, ("deflate",)), (400, 0, ()), (400, 500, ("deflate", "open64"))],
+    ids=["one call dominates", "none does", "two do together"],
+)
+def test_library_calls_are_named_if_they_take_most_of_the_time(
+    self_samples: int, open_samples: int, expected: tuple[str, ...]
+) -> None:
+    stack = "main nginx", "send_body nginx"
+    scenario = cpu_bound(0.9).cpu_samples(
+        600, *stack, "deflate libz.so.1", "[unknown 0x15ae0] libz.so.1"
+    )
+    scenario.cpu_samples(300, *stack, "__memmove_avx_unaligned_erms libc.so.6")
+    scenario.cpu_samples(self_samples, *stack).cpu_samples(open_samples, *stack, "open64 libc.so.6")
+    assert call_path(scenario) == expected
+
+
+def test_a_compiled_regex_is_a_call_of_the_function_that_uses_it() -> None:
+    check = make_frame("JS:*checkMail /srv/shop.js:3:1", "/tmp/perf-7.map")
+    regex = make_frame("RegExp:^(\\w+)*@$", "/tmp/perf-7.map")
+    scenario = cpu_bound(0.9).cpu_samples(700, check, "Builtins_RegExpPrototypeTest node", regex)
+    assert len(scenario.cpu_samples(300, check).rule_ids) == 1
+    assert call_path(scenario) == ("RegExpPrototypeTest", "RegExp:^(\\w+)*@$")
+
+
+def test_a_runtimes_builtins_are_calls_of_the_javascript_function() -> None:
+    statement = make_frame("JS:*statement /srv/shop.js:16:1", "/tmp/perf-7.map")
+    builtin = "v8::internal::Builtin_NumberPrototypeToLocaleString node"
+    scenario = cpu_bound(0.9).cpu_samples(900, statement, builtin, "icu::format node")
+    assert call_path(scenario) == ("NumberPrototypeToLocaleString", "icu::format")
+
+
+@pytest.mark.parametrize(
+    ("callees", "call"),
+    [
+        (
+            [
+                "Builtins_CEntry_Return1",
+                "v8::internal::Builtin_JsonParse",
+                "v8::internal::JsonParser::Scan",
+            ],
+            "JsonParse",
+        ),
+        (
+            [
+                "Builtins_CEntry_Return1",
+                "v8::internal::Builtin_HandleApiCall",
+                "node::crypto::Job::Run",
+                "PKCS5_PBKDF2_HMAC",
+                "sha256",
+            ],
+            "PKCS5_PBKDF2_HMAC",
+        ),
+    ],
+)
+def test_unnamed_jit_code_is_described_by_what_it_calls(callees: list[str], call: str) -> None:
+    stack = "[unknown] /tmp/perf-7.map", *(f"{name} node" for name in callees)
+    scenario = cpu_bound(0.9).cpu_samples(900, *stack)
+    assert (scenario.first.rule_id, call_path(scenario)) == (JitSymbolsMissing.id, (call,))
+
+
+def test_an_unnamed_compiled_regex_is_described_by_its_builtin() -> None:
+    jit = "[unknown] /tmp/perf-7.map"
+    scenario = cpu_bound(0.9).cpu_samples(900, jit, "Builtins_RegExpPrototypeTest node", jit)
+    assert call_path(scenario) == ("RegExpPrototypeTest",)
+
+
+def test_work_in_a_runtimes_thread_pool_is_named_with_its_entry_point() -> None:
+    stack = "worker node", "node::DoWork() node", "BrotliEncode node", "UpdateNodes node"
+    scenario = cpu_bound(0.9).cpu_samples(900, *stack)
+    assert (scenario.context.code, call_path(scenario)) == ("UpdateNodes", ("BrotliEncode",))
+
+
+def test_the_standard_library_works_for_the_package_that_calls_it() -> None:
+    encode = stdlib("JSONEncoder.encode", "json/encoder.py")
+    context = cpu_bound().cpu_samples(9, CELERY_WORKER, encode).context
+    assert context.function is not None
+    assert (context.function.symbol, context.package) == ("JSONEncoder.encode", "celery")
+
+
+def redis_server() -> Scenario:
+    """Return Debian's redis-server, which is a link to redis-check-rdb."""
+    target = Target(
+        "shop", PID, Role.OTHER, executable="redis-check-rdb", started_as="redis-server"
+    )
+    scenario = cpu_bound(0.9).cpu_samples(900, "[unknown 0x15ae0] /usr/bin/redis-check-rdb")
+    return scenario.event(TargetsChanged(0.0, (target,)))
+
+
+def test_a_program_is_called_by_the_name_that_started_it() -> None:
+    assert redis_server().context.code == "redis-server"
+
+
+def test_the_flamegraph_uses_the_same_name_but_the_recording_keeps_the_real_one() -> None:
+    store = redis_server().store
+    svg = write_svg({"": store.ring.fold()}, store.table, SvgMeta(*["x"] * 8))
+    assert "redis-server" in svg and "redis-check-rdb" not in svg
+    assert store.table.frame(0).object == "redis-check-rdb"
+
+
+# Calls that wait
+
+
+def test_a_native_client_library_in_poll_waits_for_its_server() -> None:
+    stack = "send shop", "curl_easy_perform libcurl.so.4", "do_sys_poll [kernel.kallsyms]"
+    scenario = Scenario().process({Doing.POLL: 20}, cpu=0.01).off_cpu_samples(9, *stack)
+    assert (scenario.context.wait, call_path(scenario)) == (
+        Wait(State.ANSWER, PEER),
+        ("curl_easy_perform",),
+    )
+
+
+def test_a_parked_java_client_waits_for_its_server() -> None:
+    stack = java("LambdaForm$MH.run"), java("HttpClient.send"), *JAVA_PARK
+    context = blocked(Doing.FUTEX, *stack, **CALLS_UPSTREAM).context
+    assert (context.wait, context.calls.entry_points) == (
+        Wait(State.ANSWER, PEER),
+        ("HttpClient.send",),
+    )
+
+
+def test_waiting_for_celery_results_is_not_waiting_for_a_job() -> None:
+    scenario = blocked(
+        Doing.PEER, package("ResultSet.get", "celery/a.py"), package("listen", "celery/a.py")
+    )
+    assert (scenario.first.kind, call_path(scenario)[0]) == (Kind.NETWORK, "celery.ResultSet.get")
+
+
+@pytest.mark.parametrize(
+    ("name", "line"), [("redis", "s.connect(address)"), ("psycopg", "waiting.wait(self)")]
+)
+def test_a_packages_source_line_tells_what_it_waits_for(name: str, line: str) -> None:
+    call = package("Connection.ask", f"{name}/connection.py")
+    scenario = blocked(Doing.POLL, call).event(
+        FunctionSource(1.0, call.symbol, call.file, 9, (line,))
+    )
+    assert (scenario.context.wait.state, call_path(scenario)) == (
+        State.ANSWER,
+        (f"{name}.Connection.ask",),
+    )
+
+
+def test_the_line_that_can_wait_is_named_even_if_another_is_sampled_more_often() -> None:
+    scenario = Scenario().process({Doing.SYNC: 10, Doing.RUNNING: 10}, cpu=0.5)
+    scenario.wall_samples(600, app("sell", 4)).wall_samples(300, app("sell", 5))
+    scenario.event(
+        FunctionSource(
+            1.0, "sell", "/srv/shop.py", 4, ("text = json.dumps(sale)", "os.fsync(file)")
+        )
+    )
+    assert (scenario.first.rule_id, call_path(scenario)) == (FsyncWait.id, ("os.fsync",))
+    assert scenario.first.function is not None and scenario.first.function.line == 5
+
+
+# Who holds the lock
+
+
+def contended(holder_does: Doing, *holder_stack: Frame) -> Blocker:
+    scenario = blocked(Doing.MUTEX, threads=3).process({holder_does: 20}, pid=99)
+    blocker = scenario.wall_samples(900, *holder_stack, pid=99).context.blocker
+    assert blocker is not None
+    return blocker
+
+
+def location(blocker: Blocker) -> tuple[str, int]:
+    assert blocker.function is not None
+    return blocker.function.symbol, blocker.function.line
+
+
+def test_the_holder_is_described_by_its_library_call() -> None:
+    emit = package("HTTPHandler.emit", "logs/handlers.py")
+    blocker = contended(Doing.PEER, app("<module>"), app("sell", 4), emit)
+    assert blocker == Blocker(
+        Wait(State.ANSWER, PEER), None, "logs.HTTPHandler.emit", holds_lock=True
+    )
+
+
+def test_a_holder_that_sleeps_is_not_idle() -> None:
+    nanosleep = Frame("hrtimer_nanosleep", "[kernel]", FrameKind.KERNEL)
+    blocker = contended(Doing.SLEEP, app("<module>"), app("sell", 4), nanosleep)
+    assert (blocker.wait, location(blocker), blocker.holds_lock) == (
+        Wait(State.SLEEP),
+        ("sell", 4),
+        True,
+    )
+
+
+def test_the_holder_is_described_by_the_application_function_that_it_calls() -> None:
+    blocker = contended(Doing.PEER, app("sell", 5), app("ask", 8), HTTP_POST)
+    assert (blocker.wait.state, location(blocker), blocker.holds_lock) == (
+        State.ANSWER,
+        ("ask", 8),
+        True,
+    )
+
+
+def test_a_function_elsewhere_is_only_said_to_run_at_the_same_time() -> None:
+    blocker = contended(Doing.PEER, app("refresh", 8), HTTP_POST)
+    assert (blocker.wait.state, location(blocker), blocker.holds_lock) == (
+        State.ANSWER,
+        ("refresh", 8),
+        False,
+    )
+
+
+def test_an_event_loops_cpu_time_is_not_the_holders() -> None:
+    scenario = async_server(cpu=0.3, **CALLS_UPSTREAM).cpu_samples(90, app("rate", 3))
+    scenario.tasks(1, AIOHTTP, app("rate", 5), REDIS_GET)
+    blocker = scenario.tasks(
+        30, AIOHTTP, app("rate", 4), asyncio_call("Lock.acquire")
+    ).context.blocker
+    assert blocker is not None and blocker.wait.state is State.ANSWER
+
+
+def test_goroutines_at_a_full_channel_are_described_with_its_reader() -> None:
+    root, park = "runtime.goexit", "runtime.gopark"
+    scenario = async_server(**CALLS_UPSTREAM)
+    scenario.tasks(
+        12, root, "net/http.HandlerFunc.ServeHTTP", "main.take", "runtime.chansend1", park
+    )
+    context = scenario.tasks(1, root, "main.pass", "net/http.(*Client).Do", park).context
+    assert (context.wait.state, context.waiters, context.waiter) == (
+        State.QUEUE,
+        12,
+        Waiter.GOROUTINE,
+    )
+    assert context.calls == Calls(("runtime.chansend1",))
+    assert context.blocker is not None
+    assert (location(context.blocker), context.blocker.wait) == (
+        ("main.pass", 0),
+        Wait(State.ANSWER, PEER),
+    )

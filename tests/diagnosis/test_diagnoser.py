@@ -1,0 +1,268 @@
+"""When a diagnosis is made, how it is cached, and that its numbers match the function tables."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from kvtop.analysis.wall_time.wait_state import State
+from kvtop.diagnosis.diagnoser import Diagnoser
+from kvtop.diagnosis.model import Diagnosis, Finding
+from kvtop.diagnosis.rules.cpu import (
+    CpuHotspot,
+)
+from kvtop.diagnosis.rules.summary import Idle
+from kvtop.diagnosis.units import percent
+from kvtop.events import (
+    CollectorStatus,
+    Doing,
+    FunctionSource,
+    Health,
+    ProcessUsage,
+    TargetsChanged,
+)
+from kvtop.profile.frames import Frame
+from kvtop.profile.scope import Scope, TimeRange
+from tests.diagnosis.scenario import (
+    PID,
+    READING,
+    RUNNING,
+    SCOPE,
+    SECONDS,
+    SLEEPING,
+    Scenario,
+    blocked,
+    cpu_bound,
+)
+from tests.diagnosis.stacks import (
+    EVENT_LOOP,
+    HTTP_POST,
+    app,
+)
+
+
+def young(seconds: int, **options: Any) -> Scenario:
+    return Scenario(seconds, **options).process(RUNNING, cpu=1.0).cpu_samples(300, app("parse"))
+
+
+def stated_percentages(finding: Finding) -> list[str]:
+    return re.findall(r"\d+%", finding.text)
+
+
+# The first seconds
+
+
+@pytest.mark.parametrize(("seconds", "left"), [(0, 3), (2, 1)])
+def test_the_time_until_the_first_diagnosis_is_counted_down(seconds: int, left: int) -> None:
+    assert young(seconds).diagnose() == Diagnosis(pending=f"Collecting samples ({left} s left)")
+
+
+def test_the_breakdown_is_available_before_the_diagnosis() -> None:
+    assert young(1).diagnose().breakdown.active
+
+
+def test_after_three_seconds_there_is_a_summary_but_no_accusation() -> None:
+    diagnosis = young(3).diagnose()
+    assert (diagnosis.findings, diagnosis.pending) == ((), "")
+    assert diagnosis.summary is not None
+
+
+def test_after_four_seconds_problems_are_reported() -> None:
+    assert young(4).rule_ids == [CpuHotspot.id]
+
+
+def test_a_cluster_has_a_summary_after_five_seconds() -> None:
+    assert young(5, has_cluster=True).diagnose().summary is not None
+
+
+@pytest.mark.parametrize(("seconds", "expected"), [(13, True), (12, False)])
+def test_a_clusters_problems_are_reported_once_it_has_settled(seconds: int, expected: bool) -> None:
+    assert bool(young(seconds, has_cluster=True).rule_ids) is expected
+
+
+def test_a_clusters_problems_are_reported_in_a_short_window_too() -> None:
+    assert young(30, has_cluster=True).diagnose(Scope(5.0)).findings
+
+
+def python_program(seconds: int) -> Scenario:
+    scenario = Scenario(seconds).process(RUNNING, cpu=0.9)
+    scenario.cpu_samples(900, "_PyEval_EvalFrameDefault python3.13")
+    return scenario.event(CollectorStatus(1.0, "py-spy", Health.STARTING))
+
+
+def test_python_is_diagnosed_as_soon_as_py_spy_delivers() -> None:
+    scenario = python_program(6)
+    diagnoser = Diagnoser(scenario.store)
+    assert diagnoser.diagnosis(SCOPE) == Diagnosis(
+        pending="Collecting samples (waiting for Python stacks)"
+    )
+
+    scenario.wall_samples(30, app("build_csv", 11))
+    assert diagnoser.diagnosis(SCOPE).findings
+
+
+@pytest.mark.parametrize(("seconds", "expected"), [(10, True), (9, False)])
+def test_a_silent_py_spy_is_not_awaited_forever(seconds: int, expected: bool) -> None:
+    assert bool(python_program(seconds).rule_ids) is expected
+
+
+def test_a_program_that_ended_early_is_diagnosed_with_a_caveat() -> None:
+    [finding] = young(3).event(TargetsChanged(3.0, ())).diagnose().findings
+    assert finding.detail == "Measured for only 3 s (300 samples)."
+
+
+def test_a_final_diagnosis_does_not_wait_for_more_data() -> None:
+    summary = Scenario(2).process(SLEEPING).diagnose(is_final=True).summary
+    assert summary is not None and summary.rule_id == Idle.id
+
+
+def test_a_final_diagnosis_without_any_data_says_so() -> None:
+    assert Scenario(0).diagnose(is_final=True).pending == "Too short for a diagnosis (no samples)"
+
+
+def test_a_short_fixed_range_does_not_wait_for_more_data() -> None:
+    assert not Scenario().process(SLEEPING).diagnose(Scope(range=TimeRange(2.0, 4.0))).pending
+
+
+def test_a_stopped_program_is_neither_accused_nor_called_healthy() -> None:
+    scenario = Scenario().process(SLEEPING, queue_looks=5, queue_full=5)
+    scenario.wall_samples(900, *EVENT_LOOP, app("handle", 8), app("charge_card", 4))
+    scenario.event(ProcessUsage(float(SECONDS), "shop", PID, 0.0, 10 << 20, 1, "stopped"))
+    assert scenario.diagnose() == Diagnosis(pending="shop is stopped. Resume it with kill -CONT 7")
+
+
+def test_an_internal_error_is_shown_instead_of_raised(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    store = young(9).store
+    diagnoser = Diagnoser(store)
+    monkeypatch.setattr(store, "info", None)
+    assert diagnoser.diagnosis(SCOPE).pending.startswith(
+        "Internal error in the diagnosis: AttributeError"
+    )
+    assert "Traceback" in (tmp_path / "kvtop" / "crash.log").read_text()
+
+
+# Caching
+
+
+def test_the_same_objects_are_returned_while_nothing_changes() -> None:
+    diagnoser = Diagnoser(young(SECONDS).store)
+    assert diagnoser.diagnosis(SCOPE) is diagnoser.diagnosis(SCOPE)
+    assert diagnoser.cpu_functions(SCOPE) is diagnoser.cpu_functions(SCOPE)
+    assert diagnoser.wait_functions(SCOPE) is diagnoser.wait_functions(SCOPE)
+
+
+def test_two_scopes_do_not_evict_each_other() -> None:
+    diagnoser = Diagnoser(young(SECONDS).store)
+    first = diagnoser.diagnosis(SCOPE)
+    diagnoser.diagnosis(Scope(10.0))
+    assert diagnoser.diagnosis(SCOPE) is first
+
+
+@pytest.mark.parametrize(("seconds", "expected"), [(5, True), (4, False)])
+def test_the_rules_run_again_every_five_seconds(seconds: int, expected: bool) -> None:
+    scenario = young(SECONDS)
+    diagnoser = Diagnoser(scenario.store)
+    before = diagnoser.diagnosis(SCOPE).breakdown
+    scenario.extend(seconds, RUNNING, cpu=1.0)
+    assert (diagnoser.diagnosis(SCOPE).breakdown is not before) is expected
+
+
+# One number for one thing
+
+
+def test_a_cpu_share_follows_the_table_between_two_runs_of_the_rules() -> None:
+    scenario = young(SECONDS)
+    diagnoser = Diagnoser(scenario.store)
+    before = diagnoser.diagnosis(SCOPE)
+    scenario.cpu_samples(100, app("load"))
+
+    after, row = diagnoser.diagnosis(SCOPE), diagnoser.cpu_functions(SCOPE).functions[0]
+    assert after.breakdown is before.breakdown
+    assert after.findings[0].function == row
+    assert stated_percentages(after.findings[0]) == [percent(row.total)] == ["75%"]
+
+
+def test_a_cpu_share_counts_the_samples_that_the_rules_ignore() -> None:
+    scenario = cpu_bound().cpu_samples(300, *EVENT_LOOP, app("keep")).cpu_samples(700, *EVENT_LOOP)
+    assert stated_percentages(scenario.first) == ["30%"]
+
+
+@pytest.mark.parametrize(("samples", "expected"), [(20, True), (19, False)])
+def test_a_few_samples_give_no_percentage(samples: int, expected: bool) -> None:
+    assert (
+        bool(stated_percentages(cpu_bound().cpu_samples(samples, app("parse")).first)) is expected
+    )
+
+
+def test_a_wait_share_is_that_of_the_table() -> None:
+    scenario = blocked(Doing.PEER, HTTP_POST).process(RUNNING, cpu=0.25, pid=9)
+    [row] = Diagnoser(scenario.store).wait_functions(SCOPE)
+    assert row.function is not None and (row.function.symbol, row.function.line) == ("sell", 4)
+    assert (row.state, row.seconds) == (State.ANSWER, pytest.approx(0.95 * SECONDS))
+    assert stated_percentages(scenario.first) == [percent(row.share)] == ["76%"]
+
+
+def test_a_wait_that_is_split_among_callees_gets_no_percentage() -> None:
+    scenario = Scenario().process(READING, cpu=0.05).wall_samples(15, app("checkout"), HTTP_POST)
+    for callee in ("price", "stock", "tax"):
+        scenario.wall_samples(30, app("checkout"), app(callee), HTTP_POST)
+    function = scenario.first.function
+    assert function is not None and function.symbol == "checkout"
+    assert stated_percentages(scenario.first) == []
+
+
+def test_the_tables_can_be_limited_to_one_target() -> None:
+    scenario = blocked(Doing.SYNC).process({Doing.PIPE: 20}, pid=9, label="sort")
+    scenario.cpu_samples(50, app("sell")).cpu_samples(70, "main sort", pid=9)
+    diagnoser = Diagnoser(scenario.store)
+    assert [row.state for row in diagnoser.wait_functions(SCOPE, "sort")] == [State.OUTPUT]
+    assert (
+        diagnoser.cpu_functions(SCOPE, "shop").samples,
+        diagnoser.cpu_functions(SCOPE).samples,
+    ) == (50, 120)
+
+
+# Source lines of Python functions that perf names
+
+FLUSH = (
+    "def flush(self):",
+    "    self.file.write(self.encode())",
+    "    os.fdatasync(self.fd)",
+    "    log(self.encode())",
+)
+
+
+def line_of_flush(*stacks: tuple[int, Frame | str]) -> int:
+    scenario = cpu_bound().event(FunctionSource(1.0, "flush", "/srv/shop.py", 10, FLUSH))
+    for count, callee in stacks:
+        scenario.cpu_samples(count, app("flush", 0), callee)
+    row = Diagnoser(scenario.store).cpu_functions(SCOPE).find(app("flush", 0))
+    assert row is not None
+    return row.line
+
+
+@pytest.mark.parametrize("callee", ["os_fdatasync python3.13", "fdatasync libc.so.6"])
+def test_a_native_callee_identifies_the_line(callee: str) -> None:
+    assert line_of_flush((90, callee)) == 12
+
+
+def test_a_python_callee_identifies_the_line() -> None:
+    assert line_of_flush((90, app("Logger.log", 0))) == 13
+
+
+def test_a_callee_on_several_lines_identifies_none() -> None:
+    assert line_of_flush((90, app("Record.encode", 0))) == 0
+
+
+@pytest.mark.parametrize(("samples", "expected"), [(51, True), (49, False)])
+def test_a_line_must_take_most_of_the_functions_time(samples: int, expected: bool) -> None:
+    line = line_of_flush(
+        (samples, "fdatasync libc.so.6"), (100 - samples, "list_append python3.13")
+    )
+    assert line == (12 if expected else 0)

@@ -1,0 +1,372 @@
+"""The wording of all findings. It is checked only here, so that other tests survive a rewording."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from kvtop.analysis.app_frames import ProgramFunction
+from kvtop.analysis.client_load import LoadSummary
+from kvtop.analysis.cluster_health import (
+    ClusterCondition,
+    ClusterHealth,
+    Lag,
+    LagTrend,
+    NodeProblem,
+    ProblemKind,
+)
+from kvtop.analysis.function_tables import CpuFunctions, WaitFunction
+from kvtop.analysis.message import MAX_HEADLINE_LENGTH
+from kvtop.analysis.requests.evidence import Affected, CommonStall
+from kvtop.analysis.wall_time.wait_state import State
+from kvtop.diagnosis import units
+from kvtop.diagnosis.context import Blocker, Calls, Context, Wait, Waiter
+from kvtop.diagnosis.detection import Detection, SlowClients
+from kvtop.diagnosis.messages import TEMPLATES
+from kvtop.diagnosis.model import Kind, Severity, View
+from kvtop.diagnosis.render import render
+from kvtop.diagnosis.rules import ALL_RULES, BOTTLENECK_RULES
+from kvtop.diagnosis.rules.base import (
+    Rule,
+)
+from kvtop.diagnosis.rules.cluster import (
+    NewLeader,
+    NodeRestarted,
+    NodeRule,
+    NoLeader,
+    NoQuorum,
+    Overloaded,
+    SlowRequests,
+)
+from kvtop.diagnosis.rules.cpu import (
+    BusyPolling,
+    CpuHotspot,
+    JitSymbolsMissing,
+    MemoryCopying,
+    RegexMatching,
+    SmallIo,
+    SymbolsMissing,
+    SyscallOverhead,
+    TracingOverhead,
+    UnevenLoad,
+    UnoptimizedBuild,
+)
+from kvtop.diagnosis.rules.disk import DiskReads, DiskWait, FsyncWait, OutputBlocked
+from kvtop.diagnosis.rules.event_loop import (
+    EventLoopBlocked,
+    NginxDelay,
+    SleepWait,
+    SlowClientBlocksServer,
+    TaskWait,
+    WorkersBusy,
+)
+from kvtop.diagnosis.rules.gc import GarbageCollection
+from kvtop.diagnosis.rules.host import CpuSteal, HostCpuSaturated, PacketLoss, Swapping
+from kvtop.diagnosis.rules.locks import (
+    FileLockWait,
+    GilContention,
+    GilWait,
+    LockContention,
+    PoolExhausted,
+    QueueFull,
+    SqliteBusy,
+)
+from kvtop.diagnosis.rules.network import (
+    BusyUpstream,
+    ConnectionChurn,
+    ConnectStorm,
+    FixedConcurrency,
+    LargeResult,
+    NagleOnRequests,
+    NPlusOneQueries,
+    SequentialCalls,
+    SlowDns,
+    TooFewConnections,
+    UpstreamTimeout,
+    UpstreamWait,
+)
+from kvtop.diagnosis.rules.postgres import (
+    CorrelatedSubquery,
+    ExpensiveQuery,
+    QueryBlocked,
+    QuerySort,
+    QueryTempFiles,
+    SequentialScan,
+    SlowQuery,
+    TransactionLockWait,
+)
+from kvtop.diagnosis.rules.resources import (
+    CpuThrottled,
+    FileLeak,
+    FileLimitReached,
+    ListenBacklogFull,
+    MemoryGrowth,
+    MemoryLimitReached,
+    NagleOnResponses,
+    ThreadLeak,
+)
+from kvtop.diagnosis.rules.subprocess import (
+    ChildWait,
+    ProcessChurn,
+    SlowChild,
+    SlowImports,
+    ThreadChurn,
+)
+from kvtop.diagnosis.rules.summary import Busy, ClusterHealthy, Idle, LongPolling, Sleeping
+from kvtop.diagnosis.statement import Tables
+from kvtop.events import (
+    HoldKind,
+)
+from kvtop.profile.frames import Frame, make_frame
+from kvtop.profile.frames import Kind as FrameKind
+from kvtop.state.leadership import Election
+from kvtop.symbols.runtimes import RUNTIMES
+from tests.diagnosis.scenario import (
+    PEER,
+)
+from tests.diagnosis.stacks import (
+    app,
+)
+from tests.widgets import golden
+
+GOLDEN = Path(__file__).with_name("messages.txt")
+SELL = ProgramFunction(app("sell", 0), "/srv/shop.py", 4, own=0.57, total=0.57)
+REFRESH = ProgramFunction(app("refresh", 0), "/srv/shop.py", 8)
+NATIVE = ProgramFunction(make_frame("dictNext", "store"), "", 0, 0.4, 0.85, within="keysCommand")
+QUERY = "select * from orders where email = ?"
+ELECTION = Election(8.0, "node2", 2, "node0", leaderless_seconds=0.48, is_exact=True)
+ON_CPU, FOR_SERVER = Wait(State.COMPUTES), Wait(State.ANSWER, PEER)
+
+
+def cluster_examples() -> list[Rule]:
+    healthy = ClusterHealth(9.0, ClusterCondition.HEALTHY, 3, 3, "node2", 2, 1000)
+    degraded = replace(healthy, condition=ClusterCondition.DEGRADED, available=2)
+    lost = NodeProblem("node0", ProblemKind.DOWN), NodeProblem("node1", ProblemKind.PAUSED, pid=42)
+    no_quorum = replace(healthy, condition=ClusterCondition.NO_QUORUM, available=1, problems=lost)
+    details: dict[ProblemKind, dict[str, Any]] = {
+        ProblemKind.PAUSED: {"pid": 42},
+        ProblemKind.SLOW_DISK: {"fdatasync_seconds": 0.05},
+        ProblemKind.LAGGING: {"lag": Lag(1300, 12.0, LagTrend.STUCK)},
+    }
+    node_problems = [
+        rule(
+            degraded, NodeProblem("node1", rule.problem_kind, **details.get(rule.problem_kind, {}))
+        )
+        for rule in NodeRule.__subclasses__()
+    ]
+    stall = CommonStall(HoldKind.FDATASYNC, ("node2",), Affected(12, 71, "write", 0.203, 0.205))
+    return [
+        NoQuorum(no_quorum),
+        NoLeader(healthy),
+        *node_problems,
+        NewLeader(healthy, ELECTION),
+        NodeRestarted(healthy, "node0", ELECTION),
+        Overloaded(healthy, LoadSummary(10_000, 5200, is_overloaded=True, p99_bound=None)),
+        SlowRequests(HoldKind.FDATASYNC, stall, 0.9),
+        ClusterHealthy(healthy, LoadSummary(1000, 1000, is_overloaded=False, p99_bound=0.01)),
+    ]
+
+
+EXAMPLES: list[Rule] = [
+    CpuHotspot(),
+    SmallIo(530_000, 1.0),
+    SyscallOverhead(0.62, ("openat", "stat")),
+    BusyPolling(0.45),
+    UnoptimizedBuild(7),
+    TracingOverhead(0.8),
+    RegexMatching(0.92),
+    MemoryCopying(0.55),
+    UnevenLoad(4, 0.97),
+    GarbageCollection(0.8),
+    LockContention(),
+    PoolExhausted(),
+    FileLockWait(),
+    QueueFull(),
+    GilWait(),
+    GilContention(3, 0.65),
+    SqliteBusy(),
+    CorrelatedSubquery(QUERY),
+    QuerySort(QUERY),
+    QueryTempFiles(QUERY),
+    SequentialScan(QUERY, checks_foreign_key=False),
+    SequentialScan(QUERY, checks_foreign_key=True),
+    ExpensiveQuery(QUERY),
+    TransactionLockWait("PID 9", QUERY),
+    TransactionLockWait("", ""),
+    QueryBlocked("PID 9 (a deadlock)", QUERY),
+    SlowQuery(QUERY),
+    UpstreamWait(),
+    NagleOnRequests(),
+    SlowDns("10.0.0.2:53"),
+    UpstreamTimeout(PEER, cannot_connect=False),
+    UpstreamTimeout(PEER, cannot_connect=True),
+    NPlusOneQueries("postgres (PID 880)", QUERY, 405, True, 0, reconnects=False),
+    NPlusOneQueries(PEER, "", 300, False, 9, reconnects=False),
+    SequentialCalls(PEER, "", 8, True, 0, reconnects=True),
+    LargeResult(PEER, QUERY, 2.4e6),
+    BusyUpstream(PEER, 0.9),
+    ConnectStorm(are_refused=False),
+    ConnectStorm(are_refused=True),
+    ConnectionChurn(),
+    TooFewConnections(1, 12),
+    FixedConcurrency(1),
+    FixedConcurrency(4),
+    DiskWait(),
+    OutputBlocked(),
+    FsyncWait(),
+    DiskReads(8.2e6),
+    ChildWait(),
+    SlowChild(("gzip",), None, 0.0),
+    SlowChild(("python",), REFRESH, 1.0),
+    SlowImports(0.7, ("python",), 2.0),
+    ProcessChurn(280, ("cut", "tr")),
+    ThreadChurn(4000),
+    SleepWait(),
+    TaskWait(),
+    SlowClientBlocksServer(),
+    EventLoopBlocked(0.47),
+    WorkersBusy(1, 0),
+    WorkersBusy(3, 11),
+    NginxDelay(),
+    CpuThrottled(0.8, 0.2),
+    NagleOnResponses(),
+    ListenBacklogFull(30),
+    MemoryLimitReached(100_000_000, 6400),
+    FileLimitReached(1024),
+    ThreadLeak(433, 18, clients_wait=False),
+    FileLeak(590, 24, clients_wait=False),
+    MemoryGrowth(390e6, 15e6, clients_wait=False),
+    HostCpuSaturated(0.83, "mysqld", 0.45),
+    CpuSteal(0.4),
+    Swapping(2836),
+    PacketLoss(12, 0.13),
+    *cluster_examples(),
+    LongPolling(0.52, SELL),
+    Sleeping(0.95, SELL),
+    Idle(),
+    Busy(0.9, is_spread_out=True),
+    Busy(0.5, is_mostly_runnable=True),
+]
+"""At least one for each rule. `DETECTIONS` has those that need a particular context."""
+
+
+def about(evidence: Rule, context: Context | None, **fields: Any) -> Detection:
+    function = context.function if context else None
+    return Detection(evidence, Kind.CPU, View.FLAMEGRAPH, 0.5, function, context, **fields)
+
+
+def in_usual_context(evidence: Rule) -> Detection:
+    """Put a bottleneck rule's evidence into ``sell``, in a state that the rule explains."""
+    states = [state for state, rules in BOTTLENECK_RULES.items() if type(evidence) in rules]
+    if not states:
+        return about(evidence, None)
+    state = State.ANSWER if State.ANSWER in states else states[0]
+    return about(evidence, Context(FOR_SERVER if state is State.ANSWER else Wait(state), SELL))
+
+
+def lock_wait(blocker: Blocker, **fields: Any) -> Detection:
+    return about(LockContention(), Context(Wait(State.LOCK), SELL, blocker=blocker, **fields))
+
+
+STRIPPED = Context(ON_CPU, code="liblzma.so.5", code_is_part=True, code_cpu_share=0.9)
+DETECTIONS = [
+    *map(in_usual_context, EXAMPLES),
+    about(
+        JitSymbolsMissing(RUNTIMES["libjvm.so"], "7"),
+        Context(ON_CPU, code="Java", code_cpu_share=1.0),
+    ),
+    about(SymbolsMissing(is_shared_library=True), STRIPPED),
+    about(SymbolsMissing(is_shared_library=False), replace(STRIPPED, code="orders")),
+    about(CpuHotspot(), Context(ON_CPU, NATIVE, calls=Calls(("deflate", "open64")))),
+    about(CpuHotspot(), Context(ON_CPU, REFRESH, package="celery")),
+    about(CpuHotspot(), Context(ON_CPU), slow_clients=SlowClients(None)),
+    about(CpuHotspot(), Context(ON_CPU, SELL), host="web1", other_hosts=("web2", "web3")),
+    about(CpuHotspot(), Context(ON_CPU, SELL), companion=about(HostCpuSaturated(0.6, "", 0), None)),
+    about(
+        UpstreamWait(),
+        Context(FOR_SERVER, SELL, calls=Calls(("requests.post",), "socket.recv")),
+        slow_clients=SlowClients(0.5234),
+    ),
+    about(FileLockWait(), Context(Wait(State.FILE_LOCK, "rsync (PID 12, user backup)"), SELL)),
+    about(OutputBlocked(), Context(Wait(State.OUTPUT), process="sort")),
+    about(EventLoopBlocked(0.47), Context(Wait(State.DISK), SELL), cause=FsyncWait()),
+    about(ThreadLeak(433, 18, clients_wait=False), None, process="worker(4211)"),
+    lock_wait(Blocker(FOR_SERVER, None, "logging.HTTPHandler.emit", holds_lock=True), waiters=8),
+    lock_wait(
+        Blocker(ON_CPU, REFRESH),
+        waiters=9,
+        waiter=Waiter.TASK,
+        calls=Calls(("asyncio.Semaphore.acquire",)),
+    ),
+    about(Busy(0.67), Context(ON_CPU, SELL)),
+    about(Busy(0.1), Context(Wait(State.DISK), SELL)),
+]
+
+
+def tables(*functions: ProgramFunction) -> Tables:
+    waits = [
+        WaitFunction(function, state, 0.95, 28.5, 1) for function in (SELL, None) for state in State
+    ]
+    return Tables(cpu=lambda: CpuFunctions(functions, 1000, {}, 0.0), waits=lambda: waits)
+
+
+def test_the_wording_matches_the_golden_file() -> None:
+    entries = []
+    for detection in DETECTIONS:
+        finding = render(detection, tables(SELL, NATIVE))
+        recommendation = f"Try: {finding.recommendation}" if finding.recommendation else ""
+        lines = filter(None, (finding.headline, finding.detail, recommendation))
+        entries.append("\n    ".join((finding.rule_id, *lines)))
+    golden.check(str(GOLDEN), "\n".join(entries))
+
+
+def test_every_rule_has_a_template_and_an_example() -> None:
+    assert set(TEMPLATES) == set(ALL_RULES)
+    assert {type(detection.evidence) for detection in DETECTIONS} == set(ALL_RULES)
+
+
+@pytest.mark.parametrize("detection", DETECTIONS, ids=lambda detection: detection.evidence.id)
+def test_a_headline_fits_and_every_ongoing_problem_has_a_recommendation(
+    detection: Detection,
+) -> None:
+    finding = render(detection, tables(SELL, NATIVE))
+    assert 0 < len(finding.headline) <= MAX_HEADLINE_LENGTH
+    assert "…" not in finding.headline
+    is_over = isinstance(finding.evidence, NewLeader | NodeRestarted)
+    assert bool(finding.recommendation) is (finding.severity is not Severity.INFO and not is_over)
+
+
+@given(name=st.text(min_size=1), file=st.text(max_size=200), peer=st.text(max_size=200))
+def test_any_name_from_a_target_gives_printable_lines(name: str, file: str, peer: str) -> None:
+    function = ProgramFunction(Frame(name, file, FrameKind.PYTHON, file), file, 4)
+    finding = render(about(SlowDns(peer), Context(Wait(State.ANSWER, peer), function)), tables())
+    assert len(finding.headline) <= MAX_HEADLINE_LENGTH
+    assert finding.text.isprintable()
+
+
+def test_a_location_that_does_not_fit_the_headline_moves_to_the_detail() -> None:
+    file = "/srv/a_module_with_a_remarkably_long_and_descriptive_file_name.py"
+    function = SELL._replace(file=file)
+    finding = render(about(CpuHotspot(), Context(ON_CPU, function)), tables(function))
+    assert finding.headline.startswith("sell ") and "57%" in finding.headline
+    assert f"{Path(file).name}:4" in finding.detail
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        (units.percent(0.574), "57%"),
+        (units.percent(1.2), "100%"),
+        (units.size(34_200_000), "34 MB"),
+        (units.size(0), "0 B"),
+        (units.number(9.96), "10"),
+        (units.number(530_000), "530,000"),
+    ],
+)
+def test_numbers_have_one_format(text: str, expected: str) -> None:
+    assert text == expected

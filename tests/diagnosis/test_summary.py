@@ -1,0 +1,128 @@
+"""The informational finding that says where the time goes."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from kvtop.analysis.wall_time.wait_state import State
+from kvtop.diagnosis.context import Wait
+from kvtop.diagnosis.rules.gc import GarbageCollection
+from kvtop.diagnosis.rules.summary import Busy, Idle, Sleeping
+from kvtop.events import (
+    Doing,
+    SourceExcerpt,
+)
+from kvtop.profile.frames import Frame
+from tests.diagnosis.scenario import (
+    IN_EPOLL,
+    PID,
+    SERVER,
+    SLEEPING,
+    Scenario,
+)
+from tests.diagnosis.stacks import (
+    AIOHTTP,
+    EVENT_LOOP,
+    FLASK,
+    HTTP_POST,
+    app,
+)
+
+
+def function_of(scenario: Scenario) -> str | None:
+    function = scenario.summary.function
+    return function.symbol if function else None
+
+
+def light_server(cpu: float, **fields: Any) -> Scenario:
+    return Scenario().process(IN_EPOLL, cpu=cpu, **SERVER | fields)
+
+
+def sleeping_poller(*callers: Frame, **fields: Any) -> Scenario:
+    source = SourceExcerpt(1.0, "/srv/shop.py", ((1, "time.sleep(60)"),), ())
+    return (
+        Scenario()
+        .process(SLEEPING, **fields)
+        .wall_samples(900, *callers, app("poll"))
+        .event(source)
+    )
+
+
+def test_a_healthy_server_is_summarized_by_its_hottest_function() -> None:
+    scenario = light_server(0.2).cpu_samples(200, app("main"), app("log", 3))
+    scenario.cpu_samples(400, app("main"), app("build_csv", 11))
+    assert (scenario.summary.evidence, function_of(scenario)) == (
+        Busy(pytest.approx(0.2)),
+        "build_csv",
+    )
+
+
+def test_a_healthy_program_is_summarized_by_its_longest_wait() -> None:
+    scenario = (
+        Scenario()
+        .process({Doing.EVENTS: 9, Doing.DISK: 1})
+        .wall_samples(9, *EVENT_LOOP, app("save", 4))
+    )
+    assert (scenario.summary.evidence, function_of(scenario)) == (Busy(pytest.approx(0.1)), "save")
+    assert scenario.context.wait == Wait(State.DISK)
+
+
+def test_a_request_handlers_wait_is_summarized_even_if_no_client_is_seen_to_wait() -> None:
+    scenario = light_server(0.0).tasks(1, AIOHTTP, app("rate"), HTTP_POST)
+    assert (scenario.rule_ids, function_of(scenario)) == ([], "rate")
+    assert scenario.context.wait.state is State.ANSWER
+
+
+@pytest.mark.parametrize(("cpu", "expected"), [(0.004, True), (0.006, False)])
+def test_a_program_is_idle_below_half_a_percent(cpu: float, expected: bool) -> None:
+    assert light_server(cpu).summary.rule_id == (Idle.id if expected else Busy.id)
+
+
+@pytest.mark.parametrize(("cpu", "expected"), [(0.16, True), (0.14, False)])
+def test_a_library_function_is_named_only_in_a_busy_program(cpu: float, expected: bool) -> None:
+    scenario = light_server(cpu).cpu_samples(90, FLASK)
+    assert function_of(scenario) == ("Flask.dispatch" if expected else None)
+
+
+def test_idle_processes_do_not_dilute_a_busy_one() -> None:
+    scenario = light_server(0.5)
+    for pid in range(PID + 1, PID + 20):
+        scenario.process(SLEEPING, pid=pid)
+    assert scenario.summary.evidence == Busy(0.5)
+
+
+def test_run_queue_delay_is_told_apart_from_work() -> None:
+    evidence = light_server(0.1, runnable=0.4).summary.evidence
+    assert evidence == Busy(pytest.approx(0.5), is_mostly_runnable=True)
+
+
+def test_work_without_a_hot_function_is_summarized_by_its_kind() -> None:
+    scenario = light_server(0.5)
+    for step in range(10):
+        scenario.cpu_samples(90, app(f"step_{step}"), "gc_collect_main libpython3.13")
+    assert scenario.summary.evidence == Busy(pytest.approx(0.5), is_spread_out=True)
+    assert scenario.detection.cause == GarbageCollection(1.0)
+
+
+def test_a_program_that_sleeps_is_summarized_by_its_sleep() -> None:
+    scenario = sleeping_poller()
+    assert (scenario.rule_ids, scenario.summary.rule_id, function_of(scenario)) == (
+        [],
+        Sleeping.id,
+        "poll",
+    )
+
+
+def test_the_work_between_sleeps_is_summarized_too() -> None:
+    scenario = sleeping_poller(cpu=0.2).cpu_samples(90, app("mix", 6))
+    evidence, work = scenario.summary.evidence, scenario.context.function
+    assert isinstance(evidence, Sleeping) and evidence.sleep_share == pytest.approx(0.8)
+    assert work is not None and work.symbol == "mix"
+
+
+def test_a_sleep_that_a_servers_library_calls_is_not_idle_time() -> None:
+    scenario = sleeping_poller(HTTP_POST, queue_looks=1)
+    assert (scenario.summary.rule_id, function_of(scenario)) == (Busy.id, "poll")
+    assert scenario.context.wait == Wait(State.SLEEP)
