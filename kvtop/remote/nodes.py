@@ -13,7 +13,7 @@ from kvtop.collectors.cluster.external import StoreCollector
 from kvtop.config.values import Address
 from kvtop.remote.agent import SendingSession
 from kvtop.session.cluster import WatchedSession
-from kvtop.workload.external.monitor import OwnStore
+from kvtop.workload.external.monitor import ExternalStore
 
 
 class NodesSession(WatchedSession, SendingSession):
@@ -28,7 +28,7 @@ class NodesSession(WatchedSession, SendingSession):
         return collector
 
 
-def pack_store(store: OwnStore) -> dict[Address, dict[str, Any]]:
+def pack_store(store: ExternalStore) -> dict[Address, dict[str, Any]]:
     """Return what the agent on each host needs to find its nodes."""
     stores: dict[Address, dict[str, Any]] = {}
     for node, host in zip(store.nodes, store.hosts, strict=True):
@@ -39,8 +39,8 @@ def pack_store(store: OwnStore) -> dict[Address, dict[str, Any]]:
     return stores
 
 
-def unpack_store(raw: dict[str, Any]) -> OwnStore:
+def unpack_store(raw: dict[str, Any]) -> ExternalStore:
     log = {role: re.compile(pattern) for role, pattern in raw["log"].items()}
-    return OwnStore(
+    return ExternalStore(
         tuple(raw["nodes"]), find=raw["find"], log=log, file=raw["file"], status=raw["status"]
     )

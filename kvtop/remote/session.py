@@ -23,7 +23,7 @@ from kvtop.state.run_state import RunInfo, Store
 from kvtop.util.async_tasks import cancel
 
 if TYPE_CHECKING:
-    from kvtop.workload.external.monitor import OwnStore
+    from kvtop.workload.external.monitor import ExternalStore
 
 
 class RemoteSession(Session):
@@ -37,7 +37,7 @@ class RemoteSession(Session):
     host_type: type[Host] = Host
 
     def __init__(
-        self, config: Config, reconnect: bool = False, own: OwnStore | None = None
+        self, config: Config, reconnect: bool = False, own: ExternalStore | None = None
     ) -> None:
         """``own`` is a user's own store: its hosts are watched, in place of those of --ssh."""
         nodes: dict[Address, dict[str, Any]] = {}

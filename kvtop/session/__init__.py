@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from kvtop.config.settings import Config
     from kvtop.session.local import LocalSession
-    from kvtop.workload.external.monitor import OwnStore
+    from kvtop.workload.external.monitor import ExternalStore
 
 
 def make_session(config: Config) -> LocalSession:
@@ -23,7 +23,7 @@ def make_session(config: Config) -> LocalSession:
     return (WatchedSession if watches else ClusterSession)(config, store)
 
 
-def own_store(config: Config) -> OwnStore | None:
+def own_store(config: Config) -> ExternalStore | None:
     """Read the file of ``--cluster``, if one is given."""
     if config.attaches or config.endpoints or not config.cluster.endswith(".toml"):
         return None

@@ -34,7 +34,7 @@ from kvtop.workload.supervisor.protocol import (
 if TYPE_CHECKING:
     from kvtop.collectors.cluster.endpoints import EndpointsCollector
     from kvtop.collectors.cluster.external import StoreCollector
-    from kvtop.workload.external.monitor import OwnStore
+    from kvtop.workload.external.monitor import ExternalStore
 
 MAX_SECONDS_TO_SERVE = 20.0
 _SPIED_CLUSTER = (
@@ -67,10 +67,10 @@ class ClusterSession(LocalSession):
     children, so that perf follows them from their first instruction.
     """
 
-    def __init__(self, config: Config, own_store: OwnStore | None = None) -> None:
+    def __init__(self, config: Config, own_store: ExternalStore | None = None) -> None:
         super().__init__(config)
         self._own_store = own_store
-        self.one_starts_all = own_store is not None and own_store.forks
+        self.one_starts_all = own_store is not None and own_store.has_launcher
         self._cluster: ClusterRun | None = None
         self._status: ClusterCollector | None = None
         self._supervisor_pid = 0
@@ -217,7 +217,7 @@ class WatchedSession(LocalSession):
 
     _facts: PerfFacts
 
-    def __init__(self, config: Config, own_store: OwnStore | None = None) -> None:
+    def __init__(self, config: Config, own_store: ExternalStore | None = None) -> None:
         super().__init__(config)
         self._own_store = own_store
 
@@ -260,10 +260,10 @@ class WatchedSession(LocalSession):
         self.collectors.retarget(targets, targets)
 
 
-def _why_no_stress(config: Config, own: OwnStore | None) -> str:
+def _why_no_stress(config: Config, own: ExternalStore | None) -> str:
     if config.no_stress:
         return "No stress clients run, as --no-stress asks."
-    if own is None or own.tells_commits:
+    if own is None or own.reports_commits:
         return ""
     return f"{Path(config.cluster).name} does not say who tells the commit index."
 

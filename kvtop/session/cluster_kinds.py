@@ -19,7 +19,7 @@ from kvtop.util.immutable import immutable
 from kvtop.util.sanitize import safe_text
 
 if TYPE_CHECKING:
-    from kvtop.workload.external.monitor import OwnStore
+    from kvtop.workload.external.monitor import ExternalStore
 
 OLDEST_ETCD = (3, 4)
 """The first version whose gateway speaks /v3/ and whose log is JSON."""
@@ -41,7 +41,7 @@ class ClusterKind:
     jit: bool
 
 
-async def choose_kind(config: Config, own: OwnStore | None = None) -> ClusterKind:
+async def choose_kind(config: Config, own: ExternalStore | None = None) -> ClusterKind:
     if own is not None:
         from kvtop.workload.external.monitor import why_no_leader
 
@@ -92,7 +92,7 @@ def find_etcd_version() -> str:
     return match[1]
 
 
-def load_own(config: Config) -> OwnStore:
+def load_own(config: Config) -> ExternalStore:
     """Read the file of ``--cluster``; UsageError."""
     # Imported only here, so that kvtop's own cluster has data sooner.
     from kvtop.workload.external.config import load_store

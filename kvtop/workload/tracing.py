@@ -117,7 +117,10 @@ class Tracer:
             is_new = began > self.held_until
             self.held_since = began if is_new else min(began, self.held_since)
             self.held_until = ended
-        if kind in _SLOW_FOR_LARGE_VALUES and began - FrameReader.last_large < _LARGE_VALUE_SECONDS:
+        if (
+            kind in _SLOW_FOR_LARGE_VALUES
+            and began - FrameReader.last_large_frame_at < _LARGE_VALUE_SECONDS
+        ):
             kind = "a large value"
         if seconds > self._holds.threshold:
             self._holds.add(seconds, (kind, began, ended, loop))

@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from kvtop.workload.etcd.traces import read_trace
+from kvtop.workload.etcd.traces import parse_trace
 
 FIELDS = {
     "detail": "{range_begin:k; range_end:l; response_count:19000; }",
@@ -31,7 +31,7 @@ AS_TEXT = "2026-12-19T22:13:04.411Z\tinfo\ttraceutil/trace.go:172\ttrace[5718181
 
 @pytest.mark.parametrize("line", [as_json(), AS_TEXT + json.dumps(FIELDS)])
 def test_reads_a_request_and_its_steps(line: str) -> None:
-    request = read_trace(line)
+    request = parse_trace(line)
     assert request.name == "range"
     assert request.ended - request.began == pytest.approx(0.1625)
     wall = time.time() - time.monotonic()
@@ -57,4 +57,4 @@ def test_reads_a_request_and_its_steps(line: str) -> None:
     ],
 )
 def test_leaves_out_what_is_no_request(line: str) -> None:
-    assert read_trace(line) is None
+    assert parse_trace(line) is None

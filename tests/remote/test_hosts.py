@@ -52,7 +52,7 @@ from kvtop.remote.merging import Merger, with_unique_ids
 from kvtop.remote.session import RemoteSession
 from kvtop.session.base import StartError
 from kvtop.state.run_state import RunInfo
-from kvtop.workload.external.monitor import OwnStore
+from kvtop.workload.external.monitor import ExternalStore
 from tests.collectors.helpers import until
 from tests.faults.helpers import started
 from tests.made_up.recordings import EVENT_CLASSES, strategy, table_of
@@ -138,7 +138,7 @@ def there() -> Hosts:
     return FakeConnection.open_ones
 
 
-def session(*names: str, again: bool = True, own: OwnStore | None = None) -> Any:
+def session(*names: str, again: bool = True, own: ExternalStore | None = None) -> Any:
     """On these hosts, or on those of somebody's own store."""
     config = Config() if own else Config(ssh=hosts(",".join(names)), attach_name="shop")
     return started(SessionOfHosts(config, again, own))
@@ -167,7 +167,7 @@ async def test_the_same_pid_on_two_hosts_is_two_processes(there: Hosts) -> None:
 
 async def test_nodes_of_a_store_on_several_hosts_are_one_cluster(there: Hosts) -> None:
     """Of two that say they lead, the one of the newer term does."""
-    own = OwnStore(("node0", "node1", "node2"), ("db1", "root@db2", "db1"), find="x")
+    own = ExternalStore(("node0", "node1", "node2"), ("db1", "root@db2", "db1"), find="x")
     async with session(own=own) as run:
         db1, db2, cluster = there["db1"], there["db2"], run.store.cluster
         assert [db.calls[0][-1]["nodes"] for db in (db1, db2)] == [["node0", "node2"], ["node1"]]

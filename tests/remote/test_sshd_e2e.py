@@ -24,7 +24,7 @@ from kvtop.events import Health, MarkerKind
 from kvtop.linux.procfs import arguments, descendants
 from kvtop.profile.hotspots import hotspots
 from kvtop.remote.session import RemoteSession
-from kvtop.workload.external.monitor import OwnStore
+from kvtop.workload.external.monitor import ExternalStore
 from tests.collectors.helpers import SPIN, compiled, needs_perf, processes, sampled_name, until
 from tests.faults.helpers import started
 from tests.remote.host import Host, sshd
@@ -83,7 +83,7 @@ async def test_symbols_counters_and_source_come_over_it(host: Host, tmp_path: Pa
 async def test_nodes_of_a_store_there_are_found_with_their_roles(
     host: Host, tmp_path: Path
 ) -> None:
-    own = OwnStore(
+    own = ExternalStore(
         ("node0", "node1"),
         (host.address, host.address),
         find="^sleep 42118{n}",

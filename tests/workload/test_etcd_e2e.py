@@ -14,7 +14,7 @@ import pytest
 from kvtop.linux.procfs import arguments, process_exists
 from kvtop.workload.etcd.api import HttpConnection, fetch_status
 from kvtop.workload.etcd.cluster import PORTS_FILE, load_ports
-from kvtop.workload.etcd.traces import read_log_line
+from kvtop.workload.etcd.traces import parse_log_line
 from kvtop.workload.supervisor.protocol import (
     Exited,
     Kill,
@@ -103,6 +103,6 @@ def test_the_addresses_of_a_cluster_stay(tmp_path: Path) -> None:
 
 def test_lines_of_etcds_log_are_read() -> None:
     line = {"level": "warn", "ts": "x", "caller": "a.go:1", "msg": "slow", "took": "2s"}
-    assert read_log_line(json.dumps(line)) == ("warning", "slow took=2s")
+    assert parse_log_line(json.dumps(line)) == ("warning", "slow took=2s")
     for other in ("", "{", "[1]", '{"level":"loud","msg":"x"}', "[" * 100_000):
-        assert read_log_line(other) is None
+        assert parse_log_line(other) is None

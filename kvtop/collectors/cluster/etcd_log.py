@@ -17,7 +17,7 @@ from kvtop.linux.procfs import proc_link
 from kvtop.util import redact
 from kvtop.util.async_tasks import in_step
 from kvtop.util.sanitize import safe_text
-from kvtop.workload.etcd.traces import LoggedRequest, read_trace
+from kvtop.workload.etcd.traces import LoggedRequest, parse_trace
 
 _READ_INTERVAL, _SEARCH_INTERVAL = 0.5, 2.0
 _MAX_BYTES_READ_AT_ONCE = 1 << 20
@@ -104,5 +104,5 @@ def _read(log: BinaryIO) -> list[LoggedRequest]:
         start = log.seek(size - _MAX_BYTES_READ_AT_ONCE)
     complete_lines, newline, _ = log.read(_MAX_BYTES_READ_AT_ONCE).rpartition(b"\n")
     log.seek(start + len(complete_lines) + len(newline))
-    requests = (read_trace(line.decode(errors="replace")) for line in complete_lines.split(b"\n"))
+    requests = (parse_trace(line.decode(errors="replace")) for line in complete_lines.split(b"\n"))
     return [request for request in requests if request is not None]

@@ -17,14 +17,14 @@ from kvtop.events import Emit, LogLine, NodeState, Role, Target
 from kvtop.linux.procfs import all_pids, arguments, read_stat
 from kvtop.util.sanitize import safe_text
 from kvtop.util.user_regex import SIMPLIFY, search
-from kvtop.workload.external.monitor import OwnStore, RoleWatch, why_no_leader
+from kvtop.workload.external.monitor import ExternalStore, RoleTracker, why_no_leader
 
 
 class StoreCollector(LogCollector):
     """Emits NodeStatus per node, TargetsChanged when their processes are others."""
 
     def __init__(
-        self, store: OwnStore, path: Path, on_change: TargetsCallback, interval: float = 0.5
+        self, store: ExternalStore, path: Path, on_change: TargetsCallback, interval: float = 0.5
     ) -> None:
         # Old lines are read at once.
         self.warn_after_seconds = 2.0
@@ -34,7 +34,7 @@ class StoreCollector(LogCollector):
         self.title = f"{len(store.nodes)} nodes of {path.name}"
         self._store = store
         self._on_change = on_change
-        self._roles = RoleWatch(store, path.parent)
+        self._roles = RoleTracker(store, path.parent)
         self._known: dict[str, int] = {}
         """PIDs by node, if only the order of their start distinguishes the nodes."""
 

@@ -32,7 +32,7 @@ from kvtop.symbols.runtimes import is_runtime
 from kvtop.util import redact
 from kvtop.util.async_tasks import set_within
 from kvtop.util.sanitize import DEFAULT_LIMIT, safe_text
-from kvtop.workload.etcd.traces import read_trace
+from kvtop.workload.etcd.traces import parse_trace
 from kvtop.workload.process import die_with_parent, signal_name
 
 _SECONDS_FROM_TERM_TO_KILL = 3.0
@@ -203,7 +203,7 @@ class Command:
             data = _drain(self._output)
             texts = self._lines(data)
             now = time.monotonic()
-            if requests := [request for request in map(read_trace, texts) if request is not None]:
+            if requests := [request for request in map(parse_trace, texts) if request is not None]:
                 emit(to_trace(self.label, *requests))
             for text in texts[-_LINES_AT_ONCE:]:
                 emit(LogLine(now, self.name, "info", safe_text(self._redact(text))))

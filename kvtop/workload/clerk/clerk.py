@@ -150,7 +150,7 @@ class Clerk:
     @property
     def port(self) -> int:
         """The local port of the connection that carried the last request."""
-        return 0 if self._last_channel is None else self._last_channel.own_port
+        return 0 if self._last_channel is None else self._last_channel.local_port
 
     async def get(self, key: bytes) -> bytes | None:
         result = await self._ask("get", kv.Get(key=key).SerializeToString(), repeatable=True)

@@ -36,7 +36,7 @@ class LoggedRequest(NamedTuple):
     steps: tuple[tuple[str, float, float], ...]
 
 
-def read_trace(line: str) -> LoggedRequest | None:
+def parse_trace(line: str) -> LoggedRequest | None:
     """Return None for a line without a request."""
     if MARK not in line:
         return None
@@ -72,7 +72,7 @@ def _seconds(text: str) -> float:
     return sum(float(number) * _UNITS[unit] for number, unit in _DURATION.findall(text))
 
 
-def read_log_line(line: str) -> tuple[str, str] | None:
+def parse_log_line(line: str) -> tuple[str, str] | None:
     """Return level, and message with its fields; None if the line is not JSON of etcd's log."""
     try:
         data = json.loads(line)

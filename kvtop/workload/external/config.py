@@ -28,7 +28,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from kvtop.workload.external.monitor import FIGURES, ROLES, OwnStore
+from kvtop.workload.external.monitor import FIGURES, ROLES, ExternalStore
 from kvtop.workload.process import module_command
 from kvtop.workload.supervisor.cluster_config import ConfigError, bad_line, line_of, read_toml
 from kvtop.workload.supervisor.plan import LAUNCHER, Plan
@@ -50,7 +50,7 @@ Refuse = Callable[[str, str], ConfigError]
 """Makes the error for a key, with its line, from the key and what is wrong with it."""
 
 
-def load_store(path: Path, directory: Path | None = None) -> OwnStore:
+def load_store(path: Path, directory: Path | None = None) -> ExternalStore:
     """Read and check the file. Raises ConfigError.
 
     Programs run in ``directory``, or in the file's if none is given.
@@ -81,7 +81,7 @@ def load_store(path: Path, directory: Path | None = None) -> OwnStore:
             raise refuse(key, f"is none of file, {', '.join(ROLES)}, figures, each a text")
         log[key] = _pattern(key, value, refuse)
     _check_status(data.get("status", {}), "leader" in log, path, refuse)
-    store = OwnStore(nodes, tuple(map(str, data.pop("hosts", ()))), log=log, file=file, **data)
+    store = ExternalStore(nodes, tuple(map(str, data.pop("hosts", ()))), log=log, file=file, **data)
     _check_sources(store, refuse)
     return store
 
@@ -121,7 +121,7 @@ def _check_status(status: dict[str, Any], log_has_leader: bool, path: Path, refu
         raise refuse(key, "needs an address that begins with http://")
 
 
-def _check_sources(store: OwnStore, refuse: Refuse) -> None:
+def _check_sources(store: ExternalStore, refuse: Refuse) -> None:
     """Check that the logs and status pages of several nodes can be told apart."""
     if store.hosts:
         _check_hosts(store, refuse)
@@ -129,7 +129,7 @@ def _check_sources(store: OwnStore, refuse: Refuse) -> None:
     share_host = len(set(hosts)) < len(hosts)
     if share_host and "{n}" not in store.status.get("url", "{n}"):
         raise refuse("url", "must have {n}, the number of the node")
-    share_log = store.forks
+    share_log = store.has_launcher
     if store.file:
         share_log = share_host and "{n}" not in store.file
     for key, pattern in store.log.items():
@@ -139,7 +139,7 @@ def _check_sources(store: OwnStore, refuse: Refuse) -> None:
         raise refuse("log", "needs a file: kvtop reads the output only of what it starts")
 
 
-def _check_hosts(store: OwnStore, refuse: Refuse) -> None:
+def _check_hosts(store: ExternalStore, refuse: Refuse) -> None:
     if not store.find:
         raise refuse("hosts", "is for nodes that run already: write find in place of start")
     if len(store.hosts) != len(store.nodes):
@@ -183,9 +183,9 @@ def _pattern(key: str, value: str, refuse: Refuse) -> re.Pattern[str]:
     return pattern
 
 
-def make_own_plan(store: OwnStore, no_stress: bool, directory: Path) -> Plan:
+def make_external_plan(store: ExternalStore, no_stress: bool, directory: Path) -> Plan:
     commands = {LAUNCHER: store.start}
-    if not store.forks:
+    if not store.has_launcher:
         commands = {name: store.for_node(store.start, name) for name in store.nodes}
     if store.client and not no_stress:
         clients = range(store.clients)

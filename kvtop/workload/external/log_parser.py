@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from kvtop.workload.external.monitor import OwnStore, RoleWatch, read_text
+from kvtop.workload.external.monitor import ExternalStore, RoleTracker, read_text
 from kvtop.workload.supervisor.lines import INTERVAL
 from kvtop.workload.supervisor.plan import LAUNCHER
 from kvtop.workload.supervisor.protocol import Error, Event, Log, Serving, Stress
@@ -16,12 +16,14 @@ _ALARMING = re.compile(r"\b(error|fatal|panic|assert\w*|abort\w*|exception)\b", 
 _MAX_ALARMS_A_SECOND = 5
 
 
-class OwnStoreLines:
+class ExternalStoreLines:
     """The supervisor uses it instead of `ClusterLines`, and calls the same methods."""
 
-    def __init__(self, store: OwnStore, directory: Path, emit: Callable[[Event], None]) -> None:
+    def __init__(
+        self, store: ExternalStore, directory: Path, emit: Callable[[Event], None]
+    ) -> None:
         self._emit = emit
-        self._roles = RoleWatch(store, directory)
+        self._roles = RoleTracker(store, directory)
         self._running: set[str] = set()
         self._last_lines: dict[str, str] = {}
         self._alarm_times: list[float] = []

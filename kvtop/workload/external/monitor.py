@@ -33,7 +33,7 @@ _MAX_OLD_BYTES = 1 << 20
 
 
 @immutable
-class OwnStore:
+class ExternalStore:
     """What the store's file says; `own_file` explains the keys."""
 
     nodes: tuple[str, ...]
@@ -50,7 +50,7 @@ class OwnStore:
     status: Mapping[str, str] = field(default_factory=dict)
 
     @property
-    def forks(self) -> bool:
+    def has_launcher(self) -> bool:
         """Whether one program starts all nodes."""
         return bool(self.start) and "{n}" not in self.start
 
@@ -59,19 +59,19 @@ class OwnStore:
         return text.replace("{n}", name.removeprefix("node"))
 
     @property
-    def tells_commits(self) -> bool:
+    def reports_commits(self) -> bool:
         groups = (pattern.groupindex for pattern in self.log.values())
         return "commit" in self.status or any("commit" in names for names in groups)
 
 
-class RoleWatch:
+class RoleTracker:
     """The role and figures of every node, from log lines and status pages.
 
     Give `read` what `lines` yields and what the nodes print, then ask for `statuses`. Raft has one
     leader in a term, so when one node leads, all others follow.
     """
 
-    def __init__(self, store: OwnStore, directory: Path | None = None) -> None:
+    def __init__(self, store: ExternalStore, directory: Path | None = None) -> None:
         """``directory`` has the log files. Without one, neither they nor status pages are read."""
         self._store = store
         self._files = LogFiles(store, directory) if directory and store.file else None
@@ -159,7 +159,7 @@ def _open_nonblocking(path: str, flags: int) -> int:
 class LogFiles:
     """Reads the files that nodes log to; if the nodes run already, also the last old lines."""
 
-    def __init__(self, store: OwnStore, directory: Path) -> None:
+    def __init__(self, store: ExternalStore, directory: Path) -> None:
         names = store.nodes if "{n}" in store.file or not store.nodes[1:] else ("",)
         self._paths = {name: directory / store.for_node(store.file, name) for name in names}
         old_bytes = _MAX_OLD_BYTES if store.find else 0
@@ -191,7 +191,7 @@ class LogFiles:
 class StatusPages:
     """Asks every node's ``url`` in a thread."""
 
-    def __init__(self, store: OwnStore) -> None:
+    def __init__(self, store: ExternalStore) -> None:
         self.answers: queue.SimpleQueue[dict[str, Any]] = queue.SimpleQueue()
         """The node's name, its role and what else ``[status]`` asks for."""
         self._fields = {key: path for key, path in store.status.items() if key != "url"}
@@ -212,7 +212,7 @@ class StatusPages:
 _NO_PAGE = OSError, ValueError, HTTPException
 
 
-def why_no_leader(store: OwnStore, directory: Path) -> str:
+def why_no_leader(store: ExternalStore, directory: Path) -> str:
     """Return a sentence: what may be wrong in the store's file if no node is known to lead."""
     if "leader" in store.log:
         name = store.for_node(store.file, store.nodes[0])

@@ -31,7 +31,7 @@ from kvtop.workload.resp.commands import RespCommands
 from kvtop.workload.resp.server import RespServer
 from kvtop.workload.rpc.peers import NodeAddress, parse_address, parse_peers
 from kvtop.workload.rpc.provider import MAX_CONNECTIONS, Provider
-from kvtop.workload.rpc.secret import VARIABLE as SECRET_VARIABLE
+from kvtop.workload.rpc.secret import SECRET_VARIABLE
 from kvtop.workload.status import NodeReport, node_name
 from kvtop.workload.storage.directory import DirectoryInUse
 from kvtop.workload.storage.snapshots import DamagedSnapshot

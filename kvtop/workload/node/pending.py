@@ -148,15 +148,15 @@ class PendingReads:
     def _answer(self, pending: PendingRead) -> int:
         read, client, respond, fail = pending
         self.count -= 1
-        if client.clogged:
-            client.wait(partial(self._resume, pending))
+        if client.congested:
+            client.call_when_writable(partial(self._resume, pending))
             return 0
         if client.transport is None:
             return 0
         try:
-            answer = read(client.largest_answer(MAX_READ))
+            answer = read(client.max_response_size(MAX_READ))
         except NoRoom:
-            client.wait(partial(self._resume, pending))
+            client.call_when_writable(partial(self._resume, pending))
             return 0
         except Exception as error:
             # One read that fails must not end the node.

@@ -42,7 +42,7 @@ class KvService:
 
     def register(self, provider: Provider) -> None:
         provider.one_way |= {RAFT_MESSAGE: self._raft_message, ANNOUNCE: self._announce}
-        provider.register("write", self._write, joint=True)
+        provider.register("write", self._write, batched=True)
         provider.register("get", self._get)
         provider.register("scan", self._scan)
         provider.register("change", self._change)

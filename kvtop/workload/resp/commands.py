@@ -342,8 +342,8 @@ class RespCommands:
             size = sum([len(get(key) or b"") for key in keys_of(command)])
             if client.transport is None:
                 return
-            if not client.take_memory(size):
-                client.wait(partial(self._write, step, reply))
+            if not client.reserve_memory(size):
+                client.call_when_writable(partial(self._write, step, reply))
                 return
 
         def respond(body: bytes) -> None:

@@ -161,7 +161,7 @@ class _Connection(FlowControlled):
     def _run_queued(self, at_once: bool = False) -> bool:
         """Run queued commands; return whether the queue is empty and more may run."""
         queue, commands = self._queue, self._server.commands
-        while not self._closing and not self.clogged:
+        while not self._closing and not self.congested:
             if not at_once and self._server.is_turn_over():
                 self._server.waiting[self] = None  # it calls `go_on` in the next turn
                 break

@@ -21,7 +21,7 @@ from kvtop.workload.rpc.secret import (
     HELLO,
     NONCE_SIZE,
     PROVE,
-    VARIABLE,
+    SECRET_VARIABLE,
     caller_proof,
     server_proof,
     shared_secret,
@@ -63,8 +63,8 @@ class Channel:
         host: str,
         port: int,
         *,
-        first_pause: float = 0.02,
-        max_pause: float = 0.5,
+        min_backoff: float = 0.02,
+        max_backoff: float = 0.5,
         greeting: tuple[bytes, bytes] | None = None,
         secret: bytes | None = None,
     ) -> None:
@@ -79,7 +79,7 @@ class Channel:
         self.connections = 0
         """How often it has connected."""
         self._secret = shared_secret() if secret is None else secret
-        self._first_pause, self._max_pause = first_pause, max_pause
+        self._first_pause, self._max_pause = min_backoff, max_backoff
         self._greeting = greeting
         self._connection: _CallingConnection | None = None
         self._pending: dict[int, tuple[asyncio.Future[bytes], float]] = {}
@@ -98,14 +98,14 @@ class Channel:
         return self._connection is not None
 
     @property
-    def own_port(self) -> int:
+    def local_port(self) -> int:
         """The local port of the connection; 0 without one."""
         return 0 if self._connection is None else self._connection.port
 
     @property
-    def is_clogged(self) -> bool:
+    def is_congested(self) -> bool:
         """Whether more than 64 KiB wait that the operating system has not taken yet."""
-        return self._connection is not None and self._connection.clogged
+        return self._connection is not None and self._connection.congested
 
     @property
     def unsent(self) -> int:
@@ -238,12 +238,12 @@ class Channel:
             answer = await self._call_on(connection, HELLO, own_nonce, _CONNECT_SECONDS)
             nonces = own_nonce + answer[:NONCE_SIZE]
             if not hmac.compare_digest(answer[NONCE_SIZE:], server_proof(self._secret, nonces)):
-                raise NotConnected(f"has another {VARIABLE} than this process")
+                raise NotConnected(f"has another {SECRET_VARIABLE} than this process")
             proof = caller_proof(self._secret, nonces)
             await self._call_on(connection, PROVE, proof, _CONNECT_SECONDS)
         except CallFailed:
             connection.abort()
-            raise NotConnected(f"has no secret, but {VARIABLE} is set here") from None
+            raise NotConnected(f"has no secret, but {SECRET_VARIABLE} is set here") from None
         except BaseException:
             connection.abort()
             raise

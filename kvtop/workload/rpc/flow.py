@@ -11,10 +11,10 @@ import socket
 from collections.abc import Callable
 from typing import ClassVar, cast
 
-MAX_CLOGGED = 12
+MAX_LARGE_RESPONSES = 12
 """For each so many connections that use memory for unsent data, answers have half the size."""
 MAX_BYTES_OF_SMALL_ANSWER = 64 << 10
-MAX_BYTES_UNFINISHED = 512 << 20
+MAX_PARTIAL_REQUEST_BYTES = 512 << 20
 """Of requests that are not whole yet. The client that was silent for longest is cut off then."""
 
 
@@ -31,14 +31,16 @@ class FlowControlled(asyncio.Protocol):
 
     def __init__(self) -> None:
         self.transport: asyncio.Transport | None = None
-        self.clogged = False
+        self.congested = False
         self._waiting: list[Callable[[], None]] = []
         """What to call when this connection is clogged no more."""
 
     @classmethod
-    def largest_answer(cls, limit: int) -> int:
+    def max_response_size(cls, limit: int) -> int:
         """Return ``limit`` bytes, or less while others' unread answers take much memory."""
-        return max(limit >> len(cls._memory_users) // MAX_CLOGGED, MAX_BYTES_OF_SMALL_ANSWER)
+        return max(
+            limit >> len(cls._memory_users) // MAX_LARGE_RESPONSES, MAX_BYTES_OF_SMALL_ANSWER
+        )
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
@@ -65,15 +67,15 @@ class FlowControlled(asyncio.Protocol):
         held = unfinished.pop(self, 0)
         if size:
             unfinished[self] = held + size
-            if sum(unfinished.values()) > MAX_BYTES_UNFINISHED:
+            if sum(unfinished.values()) > MAX_PARTIAL_REQUEST_BYTES:
                 next(iter(unfinished)).abort()
 
     def pause_writing(self) -> None:
-        self.clogged = True
+        self.congested = True
         self._memory_users.add(self)
 
     def resume_writing(self) -> None:
-        self.clogged = False
+        self.congested = False
         self._memory_users.discard(self)
         for waiting in (self._waiting, self._waiting_for_memory):
             for resume in waiting:
@@ -81,18 +83,18 @@ class FlowControlled(asyncio.Protocol):
                 asyncio.get_running_loop().call_soon(resume)
             waiting.clear()
 
-    def take_memory(self, size: int) -> bool:
+    def reserve_memory(self, size: int) -> bool:
         """Whether an answer of so many bytes may be made; call ``release_memory`` after it."""
         if size <= MAX_BYTES_OF_SMALL_ANSWER:
             return True
-        if len(self._memory_users) < MAX_CLOGGED:
+        if len(self._memory_users) < MAX_LARGE_RESPONSES:
             self._memory_users.add(self)
         return self in self._memory_users
 
     def release_memory(self) -> None:
-        if not self.clogged and self in self._memory_users:
+        if not self.congested and self in self._memory_users:
             FlowControlled.resume_writing(self)
 
-    def wait(self, resume: Callable[[], None]) -> None:
+    def call_when_writable(self, resume: Callable[[], None]) -> None:
         """Call ``resume`` when this client has read its data, or any other if this one has."""
-        (self._waiting if self.clogged else self._waiting_for_memory).append(resume)
+        (self._waiting if self.congested else self._waiting_for_memory).append(resume)

@@ -36,7 +36,7 @@ def pack_frame(request_id: int, *payload: bytes) -> bytes:
 
 class FrameReader:
     __slots__ = ("_missing", "_pieces", "max_frame")
-    last_large: ClassVar = -inf
+    last_large_frame_at: ClassVar = -inf
     """When any connection of this process received a large value: a reason for slow requests."""
 
     def __init__(self, max_frame: int = MAX_FRAME) -> None:
@@ -66,7 +66,7 @@ class FrameReader:
                     f"frame of {length} bytes; from {_ID_SIZE} to {self.max_frame} allowed"
                 )
             if length > _MIN_LARGE_FRAME:  # true when it begins to come, and again when it is whole
-                FrameReader.last_large = time.monotonic()
+                FrameReader.last_large_frame_at = time.monotonic()
             frame_end = position + _LENGTH_SIZE + length
             if frame_end > end:
                 self._missing = _LENGTH_SIZE + length

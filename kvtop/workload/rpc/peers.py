@@ -42,8 +42,8 @@ class _Link:
 
     def __init__(self, address: NodeAddress, greeting: tuple[bytes, bytes]) -> None:
         host, port = address.host, address.port
-        self._main = Channel(host, port, first_pause=0.01, max_pause=0.2, greeting=greeting)
-        self._urgent = Channel(host, port, first_pause=0.01, max_pause=0.2, greeting=greeting)
+        self._main = Channel(host, port, min_backoff=0.01, max_backoff=0.2, greeting=greeting)
+        self._urgent = Channel(host, port, min_backoff=0.01, max_backoff=0.2, greeting=greeting)
         self._last_long_message: tuple[int, int, int] | None = None
         """Number of the connection, term and start; None if the last message was short."""
         self._may_repeat_at = 0.0
@@ -58,9 +58,9 @@ class _Link:
 
     def send(self, message: Message, body: bytes) -> bool:
         """Send a message; a long one not again while a slow link may still carry it."""
-        is_clogged = self._main.is_clogged
+        is_congested = self._main.is_congested
         if not isinstance(message, (AppendEntries, InstallSnapshot)):
-            return (self._urgent if is_clogged else self._main).send(RAFT_MESSAGE, body)
+            return (self._urgent if is_congested else self._main).send(RAFT_MESSAGE, body)
         long_message = None
         if len(body) > _MAX_SHORT_MESSAGE:
             start = message.prev_index if isinstance(message, AppendEntries) else message.offset
@@ -69,7 +69,7 @@ class _Link:
             if long_message == self._last_long_message and now < self._may_repeat_at:
                 return True
             self._may_repeat_at = now + 1 + len(body) / _SLOWEST_LINK_BYTES_A_SECOND
-        is_full = is_clogged and self._main.unsent > MAX_UNSENT
+        is_full = is_congested and self._main.unsent > MAX_UNSENT
         sent = not is_full and self._main.send(RAFT_MESSAGE, body)
         self._last_long_message = long_message if sent else None
         return sent

@@ -31,7 +31,7 @@ from kvtop.workload.rpc.secret import (
     HELLO,
     NONCE_SIZE,
     PROVE,
-    VARIABLE,
+    SECRET_VARIABLE,
     caller_proof,
     server_proof,
     shared_secret,
@@ -93,10 +93,10 @@ class Provider(Listener):
         """What takes the messages of other nodes, by name."""
         self._warned = False
 
-    def register(self, method: str, handler: Handler, *, joint: bool = False) -> None:
-        """``joint``: the handler takes all calls of one request together."""
+    def register(self, method: str, handler: Handler, *, batched: bool = False) -> None:
+        """``batched``: the handler takes all calls of one request together."""
         self._methods[method] = handler
-        if joint:
+        if batched:
             self._joint.add(method)
 
     def warn_of_stranger(self, transport: asyncio.Transport | None) -> None:
@@ -104,7 +104,7 @@ class Provider(Listener):
         if transport is not None and not self._warned:
             self._warned = True
             host = transport.get_extra_info("peername")[0]
-            logger.warning("refused a caller from %s that does not know %s", host, VARIABLE)
+            logger.warning("refused a caller from %s that does not know %s", host, SECRET_VARIABLE)
 
     def dispatch(self, method: str, call: Call) -> None:
         """Hand a request to its handler; failures of the handler answer this call alone."""
@@ -257,7 +257,7 @@ class _ServingConnection(FrameConnection):
             raise ValueError("a frame that is no request") from None
         if not 0 < len(request.bodies) <= MAX_CALLS:
             raise ValueError(f"a request has up to {MAX_CALLS} bodies")
-        if self.clogged and self.unsent > MAX_UNSENT:
+        if self.congested and self.unsent > MAX_UNSENT:
             raise ValueError("the caller does not read its replies")
         return request.method, Call(self, number, request.bodies, request.timeout_ms / 1000)
 
@@ -276,7 +276,7 @@ class _ServingConnection(FrameConnection):
             self.reader.max_frame = self._provider.max_frame
             call.reply(b"")
         else:
-            call.fail(BAD_REQUEST, f"the cluster has a secret: set {VARIABLE} to it")
+            call.fail(BAD_REQUEST, f"the cluster has a secret: set {SECRET_VARIABLE} to it")
             self._provider.warn_of_stranger(self.transport)
 
     def _end_trial(self) -> None:

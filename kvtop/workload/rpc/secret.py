@@ -9,7 +9,7 @@ from __future__ import annotations
 import hmac
 import os
 
-VARIABLE = "KVTOP_SECRET"
+SECRET_VARIABLE = "KVTOP_SECRET"
 HELLO, PROVE = "hello", "prove"
 """Two calls: hello takes the caller's random number, and returns the server's with its proof; prove
 takes the caller's proof."""
@@ -18,7 +18,7 @@ NONCE_SIZE = 32
 
 def shared_secret() -> bytes:
     """Return the secret of the cluster; b"" if it has none."""
-    return os.environ.get(VARIABLE, "").encode()
+    return os.environ.get(SECRET_VARIABLE, "").encode()
 
 
 def server_proof(secret: bytes, nonces: bytes) -> bytes:

@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from kvtop.workload.etcd.traces import read_log_line, read_trace
+from kvtop.workload.etcd.traces import parse_log_line, parse_trace
 from kvtop.workload.histogram import Histogram
 from kvtop.workload.supervisor.protocol import Error, Event, Log, Serving, Stress, Trace
 
@@ -17,7 +17,7 @@ _LEVELS = {"DEBUG": "debug", "INFO": "info", "WARNING": "warning", "ERROR": "err
 
 
 class ClusterLines:
-    """Of kvtop's store and of etcd; `OwnStoreLines` has the same methods for other stores."""
+    """Of kvtop's store and of etcd; `ExternalStoreLines` has the same methods for other stores."""
 
     def __init__(self, emit: Callable[[Event], None]) -> None:
         self._emit = emit
@@ -67,8 +67,8 @@ class ClusterLines:
         now = time.monotonic()
         text = line.decode("utf-8", "replace").rstrip()
         level, colon, rest = text.partition(": ")
-        logged = read_log_line(text) if text.startswith("{") else None
-        if (request := read_trace(text)) is not None:
+        logged = parse_log_line(text) if text.startswith("{") else None
+        if (request := parse_trace(text)) is not None:
             self._emit(Trace(now, name, timed=(request,)))
         elif logged is not None:
             if logged[0] != "info":

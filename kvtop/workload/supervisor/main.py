@@ -72,7 +72,7 @@ from kvtop.workload.supervisor.protocol import (
 )
 
 if TYPE_CHECKING:
-    from kvtop.workload.external.log_parser import OwnStoreLines
+    from kvtop.workload.external.log_parser import ExternalStoreLines
 
 _SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 _PAUSE_SECONDS = 0.01
@@ -99,7 +99,7 @@ class Supervisor:
         self._leftovers = Leftovers()
         self._children: dict[str, SupervisedChild | ForkedNode] = {}
         self._plan = Plan({}, {})
-        self._lines: ClusterLines | OwnStoreLines = ClusterLines(self._emit)
+        self._lines: ClusterLines | ExternalStoreLines = ClusterLines(self._emit)
         self._next_check = 0.0
         self._serves = False
         self._failed_clients: set[str] = set()
@@ -260,12 +260,12 @@ class Supervisor:
             ports = {name: port for name, (port, _) in self._plan.ports.items()}
             self._listen(watch_leaders(ports), lambda line: self._emit(event_from_json(line)))
         else:
-            from kvtop.workload.external.config import load_store, make_own_plan
-            from kvtop.workload.external.log_parser import OwnStoreLines
+            from kvtop.workload.external.config import load_store, make_external_plan
+            from kvtop.workload.external.log_parser import ExternalStoreLines
 
             store = load_store(Path(options.cluster), directory)
-            self._lines = OwnStoreLines(store, directory, self._emit)
-            self._plan = make_own_plan(store, options.no_stress, directory)
+            self._lines = ExternalStoreLines(store, directory, self._emit)
+            self._plan = make_external_plan(store, options.no_stress, directory)
         self._launch_nodes()
 
     def _launch_nodes(self) -> None:

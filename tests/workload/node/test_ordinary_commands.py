@@ -19,7 +19,7 @@ from kvtop.workload.node.limits import MAX_KEYS, MAX_VALUE
 from kvtop.workload.node.main import Node
 from kvtop.workload.node.service import MAX_SCAN_PAIRS
 from kvtop.workload.rpc import kv_pb2 as kv
-from kvtop.workload.rpc.flow import MAX_BYTES_UNFINISHED, MAX_CLOGGED, FlowControlled
+from kvtop.workload.rpc.flow import MAX_LARGE_RESPONSES, MAX_PARTIAL_REQUEST_BYTES, FlowControlled
 from kvtop.workload.rpc.peers import NodeAddress
 from kvtop.workload.supervisor.plan import free_ports
 from tests.collectors.helpers import until
@@ -191,10 +191,10 @@ async def test_old_values_for_silent_clients_wait_until_others_have_read(
     silent = [await asyncio.open_connection("127.0.0.1", port, limit=1 << 10) for _ in range(20)]
     for _, writer in silent:
         writer.write(b"MULTI\r\nSET big x NX GET\r\nEXEC\r\n")
-    await until(lambda: len(FlowControlled._memory_users) == MAX_CLOGGED)
+    await until(lambda: len(FlowControlled._memory_users) == MAX_LARGE_RESPONSES)
     assert await client.getset("small", b"x" * 100_000) is None
     assert len(await client.get("small")) == 100_000
-    assert len(FlowControlled._memory_users) == MAX_CLOGGED
+    assert len(FlowControlled._memory_users) == MAX_LARGE_RESPONSES
     for reader, writer in silent:
         async with asyncio.timeout(60):
             await reader.readexactly(size)
@@ -203,7 +203,7 @@ async def test_old_values_for_silent_clients_wait_until_others_have_read(
 
 async def test_of_many_half_requests_the_oldest_go(node: Node, client: redis.asyncio.Redis) -> None:
     size, clients = 15 << 20, []
-    for _ in range(MAX_BYTES_UNFINISHED // size + 2):
+    for _ in range(MAX_PARTIAL_REQUEST_BYTES // size + 2):
         reader, writer = await asyncio.open_connection("127.0.0.1", node.resp_server.port)
         writer.write(b"*2\r\n$3\r\nGET\r\n$%d\r\n" % size + bytes(size - 1))
         await writer.drain()

@@ -77,9 +77,9 @@ async def test_an_unread_reply_clogs_its_connection(service: _Service, channel: 
     reply = channel.call("hold", b"", 5)
     await channel.call("echo", b"", 5)
     service.held[0].reply(bytes(12 << 20))
-    assert service.held[0].connection.clogged
+    assert service.held[0].connection.congested
     assert len(await reply) == 12 << 20
-    assert not service.held[0].connection.clogged
+    assert not service.held[0].connection.congested
 
 
 async def test_one_way_requests_are_not_answered(service: _Service, channel: Channel) -> None:
@@ -152,7 +152,7 @@ async def test_reconnects_after_a_loss(service: _Service, channel: Channel) -> N
 async def test_reconnects_after_a_loss_at_the_very_start() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         server.settimeout(5)
-        channel = Channel("127.0.0.1", server.getsockname()[1], first_pause=0, max_pause=0)
+        channel = Channel("127.0.0.1", server.getsockname()[1], min_backoff=0, max_backoff=0)
         channel.start()
         for _ in range(50):
             (await asyncio.to_thread(server.accept))[0].close()
@@ -162,7 +162,7 @@ async def test_reconnects_after_a_loss_at_the_very_start() -> None:
 async def test_pauses_after_a_loss_at_the_very_start() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         server.settimeout(5)
-        channel = Channel("127.0.0.1", server.getsockname()[1], first_pause=60, max_pause=60)
+        channel = Channel("127.0.0.1", server.getsockname()[1], min_backoff=60, max_backoff=60)
         channel.start()
         (await asyncio.to_thread(server.accept))[0].close()
         server.settimeout(0.5)

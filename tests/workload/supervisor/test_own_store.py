@@ -23,7 +23,7 @@ from kvtop.linux.procfs import arguments
 from kvtop.util.http_fetch import fetch_json
 from kvtop.workload.external import monitor as own_store
 from kvtop.workload.external.config import load_store
-from kvtop.workload.external.monitor import RoleWatch, StatusPages, why_no_leader
+from kvtop.workload.external.monitor import RoleTracker, StatusPages, why_no_leader
 from kvtop.workload.supervisor.cluster_config import ConfigError
 from kvtop.workload.supervisor.protocol import Status
 from tests.collectors.helpers import answer, order, processes, until
@@ -96,7 +96,7 @@ def test_logs_tell_who_leads_and_the_others_follow(tmp_path: Path) -> None:
         "leader = 'entering leader state: .*term=(?P<term>\\d+)'\n"
         "candidate = 'entering candidate state'\nfigures = 'commit=(?P<commit>\\d+)'"
     )
-    watch = RoleWatch(load_store(write(tmp_path, f"{HEAD}[log]\n{patterns}")))
+    watch = RoleTracker(load_store(write(tmp_path, f"{HEAD}[log]\n{patterns}")))
     for node in ("node0", "node1", "node2"):
         watch.started(node)
     assert watch.read("node1", "[INFO]  raft: entering candidate state: node=1") == "node1"
@@ -116,7 +116,7 @@ def test_logs_tell_who_leads_and_the_others_follow(tmp_path: Path) -> None:
 
 def test_a_pattern_that_takes_exponential_time_is_given_up_and_named(tmp_path: Path) -> None:
     patterns = "candidate = '^(a+)+$'\nleader = 'leads'"
-    watch = RoleWatch(load_store(write(tmp_path, f"{HEAD}[log]\n{patterns}")))
+    watch = RoleTracker(load_store(write(tmp_path, f"{HEAD}[log]\n{patterns}")))
     assert not watch.read("node0", "a" * 26 + "!")
     assert watch.problem.startswith("candidate in [log] takes too long, and is ignored now")
     assert watch.read("node0", "leads") == "node0"
@@ -126,7 +126,7 @@ def test_the_example_reads_the_log_of_its_store(tmp_path: Path) -> None:
     for program in ("raftCoreRun", "callerMain"):
         (tmp_path / program).write_text("#!/bin/sh")
         (tmp_path / program).chmod(0o755)
-    watch = RoleWatch(load_store(EXAMPLES / "kvstorage-raft-cpp.toml", tmp_path))
+    watch = RoleTracker(load_store(EXAMPLES / "kvstorage-raft-cpp.toml", tmp_path))
     for line in (
         "[2026-12-20-0-47-39] [       ticker-func-rf(1)    ]  选举定时器到期且不是leader，开始选举",
         "[func-sendRequestVote rf{1}] elect success  ,current term:{2} ,lastLogIndex:{0}",
@@ -212,7 +212,7 @@ def test_a_status_page_without_end_is_left() -> None:
 
 def test_a_log_that_was_emptied_is_read_from_its_start(tmp_path: Path) -> None:
     (log := tmp_path / "log").write_text("old\n")
-    files = own_store.LogFiles(own_store.OwnStore(("node0",), file="log"), tmp_path)
+    files = own_store.LogFiles(own_store.ExternalStore(("node0",), file="log"), tmp_path)
     log.write_text("")
     assert not list(files.read())
     log.write_text("new\nnewer\n")
