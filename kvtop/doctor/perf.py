@@ -18,6 +18,7 @@ from pathlib import Path
 
 from kvtop.collectors.perf import errors as perf_errors
 from kvtop.collectors.perf.stack_quality import most_frames
+from kvtop.linux import tracefs
 from kvtop.linux.cgroups import limited_group, read_limit
 from kvtop.linux.permissions import WANTED_BUFFER, Rights, buffer_size, perf_errno, read_paranoid
 from kvtop.linux.procfs import proc_text
@@ -286,7 +287,7 @@ def check_hardware(lacking: Sequence[str]) -> Check:
     )
 
 
-def check_tracepoints(rights: Rights, directory: Path = perf_errors.TRACEFS[0]) -> Check:
+def check_tracepoints(rights: Rights, directory: Path = tracefs.MOUNT_POINT) -> Check:
     cost = "no tracepoints in -e, no perf trace, no perf lock, no block I/O"
     check = ok("events", "tracepoints", "")
     try:
@@ -295,6 +296,8 @@ def check_tracepoints(rights: Rights, directory: Path = perf_errors.TRACEFS[0]) 
         for file in islice((directory / "events").glob("*/*/format"), 1):
             file.read_bytes()
     except FileNotFoundError:
+        if directory == tracefs.MOUNT_POINT and tracefs.is_available():
+            return replace(check, found=_describe_other_tracefs())
         remedy = f"sudo mount -t tracefs tracefs {directory}"
         if not rights.on_host:
             remedy = run_container(f"-v {directory}:{directory}")
@@ -304,6 +307,14 @@ def check_tracepoints(rights: Rights, directory: Path = perf_errors.TRACEFS[0]) 
             f"{directory} is not readable", cost, perf_errors.open_tracefs(directory)
         )
     return replace(check, found=f"{number:,} subsystems in {directory}")
+
+
+def _describe_other_tracefs() -> str:
+    """Say how kvtop reaches tracefs when it is not at its usual mount point."""
+    mounted_at = tracefs.find_mount()
+    if mounted_at is not None:
+        return f"tracefs is mounted at {mounted_at}"
+    return "tracefs is not mounted; kvtop mounts it privately for perf"
 
 
 def check_features(options: str) -> list[Check]:

@@ -21,7 +21,7 @@ from functools import partial
 from io import FileIO
 from typing import Self
 
-from kvtop.linux import scheduling
+from kvtop.linux import scheduling, tracefs
 from kvtop.linux.confined import MAX_ADDRESS_SPACE_BYTES
 from kvtop.linux.credentials import Credentials, drop_privileges
 from kvtop.util.async_tasks import result_within
@@ -33,6 +33,7 @@ _SECONDS_TO_DIE = 2.0
 """A process that waits for a FUSE server's response ignores even SIGKILL, and is left behind."""
 MAX_HEAP_BYTES = 4 << 30
 """For each child. perf copies every name in a symbol table, and the names may all overlap."""
+_TRACEFS_COMMANDS = {("perf", "record"), ("perf", "stat"), ("perf", "list")}
 
 
 @immutable
@@ -48,8 +49,19 @@ class Confinement:
     """The program to run, if it is not the first argument."""
 
 
-def _prepare_child(parent: int, graceful: bool, confinement: Confinement | None) -> None:
-    """For ``preexec_fn`` of a child in a session of its own."""
+def _needs_private_tracefs(args: Sequence[str]) -> bool:
+    """Return whether this is a perf command that may look up tracepoints, and would find none."""
+    return tuple(args[:2]) in _TRACEFS_COMMANDS and tracefs.find_mount() is None
+
+
+def _prepare_child(
+    parent: int, graceful: bool, mount_tracefs: bool, confinement: Confinement | None
+) -> None:
+    """Set up the child between fork and exec."""
+    if mount_tracefs:
+        # If this is not permitted, perf reports the missing tracefs when it needs it.
+        with suppress(OSError):
+            tracefs.mount_privately()
     if graceful:
         signal.signal(signal.SIGPIPE, signal.SIG_IGN)
     _lower_limit(resource.RLIMIT_DATA, MAX_HEAP_BYTES)
@@ -122,7 +134,9 @@ class Child:
                 stderr=asyncio.subprocess.PIPE,
                 pass_fds=() if confinement is None else confinement.descriptors,
                 start_new_session=True,
-                preexec_fn=partial(_prepare_child, os.getpid(), graceful, confinement),
+                preexec_fn=partial(
+                    _prepare_child, os.getpid(), graceful, _needs_private_tracefs(args), confinement
+                ),
                 env=environment,
             )
         except subprocess.SubprocessError as error:

@@ -14,6 +14,7 @@ from contextlib import suppress
 from errno import ENOSYS, EPERM
 from pathlib import Path
 
+from kvtop.linux import tracefs
 from kvtop.linux.permissions import Rights, perf_errno, read_paranoid, read_rights
 from kvtop.linux.subprocesses import output_of
 from kvtop.util.immutable import immutable
@@ -23,7 +24,6 @@ OLDEST_PERF = (5, 12)  # the first that answers "ping" on its control pipe
 CONTAINER_OPTIONS = "--cap-add PERFMON --cap-add SYS_PTRACE --security-opt seccomp=unconfined"
 ON_HOST = "run kvtop on the host"
 _CONTAINER = f"start the container with {CONTAINER_OPTIONS}, or {ON_HOST}"
-TRACEFS = Path("/sys/kernel/tracing"), Path("/sys/kernel/debug/tracing")
 
 
 @immutable
@@ -141,7 +141,7 @@ def machine_closed() -> str:
     )
 
 
-def open_tracefs(directory: Path = TRACEFS[0]) -> str:
+def open_tracefs(directory: Path = tracefs.MOUNT_POINT) -> str:
     """The command that lets an ordinary user read and open tracepoints.
 
     The mode of a mount is its top directory's alone (kernel documentation, ftrace); files in it
@@ -162,7 +162,7 @@ def tracepoints_unreadable(mounted: bool) -> str:
             "-v /sys/kernel/tracing:/sys/kernel/tracing, or run kvtop on the host."
         )
     if os.geteuid():
-        # perf of root mounts what it needs.
+        # Root would get a private mount.
         return f"Tracepoints can be read by root only: {more_rights()}."
     return (
         "Tracepoints need tracefs, which is not mounted: run "
@@ -196,7 +196,7 @@ def explain(stderr: str, code: int | None = None) -> str:
         return THREAD_ENDED
     if re.search(r"can't access trace events|No permissions to read", text):
         return tracepoints_unreadable(mounted=True)
-    if "unknown tracepoint" in text and not any((root / "events").exists() for root in TRACEFS):
+    if "unknown tracepoint" in text and not tracefs.is_available():
         return tracepoints_unreadable(mounted=False)
     if match := re.search(r"event syntax error: '([^'\n]*)'", text):
         return (

@@ -11,8 +11,10 @@ from __future__ import annotations
 import re
 import struct
 from collections.abc import Sequence
+from pathlib import Path
 
-from kvtop.collectors.perf.errors import TRACEFS, tracepoints_unreadable
+from kvtop.collectors.perf.errors import tracepoints_unreadable
+from kvtop.linux import tracefs
 from kvtop.util.immutable import immutable
 
 _ID = re.compile(r"^ID: (\d{1,9})$", re.MULTILINE)
@@ -80,25 +82,21 @@ def parse_format(text: str) -> TracepointFormat | None:
 
 def read_formats(events: Sequence[str]) -> dict[str, TracepointFormat]:
     """Read the formats of tracepoints such as ``block:block_rq_issue``. Raises TracepointError."""
-    formats = {}
-    for event in events:
-        system, _, name = event.partition(":")
-        format = parse_format(_read(f"events/{system}/{name}/format", event))
-        if format is None:
-            raise TracepointError(f"The kernel's description of {event} cannot be read.")
-        formats[event] = format
-    return formats
+    with tracefs.open_root() as root:
+        if root is None:
+            raise TracepointError(tracepoints_unreadable(mounted=False))
+        return {event: _read_format(root, event) for event in events}
 
 
-def _read(path: str, event: str) -> str:
-    denied = mounted = False
-    for root in TRACEFS:
-        try:
-            return (root / path).read_text(errors="replace")
-        except PermissionError:
-            denied = True
-        except OSError:
-            mounted = mounted or (root / "events").is_dir()
-    if mounted and not denied:
-        raise TracepointError(f"This kernel has no tracepoint {event}.")
-    raise TracepointError(tracepoints_unreadable(denied))
+def _read_format(root: Path, event: str) -> TracepointFormat:
+    system, _, name = event.partition(":")
+    try:
+        text = (root / "events" / system / name / "format").read_text(errors="replace")
+    except PermissionError:
+        raise TracepointError(tracepoints_unreadable(mounted=True)) from None
+    except OSError:
+        raise TracepointError(f"This kernel has no tracepoint {event}.") from None
+    tracepoint = parse_format(text)
+    if tracepoint is None:
+        raise TracepointError(f"Cannot parse the kernel's format file for {event}.")
+    return tracepoint

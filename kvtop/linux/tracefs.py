@@ -1,0 +1,93 @@
+"""Provides tracefs, the file system that describes the kernel's tracepoints.
+
+Minimal systems and privileged containers often do not mount it. Root can then mount it in a private
+mount namespace, which disappears with its last process, so the host's mounts never change. Left to
+itself, perf would mount tracefs for the whole machine and leave it there.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from pathlib import Path
+
+MOUNT_POINT = Path("/sys/kernel/tracing")
+_LEGACY_MOUNT_POINT = Path("/sys/kernel/debug/tracing")
+
+# From linux/sched.h and linux/mount.h.
+_CLONE_NEWNS = 0x20000
+_MS_NOSUID, _MS_NODEV, _MS_NOEXEC = 0x2, 0x4, 0x8
+_MS_REC, _MS_SLAVE = 0x4000, 0x80000
+
+_libc = ctypes.CDLL(None, use_errno=True)
+
+
+def find_mount() -> Path | None:
+    """Return where tracefs is mounted, even if this user may not read it, or None."""
+    for directory in (MOUNT_POINT, _LEGACY_MOUNT_POINT):
+        try:
+            (directory / "events").stat()
+        except PermissionError:
+            return directory
+        except OSError:
+            continue
+        return directory
+    return None
+
+
+def mount_privately() -> None:
+    """Move the calling thread into a new mount namespace and mount tracefs there.
+
+    Raises OSError without CAP_SYS_ADMIN, in a chroot, or if the kernel has no tracefs.
+    """
+    _check(_libc.unshare(_CLONE_NEWNS))
+    # As a slave, the namespace still follows the host's mounts, but the host does not see ours.
+    _check(_libc.mount(b"none", b"/", None, ctypes.c_ulong(_MS_REC | _MS_SLAVE), None))
+    flags = ctypes.c_ulong(_MS_NOSUID | _MS_NODEV | _MS_NOEXEC)
+    _check(_libc.mount(b"tracefs", bytes(MOUNT_POINT), b"tracefs", flags, None))
+
+
+@contextmanager
+def open_root() -> Iterator[Path | None]:
+    """Yield a path to the root of tracefs, or None if it is not mounted and we may not mount it.
+
+    The path is valid only in this process and within the ``with`` block.
+    """
+    mounted_at = find_mount()
+    if mounted_at is not None:
+        yield mounted_at
+        return
+    # A namespace belongs to a thread, so a short-lived one leaves the rest of kvtop where it is.
+    with ThreadPoolExecutor(max_workers=1) as thread:
+        descriptor = thread.submit(_open_private_mount).result()
+    if descriptor is None:
+        yield None
+        return
+    try:
+        yield Path(f"/proc/self/fd/{descriptor}")
+    finally:
+        os.close(descriptor)
+
+
+def is_available() -> bool:
+    """Return whether tracefs is mounted, or can be mounted privately."""
+    with open_root() as root:
+        return root is not None
+
+
+def _open_private_mount() -> int | None:
+    """Return a descriptor of a private tracefs mount, which keeps it alive, or None."""
+    try:
+        mount_privately()
+        return os.open(MOUNT_POINT, os.O_PATH | os.O_DIRECTORY)
+    except OSError:
+        return None
+
+
+def _check(result: int) -> None:
+    if result != 0:
+        code = ctypes.get_errno()
+        raise OSError(code, os.strerror(code))

@@ -1,0 +1,98 @@
+"""Tests that root can use tracepoints without tracefs mounted, and leaves no mount behind."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import subprocess
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import TypeVar
+
+import pytest
+
+from kvtop.collectors.perf.errors import count_once
+from kvtop.collectors.trace.syscalls import Syscalls
+from kvtop.collectors.trace.tracepoints import read_formats
+from kvtop.doctor.perf import CheckState, check_tracepoints
+from kvtop.events import Event
+from kvtop.events.trace import SyscallRow, ToolReading
+from kvtop.linux import tracefs
+from kvtop.linux.permissions import read_rights
+from tests.collectors.helpers import collect, needs_perf, of_kind, processes
+from tests.machine import NOBODY, on_machine
+
+T = TypeVar("T")
+CALLS_GETPPID = "import os, time\nwhile True: os.getppid(); time.sleep(0.01)"
+
+pytestmark = pytest.mark.skipif(
+    "SYS_ADMIN" not in read_rights().capabilities or not tracefs.MOUNT_POINT.is_dir(),
+    reason="needs CAP_SYS_ADMIN and a kernel with tracefs",
+)
+
+
+def without_tracefs(tmp_path: Path, function: Callable[[], T]) -> T:
+    """Call a function in a mount namespace without tracefs, and check that it leaks no mount."""
+
+    def call() -> tuple[T, bool]:
+        # Shared mounts, as under systemd, would propagate a careless mount back to us.
+        subprocess.run(["mount", "--make-rshared", "/"], check=True)
+        assert tracefs.find_mount() is None
+        mounts = Path("/proc/self/mountinfo")
+        before = mounts.read_text()
+        return function(), mounts.read_text() == before
+
+    empty = tmp_path / "empty"
+    empty.mkdir()
+    hidden = {str(tracefs.MOUNT_POINT): empty, "/sys/kernel/debug": empty}
+    result, mounts_are_unchanged = on_machine(
+        {path: source for path, source in hidden.items() if Path(path).is_dir()}, call
+    )
+    assert mounts_are_unchanged
+    return result
+
+
+def test_tracepoint_formats_are_read_from_a_private_mount(tmp_path: Path) -> None:
+    formats = without_tracefs(tmp_path, lambda: read_formats(["sched:sched_switch"]))
+
+    assert "prev_pid" in formats["sched:sched_switch"].fields
+
+
+@needs_perf
+def test_perf_stat_counts_a_tracepoint(tmp_path: Path) -> None:
+    error, unsupported = without_tracefs(
+        tmp_path, lambda: asyncio.run(count_once("sched:sched_switch", 60))
+    )
+
+    assert (error, unsupported) == ("", [])
+
+
+@needs_perf
+@pytest.mark.e2e
+def test_the_syscall_view_has_rows(tmp_path: Path) -> None:
+    def calls_in(events: list[Event]) -> set[str]:
+        rows = [row for reading in of_kind(events, ToolReading) for row in reading.rows]
+        return {row.call for row in of_kind(rows, SyscallRow)}
+
+    def trace() -> set[str]:
+        with processes([sys.executable, "-c", CALLS_GETPPID]) as (program,):
+            collector = Syscalls([program.pid])
+            return calls_in(asyncio.run(collect(collector, lambda e: "getppid" in calls_in(e))))
+
+    assert "getppid" in without_tracefs(tmp_path, trace)
+
+
+def test_doctor_reports_the_private_mount(tmp_path: Path) -> None:
+    check = without_tracefs(tmp_path, lambda: check_tracepoints(read_rights()))
+
+    assert check.state is CheckState.OK
+    assert "mounts it privately" in check.found
+
+
+def test_an_ordinary_user_gets_no_private_mount(tmp_path: Path) -> None:
+    def is_available_to_nobody() -> bool:
+        os.setresuid(NOBODY, NOBODY, NOBODY)
+        return tracefs.is_available()
+
+    assert not without_tracefs(tmp_path, is_available_to_nobody)
