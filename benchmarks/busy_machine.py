@@ -31,7 +31,7 @@ from kvtop.collectors.trace.syscalls import Syscalls
 from kvtop.config.settings import load
 from kvtop.events import Event, SampleBatch, WaitStats
 from kvtop.events.trace import BlockRow, Tool, ToolReading
-from kvtop.linux.scheduling import usual_priority, yielding_cpu
+from kvtop.linux.scheduling import restore_priority, yielding_cpu
 from kvtop.session import make_session
 from kvtop.session.local import LocalSession
 from kvtop.workload.supervisor.protocol import Start
@@ -100,7 +100,7 @@ class Count:
 def running(*codes: str) -> Iterator[list[int]]:
     """Python programs that have said that they begin, by PID."""
     commands = [[sys.executable, "-c", code] for code in codes]
-    options: dict[str, Any] = {"stdout": subprocess.PIPE, "preexec_fn": usual_priority}
+    options: dict[str, Any] = {"stdout": subprocess.PIPE, "preexec_fn": restore_priority}
     children = [subprocess.Popen(command, **options) for command in commands]
     try:
         for child in children:

@@ -1,4 +1,4 @@
-"""Base classes of collectors: `Reporting` emits how one works, `Following` keeps recording."""
+"""Base classes that report a collector's health and restart its recording."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable, Sequence
 
-from kvtop.collectors.perf.errors import kernel_closed, not_permitted, perf_missing
+from kvtop.collectors.perf.errors import kernel_profiling_denied, not_permitted, perf_missing
 from kvtop.events import CollectorStatus, Emit, Health
 from kvtop.linux.procfs import process_exists
 
@@ -14,7 +14,7 @@ MAX_FAILURES_IN_A_ROW = 3
 ALL_EXITED = "Every profiled process has exited."
 
 
-class Reporting:
+class StatusReporter:
     """Emits CollectorStatus whenever it changes how the collector works."""
 
     name: str
@@ -30,7 +30,7 @@ class GiveUpError(Exception):
     """There is no use in recording again: one sentence with the reason."""
 
 
-class Following(Reporting):
+class RestartingCollector(StatusReporter):
     """Records processes that may change meanwhile, again and again until it makes no sense."""
 
     def __init__(self, pids: Sequence[int]) -> None:
@@ -49,7 +49,7 @@ class Following(Reporting):
         return ""
 
     def _is_final(self, reason: str) -> bool:
-        return reason in (perf_missing(), not_permitted(), kernel_closed())
+        return reason in (perf_missing(), not_permitted(), kernel_profiling_denied())
 
     async def _keep_recording(
         self,

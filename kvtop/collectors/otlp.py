@@ -21,7 +21,7 @@ import psutil
 from google.protobuf.message import DecodeError
 from opentelemetry.proto.trace.v1 import trace_pb2
 
-from kvtop.collectors.base import Reporting
+from kvtop.collectors.base import StatusReporter
 from kvtop.collectors.otlp_request import RequestHead, parse_spans, read_head
 from kvtop.events import Emit, Health, LogLine, RequestTrace, Step, Target, TimedRequest
 from kvtop.util import redact
@@ -46,7 +46,7 @@ _REMOTE_PARENT = 0x300
 _ENTRIES = trace_pb2.Span.SPAN_KIND_SERVER, trace_pb2.Span.SPAN_KIND_CONSUMER
 
 
-class SpanListener(Reporting):
+class SpanListener(StatusReporter):
     name = "otlp"
 
     def __init__(self, port: int, targets: Sequence[Target] = ()) -> None:

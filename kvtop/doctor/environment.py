@@ -15,7 +15,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from kvtop.doctor.perf import Check, as_typed, ok, perf_checks
-from kvtop.linux.permissions import read_rights
+from kvtop.linux.permissions import read_permissions
 from kvtop.linux.procfs import read_mappings
 from kvtop.linux.subprocesses import output_of
 from kvtop.symbols.elf import ElfFile, read_object
@@ -177,6 +177,6 @@ def _colours(environ: Mapping[str, str], term: str) -> Check:
 
 
 async def all_checks() -> list[Check]:
-    rights = read_rights()
+    rights = read_permissions()
     parts = await asyncio.gather(perf_checks(rights), environment_checks())
     return [as_typed(check, rights) for part in parts for check in part]

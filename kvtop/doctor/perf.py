@@ -17,10 +17,16 @@ from itertools import islice
 from pathlib import Path
 
 from kvtop.collectors.perf import errors as perf_errors
-from kvtop.collectors.perf.stack_quality import most_frames
+from kvtop.collectors.perf.stack_quality import max_stack_depth
 from kvtop.linux import tracefs
-from kvtop.linux.cgroups import limited_group, read_limit
-from kvtop.linux.permissions import WANTED_BUFFER, Rights, buffer_size, perf_errno, read_paranoid
+from kvtop.linux.cgroups import most_limited_cpu_cgroup, read_cpu_limit
+from kvtop.linux.permissions import (
+    PREFERRED_BUFFER_BYTES,
+    Permissions,
+    buffer_size,
+    perf_errno,
+    read_paranoid,
+)
 from kvtop.linux.procfs import proc_text
 from kvtop.linux.subprocesses import output_of
 from kvtop.util.immutable import immutable
@@ -63,7 +69,7 @@ def ok(area: str, name: str, found: str, needed: bool = False) -> Check:
     return Check(area, name, CheckState.OK, found, needed=needed)
 
 
-async def perf_checks(rights: Rights) -> list[Check]:
+async def perf_checks(rights: Permissions) -> list[Check]:
     facts = await perf_errors.probe()
     if not facts.version:
         return [_missing_perf(facts.problem)]
@@ -82,7 +88,7 @@ async def perf_checks(rights: Rights) -> list[Check]:
     return checks + check_features(options)
 
 
-def as_typed(check: Check, rights: Rights) -> Check:
+def as_typed(check: Check, rights: Permissions) -> Check:
     """Change the remedy so that it works here: root needs no sudo, containers need their host."""
     remedy = check.remedy
     if remedy.startswith(("sudo sysctl", "sudo mount")) and not rights.on_host:
@@ -118,7 +124,7 @@ def _numbers(text: str) -> tuple[int, int]:
     return (int(match[1]), int(match[2])) if match else (0, 0)
 
 
-def check_permission(problem: str, rights: Rights) -> Check:
+def check_permission(problem: str, rights: Permissions) -> Check:
     """``problem`` is a sentence if perf may not even count events of its own process."""
     profile = ok("rights", "own processes", "may be profiled", needed=True)
     if not problem:
@@ -128,7 +134,7 @@ def check_permission(problem: str, rights: Rights) -> Check:
     return profile.missing(problem.partition(": ")[0], _NO_PERF, remedy)
 
 
-def check_paranoid(paranoid: int | None, rights: Rights) -> Check:
+def check_paranoid(paranoid: int | None, rights: Permissions) -> Check:
     setting = f"kernel.perf_event_paranoid is {paranoid}"
     check = ok("rights", "kernel", setting)
     if rights.perfmon:
@@ -145,7 +151,7 @@ def check_paranoid(paranoid: int | None, rights: Rights) -> Check:
     return check
 
 
-def check_capabilities(rights: Rights) -> Check:
+def check_capabilities(rights: Permissions) -> Check:
     text = "may be profiled (CAP_PERFMON, CAP_SYS_PTRACE)"
     check = ok("rights", "others' processes", text)
     if rights.perfmon and "SYS_PTRACE" in rights.capabilities:
@@ -158,7 +164,7 @@ def check_capabilities(rights: Rights) -> Check:
     )
 
 
-def _remedy_in_container(rights: Rights) -> str:
+def _remedy_in_container(rights: Permissions) -> str:
     """Return what gives rights where even root has none."""
     if rights.in_user_namespace:
         return perf_errors.ON_HOST
@@ -175,7 +181,7 @@ def sudo_kvtop() -> str:
     return "sudo kvtop" if path else f"sudo {shlex.quote(sys.executable)} -P -m kvtop"
 
 
-def check_seccomp(rights: Rights, error: int) -> Check:
+def check_seccomp(rights: Permissions, error: int) -> Check:
     """``error`` is the error number of kvtop's own perf_event_open(2)."""
     kind = container_kind()
     where = f"in a {kind} container" if kind else "no container"
@@ -204,11 +210,12 @@ def container_kind(root: Path = Path("/")) -> str:
 def _check_limits() -> list[Check]:
     size = buffer_size()
     memory = ok("limits", "perf's buffers", f"{size >> 10:,} KiB per CPU")
-    if size < WANTED_BUFFER:
+    if size < PREFERRED_BUFFER_BYTES:
         memory = memory.degraded(
-            f"{size >> 10:,} KiB per CPU may be locked, {WANTED_BUFFER >> 10:,} are wanted",
+            f"{size >> 10:,} KiB per CPU may be locked, "
+            f"{PREFERRED_BUFFER_BYTES >> 10:,} are wanted",
             cost="samples with DWARF stacks can be lost under load",
-            remedy=f"sudo sysctl kernel.perf_event_mlock_kb={(WANTED_BUFFER >> 10) + 4}",
+            remedy=f"sudo sysctl kernel.perf_event_mlock_kb={(PREFERRED_BUFFER_BYTES >> 10) + 4}",
         )
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     files = ok("limits", "open files", _format_limit(soft))
@@ -218,10 +225,10 @@ def _check_limits() -> list[Check]:
             cost="each thread takes a file per counter: large targets are refused",
             remedy=f"ulimit -n {min(65536, hard) if hard > 0 else 65536}",
         )
-    depth = f"{most_frames()} frames by frame pointers (kernel.perf_event_max_stack)"
+    depth = f"{max_stack_depth()} frames by frame pointers (kernel.perf_event_max_stack)"
     stacks = ok("limits", "depth of stacks", depth)
-    group = limited_group(os.getpid())
-    limit = read_limit(group) if group is not None else None
+    group = most_limited_cpu_cgroup(os.getpid())
+    limit = read_cpu_limit(group) if group is not None else None
     return [memory, files, stacks, check_cpu_limit(limit.cpus if limit is not None else None)]
 
 
@@ -287,7 +294,7 @@ def check_hardware(lacking: Sequence[str]) -> Check:
     )
 
 
-def check_tracepoints(rights: Rights, directory: Path = tracefs.MOUNT_POINT) -> Check:
+def check_tracepoints(rights: Permissions, directory: Path = tracefs.MOUNT_POINT) -> Check:
     cost = "no tracepoints in -e, no perf trace, no perf lock, no block I/O"
     check = ok("events", "tracepoints", "")
     try:
@@ -304,7 +311,7 @@ def check_tracepoints(rights: Rights, directory: Path = tracefs.MOUNT_POINT) -> 
         return check.degraded(f"{directory} is not mounted", cost, remedy)
     except OSError:
         return check.degraded(
-            f"{directory} is not readable", cost, perf_errors.open_tracefs(directory)
+            f"{directory} is not readable", cost, perf_errors.tracefs_access_command(directory)
         )
     return replace(check, found=f"{number:,} subsystems in {directory}")
 

@@ -21,10 +21,12 @@ class CpuLimit:
     """Seconds so far in which they had to wait, as they had used up their time."""
 
 
-def limited_group(pid: int) -> Path | None:
+def most_limited_cpu_cgroup(pid: int) -> Path | None:
     """The directory of the group over a process whose limit is the tightest."""
     limits = {
-        folder: limit for folder in _groups(pid, "cpu") if (limit := read_limit(folder)) is not None
+        folder: limit
+        for folder in _groups(pid, "cpu")
+        if (limit := read_cpu_limit(folder)) is not None
     }
     return min(limits, key=lambda folder: limits[folder].cpus, default=None)
 
@@ -65,7 +67,7 @@ def _trees(controller: str) -> tuple[_Tree, ...]:
     return tuple(trees)
 
 
-def read_limit(folder: Path) -> CpuLimit | None:
+def read_cpu_limit(folder: Path) -> CpuLimit | None:
     """Read the CPU limit of a group; None if it has none, has gone, or may not be read."""
     with suppress(OSError, ValueError):
         if (folder / "cpu.max").exists():

@@ -19,7 +19,7 @@ from pathlib import Path
 from kvtop.linux.procfs import proc_text
 from kvtop.util.immutable import immutable
 
-WANTED_BUFFER = 4 << 20
+PREFERRED_BUFFER_BYTES = 4 << 20
 _DEFAULT_BUFFER = 512 << 10
 _RIGHTS_TO_PROFILE = frozenset({"PERFMON", "SYS_ADMIN"})
 _CAPABILITIES = {"PERFMON": 38, "SYS_ADMIN": 21, "SYS_PTRACE": 19, "IPC_LOCK": 14, "SYS_NICE": 23}
@@ -44,8 +44,8 @@ def call_graph_options(mode: str) -> list[str]:
 
 def buffer_size() -> int:
     """Bytes per CPU that perf gets from this user."""
-    if may_lock_all():
-        return WANTED_BUFFER
+    if has_unlimited_mlock():
+        return PREFERRED_BUFFER_BYTES
     soft, _ = resource.getrlimit(resource.RLIMIT_MEMLOCK)
     page = resource.getpagesize()
     max_kb = proc_text("sys/kernel/perf_event_mlock_kb")
@@ -55,20 +55,20 @@ def buffer_size() -> int:
 
 
 def largest_buffer(limit: int, cpus: int, page: int) -> int:
-    """The largest power of two up to `WANTED_BUFFER` with which all CPUs' buffers fit ``limit``.
+    """Return the largest power of two at which the buffers of all CPUs fit within ``limit``.
 
     What the user may lock besides is left to his other perfs. Each buffer has a page of its own.
     """
     if limit == resource.RLIM_INFINITY:
-        return WANTED_BUFFER
+        return PREFERRED_BUFFER_BYTES
     room = limit // cpus - page
-    return min(WANTED_BUFFER, 1 << room.bit_length() - 1) if room > 0 else 0
+    return min(PREFERRED_BUFFER_BYTES, 1 << room.bit_length() - 1) if room > 0 else 0
 
 
-def may_lock_all() -> bool:
+def has_unlimited_mlock() -> bool:
     if read_paranoid() == -1:
         return True
-    return "IPC_LOCK" in read_rights().capabilities
+    return "IPC_LOCK" in read_permissions().capabilities
 
 
 def read_paranoid() -> int | None:
@@ -89,7 +89,7 @@ def perf_errno() -> int:
 
 
 @immutable
-class Rights:
+class Permissions:
     """What this process may do, from /proc/self/status."""
 
     capabilities: frozenset[str]
@@ -97,7 +97,7 @@ class Rights:
     seccomp: int
     """0 none, 1 strict, 2 filter."""
     uid: int
-    of_root: frozenset[str] = frozenset(_CAPABILITIES)
+    root_capabilities: frozenset[str] = frozenset(_CAPABILITIES)
     """The capabilities that sudo could give: in most containers fewer than on the host."""
     in_user_namespace: bool = False
     """As in rootless containers: no option of theirs gives rights to perf."""
@@ -109,22 +109,22 @@ class Rights:
 
     @property
     def sudo_helps(self) -> bool:
-        return bool(self.of_root & _RIGHTS_TO_PROFILE)
+        return bool(self.root_capabilities & _RIGHTS_TO_PROFILE)
 
     @property
     def on_host(self) -> bool:
         """Whether root may mount and set what kernel.* has; containers find it read-only."""
-        return "SYS_ADMIN" in self.of_root
+        return "SYS_ADMIN" in self.root_capabilities
 
 
 def may_sample_kernel() -> bool:
     """Return whether this user may see what a process does in the kernel (perf_event_open(2))."""
-    return read_rights().perfmon or (read_paranoid() or 0) <= 1
+    return read_permissions().perfmon or (read_paranoid() or 0) <= 1
 
 
 def may_sample_machine() -> bool:
     """Whether this user may see all processes at once (perf_event_open(2))."""
-    return read_rights().perfmon or (read_paranoid() or 0) <= 0
+    return read_permissions().perfmon or (read_paranoid() or 0) <= 0
 
 
 def may_profile(pid: int) -> bool:
@@ -135,28 +135,28 @@ def may_profile(pid: int) -> bool:
             file.read(1)
         return True
     except PermissionError:
-        return read_rights().perfmon
+        return read_permissions().perfmon
     except OSError:
         # It exited just now; the next look at it says so.
         return True
 
 
-def read_rights() -> Rights:
+def read_permissions() -> Permissions:
     status = proc_text("self/status")
     fields = dict(re.findall(r"^(\w+):\s*(\w+)$", status, re.MULTILINE))
-    held, of_root = (_names(fields.get(name, "0")) for name in ("CapEff", "CapBnd"))
+    held, root_capabilities = (_names(fields.get(name, "0")) for name in ("CapEff", "CapBnd"))
     users = proc_text("self/uid_map").split()
     in_user_namespace = users != ["0", "0", "4294967295"]
     if in_user_namespace:
         # To perf, capabilities in a user namespace of one's own are none.
-        held, of_root = held & {"SYS_PTRACE"}, frozenset()
+        held, root_capabilities = held & {"SYS_PTRACE"}, frozenset()
     if fields.get("NoNewPrivs") == "1":
-        of_root = held
-    return Rights(
+        root_capabilities = held
+    return Permissions(
         held,
         seccomp=int(fields.get("Seccomp", "0")),
         uid=os.geteuid(),
-        of_root=of_root,
+        root_capabilities=root_capabilities,
         in_user_namespace=in_user_namespace,
     )
 

@@ -122,7 +122,7 @@ def private_memory(pid: int) -> int:
     return (int(fields[1]) - int(fields[2])) * _PAGE if fields else 0
 
 
-def family_cpu(pid: int, user_only: bool) -> float:
+def cpu_seconds_with_children(pid: int, user_only: bool) -> float:
     """Return the CPU seconds of a process and its ended children; 0 if it has exited."""
     fields = proc_bytes(f"{pid}/stat").rpartition(b")")[2].split()
     # utime, stime, cutime, cstime
@@ -192,15 +192,15 @@ def threads_of(pid: int) -> list[int]:
         return []
 
 
-def number_inside(task: str) -> int | None:
+def namespace_pid(task: str) -> int | None:
     """Return the id in its own PID namespace of a process, or of a thread ("123/task/124")."""
     match = _NAMESPACE_PIDS.search(proc_text(f"{task}/status"))
     return None if match is None else int(match[1])
 
 
-def threads_by_number_inside(pid: int) -> dict[int, int]:
+def tids_by_namespace_tid(pid: int) -> dict[int, int]:
     """Map thread ids in the process's PID namespace to ours, the main thread first."""
-    numbers = ((number_inside(f"{pid}/task/{tid}"), tid) for tid in threads_of(pid))
+    numbers = ((namespace_pid(f"{pid}/task/{tid}"), tid) for tid in threads_of(pid))
     return {inside: tid for inside, tid in numbers if inside is not None}
 
 
@@ -258,7 +258,7 @@ def process_title(pid: int) -> bytes:
     return proc_bytes(f"{pid}/cmdline", MAX_COMMAND_LINE_BYTES).partition(b"\0")[0]
 
 
-def shares_our_files(pid: int) -> bool:
+def shares_mount_namespace(pid: int) -> bool:
     """Whether a process sees the same files as we do, not those of a container."""
     with suppress(OSError):
         return Path(f"/proc/{pid}/ns/mnt").samefile("/proc/self/ns/mnt")

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from kvtop.linux.permissions import read_rights
+from kvtop.linux.permissions import read_permissions
 from kvtop.linux.procfs import ThreadTimes, read_stat, schedstat, threads_of
 
 NICE_LEVELS = (10, 0, -10)
@@ -75,7 +75,7 @@ def yielding_cpu() -> Iterator[None]:
         yield  # The user has chosen a policy with chrt(1).
         return
     levels: tuple[int, ...] = (_USUAL_NICE,)
-    if "SYS_NICE" in read_rights().capabilities:
+    if "SYS_NICE" in read_permissions().capabilities:
         lowest = _USUAL_NICE if _USUAL_NICE > 0 else min(NICE_LEVELS)
         levels = tuple(max(level, lowest) for level in NICE_LEVELS)
     ladder = PriorityLadder(levels)
@@ -106,7 +106,7 @@ def remove_helper(pid: int) -> None:
     _helper_pids.discard(pid)
 
 
-def usual_priority() -> None:
+def restore_priority() -> None:
     """Restore the priority that kvtop was started with, in a child such as a profiled command."""
     _set_thread_priority(0, _USUAL_POLICY, _USUAL_NICE)
 

@@ -20,13 +20,13 @@ from typing import NamedTuple
 
 SLOW_SECONDS = 0.05
 """Who waits for less is not slow."""
-SECONDS_OF_RECEIPT = 0.01
+CONTROL_FRAME_SECONDS = 0.01
 """What a client sends so soon after an answer only confirms it, as with HTTP/2: no question."""
 _MAX_BYTES_OF_RECEIPT = 39
 """That of HTTP/2 to a ping, in TLS 1.3. The shortest requests of HTTP/1.1 are longer."""
 _LONGEST_TIMEOUT = 30.0
 """Seconds; what has had no answer for longer is more likely a line for a receiver of logs."""
-NAME_SERVER = ":53"
+DNS_PORT_SUFFIX = ":53"
 """The end of a name server's address."""
 _SOCK_DIAG, _BY_FAMILY = 4, 20
 _GET, _DUMP = 0x1, 0x301
@@ -64,7 +64,7 @@ class Connection:
         return self._message[1] in (_ESTABLISHED, _CONNECTS)
 
     @property
-    def is_ignored(self) -> bool:
+    def is_orphaned(self) -> bool:
         """Whether the other end has yet to follow this one, which has closed."""
         # After shutdown(2) its process still has the socket, and reads the answer.
         return self._message[1] in _CLOSED_HERE and not self.inode
@@ -105,7 +105,7 @@ class Connection:
             return f"{socket.inet_ntop(socket.AF_INET, address[12:])}:{port}"
         return f"[{socket.inet_ntop(family, address)}]:{port}"
 
-    def has_asked(self, within: float) -> bool:
+    def has_pending_request(self, within: float) -> bool:
         """Whether this end sent something and has had no answer; for UDP, if it asks a name server.
 
         The kernel's clock has steps of some milliseconds. Where question and answer lie in one
@@ -113,18 +113,18 @@ class Connection:
         counts as a question.
         """
         if not self._info_at():
-            return self.peer.endswith(NAME_SERVER)
+            return self.peer.endswith(DNS_PORT_SUFFIX)
         since_sent, since_received, packets, answers = self.traffic
         is_later = since_sent < since_received or (not answers and since_sent < _LONGEST_TIMEOUT)
         return packets > 0 and (is_later or since_sent == since_received <= within)
 
-    def awaits_answer(self, within: float, at_once: int = 1) -> bool:
+    def awaits_response(self, within: float, at_once: int = 1) -> bool:
         """Whether this end has asked and will have an answer, unlike one that only writes a log.
 
         ``at_once`` questions may have a common answer, as of clients that share a connection.
         """
         *_, questions, answers = self.traffic
-        return self.has_asked(within) and _are_answered(questions, at_once * answers)
+        return self.has_pending_request(within) and _are_answered(questions, at_once * answers)
 
     @property
     def sent_last(self) -> bool:
@@ -135,14 +135,14 @@ class Connection:
         return min(since_sent, since_acknowledged) < since_received
 
     @property
-    def seconds_unanswered(self) -> float:
+    def client_wait_seconds(self) -> float:
         """For how long the other end, a client, has waited for an answer; 0 if it does not wait."""
         since_sent, since_received, answers, questions = self.traffic
-        is_newer = since_received + SECONDS_OF_RECEIPT < since_sent
+        is_newer = since_received + CONTROL_FRAME_SECONDS < since_sent
         waits = questions > 0 and (is_newer or not answers) and _are_answered(questions, answers)
         return since_received if waits else 0.0
 
-    def is_asked_at_once(self, before: Connection) -> bool:
+    def received_back_to_back_request(self, before: Connection) -> bool:
         """Whether since ``before`` one question has come, as if at once after an answer.
 
         Load generators ask within a step of the kernel's clock, so that it might be a quick answer
@@ -152,18 +152,18 @@ class Connection:
         return (
             new.packets_sent > old.packets_sent
             and new.packets_received == old.packets_received + 1
-            and 0 <= new.since_sent - new.since_received <= SECONDS_OF_RECEIPT
+            and 0 <= new.since_sent - new.since_received <= CONTROL_FRAME_SECONDS
             and self.bytes_received - before.bytes_received > _MAX_BYTES_OF_RECEIPT
-            and self.acknowledgements > before.acknowledgements
+            and self.pure_acks_sent > before.pure_acks_sent
         )
 
     @property
-    def acknowledgements(self) -> int:
+    def pure_acks_sent(self) -> int:
         """How many packets without data this end has sent."""
         at = self._info_at()
         return self._number(at + 136) - self._number(at + 156) if at else 0
 
-    def sent_unasked(self, before: Connection) -> bool:
+    def pushed_data(self, before: Connection) -> bool:
         """Whether this end had sent last and was quiet, and then sent again without a question."""
         old, new = before.traffic, self.traffic
         # TLS 1.3 sends its tickets, the second and third packet, after the first question has come.
@@ -175,7 +175,7 @@ class Connection:
         )
 
     @property
-    def holds_back(self) -> bool:
+    def is_delayed_by_nagle(self) -> bool:
         """Whether a small piece waits until the other end has confirmed the one before it: Nagle's
         algorithm, and the other end confirms it up to 40 ms late."""
         if not (at := self._info_at()):
@@ -236,7 +236,7 @@ def _are_answered(questions: int, answers: int) -> bool:
 
 
 def all_connections(link: socket.socket) -> list[Connection]:
-    """Return the sockets of UDP and TCP in the network namespace of `open_link`."""
+    """Return the sockets of UDP and TCP in the network namespace of `open_netlink`."""
     return [
         Connection(message)
         for protocol in (socket.IPPROTO_UDP, socket.IPPROTO_TCP)
@@ -287,7 +287,7 @@ def _ask(link: socket.socket, flags: int, request: bytes) -> Iterator[bytes]:
             return
 
 
-def open_link(pid: int) -> socket.socket | None:
+def open_netlink(pid: int) -> socket.socket | None:
     """Open a socket to the kernel's sock_diag in the network namespace of a process.
 
     A thread of its own enters the namespace, so that the rest of kvtop stays where it is.

@@ -16,7 +16,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from kvtop.collectors.perf.annotate.source_lines import AnnotateError, Span
+from kvtop.collectors.perf.annotate.source_lines import AnnotateError, SampleRange
 from kvtop.collectors.runtimes.async_tasks import TaskListError
 from kvtop.collectors.runtimes.python.py_spy import is_installed
 from kvtop.config.settings import Config, NoTargetError, UsageError
@@ -188,7 +188,7 @@ class Agent:
             case "follow_tool", (tool,):
                 collectors.follow_tool(None if tool is None else Tool(tool))
             case "annotate", (frame, start, end, pids):
-                span = Span(start, end, None if pids is None else frozenset(pids))
+                span = SampleRange(start, end, None if pids is None else frozenset(pids))
                 return await collectors.annotate_processes(Decoder().value(Frame, frame), span)
             case "list_tasks", (int() as pid,):
                 return await collectors.list_tasks(pid)

@@ -9,7 +9,7 @@ import re
 from pathlib import Path
 from typing import Any
 
-from kvtop.collectors.cluster.external import StoreCollector
+from kvtop.collectors.cluster.external import ExternalClusterCollector
 from kvtop.config.values import Address
 from kvtop.remote.agent import SendingSession
 from kvtop.session.cluster import WatchedSession
@@ -20,9 +20,11 @@ class NodesSession(WatchedSession, SendingSession):
     may_be_down = False
     """Whether to wait for nodes if none runs now, instead of an error."""
 
-    def _watch(self) -> StoreCollector:
+    def _watch(self) -> ExternalClusterCollector:
         assert self._own_store is not None
-        collector = StoreCollector(self._own_store, Path(self.config.cluster), self._members_moved)
+        collector = ExternalClusterCollector(
+            self._own_store, Path(self.config.cluster), self._members_moved
+        )
         collector.warn_after_seconds = 20.0
         collector.may_be_down = self.may_be_down
         return collector

@@ -17,7 +17,7 @@ from kvtop.session import debug_log
 if TYPE_CHECKING:
     from kvtop.analysis.function_tables import CpuFunctions, WaitFunction
     from kvtop.collectors.perf.annotate.resolver import NativeLines
-    from kvtop.collectors.perf.annotate.source_lines import Span
+    from kvtop.collectors.perf.annotate.source_lines import SampleRange
     from kvtop.config.settings import Config
     from kvtop.diagnosis.diagnoser import Diagnoser
     from kvtop.diagnosis.model import Diagnosis
@@ -90,7 +90,9 @@ class Collectors:
         """The place of a sample in a compiled function; None if it was never sampled."""
         return None
 
-    async def busiest_places(self, frames: Iterable[Frame], span: Span) -> list[FunctionPlace]:
+    async def find_hottest_lines(
+        self, frames: Iterable[Frame], span: SampleRange
+    ) -> list[FunctionPlace]:
         """Find where in compiled functions the time goes, and in functions inlined into them."""
         return []
 
@@ -178,7 +180,7 @@ class Session(ABC):
         """Diagnose what has been measured, however little, and wait for its source lines."""
         # The first pass only finds out which compiled functions need a line.
         self._new_diagnoser(is_final=True).diagnosis(scope)
-        await self.native_lines.answered()
+        await self.native_lines.wait_until_idle()
         await self.collectors.wait_for_sources()
         return self._new_diagnoser(is_final=True).diagnosis(scope)
 
@@ -192,7 +194,9 @@ class Session(ABC):
             self.emit(place)
             self.on_place_found()
 
-        return NativeLines(self.collectors.code_place, self.collectors.busiest_places, emit_place)
+        return NativeLines(
+            self.collectors.code_place, self.collectors.find_hottest_lines, emit_place
+        )
 
     @cached_property
     def _diagnoser(self) -> Diagnoser:
@@ -205,7 +209,7 @@ class Session(ABC):
 
         return Diagnoser(
             self.store,
-            resolve=self.native_lines.look_into,
+            resolve=self.native_lines.request_hottest_line,
             stacks=own_stacks(self.store.table),
             is_final=is_final,
             exhaustive=self.config.explain,

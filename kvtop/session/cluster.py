@@ -7,8 +7,8 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING, get_args
 
-from kvtop.collectors.cluster.status import ClusterCollector, LogCollector
-from kvtop.collectors.perf.errors import PerfFacts, probe
+from kvtop.collectors.cluster.status import ClusterCollector, LogStatusCollector
+from kvtop.collectors.perf.errors import PerfSupport, probe
 from kvtop.collectors.targets.attach import AttachError
 from kvtop.config.settings import Config, UsageError, prepare_store_directory
 from kvtop.events import CollectorStatus, Event, Health, LogLine, NodeState, SampleBatch, Target
@@ -33,7 +33,7 @@ from kvtop.workload.supervisor.protocol import (
 
 if TYPE_CHECKING:
     from kvtop.collectors.cluster.endpoints import EndpointsCollector
-    from kvtop.collectors.cluster.external import StoreCollector
+    from kvtop.collectors.cluster.external import ExternalClusterCollector
     from kvtop.workload.external.monitor import ExternalStore
 
 MAX_SECONDS_TO_SERVE = 20.0
@@ -132,7 +132,7 @@ class ClusterSession(LocalSession):
 
     def _member_changed(self, member: Member) -> None:
         if self._status is not None and member.status_port is not None:
-            if isinstance(self._status, LogCollector) and member.status is not None:
+            if isinstance(self._status, LogStatusCollector) and member.status is not None:
                 self._status.status_by_node[member.name] = member.status
             pid = None if member.state is NodeState.DOWN else member.pid
             self._status.set_process(
@@ -215,7 +215,7 @@ def _why_not_applicable(fault: Fault, member: Member) -> str:
 class WatchedSession(LocalSession):
     """A cluster that runs already, whose members on this machine are profiled."""
 
-    _facts: PerfFacts
+    _facts: PerfSupport
 
     def __init__(self, config: Config, own_store: ExternalStore | None = None) -> None:
         super().__init__(config)
@@ -225,7 +225,7 @@ class WatchedSession(LocalSession):
         await check_options(self.config)
         watch = self._watch()
         try:
-            self._facts, targets = await asyncio.gather(probe(), watch.find_at_start())
+            self._facts, targets = await asyncio.gather(probe(), watch.discover_targets())
         except AttachError as error:
             raise UsageError(f"{error}.") from None
         frames = "on" if any(target.python_frames for target in targets) else "off"
@@ -239,14 +239,16 @@ class WatchedSession(LocalSession):
         if self._own_store is not None and self.config.python_frames != "off":
             self.collectors.launch_py_spy()
 
-    def _watch(self) -> EndpointsCollector | StoreCollector:
+    def _watch(self) -> EndpointsCollector | ExternalClusterCollector:
         if self._own_store is None:
             from kvtop.collectors.cluster.endpoints import EndpointsCollector
 
             return EndpointsCollector(self.config.endpoints, self._members_moved)
-        from kvtop.collectors.cluster.external import StoreCollector
+        from kvtop.collectors.cluster.external import ExternalClusterCollector
 
-        return StoreCollector(self._own_store, Path(self.config.cluster), self._members_moved)
+        return ExternalClusterCollector(
+            self._own_store, Path(self.config.cluster), self._members_moved
+        )
 
     def _members_moved(self, targets: tuple[Target, ...]) -> None:
         pids = tuple(target.pid for target in targets)

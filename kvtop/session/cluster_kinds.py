@@ -11,7 +11,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from kvtop.collectors.cluster.status import ClusterCollector, EtcdCollector, LogCollector
+from kvtop.collectors.cluster.status import ClusterCollector, EtcdCollector, LogStatusCollector
 from kvtop.config.settings import Config, UsageError
 from kvtop.config.values import Address
 from kvtop.doctor.environment import has_perf_jit
@@ -47,7 +47,9 @@ async def choose_kind(config: Config, own: ExternalStore | None = None) -> Clust
 
         title = f"{len(own.nodes)}-node store of {safe_text(Path(config.cluster).name, 40)}"
         why = partial(why_no_leader, own, _directory(config))
-        return ClusterKind(title, _with_full_paths(config), LogCollector(why), "off", jit=False)
+        return ClusterKind(
+            title, _with_full_paths(config), LogStatusCollector(why), "off", jit=False
+        )
     has_jit = has_perf_jit()
     if config.python_frames == "jit" and not has_jit:
         raise UsageError(

@@ -14,7 +14,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from kvtop.collectors.cluster.etcd_log import EtcdLogs
-from kvtop.collectors.perf.errors import PerfFacts
+from kvtop.collectors.perf.errors import PerfSupport
 from kvtop.collectors.perf.record import PerfRecord
 from kvtop.collectors.perf.stat import PerfStat
 from kvtop.collectors.perf.stream import write_script_text
@@ -52,11 +52,11 @@ from kvtop.util.async_tasks import cancel, set_within
 if TYPE_CHECKING:
     from kvtop.collectors.off_cpu.collector import OffCpu
     from kvtop.collectors.otlp import SpanListener
-    from kvtop.collectors.perf.annotate.source_lines import Span
+    from kvtop.collectors.perf.annotate.source_lines import SampleRange
     from kvtop.collectors.runtimes.python.collector import PySpy
     from kvtop.collectors.runtimes.python.lines import PythonLines
-    from kvtop.collectors.trace.base import RecordingTool
-    from kvtop.collectors.trace.memory import Memory
+    from kvtop.collectors.trace.base import TraceCollector
+    from kvtop.collectors.trace.memory import MemoryAccesses
     from kvtop.profile.listing import Listing
     from kvtop.symbols.objects import CodePlace
 
@@ -90,14 +90,14 @@ class LocalCollectors(Collectors):
         self._lines: PythonLines | None = None
         # Only while somebody looks
         self.waits: OnDemand[OffCpu] = OnDemand(self.launch)
-        self._tool: OnDemand[RecordingTool | Memory] = OnDemand(self.launch)
+        self._tool: OnDemand[TraceCollector | MemoryAccesses] = OnDemand(self.launch)
         # Waits that nobody asked for
         self._bursts: OnDemand[OffCpu] = OnDemand(self._launch_quietly)
         self._waits_came = asyncio.Event()
 
     # Starting and stopping
 
-    def launch_perf(self, facts: PerfFacts, pids: tuple[int, ...], first_graph: str = "") -> None:
+    def launch_perf(self, facts: PerfSupport, pids: tuple[int, ...], first_graph: str = "") -> None:
         """Attach perf; if it cannot work, its panes say why, and the run goes on."""
         config = self._config
         health = Health.STARTING if facts.works else Health.UNAVAILABLE
@@ -114,7 +114,7 @@ class LocalCollectors(Collectors):
             period=config.period,
             delay=config.delay,
             first_graph=first_graph,
-            may_thin=self._may_thin,
+            may_downsample=self._may_downsample,
             all_cpus=not facts.hardware,
         )
         # perf stat slows down a program that runs already, but hardly one that starts under it.
@@ -123,7 +123,7 @@ class LocalCollectors(Collectors):
         if not self._store.info.has_cluster:
             self.tasks.append(asyncio.create_task(self._sample_waits_at_times()))
 
-    def _may_thin(self) -> bool:
+    def _may_downsample(self) -> bool:
         """Whether samples may be left out: not if the user has asked for a rate or an event."""
         config = self._config
         chosen = config.event or config.period or config.frequency != Config().frequency
@@ -268,11 +268,11 @@ class LocalCollectors(Collectors):
         if (record := self._perf_for(tool)) is not None:
             self._tool.begin(self._make_tool(tool, record))
 
-    def _make_tool(self, tool: Tool, record: PerfRecord) -> RecordingTool | Memory:
+    def _make_tool(self, tool: Tool, record: PerfRecord) -> TraceCollector | MemoryAccesses:
         # Imported when one is opened, so that --attach has data sooner.
         from kvtop.collectors.trace.block_io import BlockIo
         from kvtop.collectors.trace.locks import Locks
-        from kvtop.collectors.trace.memory import Memory
+        from kvtop.collectors.trace.memory import MemoryAccesses
         from kvtop.collectors.trace.run_queue import SchedLatency
         from kvtop.collectors.trace.syscalls import Syscalls
 
@@ -280,7 +280,7 @@ class LocalCollectors(Collectors):
             graph = self._call_graph(record)
             return Locks(self._store.table, self._pids, record.substitutes, graph)
         traced = {kind.TOOL: kind for kind in (Syscalls, SchedLatency, BlockIo)}
-        return Memory(self._pids) if tool is Tool.MEMORY else traced[tool](self._pids)
+        return MemoryAccesses(self._pids) if tool is Tool.MEMORY else traced[tool](self._pids)
 
     def _call_graph(self, record: PerfRecord) -> str:
         """How other streams should unwind: the first one has found out what works."""
@@ -331,18 +331,18 @@ class LocalCollectors(Collectors):
     # A function line by line, and raw samples
 
     async def annotate(self, frame: Frame, start: float, end: float, label: str | None) -> Listing:
-        from kvtop.collectors.perf.annotate.source_lines import Span
+        from kvtop.collectors.perf.annotate.source_lines import SampleRange
 
         sampled = self._store.sampled_as(frame)
         pids = pids_of(self._store, sampled, start, end, label)
-        listing = await self.annotate_processes(sampled, Span(start, end, pids))
+        listing = await self.annotate_processes(sampled, SampleRange(start, end, pids))
         if sampled == frame:
             return listing
         place = self._store.places[frame.symbol, frame.object]
         files = sorted(listing.files, key=lambda file: file.name != place.file)
         return replace(listing, files=tuple(files), line=place.line)
 
-    async def annotate_processes(self, frame: Frame, span: Span) -> Listing:
+    async def annotate_processes(self, frame: Frame, span: SampleRange) -> Listing:
         """Annotate a function for processes instead of a label."""
         from kvtop.collectors.perf.annotate.source_lines import AnnotateError
         from kvtop.collectors.runtimes.python.lines import OFF, PythonLines, function_source
@@ -369,8 +369,10 @@ class LocalCollectors(Collectors):
     def code_place(self, frame: Frame) -> CodePlace | None:
         return None if self.record is None else self.record.code_place(frame)
 
-    async def busiest_places(self, frames: Iterable[Frame], span: Span) -> list[FunctionPlace]:
-        return [] if self.record is None else await self.record.busiest_places(frames, span)
+    async def find_hottest_lines(
+        self, frames: Iterable[Frame], span: SampleRange
+    ) -> list[FunctionPlace]:
+        return [] if self.record is None else await self.record.find_hottest_lines(frames, span)
 
     @property
     def raw_since(self) -> float | None:

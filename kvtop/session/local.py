@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from kvtop.collectors.perf.errors import PerfFacts, machine_closed, probe
+from kvtop.collectors.perf.errors import PerfSupport, probe, system_wide_denied
 from kvtop.collectors.targets.attach import AttachError, children, python_support, resolve
 from kvtop.collectors.targets.rules import MAX_TARGETS, Selection, find
 from kvtop.collectors.targets.watch import TargetWatch
@@ -73,7 +73,7 @@ class LocalSession(Session):
     def _open_store(
         self,
         title: str,
-        facts: PerfFacts,
+        facts: PerfSupport,
         python_frames: str,
         *,
         has_cluster: bool = False,
@@ -182,7 +182,7 @@ class AttachedSession(LocalSession):
             return safe_text(redact.command_line(self.config.command), 60), (self._command.target,)
         if self.config.all:
             if not may_sample_machine():
-                raise AttachError(machine_closed())
+                raise AttachError(system_wide_denied())
             return "the whole machine", ()
         chosen = selection(self.config)
         selected = find(chosen)
@@ -210,7 +210,7 @@ class AttachedSession(LocalSession):
 
     @property
     def epilogue(self) -> str:
-        return self._command.how_it_ended() if self._command is not None else ""
+        return self._command.describe_exit() if self._command is not None else ""
 
     @property
     def output(self) -> Sequence[str]:

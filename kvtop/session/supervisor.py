@@ -37,7 +37,7 @@ from kvtop.events import (
     Target,
     TargetsChanged,
 )
-from kvtop.linux.scheduling import usual_priority
+from kvtop.linux.scheduling import restore_priority
 from kvtop.util import redact
 from kvtop.util.async_tasks import result_within
 from kvtop.util.immutable import immutable
@@ -111,7 +111,7 @@ class ClusterRun:
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.PIPE,
             start_new_session=True,
-            preexec_fn=usual_priority,
+            preexec_fn=restore_priority,
             limit=1 << 20,
         )
         _log.info("PID %d started: the supervisor of the cluster", process.pid)

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from kvtop.linux import gateway
-from kvtop.linux.procfs import read_mappings, shares_our_files
+from kvtop.linux.procfs import read_mappings, shares_mount_namespace
 from kvtop.profile.frames import make_frame
 from kvtop.symbols.elf import ElfFile, is_held_by_kvtop, named_functions, read_object
 from kvtop.symbols.gopclntab import go_table
@@ -87,7 +87,7 @@ class ObjectSymbols:
             return self._map(compiled_by).name(address)
         code = CodePlace(pid, path, address, self.raw)
         name = self._named.name(code)
-        if name is None and not shares_our_files(pid):
+        if name is None and not shares_mount_namespace(pid):
             name = self._unreadable_for_perf.name(code)
         name = name or self._fetched.name(code) or self._nameless.name(code)
         if name is None or is_held_by_kvtop(path):

@@ -17,7 +17,7 @@ from io import FileIO
 from math import inf
 
 from kvtop.linux import gateway
-from kvtop.linux.procfs import number_inside
+from kvtop.linux.procfs import namespace_pid
 
 UNREADABLE_DIRECTORY = "/dev/null"
 """Takes the place of /tmp in the names that perf sees: no file can exist below it."""
@@ -46,7 +46,7 @@ def has_perf_map(pid: int) -> bool:
 
 
 def _open_map(pid: int) -> FileIO | None:
-    path = f"/tmp/perf-{number_inside(str(pid)) or pid}.map"
+    path = f"/tmp/perf-{namespace_pid(str(pid)) or pid}.map"
     # Most processes have no map, and asking the gateway costs a thousand times more than this.
     if gateway.context_of(pid).shares_root and not os.path.lexists(path):
         return None

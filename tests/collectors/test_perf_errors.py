@@ -14,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvtop.collectors.perf.errors import explain, explain_refusal, perf_missing, probe
-from kvtop.linux.permissions import Rights
+from kvtop.linux.permissions import Permissions
 from tests.collectors.helpers import compiled
 from tests.machine import on_machine
 
@@ -85,8 +85,8 @@ def test_a_perf_that_said_nothing_is_told_by_its_exit_status(code: int | None, w
     assert "surprise" in explain("surprise", code)
 
 
-USER = Rights(frozenset(), 0, 1000)
-CONTAINER = Rights(frozenset(), 0, 0, of_root=frozenset({"SYS_PTRACE"}))
+USER = Permissions(frozenset(), 0, 1000)
+CONTAINER = Permissions(frozenset(), 0, 0, root_capabilities=frozenset({"SYS_PTRACE"}))
 
 
 @pytest.mark.parametrize(
@@ -103,7 +103,7 @@ CONTAINER = Rights(frozenset(), 0, 0, of_root=frozenset({"SYS_PTRACE"}))
     ],
 )
 def test_refusals_have_the_remedy_that_works_there(
-    error: int, paranoid: int | None, rights: Rights, words: str
+    error: int, paranoid: int | None, rights: Permissions, words: str
 ) -> None:
     assert words in explain_refusal(error, paranoid, rights)
 
@@ -134,7 +134,7 @@ def test_behind_a_seccomp_filter_it_is_named(tmp_path: Path) -> None:
 def test_root_of_a_container_is_not_told_to_use_sudo(container: list[str], remedy: str) -> None:
     if subprocess.run([*container, "true"], capture_output=True, check=False).returncode:
         pytest.skip("no user namespaces here, as below chroot")
-    asked = "from kvtop.collectors.perf import errors; print(errors.more_rights(1))"
+    asked = "from kvtop.collectors.perf import errors; print(errors.permission_hint(1))"
     said = subprocess.check_output([*container, sys.executable, "-c", asked], text=True)
     assert remedy in said and "sudo" not in said
 

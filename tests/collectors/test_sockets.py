@@ -141,8 +141,8 @@ def test_what_others_hold_back_is_not_of_a_connection_that_is_too_new() -> None:
     message = bytes(72) + struct.pack("=HH16xI4xI116xI", 152, 2, 1400, 1, 7)
     sockets, me = Sockets(), os.getpid()
     sockets._namespace(me).table = {5: Connection(message)}
-    assert sockets.holds_back(me, frozenset(), inode=5)
-    assert not sockets.holds_back(me, frozenset(), inode=7)
+    assert sockets.is_delayed_by_nagle(me, frozenset(), inode=5)
+    assert not sockets.is_delayed_by_nagle(me, frozenset(), inode=7)
 
 
 def inode(sock: socket.socket) -> int:

@@ -11,7 +11,7 @@ import pytest
 
 from kvtop.collectors.proc.process import Process
 from kvtop.collectors.proc.sockets import Sockets
-from kvtop.linux.cgroups import CpuLimit, full_memory, limited_group, read_limit
+from kvtop.linux.cgroups import CpuLimit, full_memory, most_limited_cpu_cgroup, read_cpu_limit
 from kvtop.linux.procfs import ProcStat, proc_text
 from tests.collectors.helpers import SPIN, processes
 from tests.machine import on_machine
@@ -34,7 +34,7 @@ def test_a_limit_and_how_long_it_was_reached(
 ) -> None:
     for name, text in {"cpu.stat": STAT, **files}.items():
         (tmp_path / name).write_text(f"{text}\n")
-    assert read_limit(tmp_path) == expected
+    assert read_cpu_limit(tmp_path) == expected
 
 
 @pytest.mark.parametrize(
@@ -96,8 +96,8 @@ def test_the_limit_of_a_group_above_counts() -> None:
     try:
         with processes(SPIN) as (busy,):
             (group / "inner" / "cgroup.procs").write_text(str(busy.pid))
-            assert limited_group(busy.pid) == group
-            while (limit := read_limit(group)) == CpuLimit(0.1, 0.0):
+            assert most_limited_cpu_cgroup(busy.pid) == group
+            while (limit := read_cpu_limit(group)) == CpuLimit(0.1, 0.0):
                 assert proc_text(f"{busy.pid}/stat")
             assert limit is not None and limit.reached > 0
             # It may only be removed when it is empty.

@@ -9,21 +9,21 @@ from pathlib import Path
 import pytest
 
 from kvtop.collectors.perf.unwinding import Unwinding
-from kvtop.linux.permissions import WANTED_BUFFER, buffer_options, largest_buffer
+from kvtop.linux.permissions import PREFERRED_BUFFER_BYTES, buffer_options, largest_buffer
 from tests.machine import NOBODY, on_machine
 
 
 @pytest.mark.parametrize(
     ("limit", "cpus", "size"),
     [
-        (8 << 20, 1, WANTED_BUFFER),
+        (8 << 20, 1, PREFERRED_BUFFER_BYTES),
         (8 << 20, 2, 2 << 20),
         (8 << 20, 16, 256 << 10),
         ((2 << 20) + 4096, 1, 2 << 20),
         ((2 << 20) + 4095, 1, 1 << 20),
         (64 << 10, 64, 0),
         (0, 1, 0),
-        (resource.RLIM_INFINITY, 64, WANTED_BUFFER),
+        (resource.RLIM_INFINITY, 64, PREFERRED_BUFFER_BYTES),
     ],
 )
 def test_all_buffers_fit_the_limit(limit: int, cpus: int, size: int) -> None:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.linux.permissions import read_rights
+from kvtop.linux.permissions import read_permissions
 from kvtop.linux.scheduling import PriorityLadder, yielding_cpu
 from kvtop.linux.subprocesses import Child
 from tests.collectors.helpers import SPIN, processes
@@ -16,7 +16,8 @@ from tests.collectors.helpers import SPIN, processes
 STARVED = [(0.05, 0.45)]
 """A thread that ran for a tenth of half a second, and waited for the rest."""
 needs_nice = pytest.mark.skipif(
-    "SYS_NICE" not in read_rights().capabilities, reason="needs CAP_SYS_NICE, to restore priority"
+    "SYS_NICE" not in read_permissions().capabilities,
+    reason="needs CAP_SYS_NICE, to restore priority",
 )
 
 

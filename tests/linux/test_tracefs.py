@@ -19,7 +19,7 @@ from kvtop.doctor.perf import CheckState, check_tracepoints
 from kvtop.events import Event
 from kvtop.events.trace import SyscallRow, ToolReading
 from kvtop.linux import tracefs
-from kvtop.linux.permissions import read_rights
+from kvtop.linux.permissions import read_permissions
 from tests.collectors.helpers import collect, needs_perf, of_kind, processes
 from tests.machine import NOBODY, on_machine
 
@@ -27,7 +27,7 @@ T = TypeVar("T")
 CALLS_GETPPID = "import os, time\nwhile True: os.getppid(); time.sleep(0.01)"
 
 pytestmark = pytest.mark.skipif(
-    "SYS_ADMIN" not in read_rights().capabilities or not tracefs.MOUNT_POINT.is_dir(),
+    "SYS_ADMIN" not in read_permissions().capabilities or not tracefs.MOUNT_POINT.is_dir(),
     reason="needs CAP_SYS_ADMIN and a kernel with tracefs",
 )
 
@@ -84,7 +84,7 @@ def test_the_syscall_view_has_rows(tmp_path: Path) -> None:
 
 
 def test_doctor_reports_the_private_mount(tmp_path: Path) -> None:
-    check = without_tracefs(tmp_path, lambda: check_tracepoints(read_rights()))
+    check = without_tracefs(tmp_path, lambda: check_tracepoints(read_permissions()))
 
     assert check.state is CheckState.OK
     assert "mounts it privately" in check.found

@@ -12,7 +12,7 @@ from kvtop.collectors.perf import errors as perf_errors
 from kvtop.collectors.runtimes.python import py_spy
 from kvtop.collectors.targets import attach, rules
 from kvtop.config.values import Address
-from kvtop.linux.permissions import Rights
+from kvtop.linux.permissions import Permissions
 from kvtop.remote.ssh import explain_ssh, make_bundle, reword, ssh_command
 from kvtop.session import local
 
@@ -61,7 +61,7 @@ def test_failures_become_sentences(code: int, said: str, sentence: str) -> None:
 
 
 def test_no_remedy_asks_to_start_kvtop_on_the_host() -> None:
-    user = Rights(frozenset(), 0, 1000)
+    user = Permissions(frozenset(), 0, 1000)
     sentences = [perf_errors.explain_refusal(0, paranoid, user) for paranoid in (None, 1, 2, 3)]
     sentences += [py_spy.explain("Permission denied"), perf_errors.tracepoints_unreadable(True)]
     for sentence in sentences:

@@ -13,7 +13,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from kvtop.collectors.perf.annotate.source_lines import Span, addr2line
+from kvtop.collectors.perf.annotate.source_lines import SampleRange, addr2line
 from kvtop.collectors.perf.record import PerfRecord
 from kvtop.collectors.perf.script import ScriptParser
 from kvtop.collectors.runtimes.python import py_spy
@@ -114,7 +114,7 @@ async def test_binutils_run_without_privileges(
 
     async with running(record, lambda event: None):
         await until(lambda: record.code_place(work))
-        listing = await record.annotate(work, Span(0, time.monotonic()))
+        listing = await record.annotate(work, SampleRange(0, time.monotonic()))
 
     assert listing.instructions
     assert any("volatile" in line for line in listing.files[0].lines)

@@ -29,7 +29,7 @@ from tests.made_up.session import config
 def test_options_of_perf_record() -> None:
     by_rate = Sampling((1,), 99).command()
     assert by_rate[by_rate.index("-F") + 1] == "99" and "-c" not in by_rate and "-D" not in by_rate
-    command = Sampling((1,), 99, "lbr", "{a,b}", period=1000).command(off_at_first=True)
+    command = Sampling((1,), 99, "lbr", "{a,b}", period=1000).command(start_disabled=True)
     assert "-F" not in command
     for option, value in (("-c", "1000"), ("-D", "-1"), ("-e", "{a,b}"), ("--call-graph", "lbr")):
         assert command[command.index(option) + 1] == value

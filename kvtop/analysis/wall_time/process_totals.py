@@ -97,7 +97,7 @@ class Activity:
         return 2 <= timeouts <= 2 * self.total(lambda one: bool(one.fetched))
 
     @cached_property
-    def awaits_answer(self) -> float:
+    def awaits_response(self) -> float:
         """The part of the time (0..1) in which a server owes it an answer."""
         return self.rate(lambda one: one.interval if one.upstream else 0.0)
 

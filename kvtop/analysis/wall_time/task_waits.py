@@ -96,7 +96,7 @@ def _stands_by(waiting: Slice, process: Activity) -> bool:
         State.QUEUE: waiting.tasks < 1.5,  # It makes things ahead; who takes them is told if slow.
         State.LOCK: is_idle and "Semaphore" in waiting.summary.below,
         State.CHILD: not children_work(process),
-        State.ANSWER: process.awaits_answer < 0.1 and bool(uses_tcp or is_idle),  # a subscriber
+        State.ANSWER: process.awaits_response < 0.1 and bool(uses_tcp or is_idle),  # a subscriber
     }.get(waiting.state, False)
 
 

@@ -72,7 +72,7 @@ def state_of(doing: Doing, stack: StackSummary, process: Activity, thread: Threa
             if stack.awaits_connection:
                 return State.CONNECTION
             is_timed = doing is Doing.FUTEX_TIMED
-            asks = process.awaits_answer or process.total(lambda one: one.questions)
+            asks = process.awaits_response or process.total(lambda one: one.questions)
             if stack.is_client and asks and (expected or not is_timed):
                 return State.ANSWER  # Another thread reads it.
             if stack.has_gil and not expected:  # Waits for the GIL have a time-out.
@@ -112,9 +112,9 @@ def hidden_wait(
     in_program = stack.function is not None
     if doing not in (Doing.EVENTS, Doing.POLL) or (stack.awaits_work and in_program):
         return State.REST, 0.0
-    if process.awaits_answer and not process.serves:
-        return State.ANSWER, process.awaits_answer
-    if process.awaits_answer > 0.75 * not_at_rest:  # Else requests wait for something else, too.
+    if process.awaits_response and not process.serves:
+        return State.ANSWER, process.awaits_response
+    if process.awaits_response > 0.75 * not_at_rest:  # Else requests wait for something else, too.
         return State.ANSWER, not_at_rest
     # A runtime's own event loops hardly run.
     works = thread.ran >= 0.1 * max(one.ran for one in process.threads.values())

@@ -62,7 +62,9 @@ class EndpointsCollector(ClusterCollector):
         count = len(self._endpoints)
         return f"{count} endpoint{'' if count == 1 else 's'}: {kinds or 'no answer yet'}"
 
-    async def ask(self, name: str, pid: int | None, host: str, port: int) -> NodeStatus:
+    async def fetch_node_status(
+        self, name: str, pid: int | None, host: str, port: int
+    ) -> NodeStatus:
         """Ask for the status as of etcd, then as of a node of kvtop. Raises HttpError."""
         endpoint = self._endpoints[name]
         member = endpoint.etcd or EtcdMember(host, port)
@@ -89,7 +91,7 @@ class EndpointsCollector(ClusterCollector):
         endpoint.version, endpoint.claimed_pid = "kvtop", report.pid
         return replace(cluster.from_report(name, report), pid=pid)
 
-    async def find_at_start(self) -> tuple[Target, ...]:
+    async def discover_targets(self) -> tuple[Target, ...]:
         """Ask each endpoint once; return those that run here, to which perf can attach."""
         await asyncio.gather(*map(self._read_status, list(self._nodes.values())))
         targets = await self._find_local(lambda event: None)

@@ -11,7 +11,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from kvtop.collectors.cluster.status import LogCollector, TargetsCallback, follow
+from kvtop.collectors.cluster.status import LogStatusCollector, TargetsCallback, follow
 from kvtop.collectors.targets.attach import AttachError, resolve
 from kvtop.events import Emit, LogLine, NodeState, Role, Target
 from kvtop.linux.procfs import all_pids, arguments, read_stat
@@ -20,7 +20,7 @@ from kvtop.util.user_regex import SIMPLIFY, search
 from kvtop.workload.external.monitor import ExternalStore, RoleTracker, why_no_leader
 
 
-class StoreCollector(LogCollector):
+class ExternalClusterCollector(LogStatusCollector):
     """Emits NodeStatus per node, TargetsChanged when their processes are others."""
 
     def __init__(
@@ -38,7 +38,7 @@ class StoreCollector(LogCollector):
         self._known: dict[str, int] = {}
         """PIDs by node, if only the order of their start distinguishes the nodes."""
 
-    async def find_at_start(self) -> tuple[Target, ...]:
+    async def discover_targets(self) -> tuple[Target, ...]:
         """Return the nodes that run. AttachError if none may be profiled."""
         targets = await self._find()
         if not targets and (pids := [node.pid for node in self._nodes.values() if node.pid]):

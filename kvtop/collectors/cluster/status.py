@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from typing import ClassVar
 
-from kvtop.collectors.base import Reporting
+from kvtop.collectors.base import StatusReporter
 from kvtop.events import Emit, Health, NodeState, NodeStatus, Role, Target, TargetsChanged
 from kvtop.util.async_tasks import in_step, set_within
 from kvtop.util.immutable import immutable
@@ -64,7 +64,7 @@ async def follow(
         await asyncio.sleep(2.0)  # each search reads all of /proc
 
 
-class ClusterCollector(Reporting):
+class ClusterCollector(StatusReporter):
     """Emits NodeStatus per node, ``interval`` seconds apart.
 
     The supervisor says whether a process is up, paused or down (`set_process`); the node says the
@@ -115,7 +115,9 @@ class ClusterCollector(Reporting):
             self._report_health(statuses, emit)
             await set_within(self._changed, in_step(self.interval))
 
-    async def ask(self, name: str, pid: int | None, host: str, port: int) -> NodeStatus:
+    async def fetch_node_status(
+        self, name: str, pid: int | None, host: str, port: int
+    ) -> NodeStatus:
         return from_report(name, await fetch_status(host, port, TIMEOUT))
 
     async def _read_status(self, node: _Node) -> NodeStatus:
@@ -131,7 +133,7 @@ class ClusterCollector(Reporting):
         if node.state in (NodeState.DOWN, NodeState.PAUSED):
             return NodeStatus(now, node.name, node.pid, node.state)
         try:
-            status = await self.ask(node.name, node.pid, node.host, node.port)
+            status = await self.fetch_node_status(node.name, node.pid, node.host, node.port)
         except HttpError as error:
             starting = node.state is NodeState.STARTING
             never = (node.name, node.pid) not in self._answered
@@ -155,7 +157,7 @@ class ClusterCollector(Reporting):
             self._report(emit, *health)
 
 
-class LogCollector(ClusterCollector):
+class LogStatusCollector(ClusterCollector):
     """Nodes of a user's own store, whose status comes from their logs."""
 
     warn_after_seconds = 15.0
@@ -181,7 +183,9 @@ class LogCollector(ClusterCollector):
             await asyncio.sleep(self.interval)
         self._warning = ""
 
-    async def ask(self, name: str, pid: int | None, host: str, port: int) -> NodeStatus:
+    async def fetch_node_status(
+        self, name: str, pid: int | None, host: str, port: int
+    ) -> NodeStatus:
         """Return the status from the node's log; without any, only that it runs."""
         status = NodeStatus(time.monotonic(), name, pid, NodeState.UP)
         logged = self.status_by_node.get(name)
@@ -298,7 +302,9 @@ class EtcdCollector(ClusterCollector):
         self._members: dict[tuple[str, int], EtcdMember] = {}
         self._names: dict[int, str] = {}
 
-    async def ask(self, name: str, pid: int | None, host: str, port: int) -> NodeStatus:
+    async def fetch_node_status(
+        self, name: str, pid: int | None, host: str, port: int
+    ) -> NodeStatus:
         """Ask the member for its status, but not for its PID. Raises HttpError."""
         member = self._members.setdefault((host, port), EtcdMember(host, port))
         return await member.read(name, pid, self._names)

@@ -17,16 +17,16 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from math import inf
 from typing import NoReturn
 
-from kvtop.collectors.base import Following, GiveUpError
-from kvtop.collectors.off_cpu.waits import Unseen, Waits, is_kernel_only, split_period
+from kvtop.collectors.base import GiveUpError, RestartingCollector
+from kvtop.collectors.off_cpu.waits import StacklessWait, WaitTracker, is_kernel_only, split_period
 from kvtop.collectors.off_cpu.wakers import Wakers
 from kvtop.collectors.perf.command import switches_command
 from kvtop.collectors.perf.control import Control
-from kvtop.collectors.perf.errors import THREAD_ENDED, kernel_closed
+from kvtop.collectors.perf.errors import THREAD_EXITED, kernel_profiling_denied
 from kvtop.collectors.perf.pipe import COMM, FORK, Record
 from kvtop.collectors.perf.rewriter import Rewriter
 from kvtop.collectors.perf.script import ScriptParser
-from kvtop.collectors.perf.stack_quality import FlawCounts, flaws_of
+from kvtop.collectors.perf.stack_quality import StackIssueCounts, find_stack_issues
 from kvtop.collectors.perf.stream import Stream
 from kvtop.collectors.perf.substitute_files import SubstituteFiles
 from kvtop.collectors.perf.unwinding import choose_call_graph
@@ -48,7 +48,7 @@ _STOPPED = "Waits are not followed at "
 MAX_STACKS_A_SECOND = 250  # one by DWARF costs the target about 0.1 ms
 
 
-class OffCpu(Following):
+class OffCpu(RestartingCollector):
     """Emits WaitBatch, WaitStats (1 Hz) and CollectorStatus; ``run`` ends where it cannot go on."""
 
     name = "off_cpu"
@@ -92,7 +92,7 @@ class OffCpu(Following):
                 raise GiveUpError(self._too_many(sum(rates.values())))
             parts = plan(rates, self._max_stacks)
             # perf refuses all of the threads if one of them has ended: then it records the process.
-            if len(parts) == 1 or reason == THREAD_ENDED:
+            if len(parts) == 1 or reason == THREAD_EXITED:
                 parts = [SampledThreads((), max(part.every for part in parts))] if parts else []
             reason = await self._record(parts, rates, pids, emit)
             return reason
@@ -111,7 +111,7 @@ class OffCpu(Following):
     ) -> str:
         call_graph = choose_call_graph(pids, self._call_graph)
         threads = len(rates)
-        flaws = FlawCounts(self._table.shown_objects)
+        flaws = StackIssueCounts(self._table.shown_objects)
 
         def emit_samples(samples: list[StackSample]) -> None:
             self._report(emit, Health.OK)
@@ -132,7 +132,7 @@ class OffCpu(Following):
             return await first_completed(*tasks)
         finally:
             if wakers is not None:
-                wakers.pass_on(inf)
+                wakers.flush(inf)
             self._wakers = None
             self._recordings.clear()
 
@@ -141,7 +141,7 @@ class OffCpu(Following):
         parts: list[SampledThreads],
         threads: int,
         call_graph: str,
-        flaws: FlawCounts,
+        flaws: StackIssueCounts,
         emit: Emit,
     ) -> str:
         """Emit WaitStats once a second; return when it cannot go on, with the reason."""
@@ -153,9 +153,9 @@ class OffCpu(Following):
             recordings, now = self._recordings, time.monotonic()
             attrs = [recording.rewriter.attr for recording in recordings]
             if any(attr is not None and attr.exclude_kernel for attr in attrs):
-                return kernel_closed()
+                return kernel_profiling_denied()
             if self._wakers is not None:
-                self._wakers.pass_on(now)
+                self._wakers.flush(now)
             attached = any(recording.attached.is_set() for recording in recordings)
             if now - counted_at < 1.0 or not attached:
                 continue
@@ -198,9 +198,9 @@ class _Recording(Stream):
         table: StackTable,
         substitutes: SubstituteFiles,
         take: Callable[[list[StackSample]], None],
-        flaws: FlawCounts,
+        flaws: StackIssueCounts,
     ) -> None:
-        self.waits = Waits()
+        self.waits = WaitTracker()
         self._deliver_samples = take
         self._table = table
         self._threads = ThreadNames()
@@ -232,12 +232,12 @@ class _Recording(Stream):
             if record.type in (COMM, FORK):
                 self._threads.take(record)
         passed = self.waits.feed(records, time.monotonic_ns())
-        unseen = self.waits.take_unseen()
+        unseen = self.waits.take_stackless()
         if unseen and self.first is not None:
             self._deliver_samples(list(map(self._without_stack, unseen)))
         return passed
 
-    def _without_stack(self, wait: Unseen) -> StackSample:
+    def _without_stack(self, wait: StacklessWait) -> StackSample:
         frame = self._table.intern(NOT_SAMPLED if wait.began else _ASLEEP_BEFORE)
         thread = wait.pid, wait.tid, self._threads.name(wait.pid, wait.tid)
         wait_fields = _state(wait.ready), wait.length_ns, self._table.stack_id([frame])
@@ -259,7 +259,7 @@ class _Recording(Stream):
     def _kernel_only(self, sample: StackSample) -> StackSample:
         """Add a frame that says that the program's part was not sampled; that is no flaw."""
         table = self._table
-        self._parser.flaws.add(flaws_of(table, sample.stack), -1)
+        self._parser.flaws.add(find_stack_issues(table, sample.stack), -1)
         self._kernel_samples += 1
         path = [table.intern(USER_NOT_SAMPLED), *table.frames(sample.stack)]
         return sample._replace(stack=table.stack_id(path))

@@ -33,13 +33,13 @@ SWITCH = 14
 _MISC_OUT, _MISC_PREEMPTED = 1 << 13, 1 << 14
 _IN, _OUT, _OUT_READY, _STACK, _KERNEL_STACK, _BORN, _GONE, _LOST = range(8)
 """What happened to a thread: it got a CPU, left one, left one though it could run, ..."""
-PIECE_NS = 1_000_000_000
+SEGMENT_NS = 1_000_000_000
 """A wait that goes on is reported in pieces of this length, to be seen before its end."""
 _LONG_NS = 100_000_000
 _U64 = struct.Struct("=Q")
 
 
-class Unseen(NamedTuple):
+class StacklessWait(NamedTuple):
     """A wait without a stack; ``end_ns`` is CLOCK_MONOTONIC, ``ready`` as in `split_period`.
 
     ``began`` is False if the thread left the CPU before the recording began.
@@ -76,8 +76,8 @@ class _Piece(NamedTuple):
 class _Layout(NamedTuple):
     """Where the samples of an event have their process and their period; its id, if several are."""
 
-    who_at: int
-    period_at: int
+    pid_offset: int
+    period_offset: int
     id: int | None = None
 
 
@@ -112,7 +112,7 @@ class _Thread:
     """Blocked, and ready to run."""
 
 
-class Waits:
+class WaitTracker:
     """Turns records of context switches into samples of waits; counts are since the start."""
 
     def __init__(self) -> None:
@@ -128,7 +128,7 @@ class Waits:
         self._reported_until = 0
         self._long: list[_Piece] = []
         self._gone: set[int] = set()
-        self._unseen: list[Unseen] = []
+        self._unseen: list[StacklessWait] = []
 
     def feed(self, records: Sequence[Record], now_ns: int) -> list[Record]:
         """Return the records to pass on now: most of them at once, a sample when its wait is over.
@@ -139,14 +139,14 @@ class Waits:
         for record in records:
             record_type, misc, data = record
             if record_type == SWITCH:
-                pid, tid, time_ns = pipe.WHO.unpack_from(data, 8)
+                pid, tid, time_ns = pipe.PID_TID_TIME.unpack_from(data, 8)
                 change = _IN
                 if misc & _MISC_OUT:
                     change = _OUT_READY if misc & _MISC_PREEMPTED else _OUT
                 self._push(time_ns, change, pid, tid)
                 continue
             if record_type == pipe.SAMPLE and self._attr is not None:
-                pid, tid, time_ns = pipe.WHO.unpack_from(data, self._layout.who_at)
+                pid, tid, time_ns = pipe.PID_TID_TIME.unpack_from(data, self._layout.pid_offset)
                 if self._is_kernel(data):
                     self._push(time_ns, _KERNEL_STACK, pid, tid, data)
                 else:
@@ -169,7 +169,7 @@ class Waits:
             result += self._make_samples()
         return result
 
-    def take_unseen(self) -> list[Unseen]:
+    def take_stackless(self) -> list[StacklessWait]:
         taken, self._unseen = self._unseen, []
         return taken
 
@@ -187,7 +187,7 @@ class Waits:
             return record
         fields = attr.sample_type
         ids = pipe.event_ids(record.data) if fields & pipe.IDENTIFIER else ()
-        layout = _Layout(attr.who_at, attr.period_at, next(iter(ids), None))
+        layout = _Layout(attr.pid_offset, attr.period_offset, next(iter(ids), None))
         if self._attr is None:
             self._attr, self._layout = attr, layout
         else:
@@ -208,14 +208,14 @@ class Waits:
     def _sample(self, piece: _Piece) -> Record:
         """Return the sample with the wait's end as its time, and its length as the period."""
         data = piece.sample
-        who_at, period_at, event = self._layout
+        pid_offset, period_offset, event = self._layout
         if not piece.whole and self._kernel_layout is not None:
-            who_at, period_at, event = self._kernel_layout
+            pid_offset, period_offset, event = self._kernel_layout
         kind, misc, size = pipe.HEAD.unpack_from(data)
         period = _U64.pack(piece.length_ns << 2 | (not piece.whole) << 1 | piece.ready)
-        result = bytearray(b"".join((data[:period_at], period, data[period_at:])))
+        result = bytearray(b"".join((data[:period_offset], period, data[period_offset:])))
         pipe.HEAD.pack_into(result, 0, kind, misc, size + 8)
-        _U64.pack_into(result, who_at + 8, piece.end_ns)
+        _U64.pack_into(result, pid_offset + 8, piece.end_ns)
         if event is not None:
             _U64.pack_into(result, 8, event)
         return Record(kind, misc, bytes(result))
@@ -259,7 +259,9 @@ class Waits:
         is_new, thread = tid not in self._threads, self._thread(pid, tid)
         if is_new and self._began is not None:
             # It has slept since before the first switch that was recorded.
-            self._unseen.append(Unseen(time_ns, pid, tid, time_ns - self._began, False, False))
+            self._unseen.append(
+                StacklessWait(time_ns, pid, tid, time_ns - self._began, False, False)
+            )
         elif thread.wait is not None:
             self._end_wait(thread, tid, thread.wait, time_ns)
             thread.wait = None
@@ -278,12 +280,12 @@ class Waits:
             piece = _Piece(end_ns, length_ns, wait.ready, wait.kernel_sample, whole=False)
             self._long.append(piece)
         else:
-            self._unseen.append(Unseen(end_ns, thread.pid, tid, length_ns, wait.ready, True))
+            self._unseen.append(StacklessWait(end_ns, thread.pid, tid, length_ns, wait.ready, True))
 
     def _split_long_waits(self, horizon: int) -> None:
         waiting = [(tid, t, t.wait) for tid, t in self._threads.items() if t.wait is not None]
         # Of many threads the pieces are longer: a hundred a second are enough.
-        max_ns = max(PIECE_NS, len(waiting) * 10_000_000)
+        max_ns = max(SEGMENT_NS, len(waiting) * 10_000_000)
         for tid, thread, wait in waiting:
             if horizon - wait.since_ns >= max_ns:
                 self._end_wait(thread, tid, wait, horizon)

@@ -14,7 +14,7 @@ from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable, Collection
 
-from kvtop.collectors.off_cpu.waits import PIECE_NS
+from kvtop.collectors.off_cpu.waits import SEGMENT_NS
 from kvtop.collectors.perf.command import tracepoints_command
 from kvtop.collectors.perf.trace import GAP, TraceEvent, TraceStream
 from kvtop.collectors.thread_names import ThreadNames
@@ -25,8 +25,8 @@ from kvtop.profile.frames import Frame, Kind
 from kvtop.profile.stacks import StackTable
 
 EVENT = "sched:sched_waking"
-NOT_SEEN = Frame("[waking not recorded]", "", Kind.UNKNOWN)
-GOES_ON = Frame("[goes on]", "", Kind.UNKNOWN)
+WAKER_UNKNOWN = Frame("[waking not recorded]", "", Kind.UNKNOWN)
+STILL_WAITING = Frame("[goes on]", "", Kind.UNKNOWN)
 INTERRUPT = Frame("woken by an interrupt", "", Kind.GROUP)
 _TRACE_FLAG_HARDIRQ, _TRACE_FLAG_SOFTIRQ = 0x08, 0x10
 _KEPT_NS = 5_000_000_000
@@ -67,7 +67,7 @@ class Wakers:
     def add(self, samples: list[StackSample]) -> None:
         self._held.extend(samples)
 
-    def pass_on(self, now: float) -> None:
+    def flush(self, now: float) -> None:
         """Pass on samples whose wakings are known by ``now`` (monotonic); all if it is infinite."""
         due = []
         while self._held and (
@@ -93,8 +93,8 @@ class Wakers:
         # A wait that goes on comes in pieces: a shorter one has ended, and perf missed its waking.
         # Some kernels record no waking by interrupts on an idle core (Linux 6.18 in a VM).
         is_covered = 0 < self._known_from_ns <= end_ns - length_ns and end_ns <= self._known_to_ns
-        goes_on = is_covered and length_ns >= PIECE_NS and tid in self._tids
-        return GOES_ON if goes_on else NOT_SEEN
+        goes_on = is_covered and length_ns >= SEGMENT_NS and tid in self._tids
+        return STILL_WAITING if goes_on else WAKER_UNKNOWN
 
     def _deliver(self, events: list[TraceEvent]) -> None:
         time_if_quiet = time.monotonic_ns() - 1_500_000_000

@@ -16,16 +16,16 @@ _ALL_CPUS = "-e", "cpu-clock:I", "-m", "16M"
 
 
 def record_command(
-    events: Sequence[str], pids: Sequence[int], call_graph: str = "", off_at_first: bool = False
+    events: Sequence[str], pids: Sequence[int], call_graph: str = "", start_disabled: bool = False
 ) -> list[str]:
     """``events`` are options that say what to record; ``(EVERY_PID,)`` means all processes.
 
-    If ``off_at_first``, perf waits for a command to begin.
+    If ``start_disabled``, perf waits for a command to begin.
     """
     args = ["perf", "record", "--control", "fd:0,0", "--no-buildid", "-k", "CLOCK_MONOTONIC"]
     args += buffer_options()
     args += call_graph_options(DWARF if call_graph == "dwarf" else call_graph) if call_graph else []
-    args += ["-D", "-1"] if off_at_first else []
+    args += ["-D", "-1"] if start_disabled else []
     target = ["-a"] if EVERY_PID in pids else ["-p", ",".join(map(str, pids))]
     return [*args, *events, "-o", "-", *target]
 
@@ -44,14 +44,14 @@ class Sampling:
     event: str | None = None
     period: int = 0
 
-    def command(self, off_at_first: bool = False, all_cpus: bool = False) -> list[str]:
+    def command(self, start_disabled: bool = False, all_cpus: bool = False) -> list[str]:
         """``all_cpus``: perf samples the CPUs, and the caller takes what ``pids`` used of them."""
         events = ["-c", str(self.period)] if self.period else ["-F", str(self.frequency)]
         if all_cpus:
             events += _ALL_CPUS
-            return record_command(events, (EVERY_PID,), self.call_graph, off_at_first)
+            return record_command(events, (EVERY_PID,), self.call_graph, start_disabled)
         events += ["-e", self.event] if self.event is not None else []
-        return record_command(events, self.pids, self.call_graph, off_at_first)
+        return record_command(events, self.pids, self.call_graph, start_disabled)
 
 
 def switches_command(
@@ -81,4 +81,4 @@ def tracepoints_command(
         options += ["-e", event]
         if condition := (filters or {}).get(event):
             options += ["--filter", condition]
-    return record_command(options, pids, off_at_first=True)
+    return record_command(options, pids, start_disabled=True)

@@ -149,7 +149,7 @@ class EventCounts(Protocol):
     lost: int
 
 
-class RecordControl(Control):
+class DutyCycleControl(Control):
     """Switches perf record on and off, so that it never records too much.
 
     It begins with a short time. Then it records without a pause if there are few events; if there

@@ -15,7 +15,7 @@ from errno import ENOSYS, EPERM
 from pathlib import Path
 
 from kvtop.linux import tracefs
-from kvtop.linux.permissions import Rights, perf_errno, read_paranoid, read_rights
+from kvtop.linux.permissions import Permissions, perf_errno, read_paranoid, read_permissions
 from kvtop.linux.subprocesses import output_of
 from kvtop.util.immutable import immutable
 from kvtop.util.sanitize import safe_text
@@ -27,7 +27,7 @@ _CONTAINER = f"start the container with {CONTAINER_OPTIONS}, or {ON_HOST}"
 
 
 @immutable
-class PerfFacts:
+class PerfSupport:
     """What perf can do here. ``problem`` is empty, or one sentence with the remedy."""
 
     version: str
@@ -46,20 +46,22 @@ def as_root(command: str) -> str:
     return f"sudo {command}" if os.geteuid() else command
 
 
-def more_rights(paranoid: int | None = None) -> str:
+def permission_hint(paranoid: int | None = None) -> str:
     """How to get the rights to profile, such as "start kvtop with sudo"; ``paranoid`` is the value
     of kernel.perf_event_paranoid that is enough, if one is."""
-    rights = read_rights()
+    rights = read_permissions()
     if not rights.sudo_helps:
         return ON_HOST if rights.in_user_namespace else _CONTAINER
     setting = f"run sudo sysctl kernel.perf_event_paranoid={paranoid}, or "
     return f"{setting if paranoid is not None and rights.on_host else ''}start kvtop with sudo"
 
 
-def rights_to_look_inside() -> str:
+def ptrace_permission_hint() -> str:
     """How to read a program's memory, as ptrace(2) does."""
-    setting = ", or run sudo sysctl kernel.yama.ptrace_scope=0" if read_rights().on_host else ""
-    return f"{more_rights()}{setting}"
+    setting = (
+        ", or run sudo sysctl kernel.yama.ptrace_scope=0" if read_permissions().on_host else ""
+    )
+    return f"{permission_hint()}{setting}"
 
 
 def perf_missing() -> str:
@@ -91,10 +93,10 @@ def _install_commands() -> dict[str, str]:
 
 def not_permitted() -> str:
     """Why the kernel refuses perf: kvtop tries to open an event itself to find out."""
-    return explain_refusal(perf_errno(), read_paranoid(), read_rights())
+    return explain_refusal(perf_errno(), read_paranoid(), read_permissions())
 
 
-def explain_refusal(error: int, paranoid: int | None, rights: Rights) -> str:
+def explain_refusal(error: int, paranoid: int | None, rights: Permissions) -> str:
     """``error`` is the errno that kvtop gets when it measures itself. It is 0 if that works, and
     only the target or the event is forbidden."""
     if error in (EPERM, ENOSYS) and rights.seccomp:
@@ -106,16 +108,16 @@ def explain_refusal(error: int, paranoid: int | None, rights: Rights) -> str:
     if error:
         return (
             f"The kernel lets only root use perf (kernel.perf_event_paranoid is {paranoid}): "
-            f"{more_rights(1)}."
+            f"{permission_hint(1)}."
         )
     if paranoid is not None and paranoid > 1 and not rights.perfmon:
         return (
             f"Not permitted (kernel.perf_event_paranoid is {paranoid}): profile a process of your "
-            f"own, or {more_rights(1)}."
+            f"own, or {permission_hint(1)}."
         )
     return (
         "Not permitted: the process belongs to another user or runs with more rights; "
-        f"{more_rights()}."
+        f"{permission_hint()}."
     )
 
 
@@ -127,21 +129,21 @@ def perf_too_old(version: str = "") -> str:
     )
 
 
-def kernel_closed() -> str:
+def kernel_profiling_denied() -> str:
     return (
         f"Only the kernel tells that, and it is closed to you (kernel.perf_event_paranoid is "
-        f"{read_paranoid()}): {more_rights(1)}."
+        f"{read_paranoid()}): {permission_hint(1)}."
     )
 
 
-def machine_closed() -> str:
+def system_wide_denied() -> str:
     return (
         f"the kernel lets only root profile the whole machine (kernel.perf_event_paranoid is "
-        f"{read_paranoid()}): {more_rights(0)}"
+        f"{read_paranoid()}): {permission_hint(0)}"
     )
 
 
-def open_tracefs(directory: Path = tracefs.MOUNT_POINT) -> str:
+def tracefs_access_command(directory: Path = tracefs.MOUNT_POINT) -> str:
     """The command that lets an ordinary user read and open tracepoints.
 
     The mode of a mount is its top directory's alone (kernel documentation, ftrace); files in it
@@ -155,22 +157,23 @@ def open_tracefs(directory: Path = tracefs.MOUNT_POINT) -> str:
 
 def tracepoints_unreadable(mounted: bool) -> str:
     if mounted:
-        return f"Tracepoints can be read by root only: run {open_tracefs()}, or {more_rights()}."
-    if not read_rights().on_host:
+        command = tracefs_access_command()
+        return f"Tracepoints can be read by root only: run {command}, or {permission_hint()}."
+    if not read_permissions().on_host:
         return (
             "Containers do not see the kernel's tracepoints: start it with "
             "-v /sys/kernel/tracing:/sys/kernel/tracing, or run kvtop on the host."
         )
     if os.geteuid():
         # Root would get a private mount.
-        return f"Tracepoints can be read by root only: {more_rights()}."
+        return f"Tracepoints can be read by root only: {permission_hint()}."
     return (
         "Tracepoints need tracefs, which is not mounted: run "
         f"{as_root('mount -t tracefs tracefs /sys/kernel/tracing')}."
     )
 
 
-THREAD_ENDED = "A thread ended while perf attached to it."
+THREAD_EXITED = "A thread ended while perf attached to it."
 
 
 def explain(stderr: str, code: int | None = None) -> str:
@@ -193,7 +196,7 @@ def explain(stderr: str, code: int | None = None) -> str:
     if re.search(r"maps: No such process|^Problems finding threads of monitor", text):
         return "The process has exited."
     if "No such process" in text:
-        return THREAD_ENDED
+        return THREAD_EXITED
     if re.search(r"can't access trace events|No permissions to read", text):
         return tracepoints_unreadable(mounted=True)
     if "unknown tracepoint" in text and not tracefs.is_available():
@@ -210,7 +213,7 @@ def explain(stderr: str, code: int | None = None) -> str:
     if re.search(r"mlock|Cannot allocate memory|ENOMEM", text):
         return (
             "perf may not lock enough memory: run sudo sysctl kernel.perf_event_mlock_kb=4096, "
-            f"or {more_rights()}."
+            f"or {permission_hint()}."
         )
     if re.search(r"unknown (option|field)|Usage: perf|[Ii]nvalid -F", text):
         return perf_too_old()
@@ -240,19 +243,19 @@ async def count_once(events: str, within: float = 5.0) -> tuple[str, list[str]]:
     return error + counts if code else "", lacking
 
 
-async def probe() -> PerfFacts:
+async def probe() -> PerfSupport:
     if shutil.which("perf") is None:
-        return PerfFacts("", perf_missing())
+        return PerfSupport("", perf_missing())
     try:
         (_, version_text, version_error), (refused, lacking) = await asyncio.gather(
             output_of(["perf", "--version"]), count_once("task-clock:u,cycles:u")
         )
     except (OSError, TimeoutError) as error:
-        return PerfFacts("", f"perf does not run: {safe_text(str(error), 120)}.")
+        return PerfSupport("", f"perf does not run: {safe_text(str(error), 120)}.")
     match = re.search(r"((\d+)\.(\d+)[\w.-]*)", version_text)
     version = match[1] if match else ""
     if not version or refused:
-        return PerfFacts(version, explain(version_error + refused))
+        return PerfSupport(version, explain(version_error + refused))
     if match is not None and (int(match[2]), int(match[3])) < OLDEST_PERF:
-        return PerfFacts(version, perf_too_old(version))
-    return PerfFacts(version, hardware=not lacking)
+        return PerfSupport(version, perf_too_old(version))
+    return PerfSupport(version, hardware=not lacking)

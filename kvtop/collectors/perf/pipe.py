@@ -27,7 +27,7 @@ PIPE_HEADER = MAGIC + struct.pack("=Q", 16)
 LOST, COMM, EXIT, THROTTLE, FORK, SAMPLE = 2, 3, 4, 5, 7, 9
 MMAP2, LOST_SAMPLES = 10, 13
 CGROUP = 19
-FIRST_OF_PERF = 64
+FIRST_USER_TYPE = 64
 """Types from here on are made by perf itself, those below by the kernel."""
 HEADER_ATTR, TRACING_DATA, FINISHED_ROUND, AUXTRACE = 64, 66, 68, 71
 EVENT_UPDATE, HEADER_FEATURE = 78, 80
@@ -46,7 +46,7 @@ MISC_EXEC = 1 << 13
 HEAD = struct.Struct("=IHH")
 MMAP2_BODY = struct.Struct("=IIQQQIIQQII")
 MMAP2_NAME_AT = HEAD.size + MMAP2_BODY.size
-WHO = struct.Struct("=IIQ")
+PID_TID_TIME = struct.Struct("=IIQ")
 """PID, TID and time of a SAMPLE."""
 _U64 = struct.Struct("=Q")
 _SP_BIT = {"x86_64": 7, "aarch64": 31}.get(platform.machine())
@@ -160,15 +160,15 @@ class EventAttr:
         return b"".join(parts) + bytes(8 * others.bit_count())
 
     @property
-    def who_at(self) -> int:
-        """Where a SAMPLE has `WHO`."""
+    def pid_offset(self) -> int:
+        """Where a SAMPLE has `PID_TID_TIME`."""
         return 8 + 8 * (self.sample_type & IP) + 8 * (self.sample_type & IDENTIFIER > 0)
 
     @property
-    def period_at(self) -> int:
+    def period_offset(self) -> int:
         """Where a SAMPLE with PID, TID and time has its period, or what follows it."""
         between = self.sample_type & (ADDR | ID | STREAM_ID | CPU)
-        return self.who_at + 16 + 8 * between.bit_count()
+        return self.pid_offset + 16 + 8 * between.bit_count()
 
     def time_of(self, record: Record) -> int:
         """When the kernel made a record, ns; 0 if it does not say."""
@@ -176,14 +176,14 @@ class EventAttr:
             return 0
         offset = 8 * (self.sample_type & TID > 0)
         if record.type == SAMPLE:
-            offset += self.who_at
+            offset += self.pid_offset
         else:
             offset += len(record.data) - len(self.sample_id(0, 0, 0))
         return int.from_bytes(record.data[offset : offset + 8], "little")
 
     def pid_and_time(self, sample: bytes) -> tuple[int, int]:
         """Process and time, ns, of a SAMPLE record; 0 for what it does not say."""
-        start = self.who_at
+        start = self.pid_offset
         pid = int.from_bytes(sample[start : start + 4], "little") if self.sample_type & TID else 0
         return pid, self.time_of(as_record(sample))
 

@@ -16,7 +16,12 @@ from kvtop.collectors.perf import pipe
 from kvtop.collectors.perf.jit.injector import JIT_OBJECT_DIRECTORY
 from kvtop.collectors.perf.pipe import EventAttr, MmapRecord, Record
 from kvtop.collectors.perf.substitute_files import MAX_TOTAL_BYTES
-from kvtop.collectors.perf.synthetic_records import as_ours, file_id, hide_perf_map, make_mmap2
+from kvtop.collectors.perf.synthetic_records import (
+    file_id,
+    hide_perf_map,
+    make_mmap2,
+    map_into_own_process,
+)
 from kvtop.linux.output_files import OutputDirectory
 from kvtop.symbols.perf_map import has_perf_map
 
@@ -28,7 +33,7 @@ _MAX_BYTES = 48 << 20
 """Holds the 30 s that the screen shows of a hundred samples a second of the deepest stacks."""
 
 
-class PipeWindow:
+class RawSampleBuffer:
     """Samples of the last ``seconds`` within ``max_bytes``, and everything needed to read them.
 
     Records that describe processes (attributes, names, mappings) are kept from the beginning. Once
@@ -97,12 +102,12 @@ class PipeWindow:
         pieces = [data[at : at + _PIECE] for at in range(first, len(data), _PIECE)]
         return data[:first], *map(self._recent_pieces.setdefault, pieces, pieces)
 
-    def cut(self, wanted: Callable[[bytes], bool]) -> PipeWindow:
+    def cut(self, wanted: Callable[[bytes], bool]) -> RawSampleBuffer:
         """Copy some of the samples into a new window, which another thread may write to a file.
 
         ``wanted`` gets at least the first KiB of each sample.
         """
-        cut = PipeWindow(self.seconds, self.max_bytes)
+        cut = RawSampleBuffer(self.seconds, self.max_bytes)
         cut.attr = self.attr
         cut._samples.extend(sample for sample in self._samples if wanted(sample[1][0]))
         cut._state = self._state.copy()
@@ -157,7 +162,7 @@ class PipeWindow:
         mapped = mapped._replace(filename=os.fsencode(copy), file=file)
         mapped = mapped._replace(offset=0) if is_vdso else mapped
         data = make_mmap2(mapped, attr, attr.time_of(record))
-        return pipe.as_record(data if compiled else data + as_ours(data, attr))
+        return pipe.as_record(data if compiled else data + map_into_own_process(data, attr))
 
     def _drop_oldest_sample(self) -> None:
         self._sample_bytes -= sum(map(len, self._samples.popleft()[1]))
@@ -183,7 +188,7 @@ class PipeWindow:
         self._state_limit = max(limit, self._state_bytes + self.max_bytes // 8)
 
     def _filter_state(self, wanted: Callable[[Record], bool]) -> None:
-        self._state = [s for s in self._state if s[1].type >= pipe.FIRST_OF_PERF or wanted(s[1])]
+        self._state = [s for s in self._state if s[1].type >= pipe.FIRST_USER_TYPE or wanted(s[1])]
         self._state_bytes = sum(len(record.data) for _, record in self._state)
 
 

@@ -16,12 +16,12 @@ from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, NoReturn
 
-from kvtop.collectors.base import ALL_EXITED, Reporting
+from kvtop.collectors.base import ALL_EXITED, StatusReporter
 from kvtop.collectors.perf.command import Sampling
 from kvtop.collectors.perf.control import Control
-from kvtop.collectors.perf.errors import more_rights, not_permitted, perf_missing
+from kvtop.collectors.perf.errors import not_permitted, perf_missing, permission_hint
 from kvtop.collectors.perf.lost_mappings import LostMappings
-from kvtop.collectors.perf.raw_buffer import PipeWindow
+from kvtop.collectors.perf.raw_buffer import RawSampleBuffer
 from kvtop.collectors.perf.rewriter import Rewriter
 from kvtop.collectors.perf.script import ScriptParser
 from kvtop.collectors.perf.short_threads import Coverage, ProcessTreeFilter
@@ -39,8 +39,8 @@ from kvtop.events import (
     SampleBatch,
     StackSample,
 )
-from kvtop.linux.permissions import may_lock_all, may_sample_machine
-from kvtop.linux.procfs import EVERY_PID, family_cpu, process_exists, started_since
+from kvtop.linux.permissions import has_unlimited_mlock, may_sample_machine
+from kvtop.linux.procfs import EVERY_PID, cpu_seconds_with_children, process_exists, started_since
 from kvtop.profile.frames import Frame
 from kvtop.profile.runtime_frames import is_idle
 from kvtop.profile.stacks import StackTable
@@ -48,7 +48,7 @@ from kvtop.symbols.objects import CodePlace, ObjectSymbols
 from kvtop.util.async_tasks import first_completed, set_within
 
 if TYPE_CHECKING:
-    from kvtop.collectors.perf.annotate.source_lines import Span
+    from kvtop.collectors.perf.annotate.source_lines import SampleRange
     from kvtop.profile.listing import Listing
 
 _STATS_INTERVAL = 1.0
@@ -56,7 +56,7 @@ _BACKOFF = (0.5, 1.0, 2.0, 4.0, 8.0)
 _ALL_CPUS = "all CPUs are sampled from here on: most threads run too briefly to be seen otherwise"
 
 
-class PerfRecord(Reporting):
+class PerfRecord(StatusReporter):
     """Emits SampleBatch, PipelineStats (1 Hz), CollectorStatus, and a GAP marker per restart."""
 
     name = "perf_record"
@@ -72,10 +72,10 @@ class PerfRecord(Reporting):
         period: int = 0,
         delay: int = 0,
         first_graph: str = "",
-        may_thin: Callable[[], bool] = bool,
+        may_downsample: Callable[[], bool] = bool,
         all_cpus: bool = False,
     ) -> None:
-        """``may_thin`` says whether samples may be left out, as when CPU time is short.
+        """``may_downsample`` says whether samples may be left out, as when CPU time is short.
 
         With ``all_cpus`` all CPUs are sampled from the beginning, if that is allowed and cheap;
         otherwise only once most CPU time turns out to have no samples.
@@ -86,7 +86,7 @@ class PerfRecord(Reporting):
         self.spawned = asyncio.Event()
         """Set once perf has been started, which needs a fifth of a second to attach."""
         self.given_up = asyncio.Event()
-        self.window = PipeWindow()
+        self.window = RawSampleBuffer()
         self.substitutes = SubstituteFiles()
         """Other streams of the same processes use them, too."""
         self.window.find_copy = self.substitutes.path
@@ -106,8 +106,8 @@ class PerfRecord(Reporting):
         self._finished_at = inf
 
         # For the checks.
-        self._may_thin = may_thin
-        self._may_see_all = may_sample_machine() and may_lock_all()
+        self._may_downsample = may_downsample
+        self._may_see_all = may_sample_machine() and has_unlimited_mlock()
         self._all_cpus = all_cpus and self._may_see_all and not is_large_machine()
         """Whether the CPUs are sampled instead of the threads, many of which may end too soon."""
         self._coverage = Coverage()
@@ -205,13 +205,15 @@ class PerfRecord(Reporting):
     def code_place(self, frame: Frame) -> CodePlace | None:
         return self._parser.frames.code_place(frame)
 
-    async def busiest_places(self, frames: Iterable[Frame], span: Span) -> list[FunctionPlace]:
-        from kvtop.collectors.perf.annotate.source_lines import busiest_places
+    async def find_hottest_lines(
+        self, frames: Iterable[Frame], span: SampleRange
+    ) -> list[FunctionPlace]:
+        from kvtop.collectors.perf.annotate.source_lines import find_hottest_lines
 
         codes = {frame: code for frame in frames if (code := self.code_place(frame)) is not None}
-        return await busiest_places(self.window, codes, span)
+        return await find_hottest_lines(self.window, codes, span)
 
-    async def annotate(self, frame: Frame, span: Span) -> Listing:
+    async def annotate(self, frame: Frame, span: SampleRange) -> Listing:
         """Samples per line and instruction of a function that is no Python's; AnnotateError."""
         # Imported when it is asked for, so that --attach has data sooner.
         from kvtop.collectors.perf.annotate.disassembly import annotate
@@ -227,10 +229,10 @@ class PerfRecord(Reporting):
         before, call_graph = self.call_graph, self._unwinding.begin(unwound)
         if call_graph != before:
             self._parser.set_call_graph(call_graph)
-            self._parser.flaws.put_aside()
+            self._parser.flaws.archive()
             self._judge_stacks_from_now()
         sampling = replace(self.options, pids=pids, call_graph=call_graph)
-        command = sampling.command(off_at_first=delay > 0, all_cpus=all_cpus)
+        command = sampling.command(start_disabled=delay > 0, all_cpus=all_cpus)
         control = Control(self.attached, delay, self.spawned)
         self.window.clear()
         tree_filter = ProcessTreeFilter(pids) if all_cpus else None
@@ -284,7 +286,7 @@ class PerfRecord(Reporting):
         while True:
             if mappings.send_after_loss():
                 # What was cut off until now is no fault of the program's.
-                self._parser.flaws.put_aside()
+                self._parser.flaws.archive()
                 self._judge_stacks_from_now()
             self._thin()
             self._check_coverage(emit)
@@ -296,8 +298,8 @@ class PerfRecord(Reporting):
         """Unwind fewer samples where the targets lack CPU time."""
         assert self._stream is not None
         rewriter = self._stream.rewriter
-        has_many = rewriter.thinning.has_many(_STATS_INTERVAL)
-        rewriter.thin(2 if has_many and self._may_thin() else 1)
+        has_many = rewriter.downsampler.has_many(_STATS_INTERVAL)
+        rewriter.set_downsampling(2 if has_many and self._may_downsample() else 1)
 
     def _check_coverage(self, emit: Emit) -> None:
         """Sample the CPUs where most threads end before their first sample."""
@@ -306,8 +308,10 @@ class PerfRecord(Reporting):
         attr = stream.rewriter.attr
         if self._all_cpus or not self._samples_cpu_time or attr is None:
             return
-        cpu_seconds = sum(family_cpu(pid, attr.exclude_kernel) for pid in options.pids)
-        samples = stream.rewriter.thinning.seen + stream.rewriter.lost
+        cpu_seconds = sum(
+            cpu_seconds_with_children(pid, attr.exclude_kernel) for pid in options.pids
+        )
+        samples = stream.rewriter.downsampler.seen + stream.rewriter.lost
         self._coverage.add(cpu_seconds, samples / options.frequency)
         if not self._coverage.is_poor:
             return
@@ -333,7 +337,9 @@ class PerfRecord(Reporting):
         broken = self._parser.broken - broken_before
         if samples >= 20 and broken:
             share, rate = broken / samples, samples / (now - checked_at)
-            if self._unwinding.should_change(share, rate, self._stats.worst_broken().remedy):
+            if self._unwinding.should_change(
+                share, rate, self._stats.most_common_truncation().remedy
+            ):
                 emit(Marker(now, MarkerKind.NOTE, self._unwinding.change))
                 self._changed.set()
                 return
@@ -343,13 +349,13 @@ class PerfRecord(Reporting):
         if broken <= 0.5 * samples:
             self._report_works(emit)
         else:
-            worst = self._stats.worst_broken()
+            worst = self._stats.most_common_truncation()
             reason = f"Most stacks are cut off: {worst.cause}; {worst.remedy}."
             self._report(emit, Health.DEGRADED, reason)
 
     def _report_works(self, emit: Emit) -> None:
         if self._coverage.is_poor:
-            reason = f"Most threads run too briefly to be sampled: {more_rights()}."
+            reason = f"Most threads run too briefly to be sampled: {permission_hint()}."
             self._report(emit, Health.DEGRADED, reason)
         else:
             self._report(emit, Health.OK)

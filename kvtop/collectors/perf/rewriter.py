@@ -23,7 +23,7 @@ from random import randrange
 from kvtop.collectors.perf import pipe
 from kvtop.collectors.perf.jit.injector import JitDumps, mappings
 from kvtop.collectors.perf.pipe import EventAttr, Record, trim_stack
-from kvtop.collectors.perf.raw_buffer import PipeWindow
+from kvtop.collectors.perf.raw_buffer import RawSampleBuffer
 from kvtop.collectors.perf.substitute_files import SubstituteFiles
 from kvtop.collectors.perf.synthetic_records import (
     ROUND,
@@ -48,7 +48,7 @@ class Rewriter:
     def __init__(
         self,
         substitutes: SubstituteFiles,
-        window: PipeWindow | None = None,
+        window: RawSampleBuffer | None = None,
         filter: RecordFilter | None = None,
     ) -> None:
         self._substitutes = substitutes
@@ -58,7 +58,7 @@ class Rewriter:
         self.perf_version = ""
         self.sample_mark = ""
         """Text that perf script prints in each genuine sample, once perf has named its events."""
-        self.thinning = Thinning()
+        self.downsampler = Downsampler()
         self._newest_sample: Record | None = None
 
         self._held: deque[tuple[float, Record]] = deque()
@@ -87,7 +87,7 @@ class Rewriter:
     @property
     def lost(self) -> int:
         """Estimate how many of the lost samples the filter would have passed on."""
-        passed = (self.thinning.seen + 1) / (self._samples_read + 1)
+        passed = (self.downsampler.seen + 1) / (self._samples_read + 1)
         return round(max(self._lost.values()) * min(1.0, passed))
 
     def feed(self, records: list[Record], now: float) -> bytes:
@@ -115,10 +115,10 @@ class Rewriter:
             return max(0.0, self._held[0][0] + _SECONDS_UNTIL_NAMES_COME - now)
         return _POLL_INTERVAL if self.dumps.pids or self._filter is not None else None
 
-    def thin(self, every: int) -> None:
+    def set_downsampling(self, every: int) -> None:
         """Pass on only one in so many samples from now on."""
-        if every != self.thinning.every and self.attr is not None and self._newest_sample:
-            self.thinning.set(every, self.attr.time_of(self._newest_sample) / 1e9)
+        if every != self.downsampler.every and self.attr is not None and self._newest_sample:
+            self.downsampler.set(every, self.attr.time_of(self._newest_sample) / 1e9)
 
     def add_mappings(self, pid: int, now: float) -> None:
         """Tell perf script what a process maps: perf may have lost the records of that."""
@@ -168,7 +168,7 @@ class Rewriter:
         They must not come earlier: perf script sorts by time, in portions, and a record whose time
         is ahead of the stream ends a portion too early.
         """
-        if not self._names or self.attr is None or record.type >= pipe.FIRST_OF_PERF:
+        if not self._names or self.attr is None or record.type >= pipe.FIRST_USER_TYPE:
             return
         time_ns = self.attr.time_of(record)
         while self._names and self._names[0][0] <= time_ns:
@@ -189,7 +189,7 @@ class Rewriter:
         elif record.type == pipe.THROTTLE:
             self.throttled += 1
         elif record.type in self._lost:
-            self._lost[record.type] += pipe.lost_count(record) / self.thinning.every
+            self._lost[record.type] += pipe.lost_count(record) / self.downsampler.every
         elif record.type == pipe.FORK:
             if self._is_fork_before_exec(record):
                 return
@@ -218,7 +218,7 @@ class Rewriter:
                 record = record._replace(data=trim_stack(record.data, self.attr, code))
         self.copied += len(record.data)
         self._keep(record, now)
-        if self.thinning.passes():
+        if self.downsampler.passes():
             self.forwarded += 1
             parts.append(record.data)
 
@@ -252,7 +252,7 @@ class Rewriter:
         return record.data
 
 
-class Thinning:
+class Downsampler:
     """Passes one in ``every`` samples, chosen at random, which counts for all of them.
 
     So perf script takes less CPU time, if the targets lack that.

@@ -23,7 +23,7 @@ from itertools import filterfalse
 from math import inf
 
 from kvtop.collectors.perf.script_frames import FrameParser, clear_if_full
-from kvtop.collectors.perf.stack_quality import FlawCounts, FlawKey, flaws_of
+from kvtop.collectors.perf.stack_quality import IssueKey, StackIssueCounts, find_stack_issues
 from kvtop.collectors.perf.synthetic_records import PADDING_MARK
 from kvtop.events import EVENT_MODIFIERS, FlawKind, StackSample
 from kvtop.profile.frames import Kind
@@ -59,7 +59,7 @@ class ScriptParser:
         symbols: ObjectSymbols | None = None,
     ) -> None:
         self.samples = 0
-        self.flaws = FlawCounts(table.shown_objects)
+        self.flaws = StackIssueCounts(table.shown_objects)
         self.malformed = 0
         self.frames = FrameParser(table, renamed, cache_size, symbols)
         self._table = table
@@ -71,7 +71,7 @@ class ScriptParser:
         self._event_and_period_by_text: dict[str, tuple[str, int]] = {}
         self._stack_by_hash: dict[int, int] = {}
         """Keys are 64-bit hashes of the text: that of a deep stack has 10,000 characters."""
-        self._flaws_by_stack: dict[int, tuple[FlawKey, ...]] = {}
+        self._flaws_by_stack: dict[int, tuple[IssueKey, ...]] = {}
         self._generation = table.generation
         """Of the table: when it has moved, ids in the caches are no longer valid."""
 
@@ -171,7 +171,7 @@ class ScriptParser:
         stacks, flaws_by_stack = self._stack_by_hash, self._flaws_by_stack
         samples: list[StackSample] = []
         append, make = samples.append, tuple.__new__
-        flaws: list[tuple[FlawKey, ...]] = []
+        flaws: list[tuple[IssueKey, ...]] = []
         for block in text.split("\n\n"):
             try:
                 thread_and_time, period_and_event, stack = block.split(_FIELD_END, 2)
@@ -263,8 +263,8 @@ class ScriptParser:
             start -= 1
         return frames[start:]
 
-    def _find_flaws(self, stack_id: int, frames: list[int]) -> tuple[FlawKey, ...]:
-        if flaws := flaws_of(self._table, stack_id):
+    def _find_flaws(self, stack_id: int, frames: list[int]) -> tuple[IssueKey, ...]:
+        if flaws := find_stack_issues(self._table, stack_id):
             return flaws
         if self.frames.without_frame_pointer and (skipping := self._object_that_skips(frames)):
             return ((FlawKind.SKIPPED, skipping),)

@@ -18,7 +18,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any, NamedTuple, cast
 
-from kvtop.collectors.perf.stack_quality import KERNEL_OBJECT, KERNEL_SPACE, RUN_TIME_CODE
+from kvtop.collectors.perf.stack_quality import JIT_CODE, KERNEL_OBJECT, KERNEL_SPACE
 from kvtop.collectors.perf.unwinding import keeps_frame_pointers
 from kvtop.profile.frames import UNKNOWN_SYMBOL, Frame, Kind, nameless_address
 from kvtop.profile.stacks import StackTable
@@ -165,7 +165,7 @@ class FrameParser:
         if code.symbol in _CALLED_BY_STARTS:
             self.called_by_starts.add(frame_id)
         is_unknown = frame.kind is Kind.UNKNOWN
-        if is_unknown and RUN_TIME_CODE.fullmatch(frame.object):
+        if is_unknown and JIT_CODE.fullmatch(frame.object):
             self.unnamed_code.add(frame_id)
         if code.path[0] != "/":
             return

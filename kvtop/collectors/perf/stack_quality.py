@@ -11,7 +11,7 @@ from dataclasses import replace
 from functools import cache
 from pathlib import Path
 
-from kvtop.collectors.perf.errors import more_rights
+from kvtop.collectors.perf.errors import permission_hint
 from kvtop.events import Flaw, FlawKind
 from kvtop.linux.procfs import proc_text
 from kvtop.profile.frames import UNKNOWN_SYMBOL, Kind
@@ -19,7 +19,7 @@ from kvtop.profile.stacks import StackTable
 from kvtop.symbols.perf_map import has_perf_map
 from kvtop.symbols.runtimes import runtime_of
 
-FlawKey = tuple[FlawKind, str]
+IssueKey = tuple[FlawKind, str]
 """The kind, and the object that is at fault."""
 _BUILD_ANEW = "build it with -fno-omit-frame-pointer, or if it is static with -Wl,--eh-frame-hdr"
 """Where DWARF does not help: static programs are linked without the table that perf unwinds by."""
@@ -30,7 +30,7 @@ _NO_STACK = "no stack"
 _PYTHON_CODE = "Python functions"
 _PYTHON = re.compile(r"(lib)?python[\d.]*[dt]?(\.so[\d.]*)?")
 _DELETED = "(deleted)"
-RUN_TIME_CODE = re.compile(
+JIT_CODE = re.compile(
     r"perf-\d+\.map|anon|anon_hugepage\b.*|memfd:.*|zero|SYSV[0-9a-f]+"
     r"|\[(anon|heap|stack)\b.*\]|jit"
 )
@@ -51,13 +51,13 @@ MORE_FRAMES = f"quit kvtop and every other perf, run sudo sysctl {_MAX_STACK}=10
 _NO_REMEDY = "none is known"
 
 
-def flaws_of(table: StackTable, stack: int) -> tuple[FlawKey, ...]:
+def find_stack_issues(table: StackTable, stack: int) -> tuple[IssueKey, ...]:
     """What a stack lacks; nothing if it is whole and its leaf has a name."""
     broken, unresolved = table.is_broken(stack), table.leaf_unresolved(stack)
     if not broken and not unresolved:
         return ()
     frames = [table.frame(f) for f in table.frames(stack)]
-    flaws: list[FlawKey] = []
+    flaws: list[IssueKey] = []
     if broken:
         # Where unwinding went astray stand addresses that are in no file.
         astray = (UNKNOWN_SYMBOL, KERNEL_OBJECT)
@@ -66,34 +66,34 @@ def flaws_of(table: StackTable, stack: int) -> tuple[FlawKey, ...]:
         culprit = known[0].object if known else _NO_STACK
         if known and known[0].kind is Kind.PYTHON:
             culprit = _PYTHON_CODE
-        flaws.append((FlawKind.BROKEN, _MAX_STACK if len(frames) >= most_frames() else culprit))
+        flaws.append((FlawKind.BROKEN, _MAX_STACK if len(frames) >= max_stack_depth() else culprit))
     if unresolved:
         flaws.append((FlawKind.UNRESOLVED, frames[-1].object if frames else _NO_STACK))
     return tuple(flaws)
 
 
 @cache
-def most_frames() -> int:
+def max_stack_depth() -> int:
     """The most frames of a stack that the kernel passes on; fixed while perf records."""
     return int(proc_text(f"sys/{_MAX_STACK.replace('.', '/')}") or 127)
 
 
-class FlawCounts:
+class StackIssueCounts:
     """Samples by flaw since the start; the number of different ones is bounded."""
 
     def __init__(self, shown: Mapping[str, str]) -> None:
         """``shown`` has the names by which users know some objects."""
         self._shown = shown
-        self._counts: Counter[FlawKey] = Counter()
+        self._counts: Counter[IssueKey] = Counter()
         self._past: Counter[FlawKind] = Counter()
 
-    def put_aside(self) -> None:
+    def archive(self) -> None:
         """Go on counting, but explain no more what was so far: it had other causes."""
         for (kind, _), count in self._counts.items():
             self._past[kind] += count
         self._counts.clear()
 
-    def add(self, flaws: tuple[FlawKey, ...], samples: int) -> None:
+    def add(self, flaws: tuple[IssueKey, ...], samples: int) -> None:
         for kind, culprit in flaws:
             known = (kind, culprit) in self._counts or len(self._counts) < 64
             self._counts[kind, culprit if known else "others"] += samples
@@ -132,7 +132,7 @@ class FlawCounts:
 def _explain(kind: FlawKind, culprit: str, call_graph: str, jit_dumps: bool) -> tuple[str, str]:
     if culprit == _NO_STACK:
         if os.geteuid():
-            return "perf gave no stack", more_rights()
+            return "perf gave no stack", permission_hint()
         return "perf gave no stack: the process was just starting or ending", _NO_REMEDY
     frame_pointers = call_graph.startswith("fp")
     if kind is FlawKind.SKIPPED:
@@ -145,7 +145,7 @@ def _explain(kind: FlawKind, culprit: str, call_graph: str, jit_dumps: bool) -> 
         if culprit == UNKNOWN_SYMBOL:
             cause = "addresses outside of every mapped file"
             return cause, TRY_DWARF if frame_pointers else _NO_REMEDY
-    if RUN_TIME_CODE.fullmatch(culprit):
+    if JIT_CODE.fullmatch(culprit):
         return _no_room_for_names() or _explain_nameless(culprit, jit_dumps)
     if culprit.endswith(_DELETED):
         return _explain_replaced(culprit)
@@ -159,12 +159,12 @@ def _explain(kind: FlawKind, culprit: str, call_graph: str, jit_dumps: bool) -> 
 def _explain_broken(culprit: str, frame_pointers: bool, jit_dumps: bool) -> tuple[str, str]:
     if culprit == _MAX_STACK:
         if frame_pointers:
-            cause = f"the kernel cuts stacks at {most_frames()} frames ({_MAX_STACK})"
+            cause = f"the kernel cuts stacks at {max_stack_depth()} frames ({_MAX_STACK})"
             return cause, MORE_FRAMES
         return "the stack is deeper than perf copies", COPY_MORE
     if culprit.startswith("[kernel"):
         return "the stack was left between kernel and program", _NO_REMEDY
-    if RUN_TIME_CODE.fullmatch(culprit):
+    if JIT_CODE.fullmatch(culprit):
         return _no_room_for_names() or _explain_compiled(culprit, frame_pointers, jit_dumps)
     if frame_pointers and (culprit == _PYTHON_CODE or _PYTHON.fullmatch(culprit)):
         # Under -X perf its functions have no unwind tables either.
@@ -189,7 +189,7 @@ def _explain_replaced(culprit: str) -> tuple[str, str]:
     """Only root can read a library that has no name any more (proc_pid_map_files(5))."""
     remedy = "restart the process"
     cause = f"{culprit.removesuffix(_DELETED).strip()} was replaced since the process started"
-    return cause, f"{more_rights()}, or {remedy}" if os.geteuid() else remedy
+    return cause, f"{permission_hint()}, or {remedy}" if os.geteuid() else remedy
 
 
 def _map_pid(culprit: str) -> int | None:
@@ -252,8 +252,8 @@ def _explain_kernel() -> tuple[str, str]:
     value = proc_text("sys/kernel/kptr_restrict").strip() or "?"
     root = os.geteuid() == 0
     if value == "0":
-        return "kernel code without a name here", _NO_REMEDY if root else more_rights(1)
+        return "kernel code without a name here", _NO_REMEDY if root else permission_hint(1)
     cause = f"kernel names are hidden (kernel.kptr_restrict is {value})"
     if value == "1" and not root:
-        return cause, more_rights()
+        return cause, permission_hint()
     return cause, f"run sudo sysctl kernel.kptr_restrict={1 if root else 0}, {_AGAIN}"

@@ -19,7 +19,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
 
-from kvtop.collectors.base import Reporting
+from kvtop.collectors.base import StatusReporter
 from kvtop.collectors.perf.errors import explain, perf_missing
 from kvtop.collectors.perf.events import split_events
 from kvtop.collectors.perf.pipe import HARDWARE
@@ -168,7 +168,7 @@ class _Job(NamedTuple):
     pid: int
 
 
-class PerfStat(Reporting):
+class PerfStat(StatusReporter):
     """Emits CounterReading per target, event and interval, and CollectorStatus."""
 
     name = "perf_stat"

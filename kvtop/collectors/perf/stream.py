@@ -191,7 +191,7 @@ class Stream(RecordStream):
             await self._parser.frames.update_names()
             mark = self.rewriter.sample_mark
             samples = await self._parser.feed_live(data, time.monotonic(), mark)
-            self._deliver(self.rewriter.thinning.weigh(samples))
+            self._deliver(self.rewriter.downsampler.weigh(samples))
 
 
 async def write_script_text(directory: OutputDirectory) -> None:

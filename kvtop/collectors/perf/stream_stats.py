@@ -49,7 +49,7 @@ class StreamStats:
         lost, unwinding = self._counts()["lost"], self._unwinding
         return self._parser.flaws.explained(unwinding.mode, jit_dumps, lost, unwinding.dwarf_fails)
 
-    def worst_broken(self) -> Flaw:
+    def most_common_truncation(self) -> Flaw:
         return next(flaw for flaw in self.flaws() if flaw.kind is FlawKind.BROKEN)
 
     def read(self, options: Sampling, now: float, seconds: float) -> PipelineStats:
@@ -77,7 +77,7 @@ class StreamStats:
             events=names,
             period=options.period,
             sampled=seconds,
-            every=self._rewriter.thinning.every,
+            every=self._rewriter.downsampler.every,
         )
 
     def _event_names(self, asked: str) -> tuple[str, ...]:

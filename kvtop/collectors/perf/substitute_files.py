@@ -19,9 +19,13 @@ from pathlib import Path
 from kvtop.collectors.perf import pipe
 from kvtop.collectors.perf.jit.injector import JIT_OBJECT_DIRECTORY, JitObjects
 from kvtop.collectors.perf.pipe import EventAttr, MmapRecord, Record
-from kvtop.collectors.perf.synthetic_records import as_ours, hide_perf_map, rename_mmap2
+from kvtop.collectors.perf.synthetic_records import (
+    hide_perf_map,
+    map_into_own_process,
+    rename_mmap2,
+)
 from kvtop.linux import gateway
-from kvtop.linux.procfs import proc_link, read_mappings, shares_our_files
+from kvtop.linux.procfs import proc_link, read_mappings, shares_mount_namespace
 from kvtop.symbols.elf import MAGIC, MAX_FILE_BYTES
 
 VDSO = "[vdso]"
@@ -67,8 +71,8 @@ class SubstituteFiles:
         # The vdso is mapped from its beginning, whatever the record says.
         offset = 0 if mapped.filename == VDSO.encode() else mapped.offset
         data = rename_mmap2(record.data, attr, f"{_DIRECTORY}{fd}".encode(), offset)
-        if not shares_our_files(mapped.pid):
-            data += as_ours(data, attr)
+        if not shares_mount_namespace(mapped.pid):
+            data += map_into_own_process(data, attr)
         return record._replace(data=data)
 
     def path(self, mapped: MmapRecord) -> Path | None:

@@ -61,7 +61,7 @@ def hide_perf_map(record: Record, attr: EventAttr) -> Record | None:
     return record._replace(data=rename_mmap2(record.data, attr, name, mapped.address))
 
 
-def as_ours(data: bytes, attr: EventAttr) -> bytes:
+def map_into_own_process(data: bytes, attr: EventAttr) -> bytes:
     """Return an MMAP2 record that says that kvtop has mapped the same file.
 
     perf looks for a file in the mount namespace of the process that mapped it last. In that of a

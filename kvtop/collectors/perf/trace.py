@@ -14,7 +14,7 @@ from operator import itemgetter
 from typing import Any, Generic, NamedTuple, TypeVar
 
 from kvtop.collectors.perf import pipe
-from kvtop.collectors.perf.control import RecordControl
+from kvtop.collectors.perf.control import DutyCycleControl
 from kvtop.collectors.perf.pipe import EventAttr, PipeFormatError, Record
 from kvtop.collectors.perf.stream import RecordStream
 from kvtop.collectors.thread_names import ThreadNames
@@ -63,7 +63,7 @@ class TraceReader:
         if kind == pipe.SAMPLE and self._attr is not None:
             if len(data) < self._raw_at + 4:
                 raise PipeFormatError("a sample is cut short")
-            pid, tid, time_ns = pipe.WHO.unpack_from(data, self._who_at)
+            pid, tid, time_ns = pipe.PID_TID_TIME.unpack_from(data, self._who_at)
             raw = data[self._raw_at + 4 :]
             self.seen += 1
             self._events.push(TraceEvent(time_ns, int.from_bytes(raw[:2], "little"), pid, tid, raw))
@@ -86,7 +86,10 @@ class TraceReader:
         if self._attr is not None and self._attr.sample_type != fields:
             raise PipeFormatError("the events' samples differ")
         self._attr = attr
-        self._who_at, self._raw_at = attr.who_at, attr.period_at + 8 * (fields & pipe.PERIOD > 0)
+        self._who_at, self._raw_at = (
+            attr.pid_offset,
+            attr.period_offset + 8 * (fields & pipe.PERIOD > 0),
+        )
 
 
 class TraceStream(RecordStream):
@@ -103,7 +106,7 @@ class TraceStream(RecordStream):
         self._deliver = deliver
         self._reader = reader = TraceReader(threads)
         # Reading so many events takes a tenth of a core.
-        self.timer = RecordControl(reader, wanted=30_000, stopped=reader.gap)
+        self.timer = DutyCycleControl(reader, wanted=30_000, stopped=reader.gap)
         super().__init__(command, self.timer)
 
     def timeout(self) -> float:

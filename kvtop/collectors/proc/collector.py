@@ -17,7 +17,7 @@ import time
 from collections import Counter
 from collections.abc import Sequence
 
-from kvtop.collectors.base import Reporting
+from kvtop.collectors.base import StatusReporter
 from kvtop.collectors.proc.machine import Machine
 from kvtop.collectors.proc.overhead import OwnCost
 from kvtop.collectors.proc.process import Process, Started
@@ -33,7 +33,7 @@ _FIRST_INTERVAL = 0.25
 _FIRST_SECONDS_BETWEEN_LOOKS, _LATER_SECONDS_BETWEEN_LOOKS = 0.05, 0.45
 
 
-class ActivityCollector(Reporting):
+class ActivityCollector(StatusReporter):
     """Emits ProcessUsage and ProcessActivity per target, MachineActivity and OwnUsage."""
 
     name = "activity"

@@ -24,7 +24,7 @@ from kvtop.collectors.proc.sockets import NO_UPSTREAM, PacketCounts, SlowClient,
 from kvtop.collectors.thread_names import ThreadNames
 from kvtop.events import Doing, ProcessActivity, ThreadActivity
 from kvtop.linux import procfs
-from kvtop.linux.cgroups import full_memory, limited_group, read_limit
+from kvtop.linux.cgroups import full_memory, most_limited_cpu_cgroup, read_cpu_limit
 from kvtop.linux.procfs import ProcStat, ThreadTimes, private_memory, proc_bytes
 from kvtop.linux.sock_diag import Connection
 from kvtop.util.sanitize import safe_text
@@ -245,7 +245,7 @@ class Process:
     def _compare_cpu_limit(self) -> tuple[float, float]:
         """Return how many CPUs its group may use, and for how many seconds since the last call
         these were used up; 0 and 0 without a limit."""
-        limit = read_limit(self._limited_group) if self._limited_group is not None else None
+        limit = read_cpu_limit(self._limited_group) if self._limited_group is not None else None
         before, self._seconds_limited = self._seconds_limited, None
         if limit is None:
             return 0.0, 0.0
@@ -263,7 +263,7 @@ class Process:
             self.ports = self.sockets.ports_of(self.pid, self._socket_inodes)
         if is_due:
             self._limits_read_at = now
-            self._limited_group = limited_group(self.pid)
+            self._limited_group = most_limited_cpu_cgroup(self.pid)
             with suppress(OSError):
                 self._max_files = resource.prlimit(self.pid, resource.RLIMIT_NOFILE)[0]
 
@@ -282,7 +282,7 @@ class Process:
         server = self.sockets.peer(self.pid, inode, self.ports, writes)
         if server:
             self.seen.servers[server] += 1
-            self.seen.held_back += self.sockets.holds_back(self.pid, self.ports, inode)
+            self.seen.held_back += self.sockets.is_delayed_by_nagle(self.pid, self.ports, inode)
         return server
 
     def look_at_sockets(self, now: float) -> None:
@@ -293,7 +293,7 @@ class Process:
         self._sockets_read_at = read_at
         self.seen.queue_looks += 1
         self.seen.queue_full += self.sockets.has_backlog(self.pid, self._socket_inodes, self.ports)
-        self.seen.held_back += self.sockets.holds_back(self.pid, self.ports)
+        self.seen.held_back += self.sockets.is_delayed_by_nagle(self.pid, self.ports)
         # Short-lived connections are only counted if sockets and files are read together.
         self._read_files(now)
         self._count_packets()

@@ -22,7 +22,7 @@ from typing import NamedTuple
 from kvtop.collectors.proc.postgres import query_and_holder, query_for
 from kvtop.linux import sock_diag
 from kvtop.linux.procfs import all_pids, proc_link, proc_text, read_stat
-from kvtop.linux.sock_diag import SECONDS_OF_RECEIPT, SLOW_SECONDS, Connection
+from kvtop.linux.sock_diag import CONTROL_FRAME_SECONDS, SLOW_SECONDS, Connection
 from kvtop.util.sanitize import safe_text
 
 CPU_BUDGET, _LATER_CPU_BUDGET = 0.008, 0.002
@@ -132,7 +132,7 @@ class Sockets:
             with suppress(OSError):
                 inode = Path(f"/proc/{pid}/ns/net").stat().st_ino
             if inode not in self._namespaces:
-                self._namespaces[inode] = _Namespace(sock_diag.open_link(pid))
+                self._namespaces[inode] = _Namespace(sock_diag.open_netlink(pid))
             if len(self._by_pid) >= _MAX_PROCESSES:
                 self._by_pid.clear()
             namespace = self._by_pid[pid] = self._namespaces[inode]
@@ -158,12 +158,12 @@ class Sockets:
         own = map(self._namespace(pid).table.get, inodes)
         return any(c.queue and c.port in ports for c in own if c is not None)
 
-    def holds_back(self, pid: int, ports: frozenset[int], inode: int = 0) -> bool:
-        """Whether `Connection.holds_back` is true of this socket, or for 0 of any at the ports."""
+    def is_delayed_by_nagle(self, pid: int, ports: frozenset[int], inode: int = 0) -> bool:
+        """Return whether Nagle delays this socket, or for 0 any socket at the ports."""
         table = self._namespace(pid).table
         if inode:
-            return inode in table and table[inode].holds_back
-        return any(c.holds_back for c in table.values() if c.port in ports)
+            return inode in table and table[inode].is_delayed_by_nagle
+        return any(c.is_delayed_by_nagle for c in table.values() if c.port in ports)
 
     def slow_clients(
         self, pid: int, inodes: Collection[int], ports: frozenset[int], has_query: bool = False
@@ -178,7 +178,7 @@ class Sockets:
         for one in namespace.clients(inodes, ports):
             since_sent, since_received, *_ = one.traffic
             at_once = namespace.asked_at_once[one.inode] > 1 and since_sent >= since_received
-            seconds = since_received if has_query or at_once else one.seconds_unanswered
+            seconds = since_received if has_query or at_once else one.client_wait_seconds
             if seconds >= SLOW_SECONDS and one.inode not in namespace.feeds:
                 slow.append(SlowClient(one, seconds, at_once))
         return slow
@@ -190,13 +190,13 @@ class Sockets:
             before = namespace.last_table.get(one.inode, one)
             if one.traffic[2:] == before.traffic[2:]:  # No packet came or went, as with most.
                 continue
-            if one.sent_unasked(before):
+            if one.pushed_data(before):
                 namespace.feeds.add(one.inode)
-            if one.is_asked_at_once(before):
+            if one.received_back_to_back_request(before):
                 namespace.asked_at_once[one.inode] += 1
             elif one.bytes_received > before.bytes_received and (
-                one.acknowledgements == before.acknowledgements
-                or abs(one.traffic.since_sent - one.traffic.since_received) > SECONDS_OF_RECEIPT
+                one.pure_acks_sent == before.pure_acks_sent
+                or abs(one.traffic.since_sent - one.traffic.since_received) > CONTROL_FRAME_SECONDS
             ):
                 del namespace.asked_at_once[one.inode]
 
@@ -223,8 +223,8 @@ class Sockets:
             self.read(pid, time.monotonic())
         namespace = self._namespace(pid)
         since = max((client.seconds for client in clients), default=inf)
-        oldest = since + SECONDS_OF_RECEIPT
-        # `Connection.has_asked` says what this is for.
+        oldest = since + CONTROL_FRAME_SECONDS
+        # `Connection.has_pending_request` says what this is for.
         within = SLOW_SECONDS if since == inf else oldest
 
         at_once = len(clients) or 1
@@ -248,7 +248,7 @@ class Sockets:
         if (link := self._namespace(pid).link) is not None:
             with suppress(OSError):
                 again = (one.read_again(link) for one in earlier)
-                return [one for one in again if one is not None and one.is_ignored]
+                return [one for one in again if one is not None and one.is_orphaned]
         return []
 
     def is_tcp(self, pid: int, inode: int) -> bool:
@@ -295,7 +295,9 @@ class Sockets:
                 return None if path else f"{_UNIX}{inode}"  # Only a server's end has a path.
             if connection.port in namespace.ports:
                 return None
-            if writes or (connection.read_again(namespace.link) or connection).has_asked(inf):
+            if writes or (connection.read_again(namespace.link) or connection).has_pending_request(
+                inf
+            ):
                 return connection.peer
         return None
 
@@ -320,10 +322,10 @@ class _Namespace:
         return islice((one for one in connections if one.is_open and one.port in ports), 500)
 
     def asking(self, inodes: Iterable[int], within: float, at_once: int = 1) -> list[Connection]:
-        """Those to servers of which `Connection.awaits_answer` is true."""
+        """Those to servers of which `Connection.awaits_response` is true."""
         connections = filter(None, map(self.table.get, inodes))
         to_servers = (one for one in connections if one.is_open and one.port not in self.ports)
-        return [one for one in to_servers if one.awaits_answer(within, at_once)]
+        return [one for one in to_servers if one.awaits_response(within, at_once)]
 
     def read(self, now: float, budget: float) -> None:
         """Read the table again if it is time to; ``budget`` is the part of a core for that."""

@@ -7,7 +7,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
 from typing import ClassVar
 
-from kvtop.collectors.base import Reporting
+from kvtop.collectors.base import StatusReporter
 from kvtop.events import Emit
 from kvtop.profile.frames import Frame
 from kvtop.profile.stacks import StackTable
@@ -16,7 +16,7 @@ from kvtop.symbols.runtimes import Runtime, runtime_of
 _SEARCH_INTERVAL_SECONDS = 2.0
 
 
-class RuntimeStacks(Reporting, ABC):
+class RuntimeStacks(StatusReporter, ABC):
     """Emits SpiedBatch as py-spy does: wall-clock samples of all threads, and CPU samples."""
 
     RUNTIME: ClassVar[Runtime]

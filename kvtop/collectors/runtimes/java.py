@@ -30,7 +30,7 @@ from kvtop.collectors.runtimes.jvm_attach import (
 )
 from kvtop.collectors.runtimes.python.collector import PySpy
 from kvtop.events import WALL_CLOCK, Emit, Health, SpiedBatch, StackSample
-from kvtop.linux.procfs import process_exists, read_stat, threads_by_number_inside
+from kvtop.linux.procfs import process_exists, read_stat, tids_by_namespace_tid
 from kvtop.profile.frames import Frame, python_frame
 from kvtop.profile.stacks import StackTable
 from kvtop.symbols.runtimes import RUNTIMES
@@ -175,7 +175,7 @@ class JavaStacks(RuntimeStacks):
         budget = PauseBudget()
         clock = await asyncio.to_thread(SafepointClock, pid)
         collections = await asyncio.to_thread(GarbageCollectionWatch, pid)
-        outer_ids = threads_by_number_inside(pid)
+        outer_ids = tids_by_namespace_tid(pid)
         previous_cpu_ms: dict[int, float] | None = None
         while True:
             sampled_at = time.monotonic()
@@ -188,7 +188,7 @@ class JavaStacks(RuntimeStacks):
                 return
             threads, pause_seconds, cpu_seconds = dump
             if any(thread.tid not in outer_ids for thread in threads):
-                outer_ids = threads_by_number_inside(pid)
+                outer_ids = tids_by_namespace_tid(pid)
             interval = budget.interval_after(pause_seconds, has_collected)
             interval = max(interval, cpu_seconds / _MAX_CPU_SHARE)
             samples = []

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from kvtop.collectors.runtimes.hotspot import read_boolean_flags
 from kvtop.linux import gateway
-from kvtop.linux.procfs import number_inside, proc_text, threads_of
+from kvtop.linux.procfs import namespace_pid, proc_text, threads_of
 
 MAX_DUMP_BYTES = 8 << 20
 """Enough for 2,000 threads with 40 frames each. The rest of a longer dump is left out."""
@@ -78,7 +78,7 @@ def check_can_attach(pid: int) -> None:
 
 
 def _inner_pid(pid: int) -> int:
-    return number_inside(str(pid)) or pid
+    return namespace_pid(str(pid)) or pid
 
 
 def _socket_path(pid: int) -> str:

@@ -10,7 +10,7 @@ from contextlib import suppress
 from io import FileIO
 from pathlib import Path
 
-from kvtop.collectors.perf.errors import more_rights
+from kvtop.collectors.perf.errors import permission_hint
 from kvtop.events import Role, Target
 from kvtop.linux import gateway
 from kvtop.linux.permissions import may_profile
@@ -89,10 +89,10 @@ def target_of(pid: int) -> Target:
     if not may_profile(pid):
         if str(os.getuid()) in fields.get("Uid", "").split()[:1]:
             why = "has changed its user, or forbids to be traced"
-            raise AttachError(f"your process {pid} ({comm}) {why}: {more_rights()}")
+            raise AttachError(f"your process {pid} ({comm}) {why}: {permission_hint()}")
         raise AttachError(
             f"process {pid} ({comm}) belongs to {_user_name(owner)}: "
-            f"{more_rights()}, or attach to a process of your own"
+            f"{permission_hint()}, or attach to a process of your own"
         )
     support = python_support(pid)
     command = safe_text(redact.command_line(arguments(pid), 200), 200)

@@ -26,7 +26,7 @@ from kvtop.collectors.targets.attach import AttachError, program_names
 from kvtop.events import Emit, LogLine, Role, Target
 from kvtop.linux import gateway
 from kvtop.linux.output_files import open_for_append
-from kvtop.linux.scheduling import usual_priority
+from kvtop.linux.scheduling import restore_priority
 from kvtop.linux.subprocesses import big_pipe, read_to_end, wait_readable
 from kvtop.symbols.runtimes import is_runtime
 from kvtop.util import redact
@@ -191,7 +191,7 @@ class Command:
     async def _report_end(self, emit: Emit) -> None:
         await self.ended.wait()
         level = "warning" if self.returncode else "info"
-        emit(LogLine(time.monotonic(), self.label, level, self.how_it_ended()))
+        emit(LogLine(time.monotonic(), self.label, level, self.describe_exit()))
 
     async def follow(self, emit: Emit) -> None:
         """Emit the program's output as log lines; it never has to wait for kvtop."""
@@ -224,7 +224,7 @@ class Command:
         self._new_lines.extend(texts)
         return texts
 
-    def how_it_ended(self) -> str:
+    def describe_exit(self) -> str:
         code = self.returncode
         if code is None:
             return ""
@@ -267,7 +267,7 @@ class Command:
 
 
 def _become_target(parent: int) -> None:
-    usual_priority()
+    restore_priority()
     die_with_parent(parent)
 
 

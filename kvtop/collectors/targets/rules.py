@@ -13,7 +13,7 @@ from contextlib import suppress
 from itertools import pairwise
 from pathlib import Path
 
-from kvtop.collectors.perf.errors import more_rights
+from kvtop.collectors.perf.errors import permission_hint
 from kvtop.collectors.targets.attach import AttachError, attachable
 from kvtop.linux.procfs import all_pids, ancestors, arguments, proc_lines, read_stat
 from kvtop.util.immutable import immutable
@@ -72,9 +72,10 @@ def find(selection: Selection) -> SelectedProcesses:
         permitted = [pid for pid in matches if attachable(pid)]
         if not permitted:
             raise AttachError(
-                f"the {len(matches):,} processes of {rule} belong to other users: {more_rights()}"
+                f"the {len(matches):,} processes of {rule} belong to other users: "
+                + permission_hint()
                 if len(matches) > 1
-                else f"process {matches[0]} of {rule} belongs to another user: {more_rights()}"
+                else f"process {matches[0]} of {rule} belongs to another user: {permission_hint()}"
             )
         if len(permitted) < len(matches):
             left_out = len(matches) - len(permitted)

@@ -9,9 +9,9 @@ from collections.abc import Hashable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, Generic, NoReturn, Protocol, TypeVar
 
-from kvtop.collectors.base import Following
+from kvtop.collectors.base import RestartingCollector
 from kvtop.collectors.perf.command import tracepoints_command
-from kvtop.collectors.perf.control import RecordControl
+from kvtop.collectors.perf.control import DutyCycleControl
 from kvtop.collectors.perf.trace import TraceEvent, TraceStream
 from kvtop.collectors.thread_names import ThreadNames
 from kvtop.collectors.trace.tracepoints import TracepointError, TracepointFormat, read_formats
@@ -21,11 +21,11 @@ from kvtop.linux.procfs import EVERY_PID
 from kvtop.util.async_tasks import first_completed
 
 Key = TypeVar("Key", bound=Hashable)
-SECONDS_SUMMED_UP = 10
+WINDOW_SECONDS = 10
 
 
 @dataclass(slots=True)
-class Sum:
+class Totals:
     """What happened under one key: times in ns, ``size`` in bytes.
 
     ``marks`` counts what a tool wants to tell apart: errors, or classes of durations.
@@ -50,7 +50,7 @@ class Sum:
         if duration > self.longest:
             self.longest = duration
 
-    def merge(self, other: Sum) -> None:
+    def merge(self, other: Totals) -> None:
         self.count += other.count
         self.timed += other.timed
         self.total += other.total
@@ -65,24 +65,24 @@ class Sum:
         return Latency(self.count, self.timed, self.total / 1e9, longest)
 
 
-class Tally(Generic[Key]):
+class RollingTotals(Generic[Key]):
     """Sums by key over the latest slices of time; a slice is a second or so."""
 
     def __init__(self) -> None:
-        self._slice: dict[Key, Sum] = defaultdict(Sum)
-        self._slices: deque[tuple[float, float, dict[Key, Sum]]] = deque(maxlen=SECONDS_SUMMED_UP)
+        self._slice: dict[Key, Totals] = defaultdict(Totals)
+        self._slices: deque[tuple[float, float, dict[Key, Totals]]] = deque(maxlen=WINDOW_SECONDS)
         """Seconds that were recorded, seconds that passed, and the sums."""
 
     def __len__(self) -> int:
         return len(self._slice)
 
-    def sum_of(self, key: Key) -> Sum:
+    def totals_for(self, key: Key) -> Totals:
         """The sum of the present slice, to be added to."""
         return self._slice[key]
 
     def end_slice(self, seconds_recorded: float, seconds: float) -> None:
         self._slices.append((seconds_recorded, seconds, self._slice))
-        self._slice = defaultdict(Sum)
+        self._slice = defaultdict(Totals)
 
     @property
     def recorded(self) -> float:
@@ -93,8 +93,8 @@ class Tally(Generic[Key]):
         passed = sum(passed for _, passed, _ in self._slices)
         return min(1.0, self.recorded / passed) if passed > 0 else 1.0
 
-    def sums(self) -> dict[Key, Sum]:
-        merged: dict[Key, Sum] = defaultdict(Sum)
+    def sums(self) -> dict[Key, Totals]:
+        merged: dict[Key, Totals] = defaultdict(Totals)
         for _, _, sums in self._slices:
             for key, totals in sums.items():
                 merged[key].merge(totals)
@@ -105,11 +105,11 @@ class RecordingStream(Protocol):
     @property
     def pids(self) -> tuple[int, ...]: ...
     @property
-    def timer(self) -> RecordControl: ...
+    def timer(self) -> DutyCycleControl: ...
     async def run(self) -> str: ...
 
 
-class RecordingTool(Following):
+class TraceCollector(RestartingCollector):
     """Emits ToolReading (1 Hz) and CollectorStatus; ``run`` ends where it cannot go on.
 
     A subclass names its ``EVENTS``, begins to ``record`` them, and makes rows of its tally.
@@ -122,7 +122,7 @@ class RecordingTool(Following):
     def __init__(self, pids: Sequence[int]) -> None:
         self.name = str(self.TOOL)
         super().__init__(pids)
-        self._tally: Tally[Any] = Tally()
+        self._totals: RollingTotals[Any] = RollingTotals()
         self._stream: RecordingStream | None = None
         self._missing = ""  # a sentence of the subclass, if it can record only a part
 
@@ -136,11 +136,11 @@ class RecordingTool(Following):
         raise NotImplementedError
 
     def end_slice(self, seconds_recorded: float, seconds: float) -> None:
-        self._tally.end_slice(seconds_recorded, seconds)
+        self._totals.end_slice(seconds_recorded, seconds)
 
     def covered(self) -> tuple[float, float]:
         """Return the seconds recorded for the rows, and their share of the time passed, 0..1."""
-        return self._tally.recorded, self._tally.share
+        return self._totals.recorded, self._totals.share
 
     @property
     def child_pids(self) -> tuple[int, ...]:
@@ -187,7 +187,7 @@ class RecordingTool(Following):
         emit(ToolReading(self.TOOL, Recording(now, seconds, share, rate, lost), self.rows()))
 
 
-class TraceTool(RecordingTool):
+class TracepointCollector(TraceCollector):
     """Reads tracepoints without stacks; a subclass makes sums of them in ``take``."""
 
     def __init__(self, pids: Sequence[int]) -> None:

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import ClassVar, NamedTuple
 
 from kvtop.collectors.perf.trace import GAP, TraceEvent
-from kvtop.collectors.trace.base import Tally, TraceTool
+from kvtop.collectors.trace.base import RollingTotals, TracepointCollector
 from kvtop.collectors.trace.tracepoints import TracepointFormat
 from kvtop.events.trace import BlockRow, Tool
 from kvtop.util.sanitize import safe_text
@@ -38,12 +38,12 @@ class _Pending(NamedTuple):
     key: _Key
 
 
-class BlockIo(TraceTool):
+class BlockIo(TracepointCollector):
     TOOL = Tool.BLOCK_IO
     EVENTS: ClassVar[tuple[str, ...]] = (_ISSUE, _COMPLETE)
     WHOLE_MACHINE = True
 
-    _tally: Tally[_Key]
+    _totals: RollingTotals[_Key]
 
     def __init__(self, pids: Sequence[int] = ()) -> None:
         super().__init__(pids)
@@ -62,9 +62,9 @@ class BlockIo(TraceTool):
                 if len(self._pending) >= 100_000:
                     self._pending.clear()
                 key = _Key(device, operation(_text(rwbs)), safe_text(_text(comm), 40))
-                if len(self._tally) >= 1000:
+                if len(self._totals) >= 1000:
                     key = key._replace(comm="(others)")
-                totals = self._tally.sum_of(key)
+                totals = self._totals.totals_for(key)
                 totals.add(None)
                 totals.size += size
                 self._pending[device, sector] = _Pending(time_ns, key)
@@ -77,7 +77,7 @@ class BlockIo(TraceTool):
                 self._pending.clear()
 
     def _add_duration(self, key: _Key, duration_ns: int, error: int) -> None:
-        totals = self._tally.sum_of(key)
+        totals = self._totals.totals_for(key)
         totals.time(duration_ns)
         totals.marks[bucket_of(duration_ns)] += 1
         if error:
@@ -85,7 +85,7 @@ class BlockIo(TraceTool):
 
     def rows(self) -> tuple[BlockRow, ...]:
         rows = []
-        for key, totals in self._tally.sums().items():
+        for key, totals in self._totals.sums().items():
             failed = totals.marks.pop(_BUCKET_OF_FAILED, 0)
             columns = _device_name(key.device), key.operation, key.comm, totals.latency, totals.size
             rows.append(BlockRow(*columns, failed, tuple(sorted(totals.marks.items()))))

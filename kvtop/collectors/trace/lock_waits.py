@@ -40,7 +40,7 @@ class _Begin:
 
     sample: bytes
     time_at: int
-    period_at: int
+    period_offset: int
     flags: int
 
     def ended_sample(self, end_ns: int, length: int) -> Record:
@@ -48,7 +48,7 @@ class _Begin:
         data = bytearray(self.sample)
         _U64.pack_into(data, self.time_at, end_ns)
         length = min(max(length, 0), (1 << 55) - 1)
-        _U64.pack_into(data, self.period_at, length << 7 | self.flags)
+        _U64.pack_into(data, self.period_offset, length << 7 | self.flags)
         return Record(pipe.SAMPLE, int.from_bytes(data[4:6], "little"), bytes(data))
 
 
@@ -107,12 +107,12 @@ class LockWaits:
         if event is None:
             return
         point, attr = event
-        raw_at = attr.period_at + 8
+        raw_at = attr.period_offset + 8
         if len(data) < raw_at + 8:
             return
         if attr.sample_type & pipe.CALLCHAIN:
             raw_at += 8 + 8 * int.from_bytes(data[raw_at : raw_at + 8], "little")
-        _, tid, time_ns = pipe.WHO.unpack_from(data, attr.who_at)
+        _, tid, time_ns = pipe.PID_TID_TIME.unpack_from(data, attr.pid_offset)
         lock, flags = _FUTEX_LOCK, FUTEX
         if point.fields is not None:
             if len(data) < raw_at + 4 + point.fields.size:
@@ -120,7 +120,9 @@ class LockWaits:
             values = point.fields.unpack_from(data, raw_at + 4)
             lock, flags = values[0], values[1] & 63 if len(values) > 1 else 0
         self.seen += point.begins
-        begin = _Begin(data, attr.who_at + 8, attr.period_at, flags) if point.begins else None
+        begin = (
+            _Begin(data, attr.pid_offset + 8, attr.period_offset, flags) if point.begins else None
+        )
         self._queue.push((time_ns, (tid, lock), begin))
 
     def _join(self, horizon: int) -> list[Record]:

@@ -14,13 +14,13 @@ from collections.abc import Sequence
 from typing import ClassVar, NamedTuple
 
 from kvtop.collectors.perf.command import record_command
-from kvtop.collectors.perf.control import RecordControl
+from kvtop.collectors.perf.control import DutyCycleControl
 from kvtop.collectors.perf.rewriter import Rewriter
 from kvtop.collectors.perf.script import ScriptParser
 from kvtop.collectors.perf.stream import Stream
 from kvtop.collectors.perf.substitute_files import SubstituteFiles
 from kvtop.collectors.perf.unwinding import choose_call_graph
-from kvtop.collectors.trace.base import RecordingTool, Tally
+from kvtop.collectors.trace.base import RollingTotals, TraceCollector
 from kvtop.collectors.trace.lock_waits import FUTEX, LockPoint, LockWaits, split_period
 from kvtop.collectors.trace.tracepoints import TracepointError, TracepointFormat, read_formats
 from kvtop.events import StackSample
@@ -46,10 +46,10 @@ class _Key(NamedTuple):
     comm: str
 
 
-class Locks(RecordingTool):
+class Locks(TraceCollector):
     TOOL = Tool.LOCKS
     EVENTS: ClassVar[tuple[str, ...]] = (_ENTER, _EXIT)
-    _tally: Tally[_Key]
+    _totals: RollingTotals[_Key]
 
     def __init__(
         self,
@@ -80,10 +80,10 @@ class Locks(RecordingTool):
 
     def record(self, pids: tuple[int, ...]) -> _Recording:
         graph = choose_call_graph(pids, self._call_graph)
-        return _Recording(pids, graph, self._points, self._table, self._substitutes, self._tally)
+        return _Recording(pids, graph, self._points, self._table, self._substitutes, self._totals)
 
     def rows(self) -> tuple[LockRow, ...]:
-        return tuple(LockRow(*key, totals.latency) for key, totals in self._tally.sums().items())
+        return tuple(LockRow(*key, totals.latency) for key, totals in self._totals.sums().items())
 
 
 class _Recording(Stream):
@@ -94,13 +94,13 @@ class _Recording(Stream):
         points: dict[int, LockPoint],
         table: StackTable,
         substitutes: SubstituteFiles,
-        tally: Tally[_Key],
+        tally: RollingTotals[_Key],
     ) -> None:
         self._waits = LockWaits(points)
         has_kernel_locks = len(points) > len(Locks.EVENTS)
         begins = (_BEGIN, _ENTER) if has_kernel_locks else (_ENTER,)
-        self._table, self._tally = table, tally
-        self.timer = RecordControl(
+        self._table, self._totals = table, tally
+        self.timer = DutyCycleControl(
             self._waits,
             _DWARF_STACKS if call_graph.startswith("dwarf") else _STACKS,
             shortest=0.05,
@@ -126,14 +126,16 @@ class _Recording(Stream):
             name, object_name = UNKNOWN_SYMBOL, ""
             if caller is not None:
                 name, object_name = caller.symbol, caller.object
-            self._tally.sum_of(_Key(kind, name, object_name, sample.pid, sample.comm)).add(length)
+            self._totals.totals_for(_Key(kind, name, object_name, sample.pid, sample.comm)).add(
+                length
+            )
 
 
 def locks_command(pids: Sequence[int], call_graph: str, kernel: bool) -> list[str]:
     """``kernel``: whether this kernel has tracepoints of its own locks."""
     events = ["-e", _BEGIN, "-e", f"{_END}/call-graph=no/"] if kernel else []
     events += ["-e", _ENTER, "--filter", _FILTER, "-e", f"{_EXIT}/call-graph=no/"]
-    return record_command(events, pids, call_graph, off_at_first=True)
+    return record_command(events, pids, call_graph, start_disabled=True)
 
 
 # Flags of lock:contention_begin, include/trace/events/lock.h.

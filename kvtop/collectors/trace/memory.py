@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import ClassVar
 
-from kvtop.collectors.base import Following
+from kvtop.collectors.base import RestartingCollector
 from kvtop.collectors.perf.errors import explain, perf_missing
 from kvtop.events import CollectorStatus, Emit, Health
 from kvtop.events.trace import MemoryRow, Recording, Tool, ToolReading
@@ -28,7 +28,7 @@ _LEVEL = re.compile(r"[\[(][.kguHx!][\])]\s")
 """perf writes [.] before a program's function and [k] before one of the kernel."""
 
 
-class Memory(Following):
+class MemoryAccesses(RestartingCollector):
     """Emits ToolReading every few seconds and CollectorStatus; ends where it cannot go on."""
 
     TOOL: ClassVar[Tool] = Tool.MEMORY
@@ -43,7 +43,7 @@ class Memory(Following):
         return self._children
 
     async def run(self, emit: Emit) -> None:
-        reason = await why_not_supported()
+        reason = await check_support()
         with tempfile.TemporaryDirectory("", "kvtop-mem-", ignore_cleanup_errors=True) as directory:
             while not reason:
                 reason = await self._record_once(Path(directory, "perf.data"), emit)
@@ -83,7 +83,7 @@ class Memory(Following):
         return ""
 
 
-async def why_not_supported() -> str:
+async def check_support() -> str:
     """Return one sentence, from perf's list of memory events; '' if it has one."""
     try:
         code, output, error = await output_of(["perf", "mem", "record", "-e", "list"])

@@ -16,7 +16,7 @@ from typing import ClassVar
 
 from kvtop.collectors.perf.command import tracepoints_command
 from kvtop.collectors.perf.trace import GAP, TraceEvent
-from kvtop.collectors.trace.base import Tally, TraceTool
+from kvtop.collectors.trace.base import RollingTotals, TracepointCollector
 from kvtop.collectors.trace.tracepoints import TracepointFormat
 from kvtop.events import Emit, Health
 from kvtop.events.trace import QueueRow, Tool
@@ -30,17 +30,17 @@ def read_schedstat(pids: Iterable[int]) -> dict[tuple[int, int], ThreadTimes]:
     return {(pid, tid): times for pid in pids for tid, times in schedstat(pid).items()}
 
 
-class SchedLatency(TraceTool):
+class SchedLatency(TracepointCollector):
     """Measures each thread's waits for a CPU; without tracepoints, all but the longest wait."""
 
     TOOL = Tool.RUN_QUEUE
     EVENTS: ClassVar[tuple[str, ...]] = (_WAKEUP, _WAKEUP_NEW, _SWITCH)
 
-    _tally: Tally[tuple[int, int]]
+    _totals: RollingTotals[tuple[int, int]]
 
     def __init__(self, pids: Sequence[int]) -> None:
         super().__init__(pids)
-        self._delays: Tally[int] = Tally()
+        self._delays: RollingTotals[int] = RollingTotals()
         self._ready_since_ns: dict[int, int] = {}
         self._times: dict[tuple[int, int], ThreadTimes] = {}
         self._recorded_tids: frozenset[int] = frozenset()
@@ -65,7 +65,7 @@ class SchedLatency(TraceTool):
                 before, state, after = self._switch.unpack_from(raw)
                 since = ready_since.pop(after, None)
                 if since is not None and after in recorded:
-                    self._delays.sum_of(after).add(time_ns - since)
+                    self._delays.totals_for(after).add(time_ns - since)
                 # The low bits are 0 for a thread that can run; a higher one marks preemption.
                 if state & 0xFF == 0 and before in recorded:
                     ready_since[before] = time_ns
@@ -102,28 +102,30 @@ class SchedLatency(TraceTool):
             before = times_before.get(thread)
             if before is None or now.runs < before.runs:
                 continue
-            totals = self._tally.sum_of(thread)
+            totals = self._totals.totals_for(thread)
             totals.count += now.runs - before.runs
             totals.total += now.ran_ns - before.ran_ns
             totals.waited += now.queued_ns - before.queued_ns
         if seconds_recorded and any(tid not in self._recorded_tids for _, tid in self._times):
             # New threads are in no filter yet: perf must start again.
             self._changed.set()
-        self._tally.end_slice(seconds, seconds)
+        self._totals.end_slice(seconds, seconds)
         self._delays.end_slice(seconds_recorded, seconds)
 
     def covered(self) -> tuple[float, float]:
-        return self._tally.recorded, self._delays.share
+        return self._totals.recorded, self._delays.share
 
     def rows(self) -> tuple[QueueRow, ...]:
         delays = self._delays.sums()
         rows = []
-        for (pid, tid), totals in self._tally.sums().items():
+        for (pid, tid), totals in self._totals.sums().items():
             delay = delays.get(tid)
             longest = delay.longest / 1e9 if delay is not None and delay.timed else None
             thread = pid, tid, self.threads.name(pid, tid)
             ran, waited = totals.total / 1e9, totals.waited / 1e9
-            rows.append(QueueRow(*thread, totals.count, ran, waited, longest, self._tally.recorded))
+            rows.append(
+                QueueRow(*thread, totals.count, ran, waited, longest, self._totals.recorded)
+            )
         return tuple(rows)
 
 

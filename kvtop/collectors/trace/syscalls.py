@@ -16,7 +16,7 @@ from typing import ClassVar, NamedTuple
 
 from kvtop.collectors.perf.trace import GAP, TraceEvent
 from kvtop.collectors.proc.sockets import Sockets
-from kvtop.collectors.trace.base import Tally, TraceTool
+from kvtop.collectors.trace.base import RollingTotals, TracepointCollector
 from kvtop.collectors.trace.tracepoints import TracepointError, TracepointFormat, read_formats
 from kvtop.events.trace import SyscallRow, Tool
 from kvtop.linux import gateway
@@ -81,11 +81,11 @@ class _Key(NamedTuple):
     file: str
 
 
-class Syscalls(TraceTool):
+class Syscalls(TracepointCollector):
     TOOL = Tool.SYSCALLS
     EVENTS: ClassVar[tuple[str, ...]] = (_ENTER, _EXIT)
 
-    _tally: Tally[_Key]
+    _totals: RollingTotals[_Key]
 
     def __init__(self, pids: Sequence[int]) -> None:
         super().__init__(pids)
@@ -112,8 +112,8 @@ class Syscalls(TraceTool):
                 if number >= 0:
                     has_begin = entered == number
                     file = self._file(pid, number, argument) if has_begin else ""
-                    key = _Key(pid, tid if len(self._tally) < 20_000 else 0, number, file)
-                    totals = self._tally.sum_of(key)
+                    key = _Key(pid, tid if len(self._totals) < 20_000 else 0, number, file)
+                    totals = self._totals.totals_for(key)
                     totals.add(time_ns - began_ns if has_begin else None)
                     if -4095 <= returned < 0:
                         totals.marks[-returned] += 1
@@ -124,7 +124,7 @@ class Syscalls(TraceTool):
         """Return the file that a call was about; '' if its first argument is no descriptor."""
         call, fd = self._names.get(number, ""), argument & 0xFFFFFFFF
         # If a second has many keys, calls are not told apart by file.
-        if len(self._tally) >= 3000 or fd >= 1 << 31 or not _takes_file(call):
+        if len(self._totals) >= 3000 or fd >= 1 << 31 or not _takes_file(call):
             return ""
         file = self._files.name(pid, fd)
         if call == "close":
@@ -133,7 +133,7 @@ class Syscalls(TraceTool):
 
     def rows(self) -> tuple[SyscallRow, ...]:
         rows = []
-        for key, totals in self._tally.sums().items():
+        for key, totals in self._totals.sums().items():
             comm = self.threads.name(key.pid, key.tid) if key.tid else "(other threads)"
             errors = tuple((error_name(number), n) for number, n in totals.marks.most_common())
             call = self._call(key.pid, key.number)

@@ -15,7 +15,7 @@ from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.thresholds import Above, AtLeast, AtMost, Evaluation, ratio
 from kvtop.diagnosis.units import Unit
 from kvtop.events import Doing
-from kvtop.linux.sock_diag import NAME_SERVER
+from kvtop.linux.sock_diag import DNS_PORT_SUFFIX
 
 _CALLS_UPSTREAM = "the program waits for another server"
 _LOOP_NOT_BLOCKED = "no blocked event loop is what limits the concurrency"
@@ -58,7 +58,7 @@ class SlowDns(BottleneckRule):
     def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
         """Check the port of the server that it waits for."""
         peer = bottleneck.program.peer
-        if not checks.holds("the peer's port is 53", peer.endswith(NAME_SERVER)):
+        if not checks.holds("the peer's port is 53", peer.endswith(DNS_PORT_SUFFIX)):
             return None
         return cls(peer)
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.collectors.perf.errors import open_tracefs, tracepoints_unreadable
+from kvtop.collectors.perf.errors import tracefs_access_command, tracepoints_unreadable
 from kvtop.doctor.environment import (
     check_debug_information,
     check_debuginfod,
@@ -33,11 +33,11 @@ from kvtop.doctor.perf import (
     container_kind,
     perf_checks,
 )
-from kvtop.linux.permissions import Rights, read_rights
+from kvtop.linux.permissions import Permissions, read_permissions
 from tests.machine import NOBODY, on_machine
 
-ROOT = Rights(frozenset({"PERFMON", "SYS_ADMIN", "SYS_PTRACE", "IPC_LOCK"}), 0, 0)
-USER = Rights(frozenset(), 0, 1000)
+ROOT = Permissions(frozenset({"PERFMON", "SYS_ADMIN", "SYS_PTRACE", "IPC_LOCK"}), 0, 0)
+USER = Permissions(frozenset(), 0, 1000)
 
 
 def mendable(check: Check) -> bool:
@@ -48,9 +48,9 @@ def mendable(check: Check) -> bool:
 def test_rights_of_root_of_a_user_and_in_a_container(tmp_path: Path) -> None:
     status = tmp_path / "status"
 
-    def rights(capabilities: str, seccomp: int) -> Rights:
+    def rights(capabilities: str, seccomp: int) -> Permissions:
         status.write_text(f"CapEff:\t{capabilities}\nSeccomp:\t{seccomp}\n")
-        return on_machine({"/proc/self/status": status}, read_rights)
+        return on_machine({"/proc/self/status": status}, read_permissions)
 
     root = rights("000001ffffffffff", 0)
     assert root.perfmon and "SYS_PTRACE" in root.capabilities
@@ -59,8 +59,8 @@ def test_rights_of_root_of_a_user_and_in_a_container(tmp_path: Path) -> None:
     granted = rights("0000004000000000", 0)
     assert granted.capabilities == {"PERFMON"} and granted.perfmon
     # What the kernel says of this very process, and of another user's.
-    assert read_rights().uid == os.geteuid()
-    assert on_machine({}, read_rights, NOBODY).uid == NOBODY
+    assert read_permissions().uid == os.geteuid()
+    assert on_machine({}, read_permissions, NOBODY).uid == NOBODY
 
 
 def test_perf_that_is_too_old_is_missing() -> None:
@@ -80,7 +80,7 @@ def test_perf_that_is_too_old_is_missing() -> None:
         (4, ROOT, CheckState.OK),
     ],
 )
-def test_perf_event_paranoid(paranoid: int, rights: Rights, state: CheckState) -> None:
+def test_perf_event_paranoid(paranoid: int, rights: Permissions, state: CheckState) -> None:
     check = check_paranoid(paranoid, rights)
     assert check.state is state
     assert mendable(check) == (state is not CheckState.OK)
@@ -116,8 +116,11 @@ def test_tracepoints(tmp_path: Path) -> None:
     (event / "format").mkdir()
     unreadable = check_tracepoints(ROOT, tmp_path)
     assert unreadable.state is CheckState.DEGRADED
-    assert unreadable.remedy == open_tracefs(tmp_path) and "gid=$(id -g)" in unreadable.remedy
-    assert f"run {open_tracefs()}" in tracepoints_unreadable(True)
+    assert (
+        unreadable.remedy == tracefs_access_command(tmp_path)
+        and "gid=$(id -g)" in unreadable.remedy
+    )
+    assert f"run {tracefs_access_command()}" in tracepoints_unreadable(True)
 
 
 def test_container_is_told_by_its_traces(tmp_path: Path) -> None:

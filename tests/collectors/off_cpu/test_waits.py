@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvtop.collectors.off_cpu.waits import SWITCH, Unseen, Waits, split_period
+from kvtop.collectors.off_cpu.waits import SWITCH, StacklessWait, WaitTracker, split_period
 from kvtop.collectors.perf.pipe import EXIT, FORK, HEADER_ATTR, LOST, SAMPLE, Record, read_attr
 from tests.collectors.perf.test_jit import event
 
@@ -57,9 +57,9 @@ class Told:
     """What came out of a whole stream: (end, tid, leaf, ns, ready) of samples, and the unseen."""
 
     def __init__(self, records: Iterable[Record], step: int | None = None) -> None:
-        self.waits = Waits()
+        self.waits = WaitTracker()
         self.samples: list[tuple[int, int, int, int, bool]] = []
-        self.unseen: list[Unseen] = []
+        self.unseen: list[StacklessWait] = []
         self.others: list[int] = []
         self.now = 0
         self.feed([attr(), *records], step)
@@ -86,7 +86,7 @@ class Told:
             leaf, _, tid, time, period, count, ip = struct.unpack_from("=QIIQQQQ", data, 8)
             assert (count, ip) == (1, leaf), "the rest of the sample is whole"
             self.samples.append((time, tid, leaf, *split_period(period)))
-        self.unseen += self.waits.take_unseen()
+        self.unseen += self.waits.take_stackless()
 
 
 def test_a_wait_lasts_from_switch_out_to_switch_in_and_is_dated_to_its_end() -> None:
@@ -136,7 +136,7 @@ def test_a_long_wait_without_a_stack_is_told_as_such() -> None:
         ]
     ).until(2 * S)
     assert told.samples == [(5 * MS, 1, 7, 4 * MS, False)]
-    assert told.unseen == [Unseen(510 * MS, PID, 1, 500 * MS, False, True)]
+    assert told.unseen == [StacklessWait(510 * MS, PID, 1, 500 * MS, False, True)]
 
 
 def test_a_wait_that_goes_on_is_told_in_pieces_and_its_end_too() -> None:
@@ -180,7 +180,7 @@ def test_after_a_loss_nothing_is_guessed() -> None:
 
 def test_who_slept_since_before_the_recording_is_told_when_he_wakes() -> None:
     told = Told([out(5 * MS, 1), back(6 * MS, 1), back(105 * MS, 2)]).until(2 * S)
-    assert told.unseen == [Unseen(105 * MS, PID, 2, 100 * MS, False, False)]
+    assert told.unseen == [StacklessWait(105 * MS, PID, 2, 100 * MS, False, False)]
 
 
 def test_a_new_thread_did_not_sleep_before() -> None:

@@ -11,7 +11,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvtop.collectors.off_cpu.wakers import GOES_ON, INTERRUPT, NOT_SEEN, Wakers, waking_filter
+from kvtop.collectors.off_cpu.wakers import (
+    INTERRUPT,
+    STILL_WAITING,
+    WAKER_UNKNOWN,
+    Wakers,
+    waking_filter,
+)
 from kvtop.collectors.perf.trace import GAP, TraceEvent
 from kvtop.events import StackSample, WaitState
 from kvtop.profile.stacks import StackTable
@@ -41,15 +47,15 @@ def test_the_last_waking_within_the_wait_counts() -> None:
     wakers._deliver([waking(10 * S, 50), waking(11 * S, 51, 8), waking(12 * S, 50, 8)])
     assert wakers.waker(50, 10 * S + 5, S).symbol == "woken by seven (7)"
     assert wakers.waker(50, 12 * S + 5, S).symbol == "woken by eight (8)"
-    assert wakers.waker(50, 11 * S + 500, S) == GOES_ON
+    assert wakers.waker(50, 11 * S + 500, S) == STILL_WAITING
     # It ended before a piece of it was told: its waking is missing.
-    assert wakers.waker(50, 11 * S, S // 2) == NOT_SEEN
-    assert wakers.waker(50, 2 * S, 3 * S) == NOT_SEEN
-    assert wakers.waker(99, 10 * S, S) == NOT_SEEN
+    assert wakers.waker(50, 11 * S, S // 2) == WAKER_UNKNOWN
+    assert wakers.waker(50, 2 * S, 3 * S) == WAKER_UNKNOWN
+    assert wakers.waker(99, 10 * S, S) == WAKER_UNKNOWN
     # So far the stream is not read yet.
-    assert wakers.waker(50, 13 * S, S // 2) == NOT_SEEN
+    assert wakers.waker(50, 13 * S, S // 2) == WAKER_UNKNOWN
     wakers._deliver([TraceEvent(20 * S, GAP, 0, 0, b"")])
-    assert wakers.waker(50, 20 * S, S) == NOT_SEEN
+    assert wakers.waker(50, 20 * S, S) == WAKER_UNKNOWN
 
 
 def test_bystanders_are_not_blamed() -> None:
@@ -68,10 +74,10 @@ def test_waits_are_passed_on_with_one_frame_more_and_what_is_ready_as_it_is() ->
     wakers._deliver([waking(10 * S - 5, 50)])
     blocked = StackSample(10.0, 50, 50, "app", WaitState.BLOCKED, S, stack)
     wakers.add([blocked, blocked._replace(event=WaitState.READY)])
-    wakers.pass_on(10.1)
+    wakers.flush(10.1)
     assert taken == []
     wakers._deliver([waking(11 * S, 51)])
-    wakers.pass_on(10.2)
+    wakers.flush(10.2)
     names = [[table.frame(f).symbol for f in table.frames(s.stack)] for s in taken]
     assert names == [["main", "woken by seven (7)"], ["main"]]
 
@@ -114,7 +120,7 @@ async def test_a_thread_that_answers_and_a_timer() -> None:
                 found = wakers()
                 named = [n for name, n in found.items() if f"({program.pid})" in name]
                 # Not every kernel records what the timer of an idle core does.
-                nobody = [found.get(frame.symbol, 0) for frame in (INTERRUPT, NOT_SEEN)]
+                nobody = [found.get(frame.symbol, 0) for frame in (INTERRUPT, WAKER_UNKNOWN)]
                 return sum(named), sum(nobody)
 
             await until(enough)
@@ -124,4 +130,4 @@ async def test_a_thread_that_answers_and_a_timer() -> None:
             answered, others = (b - a for a, b in zip(before, by_whom(), strict=True))
             # 30 ms for the other thread's answer, 60 ms for a timer.
             assert 0.25 < answered / others < 0.9
-            assert GOES_ON.symbol not in wakers()
+            assert STILL_WAITING.symbol not in wakers()

@@ -23,14 +23,14 @@ from kvtop.collectors.perf.annotate.source_lines import (
     Calls,
     CallSite,
     Inlined,
-    Span,
+    SampleRange,
     parse_chains,
     parse_inlined,
-    parse_places,
+    parse_locations,
     run_tool,
 )
 from kvtop.collectors.perf.pipe import EventAttr
-from kvtop.collectors.perf.raw_buffer import PipeWindow
+from kvtop.collectors.perf.raw_buffer import RawSampleBuffer
 from kvtop.collectors.perf.record import PerfRecord
 from kvtop.events import FunctionPlace, InlinedPath
 from kvtop.profile.frames import Frame, Kind
@@ -96,12 +96,12 @@ def test_places_have_any_name(places: list[tuple[str, int]]) -> None:
     places = [(name, line) for name, line in places if name != "??"]
     answer = "".join(f"{name}:{line}\n" for name, line in places)
     if places:
-        assert parse_places(answer) == places
+        assert parse_locations(answer) == places
 
 
 def test_places_that_are_not_known() -> None:
     answer = "??:0\n??:?\n/a b/c.c:?\n/a:b/c.c:7 (discriminator 3)\nnonsense\n"
-    assert parse_places(answer) == [("", 0), ("", 0), ("", 0), ("/a:b/c.c", 7), ("", 0)]
+    assert parse_locations(answer) == [("", 0), ("", 0), ("", 0), ("/a:b/c.c", 7), ("", 0)]
 
 
 # A real program under real perf
@@ -144,14 +144,14 @@ async def test_the_hot_line_of_a_real_program(program: Path) -> None:
             now = time.monotonic()
             before = record.forwarded  # what was sampled until now is on its way still
             await until(lambda: record.forwarded >= before + 50)
-            every = await record.annotate(spin, Span(0, now))
-            mine = await record.annotate(spin, Span(0, now, frozenset((one.pid,))))
-            late = await record.annotate(spin, Span(now - 0.4, now))
-            past = await record.annotate(spin, Span(0, 0.001))
+            every = await record.annotate(spin, SampleRange(0, now))
+            mine = await record.annotate(spin, SampleRange(0, now, frozenset((one.pid,))))
+            late = await record.annotate(spin, SampleRange(now - 0.4, now))
+            past = await record.annotate(spin, SampleRange(0, 0.001))
             with pytest.raises(AnnotateError, match="no sample taken in the code of a function"):
-                await record.annotate(Frame("idle", "hot_line", Kind.NATIVE), Span(0, now))
+                await record.annotate(Frame("idle", "hot_line", Kind.NATIVE), SampleRange(0, now))
             with pytest.raises(AnnotateError, match="no name"):
-                await record.annotate(Frame("[unknown]", "", Kind.UNKNOWN), Span(0, now))
+                await record.annotate(Frame("[unknown]", "", Kind.UNKNOWN), SampleRange(0, now))
     own = every.files[0]
     assert own.name == str(program.with_suffix(".c")) and not every.remark
     assert own.lines[HOT - 1].strip().startswith("sink += sink / (i | 3)")
@@ -176,7 +176,7 @@ async def annotated(program: Path, symbol: str, call_graph: str) -> Listing:
         async with running(record, lambda event: None):
             await until(lambda: record.forwarded >= 100)
             frame = Frame(symbol, "hot_line", Kind.NATIVE)
-            return await record.annotate(frame, Span(0, time.monotonic()))
+            return await record.annotate(frame, SampleRange(0, time.monotonic()))
 
 
 @pytest.mark.e2e
@@ -206,12 +206,12 @@ async def test_what_takes_too_long_is_ended(tmp_path: Path) -> None:
 @pytest.mark.parametrize("turns", range(1, 4))
 def test_leaving_early_leaves_no_file(turns: int, tmp_path: Path) -> None:
     """The screen ends what it waits for, then the event loop does so again."""
-    window = PipeWindow()
+    window = RawSampleBuffer()
     window.attr = EventAttr(1, 0, 1 << 1 | 1 << 2, sample_id_all=True, exclude_kernel=False)
     frame = Frame("spin", "hot_line", Kind.NATIVE)
 
     async def leave() -> None:
-        task = asyncio.create_task(annotate(window, frame, None, Span(0, 1)))
+        task = asyncio.create_task(annotate(window, frame, None, SampleRange(0, 1)))
         for _ in range(turns):
             await asyncio.sleep(0.001)
         task.cancel()
@@ -271,13 +271,13 @@ def test_of_a_function_it_is_known_what_the_compiler_put_into_it() -> None:
 
 
 async def test_a_run_goes_on_where_no_lines_can_be_looked_up() -> None:
-    async def busiest(frames: Collection[Frame], span: Span) -> list[FunctionPlace]:
+    async def busiest(frames: Collection[Frame], span: SampleRange) -> list[FunctionPlace]:
         raise OSError("No space left on device")
 
     code = CodePlace(1, "/srv/store", 16, False, "serve")
     lines = NativeLines(lambda frame: code, busiest, lambda place: None)
-    lines.look_into(Frame("serve", "store", Kind.NATIVE))
-    await lines.answered()
+    lines.request_hottest_line(Frame("serve", "store", Kind.NATIVE))
+    await lines.wait_until_idle()
 
 
 @given(st.text())

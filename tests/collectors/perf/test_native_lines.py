@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from kvtop.collectors.perf.annotate.resolver import NativeLines, first_line
-from kvtop.collectors.perf.annotate.source_lines import Span
+from kvtop.collectors.perf.annotate.source_lines import SampleRange
 from kvtop.collectors.perf.script import ScriptParser
 from kvtop.events import FunctionPlace
 from kvtop.profile.frames import Frame, Kind
@@ -66,7 +66,7 @@ async def test_without_a_line_table_nothing_is_said(program: Path, tmp_path: Pat
         assert await first_line(CodePlace(os.getpid(), path, address, False)) == ("", 0)
 
 
-async def nothing(frame: Frame, span: Span) -> None:
+async def nothing(frame: Frame, span: SampleRange) -> None:
     """No sample is left to look into."""
 
 

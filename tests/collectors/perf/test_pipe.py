@@ -39,7 +39,7 @@ from kvtop.collectors.perf.pipe import (
     read_mmap2,
     read_perf_version,
 )
-from kvtop.collectors.perf.raw_buffer import PipeWindow
+from kvtop.collectors.perf.raw_buffer import RawSampleBuffer
 from kvtop.collectors.perf.synthetic_records import forget_mappings, make_mmap2
 from kvtop.linux.output_files import existing_directory
 
@@ -147,14 +147,14 @@ def mapping(pid: int, name: bytes) -> Record:
     return as_record(make_mmap2(mapped, attr(), 5))
 
 
-def save(window: PipeWindow, path: Path, since: float) -> int:
+def save(window: RawSampleBuffer, path: Path, since: float) -> int:
     path.mkdir(exist_ok=True)
     with existing_directory(path) as directory:
         return window.write(directory, since)
 
 
-def made_window(seconds: float = 60.0, max_bytes: int = 48 << 20) -> PipeWindow:
-    window = PipeWindow(seconds, max_bytes)
+def made_window(seconds: float = 60.0, max_bytes: int = 48 << 20) -> RawSampleBuffer:
+    window = RawSampleBuffer(seconds, max_bytes)
     window.attr = attr()
     return window
 

@@ -75,7 +75,7 @@ def test_samples_wait_for_the_names_of_a_young_dump(rewriter: Rewriter, tmp_path
 def test_lost_samples_count_as_those_do_that_are_passed_on(rewriter: Rewriter) -> None:
     give(rewriter, sample(1), event(LOST_SAMPLES, struct.pack("=Q", 3)), now=100)
     assert rewriter.lost == 3
-    rewriter.thin(2)
+    rewriter.set_downsampling(2)
     for now in range(101, 111):
         give(rewriter, event(LOST_SAMPLES, struct.pack("=Q", 1)), now=now)
     assert rewriter.lost == 8

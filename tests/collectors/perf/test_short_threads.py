@@ -14,13 +14,14 @@ from kvtop.collectors.perf.record import PerfRecord
 from kvtop.collectors.perf.short_threads import Coverage, ProcessTreeFilter
 from kvtop.collectors.perf.synthetic_records import ROUND
 from kvtop.events import Health
-from kvtop.linux.permissions import may_lock_all, may_sample_machine
+from kvtop.linux.permissions import has_unlimited_mlock, may_sample_machine
 from tests.collectors.helpers import SPIN, Heard, compiled, needs_perf, processes, running, until
 from tests.collectors.perf.test_jit import ATTR, event
 from tests.faults.helpers import put_before_perf
 
 NEEDS_RIGHTS = pytest.mark.skipif(
-    not (may_sample_machine() and may_lock_all()), reason="needs the right to sample all CPUs"
+    not (may_sample_machine() and has_unlimited_mlock()),
+    reason="needs the right to sample all CPUs",
 )
 
 

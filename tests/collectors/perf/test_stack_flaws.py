@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from kvtop.collectors.perf.script import ScriptParser
-from kvtop.collectors.perf.stack_quality import FlawCounts
+from kvtop.collectors.perf.stack_quality import StackIssueCounts
 from kvtop.events import Flaw, FlawKind
 from kvtop.profile.stacks import StackTable
 from tests.machine import NOBODY, on_machine
@@ -172,23 +172,23 @@ def test_counts_add_up_and_are_bounded() -> None:
 
 
 def test_a_program_has_the_name_by_which_it_was_started() -> None:
-    counts = FlawCounts({"redis-check-rdb": "redis-server"})
+    counts = StackIssueCounts({"redis-check-rdb": "redis-server"})
     counts.add(((FlawKind.UNRESOLVED, "redis-check-rdb"),), 1)
     (flaw,) = counts.explained("dwarf")
     assert (flaw.object, flaw.cause) == ("redis-server", "redis-server has no symbols")
 
 
 def test_what_is_put_aside_counts_and_is_not_explained() -> None:
-    counts = FlawCounts({})
+    counts = StackIssueCounts({})
     counts.add(((FlawKind.BROKEN, "x"),), 5)
-    counts.put_aside()
+    counts.archive()
     counts.add(((FlawKind.BROKEN, "y"),), 2)
     assert counts.total(FlawKind.BROKEN) == 7
     assert [(f.object, f.samples) for f in counts.explained("dwarf")] == [("y", 2)]
 
 
 def test_a_remedy_that_was_tried_is_not_told_again() -> None:
-    counts = FlawCounts({})
+    counts = StackIssueCounts({})
     counts.add(((FlawKind.BROKEN, "x"),), 5)
     (flaw,) = counts.explained("fp", dwarf_fails=True)
     assert flaw.cause == "x keeps no frame pointers" and "--eh-frame-hdr" in flaw.remedy

@@ -8,7 +8,7 @@ from collections import Counter
 import pytest
 
 from kvtop.collectors.perf.record import PerfRecord
-from kvtop.collectors.perf.rewriter import Thinning
+from kvtop.collectors.perf.rewriter import Downsampler
 from kvtop.events import PipelineStats, StackSample
 from tests.collectors.helpers import SPIN, Heard, needs_perf, of_kind, processes, running, until
 
@@ -19,15 +19,15 @@ def sample(at: int) -> StackSample:
 
 
 def test_shares_and_sums_stay_whatever_is_left_out() -> None:
-    thinning = Thinning()
+    downsampler = Downsampler()
     passed = []
     for at in range(30_000):
         if at % 10_000 == 0:
-            thinning.set((1, 3, 1)[at // 10_000], (at - 1) / 1e9)
-        if thinning.passes():
+            downsampler.set((1, 3, 1)[at // 10_000], (at - 1) / 1e9)
+        if downsampler.passes():
             passed.append(sample(at))
     assert 23_000 < len(passed) < 24_000, "a third of the second part"
-    weighed = thinning.weigh(passed)
+    weighed = downsampler.weigh(passed)
     assert abs(len(weighed) - 30_000) < 10
     middle = Counter(one.stack for one in weighed if 10_000 <= one.time * 1e9 < 20_000)
     assert abs(middle[0] - middle[1]) < 600, "four standard deviations"
@@ -40,7 +40,7 @@ async def test_half_of_the_samples_stand_for_all_cpu_time() -> None:
     with processes(SPIN) as (program,):
         clock = ~program.pid << 3 | 2  # clock_getcpuclockid(3)
         record = PerfRecord(
-            heard.table, [program.pid], rate, call_graph="fp", may_thin=lambda: True
+            heard.table, [program.pid], rate, call_graph="fp", may_downsample=lambda: True
         )
         async with running(record, heard.events.append):
             await until(

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from kvtop.collectors.perf.record import PerfRecord
-from kvtop.collectors.perf.stack_quality import COPY_MORE, MORE_FRAMES, TRY_DWARF, most_frames
+from kvtop.collectors.perf.stack_quality import COPY_MORE, MORE_FRAMES, TRY_DWARF, max_stack_depth
 from kvtop.collectors.perf.unwinding import Unwinding
 from kvtop.collectors.targets.attach import comm_of
 from kvtop.events import Flaw, FlawKind, Marker, PipelineStats
@@ -130,7 +130,7 @@ async def test_deep_stacks_are_said_to_be_cut_by_the_kernel(tmp_path: Path) -> N
 
         async with running(record, heard.events.append):
             await until(reasons)
-    assert reasons()[0].startswith(f"the kernel cuts stacks at {most_frames()} frames")
+    assert reasons()[0].startswith(f"the kernel cuts stacks at {max_stack_depth()} frames")
     assert "sudo sysctl kernel.perf_event_max_stack=" in reasons()[0]
 
 

@@ -17,7 +17,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvtop.collectors.perf.annotate.source_lines import AnnotateError, Span
+from kvtop.collectors.perf.annotate.source_lines import AnnotateError, SampleRange
 from kvtop.collectors.runtimes.python.collector import PySpy
 from kvtop.collectors.runtimes.python.history import FunctionLines, LineHistory
 from kvtop.collectors.runtimes.python.lines import SAMPLER, PythonLines, function_source
@@ -129,14 +129,16 @@ async def test_a_time_that_was_recorded_is_shown_and_nothing_is_recorded_for_it(
     stacks = [SpiedStack(1, "T", frames, 7, (2, 9)), SpiedStack(1, "T", frames[:1], 3, (3,))]
     spy.history.add(SpyRecording(now - 100, os.getpid(), 2.0, stacks))
     lines = PythonLines(spy)
-    listing = await lines.listing(frames[0], Span(now - 101, now - 99, frozenset((os.getpid(),))))
+    listing = await lines.listing(
+        frames[0], SampleRange(now - 101, now - 99, frozenset((os.getpid(),)))
+    )
     assert (listing.total, listing.samples, listing.seconds) == (10, 3, 2.0)
     assert (listing.sampler, listing.more, listing.remark) == (SAMPLER, False, "")
     (source,) = listing.files
     assert (source.totals, source.samples) == ({2: 7, 3: 3}, {3: 3})
     # Another process, which py-spy cannot read: no figure is another's.
     with processes(["sleep", "60"]) as (other,):
-        span = Span(now - 101, now - 99, frozenset((other.pid,)))
+        span = SampleRange(now - 101, now - 99, frozenset((other.pid,)))
         listing = await lines.listing(frames[0], span)
     assert (listing.total, listing.more) == (0, False)
     assert "no process is left" in listing.remark
@@ -177,7 +179,7 @@ async def answers(lines: PythonLines, frame: Frame, pid: int) -> AsyncIterator[L
     """As an open view asks: again and again, for a time that goes on."""
     began = time.monotonic()
     while True:
-        span = Span(began - 30, time.monotonic(), frozenset((pid,)))
+        span = SampleRange(began - 30, time.monotonic(), frozenset((pid,)))
         yield await lines.listing(frame, span)
         await asyncio.sleep(0.2)
 
@@ -208,10 +210,12 @@ async def test_lines_have_the_shares_that_they_were_built_to_have(
             assert listing.samples < 0.1 * listing.total
             spin = await lines.listing(
                 Frame("spin", file.name, Kind.PYTHON, str(file)),
-                Span(0.0, time.monotonic(), frozenset((process.pid,))),
+                SampleRange(0.0, time.monotonic(), frozenset((process.pid,))),
             )
             # Nothing was recorded then: what was later is shown, and told as that.
-            then = Span(time.monotonic() - 1000, time.monotonic() - 900, frozenset((process.pid,)))
+            then = SampleRange(
+                time.monotonic() - 1000, time.monotonic() - 900, frozenset((process.pid,))
+            )
             late = await lines.listing(frame, then)
             assert late.total >= listing.total and "not there at the time" in late.remark
             assert spin.samples > 0.9 * spin.total and set(spin.files[0].samples) <= {4, 5, 6, 7}
@@ -230,7 +234,7 @@ async def test_nobody_asks_any_more_and_the_recording_ends(
     try:
         async with asyncio.timeout(60):
             # This process runs Python too, and there is room for one.
-            span = Span(0.0, time.monotonic(), frozenset((process.pid, os.getpid())))
+            span = SampleRange(0.0, time.monotonic(), frozenset((process.pid, os.getpid())))
             listing = await lines.listing(frame, span)
             assert listing.more
             assert listing.remark.endswith("py-spy looks at 1 processes, at 1 more it does not.")

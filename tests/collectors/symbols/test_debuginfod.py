@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from kvtop.collectors.perf.annotate.resolver import first_line
-from kvtop.collectors.perf.annotate.source_lines import Span
+from kvtop.collectors.perf.annotate.source_lines import SampleRange
 from kvtop.collectors.perf.record import PerfRecord
 from kvtop.collectors.perf.script import ScriptParser
 from kvtop.formats.model import ReadOptions
@@ -192,7 +192,7 @@ async def test_the_source_of_a_fetched_function(server: Server, tmp_path: Path) 
         async with running(record, lambda event: None):
             spin = Frame("spin", "hot_line", Kind.NATIVE)
             await until(lambda: record.forwarded >= 100 and record.code_place(spin))
-            found = await record.annotate(spin, Span(0, time.monotonic()))
+            found = await record.annotate(spin, SampleRange(0, time.monotonic()))
             code = record.code_place(spin)
             assert code is not None
             begins = await first_line(code)

@@ -15,7 +15,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvtop.linux.procfs import shares_our_files
+from kvtop.linux.procfs import shares_mount_namespace
 from kvtop.profile.frames import Kind, make_frame
 from kvtop.profile.labels import shorten
 from kvtop.profile.stacks import StackTable
@@ -61,7 +61,7 @@ async def test_a_program_in_another_mount_namespace_has_its_names(program: Path)
     """perf in a container may not enter that, and says [unknown]."""
     begin = addresses(program)["leaf"]
     with processes(["unshare", "--mount", "--propagation", "unchanged", program]) as (running,):
-        await until(lambda: not shares_our_files(running.pid))
+        await until(lambda: not shares_mount_namespace(running.pid))
         assert ObjectSymbols().name(running.pid, str(program), begin + 9) == "leaf"
 
 

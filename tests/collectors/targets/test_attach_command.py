@@ -50,14 +50,14 @@ async def test_it_waits_until_it_may_go() -> None:
     async with asyncio.timeout(20):
         await command.ended.wait()
     await command.stop()
-    assert command.how_it_ended() == f"true({command.pid}) exited with code 0"
+    assert command.describe_exit() == f"true({command.pid}) exited with code 0"
 
 
 async def test_its_output_becomes_log_lines_and_its_code_is_told() -> None:
     script = "echo one; echo 'two\x1b[31m' >&2; printf three; exit 7"
     command, events = await run("sh", "-c", script)
     assert texts(events) == ["one", "two\\x1b[31m", "three"]
-    assert command.how_it_ended() == f"sh({command.pid}) exited with code 7"
+    assert command.describe_exit() == f"sh({command.pid}) exited with code 7"
 
 
 async def test_a_flood_of_output_does_not_hold_it_up() -> None:
@@ -91,7 +91,7 @@ async def test_it_is_ended_with_its_children() -> None:
     following.cancel()
     await command.stop()
     assert command.returncode == -signal.SIGKILL
-    assert command.how_it_ended() == f"sh({command.pid}) was ended with kvtop"
+    assert command.describe_exit() == f"sh({command.pid}) was ended with kvtop"
     assert not psutil.pid_exists(command.pid)
     assert not psutil.pid_exists(child) or psutil.Process(child).status() == "zombie"
 
@@ -103,7 +103,7 @@ async def test_one_that_never_got_to_run_leaves_nothing(tmp_path: Path) -> None:
     await command.prepare()
     await command.stop()
     await command.stop()
-    assert command.how_it_ended() == f"touch({command.pid}) was ended with kvtop"
+    assert command.describe_exit() == f"touch({command.pid}) was ended with kvtop"
     assert not made.exists()
     assert not psutil.pid_exists(command.pid)
     assert descriptors() == before

@@ -60,7 +60,7 @@ async def test_nodes_of_kvtop_are_found_and_profiled() -> None:
         pids = {cluster.started(f"node{n}").pid for n in range(3)}
         for _ in range(20):
             # On a busy machine a node may not answer in time at once.
-            targets = await collector.find_at_start()
+            targets = await collector.discover_targets()
             if len(targets) == len(pids):
                 break
         assert {target.pid for target in targets} == pids
@@ -93,7 +93,7 @@ async def test_members_of_etcd_tell_their_figures() -> None:
         assert {s.leader for s in seen.values()} == {leader}
         assert all(s.commit and s.applied and s.fdatasyncs and s.term for s in seen.values())
 
-        targets = await endpoints.find_at_start()
+        targets = await endpoints.discover_targets()
         assert {target.pid for target in targets} == {event.pid for event in started}
         assert endpoints.title.startswith("3 endpoints: etcd 3.")
 

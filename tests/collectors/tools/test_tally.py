@@ -5,25 +5,25 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvtop.collectors.trace.base import SECONDS_SUMMED_UP, Sum, Tally
+from kvtop.collectors.trace.base import WINDOW_SECONDS, RollingTotals, Totals
 
 
 def test_only_the_last_turns_count() -> None:
-    tally: Tally[str] = Tally()
-    for turn in range(SECONDS_SUMMED_UP + 3):
-        tally.sum_of("a").add(turn)
+    tally: RollingTotals[str] = RollingTotals()
+    for turn in range(WINDOW_SECONDS + 3):
+        tally.totals_for("a").add(turn)
         tally.end_slice(0.5, 1.0)
     one = tally.sums()["a"]
-    assert (one.count, one.longest) == (SECONDS_SUMMED_UP, SECONDS_SUMMED_UP + 2)
-    assert tally.recorded == 0.5 * SECONDS_SUMMED_UP and tally.share == 0.5
-    assert Tally().share == 1.0 and not tally
+    assert (one.count, one.longest) == (WINDOW_SECONDS, WINDOW_SECONDS + 2)
+    assert tally.recorded == 0.5 * WINDOW_SECONDS and tally.share == 0.5
+    assert RollingTotals().share == 1.0 and not tally
 
 
 @given(st.lists(st.tuples(st.none() | st.integers(0, 10**12), st.integers(0, 3)), max_size=40))
 def test_merged_sums_are_the_sums_of_all(added: list[tuple[int | None, int]]) -> None:
-    whole, merged = Sum(), Sum()
+    whole, merged = Totals(), Totals()
     for duration, mark in added:
-        part = Sum()
+        part = Totals()
         for one in (whole, part):
             one.add(duration)
             one.marks[mark] += 1

@@ -15,8 +15,8 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.collectors.cluster.external import StoreCollector
-from kvtop.collectors.cluster.status import LogCollector
+from kvtop.collectors.cluster.external import ExternalClusterCollector
+from kvtop.collectors.cluster.status import LogStatusCollector
 from kvtop.collectors.targets.attach import AttachError
 from kvtop.events import CollectorStatus, Event, Health, NodeState, NodeStatus, Role, Target
 from kvtop.linux.procfs import arguments
@@ -181,7 +181,7 @@ def test_a_status_page_tells_them_too(tmp_path: Path) -> None:
 )
 async def test_why_no_leader_is_known(text: str, reason: str, tmp_path: Path) -> None:
     store = load_store(write(tmp_path, HEAD + text))
-    collector = LogCollector(partial(why_no_leader, store, tmp_path), interval=0.01)
+    collector = LogStatusCollector(partial(why_no_leader, store, tmp_path), interval=0.01)
     collector.warn_after_seconds = 0.0
     collector.set_process("node0", 1, NodeState.UP, "", 0)
     queue = asyncio.Queue[Event]()
@@ -225,11 +225,11 @@ async def test_nodes_that_run_already_are_found_with_what_they_logged(tmp_path: 
     (tmp_path / "node1.log").write_text("old\nleads 2\nhalf a li")
     (tmp_path / "node2.log").write_text("leads 1\n")
     moves: list[tuple[Target, ...]] = []
-    found = StoreCollector(store, tmp_path / "my.toml", moves.append, interval=0.02)
+    found = ExternalClusterCollector(store, tmp_path / "my.toml", moves.append, interval=0.02)
     with processes(["sleep", "421172"], ["sleep", "421171"]) as both:
         second, first = (process.pid for process in both)
         await until(lambda: arguments(first) and arguments(second))  # exec has not quite ended
-        targets = await found.find_at_start()
+        targets = await found.discover_targets()
         assert [(t.label, t.pid) for t in targets] == [("node1", first), ("node2", second)]
 
         async def wait_for(role: dict[str, Role]) -> None:
@@ -247,9 +247,9 @@ async def test_nodes_that_run_already_are_found_with_what_they_logged(tmp_path: 
             log.write("leads 3\n")
         await wait_for({"node1": Role.FOLLOWER, "node2": Role.LEADER})
     with pytest.raises(AttachError, match="no process has a command line"):
-        await found.find_at_start()
+        await found.discover_targets()
     found.may_be_down = True
-    assert await found.find_at_start() == ()
+    assert await found.discover_targets() == ()
 
 
 async def test_nodes_of_one_command_line_are_told_apart_by_their_start(tmp_path: Path) -> None:
@@ -257,21 +257,21 @@ async def test_nodes_of_one_command_line_are_told_apart_by_their_start(tmp_path:
     store = load_store(write(tmp_path, text))
     with processes(["sleep", "421173"], ["sleep", "421173"]) as (first, second):
         await until(lambda: arguments(first.pid) and arguments(second.pid))
-        found = StoreCollector(store, tmp_path, lambda targets: None)
-        both = {target.label: target.pid for target in await found.find_at_start()}
+        found = ExternalClusterCollector(store, tmp_path, lambda targets: None)
+        both = {target.label: target.pid for target in await found.discover_targets()}
         assert both == {"node0": first.pid, "node1": second.pid}
         first.kill()
         first.wait()
-        assert [target.label for target in await found.find_at_start()] == ["node1"]
+        assert [target.label for target in await found.discover_targets()] == ["node1"]
         with pytest.raises(AttachError, match="1 of 2 nodes run, and nothing tells which"):
-            await StoreCollector(store, tmp_path, lambda targets: None).find_at_start()
+            await ExternalClusterCollector(store, tmp_path, lambda targets: None).discover_targets()
 
 
 async def test_a_node_that_forks_stays_the_node(tmp_path: Path) -> None:
     text = "nodes = 1\nfind = '421174{n}'\n[status]\nrole = 'x'\nurl = 'http://[::1]:1/{n}'"
     for find in ("421174{n}", "4211740"):
         store = load_store(write(tmp_path, text.replace("421174{n}", find)))
-        found = StoreCollector(store, tmp_path, lambda targets: None)
+        found = ExternalClusterCollector(store, tmp_path, lambda targets: None)
         code = (
             "import os, sys\nprint(flush=True)\nsys.stdin.readline()\nos.fork()\n"
             "print(flush=True)\nsys.stdin.read()"
@@ -279,7 +279,7 @@ async def test_a_node_that_forks_stays_the_node(tmp_path: Path) -> None:
         with processes((sys.executable, "-c", code, "4211740")) as (process,):
             # While it is executed it has no command line for a moment.
             answer(process)
-            assert [target.pid for target in await found.find_at_start()] == [process.pid]
+            assert [target.pid for target in await found.discover_targets()] == [process.pid]
             order(process, b"")
             assert answer(process) and answer(process)
-            assert [target.pid for target in await found.find_at_start()] == [process.pid]
+            assert [target.pid for target in await found.discover_targets()] == [process.pid]

@@ -18,13 +18,13 @@ from pathlib import Path
 
 from kvtop.collectors.perf.annotate import source_lines as source_places
 from kvtop.collectors.perf.annotate.source_lines import (
-    UNKNOWN_PLACE,
+    UNKNOWN_LOCATION,
     AnnotateError,
     Calls,
-    Place,
-    Span,
+    SampleRange,
+    SourceLocation,
 )
-from kvtop.collectors.perf.raw_buffer import PipeWindow
+from kvtop.collectors.perf.raw_buffer import RawSampleBuffer
 from kvtop.linux.gateway import isolated_python_command
 from kvtop.profile.frames import UNKNOWN_SYMBOL, Frame, Kind
 from kvtop.profile.listing import Instruction, Listing, SourceFile
@@ -37,7 +37,9 @@ _BLOCK_HEAD = re.compile(r"^.*\|\s*Source code & Disassembly of (.*?) for \S.*\(
 _INSTRUCTION = re.compile(r"^\s*(\d+)\s*:\s*([0-9a-f]+):\s*(.*?)\s*$")
 
 
-async def annotate(window: PipeWindow, frame: Frame, code: CodePlace | None, span: Span) -> Listing:
+async def annotate(
+    window: RawSampleBuffer, frame: Frame, code: CodePlace | None, span: SampleRange
+) -> Listing:
     """Return the lines and instructions of a compiled function; AnnotateError, OSError.
 
     ``code`` has the object's path and perf's name of the function, which may differ from the one on
@@ -158,17 +160,17 @@ def _own_block(blocks: Sequence[InstructionBlock], frame: Frame) -> InstructionB
 
 async def _places(
     block: InstructionBlock, code: CodePlace | None, debug: Path | None
-) -> list[Place]:
+) -> list[SourceLocation]:
     addresses = [instruction.address for instruction in block.instructions]
     text = ""
     if code is not None:
         text = await source_places.addr2line(code.pid, code.path, debug, addresses)
-    places = await asyncio.to_thread(source_places.parse_places, text)
-    return places if len(places) == len(addresses) else [UNKNOWN_PLACE] * len(addresses)
+    places = await asyncio.to_thread(source_places.parse_locations, text)
+    return places if len(places) == len(addresses) else [UNKNOWN_LOCATION] * len(addresses)
 
 
 def _source_files(
-    block: InstructionBlock, places: Sequence[Place], calls: Calls, pid: int
+    block: InstructionBlock, places: Sequence[SourceLocation], calls: Calls, pid: int
 ) -> tuple[SourceFile, ...]:
     """The files with the function's lines, its own first, then those of what is inlined into it."""
     # By file and line: samples in its instructions; ``totals`` also has those in what it calls.

@@ -1,7 +1,7 @@
 """Finds source lines of compiled functions in the background, and emits them.
 
 At first a function has the line where it begins (`NativeLines.place`). If it matters, its samples
-show in which line most of its time goes (`NativeLines.look_into`).
+show in which line most of its time goes (`NativeLines.request_hottest_line`).
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ from math import inf
 from pathlib import Path
 
 from kvtop.collectors.perf.annotate.source_lines import (
-    UNKNOWN_PLACE,
+    UNKNOWN_LOCATION,
     AnnotateError,
-    Place,
-    Span,
+    SampleRange,
+    SourceLocation,
     addr2line,
-    parse_places,
+    parse_locations,
 )
 from kvtop.events import FunctionPlace
 from kvtop.profile.frames import Frame, Kind
@@ -33,30 +33,30 @@ class NativeLines:
     def __init__(
         self,
         code_place: Callable[[Frame], CodePlace | None],
-        busiest: Callable[[Collection[Frame], Span], Awaitable[list[FunctionPlace]]],
+        busiest: Callable[[Collection[Frame], SampleRange], Awaitable[list[FunctionPlace]]],
         emit: Callable[[FunctionPlace], object],
     ) -> None:
         self._code_place = code_place
         self._busiest = busiest
         self._emit = emit
-        self._known: dict[Frame, Place] = {}
+        self._known: dict[Frame, SourceLocation] = {}
         self._looked_into_at: dict[Frame, float] = {}
         self._to_look_into: set[Frame] = set()
         self._turn = asyncio.Lock()
         """Only one addr2line runs at a time: for a large program it takes a CPU for a while."""
         self._jobs: set[asyncio.Task[None]] = set()
 
-    def place(self, frame: Frame) -> Place:
+    def place(self, frame: Frame) -> SourceLocation:
         if frame.kind not in (Kind.NATIVE, Kind.GLUE):
-            return UNKNOWN_PLACE
+            return UNKNOWN_LOCATION
         known = self._known.get(frame)
         if known is None:
             code = self._code_place(frame)
             if code is None:
-                return UNKNOWN_PLACE  # it may be sampled yet
+                return UNKNOWN_LOCATION  # it may be sampled yet
             if len(self._known) >= 5000:
                 self._known.clear()
-            known = self._known[frame] = UNKNOWN_PLACE
+            known = self._known[frame] = UNKNOWN_LOCATION
             self._start(self._ask(frame, code))
         return known
 
@@ -68,13 +68,13 @@ class NativeLines:
     async def _ask(self, frame: Frame, code: CodePlace) -> None:
         async with self._turn:
             place = await first_line(code)
-        if place != UNKNOWN_PLACE:
+        if place != UNKNOWN_LOCATION:
             self._known[frame] = place
             # Where most of its time goes says more.
             if frame not in self._looked_into_at:
                 self._emit(FunctionPlace(time.monotonic(), frame.symbol, frame.object, *place))
 
-    def look_into(self, frame: Frame) -> None:
+    def request_hottest_line(self, frame: Frame) -> None:
         """Find out where in a function the time goes, and what is inlined there."""
         now = time.monotonic()
         if frame.kind is not Kind.NATIVE or now - self._looked_into_at.get(frame, -inf) < 60.0:
@@ -90,10 +90,10 @@ class NativeLines:
             wanted, self._to_look_into = self._to_look_into, set()
             # If this fails, the function is reported without a line.
             with suppress(OSError):
-                for place in await self._busiest(wanted, Span(now - 10.0, now)):
+                for place in await self._busiest(wanted, SampleRange(now - 10.0, now)):
                     self._emit(place)
 
-    async def answered(self) -> None:
+    async def wait_until_idle(self) -> None:
         """Wait until all that was asked for is known, or cannot be."""
         await asyncio.gather(*self._jobs)
 
@@ -103,20 +103,20 @@ class NativeLines:
         task.add_done_callback(self._jobs.discard)
 
 
-async def first_line(code: CodePlace) -> Place:
-    """Return the source location where the function at ``code`` begins, or `UNKNOWN_PLACE`."""
+async def first_line(code: CodePlace) -> SourceLocation:
+    """Return the source location where the function at ``code`` begins, or `UNKNOWN_LOCATION`."""
     if shutil.which("addr2line") is None:
-        return UNKNOWN_PLACE
+        return UNKNOWN_LOCATION
     debug = await asyncio.to_thread(debug_file, code)
     address = await asyncio.to_thread(_find_function_start, code, debug)
     if address is None:
-        return UNKNOWN_PLACE
+        return UNKNOWN_LOCATION
     try:
         text = await addr2line(code.pid, code.path, debug, [address], "-i")
     except (OSError, AnnotateError):
-        return UNKNOWN_PLACE
+        return UNKNOWN_LOCATION
     # Functions that are inlined there come first.
-    name, line = parse_places(text)[-1]
+    name, line = parse_locations(text)[-1]
     return safe_text(name), line
 
 

@@ -30,7 +30,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from kvtop.collectors.perf.pipe import SAMPLE, EventAttr, as_record
-from kvtop.collectors.perf.raw_buffer import PipeWindow
+from kvtop.collectors.perf.raw_buffer import RawSampleBuffer
 from kvtop.events import FunctionPlace, InlinedPath
 from kvtop.linux import gateway
 from kvtop.linux.confined import share_file
@@ -47,9 +47,9 @@ from kvtop.util.sanitize import safe_text
 
 TOOL_SECONDS = 20.0
 _MAX_OUTPUT_BYTES = 32 << 20
-Place = tuple[str, int]
+SourceLocation = tuple[str, int]
 """A source file and a line in it; '' and 0 if unknown."""
-UNKNOWN_PLACE: Place = ("", 0)
+UNKNOWN_LOCATION: SourceLocation = ("", 0)
 _PLACE = re.compile(r"^(.*):(\d+|\?)(?: \(discriminator \d+\))?$")
 _LIBRARY_CODE = re.compile(
     r"^/usr/(include|lib|share|src|local/go)/|^/rustc/|/go/(src|pkg/mod)/|/\.cargo/|/\.rustup/"
@@ -61,7 +61,7 @@ class AnnotateError(Exception):
 
 
 @immutable
-class Span:
+class SampleRange:
     """Which samples count: monotonic seconds, both inclusive, and processes (None: all)."""
 
     start: float
@@ -69,8 +69,8 @@ class Span:
     pids: frozenset[int] | None = None
 
 
-async def busiest_places(
-    window: PipeWindow, functions: Mapping[Frame, CodePlace], span: Span
+async def find_hottest_lines(
+    window: RawSampleBuffer, functions: Mapping[Frame, CodePlace], span: SampleRange
 ) -> list[FunctionPlace]:
     """Where in compiled functions the time goes, and in what is inlined into them."""
     if not functions or window.attr is None:
@@ -85,7 +85,7 @@ async def busiest_places(
 
 @asynccontextmanager
 async def recording(
-    window: PipeWindow, codes: Iterable[CodePlace], span: Span
+    window: RawSampleBuffer, codes: Iterable[CodePlace], span: SampleRange
 ) -> AsyncIterator[tuple[Path, dict[CodePlace, Path | None]]]:
     """Write samples to a perf.data in a directory of its own; find the files of debug symbols."""
     if window.attr is None:
@@ -110,7 +110,7 @@ async def recording(
         yield data, debug_files
 
 
-def _wanted(attr: EventAttr, span: Span) -> Callable[[bytes], bool]:
+def _wanted(attr: EventAttr, span: SampleRange) -> Callable[[bytes], bool]:
     start, end = round(span.start * 1e9), round(span.end * 1e9)
 
     def wanted(sample: bytes) -> bool:
@@ -149,9 +149,9 @@ class Calls(NamedTuple):
     def total(self) -> int:
         return sum(self.chains.values())
 
-    def lines(self) -> Counter[Place]:
+    def lines(self) -> Counter[SourceLocation]:
         """Samples per line, each counted once however often its stack is in the line."""
-        samples_by_place: Counter[Place] = Counter()
+        samples_by_place: Counter[SourceLocation] = Counter()
         for calls, count in self.chains.items():
             functions = chain.from_iterable(self.places.get(call.address, ()) for call in calls)
             for place in {(f.file, f.line) for f in functions if f.line}:
@@ -160,7 +160,7 @@ class Calls(NamedTuple):
 
     def functions(self, frame: Frame, now: float) -> list[FunctionPlace]:
         """Return the busiest line of the function itself, and of each that is inlined into it."""
-        lines: defaultdict[str, Counter[Place]] = defaultdict(Counter)
+        lines: defaultdict[str, Counter[SourceLocation]] = defaultdict(Counter)
         """Samples per line, by function."""
         paths: Counter[tuple[str, tuple[str, ...]]] = Counter()
         """Samples by what was called there, and by the inlined functions that called it."""
@@ -184,8 +184,8 @@ class Calls(NamedTuple):
         return [place for place in places if place.line or place.inlined]
 
 
-def most_frequent(counts: Counter[Place]) -> Place:
-    return counts.most_common(1)[0][0] if counts else UNKNOWN_PLACE
+def most_frequent(counts: Counter[SourceLocation]) -> SourceLocation:
+    return counts.most_common(1)[0][0] if counts else UNKNOWN_LOCATION
 
 
 async def find_calls(
@@ -263,19 +263,23 @@ def parse_inlined(text: str) -> list[list[Inlined]]:
     return [
         [
             Inlined(safe_text(name), *place)
-            for name, place in zip(lines[::2], parse_places("\n".join(lines[1::2])), strict=False)
+            for name, place in zip(
+                lines[::2], parse_locations("\n".join(lines[1::2])), strict=False
+            )
         ]
         for lines in answers
     ]
 
 
-def parse_places(text: str) -> list[Place]:
+def parse_locations(text: str) -> list[SourceLocation]:
     """The lines of ``addr2line``, such as ``/srv/store.cc:28`` or ``??:0``."""
-    places: list[Place] = []
+    places: list[SourceLocation] = []
     for answer in text.removesuffix("\n").split("\n"):
         match = _PLACE.match(answer)
         known = match is not None and match[1] != "??" and match[2].isascii() and match[2].isdigit()
-        places.append((match[1], int(match[2])) if match is not None and known else UNKNOWN_PLACE)
+        places.append(
+            (match[1], int(match[2])) if match is not None and known else UNKNOWN_LOCATION
+        )
     return places
 
 

@@ -30,9 +30,9 @@ from kvtop.collectors.perf import pipe
 from kvtop.collectors.perf.jit.elf_writer import TEXT_OFFSET, CodeRun, jit_elf, make_runs
 from kvtop.collectors.perf.jit.jitdump import JitDumpReader
 from kvtop.collectors.perf.pipe import EventAttr, MmapRecord, Record
-from kvtop.collectors.perf.synthetic_records import as_ours, file_id, make_mmap2
+from kvtop.collectors.perf.synthetic_records import file_id, make_mmap2, map_into_own_process
 from kvtop.linux import gateway
-from kvtop.linux.procfs import read_mappings, shares_our_files
+from kvtop.linux.procfs import read_mappings, shares_mount_namespace
 from kvtop.util.immutable import immutable
 
 _DUMP_NAME = re.compile(rb"(?:^|/)jit-\d+\.dump$")
@@ -151,7 +151,7 @@ class JitDumps:
             return
         dump = self.objects.share(descriptor)
         mapped = self._inherited.pop(pid, _MappedCode()).copy()
-        self._processes[pid] = _Process(pid, dump, mapped, shares_our_files(pid))
+        self._processes[pid] = _Process(pid, dump, mapped, shares_mount_namespace(pid))
         self.opened += 1
 
     def _close(self, process: _Process) -> None:
@@ -176,8 +176,8 @@ class JitDumps:
             record = make_mmap2(mapped, attr, time_ns)
             records.append((time_ns, record))
             # perf looks for a file where the process that mapped it last sees it: that must be us.
-            if not process.shares_our_files:
-                records.append((time_ns + 1, as_ours(record, attr)))
+            if not process.shares_mount_namespace:
+                records.append((time_ns + 1, map_into_own_process(record, attr)))
         return records
 
 
@@ -198,7 +198,7 @@ class _Process:
     pid: int
     dump: SharedDump
     mapped: _MappedCode
-    shares_our_files: bool
+    shares_mount_namespace: bool
     runs_passed_on: int = 0
     exited: bool = False
     snapshot: _MappedCode | None = None

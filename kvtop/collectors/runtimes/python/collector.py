@@ -15,7 +15,7 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
-from kvtop.collectors.base import Reporting
+from kvtop.collectors.base import StatusReporter
 from kvtop.collectors.runtimes.python import py_spy
 from kvtop.collectors.runtimes.python.history import LineHistory
 from kvtop.collectors.runtimes.python.py_spy import (
@@ -71,7 +71,7 @@ class Budget:
         )
 
 
-class PySpy(Reporting, Spies):
+class PySpy(StatusReporter, Spies):
     """Emits SpiedBatch, a recording each, and CollectorStatus; ``history`` keeps the lines.
 
     ``nameless`` gives the processes whose Python functions perf's samples lack.

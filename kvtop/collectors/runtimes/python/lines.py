@@ -10,7 +10,7 @@ import time
 from collections.abc import Iterable
 from math import inf
 
-from kvtop.collectors.perf.annotate.source_lines import AnnotateError, Span
+from kvtop.collectors.perf.annotate.source_lines import AnnotateError, SampleRange
 from kvtop.collectors.runtimes.python import py_spy
 from kvtop.collectors.runtimes.python.collector import PySpy
 from kvtop.collectors.runtimes.python.history import FunctionLines, LineHistory
@@ -42,7 +42,9 @@ class PythonLines(Spies):
         self._record_until: dict[int, float] = {}
         self._problems: dict[int, str] = {}
 
-    async def listing(self, frame: Frame, span: Span, readers: Iterable[int] = ()) -> Listing:
+    async def listing(
+        self, frame: Frame, span: SampleRange, readers: Iterable[int] = ()
+    ) -> Listing:
         """Return the source of a function with py-spy's samples of ``span.pids``; AnnotateError.
 
         Recordings count whose middle is in the span. If there is none of a past span, later ones

@@ -16,12 +16,12 @@ from io import FileIO
 from pathlib import Path
 from typing import NamedTuple
 
-from kvtop.collectors.perf.errors import rights_to_look_inside
+from kvtop.collectors.perf.errors import ptrace_permission_hint
 from kvtop.linux import gateway
 from kvtop.linux.container_proc import show_threads_by_inner_id
 from kvtop.linux.credentials import CAP_SYS_PTRACE
-from kvtop.linux.permissions import read_rights
-from kvtop.linux.procfs import proc_link, read_stat, threads_by_number_inside
+from kvtop.linux.permissions import read_permissions
+from kvtop.linux.procfs import proc_link, read_stat, tids_by_namespace_tid
 from kvtop.linux.subprocesses import Child, Confinement, big_pipe, read_to_end
 from kvtop.profile.frames import Frame, Kind, python_frame
 from kvtop.util.sanitize import safe_text
@@ -96,7 +96,7 @@ def _outer_ids(pid: int) -> dict[int, int]:
     """Map thread ids inside of a container, which py-spy tells, to ours; empty without one."""
     if proc_link(f"{pid}/ns/pid") in ("", proc_link("self/ns/pid")):
         return {}
-    return threads_by_number_inside(pid)
+    return tids_by_namespace_tid(pid)
 
 
 def _confinement(pid: int, executable: int, outer_ids: Mapping[int, int]) -> Confinement:
@@ -108,7 +108,7 @@ def _confinement(pid: int, executable: int, outer_ids: Mapping[int, int]) -> Con
     credentials = gateway.context_of(pid).credentials
     credentials = credentials._replace(capabilities=credentials.capabilities | CAP_SYS_PTRACE)
     prepare = None
-    if outer_ids and "SYS_ADMIN" in read_rights().capabilities:
+    if outer_ids and "SYS_ADMIN" in read_permissions().capabilities:
         prepare = partial(show_threads_by_inner_id, pid, outer_ids)
     return Confinement(
         credentials, (executable,), prepare, executable=f"/proc/self/fd/{executable}"
@@ -187,7 +187,7 @@ def is_installed() -> bool:
 
 def explain(stderr: str) -> str:
     if re.search(r"Permission [Dd]enied|Operation not permitted|EPERM", stderr):
-        return f"py-spy may not read the program's memory: {rights_to_look_inside()}."
+        return f"py-spy may not read the program's memory: {ptrace_permission_hint()}."
     if re.search(r"Failed to find python version|Unsupported (version|Python)", stderr):
         return "py-spy does not know this version of Python: update it with pip install -U py-spy."
     lines = [line for line in stderr.splitlines() if line.startswith("Error")]
