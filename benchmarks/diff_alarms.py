@@ -26,7 +26,7 @@ from kvtop.compare.comparison import Comparison, compare
 from kvtop.compare.gate import parse_condition
 from kvtop.compare.inputs import open_pair
 from kvtop.compare.model import Block, Choice, Pair, Run
-from kvtop.profile.stacks import StackTable, add_up
+from kvtop.profile.stacks import StackTable, merge_counts
 
 CONDITIONS = ("cpu/op>5%", "ops/s<-5%", "p50>5%", "p99>10%", "p99.9>10%", "context-switches/op>5%")
 HOOK = """\
@@ -154,7 +154,7 @@ def named(chance: random.Random, samples: int, bursts: float, start: float, more
             shares[1] *= max(0.0, chance.gauss(1.0, bursts))
             drawn = chance.choices(stacks, shares, k=samples // 6)
             blocks.append(Block(2.0, dict(Counter(drawn))))
-        whole = Block(12.0, add_up(block.counts for block in blocks))
+        whole = Block(12.0, merge_counts(block.counts for block in blocks))
         runs.append(Run("run", whole, blocks, blocks))
     culprit = compare(Pair(runs[:1], runs[1:], table)).culprit
     return "" if culprit is None else culprit.frame.symbol

@@ -24,7 +24,7 @@ import psutil
 from kvtop.analysis.app_frames import own_stacks
 from kvtop.diagnosis.diagnoser import Diagnoser
 from kvtop.events import Event, SampleBatch, SpiedBatch
-from kvtop.profile.ring import Filter, SampleRing
+from kvtop.profile.ring import SampleFilter, SampleRing
 from kvtop.profile.scope import Scope
 from kvtop.profile.stacks import StackTable
 from kvtop.recording.reader import Recording
@@ -63,7 +63,7 @@ class Replay:
             now = self.store.ring.last_time or 0.0
             if now - self._looked >= WINDOW:
                 self._looked = now
-                self._own.hotspots(self.store.ring.fold(Filter(start=now - WINDOW)))
+                self._own.hotspots(self.store.ring.stack_counts(SampleFilter(start=now - WINDOW)))
                 self._diagnoser.diagnosis(Scope(WINDOW))
 
     def _later(self, event: Event, seconds: float) -> Event:

@@ -14,7 +14,7 @@ import time
 from contextlib import suppress
 
 from kvtop.config.settings import Config
-from kvtop.profile.ring import Filter
+from kvtop.profile.ring import SampleFilter
 from kvtop.session import make_session
 from kvtop.session.base import FaultError
 from kvtop.session.local import LocalSession
@@ -57,9 +57,9 @@ async def measure(seconds: float, rate: int, every: float) -> None:
     for flaw in stats.flaws[:6]:
         print(f"  {flaw.samples:6,} {flaw.kind}: {flaw.cause}; {flaw.remedy}")
     by_label: dict[str, tuple[int, int]] = {}
-    for sample, label, _ in ring.iter_samples(Filter()):
+    for sample, label, _ in ring.iter_samples(SampleFilter()):
         count, broken = by_label.get(label, (0, 0))
-        by_label[label] = count + 1, broken + table.is_broken(sample.stack)
+        by_label[label] = count + 1, broken + table.is_truncated(sample.stack)
     for label, (count, broken) in sorted(by_label.items()):
         print(f"  {label:<24} {count:7,} samples, whole {100 * (1 - broken / count):.2f} %")
 

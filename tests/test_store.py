@@ -28,7 +28,7 @@ from kvtop.events import (
     WaitBatch,
     WaitStats,
 )
-from kvtop.profile.ring import EVERYTHING, GroupKey, SampleRing
+from kvtop.profile.ring import ALL_SAMPLES, GroupKey, SampleRing
 from kvtop.profile.stacks import StackTable
 from kvtop.state.run_state import RunInfo, Store
 
@@ -141,8 +141,8 @@ def test_a_restarted_node_is_known_by_its_new_process(store: Store) -> None:
     store.apply(status("node0", Role.LEADER, pid=10))
     store.apply(TargetsChanged(2.0, (Target("node0", 11, Role.UNKNOWN),)))
     store.apply(SampleBatch((sample(store, 2.0, 11),)))
-    assert list(store.ring.fold_by(EVERYTHING, GroupKey.LABEL)) == ["node0"]
-    assert list(store.ring.fold_by(EVERYTHING, GroupKey.ROLE)) == ["unknown"]
+    assert list(store.ring.stack_counts_by(ALL_SAMPLES, GroupKey.LABEL)) == ["node0"]
+    assert list(store.ring.stack_counts_by(ALL_SAMPLES, GroupKey.ROLE)) == ["unknown"]
     assert store.targets["node0"].pid == 11
 
 
@@ -240,7 +240,7 @@ def test_of_processes_that_come_and_go_for_days_few_are_remembered(store: Store)
             store.apply(ProcessUsage(time, one.label, one.pid, 1.0, 1, 1, "running"))
     assert len(store.cluster.usage) < 700 and len(store._labels) <= 5000
     store.apply(SampleBatch((sample(store, 6000, 1), sample(store, 6000, 6001))))
-    assert set(store.ring.fold_by(EVERYTHING, GroupKey.LABEL)) == {"db(1)", "db(6001)"}
+    assert set(store.ring.stack_counts_by(ALL_SAMPLES, GroupKey.LABEL)) == {"db(1)", "db(6001)"}
 
 
 def test_counters_of_processes_that_ended_long_ago_are_forgotten(store: Store) -> None:

@@ -10,11 +10,11 @@ from benchmarks.micro.timer import repeat
 from kvtop.bench.benchmark import Benchmark, Timer
 from kvtop.collectors.perf.script import ScriptParser
 from kvtop.events import Role, StackSample
-from kvtop.formats.folded import read_weighted, write_folded
+from kvtop.formats.folded import read_folded, write_folded
 from kvtop.formats.svg.write import SvgMeta, read_svg, write_svg
 from kvtop.profile.hotspots import hotspots
 from kvtop.profile.layout import layout
-from kvtop.profile.ring import Filter, GroupKey, SampleRing
+from kvtop.profile.ring import GroupKey, SampleFilter, SampleRing
 from kvtop.profile.stacks import StackTable
 from kvtop.profile.tree import CallTree, call_tree
 
@@ -97,8 +97,8 @@ def _address(name: str) -> int:
 
 READ_SIZE = 1 << 16
 _META = SvgMeta("benchmark")
-_HALF_MINUTE = Filter(start=570)
-_NODE = Filter(labels=frozenset({"node1"}))
+_HALF_MINUTE = SampleFilter(start=570)
+_NODE = SampleFilter(labels=frozenset({"node1"}))
 Profile = tuple[StackTable, dict[int, int]]
 Data = TypeVar("Data")
 
@@ -161,15 +161,17 @@ def profile_benchmarks(scale: float = 1.0) -> tuple[Benchmark, ...]:
     return (
         Benchmark("parse.new", "a sample of perf script's text, stacks new", parse_new, lines),
         Benchmark("parse.known", "the same, stacks seen before", parse_known, lines),
-        Benchmark("fold.all", "fold 100,000 samples", _on(ring, lambda r: r.fold())),
+        Benchmark("fold.all", "fold 100,000 samples", _on(ring, lambda r: r.stack_counts())),
         Benchmark(
-            "fold.30s", "fold the last 30 s of them", _on(ring, lambda r: r.fold(_HALF_MINUTE))
+            "fold.30s",
+            "fold the last 30 s of them",
+            _on(ring, lambda r: r.stack_counts(_HALF_MINUTE)),
         ),
-        Benchmark("fold.node", "fold one node of them", _on(ring, lambda r: r.fold(_NODE))),
+        Benchmark("fold.node", "fold one node of them", _on(ring, lambda r: r.stack_counts(_NODE))),
         Benchmark(
             "fold.by_node",
             "fold the last 30 s by node",
-            _on(ring, lambda r: r.fold_by(_HALF_MINUTE, GroupKey.LABEL)),
+            _on(ring, lambda r: r.stack_counts_by(_HALF_MINUTE, GroupKey.LABEL)),
         ),
         Benchmark("tree.build", "call tree of 20,000 stacks", _on(profile, lambda p: _build(*p))),
         Benchmark("layout.20k", "flamegraph of 20,000 stacks at 200x50", layout_of(1)),
@@ -193,6 +195,6 @@ def profile_benchmarks(scale: float = 1.0) -> tuple[Benchmark, ...]:
         Benchmark(
             "folded.read",
             "read that text again",
-            _on(folded, lambda lines: read_weighted(lines, StackTable())),
+            _on(folded, lambda lines: read_folded(lines, StackTable())),
         ),
     )

@@ -14,10 +14,10 @@ from dataclasses import replace
 from functools import cache, lru_cache
 from typing import NamedTuple
 
-from kvtop.profile.frames import Frame, Kind
+from kvtop.profile.code_origin import CodeOrigin, code_origin, is_dispatcher, representative_frames
+from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.hotspots import Hotspot
 from kvtop.profile.labels import object_name
-from kvtop.profile.owners import Owner, calls_back, own_frames, owner
 from kvtop.profile.stacks import StackTable, pack
 
 
@@ -83,9 +83,11 @@ class OwnStacks:
     def __init__(self, table: StackTable, with_callee: bool = False) -> None:
         self._table = table
         self._with_callee = with_callee
-        self._version = table.generation, table.renamed
+        self._version = table.generation, table.rename_count
         """Ids of the table are valid as long as this stays the same."""
-        self._owner = cache(lambda one: (owner(table.frame(one)), calls_back(table.frame(one))))
+        self._owner = cache(
+            lambda one: (code_origin(table.frame(one)), is_dispatcher(table.frame(one)))
+        )
         self._reduced: dict[int, tuple[int, bool]] = {}
         """By stack: the reduced one, and whether it is the program's or a library's."""
         self._objects: dict[int, int] = {}
@@ -161,7 +163,10 @@ class OwnStacks:
     def _blamed(self, reduced: int) -> tuple[int, ...]:
         """Its frames without what only starts the program, unless there is nothing else."""
         frames, frame = self._table.frames(reduced), self._table.frame
-        return tuple(one for one in frames if owner(frame(one)) is not Owner.ENTRY) or frames[-1:]
+        return (
+            tuple(one for one in frames if code_origin(frame(one)) is not CodeOrigin.ENTRY_POINT)
+            or frames[-1:]
+        )
 
     def _blame_of(self, reduced: int) -> _Blame:
         function, lines = None, dict[int, int]()
@@ -172,7 +177,7 @@ class OwnStacks:
         return blame
 
     def _reduce(self, counts: Mapping[int, int]) -> dict[int, int]:
-        version = self._table.generation, self._table.renamed
+        version = self._table.generation, self._table.rename_count
         if version != self._version:
             self._version = version
             self._owner.cache_clear()
@@ -197,23 +202,25 @@ class OwnStacks:
     def _reduce_stack(self, stack: int) -> tuple[int, bool]:
         frames = self._table.frames(stack)
         owned = [*map(self._owner, frames)]
-        greatest, indices = own_frames(owned)
-        if greatest >= Owner.ENTRY:
+        greatest, indices = representative_frames(owned)
+        if greatest >= CodeOrigin.ENTRY_POINT:
             # Main and module level code are added, but not what only started an event loop.
             loops = [at for at in range(indices[0]) if owned[at][1]]
             begin = loops[-1] if loops else 0
-            indices = [at for at in range(begin, len(owned)) if owned[at][0] >= Owner.ENTRY]
+            indices = [
+                at for at in range(begin, len(owned)) if owned[at][0] >= CodeOrigin.ENTRY_POINT
+            ]
         if self._with_callee and indices:
             below = range(indices[-1] + 1, len(frames))
-            indices += [at for at in below if owned[at][0] is not Owner.RUNTIME][:1]
+            indices += [at for at in below if owned[at][0] is not CodeOrigin.RUNTIME][:1]
         reduced = self._table.packed_id(pack([frames[at] for at in indices]))
-        self._reduced[stack] = reduced, greatest >= Owner.LIBRARY
+        self._reduced[stack] = reduced, greatest >= CodeOrigin.LIBRARY
         return self._reduced[stack]
 
     def _object(self, frame_id: int) -> int:
         """The frame that stands for all of a compiled object: ``[libc]``."""
         frame = self._table.frame(frame_id)
-        if frame.kind is Kind.PYTHON or not frame.object:
+        if frame.kind is FrameKind.MANAGED or not frame.object:
             return frame_id
         name = f"[{object_name(frame.object).strip('[]')}]"
         return self._table.intern(replace(frame, symbol=name, file="", line=0))

@@ -18,7 +18,7 @@ from kvtop.analysis.wall_time.breakdown import AccountEntry, entries
 from kvtop.analysis.wall_time.slices import Slice, microseconds, totals, with_reliable_stacks
 from kvtop.analysis.wall_time.wait_state import State
 from kvtop.profile.frames import Frame
-from kvtop.profile.ring import Filter
+from kvtop.profile.ring import SampleFilter
 from kvtop.state.run_state import Store
 
 
@@ -57,7 +57,7 @@ class WaitFunction:
 
 
 def cpu_functions(
-    store: Store, stacks: OwnStacks, locator: SourceLocator, samples: Filter
+    store: Store, stacks: OwnStacks, locator: SourceLocator, samples: SampleFilter
 ) -> CpuFunctions:
     """Attribute the CPU samples that match a filter to the application's functions."""
     named = named_fold(store.ring, store.spied, samples)

@@ -20,9 +20,9 @@ from itertools import accumulate, pairwise
 
 from kvtop.events import TASKS, WALL_CLOCK, is_cpu_time
 from kvtop.profile.inlined import with_inlined
-from kvtop.profile.ring import EVERYTHING, Filter, Origin, SampleRing, Weight
+from kvtop.profile.ring import ALL_SAMPLES, Origin, SampleFilter, SampleRing, Weight
 from kvtop.profile.scope import shown_event
-from kvtop.profile.stacks import StackTable, add_up
+from kvtop.profile.stacks import StackTable, merge_counts
 
 _MAX_UNNAMED_SHARE = 0.1
 """Even with -X perf, a few stacks lack Python frames. Up to this share, perf's stacks are kept."""
@@ -45,7 +45,7 @@ class Named:
 
     @cached_property
     def counts(self) -> dict[int, int]:
-        return add_up(self.threads.values())
+        return merge_counts(self.threads.values())
 
     @property
     def replaced_share(self) -> float:
@@ -54,15 +54,18 @@ class Named:
 
 
 def named_fold(
-    ring: SampleRing, spied: SampleRing, chosen: Filter = EVERYTHING, weight: Weight = "samples"
+    ring: SampleRing,
+    spied: SampleRing,
+    chosen: SampleFilter = ALL_SAMPLES,
+    weight: Weight = "samples",
 ) -> Named:
     """Count the stacks that perf sampled (``ring``), with names from py-spy (``spied``)."""
     if not len(ring):
         # Without permission for perf, py-spy's samples of running threads stand for CPU time.
-        folds = spied.folds(replace(chosen, events=None, comms=None))
+        folds = spied.stack_counts_by_origin(replace(chosen, events=None, comms=None))
         total = _total_weight(folds.items())
         return Named(folds, total, total)
-    folds = with_inlined(ring.table, ring.folds(chosen, weight))
+    folds = with_inlined(ring.table, ring.stack_counts_by_origin(chosen, weight))
     if not len(spied) or not is_cpu_time(shown_event(ring)):
         return Named(folds)
     native_threads: dict[Origin, dict[int, int]] = {}
@@ -101,7 +104,10 @@ def _replacements(
     missed = defaultdict[int, Parts](list)
     for (pid, tid), parts in threads.items():
         unnamed = [
-            (origin, {stack: n for stack, n in counts.items() if not table.has_python(stack)})
+            (
+                origin,
+                {stack: n for stack, n in counts.items() if not table.has_managed_frames(stack)},
+            )
             for origin, counts in parts
         ]
         if (pid, tid) not in sampled:
@@ -167,18 +173,18 @@ def _distribute(
         yield fold
 
 
-def running_and_all(spied: SampleRing, chosen: Filter) -> tuple[Threads, Threads]:
+def running_and_all(spied: SampleRing, chosen: SampleFilter) -> tuple[Threads, Threads]:
     """Return py-spy's on-CPU samples and its wall-clock samples, by thread."""
     on_cpu, wall = Threads(), Threads()
     # py-spy's thread names differ from the kernel's.
     all_events = replace(chosen, events=frozenset(spied.events) - {TASKS}, comms=None)
-    for origin, counts in spied.folds(all_events).items():
+    for origin, counts in spied.stack_counts_by_origin(all_events).items():
         threads = wall if origin.event == WALL_CLOCK else on_cpu
         threads.setdefault(origin[:2], Counter()).update(counts)
     return on_cpu, wall
 
 
-def spied_threads(spied: SampleRing, chosen: Filter) -> Threads:
+def spied_threads(spied: SampleRing, chosen: SampleFilter) -> Threads:
     """Return py-spy's on-CPU samples, plus the wall-clock ones of threads that rarely wait."""
     on_cpu_totals, wall_totals = Counter[tuple[int, int]](), Counter[tuple[int, int]]()
     for origin, count in spied.origins.items():

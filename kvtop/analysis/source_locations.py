@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import islice
 
 from kvtop.analysis.app_frames import ProgramFunction
-from kvtop.profile.frames import Frame, Kind
+from kvtop.profile.frames import Frame, FrameKind
 from kvtop.state.run_state import Store
 
 MIN_SHARE_OF_CALL_SITE = 0.5
@@ -49,7 +49,9 @@ class SourceLocator:
         self, functions: Sequence[ProgramFunction], weights: Mapping[int, int]
     ) -> list[ProgramFunction]:
         """Return the functions with their file and busiest line. ``weights`` are by stack."""
-        lacks_lines = any(item.frame.kind is Kind.PYTHON and not item.line for item in functions)
+        lacks_lines = any(
+            item.frame.kind is FrameKind.MANAGED and not item.line for item in functions
+        )
         call_sites = self._busiest_call_sites(weights) if lacks_lines else {}
         return [self._locate(function, call_sites) for function in functions]
 
@@ -80,7 +82,7 @@ class SourceLocator:
 
     def _drop_stale_caches(self) -> None:
         table = self._store.table
-        version = table.generation, table.renamed, self._store.sources.revision
+        version = table.generation, table.rename_count, self._store.sources.revision
         if version != self._version or len(self._call_sites) > _MAX_CACHED_STACKS:
             self._version = version
             self._call_lines.clear()
@@ -92,7 +94,7 @@ class SourceLocator:
         sites = {}
         for depth, frame_id in enumerate(frame_ids):
             frame = table.frame(frame_id)
-            if frame.kind is not Kind.PYTHON or frame.line:
+            if frame.kind is not FrameKind.MANAGED or frame.line:
                 continue
             if frame_id not in self._call_lines:
                 self._call_lines[frame_id] = self._index_calls(frame)
@@ -115,11 +117,11 @@ def _callee_names(callees: Iterable[Frame]) -> list[str]:
     """Return the names that a Python function may have called to reach the frames below it."""
     names: list[str] = []
     for frame in callees:
-        if frame.kind is Kind.PYTHON:
+        if frame.kind is FrameKind.MANAGED:
             return [frame.symbol.rpartition(".")[2]]
-        if frame.kind is Kind.KERNEL:
+        if frame.kind is FrameKind.KERNEL:
             break
-        if frame.kind is Kind.NATIVE and len(names) < MAX_NATIVE_CALLEES:
+        if frame.kind is FrameKind.NATIVE and len(names) < MAX_NATIVE_CALLEES:
             # CPython calls the implementation of os.fdatasync "os_fdatasync".
             names.append(frame.symbol.removeprefix("os_"))
     return names

@@ -16,8 +16,8 @@ from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from typing import NamedTuple
 
-from kvtop.profile.frames import Frame, Kind, make_frame
-from kvtop.profile.owners import Owner, calls_back, owner
+from kvtop.profile.code_origin import CodeOrigin, code_origin, is_dispatcher
+from kvtop.profile.frames import Frame, FrameKind, make_frame
 from kvtop.profile.runtime_frames import is_runtime_frame
 from kvtop.profile.stacks import StackTable, pack
 
@@ -33,8 +33,8 @@ _OBJECT_PROTOCOL = re.compile(r"_?Py\w+|slot_\w+|\w+_(dealloc|getattro)|initiali
 class _FrameInfo(NamedTuple):
     function_id: int
     """The ID of the same frame without its line number."""
-    kind: Kind
-    owner: Owner
+    kind: FrameKind
+    owner: CodeOrigin
     is_dispatcher: bool
     """Whether it is an event loop or the entry point of a thread."""
     is_startup: bool
@@ -53,7 +53,7 @@ class StackTrimmer:
 
     def __init__(self, table: StackTable) -> None:
         self._table = table
-        self._table_version = table.generation, table.renamed
+        self._table_version = table.generation, table.rename_count
         self._frame_infos: dict[int, _FrameInfo] = {}
         self._trimmed: dict[int, int] = {}
         self._untrimmed: dict[int, int] = {}
@@ -75,7 +75,7 @@ class StackTrimmer:
         return result
 
     def _drop_stale_ids(self) -> None:
-        version = self._table.generation, self._table.renamed
+        version = self._table.generation, self._table.rename_count
         if version != self._table_version:
             self._table_version = version
             self._frame_infos.clear()
@@ -91,22 +91,24 @@ class StackTrimmer:
 
     def _describe(self, frame_id: int) -> _FrameInfo:
         frame = self._table.frame(frame_id)
-        frame_owner = owner(frame)
-        is_dispatcher = calls_back(frame)
-        is_python_runtime = frame.kind is Kind.PYTHON and frame_owner is Owner.RUNTIME
-        is_in_cpython = frame.kind is not Kind.PYTHON and bool(_CPYTHON.fullmatch(frame.object))
+        frame_owner = code_origin(frame)
+        dispatches = is_dispatcher(frame)
+        is_python_runtime = frame.kind is FrameKind.MANAGED and frame_owner is CodeOrigin.RUNTIME
+        is_in_cpython = frame.kind is not FrameKind.MANAGED and bool(
+            _CPYTHON.fullmatch(frame.object)
+        )
         info = self._frame_infos[frame_id] = _FrameInfo(
             function_id=self._table.intern(frame.function),
             kind=frame.kind,
             owner=frame_owner,
-            is_dispatcher=is_dispatcher,
-            is_startup=is_dispatcher or is_python_runtime or is_runtime_frame(frame),
+            is_dispatcher=dispatches,
+            is_startup=dispatches or is_python_runtime or is_runtime_frame(frame),
             is_interpreter_call=_is_interpreter_call(frame),
             is_eval_loop=frame.symbol.startswith("_PyEval_EvalFrame"),
             is_in_cpython=is_in_cpython,
             is_object_protocol=is_in_cpython and bool(_OBJECT_PROTOCOL.fullmatch(frame.symbol)),
             is_import_machinery=frame.file.startswith("<frozen importlib"),
-            is_kernel_entry=frame.kind is Kind.KERNEL
+            is_kernel_entry=frame.kind is FrameKind.KERNEL
             and bool(_KERNEL_ENTRY.fullmatch(frame.symbol)),
         )
         return info
@@ -124,9 +126,9 @@ def _is_interpreter_call(frame: Frame) -> bool:
 
     The table stores such frames as native code in stacks that have no Python frames.
     """
-    if frame.kind is Kind.NATIVE:
-        return make_frame(frame.symbol, frame.object).kind is Kind.GLUE
-    return frame.kind is Kind.GLUE
+    if frame.kind is FrameKind.NATIVE:
+        return make_frame(frame.symbol, frame.object).kind is FrameKind.INTERPRETER
+    return frame.kind is FrameKind.INTERPRETER
 
 
 def _trim(frames: Sequence[_FrameInfo]) -> list[_FrameInfo]:
@@ -134,7 +136,7 @@ def _trim(frames: Sequence[_FrameInfo]) -> list[_FrameInfo]:
     dispatchers = [index for index, frame in enumerate(frames) if frame.is_dispatcher]
     if dispatchers:
         frames = frames[dispatchers[-1] :]  # What started an event loop did not cause its work.
-    for min_owner in (Owner.ENTRY, Owner.LIBRARY):
+    for min_owner in (CodeOrigin.ENTRY_POINT, CodeOrigin.LIBRARY):
         for index, frame in enumerate(frames):
             if frame.owner >= min_owner:
                 return _without_plumbing(frames[index:])
@@ -147,7 +149,7 @@ def _trim_runtime_stack(frames: Sequence[_FrameInfo]) -> list[_FrameInfo]:
         index
         for index, frame in enumerate(frames)
         if frame.is_eval_loop or (frame.is_startup and not frame.is_interpreter_call)
-        if frame.kind is not Kind.GLUE
+        if frame.kind is not FrameKind.INTERPRETER
     ]
     if not anchors:
         return _without_plumbing(frames)
@@ -170,11 +172,18 @@ def _is_bytecode_work(callees: Sequence[_FrameInfo]) -> bool:
 
 def _without_plumbing(frames: Sequence[_FrameInfo]) -> list[_FrameInfo]:
     """Keep the first frame, the leaf, and those in between that do more than pass a call on."""
-    frames = [frame for frame in frames if frame.kind is not Kind.GLUE]
-    last_python = max((i for i, frame in enumerate(frames) if frame.kind is Kind.PYTHON), default=0)
-    if _is_bytecode_work(frames[last_python + 1 :]) and frames[last_python].kind is Kind.PYTHON:
+    frames = [frame for frame in frames if frame.kind is not FrameKind.INTERPRETER]
+    last_python = max(
+        (i for i, frame in enumerate(frames) if frame.kind is FrameKind.MANAGED), default=0
+    )
+    if (
+        _is_bytecode_work(frames[last_python + 1 :])
+        and frames[last_python].kind is FrameKind.MANAGED
+    ):
         frames = frames[: last_python + 1]
-    last_owned = max((i for i, frame in enumerate(frames) if frame.owner >= Owner.ENTRY), default=0)
+    last_owned = max(
+        (i for i, frame in enumerate(frames) if frame.owner >= CodeOrigin.ENTRY_POINT), default=0
+    )
 
     def is_kept(index: int, frame: _FrameInfo) -> bool:
         # Keeping the leaf keeps the self time of native functions the same as in perf report.
@@ -182,12 +191,12 @@ def _without_plumbing(frames: Sequence[_FrameInfo]) -> list[_FrameInfo]:
             return True
         if frame.is_kernel_entry or frame.is_interpreter_call or frame.is_import_machinery:
             return False
-        if frame.kind is Kind.PYTHON or frame.owner >= Owner.LIBRARY:
+        if frame.kind is FrameKind.MANAGED or frame.owner >= CodeOrigin.LIBRARY:
             return True
         if index < last_python:
             return False  # CPython's C functions between two Python functions
         if index < last_owned:
-            return not (frame.is_startup or frame.owner is Owner.RUNTIME)
+            return not (frame.is_startup or frame.owner is CodeOrigin.RUNTIME)
         return True
 
     return [frame for index, frame in enumerate(frames) if is_kept(index, frame)]

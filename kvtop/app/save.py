@@ -103,7 +103,7 @@ def _request(app: KvtopApp) -> SaveRequest:
     else:
         scope, unit = app.scope, "samples"
         counts = samples(app).counts
-        shown = ViewOptions({"": trimmer.trim(counts, scope.everything)}, TreeOptions())
+        shown = ViewOptions({"": trimmer.trim(counts, scope.all_frames)}, TreeOptions())
     start, end = scope.bounds(store.newest)
     window = scope.window
     if start is not None and end is not None:

@@ -13,7 +13,7 @@ from pathlib import Path
 from kvtop import __version__
 from kvtop.formats.differences import is_difference
 from kvtop.formats.folded import write_folded
-from kvtop.formats.svg.diff import DiffMeta, write_svg_diff, write_svg_net
+from kvtop.formats.svg.diff import DiffMeta, write_svg_delta, write_svg_diff
 from kvtop.formats.svg.write import SvgMeta, SvgView, write_svg
 from kvtop.linux.output_files import OutputDirectory, new_directory, unused_path, write_new_file
 from kvtop.profile.scope import shown_event
@@ -60,7 +60,7 @@ async def save_svg_file(session: Session, request: SaveRequest) -> Path:
 async def save_view(directory: Path, shown: ViewOptions, table: StackTable, meta: SvgMeta) -> Path:
     """Write stacks to a new SVG file in ``directory`` and return its path."""
     view = SvgView(callers=shown.options.inverted)
-    write = write_svg_net if is_difference(shown.groups) else write_svg
+    write = write_svg_delta if is_difference(shown.groups) else write_svg
     svg = await asyncio.to_thread(write, shown.groups, table, meta, view)
     return save_text(directory, ".svg", svg)
 

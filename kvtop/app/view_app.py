@@ -14,7 +14,7 @@ from kvtop.formats.model import Profile, Split
 from kvtop.profile.frames import Frame
 from kvtop.profile.ring import SampleRing
 from kvtop.profile.scope import Scope
-from kvtop.profile.stacks import add_up
+from kvtop.profile.stacks import merge_counts
 from kvtop.state.run_state import RunInfo, Store
 from kvtop.util.formatting import amount
 from kvtop.widgets.dialogs import TextScreen
@@ -91,7 +91,7 @@ class ViewApp(ScreenApp):
     def show_function(self, frame: Frame) -> None:
         """Show the call paths to a function. A profile file contains no source code."""
         unit = self.file_screen.profile.meta.unit
-        counts = add_up(self.file_screen.shown().groups.values())
+        counts = merge_counts(self.file_screen.shown().groups.values())
         function = function_in(self.store.table, counts, frame)
         total, self_weight = amount(function.total, unit), amount(function.self_weight, unit)
         lines = [f"total {total}, self {self_weight}", "", "Callers"]

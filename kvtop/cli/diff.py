@@ -19,7 +19,7 @@ from kvtop.compare.model import Choice
 from kvtop.compare.text import write_markdown, write_text
 from kvtop.config.settings import UsageError
 from kvtop.config.values import integer, number
-from kvtop.formats.detect import READS
+from kvtop.formats.detect import INPUT_FORMATS_HELP
 from kvtop.formats.read import STDIN
 from kvtop.formats.svg.diff import DiffMeta, write_svg_diff
 from kvtop.formats.svg.write import SvgMeta
@@ -27,7 +27,7 @@ from kvtop.formats.svg.write import SvgMeta
 ROWS = 15
 _DESCRIPTION = f"""\
 Compare two runs: throughput, latency, counters, and which functions gained or lost.
-{READS}
+{INPUT_FORMATS_HELP}
 Several files a side, A1,A2,A3 and B1,B2,B3, are repeated runs; their variance is used.
 
   kvtop diff before.kvtop after.kvtop

@@ -13,20 +13,20 @@ from kvtop.cli.streams import write_output
 from kvtop.config.settings import UsageError
 from kvtop.config.values import moment
 from kvtop.events import Role, StackSample
-from kvtop.formats.detect import READS, Format
-from kvtop.formats.model import Content, Profile, ReadOptions, Sink, Split
+from kvtop.formats.detect import INPUT_FORMATS_HELP, Format
+from kvtop.formats.model import ExportData, Profile, ReadOptions, SampleSink, Split
 from kvtop.formats.read import STDIN, open_profile
-from kvtop.formats.run import samples_of
+from kvtop.formats.run import recorded_samples
 from kvtop.formats.svg.write import SvgView
-from kvtop.formats.units import UNIT_OF_COUNTS, parse_unit, split_unit
-from kvtop.formats.write import KNOWN, Output, output_of, render
+from kvtop.formats.units import SAMPLES_UNIT, parse_unit, split_unit
+from kvtop.formats.write import KNOWN_SUFFIXES, OutputFormat, format_for_filename, render
 from kvtop.profile.ring import SampleRing
 from kvtop.recording.reader import Recording
 from kvtop.util.user_regex import Pattern, UserPattern
 
 _DESCRIPTION = f"""\
 Convert a profile without opening a screen.
-{READS}
+{INPUT_FORMATS_HELP}
 
   perf script | kvtop flame > out.svg            in place of stackcollapse-perf.pl | flamegraph.pl
   kvtop flame perf.data -o out.svg -o out.folded
@@ -76,13 +76,13 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--output",
         action="append",
         metavar="FILE",
-        help=f"output, repeatable; the name decides: {KNOWN} (standard output)",
+        help=f"output, repeatable; the name decides: {KNOWN_SUFFIXES} (standard output)",
     )
     add(
         "--to",
-        type=Output,
+        type=OutputFormat,
         metavar="FORMAT",
-        help=f"output format: {', '.join(Output)} (by name, or svg)",
+        help=f"output format: {', '.join(OutputFormat)} (by name, or svg)",
     )
     add(
         "--split",
@@ -112,40 +112,40 @@ def pattern(text: str) -> UserPattern:
 def run(arguments: argparse.Namespace) -> int:
     """Convert a profile; return the exit code. UsageError says what is wrong with the input."""
     targets = _targets(arguments)
-    traces = [name for name, form in targets if form is Output.TRACE]
+    traces = [name for name, form in targets if form is OutputFormat.TRACE]
     if traces:
         data = _trace(arguments)
         done = all(write_output(name, data) for name in traces)
-        targets = [(name, form) for name, form in targets if form is not Output.TRACE]
+        targets = [(name, form) for name, form in targets if form is not OutputFormat.TRACE]
         if not done or not targets:
             return 0 if done else 1
     samples: list[StackSample] = []
-    needs_times = any(form is Output.FIREFOX for _, form in targets)
+    needs_times = any(form is OutputFormat.FIREFOX for _, form in targets)
     profile = open_input(arguments, samples.extend if needs_times else None)
     if needs_times and profile.store is not None:
-        samples = samples_of(profile, _read_options(arguments))
+        samples = recorded_samples(profile, _read_options(arguments))
     _print_notes(profile, [form for _, form in targets])
     view = SvgView(
         inverted=arguments.inverted,
         callers=arguments.reverse,
-        glue=arguments.glue,
-        plumbing=arguments.glue,
+        show_interpreter=arguments.glue,
+        show_runtime=arguments.glue,
     )
     files = _render(targets, profile, samples, arguments.split, view)
     return 0 if all(write_output(name, data) for name, data in files) else 1
 
 
-def _print_notes(profile: Profile, forms: list[Output]) -> None:
+def _print_notes(profile: Profile, forms: list[OutputFormat]) -> None:
     for note in profile.notes:
         print(f"kvtop: {note}.", file=sys.stderr)
-    if profile.is_difference and Output.SPEEDSCOPE in forms:
+    if profile.is_difference and OutputFormat.SPEEDSCOPE in forms:
         print(
             "kvtop: speedscope has no weights below 0, so its file is no difference: it holds a "
             "profile of what is less and one of what is more.",
             file=sys.stderr,
         )
     thing, _ = split_unit(profile.meta.unit)
-    if thing != UNIT_OF_COUNTS and Output.FOLDED in forms:
+    if thing != SAMPLES_UNIT and OutputFormat.FOLDED in forms:
         # The format has no room for a unit.
         print(f"kvtop: the folded stacks count {thing}.", file=sys.stderr)
 
@@ -161,13 +161,13 @@ def _trace(arguments: argparse.Namespace) -> bytes:
 
 
 def _render(
-    targets: list[tuple[str, Output]],
+    targets: list[tuple[str, OutputFormat]],
     profile: Profile,
     samples: list[StackSample],
     split: Split,
     view: SvgView,
 ) -> list[tuple[str, bytes]]:
-    content = Content(
+    content = ExportData(
         profile.groups(split),
         profile.table,
         profile.meta,
@@ -180,7 +180,7 @@ def _render(
     return [(name, render(form, content)) for name, form in targets]
 
 
-def open_input(arguments: argparse.Namespace, sink: Sink | None = None) -> Profile:
+def open_input(arguments: argparse.Namespace, sink: SampleSink | None = None) -> Profile:
     """Open the profile that the options of `add_input_arguments` name. Raises UsageError."""
     name = arguments.file or STDIN
     if name == STDIN and sys.stdin.isatty():
@@ -202,16 +202,16 @@ def _read_options(arguments: argparse.Namespace) -> ReadOptions:
     return ReadOptions(arguments.format, arguments.event, by_period, arguments.start, arguments.end)
 
 
-def _targets(arguments: argparse.Namespace) -> list[tuple[str, Output]]:
+def _targets(arguments: argparse.Namespace) -> list[tuple[str, OutputFormat]]:
     names: list[str] = arguments.output or [STDIN]
-    if STDIN in names and sys.stdout.isatty() and arguments.to is not Output.FOLDED:
+    if STDIN in names and sys.stdout.isatty() and arguments.to is not OutputFormat.FOLDED:
         raise UsageError("name a file to write, as in -o out.svg, or redirect standard output.")
     targets = []
     for name in names:
-        form = arguments.to or (Output.SVG if name == STDIN else output_of(name))
+        form = arguments.to or (OutputFormat.SVG if name == STDIN else format_for_filename(name))
         if form is None:
             raise UsageError(
-                f"{name!r} does not say what to write: end it in {KNOWN}, or add --to."
+                f"{name!r} does not say what to write: end it in {KNOWN_SUFFIXES}, or add --to."
             )
         targets.append((name, form))
     return targets
@@ -223,7 +223,7 @@ def _narrow(profile: Profile, only: Pattern | None, exclude: Pattern | None) -> 
     for regex, wanted in ((only, True), (exclude, False)):
         if regex is None:
             continue
-        stacks = {stack for counts in profile.folds.values() for stack in counts}
+        stacks = {stack for counts in profile.counts_by_thread.values() for stack in counts}
         frames = {frame for stack in stacks for frame in table.frames(stack)}
         found = {frame for frame in frames if regex.search(table.frame(frame).symbol)}
         matching = {s for s in stacks if not found.isdisjoint(table.frames(s))}
@@ -231,9 +231,9 @@ def _narrow(profile: Profile, only: Pattern | None, exclude: Pattern | None) -> 
         if not kept:
             option = "--only" if wanted else "--exclude"
             raise UsageError(f"{option} {regex.pattern!r} leaves no stack: loosen it.")
-        profile.folds = {
+        profile.counts_by_thread = {
             thread: left
-            for thread, counts in profile.folds.items()
+            for thread, counts in profile.counts_by_thread.items()
             if (left := {stack: n for stack, n in counts.items() if stack in kept})
         }
 
@@ -244,7 +244,7 @@ def _ring(profile: Profile, samples: list[StackSample]) -> SampleRing | None:
         return None
     ring = SampleRing(profile.table, inf, len(samples))
     names = profile.process_names
-    shown = {stack for counts in profile.folds.values() for stack in counts}
+    shown = {stack for counts in profile.counts_by_thread.values() for stack in counts}
     for sample in samples:
         if sample.event == profile.meta.event and sample.stack in shown:
             ring.append(sample, f"{names[sample.pid]} ({sample.pid})", Role.OTHER)

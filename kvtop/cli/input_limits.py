@@ -8,7 +8,7 @@ from functools import wraps
 
 from kvtop.config.crash_log import report_defect
 from kvtop.config.settings import UsageError
-from kvtop.formats.detect import DAMAGE_ERRORS
+from kvtop.formats.detect import MALFORMED_DATA_ERRORS
 from kvtop.util import budget
 
 Command = Callable[[argparse.Namespace], int]
@@ -34,7 +34,7 @@ def with_input_limits(run: Command) -> Command:
             raise UsageError("there is not enough memory for this input.") from None
         except UsageError:
             raise
-        except DAMAGE_ERRORS as error:
+        except MALFORMED_DATA_ERRORS as error:
             # Each value passed its reader's checks, but together they may be impossible.
             raise UsageError(
                 f"the input is damaged, or kvtop has a bug: {report_defect(error)}"

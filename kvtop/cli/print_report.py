@@ -24,7 +24,7 @@ from kvtop.events import EVENT_MODIFIERS, TASK_CLOCK, FlawKind, Health, is_cpu_t
 from kvtop.profile.frames import Frame
 from kvtop.profile.hotspots import Hotspot, hotspots
 from kvtop.profile.labels import shorten
-from kvtop.profile.ring import Filter, GroupKey
+from kvtop.profile.ring import GroupKey, SampleFilter
 from kvtop.profile.scope import WHOLE_RUN, Scope
 from kvtop.session.base import Session
 from kvtop.state.run_state import Store
@@ -276,8 +276,8 @@ def _samples_by_event(store: Store, window: float) -> dict[str, int]:
     newest = store.ring.last_time
     if newest is None:
         return {}
-    all_events = Filter(start=newest - window, events=frozenset(store.ring.events))
-    groups = store.ring.fold_by(all_events, GroupKey.EVENT)
+    all_events = SampleFilter(start=newest - window, events=frozenset(store.ring.events))
+    groups = store.ring.stack_counts_by(all_events, GroupKey.EVENT)
     return {event: sum(counts.values()) for event, counts in groups.items()}
 
 
@@ -421,14 +421,14 @@ def _leading(by_self: Sequence[Row], total: Callable[[Row], float]) -> list[Row]
 
 
 def _function_row(store: Store, function: ProgramFunction) -> dict[str, Any]:
-    frame = store.table.shown(function.frame)
+    frame = store.table.display_frame(function.frame)
     if frame.file:  # Compiled functions are listed by their object file, as in kvtop diff.
         frame = dataclasses.replace(frame, line=function.line)
     return _row(store, frame, function.samples, function.own, function.total)
 
 
 def _symbol_row(store: Store, spot: Hotspot, samples: int) -> dict[str, Any]:
-    frame = store.table.shown(spot.frame)
+    frame = store.table.display_frame(spot.frame)
     return _row(store, frame, spot.self_weight, spot.self_weight / samples, spot.total / samples)
 
 

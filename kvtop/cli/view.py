@@ -13,7 +13,7 @@ from kvtop.cli.ending import Ending, print_saved_paths
 from kvtop.cli.flame import add_input_arguments, open_input
 from kvtop.cli.input_limits import with_input_limits
 from kvtop.config.settings import UsageError, add_options, load
-from kvtop.formats.detect import READS
+from kvtop.formats.detect import INPUT_FORMATS_HELP
 from kvtop.formats.read import STDIN
 
 if TYPE_CHECKING:
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 SCREEN_OPTIONS = ("theme", "no_mouse")
 _DESCRIPTION = f"""\
 Open a profile as a flamegraph in the terminal: search, zoom, group, save as SVG.
-{READS}
+{INPUT_FORMATS_HELP}
 
   kvtop view perf.data
   kvtop view out.kvtop --start 0:20 --end 0:40

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 
 from kvtop.events import Emit, SourceExcerpt, StackSample
 from kvtop.linux import gateway
-from kvtop.profile.frames import Frame, Kind
+from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.stacks import StackTable
 from kvtop.state.sources import MAX_ENTRIES, SourceIndex
 from kvtop.symbols.source_text import SourceError, SourceText, read_source
@@ -106,7 +106,7 @@ class SourceCollector:
 
 
 def _make_excerpt(path: str, text: SourceText, frames: list[Frame]) -> SourceExcerpt:
-    functions = sorted({frame.symbol for frame in frames if frame.kind is Kind.PYTHON})
+    functions = sorted({frame.symbol for frame in frames if frame.kind is FrameKind.MANAGED})
     first_lines = {name: text.python_function(name).first for name in functions}
     # A frame without a line is shown with the first line of its function.
     numbers = {frame.line or first_lines.get(frame.symbol, 0) for frame in frames}

@@ -22,7 +22,7 @@ from kvtop.config.settings import UsageError
 from kvtop.diagnosis.phrases import function_location
 from kvtop.diagnosis.units import percent
 from kvtop.events import is_cpu_time
-from kvtop.formats.units import UNIT_OF_COUNTS
+from kvtop.formats.units import SAMPLES_UNIT
 from kvtop.util.immutable import immutable
 from kvtop.util.sanitize import safe_text
 
@@ -205,7 +205,7 @@ class Comparison:
     def _whole(self) -> str:
         """What shares of functions are shares of."""
         run = self.pair.after[0]
-        if run.unit != UNIT_OF_COUNTS:
+        if run.unit != SAMPLES_UNIT:
             return f"the {safe_text(run.unit, 40)}"
         is_cpu = not run.event or is_cpu_time(run.event)
         return "the CPU time" if is_cpu else f"the {safe_text(run.event, 40)}"

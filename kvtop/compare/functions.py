@@ -22,8 +22,8 @@ from kvtop.compare.statistics import (
     false_discovery,
     summed,
 )
-from kvtop.formats.units import UNIT_OF_COUNTS
-from kvtop.profile.frames import Frame, Kind
+from kvtop.formats.units import SAMPLES_UNIT
+from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.hotspots import Hotspot, hotspots
 from kvtop.util.immutable import immutable
 
@@ -162,7 +162,7 @@ class Normalizer:
         # Samples after count as if they had been taken as often as before.
         self.sides = self._side(pair.before, 1.0), self._side(pair.after, pair.sampling or 1.0)
         runs = [run for side in pair.sides for run in side if run.samples]
-        self.counted = all(run.unit == UNIT_OF_COUNTS for run in runs)
+        self.counted = all(run.unit == SAMPLES_UNIT for run in runs)
         """Whether the weights are counts, whose noise is known."""
         self.repeated = pair.independent or all(len(s.blocks) >= MIN_BLOCKS for s in self.sides)
         """Whether there are enough runs or blocks to show more noise than that of counting."""
@@ -211,7 +211,7 @@ class Normalizer:
         )
 
     def _is_python(self, frames: Iterable[int]) -> bool:
-        return any(self.pair.table.frame(frame).kind is Kind.PYTHON for frame in frames)
+        return any(self.pair.table.frame(frame).kind is FrameKind.MANAGED for frame in frames)
 
     def _units(self, side: _Side, samples: Sequence[int], is_python: bool) -> list[Unit]:
         """The samples of a function in each block, with what they are divided by."""

@@ -41,14 +41,14 @@ from kvtop.config.settings import UsageError
 from kvtop.events import MarkerKind, SampleBatch, StackSample
 from kvtop.formats.model import Profile, ReadOptions, Split
 from kvtop.formats.read import open_run
-from kvtop.formats.units import UNIT_OF_COUNTS, common_unit
-from kvtop.profile.frames import Frame, Kind
+from kvtop.formats.units import SAMPLES_UNIT, common_unit
+from kvtop.profile.code_origin import MAX_NAME_LENGTH
+from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.matching import match_stacks, move_stacks
-from kvtop.profile.owners import MAX_NAME_LENGTH
-from kvtop.profile.ring import Filter, SampleRing
-from kvtop.profile.scope import is_clock
+from kvtop.profile.ring import SampleFilter, SampleRing
+from kvtop.profile.scope import is_clock_event
 from kvtop.profile.series import Cumulative
-from kvtop.profile.stacks import StackTable, add_up
+from kvtop.profile.stacks import StackTable, merge_counts
 from kvtop.state.run_state import RunInfo, Store
 from kvtop.util.sanitize import safe_text
 
@@ -78,7 +78,7 @@ def open_pair(before: Sequence[str], after: Sequence[str], choice: Choice) -> Pa
 
 
 def _whole(runs: Iterable[Run]) -> dict[int, int]:
-    return add_up(run.whole.counts for run in runs)
+    return merge_counts(run.whole.counts for run in runs)
 
 
 def _stacks(runs: Iterable[Run]) -> set[int]:
@@ -91,10 +91,10 @@ def _remap(runs: Iterable[Run], ids: Mapping[int, int]) -> None:
 
 
 def _to_one_unit(runs: Sequence[Run]) -> None:
-    units = {run.unit for run in runs if run.samples} or {UNIT_OF_COUNTS}
+    units = {run.unit for run in runs if run.samples} or {SAMPLES_UNIT}
     if common_unit(units) is None:
         for run in runs:
-            if run.unit == UNIT_OF_COUNTS and run.period and is_clock(run.event):
+            if run.unit == SAMPLES_UNIT and run.period and is_clock_event(run.event):
                 run.scale(run.period, "ns")
         units = {run.unit for run in runs if run.samples}
     common = common_unit(units)
@@ -118,8 +118,8 @@ def _nameless(table: StackTable, runs: Sequence[Run]) -> float:
 
 def _is_nameless(frame: Frame) -> bool:
     """Without symbols, or an interpreter whose functions nobody named."""
-    return frame.kind is Kind.UNKNOWN or (
-        frame.kind is not Kind.PYTHON and "python" in frame.object
+    return frame.kind is FrameKind.UNKNOWN or (
+        frame.kind is not FrameKind.MANAGED and "python" in frame.object
     )
 
 
@@ -150,7 +150,9 @@ def _open(name: str, table: StackTable, choice: Choice) -> Run:
     run.host, run.kernel = meta.host, meta.kernel
     if choice.everything:
         frames_of = profile.table.frames
-        shown = {f for counts in profile.folds.values() for s in counts for f in frames_of(s)}
+        shown = {
+            f for counts in profile.counts_by_thread.values() for s in counts for f in frames_of(s)
+        }
         compared = {f for stack in run.stacks for f in frames_of(stack)}
         run.hidden_python = {profile.table.frame(frame).symbol for frame in shown - compared}
     run.remap(move_stacks(profile.table, table, run.stacks))
@@ -160,7 +162,7 @@ def _open(name: str, table: StackTable, choice: Choice) -> Run:
 def _store_of(profile: Profile, samples: list[StackSample]) -> Store | None:
     """Put the samples of a perf.data file into a store; None where they have no times."""
     samples = [sample for sample in samples if sample.event == profile.meta.event]
-    if profile.meta.unit != UNIT_OF_COUNTS or len({sample.time for sample in samples}) < 2:
+    if profile.meta.unit != SAMPLES_UNIT or len({sample.time for sample in samples}) < 2:
         return None
     info = RunInfo(profile.meta.title, "", "", "", "", 0.0, 0.0, has_cluster=False)
     store = Store(info, SampleRing(profile.table, inf, len(samples)))
@@ -249,7 +251,7 @@ class _StoreFigures:
             event: [t for n in self._counted if (t := store.counters.total(n, event))]
             for event in store.counters.events
         }
-        self._by_samples = CPU not in self._amounts and is_clock(event)
+        self._by_samples = CPU not in self._amounts and is_clock_event(event)
         """Whether CPU time is known only from the periods of samples."""
         calls = [total for node, total in store.cluster.fdatasyncs.items() if is_wanted(node)]
         if calls:
@@ -280,7 +282,7 @@ class _StoreFigures:
         It needs seconds for each recording, so that such a block may be several of `edges`.
         """
         times, chosen = edges(start, end), [0]
-        parts = (Filter(*part, self._labels) for part in pairwise(times))
+        parts = (SampleFilter(*part, self._labels) for part in pairwise(times))
         pids = [{pid for pid, _ in spied_threads(self._store.spied, part)} for part in parts]
         min_pids = _MIN_NAMED_SHARE * len(set[int]().union(*pids))
         for index in range(1, len(pids)):
@@ -308,9 +310,9 @@ class _StoreFigures:
         return block
 
     def _named(self, start: float, end: float) -> Named:
-        chosen = Filter(start, end, self._labels, events=self._events)
+        chosen = SampleFilter(start, end, self._labels, events=self._events)
         if self._everything:
-            return Named(self._store.ring.folds(chosen))
+            return Named(self._store.ring.stack_counts_by_origin(chosen))
         return named_fold(self._store.ring, self._store.spied, chosen)
 
     def _add_waits(self, block: Block, start: float, end: float) -> None:
@@ -337,8 +339,8 @@ class _StoreFigures:
     def _add_common_figures(self, block: Block, start: float, end: float) -> None:
         self._add_waits(block, start, end)
         if self._by_samples:
-            chosen = Filter(start, end, self._labels, events=self._events)
-            periods = self._store.ring.fold(chosen, "period").values()
+            chosen = SampleFilter(start, end, self._labels, events=self._events)
+            periods = self._store.ring.stack_counts(chosen, "period").values()
             # The text of perf script may have no periods.
             if (nanoseconds := sum(periods)) > block.samples:
                 block.amounts[CPU] = nanoseconds / 1e9

@@ -14,9 +14,9 @@ from typing import Literal
 from kvtop.analysis.wall_time.wait_state import State
 from kvtop.compare.statistics import Estimate, EstimatedDifference, Unit, difference, estimate
 from kvtop.events import TASK_CLOCK, FunctionPlace
-from kvtop.formats.units import UNIT_OF_COUNTS
+from kvtop.formats.units import SAMPLES_UNIT
 from kvtop.profile.frames import Frame
-from kvtop.profile.stacks import StackTable, add_up, remap
+from kvtop.profile.stacks import StackTable, merge_counts, remap_counts
 from kvtop.state.sources import SourceIndex
 from kvtop.util.immutable import immutable
 from kvtop.util.sanitize import safe_text
@@ -101,7 +101,7 @@ class Run:
 
     def remap(self, ids: Mapping[int, int]) -> None:
         for block in (self.whole, *self.sampled):
-            block.counts = remap(block.counts, ids)
+            block.counts = remap_counts(block.counts, ids)
 
 
 @immutable
@@ -137,7 +137,7 @@ class Pair:
     @property
     def detectable_change(self) -> float:
         """By how much a function's share of 25 % must change to be found 4 times out of 5."""
-        if any(run.unit != UNIT_OF_COUNTS for side in self.sides for run in side):
+        if any(run.unit != SAMPLES_UNIT for side in self.sides for run in side):
             return 0.0
         samples = [sum(b.samples * b.looks for b in self.repeated(side)) for side in self.sides]
         return 4 * sqrt(0.25 * 0.75 * sum(1 / n for n in samples)) if all(samples) else 0.0
@@ -160,7 +160,7 @@ class Pair:
     @property
     def sampling(self) -> float:
         """How many samples of ``before`` one of ``after`` is worth; 0 where periods are unknown."""
-        if any(run.unit != UNIT_OF_COUNTS for side in self.sides for run in side):
+        if any(run.unit != SAMPLES_UNIT for side in self.sides for run in side):
             return 1.0
         events = {run.event.partition(":")[0] for side in self.sides for run in side}
         before, after = map(_mean_period, self.sides)
@@ -171,7 +171,7 @@ class Pair:
         return [run.whole for run in side] if self.independent else side[0].sampled
 
     def whole(self, side: Sequence[Run]) -> dict[int, int]:
-        return add_up(run.whole.counts for run in side)
+        return merge_counts(run.whole.counts for run in side)
 
 
 def _mean_period(side: Sequence[Run]) -> float:

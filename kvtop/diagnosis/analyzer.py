@@ -23,7 +23,7 @@ from kvtop.diagnosis.rules.cluster import SlowRequests
 from kvtop.diagnosis.snapshot import StackQueries, take_snapshot
 from kvtop.diagnosis.thresholds import Evaluation
 from kvtop.events import WALL_CLOCK, Health, HoldKind, ProcessUsage
-from kvtop.profile.ring import Filter, host_of
+from kvtop.profile.ring import SampleFilter, host_of
 from kvtop.profile.scope import Scope
 from kvtop.state.run_state import Store
 
@@ -146,7 +146,7 @@ class Analyzer:
         is_complete = self.is_complete(scope)
         mature = [item for item in running if is_complete or item.seconds >= SECONDS_FOR_PROBLEMS]
         snapshot = take_snapshot(
-            self.store, self.stacks, mature or running, host, Filter(start, end)
+            self.store, self.stacks, mature or running, host, SampleFilter(start, end)
         )
         analysis.breakdowns.append(snapshot.breakdown)
         if not is_complete and not self._has_enough_data(snapshot.program.seconds):

@@ -19,8 +19,8 @@ from kvtop.analysis.wall_time.stack_traits import StackSummary
 from kvtop.analysis.wall_time.wait_state import State
 from kvtop.diagnosis.metrics import ProgramMetrics
 from kvtop.diagnosis.snapshot import MIN_RELEVANT_SHARE, Snapshot
+from kvtop.profile.code_origin import CodeOrigin, code_origin
 from kvtop.profile.frames import Frame
-from kvtop.profile.owners import Owner, owner
 
 BLOCKING_STATES = frozenset((State.SLEEP, State.ANSWER, State.DISK, State.CHILD, State.OUTPUT))
 """The states of a thread that is in a blocking call, as opposed to waiting for another thread."""
@@ -104,12 +104,12 @@ def find_hot_functions(snapshot: Snapshot, incumbent: Frame | None) -> list[Bott
 
     large = (function for function in functions if function.own >= MIN_SELF_SHARE)
     main = main_suspect(functions) or next(large, None)
-    if main is None or owner(main.frame) < Owner.LIBRARY:
+    if main is None or code_origin(main.frame) < CodeOrigin.LIBRARY:
         return []
     others = [
         function
         for function in stacks.functions(snapshot.work, without=main)
-        if function.own >= MIN_SELF_SHARE and owner(function.frame) >= owner(main.frame)
+        if function.own >= MIN_SELF_SHARE and code_origin(function.frame) >= code_origin(main.frame)
     ]
     # A name such as "[libc]" stands for all code of a library that no application function calls.
     named = [function for function in (main, *others) if not function.symbol.startswith("[")]

@@ -22,7 +22,7 @@ from kvtop.diagnosis.bottleneck import Bottleneck
 from kvtop.diagnosis.metrics import command_name
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.unnamed_code import identify_unnamed_code
-from kvtop.profile.owners import Owner, owner
+from kvtop.profile.code_origin import CodeOrigin, code_origin
 
 LOCK_STATES = (State.LOCK, State.CONNECTION, State.GIL)
 
@@ -126,7 +126,7 @@ def find_calls(bottleneck: Bottleneck) -> Calls:
 
     # If the hot function belongs to a library itself, its callees are not listed as calls.
     innermost = mostly(slices, lambda piece: piece.summary.function)
-    is_library = innermost is not None and owner(innermost) is Owner.LIBRARY
+    is_library = innermost is not None and code_origin(innermost) is CodeOrigin.LIBRARY
     if innermost and is_library and innermost.function != bottleneck.function.frame:
         return Calls((innermost.symbol,))
 
@@ -176,7 +176,7 @@ def _describe_unnamed_code(snapshot: Snapshot, bottleneck: Bottleneck) -> Contex
 def _generic_name(slices: Collection[Slice]) -> str:
     if mostly(slices, lambda piece: piece.summary.in_event_loop):
         return "The event loop"
-    if mostly(slices, lambda piece: piece.summary.owner is Owner.RUNTIME):
+    if mostly(slices, lambda piece: piece.summary.owner is CodeOrigin.RUNTIME):
         return "The interpreter"
     return "Code outside the application"
 
@@ -214,7 +214,7 @@ def _find_client_function(snapshot: Snapshot) -> ProgramFunction | None:
     """
     in_client_library = [piece for piece in snapshot.work if piece.summary.is_client]
     function = main_suspect(snapshot.stacks.functions(in_client_library))
-    if function is None or owner(function.frame) < Owner.PROGRAM:
+    if function is None or code_origin(function.frame) < CodeOrigin.APPLICATION:
         return None
     return function
 

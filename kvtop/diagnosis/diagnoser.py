@@ -100,7 +100,7 @@ class Diagnoser:
         store, cache = self._store, self._cache(scope)
         samples = scope.filter(self._newest(), label)
         revisions = store.ring.revision, store.spied.revision, store.sources.revision
-        revision = revisions, store.table.renamed, samples.start, tuple(store.places.values())
+        revision = revisions, store.table.rename_count, samples.start, tuple(store.places.values())
         if revision != cache.cpu_revision:
             cache.cpu_revision, cache.cpu_tables = revision, {}
         if label not in cache.cpu_tables:

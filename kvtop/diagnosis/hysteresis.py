@@ -9,7 +9,7 @@ from math import isclose
 from kvtop.analysis.app_frames import ProgramFunction
 from kvtop.diagnosis.bottleneck import INCUMBENT_ADVANTAGE
 from kvtop.diagnosis.detection import Detection
-from kvtop.profile.frames import Kind as FrameKind
+from kvtop.profile.frames import FrameKind
 
 RELATIVE_TOLERANCE = 0.1
 """A number that is shown is kept until the measurement differs from it by more than this."""
@@ -59,5 +59,5 @@ def _is_same_function(old: ProgramFunction, new: ProgramFunction) -> bool:
         return False
     # Neighboring Python lines take turns as the busiest one. Other lines change only when a better
     # one has been resolved.
-    both_sampled = old.frame.kind is FrameKind.PYTHON and old.line > 0 and new.line > 0
+    both_sampled = old.frame.kind is FrameKind.MANAGED and old.line > 0 and new.line > 0
     return both_sampled or old.line == new.line

@@ -160,7 +160,7 @@ def _uneven_load(evidence: cpu.UnevenLoad) -> Message:
 def _jit_symbols_missing(evidence: cpu.JitSymbolsMissing) -> Message:
     return Message(
         detail="Its JIT-compiled functions have no symbols, so the hot function is unknown.",
-        recommendation=evidence.runtime.write_map.format(pid=evidence.pid),
+        recommendation=evidence.runtime.enable_map_hint.format(pid=evidence.pid),
     )
 
 

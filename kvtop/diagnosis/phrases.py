@@ -5,8 +5,8 @@ from __future__ import annotations
 from kvtop.analysis.app_frames import ProgramFunction
 from kvtop.analysis.wall_time.wait_state import State
 from kvtop.diagnosis.context import Blocker, Calls, Context, Wait, Waiter
+from kvtop.profile.code_origin import MAX_NAME_LENGTH
 from kvtop.profile.labels import shorten, strip_arguments
-from kvtop.profile.owners import MAX_NAME_LENGTH
 
 STATE_NAMES = {
     State.COMPUTES: "CPU time",

@@ -15,9 +15,9 @@ from kvtop.analysis.wall_time.slices import Slice, microseconds, seconds_of, wit
 from kvtop.analysis.wall_time.wait_state import State
 from kvtop.diagnosis.metrics import HostMetrics, ProgramMetrics
 from kvtop.events import WALL_CLOCK, Flaw
-from kvtop.profile.hotspots import Sampled
-from kvtop.profile.owners import Owner, owner
-from kvtop.profile.ring import Filter
+from kvtop.profile.code_origin import CodeOrigin, code_origin
+from kvtop.profile.hotspots import CpuSamples
+from kvtop.profile.ring import SampleFilter
 from kvtop.state.run_state import Store
 
 MIN_RELEVANT_SHARE = 0.02
@@ -63,7 +63,7 @@ class ShortLivedChildren:
     commands: tuple[str, ...]
     function: ProgramFunction | None
     """The application function that they spend most of their time in."""
-    profile: Sampled
+    profile: CpuSamples
 
 
 @dataclass(frozen=True)
@@ -74,7 +74,7 @@ class Snapshot:
     host: HostMetrics
     breakdown: Account
     """Every second of every thread, by state and stack."""
-    profile: Sampled
+    profile: CpuSamples
     """The CPU samples, with native and kernel frames."""
     children: ShortLivedChildren
     stack_issues: Sequence[Flaw]
@@ -108,7 +108,7 @@ class Snapshot:
 
 
 def take_snapshot(
-    store: Store, stacks: StackQueries, processes: Sequence[Activity], host: str, span: Filter
+    store: Store, stacks: StackQueries, processes: Sequence[Activity], host: str, span: SampleFilter
 ) -> Snapshot:
     """Collect the measurements of some processes of one host.
 
@@ -119,7 +119,7 @@ def take_snapshot(
     program = ProgramMetrics(tuple(processes))
     pids = frozenset(process.pid for process in processes)
     host_intervals = [interval for interval in store.activity.machine if interval.host == host]
-    children = ShortLivedChildren((), None, Sampled(store.table, {}))
+    children = ShortLivedChildren((), None, CpuSamples(store.table, {}))
     if program.processes_started_per_second:
         on_host = replace(span, labels=frozenset([host]) if host else None)
         children = _find_children(store, stacks, on_host, pids)
@@ -127,7 +127,7 @@ def take_snapshot(
         program=program,
         host=HostMetrics([item for item in host_intervals if start <= item.time <= end]),
         breakdown=stacks.accountant.account(processes, start, end),
-        profile=Sampled(store.table, store.ring.fold(replace(span, pids=pids))),
+        profile=CpuSamples(store.table, store.ring.stack_counts(replace(span, pids=pids))),
         children=children,
         stack_issues=store.pipeline.flaws if store.pipeline else (),
         stacks=stacks,
@@ -135,11 +135,11 @@ def take_snapshot(
 
 
 def _find_children(
-    store: Store, stacks: StackQueries, span: Filter, known_pids: Collection[int]
+    store: Store, stacks: StackQueries, span: SampleFilter, known_pids: Collection[int]
 ) -> ShortLivedChildren:
     """Summarize the samples of all processes other than the known ones."""
     samples_by_command, samples_by_stack, pids = Counter[str](), Counter[int](), set[int]()
-    for origin, counts in store.ring.folds(span).items():
+    for origin, counts in store.ring.stack_counts_by_origin(span).items():
         # perf writes ":1234" for a process whose name it missed.
         if origin.pid in known_pids or origin.comm.startswith(":"):
             continue
@@ -151,7 +151,7 @@ def _find_children(
     commands = tuple(command for command, samples in busiest if samples >= min_samples)
 
     wall_clock = replace(span, pids=frozenset(pids), events=frozenset([WALL_CLOCK]))
-    function = main_suspect(stacks.own_stacks.functions(store.spied.fold(wall_clock)))
-    if function is not None and owner(function.frame) < Owner.ENTRY:
+    function = main_suspect(stacks.own_stacks.functions(store.spied.stack_counts(wall_clock)))
+    if function is not None and code_origin(function.frame) < CodeOrigin.ENTRY_POINT:
         function = None
-    return ShortLivedChildren(commands, function, Sampled(store.table, samples_by_stack))
+    return ShortLivedChildren(commands, function, CpuSamples(store.table, samples_by_stack))

@@ -15,7 +15,7 @@ from kvtop.diagnosis.impact import busiest_thread_share
 from kvtop.diagnosis.model import Kind, View
 from kvtop.diagnosis.rules.summary import Busy, Idle, LongPolling, Sleeping, Summary
 from kvtop.diagnosis.snapshot import MIN_RELEVANT_SHARE, Snapshot
-from kvtop.profile.owners import Owner, owner
+from kvtop.profile.code_origin import CodeOrigin, code_origin
 
 MAX_IDLE_SHARE = 0.005
 """Anything less is shown as 0%."""
@@ -71,7 +71,7 @@ def _notable_function(hot_functions: Sequence[Bottleneck], busy_share: float) ->
     """Return the hottest function that is worth naming."""
     for bottleneck in hot_functions:
         assert bottleneck.function is not None
-        is_library = owner(bottleneck.function.frame) < Owner.ENTRY
+        is_library = code_origin(bottleneck.function.frame) < CodeOrigin.ENTRY_POINT
         if is_library and busy_share < MAX_MOSTLY_IDLE_SHARE:
             continue
         return bottleneck if bottleneck.share >= MIN_SHARE_OF_HOT_FUNCTION else None
@@ -83,7 +83,11 @@ def _find_sleep(snapshot: Snapshot) -> tuple[ProgramFunction | None, float]:
     if snapshot.program.is_server:
         return None, 0.0  # A server's sleeping threads are housekeeping.
     idle = (piece for piece in snapshot.breakdown.slices if piece.state is State.REST)
-    sleeps = [item for item in idle if item.summary.sleeps and item.summary.owner >= Owner.ENTRY]
+    sleeps = [
+        item
+        for item in idle
+        if item.summary.sleeps and item.summary.owner >= CodeOrigin.ENTRY_POINT
+    ]
     frame = mostly(sleeps, lambda piece: piece.summary.function)
     if frame is None:
         return None, 0.0

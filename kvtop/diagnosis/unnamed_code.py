@@ -7,8 +7,8 @@ from dataclasses import dataclass
 
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.events import pid_on_host
-from kvtop.profile.frames import Kind
-from kvtop.profile.owners import library_name
+from kvtop.profile.code_origin import library_name
+from kvtop.profile.frames import FrameKind
 from kvtop.symbols.runtimes import RUNTIMES, Runtime
 
 JIT_FRAMES = r"\[unknown.*|Builtins_.*|v8::internal::.*|Interpreter"
@@ -43,7 +43,7 @@ def identify_unnamed_code(snapshot: Snapshot) -> UnnamedCode:
     if not leaves:
         return UnnamedCode("", pid)
     [(hottest, samples)] = leaves.most_common(1)
-    if hottest.kind is not Kind.UNKNOWN:
+    if hottest.kind is not FrameKind.UNKNOWN:
         return UnnamedCode(library_name(hottest) if samples > leaves.total() / 2 else "", pid)
 
     samples_by_file = Counter[str]()

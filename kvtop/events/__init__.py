@@ -333,7 +333,7 @@ class TargetsChanged:
     targets: tuple[Target, ...]
 
     @property
-    def shown_objects(self) -> dict[str, str]:
+    def object_aliases(self) -> dict[str, str]:
         """Names to show by file name, for programs that were started by a link."""
         return {t.executable: t.started_as for t in self.targets if t.started_as}
 

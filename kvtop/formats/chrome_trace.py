@@ -25,7 +25,7 @@ from kvtop.events import (
     TargetsChanged,
     WaitBatch,
 )
-from kvtop.profile.frames import Kind
+from kvtop.profile.frames import FrameKind
 from kvtop.profile.stacks import StackTable
 from kvtop.recording.reader import Recording
 from kvtop.util.sanitize import safe_text
@@ -109,7 +109,7 @@ class _Timeline:
         self._wait_ended_at[sample.tid] = sample.time
         self._threads[sample.pid, sample.tid] = sample.comm
         frames = [self._table.frame(frame) for frame in reversed(self._table.frames(sample.stack))]
-        user = [frame for frame in frames if frame.kind is not Kind.KERNEL] or frames
+        user = [frame for frame in frames if frame.kind is not FrameKind.KERNEL] or frames
         stack = " ← ".join(frame.symbol for frame in user[:12])
         start, end = self._microseconds(began), self._microseconds(sample.time)
         row = {

@@ -31,7 +31,9 @@ READABLE = (
     "perf script's text, JSON of speedscope or the Firefox Profiler, pprof's protobuf or "
     "flamegraph.pl's SVG (also inferno's and py-spy's)"
 )
-READS = fill(f"Reads {READABLE}. Which it is, is told by the content; it may be gzipped.", 96)
+INPUT_FORMATS_HELP = fill(
+    f"Reads {READABLE}. Which it is, is told by the content; it may be gzipped.", 96
+)
 """The formats as lines of a command's description."""
 # `redis-server 4211 12.345678: ...`, the first line of a sample of perf script: a time, no ";".
 _PERF_LINE = re.compile(
@@ -53,7 +55,14 @@ _UNPACKER_BY_FIRST_BYTES = {
     rb"PK\x03\x04": "unzip",
 }
 GZIP = b"\x1f\x8b"
-DAMAGE_ERRORS = AttributeError, ArithmeticError, LookupError, RecursionError, TypeError, ValueError
+MALFORMED_DATA_ERRORS = (
+    AttributeError,
+    ArithmeticError,
+    LookupError,
+    RecursionError,
+    TypeError,
+    ValueError,
+)
 _RECORDING = b'{"kvtop-recording"'
 _TRACE = re.compile(rb'"traceEvents"|"nodes"|"ph"\s*:\s*"')
 OTHER_JSON = (

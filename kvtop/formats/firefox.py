@@ -15,10 +15,10 @@ import json
 from collections.abc import Iterator
 from typing import Any
 
-from kvtop.formats.detect import DAMAGE_ERRORS
+from kvtop.formats.detect import MALFORMED_DATA_ERRORS
 from kvtop.formats.model import Thread
 from kvtop.formats.units import TIMES, integer_weights, split_unit
-from kvtop.profile.frames import NO_STACK, Frame, Kind, frame_in
+from kvtop.profile.frames import NO_STACK, Frame, FrameKind, frame_from_source
 from kvtop.profile.ring import SampleRing
 from kvtop.profile.stacks import StackTable
 from kvtop.profile.tree import Groups
@@ -26,12 +26,12 @@ from kvtop.util.bounded import LimitError
 from kvtop.util.sanitize import safe_text
 
 _CATEGORIES = {
-    Kind.PYTHON: ("Python", "green"),
-    Kind.NATIVE: ("native", "yellow"),
-    Kind.KERNEL: ("kernel", "red"),
-    Kind.GLUE: ("interpreter", "blue"),
-    Kind.UNKNOWN: ("unknown", "purple"),
-    Kind.GROUP: ("Other", "grey"),
+    FrameKind.MANAGED: ("Python", "green"),
+    FrameKind.NATIVE: ("native", "yellow"),
+    FrameKind.KERNEL: ("kernel", "red"),
+    FrameKind.INTERPRETER: ("interpreter", "blue"),
+    FrameKind.UNKNOWN: ("unknown", "purple"),
+    FrameKind.GROUP: ("Other", "grey"),
 }
 _FRAME_OF_NO_STACK = -1
 _RESOURCE_TYPE_LIBRARY = 1
@@ -190,7 +190,7 @@ class _Thread:
     def _functions(self) -> tuple[dict[str, Any], dict[str, Any]]:
         """The function and frame tables; each frame is its function's only one."""
         frames_in_order = [
-            Frame(NO_STACK, "", Kind.UNKNOWN)
+            Frame(NO_STACK, "", FrameKind.UNKNOWN)
             if frame == _FRAME_OF_NO_STACK
             else self._table.frame(frame)
             for frame in self._frames
@@ -271,7 +271,7 @@ def read_firefox(
         )
     except LimitError:
         raise
-    except DAMAGE_ERRORS as error:
+    except MALFORMED_DATA_ERRORS as error:
         raise ValueError("not a profile of the Firefox Profiler, or a damaged one") from error
     notes = []
     if left_out := len(kinds) - kinds.count(kinds[0]) if kinds else 0:
@@ -305,7 +305,7 @@ def _names(text: str) -> _Names:
                     name = strings[symbol["symbol"] if name is None else name]
                     path = "" if file is None else strings[file]
                     functions.append((name, path, int(frame.get("line") or 0)))
-    except DAMAGE_ERRORS:
+    except MALFORMED_DATA_ERRORS:
         return {}
     return names
 
@@ -351,7 +351,7 @@ def _frame_ids(tables: dict[str, Any], table: StackTable, names: _Names) -> list
         if names and resource >= 0:
             library = tables["libs"][tables["resourceTable"]["lib"][resource]]
             inlined = names.get((_build_id(library["breakpadId"]), address), inlined)
-        frames_here = (frame_in(file, line, name, place) for name, file, line in inlined)
+        frames_here = (frame_from_source(file, line, name, place) for name, file, line in inlined)
         frame_ids.append([*map(table.intern, frames_here)])
     return frame_ids
 

@@ -11,7 +11,14 @@ from collections.abc import Iterable, Mapping
 from math import isfinite
 
 from kvtop.formats.detect import FULL, WEIGHT
-from kvtop.profile.frames import NO_STACK, PYTHON_FILE, Frame, Kind, python_frame, whole_function
+from kvtop.profile.frames import (
+    NO_STACK,
+    PYTHON_FILE,
+    Frame,
+    FrameKind,
+    managed_frame,
+    strip_clone_suffix,
+)
 from kvtop.profile.stacks import StackTable
 from kvtop.util.sanitize import safe_text
 
@@ -76,16 +83,16 @@ def write_folded_diff(
 
 def folded_name(frame: Frame) -> str:
     """A frame as one field of a folded line; ``;`` becomes ``:`` as in stackcollapse-perf.pl."""
-    if frame.kind is Kind.PYTHON:
+    if frame.kind is FrameKind.MANAGED:
         if frame.line:
             return _escape(f"{frame.symbol} ({frame.file}:{frame.line})")
         return _escape(f"py::{frame.symbol}:{frame.file}")
-    if frame.kind is Kind.KERNEL:
+    if frame.kind is FrameKind.KERNEL:
         return _escape(frame.symbol) + _KERNEL_SUFFIX
     return _escape(frame.symbol)
 
 
-def read_weighted(
+def read_folded(
     lines: Iterable[str], table: StackTable, faults: list[str] | None = None
 ) -> dict[int, float]:
     """Read folded lines of any tool into a fold (stack id -> weight).
@@ -174,8 +181,8 @@ def frame_of(name: str, table: StackTable) -> int:
     match = _PY_SPY.fullmatch(name) or _FILE_FIRST.fullmatch(name)
     if match is not None:
         line = int(match["line"] or 0)
-        return table.intern(python_frame(match["name"], match["file"], line))
-    return table.frame_id(whole_function(name), "")
+        return table.intern(managed_frame(match["name"], match["file"], line))
+    return table.frame_id(strip_clone_suffix(name), "")
 
 
 def _escape(name: str) -> str:

@@ -1,4 +1,4 @@
-"""What all formats share: a reader makes a `Profile` of its file, a writer is given a `Content`.
+"""What all formats share: a reader makes a `Profile` of its file, a writer is given a `ExportData`.
 
 Both consist of folds. A fold has the weight of each stack, such as how many samples were taken in
 it: stack id -> weight. The stacks themselves are in a `StackTable`.
@@ -17,8 +17,8 @@ from kvtop.events import StackSample, pid_on_host
 from kvtop.formats.detect import Format
 from kvtop.formats.differences import is_difference, split_by_sign
 from kvtop.formats.svg.write import PLAIN, SvgMeta, SvgView
-from kvtop.profile.ring import END_OF_HOST_NAME, SampleRing, host_of
-from kvtop.profile.stacks import MAX_BYTES_OF_STACKS, StackTable
+from kvtop.profile.ring import HOST_SEPARATOR, SampleRing, host_of
+from kvtop.profile.stacks import MAX_STACK_BYTES, StackTable
 from kvtop.profile.tree import Groups
 from kvtop.util.immutable import immutable
 
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from kvtop.recording.reader import Recording
     from kvtop.state.run_state import Store
 
-Sink = Callable[[list[StackSample]], None]
+SampleSink = Callable[[list[StackSample]], None]
 """Called with the samples that have a time, in the order of the file, as they are read."""
 
 
@@ -65,13 +65,13 @@ class Thread(NamedTuple):
                 name = self.target or self.comm
                 return f"{name} ({pid})" if pid else name
             case Split.THREAD:
-                name = f"{host}{END_OF_HOST_NAME}{self.comm}" if host else self.comm
+                name = f"{host}{HOST_SEPARATOR}{self.comm}" if host else self.comm
                 return f"{name} ({tid})" if tid else name
             case Split.NONE:
                 return ""
 
 
-Folds = dict[Thread, dict[int, int]]  # stack id -> weight, by thread
+CountsByThread = dict[Thread, dict[int, int]]  # stack id -> weight, by thread
 
 
 @dataclass(slots=True)
@@ -86,7 +86,7 @@ class Profile:
 
     table: StackTable
     meta: SvgMeta
-    folds: Folds
+    counts_by_thread: CountsByThread
     notes: list[str] = field(default_factory=list)
     start: float = 0.0
     duration: float = 0.0
@@ -97,21 +97,25 @@ class Profile:
     @property
     def process_names(self) -> dict[int, str]:
         """PID -> the name of the main thread, or else of the thread with the most weight."""
-        threads = sorted(self.folds, key=lambda t: (t.pid == t.tid, sum(self.folds[t].values())))
+        threads = sorted(
+            self.counts_by_thread,
+            key=lambda t: (t.pid == t.tid, sum(self.counts_by_thread[t].values())),
+        )
         return {thread.pid: thread.comm for thread in threads}
 
     def _group_names(self, split: Split) -> dict[Thread, str]:
         if split is not Split.PROCESS:
-            return {thread: thread.group(split) for thread in self.folds}
+            return {thread: thread.group(split) for thread in self.counts_by_thread}
         names = self.process_names
         return {
-            t: t._replace(comm=names[t.pid] if t.pid else t.comm).group(split) for t in self.folds
+            t: t._replace(comm=names[t.pid] if t.pid else t.comm).group(split)
+            for t in self.counts_by_thread
         }
 
     def groups(self, split: Split) -> dict[str, dict[int, int]]:
         groups: dict[str, dict[int, int]] = {}
         names = self._group_names(split)
-        for thread, counts in self.folds.items():
+        for thread, counts in self.counts_by_thread.items():
             group = groups.setdefault(names[thread], {})
             for stack, weight in counts.items():
                 group[stack] = group.get(stack, 0) + weight
@@ -119,14 +123,14 @@ class Profile:
 
     @property
     def is_difference(self) -> bool:
-        return is_difference(self.folds)
+        return is_difference(self.counts_by_thread)
 
     def positive_groups(self, split: Split) -> Groups:
         """Groups whose weights are all above 0: a difference is split into less and more."""
         return split_by_sign(self.groups(split)) if self.is_difference else self.groups(split)
 
     def name_of(self, split: Split) -> str:
-        targets = split is Split.COMMAND and any(thread.target for thread in self.folds)
+        targets = split is Split.COMMAND and any(thread.target for thread in self.counts_by_thread)
         return "target" if targets else split.value
 
     @property
@@ -136,7 +140,7 @@ class Profile:
 
 
 @immutable
-class Content:
+class ExportData:
     """What a file is written from: folds by group, and ``ring`` where times are known.
 
     ``start`` is the Unix time of the first sample and ``duration`` their span, s; ``period`` is the
@@ -166,7 +170,7 @@ class ReadOptions:
     weight_by_period: bool = False
     start: float = 0.0
     end: float = inf
-    max_bytes_of_stacks: int = MAX_BYTES_OF_STACKS
+    max_stack_bytes: int = MAX_STACK_BYTES
 
     @property
     def has_range(self) -> bool:

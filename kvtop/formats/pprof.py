@@ -12,14 +12,14 @@ from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 from google.protobuf.message import DecodeError
 
 from kvtop.formats.detect import GZIP
-from kvtop.formats.model import Content, Profile, Thread
+from kvtop.formats.model import ExportData, Profile, Thread
 from kvtop.formats.re2 import compile_re2
 from kvtop.formats.svg.write import SvgMeta
 from kvtop.formats.units import integer_weights
 from kvtop.formats.unpacked import unpacked
 from kvtop.profile.demangle import demangle
-from kvtop.profile.frames import UNKNOWN_SYMBOL, frame_in
-from kvtop.profile.scope import is_clock
+from kvtop.profile.frames import UNKNOWN_SYMBOL, frame_from_source
+from kvtop.profile.scope import is_clock_event
 from kvtop.profile.stacks import StackTable
 from kvtop.util.immutable import immutable
 from kvtop.util.sanitize import safe_text
@@ -63,7 +63,7 @@ def _profile_class() -> Any:
 _Profile = _profile_class()
 
 
-def write_pprof(content: Content) -> bytes:
+def write_pprof(content: ExportData) -> bytes:
     """Write the ``.pb.gz`` file; samples of a named group carry the label ``group``."""
     table, meta = content.table, content.meta
     profile = _Profile()
@@ -103,7 +103,7 @@ def write_pprof(content: Content) -> bytes:
     return gzip.compress(data, compresslevel=6, mtime=0)
 
 
-def _add_facts(profile: Any, content: Content, text: Callable[[str], int]) -> None:
+def _add_facts(profile: Any, content: ExportData, text: Callable[[str], int]) -> None:
     meta = content.meta
     # Samples have the type "samples" and the unit "count"; others have their own unit.
     unit, event, count = text(meta.unit), text(meta.event or meta.unit), text("count")
@@ -115,7 +115,7 @@ def _add_facts(profile: Any, content: Content, text: Callable[[str], int]) -> No
     profile.duration_nanos = round(content.duration * 1e9)
     if period := round(content.period):
         profile.period_type.type = event
-        profile.period_type.unit = text("nanoseconds") if is_clock(meta.event) else count
+        profile.period_type.unit = text("nanoseconds") if is_clock_event(meta.event) else count
         profile.period = period
 
 
@@ -218,7 +218,7 @@ def _locations(
             name, file = strings[function.name], strings[function.filename]
             if end is None and uninteresting(name):
                 end = len(frames)
-            frames.append(table.intern(frame_in(file, line.line, name, object_name)))
+            frames.append(table.intern(frame_from_source(file, line.line, name, object_name)))
         frames = frames or [table.frame_id(UNKNOWN_SYMBOL, object_name)]
         locations[location.id] = _Location(frames, end)
     return locations

@@ -15,8 +15,8 @@ from kvtop import __version__
 from kvtop.formats.detect import GZIP, HEAD_SIZE, Format, UnknownFormat, detect, is_recording
 from kvtop.formats.differences import fallen_and_risen
 from kvtop.formats.firefox import read_firefox
-from kvtop.formats.folded import read_weighted, split_difference, unit_of, with_decimal_points
-from kvtop.formats.model import Profile, ProfileError, ReadOptions, Sink, Thread
+from kvtop.formats.folded import read_folded, split_difference, unit_of, with_decimal_points
+from kvtop.formats.model import Profile, ProfileError, ReadOptions, SampleSink, Thread
 from kvtop.formats.pprof import read_pprof
 from kvtop.formats.speedscope import read_speedscope
 from kvtop.formats.svg.read import read_flamegraph_svg
@@ -32,7 +32,7 @@ STDIN = "-"
 
 
 def open_profile(
-    name: str, options: ReadOptions | None = None, sink: Sink | None = None
+    name: str, options: ReadOptions | None = None, sink: SampleSink | None = None
 ) -> Profile:
     """Read a file, or standard input where the name is "-"; ProfileError says why not."""
     profile = open_run(name, options, sink)
@@ -40,7 +40,9 @@ def open_profile(
     return profile
 
 
-def open_run(name: str, options: ReadOptions | None = None, sink: Sink | None = None) -> Profile:
+def open_run(
+    name: str, options: ReadOptions | None = None, sink: SampleSink | None = None
+) -> Profile:
     """Read a profile, which may be a run without samples: that has other figures.
 
     ``sink`` is given the samples of other files: a run has them in its store.
@@ -60,7 +62,7 @@ def open_run(name: str, options: ReadOptions | None = None, sink: Sink | None = 
     if profile.store is None:
         _check_samples(profile, name, options)
     if profile.is_difference:
-        fell, rose = fallen_and_risen(profile.folds)
+        fell, rose = fallen_and_risen(profile.counts_by_thread)
         risen, fallen = (sum(sum(fold.values()) for fold in side.values()) for side in (rose, fell))
         unit = profile.meta.unit
         profile.notes.append(
@@ -74,7 +76,7 @@ def _safe_name(name: str) -> str:
 
 
 def _check_samples(profile: Profile, name: str, options: ReadOptions) -> None:
-    if any(any(counts.values()) for counts in profile.folds.values()):
+    if any(any(counts.values()) for counts in profile.counts_by_thread.values()):
         return
     if options.has_range:
         raise ProfileError(f"{_safe_name(name)} holds no samples in that time: choose another.")
@@ -82,7 +84,7 @@ def _check_samples(profile: Profile, name: str, options: ReadOptions) -> None:
 
 
 def _read(
-    file: IO[bytes], name: str, safe_name: str, options: ReadOptions, sink: Sink | None
+    file: IO[bytes], name: str, safe_name: str, options: ReadOptions, sink: SampleSink | None
 ) -> Profile:
     head = file.read(HEAD_SIZE)
     # perf must open its files itself, and cannot open packed ones or pipes: those are copied first.
@@ -100,7 +102,7 @@ def _read(
         raise ProfileError(f"{safe_name} is empty: {hint}.")
     head, file = in_utf8(head, file)
     form = options.format or detect(head, unpacked=is_packed)
-    table = StackTable(options.max_bytes_of_stacks)
+    table = StackTable(options.max_stack_bytes)
     if form is Format.PERF_SCRIPT:
         profile = _read_perf_text(head, file, options, sink)
     elif form is Format.PERF_DATA:
@@ -130,7 +132,7 @@ def _read(
 
 
 def _read_perf_text(
-    head: bytes, file: IO[bytes], options: ReadOptions, sink: Sink | None
+    head: bytes, file: IO[bytes], options: ReadOptions, sink: SampleSink | None
 ) -> Profile:
     # Loaded here, because its modules take longer to load than most profiles to read.
     from kvtop.formats.perf import read as perf
@@ -139,7 +141,12 @@ def _read_perf_text(
 
 
 def _read_perf_data(
-    head: bytes, file: IO[bytes], name: str, owner: int, options: ReadOptions, sink: Sink | None
+    head: bytes,
+    file: IO[bytes],
+    name: str,
+    owner: int,
+    options: ReadOptions,
+    sink: SampleSink | None,
 ) -> Profile:
     from kvtop.formats.perf import read as perf
 
@@ -176,14 +183,14 @@ def _read_folded(data: bytes, table: StackTable) -> Profile:
     notes = []
     faults: list[str] = []
     if (sides := split_difference(lines)) is not None:
-        before, counts = (read_weighted(side, table) for side in sides)
+        before, counts = (read_folded(side, table) for side in sides)
         for stack, weight in before.items():
             counts[stack] -= weight
         if not any(counts.values()):
             raise ValueError("the two weights of each line are the same, so nothing differs")
         notes.append("of the two weights of each line the difference is shown")
     else:
-        counts = read_weighted(lines, table, faults)
+        counts = read_folded(lines, table, faults)
     groups, unit = integer_weights({"": counts}, unit_of(text))
     if 2 * len(faults) >= len(lines):
         raise ValueError(faults[0])

@@ -17,7 +17,7 @@ from kvtop.events import TASKS, WALL_CLOCK, StackSample
 from kvtop.formats.model import Profile, ProfileError, ReadOptions, Thread
 from kvtop.formats.perf.samples import no_event, unit_of_event
 from kvtop.formats.svg.write import SvgMeta
-from kvtop.profile.ring import EVERYTHING, Filter, Origin, Weight
+from kvtop.profile.ring import ALL_SAMPLES, Origin, SampleFilter, Weight
 from kvtop.profile.scope import shown_event
 from kvtop.recording.meta import RecordingError
 from kvtop.recording.reader import Recording
@@ -27,7 +27,7 @@ from kvtop.util.sanitize import safe_text
 
 def read_run(path: str, options: ReadOptions) -> Profile:
     try:
-        recording = Recording.open(path, options.max_bytes_of_stacks)
+        recording = Recording.open(path, options.max_stack_bytes)
         store = recording.store()
     except RecordingError as error:
         raise ProfileError(str(error)) from error
@@ -38,14 +38,17 @@ def read_run(path: str, options: ReadOptions) -> Profile:
     event = _chosen_event(options.event, events) or shown_event(ring) or shown_event(spied)
     source = ring if event in ring.events else spied
     if source is spied or options.event is not None:
-        folds, replaced = source.folds(replace(chosen, events=frozenset((event,))), weight), 0
+        folds, replaced = (
+            source.stack_counts_by_origin(replace(chosen, events=frozenset((event,))), weight),
+            0,
+        )
     else:
         named = named_fold(ring, spied, chosen, weight)
         folds, replaced = named.threads, named.replaced
     notes = _notes(event, events, spied.events if replaced else ())
     times = source.times(chosen)
     seconds = store.sampled_seconds(chosen.start or -inf, chosen.end or inf)
-    period = sum(source.fold(chosen, "period").values()) / len(times) if times else 0.0
+    period = sum(source.stack_counts(chosen, "period").values()) / len(times) if times else 0.0
     stats = store.pipeline if source is ring else None
     return Profile(
         store.table,
@@ -81,15 +84,15 @@ def _notes(event: str, events: list[str], spied_events: Sequence[str]) -> list[s
     return notes
 
 
-def _time_range(recording: Recording, options: ReadOptions) -> Filter:
+def _time_range(recording: Recording, options: ReadOptions) -> SampleFilter:
     if not options.has_range:
-        return EVERYTHING
+        return ALL_SAMPLES
     # The range counts from the first event of any kind, as in kvtop replay.
     begin = recording.span[0]
-    return Filter(begin + options.start, nextafter(begin + options.end, -inf))
+    return SampleFilter(begin + options.start, nextafter(begin + options.end, -inf))
 
 
-def samples_of(profile: Profile, options: ReadOptions) -> list[StackSample]:
+def recorded_samples(profile: Profile, options: ReadOptions) -> list[StackSample]:
     assert profile.store is not None and profile.recording is not None
     ring = profile.store.ring
     chosen = replace(_time_range(profile.recording, options), events=frozenset(ring.events))

@@ -6,9 +6,15 @@ import json
 from collections.abc import Iterator
 from typing import Any
 
-from kvtop.formats.detect import DAMAGE_ERRORS, OTHER_JSON
-from kvtop.formats.units import UNIT_OF_COUNTS, common_unit, integer_weights, split_unit
-from kvtop.profile.frames import Frame, frame_in, is_python, make_frame, whole_function
+from kvtop.formats.detect import MALFORMED_DATA_ERRORS, OTHER_JSON
+from kvtop.formats.units import SAMPLES_UNIT, common_unit, integer_weights, split_unit
+from kvtop.profile.frames import (
+    Frame,
+    frame_from_source,
+    is_python_file,
+    make_frame,
+    strip_clone_suffix,
+)
 from kvtop.profile.stacks import StackTable
 from kvtop.profile.tree import Groups
 from kvtop.util.bounded import LimitError
@@ -104,10 +110,10 @@ def read_speedscope(
             profiles.append((name, counts, str(profile.get("unit", "none"))))
     except (_Disorder, LimitError):
         raise
-    except DAMAGE_ERRORS as error:
+    except MALFORMED_DATA_ERRORS as error:
         reason = "a damaged file of speedscope: export it again" if "shared" in text else OTHER_JSON
         raise ValueError(reason) from error
-    return _add_up_profiles(profiles) if profiles else ({}, UNIT_OF_COUNTS, [])
+    return _add_up_profiles(profiles) if profiles else ({}, SAMPLES_UNIT, [])
 
 
 def _add_up_profiles(
@@ -133,9 +139,9 @@ def _add_up_profiles(
 
 def _read_frame(row: dict[str, Any]) -> Frame:
     file = str(row.get("file") or "")
-    if is_python(file):
-        return frame_in(file, int(row.get("line") or 0), str(row["name"]))
-    return make_frame(whole_function(str(row["name"])), file)
+    if is_python_file(file):
+        return frame_from_source(file, int(row.get("line") or 0), str(row["name"]))
+    return make_frame(strip_clone_suffix(str(row["name"])), file)
 
 
 def _stacks(profile: dict[str, Any]) -> Iterator[tuple[list[int], float]]:

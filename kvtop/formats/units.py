@@ -15,7 +15,7 @@ from typing import TypeVar
 
 TIMES = {"ns": 1, "us": 1_000, "ms": 1_000_000, "s": 1_000_000_000}
 """How many nanoseconds each unit is."""
-UNIT_OF_COUNTS = "samples"
+SAMPLES_UNIT = "samples"
 """Only of weights in this unit it is known what is noise: see ``compare`` and ``svg_diff``."""
 _NAMES_OF_COUNTS = ("", "none", "count", "counts", "sample", "samples")
 _TIME = re.compile(r"(n|nano|u|μ|micro|m|milli|)(?:s|secs?|seconds?)")
@@ -34,7 +34,7 @@ def parse_unit(text: str) -> tuple[str, int]:
     # casefold makes one letter of the two signs for micro.
     name = text.strip().casefold()
     if name in _NAMES_OF_COUNTS:
-        return UNIT_OF_COUNTS, 1
+        return SAMPLES_UNIT, 1
     if time := _TIME.fullmatch(name):
         return _TIME_OF_PREFIX[time[1]], 1
     if _LONG_TIME.fullmatch(name):

@@ -49,7 +49,7 @@ def _cause_bars(request: Request, stage: Stage) -> list[Bar]:
     return kept
 
 
-def texts(shown: Sequence[Bar], seconds: float, width: int) -> list[tuple[str, str, str]]:
+def render_rows(shown: Sequence[Bar], seconds: float, width: int) -> list[tuple[str, str, str]]:
     """The name before each bar, the bar itself and its duration; the axis has ``seconds``."""
     names = [f"  {bar.name}" if bar.is_cause else bar.name for bar in shown]
     name_width = max(20, min(width // 3, max(map(len, names), default=0)))
@@ -74,4 +74,4 @@ def title(request: Request) -> str:
 
 def lines(request: Request, width: int = 78) -> list[str]:
     """The waterfall as plain text."""
-    return [title(request), *map("".join, texts(bars(request), request.seconds, width))]
+    return [title(request), *map("".join, render_rows(bars(request), request.seconds, width))]

@@ -7,15 +7,15 @@ from enum import StrEnum
 from kvtop.formats.differences import fallen_and_risen, is_difference, split_by_sign
 from kvtop.formats.firefox import write_firefox, write_firefox_fold
 from kvtop.formats.folded import write_folded, write_folded_diff
-from kvtop.formats.model import Content
+from kvtop.formats.model import ExportData
 from kvtop.formats.pprof import write_pprof
 from kvtop.formats.speedscope import write_speedscope
-from kvtop.formats.svg.diff import write_svg_net
+from kvtop.formats.svg.diff import write_svg_delta
 from kvtop.formats.svg.write import write_svg
 from kvtop.formats.units import split_unit
 
 
-class Output(StrEnum):
+class OutputFormat(StrEnum):
     SVG = "svg"
     FOLDED = "folded"
     SPEEDSCOPE = "speedscope"
@@ -26,46 +26,46 @@ class Output(StrEnum):
 
 
 _SUFFIXES = {
-    ".svg": Output.SVG,
-    ".folded": Output.FOLDED,
-    ".collapsed": Output.FOLDED,
-    ".txt": Output.FOLDED,
-    ".speedscope.json": Output.SPEEDSCOPE,
-    ".speedscope": Output.SPEEDSCOPE,
-    ".pb.gz": Output.PPROF,
-    ".pprof": Output.PPROF,
-    ".firefox.json": Output.FIREFOX,
-    ".trace.json": Output.TRACE,
+    ".svg": OutputFormat.SVG,
+    ".folded": OutputFormat.FOLDED,
+    ".collapsed": OutputFormat.FOLDED,
+    ".txt": OutputFormat.FOLDED,
+    ".speedscope.json": OutputFormat.SPEEDSCOPE,
+    ".speedscope": OutputFormat.SPEEDSCOPE,
+    ".pb.gz": OutputFormat.PPROF,
+    ".pprof": OutputFormat.PPROF,
+    ".firefox.json": OutputFormat.FIREFOX,
+    ".trace.json": OutputFormat.TRACE,
 }
-KNOWN = ".svg, .folded, .speedscope.json, .pb.gz, .firefox.json, .trace.json"
+KNOWN_SUFFIXES = ".svg, .folded, .speedscope.json, .pb.gz, .firefox.json, .trace.json"
 
 
-def output_of(name: str) -> Output | None:
+def format_for_filename(name: str) -> OutputFormat | None:
     return next((form for end, form in _SUFFIXES.items() if name.lower().endswith(end)), None)
 
 
-def render(form: Output, content: Content) -> bytes:
+def render(form: OutputFormat, content: ExportData) -> bytes:
     groups, table, meta = content.groups, content.table, content.meta
     net = is_difference(groups)
-    if form is Output.SVG:
-        write = write_svg_net if net else write_svg
+    if form is OutputFormat.SVG:
+        write = write_svg_delta if net else write_svg
         return write(groups, table, meta, content.view).encode()
     _, parts = split_unit(meta.unit)
-    if form is Output.FOLDED and net:
+    if form is OutputFormat.FOLDED and net:
         return write_folded_diff(*fallen_and_risen(groups), table, parts).encode()
-    if form is Output.FOLDED:
+    if form is OutputFormat.FOLDED:
         folds = groups.items()
         return "".join(write_folded(fold, table, name, parts) for name, fold in folds).encode()
-    if form is Output.SPEEDSCOPE:
+    if form is OutputFormat.SPEEDSCOPE:
         groups = split_by_sign(groups) if net else groups
         exporter = f"kvtop {meta.version}".strip()
         return write_speedscope(groups, table, meta.title, meta.unit, exporter).encode()
-    if form is Output.PPROF:
+    if form is OutputFormat.PPROF:
         return write_pprof(content)
     return _firefox(content).encode()
 
 
-def _firefox(content: Content) -> str:
+def _firefox(content: ExportData) -> str:
     """Write the times of the samples too, where the samples are what is shown."""
     groups, meta, ring = content.groups, content.meta, content.ring
     shown = sum(sum(fold.values()) for fold in groups.values())

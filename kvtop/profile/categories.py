@@ -5,8 +5,8 @@ from __future__ import annotations
 from enum import IntEnum
 from functools import lru_cache
 
-from kvtop.profile.frames import Frame, Kind
-from kvtop.profile.owners import Owner, is_own_event_loop, owner
+from kvtop.profile.code_origin import CodeOrigin, code_origin, is_application_event_loop
+from kvtop.profile.frames import Frame, FrameKind
 
 
 class Category(IntEnum):
@@ -26,10 +26,10 @@ class Category(IntEnum):
 
 LEGEND = Category.APPLICATION, Category.LIBRARY, Category.KERNEL, Category.UNSYMBOLIZED
 _CATEGORY_OF_KIND = {
-    Kind.KERNEL: Category.KERNEL,
-    Kind.GLUE: Category.INTERPRETER,
-    Kind.UNKNOWN: Category.UNSYMBOLIZED,
-    Kind.GROUP: Category.GROUP,
+    FrameKind.KERNEL: Category.KERNEL,
+    FrameKind.INTERPRETER: Category.INTERPRETER,
+    FrameKind.UNKNOWN: Category.UNSYMBOLIZED,
+    FrameKind.GROUP: Category.GROUP,
 }
 
 
@@ -38,6 +38,6 @@ def category(frame: Frame) -> Category:
     """Classify a frame by its kind, and by its file or object if it is user-space code."""
     if frame.kind in _CATEGORY_OF_KIND:
         return _CATEGORY_OF_KIND[frame.kind]
-    if owner(frame) >= Owner.ENTRY or is_own_event_loop(frame):
+    if code_origin(frame) >= CodeOrigin.ENTRY_POINT or is_application_event_loop(frame):
         return Category.APPLICATION
     return Category.LIBRARY

@@ -32,7 +32,7 @@ MIN_SAMPLES = 5
 Most functions of a program are seen once in minutes. Those that happen to be in a short time range
 would all stand out there.
 """
-# `both_trees` adds up two weights in one number: "before" above these bits, "after" in them.
+# `aligned_trees` adds up two weights in one number: "before" above these bits, "after" in them.
 _AFTER_BITS = 64
 _AFTER_MASK = (1 << _AFTER_BITS) - 1
 Counts = Mapping[int, int]
@@ -76,7 +76,7 @@ class Change:
         return abs(self.z) > band and max(self.before, self.after) >= MIN_SAMPLES
 
 
-def strength(change: Change, band: float = MIN_Z) -> int:
+def color_level(change: Change, band: float = MIN_Z) -> int:
     """The step of colour of a changed box: 0 where it may be noise, 1 to 3 for growth.
 
     2 is a quarter more, 3 twice as much; -1 to -3 are the same for what shrank. With a ``band`` of
@@ -90,7 +90,7 @@ def strength(change: Change, band: float = MIN_Z) -> int:
     return step if change.delta > 0 else -step
 
 
-def both_trees(
+def aligned_trees(
     before: Groups,
     after: Groups,
     table: StackTable,
@@ -113,7 +113,7 @@ def both_trees(
     return trees[0], trees[1]
 
 
-class Scale:
+class Comparator:
     """Changes between two sides; ValueError where rates are wanted and a side has no seconds."""
 
     def __init__(self, before: Side, after: Side, normalise: Normalise) -> None:

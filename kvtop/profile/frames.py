@@ -17,17 +17,24 @@ NO_STACK = "[no stack]"
 _NAMELESS = re.compile(r"\[unknown(?: 0x([0-9a-f]+)(?: near .+)?)?\]")
 
 
-class Kind(IntEnum):
+class FrameKind(IntEnum):
     """What sort of code a frame is; colours and folding go by it."""
 
-    PYTHON = 0
+    MANAGED = 0
     NATIVE = 1
     KERNEL = 2
-    GLUE = 3
+    INTERPRETER = 3
     """The interpreter's own calling machinery between two Python frames."""
     UNKNOWN = 4
     GROUP = 5
     """No code: the root, or a node, thread or role that stacks are grouped under."""
+
+
+FRAME_KINDS_BY_NAME = {kind.name.lower(): kind for kind in FrameKind} | {
+    "python": FrameKind.MANAGED,
+    "glue": FrameKind.INTERPRETER,
+}
+"""The kinds as files spell them, including the names in older recordings and rules files."""
 
 
 @immutable
@@ -42,14 +49,14 @@ class Frame:
 
     symbol: str
     object: str
-    kind: Kind
+    kind: FrameKind
     file: str = ""
     line: int = 0
 
     @property
     def function(self) -> Frame:
         """The frame without its line: the same for every line of a Python function."""
-        return replace(self, line=0) if self.line and self.kind is Kind.PYTHON else self
+        return replace(self, line=0) if self.line and self.kind is FrameKind.MANAGED else self
 
 
 KERNEL_OBJECT = "[kernel.kallsyms]"
@@ -116,7 +123,7 @@ def make_frame(raw_symbol: str, raw_dso: str) -> Frame:
     dso = raw_dso.strip()
     if symbol.startswith("py::"):
         name, _, file = symbol[4:].partition(":")
-        return python_frame(name, file)
+        return managed_frame(name, file)
     if _KERNEL_SUFFIX.search(symbol):
         symbol, dso = _KERNEL_SUFFIX.sub("", symbol), KERNEL_OBJECT
     symbol = _V8_MARK.sub(r"\1:", _COMPILED.sub("", symbol))
@@ -125,16 +132,16 @@ def make_frame(raw_symbol: str, raw_dso: str) -> Frame:
     if javascript is not None:
         file = safe_text(javascript["file"])
         name = safe_text(javascript["name"]) or "(anonymous)"
-        return Frame(name, short_source(file), Kind.NATIVE, file, int(javascript["line"]))
+        return Frame(name, short_file_name(file), FrameKind.NATIVE, file, int(javascript["line"]))
     object_name = safe_text(dso if dso.startswith("[") else dso.rpartition("/")[2])
     if not symbol or _NAMELESS.fullmatch(symbol):
         if _INTERPRETER.fullmatch(object_name):
-            return Frame(f"[{object_name}]", object_name, Kind.GLUE)
-        return Frame(safe_text(symbol) or UNKNOWN_SYMBOL, object_name, Kind.UNKNOWN)
+            return Frame(f"[{object_name}]", object_name, FrameKind.INTERPRETER)
+        return Frame(safe_text(symbol) or UNKNOWN_SYMBOL, object_name, FrameKind.UNKNOWN)
     return Frame(safe_text(source_name(symbol)), object_name, _kind(symbol, dso, object_name))
 
 
-def whole_function(symbol: str) -> str:
+def strip_clone_suffix(symbol: str) -> str:
     """The function that a compiler's clone is a part or a version of: ``parse`` for ``parse.cold``.
 
     Files have this name, because nobody looks there for the code of a clone.
@@ -144,7 +151,7 @@ def whole_function(symbol: str) -> str:
     return _CLONE_SUFFIX.sub("", symbol)
 
 
-def nameless(address: int, near: str = "") -> str:
+def unsymbolized_name(address: int, near: str = "") -> str:
     """The symbol of a function without a name that begins at an address of its object.
 
     ``near`` is the exported function that is nearest to it.
@@ -152,37 +159,37 @@ def nameless(address: int, near: str = "") -> str:
     return f"[unknown 0x{address:x}{' near ' if near else ''}{demangle(near)}]"
 
 
-def nameless_address(symbol: str) -> int | None:
-    """The address where a function of `nameless` begins; None for any other symbol."""
+def unsymbolized_address(symbol: str) -> int | None:
+    """The address where a function of `unsymbolized_name` begins; None for any other symbol."""
     match = _NAMELESS.fullmatch(symbol)
     return int(match[1], 16) if match is not None and match[1] else None
 
 
-def python_frame(name: str, file: str, line: int = 0) -> Frame:
+def managed_frame(name: str, file: str, line: int = 0) -> Frame:
     """Make a frame whose object is its source file, so that it is the same in every process."""
     file = safe_text(file)
-    return Frame(safe_text(name), short_source(file), Kind.PYTHON, file, line)
+    return Frame(safe_text(name), short_file_name(file), FrameKind.MANAGED, file, line)
 
 
 PYTHON_FILE = r"(?:[^()<>]*\.pyx?|<(?:frozen [\w. ]+|string|stdin|ipython-input[^<>]*|__\w+__)>)"
 """A regex: a path, or what the interpreter calls code that has none."""
 
 
-def is_python(file: str) -> bool:
+def is_python_file(file: str) -> bool:
     return re.fullmatch(PYTHON_FILE, file) is not None
 
 
-def frame_in(file: str, line: int, name: str, object_name: str = "") -> Frame:
+def frame_from_source(file: str, line: int, name: str, object_name: str = "") -> Frame:
     """Make a frame of a function whose source file is known; Python's are recognised by the file.
 
     Of others the line that ran is left out, or each would be a function of its own.
     """
-    if is_python(file):
-        return python_frame(name, file, line)
-    return replace(make_frame(whole_function(name), object_name), file=safe_text(file))
+    if is_python_file(file):
+        return managed_frame(name, file, line)
+    return replace(make_frame(strip_clone_suffix(name), object_name), file=safe_text(file))
 
 
-def short_source(file: str) -> str:
+def short_file_name(file: str) -> str:
     """The base name of a source file; for ``__init__.py`` and ``__main__.py`` also the package."""
     head, _, base = file.rpartition("/")
     if base in ("__init__.py", "__main__.py") and head:
@@ -190,10 +197,10 @@ def short_source(file: str) -> str:
     return base
 
 
-def _kind(symbol: str, dso: str, object_name: str) -> Kind:
+def _kind(symbol: str, dso: str, object_name: str) -> FrameKind:
     if _KERNEL_OBJECT.search(dso) or _KERNEL_MODULE.fullmatch(dso):
-        return Kind.KERNEL
-    base = whole_function(symbol)
+        return FrameKind.KERNEL
+    base = strip_clone_suffix(symbol)
     if _GLUE.fullmatch(base) or ("python" in object_name and _GLUE_IN_PYTHON.fullmatch(base)):
-        return Kind.GLUE
-    return Kind.NATIVE
+        return FrameKind.INTERPRETER
+    return FrameKind.NATIVE

@@ -9,7 +9,7 @@ from functools import cached_property
 from typing import NamedTuple
 
 from kvtop.profile.frames import Frame
-from kvtop.profile.ring import Filter, SampleRing
+from kvtop.profile.ring import SampleFilter, SampleRing
 from kvtop.profile.stacks import StackTable
 
 
@@ -26,18 +26,18 @@ class Hotspot(NamedTuple):
 
 
 def hotspots(
-    table: StackTable, counts: Mapping[int, int], fold_glue: bool = False
+    table: StackTable, counts: Mapping[int, int], skip_interpreter_frames: bool = False
 ) -> list[Hotspot]:
     """Functions of a fold (stack id -> weight), the one with the greatest own weight first.
 
-    With ``fold_glue`` the interpreter's calling machinery counts for its caller.
+    With ``skip_interpreter_frames`` the interpreter's calling machinery counts for its caller.
     """
     own: dict[int, int] = {}
     total: dict[int, int] = {}
     for stack, weight in counts.items():
         frames: Sequence[int] = table.frames(stack)
-        if fold_glue:
-            frames = [f for f in frames if f not in table.glue] or frames
+        if skip_interpreter_frames:
+            frames = [f for f in frames if f not in table.interpreter_frames] or frames
         if not frames:
             continue
         own[frames[-1]] = own.get(frames[-1], 0) + weight
@@ -49,7 +49,7 @@ def hotspots(
     )
 
 
-def processes_of(
+def pids_with_function(
     rings: Iterable[SampleRing], frame: Frame, start: float, end: float, label: str | None = None
 ) -> frozenset[int]:
     """The processes that had the function on their stack in this time."""
@@ -57,14 +57,14 @@ def processes_of(
     rings = tuple(rings)
     # The last minute mostly has some, and is quickly searched.
     for since in (max(start, end - 60.0), start):
-        chosen = Filter(since, end, labels)
+        chosen = SampleFilter(since, end, labels)
         pids = frozenset(pid for ring in rings for pid in _processes(ring, frame, chosen))
         if pids:
             return pids
     return frozenset()
 
 
-def _processes(ring: SampleRing, frame: Frame, chosen: Filter) -> frozenset[int]:
+def _processes(ring: SampleRing, frame: Frame, chosen: SampleFilter) -> frozenset[int]:
     table = ring.table
     stacks_with_frame: dict[int, bool] = {}
     pids: set[int] = set()
@@ -84,7 +84,7 @@ def _processes(ring: SampleRing, frame: Frame, chosen: Filter) -> frozenset[int]
 _SYSTEM_CALL = re.compile(r"(__(x64|arm64|se|do)_|k)sys_(?P<name>\w+)")
 
 
-class Sampled:
+class CpuSamples:
     """perf's samples of a program: a share of them (0..1) tells what its CPU time is for."""
 
     def __init__(self, table: StackTable, counts: Mapping[int, int]) -> None:
@@ -106,11 +106,13 @@ class Sampled:
 
     @cached_property
     def objects(self) -> frozenset[str]:
-        return frozenset(self._table.shown(self._table.frame(one)).object for one in self._frames)
+        return frozenset(
+            self._table.display_frame(self._table.frame(one)).object for one in self._frames
+        )
 
     def leaves(self) -> Counter[Frame]:
         counts = Counter[Frame]()
         for stack, path in self._paths.items():
             for leaf in path[-1:]:
-                counts[self._table.shown(self._table.frame(leaf))] += self._counts[stack]
+                counts[self._table.display_frame(self._table.frame(leaf))] += self._counts[stack]
         return counts

@@ -12,7 +12,7 @@ from collections.abc import Hashable, Mapping, Sequence
 from typing import TypeVar
 
 from kvtop.events import InlinedPath
-from kvtop.profile.frames import Frame, Kind
+from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.stacks import StackTable
 
 K = TypeVar("K", bound=Hashable)
@@ -73,7 +73,7 @@ def _with_path(
     if not path.functions:
         return frames
     outer = table.frame(frames[depth])
-    inner = [table.intern(Frame(name, outer.object, Kind.NATIVE)) for name in path.functions]
+    inner = [table.intern(Frame(name, outer.object, FrameKind.NATIVE)) for name in path.functions]
     return *frames[: depth + 1], *inner, *frames[depth + 1 :]
 
 

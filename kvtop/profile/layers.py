@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from typing import Any
 
-from kvtop.profile.frames import Frame, Kind
+from kvtop.profile.frames import FRAME_KINDS_BY_NAME, Frame, FrameKind
 from kvtop.profile.stacks import StackTable
 from kvtop.util.immutable import immutable
 from kvtop.util.sanitize import safe_text
@@ -32,10 +32,7 @@ BUILT_IN_LAYERS = (
     "network", "log I/O", "consensus", "state machine", "serialisation", "interpreter", "memory",
     SCHEDULER, "lock", IDLE,
 )  # fmt: skip
-_KINDS = {
-    kind.name.lower(): kind
-    for kind in (Kind.PYTHON, Kind.NATIVE, Kind.KERNEL, Kind.GLUE, Kind.UNKNOWN)
-}
+_KINDS = {name: kind for name, kind in FRAME_KINDS_BY_NAME.items() if kind is not FrameKind.GROUP}
 _RULE_LINE = re.compile(r"^\s*\[\[\s*rule\s*\]\]")
 
 
@@ -56,7 +53,7 @@ class Rule:
     symbol: Pattern | None = None
     object: Pattern | None = None
     file: Pattern | None = None
-    kinds: frozenset[Kind] | None = None
+    kinds: frozenset[FrameKind] | None = None
     under: Pattern | None = None
 
     def matches(self, frame: Frame) -> bool:
@@ -137,13 +134,15 @@ def _pattern(
         raise ValueError(f"{key} {safe_text(text, 60)!r} is no regex: {error}") from None
 
 
-def _kinds(table: Mapping[str, Any]) -> frozenset[Kind] | None:
+def _kinds(table: Mapping[str, Any]) -> frozenset[FrameKind] | None:
     if "kind" not in table:
         return None
     value = table["kind"]
     names = value if isinstance(value, list) else [value]
     if not names or not all(name in _KINDS for name in names if isinstance(name, str)):
-        raise ValueError(f"kind must be one or a list of {', '.join(_KINDS)}")
+        raise ValueError(
+            "kind must be one or a list of managed, native, kernel, interpreter, unknown"
+        )
     if not all(isinstance(name, str) for name in names):
         raise ValueError("kind must be text in quotes")
     return frozenset(_KINDS[name] for name in names)
@@ -175,7 +174,8 @@ class Layers:
         self.rules = tuple(rules)
         self.names = layer_names(rules)
         self._by_kind = {
-            kind: [r for r in self.rules if r.kinds is None or kind in r.kinds] for kind in Kind
+            kind: [r for r in self.rules if r.kinds is None or kind in r.kinds]
+            for kind in FrameKind
         }
         self._generation = table.generation
         self._rules_by_id: dict[int, tuple[Rule, ...]] = {}
@@ -233,7 +233,7 @@ class Layers:
 
     def _rules_of(self, frame_id: int) -> tuple[Rule, ...]:
         """The rules that match, up to the first that does so always."""
-        frame = self.table.shown(self.table.frame(frame_id))
+        frame = self.table.display_frame(self.table.frame(frame_id))
         rules = self._rules_by_frame.get(frame)
         if rules is not None:
             return rules

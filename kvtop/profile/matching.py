@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Hashable, Iterable, Set
 from dataclasses import replace
 from functools import partial
 
-from kvtop.profile.frames import UNKNOWN_SYMBOL, Frame, nameless_address
+from kvtop.profile.frames import UNKNOWN_SYMBOL, Frame, unsymbolized_address
 from kvtop.profile.stacks import StackTable
 
 
@@ -73,7 +73,7 @@ def _name_and_path(frame: Frame, folders: int | None) -> Hashable:
     """A function's name and the last parts of its path (None: all of it), without versions."""
     path = _VERSION.sub("", frame.file or frame.object).split("/")
     place = path if folders is None else path[-folders:] if folders else ()
-    has_name = nameless_address(frame.symbol) is None
+    has_name = unsymbolized_address(frame.symbol) is None
     return frame.kind, _BUILD.sub("", frame.symbol) if has_name else frame.symbol, tuple(place)
 
 
@@ -84,7 +84,7 @@ def _match_nameless(before: Set[Frame], after: Set[Frame]) -> dict[Frame, Frame]
     """
 
     def by_object(frames: Set[Frame]) -> dict[Hashable, list[Frame]]:
-        nameless = (frame for frame in frames if nameless_address(frame.symbol) is not None)
+        nameless = (frame for frame in frames if unsymbolized_address(frame.symbol) is not None)
         return _by_key(nameless, lambda frame: _VERSION.sub("", frame.object))
 
     renamed: dict[Frame, Frame] = {}

@@ -24,7 +24,7 @@ def neighbors(table: StackTable, counts: Mapping[int, int], frame_id: int) -> Ne
     for stack, weight in counts.items():
         if packed_frame not in table.packed(stack):  # Rules out most stacks without unpacking them.
             continue
-        frames = [frame for frame in table.frames(stack) if frame not in table.glue]
+        frames = [frame for frame in table.frames(stack) if frame not in table.interpreter_frames]
         calls = list(pairwise(frames))
         for caller in {caller for caller, callee in calls if callee == frame_id}:
             callers[caller] += weight

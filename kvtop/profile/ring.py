@@ -23,11 +23,11 @@ from kvtop.util.immutable import immutable
 
 Weight = Literal["samples", "period"]
 Number = TypeVar("Number", int, float)
-END_OF_HOST_NAME = ": "
+HOST_SEPARATOR = ": "
 
 
 def host_of(label: str) -> str:
-    return label.partition(END_OF_HOST_NAME)[0]
+    return label.partition(HOST_SEPARATOR)[0]
 
 
 class GroupKey(StrEnum):
@@ -56,13 +56,15 @@ class Origin(NamedTuple):
             case GroupKey.ROLE:
                 return self.role.value
             case GroupKey.THREAD:
-                host = "" if tid == self.tid else host_of(self.label) + END_OF_HOST_NAME
+                host = "" if tid == self.tid else host_of(self.label) + HOST_SEPARATOR
                 return f"{host}{self.comm} ({tid})"
             case GroupKey.EVENT:
                 return self.event
 
 
-def grouped(folds: Mapping[Origin, Mapping[int, int]], key: GroupKey) -> dict[str, dict[int, int]]:
+def group_counts(
+    folds: Mapping[Origin, Mapping[int, int]], key: GroupKey
+) -> dict[str, dict[int, int]]:
     groups: dict[str, dict[int, int]] = {}
     for origin, counts in folds.items():
         group = groups.setdefault(origin.group(key), {})
@@ -72,7 +74,7 @@ def grouped(folds: Mapping[Origin, Mapping[int, int]], key: GroupKey) -> dict[st
 
 
 @immutable
-class Filter:
+class SampleFilter:
     """Which samples to fold; ``None`` means "any".
 
     ``start`` and ``end`` are monotonic seconds, both inclusive. A host among ``labels`` stands for
@@ -100,14 +102,14 @@ class Filter:
         )
 
 
-EVERYTHING = Filter()
+ALL_SAMPLES = SampleFilter()
 _MAX_DROPPED_SAMPLES_HELD = 65536
 
 
 class SampleRing:
     """The newest ``seconds`` of samples, at most ``max_samples`` of them.
 
-    Views ask for a fold: how many samples each stack has, of those that a `Filter` accepts.
+    Views ask for a fold: how many samples each stack has, of those that a `SampleFilter` accepts.
     ``revision`` moves with every change. ``dropped`` counts samples that had to leave, or could
     not come in, for want of room or because their stack was forgotten; those that merely grew
     older than ``seconds`` are not counted.
@@ -227,7 +229,9 @@ class SampleRing:
         twin._origins, twin._origin_count = dict(self._origins), dict(self._origin_count)
         return twin
 
-    def fold(self, filter: Filter = EVERYTHING, weight: Weight = "samples") -> dict[int, int]:
+    def stack_counts(
+        self, filter: SampleFilter = ALL_SAMPLES, weight: Weight = "samples"
+    ) -> dict[int, int]:
         """Stack id -> number of samples, or the sum of their periods."""
         if weight == "samples":
             return dict(Counter(self._values(filter, self._stacks)))
@@ -237,8 +241,8 @@ class SampleRing:
             counts[stack] = counts.get(stack, 0) + amount
         return counts
 
-    def folds(
-        self, filter: Filter = EVERYTHING, weight: Weight = "samples"
+    def stack_counts_by_origin(
+        self, filter: SampleFilter = ALL_SAMPLES, weight: Weight = "samples"
     ) -> dict[Origin, dict[int, int]]:
         pairs: dict[tuple[int, int], int] = {}
         if weight == "samples":
@@ -253,15 +257,17 @@ class SampleRing:
             folds.setdefault(self._origins[origin_id], {})[stack] = amount
         return folds
 
-    def fold_by(
-        self, filter: Filter, key: GroupKey, weight: Weight = "samples"
+    def stack_counts_by(
+        self, filter: SampleFilter, key: GroupKey, weight: Weight = "samples"
     ) -> dict[str, dict[int, int]]:
-        return grouped(self.folds(filter, weight), key)
+        return group_counts(self.stack_counts_by_origin(filter, weight), key)
 
-    def times(self, filter: Filter = EVERYTHING) -> array[float]:
+    def times(self, filter: SampleFilter = ALL_SAMPLES) -> array[float]:
         return array("d", self._values(filter, self._times))
 
-    def iter_samples(self, filter: Filter = EVERYTHING) -> Iterator[tuple[StackSample, str, Role]]:
+    def iter_samples(
+        self, filter: SampleFilter = ALL_SAMPLES
+    ) -> Iterator[tuple[StackSample, str, Role]]:
         """The samples that pass, oldest first, with label and role; do not append meanwhile. All
         events that the filter lets pass are included."""
         low, high = self._index_range(filter)
@@ -270,31 +276,31 @@ class SampleRing:
             time, period, stack = self._times[index], self._periods[index], self._stacks[index]
             yield StackSample(time, pid, tid, comm, event, period, stack), label, role
 
-    def _index_range(self, filter: Filter) -> tuple[int, int]:
+    def _index_range(self, filter: SampleFilter) -> tuple[int, int]:
         low = -inf if filter.start is None else filter.start
         high = min(inf if filter.end is None else filter.end, self._shown_until)
         first = bisect_left(self._times, low, self._first_index)
         return first, bisect_right(self._times, high, first)
 
-    def _values(self, filter: Filter, column: array[Number]) -> Iterable[Number]:
+    def _values(self, filter: SampleFilter, column: array[Number]) -> Iterable[Number]:
         low, high = self._index_range(filter)
         accepted = self._accepted_of_event(filter)
         values = column[low:high]
         return values if accepted is None else compress(values, self._mask(low, high, accepted))
 
-    def _periods_of(self, filter: Filter) -> Iterator[tuple[int, int]]:
+    def _periods_of(self, filter: SampleFilter) -> Iterator[tuple[int, int]]:
         """The indices of the samples that pass, each with the period."""
         low, high = self._index_range(filter)
         indices = self._indices(low, high, self._accepted_of_event(filter))
         return ((index, self._periods[index]) for index in indices)
 
-    def _accepted_of_event(self, filter: Filter) -> dict[int, bool] | None:
+    def _accepted_of_event(self, filter: SampleFilter) -> dict[int, bool] | None:
         """`_accepted_origins` of the event that is shown, unless the filter names events."""
         if self._event is not None and filter.events is None:
             filter = replace(filter, events=frozenset((self._event,)))
         return self._accepted_origins(filter)
 
-    def _accepted_origins(self, filter: Filter) -> dict[int, bool] | None:
+    def _accepted_origins(self, filter: SampleFilter) -> dict[int, bool] | None:
         """Origin id -> whether the filter accepts it; None where it accepts all."""
         accepted = {key: filter.accepts(origin) for key, origin in self._origins.items()}
         return None if all(accepted.values()) else accepted
@@ -348,7 +354,7 @@ class WaitRing(SampleRing):
     was woken after a minute did not wait a minute in the last five seconds.
     """
 
-    def _periods_of(self, filter: Filter) -> Iterator[tuple[int, int]]:
+    def _periods_of(self, filter: SampleFilter) -> Iterator[tuple[int, int]]:
         low, high = self._index_range(filter)
         start = -inf if filter.start is None else filter.start
         end = min(inf if filter.end is None else filter.end, self._shown_until)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from functools import lru_cache
 
-from kvtop.profile.frames import Frame, Kind
+from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.stacks import StackTable
 
 _PYTHON_FILES = re.compile(
@@ -45,11 +45,11 @@ _SUFFIX = re.compile(r"(@.*|\.(lto_priv|constprop|isra|part|cold)(\.\d+)?)+$")
 @lru_cache(maxsize=8192)
 def is_runtime_frame(frame: Frame) -> bool:
     """Whether the frame only starts threads or turns the event loop; ``main`` in C does not."""
-    if frame.kind is Kind.PYTHON:
+    if frame.kind is FrameKind.MANAGED:
         return _PYTHON_FILES.search(frame.file) is not None
-    if frame.kind is Kind.GLUE:
+    if frame.kind is FrameKind.INTERPRETER:
         return True
-    if frame.kind is not Kind.NATIVE:
+    if frame.kind is not FrameKind.NATIVE:
         return False
     if frame.file.startswith(_NODE_FILES):
         return True

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from math import inf, nextafter
 
-from kvtop.profile.ring import Filter, SampleRing
+from kvtop.profile.ring import SampleFilter, SampleRing
 from kvtop.util.immutable import immutable
 
 WINDOWS = (5.0, 10.0, 30.0, 60.0, 120.0, 300.0, 600.0)  # seconds
@@ -35,7 +35,7 @@ class Scope:
 
     window: float = 30.0
     range: TimeRange | None = None
-    everything: bool = False
+    all_frames: bool = False
     """Whether libraries, C, kernel and interpreter are shown, not the program's functions alone."""
 
     def bounds(self, newest: float | None) -> tuple[float | None, float | None]:
@@ -46,9 +46,9 @@ class Scope:
             return None, None
         return (-inf, inf) if self == WHOLE_RUN else (newest - self.window, newest)
 
-    def filter(self, newest: float | None, label: str | None = None) -> Filter:
+    def filter(self, newest: float | None, label: str | None = None) -> SampleFilter:
         start, end = self.bounds(newest)
-        return Filter(start, end, None if label is None else frozenset((label,)))
+        return SampleFilter(start, end, None if label is None else frozenset((label,)))
 
     def limited_to(self, chosen: TimeRange | None) -> Scope:
         """The scope with a fixed range; with None it is a moving window again."""
@@ -72,7 +72,7 @@ WHOLE_RUN = Scope(window=inf)
 _NS_PER_MS = 1_000_000
 
 
-def milliseconds(counts: Mapping[int, int]) -> dict[int, int]:
+def to_milliseconds(counts: Mapping[int, int]) -> dict[int, int]:
     """Round nanoseconds to milliseconds; what rounding takes from one stack goes to the next."""
     rounded: dict[int, int] = {}
     rest_ns = _NS_PER_MS // 2
@@ -87,6 +87,6 @@ def shown_event(ring: SampleRing) -> str:
     return ring.event or next(iter(ring.events), "")
 
 
-def is_clock(event: str) -> bool:
+def is_clock_event(event: str) -> bool:
     """Whether the event's periods are nanoseconds of CPU time."""
     return event.partition(":")[0] in ("cpu-clock", "task-clock")

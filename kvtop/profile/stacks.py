@@ -19,14 +19,14 @@ from math import inf
 from typing import Final
 
 from kvtop.events import InlinedPath
-from kvtop.profile.frames import Frame, Kind, make_frame
+from kvtop.profile.frames import Frame, FrameKind, make_frame
 from kvtop.util.bounded import LimitError
 
 _MIN_NEW_TO_COMPACT = 4096
-MAX_BYTES_OF_STACKS = 1 << 29
+MAX_STACK_BYTES = 1 << 29
 MAX_LIVE_FRAMES = 250_000
 """About 100 MB. A hostile program can invent any number of function names."""
-OVERFLOW_FRAME = Frame("[too many functions]", "kvtop", Kind.UNKNOWN)
+OVERFLOW_FRAME = Frame("[too many functions]", "kvtop", FrameKind.UNKNOWN)
 FRAME_CODE: Final = "I"  # type code of a packed frame id: 4 bytes
 _BYTES_PER_FRAME = array(FRAME_CODE).itemsize
 MAX_STACK_DEPTH = 1 << 16
@@ -55,9 +55,9 @@ class StackTable:
         self._max_bytes_of_one = inf if max_bytes == inf else MAX_STACK_DEPTH * _BYTES_PER_FRAME
         self.generation = 0
         """Counts compactions: ids that were cached in an earlier one must be dropped."""
-        self.renamed = 0
+        self.rename_count = 0
         """Counts frames that got a name later; who keeps frames by id compares it."""
-        self.shown_objects: dict[str, str] = {}
+        self.object_aliases: dict[str, str] = {}
         """Object -> the name to show: Debian's redis-server is a link to redis-check-rdb."""
         self.inlined: dict[Frame, tuple[InlinedPath, ...]] = {}
         """Function -> the functions that the compiler put into it."""
@@ -67,7 +67,9 @@ class StackTable:
         self._frame_ids: dict[Frame, int] = {}
         self._frame_last_used: dict[int, int] = {}
         self._ids_of_raw_names: dict[tuple[str, str], int] = {}
-        self.glue: set[int] = set()  # ids of the frames of kind GLUE, which most views leave out
+        self.interpreter_frames: set[int] = (
+            set()
+        )  # ids of the frames of kind GLUE, which most views leave out
         self._python_frames: set[int] = set()
         self._native_ids: dict[int, int] = {}  # of glue that is the code that ran, see `stack_id`
         # Stacks. Packed they take half the memory of a tuple, and stacks are what fills the ring.
@@ -105,9 +107,9 @@ class StackTable:
             self._next_frame += 1
             self._frames[frame_id] = frame
             self._frame_ids[frame] = frame_id
-            if frame.kind is Kind.GLUE:
-                self.glue.add(frame_id)
-            elif frame.kind is Kind.PYTHON:
+            if frame.kind is FrameKind.INTERPRETER:
+                self.interpreter_frames.add(frame_id)
+            elif frame.kind is FrameKind.MANAGED:
                 self._python_frames.add(frame_id)
         self._frame_last_used[frame_id] = self.generation
         return frame_id
@@ -115,10 +117,10 @@ class StackTable:
     def frame(self, frame_id: int) -> Frame:
         return self._frames[frame_id]
 
-    def shown(self, frame: Frame) -> Frame:
+    def display_frame(self, frame: Frame) -> Frame:
         """The frame with the name that users know its object by; to be drawn, not to be kept."""
-        name = self.shown_objects.get(frame.object)
-        if name is None or frame.kind is Kind.PYTHON:
+        name = self.object_aliases.get(frame.object)
+        if name is None or frame.kind is FrameKind.MANAGED:
             return frame
         symbol = f"[{name}]" if frame.symbol == f"[{frame.object}]" else frame.symbol
         return replace(frame, symbol=symbol, object=name)
@@ -129,7 +131,7 @@ class StackTable:
         The interpreter's machinery is glue between Python functions. On a stack without one, as of
         a process without ``-X perf``, it is the code that ran, and stands there as native code.
         """
-        glue = self.glue
+        glue = self.interpreter_frames
         if glue and not glue.isdisjoint(frames) and self._python_frames.isdisjoint(frames):
             frames = [self._as_native(f) if f in glue else f for f in frames]
         return self.packed_id(pack(frames))
@@ -142,7 +144,7 @@ class StackTable:
             )
             for stack in counts
         }
-        return remap(counts, ids)
+        return remap_counts(counts, ids)
 
     def packed_id(self, packed: bytes) -> int:
         """The id of a stack whose frames are packed, with glue as it is."""
@@ -167,7 +169,7 @@ class StackTable:
         """The frame ids of a stack as machine integers of type `FRAME_CODE`."""
         return self._stacks[stack_id]
 
-    def is_broken(self, stack_id: int) -> bool:
+    def is_truncated(self, stack_id: int) -> bool:
         """Whether the stack does not reach the start of a thread.
 
         Its root must be ``_start``, glibc's or musl's thread entry (``clone3``, ``start_thread``),
@@ -177,16 +179,16 @@ class StackTable:
         ``exec``, where there is none.
         """
         frames = memoryview(self._stacks[stack_id]).cast(FRAME_CODE)
-        if frames and self.begins_thread(frames[0]):
+        if frames and self.is_thread_entry(frames[0]):
             return False
         return not _reaches_thread_start([self._frames[frame] for frame in frames])
 
-    def leaf_unresolved(self, stack_id: int) -> bool:
+    def has_unsymbolized_leaf(self, stack_id: int) -> bool:
         """Whether the function that ran has no name."""
         frames = memoryview(self._stacks[stack_id]).cast(FRAME_CODE)
-        return not frames or self._frames[frames[-1]].kind is Kind.UNKNOWN
+        return not frames or self._frames[frames[-1]].kind is FrameKind.UNKNOWN
 
-    def has_python(self, stack_id: int) -> bool:
+    def has_managed_frames(self, stack_id: int) -> bool:
         return not self._python_frames.isdisjoint(self.frames(stack_id))
 
     def retain(self, stack_id: int) -> None:
@@ -202,22 +204,22 @@ class StackTable:
         else:
             del self._holder_count[stack_id]
 
-    def name_frames(self, names: Mapping[int, str]) -> None:
+    def symbolize_frames(self, names: Mapping[int, str]) -> None:
         """Give names to frames that had none, in every stack that has them; compacts."""
         for frame_id, symbol in names.items():
             old = self._frames.get(frame_id)
             if old is None:
                 continue
             frame = make_frame(symbol, old.object)
-            if frame.kind is Kind.GLUE:
+            if frame.kind is FrameKind.INTERPRETER:
                 # The same function may be glue in one stack and the code that ran in another.
-                frame = replace(frame, kind=Kind.NATIVE)
+                frame = replace(frame, kind=FrameKind.NATIVE)
             # A frame has one id: of two functions of one name the second has none in old stacks.
             if frame not in self._frame_ids:
                 del self._frame_ids[old]
                 self._frames[frame_id] = frame
                 self._frame_ids[frame] = frame_id
-                self.renamed += 1
+                self.rename_count += 1
         self.compact()
 
     def maybe_compact(self) -> bool:
@@ -245,7 +247,7 @@ class StackTable:
         for frame in [f for f in self._frames if f not in used and last_used[f] < generation]:
             del self._frame_ids[self._frames.pop(frame)]
             del last_used[frame]
-            self.glue.discard(frame)
+            self.interpreter_frames.discard(frame)
             self._python_frames.discard(frame)
         self._ids_of_raw_names.clear()
         self._native_ids.clear()
@@ -256,11 +258,11 @@ class StackTable:
     def _as_native(self, glue: int) -> int:
         native = self._native_ids.get(glue)
         if native is None:
-            native = self.intern(replace(self._frames[glue], kind=Kind.NATIVE))
+            native = self.intern(replace(self._frames[glue], kind=FrameKind.NATIVE))
             self._native_ids[glue] = native
         return native
 
-    def begins_thread(self, frame: int) -> bool:
+    def is_thread_entry(self, frame: int) -> bool:
         return _begins_thread(self._frames[frame].symbol)
 
 
@@ -286,10 +288,10 @@ _MUSL = re.compile(r"ld-musl-.*|libc\.so|libc\.musl-.*")
 def _reaches_thread_start(frames: Sequence[Frame]) -> bool:
     if not frames:
         return False
-    root = frames[1] if frames[0].kind is Kind.UNKNOWN and len(frames) > 1 else frames[0]
+    root = frames[1] if frames[0].kind is FrameKind.UNKNOWN and len(frames) > 1 else frames[0]
     if _begins_thread(root.symbol) or _is_called_by_musl(frames):
         return True
-    return root.kind is Kind.KERNEL and any(_NO_USER_STACK.fullmatch(f.symbol) for f in frames)
+    return root.kind is FrameKind.KERNEL and any(_NO_USER_STACK.fullmatch(f.symbol) for f in frames)
 
 
 @lru_cache(maxsize=65536)
@@ -300,31 +302,31 @@ def _begins_thread(symbol: str) -> bool:
 def _is_called_by_musl(frames: Sequence[Frame]) -> bool:
     if len(frames) == 1 or _MUSL.fullmatch(frames[0].object) is None:
         return False
-    return frames[1].kind is not Kind.KERNEL and _MUSL.fullmatch(frames[1].object) is None
+    return frames[1].kind is not FrameKind.KERNEL and _MUSL.fullmatch(frames[1].object) is None
 
 
-class HeldStacks:
+class PinnedStacks:
     """Keeps stacks in the table, even if every ring drops them."""
 
     def __init__(self, table: StackTable, stacks: Iterable[int] = ()) -> None:
         self._table = table
         self._stacks: list[int] = []
-        self.hold(stacks)
+        self.pin(stacks)
 
-    def hold(self, stacks: Iterable[int]) -> None:
+    def pin(self, stacks: Iterable[int]) -> None:
         """Keep these stacks in place of those held before."""
-        self.let_go()
+        self.release()
         for stack in stacks:
             self._table.retain(stack)
             self._stacks.append(stack)
 
-    def let_go(self) -> None:
+    def release(self) -> None:
         for stack in self._stacks:
             self._table.release(stack)
         self._stacks.clear()
 
 
-def remap(counts: Mapping[int, int], ids: Mapping[int, int]) -> dict[int, int]:
+def remap_counts(counts: Mapping[int, int], ids: Mapping[int, int]) -> dict[int, int]:
     """The fold under other stack ids; several stacks may get the same one."""
     remapped: dict[int, int] = {}
     for stack, weight in counts.items():
@@ -332,7 +334,7 @@ def remap(counts: Mapping[int, int], ids: Mapping[int, int]) -> dict[int, int]:
     return remapped
 
 
-def add_up(folds: Iterable[Mapping[int, int]]) -> dict[int, int]:
+def merge_counts(folds: Iterable[Mapping[int, int]]) -> dict[int, int]:
     total: dict[int, int] = {}
     for fold in folds:
         for stack, weight in fold.items():

@@ -20,7 +20,7 @@ from functools import cached_property
 from itertools import accumulate, repeat
 from operator import attrgetter
 
-from kvtop.profile.frames import Frame, Kind
+from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.stacks import FRAME_CODE, StackTable
 from kvtop.util.immutable import immutable
 from kvtop.util.sanitize import safe_text
@@ -41,7 +41,7 @@ class TreeOptions:
 
     def hides(self, frame: Frame) -> bool:
         """Return whether a frame is left out, which the interpreter's call machinery always is."""
-        return frame.kind is Kind.GLUE
+        return frame.kind is FrameKind.INTERPRETER
 
 
 @immutable
@@ -143,12 +143,12 @@ def call_tree(
     stacks first, and their callers under them. With ``raw`` frames are as the table knows them,
     without the names that objects have for users.
     """
-    names = {name: Frame(safe_text(name), "", Kind.GROUP) for name in groups if name}
+    names = {name: Frame(safe_text(name), "", FrameKind.GROUP) for name in groups if name}
     # All stacks are joined and translated at once; then each is cut out.
     packed = [table.packed(stack) for counts in groups.values() for stack in counts]
     frame_ids = array(FRAME_CODE, b"".join(packed))
     used = set(frame_ids)
-    by_id = {f: table.frame(f) if raw else table.shown(table.frame(f)) for f in used}
+    by_id = {f: table.frame(f) if raw else table.display_frame(table.frame(f)) for f in used}
     in_order = attrgetter("symbol", "object", "file", "line", "kind")
     frames = sorted({*by_id.values(), *names.values()}, key=in_order)
     index_of = {frame: index for index, frame in enumerate(frames)}
@@ -172,7 +172,7 @@ def call_tree(
                 path = path.replace(_LEFT_OUT, "")
             paths.append((prefix + (path[::-1] if reverse else path), weight))
     paths.sort()
-    return _build_tree([*frames, Frame("all", "", Kind.GROUP)], paths)
+    return _build_tree([*frames, Frame("all", "", FrameKind.GROUP)], paths)
 
 
 def _build_tree(frames: list[Frame], paths: list[tuple[str, int]]) -> CallTree:

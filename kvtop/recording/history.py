@@ -38,7 +38,7 @@ from kvtop.events import (
     WaitStats,
 )
 from kvtop.events.trace import ToolReading
-from kvtop.profile.ring import Filter, SampleRing
+from kvtop.profile.ring import SampleFilter, SampleRing
 from kvtop.state.run_state import RunInfo, Store
 
 _MAX_EVENTS = 60_000
@@ -185,7 +185,7 @@ class _Samples:
 
     def __init__(self, kind: type[Batch], ring: SampleRing, start: float) -> None:
         self._kind = kind
-        all_events = Filter(start, events=frozenset(ring.events))
+        all_events = SampleFilter(start, events=frozenset(ring.events))
         self._rest = (sample for sample, _, _ in ring.iter_samples(all_events))
         self._next: StackSample | None = next(self._rest, None)
 

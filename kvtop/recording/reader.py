@@ -15,7 +15,7 @@ from typing import Any, BinaryIO
 
 from kvtop.events import Batch, Event
 from kvtop.profile.ring import SampleRing, WaitRing
-from kvtop.profile.stacks import MAX_BYTES_OF_STACKS, StackTable
+from kvtop.profile.stacks import MAX_STACK_BYTES, StackTable
 from kvtop.recording.codec import DecodeError, Decoder, integer
 from kvtop.recording.meta import MAGIC, VERSION, RecordingError, RecordingMeta
 from kvtop.recording.samples import KINDS, SampleDecoder
@@ -44,10 +44,10 @@ _MAX_VALUES_PER_LINE = 4 << 20
 class Recording:
     """A file that was opened. Its events are read anew by each call of `events`."""
 
-    def __init__(self, path: Path, meta: RecordingMeta, max_bytes_of_stacks: int) -> None:
+    def __init__(self, path: Path, meta: RecordingMeta, max_stack_bytes: int) -> None:
         self.path = path
         self.meta = meta
-        self.table = StackTable(max_bytes_of_stacks)
+        self.table = StackTable(max_stack_bytes)
         """Has the stacks of the events that were read so far."""
         self.cut = ""
         """A sentence if the file ends in the middle; set once it was read to the end."""
@@ -56,7 +56,7 @@ class Recording:
         self._span: tuple[float, float] | None = None
 
     @classmethod
-    def open(cls, path: Path | str, max_bytes: int = MAX_BYTES_OF_STACKS) -> Recording:
+    def open(cls, path: Path | str, max_bytes: int = MAX_STACK_BYTES) -> Recording:
         path = Path(path)
         try:
             with path.open("rb") as file:

@@ -21,14 +21,13 @@ from math import inf
 from typing import Any, get_args
 
 from kvtop.events import Batch, StackSample
-from kvtop.profile.frames import Frame, Kind
+from kvtop.profile.frames import FRAME_KINDS_BY_NAME, Frame
 from kvtop.profile.stacks import StackTable
 from kvtop.recording.codec import MAX_INT, DecodeError, integer, text
 from kvtop.util.bounded import LimitError
 
 KINDS: dict[str, type[Batch]] = {kind.__name__: kind for kind in get_args(Batch)}
 FRAMES, STACKS, ORIGINS = "frames", "stacks", "origins"
-_FRAME_KINDS = {kind.name.lower(): kind for kind in Kind}
 _NS = 1_000_000_000
 Line = list[Any]
 _Origin = tuple[int, int, str, str]
@@ -211,9 +210,9 @@ def _frame(part: Any) -> Frame:
     if not isinstance(part, list) or len(part) < 5:
         raise DecodeError("this is no frame")
     symbol, name, kind, file, line = part[:5]
-    if not isinstance(kind, str) or kind not in _FRAME_KINDS:
+    if not isinstance(kind, str) or kind not in FRAME_KINDS_BY_NAME:
         raise DecodeError("there is no such kind of frame")
-    return Frame(text(symbol), text(name), _FRAME_KINDS[kind], text(file), integer(line))
+    return Frame(text(symbol), text(name), FRAME_KINDS_BY_NAME[kind], text(file), integer(line))
 
 
 def _origin(part: Any) -> _Origin:

@@ -19,7 +19,7 @@ from kvtop.events.trace import Tool
 from kvtop.linux.output_files import OutputDirectory
 from kvtop.profile.frames import Frame
 from kvtop.profile.listing import Listing
-from kvtop.profile.ring import Filter, host_of
+from kvtop.profile.ring import SampleFilter, host_of
 from kvtop.recording.codec import DecodeError, Decoder
 from kvtop.remote.connection import AgentCallFailed, AgentConnection, ConnectionFailed
 from kvtop.remote.merging import Merger
@@ -185,7 +185,9 @@ class HostsCollectors(Collectors):
     async def annotate(self, frame: Frame, start: float, end: float, label: str | None) -> Listing:
         """Annotate on the host with most samples: others may run another version of the code."""
         counts = {
-            name: _samples_of(self._store, frame, Filter(start, end, frozenset((label or name,))))
+            name: _samples_of(
+                self._store, frame, SampleFilter(start, end, frozenset((label or name,)))
+            )
             for name in ([host_of(label)] if label else self._by_host)
         }
         host = max(counts, key=lambda name: counts[name])
@@ -202,11 +204,11 @@ class HostsCollectors(Collectors):
         raise ValueError(NO_PERF_DATA)
 
 
-def _samples_of(store: Store, frame: Frame, filter: Filter) -> int:
+def _samples_of(store: Store, frame: Frame, filter: SampleFilter) -> int:
     table = store.table
     return sum(
         samples
         for ring in (store.ring, store.spied)
-        for stack, samples in ring.fold(filter).items()
+        for stack, samples in ring.stack_counts(filter).items()
         if any(table.frame(frame_id).function == frame for frame_id in table.frames(stack))
     )

@@ -29,7 +29,7 @@ from kvtop.events import (
     WaitStats,
 )
 from kvtop.events.trace import Tool, ToolReading
-from kvtop.profile.ring import END_OF_HOST_NAME, host_of
+from kvtop.profile.ring import HOST_SEPARATOR, host_of
 from kvtop.remote.messages import with_fields
 
 _IDS = frozenset(("pid", "tid", "parent", "thread"))
@@ -47,13 +47,13 @@ def with_unique_ids(event: Event, number: int, host: str) -> Event:
             ]
             return type(event)(tuple(samples))
         case Marker():
-            text, label = f"{host}{END_OF_HOST_NAME}{event.text}", event.label or host
+            text, label = f"{host}{HOST_SEPARATOR}{event.text}", event.label or host
             return replace(event, text=text, label=label)
         case NodeStatus():
             pid = None if event.pid is None else base + event.pid
-            return replace(event, name=f"{host}{END_OF_HOST_NAME}{event.name}", pid=pid)
+            return replace(event, name=f"{host}{HOST_SEPARATOR}{event.name}", pid=pid)
         case LogLine():
-            return replace(event, text=f"{host}{END_OF_HOST_NAME}{event.text}")
+            return replace(event, text=f"{host}{HOST_SEPARATOR}{event.text}")
         case _:
             changed: Event = with_fields(event, partial(_unique_value, base, host))
             return changed
@@ -63,7 +63,7 @@ def _unique_value(base: int, host: str, name: str, old: Any) -> Any:
     if name == "host":
         return host
     if name in _NAMES and old:
-        return f"{host}{END_OF_HOST_NAME}{old}"
+        return f"{host}{HOST_SEPARATOR}{old}"
     # 0 stands for none, or for the whole machine.
     return base + old % PIDS_PER_HOST if name in _IDS and old else old
 

@@ -8,14 +8,14 @@ from math import inf
 from kvtop.analysis.app_frames import OwnStacks
 from kvtop.analysis.merge_stacks import named_fold
 from kvtop.formats.svg.write import SvgMeta, SvgView, write_svg
-from kvtop.profile.ring import EVERYTHING, GroupKey, grouped
-from kvtop.profile.scope import milliseconds
+from kvtop.profile.ring import ALL_SAMPLES, GroupKey, group_counts
+from kvtop.profile.scope import to_milliseconds
 from kvtop.profile.tree import Groups
 from kvtop.report.blocks import Block, Flame
 from kvtop.report.source import ReportInput
 from kvtop.util.formatting import span_text
 
-_VIEW = SvgView(inverted=True, plumbing=False)
+_VIEW = SvgView(inverted=True, show_runtime=False)
 """The root on top: a page is read downwards."""
 
 
@@ -43,7 +43,7 @@ def _named_groups(material: ReportInput) -> Groups:
     if material.recorded is None:
         return material.groups
     store = material.recorded.store
-    return grouped(named_fold(store.ring, store.spied).threads, GroupKey.LABEL)
+    return group_counts(named_fold(store.ring, store.spied).threads, GroupKey.LABEL)
 
 
 def _meta(material: ReportInput, title: str, unit: str = "") -> SvgMeta:
@@ -56,8 +56,8 @@ def _off_cpu(material: ReportInput) -> tuple[Block, ...]:
     if material.recorded is None:
         return ()
     waits = material.recorded.store.waits
-    folds = waits.ring.fold_by(EVERYTHING, GroupKey.LABEL, "period")
-    groups = {name: kept for name, fold in folds.items() if (kept := milliseconds(fold))}
+    folds = waits.ring.stack_counts_by(ALL_SAMPLES, GroupKey.LABEL, "period")
+    groups = {name: kept for name, fold in folds.items() if (kept := to_milliseconds(fold))}
     if not groups:
         return ()
     window = span_text(waits.recorded(-inf, inf)).replace("\u00a0", " ")

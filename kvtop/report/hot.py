@@ -16,7 +16,7 @@ from kvtop.formats.waterfall import lines
 from kvtop.profile.frames import Frame
 from kvtop.profile.hotspots import Hotspot, hotspots
 from kvtop.profile.layers import Layers
-from kvtop.profile.ring import Filter, GroupKey, grouped
+from kvtop.profile.ring import GroupKey, SampleFilter, group_counts
 from kvtop.profile.scope import WHOLE_RUN
 from kvtop.report.blocks import Block, Code, Table, Text
 from kvtop.report.source import ReportInput
@@ -41,13 +41,13 @@ def folds_by_role(material: ReportInput) -> dict[str, dict[int, int]]:
         roles = {
             name: counts
             for name, members in _ROLES
-            if (counts := named_fold(ring, spied, Filter(roles=frozenset(members))).counts)
+            if (counts := named_fold(ring, spied, SampleFilter(roles=frozenset(members))).counts)
         }
         if "leader" in roles or "followers" in roles:
             return roles
         named = named_fold(ring, spied)
         folds = {"all": named.counts}
-        groups = grouped(named.threads, GroupKey.LABEL)
+        groups = group_counts(named.threads, GroupKey.LABEL)
     min_weight = 0.05 * sum(folds["all"].values())
     large = {name: fold for name, fold in groups.items() if sum(fold.values()) >= min_weight}
     return folds | large if 1 < len(large) <= 8 else folds
@@ -78,7 +78,7 @@ def function_table(material: ReportInput, name: str, spots: Sequence[Hotspot], t
     sampled = unit == "samples"
     rows = []
     for spot in spots[:MAX_FUNCTIONS]:
-        frame = material.table.shown(spot.frame)
+        frame = material.table.display_frame(spot.frame)
         if spot.self_weight < 0.005 * total:
             break
         share = spot.self_weight / total

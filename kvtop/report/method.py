@@ -40,8 +40,8 @@ def trust(material: ReportInput) -> str:
     total = sum(counts.values())
     if not total:
         return ""
-    broken = sum(n for stack, n in counts.items() if table.is_broken(stack))
-    nameless = sum(n for stack, n in counts.items() if table.leaf_unresolved(stack))
+    broken = sum(n for stack, n in counts.items() if table.is_truncated(stack))
+    nameless = sum(n for stack, n in counts.items() if table.has_unsymbolized_leaf(stack))
     text = (
         f"{percent_text(broken / total)} of {amount(total, material.unit)} do not reach their "
         f"thread's start, {percent_text(nameless / total)} end in a function without a name"
@@ -135,7 +135,7 @@ def _profile(material: ReportInput) -> tuple[Block, ...]:
         + f", in {plural(len(counts), 'different stack')}."
     ]
     # Files without thread IDs are from tools that leave out how threads start.
-    if any(thread.tid for thread in material.profile.folds):
+    if any(thread.tid for thread in material.profile.counts_by_thread):
         sentences.append(trust(material))
     return tuple(Text(sentence) for sentence in sentences)
 

@@ -9,8 +9,8 @@ from pathlib import Path
 from kvtop.formats.model import Profile, Split
 from kvtop.formats.read import open_run
 from kvtop.profile.layers import Rule
-from kvtop.profile.ring import EVERYTHING, GroupKey
-from kvtop.profile.stacks import StackTable, add_up
+from kvtop.profile.ring import ALL_SAMPLES, GroupKey
+from kvtop.profile.stacks import StackTable, merge_counts
 from kvtop.profile.tree import Groups
 from kvtop.recording.meta import RecordingMeta
 from kvtop.state.run_state import Store
@@ -70,7 +70,7 @@ class ReportInput:
 
     @property
     def counts(self) -> dict[int, int]:
-        return add_up(self.groups.values())
+        return merge_counts(self.groups.values())
 
 
 def open_material(path: str, rules: Sequence[Rule]) -> ReportInput:
@@ -84,6 +84,6 @@ def open_material(path: str, rules: Sequence[Rule]) -> ReportInput:
         # Layers and findings are also of targets that ended before the recording did.
         all_targets = {target.label: target for target in store.all_targets.values()}
         store.targets = all_targets | store.targets
-        material.groups = store.ring.fold_by(EVERYTHING, GroupKey.LABEL)
+        material.groups = store.ring.stack_counts_by(ALL_SAMPLES, GroupKey.LABEL)
         material.recorded = Recorded(recording.meta, store, *recording.span)
     return material

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from kvtop.linux.output_files import OutputDirectory
-from kvtop.profile.ring import Filter
+from kvtop.profile.ring import SampleFilter
 from kvtop.session import debug_log
 
 if TYPE_CHECKING:
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from kvtop.profile.scope import Scope
     from kvtop.session.recorder import Recorder
     from kvtop.state.run_state import Store
-    from kvtop.symbols.objects import CodePlace
+    from kvtop.symbols.objects import CodeAddress
     from kvtop.workload.supervisor.protocol import Fault
 
 
@@ -86,7 +86,7 @@ class Collectors:
         """Return where the asyncio tasks or goroutines of a process wait; TaskListError."""
         raise NotImplementedError
 
-    def code_place(self, frame: Frame) -> CodePlace | None:
+    def code_place(self, frame: Frame) -> CodeAddress | None:
         """The place of a sample in a compiled function; None if it was never sampled."""
         return None
 
@@ -158,7 +158,7 @@ class Session(ABC):
         return self.now if last is None else last
 
     def fold(self, window: float) -> dict[int, int]:
-        return self.store.ring.fold(Filter(start=self.until - window))
+        return self.store.ring.stack_counts(SampleFilter(start=self.until - window))
 
     def diagnosis(self, scope: Scope) -> Diagnosis:
         """Return why the targets are slow.

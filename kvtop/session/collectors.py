@@ -36,8 +36,8 @@ from kvtop.events import (
 from kvtop.events.trace import Tool
 from kvtop.linux import gateway
 from kvtop.linux.output_files import OutputDirectory
-from kvtop.profile.frames import Frame, Kind
-from kvtop.profile.ring import Filter
+from kvtop.profile.frames import Frame, FrameKind
+from kvtop.profile.ring import SampleFilter
 from kvtop.session.base import Collectors
 from kvtop.session.jobs import Collector, OnDemand, counted_events, keep_running
 from kvtop.session.needs import (
@@ -58,7 +58,7 @@ if TYPE_CHECKING:
     from kvtop.collectors.trace.base import TraceCollector
     from kvtop.collectors.trace.memory import MemoryAccesses
     from kvtop.profile.listing import Listing
-    from kvtop.symbols.objects import CodePlace
+    from kvtop.symbols.objects import CodeAddress
 
 
 SECONDS_OF_WAITS = 2.0
@@ -207,9 +207,11 @@ class LocalCollectors(Collectors):
         if isinstance(event, Batch):
             self._sources.note_samples(event.samples)
         elif isinstance(event, FunctionPlace):
-            code = self.code_place(Frame(event.within or event.symbol, event.object, Kind.NATIVE))
+            code = self.code_place(
+                Frame(event.within or event.symbol, event.object, FrameKind.NATIVE)
+            )
             if code is not None:
-                frame = Frame(event.symbol, event.object, Kind.NATIVE, event.file, event.line)
+                frame = Frame(event.symbol, event.object, FrameKind.NATIVE, event.file, event.line)
                 self._sources.note_frame(code.pid, frame)
 
     async def wait_for_sources(self) -> None:
@@ -349,7 +351,7 @@ class LocalCollectors(Collectors):
 
         # A function that did not run within the span still has its source shown.
         readers = span.pids or self._sources.readers_of(frame.file)
-        if frame.kind is Kind.PYTHON:
+        if frame.kind is FrameKind.MANAGED:
             if self._config.python_frames == "off":
                 return await function_source(frame, readers, OFF)
             if self._lines is None:
@@ -366,7 +368,7 @@ class LocalCollectors(Collectors):
 
         return await asyncio.to_thread(describe_tasks, pid)
 
-    def code_place(self, frame: Frame) -> CodePlace | None:
+    def code_place(self, frame: Frame) -> CodeAddress | None:
         return None if self.record is None else self.record.code_place(frame)
 
     async def find_hottest_lines(
@@ -389,11 +391,11 @@ def pids_of(
     store: Store, frame: Frame, start: float, end: float, label: str | None
 ) -> frozenset[int] | None:
     """The processes in which a function's lines are looked up; None for all."""
-    if frame.kind is Kind.PYTHON or frame.file:
-        from kvtop.profile.hotspots import processes_of
+    if frame.kind is FrameKind.MANAGED or frame.file:
+        from kvtop.profile.hotspots import pids_with_function
 
-        return processes_of((store.ring, store.spied), frame, start, end, label)
+        return pids_with_function((store.ring, store.spied), frame, start, end, label)
     if label is None:
         return None
-    chosen = Filter(labels=frozenset((label,)))
+    chosen = SampleFilter(labels=frozenset((label,)))
     return frozenset(origin.pid for origin in store.ring.origins if chosen.accepts(origin))

@@ -18,7 +18,7 @@ from kvtop.events import Emit, Event, LogLine, Role, SampleBatch, Target, Target
 from kvtop.linux.permissions import may_sample_machine
 from kvtop.linux.procfs import EVERY_PID, all_pids, arguments, read_stat
 from kvtop.profile.ring import SampleRing
-from kvtop.profile.stacks import MAX_BYTES_OF_STACKS, MAX_LIVE_FRAMES, StackTable
+from kvtop.profile.stacks import MAX_LIVE_FRAMES, MAX_STACK_BYTES, StackTable
 from kvtop.session.base import Session
 from kvtop.session.collectors import LocalCollectors
 from kvtop.session.jobs import check_options
@@ -46,7 +46,7 @@ class LocalSession(Session):
 
     def __init__(self, config: Config) -> None:
         super().__init__(config)
-        self._ring = SampleRing(StackTable(MAX_BYTES_OF_STACKS, MAX_LIVE_FRAMES))
+        self._ring = SampleRing(StackTable(MAX_STACK_BYTES, MAX_LIVE_FRAMES))
         self._owned: ClusterRun | Command | None = None
         """The command or cluster that kvtop started, and has to end."""
 

@@ -7,7 +7,7 @@ import time
 from itertools import accumulate, takewhile
 
 from kvtop.events import Doing, ThreadActivity
-from kvtop.profile.ring import Filter, GroupKey
+from kvtop.profile.ring import GroupKey, SampleFilter
 from kvtop.profile.stacks import StackTable
 from kvtop.state.run_state import Store
 
@@ -38,8 +38,8 @@ def is_cpu_short(store: Store) -> bool:
 def nameless_processes(store: Store) -> frozenset[int]:
     """Return the processes whose recent stacks have hardly any Python frames."""
     nameless = set()
-    recent = Filter(start=time.monotonic() - _SECONDS_TO_JUDGE_NAMES)
-    for label, counts in store.ring.fold_by(recent, GroupKey.LABEL).items():
+    recent = SampleFilter(start=time.monotonic() - _SECONDS_TO_JUDGE_NAMES)
+    for label, counts in store.ring.stack_counts_by(recent, GroupKey.LABEL).items():
         samples = sum(counts.values())
         if label not in store.targets or samples < _SAMPLES_TO_JUDGE_NAMES:
             continue
@@ -53,7 +53,7 @@ def _are_named(table: StackTable, counts: dict[int, int], min_samples: float) ->
     named = (
         samples
         for stack, samples in counts.items()
-        if not table.is_broken(stack) and table.has_python(stack)
+        if not table.is_truncated(stack) and table.has_managed_frames(stack)
     )
     return any(total >= min_samples for total in accumulate(named))
 

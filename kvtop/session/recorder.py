@@ -21,7 +21,7 @@ from kvtop import __version__
 from kvtop.config.settings import Config, UsageError
 from kvtop.events import CollectorStatus, Event, FunctionSource, Health, LogLine
 from kvtop.linux.output_files import open_own_file, rename_file
-from kvtop.profile.frames import Kind
+from kvtop.profile.frames import FrameKind
 from kvtop.recording.history import PastEvents
 from kvtop.recording.meta import RecordingError, RecordingMeta
 from kvtop.recording.writer import RecordingWriter, starts_like_recording
@@ -170,7 +170,7 @@ def sources_of(store: Store) -> Iterator[FunctionSource]:
     functions = OwnStacks(store.table).functions(named_fold(store.ring, store.spied).counts)
     for function in sorted(functions, key=lambda function: -function.total)[:_MAX_SOURCES]:
         file, _, line = store.source_of(function.frame).rpartition(":")
-        is_python = function.frame.kind is Kind.PYTHON
+        is_python = function.frame.kind is FrameKind.MANAGED
         if is_python:
             file = function.file
         source = store.sources.file(file)

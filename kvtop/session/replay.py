@@ -14,7 +14,7 @@ from kvtop.events.trace import Tool
 from kvtop.linux.output_files import OutputDirectory
 from kvtop.profile.frames import Frame
 from kvtop.profile.listing import Listing, SourceFile
-from kvtop.profile.ring import Filter
+from kvtop.profile.ring import SampleFilter
 from kvtop.recording.player import Player
 from kvtop.recording.reader import Recording
 from kvtop.session.base import Collectors, Session
@@ -118,8 +118,8 @@ class ReplayCollectors(Collectors):
         file = frame.file or store.source_of(frame).rpartition(":")[0]
         source = store.sources.functions.get((frame.symbol, file))
         own, totals, total = Counter[int](), Counter[int](), 0
-        chosen = Filter(start, end, None if label is None else frozenset((label,)))
-        for stack, count in store.spied.fold(chosen).items():
+        chosen = SampleFilter(start, end, None if label is None else frozenset((label,)))
+        for stack, count in store.spied.stack_counts(chosen).items():
             frames = [store.table.frame(frame_id) for frame_id in store.table.frames(stack)]
             lines = {f.line for f in frames if f.function == frame.function}
             totals.update(dict.fromkeys(lines, count))

@@ -43,8 +43,8 @@ from kvtop.events import (
     pid_on_host,
 )
 from kvtop.events.trace import ToolReading
-from kvtop.profile.frames import Frame, Kind
-from kvtop.profile.ring import END_OF_HOST_NAME, SampleRing
+from kvtop.profile.frames import Frame, FrameKind
+from kvtop.profile.ring import HOST_SEPARATOR, SampleRing
 from kvtop.profile.series import Series
 from kvtop.profile.stacks import StackTable
 from kvtop.state import history as parts
@@ -80,7 +80,7 @@ class RunInfo:
     def name_process(self, comm: str, pid: int) -> str:
         """The label of a process that is no target."""
         number = pid // PIDS_PER_HOST
-        host = self.hosts[number - 1] + END_OF_HOST_NAME if 0 < number <= len(self.hosts) else ""
+        host = self.hosts[number - 1] + HOST_SEPARATOR if 0 < number <= len(self.hosts) else ""
         return f"{host}{comm}({pid_on_host(pid)})"
 
 
@@ -196,7 +196,7 @@ class Store:
                 self.hosts[event.host] = event
                 self.revision += 1
             case TargetsChanged():
-                self.table.shown_objects |= event.shown_objects
+                self.table.object_aliases |= event.object_aliases
                 self._set_targets(event.targets, event.time)
 
     def source_of(self, frame: Frame) -> str:
@@ -269,11 +269,11 @@ class Store:
     def _add_place(self, place: FunctionPlace) -> None:
         self.places[place.symbol, place.object] = place
         if place.inlined:
-            self.table.inlined[Frame(place.symbol, place.object, Kind.NATIVE)] = place.inlined
+            self.table.inlined[Frame(place.symbol, place.object, FrameKind.NATIVE)] = place.inlined
         if len(self.places) > _MAX_PLACES:
             oldest = next(iter(self.places))
             del self.places[oldest]
-            self.table.inlined.pop(Frame(*oldest, Kind.NATIVE), None)
+            self.table.inlined.pop(Frame(*oldest, FrameKind.NATIVE), None)
 
     def _add_marker(self, marker: Marker) -> None:
         if marker.kind is MarkerKind.GAP and not marker.label:

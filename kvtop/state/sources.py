@@ -10,7 +10,7 @@ from collections import OrderedDict, defaultdict
 from collections.abc import Iterator
 
 from kvtop.events import FunctionSource, SourceExcerpt
-from kvtop.profile.frames import Frame, Kind
+from kvtop.profile.frames import Frame, FrameKind
 from kvtop.symbols.source_text import SourceText
 
 MAX_ENTRIES = 50_000
@@ -87,7 +87,7 @@ class SourceIndex:
 
     def line_number(self, frame: Frame) -> int:
         """Return the line of a frame, or else the first line of its function, or else 0."""
-        if frame.line or frame.kind is not Kind.PYTHON:
+        if frame.line or frame.kind is not FrameKind.MANAGED:
             return frame.line
         return self._first_lines.get((frame.file, frame.symbol), 0)
 

@@ -122,7 +122,9 @@ class ElfFile:
         names = b""
         if names_index < len(headers):
             names = self._at(headers[names_index][4], min(headers[names_index][5], 1 << 16))
-        self.sections = [ElfSection(text_at(names, h[0]), h[1], h[3], h[4], h[5]) for h in headers]
+        self.sections = [
+            ElfSection(string_at(names, h[0]), h[1], h[3], h[4], h[5]) for h in headers
+        ]
 
     def section(self, *names: str) -> ElfSection | None:
         return next((section for section in self.sections if section.name in names), None)
@@ -145,7 +147,7 @@ class ElfFile:
         symbols = self.functions(".dynsym", (_STT_OBJECT,))
         matching = ((at, address) for address, _, at in symbols if names.startswith(prefix, at))
         for name_at, address in islice(matching, MAX_DECODED_NAMES):
-            yield text_at(names, name_at), address
+            yield string_at(names, name_at), address
 
     def build_id(self) -> str:
         """The linker's hash of the file, which its debug file has as well; empty without one."""
@@ -160,7 +162,7 @@ class ElfFile:
         section = self.section(".gnu_debuglink")
         if section is None:
             return ""
-        name = text_at(self._at(section.offset, _MAX_FILE_NAME_BYTES), 0)
+        name = string_at(self._at(section.offset, _MAX_FILE_NAME_BYTES), 0)
         return "" if "/" in name else name
 
     def address(self, offset: int) -> int | None:
@@ -228,7 +230,7 @@ def read_object(pid: int, path: str, read: Callable[[ElfFile], _Answer | None]) 
     return None
 
 
-def text_at(data: bytes, offset: int, max_length: int = 1000) -> str:
+def string_at(data: bytes, offset: int, max_length: int = 1000) -> str:
     """The NUL-terminated text at an offset; empty outside of ``data``."""
     if not 0 <= offset < len(data):
         return ""
@@ -254,7 +256,7 @@ class SymbolTable:
         index = bisect_right(self.starts, address) - 1
         if index < 0 or address - self.starts[index] >= self.sizes[index]:
             return None
-        return text_at(self.names, self.names_at[index], 4096) or None
+        return string_at(self.names, self.names_at[index], 4096) or None
 
     def nearest(self, address: int) -> str:
         """The function that begins closest to an address; '' if none is in the neighbourhood."""
@@ -263,7 +265,7 @@ class SymbolTable:
         nearest = min(neighbours, key=lambda index: abs(self.starts[index] - address))
         # So close, functions are likely of one source file.
         is_near = abs(self.starts[nearest] - address) < 16 << 10
-        return text_at(self.names, self.names_at[nearest], 4096) if is_near else ""
+        return string_at(self.names, self.names_at[nearest], 4096) if is_near else ""
 
 
 def symbol_table(path: Path) -> SymbolTable | None:

@@ -20,10 +20,10 @@ from bisect import bisect_right
 from collections.abc import Iterator
 from functools import lru_cache
 
-from kvtop.symbols.elf import ElfError, ElfFile, ElfSection, read_object, text_at
+from kvtop.symbols.elf import ElfError, ElfFile, ElfSection, read_object, string_at
 from kvtop.util.immutable import immutable
 
-GO_TABLES = ".gopclntab", ".data.rel.ro.gopclntab"
+GO_TABLE_SECTIONS = ".gopclntab", ".data.rel.ro.gopclntab"
 """Sections of which every Go program has one."""
 _GO_1_2, _GO_1_16, _GO_1_18, _GO_1_20 = 0xFFFFFFFB, 0xFFFFFFFA, 0xFFFFFFF0, 0xFFFFFFF1
 _VARINT = re.compile(rb"[\x80-\xff]{0,4}[\x00-\x7f]")
@@ -58,10 +58,10 @@ class GoTable:
             return None
         # An address (of the width of the first of a pair) and the place of the name.
         return (
-            text_at(self.data, self.names_at + self._number(record + self.pair.size // 2)) or None
+            string_at(self.data, self.names_at + self._number(record + self.pair.size // 2)) or None
         )
 
-    def place(self, address: int) -> tuple[str, int]:
+    def source_location(self, address: int) -> tuple[str, int]:
         """File and line; of code that was inlined from another file, the function's line before."""
         if not self.lines_at or (record := self._record(address)) is None:
             return "", 0
@@ -72,7 +72,9 @@ class GoTable:
         own = files_until[0][0]
         offset = min(offset, max(end for file, end in files_until if file == own) - 1)
         *_, (line, _) = self._values(tables_at + lines, offset)
-        return text_at(self.data, names_at + self._number(lists_at + 4 * (first_file + own))), line
+        return string_at(
+            self.data, names_at + self._number(lists_at + 4 * (first_file + own))
+        ), line
 
     def _values(self, at: int, offset: int) -> Iterator[tuple[int, int]]:
         """Up to an offset in a function: each value of a table, and the offset where it ends."""
@@ -118,7 +120,7 @@ def _code_start(elf: ElfFile, table: ElfSection) -> int | None:
 
 
 def go_table(elf: ElfFile) -> GoTable | None:
-    section = elf.section(*GO_TABLES)
+    section = elf.section(*GO_TABLE_SECTIONS)
     if section is None or section.size < 8 + 8 * 8:
         return None
     try:
@@ -149,7 +151,7 @@ def go_table(elf: ElfFile) -> GoTable | None:
     return GoTable(data, count, base, pair, pairs_at, records_at, names_at, tuple(lines_at))
 
 
-def other_module(pid: int, path: str, symbol: str) -> str:
+def dependency_module(pid: int, path: str, symbol: str) -> str:
     """Return ``[github.com/lib/pq]`` for a function of that module, or '' for the program's own."""
     if not _MODULE_PATH.match(symbol):
         return ""

@@ -28,7 +28,7 @@ _MAX_MAPS = 64
 _CYTHON_GENERATOR = re.compile(r"__pyx_gb_(\w*_)(\d+)generator\d*")
 
 
-class CodePlace(NamedTuple):
+class CodeAddress(NamedTuple):
     """An address as perf script printed it; ``raw``: as in memory, else the offset in the file.
 
     ``symbol`` is the function as perf names it, or would if it had the object's debug file.
@@ -85,7 +85,7 @@ class ObjectSymbols:
         compiled_by = map_pid(path)
         if compiled_by is not None:
             return self._map(compiled_by).name(address)
-        code = CodePlace(pid, path, address, self.raw)
+        code = CodeAddress(pid, path, address, self.raw)
         name = self._named.name(code)
         if name is None and not shares_mount_namespace(pid):
             name = self._unreadable_for_perf.name(code)
@@ -105,7 +105,7 @@ class ObjectSymbols:
         """Whether a debug file has arrived that `has_new_names` has not taken yet."""
         return any(fetched.file.done() for fetched in self._being_fetched.copy())
 
-    def late_name(self, path: str, begin: int | None) -> str | None:
+    def fetched_name(self, path: str, begin: int | None) -> str | None:
         """Return the fetched name of the function that begins at a linked address."""
         return None if begin is None else self._fetched.linked_name(path, begin)
 
@@ -163,7 +163,7 @@ class _TableCache:
         self._known: OrderedDict[str, tuple[ElfFile, _Table]] = OrderedDict()
         self._paths_without_table: set[str] = set()
 
-    def name(self, code: CodePlace) -> str | None:
+    def name(self, code: CodeAddress) -> str | None:
         if code.path in self._paths_without_table:
             return None
         known = self._known.get(code.path) or self._open(code)
@@ -188,7 +188,7 @@ class _TableCache:
         known = self._known.get(path)
         return None if known is None else known[1].name(address)
 
-    def _open(self, code: CodePlace) -> tuple[ElfFile, _Table] | None:
+    def _open(self, code: CodeAddress) -> tuple[ElfFile, _Table] | None:
         def look(elf: ElfFile) -> tuple[ElfFile, _Table] | None:
             table = self._read(elf)
             return None if table is None else (elf, table)
@@ -212,7 +212,7 @@ class _FetchedTable:
         return None if self._table is None else self._table.name(address)
 
 
-def linked_address(elf: ElfFile, code: CodePlace) -> int | None:
+def linked_address(elf: ElfFile, code: CodeAddress) -> int | None:
     """The address as it was linked, None if the object has no code there."""
     if not code.raw:
         linked = elf.address(code.address)
@@ -231,7 +231,7 @@ def offset_in_file(pid: int, path: str, address: int) -> int | None:
     return None
 
 
-def debug_file(code: CodePlace) -> Path | None:
+def debug_file(code: CodeAddress) -> Path | None:
     """Where debuginfod put the symbols and lines of the object; None if it has none."""
     if not os.environ.get("DEBUGINFOD_URLS"):
         return None
@@ -243,7 +243,7 @@ def debug_file(code: CodePlace) -> Path | None:
 # Cython calls the function that runs a generator or coroutine ``generator12``, and gives it the
 # number after that of the function that Python calls to make one (``DefNode`` and
 # ``GeneratorBodyDefNode`` in its ``Compiler/Nodes.py``).
-def with_own_name(pid: int, path: str, symbol: str) -> str:
+def resolve_cython_generator(pid: int, path: str, symbol: str) -> str:
     """Replace ``generator12`` in Cython's symbols by the function's own name, if that is found."""
     match = _CYTHON_GENERATOR.fullmatch(symbol)
     if match is None:

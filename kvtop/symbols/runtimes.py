@@ -14,11 +14,11 @@ class Runtime:
     """A run-time compiler and its remedies, in which ``{pid}`` stands for the process."""
 
     name: str
-    write_map: str
+    enable_map_hint: str
     """What makes it write the names of its functions to ``/tmp/perf-PID.map``."""
-    write_map_again: str = ""
+    refresh_map_hint: str = ""
     """The same if the map does not grow by itself; '' if it does."""
-    keep_frame_pointers: str = ""
+    frame_pointer_hint: str = ""
     """What makes compiled code keep frame pointers; '' if it always does."""
 
 

@@ -22,7 +22,7 @@ from itertools import islice
 from pathlib import Path
 
 from kvtop.linux.procfs import read_mappings
-from kvtop.profile.frames import nameless
+from kvtop.profile.frames import unsymbolized_name
 from kvtop.symbols.elf import (
     MAX_DECODED_NAMES,
     STT_GNU_IFUNC,
@@ -30,8 +30,8 @@ from kvtop.symbols.elf import (
     ElfFile,
     SymbolTable,
     named_functions,
+    string_at,
     symbol_table,
-    text_at,
 )
 from kvtop.util.immutable import immutable
 
@@ -69,7 +69,7 @@ class FunctionStarts:
         start = self.starts[index] + self.base
         if name := self.names.get(start):
             return name
-        return nameless(start, self.exported.nearest(start) if self.exported else "")
+        return unsymbolized_name(start, self.exported.nearest(start) if self.exported else "")
 
 
 def function_starts(elf: ElfFile) -> FunctionStarts | None:
@@ -111,7 +111,7 @@ def _thread_starts(elf: ElfFile, base: int, starts: array[int]) -> dict[int, str
     if names and strings is not None:
         text = elf.read(strings)
         for address, _, name_at in elf.functions(".dynsym"):
-            name_before = _FUNCTION_BEFORE.get(text_at(text, name_at))
+            name_before = _FUNCTION_BEFORE.get(string_at(text, name_at))
             if name_before is not None and (index := bisect_left(starts, address - base)):
                 names[starts[index - 1] + base] = name_before
     return names
@@ -131,7 +131,7 @@ def _cpu_variants(elf: ElfFile) -> dict[int, str]:
         return {}
     text = elf.read(strings)
     # Of several names for one the last stays: memmove, not memcpy, as in glibc's debug symbols.
-    names = sorted({text_at(text, name_at) for name_at in names_at}, key=_plainness)
+    names = sorted({string_at(text, name_at) for name_at in names_at}, key=_plainness)
     own_libraries = ctypes.CDLL(None)
     addresses = {}
     for name in names:

@@ -10,7 +10,7 @@ from textual.geometry import Size
 from textual.strip import Strip
 
 from kvtop.analysis.requests.stages import Request
-from kvtop.formats.waterfall import Bar, bars, texts, title
+from kvtop.formats.waterfall import Bar, bars, render_rows, title
 from kvtop.util.formatting import duration
 from kvtop.widgets.time_labels import clock_text
 from kvtop.widgets.toolkit.line import wrap
@@ -110,7 +110,7 @@ class Waterfall(Pane):
             return []
         first = self.scroll_offset.y
         lines = []
-        rows = zip(self._bars, texts(self._bars, request.seconds, width), strict=True)
+        rows = zip(self._bars, render_rows(self._bars, request.seconds, width), strict=True)
         for bar, (head, drawn, seconds) in islice(rows, first, first + height - 1):
             name, colour = ("dim", "second") if bar.is_cause else ("", "first")
             pieces = [(head, self.style(name)), (drawn, self.style(colour))]

@@ -9,9 +9,9 @@ from typing import NamedTuple
 
 from kvtop.analysis.merge_stacks import Named, named_fold
 from kvtop.profile.categories import Category, category
-from kvtop.profile.frames import Frame, Kind
+from kvtop.profile.code_origin import CodeOrigin, code_origin
+from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.labels import object_name
-from kvtop.profile.owners import Owner, owner
 from kvtop.profile.stacks import StackTable
 from kvtop.state.sources import SourceIndex
 from kvtop.util.formatting import percent
@@ -68,7 +68,7 @@ def function_in(table: StackTable, counts: Mapping[int, int], function: Frame) -
     innermost. Runtime and system frames are skipped as callers of application and library code.
     """
     function = function.function
-    min_owner = min(owner(function), Owner.LIBRARY)
+    min_owner = min(code_origin(function), CodeOrigin.LIBRARY)
 
     @cache
     def is_function(frame: int) -> bool:
@@ -76,7 +76,9 @@ def function_in(table: StackTable, counts: Mapping[int, int], function: Frame) -
 
     @cache
     def is_listed_as_caller(frame: int) -> bool:
-        return frame not in table.glue and owner(table.frame(frame)) >= min_owner
+        return (
+            frame not in table.interpreter_frames and code_origin(table.frame(frame)) >= min_owner
+        )
 
     paths, lines = Counter[tuple[int, ...]](), Counter[int]()
     self_weight = 0
@@ -112,7 +114,9 @@ def _callers(table: StackTable, paths: Mapping[tuple[int, ...], int]) -> list[Ca
 def place(sources: SourceIndex, frame: Frame, full: bool = False) -> str:
     """Return ``file:line`` if the frame names a source file, or else the name of its object."""
     name = frame.file if full and frame.file else object_name(frame.object)
-    if frame.file and not full and frame.kind is Kind.NATIVE:  # Its object is the whole program.
+    if (
+        frame.file and not full and frame.kind is FrameKind.NATIVE
+    ):  # Its object is the whole program.
         name = frame.file.rpartition("/")[2]
     line = sources.line_number(frame) if frame.file else 0
     return f"{name}:{line}" if line else name
@@ -130,4 +134,4 @@ def location(viewer: Viewer, frame: Frame, detailed: bool = False) -> str:
         source = viewer.store.source_of(frame)
     if source:
         return source if detailed else source.rpartition("/")[2]
-    return place(viewer.store.sources, viewer.store.table.shown(frame), full=detailed)
+    return place(viewer.store.sources, viewer.store.table.display_frame(frame), full=detailed)

@@ -15,7 +15,7 @@ from kvtop.analysis.wall_time.breakdown import Accountant, divide_waits, entries
 from kvtop.analysis.wall_time.process_totals import add_up
 from kvtop.analysis.wall_time.wait_state import State
 from kvtop.events import Doing
-from kvtop.profile.frames import Frame, Kind
+from kvtop.profile.frames import Frame, FrameKind
 from kvtop.recording.player import Player
 from kvtop.recording.reader import Recording
 from tests.made_up.run import make_store
@@ -118,7 +118,7 @@ def test_real_threads_are_where_they_say_they_are(tmp_path: Path) -> None:
 def test_what_a_function_calls_is_of_libraries() -> None:
     store = make_store()
     frames = [
-        Frame(name, "", Kind.PYTHON, file)
+        Frame(name, "", FrameKind.MANAGED, file)
         for name, file in (
             ("prices", "/srv/shop.py"),
             ("prices.<locals>.<dictcomp>", "/srv/shop.py"),

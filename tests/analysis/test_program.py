@@ -7,8 +7,8 @@ import pytest
 from kvtop.analysis.app_frames import OwnStacks, ProgramFunction, main_suspect
 from kvtop.analysis.merge_stacks import named_fold
 from kvtop.events import Role, StackSample
-from kvtop.profile.frames import Frame, Kind, make_frame, short_source
-from kvtop.profile.ring import Filter, SampleRing
+from kvtop.profile.frames import Frame, FrameKind, make_frame, short_file_name
+from kvtop.profile.ring import SampleFilter, SampleRing
 from kvtop.profile.stacks import StackTable
 
 LIBRARY = "/usr/lib/python3.13"
@@ -16,7 +16,7 @@ SITE = "/srv/venv/lib/python3.13/site-packages"
 
 
 def python(name: str, file: str = "/srv/app/shop.py", line: int = 0) -> Frame:
-    return Frame(name, short_source(file), Kind.PYTHON, file, line)
+    return Frame(name, short_file_name(file), FrameKind.MANAGED, file, line)
 
 
 class Run:
@@ -201,7 +201,7 @@ def test_a_program_that_is_an_installed_package_has_its_functions() -> None:
 def test_a_flamegraph_has_what_starts_the_program_and_the_functions_to_blame_have_not() -> None:
     run = Run()
     run.sample(3, python("<module>"), python("main"), python("build"), "memmove libc.so.6")
-    (stack,) = OwnStacks(run.table).fold(run.perf.fold())
+    (stack,) = OwnStacks(run.table).fold(run.perf.stack_counts())
     names = [run.table.frame(one).symbol for one in run.table.frames(stack)]
     assert names == ["<module>", "main", "build"]
     assert shares(run.functions) == {"build": (100, 100)}
@@ -235,5 +235,5 @@ def test_who_only_hands_out_the_work_is_no_suspect() -> None:
 def test_one_target_at_one_time() -> None:
     run = Run()
     run.sample(1, python("early"))
-    chosen = Filter(start=2.0)
+    chosen = SampleFilter(start=2.0)
     assert not named_fold(run.perf, run.spy, chosen).counts

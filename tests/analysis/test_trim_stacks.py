@@ -7,7 +7,7 @@ from hypothesis import given
 
 from kvtop.analysis.trim_stacks import StackTrimmer
 from kvtop.profile.categories import Category, category
-from kvtop.profile.frames import KERNEL_OBJECT, Frame, make_frame, python_frame
+from kvtop.profile.frames import KERNEL_OBJECT, Frame, make_frame, managed_frame
 from kvtop.profile.stacks import StackTable
 from tests.made_up.stacks import STACKS, Stacks, fold
 
@@ -30,7 +30,7 @@ SYSCALL = "k:entry_SYSCALL_64_after_hwframe k:do_syscall_64"
 def frame(text: str) -> Frame:
     origin, _, symbol = text.partition(":")
     if origin in FILES:
-        return python_frame(symbol, FILES[origin], line=7)
+        return managed_frame(symbol, FILES[origin], line=7)
     return make_frame(symbol, OBJECTS[origin])
 
 

@@ -44,8 +44,8 @@ from kvtop.events import (
     ThreadActivity,
 )
 from kvtop.events.trace import Tool
-from kvtop.profile.frames import Frame, Kind, make_frame
-from kvtop.profile.ring import Filter
+from kvtop.profile.frames import Frame, FrameKind, make_frame
+from kvtop.profile.ring import SampleFilter
 from kvtop.recording.reader import Recording
 from kvtop.state.run_state import Store
 from kvtop.symbols.source_text import SourceText
@@ -81,8 +81,8 @@ def program(file: Path, pid: int) -> Store:
     table = store.table
 
     def stack(line: int) -> int:
-        main = Frame("main", file.name, Kind.PYTHON, str(file), 5)
-        build = Frame("build", file.name, Kind.PYTHON, str(file), line)
+        main = Frame("main", file.name, FrameKind.MANAGED, str(file), 5)
+        build = Frame("build", file.name, FrameKind.MANAGED, str(file), line)
         return table.stack_id([table.intern(main), table.intern(build)])
 
     for second in range(40):
@@ -107,7 +107,7 @@ async def test_the_slow_line_and_who_calls_it_are_one_key_away(tmp_path: Path, p
     file = tmp_path / "slow.py"
     run = Run(tmp_path, "--attach", "1", store=program(file, pid))
     await run.session.collectors.read_sources()
-    frame = Frame("build", "slow.py", Kind.PYTHON, str(file))
+    frame = Frame("build", "slow.py", FrameKind.MANAGED, str(file))
     headline, detail = "build uses 100% of CPU time", "Some detail. " * 25 + "the last one"
     function = ProgramFunction(frame, str(file), 10)
     found = Finding(
@@ -134,7 +134,7 @@ async def test_the_lines_of_a_function_that_waits_are_those_of_the_account(
     tmp_path: Path, pid: int, doing: Doing, size: tuple[int, int]
 ) -> None:
     file = tmp_path / "slow.py"
-    store, frame = program(file, pid), Frame("build", "slow.py", Kind.PYTHON, str(file))
+    store, frame = program(file, pid), Frame("build", "slow.py", FrameKind.MANAGED, str(file))
     waits = store.table.stack_id([store.table.intern(replace(frame, line=9))])
     store.apply(SpiedBatch((StackSample(START, pid, pid, "python3", WALL_CLOCK, 1, waits),)))
     thread = ThreadActivity(pid, "python3", 1.0, 0.0, 9, ((doing, 9),))
@@ -158,7 +158,7 @@ async def test_private_source_is_shown_after_the_function_stops_running(
     collectors = Run(tmp_path, "--attach", "1", store=program(file, pid)).session.collectors
     file.chmod(0o600)
     await collectors.read_sources()
-    frame = Frame("build", "slow.py", Kind.PYTHON, str(file))
+    frame = Frame("build", "slow.py", FrameKind.MANAGED, str(file))
 
     listing = await collectors.annotate(frame, START + 100, START + 101, None)
 
@@ -209,7 +209,7 @@ async def test_what_happened_a_while_ago_is_shown_on_every_screen(run: Run) -> N
         await run.press("f")
         graph = run.app.screen
         assert isinstance(graph, FlamegraphScreen)
-        held = store.ring.times(Filter(chosen.start, chosen.last))
+        held = store.ring.times(SampleFilter(chosen.start, chosen.last))
         assert sum(graph.counts().values()) == len(held)
         await run.press("escape", "escape")
         assert run.app.scope.range is None
@@ -344,7 +344,7 @@ async def test_a_recording_has_what_was_before_it(run: Run) -> None:
         run.go_on()
         assert "REC" not in await run.press("R")
         recording = Recording.open(file)
-        assert recording.store().ring.fold() == run.session.store.ring.fold()
+        assert recording.store().ring.stack_counts() == run.session.store.ring.stack_counts()
 
 
 async def test_perfs_own_files_are_saved_as_well(run: Run) -> None:
@@ -418,14 +418,18 @@ async def test_one_node_alone_and_all_again(run: Run) -> None:
         await run.press("f")
         graph = app.screen
         assert isinstance(graph, FlamegraphScreen)
-        assert 0 < sum(graph.counts().values()) < sum(run.session.store.ring.fold().values()) / 3
+        assert (
+            0
+            < sum(graph.counts().values())
+            < sum(run.session.store.ring.stack_counts().values()) / 3
+        )
         await run.press("escape", "escape")
         assert app.label is None
 
 
 async def test_the_flamegraph_of_cpu_all_time_and_waits(run: Run) -> None:
     store = run.session.store
-    frame = Frame("spied_on", "app.py", Kind.PYTHON, "/srv/app.py")
+    frame = Frame("spied_on", "app.py", FrameKind.MANAGED, "/srv/app.py")
     stack = store.table.stack_id([store.table.intern(frame)])
     sample = StackSample(START + 59, 1, 1, "MainThread", "wall-clock", 20_000_000, stack)
     store.apply(SpiedBatch((sample._replace(time=START + 31), sample)))
@@ -466,7 +470,7 @@ async def test_a_baseline_has_the_names_of_py_spy_as_what_it_is_compared_with(ru
     store = run.session.store
     frames = (
         make_frame("_PyEval_EvalFrameDefault", "python3"),
-        Frame("sell", "", Kind.PYTHON, "a.py"),
+        Frame("sell", "", FrameKind.MANAGED, "a.py"),
     )
     for batch, frame in zip((SampleBatch, SpiedBatch), frames, strict=True):
         stack = store.table.stack_id([store.table.intern(frame)])
@@ -502,7 +506,7 @@ async def test_two_events_are_shown_one_after_the_other(run: Run) -> None:
         run.app.action_next_event()
         await run.pilot.pause()
         assert "Only one event was sampled" in run.toasts()
-        last, stack = store.newest, next(iter(store.ring.fold()))
+        last, stack = store.newest, next(iter(store.ring.stack_counts()))
         store.apply(SampleBatch((StackSample(last, 1, 1, "x", "page-faults", 7, stack),)))
         run.app.action_next_event()
         assert "1 samples of page-faults" in await run.text()

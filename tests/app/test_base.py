@@ -26,7 +26,7 @@ from kvtop.app.screens.flamegraph import FlamegraphScreen
 from kvtop.config.options import THEMES
 from kvtop.linux.procfs import schedstat
 from kvtop.profile.categories import LEGEND
-from kvtop.profile.frames import Frame, Kind
+from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.layers import BUILT_IN_LAYERS, OTHER
 from kvtop.widgets.toolkit.contrast import contrast
 from tests.app.run import Run
@@ -257,7 +257,7 @@ async def test_all_text_is_legible(tmp_path: Path, pid: int, theme: str) -> None
     )
     file.write_text(code)
     async with run.app.run_test(size=(120, 40)) as run.pilot:
-        run.app.show_function(Frame("f", "a.py", Kind.PYTHON, str(file)))
+        run.app.show_function(Frame("f", "a.py", FrameKind.MANAGED, str(file)))
         assert "return 1.5" in await run.text()
         check_contrast(run)
     run = Run(tmp_path, "--theme", theme)

@@ -13,7 +13,7 @@ from kvtop.app.screens.flamegraph import FlamegraphScreen
 from kvtop.app.screens.function import FunctionScreen
 from kvtop.events import ProcessUsage, SampleBatch, SpiedBatch, StackSample
 from kvtop.formats.svg.write import read_svg
-from kvtop.profile.frames import Frame, make_frame, python_frame
+from kvtop.profile.frames import Frame, make_frame, managed_frame
 from kvtop.profile.stacks import StackTable
 from kvtop.profile.tree import ROOT
 from kvtop.state.run_state import Store
@@ -62,7 +62,9 @@ def python_without_perf_support() -> Store:
     store.apply(
         SampleBatch(samples(stack_of(eval_loop, make_frame("memmove", "libc.so.6")), 50, 1))
     )
-    store.apply(SpiedBatch(samples(stack_of(python_frame("build_csv", "/srv/slow.py", 17)), 20, 1)))
+    store.apply(
+        SpiedBatch(samples(stack_of(managed_frame("build_csv", "/srv/slow.py", 17)), 20, 1))
+    )
     advance(store, 2)
     return store
 

@@ -17,7 +17,7 @@ from kvtop.app.saved_files import (
 )
 from kvtop.events import SampleBatch, StackSample
 from kvtop.profile.diff import Side
-from kvtop.profile.ring import Filter
+from kvtop.profile.ring import SampleFilter
 from kvtop.profile.scope import Scope, TimeRange
 from kvtop.profile.tree import TreeOptions, ViewOptions
 from kvtop.state.run_state import Store
@@ -49,7 +49,7 @@ def long_run(store: Store) -> None:
 def request_of(store: Store, chosen: TimeRange) -> SaveRequest:
     """What the screen saves of a range."""
     start, end = Scope().limited_to(chosen).bounds(store.ring.last_time)
-    counts = store.ring.fold(Filter(start=start, end=end))
+    counts = store.ring.stack_counts(SampleFilter(start=start, end=end))
     shown = ViewOptions({"": counts}, TreeOptions())
     return SaveRequest(counts, chosen.end - chosen.start, chosen.last, shown=shown)
 
@@ -104,15 +104,15 @@ def test_at_the_beginning_of_a_run_nothing_is_missing() -> None:
     store = filled(10)
     session = FakeSession(config(), store)
     session.collectors.raw_since = START + 0.5
-    counts = store.ring.fold()
+    counts = store.ring.stack_counts()
     assert perf_data_warning(session, SaveRequest(counts, 30.0, START + 10)) == ""
 
 
 def two_sides(store: Store) -> Difference:
     change(store, START, 1, 0, 10)
-    one = Side(store.ring.fold(), 1.0)
+    one = Side(store.ring.stack_counts(), 1.0)
     change(store, START + 5, 1, 2, 7)
-    two = Side(store.ring.fold(Filter(start=START + 5)), 1.0)
+    two = Side(store.ring.stack_counts(SampleFilter(start=START + 5)), 1.0)
     named = NamedSide(one, "baseline <1>"), NamedSide(two, "now", "the leader changed meanwhile")
     return Difference(*named, "time", "last 30 s", "one → two", TreeOptions(inverted=True))
 

@@ -100,7 +100,7 @@ def test_options_of_the_picture(tmp_path: Path) -> None:
     root = ET.fromstring(done.stdout)
     data = json.loads(root.find("{http://www.w3.org/2000/svg}metadata").text or "")  # type: ignore[union-attr]
     assert data["meta"]["title"] == "a <title>"
-    turned = {"inverted": True, "callers": True, "glue": False, "plumbing": False}
+    turned = {"inverted": True, "callers": True, "show_interpreter": False, "show_runtime": False}
     assert data["view"] == turned
     assert "main (40 ms, 88.89 %)" not in titles(done.stdout)
     assert "malloc (30 ms, 66.67 %)" in titles(done.stdout)

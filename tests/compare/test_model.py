@@ -10,7 +10,7 @@ from kvtop.compare.functions import Basis, Normalizer, function_changes
 from kvtop.compare.inputs import open_pair
 from kvtop.compare.model import MEMORY, RUN_TIME, Block, Choice, Pair, Run, measure
 from kvtop.compare.text import judgement
-from kvtop.profile.frames import Frame, Kind
+from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.stacks import StackTable
 
 
@@ -37,7 +37,11 @@ def test_python_is_judged_by_how_often_py_spy_looked() -> None:
     table = StackTable()
     stacks = [
         table.stack_id([table.intern(Frame(name, "shop.py", kind))])
-        for name, kind in (("price", Kind.PYTHON), ("read", Kind.PYTHON), ("deflate", Kind.NATIVE))
+        for name, kind in (
+            ("price", FrameKind.MANAGED),
+            ("read", FrameKind.MANAGED),
+            ("deflate", FrameKind.NATIVE),
+        )
     ]
     # The program waited for a CPU most of the time, so perf has few samples of it.
     runs = []

@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-from kvtop.profile.frames import Frame, Kind
+from kvtop.profile.frames import Frame, FrameKind
 
 STDLIB = "/usr/lib/python3.13"
 
 
 def app(name: str, line: int = 1) -> Frame:
     """Return a Python frame of the application."""
-    return Frame(name, "shop.py", Kind.PYTHON, "/srv/shop.py", line)
+    return Frame(name, "shop.py", FrameKind.MANAGED, "/srv/shop.py", line)
 
 
 def stdlib(name: str, file: str, line: int = 9) -> Frame:
-    return Frame(name, file.rpartition("/")[2], Kind.PYTHON, f"{STDLIB}/{file}", line)
+    return Frame(name, file.rpartition("/")[2], FrameKind.MANAGED, f"{STDLIB}/{file}", line)
 
 
 def package(name: str, file: str) -> Frame:
@@ -25,7 +25,9 @@ def asyncio_call(name: str) -> Frame:
 
 
 def java(name: str) -> Frame:
-    return Frame(name, "Java", Kind.PYTHON, f"java/java.base@17/{name.partition('.')[0]}.java", 9)
+    return Frame(
+        name, "Java", FrameKind.MANAGED, f"java/java.base@17/{name.partition('.')[0]}.java", 9
+    )
 
 
 EVENT_LOOP = (
@@ -46,6 +48,6 @@ FLASK = package("Flask.dispatch", "flask/app.py")
 AIOHTTP = package("handle", "aiohttp/web.py")
 JAVA_PARK = (
     java("LockSupport.park"),
-    Frame("Unsafe.park", "Java", Kind.PYTHON, "java/java.base@17/Native Method"),
+    Frame("Unsafe.park", "Java", FrameKind.MANAGED, "java/java.base@17/Native Method"),
 )
 NATIVE_READ = ("main shop", "read libc.so.6")

@@ -32,7 +32,7 @@ from kvtop.events import (
     ThreadActivity,
 )
 from kvtop.profile.frames import Frame
-from kvtop.profile.ring import EVERYTHING
+from kvtop.profile.ring import ALL_SAMPLES
 from tests.diagnosis.scenario import (
     CALLS_UPSTREAM,
     IN_EPOLL,
@@ -241,7 +241,7 @@ def test_threads_that_live_for_one_request_are_counted_together() -> None:
 
 def test_threads_that_live_for_one_request_keep_their_stacks_in_the_off_cpu_profile() -> None:
     store = thread_per_request_server().store
-    counts = Accountant(store).folds(EVERYTHING, None, waits_only=True, with_rest=False)[""]
+    counts = Accountant(store).folds(ALL_SAMPLES, None, waits_only=True, with_rest=False)[""]
     heaviest = store.table.frames(max(counts, key=counts.__getitem__))
     assert store.table.frame(heaviest[-2]).symbol == "fetch_price"
 

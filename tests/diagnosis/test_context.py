@@ -19,8 +19,7 @@ from kvtop.events import (
     TargetsChanged,
 )
 from kvtop.formats.svg.write import SvgMeta, write_svg
-from kvtop.profile.frames import Frame, make_frame
-from kvtop.profile.frames import Kind as FrameKind
+from kvtop.profile.frames import Frame, FrameKind, make_frame
 from tests.diagnosis.scenario import (
     CALLS_UPSTREAM,
     PEER,
@@ -144,7 +143,7 @@ def test_a_program_is_called_by_the_name_that_started_it() -> None:
 
 def test_the_flamegraph_uses_the_same_name_but_the_recording_keeps_the_real_one() -> None:
     store = redis_server().store
-    svg = write_svg({"": store.ring.fold()}, store.table, SvgMeta(*["x"] * 8))
+    svg = write_svg({"": store.ring.stack_counts()}, store.table, SvgMeta(*["x"] * 8))
     assert "redis-server" in svg and "redis-check-rdb" not in svg
     assert store.table.frame(0).object == "redis-check-rdb"
 

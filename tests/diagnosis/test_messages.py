@@ -122,8 +122,7 @@ from kvtop.diagnosis.statement import Tables
 from kvtop.events import (
     HoldKind,
 )
-from kvtop.profile.frames import Frame, make_frame
-from kvtop.profile.frames import Kind as FrameKind
+from kvtop.profile.frames import Frame, FrameKind, make_frame
 from kvtop.state.leadership import Election
 from kvtop.symbols.runtimes import RUNTIMES
 from tests.diagnosis.scenario import (
@@ -343,7 +342,7 @@ def test_a_headline_fits_and_every_ongoing_problem_has_a_recommendation(
 
 @given(name=st.text(min_size=1), file=st.text(max_size=200), peer=st.text(max_size=200))
 def test_any_name_from_a_target_gives_printable_lines(name: str, file: str, peer: str) -> None:
-    function = ProgramFunction(Frame(name, file, FrameKind.PYTHON, file), file, 4)
+    function = ProgramFunction(Frame(name, file, FrameKind.MANAGED, file), file, 4)
     finding = render(about(SlowDns(peer), Context(Wait(State.ANSWER, peer), function)), tables())
     assert len(finding.headline) <= MAX_HEADLINE_LENGTH
     assert finding.text.isprintable()

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from kvtop.events import SampleBatch
-from kvtop.profile.frames import Kind
+from kvtop.profile.frames import FrameKind
 from kvtop.recording.reader import Recording
 
 pytestmark = pytest.mark.e2e
@@ -53,14 +53,14 @@ def test_python_c_and_kernel_frames_in_whole_stacks(tmp_path: Path) -> None:
     assert after["broken"] - before["broken"] <= 0.05 * samples
 
     spots = last["profile"]["hot_symbols"]
-    assert {"python", "native", "kernel"} <= {spot["kind"] for spot in spots}
+    assert {"managed", "native", "kernel"} <= {spot["kind"] for spot in spots}
     assert sum(spot["samples"] for spot in spots) <= last["profile"]["samples"]
     # Reports hold the topmost functions only, the recording every stack.
     run = Recording.open(tmp_path / "run.kvtop")
     batches = [event for event in run.events() if isinstance(event, SampleBatch)]
     stacks = {sample.stack for batch in batches for sample in batch.samples}
     frames = [run.table.frame(frame) for stack in stacks for frame in run.table.frames(stack)]
-    raft = {f.symbol for f in frames if f.kind is Kind.PYTHON and "/workload/raft/" in f.file}
+    raft = {f.symbol for f in frames if f.kind is FrameKind.MANAGED and "/workload/raft/" in f.file}
     assert len(raft) > 3
 
 

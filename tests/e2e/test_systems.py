@@ -12,7 +12,7 @@ import pytest
 
 from kvtop.doctor.environment import has_perf_jit
 from kvtop.events import SampleBatch, SpiedBatch, StackSample
-from kvtop.profile.frames import Frame, Kind
+from kvtop.profile.frames import Frame, FrameKind
 from kvtop.recording.reader import Recording
 from tests.collectors.helpers import compiled, kvtop
 
@@ -54,7 +54,7 @@ class Profile:
     @property
     def whole(self) -> float:
         """Share of the samples whose stacks reach their thread's start."""
-        broken = sum(self.table.is_broken(sample.stack) for sample in self.samples)
+        broken = sum(self.table.is_truncated(sample.stack) for sample in self.samples)
         return 1 - broken / len(self.samples)
 
     def functions(self, samples: list[StackSample], wanted: Callable[[Frame], bool]) -> set[str]:
@@ -63,7 +63,7 @@ class Profile:
 
 
 def is_store(frame: Frame) -> bool:
-    return frame.kind is Kind.PYTHON and "/kvtop/workload/" in frame.file
+    return frame.kind is FrameKind.MANAGED and "/kvtop/workload/" in frame.file
 
 
 def test_the_cluster(tmp_path: Path, record_property: Callable[[str, str], None]) -> None:

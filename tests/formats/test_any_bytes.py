@@ -15,9 +15,9 @@ from hypothesis import strategies as st
 
 from kvtop.events import SampleBatch, StackSample
 from kvtop.formats.chrome_trace import write_chrome_trace
-from kvtop.formats.model import Content, Profile, ProfileError, ReadOptions, Split
+from kvtop.formats.model import ExportData, Profile, ProfileError, ReadOptions, Split
 from kvtop.formats.read import open_profile
-from kvtop.formats.write import Output, render
+from kvtop.formats.write import OutputFormat, render
 from kvtop.profile.stacks import StackTable
 from kvtop.recording.meta import RecordingError
 from kvtop.recording.reader import Recording
@@ -105,8 +105,8 @@ def check(data: bytes) -> None:
     profile = opened(data)
     if profile is None:
         return
-    content = Content(profile.groups(Split.COMMAND), profile.table, profile.meta)
-    for form in Output:
+    content = ExportData(profile.groups(Split.COMMAND), profile.table, profile.meta)
+    for form in OutputFormat:
         assert render(form, content)
 
 
@@ -140,4 +140,4 @@ def test_a_small_file_whose_stacks_are_huge(tmp_path: Path) -> None:
     paths[0].write_bytes(speedscope("none", evented(" ".join(f"+0@{n}" for n in range(100)))))
     for path in paths:
         with pytest.raises(ProfileError, match="too many and too deep"):
-            open_profile(str(path), ReadOptions(max_bytes_of_stacks=10_000))
+            open_profile(str(path), ReadOptions(max_stack_bytes=10_000))

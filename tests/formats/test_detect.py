@@ -7,7 +7,7 @@ from hypothesis import given
 
 from kvtop.formats.detect import Format, UnknownFormat, detect
 from kvtop.formats.folded import write_folded
-from kvtop.formats.model import Content
+from kvtop.formats.model import ExportData
 from kvtop.formats.pprof import write_pprof
 from kvtop.formats.speedscope import write_speedscope
 from kvtop.formats.svg.write import SvgMeta, write_svg
@@ -21,7 +21,7 @@ def test_what_kvtop_writes_is_known_again(stacks: Stacks) -> None:
     counts = fold(table, stacks)
     assert detect(write_svg({"": counts}, table, SvgMeta("t")).encode()) is Format.SVG
     assert detect(write_speedscope({"": counts}, table, "t").encode()) is Format.SPEEDSCOPE
-    assert detect(write_pprof(Content({"": counts}, table, SvgMeta("")))) is Format.PPROF
+    assert detect(write_pprof(ExportData({"": counts}, table, SvgMeta("")))) is Format.PPROF
     if folded := write_folded(counts, table):
         assert detect(folded.encode()) is Format.FOLDED
 

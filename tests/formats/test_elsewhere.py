@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.formats.model import Content, Profile, Split
+from kvtop.formats.model import ExportData, Profile, Split
 from kvtop.formats.read import open_profile
 from kvtop.formats.units import TIMES
-from kvtop.formats.write import Output, render
+from kvtop.formats.write import OutputFormat, render
 from tests.formats.test_pprof import PROFILE
 from tests.formats.test_svg_diff import boxes
 
@@ -286,12 +286,12 @@ def opened(data: bytes, tmp_path: Path) -> Profile:
     return open_profile(str(path))
 
 
-def written(profile: Profile, form: Output) -> bytes:
-    return render(form, Content(profile.groups(Split.COMMAND), profile.table, profile.meta))
+def written(profile: Profile, form: OutputFormat) -> bytes:
+    return render(form, ExportData(profile.groups(Split.COMMAND), profile.table, profile.meta))
 
 
 def stacks_of(profile: Profile) -> list[Stack]:
-    lines = written(profile, Output.FOLDED).decode().splitlines()
+    lines = written(profile, OutputFormat.FOLDED).decode().splitlines()
     return [(stack, float(n)) for stack, _, n in (line.rpartition(" ") for line in lines)]
 
 
@@ -308,14 +308,21 @@ def test_every_format_has_the_total_of_the_input(case: str, tmp_path: Path) -> N
     profile = opened(data, tmp_path)
     total = sum(weight for _, weight in stacks)
     assert sum(weight for _, weight in stacks_of(profile)) == total
-    for form in (Output.SVG, Output.SPEEDSCOPE, Output.PPROF, Output.FIREFOX):
+    for form in (
+        OutputFormat.SVG,
+        OutputFormat.SPEEDSCOPE,
+        OutputFormat.PPROF,
+        OutputFormat.FIREFOX,
+    ):
         again = opened(written(profile, form), tmp_path)
         scale = TIMES[unit] / TIMES[again.meta.unit] if unit in TIMES else 1
         assert sum(weight for _, weight in stacks_of(again)) == pytest.approx(total * scale), form
         # The others know times and bytes alone.
-        assert again.meta.unit == unit or form in (Output.SPEEDSCOPE, Output.FIREFOX), form
+        assert again.meta.unit == unit or form in (OutputFormat.SPEEDSCOPE, OutputFormat.FIREFOX), (
+            form
+        )
     # Firefox leaves samples without a stack out of its totals.
-    threads = json.loads(written(profile, Output.FIREFOX))["threads"]
+    threads = json.loads(written(profile, OutputFormat.FIREFOX))["threads"]
     assert not any(None in thread["samples"]["stack"] for thread in threads)
 
 
@@ -334,15 +341,15 @@ def test_weights_below_0_are_a_difference(case: str, tmp_path: Path) -> None:
     profile = opened(data, tmp_path)
     fell, rose = sorted(profile.groups(Split.NONE)[""].values())
     assert "differences" in profile.notes[-1]
-    svg = written(profile, Output.SVG)
+    svg = written(profile, OutputFormat.SVG)
     drawn = boxes(svg.decode())
     assert drawn["a"][1] == drawn["all"][1] == net
     assert drawn["b"][0].startswith("less") and drawn["c"][0].startswith("more")
-    for form in (Output.SVG, Output.PPROF):
+    for form in (OutputFormat.SVG, OutputFormat.PPROF):
         again = opened(written(profile, form), tmp_path)
         assert sorted(again.groups(Split.NONE)[""].values()) == [fell, rose], form
     # As difffolded.pl writes it: before and after.
-    assert written(profile, Output.FOLDED).decode() == f"a;b {-fell} 0\na;c 0 {rose}\n"
+    assert written(profile, OutputFormat.FOLDED).decode() == f"a;b {-fell} 0\na;c 0 {rose}\n"
     # Where weights below 0 have no place, each side stands for itself.
-    again = opened(written(profile, Output.SPEEDSCOPE), tmp_path)
+    again = opened(written(profile, OutputFormat.SPEEDSCOPE), tmp_path)
     assert stacks_of(again) == [("less;a;b", -fell), ("more;a;c", rose)]

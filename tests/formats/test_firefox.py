@@ -12,9 +12,9 @@ from hypothesis import given
 
 from kvtop.events import Role, StackSample
 from kvtop.formats.firefox import write_firefox, write_firefox_fold
-from kvtop.formats.model import Content, Split
+from kvtop.formats.model import ExportData, Split
 from kvtop.formats.read import open_profile
-from kvtop.formats.write import Output, render
+from kvtop.formats.write import OutputFormat, render
 from kvtop.profile.frames import NO_STACK
 from kvtop.profile.ring import SampleRing
 from kvtop.profile.stacks import StackTable
@@ -128,8 +128,8 @@ def test_names_that_samply_wrote_beside_the_addresses(tmp_path: Path) -> None:
     beside = tmp_path / "profile.json.syms.json"
     beside.write_text(json.dumps(names))
     profile = open_profile(str(path))
-    content = Content(profile.groups(Split.NONE), profile.table, profile.meta)
-    assert render(Output.FOLDED, content).decode().splitlines() == [
+    content = ExportData(profile.groups(Split.NONE), profile.table, profile.meta)
+    assert render(OutputFormat.FOLDED, content).decode().splitlines() == [
         "main;acme::read();copy 2",
         "main;f (/x/c.py:7) 1",
     ]

@@ -7,8 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvtop.formats.detect import Format, detect
-from kvtop.formats.folded import read_weighted, split_difference, unit_of, write_folded
-from kvtop.profile.frames import Frame, Kind, whole_function
+from kvtop.formats.folded import read_folded, split_difference, unit_of, write_folded
+from kvtop.profile.frames import Frame, FrameKind, strip_clone_suffix
 from kvtop.profile.stacks import StackTable
 from tests.made_up.stacks import ANY_TEXT, stack
 
@@ -17,7 +17,7 @@ def symbols(table: StackTable, counts: dict[int, int]) -> dict[tuple[str, ...], 
     return {tuple(table.frame(f).symbol for f in table.frames(s)): n for s, n in counts.items()}
 
 
-def kinds(table: StackTable, counts: dict[int, int]) -> set[tuple[str, Kind, str, int]]:
+def kinds(table: StackTable, counts: dict[int, int]) -> set[tuple[str, FrameKind, str, int]]:
     found = {table.frame(f) for s in counts for f in table.frames(s)}
     return {(f.symbol, f.kind, f.file, f.line) for f in found}
 
@@ -47,12 +47,12 @@ def test_what_is_written_reads_back(stacks: dict[tuple[tuple[str, str], ...], in
     table = StackTable()
     counts: dict[int, int] = {}
     for frames, weight in stacks.items():
-        known = table.stack_id([table.frame_id(whole_function(f), o) for f, o in frames])
+        known = table.stack_id([table.frame_id(strip_clone_suffix(f), o) for f, o in frames])
         counts[known] = counts.get(known, 0) + weight
     text = write_folded(counts, table)
     assert all(line.isprintable() for line in text.splitlines())
     other = StackTable()
-    again = read_weighted(text.splitlines(), other)
+    again = read_folded(text.splitlines(), other)
     assert sum(again.values()) == sum(counts.values())
     assert write_folded(again, other) == text
 
@@ -60,11 +60,11 @@ def test_what_is_written_reads_back(stacks: dict[tuple[tuple[str, str], ...], in
 def test_kinds_survive() -> None:
     table = StackTable()
     native = stack(table, "_start", "_PyEval_EvalFrameDefault", "[unknown]", "k:ksys_read")
-    with_line = table.intern(Frame("run", "core.py", Kind.PYTHON, "/srv/core.py", 7))
+    with_line = table.intern(Frame("run", "core.py", FrameKind.MANAGED, "/srv/core.py", 7))
     python = table.stack_id([table.frame_id("py::go:/a/b.py", ""), with_line])
     counts = {native: 1, python: 2}
     other = StackTable()
-    again = read_weighted(write_folded(counts, table).splitlines(), other)
+    again = read_folded(write_folded(counts, table).splitlines(), other)
     assert kinds(other, again) == kinds(table, counts)
 
 
@@ -81,34 +81,34 @@ def test_kinds_survive() -> None:
 )
 def test_lines_of_other_tools(line: str, expected: dict[tuple[str, ...], int]) -> None:
     table = StackTable()
-    assert symbols(table, read_weighted([line], table)) == expected
+    assert symbols(table, read_folded([line], table)) == expected
 
 
 def test_py_spy_frames_carry_file_and_line() -> None:
     table = StackTable()
-    counts = read_weighted(["<module> (work.py:3);run (/srv/kv/core.py:42) 5"], table)
+    counts = read_folded(["<module> (work.py:3);run (/srv/kv/core.py:42) 5"], table)
     assert kinds(table, counts) == {
-        ("<module>", Kind.PYTHON, "work.py", 3),
-        ("run", Kind.PYTHON, "/srv/kv/core.py", 42),
+        ("<module>", FrameKind.MANAGED, "work.py", 3),
+        ("run", FrameKind.MANAGED, "/srv/kv/core.py", 42),
     }
 
 
 def test_a_line_without_weight_is_an_error_with_its_number() -> None:
     for bad in ("main;run", "main nan", "main inf"):
         with pytest.raises(ValueError, match="line 2"):
-            read_weighted(["a 1", bad], StackTable())
+            read_folded(["a 1", bad], StackTable())
 
 
 def test_fractions_are_kept() -> None:
     table = StackTable()
-    counts = read_weighted(["a;b 0.25", "a;b 0.5", "c 2"], table)
+    counts = read_folded(["a;b 0.25", "a;b 0.5", "c 2"], table)
     assert symbols(table, counts) == {("a", "b"): 0.75, ("c",): 2}
 
 
 @pytest.mark.parametrize("weight", ["nan", "inf", "1e999", "9" * 5000, "1,2", "x"])
 def test_what_is_no_weight_is_refused(weight: str) -> None:
     with pytest.raises(ValueError, match="line 1"):
-        read_weighted([f"a {weight}"], StackTable())
+        read_folded([f"a {weight}"], StackTable())
 
 
 def test_the_two_sides_of_a_difference() -> None:
@@ -120,7 +120,7 @@ def test_the_two_sides_of_a_difference() -> None:
 
 def test_a_tab_stands_before_a_weight_as_well() -> None:
     table = StackTable()
-    assert symbols(table, read_weighted(["a b;c\t4", "d 1"], table)) == {("a b", "c"): 4, ("d",): 1}
+    assert symbols(table, read_folded(["a b;c\t4", "d 1"], table)) == {("a b", "c"): 4, ("d",): 1}
 
 
 AUSTIN = """\
@@ -136,10 +136,10 @@ P11;T0:12;/srv/work.py:<module>:16;<frozen abc>:Worker.run.<locals>.<lambda>:13 
 
 def test_austins_frames_have_file_and_line_and_its_comments_are_no_stacks() -> None:
     table = StackTable()
-    counts = read_weighted(AUSTIN.splitlines(), table)
+    counts = read_folded(AUSTIN.splitlines(), table)
     ((stack, weight), (_, private)) = counts.items()
     assert (weight, private) == (36847, 5)
-    python = [f for f in map(table.frame, table.frames(stack)) if f.kind is Kind.PYTHON]
+    python = [f for f in map(table.frame, table.frames(stack)) if f.kind is FrameKind.MANAGED]
     assert [(f.symbol, f.file, f.line) for f in python] == [
         ("<module>", "/srv/work.py", 16),
         ("Worker.run.<locals>.<lambda>", "<frozen abc>", 13),
@@ -150,7 +150,7 @@ def test_of_austins_full_metrics_the_time_is_read() -> None:
     table = StackTable()
     lines = ["P1;T2;f 1000,1,-20", "P1;T2;f 50,0,0", "P1;T2;f 7,0,4096"]
     assert [detect(line.encode()) for line in lines] == [Format.FOLDED] * 3
-    assert list(read_weighted(lines, table).values()) == [1057]
+    assert list(read_folded(lines, table).values()) == [1057]
 
 
 @pytest.mark.parametrize(

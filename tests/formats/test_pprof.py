@@ -10,10 +10,10 @@ from google.protobuf import descriptor_pb2, descriptor_pool, message_factory, un
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvtop.formats.model import Content
+from kvtop.formats.model import ExportData
 from kvtop.formats.pprof import write_pprof
 from kvtop.formats.svg.write import SvgMeta
-from kvtop.profile.frames import Frame, Kind
+from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.stacks import StackTable
 from tests.made_up.stacks import STACKS, Stacks, fold
 
@@ -90,7 +90,9 @@ def test_it_holds_the_fold(one: Stacks, two: Stacks, big: int) -> None:
     table = StackTable()
     one = one | {("a", "a", "big"): big}
     profile = read(
-        write_pprof(Content({"": fold(table, one), "node1": fold(table, two)}, table, SvgMeta("")))
+        write_pprof(
+            ExportData({"": fold(table, one), "node1": fold(table, two)}, table, SvgMeta(""))
+        )
     )
     assert profile.string_table[0] == ""
     expected = Counter(one) + Counter({("node1", *names): n for names, n in two.items()})
@@ -102,7 +104,7 @@ def test_the_header_says_what_was_measured() -> None:
     table = StackTable()
     counts = {table.stack_id([table.frame_id("main", "/bin/x")]): 5}
     meta = SvgMeta("kvtop 0.1.0", event="cpu-clock")
-    measured = Content(
+    measured = ExportData(
         {"": counts}, table, meta, start=1_700_000_000.5, duration=30.0, period=10_101_010
     )
     profile = read(write_pprof(measured))
@@ -114,7 +116,7 @@ def test_the_header_says_what_was_measured() -> None:
     assert strings[profile.period_type.type] == "cpu-clock" and profile.period == 10_101_010
     assert [strings[at] for at in profile.comment] == ["kvtop 0.1.0"]
     off_cpu = read(
-        write_pprof(Content({"": counts}, table, SvgMeta("", event="off-cpu", unit="ms")))
+        write_pprof(ExportData({"": counts}, table, SvgMeta("", event="off-cpu", unit="ms")))
     )
     (kind,) = off_cpu.sample_type
     assert (off_cpu.string_table[kind.type], off_cpu.string_table[kind.unit]) == ("off-cpu", "ms")
@@ -123,9 +125,9 @@ def test_the_header_says_what_was_measured() -> None:
 def test_places() -> None:
     table = StackTable()
     native = table.frame_id("read", "/lib/libc.so.6")
-    python = table.intern(Frame("run", "core.py", Kind.PYTHON, "/srv/core.py", 7))
+    python = table.intern(Frame("run", "core.py", FrameKind.MANAGED, "/srv/core.py", 7))
     profile = read(
-        write_pprof(Content({"": {table.stack_id([python, native]): 1}}, table, SvgMeta("")))
+        write_pprof(ExportData({"": {table.stack_id([python, native]): 1}}, table, SvgMeta("")))
     )
     strings = profile.string_table
     files = {strings[f.name]: strings[f.filename] for f in profile.function}
@@ -136,5 +138,7 @@ def test_places() -> None:
 
 def test_the_same_profile_gives_the_same_bytes() -> None:
     table = StackTable()
-    content = Content({"": {table.stack_id([table.frame_id("main", "")]): 1}}, table, SvgMeta(""))
+    content = ExportData(
+        {"": {table.stack_id([table.frame_id("main", "")]): 1}}, table, SvgMeta("")
+    )
     assert write_pprof(content) == write_pprof(content)

@@ -7,17 +7,17 @@ import gzip
 import pytest
 from hypothesis import given
 
-from kvtop.formats.model import Content, Profile, Thread
+from kvtop.formats.model import ExportData, Profile, Thread
 from kvtop.formats.pprof import NotPprof, read_pprof, write_pprof
 from kvtop.formats.svg.write import SvgMeta
-from kvtop.profile.frames import Frame, Kind
+from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.stacks import StackTable
 from tests.formats.test_pprof import PROFILE
 from tests.made_up.stacks import STACKS, Stacks, fold, stack
 
 
 def symbols(read: Profile, group: str = "") -> dict[tuple[str, ...], int]:
-    table, counts = read.table, read.folds.get(Thread(group), {})
+    table, counts = read.table, read.counts_by_thread.get(Thread(group), {})
     return {tuple(table.frame(f).symbol for f in table.frames(s)): n for s, n in counts.items()}
 
 
@@ -28,7 +28,7 @@ def read_again(data: bytes, event: str | None = None) -> Profile:
 @given(STACKS)
 def test_what_is_written_reads_back(stacks: Stacks) -> None:
     table = StackTable()
-    data = write_pprof(Content({"": fold(table, stacks)}, table, SvgMeta("", event="cpu-clock")))
+    data = write_pprof(ExportData({"": fold(table, stacks)}, table, SvgMeta("", event="cpu-clock")))
     read = read_again(data)
     assert symbols(read) == stacks and read.meta.unit == "samples"
     assert read_again(gzip.decompress(data)).meta.unit == "samples"
@@ -37,7 +37,7 @@ def test_what_is_written_reads_back(stacks: Stacks) -> None:
 def test_groups_time_and_duration_survive() -> None:
     table = StackTable()
     groups = {"node0": {stack(table, "a"): 3}, "node1": {stack(table, "a"): 4}}
-    content = Content(groups, table, SvgMeta(""), start=1_700_000_000.5, duration=2.5)
+    content = ExportData(groups, table, SvgMeta(""), start=1_700_000_000.5, duration=2.5)
     read = read_again(write_pprof(content))
     assert (symbols(read, "node0"), symbols(read, "node1")) == ({("a",): 3}, {("a",): 4})
     assert (read.start, read.duration) == (1_700_000_000.5, 2.5)
@@ -59,7 +59,7 @@ def test_the_default_sample_type_is_read_or_the_one_that_is_asked_for() -> None:
     assert read.meta.event == "alloc_space" and "(inuse_objects)" in read.notes[0]
     # What has no weight is no stack of the profile.
     asked = read_again(data, "inuse_objects")
-    assert (asked.folds, asked.meta.unit) == ({Thread(""): {}}, "inuse_objects")
+    assert (asked.counts_by_thread, asked.meta.unit) == ({Thread(""): {}}, "inuse_objects")
     with pytest.raises(NotPprof, match="'cpu', but alloc_space, inuse_objects"):
         read_again(data, "cpu")
 
@@ -67,15 +67,15 @@ def test_the_default_sample_type_is_read_or_the_one_that_is_asked_for() -> None:
 def test_kinds_and_lines_survive() -> None:
     table = StackTable()
     frames = [
-        Frame("run", "core.py", Kind.PYTHON, "/srv/core.py", 7),
-        Frame("read", "libc.so.6", Kind.NATIVE),
-        Frame("ksys_read", "[kernel.kallsyms]", Kind.KERNEL),
+        Frame("run", "core.py", FrameKind.MANAGED, "/srv/core.py", 7),
+        Frame("read", "libc.so.6", FrameKind.NATIVE),
+        Frame("ksys_read", "[kernel.kallsyms]", FrameKind.KERNEL),
     ]
     path = table.stack_id([table.intern(f) for f in frames])
     read = read_again(
-        write_pprof(Content({"": {path: 9}}, table, SvgMeta("", event="off", unit="ms")))
+        write_pprof(ExportData({"": {path: 9}}, table, SvgMeta("", event="off", unit="ms")))
     )
-    (known,) = read.folds[Thread("")]
+    (known,) = read.counts_by_thread[Thread("")]
     assert [read.table.frame(f) for f in read.table.frames(known)] == frames
     assert (read.meta.event, read.meta.unit) == ("off", "ms")
 
@@ -104,5 +104,5 @@ def test_lines_of_one_function_are_one_function() -> None:
         profile.location.add(id=number).line.add(function_id=1, line=10 + number)
         profile.sample.add(location_id=[number], value=[5])
     read = read_again(profile.SerializeToString())
-    assert list(read.folds[Thread("")].values()) == [10] and read.table.frame_count == 1
+    assert list(read.counts_by_thread[Thread("")].values()) == [10] and read.table.frame_count == 1
     assert read.table.frame(0).file == "/srv/work.go"

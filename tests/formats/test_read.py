@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from kvtop.events import StackSample
-from kvtop.formats.model import Content, Profile, ProfileError, ReadOptions, Split
+from kvtop.formats.model import ExportData, Profile, ProfileError, ReadOptions, Split
 from kvtop.formats.read import open_profile
-from kvtop.formats.write import Output, render
+from kvtop.formats.write import OutputFormat, render
 from tests.formats.test_elsewhere import perf, pprof
 from tests.formats.test_perf_text import FRAMES, HEADER, HEADS
 from tests.formats.test_pprof import PROFILE
@@ -228,8 +228,8 @@ def test_two_weights_a_line_are_a_difference(tmp_path: Path) -> None:
     profile = open_profile(written(tmp_path, "a", "# one → two\na;b 10 20\na;c 3 1.5\n"))
     assert symbols(profile)[""] == {("a", "b"): 10_000, ("a", "c"): -1500}
     assert any("the difference is shown" in note for note in profile.notes)
-    content = Content(profile.groups(Split.NONE), profile.table, profile.meta)
-    assert render(Output.FOLDED, content) == b"a;b 0 10.0\na;c 1.5 0\n"
+    content = ExportData(profile.groups(Split.NONE), profile.table, profile.meta)
+    assert render(OutputFormat.FOLDED, content) == b"a;b 0 10.0\na;c 1.5 0\n"
     with pytest.raises(ProfileError, match="nothing differs"):
         open_profile(written(tmp_path, "a", "a;b 10 10\na;c 1 1\n"))
 

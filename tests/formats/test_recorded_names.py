@@ -32,7 +32,7 @@ def leaf(program: Path, address: int, host: str, recorded: float, version: str =
     with PerfData.open(__file__) as any_file:
         names = perf._RecordedNames(replace(any_file, user=None))
         profile = perf.read_perf_text(b"", io.BytesIO(text.encode()), ReadOptions(), None, names)
-    ((stack,),) = (counts for counts in profile.folds.values())
+    ((stack,),) = (counts for counts in profile.counts_by_thread.values())
     assert abs(profile.start - recorded) < 1.5
     return profile.table.frame(profile.table.frames(stack)[0]).symbol
 

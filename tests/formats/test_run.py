@@ -24,7 +24,7 @@ from kvtop.events import (
 from kvtop.formats.detect import Format, UnknownFormat, detect
 from kvtop.formats.model import ProfileError, ReadOptions, Split
 from kvtop.formats.read import open_profile
-from kvtop.formats.run import samples_of
+from kvtop.formats.run import recorded_samples
 from kvtop.profile.stacks import StackTable
 from tests.formats.test_read import symbols
 from tests.made_up.recordings import META, RUN, STARTED, write
@@ -67,7 +67,7 @@ def test_the_whole_time_is_shown_by_target(file: Path) -> None:
     assert list(symbols(profile, Split.PROCESS)) == ["node0 (10)", "node1 (20)"]
     assert list(symbols(profile, Split.THREAD)) == ["thread10 (11)", "thread20 (21)"]
     assert profile.name_of(Split.COMMAND) == "target"
-    assert profile.table.shown(profile.table.frame(0)).object == "server"
+    assert profile.table.display_frame(profile.table.frame(0)).object == "server"
     meta = profile.meta
     assert (meta.title, meta.host, meta.event) == (RUN.title, META.host, "cycles")
     assert (meta.frequency, meta.command) == ("99 Hz", "kvtop --attach 1")
@@ -102,7 +102,7 @@ def test_a_part_of_the_time(file: Path) -> None:
         "": {APPLY: 1, SEND: 1}
     }
     late = ReadOptions(start=7.5)
-    seen = samples_of(open_profile(str(file), late), late)
+    seen = recorded_samples(open_profile(str(file), late), late)
     assert [one.time - STARTED for one in seen] == [8, 9]
     with pytest.raises(ProfileError, match="no samples in that time"):
         open_profile(str(file), ReadOptions(start=60))

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 
 from kvtop.formats.speedscope import SCHEMA, read_speedscope, write_speedscope
-from kvtop.profile.frames import Frame, Kind
+from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.stacks import StackTable
 from tests.made_up.stacks import STACKS, Stacks, fold
 
@@ -35,7 +35,7 @@ def test_frames_carry_their_place_and_weights_their_unit() -> None:
     table = StackTable()
     frames = [
         table.frame_id("read", "/lib/libc.so.6"),
-        table.intern(Frame("run\x1b", "core.py", Kind.PYTHON, "/srv/core.py", 7)),
+        table.intern(Frame("run\x1b", "core.py", FrameKind.MANAGED, "/srv/core.py", 7)),
     ]
     text = write_speedscope({"": {table.stack_id(frames): 3}}, table, "off-CPU", "ms")
     data = json.loads(text)
@@ -72,7 +72,7 @@ def test_an_evented_profile_is_folded_by_time() -> None:
     text = evented(("O", 0, 0), ("O", 1, 2), ("C", 1, 7), ("C", 0, 8), ("O", 0, 20), ("C", 0, 21))
     groups, unit, _ = read_speedscope(text, table)
     a = table.frame_id("a", "")
-    b = table.intern(Frame("b", "b.py", Kind.PYTHON, "/x/b.py", 3))
+    b = table.intern(Frame("b", "b.py", FrameKind.MANAGED, "/x/b.py", 3))
     idle = table.stack_id([])
     assert unit == "ms"
     assert groups == {"p": {table.stack_id([a]): 4, table.stack_id([a, b]): 5, idle: 12}}
@@ -86,7 +86,7 @@ def test_py_spys_hundredths_of_seconds() -> None:
     data = {"shared": {"frames": frames}, "profiles": [profile | {"weights": [0.01] * 7}]}
     table = StackTable()
     groups, unit, _ = read_speedscope(json.dumps(data), table)
-    load = Frame("_load", file, Kind.PYTHON, file, 946)
+    load = Frame("_load", file, FrameKind.MANAGED, file, 946)
     assert groups == {"MainThread": {table.stack_id([table.intern(load)]): 70_000_000}}
     assert unit == "ns"
 

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 
 from kvtop.formats.svg.write import NotOurSvg, SvgMeta, read_svg, write_svg
-from kvtop.profile.frames import Frame, Kind
+from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.stacks import StackTable
 from tests.made_up.stacks import STACKS, Stacks, fold, stack
 
@@ -68,7 +68,7 @@ def test_it_reads_back_as_it_was_written(stacks: Stacks) -> None:
 @pytest.mark.parametrize("name", HOSTILE)
 def test_hostile_names_stay_text(name: str) -> None:
     table = StackTable()
-    raw = table.intern(Frame(name, name, Kind.PYTHON, name))
+    raw = table.intern(Frame(name, name, FrameKind.MANAGED, name))
     cooked = table.frame_id(name, name)
     meta = SvgMeta(*[name] * 9)
     text = write_svg({name: {table.stack_id([raw, cooked]): 5}}, table, meta)

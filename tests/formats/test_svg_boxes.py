@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvtop.formats.svg.boxes import SvgBox, boxes_of, boxes_without
-from kvtop.profile.frames import Frame, Kind
+from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.stacks import StackTable
 from kvtop.profile.tree import CallTree, TreeOptions, call_tree
 from tests.made_up.stacks import STACKS, Stacks, fold
@@ -26,7 +26,7 @@ def test_folding_glue_while_drawing_is_folding_it_before(
     groups = {"": fold(table, stacks)}
     whole = call_tree(groups, table, reverse=reverse)
     folded = call_tree(groups, table, TreeOptions().hides, reverse)
-    glue = [frame.kind is Kind.GLUE for frame in whole.frames]
+    glue = [frame.kind is FrameKind.INTERPRETER for frame in whole.frames]
     expected = named(folded, boxes_of(folded, least))
     assert named(whole, boxes_without(glue, whole, least)) == expected
 

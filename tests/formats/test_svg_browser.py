@@ -12,7 +12,7 @@ from playwright.sync_api import Browser, Page
 from kvtop.formats.svg import write as svg
 from kvtop.formats.svg.static import WIDTH
 from kvtop.formats.svg.write import SvgMeta, SvgView, write_svg
-from kvtop.profile.frames import Frame, Kind
+from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.labels import shorten
 from kvtop.profile.stacks import StackTable, pack
 from tests.browser import browser as browser
@@ -170,7 +170,7 @@ def test_the_program_alone(page: Page, tmp_path: Path) -> None:
     table = StackTable()
     file = tmp_path / "profile.svg"
     for plumbing in (True, False):
-        view = SvgView(plumbing=plumbing)
+        view = SvgView(show_runtime=plumbing)
         file.write_text(write_svg({"": example(table)}, table, META, view), "utf-8")
         page.goto("about:blank")
         page.goto(file.as_uri())
@@ -208,7 +208,7 @@ def test_hostile_names_do_nothing(page: Page, tmp_path: Path) -> None:
     table = StackTable()
     counts = {}
     for at, name in enumerate(HOSTILE):
-        raw = table.intern(Frame(name, name, Kind.PYTHON, name))
+        raw = table.intern(Frame(name, name, FrameKind.MANAGED, name))
         counts[table.stack_id([table.frame_id(name, name), raw])] = 10 + at
     text = write_svg({"": counts}, table, SvgMeta(*[HOSTILE[0]] * 9))
     visit(page, tmp_path / "hostile.svg", text)
@@ -276,7 +276,7 @@ def test_the_theme_is_a_switch(page: Page, example_shown: None) -> None:
 def test_it_opens_the_way_it_was_asked_for(page: Page, tmp_path: Path) -> None:
     table = StackTable()
     groups = {"node0": example(table)}
-    view = SvgView(inverted=True, callers=True, glue=True)
+    view = SvgView(inverted=True, callers=True, show_interpreter=True)
     visit(page, tmp_path / "profile.svg", write_svg(groups, table, META, view))
     for button in ("invert", "callers", "glue"):
         assert page.locator(f"#{button}").get_attribute("aria-pressed") == "true"
@@ -292,9 +292,9 @@ def test_the_script_draws_what_the_file_shows_without_it(page: Page, tmp_path: P
     for view in (
         SvgView(),
         SvgView(callers=True),
-        SvgView(inverted=True, glue=True),
-        SvgView(plumbing=False),
-        SvgView(callers=True, plumbing=False),
+        SvgView(inverted=True, show_interpreter=True),
+        SvgView(show_runtime=False),
+        SvgView(callers=True, show_runtime=False),
     ):
         text = write_svg({"": example(table)}, table, META, view)
         page.set_viewport_size({"width": WIDTH, "height": 720})

@@ -11,7 +11,7 @@ from hypothesis import given, settings
 
 from kvtop.formats.svg.diff import DiffMeta, write_svg_diff
 from kvtop.formats.svg.write import NotOurSvg, SvgMeta, read_svg
-from kvtop.profile.diff import Side, strength
+from kvtop.profile.diff import Side, color_level
 from kvtop.profile.stacks import StackTable
 from kvtop.profile.tree import TreeOptions
 from kvtop.widgets.flamegraph.state import DiffState
@@ -97,7 +97,7 @@ def test_every_node_has_the_weights_and_the_colour_of_the_screen(one: Stacks, tw
     state = DiffState(table, TreeOptions())
     state.set_sides(*sides)
     expected = {
-        f"{state.tree.frame_at(node).symbol} {c.before:,} → {c.after:,}": strength(c)
+        f"{state.tree.frame_at(node).symbol} {c.before:,} → {c.after:,}": color_level(c)
         for node in range(1, len(state.tree))
         if (c := state.change(node)).after
     }

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import Page
 
-from kvtop.formats.svg.diff import DiffMeta, write_svg_diff, write_svg_net
+from kvtop.formats.svg.diff import DiffMeta, write_svg_delta, write_svg_diff
 from kvtop.profile.stacks import StackTable
 from tests.browser import browser as browser
 from tests.formats.test_svg import META
@@ -87,7 +87,7 @@ def test_shares_or_rates(page: Page, tmp_path: Path) -> None:
 def test_a_difference_shows_both_of_its_sides(page: Page, tmp_path: Path) -> None:
     table = StackTable()
     fold = {stack(table, "main", "fell"): -300, stack(table, "main", "rose"): 100}
-    visit(page, tmp_path / "net.svg", text := write_svg_net({"": fold}, table, META))
+    visit(page, tmp_path / "net.svg", text := write_svg_delta({"": fold}, table, META))
     drawn = boxes(text)
     for name, wide, said in (("fell", 0.75, "-300 samples"), ("rose", 0.25, "+100 samples")):
         assert share(page, box(page, name)) == pytest.approx(wide, abs=0.01)

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from kvtop.formats.svg.read import read_flamegraph_svg
-from kvtop.profile.frames import Kind
+from kvtop.profile.frames import FrameKind
 from kvtop.profile.stacks import StackTable
 
 Box = tuple[str, int, int, int]
@@ -97,4 +97,4 @@ def test_the_picture_that_py_spy_draws(tmp_path: Path) -> None:
     heaviest = max(counts, key=counts.__getitem__)
     frames = [table.frame(f) for f in table.frames(heaviest)]
     assert [f.symbol for f in frames] == ["<module>", "spin"] and unit == "samples"
-    assert all(f.kind is Kind.PYTHON and f.line for f in frames)
+    assert all(f.kind is FrameKind.MANAGED and f.line for f in frames)

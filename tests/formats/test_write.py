@@ -4,21 +4,21 @@ from __future__ import annotations
 
 import pytest
 
-from kvtop.formats.write import Output, output_of
+from kvtop.formats.write import OutputFormat, format_for_filename
 
 
 @pytest.mark.parametrize(
     ("name", "form"),
     [
-        ("a.svg", Output.SVG),
-        ("A.SVG", Output.SVG),
-        ("x/a.folded", Output.FOLDED),
-        ("a.speedscope.json", Output.SPEEDSCOPE),
-        ("a.pb.gz", Output.PPROF),
-        ("a.firefox.json", Output.FIREFOX),
+        ("a.svg", OutputFormat.SVG),
+        ("A.SVG", OutputFormat.SVG),
+        ("x/a.folded", OutputFormat.FOLDED),
+        ("a.speedscope.json", OutputFormat.SPEEDSCOPE),
+        ("a.pb.gz", OutputFormat.PPROF),
+        ("a.firefox.json", OutputFormat.FIREFOX),
         ("a.json", None),
         ("svg", None),
     ],
 )
-def test_the_name_says_what_it_holds(name: str, form: Output | None) -> None:
-    assert output_of(name) is form
+def test_the_name_says_what_it_holds(name: str, form: OutputFormat | None) -> None:
+    assert format_for_filename(name) is form

@@ -42,7 +42,7 @@ from kvtop.events.trace import (
     Tool,
     ToolReading,
 )
-from kvtop.profile.frames import Frame, Kind
+from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.stacks import StackTable
 from kvtop.recording.meta import RecordingMeta
 from tests.made_up.recordings import META, STARTED, write
@@ -113,7 +113,7 @@ class Stacks:
             ]
             return table.stack_id(ids)
 
-        serve = Frame("KVServer.apply", "kvserver.py", Kind.PYTHON, "/x/kvserver.py", 7)
+        serve = Frame("KVServer.apply", "kvserver.py", FrameKind.MANAGED, "/x/kvserver.py", 7)
         self.encode = intern(serve, ("json_encode", "/usr/lib/_json.so"))
         self.send = intern(serve, ("tcp_sendmsg", "[kernel.kallsyms]"))
         self.hostile = intern(serve, (HOSTILE, "/usr/lib/libx.so"))
@@ -160,8 +160,8 @@ def events(stacks: Stacks) -> Iterator[Event]:
             if lives(name, second):
                 for stack, count in stacks.of(name, second).items():
                     samples += count
-                    broken += count * stacks.table.is_broken(stack)
-                    unresolved += count * stacks.table.leaf_unresolved(stack)
+                    broken += count * stacks.table.is_truncated(stack)
+                    unresolved += count * stacks.table.has_unsymbolized_leaf(stack)
                     batch += [(pid, stack)] * count
         if second == KILLED:
             yield Marker(STARTED + KILLED, MarkerKind.KILL, "node0 was killed", "node0")

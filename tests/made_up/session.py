@@ -11,7 +11,7 @@ from kvtop.collectors.runtimes.async_tasks import TaskListError
 from kvtop.config.settings import Config, load
 from kvtop.events.trace import Tool
 from kvtop.linux.output_files import OutputDirectory
-from kvtop.profile.ring import Filter
+from kvtop.profile.ring import SampleFilter
 from kvtop.session.base import Session
 from kvtop.session.collectors import LocalCollectors
 from kvtop.session.recorder import Recorder
@@ -47,7 +47,9 @@ class FakeCollectors(LocalCollectors):
 
     async def read_sources(self) -> None:
         """Read the source of all samples in the store, as a running session does."""
-        self._sources.note_samples(item[0] for item in self._store.ring.iter_samples(Filter()))
+        self._sources.note_samples(
+            item[0] for item in self._store.ring.iter_samples(SampleFilter())
+        )
         async with running(self._sources, self._store.apply):
             await self._sources.wait_until_idle(within=60)
 

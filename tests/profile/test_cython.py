@@ -7,7 +7,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from kvtop.profile.cython import source_name
-from kvtop.profile.frames import Frame, Kind, make_frame
+from kvtop.profile.frames import Frame, FrameKind, make_frame
 from kvtop.profile.labels import shorten
 
 NAMES = {
@@ -67,7 +67,7 @@ NAMES = {
 @pytest.mark.parametrize("symbol", NAMES)
 def test_as_in_the_source(symbol: str) -> None:
     assert source_name(symbol) == NAMES[symbol]
-    assert make_frame(symbol, "/lib/x.so") == Frame(NAMES[symbol], "x.so", Kind.NATIVE)
+    assert make_frame(symbol, "/lib/x.so") == Frame(NAMES[symbol], "x.so", FrameKind.NATIVE)
 
 
 def test_what_perf_counts_apart_stays_apart() -> None:

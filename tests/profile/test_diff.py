@@ -8,7 +8,7 @@ from collections import Counter
 import pytest
 from hypothesis import given
 
-from kvtop.profile.diff import Scale, Side, both_trees
+from kvtop.profile.diff import Comparator, Side, aligned_trees
 from kvtop.profile.stacks import StackTable
 from kvtop.profile.tree import call_tree
 from tests.made_up.stacks import STACKS, Stacks, fold
@@ -16,12 +16,12 @@ from tests.made_up.stacks import STACKS, Stacks, fold
 
 def test_the_two_normalisations() -> None:
     one, two = Side({0: 500, 1: 500}, 10.0), Side({0: 100, 1: 500}, 10.0)
-    hot, cold = (Scale(one, two, "share").change(500, after) for after in (100, 500))
+    hot, cold = (Comparator(one, two, "share").change(500, after) for after in (100, 500))
     assert hot.before_rate == pytest.approx(0.5)
     assert hot.after_rate == pytest.approx(1 / 6)
     assert cold.delta == pytest.approx(5 / 6 - 0.5)  # its part grew
     assert hot.significant()
-    hot, cold = (Scale(one, two, "time").change(500, after) for after in (100, 500))
+    hot, cold = (Comparator(one, two, "time").change(500, after) for after in (100, 500))
     assert hot.delta == pytest.approx(-40.0) and hot.significant()
     assert cold.delta == 0 and not cold.significant()  # its time did not
 
@@ -30,15 +30,15 @@ def test_z_against_worked_examples() -> None:
     # 40 and 60 of 200, where 50 are expected: G = 2 (40 ln .8 + 60 ln 1.2 + 160 ln 16/15
     # + 140 ln 14/15) = 5.3614.
     one, two = Side({0: 200}, 10.0), Side({0: 200}, 20.0)
-    assert Scale(one, two, "share").change(40, 60).z == pytest.approx(2.3155, abs=1e-4)
+    assert Comparator(one, two, "share").change(40, 60).z == pytest.approx(2.3155, abs=1e-4)
     # 40 in 10 s and 60 in 20 s, where 100/3 and 200/3 are expected: G = 2 (40 ln 1.2 + 60 ln .9).
-    assert Scale(one, two, "time").change(40, 60).z == pytest.approx(-1.3938, abs=1e-4)
+    assert Comparator(one, two, "time").change(40, 60).z == pytest.approx(-1.3938, abs=1e-4)
 
 
 def test_noise_stays_inside_the_band_as_often_as_it_says() -> None:
     rng = random.Random(7)
     samples, rounds, outside, far = 2000, 1500, 0, 0
-    scale = Scale(Side({0: samples}, 1), Side({0: samples}, 1), "share")
+    scale = Comparator(Side({0: samples}, 1), Side({0: samples}, 1), "share")
     for _ in range(rounds):
         one, two = (sum(rng.random() < 0.2 for _ in range(samples)) for _ in range(2))
         seen = scale.change(one, two)
@@ -55,7 +55,11 @@ def test_a_second_of_a_steady_program_shows_no_change() -> None:
     usual = [1 / (n + 5) for n in functions]
 
     def changed(one: Side, two: Side) -> list[int]:
-        scale, before, after = Scale(one, two, "share"), Counter(one.counts), Counter(two.counts)
+        scale, before, after = (
+            Comparator(one, two, "share"),
+            Counter(one.counts),
+            Counter(two.counts),
+        )
         every = before.keys() | after.keys()
         return [n for n in every if scale.change(before[n], after[n]).significant()]
 
@@ -73,7 +77,7 @@ def test_a_second_of_a_steady_program_shows_no_change() -> None:
 def test_the_trees_of_both_sides_have_the_same_nodes(one: Stacks, two: Stacks) -> None:
     table = StackTable()
     sides = [{"": fold(table, stacks)} for stacks in (one, two)]
-    for both, side in zip(both_trees(sides[0], sides[1], table), sides, strict=True):
+    for both, side in zip(aligned_trees(sides[0], sides[1], table), sides, strict=True):
         alone = call_tree(side, table)
         weights = {
             alone.names(n): (alone.total[n], alone.self_weight[n]) for n in range(len(alone))
@@ -85,7 +89,7 @@ def test_the_trees_of_both_sides_have_the_same_nodes(one: Stacks, two: Stacks) -
 
 def test_an_empty_side_says_nothing() -> None:
     one, none = Side({0: 9}, 1.0), Side({}, 0.0)
-    gone = Scale(one, none, "share").change(9, 0)
+    gone = Comparator(one, none, "share").change(9, 0)
     assert gone.after_rate == 0 and not gone.significant()
     with pytest.raises(ValueError, match="seconds"):
-        Scale(one, none, "time")
+        Comparator(one, none, "time")

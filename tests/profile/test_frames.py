@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from hypothesis import given
 
-from kvtop.profile.frames import Frame, Kind, make_frame, whole_function
+from kvtop.profile.frames import Frame, FrameKind, make_frame, strip_clone_suffix
 from tests.made_up.stacks import ANY_TEXT
 
 PYTHON_SO = "/root/lib/libpython3.13.so.1.0"
@@ -14,40 +14,40 @@ PYTHON_SO = "/root/lib/libpython3.13.so.1.0"
 @pytest.mark.parametrize(
     ("symbol", "dso", "kind"),
     [
-        ("schedule", "[kernel.kallsyms]", Kind.KERNEL),
-        ("entry_SYSCALL_64_after_hwframe", "[guest.kernel.kallsyms]", Kind.KERNEL),
-        ("ext4_sync_file", "[ext4]", Kind.KERNEL),
-        ("nf_hook", "/lib/modules/6.1/kernel/net/nf.ko.xz", Kind.KERNEL),
-        ("bpf_prog_1234_x", "bpf_prog_1234_x", Kind.KERNEL),
-        ("tcp_ack", "/usr/lib/debug/lib/modules/6.1/vmlinux", Kind.KERNEL),
-        ("__vdso_clock_gettime", "[vdso]", Kind.NATIVE),
-        ("org.acme.Tile.draw", "[JIT app cache]", Kind.NATIVE),
-        ("__kuser_cmpxchg", "[vectors]", Kind.NATIVE),
-        ("main", "/home/me/vmlinux-tools/app", Kind.NATIVE),
-        ("_start", "/usr/bin/python3.13", Kind.NATIVE),
-        ("_PyEval_EvalFrameDefault", PYTHON_SO, Kind.GLUE),
-        ("py_trampoline_evaluator", PYTHON_SO, Kind.GLUE),
-        ("PyObject_Vectorcall", "/opt/app/embeds-python", Kind.GLUE),
-        ("cfunction_vectorcall_FASTCALL_KEYWORDS", PYTHON_SO, Kind.GLUE),
-        ("_TAIL_CALL_LOAD_ATTR_SLOT", "/usr/bin/python3.14", Kind.GLUE),
-        ("[unknown 0x5a3b10]", "/usr/bin/python3.13", Kind.GLUE),
-        ("[unknown]", PYTHON_SO, Kind.GLUE),
-        ("[unknown]", "/opt/x/loop.cpython-313-x86_64-linux-gnu.so", Kind.UNKNOWN),
-        ("type_call", "/usr/bin/postgres", Kind.NATIVE),
-        ("range_vectorcall", PYTHON_SO, Kind.NATIVE),
-        ("_PyObject_Calloc", PYTHON_SO, Kind.NATIVE),
-        ("[unknown 0x1f20]", "/usr/lib/libcrypto.so.3", Kind.UNKNOWN),
-        ("", "", Kind.UNKNOWN),
+        ("schedule", "[kernel.kallsyms]", FrameKind.KERNEL),
+        ("entry_SYSCALL_64_after_hwframe", "[guest.kernel.kallsyms]", FrameKind.KERNEL),
+        ("ext4_sync_file", "[ext4]", FrameKind.KERNEL),
+        ("nf_hook", "/lib/modules/6.1/kernel/net/nf.ko.xz", FrameKind.KERNEL),
+        ("bpf_prog_1234_x", "bpf_prog_1234_x", FrameKind.KERNEL),
+        ("tcp_ack", "/usr/lib/debug/lib/modules/6.1/vmlinux", FrameKind.KERNEL),
+        ("__vdso_clock_gettime", "[vdso]", FrameKind.NATIVE),
+        ("org.acme.Tile.draw", "[JIT app cache]", FrameKind.NATIVE),
+        ("__kuser_cmpxchg", "[vectors]", FrameKind.NATIVE),
+        ("main", "/home/me/vmlinux-tools/app", FrameKind.NATIVE),
+        ("_start", "/usr/bin/python3.13", FrameKind.NATIVE),
+        ("_PyEval_EvalFrameDefault", PYTHON_SO, FrameKind.INTERPRETER),
+        ("py_trampoline_evaluator", PYTHON_SO, FrameKind.INTERPRETER),
+        ("PyObject_Vectorcall", "/opt/app/embeds-python", FrameKind.INTERPRETER),
+        ("cfunction_vectorcall_FASTCALL_KEYWORDS", PYTHON_SO, FrameKind.INTERPRETER),
+        ("_TAIL_CALL_LOAD_ATTR_SLOT", "/usr/bin/python3.14", FrameKind.INTERPRETER),
+        ("[unknown 0x5a3b10]", "/usr/bin/python3.13", FrameKind.INTERPRETER),
+        ("[unknown]", PYTHON_SO, FrameKind.INTERPRETER),
+        ("[unknown]", "/opt/x/loop.cpython-313-x86_64-linux-gnu.so", FrameKind.UNKNOWN),
+        ("type_call", "/usr/bin/postgres", FrameKind.NATIVE),
+        ("range_vectorcall", PYTHON_SO, FrameKind.NATIVE),
+        ("_PyObject_Calloc", PYTHON_SO, FrameKind.NATIVE),
+        ("[unknown 0x1f20]", "/usr/lib/libcrypto.so.3", FrameKind.UNKNOWN),
+        ("", "", FrameKind.UNKNOWN),
     ],
 )
-def test_kinds(symbol: str, dso: str, kind: Kind) -> None:
+def test_kinds(symbol: str, dso: str, kind: FrameKind) -> None:
     assert make_frame(symbol, dso).kind is kind
 
 
 def test_a_python_frame_carries_its_file_and_not_its_jitted_object() -> None:
     one = make_frame("py::Raft.append:/srv/kv/core.py", "/tmp/jitted-11-5.so")
     two = make_frame("py::Raft.append:/srv/kv/core.py+0x1b", "/tmp/jitted-12-9.so")
-    assert one == two == Frame("Raft.append", "core.py", Kind.PYTHON, "/srv/kv/core.py")
+    assert one == two == Frame("Raft.append", "core.py", FrameKind.MANAGED, "/srv/kv/core.py")
     assert make_frame("py::<module>:/x/json/__init__.py", "").object == "json/__init__.py"
     frozen = make_frame("py::_find:<frozen importlib._bootstrap>", "")
     assert frozen.file == frozen.object == "<frozen importlib._bootstrap>"
@@ -58,7 +58,9 @@ def test_a_function_of_javascript_is_one_however_v8_compiled_it() -> None:
         make_frame(f"JS:{mark}get total /srv/my app/shop.js:3:243", "/tmp/perf-7.map")
         for mark in ("~", "^", "+", "*", "*'", "o+'", "")
     ]
-    assert set(frames) == {Frame("get total", "shop.js", Kind.NATIVE, "/srv/my app/shop.js", 3)}
+    assert set(frames) == {
+        Frame("get total", "shop.js", FrameKind.NATIVE, "/srv/my app/shop.js", 3)
+    }
     inner = make_frame("LazyCompile:~ node:internal/modules/cjs/loader:12:3", "")
     assert (inner.symbol, inner.object) == ("(anonymous)", "loader")
     assert make_frame("JS:no place", "/tmp/perf-7.map").symbol == "JS:no place"
@@ -109,11 +111,11 @@ def test_how_a_method_was_compiled_is_no_part_of_its_name(symbol: str, name: str
     ],
 )
 def test_the_parts_and_versions_of_a_function(clone: str, function: str) -> None:
-    assert whole_function(clone) == function
+    assert strip_clone_suffix(clone) == function
 
 
 def test_functions_of_the_kernel_may_be_marked_in_their_name() -> None:
-    assert make_frame("tcp_ack_[k]", "").kind is Kind.KERNEL
+    assert make_frame("tcp_ack_[k]", "").kind is FrameKind.KERNEL
 
 
 def test_offsets_go_and_operators_stay() -> None:

@@ -7,8 +7,8 @@ from collections import Counter
 from hypothesis import given
 
 from kvtop.events import Role, StackSample
-from kvtop.profile.frames import Frame, Kind
-from kvtop.profile.hotspots import hotspots, processes_of
+from kvtop.profile.frames import Frame, FrameKind
+from kvtop.profile.hotspots import hotspots, pids_with_function
 from kvtop.profile.ring import SampleRing
 from kvtop.profile.stacks import StackTable
 from tests.made_up.stacks import STACKS, Stacks, fold, stack
@@ -39,8 +39,8 @@ def test_recursion_counts_once_and_objects_keep_functions_apart() -> None:
     ]
 
 
-STEP = Frame("Raft.step", "raft.py", Kind.PYTHON, "/srv/raft.py")
-OTHER = Frame("other", "raft.py", Kind.PYTHON, "/srv/raft.py")
+STEP = Frame("Raft.step", "raft.py", FrameKind.MANAGED, "/srv/raft.py")
+OTHER = Frame("other", "raft.py", FrameKind.MANAGED, "/srv/raft.py")
 
 
 def ring(table: StackTable, *samples: tuple[float, int, Frame]) -> SampleRing:
@@ -58,14 +58,14 @@ def test_those_whose_stacks_hold_it_in_any_ring() -> None:
         ring(table, (100, 1, STEP), (101, 2, OTHER), (102, 3, STEP)),
         ring(table, (101, 4, STEP), (300, 5, STEP)),
     )
-    assert processes_of(rings, STEP, 90, 110) == {1, 3, 4}
-    assert processes_of(rings, STEP, 90, 110, "3") == {3}
-    assert processes_of(rings, OTHER, 101, 101) == {2, 4}
-    assert processes_of(rings, STEP, 103, 110) == frozenset()
+    assert pids_with_function(rings, STEP, 90, 110) == {1, 3, 4}
+    assert pids_with_function(rings, STEP, 90, 110, "3") == {3}
+    assert pids_with_function(rings, OTHER, 101, 101) == {2, 4}
+    assert pids_with_function(rings, STEP, 103, 110) == frozenset()
 
 
 def test_the_last_minute_is_enough_where_it_has_an_answer() -> None:
     table = StackTable()
     one = ring(table, (100, 1, STEP), (300, 2, STEP), (500, 3, OTHER))
-    assert processes_of([one], STEP, 0, 310) == {2}
-    assert processes_of([one], STEP, 0, 500) == {1, 2}
+    assert pids_with_function([one], STEP, 0, 310) == {2}
+    assert pids_with_function([one], STEP, 0, 500) == {1, 2}

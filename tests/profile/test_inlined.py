@@ -6,11 +6,11 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from kvtop.events import InlinedPath
-from kvtop.profile.frames import Frame, Kind
+from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.inlined import with_inlined
 from kvtop.profile.stacks import StackTable
 
-SERVE = Frame("serve", "store", Kind.NATIVE)
+SERVE = Frame("serve", "store", FrameKind.NATIVE)
 
 
 def test_a_function_is_divided_by_what_it_called() -> None:
@@ -52,6 +52,9 @@ def test_nothing_is_lost_and_many_small_folds_have_the_proportions(
     found = with_inlined(table, {at: {stack: n} for at, n in enumerate(weights)})
     assert [sum(counts.values()) for counts in found.values()] == weights
     for path in paths:
-        frames = [table.intern(SERVE), table.intern(Frame(*path.functions, "store", Kind.NATIVE))]
+        frames = [
+            table.intern(SERVE),
+            table.intern(Frame(*path.functions, "store", FrameKind.NATIVE)),
+        ]
         got = sum(counts.get(table.stack_id(frames), 0) for counts in found.values())
         assert abs(got - sum(weights) * path.samples / sum(samples)) < len(samples)

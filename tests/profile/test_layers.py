@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvtop.config.layer_rules import BUILT_IN
-from kvtop.profile.frames import Frame, Kind, make_frame
+from kvtop.profile.frames import Frame, FrameKind, make_frame
 from kvtop.profile.layers import BUILT_IN_LAYERS, Layers, RuleError, layer_names, parse_rules
 from kvtop.profile.stacks import StackTable
 from kvtop.util.user_regex import UserPattern
@@ -83,7 +83,7 @@ def test_an_empty_stack_is_other() -> None:
 
 def test_an_object_has_the_name_that_is_shown() -> None:
     table, judged = judge("[[rule]]\nlayer = 'store'\nobject = '^redis-server$'")
-    table.shown_objects["redis-check-rdb"] = "redis-server"
+    table.object_aliases["redis-check-rdb"] = "redis-server"
     frame = make_frame("processCommand", "/usr/bin/redis-check-rdb")
     assert judged.layer(table.stack_id([table.intern(frame)])) == "store"
 
@@ -193,7 +193,7 @@ def test_ids_that_were_forgotten_are_judged_anew() -> None:
             "rule 2 (line 4): symbol '(' is no regex",
         ),
         ("[[rule]]\nlayer='x'\nsymbols='a'\n", "there is no 'symbols'; there are file, kind"),
-        ("[[rule]]\nlayer='x'\nkind='rust'\n", "kind must be one or a list of python, native"),
+        ("[[rule]]\nlayer='x'\nkind='rust'\n", "kind must be one or a list of managed, native"),
         ("[[rule]]\nlayer='x'\nkind=[1]\n", "kind must be text in quotes"),
         ("[[rule]]\nlayer='x'\nsymbol=1\n", "symbol must be text in quotes"),
         ("[[rule]]\nlayer=1\nsymbol='a'\n", "layer must be text in quotes"),
@@ -282,7 +282,8 @@ def test_where_the_built_in_rules_put_python(frames: list[tuple[str, str]], laye
 def test_where_the_built_in_rules_put_go(symbol: str, layer: str) -> None:
     table = StackTable()
     ids = [
-        table.intern(Frame(name, "etcd", Kind.NATIVE)) for name in ("runtime.goexit.abi0", symbol)
+        table.intern(Frame(name, "etcd", FrameKind.NATIVE))
+        for name in ("runtime.goexit.abi0", symbol)
     ]
     found = Layers(table, BUILT_IN_RULES)
     assert found.layer(table.stack_id(ids[1:])) == layer

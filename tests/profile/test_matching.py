@@ -4,17 +4,17 @@ from __future__ import annotations
 
 import pytest
 
-from kvtop.profile.frames import Frame, Kind
+from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.matching import match_stacks
 from kvtop.profile.stacks import StackTable
 
 
 def native(symbol: str, place: str = "") -> Frame:
-    return Frame(symbol, place, Kind.NATIVE)
+    return Frame(symbol, place, FrameKind.NATIVE)
 
 
 def python(symbol: str, file: str, line: int = 0) -> Frame:
-    return Frame(symbol, file.rpartition("/")[2], Kind.PYTHON, file, line)
+    return Frame(symbol, file.rpartition("/")[2], FrameKind.MANAGED, file, line)
 
 
 def matched(before: list[Frame], after: list[Frame]) -> dict[Frame, Frame]:
@@ -67,10 +67,10 @@ def test_the_nearest_place_decides_and_what_is_unclear_stays() -> None:
 
 def test_addresses_tell_functions_apart_only_within_one_build() -> None:
     def nameless(address: int, version: str) -> Frame:
-        return Frame(f"[unknown 0x{address:x}]", f"app-{version}", Kind.UNKNOWN)
+        return Frame(f"[unknown 0x{address:x}]", f"app-{version}", FrameKind.UNKNOWN)
 
     old, new = ([nameless(at, v) for at in range(n, n + 3)] for n, v in ((16, "1.2"), (32, "1.3")))
-    one = Frame("[unknown]", "app-1.3", Kind.UNKNOWN)
+    one = Frame("[unknown]", "app-1.3", FrameKind.UNKNOWN)
     assert matched(old, new) == dict.fromkeys(old, one)
     # The same build: what ran on one side alone is no other function.
     rest = [nameless(64, "1.2")]

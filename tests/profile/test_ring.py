@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvtop.events import Role, StackSample
-from kvtop.profile.ring import EVERYTHING, Filter, GroupKey, SampleRing
+from kvtop.profile.ring import ALL_SAMPLES, GroupKey, SampleFilter, SampleRing
 from kvtop.profile.stacks import StackTable
 
 Entry = tuple[StackSample, str, Role]
@@ -45,19 +45,19 @@ def fill(ring: SampleRing, rows: list[Row]) -> list[Entry]:
 
 
 FILTERS = [
-    EVERYTHING,
-    Filter(start=5.0, end=20.0),
-    Filter(labels=frozenset({"node10"})),
-    Filter(roles=frozenset({Role.LEADER})),
-    Filter(pids=frozenset({20})),
-    Filter(tids=frozenset({11})),
-    Filter(comms=frozenset({"c10"})),
-    Filter(events=frozenset({"cpu-clock"})),
-    Filter(start=3.0, roles=frozenset({Role.LEADER})),
+    ALL_SAMPLES,
+    SampleFilter(start=5.0, end=20.0),
+    SampleFilter(labels=frozenset({"node10"})),
+    SampleFilter(roles=frozenset({Role.LEADER})),
+    SampleFilter(pids=frozenset({20})),
+    SampleFilter(tids=frozenset({11})),
+    SampleFilter(comms=frozenset({"c10"})),
+    SampleFilter(events=frozenset({"cpu-clock"})),
+    SampleFilter(start=3.0, roles=frozenset({Role.LEADER})),
 ]
 
 
-def passes(table: StackTable, filter: Filter, entry: Entry) -> bool:
+def passes(table: StackTable, filter: SampleFilter, entry: Entry) -> bool:
     sample, label, role = entry
     return (
         (filter.start is None or sample.time >= filter.start)
@@ -73,21 +73,21 @@ def passes(table: StackTable, filter: Filter, entry: Entry) -> bool:
 
 @pytest.mark.parametrize("filter", FILTERS)
 @given(rows=entries())
-def test_every_view_agrees_with_a_plain_list(filter: Filter, rows: list[Row]) -> None:
+def test_every_view_agrees_with_a_plain_list(filter: SampleFilter, rows: list[Row]) -> None:
     ring = SampleRing(StackTable(), seconds=100)
     kept = [e for e in fill(ring, rows) if passes(ring.table, filter, e)]
-    assert ring.fold(filter) == dict(Counter(s.stack for s, _, _ in kept))
+    assert ring.stack_counts(filter) == dict(Counter(s.stack for s, _, _ in kept))
     periods: Counter[int] = Counter()
     for sample, _, _ in kept:
         periods[sample.stack] += sample.period
-    assert ring.fold(filter, "period") == dict(periods)
+    assert ring.stack_counts(filter, "period") == dict(periods)
     assert list(ring.times(filter)) == [s.time for s, _, _ in kept]
     assert Counter(ring.iter_samples(filter)) == Counter(kept)
-    by_role = ring.fold_by(filter, GroupKey.ROLE)
+    by_role = ring.stack_counts_by(filter, GroupKey.ROLE)
     assert {n: sum(c.values()) for n, c in by_role.items()} == dict(
         Counter(role.value for _, _, role in kept)
     )
-    by_period = ring.fold_by(filter, GroupKey.LABEL, "period")
+    by_period = ring.stack_counts_by(filter, GroupKey.LABEL, "period")
     assert sum(n for c in by_period.values() for n in c.values()) == sum(periods.values())
     assert list(by_period) == sorted(by_period)
 

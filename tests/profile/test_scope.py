@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvtop.profile.ring import Filter
+from kvtop.profile.ring import SampleFilter
 from kvtop.profile.scope import WINDOWS, Scope, TimeRange
 
 
@@ -28,10 +28,10 @@ def test_an_empty_range_is_refused(end: float) -> None:
 
 
 def test_a_filter_keeps_the_samples_of_the_scope() -> None:
-    assert Scope(10).filter(100.0) == Filter(90.0, 100.0)
-    assert Scope(10).filter(None, "node0") == Filter(labels=frozenset(("node0",)))
+    assert Scope(10).filter(100.0) == SampleFilter(90.0, 100.0)
+    assert Scope(10).filter(None, "node0") == SampleFilter(labels=frozenset(("node0",)))
     chosen = TimeRange(5.0, 7.0)
-    assert Scope(10).limited_to(chosen).filter(100.0) == Filter(5.0, chosen.last)
+    assert Scope(10).limited_to(chosen).filter(100.0) == SampleFilter(5.0, chosen.last)
 
 
 def test_windows_go_from_shortest_to_longest() -> None:

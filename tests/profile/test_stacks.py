@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvtop.profile.frames import Kind
+from kvtop.profile.frames import FrameKind
 from kvtop.profile.stacks import StackTable
 from tests.made_up.stacks import stack
 
@@ -105,19 +105,19 @@ BROKEN = [
 @pytest.mark.parametrize("symbols", WHOLE)
 def test_whole_stacks(symbols: tuple[str, ...]) -> None:
     table = StackTable()
-    assert not table.is_broken(stack(table, *symbols))
+    assert not table.is_truncated(stack(table, *symbols))
 
 
 @pytest.mark.parametrize("symbols", BROKEN)
 def test_broken_stacks(symbols: tuple[str, ...]) -> None:
     table = StackTable()
-    assert table.is_broken(stack(table, *symbols))
+    assert table.is_truncated(stack(table, *symbols))
 
 
 def test_unresolved_leaf() -> None:
     table = StackTable()
-    assert table.leaf_unresolved(stack(table, "_start", "[unknown]"))
-    assert not table.leaf_unresolved(stack(table, "[unknown]", "main"))
+    assert table.has_unsymbolized_leaf(stack(table, "_start", "[unknown]"))
+    assert not table.has_unsymbolized_leaf(stack(table, "[unknown]", "main"))
 
 
 def test_glue_without_a_python_function_is_the_code_that_ran() -> None:
@@ -125,7 +125,7 @@ def test_glue_without_a_python_function_is_the_code_that_ran() -> None:
     plain = stack(table, "_start", "PyIter_Next", "_PyEval_EvalFrameDefault")
     traced = stack(table, "_start", "py::run:/app.py", "_PyEval_EvalFrameDefault")
     kinds = [table.frame(f).kind for s in (plain, traced) for f in table.frames(s)]
-    n, p, g = Kind.NATIVE, Kind.PYTHON, Kind.GLUE
+    n, p, g = FrameKind.NATIVE, FrameKind.MANAGED, FrameKind.INTERPRETER
     assert kinds == [n, n, n, n, p, g]
     assert table.frame(table.frames(plain)[-1]).symbol == "_PyEval_EvalFrameDefault"
     table.retain(plain)
@@ -140,12 +140,12 @@ def test_a_name_that_comes_late_is_that_of_every_stack() -> None:
     nameless = "[unknown 0x10]", "[unknown 0x20]", "[unknown 0x30]"
     held = stack(table, *nameless)
     table.retain(held)
-    assert table.is_broken(held) and table.leaf_unresolved(held)
+    assert table.is_truncated(held) and table.has_unsymbolized_leaf(held)
     first, second, third = table.frames(held)
-    table.name_frames({first: "_start", second: "work", third: "work", third + 1: "gone"})
+    table.symbolize_frames({first: "_start", second: "work", third: "work", third + 1: "gone"})
     names = [table.frame(frame).symbol for frame in table.frames(held)]
     # Two parts of one function cannot be told apart any more by their names: one keeps its own.
     assert names == ["_start", "work", "[unknown 0x30]"]
-    assert not table.is_broken(held) and table.leaf_unresolved(held)
+    assert not table.is_truncated(held) and table.has_unsymbolized_leaf(held)
     assert table.frame_id("work", "/bin/x") == second
     assert table.frame_id("[unknown 0x10]", "/bin/x") != first

@@ -7,7 +7,7 @@ from collections import Counter
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvtop.profile.frames import Kind
+from kvtop.profile.frames import FrameKind
 from kvtop.profile.stacks import StackTable
 from kvtop.profile.tree import ROOT, CallTree, TreeOptions, call_tree
 from tests.made_up.stacks import GLUE, STACKS, Stacks, fold
@@ -66,4 +66,4 @@ def test_a_selection_is_found_again_though_frames_above_it_come_and_go() -> None
     assert [f.symbol for f in all_.names(there)] == ["a", GLUE, "c", "b"]
     assert few.find(all_.names(there)) == node
     gone = call_tree({"": fold(table, {("x",): 1})}, table)
-    assert gone.find(few.names(node)) == ROOT and gone.frame_at(ROOT).kind is Kind.GROUP
+    assert gone.find(few.names(node)) == ROOT and gone.frame_at(ROOT).kind is FrameKind.GROUP

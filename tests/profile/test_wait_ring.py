@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvtop.events import Role, StackSample
-from kvtop.profile.ring import Filter, GroupKey, WaitRing
+from kvtop.profile.ring import GroupKey, SampleFilter, WaitRing
 from kvtop.profile.stacks import StackTable
 
 Wait = tuple[int, int, int]
@@ -40,17 +40,17 @@ def test_a_stretch_holds_the_parts_of_the_waits_that_lie_in_it(
     expected = dict.fromkeys(stacks, 0)
     for begin, over, stack in waits:
         expected[stacks[stack]] += max(0, min(over, end) - max(begin, start))
-    stretch = Filter(start / 1e3, end / 1e3)
-    found = ring.fold(stretch, "period")
+    stretch = SampleFilter(start / 1e3, end / 1e3)
+    found = ring.stack_counts(stretch, "period")
     assert {s: round(found.get(s, 0) / 1e6, 3) for s in stacks} == expected
-    grouped = ring.fold_by(stretch, GroupKey.THREAD, "period")
+    grouped = ring.stack_counts_by(stretch, GroupKey.THREAD, "period")
     assert sum(sum(counts.values()) for counts in grouped.values()) == sum(found.values())
 
 
 def test_who_was_woken_after_a_minute_did_not_wait_it_in_the_last_seconds() -> None:
     ring, stacks = held([(0, 60_000, 0), (59_000, 60_500, 1)])
-    assert ring.fold(Filter(start=55.5), "period") == {
+    assert ring.stack_counts(SampleFilter(start=55.5), "period") == {
         stacks[0]: 4_500_000_000,
         stacks[1]: 1_500_000_000,
     }
-    assert ring.fold(Filter(10.0, 11.0), "period") == {stacks[0]: 1_000_000_000}
+    assert ring.stack_counts(SampleFilter(10.0, 11.0), "period") == {stacks[0]: 1_000_000_000}

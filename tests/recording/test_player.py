@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from kvtop.events import SampleBatch, TargetsChanged, WaitBatch
-from kvtop.profile.ring import Filter, GroupKey
+from kvtop.profile.ring import GroupKey, SampleFilter
 from kvtop.recording.player import Player
 from kvtop.recording.reader import Recording
 from kvtop.state.run_state import Store
@@ -53,9 +53,11 @@ def assert_shows(player: Player, time: float) -> None:
     assert len(shown.ring) == len(wanted.ring)
     assert shown.ring.last_time == wanted.ring.last_time
     assert shown.ring.first_time == wanted.ring.first_time
-    window = Filter(start=time - 10)
-    assert named(shown, shown.ring.fold(window)) == named(wanted, wanted.ring.fold(window))
-    sides = [s.ring.fold_by(Filter(), GroupKey.LABEL) for s in (shown, wanted)]
+    window = SampleFilter(start=time - 10)
+    assert named(shown, shown.ring.stack_counts(window)) == named(
+        wanted, wanted.ring.stack_counts(window)
+    )
+    sides = [s.ring.stack_counts_by(SampleFilter(), GroupKey.LABEL) for s in (shown, wanted)]
     assert [(k, sum(v.values())) for k, v in sides[0].items()] == [
         (k, sum(v.values())) for k, v in sides[1].items()
     ]

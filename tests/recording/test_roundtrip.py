@@ -21,7 +21,7 @@ from kvtop.events import (
     Target,
     TargetsChanged,
 )
-from kvtop.profile.frames import Frame, Kind
+from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.stacks import StackTable
 from kvtop.recording.meta import MAGIC, VERSION, RecordingError
 from kvtop.recording.reader import Recording
@@ -129,7 +129,7 @@ def test_a_sample_whose_stack_is_forgotten_is_left_out(tmp_path: Path) -> None:
 def test_nothing_unprintable_comes_back(tmp_path: Path) -> None:
     table = StackTable()
     hostile = "\x1b[31mred\u202e\n"
-    stack = table.stack_id([table.intern(Frame(hostile, hostile, Kind.NATIVE, hostile))])
+    stack = table.stack_id([table.intern(Frame(hostile, hostile, FrameKind.NATIVE, hostile))])
     batch = SampleBatch((StackSample(STARTED, 1, 1, hostile, hostile, 1, stack),))
     events = [batch, LogLine(STARTED, hostile, hostile, hostile)]
     recording = Recording.open(write(tmp_path / "a.kvtop", events, table))

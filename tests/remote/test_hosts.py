@@ -39,9 +39,9 @@ from kvtop.events import (
     pid_on_host,
 )
 from kvtop.events.trace import QueueRow, Recording, Tool, ToolReading
-from kvtop.profile.frames import Frame, Kind
+from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.listing import Listing
-from kvtop.profile.ring import Filter, GroupKey
+from kvtop.profile.ring import GroupKey, SampleFilter
 from kvtop.profile.scope import Scope
 from kvtop.profile.stacks import StackTable
 from kvtop.recording.codec import dump_line, pack
@@ -59,7 +59,7 @@ from tests.made_up.recordings import EVENT_CLASSES, strategy, table_of
 from tests.widgets.render import screen_text, widget_text
 
 PID = 7
-HOT = Frame("hot", "shop", Kind.NATIVE)
+HOT = Frame("hot", "shop", FrameKind.NATIVE)
 
 
 def travelled(message: object) -> Any:
@@ -151,16 +151,19 @@ async def test_the_same_pid_on_two_hosts_is_two_processes(there: Hosts) -> None:
         store, ring = run.store, run.store.ring
         assert list(store.targets) == ["db1: shop(7)", "db2: shop(7)"]
         assert {pid_on_host(target.pid) for target in store.targets.values()} == {PID}
-        by_host = ring.fold_by(Filter(), GroupKey.HOST)
+        by_host = ring.stack_counts_by(SampleFilter(), GroupKey.HOST)
         assert [(host, *fold.values()) for host, fold in by_host.items()] == [
             ("db1", 30),
             ("db2", 10),
         ]
-        assert list(ring.fold_by(Filter(), GroupKey.LABEL)) == list(store.targets)
-        assert list(ring.fold_by(Filter(), GroupKey.THREAD)) == ["db1: shop (7)", "db2: shop (7)"]
-        assert sum(ring.fold(Filter(labels=frozenset(("db2",)))).values()) == 10
+        assert list(ring.stack_counts_by(SampleFilter(), GroupKey.LABEL)) == list(store.targets)
+        assert list(ring.stack_counts_by(SampleFilter(), GroupKey.THREAD)) == [
+            "db1: shop (7)",
+            "db2: shop (7)",
+        ]
+        assert sum(ring.stack_counts(SampleFilter(labels=frozenset(("db2",)))).values()) == 10
         # One function, whoever runs it, and one time axis with its error.
-        assert len(ring.fold()) == 1
+        assert len(ring.stack_counts()) == 1
         assert abs((ring.last_time or 0) - time.monotonic()) < 5
         assert all(s.clock_error == there[name].clock.error for name, s in store.hosts.items())
 

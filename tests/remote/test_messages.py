@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvtop.events import Event, StackSample
-from kvtop.profile.frames import Frame, Kind
+from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.listing import Instruction, Listing, SourceFile
 from kvtop.recording.codec import DecodeError, Decoder, dump_line
 from kvtop.remote.messages import Lines, with_offset
@@ -92,7 +92,7 @@ LISTING = Listing(
 
 
 def test_listings_and_frames_come_as_they_went() -> None:
-    for one in (LISTING, Listing(), Frame("f", "a.out", Kind.NATIVE, "a.c", 3)):
+    for one in (LISTING, Listing(), Frame("f", "a.out", FrameKind.NATIVE, "a.c", 3)):
         assert Decoder().value(type(one), json.loads(dump_line(one))) == one
 
 

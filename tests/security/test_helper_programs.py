@@ -19,7 +19,7 @@ from kvtop.collectors.perf.script import ScriptParser
 from kvtop.collectors.runtimes.python import py_spy
 from kvtop.linux.credentials import CAP_SYS_PTRACE, NOBODY
 from kvtop.linux.procfs import proc_link, proc_text
-from kvtop.profile.frames import Frame, Kind
+from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.stacks import StackTable
 from kvtop.symbols import debuginfod
 from kvtop.symbols.elf import symbol_table
@@ -110,7 +110,7 @@ async def test_binutils_run_without_privileges(
     program = compile_c(BUSY_C_PROGRAM, sandbox.directory / "busy")
     target = wait_until_ready(sandbox.start(program))
     record = PerfRecord(StackTable(), (target.pid,), frequency=499)
-    work = Frame("work", "busy", Kind.NATIVE)
+    work = Frame("work", "busy", FrameKind.NATIVE)
 
     async with running(record, lambda event: None):
         await until(lambda: record.code_place(work))

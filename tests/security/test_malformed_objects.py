@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from kvtop.collectors.perf.jit.elf_writer import jit_elf, make_runs
 from kvtop.collectors.perf.jit.jitdump import ENCODINGS, JitDumpReader
-from kvtop.profile.frames import python_frame
+from kvtop.profile.frames import managed_frame
 from kvtop.profile.stacks import OVERFLOW_FRAME, StackTable
 from kvtop.symbols import perf_map
 from kvtop.symbols.elf import MAX_BYTES_READ, ElfError, ElfFile, ElfSection
@@ -108,7 +108,7 @@ def test_perf_map_keeps_a_bounded_number_of_functions(monkeypatch: pytest.Monkey
 def test_invented_function_names_share_one_frame_beyond_the_limit() -> None:
     table = StackTable(max_frames=10)
 
-    frame_ids = [table.intern(python_frame(f"f{number}", "/app.py")) for number in range(100)]
+    frame_ids = [table.intern(managed_frame(f"f{number}", "/app.py")) for number in range(100)]
 
     assert table.frame_count == 11
     assert table.frame(frame_ids[-1]) == OVERFLOW_FRAME

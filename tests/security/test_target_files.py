@@ -14,7 +14,7 @@ import pytest
 from kvtop.collectors.perf.script import ScriptParser
 from kvtop.events import SampleBatch, SpiedBatch, StackSample
 from kvtop.linux import gateway
-from kvtop.profile.frames import python_frame
+from kvtop.profile.frames import managed_frame
 from kvtop.profile.stacks import StackTable
 from kvtop.session.recorder import Recorder
 from kvtop.symbols.objects import ObjectSymbols
@@ -125,7 +125,7 @@ async def test_replay_opens_no_path_that_the_recording_names(tmp_path: Path) -> 
     recorder = Recorder(store, config())
     recorder.start(tmp_path / "run.kvtop")
     for line in (0, 2):
-        stack = store.table.stack_id([store.table.intern(python_frame("work", str(source), line))])
+        stack = store.table.stack_id([store.table.intern(managed_frame("work", str(source), line))])
         sample = StackSample(START + line, 7, 7, "python3", "cpu-clock", 1, stack)
         store.apply(SampleBatch((sample,) * 300))
         store.apply(SpiedBatch((sample._replace(event="py-spy"),) * 300))

@@ -27,7 +27,7 @@ from kvtop.events import (
     NodeState,
 )
 from kvtop.linux.procfs import process_exists
-from kvtop.profile.ring import Filter
+from kvtop.profile.ring import SampleFilter
 from kvtop.session import make_session
 from kvtop.session.base import FaultError
 from kvtop.session.cluster import ClusterSession
@@ -120,7 +120,7 @@ async def test_py_spy_names_the_functions_of_a_cluster_that_perf_cannot_name(
         assert "3.13" in next(line.text for line in store.logs.items if line.source == "py-spy")
 
         def functions() -> set[str]:
-            stacks = store.spied.fold(Filter())
+            stacks = store.spied.stack_counts(SampleFilter())
             frames = [store.table.frame(f) for s in stacks for f in store.table.frames(s)]
             return {frame.symbol for frame in frames if "/workload/node/" in frame.file}
 
@@ -237,7 +237,7 @@ async def test_waits_are_followed_only_while_somebody_looks(naps: subprocess.Pop
     async with attached(naps.pid) as session:
         waits = session.store.waits
         session.collectors.follow_waits(True)
-        await until(lambda: sum(waits.ring.fold(weight="period").values()) > 0.5e9)
+        await until(lambda: sum(waits.ring.stack_counts(weight="period").values()) > 0.5e9)
         assert session.store.health("off_cpu").health is Health.OK
         (origin,) = {(o.pid, o.label) for o in waits.ring.origins}
         assert origin == (naps.pid, f"{Path(sys.executable).name[:15]}({naps.pid})")

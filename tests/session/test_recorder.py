@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from kvtop.events import Health, MarkerKind, NodeState, NodeStatus, Role, TargetsChanged
-from kvtop.profile.ring import EVERYTHING, GroupKey, SampleRing
+from kvtop.profile.ring import ALL_SAMPLES, GroupKey, SampleRing
 from kvtop.recording.history import PastEvents
 from kvtop.recording.meta import RecordingError
 from kvtop.recording.reader import Recording
@@ -34,7 +34,7 @@ def assert_same(one: Store, two: Store) -> None:
     assert named(one.ring) == named(two.ring)
     assert named(one.waits.ring) == named(two.waits.ring)
     for key in (GroupKey.LABEL, GroupKey.ROLE):
-        sides = [s.ring.fold_by(EVERYTHING, key).items() for s in (one, two)]
+        sides = [s.ring.stack_counts_by(ALL_SAMPLES, key).items() for s in (one, two)]
         sums = [[(group, sum(fold.values())) for group, fold in side] for side in sides]
         assert sums[0] == sums[1]
     assert list(one.markers.items) == list(two.markers.items)

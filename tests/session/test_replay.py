@@ -9,7 +9,7 @@ import pytest
 
 from kvtop.collectors.perf.annotate.source_lines import AnnotateError
 from kvtop.events import Role, SampleBatch, SpiedBatch, StackSample, Target, TargetsChanged
-from kvtop.profile.frames import Frame, Kind
+from kvtop.profile.frames import Frame, FrameKind
 from kvtop.recording.reader import Recording
 from kvtop.session.recorder import Recorder
 from kvtop.session.replay import ReplaySession
@@ -30,9 +30,9 @@ async def test_the_source_and_its_lines_are_in_the_recording(tmp_path: Path) -> 
     recorder.start(tmp_path / "run.kvtop")
     store.apply(TargetsChanged(START, (Target("shop", 7, Role.OTHER),)))
     store.sources.add_file(str(shop), SourceText(TEXT))
-    price = Frame("price", "shop.py", Kind.PYTHON, str(shop))
+    price = Frame("price", "shop.py", FrameKind.MANAGED, str(shop))
     for line, count in ((5, 3), (6, 7)):
-        frame = Frame("price", "shop.py", Kind.PYTHON, str(shop), line)
+        frame = Frame("price", "shop.py", FrameKind.MANAGED, str(shop), line)
         stack = store.table.stack_id([store.table.intern(frame)])
         sample = StackSample(START + line, 7, 7, "python3", "py-spy", 1, stack)
         store.apply(SpiedBatch((sample,) * count))
@@ -49,7 +49,7 @@ async def test_the_source_and_its_lines_are_in_the_recording(tmp_path: Path) -> 
     assert (file.first, file.lines[2], len(file.lines)) == (3, "def price(rows):", 6)
     assert (file.samples, listing.total) == ({5: 3, 6: 7}, 10)
     with pytest.raises(AnnotateError, match="recorded"):
-        await session.collectors.annotate(Frame("f", "x", Kind.NATIVE), START, START + 9, None)
+        await session.collectors.annotate(Frame("f", "x", FrameKind.NATIVE), START, START + 9, None)
 
 
 async def test_a_finding_opens_what_was_recorded(tmp_path: Path) -> None:

@@ -19,9 +19,9 @@ from kvtop.analysis.requests.stages import Cause
 from kvtop.analysis.requests.tail_latency import Explanation, explain
 from kvtop.analysis.wall_time.process_totals import add_up
 from kvtop.events import HoldKind
-from kvtop.profile.owners import is_event_loop
-from kvtop.profile.ring import Filter
-from kvtop.profile.stacks import add_up as add_folds
+from kvtop.profile.code_origin import is_event_loop
+from kvtop.profile.ring import SampleFilter
+from kvtop.profile.stacks import merge_counts as add_folds
 from kvtop.state.run_state import Store
 
 
@@ -74,14 +74,17 @@ def ran_meanwhile(store: Store, found: Explanation, start: float, end: float) ->
     moments = [one for tid, causes in threads.items() for one in _moments(tid, causes)]
     # py-spy has Python's functions where perf has no names of them.
     for ring in (store.spied, store.ring):
-        counts = add_folds(map(ring.fold, moments))
+        counts = add_folds(map(ring.stack_counts, moments))
         if sum(counts.values()) >= 10:
             break
     else:
         return []
     stacks = OwnStacks(store.table)
-    whole_time = Filter(start, end, tids=frozenset(threads))
-    usual = {function.frame: function.total for function in stacks.functions(ring.fold(whole_time))}
+    whole_time = SampleFilter(start, end, tids=frozenset(threads))
+    usual = {
+        function.frame: function.total
+        for function in stacks.functions(ring.stack_counts(whole_time))
+    }
     functions = stacks.functions(counts)
     all_ran = [Ran(one, one.total, usual.get(one.frame, 0.0)) for one in functions]
     unusual = [ran for ran in all_ran if ran.share - ran.usual >= 0.1]
@@ -101,7 +104,7 @@ def _causes_by_thread(
         if cause.label == found.label:
             causes[cause.thread].append(cause)
     without_thread = causes.pop(0, [])
-    main = Filter(start, end, tids=frozenset((target.pid,)))
+    main = SampleFilter(start, end, tids=frozenset((target.pid,)))
     if found.kind is HoldKind.GIL:
         # Any thread but the main one may have held the GIL.
         threads = {origin.tid for origin in store.ring.origins if origin.pid == target.pid}
@@ -112,17 +115,17 @@ def _causes_by_thread(
     return causes
 
 
-def _moments(tid: int, causes: Iterable[Cause]) -> Iterator[Filter]:
+def _moments(tid: int, causes: Iterable[Cause]) -> Iterator[SampleFilter]:
     """Time ranges that do not overlap, although several requests waited at once."""
     until = -inf
     for cause in sorted(causes, key=lambda cause: cause.began):
         if cause.ended > until:
-            yield Filter(max(until, cause.began), cause.ended, tids=frozenset((tid,)))
+            yield SampleFilter(max(until, cause.began), cause.ended, tids=frozenset((tid,)))
             until = cause.ended
 
 
-def _runs_loop(store: Store, thread: Filter) -> bool:
+def _runs_loop(store: Store, thread: SampleFilter) -> bool:
     table = store.table
-    stacks = (stack for ring in (store.ring, store.spied) for stack in ring.fold(thread))
+    stacks = (stack for ring in (store.ring, store.spied) for stack in ring.stack_counts(thread))
     frames = {frame for stack in stacks for frame in table.frames(stack)}
     return any(is_event_loop(table.frame(frame)) for frame in frames)

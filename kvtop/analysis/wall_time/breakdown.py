@@ -23,10 +23,10 @@ from kvtop.analysis.wall_time.stack_traits import StackSummary, summarize
 from kvtop.analysis.wall_time.task_waits import divide_loop
 from kvtop.analysis.wall_time.wait_state import State, hidden_wait, state_of
 from kvtop.events import TASKS, Doing, Role, WaitState
-from kvtop.profile.frames import Frame, Kind
+from kvtop.profile.code_origin import CodeOrigin
+from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.inlined import with_inlined
-from kvtop.profile.owners import Owner
-from kvtop.profile.ring import Filter, GroupKey, Origin
+from kvtop.profile.ring import GroupKey, Origin, SampleFilter
 from kvtop.state.run_state import Store
 from kvtop.util.immutable import immutable
 
@@ -57,7 +57,7 @@ class Accountant:
     def __init__(self, store: Store) -> None:
         self._store = store
         self._table = store.table
-        self._version = self._table.generation, self._table.renamed, store.sources.revision
+        self._version = self._table.generation, self._table.rename_count, store.sources.revision
         self._summaries: dict[int, StackSummary] = {}
 
     def account(
@@ -69,7 +69,7 @@ class Accountant:
         in functions of Python.
         """
         processes = tuple(processes)
-        chosen = Filter(start, end, pids=frozenset(one.pid for one in processes))
+        chosen = SampleFilter(start, end, pids=frozenset(one.pid for one in processes))
         known = {(one.pid, tid) for one in processes for tid in one.threads}
         # Where threads ran, by perf or else by py-spy; weights of two threads cannot be compared.
         ran = _by_thread(spied_threads(self._store.spied, chosen), known)
@@ -170,7 +170,7 @@ class Accountant:
             yield Slice(*who, state, seconds, stack, summary, doing)
 
     def _without_false_rest(
-        self, process: Activity, found: list[Slice], chosen: Filter
+        self, process: Activity, found: list[Slice], chosen: SampleFilter
     ) -> list[Slice]:
         """The slices; the part of a thread's rest in which others wait for it gets its true state.
 
@@ -192,24 +192,26 @@ class Accountant:
             state, part = hidden_wait(one.doing, one.summary, process, thread)
             seconds = 0.0 if is_explained else part * one.seconds
             waits = one._replace(state=state, seconds=seconds)
-            if state is State.CHILD and one.summary.owner is Owner.LIBRARY:
+            if state is State.CHILD and one.summary.owner is CodeOrigin.LIBRARY:
                 # A library's loop has no part in what its processes do.
                 waits = waits._replace(stack=None, summary=StackSummary())
             both = [s for s in (waits, one._replace(seconds=one.seconds - seconds)) if s.seconds]
             (in_loop if one.doing is Doing.EVENTS else others).extend(both)
         return others + (self._by_task(in_loop, process, chosen) if in_loop else [])
 
-    def _by_task(self, in_loop: list[Slice], process: Activity, chosen: Filter) -> list[Slice]:
+    def _by_task(
+        self, in_loop: list[Slice], process: Activity, chosen: SampleFilter
+    ) -> list[Slice]:
         """The time of a process's idle event loop, divided among its tasks where they are known."""
         chosen = replace(chosen, pids=frozenset((process.pid,)), events=frozenset((TASKS,)))
-        stacks = self._store.spied.fold(chosen).items()
+        stacks = self._store.spied.stack_counts(chosen).items()
         looks = len(set(self._store.spied.times(chosen))) if stacks else 0
         # The threads of Go take turns: to the reader it is a single one.
         loop = max(in_loop, key=lambda one: process.threads[one.tid].ran)._replace(alive=1.0)
         tasks = [
             loop._replace(stack=stack, summary=summary, tasks=count / looks)
             for stack, count in stacks
-            if (summary := self.summary(stack)).owner >= Owner.ENTRY
+            if (summary := self.summary(stack)).owner >= CodeOrigin.ENTRY_POINT
         ]
         idle = seconds_of(in_loop)
         seconds = min(idle, process.seconds)  # There may be more loops, which have no tasks.
@@ -225,7 +227,7 @@ class Accountant:
     def summary(self, stack: int | None) -> StackSummary:
         if stack is None:
             return StackSummary()
-        version = self._table.generation, self._table.renamed, self._store.sources.revision
+        version = self._table.generation, self._table.rename_count, self._store.sources.revision
         if version != self._version:
             self._version = version
             self._summaries.clear()
@@ -238,12 +240,14 @@ class Accountant:
         return self._store.sources.line(frame.file, frame.line, frame.symbol)
 
     def _wait_stacks(
-        self, chosen: Filter, known: Collection[tuple[int, int]], native: bool
+        self, chosen: SampleFilter, known: Collection[tuple[int, int]], native: bool
     ) -> Threads:
         """The stacks in which threads were off the CPU, with weights of any unit."""
         # perf records waits from time to time: also older ones say where such a thread waits.
         waits = replace(chosen, start=None, events=frozenset((WaitState.BLOCKED,)))
-        waited = with_inlined(self._table, self._store.waits.ring.folds(waits, "period"))
+        waited = with_inlined(
+            self._table, self._store.waits.ring.stack_counts_by_origin(waits, "period")
+        )
         found = _by_thread(waited, known)
         ran, looks = (_by_thread(one, known) for one in running_and_all(self._store.spied, chosen))
         for who, counts in looks.items():
@@ -263,14 +267,14 @@ class Accountant:
         found = {stack for stack, path in paths.items() if not same.isdisjoint(path)}
         return [one for one in slices if one.stack in found]
 
-    def seconds_in(self, function: Frame, chosen: Filter) -> dict[State, float]:
+    def seconds_in(self, function: Frame, chosen: SampleFilter) -> dict[State, float]:
         """What threads do in a function and in those that it calls, the most first."""
         found = self.within(function, self._of(chosen, native=False)[1].slices)
         return totals(found, lambda one: one.state)
 
     def folds(
         self,
-        chosen: Filter,
+        chosen: SampleFilter,
         key: GroupKey | None,
         waits_only: bool,
         with_rest: bool,
@@ -285,13 +289,13 @@ class Accountant:
                 continue
             stack = one.stack
             if stack is None:
-                frame = Frame(f"[{one.state}]", "", Kind.UNKNOWN)
+                frame = Frame(f"[{one.state}]", "", FrameKind.UNKNOWN)
                 stack = self._table.stack_id([self._table.intern(frame)])
             counts = folds[names.get((one.pid, one.tid), "")]
             counts[stack] = counts.get(stack, 0) + round(1e9 * one.seconds)
         return dict(sorted(folds.items()))
 
-    def _of(self, chosen: Filter, native: bool) -> tuple[list[Activity], Account]:
+    def _of(self, chosen: SampleFilter, native: bool) -> tuple[list[Activity], Account]:
         start, end = chosen.start or -inf, chosen.end or inf
         processes = [
             process
@@ -401,4 +405,4 @@ def _without_function(one: Slice) -> str:
         return ""  # No stack was recorded.
     if one.summary.in_event_loop:
         return "the event loop"
-    return "the interpreter" if one.summary.owner is Owner.RUNTIME else NO_NAME
+    return "the interpreter" if one.summary.owner is CodeOrigin.RUNTIME else NO_NAME

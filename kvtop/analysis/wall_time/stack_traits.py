@@ -11,17 +11,17 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from kvtop.events import Doing
-from kvtop.profile.frames import Frame, Kind
-from kvtop.profile.owners import (
-    Owner,
-    called_by_nameless,
-    calls_back,
+from kvtop.profile.code_origin import (
+    CodeOrigin,
+    code_origin,
+    is_dispatcher,
     is_event_loop,
-    library_calls_of,
+    library_calls_at_leaf,
     library_name,
-    own_frames,
-    owner,
+    representative_frames,
+    runtime_callee,
 )
+from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.runtime_frames import is_runtime_frame
 from kvtop.profile.stacks import StackTable
 
@@ -36,7 +36,7 @@ class StackSummary(NamedTuple):
     """The functions of libraries below it, the outermost first."""
     in_library: bool = False
     """Whether ``calls`` have frames. Functions in C have none, so the line of source names them."""
-    owner: Owner = Owner.SYSTEM
+    owner: CodeOrigin = CodeOrigin.SYSTEM
     in_event_loop: bool = False
     """Whether an event loop called the function, so that all other tasks wait meanwhile."""
     awaits_work: bool = False
@@ -80,24 +80,26 @@ class StackSummary(NamedTuple):
 
 def summarize(table: StackTable, stack: int, source_line: SourceLine) -> StackSummary:
     frames = [table.frame(frame) for frame in table.frames(stack)]
-    whose, own = own_frames([(owner(frame), calls_back(frame)) for frame in frames])
+    whose, own = representative_frames(
+        [(code_origin(frame), is_dispatcher(frame)) for frame in frames]
+    )
     in_loop = any(map(is_event_loop, frames))
-    python = [frame for frame in frames if frame.kind is Kind.PYTHON]
+    python = [frame for frame in frames if frame.kind is FrameKind.MANAGED]
     waits_for = _possible_waits(frames, source_line)
-    if whose < Owner.LIBRARY or not own:  # Neither the program's code nor a library's.
+    if whose < CodeOrigin.LIBRARY or not own:  # Neither the program's code nor a library's.
         if python and not waits_for:  # The functions of an event loop or a thread pool alone.
             waits_for = (*_CONDITION, Doing.EVENTS, Doing.POLL, Doing.OTHER)
         idle = StackSummary(owner=whose, awaits_work=True, waits_for=waits_for)
-        called_for = tuple(filter(None, [called_by_nameless(frames)]))
+        called_for = tuple(filter(None, [runtime_callee(frames)]))
         return idle._replace(calls=called_for, in_event_loop=in_loop, is_python=bool(python))
-    if waits_for == _SOCKET and whose is Owner.LIBRARY:
+    if waits_for == _SOCKET and whose is CodeOrigin.LIBRARY:
         # A library that reads for no function of the program mostly waits for the next request.
         waits_for = Doing.OTHER, Doing.POLL, Doing.EVENTS, Doing.PEER
     function, below = frames[own[-1]], frames[own[-1] + 1 :]
     caller = frames[max(0, own[0] - 1)]
     libraries = _library_functions(function, below, frames)
     written = _CALL.findall(source_line(function) or "")[:1] if function in python else []
-    if function.kind is Kind.PYTHON and not below:
+    if function.kind is FrameKind.MANAGED and not below:
         calls = [call for call in written if not _WAIT_WORDS.match(call)]
     else:
         called = [frame for frame in libraries if not _DECORATES.fullmatch(frame.symbol)]
@@ -105,7 +107,7 @@ def summarize(table: StackTable, stack: int, source_line: SourceLine) -> StackSu
         calls = [_with_package(frame) for frame in (*called[:1], *inner)]
     awaits_connection = any(_TAKES_CONNECTION.fullmatch(frame.symbol) for frame in libraries)
     # The thread of a library may ask for its jobs further out.
-    own_thread = python if whose is Owner.LIBRARY else []
+    own_thread = python if whose is CodeOrigin.LIBRARY else []
     path = ">".join(frame.symbol for frame in below)
     awaits_thread = _AWAITS_THREAD.search(path or source_line(function) or "") is not None
     awaits_work = awaits_thread or (
@@ -132,16 +134,17 @@ def summarize(table: StackTable, stack: int, source_line: SourceLine) -> StackSu
         waits_for=waits_for,
         is_python=bool(python),
         has_gil=any(frame.file.endswith((".py", ">")) for frame in python),
-        is_client=whose is Owner.PROGRAM
+        is_client=whose is CodeOrigin.APPLICATION
         and any(_CLIENT_CODE.search(f"{frame.file}:{frame.symbol}") for frame in libraries),
         is_called_back=(caller in python or frames[0].symbol == "runtime.goexit")
-        and owner(caller) is Owner.LIBRARY
+        and code_origin(caller) is CodeOrigin.LIBRARY
         and _standard_file(caller) not in ("threading.py", "thread.py", "Thread.java"),
-        in_worker=whose > Owner.LIBRARY and any(_JOB_WORKERS.search(one.file) for one in python),
+        in_worker=whose > CodeOrigin.LIBRARY
+        and any(_JOB_WORKERS.search(one.file) for one in python),
         outermost=frames[own[0]].function,
         below=path,
         awaits_thread=awaits_thread,
-        package=next(filter(None, installed), "") if whose is Owner.LIBRARY else "",
+        package=next(filter(None, installed), "") if whose is CodeOrigin.LIBRARY else "",
     )
 
 
@@ -172,19 +175,27 @@ _PACKAGE = re.compile(
 
 
 def _library_functions(function: Frame, below: list[Frame], frames: list[Frame]) -> list[Frame]:
-    if function.kind is Kind.PYTHON:
+    if function.kind is FrameKind.MANAGED:
         # Comprehensions and lambdas are the program's own.
-        called = [one for one in below if one.kind is Kind.PYTHON and owner(one) < Owner.ENTRY]
+        called = [
+            one
+            for one in below
+            if one.kind is FrameKind.MANAGED and code_origin(one) < CodeOrigin.ENTRY_POINT
+        ]
         return [one for one in called if not is_runtime_frame(one) or "Semaphore" in one.symbol]
     # The language's own functions are compiled into the program.
-    called = [one for one in below if one.kind is Kind.NATIVE and owner(one) is Owner.LIBRARY]
-    called += library_calls_of(reversed(frames))
+    called = [
+        one
+        for one in below
+        if one.kind is FrameKind.NATIVE and code_origin(one) is CodeOrigin.LIBRARY
+    ]
+    called += library_calls_at_leaf(reversed(frames))
     return [frame for frame in called if not _ONLY_WAITS.fullmatch(frame.symbol)]
 
 
 def _with_package(frame: Frame) -> str:
     """``requests.Session.post`` for `Session.post`."""
-    if frame.kind is not Kind.PYTHON:
+    if frame.kind is not FrameKind.MANAGED:
         return library_name(frame)
     return ".".join(filter(None, (_package(frame), frame.symbol.partition(".<locals>")[0])))
 
@@ -228,7 +239,7 @@ _WORKER_FILES = re.compile(rf"^java/|{_JOB_WORKERS.pattern}")
 
 def _waits_for_job(frame: Frame) -> bool:
     names = _JOB_FUNCTIONS.get(_standard_file(frame), ())
-    return frame.symbol.rpartition(".")[2] in names and owner(frame) < Owner.ENTRY
+    return frame.symbol.rpartition(".")[2] in names and code_origin(frame) < CodeOrigin.ENTRY_POINT
 
 
 def _standard_file(frame: Frame) -> str:
@@ -289,15 +300,18 @@ _BY_NATIVE_FUNCTION = (
 def _possible_waits(frames: Sequence[Frame], source_line: SourceLine) -> tuple[Doing, ...]:
     # A queue of threads waits in a function that it calls, one of processes in itself.
     callers = [one for one in frames[-9:] if one is not frames[-1] or "multiproc" in one.file]
-    if any(one.symbol.endswith("Queue.put") and owner(one) < Owner.ENTRY for one in callers):
+    if any(
+        one.symbol.endswith("Queue.put") and code_origin(one) < CodeOrigin.ENTRY_POINT
+        for one in callers
+    ):
         return (Doing.PIPE,)  # The queue is full.
-    if frames and frames[-1].kind is Kind.PYTHON:
+    if frames and frames[-1].kind is FrameKind.MANAGED:
         return _waits_in_python(frames[-1], source_line)
     symbols = [frame.symbol for frame in frames[-24:]]
     matches = (waits for name, waits in _BY_NATIVE_FUNCTION if any(map(name.fullmatch, symbols)))
     waits = next(matches, ())
     # Under Python's functions a lock may be the interpreter's own.
-    is_python = any(frame.kind is Kind.PYTHON for frame in frames)
+    is_python = any(frame.kind is FrameKind.MANAGED for frame in frames)
     return () if is_python and waits in (_LOCK, _CONDITION) else waits
 
 
@@ -309,7 +323,7 @@ def _waits_in_python(frame: Frame, source_line: SourceLine) -> tuple[Doing, ...]
         return (Doing.OTHER,)  # Only the garbage collection stops a thread there.
     if frame.symbol == "sleep" and is_runtime_frame(frame):
         return (Doing.SLEEP,)
-    is_own = owner(frame) >= Owner.ENTRY or frame.file.startswith("<")
+    is_own = code_origin(frame) >= CodeOrigin.ENTRY_POINT or frame.file.startswith("<")
     if not is_own and (waits := _BY_PYTHON_FILE.get(_standard_file(frame))):
         return waits
     line = source_line(frame)

@@ -11,7 +11,7 @@ from enum import StrEnum
 from kvtop.analysis.wall_time.process_totals import Activity, ThreadSums
 from kvtop.analysis.wall_time.stack_traits import ASKS_SERVER, StackSummary
 from kvtop.events import Doing
-from kvtop.profile.owners import Owner
+from kvtop.profile.code_origin import CodeOrigin
 
 
 class State(StrEnum):
@@ -54,11 +54,11 @@ def state_of(doing: Doing, stack: StackSummary, process: Activity, thread: Threa
             return State.GIL if stack.has_gil and not expected else State.LOCK
         case Doing.PEER:
             # A server's library reads the next request while no function of the program runs.
-            reads_next = process.serves and stack.owner is Owner.LIBRARY
+            reads_next = process.serves and stack.owner is CodeOrigin.LIBRARY
             return State.REST if stack.awaits_work or reads_next else State.ANSWER
         case Doing.CHILD if _starts_processes(process) or (stack.in_event_loop and stack.function):
             return State.CHILD
-        case Doing.CHILD if stack.owner >= Owner.LIBRARY:
+        case Doing.CHILD if stack.owner >= CodeOrigin.LIBRARY:
             return State.CHILD if children_work(process, stack.awaits_work) else State.REST
         case _ if stack.awaits_work or stack.function is None:  # A worker without work.
             return State.REST
@@ -84,7 +84,7 @@ def state_of(doing: Doing, stack: StackSummary, process: Activity, thread: Threa
             reads = stack.is_python and Doing.PEER in stack.waits_for
             reads = reads or (stack.is_client and doing is Doing.POLL)
             asks = stack.in_library or stack.in_event_loop or stack.waits_for == ASKS_SERVER
-            asks = asks or (doing is Doing.POLL and stack.owner is Owner.PROGRAM)
+            asks = asks or (doing is Doing.POLL and stack.owner is CodeOrigin.APPLICATION)
             return State.ANSWER if reads and asks else State.REST
     return State.REST
 

@@ -18,9 +18,9 @@ from kvtop.config.layer_rules import load_rules
 from kvtop.events import Health
 from kvtop.profile.frames import Frame
 from kvtop.profile.layers import Layers
-from kvtop.profile.ring import GroupKey, Origin, grouped
-from kvtop.profile.scope import milliseconds
-from kvtop.profile.stacks import add_up
+from kvtop.profile.ring import GroupKey, Origin, group_counts
+from kvtop.profile.scope import to_milliseconds
+from kvtop.profile.stacks import merge_counts
 from kvtop.profile.tree import ROOT, Groups
 from kvtop.util.formatting import plural
 from kvtop.util.sanitize import safe_text
@@ -114,7 +114,7 @@ class FlamegraphScreen(GraphScreen):
         self._includes_idle = False
         self._records_wakers = False
         self._seen_revision: object = None
-        self._seen_renames = self.store.table.renamed
+        self._seen_renames = self.store.table.rename_count
 
     def on_mount(self) -> None:
         self._set_default_order()
@@ -166,10 +166,15 @@ class FlamegraphScreen(GraphScreen):
             self.on_scope_changed()
             return
         if self.comparison is None and not self.is_live:
-            if store.table.renamed != self._seen_renames:  # Symbols that were resolved late.
+            if store.table.rename_count != self._seen_renames:  # Symbols that were resolved late.
                 self.rebuild()
             return
-        revision = store.newest, store.ring.revision, store.health("off_cpu"), store.table.renamed
+        revision = (
+            store.newest,
+            store.ring.revision,
+            store.health("off_cpu"),
+            store.table.rename_count,
+        )
         if revision == self._seen_revision:
             return
         new_seconds = store.newest - self.snapshot.taken_at
@@ -186,7 +191,7 @@ class FlamegraphScreen(GraphScreen):
         self.arrange_panes()
 
     def _update_graphs(self) -> None:
-        self._seen_renames = self.store.table.renamed
+        self._seen_renames = self.store.table.rename_count
         if self.comparison is not None:
             self.difference = diff = compare(self.viewer, self.comparison, self.diff.state.options)
             self.diff.set_sides(diff.before.side, diff.after.side, diff.caption)
@@ -225,26 +230,26 @@ class FlamegraphScreen(GraphScreen):
         folds = self._accountant.folds(
             self.snapshot.filter, grouping, off_cpu_only, self._includes_idle, native=native
         )
-        return {name: milliseconds(counts) for name, counts in folds.items()}
+        return {name: to_milliseconds(counts) for name, counts in folds.items()}
 
     def _native_wait_groups(self, shown: Groups, grouping: GroupKey | None) -> Groups:
         """Return perf's stacks of the waits that the main graph shows with py-spy's stacks."""
         if not len(self.store.spied):
             return {}
-        shown_stacks = add_up(shown.values())
+        shown_stacks = merge_counts(shown.values())
         table = self.store.table
         return {
             name: {
                 stack: weight
                 for stack, weight in counts.items()
-                if stack not in shown_stacks and not table.has_python(stack)
+                if stack not in shown_stacks and not table.has_managed_frames(stack)
             }
             for name, counts in self._wait_groups(grouping, native=True).items()
         }
 
     def _by_layer(self, groups: Groups) -> Groups:
         layers: dict[str, dict[int, int]] = {}
-        for stack, weight in add_up(groups.values()).items():
+        for stack, weight in merge_counts(groups.values()).items():
             layer = self._layers.layer(stack, self.clock is Clock.OFF_CPU)
             layers.setdefault(layer, {})[stack] = weight
         return layers
@@ -414,7 +419,11 @@ class FlamegraphScreen(GraphScreen):
 
 
 def _grouped(threads: Mapping[Origin, Mapping[int, int]], grouping: GroupKey | None) -> Groups:
-    return {"": add_up(threads.values())} if grouping is None else grouped(threads, grouping)
+    return (
+        {"": merge_counts(threads.values())}
+        if grouping is None
+        else group_counts(threads, grouping)
+    )
 
 
 def show(viewer: RunViewer, name: str) -> None:

@@ -15,10 +15,10 @@ from kvtop.analysis.wall_time.breakdown import Accountant
 from kvtop.analysis.wall_time.wait_state import State
 from kvtop.app.screens.base import PaneScreen
 from kvtop.collectors.perf.annotate.source_lines import AnnotateError
-from kvtop.profile.frames import Frame, Kind
+from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.listing import Listing
 from kvtop.profile.scope import Scope
-from kvtop.profile.stacks import add_up
+from kvtop.profile.stacks import merge_counts
 from kvtop.util.formatting import duration, plural
 from kvtop.widgets.flamegraph.snapshot import Snapshot
 from kvtop.widgets.key_bar import KeyBar
@@ -79,7 +79,7 @@ class Callers(LiveTable[Caller]):
             folds = self._accountant.folds(window, None, waits_only=False, with_rest=True)
             counts = folds.get("", {})
         self.function = function_in(self.store.table, counts, self._frame)
-        if self._frame.kind is Kind.PYTHON:
+        if self._frame.kind is FrameKind.MANAGED:
             # Count the interpreter's work as self time, as the flamegraph does.
             trimmed = trimmer_for(self.store.table).trim(counts)
             self_weight = function_in(self.store.table, trimmed, self._frame).self_weight
@@ -89,9 +89,9 @@ class Callers(LiveTable[Caller]):
     def _cpu_counts(self) -> Mapping[int, int]:
         """Return the stacks to search: perf's own if the function is only in those."""
         cpu = samples(self._viewer) if self.snapshot is None else self.snapshot.cpu
-        if self._frame.kind is Kind.PYTHON or not cpu.native_threads:
+        if self._frame.kind is FrameKind.MANAGED or not cpu.native_threads:
             return cpu.counts
-        native_counts = add_up(cpu.native_threads.values())
+        native_counts = merge_counts(cpu.native_threads.values())
         in_native = function_in(self.store.table, native_counts, self._frame).total
         in_named = function_in(self.store.table, cpu.counts, self._frame).total
         return native_counts if in_native > in_named else cpu.counts
@@ -208,7 +208,9 @@ class FunctionScreen(PaneScreen):
         start, end = self.callers.scope.bounds(self.store.newest)
         # py-spy samples lines only while this screen is open, and perf's raw samples of an old
         # snapshot may be gone. Both need the time up to now, unless the user chose another time.
-        needs_new_samples = self.frame.kind is Kind.PYTHON or self.callers.snapshot is not None
+        needs_new_samples = (
+            self.frame.kind is FrameKind.MANAGED or self.callers.snapshot is not None
+        )
         if end is None or (needs_new_samples and viewer.scope.range is None):
             end = viewer.session.now
         try:

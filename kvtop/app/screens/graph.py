@@ -16,9 +16,9 @@ from textual.containers import Container, Horizontal
 
 from kvtop.analysis.trim_stacks import trimmer_for
 from kvtop.app.screens.base import ProfileScreen
-from kvtop.profile.frames import Frame, Kind
+from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.neighbors import neighbors
-from kvtop.profile.stacks import add_up
+from kvtop.profile.stacks import merge_counts
 from kvtop.profile.tree import ROOT, Groups, ViewOptions
 from kvtop.util.user_regex import Pattern
 from kvtop.widgets.dialogs import PromptScreen
@@ -94,7 +94,7 @@ class GraphScreen(ProfileScreen):
 
     def open_word(self, function: Frame) -> str:
         """Return the footer's word for `open_function`."""
-        return "source" if function.kind in (Kind.PYTHON, Kind.NATIVE) else "callers"
+        return "source" if function.kind in (FrameKind.MANAGED, FrameKind.NATIVE) else "callers"
 
     # Layout
 
@@ -144,7 +144,7 @@ class GraphScreen(ProfileScreen):
 
     def show_groups(self, graph: Flamegraph, groups: Groups, caption: list[str]) -> None:
         """Trim raw stacks and show them in a graph, and in the tables if they are linked to it."""
-        trimmer, all_frames = trimmer_for(self.store.table), self.viewer.scope.everything
+        trimmer, all_frames = trimmer_for(self.store.table), self.viewer.scope.all_frames
         trimmed = {
             name: trimmer.trim(stacks, all_frames) for name, stacks in groups.items() if stacks
         }
@@ -180,7 +180,7 @@ class GraphScreen(ProfileScreen):
         self.graph.redraw()
 
     def _update_tables(self) -> None:
-        self.functions.show_profile(add_up(self.graph.state.groups.values()), self.graph.unit)
+        self.functions.show_profile(merge_counts(self.graph.state.groups.values()), self.graph.unit)
         if self.functions.has_focus:
             self._follow_table()
         else:
@@ -211,7 +211,7 @@ class GraphScreen(ProfileScreen):
         callers, callees = (
             neighbors(table, counts, table.intern(function)) if function else ({}, {})
         )
-        name = table.shown(function).symbol if function else ""
+        name = table.display_frame(function).symbol if function else ""
         total = self.graph.state.tree.total[ROOT]
         self.callers.show_calls(name, callers, total, self.graph.unit)
         self.callees.show_calls(name, callees, total, self.graph.unit)
@@ -254,7 +254,7 @@ class GraphScreen(ProfileScreen):
         self._follow_graph()
 
     def action_toggle_all_frames(self) -> None:
-        self.viewer.scope = replace(self.viewer.scope, everything=not self.viewer.scope.everything)
+        self.viewer.scope = replace(self.viewer.scope, all_frames=not self.viewer.scope.all_frames)
         self.rebuild()
 
     # Footer
@@ -267,7 +267,7 @@ class GraphScreen(ProfileScreen):
             words["esc"] = "end search"
         elif state.zoom != ROOT:
             words["esc"] = "zoom out"
-        if self.viewer.scope.everything:
+        if self.viewer.scope.all_frames:
             words["a"] = "fewer frames"
         if not state.tree.total[ROOT]:
             words |= {"s": "", "/": "", "a": "", "g": "", "tab": ""}

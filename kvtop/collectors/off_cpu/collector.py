@@ -33,16 +33,16 @@ from kvtop.collectors.perf.unwinding import choose_call_graph
 from kvtop.collectors.thread_names import ThreadNames
 from kvtop.events import CollectorStatus, Emit, Health, StackSample, WaitBatch, WaitState, WaitStats
 from kvtop.linux.procfs import schedstat
-from kvtop.profile.frames import Frame, Kind
+from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.runtime_frames import ASLEEP_BEFORE
 from kvtop.profile.stacks import StackTable
 from kvtop.symbols.objects import ObjectSymbols
 from kvtop.util.async_tasks import first_completed
 from kvtop.util.immutable import immutable
 
-NOT_SAMPLED = Frame("[stack not sampled]", "", Kind.UNKNOWN)
-USER_NOT_SAMPLED = Frame("[program's part not sampled]", "", Kind.UNKNOWN)
-_ASLEEP_BEFORE = Frame(ASLEEP_BEFORE, "", Kind.UNKNOWN)
+NOT_SAMPLED = Frame("[stack not sampled]", "", FrameKind.UNKNOWN)
+USER_NOT_SAMPLED = Frame("[program's part not sampled]", "", FrameKind.UNKNOWN)
+_ASLEEP_BEFORE = Frame(ASLEEP_BEFORE, "", FrameKind.UNKNOWN)
 WAKERS_STATUS = "wakers"
 _STOPPED = "Waits are not followed at "
 MAX_STACKS_A_SECOND = 250  # one by DWARF costs the target about 0.1 ms
@@ -111,7 +111,7 @@ class OffCpu(RestartingCollector):
     ) -> str:
         call_graph = choose_call_graph(pids, self._call_graph)
         threads = len(rates)
-        flaws = StackIssueCounts(self._table.shown_objects)
+        flaws = StackIssueCounts(self._table.object_aliases)
 
         def emit_samples(samples: list[StackSample]) -> None:
             self._report(emit, Health.OK)

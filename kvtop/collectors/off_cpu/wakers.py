@@ -21,13 +21,13 @@ from kvtop.collectors.thread_names import ThreadNames
 from kvtop.collectors.trace.tracepoints import TracepointError, read_formats
 from kvtop.events import StackSample, WaitState
 from kvtop.linux.procfs import EVERY_PID
-from kvtop.profile.frames import Frame, Kind
+from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.stacks import StackTable
 
 EVENT = "sched:sched_waking"
-WAKER_UNKNOWN = Frame("[waking not recorded]", "", Kind.UNKNOWN)
-STILL_WAITING = Frame("[goes on]", "", Kind.UNKNOWN)
-INTERRUPT = Frame("woken by an interrupt", "", Kind.GROUP)
+WAKER_UNKNOWN = Frame("[waking not recorded]", "", FrameKind.UNKNOWN)
+STILL_WAITING = Frame("[goes on]", "", FrameKind.UNKNOWN)
+INTERRUPT = Frame("woken by an interrupt", "", FrameKind.GROUP)
 _TRACE_FLAG_HARDIRQ, _TRACE_FLAG_SOFTIRQ = 0x08, 0x10
 _KEPT_NS = 5_000_000_000
 
@@ -118,7 +118,7 @@ class Wakers:
             return INTERRUPT
         name = f"{self._names.name(event.pid, event.tid) or 'exited'} ({event.pid})"
         how = "woken in softirq, on" if flags & _TRACE_FLAG_SOFTIRQ else "woken by"
-        return Frame(f"{how} {name}", f"thread {event.tid}", Kind.GROUP)
+        return Frame(f"{how} {name}", f"thread {event.tid}", FrameKind.GROUP)
 
 
 def waking_filter(tids: Collection[int]) -> str:

@@ -30,7 +30,7 @@ class LostMappings:
         """Send the mappings of processes that have samples outside of every known file."""
         self._lately_sampled_pids.update(sample.pid for sample in samples)
         for sample in samples:
-            if not self._table.leaf_unresolved(sample.stack):
+            if not self._table.has_unsymbolized_leaf(sample.stack):
                 continue
             frames = self._table.frames(sample.stack)
             if frames and self._table.frame(frames[-1]).object != UNKNOWN_SYMBOL:

@@ -44,7 +44,7 @@ from kvtop.linux.procfs import EVERY_PID, cpu_seconds_with_children, process_exi
 from kvtop.profile.frames import Frame
 from kvtop.profile.runtime_frames import is_idle
 from kvtop.profile.stacks import StackTable
-from kvtop.symbols.objects import CodePlace, ObjectSymbols
+from kvtop.symbols.objects import CodeAddress, ObjectSymbols
 from kvtop.util.async_tasks import first_completed, set_within
 
 if TYPE_CHECKING:
@@ -202,7 +202,7 @@ class PerfRecord(StatusReporter):
             # Which is no fault of perf's.
             self._report(emit, Health.OK if self._parser.samples else Health.STARTING)
 
-    def code_place(self, frame: Frame) -> CodePlace | None:
+    def code_place(self, frame: Frame) -> CodeAddress | None:
         return self._parser.frames.code_place(frame)
 
     async def find_hottest_lines(

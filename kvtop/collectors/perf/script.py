@@ -26,7 +26,7 @@ from kvtop.collectors.perf.script_frames import FrameParser, clear_if_full
 from kvtop.collectors.perf.stack_quality import IssueKey, StackIssueCounts, find_stack_issues
 from kvtop.collectors.perf.synthetic_records import PADDING_MARK
 from kvtop.events import EVENT_MODIFIERS, FlawKind, StackSample
-from kvtop.profile.frames import Kind
+from kvtop.profile.frames import FrameKind
 from kvtop.profile.stacks import StackTable
 from kvtop.symbols.objects import ObjectSymbols
 from kvtop.util.sanitize import safe_text
@@ -59,7 +59,7 @@ class ScriptParser:
         symbols: ObjectSymbols | None = None,
     ) -> None:
         self.samples = 0
-        self.flaws = StackIssueCounts(table.shown_objects)
+        self.flaws = StackIssueCounts(table.object_aliases)
         self.malformed = 0
         self.frames = FrameParser(table, renamed, cache_size, symbols)
         self._table = table
@@ -238,7 +238,7 @@ class ScriptParser:
         # The root first; before the first line break stands nothing.
         lines = text.split("\n")[:0:-1] if has_frames else []
         frames = self.frames.parse(lines, pid)
-        if frames and not self._table.begins_thread(frames[0]):
+        if frames and not self._table.is_thread_entry(frames[0]):
             frames = self._cut_before_thread_start(frames)
         stack_id = self._table.stack_id(frames)
         if len(self._stack_by_hash) >= self._cache_size:
@@ -259,7 +259,7 @@ class ScriptParser:
         if called.isdisjoint(frames):
             return frames
         start = next(index for index, frame in enumerate(frames) if frame in called)
-        while start and self._table.begins_thread(frames[start - 1]):
+        while start and self._table.is_thread_entry(frames[start - 1]):
             start -= 1
         return frames[start:]
 
@@ -278,7 +278,7 @@ class ScriptParser:
         """Frame pointers skip the caller of a running function that keeps none."""
         for frame_id in reversed(frames):
             frame = self._table.frame(frame_id)
-            if frame.kind is not Kind.KERNEL:
+            if frame.kind is not FrameKind.KERNEL:
                 return frame.object if frame_id in self.frames.without_frame_pointer else ""
         return ""
 

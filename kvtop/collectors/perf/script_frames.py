@@ -20,10 +20,10 @@ from typing import Any, NamedTuple, cast
 
 from kvtop.collectors.perf.stack_quality import JIT_CODE, KERNEL_OBJECT, KERNEL_SPACE
 from kvtop.collectors.perf.unwinding import keeps_frame_pointers
-from kvtop.profile.frames import UNKNOWN_SYMBOL, Frame, Kind, nameless_address
+from kvtop.profile.frames import UNKNOWN_SYMBOL, Frame, FrameKind, unsymbolized_address
 from kvtop.profile.stacks import StackTable
-from kvtop.symbols.gopclntab import other_module
-from kvtop.symbols.objects import CodePlace, ObjectSymbols, with_own_name
+from kvtop.symbols.gopclntab import dependency_module
+from kvtop.symbols.objects import CodeAddress, ObjectSymbols, resolve_cython_generator
 from kvtop.symbols.perf_map import map_pid
 
 # The object is what stands in the last parentheses that open with a path or a bracket.
@@ -40,7 +40,7 @@ _CALLED_BY_STARTS = frozenset(
 class _ResolvedLine(NamedTuple):
     """What a line of a stack means, as far as finding that out needs the target's files."""
 
-    code: CodePlace
+    code: CodeAddress
     shown_symbol: str
     object_name: str
     perf_has_name: bool
@@ -64,7 +64,7 @@ class FrameParser:
         self._cache_size = cache_size
         self._frames: dict[str, int] = {}
         """By line; where perf knows the function's name, by the line without the address."""
-        self._place_by_frame: dict[Frame, CodePlace] = {}
+        self._place_by_frame: dict[Frame, CodeAddress] = {}
         self._awaiting_name: dict[int, tuple[Frame, str]] = {}
         """Functions whose names are being fetched, and their file's path; old ids are skipped."""
         self._names_updated_at = 0.0
@@ -118,7 +118,7 @@ class FrameParser:
         perf_has_name = symbol != UNKNOWN_SYMBOL
         if self._symbols is None or not self._symbols.may_open(path):
             # Text from a file: the paths and PIDs in it say nothing about this machine.
-            code = CodePlace(pid, path, address, True, symbol)
+            code = CodeAddress(pid, path, address, True, symbol)
             object_name = self._object_name(path, address)
             return _ResolvedLine(code, symbol, object_name, perf_has_name, False, False)
         is_file = path.startswith("/")
@@ -129,9 +129,9 @@ class FrameParser:
         pid = self._symbols.reader_pid(pid)
         checks_frame_pointers = self.by_frame_pointers and is_file and not is_in_map
         return _ResolvedLine(
-            CodePlace(pid, path, address, self._symbols.raw, symbol),
-            shown_symbol=with_own_name(pid, path, symbol),
-            object_name=other_module(pid, path, symbol) or self._object_name(path, address),
+            CodeAddress(pid, path, address, self._symbols.raw, symbol),
+            shown_symbol=resolve_cython_generator(pid, path, symbol),
+            object_name=dependency_module(pid, path, symbol) or self._object_name(path, address),
             perf_has_name=perf_has_name,
             is_in_perf_map=is_in_map,
             lacks_frame_pointers=checks_frame_pointers and not keeps_frame_pointers(pid, path),
@@ -160,11 +160,11 @@ class FrameParser:
             return KERNEL_OBJECT
         return self._renamed.get(path) or self._renamed.get(path[: path.rfind("/") + 1]) or path
 
-    def _note_properties(self, frame_id: int, code: CodePlace) -> None:
+    def _note_properties(self, frame_id: int, code: CodeAddress) -> None:
         frame = self._table.frame(frame_id)
         if code.symbol in _CALLED_BY_STARTS:
             self.called_by_starts.add(frame_id)
-        is_unknown = frame.kind is Kind.UNKNOWN
+        is_unknown = frame.kind is FrameKind.UNKNOWN
         if is_unknown and JIT_CODE.fullmatch(frame.object):
             self.unnamed_code.add(frame_id)
         if code.path[0] != "/":
@@ -172,11 +172,11 @@ class FrameParser:
         if not is_unknown and len(self._place_by_frame) < 50_000:
             self._place_by_frame.setdefault(frame, code)
 
-    def code_place(self, frame: Frame) -> CodePlace | None:
+    def code_place(self, frame: Frame) -> CodeAddress | None:
         """Return where a function was sampled first."""
         # On stacks without Python the interpreter's functions are native code like any other.
         places = self._place_by_frame
-        return places.get(frame) or places.get(replace(frame, kind=Kind.GLUE))
+        return places.get(frame) or places.get(replace(frame, kind=FrameKind.INTERPRETER))
 
     def _await_name(self, frame_id: int, path: str) -> None:
         if self._symbols is None or not self._symbols.is_waiting:
@@ -200,11 +200,11 @@ class FrameParser:
             return
         names = {}
         for frame_id, (frame, path) in self._awaiting_name.items():
-            name = self._symbols.late_name(path, nameless_address(frame.symbol))
+            name = self._symbols.fetched_name(path, unsymbolized_address(frame.symbol))
             if name is not None:
                 names[frame_id] = name
         # This changes the table's generation, so all frames are looked up again.
-        self._table.name_frames(names)
+        self._table.symbolize_frames(names)
         if not self._symbols.is_waiting:
             self._awaiting_name.clear()
 

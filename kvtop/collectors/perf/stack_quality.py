@@ -14,7 +14,7 @@ from pathlib import Path
 from kvtop.collectors.perf.errors import permission_hint
 from kvtop.events import Flaw, FlawKind
 from kvtop.linux.procfs import proc_text
-from kvtop.profile.frames import UNKNOWN_SYMBOL, Kind
+from kvtop.profile.frames import UNKNOWN_SYMBOL, FrameKind
 from kvtop.profile.stacks import StackTable
 from kvtop.symbols.perf_map import has_perf_map
 from kvtop.symbols.runtimes import runtime_of
@@ -53,7 +53,7 @@ _NO_REMEDY = "none is known"
 
 def find_stack_issues(table: StackTable, stack: int) -> tuple[IssueKey, ...]:
     """What a stack lacks; nothing if it is whole and its leaf has a name."""
-    broken, unresolved = table.is_broken(stack), table.leaf_unresolved(stack)
+    broken, unresolved = table.is_truncated(stack), table.has_unsymbolized_leaf(stack)
     if not broken and not unresolved:
         return ()
     frames = [table.frame(f) for f in table.frames(stack)]
@@ -64,7 +64,7 @@ def find_stack_issues(table: StackTable, stack: int) -> tuple[IssueKey, ...]:
         known = [f for f in frames if f.symbol != UNKNOWN_SYMBOL or f.object not in astray]
         known = known or [f for f in frames if f.object == KERNEL_OBJECT]
         culprit = known[0].object if known else _NO_STACK
-        if known and known[0].kind is Kind.PYTHON:
+        if known and known[0].kind is FrameKind.MANAGED:
             culprit = _PYTHON_CODE
         flaws.append((FlawKind.BROKEN, _MAX_STACK if len(frames) >= max_stack_depth() else culprit))
     if unresolved:
@@ -207,13 +207,13 @@ def _explain_nameless(culprit: str, jit_dumps: bool) -> tuple[str, str]:
     pid = _map_pid(culprit)
     runtime = None if pid is None else runtime_of(pid)
     if pid is not None and has_perf_map(pid):
-        if runtime is not None and runtime.write_map_again:
+        if runtime is not None and runtime.refresh_map_hint:
             cause = f"compiled by {runtime.name} since it wrote its map"
-            return cause, runtime.write_map_again.format(pid=pid)
+            return cause, runtime.refresh_map_hint.format(pid=pid)
         return f"compiled code that /tmp/{culprit} does not name", _NO_REMEDY
     if runtime is not None:
         cause = f"compiled by {runtime.name} without a map"
-        return cause, runtime.write_map.format(pid=pid)
+        return cause, runtime.enable_map_hint.format(pid=pid)
     if jit_dumps:
         return _IN_BUFFER
     return (
@@ -228,7 +228,7 @@ def _explain_compiled(culprit: str, frame_pointers: bool, jit_dumps: bool) -> tu
     if runtime is None and jit_dumps:
         return _IN_BUFFER
     whose = runtime.name if runtime is not None else "code compiled by a JIT"
-    keep = runtime.keep_frame_pointers if runtime is not None else ""
+    keep = runtime.frame_pointer_hint if runtime is not None else ""
     if frame_pointers:
         return f"{whose} keeps no frame pointers", keep or _NO_REMEDY
     also = f" and {keep}" if keep else ""

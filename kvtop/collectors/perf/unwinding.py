@@ -17,7 +17,7 @@ from kvtop.collectors.targets.attach import python_support
 from kvtop.linux.permissions import buffer_size
 from kvtop.linux.procfs import EVERY_PID, proc_link, started_since
 from kvtop.symbols.elf import ElfFile, read_object
-from kvtop.symbols.gopclntab import GO_TABLES
+from kvtop.symbols.gopclntab import GO_TABLE_SECTIONS
 from kvtop.symbols.runtimes import runtime_of
 
 _MODE_OF_REMEDY = {TRY_DWARF: "dwarf", TRY_FP: "fp", COPY_MORE: "fp"}
@@ -62,7 +62,7 @@ def has_unwind_tables(pid: int, program: str) -> bool:
 
     def read(elf: ElfFile) -> bool:
         # Go has tables for the C parts at most.
-        return elf.section(".eh_frame_hdr") is not None and elf.section(*GO_TABLES) is None
+        return elf.section(".eh_frame_hdr") is not None and elf.section(*GO_TABLE_SECTIONS) is None
 
     return not program or read_object(pid, program, read) is not False
 
@@ -75,7 +75,11 @@ def keeps_frame_pointers(pid: int, path: str) -> bool:
 
 def _begins_with_frames(elf: ElfFile) -> bool | None:
     code = elf.section(".text")
-    if platform.machine() != "x86_64" or code is None or elf.section(*GO_TABLES) is not None:
+    if (
+        platform.machine() != "x86_64"
+        or code is None
+        or elf.section(*GO_TABLE_SECTIONS) is not None
+    ):
         return None
     # Compilers make about one such beginning per KiB of code, or none; libraries that keep no
     # frame pointers have one in 20 KiB, written by hand.

@@ -14,8 +14,8 @@ from kvtop.collectors.runtimes.goroutines import Goroutines
 from kvtop.collectors.runtimes.python.coroutines import Coroutines
 from kvtop.events import TASKS, Emit, SpiedBatch, StackSample
 from kvtop.linux.procfs import Memory
+from kvtop.profile.code_origin import CodeOrigin, code_origin
 from kvtop.profile.frames import Frame
-from kvtop.profile.owners import Owner, owner
 from kvtop.profile.stacks import StackTable
 from kvtop.util.formatting import plural
 
@@ -92,7 +92,14 @@ def describe_tasks(pid: int) -> str:
     for stack, count in stacks.most_common():
         lines.append(plural(count, "task"))
         # The frames above the first application frame are the same for all of a server's requests.
-        first = next((depth for depth, frame in enumerate(stack) if owner(frame) >= Owner.ENTRY), 0)
+        first = next(
+            (
+                depth
+                for depth, frame in enumerate(stack)
+                if code_origin(frame) >= CodeOrigin.ENTRY_POINT
+            ),
+            0,
+        )
         for frame in stack[first:]:
             location = f" ({Path(frame.file).name}:{frame.line})" if frame.line else ""
             lines.append(f"  {frame.symbol}{location}")

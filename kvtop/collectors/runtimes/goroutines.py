@@ -12,10 +12,10 @@ from dataclasses import replace
 from functools import lru_cache
 
 from kvtop.linux.procfs import Memory, proc_link, read_mappings
+from kvtop.profile.code_origin import CodeOrigin, code_origin
 from kvtop.profile.frames import Frame, make_frame
-from kvtop.profile.owners import Owner, owner
 from kvtop.symbols.elf import ElfFile, ElfSection, read_object
-from kvtop.symbols.gopclntab import GoTable, go_table, other_module
+from kvtop.symbols.gopclntab import GoTable, dependency_module, go_table
 from kvtop.util.sanitize import safe_text
 
 _MAX_GOROUTINES, _MAX_DEPTH = 2000, 64
@@ -69,10 +69,10 @@ class Goroutines:
     def _find_frame(self, returns_to: int) -> Frame:
         call = returns_to - self._shift - 1
         name = self._table.name(call) or ""
-        frame = make_frame(name, other_module(self._pid, self._path, name) or self._path)
-        if owner(frame) < Owner.ENTRY:
+        frame = make_frame(name, dependency_module(self._pid, self._path, name) or self._path)
+        if code_origin(frame) < CodeOrigin.ENTRY_POINT:
             return frame
-        file, line = self._table.place(call)
+        file, line = self._table.source_location(call)
         return replace(frame, file=safe_text(file), line=line if 0 < line < 1 << 30 else 0)
 
 

@@ -31,7 +31,7 @@ from kvtop.collectors.runtimes.jvm_attach import (
 from kvtop.collectors.runtimes.python.collector import PySpy
 from kvtop.events import WALL_CLOCK, Emit, Health, SpiedBatch, StackSample
 from kvtop.linux.procfs import process_exists, read_stat, tids_by_namespace_tid
-from kvtop.profile.frames import Frame, python_frame
+from kvtop.profile.frames import Frame, managed_frame
 from kvtop.profile.stacks import StackTable
 from kvtop.symbols.runtimes import RUNTIMES
 from kvtop.util.sanitize import safe_text
@@ -101,7 +101,7 @@ def _frame(name: str, module: str | None, file: str, line: str | None) -> Frame:
     if module or _LIBRARIES.match(name):
         file = f"java/{module or 'lib'}/{file}"
     # As of Python: what only looks from outside can name is treated alike everywhere.
-    return python_frame(".".join(name.split(".")[-2:]), file, int(line or 0))
+    return managed_frame(".".join(name.split(".")[-2:]), file, int(line or 0))
 
 
 class PauseBudget:

@@ -33,7 +33,7 @@ from kvtop.events import WALL_CLOCK, Emit, Health, SpiedBatch, StackSample
 from kvtop.linux.procfs import ThreadTimes, proc_text, process_exists, read_mappings, schedstat
 from kvtop.linux.stack_sampler import STACK_BYTES, StackCopy, StackSampler
 from kvtop.linux.subprocesses import wait_readable
-from kvtop.profile.frames import Frame, Kind, short_source
+from kvtop.profile.frames import Frame, FrameKind, short_file_name
 from kvtop.symbols.elf import ElfFile, read_object
 from kvtop.symbols.perf_map import has_perf_map
 from kvtop.symbols.runtimes import RUNTIMES
@@ -47,7 +47,7 @@ _MAX_CPU_SECONDS_PER_READ = 0.5
 _MAX_TEXT = 4 << 20
 _MAX_NAMED_LOCALS = 75  # With more, V8 has their names in a table.
 _SECONDS_UNTIL_FORGOTTEN = 10.0  # Functions are moved, and others take their place.
-_EVENT_LOOP = Frame("uv_run", "node", Kind.NATIVE)
+_EVENT_LOOP = Frame("uv_run", "node", FrameKind.NATIVE)
 _IS_ARM = os.uname().machine == "aarch64"
 _EPOLL_SYSCALLS = (22,) if _IS_ARM else (232, 281)  # epoll_wait, epoll_pwait
 _EPOLL_EVENT_BYTES = 16 if _IS_ARM else 12
@@ -304,12 +304,14 @@ class V8Memory:
         name, offset = self._name(self._part(shared, "SharedFunctionInfo__name_or_scope_info"))
         script = self._part(shared, "SharedFunctionInfo__script")
         if self._type(script) != self._v8["type_Script"]:
-            return Frame(safe_text(name), "node", Kind.NATIVE, "node:v8")
+            return Frame(safe_text(name), "node", FrameKind.NATIVE, "node:v8")
         file = safe_text(self._text(self._part(script, "Script__name")))
         file = file.removeprefix("file://")
         source = self._text(self._part(script, "Script__source"))
         line = source.count("\n", 0, offset) + 1
-        return Frame(safe_text(name) or "(anonymous)", short_source(file), Kind.NATIVE, file, line)
+        return Frame(
+            safe_text(name) or "(anonymous)", short_file_name(file), FrameKind.NATIVE, file, line
+        )
 
     def _name(self, info: int) -> tuple[str, int]:
         """Return a function's name, and where in the source its arguments begin."""

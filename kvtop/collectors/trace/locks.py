@@ -25,7 +25,7 @@ from kvtop.collectors.trace.lock_waits import FUTEX, LockPoint, LockWaits, split
 from kvtop.collectors.trace.tracepoints import TracepointError, TracepointFormat, read_formats
 from kvtop.events import StackSample
 from kvtop.events.trace import LockRow, Tool
-from kvtop.profile.frames import UNKNOWN_SYMBOL, Frame, Kind
+from kvtop.profile.frames import UNKNOWN_SYMBOL, Frame, FrameKind
 from kvtop.profile.stacks import StackTable
 from kvtop.symbols.objects import ObjectSymbols
 
@@ -177,10 +177,10 @@ def kernel_caller(stack: Sequence[Frame]) -> Frame | None:
 
 def futex_caller(stack: Sequence[Frame]) -> tuple[str, Frame | None]:
     """Return the kind of lock and its caller: a Python function if there is one in the stack."""
-    user_frames = [frame for frame in stack if frame.kind is not Kind.KERNEL]
+    user_frames = [frame for frame in stack if frame.kind is not FrameKind.KERNEL]
     kind = "GIL (futex)" if any(frame.symbol == "take_gil" for frame in user_frames) else "futex"
     callers = [frame for frame in user_frames if not _USER_LOCKS.match(frame.symbol)]
-    python = [frame for frame in callers if frame.kind is Kind.PYTHON]
-    named = [frame for frame in callers if frame.kind is not Kind.UNKNOWN]
+    python = [frame for frame in callers if frame.kind is FrameKind.MANAGED]
+    named = [frame for frame in callers if frame.kind is not FrameKind.UNKNOWN]
     candidates = python or named or user_frames or stack
     return kind, candidates[-1] if candidates else None

@@ -14,9 +14,9 @@ from math import inf
 from operator import attrgetter
 
 from kvtop.events import StackSample
-from kvtop.formats.model import Folds, ProfileError, ReadOptions, Sink, Thread
-from kvtop.formats.units import UNIT_OF_COUNTS
-from kvtop.profile.scope import is_clock
+from kvtop.formats.model import CountsByThread, ProfileError, ReadOptions, SampleSink, Thread
+from kvtop.formats.units import SAMPLES_UNIT
+from kvtop.profile.scope import is_clock_event
 from kvtop.util.sanitize import safe_text
 
 
@@ -24,7 +24,7 @@ from kvtop.util.sanitize import safe_text
 class EventTotals:
     """The samples of one event, added up."""
 
-    folds: Folds = field(default_factory=dict)
+    counts_by_thread: CountsByThread = field(default_factory=dict)
     samples: int = 0
     periods: int = 0
     squared_periods: int = 0
@@ -42,7 +42,7 @@ class EventTotals:
 class PerfSamples:
     """Adds up samples in the time range of ``options``, and passes them on to ``sink``."""
 
-    def __init__(self, options: ReadOptions, sink: Sink | None) -> None:
+    def __init__(self, options: ReadOptions, sink: SampleSink | None) -> None:
         self.events: dict[str, EventTotals] = {}
         self._options = options
         self._sink = sink
@@ -84,7 +84,7 @@ class PerfSamples:
         else:
             weights.update(keys)
         for (comm, pid, tid, stack), weight in weights.items():
-            fold = totals.folds.setdefault(Thread(comm, pid, tid), {})
+            fold = totals.counts_by_thread.setdefault(Thread(comm, pid, tid), {})
             fold[stack] = fold.get(stack, 0) + weight
 
     def _with_common_names(self, samples: Sequence[StackSample]) -> Sequence[StackSample]:
@@ -116,7 +116,9 @@ class PerfSamples:
     def _rank(self, event: str) -> tuple[bool, int]:
         """Events with several stacks come first, then those with the most samples."""
         totals = self.events[event]
-        return len({stack for fold in totals.folds.values() for stack in fold}) > 1, totals.samples
+        return len(
+            {stack for fold in totals.counts_by_thread.values() for stack in fold}
+        ) > 1, totals.samples
 
     def _event_named(self, name: str) -> str | None:
         for event in self.events:
@@ -155,8 +157,8 @@ def no_event(wanted: str, events: Iterable[str]) -> ProfileError:
 
 def unit_of_event(event: str, by_period: bool) -> str:
     if not by_period:
-        return UNIT_OF_COUNTS
-    return "ns" if is_clock(event) or _is_wait(event) else event
+        return SAMPLES_UNIT
+    return "ns" if is_clock_event(event) or _is_wait(event) else event
 
 
 def _is_wait(event: str) -> bool:

@@ -24,16 +24,16 @@ from kvtop.formats.svg.write import (
     safe_frames,
     safe_meta,
 )
-from kvtop.formats.units import UNIT_OF_COUNTS
+from kvtop.formats.units import SAMPLES_UNIT
 from kvtop.profile.diff import (
     MIN_SAMPLES,
     MIN_Z,
     Change,
+    Comparator,
     Normalise,
-    Scale,
     Side,
-    both_trees,
-    strength,
+    aligned_trees,
+    color_level,
 )
 from kvtop.profile.stacks import StackTable
 from kvtop.profile.tree import CallTree, Groups
@@ -59,7 +59,7 @@ class DiffMeta:
 
     With seconds on both sides the page can compare rates as well as shares; ``normalise`` says
     which it begins with. With 99 samples a second before and 49.5 after, ``sampling`` is 2: then 10
-    seconds after count as 5. ``net`` is one profile of differences, see `write_svg_net`.
+    seconds after count as 5. ``net`` is one profile of differences, see `write_svg_delta`.
     """
 
     before: str = "before"
@@ -84,7 +84,7 @@ class DiffMeta:
         return min(self.seconds) > 0
 
 
-def write_svg_net(groups: Groups, table: StackTable, meta: SvgMeta, view: SvgView = PLAIN) -> str:
+def write_svg_delta(groups: Groups, table: StackTable, meta: SvgMeta, view: SvgView = PLAIN) -> str:
     """Write a profile whose weights are differences: what fell is blue, what rose is red, and boxes
     are as wide as both together."""
     fell, rose = fallen_and_risen(groups)
@@ -105,18 +105,18 @@ def write_svg_diff(
     ``meta.unit``."""
     safe = safe_meta(meta)
     # Changes within the band, in standard errors, may be noise; 0 where noise is not known.
-    band = MIN_Z if safe.unit == UNIT_OF_COUNTS and not diff.net else 0.0
+    band = MIN_Z if safe.unit == SAMPLES_UNIT and not diff.net else 0.0
     # The whole profile, which the file keeps; what is drawn leaves frames out, by the view.
-    old_tree, new_tree = map(safe_frames, both_trees(before, after, table))
+    old_tree, new_tree = map(safe_frames, aligned_trees(before, after, table))
     seconds = diff.exposures
     sides = Side({0: old_tree.total[0]}, seconds[0]), Side({0: new_tree.total[0]}, seconds[1])
     normalise: Normalise = diff.normalise if diff.timed else "share"
     notes = _net_notes(safe, sides) if diff.net else _notes(safe, sides, diff, band)
-    drawn_trees = both_trees(before, after, table, view.hides, view.callers)
+    drawn_trees = aligned_trees(before, after, table, view.hides, view.callers)
     old_drawn, new_drawn = map(safe_frames, drawn_trees)
     drawn = _sum(old_drawn, new_drawn) if diff.net else new_drawn
     min_weight = min_drawn_weight(drawn.total[0])
-    scale = Scale(*sides, normalise)
+    scale = Comparator(*sides, normalise)
     changes = [
         scale.change(old, new)
         for old, new, weight in zip(old_drawn.total, new_drawn.total, drawn.total, strict=True)
@@ -132,7 +132,7 @@ def write_svg_diff(
         inverted=view.inverted,
         paint=[  # One for each box, in their order.
             (
-                step_class(strength(change, band)),
+                step_class(color_level(change, band)),
                 _net_text(change, safe.unit) if diff.net else _figures(change, normalise, band),
             )
             for change in changes

@@ -18,8 +18,8 @@
   const meta = profile.meta;
   const view = profile.view ?? {};
   const diff = profile.diff ?? null;
-  const opened = { icicle: !!view.inverted, callers: !!view.callers, glue: !!view.glue,
-    program: view.plumbing === false, old: false, rates: !!diff?.rates };
+  const opened = { icicle: !!view.inverted, callers: !!view.callers, glue: !!view.show_interpreter,
+    program: view.show_runtime === false, old: false, rates: !!diff?.rates };
   const state = {
     ...opened, theme: "", zoom: 0, selected: -1, pattern: "", hover: -1,
   };

@@ -13,11 +13,11 @@ from dataclasses import asdict, fields, replace
 from functools import cache
 from importlib.resources import files
 
-from kvtop.formats.detect import DAMAGE_ERRORS
+from kvtop.formats.detect import MALFORMED_DATA_ERRORS
 from kvtop.formats.svg.boxes import boxes_of, boxes_without, shade, stylesheet
 from kvtop.formats.svg.static import WIDTH, Page, min_drawn_weight, static_parts
 from kvtop.profile.categories import category
-from kvtop.profile.frames import Frame, Kind
+from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.runtime_frames import is_runtime_frame
 from kvtop.profile.stacks import StackTable
 from kvtop.profile.tree import CallTree, Groups, call_tree
@@ -59,14 +59,14 @@ class SvgView:
 
     inverted: bool = False
     callers: bool = False
-    glue: bool = False
-    plumbing: bool = True
+    show_interpreter: bool = False
+    show_runtime: bool = True
 
     def hides(self, frame: Frame) -> bool:
         """Whether a frame is left out: its time counts for its caller."""
-        if frame.kind is Kind.GLUE:
-            return not self.glue
-        return not self.plumbing and is_runtime_frame(frame)
+        if frame.kind is FrameKind.INTERPRETER:
+            return not self.show_interpreter
+        return not self.show_runtime and is_runtime_frame(frame)
 
 
 PLAIN = SvgView()
@@ -143,7 +143,7 @@ def read_svg(text: str, table: StackTable) -> tuple[dict[int, int], SvgMeta]:
             counts[stack] = counts.get(stack, 0) + weight
     except (NotOurSvg, LimitError):
         raise
-    except DAMAGE_ERRORS as error:
+    except MALFORMED_DATA_ERRORS as error:
         raise NotOurSvg("the profile in this file is damaged") from error
     return counts, meta
 
@@ -153,7 +153,7 @@ def _read_frame(row: list[object], table: StackTable) -> int:
     if not isinstance(kind, int) or not isinstance(line, int):
         raise TypeError("kind and line are numbers")
     texts = [safe_text(str(text)) for text in (symbol, source, file)]
-    return table.intern(Frame(texts[0], texts[1], Kind(kind), texts[2], line))
+    return table.intern(Frame(texts[0], texts[1], FrameKind(kind), texts[2], line))
 
 
 def _paths(

@@ -10,9 +10,9 @@ from kvtop.analysis.merge_stacks import named_fold
 from kvtop.analysis.trim_stacks import trimmer_for
 from kvtop.events import Role
 from kvtop.profile.diff import Normalise, Side
-from kvtop.profile.ring import Filter, GroupKey, SampleRing
+from kvtop.profile.ring import GroupKey, SampleFilter, SampleRing
 from kvtop.profile.scope import Scope
-from kvtop.profile.stacks import HeldStacks
+from kvtop.profile.stacks import PinnedStacks
 from kvtop.profile.tree import TreeOptions
 from kvtop.state.run_state import Store
 from kvtop.util.formatting import clock
@@ -35,10 +35,10 @@ class Baseline:
         end = scope.bounds(store.newest)[1] or store.newest
         target = "" if label is None else f" of {safe_text(label)}"
         self.description = clock(store.wall(end)) + target
-        self._held = HeldStacks(store.table, counts)
+        self._held = PinnedStacks(store.table, counts)
 
     def release(self) -> None:
-        self._held.let_go()
+        self._held.release()
 
 
 @immutable
@@ -111,7 +111,7 @@ def compare(viewer: RunViewer, comparison: Comparison, options: TreeOptions) -> 
 
 
 def _trimmed(viewer: RunViewer, named: NamedSide) -> NamedSide:
-    counts = trimmer_for(viewer.store.table).trim(named.side.counts, viewer.scope.everything)
+    counts = trimmer_for(viewer.store.table).trim(named.side.counts, viewer.scope.all_frames)
     return replace(named, side=replace(named.side, counts=counts))
 
 
@@ -134,7 +134,7 @@ def _select(viewer: RunViewer, selector: Selector) -> NamedSide:
     return NamedSide(Side(_counts(store, window), seconds), name)
 
 
-def _counts(store: Store, window: Filter) -> dict[int, int]:
+def _counts(store: Store, window: SampleFilter) -> dict[int, int]:
     return named_fold(store.ring, store.spied, window).counts
 
 
@@ -151,12 +151,14 @@ def _sampled_seconds(ring: SampleRing, scope: Scope, until: float | None) -> flo
     return max(0.0, min(end, last) - max(start, first))
 
 
-def _followers(store: Store, window: Filter, seconds: float) -> NamedSide:
+def _followers(store: Store, window: SampleFilter, seconds: float) -> NamedSide:
     """Select all followers. Three followers over 10 s count as 30 s, which yields their mean."""
     window = replace(window, roles=frozenset((Role.FOLLOWER,)))
     counts = _counts(store, window)
-    followers = store.ring.fold_by(window, GroupKey.LABEL)
-    leaders = store.ring.fold_by(replace(window, roles=frozenset((Role.LEADER,))), GroupKey.LABEL)
+    followers = store.ring.stack_counts_by(window, GroupKey.LABEL)
+    leaders = store.ring.stack_counts_by(
+        replace(window, roles=frozenset((Role.LEADER,))), GroupKey.LABEL
+    )
     if followers.keys() & leaders.keys():
         # A mean would need the time that each node spent as a follower, which is unknown.
         return NamedSide(Side(counts, seconds), "all followers", "the leader changed meanwhile")
@@ -165,7 +167,9 @@ def _followers(store: Store, window: Filter, seconds: float) -> NamedSide:
     return NamedSide(Side(counts, seconds * count), name)
 
 
-def _outside_window(store: Store, window: Filter, seconds: float, is_fixed: bool) -> NamedSide:
+def _outside_window(
+    store: Store, window: SampleFilter, seconds: float, is_fixed: bool
+) -> NamedSide:
     """Select the samples before a moving window, or before and after a fixed one."""
     end = store.ring.last_time if is_fixed else window.end
     counts = _counts(store, replace(window, start=None, end=None if is_fixed else window.end))

@@ -11,7 +11,7 @@ from typing import ClassVar
 from rich.style import Style
 from textual.strip import Strip
 
-from kvtop.profile.diff import MIN_Z, Change, Side, strength
+from kvtop.profile.diff import MIN_Z, Change, Side, color_level
 from kvtop.profile.stacks import StackTable
 from kvtop.util.formatting import percent
 from kvtop.widgets.flamegraph.palette import FADED_OPACITY, Emphasis, FrameStyle, filled
@@ -67,7 +67,7 @@ class DiffGraph(Flamegraph):
     def _unselected_style(self, node: int, emphasis: Emphasis) -> FrameStyle:
         if emphasis is Emphasis.HOVERED:
             return self._component_style("flame--selected")
-        return self._step_style(strength(self.state.change(node)), emphasis is Emphasis.FADED)
+        return self._step_style(color_level(self.state.change(node)), emphasis is Emphasis.FADED)
 
     def _step_style(self, step: int, faded: bool) -> FrameStyle:
         if (step, faded) not in self._step_styles:
@@ -120,7 +120,7 @@ class DiffGraph(Flamegraph):
         ]
 
     def _delta_style(self, change: Change) -> Style:
-        step = strength(change)
+        step = color_level(change)
         if step == 0:
             return self.style("dim")
         return self.style("bad" if step > 0 else "first")

@@ -55,7 +55,7 @@ class LiveFlamegraph(Flamegraph):
             viewer.scope,
             viewer.label,
             store.ring.event,
-            store.table.renamed,
+            store.table.rename_count,
             store.health("perf_record").health,
             self.visible_rows,
         )
@@ -89,7 +89,7 @@ class LiveFlamegraph(Flamegraph):
         is_unavailable = status.health is Health.UNAVAILABLE
         self.empty_message = safe_text(status.reason, 400) if is_unavailable else ""
         trimmer = trimmer_for(store.table)
-        counts = trimmer.trim(samples(self._viewer).counts, self._viewer.scope.everything)
+        counts = trimmer.trim(samples(self._viewer).counts, self._viewer.scope.all_frames)
         self._compacted = compact(store.table, counts, self.visible_rows - 1, self._compacted)
         self.set_groups({"": self._compacted.counts})
 

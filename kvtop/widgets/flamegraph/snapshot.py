@@ -6,7 +6,7 @@ from functools import cached_property
 
 from kvtop.analysis.merge_stacks import Named, named_fold
 from kvtop.profile.scope import TimeRange
-from kvtop.profile.stacks import HeldStacks, add_up
+from kvtop.profile.stacks import PinnedStacks, merge_counts
 from kvtop.util.formatting import clock
 from kvtop.widgets.time_labels import time_text
 from kvtop.widgets.viewer import Viewer
@@ -21,7 +21,7 @@ class Snapshot:
     def __init__(self, viewer: Viewer) -> None:
         store = self._store = viewer.store
         self._selection = _selection(viewer)
-        self._held = HeldStacks(store.table)
+        self._held = PinnedStacks(store.table)
         self.taken_at = store.newest
         self.filter = viewer.scope.filter(store.newest, viewer.label)
         self.window_text = time_text(store, viewer.scope)
@@ -37,7 +37,7 @@ class Snapshot:
     def cpu(self) -> Named:
         """The CPU samples. They stay valid until `release`, even if the ring drops them."""
         samples = named_fold(self._store.ring, self._store.spied, self.filter)
-        self._held.hold({*samples.counts, *add_up(samples.native_threads.values())})
+        self._held.pin({*samples.counts, *merge_counts(samples.native_threads.values())})
         return samples
 
     def matches(self, viewer: Viewer) -> bool:
@@ -45,7 +45,7 @@ class Snapshot:
         return _selection(viewer) == self._selection
 
     def release(self) -> None:
-        self._held.let_go()
+        self._held.release()
 
 
 def _selection(viewer: Viewer) -> object:

@@ -5,10 +5,10 @@ Zoom and selection are stored as paths of frames, so they survive when the tree 
 
 from __future__ import annotations
 
-from kvtop.profile.diff import Change, Scale, Side, both_trees
-from kvtop.profile.frames import Frame, Kind
+from kvtop.profile.diff import Change, Comparator, Side, aligned_trees
+from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.layout import Box, Layout, layout
-from kvtop.profile.stacks import HeldStacks, StackTable
+from kvtop.profile.stacks import PinnedStacks, StackTable
 from kvtop.profile.tree import ROOT, Groups, TreeOptions, call_tree
 from kvtop.util.user_regex import Pattern
 
@@ -48,24 +48,24 @@ class FlameState:
         self._zoom_history: list[tuple[Frame, ...]] = []
         self._selected_path: tuple[Frame, ...] = ()
         self._layout_key: object = None
-        self._renamed = table.renamed
+        self._renamed = table.rename_count
         self._match_cache: dict[Frame, bool] = {}
         self._matched_weight: int | None = None
-        self._held = HeldStacks(table)  # The ring may drop stacks that are still on the screen.
+        self._held = PinnedStacks(table)  # The ring may drop stacks that are still on the screen.
 
     # Data
 
     def set_groups(self, groups: Groups) -> bool:
         """Rebuild the tree from these stack counts. Return False if nothing changed."""
-        if groups == self.groups and self.table.renamed == self._renamed:
+        if groups == self.groups and self.table.rename_count == self._renamed:
             return False
-        self.groups, self._renamed = groups, self.table.renamed
-        self._held.hold(stack for counts in groups.values() for stack in counts)
+        self.groups, self._renamed = groups, self.table.rename_count
+        self._held.pin(stack for counts in groups.values() for stack in counts)
         self._build()
         return True
 
     def release_stacks(self) -> None:
-        self._held.let_go()
+        self._held.release()
 
     def set_options(self, options: TreeOptions) -> None:
         if options.inverted is not self.options.inverted:
@@ -109,7 +109,7 @@ class FlameState:
         if self.pattern is None or node == ROOT:
             return False
         frame = self.tree.frame_at(node)
-        if frame.kind is Kind.GROUP and self.tree.depth[node] == 1:
+        if frame.kind is FrameKind.GROUP and self.tree.depth[node] == 1:
             return False
         if frame not in self._match_cache:
             self._match_cache[frame] = self.pattern.search(frame.symbol) is not None
@@ -236,12 +236,12 @@ class DiffState(FlameState):
 
     def set_sides(self, before: Side, after: Side) -> None:
         self._sides = before, after
-        self._held.hold({*before.counts, *after.counts})
+        self._held.pin({*before.counts, *after.counts})
         self._build()
 
     def _build(self) -> None:
         options, (before, after) = self.options, self._sides
-        self._before, self.tree = both_trees(
+        self._before, self.tree = aligned_trees(
             {"": before.counts},
             {"": after.counts},
             self.table,
@@ -249,7 +249,7 @@ class DiffState(FlameState):
             reverse=options.inverted,
             raw=True,
         )
-        self._scale = Scale(before, after, "share")
+        self._scale = Comparator(before, after, "share")
         self._on_tree_built()
 
     def change(self, node: int) -> Change:

@@ -10,7 +10,7 @@ from textual import events
 from textual.message import Message
 
 from kvtop.profile.categories import Category, category
-from kvtop.profile.frames import Frame, Kind
+from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.hotspots import Hotspot, hotspots
 from kvtop.util.formatting import plural
 from kvtop.widgets.keys import Key
@@ -66,7 +66,7 @@ class FunctionTable(LiveTable[Hotspot]):
         return {
             "self": Cell(share_text(item.self_weight, self._total, self._unit)),
             "total": Cell(share_text(item.total, self._total, self._unit)),
-            "function": Cell("", style, function=self.store.table.shown(item.frame).symbol),
+            "function": Cell("", style, function=self.store.table.display_frame(item.frame).symbol),
             "location": Cell(location(self._viewer, item.frame), "dim"),
         }
 
@@ -115,8 +115,10 @@ class TopFunctions(FunctionTable):
     def show_profile(self, counts: Mapping[int, int], unit: str) -> None:
         """List the functions in stack counts whose weights are in ``unit``."""
         self.counts, self._total, self._unit = counts, sum(counts.values()), unit
-        functions = hotspots(self.store.table, counts, fold_glue=True)
-        functions = [function for function in functions if function.frame.kind is not Kind.GROUP]
+        functions = hotspots(self.store.table, counts, skip_interpreter_frames=True)
+        functions = [
+            function for function in functions if function.frame.kind is not FrameKind.GROUP
+        ]
         self._max_weights = {
             "self": max((function.self_weight for function in functions), default=0) or 1,
             "total": max((function.total for function in functions), default=0) or 1,

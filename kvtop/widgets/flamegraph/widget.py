@@ -18,7 +18,7 @@ from textual.message import Message
 from textual.strip import Strip
 
 from kvtop.profile.categories import LEGEND, category
-from kvtop.profile.frames import Frame, Kind
+from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.labels import object_name
 from kvtop.profile.stacks import StackTable
 from kvtop.profile.tree import ROOT, Groups, TreeOptions
@@ -124,7 +124,9 @@ class Flamegraph(LineWidget):
         self._hovered: int | None = None
         self._palette: Palette | None = None
         self._row_cache: dict[int, tuple[object, Strip]] = {}
-        self.locate: Callable[[Frame], str] = lambda frame: object_name(table.shown(frame).object)
+        self.locate: Callable[[Frame], str] = lambda frame: object_name(
+            table.display_frame(frame).object
+        )
         """Returns the location for the footer. Replace it where source lines are known."""
 
     # Data
@@ -289,8 +291,8 @@ class Flamegraph(LineWidget):
         return f"all · {amount(total, self.unit)}"
 
     def _frame_name(self, frame: Frame) -> str:
-        frame = self.state.table.shown(frame)
-        if frame.kind is Kind.PYTHON and frame.symbol == "<module>":
+        frame = self.state.table.display_frame(frame)
+        if frame.kind is FrameKind.MANAGED and frame.symbol == "<module>":
             return object_name(frame.object)
         return frame.symbol
 
@@ -313,8 +315,10 @@ class Flamegraph(LineWidget):
             matched = self._share(self.state.matched_weight())
             weights.append((f"  matched {matched}", self.style("accent")))
         free_cells = width - sum(width_of(text) for text, _ in weights) - 2
-        name = clip_middle(self.state.table.shown(frame).symbol, max(width // 3, free_cells))
-        location = "" if frame.kind is Kind.GROUP else self.locate(frame)
+        name = clip_middle(
+            self.state.table.display_frame(frame).symbol, max(width // 3, free_cells)
+        )
+        location = "" if frame.kind is FrameKind.GROUP else self.locate(frame)
         location = clip_middle(location, max(0, free_cells - width_of(name) - 2))
         return self.line(
             [(f"{name}  ", self.style("bold")), *weights, (f"  {location}", self.style("dim"))]
@@ -376,7 +380,7 @@ class Flamegraph(LineWidget):
     def selected_function(self) -> Frame | None:
         """The selected frame, or None if that is the root or a group."""
         frame = self.state.tree.frame_at(self.state.selected)
-        return None if frame.kind is Kind.GROUP else frame
+        return None if frame.kind is FrameKind.GROUP else frame
 
     def select_function(self, function: Frame) -> None:
         """Select the widest frame of a function, without posting `SelectionChanged`."""

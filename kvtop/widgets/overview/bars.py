@@ -86,7 +86,7 @@ class Account(LiveTable[AccountEntry]):
             "state": Cell(item.state.value, "dim"),
         }
         if item.function is not None:
-            frame = self.store.table.shown(item.function)
+            frame = self.store.table.display_frame(item.function)
             source = "" if frame.line else self._viewer.source_of(frame)
             row["function"] = Cell("", function=frame.symbol)
             row["place"] = Cell(

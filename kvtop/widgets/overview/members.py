@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import ClassVar
 
 from kvtop.events import NodeState, NodeStatus, ProcessUsage, Role, pid_on_host
-from kvtop.profile.ring import END_OF_HOST_NAME
+from kvtop.profile.ring import HOST_SEPARATOR
 from kvtop.util.formatting import duration, in_bytes, percent, plural, whole
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets.toolkit.table import Cell, Column, LiveTable, Row, figure, widened
@@ -88,7 +88,7 @@ class Members(LiveTable[str]):
 
     def row(self, item: str) -> Row:
         store = self.store
-        is_missing = any(item.startswith(f"{host}{END_OF_HOST_NAME}") for host in store.missing)
+        is_missing = any(item.startswith(f"{host}{HOST_SEPARATOR}") for host in store.missing)
         usage = None if is_missing else self._usage(item)
         pid = usage.pid if usage else None
         shown = "accent" if item == self._viewer.label else "bold"

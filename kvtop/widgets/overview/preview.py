@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from textual.strip import Strip
 
 from kvtop.analysis.wall_time.slices import Slice, microseconds
-from kvtop.profile.frames import Frame, Kind
+from kvtop.profile.frames import Frame, FrameKind
 from kvtop.state.sources import SourceIndex
 from kvtop.widgets.samples import Caller, Function, function_in, place
 from kvtop.widgets.toolkit.pane import Pane
@@ -22,7 +22,7 @@ def _source(sources: SourceIndex, frame: Frame, begins_at: str) -> tuple[tuple[s
     file, _, line = (frame.file, "", frame.line) if frame.file else begins_at.rpartition(":")
     text = sources.file(file)
     if text is not None:
-        if frame.kind is Kind.PYTHON and not line:
+        if frame.kind is FrameKind.MANAGED and not line:
             line = text.python_function(frame.symbol).first
         return text.lines, int(line or 0)
     recorded = sources.functions.get((frame.symbol, file))
@@ -74,7 +74,7 @@ class Preview(Pane, can_focus=False):
         return lines
 
     def _place(self, frame: Frame) -> str:
-        return place(self.store.sources, self.store.table.shown(frame))
+        return place(self.store.sources, self.store.table.display_frame(frame))
 
     def _caller_line(self, caller: Caller) -> Strip:
         dim = self.style("dim")

@@ -31,13 +31,19 @@ class Symbols(LiveTable[Hotspot]):
 
     def data_revision(self) -> object:
         ring = self.store.ring
-        return self._viewer.scope, self._viewer.label, ring.revision, ring.event, ring.table.renamed
+        return (
+            self._viewer.scope,
+            self._viewer.label,
+            ring.revision,
+            ring.event,
+            ring.table.rename_count,
+        )
 
     def update_data(self) -> None:
         ring, viewer = self.store.ring, self._viewer
-        counts = ring.fold(viewer.scope.filter(self.store.newest, viewer.label))
+        counts = ring.stack_counts(viewer.scope.filter(self.store.newest, viewer.label))
         self._weight = sum(counts.values())
-        self.update_items(hotspots(self.store.table, counts, fold_glue=True))
+        self.update_items(hotspots(self.store.table, counts, skip_interpreter_frames=True))
 
     def update_border(self) -> None:
         self.set_subtitle(
@@ -56,14 +62,14 @@ class Symbols(LiveTable[Hotspot]):
         return item.frame.symbol if key == "symbol" else self._object(item.frame)
 
     def _object(self, frame: Frame) -> str:
-        return object_name(self.store.table.shown(frame).object)
+        return object_name(self.store.table.display_frame(frame).object)
 
     def row(self, item: Hotspot) -> Row:
         weight = self._weight or 1
         return {
             "self": Cell(percent(100 * item.self_weight / weight), "bold"),
             "total": Cell(percent(100 * item.total / weight)),
-            "symbol": Cell("", function=self.store.table.shown(item.frame).symbol),
+            "symbol": Cell("", function=self.store.table.display_frame(item.frame).symbol),
             "object": Cell(self._object(item.frame), "dim"),
         }
 

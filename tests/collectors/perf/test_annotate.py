@@ -33,10 +33,10 @@ from kvtop.collectors.perf.pipe import EventAttr
 from kvtop.collectors.perf.raw_buffer import RawSampleBuffer
 from kvtop.collectors.perf.record import PerfRecord
 from kvtop.events import FunctionPlace, InlinedPath
-from kvtop.profile.frames import Frame, Kind
+from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.listing import Instruction, Listing
 from kvtop.profile.stacks import StackTable
-from kvtop.symbols.objects import CodePlace
+from kvtop.symbols.objects import CodeAddress
 from tests.collectors.helpers import FIXTURES, processes, running, until
 from tests.machine import on_machine
 
@@ -136,7 +136,7 @@ HOT = 1 + next(
 @pytest.mark.e2e
 async def test_the_hot_line_of_a_real_program(program: Path) -> None:
     before_all = recordings()
-    spin = Frame("spin", "hot_line", Kind.NATIVE)
+    spin = Frame("spin", "hot_line", FrameKind.NATIVE)
     with processes([program, "30"], [program, "30"]) as (one, other):
         record = PerfRecord(StackTable(), [one.pid, other.pid], 199, "fp")
         async with running(record, lambda event: None):
@@ -149,9 +149,13 @@ async def test_the_hot_line_of_a_real_program(program: Path) -> None:
             late = await record.annotate(spin, SampleRange(now - 0.4, now))
             past = await record.annotate(spin, SampleRange(0, 0.001))
             with pytest.raises(AnnotateError, match="no sample taken in the code of a function"):
-                await record.annotate(Frame("idle", "hot_line", Kind.NATIVE), SampleRange(0, now))
+                await record.annotate(
+                    Frame("idle", "hot_line", FrameKind.NATIVE), SampleRange(0, now)
+                )
             with pytest.raises(AnnotateError, match="no name"):
-                await record.annotate(Frame("[unknown]", "", Kind.UNKNOWN), SampleRange(0, now))
+                await record.annotate(
+                    Frame("[unknown]", "", FrameKind.UNKNOWN), SampleRange(0, now)
+                )
     own = every.files[0]
     assert own.name == str(program.with_suffix(".c")) and not every.remark
     assert own.lines[HOT - 1].strip().startswith("sink += sink / (i | 3)")
@@ -175,7 +179,7 @@ async def annotated(program: Path, symbol: str, call_graph: str) -> Listing:
         record = PerfRecord(StackTable(), [one.pid], 199, call_graph)
         async with running(record, lambda event: None):
             await until(lambda: record.forwarded >= 100)
-            frame = Frame(symbol, "hot_line", Kind.NATIVE)
+            frame = Frame(symbol, "hot_line", FrameKind.NATIVE)
             return await record.annotate(frame, SampleRange(0, time.monotonic()))
 
 
@@ -208,7 +212,7 @@ def test_leaving_early_leaves_no_file(turns: int, tmp_path: Path) -> None:
     """The screen ends what it waits for, then the event loop does so again."""
     window = RawSampleBuffer()
     window.attr = EventAttr(1, 0, 1 << 1 | 1 << 2, sample_id_all=True, exclude_kernel=False)
-    frame = Frame("spin", "hot_line", Kind.NATIVE)
+    frame = Frame("spin", "hot_line", FrameKind.NATIVE)
 
     async def leave() -> None:
         task = asyncio.create_task(annotate(window, frame, None, SampleRange(0, 1)))
@@ -264,7 +268,7 @@ def test_of_a_function_it_is_known_what_the_compiler_put_into_it() -> None:
     find = Inlined("std::find", "/usr/include/c++/14/algo.h", 5)
     chains = {frozenset((CallSite(1, ""),)): 7, frozenset((CallSite(2, "free"),)): 2}
     calls = Calls(chains, {1: [find, tax, serve], 2: [serve]})
-    own, inner = calls.functions(Frame("serve", "store", Kind.NATIVE), 1.0)
+    own, inner = calls.functions(Frame("serve", "store", FrameKind.NATIVE), 1.0)
     assert own.inlined == (InlinedPath("", ("tax",), 7), InlinedPath("free", (), 2))
     assert (own.file, own.line, own.within) == ("/a/s.cc", 28, "")
     assert (inner.symbol, inner.line, inner.within) == ("tax", 5, "serve")
@@ -274,9 +278,9 @@ async def test_a_run_goes_on_where_no_lines_can_be_looked_up() -> None:
     async def busiest(frames: Collection[Frame], span: SampleRange) -> list[FunctionPlace]:
         raise OSError("No space left on device")
 
-    code = CodePlace(1, "/srv/store", 16, False, "serve")
+    code = CodeAddress(1, "/srv/store", 16, False, "serve")
     lines = NativeLines(lambda frame: code, busiest, lambda place: None)
-    lines.request_hottest_line(Frame("serve", "store", Kind.NATIVE))
+    lines.request_hottest_line(Frame("serve", "store", FrameKind.NATIVE))
     await lines.wait_until_idle()
 
 

@@ -37,7 +37,7 @@ async def test_shown_within_two_points_at_two_thousand_samples(tmp_path: Path, g
         if isinstance(event, SampleBatch):
             for sample in event.samples:
                 ring.append(sample, "program", Role.OTHER)
-    counts = ring.fold()
+    counts = ring.stack_counts()
     taken = sum(counts.values())
     assert taken >= SAMPLES
     # perf 6.2 and newer print the parameters as well.

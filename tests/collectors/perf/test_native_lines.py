@@ -13,9 +13,9 @@ from kvtop.collectors.perf.annotate.resolver import NativeLines, first_line
 from kvtop.collectors.perf.annotate.source_lines import SampleRange
 from kvtop.collectors.perf.script import ScriptParser
 from kvtop.events import FunctionPlace
-from kvtop.profile.frames import Frame, Kind
+from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.stacks import StackTable
-from kvtop.symbols.objects import CodePlace
+from kvtop.symbols.objects import CodeAddress
 
 SOURCE = """\
 #include <string>
@@ -52,7 +52,7 @@ def strip(program: Path, bare: Path, option: str) -> None:
 
 async def test_a_function_begins_where_its_source_says(program: Path) -> None:
     for name, line in (("twice<", 3), (" main", 7)):
-        place = CodePlace(os.getpid(), str(program), inside(program, name), False)
+        place = CodeAddress(os.getpid(), str(program), inside(program, name), False)
         assert await first_line(place) == (str(program.parent / "twice.cc"), line)
 
 
@@ -61,9 +61,9 @@ async def test_without_a_line_table_nothing_is_said(program: Path, tmp_path: Pat
     for option in ("-g", "-s"):
         bare = tmp_path / f"bare{option}"
         strip(program, bare, option)
-        assert await first_line(CodePlace(os.getpid(), str(bare), address, False)) == ("", 0)
+        assert await first_line(CodeAddress(os.getpid(), str(bare), address, False)) == ("", 0)
     for path in ("/none", str(tmp_path / "twice.cc"), "/dev/zero"):
-        assert await first_line(CodePlace(os.getpid(), path, address, False)) == ("", 0)
+        assert await first_line(CodeAddress(os.getpid(), path, address, False)) == ("", 0)
 
 
 async def nothing(frame: Frame, span: SampleRange) -> None:
@@ -71,14 +71,14 @@ async def nothing(frame: Frame, span: SampleRange) -> None:
 
 
 async def test_it_is_told_once_it_is_known(program: Path) -> None:
-    main = Frame("main", program.name, Kind.NATIVE)
-    place = CodePlace(os.getpid(), str(program), inside(program, " main"), False)
+    main = Frame("main", program.name, FrameKind.NATIVE)
+    place = CodeAddress(os.getpid(), str(program), inside(program, " main"), False)
     known = asyncio.Queue[FunctionPlace]()
     lines = NativeLines({main: place}.get, nothing, known.put_nowait)
     assert lines.place(main) == ("", 0)
     told = await asyncio.wait_for(known.get(), 30)
     assert lines.place(main) == (told.file, told.line) == (str(program.parent / "twice.cc"), 7)
-    assert lines.place(Frame("other", "x", Kind.NATIVE)) == ("", 0)
+    assert lines.place(Frame("other", "x", FrameKind.NATIVE)) == ("", 0)
 
 
 def test_the_parser_remembers_where_functions_of_files_were_sampled() -> None:
@@ -94,13 +94,13 @@ def test_the_parser_remembers_where_functions_of_files_were_sampled() -> None:
         b"\t            3000 _PyEval_EvalFrameDefault (/opt/python3)\n\n"
     )
 
-    def known(symbol: str, object: str, kind: Kind) -> CodePlace | None:
+    def known(symbol: str, object: str, kind: FrameKind) -> CodeAddress | None:
         return parser.frames.code_place(Frame(symbol, object, kind))
 
-    assert known("one", "app", Kind.NATIVE) == CodePlace(7, "/opt/app", 0x1238, True, "one")
-    assert known("do_it", "[kernel.kallsyms]", Kind.KERNEL) is None
-    assert known("[unknown]", "app", Kind.UNKNOWN) is None
+    assert known("one", "app", FrameKind.NATIVE) == CodeAddress(7, "/opt/app", 0x1238, True, "one")
+    assert known("do_it", "[kernel.kallsyms]", FrameKind.KERNEL) is None
+    assert known("[unknown]", "app", FrameKind.UNKNOWN) is None
     # It is glue between Python's functions, and native code where there are none.
-    for kind in (Kind.GLUE, Kind.NATIVE):
+    for kind in (FrameKind.INTERPRETER, FrameKind.NATIVE):
         name = "_PyEval_EvalFrameDefault"
-        assert known(name, "python3", kind) == CodePlace(7, "/opt/python3", 0x3000, True, name)
+        assert known(name, "python3", kind) == CodeAddress(7, "/opt/python3", 0x3000, True, name)

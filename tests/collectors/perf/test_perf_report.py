@@ -14,7 +14,7 @@ import pytest
 from kvtop.collectors.perf.script import FIELDS, ScriptParser
 from kvtop.events import Role
 from kvtop.linux.permissions import call_graph_options
-from kvtop.profile.frames import Kind
+from kvtop.profile.frames import FrameKind
 from kvtop.profile.hotspots import hotspots
 from kvtop.profile.ring import SampleRing
 from kvtop.profile.stacks import StackTable
@@ -85,14 +85,14 @@ def test_the_figures_are_those_of_perf_report(tmp_path: Path, what: str, graph: 
     assert len(samples) > 200 and parser.malformed == 0
     for sample in samples:
         ring.append(sample, "program", Role.OTHER)
-    counts = ring.fold(weight="period")
+    counts = ring.stack_counts(weight="period")
     everything = sum(counts.values())
     assert everything == sum(sample.period for sample in samples)
 
     rows = [
         h
         for h in hotspots(table, counts)
-        if h.frame.kind is not Kind.UNKNOWN and h.frame.symbol != f"[{h.frame.object}]"
+        if h.frame.kind is not FrameKind.UNKNOWN and h.frame.symbol != f"[{h.frame.object}]"
     ]
     ours_self = {(h.frame.object, h.frame.symbol): h.self_weight for h in rows if h.self_weight}
     ours_total = {(h.frame.object, h.frame.symbol): h.total for h in rows}

@@ -135,7 +135,7 @@ async def test_python_functions_by_name_after_late_calls_and_a_restart() -> None
                 # Until a function's name has been flushed and read its stacks are cut off.
                 await run.more(1, lambda s, p=pid: s.pid == p and "called_late" in run.symbols(s))
                 samples = await run.more(200, lambda s, p=pid: s.pid == p)
-                whole = [s for s in samples if not run.table.is_broken(s.stack)]
+                whole = [s for s in samples if not run.table.is_truncated(s.stack)]
                 assert len(whole) >= 0.95 * len(samples)
                 found = {name for s in whole for name in run.symbols(s)}
                 assert {"hot_outer", "hot_inner", "called_late", "_start"} <= found
@@ -234,7 +234,7 @@ async def test_perf_killed_in_the_middle_leaves_no_file() -> None:
                 return any(frame.object == "[vdso]" for frame in frames)
 
             samples = await run.more(20, in_vdso)
-            assert sum(not run.table.is_broken(s.stack) for s in samples) >= 18
+            assert sum(not run.table.is_truncated(s.stack) for s in samples) >= 18
             assert any("clock_gettime" in name for s in samples for name in run.symbols(s))
             os.kill(run.record.child_pids[1], signal.SIGKILL)
             await until(lambda: run.statuses[-1].health is Health.DEGRADED)
@@ -252,7 +252,7 @@ async def test_stacks_may_be_deeper_than_perf_shows_by_default() -> None:
     with processes([sys.executable, "-X", "perf_jit", "-c", code]) as (program,):
         async with live([program.pid], "dwarf,65528") as run:
             samples = await run.more(100, lambda s: s.pid == program.pid)
-    depths = [run.symbols(s).count("deep") for s in samples if not run.table.is_broken(s.stack)]
+    depths = [run.symbols(s).count("deep") for s in samples if not run.table.is_truncated(s.stack)]
     assert len(depths) >= 0.9 * len(samples)
     assert max(depths) == 51
     assert max(len(run.table.frames(s.stack)) for s in samples) > 127
@@ -279,7 +279,7 @@ async def test_threads_that_come_and_go_have_whole_stacks_and_names() -> None:
         async with live([program.pid], "dwarf") as run:
             await run.more(20, lambda s: True)
             samples = await run.more(300, lambda s: s.tid != s.pid)
-    whole = [s for s in samples if not run.table.is_broken(s.stack)]
+    whole = [s for s in samples if not run.table.is_truncated(s.stack)]
     assert len(whole) >= 0.95 * len(samples)
     own = {s.tid: {n for n in run.symbols(s) if re.fullmatch(r"thread_\d+", n)} for s in whole}
     assert len(own) >= 5

@@ -27,7 +27,7 @@ from kvtop.collectors.runtimes.python.py_spy import (
 )
 from kvtop.collectors.targets.attach import target_of
 from kvtop.events import CollectorStatus, Event, Health, SpiedBatch, StackSample
-from kvtop.profile.frames import Frame, Kind
+from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.stacks import StackTable
 from kvtop.util.sanitize import safe_text
 from tests.collectors.helpers import SPIN, answer, collect, order, processes, running, until
@@ -66,8 +66,8 @@ def test_a_recording_is_read() -> None:
     )
     first, second, third, fourth = parse_raw(text)
     assert (first.tid, first.thread, first.samples) == (12, "MainThread", 47)
-    assert first.frames[0] == Frame("<module>", "app.py", Kind.PYTHON, "/srv/a (1)/app.py")
-    assert first.frames[1] == Frame("run", "app.py", Kind.PYTHON, "/srv/app.py")
+    assert first.frames[0] == Frame("<module>", "app.py", FrameKind.MANAGED, "/srv/a (1)/app.py")
+    assert first.frames[1] == Frame("run", "app.py", FrameKind.MANAGED, "/srv/app.py")
     assert first.lines == (9, 120)
     assert (second.tid, second.frames[0].file, second.lines) == (0, "<string>", (0,))
     assert (third.tid, third.thread, third.samples) == (0, "", 2)

@@ -22,7 +22,7 @@ from kvtop.collectors.runtimes.python.collector import PySpy
 from kvtop.collectors.runtimes.python.history import FunctionLines, LineHistory
 from kvtop.collectors.runtimes.python.lines import SAMPLER, PythonLines, function_source
 from kvtop.collectors.runtimes.python.py_spy import SpiedStack, SpyRecording
-from kvtop.profile.frames import Frame, Kind, make_frame
+from kvtop.profile.frames import Frame, FrameKind, make_frame
 from kvtop.profile.listing import Listing
 from kvtop.profile.stacks import StackTable
 from tests.collectors.helpers import answer, processes
@@ -33,7 +33,7 @@ ROUNDS = st.lists(st.tuples(st.integers(1, 3), STACKS), min_size=1, max_size=6)
 
 
 def function(name: str, file: str = "/srv/app.py") -> Frame:
-    return Frame(name, "app.py", Kind.PYTHON, file)
+    return Frame(name, "app.py", FrameKind.MANAGED, file)
 
 
 def stack(calls: list[tuple[str, int]], samples: int) -> SpiedStack:
@@ -190,7 +190,7 @@ async def test_lines_have_the_shares_that_they_were_built_to_have(
 ) -> None:
     process, file = program
     lines = PythonLines()
-    frame = Frame("serve", file.name, Kind.PYTHON, str(file))
+    frame = Frame("serve", file.name, FrameKind.MANAGED, str(file))
     try:
         async with asyncio.timeout(60), aclosing(answers(lines, frame, process.pid)) as asked:
             first = await anext(asked)
@@ -209,7 +209,7 @@ async def test_lines_have_the_shares_that_they_were_built_to_have(
             # It is the leaf hardly ever: `spin` is.
             assert listing.samples < 0.1 * listing.total
             spin = await lines.listing(
-                Frame("spin", file.name, Kind.PYTHON, str(file)),
+                Frame("spin", file.name, FrameKind.MANAGED, str(file)),
                 SampleRange(0.0, time.monotonic(), frozenset((process.pid,))),
             )
             # Nothing was recorded then: what was later is shown, and told as that.
@@ -230,7 +230,7 @@ async def test_nobody_asks_any_more_and_the_recording_ends(
 ) -> None:
     process, file = program
     lines = PythonLines(max_processes=1)
-    frame = Frame("serve", file.name, Kind.PYTHON, str(file))
+    frame = Frame("serve", file.name, FrameKind.MANAGED, str(file))
     try:
         async with asyncio.timeout(60):
             # This process runs Python too, and there is room for one.

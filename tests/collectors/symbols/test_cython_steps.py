@@ -9,7 +9,7 @@ import pytest
 
 from kvtop.collectors.perf.script import ScriptParser
 from kvtop.profile.stacks import StackTable
-from kvtop.symbols.objects import ObjectSymbols, with_own_name
+from kvtop.symbols.objects import ObjectSymbols, resolve_cython_generator
 from tests.collectors.perf.test_unwinding import build
 
 SOURCE = """\
@@ -44,4 +44,4 @@ def test_what_nobody_makes_by_name_stays(module: Path) -> None:
         (module, "__pyx_gb_3pkg_3mod_named"),
         (module.with_name("none.so"), "__pyx_gb_3pkg_3mod_11generator1"),
     ):
-        assert with_own_name(os.getpid(), str(path), symbol) == symbol
+        assert resolve_cython_generator(os.getpid(), str(path), symbol) == symbol

@@ -21,7 +21,7 @@ from kvtop.collectors.perf.script import ScriptParser
 from kvtop.formats.model import ReadOptions
 from kvtop.formats.perf.read import read_perf_data
 from kvtop.linux.permissions import call_graph_options
-from kvtop.profile.frames import Frame, Kind
+from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.stacks import StackTable
 from kvtop.symbols import debuginfod
 from kvtop.symbols.elf import ElfFile
@@ -152,7 +152,7 @@ def test_what_was_sampled_before_its_name_came_has_it_too(server: Server, stripp
 
     early = sampled("leaf", 1)
     assert symbol(early).startswith("[unknown")
-    assert table.leaf_unresolved(early)
+    assert table.has_unsymbolized_leaf(early)
     assert parser.unresolved == 1
     server.may_answer.set()
     debuginfod.fetch(stripped.build_id).result(60)
@@ -160,7 +160,7 @@ def test_what_was_sampled_before_its_name_came_has_it_too(server: Server, stripp
     assert sampled("leaf", 2) == early
     asyncio.run(parser.frames.update_names())
     assert symbol(early) == "leaf"
-    assert not table.leaf_unresolved(early)
+    assert not table.has_unsymbolized_leaf(early)
     assert sampled("leaf", 3) == early
     assert symbol(sampled("by_one", 4)) == "by_one"
 
@@ -178,7 +178,9 @@ def test_a_recording_is_read_with_fetched_names(
     subprocess.run(command, capture_output=True, check=False)
     profile = read_perf_data(data, ReadOptions())
     table = profile.table
-    leaves = {table.frames(stack)[-1] for fold in profile.folds.values() for stack in fold}
+    leaves = {
+        table.frames(stack)[-1] for fold in profile.counts_by_thread.values() for stack in fold
+    }
     assert "leaf" in {table.frame(leaf).symbol for leaf in leaves}
 
 
@@ -190,7 +192,7 @@ async def test_the_source_of_a_fetched_function(server: Server, tmp_path: Path) 
     with processes([program.path, "30"]) as (one,):
         record = PerfRecord(StackTable(), [one.pid], 199, "fp")
         async with running(record, lambda event: None):
-            spin = Frame("spin", "hot_line", Kind.NATIVE)
+            spin = Frame("spin", "hot_line", FrameKind.NATIVE)
             await until(lambda: record.forwarded >= 100 and record.code_place(spin))
             found = await record.annotate(spin, SampleRange(0, time.monotonic()))
             code = record.code_place(spin)

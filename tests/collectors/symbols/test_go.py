@@ -11,10 +11,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kvtop.profile.code_origin import CodeOrigin, code_origin
 from kvtop.profile.frames import make_frame
-from kvtop.profile.owners import Owner, owner
 from kvtop.symbols.elf import ElfError, ElfFile
-from kvtop.symbols.gopclntab import go_table, other_module
+from kvtop.symbols.gopclntab import dependency_module, go_table
 from kvtop.symbols.objects import ObjectSymbols
 
 TEXT_AT, TABLE_AT, RELA_AT = 0x1000, 0x2000, 0x3000
@@ -137,7 +137,7 @@ def test_a_damaged_table_gives_no_error(
     if found is not None:
         for offset in (0, 0x10, 0x85, END - 1, 1 << 40):
             found.name(0x401000 + offset)
-            found.place(0x401000 + offset)
+            found.source_location(0x401000 + offset)
     file.close()
 
 
@@ -163,9 +163,12 @@ def test_functions_of_other_modules_are_not_the_programs_own(tmp_path: Path) -> 
     names, section = b".gopclntab\0.rela.dyn", b".go.buildinfo\0      "
     path = tmp_path / "shop"
     path.write_bytes(elf(info, 0x401000, "1.20").replace(names, section))
-    for symbol, whose in ("gopkg.in/yaml%2ev3.F", Owner.LIBRARY), ("acme.org/a.F", Owner.PROGRAM):
-        module = other_module(os.getpid(), str(path), symbol)
-        assert owner(make_frame(symbol, module or "shop")) is whose
+    for symbol, whose in (
+        ("gopkg.in/yaml%2ev3.F", CodeOrigin.LIBRARY),
+        ("acme.org/a.F", CodeOrigin.APPLICATION),
+    ):
+        module = dependency_module(os.getpid(), str(path), symbol)
+        assert code_origin(make_frame(symbol, module or "shop")) is whose
 
 
 def test_other_files_have_no_names(tmp_path: Path) -> None:

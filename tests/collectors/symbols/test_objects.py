@@ -16,7 +16,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvtop.linux.procfs import shares_mount_namespace
-from kvtop.profile.frames import Kind, make_frame
+from kvtop.profile.frames import FrameKind, make_frame
 from kvtop.profile.labels import shorten
 from kvtop.profile.stacks import StackTable
 from kvtop.symbols.elf import ElfFile, ElfSection
@@ -71,7 +71,7 @@ def test_the_nearest_exported_function_is_a_clue(tmp_path: Path) -> None:
     begin = addresses(program)["leaf"]
     name = symbols.name(os.getpid(), path, begin + 9) or ""
     assert name == f"[unknown 0x{begin:x} near by_one]"
-    assert make_frame(name, path).kind is Kind.UNKNOWN
+    assert make_frame(name, path).kind is FrameKind.UNKNOWN
     assert shorten(name, 12) == "near by_one"
 
 
@@ -99,7 +99,7 @@ def test_a_function_without_a_caller_is_where_threads_begin(tmp_path: Path) -> N
     assert main.startswith("[unknown")
     table = StackTable()
     stack = table.stack_id([table.frame_id(name, path) for name in (begin, main)])
-    assert not table.is_broken(stack)
+    assert not table.is_truncated(stack)
 
 
 def callers() -> list[int]:

@@ -14,8 +14,7 @@ from kvtop.events import (
     Doing,
     ThreadActivity,
 )
-from kvtop.profile.frames import Frame
-from kvtop.profile.frames import Kind as FrameKind
+from kvtop.profile.frames import Frame, FrameKind
 from tests.diagnosis.scenario import (
     PARKED,
     PID,
@@ -51,7 +50,7 @@ def test_the_collectors_functions_must_take_a_large_share(share: float, expected
 
 
 def test_the_collector_is_known_by_its_threads_while_the_application_is_stopped() -> None:
-    visit = Frame("Sessions.visit", "Sessions.java", FrameKind.PYTHON, "Sessions.java", 11)
+    visit = Frame("Sessions.visit", "Sessions.java", FrameKind.MANAGED, "Sessions.java", 11)
     scenario = Scenario().process(PARKED, more_threads=collector_thread("GC Thread#0", 0.9))
     scenario.cpu_samples(900, "[unknown] libjvm.so", tid=99)
     scenario.wall_samples(900, java("Thread.run"), visit)

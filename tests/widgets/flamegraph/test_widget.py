@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 
 from textual.pilot import Pilot
 
-from kvtop.profile.frames import Frame, Kind
+from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.stacks import StackTable
 from kvtop.widgets.flamegraph.widget import Flamegraph
 from tests.widgets.app import WidgetApp
@@ -107,7 +107,9 @@ async def test_the_mouse_rests_while_boxes_move_and_are_built_again() -> None:
         await pilot.hover(bench.graph, offset=(50, 3))
         assert "alpha" in bench.row(-4)
         epoch = bench.graph.state.revision
-        bench.table.renamed += 1  # as when a symbol file was read late: all boxes are built again
+        bench.table.rename_count += (
+            1  # as when a symbol file was read late: all boxes are built again
+        )
         alpha = next(iter(bench.counts))
         bench.load(bench.counts | {alpha: 41})
         assert bench.graph.state.revision > epoch
@@ -188,7 +190,7 @@ async def test_hostile_names_are_text() -> None:
 
 async def test_the_search_finds_who_ended_a_wait_and_not_what_boxes_are_grouped_by() -> None:
     bench = Bench()
-    waker = bench.table.intern(Frame("woken by node0", "thread 7", Kind.GROUP))
+    waker = bench.table.intern(Frame("woken by node0", "thread 7", FrameKind.GROUP))
     stack = bench.table.stack_id([bench.table.frame_id("epoll_wait", "/bin/x"), waker])
     async with bench.app.run_test(size=(80, 24)):
         bench.graph.set_groups({"node0": {stack: 3}, "node1": {stack: 1}})

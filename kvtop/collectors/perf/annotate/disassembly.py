@@ -26,9 +26,9 @@ from kvtop.collectors.perf.annotate.source_lines import (
 )
 from kvtop.collectors.perf.raw_buffer import RawSampleBuffer
 from kvtop.linux.gateway import isolated_python_command
-from kvtop.profile.frames import UNKNOWN_SYMBOL, Frame, Kind
+from kvtop.profile.frames import UNKNOWN_SYMBOL, Frame, FrameKind
 from kvtop.profile.listing import Instruction, Listing, SourceFile
-from kvtop.symbols.objects import CodePlace
+from kvtop.symbols.objects import CodeAddress
 from kvtop.symbols.source_text import SourceError, read_source
 from kvtop.util.immutable import immutable
 from kvtop.util.sanitize import safe_text
@@ -38,7 +38,7 @@ _INSTRUCTION = re.compile(r"^\s*(\d+)\s*:\s*([0-9a-f]+):\s*(.*?)\s*$")
 
 
 async def annotate(
-    window: RawSampleBuffer, frame: Frame, code: CodePlace | None, span: SampleRange
+    window: RawSampleBuffer, frame: Frame, code: CodeAddress | None, span: SampleRange
 ) -> Listing:
     """Return the lines and instructions of a compiled function; AnnotateError, OSError.
 
@@ -47,7 +47,7 @@ async def annotate(
     span are no longer in the window, the newest ones are used, and a remark says so.
     """
     nameless = frame.symbol in (UNKNOWN_SYMBOL, f"[{frame.object}]")
-    if frame.kind in (Kind.UNKNOWN, Kind.GROUP) or nameless:
+    if frame.kind in (FrameKind.UNKNOWN, FrameKind.GROUP) or nameless:
         raise AnnotateError("What has no name cannot be annotated.")
     if shutil.which("objdump") is None:
         raise AnnotateError("objdump is missing: install the package binutils.")
@@ -79,7 +79,10 @@ async def annotate(
 
 
 async def _read_recording(
-    data: Path, debug_files: Mapping[CodePlace, Path | None], frame: Frame, code: CodePlace | None
+    data: Path,
+    debug_files: Mapping[CodeAddress, Path | None],
+    frame: Frame,
+    code: CodeAddress | None,
 ) -> tuple[InstructionBlock, Calls]:
     """Return the samples of a function's instructions, and those of what it calls."""
     debug = None if code is None else debug_files[code]
@@ -159,7 +162,7 @@ def _own_block(blocks: Sequence[InstructionBlock], frame: Frame) -> InstructionB
 
 
 async def _places(
-    block: InstructionBlock, code: CodePlace | None, debug: Path | None
+    block: InstructionBlock, code: CodeAddress | None, debug: Path | None
 ) -> list[SourceLocation]:
     addresses = [instruction.address for instruction in block.instructions]
     text = ""

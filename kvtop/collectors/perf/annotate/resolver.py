@@ -23,16 +23,16 @@ from kvtop.collectors.perf.annotate.source_lines import (
     parse_locations,
 )
 from kvtop.events import FunctionPlace
-from kvtop.profile.frames import Frame, Kind
+from kvtop.profile.frames import Frame, FrameKind
 from kvtop.symbols.elf import ElfFile, read_object
-from kvtop.symbols.objects import CodePlace, debug_file, linked_address
+from kvtop.symbols.objects import CodeAddress, debug_file, linked_address
 from kvtop.util.sanitize import safe_text
 
 
 class NativeLines:
     def __init__(
         self,
-        code_place: Callable[[Frame], CodePlace | None],
+        code_place: Callable[[Frame], CodeAddress | None],
         busiest: Callable[[Collection[Frame], SampleRange], Awaitable[list[FunctionPlace]]],
         emit: Callable[[FunctionPlace], object],
     ) -> None:
@@ -47,7 +47,7 @@ class NativeLines:
         self._jobs: set[asyncio.Task[None]] = set()
 
     def place(self, frame: Frame) -> SourceLocation:
-        if frame.kind not in (Kind.NATIVE, Kind.GLUE):
+        if frame.kind not in (FrameKind.NATIVE, FrameKind.INTERPRETER):
             return UNKNOWN_LOCATION
         known = self._known.get(frame)
         if known is None:
@@ -65,7 +65,7 @@ class NativeLines:
         file, line = self.place(frame)
         return f"{file}:{line}" if file else ""
 
-    async def _ask(self, frame: Frame, code: CodePlace) -> None:
+    async def _ask(self, frame: Frame, code: CodeAddress) -> None:
         async with self._turn:
             place = await first_line(code)
         if place != UNKNOWN_LOCATION:
@@ -77,7 +77,7 @@ class NativeLines:
     def request_hottest_line(self, frame: Frame) -> None:
         """Find out where in a function the time goes, and what is inlined there."""
         now = time.monotonic()
-        if frame.kind is not Kind.NATIVE or now - self._looked_into_at.get(frame, -inf) < 60.0:
+        if frame.kind is not FrameKind.NATIVE or now - self._looked_into_at.get(frame, -inf) < 60.0:
             return
         if self._code_place(frame) is not None:
             self._looked_into_at[frame] = now
@@ -103,7 +103,7 @@ class NativeLines:
         task.add_done_callback(self._jobs.discard)
 
 
-async def first_line(code: CodePlace) -> SourceLocation:
+async def first_line(code: CodeAddress) -> SourceLocation:
     """Return the source location where the function at ``code`` begins, or `UNKNOWN_LOCATION`."""
     if shutil.which("addr2line") is None:
         return UNKNOWN_LOCATION
@@ -120,7 +120,7 @@ async def first_line(code: CodePlace) -> SourceLocation:
     return safe_text(name), line
 
 
-def _find_function_start(code: CodePlace, debug: Path | None) -> int | None:
+def _find_function_start(code: CodeAddress, debug: Path | None) -> int | None:
     """Return the linked address where the function at ``code`` begins."""
 
     def read(elf: ElfFile) -> int | None:

@@ -41,7 +41,7 @@ from kvtop.profile.demangle import MANGLED_PREFIXES
 from kvtop.profile.frames import Frame, make_frame
 from kvtop.profile.labels import strip_arguments
 from kvtop.symbols.elf import ElfFile, is_held_by_kvtop, open_debug_info, read_object
-from kvtop.symbols.objects import CodePlace, debug_file, linked_address
+from kvtop.symbols.objects import CodeAddress, debug_file, linked_address
 from kvtop.util.immutable import immutable
 from kvtop.util.sanitize import safe_text
 
@@ -70,7 +70,7 @@ class SampleRange:
 
 
 async def find_hottest_lines(
-    window: RawSampleBuffer, functions: Mapping[Frame, CodePlace], span: SampleRange
+    window: RawSampleBuffer, functions: Mapping[Frame, CodeAddress], span: SampleRange
 ) -> list[FunctionPlace]:
     """Where in compiled functions the time goes, and in what is inlined into them."""
     if not functions or window.attr is None:
@@ -85,8 +85,8 @@ async def find_hottest_lines(
 
 @asynccontextmanager
 async def recording(
-    window: RawSampleBuffer, codes: Iterable[CodePlace], span: SampleRange
-) -> AsyncIterator[tuple[Path, dict[CodePlace, Path | None]]]:
+    window: RawSampleBuffer, codes: Iterable[CodeAddress], span: SampleRange
+) -> AsyncIterator[tuple[Path, dict[CodeAddress, Path | None]]]:
     """Write samples to a perf.data in a directory of its own; find the files of debug symbols."""
     if window.attr is None:
         raise AnnotateError("perf has recorded nothing yet.")
@@ -189,11 +189,11 @@ def most_frequent(counts: Counter[SourceLocation]) -> SourceLocation:
 
 
 async def find_calls(
-    data: Path, functions: Mapping[CodePlace, Path | None]
-) -> defaultdict[CodePlace, Calls]:
+    data: Path, functions: Mapping[CodeAddress, Path | None]
+) -> defaultdict[CodeAddress, Calls]:
     """Find where samples were in each function; ``functions`` have their files of debug symbols."""
     directory = data.parent
-    result: defaultdict[CodePlace, Calls] = defaultdict(Calls)
+    result: defaultdict[CodeAddress, Calls] = defaultdict(Calls)
     printed: dict[tuple[str, ...], str] = {}
     for code, debug in functions.items():
         command = *perf_command("script", debug, code.symbol, directory), "-i", str(data)
@@ -246,7 +246,7 @@ def linked_addresses(path: str, pid: int, addresses: Iterable[int], raw: bool) -
     """Translate addresses that ``perf script`` printed to those that addr2line understands."""
 
     def look(elf: ElfFile) -> dict[int, int]:
-        places = {at: linked_address(elf, CodePlace(pid, path, at, raw)) for at in addresses}
+        places = {at: linked_address(elf, CodeAddress(pid, path, at, raw)) for at in addresses}
         return {at: place for at, place in places.items() if place is not None}
 
     return read_object(pid, path, look) or {}

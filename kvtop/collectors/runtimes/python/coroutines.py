@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from kvtop.linux.procfs import Memory, read_mappings
-from kvtop.profile.frames import Frame, python_frame
+from kvtop.profile.frames import Frame, managed_frame
 from kvtop.symbols.elf import ElfFile, read_object
 
 _CPU_SHARE_OF_SEARCHES = 0.003
@@ -142,7 +142,7 @@ class Coroutines:
         line = memory.number(code + self._layout.first_line, 4)
         line += _lines_until(table, (instruction - first_instruction) // 2)
         line = line if 0 < line < 1 << 30 else 0
-        return python_frame(self._text(memory, name), self._text(memory, file), line)
+        return managed_frame(self._text(memory, name), self._text(memory, file), line)
 
     def _text(self, memory: Memory, at: int) -> str:
         length, state = min(_MAX_TEXT, memory.number(at + 16)), memory.number(at + 32, 1)

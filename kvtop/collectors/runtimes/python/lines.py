@@ -17,7 +17,7 @@ from kvtop.collectors.runtimes.python.history import FunctionLines, LineHistory
 from kvtop.collectors.runtimes.python.py_spy import Spies, SpyError, SpyMissingError
 from kvtop.collectors.targets.attach import python_support
 from kvtop.linux.procfs import process_exists, read_stat
-from kvtop.profile.frames import Frame, Kind
+from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.listing import Listing, SourceFile
 from kvtop.symbols.source_text import SourceError, read_source
 from kvtop.util.async_tasks import cancel
@@ -139,7 +139,11 @@ async def function_source(frame: Frame, pids: Iterable[int] | None, remark: str 
         source = await asyncio.to_thread(read_source, pid, frame.file)
     except SourceError as error:
         raise AnnotateError(str(error)) from None
-    first = source.python_function(frame.symbol).first if frame.kind is Kind.PYTHON else frame.line
+    first = (
+        source.python_function(frame.symbol).first
+        if frame.kind is FrameKind.MANAGED
+        else frame.line
+    )
     if not first:
         remark = f"{safe_text(frame.symbol, 80)} is not in the file as it is now. {remark}".rstrip()
     return Listing(0, (SourceFile(frame.file, source.lines, first),), (), remark)

@@ -23,7 +23,7 @@ from kvtop.linux.credentials import CAP_SYS_PTRACE
 from kvtop.linux.permissions import read_permissions
 from kvtop.linux.procfs import proc_link, read_stat, tids_by_namespace_tid
 from kvtop.linux.subprocesses import Child, Confinement, big_pipe, read_to_end
-from kvtop.profile.frames import Frame, Kind, python_frame
+from kvtop.profile.frames import Frame, FrameKind, managed_frame
 from kvtop.util.sanitize import safe_text
 
 LOOKS_A_SECOND = 100
@@ -41,7 +41,7 @@ _FIRST_FUNCTIONS = frozenset(
     ("<module>", "_run_module_as_main", "Thread._bootstrap", "_bootstrap", "_run_code")
 )
 """Where threads of Python begin; those that C code started begin anywhere."""
-CUT_OFF = Frame("[callers not seen]", "py-spy", Kind.UNKNOWN)
+CUT_OFF = Frame("[callers not seen]", "py-spy", FrameKind.UNKNOWN)
 """Above a stack that changed while py-spy read it: the program is not stopped for that."""
 
 
@@ -288,4 +288,4 @@ def _frame(part: str) -> tuple[Frame, int]:
     """Name a function as perf does with ``-X perf_jit``, so that both are one in a view."""
     match = _FRAME.fullmatch(part)
     name, file, line = match.groups() if match else (part, "", None)
-    return python_frame(name, file), int(line or 0)
+    return managed_frame(name, file), int(line or 0)

@@ -1,6 +1,7 @@
 """Whose code a function is, by its names alone: the program's, a library's, the interpreter's.
 
-`owner` says it of one function, and `own_frames` finds the functions that a stack is shown as: of
+`code_origin` says it of one function, and `representative_frames`
+finds the functions that a stack is shown as: of
 ``_start, main, handle, json.loads, memmove`` it is ``handle``, the program's own. The functions
 below them say what the program had a library or its runtime do.
 """
@@ -12,12 +13,12 @@ from collections.abc import Iterable, Sequence
 from enum import IntEnum
 from functools import lru_cache
 
-from kvtop.profile.frames import Frame, Kind, make_frame, whole_function
+from kvtop.profile.frames import Frame, FrameKind, make_frame, strip_clone_suffix
 from kvtop.profile.labels import shorten, strip_arguments
 from kvtop.profile.runtime_frames import is_runtime_frame
 
 
-class Owner(IntEnum):
+class CodeOrigin(IntEnum):
     """Whose code a function is; on each stack the greatest counts."""
 
     SYSTEM = 0
@@ -26,10 +27,10 @@ class Owner(IntEnum):
     """The interpreter, the event loop."""
     LIBRARY = 2
     """The language's standard library, installed packages."""
-    ENTRY = 3
+    ENTRY_POINT = 3
     """The program's, but without a name that says more than its caller's: module level code, main,
     lambdas, comprehensions."""
-    PROGRAM = 4
+    APPLICATION = 4
 
 
 _LIBRARY_FILES = re.compile(
@@ -72,40 +73,40 @@ _RUNTIME_OF_GO = re.compile(
 
 
 @lru_cache(maxsize=16384)
-def owner(frame: Frame) -> Owner:
-    if frame.kind is Kind.GLUE:
-        return Owner.RUNTIME
-    if frame.kind is Kind.PYTHON and (is_runtime_frame(frame) or calls_back(frame)):
-        return Owner.RUNTIME
-    if frame.kind not in (Kind.PYTHON, Kind.NATIVE):
-        return Owner.SYSTEM
+def code_origin(frame: Frame) -> CodeOrigin:
+    if frame.kind is FrameKind.INTERPRETER:
+        return CodeOrigin.RUNTIME
+    if frame.kind is FrameKind.MANAGED and (is_runtime_frame(frame) or is_dispatcher(frame)):
+        return CodeOrigin.RUNTIME
+    if frame.kind not in (FrameKind.MANAGED, FrameKind.NATIVE):
+        return CodeOrigin.SYSTEM
     if frame.file:
         if _LIBRARY_FILES.search(frame.file) and _EXAMPLE_CLUSTER not in frame.file:
-            return Owner.LIBRARY
+            return CodeOrigin.LIBRARY
         if frame.symbol == "<module>" and _COMMANDS.search(frame.file):
-            return Owner.RUNTIME
-        return Owner.ENTRY if _ENTRY.fullmatch(frame.symbol) else Owner.PROGRAM
+            return CodeOrigin.RUNTIME
+        return CodeOrigin.ENTRY_POINT if _ENTRY.fullmatch(frame.symbol) else CodeOrigin.APPLICATION
     if _SHARED_OBJECT.fullmatch(frame.object) or frame.symbol.endswith("@plt"):
-        return Owner.SYSTEM
+        return CodeOrigin.SYSTEM
     if _INTERPRETERS.fullmatch(frame.object) or frame.symbol.startswith(REGEX_PREFIX):
-        return Owner.RUNTIME
+        return CodeOrigin.RUNTIME
     if frame.symbol != "main" and is_runtime_frame(frame):
-        return Owner.SYSTEM
-    name = strip_arguments(whole_function(frame.symbol))
+        return CodeOrigin.SYSTEM
+    name = strip_arguments(strip_clone_suffix(frame.symbol))
     if _RUNTIME_OF_GO.fullmatch(name):
-        return Owner.RUNTIME
+        return CodeOrigin.RUNTIME
     if _LIBRARY_NAMES.fullmatch(name) or "/" in frame.object:  # Another module of Go
-        return Owner.LIBRARY
-    if calls_back(frame):
-        return Owner.RUNTIME
-    return Owner.ENTRY if _ENTRY.fullmatch(name) else Owner.PROGRAM
+        return CodeOrigin.LIBRARY
+    if is_dispatcher(frame):
+        return CodeOrigin.RUNTIME
+    return CodeOrigin.ENTRY_POINT if _ENTRY.fullmatch(name) else CodeOrigin.APPLICATION
 
 
-Ownership = tuple[Owner, bool]
+OriginInfo = tuple[CodeOrigin, bool]
 """Whose a function is, and whether it calls back, as an event loop does."""
 
 
-def own_frames(owned: Sequence[Ownership]) -> tuple[Owner, list[int]]:
+def representative_frames(owned: Sequence[OriginInfo]) -> tuple[CodeOrigin, list[int]]:
     """The greatest owner on a stack, and the indices of the frames that stand for the stack.
 
     These are all frames of a program or library, but only the last one of a runtime or system.
@@ -113,9 +114,12 @@ def own_frames(owned: Sequence[Ownership]) -> tuple[Owner, list[int]]:
     """
     # What called an event loop, or began the thread, only started it.
     begin = max((index for index, (_, calls_back) in enumerate(owned) if calls_back), default=0)
-    greatest = max((frame_owner for frame_owner, _ in owned[begin:]), default=Owner.SYSTEM)
+    greatest = max((frame_owner for frame_owner, _ in owned[begin:]), default=CodeOrigin.SYSTEM)
     indices = [index for index in range(begin, len(owned)) if owned[index][0] is greatest]
-    return greatest, indices if greatest in (Owner.LIBRARY, Owner.PROGRAM) else indices[-1:]
+    return greatest, indices if greatest in (
+        CodeOrigin.LIBRARY,
+        CodeOrigin.APPLICATION,
+    ) else indices[-1:]
 
 
 _CALLS_BACK = re.compile(
@@ -131,17 +135,17 @@ _NATIVE_LOOPS = re.compile(
 
 
 @lru_cache(maxsize=16384)
-def calls_back(frame: Frame) -> bool:
+def is_dispatcher(frame: Frame) -> bool:
     """Whether the function calls what others registered: an event loop or a thread's beginning."""
-    if frame.kind is Kind.PYTHON:
+    if frame.kind is FrameKind.MANAGED:
         in_library = _LIBRARY_FILES.search(frame.file) is not None
         return in_library and _CALLS_BACK.fullmatch(frame.symbol) is not None
-    return frame.kind is Kind.NATIVE and _NATIVE_LOOPS.fullmatch(frame.symbol) is not None
+    return frame.kind is FrameKind.NATIVE and _NATIVE_LOOPS.fullmatch(frame.symbol) is not None
 
 
-def is_own_event_loop(frame: Frame) -> bool:
+def is_application_event_loop(frame: Frame) -> bool:
     """Return whether a frame is an event loop in the program's executable, as redis's aeMain is."""
-    if frame.kind is not Kind.NATIVE or not calls_back(frame):
+    if frame.kind is not FrameKind.NATIVE or not is_dispatcher(frame):
         return False
     if _SHARED_OBJECT.fullmatch(frame.object) or _INTERPRETERS.fullmatch(frame.object):
         return False
@@ -158,7 +162,7 @@ def is_event_loop(frame: Frame) -> bool:
     """Whether the function runs all callbacks in one thread, so that each delays the others."""
     if _RUNS_GREENLETS.search(frame.file):
         return True
-    return calls_back(frame) and _STARTS_THREAD.fullmatch(frame.symbol) is None
+    return is_dispatcher(frame) and _STARTS_THREAD.fullmatch(frame.symbol) is None
 
 
 # Functions that only lead from one language to another, or to a library that does the work.
@@ -169,19 +173,19 @@ _PLUMBING = re.compile(
 )
 
 
-def library_calls_of(frames: Iterable[Frame]) -> list[Frame]:
+def library_calls_at_leaf(frames: Iterable[Frame]) -> list[Frame]:
     """The system library's functions that the program's last function called, the outer ones first.
 
     They say what it had done: `deflate`, `sqlite3VdbeExec`. ``frames`` begin with the leaf.
     """
     calls: list[Frame] = []
     for index, frame in enumerate(frames):
-        is_native = frame.kind is Kind.NATIVE
-        if _is_glue(frame) or (is_native and owner(frame) >= Owner.LIBRARY):
+        is_native = frame.kind is FrameKind.NATIVE
+        if _is_glue(frame) or (is_native and code_origin(frame) >= CodeOrigin.LIBRARY):
             break
         if is_native and (is_runtime_frame(frame) or _PLUMBING.fullmatch(frame.symbol)):
             break
-        if index and frame.kind is Kind.UNKNOWN and not _SHARED_OBJECT.fullmatch(frame.object):
+        if index and frame.kind is FrameKind.UNKNOWN and not _SHARED_OBJECT.fullmatch(frame.object):
             break  # compiled at run time, as regular expressions are
         if is_native:
             calls.append(frame)
@@ -191,7 +195,10 @@ def library_calls_of(frames: Iterable[Frame]) -> list[Frame]:
 @lru_cache(maxsize=16384)
 def _is_glue(frame: Frame) -> bool:
     """Whether it is Python or its interpreter, which is NATIVE on stacks without Python's names."""
-    return frame.kind is Kind.PYTHON or make_frame(frame.symbol, frame.object).kind is Kind.GLUE
+    return (
+        frame.kind is FrameKind.MANAGED
+        or make_frame(frame.symbol, frame.object).kind is FrameKind.INTERPRETER
+    )
 
 
 # Functions of V8 that only enter compiled code or look a property up.
@@ -202,7 +209,7 @@ _ENTERS = re.compile(
 _BUILT_IN = re.compile(r"^(Builtin|Runtime)_")
 
 
-def called_by_nameless(frames: Iterable[Frame]) -> str:
+def runtime_callee(frames: Iterable[Frame]) -> str:
     """What code without a name had its runtime do, such as ``StringAdd``: findings name that.
 
     ``frames`` begin at the root; the last one without a name counts. Where all have names, it is
@@ -210,13 +217,13 @@ def called_by_nameless(frames: Iterable[Frame]) -> str:
     """
     called, has_nameless, frames = "", False, list(frames)
     for frame in frames:
-        if frame.kind is Kind.UNKNOWN:
+        if frame.kind is FrameKind.UNKNOWN:
             # Below a call of RegExp it is the compiled expression.
             called, has_nameless = called if called.startswith("RegExp") else "", True
         elif has_nameless and not called and _INTERPRETERS.fullmatch(frame.object):
             called = "" if _ENTERS.fullmatch(frame.symbol) else library_name(frame)
     if not has_nameless:
-        calls = library_calls_of(reversed(frames))
+        calls = library_calls_at_leaf(reversed(frames))
         called = "".join(library_name(one) for one in calls[:1] if "Builtins_" not in one.symbol)
     return _BUILT_IN.sub("", called)
 
