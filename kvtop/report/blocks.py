@@ -106,6 +106,32 @@ class Report:
     """One sentence for each part of a report that this file has no data for."""
 
 
+@immutable
+class Recommendation:
+    """An action to take, as a sentence, and the headlines of the findings that call for it."""
+
+    action: str
+    reasons: tuple[str, ...]
+
+
+def recommendations(diagnosis: Diagnosis) -> list[Recommendation]:
+    """Return the recommendations of all findings, most important first and without duplicates."""
+    reasons: dict[str, list[str]] = {}
+    for finding in diagnosis.findings:
+        if advice := finding.recommendation:
+            reasons.setdefault(f"{advice[0].upper()}{advice[1:]}.", []).append(finding.headline)
+    return [Recommendation(action, tuple(headlines)) for action, headlines in reasons.items()]
+
+
+def no_recommendation_text(diagnosis: Diagnosis) -> str:
+    """Explain why a report has no recommendations."""
+    if diagnosis.findings:
+        return "No specific fix is known. Start with the first finding above."
+    if diagnosis.summary is not None:
+        return "None: the diagnosis found no problem."
+    return f"None. {no_finding_text(diagnosis)}"
+
+
 def no_finding_text(diagnosis: Diagnosis) -> str:
     """Return where the time goes in a healthy program, or why that is unknown."""
     text = diagnosis.summary.text if diagnosis.summary else diagnosis.pending

@@ -16,7 +16,18 @@ from html import escape
 from importlib.resources import files
 
 from kvtop.diagnosis.model import Diagnosis
-from kvtop.report.blocks import Chart, Code, Flame, Report, Section, Table, Text, no_finding_text
+from kvtop.report.blocks import (
+    Chart,
+    Code,
+    Flame,
+    Report,
+    Section,
+    Table,
+    Text,
+    no_finding_text,
+    no_recommendation_text,
+    recommendations,
+)
 from kvtop.report.plots import NARROW_PIXELS, WIDE_PIXELS, chart_svg, figures
 from kvtop.util.sanitize import safe_text
 
@@ -88,18 +99,30 @@ def _body(report: Report) -> Iterator[str]:
     yield "".join(f'<p class="quiet">{_text(text)}</p>\n' for text in report.left_out)
     for part in report.sections:
         yield from _section(part)
+    yield from _recommendations(report.diagnosis)
     yield f"</main>\n<footer><p>{_text(report.made)}</p></footer>\n"
 
 
 def _findings(diagnosis: Diagnosis) -> Iterator[str]:
     yield '<section id="findings">\n<h2>Why it is slow</h2>\n<ol>'
     for finding in diagnosis.findings:
-        recommendation = f"Try: {finding.recommendation}." if finding.recommendation else ""
-        lines = filter(None, (finding.headline, finding.detail, recommendation))
+        lines = filter(None, (finding.headline, finding.detail))
         yield f"<li>{''.join(f'<p>{_text(line)}</p>' for line in lines)}</li>"
     yield "</ol>\n"
     if not diagnosis.findings:
         yield f"<p>{_text(no_finding_text(diagnosis))}</p>\n"
+    yield "</section>\n"
+
+
+def _recommendations(diagnosis: Diagnosis) -> Iterator[str]:
+    yield '<section id="recommendations">\n<h2>Recommendations</h2>\n<ol>'
+    items = recommendations(diagnosis)
+    for item in items:
+        reasons = _text("; ".join(item.reasons))
+        yield f"<li><p>{_text(item.action)}</p><p>Addresses: {reasons}.</p></li>"
+    yield "</ol>\n"
+    if not items:
+        yield f"<p>{_text(no_recommendation_text(diagnosis))}</p>\n"
     yield "</section>\n"
 
 

@@ -6,7 +6,17 @@ import re
 from collections.abc import Iterator
 from html import escape
 
-from kvtop.report.blocks import Block, Chart, Code, Report, Table, Text, no_finding_text
+from kvtop.report.blocks import (
+    Block,
+    Chart,
+    Code,
+    Report,
+    Table,
+    Text,
+    no_finding_text,
+    no_recommendation_text,
+    recommendations,
+)
 from kvtop.report.plots import figures
 from kvtop.util.sanitize import safe_text
 
@@ -22,9 +32,7 @@ def _lines(report: Report) -> Iterator[str]:
     yield from (f"# {text(report.title)}", "", f"{text(report.subtitle)}", "")
     yield from ("## Why it is slow", "")
     for number, finding in enumerate(report.diagnosis.findings, 1):
-        recommendation = f"Try: {finding.recommendation}." if finding.recommendation else ""
-        rest = " ".join(filter(None, (finding.detail, recommendation)))
-        yield f"{number}. **{text(finding.headline)}.** {text(rest)}".rstrip()
+        yield f"{number}. **{text(finding.headline)}.** {text(finding.detail)}".rstrip()
     if not report.diagnosis.findings:
         yield text(no_finding_text(report.diagnosis))
     yield ""
@@ -44,7 +52,18 @@ def _lines(report: Report) -> Iterator[str]:
                 yield from (*lines, "")
         if part.closed:
             yield from ("</details>", "")
+    yield from _recommendations(report)
     yield f"*{text(report.made)}*"
+
+
+def _recommendations(report: Report) -> Iterator[str]:
+    yield from ("## Recommendations", "")
+    items = recommendations(report.diagnosis)
+    for number, item in enumerate(items, 1):
+        yield f"{number}. **{text(item.action)}** Addresses: {text('; '.join(item.reasons))}."
+    if not items:
+        yield text(no_recommendation_text(report.diagnosis))
+    yield ""
 
 
 def text(raw: str, limit: int = _MAX_LENGTH) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from base64 import b64encode
+from collections.abc import Callable
 from hashlib import sha256
 from html.parser import HTMLParser
 from pathlib import Path
@@ -158,3 +159,34 @@ def test_empty_profile_texts_do_not_break_the_page(tmp_path: Path) -> None:
     file.write_text("main;;work 300\nmain 5\n")
     report = compose(open_material(str(file), load_rules(None, {})))
     check_page(write_html(report))
+
+
+def page_text(report: Report) -> str:
+    return Page(write_html(report)).words
+
+
+def text_after_last_section(write: Callable[[Report], str], diagnosis: Diagnosis) -> str:
+    report = Report("title", "", diagnosis, (), (Section("x", "X", (Text("last section"),)),), "")
+    return write(report).partition("last section")[2]
+
+
+@pytest.mark.parametrize("write", [page_text, write_markdown])
+def test_a_report_ends_with_each_recommendation_once(write: Callable[[Report], str]) -> None:
+    findings = (
+        Finding("a", Kind.DISK, Severity.WARNING, "save waits", recommendation="batch the writes"),
+        Finding("b", Kind.GC, Severity.WARNING, "GC pauses", recommendation="allocate less"),
+        Finding("c", Kind.DISK, Severity.WARNING, "log waits", recommendation="batch the writes"),
+    )
+    ending = text_after_last_section(write, Diagnosis(findings))
+    assert re.findall("Recommendations|Batch the writes|Allocate less", ending) == [
+        "Recommendations",
+        "Batch the writes",
+        "Allocate less",
+    ]
+    assert "save waits; log waits" in ending
+
+
+@pytest.mark.parametrize("write", [page_text, write_markdown])
+def test_a_healthy_program_gets_no_recommendation(write: Callable[[Report], str]) -> None:
+    summary = Finding("idle", Kind.SUMMARY, Severity.INFO, "Mostly idle")
+    assert "found no problem" in text_after_last_section(write, Diagnosis(summary=summary))
