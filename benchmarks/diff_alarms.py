@@ -3,17 +3,20 @@
     python benchmarks/diff_alarms.py record DIR --same 26 --planted 6 --seconds 20
     python benchmarks/diff_alarms.py judge DIR --pairs 50
     python benchmarks/diff_alarms.py simulate --pairs 400
+    python benchmarks/diff_alarms.py drift --pairs 1000
 
 ``record`` runs the built-in cluster again and again, the planted runs spread among the others: in
 those `StateMachine.apply_data` counts to LOOPS before it begins (an import hook adds the line; no
 file of kvtop is touched). ``judge`` compares pairs of runs of the same build, neighbours in time
 first, and each planted run with the same one before it. ``simulate`` draws the samples of made-up
-programs whose functions have known shares.
+programs whose functions have known shares. ``drift`` does the same for a metric with
+autocorrelated noise.
 """
 
 from __future__ import annotations
 
 import argparse
+import math
 import os
 import random
 import subprocess
@@ -26,6 +29,7 @@ from kvtop.compare.comparison import Comparison, compare
 from kvtop.compare.gate import parse_condition
 from kvtop.compare.inputs import open_pair
 from kvtop.compare.model import Block, Choice, Pair, Run
+from kvtop.compare.statistics import Estimate, Unit, difference, estimate
 from kvtop.profile.stacks import StackTable, merge_counts
 
 CONDITIONS = ("cpu/op>5%", "ops/s<-5%", "p50>5%", "p99>10%", "p99.9>10%", "context-switches/op>5%")
@@ -105,17 +109,19 @@ def judge(directory: Path, pairs: int, skip: float) -> None:
         if at + step < len(runs)
     ][:pairs]
     alarms: Counter[str] = Counter()
-    any_alarm = functions = 0
+    any_alarm = inconclusive = functions = 0
     for one, two in chosen:
         found = judged(Pair([one], [two], opened.table))
         failed = [verdict.condition.text for verdict in found.verdicts if verdict.fails]
         alarms.update(failed)
         any_alarm += bool(failed)
+        inconclusive += found.is_inconclusive
         if failed:
             print(f"  {one.name} and {two.name}: {failed}", flush=True)
         functions += any(f.own.significant(found.alpha) for f in found.functions)
     print(f"{len(chosen)} pairs of the same build, {len(CONDITIONS)} conditions together:")
     print(f"  {any_alarm} pairs fail; by condition: {dict(alarms) or 'none'}")
+    print(f"  {inconclusive} pairs are inconclusive: past a limit, but not significantly")
     print(f"  {functions} pairs in which a function is called changed")
     for path in sorted(directory.glob("planted-*.kvtop")):
         before = directory / path.name.replace("planted", "same")
@@ -139,6 +145,37 @@ def simulate(pairs: int) -> None:
             ]
             shares = " ".join(f"{100 * n / pairs:5.0f} %" for n in found)
             print(f"{samples:7} {kind:>8} {100 * alarms / pairs:5.1f} %  {shares}", flush=True)
+
+
+def drift(pairs: int) -> None:
+    """Print how often a change is significant, by run length and autocorrelation of the noise."""
+    rng = random.Random(1)
+    print("change  noise  length  correlation 0, 0.6, 0.9")
+    scenarios = [(1.0, 0.1, 10), (1.0, 0.1, 18), (1.0, 0.1, 30), (3.58, 0.2, 10), (3.58, 0.3, 10)]
+    for ratio, noise, seconds in scenarios:
+        shares = []
+        for correlation in (0.0, 0.6, 0.9):
+            significant = 0
+            for _ in range(pairs):
+                before = noisy_run(rng, 1.0, noise, seconds, correlation)
+                after = noisy_run(rng, ratio, noise, seconds, correlation)
+                p = difference(before, after, 0.99).p
+                if p is not None and p < 0.01:
+                    significant += 1
+            shares.append(f"{significant / pairs:7.1%}")
+        print(f"{ratio - 1:+6.0%} {noise:6.0%} {seconds:5} s", *shares, flush=True)
+
+
+def noisy_run(
+    rng: random.Random, level: float, noise: float, seconds: int, correlation: float
+) -> Estimate:
+    """Estimate a metric whose logarithm is an AR(1) process, from blocks of two seconds."""
+    state, values = rng.gauss(0, 1), []
+    for _ in range(seconds):
+        state = correlation * state + rng.gauss(0, math.sqrt(1 - correlation**2))
+        values.append(level * math.exp(noise * state))
+    blocks = [Unit(sum(values[start : start + 2]), 2.0) for start in range(0, seconds, 2)]
+    return estimate(blocks, independent=False)
 
 
 def named(chance: random.Random, samples: int, bursts: float, start: float, more: float) -> str:
@@ -188,7 +225,7 @@ def told(title: str, found: Comparison) -> None:
 def main() -> None:
     """Read the command line."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("do", choices=("record", "judge", "simulate"))
+    parser.add_argument("do", choices=("record", "judge", "simulate", "drift"))
     parser.add_argument("directory", type=Path, nargs="?", default=Path())
     parser.add_argument("--same", type=int, default=26)
     parser.add_argument("--planted", type=int, default=6)
@@ -201,6 +238,8 @@ def main() -> None:
         record(chosen.directory, chosen.same, chosen.planted, chosen.seconds, chosen.loops)
     elif chosen.do == "simulate":
         simulate(chosen.pairs)
+    elif chosen.do == "drift":
+        drift(chosen.pairs)
     else:
         judge(chosen.directory, chosen.pairs, chosen.skip)
 

@@ -16,13 +16,14 @@ from kvtop.compare.functions import Basis
 from kvtop.compare.gate import ConditionError, parse_condition
 from kvtop.compare.inputs import open_pair
 from kvtop.compare.model import Choice
-from kvtop.compare.text import write_markdown, write_text
+from kvtop.compare.text import condition_text, write_markdown, write_text
 from kvtop.config.settings import UsageError
 from kvtop.config.values import integer, number
 from kvtop.formats.detect import INPUT_FORMATS_HELP
 from kvtop.formats.read import STDIN
 from kvtop.formats.svg.diff import DiffMeta, write_svg_diff
 from kvtop.formats.svg.write import SvgMeta
+from kvtop.util.sanitize import safe_text
 
 ROWS = 15
 _DESCRIPTION = f"""\
@@ -37,9 +38,9 @@ Several files a side, A1,A2,A3 and B1,B2,B3, are repeated runs; their variance i
   kvtop diff before.kvtop after.kvtop --format markdown > comment.md
 
 A condition is FIGURE>N% or FIGURE<-N%; FIGURE is one of the table (ops/s, p99, cpu/op), or
-self:REGEX or total:REGEX for functions, which take pp (points of share) as well. It fails
-where the change is past N and is no noise.
-Exit codes: 0 no condition fails, 1 one does, 2 bad usage, or what cannot be judged.
+self:REGEX or total:REGEX for functions, which take pp (points of share) as well. A change
+past N never passes. Exit codes: 0 within all limits, 1 significantly past a limit, 2 past a
+limit but possibly noise (kvtop says how much longer to record), or bad usage.
 """
 
 
@@ -136,7 +137,20 @@ def run(arguments: argparse.Namespace) -> int:
         sys.stdout.write(text)
     elif not write_output(arguments.output, text.encode()):
         return 2  # 1 would say that a condition fails.
-    return 1 if comparison.fails else 0
+    return _exit_code(comparison)
+
+
+def _exit_code(comparison: Comparison) -> int:
+    """Return 1 if a condition fails, 2 if one is inconclusive, and otherwise 0."""
+    if comparison.fails:
+        return 1
+    for verdict in comparison.verdicts:
+        if verdict.is_inconclusive:
+            condition = safe_text(verdict.condition.text)
+            print(
+                f"kvtop: '{condition}' is inconclusive: {condition_text(verdict)}.", file=sys.stderr
+            )
+    return 2 if comparison.is_inconclusive else 0
 
 
 def _written(form: Form, comparison: Comparison, rows: int | None) -> str:

@@ -120,6 +120,11 @@ class Comparison:
         return any(verdict.fails for verdict in self.verdicts)
 
     @property
+    def is_inconclusive(self) -> bool:
+        """Whether no condition fails, but a change exceeds its limit and may be noise."""
+        return not self.fails and any(verdict.is_inconclusive for verdict in self.verdicts)
+
+    @property
     def culprit(self) -> FunctionChange | None:
         """The function that changed most.
 

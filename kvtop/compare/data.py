@@ -42,6 +42,7 @@ def write_json(comparison: Comparison, rows: int | None) -> str:
         "functions": functions,
         "conditions": [_verdict(verdict) for verdict in comparison.verdicts],
         "failed": comparison.fails,
+        "inconclusive": comparison.is_inconclusive,
         "notes": list(comparison.notes),
     }
     return json.dumps(_finite(data), indent=1, ensure_ascii=False, allow_nan=False) + "\n"
@@ -88,6 +89,8 @@ def _verdict(verdict: Verdict) -> dict[str, Any]:
         "past": verdict.past,
         "significant": verdict.significant,
         "failed": verdict.fails,
+        "inconclusive": verdict.is_inconclusive,
+        "advice": verdict.advice or None,
         "guilty": [
             {**_frame(one.frame), "change": verdict.figure(one).delta} for one in verdict.guilty
         ],

@@ -5,11 +5,12 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 from enum import StrEnum
-from math import inf
+from math import ceil, inf
 from operator import itemgetter
 
 from kvtop.compare.functions import Basis, Figure, FunctionChange, Normalizer, group_figure
 from kvtop.compare.model import MetricChange, Pair
+from kvtop.compare.statistics import sample_size_factor
 from kvtop.config.settings import UsageError
 from kvtop.config.values import comparison
 from kvtop.util.immutable import immutable
@@ -18,6 +19,9 @@ from kvtop.util.user_regex import Pattern, UserPattern
 
 MAX_GUILTY = 5
 MAX_NAMELESS_SHARE = 0.5
+_MAX_USEFUL_FACTOR = 100
+"""If a hundred times more data would not do, the noise is the problem and not the length."""
+_MIN_RUNS_PER_SIDE = 3
 _EXAMPLES = "write it as 'cpu/op>5%', 'ops/s<-5%' or 'self:REGEX>2pp'"
 
 
@@ -64,10 +68,17 @@ class Verdict:
     past: bool
     significant: bool
     guilty: tuple[FunctionChange, ...]
+    advice: str = ""
+    """How much more to record, if the result is inconclusive."""
 
     @property
     def fails(self) -> bool:
         return self.past and self.significant
+
+    @property
+    def is_inconclusive(self) -> bool:
+        """Whether the change exceeds the limit but may be noise. Such a change never passes."""
+        return self.past and not self.significant
 
     def figure(self, function: FunctionChange) -> Figure:
         return function.total if self.condition.of is Of.TOTAL else function.own
@@ -99,7 +110,10 @@ class Gate:
             # For fewer operations a second, too, functions that gained are to blame.
             gains = condition.above or condition.of is Of.METRIC
             guilty = self._guilty(candidates, condition.of is Of.TOTAL, 1 if gains else -1)
-        return Verdict(condition, change, p, past, significant, guilty)
+        advice = ""
+        if past and not significant:
+            advice = recording_advice(self.pair, sample_size_factor(p, alpha))
+        return Verdict(condition, change, p, past, significant, guilty, advice)
 
     def _metric(self, condition: GateCondition) -> tuple[float, float]:
         row = next((m for m in self.metrics if m.metric.name == condition.name), None)
@@ -196,6 +210,22 @@ class Gate:
         ]
         changed.sort(key=lambda pair: -abs(pair[0].delta))
         return tuple(f for _, f in changed[:MAX_GUILTY])
+
+
+def recording_advice(pair: Pair, factor: float) -> str:
+    """Say what to record in order to have ``factor`` times as much data."""
+    if factor > _MAX_USEFUL_FACTOR:
+        return (
+            f"it would take over {_MAX_USEFUL_FACTOR} times as much data; "
+            "raise the limit or use a quieter machine"
+        )
+    if pair.independent:
+        runs = min(len(side) for side in pair.sides)
+        return f"record about {max(ceil(runs * factor), _MIN_RUNS_PER_SIDE)} runs per side"
+    seconds = min(sum(block.seconds for block in side[0].blocks) for side in pair.sides)
+    if not seconds:
+        return f"record about {ceil(factor)} times as many samples"
+    return f"record about {ceil(seconds * factor)} s per side instead of {seconds:.0f} s"
 
 
 def parse_condition(text: str) -> GateCondition:

@@ -278,8 +278,11 @@ def _estimate(metric: Metric, pair: Pair, side: Sequence[Run]) -> Estimate | Non
         return None
     # The blocks tell how exactly it is known; the value is that of the whole run.
     figure = estimate(blocks, independent=False)
+    value = whole[0].amount / whole[0].exposure
     error = None if metric.by_start else figure.error
-    return replace(figure, value=whole[0].amount / whole[0].exposure, error=error)
+    if error is not None and figure.value > 0 and value > 0:
+        error *= value / figure.value  # Keep the relative error that the blocks showed.
+    return replace(figure, value=value, error=error)
 
 
 def metrics(pair: Pair) -> list[Metric]:

@@ -20,8 +20,13 @@ from kvtop.util.immutable import immutable
 MIN_BLOCKS = 4
 _MIN_EXPECTED_COUNT = 5
 """With fewer expected counts on a side they are not nearly normal (Cochran, 1954)."""
-_MIN_DEGREES_OF_FREEDOM = 2.0
-"""For blocks that are much alike: by simulation, 2 gives as few false alarms as 1."""
+_MIN_DEGREES_OF_FREEDOM = 3.0
+"""The floor for strongly correlated blocks; it is what `MIN_BLOCKS` independent blocks have.
+
+With 2, a change must exceed ten standard errors, which a threefold slowdown often does not.
+"""
+_POWER = 0.8
+"""The chance that a run of the recommended length makes the same change significant."""
 
 
 @immutable
@@ -79,7 +84,9 @@ def estimate(units: Sequence[Unit], independent: bool) -> Estimate:
         return Estimate(value, None, 0.0, count)
     residuals = [unit.amount - value * unit.exposure for unit in units]
     variance = sum(r * r for r in residuals) / (count - 1) / count / (exposure / count) ** 2
-    widening = 1.0 if independent else correlation_factor(residuals)
+    # Even perfectly correlated blocks are worth one observation, so the factor is at most their
+    # number. The estimate exceeds that for a short run with a trend, such as a warm-up.
+    widening = 1.0 if independent else min(correlation_factor(residuals), count)
     df = count - 1.0 if independent else max(count / widening - 1, _MIN_DEGREES_OF_FREEDOM)
     return Estimate(value, sqrt(variance * widening), df, count)
 
@@ -209,6 +216,20 @@ def _scaled(sides: Sequence[Sequence[Unit]], binomial: bool) -> list[list[float]
                 [(u.amount - rate * u.exposure) / sqrt(variance * u.exposure) for u in units]
             )
     return scaled
+
+
+def sample_size_factor(p: float, alpha: float) -> float:
+    """Estimate how many times more data would make a change with this p-value significant.
+
+    The standard error shrinks with the square root of the sample size. The result is infinite if
+    the data holds no evidence of a change at all.
+    """
+    normal = NormalDist()
+    observed_z = -normal.inv_cdf(p / 2)
+    if observed_z <= 0:
+        return inf
+    required_z = -normal.inv_cdf(alpha / 2) + normal.inv_cdf(_POWER)
+    return (required_z / observed_z) ** 2
 
 
 def false_discovery(probabilities: Sequence[float]) -> list[float]:

@@ -127,10 +127,17 @@ def condition_text(verdict: Verdict) -> str:
     if verdict.fails:
         return f"{change}, p = {verdict.p:.2g}"
     if verdict.past:
-        return f"{change}, which may be noise (p = {verdict.p:.2g})"
+        return f"{change}, which may be noise (p = {verdict.p:.2g}); {verdict.advice}"
     return change
 
 
+def _status(verdict: Verdict) -> str:
+    if verdict.fails:
+        return "FAIL"
+    return "INCONCLUSIVE" if verdict.is_inconclusive else "PASS"
+
+
+_MARKDOWN_MARKS = {"FAIL": "❌", "INCONCLUSIVE": "⚠️", "PASS": "✅"}
 COLUMNS = 100
 _HEAD = f"{'BEFORE':>9}{'AFTER':>9}{'CHANGE':>10}{'SHARE':>10}  NAME"
 
@@ -144,7 +151,7 @@ def write_markdown(comparison: Comparison, rows: int) -> str:
     """For a comment on a pull request: the answer, and the rest as it is on a terminal."""
     lines = [f"### {_escaped(comparison.headline)}", ""]
     for verdict in comparison.verdicts:
-        mark = "❌" if verdict.fails else "✅"
+        mark = _MARKDOWN_MARKS[_status(verdict)]
         text = _escaped(safe_text(verdict.condition.text))
         lines.append(f"- {mark} {text}: {condition_text(verdict)}")
     # No name in the text may end the code block.
@@ -159,7 +166,7 @@ def _escaped(text: str) -> str:
 
 def _verdicts(comparison: Comparison) -> Iterator[str]:
     for verdict in comparison.verdicts:
-        state = "FAILS" if verdict.fails else "holds"
+        state = _status(verdict)
         yield f"{state}  {safe_text(verdict.condition.text)}: {condition_text(verdict)}"
         for function in verdict.guilty:
             change = delta_text(comparison, verdict.figure(function).delta)

@@ -144,10 +144,62 @@ def test_a_slower_function_of_a_recording_is_named(
     assert not own["insert"]["significant"]
 
 
-def test_two_recordings_of_the_same_build_hold(recordings: dict[str, str]) -> None:
+def fail_on(*conditions: str) -> list[str]:
+    return [part for condition in conditions for part in ("--fail-on", condition)]
+
+
+def test_noise_between_two_runs_of_the_same_build_never_fails(
+    recordings: dict[str, str], capsys: pytest.CaptureFixture[str]
+) -> None:
     limits = "cpu/op>0%", "ops/s<0%", "p99>0%", "errors/op>0%", "self:encode>0%", "total:serve>0pp"
-    argv = [part for c in limits for part in ("--fail-on", c)]
-    assert main(["diff", recordings["a"], recordings["a2"], *argv]) == 0
+    code, result = data(capsys, recordings["a"], recordings["a2"], *fail_on(*limits))
+    assert code != 1 and not result["failed"]
+
+
+def test_two_runs_of_the_same_build_pass_realistic_limits(recordings: dict[str, str]) -> None:
+    limits = "cpu/op>5%", "ops/s<-5%", "p99>10%", "errors/op>0%", "total:serve>3pp"
+    assert main(["diff", recordings["a"], recordings["a2"], *fail_on(*limits)]) == 0
+
+
+def noisy_pair(directory: Path, seconds: int) -> list[str]:
+    """Record a 25% drop in throughput under 25% of noise."""
+    before = Made(1, seconds=seconds, ops=100.0, noise=0.25).write(directory / "before.kvtop")
+    after = Made(2, seconds=seconds, ops=75.0, noise=0.25).write(directory / "after.kvtop")
+    return [str(before), str(after)]
+
+
+def test_a_change_past_the_limit_that_may_be_noise_exits_with_2(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert main(["diff", *noisy_pair(tmp_path, 10), *fail_on("ops/s<-5%")]) == 2
+    output = capsys.readouterr()
+    assert "INCONCLUSIVE  ops/s<-5%" in output.out
+    assert re.search(r"inconclusive: .* record about \d+ s per side instead of 10 s", output.err)
+
+
+def test_the_recommended_amount_of_data_makes_the_same_change_significant(
+    folded: tuple[str, str], capsys: pytest.CaptureFixture[str]
+) -> None:
+    def compare_with_samples_times(factor: int) -> tuple[int, dict[str, Any]]:
+        Path(folded[0]).write_text(f"main;encode {400 * factor}\nmain;decode {600 * factor}\n")
+        Path(folded[1]).write_text(f"main;encode {430 * factor}\nmain;decode {570 * factor}\n")
+        return data(capsys, *folded, *fail_on("self:encode>2pp"))
+
+    code, result = compare_with_samples_times(1)
+    assert code == 2 and result["inconclusive"]
+    factor = int(re.findall(r"\d+", result["conditions"][0]["advice"])[0])
+    assert compare_with_samples_times(factor)[0] == 1
+    assert compare_with_samples_times(factor // 3)[0] == 2
+
+
+def test_a_failed_condition_takes_precedence_over_an_inconclusive_one(
+    folded: tuple[str, str], capsys: pytest.CaptureFixture[str]
+) -> None:
+    Path(folded[0]).write_text("main;encode 4000\nmain;decode 5990\nmain;rare 10\n")
+    Path(folded[1]).write_text("main;encode 5000\nmain;decode 4985\nmain;rare 15\n")
+    code, result = data(capsys, *folded, *fail_on("self:rare>10%", "self:encode>2pp"))
+    assert code == 1
+    assert "times as many samples" in result["conditions"][0]["advice"]
 
 
 def test_repeated_runs_are_the_units(
@@ -235,7 +287,8 @@ RECORDED_PAIRS = Path(__file__).parents[1] / "fixtures" / "pairs"
         ("after", "before", "load (before.py:2) takes 51% of the CPU time, 32%", "build>2pp", 0),
         ("go-qa", "go-qb", "main.buildPage takes 41% of", "buildPage>2pp", 1),
         ("awake", "asleep", "charge sleeps 33% of the time, 5% before", "charge>2pp", 0),
-        ("awake", "awake-again", "Nothing changed by more than noise.", "price>2pp", 0),
+        ("awake", "awake-again", "Nothing changed by more than noise.", "price>5pp", 0),
+        ("awake", "awake-again", "Nothing changed by more than noise.", "price>2pp", 2),
         # Of the interpreter's functions Python's program has none.
         ("before", "after", "", "PyObject>2pp", 2),
         ("before", "after", "", ".*>2pp", 2),

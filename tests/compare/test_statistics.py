@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from statistics import fmean
+from statistics import fmean, stdev
 
 import pytest
 from hypothesis import given
@@ -173,3 +173,17 @@ def test_counts_without_repeated_units_are_poissons() -> None:
 def test_a_few_counts_show_nothing() -> None:
     # As p is taken from the normal distribution it would be 0.001.
     assert counts_test([Unit(1.5, 9.6)], [Unit(0, 67.6)], True)[0] == 1
+
+
+def test_a_warm_up_trend_does_not_hide_a_threefold_slowdown() -> None:
+    # CPU µs per operation in the five blocks of a real 10 s recording.
+    warming_up = [Unit(cost, 1) for cost in (865, 1269, 1384, 1403, 1417)]
+    slow = [Unit(3.58 * cost, 1) for cost in (1300, 1250, 1280, 1240, 1270)]
+    change = difference(estimate(warming_up, False), estimate(slow, False), 0.99)
+    assert change.p is not None and change.p < 0.01
+
+
+def test_the_mean_of_blocks_is_never_less_certain_than_one_block() -> None:
+    trend = [100, 110, 120, 130, 140]
+    error = estimate([Unit(value, 1) for value in trend], False).error
+    assert error == pytest.approx(stdev(trend))
