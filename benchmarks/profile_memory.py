@@ -21,7 +21,7 @@ from typing import Any
 
 import psutil
 
-from kvtop.analysis.app_frames import own_stacks
+from kvtop.analysis.app_frames import app_stacks
 from kvtop.diagnosis.diagnoser import Diagnoser
 from kvtop.events import Event, SampleBatch, SpiedBatch
 from kvtop.profile.ring import SampleFilter, SampleRing
@@ -52,7 +52,7 @@ class Replay:
         self._new = new
         self._chance = random.Random(1)
         self.store = Store(recording.meta.run, SampleRing(StackTable()))
-        self._own = own_stacks(self.store.table)
+        self._own = app_stacks(self.store.table)
         self._diagnoser = Diagnoser(self.store, stacks=self._own)
         self._looked = 0.0
 

@@ -29,8 +29,9 @@ from benchmarks.tables import show
 from kvtop.analysis.requests.tail_latency import Explanation, explain
 from kvtop.cli.main import build_parser
 from kvtop.config.settings import load
+from kvtop.diagnosis.request_messages import describe_explanation
 from kvtop.events import Event, HoldKind, RequestTrace, StressStats
-from kvtop.session.supervisor import ClusterRun
+from kvtop.session.supervisor import SupervisorProcess
 from kvtop.workload.supervisor.protocol import Start, Stress
 from kvtop.workload.supervisor.temporary_cluster import TemporaryCluster
 from kvtop.workload.tracing import REPORT_SECONDS
@@ -163,7 +164,7 @@ class Cluster:
         self.traces: list[RequestTrace] = []
         self.stress: list[StressStats] = []
         self._answers = asyncio.Event()
-        self._run = ClusterRun(self._take, lambda member: None, python_frames=False)
+        self._run = SupervisorProcess(self._take, lambda member: None, python_frames=False)
         self._config = load(build_parser().parse_args(["--rate", str(rate)]))
 
     async def __aenter__(self) -> Cluster:
@@ -226,16 +227,23 @@ async def name_causes(runs: int, chosen: list[str], rate: int) -> int:
             done[name] += 1
             if found.kind is HoldKind.NO_CPU and _pressure() - before > _FULL * WINDOW:
                 full[name] += 1
-                print("full ", f"{name} on {nodes}: {found.text}", flush=True)
+                print(
+                    "full ",
+                    f"{name} on {nodes}: {describe_explanation(found).headline}",
+                    flush=True,
+                )
                 continue
             if cause.kind is None:
-                good = found.label not in nodes if nodes else found.kind is None
+                good = found.process not in nodes if nodes else found.kind is None
             else:
                 # All nodes handle what a client writes.
-                good = found.kind is cause.kind and (found.label in nodes or cause.nodes == (3,))
+                good = found.kind is cause.kind and (found.process in nodes or cause.nodes == (3,))
             right[name] += good
             print(
-                "right" if good else "WRONG", f"{name} on {nodes}:", found.text or "-", flush=True
+                "right" if good else "WRONG",
+                f"{name} on {nodes}:",
+                describe_explanation(found).headline,
+                flush=True,
             )
     lines = (
         {"planted": name, "runs": runs, "right": right[name], "CPUs full": full[name]}

@@ -20,7 +20,7 @@ from kvtop.collectors.off_cpu.collector import OffCpu, switch_rates
 from kvtop.collectors.perf.substitute_files import SubstituteFiles
 from kvtop.events import Event, WaitBatch
 from kvtop.profile.stacks import StackTable
-from kvtop.session.collectors import SECONDS_BETWEEN_WAITS, SECONDS_OF_WAITS
+from kvtop.session.collectors import SECONDS_BETWEEN_WAIT_BURSTS, WAIT_BURST_SECONDS
 from kvtop.util.async_tasks import cancel
 
 PORT = "16399"
@@ -51,7 +51,7 @@ def own_cpu() -> float:
 async def requests_a_second() -> float:
     """During the length of a look."""
     before, began = requests(), time.monotonic()
-    await asyncio.sleep(SECONDS_OF_WAITS)
+    await asyncio.sleep(WAIT_BURST_SECONDS)
     return (requests() - before) / (time.monotonic() - began)
 
 
@@ -73,7 +73,7 @@ async def measure(pid: int) -> None:
     beside = await requests_a_second()
     await cancel(look)
     took = own_cpu() - before
-    share = took / (SECONDS_OF_WAITS + SECONDS_BETWEEN_WAITS)
+    share = took / (WAIT_BURST_SECONDS + SECONDS_BETWEEN_WAIT_BURSTS)
     print(
         f"{switches:7,.0f} switches/s   {took:5.2f} s of CPU, {share:.2%} of a core   "
         f"requests {beside / alone:.2f} of {alone:,.0f}/s   {waits} waits"

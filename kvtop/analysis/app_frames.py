@@ -21,7 +21,7 @@ from kvtop.profile.labels import object_name
 from kvtop.profile.stacks import StackTable, pack
 
 
-class ProgramFunction(NamedTuple):
+class AppFunction(NamedTuple):
     """A function with its shares of the CPU (0..1): ``own`` without and ``total`` with the other
     functions of the program that it calls.
 
@@ -32,8 +32,8 @@ class ProgramFunction(NamedTuple):
     frame: Frame
     file: str
     line: int
-    own: float = 0.0
-    total: float = 0.0
+    self_share: float = 0.0
+    total_share: float = 0.0
     samples: int = 0
     depth: int = 0
     within: str = ""
@@ -44,24 +44,30 @@ class ProgramFunction(NamedTuple):
         return self.frame.symbol
 
 
-def main_suspect(functions: Iterable[ProgramFunction]) -> ProgramFunction | None:
+def dominant_function(functions: Iterable[AppFunction]) -> AppFunction | None:
     """The function to blame for the use of the CPU; None where no function stands out.
 
     It is the deepest one that has most of what the greatest has: with main 100 %, report 95 % and
     sort 40 %, it is `report`.
     """
     functions = list(functions)
-    largest = max((one.total for one in functions), default=0.0)
+    largest = max((one.total_share for one in functions), default=0.0)
     if largest < 0.3:
         return None
-    most = [one for one in functions if one.total >= 0.7 * largest]
+    most = [one for one in functions if one.total_share >= 0.7 * largest]
     # What is built into V8 says less than who calls it.
-    *callers, suspect = sorted(most, key=lambda one: (one.file != "node:v8", one.depth, one.total))
-    if suspect.total > 0.9 and suspect.own < 0.1:
+    *callers, suspect = sorted(
+        most, key=lambda one: (one.file != "node:v8", one.depth, one.total_share)
+    )
+    if suspect.total_share > 0.9 and suspect.self_share < 0.1:
         # It only hands out the work, as a server does that has many commands.
-        part = main_suspect(one for one in functions if one.total <= 0.9)
+        part = dominant_function(one for one in functions if one.total_share <= 0.9)
         return None if part is None else part._replace(within=part.within or suspect.symbol)
-    is_part = callers and callers[-1].own >= 0.05 and callers[-1].total + suspect.total > 1
+    is_part = (
+        callers
+        and callers[-1].self_share >= 0.05
+        and callers[-1].total_share + suspect.total_share > 1
+    )
     return suspect._replace(within=callers[-1].symbol) if is_part else suspect
 
 
@@ -73,7 +79,7 @@ class _Blame(NamedTuple):
     """The line that each function was in, the outermost function first."""
 
 
-class OwnStacks:
+class AppStacks:
     """Reduces stacks to the program's own functions, and remembers the result for each stack.
 
     ``main > checkout > json.loads > memmove`` becomes ``main > checkout``: `checkout` is to blame
@@ -95,11 +101,11 @@ class OwnStacks:
         self._blame: dict[int, _Blame] = {}
         """By reduced stack."""
 
-    def fold(self, counts: Mapping[int, int]) -> dict[int, int]:
+    def reduce(self, counts: Mapping[int, int]) -> dict[int, int]:
         """The same weights on stacks of the program's own functions, without lines."""
         return self._table.without_lines(self._reduce(counts))
 
-    def stacks_of(self, counts: Mapping[int, int]) -> dict[int, int]:
+    def map_stacks(self, counts: Mapping[int, int]) -> dict[int, int]:
         """The stack of the functions to blame, for each stack of a fold."""
         table, fold = self._table, self._reduce(counts)
         found = {}
@@ -110,8 +116,8 @@ class OwnStacks:
         return found
 
     def functions(
-        self, counts: Mapping[int, int], without: ProgramFunction | None = None
-    ) -> list[ProgramFunction]:
+        self, counts: Mapping[int, int], without: AppFunction | None = None
+    ) -> list[AppFunction]:
         """The functions in the stacks of a fold, the one that runs most first.
 
         With ``without`` those in the stacks that lack this function; shares are of all stacks.
@@ -134,18 +140,20 @@ class OwnStacks:
         busiest_line = dict(sorted(by_line, key=by_line.__getitem__))  # The last of each counts.
         whole = sum(fold.values())
         found = [
-            ProgramFunction(
+            AppFunction(
                 (frame := self._table.frame(function)),
                 frame.file,
                 busiest_line.get(function, 0),
-                own=own[function] / whole,
-                total=weight / whole,
+                self_share=own[function] / whole,
+                total_share=weight / whole,
                 samples=own[function],
                 depth=depth[function],
             )
             for function, weight in total.items()
         ]
-        return sorted(found, key=lambda one: (-one.own, -one.total, one.symbol, one.file))
+        return sorted(
+            found, key=lambda one: (-one.self_share, -one.total_share, one.symbol, one.file)
+        )
 
     def hotspots(self, counts: Mapping[int, int]) -> list[Hotspot]:
         """As `functions`, in the unit of the fold; a frame has the line with most samples."""
@@ -155,7 +163,7 @@ class OwnStacks:
                 self._table.intern(one.frame),
                 replace(one.frame, line=one.line) if one.line else one.frame,
                 one.samples,
-                round(one.total * whole),
+                round(one.total_share * whole),
             )
             for one in self.functions(counts)
         ]
@@ -227,6 +235,6 @@ class OwnStacks:
 
 
 @lru_cache(maxsize=2)
-def own_stacks(table: StackTable) -> OwnStacks:
+def app_stacks(table: StackTable) -> AppStacks:
     """The one of all that looks at a table again and again in the main thread: half the work."""
-    return OwnStacks(table)
+    return AppStacks(table)

@@ -11,8 +11,8 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from functools import cached_property
 
-from kvtop.analysis.app_frames import OwnStacks, ProgramFunction
-from kvtop.analysis.merge_stacks import named_fold
+from kvtop.analysis.app_frames import AppFunction, AppStacks
+from kvtop.analysis.merge_stacks import merged_stacks
 from kvtop.analysis.source_locations import SourceLocator
 from kvtop.analysis.wall_time.breakdown import AccountEntry, entries
 from kvtop.analysis.wall_time.slices import Slice, microseconds, totals, with_reliable_stacks
@@ -26,7 +26,7 @@ from kvtop.state.run_state import Store
 class CpuFunctions:
     """The application's functions in the CPU samples of a time range."""
 
-    functions: tuple[ProgramFunction, ...]
+    functions: tuple[AppFunction, ...]
     """Highest self share first. ``own`` is the self share, and ``total`` includes callees."""
     samples: int
     counts: Mapping[int, int]
@@ -34,12 +34,12 @@ class CpuFunctions:
     runtime_sampled_share: float
     """The share of samples whose stacks come from a runtime's sampler, such as py-spy."""
 
-    def find(self, frame: Frame) -> ProgramFunction | None:
+    def find(self, frame: Frame) -> AppFunction | None:
         """Return the row of a function."""
         return self._by_frame.get(frame)
 
     @cached_property
-    def _by_frame(self) -> dict[Frame, ProgramFunction]:
+    def _by_frame(self) -> dict[Frame, AppFunction]:
         return {function.frame: function for function in self.functions}
 
 
@@ -47,7 +47,7 @@ class CpuFunctions:
 class WaitFunction:
     """The time that threads are blocked in one application function, in one state."""
 
-    function: ProgramFunction | None
+    function: AppFunction | None
     """The innermost application function; None if there is none, or if no stack was recorded."""
     state: State
     share: float
@@ -57,10 +57,10 @@ class WaitFunction:
 
 
 def cpu_functions(
-    store: Store, stacks: OwnStacks, locator: SourceLocator, samples: SampleFilter
+    store: Store, stacks: AppStacks, locator: SourceLocator, samples: SampleFilter
 ) -> CpuFunctions:
     """Attribute the CPU samples that match a filter to the application's functions."""
-    named = named_fold(store.ring, store.spied, samples)
+    named = merged_stacks(store.ring, store.spied, samples)
     functions = locator.locate(stacks.functions(named.counts), named.counts)
     samples_named = sum(named.counts.values())
     return CpuFunctions(tuple(functions), samples_named, named.counts, named.replaced_share)
@@ -74,12 +74,12 @@ def wait_functions(slices: Iterable[Slice], locator: SourceLocator) -> tuple[Wai
         if piece.summary.function is not None and piece.state is not State.COMPUTES:
             groups[piece.summary.function.function, piece.state].append(piece)
 
-    def function_of(entry: AccountEntry) -> ProgramFunction | None:
+    def function_of(entry: AccountEntry) -> AppFunction | None:
         if entry.function is None:
             return None
         waits = with_reliable_stacks(groups[entry.function.function, entry.state])
         frame = next(iter(totals(waits, lambda piece: piece.summary.function))) or entry.function
-        function = ProgramFunction(frame.function, frame.file, frame.line)
+        function = AppFunction(frame.function, frame.file, frame.line)
         return locator.locate([function], microseconds(waits))[0]
 
     return tuple(

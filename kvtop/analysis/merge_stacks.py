@@ -32,7 +32,7 @@ _MIN_RUNNING_SHARE_OF_BUSY_THREAD = 0.95
 
 
 @dataclass
-class Named:
+class MergedStacks:
     """Stack counts by thread, with py-spy's stacks where perf's have no Python frames."""
 
     threads: dict[Origin, dict[int, int]]
@@ -53,24 +53,24 @@ class Named:
         return self.replaced / (sum(self.counts.values()) or 1)
 
 
-def named_fold(
+def merged_stacks(
     ring: SampleRing,
     spied: SampleRing,
     chosen: SampleFilter = ALL_SAMPLES,
     weight: Weight = "samples",
-) -> Named:
+) -> MergedStacks:
     """Count the stacks that perf sampled (``ring``), with names from py-spy (``spied``)."""
     if not len(ring):
         # Without permission for perf, py-spy's samples of running threads stand for CPU time.
         folds = spied.stack_counts_by_origin(replace(chosen, events=None, comms=None))
         total = _total_weight(folds.items())
-        return Named(folds, total, total)
+        return MergedStacks(folds, total, total)
     folds = with_inlined(ring.table, ring.stack_counts_by_origin(chosen, weight))
     if not len(spied) or not is_cpu_time(shown_event(ring)):
-        return Named(folds)
+        return MergedStacks(folds)
     native_threads: dict[Origin, dict[int, int]] = {}
     replaced, variance = 0, 0.0
-    for parts, stacks in _replacements(ring.table, folds, spied_threads(spied, chosen)):
+    for parts, stacks in _replacements(ring.table, folds, running_stacks_by_thread(spied, chosen)):
         weights = [sum(counts.values()) for _, counts in parts]
         for (origin, old), new in zip(parts, _distribute(ring.table, stacks, weights), strict=True):
             folds[origin] = Counter(folds[origin]) - Counter(old) + new
@@ -78,7 +78,7 @@ def named_fold(
         replaced += sum(weights)
         variance += sum(weights) ** 2 / stacks.total()
     effective_samples = round(replaced * replaced / variance) if variance else 0
-    return Named(folds, replaced, effective_samples, native_threads)
+    return MergedStacks(folds, replaced, effective_samples, native_threads)
 
 
 Parts = list[tuple[Origin, dict[int, int]]]
@@ -173,7 +173,7 @@ def _distribute(
         yield fold
 
 
-def running_and_all(spied: SampleRing, chosen: SampleFilter) -> tuple[Threads, Threads]:
+def on_cpu_and_wall_stacks(spied: SampleRing, chosen: SampleFilter) -> tuple[Threads, Threads]:
     """Return py-spy's on-CPU samples and its wall-clock samples, by thread."""
     on_cpu, wall = Threads(), Threads()
     # py-spy's thread names differ from the kernel's.
@@ -184,13 +184,13 @@ def running_and_all(spied: SampleRing, chosen: SampleFilter) -> tuple[Threads, T
     return on_cpu, wall
 
 
-def spied_threads(spied: SampleRing, chosen: SampleFilter) -> Threads:
+def running_stacks_by_thread(spied: SampleRing, chosen: SampleFilter) -> Threads:
     """Return py-spy's on-CPU samples, plus the wall-clock ones of threads that rarely wait."""
     on_cpu_totals, wall_totals = Counter[tuple[int, int]](), Counter[tuple[int, int]]()
     for origin, count in spied.origins.items():
         if origin.event != TASKS:
             (wall_totals if origin.event == WALL_CLOCK else on_cpu_totals)[origin[:2]] += count
-    on_cpu, wall = running_and_all(spied, chosen)
+    on_cpu, wall = on_cpu_and_wall_stacks(spied, chosen)
     busy = [
         thread
         for thread in wall

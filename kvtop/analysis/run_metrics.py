@@ -13,7 +13,7 @@ from kvtop.state.run_state import Store
 from kvtop.util.immutable import immutable
 
 
-def middle(values: Iterable[float | None]) -> float | None:
+def median_of_known(values: Iterable[float | None]) -> float | None:
     known = [value for value in values if value is not None]
     return median(known) if known else None
 
@@ -30,9 +30,9 @@ class ClientLoad:
     errors: int
     reads: int
     writes: int
-    slowest: float
+    min_rate: float
     """Operations a second of the worst interval."""
-    fastest: float
+    max_rate: float
     p50: float | None
     p99: float | None
     p999: float | None
@@ -45,7 +45,7 @@ class ClientLoad:
         return self.operations / self.seconds if self.seconds else 0.0
 
 
-def load(store: Store, start: float = -inf, end: float = inf) -> ClientLoad | None:
+def client_totals(store: Store, start: float = -inf, end: float = inf) -> ClientLoad | None:
     """Of the intervals that lie in the stretch; None without any."""
     stats = [
         one
@@ -64,19 +64,19 @@ def load(store: Store, start: float = -inf, end: float = inf) -> ClientLoad | No
         sum(one.writes for one in stats),
         min(rates),
         max(rates),
-        middle(one.p50 for one in stats),
-        middle(one.p99 for one in stats),
-        middle(one.p999 for one in stats),
+        median_of_known(one.p50 for one in stats),
+        median_of_known(one.p99 for one in stats),
+        median_of_known(one.p999 for one in stats),
         worst.p99,
         None if worst.p99 is None else worst.time,
     )
 
 
-def cores(
+def cpu_cores(
     store: Store, labels: Collection[str], start: float = -inf, end: float = inf
 ) -> float | None:
     """CPU seconds a second of these together; None where nobody counted them."""
-    if (milliseconds := counted(store, labels, TASK_CLOCK, start, end)) is not None:
+    if (milliseconds := event_rate(store, labels, TASK_CLOCK, start, end)) is not None:
         return milliseconds / 1e3
     usage = store.cluster.usage_over_time
     series = {label: one.cpu.since(start) for label, one in usage.items()}
@@ -89,15 +89,17 @@ def cores(
     return sum(used) / (max(times) - min(times)) if used and max(times) > min(times) else None
 
 
-def counted(
+def event_rate(
     store: Store, labels: Iterable[str], event: str, start: float = -inf, end: float = inf
 ) -> float | None:
     """Events a second (ms, of clocks) of these together, while one of them was counted."""
     totals = [one for label in labels if (one := store.counters.total(label, event))]
-    return rate(totals, start, end)
+    return combined_rate(totals, start, end)
 
 
-def rate(totals: Iterable[Cumulative], start: float = -inf, end: float = inf) -> float | None:
+def combined_rate(
+    totals: Iterable[Cumulative], start: float = -inf, end: float = inf
+) -> float | None:
     """What all of them counted a second, from the first that began to the last that ended."""
     totals = list(totals)
     times = [time for one in totals for time in one.ends(start, end)]
@@ -110,6 +112,8 @@ def fdatasync_p99(
 ) -> float | None:
     """Seconds, the median over time, and the mean of these nodes."""
     series = [one for node, one in store.cluster.fdatasync_p99.items() if node in nodes]
-    medians = [middle(value for time, value in one.since(start) if time <= end) for one in series]
+    medians = [
+        median_of_known(value for time, value in one.since(start) if time <= end) for one in series
+    ]
     known = [one for one in medians if one is not None]
     return sum(known) / len(known) if known else None

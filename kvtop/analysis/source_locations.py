@@ -13,7 +13,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import islice
 
-from kvtop.analysis.app_frames import ProgramFunction
+from kvtop.analysis.app_frames import AppFunction
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.state.run_state import Store
 
@@ -46,8 +46,8 @@ class SourceLocator:
         self._resolve(self._store.sampled_as(frame))
 
     def locate(
-        self, functions: Sequence[ProgramFunction], weights: Mapping[int, int]
-    ) -> list[ProgramFunction]:
+        self, functions: Sequence[AppFunction], weights: Mapping[int, int]
+    ) -> list[AppFunction]:
         """Return the functions with their file and busiest line. ``weights`` are by stack."""
         lacks_lines = any(
             item.frame.kind is FrameKind.MANAGED and not item.line for item in functions
@@ -55,9 +55,7 @@ class SourceLocator:
         call_sites = self._busiest_call_sites(weights) if lacks_lines else {}
         return [self._locate(function, call_sites) for function in functions]
 
-    def _locate(
-        self, function: ProgramFunction, call_sites: Mapping[Frame, int]
-    ) -> ProgramFunction:
+    def _locate(self, function: AppFunction, call_sites: Mapping[Frame, int]) -> AppFunction:
         frame = function.frame
         if function.file:
             return function._replace(line=function.line or call_sites.get(frame, 0))

@@ -40,7 +40,7 @@ class KvtopApp(ScreenApp):
         super().__init__(session.config.theme)
         self.session = session
         self.saved_paths = session.saved_paths
-        session.on_place_found = self._on_place_found
+        session.on_location_resolved = self._on_place_found
         self.scope = Scope(session.config.window)
         self.label: str | None = None
         self.baseline: Baseline | None = None
@@ -92,7 +92,7 @@ class KvtopApp(ScreenApp):
 
     def _refresh_data(self) -> None:
         """Refresh, but only every second time if drawing takes CPU time from the targets."""
-        self._skips_refresh = self.session.collectors.is_cpu_short and not self._skips_refresh
+        self._skips_refresh = self.session.collectors.is_cpu_contended and not self._skips_refresh
         if not self._skips_refresh:
             self.tick()
 
@@ -114,7 +114,7 @@ class KvtopApp(ScreenApp):
         self.push_screen(FunctionScreen(self, frame), lambda _: self.top.refresh_data())
 
     def show_proof(self, finding: Finding) -> None:
-        proof = self.session.proof(finding.view)
+        proof = self.session.available_view(finding.view)
         if finding.function is not None:
             self.show_function(finding.function.frame)
         elif proof in tuple(Tool):

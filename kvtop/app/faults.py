@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 def disturb(app: KvtopApp) -> None:
     """Ask what to do to the node under the cursor."""
     session, node = app.session, app.store.cluster.nodes.get(app.overview.members.chosen or "")
-    if refusal := session.no_faults or ("" if node else "choose a node first"):
+    if refusal := session.why_no_faults or ("" if node else "choose a node first"):
         app.notify(f"{refusal[:1].upper()}{refusal[1:]}.", severity="warning", markup=False)
         return
     assert node is not None
@@ -27,7 +27,7 @@ def disturb(app: KvtopApp) -> None:
     elif state is not NodeState.DOWN:
         answers |= {"k": "Kill -9", "p": "Pause"}
     answers["r"] = "Start it" if state is NodeState.DOWN else "Kill and restart"
-    if session.one_starts_all:
+    if session.nodes_share_launcher:
         answers["r"] = "Kill and restart all nodes"
     faults = {
         "k": Kill(name),

@@ -104,7 +104,7 @@ def perf_data_warning(session: Session, request: SaveRequest) -> str:
     Stacks are kept for ten minutes. Raw samples are a hundred times larger, and kept for about one.
     """
     until = session.now if request.until is None else request.until
-    since, first = session.collectors.raw_since, session.store.ring.first_time
+    since, first = session.collectors.oldest_raw_sample_time, session.store.ring.first_time
     if request.unit != "samples":
         return "perf.data and perf.unfold were not written: they hold CPU samples only."
     if since is None or first is None:

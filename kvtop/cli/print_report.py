@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from math import inf
 from typing import Any, TypeVar
 
-from kvtop.analysis.app_frames import ProgramFunction
+from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.wall_time.breakdown import NO_NAME, entries
 from kvtop.analysis.wall_time.wait_state import State
 from kvtop.config.settings import Config
@@ -226,11 +226,11 @@ def make_report(
 
 
 def _profile(session: Session, window: float) -> dict[str, Any]:
-    store, start = session.store, session.until - window
-    counts = session.fold(window)
+    store, start = session.store, session.measured_until - window
+    counts = session.recent_stacks(window)
     samples = sum(counts.values())
     cpu = session.cpu_functions(Scope(window))
-    functions = _leading(cpu.functions, lambda function: function.total)
+    functions = _leading(cpu.functions, lambda function: function.total_share)
     symbols = _leading(hotspots(store.table, counts), lambda symbol: symbol.total)
     pipeline = store.pipeline
     seconds = store.sampled_seconds(start)
@@ -420,11 +420,11 @@ def _leading(by_self: Sequence[Row], total: Callable[[Row], float]) -> list[Row]
     return leading + [row for row in by_total if row not in leading]
 
 
-def _function_row(store: Store, function: ProgramFunction) -> dict[str, Any]:
+def _function_row(store: Store, function: AppFunction) -> dict[str, Any]:
     frame = store.table.display_frame(function.frame)
     if frame.file:  # Compiled functions are listed by their object file, as in kvtop diff.
         frame = dataclasses.replace(frame, line=function.line)
-    return _row(store, frame, function.samples, function.own, function.total)
+    return _row(store, frame, function.samples, function.self_share, function.total_share)
 
 
 def _symbol_row(store: Store, spot: Hotspot, samples: int) -> dict[str, Any]:

@@ -174,7 +174,7 @@ def recording_facts(recorded: SavedRecording | None, problem: str) -> dict[str, 
 
 def _load_facts(store: Store) -> dict[str, Any] | None:
     """Throughput and latency of the clients over the run; None without clients."""
-    clients, last = figures.load(store), store.stress.last
+    clients, last = figures.client_totals(store), store.stress.last
     if clients is None or last is None:
         return None
     latencies = {

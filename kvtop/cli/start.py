@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 
 from kvtop.cli.ending import Ending, print_saved_paths, run_event_loop
 from kvtop.config.settings import Config
-from kvtop.session import make_session, own_store
+from kvtop.session import load_external_store, make_session
 from kvtop.session.base import Session, StartError
 from kvtop.util.async_tasks import cancel, first_completed
 from kvtop.util.sanitize import safe_text
@@ -123,14 +123,14 @@ async def _wait_until_opened(session: Session, start: asyncio.Task[None]) -> Non
 
 
 async def _print_what_starts(session: Session) -> None:
-    while not session.waits_for:  # noqa: ASYNC110
+    while not session.waiting_for:  # noqa: ASYNC110
         await asyncio.sleep(1.0)
     if sys.stderr.isatty():
-        print(f"kvtop: starting {session.waits_for} ...", file=sys.stderr)
+        print(f"kvtop: starting {session.waiting_for} ...", file=sys.stderr)
 
 
 def _make_session(config: Config, reconnect: bool) -> Session:
-    own = own_store(config)
+    own = load_external_store(config)
     if not config.ssh and (own is None or not own.hosts):
         return make_session(config)
     from kvtop.remote.session import RemoteSession

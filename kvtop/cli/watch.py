@@ -40,11 +40,11 @@ from kvtop.session.base import Session
 from kvtop.session.flight_recorder import FlightRecorder
 from kvtop.session.incidents import (
     EVENTS,
-    FIGURES,
-    FIGURES_OF_OWN_CLIENTS,
+    METRICS,
+    STRESS_CLIENT_METRICS,
     Condition,
     Incident,
-    Incidents,
+    IncidentTracker,
     parse_condition,
 )
 from kvtop.util.formatting import clock, span_text
@@ -65,7 +65,7 @@ condition is met, the minute around it is kept with a report, and its cause is p
   kvtop watch --list                             what happened?
   kvtop replay DIR --at 03:12                    show any moment on the screen
 
-Figures: {", ".join(FIGURES)}; events: {", ".join(EVENTS)}.
+Figures: {", ".join(METRICS)}; events: {", ".join(EVENTS)}.
 A service that ends is watched again when it comes back, if it was named by a rule.
 """
 INDEX = "incidents.txt"
@@ -134,7 +134,7 @@ def _check_measured(conditions: Iterable[Condition], config: Config) -> None:
     """Raise UsageError for conditions that could never be met."""
     for condition in conditions:
         reason = ""
-        if condition.name in FIGURES_OF_OWN_CLIENTS and (
+        if condition.name in STRESS_CLIENT_METRICS and (
             config.attaches or config.endpoints or config.no_stress
         ):
             reason = (
@@ -257,15 +257,15 @@ class Watch:
     async def run(self, session: Session, config: Config) -> int:
         collectors = session.collectors
         assert session.recorder is not None
-        collectors.spare()
+        collectors.reduce_overhead()
         flight = FlightRecorder(session.store, session.recorder, self.files, say)
-        incidents = Incidents(session.store, self.conditions, session.now)
+        incidents = IncidentTracker(session.store, self.conditions, session.now)
         end = session.now + (config.duration or float("inf"))
         say(f"Watching {session.store.info.title}. Recordings are in {self.files.directory}.")
         problem = ""
         try:
             while not (session.ended or session.failed or self.over):
-                await flight.keep(session.now)
+                await flight.poll(session.now)
                 perf = session.store.health(PerfRecord.name)
                 if perf.health is Health.UNAVAILABLE and perf.reason not in (problem, ALL_EXITED):
                     problem = perf.reason
@@ -276,12 +276,12 @@ class Watch:
                     text = f"{condition.text} is over after {span_text(last - start)}"
                     self._log(session.store.wall(last), text)
                 was_calm = incidents.current is None
-                if (incident := incidents.look(session.now)) is not None:
+                if (incident := incidents.poll(session.now)) is not None:
                     await self._keep(session, incident)
                 elif was_calm and incidents.current is not None:
-                    collectors.look_closer()
+                    collectors.boost_sampling()
             await session.finish()
-            if (incident := incidents.look(session.now) or incidents.end()) is not None:
+            if (incident := incidents.poll(session.now) or incidents.end()) is not None:
                 await self._keep(session, incident)
         except asyncio.CancelledError:
             if (incident := incidents.end()) is not None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from kvtop.analysis.app_frames import ProgramFunction
+from kvtop.analysis.app_frames import AppFunction
 from kvtop.compare.functions import Basis, FunctionChange, Normalizer, best_basis, function_changes
 from kvtop.compare.gate import MAX_NAMELESS_SHARE, Gate, GateCondition, Verdict
 from kvtop.compare.model import (
@@ -189,7 +189,7 @@ class Comparison:
         total, frame = function.total, function.frame
         place = self.pair.after[0].places.get((frame.symbol, frame.object), frame)
         line = place.line or frame.line
-        name = function_location(ProgramFunction(frame, place.file, line, 0.0, 0.0, 0, 0))
+        name = function_location(AppFunction(frame, place.file, line, 0.0, 0.0, 0, 0))
         shares = f"{percent(total.after_share)} of {self._whole}, {percent(total.before_share)}"
         p_text = "p < 0.001" if (total.p or 0.0) < 0.001 else f"p = {total.p:.1g}"
         return f"{name} takes {shares} before ({p_text})"

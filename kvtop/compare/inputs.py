@@ -15,10 +15,16 @@ from itertools import pairwise
 from math import inf, nextafter
 from pathlib import Path
 
-from kvtop.analysis.app_frames import OwnStacks
-from kvtop.analysis.merge_stacks import Named, named_fold, spied_threads
-from kvtop.analysis.requests.blocking_thread import explain_store
-from kvtop.analysis.run_metrics import cores, fdatasync_p99, load, middle, rate
+from kvtop.analysis.app_frames import AppStacks
+from kvtop.analysis.merge_stacks import MergedStacks, merged_stacks, running_stacks_by_thread
+from kvtop.analysis.requests.blocking_thread import explain_slow_requests
+from kvtop.analysis.run_metrics import (
+    client_totals,
+    combined_rate,
+    cpu_cores,
+    fdatasync_p99,
+    median_of_known,
+)
 from kvtop.analysis.wall_time import process_totals as activity
 from kvtop.analysis.wall_time.breakdown import Accountant
 from kvtop.analysis.wall_time.wait_state import State
@@ -38,6 +44,7 @@ from kvtop.compare.model import (
     edges,
 )
 from kvtop.config.settings import UsageError
+from kvtop.diagnosis import request_messages
 from kvtop.events import MarkerKind, SampleBatch, StackSample
 from kvtop.formats.model import Profile, ReadOptions, Split
 from kvtop.formats.read import open_run
@@ -61,7 +68,7 @@ def open_pair(before: Sequence[str], after: Sequence[str], choice: Choice) -> Pa
     sides = [[_open(name, table, choice) for name in names] for names in (before, after)]
     runs = [*sides[0], *sides[1]]
     _to_one_unit(runs)
-    own = OwnStacks(table)
+    own = AppStacks(table)
     # Functions are compared without their lines; the busiest line of each is kept apart.
     frames = map(table.frame, {f for stack in _stacks(runs) for f in table.frames(stack)})
     lines = {replace(frame, line=0): frame.line for frame in frames if frame.line}
@@ -72,7 +79,7 @@ def open_pair(before: Sequence[str], after: Sequence[str], choice: Choice) -> Pa
     if not choice.everything:
         # On each stack only the program's own functions stay. Some stacks are in blocks alone.
         weights = dict.fromkeys(_stacks(runs), 0) | _whole(runs)
-        _remap(runs, own.stacks_of(weights))
+        _remap(runs, own.map_stacks(weights))
         nameless = _nameless(table, sides[0]), _nameless(table, sides[1])
     return Pair(sides[0], sides[1], table, lines, choice.everything, nameless)
 
@@ -193,7 +200,8 @@ def _read_store(name: str, profile: Profile, store: Store, choice: Choice) -> Ru
             f"{safe_text(name, 200)} has a gap in its samples in every block: record again."
         )
     notes = list(profile.notes if recording is None else recording.notes)
-    if text := explain_store(store, start, end).text:
+    if evidence := explain_slow_requests(store, start, end).evidence:
+        text = request_messages.describe(evidence).headline
         notes.append(text)
     if left_out := len(times) - 1 - len(blocks):
         notes.append(f"{left_out} of {len(times) - 1} blocks have gaps in their samples")
@@ -266,9 +274,9 @@ class _StoreFigures:
         """The figures as other commands show them: each of all the time in which it is known."""
         store, seconds = self._store, end - start
         block = Block(seconds, self._named(start, end).counts)
-        rates = {name: rate(totals, start, end) for name, totals in self._amounts.items()}
-        rates[CPU] = cores(store, self._counted, start, end)
-        if (clients := load(store, start, end)) is not None:
+        rates = {name: combined_rate(totals, start, end) for name, totals in self._amounts.items()}
+        rates[CPU] = cpu_cores(store, self._counted, start, end)
+        if (clients := client_totals(store, start, end)) is not None:
             rates |= {OPS: clients.rate, ERRORS: clients.errors / clients.seconds}
             latencies = zip(LATENCIES, (clients.p50, clients.p99, clients.p999), strict=True)
             block.levels = {name: (value, 1.0) for name, value in latencies if value is not None}
@@ -283,7 +291,9 @@ class _StoreFigures:
         """
         times, chosen = edges(start, end), [0]
         parts = (SampleFilter(*part, self._labels) for part in pairwise(times))
-        pids = [{pid for pid, _ in spied_threads(self._store.spied, part)} for part in parts]
+        pids = [
+            {pid for pid, _ in running_stacks_by_thread(self._store.spied, part)} for part in parts
+        ]
         min_pids = _MIN_NAMED_SHARE * len(set[int]().union(*pids))
         for index in range(1, len(pids)):
             before, after = pids[chosen[-1] : index], pids[index:]
@@ -309,11 +319,11 @@ class _StoreFigures:
         self._add_common_figures(block, start, end)
         return block
 
-    def _named(self, start: float, end: float) -> Named:
+    def _named(self, start: float, end: float) -> MergedStacks:
         chosen = SampleFilter(start, end, self._labels, events=self._events)
         if self._everything:
-            return Named(self._store.ring.stack_counts_by_origin(chosen))
-        return named_fold(self._store.ring, self._store.spied, chosen)
+            return MergedStacks(self._store.ring.stack_counts_by_origin(chosen))
+        return merged_stacks(self._store.ring, self._store.spied, chosen)
 
     def _add_waits(self, block: Block, start: float, end: float) -> None:
         processes = [
@@ -344,7 +354,9 @@ class _StoreFigures:
             # The text of perf script may have no periods.
             if (nanoseconds := sum(periods)) > block.samples:
                 block.amounts[CPU] = nanoseconds / 1e9
-        medians = (middle(n for time, n in rss.since(start) if time < end) for rss in self._rss)
+        medians = (
+            median_of_known(n for time, n in rss.since(start) if time < end) for rss in self._rss
+        )
         if sizes := [size for size in medians if size is not None]:
             block.levels[MEMORY] = sum(sizes), 1.0
         ring = self._store.ring

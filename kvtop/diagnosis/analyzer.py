@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 
-from kvtop.analysis.requests.blocking_thread import explain_store
+from kvtop.analysis.requests.blocking_thread import explain_slow_requests
 from kvtop.analysis.requests.tail_latency import Explanation
 from kvtop.analysis.wall_time.breakdown import Account
 from kvtop.analysis.wall_time.process_totals import Activity, add_up
@@ -99,11 +99,13 @@ class Analyzer:
             if summary is not None:
                 summaries.append((analysis.breakdowns[-1].seconds, summary))
 
-        analysis.requests = explain_store(store, start, end)
+        analysis.requests = explain_slow_requests(store, start, end)
         # A live diagnosis leaves out what led up to the last fault, which may have been undone.
         recent = start if self.is_complete(scope) else max(start, self.cluster.settled_at())
         if summaries:
-            requests = analysis.requests if recent == start else explain_store(store, recent, end)
+            requests = (
+                analysis.requests if recent == start else explain_slow_requests(store, recent, end)
+            )
             _add_slow_requests(analysis, requests)
             _, busiest = max(summaries, key=lambda pair: pair[0])
             [analysis.summary] = stabilize(

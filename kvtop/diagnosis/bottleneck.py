@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 
-from kvtop.analysis.app_frames import ProgramFunction, main_suspect
+from kvtop.analysis.app_frames import AppFunction, dominant_function
 from kvtop.analysis.wall_time.slices import (
     Slice,
     main_state,
@@ -41,7 +41,7 @@ MIN_SHARE_TO_OWN_HELPER_THREADS = 0.7
 class Bottleneck:
     """A large part of the wall time, spent in one thread state."""
 
-    function: ProgramFunction | None
+    function: AppFunction | None
     """None if the time belongs to no single function, as in an idle event loop."""
     state: State
     slices: tuple[Slice, ...]
@@ -99,17 +99,18 @@ def find_hot_functions(snapshot: Snapshot, incumbent: Frame | None) -> list[Bott
     stacks = snapshot.stacks
     functions = stacks.functions(snapshot.work)
     for function in functions:
-        if function.own >= MIN_SELF_SHARE_TO_LOCATE:
+        if function.self_share >= MIN_SELF_SHARE_TO_LOCATE:
             stacks.locator.request(function.frame)
 
-    large = (function for function in functions if function.own >= MIN_SELF_SHARE)
-    main = main_suspect(functions) or next(large, None)
+    large = (function for function in functions if function.self_share >= MIN_SELF_SHARE)
+    main = dominant_function(functions) or next(large, None)
     if main is None or code_origin(main.frame) < CodeOrigin.LIBRARY:
         return []
     others = [
         function
         for function in stacks.functions(snapshot.work, without=main)
-        if function.own >= MIN_SELF_SHARE and code_origin(function.frame) >= code_origin(main.frame)
+        if function.self_share >= MIN_SELF_SHARE
+        and code_origin(function.frame) >= code_origin(main.frame)
     ]
     # A name such as "[libc]" stands for all code of a library that no application function calls.
     named = [function for function in (main, *others) if not function.symbol.startswith("[")]
@@ -144,7 +145,7 @@ def select_bottlenecks(
     return selected
 
 
-def _function_bottleneck(snapshot: Snapshot, function: ProgramFunction) -> Bottleneck:
+def _function_bottleneck(snapshot: Snapshot, function: AppFunction) -> Bottleneck:
     inclusive = snapshot.stacks.within(function, snapshot.work)
     state = main_state(inclusive)
     if state is State.GIL and _cpu_seconds(inclusive) > _cpu_seconds(snapshot.work) / 2:

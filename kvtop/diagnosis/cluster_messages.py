@@ -16,7 +16,7 @@ from kvtop.analysis.cluster_health import (
     NodeProblem,
     ProblemKind,
 )
-from kvtop.analysis.message import Message, first_that_fits
+from kvtop.diagnosis.message import Message, first_that_fits
 from kvtop.state.leadership import Election, describe_election
 from kvtop.util.formatting import duration_text, significant
 

@@ -7,7 +7,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 
-from kvtop.analysis.app_frames import ProgramFunction, main_suspect
+from kvtop.analysis.app_frames import AppFunction, dominant_function
 from kvtop.analysis.wall_time.process_totals import commonest
 from kvtop.analysis.wall_time.slices import (
     Slice,
@@ -68,7 +68,7 @@ class Blocker:
     """What the thread that others wait for is doing."""
 
     wait: Wait
-    function: ProgramFunction | None
+    function: AppFunction | None
     call: str = ""
     holds_lock: bool = False
     """True if it is inside the function that waits; False if it is merely busy at the time."""
@@ -79,7 +79,7 @@ class Context:
     """What a finding says about its bottleneck."""
 
     wait: Wait
-    function: ProgramFunction | None = None
+    function: AppFunction | None = None
     process: str = ""
     """Without a function: the process concerned, unless it is the whole program."""
     code: str = ""
@@ -138,7 +138,7 @@ def find_calls(bottleneck: Bottleneck) -> Calls:
 
 
 def _describe_function(
-    snapshot: Snapshot, bottleneck: Bottleneck, function: ProgramFunction
+    snapshot: Snapshot, bottleneck: Bottleneck, function: AppFunction
 ) -> Context:
     wait = _describe_wait(snapshot, bottleneck.state, bottleneck.slices)
     calls = find_calls(bottleneck)
@@ -190,7 +190,7 @@ def _describe_wait(snapshot: Snapshot, state: State, slices: Collection[Slice]) 
     return Wait(state)
 
 
-def _is_mostly_in(function: ProgramFunction | None, slices: Collection[Slice]) -> bool:
+def _is_mostly_in(function: AppFunction | None, slices: Collection[Slice]) -> bool:
     """Return whether this is the innermost application function for most of the time."""
     seconds = totals(slices, lambda piece: (frame := piece.summary.function) and frame.function)
     self_seconds = seconds.get(function.frame if function else None, 0.0)
@@ -207,13 +207,13 @@ def _process_name(snapshot: Snapshot, pids: Collection[int]) -> str:
     return names.pop() if len(names) == 1 else ""
 
 
-def _find_client_function(snapshot: Snapshot) -> ProgramFunction | None:
+def _find_client_function(snapshot: Snapshot) -> AppFunction | None:
     """Return the function that calls other servers, judging by its CPU time in client libraries.
 
     An event loop waits for the responses in epoll, where no application function is on the stack.
     """
     in_client_library = [piece for piece in snapshot.work if piece.summary.is_client]
-    function = main_suspect(snapshot.stacks.functions(in_client_library))
+    function = dominant_function(snapshot.stacks.functions(in_client_library))
     if function is None or code_origin(function.frame) < CodeOrigin.APPLICATION:
         return None
     return function
@@ -231,7 +231,7 @@ def _dominant_calls(slices: Collection[Slice]) -> list[str]:
 
 
 def _find_blocker(
-    snapshot: Snapshot, bottleneck: Bottleneck, function: ProgramFunction
+    snapshot: Snapshot, bottleneck: Bottleneck, function: AppFunction
 ) -> Blocker | None:
     """Return what the holder of a lock, or the consumer of a full queue, is doing."""
     if bottleneck.state is State.QUEUE:
@@ -247,7 +247,7 @@ def _find_blocker(
 
 
 def _holder_slices(
-    snapshot: Snapshot, bottleneck: Bottleneck, function: ProgramFunction, longest_wait: float
+    snapshot: Snapshot, bottleneck: Bottleneck, function: AppFunction, longest_wait: float
 ) -> list[Slice]:
     """Return the time that is spent while holding the lock; empty if that cannot be told."""
     is_mutex = bottleneck.state is State.LOCK
@@ -269,7 +269,7 @@ def _holder_slices(
 
 
 def _describe_holder(
-    snapshot: Snapshot, holding: Sequence[Slice], waiting_function: ProgramFunction
+    snapshot: Snapshot, holding: Sequence[Slice], waiting_function: AppFunction
 ) -> Blocker:
     state = main_state(holding)
     slices = [piece for piece in holding if piece.state is state]
@@ -279,11 +279,11 @@ def _describe_holder(
     # The waiting function is named already, so its library call says more.
     if frame is None or (call and frame.function == waiting_function.frame):
         return Blocker(wait, None, call, holds_lock=True)
-    return Blocker(wait, ProgramFunction(frame.function, frame.file, frame.line), holds_lock=True)
+    return Blocker(wait, AppFunction(frame.function, frame.file, frame.line), holds_lock=True)
 
 
 def _find_concurrent_work(
-    snapshot: Snapshot, waiting_function: ProgramFunction, wait_seconds: float
+    snapshot: Snapshot, waiting_function: AppFunction, wait_seconds: float
 ) -> Blocker | None:
     working = [piece for piece in snapshot.work if piece.state not in LOCK_STATES]
     functions = snapshot.stacks.functions(working, without=waiting_function)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from kvtop.analysis.app_frames import ProgramFunction
+from kvtop.analysis.app_frames import AppFunction
 from kvtop.diagnosis.context import Context
 from kvtop.diagnosis.model import Kind, View
 from kvtop.diagnosis.rules.base import Rule, StandaloneRule
@@ -28,7 +28,7 @@ class Detection:
     kind: Kind
     view: View
     cost: float = field(compare=False)
-    function: ProgramFunction | None = None
+    function: AppFunction | None = None
     context: Context | None = None
     cause: Rule | None = None
     """A second rule that explains `evidence`."""

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from itertools import chain
 from math import ceil, inf
 
-from kvtop.analysis.app_frames import OwnStacks
+from kvtop.analysis.app_frames import AppStacks
 from kvtop.analysis.function_tables import CpuFunctions, WaitFunction, cpu_functions, wait_functions
 from kvtop.analysis.source_locations import SourceLocator
 from kvtop.analysis.wall_time.breakdown import Accountant
@@ -64,7 +64,7 @@ class Diagnoser:
         store: Store,
         *,
         resolve: Callable[[Frame], object] = lambda frame: None,
-        stacks: OwnStacks | None = None,
+        stacks: AppStacks | None = None,
         is_final: bool = False,
         exhaustive: bool = False,
     ) -> None:
@@ -75,7 +75,7 @@ class Diagnoser:
         """
         self._store = store
         self._stacks = StackQueries(
-            Accountant(store), stacks or OwnStacks(store.table), SourceLocator(store, resolve)
+            Accountant(store), stacks or AppStacks(store.table), SourceLocator(store, resolve)
         )
         self._cluster = ClusterMonitor(store)
         self._analyzer = Analyzer(store, self._stacks, self._cluster, is_final, exhaustive)
@@ -104,7 +104,7 @@ class Diagnoser:
         if revision != cache.cpu_revision:
             cache.cpu_revision, cache.cpu_tables = revision, {}
         if label not in cache.cpu_tables:
-            stacks, locator = self._stacks.own_stacks, self._stacks.locator
+            stacks, locator = self._stacks.app_stacks, self._stacks.locator
             cache.cpu_tables[label] = cpu_functions(store, stacks, locator, samples)
         return cache.cpu_tables[label]
 

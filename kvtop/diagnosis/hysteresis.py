@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import fields, is_dataclass, replace
 from math import isclose
 
-from kvtop.analysis.app_frames import ProgramFunction
+from kvtop.analysis.app_frames import AppFunction
 from kvtop.diagnosis.bottleneck import INCUMBENT_ADVANTAGE
 from kvtop.diagnosis.detection import Detection
 from kvtop.profile.frames import FrameKind
@@ -44,7 +44,7 @@ def _is_similar(old: object, new: object) -> bool:
     """
     if type(old) is not type(new):
         return False
-    if isinstance(old, ProgramFunction) and isinstance(new, ProgramFunction):
+    if isinstance(old, AppFunction) and isinstance(new, AppFunction):
         return _is_same_function(old, new)
     if isinstance(old, int | float) and isinstance(new, int | float):
         return isclose(old, new, rel_tol=RELATIVE_TOLERANCE)
@@ -54,7 +54,7 @@ def _is_similar(old: object, new: object) -> bool:
     return old == new
 
 
-def _is_same_function(old: ProgramFunction, new: ProgramFunction) -> bool:
+def _is_same_function(old: AppFunction, new: AppFunction) -> bool:
     if (old.frame, old.file, old.within) != (new.frame, new.file, new.within):
         return False
     # Neighboring Python lines take turns as the busiest one. Other lines change only when a better

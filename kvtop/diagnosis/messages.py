@@ -10,9 +10,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, TypeVar
 
-from kvtop.analysis.message import Message
-from kvtop.analysis.requests import messages as request_messages
-from kvtop.diagnosis import cluster_messages
+from kvtop.diagnosis import cluster_messages, request_messages
+from kvtop.diagnosis.message import Message
 from kvtop.diagnosis.phrases import function_location
 from kvtop.diagnosis.rules import (
     cluster,

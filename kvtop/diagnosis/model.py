@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from enum import IntEnum, StrEnum
 
-from kvtop.analysis.app_frames import ProgramFunction
+from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.requests.tail_latency import Explanation
 from kvtop.analysis.wall_time.breakdown import Account
 from kvtop.diagnosis.thresholds import Evaluation
@@ -85,7 +85,7 @@ class Finding:
     """The evidence, in full sentences."""
     recommendation: str = ""
     """An imperative in lower case, which reads well after "Try: "."""
-    function: ProgramFunction | None = None
+    function: AppFunction | None = None
     view: View = View.FLAMEGRAPH
     cost: float = 0.0
     """The ranking score: about the share of time that is lost, and above 1 if it is urgent."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvtop.analysis.app_frames import ProgramFunction
+from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.wall_time.wait_state import State
 from kvtop.diagnosis.context import Blocker, Calls, Context, Wait, Waiter
 from kvtop.profile.code_origin import MAX_NAME_LENGTH
@@ -47,12 +47,12 @@ _ACTIVITIES = {
 }
 
 
-def function_name(function: ProgramFunction) -> str:
+def function_name(function: AppFunction) -> str:
     """Return a function's name without arguments, at a readable length."""
     return _short_name(function.symbol)
 
 
-def function_location(function: ProgramFunction) -> str:
+def function_location(function: AppFunction) -> str:
     """Return ``build_csv (slow.py:11)``, or ``dictNext (in keysCommand)`` without a source file."""
     name = function_name(function)
     if function.file:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from kvtop.analysis.app_frames import OwnStacks, main_suspect
+from kvtop.analysis.app_frames import AppStacks, dominant_function
 from kvtop.analysis.function_tables import CpuFunctions
 from kvtop.analysis.wall_time.wait_state import State
 from kvtop.diagnosis.context import Context, Wait
@@ -26,11 +26,13 @@ def diagnose_profile(table: StackTable, counts: Mapping[int, int], unit: str) ->
     samples = sum(counts.values())
     if samples < MIN_SAMPLES:
         return Diagnosis(pending=f"A diagnosis needs at least {MIN_SAMPLES} samples")
-    cpu = CpuFunctions(tuple(OwnStacks(table).functions(counts)), samples, counts, 0.0)
-    function = main_suspect(cpu.functions)
+    cpu = CpuFunctions(tuple(AppStacks(table).functions(counts)), samples, counts, 0.0)
+    function = dominant_function(cpu.functions)
     if function is None:
         return Diagnosis(pending="No function stands out")
     context = Context(Wait(State.COMPUTES), function)
     hotspot = CpuHotspot()
-    detection = Detection(hotspot, hotspot.kind, View.FLAMEGRAPH, function.total, function, context)
+    detection = Detection(
+        hotspot, hotspot.kind, View.FLAMEGRAPH, function.total_share, function, context
+    )
     return Diagnosis((render(detection, Tables(cpu=lambda: cpu, waits=lambda: ())),))

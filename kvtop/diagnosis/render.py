@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import replace
 
-from kvtop.analysis.message import MAX_HEADLINE_LENGTH, Message
 from kvtop.diagnosis.detection import Detection, SlowClients
+from kvtop.diagnosis.message import MAX_HEADLINE_LENGTH, Message
 from kvtop.diagnosis.messages import message_for
 from kvtop.diagnosis.model import Finding, Kind
 from kvtop.diagnosis.phrases import context_sentences, function_name

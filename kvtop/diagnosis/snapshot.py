@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 
-from kvtop.analysis.app_frames import OwnStacks, ProgramFunction, main_suspect
+from kvtop.analysis.app_frames import AppFunction, AppStacks, dominant_function
 from kvtop.analysis.source_locations import SourceLocator
 from kvtop.analysis.wall_time.breakdown import Account, Accountant
 from kvtop.analysis.wall_time.process_totals import Activity
@@ -32,23 +32,23 @@ class StackQueries:
     """Looks up functions in the stacks of a wall-time breakdown. Its caches outlive a snapshot."""
 
     accountant: Accountant
-    own_stacks: OwnStacks
+    app_stacks: AppStacks
     locator: SourceLocator
 
     def functions(
-        self, slices: Iterable[Slice], without: ProgramFunction | None = None
-    ) -> list[ProgramFunction]:
+        self, slices: Iterable[Slice], without: AppFunction | None = None
+    ) -> list[AppFunction]:
         """Return the application's functions, weighted by wall time, highest self time first.
 
         ``without`` leaves out the stacks that contain that function.
         """
-        return self.own_stacks.functions(microseconds(slices), without)
+        return self.app_stacks.functions(microseconds(slices), without)
 
-    def within(self, function: ProgramFunction, slices: Collection[Slice]) -> list[Slice]:
+    def within(self, function: AppFunction, slices: Collection[Slice]) -> list[Slice]:
         """Return the slices that have a function on their stack."""
         return self.accountant.within(function.frame, slices)
 
-    def locate(self, function: ProgramFunction, slices: Sequence[Slice]) -> ProgramFunction:
+    def locate(self, function: AppFunction, slices: Sequence[Slice]) -> AppFunction:
         """Set the file, and the line that takes most of these slices, as far as they are known."""
         reliable = with_reliable_stacks(slices)
         lines = {other.frame: other.line for other in self.functions(reliable)}
@@ -61,7 +61,7 @@ class ShortLivedChildren:
     """The child processes that exit too soon to have metrics of their own."""
 
     commands: tuple[str, ...]
-    function: ProgramFunction | None
+    function: AppFunction | None
     """The application function that they spend most of their time in."""
     profile: CpuSamples
 
@@ -151,7 +151,7 @@ def _find_children(
     commands = tuple(command for command, samples in busiest if samples >= min_samples)
 
     wall_clock = replace(span, pids=frozenset(pids), events=frozenset([WALL_CLOCK]))
-    function = main_suspect(stacks.own_stacks.functions(store.spied.stack_counts(wall_clock)))
+    function = dominant_function(stacks.app_stacks.functions(store.spied.stack_counts(wall_clock)))
     if function is not None and code_origin(function.frame) < CodeOrigin.ENTRY_POINT:
         function = None
     return ShortLivedChildren(commands, function, CpuSamples(store.table, samples_by_stack))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from kvtop.analysis.app_frames import ProgramFunction
+from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.function_tables import CpuFunctions, WaitFunction
 from kvtop.analysis.wall_time.wait_state import State
 from kvtop.diagnosis.context import Context
@@ -28,7 +28,7 @@ class Tables:
 class Statement:
     """The sentence that says where the time goes: a subject, a predicate and a share."""
 
-    function: ProgramFunction | None
+    function: AppFunction | None
     subject: str
     predicate: str
     wait_share: str = ""
@@ -54,7 +54,7 @@ class Statement:
         subject = function_name(self.function) if self.function else self.subject
         return f"{subject} {self.predicate}"
 
-    def is_about(self, function: ProgramFunction | None) -> bool:
+    def is_about(self, function: AppFunction | None) -> bool:
         """Return whether this function is the subject."""
         if self.function is None or function is None:
             return False
@@ -77,12 +77,12 @@ def make_statement(context: Context, tables: Tables) -> Statement:
     return _wait_statement(context, tables.waits())
 
 
-def _cpu_statement(context: Context, function: ProgramFunction, table: CpuFunctions) -> Statement:
+def _cpu_statement(context: Context, function: AppFunction, table: CpuFunctions) -> Statement:
     row = table.find(function.frame)
     if row is None or table.samples < MIN_SAMPLES_FOR_SHARE:
         return Statement(function, function_location(function), activity(context.wait))
     row = row._replace(within=function.within)
-    total, own = percent(row.total), percent(row.own)
+    total, own = percent(row.total_share), percent(row.self_share)
     note = "" if own == total else f"That includes callees; self time is {own}."
     return Statement(row, function_location(row), f"uses {total} of CPU time", note=note)
 

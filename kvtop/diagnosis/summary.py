@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from kvtop.analysis.app_frames import ProgramFunction
+from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.wall_time.slices import main_state, mostly
 from kvtop.analysis.wall_time.wait_state import State
 from kvtop.diagnosis.bottleneck import Bottleneck
@@ -35,7 +35,7 @@ def summarize(
     hottest = hot_functions[0] if hot_functions else None
 
     def detection(
-        evidence: Summary, view: View, function: ProgramFunction | None, context: Context | None
+        evidence: Summary, view: View, function: AppFunction | None, context: Context | None
     ) -> Detection:
         return Detection(evidence, Kind.SUMMARY, view, busy_share, function, context)
 
@@ -63,7 +63,7 @@ def summarize(
     return detection(busy, View.FLAMEGRAPH, notable.function, describe(snapshot, notable))
 
 
-def _is_in(bottleneck: Bottleneck, function: ProgramFunction) -> bool:
+def _is_in(bottleneck: Bottleneck, function: AppFunction) -> bool:
     return bottleneck.function is not None and bottleneck.function.frame == function.frame
 
 
@@ -78,7 +78,7 @@ def _notable_function(hot_functions: Sequence[Bottleneck], busy_share: float) ->
     return None
 
 
-def _find_sleep(snapshot: Snapshot) -> tuple[ProgramFunction | None, float]:
+def _find_sleep(snapshot: Snapshot) -> tuple[AppFunction | None, float]:
     """Return the application function that sleeps between rounds of work, and its share of time."""
     if snapshot.program.is_server:
         return None, 0.0  # A server's sleeping threads are housekeeping.
@@ -91,5 +91,5 @@ def _find_sleep(snapshot: Snapshot) -> tuple[ProgramFunction | None, float]:
     frame = mostly(sleeps, lambda piece: piece.summary.function)
     if frame is None:
         return None, 0.0
-    function = ProgramFunction(frame.function, frame.file, frame.line)
+    function = AppFunction(frame.function, frame.file, frame.line)
     return snapshot.stacks.locate(function, sleeps), snapshot.program.share_of_thread_time(sleeps)

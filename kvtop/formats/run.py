@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from math import inf, nextafter
 
-from kvtop.analysis.merge_stacks import named_fold
+from kvtop.analysis.merge_stacks import merged_stacks
 from kvtop.events import TASKS, WALL_CLOCK, StackSample
 from kvtop.formats.model import Profile, ProfileError, ReadOptions, Thread
 from kvtop.formats.perf.samples import no_event, unit_of_event
@@ -43,7 +43,7 @@ def read_run(path: str, options: ReadOptions) -> Profile:
             0,
         )
     else:
-        named = named_fold(ring, spied, chosen, weight)
+        named = merged_stacks(ring, spied, chosen, weight)
         folds, replaced = named.threads, named.replaced
     notes = _notes(event, events, spied.events if replaced else ())
     times = source.times(chosen)

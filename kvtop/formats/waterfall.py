@@ -25,7 +25,7 @@ def bars(request: Request) -> list[Bar]:
     all_bars = []
     for stage in request.stages:
         part = stage.began - request.began, stage.ended - request.began
-        all_bars.append(Bar(stage.name, stage.label, stage.seconds, (part,)))
+        all_bars.append(Bar(stage.name, stage.process, stage.seconds, (part,)))
         all_bars += _cause_bars(request, stage)
     return all_bars
 
@@ -34,7 +34,7 @@ def _cause_bars(request: Request, stage: Stage) -> list[Bar]:
     parts: defaultdict[tuple[str, str], list[tuple[float, float]]] = defaultdict(list)
     for cause in stage.causes:
         part = cause.began - request.began, cause.ended - request.began
-        parts[cause.kind.value, cause.label].append(part)
+        parts[cause.kind.value, cause.process].append(part)
     all_bars = [
         Bar(kind, label, sum(ended - began for began, ended in ranges), tuple(ranges), True)
         for (kind, label), ranges in parts.items()
@@ -44,7 +44,7 @@ def _cause_bars(request: Request, stage: Stage) -> list[Bar]:
         bar for bar in all_bars if bar.seconds >= 0.02 * request.seconds and bar.name != stage.name
     ]
     kept.sort(key=lambda bar: bar.parts[0])
-    if rest >= 0.2 * request.seconds and stage.label and not request.name:
+    if rest >= 0.2 * request.seconds and stage.process and not request.name:
         kept.append(Bar("not explained", "", rest, (), True))
     return kept
 

@@ -177,10 +177,10 @@ class Agent:
         match method, arguments:
             case "finish", ():
                 await self._session.finish()
-            case "spare", ():
-                collectors.spare()
-            case "look_closer", ():
-                collectors.look_closer()
+            case "reduce_overhead", ():
+                collectors.reduce_overhead()
+            case "boost_sampling", ():
+                collectors.boost_sampling()
             case "follow_waits", (bool() as on,):
                 collectors.follow_waits(on)
             case "follow_wakers", (bool() as on,):

@@ -24,7 +24,7 @@ from kvtop.recording.codec import DecodeError, Decoder
 from kvtop.remote.connection import AgentCallFailed, AgentConnection, ConnectionFailed
 from kvtop.remote.merging import Merger
 from kvtop.session.base import Collectors
-from kvtop.session.collectors import pids_of
+from kvtop.session.collectors import pids_to_annotate
 from kvtop.state.run_state import Store
 from kvtop.util.async_tasks import cancel, result_within
 
@@ -63,11 +63,11 @@ class RemoteCollectors(Collectors):
         with suppress(TimeoutError):
             await result_within(self._call_and_log("finish"), within)
 
-    def spare(self) -> None:
-        self._record("spare")
+    def reduce_overhead(self) -> None:
+        self._record("reduce_overhead")
 
-    def look_closer(self) -> None:
-        self._send("look_closer")
+    def boost_sampling(self) -> None:
+        self._send("boost_sampling")
 
     async def stop(self) -> None:
         await cancel(*self._tasks)
@@ -114,7 +114,7 @@ class RemoteCollectors(Collectors):
             self.store.tools.clear(tool)  # only now: old rows may have been on their way
 
     async def annotate(self, frame: Frame, start: float, end: float, label: str | None) -> Listing:
-        pids = pids_of(self.store, frame, start, end, label)
+        pids = pids_to_annotate(self.store, frame, start, end, label)
         remote_pids = None if pids is None else sorted({pid_on_host(pid) for pid in pids})
         if self.connection is None:
             raise AnnotateError(NOT_CONNECTED)
@@ -154,13 +154,13 @@ class HostsCollectors(Collectors):
         connected = [host for host in self._by_host.values() if host.connection is not None]
         await asyncio.gather(*(host.finish(within) for host in connected))
 
-    def spare(self) -> None:
+    def reduce_overhead(self) -> None:
         for collectors in self._by_host.values():
-            collectors.spare()
+            collectors.reduce_overhead()
 
-    def look_closer(self) -> None:
+    def boost_sampling(self) -> None:
         for collectors in self._by_host.values():
-            collectors.look_closer()
+            collectors.boost_sampling()
 
     def follow_waits(self, on: bool) -> None:
         for collectors in self._by_host.values():

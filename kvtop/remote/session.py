@@ -91,7 +91,7 @@ class RemoteSession(Session):
         waiting = set(tasks.values())
         infos: list[RunInfo] = []
         while waiting:
-            self.waits_for = ", ".join(host.name for host in tasks if tasks[host] in waiting)
+            self.waiting_for = ", ".join(host.name for host in tasks if tasks[host] in waiting)
             # Once one host has answered, late ones may still join, if connections are made anew.
             timeout = 3.0 if infos and self._reconnect else None
             done, waiting = await asyncio.wait(
@@ -100,7 +100,7 @@ class RemoteSession(Session):
             if not done:
                 break
             infos += [task.result() for task in done if task.exception() is None]
-        self.waits_for = ""
+        self.waiting_for = ""
         if infos:
             return infos
         problems = [task.exception() for task in tasks.values()]

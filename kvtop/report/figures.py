@@ -5,7 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from math import inf
 
-from kvtop.analysis.run_metrics import ClientLoad, cores, counted, fdatasync_p99, load, middle
+from kvtop.analysis.run_metrics import (
+    ClientLoad,
+    client_totals,
+    cpu_cores,
+    event_rate,
+    fdatasync_p99,
+    median_of_known,
+)
 from kvtop.events import Role
 from kvtop.report.blocks import Block, Chart, Line, Points, Table, Text, Tile
 from kvtop.report.source import Recorded, ReportInput
@@ -28,7 +35,7 @@ _MAX_LINES = 8
 
 def per_operation(recorded: Recorded) -> float | None:
     """CPU seconds of everything but the clients per operation, by /proc."""
-    clients, used = load(recorded.store), serving_cores(recorded)
+    clients, used = client_totals(recorded.store), serving_cores(recorded)
     return used / clients.rate if clients and clients.rate and used is not None else None
 
 
@@ -39,11 +46,11 @@ def serving(store: Store) -> list[str]:
 
 def serving_cores(recorded: Recorded) -> float | None:
     """CPU seconds a second of everything but the clients."""
-    return cores(recorded.store, serving(recorded.store))
+    return cpu_cores(recorded.store, serving(recorded.store))
 
 
 def figure_blocks(recorded: Recorded) -> tuple[Block, ...]:
-    clients = load(recorded.store)
+    clients = client_totals(recorded.store)
     return (
         *([load_table(recorded, clients)] if clients is not None else []),
         *_stress_charts(recorded),
@@ -64,7 +71,7 @@ def load_table(recorded: Recorded, clients: ClientLoad) -> Table:
         (
             "Throughput",
             f"{whole_text(clients.rate)}/s",
-            f"{whole_text(clients.slowest)} to {whole_text(clients.fastest)} in an interval",
+            f"{whole_text(clients.min_rate)} to {whole_text(clients.max_rate)} in an interval",
         ),
         ("Errors", f"{clients.errors:,}", error_share),
         ("p50", latency(clients.p50), "median of the intervals"),
@@ -139,7 +146,7 @@ def _cpu(recorded: Recorded) -> tuple[Block, ...]:
         rows.append(
             (
                 label,
-                percent_text(cores(store, [label])),
+                percent_text(cpu_cores(store, [label])),
                 percent_text(None if busiest is None else busiest / 100),
                 _megabytes(process.rss.highest or 0.0),
                 whole_text(process.threads.highest),
@@ -164,7 +171,7 @@ def _disk(recorded: Recorded) -> tuple[Block, ...]:
     nodes = sorted(recorded.store.cluster.fdatasync_p99.items())
     lines = [Line(name, _points(recorded, series.since(-inf))) for name, series in nodes]
     rows = [
-        (name, latency(middle(v for _, v in series.since(-inf))), latency(series.highest))
+        (name, latency(median_of_known(v for _, v in series.since(-inf))), latency(series.highest))
         for name, series in nodes
     ]
     if not rows:
@@ -182,13 +189,13 @@ def _counters(recorded: Recorded) -> tuple[Block, ...]:
     labels = [
         label
         for label in store.counters.labels
-        if any(counted(store, [label], event) is not None for event in events)
+        if any(event_rate(store, [label], event) is not None for event in events)
     ]
     servers = serving(store)
     labels = [label for label in labels if label in servers] or labels
     if not labels or not events:
         return ()
-    clients = load(store)
+    clients = client_totals(store)
     if clients is not None and not clients.rate:
         clients = None
     head = ["Counter", *labels[:_MAX_LINES], *(["per operation"] if clients else [])]
@@ -213,7 +220,7 @@ def _counters(recorded: Recorded) -> tuple[Block, ...]:
 def _counter_row(
     recorded: Recorded, event: str, labels: list[str], clients: ClientLoad | None
 ) -> tuple[str, ...]:
-    rates = [counted(recorded.store, [label], event) for label in labels]
+    rates = [event_rate(recorded.store, [label], event) for label in labels]
     # Clocks are counted in ms.
     is_clock = event.endswith("-clock")
     scaled = [None if rate is None else rate / 1e3 if is_clock else rate for rate in rates]
@@ -230,7 +237,7 @@ def _ipc_row(recorded: Recorded, labels: list[str], per_operation: bool) -> tupl
     row = ["instructions per cycle"]
     for label in labels[:_MAX_LINES]:
         cycles, instructions = (
-            counted(recorded.store, [label], event) for event in ("cycles", "instructions")
+            event_rate(recorded.store, [label], event) for event in ("cycles", "instructions")
         )
         ipc = instructions / cycles if cycles and instructions is not None else None
         row.append(number(ipc))
@@ -258,7 +265,7 @@ def tiles(material: ReportInput) -> tuple[Tile, ...]:
 
 
 def _load_tiles(recorded: Recorded) -> list[Tile]:
-    clients = load(recorded.store)
+    clients = client_totals(recorded.store)
     if clients is None:
         return []
     tiles = [

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 from math import inf
 
-from kvtop.analysis.app_frames import OwnStacks
-from kvtop.analysis.merge_stacks import named_fold
+from kvtop.analysis.app_frames import AppStacks
+from kvtop.analysis.merge_stacks import merged_stacks
 from kvtop.formats.svg.write import SvgMeta, SvgView, write_svg
 from kvtop.profile.ring import ALL_SAMPLES, GroupKey, group_counts
 from kvtop.profile.scope import to_milliseconds
@@ -23,8 +23,8 @@ def flame_blocks(material: ReportInput) -> tuple[tuple[Block, ...], tuple[Block,
     """The program's flamegraph; and the others, of all code on the CPU and of waits."""
     if not material.counts:
         return (), _off_cpu(material)
-    own = OwnStacks(material.table)
-    program = {name: own.fold(counts) for name, counts in _named_groups(material).items()}
+    own = AppStacks(material.table)
+    program = {name: own.reduce(counts) for name, counts in _named_groups(material).items()}
     everything = _on_cpu(material, "Everything on the CPU", material.groups)
     own_code = _on_cpu(material, "The program on the CPU", program)
     return (own_code,), (everything, *_off_cpu(material))
@@ -43,7 +43,7 @@ def _named_groups(material: ReportInput) -> Groups:
     if material.recorded is None:
         return material.groups
     store = material.recorded.store
-    return group_counts(named_fold(store.ring, store.spied).threads, GroupKey.LABEL)
+    return group_counts(merged_stacks(store.ring, store.spied).threads, GroupKey.LABEL)
 
 
 def _meta(material: ReportInput, title: str, unit: str = "") -> SvgMeta:

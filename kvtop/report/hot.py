@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from math import inf, sqrt
 
-from kvtop.analysis.app_frames import OwnStacks
-from kvtop.analysis.merge_stacks import named_fold
-from kvtop.analysis.requests.blocking_thread import explain_store
+from kvtop.analysis.app_frames import AppStacks
+from kvtop.analysis.merge_stacks import merged_stacks
+from kvtop.analysis.requests.blocking_thread import explain_slow_requests
 from kvtop.diagnosis.diagnoser import Diagnoser
 from kvtop.diagnosis.model import Diagnosis
 from kvtop.diagnosis.profile_only import diagnose_profile
+from kvtop.diagnosis.request_messages import describe_explanation
 from kvtop.events import Role
 from kvtop.formats.waterfall import lines
 from kvtop.profile.frames import Frame
@@ -41,11 +42,11 @@ def folds_by_role(material: ReportInput) -> dict[str, dict[int, int]]:
         roles = {
             name: counts
             for name, members in _ROLES
-            if (counts := named_fold(ring, spied, SampleFilter(roles=frozenset(members))).counts)
+            if (counts := merged_stacks(ring, spied, SampleFilter(roles=frozenset(members))).counts)
         }
         if "leader" in roles or "followers" in roles:
             return roles
-        named = named_fold(ring, spied)
+        named = merged_stacks(ring, spied)
         folds = {"all": named.counts}
         groups = group_counts(named.threads, GroupKey.LABEL)
     min_weight = 0.05 * sum(folds["all"].values())
@@ -62,7 +63,7 @@ def hot_blocks(material: ReportInput) -> tuple[Block, ...]:
     if material.unit == "samples":
         text += ". ± is the error of sampling (95 %) of self"
     blocks: list[Block] = [Text(f"{text}.", quiet=True)]
-    own = OwnStacks(material.table)
+    own = AppStacks(material.table)
     for name, counts in folds_by_role(material).items():
         total = sum(counts.values())
         blocks.append(function_table(material, name, own.hotspots(counts), total))
@@ -147,9 +148,10 @@ def request_blocks(material: ReportInput) -> tuple[Block, ...]:
     if material.recorded is None:
         return ()
     store = material.recorded.store
-    slow = explain_store(store, -inf, inf)
+    slow = explain_slow_requests(store, -inf, inf)
     if not slow.requests:
         return ()
-    return Text(f"{slow.sentence}. {slow.message.detail}".rstrip()), Code(
+    message = describe_explanation(slow)
+    return Text(f"{message.headline}. {message.detail}".rstrip()), Code(
         tuple(lines(slow.requests[0]))
     )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from kvtop.analysis.run_metrics import middle
+from kvtop.analysis.run_metrics import median_of_known
 from kvtop.events import FlawKind, Health, PipelineStats
 from kvtop.report.blocks import Block, Table, Text
 from kvtop.report.source import Recorded, ReportInput
@@ -71,7 +71,7 @@ def _sampling(material: ReportInput, recorded: Recorded, stats: PipelineStats | 
         sentences.append(f"The kernel throttled the sampling {plural(throttled, 'time')}.")
     if intervals := store.stress.intervals:
         clients = max(one.clients for one in intervals)
-        interval = middle(one.interval for one in intervals)
+        interval = median_of_known(one.interval for one in intervals)
         sentences.append(
             f"Throughput and latency are those of {plural(clients, 'client')}, in intervals of "
             f"{number(interval)} s. Percentiles of intervals cannot be merged: a p99 of the whole "
@@ -104,9 +104,9 @@ def _own_cost(recorded: Recorded) -> list[str]:
     own = recorded.store.own_over_time
     if not own:
         return []
-    kvtop = middle(one.cpu_percent for one in own)
-    perf = middle(one.perf_cpu_percent for one in own)
-    spy = middle(one.spy_cpu_percent for one in own)
+    kvtop = median_of_known(one.cpu_percent for one in own)
+    perf = median_of_known(one.perf_cpu_percent for one in own)
+    spy = median_of_known(one.spy_cpu_percent for one in own)
     parts = f"perf {number(perf)} %" + (f", py-spy {number(spy)} %" if spy else "")
     return [f"Measuring took {number(kvtop)} % of one core, of which {parts} (medians)."]
 

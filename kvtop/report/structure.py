@@ -5,7 +5,7 @@ from __future__ import annotations
 import shlex
 from datetime import UTC, datetime
 
-from kvtop.analysis.run_metrics import load
+from kvtop.analysis.run_metrics import client_totals
 from kvtop.events import Marker, MarkerKind, NodeState, Role, pid_on_host
 from kvtop.report.blocks import Block, Mark, Table, Text
 from kvtop.report.source import Recorded, ReportInput
@@ -174,11 +174,11 @@ def _events(recorded: Recorded) -> tuple[Block, ...]:
 def _cost(recorded: Recorded, marker: Marker) -> list[str]:
     """What the clients saw around a moment."""
     time = marker.time
-    before = load(recorded.store, time - SECONDS_COMPARED, time)
-    after = load(recorded.store, time, time + SECONDS_COMPARED)
+    before = client_totals(recorded.store, time - SECONDS_COMPARED, time)
+    after = client_totals(recorded.store, time, time + SECONDS_COMPARED)
     return [
         whole_text(before.rate) if before is not None else MISSING,
-        whole_text(after.slowest) if after is not None else MISSING,
+        whole_text(after.min_rate) if after is not None else MISSING,
         latency(after.worst_p99) if after is not None else MISSING,
     ]
 

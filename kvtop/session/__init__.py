@@ -18,12 +18,12 @@ def make_session(config: Config) -> LocalSession:
         return AttachedSession(config)
     from kvtop.session.cluster import ClusterSession, WatchedSession
 
-    store = own_store(config)
+    store = load_external_store(config)
     watches = config.endpoints or (store is not None and store.find)
     return (WatchedSession if watches else ClusterSession)(config, store)
 
 
-def own_store(config: Config) -> ExternalStore | None:
+def load_external_store(config: Config) -> ExternalStore | None:
     """Read the file of ``--cluster``, if one is given."""
     if config.attaches or config.endpoints or not config.cluster.endswith(".toml"):
         return None

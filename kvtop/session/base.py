@@ -44,12 +44,12 @@ class Collectors:
     """What screens and commands ask a session's collectors for. Here nothing can be done."""
 
     @property
-    def raw_since(self) -> float | None:
+    def oldest_raw_sample_time(self) -> float | None:
         """The time of the oldest raw sample for perf.data; None without one."""
         return None
 
     @property
-    def is_cpu_short(self) -> bool:
+    def is_cpu_contended(self) -> bool:
         """Whether the targets wait for CPUs that kvtop uses as well."""
         return False
 
@@ -59,10 +59,10 @@ class Collectors:
     async def wait_for_sources(self) -> None:
         """Wait, for a few seconds at most, until the source of all sampled frames has been read."""
 
-    def spare(self) -> None:
+    def reduce_overhead(self) -> None:
         """Save CPU and memory in runs of days: hold no raw samples, and let py-spy look seldom."""
 
-    def look_closer(self) -> None:
+    def boost_sampling(self) -> None:
         """Let py-spy look more often for a while, because something happens."""
 
     def follow_waits(self, on: bool) -> None:
@@ -111,11 +111,11 @@ class Session(ABC):
     collectors: Collectors
     recorder: Recorder | None = None
     """None if nothing can be recorded, as in a replay."""
-    waits_for = ""
+    waiting_for = ""
     """What `start` waits for, to be shown."""
     ended = False
     """Whether every target has exited."""
-    one_starts_all = False
+    nodes_share_launcher = False
     """Whether one program starts all nodes, so that none can be restarted alone."""
     failed = False
     """Whether nothing more can come for another reason, which `epilogue` gives."""
@@ -126,7 +126,7 @@ class Session(ABC):
         """The files that the user saved from the screen."""
         self.opened = asyncio.Event()
         """Set once there is a store to show, though `start` still goes on."""
-        self.on_place_found: Callable[[], object] = lambda: None
+        self.on_location_resolved: Callable[[], object] = lambda: None
         """Called when the source line of a compiled function has been resolved."""
         self._finished: float | None = None
 
@@ -144,7 +144,7 @@ class Session(ABC):
         await self.collectors.finish(within)
 
     def emit(self, event: Event) -> None:
-        debug_log.note(event)
+        debug_log.log_event(event)
         self.store.apply(event)
 
     @property
@@ -152,13 +152,13 @@ class Session(ABC):
         return time.monotonic()
 
     @property
-    def until(self) -> float:
+    def measured_until(self) -> float:
         """The end of the measured time: now, if the run goes on."""
         last = self.store.ring.last_time if self.ended else self._finished
         return self.now if last is None else last
 
-    def fold(self, window: float) -> dict[int, int]:
-        return self.store.ring.stack_counts(SampleFilter(start=self.until - window))
+    def recent_stacks(self, window: float) -> dict[int, int]:
+        return self.store.ring.stack_counts(SampleFilter(start=self.measured_until - window))
 
     def diagnosis(self, scope: Scope) -> Diagnosis:
         """Return why the targets are slow.
@@ -192,7 +192,7 @@ class Session(ABC):
 
         def emit_place(place: FunctionPlace) -> None:
             self.emit(place)
-            self.on_place_found()
+            self.on_location_resolved()
 
         return NativeLines(
             self.collectors.code_place, self.collectors.find_hottest_lines, emit_place
@@ -204,18 +204,18 @@ class Session(ABC):
 
     def _new_diagnoser(self, is_final: bool) -> Diagnoser:
         # Imported late: --ssh ships this module to other hosts, but not these.
-        from kvtop.analysis.app_frames import own_stacks
+        from kvtop.analysis.app_frames import app_stacks
         from kvtop.diagnosis.diagnoser import Diagnoser
 
         return Diagnoser(
             self.store,
             resolve=self.native_lines.request_hottest_line,
-            stacks=own_stacks(self.store.table),
+            stacks=app_stacks(self.store.table),
             is_final=is_final,
             exhaustive=self.config.explain,
         )
 
-    def proof(self, action: str) -> str:
+    def available_view(self, action: str) -> str:
         """The action that shows what a finding is based on, or another if that was not recorded."""
         return action
 
@@ -240,7 +240,7 @@ class Session(ABC):
         return ()
 
     @property
-    def no_faults(self) -> str:
+    def why_no_faults(self) -> str:
         """Why nothing may be killed, paused or restarted here; '' if it may."""
         return "--readonly disables faults" if self.config.readonly else ""
 
@@ -260,5 +260,5 @@ class Session(ABC):
 
     def inject(self, fault: Fault) -> None:
         """Apply or undo a fault. Raises FaultError."""
-        reason = self.no_faults or "kvtop did not start this target, so it does not touch it"
+        reason = self.why_no_faults or "kvtop did not start this target, so it does not touch it"
         raise FaultError(reason)

@@ -17,7 +17,7 @@ from kvtop.session.base import FaultError, StartError
 from kvtop.session.cluster_kinds import choose_kind
 from kvtop.session.jobs import check_options
 from kvtop.session.local import LocalSession
-from kvtop.session.supervisor import ClusterRun, Member
+from kvtop.session.supervisor import Member, SupervisorProcess
 from kvtop.util.async_tasks import first_completed
 from kvtop.workload.supervisor.protocol import (
     Fault,
@@ -70,8 +70,8 @@ class ClusterSession(LocalSession):
     def __init__(self, config: Config, own_store: ExternalStore | None = None) -> None:
         super().__init__(config)
         self._own_store = own_store
-        self.one_starts_all = own_store is not None and own_store.has_launcher
-        self._cluster: ClusterRun | None = None
+        self.nodes_share_launcher = own_store is not None and own_store.has_launcher
+        self._cluster: SupervisorProcess | None = None
         self._status: ClusterCollector | None = None
         self._supervisor_pid = 0
         self._load = config.rate
@@ -84,7 +84,7 @@ class ClusterSession(LocalSession):
         config = self.config = kind.config
         self._status = kind.collector
         own = self._own_store
-        cluster = ClusterRun(self.emit, self._member_changed, kind.jit)
+        cluster = SupervisorProcess(self.emit, self._member_changed, kind.jit)
         self._cluster = self._owned = cluster
         supervisor, facts = await asyncio.gather(cluster.spawn(), probe())
         self._supervisor_pid = supervisor
@@ -95,7 +95,7 @@ class ClusterSession(LocalSession):
         self.collectors.launch_perf(facts, (supervisor,))
         await self._report_opened()
         self.collectors.launch(self._status)
-        self.collectors.launch_processes()
+        self.collectors.launch_process_monitors()
         await self.wait_attached()
         try:
             cluster.start(config)
@@ -105,19 +105,21 @@ class ClusterSession(LocalSession):
         if kind.frames == "py-spy":
             self.emit(LogLine(time.monotonic(), "py-spy", "info", _SPIED_CLUSTER))
         if kind.frames == "py-spy" or (own is not None and config.python_frames != "off"):
-            self.collectors.launch_py_spy()
+            self.collectors.launch_runtime_samplers()
 
-    async def _wait_until_ready(self, cluster: ClusterRun) -> None:
+    async def _wait_until_ready(self, cluster: SupervisorProcess) -> None:
         """Wait for a leader. Somebody's own store may take long to elect one, which the screen
         shows: there it is enough that a node has started."""
         is_own, is_headless = self._own_store is not None, self.config.headless
         ready = cluster.started if is_own and not is_headless else cluster.serving
         timeout = asyncio.sleep(MAX_SECONDS_TO_SERVE, False)
-        await first_completed(ready.wait(), cluster.gone.wait(), cluster.down.wait(), timeout)
+        await first_completed(
+            ready.wait(), cluster.exited.wait(), cluster.all_nodes_down.wait(), timeout
+        )
         has_begun = (cluster.started if is_own else cluster.serving).is_set()
-        if has_begun and not (is_headless and cluster.down.is_set()):
+        if has_begun and not (is_headless and cluster.all_nodes_down.is_set()):
             return
-        reason = "its supervisor has ended" if cluster.gone.is_set() else "no leader"
+        reason = "its supervisor has ended" if cluster.exited.is_set() else "no leader"
         reasons = [f"{reason} within {MAX_SECONDS_TO_SERVE:g} s"]
         logs = self.store.logs.items
         reasons += [f"{line.source}: {line.text}" for line in logs if line.level == "error"]
@@ -154,7 +156,7 @@ class ClusterSession(LocalSession):
 
     @property
     def supported_faults(self) -> frozenset[type]:
-        if self.no_faults:
+        if self.why_no_faults:
             return frozenset()
         if self.config.cluster != "raft":
             return frozenset(get_args(SignalFault))
@@ -179,13 +181,13 @@ class ClusterSession(LocalSession):
 
     def inject(self, fault: Fault) -> None:
         cluster = self._cluster
-        if self.no_faults or cluster is None:
+        if self.why_no_faults or cluster is None:
             super().inject(fault)
             return
         if type(fault) not in self.supported_faults:
             raise FaultError(f"this cluster does not support the fault {type(fault).__name__}")
         member = cluster.members.get(fault.name)
-        if member is None or cluster.gone.is_set():
+        if member is None or cluster.exited.is_set():
             raise FaultError(f"there is no {fault.name} any more")
         if reason := _why_not_applicable(fault, member):
             raise FaultError(f"{fault.name} {reason}")
@@ -234,10 +236,10 @@ class WatchedSession(LocalSession):
         self.emit(CollectorStatus(now, "stress", Health.UNAVAILABLE, _NO_STRESS_HERE))
         self.collectors.report_perf(Health.UNAVAILABLE, _NO_MEMBER_HERE)
         self.collectors.launch(watch)
-        self.collectors.launch_processes()
+        self.collectors.launch_process_monitors()
         self._members_moved(targets)
         if self._own_store is not None and self.config.python_frames != "off":
-            self.collectors.launch_py_spy()
+            self.collectors.launch_runtime_samplers()
 
     def _watch(self) -> EndpointsCollector | ExternalClusterCollector:
         if self._own_store is None:

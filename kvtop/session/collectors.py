@@ -1,9 +1,4 @@
-"""The collectors of this machine: starts, steers and stops them for a session.
-
-A session calls ``launch_perf``, which samples and counts, then ``launch_processes``, which reads
-/proc, and ``launch_py_spy`` for the names that perf does not know. Waits and the tools' tables are
-recorded only while somebody looks at them, except for short looks at the waits now and then.
-"""
+"""Starts, controls and stops the collectors of a run on this machine."""
 
 from __future__ import annotations
 
@@ -40,8 +35,8 @@ from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.ring import SampleFilter
 from kvtop.session.base import Collectors
 from kvtop.session.jobs import Collector, OnDemand, counted_events, keep_running
-from kvtop.session.needs import (
-    is_cpu_short,
+from kvtop.session.sampling_hints import (
+    is_cpu_contended,
     nameless_processes,
     processes_with_loop,
     waiting_processes,
@@ -61,8 +56,8 @@ if TYPE_CHECKING:
     from kvtop.symbols.objects import CodeAddress
 
 
-SECONDS_OF_WAITS = 2.0
-SECONDS_BETWEEN_WAITS = 240.0
+WAIT_BURST_SECONDS = 2.0
+SECONDS_BETWEEN_WAIT_BURSTS = 240.0
 _CPU_SHARE_OF_SPARING_SPY = 0.002
 
 
@@ -127,17 +122,17 @@ class LocalCollectors(Collectors):
         """Whether samples may be left out: not if the user has asked for a rate or an event."""
         config = self._config
         chosen = config.event or config.period or config.frequency != Config().frequency
-        return not chosen and self.is_cpu_short
+        return not chosen and self.is_cpu_contended
 
     @property
-    def is_cpu_short(self) -> bool:
-        return is_cpu_short(self._store)
+    def is_cpu_contended(self) -> bool:
+        return is_cpu_contended(self._store)
 
     def report_perf(self, health: Health, reason: str) -> None:
         for name in (PerfRecord.name, PerfStat.name):
             self._emit(CollectorStatus(time.monotonic(), name, health, reason))
 
-    def launch_processes(self) -> None:
+    def launch_process_monitors(self) -> None:
         self.launch(self._activity)
         self.launch(self._etcd_logs)
         self.launch(self._sources)
@@ -147,7 +142,7 @@ class LocalCollectors(Collectors):
             self._spans = SpanListener(self._config.otlp, tuple(self._store.targets.values()))
             self.launch(self._spans)
 
-    def launch_py_spy(self) -> None:
+    def launch_runtime_samplers(self) -> None:
         """Look into Python, JVMs and Node.js for the functions that perf has no names for."""
         from kvtop.collectors.runtimes.async_tasks import TaskStacks
         from kvtop.collectors.runtimes.java import JavaStacks
@@ -236,13 +231,13 @@ class LocalCollectors(Collectors):
     def _pids(self) -> list[int]:
         return [target.pid for target in self._store.targets.values()]
 
-    def spare(self) -> None:
+    def reduce_overhead(self) -> None:
         if self.record is not None:
             self.record.window.seconds = 0.0
         if self._spy is not None:
             self._spy.budget.share = _CPU_SHARE_OF_SPARING_SPY
 
-    def look_closer(self) -> None:
+    def boost_sampling(self) -> None:
         if self._spy is not None:
             self._spy.budget.refill()
 
@@ -316,9 +311,9 @@ class LocalCollectors(Collectors):
             self._waits_came.clear()
             self._bursts.begin(OffCpu(self._store.table, pids, record.substitutes, graph))
             await set_within(self._waits_came, 8.0)
-            await asyncio.sleep(SECONDS_OF_WAITS)
+            await asyncio.sleep(WAIT_BURST_SECONDS)
             self._bursts.end()
-            pause_seconds = SECONDS_BETWEEN_WAITS
+            pause_seconds = SECONDS_BETWEEN_WAIT_BURSTS
 
     def _launch_quietly(self, collector: Collector) -> asyncio.Task[None]:
         """Run a collector of which only the waits are reported, not its health."""
@@ -336,7 +331,7 @@ class LocalCollectors(Collectors):
         from kvtop.collectors.perf.annotate.source_lines import SampleRange
 
         sampled = self._store.sampled_as(frame)
-        pids = pids_of(self._store, sampled, start, end, label)
+        pids = pids_to_annotate(self._store, sampled, start, end, label)
         listing = await self.annotate_processes(sampled, SampleRange(start, end, pids))
         if sampled == frame:
             return listing
@@ -377,7 +372,7 @@ class LocalCollectors(Collectors):
         return [] if self.record is None else await self.record.find_hottest_lines(frames, span)
 
     @property
-    def raw_since(self) -> float | None:
+    def oldest_raw_sample_time(self) -> float | None:
         return None if self.record is None else self.record.window.oldest
 
     async def save_perf_data(self, directory: OutputDirectory, window: float) -> None:
@@ -387,7 +382,7 @@ class LocalCollectors(Collectors):
         await write_script_text(directory)
 
 
-def pids_of(
+def pids_to_annotate(
     store: Store, frame: Frame, start: float, end: float, label: str | None
 ) -> frozenset[int] | None:
     """The processes in which a function's lines are looked up; None for all."""

@@ -115,7 +115,7 @@ def start(path: Path, argv: list[str]) -> None:
     logging.getLogger("kvtop").debug("executable %s", sys.executable)
 
 
-def note(event: Event) -> None:
+def log_event(event: Event) -> None:
     if not _log.isEnabledFor(logging.INFO):
         return
     match event:

@@ -11,8 +11,8 @@ from kvtop.recording.meta import RecordingError
 from kvtop.session.recorder import Recorder, SavedRecording
 from kvtop.state.run_state import Store
 
-MAX_SECONDS_OF_FILE = 1800.0  # `kvtop replay` reads the whole of a file
-SECONDS_OF_OVERLAP = 60.0
+MAX_FILE_SECONDS = 1800.0  # `kvtop replay` reads the whole of a file
+OVERLAP_SECONDS = 60.0
 """A new file begins with the end of the one before, so that no moment lacks its past."""
 _SECONDS_UNTIL_RETRY = 60.0
 _SECONDS_UNTIL_SURE = 5.0  # after so long a recording there is room indeed
@@ -33,7 +33,7 @@ class FlightRecorder:
         """Why recording stopped; '' again once it surely goes on."""
         self._file_started_at = self._file_ended_at = self._retry_at = 0.0
 
-    async def keep(self, now: float) -> None:
+    async def poll(self, now: float) -> None:
         """Start, end or replace the file; call this about once a second."""
         if self._recorder.current is None:
             self._start_if_possible(now)
@@ -60,12 +60,12 @@ class FlightRecorder:
 
     def _is_complete(self, file: SavedRecording, now: float) -> bool:
         clock_was_set = abs(_wall_offset() - self._store.info.wall_offset) > 1.0
-        is_long = now - self._file_started_at >= MAX_SECONDS_OF_FILE
+        is_long = now - self._file_started_at >= MAX_FILE_SECONDS
         return is_long or clock_was_set or file.size >= self._files.max_file_size
 
     def _start(self, now: float) -> None:
         self._file_started_at = now
-        past = SECONDS_OF_OVERLAP + now - self._file_ended_at
+        past = OVERLAP_SECONDS + now - self._file_ended_at
         self._store.info = replace(self._store.info, wall_offset=_wall_offset())
         try:
             self._recorder.start(self._files.next(time.time()), past)

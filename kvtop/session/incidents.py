@@ -3,7 +3,7 @@
     condition = FIGURE ( ">" | "<" ) NUMBER UNIT | EVENT
 
 Examples are ``p99>50ms`` and ``election``; the syntax is that of ``kvtop diff --fail-on``. Once a
-second `Incidents` has each condition read its figure from the store.
+second `IncidentTracker` has each condition read its figure from the store.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from kvtop.util.formatting import latency, number, percent_text, size_text
 from kvtop.util.immutable import immutable
 
 SECONDS_BETWEEN_INCIDENTS = 60.0
-SECONDS_FOLLOWED = 30.0
+INCIDENT_SECONDS = 30.0
 _MIN_TIMES_WORSE = 2.0
 _SECONDS_OF_FIGURES = 5.0
 _MAX_DELAY = 2.0
@@ -99,7 +99,7 @@ class WatchedFigure:
 
 _SECONDS = {unit: UNIT_SECONDS[unit] for unit in ("us", "µs", "ms", "s")}
 _WHY_SLOW = "requests", "cpu-wait"
-FIGURES = {
+METRICS = {
     "p50": WatchedFigure(_SECONDS, _worst(lambda s: s.stress.p50), _WHY_SLOW),
     "p99": WatchedFigure(_SECONDS, _worst(lambda s: s.stress.p99), _WHY_SLOW),
     "p99.9": WatchedFigure(_SECONDS, _worst(lambda s: s.stress.p999), _WHY_SLOW),
@@ -110,7 +110,7 @@ FIGURES = {
     "memory": WatchedFigure(UNIT_BYTES, _memory, ("memory",)),  # resident, all processes together
 }
 
-FIGURES_OF_OWN_CLIENTS = "p50", "p99", "p99.9", "errors"
+STRESS_CLIENT_METRICS = "p50", "p99", "p99.9", "errors"
 """Figures that kvtop only has of clients that it started itself."""
 
 
@@ -158,12 +158,12 @@ def parse_condition(text: str) -> Condition:
     """Raises ValueError with a sentence on what is wrong."""
     if text in EVENTS:
         return Condition(text, EVENTS[text])
-    known = f"{', '.join(FIGURES)} with > or <, {' or '.join(EVENTS)}"
+    known = f"{', '.join(METRICS)} with > or <, {' or '.join(EVENTS)}"
     try:
         name, above, limit, unit = comparison(text)
     except ValueError as error:
         raise ValueError(f"{error}: write it as 'p99>50ms', 'cpu-wait>30%' or election") from None
-    figure = FIGURES.get(name)
+    figure = METRICS.get(name)
     if figure is None:
         raise ValueError(f"there is no figure {name!r}: known are {known}")
     if unit not in figure.units:
@@ -195,11 +195,11 @@ class _Past:
     """The worst figure of the last incident."""
 
 
-class Incidents:
+class IncidentTracker:
     """Call ``look`` once a second.
 
     A condition that is met begins an incident, unless it was met a moment ago: then it must be much
-    worse than before. All that happens within `SECONDS_FOLLOWED` belongs to the same incident.
+    worse than before. All that happens within `INCIDENT_SECONDS` belongs to the same incident.
     """
 
     def __init__(self, store: Store, conditions: Iterable[Condition], now: float) -> None:
@@ -208,7 +208,7 @@ class Incidents:
         self._looked_at = now
         self.current: Incident | None = None
 
-    def look(self, now: float) -> Incident | None:
+    def poll(self, now: float) -> Incident | None:
         """Return an incident once it was followed long enough."""
         for condition, past in self._pasts.items():
             reading = condition.met(self._store, self._looked_at - _MAX_DELAY)
@@ -229,7 +229,7 @@ class Incidents:
                     self.current.worst[condition] = reading
                 past.worst, _ = self.current.worst[condition]
         self._looked_at = now
-        if self.current is not None and now - self.current.time >= SECONDS_FOLLOWED:
+        if self.current is not None and now - self.current.time >= INCIDENT_SECONDS:
             return self.end()
         return None
 
@@ -239,7 +239,7 @@ class Incidents:
             is_over = now - past.last_met_at > SECONDS_BETWEEN_INCIDENTS
             if past.began is not None and is_over:
                 began, past.began = past.began, None
-                if past.last_met_at - began > SECONDS_FOLLOWED:
+                if past.last_met_at - began > INCIDENT_SECONDS:
                     yield condition, began, past.last_met_at
 
     def end(self) -> Incident | None:

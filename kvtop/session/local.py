@@ -31,7 +31,7 @@ from kvtop.util.sanitize import safe_text
 
 if TYPE_CHECKING:
     from kvtop.collectors.targets.command import Command
-    from kvtop.session.supervisor import ClusterRun
+    from kvtop.session.supervisor import SupervisorProcess
 
 
 ATTACH_SECONDS = 60.0
@@ -47,7 +47,7 @@ class LocalSession(Session):
     def __init__(self, config: Config) -> None:
         super().__init__(config)
         self._ring = SampleRing(StackTable(MAX_STACK_BYTES, MAX_LIVE_FRAMES))
-        self._owned: ClusterRun | Command | None = None
+        self._owned: SupervisorProcess | Command | None = None
         """The command or cluster that kvtop started, and has to end."""
 
     async def stop(self) -> None:
@@ -108,11 +108,11 @@ class LocalSession(Session):
         record = self.collectors.record
         if record is None:
             return
-        self.waits_for = "perf"
+        self.waiting_for = "perf"
         await first_completed(
             record.attached.wait(), record.given_up.wait(), asyncio.sleep(ATTACH_SECONDS)
         )
-        self.waits_for = ""
+        self.waiting_for = ""
         if not record.attached.is_set():
             reason = self.store.health(record.name).reason
             text = reason or f"perf has not attached within {ATTACH_SECONDS:g} s"
@@ -157,7 +157,7 @@ class AttachedSession(LocalSession):
         if command is not None:
             await self.wait_attached()
         # Launched only now: a command that still waits for perf would count as an idle process.
-        self.collectors.launch_processes()
+        self.collectors.launch_process_monitors()
         if command is not None:
             try:
                 await command.start_program()
@@ -169,7 +169,7 @@ class AttachedSession(LocalSession):
         else:
             self.collectors.launch(MachineWatch())
         if config.python_frames != "off" and not config.all:
-            self.collectors.launch_py_spy()
+            self.collectors.launch_runtime_samplers()
 
     async def _find_targets(self) -> tuple[str, tuple[Target, ...]]:
         """Return the title of the run, and its targets at the start."""

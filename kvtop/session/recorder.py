@@ -83,7 +83,7 @@ class Recorder:
             return
 
         self.problem = ""
-        meta = run_facts(self._store, self._config)
+        meta = recording_meta(self._store, self._config)
         writer = self._writer = RecordingWriter(path, meta, self._store.table)
         self._stop.clear()
         past = self._history.events(self._store, past_seconds) if past_seconds else iter(())
@@ -106,7 +106,7 @@ class Recorder:
     async def save(self, path: Path, past_seconds: float) -> None:
         """Write the last ``past_seconds`` into a new file; RecordingError, OSError."""
 
-        writer = RecordingWriter(path, run_facts(self._store, self._config), self._store.table)
+        writer = RecordingWriter(path, recording_meta(self._store, self._config), self._store.table)
         try:
             await _write(writer, self._history.events(self._store, past_seconds))
             await _write(writer, self._store.sources.excerpts(self._store.newest))
@@ -164,11 +164,11 @@ async def _write(writer: RecordingWriter, past: Iterator[Event]) -> None:
 def sources_of(store: Store) -> Iterator[FunctionSource]:
     """Yield the source of the busiest functions, so that a replay can show it."""
     # Not at the top: on other hosts, which have this module, there is no kvtop.analysis.
-    from kvtop.analysis.app_frames import OwnStacks
-    from kvtop.analysis.merge_stacks import named_fold
+    from kvtop.analysis.app_frames import AppStacks
+    from kvtop.analysis.merge_stacks import merged_stacks
 
-    functions = OwnStacks(store.table).functions(named_fold(store.ring, store.spied).counts)
-    for function in sorted(functions, key=lambda function: -function.total)[:_MAX_SOURCES]:
+    functions = AppStacks(store.table).functions(merged_stacks(store.ring, store.spied).counts)
+    for function in sorted(functions, key=lambda function: -function.total_share)[:_MAX_SOURCES]:
         file, _, line = store.source_of(function.frame).rpartition(":")
         is_python = function.frame.kind is FrameKind.MANAGED
         if is_python:
@@ -190,7 +190,7 @@ def open_recorder(store: Store, config: Config) -> Recorder:
     recorder = Recorder(store, config)
     if config.record is not None:
         try:
-            make_room(config.record)
+            back_up_existing(config.record)
         except RecordingError as error:
             raise UsageError(f"--record: {error}.") from error
         try:
@@ -200,7 +200,7 @@ def open_recorder(store: Store, config: Config) -> Recorder:
     return recorder
 
 
-def make_room(path: Path) -> None:
+def back_up_existing(path: Path) -> None:
     """Rename an older recording of this name to FILE.old, as ``perf record`` does.
 
     Raises RecordingError if that would move or replace anything but a recording.
@@ -232,7 +232,7 @@ def _check_is_recording(path: Path) -> None:
         raise RecordingError(refusal) from error
 
 
-def run_facts(store: Store, config: Config) -> RecordingMeta:
+def recording_meta(store: Store, config: Config) -> RecordingMeta:
     commands = [target.command for target in store.targets.values()]
     commands = commands or [redact.command_line(config.command)]
     return RecordingMeta(

@@ -25,7 +25,7 @@ SPEEDS = (0.25, 0.5, 1.0, 2.0, 4.0, 8.0, 16.0, 32.0)
 
 
 class ReplaySession(Session):
-    no_faults = "this is a replay, nothing runs here"
+    why_no_faults = "this is a replay, nothing runs here"
 
     def __init__(
         self,
@@ -65,7 +65,7 @@ class ReplaySession(Session):
     async def stop(self) -> None:
         """Do nothing: a replay has no processes."""
 
-    def proof(self, action: str) -> str:
+    def available_view(self, action: str) -> str:
         nothing = action == "off_cpu" and self.player.waits is None
         if action in tuple(Tool):
             nothing = self.player.first_use_of(Tool(action)) is None

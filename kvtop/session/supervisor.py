@@ -83,16 +83,16 @@ def _describe_signal(number: int) -> str:
     return f"killed by {signal_name(number)}"
 
 
-class ClusterRun:
+class SupervisorProcess:
     """The supervisor as a child process; ``changed`` is called with each member that changed."""
 
     def __init__(self, emit: Emit, changed: Callable[[Member], None], python_frames: bool) -> None:
         self.members: dict[str, Member] = {}
         self.started = asyncio.Event()
         self.serving = asyncio.Event()
-        self.gone = asyncio.Event()
+        self.exited = asyncio.Event()
         """Set when the supervisor has ended."""
-        self.down = asyncio.Event()
+        self.all_nodes_down = asyncio.Event()
         """Set while no node runs, after one did."""
         self.errors: list[str] = []
         self._emit = emit
@@ -181,7 +181,7 @@ class ClusterRun:
                 continue
             with contextlib.suppress(protocol.ProtocolError):
                 self._handle(protocol.event_from_json(line))
-        self.gone.set()
+        self.exited.set()
         if not self._stopping:
             self._report_lost()
 
@@ -272,7 +272,7 @@ class ClusterRun:
 
     def _on_started(self, event: protocol.Started) -> None:
         self.started.set()
-        self.down.clear()
+        self.all_nodes_down.clear()
         before = self.members.get(event.name)
         member = Member(event.name, event.kind, event.pid, NodeState.STARTING, event.status_port)
         self._update(member)
@@ -297,7 +297,7 @@ class ClusterRun:
             self.errors.append(text)
         nodes = (member.state for member in self.members.values() if member.kind == "node")
         if all(state is NodeState.DOWN for state in nodes):
-            self.down.set()
+            self.all_nodes_down.set()
         self._emit_targets(event.time)
 
     def _on_trace(self, event: protocol.Trace) -> None:

@@ -73,8 +73,8 @@ class RequestTable(LiveTable[Request]):
     def row(self, item: Request) -> Row:
         return {
             "total": figure(duration, item.seconds),
-            "longest": Cell(item.longest_name),
-            "part": figure(duration, item.longest.seconds),
+            "longest": Cell(item.longest_stage_title),
+            "part": figure(duration, item.longest_stage.seconds),
             "kind": Cell(item.kind, "dim"),
             "client": Cell(item.client, "dim"),
             "time": Cell(clock_text(self.store.wall(item.began)), "dim", value=item.began),

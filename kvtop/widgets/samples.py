@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from functools import cache
 from typing import NamedTuple
 
-from kvtop.analysis.merge_stacks import Named, named_fold
+from kvtop.analysis.merge_stacks import MergedStacks, merged_stacks
 from kvtop.profile.categories import Category, category
 from kvtop.profile.code_origin import CodeOrigin, code_origin
 from kvtop.profile.frames import Frame, FrameKind
@@ -33,11 +33,11 @@ def share_text(weight: int, total: int, unit: str = "samples") -> str:
     return f"{percent(100 * weight / (total or 1))}%"
 
 
-def samples(viewer: Viewer) -> Named:
+def samples(viewer: Viewer) -> MergedStacks:
     """Return the CPU samples of the viewer's target and time window."""
     store = viewer.store
     window = viewer.scope.filter(store.newest, viewer.label)
-    return named_fold(store.ring, store.spied, window)
+    return merged_stacks(store.ring, store.spied, window)
 
 
 class Caller(NamedTuple):

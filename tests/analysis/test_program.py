@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from kvtop.analysis.app_frames import OwnStacks, ProgramFunction, main_suspect
-from kvtop.analysis.merge_stacks import named_fold
+from kvtop.analysis.app_frames import AppFunction, AppStacks, dominant_function
+from kvtop.analysis.merge_stacks import merged_stacks
 from kvtop.events import Role, StackSample
 from kvtop.profile.frames import Frame, FrameKind, make_frame, short_file_name
 from kvtop.profile.ring import SampleFilter, SampleRing
@@ -48,13 +48,13 @@ class Run:
             ring.append(StackSample(1.0, 1, tid, "app", event, 1, stack), "app", Role.OTHER)
 
     @property
-    def functions(self) -> list[ProgramFunction]:
-        return OwnStacks(self.table).functions(named_fold(self.perf, self.spy).counts)
+    def functions(self) -> list[AppFunction]:
+        return AppStacks(self.table).functions(merged_stacks(self.perf, self.spy).counts)
 
 
-def shares(found: list[ProgramFunction]) -> dict[str, tuple[int, int]]:
+def shares(found: list[AppFunction]) -> dict[str, tuple[int, int]]:
     """Own and total percent by name."""
-    return {f.symbol: (round(100 * f.own), round(100 * f.total)) for f in found}
+    return {f.symbol: (round(100 * f.self_share), round(100 * f.total_share)) for f in found}
 
 
 def test_library_interpreter_c_and_kernel_count_for_the_nearest_own_function() -> None:
@@ -86,7 +86,7 @@ def test_what_perf_has_no_names_for_is_divided_as_py_spy_saw_it_by_thread() -> N
         ("/srv/app/shop.py", 7),
         ("/srv/app/shop.py", 3),
     ]
-    named = named_fold(run.perf, run.spy)
+    named = merged_stacks(run.perf, run.spy)
     assert named.replaced_share == 1
     assert sum(named.counts.values()) == 100
 
@@ -110,7 +110,10 @@ def test_what_py_spy_tells_of_many_threads_is_worth_as_many_looks() -> None:
     for tid in range(11, 31):
         many.sample(50, "_PyEval_EvalFrameDefault /usr/bin/python3.13", tid=tid)
         many.spied(5, python("handle"), tid=tid)
-    assert [named_fold(run.perf, run.spy).effective_samples for run in (uneven, many)] == [36, 100]
+    assert [merged_stacks(run.perf, run.spy).effective_samples for run in (uneven, many)] == [
+        36,
+        100,
+    ]
 
 
 def test_threads_that_live_for_one_request_are_taken_together() -> None:
@@ -201,14 +204,14 @@ def test_a_program_that_is_an_installed_package_has_its_functions() -> None:
 def test_a_flamegraph_has_what_starts_the_program_and_the_functions_to_blame_have_not() -> None:
     run = Run()
     run.sample(3, python("<module>"), python("main"), python("build"), "memmove libc.so.6")
-    (stack,) = OwnStacks(run.table).fold(run.perf.stack_counts())
+    (stack,) = AppStacks(run.table).reduce(run.perf.stack_counts())
     names = [run.table.frame(one).symbol for one in run.table.frames(stack)]
     assert names == ["<module>", "main", "build"]
     assert shares(run.functions) == {"build": (100, 100)}
 
 
-def function(name: str, total: float, depth: int) -> ProgramFunction:
-    return ProgramFunction(python(name), "", 0, 0.0, total, 0, depth)
+def function(name: str, total: float, depth: int) -> AppFunction:
+    return AppFunction(python(name), "", 0, 0.0, total, 0, depth)
 
 
 def test_the_suspect_is_the_deepest_that_has_most_of_it() -> None:
@@ -217,9 +220,9 @@ def test_the_suspect_is_the_deepest_that_has_most_of_it() -> None:
         function("price", 0.7, 1),
         function("x", 0.2, 2),
     )
-    assert main_suspect([report, price, other]) is price
-    assert main_suspect([function("a", 0.29, 0), function("b", 0.2, 0)]) is None
-    assert main_suspect([]) is None
+    assert dominant_function([report, price, other]) is price
+    assert dominant_function([function("a", 0.29, 0), function("b", 0.2, 0)]) is None
+    assert dominant_function([]) is None
 
 
 def test_who_only_hands_out_the_work_is_no_suspect() -> None:
@@ -228,12 +231,12 @@ def test_who_only_hands_out_the_work_is_no_suspect() -> None:
         function("keys", 0.6, 4),
         function("get", 0.2, 4),
     )
-    assert main_suspect([call, keys, small]) == keys._replace(within="call")
-    assert main_suspect([call, small]) is None
+    assert dominant_function([call, keys, small]) == keys._replace(within="call")
+    assert dominant_function([call, small]) is None
 
 
 def test_one_target_at_one_time() -> None:
     run = Run()
     run.sample(1, python("early"))
     chosen = SampleFilter(start=2.0)
-    assert not named_fold(run.perf, run.spy, chosen).counts
+    assert not merged_stacks(run.perf, run.spy, chosen).counts

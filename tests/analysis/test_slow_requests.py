@@ -6,9 +6,10 @@ from dataclasses import replace
 
 import pytest
 
-from kvtop.analysis.requests.blocking_thread import explain_store, ran_meanwhile
+from kvtop.analysis.requests.blocking_thread import explain_slow_requests, functions_during_stalls
 from kvtop.analysis.requests.stages import Cause
 from kvtop.analysis.requests.tail_latency import Explanation, explain
+from kvtop.diagnosis.request_messages import describe_explanation
 from kvtop.events import (
     ClientRequest,
     Hold,
@@ -81,7 +82,7 @@ class Cluster:
 
 
 def lines_of(explanation: Explanation) -> tuple[str, str]:
-    return explanation.message.headline, explanation.message.detail
+    return describe_explanation(explanation).headline, describe_explanation(explanation).detail
 
 
 def test_undisturbed_requests_claim_nothing() -> None:
@@ -89,9 +90,9 @@ def test_undisturbed_requests_claim_nothing() -> None:
     for second in range(10):
         cluster.ask(float(second))
     found = cluster.explain()
-    assert not found.text
+    assert found.evidence is None
     assert len(found.requests) == 10
-    assert found.sentence == "No slow requests; the slowest took 2 ms"
+    assert describe_explanation(found).headline == "No slow requests; the slowest took 2 ms"
 
 
 @pytest.mark.parametrize(
@@ -110,14 +111,16 @@ def test_where_slow_requests_without_a_known_cause_were_is_told_all_the_same(
         cluster.ask(float(second), majority=0.001 if second >= slow else 0.8)
     found = cluster.explain()
     assert found.kind is None
-    assert found.sentence.startswith(sentence)
+    assert describe_explanation(found).headline.startswith(sentence)
 
 
 def test_slow_requests_in_different_places_have_no_common_cause() -> None:
     cluster = Cluster()
     for second in range(6):
         cluster.ask(float(second), **{("before", "majority", "after")[second % 3]: 0.8})
-    assert cluster.explain().sentence.startswith("6 slow requests; the slowest took")
+    assert describe_explanation(cluster.explain()).headline.startswith(
+        "6 slow requests; the slowest took"
+    )
 
 
 @pytest.mark.parametrize(
@@ -170,8 +173,8 @@ def test_names_the_disk_of_the_follower_that_completed_the_majority() -> None:
         "p99 spike: fdatasync on node1 stalled for 40 ms",
         "10 of the 10 slowest writes spent 40 ms of 42 ms on this.",
     )
-    assert (found.kind, found.label) == (HoldKind.FDATASYNC, FOLLOWER)
-    assert found.requests[0].longest.name == "majority"
+    assert (found.kind, found.process) == (HoldKind.FDATASYNC, FOLLOWER)
+    assert found.requests[0].longest_stage.name == "majority"
 
 
 def test_a_request_as_a_waterfall() -> None:
@@ -185,7 +188,7 @@ def test_a_request_as_a_waterfall() -> None:
         "  fdatasync          node1          ▒▒▒▒▒▒▒▒▒▒▒▒      20.0ms",
         "  not explained                                       19.0ms",
         "apply                node0                          █     0s",
-        "answer               client0                        █  500µs",
+        "response             client0                        █  500µs",
     ]
 
 
@@ -195,7 +198,7 @@ def test_names_both_disks_where_either_may_decide() -> None:
         by = (FOLLOWER, OTHER)[second % 2]
         cluster.ask(float(second), majority=0.041, by=by)
         cluster.hold(by, HoldKind.FDATASYNC, second + 0.001, second + 0.041, loop=False)
-    assert "fdatasync on node1 or node2" in cluster.explain().text
+    assert "fdatasync on node1 or node2" in describe_explanation(cluster.explain()).headline
 
 
 LOOP_HOLDS = (
@@ -212,9 +215,9 @@ def test_names_what_held_the_loop_of_the_leader(kind: HoldKind) -> None:
         # A late timer tells of it again.
         cluster.hold(LEADER, HoldKind.BLOCKED, second + 0.001, second + 0.041, loop=True)
     found = cluster.explain()
-    assert (found.kind, found.label) == (kind, LEADER)
-    assert "10 of the 10 slowest reads" in found.message.detail
-    assert LEADER in found.text
+    assert (found.kind, found.process) == (kind, LEADER)
+    assert "10 of the 10 slowest reads" in describe_explanation(found).detail
+    assert LEADER in describe_explanation(found).headline
 
 
 def test_who_had_no_cpu_did_not_wait_for_the_disk() -> None:
@@ -223,7 +226,7 @@ def test_who_had_no_cpu_did_not_wait_for_the_disk() -> None:
         cluster.ask(float(second), majority=0.041)
         for kind in (HoldKind.FDATASYNC, HoldKind.NO_CPU):
             cluster.hold(FOLLOWER, kind, second + 0.001, second + 0.041, loop=False)
-    assert "waited 40 ms for a CPU" in cluster.explain().text
+    assert "waited 40 ms for a CPU" in describe_explanation(cluster.explain()).headline
 
 
 @pytest.mark.parametrize("loser", [LEADER, FOLLOWER])
@@ -238,7 +241,7 @@ def test_packets_that_were_lost_explain_what_nothing_else_does(loser: str) -> No
         "p99 spike: TCP retransmits to node1 cost 200 ms",
         "10 of the 10 slowest writes spent 200 ms of 211 ms on this.",
     )
-    assert (found.kind, found.label) == (HoldKind.NETWORK, FOLLOWER)
+    assert (found.kind, found.process) == (HoldKind.NETWORK, FOLLOWER)
 
 
 def test_a_killed_leader_is_a_stage_of_its_own() -> None:
@@ -252,7 +255,7 @@ def test_a_killed_leader_is_a_stage_of_its_own() -> None:
         "One write spent 1.2 s of 1.2 s on this.",
     )
     stage = found.requests[0].stages[0]
-    assert (stage.name, stage.label) == ("no leader", LEADER)
+    assert (stage.name, stage.process) == ("no leader", LEADER)
     assert sum("no leader" in line for line in lines(found.requests[0])) == 1
 
 
@@ -268,7 +271,7 @@ def test_markers_name_the_fault_and_the_election(kind: MarkerKind, text: str) ->
 
     found = cluster.explain(USUAL, Marker(0.99, kind, text, LEADER), election)
 
-    assert found.text == f"Leader {text}; {election.text}"
+    assert describe_explanation(found).headline == f"Leader {text}; {election.text}"
 
 
 def test_an_election_has_the_reason_for_which_the_leader_was_lost() -> None:
@@ -285,7 +288,7 @@ def test_an_election_has_the_reason_for_which_the_leader_was_lost() -> None:
         "Then a new leader was elected. "
         "10 of the 10 slowest writes spent 600 ms of 602 ms on this.",
     )
-    assert (found.kind, found.label) == (HoldKind.GC, LEADER)
+    assert (found.kind, found.process) == (HoldKind.GC, LEADER)
 
 
 def test_a_leader_that_was_cut_off_was_lost_for_that() -> None:
@@ -294,7 +297,7 @@ def test_a_leader_that_was_cut_off_was_lost_for_that() -> None:
     cluster.ask(1.0, retried=0.6, leader=OTHER)
     cluster.hold(LEADER, HoldKind.NETWORK, 0.9, 1.4, loop=False)
     cluster.hold(OTHER, HoldKind.NO_LEADER, 1.0, 1.5, loop=False)
-    assert cluster.explain().text == (
+    assert describe_explanation(cluster.explain()).headline == (
         "Leader node0 stalled for 400 ms (the network); a new leader was elected"
     )
 
@@ -307,7 +310,7 @@ def test_what_was_sent_before_there_was_a_leader_hides_nothing() -> None:
         cluster.ask(float(second), majority=0.041)
         cluster.hold(FOLLOWER, HoldKind.FDATASYNC, second + 0.001, second + 0.041, loop=False)
     found = cluster.explain()
-    assert found.text.startswith("p99 spike: fdatasync on node1")
+    assert describe_explanation(found).headline.startswith("p99 spike: fdatasync on node1")
     assert len(found.requests) == 10
 
 
@@ -317,7 +320,10 @@ def test_without_an_election_nobody_waited_for_one() -> None:
         cluster.ask(float(second))
         cluster.ask(second + 0.1, retried=0.6)
         cluster.hold(LEADER, HoldKind.GC, second + 0.1, second + 0.7, loop=True)
-    assert cluster.explain().text == "p99 spike: garbage collection on node0 took 600 ms"
+    assert (
+        describe_explanation(cluster.explain()).headline
+        == "p99 spike: garbage collection on node0 took 600 ms"
+    )
 
 
 def test_a_request_that_the_leader_does_not_tell_of_was_slow_elsewhere() -> None:
@@ -339,7 +345,8 @@ def test_a_disk_that_is_always_slow_is_named_too() -> None:
         cluster.ask(float(second), majority=0.038)
         cluster.hold(FOLLOWER, HoldKind.FDATASYNC, second + 0.001, second + 0.033, loop=False)
     assert (
-        cluster.explain(0.039).text == "Writes are disk-bound: fdatasync takes 82% of their latency"
+        describe_explanation(cluster.explain(0.039)).headline
+        == "Writes are disk-bound: fdatasync takes 82% of their latency"
     )
 
 
@@ -387,8 +394,8 @@ def test_requests_that_take_longer_than_usual_count_before_the_others() -> None:
         )
         timed.append(TimedRequest("GET /", second, steps[-1].ended, steps, usual=0.05))
     found = explain([RequestTrace(50.0, "app", timed=tuple(timed))], 0.0, 60.0)
-    assert found.text.endswith('in "lock" on app')
-    assert found.message.detail.startswith("7 of the 7 slowest requests")
+    assert describe_explanation(found).headline.endswith('in "lock" on app')
+    assert describe_explanation(found).detail.startswith("7 of the 7 slowest requests")
 
 
 def test_what_the_thread_ran_meanwhile_is_set_against_what_it_runs_as_a_rule() -> None:
@@ -398,9 +405,12 @@ def test_what_the_thread_ran_meanwhile_is_set_against_what_it_runs_as_a_rule() -
     held = (START + 60.1, START + 60.9)
     causes = (Cause(HoldKind.CODE, "node1", *held), Cause(HoldKind.CODE, "node1", *held))
     found = Explanation(None, HoldKind.CODE, "node1", causes=causes)
-    first, *_ = ran_meanwhile(store, found, START, START + 61)
-    assert first.share > 0.9 > 0.5 > first.usual > 0
-    assert ran_meanwhile(store, replace(found, kind=HoldKind.FDATASYNC), START, START + 61) == []
+    first, *_ = functions_during_stalls(store, found, START, START + 61)
+    assert first.share > 0.9 > 0.5 > first.usual_share > 0
+    assert (
+        functions_during_stalls(store, replace(found, kind=HoldKind.FDATASYNC), START, START + 61)
+        == []
+    )
 
 
 @pytest.mark.parametrize(
@@ -428,4 +438,4 @@ def test_where_all_requests_are_slow_the_leader_cannot_keep_up(
             )
         )
     headline = "Leader node0 is saturated: requests take 800 ms" if told else ""
-    assert lines_of(explain_store(store, 0.0, 20.0)) == (headline, told)
+    assert lines_of(explain_slow_requests(store, 0.0, 20.0)) == (headline, told)

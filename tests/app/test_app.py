@@ -15,7 +15,7 @@ from textual.actions import parse
 import kvtop.app.picker
 import kvtop.app.replay_app
 import kvtop.app.view_app
-from kvtop.analysis.app_frames import ProgramFunction
+from kvtop.analysis.app_frames import AppFunction
 from kvtop.app.app import KvtopApp
 from kvtop.app.screens.base import SCREENS
 from kvtop.app.screens.dashboard import OverviewScreen
@@ -109,7 +109,7 @@ async def test_the_slow_line_and_who_calls_it_are_one_key_away(tmp_path: Path, p
     await run.session.collectors.read_sources()
     frame = Frame("build", "slow.py", FrameKind.MANAGED, str(file))
     headline, detail = "build uses 100% of CPU time", "Some detail. " * 25 + "the last one"
-    function = ProgramFunction(frame, str(file), 10)
+    function = AppFunction(frame, str(file), 10)
     found = Finding(
         "cpu-hotspot", FindingKind.CPU, Severity.WARNING, headline, detail, "", function
     )

@@ -94,7 +94,7 @@ async def test_perf_data_is_asked_for_from_the_beginning_of_the_range(tmp_path: 
 def test_what_the_raw_samples_do_not_reach_is_said(since: float | None, remark: str) -> None:
     store = filled(60)
     session = FakeSession(config(), store)
-    session.collectors.raw_since = since
+    session.collectors.oldest_raw_sample_time = since
     request = request_of(store, TimeRange(START + 10, START + 15))
     assert perf_data_warning(session, request) == remark
     assert "were not written" in perf_data_warning(session, replace(request, unit="ms"))
@@ -103,7 +103,7 @@ def test_what_the_raw_samples_do_not_reach_is_said(since: float | None, remark: 
 def test_at_the_beginning_of_a_run_nothing_is_missing() -> None:
     store = filled(10)
     session = FakeSession(config(), store)
-    session.collectors.raw_since = START + 0.5
+    session.collectors.oldest_raw_sample_time = START + 0.5
     counts = store.ring.stack_counts()
     assert perf_data_warning(session, SaveRequest(counts, 30.0, START + 10)) == ""
 

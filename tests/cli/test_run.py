@@ -39,7 +39,7 @@ def test_the_summary_adds_up() -> None:
     p99 = sorted(value for _, value in stress.p99.since(0) if value is not None)
     assert load["p99"]["worst"] == p99[-1]
     assert p99[0] <= load["p99"]["median"] <= p99[-1]
-    assert told["profile"]["samples"] == sum(session.fold(30).values())
+    assert told["profile"]["samples"] == sum(session.recent_stacks(30).values())
     totals = {(t["label"], t["event"]): t["value"] for t in told["totals"]}
     label = session.store.counters.labels[0]
     total = session.store.counters.total(label, "task-clock")

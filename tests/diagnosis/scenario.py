@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any, Self, TypeVar
 
-from kvtop.analysis.app_frames import OwnStacks
+from kvtop.analysis.app_frames import AppStacks
 from kvtop.analysis.source_locations import SourceLocator
 from kvtop.analysis.wall_time.breakdown import Accountant
 from kvtop.diagnosis.analyzer import Analysis, Analyzer
@@ -185,7 +185,7 @@ class Scenario:
         """The data behind the first finding, or else behind the summary."""
         self._flush_tasks()
         store = self.store
-        stacks = StackQueries(Accountant(store), OwnStacks(store.table), SourceLocator(store))
+        stacks = StackQueries(Accountant(store), AppStacks(store.table), SourceLocator(store))
         analyzer = Analyzer(store, stacks, ClusterMonitor(store), is_final=False, exhaustive=False)
         return analyzer.analyze(SCOPE, Analysis()).shown[0]
 

@@ -8,9 +8,9 @@ from collections.abc import Callable
 import pytest
 
 from kvtop.analysis.client_load import MIN_STALL_SECONDS, SPIKE_SECONDS
-from kvtop.analysis.message import MAX_HEADLINE_LENGTH
 from kvtop.diagnosis.cluster_state import ClientImpact, ClusterMonitor
 from kvtop.diagnosis.diagnoser import Diagnoser
+from kvtop.diagnosis.message import MAX_HEADLINE_LENGTH
 from kvtop.diagnosis.rules.cluster import NewLeader
 from kvtop.events import MarkerKind, NodeState
 from kvtop.profile.scope import Scope

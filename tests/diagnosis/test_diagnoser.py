@@ -185,7 +185,7 @@ def test_a_cpu_share_follows_the_table_between_two_runs_of_the_rules() -> None:
     after, row = diagnoser.diagnosis(SCOPE), diagnoser.cpu_functions(SCOPE).functions[0]
     assert after.breakdown is before.breakdown
     assert after.findings[0].function == row
-    assert stated_percentages(after.findings[0]) == [percent(row.total)] == ["75%"]
+    assert stated_percentages(after.findings[0]) == [percent(row.total_share)] == ["75%"]
 
 
 def test_a_cpu_share_counts_the_samples_that_the_rules_ignore() -> None:

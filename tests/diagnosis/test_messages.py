@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvtop.analysis.app_frames import ProgramFunction
+from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.client_load import LoadSummary
 from kvtop.analysis.cluster_health import (
     ClusterCondition,
@@ -21,12 +21,12 @@ from kvtop.analysis.cluster_health import (
     ProblemKind,
 )
 from kvtop.analysis.function_tables import CpuFunctions, WaitFunction
-from kvtop.analysis.message import MAX_HEADLINE_LENGTH
 from kvtop.analysis.requests.evidence import Affected, CommonStall
 from kvtop.analysis.wall_time.wait_state import State
 from kvtop.diagnosis import units
 from kvtop.diagnosis.context import Blocker, Calls, Context, Wait, Waiter
 from kvtop.diagnosis.detection import Detection, SlowClients
+from kvtop.diagnosis.message import MAX_HEADLINE_LENGTH
 from kvtop.diagnosis.messages import TEMPLATES
 from kvtop.diagnosis.model import Kind, Severity, View
 from kvtop.diagnosis.render import render
@@ -134,9 +134,9 @@ from tests.diagnosis.stacks import (
 from tests.widgets import golden
 
 GOLDEN = Path(__file__).with_name("messages.txt")
-SELL = ProgramFunction(app("sell", 0), "/srv/shop.py", 4, own=0.57, total=0.57)
-REFRESH = ProgramFunction(app("refresh", 0), "/srv/shop.py", 8)
-NATIVE = ProgramFunction(make_frame("dictNext", "store"), "", 0, 0.4, 0.85, within="keysCommand")
+SELL = AppFunction(app("sell", 0), "/srv/shop.py", 4, self_share=0.57, total_share=0.57)
+REFRESH = AppFunction(app("refresh", 0), "/srv/shop.py", 8)
+NATIVE = AppFunction(make_frame("dictNext", "store"), "", 0, 0.4, 0.85, within="keysCommand")
 QUERY = "select * from orders where email = ?"
 ELECTION = Election(8.0, "node2", 2, "node0", leaderless_seconds=0.48, is_exact=True)
 ON_CPU, FOR_SERVER = Wait(State.COMPUTES), Wait(State.ANSWER, PEER)
@@ -307,7 +307,7 @@ DETECTIONS = [
 ]
 
 
-def tables(*functions: ProgramFunction) -> Tables:
+def tables(*functions: AppFunction) -> Tables:
     waits = [
         WaitFunction(function, state, 0.95, 28.5, 1) for function in (SELL, None) for state in State
     ]
@@ -342,7 +342,7 @@ def test_a_headline_fits_and_every_ongoing_problem_has_a_recommendation(
 
 @given(name=st.text(min_size=1), file=st.text(max_size=200), peer=st.text(max_size=200))
 def test_any_name_from_a_target_gives_printable_lines(name: str, file: str, peer: str) -> None:
-    function = ProgramFunction(Frame(name, file, FrameKind.MANAGED, file), file, 4)
+    function = AppFunction(Frame(name, file, FrameKind.MANAGED, file), file, 4)
     finding = render(about(SlowDns(peer), Context(Wait(State.ANSWER, peer), function)), tables())
     assert len(finding.headline) <= MAX_HEADLINE_LENGTH
     assert finding.text.isprintable()

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from kvtop.analysis.app_frames import ProgramFunction
+from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.wall_time.wait_state import State
 from kvtop.diagnosis.context import Calls, Context, Wait
 from kvtop.diagnosis.detection import Detection, SlowClients
@@ -39,7 +39,7 @@ from tests.diagnosis.stacks import (
 )
 
 CPU, LOCK, DISK, GC, SLEEP = Kind.CPU, Kind.LOCK, Kind.DISK, Kind.GC, Kind.SLEEP
-SELL = ProgramFunction(app("sell", 0), "/srv/shop.py", 4)
+SELL = AppFunction(app("sell", 0), "/srv/shop.py", 4)
 
 
 def detection(kind: Kind, cost: float, **fields: Any) -> Detection:

@@ -36,13 +36,15 @@ def attached(*pids: int, options: Sequence[str] = ()) -> AbstractAsyncContextMan
 
 def samples_of(session: LocalSession) -> int:
     """Samples of the last half minute."""
-    return sum(session.fold(30).values())
+    return sum(session.recent_stacks(30).values())
 
 
 def symbols_of(session: LocalSession) -> set[str]:
     """Functions that were seen in the last half minute."""
     table = session.store.ring.table
-    return {table.frame(f).symbol for stack in session.fold(30) for f in table.frames(stack)}
+    return {
+        table.frame(f).symbol for stack in session.recent_stacks(30) for f in table.frames(stack)
+    }
 
 
 def put_before_perf(directory: Path, code: str, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -38,7 +38,7 @@ async def test_a_command_waits_for_a_slow_perf(
     command = (sys.executable, "-c", PROGRAM)
     async with started(make_session(replace(config(), command=command))) as session:
         assert (tmp_path / "begins").exists(), "the program did not wait"
-        await until(lambda: sum(session.fold(30).values()) > 50)
+        await until(lambda: sum(session.recent_stacks(30).values()) > 50)
         assert session.store.health("perf_record").health is Health.OK
         # perf has told of all that the program maps, or there were no names.
         await until(lambda: {"getppid", "_PyEval_EvalFrameDefault"} & symbols_of(session))

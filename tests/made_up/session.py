@@ -28,8 +28,8 @@ def config(*argv: str, output: Path = Path()) -> Config:
 class FakeCollectors(LocalCollectors):
     """Writes down what it was asked to record; what is made up stays."""
 
-    raw_since: float | None = None
-    is_cpu_short = False
+    oldest_raw_sample_time: float | None = None
+    is_cpu_contended = False
 
     def __init__(self, config: Config, store: Store) -> None:
         super().__init__(config, store, store.apply)
@@ -86,7 +86,7 @@ class FakeSession(Session):
         """Nothing does."""
 
     @property
-    def until(self) -> float:
+    def measured_until(self) -> float:
         """The newest sample: the made-up run lies in the past."""
         return self.store.ring.last_time or 0.0
 

@@ -83,7 +83,9 @@ async def test_it_runs_by_the_standard_library_alone_and_leaves_no_file(
             for tool in Tool:
                 here.collectors.follow_tool(tool)
                 await until(lambda tool=tool: tool in store.collectors)
-            await until(lambda: here.fold(60) and store.counters.labels and store.cluster.usage)
+            await until(
+                lambda: here.recent_stacks(60) and store.counters.labels and store.cluster.usage
+            )
             assert store.info.cpus == os.cpu_count()
             off_cpu = store.health("off_cpu")
             if may_sample_kernel():

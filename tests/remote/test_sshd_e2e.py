@@ -64,8 +64,10 @@ async def test_symbols_counters_and_source_come_over_it(host: Host, tmp_path: Pa
         began = time.monotonic()
         async with started(RemoteSession(replace(config, attach=(spin.pid,)))) as session:
             store = session.store
-            await until(lambda: sum(session.fold(60).values()) >= 50 and store.counters.labels)
-            spots = hotspots(store.table, session.fold(60))
+            await until(
+                lambda: sum(session.recent_stacks(60).values()) >= 50 and store.counters.labels
+            )
+            spots = hotspots(store.table, session.recent_stacks(60))
             hot = next(spot.frame for spot in spots if spot.frame.object == "hot_line")
             # By our clock: nothing from before the start, nothing from the time to come.
             first, last = store.ring.first_time, store.ring.last_time

@@ -26,7 +26,7 @@ from kvtop.linux.output_files import (
 from kvtop.recording.files import RecordingFiles
 from kvtop.recording.meta import RecordingError
 from kvtop.session.debug_log import LogFileHandler
-from kvtop.session.recorder import make_room
+from kvtop.session.recorder import back_up_existing
 from kvtop.workload.supervisor import children
 from kvtop.workload.supervisor.children import SupervisedChild, claim_jit_dump, remove_perf_files
 from kvtop.workload.supervisor.plan import PYTHON_WITH_JIT
@@ -382,7 +382,7 @@ def test_record_does_not_replace_an_old_file_that_is_no_recording(tmp_path: Path
     (tmp_path / "run.kvtop.old").write_text("precious")
 
     with pytest.raises(RecordingError, match=r"run\.kvtop\.old exists and is no recording"):
-        make_room(tmp_path / "run.kvtop")
+        back_up_existing(tmp_path / "run.kvtop")
 
     assert (tmp_path / "run.kvtop.old").read_text() == "precious"
 

@@ -19,7 +19,7 @@ from kvtop.collectors.targets.attach import target_of
 from kvtop.config.crash_log import report_defect
 from kvtop.events import Event
 from kvtop.session.local import MachineWatch
-from kvtop.session.supervisor import ClusterRun
+from kvtop.session.supervisor import SupervisorProcess
 from kvtop.workload.etcd.traces import LoggedRequest
 from kvtop.workload.supervisor import protocol
 from tests.collectors.helpers import KVTOP, kvtop, needs_perf, processes, until
@@ -179,7 +179,7 @@ def test_etcd_trace_is_redacted() -> None:
 def test_output_of_a_node_is_redacted(message: protocol.Event) -> None:
     events: list[Event] = []
 
-    ClusterRun(events.append, lambda member: None, python_frames=False)._handle(message)
+    SupervisorProcess(events.append, lambda member: None, python_frames=False)._handle(message)
 
     assert "app:***@db" in repr(events)
 

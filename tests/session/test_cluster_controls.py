@@ -12,7 +12,7 @@ from kvtop.events import NodeState
 from kvtop.session import make_session
 from kvtop.session.base import FaultError
 from kvtop.session.cluster import LOAD_STEPS, UNLIMITED, ClusterSession, next_load
-from kvtop.session.supervisor import ClusterRun, Member
+from kvtop.session.supervisor import Member, SupervisorProcess
 from kvtop.workload.supervisor.protocol import (
     Fault,
     Heal,
@@ -46,7 +46,7 @@ def test_supported_faults_depend_on_the_target(options: tuple[str, ...], faults:
 
 def session_with(member: Member, *options: str) -> ClusterSession:
     session = ClusterSession(config(*options))
-    session._cluster = ClusterRun(session.emit, lambda member: None, python_frames=False)
+    session._cluster = SupervisorProcess(session.emit, lambda member: None, python_frames=False)
     session._cluster.members[member.name] = member
     return session
 

@@ -61,16 +61,16 @@ def test_events_that_are_data_are_not_logged(file: Path) -> None:
     size = file.stat().st_size
     for event in play(session.store, START + 60, START + 61):
         if not isinstance(event, CollectorStatus | TargetsChanged):
-            debug_log.note(event)
+            debug_log.log_event(event)
     grown = file.read_text()[size:]
     assert all(line.split()[2] in ("WARNING", "ERROR") for line in grown.splitlines())
-    debug_log.note(LogLine(START, "node0", "info", "put secret"))
+    debug_log.log_event(LogLine(START, "node0", "info", "put secret"))
     assert "secret" not in file.read_text()
 
 
 def test_hostile_text_and_the_rights_of_the_file(file: Path) -> None:
-    debug_log.note(TargetsChanged(0.0, (Target("a\x1b[2Jb\nc", 1, Role.OTHER),)))
-    debug_log.note(CollectorStatus(0.0, "x", Health.DEGRADED, "\x9b2J\u202e"))
+    debug_log.log_event(TargetsChanged(0.0, (Target("a\x1b[2Jb\nc", 1, Role.OTHER),)))
+    debug_log.log_event(CollectorStatus(0.0, "x", Health.DEGRADED, "\x9b2J\u202e"))
     text = file.read_text()
     assert not set(text) & set("\x1b\x9b\u202e")
     assert file.stat().st_mode & 0o777 == 0o600

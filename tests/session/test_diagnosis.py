@@ -22,7 +22,7 @@ def test_a_finding_quotes_the_table_of_cpu_functions() -> None:
     scenario = cpu_bound().cpu_samples(570, app("build_csv")).cpu_samples(430, app("load"))
     session = session_of(scenario)
     hottest = session.cpu_functions(SCOPE).functions[0]
-    assert percent(hottest.total) in session.diagnosis(SCOPE).findings[0].headline
+    assert percent(hottest.total_share) in session.diagnosis(SCOPE).findings[0].headline
 
 
 def test_a_finding_quotes_the_table_of_waits() -> None:

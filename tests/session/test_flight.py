@@ -9,7 +9,7 @@ import pytest
 
 from kvtop.recording.files import RecordingFiles, recordings_in
 from kvtop.recording.reader import Recording
-from kvtop.session.flight_recorder import MAX_SECONDS_OF_FILE, SECONDS_OF_OVERLAP, FlightRecorder
+from kvtop.session.flight_recorder import MAX_FILE_SECONDS, OVERLAP_SECONDS, FlightRecorder
 from kvtop.session.recorder import Recorder
 from tests.collectors.helpers import until
 from tests.machine import leave_room, on_machine
@@ -23,19 +23,19 @@ async def test_each_file_stands_alone(tmp_path: Path) -> None:
     recorder = Recorder(store, config())
     files = RecordingFiles(tmp_path, 1e9, 1e9)
     recording = FlightRecorder(store, recorder, files, said.append)
-    await recording.keep(START)
+    await recording.poll(START)
     fill(store, 5)
     for event in play(store, START + 65, START + 70):
         store.apply(event)
-    await recording.keep(START + 70)
+    await recording.poll(START + 70)
     assert len(recordings_in(tmp_path)) == 1
-    await recording.keep(START + MAX_SECONDS_OF_FILE)
+    await recording.poll(START + MAX_FILE_SECONDS)
     for event in play(store, START + 70, START + 72):
         store.apply(event)
     await recorder.stop()
     first, second = map(Recording.open, recordings_in(tmp_path))
     assert first.span == pytest.approx((START, START + 70), abs=1)
-    assert second.span == pytest.approx((START + 70 - SECONDS_OF_OVERLAP, START + 72), abs=1)
+    assert second.span == pytest.approx((START + 70 - OVERLAP_SECONDS, START + 72), abs=1)
     again = second.store()
     assert again.targets == store.targets and again.cluster.nodes == store.cluster.nodes
     assert not said
@@ -53,17 +53,17 @@ def test_a_full_disk_is_told_once(room: int, reason: str) -> None:
         await asyncio.to_thread(disk.chmod, 0o755)  # root refuses a world-writable directory
         files = RecordingFiles(disk, 1e9, 1e9)
         recording = FlightRecorder(store, recorder, files, said.append)
-        await recording.keep(0.0)
+        await recording.poll(0.0)
         fill(store, 30)
         leave_room(disk, room)
         if room:
             await until(lambda: recorder.current is None)
         for second in range(1, 4):
-            await recording.keep(second)
+            await recording.poll(second)
         assert recorder.current is None
         leave_room(disk, 1 << 20)
         for second in (70, 80):
-            await recording.keep(second)
+            await recording.poll(second)
         assert recorder.current is not None
         await recorder.stop()
         return said

@@ -8,11 +8,11 @@ import pytest
 
 from kvtop.events import Marker, MarkerKind
 from kvtop.session.incidents import (
-    FIGURES,
+    INCIDENT_SECONDS,
+    METRICS,
     SECONDS_BETWEEN_INCIDENTS,
-    SECONDS_FOLLOWED,
     Incident,
-    Incidents,
+    IncidentTracker,
     parse_condition,
 )
 from kvtop.state.run_state import Store
@@ -51,7 +51,7 @@ def test_conditions(condition: str, text: str | None, store: Store) -> None:
 
 def test_without_figures_nothing_is_met() -> None:
     empty = make_store()
-    assert not any(figure.read(empty, START) for figure in FIGURES.values())
+    assert not any(figure.read(empty, START) for figure in METRICS.values())
 
 
 def test_who_leads_at_first_is_no_election() -> None:
@@ -75,13 +75,13 @@ def test_a_bad_one_is_a_sentence(text: str) -> None:
 def test_a_bad_stretch_is_one_incident_with_its_worst_figures() -> None:
     store = make_store(has_cluster=True)
     conditions = [parse_condition("p99>20ms"), parse_condition("exit")]
-    incidents, found = Incidents(store, conditions, START), list[Incident]()
+    incidents, found = IncidentTracker(store, conditions, START), list[Incident]()
     stats = fill(make_store(), 1).stress.last
     assert stats is not None
 
     def second(time: float, p99: float) -> None:
         store.apply(replace(stats, time=time, p99=p99))
-        if (one := incidents.look(time)) is not None:
+        if (one := incidents.poll(time)) is not None:
             found.append(one)
 
     over = []
@@ -96,19 +96,19 @@ def test_a_bad_stretch_is_one_incident_with_its_worst_figures() -> None:
     assert over == [("p99>20ms", START + 10, pytest.approx(START + 100, abs=3))]
     # After a calm time it is another one, which is told when it has been followed.
     assert SECONDS_BETWEEN_INCIDENTS < 200 - 100
-    for at in range(200, 200 + int(SECONDS_FOLLOWED) + 1):
+    for at in range(200, 200 + int(INCIDENT_SECONDS) + 1):
         second(START + at, 0.03 if at == 200 else 0.001)
     assert len(found) == 2 and incidents.end() is None
 
 
 def test_one_that_gets_worse_is_judged_again() -> None:
     store = make_store(has_cluster=True)
-    incidents = Incidents(store, [parse_condition("p99>20ms")], START)
+    incidents = IncidentTracker(store, [parse_condition("p99>20ms")], START)
     stats = fill(make_store(), 1).stress.last
     assert stats is not None
     found = []
     for at in range(150):
         store.apply(replace(stats, time=START + at, p99=0.2 if at >= 80 else 0.03))
-        if (one := incidents.look(START + at)) is not None:
+        if (one := incidents.poll(START + at)) is not None:
             found.append((one.time - START, one.text.replace("\u00a0", " ")))
     assert found == [(0, "p99 30 ms"), (80, "p99 200 ms")]

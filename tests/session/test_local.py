@@ -33,7 +33,7 @@ from kvtop.session.base import FaultError
 from kvtop.session.cluster import ClusterSession
 from kvtop.session.collectors import LocalCollectors
 from kvtop.session.local import AttachedSession
-from kvtop.session.supervisor import ClusterRun
+from kvtop.session.supervisor import SupervisorProcess
 from kvtop.workload.supervisor.protocol import Kill, Pause, Restart, Resume
 from tests.collectors.helpers import needs_perf, needs_perf_jit, processes, until
 from tests.collectors.perf.test_record import remove_dump
@@ -63,7 +63,7 @@ async def test_a_process_is_sampled_counted_and_read(busy: subprocess.Popen[byte
     async with attached(busy.pid) as session:
         store = session.store
         (label,) = store.targets
-        await until(lambda: sum(session.fold(30).values()) > 50)
+        await until(lambda: sum(session.recent_stacks(30).values()) > 50)
         await until(lambda: store.counters.last(label, "task-clock"))
         await until(lambda: label in store.cluster.usage and store.own)
         assert store.health("perf_record").health is Health.OK
@@ -75,7 +75,7 @@ async def test_a_process_is_sampled_counted_and_read(busy: subprocess.Popen[byte
         busy.wait()
         await until(lambda: session.ended)
         assert [m.kind for m in store.markers.items if m.label == label] == [MarkerKind.EXIT]
-        assert sum(session.fold(30).values()) > 50
+        assert sum(session.recent_stacks(30).values()) > 50
 
 
 @pytest.mark.usefixtures("no_perf")
@@ -155,7 +155,7 @@ async def test_a_dead_supervisor_is_told() -> None:
 
 async def test_a_message_that_is_too_long_is_left_out_and_others_follow() -> None:
     told: list[Event] = []
-    run = ClusterRun(told.append, lambda member: None, False)
+    run = SupervisorProcess(told.append, lambda member: None, False)
     await run.spawn()
     try:
         for name in "long" * ((1 << 18) - 10), "short":
@@ -214,7 +214,7 @@ async def test_faults_are_refused_where_kvtop_started_nothing() -> None:
 
 async def test_readonly_refuses_every_fault() -> None:
     session = ClusterSession(config("--readonly"))
-    session._cluster = ClusterRun(session.emit, lambda member: None, False)
+    session._cluster = SupervisorProcess(session.emit, lambda member: None, False)
     for fault in (Kill, Pause, Resume, Restart):
         with pytest.raises(FaultError, match="--readonly"):
             session.inject(fault("node0"))

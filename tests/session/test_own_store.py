@@ -15,7 +15,7 @@ from kvtop.events import MarkerKind, NodeState, Role
 from kvtop.linux.procfs import process_exists
 from kvtop.session import make_session
 from kvtop.session.cluster import ClusterSession, stress_text
-from kvtop.session.supervisor import ClusterRun, Member
+from kvtop.session.supervisor import Member, SupervisorProcess
 from kvtop.workload.supervisor import children
 from kvtop.workload.supervisor.protocol import Kill, Pause, Restart, Resume
 from tests.collectors.helpers import until
@@ -62,7 +62,7 @@ async def test_nodes_of_one_program_are_shown_killed_paused_and_started(
     with described.with_name("store.sh").open("a") as script:
         script.write(then)
     session = make_session(config("--cluster", str(described)))
-    assert isinstance(session, ClusterSession) and session.one_starts_all
+    assert isinstance(session, ClusterSession) and session.nodes_share_launcher
     async with started(session):
         store = session.store
         nodes = store.cluster.nodes
@@ -111,7 +111,7 @@ def test_what_kvtop_may_not_end_is_named() -> None:
 
     on_machine({}, end)
     session = ClusterSession(config())
-    session._cluster = run = ClusterRun(session.emit, session._member_changed, False)
+    session._cluster = run = SupervisorProcess(session.emit, session._member_changed, False)
     run.members["node0"] = Member("node0", "node", os.getpid(), NodeState.UP, None)
     assert session.epilogue.endswith(f"sudo kill {os.getpid()}")
 

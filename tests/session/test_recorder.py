@@ -14,7 +14,7 @@ from kvtop.profile.ring import ALL_SAMPLES, GroupKey, SampleRing
 from kvtop.recording.history import PastEvents
 from kvtop.recording.meta import RecordingError
 from kvtop.recording.reader import Recording
-from kvtop.session.recorder import Recorder, make_room
+from kvtop.session.recorder import Recorder, back_up_existing
 from kvtop.state.run_state import Store
 from tests.machine import leave_room, on_machine
 from tests.made_up.run import START, make_store, play, targets
@@ -150,12 +150,12 @@ async def test_where_nothing_can_be_written(tmp_path: Path) -> None:
 
 async def test_a_recording_of_that_name_is_kept_as_old(tmp_path: Path) -> None:
     path = tmp_path / "a.kvtop"
-    make_room(path)
+    back_up_existing(path)
     recorder = Recorder(make_store(), config())
     recorder.start(path)
     await recorder.stop()
     before = path.read_bytes()
-    make_room(path)
+    back_up_existing(path)
     assert not path.exists()
     assert (tmp_path / "a.kvtop.old").read_bytes() == before
 
@@ -168,5 +168,5 @@ def test_another_file_is_never_touched(kind: str, tmp_path: Path) -> None:
     else:
         path.mkdir()
     with pytest.raises(RecordingError, match="exists and is no recording"):
-        make_room(path)
+        back_up_existing(path)
     assert path.exists()

@@ -62,5 +62,5 @@ async def test_a_finding_opens_what_was_recorded(tmp_path: Path) -> None:
     session = ReplaySession(config(), Recording.open(tmp_path / "run.kvtop"), inf)
     await session.start()
     # No waits and no system calls were recorded: their tables would be empty.
-    assert session.proof("off_cpu") == session.proof("syscalls") == "flamegraph"
-    assert session.proof("time_map") == "time_map"
+    assert session.available_view("off_cpu") == session.available_view("syscalls") == "flamegraph"
+    assert session.available_view("time_map") == "time_map"

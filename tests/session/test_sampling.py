@@ -83,10 +83,10 @@ def test_cpu_time_is_short_where_targets_that_need_it_wait(
 ) -> None:
     store, events = make_store(), list[Event]()
     collectors = LocalCollectors(config(), store, events.append)
-    assert not collectors.is_cpu_short
+    assert not collectors.is_cpu_contended
     now, threads = time.monotonic(), (ThreadActivity(7, "main", ran, queued, 100, ()),)
     for at in range(-9, 1):
         store.apply(MachineActivity(now + at, 1.0, 1.5, 2))
         times = now + at, 1.0, "node0", 7, ran, 0.0
         store.apply(ProcessActivity(*times, 0, 1, None, None, None, 0, 0.0, 0, 0, "", threads))
-    assert collectors.is_cpu_short == short
+    assert collectors.is_cpu_contended == short

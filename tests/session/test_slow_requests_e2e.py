@@ -11,7 +11,7 @@ import pytest
 
 from kvtop.analysis.requests.tail_latency import explain
 from kvtop.events import Event, HoldKind, RequestTrace
-from kvtop.session.supervisor import ClusterRun
+from kvtop.session.supervisor import SupervisorProcess
 from tests.made_up.session import config
 
 SLOW_DISK = """
@@ -35,7 +35,7 @@ async def test_writes_that_wait_for_a_slow_disk(
             if explain(traces, -inf, inf, usual=0.02).kind is HoldKind.FDATASYNC:
                 named.set()
 
-    cluster = ClusterRun(take, lambda member: None, python_frames=False)
+    cluster = SupervisorProcess(take, lambda member: None, python_frames=False)
     await cluster.spawn()
     try:
         cluster.start(config("--rate", "20", "--mix", "0:100"))

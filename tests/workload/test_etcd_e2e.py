@@ -87,7 +87,9 @@ async def test_members_die_with_a_supervisor_that_is_killed() -> None:
         os.kill(cluster.process.pid, signal.SIGKILL)
         await cluster.process.wait()
         await wait_all_gone(cluster.pids)
-    await asyncio.to_thread(shutil.rmtree, directory)  # its user's part, as ClusterRun does it
+    await asyncio.to_thread(
+        shutil.rmtree, directory
+    )  # its user's part, as SupervisorProcess does it
 
 
 def test_the_addresses_of_a_cluster_stay(tmp_path: Path) -> None:

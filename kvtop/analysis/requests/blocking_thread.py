@@ -13,7 +13,7 @@ from math import inf
 from statistics import median
 from typing import NamedTuple
 
-from kvtop.analysis.app_frames import OwnStacks, ProgramFunction, main_suspect
+from kvtop.analysis.app_frames import AppFunction, AppStacks, dominant_function
 from kvtop.analysis.requests.evidence import SaturatedLeader
 from kvtop.analysis.requests.stages import Cause
 from kvtop.analysis.requests.tail_latency import Explanation, explain
@@ -25,7 +25,7 @@ from kvtop.profile.stacks import merge_counts as add_folds
 from kvtop.state.run_state import Store
 
 
-def explain_store(store: Store, start: float, end: float) -> Explanation:
+def explain_slow_requests(store: Store, start: float, end: float) -> Explanation:
     """Explain the slow requests of a run; the usual latency is the median of ten minutes."""
     last = min(end, store.stress.p50.last_time or end)
     medians = [p50 for _, p50 in store.stress.p50.since(last - 600.0) if p50 is not None]
@@ -55,15 +55,17 @@ def _explain_queue(store: Store, start: float, end: float) -> Explanation | None
 class Ran(NamedTuple):
     """A function and its share (0..1) of a thread's samples: during slow requests, and usually."""
 
-    function: ProgramFunction
+    function: AppFunction
     share: float
-    usual: float
+    usual_share: float
 
 
 _IN_CODE = HoldKind.CODE, HoldKind.APPLY, HoldKind.GC, HoldKind.LARGE, HoldKind.GIL, HoldKind.STEP
 
 
-def ran_meanwhile(store: Store, found: Explanation, start: float, end: float) -> list[Ran]:
+def functions_during_stalls(
+    store: Store, found: Explanation, start: float, end: float
+) -> list[Ran]:
     """The functions that the thread to blame ran while slow requests waited for it.
 
     All requests count together: a single one of 40 ms has some four samples, which say nothing.
@@ -79,29 +81,29 @@ def ran_meanwhile(store: Store, found: Explanation, start: float, end: float) ->
             break
     else:
         return []
-    stacks = OwnStacks(store.table)
+    stacks = AppStacks(store.table)
     whole_time = SampleFilter(start, end, tids=frozenset(threads))
     usual = {
-        function.frame: function.total
+        function.frame: function.total_share
         for function in stacks.functions(ring.stack_counts(whole_time))
     }
     functions = stacks.functions(counts)
-    all_ran = [Ran(one, one.total, usual.get(one.frame, 0.0)) for one in functions]
-    unusual = [ran for ran in all_ran if ran.share - ran.usual >= 0.1]
-    unusual.sort(key=lambda ran: ran.usual - ran.share)
-    suspect = main_suspect(functions)
+    all_ran = [Ran(one, one.total_share, usual.get(one.frame, 0.0)) for one in functions]
+    unusual = [ran for ran in all_ran if ran.share - ran.usual_share >= 0.1]
+    unusual.sort(key=lambda ran: ran.usual_share - ran.share)
+    suspect = dominant_function(functions)
     return unusual or [ran for ran in all_ran if ran.function is suspect]
 
 
 def _causes_by_thread(
     store: Store, found: Explanation, start: float, end: float
 ) -> dict[int, list[Cause]]:
-    target = store.targets.get(found.label)
+    target = store.targets.get(found.process)
     if target is None:
         return {}
     causes = defaultdict[int, list[Cause]](list)
     for cause in sorted(found.causes, key=lambda cause: cause.seconds, reverse=True)[:100]:
-        if cause.label == found.label:
+        if cause.process == found.process:
             causes[cause.thread].append(cause)
     without_thread = causes.pop(0, [])
     main = SampleFilter(start, end, tids=frozenset((target.pid,)))

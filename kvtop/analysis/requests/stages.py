@@ -20,7 +20,7 @@ from kvtop.util.immutable import immutable
 @immutable
 class Cause:
     kind: HoldKind
-    label: str
+    process: str
     """Whose thread it was: "node2"."""
     began: float
     ended: float
@@ -35,7 +35,7 @@ class Cause:
 
     def cut(self, began: float, ended: float) -> Cause:
         part = max(began, self.began), min(ended, self.ended)
-        return Cause(self.kind, self.label, *part, self.thread)
+        return Cause(self.kind, self.process, *part, self.thread)
 
 
 def total(causes: Iterable[Cause | Stage]) -> float:
@@ -47,7 +47,7 @@ class Stage:
     """A part of a request's time; each begins where the last ended."""
 
     name: str
-    label: str
+    process: str
     """The process that it waited for, '' where it is not known."""
     began: float
     ended: float
@@ -63,11 +63,11 @@ class Stage:
 @immutable
 class Request:
     client: str
-    write: bool
+    is_write: bool
     stages: tuple[Stage, ...]
     name: str = ""
     """What the program calls it, if it has timed it itself."""
-    usual: float = 0.0
+    usual_seconds: float = 0.0
     """Seconds that such a request takes, 0 where it is not known."""
 
     @property
@@ -84,17 +84,17 @@ class Request:
 
     @property
     def kind(self) -> str:
-        return self.name or ("write" if self.write else "read")
+        return self.name or ("write" if self.is_write else "read")
 
     @property
-    def longest(self) -> Stage:
+    def longest_stage(self) -> Stage:
         return max(self.stages, key=lambda stage: stage.seconds)
 
     @property
-    def longest_name(self) -> str:
+    def longest_stage_title(self) -> str:
         """With the process that was waited for, if that is not the client: "majority node2"."""
-        where = self.longest.label if self.longest.label != self.client else ""
-        return f"{self.longest.name} {where}".rstrip()
+        where = self.longest_stage.process if self.longest_stage.process != self.client else ""
+        return f"{self.longest_stage.name} {where}".rstrip()
 
     @property
     def causes(self) -> Iterable[Cause]:
@@ -160,10 +160,10 @@ class Traces:
             stages.append(self._stage("queued", "", told.began, told.sent, way))
         if turn is None:
             stage = self._stage("cluster", leader, told.sent, told.ended, way)
-            was_free = all(cause.label != leader for cause in stage.causes)
+            was_free = all(cause.process != leader for cause in stage.causes)
             # A leader tells its slowest turns: this one was not among them, or is yet to come.
             if told.ended <= self._told_until.get(leader, 0.0) and was_free:
-                stage = replace(stage, name="outside the leader", label=client)
+                stage = replace(stage, name="outside the leader", process=client)
             return Request(client, told.write, (*stages, stage))
         voter = turn.completed_by
         vote: list[Resource] = [(voter, "other thread")] if told.write else []
@@ -174,7 +174,7 @@ class Traces:
             ("to the leader", leader, turn.taken, way),
             ("majority", voter, turn.agreed, vote),
             ("apply" if told.write else "read", leader, turn.answered, way[:1]),
-            ("answer", client, told.ended, way),
+            ("response", client, told.ended, way),
         ):
             ended = min(max(began, ended), told.ended)
             stages.append(self._stage(name, label, began, ended, resources))
@@ -202,7 +202,7 @@ class Traces:
             one for one in self._elections if told.began < one.ended and one.began < told.sent
         ]
         if before == leader and not elections:
-            return self._stage("asked again", "", told.began, told.sent, way)
+            return self._stage("retry", "", told.began, told.sent, way)
         reasons = self._lost(before, elections[0]) if elections else ()
         cause = Cause(HoldKind.NO_LEADER, before, told.began, told.sent, reasons=reasons)
         return Stage("no leader", before, told.began, told.sent, (cause,))
@@ -234,7 +234,7 @@ class Traces:
         for resource in resources:
             for cause in _within(self._held.get(resource, []), began, ended):
                 # Both ends of a connection lose packets: whose answer was late is what matters.
-                _add(causes, replace(cause, label=label) if resource[1] == "network" else cause)
+                _add(causes, replace(cause, process=label) if resource[1] == "network" else cause)
         return Stage(name, label, began, ended, tuple(causes))
 
 

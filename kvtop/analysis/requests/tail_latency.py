@@ -14,7 +14,6 @@ from heapq import nlargest
 from itertools import chain
 from statistics import median, mode
 
-from kvtop.analysis.message import Message
 from kvtop.analysis.requests.evidence import (
     Affected,
     CommonStall,
@@ -23,7 +22,6 @@ from kvtop.analysis.requests.evidence import (
     LeaderChange,
     SlowStage,
 )
-from kvtop.analysis.requests.messages import describe, describe_unexplained
 from kvtop.analysis.requests.stages import Cause, Request, Stage, Traces, timed_request, total
 from kvtop.events import HoldKind, Marker, MarkerKind, RequestTrace
 from kvtop.state.leadership import LEADER_LOSS_MARKERS
@@ -45,31 +43,15 @@ class Explanation:
 
     evidence: Evidence | None = None
     kind: HoldKind | None = None
-    label: str = ""
+    process: str = ""
     """The process in which the requests were held up."""
     share: float = 0.0
     """The part (0..1) of the slow requests' time that this explains."""
     causes: tuple[Cause, ...] = ()
     """Every wait that ``evidence`` counts."""
     requests: tuple[Request, ...] = ()
-    slow: int = 0
+    slow_count: int = 0
     """How many requests were slow; time in the queue behind an earlier request does not count."""
-
-    @property
-    def message(self) -> Message:
-        return Message("") if self.evidence is None else describe(self.evidence)
-
-    @property
-    def text(self) -> str:
-        """The headline; '' if no cause stands out."""
-        return self.message.headline
-
-    @property
-    def sentence(self) -> str:
-        """``text``, else what is known of the slowest request; '' without requests."""
-        if self.evidence is not None or not self.requests:
-            return self.text
-        return describe_unexplained(self.requests[0], self.slow)
 
 
 def explain(
@@ -93,14 +75,16 @@ def explain(
         or any(cause.kind is HoldKind.NO_LEADER for cause in request.causes)
     ]
     # Requests with a name have a usual duration of their own.
-    unusual = [one for one in slow if one.name and one.seconds > MIN_TIMES_USUAL * one.usual]
+    unusual = [
+        one for one in slow if one.name and one.seconds > MIN_TIMES_USUAL * one.usual_seconds
+    ]
     explanation = _strongest([_explain_waits(slow), _explain_longest_stage(unusual)])
     if explanation.evidence is None:
         explanation = _explain_slow_disk(requests, usual)
     explanation = _with_election_reason(explanation, markers)
     if explanation.evidence is None:
         explanation = _explain_longest_stage(slow)
-    return replace(explanation, requests=tuple(requests), slow=len(slow))
+    return replace(explanation, requests=tuple(requests), slow_count=len(slow))
 
 
 def _slowest_between(traces: Iterable[RequestTrace], start: float, end: float) -> list[Request]:
@@ -134,7 +118,9 @@ def _strongest(explanations: Iterable[Explanation]) -> Explanation:
 def _explain_waits(slow: Iterable[Request]) -> Explanation:
     """Name what writes waited for, or reads; if neither have a common cause, all together."""
     slow = [request for request in slow if not request.name]
-    by_kind = ([request for request in slow if request.write is write] for write in (True, False))
+    by_kind = (
+        [request for request in slow if request.is_write is write] for write in (True, False)
+    )
     found = _strongest(_explain_waits_of(requests) for requests in by_kind)
     return found if found.evidence else _explain_waits_of(slow)
 
@@ -156,12 +142,12 @@ def _explain_waits_of_kind(kind: HoldKind, slow: Sequence[Request]) -> Explanati
     waits = [[cause for cause in request.causes if cause.kind is kind] for request in slow]
     seconds = defaultdict[str, float](float)
     for cause in chain.from_iterable(waits):
-        seconds[cause.label] += cause.seconds
+        seconds[cause.process] += cause.seconds
     labels = sorted(seconds, key=seconds.__getitem__, reverse=True)
     if kind is not HoldKind.NO_CPU:  # Only of the processes that mattered.
         labels = [label for label in labels if seconds[label] >= 0.4 * seconds[labels[0]]]
-        waits = [[cause for cause in causes if cause.label in labels] for causes in waits]
-    operation = slow[0].kind if len({request.write for request in slow}) == 1 else "request"
+        waits = [[cause for cause in causes if cause.process in labels] for causes in waits]
+    operation = slow[0].kind if len({request.is_write for request in slow}) == 1 else "request"
     affected, share = _spent_mostly(waits, slow, operation)
     fewest = 1 if kind is HoldKind.NO_LEADER else MIN_SLOW_REQUESTS
     if affected.count < fewest or (share < 0.25 and affected.count < len(slow) / 2):
@@ -192,7 +178,7 @@ def _with_election_reason(found: Explanation, markers: Iterable[Marker]) -> Expl
         return found
     longest = max(found.causes, key=lambda cause: cause.seconds)
     fault, election = _leader_change_markers(longest, markers)
-    change = LeaderChange(longest.label, found.evidence.affected, fault, election)
+    change = LeaderChange(longest.process, found.evidence.affected, fault, election)
     stalls = max((cause.reasons for cause in found.causes), key=total)
     if fault or not stalls:
         return replace(found, evidence=change)
@@ -207,7 +193,7 @@ def _leader_change_markers(wait: Cause, markers: Iterable[Marker]) -> tuple[str,
     """
     fault = election = ""
     for marker in markers:
-        is_fault = marker.kind in LEADER_LOSS_MARKERS and marker.label == wait.label
+        is_fault = marker.kind in LEADER_LOSS_MARKERS and marker.label == wait.process
         if is_fault and wait.began - _SECONDS_AROUND < marker.time < wait.ended:
             fault = marker.text
         is_first_election = marker.kind is MarkerKind.ELECTION and not election
@@ -222,9 +208,9 @@ def _leader_change_markers(wait: Cause, markers: Iterable[Marker]) -> tuple[str,
 def _explain_longest_stage(slow: Sequence[Request]) -> Explanation:
     if not slow:
         return Explanation()
-    name, label = mode((one.longest.name, one.longest.label) for one in slow)
+    name, label = mode((one.longest_stage.name, one.longest_stage.process) for one in slow)
     spent = [
-        [stage for stage in request.stages if (stage.name, stage.label) == (name, label)]
+        [stage for stage in request.stages if (stage.name, stage.process) == (name, label)]
         for request in slow
     ]
     affected, share = _spent_mostly(spent, slow, "request")
@@ -241,11 +227,11 @@ def _explain_longest_stage(slow: Sequence[Request]) -> Explanation:
 
 def _explain_slow_disk(requests: Sequence[Request], usual: float) -> Explanation:
     shortest = max(MIN_SLOW_SECONDS, usual / MIN_TIMES_USUAL)
-    writes = [request for request in requests if request.write and request.seconds > shortest]
+    writes = [request for request in requests if request.is_write and request.seconds > shortest]
     if usual < MIN_SLOW_SECONDS or len(writes) < MIN_SLOW_REQUESTS:
         return Explanation()
     causes = tuple(c for write in writes for c in write.causes if c.kind is HoldKind.FDATASYNC)
     share = total(causes) / sum(write.seconds for write in writes)
     if share < _MIN_EXPLAINED:
         return Explanation()
-    return Explanation(DiskBoundWrites(share), HoldKind.FDATASYNC, causes[0].label, share, causes)
+    return Explanation(DiskBoundWrites(share), HoldKind.FDATASYNC, causes[0].process, share, causes)

@@ -16,7 +16,12 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import replace
 from math import inf
 
-from kvtop.analysis.merge_stacks import Threads, named_fold, running_and_all, spied_threads
+from kvtop.analysis.merge_stacks import (
+    Threads,
+    merged_stacks,
+    on_cpu_and_wall_stacks,
+    running_stacks_by_thread,
+)
 from kvtop.analysis.wall_time.process_totals import Activity, ThreadSums, add_up
 from kvtop.analysis.wall_time.slices import Slice, seconds_of, thread_count, totals
 from kvtop.analysis.wall_time.stack_traits import StackSummary, summarize
@@ -72,8 +77,8 @@ class Accountant:
         chosen = SampleFilter(start, end, pids=frozenset(one.pid for one in processes))
         known = {(one.pid, tid) for one in processes for tid in one.threads}
         # Where threads ran, by perf or else by py-spy; weights of two threads cannot be compared.
-        ran = _by_thread(spied_threads(self._store.spied, chosen), known)
-        ran |= _by_thread(named_fold(self._store.ring, self._store.spied, chosen).threads, known)
+        ran = _by_thread(running_stacks_by_thread(self._store.spied, chosen), known)
+        ran |= _by_thread(merged_stacks(self._store.ring, self._store.spied, chosen).threads, known)
         waited = self._wait_stacks(chosen, known, native)
         slices: list[Slice] = []
         longest = max((one.seconds for one in processes), default=0.0)
@@ -249,7 +254,9 @@ class Accountant:
             self._table, self._store.waits.ring.stack_counts_by_origin(waits, "period")
         )
         found = _by_thread(waited, known)
-        ran, looks = (_by_thread(one, known) for one in running_and_all(self._store.spied, chosen))
+        ran, looks = (
+            _by_thread(one, known) for one in on_cpu_and_wall_stacks(self._store.spied, chosen)
+        )
         for who, counts in looks.items():
             if not native or who not in found:
                 # There are about as many looks at all threads as at those that run.

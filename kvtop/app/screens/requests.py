@@ -7,10 +7,11 @@ from typing import ClassVar
 from textual.app import ComposeResult
 from textual.widgets import Static
 
-from kvtop.analysis.requests.blocking_thread import ran_meanwhile
+from kvtop.analysis.requests.blocking_thread import functions_during_stalls
 from kvtop.analysis.requests.tail_latency import Explanation
 from kvtop.app.screens.base import PaneScreen
 from kvtop.diagnosis.model import Kind
+from kvtop.diagnosis.request_messages import describe_explanation
 from kvtop.widgets.key_bar import KeyBar
 from kvtop.widgets.requests import RequestTable, Waterfall
 from kvtop.widgets.time_labels import time_text
@@ -63,18 +64,19 @@ class RequestsScreen(PaneScreen):
         if not self.explanation.requests:
             return self.viewer.answer.first_line
         start, end = self.viewer.scope.bounds(self.store.ring.last_time)
-        if not self.explanation.text or start is None or end is None:
-            return self.explanation.sentence
+        headline = describe_explanation(self.explanation).headline
+        if self.explanation.evidence is None or start is None or end is None:
+            return headline
         # The text of the first screen, which changes only with the cause.
         findings = self.viewer.answer.diagnosis.findings
         texts = (finding.text for finding in findings if finding.kind is Kind.REQUESTS)
-        text = next(texts, self.explanation.text)
-        ran = ran_meanwhile(self.store, self.explanation, start, end)
+        text = next(texts, headline)
+        ran = functions_during_stalls(self.store, self.explanation, start, end)
         functions = ", ".join(
-            f"{f.function.symbol} {100 * f.share:.0f} % (usually {100 * f.usual:.0f} %)"
+            f"{f.function.symbol} {100 * f.share:.0f} % (usually {100 * f.usual_share:.0f} %)"
             for f in ran[:2]
         )
-        return f"{text}\n{self.explanation.label} ran {functions}" if ran else text
+        return f"{text}\n{self.explanation.process} ran {functions}" if ran else text
 
     def look_closer(self) -> None:
         """Show the waterfall alone, or the table again."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Self
 
-from kvtop.analysis.app_frames import ProgramFunction
+from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.wall_time.wait_state import MIN_PROCESSES_A_SECOND
 from kvtop.diagnosis.bottleneck import Bottleneck
 from kvtop.diagnosis.metrics import ProgramMetrics, command_name
@@ -33,7 +33,7 @@ class SlowChild(BottleneckRule):
     kind = Kind.CHILD
 
     commands: tuple[str, ...]
-    function: ProgramFunction | None
+    function: AppFunction | None
     """Where the child spends its time."""
     starts_per_second: float
     """0 unless the child is started again and again."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from kvtop.analysis.app_frames import ProgramFunction
+from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.client_load import LoadSummary
 from kvtop.analysis.cluster_health import ClusterHealth
 from kvtop.diagnosis.model import Kind, Severity
@@ -42,7 +42,7 @@ class LongPolling(Summary):
     has_own_headline = True
 
     latency_seconds: float | None
-    function: ProgramFunction | None
+    function: AppFunction | None
 
 
 @dataclass(frozen=True)
@@ -53,7 +53,7 @@ class Sleeping(Summary):
     has_own_headline = True
 
     sleep_share: float
-    function: ProgramFunction
+    function: AppFunction
 
 
 @dataclass(frozen=True)

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from itertools import combinations
 
-from kvtop.analysis.merge_stacks import named_fold
+from kvtop.analysis.merge_stacks import merged_stacks
 from kvtop.analysis.trim_stacks import trimmer_for
 from kvtop.events import Role
 from kvtop.profile.diff import Normalise, Side
@@ -135,7 +135,7 @@ def _select(viewer: RunViewer, selector: Selector) -> NamedSide:
 
 
 def _counts(store: Store, window: SampleFilter) -> dict[int, int]:
-    return named_fold(store.ring, store.spied, window).counts
+    return merged_stacks(store.ring, store.spied, window).counts
 
 
 def _retained_seconds(ring: SampleRing, until: float | None) -> float:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import cached_property
 
-from kvtop.analysis.merge_stacks import Named, named_fold
+from kvtop.analysis.merge_stacks import MergedStacks, merged_stacks
 from kvtop.profile.scope import TimeRange
 from kvtop.profile.stacks import PinnedStacks, merge_counts
 from kvtop.util.formatting import clock
@@ -34,9 +34,9 @@ class Snapshot:
             self.scope = self.scope.limited_to(TimeRange(start, store.newest + _RANGE_END_MARGIN_S))
 
     @cached_property
-    def cpu(self) -> Named:
+    def cpu(self) -> MergedStacks:
         """The CPU samples. They stay valid until `release`, even if the ring drops them."""
-        samples = named_fold(self._store.ring, self._store.spied, self.filter)
+        samples = merged_stacks(self._store.ring, self._store.spied, self.filter)
         self._held.pin({*samples.counts, *merge_counts(samples.native_threads.values())})
         return samples
 

@@ -186,7 +186,7 @@ def test_jit_code_with_a_perf_map_is_reported_by_function() -> None:
     for name in ("price_of", "sum_up", "tax_of", "ship_to"):
         scenario.cpu_samples(225, "main node", f"{name} perf-77.map")
     function = scenario.first.function
-    assert function is not None and (function.symbol, function.total) == ("price_of", 0.25)
+    assert function is not None and (function.symbol, function.total_share) == ("price_of", 0.25)
 
 
 @pytest.mark.parametrize(("file", "is_library"), [("liblzma.so.5", True), ("orders", False)])

@@ -10,6 +10,8 @@ MAX_HEADLINE_LENGTH = 72
 
 @immutable
 class Message:
+    """A headline, the evidence for it, and what to do about it."""
+
     headline: str = ""
     """Without a final period."""
     detail: str = ""

@@ -18,7 +18,7 @@ _WAITS_OF_INTEREST = frozenset(Doing) - {Doing.RUNNING, Doing.EVENTS, Doing.OTHE
 """Waits whose callers should be known."""
 
 
-def is_cpu_short(store: Store) -> bool:
+def is_cpu_contended(store: Store) -> bool:
     """Whether the targets lately waited for a CPU for much of the time that they could run."""
     activity, since = store.activity, time.monotonic() - _SECONDS_TO_JUDGE_CPU
     if not activity.machine or activity.machine[0].time > since:

@@ -1,8 +1,7 @@
-"""The wording for slow requests. `tail_latency.py` and `blocking_thread.py` detect the causes."""
+"""The wording for slow requests. `kvtop.analysis.requests` detects their causes."""
 
 from __future__ import annotations
 
-from kvtop.analysis.message import Message, first_that_fits
 from kvtop.analysis.requests.evidence import (
     Affected,
     CommonStall,
@@ -13,6 +12,8 @@ from kvtop.analysis.requests.evidence import (
     SlowStage,
 )
 from kvtop.analysis.requests.stages import Request
+from kvtop.analysis.requests.tail_latency import Explanation
+from kvtop.diagnosis.message import Message, first_that_fits
 from kvtop.events import HoldKind
 from kvtop.util.formatting import duration_text, plural
 
@@ -50,7 +51,20 @@ RECOMMENDATIONS = {
 }
 
 
+def describe_explanation(explanation: Explanation) -> Message:
+    """Describe the common cause of the slow requests, or else the slowest request.
+
+    The message is empty if there were no requests.
+    """
+    if explanation.evidence is not None:
+        return describe(explanation.evidence)
+    if not explanation.requests:
+        return Message()
+    return Message(_unexplained(explanation.requests[0], explanation.slow_count))
+
+
 def describe(evidence: Evidence) -> Message:
+    """Describe the common cause of slow requests."""
     match evidence:
         case CommonStall():
             return _common_stall(evidence)
@@ -64,12 +78,12 @@ def describe(evidence: Evidence) -> Message:
             return _saturated_leader(evidence)
 
 
-def describe_unexplained(slowest: Request, slow_requests: int) -> str:
+def _unexplained(slowest: Request, slow_requests: int) -> str:
     """Return a line about the slowest request, for when there is no common cause."""
     took = f"the slowest took {duration_text(slowest.seconds)}"
     if not slow_requests:
         return f"No slow requests; {took}"
-    longest = f"{slowest.longest_name}: {duration_text(slowest.longest.seconds)}"
+    longest = f"{slowest.longest_stage_title}: {duration_text(slowest.longest_stage.seconds)}"
     return f"{plural(slow_requests, 'slow request')}; {took} ({longest})"
 
 
