@@ -20,10 +20,11 @@ from typing import Any, cast
 
 import uvloop
 
+from kvtop.util.http_client import HttpConnection, HttpError
 from kvtop.workload.clerk.clerk import ClerkError
 from kvtop.workload.clerk.load import Load, Mix
 from kvtop.workload.clerk.stress_worker import run_when_told
-from kvtop.workload.etcd.api import HttpConnection, HttpError, fetch_status
+from kvtop.workload.etcd.api import fetch_status
 from kvtop.workload.etcd.cluster import load_ports, member_command
 from kvtop.workload.supervisor.protocol import Start
 

@@ -14,6 +14,7 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from heapq import nlargest
+from http import HTTPStatus
 from itertools import islice
 from statistics import median
 
@@ -22,10 +23,17 @@ from google.protobuf.message import DecodeError
 from opentelemetry.proto.trace.v1 import trace_pb2
 
 from kvtop.collectors.base import StatusReporter
-from kvtop.collectors.otlp_request import RequestHead, parse_spans, read_head
+from kvtop.collectors.otlp_request import (
+    CONTENT_TYPE,
+    MAX_BODY_BYTES,
+    check_request,
+    has_gzip_body,
+    parse_spans,
+)
 from kvtop.events import Emit, Health, LogLine, RequestTrace, Step, Target, TimedRequest
 from kvtop.util import redact
 from kvtop.util.async_tasks import CpuThrottle
+from kvtop.util.http_stream import ServerStream, encode_response
 from kvtop.util.immutable import immutable
 from kvtop.util.sanitize import safe_text
 
@@ -85,16 +93,15 @@ class SpanListener(StatusReporter):
     async def _serve(
         self, emit: Emit, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
-        status = b"400 Bad Request"
+        status = HTTPStatus.BAD_REQUEST
         try:
-            with suppress(OSError, EOFError, ValueError, DecodeError):
+            with suppress(OSError, ValueError, DecodeError):
                 async with asyncio.timeout(_REQUEST_SECONDS) as deadline:
                     self._admit(writer, deadline)
-                    head = await read_head(reader)
-                    await self._receive(head, reader, writer.get_extra_info("peername")[1], emit)
-                    status = b"200 OK"
-            fields = b"\r\nContent-Type: application/x-protobuf\r\nContent-Length: 0\r\n"
-            writer.write(b"HTTP/1.1 " + status + fields + b"Connection: close\r\n\r\n")
+                    client_port = writer.get_extra_info("peername")[1]
+                    await self._receive(ServerStream(reader), client_port, emit)
+                    status = HTTPStatus.OK
+            writer.write(encode_response(status, CONTENT_TYPE))
         finally:
             self._deadlines.pop(writer, None)
             writer.close()
@@ -107,22 +114,22 @@ class SpanListener(StatusReporter):
             if not oldest.expired():
                 oldest.reschedule(0)
 
-    async def _receive(
-        self, head: RequestHead, reader: asyncio.StreamReader, port: int, emit: Emit
-    ) -> None:
-        """Read a body. Only those of profiled processes are kept in memory and parsed."""
+    async def _receive(self, stream: ServerStream, port: int, emit: Emit) -> None:
+        """Read a request. Only bodies from profiled processes are kept in memory and parsed."""
+        request = await stream.read_request()
+        check_request(request)
         await self._throttle.pause()
         with self._throttle:
             pid = _find_sender(port, self.port, self._labels)
         if pid is None:
-            await head.discard_body(reader)
+            await stream.discard_body(MAX_BODY_BYTES)
             self._warn_of_stranger(emit)
             return
         async with self._slots:
-            body = await reader.readexactly(head.length)
+            body = await stream.read_body(MAX_BODY_BYTES)
             await self._throttle.pause()
             with self._throttle:
-                self._take(pid, parse_spans(body, head.is_gzip), emit)
+                self._take(pid, parse_spans(body, has_gzip_body(request)), emit)
 
     def _warn_of_stranger(self, emit: Emit) -> None:
         if not self._warned_of_stranger:

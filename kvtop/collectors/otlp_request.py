@@ -7,17 +7,18 @@ and protobuf parses one span at a time.
 
 from __future__ import annotations
 
-import asyncio
 import io
 from collections.abc import Iterator
 from itertools import islice
-from typing import NamedTuple
 
+import h11
 from opentelemetry.proto.trace.v1.trace_pb2 import ResourceSpans, ScopeSpans, Span, TracesData
 
 from kvtop.util.bounded import LimitError, gunzip, to_counter
-from kvtop.util.http_guard import parse_headers, refusal
+from kvtop.util.http_guard import refusal
+from kvtop.util.http_stream import header_value
 
+CONTENT_TYPE = "application/x-protobuf"
 MAX_BODY_BYTES = 8 << 20
 """Both as sent and after decompression."""
 MAX_SPAN_BYTES = 256 << 10
@@ -32,36 +33,28 @@ _PATH_TO_SPANS = (
 _VARINT, _FIXED64, _LENGTH_DELIMITED, _FIXED32 = 0, 1, 2, 5
 _FIXED_SIZES = {_FIXED64: 8, _FIXED32: 4}
 _MAX_VARINT_BYTES = 10
-_DISCARD_CHUNK_BYTES = 64 << 10
 _MAX_GZIP_CHUNKS = 1000
 """The largest body has about 130. Each gzip member adds one, even if it is empty."""
 
 
-class RequestHead(NamedTuple):
-    length: int
-    is_gzip: bool
-
-    async def discard_body(self, reader: asyncio.StreamReader) -> None:
-        for start in range(0, self.length, _DISCARD_CHUNK_BYTES):
-            await reader.readexactly(min(_DISCARD_CHUNK_BYTES, self.length - start))
-
-
-async def read_head(reader: asyncio.StreamReader) -> RequestHead:
-    """Read the request line and headers. Raises ValueError unless an exporter sent them."""
-    try:
-        head = await reader.readuntil(b"\r\n\r\n")
-    except asyncio.LimitOverrunError as error:
-        raise LimitError("the headers are too long") from error
-    if not head.startswith(b"POST /v1/traces "):
+def check_request(request: h11.Request) -> None:
+    """Raise ValueError unless the request line and headers are those of an exporter."""
+    if (request.method, request.target) != (b"POST", b"/v1/traces"):
         raise ValueError("not an export of spans")
-    headers = parse_headers(head)
-    if reason := refusal(headers.get("host"), headers.get("origin")):
+    if reason := refusal(header_value(request, "host"), header_value(request, "origin")):
         raise ValueError(reason)
-    media_type = headers.get("content-type", "").partition(";")[0]
-    if media_type.strip().lower() != "application/x-protobuf":
+    media_type = (header_value(request, "content-type") or "").partition(";")[0]
+    if media_type.strip().lower() != CONTENT_TYPE:
         raise ValueError("the body is not protobuf")
-    length = to_counter(headers.get("content-length"), maximum=MAX_BODY_BYTES)
-    return RequestHead(length, headers.get("content-encoding", "").lower() == "gzip")
+    # Any local user can connect, and tiny chunks cost far more CPU time than a body of known size.
+    if header_value(request, "transfer-encoding") is not None:
+        raise ValueError("chunked bodies are not supported")
+    to_counter(header_value(request, "content-length"), maximum=MAX_BODY_BYTES)
+
+
+def has_gzip_body(request: h11.Request) -> bool:
+    """Return whether the request's body is compressed with gzip."""
+    return (header_value(request, "content-encoding") or "").lower() == "gzip"
 
 
 def parse_spans(body: bytes, is_gzip: bool) -> Iterator[Span]:

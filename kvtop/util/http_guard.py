@@ -14,20 +14,6 @@ from ipaddress import ip_address
 _AUTHORITY = re.compile(r"(?:\[(?P<ipv6>[^\]]+)\]|(?P<name>[^:]+))(?::\d{1,5})?")
 
 
-def parse_headers(head: bytes) -> dict[str, str]:
-    """Return the header fields of a request by lower-case name.
-
-    Repeated fields are joined with commas (RFC 9110, section 5.3), so a second ``Host`` cannot
-    hide behind the first.
-    """
-    headers: dict[str, str] = {}
-    for line in head.partition(b"\r\n\r\n")[0].decode("latin-1").split("\r\n")[1:]:
-        name, _, value = line.partition(":")
-        name, value = name.strip().lower(), value.strip()
-        headers[name] = f"{headers[name]}, {value}" if name in headers else value
-    return headers
-
-
 def refusal(host: str | None, origin: str | None, own_names: Collection[str] = ()) -> str:
     """Return why a request with these headers must be refused, or "" if it may be served.
 

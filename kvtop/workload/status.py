@@ -10,8 +10,8 @@ from functools import cache
 from types import UnionType
 from typing import Any, get_args, get_origin, get_type_hints
 
+from kvtop.util.http_client import HttpConnection, HttpError
 from kvtop.util.immutable import immutable
-from kvtop.workload.etcd.api import HttpConnection, HttpError
 
 
 def node_name(node: int) -> str:

@@ -77,17 +77,18 @@ async def test_a_process_that_is_not_profiled_is_named_once() -> None:
     assert not [one for one in events if isinstance(one, RequestTrace)]
 
 
-PROTOBUF = b"Content-Type: application/x-protobuf\r\n"
+HEADERS = b"Host: localhost\r\nContent-Type: application/x-protobuf\r\n"
 
 
 @pytest.mark.parametrize(
     "request_",
     [
-        b"GET /v1/traces HTTP/1.1\r\n" + PROTOBUF + b"Content-Length: 0\r\n\r\n",
-        b"POST /v1/traces HTTP/1.1\r\nContent-Type: text/plain\r\nContent-Length: 0\r\n\r\n",
-        b"POST /v1/traces HTTP/1.1\r\n" + PROTOBUF + b"Content-Length: 99999999\r\n\r\n",
-        b"POST /v1/traces HTTP/1.1\r\n" + PROTOBUF + b"Content-Length: 3\r\n\r\n\xff\xff\xff",
-        b"POST /v1/traces HTTP/1.1\r\n" + PROTOBUF + b"Content-Encoding: gzip\r\n"
+        b"GET /v1/traces HTTP/1.1\r\n" + HEADERS + b"Content-Length: 0\r\n\r\n",
+        b"POST /v1/traces HTTP/1.1\r\nContent-Type: text/plain\r\n"
+        b"Host: localhost\r\nContent-Length: 0\r\n\r\n",
+        b"POST /v1/traces HTTP/1.1\r\n" + HEADERS + b"Content-Length: 99999999\r\n\r\n",
+        b"POST /v1/traces HTTP/1.1\r\n" + HEADERS + b"Content-Length: 3\r\n\r\n\xff\xff\xff",
+        b"POST /v1/traces HTTP/1.1\r\n" + HEADERS + b"Content-Encoding: gzip\r\n"
         b"Content-Length: 3\r\n\r\nabc",
         b"x" * 100_000,
     ],

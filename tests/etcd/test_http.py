@@ -10,15 +10,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvtop.workload.etcd.api import (
-    EtcdRefused,
-    HttpConnection,
-    HttpError,
-    MemberStatus,
-    NoAnswer,
-    fetch_status,
-    put,
-)
+from kvtop.util.http_client import MAX_BODY_BYTES, HttpConnection, HttpError, NoResponseError
+from kvtop.workload.etcd.api import EtcdRefused, MemberStatus, fetch_status, put
 from kvtop.workload.supervisor.plan import free_ports
 
 PATIENCE = 20.0
@@ -101,7 +94,8 @@ async def test_a_connection_that_the_server_closed_is_made_again() -> None:
     "answer",
     [
         b"SSH-2.0-OpenSSH_9.2\r\n\r\n",
-        b"HTTP/1.1 200 OK\r\n\r\nno length",
+        pytest.param(b"HTTP/1.1 200 OK\r\n\r\n" + b"x" * (MAX_BODY_BYTES + 1), id="endless"),
+        pytest.param(chunked(b"x" * 100_000, 1), id="tiny chunks"),
         b"HTTP/1.1 200 OK\r\nContent-Length: 99999999999\r\n\r\n",
         b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\nzz\r\n",
         b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n-5\r\n",
@@ -117,10 +111,10 @@ async def test_what_is_no_answer_is_told(answer: bytes) -> None:
 
 async def test_who_does_not_answer_is_told_from_who_answers_nonsense() -> None:
     (port,) = free_ports(1)
-    with pytest.raises(NoAnswer, match="Connection refused"):
+    with pytest.raises(NoResponseError, match="Connection refused"):
         await HttpConnection("127.0.0.1", port).get("/", PATIENCE)
     async with serving(Server(b"")) as connection:
-        with pytest.raises(NoAnswer, match=r"no answer .* within 0\.1 s"):
+        with pytest.raises(NoResponseError, match=r"no response .* within 0\.1 s"):
             await connection.get("/", 0.1)
 
 

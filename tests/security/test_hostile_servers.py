@@ -17,8 +17,9 @@ from typing import Any
 import pytest
 
 from kvtop.recording.codec import dump_line
+from kvtop.util.http_client import HttpError
 from kvtop.util.http_fetch import fetch_json
-from kvtop.workload.etcd.api import HttpError, MemberStatus
+from kvtop.workload.etcd.api import MemberStatus
 from kvtop.workload.etcd.prometheus import parse
 from kvtop.workload.status import NodeReport, fetch_status
 from tests.made_up.recordings import RUN

@@ -10,12 +10,13 @@ from collections.abc import AsyncIterator
 from contextlib import suppress
 from pathlib import Path
 
+import h11
 import pytest
 
 from kvtop.collectors.otlp import MAX_CONNECTIONS
 from kvtop.collectors.otlp_request import MAX_BODY_BYTES, MAX_SPAN_BYTES
 from kvtop.workload.node.main import Node
-from kvtop.workload.node.status_server import StatusServer
+from kvtop.workload.node.status_server import MAX_HEADER_BYTES, StatusServer
 from tests.collectors.test_otlp import ME, listening
 from tests.security.hostile_files import MB, proto_field
 from tests.workload.conftest import start_node
@@ -52,16 +53,18 @@ async def test_status_port_refuses_other_sites(node: Node, headers: str) -> None
         node.status.port, f"GET /status HTTP/1.1\r\n{headers}\r\n\r\n".encode()
     )
 
-    assert response.startswith(b"HTTP/1.0 403 ")
+    # Two Host headers are malformed HTTP, which is rejected before the host is checked.
+    status = b"400" if headers.count("Host:") > 1 else b"403"
+    assert response.startswith(b"HTTP/1.1 %s " % status)
 
 
 @pytest.mark.parametrize("host", ["db1.example:9000", "10.0.0.7:9000", "localhost"])
 async def test_status_port_serves_the_nodes_own_names(node: Node, host: str) -> None:
     server = StatusServer(node.report, ["db1.example"])
 
-    response = server.answer(f"GET /status HTTP/1.1\r\nHost: {host}\r\n\r\n".encode())
+    response = server.respond(h11.Request(method="GET", target="/status", headers=[("Host", host)]))
 
-    assert response.startswith(b"HTTP/1.0 200 ")
+    assert response.startswith(b"HTTP/1.1 200 ")
 
 
 @pytest.mark.parametrize(
@@ -91,6 +94,22 @@ async def test_otlp_port_refuses_other_sites(headers: str) -> None:
     assert response.startswith(b"HTTP/1.1 400 ")
 
 
+async def test_otlp_port_refuses_a_chunked_body() -> None:
+    headers = "Host: localhost\r\nContent-Length: 0\r\nTransfer-Encoding: chunked"
+    request = f"{OTLP_REQUEST}{headers}\r\n\r\n0\r\n\r\n"
+
+    async with listening(ME) as (listener, _):
+        response = await exchange(listener.port, request.encode())
+
+    assert response.startswith(b"HTTP/1.1 400 ")
+
+
+async def test_status_port_refuses_oversized_headers(node: Node) -> None:
+    request = f"GET /status HTTP/1.1\r\nHost: localhost\r\nX: {'x' * MAX_HEADER_BYTES}\r\n\r\n"
+
+    assert (await exchange(node.status.port, request.encode())).startswith(b"HTTP/1.1 400 ")
+
+
 async def test_idle_otlp_clients_make_room_for_an_exporter(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvtop.collectors.otlp._REQUEST_SECONDS", 3600.0)
     async with listening(ME) as (listener, _):
@@ -98,7 +117,7 @@ async def test_idle_otlp_clients_make_room_for_an_exporter(monkeypatch: pytest.M
         idle = [await asyncio.open_connection(*address) for _ in range(MAX_CONNECTIONS)]
 
         response = await exchange(
-            listener.port, f"{OTLP_REQUEST}Content-Length: 0\r\n\r\n".encode()
+            listener.port, f"{OTLP_REQUEST}Host: localhost\r\nContent-Length: 0\r\n\r\n".encode()
         )
         response_to_oldest = await idle[0][0].read()
         for _, writer in idle:

@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import TypeVar
 
 from kvtop.linux.procfs import process_exists
+from kvtop.util.http_client import HttpError
 from kvtop.workload.clerk.clerk import Cluster
-from kvtop.workload.etcd.api import HttpError
 from kvtop.workload.rpc.peers import NodeAddress
 from kvtop.workload.status import NodeReport, fetch_status
 from kvtop.workload.supervisor.protocol import (

@@ -12,7 +12,8 @@ from pathlib import Path
 import pytest
 
 from kvtop.linux.procfs import arguments, process_exists
-from kvtop.workload.etcd.api import HttpConnection, fetch_status
+from kvtop.util.http_client import HttpConnection
+from kvtop.workload.etcd.api import fetch_status
 from kvtop.workload.etcd.cluster import PORTS_FILE, load_ports
 from kvtop.workload.etcd.traces import parse_log_line
 from kvtop.workload.supervisor.protocol import (

@@ -9,8 +9,8 @@ from collections.abc import AsyncIterator
 
 import pytest
 
+from kvtop.util.http_client import HttpError
 from kvtop.workload.clerk.clerk import Clerk
-from kvtop.workload.etcd.api import HttpError
 from kvtop.workload.node.main import Node
 from kvtop.workload.node.status_server import MAX_CONNECTIONS
 from kvtop.workload.status import NodeReport, fetch_status

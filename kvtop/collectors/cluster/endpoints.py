@@ -17,8 +17,8 @@ from kvtop.collectors.cluster import status as cluster
 from kvtop.collectors.cluster.status import ClusterCollector, EtcdMember
 from kvtop.collectors.targets.attach import AttachError, resolve
 from kvtop.events import Emit, LogLine, NodeState, NodeStatus, Role, Target
+from kvtop.util.http_client import HttpError, NoResponseError
 from kvtop.util.sanitize import safe_text
-from kvtop.workload.etcd.api import HttpError, NoAnswer
 from kvtop.workload.status import fetch_status
 
 Address = tuple[str, int]
@@ -72,7 +72,7 @@ class EndpointsCollector(ClusterCollector):
             status = await member.read(name, pid, self._names_by_id)
         except HttpError as error:
             member.close()
-            if endpoint.etcd is not None or isinstance(error, NoAnswer):
+            if endpoint.etcd is not None or isinstance(error, NoResponseError):
                 endpoint.etcd = None
                 raise HttpError(str(error).removeprefix(f"{name}: ")) from None
             return await self._ask_kvtop(name, pid, host, port)

@@ -11,9 +11,10 @@ from typing import ClassVar
 from kvtop.collectors.base import StatusReporter
 from kvtop.events import Emit, Health, NodeState, NodeStatus, Role, Target, TargetsChanged
 from kvtop.util.async_tasks import in_step, set_within
+from kvtop.util.http_client import HttpConnection, HttpError
 from kvtop.util.immutable import immutable
 from kvtop.util.sanitize import safe_text
-from kvtop.workload.etcd.api import HttpConnection, HttpError, fetch_metrics, fetch_raft_state
+from kvtop.workload.etcd.api import fetch_metrics, fetch_raft_state
 from kvtop.workload.etcd.api import fetch_status as fetch_member
 from kvtop.workload.etcd.prometheus import Metrics, RecentQuantile, parse
 from kvtop.workload.status import NodeReport, fetch_status

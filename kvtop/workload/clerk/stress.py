@@ -22,6 +22,7 @@ from typing import Any
 import uvloop
 
 from kvtop.util.async_tasks import cancel
+from kvtop.util.http_client import HttpConnection, HttpError
 from kvtop.workload.clerk.clerk import (
     ATTEMPT_SECONDS,
     Clerk,
@@ -32,7 +33,6 @@ from kvtop.workload.clerk.clerk import (
 )
 from kvtop.workload.clerk.load import Client, Load, Mix
 from kvtop.workload.etcd import api
-from kvtop.workload.etcd.api import HttpConnection
 from kvtop.workload.process import die_with_parent
 from kvtop.workload.rpc.peers import NodeAddress, parse_peers
 from kvtop.workload.supervisor.control import listen_for_commands
@@ -78,7 +78,7 @@ class EtcdClient:
                 return
             except api.EtcdRefused as error:
                 raise Refused(str(error)) from None
-            except api.HttpError as error:
+            except HttpError as error:
                 self._connection.close()
                 self._member = (self._member + 1) % len(self._members)
                 self._connection = self._connect()

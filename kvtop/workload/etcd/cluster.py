@@ -13,8 +13,9 @@ from contextlib import suppress
 from dataclasses import asdict
 from pathlib import Path
 
+from kvtop.util.http_client import HttpConnection, HttpError
 from kvtop.util.immutable import immutable
-from kvtop.workload.etcd.api import HttpConnection, HttpError, fetch_status, get
+from kvtop.workload.etcd.api import fetch_status, get
 from kvtop.workload.process import module_command
 from kvtop.workload.supervisor.plan import Plan, client_commands, free_ports
 from kvtop.workload.supervisor.protocol import Serving, Start, to_json

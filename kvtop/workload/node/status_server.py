@@ -8,8 +8,12 @@ import os
 import socket
 import time
 from collections.abc import Callable, Collection
+from http import HTTPStatus
 
-from kvtop.util.http_guard import parse_headers, refusal
+import h11
+
+from kvtop.util.http_guard import refusal
+from kvtop.util.http_stream import encode_response, header_value
 from kvtop.workload.node.kvserver import KvServer
 from kvtop.workload.raft.types import RaftRole
 from kvtop.workload.rpc.flow import FlowControlled
@@ -83,7 +87,7 @@ def _peer_progress(server: KvServer) -> tuple[PeerProgress, ...]:
     )
 
 
-MAX_HEAD = 8192
+MAX_HEADER_BYTES = 8192
 MAX_CONNECTIONS = 64
 
 
@@ -91,7 +95,8 @@ class _Request(FlowControlled):
     def __init__(self, server: StatusServer) -> None:
         super().__init__()
         self._server = server
-        self._head = b""
+        self._parser = h11.Connection(h11.SERVER)
+        self._bytes_left = MAX_HEADER_BYTES
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
@@ -108,12 +113,24 @@ class _Request(FlowControlled):
         self._server.connections.pop(self, None)
 
     def data_received(self, data: bytes) -> None:
-        self._head += data
-        if b"\r\n\r\n" not in self._head and len(self._head) <= MAX_HEAD:
+        if self.transport is None or self.transport.is_closing():
             return
-        if self.transport is not None:
-            self.transport.write(self._server.answer(self._head))
+        response = self._parse_and_respond(data)
+        if response is not None:
+            self.transport.write(response)
             self.close()
+
+    def _parse_and_respond(self, data: bytes) -> bytes | None:
+        """Return the response, or None while the request's headers are incomplete."""
+        self._parser.receive_data(data[: self._bytes_left])
+        self._bytes_left -= len(data)
+        try:
+            event = self._parser.next_event()
+        except h11.RemoteProtocolError:
+            return _bad_request()
+        if isinstance(event, h11.Request):
+            return self._server.respond(event)
+        return _bad_request() if self._bytes_left <= 0 else None
 
 
 class StatusServer(Listener):
@@ -123,25 +140,27 @@ class StatusServer(Listener):
         self._report = report
         self._names = (*names, socket.gethostname())
 
-    def answer(self, head: bytes) -> bytes:
-        words = head.split(b"\r\n", 1)[0].split(b" ")
-        if len(head) > MAX_HEAD or len(words) != 3 or words[0] != b"GET":
-            return _response("400 Bad Request", "text/plain", "bad request\n")
-        headers = parse_headers(head)
-        if reason := refusal(headers.get("host"), headers.get("origin"), self._names):
-            return _response("403 Forbidden", "text/plain", f"{reason}\n")
-        path = words[1].split(b"?", 1)[0]
+    def respond(self, request: h11.Request) -> bytes:
+        """Return the complete HTTP response to a request."""
+        if request.method != b"GET":
+            return _bad_request()
+        host, origin = header_value(request, "host"), header_value(request, "origin")
+        if reason := refusal(host, origin, self._names):
+            return _text_response(HTTPStatus.FORBIDDEN, reason)
+        path = request.target.partition(b"?")[0]
         if path == b"/status":
             text = json.dumps(self._report().to_json()) + "\n"
-            return _response("200 OK", "application/json", text)
+            return encode_response(HTTPStatus.OK, "application/json", text.encode())
         if path == b"/health":
-            problem = self._report().problem
-            status = "503 Service Unavailable" if problem else "200 OK"
-            return _response(status, "text/plain", f"{problem or 'ok'}\n")
-        return _response("404 Not Found", "text/plain", "try /status or /health\n")
+            if problem := self._report().problem:
+                return _text_response(HTTPStatus.SERVICE_UNAVAILABLE, problem)
+            return _text_response(HTTPStatus.OK, "ok")
+        return _text_response(HTTPStatus.NOT_FOUND, "try /status or /health")
 
 
-def _response(status: str, kind: str, text: str) -> bytes:
-    body = text.encode()
-    head = f"HTTP/1.0 {status}\r\nContent-Type: {kind}\r\nContent-Length: {len(body)}\r\n\r\n"
-    return head.encode() + body
+def _bad_request() -> bytes:
+    return _text_response(HTTPStatus.BAD_REQUEST, "bad request")
+
+
+def _text_response(status: HTTPStatus, line: str) -> bytes:
+    return encode_response(status, "text/plain", f"{line}\n".encode())

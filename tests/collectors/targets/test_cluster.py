@@ -77,7 +77,7 @@ async def test_silence_is_no_figure_and_down_is_not_asked() -> None:
     events = await collect(collector, lambda es: any(isinstance(e, NodeStatus) for e in es))
     silent = next(e for e in events if isinstance(e, NodeStatus))
     assert silent.state is NodeState.UP and silent.role is Role.UNKNOWN
-    assert silent.commit is silent.lag is silent.keys is None and "no answer" in silent.error
+    assert silent.commit is silent.lag is silent.keys is None and "no response" in silent.error
     assert asked
     asked = 0
     collector.set_process("node0", 7, NodeState.PAUSED, "127.0.0.1", port)

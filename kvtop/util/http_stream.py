@@ -1,0 +1,150 @@
+"""Speaks HTTP/1.1 over asyncio streams, with h11 as the parser.
+
+The peer is untrusted, so headers and bodies are limited in size. Callers set the deadline.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Sequence
+from http import HTTPStatus
+
+import h11
+
+from kvtop.util.bounded import LimitError
+
+_MAX_HEADER_BYTES = 64 << 10
+_READ_BYTES = 64 << 10
+_MAX_EVENTS_PER_MESSAGE = 20_000
+"""Bounds the CPU time spent on tiny chunks. Go sends an 8 MB body in about 4,000 of them."""
+
+
+class ConnectionClosedError(ConnectionError):
+    """The peer closed the connection before it sent any part of a message."""
+
+
+def header_value(request: h11.Request, name: str) -> str | None:
+    """Return the header with this lower-case name, or None if it is missing.
+
+    Repeated headers are joined with commas (RFC 9110, section 5.3), so that a second one cannot
+    hide behind the first.
+    """
+    values = [value.decode("latin-1") for key, value in request.headers if key == name.encode()]
+    return ", ".join(values) if values else None
+
+
+def encode_response(status: HTTPStatus, content_type: str, body: bytes = b"") -> bytes:
+    """Return a complete response that tells the client to close the connection."""
+    headers = [
+        ("Content-Type", content_type),
+        ("Content-Length", str(len(body))),
+        ("Connection", "close"),
+    ]
+    # A fresh connection, because h11 may have given up on the one that read the request.
+    connection = h11.Connection(h11.SERVER)
+    head = connection.send(h11.Response(status_code=status, reason=status.phrase, headers=headers))
+    return head + connection.send(h11.Data(data=body)) + connection.send(h11.EndOfMessage())
+
+
+class _Stream:
+    """One end of a connection. Malformed or oversized messages raise ValueError."""
+
+    def __init__(self, connection: h11.Connection, reader: asyncio.StreamReader) -> None:
+        self._connection = connection
+        self._reader = reader
+        self._message_has_begun = False
+        self._event_count = 0
+
+    async def read_body(self, max_bytes: int) -> bytes:
+        """Read the body of the current message."""
+        return b"".join([chunk async for chunk in self._body_chunks(max_bytes)])
+
+    async def discard_body(self, max_bytes: int) -> None:
+        """Read the body of the current message without keeping it in memory."""
+        async for _ in self._body_chunks(max_bytes):
+            pass
+
+    async def _body_chunks(self, max_bytes: int) -> AsyncIterator[bytes]:
+        size = 0
+        while isinstance(event := await self._next_event(), h11.Data):
+            size += len(event.data)
+            if size > max_bytes:
+                raise LimitError("the HTTP body is too large")
+            yield bytes(event.data)
+
+    async def _next_event(self) -> object:
+        self._event_count += 1
+        if self._event_count > _MAX_EVENTS_PER_MESSAGE:
+            raise LimitError("the HTTP message has too many chunks")
+        try:
+            while (event := self._connection.next_event()) is h11.NEED_DATA:
+                data = await self._reader.read(_READ_BYTES)
+                if not data and not self._message_has_begun:
+                    raise ConnectionClosedError("connection closed")
+                self._message_has_begun = True
+                self._connection.receive_data(data)
+        except h11.RemoteProtocolError:
+            # h11's message would quote the peer's bytes.
+            raise ValueError("malformed or incomplete HTTP message") from None
+        return event
+
+
+class ServerStream(_Stream):
+    """Reads one request from a client."""
+
+    def __init__(self, reader: asyncio.StreamReader) -> None:
+        super().__init__(h11.Connection(h11.SERVER, _MAX_HEADER_BYTES), reader)
+
+    async def read_request(self) -> h11.Request:
+        """Read the request line and the headers."""
+        event = await self._next_event()
+        if not isinstance(event, h11.Request):
+            raise ValueError("expected an HTTP request")
+        return event
+
+
+class ClientStream(_Stream):
+    """Sends requests to a server, one at a time."""
+
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        super().__init__(h11.Connection(h11.CLIENT, _MAX_HEADER_BYTES), reader)
+        self._writer = writer
+
+    @property
+    def response_has_begun(self) -> bool:
+        """Whether any byte has arrived in response to the current request."""
+        return self._message_has_begun
+
+    def send_request(
+        self, method: str, path: str, headers: Sequence[tuple[str, str]], body: bytes
+    ) -> None:
+        """Send a request. ``headers`` must include Host; Content-Length is added."""
+        all_headers = [*headers, ("Content-Length", str(len(body)))]
+        send = self._connection.send
+        try:
+            head = send(h11.Request(method=method, target=path, headers=all_headers))
+        except h11.LocalProtocolError as error:
+            raise ValueError(str(error)) from None
+        self._writer.write(head + send(h11.Data(data=body)) + send(h11.EndOfMessage()))
+
+    async def read_status(self) -> int:
+        """Read the status line and headers of the final response, and return its status code."""
+        while isinstance(event := await self._next_event(), h11.InformationalResponse):
+            pass
+        if not isinstance(event, h11.Response):
+            raise ValueError("expected an HTTP response")
+        return event.status_code
+
+    def prepare_next_request(self) -> bool:
+        """Reset the stream after a complete response, and return whether it can be reused."""
+        unexpected_bytes, _ = self._connection.trailing_data
+        if unexpected_bytes or self._connection.their_state is not h11.DONE:
+            return False
+        self._connection.start_next_cycle()
+        self._message_has_begun = False
+        self._event_count = 0
+        return True
+
+    def close(self) -> None:
+        """Close the connection."""
+        self._writer.close()
