@@ -22,13 +22,13 @@ from pathlib import Path
 from benchmarks.tables import Line, show
 from kvtop.workload.clerk.load import Mix
 from kvtop.workload.clerk.stress_worker import run_load
-from kvtop.workload.node.sorted_map import SortedMap
 from kvtop.workload.node.state_machine import StateMachine
 from kvtop.workload.raft.core import bootstrap
 from kvtop.workload.raft.entries import pack_entries
 from kvtop.workload.raft.types import Entry, EntryKind, HardState, SnapshotMeta
 from kvtop.workload.rpc.kv_pb2 import PUT, Batch, Command
 from kvtop.workload.storage.persister import LogWrite, Persister, Report, SnapshotSaved
+from kvtop.workload.storage.skiplist import SkipList
 from kvtop.workload.storage.wal_records import entries_record, hard_state_record
 from kvtop.workload.supervisor.plan import free_ports
 from kvtop.workload.supervisor.protocol import Start
@@ -112,7 +112,7 @@ def _map_overhead(keys: int) -> float:
     """Bytes of the ordered map beyond the objects of its keys and values."""
     pairs = [(b"key%013d" % number, b"v%0255d" % number) for number in range(keys)]
     tracemalloc.start()
-    kept = SortedMap(pairs)
+    kept = SkipList(pairs)
     used, _ = tracemalloc.get_traced_memory()
     tracemalloc.stop()
     return used / len(kept)

@@ -22,7 +22,7 @@ concurrency:
 env:
   BASE: ${{ github.event.pull_request.base.sha || inputs.base }}
   # In memory and on the CPU alone; wal.sync and the cluster depend on the runner's disk.
-  NAMES: sortedmap codec wal.encode statemachine raft parse fold tree layout svg folded
+  NAMES: skiplist codec wal.encode statemachine raft parse fold tree layout svg folded
 
 jobs:
   compare:

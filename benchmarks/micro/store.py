@@ -9,7 +9,6 @@ from queue import SimpleQueue
 
 from benchmarks.micro.timer import repeat
 from kvtop.bench.benchmark import Benchmark, Timer
-from kvtop.workload.node.sorted_map import SortedMap
 from kvtop.workload.node.state_machine import StateMachine
 from kvtop.workload.raft.core import Raft, Settings, bootstrap
 from kvtop.workload.raft.entries import EntryCodec, pack_entries, unpack_entries
@@ -18,6 +17,7 @@ from kvtop.workload.rpc.frames import FrameReader, pack_frame
 from kvtop.workload.rpc.kv_pb2 import PUT, Batch, Command
 from kvtop.workload.rpc.raft_messages import MessageCodec
 from kvtop.workload.storage.persister import Durable, LogWrite, Persister, Report
+from kvtop.workload.storage.skiplist import SkipList
 from kvtop.workload.storage.wal import Scan, encode_batch, read_batches
 from kvtop.workload.storage.wal_records import Replay, entries_record
 
@@ -38,7 +38,7 @@ def _insert() -> Timer:
     keys = shuffled_keys()
 
     def insert() -> None:
-        made = SortedMap()
+        made = SkipList()
         for key in keys:
             made.set(key, key)
 
@@ -47,7 +47,7 @@ def _insert() -> Timer:
 
 def _update() -> Timer:
     keys = shuffled_keys()
-    known, some = SortedMap((key, key) for key in keys), keys[:SCANNED]
+    known, some = SkipList((key, key) for key in keys), keys[:SCANNED]
 
     def update() -> None:
         for key in some:
@@ -58,7 +58,7 @@ def _update() -> Timer:
 
 def _get() -> Timer:
     keys = shuffled_keys()
-    known, some = SortedMap((key, key) for key in keys), keys[:SCANNED]
+    known, some = SkipList((key, key) for key in keys), keys[:SCANNED]
 
     def get() -> None:
         for key in some:
@@ -68,7 +68,7 @@ def _get() -> Timer:
 
 
 def _scan() -> Timer:
-    known = SortedMap((key, key) for key in shuffled_keys())
+    known = SkipList((key, key) for key in shuffled_keys())
     first, last = b"key%08d" % (KEYS // 2), b"key%08d" % (KEYS // 2 + SCANNED)
     return repeat(lambda: sum(1 for _ in known.scan(first, last)))
 
@@ -218,10 +218,10 @@ def _core() -> Timer:
 
 
 STORE = (
-    Benchmark("sortedmap.insert", "a new key into up to 20,000", _insert, KEYS),
-    Benchmark("sortedmap.update", "a known key of 20,000", _update, SCANNED),
-    Benchmark("sortedmap.get", "read a key of 20,000", _get, SCANNED),
-    Benchmark("sortedmap.scan", "a key of a scan over 1,000", _scan, SCANNED),
+    Benchmark("skiplist.insert", "a new key into up to 20,000", _insert, KEYS),
+    Benchmark("skiplist.update", "a known key of 20,000", _update, SCANNED),
+    Benchmark("skiplist.get", "read a key of 20,000", _get, SCANNED),
+    Benchmark("skiplist.scan", "a key of a scan over 1,000", _scan, SCANNED),
     Benchmark("codec.frame", "an RPC frame, cut and packed", _frames, BATCH),
     Benchmark("codec.entry", "a log entry of 256 bytes, packed and unpacked", _pack, BATCH),
     Benchmark("codec.append", "an entry of AppendEntries, both ways", _append, 2 * BATCH),

@@ -75,10 +75,10 @@ def test_slower_than_allowed_fails(tmp_path: Path, capfd: Capture) -> None:
 @pytest.mark.e2e
 @needs_perf
 def test_a_profile(tmp_path: Path) -> None:
-    done = bench("sortedmap.get", "--profile", tmp_path, *QUICK)
+    done = bench("skiplist.get", "--profile", tmp_path, *QUICK)
     assert done.returncode == 0, done.stderr
-    assert "SortedMap.get" in (tmp_path / "sortedmap.get.svg").read_text()
-    recording = tmp_path / "sortedmap.get.kvtop"
+    assert "SkipList.get" in (tmp_path / "skiplist.get.svg").read_text()
+    recording = tmp_path / "skiplist.get.kvtop"
     assert main(["diff", str(recording), str(recording), "-o", str(tmp_path / "diff.svg")]) == 0
 
 
@@ -119,6 +119,6 @@ def test_a_baseline_that_is_none(text: str, tmp_path: Path) -> None:
 def test_names_groups_and_globs() -> None:
     every = list(BENCHMARKS)
     assert chosen(["wal"], every) == ["wal.encode", "wal.sync", "wal.replay"]
-    assert chosen(["*.30s", "sortedmap.get"], every) == ["sortedmap.get", "fold.30s"]
+    assert chosen(["*.30s", "skiplist.get"], every) == ["skiplist.get", "fold.30s"]
     assert chosen(["fold"], every) == chosen(["fold.*"], every)
     assert chosen([], every) == every

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import random
 import shutil
 import signal
 import socket
@@ -15,6 +16,8 @@ import pytest
 
 from kvtop.linux.procfs import arguments
 from kvtop.workload.clerk.clerk import Clerk
+from kvtop.workload.rpc import kv_pb2 as kv
+from kvtop.workload.status import NodeReport
 from kvtop.workload.supervisor.protocol import (
     Error,
     Exited,
@@ -31,7 +34,7 @@ from kvtop.workload.supervisor.protocol import (
     Stopped,
     Stress,
 )
-from tests.workload.harness import SupervisedCluster, perf_files, wait_all_gone
+from tests.workload.harness import PATIENCE, SupervisedCluster, perf_files, wait_all_gone
 
 pytestmark = pytest.mark.e2e
 QUIET = Start(no_stress=True)
@@ -159,3 +162,31 @@ async def test_a_node_whose_port_is_taken_says_so(tmp_path: Path) -> None:
         )
         _, errors = await node.communicate()
     assert node.returncode == 1 and str(port) in errors.decode()
+
+
+async def _write(cluster: SupervisedCluster, leader: NodeReport, command: bytes) -> kv.Result:
+    """Send a serialized batch to the leader. There is no retry, so an election cannot hide."""
+    channel = cluster.connections.channel(int(leader.name.removeprefix("node")))
+    assert await channel.wait_connected(PATIENCE)
+    return kv.Result.FromString(await channel.call("write", command, PATIENCE))
+
+
+async def test_400_000_keys_cause_no_election() -> None:
+    """With one skip list node per key, garbage collection paused the leader for 759 ms."""
+    key_count, keys_per_write = 400_000, 1000
+    keys = [b"key%013d" % number for number in range(key_count)]
+    random.Random(1).shuffle(keys)
+    async with SupervisedCluster(QUIET) as cluster:
+        leader = await cluster.leader()
+
+        for start in range(0, key_count, keys_per_write):
+            chunk = keys[start : start + keys_per_write]
+            batch = kv.Batch(commands=[kv.Command(operation=kv.PUT_MANY, keys=chunk, values=chunk)])
+            result = await _write(cluster, leader, batch.SerializeToString())
+            assert result.status == kv.OK
+
+        reports = [
+            await cluster.wait_report(f"node{node}", lambda report: report.keys == key_count)
+            for node in range(3)
+        ]
+        assert {report.term for report in reports} == {leader.term}

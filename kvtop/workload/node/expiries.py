@@ -1,58 +1,79 @@
-"""When keys expire: as soon as the leader's clock has passed their time.
+"""Expiry times of keys (TTLs).
 
-The leader writes its time to the log before any later write, so all nodes agree at any index.
-Expired keys cannot be read; they are removed bit by bit.
+A key expires when the leader's clock passes its expiry time. The leader writes its clock to the
+log ahead of any later write, so all replicas agree on which keys have expired at any log index.
+An expired key is invisible at once, but its memory is freed in batches.
+
+All times are milliseconds since the Unix epoch.
 """
 
 from __future__ import annotations
 
 import time
 from collections.abc import Mapping
+from itertools import islice
 
-from sortedcontainers import SortedList
+from kvtop.workload.storage.skiplist import SkipList
 
-MAX_DUE = 1000
-"""One entry removes so many keys at most."""
+MAX_REMOVALS_PER_ENTRY = 1000
+"""Bounds the time that applying one REMOVE_EXPIRED entry blocks the event loop."""
 MAX_TIME = 2**63 - 1
+_TIME_BYTES = 8
 
 
 def unix_ms() -> int:
+    """Return the wall-clock time in milliseconds since the Unix epoch."""
     return int(time.time() * 1000)
 
 
 class Expiries:
-    """Times are milliseconds since 1970."""
+    """The expiry times of all keys that have one, indexed by key and by time."""
 
-    def __init__(self, times: Mapping[bytes, int] | None = None, passed: int = 1) -> None:
+    def __init__(self, times: Mapping[bytes, int] | None = None, log_time: int = 1) -> None:
         self.times = dict(times or {})
-        """By key; to be read only."""
-        self.passed = passed
-        """The newest time in the log; 1 has always passed."""
-        self._order = SortedList((when, key) for key, when in self.times.items())
+        """Expiry time by key. Callers must not modify it."""
+        self.log_time = log_time
+        """The latest leader clock in the applied log. At least 1, so 1 is always in the past."""
+        self._by_time = SkipList(
+            (_sort_key(expires_at, key), b"") for key, expires_at in self.times.items()
+        )
 
-    def set(self, key: bytes, when: int) -> None:
+    def set(self, key: bytes, expires_at: int) -> None:
+        """Set or replace the expiry time of ``key``."""
         self.discard(key)
-        self.times[key] = when
-        self._order.add((when, key))
+        self.times[key] = expires_at
+        self._by_time.set(_sort_key(expires_at, key), b"")
 
     def discard(self, key: bytes) -> None:
-        when = self.times.pop(key, None)
-        if when is not None:
-            self._order.remove((when, key))
+        """Remove the expiry time of ``key``, if it has one."""
+        expires_at = self.times.pop(key, None)
+        if expires_at is not None:
+            self._by_time.delete(_sort_key(expires_at, key))
 
-    def has_ended(self, key: bytes, now: int = 0) -> bool:
-        """Whether a key has ended by the log's time, or by ``now`` if that is later."""
-        when = self.times.get(key)
-        return when is not None and when <= max(now, self.passed)
+    def is_expired(self, key: bytes, now: int = 0) -> bool:
+        """Return whether ``key`` has expired by the log's time, or by ``now`` if that is later."""
+        expires_at = self.times.get(key)
+        return expires_at is not None and expires_at <= max(now, self.log_time)
 
-    def is_due(self, now: int) -> bool:
-        return bool(self._order) and self._order[0][0] <= now
+    def any_expired(self, now: int) -> bool:
+        """Return whether any key has expired by ``now``."""
+        first = self._by_time.first_key()
+        return first is not None and int.from_bytes(first[:_TIME_BYTES]) <= now
 
-    def pass_time(self, now: int) -> list[bytes]:
-        """The first ``MAX_DUE`` keys that have ended; they are forgotten here."""
-        self.passed = max(now, self.passed)
-        due: list[bytes] = []
-        while len(due) < MAX_DUE and self.is_due(self.passed):
-            due.append(self._order.pop(0)[1])
-            del self.times[due[-1]]
-        return due
+    def advance(self, now: int) -> list[bytes]:
+        """Advance the log's time to ``now``, then forget and return the oldest expired keys."""
+        self.log_time = max(now, self.log_time)
+        expired: list[bytes] = []
+        for sort_key, _ in islice(self._by_time.scan(), MAX_REMOVALS_PER_ENTRY):
+            if int.from_bytes(sort_key[:_TIME_BYTES]) > self.log_time:
+                break
+            expired.append(sort_key[_TIME_BYTES:])
+        self._by_time.delete_first(len(expired))
+        for key in expired:
+            del self.times[key]
+        return expired
+
+
+def _sort_key(expires_at: int, key: bytes) -> bytes:
+    """Return bytes that sort by expiry time first and by key second."""
+    return expires_at.to_bytes(_TIME_BYTES) + key

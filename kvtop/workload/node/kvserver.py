@@ -401,7 +401,9 @@ class KvServer:
             return  # a write that is under way may have the time already
         now = unix_ms()
         # Until this node serves, entries that are yet to be applied may have keys that expire.
-        may_have_expired = self.machine.expiries.is_due(now) if self.serving else self._proposals
+        may_have_expired = (
+            self.machine.expiries.any_expired(now) if self.serving else self._proposals
+        )
         if may_have_expired:
             batch = kv.Batch()
             batch.commands.add(operation=kv.REMOVE_EXPIRED, expires=now)

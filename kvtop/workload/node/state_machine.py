@@ -14,8 +14,9 @@ from itertools import chain, islice
 
 from kvtop.workload.node.expiries import MAX_TIME, Expiries
 from kvtop.workload.node.limits import MAX_READ, MAX_VALUE, TOO_MUCH
-from kvtop.workload.node.sorted_map import SortedMap, dump_chunks, parse_dump
 from kvtop.workload.rpc import kv_pb2 as kv
+from kvtop.workload.storage.pairs import decode_pairs, encode_pairs
+from kvtop.workload.storage.skiplist import SkipList
 
 MAX_SESSIONS = 10_000
 FREED_AT_ONCE = 2000
@@ -32,11 +33,11 @@ class StateMachine:
     """Applies commands in log order. Results are serialised ``Result`` messages."""
 
     def __init__(self) -> None:
-        self.map = SortedMap()
+        self.map = SkipList()
         self.expiries = Expiries()
         self._sessions: OrderedDict[int, tuple[int, bytes]] = OrderedDict()
         self._newest_session = 0
-        self._cleared: list[SortedMap] = []
+        self._cleared: list[SkipList] = []
         self._room = MAX_READ
         """Bytes of values that the current command may still read or copy."""
 
@@ -55,7 +56,7 @@ class StateMachine:
             return self._open_session()
         if not client:
             if operation == kv.REMOVE_EXPIRED:
-                self._delete(self.expiries.pass_time(command.expires))
+                self._delete(self.expiries.advance(command.expires))
                 return _DONE
             return self._execute(command)
         session = self._sessions.get(client)
@@ -75,13 +76,13 @@ class StateMachine:
     def free_memory(self) -> None:
         """Free some of the keys that CLEAR removed: a million at once would take a second."""
         if self._cleared:
-            self._cleared[-1].remove_last(FREED_AT_ONCE)
+            self._cleared[-1].delete_first(FREED_AT_ONCE)
             if not self._cleared[-1]:
                 self._cleared.pop()
 
     def get(self, key: bytes, now: int = 0) -> bytes | None:
         """Return the value, or None if the key has ended by ``now`` or by the log's time."""
-        if self.expiries.times and self.expiries.has_ended(key, now):
+        if self.expiries.times and self.expiries.is_expired(key, now):
             return None
         return self.map.get(key)
 
@@ -91,26 +92,26 @@ class StateMachine:
         """Yield the pairs from ``start`` to ``end``; None is the value of keys that have ended."""
         if not self.expiries.times:
             return self.map.scan(start, end)
-        ended = self.expiries.has_ended
+        ended = self.expiries.is_expired
         return ((k, None if ended(k, now) else value) for k, value in self.map.scan(start, end))
 
     def snapshot_pieces(self) -> Iterator[bytes]:
         """Copy the state now, and yield it as bytes, piece by piece."""
         sessions = list(self._sessions.items())
         times = self.expiries.times.copy()
-        return _pieces(sessions, times, self.expiries.passed, self.map.copy())
+        return _pieces(sessions, times, self.expiries.log_time, self.map.to_dict())
 
     @classmethod
     def from_snapshot(cls, data: bytes) -> StateMachine:
         result = cls()
         passed, sessions, expiries = _SNAPSHOT_HEAD.unpack_from(data)
-        pairs = parse_dump(memoryview(data)[_SNAPSHOT_HEAD.size :])
+        pairs = decode_pairs(memoryview(data)[_SNAPSHOT_HEAD.size :])
         for client, state in islice(pairs, sessions):
             result._sessions[int.from_bytes(client)] = int.from_bytes(state[:8]), state[8:]
         result._newest_session = max(result._sessions, default=0)
         times = {key: int.from_bytes(when) for key, when in islice(pairs, expiries)}
         result.expiries = Expiries(times, passed)
-        result.map = SortedMap(pairs)
+        result.map = SkipList(pairs)
         return result
 
     def _open_session(self) -> bytes:
@@ -123,7 +124,7 @@ class StateMachine:
     def _execute(self, command: kv.Command) -> bytes:
         operation = command.operation
         if self.expiries.times:
-            expired = [*filter(self.expiries.has_ended, (command.key, *command.keys))]
+            expired = [*filter(self.expiries.is_expired, (command.key, *command.keys))]
             if expired:
                 self._delete(expired)
         if operation == kv.PUT:
@@ -138,9 +139,8 @@ class StateMachine:
         if operation == kv.INCREMENT:
             return self._increment(command)
         if operation == kv.PUT_MANY:
-            pairs = dict(zip(command.keys, command.values, strict=False))
-            self.map.update(pairs)
-            for key in pairs:
+            for key, value in zip(command.keys, command.values, strict=False):
+                self.map.set(key, value)
                 self.expiries.discard(key)
             return _DONE
         if operation == kv.DELETE_MANY:
@@ -155,7 +155,7 @@ class StateMachine:
         if operation == kv.CLEAR:
             if len(self.map) > FREED_AT_ONCE:
                 self._cleared.append(self.map)
-            self.map, self.expiries = SortedMap(), Expiries(passed=self.expiries.passed)
+            self.map, self.expiries = SkipList(), Expiries(log_time=self.expiries.log_time)
             return _DONE
         return _refused("not a step of a transaction")
 
@@ -207,7 +207,7 @@ class StateMachine:
             when = command.expires
         if when > MAX_TIME:
             return _BAD_TIME
-        if 0 < when <= self.expiries.passed:
+        if 0 < when <= self.expiries.log_time:
             self._delete((key,))
         elif when:
             self.expiries.set(key, when)
@@ -296,4 +296,4 @@ def _pieces(
         for client, (sequence, result) in sessions
     )
     times = ((key, when.to_bytes(8)) for key, when in expiries.items())
-    yield from dump_chunks(chain(states, times, pairs.items()))
+    yield from encode_pairs(chain(states, times, pairs.items()))

@@ -9,7 +9,7 @@ import pytest
 import redis
 import redis.asyncio
 
-from kvtop.workload.node.expiries import MAX_DUE, Expiries
+from kvtop.workload.node.expiries import MAX_REMOVALS_PER_ENTRY, Expiries
 from kvtop.workload.node.main import Node
 from kvtop.workload.node.state_machine import StateMachine
 from kvtop.workload.rpc import kv_pb2 as kv
@@ -36,13 +36,13 @@ async def test_keys_end_after_a_restart_too(tmp_path: Path) -> None:
 
 def test_only_an_entry_removes_keys_and_the_first_come_first() -> None:
     machine = StateMachine()
-    for number in (*range(MAX_DUE + 2, 1, -1), 9999):
+    for number in (*range(MAX_REMOVALS_PER_ENTRY + 2, 1, -1), 9999):
         key = b"%04d" % number
         machine.apply_command(kv.Command(operation=kv.SET, key=key, expires=number))
     machine = StateMachine.from_snapshot(b"".join(machine.snapshot_pieces()))
-    removal = kv.Command(operation=kv.REMOVE_EXPIRED, expires=MAX_DUE + 2)
+    removal = kv.Command(operation=kv.REMOVE_EXPIRED, expires=MAX_REMOVALS_PER_ENTRY + 2)
     machine.apply_command(removal)
-    last = b"%04d" % (MAX_DUE + 2)
+    last = b"%04d" % (MAX_REMOVALS_PER_ENTRY + 2)
     assert [key for key, _ in machine.map.scan()] == [last, b"9999"]
     assert machine.get(last) is None  # nobody can see it any more
     machine.apply_command(removal)
@@ -54,7 +54,7 @@ def test_a_changed_time_counts_alone() -> None:
     for when in range(100_000):
         times.set(b"a", when)
     assert not times.is_due(99_998)
-    assert times.pass_time(99_999) == [b"a"]
+    assert times.advance(99_999) == [b"a"]
 
 
 async def test_the_lock_of_redis_py(node: Node) -> None:

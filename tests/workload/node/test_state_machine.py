@@ -138,7 +138,7 @@ def _checked(result: bytes) -> bytes:
 def _saved(machine: StateMachine) -> tuple[object, ...]:
     """Independent of the order in which keys came: one that has ended may still have its place."""
     saved = StateMachine.from_snapshot(_state(machine))
-    return dict(saved.map.scan()), saved._sessions, saved.expiries.times, saved.expiries.passed
+    return dict(saved.map.scan()), saved._sessions, saved.expiries.times, saved.expiries.log_time
 
 
 def _state(machine: StateMachine) -> bytes:
