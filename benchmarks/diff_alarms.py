@@ -6,7 +6,7 @@
     python benchmarks/diff_alarms.py drift --pairs 1000
 
 ``record`` runs the built-in cluster again and again, the planted runs spread among the others: in
-those `StateMachine.apply_data` counts to LOOPS before it begins (an import hook adds the line; no
+those `StateMachine.apply_batch` counts to LOOPS before it begins (an import hook adds the line; no
 file of kvtop is touched). ``judge`` compares pairs of runs of the same build, neighbours in time
 first, and each planted run with the same one before it. ``simulate`` draws the samples of made-up
 programs whose functions have known shares. ``drift`` does the same for a metric with
@@ -214,10 +214,10 @@ def told(title: str, found: Comparison) -> None:
     print(f"{title}: cpu/op {100 * cpu.relative:+.1f} % (p = {cpu.p:.2g})")
     print("  fails:", [v.condition.text for v in found.verdicts if v.fails])
     print(f"  {found.headline}")
-    rank = [f.frame.symbol for f in found.functions].index("StateMachine.apply_data")
+    rank = [f.frame.symbol for f in found.functions].index("StateMachine.apply_batch")
     own = found.functions[rank].own
     print(
-        f"  StateMachine.apply_data is number {rank + 1}: {1e6 * own.delta:+.1f} us/op, "
+        f"  StateMachine.apply_batch is number {rank + 1}: {1e6 * own.delta:+.1f} us/op, "
         f"p = {own.p:.2g}, q = {own.q:.2g}"
     )
 

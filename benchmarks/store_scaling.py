@@ -126,7 +126,7 @@ def _make_data(directory: Path, keys: int, size: int, total: int) -> tuple[int, 
     persister.start(reports.append)
     machine = StateMachine()
     for index in range(1, keys + 1):
-        machine.apply_data(_put(index, keys, size))
+        machine.apply_batch(_put(index, keys, size))
     persister.write(LogWrite(1, hard_state_record(HardState(1, 0)), 0, HardState(1, 0), None))
     first, written, number = 1, 0, 1
     while written < total or first <= keys:
@@ -144,7 +144,7 @@ def _make_data(directory: Path, keys: int, size: int, total: int) -> tuple[int, 
         while persister.waiting > 4:
             time.sleep(0.01)
     meta = SnapshotMeta(keys, 1, bootstrap((0,)).config)
-    persister.save_snapshot(meta, machine.snapshot_pieces())
+    persister.save_snapshot(meta, machine.snapshot_chunks())
     while not any(isinstance(report, SnapshotSaved) for report in reports):
         time.sleep(0.01)
     persister.stop()

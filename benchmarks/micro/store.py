@@ -170,7 +170,7 @@ def _replay() -> Timer:
 
 def _apply() -> Timer:
     machine, batch = StateMachine(), b"".join(map(_put, range(BATCH)))
-    return repeat(lambda: machine.apply_data(batch))
+    return repeat(lambda: machine.apply_batch(batch))
 
 
 class Trio:

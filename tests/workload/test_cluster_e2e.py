@@ -17,6 +17,7 @@ import pytest
 from kvtop.linux.procfs import arguments
 from kvtop.workload.clerk.clerk import Clerk
 from kvtop.workload.rpc import kv_pb2 as kv
+from kvtop.workload.rpc.channel import CallFailed
 from kvtop.workload.status import NodeReport
 from kvtop.workload.supervisor.protocol import (
     Error,
@@ -190,3 +191,16 @@ async def test_400_000_keys_cause_no_election() -> None:
             for node in range(3)
         ]
         assert {report.term for report in reports} == {leader.term}
+
+
+async def test_a_transaction_of_two_million_empty_transactions_causes_no_election() -> None:
+    empty = kv.Command(operation=kv.TRANSACTION)
+    batch = kv.Batch(commands=[kv.Command(operation=kv.TRANSACTION, steps=[empty] * 2_000_000)])
+    async with SupervisedCluster(QUIET) as cluster:
+        leader = await cluster.leader()
+
+        with pytest.raises(CallFailed, match="split it up"):
+            await _write(cluster, leader, batch.SerializeToString())
+
+        await Clerk(cluster.connections).put(b"key", b"value")
+        assert (await cluster.leader()).term == leader.term

@@ -10,7 +10,7 @@ import subprocess
 import pytest
 
 from kvtop.workload.clerk.clerk import Clerk
-from kvtop.workload.node.limits import MAX_VALUE
+from kvtop.workload.node.limits import MAX_VALUE_BYTES
 from kvtop.workload.supervisor.protocol import Start
 from tests.programs import PYTHON_IN_SHELL
 from tests.workload.harness import SupervisedCluster
@@ -25,7 +25,7 @@ NO_NAMESPACE = 77
 
 async def _write_large_value() -> None:
     async with SupervisedCluster(Start(no_stress=True)) as cluster:
-        await Clerk(cluster.connections, deadline=40).put(b"large", bytes(MAX_VALUE))
+        await Clerk(cluster.connections, deadline=40).put(b"large", bytes(MAX_VALUE_BYTES))
 
 
 @pytest.mark.e2e

@@ -55,7 +55,7 @@ class Backups:
         key = os.urandom(8)
         if len(self._copies) >= MAX_COPIES:
             self._copies.pop(next(iter(self._copies))).timer.cancel()
-        pieces = self._server.machine.snapshot_pieces()
+        pieces = self._server.machine.snapshot_chunks()
         self._copies[key] = _Copy(pieces, self._forget_later(key), memoryview(b""))
         return self._next_piece(key)
 

@@ -25,11 +25,11 @@ from pathlib import Path
 from kvtop.util.immutable import immutable
 from kvtop.workload.node.expiries import unix_ms
 from kvtop.workload.node.limits import (
-    MAX_BYTES_TO_SHARE_ENTRY,
-    MAX_READ,
-    TOO_MUCH,
+    MAX_READ_BYTES,
+    MAX_SHARED_WRITE_BYTES,
+    READ_TOO_LARGE,
     may_share_entry,
-    refusal,
+    rejection_reason,
 )
 from kvtop.workload.node.pending import (
     NoRoom,
@@ -217,13 +217,13 @@ class KvServer:
             self.writes.count + len(self._proposals) >= MAX_PENDING
             or self.writes.size + self._proposed_bytes >= MAX_PENDING_WRITE_BYTES
         )
-        is_short = len(data) <= MAX_BYTES_TO_SHARE_ENTRY
+        is_short = len(data) <= MAX_SHARED_WRITE_BYTES
         shares_entry = len(commands) > 1 or (is_short and may_share_entry(commands[0]))
         proposal = Proposal(data, commands, shares_entry, respond)
         if is_full or self.failure or self.disk.trouble:
             self._refuse(is_full, proposal.answer, self.disk.trouble)
             return
-        if not shares_entry and (reason := refusal(commands[0], len(data))):
+        if not shares_entry and (reason := rejection_reason(commands[0], len(data))):
             respond(kv.Result(status=kv.INVALID, message=reason).SerializeToString())
             return
         self._proposals.append(proposal)
@@ -254,7 +254,7 @@ class KvServer:
         values = [machine.get(key, now) for key in keys]
         size = sum([len(value) for value in values if value is not None])
         if size > max_bytes:
-            raise NoRoom if size <= MAX_READ else ValueError(TOO_MUCH)
+            raise NoRoom if size <= MAX_READ_BYTES else ValueError(READ_TOO_LARGE)
         return values
 
     def change_membership(self, change: ConfigChange, respond: Respond) -> None:
@@ -305,7 +305,7 @@ class KvServer:
             return
         meta = self.raft.snapshot_meta(applied)
         began = time.monotonic()
-        self.disk.save_snapshot(meta, self.machine.snapshot_pieces())
+        self.disk.save_snapshot(meta, self.machine.snapshot_chunks())
         if self._turns is not None:
             self._turns.tracer.hold("snapshot", began, time.monotonic())
 
@@ -353,7 +353,7 @@ class KvServer:
             self.hand_over()
         if self.raft.role is RaftRole.LEADER or not self.disk.trouble:
             self.raft.tick(missed)
-        self.machine.free_memory()
+        self.machine.free_cleared_keys()
         if not self._turn_scheduled:
             self._do_turn()
 
@@ -502,7 +502,7 @@ class KvServer:
         apply = self.machine.apply_command
         try:
             if not proposals:
-                self.machine.apply_data(data)
+                self.machine.apply_batch(data)
                 return
             results = [[apply(command) for command in proposal.commands] for proposal in proposals]
         except MemoryError:

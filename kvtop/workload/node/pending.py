@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import NamedTuple
 
-from kvtop.workload.node.limits import MAX_READ
+from kvtop.workload.node.limits import MAX_READ_BYTES
 from kvtop.workload.raft.types import ReadState
 from kvtop.workload.rpc import kv_pb2 as kv
 from kvtop.workload.rpc.flow import FlowControlled
@@ -154,7 +154,7 @@ class PendingReads:
         if client.transport is None:
             return 0
         try:
-            answer = read(client.max_response_size(MAX_READ))
+            answer = read(client.max_response_size(MAX_READ_BYTES))
         except NoRoom:
             client.call_when_writable(partial(self._resume, pending))
             return 0

@@ -11,14 +11,15 @@ from contextlib import suppress
 from kvtop.workload.node.backups import Backups
 from kvtop.workload.node.expiries import unix_ms
 from kvtop.workload.node.kvserver import KvServer
-from kvtop.workload.node.limits import MAX_BYTES_TO_SHARE_ENTRY, may_share_entry
+from kvtop.workload.node.limits import MAX_SHARED_WRITE_BYTES, may_share_entry
 from kvtop.workload.node.pending import NoRoom, Read, not_leader
 from kvtop.workload.raft.core import Raft
 from kvtop.workload.raft.membership import apply_change, has_quorum
 from kvtop.workload.raft.types import ChangeKind, ChangeRefused, ConfigChange, NotLeader, RaftRole
 from kvtop.workload.rpc import kv_pb2 as kv
+from kvtop.workload.rpc.parsing import BadRequest, parse
 from kvtop.workload.rpc.peers import ANNOUNCE, RAFT_MESSAGE
-from kvtop.workload.rpc.provider import BadRequest, Call, Provider, parse
+from kvtop.workload.rpc.provider import Call, Provider
 from kvtop.workload.status import NodeReport
 
 MAX_SCAN_PAIRS = 10_000
@@ -69,7 +70,7 @@ class KvService:
         commands = parse(kv.Batch, data).commands
         if len(commands) != len(call.bodies):
             raise BadRequest("a write is a batch of one command")
-        is_short = len(data) <= MAX_BYTES_TO_SHARE_ENTRY
+        is_short = len(data) <= MAX_SHARED_WRITE_BYTES
         if len(commands) > 1 and not (is_short and all(map(may_share_entry, commands))):
             for single_call in call.split():
                 self._write(single_call)

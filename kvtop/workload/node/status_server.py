@@ -45,7 +45,7 @@ def build_report(server: KvServer, provider: Provider, started: float) -> NodeRe
         voters=tuple(sorted(config.voters)),
         learners=tuple(sorted(config.learners)),
         keys=len(server.machine.map),
-        sessions=server.machine.sessions,
+        sessions=server.machine.session_count,
         elections=server.elections,
         leader_changes=server.leader_changes,
         fdatasyncs=server.disk.syncs,

@@ -15,7 +15,7 @@ import time
 from collections import deque
 from collections.abc import Callable
 
-from kvtop.workload.node.limits import MAX_KEYS, TOO_MANY
+from kvtop.workload.node.limits import MAX_KEYS, TOO_MANY_KEYS
 from kvtop.workload.resp.parser import RequestParser, RespError
 from kvtop.workload.resp.types import (
     OK,
@@ -243,7 +243,7 @@ class _Connection(FlowControlled):
             raise CommandError(f"ERR unknown command '{command}', with args beginning with: {text}")
         count = len(words) - 1
         if count > 2 * MAX_KEYS:
-            raise CommandError(f"ERR {TOO_MANY}")
+            raise CommandError(f"ERR {TOO_MANY_KEYS}")
         if count < spec.low or (spec.high is not None and count > spec.high):
             command = name.decode("ascii", "replace").lower()
             raise CommandError(f"ERR wrong number of arguments for '{command}' command")

@@ -13,9 +13,6 @@ import os
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from ipaddress import ip_address
-from typing import TypeVar
-
-from google.protobuf.message import DecodeError, Message
 
 from kvtop.workload.rpc.envelope_pb2 import (
     BAD_REQUEST,
@@ -27,6 +24,7 @@ from kvtop.workload.rpc.envelope_pb2 import (
 )
 from kvtop.workload.rpc.flow import FlowControlled
 from kvtop.workload.rpc.frames import MAX_CALLS, MAX_FRAME, FrameConnection
+from kvtop.workload.rpc.parsing import BadRequest, parse
 from kvtop.workload.rpc.secret import (
     HELLO,
     NONCE_SIZE,
@@ -131,19 +129,6 @@ MAX_UNSENT = 64 << 20
 """A caller that sends requests but does not read this many bytes of replies is cut off."""
 
 _MAX_REPLY = MAX_FRAME - 1024
-M = TypeVar("M", bound=Message)
-
-
-class BadRequest(ValueError):
-    """The body of a request is not what the method takes; the text goes back to the caller."""
-
-
-def parse(kind: type[M], body: bytes) -> M:
-    """Parse a message of ``kind``. Raises BadRequest."""
-    try:
-        return kind.FromString(body)
-    except DecodeError:
-        raise BadRequest(f"not a {kind.DESCRIPTOR.name}") from None
 
 
 @dataclass(slots=True, eq=False)
@@ -251,10 +236,7 @@ class _ServingConnection(FrameConnection):
             take(body)
 
     def _parse_request(self, number: int, payload: bytes) -> tuple[str, Call]:
-        try:
-            request = Request.FromString(payload)
-        except DecodeError:
-            raise ValueError("a frame that is no request") from None
+        request = parse(Request, payload)
         if not 0 < len(request.bodies) <= MAX_CALLS:
             raise ValueError(f"a request has up to {MAX_CALLS} bodies")
         if self.congested and self.unsent > MAX_UNSENT:

@@ -18,7 +18,7 @@ from kvtop.workload.clerk.clerk import (
     SessionExpired,
     SyncClerk,
 )
-from kvtop.workload.node.limits import MAX_KEY, MAX_VALUE
+from kvtop.workload.node.limits import MAX_KEY_BYTES, MAX_VALUE_BYTES
 from kvtop.workload.node.main import Node
 from kvtop.workload.node.service import MAX_SCAN_PAIRS
 from kvtop.workload.node.state_machine import MAX_SESSIONS
@@ -58,10 +58,10 @@ async def test_scan_in_order_and_over_the_limit_of_one_answer(
 
 async def test_oversized_keys_and_values_are_refused(clerk: Clerk) -> None:
     with pytest.raises(Refused, match="key"):
-        await clerk.put(b"k" * (MAX_KEY + 1), b"")
+        await clerk.put(b"k" * (MAX_KEY_BYTES + 1), b"")
     with pytest.raises(Refused, match="value"):
-        await clerk.put(b"k", bytes(MAX_VALUE + MAX_KEY + 2000))
-    await clerk.put(b"k", bytes(MAX_VALUE))
+        await clerk.put(b"k", bytes(MAX_VALUE_BYTES + MAX_KEY_BYTES + 2000))
+    await clerk.put(b"k", bytes(MAX_VALUE_BYTES))
 
 
 async def test_a_failed_disk_stops_the_node_with_a_sentence(
@@ -192,7 +192,7 @@ async def test_an_idle_client_whose_session_was_forgotten_writes_once(
     opened = kv.Batch(commands=[kv.Command(operation=kv.OPEN_SESSION)] * MAX_SESSIONS)
     node.server.write(opened.SerializeToString(), opened.commands, lambda *answers: None)
     assert await clerk.increment(b"a") == 2
-    assert node.server.machine.sessions == MAX_SESSIONS
+    assert node.server.machine.session_count == MAX_SESSIONS
 
 
 async def test_a_write_in_doubt_is_not_repeated_in_a_new_session(
@@ -217,7 +217,7 @@ async def test_gives_up_at_the_deadline(fakes: list[_FakeNode], pair: Cluster) -
 
 
 async def test_a_scan_over_large_values_comes_in_parts(clerk: Clerk) -> None:
-    pairs = [(key, key * (MAX_VALUE - 2)) for key in (b"a", b"b", b"c")]
+    pairs = [(key, key * (MAX_VALUE_BYTES - 2)) for key in (b"a", b"b", b"c")]
     for key, value in pairs:
         await clerk.put(key, value)
     assert await clerk.scan() == pairs

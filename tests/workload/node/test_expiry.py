@@ -39,7 +39,7 @@ def test_only_an_entry_removes_keys_and_the_first_come_first() -> None:
     for number in (*range(MAX_REMOVALS_PER_ENTRY + 2, 1, -1), 9999):
         key = b"%04d" % number
         machine.apply_command(kv.Command(operation=kv.SET, key=key, expires=number))
-    machine = StateMachine.from_snapshot(b"".join(machine.snapshot_pieces()))
+    machine = StateMachine.from_snapshot(b"".join(machine.snapshot_chunks()))
     removal = kv.Command(operation=kv.REMOVE_EXPIRED, expires=MAX_REMOVALS_PER_ENTRY + 2)
     machine.apply_command(removal)
     last = b"%04d" % (MAX_REMOVALS_PER_ENTRY + 2)
@@ -53,7 +53,7 @@ def test_a_changed_time_counts_alone() -> None:
     times = Expiries()
     for when in range(100_000):
         times.set(b"a", when)
-    assert not times.is_due(99_998)
+    assert not times.any_expired(99_998)
     assert times.advance(99_999) == [b"a"]
 
 

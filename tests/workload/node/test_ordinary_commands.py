@@ -15,7 +15,7 @@ import redis.asyncio
 from kvtop.workload.clerk.clerk import Clerk, Cluster, Refused
 from kvtop.workload.node.backups import MAX_COPIES
 from kvtop.workload.node.kvserver import Options
-from kvtop.workload.node.limits import MAX_KEYS, MAX_VALUE
+from kvtop.workload.node.limits import MAX_KEYS, MAX_VALUE_BYTES
 from kvtop.workload.node.main import Node
 from kvtop.workload.node.service import MAX_SCAN_PAIRS
 from kvtop.workload.rpc import kv_pb2 as kv
@@ -44,14 +44,13 @@ async def test_a_lock_that_ends_after_the_last_moment(
 async def test_a_transaction_that_returns_a_large_value_many_times(
     node: Node, client: redis.asyncio.Redis
 ) -> None:
-    await client.set("big", b"x" * (MAX_VALUE - 1000))
+    await client.set("big", b"x" * (MAX_VALUE_BYTES - 1000))
     pipe = client.pipeline()
     for _ in range(300):
         pipe.set("big", "x", nx=True, get=True)
-    answers = await pipe.incr("n").execute(raise_on_error=False)
-    assert len(answers[0]) == MAX_VALUE - 1000
-    assert all("use fewer keys" in str(answer) for answer in answers[1:-1])
-    assert answers[-1] == 1
+    with pytest.raises(redis.ResponseError, match=r"transaction aborted.*use fewer keys"):
+        await pipe.incr("n").execute()
+    assert await client.get("n") is None
 
 
 async def test_more_keys_than_a_command_may_have(node: Node, client: redis.asyncio.Redis) -> None:
@@ -60,7 +59,7 @@ async def test_more_keys_than_a_command_may_have(node: Node, client: redis.async
         client.mset({f"{number:09}": "" for number in range(MAX_KEYS + 1)}),
         client.delete(*(f"{number:09}" for number in range(MAX_KEYS + 1))),
     ):
-        with pytest.raises(redis.ResponseError, match="20000 keys: use several"):
+        with pytest.raises(redis.ResponseError, match=f"at most {MAX_KEYS} keys"):
             await command
     assert await client.dbsize() == MAX_KEYS
 
@@ -184,7 +183,7 @@ async def test_a_lock_that_is_extended_by_nothing_still_ends(client: redis.async
 async def test_old_values_for_silent_clients_wait_until_others_have_read(
     node: Node, client: redis.asyncio.Redis
 ) -> None:
-    size = MAX_VALUE - 1000
+    size = MAX_VALUE_BYTES - 1000
     await client.set("big", b"x" * size)
     assert await client.exists("big", "big") == 2
     port = node.resp_server.port
@@ -224,14 +223,14 @@ async def test_a_transaction_with_long_answers_is_refused(client: redis.asyncio.
 
 async def test_backups_that_nobody_goes_on_with_are_forgotten(clerk: Clerk) -> None:
     for number in range(3):
-        await clerk.put(b"%d" % number, bytes(MAX_VALUE // 2))
+        await clerk.put(b"%d" % number, bytes(MAX_VALUE_BYTES // 2))
     first, *others = [clerk.copy_state() for _ in range(MAX_COPIES + 1)]
     for copy in (first, *others):
         await anext(copy)
     with pytest.raises(Refused, match="begin the backup again"):
         await anext(first)
     for copy in others:
-        assert sum([len(piece) async for piece in copy]) > MAX_VALUE
+        assert sum([len(piece) async for piece in copy]) > MAX_VALUE_BYTES
 
 
 async def test_a_cursor_of_before_a_restart_is_refused(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from kvtop.workload.clerk.clerk import Clerk, Cluster
 from kvtop.workload.node.kvserver import MAX_PENDING_WRITE_BYTES
-from kvtop.workload.node.limits import MAX_VALUE
+from kvtop.workload.node.limits import MAX_VALUE_BYTES
 from kvtop.workload.node.main import Node
 from kvtop.workload.rpc.kv_pb2 import OVERLOADED, SET, Command, Result
 from kvtop.workload.rpc.peers import NodeAddress
@@ -12,10 +12,10 @@ from tests.workload.conftest import leader_of
 
 
 async def test_writes_that_wait_are_bounded_in_bytes(node: Node) -> None:
-    command = Command(operation=SET, key=b"a", value=bytes(MAX_VALUE))
+    command = Command(operation=SET, key=b"a", value=bytes(MAX_VALUE_BYTES))
     data = command.SerializeToString()
     answers: list[bytes] = []
-    for _ in range(MAX_PENDING_WRITE_BYTES // MAX_VALUE):
+    for _ in range(MAX_PENDING_WRITE_BYTES // MAX_VALUE_BYTES):
         node.server.write(data, (command,), answers.append)
     assert not answers
     node.server.write(data, (command,), answers.append)
@@ -30,7 +30,7 @@ async def test_a_leader_whose_disk_hangs_hands_over(nodes: list[Node]) -> None:
     with leader.server.persister._log_lock:
         writes = 0
         while leader.server.serving:
-            await clerk.put(b"a", bytes(MAX_VALUE - 1000))
+            await clerk.put(b"a", bytes(MAX_VALUE_BYTES - 1000))
             writes += 1
-            assert writes < 2 * MAX_PENDING_WRITE_BYTES // MAX_VALUE
+            assert writes < 2 * MAX_PENDING_WRITE_BYTES // MAX_VALUE_BYTES
     await cluster.close()

@@ -12,7 +12,7 @@ import redis.asyncio
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from kvtop.workload.node.limits import MAX_READ
+from kvtop.workload.node.limits import MAX_READ_BYTES
 from kvtop.workload.node.main import Node
 from kvtop.workload.resp.commands import MAX_CURSORS
 from kvtop.workload.resp.glob import matcher
@@ -173,7 +173,7 @@ async def test_one_scan_does_not_forget_another(client: redis.asyncio.Redis) -> 
 
 
 async def test_mget_has_a_size(client: redis.asyncio.Redis) -> None:
-    await client.set("big", b"x" * (MAX_READ // 2))
+    await client.set("big", b"x" * (MAX_READ_BYTES // 2))
     assert len(await client.mget("big", "no")) == 2
     with pytest.raises(redis.ResponseError, match="use fewer keys"):
         await client.mget("big", "big", "big")

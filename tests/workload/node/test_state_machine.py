@@ -6,9 +6,11 @@ import random
 from collections import OrderedDict
 from collections.abc import Iterator
 
+import pytest
+
 from kvtop.workload.node import limits
-from kvtop.workload.node.limits import MAX_VALUE
-from kvtop.workload.node.state_machine import MAX_SESSIONS, StateMachine
+from kvtop.workload.node.limits import MAX_VALUE_BYTES
+from kvtop.workload.node.state_machine import KEYS_FREED_PER_TICK, MAX_SESSIONS, StateMachine
 from kvtop.workload.rpc import kv_pb2 as kv
 
 KEY = b"key"
@@ -30,16 +32,53 @@ def test_put_many_and_delete_many() -> None:
     assert _do(machine, operation=kv.DELETE_MANY, keys=[b"a", b"b", b"c"]).number == 2
 
 
-def test_a_transaction_answers_each_step_and_bounds_what_it_reads() -> None:
+def test_a_read_beyond_the_size_limit_is_rejected() -> None:
     machine = StateMachine()
-    big = kv.Command(operation=kv.SET, key=KEY, value=bytes(limits.MAX_READ // 2 - len(KEY)))
-    read = kv.Command(operation=kv.READ_MANY, keys=[KEY])
-    count = kv.Command(operation=kv.INCREMENT, key=b"n", delta=1)
-    done = _do(machine, operation=kv.TRANSACTION, steps=[big, *[read] * 9, count])
-    results = [kv.Result.FromString(result) for result in done.results]
-    assert [result.status for result in results] == [kv.OK] * 3 + [kv.INVALID] * 7 + [kv.OK]
-    assert machine.map.get(b"n") == b"1"
-    assert _do(machine, operation=kv.READ_MANY, keys=[KEY] * 9).status == kv.INVALID
+    _do(machine, operation=kv.SET, key=KEY, value=bytes(limits.MAX_READ_BYTES // 2 - len(KEY)))
+
+    assert _do(machine, operation=kv.READ_MANY, keys=[KEY] * 2).status == kv.OK
+    assert _do(machine, operation=kv.READ_MANY, keys=[KEY] * 3).status == kv.INVALID
+
+
+@pytest.mark.parametrize(
+    "oversized_step",
+    [
+        kv.Command(operation=kv.READ_MANY, keys=[b"large"] * 2),
+        kv.Command(operation=kv.APPEND, key=b"large", value=b"x"),
+    ],
+    ids=["read limit", "value limit"],
+)
+@pytest.mark.parametrize(
+    "earlier_step",
+    [
+        kv.Command(operation=kv.PUT, key=b"new", value=b"1"),
+        kv.Command(operation=kv.PUT, key=b"expiring", value=b"2"),
+        kv.Command(operation=kv.SET, key=b"plain", value=b"2", expires=2000),
+        kv.Command(operation=kv.PUT_MANY, keys=[b"new", b"plain", b"new"], values=[b"2"] * 3),
+        kv.Command(operation=kv.DELETE_MANY, keys=[b"plain", b"expiring"]),
+        kv.Command(operation=kv.INCREMENT, key=b"plain", delta=1),
+        kv.Command(operation=kv.EXPIRE, key=b"expiring"),
+        kv.Command(operation=kv.CLEAR),
+    ],
+    ids=lambda step: kv.Operation.Name(step.operation),
+)
+def test_a_step_that_exceeds_a_size_limit_rolls_back_the_whole_transaction(
+    earlier_step: kv.Command, oversized_step: kv.Command
+) -> None:
+    machine = StateMachine()
+    filler = [b"%d" % number for number in range(KEYS_FREED_PER_TICK)]
+    _do(machine, operation=kv.PUT_MANY, keys=filler, values=filler)
+    _do(machine, operation=kv.PUT, key=b"plain", value=b"1")
+    _do(machine, operation=kv.SET, key=b"expiring", value=b"1", expires=1000)
+    before = list(machine.map.scan()), dict(machine.expiries.times)
+    put_large = kv.Command(operation=kv.PUT, key=b"large", value=bytes(MAX_VALUE_BYTES))
+
+    result = _do(machine, operation=kv.TRANSACTION, steps=[earlier_step, put_large, oversized_step])
+    machine.free_cleared_keys()
+
+    assert result.status == kv.INVALID
+    assert "nothing was changed" in result.message
+    assert (list(machine.map.scan()), machine.expiries.times) == before
 
 
 def test_a_repeated_command_is_answered_and_not_repeated() -> None:
@@ -68,7 +107,7 @@ def test_the_longest_unused_session_expires() -> None:
     assert _do(machine, **put, client=second, sequence=1).status == kv.SESSION_EXPIRED
     assert _do(machine, **put, client=first, sequence=2).status == kv.OK
     # A number never comes back, however late its opening or a retry arrives.
-    machine = StateMachine.from_snapshot(b"".join(machine.snapshot_pieces()))
+    machine = StateMachine.from_snapshot(b"".join(machine.snapshot_chunks()))
     others += [_open(machine) for _ in range(MAX_SESSIONS)]
     assert len({first, second, *others}) == 2 * MAX_SESSIONS + 1
     assert _do(machine, **put, client=first, sequence=2).status == kv.SESSION_EXPIRED
@@ -86,9 +125,9 @@ def test_opening_a_session_does_not_look_through_all_others() -> None:
 
 def test_a_value_cannot_grow_without_bound() -> None:
     machine = StateMachine()
-    assert _do(machine, operation=kv.APPEND, key=KEY, value=bytes(MAX_VALUE)).status == kv.OK
+    assert _do(machine, operation=kv.APPEND, key=KEY, value=bytes(MAX_VALUE_BYTES)).status == kv.OK
     assert _do(machine, operation=kv.APPEND, key=KEY, value=b"5").status == kv.INVALID
-    assert machine.map.get(KEY) == bytes(MAX_VALUE)
+    assert machine.map.get(KEY) == bytes(MAX_VALUE_BYTES)
 
 
 U64, S64 = (0, 1, 2, 2**31, 2**63 - 1, 2**63, 2**64 - 1), (0, 1, -1, 2**63 - 1, -(2**63))
@@ -121,8 +160,8 @@ def test_any_commands_leave_a_state_that_can_be_saved() -> None:
         machine, restarted = StateMachine(), StateMachine()
         for _ in range(15):
             commands = chance.choices(some, k=chance.randint(1, 3))
-            assert isinstance(limits.refusal(commands[0], commands[0].ByteSize()), str)
-            results = machine.apply_data(kv.Batch(commands=commands).SerializeToString())
+            assert isinstance(limits.rejection_reason(commands[0], commands[0].ByteSize()), str)
+            results = machine.apply_batch(kv.Batch(commands=commands).SerializeToString())
             assert len(b"".join(map(_checked, results))) < 30_000, seed
             assert [restarted.apply_command(command) for command in commands] == results, seed
             assert _saved(restarted) == _saved(machine), seed
@@ -142,12 +181,12 @@ def _saved(machine: StateMachine) -> tuple[object, ...]:
 
 
 def _state(machine: StateMachine) -> bytes:
-    return b"".join(machine.snapshot_pieces())
+    return b"".join(machine.snapshot_chunks())
 
 
 def test_a_snapshot_is_of_the_moment_it_was_asked_for() -> None:
     machine = StateMachine()
     _do(machine, operation=kv.SET, key=KEY, value=b"old")
-    pieces = machine.snapshot_pieces()
+    pieces = machine.snapshot_chunks()
     _do(machine, operation=kv.SET, key=KEY, value=b"new")
     assert StateMachine.from_snapshot(b"".join(pieces)).map.get(KEY) == b"old"

@@ -59,3 +59,15 @@ async def test_a_transaction_has_a_size(client: redis.asyncio.Redis) -> None:
     with pytest.raises(redis.ResponseError, match="a transaction may have"):
         await pipe.execute()
     assert await client.get("a") is None
+
+
+async def test_a_size_limit_rejects_the_whole_transaction(client: redis.asyncio.Redis) -> None:
+    size = 7_000_000  # appending to one such value is within the limit, to two is not
+    await client.set("a", bytes(size))
+    await client.set("b", bytes(size))
+
+    with pytest.raises(redis.ResponseError, match="transaction aborted"):
+        await client.pipeline().append("a", "x").append("b", "x").execute()
+
+    assert await client.strlen("a") == size
+    assert await client.strlen("b") == size

@@ -1,0 +1,118 @@
+"""Parses protobuf messages from clients at a bounded cost.
+
+The size of a message does not bound the cost of parsing it. An empty sub-message takes two bytes
+on the wire and about 140 in memory, so one 16 MiB frame can take a second and a gigabyte to parse.
+Large messages therefore have their fields counted first.
+
+The wire format is described at https://protobuf.dev/programming-guides/encoding/.
+"""
+
+from __future__ import annotations
+
+from functools import cache
+from typing import TypeVar
+
+from google.protobuf.descriptor import Descriptor
+from google.protobuf.message import DecodeError, Message
+
+MAX_FIELDS = 160_000
+"""Fields per message, nested ones included: eight per step of the largest allowed transaction."""
+MAX_NESTED_MESSAGES = 25_000
+"""More than the steps of the largest allowed transaction, which has its own error message."""
+_MIN_FIELD_BYTES = 2  # a tag and a value or length
+_CONTINUATION_BIT = 0x80
+_WIRE_TYPE_BITS = 3
+_WIRE_TYPE_MASK = 0b111
+_MAX_VARINT_BITS = 70
+
+# Wire types
+_VARINT = 0
+_LENGTH_DELIMITED = 2
+_FIXED_SIZES = {1: 8, 5: 4}
+
+M = TypeVar("M", bound=Message)
+
+
+class BadRequest(ValueError):
+    """A request is malformed or too large. The message is sent back to the client."""
+
+
+def parse(message_type: type[M], data: bytes) -> M:
+    """Parse an untrusted message. Raises BadRequest if it is malformed or has too many fields."""
+    descriptor = message_type.DESCRIPTOR
+    try:
+        if len(data) > MAX_FIELDS * _MIN_FIELD_BYTES:
+            _check_field_count(descriptor, data)  # type: ignore[arg-type]
+        return message_type.FromString(data)
+    except (DecodeError, IndexError):
+        raise BadRequest(f"malformed {descriptor.name} message") from None
+
+
+def _check_field_count(descriptor: Descriptor, data: bytes) -> None:
+    """Walk the fields without decoding them. Raises BadRequest, DecodeError, IndexError.
+
+    This blocks the event loop, so the common case of a one-byte varint avoids a function call.
+    """
+    nested_types, message_end = _nested_types(descriptor), len(data)
+    enclosing_messages: list[tuple[dict[int, Descriptor], int]] = []
+    position = messages = 0
+    for _ in range(MAX_FIELDS + 1):
+        while position >= message_end:
+            if position > message_end:
+                raise DecodeError("a field extends past the end of its message")
+            if not enclosing_messages:
+                return
+            nested_types, message_end = enclosing_messages.pop()
+        tag = data[position]
+        position += 1
+        if tag & _CONTINUATION_BIT:
+            tag, position = _read_varint(data, position - 1)
+        wire_type = tag & _WIRE_TYPE_MASK
+        if wire_type not in (_VARINT, _LENGTH_DELIMITED):
+            position += _fixed_size(wire_type)
+            continue
+        value = data[position]
+        position += 1
+        if value & _CONTINUATION_BIT:
+            value, position = _read_varint(data, position - 1)
+        if tag in nested_types:
+            messages += 1
+            if messages > MAX_NESTED_MESSAGES:
+                break
+            enclosing_messages.append((nested_types, message_end))
+            nested_types, message_end = _nested_types(nested_types[tag]), position + value
+        elif wire_type == _LENGTH_DELIMITED:
+            position += value
+    raise BadRequest(
+        f"a request may have at most {MAX_FIELDS} fields and {MAX_NESTED_MESSAGES} commands or "
+        "steps: split it up"
+    )
+
+
+@cache
+def _nested_types(descriptor: Descriptor) -> dict[int, Descriptor]:
+    """Return the types of a message's sub-messages by their tag on the wire."""
+    return {
+        field.number << _WIRE_TYPE_BITS | _LENGTH_DELIMITED: field.message_type
+        for field in descriptor.fields
+        if field.message_type is not None
+    }
+
+
+def _fixed_size(wire_type: int) -> int:
+    if wire_type not in _FIXED_SIZES:
+        raise DecodeError(f"unsupported wire type {wire_type}")
+    return _FIXED_SIZES[wire_type]
+
+
+def _read_varint(data: bytes, position: int) -> tuple[int, int]:
+    """Return the varint at ``position`` and the position after it."""
+    value = shift = 0
+    while shift < _MAX_VARINT_BITS:
+        byte = data[position]
+        position += 1
+        value |= (byte & ~_CONTINUATION_BIT) << shift
+        if not byte & _CONTINUATION_BIT:
+            return value, position
+        shift += 7
+    raise DecodeError("overlong varint")

@@ -1,0 +1,62 @@
+"""Parsing of untrusted protobuf messages at a bounded cost."""
+
+from __future__ import annotations
+
+import pytest
+from google.protobuf.message import Message
+from hypothesis import given
+from hypothesis import strategies as st
+
+from kvtop.workload.node.limits import MAX_KEYS
+from kvtop.workload.rpc import kv_pb2 as kv
+from kvtop.workload.rpc.envelope_pb2 import Request
+from kvtop.workload.rpc.parsing import MAX_FIELDS, BadRequest, parse
+
+LARGE_COMMAND = kv.Command(value=bytes(4 * MAX_FIELDS)).SerializeToString()
+"""Any message that starts with this is large enough to have its fields counted."""
+
+
+@pytest.mark.parametrize(
+    "message",
+    [
+        kv.Batch(commands=[kv.Command()] * (MAX_FIELDS + 1)),
+        kv.Batch(commands=[kv.Command(steps=[kv.Command()] * MAX_FIELDS)]),
+        kv.Batch(commands=[kv.Command(steps=[kv.Command(keys=[b""] * MAX_FIELDS)])]),
+        Request(bodies=[b""] * (MAX_FIELDS + 1)),
+    ],
+    ids=["commands", "steps", "keys of a step", "bodies"],
+)
+def test_a_message_with_too_many_fields_is_rejected(message: Message) -> None:
+    with pytest.raises(BadRequest, match="at most"):
+        parse(type(message), message.SerializeToString())
+
+
+def test_the_largest_allowed_transaction_is_accepted() -> None:
+    step = kv.Command(
+        operation=kv.SET,
+        key=b"key",
+        value=b"value",
+        expires=1,
+        condition=kv.IF_ABSENT,
+        return_old=True,
+    )
+    batch = kv.Batch(commands=[kv.Command(operation=kv.TRANSACTION, steps=[step] * MAX_KEYS)])
+
+    assert parse(kv.Batch, batch.SerializeToString()) == batch
+
+
+def test_a_value_that_looks_like_many_fields_counts_as_one() -> None:
+    lookalike = kv.Command(steps=[kv.Command()] * 2 * MAX_FIELDS).SerializeToString()
+    command = kv.Command(value=lookalike, client=7, delta=-1)
+
+    assert parse(kv.Command, command.SerializeToString()) == command
+
+
+@given(st.binary(max_size=30))
+def test_arbitrary_bytes_are_parsed_as_protobuf_does_or_rejected(suffix: bytes) -> None:
+    data = LARGE_COMMAND + suffix
+    try:
+        parsed = parse(kv.Command, data)
+    except BadRequest:
+        return
+    assert parsed == kv.Command.FromString(data)
