@@ -1,4 +1,4 @@
-"""A regular expression of exponential time does not hold up kvtop, wherever somebody gives one."""
+"""Patterns from users run in linear time, wherever they are given."""
 
 from __future__ import annotations
 
@@ -6,45 +6,84 @@ import subprocess
 import sys
 from pathlib import Path
 
-from kvtop.app.base import BaseApp
+import pytest
+
 from kvtop.config.layer_rules import user_rules
 from kvtop.profile.layers import Layers
 from kvtop.profile.stacks import StackTable
 from kvtop.profile.tree import TreeOptions
+from kvtop.util.user_regex import PatternError, UserPattern, smart_case_pattern
 from kvtop.widgets.dialogs import compile_pattern
 from kvtop.widgets.flamegraph.state import FlameState
 
-SLOW = "^(a+)+$"
-SYMBOL = f"{'a' * 26}!"
+EXPONENTIAL = "^(a+)+$"
+MATCHING = "a" * 80
+ALMOST_MATCHING = MATCHING + "!"
+"""A backtracking engine needs 2**80 steps to find that `EXPONENTIAL` does not match this."""
 
 
-async def test_on_the_screen_it_finds_nothing_more_and_that_is_told_once(tmp_path: Path) -> None:
+def run_kvtop(*arguments: str | Path) -> subprocess.CompletedProcess[str]:
+    command = [sys.executable, "-m", "kvtop", *arguments]
+    return subprocess.run(command, capture_output=True, text=True, timeout=100)
+
+
+@pytest.fixture
+def profile(tmp_path: Path) -> Path:
+    path = tmp_path / "profile.folded"
+    path.write_text(f"main;{ALMOST_MATCHING} 5000\nmain;{MATCHING} 3000\n")
+    return path
+
+
+def test_flamegraph_search_does_not_backtrack() -> None:
     table = StackTable()
-    stack = table.stack_id([table.frame_id(SYMBOL, ""), table.frame_id(f"{SYMBOL}!", "")])
-    app = BaseApp[int]("auto")
-    async with app.run_test() as pilot:
-        state = FlameState(table, TreeOptions())
-        state.set_groups({"": {stack: 1}})
-        state.search(compile_pattern(SLOW))
-        assert state.matched_weight() == 0
-        await pilot.pause()
-        assert len(app._notifications) == 1
+    state = FlameState(table, TreeOptions())
+    hit, miss = (table.stack_id([table.frame_id(name, "")]) for name in (MATCHING, ALMOST_MATCHING))
+    state.set_groups({"": {hit: 3, miss: 5}})
 
-        rules = tmp_path / "layers.toml"
-        rules.write_text(f"[[rule]]\nlayer = 'mine'\nsymbol = '{SLOW}'\n")
-        assert Layers(table, user_rules(rules)).layer(stack) == "other"
-        await pilot.pause()
-        assert [note.message for note in app._notifications] == [
-            "/^(a+)+$/ takes too long: simplify its regular expression, for example (a+)+ to a+."
-        ] * 2
+    state.search(compile_pattern(EXPONENTIAL))
+
+    assert state.matched_weight() == 3
 
 
-def test_on_the_command_line_it_is_an_error(tmp_path: Path) -> None:
-    profile = tmp_path / "x.folded"
-    profile.write_text(f"main;{SYMBOL} 5\n")
-    for command in (
-        ["flame", str(profile), "--to", "svg", "-o", "-", "--exclude", SLOW],
-        ["diff", str(profile), str(profile), "--fail-on", f"self:{SLOW} > 5%"],
-    ):
-        done = subprocess.run([sys.executable, "-m", "kvtop", *command], capture_output=True)
-        assert done.returncode == 2 and b"takes too long: simplify" in done.stderr
+@pytest.mark.parametrize(("symbol", "layer"), [(MATCHING, "mine"), (ALMOST_MATCHING, "other")])
+def test_layer_rules_do_not_backtrack(symbol: str, layer: str, tmp_path: Path) -> None:
+    rules = tmp_path / "layers.toml"
+    rules.write_text(f"[[rule]]\nlayer = 'mine'\nsymbol = '{EXPONENTIAL}'\n")
+    table = StackTable()
+    stack = table.stack_id([table.frame_id(symbol, "")])
+
+    assert Layers(table, user_rules(rules)).layer(stack) == layer
+
+
+def test_flame_exclude_does_not_backtrack(profile: Path) -> None:
+    result = run_kvtop("flame", profile, "--to", "folded", "-o", "-", "--exclude", EXPONENTIAL)
+
+    assert result.stdout == f"main;{ALMOST_MATCHING} 5000\n"
+
+
+def test_diff_condition_does_not_backtrack(profile: Path) -> None:
+    result = run_kvtop("diff", profile, profile, "--fail-on", f"self:{EXPONENTIAL} > 5%")
+
+    assert result.returncode == 0, result.stderr
+
+
+@pytest.mark.parametrize("pattern", ["(", "(?!lookahead)", r"(a)\1", "((a{100}){100}){100}"])
+def test_a_pattern_that_re2_rejects_raises_without_logging(
+    pattern: str, capfd: pytest.CaptureFixture[str]
+) -> None:
+    with pytest.raises(PatternError):
+        UserPattern(pattern)
+
+    assert capfd.readouterr().err == ""
+
+
+def test_text_with_undecodable_bytes_can_be_searched() -> None:
+    assert UserPattern("server").search("\udcff server")
+
+
+@pytest.mark.parametrize(
+    ("pattern", "text", "matches"),
+    [("send", "SEND", True), ("Send", "send", False), (r"\Send", "XEND", True)],
+)
+def test_case_matters_only_with_a_capital_letter(pattern: str, text: str, matches: bool) -> None:
+    assert (smart_case_pattern(pattern).search(text) is not None) is matches

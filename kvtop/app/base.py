@@ -20,8 +20,6 @@ from textual.drivers.linux_driver import LinuxDriver
 
 from kvtop.app.screens.base import Command, ProfileScreen
 from kvtop.config.options import THEMES
-from kvtop.util.sanitize import safe_text
-from kvtop.util.user_regex import SlowPatternError, UserPattern
 from kvtop.widgets.toolkit.pane import Keyed
 
 Result = TypeVar("Result")
@@ -40,16 +38,12 @@ class BaseApp(App[Result]):
             os.environ.pop("NO_COLOR", None)
         # Textual chooses its filter from this argument; a theme alone would be black on black.
         super().__init__(ansi_color=True if theme == "mono" else None)
-        UserPattern.on_slow = self._tell_slow_pattern
         if THEMES[theme]:
             self.theme = THEMES[theme]
 
     def get_driver_class(self) -> type[Driver]:
         chosen = super().get_driver_class()
         return _Terminal if chosen is LinuxDriver else chosen
-
-    def _tell_slow_pattern(self, error: SlowPatternError) -> None:
-        self.notify(safe_text(str(error)), severity="warning", markup=False)
 
     def _fatal_error(self) -> None:
         # Textual's own prints a traceback with local variables.

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import re
 import sys
 from dataclasses import replace
 from math import inf
@@ -22,7 +21,7 @@ from kvtop.formats.units import SAMPLES_UNIT, parse_unit, split_unit
 from kvtop.formats.write import KNOWN_SUFFIXES, OutputFormat, format_for_filename, render
 from kvtop.profile.ring import SampleRing
 from kvtop.recording.reader import Recording
-from kvtop.util.user_regex import Pattern, UserPattern
+from kvtop.util.user_regex import Pattern, PatternError, UserPattern, smart_case_pattern
 
 _DESCRIPTION = f"""\
 Convert a profile without opening a screen.
@@ -103,8 +102,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def pattern(text: str) -> UserPattern:
     """Compile a regex; it ignores case unless it has capital letters."""
     try:
-        return UserPattern(text, 0 if any(c.isupper() for c in text) else re.IGNORECASE)
-    except re.error as error:
+        return smart_case_pattern(text)
+    except PatternError as error:
         raise argparse.ArgumentTypeError(f"{text!r} is no regular expression: {error}") from None
 
 

@@ -22,7 +22,6 @@ from kvtop.cli.global_options import apply_global_options
 from kvtop.cli.streams import OutputError
 from kvtop.config.settings import UsageError, add_options, load
 from kvtop.util.sanitize import safe_text
-from kvtop.util.user_regex import SlowPatternError
 
 COMMANDS = {
     "run": ("kvtop.cli.run", "run without a screen: record, print a summary"),
@@ -133,7 +132,7 @@ def main(argv: Sequence[str] | None = None) -> int:
             return _main(sys.argv[1:] if argv is None else argv)
         finally:
             sys.stdout.flush()
-    except (UsageError, SlowPatternError) as error:
+    except UsageError as error:
         # The error may quote names as the user wrote them.
         print("kvtop:", "\n".join(map(safe_text, str(error).split("\n"))), file=sys.stderr)
         return 2

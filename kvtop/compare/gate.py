@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Sequence
 from enum import StrEnum
 from math import ceil, inf
@@ -15,7 +14,7 @@ from kvtop.config.settings import UsageError
 from kvtop.config.values import comparison
 from kvtop.util.immutable import immutable
 from kvtop.util.sanitize import safe_text
-from kvtop.util.user_regex import Pattern, UserPattern
+from kvtop.util.user_regex import Pattern, PatternError, smart_case_pattern
 
 MAX_GUILTY = 5
 MAX_NAMELESS_SHARE = 0.5
@@ -253,8 +252,6 @@ def _figure(figure: str, text: str) -> tuple[Of, str, Pattern | None]:
     if not pattern:
         raise ConditionError(f"{text!r} has no REGEX after {kind}: {_EXAMPLES}")
     try:
-        # A pattern with capitals is case sensitive, as everywhere in kvtop.
-        flags = 0 if any(c.isupper() for c in pattern) else re.IGNORECASE
-        return Of(kind), figure, UserPattern(pattern, flags)
-    except re.error as error:
+        return Of(kind), figure, smart_case_pattern(pattern)
+    except PatternError as error:
         raise ConditionError(f"{pattern!r} is no regular expression: {error}") from None

@@ -1,259 +1,275 @@
-"""Profiles for and from ``pprof``: gzipped messages of github.com/google/pprof's profile.proto."""
+"""Reads and writes the format of ``pprof``: one gzipped ``Profile`` message of pprof.proto."""
 
 from __future__ import annotations
 
 import gzip
 import io
 import re
-from collections.abc import Callable, Mapping
-from typing import Any
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
 
-from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 from google.protobuf.message import DecodeError
 
+from kvtop.formats import pprof_pb2
 from kvtop.formats.detect import GZIP
 from kvtop.formats.model import ExportData, Profile, Thread
-from kvtop.formats.re2 import compile_re2
 from kvtop.formats.svg.write import SvgMeta
-from kvtop.formats.units import integer_weights
+from kvtop.formats.units import SAMPLES_UNIT, integer_weights
 from kvtop.formats.unpacked import unpacked
 from kvtop.profile.demangle import demangle
 from kvtop.profile.frames import UNKNOWN_SYMBOL, frame_from_source
 from kvtop.profile.scope import is_clock_event
 from kvtop.profile.stacks import StackTable
-from kvtop.util.immutable import immutable
 from kvtop.util.sanitize import safe_text
+from kvtop.util.user_regex import PatternError, UserPattern
 
-_GROUP_LABELS = ("group", "comm", "thread_comm", "thread name")  # the first is kvtop's own
+_GROUP_LABEL = "group"
+_GROUP_LABELS = (_GROUP_LABEL, "comm", "thread_comm", "thread name")
+"""Sample labels that name a group, in order of preference. kvtop writes the first."""
 _ARGUMENTS = re.compile(r"(?<!operator)\((?!anonymous namespace\)).*", re.DOTALL)
-_FIELDS_OF_MESSAGES = {
-    "Profile": "sample_type 1 *ValueType, sample 2 *Sample, mapping 3 *Mapping, "
-    "location 4 *Location, function 5 *Function, string_table 6 *bytes, drop_frames 7 int64, "
-    "keep_frames 8 int64, time_nanos 9 int64, duration_nanos 10 int64, period_type 11 ValueType, "
-    "period 12 int64, comment 13 *int64, default_sample_type 14 int64",
-    "ValueType": "type 1 int64, unit 2 int64",
-    "Sample": "location_id 1 *uint64, value 2 *int64, label 3 *Label",
-    "Label": "key 1 int64, str 2 int64",
-    "Mapping": "id 1 uint64, filename 5 int64, has_functions 7 bool",
-    "Location": "id 1 uint64, mapping_id 2 uint64, line 4 *Line",
-    "Line": "function_id 1 uint64, line 2 int64",
-    "Function": "id 1 uint64, name 2 int64, system_name 3 int64, filename 4 int64",
-}
-"""The fields that are used: name, number, type; "*" is repeated. Texts need not be UTF-8."""
+# RE2 needs time proportional to the pattern's size times the name's length, and the CPU budget
+# cannot interrupt it. The patterns that pprof itself writes are shorter than 2,000 characters.
+_MAX_PATTERN_LENGTH = 8192
+_MAX_MATCHED_NAME_LENGTH = 2048
 
 
-def _profile_class() -> Any:
-    file = descriptor_pb2.FileDescriptorProto(name="pprof.proto", package="pprof", syntax="proto3")
-    kinds = descriptor_pb2.FieldDescriptorProto
-    for message, fields in _FIELDS_OF_MESSAGES.items():
-        descriptor = file.message_type.add(name=message)
-        for name, number, kind in (field.split() for field in fields.split(", ")):
-            field = descriptor.field.add(name=name, number=int(number))
-            field.label = kinds.LABEL_REPEATED if kind[0] == "*" else kinds.LABEL_OPTIONAL
-            kind = kind.removeprefix("*")
-            if kind in _FIELDS_OF_MESSAGES:
-                field.type, field.type_name = kinds.TYPE_MESSAGE, f".pprof.{kind}"
-            else:
-                field.type = kinds.Type.Value(f"TYPE_{kind.upper()}")
-    pool = descriptor_pool.DescriptorPool()
-    pool.Add(file)
-    return message_factory.GetMessageClass(pool.FindMessageTypeByName("pprof.Profile"))
+class InvalidPprofError(ValueError):
+    """The file is not a pprof profile, is damaged, or lacks the requested sample type."""
 
 
-_Profile = _profile_class()
-
-
-def write_pprof(content: ExportData) -> bytes:
-    """Write the ``.pb.gz`` file; samples of a named group carry the label ``group``."""
-    table, meta = content.table, content.meta
-    profile = _Profile()
-    strings = {"": 0}
-    functions: dict[int, int] = {}
-    objects: dict[str, int] = {}
-
-    def text(value: str) -> int:
-        return strings.setdefault(safe_text(value), len(strings))
-
-    def place(frame_id: int) -> int:
-        """Add a function, with a location of the same number."""
-        number = functions.get(frame_id)
-        if number is None:
-            number = functions[frame_id] = len(functions) + 1
-            frame = table.frame(frame_id)
-            name = text(frame.symbol)
-            profile.function.add(id=number, name=name, system_name=name, filename=text(frame.file))
-            mapping = objects.setdefault(frame.object, len(objects) + 1) if frame.object else 0
-            location = profile.location.add(id=number, mapping_id=mapping)
-            location.line.add(function_id=number, line=frame.line)
-        return number
-
-    for name, counts in content.groups.items():
+def write_pprof(data: ExportData) -> bytes:
+    """Return the contents of a ``.pb.gz`` file. Samples of a named group get a ``group`` label."""
+    writer = _Writer(data.table)
+    for group, counts in data.groups.items():
         for stack, weight in counts.items():
-            # pprof wants the leaf first.
-            path = [place(frame) for frame in reversed(table.frames(stack))]
-            sample = profile.sample.add(location_id=path, value=[weight])
-            if name:
-                sample.label.add(key=text("group"), str=text(name))
-    # Without a mapping, pprof warns that it does not know the program.
-    for name, number in (objects or {meta.title or "kvtop": 1}).items():
-        profile.mapping.add(id=number, filename=text(name), has_functions=True)
-    _add_facts(profile, content, text)
-    profile.string_table.extend(string.encode("utf-8", "replace") for string in strings)
-    data = profile.SerializeToString(deterministic=True)
-    return gzip.compress(data, compresslevel=6, mtime=0)
+            writer.add_sample(group, stack, weight)
+    writer.add_mappings(default_name=data.meta.title or "kvtop")
+    writer.add_metadata(data)
+    return gzip.compress(writer.serialize(), compresslevel=6, mtime=0)
 
 
-def _add_facts(profile: Any, content: ExportData, text: Callable[[str], int]) -> None:
-    meta = content.meta
-    # Samples have the type "samples" and the unit "count"; others have their own unit.
-    unit, event, count = text(meta.unit), text(meta.event or meta.unit), text("count")
-    in_samples = meta.unit == "samples"
-    profile.sample_type.add(type=unit if in_samples else event, unit=count if in_samples else unit)
-    if meta.title:
-        profile.comment.append(text(meta.title))
-    profile.time_nanos = round(content.start * 1e9)
-    profile.duration_nanos = round(content.duration * 1e9)
-    if period := round(content.period):
-        profile.period_type.type = event
-        profile.period_type.unit = text("nanoseconds") if is_clock_event(meta.event) else count
-        profile.period = period
+class _Writer:
+    """Builds a ``Profile`` message. Each frame becomes a function and a location with one ID."""
 
+    def __init__(self, table: StackTable) -> None:
+        self._table = table
+        self._message = pprof_pb2.Profile()
+        self._string_indexes = {"": 0}
+        self._location_ids: dict[int, int] = {}
+        self._mapping_ids: dict[str, int] = {}
 
-class NotPprof(ValueError):
-    """The file is no profile of pprof, or a damaged one."""
+    def add_sample(self, group: str, stack: int, weight: int) -> None:
+        leaf_first = [self._location_id(frame) for frame in reversed(self._table.frames(stack))]
+        sample = self._message.sample.add(location_id=leaf_first, value=[weight])
+        if group:
+            sample.label.add(key=self._string(_GROUP_LABEL), str=self._string(group))
+
+    def add_mappings(self, default_name: str) -> None:
+        # pprof warns about a profile without any mapping.
+        for name, mapping_id in (self._mapping_ids or {default_name: 1}).items():
+            filename = self._string(name)
+            self._message.mapping.add(id=mapping_id, filename=filename, has_functions=True)
+
+    def add_metadata(self, data: ExportData) -> None:
+        message, meta = self._message, data.meta
+        unit = self._string(meta.unit)
+        event = self._string(meta.event or meta.unit)
+        count = self._string("count")
+        if meta.unit == SAMPLES_UNIT:
+            message.sample_type.add(type=unit, unit=count)
+        else:
+            message.sample_type.add(type=event, unit=unit)
+        if meta.title:
+            message.comment.append(self._string(meta.title))
+        message.time_nanos = round(data.start * 1e9)
+        message.duration_nanos = round(data.duration * 1e9)
+        if period := round(data.period):
+            is_time = is_clock_event(meta.event)
+            message.period_type.type = event
+            message.period_type.unit = self._string("nanoseconds") if is_time else count
+            message.period = period
+
+    def serialize(self) -> bytes:
+        strings = (string.encode("utf-8", "replace") for string in self._string_indexes)
+        self._message.string_table.extend(strings)
+        return self._message.SerializeToString(deterministic=True)
+
+    def _string(self, string: str) -> int:
+        return self._string_indexes.setdefault(safe_text(string), len(self._string_indexes))
+
+    def _location_id(self, frame_id: int) -> int:
+        if frame_id in self._location_ids:
+            return self._location_ids[frame_id]
+        new_id = self._location_ids[frame_id] = len(self._location_ids) + 1
+        frame = self._table.frame(frame_id)
+        name, filename = self._string(frame.symbol), self._string(frame.file)
+        self._message.function.add(id=new_id, name=name, system_name=name, filename=filename)
+        mapping_id = 0
+        if frame.object:
+            mapping_id = self._mapping_ids.setdefault(frame.object, len(self._mapping_ids) + 1)
+        location = self._message.location.add(id=new_id, mapping_id=mapping_id)
+        location.line.add(function_id=new_id, line=frame.line)
+        return new_id
 
 
 def read_pprof(data: bytes, table: StackTable, event: str | None = None) -> Profile:
-    """Read the sample type ``event``, or the one that pprof shows: the default or else the last.
+    """Read a pprof profile, gzipped or not. Raises InvalidPprofError.
 
-    Raises NotPprof, also where there is no such type.
+    ``event`` selects the sample type. Without it, the type that pprof would show is read: the
+    profile's default, or else the last one.
     """
     try:
-        profile = _Profile.FromString(_unpack(data))
-        strings = [text.decode("utf-8", "replace") for text in profile.string_table]
-        names = [safe_text(strings[kind.type]) for kind in profile.sample_type]
-        wanted = event or safe_text(strings[profile.default_sample_type])
-        index = names.index(wanted) if wanted in names else len(names) - 1
-        unit = strings[profile.sample_type[index].unit]
-        uninteresting, notes = _uninteresting(
-            strings[profile.drop_frames], strings[profile.keep_frames]
-        )
-        locations = _locations(profile, strings, table, uninteresting)
-        groups = _groups(profile, strings, table, locations, index)
-        comment = " ".join(strings[line] for line in profile.comment)
+        message = pprof_pb2.Profile.FromString(_decompress(data))
+        strings = [string.decode("utf-8", "replace") for string in message.string_table]
+        types = [safe_text(strings[sample_type.type]) for sample_type in message.sample_type]
+        wanted = event or safe_text(strings[message.default_sample_type])
+        index = types.index(wanted) if wanted in types else len(types) - 1
+        unit = strings[message.sample_type[index].unit]
+        frame_filter = _FrameFilter(strings[message.drop_frames], strings[message.keep_frames])
+        locations = _read_locations(message, strings, table, frame_filter)
+        groups = _read_samples(message, strings, table, locations, index)
+        comment = " ".join(strings[line] for line in message.comment)
     except (KeyError, IndexError, DecodeError) as error:
-        raise NotPprof("not a profile of pprof, or a damaged one") from error
-    if event is not None and event not in names:
-        all_names = ", ".join(names)
-        raise NotPprof(f"it has no sample type {safe_text(event, 80)!r}, but {all_names}")
-    if unit == "count" and names[index] not in ("sample", "samples"):
-        unit = names[index]
-    counted, unit = integer_weights(groups, safe_text(unit))
-    if others := ", ".join(name for name in names if name != names[index]):
-        shown = names[index]
-        notes.append(f"only the values of {shown} are shown; --event chooses others ({others})")
-    if all(table.frame(frame_id).symbol == UNKNOWN_SYMBOL for frame_id in range(table.frame_count)):
-        notes.append(
-            "its functions have no names yet: pprof -proto -output=NEW PROGRAM FILE adds them"
+        raise InvalidPprofError("it is not a pprof profile, or is damaged") from error
+    if event is not None and event not in types:
+        raise InvalidPprofError(
+            f"it has no sample type {safe_text(event, 80)!r}; choose from {', '.join(types)}"
         )
-    duration = profile.duration_nanos / 1e9
+    shown_type = types[index]
+    if unit == "count" and shown_type not in ("sample", "samples"):
+        unit = shown_type
+    counts_by_group, unit = integer_weights(groups, safe_text(unit))
+    duration = message.duration_nanos / 1e9
     meta = SvgMeta(
         safe_text(comment, 400),
-        event="" if names[index] == unit else names[index],
+        event="" if shown_type == unit else shown_type,
         window=f"{duration:.3g} s" if duration > 0 else "",
         unit=unit,
     )
-    folds = {Thread(name): counts for name, counts in counted.items()}
-    return Profile(table, meta, folds, notes, profile.time_nanos / 1e9, duration, profile.period)
+    return Profile(
+        table,
+        meta,
+        {Thread(group): counts for group, counts in counts_by_group.items()},
+        notes=[*frame_filter.notes, *_notes(shown_type, types, table)],
+        start=message.time_nanos / 1e9,
+        duration=duration,
+        period=message.period,
+    )
 
 
-def _groups(
-    profile: Any,
-    strings: list[str],
-    table: StackTable,
-    locations: Mapping[int, _Location],
-    index: int,
-) -> dict[str, dict[int, int]]:
-    """Add up the samples' values at an index, by the group in their labels."""
-    groups: dict[str, dict[int, int]] = {}
-    for sample in profile.sample:
-        stack = table.stack_id(_path([locations[id] for id in reversed(sample.location_id)]))
-        labels = {strings[label.key]: strings[label.str] for label in sample.label}
-        group = next((labels[key] for key in _GROUP_LABELS if labels.get(key)), "")
-        counts = groups.setdefault(safe_text(group), {})
-        counts[stack] = counts.get(stack, 0) + sample.value[index]
-    return groups
-
-
-@immutable
-class _Location:
-    """The frames at one address, the outermost of inlined functions first."""
-
-    frames: list[int]
-    end: int | None
-    """The index of the first frame that the profile says to leave out, with all that it calls."""
-
-
-def _unpack(data: bytes) -> bytes:
+def _decompress(data: bytes) -> bytes:
     if not data.startswith(GZIP):
         return data
     try:
         return unpacked(data, io.BytesIO()).read()
     except ValueError as error:
-        raise NotPprof(str(error)) from error
+        raise InvalidPprofError(str(error)) from error
 
 
-def _locations(
-    profile: Any, strings: list[str], table: StackTable, uninteresting: Callable[[str], bool]
+def _notes(shown_type: str, types: Sequence[str], table: StackTable) -> list[str]:
+    notes = []
+    if others := ", ".join(name for name in types if name != shown_type):
+        notes.append(f"only {shown_type} is shown; --event selects another sample type ({others})")
+    if all(table.frame(frame).symbol == UNKNOWN_SYMBOL for frame in range(table.frame_count)):
+        notes.append("it is unsymbolized: add symbols with pprof -proto -output=NEW PROGRAM FILE")
+    return notes
+
+
+class _FrameFilter:
+    """Applies a profile's ``drop_frames`` and ``keep_frames`` patterns.
+
+    Heap profiles use them to hide the allocator. As in pprof, a pattern has to match the whole
+    function name, without its arguments. If one cannot be compiled, nothing is dropped, and
+    ``notes`` says so.
+    """
+
+    def __init__(self, drop: str, keep: str) -> None:
+        self.notes: list[str] = []
+        self._patterns: tuple[UserPattern, UserPattern] | None = None
+        if not drop:
+            return
+        try:
+            self._patterns = _compile(drop), _compile(keep)
+        except PatternError as error:
+            self.notes.append(f"its drop_frames filter is ignored: {safe_text(str(error), 120)}")
+
+    def drops(self, function_name: str) -> bool:
+        if self._patterns is None:
+            return False
+        drop, keep = self._patterns
+        name = _ARGUMENTS.sub("", demangle(function_name.removeprefix(".")))
+        if len(name) > _MAX_MATCHED_NAME_LENGTH:
+            return False
+        return drop.matches_whole(name) and not keep.matches_whole(name)
+
+
+def _compile(pattern: str) -> UserPattern:
+    if len(pattern) > _MAX_PATTERN_LENGTH:
+        raise PatternError("pattern too large")
+    return UserPattern(pattern)
+
+
+class _Location(NamedTuple):
+    """The frames at one address: a function, followed by the functions inlined into it."""
+
+    frames: list[int]
+    first_dropped: int | None
+    """The index of the first frame that is dropped, together with its callees."""
+
+
+def _read_locations(
+    message: pprof_pb2.Profile, strings: list[str], table: StackTable, frame_filter: _FrameFilter
 ) -> dict[int, _Location]:
-    functions = {function.id: function for function in profile.function}
-    mappings = {mapping.id: strings[mapping.filename] for mapping in profile.mapping}
+    """Return the profile's locations by ID."""
+    functions = {function.id: function for function in message.function}
+    object_names = {mapping.id: strings[mapping.filename] for mapping in message.mapping}
     locations: dict[int, _Location] = {}
-    for location in profile.location:
-        object_name = mappings.get(location.mapping_id, "")
+    for location in message.location:
+        object_name = object_names.get(location.mapping_id, "")
         frames: list[int] = []
-        end = None
+        first_dropped = None
         for line in reversed(location.line):
             function = functions[line.function_id]
             name, file = strings[function.name], strings[function.filename]
-            if end is None and uninteresting(name):
-                end = len(frames)
+            if first_dropped is None and frame_filter.drops(name):
+                first_dropped = len(frames)
             frames.append(table.intern(frame_from_source(file, line.line, name, object_name)))
-        frames = frames or [table.frame_id(UNKNOWN_SYMBOL, object_name)]
-        locations[location.id] = _Location(frames, end)
+        if not frames:
+            frames = [table.frame_id(UNKNOWN_SYMBOL, object_name)]
+        locations[location.id] = _Location(frames, first_dropped)
     return locations
 
 
-def _uninteresting(drop: str, keep: str) -> tuple[Callable[[str], bool], list[str]]:
-    """A test for functions that the profile says to leave out, and a note where it cannot be made.
+def _read_samples(
+    message: pprof_pb2.Profile,
+    strings: list[str],
+    table: StackTable,
+    locations: Mapping[int, _Location],
+    value_index: int,
+) -> dict[str, dict[int, int]]:
+    """Return the stack counts of one sample type, by the group that the samples' labels name."""
+    groups: dict[str, dict[int, int]] = {}
+    for sample in message.sample:
+        root_first = [locations[location_id] for location_id in reversed(sample.location_id)]
+        stack = table.stack_id(_kept_frames(root_first))
+        labels = {strings[label.key]: strings[label.str] for label in sample.label}
+        group = next((labels[key] for key in _GROUP_LABELS if labels.get(key)), "")
+        counts = groups.setdefault(safe_text(group), {})
+        counts[stack] = counts.get(stack, 0) + sample.value[value_index]
+    return groups
 
-    In a profile of memory these are the functions of the allocator. As in pprof the regexes match
-    whole names without arguments.
+
+def _kept_frames(locations: list[_Location]) -> list[int]:
+    """Return a stack's frames from the root up to the first one that is dropped.
+
+    Frames at the very start of the stack are never dropped, or nothing would be left.
     """
-    try:
-        drops, keeps = compile_re2(drop), compile_re2(keep)
-    except ValueError:
-        regex = safe_text(f"{drop}, but not {keep}" if keep else drop, 120)
-        note = f"functions to leave out are shown: kvtop cannot use the regex {regex}"
-        return lambda name: False, [note]
-
-    def is_uninteresting(name: str) -> bool:
-        bare = _ARGUMENTS.sub("", demangle(name.removeprefix(".")))
-        return drops.fullmatch(bare) is not None and keeps.fullmatch(bare) is None
-
-    return (is_uninteresting if drop else lambda name: False), []
-
-
-def _path(locations: list[_Location]) -> list[int]:
-    """The stack from its root up to the first frame that is to be left out.
-
-    Such frames at the very beginning are shown: else nothing would be left.
-    """
-    path: list[int] = []
-    shown = False
+    frames: list[int] = []
+    past_start = False
     for location in locations:
-        if location.end is not None and shown:
-            return path + location.frames[: location.end]
-        shown = shown or location.end is None
-        path += location.frames
-    return path
+        if location.first_dropped is None:
+            past_start = True
+        elif past_start:
+            return frames + location.frames[: location.first_dropped]
+        frames += location.frames
+    return frames

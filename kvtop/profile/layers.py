@@ -22,7 +22,7 @@ from kvtop.profile.frames import FRAME_KINDS_BY_NAME, Frame, FrameKind
 from kvtop.profile.stacks import StackTable
 from kvtop.util.immutable import immutable
 from kvtop.util.sanitize import safe_text
-from kvtop.util.user_regex import Pattern
+from kvtop.util.user_regex import Pattern, PatternError
 
 OTHER = "other"
 SCHEDULER = "scheduler"
@@ -130,7 +130,7 @@ def _pattern(
     text = _text(table, key)
     try:
         return compile(text)
-    except re.error as error:
+    except (re.error, PatternError) as error:
         raise ValueError(f"{key} {safe_text(text, 60)!r} is no regex: {error}") from None
 
 

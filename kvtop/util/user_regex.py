@@ -1,79 +1,65 @@
-"""Regular expressions of users. Some would search for ever: a timer ends those after 0.15 s."""
+"""Regular expressions that come from a user or from a file.
+
+They run on RE2, which matches in linear time. No pattern can hang kvtop, whatever names the target
+chooses. RE2 has no lookaround and no backreferences; the rest of its syntax is close to Python's
+(https://github.com/google/re2/wiki/Syntax).
+
+The few patterns that the ``--ssh`` agent matches use `kvtop.util.timed_regex` instead.
+"""
 
 from __future__ import annotations
 
-import atexit
 import re
-import signal
-import threading
-from collections.abc import Callable
-from functools import cache
 
-SIMPLIFY = "simplify its regular expression, for example (a+)+ to a+"
-_CPU_SECONDS_PER_TICK = 0.05
-_MAX_TICKS_OF_SEARCH = 3
-_ticks: int | None = None
-"""Ticks of the timer since the present search began; None between searches."""
+_ESCAPE_SEQUENCE = re.compile(r"\\.")
+_MAX_MEMORY_BYTES = 1 << 20
+"""Bounds the compiled program, and with it the matching time per character."""
 
 
-class SlowPatternError(Exception):
-    """One sentence: which expression takes too long, and what to do."""
+class PatternError(ValueError):
+    """RE2 cannot compile a pattern. The message says why."""
 
 
 class UserPattern:
-    """A compiled regular expression that finds nothing more once it has taken too long."""
+    """A regular expression compiled by RE2. Raises PatternError if it is invalid."""
 
-    on_slow: Callable[[SlowPatternError], object] | None = None
-    """Receives the error; without it, the error is raised."""
+    def __init__(self, pattern: str, ignore_case: bool = False) -> None:
+        # The --ssh agent imports this module on hosts that have only the standard library.
+        import re2
 
-    def __init__(self, text: str, flags: int = 0) -> None:
-        self.pattern = text
-        self._regex: re.Pattern[str] | None = re.compile(text, flags)
-
-    def search(self, text: str) -> re.Match[str] | None:
-        regex = self._regex
-        if regex is None:
-            return None
-        if threading.current_thread() is not threading.main_thread():
-            return regex.search(text)
+        options = re2.Options()
+        options.case_sensitive = not ignore_case
+        options.log_errors = False
+        options.max_mem = _MAX_MEMORY_BYTES
+        self.pattern = pattern
         try:
-            return search(regex, text)
-        except TimeoutError:
-            self._regex = None
-            error = SlowPatternError(f"/{self.pattern}/ takes too long: {SIMPLIFY}.")
-            if UserPattern.on_slow is None:
-                raise error from None
-            UserPattern.on_slow(error)
-            return None
+            self._regex = re2.compile(_encodable(pattern), options)
+        except re2.error as error:
+            raise PatternError(error.args[0].decode(errors="replace")) from None
+
+    def search(self, text: str) -> object | None:
+        """Return RE2's match object for the first match in the text, or None."""
+        match: object | None = self._regex.search(_encodable(text))
+        return match
+
+    def matches_whole(self, text: str) -> bool:
+        """Return whether the pattern matches the text from its start to its end."""
+        return self._regex.fullmatch(_encodable(text)) is not None
 
 
 Pattern = re.Pattern[str] | UserPattern
+"""A pattern from a user, or one of kvtop's own."""
 
 
-def search(pattern: re.Pattern[str], text: str) -> re.Match[str] | None:
-    """Search, with TimeoutError after the limit. In the main thread only: a signal ends it."""
-    global _ticks
-    _start_timer()
-    _ticks = 0
-    try:
-        return pattern.search(text)
-    finally:
-        _ticks = None
+def smart_case_pattern(pattern: str) -> UserPattern:
+    r"""Compile a pattern that ignores case unless it contains a capital letter.
+
+    Escape sequences such as ``\S`` do not count as capital letters. Raises PatternError.
+    """
+    literal_text = _ESCAPE_SEQUENCE.sub("", pattern)
+    return UserPattern(pattern, ignore_case=literal_text == literal_text.lower())
 
 
-@cache
-def _start_timer() -> None:
-    signal.signal(signal.SIGVTALRM, _on_tick)
-    signal.setitimer(signal.ITIMER_VIRTUAL, _CPU_SECONDS_PER_TICK, _CPU_SECONDS_PER_TICK)
-    # Python forgets the handler at its end, and the signal would be deadly.
-    atexit.register(signal.setitimer, signal.ITIMER_VIRTUAL, 0)
-
-
-def _on_tick(number: int, frame: object) -> None:
-    global _ticks
-    if _ticks is None:
-        return
-    _ticks += 1
-    if _ticks == _MAX_TICKS_OF_SEARCH:
-        _ticks = None
-        raise TimeoutError
+def _encodable(text: str) -> str:
+    """Replace the surrogates that stand for invalid bytes, because RE2 works on UTF-8."""
+    return text if text.isascii() else text.encode(errors="replace").decode()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, ClassVar
 
@@ -16,7 +15,7 @@ from textual.screen import ModalScreen, Screen
 from textual.widgets import Button, Input, Label, Static
 
 from kvtop.util.sanitize import safe_text
-from kvtop.util.user_regex import Pattern, UserPattern
+from kvtop.util.user_regex import Pattern, PatternError, smart_case_pattern
 
 
 # A plain class at run time, because Textual takes the CSS of the first base that is a widget.
@@ -28,12 +27,8 @@ class Closing(Screen[Any] if TYPE_CHECKING else object):  # type: ignore[misc]
 
 
 def compile_pattern(text: str) -> Pattern | None:
-    """Compile a regex, None for ''; it ignores case unless it has capital letters. May raise
-    re.error."""
-    if not text:
-        return None
-    plain = re.sub(r"\\.", "", text)
-    return UserPattern(text, 0 if plain != plain.lower() else re.IGNORECASE)
+    """Compile a search pattern, or return None if it is empty. Raises PatternError."""
+    return smart_case_pattern(text) if text else None
 
 
 class PromptScreen(Closing, ModalScreen[str | None]):
@@ -87,8 +82,8 @@ class PromptScreen(Closing, ModalScreen[str | None]):
         error = self.query_one("#error", Label)
         try:
             pattern = compile_pattern(text)
-        except re.error as problem:
-            error.update(Content(safe_text(f"not a regex: {problem.msg}")))
+        except PatternError as problem:
+            error.update(Content(safe_text(f"not a regex: {problem}")))
             return False
         error.update(Content(""))
         self._on_change(pattern)

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 
 from kvtop.formats.model import ExportData, Profile, Thread
-from kvtop.formats.pprof import NotPprof, read_pprof, write_pprof
+from kvtop.formats.pprof import InvalidPprofError, read_pprof, write_pprof
 from kvtop.formats.svg.write import SvgMeta
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.stacks import StackTable
@@ -60,7 +60,7 @@ def test_the_default_sample_type_is_read_or_the_one_that_is_asked_for() -> None:
     # What has no weight is no stack of the profile.
     asked = read_again(data, "inuse_objects")
     assert (asked.counts_by_thread, asked.meta.unit) == ({Thread(""): {}}, "inuse_objects")
-    with pytest.raises(NotPprof, match="'cpu', but alloc_space, inuse_objects"):
+    with pytest.raises(InvalidPprofError, match="'cpu'; choose from alloc_space, inuse_objects"):
         read_again(data, "cpu")
 
 

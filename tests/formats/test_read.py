@@ -271,12 +271,12 @@ def test_a_pprof_file_of_addresses_says_how_they_get_names(tmp_path: Path) -> No
     assert "pprof -proto" in note
 
 
-@pytest.mark.parametrize(("drop", "keep"), [("a*a*a*a*b", ""), ("b", r"\p{Greek}")])
+@pytest.mark.parametrize(("drop", "keep"), [("(?=b)b", ""), ("b", "(unclosed")])
 def test_a_regex_of_pprof_that_cannot_be_used(drop: str, keep: str, tmp_path: Path) -> None:
     data = pprof([("a;b", [4])], {"cpu": "nanoseconds"}, drop=drop, keep=keep)
     profile = open_profile(written(tmp_path, "x", data))
     assert symbols(profile)[""] == {("a", "b"): 4}
-    assert (keep or drop) in profile.notes[0]
+    assert "drop_frames filter is ignored" in profile.notes[0]
 
 
 def test_samples_that_stand_for_very_different_amounts(tmp_path: Path) -> None:
@@ -301,4 +301,6 @@ def test_what_perf_lost_is_said(tmp_path: Path) -> None:
 
 def test_other_values_of_pprof_are_named(tmp_path: Path) -> None:
     data = pprof([("a;b", [4, 9])], {"samples": "count", "cpu": "nanoseconds"})
-    assert "--event chooses others" in " ".join(open_profile(written(tmp_path, "x", data)).notes)
+    assert "--event selects another sample type" in " ".join(
+        open_profile(written(tmp_path, "x", data)).notes
+    )

@@ -101,6 +101,7 @@ def _bomb(start: bytes, filling: bytes) -> bytes:
 
 Files = dict[str, Callable[[], bytes]]
 _RECORDING_START = b'{"kvtop-recording": [1, 0], "x": '
+_WORST_CASE_FOR_RE2 = b"(?:(?:a?){1000})*" * 20 + b"b"
 
 CAUGHT_BY_READERS: Files = {
     "one-line.kvtop": lambda: _bomb(_RECORDING_START + b'"', b"a"),
@@ -115,6 +116,10 @@ CAUGHT_BY_READERS: Files = {
     "not-a-number.kvtop": lambda: recording(more=b'["OwnUsage",1001,NaN,1,Infinity,0]\n'),
     "three-years.kvtop": lambda: recording(samples([9 * 10**16])),
     "zeros.pb.gz": lambda: _bomb(b"\x0a", b"\0"),
+    "regex.pb.gz": lambda: gzip.compress(_pprof(b"a" * 60, b"a?" * 60 + b"a" * 60)),
+    "large-regex.pb.gz": lambda: gzip.compress(_pprof(b"a" * 2048, _WORST_CASE_FOR_RE2)),
+    "long-name.pb.gz": lambda: gzip.compress(_pprof(b"a" * 200_000, _WORST_CASE_FOR_RE2)),
+    "long-regex.pb.gz": lambda: gzip.compress(_pprof(b"a", b"(a|b)?" * 100_000)),
     "twice.pb.gz": lambda: gzip.compress(_bomb(b"\x0a", b"\0")),
     "deep.speedscope.json": lambda: SPEEDSCOPE_HEAD + b"[" * MB,
     "deep.folded": lambda: b"a;" * 200_000 + b"b 1\n",
@@ -138,7 +143,6 @@ CAUGHT_BY_BUDGET: Files = {
         SPEEDSCOPE_HEAD + b"[" + b"[[[]]]," * (2 * MB) + b"0]}"
     ),
     "staircase.firefox.json.gz": _firefox_with_one_deep_stack,
-    "regex.pb.gz": lambda: gzip.compress(_pprof(b"a" * 60, b"a?" * 60 + b"a" * 60)),
     "inlined.pb.gz": lambda: gzip.compress(_pprof(inlined=30_000, depth=30_000)),
     "empty-samples.pb.gz": lambda: gzip.compress(_pprof() + b"\x12\0" * (7 * MB)),
     "clones.folded": lambda: b"a;a" + b".cold" * 60_000 + b"x 1\n",

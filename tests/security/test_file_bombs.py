@@ -61,12 +61,12 @@ def test_memory_is_limited_inside_one_call_into_c(tmp_path: Path) -> None:
 
 
 def test_diff_stops_at_the_budget(tmp_path: Path) -> None:
-    path = hostile_file(tmp_path, "regex.pb.gz")
+    path = hostile_file(tmp_path, "empty-samples.pb.gz")
 
     assert_over_budget(run_kvtop("diff", path, path, setup=SHORT_BUDGET))
 
 
-@pytest.mark.parametrize("name", ["regex.pb.gz", "backwards.kvtop"])
+@pytest.mark.parametrize("name", ["empty-samples.pb.gz", "backwards.kvtop"])
 def test_standard_input_has_the_same_budget(name: str) -> None:
     assert_over_budget(run_kvtop("flame", stdin=CAUGHT_BY_BUDGET[name](), setup=SHORT_BUDGET))
 
@@ -78,7 +78,7 @@ def in_terminal(directory: Path, setup: str, *arguments: str) -> Terminal:
 
 @needs_tmux
 @pytest.mark.parametrize(
-    ("command", "name"), [("view", "regex.pb.gz"), ("replay", "backwards.kvtop")]
+    ("command", "name"), [("view", "empty-samples.pb.gz"), ("replay", "backwards.kvtop")]
 )
 def test_screens_stop_loading_at_the_budget(command: str, name: str, tmp_path: Path) -> None:
     hostile_file(tmp_path, name)

@@ -16,7 +16,7 @@ from kvtop.collectors.targets.attach import AttachError, resolve
 from kvtop.events import Emit, LogLine, NodeState, Role, Target
 from kvtop.linux.procfs import all_pids, arguments, read_stat
 from kvtop.util.sanitize import safe_text
-from kvtop.util.user_regex import SIMPLIFY, search
+from kvtop.util.timed_regex import SIMPLIFY, search
 from kvtop.workload.external.monitor import ExternalStore, RoleTracker, why_no_leader
 
 

@@ -18,7 +18,7 @@ from kvtop.collectors.targets.attach import AttachError, attachable
 from kvtop.linux.procfs import all_pids, ancestors, arguments, proc_lines, read_stat
 from kvtop.util.immutable import immutable
 from kvtop.util.sanitize import safe_text
-from kvtop.util.user_regex import SIMPLIFY, search
+from kvtop.util.timed_regex import SIMPLIFY, search
 
 MAX_TARGETS = 64
 """Processes that are attached to at once: perf holds a descriptor per thread and CPU."""

@@ -19,7 +19,7 @@ from typing import Any
 from kvtop.util.bounded import to_counter
 from kvtop.util.http_fetch import fetch_json
 from kvtop.util.immutable import immutable
-from kvtop.util.user_regex import SIMPLIFY, search
+from kvtop.util.timed_regex import SIMPLIFY, search
 from kvtop.workload.process import start_thread
 from kvtop.workload.supervisor.protocol import Status
 
