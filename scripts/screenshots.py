@@ -28,15 +28,18 @@ BASELINE = 18.5
 _RUN = re.compile(r'<text class="([\w-]+-r\d+)" x="([\d.]+)" y="([\d.]+)"[^>]*>([^<]*)</text>')
 
 
-def save(app: KvtopApp, name: str) -> None:
-    """Render the screen as it is now."""
-    svg = app.export_screenshot(title="")
+def png_of(svg: str, zoom: float = 1.0) -> bytes:
+    """Render one of Textual's screenshots."""
     svg = re.sub(r"@font-face\s*{[^}]*}", "", svg)
     svg = re.sub("Fira Code|arial", "DejaVu Sans Mono", svg)
     svg = _RUN.sub(_with_blocks, svg)
-    png = resvg_py.svg_to_bytes(svg_string=svg, zoom=1, font_family="DejaVu Sans Mono")
+    return bytes(resvg_py.svg_to_bytes(svg_string=svg, zoom=zoom, font_family="DejaVu Sans Mono"))
+
+
+def save(app: KvtopApp, name: str) -> None:
+    """Render the screen as it is now."""
     IMAGES.mkdir(parents=True, exist_ok=True)
-    (IMAGES / name).write_bytes(bytes(png))
+    (IMAGES / name).write_bytes(png_of(app.export_screenshot(title="")))
     print(IMAGES / name)
 
 
@@ -80,7 +83,7 @@ def _part(character: str) -> tuple[float, float, float, float] | None:
 
 
 PICTURES = {
-    "overview": (Config(command=("python3", "examples/slow.py")), SIZE, ()),
+    "slow-program": (Config(command=("python3", "examples/slow.py")), (120, 40), ()),
     "slow-put": (Config(), SIZE, ("r",)),
 }
 """What is run, the size of the screen, and the keys that are pressed before the picture."""

@@ -9,9 +9,10 @@ from typing import TYPE_CHECKING, ClassVar, TypeVar
 
 from textual.screen import Screen
 
+from kvtop.app import faults
 from kvtop.app.base import ScreenApp
 from kvtop.app.screens.base import SCREENS, ProfileScreen
-from kvtop.app.screens.dashboard import OverviewScreen
+from kvtop.app.screens.dashboard import DashboardScreen
 from kvtop.events import Health
 from kvtop.events.trace import Tool
 from kvtop.profile.frames import Frame
@@ -21,6 +22,7 @@ from kvtop.state.run_state import Store
 from kvtop.widgets.dialogs import YES_OR_NO, AskScreen, TextScreen
 from kvtop.widgets.keys import KEYS, MORE, Key
 from kvtop.widgets.toolkit.pane import LineWidget
+from kvtop.workload.supervisor.protocol import Fault
 
 if TYPE_CHECKING:
     # Loaded at run time only when needed, because they take long to load.
@@ -28,6 +30,8 @@ if TYPE_CHECKING:
     from kvtop.widgets.flamegraph.comparisons import Baseline
 
 _FIRST_DATA_INTERVAL, _FIRST_DATA_TIMEOUT = 0.02, 10.0  # seconds
+_CLUSTER_CHECK_INTERVAL = 0.25
+"""Seconds. A lost quorum must not wait for the next refresh, which may be ten seconds away."""
 _SCREEN_BY_PROOF = {"wall_clock": "all_time", "off_cpu": "waits", "slow_requests": "requests",
            "time_map": "time"}  # fmt: skip
 Opened = TypeVar("Opened", bound=Screen[None])
@@ -46,9 +50,9 @@ class KvtopApp(ScreenApp):
         self.baseline: Baseline | None = None
         self.paused = False
         self.waits_kept = False
-        """PIDs of Python programs that were told to name their functions."""
-        self.first = self.overview = OverviewScreen(self)
-        self.answer = self.overview.answer
+        """Whether off-CPU time is recorded even while no screen shows it."""
+        self.first = self.dashboard = DashboardScreen(self)
+        self._cluster_state: object = None
         self._waits_followed = False
         self._skips_refresh = False
 
@@ -58,6 +62,8 @@ class KvtopApp(ScreenApp):
 
     def on_mount(self) -> None:
         self.set_interval(self.session.config.refresh, self._refresh_data)
+        if self.store.info.has_cluster:
+            self.set_interval(_CLUSTER_CHECK_INTERVAL, self._show_cluster_changes)
         self._await_data(time.monotonic() + _FIRST_DATA_TIMEOUT)
         if self.session.config.duration is not None:
             self._leave_after(self.session.config.duration)
@@ -67,6 +73,17 @@ class KvtopApp(ScreenApp):
         self.tick()
         if self.store.ring.last_time is None and time.monotonic() < until:
             self.set_timer(_FIRST_DATA_INTERVAL, partial(self._await_data, until))
+
+    def _show_cluster_changes(self) -> None:
+        """Refresh the cluster's panes at once if a node has changed its role or state."""
+        state = [
+            (node.state, node.role, node.partitioned, node.disk_delay)
+            for node in self.store.cluster.nodes.values()
+        ]
+        if state != self._cluster_state and not self.paused:
+            self._cluster_state = state
+            if self.top is self.dashboard:
+                self.dashboard.refresh_cluster_state()
 
     def _leave_after(self, seconds: float) -> None:
         """Exit so many seconds after perf began to sample."""
@@ -83,10 +100,11 @@ class KvtopApp(ScreenApp):
         if self.waits_kept:
             stopped = self.store.health("off_cpu").health is Health.UNAVAILABLE
             text += "WAITS STOPPED" if stopped else " ● WAITS "
-        return f"{text} PAUSED · space goes on " if self.paused else text
+        return f"{text} PAUSED (space resumes) " if self.paused else text
 
     def tick(self) -> None:
         self.top.set_banner(self.banner)
+        self.top.show_hints()
         if not self.paused:
             self.top.refresh_data()
 
@@ -95,6 +113,19 @@ class KvtopApp(ScreenApp):
         self._skips_refresh = self.session.collectors.is_cpu_contended and not self._skips_refresh
         if not self._skips_refresh:
             self.tick()
+
+    def offers(self, action: str) -> bool:
+        if action.startswith("change_load"):
+            return self.session.load is not None
+        if action == "open('requests')":
+            return bool(self.store.requests.items) or self.session.load is not None
+        if action == "next_event":
+            return len(self.store.ring.events) > 1
+        return True
+
+    def inject(self, fault: Fault) -> None:
+        """Inject a fault into the cluster, after a confirmation if its data is the user's."""
+        faults.inject(self, fault)
 
     def opened(self, kind: type[Opened]) -> Opened | None:
         screens = [screen for screen in self.screen_stack if isinstance(screen, kind)]
@@ -145,6 +176,11 @@ class KvtopApp(ScreenApp):
         self.set_scope(self.scope.limited_to(chosen))
         self.tick()
 
+    def action_change_load(self, faster: bool) -> None:
+        """Raise or lower the rate of the stress clients by one step."""
+        self.session.change_load(faster)
+        self.dashboard.throughput.redraw()
+
     def action_save(self) -> None:
         from kvtop.app import save
 
@@ -164,7 +200,7 @@ class KvtopApp(ScreenApp):
             if answer == "y":
                 self.exit(0)
 
-        question = f"kvtop started {command[0]}: quit, and end it as well?"
+        question = f"Quit and terminate {command[0]}, which kvtop started?"
         self.push_screen(AskScreen(question, "Quit", YES_OR_NO), answered)
 
     # Actions that ? lists
@@ -178,8 +214,9 @@ class KvtopApp(ScreenApp):
         self.open_screen(ToolScreen(self, Tool(name)))
 
     def action_show_quality(self) -> None:
-        self.answer.refresh_data()
-        self.push_screen(TextScreen(self.answer.quality.text(), "Profile quality"))
+        quality = self.dashboard.diagnosis.quality
+        quality.update()
+        self.push_screen(TextScreen(quality.text(), "Profile quality"))
 
     def action_next_event(self) -> None:
         ring = self.store.ring
@@ -195,7 +232,7 @@ class KvtopApp(ScreenApp):
 
     def action_keep_waits(self) -> None:
         if self.session.recorder is None:
-            text = "This is a replay: waits can be recorded in a live run only."
+            text = "Off-CPU time can only be recorded in a live run."
             self.notify(text, severity="warning")
             return
         self.waits_kept = not self.waits_kept

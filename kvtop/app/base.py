@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
+import locale
 import os
 from codecs import getincrementaldecoder
 from collections.abc import Iterator
 from pathlib import Path
 from select import select
 from time import monotonic
-from typing import Any, TypeVar
+from typing import Any, ClassVar, TypeVar
 
 from rich.text import Text
 from textual import on
 from textual._xterm_parser import XTermParser
 from textual.app import App
+from textual.binding import Binding, BindingType
 from textual.command import CommandPalette, DiscoveryHit, Hit, Hits, Provider
 from textual.driver import Driver
 from textual.drivers.linux_driver import LinuxDriver
@@ -21,6 +23,7 @@ from textual.drivers.linux_driver import LinuxDriver
 from kvtop.app.screens.base import Command, ProfileScreen
 from kvtop.config.options import THEMES
 from kvtop.widgets.toolkit.pane import Keyed
+from kvtop.widgets.toolkit.theme import DARK, LIGHT
 
 Result = TypeVar("Result")
 _ESCAPE_SECONDS, _TYPING_SECONDS = 0.1, 1.0
@@ -29,17 +32,23 @@ _ESCAPE_SECONDS, _TYPING_SECONDS = 0.1, 1.0
 class BaseApp(App[Result]):
     """An application whose errors go to whoever runs it, not onto the terminal."""
 
+    BINDINGS: ClassVar[list[BindingType]] = [
+        Binding("ctrl+z", "suspend_process", show=False, priority=True),
+        Binding("ctrl+l", "redraw", show=False, priority=True),
+    ]
+
     def __init__(self, theme: str) -> None:
         # NO_COLOR counts where no theme was asked for (no-color.org: a user's choice overrides it).
         # It is looked at before the ``App`` is made, which takes it away.
-        if theme == "mono" or (theme == "auto" and "NO_COLOR" in os.environ):
+        if theme == "mono" or (theme == "auto" and os.environ.get("NO_COLOR")):
             theme, os.environ["NO_COLOR"] = "mono", "1"
-        elif theme != "auto":
-            os.environ.pop("NO_COLOR", None)
+        else:
+            os.environ.pop("NO_COLOR", None)  # Textual would obey even an empty one
         # Textual chooses its filter from this argument; a theme alone would be black on black.
         super().__init__(ansi_color=True if theme == "mono" else None)
-        if THEMES[theme]:
-            self.theme = THEMES[theme]
+        self.register_theme(DARK)
+        self.register_theme(LIGHT)
+        self.theme = THEMES[theme]
 
     def get_driver_class(self) -> type[Driver]:
         chosen = super().get_driver_class()
@@ -50,8 +59,8 @@ class BaseApp(App[Result]):
         self._close_messages_no_wait()
 
     @on(Driver.SignalResume)
-    def _draw_again(self) -> None:
-        """Draw all, because the shell wrote over the screen; Textual draws only what changes."""
+    def action_redraw(self) -> None:
+        """Draw everything, because another program wrote over the screen."""
         self.refresh(layout=True)
 
     async def run_async(self, **options: Any) -> Result | None:
@@ -142,7 +151,10 @@ class _Terminal(LinuxDriver):
         self._end = os.eventfd(0)  # can be read once the thread shall end
 
     def run_input_thread(self) -> None:
-        parser, decode = XTermParser(self._debug), getincrementaldecoder("utf-8")().decode
+        parser, decode = (
+            XTermParser(self._debug),
+            getincrementaldecoder(locale.getpreferredencoding())("replace").decode,
+        )
         typed_at = 0.0
         while not self.exit_event.is_set():
             # Escape is a key of its own once nothing has followed it for a moment.

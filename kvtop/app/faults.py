@@ -1,47 +1,56 @@
-"""Killing, pausing and restarting the nodes of a cluster that kvtop started, after a question."""
+"""Injects faults into a cluster that kvtop started, after asking if its data is the user's."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from kvtop.events import NodeState
+from kvtop.config.settings import Config
 from kvtop.session.base import FaultError
-from kvtop.widgets.dialogs import AskScreen
-from kvtop.workload.supervisor.protocol import Kill, Pause, Restart, Resume
+from kvtop.widgets.dialogs import YES_OR_NO, AskScreen
+from kvtop.workload.supervisor.protocol import Fault, Kill, Partition, Pause, Restart, SlowDisk
 
 if TYPE_CHECKING:
     from kvtop.app.app import KvtopApp
 
+_QUESTIONS: dict[type, str] = {
+    Kill: "Kill {name} with SIGKILL?",
+    Pause: "Pause {name} with SIGSTOP?",
+    Restart: "Restart {name}?",
+    Partition: "Cut {name} off from its peers?",
+    SlowDisk: "Slow down the disk of {name}?",
+}
+"""Faults that disrupt the cluster. Undoing one never needs a confirmation."""
 
-def disturb(app: KvtopApp) -> None:
-    """Ask what to do to the node under the cursor."""
-    session, node = app.session, app.store.cluster.nodes.get(app.overview.members.chosen or "")
-    if refusal := session.why_no_faults or ("" if node else "choose a node first"):
-        app.notify(f"{refusal[:1].upper()}{refusal[1:]}.", severity="warning", markup=False)
+
+def inject(app: KvtopApp, fault: Fault) -> None:
+    """Inject a fault, or show why that is not possible."""
+    session = app.session
+    needs_confirmation = type(fault) in _QUESTIONS and not _is_throwaway(session.config)
+    if session.why_no_faults or not needs_confirmation:
+        _inject_now(app, fault)
         return
-    assert node is not None
-    name, state = node.name, node.state
-    answers = {"n": "Nothing"}
-    if state is NodeState.PAUSED:
-        answers["p"] = "Let it go on"
-    elif state is not NodeState.DOWN:
-        answers |= {"k": "Kill -9", "p": "Pause"}
-    answers["r"] = "Start it" if state is NodeState.DOWN else "Kill and restart"
-    if session.nodes_share_launcher:
-        answers["r"] = "Kill and restart all nodes"
-    faults = {
-        "k": Kill(name),
-        "p": Resume(name) if state is NodeState.PAUSED else Pause(name),
-        "r": Restart(name),
-    }
+    question = _QUESTIONS[type(fault)].format(name=fault.name)
+    if isinstance(fault, Restart) and session.nodes_share_launcher:
+        question = "Restart all nodes? One program starts all of them."
 
-    def answered(answer: str | None) -> None:
-        if answer not in faults:
-            return
-        try:
-            session.inject(faults[answer])
-        except FaultError as error:
-            app.notify(f"{error}.", severity="warning", markup=False)
+    def inject_if_confirmed(answer: str | None) -> None:
+        if answer == "y":
+            _inject_now(app, fault)
 
-    node_text = f"{name}, {node.role.value if state is NodeState.UP else state.value}"
-    app.push_screen(AskScreen(f"What shall happen to {node_text}?", name, answers), answered)
+    app.push_screen(AskScreen(question, fault.name, YES_OR_NO), inject_if_confirmed)
+
+
+def _is_throwaway(config: Config) -> bool:
+    """Return whether the cluster's data is in a temporary directory that kvtop deletes."""
+    return config.cluster in ("raft", "etcd") and config.dir is None
+
+
+def _inject_now(app: KvtopApp, fault: Fault) -> None:
+    try:
+        if app.session.why_no_faults:
+            raise FaultError(app.session.why_no_faults)
+        app.session.inject(fault)
+    except FaultError as error:
+        reason = str(error)
+        message = f"{reason[:1].upper()}{reason[1:]}."
+        app.notify(message, title="No fault injected", severity="warning", markup=False)

@@ -14,16 +14,23 @@ from kvtop.widgets.keys import Key
 FRAME_SECONDS = 0.1
 _MAX_SECONDS_OF_FRAME = 1.0
 REPLAY_KEYS = (
-    Key("comma full_stop", "skip(-5) skip(5)", "5 seconds back, or on", "5 s", rank=1, shown=", ."),
-    Key("", "skip(-60)", "a minute back"),
-    Key("", "skip(60)", "a minute on"),
-    Key("", "speed(0)", "play more slowly"),
-    Key("", "speed(1)", "play faster"),
-    Key("", "edge(0)", "to the beginning"),
-    Key("", "edge(1)", "to the end: all of it at once"),
+    Key(
+        "comma full_stop",
+        "skip(-5) skip(5)",
+        "Skip 5 seconds back or forward",
+        "skip 5 s",
+        rank=1,
+        shown=", .",
+    ),
+    Key("", "skip(-60)", "Skip a minute back"),
+    Key("", "skip(60)", "Skip a minute forward"),
+    Key("", "speed(0)", "Play slower"),
+    Key("", "speed(1)", "Play faster"),
+    Key("", "edge(0)", "Go to the start"),
+    Key("", "edge(1)", "Go to the end"),
 )
 _LIVE_ACTIONS = {"save.toggle_recording", "task_list.show_tasks",
-    "faults.disturb", "keep_waits", "wakers", "again"}  # fmt: skip
+    "keep_waits", "wakers", "again"}  # fmt: skip
 
 
 class ReplayApp(KvtopApp):
@@ -42,7 +49,7 @@ class ReplayApp(KvtopApp):
             return self.replay.player.first_use_of(Tool(argument)) is not None
         if argument == "waits":
             return self.replay.player.waits is not None
-        return _LIVE_ACTIONS.isdisjoint((name, argument))
+        return _LIVE_ACTIONS.isdisjoint((name, argument)) and super().offers(action)
 
     def on_mount(self) -> None:
         self._advanced_at = time.monotonic()

@@ -63,7 +63,7 @@ def run(arguments: argparse.Namespace) -> int:
         elif data:
             print(json.dumps(*data.values(), indent=2))
     else:
-        colour = sys.stdout.isatty() and "NO_COLOR" not in os.environ
+        colour = sys.stdout.isatty() and not os.environ.get("NO_COLOR")
         width = min(shutil.get_terminal_size((80, 24)).columns, 100)
         for name, checks in checks_by_host.items():
             if checks:

@@ -28,7 +28,7 @@ from kvtop.profile.ring import GroupKey, SampleFilter
 from kvtop.profile.scope import WHOLE_RUN, Scope
 from kvtop.session.base import Session
 from kvtop.state.run_state import Store
-from kvtop.util.formatting import clock, duration, plural
+from kvtop.util.formatting import clock, duration_text, plural
 from kvtop.util.sanitize import safe_text
 
 COLUMNS = 100
@@ -290,7 +290,9 @@ def format_report(report: dict[str, Any]) -> str:
         lines.append(report["no_findings"])
     for host in report["hosts"]:
         if host["connected"]:
-            lines.append(f"{host['host']}: times wrong by {duration(host['clock_error'])} at most")
+            lines.append(
+                f"{host['host']}: times wrong by {duration_text(host['clock_error'])} at most"
+            )
         else:
             lines.append(f"{host['host']} IS MISSING: {host['reason']}")
     if report["nodes"]:

@@ -26,7 +26,7 @@ from kvtop.profile.scope import WHOLE_RUN
 from kvtop.session.base import Session
 from kvtop.session.recorder import SavedRecording
 from kvtop.state.run_state import Store
-from kvtop.util.formatting import plural, size
+from kvtop.util.formatting import plural, size_text
 from kvtop.util.sanitize import safe_text
 
 TAKES_COMMAND = True  # the command line may end in -- COMMAND
@@ -204,5 +204,5 @@ def summary_lines(report: dict[str, Any]) -> list[str]:
             f"{load['errors']:,} errors"
         )
     if recording := run["recording"]:
-        lines.append(f"recorded {size(recording['bytes'])}B in {recording['file']}")
+        lines.append(f"recorded {size_text(recording['bytes'])} in {recording['file']}")
     return lines

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from kvtop.linux.output_files import UnsafePathError, write_file, write_new_file
+from kvtop.util import ascii_fallback
 from kvtop.util.sanitize import safe_text
 
 if TYPE_CHECKING:
@@ -65,6 +66,10 @@ def prepare() -> None:
     if sys.stdout is None or sys.stdout is sys.__stdout__:
         output = _Output(1, "w", closefd=False)
         sys.stdout = _text(output, sys.stdout, by_line=output.isatty())
+    # Textual draws on the original standard error.
+    for stream in (sys.stdout, sys.stderr, sys.__stderr__):
+        if stream is not None and stream.isatty():
+            ascii_fallback.use_for(stream)
 
 
 def _text(raw: io.FileIO, before: io.TextIOWrapper | None, by_line: bool) -> io.TextIOWrapper:

@@ -239,7 +239,7 @@ def say(text: str) -> None:
 
 def plain(text: str) -> str:
     """Make text safe for terminals, with plain spaces, so that one can search for "3 ms"."""
-    return safe_text(text.replace("\u00a0", " "))
+    return safe_text(text)
 
 
 @dataclass(slots=True)

@@ -12,9 +12,9 @@ from kvtop.config import values as value
 from kvtop.util.immutable import immutable
 
 THEMES = {
-    "auto": "",
-    "dark": "textual-dark",
-    "light": "textual-light",
+    "auto": "kvtop-dark",
+    "dark": "kvtop-dark",
+    "light": "kvtop-light",
     "ansi": "ansi-dark",
     "ansi-light": "ansi-light",
     "mono": "ansi-dark",

@@ -28,8 +28,8 @@ from kvtop.diagnosis.rules import (
     summary,
 )
 from kvtop.diagnosis.rules.base import Rule
-from kvtop.diagnosis.units import number, percent, size
-from kvtop.util.formatting import duration_text, listing, plural
+from kvtop.diagnosis.units import percent
+from kvtop.util.formatting import duration_text, listing, plural, rounded_number, size_text
 
 Template = Callable[[Any], Message]
 AnyTemplate = TypeVar("AnyTemplate", bound=Template)
@@ -86,7 +86,7 @@ fixed(
 @template(cpu.SmallIo)
 def _small_io(evidence: cpu.SmallIo) -> Message:
     return Message(
-        f"Unbuffered I/O: {number(evidence.calls_per_second)} system calls per second",
+        f"Unbuffered I/O: {rounded_number(evidence.calls_per_second)} system calls per second",
         f"Each small read or write moves {plural(round(evidence.mean_bytes_per_call), 'byte')}.",
         "read and write through a buffer",
     )
@@ -350,7 +350,7 @@ def _chatty_calls_message(title: str, evidence: network.ChattyCallsRule) -> Mess
 def _large_result(evidence: network.LargeResult) -> Message:
     source = _optional("The data comes from ", evidence.server, ". ")
     return Message(
-        f"Large results: each request fetches {size(evidence.bytes_per_request)}",
+        f"Large results: each request fetches {size_text(evidence.bytes_per_request)}",
         (source + _query_sentence(evidence.query)).strip(),
         "fetch only what the response needs: filter and aggregate on the server",
     )
@@ -420,7 +420,7 @@ fixed(
 @template(disk.DiskReads)
 def _disk_reads(evidence: disk.DiskReads) -> Message:
     return Message(
-        f"Uncached disk reads: {size(evidence.bytes_per_second)}/s",
+        f"Uncached disk reads: {size_text(evidence.bytes_per_second)}/s",
         recommendation="keep hot data in memory, or check the disk's I/O limits (cgroup, cloud)",
     )
 
@@ -453,13 +453,13 @@ def _slow_imports(evidence: subprocess.SlowImports) -> Message:
 
 
 def _per_minute(per_second: float) -> str:
-    return f"{number(60 * per_second)} times per minute"
+    return f"{rounded_number(60 * per_second)} times per minute"
 
 
 @template(subprocess.ProcessChurn)
 def _process_churn(evidence: subprocess.ProcessChurn) -> Message:
     return Message(
-        f"At least {number(evidence.starts_per_second)} processes are started per second",
+        f"At least {rounded_number(evidence.starts_per_second)} processes are started per second",
         _optional("The children run ", listing(evidence.commands), "."),
         "do the work in-process, or give each child many tasks",
     )
@@ -468,7 +468,7 @@ def _process_churn(evidence: subprocess.ProcessChurn) -> Message:
 @template(subprocess.ThreadChurn)
 def _thread_churn(evidence: subprocess.ThreadChurn) -> Message:
     return Message(
-        f"{number(evidence.starts_per_second)} threads are started per second",
+        f"{rounded_number(evidence.starts_per_second)} threads are started per second",
         recommendation="reuse threads from a pool",
     )
 
@@ -529,7 +529,7 @@ fixed(
 def _cpu_throttled(evidence: resources.CpuThrottled) -> Message:
     return Message(
         f"CPU throttled {percent(evidence.throttled_share)} of the time",
-        f"Its cgroup has used up its CPU limit of {number(evidence.quota_cores)} cores.",
+        f"Its cgroup has used up its CPU limit of {rounded_number(evidence.quota_cores)} cores.",
         f"{_RAISE_CGROUP_LIMIT}, or use less CPU",
     )
 
@@ -537,7 +537,8 @@ def _cpu_throttled(evidence: resources.CpuThrottled) -> Message:
 @template(resources.ListenBacklogFull)
 def _listen_backlog_full(evidence: resources.ListenBacklogFull) -> Message:
     return Message(
-        f"Listen backlog full: {number(evidence.drops_per_second)} connections dropped per second",
+        f"Listen backlog full: {rounded_number(evidence.drops_per_second)} "
+        "connections dropped per second",
         "Each of these clients retries after 1 s.",
         "raise the backlog of listen(), or accept connections sooner",
     )
@@ -545,9 +546,9 @@ def _listen_backlog_full(evidence: resources.ListenBacklogFull) -> Message:
 
 @template(resources.MemoryLimitReached)
 def _memory_limit(evidence: resources.MemoryLimitReached) -> Message:
-    pages = number(evidence.major_faults_per_second)
+    pages = rounded_number(evidence.major_faults_per_second)
     return Message(
-        f"Memory limit of {size(evidence.limit_bytes)} reached",
+        f"Memory limit of {size_text(evidence.limit_bytes)} reached",
         f"Its cgroup is full, so it rereads {pages} pages per second from disk (major faults).",
         f"{_RAISE_CGROUP_LIMIT}, or use less memory",
     )
@@ -565,7 +566,7 @@ def _file_limit(evidence: resources.FileLimitReached) -> Message:
 @template(resources.ThreadLeak)
 def _thread_leak(evidence: resources.ThreadLeak) -> Message:
     return Message(
-        f"Thread leak: {number(evidence.growth_per_second)} more threads every second",
+        f"Thread leak: {rounded_number(evidence.growth_per_second)} more threads every second",
         f"It has {evidence.current:,.0f} threads now.",
         "let finished threads exit, or use a thread pool",
     )
@@ -574,7 +575,8 @@ def _thread_leak(evidence: resources.ThreadLeak) -> Message:
 @template(resources.FileLeak)
 def _file_leak(evidence: resources.FileLeak) -> Message:
     return Message(
-        f"File descriptor leak: {number(evidence.growth_per_second)} more open files every second",
+        f"File descriptor leak: {rounded_number(evidence.growth_per_second)} "
+        "more open files every second",
         f"It has {evidence.current:,.0f} open files now.",
         "close files and sockets after use",
     )
@@ -583,8 +585,8 @@ def _file_leak(evidence: resources.FileLeak) -> Message:
 @template(resources.MemoryGrowth)
 def _memory_growth(evidence: resources.MemoryGrowth) -> Message:
     return Message(
-        f"Memory grows by {size(evidence.growth_per_second)}/s",
-        f"RSS is {size(evidence.current)} now. This may be a leak.",
+        f"Memory grows by {size_text(evidence.growth_per_second)}/s",
+        f"RSS is {size_text(evidence.current)} now. This may be a leak.",
         "release what is no longer needed, and bound caches and queues",
     )
 
@@ -616,7 +618,7 @@ def _cpu_steal(evidence: host.CpuSteal) -> Message:
 def _swapping(evidence: host.Swapping) -> Message:
     return Message(
         "The host is out of memory and swapping",
-        f"It reads {number(evidence.pages_per_second)} pages per second back from swap.",
+        f"It reads {rounded_number(evidence.pages_per_second)} pages per second back from swap.",
         "stop what is not needed, or give the host more memory",
     )
 
@@ -625,7 +627,7 @@ def _swapping(evidence: host.Swapping) -> Message:
 def _packet_loss(evidence: host.PacketLoss) -> Message:
     return Message(
         f"Packet loss: TCP retransmits {percent(evidence.retransmit_share)} of all segments",
-        f"The network loses {number(evidence.retransmits_per_second)} packets per second.",
+        f"The network loses {rounded_number(evidence.retransmits_per_second)} packets per second.",
         "check the interfaces for errors (ip -s link) and for saturated links",
     )
 

@@ -166,7 +166,7 @@ def _colours(environ: Mapping[str, str], term: str) -> Check:
     check = ok("terminal", "colours", f"16 million (TERM is {term})")
     if environ.get("COLORTERM", "") in ("truecolor", "24bit") or "direct" in term:
         return check
-    if "NO_COLOR" in environ:
+    if environ.get("NO_COLOR"):
         return replace(check, found="none, as NO_COLOR asks")
     number = "256" if "256" in term else "16"
     return check.degraded(

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from kvtop.analysis.requests.stages import Request, Stage
-from kvtop.util.formatting import duration
+from kvtop.util.formatting import duration_text
 
 
 class Bar(NamedTuple):
@@ -64,12 +64,12 @@ def render_rows(shown: Sequence[Bar], seconds: float, width: int) -> list[tuple[
             cells[first:last] = ("▒" if bar.is_cause else "█") * (last - first)
         short = name if len(name) <= name_width else f"{name[: name_width - 1]}…"
         head = f"{short:{name_width}} {bar.label[:label_width]:{label_width}} "
-        rows.append((head, "".join(cells), f" {duration(bar.seconds):>6}"))
+        rows.append((head, "".join(cells), f" {duration_text(bar.seconds):>6}"))
     return rows
 
 
 def title(request: Request) -> str:
-    return f"{duration(request.seconds)}: {request.kind} of {request.client}"
+    return f"{duration_text(request.seconds)}: {request.kind} of {request.client}"
 
 
 def lines(request: Request, width: int = 78) -> list[str]:

@@ -21,12 +21,12 @@ from kvtop.state.run_state import Store
 from kvtop.util.formatting import (
     MISSING,
     amount,
-    latency,
+    duration_text,
+    integer_text,
     moment,
     number,
     percent_text,
     span_text,
-    whole_text,
 )
 
 _CHARTED = ("context-switches", "page-faults", "cycles", "instructions")
@@ -70,16 +70,20 @@ def load_table(recorded: Recorded, clients: ClientLoad) -> Table:
         ("Operations", f"{clients.operations:,}", reads_and_writes),
         (
             "Throughput",
-            f"{whole_text(clients.rate)}/s",
-            f"{whole_text(clients.min_rate)} to {whole_text(clients.max_rate)} in an interval",
+            f"{integer_text(clients.rate)}/s",
+            f"{integer_text(clients.min_rate)} to {integer_text(clients.max_rate)} in an interval",
         ),
         ("Errors", f"{clients.errors:,}", error_share),
-        ("p50", latency(clients.p50), "median of the intervals"),
-        ("p99", latency(clients.p99), f"median; worst {latency(clients.worst_p99)} at {worst_at}"),
-        ("p99.9", latency(clients.p999), "median of the intervals"),
+        ("p50", duration_text(clients.p50), "median of the intervals"),
+        (
+            "p99",
+            duration_text(clients.p99),
+            f"median; worst {duration_text(clients.worst_p99)} at {worst_at}",
+        ),
+        ("p99.9", duration_text(clients.p999), "median of the intervals"),
     ]
     if cost is not None:
-        rows.append(("CPU per operation", latency(cost), "of all nodes together, by /proc"))
+        rows.append(("CPU per operation", duration_text(cost), "of all nodes together, by /proc"))
     return Table(("Clients", "Figure", ""), "lrl", tuple(rows))
 
 
@@ -127,7 +131,7 @@ def _stress_charts(recorded: Recorded) -> tuple[Block, ...]:
     scale = "latency, logarithmic" if log else "latency"
     return (
         *_chart(recorded, "Throughput", "operations/s", number, [line("throughput", "rate")]),
-        *_chart(recorded, "Latency of the clients", scale, latency, latencies, log),
+        *_chart(recorded, "Latency of the clients", scale, duration_text, latencies, log),
     )
 
 
@@ -149,7 +153,7 @@ def _cpu(recorded: Recorded) -> tuple[Block, ...]:
                 percent_text(cpu_cores(store, [label])),
                 percent_text(None if busiest is None else busiest / 100),
                 _megabytes(process.rss.highest or 0.0),
-                whole_text(process.threads.highest),
+                integer_text(process.threads.highest),
             )
         )
     if not rows:
@@ -171,13 +175,17 @@ def _disk(recorded: Recorded) -> tuple[Block, ...]:
     nodes = sorted(recorded.store.cluster.fdatasync_p99.items())
     lines = [Line(name, _points(recorded, series.since(-inf))) for name, series in nodes]
     rows = [
-        (name, latency(median_of_known(v for _, v in series.since(-inf))), latency(series.highest))
+        (
+            name,
+            duration_text(median_of_known(v for _, v in series.since(-inf))),
+            duration_text(series.highest),
+        )
         for name, series in nodes
     ]
     if not rows:
         return ()
     return (
-        *_chart(recorded, "fdatasync of the nodes", "p99", latency, lines),
+        *_chart(recorded, "fdatasync of the nodes", "p99", duration_text, lines),
         Table(("Node", "p99, median", "p99, worst"), "lrr", tuple(rows), "fdatasync"),
     )
 
@@ -229,7 +237,7 @@ def _counter_row(
         totals = [recorded.store.counters.total(label, event) for label in labels]
         amount = sum(total.amount for total in totals if total is not None)
         per_operation = amount / clients.operations
-        row.append(latency(per_operation / 1e3) if is_clock else number(per_operation))
+        row.append(duration_text(per_operation / 1e3) if is_clock else number(per_operation))
     return tuple(row)
 
 
@@ -269,13 +277,15 @@ def _load_tiles(recorded: Recorded) -> list[Tile]:
     if clients is None:
         return []
     tiles = [
-        Tile("Throughput", f"{whole_text(clients.rate)}/s", f"{clients.operations:,} operations")
+        Tile("Throughput", f"{integer_text(clients.rate)}/s", f"{clients.operations:,} operations")
     ]
     if clients.p99 is not None:
-        tiles.append(Tile("p99", latency(clients.p99), f"worst {latency(clients.worst_p99)}"))
+        tiles.append(
+            Tile("p99", duration_text(clients.p99), f"worst {duration_text(clients.worst_p99)}")
+        )
     cost = per_operation(recorded)
     if cost is not None:
-        tiles.append(Tile("CPU per operation", latency(cost), "all nodes together"))
+        tiles.append(Tile("CPU per operation", duration_text(cost), "all nodes together"))
     return tiles
 
 
@@ -283,4 +293,4 @@ def _disk_tile(recorded: Recorded) -> list[Tile]:
     nodes = recorded.store.cluster.nodes
     p99 = fdatasync_p99(recorded.store, nodes)
     whose = "median" if len(nodes) == 1 else f"median, mean of {len(nodes)} nodes"
-    return [] if p99 is None else [Tile("fdatasync p99", latency(p99), whose)]
+    return [] if p99 is None else [Tile("fdatasync p99", duration_text(p99), whose)]

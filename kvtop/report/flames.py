@@ -60,7 +60,7 @@ def _off_cpu(material: ReportInput) -> tuple[Block, ...]:
     groups = {name: kept for name, fold in folds.items() if (kept := to_milliseconds(fold))}
     if not groups:
         return ()
-    window = span_text(waits.recorded(-inf, inf)).replace("\u00a0", " ")
+    window = span_text(waits.recorded(-inf, inf))
     meta = replace(
         _meta(material, "Off the CPU", "ms"), event="waiting", frequency="", window=window
     )

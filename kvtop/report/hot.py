@@ -21,7 +21,7 @@ from kvtop.profile.ring import GroupKey, SampleFilter, group_counts
 from kvtop.profile.scope import WHOLE_RUN
 from kvtop.report.blocks import Block, Code, Table, Text
 from kvtop.report.source import ReportInput
-from kvtop.util.formatting import amount, percent_text, whole_text
+from kvtop.util.formatting import amount, integer_text, percent_text
 
 MAX_FUNCTIONS = 15
 _ROLES = (
@@ -89,7 +89,7 @@ def function_table(material: ReportInput, name: str, spots: Sequence[Hotspot], t
                 percent_text(share),
                 *error,
                 percent_text(spot.total / total),
-                whole_text(spot.self_weight) if sampled else amount(spot.self_weight, unit),
+                integer_text(spot.self_weight) if sampled else amount(spot.self_weight, unit),
                 frame.symbol,
                 place(frame),
             )

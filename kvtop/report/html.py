@@ -141,9 +141,8 @@ def _section(part: Section) -> Iterator[str]:
 
 
 def _text(raw: str, limit: int = _MAX_LENGTH_OF_CELL) -> str:
-    """Printable text, escaped. No-break spaces are kept: the report's own figures have them."""
-    parts = [escape(safe_text(part, limit)) for part in raw.split("\u00a0")]
-    return "&#160;".join(parts)
+    """Return printable, escaped text."""
+    return escape(safe_text(raw, limit))
 
 
 @singledispatch

@@ -68,12 +68,12 @@ def _recommendations(report: Report) -> Iterator[str]:
 
 def text(raw: str, limit: int = _MAX_LENGTH) -> str:
     """Printable text in which nothing is markup."""
-    return _SPECIAL.sub(r"\\\1", safe_text(raw.replace("\u00a0", " "), limit))
+    return _SPECIAL.sub(r"\\\1", safe_text(raw, limit))
 
 
 def code(raw: str) -> str:
     """A code span; a bar ends a table's cell even inside one, unless it is escaped."""
-    shown = safe_text(raw.replace("\u00a0", " "), _MAX_LENGTH)
+    shown = safe_text(raw, _MAX_LENGTH)
     if not shown or "\\|" in shown:
         # Viewers differ in how they read a backslash before an escaped bar.
         return text(raw)

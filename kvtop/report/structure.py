@@ -11,12 +11,12 @@ from kvtop.report.blocks import Block, Mark, Table, Text
 from kvtop.report.source import Recorded, ReportInput
 from kvtop.util.formatting import (
     MISSING,
-    latency,
+    duration_text,
+    integer_text,
     moment,
     percent_text,
     plural,
     span_text,
-    whole_text,
 )
 
 SECONDS_COMPARED = 5.0
@@ -106,9 +106,9 @@ def _nodes(recorded: Recorded) -> tuple[Block, ...]:
                 percent_text(led / whole if whole else None),
                 span_text(down) if down else MISSING,
                 ", ".join(map(str, pids)) or MISSING,
-                whole_text(last.term),
-                whole_text(last.commit),
-                whole_text(last.keys),
+                integer_text(last.term),
+                integer_text(last.commit),
+                integer_text(last.keys),
             )
         )
     if not rows:
@@ -177,9 +177,9 @@ def _cost(recorded: Recorded, marker: Marker) -> list[str]:
     before = client_totals(recorded.store, time - SECONDS_COMPARED, time)
     after = client_totals(recorded.store, time, time + SECONDS_COMPARED)
     return [
-        whole_text(before.rate) if before is not None else MISSING,
-        whole_text(after.min_rate) if after is not None else MISSING,
-        latency(after.worst_p99) if after is not None else MISSING,
+        integer_text(before.rate) if before is not None else MISSING,
+        integer_text(after.min_rate) if after is not None else MISSING,
+        duration_text(after.worst_p99) if after is not None else MISSING,
     ]
 
 

@@ -9,7 +9,7 @@ from kvtop.events.trace import Recording, ToolReading
 from kvtop.report.blocks import Block, Table, Text
 from kvtop.report.source import Recorded
 from kvtop.util.formatting import (
-    latency,
+    duration_text,
     moment,
     number,
     percent_text,
@@ -24,7 +24,7 @@ _SHOWN: dict[str, Callable[[float | None], str]] = {
     "count": number,
     "bytes": size_text,
     "share": percent_text,
-    "seconds": latency,
+    "seconds": duration_text,
 }
 
 

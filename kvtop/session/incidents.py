@@ -17,7 +17,7 @@ from kvtop.config.values import UNIT_BYTES, UNIT_SECONDS, comparison
 from kvtop.events import MarkerKind
 from kvtop.profile.series import Series
 from kvtop.state.run_state import Store
-from kvtop.util.formatting import latency, number, percent_text, size_text
+from kvtop.util.formatting import duration_text, number, percent_text, size_text
 from kvtop.util.immutable import immutable
 
 SECONDS_BETWEEN_INCIDENTS = 60.0
@@ -35,7 +35,7 @@ Read = Callable[[Store, float], Reading | None]
 def _worst(series: Callable[[Store], Series]) -> Read:
     def read(store: Store, since: float) -> Reading | None:
         values = [value for _, value in series(store).since(since) if value is not None]
-        return (max(values), latency(max(values))) if values else None
+        return (max(values), duration_text(max(values))) if values else None
 
     return read
 
@@ -49,7 +49,7 @@ def _slowest(store: Store, since: float) -> Reading | None:
         durations = [request.seconds for request in trace.requests]
         durations += [request.ended - request.began for request in trace.timed]
         slowest = max([slowest, *durations])
-    return (slowest, latency(slowest)) if slowest else None
+    return (slowest, duration_text(slowest)) if slowest else None
 
 
 def _errors(store: Store, since: float) -> Reading | None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import Any, ClassVar, NamedTuple
+from typing import Any, NamedTuple
 
 from textual import events
 from textual.app import App
@@ -43,7 +43,6 @@ def hint_of(key: Key, node: App[Any] | Widget) -> KeyHint:
 class KeyBar(LineWidget, can_focus=False):
     """Key hints from left to right. Where they do not fit, the highest ``rank`` goes first."""
 
-    COMPONENT_CLASSES: ClassVar[set[str]] = {"key-bar--key"}
     DEFAULT_CSS = """
     KeyBar {
         border: none;
@@ -51,9 +50,7 @@ class KeyBar(LineWidget, can_focus=False):
         height: 1;
         padding: 0 1;
         background: $panel;
-        & > .key-bar--key { color: $text-accent; text-style: bold; }
         &:ansi { border: none; background: ansi_default; }
-        &:ansi > .key-bar--key { color: ansi_default; text-style: bold underline; }
     }
     """
 
@@ -63,8 +60,11 @@ class KeyBar(LineWidget, can_focus=False):
         self.banner = ""
 
     def set_hints(self, hints: Sequence[KeyHint]) -> None:
+        """Show these hints; redraw only if their texts differ from the last ones."""
+        texts_before = [(hint.key, hint.text) for hint in self.hints]
         self.hints = hints
-        self.redraw()
+        if [(hint.key, hint.text) for hint in hints] != texts_before:
+            self.redraw()
 
     def set_banner(self, text: str) -> None:
         """Show a loud text at the right end, '' for none; hints make room for it."""
@@ -82,7 +82,7 @@ class KeyBar(LineWidget, can_focus=False):
 
     def draw(self, width: int, height: int) -> list[Strip]:
         pieces: list[Piece] = []
-        key, plain = self._style_of_component("key-bar--key"), self.style("")
+        key, plain = self.style("key"), self.style("")
         for hint in self._fitting(width):
             if pieces:
                 pieces.append((" " * _HINT_GAP, plain))

@@ -1,7 +1,6 @@
-"""The table of keys that work on every screen, of which help, README and man page are made.
+"""The keys of all screens. The footer, the help, docs/ and the man page are made from this table.
 
-Screens and panes add keys in their own ``KEYS``. Most of those have no letter: ``?`` lists them.
-A letter has one meaning everywhere.
+Screens and panes add keys in their own ``KEYS``. Commands without a key are listed by ``?``.
 """
 
 from __future__ import annotations
@@ -47,38 +46,41 @@ class Key:
 
 
 KEYS = (
-    Key("enter", "look_closer", "look closer: the lines of a function, a box, a request", "closer"),
-    Key("escape", "back", "one step back", "back"),
-    Key("f", "open('flamegraph')", "flamegraph: which functions use the CPU", "flamegraph", rank=1),
-    Key("w,o", "open('waits')", "waits: where threads wait, as a flamegraph", "waits", rank=1),
-    Key("t,T", "open('time')", "time: what happened when; choose a moment", "time", rank=1),
-    Key("r,W", "open('requests')", "slow requests: what they waited for", "requests", rank=1),
-    Key("slash", "search", "search by name (a regex)", "search", rank=2),
-    Key("tab", "focus_next", "next part of the screen", "next part", rank=3),
-    Key("space", "pause", "pause: everything stands still", "pause", rank=3),
+    Key("enter", "look_closer", "Open the selection: source, evidence or request", "open"),
+    Key("escape", "back", "Go back", "back"),
+    Key("f", "open('flamegraph')", "Take a flamegraph snapshot of CPU time", "flamegraph"),
     Key("s", "save", "Save the flamegraph as SVG", "save SVG"),
-    Key("question_mark", "help", "help: everything that can be done here", "more"),
-    Key("q", "quit", "quit", "quit"),
-)
+    Key("r,W", "open('requests')", "Show the slowest requests", "requests", rank=3),
+    Key("t,T", "open('time')", "Show the timeline and choose a moment", "timeline", rank=4),
+    Key("w,o", "open('waits')", "Show a flamegraph of off-CPU time", "waits", rank=6),
+    Key("plus,equals_sign minus", "change_load(True) change_load(False)",
+        "Raise or lower the load on the cluster", "load", rank=2, shown="+/-"),
+    Key("tab", "focus_next", "Go to the next pane", "next pane", rank=1),
+    Key("slash", "search", "Search by name (a regular expression)", "search", rank=7),
+    Key("space", "pause", "Pause or resume the display", "pause", rank=5),
+    Key("question_mark", "help", "List and search all commands", "help"),
+    Key("q", "quit", "Quit", "quit"),
+)  # fmt: skip
+"""The keys that work on every screen, in the order of the footer."""
 MORE = (
     Key("left_square_bracket right_square_bracket", "window(-1) window(1)",
-        "shorter or longer time", "time span", rank=4),
+        "Shorten or lengthen the time window", "time window", rank=8),
     Key("shift+tab", "focus_previous"),
     Key("ctrl+c", "quit_at_once"),
     Key("R", "call('save.toggle_recording')",
-        "start or stop a recording (includes the last 10 minutes)"),
-    Key("S", "call('save.save_all')", "save perf.data, perf.unfold, perf.folded and perf.svg"),
+        "Start or stop a recording, which includes the last 10 minutes"),
+    Key("S", "call('save.save_all')", "Save perf.data, perf.unfold, perf.folded and perf.svg"),
     Key("", "call('save.save_screenshot')", "Save a screenshot of the terminal as SVG"),
-    Key("", "show_quality", "profile quality: what is missing, why, how to fix it"),
-    Key("", "tool('syscalls')", "system calls: number, errors, time"),
-    Key("", "tool('locks')", "locks: who waits for which"),
-    Key("", "tool('run_queue')", "run queue: how long threads wait for a CPU"),
-    Key("", "tool('block_io')", "disks: requests and how long they take"),
-    Key("", "tool('memory')", "memory: loads and stores that take long"),
-    Key("", "call('task_list.show_tasks')", "tasks of asyncio, goroutines: where each waits"),
-    Key("", "keep_waits", "record waits all the time, or only while they are shown"),
-    Key("", "change_theme", "colours: choose a theme"),
-    Key("", "next_event", "show the next sampled event (--event a,b)"),
+    Key("", "show_quality", "Profile quality: missing symbols and stacks, and how to fix them"),
+    Key("", "tool('syscalls')", "Trace system calls: count, errors and time"),
+    Key("", "tool('locks')", "Trace lock contention"),
+    Key("", "tool('run_queue')", "Trace run-queue delay"),
+    Key("", "tool('block_io')", "Trace disk requests and their latency"),
+    Key("", "tool('memory')", "Sample slow memory loads and stores"),
+    Key("", "call('task_list.show_tasks')", "List asyncio tasks or goroutines"),
+    Key("", "keep_waits", "Record off-CPU time always, or only while it is shown"),
+    Key("", "change_theme", "Choose a colour theme"),
+    Key("", "next_event", "Show the next sampled event (--event a,b)"),
 )  # fmt: skip
-"""Keys of all screens that are needed less often."""
-NEXT = "previous and next: what was found, the busiest line"
+"""Further commands of every screen."""
+NEXT = "Go to the next or previous match, or hot line"

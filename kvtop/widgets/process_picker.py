@@ -9,7 +9,7 @@ from textual.strip import Strip
 
 from kvtop.events import ListedProcess
 from kvtop.state.run_state import Store
-from kvtop.util.formatting import percent, size, whole
+from kvtop.util.formatting import percent_text, size_text
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets.keys import Key
 from kvtop.widgets.toolkit.pane import LineWidget
@@ -22,14 +22,14 @@ _FOLDERS = re.compile(r"^/\S*/|(?<= )/\S*/(?=[^/\s]+/[^/\s]+)")
 class ProcessPicker(LiveTable[ListedProcess]):
     """A table that one searches by typing, and in which several processes can be marked."""
 
-    NAME = "Which processes?"
+    NAME = "Select processes"
     COLUMNS: ClassVar[tuple[Column, ...]] = (
         Column("mark", "", 1, right=False),
         Column("pid", "PID", 7),
         Column("user", "user", 8, rank=2, right=False, descending=False),
-        Column("wants", "wants %", 8),
-        Column("cpu", "gets %", 7),
-        Column("rss", "RSS", 6, rank=1),
+        Column("wants", "demand", 8),
+        Column("cpu", "CPU", 7),
+        Column("rss", "RSS", 7, rank=1),
         Column("command", "command", 20, right=False, grow=1, descending=False),
     )
     KEYS: ClassVar[tuple[Key, ...]] = (Key("space", "mark"), Key("I,j,k", "nothing"))
@@ -83,11 +83,11 @@ class ProcessPicker(LiveTable[ListedProcess]):
     def row(self, item: ListedProcess) -> Row:
         return {
             "mark": Cell("●" if item.pid in self.marked else "", "good"),
-            "pid": figure(whole, item.pid, "bold"),
+            "pid": figure(str, item.pid, "bold"),
             "user": Cell(safe_text(item.user, 40)),
-            "wants": figure(percent, item.cpu_percent + item.lacks_percent),
-            "cpu": figure(percent, item.cpu_percent),
-            "rss": figure(size, item.rss),
+            "wants": figure(percent_text, (item.cpu_percent + item.lacks_percent) / 100),
+            "cpu": figure(percent_text, item.cpu_percent / 100),
+            "rss": figure(size_text, item.rss),
             "command": Cell(_FOLDERS.sub("", safe_text(item.command))),
         }
 

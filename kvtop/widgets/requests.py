@@ -11,7 +11,7 @@ from textual.strip import Strip
 
 from kvtop.analysis.requests.stages import Request
 from kvtop.formats.waterfall import Bar, bars, render_rows, title
-from kvtop.util.formatting import duration
+from kvtop.util.formatting import duration_text
 from kvtop.widgets.time_labels import clock_text
 from kvtop.widgets.toolkit.line import wrap
 from kvtop.widgets.toolkit.pane import Pane
@@ -72,9 +72,9 @@ class RequestTable(LiveTable[Request]):
 
     def row(self, item: Request) -> Row:
         return {
-            "total": figure(duration, item.seconds),
+            "total": figure(duration_text, item.seconds),
             "longest": Cell(item.longest_stage_title),
-            "part": figure(duration, item.longest_stage.seconds),
+            "part": figure(duration_text, item.longest_stage.seconds),
             "kind": Cell(item.kind, "dim"),
             "client": Cell(item.client, "dim"),
             "time": Cell(clock_text(self.store.wall(item.began)), "dim", value=item.began),
@@ -118,5 +118,6 @@ class Waterfall(Pane):
         if not lines:
             return []
         middle_width = max(1, len(drawn) - 8)
-        axis = f"0{duration(request.seconds / 2):^{middle_width}}{duration(request.seconds):>7}"
+        middle, end = duration_text(request.seconds / 2), duration_text(request.seconds)
+        axis = f"0{middle:^{middle_width}}{end:>7}"
         return [*lines, self.line([(" " * len(head) + axis, self.style("dim"))])]

@@ -14,7 +14,7 @@ from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.labels import object_name
 from kvtop.profile.stacks import StackTable
 from kvtop.state.sources import SourceIndex
-from kvtop.util.formatting import percent
+from kvtop.util.formatting import percent_text
 from kvtop.widgets.viewer import Viewer
 
 MIN_SAMPLES_FOR_PERCENTAGES = 10
@@ -30,7 +30,7 @@ def share_text(weight: int, total: int, unit: str = "samples") -> str:
     """Format a share as "60.6%", or as "2 of 3" if there are too few samples."""
     if has_too_few_samples(total, unit):
         return f"{weight} of {total}"
-    return f"{percent(100 * weight / (total or 1))}%"
+    return percent_text(weight / (total or 1))
 
 
 def samples(viewer: Viewer) -> MergedStacks:

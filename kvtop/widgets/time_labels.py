@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-from math import ceil
-
 from kvtop.profile.scope import Scope, TimeRange
 from kvtop.state.run_state import Store
-from kvtop.util.formatting import clock, span
+from kvtop.util.formatting import clock, span_text
 
 
 def clock_text(unix_seconds: float) -> str:
@@ -22,5 +20,5 @@ def time_text(store: Store, scope: Scope) -> str:
     """Return "last 30s", less while the run is younger, or a chosen time as start and end."""
     if scope.range is not None:
         return range_text(scope.range, store.info.wall_offset)
-    age = max(1, ceil(store.newest - store.info.started))
-    return f"last {span(min(scope.window, age))}"
+    age = max(1, round(store.newest - store.info.started))
+    return f"last {span_text(min(scope.window, age))}"

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from kvtop.state.run_state import Store
     from kvtop.widgets.flamegraph.comparisons import Baseline
     from kvtop.widgets.keys import Key
-    from kvtop.widgets.overview.answer import Answer
+    from kvtop.workload.supervisor.protocol import Fault
 
 Opened = TypeVar("Opened", bound="Screen[None]")
 
@@ -46,10 +46,10 @@ class Viewer(Protocol):
 class RunViewer(Viewer, Protocol):
     session: Session
     baseline: Baseline | None
+    paused: bool
 
-    @property
-    def answer(self) -> Answer:
-        """The answer to why the program is slow, as on the first screen."""
+    def inject(self, fault: Fault) -> None:
+        """Inject a fault into the cluster, or tell the user why that is not possible."""
 
     def set_scope(self, scope: Scope) -> None:
         """Show another time on every screen."""

@@ -17,7 +17,6 @@ from rich.color import ColorType
 from textual import events
 from textual.color import Color
 from textual.driver import Driver
-from textual.theme import BUILTIN_THEMES
 from textual.widgets import Static
 
 from kvtop.app.app import KvtopApp
@@ -111,8 +110,8 @@ def test_no_color_counts_where_no_theme_was_asked_for(monkeypatch: pytest.Monkey
     assert nord.theme == "nord" and not nord.no_color
 
 
-def test_every_theme_is_one_of_textuals() -> None:
-    assert set(THEMES.values()) - {""} <= set(BUILTIN_THEMES)
+def test_every_theme_that_can_be_chosen_exists() -> None:
+    assert set(THEMES.values()) - {""} <= set(BaseApp[int]("auto").available_themes)
 
 
 async def test_an_error_reaches_who_runs_it(capsys: pytest.CaptureFixture[str]) -> None:

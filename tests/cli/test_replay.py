@@ -134,7 +134,7 @@ async def test_every_view_works_on_it(file: Path, tmp_path: Path) -> None:
             assert isinstance(app.screen, screen)
             assert len(app.session.store.ring) > before
             await shown(pilot, "escape")
-            assert app.screen is app.overview
+            assert app.screen is app.dashboard
         await shown(pilot, "f", "b", "full_stop")
         assert "baseline" in await shown(pilot, "d")
 
@@ -158,10 +158,10 @@ async def test_the_flamegraph_is_of_that_moment(file: Path, tmp_path: Path) -> N
 async def test_nodes_of_a_recording_cannot_be_disturbed(file: Path, tmp_path: Path) -> None:
     app = await opened(file, tmp_path)
     async with app.run_test(size=SIZE) as pilot:
-        app.overview.members.focus()
+        app.dashboard.targets.focus()
         await shown(pilot, "x")
         assert toasts(app) == "This is a replay, nothing runs here."
-        assert app.screen is app.overview
+        assert app.screen is app.dashboard
 
 
 async def test_there_is_nothing_to_record(file: Path, tmp_path: Path) -> None:
@@ -184,7 +184,7 @@ async def test_help_lists_the_keys(file: Path, tmp_path: Path) -> None:
     async with app.run_test(size=(140, 100)) as pilot:
         text = await shown(pilot, "question_mark")
         assert all(key.text in text for key in REPLAY_KEYS)
-        assert "start or stop a recording" not in text, "nothing runs here"
+        assert "Start or stop a recording" not in text, "nothing runs here"
 
 
 async def test_it_starts_at_a_time_of_day(file: Path, tmp_path: Path) -> None:

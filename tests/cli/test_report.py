@@ -59,7 +59,7 @@ def test_own_rules_of_layers(recording: Path, tmp_path: Path) -> None:
     rules.write_text("[[rule]]\nlayer = 'wire'\nsymbol = '^tcp_sendmsg$'\n")
     out = tmp_path / "out.md"
     assert main(["report", str(recording), "-o", str(out), "--layers", str(rules)]) == 0
-    assert "| wire | 51.5 %" in out.read_text()
+    assert "| wire | 51.5%" in out.read_text()
 
 
 def test_what_cannot_be_read(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -101,7 +101,7 @@ def test_a_profile_has_less_to_tell(tmp_path: Path) -> None:
     assert any("left out" in sentence for sentence in report.left_out)
     assert [(tile.name, tile.value) for tile in report.tiles] == [("Samples", "400")]
     hot = next(part for part in report.sections if part.id == "hot").blocks[1]
-    assert isinstance(hot, Table) and hot.rows[0][0] == "75.0\u00a0%"
+    assert isinstance(hot, Table) and hot.rows[0][0] == "75.0%"
 
 
 def test_an_empty_recording_and_one_of_a_process(tmp_path: Path) -> None:

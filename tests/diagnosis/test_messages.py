@@ -125,6 +125,7 @@ from kvtop.events import (
 from kvtop.profile.frames import Frame, FrameKind, make_frame
 from kvtop.state.leadership import Election
 from kvtop.symbols.runtimes import RUNTIMES
+from kvtop.util.formatting import rounded_number, size_text
 from tests.diagnosis.scenario import (
     PEER,
 )
@@ -361,10 +362,10 @@ def test_a_location_that_does_not_fit_the_headline_moves_to_the_detail() -> None
     [
         (units.percent(0.574), "57%"),
         (units.percent(1.2), "100%"),
-        (units.size(34_200_000), "34 MB"),
-        (units.size(0), "0 B"),
-        (units.number(9.96), "10"),
-        (units.number(530_000), "530,000"),
+        (size_text(34_200_000), "34 MB"),
+        (size_text(0), "0 B"),
+        (rounded_number(9.96), "10"),
+        (rounded_number(530_000), "530,000"),
     ],
 )
 def test_numbers_have_one_format(text: str, expected: str) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from dataclasses import replace
 from pathlib import Path
+from typing import get_args
 
 from kvtop.cli.main import build_parser
 from kvtop.collectors.runtimes.async_tasks import TaskListError
@@ -13,6 +14,7 @@ from kvtop.events.trace import Tool
 from kvtop.linux.output_files import OutputDirectory
 from kvtop.profile.ring import SampleFilter
 from kvtop.session.base import Session
+from kvtop.session.cluster import next_load
 from kvtop.session.collectors import LocalCollectors
 from kvtop.session.recorder import Recorder
 from kvtop.state.run_state import Store
@@ -78,6 +80,7 @@ class FakeSession(Session):
         self.collectors: FakeCollectors = FakeCollectors(config, self.store)
         self.recorder = Recorder(self.store, config)
         self.faults: list[str] = []
+        self._load = 1000 if has_cluster and not config.readonly else None
 
     async def start(self) -> None:
         """It runs."""
@@ -89,6 +92,20 @@ class FakeSession(Session):
     def measured_until(self) -> float:
         """The newest sample: the made-up run lies in the past."""
         return self.store.ring.last_time or 0.0
+
+    @property
+    def supported_faults(self) -> frozenset[type]:
+        if self.why_no_faults or not self.store.info.has_cluster:
+            return frozenset()
+        return frozenset(get_args(Fault))
+
+    @property
+    def load(self) -> int | None:
+        return self._load
+
+    def change_load(self, faster: bool) -> None:
+        if self._load is not None:
+            self._load = next_load(self._load, faster)
 
     def inject(self, fault: Fault) -> None:
         self.faults.append(f"{type(fault).__name__.lower()} {fault.name}")

@@ -234,10 +234,10 @@ async def test_the_screen_has_the_hosts_in_one_table_and_says_who_is_missing(the
             app.tick()
             await pilot.pause()
             assert "db2 is missing: db2 cannot be reached by ssh" in screen_text(app)
-            processes = widget_text(app.overview.members)
-            assert re.search(r"db1: shop\(7\) +running +12 ", processes)
-            assert re.search(r"db2: shop\(7\) +NO HOST +–", processes)
-            assert re.search(r"all +db1 +db2", widget_text(app.overview.counters))
+            processes = widget_text(app.dashboard.targets)
+            assert re.search(r"db1: shop\(7\) +running +12% ", processes), processes
+            assert re.search(r"db2: shop\(7\) +no host +–", processes)
+            assert re.search(r"all +db1 +db2", widget_text(app.dashboard.perf_stat))
 
 
 async def test_without_a_screen_what_is_lost_is_a_failure_at_the_end(there: Hosts) -> None:

@@ -16,9 +16,9 @@ from tests.formats.test_elsewhere import CASES, DIFFERENCES
     [
         (
             CASES["empty stacks"][0],
-            [": 100 samples**", "No function stands out.", "| 5.0 % | ±4.3 | 5.0 % | 5 | `b` |"],
+            [": 100 samples**", "No function stands out.", "| 5.0% | ±4.3 | 5.0% | 5 | `b` |"],
         ),
-        (CASES["Greek letter mu"][0], [": 7 us**", "| 100.0 % | 100.0 % | 7 us | `a` |"]),
+        (CASES["Greek letter mu"][0], [": 7 us**", "| 100.0% | 100.0% | 7 us | `a` |"]),
         (DIFFERENCES["falls"][0], ["**less: 8,192 bytes**", "**more: 4,096 bytes**"]),
     ],
 )

@@ -49,11 +49,11 @@ def table(report: Report, section: str, caption: str) -> Table:
 
 
 def column(found: Table, name: str) -> list[str]:
-    return [row[found.head.index(name)].replace("\u00a0", " ") for row in found.rows]
+    return [row[found.head.index(name)] for row in found.rows]
 
 
 def row(found: Table, first: str) -> list[str]:
-    return next([c.replace("\u00a0", " ") for c in r] for r in found.rows if r[0] == first)
+    return next(list(r) for r in found.rows if r[0] == first)
 
 
 def cpu_seconds(name: str) -> float:
@@ -84,9 +84,9 @@ def test_throughput_and_latency(report: Report) -> None:
     assert row(clients, "Throughput")[2] == "0 to 1,040 in an interval"
     assert row(clients, "p99")[1] == f"{1e3 * p99:.0f} ms"
     assert row(clients, "p99")[2] == f"median; worst 250 ms at +0:{made.KILLED + 2}"
-    assert row(clients, "p50")[1] == f"{1e3 * p99 / 4:.2f} ms"
+    assert row(clients, "p50")[1] == f"{1e3 * p99 / 4:.1f} ms"
     assert row(clients, "p99.9")[1] == f"{2e3 * p99:.0f} ms"
-    assert row(clients, "Errors")[1:] == ["2", f"{200 / (done + 2):.2f} % of all"]
+    assert row(clients, "Errors")[1:] == ["2", f"{200 / (done + 2):.2f}% of all"]
     reads = sum(made.rate(s) // 2 for s in SECONDS)
     assert row(clients, "Operations")[2] == f"{reads:,} reads, {done - reads:,} writes"
 
@@ -96,15 +96,15 @@ def test_cpu_and_its_cost(report: Report) -> None:
     span = made.SECONDS - 1
     usage = table(report, "figures", "CPU")
     for name in (*NODES, "client0"):
-        assert row(usage, name)[1] == f"{100 * cpu_seconds(name) / span:.1f} %"
+        assert row(usage, name)[1] == f"{100 * cpu_seconds(name) / span:.1f}%"
         most = max(made.cpu(name, s) for s in SECONDS if s > 0 and made.lives(name, s))
-        assert row(usage, name)[2] == f"{most:.1f} %"
+        assert row(usage, name)[2] == f"{most:.1f}%"
         last = max(s for s in SECONDS if made.lives(name, s))
         # In the unit of the chart above it.
         assert row(usage, name)[3] == f"{(50 + last) * 1.048576:.1f} MB"
     cores = sum(cpu_seconds(name) for name in NODES) / span
     each = cores / (sum(made.rate(s) for s in SECONDS) / made.SECONDS)
-    tiles = {tile.name: tile.value.replace("\u00a0", " ") for tile in report.tiles}
+    tiles = {tile.name: tile.value for tile in report.tiles}
     assert tiles["CPU per operation"] == f"{1e3 * each:.2f} ms"
     assert tiles["fdatasync p99"] == f"{(2 + 4 + 2) / 3:.2f} ms"
 
@@ -139,7 +139,7 @@ def test_hot_spots_of_every_role(report: Report) -> None:
         for symbol, samples in functions.items():
             share = samples / total
             at = column(found, "Function").index(symbol)
-            assert column(found, "Self")[at] == f"{100 * share:.1f} %"
+            assert column(found, "Self")[at] == f"{100 * share:.1f}%"
             assert column(found, "Samples")[at] == f"{samples:,}"
             error = 196 * sqrt(share * (1 - share) / total)
             assert column(found, "±")[at] == f"±{error:.1f}"
@@ -151,8 +151,8 @@ def test_layers(report: Report) -> None:
     counts = samples_of(*NODES)
     total = sum(counts.values())
     layers = table(report, "layers", "Shares of the CPU")
-    assert row(layers, "network")[1] == f"{100 * counts['send'] / total:.1f} %"
-    assert row(layers, "serialisation")[1] == f"{100 * counts['encode'] / total:.1f} %"
+    assert row(layers, "network")[1] == f"{100 * counts['send'] / total:.1f}%"
+    assert row(layers, "serialisation")[1] == f"{100 * counts['encode'] / total:.1f}%"
     assert row(layers, "all")[1] == f"{total:,}"
     shares = [float(text.rstrip(" %")) for text in column(layers, "nodes")[:-1]]
     assert sum(shares) == pytest.approx(100, abs=0.3)
@@ -184,13 +184,13 @@ def test_flaws_of_the_samples(report: Report) -> None:
     counts = samples_of(*NODES, "client0")
     total = sum(counts.values())
     text = " ".join(b.text for b in blocks(report, "method") if isinstance(b, Text))
-    text = text.replace("\u00a0", " ")
-    assert f"{100 * counts['broken'] / total:.1f} % of {total:,} samples do not reach" in text
-    assert f"{100 * counts['nameless'] / total:.1f} % end in a function without a name" in text
+    text = text
+    assert f"{100 * counts['broken'] / total:.1f}% of {total:,} samples do not reach" in text
+    assert f"{100 * counts['nameless'] / total:.1f}% end in a function without a name" in text
     lost = made.LOST_PER_SECOND * made.SECONDS
-    assert f"perf lost {lost:,} more ({100 * lost / (total + lost):.2f} %)" in text
+    assert f"perf lost {lost:,} more ({100 * lost / (total + lost):.2f}%)" in text
     flaws = table(report, "method", "Flaws")
-    assert flaws.rows[0][0].replace("\u00a0", " ") == f"{100 * counts['nameless'] / total:.1f} %"
+    assert flaws.rows[0][0] == f"{100 * counts['nameless'] / total:.1f}%"
     assert flaws.rows[0][1:3] == ("has no name", "libx.so")
 
 
@@ -200,14 +200,14 @@ def test_the_life_of_the_nodes(report: Report) -> None:
     # Statuses come at 0.1 s, 1.1 s ...: 39 stretches of a second each.
     told = made.SECONDS - 1
     led = [made.KILLED, told - made.KILLED - 1, 0]
-    assert column(nodes, "Led for") == [f"{100 * seconds / told:.1f} %" for seconds in led]
+    assert column(nodes, "Led for") == [f"{100 * seconds / told:.1f}%" for seconds in led]
     assert column(nodes, "Down") == [f"{told - made.KILLED} s", "–", "–"]
     assert column(nodes, "PIDs") == ["100", "101", "102"]
     happened = table(report, "target", "What happened")
     assert column(happened, "Event") == ["E election", "K kill", "E election"]
     before = [made.rate(s) for s in range(made.KILLED - 5, made.KILLED)]
     kill = happened.rows[1]
-    assert kill[3:] == (f"{sum(before) / 5:,.0f}", "0", "250\u00a0ms")
+    assert kill[3:] == (f"{sum(before) / 5:,.0f}", "0", "250 ms")
 
 
 def test_charts_have_every_interval_and_every_mark(report: Report) -> None:

@@ -24,7 +24,7 @@ def report(tmp_path_factory: pytest.TempPathFactory) -> Report:
 
 
 def plain(text: str) -> str:
-    return text.replace("\u00a0", " ")
+    return text
 
 
 def section(report: Report, name: str) -> tuple[str, Table]:
@@ -42,7 +42,7 @@ def test_the_fullest_reading_is_shown_and_said(report: Report) -> None:
     for name in ("syscalls", "locks", "runqueue", "blockio"):
         how, _ = section(report, name)
         assert how == (
-            "The figures are of 10 s recorded up to +0:20, 25 % of that "
+            "The figures are of 10 s recorded up to +0:20, 25% of that "
             "time, at 1,234 events/s; 12 events lost."
         )
     # Memory was looked at, and there was nothing.
@@ -68,8 +68,8 @@ def test_locks_run_queue_and_block_io(report: Report) -> None:
     ]
     _, queue = section(report, "runqueue")
     assert rows(queue) == [
-        ["node2", "io 104", "40", "25.0 %", "10.0 %", "1 s", "2.50 ms", "30 ms"],
-        ["node2", "kv 102", "0", "0.0 %", "0.0 %", "–", "–", "–"],
+        ["node2", "io 104", "40", "25.0%", "10.0%", "1 s", "2.5 ms", "30 ms"],
+        ["node2", "kv 102", "0", "0.0%", "0.0%", "–", "–", "–"],
     ]
     _, block = section(report, "blockio")
     figures = ["10", "40 KiB", "failed 3", "20 ms", "200 µs", "4 ms"]
@@ -90,8 +90,8 @@ def test_memory_accesses_of_one_reading(tmp_path: Path) -> None:
     how, table = section(found, "memory")
     assert how == "The figures are of 2 s recorded up to +0:05, at 134 events/s."
     assert rows(table) == [
-        ["f", "x", "L3 hit", "44.2 %", "267"],
-        ["find", "kvd", "L1 hit", "20.0 %", "30"],
+        ["f", "x", "L3 hit", "44.2%", "267"],
+        ["find", "kvd", "L1 hit", "20.0%", "30"],
     ]
     # No time to divide by is no figure.
     assert rows(section(found, "runqueue")[1])[0][2:5] == ["–", "–", "–"]

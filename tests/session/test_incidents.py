@@ -21,7 +21,7 @@ from tests.made_up.run import START, fill, make_store
 
 def text_of(condition: str, store: Store, since: float = START + 50) -> str | None:
     found = parse_condition(condition).met(store, since)
-    return None if found is None else found[1].replace("\u00a0", " ")
+    return None if found is None else found[1]
 
 
 @pytest.fixture(scope="module")
@@ -32,14 +32,14 @@ def store() -> Store:
 @pytest.mark.parametrize(
     ("condition", "text"),
     [
-        ("p99>20ms", "p99 26.6 ms"),
+        ("p99>20ms", "p99 27 ms"),
         ("p99>1s", None),
-        ("p50 < 10 ms", "p50 2.23 ms"),
-        ("request>4ms", "request 4.20 ms"),
+        ("p50 < 10 ms", "p50 2.2 ms"),
+        ("request>4ms", "request 4.2 ms"),
         ("errors>1", None),
-        ("cpu>90%", "cpu 177 %"),
-        ("cpu-wait>1%", "cpu-wait 2 %"),
-        ("memory>100MiB", "memory 183 MiB"),
+        ("cpu>90%", "cpu 177%"),
+        ("cpu-wait>1%", "cpu-wait 2%"),
+        ("memory>100MiB", "memory 192 MB"),
         ("memory>1GB", None),
         ("election", None),
         ("exit", None),
@@ -90,9 +90,7 @@ def test_a_bad_stretch_is_one_incident_with_its_worst_figures() -> None:
             store.apply(Marker(START + at, MarkerKind.EXIT, "db(7) exited"))
         over += [(one.text, *times) for one, *times in incidents.long_conditions(START + at)]
         second(START + at, 0.084 if at == 20 else 0.03 if 10 <= at < 100 else 0.001)
-    assert [(one.time, one.text.replace("\u00a0", " ")) for one in found] == [
-        (START + 10, "p99 84 ms, db(7) exited")
-    ]
+    assert [(one.time, one.text) for one in found] == [(START + 10, "p99 84 ms, db(7) exited")]
     assert over == [("p99>20ms", START + 10, pytest.approx(START + 100, abs=3))]
     # After a calm time it is another one, which is told when it has been followed.
     assert SECONDS_BETWEEN_INCIDENTS < 200 - 100
@@ -110,5 +108,5 @@ def test_one_that_gets_worse_is_judged_again() -> None:
     for at in range(150):
         store.apply(replace(stats, time=START + at, p99=0.2 if at >= 80 else 0.03))
         if (one := incidents.poll(START + at)) is not None:
-            found.append((one.time - START, one.text.replace("\u00a0", " ")))
+            found.append((one.time - START, one.text))
     assert found == [(0, "p99 30 ms"), (80, "p99 200 ms")]

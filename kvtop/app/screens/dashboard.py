@@ -1,142 +1,228 @@
-"""The first screen. It is made for 80x24; more room shows perf's own figures and the function."""
+"""The dashboard: the first screen, with a numbered pane for each aspect of the run."""
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Sequence
 from typing import ClassVar
 
 from textual import events
 from textual.app import ComposeResult
-from textual.containers import Horizontal, Vertical
+from textual.geometry import Region
 
+from kvtop.app.dashboard_layout import Slot, dashboard_layout
 from kvtop.app.screens.base import ProfileScreen
+from kvtop.widgets.charts import CpuChart, LatencyChart, MemoryChart, ThroughputChart
+from kvtop.widgets.cluster import ClusterPane
+from kvtop.widgets.diagnosis import DiagnosisPane
 from kvtop.widgets.dialogs import PromptScreen
+from kvtop.widgets.flamegraph.live import LiveFlamegraph
+from kvtop.widgets.header import Header
 from kvtop.widgets.key_bar import KeyBar
 from kvtop.widgets.keys import Key
-from kvtop.widgets.overview.answer import Answer, Header
-from kvtop.widgets.overview.bars import Account
-from kvtop.widgets.overview.counters import Counters
-from kvtop.widgets.overview.history import History
-from kvtop.widgets.overview.members import Members
-from kvtop.widgets.overview.preview import Preview
-from kvtop.widgets.overview.symbols import Symbols
+from kvtop.widgets.output import OutputPane
+from kvtop.widgets.perf_stat import PerfStatPane
+from kvtop.widgets.perf_top import PerfTopPane
+from kvtop.widgets.processes import ProcessesPane
+from kvtop.widgets.source_preview import SourcePreview
+from kvtop.widgets.toolkit.border import Label, key_label, text_label
 from kvtop.widgets.toolkit.pane import Pane
-from kvtop.widgets.toolkit.table import LiveTable
+from kvtop.widgets.tracks import is_live
 from kvtop.widgets.viewer import RunViewer
 
-_MIN_PERF_WIDTH, _MIN_PERF_HEIGHT = 100, 34
-_MIN_PREVIEW_WIDTH = 160
-_MIN_FULL_HEIGHT = 18
-_ENOUGH_BARS = 8
+DashboardPane = Pane | LiveFlamegraph
+_HEADER_LINES = _FOOTER_LINES = 1
 
 
-class NodeMembers(Members):
-    """A cluster that kvtop started: its nodes can be killed, paused and restarted."""
+class FlamegraphPane(LiveFlamegraph):
+    """The live flamegraph, with the dashboard's keys in its frame."""
 
+    def status_labels(self) -> Sequence[Label]:
+        return (
+            [text_label("live", "good")]
+            if is_live(self._viewer) and not self._viewer.paused
+            else []
+        )
+
+    def footer_labels(self) -> Sequence[Label]:
+        labels = [
+            key_label("f", "snapshot", "app.open('flamegraph')"),
+            key_label("s", "save SVG", "app.save"),
+        ]
+        return (
+            [key_label("enter", "zoom", "app.look_closer"), *labels] if self.has_focus else labels
+        )
+
+
+class DashboardScreen(ProfileScreen):
+    """Places its panes by `dashboard_layout`, and refreshes those that are visible."""
+
+    AUTO_FOCUS = None
+    WORDS: ClassVar[dict[str, str]] = {"enter": "", "esc": ""}
     KEYS: ClassVar[tuple[Key, ...]] = (
-        *Members.KEYS,
-        Key("x", "app.call('faults.disturb')", "kill, pause or restart this node (asks first)",
-            "kill, pause …"),
-    )  # fmt: skip
-
-
-class OverviewScreen(ProfileScreen):
-    WORDS: ClassVar[dict[str, str]] = {"enter": "lines", "esc": ""}
-    DEFAULT_CSS = """
-    OverviewScreen {
-        & > #top { height: 1fr; & > Vertical { width: 1fr; } & > Preview { width: 1fr; } }
-        & #perf { height: 1fr; & > Symbols { width: 3fr; } & > Counters { width: 2fr; } }
-        & Members, & Account, & History { margin-top: 1; }
-        & Account { height: 1fr; }
-        &.low { & Answer, & Members, & Account { margin-top: 0; } }
-    }
-    """
+        Key(
+            " ".join(str(slot.value) for slot in Slot),
+            " ".join(f"maximize_pane({slot.value})" for slot in Slot),
+            "Maximize the pane with this number, or restore it",
+            "maximize",
+            shown="0-6",
+        ),
+    )
+    DEFAULT_CSS = "DashboardScreen { overflow: hidden; & > .placed { position: absolute; } }"
     viewer: RunViewer
 
     def __init__(self, viewer: RunViewer) -> None:
         super().__init__(viewer)
-        info = viewer.store.info
         self.header = Header(viewer)
-        self.answer = Answer(viewer)
-        self.members = (NodeMembers if info.has_cluster and not info.watched else Members)(viewer)
-        self.account = Account(viewer, self.answer)
-        self.history = History(viewer)
-        self.preview = Preview(viewer)
-        self.symbols = Symbols(viewer)
-        self.counters = Counters(viewer)
-        upper = self.header, self.answer, self.members, self.account, self.history
-        self.panes: list[Pane] = [*upper, self.preview, self.symbols, self.counters]
+        self.diagnosis = DiagnosisPane(viewer)
+        self.targets = ClusterPane(viewer) if self.store.info.has_cluster else ProcessesPane(viewer)
+        self.output = OutputPane(viewer)
+        self.throughput, self.latency = ThroughputChart(viewer), LatencyChart(viewer)
+        self.cpu, self.memory = CpuChart(viewer), MemoryChart(viewer)
+        self.perf_top = PerfTopPane(viewer)
+        self.source = SourcePreview(viewer, self.perf_top)
+        self.perf_stat = PerfStatPane(viewer)
+        self.flamegraph = FlamegraphPane(viewer)
+        self.maximized_slot: Slot | None = None
+        self._regions: dict[DashboardPane, Region] = {}
+        self._target_rows = 1
+        """The most rows that the targets pane has needed. It never shrinks, so nothing jumps."""
+
+    def _all_panes(self) -> Iterator[DashboardPane]:
+        """Yield the panes in the order in which tab visits them."""
+        yield from (self.diagnosis, self.targets, self.output)
+        yield from (self.throughput, self.cpu, self.latency, self.memory)
+        yield from (self.perf_top, self.source, self.perf_stat, self.flamegraph)
 
     def compose(self) -> ComposeResult:
         yield self.header
-        with Horizontal(id="top"):
-            with Vertical():
-                yield self.answer
-                yield self.members
-                yield self.account
-                yield self.history
-            yield self.preview
-        with Horizontal(id="perf"):
-            yield self.symbols
-            yield self.counters
+        for pane in self._all_panes():
+            pane.add_class("placed")
+            pane.display = False
+            yield pane
         yield KeyBar()
+
+    def on_mount(self) -> None:
+        self.refresh_data()
+        (self.targets if self.store.info.has_cluster else self.diagnosis).focus()
 
     def on_resize(self, event: events.Resize) -> None:
         self.refresh_data()
 
-    def _arrange(self) -> None:
-        """Hide panes for which the terminal is too small, and share its lines out."""
-        (width, height), store = self.app.size, self.store
-        is_low = height < _MIN_FULL_HEIGHT
-        has_perf = width >= _MIN_PERF_WIDTH and height >= _MIN_PERF_HEIGHT
-        has_members = store.info.has_cluster or len(store.targets) > 1
-        self.set_class(is_low, "low")
-        self.query_one("#perf").display = has_perf
-        self.preview.display = width >= _MIN_PREVIEW_WIDTH
-        self.members.display = has_members and not is_low
-        self.history.display = not is_low
-        members_height = 1 + min(len(self.members.items), 5)
-        self.members.styles.height = members_height
-        # The answer takes a quarter of the screen at most, unless that is less than 4 lines.
-        answer_height = 2 if is_low else max(4, min(self.answer.lines_needed(), height // 4))
-        self.answer.styles.height = answer_height
-        # 4 are the header and the titles of the bars, with the blank lines between.
-        upper_height = 4 + answer_height + _ENOUGH_BARS + (1 + members_height if has_members else 0)
-        # 2 are the blank line above the history and the line of keys.
-        history_height = max(3, min(9, height - upper_height - 2))
-        has_output = self.viewer.session.ended and self.viewer.session.output
-        if has_perf and not has_output:
-            history_height = 4
-        self.history.styles.height = history_height
-        top_height = upper_height + history_height if has_perf else "1fr"
-        self.query_one("#top").styles.height = top_height
+    # Layout
+
+    def pane_in(self, slot: Slot) -> DashboardPane:
+        """Return the pane that a slot holds now."""
+        has_requests = self._has_requests()
+        has_latencies = has_requests and self.store.stress.timed
+        second_choice = self.cpu if has_requests else self.memory
+        panes: dict[Slot, DashboardPane] = {
+            Slot.DIAGNOSIS: self.diagnosis,
+            Slot.TARGETS: self.output if self.output.lines else self.targets,
+            Slot.LEFT_CHART: self.throughput if has_requests else self.cpu,
+            Slot.RIGHT_CHART: self.latency if has_latencies else second_choice,
+            Slot.PERF_TOP: self.perf_top,
+            Slot.PERF_STAT: self.perf_stat,
+            Slot.FLAMEGRAPH: self.flamegraph,
+            Slot.SOURCE: self.source,
+        }
+        return panes[slot]
+
+    def _has_requests(self) -> bool:
+        """Return whether requests are measured, or are about to be."""
+        return self.store.stress.last is not None or self.viewer.session.load is not None
+
+    def _slot_regions(self) -> dict[Slot, Region]:
+        width, height = self.app.size
+        height = max(0, height - _HEADER_LINES - _FOOTER_LINES)
+        if self.maximized_slot is not None:
+            return {self.maximized_slot: Region(0, 0, width, height)}
+        rows = len(self.output.lines) or self.targets.rows_needed()
+        self._target_rows = max(self._target_rows, rows)
+        return dashboard_layout(width, height, self._target_rows)
+
+    def _place_panes(self) -> None:
+        regions = {}
+        for slot, region in self._slot_regions().items():
+            pane = self.pane_in(slot)
+            pane.number = slot.value
+            regions[pane] = region
+        if regions == self._regions:
+            return
+        self._regions = regions
+        for pane in self._all_panes():
+            pane.display = pane in regions
+            if pane in regions:
+                x, y, pane.styles.width, pane.styles.height = regions[pane]
+                pane.styles.offset = x, _HEADER_LINES + y
+        if self.focused is not None and self.focused not in regions:
+            next(iter(regions)).focus()
 
     def refresh_data(self) -> None:
-        if not self.query("#perf"):
-            return  # The screen is not composed yet.
-        self._arrange()
-        entries = filter(None, (self.account.chosen, *self.account.shown))
-        function = next((entry.function for entry in entries if entry.function is not None), None)
-        self.preview.show(function, self.account.slices)
-        for pane in self.panes:
-            if pane.display:
+        if not self.header.is_mounted:
+            return
+        self._place_panes()
+        self.header.refresh_data()
+        for pane in self._regions:
+            pane.refresh_data()
+
+    def refresh_cluster_state(self) -> None:
+        """Refresh only the panes that show the state of the cluster."""
+        for pane in (self.header, self.diagnosis, self.targets):
+            if pane.is_mounted and pane.display:
                 pane.refresh_data()
 
+    # Keys
+
+    def action_maximize_pane(self, number: int) -> None:
+        """Give the whole screen to one pane; the same key again restores the dashboard."""
+        slot = Slot(number)
+        self._set_maximized(None if slot is self.maximized_slot else slot)
+        self.pane_in(slot).focus()
+
+    def _set_maximized(self, slot: Slot | None) -> None:
+        self.maximized_slot = slot
+        self.refresh_data()
+        self.show_hints()
+
+    def footer_word(self, key: Key) -> str:
+        if self.maximized_slot is None:
+            return super().footer_word(key)
+        return {"esc": "restore", "tab": ""}.get(key.label, super().footer_word(key))
+
     def look_closer(self) -> None:
-        if isinstance(self.focused, Pane):
+        if isinstance(self.focused, DashboardPane):
             self.focused.look_closer()
 
+    def on_live_table_cursor_moved(self) -> None:
+        if self.source.display:
+            self.source.refresh_data()
+
     def back(self) -> None:
-        """End the search, else the limit to one target, else the one to a chosen time."""
-        searched = [pane for pane in self.panes if pane.pattern is not None]
-        if searched:
-            for pane in searched:
-                pane.set_filter(None)
-        elif self.viewer.label is not None:
-            self.viewer.set_label(None)
-        elif self.viewer.scope.range is not None:
-            self.viewer.set_scope(self.viewer.scope.limited_to(None))
+        """Undo the newest of these: search, zoom, maximizing, one target, a chosen time."""
+        viewer = self.viewer
+        if self.perf_top.pattern is not None or self.targets.pattern is not None:
+            self.perf_top.set_filter(None)
+            self.targets.set_filter(None)
+        elif self.flamegraph.state.pattern is not None:
+            self.flamegraph.search(None)
+        elif self.flamegraph.zoom_out():
+            return
+        elif self.maximized_slot is not None:
+            self._set_maximized(None)
+        elif viewer.label is not None:
+            viewer.set_label(None)
+        elif viewer.scope.range is not None and not viewer.paused:
+            viewer.set_scope(viewer.scope.limited_to(None))
 
     def search(self) -> None:
-        pane = self.focused if isinstance(self.focused, LiveTable) else self.account
-        pane.focus()
-        self.app.push_screen(PromptScreen("Search", pane.pattern, pane.set_filter))
+        """Search the flamegraph or the processes if they have the focus, else perf top."""
+        if self.focused is self.flamegraph:
+            prompt = PromptScreen("Search", self.flamegraph.state.pattern, self.flamegraph.search)
+        elif isinstance(self.focused, ProcessesPane):
+            prompt = PromptScreen("Search", self.targets.pattern, self.targets.set_filter)
+        else:
+            if self.maximized_slot is not None:
+                self._set_maximized(Slot.PERF_TOP)
+            self.perf_top.focus()
+            prompt = PromptScreen("Search", self.perf_top.pattern, self.perf_top.set_filter)
+        self.app.push_screen(prompt)

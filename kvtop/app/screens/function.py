@@ -19,7 +19,7 @@ from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.listing import Listing
 from kvtop.profile.scope import Scope
 from kvtop.profile.stacks import merge_counts
-from kvtop.util.formatting import duration, plural
+from kvtop.util.formatting import duration_text, plural
 from kvtop.widgets.flamegraph.snapshot import Snapshot
 from kvtop.widgets.key_bar import KeyBar
 from kvtop.widgets.keys import Key
@@ -101,7 +101,7 @@ class Callers(LiveTable[Caller]):
         window = time_text(self.store, self.scope) if self.snapshot is None else self.snapshot.title
         if self.wait_seconds:
             states = (
-                f"{state} {duration(seconds)}" for state, seconds in self.wait_seconds.items()
+                f"{state} {duration_text(seconds)}" for state, seconds in self.wait_seconds.items()
             )
             self.set_subtitle(", ".join(states), window)
             return

@@ -10,7 +10,7 @@ from textual.widgets import Static
 from kvtop.analysis.requests.blocking_thread import functions_during_stalls
 from kvtop.analysis.requests.tail_latency import Explanation
 from kvtop.app.screens.base import PaneScreen
-from kvtop.diagnosis.model import Kind
+from kvtop.diagnosis.model import Diagnosis, Kind
 from kvtop.diagnosis.request_messages import describe_explanation
 from kvtop.widgets.key_bar import KeyBar
 from kvtop.widgets.requests import RequestTable, Waterfall
@@ -49,27 +49,31 @@ class RequestsScreen(PaneScreen):
     def on_mount(self) -> None:
         self._show()
 
+    @property
+    def _diagnosis(self) -> Diagnosis:
+        return self.viewer.session.diagnosis(self.viewer.scope)
+
     def refresh_data(self) -> None:
-        self.viewer.answer.refresh_data()
-        if self.viewer.answer.diagnosis.requests is not self.explanation:
+        if self._diagnosis.requests is not self.explanation:
             self._show()
 
     def _show(self) -> None:
-        self.explanation = self.viewer.answer.diagnosis.requests
+        self.explanation = self._diagnosis.requests
         self._sentence.update(self._text())
         self.table.show(list(self.explanation.requests), time_text(self.store, self.viewer.scope))
         self.waterfall.display = bool(self.explanation.requests)
 
     def _text(self) -> str:
         if not self.explanation.requests:
-            return self.viewer.answer.first_line
+            findings = self._diagnosis.findings
+            return findings[0].text if findings else self._diagnosis.pending
         start, end = self.viewer.scope.bounds(self.store.ring.last_time)
         headline = describe_explanation(self.explanation).headline
         if self.explanation.evidence is None or start is None or end is None:
             return headline
         # The text of the first screen, which changes only with the cause.
-        findings = self.viewer.answer.diagnosis.findings
-        texts = (finding.text for finding in findings if finding.kind is Kind.REQUESTS)
+        findings = self._diagnosis.findings
+        texts = (finding.detail for finding in findings if finding.kind is Kind.REQUESTS)
         text = next(texts, headline)
         ran = functions_during_stalls(self.store, self.explanation, start, end)
         functions = ", ".join(

@@ -12,7 +12,7 @@ from kvtop.app.screens.base import PaneScreen
 from kvtop.events import LogLine, Marker
 from kvtop.profile.scope import TimeRange
 from kvtop.profile.series import spikes
-from kvtop.util.formatting import clock, duration
+from kvtop.util.formatting import clock, duration_text
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets.keys import Key
 from kvtop.widgets.time_labels import range_text
@@ -27,8 +27,8 @@ from kvtop.widgets.toolkit.plot import (
     marker_row,
     run_span,
     time_axis,
-    tracks,
 )
+from kvtop.widgets.tracks import all_tracks
 from kvtop.widgets.viewer import RunViewer
 
 _SECONDS_AFTER_EVENT = 1.0
@@ -79,7 +79,7 @@ class Timeline(Pane):
         if store.stress.last is not None:
             p99 = store.stress.p99.since(self._span().start)
             happenings += [
-                Happening(spike.end, f"p99 {duration(spike.peak)}", "second", True)
+                Happening(spike.end, f"p99 {duration_text(spike.peak)}", "second", True)
                 for spike in spikes(p99, store.stress.last.interval)[:5]
             ]
         happenings += [
@@ -96,7 +96,7 @@ class Timeline(Pane):
     def draw(self, width: int, height: int) -> list[Strip]:
         axis, chosen, dim = self._span(), self.chosen, self.style("dim")
         chart_rows = max(2, height * 3 // 5)
-        shown = tracks(self.store, axis.start - 2, self._viewer.label)
+        shown = all_tracks(self.store, axis.start - 2, self._viewer.label)
         shown = shown[: max(1, chart_rows // 2 - 1)]
         marks = marker_row(list(self.store.markers.items), axis, self.style)
         lines: list[list[Piece]] = [[(" " * NAME_CELLS, dim), *marks]]
@@ -170,7 +170,7 @@ def _repeats(marker: Marker, line: LogLine) -> bool:
 
 class TimeScreen(PaneScreen):
     SEARCH = "Search events and log lines"
-    WORDS: ClassVar[dict[str, str]] = {"enter": "show this time", "t": ""}
+    WORDS: ClassVar[dict[str, str]] = {"enter": "select", "t": "", "f": "", "s": ""}
     DEFAULT_CSS = "TimeScreen > Timeline { height: 1fr; }"
     viewer: RunViewer
 

@@ -13,7 +13,7 @@ from typing import ClassVar
 from kvtop.app.screens.base import PaneScreen
 from kvtop.events import Health
 from kvtop.events.trace import Recording, Tool
-from kvtop.util.formatting import count, duration, percent, size, span
+from kvtop.util.formatting import count, duration_text, percent_text, size_text, span_text
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets.keys import Key
 from kvtop.widgets.tool_tables import FIGURES, TABLES, TEXTS, ToolLine, merged
@@ -22,9 +22,9 @@ from kvtop.widgets.viewer import RunViewer
 
 _SHOWN: dict[str, Callable[[float | None], str]] = {
     "count": count,
-    "bytes": size,
-    "share": lambda value: percent(value) if value is None else f"{percent(100 * value)}%",
-    "seconds": duration,
+    "bytes": size_text,
+    "share": percent_text,
+    "seconds": duration_text,
 }
 
 
@@ -35,7 +35,7 @@ class ToolRows(LiveTable[ToolLine]):
         self.about = TABLES[tool]
         self.grouping = self.about.groupings[0]
         self.sort_key = "weight" if tool is Tool.MEMORY else "total"
-        self.border_title = self.about.name
+        self.set_title(self.about.name)
         self._recording: Recording | None = None
 
     def data_revision(self) -> object:
@@ -59,9 +59,9 @@ class ToolRows(LiveTable[ToolLine]):
     def update_border(self) -> None:
         parts, recording = [], self._recording
         if recording is not None:
-            parts.append(f"{span(round(recording.seconds, 1))} recorded")
+            parts.append(f"{span_text(round(recording.seconds, 1))} recorded")
             if recording.share < 0.995:
-                parts.append(f"{percent(100 * recording.share, 0)}% of the time")
+                parts.append(f"{percent_text(recording.share, 0)} of the time")
             if recording.lost:
                 parts.append(f"LOST {recording.lost:,}")
         self.set_subtitle(*parts, self.about.note)

@@ -13,7 +13,7 @@ from textual.strip import Strip
 
 from kvtop.profile.diff import MIN_Z, Change, Side, color_level
 from kvtop.profile.stacks import StackTable
-from kvtop.util.formatting import percent
+from kvtop.util.formatting import percent_text
 from kvtop.widgets.flamegraph.palette import FADED_OPACITY, Emphasis, FrameStyle, filled
 from kvtop.widgets.flamegraph.state import DiffState
 from kvtop.widgets.flamegraph.widget import Flamegraph
@@ -25,10 +25,10 @@ _MAX_STEP = len(_INTENSITY_BY_STEP) - 1
 
 def _delta_text(change: Change) -> str:
     """Format a change of share in percentage points."""
-    size = percent(100 * abs(change.delta))
-    if float(size) == 0:
-        return f"{size}%"
-    return f"+{size}%" if change.delta > 0 else f"−{size}%"
+    magnitude = percent_text(abs(change.delta))
+    if magnitude == percent_text(0):
+        return magnitude
+    return f"+{magnitude}" if change.delta > 0 else f"−{magnitude}"
 
 
 class DiffGraph(Flamegraph):
@@ -110,10 +110,10 @@ class DiffGraph(Flamegraph):
 
     def _change_pieces(self, name: str, change: Change) -> list[Piece]:
         dim = self.style("dim")
-        before, after = percent(100 * change.before_rate), percent(100 * change.after_rate)
+        before, after = percent_text(change.before_rate), percent_text(change.after_rate)
         return [
             (f"{name} ", dim),
-            (f"{before}% → {after}%", self.style("")),
+            (f"{before} → {after}", self.style("")),
             (f" ({change.before:,} → {change.after:,} samples) ", dim),
             (_delta_text(change), self._delta_style(change)),
             ("" if change.significant(MIN_Z) else " within noise", dim),

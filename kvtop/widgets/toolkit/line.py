@@ -14,6 +14,8 @@ from textual.strip import Strip
 from kvtop.profile import labels
 
 Piece = tuple[str, Style]
+Span = tuple[str, str]
+"""Text and the name of its style (see `theme`); the name '' stands for the plain style."""
 MIN_LABEL_WIDTH = 3
 
 
@@ -93,13 +95,3 @@ def shorten(symbol: str, width: int) -> str:
         # Characters of two cells.
         label = labels.shorten(symbol, width // 2)
     return clip_middle(label, width)
-
-
-_EIGHTHS = " ▏▎▍▌▋▊▉█"
-
-
-def bar(share: float, width: int) -> str:
-    """A bar of up to ``width`` cells; the smallest is an eighth of one."""
-    eighths = max(1, round(share * width * 8)) if share > 0 else 0
-    whole, rest = divmod(min(eighths, width * 8), 8)
-    return "█" * whole + (_EIGHTHS[rest] if rest else "")

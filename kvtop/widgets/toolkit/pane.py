@@ -7,11 +7,11 @@ store has changed.
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Sequence
 from typing import Any, ClassVar
 
 from textual import events
 from textual.binding import Binding, BindingType
-from textual.content import Content
 from textual.geometry import Offset, Region, Size
 from textual.strip import Strip
 from textual.widget import Widget
@@ -22,8 +22,12 @@ from kvtop.state.run_state import Store
 from kvtop.util.sanitize import safe_text
 from kvtop.util.user_regex import Pattern
 from kvtop.widgets.keys import Key
-from kvtop.widgets.toolkit.line import Piece, strip_of, width_of, wrap
+from kvtop.widgets.toolkit.border import Label, PlacedLabel, frame_line, place_labels, text_label
+from kvtop.widgets.toolkit.line import Piece, Span, strip_of, wrap
 from kvtop.widgets.toolkit.theme import StyledWidget
+
+_FRAME_CHARACTERS = {"round": ("╭─╮", "╰─╯"), "heavy": ("┏━┓", "┗━┛")}
+"""The top and bottom line for each of Textual's border types that panes use."""
 
 
 class Keyed:
@@ -51,9 +55,13 @@ class LineWidget(Keyed, StyledWidget, can_focus=True):
 
     def __init__(self, *, id: str | None = None, classes: str | None = None) -> None:
         super().__init__(id=id, classes=classes)
-        self.border_title = Content(self.NAME)
+        self.number: int | None = None
+        """The key that maximizes the pane, if it is on the dashboard."""
         self._title = self.NAME
-        self._subtitle = ""
+        self._subtitle: tuple[str, ...] = ()
+        self._frame_labels: dict[int, list[PlacedLabel]] = {}
+        """The labels in the first and last line of the frame, by line."""
+        self._frame_lines: dict[int, Strip] = {}
         self._lines: list[Strip] = []
         """What was drawn last."""
         self._is_stale = True
@@ -71,11 +79,30 @@ class LineWidget(Keyed, StyledWidget, can_focus=True):
         raise NotImplementedError
 
     def update_border(self) -> None:
-        """Put the state into the border's subtitle; called when data or size moved."""
+        """Call `set_title` and `set_subtitle`; runs when the data or the size has changed."""
 
     def offers(self, action: str) -> bool:
         """Return whether one of the widget's keys would do anything now."""
         return True
+
+    def title_label(self) -> Label:
+        """Return the label at the top left of the frame."""
+        if self.number is None:
+            return text_label(self._title, "title")
+        spans = (f"{self.number} ", "key"), (self._title, "title")
+        return Label(spans, f"screen.maximize_pane({self.number})")
+
+    def status_labels(self) -> Sequence[Label]:
+        """Return the labels at the top right of the frame, the most important first."""
+        return ()
+
+    def footer_labels(self) -> Sequence[Label]:
+        """Return the labels at the bottom right of the frame, the most important first."""
+        return [text_label(text) for text in self._subtitle]
+
+    def place_footer(self, width: int) -> list[PlacedLabel]:
+        """Return the labels in the bottom line of the frame, which is ``width`` cells long."""
+        return place_labels(None, self.footer_labels(), width)
 
     # Drawing
 
@@ -86,16 +113,25 @@ class LineWidget(Keyed, StyledWidget, can_focus=True):
         if not is_in_place or not self.is_mounted or not self.is_on_screen:
             self.refresh()  # Textual fetches all lines, once they are seen.
             return
-        before = self._lines
+        lines_before, frame_before = self._lines, self._frame_lines
         self._update_lines()
-        changed = [y for y, line in enumerate(self._lines) if line != before[y]]
+        changed = [
+            Region(0, y, self.inner_width, 1)
+            for y, line in enumerate(self._lines)
+            if line != lines_before[y]
+        ]
+        changed += self._changed_frame_regions(frame_before)
         if changed:
-            self.refresh(*(Region(0, y, self.inner_width, 1) for y in changed))
+            self.refresh(*changed)
 
     def render_lines(self, crop: Region) -> list[Strip]:
-        """Textual calls this to fetch lines; it then calls `render_line` for each."""
+        """Return lines to Textual, with our own top and bottom line in place of its border's."""
         self._update_lines()
-        return super().render_lines(crop)
+        strips = list(super().render_lines(crop))
+        for y, line in self._frame_lines.items():
+            if crop.y <= y < crop.bottom:
+                strips[y - crop.y] = line.crop(crop.x, crop.right)
+        return strips
 
     def render_line(self, y: int) -> Strip:
         return self._lines[y] if y < len(self._lines) else self.blank()
@@ -112,6 +148,37 @@ class LineWidget(Keyed, StyledWidget, can_focus=True):
             self._lines = lines + [self.blank()] * (height - len(lines))
         finally:
             self._line_width = None
+        self._draw_frame()
+
+    def _draw_frame(self) -> None:
+        self._frame_labels, self._frame_lines = {}, {}
+        border_type, _ = self.styles.border_top
+        width, height = self.outer_size
+        if border_type not in _FRAME_CHARACTERS or min(width, height) < 2:
+            return
+        try:
+            top = place_labels(self.title_label(), self.status_labels(), width)
+            bottom = self.place_footer(width)
+        except Exception as error:
+            report_defect(error)
+            top, bottom = [], []
+        self._frame_labels = {0: top, height - 1: bottom}
+        characters = _FRAME_CHARACTERS[border_type]
+        for (y, labels), line_characters in zip(
+            self._frame_labels.items(), characters, strict=True
+        ):
+            pieces = self.styled(frame_line(labels, width, line_characters))
+            strip = strip_of(pieces, width, self.plain)
+            for line_filter in self.get_line_filters():
+                strip = strip.apply_filter(line_filter, self.background_colors[1])
+            self._frame_lines[y] = strip
+
+    async def on_mouse_down(self, event: events.MouseDown) -> None:
+        """Run the action of a label in the frame that was clicked."""
+        for placed in self._frame_labels.get(event.y, ()):
+            if placed.label.action and placed.column <= event.x < placed.end:
+                await self.run_action(placed.label.action)
+                return
 
     def _draw_or_explain(self, width: int, height: int) -> list[Strip]:
         """Draw the pane; one with a defect says so, and all others go on."""
@@ -123,7 +190,8 @@ class LineWidget(Keyed, StyledWidget, can_focus=True):
                 defect = report_defect(error)
         style = self.style("bad")
         return [
-            self.line([(part, style)]) for part in wrap(f"This pane has a defect: {defect}", width)
+            self.line([(part, style)])
+            for part in wrap(f"Internal error in this pane: {defect}", width)
         ]
 
     @property
@@ -155,6 +223,18 @@ class LineWidget(Keyed, StyledWidget, can_focus=True):
     def line(self, pieces: list[Piece]) -> Strip:
         return strip_of(pieces, self.inner_width, self.plain)
 
+    def styled(self, spans: Iterable[Span]) -> list[Piece]:
+        """Look up the style of each span."""
+        return [(text, self.style(name)) for text, name in spans]
+
+    def line_of(self, *spans: Span) -> Strip:
+        """Return a line of text in named styles."""
+        return self.line(self.styled(spans))
+
+    def message_lines(self, text: str, style: str = "dim") -> list[Strip]:
+        """Return a message, wrapped to the width of the pane."""
+        return [self.line_of((line, style)) for line in wrap(text, self.inner_width)]
+
     def blank(self) -> Strip:
         return Strip.blank(self.inner_width, self.plain)
 
@@ -177,20 +257,29 @@ class LineWidget(Keyed, StyledWidget, can_focus=True):
         title = safe_text(title)
         if title != self._title:
             self._title = title
-            self.border_title = Content(title)
+            self._redraw_frame()
 
     def set_subtitle(self, *parts: str) -> None:
-        """Set the border's subtitle to safe text, without the last parts where it is narrow."""
-        kept = [safe_text(part) for part in parts if part]
-        width = self.size.width - 4
-        while len(kept) > 1 and width_of(" · ".join(kept)) > width:
-            kept.pop()
-        text = " · ".join(kept)
-        if text != self._subtitle:
-            self._subtitle = text
-            # An assignment would draw the whole widget again.
-            self._border_subtitle = Content(text)
-            self.refresh(Region(-1, self.size.height, self.outer_size.width, 1))
+        """Set the texts at the bottom of the frame, most important first. They are sanitized."""
+        subtitle = tuple(safe_text(part) for part in parts if part)
+        if subtitle != self._subtitle:
+            self._subtitle = subtitle
+            self._redraw_frame()
+
+    def _redraw_frame(self) -> None:
+        if self.is_mounted:
+            before = self._frame_lines
+            self._draw_frame()
+            if changed := self._changed_frame_regions(before):
+                self.refresh(*changed)
+
+    def _changed_frame_regions(self, before: dict[int, Strip]) -> list[Region]:
+        left, top = self.content_offset
+        return [
+            Region(-left, y - top, line.cell_length, 1)
+            for y, line in self._frame_lines.items()
+            if line != before.get(y)
+        ]
 
 
 class Pane(LineWidget):

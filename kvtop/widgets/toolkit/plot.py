@@ -1,32 +1,31 @@
-"""Draws figures over time as columns of text. No widget.
+"""Maps metrics over time to the columns of a chart, and draws the timeline's curves and markers.
 
-``tracks`` takes the figures from the store, ``curve`` draws one of them, ``marker_row`` the events
-and ``time_axis`` the line below. All share a `TimeSpan`, which says what time a column stands for.
+A `Track` holds a metric. A `TimeSpan` says which time each column stands for.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from statistics import fmean
 
 from rich.style import Style
 
-from kvtop.events import Marker, MarkerKind, ProcessActivity
-from kvtop.profile.ring import host_of
+from kvtop.events import Marker, MarkerKind
 from kvtop.profile.scope import TimeRange
 from kvtop.profile.series import Points
 from kvtop.state.run_state import Store
-from kvtop.util.formatting import MISSING, clock, count, duration, in_bytes, span
+from kvtop.util.formatting import clock, span_text
 from kvtop.util.immutable import immutable
 from kvtop.util.sanitize import safe_text
-from kvtop.widgets.toolkit.line import Piece, fit, width_of
+from kvtop.widgets.toolkit.glyphs import block_columns, sparkline
+from kvtop.widgets.toolkit.line import Piece, Span, fit, width_of
+from kvtop.widgets.toolkit.scale import round_up
 
 StyleOf = Callable[[str], Style]
-_MAX_AGE_OF_FIGURE = 2.5  # seconds; one comes each second
+_MAX_READING_DELAY = 2.5  # seconds
 _GAP_SECONDS = 5.0
 _MAX_MARK_SHIFT = 2
-_EIGHTHS = " ▁▂▃▄▅▆▇█"
 _SPANS = (60.0, 180.0, 600.0)
 NAME_CELLS, FIGURE_CELLS = 11, 9
 MARK = "▾"
@@ -34,9 +33,9 @@ _SHORT_MARKER_TEXTS = {
     MarkerKind.ELECTION: "leader",
     MarkerKind.KILL: "killed",
     MarkerKind.PAUSE: "paused",
-    MarkerKind.RESUME: "goes on",
+    MarkerKind.RESUME: "resumed",
     MarkerKind.RESTART: "restarted",
-    MarkerKind.EXIT: "ended",
+    MarkerKind.EXIT: "exited",
     MarkerKind.GAP: "gap",
     MarkerKind.NOTE: "",
     MarkerKind.PARTITION: "partitioned",
@@ -46,7 +45,7 @@ _SHORT_MARKER_TEXTS = {
     MarkerKind.LOAD: "load",
 }
 MARKER_STYLES = {
-    MarkerKind.ELECTION: "accent",
+    MarkerKind.ELECTION: "kernel",
     MarkerKind.KILL: "bad",
     MarkerKind.PAUSE: "warn",
     MarkerKind.RESUME: "good",
@@ -72,63 +71,15 @@ class Track:
     style: str = "first"
     peaks: bool = False
 
+    @property
+    def has_values(self) -> bool:
+        """Whether anything was measured."""
+        return any(value is not None for _, value in self.points)
+
     def value_between(self, start: float, end: float) -> float | None:
         """The highest value between two moments if ``peaks``, else the mean; None without any."""
         values = [v for time, v in self.points if v is not None and start <= time <= end]
         return (max if self.peaks else fmean)(values) if values else None
-
-
-def cores(share: float | None) -> str:
-    """CPU time in percent of one core."""
-    return MISSING if share is None else f"{100 * share:.0f}%"
-
-
-_GAUGES: tuple[
-    tuple[str, Callable[[float | None], str], Callable[[ProcessActivity], float | None]], ...
-] = (
-    ("CPU", cores, lambda p: (p.user + p.system) / p.interval if p.interval else None),
-    ("memory", in_bytes, lambda p: p.rss),
-    ("threads", count, lambda p: p.thread_count),
-    ("open files", count, lambda p: p.files),
-)
-
-
-def tracks(store: Store, start: float, label: str | None = None) -> list[Track]:
-    """The figures since ``start``, of all targets or one: requests first, then load and memory."""
-    tracks = []
-    stress = store.stress
-    if stress.last is not None:
-        name = "requests/s" if stress.timed else "commits/s"
-        tracks.append(Track(name, count, stress.rate.since(start)))
-        if stress.timed:
-            tracks.append(Track("p99", duration, stress.p99.since(start), "second", peaks=True))
-    has_hosts = bool(store.info.hosts)
-    for name, unit, value in _GAUGES:
-        sums: dict[tuple[float, str], float] = {}
-        for intervals in store.activity.processes.values():
-            for interval in intervals:
-                host = host_of(interval.label) if has_hosts else ""
-                if interval.time < start or (label and label not in (host, interval.label)):
-                    continue
-                amount = value(interval)
-                if amount is not None:
-                    sums[interval.time, host] = sums.get((interval.time, host), 0) + amount
-        if sums:
-            style = "first" if name == "CPU" else "third"
-            tracks.append(Track(name, unit, _of_all_hosts(sums), style, peaks=name != "CPU"))
-    return tracks
-
-
-def _of_all_hosts(sums: Mapping[tuple[float, str], float]) -> Points:
-    """Add up hosts, which measure at different moments: the newest figure counts until it is
-    stale."""
-    newest: dict[str, tuple[float, float]] = {}
-    points: list[tuple[float, float | None]] = []
-    for (time, host), value in sorted(sums.items()):
-        newest[host] = time, value
-        fresh = (n for measured_at, n in newest.values() if time - measured_at < _MAX_AGE_OF_FIGURE)
-        points.append((time, sum(fresh)))
-    return points
 
 
 @immutable
@@ -163,17 +114,6 @@ def run_span(store: Store, cells: int) -> TimeSpan:
     return time_span(newest, next((span_ for span_ in _SPANS if span_ >= age), _SPANS[-1]), cells)
 
 
-def nice_ceiling(value: float) -> float:
-    """The smallest of 1, 2, 5 times a power of ten that is not below ``value``."""
-    if value <= 0:
-        return 1.0
-    power = 10.0 ** math.floor(math.log10(value))
-    for step in (1.0, 2.0, 5.0):
-        if value <= step * power * (1 + 1e-9):
-            return step * power
-    return 10.0 * power
-
-
 def values(track: Track, span_: TimeSpan) -> list[float | None]:
     """One value a column, None where nothing was measured.
 
@@ -194,16 +134,20 @@ def values(track: Track, span_: TimeSpan) -> list[float | None]:
     return [pick(numbers) if numbers else None for numbers in by_column]
 
 
-def columns(numbers: Sequence[float | None], height: int, top: float) -> list[str]:
-    """Rows of text, the highest first; a value of 0 is a thin line, a missing one is blank."""
-    levels = [
-        -1 if number is None else max(1, min(8 * height, round(8 * height * number / top)))
-        for number in numbers
-    ]
-    return [
-        "".join(_EIGHTHS[max(0, min(8, level - 8 * row))] for level in levels)
-        for row in reversed(range(height))
-    ]
+def trend_values(points: Points, start: float, end: float, width: int) -> list[float | None]:
+    """Return one value for each cell of a sparkline between two times."""
+    if points and 0 < end - points[-1][0] < _MAX_READING_DELAY:
+        end = points[-1][0]  # else the newest cell would be empty until the next reading
+    return values(Track("", str, points), TimeSpan(min(start, end - 1), end + 1e-6, width))
+
+
+def trend(
+    points: Points, start: float, end: float, style: str, width: int, min_top: float = 0.0
+) -> list[Span]:
+    """Draw a metric between two times as a sparkline. Its scale reaches ``min_top`` at least."""
+    numbers = trend_values(points, start, end, width)
+    top = max((number for number in numbers if number is not None), default=0.0)
+    return [(sparkline(numbers, max(top, min_top)), style)]
 
 
 def curve(
@@ -217,7 +161,7 @@ def curve(
     if chosen is not None:
         first, end = max(0, axis.column(chosen.start)), axis.column(chosen.last) + 1
         value = track.value_between(chosen.start, chosen.end)
-    ceiling = nice_ceiling(max((number for number in numbers if number is not None), default=1.0))
+    ceiling = round_up(max((number for number in numbers if number is not None), default=1.0))
     lines: list[list[Piece]] = [
         [
             (" " * NAME_CELLS, dim),
@@ -226,7 +170,7 @@ def curve(
             (text[end:], dim),
             (" " * FIGURE_CELLS, dim),
         ]
-        for text in columns(numbers, rows, ceiling)
+        for text in block_columns(numbers, rows, ceiling)
     ]
     lines[-1][0] = fit(track.name, NAME_CELLS), dim
     lines[-1][-1] = (
@@ -238,9 +182,16 @@ def curve(
 
 def time_axis(span_: TimeSpan, wall_offset: float) -> str:
     """The line under a chart: the clock at its right end, the length of time at its left."""
-    left, right = f"-{span(span_.end - span_.start)}", clock(span_.end + wall_offset)
+    left, right = f"-{span_text(span_.end - span_.start)}", clock(span_.end + wall_offset)
     free = span_.cells - len(left) - len(right)
     return left + " " * free + right if free > 0 else fit(left, span_.cells)
+
+
+def marker_texts(marker: Marker) -> list[str]:
+    """Return ways to describe a marker, from the longest to the shortest. They are unsanitized."""
+    word = _SHORT_MARKER_TEXTS[marker.kind]
+    texts = marker.text, f"{marker.label} {word}".strip(), word
+    return [text for text in texts if text]
 
 
 def marker_row(markers: Sequence[Marker], span_: TimeSpan, style_of: StyleOf) -> list[Piece]:
@@ -253,9 +204,8 @@ def marker_row(markers: Sequence[Marker], span_: TimeSpan, style_of: StyleOf) ->
             continue
         end = placed[number + 1][0] if number + 1 < len(placed) else span_.cells
         free_cells = end - column - 1
-        word = _SHORT_MARKER_TEXTS[marker.kind]
-        texts = (marker.text, f"{marker.label} {word}".strip(), word)
-        text = next((t for t in map(safe_text, texts) if t and width_of(t) + 2 <= free_cells), "")
+        texts = map(safe_text, marker_texts(marker))
+        text = next((text for text in texts if width_of(text) + 2 <= free_cells), "")
         text = f"{MARK} {text}".rstrip()
         pieces.append((" " * (column - next_column), Style.null()))
         pieces.append((text, style_of(MARKER_STYLES[marker.kind])))

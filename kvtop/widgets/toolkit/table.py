@@ -1,19 +1,19 @@
 """The live table that the panes build on.
 
 New data come to ``update_items``. Filtered and sorted, the items are ``shown``; ``draw`` makes rows
-of those that are on the screen. Sort, filter and cursor survive new data, and a row changes places
-only for a clear reason.
+of those that are on the screen. Sort order, filter and cursor survive new data.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from dataclasses import replace
 from typing import Any, ClassVar, Generic, NamedTuple, TypeVar
 
 from rich.style import Style
 from textual import events
 from textual.geometry import Size
+from textual.message import Message
 from textual.strip import Strip
 
 from kvtop.state.run_state import Store
@@ -22,7 +22,7 @@ from kvtop.util.user_regex import Pattern
 from kvtop.widgets.keys import Key
 from kvtop.widgets.toolkit.line import (
     Piece,
-    bar,
+    Span,
     clip,
     clip_middle,
     fit,
@@ -33,9 +33,6 @@ from kvtop.widgets.toolkit.line import (
 from kvtop.widgets.toolkit.pane import Pane
 
 _COLUMN_GAP = 2
-_MAX_STEADY_ROWS = 50
-_MIN_LEAD, _MIN_LEAD_ON_BAR = 0.25, 0.06
-"""How much more a row needs to overtake one: shares of that row's figure, and of the largest."""
 
 
 @immutable
@@ -59,16 +56,16 @@ class Column:
 class Cell(NamedTuple):
     """Text (safe already) and the name of its style.
 
-    ``function`` is a function's name that follows the text, and is cut as names are. ``value`` is
-    what the column sorts by, None last; '' stands for the text. With ``bar`` (0..1) the cell is a
-    bar of such a length.
+    ``function`` is a function's name that follows the text, and is shortened as names are.
+    ``value`` is what the column sorts by, None last; '' stands for the text. ``draw`` replaces the
+    text in a graphical cell: it gets the width of the column and must fill exactly that.
     """
 
     text: str
     style: str = ""
     function: str = ""
     value: float | str | None = ""
-    bar: float | None = None
+    draw: Callable[[int], Sequence[Span]] | None = None
 
 
 def figure(show: Callable[[Any], str], value: float | None, style: str = "") -> Cell:
@@ -77,6 +74,21 @@ def figure(show: Callable[[Any], str], value: float | None, style: str = "") -> 
 
 Row = dict[str, Cell]
 Item = TypeVar("Item")
+
+
+_EMPTY_CELL = Cell("")
+
+
+def _cell_spans(cell: Cell, column: Column, width: int) -> Sequence[Span]:
+    if cell.draw is not None:
+        return cell.draw(width)
+    if cell.function:
+        text = cell.text + shorten(cell.function, width - width_of(cell.text))
+    elif column.middle:
+        text = clip_middle(cell.text, width)
+    else:
+        text = cell.text
+    return [(fit(text, width, column.right), cell.style)]
 
 
 def fit_columns(columns: Sequence[Column], width: int) -> list[tuple[Column, int]]:
@@ -113,8 +125,9 @@ class LiveTable(Pane, Generic[Item]):
     )
     sort_key: str | None = None
     descending = True
-    flows = False
-    """Whether the cursor goes on to the pane above or below at the first and the last row."""
+
+    class CursorMoved(Message):
+        """The user selected another row."""
 
     def __init__(self, store: Store, *, id: str | None = None, classes: str | None = None) -> None:
         super().__init__(store, id=id, classes=classes)
@@ -124,7 +137,7 @@ class LiveTable(Pane, Generic[Item]):
         self._cursor_identity: Hashable | None = None
         self._column_widths: list[tuple[Column, int]] = []
         self._order_was_chosen = False
-        """Whether the user chose a column: then rows do not keep their places."""
+        """Whether the user chose the sort column, which is then marked with an arrow."""
 
     # What a subclass says of its items
 
@@ -162,49 +175,20 @@ class LiveTable(Pane, Generic[Item]):
     def chosen(self) -> Item | None:
         return self.shown[self._cursor] if self.shown else None
 
+    def select(self, identity: Hashable | None) -> None:
+        """Put the cursor on an item and keep it there. With None it stays in the first row."""
+        self._cursor, self._cursor_identity = 0, identity
+        self._find_cursor()
+
     def _arrange(self) -> None:
         items = self.items
         if self.pattern is not None:
             items = [item for item in items if self.matches_filter(self.filter_text(item))]
         if self.sort_key is not None:
             items = self._sorted(items, self.sort_key)
-            if self.descending and not self._order_was_chosen:
-                items = self._keep_places(items, self.sort_key)
         self.shown = items
         self._find_cursor()
         self.set_content_size(Size(self.size.width, len(self.shown) + self.head_height))
-
-    def _keep_places(self, items: list[Item], key: str) -> list[Item]:
-        """Leave the first rows in their old order, unless one has clearly more than one above it.
-
-        If a had 32 and b 30, a stays first at a=30, b=31; at a=30, b=40 b overtakes it.
-        """
-        old_rows = {self.identity(item): n for n, item in enumerate(self.shown[:_MAX_STEADY_ROWS])}
-        top, rest = items[:_MAX_STEADY_ROWS], items[_MAX_STEADY_ROWS:]
-        top.sort(key=lambda item: old_rows.get(self.identity(item), _MAX_STEADY_ROWS))
-        values = [self.sort_value(item, key) for item in top]
-        numbers = [value if isinstance(value, int | float) else 0.0 for value in values]
-        lead_on_bar = _MIN_LEAD_ON_BAR * max(numbers, default=0.0)
-        settled: list[tuple[float, Item]] = []
-        for number, item in zip(numbers, top, strict=True):
-            row = 0
-            while row < len(settled):
-                other, _ = settled[row]
-                if number - other > min(_MIN_LEAD * abs(other), lead_on_bar):
-                    break
-                row += 1
-            settled.insert(row, (number, item))
-        steady = [item for _, item in settled]
-        if self.has_focus:
-            self._keep_cursor_row(steady, old_rows)
-        return steady + rest
-
-    def _keep_cursor_row(self, items: list[Item], old_rows: Mapping[Hashable, int]) -> None:
-        """Put the item under the cursor back in its row."""
-        identities = [self.identity(item) for item in items]
-        if self._cursor_identity in old_rows and self._cursor_identity in identities:
-            item = items.pop(identities.index(self._cursor_identity))
-            items.insert(old_rows[self._cursor_identity], item)
 
     def _sorted(self, items: list[Item], key: str) -> list[Item]:
         valued = [(self.sort_value(item, key), item) for item in items]
@@ -229,24 +213,39 @@ class LiveTable(Pane, Generic[Item]):
         return fit_columns(self.columns(), self.inner_width)
 
     @property
+    def has_titles(self) -> bool:
+        """Whether the first line names the columns."""
+        return True
+
+    @property
     def head_height(self) -> int:
-        return 1 + len(self.complaint_lines())
+        return len(self.complaint_lines()) + (1 if self.has_titles else 0)
 
     def draw(self, width: int, height: int) -> list[Strip]:
         self._column_widths = self.fitting_columns()
         lines = [self.line([(text, self.style("warn"))]) for text in self.complaint_lines()]
-        lines.append(self._title_strip())
+        if self.has_titles:
+            lines.append(self._title_strip())
         first = self.scroll_offset.y
         last = first + max(0, height - len(lines))
-        cursor = self._cursor
+        cursor = self._cursor if self.shows_cursor else None
         for index, item in enumerate(self.shown[first:last], first):
-            lines.append(self._row_strip(self.row(item), index == cursor, width))
+            lines += self.item_lines(item, index == cursor, width)
         if not self.shown:
             lines += [self.line([(text, self.style("dim"))]) for text in self.empty_text(width)]
         return lines
 
+    def item_lines(self, item: Item, has_cursor: bool, width: int) -> list[Strip]:
+        """Return the line of an item. More than one is allowed only if all items still fit."""
+        return [self._row_strip(self.row(item), has_cursor, width)]
+
+    @property
+    def shows_cursor(self) -> bool:
+        """Whether to highlight the selected row. On the dashboard only the focused pane does."""
+        return self.has_focus or self.number is None
+
     def empty_text(self, width: int) -> list[str]:
-        return ["nothing matches the filter" if self.pattern else "waiting for data"]
+        return ["No matches" if self.pattern else "Waiting for data"]
 
     def _title_strip(self) -> Strip:
         pieces: list[Piece] = []
@@ -263,25 +262,14 @@ class LiveTable(Pane, Generic[Item]):
         return self.line(pieces[:-1])
 
     def _row_strip(self, row: Row, cursor: bool, width: int) -> Strip:
-        base = self.plain
-        is_focused = cursor and self.has_focus
-        if cursor:
-            base += self.style("cursor")
-        pieces: list[Piece] = []
-        null = Style.null()
-        empty = Cell("")
+        base = self.plain + self.style("cursor") if cursor else self.plain
+        spans: list[Span] = []
         for column, cells in self._column_widths:
-            cell = row.get(column.key, empty)
-            style = self.style(cell.style) if cell.style and not is_focused else null
-            if cell.bar is not None:
-                text = bar(cell.bar, cells)
-            elif cell.function:
-                text = cell.text + shorten(cell.function, cells - width_of(cell.text))
-            else:
-                text = clip_middle(cell.text, cells) if column.middle else cell.text
-            pieces.append((fit(text, cells, column.right), style))
-            pieces.append((" " * _COLUMN_GAP, null))
-        return strip_of(pieces[:-1], width, base)
+            spans += _cell_spans(row.get(column.key, _EMPTY_CELL), column, cells)
+            spans.append((" " * _COLUMN_GAP, ""))
+        if base.reverse:
+            spans = [(text, "") for text, _ in spans]  # colours would become backgrounds
+        return strip_of(self.styled(spans[:-1]), width, base)
 
     # Keys and mouse
 
@@ -294,12 +282,10 @@ class LiveTable(Pane, Generic[Item]):
         height = max(1, self.size.height - self.head_height)
         self.scroll_into_view(self._cursor, height)
         self.redraw()
+        self.post_message(self.CursorMoved())
 
     def action_cursor(self, step: int) -> None:
-        if self.flows and not 0 <= self._cursor + step < len(self.shown):
-            (self.screen.focus_next if step > 0 else self.screen.focus_previous)()
-        else:
-            self.move_cursor_to(self._cursor + step)
+        self.move_cursor_to(self._cursor + step)
 
     def action_page(self, step: int) -> None:
         self.move_cursor_to(self._cursor + step * max(1, self.size.height - self.head_height))
@@ -329,7 +315,7 @@ class LiveTable(Pane, Generic[Item]):
         if (offset := event.get_content_offset(self)) is None:
             return
         (x, y), head = offset, self.head_height
-        if y == head - 1:
+        if self.has_titles and y == head - 1:
             left = 0
             for column, cells in self._column_widths:
                 if left <= x < left + cells + _COLUMN_GAP and self.SORTABLE:

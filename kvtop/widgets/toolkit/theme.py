@@ -15,22 +15,79 @@ from textual.css.styles import RenderStyles
 from textual.dom import DOMNode
 from textual.filter import ANSIToTruecolor, LineFilter
 from textual.scroll_view import ScrollView
+from textual.theme import Theme
 
 from kvtop.widgets.toolkit.contrast import legible
 
+DARK = Theme(
+    name="kvtop-dark",
+    primary="#6cb0f5",
+    secondary="#c099f5",
+    accent="#f2c063",
+    warning="#f2c063",
+    error="#f7768e",
+    success="#7fd88f",
+    foreground="#d8dae5",
+    background="#16161c",
+    surface="#1b1c25",
+    panel="#20222f",
+    variables={
+        "text-primary": "#6cb0f5",
+        "text-secondary": "#c099f5",
+        "text-accent": "#f2c063",
+        "text-warning": "#f2c063",
+        "text-error": "#f7768e",
+        "text-success": "#7fd88f",
+        "text-muted": "#9096ab",
+    },
+)
+LIGHT = Theme(
+    name="kvtop-light",
+    dark=False,
+    primary="#1763b8",
+    secondary="#7440c4",
+    accent="#8f5a00",
+    warning="#8f5a00",
+    error="#c22548",
+    success="#1a7034",
+    foreground="#23252e",
+    background="#fafaf7",
+    surface="#f2f2ee",
+    panel="#e9eaee",
+    variables={
+        "text-primary": "#1763b8",
+        "text-secondary": "#7440c4",
+        "text-accent": "#8f5a00",
+        "text-warning": "#8f5a00",
+        "text-error": "#c22548",
+        "text-success": "#1a7034",
+        "text-muted": "#5c6275",
+    },
+)
+
+_DECORATIVE = frozenset(("pane--frame", "pane--faint", "pane--muted"))
+"""Styles of lines and tracks. They carry no text, so they need no minimum contrast."""
+
 
 class StyledWidget(ScrollView):
+    """A widget whose styles have names. The names say what text means, not what colour it has.
+
+    - ``dim``, ``bold``, ``head``, ``sorted``, ``match``, ``cursor``, ``key``: roles of text.
+    - ``good``, ``warn``, ``bad``, ``loud``, ``accent``: state.
+    - ``first``, ``second``, ``third``, ``counter``: series in charts.
+    - ``app``, ``native``, ``kernel``: kinds of code, as in the flamegraph.
+    - ``frame``, ``faint``, ``muted``: lines. ``title`` and ``brand``: the pane's and kvtop's name.
+    """
+
     COMPONENT_CLASSES: ClassVar[set[str]] = {
-        "pane--dim", "pane--head", "pane--sorted", "pane--cursor", "pane--good", "pane--warn",
-        "pane--bad", "pane--accent", "pane--first", "pane--second", "pane--third", "pane--loud",
-        "pane--match", "pane--bold", "pane--app", "pane--native", "pane--kernel",
+        "pane--dim", "pane--bold", "pane--head", "pane--sorted", "pane--match", "pane--cursor",
+        "pane--key", "pane--good", "pane--warn", "pane--bad", "pane--loud", "pane--accent",
+        "pane--first", "pane--second", "pane--third", "pane--counter", "pane--app", "pane--native",
+        "pane--kernel", "pane--frame", "pane--faint", "pane--muted", "pane--title", "pane--brand",
     }  # fmt: skip
     DEFAULT_CSS = """
     StyledWidget {
-        border: round $foreground 30%;
-        border-title-color: $foreground;
-        border-title-style: bold;
-        border-subtitle-color: $text-muted;
+        border: round $foreground 25%;
         background: $background;
         color: $foreground;
         scrollbar-size-vertical: 1;
@@ -40,42 +97,44 @@ class StyledWidget(ScrollView):
         scrollbar-background-active: $background;
         overflow-x: hidden;
         & > .pane--dim { color: $text-muted; }
+        & > .pane--bold { text-style: bold; }
         & > .pane--head { color: $text-muted; }
-        & > .pane--sorted { color: $foreground; text-style: bold; }
+        & > .pane--sorted { color: $foreground; }
+        & > .pane--match { text-style: underline; }
         & > .pane--cursor { background: $panel; }
+        & > .pane--key { color: $text-accent; text-style: bold; }
         & > .pane--good { color: $text-success; }
         & > .pane--warn { color: $text-warning; }
-        & > .pane--bad { color: $text-error; text-style: bold; }
+        & > .pane--bad { color: $text-error; }
+        & > .pane--loud { color: $background; background: $error; text-style: bold; }
         & > .pane--accent { color: $text-accent; }
         & > .pane--first { color: $text-primary; }
         & > .pane--second { color: $text-warning; }
         & > .pane--third { color: $text-success; }
+        & > .pane--counter { color: #5ccfd6; }
         & > .pane--app { color: $text-warning; }
         & > .pane--native { color: $text-primary; }
-        & > .pane--kernel { color: #b388eb; }
-        & > .pane--loud { color: $background; background: $error; text-style: bold; }
-        & > .pane--match { text-style: underline; }
-        & > .pane--bold { text-style: bold; }
-        &.bare { border: none; padding: 0 1; &:focus { border: none; } }
-        &.bare > .pane--cursor { background: $background; }
-        &.bare:focus > .pane--cursor { background: $block-cursor-background; }
+        & > .pane--kernel { color: $text-secondary; }
+        & > .pane--frame { color: $foreground 25%; }
+        & > .pane--faint { color: $foreground 15%; }
+        & > .pane--muted { color: $text-primary 50%; }
+        & > .pane--title { color: $foreground; text-style: bold; }
+        & > .pane--brand { color: $background; background: $primary; text-style: bold; }
         &:focus {
             border: round $primary;
-            border-title-color: $text-primary;
-            & > .pane--cursor {
-                color: $block-cursor-foreground;
-                background: $block-cursor-background;
-            }
+            & > .pane--frame { color: $primary; }
         }
         &:ansi {
             border: round ansi_default;
             scrollbar-color: ansi_default;
-            & > .pane--dim { color: ansi_default; }
-            & > .pane--head { color: ansi_default; text-style: dim; }
+            & > .pane--dim, & > .pane--frame { color: ansi_default; }
+            & > .pane--head, & > .pane--faint { color: ansi_default; text-style: dim; }
             & > .pane--sorted { color: ansi_default; text-style: bold; }
+            & > .pane--counter { color: ansi_cyan; }
             & > .pane--kernel { color: ansi_magenta; }
-            & > .pane--cursor { text-style: bold; }
-            & > .pane--loud {
+            & > .pane--muted { color: ansi_blue; }
+            & > .pane--cursor { background: ansi_default; text-style: bold; }
+            & > .pane--loud, & > .pane--brand {
                 color: ansi_default;
                 background: ansi_default;
                 text-style: bold reverse;
@@ -83,11 +142,8 @@ class StyledWidget(ScrollView):
         }
         &:ansi:focus {
             border: heavy ansi_default;
-            & > .pane--cursor {
-                color: ansi_default;
-                background: ansi_default;
-                text-style: reverse;
-            }
+            & > .pane--frame { color: ansi_default; }
+            & > .pane--cursor { text-style: reverse; }
         }
         &:nocolor > .pane--cursor { text-style: bold; }
         &:nocolor:focus > .pane--cursor { text-style: reverse; }
@@ -103,8 +159,12 @@ class StyledWidget(ScrollView):
         """Theme, classes and background when the styles were last forgotten."""
 
     def style(self, name: str) -> Style:
-        """The style of ``pane--name``, to lie over a row's own; the null style for ''."""
-        return self._style_of_component(f"pane--{name}") if name else Style.null()
+        """Return a style by its name, or several combined (``"good bold"``); '' is no style."""
+        style = self._known_styles.get(name)
+        if style is None:
+            parts = (self._style_of_component(f"pane--{part}") for part in name.split())
+            style = self._known_styles[name] = sum(parts, Style.null())
+        return style
 
     @property
     def plain(self) -> Style:
@@ -132,8 +192,13 @@ class StyledWidget(ScrollView):
         if styles.auto_color and colour.ansi is None:
             colour = background.get_contrast_text(colour.a)
         shown = background + colour
-        if shown.ansi is None and background.ansi is None:
+        is_truecolor = shown.ansi is None and background.ansi is None
+        if is_truecolor and component not in _DECORATIVE:
             shown = legible(shown, background)
+            if not styles.has_rule("background"):
+                # The text may also be drawn in the row under the cursor.
+                cursor = background + self.get_component_styles("pane--cursor").background
+                shown = legible(shown, cursor)
         return style + Style(color=shown.rich_color)
 
     def restyle(self) -> None:

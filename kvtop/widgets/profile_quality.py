@@ -7,7 +7,7 @@ from collections import deque
 
 from kvtop.events import ENOUGH_SAMPLES, Flaw, FlawKind, Health, PipelineStats
 from kvtop.state.run_state import Store
-from kvtop.util.formatting import count, percent, size
+from kvtop.util.formatting import count, percent_text, size_text
 from kvtop.util.sanitize import safe_text
 
 _SERIOUS_PERCENT = 5.0
@@ -21,7 +21,7 @@ _GROUPS = {
 }
 
 
-class Quality:
+class ProfileQuality:
     """Follows the flaws of the samples; call ``update`` now and then.
 
     `PipelineStats` count from the start of the sampling. Those of the last 30 seconds are kept: the
@@ -117,7 +117,7 @@ class Quality:
             flaws = [(share, flaw) for share, flaw in self.flaws() if flaw.kind is kind]
             lines += ["", title] if flaws else []
             lines += [
-                safe_text(f"{percent(share):>6}%  {flaw.cause}: {flaw.remedy}", 400)
+                safe_text(f"{percent_text(share / 100):>7}  {flaw.cause}: {flaw.remedy}", 400)
                 for share, flaw in flaws
             ]
         return "\n".join(lines)
@@ -133,7 +133,7 @@ class Quality:
         if len(self._recent) > 1:
             seconds = self._recent[-1].time - self._recent[0].time
             rate = self._increase_of("copied") / seconds if seconds > 0 else 0
-            lines.append(f"The kernel copies {size(rate)}/s of stacks and registers for it")
+            lines.append(f"The kernel copies {size_text(rate)}/s of stacks and registers for it")
             if times := self._increase_of("throttled"):
                 lines.append(f"The kernel slowed the sampling down {count(times)} times")
             if (step := self._recent[-1].every) > 1:

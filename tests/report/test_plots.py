@@ -1,4 +1,4 @@
-"""Figures as text, and the axes of the charts."""
+"""The axes and lines of the charts in reports."""
 
 from __future__ import annotations
 
@@ -8,34 +8,6 @@ from hypothesis import strategies as st
 from kvtop.report.blocks import Chart, Line, Mark
 from kvtop.report.plots import chart_svg, linear_ticks, log_ticks, time_ticks
 from kvtop.util import formatting
-
-
-def plain(text: str) -> str:
-    return text.replace("\u00a0", " ")
-
-
-def test_figures() -> None:
-    assert [formatting.number(n) for n in (0, 0.1234, 1.234, 12.34, 123.4, 1234567.8)] == [
-        "0", "0.123", "1.23", "12.3", "123", "1,234,568",
-    ]  # fmt: skip
-    times = (0.0, 1.5e-7, 0.000899, 0.9994, 0.01234, 61.0)
-    assert [plain(formatting.latency(t)) for t in times] == [
-        "0 s", "0.15 µs", "899 µs", "999 ms", "12.3 ms", "61 s",
-    ]  # fmt: skip
-    assert [plain(formatting.span_text(s)) for s in (9.5, 60, 125, 3780)] == [
-        "9.50 s", "60 s", "2 min 5 s", "1 h 3 min",
-    ]  # fmt: skip
-    assert [formatting.moment(s) for s in (0, 59.6, 3723)] == ["+0:00", "+1:00", "+1:02:03"]
-    assert formatting.moment(59.96, 1) == "+1:00.0"
-    assert [plain(formatting.size_text(n)) for n in (0, 2048, 3 << 20)] == ["0 B", "2 KiB", "3 MiB"]
-    assert (
-        formatting.number(None)
-        == formatting.latency(None)
-        == formatting.percent_text(None)
-        == formatting.MISSING
-    )
-    assert formatting.listing(["a", "b", "c"]) == "a, b and c"
-    assert formatting.plural(1, "kill") == "1 kill" and formatting.plural(0, "kill") == "no kills"
 
 
 @given(st.floats(1e-9, 1e12))

@@ -5,14 +5,13 @@ from __future__ import annotations
 from rich.style import Style
 
 from kvtop.events import Marker, MarkerKind
+from kvtop.profile.series import Points
 from kvtop.util.formatting import count
+from kvtop.widgets.toolkit.glyphs import block_columns
 from kvtop.widgets.toolkit.plot import (
-    Points,
     TimeSpan,
     Track,
-    columns,
     marker_row,
-    nice_ceiling,
     time_axis,
     time_span,
     values,
@@ -22,13 +21,13 @@ SPAN = TimeSpan(0.0, 20.0, 20)
 
 
 def drawn(points: Points, peaks: bool = False) -> str:
-    return columns(values(Track("x", count, points, peaks=peaks), SPAN), 1, 10.0)[0]
+    return block_columns(values(Track("x", count, points, peaks=peaks), SPAN), 1, 10.0)[0]
 
 
 def test_a_value_is_as_high_as_it_is_great() -> None:
     assert drawn([(t + 0.5, 10.0 if t < 10 else 5.0) for t in range(20)]) == "█" * 10 + "▄" * 10
     assert drawn([(t + 0.5, 0.0) for t in range(20)]) == "▁" * 20, "it was measured"
-    tall = columns([10.0, 5.0, None], 2, 10.0)
+    tall = block_columns([10.0, 5.0, None], 2, 10.0)
     assert tall == ["█  ", "██ "]
 
 
@@ -42,12 +41,6 @@ def test_a_missing_value_and_a_silence_are_gaps_and_no_zero() -> None:
 def test_a_peak_stays_where_several_figures_share_a_column() -> None:
     points = [(3 + n / 10, 10.0 if n == 4 else 0.0) for n in range(10)]
     assert drawn(points, peaks=True)[3] == "█" and drawn(points)[3] == "▁"
-
-
-def test_the_scale_ends_on_a_round_figure() -> None:
-    assert [nice_ceiling(v) for v in (0, 0.7, 1, 1.1, 3, 49, 51, 3400)] == [
-        1.0, 1.0, 1.0, 2.0, 5.0, 50.0, 100.0, 5000.0,
-    ]  # fmt: skip
 
 
 def test_columns_keep_their_figures_while_time_goes_on() -> None:
@@ -67,4 +60,4 @@ def test_marker_words_are_whole_or_missing() -> None:
 
 def test_the_axis_names_its_ends() -> None:
     axis = time_axis(TimeSpan(0.0, 120.0, 40), 0.0)
-    assert axis.split() == ["-2m", "00:02:00"] and len(axis) == 40
+    assert axis.split() == ["-2", "min", "00:02:00"] and len(axis) == 40

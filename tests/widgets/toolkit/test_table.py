@@ -1,4 +1,4 @@
-"""Live tables: rows that stand still, columns that fit, a cursor that follows its row."""
+"""Live tables: rows in order, columns that fit, a cursor that follows its row."""
 
 from __future__ import annotations
 
@@ -44,30 +44,19 @@ def test_columns_leave_whole_and_by_priority() -> None:
     assert shown[3] == [("a", 5)]
 
 
-async def test_rows_change_places_only_on_a_clear_difference() -> None:
+async def test_a_sorted_column_is_in_order_even_after_a_small_change() -> None:
     table = Table(make_store())
     async with WidgetApp(table).run_test(size=(40, 12)):
-        assert table.show(a=30, b=31, c=20, d=19) == "abcd"
-        assert table.show(a=30, b=40, c=20, d=19) == "bacd"
-        assert table.show(a=31, b=30, c=20, d=19) == "bacd"
-        assert table.show(a=31, b=30, c=20, d=19, e=100) == "ebacd", "a new one has its place"
-        assert table.show(a=50, b=-1, c=-1) == table.show(a=50, b=-1, c=-1), (
-            "equal ones do not swap"
-        )
-        # Small steps add up: nobody stays above one that has clearly more.
-        table.show(a=10, b=12, c=14, d=17, e=20)
-        order = [value for _, value in table.shown]
-        assert all(below <= 1.25 * above for at, above in enumerate(order) for below in order[at:])
+        assert table.show(a=30, b=31, c=20, d=19) == "bacd"
 
 
-async def test_the_row_under_the_cursor_stays_where_it_is() -> None:
+async def test_the_cursor_follows_the_row_that_the_user_selected() -> None:
     table = Table(make_store())
     async with WidgetApp(table).run_test(size=(40, 12)) as pilot:
         table.focus()
         await pilot.press("down", "down")
-        assert table.chosen[0] == "c"
-        assert table.show(a=1, b=2, c=300, d=4).index("c") == 2
-        assert table.chosen[0] == "c"
+        table.show(a=1, b=2, c=300, d=4)
+        assert table.chosen == ("c", 300)
 
 
 async def test_sorting_by_a_click_on_the_title_and_choosing_by_one_on_a_row() -> None:
@@ -89,7 +78,7 @@ async def test_a_search_stays_when_data_comes() -> None:
         assert table.show(a=4, b=3, c=1, d=1) == "bc"
         table.set_filter(re.compile("no such"))
         await pilot.pause()
-        assert "nothing matches" in widget_text(table)
+        assert "No matches" in widget_text(table)
 
 
 @pytest.mark.parametrize("number", [3, 30])

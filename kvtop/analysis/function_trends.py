@@ -1,0 +1,82 @@
+"""The samples of each function over time, for the sparklines in perf top."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+from math import floor
+
+from kvtop.analysis.app_frames import app_stacks
+from kvtop.profile.frames import Frame
+from kvtop.profile.inlined import with_inlined
+from kvtop.profile.ring import SampleFilter
+from kvtop.profile.scope import Scope, TimeRange
+from kvtop.profile.stacks import merge_counts
+from kvtop.state.run_state import Store
+
+SelfSamples = Mapping[Frame, int]
+_MAX_DELIVERY_DELAY_SECONDS = 2.0
+"""Samples arrive late and out of order, so a bucket that ended more recently may still grow."""
+
+
+class FunctionTrends:
+    """Divides the shown time into buckets, and counts each function's self samples in them.
+
+    Buckets are aligned to multiples of their length, so each is counted once and then only shifts.
+    """
+
+    def __init__(self, store: Store, bucket_count: int) -> None:
+        self._store = store
+        self._bucket_count = bucket_count
+        self._final_buckets: dict[int, SelfSamples | None] = {}
+        self._cached_for: object = None
+
+    def buckets(self, scope: Scope, label: str | None, raw: bool) -> list[SelfSamples | None]:
+        """Return the complete buckets, oldest first. One in which perf did not sample is None.
+
+        Args:
+            scope: The time to divide.
+            label: One process or host, or None for all.
+            raw: Whether a sample counts for its innermost frame, or for the application's.
+        """
+        store = self._store
+        start, end = scope.bounds(store.newest)
+        assert start is not None and end is not None
+        step = scope.window / self._bucket_count
+        view = (
+            step,
+            label,
+            raw,
+            store.ring.event,
+            store.table.rename_count,
+            len(store.table.inlined),
+        )
+        cached = self._final_buckets if view == self._cached_for else {}
+        self._final_buckets, self._cached_for = {}, view
+        buckets = []
+        after_last = floor(end / step)
+        for index in range(after_last - self._bucket_count, after_last):
+            time = TimeRange(index * step, (index + 1) * step)
+            bucket = cached[index] if index in cached else self._count(time, label, raw)
+            if time.end < store.newest - _MAX_DELIVERY_DELAY_SECONDS:
+                self._final_buckets[index] = bucket
+            buckets.append(bucket)
+        return buckets
+
+    def _count(self, time: TimeRange, label: str | None, raw: bool) -> SelfSamples | None:
+        store, table = self._store, self._store.table
+        if not store.sampled_seconds(time.start, time.end):
+            return None
+        samples = SampleFilter(
+            time.start, time.last, None if label is None else frozenset((label,))
+        )
+        if not raw:
+            counts = merge_counts(
+                with_inlined(table, store.ring.stack_counts_by_origin(samples)).values()
+            )
+            return {row.frame: row.samples for row in app_stacks(table).functions(counts)}
+        leaves = Counter[Frame]()
+        for stack, weight in store.ring.stack_counts(samples).items():
+            for leaf in table.frames(stack)[-1:]:
+                leaves[table.frame(leaf).function] += weight
+        return leaves

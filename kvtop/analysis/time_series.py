@@ -1,0 +1,157 @@
+"""Metrics over time, added up over the processes that a view shows.
+
+Every pane takes a metric from here, so that a table, a chart and the timeline show the same
+number for it. All functions return `Points` since ``start`` (monotonic seconds). ``label`` limits
+the result to one process or host; None means the whole target.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from itertools import pairwise
+from math import inf
+
+from kvtop.events import TASK_CLOCK, ProcessActivity, Role
+from kvtop.profile.ring import host_of
+from kvtop.profile.series import Points, Series
+from kvtop.state.run_state import Store
+
+MAX_AGE_SECONDS = 2.5
+"""Readings arrive at least once a second. An older one is of a process that has exited."""
+_SAME_ROUND_SECONDS = 0.2
+"""Readings of different processes that are this close belong to one round of polling."""
+_MS_PER_SECOND = 1000
+
+
+def sum_points(all_points: Iterable[Points]) -> Points:
+    """Add up series that were measured at different moments.
+
+    Each series contributes its newest value until that is `MAX_AGE_SECONDS` old. The result has
+    one point for each round of readings; it is None if no series has a value.
+    """
+    all_points = list(all_points)
+    if len(all_points) == 1:
+        return all_points[0]
+    readings = sorted(
+        ((time, index, value) for index, points in enumerate(all_points) for time, value in points),
+        key=lambda reading: reading[0],
+    )
+    newest: dict[int, tuple[float, float | None]] = {}
+    sums: list[tuple[float, float | None]] = []
+    round_start = -inf
+    for time, index, value in readings:
+        if time - round_start > _SAME_ROUND_SECONDS:
+            if newest:
+                sums.append(_sum_of_fresh(newest))
+            round_start = time
+        newest[index] = time, value
+    if newest:
+        sums.append(_sum_of_fresh(newest))
+    return sums
+
+
+def _sum_of_fresh(newest: dict[int, tuple[float, float | None]]) -> tuple[float, float | None]:
+    now = max(time for time, _ in newest.values())
+    values = [
+        value
+        for time, value in newest.values()
+        if value is not None and now - time < MAX_AGE_SECONDS
+    ]
+    return now, sum(values) if values else None
+
+
+def latest(points: Points, now: float) -> float | None:
+    """Return the newest value, or None if there is none or it is out of date."""
+    if not points:
+        return None
+    time, value = points[-1]
+    return value if now - time < MAX_AGE_SECONDS else None
+
+
+def shown_labels(store: Store, labels: Iterable[str], label: str | None) -> list[str]:
+    """Return the labels that a view includes. A cluster's stress clients are not its target."""
+    if label is not None:
+        return [candidate for candidate in labels if label in (candidate, host_of(candidate))]
+    if not store.info.has_cluster:
+        return list(labels)
+    clients = {target.label for target in store.all_targets.values() if target.role is Role.CLIENT}
+    return [candidate for candidate in labels if candidate not in clients]
+
+
+def counter_rate(store: Store, event: str, start: float, label: str | None = None) -> Points:
+    """Return how often perf stat counted an event, per second."""
+    labels = shown_labels(store, store.counters.labels, label)
+    return _sum_series((store.counters.series(name, event) for name in labels), start)
+
+
+def cpu_cores(store: Store, start: float, label: str | None = None) -> Points:
+    """Return the CPU usage in cores: perf's task-clock where it is counted, else from /proc."""
+    task_clock = counter_rate(store, TASK_CLOCK, start, label)
+    if any(value is not None for _, value in task_clock):
+        return _scaled(task_clock, 1 / _MS_PER_SECOND)
+    usage = store.cluster.usage_over_time
+    percent = _sum_series((usage[name].cpu for name in shown_labels(store, usage, label)), start)
+    return _scaled(percent, 1 / 100)
+
+
+def process_cpu_cores(store: Store, start: float, label: str) -> Points:
+    """Return the CPU usage of one process without that of its children, in cores."""
+    target = store.targets.get(label)
+    has_children = target is not None and any(
+        other.parent == target.pid for other in store.targets.values()
+    )
+    if not has_children:
+        return cpu_cores(store, start, label)
+    usage = store.cluster.usage_over_time.get(label)  # perf's counters include the children
+    return () if usage is None else _scaled(usage.cpu.since(start), 1 / 100)
+
+
+def resident_bytes(store: Store, start: float, label: str | None = None) -> Points:
+    """Return the sum of the resident set sizes. Shared pages count once for each process."""
+    usage = store.cluster.usage_over_time
+    return _sum_series((usage[name].rss for name in shown_labels(store, usage, label)), start)
+
+
+def activity_metric(
+    store: Store,
+    metric: Callable[[ProcessActivity], float | None],
+    start: float,
+    label: str | None = None,
+) -> Points:
+    """Return the sum of a metric that is computed from each process's readings of /proc."""
+    processes = store.activity.processes.values()
+    included = set(shown_labels(store, (intervals[-1].label for intervals in processes), label))
+    return sum_points(
+        [(interval.time, metric(interval)) for interval in _since(intervals, start)]
+        for intervals in processes
+        if intervals[-1].label in included
+    )
+
+
+def fdatasync_rate(store: Store, start: float, label: str | None = None) -> Points:
+    """Return the fdatasync calls per second that the nodes of a cluster report."""
+    calls = store.cluster.fdatasyncs
+    all_points = []
+    for name in shown_labels(store, calls, label):
+        ends = calls[name].ends(start, inf)
+        if ends:
+            seconds = range(int(ends[0]) + 1, int(ends[1]) + 1)
+            all_points.append([(float(b), calls[name].between(a, b)) for a, b in pairwise(seconds)])
+    return sum_points(all_points)
+
+
+def _since(intervals: Sequence[ProcessActivity], start: float) -> list[ProcessActivity]:
+    recent = []
+    for interval in reversed(intervals):
+        if interval.time < start:
+            break
+        recent.append(interval)
+    return recent[::-1]
+
+
+def _sum_series(all_series: Iterable[Series | None], start: float) -> Points:
+    return sum_points(series.since(start) for series in all_series if series is not None)
+
+
+def _scaled(points: Points, factor: float) -> Points:
+    return [(time, None if value is None else value * factor) for time, value in points]

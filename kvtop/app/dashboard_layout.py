@@ -1,0 +1,128 @@
+"""Decides where each pane of the dashboard goes in a terminal of a given size. Pure geometry.
+
+From the top down::
+
+    diagnosis
+    targets (Raft nodes, processes or the command's output)
+    left chart   | right chart
+    perf top     | source (from 160 columns) | perf stat
+    flamegraph (from 38 lines)
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from enum import IntEnum
+from typing import NamedTuple
+
+from textual.geometry import Region
+
+
+class Slot(IntEnum):
+    """A place on the dashboard. The value is the key that maximizes the pane in it."""
+
+    DIAGNOSIS = 0
+    TARGETS = 1
+    LEFT_CHART = 2
+    RIGHT_CHART = 3
+    PERF_TOP = 4
+    PERF_STAT = 5
+    FLAMEGRAPH = 6
+    SOURCE = 7
+
+
+MIN_WIDTH_FOR_TWO_COLUMNS = 60
+MIN_WIDTH_FOR_SOURCE = 160
+_FRAME_LINES = 2
+
+
+class _Band(NamedTuple):
+    """A row of panes: its least height, and its share of the lines that are left over."""
+
+    slots: dict[Slot, int]
+    """The panes from left to right, with their relative widths."""
+    min_height: int
+    growth: int = 0
+
+
+def dashboard_layout(width: int, height: int, target_rows: int) -> dict[Slot, Region]:
+    """Return the region of each pane that fits.
+
+    Args:
+        width: Columns of the terminal.
+        height: Lines between the header and the footer.
+        target_rows: Lines that the targets pane would need inside its frame.
+    """
+    bands = _bands_that_fit(width, height, target_rows)
+    spare_lines = height - sum(band.min_height for band in bands)
+    extra_lines = _split(spare_lines, [band.growth for band in bands])
+    regions = {}
+    y = 0
+    for band, extra in zip(bands, extra_lines, strict=True):
+        x = 0
+        band_height = max(0, band.min_height + extra)
+        for slot, cells in zip(band.slots, _split(width, [*band.slots.values()]), strict=True):
+            regions[slot] = Region(x, y, cells, band_height)
+            x += cells
+        y += band_height
+    return regions
+
+
+def _bands_that_fit(width: int, height: int, target_rows: int) -> list[_Band]:
+    """Return the bands from the top down. In a small terminal the least important are left out."""
+    is_narrow = width < MIN_WIDTH_FOR_TWO_COLUMNS
+    max_target_rows = max(4, height // 6)
+    diagnosis = _Band({Slot.DIAGNOSIS: 1}, _FRAME_LINES + _diagnosis_lines(height))
+    targets = _Band({Slot.TARGETS: 1}, _FRAME_LINES + min(target_rows, max_target_rows))
+    chart_slots = {Slot.LEFT_CHART: 1} if is_narrow else {Slot.LEFT_CHART: 1, Slot.RIGHT_CHART: 1}
+    charts = _Band(chart_slots, min_height=5, growth=2)
+    perf = _Band(_perf_slots(width), min_height=7, growth=3)
+    flamegraph = _Band({Slot.FLAMEGRAPH: 1}, min_height=7, growth=3)
+    choices = [
+        [diagnosis, targets, charts, perf],
+        [diagnosis, targets, perf._replace(min_height=5)],
+    ]
+    if height >= 34:
+        choices.insert(
+            0,
+            [
+                diagnosis,
+                targets,
+                charts._replace(min_height=6),
+                perf._replace(min_height=9),
+                flamegraph,
+            ],
+        )
+    for bands in choices:
+        if sum(band.min_height for band in bands) <= height:
+            return bands
+    return [diagnosis, perf._replace(min_height=0)]
+
+
+def _diagnosis_lines(height: int) -> int:
+    """Return the lines of text in the diagnosis pane. They depend on nothing else, so none jump."""
+    if height >= 44:
+        return 4
+    return 3 if height >= 26 else 2
+
+
+def _perf_slots(width: int) -> dict[Slot, int]:
+    if width < MIN_WIDTH_FOR_TWO_COLUMNS:
+        return {Slot.PERF_TOP: 1}
+    if width < 110:
+        return {Slot.PERF_TOP: 21, Slot.PERF_STAT: 19}
+    if width < MIN_WIDTH_FOR_SOURCE:
+        return {Slot.PERF_TOP: 3, Slot.PERF_STAT: 2}
+    return {Slot.PERF_TOP: 8, Slot.SOURCE: 7, Slot.PERF_STAT: 5}
+
+
+def _split(total: int, weights: Sequence[int]) -> list[int]:
+    """Divide a total into whole parts in proportion to weights, of which one must be positive."""
+    parts = []
+    remaining_weight = sum(weights)
+    for weight in weights:
+        part = total * weight // remaining_weight if weight else 0
+        parts.append(part)
+        total -= part
+        remaining_weight -= weight
+    return parts

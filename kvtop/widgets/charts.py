@@ -1,0 +1,292 @@
+"""The dashboard's charts: throughput and latency, or CPU and memory if there are no requests."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import ClassVar
+
+from textual.strip import Strip
+
+from kvtop.events import Marker, MarkerKind
+from kvtop.util.formatting import count, duration_text, size_text, span_text
+from kvtop.util.sanitize import safe_text
+from kvtop.widgets import tracks
+from kvtop.widgets.toolkit.border import Label, PlacedLabel, key_label, text_label, value_label
+from kvtop.widgets.toolkit.glyphs import DOTS_PER_COLUMN, BrailleCanvas
+from kvtop.widgets.toolkit.line import fit, width_of
+from kvtop.widgets.toolkit.pane import Pane
+from kvtop.widgets.toolkit.plot import (
+    MARKER_STYLES,
+    TimeSpan,
+    Track,
+    marker_texts,
+    time_span,
+    values,
+)
+from kvtop.widgets.toolkit.scale import Scale, linear_scale, log_scale
+from kvtop.widgets.viewer import RunViewer
+
+SPANS = (30.0, 60.0, 120.0, 300.0, 600.0)
+"""Seconds that a chart can show. It starts with the shortest, so that it fills quickly."""
+_DEFAULT_SPAN = 120.0
+_MARK = "▲"
+_PLOT_OFFSET = 2
+"""Cells between the frame's left corner and the content: the border and the padding."""
+_READ_AHEAD_SECONDS = 3.0
+"""A reading before the left edge tells how far back the first visible one reaches."""
+
+
+def shown_seconds(viewer: RunViewer) -> float:
+    """Return how far back the charts and the role history reach."""
+    store, scope = viewer.store, viewer.scope
+    needed = min(store.newest - store.info.started, max(_DEFAULT_SPAN, scope.window))
+    if scope.range is not None:
+        needed = max(needed, store.newest - scope.range.start)
+    return next((seconds for seconds in SPANS if seconds >= needed), SPANS[-1])
+
+
+class Chart(Pane):
+    """Plots metrics over time. The frame shows their values on top, and the time axis below."""
+
+    DEFAULT_CSS = "Chart { padding: 0 1; }"
+    SCALE_WIDTH: ClassVar[int] = 5
+    """Cells for the labels of the vertical scale."""
+    IS_FILLED: ClassVar[bool] = True
+
+    def __init__(self, viewer: RunViewer) -> None:
+        super().__init__(viewer.store)
+        self.viewer = viewer
+        self._tracks: list[Track] = []
+        self._seconds = SPANS[0]
+        self._now = viewer.store.newest
+
+    def read_tracks(self, start: float) -> list[Track]:
+        """Return the metrics to plot since ``start``; later ones are drawn over earlier ones."""
+        raise NotImplementedError
+
+    def scale_for(self, plotted: Sequence[float]) -> Scale:
+        """Return a vertical scale that holds these values."""
+        return linear_scale(plotted)
+
+    def tick_text(self, value: float) -> str:
+        """Format a value on the vertical scale."""
+        raise NotImplementedError
+
+    def empty_text(self) -> str:
+        """Return what to show while there is nothing to plot."""
+        return "Waiting for data"
+
+    def data_revision(self) -> object:
+        store, viewer = self.store, self.viewer
+        return store.newest, store.markers.revision, viewer.label, viewer.scope
+
+    def update_data(self) -> None:
+        self._now = self.store.newest
+        self._seconds = shown_seconds(self.viewer)
+        self._tracks = self.read_tracks(self._now - self._seconds - _READ_AHEAD_SECONDS)
+
+    def look_closer(self) -> None:
+        self.app.call_later(self.app.run_action, "open('time')")
+
+    def status_labels(self) -> Sequence[Label]:
+        return [self._value_label(track) for track in reversed(self._tracks) if track.has_values]
+
+    def _value_label(self, track: Track) -> Label:
+        name = track.name
+        if not tracks.is_live(self.viewer):
+            name = f"{'max' if track.peaks else 'avg'} {name}"
+        value = track.show(tracks.shown_value(track, self.viewer))
+        style = f"{track.style} bold"
+        if track.name.endswith("/s"):
+            return Label(((value, style), (f" {name}", "dim")))
+        return value_label(name, value, style)
+
+    def _time_axis(self, width: int) -> TimeSpan:
+        """Return the time axis, with one column for each column of dots."""
+        return time_span(self._now, self._seconds, DOTS_PER_COLUMN * self._plot_width(width))
+
+    def _plot_width(self, width: int) -> int:
+        return max(1, width - self.SCALE_WIDTH - 1)
+
+    def draw(self, width: int, height: int) -> list[Strip]:
+        axis = self._time_axis(width)
+        columns = [values(track, axis) for track in self._tracks]
+        plotted = [value for column in columns for value in column if value is not None]
+        if not plotted:
+            return self.message_lines(self.empty_text())
+        scale = self.scale_for(plotted)
+        canvas = BrailleCanvas(self._plot_width(width), height)
+        draw = canvas.draw_area if self.IS_FILLED else canvas.draw_line
+        for track, track_values in zip(self._tracks, columns, strict=True):
+            heights = [None if value is None else scale.height_of(value) for value in track_values]
+            chosen = self._in_chosen_time(heights, axis)
+            if chosen is not heights:
+                draw(heights, "frame")
+            draw(chosen, track.style)
+        ticks = scale.ticks(height)
+        lines = []
+        for row, spans in enumerate(canvas.rows()):
+            tick = self.tick_text(ticks[row]) if row in ticks else ""
+            lines.append(
+                self.line_of((fit(tick, self.SCALE_WIDTH, right=True) + " ", "dim"), *spans)
+            )
+        return lines
+
+    def _in_chosen_time(self, heights: list[float | None], axis: TimeSpan) -> list[float | None]:
+        """Blank the columns outside the time range that the user chose, if there is one."""
+        chosen = self.viewer.scope.range
+        if chosen is None or self.viewer.paused:
+            return heights
+        columns = range(axis.column(chosen.start), axis.column(chosen.last) + 1)
+        return [height if x in columns else None for x, height in enumerate(heights)]
+
+    def place_footer(self, width: int) -> list[PlacedLabel]:
+        """Use the bottom of the frame as the time axis, with a marker for each event."""
+        content_width = width - 2 * _PLOT_OFFSET
+        plot_start = _PLOT_OFFSET + self.SCALE_WIDTH + 1
+        end_text = "now" if self.store.ended is None or self.store.info.has_cluster else "exit"
+        axis_labels = [
+            PlacedLabel(plot_start, text_label(f"-{span_text(self._seconds)}")),
+            PlacedLabel(width - _PLOT_OFFSET - len(end_text), text_label(end_text)),
+        ]
+        if axis_labels[0].end + 1 >= axis_labels[1].column:
+            return []
+        axis = self._time_axis(content_width)
+        markers_by_column = {}
+        for marker in filter(self.shows_marker, self.store.markers.items):
+            column = axis.column(marker.time) // DOTS_PER_COLUMN
+            if 0 <= column < self._plot_width(content_width):
+                markers_by_column[plot_start + column] = marker
+        return time_axis_labels(markers_by_column, axis_labels, width)
+
+    def shows_marker(self, marker: Marker) -> bool:
+        """Return whether an event is marked in this chart. Each is marked in one chart only."""
+        return False
+
+
+def time_axis_labels(
+    markers: Mapping[int, Marker], axis_labels: Sequence[PlacedLabel], width: int
+) -> list[PlacedLabel]:
+    """Place a mark for each event, then the axis labels, then as much text as fits.
+
+    Args:
+        markers: The events by the column of their time, oldest first.
+        axis_labels: The ends of the axis. One is left out where an event needs its place.
+        width: Cells of the frame's line.
+    """
+    marks = {
+        column: PlacedLabel(column, text_label(_MARK, MARKER_STYLES[marker.kind]))
+        for column, marker in markers.items()
+    }
+    ends = [label for label in axis_labels if _is_free(label, marks.values(), width)]
+    for column, marker in reversed(list(markers.items())):  # the newest gets the most room
+        others = [*ends, *(label for other, label in marks.items() if other != column)]
+        candidates = _marks_with_text(marker, column, max_text_width=width // 2)
+        fitting = (label for label in candidates if _is_free(label, others, width))
+        marks[column] = next(fitting, marks[column])
+    return sorted([*ends, *marks.values()])
+
+
+def _marks_with_text(marker: Marker, column: int, max_text_width: int) -> Iterator[PlacedLabel]:
+    """Yield the mark with its text after or before it, from the longest text to the shortest."""
+    style = MARKER_STYLES[marker.kind]
+    for text in map(safe_text, marker_texts(marker)):
+        if width_of(text) <= max_text_width:
+            yield PlacedLabel(column - width_of(text) - 1, text_label(f"{text} {_MARK}", style))
+            yield PlacedLabel(column, text_label(f"{_MARK} {text}", style))
+
+
+def _is_free(label: PlacedLabel, placed: Iterable[PlacedLabel], width: int) -> bool:
+    if label.column < _PLOT_OFFSET or label.end > width - _PLOT_OFFSET:
+        return False
+    return all(label.end < other.column or other.end < label.column for other in placed)
+
+
+class ThroughputChart(Chart):
+    """Operations per second, as the stress clients count them."""
+
+    NAME = "Throughput"
+    COLLECTORS = ("stress",)
+    SCALE_WIDTH = 5
+
+    def read_tracks(self, start: float) -> list[Track]:
+        return [tracks.throughput(self.store, start)]
+
+    def tick_text(self, value: float) -> str:
+        return count(value)
+
+    def shows_marker(self, marker: Marker) -> bool:
+        return marker.kind is not MarkerKind.ELECTION or not self.store.stress.timed
+
+    def status_labels(self) -> Sequence[Label]:
+        labels = list(super().status_labels())
+        last = self.store.stress.last
+        if last is not None and last.errors and tracks.is_live(self.viewer):
+            errors = count(round(last.errors / (last.interval or 1)))
+            labels.append(text_label(f"{errors} errors/s", "bad bold"))
+        load = self.viewer.session.load
+        if load is not None:
+            target = f"load {load:,}/s" if load else "load unlimited"
+            labels.append(key_label("+/-", target))
+        return labels
+
+    def empty_text(self) -> str:
+        return self.complaint() or "Waiting for the stress clients"
+
+
+class LatencyChart(Chart):
+    """The median and the 99th percentile of the request latency, on a log scale."""
+
+    NAME = "Latency"
+    SCALE_WIDTH = 6
+    IS_FILLED = False
+
+    def read_tracks(self, start: float) -> list[Track]:
+        return [tracks.median_latency(self.store, start), tracks.tail_latency(self.store, start)]
+
+    def scale_for(self, plotted: Sequence[float]) -> Scale:
+        return log_scale(plotted)
+
+    def tick_text(self, value: float) -> str:
+        return duration_text(value)
+
+    def shows_marker(self, marker: Marker) -> bool:
+        return marker.kind is MarkerKind.ELECTION
+
+    def empty_text(self) -> str:
+        return "No request has completed"
+
+
+class CpuChart(Chart):
+    """CPU usage in percent of one core."""
+
+    NAME = "CPU"
+
+    def read_tracks(self, start: float) -> list[Track]:
+        return [tracks.cpu(self.store, start, self.viewer.label)]
+
+    def scale_for(self, plotted: Sequence[float]) -> Scale:
+        return linear_scale(plotted, min_top=1.0)
+
+    def tick_text(self, value: float) -> str:
+        return tracks.cpu_text(value)
+
+    def shows_marker(self, marker: Marker) -> bool:
+        return self.store.stress.last is None
+
+
+class MemoryChart(Chart):
+    """Resident set size, added up over the processes."""
+
+    NAME = "Memory"
+    SCALE_WIDTH = 6
+
+    def read_tracks(self, start: float) -> list[Track]:
+        return [tracks.memory(self.store, start, self.viewer.label)]
+
+    def scale_for(self, plotted: Sequence[float]) -> Scale:
+        gigabyte, megabyte = 1e9, 1e6
+        return linear_scale(plotted, unit=gigabyte if max(plotted) > 0.75 * gigabyte else megabyte)
+
+    def tick_text(self, value: float) -> str:
+        return size_text(value) if value else "0"

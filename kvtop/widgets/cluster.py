@@ -1,0 +1,299 @@
+"""The Raft pane: the role, log position and cost of each node, and keys that inject faults."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from itertools import groupby
+from typing import ClassVar, NamedTuple
+
+from kvtop.analysis.cluster_health import ClusterCondition, ClusterHealth, assess_cluster
+from kvtop.events import NodeState, NodeStatus, Role, pid_on_host
+from kvtop.state.history import RoleChange
+from kvtop.util.formatting import MISSING, duration_text, integer_text, span_text
+from kvtop.util.sanitize import safe_text
+from kvtop.widgets.charts import shown_seconds
+from kvtop.widgets.keys import Key
+from kvtop.widgets.processes import TargetTable
+from kvtop.widgets.toolkit.border import Label, key_label, text_label, value_label
+from kvtop.widgets.toolkit.glyphs import bar
+from kvtop.widgets.toolkit.line import Span
+from kvtop.widgets.toolkit.plot import time_span
+from kvtop.widgets.toolkit.table import Cell, Column, Row, figure, widened
+from kvtop.widgets.viewer import RunViewer
+from kvtop.workload.supervisor.protocol import (
+    Fault,
+    Heal,
+    Kill,
+    Partition,
+    Pause,
+    Restart,
+    RestoreDisk,
+    Resume,
+    SlowDisk,
+)
+
+_MIN_LAG_TO_WARN = 1000
+"""Entries. Nodes are polled one after the other, so a smaller lag may be only the time between."""
+
+
+class _Look(NamedTuple):
+    """How a node's state is shown: in its row, and as one cell of its history."""
+
+    name: str
+    symbol: str
+    style: str
+    history_cell: Span
+    urgency: int
+    """Of several states within one cell of the history, the most urgent is shown."""
+
+
+_LEADER = _Look("leader", "★", "good bold", ("━", "good"), 1)
+_FOLLOWER = _Look("follower", "●", "first", ("─", "muted"), 0)
+_CANDIDATE = _Look("candidate", "◆", "kernel bold", ("◆", "kernel"), 2)
+_PARTITIONED = _Look("cut off", "✕", "bad bold", ("╌", "bad"), 3)
+_UNKNOWN_ROLE = _Look("up", "●", "dim", ("─", "faint"), 0)
+_LOOK_BY_ROLE = {Role.LEADER: _LEADER, Role.FOLLOWER: _FOLLOWER, Role.CANDIDATE: _CANDIDATE}
+_LOOK_BY_STATE = {
+    NodeState.STARTING: _Look("starting", "○", "dim", ("·", "dim"), 0),
+    NodeState.PAUSED: _Look("paused", "‖", "warn bold", ("·", "warn"), 3),
+    NodeState.DOWN: _Look("down", "✕", "bad bold", ("·", "bad"), 3),
+    NodeState.SILENT: _Look("no reply", "?", "bad bold", ("·", "bad"), 3),
+}
+
+
+def _look_of(status: NodeStatus | RoleChange) -> _Look:
+    if status.state is not NodeState.UP:
+        return _LOOK_BY_STATE[status.state]
+    if status.partitioned:
+        return _PARTITIONED
+    return _LOOK_BY_ROLE.get(status.role, _UNKNOWN_ROLE)
+
+
+def role_history(
+    changes: Sequence[RoleChange], now: float, seconds: float, width: int
+) -> list[Span]:
+    """Draw the roles that a node had in the last ``seconds``, oldest first."""
+    axis = time_span(now, seconds, width)
+    cells: list[_Look | None] = [None] * width
+    ends = [change.time for change in changes[1:]] + [now]
+    for change, end in zip(changes, ends, strict=False):
+        look = _look_of(change)
+        for column in range(max(0, axis.column(change.time)), min(width, axis.column(end) + 1)):
+            other = cells[column]
+            if other is None or look.urgency >= other.urgency:
+                cells[column] = look
+    spans = []
+    for cell_look, run in groupby(cells):
+        character, style = (" ", "") if cell_look is None else cell_look.history_cell
+        spans.append((character * len(list(run)), style))
+    return spans
+
+
+class FaultKey(NamedTuple):
+    """What a key would do to a node now: inject a fault, or undo it."""
+
+    description: str
+    fault: Fault
+
+
+def fault_keys(node: NodeStatus) -> dict[str, FaultKey]:
+    """Return the fault of each key that applies to a node in its present state."""
+    name = node.name
+    if node.state is NodeState.DOWN:
+        return {"x": FaultKey("restart", Restart(name)), "X": FaultKey("", Restart(name))}
+    keys = {"x": FaultKey("kill", Kill(name))}
+    if node.state is NodeState.PAUSED:
+        keys["p"] = FaultKey("resume", Resume(name))
+    else:
+        keys["p"] = FaultKey("pause", Pause(name))
+    if node.partitioned:
+        keys["n"] = FaultKey("heal network", Heal(name))
+    else:
+        keys["n"] = FaultKey("cut network", Partition(name))
+    if node.disk_delay:
+        keys["d"] = FaultKey("restore disk", RestoreDisk(name))
+    else:
+        keys["d"] = FaultKey("slow disk", SlowDisk(name))
+    keys["X"] = FaultKey("restart", Restart(name))
+    return keys
+
+
+def _is_faulty(node: NodeStatus) -> bool:
+    return node.state is not NodeState.UP or node.partitioned or bool(node.disk_delay)
+
+
+class ClusterPane(TargetTable):
+    """One row for each node.
+
+    The cursor follows the leader until the user moves it. After a fault it stays on that node
+    until the fault is undone, so that the same key undoes it and does not hit the next leader.
+    """
+
+    NAME = "Raft"
+    COLLECTORS = ("supervisor", "cluster")
+    SORTABLE = False
+    KEYS: ClassVar[tuple[Key, ...]] = (
+        Key("x", "fault('x')", "Kill the selected node, or start it again"),
+        Key("p", "fault('p')", "Pause the selected node, or resume it"),
+        Key("n", "fault('n')", "Cut the selected node off from its peers, or heal the partition"),
+        Key("d", "fault('d')", "Slow down the selected node's disk, or restore it"),
+        Key("X", "fault('X')", "Kill and restart the selected node"),
+    )
+
+    def __init__(self, viewer: RunViewer) -> None:
+        super().__init__(viewer)
+        self._health: ClusterHealth | None = None
+        self._user_moved_cursor = False
+        self._pinned: str | None = None
+        self._pinned_fault_was_seen = False
+
+    def data_revision(self) -> object:
+        return self.store.cluster.revision, self.viewer.label, self.viewer.scope
+
+    def update_data(self) -> None:
+        self._health = assess_cluster(self.store)
+        self.read_cpu_usage(self.store.cluster.nodes)
+        self.update_items(sorted(self.store.cluster.nodes))
+        if not self._user_moved_cursor:
+            self._release_recovered_node()
+            self.select(self._pinned or self.store.cluster.leader or self.chosen)
+
+    def rows_needed(self) -> int:
+        is_starting = not self.store.cluster.nodes and not self.store.info.watched
+        return 1 + self.viewer.session.config.nodes if is_starting else super().rows_needed()
+
+    def _release_recovered_node(self) -> None:
+        node = self.store.cluster.nodes.get(self._pinned or "")
+        if node is not None and _is_faulty(node):
+            self._pinned_fault_was_seen = True
+        elif self._pinned_fault_was_seen:
+            self._pinned, self._pinned_fault_was_seen = None, False
+
+    def move_cursor_to(self, index: int) -> None:
+        self._user_moved_cursor = True
+        super().move_cursor_to(index)
+
+    # The frame
+
+    def status_labels(self) -> Sequence[Label]:
+        health = self._health
+        if health is None or health.condition is ClusterCondition.STARTING:
+            return []
+        style = "good" if health.available == health.total else "warn"
+        if health.condition is ClusterCondition.NO_QUORUM:
+            style = "bad"
+        labels = [value_label("quorum", f"{health.available}/{health.total}", f"{style} bold")]
+        if health.term is not None:
+            labels.append(value_label("term", integer_text(health.term)))
+        if health.commit is not None:
+            labels.append(value_label("commit", integer_text(health.commit)))
+        return labels
+
+    def footer_labels(self) -> Sequence[Label]:
+        if not self.has_focus or self.chosen is None:
+            return []
+        hints = [
+            key_label(key, action.description, f"fault({key!r})")
+            for key, action in self._fault_keys().items()
+            if action.description
+        ]
+        if hints:
+            return [text_label(f"{safe_text(self.chosen)}:", "bold"), *hints, self.filter_label()]
+        return [self.filter_label()]
+
+    # Faults
+
+    def _fault_keys(self) -> dict[str, FaultKey]:
+        node = self.store.cluster.nodes.get(self.chosen or "")
+        if node is None:
+            return {}
+        supported = self.viewer.session.supported_faults
+        return {
+            key: action
+            for key, action in fault_keys(node).items()
+            if type(action.fault) in supported
+        }
+
+    def offers(self, action: str) -> bool:
+        if action.startswith("fault("):
+            return any(action == f"fault({key!r})" for key in self._fault_keys())
+        return True
+
+    def action_fault(self, key: str) -> None:
+        """Inject or undo the fault of a key on the selected node."""
+        node = self.store.cluster.nodes.get(self.chosen or "")
+        action = None if node is None else fault_keys(node).get(key)
+        if action is not None:
+            self._pinned = self.chosen
+            self.viewer.inject(action.fault)
+
+    # Rows
+
+    def columns(self) -> Sequence[Column]:
+        name = Column("name", "node", 5, right=False, middle=True)
+        return [
+            Column("symbol", "", 1, right=False),
+            widened(name, map(safe_text, self.items)),
+            Column("role", "role", 9, right=False),
+            Column("log", "log", 10, rank=6, right=False, grow=1),
+            Column("lag", "lag", 6, rank=1),
+            Column("commit", "commit", 9, rank=8),
+            Column("term", "term", 4, rank=9),
+            Column("cpu", "CPU", 4, rank=1),
+            Column("trend", "", 10, rank=7, right=False, grow=1),
+            Column("run_queue", "run queue", 9, rank=10),
+            Column("fsync", "fsync p99", 9, rank=2),
+            Column("rss", "RSS", 7, rank=4),
+            Column("keys", "keys", 7, rank=12),
+            Column("pid", "PID", 7, rank=11),
+            Column(
+                "history", self._history_title(), self._history_width(), rank=3, right=False, grow=4
+            ),
+        ]
+
+    def _history_title(self) -> str:
+        return f"role, last {span_text(shown_seconds(self.viewer))}"
+
+    def _history_width(self) -> int:
+        return max(14, self.inner_width // 5)
+
+    def row(self, item: str) -> Row:
+        node = self.store.cluster.nodes[item]
+        look = _look_of(node)
+        color = look.style.split()[0]
+        changes = list(self.store.cluster.role_history.get(item, ()))
+        history = partial(role_history, changes, self.store.newest, shown_seconds(self.viewer))
+        return (
+            self.usage_cells(item, color)
+            | self._log_cells(node, color)
+            | {
+                "symbol": Cell(look.symbol, color),
+                "role": Cell(look.name, look.style),
+                "term": figure(integer_text, node.term, "dim"),
+                "commit": figure(integer_text, node.commit, "dim"),
+                "fsync": figure(
+                    duration_text, node.fdatasync_p99, "warn bold" if node.disk_delay else ""
+                ),
+                "keys": figure(integer_text, node.keys, "dim"),
+                "pid": Cell(MISSING if node.pid is None else str(pid_on_host(node.pid)), "dim"),
+                "history": Cell("", draw=history),
+            }
+        )
+
+    def _log_cells(self, node: NodeStatus, color: str) -> Row:
+        """Return the lag, and a bar of how much of the committed log the node has."""
+        commit = None if self._health is None else self._health.commit
+        is_behind = node.lag is not None and node.lag >= _MIN_LAG_TO_WARN
+        lag = (
+            Cell("")
+            if _look_of(node) is _LEADER
+            else figure(integer_text, node.lag, "warn" if is_behind else "dim")
+        )
+        if node.lag is None or not commit:
+            return {"lag": lag, "log": Cell("", draw=partial(bar, 0.0, style=color))}
+        share = max(0.0, 1 - node.lag / commit)
+        return {
+            "lag": lag,
+            "log": Cell("", draw=partial(bar, share, style="warn" if is_behind else color)),
+        }

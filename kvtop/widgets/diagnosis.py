@@ -1,0 +1,184 @@
+"""The diagnosis pane: why the target is slow, the line of code, and what to try."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import ClassVar, NamedTuple
+
+from textual import events
+from textual.strip import Strip
+
+from kvtop.analysis.wall_time.slices import seconds_of
+from kvtop.analysis.wall_time.wait_state import State
+from kvtop.diagnosis.model import Diagnosis, Finding, Severity
+from kvtop.util.sanitize import safe_text
+from kvtop.widgets.keys import Key
+from kvtop.widgets.profile_quality import ProfileQuality
+from kvtop.widgets.toolkit.border import Label, key_label, text_label
+from kvtop.widgets.toolkit.line import Piece, width_of, wrap
+from kvtop.widgets.toolkit.pane import Pane
+from kvtop.widgets.toolkit.syntax import highlight_line
+from kvtop.widgets.viewer import RunViewer
+
+_MAX_TEXT_LENGTH = 600
+_INDENT = "  "
+_SYMBOL_AND_STYLE = {
+    Severity.INFO: ("●", "bold"),
+    Severity.WARNING: ("▲", "warn bold"),
+    Severity.CRITICAL: ("✕", "bad bold"),
+}
+# If there are more lines than fit, those with the highest rank are left out.
+_HEADLINE, _QUALITY, _SOURCE, _DETAIL, _RECOMMENDATION, _CONTINUATION, _OTHER_FINDING = range(7)
+
+
+class _Line(NamedTuple):
+    pieces: list[Piece]
+    rank: int
+    finding: int | None = None
+    """The index of the finding that the line belongs to."""
+
+
+class DiagnosisPane(Pane):
+    """Shows the selected finding in full, and the headlines of the others if there is room."""
+
+    NAME = "Diagnosis"
+    KEYS: ClassVar[tuple[Key, ...]] = (Key("up,k down,j", "move(-1) move(1)"),)
+    DEFAULT_CSS = """
+    DiagnosisPane {
+        padding: 0 1;
+        &.warning:blur { border: round $warning; & > .pane--frame { color: $warning; } }
+        &.critical:blur { border: round $error; & > .pane--frame { color: $error; } }
+    }
+    """
+
+    def __init__(self, viewer: RunViewer) -> None:
+        super().__init__(viewer.store)
+        self._viewer = viewer
+        self.quality = ProfileQuality(viewer.store)
+        self.findings: Sequence[Finding] = ()
+        """The problems, the worst first; without any, the summary."""
+        self._cursor = 0
+        self._pending = ""
+        self._quality_problem = ""
+        self._finding_of_line: list[int | None] = []
+
+    def data_revision(self) -> object:
+        session = self._viewer.session
+        diagnosis = session.diagnosis(self._viewer.scope)
+        self.quality.update()
+        self.findings = _shown_findings(diagnosis)
+        self._pending = (session.epilogue if session.ended else "") or diagnosis.pending
+        self._quality_problem = self.quality.problem(_unsymbolized_share(diagnosis))
+        return self.findings, self._pending, self._quality_problem, self.store.sources.revision
+
+    def update_data(self) -> None:
+        self._cursor = max(0, min(self._cursor, len(self.findings) - 1))
+        severity = self.findings[0].severity if self.findings else Severity.INFO
+        self.set_class(severity is Severity.WARNING, "warning")
+        self.set_class(severity is Severity.CRITICAL, "critical")
+
+    def status_labels(self) -> Sequence[Label]:
+        if len(self.findings) < 2:
+            return []
+        position = f"finding {self._cursor + 1} of {len(self.findings)}"
+        return [key_label("↑↓", position) if self.has_focus else text_label(position)]
+
+    def footer_labels(self) -> Sequence[Label]:
+        if not self.has_focus or not self.findings:
+            return []
+        has_function = self.findings[self._cursor].function is not None
+        return [key_label("enter", "source" if has_function else "evidence", "app.look_closer")]
+
+    def draw(self, width: int, height: int) -> list[Strip]:
+        lines = self._all_lines(width, expand_all=True)
+        if len(lines) > height:
+            lines = self._all_lines(width, expand_all=False)
+        while len(lines) > height:
+            del lines[max(range(len(lines)), key=lambda index: (lines[index].rank, index))]
+        self._finding_of_line = [line.finding for line in lines]
+        return [self.line(line.pieces) for line in lines]
+
+    def _all_lines(self, width: int, expand_all: bool) -> list[_Line]:
+        lines = []
+        for index, finding in enumerate(self.findings):
+            if expand_all or index == self._cursor:
+                lines += self._finding_lines(index, width)
+            else:
+                symbol, _ = _SYMBOL_AND_STYLE[finding.severity]
+                headline = [(f"{symbol} {safe_text(finding.headline)}", self.style("dim"))]
+                lines.append(_Line(headline, _OTHER_FINDING, index))
+        if not self.findings:
+            lines += self._paragraph("○ ", self._pending, "dim", _HEADLINE, width)
+        return lines + self._paragraph("! ", self._quality_problem, "warn", _QUALITY, width)
+
+    def _finding_lines(self, index: int, width: int) -> list[_Line]:
+        finding = self.findings[index]
+        symbol, style = _SYMBOL_AND_STYLE[finding.severity]
+        if self.has_focus and len(self.findings) > 1 and index == self._cursor:
+            style += " cursor"
+        lines = self._paragraph(f"{symbol} ", finding.headline, style, _HEADLINE, width)
+        detail = safe_text(finding.detail, _MAX_TEXT_LENGTH)
+        headline_width = sum(width_of(text) for text, _ in lines[-1].pieces)
+        if detail and headline_width + 2 + width_of(detail) <= width:
+            lines[-1].pieces.append((f"  {detail}", self.plain))
+        else:
+            lines += self._paragraph(_INDENT, detail, "", _DETAIL, width)
+        lines += self._source_line(finding)
+        prefix = f"{_INDENT}Try: "
+        lines += self._paragraph(prefix, finding.recommendation, "", _RECOMMENDATION, width)
+        return [line._replace(finding=index) for line in lines]
+
+    def _paragraph(self, prefix: str, text: str, style: str, rank: int, width: int) -> list[_Line]:
+        """Wrap a text after a prefix. Its later lines are the first to be left out."""
+        lines = []
+        prefix_style = self.style(style or "dim")
+        parts = wrap(safe_text(text, _MAX_TEXT_LENGTH), width - len(prefix))
+        for number, part in enumerate(parts):
+            lead = prefix if number == 0 else " " * len(prefix)
+            is_essential = number == 0 or rank <= _QUALITY
+            pieces = [(lead, prefix_style), (part, self.style(style))]
+            lines.append(_Line(pieces, rank if is_essential else _CONTINUATION))
+        return lines
+
+    def _source_line(self, finding: Finding) -> list[_Line]:
+        function = finding.function
+        if function is None:
+            return []
+        code = self.store.sources.line(function.file, function.line, function.frame.symbol)
+        if not code or not code.strip():
+            return []
+        location = safe_text(f"{function.file.rpartition('/')[2]}:{function.line}")
+        pieces = [(f"{_INDENT}{location}  ", self.style("dim"))]
+        pieces += highlight_line(code.strip(), function.file, self.app.current_theme.dark)
+        return [_Line(pieces, _SOURCE)]
+
+    def action_move(self, step: int) -> None:
+        """Select the next or the previous finding."""
+        self._cursor = max(0, min(self._cursor + step, len(self.findings) - 1))
+        self.redraw()
+
+    def look_closer(self) -> None:
+        if self.findings:
+            self._viewer.show_proof(self.findings[self._cursor])
+
+    def on_click(self, event: events.Click) -> None:
+        offset = event.get_content_offset(self)
+        if offset is None or offset.y >= len(self._finding_of_line):
+            return
+        index = self._finding_of_line[offset.y]
+        if index is not None:
+            self._cursor = index
+            self.look_closer()
+
+
+def _shown_findings(diagnosis: Diagnosis) -> Sequence[Finding]:
+    if diagnosis.findings or diagnosis.summary is None or diagnosis.pending:
+        return diagnosis.findings
+    return (diagnosis.summary,)
+
+
+def _unsymbolized_share(diagnosis: Diagnosis) -> float:
+    """Return the share (0..1) of on-CPU time that no named function accounts for."""
+    on_cpu = [piece for piece in diagnosis.breakdown.active if piece.state is State.COMPUTES]
+    unnamed = [piece for piece in on_cpu if piece.summary.function is None]
+    return seconds_of(unnamed) / (seconds_of(on_cpu) or 1.0)

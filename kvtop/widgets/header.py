@@ -1,0 +1,101 @@
+"""The top line of the dashboard: what is watched, its state, and which time is shown."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from textual.strip import Strip
+
+from kvtop.analysis.cluster_health import ClusterCondition, assess_cluster
+from kvtop.diagnosis.model import Severity
+from kvtop.util.formatting import moment
+from kvtop.util.sanitize import safe_text
+from kvtop.widgets.time_labels import time_text
+from kvtop.widgets.toolkit.line import Span, clip, width_of
+from kvtop.widgets.toolkit.pane import Pane
+from kvtop.widgets.viewer import RunViewer
+
+_BRAND = " kvtop "
+_GAP = 3
+_CLUSTER_BADGES = {
+    ClusterCondition.STARTING: ("○ starting", "dim"),
+    ClusterCondition.HEALTHY: ("● healthy", "good bold"),
+    ClusterCondition.DEGRADED: ("▲ degraded", "warn bold"),
+    ClusterCondition.ELECTING: ("◆ electing", "kernel bold"),
+    ClusterCondition.NO_QUORUM: (" NO QUORUM ", "loud"),
+}
+
+
+class _Item(NamedTuple):
+    """A text at the right of the header. If they do not all fit, the highest rank goes first."""
+
+    text: str
+    style: str = "dim"
+    rank: int = 0
+
+
+class Header(Pane, can_focus=False):
+    """One line without a frame."""
+
+    DEFAULT_CSS = """
+    Header {
+        dock: top;
+        height: 1;
+        border: none;
+        background: $panel;
+        &:ansi { border: none; background: ansi_default; }
+    }
+    """
+
+    def __init__(self, viewer: RunViewer) -> None:
+        super().__init__(viewer.store)
+        self._viewer = viewer
+
+    def data_revision(self) -> object:
+        return self.store.info.title, self._items()
+
+    def _items(self) -> list[_Item]:
+        store, viewer = self.store, self._viewer
+        items = self._state()
+        if viewer.label is not None:
+            items.append(_Item(f" only {safe_text(viewer.label)} (esc: all) ", "brand"))
+        items.append(_Item(f"up {moment(store.newest - store.info.started)[1:]}", rank=1))
+        if store.pipeline is not None:
+            items.append(_Item(store.pipeline.rate_text, rank=3))
+        shown_time = time_text(store, viewer.scope)
+        if viewer.scope.range is None or viewer.paused:
+            items.append(_Item(shown_time, rank=2))
+        else:
+            items.append(_Item(f" {shown_time} (esc: now) ", "brand"))
+        return items
+
+    def _state(self) -> list[_Item]:
+        """Return the badge for the present state. Nothing is called healthy on a guess."""
+        session = self._viewer.session
+        health = assess_cluster(self.store)
+        if health is not None:
+            return [_Item(*_CLUSTER_BADGES[health.condition])]
+        if session.ended:
+            return [_Item(f" {safe_text(session.epilogue) or 'exited'} ", "loud")]
+        findings = session.diagnosis(self._viewer.scope).findings
+        if any(finding.severity is not Severity.INFO for finding in findings):
+            return [_Item("▲ slow", "warn bold")]
+        return []
+
+    def draw(self, width: int, height: int) -> list[Strip]:
+        title, items = safe_text(self.store.info.title), self._items()
+        room = width - len(_BRAND) - 2
+        title_width = min(width_of(title), room // 2)
+        while len(items) > 1 and title_width + _width_of(items) > room:
+            items.remove(max(reversed(items), key=lambda item: item.rank))
+        title = clip(title, max(0, room - _width_of(items)))
+        name, separator, details = title.partition(", ")
+        spans: list[Span] = [(_BRAND, "brand"), (f" {name}", "bold"), (separator + details, "dim")]
+        spans.append((" " * (room - width_of(title) - _width_of(items)), ""))
+        for item in items:
+            spans += [(" " * _GAP, ""), (item.text, item.style)]
+        return [self.line_of(*spans)]
+
+
+def _width_of(items: list[_Item]) -> int:
+    return sum(_GAP + width_of(item.text) for item in items)

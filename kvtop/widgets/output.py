@@ -1,0 +1,36 @@
+"""The output pane: the last lines of a command that has exited."""
+
+from __future__ import annotations
+
+import textwrap
+from collections.abc import Sequence
+
+from textual.strip import Strip
+
+from kvtop.util.sanitize import safe_text
+from kvtop.widgets.toolkit.pane import Pane
+from kvtop.widgets.viewer import RunViewer
+
+
+class OutputPane(Pane):
+    """Takes the place of the processes pane, because a crash message explains an early exit."""
+
+    NAME = "Output"
+    DEFAULT_CSS = "OutputPane { padding: 0 1; }"
+
+    def __init__(self, viewer: RunViewer) -> None:
+        super().__init__(viewer.store)
+        self._session = viewer.session
+
+    @property
+    def lines(self) -> Sequence[str]:
+        """The command's output, unsanitized. It is empty while the command runs."""
+        return self._session.output if self._session.ended else ()
+
+    def data_revision(self) -> object:
+        return len(self.lines)
+
+    def draw(self, width: int, height: int) -> list[Strip]:
+        texts = [safe_text(line.expandtabs()) for line in list(self.lines)[-height:]]
+        wrapped = [part for text in texts for part in textwrap.wrap(text, width) or [""]]
+        return [self.line_of((part, "")) for part in wrapped[-height:]]

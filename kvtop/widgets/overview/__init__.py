@@ -1,1 +1,0 @@
-"""The first screen: what is watched, how it is, why, and where the time goes."""

@@ -1,0 +1,325 @@
+"""The perf top pane: the hottest functions, the hottest raw symbols, or where threads wait."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Mapping, Sequence
+from dataclasses import replace
+from enum import StrEnum
+from functools import partial
+from typing import ClassVar, NamedTuple
+
+from kvtop.analysis.app_frames import AppFunction
+from kvtop.analysis.function_trends import FunctionTrends
+from kvtop.analysis.wall_time.wait_state import State
+from kvtop.events import is_cpu_time
+from kvtop.profile.categories import Category, category
+from kvtop.profile.frames import Frame, FrameKind
+from kvtop.profile.hotspots import hotspots
+from kvtop.profile.labels import object_name
+from kvtop.profile.scope import shown_event
+from kvtop.util.formatting import plural
+from kvtop.util.sanitize import safe_text
+from kvtop.util.user_regex import Pattern
+from kvtop.widgets.keys import Key
+from kvtop.widgets.samples import has_too_few_samples, location
+from kvtop.widgets.toolkit.border import Label, key_label, text_label
+from kvtop.widgets.toolkit.glyphs import bar, sparkline
+from kvtop.widgets.toolkit.line import Span, wrap
+from kvtop.widgets.toolkit.table import Cell, Column, LiveTable, Row
+from kvtop.widgets.viewer import RunViewer
+
+
+class Mode(StrEnum):
+    """What the pane lists."""
+
+    FUNCTIONS = "functions"
+    """The application's functions. Time in libraries and the kernel counts for their caller."""
+    SYMBOLS = "symbols"
+    """The innermost frame of each sample, as ``perf top`` shows it."""
+    WAITS = "waits"
+    """The application's functions by the time that threads are blocked in them."""
+
+
+class TopRow(NamedTuple):
+    """A function with its shares (0..1) of the samples, or for a wait of the active time."""
+
+    frame: Frame | None
+    """None for a wait without a stack."""
+    self_share: float
+    total_share: float
+    state: State | None = None
+
+
+TREND_CELLS = 8
+_MAX_ROWS = 500
+_MIN_WAIT_SHARE = 0.005
+_MAX_SHARE_WITH_DECIMAL = 0.0995
+_MIN_HEIGHT_FOR_TITLES = 5
+_STYLE_OF_CATEGORY = {
+    Category.APPLICATION: "app",
+    Category.LIBRARY: "native",
+    Category.KERNEL: "kernel",
+}
+_WAIT_NAMES = {
+    State.LOCK: "lock",
+    State.GIL: "GIL",
+    State.CONNECTION: "conn. pool",
+    State.FILE_LOCK: "file lock",
+    State.TRANSACTION: "row lock",
+    State.DISK: "disk",
+    State.ANSWER: "network",
+    State.CHILD: "subprocess",
+    State.OUTPUT: "full pipe",
+    State.QUEUE: "full queue",
+    State.SLEEP: "sleep",
+    State.TASK: "await",
+    State.CLIENT: "slow client",
+}
+
+
+class PerfTopPane(LiveTable[TopRow]):
+    """Lists functions, symbols or waits. Its percentages are those that the diagnosis quotes.
+
+    Until the user picks a tab, the pane shows waits if the target waits more than it computes.
+    """
+
+    NAME = "perf top"
+    COLLECTORS = ("perf_record",)
+    DEFAULT_CSS = "PerfTopPane { padding: 0 1; scrollbar-size-vertical: 0; }"
+    KEYS: ClassVar[tuple[Key, ...]] = (
+        Key(
+            "left right,v", "next_mode(-1) next_mode(1)", "Switch between functions, symbols, waits"
+        ),
+    )
+    sort_key = "self"
+
+    def __init__(self, viewer: RunViewer) -> None:
+        super().__init__(viewer.store)
+        self._viewer = viewer
+        self.mode = Mode.FUNCTIONS
+        self._user_chose_mode = False
+        self._samples = 0
+        self._has_trends = True
+        self._trends = FunctionTrends(viewer.store, TREND_CELLS)
+        self._trend_buckets: Sequence[Mapping[Frame, int] | None] | None = None
+
+    # Data
+
+    def data_revision(self) -> object:
+        store, viewer = self.store, self._viewer
+        data = (
+            store.ring.revision,
+            store.spied.revision,
+            store.table.rename_count,
+            int(store.newest),
+        )
+        return data, viewer.scope, viewer.label, self.mode, store.sources.revision
+
+    def update_data(self) -> None:
+        if not self._user_chose_mode:
+            self._choose_mode()
+        self._trend_buckets = None
+        read_rows = {
+            Mode.FUNCTIONS: self._function_rows,
+            Mode.SYMBOLS: self._symbol_rows,
+            Mode.WAITS: self._wait_rows,
+        }
+        rows = read_rows[self.mode]()
+        self.update_items(rows if self.pattern is not None else rows[:_MAX_ROWS])
+
+    def _choose_mode(self) -> None:
+        """Show the tab that has the function which the diagnosis blames."""
+        session, scope = self._viewer.session, self._viewer.scope
+        findings = session.diagnosis(scope).findings
+        blamed = findings[0].function if findings else None
+        if blamed is None or self.store.info.has_cluster:
+            return
+        waits = session.wait_functions(scope)
+        waits_there = any(wait.function and wait.function.frame == blamed.frame for wait in waits)
+        mostly_waits = sum(wait.share for wait in waits) > 0.5
+        self.mode = Mode.WAITS if waits_there and mostly_waits else Mode.FUNCTIONS
+
+    def _function_rows(self) -> list[TopRow]:
+        table = self._viewer.session.cpu_functions(self._viewer.scope, self._viewer.label)
+        self._samples = table.samples
+        # py-spy's samples have no time of their own, so they cannot show a trend.
+        self._has_trends = table.runtime_sampled_share < 0.5
+        return [TopRow(_with_line(row), row.self_share, row.total_share) for row in table.functions]
+
+    def _symbol_rows(self) -> list[TopRow]:
+        viewer, store = self._viewer, self.store
+        counts = store.ring.stack_counts(viewer.scope.filter(store.newest, viewer.label))
+        samples = self._samples = sum(counts.values())
+        self._has_trends = True
+        return [
+            TopRow(symbol.frame, symbol.self_weight / samples, symbol.total / samples)
+            for symbol in hotspots(store.table, counts)
+        ]
+
+    def _wait_rows(self) -> list[TopRow]:
+        waits = self._viewer.session.wait_functions(self._viewer.scope, self._viewer.label)
+        self._has_trends = False
+        return [
+            TopRow(wait.function and _with_line(wait.function), wait.share, wait.share, wait.state)
+            for wait in waits
+            if wait.share >= _MIN_WAIT_SHARE
+        ]
+
+    def set_filter(self, pattern: Pattern | None) -> None:
+        self.pattern = pattern
+        self.update_data()
+        self.redraw()
+
+    # The frame
+
+    def status_labels(self) -> Sequence[Label]:
+        tabs = [
+            text_label(mode, "first bold" if mode is self.mode else "dim", f"show_mode('{mode}')")
+            for mode in Mode
+        ]
+        fits = (
+            self.title_label().width + sum(tab.width + 2 for tab in tabs) + 6
+            <= self.outer_size.width
+        )
+        return tabs if fits else [text_label(self.mode, "first bold", "next_mode(1)")]
+
+    def footer_labels(self) -> Sequence[Label]:
+        labels = []
+        if self.pattern is not None:
+            labels.append(text_label(safe_text(f"/{self.pattern.pattern}"), "accent"))
+        if self.has_focus:
+            if self.chosen is not None and self.chosen.frame is not None:
+                labels.append(key_label("enter", "source", "app.look_closer"))
+            labels.append(key_label("←→", "view", "next_mode(1)"))
+        return [*labels, text_label(self._basis_text())]
+
+    def _basis_text(self) -> str:
+        """Return what the percentages are shares of."""
+        if self.mode is Mode.WAITS:
+            return "of non-idle time"
+        event = shown_event(self.store.ring)
+        samples = plural(self._samples, "sample")
+        return samples if not event or is_cpu_time(event) else f"{samples} of {safe_text(event)}"
+
+    # Rows
+
+    @property
+    def has_titles(self) -> bool:
+        return self.size.height >= _MIN_HEIGHT_FOR_TITLES
+
+    def columns(self) -> Sequence[Column]:
+        is_wait = self.mode is Mode.WAITS
+        share_width = 6 if self._shows_counts else 5
+        name = "symbol" if self.mode is Mode.SYMBOLS else "function"
+        columns = [Column("self", "time" if is_wait else "self", share_width)]
+        if not is_wait:
+            columns.append(Column("total", "total", share_width, rank=1))
+        columns += [
+            Column("bar", "", 5, rank=4, right=False, grow=1),
+            Column("name", name, 17, right=False, grow=4, descending=False),
+        ]
+        if is_wait:
+            columns.append(Column("state", "waits for", 11, rank=1, right=False, descending=False))
+        where = "object" if self.mode is Mode.SYMBOLS else "location"
+        columns.append(
+            Column(
+                "location", where, 16, rank=5, right=False, grow=2, middle=True, descending=False
+            )
+        )
+        if self._has_trends:
+            columns.append(Column("trend", "trend", TREND_CELLS, rank=6, right=False))
+        return columns
+
+    @property
+    def _shows_counts(self) -> bool:
+        return self.mode is not Mode.WAITS and has_too_few_samples(self._samples)
+
+    def identity(self, item: TopRow) -> Hashable:
+        return item.frame and item.frame.function, item.state
+
+    def filter_text(self, item: TopRow) -> str:
+        return "" if item.frame is None else f"{item.frame.symbol} {item.frame.object}"
+
+    def sort_value(self, item: TopRow, key: str) -> float | str | None:
+        if key == "total":
+            return item.total_share
+        if key == "name":
+            return None if item.frame is None else item.frame.symbol
+        if key == "location":
+            return self._location(item)
+        return item.state if key == "state" else item.self_share
+
+    def row(self, item: TopRow) -> Row:
+        style = "dim" if item.frame is None else _STYLE_OF_CATEGORY.get(category(item.frame), "dim")
+        largest = max(row.self_share for row in self.items) or 1.0
+        row = {
+            "self": Cell(self._share_text(item.self_share), "bold"),
+            "total": Cell(self._share_text(item.total_share), "dim"),
+            "bar": Cell("", draw=partial(bar, item.self_share / largest, style=style)),
+            "name": Cell("(no stack)", "dim"),
+            "location": Cell(self._location(item), "dim"),
+        }
+        if item.state is not None:
+            row["state"] = Cell(_WAIT_NAMES[item.state])
+        if item.frame is not None:
+            row["name"] = Cell("", function=self.store.table.display_frame(item.frame).symbol)
+            row["trend"] = Cell("", draw=partial(self._trend, item.frame.function, style))
+        return row
+
+    def _share_text(self, share: float) -> str:
+        if self._shows_counts:
+            return f"{round(share * self._samples)} of {self._samples}"
+        return f"{share:.1%}" if share < _MAX_SHARE_WITH_DECIMAL else f"{share:.0%}"
+
+    def _location(self, item: TopRow) -> str:
+        if item.frame is None:
+            return ""
+        if self.mode is Mode.SYMBOLS:
+            return object_name(self.store.table.display_frame(item.frame).object)
+        return location(self._viewer, item.frame)
+
+    def _trend(self, frame: Frame, style: str, width: int) -> list[Span]:
+        if self._trend_buckets is None:
+            viewer = self._viewer
+            raw = self.mode is Mode.SYMBOLS
+            self._trend_buckets = self._trends.buckets(viewer.scope, viewer.label, raw)
+        counts = [
+            None if bucket is None else bucket.get(frame, 0) for bucket in self._trend_buckets
+        ]
+        return [(sparkline(counts), style)]
+
+    def empty_text(self, width: int) -> list[str]:
+        if self.pattern is not None:
+            return ["No matches"]
+        if self.mode is Mode.WAITS:
+            return wrap("No thread was blocked, other than while idle", width)
+        if self.complaint():
+            return []
+        return ["Starting perf" if self.store.perf_starts else "No CPU samples"]
+
+    # Keys
+
+    def action_show_mode(self, name: str) -> None:
+        """Switch to a tab."""
+        self.mode, self._user_chose_mode = Mode(name), True
+        self.select(None)
+        self.scroll_home(animate=False)
+        self.refresh_data()
+        self.post_message(self.CursorMoved())
+
+    def action_next_mode(self, step: int) -> None:
+        """Switch to the next or the previous tab."""
+        modes = list(Mode)
+        self.action_show_mode(modes[(modes.index(self.mode) + step) % len(modes)])
+
+    def look_closer(self) -> None:
+        if self.chosen is not None and self.chosen.frame is not None:
+            self._viewer.show_function(self.chosen.frame.function)
+
+
+def _with_line(function: AppFunction) -> Frame:
+    """Return a function's frame with its hottest line, where that is in the frame's own file."""
+    frame = function.frame
+    if frame.kind is FrameKind.MANAGED and function.line:
+        return replace(frame, line=function.line)
+    return frame

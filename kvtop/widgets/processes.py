@@ -1,0 +1,160 @@
+"""The processes pane: one row for each process of the target."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from functools import partial
+from itertools import chain
+from typing import ClassVar
+
+from kvtop.analysis import time_series
+from kvtop.events import ProcessUsage
+from kvtop.profile.ring import host_of
+from kvtop.profile.series import Points
+from kvtop.util.formatting import integer_text, plural, size_text
+from kvtop.util.sanitize import safe_text
+from kvtop.widgets import tracks
+from kvtop.widgets.toolkit.border import Label, key_label, text_label
+from kvtop.widgets.toolkit.plot import Track, trend
+from kvtop.widgets.toolkit.table import Cell, Column, LiveTable, Row, figure, widened
+from kvtop.widgets.viewer import RunViewer
+
+_MIN_TREND_TOP_CORES = 0.25
+"""An idle process must not look busy because nothing else is."""
+_ALARMING_STATES = frozenset(("stopped", "zombie", "dead", "tracing-stop", "exited", "no host"))
+
+
+class TargetTable(LiveTable[str]):
+    """A table whose items are the labels of processes. Enter limits all views to one of them."""
+
+    DEFAULT_CSS = "TargetTable { padding: 0 1; }"
+
+    def __init__(self, viewer: RunViewer) -> None:
+        super().__init__(viewer.store)
+        self.viewer = viewer
+        self._cpu_points: dict[str, Points] = {}
+        self._trend_top = _MIN_TREND_TOP_CORES
+        """All sparklines share one scale, so that rows can be compared."""
+
+    def identity(self, item: str) -> str:
+        return item
+
+    def rows_needed(self) -> int:
+        """Return the lines for all rows and the column titles."""
+        return 1 + max(1, len(self.items)) + len(self.complaint_lines())
+
+    def usage(self, label: str) -> ProcessUsage | None:
+        """Return the newest reading of /proc, unless it is of an earlier process of this name."""
+        usage, target = self.store.cluster.usage.get(label), self.store.targets.get(label)
+        if usage is None or target is None or usage.pid != target.pid:
+            return None
+        return None if host_of(label) in self.store.missing else usage
+
+    def read_cpu_usage(self, labels: Iterable[str]) -> None:
+        """Read the CPU usage of these processes for `cpu_cores` and `usage_cells`."""
+        start, _ = tracks.shown_time(self.viewer)
+        self._cpu_points = {
+            label: time_series.process_cpu_cores(self.store, start, label) for label in labels
+        }
+        all_points = chain.from_iterable(self._cpu_points.values())
+        self._trend_top = max([_MIN_TREND_TOP_CORES, *(cores or 0.0 for _, cores in all_points)])
+
+    def cpu_cores(self, label: str) -> float | None:
+        """Return the CPU usage to show for a process; None if it does not run."""
+        if self.usage(label) is None and tracks.is_live(self.viewer):
+            return None
+        track = Track("CPU", tracks.cpu_text, self._cpu_points[label])
+        return tracks.shown_value(track, self.viewer)
+
+    def usage_cells(self, label: str, trend_style: str) -> Row:
+        """Return the cells ``name``, ``cpu``, ``trend``, ``run_queue`` and ``rss``."""
+        usage = self.usage(label)
+        start, end = tracks.shown_time(self.viewer)
+        points = self._cpu_points[label]
+        wait_percent = None if usage is None else self.store.activity.cpu_wait(usage.pid)
+        return {
+            "name": Cell(safe_text(label), "accent bold" if label == self.viewer.label else "bold"),
+            "cpu": figure(tracks.cpu_text, self.cpu_cores(label)),
+            "trend": Cell(
+                "", draw=partial(trend, points, start, end, trend_style, min_top=self._trend_top)
+            ),
+            "run_queue": figure(
+                tracks.cpu_text, None if wait_percent is None else wait_percent / 100
+            ),
+            "rss": figure(size_text, None if usage is None else usage.rss),
+        }
+
+    def filter_label(self) -> Label:
+        """Return the hint for the enter key."""
+        is_limited = self.chosen is not None and self.chosen == self.viewer.label
+        return key_label("enter", "show all" if is_limited else "only this", "app.look_closer")
+
+    def look_closer(self) -> None:
+        """Show the samples of the selected process alone, or of all again."""
+        self.viewer.set_label(None if self.chosen == self.viewer.label else self.chosen)
+
+
+class ProcessesPane(TargetTable):
+    """The processes by label. Those that the user named stay listed after they exit."""
+
+    NAME = "Processes"
+    COLLECTORS = ("activity",)
+    COLUMNS: ClassVar[tuple[Column, ...]] = (
+        Column("name", "process", 12, right=False, descending=False, middle=True),
+        Column("state", "state", 10, rank=1, right=False, descending=False),
+        Column("cpu", "CPU", 5),
+        Column("trend", "", 8, rank=3, right=False, grow=1),
+        Column("run_queue", "run queue", 9, rank=4),
+        Column("rss", "RSS", 7, rank=2),
+        Column("threads", "threads", 7, rank=5),
+        Column("command", "command", 24, rank=6, right=False, grow=4, descending=False),
+    )
+
+    def __init__(self, viewer: RunViewer) -> None:
+        super().__init__(viewer)
+        self._root_commands: dict[str, str] = {}
+
+    def data_revision(self) -> object:
+        viewer = self.viewer
+        return self.store.newest, tuple(self.store.targets), viewer.label, viewer.scope
+
+    def update_data(self) -> None:
+        targets = self.store.targets
+        self._root_commands |= {
+            label: target.command for label, target in targets.items() if target.parent is None
+        }
+        labels = [*targets, *(label for label in self._root_commands if label not in targets)]
+        self.read_cpu_usage(labels)
+        # Rows that all fit keep their places. Of more, the busiest must be in sight.
+        if self.sort_key is None and 0 < self.size.height - self.head_height < len(labels):
+            labels.sort(key=lambda label: -(self.cpu_cores(label) or 0.0))
+        self.update_items(labels)
+
+    def columns(self) -> Sequence[Column]:
+        name, *others = self.COLUMNS
+        return [widened(name, map(safe_text, self.items)), *others]
+
+    def status_labels(self) -> Sequence[Label]:
+        if len(self.store.targets) < 2:
+            return []
+        return [text_label(plural(len(self.store.targets), "process", "processes"))]
+
+    def footer_labels(self) -> Sequence[Label]:
+        return [self.filter_label()] if self.has_focus and len(self.items) > 1 else []
+
+    def row(self, item: str) -> Row:
+        usage, target = self.usage(item), self.store.targets.get(item)
+        state = self._state(item, usage)
+        command = self._root_commands.get(item, "") if target is None else target.command
+        return self.usage_cells(item, "first") | {
+            "state": Cell(state, "bad" if state in _ALARMING_STATES else "dim"),
+            "threads": figure(integer_text, None if usage is None else usage.threads),
+            "command": Cell(safe_text(command), "dim"),
+        }
+
+    def _state(self, label: str, usage: ProcessUsage | None) -> str:
+        if host_of(label) in self.store.missing:
+            return "no host"
+        if label not in self.store.targets:
+            return "exited"
+        return "" if usage is None else usage.status

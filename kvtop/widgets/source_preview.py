@@ -1,0 +1,122 @@
+"""The source pane: the code and the callers of the function that is selected in perf top."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from textual.strip import Strip
+
+from kvtop.analysis.wall_time.slices import microseconds
+from kvtop.profile.frames import Frame, FrameKind
+from kvtop.state.sources import SourceIndex
+from kvtop.util.sanitize import safe_text
+from kvtop.widgets.perf_top import Mode, PerfTopPane
+from kvtop.widgets.samples import Caller, Function, function_in, location
+from kvtop.widgets.toolkit.border import Label, key_label, text_label
+from kvtop.widgets.toolkit.pane import Pane
+from kvtop.widgets.toolkit.syntax import highlight_line
+from kvtop.widgets.viewer import RunViewer
+
+_MAX_CALLERS_ABOVE_SOURCE = 2
+_MAX_OUTER_CALLERS = 2
+
+
+class _Source:
+    """The lines of a function's file, and the line to show: its hottest, or else its first."""
+
+    def __init__(self, sources: SourceIndex, frame: Frame, compiled_location: str) -> None:
+        """``compiled_location`` is ``file:line`` of a compiled function, or ''."""
+        self.file, self.line = frame.file, frame.line
+        self.lines: Sequence[str] = ()
+        self.is_hot_line = bool(frame.line) and frame.kind is FrameKind.MANAGED
+        if not frame.file:
+            self.file, _, line_text = compiled_location.rpartition(":")
+            self.line = int(line_text or 0)
+        text = sources.file(self.file)
+        recorded = sources.functions.get((frame.symbol, self.file))
+        if text is not None:
+            self.lines = text.lines
+            if frame.kind is FrameKind.MANAGED and not self.line:
+                self.line = text.python_function(frame.symbol).first
+        elif recorded is not None:
+            self.lines = ("",) * (recorded.first - 1) + recorded.lines
+            self.line = self.line or recorded.first
+
+
+class SourcePreview(Pane):
+    """Follows the cursor of perf top. Without source code it lists all callers."""
+
+    NAME = "Source"
+    DEFAULT_CSS = "SourcePreview { padding: 0 1; }"
+
+    def __init__(self, viewer: RunViewer, perf_top: PerfTopPane) -> None:
+        super().__init__(viewer.store)
+        self._viewer = viewer
+        self._perf_top = perf_top
+        self._frame: Frame | None = None
+        self._function: Function | None = None
+        self._source: _Source | None = None
+
+    def data_revision(self) -> object:
+        store, row = self.store, self._perf_top.chosen
+        self._frame = None if row is None else row.frame
+        return self._frame, int(store.newest), self._viewer.scope, store.sources.revision
+
+    def update_data(self) -> None:
+        frame, viewer = self._frame, self._viewer
+        self._function = self._source = None
+        if frame is None:
+            return
+        if self._perf_top.mode is Mode.WAITS:
+            counts = microseconds(viewer.session.diagnosis(viewer.scope).breakdown.active)
+        elif self._perf_top.mode is Mode.SYMBOLS:
+            counts = self.store.ring.stack_counts(
+                viewer.scope.filter(self.store.newest, viewer.label)
+            )
+        else:
+            counts = dict(viewer.session.cpu_functions(viewer.scope, viewer.label).counts)
+        self._function = function_in(self.store.table, counts, frame)
+        self._source = _Source(self.store.sources, frame, viewer.source_of(frame))
+
+    def status_labels(self) -> Sequence[Label]:
+        if self._frame is None:
+            return []
+        symbol = self.store.table.display_frame(self._frame).symbol
+        return [text_label(symbol, "bold"), text_label(location(self._viewer, self._frame))]
+
+    def footer_labels(self) -> Sequence[Label]:
+        if self.has_focus and self._frame is not None:
+            return [key_label("enter", "open", "app.look_closer")]
+        return []
+
+    def look_closer(self) -> None:
+        self._perf_top.look_closer()
+
+    def draw(self, width: int, height: int) -> list[Strip]:
+        function, source = self._function, self._source
+        if function is None or source is None:
+            return self.message_lines("Shows the function that is selected in perf top")
+        lines = [self._caller_line(function, caller) for caller in function.callers[:height]]
+        if not source.lines or not source.line:
+            return lines or self.message_lines("No source code and no callers are known")
+        del lines[_MAX_CALLERS_ABOVE_SOURCE:]
+        return [*self._source_lines(function, source, height - len(lines)), *lines]
+
+    def _caller_line(self, function: Function, caller: Caller) -> Strip:
+        outer = "".join(f" ← {frame.symbol}" for frame in caller.callers[:_MAX_OUTER_CALLERS])
+        return self.line_of(
+            (f"{caller.weight / function.total:>4.0%}", "bold"),
+            (" from ", "dim"),
+            (caller.frame.symbol, ""),
+            (outer, "dim"),
+        )
+
+    def _source_lines(self, function: Function, source: _Source, height: int) -> Iterator[Strip]:
+        lines_above = height // 2 if source.is_hot_line else 0
+        first = max(0, min(source.line - 1 - lines_above, len(source.lines) - height))
+        is_dark = self.app.current_theme.dark
+        for number, text in enumerate(source.lines[first : first + height], first + 1):
+            weight = function.lines.get(number, 0)
+            share = f"{weight / function.total:>4.0%}" if weight else " " * 4
+            gutter = self.styled([(share, "warn bold"), (f"{number:>5} ", "dim")])
+            yield self.line([*gutter, *highlight_line(safe_text(text), source.file, is_dark)])

@@ -1,0 +1,77 @@
+"""The metrics that charts plot, with their names, formats and colours."""
+
+from __future__ import annotations
+
+from kvtop.analysis import time_series
+from kvtop.state.run_state import Store
+from kvtop.util.formatting import duration_text, integer_text, percent_text, size_text
+from kvtop.widgets.toolkit.plot import Track
+from kvtop.widgets.viewer import RunViewer
+
+
+def cpu_text(cores: float | None) -> str:
+    """Format a CPU usage in percent of one core, as top does."""
+    return percent_text(cores, 0)
+
+
+def throughput(store: Store, start: float) -> Track:
+    """Return the operations per second of a cluster."""
+    name = "ops/s" if store.stress.timed else "commits/s"
+    return Track(name, integer_text, store.stress.rate.since(start), "first")
+
+
+def median_latency(store: Store, start: float) -> Track:
+    """Return the p50 latency that the clients measured."""
+    return Track("p50", duration_text, store.stress.p50.since(start), "third")
+
+
+def tail_latency(store: Store, start: float) -> Track:
+    """Return the p99 latency that the clients measured."""
+    return Track("p99", duration_text, store.stress.p99.since(start), "second", peaks=True)
+
+
+def cpu(store: Store, start: float, label: str | None) -> Track:
+    """Return the CPU usage in cores."""
+    return Track("CPU", cpu_text, time_series.cpu_cores(store, start, label), "first")
+
+
+def memory(store: Store, start: float, label: str | None) -> Track:
+    """Return the resident set size."""
+    points = time_series.resident_bytes(store, start, label)
+    return Track("RSS", size_text, points, "third", peaks=True)
+
+
+def all_tracks(store: Store, start: float, label: str | None) -> list[Track]:
+    """Return every metric that has data since ``start``, the most important first."""
+    threads = time_series.activity_metric(store, lambda p: p.thread_count, start, label)
+    files = time_series.activity_metric(store, lambda p: p.files, start, label)
+    tracks = [
+        throughput(store, start),
+        tail_latency(store, start),
+        cpu(store, start, label),
+        memory(store, start, label),
+        Track("threads", integer_text, threads, "third", peaks=True),
+        Track("open files", integer_text, files, "third", peaks=True),
+    ]
+    return [track for track in tracks if track.has_values]
+
+
+def is_live(viewer: RunViewer) -> bool:
+    """Return whether panes show current values, and not a summary of a time in the past."""
+    if viewer.store.ended is not None and not viewer.store.info.has_cluster:
+        return False
+    return viewer.scope.range is None or viewer.paused
+
+
+def shown_time(viewer: RunViewer) -> tuple[float, float]:
+    """Return the start and end of the time window, without the part before the run began."""
+    start, end = viewer.scope.bounds(viewer.store.newest)
+    assert start is not None and end is not None
+    return max(start, viewer.store.info.started), end
+
+
+def shown_value(track: Track, viewer: RunViewer) -> float | None:
+    """Return the current value of a metric, or its mean or peak if a past time is shown."""
+    if is_live(viewer):
+        return time_series.latest(track.points, viewer.store.newest)
+    return track.value_between(*shown_time(viewer))

@@ -1,0 +1,286 @@
+"""The dashboard: its panes, maximizing, perf top's tabs, and the keys of the Raft pane."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from kvtop.app.screens.function import FunctionScreen
+from kvtop.events import (
+    Marker,
+    MarkerKind,
+    NodeState,
+    ProcessUsage,
+    Role,
+    SampleBatch,
+    StackSample,
+    Target,
+    TargetsChanged,
+)
+from kvtop.profile.frames import managed_frame
+from kvtop.widgets.dialogs import AskScreen
+from tests.app.run import Run
+from tests.made_up.run import START, filled, make_store
+from tests.widgets import golden
+from tests.widgets.conftest import _utc as _utc
+from tests.widgets.render import screen_text, widget_text
+
+SIZE = (120, 40)
+SIZES = [(80, 24), (120, 40), (200, 50)]
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> Run:
+    """A healthy cluster whose leader is node1."""
+    return Run(tmp_path)
+
+
+@pytest.fixture
+def service(tmp_path: Path) -> Run:
+    return Run(tmp_path, "--attach", "1", store=filled(has_cluster=False))
+
+
+def report(run: Run, name: str, **changes: object) -> None:
+    """Deliver a new status of a node, half a second after the newest event."""
+    store = run.session.store
+    status = replace(store.cluster.nodes[name], time=store.newest + 0.5)
+    store.apply(replace(status, **changes))  # type: ignore[arg-type]
+
+
+def lose_quorum(run: Run) -> None:
+    report(run, "node1", state=NodeState.DOWN, role=Role.UNKNOWN, pid=None)
+    report(run, "node2", state=NodeState.PAUSED)
+    for _ in range(3):
+        report(run, "node0", role=Role.CANDIDATE, leader=None)
+
+
+def size_id(size: tuple[int, int]) -> str:
+    return f"{size[0]}x{size[1]}"
+
+
+# Layout
+
+
+@pytest.mark.parametrize("size", SIZES, ids=size_id)
+async def test_snapshot_of_a_healthy_cluster(cluster: Run, size: tuple[int, int]) -> None:
+    async with cluster.app.run_test(size=size) as cluster.pilot:
+        golden.check(f"dashboard-cluster-{size_id(size)}.txt", await cluster.text())
+
+
+@pytest.mark.parametrize("size", SIZES, ids=size_id)
+async def test_snapshot_of_a_service(service: Run, size: tuple[int, int]) -> None:
+    async with service.app.run_test(size=size) as service.pilot:
+        golden.check(f"dashboard-service-{size_id(size)}.txt", await service.text())
+
+
+async def test_snapshot_of_a_cluster_without_quorum(cluster: Run) -> None:
+    lose_quorum(cluster)
+    async with cluster.app.run_test(size=(80, 24)) as cluster.pilot:
+        golden.check("dashboard-no-quorum-80x24.txt", await cluster.text())
+
+
+@pytest.mark.parametrize("size", [(80, 24), (100, 30), (120, 30)], ids=size_id)
+async def test_perf_top_and_perf_stat_are_shown_in_small_terminals(
+    cluster: Run, size: tuple[int, int]
+) -> None:
+    async with cluster.app.run_test(size=size) as cluster.pilot:
+        text = await cluster.text()
+
+    assert re.search(r"4 perf top.*5 perf stat", text)
+    assert "append_entries" in text and "task-clock" in text
+
+
+async def test_a_target_without_requests_charts_cpu_and_memory(service: Run) -> None:
+    async with service.app.run_test(size=SIZE) as service.pilot:
+        assert re.search(r"2 CPU.*3 Memory", await service.text())
+
+
+@pytest.mark.parametrize(
+    ("key", "title"),
+    [("0", "Diagnosis"), ("1", "Raft"), ("2", "Throughput"), ("3", "Latency"), ("4", "perf top"),
+     ("5", "perf stat"), ("6", "Flamegraph"), ("7", "Source")],
+)  # fmt: skip
+async def test_a_number_maximizes_its_pane(cluster: Run, key: str, title: str) -> None:
+    async with cluster.app.run_test(size=(80, 24)) as cluster.pilot:
+        text = await cluster.press(key)
+
+    assert re.findall(r"╭ (\d [A-Za-z ]+?) ─", text) == [f"{key} {title}"]
+    assert text.splitlines()[-2].startswith("╰")
+
+
+@pytest.mark.parametrize("key", ["4", "escape"])
+async def test_a_maximized_pane_is_restored(cluster: Run, key: str) -> None:
+    async with cluster.app.run_test(size=SIZE) as cluster.pilot:
+        assert "1 Raft" in await cluster.press("4", key)
+
+
+async def test_a_click_on_a_title_maximizes_the_pane(cluster: Run) -> None:
+    async with cluster.app.run_test(size=SIZE) as cluster.pilot:
+        await cluster.text()
+        await cluster.pilot.click(cluster.app.dashboard.perf_stat, offset=(5, 0))
+
+        assert "1 Raft" not in await cluster.text()
+
+
+# Charts
+
+
+async def test_a_fault_is_marked_on_the_time_axis(cluster: Run) -> None:
+    cluster.session.store.apply(Marker(START + 20, MarkerKind.PAUSE, "node0 paused", "node0"))
+    async with cluster.app.run_test(size=(200, 50)) as cluster.pilot:
+        await cluster.text()
+        axis = widget_text(cluster.app.dashboard.throughput).splitlines()[-1]
+
+    assert re.search(r"-60 s .*node0 paused ▲.* now", axis)
+
+
+async def test_the_throughput_is_the_current_one_and_not_a_mean(cluster: Run) -> None:
+    store = cluster.session.store
+    assert store.stress.last is not None
+    store.apply(replace(store.stress.last, time=store.newest + 0.5, operations=0))
+    async with cluster.app.run_test(size=SIZE) as cluster.pilot:
+        assert " 0 ops/s" in await cluster.text()
+
+
+# perf top
+
+
+async def test_perf_top_switches_from_functions_to_raw_symbols(cluster: Run) -> None:
+    async with cluster.app.run_test(size=SIZE) as cluster.pilot:
+        functions = await cluster.press("4")
+        symbols = await cluster.press("right")
+
+    assert "Persister.flush" in functions and "ext4_sync_file" not in functions
+    assert re.search(r"\d+%.* ext4_sync_file +\[kernel\]", symbols)
+
+
+async def test_enter_opens_the_source_of_the_hottest_function(cluster: Run) -> None:
+    async with cluster.app.run_test(size=SIZE) as cluster.pilot:
+        await cluster.press("4", "enter")
+
+        assert isinstance(cluster.app.screen, FunctionScreen)
+        hottest = cluster.session.cpu_functions(cluster.app.scope).functions[0]
+        assert cluster.app.screen.frame == hottest.frame
+
+
+async def test_one_stray_sample_is_not_shown_as_100_percent(tmp_path: Path) -> None:
+    store = make_store(has_cluster=False)
+    stack = store.table.stack_id([store.table.intern(managed_frame("tick", "/srv/app.py"))])
+    store.apply(TargetsChanged(START, (Target("app", 7, Role.OTHER),)))
+    store.apply(SampleBatch((StackSample(START + 1, 7, 7, "app", "cpu-clock", 1, stack),)))
+    store.apply(ProcessUsage(START + 2, "app", 7, 0.0, 1, 1, "sleeping"))
+    run = Run(tmp_path, "--attach", "7", store=store)
+    async with run.app.run_test(size=SIZE) as run.pilot:
+        text = await run.press("4")
+
+    assert re.search(r"1 of 1.*tick", text) and "100%" not in text
+
+
+# The Raft pane
+
+
+async def test_a_lost_quorum_is_shown_without_waiting_for_the_next_refresh(tmp_path: Path) -> None:
+    run = Run(tmp_path, "--refresh", "10")
+    async with run.app.run_test(size=SIZE) as run.pilot:
+        await run.text()
+        run.app.tick = lambda: None  # type: ignore[method-assign]
+        run.app._refresh_data = lambda: None  # type: ignore[method-assign]
+        lose_quorum(run)
+
+        while "NO QUORUM" not in screen_text(run.app).splitlines()[0]:
+            await run.pilot.pause(0.05)
+
+
+@pytest.mark.parametrize(
+    ("key", "fault"),
+    [("x", "kill"), ("p", "pause"), ("n", "partition"), ("d", "slowdisk"), ("X", "restart")],
+)
+async def test_one_key_injects_a_fault_into_the_leader(cluster: Run, key: str, fault: str) -> None:
+    async with cluster.app.run_test(size=SIZE) as cluster.pilot:
+        await cluster.press(key)
+
+    assert cluster.session.faults == [f"{fault} node1"]
+
+
+@pytest.mark.parametrize(
+    ("key", "effect", "hint", "undo"),
+    [
+        ("x", {"state": NodeState.DOWN, "role": Role.UNKNOWN}, "x restart", "restart"),
+        ("p", {"state": NodeState.PAUSED}, "p resume", "resume"),
+        ("n", {"partitioned": True}, "n heal network", "heal"),
+        ("d", {"disk_delay": 0.1}, "d restore disk", "restoredisk"),
+    ],
+)
+async def test_the_same_key_undoes_a_fault_after_another_node_was_elected(
+    cluster: Run, key: str, effect: dict[str, object], hint: str, undo: str
+) -> None:
+    async with cluster.app.run_test(size=SIZE) as cluster.pilot:
+        await cluster.press(key)
+        report(cluster, "node1", **effect)
+        report(cluster, "node2", role=Role.LEADER, term=8)
+        assert hint in await cluster.text()
+
+        await cluster.press(key)
+
+    assert cluster.session.faults[1:] == [f"{undo} node1"]
+
+
+async def test_the_cursor_follows_the_leader(cluster: Run) -> None:
+    async with cluster.app.run_test(size=SIZE) as cluster.pilot:
+        report(cluster, "node1", role=Role.FOLLOWER, term=8)
+        report(cluster, "node0", role=Role.LEADER, term=8)
+
+        assert "node0:  x kill" in await cluster.text()
+
+
+async def test_the_cursor_stays_on_a_node_that_the_user_selected(cluster: Run) -> None:
+    async with cluster.app.run_test(size=SIZE) as cluster.pilot:
+        await cluster.press("down")
+        report(cluster, "node0", role=Role.LEADER, term=8)
+
+        assert "node2:  x kill" in await cluster.text()
+
+
+async def test_fault_keys_do_nothing_outside_the_raft_pane(cluster: Run) -> None:
+    async with cluster.app.run_test(size=SIZE) as cluster.pilot:
+        text = await cluster.press("tab", "x", "p", "n", "d")
+
+    assert not cluster.session.faults and "x kill" not in text
+
+
+@pytest.mark.parametrize(("answer", "faults"), [("enter", []), ("y", ["kill node1"])])
+async def test_a_cluster_with_the_users_data_needs_a_confirmation(
+    tmp_path: Path, answer: str, faults: list[str]
+) -> None:
+    run = Run(tmp_path, "--dir", str(tmp_path))
+    async with run.app.run_test(size=SIZE) as run.pilot:
+        assert "Kill node1 with SIGKILL?" in await run.press("x")
+        await run.press(answer)
+
+    assert run.session.faults == faults
+
+
+async def test_readonly_offers_no_fault_and_says_why(tmp_path: Path) -> None:
+    run = Run(tmp_path, "--readonly")
+    async with run.app.run_test(size=SIZE) as run.pilot:
+        assert "x kill" not in await run.text()
+        await run.press("x")
+
+        assert not isinstance(run.app.screen, AskScreen) and "--readonly" in run.toasts()
+    assert not run.session.faults
+
+
+@pytest.mark.parametrize(("key", "load"), [("plus", "2,000"), ("minus", "500")])
+async def test_plus_and_minus_change_the_load(cluster: Run, key: str, load: str) -> None:
+    async with cluster.app.run_test(size=SIZE) as cluster.pilot:
+        assert f"load {load}/s" in await cluster.press(key)
+
+
+async def test_a_service_is_offered_neither_load_nor_requests(service: Run) -> None:
+    async with service.app.run_test(size=(200, 50)) as service.pilot:
+        footer = (await service.text()).splitlines()[-1]
+
+    assert "load" not in footer and "requests" not in footer
