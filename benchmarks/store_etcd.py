@@ -23,7 +23,7 @@ import uvloop
 from kvtop.util.http_client import HttpConnection, HttpError
 from kvtop.workload.clerk.clerk import ClerkError
 from kvtop.workload.clerk.load import Load, Mix
-from kvtop.workload.clerk.stress_worker import run_when_told
+from kvtop.workload.clerk.stress_worker import run_on_cue
 from kvtop.workload.etcd.api import fetch_status
 from kvtop.workload.etcd.cluster import load_ports, member_command
 from kvtop.workload.supervisor.protocol import Start
@@ -189,7 +189,7 @@ async def _run(task: dict[str, Any]) -> None:
         lambda number: _Client(connection),
         lambda error: print(error, file=sys.stderr),
     )
-    await run_when_told(load)
+    await run_on_cue(load)
 
 
 if __name__ == "__main__":

@@ -27,7 +27,7 @@ from kvtop.workload.raft.core import bootstrap
 from kvtop.workload.raft.entries import pack_entries
 from kvtop.workload.raft.types import Entry, EntryKind, HardState, SnapshotMeta
 from kvtop.workload.rpc.kv_pb2 import PUT, Batch, Command
-from kvtop.workload.storage.persister import LogWrite, Persister, Report, SnapshotSaved
+from kvtop.workload.storage.persister import LogWrite, Persister, PersisterEvent, SnapshotSaved
 from kvtop.workload.storage.skiplist import SkipList
 from kvtop.workload.storage.wal_records import entries_record, hard_state_record
 from kvtop.workload.supervisor.plan import free_ports
@@ -122,7 +122,7 @@ def _make_data(directory: Path, keys: int, size: int, total: int) -> tuple[int, 
     """A node's data: a snapshot with ``keys`` keys, then ``total`` bytes of log; its entries."""
     persister = Persister(directory)
     persister.recover()
-    reports: list[Report] = []
+    reports: list[PersisterEvent] = []
     persister.start(reports.append)
     machine = StateMachine()
     for index in range(1, keys + 1):
@@ -141,7 +141,7 @@ def _make_data(directory: Path, keys: int, size: int, total: int) -> tuple[int, 
         persister.write(LogWrite(number, record, first + count - 1, None, None))
         first += count
         written += len(packed) if first > keys + 1 else 0
-        while persister.waiting > 4:
+        while persister.queue_length > 4:
             time.sleep(0.01)
     meta = SnapshotMeta(keys, 1, bootstrap((0,)).config)
     persister.save_snapshot(meta, machine.snapshot_chunks())

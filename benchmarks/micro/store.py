@@ -16,7 +16,7 @@ from kvtop.workload.raft.types import AppendEntries, Entry, EntryKind, HardState
 from kvtop.workload.rpc.frames import FrameReader, pack_frame
 from kvtop.workload.rpc.kv_pb2 import PUT, Batch, Command
 from kvtop.workload.rpc.raft_messages import MessageCodec
-from kvtop.workload.storage.persister import Durable, LogWrite, Persister, Report
+from kvtop.workload.storage.persister import Durable, LogWrite, Persister, PersisterEvent
 from kvtop.workload.storage.skiplist import SkipList
 from kvtop.workload.storage.wal import Scan, encode_batch, read_batches
 from kvtop.workload.storage.wal_records import Replay, entries_record
@@ -129,7 +129,7 @@ def _batch(number: int, packed: bytes) -> LogWrite:
 
 def _sync() -> Timer:
     directory = tempfile.TemporaryDirectory(prefix="kvtop-bench-")
-    persister, done = _log(Path(directory.name)), SimpleQueue[Report]()
+    persister, done = _log(Path(directory.name)), SimpleQueue[PersisterEvent]()
     persister.start(done.put)
     packed, number = pack_entries(_entries()), 0
 
@@ -151,7 +151,7 @@ def _sync() -> Timer:
 
 def _replay() -> Timer:
     directory = tempfile.TemporaryDirectory(prefix="kvtop-bench-")
-    persister, done = _log(Path(directory.name)), SimpleQueue[Report]()
+    persister, done = _log(Path(directory.name)), SimpleQueue[PersisterEvent]()
     persister.start(done.put)
     packed = pack_entries(_entries())
     for number in range(1, REPLAYED + 1):

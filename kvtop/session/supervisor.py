@@ -45,7 +45,7 @@ from kvtop.util.sanitize import DEFAULT_LIMIT, safe_text
 from kvtop.workload.etcd.traces import LoggedRequest
 from kvtop.workload.process import module_command, signal_name
 from kvtop.workload.supervisor import protocol
-from kvtop.workload.supervisor.children import Leftovers, end_group
+from kvtop.workload.supervisor.children import TemporaryFiles, kill_group
 
 _log = logging.getLogger("kvtop.cluster")
 MAX_SECONDS_TO_STOP = 10.0
@@ -101,7 +101,7 @@ class SupervisorProcess:
         self._process: asyncio.subprocess.Process | None = None
         self._readers: list[asyncio.Task[None]] = []
         self._stopping = False
-        self._leftovers = Leftovers()
+        self._leftovers = TemporaryFiles()
         """Ends processes and removes files if the supervisor is killed before it can."""
 
     async def spawn(self) -> int:
@@ -207,7 +207,7 @@ class SupervisorProcess:
         """End processes that users' own programs have started: they outlive the supervisor."""
         for member in list(self.members.values()):
             if member.state is not NodeState.DOWN:
-                end_group(member.pid)
+                kill_group(member.pid)
             self._update(_ended(member))
 
     def _handle(self, event: protocol.Event) -> None:

@@ -48,7 +48,7 @@ class Histogram:
                 return min(_MIDDLE_SECONDS * exp(bucket * _LOG_GROWTH), self.maximum)
         return self.maximum
 
-    def by_powers(self) -> dict[int, int]:
+    def log2_buckets(self) -> dict[int, int]:
         """Return how many durations were 2**N to 2**(N+1) microseconds, by N; 0 also for less."""
         powers = Counter[int]()
         for bucket, count in self.buckets.items():
@@ -68,7 +68,7 @@ class Histogram:
         return result
 
 
-class RecentTimes:
+class RollingHistogram:
     """Durations of the last 5 to 10 seconds, in two histograms that take turns."""
 
     def __init__(self, seconds: float = 5.0) -> None:

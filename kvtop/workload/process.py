@@ -54,7 +54,7 @@ def adopt_orphans() -> None:
     _libc.prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
 
 
-def raise_open_files(wanted: int) -> int:
+def raise_open_file_limit(wanted: int) -> int:
     """Allow this process ``wanted`` open files if possible; return how many it may have."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if hard != resource.RLIM_INFINITY:

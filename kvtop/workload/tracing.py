@@ -35,7 +35,7 @@ SLOW_SECONDS = 0.01
 """A request that takes this or more is reported even if several others took longer."""
 _MAX_THRESHOLD_SECONDS = 0.03
 """What takes longer is recorded in any case, however slow the requests before it were."""
-MIN_HOLD_SECONDS = 0.002
+MIN_STALL_SECONDS = 0.002
 """What held up a thread for less is not reported."""
 _MAX_HOLDS_OF_REPORT = 20
 _LARGE_VALUE_SECONDS = 0.25
@@ -46,7 +46,7 @@ _SLOW_FOR_LARGE_VALUES = "apply", "fdatasync", "other code", "a blocking call", 
 Row = tuple[Any, ...]
 
 
-class Slowest:
+class SlowestRows:
     """The slowest rows since the last `take`; only what exceeds ``threshold`` need be added."""
 
     def __init__(self, max_rows: int) -> None:
@@ -81,14 +81,14 @@ class Tracer:
         min_rows: int = 3,
     ) -> None:
         """Report the ``min_rows`` slowest requests of each interval, and more if they are slow."""
-        self.slowest = Slowest(max_rows)
+        self.slowest = SlowestRows(max_rows)
         self._min_rows = min_rows
         self.held_since = self.held_until = 0.0
         """When the event loop was held up last."""
         self._explained_seconds = 0.0
         """For so long since the last tick, the loop was held up for a known reason."""
         self._report = report
-        self._holds = Slowest(_MAX_HOLDS_OF_REPORT)
+        self._holds = SlowestRows(_MAX_HOLDS_OF_REPORT)
         self._report_due_at = 0.0
         self._collection_began = 0.0
         self._last_tick = self._last_report = time.monotonic()
@@ -105,10 +105,10 @@ class Tracer:
         assert thread.native_id is not None
         self._cpu_waits["disk"] = _CpuWaits(thread.native_id)
 
-    def hold(self, kind: str, began: float, ended: float, loop: bool = True) -> None:
+    def record_stall(self, kind: str, began: float, ended: float, loop: bool = True) -> None:
         """Record what held up a thread (``loop``: the event loop's), unless that was short."""
         seconds = ended - began
-        if seconds < MIN_HOLD_SECONDS:
+        if seconds < MIN_STALL_SECONDS:
             return
         if loop:
             # Two holds may overlap, as a garbage collection while entries are applied.
@@ -126,12 +126,12 @@ class Tracer:
             self._holds.add(seconds, (kind, began, ended, loop))
 
     def slow_sync(self, began: float, ended: float) -> None:
-        """Record an fdatasync of `MIN_HOLD_SECONDS` or more. Any thread may call this."""
+        """Record an fdatasync of `MIN_STALL_SECONDS` or more. Any thread may call this."""
         in_loop = threading.current_thread() is threading.main_thread()
         waits = self._cpu_waits["loop" if in_loop else "disk"]
         seconds = ended - began
         starved = seconds >= SLOW_SECONDS and waits.seconds_since(began) > seconds / 2
-        self.hold("no CPU" if starved else "fdatasync", began, ended, in_loop)
+        self.record_stall("no CPU" if starved else "fdatasync", began, ended, in_loop)
 
     def tick(self, due: float, now: float) -> None:
         """Look why the loop is late, if it is: the timer that calls this was due at ``due``."""
@@ -157,29 +157,29 @@ class Tracer:
         waits = self._cpu_waits["loop"]
         if late < self._holds.threshold or (late < _MAX_THRESHOLD_SECONDS and waits.starves):
             # On a full machine this is so often that measuring would cost too much.
-            self.hold("no CPU", due, now)
+            self.record_stall("no CPU", due, now)
             return
         own_cpu = time.thread_time() - self._thread_cpu
         cpu_of_other_threads = time.process_time() - self._process_cpu - own_cpu
         waited = waits.seconds_since(due)
         if own_cpu < late / 2 and cpu_of_other_threads > (now - self._last_tick) / 4:
             # Checked first: a thread that waits for the GIL wakes up often, and waits for a CPU.
-            self.hold("the GIL", due, now)
+            self.record_stall("the GIL", due, now)
         elif own_cpu + waited < late / 2:
-            self.hold("a blocking call", due, now)
+            self.record_stall("a blocking call", due, now)
         elif own_cpu - (due - self._last_tick) >= SLOW_SECONDS:
             # Checked before "no CPU": code that runs for long also waits on a full machine.
-            self.hold("other code", due, now)
+            self.record_stall("other code", due, now)
         else:
-            self.hold("no CPU", max(due, now - waited), now)
+            self.record_stall("no CPU", max(due, now - waited), now)
 
     def _continued(self, number: int, frame: object) -> None:
-        self.hold("paused", self._last_tick, time.monotonic())
+        self.record_stall("paused", self._last_tick, time.monotonic())
 
     def _report_rows(self, now: float) -> None:
         before, self._resent_packets = self._resent_packets, _count_resent_packets()
         if any(count > before.get(file, 0) for file, count in self._resent_packets.items()):
-            self.hold("the network", self._last_report, now, loop=False)
+            self.record_stall("the network", self._last_report, now, loop=False)
         self._last_report = now
         rows = {
             "rows": self.slowest.take(self._min_rows),
@@ -193,7 +193,7 @@ class Tracer:
         if phase == "start":
             self._collection_began = now
         else:
-            self.hold("garbage collection", self._collection_began, now)
+            self.record_stall("garbage collection", self._collection_began, now)
 
 
 def _count_resent_packets() -> dict[int, int]:

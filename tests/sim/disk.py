@@ -20,8 +20,8 @@ from kvtop.workload.raft.types import Entry, HardState, Ready, Snapshot, Snapsho
 from kvtop.workload.storage.persister import (
     DiskFailed,
     Persister,
+    PersisterEvent,
     Recovered,
-    Report,
     SnapshotFailed,
     make_log_write,
 )
@@ -90,7 +90,7 @@ class Disk:
         self._root = root
         self._codec = EntryCodec()
         self._persisters: list[Persister] = []
-        self._reports: list[Report] = []
+        self._reports: list[PersisterEvent] = []
         self.close = weakref.finalize(self, _remove, root, self._persisters)
 
     def start(self) -> None:

@@ -13,7 +13,7 @@ import redis.asyncio
 
 from kvtop.cli.main import main
 from kvtop.workload.clerk.clerk import Clerk, Cluster
-from kvtop.workload.node.backups import PIECE
+from kvtop.workload.node.backups import CHUNK_BYTES
 from kvtop.workload.node.main import Node
 from kvtop.workload.node.state_machine import StateMachine
 from kvtop.workload.rpc.peers import NodeAddress
@@ -32,10 +32,10 @@ async def _kv(nodes: list[Node], *words: str) -> int:
 
 async def test_a_backup_shows_one_moment(clerk: Clerk, client: redis.asyncio.Redis) -> None:
     for number in range(50):
-        await client.set(f"key{number}", "x" * (PIECE // 20))
+        await client.set(f"key{number}", "x" * (CHUNK_BYTES // 20))
     await client.mset({"a": 1, "z": 1})
     data = b""
-    async for piece in clerk.copy_state():
+    async for piece in clerk.stream_backup():
         data += piece
         await client.mset({"a": len(data), "z": len(data)})
     state = StateMachine.from_snapshot(data).map

@@ -16,7 +16,7 @@ import pytest
 import redis.asyncio
 
 from kvtop.workload.clerk.clerk import Clerk, Cluster, Refused
-from kvtop.workload.process import raise_open_files
+from kvtop.workload.process import raise_open_file_limit
 from kvtop.workload.rpc.channel import Channel
 from kvtop.workload.rpc.peers import ANNOUNCE, NodeAddress, members
 from kvtop.workload.supervisor.plan import free_ports
@@ -55,7 +55,7 @@ def _segments(directory: Path) -> int:
 
 @pytest.mark.e2e
 async def test_idle_clients_leave_files_for_the_log(tmp_path: Path) -> None:
-    raise_open_files(4 * OPEN_FILES)
+    raise_open_file_limit(4 * OPEN_FILES)
     async with _node(tmp_path) as (port, resp, _):
         early, late = (Cluster({0: NodeAddress("127.0.0.1", port)}) for _ in range(2))
         clerk = Clerk(early)

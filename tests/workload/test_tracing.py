@@ -13,9 +13,9 @@ import pytest
 
 from kvtop.workload import tracing
 from kvtop.workload.clerk.load import Load, Mix
-from kvtop.workload.node.turns import Turns
+from kvtop.workload.node.batch_tracer import BatchTracer
 from kvtop.workload.rpc.frames import FrameReader, pack_frame
-from kvtop.workload.tracing import Slowest, Tracer
+from kvtop.workload.tracing import SlowestRows, Tracer
 
 SO_ATTACH_FILTER = 26
 
@@ -26,10 +26,10 @@ def test_a_turn_counts_from_its_begin_or_from_when_the_loop_was_held(
 ) -> None:
     tracer = Tracer(lambda told: None)
     tracer.slowest.threshold = 0.045
-    turns = Turns(tracer)
+    turns = BatchTracer(tracer)
     now = time.monotonic()
     turns.take(True, 1, [(None,)])
-    tracer.hold("garbage collection", now + held[0], now + held[1])
+    tracer.record_stall("garbage collection", now + held[0], now + held[1])
     turns.answered(True, 1, agreed=now + 0.05, now=now + 0.05, by=2)
     assert tracer.slowest.take(1)
 
@@ -82,7 +82,7 @@ def test_code_that_handles_a_large_value_is_told_as_that() -> None:
         reader = FrameReader()
         reader.feed(frame[:100])
         reader.feed(frame[100:])
-        tracer.hold("other code", now, now + size / 1e8)
+        tracer.record_stall("other code", now, now + size / 1e8)
     tracer.tick(now, now)
     assert told == ["a large value", "other code"]
 
@@ -114,7 +114,7 @@ def test_packets_that_are_sent_again_are_told_as_the_network() -> None:
 
 
 def test_fewer_rows_are_made_where_all_is_slow() -> None:
-    slowest, made = Slowest(10), []
+    slowest, made = SlowestRows(10), []
     for _ in range(5):
         made.append(0)
         for number in range(1000):
@@ -127,7 +127,7 @@ def test_fewer_rows_are_made_where_all_is_slow() -> None:
 
 
 def test_after_slow_rows_those_that_matter_are_kept_at_once() -> None:
-    slowest = Slowest(2)
+    slowest = SlowestRows(2)
     for _ in range(3):
         slowest.add(5.0, ())
     slowest.take(2)
@@ -136,7 +136,7 @@ def test_after_slow_rows_those_that_matter_are_kept_at_once() -> None:
 
 async def test_an_operation_that_is_due_before_the_last_one_has_ended_is_sent_later() -> None:
     class Client:
-        port, number, resent_at, problem = 1, 2, 0.0, ""
+        port, request_number, retried_at, retry_reason = 1, 2, 0.0, ""
 
         async def get(self, key: bytes) -> None:
             asked.append(time.monotonic())
@@ -148,7 +148,7 @@ async def test_an_operation_that_is_due_before_the_last_one_has_ended_is_sent_la
     asked: list[float] = []
     mix = Mix(clients=1, reads=1, writes=0, value_size=1, keys=1, rate=1000, operations=3)
     load = Load(mix, lambda number: Client(), lambda error: None)
-    load.slowest = Slowest(10)
+    load.slowest = SlowestRows(10)
     await load.run()
     rows = sorted(load.slowest.take(10))
     for at, (began, *_, sent, _) in list(zip(asked, rows, strict=True))[1:]:

@@ -154,7 +154,7 @@ async def _list_members(addresses: dict[int, NodeAddress]) -> int:
 
 async def _back_up(arguments: argparse.Namespace, addresses: dict[int, NodeAddress]) -> int:
     async with _clerk(arguments, addresses) as clerk:
-        pieces = [piece async for piece in clerk.copy_state()]
+        pieces = [piece async for piece in clerk.stream_backup()]
     try:
         with replace_durably(arguments.file) as file:
             size = write_backup(file, pieces)

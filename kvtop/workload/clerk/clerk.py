@@ -80,14 +80,14 @@ class Cluster:
         self._last_choice = (self._last_choice + 1) % len(self.nodes)
         return self.nodes[self._last_choice]
 
-    def does_not_lead(self, node: int, hint: int | None = None) -> None:
+    def mark_not_leader(self, node: int, hint: int | None = None) -> None:
         """Take note that ``node`` does not lead; ``hint`` is the node that it names as leader."""
         if hint is not None and hint in self._channels and hint != node:
             self.leader = hint
         elif self.leader == node:
             self.leader = None
 
-    async def find_new_node(self, new_node: int, known_node: int) -> None:
+    async def learn_address(self, new_node: int, known_node: int) -> None:
         """Ask ``known_node`` for the address of a node that has joined the cluster since."""
         body = await self.channel(known_node).call("members", b"", ATTEMPT_SECONDS)
         address = read_addresses(kv.Members.FromString(body)).get(new_node)
@@ -133,15 +133,15 @@ class Clerk:
     def __init__(self, cluster: Cluster, *, deadline: float = 10.0) -> None:
         self._cluster = cluster
         self._deadline = deadline
-        self.client = 0
+        self.client_id = 0
         """Number of this clerk's session, 0 for none."""
         self._sequence = 0
         """Number of the last write in the session."""
-        self.number = 0
+        self.request_number = 0
         """Number of the last request on its connection."""
-        self.resent_at = 0.0
+        self.retried_at = 0.0
         """When a request was last sent again (CLOCK_MONOTONIC)."""
-        self.problem = ""
+        self.retry_reason = ""
         """Why it was sent again."""
         self._last_channel: Channel | None = None
         self._writing = asyncio.Lock()
@@ -199,7 +199,7 @@ class Clerk:
         request = kv.Change(kind=kind, node=node)
         await self._ask("change", request.SerializeToString(), repeatable=False)
 
-    async def copy_state(self) -> AsyncIterator[bytes]:
+    async def stream_backup(self) -> AsyncIterator[bytes]:
         """Yield the data of one moment in pieces, with all writes acknowledged before."""
         result = await self._ask("backup", b"", repeatable=True)
         yield result.value
@@ -213,11 +213,11 @@ class Clerk:
         command = batch.commands.add(operation=operation, **fields)
         async with self._writing:
             while True:
-                if not self.client:
+                if not self.client_id:
                     opened = await self._ask("write", _OPEN_SESSION, repeatable=True)
-                    self.client, self._sequence = opened.client, 0
+                    self.client_id, self._sequence = opened.client, 0
                 self._sequence += 1
-                command.client, command.sequence = self.client, self._sequence
+                command.client, command.sequence = self.client_id, self._sequence
                 try:
                     return await self._ask("write", batch.SerializeToString(), repeatable=True)
                 except _NewSessionNeeded:
@@ -240,11 +240,11 @@ class Clerk:
                 result = await self._ask_node(node, method, body, timeout, left, problem)
             except NotConnected as error:  # nothing was sent
                 problem = str(error)
-                cluster.does_not_lead(node)
+                cluster.mark_not_leader(node)
             except CallFailed as error:  # no node would do it
                 raise Refused(str(error)) from None
             except (RpcError, DecodeError) as error:  # there is no answer, but it may be done
-                cluster.does_not_lead(node)
+                cluster.mark_not_leader(node)
                 if not repeatable:
                     raise OutcomeUnknown(str(error)) from None
                 may_be_carried_out = True
@@ -256,7 +256,7 @@ class Clerk:
                     cluster.leader = node
                     return result
                 if result.status == kv.SESSION_EXPIRED:
-                    self.client = 0
+                    self.client_id = 0
                     if may_be_carried_out:
                         raise SessionExpired("the session is unknown to the cluster")
                     raise _NewSessionNeeded
@@ -278,25 +278,27 @@ class Clerk:
         if not channel.connected and not await channel.wait_connected(min(left, 0.1)):
             raise NotConnected(f"node {node} {channel.problem}")
         if problem:
-            self.resent_at, self.problem = time.monotonic(), problem
+            self.retried_at, self.retry_reason = time.monotonic(), problem
         answer = channel.call(method, body, min(timeout, left))
-        self._last_channel, self.number = channel, channel.last_number
+        self._last_channel, self.request_number = channel, channel.last_number
         result = kv.Result.FromString(await answer)
         if result.HasField("leader") and result.leader not in self._cluster.nodes:
-            await self._cluster.find_new_node(result.leader, node)
+            await self._cluster.learn_address(result.leader, node)
         return result
 
     def _why_ask_again(self, result: kv.Result, node: int, repeatable: bool) -> str:
         """Return why ``node`` gave no result; raise an error if asking again is of no use."""
         status = result.status
         if status == kv.NOT_LEADER:
-            self._cluster.does_not_lead(node, result.leader if result.HasField("leader") else None)
+            self._cluster.mark_not_leader(
+                node, result.leader if result.HasField("leader") else None
+            )
             return f"node {node} does not lead"
         if status == kv.OVERLOADED:
             return f"node {node} is overloaded"
         if status == kv.INVALID:
             raise Refused(result.message)
-        self._cluster.does_not_lead(node)
+        self._cluster.mark_not_leader(node)
         if status == kv.UNKNOWN_OUTCOME and not repeatable:
             raise OutcomeUnknown(result.message)
         if status in (kv.UNAVAILABLE, kv.UNKNOWN_OUTCOME):

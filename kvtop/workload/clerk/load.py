@@ -21,7 +21,7 @@ from typing import Any, Protocol
 from kvtop.util.immutable import immutable
 from kvtop.workload.clerk.clerk import ClerkError
 from kvtop.workload.histogram import Histogram
-from kvtop.workload.tracing import MIN_HOLD_SECONDS, Row, Slowest
+from kvtop.workload.tracing import MIN_STALL_SECONDS, Row, SlowestRows
 
 _DIFFERENT_VALUES = 64
 _MAX_SLEEP_SECONDS = 0.25
@@ -105,7 +105,7 @@ class Load:
         self._rate = mix.rate
         self._max_backlog = max_backlog
         self._schedules: dict[int, Schedule] = {}
-        self.slowest: Slowest | None = None
+        self.slowest: SlowestRows | None = None
         """Gets the slowest operations, if the clients are clerks."""
         self.counts = OperationCounts()
         self._connect = connect
@@ -185,11 +185,11 @@ class Load:
 def _row(clerk: Any, due: float, started: float, ended: float, write: bool) -> Row:
     """Make the record of a slow operation: the fields of ``ClientRequest``."""
     sent, problem = due, ""
-    if clerk.resent_at > due:  # this operation, or the one before, for which it had to wait
-        sent, problem = clerk.resent_at, clerk.problem
-    elif started - due > MIN_HOLD_SECONDS:
+    if clerk.retried_at > due:  # this operation, or the one before, for which it had to wait
+        sent, problem = clerk.retried_at, clerk.retry_reason
+    elif started - due > MIN_STALL_SECONDS:
         sent = started
-    return due, ended, write, clerk.port, clerk.number, sent, problem
+    return due, ended, write, clerk.port, clerk.request_number, sent, problem
 
 
 def key_chooser(keys: int, zipf: bool) -> Callable[[], bytes]:

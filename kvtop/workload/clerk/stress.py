@@ -136,7 +136,7 @@ def _tick(tracer: Tracer, due: float) -> None:
     asyncio.get_running_loop().call_later(_TICK_SECONDS, _tick, tracer, now + _TICK_SECONDS)
 
 
-def next_end(last_end: float, now: float, interval: float) -> float:
+def next_interval_end(last_end: float, now: float, interval: float) -> float:
     """Return when the next interval ends, a multiple of ``interval`` even after a long pause."""
     return max(last_end + interval, (now // interval + 1) * interval)
 
@@ -145,7 +145,7 @@ async def _report(load: Load, target: TargetRate, interval: float) -> None:
     ended = time.monotonic()
     due = ended - ended % interval
     while True:
-        due = next_end(due, time.monotonic(), interval)
+        due = next_interval_end(due, time.monotonic(), interval)
         # The loop's timers may fire up to a millisecond early.
         await asyncio.sleep(max(0.0, due - time.monotonic()) + 0.001)
         before, ended = ended, time.monotonic()

@@ -104,11 +104,11 @@ async def _run(task: dict[str, Any]) -> None:
     mix = Mix(**task["mix"])
     load = Load(mix, lambda number: Clerk(cluster, deadline=5.0), print_first_error)
     await Clerk(cluster, deadline=10.0).get(b"")  # finds the leader before the clock runs
-    await run_when_told(load)
+    await run_on_cue(load)
     await cluster.close()
 
 
-async def run_when_told(load: Load) -> None:
+async def run_on_cue(load: Load) -> None:
     """The protocol in the module's docstring, from "ready" on."""
     print("ready", flush=True)
     await asyncio.get_running_loop().run_in_executor(None, sys.stdin.readline)

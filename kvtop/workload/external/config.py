@@ -30,7 +30,12 @@ from typing import Any
 
 from kvtop.workload.external.monitor import FIGURES, ROLES, ExternalStore
 from kvtop.workload.process import module_command
-from kvtop.workload.supervisor.cluster_config import ConfigError, bad_line, line_of, read_toml
+from kvtop.workload.supervisor.cluster_config import (
+    ConfigError,
+    config_error,
+    find_key_line,
+    read_toml,
+)
 from kvtop.workload.supervisor.plan import LAUNCHER, Plan
 
 _MAX_NODES = 99
@@ -64,7 +69,7 @@ def load_store(path: Path, directory: Path | None = None) -> ExternalStore:
     data = read_toml(text, path)
 
     def refuse(key: str, reason: str) -> ConfigError:
-        return bad_line(path, line_of(text, key), f"{key} {reason}")
+        return config_error(path, find_key_line(text, key), f"{key} {reason}")
 
     _check_keys(data, refuse)
     if "nodes" not in data or ("start" in data) == ("find" in data):

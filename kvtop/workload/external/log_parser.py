@@ -8,7 +8,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from kvtop.workload.external.monitor import ExternalStore, RoleTracker, read_text
-from kvtop.workload.supervisor.lines import INTERVAL
+from kvtop.workload.supervisor.child_output import INTERVAL
 from kvtop.workload.supervisor.plan import LAUNCHER
 from kvtop.workload.supervisor.protocol import Error, Event, Log, Serving, Stress
 
@@ -17,7 +17,7 @@ _MAX_ALARMS_A_SECOND = 5
 
 
 class ExternalStoreLines:
-    """The supervisor uses it instead of `ClusterLines`, and calls the same methods."""
+    """The supervisor uses it instead of `ChildOutputParser`, and calls the same methods."""
 
     def __init__(
         self, store: ExternalStore, directory: Path, emit: Callable[[Event], None]
@@ -45,7 +45,7 @@ class ExternalStoreLines:
             self._serving, self._last_count = ("", None), None
         return self._last_lines.pop(name, "")
 
-    def look(self, now: float) -> None:
+    def poll(self, now: float) -> None:
         for name, text in self._roles.lines():
             self._read_line(name, text, now)
         self._report_roles(now)

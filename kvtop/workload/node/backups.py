@@ -11,8 +11,8 @@ from kvtop.workload.node.kvserver import KvServer
 from kvtop.workload.rpc.kv_pb2 import INVALID, OK, Result
 from kvtop.workload.rpc.provider import Call
 
-PIECE = 1 << 20
-MAX_COPIES = 4
+CHUNK_BYTES = 1 << 20
+MAX_OPEN_BACKUPS = 4
 MAX_IDLE_SECONDS = 60.0
 """Then a copy that nobody fetches is forgotten: it keeps old values in memory."""
 
@@ -53,7 +53,7 @@ class Backups:
 
     def _begin(self, max_bytes: int) -> bytes:
         key = os.urandom(8)
-        if len(self._copies) >= MAX_COPIES:
+        if len(self._copies) >= MAX_OPEN_BACKUPS:
             self._copies.pop(next(iter(self._copies))).timer.cancel()
         pieces = self._server.machine.snapshot_chunks()
         self._copies[key] = _Copy(pieces, self._forget_later(key), memoryview(b""))
@@ -67,8 +67,8 @@ class Backups:
         if copy is None:
             return Result(status=INVALID, message="begin the backup again").SerializeToString()
         copy.timer.cancel()
-        value = copy.take(PIECE)
-        more = len(value) == PIECE
+        value = copy.take(CHUNK_BYTES)
+        more = len(value) == CHUNK_BYTES
         if more:
             copy.timer = self._forget_later(key)
             self._copies[key] = copy

@@ -23,6 +23,7 @@ from itertools import accumulate
 from pathlib import Path
 
 from kvtop.util.immutable import immutable
+from kvtop.workload.node.batch_tracer import BatchTracer
 from kvtop.workload.node.expiries import unix_ms
 from kvtop.workload.node.limits import (
     MAX_READ_BYTES,
@@ -32,17 +33,16 @@ from kvtop.workload.node.limits import (
     rejection_reason,
 )
 from kvtop.workload.node.pending import (
-    NoRoom,
     PendingRead,
     PendingReads,
     PendingWrites,
     Proposal,
     Read,
     Respond,
+    ResponseBufferFull,
     not_leader,
 )
 from kvtop.workload.node.state_machine import StateMachine
-from kvtop.workload.node.turns import Turns
 from kvtop.workload.raft.core import Raft, Settings, bootstrap
 from kvtop.workload.raft.entries import EntryCodec
 from kvtop.workload.raft.log import EntriesLost, LogCorrupted
@@ -65,11 +65,11 @@ from kvtop.workload.rpc import kv_pb2 as kv
 from kvtop.workload.rpc.flow import FlowControlled
 from kvtop.workload.rpc.peers import NodeAddress, Peers, members
 from kvtop.workload.rpc.raft_messages import MessageCodec
-from kvtop.workload.storage.directory import REPLACE_NODE, Identity, remember_identity
-from kvtop.workload.storage.disk import CannotStore, Disk, Outcomes
+from kvtop.workload.storage.directory import REPLACE_NODE_HINT, Identity, load_or_save_identity
+from kvtop.workload.storage.disk import Disk, DiskCallbacks, StorageFailed
 from kvtop.workload.storage.persister import Persister, Recovered
 from kvtop.workload.storage.wal import SEGMENT_SIZE
-from kvtop.workload.tracing import MIN_HOLD_SECONDS, Tracer
+from kvtop.workload.tracing import MIN_STALL_SECONDS, Tracer
 
 MAX_PENDING = 50_000
 """So many writes may wait, and so many reads; more are refused as OVERLOADED."""
@@ -105,7 +105,7 @@ class Options:
     """Index of an entry that cannot be applied."""
 
 
-class CannotApply(Exception):
+class ApplyFailed(Exception):
     """A committed entry cannot be applied; the text says which one, and how to go on."""
 
     def __init__(self, index: int, data: bytes, error: Exception) -> None:
@@ -126,18 +126,18 @@ class KvServer:
         self.machine = StateMachine()
         self.persister = Persister(options.directory, options.segment_size)
         identity = Identity(options.id, options.cluster, options.voters)
-        saved = remember_identity(options.directory, identity)
+        saved = load_or_save_identity(options.directory, identity)
         self.recovered = self._recover()
         if saved != identity and saved.voters and self.recovered.is_empty:
             # It never took part in the cluster that it was first started for.
-            saved = remember_identity(options.directory, identity, replace=True)
+            saved = load_or_save_identity(options.directory, identity, replace=True)
         self.options = replace(options, cluster=saved.cluster, voters=saved.voters)
         self.raft = self._build_raft()
         if options.force_new_cluster and self.raft.configuration.members != {options.id}:
             # The others may come back. With another number, nobody takes them for members.
             number = int.from_bytes(os.urandom(7), "big")
             saved = replace(saved, cluster=number, replaces=saved.cluster)
-            remember_identity(options.directory, saved, replace=True)
+            load_or_save_identity(options.directory, saved, replace=True)
             self.options = replace(self.options, cluster=number)
         options = self.options
         self.on_change = on_change
@@ -158,7 +158,7 @@ class KvServer:
         # Requests on their way.
         self.writes = PendingWrites()
         self.reads = PendingReads(self._schedule_turn)
-        self._turns: Turns | None = None
+        self._turns: BatchTracer | None = None
         self._proposals: list[Proposal] = []
         """Writes that wait for the end of this turn."""
         self._proposed_bytes = 0
@@ -171,7 +171,7 @@ class KvServer:
         self._deaf_until = 0.0
         """A node that joins ignores messages for the lost node whose place it takes."""
         self._leaderless_since = time.monotonic()
-        outcomes = Outcomes(
+        outcomes = DiskCallbacks(
             self._durable, self._send_all, self.raft.compact, self._fail, self._troubled
         )
         self.disk = Disk(self.persister, self._codec, outcomes)
@@ -191,7 +191,7 @@ class KvServer:
 
     def trace(self, tracer: Tracer) -> None:
         """Keep what slows requests down; call it after ``start``."""
-        self._turns = Turns(tracer)
+        self._turns = BatchTracer(tracer)
         self.persister.trace(tracer)
 
     async def stop(self) -> None:
@@ -220,8 +220,8 @@ class KvServer:
         is_short = len(data) <= MAX_SHARED_WRITE_BYTES
         shares_entry = len(commands) > 1 or (is_short and may_share_entry(commands[0]))
         proposal = Proposal(data, commands, shares_entry, respond)
-        if is_full or self.failure or self.disk.trouble:
-            self._refuse(is_full, proposal.answer, self.disk.trouble)
+        if is_full or self.failure or self.disk.full_reason:
+            self._refuse(is_full, proposal.answer, self.disk.full_reason)
             return
         if not shares_entry and (reason := rejection_reason(commands[0], len(data))):
             respond(kv.Result(status=kv.INVALID, message=reason).SerializeToString())
@@ -244,17 +244,17 @@ class KvServer:
         self.reads.gather(PendingRead(read, client, respond, fail))
         self._schedule_turn()
 
-    def look_up(self, keys: Iterable[bytes], max_bytes: int) -> list[bytes | None]:
+    def get_values(self, keys: Iterable[bytes], max_bytes: int) -> list[bytes | None]:
         """Return the present values.
 
-        ValueError if no client may read so much at once, NoRoom if this one cannot at the moment.
+        Raises ValueError or ResponseBufferFull if they exceed ``max_bytes``.
         """
         machine = self.machine
         now = unix_ms() if machine.expiries.times else 0
         values = [machine.get(key, now) for key in keys]
         size = sum([len(value) for value in values if value is not None])
         if size > max_bytes:
-            raise NoRoom if size <= MAX_READ_BYTES else ValueError(READ_TOO_LARGE)
+            raise ResponseBufferFull if size <= MAX_READ_BYTES else ValueError(READ_TOO_LARGE)
         return values
 
     def change_membership(self, change: ConfigChange, respond: Respond) -> None:
@@ -272,21 +272,21 @@ class KvServer:
         """Handle a Raft message from another node."""
         if self.failure or (self._deaf_until and self._loop.time() < self._deaf_until):
             return
-        if self.disk.trouble and isinstance(message, (PreVote, Vote, TimeoutNow)):
+        if self.disk.full_reason and isinstance(message, (PreVote, Vote, TimeoutNow)):
             return  # its vote would not be durable
         try:
             self.raft.step(message)
         except EntriesLost as error:
             if self.options.voters or self._deaf_until:
-                self._fail(f"{error}. {REPLACE_NODE}")
+                self._fail(f"{error}. {REPLACE_NODE_HINT}")
             else:
                 self._deaf_until = self._loop.time() + _SECONDS_DEAF_AFTER_LATE_MESSAGE
         except LogCorrupted as error:
-            self._fail(f"{error}. {REPLACE_NODE}")
+            self._fail(f"{error}. {REPLACE_NODE_HINT}")
         else:
             self._schedule_turn()
 
-    def meet(self, node: kv.Members) -> None:
+    def on_announcement(self, node: kv.Members) -> None:
         """Take note of a node that introduces itself. ValueError if its cluster is another."""
         if node.replaces and node.replaces == self.options.cluster:
             self.peers.cluster = node.cluster  # nodes that join ask any node which cluster it is
@@ -307,18 +307,18 @@ class KvServer:
         began = time.monotonic()
         self.disk.save_snapshot(meta, self.machine.snapshot_chunks())
         if self._turns is not None:
-            self._turns.tracer.hold("snapshot", began, time.monotonic())
+            self._turns.tracer.record_stall("snapshot", began, time.monotonic())
 
-    def hand_over(self) -> None:
+    def yield_leadership(self) -> None:
         """Let the node with the longest log lead: this one lacks space, memory or a fast disk."""
         voters, log = self.raft.configuration.voters, self.raft.log
         # Who has not stored what this node could not store may have a full disk, too, and then it
         # cannot vote. Without a majority of others, this node leads on, so that it can be read.
-        needed = log.last_index if self.disk.trouble else min(log.last_index, log.persisted + 1)
+        needed = log.last_index if self.disk.full_reason else min(log.last_index, log.persisted + 1)
         others = [
             (progress.match, node)
             for node, progress in self.raft.peers.items()
-            if progress.answers and node in voters and progress.match >= needed
+            if progress.is_responsive and node in voters and progress.match >= needed
         ]
         if len(others) >= majority(voters):
             with suppress(NotLeader):  # it hands over already
@@ -349,9 +349,9 @@ class KvServer:
         # meanwhile, and must be read before an election begins.
         self._next_tick_at = max(self._next_tick_at + tick, now + tick / 2)
         self._tick_timer = self._loop.call_at(self._next_tick_at, self._tick)
-        if self.raft.role is RaftRole.LEADER and self.disk.trouble:
-            self.hand_over()
-        if self.raft.role is RaftRole.LEADER or not self.disk.trouble:
+        if self.raft.role is RaftRole.LEADER and self.disk.full_reason:
+            self.yield_leadership()
+        if self.raft.role is RaftRole.LEADER or not self.disk.full_reason:
             self.raft.tick(missed)
         self.machine.free_cleared_keys()
         if not self._turn_scheduled:
@@ -389,7 +389,7 @@ class KvServer:
                 self._schedule_turn()
             if self._committed or self.reads.due or self.raft.has_more_committed:
                 self._schedule_turn()
-        except (CannotApply, CannotStore) as error:
+        except (ApplyFailed, StorageFailed) as error:
             self._fail(str(error))
         except Exception as error:
             self._fail(f"internal error: {error!r}. Start this node again.")
@@ -397,7 +397,7 @@ class KvServer:
 
     def _propose_time(self) -> None:
         """Write to the log that keys have expired, before any write that comes after that."""
-        if self.disk.trouble or (self.writes.count and not self._proposals):
+        if self.disk.full_reason or (self.writes.count and not self._proposals):
             return  # a write that is under way may have the time already
         now = unix_ms()
         # Until this node serves, entries that are yet to be applied may have keys that expire.
@@ -454,7 +454,7 @@ class KvServer:
         if ready.must_sync:
             self.disk.store(ready)
             if self.disk.bytes_unsynced > MAX_PENDING_WRITE_BYTES:
-                self.hand_over()  # the followers commit without this disk, even if it hangs
+                self.yield_leadership()  # the followers commit without this disk, even if it hangs
         elif ready.messages_after_sync:
             self.disk.send_after(ready.messages_after_sync)
         self._committed += ready.committed
@@ -483,8 +483,8 @@ class KvServer:
                 break
         self.raft.applied(index)
         if self._turns is not None:
-            if now - began >= MIN_HOLD_SECONDS:
-                self._turns.tracer.hold("apply", began, now)
+            if now - began >= MIN_STALL_SECONDS:
+                self._turns.tracer.record_stall("apply", began, now)
             if self.serving:
                 self._turns.answered(True, index, began, now, self.raft.committed_by)
         if skipped or self._is_snapshot_due():
@@ -498,7 +498,7 @@ class KvServer:
             self._turns.answered(False, round_, began, now, self.raft.confirmed_by)
 
     def _apply_entry(self, index: int, data: bytes, proposals: Sequence[Proposal]) -> None:
-        """Apply an entry, and answer the clients that proposed it. Raises CannotApply."""
+        """Apply an entry, and answer the clients that proposed it. Raises ApplyFailed."""
         apply = self.machine.apply_command
         try:
             if not proposals:
@@ -508,7 +508,7 @@ class KvServer:
         except MemoryError:
             raise
         except Exception as error:
-            raise CannotApply(index, data, error) from error
+            raise ApplyFailed(index, data, error) from error
         for proposal, answers in zip(proposals, results, strict=True):
             try:
                 proposal.respond(*answers)
@@ -557,7 +557,7 @@ class KvServer:
             self.serving = True
             if self._turns is not None:
                 since, now = self._leaderless_since, time.monotonic()
-                self._turns.tracer.hold("no leader", since, now, loop=False)
+                self._turns.tracer.record_stall("no leader", since, now, loop=False)
             self.on_change()
 
     # --- the disk ------------------------------------------------------------------------------
@@ -568,8 +568,8 @@ class KvServer:
             self._schedule_turn()
 
     def _troubled(self) -> None:
-        if self.disk.trouble:
-            self.writes.fail_other_terms(None, self.disk.trouble)
+        if self.disk.full_reason:
+            self.writes.fail_other_terms(None, self.disk.full_reason)
         self.on_change()
 
     def _fail(self, text: str) -> None:
@@ -578,7 +578,7 @@ class KvServer:
             return
         self.failure = text
         self.serving = False
-        self.disk.given_up = True
+        self.disk.node_failed = True
         unavailable = kv.Result(status=kv.UNAVAILABLE, message=text).SerializeToString()
         for proposal in self._proposals:
             proposal.answer(unavailable)

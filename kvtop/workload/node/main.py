@@ -24,7 +24,7 @@ import uvloop
 from kvtop.workload.node.kvserver import KvServer, Options
 from kvtop.workload.node.service import KvService
 from kvtop.workload.node.status_server import StatusServer, build_report
-from kvtop.workload.process import die_with_parent, raise_open_files
+from kvtop.workload.process import die_with_parent, raise_open_file_limit
 from kvtop.workload.raft.core import Raft
 from kvtop.workload.raft.types import RaftRole
 from kvtop.workload.resp.commands import RespCommands
@@ -162,7 +162,7 @@ class Node:
         if server.serving and self._reported_term != server.raft.term:
             self._reported_term = server.raft.term
             _write_event(event="serving", term=server.raft.term)
-        problem = server.failure or server.disk.trouble
+        problem = server.failure or server.disk.full_reason
         if problem != self._reported_problem:
             self._reported_problem = problem
             name = node_name(server.options.id)
@@ -191,7 +191,7 @@ class Node:
             logger.error("%s has not enough memory", node_name(self.server.options.id))
             if self.server.failure:
                 _start_again()
-            self.server.hand_over()
+            self.server.yield_leadership()
         else:
             loop.default_exception_handler(context)
 
@@ -218,7 +218,7 @@ async def _run(arguments: argparse.Namespace) -> int:
         listen = arguments.listen or options.peers[options.id]
         node = Node(options, listen, arguments.status_port, arguments.resp or {})
         loop.set_exception_handler(node.on_exception)
-        node.limit_connections(raise_open_files(4 * MAX_CONNECTIONS))
+        node.limit_connections(raise_open_file_limit(4 * MAX_CONNECTIONS))
         await node.start()
     except (DamagedLog, DamagedSnapshot, OSError, ValueError) as error:
         logger.error("%s", error)

@@ -17,11 +17,11 @@ from kvtop.workload.rpc.flow import FlowControlled
 Respond = Callable[[bytes], None]
 """Takes a serialised ``Result``."""
 Read = Callable[[int], bytes]
-"""Answers from the state machine, with at most so many bytes of values. Raises NoRoom."""
+"""Reads at most the given number of bytes from the state machine. Raises ResponseBufferFull."""
 MAX_BYTES_ANSWERED_AT_ONCE = 1 << 20
 
 
-class NoRoom(Exception):
+class ResponseBufferFull(Exception):
     """The answer has to wait until clients have read others."""
 
 
@@ -155,7 +155,7 @@ class PendingReads:
             return 0
         try:
             answer = read(client.max_response_size(MAX_READ_BYTES))
-        except NoRoom:
+        except ResponseBufferFull:
             client.call_when_writable(partial(self._resume, pending))
             return 0
         except Exception as error:

@@ -12,7 +12,7 @@ from kvtop.workload.node.backups import Backups
 from kvtop.workload.node.expiries import unix_ms
 from kvtop.workload.node.kvserver import KvServer
 from kvtop.workload.node.limits import MAX_SHARED_WRITE_BYTES, may_share_entry
-from kvtop.workload.node.pending import NoRoom, Read, not_leader
+from kvtop.workload.node.pending import Read, ResponseBufferFull, not_leader
 from kvtop.workload.raft.core import Raft
 from kvtop.workload.raft.membership import apply_change, has_quorum
 from kvtop.workload.raft.types import ChangeKind, ChangeRefused, ConfigChange, NotLeader, RaftRole
@@ -62,7 +62,7 @@ class KvService:
 
     def _announce(self, body: bytes) -> None:
         with suppress(ValueError):  # of another cluster
-            self._server.meet(parse(kv.Members, body))
+            self._server.on_announcement(parse(kv.Members, body))
 
     def _write(self, call: Call) -> None:
         # Batches that are laid end to end are one batch with all commands.
@@ -116,7 +116,7 @@ class KvService:
         call.reply(json.dumps(self._report().to_json()).encode())
 
     def read_key(self, key: bytes, max_bytes: int) -> bytes:
-        [value] = self._server.look_up((key,), max_bytes)
+        [value] = self._server.get_values((key,), max_bytes)
         if value is None:
             return _NO_KEY
         return kv.Result(status=kv.OK, value=value, present=True).SerializeToString()
@@ -134,7 +134,7 @@ class KvService:
                 result.more, result.value = True, key
                 break
             if size > max_bytes:
-                raise NoRoom  # It is tried again when the client has read more.
+                raise ResponseBufferFull  # It is tried again when the client has read more.
             if value is not None:
                 result.pairs.add(key=key, value=value)
         return result.SerializeToString()
@@ -153,7 +153,10 @@ def check_change(change: ConfigChange, raft: Raft, known_nodes: Collection[int])
     if change.kind is not ChangeKind.REMOVE and change.node not in known_nodes:
         raise ChangeRefused(f"node {change.node} is not known here; start it with --join first")
     voters = apply_change(raft.configuration, change).voters
-    answering = {raft.id, *(node for node, progress in raft.peers.items() if progress.answers)}
+    answering = {
+        raft.id,
+        *(node for node, progress in raft.peers.items() if progress.is_responsive),
+    }
     silent = ", ".join(f"node{node}" for node in sorted(voters - answering))
     if change.kind is ChangeKind.ADD_VOTER:
         progress = raft.peers.get(change.node)

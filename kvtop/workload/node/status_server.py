@@ -23,7 +23,7 @@ from kvtop.workload.status import NodeReport, PeerProgress, node_name
 
 def build_report(server: KvServer, provider: Provider, started: float) -> NodeReport:
     raft, options, persister = server.raft, server.options, server.persister
-    times = server.disk.times.merged()
+    times = server.disk.sync_latency.merged()
     snapshot = persister.snapshot
     config = raft.configuration
     learner = options.id in config.learners and raft.role is RaftRole.FOLLOWER
@@ -56,15 +56,15 @@ def build_report(server: KvServer, provider: Provider, started: float) -> NodeRe
         wal_segments=persister.segment_count,
         queued_writes=server.writes.count,
         queued_reads=server.reads.count,
-        queued_syncs=persister.waiting,
+        queued_syncs=persister.queue_length,
         client_connections=len(provider.connections),
         requests=server.requests,
         snapshot_index=snapshot.meta.index if snapshot else None,
         snapshot_size=snapshot.size if snapshot else None,
         snapshot_running=server.disk.saving_snapshot,
         uptime=now - started,
-        fdatasync_buckets=tuple(sorted(times.by_powers().items())),
-        failure=server.failure or server.disk.trouble,
+        fdatasync_buckets=tuple(sorted(times.log2_buckets().items())),
+        failure=server.failure or server.disk.full_reason,
         cluster=options.cluster,
         fdatasync_seconds=server.disk.sync_seconds,
         leader_seconds=None if server.elected_at is None else now - server.elected_at,

@@ -154,7 +154,7 @@ class Raft(ElectionRules, FollowerRules, LeaderRules):
         """What was sent to ``node`` is probably lost (its connection broke)."""
         progress = self.peers.get(node)
         if progress is not None and progress.state is ProgressState.REPLICATE:
-            progress.to_probe(progress.match + 1)
+            progress.become_probe(progress.match + 1)
 
     def persisted(self, number: int) -> None:
         """Take note that all Readys up to ``number`` are durable."""

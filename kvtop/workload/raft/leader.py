@@ -14,7 +14,7 @@ from dataclasses import replace
 
 from kvtop.workload.raft.base import RaftBase
 from kvtop.workload.raft.membership import has_quorum, majority, quorum_index
-from kvtop.workload.raft.progress import Progress, ProgressState, Transfer
+from kvtop.workload.raft.progress import Progress, ProgressState, SnapshotTransfer
 from kvtop.workload.raft.types import (
     AppendEntries,
     AppendEntriesReply,
@@ -88,7 +88,7 @@ class LeaderRules(RaftBase):
             progress.sent(prev + len(entries), size)
 
     def _start_snapshot(self, node: int, progress: Progress) -> None:
-        progress.to_snapshot(Transfer(self._snapshot, self._snapshot_size))
+        progress.become_snapshot(SnapshotTransfer(self._snapshot, self._snapshot_size))
         self._send_chunk(node, progress)
 
     def _send_chunk(self, node: int, progress: Progress) -> None:
@@ -114,13 +114,13 @@ class LeaderRules(RaftBase):
         progress.active = True
         if not message.accepted:
             if not progress.is_stale_rejection(message.index):
-                progress.to_probe(self._next_after_rejection(message))
+                progress.become_probe(self._next_after_rejection(message))
             return
         advanced = progress.accepted(message.index)
         if progress.state is not ProgressState.REPLICATE and (
             progress.match >= self.log.snapshot_index
         ):
-            progress.to_replicate()
+            progress.become_replicate()
         if advanced:
             self._on_match(message.sender, progress)
 
@@ -206,7 +206,7 @@ class LeaderRules(RaftBase):
             if progress.accepted(message.index):
                 self._on_match(message.sender, progress)
             if progress.state is ProgressState.SNAPSHOT:
-                progress.to_replicate()
+                progress.become_replicate()
             return
         transfer = progress.transfer
         if transfer is None or transfer.meta.index != message.index:

@@ -20,7 +20,7 @@ class ProgressState(Enum):
 
 
 @dataclass(slots=True)
-class Transfer:
+class SnapshotTransfer:
     """A snapshot that is being sent: only the chunk at ``offset`` is on its way."""
 
     meta: SnapshotMeta
@@ -42,7 +42,7 @@ class Progress:
         self.stalled = False
         """Whether nothing has moved for a heartbeat interval."""
         self._stall_mark = (-1, -1)
-        self.transfer: Transfer | None = None
+        self.transfer: SnapshotTransfer | None = None
         self._inflight: deque[tuple[int, int]] = deque()
         """Last index and size of each message that has no answer yet."""
         self.inflight_bytes = 0
@@ -52,7 +52,7 @@ class Progress:
         return len(self._inflight)
 
     @property
-    def answers(self) -> bool:
+    def is_responsive(self) -> bool:
         """Whether the peer has answered within an election timeout."""
         return self.active or self._was_active
 
@@ -89,17 +89,17 @@ class Progress:
             return True
         return self.state is ProgressState.PROBE and prev_index != self.next - 1
 
-    def to_probe(self, next_index: int) -> None:
+    def become_probe(self, next_index: int) -> None:
         """Find the match again, from ``next_index`` down (never below what is known)."""
         self._reset(ProgressState.PROBE)
         self.next = max(next_index, self.match + 1)
 
-    def to_replicate(self) -> None:
+    def become_replicate(self) -> None:
         """The logs match up to ``match``: send ahead."""
         self._reset(ProgressState.REPLICATE)
         self.next = self.match + 1
 
-    def to_snapshot(self, transfer: Transfer) -> None:
+    def become_snapshot(self, transfer: SnapshotTransfer) -> None:
         self._reset(ProgressState.SNAPSHOT)
         self.transfer = transfer
 

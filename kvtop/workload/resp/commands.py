@@ -111,7 +111,9 @@ class RespCommands:
         def run(words: list[bytes], reply: Reply) -> None:
             def read(max_bytes: int) -> bytes:
                 try:
-                    return encode(self._server.look_up(words, sys.maxsize if short else max_bytes))
+                    return encode(
+                        self._server.get_values(words, sys.maxsize if short else max_bytes)
+                    )
                 except ValueError as problem:
                     return error(f"ERR {problem}")
 

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 from kvtop.workload.raft.types import Configuration, SnapshotMeta
-from kvtop.workload.storage.directory import Identity, make_directory, remember_identity
+from kvtop.workload.storage.directory import Identity, load_or_save_identity, make_directory
 from kvtop.workload.storage.snapshots import SnapshotFile, encode_snapshot, save_snapshot
 
 _PIECE = 1 << 20
@@ -27,7 +27,7 @@ def restore(backup: SnapshotFile, directory: Path, identity: Identity) -> None:
     make_directory(snapshots)
     pieces = (backup.read(offset, _PIECE) for offset in range(0, backup.size, _PIECE))
     save_snapshot(snapshots, _meta(identity.voters), pieces)
-    remember_identity(directory, identity, replace=True)
+    load_or_save_identity(directory, identity, replace=True)
 
 
 def _meta(voters: Iterable[int]) -> SnapshotMeta:

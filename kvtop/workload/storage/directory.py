@@ -11,7 +11,7 @@ from typing import IO
 
 from kvtop.util.immutable import immutable
 
-REPLACE_NODE = (
+REPLACE_NODE_HINT = (
     "Remove this node from the cluster (kvtop kv member remove), then let it join again with an "
     "empty data directory (kvtop server --join): a voter that forgot its vote could vote twice."
 )
@@ -62,14 +62,14 @@ def read_identity(directory: Path) -> Identity | None:
     except FileNotFoundError:
         return None
     except (ValueError, KeyError, TypeError) as error:
-        raise ValueError(f"{path} is damaged: {error}. {REPLACE_NODE}") from None
+        raise ValueError(f"{path} is damaged: {error}. {REPLACE_NODE_HINT}") from None
     if version != _VERSION:
         text = f"{directory} holds data of another version of kvtop. Start that one"
         raise ValueError(f"{text}, or choose another --dir.")
     return identity
 
 
-def remember_identity(directory: Path, identity: Identity, replace: bool = False) -> Identity:
+def load_or_save_identity(directory: Path, identity: Identity, replace: bool = False) -> Identity:
     """Return the saved identity; if there is none, or to ``replace`` it, save this one.
 
     Raises OSError; ValueError if the directory is another node's.

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 
 from kvtop.util.immutable import immutable
-from kvtop.workload.histogram import RecentTimes
+from kvtop.workload.histogram import RollingHistogram
 from kvtop.workload.raft.entries import EntryCodec
 from kvtop.workload.raft.types import Message, Ready, SnapshotMeta
 from kvtop.workload.storage.persister import (
@@ -22,10 +22,10 @@ from kvtop.workload.storage.persister import (
     DiskFull,
     Durable,
     Persister,
-    Report,
+    PersisterEvent,
     SnapshotFailed,
     SnapshotSaved,
-    explain_log_failure,
+    describe_write_error,
     make_log_write,
 )
 
@@ -41,12 +41,12 @@ logger = logging.getLogger("node")
 Messages = tuple[Message, ...]
 
 
-class CannotStore(Exception):
+class StorageFailed(Exception):
     """Nothing can become durable any more; the text is a sentence."""
 
 
 @immutable
-class Outcomes:
+class DiskCallbacks:
     """Functions that the disk calls in the loop's thread."""
 
     durable: Callable[[int], None]
@@ -57,14 +57,14 @@ class Outcomes:
     failed: Callable[[str], None]
     """Called with a sentence when nothing can become durable any more."""
     troubled: Callable[[], None]
-    """Called when ``Disk.trouble`` has changed."""
+    """Called when ``Disk.full_reason`` has changed."""
 
 
 class Disk:
     """All methods are called in the loop's thread."""
 
-    def __init__(self, persister: Persister, codec: EntryCodec, outcomes: Outcomes) -> None:
-        self.times = RecentTimes()
+    def __init__(self, persister: Persister, codec: EntryCodec, outcomes: DiskCallbacks) -> None:
+        self.sync_latency = RollingHistogram()
         """Seconds that fdatasync took."""
         self.syncs = 0
         self.sync_seconds = 0.0
@@ -72,7 +72,7 @@ class Disk:
         self.bytes_unsynced = 0
         self.bytes_since_snapshot = 0
         self.saving_snapshot = False
-        self.trouble = ""
+        self.full_reason = ""
         """Why no write can be durable at the moment: a sentence."""
         self._persister = persister
         self._codec = codec
@@ -81,7 +81,7 @@ class Disk:
         self._unsynced: deque[tuple[int, Messages]] = deque()
         """Numbers of Readys that are not durable, and the messages that wait for each."""
         self._last_sync_seconds = 0.0
-        self.given_up = False
+        self.node_failed = False
         """Whether the node has stopped serving: then syncs are counted but not reported."""
 
     def start(self) -> None:
@@ -91,7 +91,7 @@ class Disk:
         self._persister.stop()
 
     def store(self, ready: Ready) -> None:
-        """Make a Ready durable, then send its ``messages_after_sync``. Raises CannotStore."""
+        """Make a Ready durable, then send its ``messages_after_sync``. Raises StorageFailed."""
         write = make_log_write(ready, self._codec)
         size = len(write.records)
         leads = bool(ready.entries and ready.messages)  # only a leader sends what it stores
@@ -102,7 +102,7 @@ class Disk:
             try:
                 durable = self._persister.write_now(write)
             except Exception as error:
-                raise CannotStore(explain_log_failure(error)) from error
+                raise StorageFailed(describe_write_error(error)) from error
         self._unsynced.append((ready.number, ready.messages_after_sync))
         self.bytes_unsynced += size
         if durable is None:
@@ -122,11 +122,11 @@ class Disk:
         self.bytes_since_snapshot = 0
         self._persister.save_snapshot(meta, pieces)
 
-    def _report_from_thread(self, report: Report) -> None:
+    def _report_from_thread(self, report: PersisterEvent) -> None:
         with suppress(RuntimeError):  # the loop has ended, and nobody waits for this any more
             self._loop.call_soon_threadsafe(self._reported, report)
 
-    def _reported(self, report: Report) -> None:
+    def _reported(self, report: PersisterEvent) -> None:
         if isinstance(report, Durable):
             self._synced(report)
         elif isinstance(report, SnapshotSaved):
@@ -136,7 +136,7 @@ class Disk:
             logger.warning("%s", report.text)
             self._loop.call_later(SECONDS_AFTER_FAILED_SNAPSHOT, self._allow_snapshot)
         elif isinstance(report, DiskFull):
-            self.trouble = report.text
+            self.full_reason = report.text
             self._outcomes.troubled()
         elif isinstance(report, DiskFailed):
             self._outcomes.failed(report.text)
@@ -147,14 +147,14 @@ class Disk:
 
     def _synced(self, report: Durable) -> None:
         self._last_sync_seconds = report.seconds
-        if not self.given_up:
+        if not self.node_failed:
             self._outcomes.durable(report.number)
             while self._unsynced and self._unsynced[0][0] <= report.number:
                 _, messages = self._unsynced.popleft()
                 if messages:
                     self._outcomes.send(messages)
         # After the messages: others wait for those.
-        self.times.add(report.seconds)
+        self.sync_latency.add(report.seconds)
         self.syncs += 1
         self.sync_seconds += report.seconds
         self.bytes_written += report.size

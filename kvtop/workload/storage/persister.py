@@ -25,15 +25,15 @@ from kvtop.workload.raft.log import entries_after
 from kvtop.workload.raft.types import Entry, HardState, Ready, Snapshot, SnapshotMeta
 from kvtop.workload.storage import wal
 from kvtop.workload.storage.directory import (
-    REPLACE_NODE,
+    REPLACE_NODE_HINT,
     lock_directory,
     make_directory,
     sync_directory,
 )
 from kvtop.workload.storage.snapshots import (
     SnapshotFile,
-    newest_snapshot,
-    remove_older,
+    open_newest_snapshot,
+    remove_other_snapshots,
     save_snapshot,
 )
 from kvtop.workload.storage.wal_records import (
@@ -43,7 +43,7 @@ from kvtop.workload.storage.wal_records import (
     restart_record,
     truncate_record,
 )
-from kvtop.workload.tracing import MIN_HOLD_SECONDS, Tracer
+from kvtop.workload.tracing import MIN_STALL_SECONDS, Tracer
 
 
 @immutable
@@ -98,7 +98,7 @@ class SnapshotFailed:
     text: str
 
 
-Report = Durable | SnapshotSaved | DiskFailed | DiskFull | SnapshotFailed
+PersisterEvent = Durable | SnapshotSaved | DiskFailed | DiskFull | SnapshotFailed
 T = TypeVar("T")
 
 _SHORTAGES = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.ENOMEM)
@@ -136,7 +136,7 @@ def _is_shortage(error: Exception) -> bool:
     return isinstance(error, MemoryError) or getattr(error, "errno", 0) in _SHORTAGES
 
 
-def explain_log_failure(error: Exception) -> str:
+def describe_write_error(error: Exception) -> str:
     if _is_shortage(error):
         return f"no more writes: {str(error) or 'no memory'}. Make space, and this node goes on."
     return f"writing the log failed: {error}. Look after the disk, then start it again."
@@ -181,7 +181,7 @@ class Persister:
         # The threads.
         self._queue: queue.SimpleQueue[LogWrite | int | None] = queue.SimpleQueue()
         """Writes; the index of a snapshot, which replaces older segments; None to stop."""
-        self._report: Callable[[Report], None] = lambda report: None
+        self._report: Callable[[PersisterEvent], None] = lambda report: None
         self._thread: threading.Thread | None = None
         self._spare_thread: threading.Thread | None = None
         """Fills the next segment with zeros."""
@@ -194,7 +194,7 @@ class Persister:
         started = time.monotonic()
         for leftover in self._log_directory.glob("*.tmp"):
             leftover.unlink(missing_ok=True)
-        self.snapshot = newest_snapshot(self._snapshot_directory)
+        self.snapshot = open_newest_snapshot(self._snapshot_directory)
         meta = self.snapshot.meta if self.snapshot else bootstrap(())
         scan, replay, wal_bytes = wal.Scan(), Replay(), 0
         for batch in wal.read_batches(self._log_directory, scan):
@@ -204,12 +204,12 @@ class Persister:
         if replay.restarted_at is not None and replay.restarted_at > meta.index:
             raise wal.DamagedLog(
                 f"{self._snapshot_directory} lacks the snapshot at {replay.restarted_at} that "
-                f"the log goes on from. {REPLACE_NODE}"
+                f"the log goes on from. {REPLACE_NODE_HINT}"
             )
         try:
             entries = list(entries_after(meta, replay.entries))
         except ValueError as error:
-            raise wal.DamagedLog(f"{error}. {REPLACE_NODE}") from None
+            raise wal.DamagedLog(f"{error}. {REPLACE_NODE_HINT}") from None
         self._segments = scan.segments
         self._last_batch = scan.number
         self._hard_state = replay.hard_state
@@ -227,12 +227,12 @@ class Persister:
             replay.hard_state, self.snapshot, entries, scan.torn_bytes, seconds, wal_bytes
         )
 
-    def start(self, report: Callable[[Report], None]) -> None:
+    def start(self, report: Callable[[PersisterEvent], None]) -> None:
         self._report = report
         self._thread = start_thread("wal", self._write_log)
 
     def trace(self, tracer: Tracer) -> None:
-        """Report slow syncs; call it after ``start``."""
+        """PersisterEvent slow syncs; call it after ``start``."""
         assert self._thread is not None
         tracer.follow_disk_thread(self._thread)
         self._tracer = tracer
@@ -288,7 +288,7 @@ class Persister:
         return len(self._segments)
 
     @property
-    def waiting(self) -> int:
+    def queue_length(self) -> int:
         return self._queue.qsize()
 
     # --- the writer's thread -------------------------------------------------------------------
@@ -304,7 +304,7 @@ class Persister:
                 if must_stop:
                     return
         except Exception as error:
-            self._report(DiskFailed(explain_log_failure(error)))
+            self._report(DiskFailed(describe_write_error(error)))
 
     def _take_waiting(self) -> tuple[list[LogWrite], bool]:
         """Return all writes that wait, and whether the thread must stop after them."""
@@ -352,7 +352,7 @@ class Persister:
                     save_snapshot, self._snapshot_directory, snapshot.meta, [snapshot.data]
                 )
             self._with_space(self._write_batch, restart_record(index))
-            remove_older(self._snapshot_directory, self.snapshot)
+            remove_other_snapshots(self._snapshot_directory, self.snapshot)
         self._remove_segments(index)
 
     def _with_space(self, write: Callable[..., T], *arguments: object) -> T:
@@ -365,7 +365,7 @@ class Persister:
                     raise
                 if not self._waits_for_space:
                     self._waits_for_space = True
-                    self._report(DiskFull(explain_log_failure(error)))
+                    self._report(DiskFull(describe_write_error(error)))
                 if self._stopping.wait(0.5):
                     raise
                 if self.snapshot is not None:
@@ -388,7 +388,7 @@ class Persister:
         os.fdatasync(self._descriptor)
         self._failed = False
         seconds = time.monotonic() - started
-        if seconds >= MIN_HOLD_SECONDS and self._tracer is not None:
+        if seconds >= MIN_STALL_SECONDS and self._tracer is not None:
             self._tracer.slow_sync(started, started + seconds)
         segment = self._segments[-1]
         self._last_batch += 1
@@ -463,7 +463,7 @@ class Persister:
                 if file is None or file.meta.index < meta.index:
                     pieces = self._until_stopped(pieces)
                     file = self.snapshot = save_snapshot(self._snapshot_directory, meta, pieces)
-                    remove_older(self._snapshot_directory, file)
+                    remove_other_snapshots(self._snapshot_directory, file)
         except _Stopped:
             return
         except Exception as error:

@@ -16,7 +16,7 @@ from typing import BinaryIO
 
 from kvtop.util.immutable import immutable
 from kvtop.workload.raft.types import Configuration, SnapshotMeta
-from kvtop.workload.storage.directory import REPLACE_NODE, sync_directory
+from kvtop.workload.storage.directory import REPLACE_NODE_HINT, sync_directory
 
 _HEADER = struct.Struct("<8sIII")
 _MAGIC = b"KVTOPSNP"
@@ -97,7 +97,7 @@ def encode_snapshot(
     return len(head), size, crc
 
 
-def newest_snapshot(directory: Path) -> SnapshotFile | None:
+def open_newest_snapshot(directory: Path) -> SnapshotFile | None:
     """Open the newest snapshot, and verify its checksums; remove half-written ones.
 
     Raises DamagedSnapshot: older ones do not help, because the log behind them is gone.
@@ -109,10 +109,10 @@ def newest_snapshot(directory: Path) -> SnapshotFile | None:
     try:
         return open_snapshot(paths[-1]) if paths else None
     except DamagedSnapshot as error:
-        raise DamagedSnapshot(f"{error}. {REPLACE_NODE}") from None
+        raise DamagedSnapshot(f"{error}. {REPLACE_NODE_HINT}") from None
 
 
-def remove_older(directory: Path, kept: SnapshotFile) -> None:
+def remove_other_snapshots(directory: Path, kept: SnapshotFile) -> None:
     for path in directory.glob("*.snapshot"):
         if path != kept.path:
             path.unlink()

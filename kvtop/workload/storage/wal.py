@@ -23,7 +23,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from kvtop.workload.storage.directory import REPLACE_NODE, sync_directory
+from kvtop.workload.storage.directory import REPLACE_NODE_HINT, sync_directory
 
 SEGMENT_SIZE = 16 << 20
 _HEADER = struct.Struct("<8sIQQI")
@@ -189,14 +189,14 @@ def _measure_torn_batch(data: bytes, position: int, segment: Segment, is_last: b
     if not _is_torn(data, position):
         raise DamagedLog(
             f"{segment.path} has a damaged last batch at byte {position}: it was written whole, "
-            f"and its entries may have been acknowledged. {REPLACE_NODE}"
+            f"and its entries may have been acknowledged. {REPLACE_NODE_HINT}"
         )
     return size
 
 
 def _refusal(path: Path, problem: str) -> str:
     where = f"{path} {problem}, and the log goes on behind it: it is damaged in its middle"
-    return f"{where}. {REPLACE_NODE}"
+    return f"{where}. {REPLACE_NODE_HINT}"
 
 
 def _read_header(path: Path, data: bytes) -> Segment:
@@ -205,7 +205,7 @@ def _read_header(path: Path, data: bytes) -> Segment:
         fields = _HEADER.pack(magic, version, sequence, salt, 0)
         if magic == _MAGIC and version == _VERSION and crc == zlib.crc32(fields):
             return Segment(path, sequence, salt, len(data))
-    raise DamagedLog(f"{path} has no valid header. {REPLACE_NODE}")
+    raise DamagedLog(f"{path} has no valid header. {REPLACE_NODE_HINT}")
 
 
 def _batch_at(data: bytes, position: int, segment: Segment) -> Batch | None:

@@ -133,7 +133,7 @@ class ForkedNode:
         self.signal(signal.SIGKILL)
 
 
-def end_group(pid: int) -> None:
+def kill_group(pid: int) -> None:
     """Kill a process, and its group if it leads one."""
     for kill in (os.killpg, os.kill):
         with suppress(ProcessLookupError, PermissionError):
@@ -149,7 +149,7 @@ def _read_stat(pid: int) -> tuple[str, str, int]:
     return fields[0], fields[19], int(fields[49])
 
 
-def forked_by(pid: int) -> list[int]:
+def living_children(pid: int) -> list[int]:
     """Return the living children of a process, the oldest first."""
     return [child for child in _children_of(pid) if _read_stat(child)[0] not in ("", "Z", "X")]
 
@@ -170,7 +170,7 @@ def reap_orphans(known: Collection[int]) -> None:
                 os.waitpid(pid, os.WNOHANG)
 
 
-def end_orphans() -> None:
+def kill_orphans() -> None:
     """Kill what dead children have started (`adopt_orphans`). Processes of other users run on."""
     foreign: set[int] = set()
     while pids := set(_children_of(os.getpid())) - foreign:
@@ -212,7 +212,7 @@ class LineReader:
             pass
 
 
-class Leftovers:
+class TemporaryFiles:
     """Files to remove: what perf support writes for each PID, and what the user names."""
 
     def __init__(self) -> None:

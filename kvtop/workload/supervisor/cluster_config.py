@@ -64,21 +64,21 @@ def parse_classic(text: str, path: Path) -> ClusterConfig:
             continue
         match = _CLASSIC.fullmatch(stripped)
         if match is None:
-            raise bad_line(path, number, "expected nodeNip=HOST or nodeNport=PORT")
+            raise config_error(path, number, "expected nodeNip=HOST or nodeNport=PORT")
         node, key, value = int(match[1]), match[2], match[3]
         if node in (hosts if key == "ip" else ports):
-            raise bad_line(path, number, f"node{node}{key} is given twice")
+            raise config_error(path, number, f"node{node}{key} is given twice")
         if key == "ip":
             hosts[node] = value, number
         else:
             ports[node] = _port(value, path, number), number
     if not hosts and not ports:
-        raise bad_line(path, 1, "names no node")
+        raise config_error(path, 1, "names no node")
     if incomplete := hosts.keys() ^ ports.keys():
         node = min(incomplete)
         line_number = (hosts.get(node) or ports[node])[1]
         missing = "port" if node in hosts else "ip"
-        raise bad_line(path, line_number, f"node{node} has no node{node}{missing}")
+        raise config_error(path, line_number, f"node{node} has no node{node}{missing}")
     nodes = {
         node: NodeConfig(node, NodeAddress(hosts[node][0], ports[node][0]))
         for node in sorted(hosts)
@@ -92,7 +92,7 @@ def read_toml(text: str, path: Path) -> dict[str, Any]:
         return tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
         match = re.search(r"line (\d+)", str(error))
-        raise bad_line(path, int(match[1]) if match else 1, str(error)) from None
+        raise config_error(path, int(match[1]) if match else 1, str(error)) from None
 
 
 def parse_toml(text: str, path: Path) -> ClusterConfig:
@@ -100,22 +100,24 @@ def parse_toml(text: str, path: Path) -> ClusterConfig:
     lines = [n for n, line in enumerate(text.splitlines(), 1) if re.match(r"\s*\[\[node]]", line)]
     unknown = data.keys() - {"node", "dir"}
     if unknown:
-        raise bad_line(path, line_of(text, sorted(unknown)[0]), f"unknown key {sorted(unknown)[0]}")
+        raise config_error(
+            path, find_key_line(text, sorted(unknown)[0]), f"unknown key {sorted(unknown)[0]}"
+        )
     tables = data.get("node")
     if not isinstance(tables, list) or not tables or len(lines) != len(tables):
-        raise bad_line(path, 1, "needs a [[node]] table for each node")
+        raise config_error(path, 1, "needs a [[node]] table for each node")
     nodes: dict[int, NodeConfig] = {}
     line_by_node: dict[int, int] = {}
     for position, (table, number) in enumerate(zip(tables, lines, strict=True)):
         config = _toml_node(table, position, path, text, number)
         if config.id in nodes:
-            raise bad_line(path, number, f"node {config.id} is given twice")
+            raise config_error(path, number, f"node {config.id} is given twice")
         nodes[config.id] = config
         line_by_node[config.id] = number
     _check_unique(nodes, path, line_by_node)
     directory = data.get("dir")
     if directory is not None and not isinstance(directory, str):
-        raise bad_line(path, line_of(text, "dir"), "dir must be a string")
+        raise config_error(path, find_key_line(text, "dir"), "dir must be a string")
     return ClusterConfig(nodes, Path(directory) if directory else None)
 
 
@@ -123,14 +125,18 @@ def _toml_node(table: Any, position: int, path: Path, text: str, number: int) ->
     unknown = table.keys() - {"id", "host", "port", "resp_port", "status_port"}
     if unknown:
         name = sorted(unknown)[0]
-        raise bad_line(path, line_of(text, name, number), f"unknown key {name} in this table")
+        raise config_error(
+            path, find_key_line(text, name, number), f"unknown key {name} in this table"
+        )
     if not isinstance(table.get("host"), str) or "port" not in table:
-        raise bad_line(path, number, "this table needs a host (a string) and a port")
+        raise config_error(path, number, "this table needs a host (a string) and a port")
     node = table.get("id", position)
     if type(node) is not int or not 0 <= node <= 9999:
-        raise bad_line(path, line_of(text, "id", number), "id must be an integer from 0 to 9999")
+        raise config_error(
+            path, find_key_line(text, "id", number), "id must be an integer from 0 to 9999"
+        )
     ports = {
-        name: _port(str(table[name]), path, line_of(text, name, number))
+        name: _port(str(table[name]), path, find_key_line(text, name, number))
         for name in ("port", "resp_port", "status_port")
         if name in table
     }
@@ -144,17 +150,17 @@ def _check_unique(nodes: dict[int, NodeConfig], path: Path, lines: dict[int, int
             address = NodeAddress(config.address.host, port)
             if port and address in taken:
                 text = f"node {node} uses {address}, as node {taken[address]} does"
-                raise bad_line(path, lines[node], text)
+                raise config_error(path, lines[node], text)
             taken[address] = node
 
 
 def _port(text: str, path: Path, number: int) -> int:
     if not (text.isascii() and text.isdigit() and 1 <= int(text) <= 65535):
-        raise bad_line(path, number, f"{text!r} is not a port from 1 to 65535")
+        raise config_error(path, number, f"{text!r} is not a port from 1 to 65535")
     return int(text)
 
 
-def line_of(text: str, key: str, first: int = 1) -> int:
+def find_key_line(text: str, key: str, first: int = 1) -> int:
     """Return the number of the line, from ``first`` on, that sets ``key``; ``first`` if none."""
     for number, line in enumerate(text.splitlines()[first - 1 :], first):
         if re.match(rf"\s*\[*{re.escape(key)}\b", line):
@@ -162,5 +168,5 @@ def line_of(text: str, key: str, first: int = 1) -> int:
     return first
 
 
-def bad_line(path: Path, number: int, text: str) -> ConfigError:
+def config_error(path: Path, number: int, text: str) -> ConfigError:
     return ConfigError(f"{path}:{number}: {text}")

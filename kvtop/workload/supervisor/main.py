@@ -26,18 +26,18 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from kvtop.workload.process import adopt_orphans
+from kvtop.workload.supervisor.child_output import INTERVAL, ChildOutputParser
 from kvtop.workload.supervisor.children import (
     UNKNOWN_EXIT_CODE,
     ForkedNode,
-    Leftovers,
     LineReader,
     SupervisedChild,
-    end_orphans,
-    forked_by,
+    TemporaryFiles,
+    kill_orphans,
+    living_children,
     reap_orphans,
     remove_perf_files,
 )
-from kvtop.workload.supervisor.lines import INTERVAL, ClusterLines
 from kvtop.workload.supervisor.plan import LAUNCHER, Plan, make_plan
 from kvtop.workload.supervisor.protocol import (
     SLOW_DISK_DELAY,
@@ -80,7 +80,7 @@ _PAUSE_SECONDS = 0.01
 _CHECK_SECONDS = 0.25
 _MIN_NODE_SECONDS = 0.7
 """A child of the launcher that lives so long is a node: scripts run other things first."""
-MAX_WAITING = 4 << 20
+MAX_BUFFERED_BYTES = 4 << 20
 """Bytes kept for a slow reader; further lines are dropped."""
 
 
@@ -96,10 +96,10 @@ class Supervisor:
     def __init__(self) -> None:
         self._selector = selectors.DefaultSelector()
         self._writer = EventWriter(sys.stdout.fileno())
-        self._leftovers = Leftovers()
+        self._leftovers = TemporaryFiles()
         self._children: dict[str, SupervisedChild | ForkedNode] = {}
         self._plan = Plan({}, {})
-        self._lines: ClusterLines | ExternalStoreLines = ClusterLines(self._emit)
+        self._lines: ChildOutputParser | ExternalStoreLines = ChildOutputParser(self._emit)
         self._next_check = 0.0
         self._serves = False
         self._failed_clients: set[str] = set()
@@ -143,7 +143,7 @@ class Supervisor:
         if now >= self._next_check:
             self._next_check = now + _CHECK_SECONDS
             self._find_forked(now)
-            self._lines.look(now)
+            self._lines.poll(now)
             if self._serves:
                 self._launch_clients()
         self._writer.flush()
@@ -231,7 +231,7 @@ class Supervisor:
         if LAUNCHER in self._plan.commands:
             for child in self._children.values():
                 child.kill()
-            end_orphans()
+            kill_orphans()
             self._reap()
             self._serves = False
             self._launch_nodes()
@@ -309,9 +309,9 @@ class Supervisor:
             return
         launcher = self._children.get(LAUNCHER)
         if launcher is not None:
-            pids = forked_by(launcher.pid)
+            pids = living_children(launcher.pid)
         else:
-            pids = [pid for pid in forked_by(os.getpid()) if pid in self._orphans]
+            pids = [pid for pid in living_children(os.getpid()) if pid in self._orphans]
         new_pids = [pid for pid in pids if pid not in known_pids]
         self._first_seen = {pid: self._first_seen.get(pid, now) for pid in new_pids}
         nodes = [pid for pid, seen in self._first_seen.items() if now - seen >= _MIN_NODE_SECONDS]
@@ -338,7 +338,7 @@ class Supervisor:
         now = time.monotonic()
         last = self._lines.ended(child.name)
         if child.kind == LAUNCHER:
-            self._orphans = forked_by(os.getpid())
+            self._orphans = living_children(os.getpid())
             has_failed = code != 0 or not self._orphans  # a script may leave nodes and end with 0
             if has_failed and code != -signal.SIGKILL:  # that was this process
                 how = f"exited with code {code}" if code >= 0 else f"was ended by signal {-code}"
@@ -376,7 +376,7 @@ class Supervisor:
         for child in self._children.values():
             with suppress(PermissionError):
                 child.kill()
-        end_orphans()
+        kill_orphans()
         pids = [child.pid for child in self._children.values()]
         self._reap()
         for pid in pids:
@@ -406,7 +406,7 @@ class EventWriter:
 
     def write(self, line: bytes) -> None:
         """Send a line now or later, never half of it."""
-        if len(self._waiting) + len(line) > MAX_WAITING:
+        if len(self._waiting) + len(line) > MAX_BUFFERED_BYTES:
             self.dropped += 1
             return
         self._waiting += line

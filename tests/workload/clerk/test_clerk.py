@@ -176,7 +176,7 @@ async def test_writes_of_one_turn_share_an_entry_and_keep_their_own_results(
     before = node.server.raft.log.committed
     counts = await asyncio.gather(*(clerk.increment(b"n") for clerk in clerks))
     assert sorted(counts) == list(range(1, 21))
-    assert len({clerk.number for clerk in clerks}) == 20
+    assert len({clerk.request_number for clerk in clerks}) == 20
     assert node.server.raft.log.committed == before + 1
     large = clerks[0].append(b"a", b"2")  # it copies a value of any size
     *counts, answer = await asyncio.gather(*(c.increment(b"n") for c in clerks[1:]), large)
@@ -200,13 +200,13 @@ async def test_a_write_in_doubt_is_not_repeated_in_a_new_session(
 ) -> None:
     clerk = Clerk(pair)
     await clerk.put(b"a", b"1")
-    first = clerk.client
+    first = clerk.client_id
     answers = iter((kv.UNKNOWN_OUTCOME, kv.SESSION_EXPIRED))
     for fake in fakes:
         fake.on_write = lambda call: _FakeNode.answer(call, next(answers))
     with pytest.raises(SessionExpired):
         await clerk.put(b"a", b"1")
-    assert clerk.client != first
+    assert clerk.client_id != first
 
 
 async def test_gives_up_at_the_deadline(fakes: list[_FakeNode], pair: Cluster) -> None:

@@ -13,7 +13,7 @@ from kvtop.workload.node.kvserver import Options
 from kvtop.workload.node.main import Node
 from kvtop.workload.raft.types import Heartbeat
 from kvtop.workload.rpc.peers import NodeAddress
-from kvtop.workload.storage.directory import Identity, read_identity, remember_identity
+from kvtop.workload.storage.directory import Identity, load_or_save_identity, read_identity
 from kvtop.workload.supervisor.plan import free_ports
 from tests.collectors.helpers import until
 from tests.workload.conftest import leader_of, started
@@ -96,11 +96,11 @@ async def test_old_members_do_not_come_between_after_a_forced_new_cluster(
 def test_a_directory_remembers_whose_it_is(tmp_path: Path) -> None:
     first = Identity(1, 77, (0, 1, 2))
     assert read_identity(tmp_path / "new") is None
-    assert remember_identity(tmp_path / "new", first) == first
+    assert load_or_save_identity(tmp_path / "new", first) == first
     # The next command line may name more nodes: the voters before the first entry stay.
-    assert remember_identity(tmp_path / "new", Identity(1, 5, (0, 1, 2, 3, 4))) == first
+    assert load_or_save_identity(tmp_path / "new", Identity(1, 5, (0, 1, 2, 3, 4))) == first
     with pytest.raises(ValueError, match="data of node 1, not 2"):
-        remember_identity(tmp_path / "new", Identity(2, 77, (0, 1, 2)))
+        load_or_save_identity(tmp_path / "new", Identity(2, 77, (0, 1, 2)))
     (tmp_path / "new" / "identity.json").write_text('{"node": 1, "cluster": 77, "voters": []}')
     with pytest.raises(ValueError, match="data of another version"):
         read_identity(tmp_path / "new")

@@ -150,7 +150,7 @@ async def test_random_commands_have_the_answers_of_redis(
         answers = zip(asked, await ours.ask(asked), await theirs.ask(asked), strict=True)
         assert not [each for each in answers if not _same(*each)][:3]
     await ours.ask([[b"DISCARD"]])
-    assert [piece async for piece in clerk.copy_state()]
+    assert [piece async for piece in clerk.stream_backup()]
     values = [node.server.machine.get(key) for key in KEYS]
     again = await restarted(node)
     assert [again.server.machine.get(key) for key in KEYS] == values

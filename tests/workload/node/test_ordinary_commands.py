@@ -13,7 +13,7 @@ import pytest
 import redis.asyncio
 
 from kvtop.workload.clerk.clerk import Clerk, Cluster, Refused
-from kvtop.workload.node.backups import MAX_COPIES
+from kvtop.workload.node.backups import MAX_OPEN_BACKUPS
 from kvtop.workload.node.kvserver import Options
 from kvtop.workload.node.limits import MAX_KEYS, MAX_VALUE_BYTES
 from kvtop.workload.node.main import Node
@@ -35,7 +35,7 @@ async def test_a_lock_that_ends_after_the_last_moment(
     for _ in range(3):
         with pytest.raises(redis.ResponseError, match="invalid expire time"):
             await lock.extend(9e15)
-    assert [piece async for piece in clerk.copy_state()]
+    assert [piece async for piece in clerk.stream_backup()]
     again = await restarted(node)
     assert again.server.machine.get(b"lock") is not None
     await again.stop()
@@ -110,8 +110,8 @@ async def test_commands_that_are_for_nodes_or_sessions_only(node: Node, clerk: C
     await clerk.put(b"a", b"1")
     ask(operation=kv.REMOVE_EXPIRED, expires=2**64 - 1)
     ask(operation=99)
-    ask(operation=kv.SET, client=clerk.client, sequence=0)
-    ask(operation=kv.READ_MANY, client=clerk.client, sequence=9)
+    ask(operation=kv.SET, client=clerk.client_id, sequence=0)
+    ask(operation=kv.READ_MANY, client=clerk.client_id, sequence=9)
     ask(operation=kv.OPEN_SESSION, client=7)
     assert [answer.status for answer in answers] == [kv.INVALID] * 5
 
@@ -224,7 +224,7 @@ async def test_a_transaction_with_long_answers_is_refused(client: redis.asyncio.
 async def test_backups_that_nobody_goes_on_with_are_forgotten(clerk: Clerk) -> None:
     for number in range(3):
         await clerk.put(b"%d" % number, bytes(MAX_VALUE_BYTES // 2))
-    first, *others = [clerk.copy_state() for _ in range(MAX_COPIES + 1)]
+    first, *others = [clerk.stream_backup() for _ in range(MAX_OPEN_BACKUPS + 1)]
     for copy in (first, *others):
         await anext(copy)
     with pytest.raises(Refused, match="begin the backup again"):

@@ -29,11 +29,11 @@ from kvtop.workload.storage.persister import (
     Durable,
     LogWrite,
     Persister,
+    PersisterEvent,
     Recovered,
-    Report,
     SnapshotFailed,
     SnapshotSaved,
-    explain_log_failure,
+    describe_write_error,
 )
 from kvtop.workload.storage.snapshots import DamagedSnapshot, SnapshotFile
 from kvtop.workload.storage.wal_records import entries_record, hard_state_record
@@ -56,7 +56,7 @@ class _Log:
     def __init__(self, directory: Path, segment_size: int = SEGMENT) -> None:
         self.persister = Persister(directory, segment_size)
         self.recovered: Recovered = self.persister.recover()
-        self.reports: queue.SimpleQueue[Report] = queue.SimpleQueue()
+        self.reports: queue.SimpleQueue[PersisterEvent] = queue.SimpleQueue()
         self.persister.start(self.reports.put)
         self._number = 0
 
@@ -66,7 +66,7 @@ class _Log:
         last: int = 0,
         state: HardState | None = None,
         snapshot: Snapshot | None = None,
-    ) -> Report:
+    ) -> PersisterEvent:
         self._number += 1
         write = LogWrite(self._number, records, last, state, snapshot)
         if snapshot is None and self._number % 2:
@@ -74,21 +74,21 @@ class _Log:
             try:
                 durable = self.persister.write_now(write)
             except OSError as error:
-                return DiskFailed(explain_log_failure(error))
+                return DiskFailed(describe_write_error(error))
             if durable is not None:
                 return durable
         self.persister.write(write)
         return self.reports.get(timeout=20)
 
-    def append(self, first: int, datas: list[bytes], term: int = 1) -> Report:
+    def append(self, first: int, datas: list[bytes], term: int = 1) -> PersisterEvent:
         batch = _entries(first, datas, term)
         last = first + len(datas) - 1
         return self.write(entries_record(first, len(batch), pack_entries(batch)), last)
 
-    def vote(self, state: HardState) -> Report:
+    def vote(self, state: HardState) -> PersisterEvent:
         return self.write(hard_state_record(state), 0, state)
 
-    def snapshot(self, index: int, data: bytes) -> Report:
+    def snapshot(self, index: int, data: bytes) -> PersisterEvent:
         self.persister.save_snapshot(SnapshotMeta(index, 1, CONFIG), [data])
         return self.reports.get(timeout=20)
 

@@ -6,7 +6,7 @@ import os
 import threading
 
 from kvtop.workload.supervisor.children import LineReader
-from kvtop.workload.supervisor.main import MAX_WAITING, EventWriter
+from kvtop.workload.supervisor.main import MAX_BUFFERED_BYTES, EventWriter
 
 LINE = b"x" * 999 + b"\n"
 
@@ -14,7 +14,7 @@ LINE = b"x" * 999 + b"\n"
 def test_a_reader_that_does_not_read_is_not_waited_for() -> None:
     source, sink = os.pipe()
     writer = EventWriter(sink)
-    for _ in range(2 * MAX_WAITING // len(LINE)):
+    for _ in range(2 * MAX_BUFFERED_BYTES // len(LINE)):
         writer.write(LINE)
     assert writer.dropped > 0
     received = bytearray()
@@ -29,7 +29,7 @@ def test_a_reader_that_does_not_read_is_not_waited_for() -> None:
     os.close(sink)
     reader.join()
     os.close(source)
-    assert len(received) > MAX_WAITING - 2 * len(LINE)
+    assert len(received) > MAX_BUFFERED_BYTES - 2 * len(LINE)
     assert set(bytes(received).split(b"\n")[:-1]) == {LINE[:-1]}
 
 

@@ -16,7 +16,7 @@ INTERVAL = 0.5
 _LEVELS = {"DEBUG": "debug", "INFO": "info", "WARNING": "warning", "ERROR": "error"}
 
 
-class ClusterLines:
+class ChildOutputParser:
     """Of kvtop's store and of etcd; `ExternalStoreLines` has the same methods for other stores."""
 
     def __init__(self, emit: Callable[[Event], None]) -> None:
@@ -39,7 +39,7 @@ class ClusterLines:
         self._clients.discard(name)
         return ""
 
-    def look(self, now: float) -> None:
+    def poll(self, now: float) -> None:
         """Go on without the clients that are late; call it several times a second."""
         if self._parts and now >= self._parts[0]["time"] + 0.2 * INTERVAL:
             self._emit_sums()

@@ -15,7 +15,7 @@ Requests = Sequence[tuple[Any, ...]]
 """Proposals or pending reads; the last item of each is the function that answers it."""
 
 
-class Turns:
+class BatchTracer:
     """The turns that wait for a majority, with the time when the leader took their requests.
 
     Writes have a number, the index of their last log entry, and reads the number of their round.

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from kvtop.workload.clerk.stress import next_end
+from kvtop.workload.clerk.stress import next_interval_end
 from kvtop.workload.histogram import Histogram
-from kvtop.workload.supervisor.lines import ClusterLines
+from kvtop.workload.supervisor.child_output import ChildOutputParser
 from kvtop.workload.supervisor.protocol import Error, Event, Stress
 
 
@@ -37,14 +37,16 @@ def events() -> list[Any]:
 
 
 @pytest.fixture
-def lines(events: list[Event]) -> ClusterLines:
-    lines = ClusterLines(events.append)
+def lines(events: list[Event]) -> ChildOutputParser:
+    lines = ChildOutputParser(events.append)
     lines.started("client0", "client")
     lines.started("client1", "client")
     return lines
 
 
-def test_waits_for_all_processes_of_an_interval(lines: ClusterLines, events: list[Stress]) -> None:
+def test_waits_for_all_processes_of_an_interval(
+    lines: ChildOutputParser, events: list[Stress]
+) -> None:
     lines.output("client0", part(1.5, [0.001] * 90))
     assert not events
     lines.output("client1", part(1.5, [0.1] * 10, errors=3))
@@ -55,7 +57,7 @@ def test_waits_for_all_processes_of_an_interval(lines: ClusterLines, events: lis
     assert stress.p99 == pytest.approx(0.1, rel=0.02)
 
 
-def test_totals_grow_and_intervals_do_not(lines: ClusterLines, events: list[Stress]) -> None:
+def test_totals_grow_and_intervals_do_not(lines: ChildOutputParser, events: list[Stress]) -> None:
     lines.ended("client1")
     for number in range(1, 4):
         lines.output("client0", part(number * 0.5, [0.001] * 10, errors=1))
@@ -65,14 +67,14 @@ def test_totals_grow_and_intervals_do_not(lines: ClusterLines, events: list[Stre
 
 
 def test_an_interval_without_operations_has_no_latency(
-    lines: ClusterLines, events: list[Stress]
+    lines: ChildOutputParser, events: list[Stress]
 ) -> None:
     lines.output("client0", part(1.0, []))
     lines.output("client1", part(1.0, []))
     assert (events[0].p50, events[0].p999) == (None, None)
 
 
-def test_a_bad_part_is_refused(lines: ClusterLines, events: list[Error]) -> None:
+def test_a_bad_part_is_refused(lines: ChildOutputParser, events: list[Error]) -> None:
     lines.output("client0", part(1.0, [0.1], latency={}))
     assert events[0].message.startswith("client0 wrote a bad line: ")
 
@@ -80,18 +82,18 @@ def test_a_bad_part_is_refused(lines: ClusterLines, events: list[Error]) -> None
 @pytest.mark.parametrize("halted", [0.0, 0.3, 0.5, 1.3, 7.0])
 def test_a_process_that_was_halted_comes_back_to_the_common_intervals(halted: float) -> None:
     """Else its figures are never added to those of the others again."""
-    end = next_end(10.0, 10.001 + halted, 0.5)
+    end = next_interval_end(10.0, 10.001 + halted, 0.5)
     assert end % 0.5 == 0 and 10.001 + halted < end <= 10.501 + halted
-    assert next_end(end, end - 0.0005, 0.5) == end + 0.5, "a timer that fires early"
+    assert next_interval_end(end, end - 0.0005, 0.5) == end + 0.5, "a timer that fires early"
 
 
 def test_a_late_process_is_left_out_of_an_interval_that_was_told(
-    lines: ClusterLines, events: list[Stress]
+    lines: ChildOutputParser, events: list[Stress]
 ) -> None:
     lines.output("client0", part(1.5, [0.001]))
-    lines.look(1.55)
+    lines.poll(1.55)
     assert not events
-    lines.look(1.65)
+    lines.poll(1.65)
     assert [s.clients for s in events] == [4]
     lines.output("client1", part(1.5, [0.001]))
     assert len(events) == 1
