@@ -1,15 +1,16 @@
-"""The installed commands, and ``python -m kvtop``."""
+"""Entry points of the installed commands and of ``python -m kvtop``."""
 
 import signal
 import sys
 
-# Ctrl-C just ends the process while modules load, and at the end: Python would print a traceback.
+# During imports and at exit, Ctrl-C simply kills the process. Python would print a traceback.
 _python_handler = signal.signal(signal.SIGINT, signal.SIG_DFL)
 
 from kvtop.cli import main as cli  # noqa: E402
 
 
 def main(*command: str) -> int:
+    """Run kvtop with ``command`` inserted before the command-line arguments."""
     try:
         signal.signal(signal.SIGINT, _python_handler)
         return cli.main([*command, *sys.argv[1:]])
@@ -19,16 +20,19 @@ def main(*command: str) -> int:
         signal.signal(signal.SIGINT, signal.SIG_DFL)
 
 
-# These three are the original project's commands, under their names there.
+# The original project's programs keep their names.
 def raft_server() -> int:
+    """Run ``kvtop server``."""
     return main("server")
 
 
 def kv_stress_test() -> int:
+    """Run ``kvtop stress``."""
     return main("stress")
 
 
 def simple_stress_test() -> int:
+    """Run ``kvtop simple-stress``."""
     return main("simple-stress")
 
 

@@ -11,7 +11,7 @@ import sys
 from collections import defaultdict
 from pathlib import Path
 
-from kvtop.config.options import GROUPS
+from kvtop.config.settings import GROUPS
 from kvtop.diagnosis.explain import states_explained_by
 from kvtop.diagnosis.impact import ImpactThresholds
 from kvtop.diagnosis.rules import ALL_RULES

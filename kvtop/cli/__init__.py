@@ -1,1 +1,1 @@
-"""What a command does: one file for each verb; ``main`` finds them."""
+"""The command line: one module per command, dispatched by `main`."""

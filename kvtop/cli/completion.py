@@ -1,55 +1,52 @@
-"""``kvtop completion``: scripts that let a shell complete commands, options and their values."""
+"""``kvtop completion``: prints a shell completion script, which shtab generates."""
 
 from __future__ import annotations
 
 import argparse
 from collections.abc import Iterator
 
-from kvtop.cli.main import COMMANDS, build_parser, command_parser
-from kvtop.config.options import OPTIONS
+import shtab
+
+from kvtop.cli.main import build_parser_with_commands
+from kvtop.config.settings import OPTIONS
 
 SHELLS = ("bash", "zsh", "fish")
-_CHOICES = {flag: option.choices for option in OPTIONS for flag in option.flags}
+_PATH_COMPLETERS = {"FILE": shtab.FILE, "DIR": shtab.DIRECTORY}
+_CHOICES_BY_FLAG = {option.flag: option.choices for option in OPTIONS if option.choices}
+"""argparse does not know these choices, because `settings.load` validates the options."""
 _DESCRIPTION = """\
-Print a completion script for a shell. make install puts them where the shells look.
+Print a completion script for a shell. make install puts the scripts where the shells find them.
 
   source <(kvtop completion bash)
 """
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
+    """Declare the command's arguments."""
     parser.description = _DESCRIPTION
-    parser.add_argument("shell", choices=SHELLS, help="the shell")
+    parser.add_argument("shell", choices=SHELLS, help="the shell to generate a script for")
 
 
 def run(arguments: argparse.Namespace) -> int:
+    """Print the script."""
     print(script(arguments.shell), end="")
     return 0
 
 
 def script(shell: str) -> str:
-    import shtab
-
-    parser = build_parser()
-    for action in parser._get_positional_actions():
-        # There are no completions for a PID, and the commands take its place.
-        parser._remove_action(action)
-    commands = parser.add_subparsers()
-    for name, (_, text) in COMMANDS.items():
-        commands.add_parser(name, help=text, parents=[command_parser(name)], add_help=False)
-    for action in _actions(parser):
-        if action.metavar in ("FILE", "DIR"):
-            action.complete = shtab.FILE if action.metavar == "FILE" else shtab.DIRECTORY  # type: ignore[attr-defined]
-        elif not action.choices:
-            # argparse does not know the choices of options that kvtop checks by itself.
-            choices = next((_CHOICES[f] for f in action.option_strings if _CHOICES.get(f)), None)
-            action.choices = choices
+    """Return the completion script for one of `SHELLS`."""
+    parser = build_parser_with_commands()
+    for action in _all_actions(parser):
+        if action.metavar in _PATH_COMPLETERS:
+            action.complete = _PATH_COMPLETERS[action.metavar]  # type: ignore[attr-defined]
+        for flag in _CHOICES_BY_FLAG.keys() & action.option_strings:
+            action.choices = _CHOICES_BY_FLAG[flag]
     return shtab.complete(parser, shell)
 
 
-def _actions(parser: argparse.ArgumentParser) -> Iterator[argparse.Action]:
+def _all_actions(parser: argparse.ArgumentParser) -> Iterator[argparse.Action]:
     for action in parser._actions:
         yield action
         if isinstance(action, argparse._SubParsersAction):
             for subparser in action.choices.values():
-                yield from _actions(subparser)
+                yield from _all_actions(subparser)

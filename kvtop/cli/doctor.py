@@ -14,7 +14,7 @@ from collections.abc import Iterator, Sequence
 from itertools import groupby
 
 from kvtop.config.settings import Config, add_options, read_options
-from kvtop.config.values import Address, names_of
+from kvtop.config.values import Address, host_labels
 from kvtop.doctor.environment import all_checks
 from kvtop.doctor.perf import Check, CheckState
 from kvtop.recording.codec import Decoder
@@ -80,7 +80,7 @@ async def _checks_by_host(config: Config) -> dict[str, list[Check]]:
     results = await asyncio.gather(
         *(checks_there(config, host) for host in config.ssh), return_exceptions=True
     )
-    names = names_of(config.ssh) if len(config.ssh) > 1 else (str(config.ssh[0]),)
+    names = host_labels(config.ssh) if len(config.ssh) > 1 else (str(config.ssh[0]),)
     checks = dict[str, list[Check]]()
     for name, result in zip(names, results, strict=True):
         if isinstance(result, StartError):

@@ -10,7 +10,7 @@ from math import inf
 from kvtop.cli.input_limits import add_limit_argument, with_input_limits
 from kvtop.cli.streams import write_output
 from kvtop.config.settings import UsageError
-from kvtop.config.values import moment
+from kvtop.config.values import time_offset
 from kvtop.events import Role, StackSample
 from kvtop.formats.detect import INPUT_FORMATS_HELP, Format
 from kvtop.formats.model import ExportData, Profile, ReadOptions, SampleSink, Split
@@ -52,13 +52,17 @@ def add_input_arguments(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument(
         "--start",
-        type=moment,
+        type=time_offset,
         default=0.0,
         metavar="TIME",
         help="start of the time range: seconds, M:SS or H:MM:SS (0)",
     )
     parser.add_argument(
-        "--end", type=moment, default=inf, metavar="TIME", help="end of the time range (the end)"
+        "--end",
+        type=time_offset,
+        default=inf,
+        metavar="TIME",
+        help="end of the time range (the end)",
     )
     parser.add_argument("--title", help="title (the file's name)")
     parser.add_argument("--only", type=pattern, metavar="REGEX", help="only stacks that match")

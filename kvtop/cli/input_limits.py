@@ -6,7 +6,7 @@ import argparse
 from collections.abc import Callable
 from functools import wraps
 
-from kvtop.config.crash_log import report_defect
+from kvtop.config.crash_log import report_crash
 from kvtop.config.settings import UsageError
 from kvtop.formats.detect import MALFORMED_DATA_ERRORS
 from kvtop.util import budget
@@ -15,6 +15,7 @@ Command = Callable[[argparse.Namespace], int]
 
 
 def add_limit_argument(parser: argparse.ArgumentParser) -> None:
+    """Declare ``--no-limits``, which `with_input_limits` reads."""
     parser.add_argument(
         "--no-limits", action="store_true", help="trust the input: do not limit CPU time and memory"
     )
@@ -37,7 +38,7 @@ def with_input_limits(run: Command) -> Command:
         except MALFORMED_DATA_ERRORS as error:
             # Each value passed its reader's checks, but together they may be impossible.
             raise UsageError(
-                f"the input is damaged, or kvtop has a bug: {report_defect(error)}"
+                f"the input is corrupt, or kvtop has a bug: {report_crash(error)}"
             ) from error
 
     return limited

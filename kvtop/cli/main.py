@@ -1,4 +1,7 @@
-"""The command line, and nothing else: it loads the screen only when one is wanted."""
+"""Parses the command line, dispatches to a command, and turns errors into exit codes.
+
+Commands and the UI are imported only when they are used, which keeps start-up fast.
+"""
 
 from __future__ import annotations
 
@@ -9,12 +12,14 @@ import os
 import re
 import shlex
 import shutil
+import signal
 import sys
 from collections.abc import Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from enum import Enum
 from errno import EACCES, EDQUOT, ELOOP, ENAMETOOLONG, ENOSPC, EROFS
-from typing import NoReturn
+from types import ModuleType
+from typing import NamedTuple, NoReturn
 
 from kvtop import __version__
 from kvtop.cli import streams
@@ -23,84 +28,106 @@ from kvtop.cli.streams import OutputError
 from kvtop.config.settings import UsageError, add_options, load
 from kvtop.util.sanitize import safe_text
 
+
+class Command(NamedTuple):
+    """A subcommand.
+
+    Its module defines ``add_arguments(parser)`` and ``run(arguments) -> exit code``. If it also
+    defines ``TAKES_COMMAND``, everything after ``--`` is passed as ``arguments.command``.
+    """
+
+    module: str
+    summary: str
+    profiles: bool = False
+    """Whether it runs beside a target, and so must not take CPU time from it."""
+
+    def load(self) -> ModuleType:
+        """Import the command's module."""
+        return importlib.import_module(f"kvtop.cli.{self.module}")
+
+
 COMMANDS = {
-    "run": ("kvtop.cli.run", "run without a screen: record, print a summary"),
-    "watch": ("kvtop.cli.watch", "record for days, keep what goes wrong with its cause"),
-    "replay": ("kvtop.cli.replay", "show a recording on the same screen"),
-    "flame": ("kvtop.cli.flame", "convert a profile: SVG, folded, speedscope, pprof, Firefox"),
-    "view": ("kvtop.cli.view", "show a profile as a flamegraph in the terminal"),
-    "report": ("kvtop.cli.report", "write a report as HTML or Markdown"),
-    "diff": ("kvtop.cli.diff", "compare two runs; exit 1 if a condition fails"),
-    "server": ("kvtop.cli.store.server", "run nodes of the Raft store"),
-    "stress": ("kvtop.cli.store.stress", "load the store with a fixed number of operations"),
-    "simple-stress": ("kvtop.cli.store.simple_stress", "load the CPU only"),
-    "kv": ("kvtop.cli.store.kv", "get, put, append, delete, scan, status"),
-    "bench": ("kvtop.cli.store.bench", "benchmark kvtop, compare with a baseline"),
-    "doctor": ("kvtop.cli.doctor", "check what works here, and how to fix the rest"),
-    "serve": ("kvtop.cli.serve", "show the screen in a browser"),
-    "completion": ("kvtop.cli.completion", "print a completion script for bash, zsh or fish"),
-    "man": ("kvtop.cli.manpage", "print the man page"),
+    "run": Command("run", "profile without the UI, record, and print a summary", profiles=True),
+    "watch": Command("watch", "record continuously and save incidents", profiles=True),
+    "replay": Command("replay", "replay a recording in the UI"),
+    "flame": Command("flame", "convert a profile: SVG, folded, speedscope, pprof, Firefox"),
+    "view": Command("view", "show a profile as a flamegraph in the terminal"),
+    "report": Command("report", "write a report as HTML or Markdown"),
+    "diff": Command("diff", "compare two runs, optionally as a CI gate"),
+    "server": Command("store.server", "run nodes of the Raft store"),
+    "stress": Command("store.stress", "load the store with a fixed number of operations"),
+    "simple-stress": Command("store.simple_stress", "load the CPU only"),
+    "kv": Command("store.kv", "query the store: get, put, append, delete, scan, status"),
+    "bench": Command("store.bench", "benchmark the store and compare with a baseline"),
+    "doctor": Command("doctor", "check this system's setup and suggest fixes"),
+    "serve": Command("serve", "serve the UI to a browser"),
+    "completion": Command("completion", "print a completion script for bash, zsh or fish"),
+    "man": Command("manpage", "print the man page"),
 }
-"""Verb -> module with ``add_arguments(parser)`` and ``run(arguments) -> exit code``, and with
-``TAKES_COMMAND`` where the line may end in ``-- COMMAND``."""
-_PROFILING_COMMANDS = ("run", "watch")
-ABOUT = "Show why a program is slow: a live profile of any Linux process, by perf."
+SUMMARY = "Show why a program is slow: a live perf profile of any Linux process."
 _DESCRIPTION = """\
-{about}
+{summary}
 
 examples:
   kvtop 4211                  profile a running process
-  kvtop -- python3 app.py     start a program, profile it from its first instruction
+  kvtop -- python3 app.py     start a program and profile it from its first instruction
   kvtop --pick                choose processes from a list
-  kvtop --once 4211           print one report, without a screen
-  kvtop                       profile an example: a Raft key-value store under load
+  kvtop --once 4211           print one report instead of starting the UI
+  kvtop                       profile the demo: a Raft key-value store under load
 
-commands (kvtop help COMMAND has the options of each):
+commands (see kvtop help COMMAND):
 {commands}
 """
 _EPILOG = """\
-Every option may also come from the environment (KVTOP_CLIENTS=16) or from
-~/.config/kvtop/config.toml (clients = 16); the command line wins.
-Exit codes: 0 done, 1 failed while running, 2 bad usage or target, 128+n ended by signal n.
+Every option can also be set in the environment (KVTOP_CLIENTS=16) or in
+~/.config/kvtop/config.toml (clients = 16). The command line takes precedence.
+Exit codes: 0 success, 1 failure at run time, 2 bad usage or target, 128+N signal N.
 """
-_FILE_ERRORS = EACCES, EROFS, ENOSPC, EDQUOT, ENAMETOOLONG, ELOOP
-"""Errors that are no defect of kvtop, such as a full disk."""
-_INVALID = re.compile(r"argument (\S+): invalid \w+ value: (.*)", re.DOTALL)
-_UNKNOWN = re.compile(r"unrecognized arguments: .*?(--?[a-z][^ =]*)", re.DOTALL)
-
-
-def _did_you_mean(word: str, words: Iterable[str]) -> str:
-    """ "; did you mean ...?" where something known looks like the word, else ''."""
-    from difflib import get_close_matches
-
-    close = get_close_matches(word, words, n=1)
-    return f"; did you mean {close[0]}?" if close else ""
+_GC_THRESHOLDS = (50_000, 50, 100)
+"""Modules, stacks and frames are many and long-lived. With the defaults, GC took 5% of our CPU."""
+_ENVIRONMENT_ERRNOS = EACCES, EROFS, ENOSPC, EDQUOT, ENAMETOOLONG, ELOOP
+"""File errors that are not bugs in kvtop, such as a full disk."""
+_INVALID_VALUE = re.compile(r"argument (?P<flags>\S+): invalid \w+ value: (?P<value>.*)", re.DOTALL)
+_UNKNOWN_FLAG = re.compile(r"unrecognized arguments: .*?(?P<flag>--?[a-z][^ =]*)", re.DOTALL)
 
 
 class _Parser(argparse.ArgumentParser):
+    """Raises UsageError with a one-line message, instead of printing the usage and exiting."""
+
     def error(self, message: str) -> NoReturn:
-        if invalid := _INVALID.fullmatch(message):
-            message = f"argument {invalid[1]}: {invalid[2]} {self._wanted(invalid[1])}"
-        elif unknown := _UNKNOWN.match(message):
-            hint = _did_you_mean(unknown[1], self._option_string_actions)
+        if invalid := _INVALID_VALUE.fullmatch(message):
+            flags = invalid["flags"]
+            message = f"argument {flags}: {invalid['value']} {self._requirement(flags)}"
+        elif unknown := _UNKNOWN_FLAG.match(message):
+            hint = _did_you_mean(unknown["flag"], self._option_string_actions)
             if hint:
                 raise UsageError(f"{message}{hint}")
         raise UsageError(f"{message}; see {self.prog} --help.")
 
-    def _wanted(self, argument: str) -> str:
-        """What the argument should be, instead of the name of a Python function."""
-        action = self._option_string_actions.get(argument.partition("/")[0])
-        if action is not None and isinstance(action.type, type) and issubclass(action.type, Enum):
-            return f"must be one of {', '.join(str(member.value) for member in action.type)}"
+    def _requirement(self, flags: str) -> str:
+        """Describe valid values; argparse would name the Python function that rejected one."""
+        action = self._option_string_actions.get(flags.partition("/")[0])
+        converter = action.type if action is not None else None
+        if isinstance(converter, type) and issubclass(converter, Enum):
+            return f"must be one of {', '.join(str(member.value) for member in converter)}"
         return "must be a number"
 
 
+def _did_you_mean(word: str, candidates: Iterable[str]) -> str:
+    """Return a suggestion to append to an error message, or '' if nothing is similar."""
+    from difflib import get_close_matches  # needed only after a typo
+
+    matches = get_close_matches(word, candidates, n=1)
+    return f"; did you mean {matches[0]}?" if matches else ""
+
+
 def build_parser() -> argparse.ArgumentParser:
-    commands = "\n".join(f"  kvtop {name:<15}{text}" for name, (_, text) in COMMANDS.items())
+    """Return the parser for ``kvtop`` without a subcommand."""
+    listing = "\n".join(f"  kvtop {name:<15}{entry.summary}" for name, entry in COMMANDS.items())
     parser = _Parser(
         prog="kvtop",
         usage="kvtop [options] [PID ... | -- COMMAND ARGS]\n       kvtop COMMAND ...",
-        description=_DESCRIPTION.format(about=ABOUT, commands=commands),
+        description=_DESCRIPTION.format(summary=SUMMARY, commands=listing),
         epilog=_EPILOG,
         formatter_class=argparse.RawDescriptionHelpFormatter,
         allow_abbrev=False,
@@ -111,29 +138,46 @@ def build_parser() -> argparse.ArgumentParser:
 
 
 def command_parser(name: str) -> argparse.ArgumentParser:
-    module_name, text = COMMANDS[name]
+    """Return the parser for one subcommand."""
     parser = _Parser(
         prog=f"kvtop {name}",
-        description=text,
+        description=COMMANDS[name].summary,
         formatter_class=argparse.RawDescriptionHelpFormatter,
         allow_abbrev=False,
     )
-    importlib.import_module(module_name).add_arguments(parser)
+    COMMANDS[name].load().add_arguments(parser)
+    return parser
+
+
+def build_parser_with_commands() -> argparse.ArgumentParser:
+    """Return one parser tree with every subcommand, for shell completion and the man page.
+
+    It is not used for parsing: it imports all commands, and cannot take PIDs in their place.
+    """
+    parser = build_parser()
+    for action in parser._get_positional_actions():
+        parser._remove_action(action)
+        action.help = argparse.SUPPRESS  # Its argument group still lists it.
+    subparsers = parser.add_subparsers(title="commands", prog="kvtop")
+    for name, command in COMMANDS.items():
+        subparser = subparsers.add_parser(
+            name, help=command.summary, formatter_class=argparse.RawDescriptionHelpFormatter
+        )
+        command.load().add_arguments(subparser)
     return parser
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    # Modules, stacks and frames are many and live long: with Python's own limits the search for
-    # cycles among them took a twentieth of the CPU time.
-    gc.set_threshold(50_000, 50, 100)
+    """Run kvtop and return its exit code. Errors become one line on stderr, never a traceback."""
+    gc.set_threshold(*_GC_THRESHOLDS)
     streams.prepare()
     try:
         try:
-            return _main(sys.argv[1:] if argv is None else argv)
+            return _dispatch(sys.argv[1:] if argv is None else argv)
         finally:
             sys.stdout.flush()
     except UsageError as error:
-        # The error may quote names as the user wrote them.
+        # The message may quote untrusted input.
         print("kvtop:", "\n".join(map(safe_text, str(error).split("\n"))), file=sys.stderr)
         return 2
     except OutputError as error:
@@ -142,55 +186,79 @@ def main(argv: Sequence[str] | None = None) -> int:
             print(f"kvtop: {error}", file=sys.stderr)
         return 1
     except KeyboardInterrupt:
-        return 130
+        return 128 + signal.SIGINT
     except Exception as error:
-        if isinstance(error, OSError) and error.errno in _FILE_ERRORS and error.filename:
-            name = safe_text(os.fsdecode(error.filename))
-            print(f"kvtop: cannot use {name}: {error.strerror}.", file=sys.stderr)
-            return 2
-        description = importlib.import_module("kvtop.config.crash_log").report_defect(error)
-        print(f"kvtop: a defect of kvtop ended it: {description}", file=sys.stderr)
-        return 1
+        return _report_unexpected(error)
 
 
-def _main(argv: Sequence[str]) -> int:
+def _report_unexpected(error: Exception) -> int:
+    if isinstance(error, OSError) and error.errno in _ENVIRONMENT_ERRNOS and error.filename:
+        name = safe_text(os.fsdecode(error.filename))
+        print(f"kvtop: cannot use {name}: {error.strerror}.", file=sys.stderr)
+        return 2
+    from kvtop.config.crash_log import report_crash
+
+    print(f"kvtop: internal error: {report_crash(error)}", file=sys.stderr)
+    return 1
+
+
+def _dispatch(argv: Sequence[str]) -> int:
     if not sys.platform.startswith("linux"):
-        raise UsageError("kvtop runs on Linux only, because its figures come from Linux perf.")
+        raise UsageError("kvtop runs on Linux only, because it depends on Linux perf.")
     if argv[:1] == ["help"]:
         argv = [*argv[1:], "--help"]
-    if argv and not argv[0].startswith("-") and not argv[0][:1].isdigit():
-        return _command(argv[0], argv[1:])
-    options, command = _split(argv)
+    if argv and _is_command_name(argv[0]):
+        return _run_command(argv[0], argv[1:])
+    return _profile(argv)
+
+
+def _is_command_name(argument: str) -> bool:
+    """Return whether the first argument is neither an option nor a PID."""
+    return not argument.startswith("-") and not argument[:1].isdigit()
+
+
+def _profile(argv: Sequence[str]) -> int:
+    options, command = split_command(argv)
     arguments = build_parser().parse_args(options)
     arguments.command = command
     config = load(arguments)
     apply_global_options(config)
-    # Read here as well, so that a bad file is reported before anything starts.
-    importlib.import_module("kvtop.config.layer_rules").user_rules(config.layers)
+    from kvtop.config.layer_rules import user_rules
+
+    user_rules(config.layers)  # Report an invalid file before anything starts.
     if not config.headless:
-        _check_terminal()
+        _require_terminal()
     with _yielding_cpu():
-        return int(importlib.import_module("kvtop.cli.start").run(config))
+        from kvtop.cli import start
+
+        return start.run(config)
 
 
-def _split(argv: Sequence[str]) -> tuple[Sequence[str], Sequence[str]]:
+def split_command(argv: Sequence[str]) -> tuple[Sequence[str], Sequence[str]]:
     """Split the command line into kvtop's own options and the command after ``--``."""
     if "--" not in argv:
         return argv, ()
     separator = argv.index("--")
     if separator + 1 == len(argv):
-        raise UsageError("after -- comes the command to profile: kvtop -- COMMAND ARGS.")
+        raise UsageError("expected a command after --: kvtop -- COMMAND ARGS.")
     return argv[:separator], argv[separator + 1 :]
 
 
-def _command(name: str, argv: Sequence[str]) -> int:
+def _run_command(name: str, argv: Sequence[str]) -> int:
     if name not in COMMANDS:
         hint = _did_you_mean(name, COMMANDS)
         if not hint and shutil.which(name):
-            hint = f"; to start a program: kvtop -- {shlex.join((name, *argv))}"
-        raise UsageError(f"there is no command {name!r}{hint or '; see kvtop --help.'}")
-    with _yielding_cpu() if name in _PROFILING_COMMANDS else nullcontext():
-        return _run_command(name, argv)
+            hint = f"; to profile a program, run: kvtop -- {shlex.join((name, *argv))}"
+        raise UsageError(f"unknown command {name!r}{hint or '; see kvtop --help.'}")
+    with _yielding_cpu() if COMMANDS[name].profiles else nullcontext():
+        module = COMMANDS[name].load()
+        if hasattr(module, "TAKES_COMMAND"):
+            options, command = split_command(argv)
+            arguments = command_parser(name).parse_args(options)
+            arguments.command = command
+        else:
+            arguments = command_parser(name).parse_args(argv)
+        return int(module.run(arguments))
 
 
 def _yielding_cpu() -> AbstractContextManager[None]:
@@ -200,23 +268,12 @@ def _yielding_cpu() -> AbstractContextManager[None]:
     return yielding_cpu()
 
 
-def _run_command(name: str, argv: Sequence[str]) -> int:
-    module = importlib.import_module(COMMANDS[name][0])
-    command: Sequence[str] | None = None
-    if hasattr(module, "TAKES_COMMAND"):
-        argv, command = _split(argv)
-    arguments = command_parser(name).parse_args(argv)
-    if command is not None:
-        arguments.command = command
-    return int(module.run(arguments))
-
-
-def _check_terminal() -> None:
-    """Raise UsageError where no screen could be drawn, or it would get no keys."""
+def _require_terminal() -> None:
+    """Raise UsageError if the UI could not be drawn or would receive no keys."""
     if os.environ.get("TEXTUAL_DRIVER"):
-        return  # textual-serve (and `kvtop serve`) draws it in a browser
+        return  # `kvtop serve` draws it in a browser.
     hint = "use --batch for tables or --json for JSON lines"
     if not (sys.stdin.isatty() and sys.stderr.isatty()):
-        raise UsageError(f"the screen needs a terminal on standard input and error; {hint}.")
-    if os.environ.get("TERM", "dumb") == "dumb":
-        raise UsageError(f"TERM is 'dumb' or not set, which cannot show the screen; {hint}.")
+        raise UsageError(f"the UI needs a terminal on standard input and standard error; {hint}.")
+    if streams.is_dumb_terminal():
+        raise UsageError(f"the UI cannot run because TERM is 'dumb' or not set; {hint}.")

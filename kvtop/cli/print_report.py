@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.wall_time.breakdown import NO_NAME, entries
 from kvtop.analysis.wall_time.wait_state import State
-from kvtop.config.settings import Config
+from kvtop.config.settings import DEFAULT_ONCE_SECONDS, Config
 from kvtop.diagnosis.explain import explain
 from kvtop.diagnosis.model import MAX_FINDINGS_SHOWN, Diagnosis, Finding
 from kvtop.diagnosis.snapshot import MIN_RELEVANT_SHARE
@@ -32,7 +32,6 @@ from kvtop.util.formatting import clock, duration_text, plural
 from kvtop.util.sanitize import safe_text
 
 COLUMNS = 100
-DEFAULT_SECONDS_OF_ONCE = 12.0
 MAX_SECONDS_TO_START = 60.0
 TABLE_ROWS = 20
 DETAIL_ROWS = 8
@@ -48,7 +47,7 @@ Row = TypeVar("Row")
 
 async def print_reports(session: Session, config: Config) -> int:
     if config.once:
-        await sample_for(session, config.duration or DEFAULT_SECONDS_OF_ONCE)
+        await sample_for(session, config.duration or DEFAULT_ONCE_SECONDS)
         await session.finish()
         diagnosis = await session.final_diagnosis(WHOLE_RUN)
         _print(make_report(session, WHOLE_RUN.window, diagnosis), config)

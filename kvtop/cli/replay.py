@@ -12,7 +12,7 @@ from pathlib import Path
 
 from kvtop.cli.input_limits import add_limit_argument, with_input_limits
 from kvtop.config.settings import UsageError, add_options, load
-from kvtop.config.values import TimeOfDay, moment, time_of_day
+from kvtop.config.values import TimeOfDay, time_of_day, time_offset
 from kvtop.recording.files import recordings_in
 from kvtop.recording.meta import RecordingError
 from kvtop.recording.reader import Recording
@@ -36,7 +36,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("file", metavar="FILE", help="the recording, or a directory of kvtop watch")
     parser.add_argument(
         "--start",
-        type=moment,
+        type=time_offset,
         default=0.0,
         metavar="TIME",
         help="start at: seconds, M:SS or H:MM:SS (0)",

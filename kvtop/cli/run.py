@@ -19,7 +19,6 @@ from kvtop.cli.print_report import (
     report_missing_samples,
     sample_for,
 )
-from kvtop.config.options import OPTIONS
 from kvtop.config.settings import Config, UsageError, add_options, load
 from kvtop.diagnosis.model import Diagnosis
 from kvtop.profile.scope import WHOLE_RUN
@@ -46,7 +45,7 @@ then print a summary on standard output: text, or with --json one JSON object.
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.description = _DESCRIPTION
     parser.usage = "kvtop run [options] [-- COMMAND ARGS]"
-    add_options(parser, [option.name for option in OPTIONS if option.name not in _UNUSED_OPTIONS])
+    add_options(parser, without=_UNUSED_OPTIONS)
 
 
 def run(arguments: argparse.Namespace) -> int:

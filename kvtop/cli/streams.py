@@ -1,4 +1,4 @@
-"""Makes output safe where a standard stream is closed, its disk full, or its reader gone."""
+"""Hardens the standard streams against closed descriptors, full disks and broken pipes."""
 
 from __future__ import annotations
 
@@ -18,18 +18,20 @@ if TYPE_CHECKING:
 
 
 class OutputError(Exception):
-    """Standard output failed; the text is empty where only its reader has gone.
+    """Writing to standard output failed. The message is empty for a broken pipe.
 
-    This is no OSError, because argparse ignores those when it prints its help.
+    It is not an OSError, because argparse ignores those when it prints help.
     """
 
     def __init__(self, error: OSError) -> None:
-        gone = error.errno == errno.EPIPE
-        super().__init__("" if gone else f"cannot write standard output: {error.strerror}.")
+        is_broken_pipe = error.errno == errno.EPIPE
+        super().__init__(
+            "" if is_broken_pipe else f"cannot write standard output: {error.strerror}."
+        )
 
 
-class _Output(io.FileIO):
-    """The file below ``sys.stdout``, whose errors can be told from those of other files."""
+class _RawStdout(io.FileIO):
+    """The raw file behind ``sys.stdout``. Its errors are distinct from those of other files."""
 
     def write(self, data: ReadableBuffer) -> int:
         try:
@@ -38,8 +40,8 @@ class _Output(io.FileIO):
             raise OutputError(error) from None
 
 
-class _Lossy(io.FileIO):
-    """The file below ``sys.stderr``, whose errors are ignored: nobody is left to tell."""
+class _RawStderr(io.FileIO):
+    """The raw file behind ``sys.stderr``. It ignores errors, which could not be reported anyway."""
 
     def write(self, data: ReadableBuffer) -> int:
         try:
@@ -49,42 +51,43 @@ class _Lossy(io.FileIO):
 
 
 def prepare() -> None:
-    """Open closed streams, so that no other file gets their numbers, and watch for errors.
+    """Wrap the standard streams, and reopen closed ones so that no file reuses descriptors 0 to 2.
 
-    Then a closed input is empty, and writing to a closed output fails. Errors of standard error are
-    ignored, such as those of a terminal that is gone.
+    A closed standard input reads as empty, and writing to a closed standard output still fails.
     """
-    for number, mode in ((0, os.O_RDONLY), (1, os.O_RDONLY), (2, os.O_WRONLY)):
+    for descriptor, mode in ((0, os.O_RDONLY), (1, os.O_RDONLY), (2, os.O_WRONLY)):
         try:
-            os.fstat(number)
+            os.fstat(descriptor)
         except OSError:
-            os.open(os.devnull, mode)  # the lowest free number is this one
+            os.open(os.devnull, mode)  # open() returns the lowest free descriptor.
     if sys.stdin is None:
         sys.stdin = os.fdopen(0, closefd=False)
     if sys.stderr is None or sys.stderr is sys.__stderr__:
-        sys.stderr = _text(_Lossy(2, "w", closefd=False), sys.stderr, by_line=True)
+        sys.stderr = _wrap(_RawStderr(2, "w", closefd=False), sys.stderr, line_buffering=True)
     if sys.stdout is None or sys.stdout is sys.__stdout__:
-        output = _Output(1, "w", closefd=False)
-        sys.stdout = _text(output, sys.stdout, by_line=output.isatty())
+        output = _RawStdout(1, "w", closefd=False)
+        sys.stdout = _wrap(output, sys.stdout, line_buffering=output.isatty())
     # Textual draws on the original standard error.
     for stream in (sys.stdout, sys.stderr, sys.__stderr__):
         if stream is not None and stream.isatty():
             ascii_fallback.use_for(stream)
 
 
-def _text(raw: io.FileIO, before: io.TextIOWrapper | None, by_line: bool) -> io.TextIOWrapper:
+def _wrap(
+    raw: io.FileIO, original: io.TextIOWrapper | None, line_buffering: bool
+) -> io.TextIOWrapper:
     return io.TextIOWrapper(
         io.BufferedWriter(raw),
-        encoding=before.encoding if before is not None else "utf-8",
+        encoding=original.encoding if original is not None else "utf-8",
         errors="backslashreplace",
-        line_buffering=by_line,
+        line_buffering=line_buffering,
     )
 
 
 def write_output(name: str, data: bytes, *, may_replace: bool = True) -> bool:
-    """Write a file, or standard output for ``-``; False after an error, which is printed.
+    """Write a file, or standard output for ``-``. On failure, print the error and return False.
 
-    ``may_replace`` is False for a name that kvtop chose.
+    Pass ``may_replace=False`` if kvtop chose the name, so that nothing is overwritten by surprise.
     """
     if name == "-":
         sys.stdout.buffer.write(data)
@@ -101,7 +104,12 @@ def write_output(name: str, data: bytes, *, may_replace: bool = True) -> bool:
     return True
 
 
+def is_dumb_terminal() -> bool:
+    """Return whether TERM rules out a full-screen UI."""
+    return os.environ.get("TERM", "dumb") == "dumb"
+
+
 def discard() -> None:
-    """Drop what is buffered, which would fail once more at the end of the process."""
+    """Drop buffered output, which would otherwise fail again at exit."""
     os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
     sys.stdout.flush()

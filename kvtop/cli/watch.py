@@ -27,9 +27,16 @@ from kvtop.collectors.perf.record import PerfRecord
 from kvtop.collectors.targets.attach import AttachError
 from kvtop.collectors.targets.rules import Selection, find
 from kvtop.config.layer_rules import load_rules
-from kvtop.config.options import OPTIONS
-from kvtop.config.settings import Config, NoTargetError, UsageError, add_options, load, log_path
-from kvtop.config.values import size, span
+from kvtop.config.settings import (
+    DEFAULT_WATCH_FREQUENCY,
+    Config,
+    NoTargetError,
+    UsageError,
+    add_options,
+    load,
+    log_path,
+)
+from kvtop.config.values import duration, storage_size
 from kvtop.diagnosis.model import Diagnosis, Finding
 from kvtop.events import Health
 from kvtop.linux.output_files import ROOT_STATE_DIRECTORY, open_own_file, write_file, write_new_file
@@ -55,7 +62,6 @@ _UNUSED_OPTIONS = (
     "pick", "theme", "no_mouse", "layers", "output", "window", "refresh",
     "batch", "json", "once", "explain", "count", "record",
 )  # fmt: skip
-DEFAULT_FREQUENCY = "19"
 DEFAULT_CONDITIONS = ("election", "exit", "errors>1", "cpu-wait>50%")
 _DESCRIPTION = f"""\
 Record a service for days, without a screen. The oldest recordings make room for new ones. Where a
@@ -87,10 +93,16 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
             "%", "%%"
         ),
     )
-    add("--keep", type=span, default="7d", metavar="TIME", help="how long to keep recordings (7d)")
+    add(
+        "--keep",
+        type=duration,
+        default="7d",
+        metavar="TIME",
+        help="how long to keep recordings (7d)",
+    )
     add(
         "--max-size",
-        type=size,
+        type=storage_size,
         default="5GB",
         metavar="SIZE",
         help="room for recordings and incidents together (5GB)",
@@ -103,7 +115,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         help="their directory (/var/lib/kvtop, or ~/.local/state/kvtop/watch)",
     )
     add("--list", action="store_true", help="print the incidents so far")
-    add_options(parser, [option.name for option in OPTIONS if option.name not in _UNUSED_OPTIONS])
+    add_options(parser, without=_UNUSED_OPTIONS)
 
 
 def run(arguments: argparse.Namespace) -> int:
@@ -115,7 +127,7 @@ def run(arguments: argparse.Namespace) -> int:
         conditions = [parse_condition(text) for text in arguments.on or DEFAULT_CONDITIONS]
     except ValueError as error:
         raise UsageError(f"--on: {error}.") from None
-    arguments.frequency = arguments.frequency or DEFAULT_FREQUENCY
+    arguments.frequency = arguments.frequency or str(DEFAULT_WATCH_FREQUENCY)
     config = load(arguments)
     apply_global_options(config)
     if arguments.on:

@@ -24,6 +24,8 @@ from kvtop.workload.process import module_command
 HOST = "127.0.0.1"
 MAX_WINDOWS = 8
 """Each window runs its own kvtop and perf, and may start its own cluster."""
+_SHUTDOWN_TIMEOUT_SECONDS = 10.0
+_POLL_SECONDS = 0.05
 _RESPONSE_HEADERS = {
     "Referrer-Policy": "no-referrer",  # the URL contains the token
     "Content-Security-Policy": "frame-ancestors 'none'",
@@ -32,16 +34,16 @@ Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 
 class WebServer(Server):
-    """textual-serve's, with a page that loads nothing from elsewhere, and a secret link.
+    """textual-serve's server, with a self-contained page and an access token.
 
-    Whoever may open the page runs kvtop as this user; other users of the machine and other
-    pages of the browser must not. So every request needs the link's token in its URL. A cookie
+    Opening the page runs kvtop as this user, so other local users and other web pages must be
+    kept out. Every request therefore needs the token in its URL. A cookie
     would not do: browsers send it to all ports of a host, including other users' servers.
     """
 
     def __init__(self, arguments: Sequence[str], port: int) -> None:
         child = (*module_command("kvtop.cli.serve"), str(os.getpid()), *arguments)
-        # textual-serve starts it by a shell, which exec replaces by kvtop.
+        # textual-serve runs the command in a shell; exec makes kvtop our direct child.
         super().__init__(
             f"exec {shlex.join(child)}",
             host=HOST,
@@ -54,19 +56,21 @@ class WebServer(Server):
 
     @property
     def link(self) -> str:
+        """The URL that grants access."""
         return f"{self.public_url}/?token={self.token}"
 
     def initialize_logging(self) -> None:
+        """Log errors only: an access log would contain the token."""
         logging.basicConfig(level=logging.ERROR, format="kvtop serve: %(message)s")
 
     async def _make_app(self) -> web.Application:
         app = await super()._make_app()
         aiohttp_jinja2.get_env(app).globals["token"] = self.token
-        app.middlewares.append(self._only_invited)
+        app.middlewares.append(self._authorize)
         return app
 
     @web.middleware
-    async def _only_invited(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+    async def _authorize(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         if reason := refusal(request.headers.get("Host"), request.headers.get("Origin")):
             raise web.HTTPForbidden(text=f"{reason}\n")
         given = request.query.get("token", "")
@@ -78,7 +82,7 @@ class WebServer(Server):
         return response
 
     async def handle_websocket(self, request: web.Request) -> web.WebSocketResponse:
-        """Run a kvtop for one window until that is closed."""
+        """Run a kvtop for one window until it is closed."""
         if len(self._windows) >= MAX_WINDOWS:
             raise web.HTTPServiceUnavailable(text=f"{MAX_WINDOWS} windows are open: close one.\n")
         task = asyncio.current_task()
@@ -90,11 +94,13 @@ class WebServer(Server):
             self._windows.discard(task)
 
     async def on_startup(self, app: web.Application) -> None:
-        print(f"{self.title} is at {self.link}\nCtrl-C ends it.", flush=True)
+        """Print the link."""
+        print(f"{self.title} is at {self.link}\nPress Ctrl-C to stop.", flush=True)
 
     async def on_shutdown(self, app: web.Application) -> None:
+        """Close all windows and wait for their processes to exit."""
         await cancel(*self._windows)
-        for _ in range(200):
+        for _ in range(round(_SHUTDOWN_TIMEOUT_SECONDS / _POLL_SECONDS)):
             if not psutil.Process().children():
                 break
-            await asyncio.sleep(0.05)
+            await asyncio.sleep(_POLL_SECONDS)

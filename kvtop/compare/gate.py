@@ -11,7 +11,7 @@ from kvtop.compare.functions import Basis, Figure, FunctionChange, Normalizer, g
 from kvtop.compare.model import MetricChange, Pair
 from kvtop.compare.statistics import sample_size_factor
 from kvtop.config.settings import UsageError
-from kvtop.config.values import comparison
+from kvtop.config.values import parse_comparison
 from kvtop.util.immutable import immutable
 from kvtop.util.sanitize import safe_text
 from kvtop.util.user_regex import Pattern, PatternError, smart_case_pattern
@@ -229,7 +229,7 @@ def recording_advice(pair: Pair, factor: float) -> str:
 
 def parse_condition(text: str) -> GateCondition:
     try:
-        figure, above, limit, unit = comparison(text)
+        figure, above, limit, unit = parse_comparison(text)
     except ValueError as error:
         raise ConditionError(f"{error}: {_EXAMPLES}") from None
     if unit not in ("%", "pp"):

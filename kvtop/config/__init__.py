@@ -1,1 +1,1 @@
-"""Which options there are: flag, environment, file, default, in this order."""
+"""Configuration: options come from the command line, the environment, a file or their defaults."""

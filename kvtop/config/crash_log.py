@@ -1,4 +1,4 @@
-"""An error of kvtop's own code: a sentence for the user, its traceback in a file to report."""
+"""Reports an internal error: one line for the user, and the traceback in a file."""
 
 from __future__ import annotations
 
@@ -10,15 +10,17 @@ from kvtop.linux.output_files import write_file
 from kvtop.util import redact
 from kvtop.util.sanitize import safe_text
 
+_MAX_SUMMARY_LENGTH = 200
 
-def report_defect(error: Exception) -> str:
-    """Write the traceback to ``crash.log``; returns a sentence with the error and that path."""
-    text = safe_text(redact.text(f"{type(error).__name__}: {error}"), 200)
+
+def report_crash(error: Exception) -> str:
+    """Write the redacted traceback to ``crash.log``; return a message with the error and path."""
+    summary = safe_text(redact.text(f"{type(error).__name__}: {error}"), _MAX_SUMMARY_LENGTH)
     path = log_path(os.environ).with_name("crash.log")
     lines = "".join(traceback.format_exception(error)).split("\n")
     details = "\n".join(map(redact.text, lines))
     try:
         write_file(path, details.encode(errors="backslashreplace"), make_parents=True)
     except OSError:
-        return f"{text}. Please report it."
-    return f"{text}. Please report it with {path}."
+        return f"{summary}. Please report it."
+    return f"{summary}. Please report it with {path}."

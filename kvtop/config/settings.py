@@ -1,40 +1,50 @@
-"""Options of a run: ``load`` merges flags, environment, the user's TOML file and defaults, in this
-order, into one frozen `Config`. ``add_options`` tells argparse the flags."""
+"""The settings of a run.
 
-from __future__ import annotations
+Each option is declared once, as a field of `Config`: its type, help, parser and default. The flag
+(``--value-size``), the environment variable (``KVTOP_VALUE_SIZE``) and the key in config.toml
+(``value_size``) derive from the field's name, and take precedence in that order.
+"""
+
+# Annotations must not be postponed here, because `declared_options` reads them at run time.
 
 import os
-from argparse import Action, ArgumentParser, Namespace
+from argparse import ArgumentParser, Namespace
 from collections.abc import Collection, Mapping
-from dataclasses import field
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
 
-from kvtop.config.options import DEFAULT_LOG, GROUPS, OPTIONS, Option
+from kvtop.config import values
+from kvtop.config.options import THEMES, Group, JoinWithCommas, Option, declared_options
 from kvtop.config.values import Address
 from kvtop.linux.output_files import prepare_data_directory
 from kvtop.util import redact
-from kvtop.util.immutable import immutable
 
-_TARGETS = ("attach", "attach_name", "cgroup", "container", "unit", "all", "pick", "endpoints")
-"""Options that say what to profile."""
-_OPTIONS_OF_BUILT_IN_STORES = "nodes", "clients", "mix", "value_size", "keys", "rate"
-_FILES_OF_STORE = "node[0-9]*", "cluster-id", "etcd-cluster.json"
+DEFAULT_RATE = 1_000
+"""At this many operations per second, the cluster, its clients and kvtop use about one CPU."""
+DEFAULT_RATE_ON_ONE_CPU = 200
+"""They use about half a CPU even at 100 ops/s, so halving the rate would leave no headroom."""
+DEFAULT_ONCE_SECONDS = 12.0
+DEFAULT_WATCH_FREQUENCY = 19
+"""``kvtop watch`` runs for days, so it samples less often."""
+DEFAULT_OTLP_PORT = 4318
+
+_DEFAULT_LOG = "auto"
+"""The value of ``--debug`` that stands for `log_path`."""
+_PYTHON_FRAME_MODES = ("auto", "jit", "off")
+_COMBINABLE_TARGETS = ("attach", "attach_name", "cgroup", "container", "unit")
+_TARGET_OPTIONS = (*_COMBINABLE_TARGETS, "endpoints", "all", "pick")
+_BUILT_IN_STORE_OPTIONS = ("nodes", "clients", "mix", "value_size", "keys", "rate")
+_STORE_FILE_PATTERNS = ("node[0-9]*", "cluster-id", "etcd-cluster.json")
 """Glob patterns for everything that the built-in stores open in their data directory."""
 
 
 class UsageError(Exception):
-    """Bad input: one sentence with the remedy, for stderr and exit code 2."""
+    """Bad input. The message says what is wrong and how to fix it; the exit code is 2."""
 
 
 class NoTargetError(UsageError):
-    """What is to be profiled does not run now, or not for this user."""
-
-
-DEFAULT_RATE = 1_000
-"""The cluster, its clients and kvtop then use about one CPU in all."""
-DEFAULT_RATE_ON_ONE_CPU = 200
-"""They use about half a CPU even at 100 ops/s, so half the rate would leave no room."""
+    """The target is not running, or this user cannot see it."""
 
 
 def default_rate() -> int:
@@ -42,93 +52,238 @@ def default_rate() -> int:
     return DEFAULT_RATE if len(os.sched_getaffinity(0)) > 1 else DEFAULT_RATE_ON_ONE_CPU
 
 
-@immutable
+# fmt: off
+@dataclass(frozen=True, slots=True)
 class Config:
-    """Every option of a run; times in seconds, sizes in bytes, rates per second."""
+    """All settings of a run, in the order in which ``--help`` lists them."""
 
-    attach: tuple[int, ...] = ()
-    attach_name: str = ""
-    cgroup: str = ""
-    container: str = ""
-    unit: str = ""
-    all: bool = False
-    pick: bool = False
     command: tuple[str, ...] = ()
-    command_log: Path | None = None
-    endpoints: tuple[tuple[str, int], ...] = ()
-    otlp: int | None = None
-    ssh: tuple[Address, ...] = ()
-    """Machines on which the targets run; empty for this one."""
-    ssh_command: tuple[str, ...] = ("ssh",)
-    ssh_sudo: bool = False
-    cluster: str = "raft"
-    nodes: int = 3
-    clients: int = 8
-    mix: tuple[int, int] = (50, 50)
-    value_size: int = 256
-    keys: int = 10_000
-    rate: int = field(default_factory=default_rate)
-    dir: Path | None = None
-    frequency: int = 99
-    event: str | None = None
-    period: int = 0
-    """One sample every so many events (ns of a clock); 0 where the frequency decides."""
-    delay: int = 0
-    """Milliseconds before perf samples and counts."""
-    call_graph: str = "auto"
-    python_frames: str = "auto"
-    duration: float | None = None
-    no_stress: bool = False
-    refresh: float = 1.0
-    window: float = 30.0
-    layers: Path | None = None
-    output: Path = Path()
-    theme: str = "auto"
-    no_mouse: bool = False
-    readonly: bool = False
-    batch: bool = False
-    json: bool = False
-    once: bool = False
-    explain: bool = False
-    count: int | None = None
-    record: Path | None = None
-    no_redact: bool = False
-    debug: Path | None = None
+    """The command after ``--``. It is the only setting that is not an option."""
+
+    attach: Annotated[tuple[int, ...], Option(
+        Group.TARGET, "profile running processes", "PID[,PID]", values.pids, short="-p",
+    )] = ()
+    attach_name: Annotated[str, Option(
+        Group.TARGET, "profile processes whose name (or else command line) matches",
+        "REGEX", values.regex,
+    )] = ""
+    cgroup: Annotated[str, Option(
+        Group.TARGET, "profile the processes of a cgroup", "PATH", values.non_empty,
+    )] = ""
+    container: Annotated[str, Option(
+        Group.TARGET, "profile the processes of a container, by ID or name", "ID", values.non_empty,
+    )] = ""
+    unit: Annotated[str, Option(
+        Group.TARGET, "profile the processes of a systemd unit", "NAME", values.non_empty,
+    )] = ""
+    all: Annotated[bool, Option(
+        Group.TARGET, "profile the whole system", short="-a",
+    )] = False
+    pick: Annotated[bool, Option(
+        Group.TARGET, "choose processes from a list",
+    )] = False
+    command_log: Annotated[Path | None, Option(
+        Group.TARGET, "append the output of -- COMMAND to this file", "FILE", Path,
+    )] = None
+    endpoints: Annotated[tuple[tuple[str, int], ...], Option(
+        Group.TARGET, "monitor a running etcd or kvtop cluster", "HOST:PORT,...", values.endpoints,
+    )] = ()
+    otlp: Annotated[int | None, Option(
+        Group.TARGET,
+        f"receive OpenTelemetry spans to explain slow requests (default port: {DEFAULT_OTLP_PORT})",
+        "PORT", values.integer(1024, values.MAX_PORT), implicit_value=str(DEFAULT_OTLP_PORT),
+    )] = None
+    ssh: Annotated[tuple[Address, ...], Option(
+        Group.TARGET, "profile on remote hosts, which need perf and Python 3.11",
+        "[USER@]HOST[:PORT],...", values.hosts,
+    )] = ()
+    ssh_command: Annotated[tuple[str, ...], Option(
+        Group.TARGET, "ssh command and its options (default: {default[0]})",
+        "COMMAND", values.command_line,
+    )] = ("ssh",)
+    ssh_sudo: Annotated[bool, Option(
+        Group.TARGET, "use passwordless sudo on the remote hosts",
+    )] = False
+
+    cluster: Annotated[str, Option(
+        Group.CLUSTER,
+        "store to start: raft, etcd, or a FILE.toml that describes your own (default: {default})",
+        "KIND", values.cluster, choices=values.BUILT_IN_STORES,
+    )] = "raft"
+    nodes: Annotated[int, Option(
+        Group.CLUSTER, "number of nodes (default: {default})", "N", values.node_count,
+    )] = 3
+    dir: Annotated[Path | None, Option(
+        Group.CLUSTER, "data directory of the nodes (default: a temporary one)", "DIR", Path,
+    )] = None
+    no_stress: Annotated[bool, Option(
+        Group.CLUSTER, "do not start stress clients",
+    )] = False
+
+    clients: Annotated[int, Option(
+        Group.STRESS, "concurrent stress clients (default: {default})",
+        "N", values.integer(1, 1024),
+    )] = 8
+    mix: Annotated[tuple[int, int], Option(
+        Group.STRESS, "ratio of reads to writes (default: {default[0]}:{default[1]})",
+        "READ:WRITE", values.mix,
+    )] = (50, 50)
+    value_size: Annotated[int, Option(
+        Group.STRESS, "size of a value (default: {default})", "BYTES", values.integer(1, 1 << 20),
+    )] = 256
+    keys: Annotated[int, Option(
+        Group.STRESS, "number of distinct keys (default: {default})",
+        "N", values.integer(1, 100_000_000),
+    )] = 10_000
+    rate: Annotated[int, Option(
+        Group.STRESS,
+        "operations per second, or 0 for no limit "
+        f"(default: {DEFAULT_RATE}; {DEFAULT_RATE_ON_ONE_CPU} on one CPU)",
+        "OPS", values.integer(0, 10_000_000),
+    )] = field(default_factory=default_rate)
+
+    frequency: Annotated[int, Option(
+        Group.PROFILE,
+        f"sampling frequency (default: {{default}}; kvtop watch: {DEFAULT_WATCH_FREQUENCY})",
+        "HZ", values.integer(1, 10_000), short="-F",
+    )] = 99
+    event: Annotated[str | None, Option(
+        Group.PROFILE, "perf events to sample: a, a,b or {{a,b}} (default: cycles or cpu-clock)",
+        "EVENT", str, short="-e",
+    )] = None
+    period: Annotated[int, Option(
+        Group.PROFILE, "take one sample every N events, instead of -F",
+        "N", values.integer(1, 1 << 62), short="-c",
+    )] = 0
+    delay: Annotated[int, Option(
+        Group.PROFILE, "start sampling and counting after MS milliseconds",
+        "MS", values.integer(1, 3_600_000), short="-D",
+    )] = 0
+    call_graph: Annotated[str, Option(
+        Group.PROFILE, "stack unwinding: auto, fp, dwarf, dwarf,BYTES or lbr (default: {default})",
+        "MODE", values.call_graph, choices=values.CALL_GRAPH_MODES,
+    )] = "auto"
+    python_frames: Annotated[str, Option(
+        Group.PROFILE, "run the cluster with -X perf_jit: auto, jit or off (default: {default})",
+        "MODE", values.choice(*_PYTHON_FRAME_MODES), choices=_PYTHON_FRAME_MODES,
+    )] = "auto"
+    readonly: Annotated[bool, Option(
+        Group.PROFILE, "never signal or pause a target: no Java thread dumps, no fault injection",
+    )] = False
+    window: Annotated[float, Option(
+        Group.PROFILE, "length of the profile's time window (default: {default:g})",
+        "SECONDS", values.number(1, 600),
+    )] = 30.0
+    layers: Annotated[Path | None, Option(
+        Group.PROFILE, "layer rules for your code (default: ~/.config/kvtop/layers.toml)",
+        "FILE", Path,
+    )] = None
+    output: Annotated[Path, Option(
+        Group.PROFILE, "existing directory for saved files (default: the current one)", "DIR", Path,
+    )] = Path()
+
+    refresh: Annotated[float, Option(
+        Group.SCREEN, "refresh interval (default: {default:g})", "SECONDS", values.number(0.1, 10),
+    )] = 1.0
+    theme: Annotated[str, Option(
+        Group.SCREEN, "colour theme: dark, light, ansi, mono, nord ... (default: {default})",
+        "NAME", values.choice(*THEMES), choices=tuple(THEMES),
+    )] = "auto"
+    no_mouse: Annotated[bool, Option(
+        Group.SCREEN, "do not capture the mouse, so that the terminal can select text",
+    )] = False
+    duration: Annotated[float | None, Option(
+        Group.SCREEN, "quit after this time", "SECONDS", values.number(0.1, 1e7),
+    )] = None
+
+    batch: Annotated[bool, Option(
+        Group.OUTPUT, "print tables to standard output instead of starting the UI",
+    )] = False
+    json: Annotated[bool, Option(
+        Group.OUTPUT, "print one JSON object per line instead of starting the UI",
+    )] = False
+    once: Annotated[bool, Option(
+        Group.OUTPUT,
+        f"print one report after --duration (default: {DEFAULT_ONCE_SECONDS:g} s) and exit",
+    )] = False
+    explain: Annotated[bool, Option(
+        Group.OUTPUT, "also print each diagnosis rule's measurements and thresholds (no UI)",
+    )] = False
+    count: Annotated[int | None, Option(
+        Group.OUTPUT, "with --batch or --json: number of reports to print",
+        "N", values.integer(1, 10_000_000), short="-n",
+    )] = None
+    record: Annotated[Path | None, Option(
+        Group.OUTPUT, "record the run to a file, for kvtop replay, report and diff",
+        "FILE", values.recording_path, short="-o",
+    )] = None
+    no_redact: Annotated[bool, Option(
+        Group.OUTPUT, "keep secrets in command lines and URLs, and literals in SQL",
+    )] = False
+    debug: Annotated[Path | None, Option(
+        Group.OUTPUT,
+        "write a debug log, without profile data (default: ~/.local/state/kvtop/debug.log)",
+        "FILE", Path, implicit_value=_DEFAULT_LOG,
+    )] = None
 
     @property
     def headless(self) -> bool:
+        """Whether the run prints reports instead of starting the UI."""
         return self.batch or self.json or self.once
 
     @property
     def attaches(self) -> bool:
-        """Whether the targets are other programs than kvtop's own cluster."""
-        chosen = self.attach, self.attach_name, self.cgroup, self.container, self.unit
-        return any((*chosen, self.all, self.command))
+        """Whether the targets are the user's programs rather than a cluster."""
+        selectors = self.attach, self.attach_name, self.cgroup, self.container, self.unit
+        return any((*selectors, self.all, self.command))
+# fmt: on
+
+
+OPTIONS = tuple(declared_options(Config))
+GROUPS = {group: tuple(option for option in OPTIONS if option.group is group) for group in Group}
+_FLAGS = {option.name: option.flag for option in OPTIONS}
+
+
+def add_options(
+    parser: ArgumentParser, only: Collection[str] = (), without: Collection[str] = ()
+) -> None:
+    """Add all options to a parser, or ``only`` those with these names, or all others."""
+    wanted = set(only or _FLAGS).difference(without)
+    for heading, members in GROUPS.items():
+        options = [option for option in members if option.name in wanted]
+        if not options:
+            continue
+        group = parser.add_argument_group(heading.value)
+        for option in options:
+            if option.name == "attach":
+                group.add_argument(
+                    "attach", nargs="*", action=JoinWithCommas, metavar="PID", help="same as -p PID"
+                )
+            option.add_to(group)
 
 
 def load(flags: Namespace, environ: Mapping[str, str] = os.environ) -> Config:
-    """Merge the four sources; UsageError names the source of a bad value."""
+    """Merge the command line, the environment, the config file and the defaults.
+
+    Raises UsageError for a bad value, naming its source, and for options that conflict.
+    """
     command = tuple(getattr(flags, "command", None) or ())
-    named = bool(command) or any(getattr(flags, name, None) is not None for name in _TARGETS)
-    only_flags = _TARGETS if named else ()
-    values = read_options(flags, [option.name for option in OPTIONS], environ, only_flags)
-    if values.get("debug") == DEFAULT_LOG:
-        values["debug"] = log_path(environ)
-    if values.get("explain") and not (values.get("batch") or values.get("json")):
-        values["once"] = True
-    config = Config(**values, command=command)
+    given = [option for option in OPTIONS if getattr(flags, option.name, None) is not None]
+    has_target = bool(command) or any(option.name in _TARGET_OPTIONS for option in given)
+    # A target on the command line replaces those in the environment and in the file.
+    settings = read_options(flags, _FLAGS, environ, _TARGET_OPTIONS if has_target else ())
+    if settings.get("debug") == Path(_DEFAULT_LOG):
+        settings["debug"] = log_path(environ)
+    if settings.get("explain") and not (settings.get("batch") or settings.get("json")):
+        settings["once"] = True
+
+    config = Config(**settings, command=command)
     _check_targets(config)
-    for option in OPTIONS:
-        if getattr(flags, option.name, None) is None:
-            continue
-        flag = option.flags[-1]
-        if named and option in (*GROUPS["cluster"], *GROUPS["stress"]):
-            raise UsageError(f"{flag} is for a cluster that kvtop starts: leave it out.")
-        if config.cluster.endswith(".toml") and option.name in _OPTIONS_OF_BUILT_IN_STORES:
-            raise UsageError(f"{flag} has no effect on your own store: use {config.cluster}.")
-    _check_directory(config.dir)
+    for option in given:
+        _check_applies(option, config, has_target)
+    _check_data_directory(config.dir)
     if not config.output.is_dir():
-        raise UsageError(f"--output {config.output}: there is no such directory.")
+        raise UsageError(f"--output {config.output}: no such directory.")
     return config
 
 
@@ -136,55 +291,45 @@ def read_options(
     flags: Namespace,
     names: Collection[str],
     environ: Mapping[str, str] = os.environ,
-    only_flags: Collection[str] = (),
+    command_line_only: Collection[str] = (),
 ) -> dict[str, Any]:
-    """The values of some options, as far as they are given; UsageError as `load`."""
+    """Return the parsed values of those named options that some source sets. Raises UsageError."""
     path = config_path(environ)
-    from_file = _read_file(path)
-    values: dict[str, Any] = {}
+    from_file = _read_config_file(path)
+    settings: dict[str, Any] = {}
     for option in OPTIONS:
-        if option.name not in names:
+        name = option.name
+        if name not in names:
             continue
-        flag = getattr(flags, option.name, None)
-        variable = f"KVTOP_{option.name.upper()}"
-        if flag is not None:
-            values[option.name] = _parse(option, flag, option.flags[-1])
-        elif option.name in only_flags:
+        if (text := getattr(flags, name, None)) is not None:
+            settings[name] = _parse(option, text, option.flag)
+        elif name in command_line_only:
             continue
-        elif variable in environ:
-            values[option.name] = _parse(option, environ[variable], variable)
-        elif option.name in from_file:
-            values[option.name] = _parse(option, from_file[option.name], f"{path}: {option.name}")
-    return values
+        elif option.variable in environ:
+            settings[name] = _parse(option, environ[option.variable], option.variable)
+        elif name in from_file:
+            settings[name] = _parse(option, from_file[name], f"{path}: {name}")
+    return settings
 
 
-def _check_targets(config: Config) -> None:
-    not_with_others = {"-- COMMAND": config.command, "--all": config.all, "--pick": config.pick}
-    alone = [name for name, is_given in not_with_others.items() if is_given]
-    given = [name for name in _TARGETS if getattr(config, name) and name not in ("all", "pick")]
-    others = [f"--{name.replace('_', '-')}" for name in given]
-    if alone and len(alone) + len(others) > 1:
-        raise UsageError(f"{alone[0]} and {(*alone[1:], *others)[0]} exclude each other.")
-    if config.endpoints and len(others) > 1:
-        raise UsageError(f"--endpoints and {others[0]} exclude each other.")
-    if config.command_log is not None and not config.command:
-        raise UsageError("--command-log needs a command: kvtop --command-log FILE -- COMMAND.")
-    if config.otlp is not None and not (config.command or config.attaches):
-        raise UsageError("--otlp needs a program: kvtop --otlp -- COMMAND, or --attach PID.")
-    if config.ssh:
-        _check_remote(config)
-    if config.pick and config.headless:
-        raise UsageError("--pick needs the screen: name the processes with --attach PID.")
+def config_path(environ: Mapping[str, str]) -> Path:
+    """Return the path of the user's config file, following the XDG specification."""
+    base = environ.get("XDG_CONFIG_HOME") or Path(environ.get("HOME", "/"), ".config")
+    return Path(base, "kvtop", "config.toml")
 
 
-def _check_directory(path: Path | None) -> None:
-    if path is None:
-        return
-    existing = next((parent for parent in (path, *path.parents) if os.path.lexists(parent)), Path())
-    if not existing.is_dir():
-        raise UsageError(f"--dir {path}: {existing} is not a directory.")
-    if existing != path and not os.access(existing, os.W_OK | os.X_OK):
-        raise UsageError(f"--dir {path}: it cannot be made, because {existing} cannot be written.")
+def log_path(environ: Mapping[str, str]) -> Path:
+    """Return the default path of the debug log, following the XDG specification."""
+    base = environ.get("XDG_STATE_HOME") or Path(environ.get("HOME", "/"), ".local/state")
+    return Path(base, "kvtop", "debug.log")
+
+
+def is_in_inaccessible_directory(path: Path) -> bool:
+    """Return whether we may not enter the file's directory.
+
+    That is normal after ``runuser -u nobody``, which leaves HOME set to the caller's.
+    """
+    return not os.access(path.parent, os.X_OK)
 
 
 def prepare_store_directory(path: Path) -> None:
@@ -194,21 +339,76 @@ def prepare_store_directory(path: Path) -> None:
     before they start. Under sudo the data stays root's, like the nodes that write it.
     """
     try:
-        prepare_data_directory(path, _FILES_OF_STORE, hand_over=False)
+        prepare_data_directory(path, _STORE_FILE_PATTERNS, hand_over=False)
     except OSError as error:
         raise UsageError(f"--dir {path}: {error.strerror}.") from error
 
 
-def _check_remote(config: Config) -> None:
+def _parse(option: Option, text: str, source: str) -> Any:
+    try:
+        return option.parse(text)
+    except ValueError as error:
+        raise UsageError(f"{source} {redact.text(text)!r}: {error}.") from None
+
+
+def _read_config_file(path: Path) -> dict[str, str]:
+    """Return the file's settings as strings, so that they are parsed like flags."""
+    try:
+        content = path.read_bytes()
+    except (FileNotFoundError, NotADirectoryError):
+        return {}
+    except OSError as error:
+        if is_in_inaccessible_directory(path):
+            return {}
+        raise UsageError(f"cannot read {path}: {error.strerror}.") from error
+    import tomllib  # The import takes 10 ms, and most users have no config file.
+
+    try:
+        table = tomllib.loads(content.decode())
+    except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
+        raise UsageError(f"{path} is not valid TOML: {error}.") from error
+    for key in table:
+        if key not in _FLAGS:
+            raise UsageError(f"{path}: unknown option {key!r}; see kvtop --help.")
+    return {
+        key: ",".join(map(str, value)) if isinstance(value, list) else str(value)
+        for key, value in table.items()
+    }
+
+
+def _flags_set(config: Config, names: Collection[str]) -> list[str]:
+    return [_FLAGS[name] for name in names if getattr(config, name)]
+
+
+def _conflict(first: str, second: str) -> UsageError:
+    return UsageError(f"{first} and {second} are mutually exclusive.")
+
+
+def _check_targets(config: Config) -> None:
+    exclusive = _flags_set(config, ("all", "pick", "endpoints"))
+    if config.command:
+        exclusive.insert(0, "-- COMMAND")
+    targets = exclusive + _flags_set(config, _COMBINABLE_TARGETS)
+    if exclusive and len(targets) > 1:
+        raise _conflict(targets[0], targets[1])
+    if config.command_log is not None and not config.command:
+        raise UsageError("--command-log needs a command: kvtop --command-log FILE -- COMMAND.")
+    if config.otlp is not None and not config.attaches:
+        raise UsageError("--otlp needs a program: kvtop --otlp -- COMMAND, or --attach PID.")
+    if config.ssh:
+        _check_remote_targets(config)
+    if config.pick and config.headless:
+        raise UsageError("--pick needs the interactive UI; use --attach PID instead.")
+
+
+def _check_remote_targets(config: Config) -> None:
     hosts = " or ".join(map(str, config.ssh))
     if config.command:
         raise UsageError(
-            f"--ssh and -- COMMAND exclude each other: start it on {hosts}, then --attach-name it."
+            f"--ssh cannot start a -- COMMAND; start it on {hosts}, then use --attach-name."
         )
-    alone = ("pick", "endpoints", "otlp")
-    for name, given in ((f"--{name}", getattr(config, name)) for name in alone):
-        if given:
-            raise UsageError(f"--ssh and {name} exclude each other.")
+    if local_only := _flags_set(config, ("pick", "endpoints", "otlp")):
+        raise _conflict("--ssh", local_only[0])
     if len(config.ssh) > 1 and config.attach:
         raise UsageError(
             "--attach PID works with one host, because PIDs differ: use --attach-name REGEX."
@@ -216,93 +416,23 @@ def _check_remote(config: Config) -> None:
     if not config.attaches:
         raise UsageError(
             f"--ssh needs a target on {hosts}, for example --attach PID, --attach-name REGEX or "
-            "-a: a cluster is started on this machine only."
+            "-a; the built-in cluster only runs locally."
         )
 
 
-def is_hidden(path: Path) -> bool:
-    """Whether it lies in the home of another user, as after ``runuser -u nobody``."""
-    return not os.access(path.parent, os.X_OK)
+def _check_applies(option: Option, config: Config, has_target: bool) -> None:
+    """Reject a flag that would be silently ignored."""
+    if has_target and option.group in (Group.CLUSTER, Group.STRESS):
+        raise UsageError(f"{option.flag} only applies to a cluster that kvtop starts; remove it.")
+    if config.cluster.endswith(".toml") and option.name in _BUILT_IN_STORE_OPTIONS:
+        raise UsageError(f"{option.flag} has no effect on your own store: use {config.cluster}.")
 
 
-def _read_file(path: Path) -> dict[str, str]:
-    try:
-        text = path.read_bytes()
-    except (FileNotFoundError, NotADirectoryError):
-        return {}
-    except OSError as error:
-        if is_hidden(path):
-            return {}
-        raise UsageError(f"cannot read {path}: {error.strerror}.") from error
-    # Few users have such a file: nobody else waits 10 ms for the parser to load.
-    import tomllib
-
-    try:
-        data = tomllib.loads(text.decode())
-    except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
-        raise UsageError(f"{path} is not valid TOML: {error}.") from error
-    known = {option.name for option in OPTIONS}
-    for key in data:
-        if key not in known:
-            raise UsageError(f"{path}: there is no option {key!r}; kvtop --help lists them.")
-    return {key: _as_text(value) for key, value in data.items()}
-
-
-def _as_text(value: object) -> str:
-    if isinstance(value, list):
-        return ",".join(str(item) for item in value)
-    return str(value)
-
-
-def _parse(option: Option, text: str, source: str) -> Any:
-    try:
-        return option.parse(text)
-    except ValueError as error:
-        detail = str(error)
-        if "invalid literal" in detail or "could not convert" in detail:
-            detail = "must be a number"
-        raise UsageError(f"{source} {redact.text(text)!r}: {detail}.") from None
-
-
-def config_path(environ: Mapping[str, str]) -> Path:
-    base = environ.get("XDG_CONFIG_HOME") or str(Path(environ.get("HOME", "/")) / ".config")
-    return Path(base) / "kvtop" / "config.toml"
-
-
-def log_path(environ: Mapping[str, str]) -> Path:
-    state = environ.get("XDG_STATE_HOME") or str(Path(environ.get("HOME", "/")) / ".local/state")
-    return Path(state) / "kvtop" / "debug.log"
-
-
-class _Joined(Action):
-    """A list with commas may come in parts: ``--attach 12 --attach 34``."""
-
-    def __call__(
-        self, parser: ArgumentParser, namespace: Namespace, values: Any, option: str | None = None
-    ) -> None:
-        parts = [values] if isinstance(values, str) else values
-        before = getattr(namespace, self.dest, None)
-        if parts:
-            setattr(namespace, self.dest, ",".join(filter(None, (before, *parts))))
-
-
-def add_options(parser: ArgumentParser, only: Collection[str] = ()) -> None:
-    """Add every option to the parser, or some; values stay text until ``load`` checks them."""
-    for heading, options in GROUPS.items():
-        chosen = [option for option in options if not only or option.name in only]
-        if not chosen:
-            continue
-        group = parser.add_argument_group(heading)
-        for option in chosen:
-            if option.name == "attach":
-                group.add_argument(
-                    "attach", nargs="*", action=_Joined, metavar="PID", help="as --attach PID"
-                )
-            takes: dict[str, Any] = {"metavar": option.metavar}
-            if option.bare is not None:
-                takes |= {"nargs": "?", "const": option.bare}
-            elif "," in option.metavar:
-                takes["action"] = _Joined
-            elif not option.metavar:
-                takes = {"action": "store_const", "const": "true"}
-            group.add_argument(*option.flags, dest=option.name, help=option.help, **takes)
+def _check_data_directory(path: Path | None) -> None:
+    if path is None:
+        return
+    existing = next((parent for parent in (path, *path.parents) if os.path.lexists(parent)), Path())
+    if not existing.is_dir():
+        raise UsageError(f"--dir {path}: {existing} is not a directory.")
+    if existing != path and not os.access(existing, os.W_OK | os.X_OK):
+        raise UsageError(f"--dir {path}: cannot create it, because {existing} is not writable.")

@@ -1,4 +1,8 @@
-"""Parsers of options: each turns text into a value; its ValueError says what it must be."""
+"""Parsers for option values.
+
+Each converts a string, or raises `InvalidValue` with a message that follows the option's name,
+such as "must be from 1 to 9".
+"""
 
 from __future__ import annotations
 
@@ -6,232 +10,274 @@ import argparse
 import re
 import shlex
 from collections.abc import Callable, Mapping, Sequence
-from datetime import datetime, timedelta
-from datetime import time as datetime_time
+from dataclasses import dataclass
+from datetime import datetime, time, timedelta
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
-from kvtop.util.immutable import immutable
+BUILT_IN_STORES = ("raft", "etcd")
+CALL_GRAPH_MODES = ("auto", "fp", "dwarf", "lbr")
+MAX_PORT = 65535
+UNIT_SECONDS = {"us": 1e-6, "µs": 1e-6, "ms": 1e-3, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
+UNIT_BYTES = {"KB": 1e3, "MB": 1e6, "GB": 1e9, "TB": 1e12, "MiB": 2.0**20, "GiB": 2.0**30}
 
-CALL_GRAPHS = ("auto", "fp", "dwarf", "lbr")
+_DWARF_STACK_SIZES = range(8, 65528 + 1, 8)
+"""The kernel copies at most 64 KiB of a stack, in whole words."""
+_MIN_STORAGE_BYTES = 10e6
 _HOST_OR_USER = re.compile(r"[A-Za-z0-9_.][A-Za-z0-9_.+%-]*")
-"""The first character is no "-", because ssh would take that for an option."""
+"""It cannot start with "-", which ssh would take for an option."""
 _IPV6 = re.compile(r"[0-9A-Fa-f:]*:[0-9A-Fa-f:.]*(%[A-Za-z0-9_.-]+)?")
+_BRACKETED_HOST = re.compile(r"\[(?P<host>[^\[\]]*)\](?::(?P<port>[0-9]{1,5}))?")
+_PORT = re.compile(r"[0-9]{1,5}")
+_QUANTITY = re.compile(r"(?P<number>[0-9]{1,9}(?:\.[0-9]{1,9})?) ?(?P<unit>[A-Za-zµ]+)")
+_TIME_OFFSET = re.compile(r"(?:(?:(\d{1,4}):)?(\d{1,2}):)?(\d{1,9}(?:\.\d{1,9})?)")
+_COMPARISON = re.compile(
+    r"(?P<metric>.+?)\s*(?P<operator>[<>])\s*(?P<number>[-+]?[0-9.]+)\s*(?P<unit>.*)"
+)
+
+_Number = TypeVar("_Number", int, float)
 
 
-class OutOfRange(ValueError, argparse.ArgumentTypeError):
-    """argparse shows the text of this error; that of other ValueErrors it hides."""
+class InvalidValue(ValueError, argparse.ArgumentTypeError):
+    """A ValueError whose message argparse shows. It hides the message of other ValueErrors."""
 
 
 def integer(low: int, high: int) -> Callable[[str], int]:
-    def parse(text: str) -> int:
-        value = int(text)
-        if not low <= value <= high:
-            raise OutOfRange(f"must be from {low:,} to {high:,}")
-        return value
-
-    return parse
+    """Return a parser for integers in the inclusive range."""
+    return _bounded(int, low, high)
 
 
 def number(low: float, high: float) -> Callable[[str], float]:
-    def parse(text: str) -> float:
-        value = float(text)
+    """Return a parser for floats in the inclusive range. It rejects NaN."""
+    return _bounded(float, low, high)
+
+
+def _bounded(
+    convert: Callable[[str], _Number], low: float, high: float
+) -> Callable[[str], _Number]:
+    def parse(text: str) -> _Number:
+        try:
+            value = convert(text)
+        except ValueError:
+            raise InvalidValue("must be a number") from None
         if not low <= value <= high:
-            raise OutOfRange(f"must be from {low:,.10g} to {high:,.10g}")
+            raise InvalidValue(f"must be from {_bound_text(low)} to {_bound_text(high)}")
         return value
 
     return parse
 
 
-def odd_nodes(text: str) -> int:
-    value = integer(1, 9)(text)
-    if value % 2 == 0:
-        raise ValueError("must be odd (1, 3, 5, 7, 9): an even number adds no fault tolerance")
-    return value
-
-
-def mix(text: str) -> tuple[int, int]:
-    try:
-        reads, writes = (int(part) for part in text.split(":"))
-    except ValueError:
-        raise OutOfRange("must be READ:WRITE, for example 80:20") from None
-    if reads < 0 or writes < 0 or reads + writes == 0:
-        raise OutOfRange("must be two shares of 0 or more that are not both 0")
-    return reads, writes
-
-
-def pids(text: str) -> tuple[int, ...]:
-    try:
-        pids = tuple(dict.fromkeys(int(part) for part in text.split(",") if part.strip()))
-    except ValueError:
-        raise ValueError(
-            "must be process ids, as 4211; a command to start comes after --"
-        ) from None
-    if not pids or min(pids) < 1:
-        raise ValueError("must be process ids of 1 or more, for example 4211 or 4211,4212")
-    return pids
-
-
-def recording(text: str) -> Path:
-    path = Path(text)
-    if path.suffix != ".kvtop" and not (path.exists() and not path.is_file()):
-        raise ValueError(f"must end in .kvtop, for example {path.stem or 'out'}.kvtop")
-    return path
-
-
-def regex(text: str) -> str:
-    try:
-        re.compile(text)
-    except re.error as error:
-        raise ValueError(f"must be a regular expression: {error}") from None
-    return name(text)
-
-
-def name(text: str) -> str:
-    if not text.strip():
-        raise ValueError("must not be empty")
-    return text
-
-
-def endpoints(text: str) -> tuple[tuple[str, int], ...]:
-    """``HOST:PORT,...`` without duplicates; ``http://`` before a host is ignored."""
-    addresses: dict[tuple[str, int], None] = {}
-    for part in filter(None, (part.strip() for part in text.split(","))):
-        address = part.removeprefix("http://").removesuffix("/")
-        host, _, port = address.rpartition(":")
-        if "@" in address:
-            raise ValueError("must be HOST:PORT,... without a user or password")
-        if "/" in address or not host or not re.fullmatch(r"[0-9]{1,5}", port):
-            raise ValueError("must be HOST:PORT,... without TLS, for example 10.0.0.1:2379")
-        addresses[host.strip("[]"), int(port)] = None
-    if not addresses or not all(1 <= port <= 65535 for _, port in addresses):
-        raise ValueError("must be HOST:PORT,... with ports of 1 to 65535")
-    return tuple(addresses)
-
-
-def words(text: str) -> tuple[str, ...]:
-    try:
-        words = tuple(shlex.split(text))
-    except ValueError as error:
-        raise ValueError(f"must be a command: {str(error).lower()}") from None
-    if not words:
-        raise ValueError("must be a command, for example 'ssh -i key'")
-    return words
-
-
-def cluster(text: str) -> str:
-    if text not in ("raft", "etcd") and not text.endswith(".toml"):
-        raise ValueError("must be raft, etcd or the FILE.toml of your own store")
-    return text
+def _bound_text(bound: float) -> str:
+    return f"{bound:,}".removesuffix(".0")
 
 
 def choice(*names: str) -> Callable[[str], str]:
+    """Return a parser that accepts only these names."""
+
     def parse(text: str) -> str:
         if text not in names:
-            raise ValueError(f"must be one of {', '.join(names)}")
+            raise InvalidValue(f"must be one of {', '.join(names)}")
         return text
 
     return parse
 
 
-def call_graph(text: str) -> str:
-    mode, _, size = text.partition(",")
-    sized = mode == "dwarf" and size.isdecimal() and 8 <= int(size) <= 65528 and not int(size) % 8
-    if text not in CALL_GRAPHS and not sized:
-        raise ValueError(f"must be one of {', '.join(CALL_GRAPHS)}, or dwarf,BYTES (8 to 65528)")
-    return text
-
-
-def switch(text: str) -> bool:
+def boolean(text: str) -> bool:
+    """Parse the usual spellings of true and false. An empty string is false."""
     if text.lower() in {"1", "true", "yes", "on"}:
         return True
     if text.lower() in {"0", "false", "no", "off", ""}:
         return False
-    raise ValueError("must be true or false")
+    raise InvalidValue("must be true or false")
 
 
-class FigureLimit(NamedTuple):
-    figure: str
+def non_empty(text: str) -> str:
+    """Accept any string that is not blank."""
+    if not text.strip():
+        raise InvalidValue("must not be empty")
+    return text
+
+
+def regex(text: str) -> str:
+    """Check that the string is a regular expression, and return it uncompiled."""
+    try:
+        re.compile(text)
+    except re.error as error:
+        raise InvalidValue(f"must be a regular expression: {error}") from None
+    return non_empty(text)
+
+
+def node_count(text: str) -> int:
+    """Parse the size of a cluster."""
+    count = integer(1, 9)(text)
+    if count % 2 == 0:
+        raise InvalidValue("must be odd (1, 3, 5, 7, 9): an even number adds no fault tolerance")
+    return count
+
+
+def mix(text: str) -> tuple[int, int]:
+    """Parse ``READ:WRITE`` into the two weights."""
+    try:
+        reads, writes = (int(part) for part in text.split(":"))
+    except ValueError:
+        raise InvalidValue("must be READ:WRITE, for example 80:20") from None
+    if min(reads, writes) < 0 or reads + writes == 0:
+        raise InvalidValue("must be two non-negative numbers that are not both 0")
+    return reads, writes
+
+
+def pids(text: str) -> tuple[int, ...]:
+    """Parse comma-separated PIDs, dropping duplicates."""
+    try:
+        unique = tuple(dict.fromkeys(int(part) for part in text.split(",") if part.strip()))
+    except ValueError:
+        raise InvalidValue("must be PIDs, such as 4211; put a command to start after --") from None
+    if not unique or min(unique) < 1:
+        raise InvalidValue("must be PIDs of 1 or more, such as 4211 or 4211,4212")
+    return unique
+
+
+def recording_path(text: str) -> Path:
+    """Parse the path of a new recording. Only devices and pipes may lack the suffix."""
+    path = Path(text)
+    is_special_file = path.exists() and not path.is_file()
+    if path.suffix != ".kvtop" and not is_special_file:
+        raise InvalidValue(f"must end in .kvtop, for example {path.stem or 'out'}.kvtop")
+    return path
+
+
+def endpoints(text: str) -> tuple[tuple[str, int], ...]:
+    """Parse ``HOST:PORT,...``, dropping duplicates and any ``http://`` prefix."""
+    parts = [part.strip() for part in text.split(",")]
+    addresses = tuple(dict.fromkeys(_endpoint(part) for part in parts if part))
+    if not addresses:
+        raise InvalidValue("must be HOST:PORT,..., for example 10.0.0.1:2379")
+    return addresses
+
+
+def _endpoint(text: str) -> tuple[str, int]:
+    address = text.removeprefix("http://").removesuffix("/")
+    host, _, port = address.rpartition(":")
+    if "@" in address:
+        raise InvalidValue("must be HOST:PORT,... without a user or password")
+    if "/" in address or not host:
+        raise InvalidValue("must be HOST:PORT,... without TLS, for example 10.0.0.1:2379")
+    if not _is_port(port):
+        raise InvalidValue(f"must be HOST:PORT,... with ports from 1 to {MAX_PORT}")
+    return host.strip("[]"), int(port)
+
+
+def _is_port(text: str) -> bool:
+    return _PORT.fullmatch(text) is not None and 1 <= int(text) <= MAX_PORT
+
+
+def command_line(text: str) -> tuple[str, ...]:
+    """Split a command into arguments, as a shell would."""
+    try:
+        arguments = tuple(shlex.split(text))
+    except ValueError as error:
+        raise InvalidValue(f"must be a command: {str(error).lower()}") from None
+    if not arguments:
+        raise InvalidValue("must be a command, for example 'ssh -i key'")
+    return arguments
+
+
+def cluster(text: str) -> str:
+    """Accept the name of a built-in store, or the path of a store description."""
+    if text not in BUILT_IN_STORES and not text.endswith(".toml"):
+        raise InvalidValue("must be raft, etcd or a FILE.toml that describes your own store")
+    return text
+
+
+def call_graph(text: str) -> str:
+    """Accept "auto" or a value of ``perf record --call-graph``."""
+    if text in CALL_GRAPH_MODES:
+        return text
+    mode, _, stack_size = text.partition(",")
+    if mode == "dwarf" and stack_size.isdecimal() and int(stack_size) in _DWARF_STACK_SIZES:
+        return text
+    raise InvalidValue(f"must be one of {', '.join(CALL_GRAPH_MODES)}, or dwarf,BYTES (8 to 65528)")
+
+
+class Comparison(NamedTuple):
+    """A parsed condition such as ``p99>50ms``."""
+
+    metric: str
     above: bool
     limit: float
     unit: str
 
 
-_COMPARISON = re.compile(
-    r"(?P<figure>.+?)\s*(?P<sign>[<>])\s*(?P<number>[-+]?[0-9.]+)\s*(?P<unit>.*)"
-)
-
-
-def comparison(text: str) -> FigureLimit:
-    """The condition of an option such as --fail-on: ``FIGURE>NUMBER UNIT`` or ``FIGURE<...``."""
+def parse_comparison(text: str) -> Comparison:
+    """Parse ``METRIC>NUMBER UNIT`` or ``METRIC<NUMBER UNIT``. The caller checks metric and unit."""
     match = _COMPARISON.fullmatch(text.strip())
     if match is None:
-        raise ValueError(f"{text!r} is no condition")
+        raise InvalidValue(f"{text!r} is not a condition")
     try:
         limit = float(match["number"])
     except ValueError:
-        raise ValueError(f"{match['number']!r} in {text!r} is no number") from None
-    return FigureLimit(match["figure"].strip(), match["sign"] == ">", limit, match["unit"].strip())
+        raise InvalidValue(f"{match['number']!r} in {text!r} is not a number") from None
+    above = match["operator"] == ">"
+    return Comparison(match["metric"].strip(), above, limit, match["unit"].strip())
 
 
-UNIT_SECONDS = {"us": 1e-6, "µs": 1e-6, "ms": 1e-3, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
-UNIT_BYTES = {"KB": 1e3, "MB": 1e6, "GB": 1e9, "TB": 1e12, "MiB": 2.0**20, "GiB": 2.0**30}
-_MIN_BYTES_OF_RECORDING = 10e6
+def duration(text: str) -> float:
+    """Parse a duration such as ``90s``, ``12h`` or ``7d`` into seconds."""
+    return _quantity(text, UNIT_SECONDS, "12h or 7d")
 
 
-def _in_units(text: str, units: Mapping[str, float], example: str) -> float:
-    match = re.fullmatch(r"([0-9]{1,9}(?:\.[0-9]{1,9})?) ?([A-Za-zµ]+)", text)
-    if match is None or match[2] not in units:
-        raise argparse.ArgumentTypeError(f"must be a number with its unit, as in {example}")
-    return float(match[1]) * units[match[2]]
+def storage_size(text: str) -> float:
+    """Parse the disk space for recordings, such as ``500MB``, into bytes."""
+    size = _quantity(text, UNIT_BYTES, "500MB or 5GB")
+    if size < _MIN_STORAGE_BYTES:
+        raise InvalidValue("must be at least 10MB")
+    return size
 
 
-def span(text: str) -> float:
-    """A length of time: 90s, 12h, 7d."""
-    return _in_units(text, UNIT_SECONDS, "12h or 7d")
+def _quantity(text: str, units: Mapping[str, float], example: str) -> float:
+    match = _QUANTITY.fullmatch(text)
+    if match is None or match["unit"] not in units:
+        raise InvalidValue(f"must be a number with its unit, as in {example}")
+    return float(match["number"]) * units[match["unit"]]
 
 
-def size(text: str) -> float:
-    """Bytes for recordings: 500MB, 5GB."""
-    byte_count = _in_units(text, UNIT_BYTES, "500MB or 5GB")
-    if byte_count < _MIN_BYTES_OF_RECORDING:
-        raise argparse.ArgumentTypeError("must be at least 10MB")
-    return byte_count
-
-
-def moment(text: str) -> float:
-    match = re.fullmatch(r"(?:(?:(\d{1,4}):)?(\d{1,2}):)?(\d{1,9}(?:\.\d{1,9})?)", text)
+def time_offset(text: str) -> float:
+    """Parse a position in a recording (seconds, ``M:SS`` or ``H:MM:SS``) into seconds."""
+    match = _TIME_OFFSET.fullmatch(text)
     if match is None:
-        raise argparse.ArgumentTypeError("must be seconds, M:SS or H:MM:SS")
+        raise InvalidValue("must be seconds, M:SS or H:MM:SS")
     hours, minutes, seconds = match.groups("0")
     return 3600 * int(hours) + 60 * int(minutes) + float(seconds)
 
 
 TimeOfDay = Callable[[float], float]
-"""Takes the Unix time at which a recording ends; returns the last such time of day before it."""
+"""Maps the Unix time at which a recording ends to the last occurrence of a time of day."""
 
 
 def time_of_day(text: str) -> TimeOfDay:
-    """Local time: 03:12, 03:12:40, or with a date as 2026-12-20 03:12."""
+    """Parse a local time: ``03:12``, ``03:12:40`` or ``2026-12-20 03:12``."""
+    has_date = len(text) > len("00:00:00")
     try:
-        if len(text) > len("00:00:00"):
-            wall = datetime.fromisoformat(text).timestamp()
-            return lambda newest: wall
-        chosen_time = datetime_time.fromisoformat(text)
+        if has_date:
+            timestamp = datetime.fromisoformat(text).timestamp()
+            return lambda recording_end: timestamp
+        wanted = time.fromisoformat(text)
     except ValueError:
-        raise argparse.ArgumentTypeError("must be HH:MM, or YYYY-MM-DD HH:MM") from None
+        raise InvalidValue("must be HH:MM, or YYYY-MM-DD HH:MM") from None
 
-    def last_before(newest: float) -> float:
-        end = datetime.fromtimestamp(newest, chosen_time.tzinfo)
-        on_that_day = datetime.combine(end, chosen_time)
-        return (on_that_day if on_that_day <= end else on_that_day - timedelta(1)).timestamp()
+    def last_occurrence(recording_end: float) -> float:
+        end = datetime.fromtimestamp(recording_end, wanted.tzinfo)
+        occurrence = datetime.combine(end, wanted)
+        if occurrence > end:
+            occurrence -= timedelta(days=1)
+        return occurrence.timestamp()
 
-    return last_before
+    return last_occurrence
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Address:
-    """``[user@]host[:port]``; what is None is left to ssh and its configuration."""
+    """An ssh destination. A user or port that is None is left to ssh's configuration."""
 
     host: str
     user: str | None = None
@@ -242,41 +288,42 @@ class Address:
 
     @classmethod
     def parse(cls, text: str) -> Address:
-        """ValueError, in words that follow the option, for what is no such address.
+        """Parse ``[user@]host[:port]``. IPv6 with a port needs brackets: ``[::1]:2222``."""
+        user, at_sign, location = text.rpartition("@")
+        host, port = _split_port(location)
+        if port is not None and not _is_port(port):
+            raise InvalidValue(f"must have a port from 1 to {MAX_PORT} after the colon")
+        is_valid_host = (_IPV6 if ":" in host else _HOST_OR_USER).fullmatch(host)
+        is_valid_user = not at_sign or _HOST_OR_USER.fullmatch(user)
+        if not (is_valid_host and is_valid_user):
+            raise InvalidValue("must be [user@]host[:port], for example root@db1 or db1:2222")
+        return cls(host, user if at_sign else None, None if port is None else int(port))
 
-        An IPv6 address with a port needs brackets: ``[::1]:2222``.
-        """
-        user, at, rest = text.rpartition("@")
-        port = None
-        if match := re.fullmatch(r"\[([^\[\]]*)\](?::([0-9]{1,5}))?", rest):
-            host, number = match[1], match[2]
-        elif rest.count(":") == 1:
-            host, _, number = rest.partition(":")
-        else:
-            host, number = rest, None
-        if number is not None:
-            if not re.fullmatch(r"[0-9]{1,5}", number) or not 1 <= int(number) <= 65535:
-                raise ValueError("must have a port of 1 to 65535 after the colon")
-            port = int(number)
-        pattern = _IPV6 if ":" in host else _HOST_OR_USER
-        if not pattern.fullmatch(host) or (at and not _HOST_OR_USER.fullmatch(user)):
-            raise ValueError("must be [user@]host[:port], for example root@db1 or db1:2222")
-        return cls(host, user if at else None, port)
+
+def _split_port(location: str) -> tuple[str, str | None]:
+    if match := _BRACKETED_HOST.fullmatch(location):
+        return match["host"], match["port"]
+    if location.count(":") == 1:
+        host, _, port = location.partition(":")
+        return host, port
+    return location, None
 
 
 def hosts(text: str) -> tuple[Address, ...]:
+    """Parse comma-separated ssh destinations."""
     addresses = tuple(Address.parse(part.strip()) for part in text.split(","))
     if len(set(addresses)) < len(addresses):
-        raise ValueError("must name each host once")
+        raise InvalidValue("must name each host once")
     return addresses
 
 
-def names_of(hosts: Sequence[Address]) -> tuple[str, ...]:
-    """The shortest names that differ: hosts, else with their users, else with ports as well."""
-    names = tuple(address.host for address in hosts)
-    if len(set(names)) < len(names):
-        names = tuple(map(str, hosts))
-    if len(set(names)) < len(names):
-        ports = (f":{address.port}" if address.port else "" for address in hosts)
-        names = tuple(name + port for name, port in zip(names, ports, strict=True))
-    return names
+def host_labels(addresses: Sequence[Address]) -> tuple[str, ...]:
+    """Return the shortest distinct labels: ``host``, else ``user@host``, else with the port too."""
+    labels = tuple(address.host for address in addresses)
+    if len(set(labels)) < len(labels):
+        labels = tuple(map(str, addresses))
+    if len(set(labels)) < len(labels):
+        labels = tuple(
+            f"{address}:{address.port}" if address.port else str(address) for address in addresses
+        )
+    return labels

@@ -11,7 +11,7 @@ from kvtop.analysis.app_frames import AppStacks
 from kvtop.analysis.function_tables import CpuFunctions, WaitFunction, cpu_functions, wait_functions
 from kvtop.analysis.source_locations import SourceLocator
 from kvtop.analysis.wall_time.breakdown import Accountant
-from kvtop.config.crash_log import report_defect
+from kvtop.config.crash_log import report_crash
 from kvtop.diagnosis.analyzer import (
     SECONDS_FOR_PROBLEMS,
     SECONDS_FOR_SUMMARY,
@@ -91,7 +91,7 @@ class Diagnoser:
             return self._diagnosis(scope)
         except Exception as error:
             if self._failure[0] != repr(error):
-                message = f"Internal error in the diagnosis: {report_defect(error)}"
+                message = f"Internal error in the diagnosis: {report_crash(error)}"
                 self._failure = repr(error), Diagnosis(pending=message)
             return self._failure[1]
 

@@ -9,7 +9,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from kvtop.config.settings import Config, NoTargetError, UsageError
-from kvtop.config.values import Address, names_of
+from kvtop.config.values import Address, host_labels
 from kvtop.events import Event
 from kvtop.profile.ring import SampleRing
 from kvtop.profile.stacks import StackTable
@@ -51,7 +51,7 @@ class RemoteSession(Session):
         assert config.ssh
         self._reconnect = reconnect
         self._ring = SampleRing(StackTable())
-        self._names = names_of(config.ssh) if len(config.ssh) > 1 else ()
+        self._names = host_labels(config.ssh) if len(config.ssh) > 1 else ()
         self._merger = Merger(self._names)
         self.hosts = [
             self.host_type(

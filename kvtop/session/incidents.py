@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from math import inf
 
 from kvtop.analysis.wall_time.process_totals import Activity, add_up
-from kvtop.config.values import UNIT_BYTES, UNIT_SECONDS, comparison
+from kvtop.config.values import UNIT_BYTES, UNIT_SECONDS, parse_comparison
 from kvtop.events import MarkerKind
 from kvtop.profile.series import Series
 from kvtop.state.run_state import Store
@@ -160,7 +160,7 @@ def parse_condition(text: str) -> Condition:
         return Condition(text, EVENTS[text])
     known = f"{', '.join(METRICS)} with > or <, {' or '.join(EVENTS)}"
     try:
-        name, above, limit, unit = comparison(text)
+        name, above, limit, unit = parse_comparison(text)
     except ValueError as error:
         raise ValueError(f"{error}: write it as 'p99>50ms', 'cpu-wait>30%' or election") from None
     figure = METRICS.get(name)

@@ -1,4 +1,4 @@
-"""The completion scripts in the shells that they are for."""
+"""The completion scripts, tested in real shells."""
 
 from __future__ import annotations
 
@@ -29,13 +29,13 @@ PS1='ready> '
 
 
 def every_parser() -> list[argparse.ArgumentParser]:
-    """kvtop's own, those of its commands, and those of theirs."""
-    found = [build_parser(), *map(command_parser, COMMANDS)]
-    for parser in found:
+    """Return the main parser and those of all commands and nested commands."""
+    parsers = [build_parser(), *map(command_parser, COMMANDS)]
+    for parser in parsers:
         for action in parser._actions:
             if isinstance(action, argparse._SubParsersAction):
-                found += action.choices.values()
-    return found
+                parsers += action.choices.values()
+    return parsers
 
 
 def needs(shell: str) -> pytest.MarkDecorator:
@@ -43,11 +43,11 @@ def needs(shell: str) -> pytest.MarkDecorator:
 
 
 def run(shell: str, *argv: str, cwd: Path) -> str:
-    done = subprocess.run(
+    result = subprocess.run(
         [shell, *argv], capture_output=True, text=True, timeout=30, cwd=cwd, check=True
     )
-    assert done.stderr == ""
-    return done.stdout
+    assert result.stderr == ""
+    return result.stdout
 
 
 def in_bash(line: str, cwd: Path) -> list[str]:
@@ -67,7 +67,7 @@ def in_fish(line: str, cwd: Path) -> list[str]:
 
 
 def in_zsh(line: str, cwd: Path) -> list[str]:
-    """What zsh offers at the end of a line: typed into a real one, Tab pressed."""
+    """Type the line and Tab into an interactive zsh; return the candidates."""
     (cwd / "zsh").mkdir(exist_ok=True)
     (cwd / "zsh/_kvtop").write_text(script("zsh"))
     (cwd / "zsh/.zshrc").write_text(_ZSH.format(folder=cwd / "zsh"))
@@ -79,7 +79,7 @@ def in_zsh(line: str, cwd: Path) -> list[str]:
     try:
         _read_until(terminal, "ready> ")
         os.write(terminal, f"{line}\t\t".encode())
-        # After what is on offer zsh shows the line again, for which it sends the prompt.
+        # zsh redraws the prompt after the list of candidates.
         shown = _read_until(terminal, "ready> ")
     finally:
         os.kill(pid, 9)
@@ -97,25 +97,25 @@ def _read_until(terminal: int, text: str) -> str:
     return seen
 
 
-OFFERED = {"bash": in_bash, "zsh": in_zsh, "fish": in_fish}
+COMPLETERS = {"bash": in_bash, "zsh": in_zsh, "fish": in_fish}
 
 
-@pytest.mark.parametrize("shell", [pytest.param(name, marks=needs(name)) for name in OFFERED])
-def test_what_a_shell_offers(shell: str, tmp_path: Path) -> None:
-    offered = OFFERED[shell]
+@pytest.mark.parametrize("shell", [pytest.param(name, marks=needs(name)) for name in COMPLETERS])
+def test_a_shell_completes_commands_options_values_and_files(shell: str, tmp_path: Path) -> None:
+    complete = COMPLETERS[shell]
     for name in ("a.data", "a.svg"):
         (tmp_path / name).touch()
-    assert {"flame", "view", "kv", "man"} <= set(offered("kvtop ", tmp_path))
-    assert {"--nodes", "--no-mouse", "--no-stress"} <= set(offered("kvtop --no", tmp_path))
-    assert set(THEMES) <= set(offered("kvtop --readonly --theme ", tmp_path))
-    assert {"samples", "period"} <= set(offered("kvtop flame --weight ", tmp_path))
-    files = " ".join(offered("kvtop flame --glue ./a", tmp_path))
+    assert {"flame", "view", "kv", "man"} <= set(complete("kvtop ", tmp_path))
+    assert {"--nodes", "--no-mouse", "--no-stress"} <= set(complete("kvtop --no", tmp_path))
+    assert set(THEMES) <= set(complete("kvtop --readonly --theme ", tmp_path))
+    assert {"samples", "period"} <= set(complete("kvtop flame --weight ", tmp_path))
+    files = " ".join(complete("kvtop flame --glue ./a", tmp_path))
     assert "a.data" in files and "a.svg" in files
-    assert {"get", "put", "scan"} <= set(offered("kvtop kv ", tmp_path))
-    assert {"--deadline", "--limit"} <= set(offered("kvtop kv scan --", tmp_path))
-    assert {"bash", "zsh", "fish"} <= set(offered("kvtop completion ", tmp_path))
-    assert "flame" not in offered("kvtop kv ", tmp_path)
-    assert "--nodes" not in offered("kvtop flame --", tmp_path)
+    assert {"get", "put", "scan"} <= set(complete("kvtop kv ", tmp_path))
+    assert {"--deadline", "--limit"} <= set(complete("kvtop kv scan --", tmp_path))
+    assert {"bash", "zsh", "fish"} <= set(complete("kvtop completion ", tmp_path))
+    assert "flame" not in complete("kvtop kv ", tmp_path)
+    assert "--nodes" not in complete("kvtop flame --", tmp_path)
 
 
 @pytest.mark.parametrize("shell", SHELLS)
@@ -129,7 +129,6 @@ def test_every_command_and_option_is_in_the_script(shell: str) -> None:
                 assert (f"-l {long[2:]}" if shell == "fish" else long) in text
 
 
-def test_the_command_prints_it() -> None:
-
+def test_the_command_prints_the_script() -> None:
     assert kvtop("completion", "fish").stdout == script("fish")
     assert kvtop("completion", "tcsh").returncode == 2

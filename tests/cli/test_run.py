@@ -91,7 +91,7 @@ async def test_a_recording_that_fails_is_exit_code_1(capsys: pytest.CaptureFixtu
         (["--duration", "x"], "must be a number"),
         (["--"], "after -- comes the command"),
         (["--theme", "dark"], "unrecognized arguments"),
-        (["word"], "must be process ids"),
+        (["word"], "must be PIDs"),
     ],
 )
 def test_bad_usage(

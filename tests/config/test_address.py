@@ -1,4 +1,4 @@
-"""What ``--ssh`` takes, and above all what it does not."""
+"""Parsing of ``--ssh`` destinations, which must never inject an ssh option or shell syntax."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from kvtop.config.values import Address
         ("me@[fe80::1%eth0]:2222", Address("fe80::1%eth0", "me", 2222)),
     ],
 )
-def test_addresses(text: str, address: Address) -> None:
+def test_valid_addresses_are_parsed(text: str, address: Address) -> None:
     assert Address.parse(text) == address
 
 
@@ -30,13 +30,13 @@ def test_addresses(text: str, address: Address) -> None:
     "", "@", "a@", "@b", "-oProxyCommand=x", "a@-oProxyCommand=x", "-l@b", "a b", "a;b", "a\n",
     "$(id)", "a:b", "a:0", "a:65536", "[::1", "[-x]:1", "[]:1", "a@b@c", "[a/b]", "a:1:2x",
 ])  # fmt: skip
-def test_what_is_no_address(text: str) -> None:
+def test_invalid_addresses_are_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="must"):
         Address.parse(text)
 
 
 @given(st.text(max_size=20))
-def test_nothing_becomes_an_option_of_ssh_or_a_word_of_a_shell(text: str) -> None:
+def test_an_address_never_contains_an_ssh_option_or_shell_syntax(text: str) -> None:
     try:
         address = Address.parse(text)
     except ValueError:
@@ -51,14 +51,14 @@ def config(*argv: str, command: tuple[str, ...] = ()) -> Config:
     return load(arguments, {})
 
 
-def test_the_options_of_ssh() -> None:
-    told = config("--ssh", "root@h:7", "--attach", "1", "--ssh-command", "ssh -i 'a b'")
-    assert told.ssh == (Address("h", "root", 7),) and told.ssh_command == ("ssh", "-i", "a b")
-    assert config("--attach", "1").ssh == () and not told.ssh_sudo
+def test_ssh_options_are_parsed() -> None:
+    remote = config("--ssh", "root@h:7", "--attach", "1", "--ssh-command", "ssh -i 'a b'")
+    assert remote.ssh == (Address("h", "root", 7),) and remote.ssh_command == ("ssh", "-i", "a b")
+    assert config("--attach", "1").ssh == () and not remote.ssh_sudo
 
 
 @pytest.mark.parametrize(
-    ("argv", "command", "sentence"),
+    ("argv", "command", "message"),
     [
         ([], (), "needs a target on h"),
         (["--cluster", "etcd"], (), "needs a target on h"),
@@ -70,8 +70,8 @@ def test_the_options_of_ssh() -> None:
         (["--attach", "1", "--ssh-command", " "], (), "must be a command"),
     ],
 )
-def test_what_makes_no_sense_over_ssh_is_refused(
-    argv: list[str], command: tuple[str, ...], sentence: str
+def test_options_that_cannot_work_over_ssh_are_rejected(
+    argv: list[str], command: tuple[str, ...], message: str
 ) -> None:
-    with pytest.raises(UsageError, match=sentence):
+    with pytest.raises(UsageError, match=message):
         config("--ssh", "h", *argv, command=command)

@@ -12,23 +12,23 @@ from kvtop.session import make_session
 from tests.made_up.session import config
 
 
-def test_endpoints_are_addresses() -> None:
+def test_endpoints_are_parsed_and_deduplicated() -> None:
     parsed = config("--endpoints", "10.0.0.1:2379, http://h:1/,[::1]:2,h:1").endpoints
     assert parsed == (("10.0.0.1", 2379), ("h", 1), ("::1", 2))
 
 
 @pytest.mark.parametrize("text", ["", "host", "host:0", "host:65536", "https://h:1", "h:1/x", ":1"])
-def test_what_is_no_address_is_refused(text: str) -> None:
+def test_invalid_endpoints_are_rejected(text: str) -> None:
     with pytest.raises(UsageError, match="HOST:PORT"):
         config("--endpoints", text)
 
 
-def test_endpoints_and_processes_exclude_each_other() -> None:
-    with pytest.raises(UsageError, match="exclude each other"):
+def test_endpoints_and_processes_are_mutually_exclusive() -> None:
+    with pytest.raises(UsageError, match="mutually exclusive"):
         config("--endpoints", "h:1", "--attach", "1")
 
 
-def test_without_etcd_one_sentence_says_how_to_get_it(
+def test_a_missing_etcd_gets_an_install_hint(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
@@ -37,17 +37,17 @@ def test_without_etcd_one_sentence_says_how_to_get_it(
 
 
 @pytest.mark.parametrize(
-    ("version", "sentence"),
+    ("version", "message"),
     [("etcd Version: 3.3.25", "too old"), ("nothing", "does not tell its version")],
 )
 async def test_an_etcd_that_is_too_old_is_refused(
-    version: str, sentence: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    version: str, message: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     program = tmp_path / "etcd"
     program.write_text(f"#!/bin/sh\necho '{version}'\n")
     program.chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path))
     session = make_session(config("--cluster", "etcd"))
-    with pytest.raises(UsageError, match=sentence):
+    with pytest.raises(UsageError, match=message):
         await session.start()
     await session.stop()

@@ -1,4 +1,4 @@
-"""Rules files: which is read, that it goes before the built-in one, exit code 2 for a bad one."""
+"""Layer rule files: which one is read, its precedence, and the errors for invalid ones."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ RULE = "[[rule]]\nlayer = 'payments'\nsymbol = '^pay'\n"
 
 
 def home(tmp_path: Path, text: str | None) -> dict[str, str]:
-    """An environment whose configuration holds this file of rules."""
+    """Return an environment whose config directory contains this rules file."""
     environ = {"XDG_CONFIG_HOME": str(tmp_path / "config")}
     if text is not None:
         path = layers_path(environ)
@@ -24,47 +24,47 @@ def home(tmp_path: Path, text: str | None) -> dict[str, str]:
     return environ
 
 
-def test_without_a_file_the_built_in_rules_are_all(tmp_path: Path) -> None:
+def test_without_a_file_only_built_in_rules_apply(tmp_path: Path) -> None:
     environ = home(tmp_path, None)
     assert user_rules(None, environ) == ()
     assert load_rules(None, environ) == parse_rules(BUILT_IN.read_text())
 
 
-def test_the_users_file_goes_before_the_built_in_rules(tmp_path: Path) -> None:
+def test_user_rules_precede_the_built_in_rules(tmp_path: Path) -> None:
     environ = home(tmp_path, RULE)
     assert layers_path(environ) == tmp_path / "config" / "kvtop" / "layers.toml"
     assert load_rules(None, environ)[0].layer == "payments"
     assert len(load_rules(None, environ)) == 1 + len(parse_rules(BUILT_IN.read_text()))
 
 
-def test_the_option_stands_in_for_the_users_file(tmp_path: Path) -> None:
+def test_the_option_replaces_the_default_file(tmp_path: Path) -> None:
     environ = home(tmp_path, RULE)
-    chosen = tmp_path / "mine.toml"
-    chosen.write_text(RULE.replace("payments", "shop"))
-    assert [rule.layer for rule in user_rules(chosen, environ)] == ["shop"]
+    explicit = tmp_path / "mine.toml"
+    explicit.write_text(RULE.replace("payments", "shop"))
+    assert [rule.layer for rule in user_rules(explicit, environ)] == ["shop"]
 
 
 @pytest.mark.parametrize(
-    ("raw", "said"),
+    ("content", "message"),
     [
         (b"[[rule]]\nlayer='x'\n\n[[rule]]\nlayer='x'\nsymbol='('", "rule 1 (line 1): needs a"),
         (b"[[rule]]\nlayer='x'\nsymbol='['", "rule 1 (line 1): symbol '[' is no regex"),
         (b"\xff", "is not UTF-8"),
-        (b"#" * ((1 << 20) + 1), "longer than a file of rules"),
+        (b"#" * ((1 << 20) + 1), "too large for a rules file"),
     ],
 )
-def test_a_bad_file_ends_kvtop_with_file_and_rule(
-    raw: bytes, said: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+def test_an_invalid_file_is_reported_with_its_rule(
+    content: bytes, message: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     path = tmp_path / "bad.toml"
-    path.write_bytes(raw)
+    path.write_bytes(content)
     assert main(["--once", "--layers", str(path)]) == 2
     error = capsys.readouterr().err
-    assert error.startswith(f"kvtop: {path}") and said in error
+    assert error.startswith(f"kvtop: {path}") and message in error
     assert error.count("\n") == 1
 
 
-def test_a_bad_users_file_is_told_too(
+def test_an_invalid_default_file_is_reported(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name, value in home(tmp_path, "[[rule]]\n").items():
@@ -73,7 +73,7 @@ def test_a_bad_users_file_is_told_too(
     assert "layers.toml: rule 1 (line 1): needs a layer" in capsys.readouterr().err
 
 
-def test_a_file_that_was_asked_for_must_be_there(tmp_path: Path) -> None:
+def test_an_explicit_file_must_be_readable(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match=r"--layers: cannot read .*none\.toml: No such file"):
         user_rules(tmp_path / "none.toml", {})
     with pytest.raises(UsageError, match="cannot read"):

@@ -1,4 +1,4 @@
-"""Options: the order of the sources, and one clear sentence for each bad value."""
+"""Options: the precedence of their sources, and one clear message for each bad value."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.config.options import OPTIONS, THEMES
-from kvtop.config.settings import Config, UsageError, add_options, config_path, load
+from kvtop.config.options import THEMES
+from kvtop.config.settings import OPTIONS, Config, UsageError, add_options, config_path, load
 from tests.machine import NOBODY, on_machine
 
 
@@ -30,13 +30,19 @@ def write_file(environ: dict[str, str], text: str) -> None:
     path.write_text(text)
 
 
-def test_defaults_where_nothing_is_said(home: dict[str, str]) -> None:
+def test_defaults_apply_when_nothing_is_set(home: dict[str, str]) -> None:
     assert load(flags(), home) == Config()
 
 
-def test_a_list_comes_in_one_part_or_in_several(home: dict[str, str]) -> None:
-    for argv in (("--attach", "12,34"), ("--attach", "12", "--attach", "34")):
-        assert load(flags(*argv), home).attach == (12, 34)
+@pytest.mark.parametrize("argv", [["--attach", "12,34"], ["--attach", "12", "--attach", "34"]])
+def test_a_list_may_be_given_in_parts(home: dict[str, str], argv: list[str]) -> None:
+    assert load(flags(*argv), home).attach == (12, 34)
+
+
+def test_help_shows_the_declared_default() -> None:
+    help_by_name = {option.name: option.help for option in OPTIONS}
+    assert help_by_name["clients"].endswith(f"(default: {Config().clients})")
+    assert not any("{default" in text for text in help_by_name.values())
 
 
 def test_flag_beats_environment_beats_file(home: dict[str, str]) -> None:
@@ -54,7 +60,7 @@ def test_xdg_config_home_is_respected(tmp_path: Path) -> None:
     assert config.attach == (1, 2)
 
 
-def test_the_home_of_another_user_has_no_file_for_us(tmp_path: Path) -> None:
+def test_a_config_file_in_an_inaccessible_home_is_ignored(tmp_path: Path) -> None:
     home = {"HOME": "/mnt"}
     write_file({"HOME": str(tmp_path)}, "clients = 2")
     file = config_path({"HOME": str(tmp_path)})
@@ -66,14 +72,14 @@ def test_the_home_of_another_user_has_no_file_for_us(tmp_path: Path) -> None:
 
     tmp_path.chmod(0o755)
     file.chmod(0o600)
-    there = {"/mnt": tmp_path}
-    assert re.search("cannot read .*: Permission denied", on_machine(there, refusal, NOBODY))
+    mounts = {"/mnt": tmp_path}
+    assert re.search("cannot read .*: Permission denied", on_machine(mounts, refusal, NOBODY))
     file.parent.chmod(0o700)
-    assert on_machine(there, lambda: load(flags(), home), NOBODY) == Config()
+    assert on_machine(mounts, lambda: load(flags(), home), NOBODY) == Config()
 
 
 @pytest.mark.parametrize(
-    ("argv", "sentence"),
+    ("argv", "message"),
     [
         (["--mix", "80"], "--mix '80': must be READ:WRITE"),
         (["--mix", "0:0"], "not both 0"),
@@ -81,36 +87,38 @@ def test_the_home_of_another_user_has_no_file_for_us(tmp_path: Path) -> None:
         (["--clients", "many"], "must be a number"),
         (["--clients", "0"], "must be from 1 to 1,024"),
         (["-F", "0"], "must be from 1 to 10,000"),
-        (["--attach", "x"], "must be process ids"),
-        (["--attach", "0"], "must be process ids"),
+        (["--attach", "x"], "must be PIDs"),
+        (["--attach", "0"], "must be PIDs"),
         (["--call-graph", "magic"], "must be one of auto, fp, dwarf"),
         (["--refresh", "0.01"], "must be from 0.1 to 10"),
         (["--theme", "pink"], "must be one of auto, dark, light, ansi"),
         (["--refresh", "nan"], "must be from 0.1 to 10"),
         (["--otlp"], "--otlp needs a program"),
-        (["--attach", "1", "--rate", "50"], "--rate is for a cluster that kvtop starts"),
+        (["--attach", "1", "--rate", "50"], "--rate only applies to a cluster that kvtop starts"),
     ],
 )
-def test_bad_flags_get_one_sentence(home: dict[str, str], argv: list[str], sentence: str) -> None:
+def test_a_bad_flag_gets_a_one_line_error(
+    home: dict[str, str], argv: list[str], message: str
+) -> None:
     with pytest.raises(UsageError) as caught:
         load(flags(*argv), home)
-    assert sentence in str(caught.value)
+    assert message in str(caught.value)
     assert "\n" not in str(caught.value)
 
 
 @pytest.mark.parametrize(
-    ("text", "sentence"),
+    ("text", "message"),
     [
         ("clients = ", "not valid TOML"),
-        ("colour = 1", "no option 'colour'"),
+        ("colour = 1", "unknown option 'colour'"),
         ("rate = 'fast'", "must be a number"),
     ],
 )
-def test_bad_files_name_the_file(home: dict[str, str], text: str, sentence: str) -> None:
+def test_bad_files_name_the_file(home: dict[str, str], text: str, message: str) -> None:
     write_file(home, text)
     with pytest.raises(UsageError) as caught:
         load(flags(), home)
-    assert sentence in str(caught.value)
+    assert message in str(caught.value)
     assert str(config_path(home)) in str(caught.value)
 
 
@@ -128,12 +136,12 @@ def test_debug_with_and_without_a_file(home: dict[str, str]) -> None:
 
 
 @pytest.mark.parametrize("flag", ["--batch", "--json", "--once"])
-def test_each_kind_of_report_needs_no_screen(home: dict[str, str], flag: str) -> None:
+def test_report_flags_make_the_run_headless(home: dict[str, str], flag: str) -> None:
     assert not load(flags(), home).headless
     assert load(flags(flag), home).headless
 
 
-def test_the_choices_offered_are_those_that_are_taken() -> None:
+def test_completion_choices_match_the_parser() -> None:
     for option in OPTIONS:
         for choice in option.choices:
             assert option.parse(choice) == choice
@@ -147,7 +155,9 @@ def test_every_option_is_a_field_and_every_field_an_option() -> None:
     assert {option.name for option in OPTIONS} == set(Config.__slots__) - {"command"}
 
 
-def test_the_documented_file_is_taken_and_every_theme_documented(home: dict[str, str]) -> None:
+def test_the_documented_config_file_loads_and_all_themes_are_documented(
+    home: dict[str, str],
+) -> None:
     text = (Path(__file__).parents[2] / "docs" / "using.md").read_text()
     write_file(home, text.partition("```toml\n")[2].partition("```")[0])
     config = load(flags(), home)
@@ -156,58 +166,64 @@ def test_the_documented_file_is_taken_and_every_theme_documented(home: dict[str,
         assert f"`{theme}`" in text
 
 
-def test_a_directory_that_cannot_be_is_told_before_the_start(
-    home: dict[str, str], tmp_path: Path
+@pytest.mark.parametrize("name", [".", "to/be/made"])
+def test_the_data_directory_may_exist_or_not(
+    home: dict[str, str], tmp_path: Path, name: str
 ) -> None:
-    flag = "--dir"
+    assert load(flags("--dir", str(tmp_path / name)), home).dir == tmp_path / name
+
+
+@pytest.mark.parametrize("name", ["file", "file/below", "dangling"])
+def test_a_data_directory_blocked_by_a_file_is_rejected(
+    home: dict[str, str], tmp_path: Path, name: str
+) -> None:
     (tmp_path / "file").touch()
     (tmp_path / "dangling").symlink_to("nowhere")
-    assert load(flags(flag, str(tmp_path)), home)
-    assert load(flags(flag, str(tmp_path / "to" / "be" / "made")), home)
-    for name in ("file", "file/below", "dangling"):
-        with pytest.raises(UsageError, match=f"^{flag} .* is not a directory.$"):
-            load(flags(flag, str(tmp_path / name)), home)
+    with pytest.raises(UsageError, match=r"^--dir .* is not a directory.$"):
+        load(flags("--dir", str(tmp_path / name)), home)
 
 
-def test_a_directory_that_may_not_be_made_is_told_before_the_start() -> None:
+def test_a_data_directory_that_cannot_be_created_is_rejected() -> None:
     def refused() -> None:
-        with pytest.raises(UsageError, match="cannot be written"):
+        with pytest.raises(UsageError, match="is not writable"):
             load(flags("--dir", "/usr/none"), {"HOME": "/nonexistent"})
 
     on_machine({}, refused, NOBODY)
 
 
-def test_no_directory_and_no_odd_file_is_made_from_a_typo(
-    home: dict[str, str], tmp_path: Path
-) -> None:
+def test_the_output_directory_must_exist(home: dict[str, str], tmp_path: Path) -> None:
     assert load(flags("--output", str(tmp_path)), home).output == tmp_path
-    with pytest.raises(UsageError, match="there is no such directory"):
+    with pytest.raises(UsageError, match="no such directory"):
         load(flags("--output", str(tmp_path / "typo")), home)
+
+
+def test_a_recording_needs_its_suffix(home: dict[str, str]) -> None:
     assert load(flags("-o", "run.kvtop"), home).record == Path("run.kvtop")
     with pytest.raises(UsageError, match=r"must end in \.kvtop, for example run\.kvtop"):
         load(flags("-o", "run.svg"), home)
 
 
 @pytest.mark.parametrize("argv", [["42", "43"], ["-p", "42", "43"], ["--attach", "42,43"]])
-def test_processes_are_named_with_or_without_an_option(
-    home: dict[str, str], argv: list[str]
-) -> None:
+def test_pids_may_be_positional_or_follow_a_flag(home: dict[str, str], argv: list[str]) -> None:
     assert load(flags(*argv), home).attach == (42, 43)
 
 
-def test_limits_are_written_out(home: dict[str, str]) -> None:
+def test_range_errors_avoid_scientific_notation(home: dict[str, str]) -> None:
     with pytest.raises(UsageError, match=r"must be from 0\.1 to 10,000,000\.$"):
         load(flags("--duration", "nan"), home)
 
 
-def test_how_perf_samples(home: dict[str, str]) -> None:
-    def options(*argv: str) -> Config:
-        return load(flags(*argv), home)
-
-    config = options("-e", "{cpu-clock,page-faults}", "-c", "1000", "-D", "250")
+def test_sampling_options_use_the_short_flags_of_perf(home: dict[str, str]) -> None:
+    config = load(flags("-e", "{cpu-clock,page-faults}", "-c", "1000", "-D", "250"), home)
     assert (config.event, config.period, config.delay) == ("{cpu-clock,page-faults}", 1000, 250)
-    for mode in ("auto", "fp", "dwarf", "lbr", "dwarf,8192"):
-        assert options("--call-graph", mode).call_graph == mode
-    for mode in ("dwarf,7", "dwarf,65536", "fp,8192", "dwarf,"):
-        with pytest.raises(UsageError, match="--call-graph"):
-            options("--call-graph", mode)
+
+
+@pytest.mark.parametrize("mode", ["auto", "fp", "dwarf", "lbr", "dwarf,8192"])
+def test_valid_call_graph_modes_are_accepted(home: dict[str, str], mode: str) -> None:
+    assert load(flags("--call-graph", mode), home).call_graph == mode
+
+
+@pytest.mark.parametrize("mode", ["dwarf,7", "dwarf,65536", "fp,8192", "dwarf,"])
+def test_invalid_call_graph_modes_are_rejected(home: dict[str, str], mode: str) -> None:
+    with pytest.raises(UsageError, match="--call-graph"):
+        load(flags("--call-graph", mode), home)

@@ -9,9 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.cli.main import COMMANDS, _split, build_parser, command_parser
-from kvtop.config.options import OPTIONS
-from kvtop.config.settings import load
+from kvtop.cli.main import COMMANDS, build_parser, command_parser, split_command
+from kvtop.config.settings import OPTIONS, load
 from tests.cli.test_completion import every_parser
 from tests.docs.pages import ROOT, Block, blocks, inline_commands, pages, simple_commands
 
@@ -41,7 +40,7 @@ def check(words: list[str]) -> None:
         except SystemExit as done:
             assert not done.code  # --help
         return
-    options, command = _split(rest)
+    options, command = split_command(rest)
     if {"--help", "--version"} & set(options):
         return
     arguments = build_parser().parse_args(options)

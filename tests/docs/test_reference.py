@@ -5,7 +5,7 @@ from __future__ import annotations
 import importlib.util
 from types import ModuleType
 
-from kvtop.config.options import OPTIONS
+from kvtop.config.settings import OPTIONS
 from kvtop.widgets.keys import KEYS
 from tests.docs.pages import ROOT
 

@@ -88,11 +88,11 @@ def test_the_whole_machine(spin: Path) -> None:
     [
         (["--attach-name", "kvtop-no-such-program-[0-9]$"], "no process has a name"),
         (["--attach-name", "("], "must be a regular expression"),
-        (["-a", "--attach", "1"], "--all and --attach exclude each other"),
+        (["-a", "--attach", "1"], "--all and --attach are mutually exclusive"),
         (["--command-log", "x"], "--command-log needs a command"),
         (["--"], "after -- comes the command"),
         (["--", "kvtop-no-such-program"], "there is no such command in PATH"),
-        (["--attach", "1", "--", "true"], "-- COMMAND and --attach exclude each other"),
+        (["--attach", "1", "--", "true"], "-- COMMAND and --attach are mutually exclusive"),
     ],
 )
 def test_a_bad_target_is_one_sentence(

@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 
 from kvtop.app.app import KvtopApp
 from kvtop.config.settings import Config
-from kvtop.config.values import Address, hosts, names_of
+from kvtop.config.values import Address, host_labels, hosts
 from kvtop.diagnosis.diagnoser import Diagnoser
 from kvtop.events import (
     CollectorStatus,
@@ -372,8 +372,8 @@ def pids(value: Any) -> Iterator[int]:
 
 
 def test_hosts_have_names_that_tell_them_apart() -> None:
-    assert names_of(hosts("root@db1,db2:2222")) == ("db1", "db2")
-    assert names_of(hosts("a@db,b@db")) == ("a@db", "b@db")
-    assert names_of(hosts("db:1,db:2")) == ("db:1", "db:2")
+    assert host_labels(hosts("root@db1,db2:2222")) == ("db1", "db2")
+    assert host_labels(hosts("a@db,b@db")) == ("a@db", "b@db")
+    assert host_labels(hosts("db:1,db:2")) == ("db:1", "db:2")
     with pytest.raises(ValueError, match="each host once"):
         hosts("db1,db1")

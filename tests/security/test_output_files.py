@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.config.crash_log import report_defect
+from kvtop.config.crash_log import report_crash
 from kvtop.doctor.environment import has_perf_jit
 from kvtop.linux import output_files
 from kvtop.linux.output_files import (
@@ -405,7 +405,7 @@ def test_crash_log_does_not_follow_a_planted_symlink(
     monkeypatch.setenv("XDG_STATE_HOME", str(sandbox.attacker_home))
     sandbox.plant("symlink", sandbox.attacker_home / "kvtop", sandbox.root_only)
 
-    report_defect(ValueError("bug"))
+    report_crash(ValueError("bug"))
 
     assert contents(sandbox.root_only) == {}
 

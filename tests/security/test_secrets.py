@@ -16,7 +16,7 @@ from kvtop.app.picker import ProcessList
 from kvtop.collectors.cluster.etcd_log import to_trace
 from kvtop.collectors.otlp import TraceSpan
 from kvtop.collectors.targets.attach import target_of
-from kvtop.config.crash_log import report_defect
+from kvtop.config.crash_log import report_crash
 from kvtop.events import Event
 from kvtop.session.local import MachineWatch
 from kvtop.session.supervisor import SupervisorProcess
@@ -206,6 +206,6 @@ def test_endpoint_with_a_password_is_refused_without_repeating_it() -> None:
 def test_crash_log_is_redacted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
 
-    message = report_defect(ValueError(URL))
+    message = report_crash(ValueError(URL))
 
     assert leaks({"message": message, "log": (tmp_path / "kvtop/crash.log").read_text()}) == []

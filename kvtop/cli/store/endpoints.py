@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 
 from kvtop.config.settings import UsageError
-from kvtop.config.values import OutOfRange
+from kvtop.config.values import InvalidValue
 from kvtop.util.sanitize import safe_text
 from kvtop.workload.clerk.clerk import discover
 from kvtop.workload.rpc.peers import NodeAddress, parse_address, read_addresses
@@ -22,7 +22,7 @@ def targets(text: str) -> tuple[NodeAddress, ...]:
     try:
         return tuple(map(parse_address, text.split(",")))
     except ValueError as error:
-        raise OutOfRange(str(error)) from None
+        raise InvalidValue(str(error)) from None
 
 
 def add_target_arguments(parser: argparse.ArgumentParser) -> None:

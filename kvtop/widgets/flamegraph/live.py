@@ -8,7 +8,7 @@ from textual import events
 
 from kvtop.analysis.compact_stacks import Compacted, compact
 from kvtop.analysis.trim_stacks import trimmer_for
-from kvtop.config.crash_log import report_defect
+from kvtop.config.crash_log import report_crash
 from kvtop.events import Health
 from kvtop.profile.frames import Frame
 from kvtop.profile.tree import ROOT
@@ -71,7 +71,7 @@ class LiveFlamegraph(Flamegraph):
             self._defect = ""
             self._rebuild()
         except Exception as error:
-            self._defect = report_defect(error)
+            self._defect = report_crash(error)
             self.redraw()
 
     def _has_too_little_new_data(self) -> bool:

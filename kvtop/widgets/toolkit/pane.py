@@ -16,7 +16,7 @@ from textual.geometry import Offset, Region, Size
 from textual.strip import Strip
 from textual.widget import Widget
 
-from kvtop.config.crash_log import report_defect
+from kvtop.config.crash_log import report_crash
 from kvtop.events import Health
 from kvtop.state.run_state import Store
 from kvtop.util.sanitize import safe_text
@@ -160,7 +160,7 @@ class LineWidget(Keyed, StyledWidget, can_focus=True):
             top = place_labels(self.title_label(), self.status_labels(), width)
             bottom = self.place_footer(width)
         except Exception as error:
-            report_defect(error)
+            report_crash(error)
             top, bottom = [], []
         self._frame_labels = {0: top, height - 1: bottom}
         characters = _FRAME_CHARACTERS[border_type]
@@ -187,7 +187,7 @@ class LineWidget(Keyed, StyledWidget, can_focus=True):
             try:
                 return self.draw(width, height)
             except Exception as error:
-                defect = report_defect(error)
+                defect = report_crash(error)
         style = self.style("bad")
         return [
             self.line([(part, style)])
@@ -317,7 +317,7 @@ class Pane(LineWidget):
             self.update_data()
             self.update_border()
         except Exception as error:
-            self._defect = report_defect(error)
+            self._defect = report_crash(error)
         self.redraw()
 
     def on_mount(self) -> None:
