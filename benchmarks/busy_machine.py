@@ -30,7 +30,7 @@ from kvtop.collectors.trace.run_queue import SchedLatency
 from kvtop.collectors.trace.syscalls import Syscalls
 from kvtop.config.settings import load
 from kvtop.events import Event, SampleBatch, WaitStats
-from kvtop.events.trace import BlockRow, Tool, ToolReading
+from kvtop.events.trace import BlockRow, TraceReading, TraceView
 from kvtop.linux.scheduling import restore_priority, yielding_cpu
 from kvtop.session import make_session
 from kvtop.session.local import LocalSession
@@ -54,8 +54,8 @@ with tempfile.TemporaryFile(dir="/var/tmp") as file:
     work(file)
 """
 SAMPLED = "attach", "command", "cluster"
-TOOLS = {Tool.SYSCALLS: Syscalls, Tool.RUN_QUEUE: SchedLatency}
-WAYS = *SAMPLED, "waits", Tool.LOCKS, *TOOLS, Tool.BLOCK_IO
+TOOLS = {TraceView.SYSCALLS: Syscalls, TraceView.RUN_QUEUE: SchedLatency}
+WAYS = *SAMPLED, "waits", TraceView.LOCKS, *TOOLS, TraceView.BLOCK_IO
 TOO_LONG = 60.0
 SETTLED = 10.0
 """Seconds until a plain perf records for certain; nothing tells."""
@@ -82,15 +82,15 @@ class Count:
         before = len(self.times) + len(self.rates)
         if isinstance(event, SampleBatch) and self._way in SAMPLED:
             self.times += [sample.time for sample in event.samples]
-        elif isinstance(event, WaitStats) and self._way == "waits" and event.told:
-            self.rates.append(event.switches)
-        elif isinstance(event, ToolReading) and event.tool == self._way and event.rows:
-            rate = event.recording.events
-            if event.tool == Tool.BLOCK_IO:
+        elif isinstance(event, WaitStats) and self._way == "waits" and event.waits_with_stacks:
+            self.rates.append(event.switch_rate)
+        elif isinstance(event, TraceReading) and event.view == self._way and event.rows:
+            rate = event.coverage.event_rate
+            if event.view == TraceView.BLOCK_IO:
                 # The others are the rest of the machine's.
                 rows = [row for row in event.rows if isinstance(row, BlockRow)]
                 own = sum(row.requests.count for row in rows if row.comm == "paced")
-                rate = own / event.recording.seconds
+                rate = own / event.coverage.seconds
             self.rates.append(rate)
         if not before and (self.times or self.rates):
             self.first = time.monotonic()
@@ -122,7 +122,7 @@ def done(way: str, pids: list[int]) -> float:
 
 def pids_of(session: LocalSession) -> list[int]:
     """The processes that are profiled now."""
-    return [target.pid for target in session.store.targets.values()]
+    return [target.pid for target in session.state.targets.values()]
 
 
 async def by_kvtop(way: str, seconds: float) -> Measured:
@@ -146,7 +146,7 @@ async def by_kvtop(way: str, seconds: float) -> Measured:
             if way == "waits":
                 session.collectors.follow_waits(True)
             elif way not in SAMPLED:
-                session.collectors.follow_tool(Tool(way))
+                session.collectors.follow_tool(TraceView(way))
             while not count.times and len(count.rates) < 2:
                 if time.monotonic() > began + TOO_LONG:
                     return Measured(0.0, TOO_LONG)
@@ -213,11 +213,11 @@ def events_of(way: str, pids: list[int]) -> list[str]:
         return ["-F", "99", *target]
     if way == "waits":
         return ["-e", "context-switches", "-c", "1", *target]
-    if way == Tool.LOCKS:
+    if way == TraceView.LOCKS:
         return ["-e", "syscalls:sys_enter_futex", "--filter", "op != 1 && op != 129", *target]
-    if way == Tool.BLOCK_IO:
+    if way == TraceView.BLOCK_IO:
         return ["-a", "-e", "block:block_rq_issue", "--filter", 'comm == "paced"']
-    command = TOOLS[Tool(way)](pids).command(tuple(pids))
+    command = TOOLS[TraceView(way)](pids).command(tuple(pids))
     output = command.index("-o")
     return command[command.index("-e") : output] + command[output + 2 :]
 

@@ -23,12 +23,12 @@ import psutil
 
 from kvtop.analysis.app_frames import app_stacks
 from kvtop.diagnosis.diagnoser import Diagnoser
-from kvtop.events import Event, SampleBatch, SpiedBatch
+from kvtop.events import Event, RuntimeSampleBatch, SampleBatch
 from kvtop.profile.ring import SampleFilter, SampleRing
 from kvtop.profile.scope import Scope
 from kvtop.profile.stacks import StackTable
 from kvtop.recording.reader import Recording
-from kvtop.state.run_state import Store
+from kvtop.state.run_state import RunState
 
 WINDOW = 30.0
 
@@ -51,23 +51,23 @@ class Replay:
         """How often each sample counts: on a busy machine perf takes fewer."""
         self._new = new
         self._chance = random.Random(1)
-        self.store = Store(recording.meta.run, SampleRing(StackTable()))
-        self._own = app_stacks(self.store.table)
-        self._diagnoser = Diagnoser(self.store, stacks=self._own)
+        self.state = RunState(recording.meta.run, SampleRing(StackTable()))
+        self._own = app_stacks(self.state.table)
+        self._diagnoser = Diagnoser(self.state, stacks=self._own)
         self._looked = 0.0
 
     def play(self, number: int) -> None:
         """The whole recording once, as what follows ``number`` others."""
         for event in self._events:
-            self.store.apply(self._later(event, number * self._seconds))
-            now = self.store.ring.last_time or 0.0
+            self.state.apply(self._later(event, number * self._seconds))
+            now = self.state.ring.last_time or 0.0
             if now - self._looked >= WINDOW:
                 self._looked = now
-                self._own.hotspots(self.store.ring.stack_counts(SampleFilter(start=now - WINDOW)))
+                self._own.hotspots(self.state.ring.stack_counts(SampleFilter(start=now - WINDOW)))
                 self._diagnoser.diagnosis(Scope(WINDOW))
 
     def _later(self, event: Event, seconds: float) -> Event:
-        if isinstance(event, SampleBatch | SpiedBatch):
+        if isinstance(event, SampleBatch | RuntimeSampleBatch):
             samples = (
                 one._replace(time=one.time + seconds, stack=self._stack(one.stack))
                 for one in event.samples
@@ -78,7 +78,7 @@ class Replay:
         return replace(timed, time=timed.time + seconds) if hasattr(event, "time") else event
 
     def _stack(self, stack: int) -> int:
-        table = self.store.table
+        table = self.state.table
         frames = [table.intern(self._table.frame(frame)) for frame in self._table.frames(stack)]
         if frames and self._chance.random() < self._new:
             frames += self._chance.choices(frames, k=4)
@@ -101,7 +101,7 @@ def main() -> None:
     # As kvtop does while it runs.
     gc.freeze()
     gc.set_threshold(50_000, 50, 100)
-    ring, process = replay.store.ring, psutil.Process()
+    ring, process = replay.state.ring, psutil.Process()
     start = process.memory_info().rss
     print("minute   samples held   stacks   MiB above the start")
     for minute in range(1, options.minutes + 1):

@@ -32,8 +32,8 @@ from kvtop.events import (
     PipelineStats,
     ProcessUsage,
     Role,
+    RuntimeSampleBatch,
     SampleBatch,
-    SpiedBatch,
     StackSample,
     StressStats,
     WaitBatch,
@@ -87,7 +87,7 @@ def made_up(table: StackTable) -> Iterator[Event]:
                 "cycles:P",
                 99,
                 "fp",
-                copied=count * 90,
+                copied_bytes=count * 90,
             )
             for n in range(3):
                 index = second * 40 + chance.randrange(40)
@@ -135,7 +135,7 @@ def measure(table: StackTable, meta: RecordingMeta, events: list[Event], folder:
     since = member = None
     samples = 0
     for event in events:
-        if isinstance(event, SampleBatch | SpiedBatch | WaitBatch):
+        if isinstance(event, SampleBatch | RuntimeSampleBatch | WaitBatch):
             samples += len(event.samples)
             now = event.samples[-1].time if event.samples else since
         else:
@@ -158,7 +158,7 @@ def measure(table: StackTable, meta: RecordingMeta, events: list[Event], folder:
     recording = Recording.open(path)
     seconds = recording.span[1] - recording.span[0]
     begun = time.process_time()
-    recording.store()
+    recording.load_state()
     opened = time.process_time() - begun
     begun = time.process_time()
     player = Player(Recording.open(path))

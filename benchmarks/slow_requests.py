@@ -30,7 +30,7 @@ from kvtop.analysis.requests.tail_latency import Explanation, explain
 from kvtop.cli.main import build_parser
 from kvtop.config.settings import load
 from kvtop.diagnosis.request_messages import describe_explanation
-from kvtop.events import Event, HoldKind, RequestTrace, StressStats
+from kvtop.events import Event, RequestTrace, StallCause, StressStats
 from kvtop.session.supervisor import SupervisorProcess
 from kvtop.workload.supervisor.protocol import Start, Stress
 from kvtop.workload.supervisor.temporary_cluster import TemporaryCluster
@@ -140,20 +140,20 @@ class Cause(NamedTuple):
 
     plant: int | None
     nodes: tuple[int, ...]
-    kind: HoldKind | None
+    kind: StallCause | None
     stopped: tuple[int, ...] = ()
 
 
 CAUSES = {
-    "the only follower's disk": Cause(DISK, (1,), HoldKind.FDATASYNC, stopped=(2,)),
-    "both followers' disks": Cause(DISK, (1, 2), HoldKind.FDATASYNC),
-    "blocking call": Cause(BLOCK, (0,), HoldKind.BLOCKED),
-    "other code": Cause(COMPUTE, (0,), HoldKind.CODE),
-    "garbage collection": Cause(COLLECT, (0,), HoldKind.GC),
-    "apply": Cause(APPLY, (0,), HoldKind.APPLY),
-    "network of both followers": Cause(CUT, (1, 2), HoldKind.NETWORK),
-    "GIL": Cause(GIL, (0,), HoldKind.GIL),
-    "large value": Cause(LARGE, (3,), HoldKind.LARGE),
+    "the only follower's disk": Cause(DISK, (1,), StallCause.FDATASYNC, stopped=(2,)),
+    "both followers' disks": Cause(DISK, (1, 2), StallCause.FDATASYNC),
+    "blocking call": Cause(BLOCK, (0,), StallCause.BLOCKED),
+    "other code": Cause(COMPUTE, (0,), StallCause.CODE),
+    "garbage collection": Cause(COLLECT, (0,), StallCause.GC),
+    "apply": Cause(APPLY, (0,), StallCause.APPLY),
+    "network of both followers": Cause(CUT, (1, 2), StallCause.NETWORK),
+    "GIL": Cause(GIL, (0,), StallCause.GIL),
+    "large value": Cause(LARGE, (3,), StallCause.LARGE),
     "one of two followers' disks": Cause(DISK, (1,), None),
     "nothing": Cause(None, (), None),
 }
@@ -180,14 +180,14 @@ class Cluster:
     def _take(self, event: Event) -> None:
         if isinstance(event, RequestTrace):
             self.traces.append(event)
-            if event.turns:
+            if event.batches:
                 self._answers.set()
         elif isinstance(event, StressStats):
             self.stress.append(event)
 
     @property
     def leader(self) -> str:
-        return next(trace.label for trace in reversed(self.traces) if trace.turns)
+        return next(trace.label for trace in reversed(self.traces) if trace.batches)
 
     async def plant(self, cause: Cause) -> tuple[Explanation, list[str]]:
         """What is said of 3 s with this cause, and the nodes that had it."""
@@ -225,7 +225,7 @@ async def name_causes(runs: int, chosen: list[str], rate: int) -> int:
             before = _pressure()
             found, nodes = await cluster.plant(cause)
             done[name] += 1
-            if found.kind is HoldKind.NO_CPU and _pressure() - before > _FULL * WINDOW:
+            if found.kind is StallCause.NO_CPU and _pressure() - before > _FULL * WINDOW:
                 full[name] += 1
                 print(
                     "full ",

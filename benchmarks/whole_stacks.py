@@ -26,7 +26,7 @@ async def watch(session: LocalSession, seconds: float, every: float) -> int:
     end, restarts = time.monotonic() + seconds, 0
     while (left := end - time.monotonic()) > 0:
         await asyncio.sleep(min(every, left))
-        leader = session.store.cluster.leader
+        leader = session.state.cluster.leader
         if leader is not None and time.monotonic() < end:
             with suppress(FaultError):
                 session.inject(Kill(leader))
@@ -46,16 +46,16 @@ async def measure(seconds: float, rate: int, every: float) -> None:
         await asyncio.sleep(2)
     finally:
         await session.stop()
-    ring, table = session.store.ring, session.store.table
-    stats = session.store.pipeline
+    ring, table = session.state.ring, session.state.table
+    stats = session.state.pipeline
     assert stats is not None
     print(
         f"{stats.samples:,} samples in {time.monotonic() - begun:.0f} s, {restarts} restarts, "
-        f"lost {stats.lost}; whole {100 * (1 - stats.broken / stats.samples):.2f} %, "
-        f"leaf named {100 * (1 - stats.unresolved / stats.samples):.2f} %"
+        f"lost {stats.lost}; whole {100 * (1 - stats.truncated / stats.samples):.2f} %, "
+        f"leaf named {100 * (1 - stats.unsymbolized / stats.samples):.2f} %"
     )
-    for flaw in stats.flaws[:6]:
-        print(f"  {flaw.samples:6,} {flaw.kind}: {flaw.cause}; {flaw.remedy}")
+    for flaw in stats.stack_issues[:6]:
+        print(f"  {flaw.samples:6,} {flaw.kind}: {flaw.cause}; {flaw.hint}")
     by_label: dict[str, tuple[int, int]] = {}
     for sample, label, _ in ring.iter_samples(SampleFilter()):
         count, broken = by_label.get(label, (0, 0))

@@ -6,12 +6,12 @@ The results are rounded, and depend on the previous result, so that noise does n
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 from statistics import median
 
 from kvtop.events import StressStats
-from kvtop.state.run_state import Store
+from kvtop.state.run_state import RunState
 from kvtop.util.formatting import significant
-from kvtop.util.immutable import immutable
 
 MIN_INTERVALS = 3
 """The median of three ignores one bad interval, such as the first after the clients connect."""
@@ -37,7 +37,7 @@ MIN_STALL_SECONDS = 0.2
 """A stall of this length matters even if it happens once: it is close to an election timeout."""
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class LoadSummary:
     target_rate: float
     """Operations per second; 0 is unlimited."""
@@ -52,10 +52,10 @@ class LoadSummary:
         return self.p99_bound is not None and self.p99_bound >= MIN_SLOW_BOUND
 
 
-def client_intervals(store: Store, start: float, end: float) -> list[StressStats]:
+def client_intervals(state: RunState, start: float, end: float) -> list[StressStats]:
     """Return the reports of kvtop's stress clients that lie within a time range, newest first."""
     intervals = []
-    for stats in reversed(store.stress.intervals):
+    for stats in reversed(state.stress.intervals):
         if stats.time - stats.interval < start:
             break
         if stats.time <= end and stats.interval > 0 and stats.target_rate is not None:

@@ -7,16 +7,15 @@ present, so a replay gives the same result. The diagnosis has the wording.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from enum import StrEnum
 from itertools import pairwise
 from statistics import median
 
 from kvtop.events import Marker, MarkerKind, NodeState, NodeStatus, Role, pid_on_host
-from kvtop.state.history import ClusterStore
+from kvtop.state.history import ClusterHistory
 from kvtop.state.leadership import Election
-from kvtop.state.run_state import Store
-from kvtop.util.immutable import immutable
+from kvtop.state.run_state import RunState
 
 MIN_SLOW_FDATASYNC_SECONDS = 0.025
 """etcd's documentation asks for a p99 below 10 ms, so a mean above this is clearly unhealthy."""
@@ -76,7 +75,7 @@ class LagTrend(StrEnum):
     SHRINKING = "shrinking"
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Lag:
     entries: int
     seconds: float
@@ -84,7 +83,7 @@ class Lag:
     trend: LagTrend
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class NodeProblem:
     """The most severe problem of one node."""
 
@@ -104,7 +103,7 @@ class NodeProblem:
     """LAGGING: how far the node is behind."""
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class ClusterHealth:
     time: float
     """The time of the newest status."""
@@ -138,14 +137,14 @@ class ClusterHealth:
         return self.election if problem.is_leader and problem.kind.loses_vote else None
 
 
-def assess_cluster(store: Store) -> ClusterHealth | None:
+def assess_cluster(state: RunState) -> ClusterHealth | None:
     """Return the cluster's condition now, or None if no node has reported a status."""
-    cluster = store.cluster
+    cluster = state.cluster
     nodes = [cluster.nodes[name] for name in sorted(cluster.nodes)]
     if not nodes:
         return None
     now = max(node.time for node in nodes)
-    outages = [problem for node in nodes if (problem := _find_outage(store, node))]
+    outages = [problem for node in nodes if (problem := _find_outage(state, node))]
     missing = {problem.node for problem in outages}
     available = [node for node in nodes if node.name not in missing and node.state is NodeState.UP]
     leader = _find_leader(available)
@@ -157,7 +156,7 @@ def assess_cluster(store: Store) -> ClusterHealth | None:
     )
 
     leader_name = leader.name if leader else _find_unwatched_leader(cluster, available, now)
-    condition = _classify(store, problems, leader_name, now)
+    condition = _classify(state, problems, leader_name, now)
     return ClusterHealth(
         time=now,
         condition=condition,
@@ -168,7 +167,7 @@ def assess_cluster(store: Store) -> ClusterHealth | None:
         commit=_highest(node.commit for node in (*nodes, *cluster.last_connected.values())),
         problems=tuple(problems),
         election=cluster.leadership.election,
-        restarted=_find_recent_restarts(store, problems, now),
+        restarted=_find_recent_restarts(state, problems, now),
     )
 
 
@@ -176,8 +175,8 @@ def _highest(values: Iterable[int | None]) -> int | None:
     return max((value for value in values if value is not None), default=None)
 
 
-def _latest_marker(store: Store, node: str, kinds: Collection[MarkerKind]) -> Marker | None:
-    for marker in reversed(store.markers.items):
+def _latest_marker(state: RunState, node: str, kinds: Collection[MarkerKind]) -> Marker | None:
+    for marker in reversed(state.markers.items):
         if marker.label == node and marker.kind in kinds:
             return marker
     return None
@@ -187,17 +186,17 @@ def _latest_marker(store: Store, node: str, kinds: Collection[MarkerKind]) -> Ma
 
 
 def _classify(
-    store: Store, problems: Sequence[NodeProblem], leader: str | None, now: float
+    state: RunState, problems: Sequence[NodeProblem], leader: str | None, now: float
 ) -> ClusterCondition:
-    cluster = store.cluster
+    cluster = state.cluster
     lost = [problem for problem in problems if problem.kind.loses_vote]
     only_unreachable = {problem.kind for problem in lost} == {ProblemKind.UNREACHABLE}
-    if only_unreachable and _is_making_progress(store, now):
+    if only_unreachable and _is_making_progress(state, now):
         return ClusterCondition.DEGRADED  # The nodes work, although kvtop cannot reach them.
     if 2 * len(lost) >= len(cluster.nodes):
         return ClusterCondition.NO_QUORUM
     if leader is None:
-        return ClusterCondition.ELECTING if _has_begun(store) else ClusterCondition.STARTING
+        return ClusterCondition.ELECTING if _has_begun(state) else ClusterCondition.STARTING
     if problems:
         return ClusterCondition.DEGRADED
     if any(node.state is NodeState.STARTING for node in cluster.nodes.values()):
@@ -205,22 +204,22 @@ def _classify(
     return ClusterCondition.HEALTHY
 
 
-def _has_begun(store: Store) -> bool:
+def _has_begun(state: RunState) -> bool:
     """Return whether the cluster is past its first election."""
-    if store.cluster.leadership.election is not None:
+    if state.cluster.leadership.election is not None:
         return True
     # A cluster that ran before kvtop came has begun, but its roles may not be known yet.
-    has_candidate = any(node.role is Role.CANDIDATE for node in store.cluster.nodes.values())
-    return store.info.watched and has_candidate
+    has_candidate = any(node.role is Role.CANDIDATE for node in state.cluster.nodes.values())
+    return state.info.watched and has_candidate
 
 
-def _is_making_progress(store: Store, now: float) -> bool:
+def _is_making_progress(state: RunState, now: float) -> bool:
     """Return whether clients were served, or a commit index advanced, just now."""
     since = now - PROGRESS_SECONDS
-    stress = store.stress.last
+    stress = state.stress.last
     if stress is not None and stress.time >= since:
         return stress.operations > 0
-    for commits in store.cluster.commits.values():
+    for commits in state.cluster.commits.values():
         if len({commit for _, commit in commits.since(since)}) > 1:
             return True
     return False
@@ -232,7 +231,7 @@ def _find_leader(available: Iterable[NodeStatus]) -> NodeStatus | None:
 
 
 def _find_unwatched_leader(
-    cluster: ClusterStore, available: Iterable[NodeStatus], now: float
+    cluster: ClusterHistory, available: Iterable[NodeStatus], now: float
 ) -> str | None:
     """Return the leader that followers name, if ``--endpoints`` does not include it."""
     last_seen_at = cluster.leadership.last_seen_at
@@ -245,13 +244,13 @@ def _find_unwatched_leader(
 
 
 def _find_recent_restarts(
-    store: Store, problems: Iterable[NodeProblem], now: float
+    state: RunState, problems: Iterable[NodeProblem], now: float
 ) -> tuple[str, ...]:
     restarted = set()
-    for marker in reversed(store.markers.items):
+    for marker in reversed(state.markers.items):
         if marker.time < now - RECENT_RESTART_SECONDS:
             break
-        if marker.kind is MarkerKind.RESTART and marker.label in store.cluster.nodes:
+        if marker.kind is MarkerKind.RESTART and marker.label in state.cluster.nodes:
             restarted.add(marker.label)
     return tuple(sorted(restarted - {problem.node for problem in problems}))
 
@@ -259,27 +258,27 @@ def _find_recent_restarts(
 # ---- nodes that are missing from the quorum -----------------------------------------------------
 
 
-def _find_outage(store: Store, node: NodeStatus) -> NodeProblem | None:
-    problem = _classify_outage(store, node)
-    last_connected = store.cluster.last_connected.get(node.name)
+def _find_outage(state: RunState, node: NodeStatus) -> NodeProblem | None:
+    problem = _classify_outage(state, node)
+    last_connected = state.cluster.last_connected.get(node.name)
     if problem is None or last_connected is None:
         return problem
     return replace(problem, is_leader=last_connected.role is Role.LEADER)
 
 
-def _classify_outage(store: Store, node: NodeStatus) -> NodeProblem | None:
+def _classify_outage(state: RunState, node: NodeStatus) -> NodeProblem | None:
     name = node.name
     if node.state is NodeState.DOWN:
-        ended = _latest_marker(store, name, (MarkerKind.KILL, MarkerKind.EXIT))
+        ended = _latest_marker(state, name, (MarkerKind.KILL, MarkerKind.EXIT))
         return NodeProblem(name, ProblemKind.DOWN, reason=ended.text if ended else "")
     injected_pause = node.state is NodeState.PAUSED
-    if injected_pause or _is_stopped(store, node):
+    if injected_pause or _is_stopped(state, node):
         pid = node.pid and pid_on_host(node.pid)
         return NodeProblem(name, ProblemKind.PAUSED, injected=injected_pause, pid=pid)
     if node.partitioned:
         return NodeProblem(name, ProblemKind.PARTITIONED, injected=True)
     if node.state is NodeState.STARTING:
-        is_first_start = _latest_marker(store, name, (MarkerKind.RESTART,)) is None
+        is_first_start = _latest_marker(state, name, (MarkerKind.RESTART,)) is None
         return None if is_first_start else NodeProblem(name, ProblemKind.RESTARTING)
     if node.state is NodeState.SILENT:
         return NodeProblem(name, ProblemKind.UNREACHABLE, reason=node.error)
@@ -287,21 +286,21 @@ def _classify_outage(store: Store, node: NodeStatus) -> NodeProblem | None:
         has_answered = node.term is not None
         kind = ProblemKind.FAILED if has_answered else ProblemKind.UNREACHABLE
         return NodeProblem(name, kind, reason=node.error)
-    if _is_isolated(store.cluster, node):
+    if _is_isolated(state.cluster, node):
         return NodeProblem(name, ProblemKind.PARTITIONED)
     return None
 
 
-def _is_stopped(store: Store, node: NodeStatus) -> bool:
+def _is_stopped(state: RunState, node: NodeStatus) -> bool:
     """Return whether /proc shows that somebody else has sent the node SIGSTOP."""
-    usage = store.cluster.usage.get(node.name)
+    usage = state.cluster.usage.get(node.name)
     if usage is None or usage.status != "stopped" or usage.pid != node.pid:
         return False
-    resumed = _latest_marker(store, node.name, (MarkerKind.RESUME,))
+    resumed = _latest_marker(state, node.name, (MarkerKind.RESUME,))
     return resumed is None or resumed.time < usage.time
 
 
-def _is_isolated(cluster: ClusterStore, node: NodeStatus) -> bool:
+def _is_isolated(cluster: ClusterHistory, node: NodeStatus) -> bool:
     """Return whether a node keeps reporting no leader although there is one."""
     led_since = cluster.leadership.led_since
     leaderless_since = cluster.leaderless_since.get(node.name)
@@ -314,7 +313,7 @@ def _is_isolated(cluster: ClusterStore, node: NodeStatus) -> bool:
 
 
 def _find_slowdown(
-    cluster: ClusterStore, node: NodeStatus, leader: NodeStatus | None
+    cluster: ClusterHistory, node: NodeStatus, leader: NodeStatus | None
 ) -> NodeProblem | None:
     fdatasync_seconds = _measure_slow_disk(cluster, node)
     # An idle node makes no fdatasync calls, so an injected delay cannot always be measured.
@@ -332,7 +331,7 @@ def _find_slowdown(
     return None if lag is None else NodeProblem(node.name, ProblemKind.LAGGING, lag=lag)
 
 
-def _measure_slow_disk(cluster: ClusterStore, node: NodeStatus) -> float | None:
+def _measure_slow_disk(cluster: ClusterHistory, node: NodeStatus) -> float | None:
     """Return the typical duration of fdatasync if all the newest polls found it slow.
 
     The node's own p99 covers up to ten seconds, so it would report a slow disk late and for too
@@ -357,7 +356,7 @@ def _measure_slow_disk(cluster: ClusterStore, node: NodeStatus) -> float | None:
     return median(slow_means)
 
 
-def _measure_lag(cluster: ClusterStore, node: NodeStatus, leader: NodeStatus) -> Lag | None:
+def _measure_lag(cluster: ClusterHistory, node: NodeStatus, leader: NodeStatus) -> Lag | None:
     """Return a follower's lag if it lacks an entry that was committed `MIN_LAG_SECONDS` ago."""
     if node.commit is None or leader.commit is None:
         return None

@@ -19,7 +19,7 @@ from kvtop.analysis.wall_time.slices import Slice, microseconds, totals, with_re
 from kvtop.analysis.wall_time.wait_state import State
 from kvtop.profile.frames import Frame
 from kvtop.profile.ring import SampleFilter
-from kvtop.state.run_state import Store
+from kvtop.state.run_state import RunState
 
 
 @dataclass(frozen=True)
@@ -57,10 +57,10 @@ class WaitFunction:
 
 
 def cpu_functions(
-    store: Store, stacks: AppStacks, locator: SourceLocator, samples: SampleFilter
+    state: RunState, stacks: AppStacks, locator: SourceLocator, samples: SampleFilter
 ) -> CpuFunctions:
     """Attribute the CPU samples that match a filter to the application's functions."""
-    named = merged_stacks(store.ring, store.spied, samples)
+    named = merged_stacks(state.ring, state.runtime_samples, samples)
     functions = locator.locate(stacks.functions(named.counts), named.counts)
     samples_named = sum(named.counts.values())
     return CpuFunctions(tuple(functions), samples_named, named.counts, named.replaced_share)

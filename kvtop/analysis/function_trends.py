@@ -12,7 +12,7 @@ from kvtop.profile.inlined import with_inlined
 from kvtop.profile.ring import SampleFilter
 from kvtop.profile.scope import Scope, TimeRange
 from kvtop.profile.stacks import merge_counts
-from kvtop.state.run_state import Store
+from kvtop.state.run_state import RunState
 
 SelfSamples = Mapping[Frame, int]
 _MAX_DELIVERY_DELAY_SECONDS = 2.0
@@ -25,8 +25,8 @@ class FunctionTrends:
     Buckets are aligned to multiples of their length, so each is counted once and then only shifts.
     """
 
-    def __init__(self, store: Store, bucket_count: int) -> None:
-        self._store = store
+    def __init__(self, state: RunState, bucket_count: int) -> None:
+        self._state = state
         self._bucket_count = bucket_count
         self._final_buckets: dict[int, SelfSamples | None] = {}
         self._cached_for: object = None
@@ -39,17 +39,17 @@ class FunctionTrends:
             label: One process or host, or None for all.
             raw: Whether a sample counts for its innermost frame, or for the application's.
         """
-        store = self._store
-        start, end = scope.bounds(store.newest)
+        state = self._state
+        start, end = scope.bounds(state.newest)
         assert start is not None and end is not None
         step = scope.window / self._bucket_count
         view = (
             step,
             label,
             raw,
-            store.ring.event,
-            store.table.rename_count,
-            len(store.table.inlined),
+            state.ring.event,
+            state.table.rename_count,
+            len(state.table.inlined),
         )
         cached = self._final_buckets if view == self._cached_for else {}
         self._final_buckets, self._cached_for = {}, view
@@ -58,25 +58,25 @@ class FunctionTrends:
         for index in range(after_last - self._bucket_count, after_last):
             time = TimeRange(index * step, (index + 1) * step)
             bucket = cached[index] if index in cached else self._count(time, label, raw)
-            if time.end < store.newest - _MAX_DELIVERY_DELAY_SECONDS:
+            if time.end < state.newest - _MAX_DELIVERY_DELAY_SECONDS:
                 self._final_buckets[index] = bucket
             buckets.append(bucket)
         return buckets
 
     def _count(self, time: TimeRange, label: str | None, raw: bool) -> SelfSamples | None:
-        store, table = self._store, self._store.table
-        if not store.sampled_seconds(time.start, time.end):
+        state, table = self._state, self._state.table
+        if not state.sampled_seconds(time.start, time.end):
             return None
         samples = SampleFilter(
             time.start, time.last, None if label is None else frozenset((label,))
         )
         if not raw:
             counts = merge_counts(
-                with_inlined(table, store.ring.stack_counts_by_origin(samples)).values()
+                with_inlined(table, state.ring.stack_counts_by_origin(samples)).values()
             )
             return {row.frame: row.samples for row in app_stacks(table).functions(counts)}
         leaves = Counter[Frame]()
-        for stack, weight in store.ring.stack_counts(samples).items():
+        for stack, weight in state.ring.stack_counts(samples).items():
             for leaf in table.frames(stack)[-1:]:
                 leaves[table.frame(leaf).function] += weight
         return leaves

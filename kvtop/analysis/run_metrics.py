@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
+from dataclasses import dataclass
 from itertools import pairwise
 from math import inf
 from statistics import median
 
 from kvtop.events import TASK_CLOCK
 from kvtop.profile.series import Cumulative
-from kvtop.state.run_state import Store
-from kvtop.util.immutable import immutable
+from kvtop.state.run_state import RunState
 
 
 def median_of_known(values: Iterable[float | None]) -> float | None:
@@ -18,7 +18,7 @@ def median_of_known(values: Iterable[float | None]) -> float | None:
     return median(known) if known else None
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class ClientLoad:
     """The clients' figures over a stretch; latencies are those of its intervals, seconds.
 
@@ -45,11 +45,11 @@ class ClientLoad:
         return self.operations / self.seconds if self.seconds else 0.0
 
 
-def client_totals(store: Store, start: float = -inf, end: float = inf) -> ClientLoad | None:
+def client_totals(state: RunState, start: float = -inf, end: float = inf) -> ClientLoad | None:
     """Of the intervals that lie in the stretch; None without any."""
     stats = [
         one
-        for one in store.stress.intervals
+        for one in state.stress.intervals
         if one.interval > 0 and one.time - one.interval >= start and one.time <= end
     ]
     if not stats:
@@ -73,12 +73,12 @@ def client_totals(store: Store, start: float = -inf, end: float = inf) -> Client
 
 
 def cpu_cores(
-    store: Store, labels: Collection[str], start: float = -inf, end: float = inf
+    state: RunState, labels: Collection[str], start: float = -inf, end: float = inf
 ) -> float | None:
     """CPU seconds a second of these together; None where nobody counted them."""
-    if (milliseconds := event_rate(store, labels, TASK_CLOCK, start, end)) is not None:
+    if (milliseconds := event_rate(state, labels, TASK_CLOCK, start, end)) is not None:
         return milliseconds / 1e3
-    usage = store.cluster.usage_over_time
+    usage = state.cluster.usage_over_time
     series = {label: one.cpu.since(start) for label, one in usage.items()}
     used = [
         (share or 0.0) / 100 * (time - before)
@@ -90,10 +90,10 @@ def cpu_cores(
 
 
 def event_rate(
-    store: Store, labels: Iterable[str], event: str, start: float = -inf, end: float = inf
+    state: RunState, labels: Iterable[str], event: str, start: float = -inf, end: float = inf
 ) -> float | None:
     """Events a second (ms, of clocks) of these together, while one of them was counted."""
-    totals = [one for label in labels if (one := store.counters.total(label, event))]
+    totals = [one for label in labels if (one := state.counters.total(label, event))]
     return combined_rate(totals, start, end)
 
 
@@ -108,10 +108,10 @@ def combined_rate(
 
 
 def fdatasync_p99(
-    store: Store, nodes: Collection[str], start: float = -inf, end: float = inf
+    state: RunState, nodes: Collection[str], start: float = -inf, end: float = inf
 ) -> float | None:
     """Seconds, the median over time, and the mean of these nodes."""
-    series = [one for node, one in store.cluster.fdatasync_p99.items() if node in nodes]
+    series = [one for node, one in state.cluster.fdatasync_p99.items() if node in nodes]
     medians = [
         median_of_known(value for time, value in one.since(start) if time <= end) for one in series
     ]

@@ -1,7 +1,7 @@
 """Finds the source line to show for a function: its busiest line, wherever that is known.
 
 There are three sources. py-spy's samples have lines. Compiled functions are resolved in the
-background, and the result arrives as a `FunctionPlace` event. Python functions that perf names
+background, and the result arrives as a `FunctionLocation` event. Python functions that perf names
 (``-X perf``) have no lines at all, but their callee often identifies one: time in ``fdatasync``
 belongs to the only line of the function that calls ``fdatasync``.
 """
@@ -15,7 +15,7 @@ from itertools import islice
 
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.profile.frames import Frame, FrameKind
-from kvtop.state.run_state import Store
+from kvtop.state.run_state import RunState
 
 MIN_SHARE_OF_CALL_SITE = 0.5
 """A line with more than this share of its function's time is certainly the busiest one."""
@@ -30,10 +30,10 @@ class SourceLocator:
     """Adds files and lines to functions. It reads only the run's state."""
 
     def __init__(
-        self, store: Store, resolve: Callable[[Frame], object] = lambda frame: None
+        self, state: RunState, resolve: Callable[[Frame], object] = lambda frame: None
     ) -> None:
         """``resolve`` starts the search for the busiest line of a compiled function."""
-        self._store = store
+        self._state = state
         self._resolve = resolve
         self._version: object = None
         self._call_lines: dict[int, dict[str, int]] = {}
@@ -43,7 +43,7 @@ class SourceLocator:
 
     def request(self, frame: Frame) -> None:
         """Ask for the busiest line of a function, if it is compiled. It arrives later."""
-        self._resolve(self._store.sampled_as(frame))
+        self._resolve(self._state.sampled_as(frame))
 
     def locate(
         self, functions: Sequence[AppFunction], weights: Mapping[int, int]
@@ -59,7 +59,7 @@ class SourceLocator:
         frame = function.frame
         if function.file:
             return function._replace(line=function.line or call_sites.get(frame, 0))
-        place = self._store.places.get((frame.symbol, frame.object))
+        place = self._state.locations.get((frame.symbol, frame.object))
         return function if place is None else function._replace(file=place.file, line=place.line)
 
     def _busiest_call_sites(self, weights: Mapping[int, int]) -> dict[Frame, int]:
@@ -75,19 +75,19 @@ class SourceLocator:
         for frame_id, by_line in by_function.items():
             [(line, weight)] = by_line.most_common(1)
             if weight > MIN_SHARE_OF_CALL_SITE * by_line.total():
-                busiest[self._store.table.frame(frame_id)] = line
+                busiest[self._state.table.frame(frame_id)] = line
         return busiest
 
     def _drop_stale_caches(self) -> None:
-        table = self._store.table
-        version = table.generation, table.rename_count, self._store.sources.revision
+        table = self._state.table
+        version = table.generation, table.rename_count, self._state.sources.revision
         if version != self._version or len(self._call_sites) > _MAX_CACHED_STACKS:
             self._version = version
             self._call_lines.clear()
             self._call_sites.clear()
 
     def _find_call_sites(self, stack: int) -> dict[int, int]:
-        table = self._store.table
+        table = self._state.table
         frame_ids = table.frames(stack)
         sites = {}
         for depth, frame_id in enumerate(frame_ids):
@@ -103,7 +103,7 @@ class SourceLocator:
 
     def _index_calls(self, frame: Frame) -> dict[str, int]:
         lines: dict[str, int] = {}
-        for number, text in self._store.sources.function_lines(frame.file, frame.symbol):
+        for number, text in self._state.sources.function_lines(frame.file, frame.symbol):
             if _DEFINITION.match(text):
                 continue
             for name in set(_CALLED_NAME.findall(text)):

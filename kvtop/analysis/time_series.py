@@ -14,7 +14,7 @@ from math import inf
 from kvtop.events import TASK_CLOCK, ProcessActivity, Role
 from kvtop.profile.ring import host_of
 from kvtop.profile.series import Points, Series
-from kvtop.state.run_state import Store
+from kvtop.state.run_state import RunState
 
 MAX_AGE_SECONDS = 2.5
 """Readings arrive at least once a second. An older one is of a process that has exited."""
@@ -68,59 +68,59 @@ def latest(points: Points, now: float) -> float | None:
     return value if now - time < MAX_AGE_SECONDS else None
 
 
-def shown_labels(store: Store, labels: Iterable[str], label: str | None) -> list[str]:
+def shown_labels(state: RunState, labels: Iterable[str], label: str | None) -> list[str]:
     """Return the labels that a view includes. A cluster's stress clients are not its target."""
     if label is not None:
         return [candidate for candidate in labels if label in (candidate, host_of(candidate))]
-    if not store.info.has_cluster:
+    if not state.info.has_cluster:
         return list(labels)
-    clients = {target.label for target in store.all_targets.values() if target.role is Role.CLIENT}
+    clients = {target.label for target in state.all_targets.values() if target.role is Role.CLIENT}
     return [candidate for candidate in labels if candidate not in clients]
 
 
-def counter_rate(store: Store, event: str, start: float, label: str | None = None) -> Points:
+def counter_rate(state: RunState, event: str, start: float, label: str | None = None) -> Points:
     """Return how often perf stat counted an event, per second."""
-    labels = shown_labels(store, store.counters.labels, label)
-    return _sum_series((store.counters.series(name, event) for name in labels), start)
+    labels = shown_labels(state, state.counters.labels, label)
+    return _sum_series((state.counters.series(name, event) for name in labels), start)
 
 
-def cpu_cores(store: Store, start: float, label: str | None = None) -> Points:
+def cpu_cores(state: RunState, start: float, label: str | None = None) -> Points:
     """Return the CPU usage in cores: perf's task-clock where it is counted, else from /proc."""
-    task_clock = counter_rate(store, TASK_CLOCK, start, label)
+    task_clock = counter_rate(state, TASK_CLOCK, start, label)
     if any(value is not None for _, value in task_clock):
         return _scaled(task_clock, 1 / _MS_PER_SECOND)
-    usage = store.cluster.usage_over_time
-    percent = _sum_series((usage[name].cpu for name in shown_labels(store, usage, label)), start)
+    usage = state.cluster.usage_over_time
+    percent = _sum_series((usage[name].cpu for name in shown_labels(state, usage, label)), start)
     return _scaled(percent, 1 / 100)
 
 
-def process_cpu_cores(store: Store, start: float, label: str) -> Points:
+def process_cpu_cores(state: RunState, start: float, label: str) -> Points:
     """Return the CPU usage of one process without that of its children, in cores."""
-    target = store.targets.get(label)
+    target = state.targets.get(label)
     has_children = target is not None and any(
-        other.parent == target.pid for other in store.targets.values()
+        other.parent == target.pid for other in state.targets.values()
     )
     if not has_children:
-        return cpu_cores(store, start, label)
-    usage = store.cluster.usage_over_time.get(label)  # perf's counters include the children
+        return cpu_cores(state, start, label)
+    usage = state.cluster.usage_over_time.get(label)  # perf's counters include the children
     return () if usage is None else _scaled(usage.cpu.since(start), 1 / 100)
 
 
-def resident_bytes(store: Store, start: float, label: str | None = None) -> Points:
+def resident_bytes(state: RunState, start: float, label: str | None = None) -> Points:
     """Return the sum of the resident set sizes. Shared pages count once for each process."""
-    usage = store.cluster.usage_over_time
-    return _sum_series((usage[name].rss for name in shown_labels(store, usage, label)), start)
+    usage = state.cluster.usage_over_time
+    return _sum_series((usage[name].rss for name in shown_labels(state, usage, label)), start)
 
 
 def activity_metric(
-    store: Store,
+    state: RunState,
     metric: Callable[[ProcessActivity], float | None],
     start: float,
     label: str | None = None,
 ) -> Points:
     """Return the sum of a metric that is computed from each process's readings of /proc."""
-    processes = store.activity.processes.values()
-    included = set(shown_labels(store, (intervals[-1].label for intervals in processes), label))
+    processes = state.activity.processes.values()
+    included = set(shown_labels(state, (intervals[-1].label for intervals in processes), label))
     return sum_points(
         [(interval.time, metric(interval)) for interval in _since(intervals, start)]
         for intervals in processes
@@ -128,11 +128,11 @@ def activity_metric(
     )
 
 
-def fdatasync_rate(store: Store, start: float, label: str | None = None) -> Points:
+def fdatasync_rate(state: RunState, start: float, label: str | None = None) -> Points:
     """Return the fdatasync calls per second that the nodes of a cluster report."""
-    calls = store.cluster.fdatasyncs
+    calls = state.cluster.fdatasyncs
     all_points = []
-    for name in shown_labels(store, calls, label):
+    for name in shown_labels(state, calls, label):
         ends = calls[name].ends(start, inf)
         if ends:
             seconds = range(int(ends[0]) + 1, int(ends[1]) + 1)

@@ -14,11 +14,11 @@ from kvtop.app.base import ScreenApp
 from kvtop.app.screens.base import SCREENS, ProfileScreen
 from kvtop.app.screens.dashboard import DashboardScreen
 from kvtop.events import Health
-from kvtop.events.trace import Tool
+from kvtop.events.trace import TraceView
 from kvtop.profile.frames import Frame
 from kvtop.profile.scope import Scope, TimeRange, shown_event
 from kvtop.session.base import Session
-from kvtop.state.run_state import Store
+from kvtop.state.run_state import RunState
 from kvtop.widgets.dialogs import YES_OR_NO, AskScreen, TextScreen
 from kvtop.widgets.keys import KEYS, MORE, Key
 from kvtop.widgets.toolkit.pane import LineWidget
@@ -57,12 +57,12 @@ class KvtopApp(ScreenApp):
         self._skips_refresh = False
 
     @property
-    def store(self) -> Store:
-        return self.session.store
+    def state(self) -> RunState:
+        return self.session.state
 
     def on_mount(self) -> None:
         self.set_interval(self.session.config.refresh, self._refresh_data)
-        if self.store.info.has_cluster:
+        if self.state.info.has_cluster:
             self.set_interval(_CLUSTER_CHECK_INTERVAL, self._show_cluster_changes)
         self._await_data(time.monotonic() + _FIRST_DATA_TIMEOUT)
         if self.session.config.duration is not None:
@@ -71,14 +71,14 @@ class KvtopApp(ScreenApp):
     def _await_data(self, until: float) -> None:
         """Do not wait for the next refresh to show the first samples."""
         self.tick()
-        if self.store.ring.last_time is None and time.monotonic() < until:
+        if self.state.ring.last_time is None and time.monotonic() < until:
             self.set_timer(_FIRST_DATA_INTERVAL, partial(self._await_data, until))
 
     def _show_cluster_changes(self) -> None:
         """Refresh the cluster's panes at once if a node has changed its role or state."""
         state = [
             (node.state, node.role, node.partitioned, node.disk_delay)
-            for node in self.store.cluster.nodes.values()
+            for node in self.state.cluster.nodes.values()
         ]
         if state != self._cluster_state and not self.paused:
             self._cluster_state = state
@@ -87,7 +87,7 @@ class KvtopApp(ScreenApp):
 
     def _leave_after(self, seconds: float) -> None:
         """Exit so many seconds after perf began to sample."""
-        if self.store.perf_starts:
+        if self.state.is_perf_starting:
             self.set_timer(self.session.config.refresh, partial(self._leave_after, seconds))
         else:
             self.set_timer(seconds, partial(self.exit, 0))
@@ -98,7 +98,7 @@ class KvtopApp(ScreenApp):
     def banner(self) -> str:
         text = self.session.banner
         if self.waits_kept:
-            stopped = self.store.health("off_cpu").health is Health.UNAVAILABLE
+            stopped = self.state.health("off_cpu").health is Health.UNAVAILABLE
             text += "WAITS STOPPED" if stopped else " ● WAITS "
         return f"{text} PAUSED (space resumes) " if self.paused else text
 
@@ -118,9 +118,9 @@ class KvtopApp(ScreenApp):
         if action.startswith("change_load"):
             return self.session.load is not None
         if action == "open('requests')":
-            return bool(self.store.requests.items) or self.session.load is not None
+            return bool(self.state.requests.items) or self.session.load is not None
         if action == "next_event":
-            return len(self.store.ring.events) > 1
+            return len(self.state.ring.events) > 1
         return True
 
     def inject(self, fault: Fault) -> None:
@@ -148,7 +148,7 @@ class KvtopApp(ScreenApp):
         proof = self.session.available_view(finding.view)
         if finding.function is not None:
             self.show_function(finding.function.frame)
-        elif proof in tuple(Tool):
+        elif proof in tuple(TraceView):
             self.action_tool(proof)
         else:
             self.action_open(_SCREEN_BY_PROOF.get(proof, proof))
@@ -169,7 +169,7 @@ class KvtopApp(ScreenApp):
     def action_pause(self) -> None:
         """Hold what is shown: the time range stands still, and nothing is drawn anew."""
         self.paused = not self.paused
-        start, end = self.scope.bounds(self.store.newest)
+        start, end = self.scope.bounds(self.state.newest)
         chosen = None
         if self.paused and start is not None and end is not None:
             chosen = self.scope.range or TimeRange(start, end + 1e-6)
@@ -211,7 +211,7 @@ class KvtopApp(ScreenApp):
     def action_tool(self, name: str) -> None:
         from kvtop.app.screens.trace import ToolScreen
 
-        self.open_screen(ToolScreen(self, Tool(name)))
+        self.open_screen(ToolScreen(self, TraceView(name)))
 
     def action_show_quality(self) -> None:
         quality = self.dashboard.diagnosis.quality
@@ -219,7 +219,7 @@ class KvtopApp(ScreenApp):
         self.push_screen(TextScreen(quality.text(), "Profile quality"))
 
     def action_next_event(self) -> None:
-        ring = self.store.ring
+        ring = self.state.ring
         events = ring.events
         if len(events) < 2:
             self.notify("Only one event was sampled: start kvtop with --event a,b.", markup=False)
@@ -244,13 +244,13 @@ class KvtopApp(ScreenApp):
 
         graphs = [graph for graph in self.screen_stack if isinstance(graph, FlamegraphScreen)]
         on = on or self.waits_kept or any(graph.clock != "CPU" for graph in graphs)
-        stopped = self.store.health("off_cpu").health is Health.UNAVAILABLE
+        stopped = self.state.health("off_cpu").health is Health.UNAVAILABLE
         if on != self._waits_followed or (on and stopped):
             self._waits_followed = on
             self.session.collectors.follow_waits(on)
 
     def source_of(self, frame: Frame) -> str:
-        return self.store.source_of(frame) or self.session.native_lines.source_of(frame)
+        return self.state.source_of(frame) or self.session.native_lines.source_of(frame)
 
     def _on_place_found(self) -> None:
         for pane in self.top.query(LineWidget):

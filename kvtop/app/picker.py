@@ -19,7 +19,7 @@ from kvtop.events import ListedProcess
 from kvtop.linux.procfs import arguments, schedstat
 from kvtop.profile.ring import SampleRing
 from kvtop.profile.stacks import StackTable
-from kvtop.state.run_state import RunInfo, Store
+from kvtop.state.run_state import RunInfo, RunState
 from kvtop.util import redact
 from kvtop.widgets.key_bar import KeyBar, hint_of
 from kvtop.widgets.keys import Key
@@ -44,7 +44,7 @@ class PickerApp(Keyed, BaseApp[tuple[int, ...]]):
         super().__init__(theme)
         # A table needs a store; this one stays empty.
         info = RunInfo("", platform.node(), platform.release(), "", "off", 0.0, 0.0, False)
-        self.picker = ProcessPicker(Store(info, SampleRing(StackTable())))
+        self.picker = ProcessPicker(RunState(info, SampleRing(StackTable())))
         self._search = SearchLine()
         self._list = ProcessList()
 
@@ -145,7 +145,7 @@ class ProcessList:
                         process.pid,
                         process.username(),
                         cpu_percent=100 * max(0.0, used - used_before) / seconds,
-                        lacks_percent=100 * max(0.0, lacked - lacked_before) / seconds,
+                        run_queue_percent=100 * max(0.0, lacked - lacked_before) / seconds,
                         rss=process.memory_info().rss,
                         name=process.name(),
                         command=redact.command_line(command),

@@ -6,7 +6,7 @@ import time
 from typing import ClassVar
 
 from kvtop.app.app import KvtopApp
-from kvtop.events.trace import Tool
+from kvtop.events.trace import TraceView
 from kvtop.session.base import Session
 from kvtop.session.replay import ReplaySession
 from kvtop.widgets.keys import Key
@@ -46,15 +46,15 @@ class ReplayApp(KvtopApp):
         # "tool('locks')" has the name tool and the argument locks.
         name, _, argument = action.rstrip("')").partition("('")
         if name == "tool":
-            return self.replay.player.first_use_of(Tool(argument)) is not None
+            return self.replay.player.first_use_of(TraceView(argument)) is not None
         if argument == "waits":
-            return self.replay.player.waits is not None
+            return self.replay.player.wait_span is not None
         return _LIVE_ACTIONS.isdisjoint((name, argument)) and super().offers(action)
 
     def on_mount(self) -> None:
         self._advanced_at = time.monotonic()
         self.set_interval(FRAME_SECONDS, self._play)
-        if cut := self.replay.player.recording.cut:
+        if cut := self.replay.player.recording.warning:
             self.notify(cut, severity="warning", timeout=8, markup=False)
 
     def _play(self) -> None:

@@ -46,7 +46,7 @@ def save_screenshot(app: KvtopApp) -> None:
 
 
 async def _write_screenshot(app: KvtopApp) -> Path:
-    svg = app.export_screenshot(title=app.store.info.title)
+    svg = app.export_screenshot(title=app.state.info.title)
     offline_svg = re.sub(r"@font-face\s*{[^}]*}", "", svg)  # Textual links to web fonts.
     return save_text(app.session.config.output, ".screenshot.svg", offline_svg)
 
@@ -86,7 +86,7 @@ def _request_or_warn(app: KvtopApp) -> SaveRequest | None:
     request = _request(app)
     if request.counts:
         return request
-    oldest = app.store.ring.first_time
+    oldest = app.state.ring.first_time
     if oldest is not None and request.until is not None and request.until < oldest:
         app.notify("The samples of that time have been discarded.", severity="warning")
     else:
@@ -95,8 +95,8 @@ def _request_or_warn(app: KvtopApp) -> SaveRequest | None:
 
 
 def _request(app: KvtopApp) -> SaveRequest:
-    store, screen = app.store, app.top
-    trimmer = trimmer_for(store.table)
+    state, screen = app.state, app.top
+    trimmer = trimmer_for(state.table)
     if isinstance(screen, FlamegraphScreen) and screen.difference is None:
         scope, unit = screen.snapshot.scope, screen.flamegraph.unit
         counts, shown = screen.counts(), screen.shown()
@@ -104,17 +104,17 @@ def _request(app: KvtopApp) -> SaveRequest:
         scope, unit = app.scope, "samples"
         counts = samples(app).counts
         shown = ViewOptions({"": trimmer.trim(counts, scope.all_frames)}, TreeOptions())
-    start, end = scope.bounds(store.newest)
+    start, end = scope.bounds(state.newest)
     window = scope.window
     if start is not None and end is not None:
-        window = round(end - max(start, store.info.started), 1)
+        window = round(end - max(start, state.info.started), 1)
     return SaveRequest(
         trimmer.trim(counts, all_frames=True),
         window,
         until=end,
         label=app.label,
         unit=unit,
-        event=shown_event(store.ring),
+        event=shown_event(state.ring),
         shown=shown,
     )
 

@@ -6,7 +6,7 @@ import asyncio
 import shlex
 import sys
 from collections.abc import Mapping
-from dataclasses import field, replace
+from dataclasses import dataclass, field, replace
 from datetime import datetime
 from pathlib import Path
 
@@ -20,10 +20,9 @@ from kvtop.profile.scope import shown_event
 from kvtop.profile.stacks import StackTable
 from kvtop.profile.tree import TreeOptions, ViewOptions
 from kvtop.session.base import Session
-from kvtop.state.run_state import Store
+from kvtop.state.run_state import RunState
 from kvtop.util import redact
 from kvtop.util.formatting import clock
-from kvtop.util.immutable import immutable
 from kvtop.widgets.flamegraph.comparisons import Difference
 
 _MAX_SAMPLE_DELAY_S = 2.0
@@ -34,7 +33,7 @@ class SaveError(Exception):
     """A file could not be written. The message gives the path and the reason."""
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class SaveRequest:
     """The untrimmed stack ``counts`` (stack ID -> weight) of ``window`` seconds.
 
@@ -53,7 +52,7 @@ class SaveRequest:
 
 async def save_svg_file(session: Session, request: SaveRequest) -> Path:
     """Write the displayed stacks to an interactive SVG file and return its path."""
-    directory, table, meta = session.config.output, session.store.table, _meta(session, request)
+    directory, table, meta = session.config.output, session.state.table, _meta(session, request)
     return await save_view(directory, request.shown, table, meta)
 
 
@@ -72,7 +71,7 @@ async def save_all_files(session: Session, request: SaveRequest) -> Path:
     frames. perf.data and perf.unfold hold perf's raw samples of every target, from the start of
     the window until now. They are written only for CPU time.
     """
-    table = session.store.table
+    table = session.state.table
     svg = await asyncio.to_thread(write_svg, {"": request.counts}, table, _meta(session, request))
     texts = {"perf.folded": write_folded(request.counts, table), "perf.svg": svg}
     path = timestamped_path(session.config.output, "")
@@ -104,14 +103,14 @@ def perf_data_warning(session: Session, request: SaveRequest) -> str:
     Stacks are kept for ten minutes. Raw samples are a hundred times larger, and kept for about one.
     """
     until = session.now if request.until is None else request.until
-    since, first = session.collectors.oldest_raw_sample_time, session.store.ring.first_time
+    since, first = session.collectors.oldest_raw_sample_time, session.state.ring.first_time
     if request.unit != "samples":
         return "perf.data and perf.unfold were not written: they hold CPU samples only."
     if since is None or first is None:
         return ""
     if since <= max(first, until - request.window) + _MAX_SAMPLE_DELAY_S:
         return ""
-    wall = session.store.wall
+    wall = session.state.wall_time
     if since >= until:
         return f"perf.data starts at {clock(wall(since))}, after the end of the window."
     return f"perf.data starts at {clock(wall(since))}; perf.svg covers the whole window."
@@ -119,14 +118,14 @@ def perf_data_warning(session: Session, request: SaveRequest) -> str:
 
 async def save_diff_file(session: Session, shown: Difference) -> Path:
     """Write a differential flamegraph to a new SVG file and return its path."""
-    store, (before, after) = session.store, (shown.before.side, shown.after.side)
+    state, (before, after) = session.state, (shown.before.side, shown.after.side)
     names = shown.before.name, shown.after.name
     window = "  ·  ".join(filter(None, (shown.time_text, shown.before.remark, shown.after.remark)))
-    meta = _meta_of_run(store, " → ".join(names), window)
+    meta = _meta_of_run(state, " → ".join(names), window)
     diff = DiffMeta(*names, (before.seconds, after.seconds), shown.normalise)
     view = SvgView(callers=shown.options.inverted)
     folds = {"": before.counts}, {"": after.counts}
-    text = await asyncio.to_thread(write_svg_diff, *folds, store.table, meta, diff, view)
+    text = await asyncio.to_thread(write_svg_diff, *folds, state.table, meta, diff, view)
     return save_text(session.config.output, ".diff.svg", text)
 
 
@@ -146,22 +145,22 @@ def save_text(directory: Path, suffix: str, text: str) -> Path:
 
 
 def _meta(session: Session, request: SaveRequest) -> SvgMeta:
-    until = session.store.wall(session.now if request.until is None else request.until)
+    until = session.state.wall_time(session.now if request.until is None else request.until)
     window = f"{request.window:g} s up to {datetime.fromtimestamp(until):%Y-%m-%d %H:%M:%S}"
-    meta = _meta_of_run(session.store, request.label or "", window)
+    meta = _meta_of_run(session.state, request.label or "", window)
     if request.unit == "samples":
         return meta
     return replace(meta, event=request.event, frequency="", unit=request.unit)
 
 
-def _meta_of_run(store: Store, subject: str, window: str) -> SvgMeta:
-    pipeline = store.pipeline
+def _meta_of_run(state: RunState, subject: str, window: str) -> SvgMeta:
+    pipeline = state.pipeline
     return SvgMeta(
-        title=f"{subject} of {store.info.title}" if subject else store.info.title,
+        title=f"{subject} of {state.info.title}" if subject else state.info.title,
         command=shlex.join(["kvtop", *redact.arguments(sys.argv[1:])]),
-        host=store.info.host,
-        kernel=store.info.kernel,
-        event=store.ring.event or (pipeline.event if pipeline else shown_event(store.ring)),
+        host=state.info.host,
+        kernel=state.info.kernel,
+        event=state.ring.event or (pipeline.event if pipeline else shown_event(state.ring)),
         frequency=pipeline.rate_text if pipeline else "",
         window=window,
         version=__version__,

@@ -18,7 +18,7 @@ def show_tasks(app: KvtopApp) -> None:
 
 
 async def _show_tasks(app: KvtopApp) -> None:
-    targets = app.store.targets
+    targets = app.state.targets
     selected = [targets[app.label]] if app.label in targets else list(targets.values())
     sections = []
     label_by_error: dict[str, str] = {}

@@ -15,7 +15,7 @@ from kvtop.profile.frames import Frame
 from kvtop.profile.ring import SampleRing
 from kvtop.profile.scope import Scope
 from kvtop.profile.stacks import merge_counts
-from kvtop.state.run_state import RunInfo, Store
+from kvtop.state.run_state import RunInfo, RunState
 from kvtop.util.formatting import amount
 from kvtop.widgets.dialogs import TextScreen
 from kvtop.widgets.keys import KEYS, Key
@@ -74,7 +74,7 @@ class ViewApp(ScreenApp):
         super().__init__(theme)
         self.directory = directory
         self.saved_paths = []
-        self.store = _empty_store(profile)
+        self.state = _empty_state(profile)
         self.scope = Scope()
         self.label: str | None = None
         self.first = self.file_screen = FileScreen(self, profile)
@@ -92,7 +92,7 @@ class ViewApp(ScreenApp):
         """Show the call paths to a function. A profile file contains no source code."""
         unit = self.file_screen.profile.meta.unit
         counts = merge_counts(self.file_screen.shown().groups.values())
-        function = function_in(self.store.table, counts, frame)
+        function = function_in(self.state.table, counts, frame)
         total, self_weight = amount(function.total, unit), amount(function.self_weight, unit)
         lines = [f"total {total}, self {self_weight}", "", "Callers"]
         for caller in function.callers:
@@ -107,10 +107,10 @@ class ViewApp(ScreenApp):
         from kvtop.app.saved_files import save_view
 
         shown, meta = self.file_screen.shown(), self.file_screen.profile.meta
-        await report_saved(self, save_view(self.directory, shown, self.store.table, meta))
+        await report_saved(self, save_view(self.directory, shown, self.state.table, meta))
 
 
-def _empty_store(profile: Profile) -> Store:
+def _empty_state(profile: Profile) -> RunState:
     """Create a store without samples, in which the widgets look up frames."""
     info = RunInfo(
         title=profile.meta.title,
@@ -123,4 +123,4 @@ def _empty_store(profile: Profile) -> Store:
         has_cluster=False,
         readonly=True,
     )
-    return Store(info, SampleRing(profile.table))
+    return RunState(info, SampleRing(profile.table))

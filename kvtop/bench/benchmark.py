@@ -8,9 +8,9 @@ from __future__ import annotations
 import atexit
 import math
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 
-from kvtop.util.immutable import immutable
 from kvtop.workload.clerk.load import Mix
 from kvtop.workload.clerk.stress_worker import StressFailed, run_load
 from kvtop.workload.supervisor.protocol import Start
@@ -22,7 +22,7 @@ Timer = Callable[[int], float]
 """Runs the operation for a number of rounds; returns the seconds that they took."""
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Benchmark:
     """One operation. A round of the timer carries out ``operations`` of them.
 

@@ -125,7 +125,7 @@ def run(arguments: argparse.Namespace) -> int:
     samples: list[StackSample] = []
     needs_times = any(form is OutputFormat.FIREFOX for _, form in targets)
     profile = open_input(arguments, samples.extend if needs_times else None)
-    if needs_times and profile.store is not None:
+    if needs_times and profile.state is not None:
         samples = recorded_samples(profile, _read_options(arguments))
     _print_notes(profile, [form for _, form in targets])
     view = SvgView(

@@ -20,14 +20,21 @@ from kvtop.config.settings import DEFAULT_ONCE_SECONDS, Config
 from kvtop.diagnosis.explain import explain
 from kvtop.diagnosis.model import MAX_FINDINGS_SHOWN, Diagnosis, Finding
 from kvtop.diagnosis.snapshot import MIN_RELEVANT_SHARE
-from kvtop.events import EVENT_MODIFIERS, TASK_CLOCK, FlawKind, Health, is_cpu_time, pid_on_host
+from kvtop.events import (
+    EVENT_MODIFIERS,
+    TASK_CLOCK,
+    Health,
+    StackIssueKind,
+    is_cpu_time,
+    pid_on_host,
+)
 from kvtop.profile.frames import Frame
 from kvtop.profile.hotspots import Hotspot, hotspots
 from kvtop.profile.labels import shorten
 from kvtop.profile.ring import GroupKey, SampleFilter
 from kvtop.profile.scope import WHOLE_RUN, Scope
 from kvtop.session.base import Session
-from kvtop.state.run_state import Store
+from kvtop.state.run_state import RunState
 from kvtop.util.formatting import clock, duration_text, plural
 from kvtop.util.sanitize import safe_text
 
@@ -60,7 +67,7 @@ async def print_reports(session: Session, config: Config) -> int:
         await asyncio.sleep(config.refresh if config.json else max(config.refresh, 1.0))
         printed += 1
         is_last = printed == config.count or session.ended or time.monotonic() >= deadline
-        if is_last and session.store.ring.last_time is None:
+        if is_last and session.state.ring.last_time is None:
             await session.finish()
         _print(make_report(session, config.window), config)
     return report_missing_samples(session)
@@ -89,13 +96,13 @@ async def sample_for(
 
 async def wait_for_first_data(session: Session) -> None:
     """Wait until perf samples and clients work, or cannot, or have had their time."""
-    store, deadline = session.store, time.monotonic() + MAX_SECONDS_TO_START
+    state, deadline = session.state, time.monotonic() + MAX_SECONDS_TO_START
     while not (session.ended or session.failed) and time.monotonic() < deadline:
-        first_data: dict[str, object] = {"perf_record": store.pipeline}
-        if store.info.has_cluster:
-            first_data["stress"] = store.stress.last
+        first_data: dict[str, object] = {"perf_record": state.pipeline}
+        if state.info.has_cluster:
+            first_data["stress"] = state.stress.last
         if all(
-            data or store.health(collector).health is Health.UNAVAILABLE
+            data or state.health(collector).health is Health.UNAVAILABLE
             for collector, data in first_data.items()
         ):
             return
@@ -104,61 +111,61 @@ async def wait_for_first_data(session: Session) -> None:
 
 def report_missing_samples(session: Session) -> int:
     """Say on stderr why perf brought no samples where it should have; return the exit code."""
-    store = session.store
-    ended_too_soon = session.ended and store.sampled_seconds() < _MIN_SECONDS_TO_BE_IDLE
-    if ended_too_soon and len(store.ring) < _MAX_MISSED_SAMPLES and not len(store.spied):
+    state = session.state
+    ended_too_soon = session.ended and state.sampled_seconds() < _MIN_SECONDS_TO_BE_IDLE
+    if ended_too_soon and len(state.ring) < _MAX_MISSED_SAMPLES and not len(state.runtime_samples):
         print("kvtop: no samples: the program ended too soon.", file=sys.stderr)
         return 1
-    has_samples = store.ring.last_time is not None or store.spied.last_time is not None
-    if has_samples or _idle_reason(store):
+    has_samples = state.ring.last_time is not None or state.runtime_samples.last_time is not None
+    if has_samples or _idle_reason(state):
         return 0
-    print(f"kvtop: no samples: {_fault_reason(store)}", file=sys.stderr)
+    print(f"kvtop: no samples: {_fault_reason(state)}", file=sys.stderr)
     return 1
 
 
-def _reason_for_no_samples(store: Store) -> str:
-    if store.ring.last_time is not None:
+def _reason_for_no_samples(state: RunState) -> str:
+    if state.ring.last_time is not None:
         return "none in this time"
-    return _idle_reason(store) or _fault_reason(store)
+    return _idle_reason(state) or _fault_reason(state)
 
 
-def _idle_reason(store: Store) -> str:
+def _idle_reason(state: RunState) -> str:
     """How little the targets did, if that explains why there is no sample; else ''."""
-    stats, first_sampled_at = store.pipeline, store.sampled.first
+    stats, first_sampled_at = state.pipeline, state.sampled_spans.first
     if stats is None or first_sampled_at is None:
         return ""
     event = EVENT_MODIFIERS.sub("", (stats.events or (stats.event,))[0])
     counted = TASK_CLOCK if is_cpu_time(event) else event
-    if counted not in store.counters.events:
+    if counted not in state.counters.events:
         return ""
-    totals = [store.counters.total(label, counted) for label in store.counters.labels]
+    totals = [state.counters.total(label, counted) for label in state.counters.labels]
     amount = sum(total.since(first_sampled_at) for total in totals if total is not None)
     if counted == event and not is_cpu_time(event):
         return f"no {event} took place" if amount <= stats.period else ""
     # A thread has its first sample after it ran for one sampling interval. Some of the CPU time was
     # used before perf had attached.
-    threads = sum(usage.threads for usage in store.cluster.usage.values())
+    threads = sum(usage.threads for usage in state.cluster.usage.values())
     sampling_interval_ms = stats.period / 1e6 if stats.period else 1000 / stats.frequency
     if amount > _MAX_MISSED_SAMPLES * max(1, threads) * sampling_interval_ms:
         return ""
     return f"idle, {amount:.1f} ms of CPU were used" if amount else "idle, no CPU was used"
 
 
-def _fault_reason(store: Store) -> str:
+def _fault_reason(state: RunState) -> str:
     # While perf starts again, its last reason is still the right one.
-    for status in reversed(store.collector_log):
+    for status in reversed(state.collector_log):
         if status.collector == "perf_record" and status.reason:
             return status.reason
-    if store.pipeline is None:
-        if not store.targets:
+    if state.pipeline is None:
+        if not state.targets:
             return "every target had exited before perf began to sample."
         return f"perf did not begin to sample within {MAX_SECONDS_TO_START:g} s."
-    for flaw in store.pipeline.flaws:
-        if flaw.kind is FlawKind.LOST:
-            return f"{flaw.cause}: {flaw.remedy}."
-    if not store.targets:
+    for flaw in state.pipeline.stack_issues:
+        if flaw.kind is StackIssueKind.LOST:
+            return f"{flaw.cause}: {flaw.hint}."
+    if not state.targets:
         return "every target had exited before perf took a sample."
-    event = store.pipeline.event
+    event = state.pipeline.event
     if is_cpu_time(event) and (plain := event.removesuffix(":u")) != event:
         remedy = "start kvtop with sudo" if os.geteuid() else f"try -e {plain}"
         return f"the targets ran in the kernel only, which {event} leaves out: {remedy}."
@@ -176,27 +183,27 @@ def make_report(
 
     An infinite ``window`` is the whole run. ``diagnosis`` replaces the session's live one.
     """
-    store = session.store
+    state = session.state
     diagnosis = diagnosis or session.diagnosis(Scope(window))
     return {
-        "time": store.wall(time.monotonic()),
-        "target": store.info.title,
-        "leader": store.cluster.leader,
+        "time": state.wall_time(time.monotonic()),
+        "target": state.info.title,
+        "leader": state.cluster.leader,
         "nodes": [
             dataclasses.asdict(node) | {"pid": node.pid and pid_on_host(node.pid)}
-            for _, node in sorted(store.cluster.nodes.items())
+            for _, node in sorted(state.cluster.nodes.items())
         ],
-        "hosts": [dataclasses.asdict(host) for host in store.hosts.values()],
+        "hosts": [dataclasses.asdict(host) for host in state.hosts.values()],
         "usage": [
             dataclasses.asdict(usage) | {"pid": pid_on_host(usage.pid)}
-            for usage in store.cluster.usage.values()
+            for usage in state.cluster.usage.values()
         ],
-        "stress": dataclasses.asdict(store.stress.last) if store.stress.last else None,
+        "stress": dataclasses.asdict(state.stress.last) if state.stress.last else None,
         "counters": [
             dataclasses.asdict(reading)
-            for label in store.counters.labels
-            for event in store.counters.events
-            if (reading := store.counters.last(label, event)) is not None
+            for label in state.counters.labels
+            for event in state.counters.events
+            if (reading := state.counters.last(label, event)) is not None
         ],
         "profile": _profile(session, window),
         "findings": [_finding(finding) for finding in diagnosis.findings],
@@ -216,34 +223,34 @@ def make_report(
             }
             for entry in entries(diagnosis.breakdown.active)
         ],
-        "own": dataclasses.asdict(store.own) if store.own else None,
+        "own": dataclasses.asdict(state.overhead) if state.overhead else None,
         "collectors": {
             name: {"health": status.health, "reason": status.reason}
-            for name, status in store.collectors.items()
+            for name, status in state.collectors.items()
         },
     }
 
 
 def _profile(session: Session, window: float) -> dict[str, Any]:
-    store, start = session.store, session.measured_until - window
+    state, start = session.state, session.measured_until - window
     counts = session.recent_stacks(window)
     samples = sum(counts.values())
     cpu = session.cpu_functions(Scope(window))
     functions = _leading(cpu.functions, lambda function: function.total_share)
-    symbols = _leading(hotspots(store.table, counts), lambda symbol: symbol.total)
-    pipeline = store.pipeline
-    seconds = store.sampled_seconds(start)
+    symbols = _leading(hotspots(state.table, counts), lambda symbol: symbol.total)
+    pipeline = state.pipeline
+    seconds = state.sampled_seconds(start)
     return {
         "window": min(window, seconds),
         "seconds": seconds,
         "samples": samples,
-        "no_samples": None if samples else _reason_for_no_samples(store),
-        "event": store.ring.event or (pipeline.event if pipeline else None),
-        "events": _samples_by_event(store, window),
+        "no_samples": None if samples else _reason_for_no_samples(state),
+        "event": state.ring.event or (pipeline.event if pipeline else None),
+        "events": _samples_by_event(state, window),
         "stream": dataclasses.asdict(pipeline) if pipeline else None,
-        "functions": [_function_row(store, function) for function in functions],
+        "functions": [_function_row(state, function) for function in functions],
         "spied_percent": 100 * cpu.runtime_sampled_share,
-        "hot_symbols": [_symbol_row(store, symbol, samples) for symbol in symbols],
+        "hot_symbols": [_symbol_row(state, symbol, samples) for symbol in symbols],
     }
 
 
@@ -271,12 +278,12 @@ def _why_no_findings(diagnosis: Diagnosis) -> str | None:
     return diagnosis.summary.text if diagnosis.summary else diagnosis.pending
 
 
-def _samples_by_event(store: Store, window: float) -> dict[str, int]:
-    newest = store.ring.last_time
+def _samples_by_event(state: RunState, window: float) -> dict[str, int]:
+    newest = state.ring.last_time
     if newest is None:
         return {}
-    all_events = SampleFilter(start=newest - window, events=frozenset(store.ring.events))
-    groups = store.ring.stack_counts_by(all_events, GroupKey.EVENT)
+    all_events = SampleFilter(start=newest - window, events=frozenset(state.ring.events))
+    groups = state.ring.stack_counts_by(all_events, GroupKey.EVENT)
     return {event: sum(counts.values()) for event, counts in groups.items()}
 
 
@@ -404,8 +411,8 @@ def _hotspot_table(title: str, hotspots: list[dict[str, Any]]) -> list[str]:
 def _flaws(stream: dict[str, Any], text_above: str) -> list[str]:
     """Flaws of more than one sample in twenty, whose cause is not in the text above."""
     return [
-        f"{plural(flaw['samples'], 'sample')} {flaw['kind']}: {flaw['cause']}; {flaw['remedy']}"
-        for flaw in stream["flaws"]
+        f"{plural(flaw['samples'], 'sample')} {flaw['kind']}: {flaw['cause']}; {flaw['hint']}"
+        for flaw in stream["stack_issues"]
         if 20 * flaw["samples"] > stream["samples"] and flaw["cause"] not in text_above
     ]
 
@@ -421,26 +428,26 @@ def _leading(by_self: Sequence[Row], total: Callable[[Row], float]) -> list[Row]
     return leading + [row for row in by_total if row not in leading]
 
 
-def _function_row(store: Store, function: AppFunction) -> dict[str, Any]:
-    frame = store.table.display_frame(function.frame)
+def _function_row(state: RunState, function: AppFunction) -> dict[str, Any]:
+    frame = state.table.display_frame(function.frame)
     if frame.file:  # Compiled functions are listed by their object file, as in kvtop diff.
         frame = dataclasses.replace(frame, line=function.line)
-    return _row(store, frame, function.samples, function.self_share, function.total_share)
+    return _row(state, frame, function.samples, function.self_share, function.total_share)
 
 
-def _symbol_row(store: Store, spot: Hotspot, samples: int) -> dict[str, Any]:
-    frame = store.table.display_frame(spot.frame)
-    return _row(store, frame, spot.self_weight, spot.self_weight / samples, spot.total / samples)
+def _symbol_row(state: RunState, spot: Hotspot, samples: int) -> dict[str, Any]:
+    frame = state.table.display_frame(spot.frame)
+    return _row(state, frame, spot.self_weight, spot.self_weight / samples, spot.total / samples)
 
 
 def _row(
-    store: Store, frame: Frame, samples: int, self_share: float, total_share: float
+    state: RunState, frame: Frame, samples: int, self_share: float, total_share: float
 ) -> dict[str, Any]:
     return {
         "symbol": frame.symbol,
         "object": frame.object,
         "file": frame.file,
-        "line": store.sources.line_number(frame),
+        "line": state.sources.line_number(frame),
         "kind": frame.kind.name.lower(),
         "samples": samples,
         "self_percent": 100 * self_share,

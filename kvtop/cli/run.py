@@ -24,7 +24,7 @@ from kvtop.diagnosis.model import Diagnosis
 from kvtop.profile.scope import WHOLE_RUN
 from kvtop.session.base import Session
 from kvtop.session.recorder import SavedRecording
-from kvtop.state.run_state import Store
+from kvtop.state.run_state import RunState
 from kvtop.util.formatting import plural, size_text
 from kvtop.util.sanitize import safe_text
 
@@ -103,15 +103,15 @@ class _Progress:
         """Show the progress; the same text is not printed again."""
         if not self._is_terminal:
             return
-        store = self._session.store
+        state = self._session.state
         duration = "" if self._duration is None else f"/{self._duration:g}"
         parts = [f"{int(seconds)}{duration} s"]
-        if store.pipeline is None:
+        if state.pipeline is None:
             parts.append("starting perf ...")
         else:
-            parts.append(plural(store.pipeline.samples, "sample"))
-        if store.stress.last is not None:
-            parts.append(f"{store.stress.last.rate:,.0f} ops/s")
+            parts.append(plural(state.pipeline.samples, "sample"))
+        if state.stress.last is not None:
+            parts.append(f"{state.stress.last.rate:,.0f} ops/s")
         if self._session.recorder is not None and (recorded := self._session.recorder.current):
             parts.append(f"{recorded.size_text} recorded")
         text = f"kvtop: {'  '.join(parts)}"[: shutil.get_terminal_size().columns - 1]
@@ -136,29 +136,29 @@ def summary(
     The profile covers the last ten minutes, which the ring still holds. `recording_facts` are
     added to ``run`` later.
     """
-    store = session.store
+    state = session.state
     report = make_report(session, WHOLE_RUN.window, diagnosis)
     return {
         "run": {
             "kvtop": __version__,
-            "host": store.info.host,
-            "kernel": store.info.kernel,
-            "perf": store.info.perf_version,
+            "host": state.info.host,
+            "kernel": state.info.kernel,
+            "perf": state.info.perf_version,
             "seconds": seconds,
             "interrupted": interrupted,
         },
         **report,
-        "load": _load_facts(store),
+        "load": _load_facts(state),
         "totals": [
             {
                 "label": label,
                 "event": event,
                 "value": total.amount,
-                "shared": store.counters.was_multiplexed(label, event),
+                "shared": state.counters.was_multiplexed(label, event),
             }
-            for label in store.counters.labels
-            for event in store.counters.events
-            if (total := store.counters.total(label, event)) is not None
+            for label in state.counters.labels
+            for event in state.counters.events
+            if (total := state.counters.total(label, event)) is not None
         ],
     }
 
@@ -171,15 +171,15 @@ def recording_facts(recorded: SavedRecording | None, problem: str) -> dict[str, 
     }
 
 
-def _load_facts(store: Store) -> dict[str, Any] | None:
+def _load_facts(state: RunState) -> dict[str, Any] | None:
     """Throughput and latency of the clients over the run; None without clients."""
-    clients, last = figures.client_totals(store), store.stress.last
+    clients, last = figures.client_totals(state), state.stress.last
     if clients is None or last is None:
         return None
     latencies = {
-        "p50": (clients.p50, store.stress.p50),
-        "p99": (clients.p99, store.stress.p99),
-        "p999": (clients.p999, store.stress.p999),
+        "p50": (clients.p50, state.stress.p50),
+        "p99": (clients.p99, state.stress.p99),
+        "p999": (clients.p999, state.stress.p999),
     }
     return {
         "operations": clients.operations,

@@ -270,15 +270,15 @@ class Watch:
         collectors = session.collectors
         assert session.recorder is not None
         collectors.reduce_overhead()
-        flight = FlightRecorder(session.store, session.recorder, self.files, say)
-        incidents = IncidentTracker(session.store, self.conditions, session.now)
+        flight = FlightRecorder(session.state, session.recorder, self.files, say)
+        incidents = IncidentTracker(session.state, self.conditions, session.now)
         end = session.now + (config.duration or float("inf"))
-        say(f"Watching {session.store.info.title}. Recordings are in {self.files.directory}.")
+        say(f"Watching {session.state.info.title}. Recordings are in {self.files.directory}.")
         problem = ""
         try:
             while not (session.ended or session.failed or self.over):
                 await flight.poll(session.now)
-                perf = session.store.health(PerfRecord.name)
+                perf = session.state.health(PerfRecord.name)
                 if perf.health is Health.UNAVAILABLE and perf.reason not in (problem, ALL_EXITED):
                     problem = perf.reason
                     say(f"Recording goes on without a profile: {problem}")
@@ -286,7 +286,7 @@ class Watch:
                 self.over = session.now >= end
                 for condition, start, last in incidents.long_conditions(session.now):
                     text = f"{condition.text} is over after {span_text(last - start)}"
-                    self._log(session.store.wall(last), text)
+                    self._log(session.state.wall_time(last), text)
                 was_calm = incidents.current is None
                 if (incident := incidents.poll(session.now)) is not None:
                     await self._keep(session, incident)
@@ -303,7 +303,7 @@ class Watch:
 
     async def _keep(self, session: Session, incident: Incident, report: bool = True) -> None:
         """Save the minute around an incident, and report it."""
-        now, wall = session.now, session.store.wall(incident.time)
+        now, wall = session.now, session.state.wall_time(incident.time)
         if len(self.kept) == _MAX_HOURLY and now - self.kept[0] < 3600:
             self._log(wall, f"{incident.text} (not kept: over {_MAX_HOURLY} incidents in an hour)")
             return
@@ -314,7 +314,7 @@ class Watch:
         text = incident.text + cause(incident, diagnosis.findings or summary)
         assert session.recorder is not None
         try:
-            path = self.files.next_incident(wall)
+            path = self.files.next_incident_path(wall)
             await session.recorder.save(path, now - incident.time + _SECONDS_KEPT_BEFORE)
         except (OSError, RecordingError) as error:
             self._log(wall, f"{text} (not kept: {error})")

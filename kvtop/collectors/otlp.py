@@ -11,7 +11,7 @@ import time
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from heapq import nlargest
 from http import HTTPStatus
@@ -34,7 +34,6 @@ from kvtop.events import Emit, Health, LogLine, RequestTrace, Step, Target, Time
 from kvtop.util import redact
 from kvtop.util.async_tasks import CpuThrottle
 from kvtop.util.http_stream import ServerStream, encode_response
-from kvtop.util.immutable import immutable
 from kvtop.util.sanitize import safe_text
 
 THREAD_KEY = "thread.native_id"
@@ -152,7 +151,9 @@ class SpanListener(StatusReporter):
         for pid, requests in slowest.items():
             if requests and pid in self._labels:
                 usual = self._spans[pid].usual
-                timed = tuple(replace(request, usual=usual(request.name)) for request in requests)
+                timed = tuple(
+                    replace(request, median_seconds=usual(request.name)) for request in requests
+                )
                 emit(RequestTrace(time.monotonic(), self._labels[pid], timed=timed))
 
 
@@ -167,7 +168,7 @@ def _find_sender(port: int, server_port: int, pids: Iterable[int]) -> int | None
     return None
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class TraceSpan:
     name: str
     began: float

@@ -7,6 +7,7 @@ the user's conditions. The `Comparison` also finds the sentence that says what c
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.compare.functions import Basis, FunctionChange, Normalizer, best_basis, function_changes
@@ -23,7 +24,6 @@ from kvtop.diagnosis.phrases import function_location
 from kvtop.diagnosis.units import percent
 from kvtop.events import is_cpu_time
 from kvtop.formats.units import SAMPLES_UNIT
-from kvtop.util.immutable import immutable
 from kvtop.util.sanitize import safe_text
 
 _MIN_RATIO_OF_LOSS_TO_GAIN = 1.5
@@ -93,7 +93,7 @@ def _notes(pair: Pair, normalizer: Normalizer) -> list[str]:
     return notes
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Comparison:
     """``confidence`` is 0..1; ``in_cpu`` whether rates of functions are seconds of CPU.
 

@@ -8,7 +8,7 @@ rates. Whether they differ by more than noise is tested with its samples in each
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence, Set
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from enum import StrEnum
 from functools import cached_property
 from math import inf
@@ -25,7 +25,6 @@ from kvtop.compare.statistics import (
 from kvtop.formats.units import SAMPLES_UNIT
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.hotspots import Hotspot, hotspots
-from kvtop.util.immutable import immutable
 
 _MIN_SAMPLES_A_BLOCK = 5
 MIN_SAMPLES_TO_COMPARE = 10
@@ -40,7 +39,7 @@ class Basis(StrEnum):
     SHARE = "share"
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Figure:
     """The samples of a function on both sides, as shares (0..1) and as rates.
 
@@ -73,7 +72,7 @@ class Figure:
         return self.q is not None and self.q < alpha
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class FunctionChange:
     frame_id: int
     frame: Frame
@@ -137,7 +136,7 @@ def group_figure(normalizer: Normalizer, frames: Set[int], own: bool) -> Figure:
     return normalizer.figure(before, after, frames)
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class _Side:
     """The runs before or after, and what the samples in them are divided by.
 

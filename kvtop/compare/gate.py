@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 from enum import StrEnum
 from math import ceil, inf
 from operator import itemgetter
@@ -12,7 +13,6 @@ from kvtop.compare.model import MetricChange, Pair
 from kvtop.compare.statistics import sample_size_factor
 from kvtop.config.settings import UsageError
 from kvtop.config.values import parse_comparison
-from kvtop.util.immutable import immutable
 from kvtop.util.sanitize import safe_text
 from kvtop.util.user_regex import Pattern, PatternError, smart_case_pattern
 
@@ -34,7 +34,7 @@ class Of(StrEnum):
     TOTAL = "total"
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class GateCondition:
     """``limit`` is a share (0.05 for 5%) or, with ``points``, a difference of shares.
 
@@ -54,7 +54,7 @@ class GateCondition:
         return change > self.limit if self.above else change < self.limit
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Verdict:
     """The result of one condition; ``change`` is in the unit of its limit.
 
@@ -83,7 +83,7 @@ class Verdict:
         return function.total if self.condition.of is Of.TOTAL else function.own
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Gate:
     """Checks conditions on a comparison; ``alpha`` is the chance that any of them fails falsely."""
 

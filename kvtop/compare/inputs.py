@@ -56,7 +56,7 @@ from kvtop.profile.ring import SampleFilter, SampleRing
 from kvtop.profile.scope import is_clock_event
 from kvtop.profile.series import Cumulative
 from kvtop.profile.stacks import StackTable, merge_counts
-from kvtop.state.run_state import RunInfo, Store
+from kvtop.state.run_state import RunInfo, RunState
 from kvtop.util.sanitize import safe_text
 
 _MIN_NAMED_SHARE = 0.8
@@ -137,14 +137,14 @@ def _open(name: str, table: StackTable, choice: Choice) -> Run:
         raise UsageError(
             f"{safe_text(name, 200)} is a difference: compare the profiles that it was made of."
         )
-    if choice.targets and profile.store is None:
+    if choice.targets and profile.state is None:
         raise UsageError(
             f"--target chooses in recordings, which know their targets; "
             f"{safe_text(name, 200)} is a profile."
         )
-    store = profile.store or _store_of(profile, samples)
-    if store is not None:
-        run = _read_store(name, profile, store, choice)
+    state = profile.state or _state_of(profile, samples)
+    if state is not None:
+        run = _read_store(name, profile, state, choice)
     elif choice.skip:
         raise UsageError(
             f"--skip needs times, which {safe_text(name, 200)} does not have: leave it out."
@@ -166,27 +166,27 @@ def _open(name: str, table: StackTable, choice: Choice) -> Run:
     return run
 
 
-def _store_of(profile: Profile, samples: list[StackSample]) -> Store | None:
+def _state_of(profile: Profile, samples: list[StackSample]) -> RunState | None:
     """Put the samples of a perf.data file into a store; None where they have no times."""
     samples = [sample for sample in samples if sample.event == profile.meta.event]
     if profile.meta.unit != SAMPLES_UNIT or len({sample.time for sample in samples}) < 2:
         return None
     info = RunInfo(profile.meta.title, "", "", "", "", 0.0, 0.0, has_cluster=False)
-    store = Store(info, SampleRing(profile.table, inf, len(samples)))
-    store.apply(SampleBatch(tuple(samples)))
-    return store
+    state = RunState(info, SampleRing(profile.table, inf, len(samples)))
+    state.apply(SampleBatch(tuple(samples)))
+    return state
 
 
-def _read_store(name: str, profile: Profile, store: Store, choice: Choice) -> Run:
+def _read_store(name: str, profile: Profile, state: RunState, choice: Choice) -> Run:
     """Make a run of a store: its figures of all time, and those of each block."""
     recording = profile.recording
-    begin, last = _common_span(store, 0.0) if recording is None else recording.span
-    start, end = _common_span(store, choice.skip)
+    begin, last = _common_span(state, 0.0) if recording is None else recording.span
+    start, end = _common_span(state, choice.skip)
     if max(start, begin + choice.skip) >= min(end, last):
         remedy = "skip less" if choice.skip else "record for longer"
         raise UsageError(f"{safe_text(name, 200)} holds nothing that can be compared: {remedy}.")
-    figures = _StoreFigures(store, choice, profile.meta.event)
-    gaps = [m.time for m in store.markers.items if m.kind is MarkerKind.GAP and not m.label]
+    figures = _StoreFigures(state, choice, profile.meta.event)
+    gaps = [m.time for m in state.markers.items if m.kind is MarkerKind.GAP and not m.label]
     times, sampled_times = edges(start, end), figures.edges_of_sampled(start, end)
     block_of = {
         part: figures.block(*part)
@@ -200,26 +200,26 @@ def _read_store(name: str, profile: Profile, store: Store, choice: Choice) -> Ru
             f"{safe_text(name, 200)} has a gap in its samples in every block: record again."
         )
     notes = list(profile.notes if recording is None else recording.notes)
-    if evidence := explain_slow_requests(store, start, end).evidence:
+    if evidence := explain_slow_requests(state, start, end).evidence:
         text = request_messages.describe(evidence).headline
         notes.append(text)
     if left_out := len(times) - 1 - len(blocks):
         notes.append(f"{left_out} of {len(times) - 1} blocks have gaps in their samples")
     whole = figures.whole(begin + choice.skip, last)
     run = Run(Path(name).name, whole, blocks, sampled, notes=notes)
-    run.waiting, run.places, run.sources = figures.waiting, store.places, store.sources
+    run.waiting, run.places, run.sources = figures.waiting, state.locations, state.sources
     return run
 
 
-def _common_span(store: Store, skip: float) -> tuple[float, float]:
+def _common_span(state: RunState, skip: float) -> tuple[float, float]:
     """The time in which clients, samples and CPU time were all measured, without the first seconds
     to skip."""
-    busy = [interval for interval in store.stress.intervals if interval.operations]
-    spans = [(busy[0].time - busy[0].interval, store.stress.intervals[-1].time)] if busy else []
-    first, last = store.ring.first_time, store.ring.last_time
+    busy = [interval for interval in state.stress.intervals if interval.operations]
+    spans = [(busy[0].time - busy[0].interval, state.stress.intervals[-1].time)] if busy else []
+    first, last = state.ring.first_time, state.ring.last_time
     if first is not None and last is not None:
-        spans.append((first, max(last, store.pipeline.time if store.pipeline else last)))
-    totals = (store.counters.total(label, CPU) for label in store.counters.labels)
+        spans.append((first, max(last, state.pipeline.time if state.pipeline else last)))
+    totals = (state.counters.total(label, CPU) for label in state.counters.labels)
     cpu_times = [times for total in totals if total and (times := total.ends(-inf, inf))]
     if cpu_times:
         spans.append((min(times[0] for times in cpu_times), max(times[-1] for times in cpu_times)))
@@ -234,49 +234,49 @@ class _StoreFigures:
     figure that was not measured from its beginning to its end.
     """
 
-    def __init__(self, store: Store, choice: Choice, event: str) -> None:
+    def __init__(self, state: RunState, choice: Choice, event: str) -> None:
         def is_wanted(label: str) -> bool:
             globs = choice.targets
             return not globs or any(fnmatchcase(label, glob) for glob in globs)
 
-        self._store = store
+        self._state = state
         self._is_wanted = is_wanted
-        self._accountant = Accountant(store)
+        self._accountant = Accountant(state)
         self._waiters: defaultdict[tuple[str, str], float] = defaultdict(float)
         """(state, function) -> the seconds that threads spent there."""
         # Which samples count, by label and event; None stands for all.
-        wanted = frozenset(o.label for o in store.ring.origins if is_wanted(o.label))
+        wanted = frozenset(o.label for o in state.ring.origins if is_wanted(o.label))
         self._labels = wanted if choice.targets else None
         self._events = None if choice.event is None else frozenset((event,))
         self._everything = choice.everything or choice.event is not None
-        self._counted = [label for label in store.counters.labels if is_wanted(label)]
+        self._counted = [label for label in state.counters.labels if is_wanted(label)]
         self._rss = [
-            usage.rss for label, usage in store.cluster.usage_over_time.items() if is_wanted(label)
+            usage.rss for label, usage in state.cluster.usage_over_time.items() if is_wanted(label)
         ]
-        self._nodes = [name for name in store.cluster.nodes if is_wanted(name)]
+        self._nodes = [name for name in state.cluster.nodes if is_wanted(name)]
         # What is counted, such as cycles or operations: a counter for each target that has it.
         self._amounts: dict[str, list[Cumulative]] = {
-            event: [t for n in self._counted if (t := store.counters.total(n, event))]
-            for event in store.counters.events
+            event: [t for n in self._counted if (t := state.counters.total(n, event))]
+            for event in state.counters.events
         }
         self._by_samples = CPU not in self._amounts and is_clock_event(event)
         """Whether CPU time is known only from the periods of samples."""
-        calls = [total for node, total in store.cluster.fdatasyncs.items() if is_wanted(node)]
+        calls = [total for node, total in state.cluster.fdatasyncs.items() if is_wanted(node)]
         if calls:
             self._amounts[FDATASYNC] = calls
-        if store.stress.intervals:
-            errors = Cumulative(len(store.stress.intervals) + 1)
-            for interval in store.stress.intervals:
+        if state.stress.intervals:
+            errors = Cumulative(len(state.stress.intervals) + 1)
+            for interval in state.stress.intervals:
                 errors.add(interval.time - interval.interval, interval.time, interval.errors)
-            self._amounts |= {OPS: [store.stress.operations], ERRORS: [errors]}
+            self._amounts |= {OPS: [state.stress.operations], ERRORS: [errors]}
 
     def whole(self, start: float, end: float) -> Block:
         """The figures as other commands show them: each of all the time in which it is known."""
-        store, seconds = self._store, end - start
+        state, seconds = self._state, end - start
         block = Block(seconds, self._named(start, end).counts)
         rates = {name: combined_rate(totals, start, end) for name, totals in self._amounts.items()}
-        rates[CPU] = cpu_cores(store, self._counted, start, end)
-        if (clients := client_totals(store, start, end)) is not None:
+        rates[CPU] = cpu_cores(state, self._counted, start, end)
+        if (clients := client_totals(state, start, end)) is not None:
             rates |= {OPS: clients.rate, ERRORS: clients.errors / clients.seconds}
             latencies = zip(LATENCIES, (clients.p50, clients.p99, clients.p999), strict=True)
             block.levels = {name: (value, 1.0) for name, value in latencies if value is not None}
@@ -292,7 +292,8 @@ class _StoreFigures:
         times, chosen = edges(start, end), [0]
         parts = (SampleFilter(*part, self._labels) for part in pairwise(times))
         pids = [
-            {pid for pid, _ in running_stacks_by_thread(self._store.spied, part)} for part in parts
+            {pid for pid, _ in running_stacks_by_thread(self._state.runtime_samples, part)}
+            for part in parts
         ]
         min_pids = _MIN_NAMED_SHARE * len(set[int]().union(*pids))
         for index in range(1, len(pids)):
@@ -311,7 +312,7 @@ class _StoreFigures:
             amount = _amount(totals, start, end)
             if amount is not None:
                 block.amounts[name] = amount / 1e3 if name == CPU else amount
-        inside = [s for s in self._store.stress.intervals if start <= s.time - s.interval / 2 < end]
+        inside = [s for s in self._state.stress.intervals if start <= s.time - s.interval / 2 < end]
         for name, field in zip(LATENCIES, ("p50", "p99", "p999"), strict=True):
             latencies = [(getattr(s, field), s.operations) for s in inside if getattr(s, field)]
             if operations := sum(n for _, n in latencies):
@@ -322,13 +323,13 @@ class _StoreFigures:
     def _named(self, start: float, end: float) -> MergedStacks:
         chosen = SampleFilter(start, end, self._labels, events=self._events)
         if self._everything:
-            return MergedStacks(self._store.ring.stack_counts_by_origin(chosen))
-        return merged_stacks(self._store.ring, self._store.spied, chosen)
+            return MergedStacks(self._state.ring.stack_counts_by_origin(chosen))
+        return merged_stacks(self._state.ring, self._state.runtime_samples, chosen)
 
     def _add_waits(self, block: Block, start: float, end: float) -> None:
         processes = [
             process
-            for intervals in self._store.activity.processes.values()
+            for intervals in self._state.activity.processes.values()
             if self._is_wanted(intervals[-1].label)
             if (process := activity.add_up(intervals, start, end)) is not None
         ]
@@ -350,7 +351,7 @@ class _StoreFigures:
         self._add_waits(block, start, end)
         if self._by_samples:
             chosen = SampleFilter(start, end, self._labels, events=self._events)
-            periods = self._store.ring.stack_counts(chosen, "period").values()
+            periods = self._state.ring.stack_counts(chosen, "period").values()
             # The text of perf script may have no periods.
             if (nanoseconds := sum(periods)) > block.samples:
                 block.amounts[CPU] = nanoseconds / 1e9
@@ -359,10 +360,10 @@ class _StoreFigures:
         )
         if sizes := [size for size in medians if size is not None]:
             block.levels[MEMORY] = sum(sizes), 1.0
-        ring = self._store.ring
-        if self._store.ended is not None and ring.first_time is not None and ring.last_time:
+        ring = self._state.ring
+        if self._state.ended is not None and ring.first_time is not None and ring.last_time:
             block.levels[RUN_TIME] = ring.last_time - ring.first_time, 1.0
-        if (p99 := fdatasync_p99(self._store, self._nodes, start, end)) is not None:
+        if (p99 := fdatasync_p99(self._state, self._nodes, start, end)) is not None:
             block.levels[FDATASYNC_P99] = p99, 1.0
 
 

@@ -13,12 +13,11 @@ from typing import Literal
 
 from kvtop.analysis.wall_time.wait_state import State
 from kvtop.compare.statistics import Estimate, EstimatedDifference, Unit, difference, estimate
-from kvtop.events import TASK_CLOCK, FunctionPlace
+from kvtop.events import TASK_CLOCK, FunctionLocation
 from kvtop.formats.units import SAMPLES_UNIT
 from kvtop.profile.frames import Frame
 from kvtop.profile.stacks import StackTable, merge_counts, remap_counts
 from kvtop.state.sources import SourceIndex
-from kvtop.util.immutable import immutable
 from kvtop.util.sanitize import safe_text
 
 OPS, SECONDS = "ops", "seconds"
@@ -76,7 +75,7 @@ class Run:
     notes: list[str] = field(default_factory=list)
     waiting: dict[str, str] = field(default_factory=dict)
     """State of threads -> the function that is in it most."""
-    places: Mapping[tuple[str, str], FunctionPlace] = field(default_factory=dict)
+    places: Mapping[tuple[str, str], FunctionLocation] = field(default_factory=dict)
     """(name, object) of a compiled function -> its source line."""
     sources: SourceIndex = field(default_factory=SourceIndex)
     hidden_python: set[str] = field(default_factory=set)
@@ -104,7 +103,7 @@ class Run:
             block.counts = remap_counts(block.counts, ids)
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Pair:
     """Both sides of a comparison, each with one or several runs.
 
@@ -187,7 +186,7 @@ def edges(start: float, end: float) -> list[float]:
     return [*(start + (end - start) / count * n for n in range(count)), end]
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Choice:
     """Which part of the files is compared."""
 
@@ -212,7 +211,7 @@ RUN_TIME = "run time"
 """Of programs that ended by themselves while they were recorded."""
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Metric:
     """A figure of blocks, by the name that conditions use; ``scale`` turns SI units into ``unit``.
 
@@ -244,7 +243,7 @@ class Metric:
         return units
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class MetricChange:
     metric: Metric
     change: EstimatedDifference

@@ -10,12 +10,11 @@ by chance. docs/internals/statistics.md says why these tests, and how often they
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 from functools import lru_cache
 from itertools import pairwise
 from math import exp, inf, isinf, lgamma, log, log1p, sqrt
 from statistics import NormalDist, median
-
-from kvtop.util.immutable import immutable
 
 MIN_BLOCKS = 4
 _MIN_EXPECTED_COUNT = 5
@@ -29,7 +28,7 @@ _POWER = 0.8
 """The chance that a run of the recommended length makes the same change significant."""
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Unit:
     """One block or run: an amount, and the exposure that it is divided by (> 0)."""
 
@@ -41,7 +40,7 @@ def summed(units: Sequence[Unit]) -> Unit:
     return Unit(sum(u.amount for u in units), sum(u.exposure for u in units))
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Estimate:
     """A ratio with its standard error, which is None where there are too few units."""
 
@@ -51,7 +50,7 @@ class Estimate:
     units: int
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class EstimatedDifference:
     """Two estimates of one figure.
 

@@ -22,10 +22,10 @@ from kvtop.diagnosis.rules.base import BottleneckRule, HostRule, Rule
 from kvtop.diagnosis.rules.cluster import SlowRequests
 from kvtop.diagnosis.snapshot import StackQueries, take_snapshot
 from kvtop.diagnosis.thresholds import Evaluation
-from kvtop.events import WALL_CLOCK, Health, HoldKind, ProcessUsage
+from kvtop.events import WALL_CLOCK, Health, ProcessUsage, StallCause
 from kvtop.profile.ring import SampleFilter, host_of
 from kvtop.profile.scope import Scope
-from kvtop.state.run_state import Store
+from kvtop.state.run_state import RunState
 
 SECONDS_FOR_SUMMARY = 3.0
 """A summary accuses nobody, so it can be shown as soon as its percentages are roughly right."""
@@ -74,7 +74,7 @@ class Analysis:
 class Analyzer:
     """Analyzes time ranges of one run."""
 
-    store: Store
+    state: RunState
     stacks: StackQueries
     cluster: ClusterMonitor
     is_final: bool
@@ -84,27 +84,27 @@ class Analyzer:
 
     def is_complete(self, scope: Scope) -> bool:
         """Return whether no more data will arrive for this scope."""
-        return self.is_final or scope.range is not None or not self.store.targets
+        return self.is_final or scope.range is not None or not self.state.targets
 
     def analyze(self, scope: Scope, previous: Analysis) -> Analysis:
         """Run the rules. The result stays close to ``previous`` unless the evidence has changed."""
-        store, analysis = self.store, Analysis()
-        if not store.activity.machine:
+        state, analysis = self.state, Analysis()
+        if not state.activity.machine:
             return analysis
         start, end = self._time_range(scope)
         summaries: list[tuple[float, Detection]] = []
-        for host in store.info.hosts or ("",):
+        for host in state.info.hosts or ("",):
             shown = [detection for detection in previous.shown if detection.host == host]
             summary = self._analyze_host(analysis, host, scope, _headline_of(shown))
             if summary is not None:
                 summaries.append((analysis.breakdowns[-1].seconds, summary))
 
-        analysis.requests = explain_slow_requests(store, start, end)
+        analysis.requests = explain_slow_requests(state, start, end)
         # A live diagnosis leaves out what led up to the last fault, which may have been undone.
         recent = start if self.is_complete(scope) else max(start, self.cluster.settled_at())
         if summaries:
             requests = (
-                analysis.requests if recent == start else explain_slow_requests(store, recent, end)
+                analysis.requests if recent == start else explain_slow_requests(state, recent, end)
             )
             _add_slow_requests(analysis, requests)
             _, busiest = max(summaries, key=lambda pair: pair[0])
@@ -113,23 +113,23 @@ class Analyzer:
             )
         if scope.range is None:
             _drop_what_clients_do_not_notice(analysis, self.cluster.client_impact(recent, end))
-        if not self.is_final and store.info.has_cluster:
+        if not self.is_final and state.info.has_cluster:
             _drop_during_cluster_start(analysis, scope)
         analysis.problems = stabilize(previous.problems, rank(analysis.problems))
         return analysis
 
     def _time_range(self, scope: Scope) -> tuple[float, float]:
-        store = self.store
-        newest = store.activity.machine[-1].time
-        if store.ended is not None:
+        state = self.state
+        newest = state.activity.machine[-1].time
+        if state.ended is not None:
             # perf samples a process up to its exit, which is later than the last poll.
-            newest = max(store.ended, store.ring.last_time or 0.0)
+            newest = max(state.ended, state.ring.last_time or 0.0)
         start, end = scope.bounds(newest)
         assert start is not None and end is not None
-        if store.info.has_cluster and scope.range is None:
-            affordable = newest - store.info.started - SECONDS_FOR_SUMMARY
+        if state.info.has_cluster and scope.range is None:
+            affordable = newest - state.info.started - SECONDS_FOR_SUMMARY
             warm_up = min(CLUSTER_WARM_UP_SECONDS, max(CLUSTER_MIN_WARM_UP_SECONDS, affordable))
-            start = max(start, store.info.started + warm_up)
+            start = max(start, state.info.started + warm_up)
         return start, end
 
     def _analyze_host(
@@ -140,7 +140,7 @@ class Analyzer:
         measured = self._processes(host, start, end)
         seconds = max((process.seconds for process in measured), default=0.0)
         analysis.seconds = max(analysis.seconds, seconds)
-        stopped = stopped_targets(self.store)
+        stopped = stopped_targets(self.state)
         running = [process for process in measured if process.label not in stopped]
         if not running:
             return None
@@ -148,7 +148,7 @@ class Analyzer:
         is_complete = self.is_complete(scope)
         mature = [item for item in running if is_complete or item.seconds >= SECONDS_FOR_PROBLEMS]
         snapshot = take_snapshot(
-            self.store, self.stacks, mature or running, host, SampleFilter(start, end)
+            self.state, self.stacks, mature or running, host, SampleFilter(start, end)
         )
         analysis.breakdowns.append(snapshot.breakdown)
         if not is_complete and not self._has_enough_data(snapshot.program.seconds):
@@ -166,7 +166,7 @@ class Analyzer:
         return result.summary and replace(result.summary, host=host)
 
     def _processes(self, host: str, start: float, end: float) -> list[Activity]:
-        histories = self.store.activity.processes.values()
+        histories = self.state.activity.processes.values()
         on_host = (item for item in histories if not host or host_of(item[-1].label) == host)
         totals = (add_up(history, start, end) for history in on_host)
         return [process for process in totals if process is not None]
@@ -174,29 +174,29 @@ class Analyzer:
     def _has_enough_data(self, seconds: float) -> bool:
         if seconds < SECONDS_FOR_SUMMARY:
             return False
-        return seconds >= MAX_SECONDS_WITHOUT_PYTHON_STACKS or not awaits_python_stacks(self.store)
+        return seconds >= MAX_SECONDS_WITHOUT_PYTHON_STACKS or not awaits_python_stacks(self.state)
 
     def _without_replication_waits(self, problems: Sequence[Detection]) -> Sequence[Detection]:
         """Drop the network waits of cluster nodes, which their request traces explain better."""
-        if not self.store.info.has_cluster:
+        if not self.state.info.has_cluster:
             return problems
         network = [problem for problem in problems if problem.kind is Kind.NETWORK]
         _reject(network, "cluster nodes always wait for each other")
         return [problem for problem in problems if problem.kind is not Kind.NETWORK]
 
 
-def awaits_python_stacks(store: Store) -> bool:
+def awaits_python_stacks(state: RunState) -> bool:
     """Return whether py-spy runs but has not yet delivered a sample of all threads."""
-    py_spy = store.collectors.get("py-spy")
+    py_spy = state.collectors.get("py-spy")
     if py_spy is None or py_spy.health not in (Health.STARTING, Health.OK):
         return False
-    return WALL_CLOCK not in store.spied.events
+    return WALL_CLOCK not in state.runtime_samples.events
 
 
-def stopped_targets(store: Store) -> dict[str, ProcessUsage]:
+def stopped_targets(state: RunState) -> dict[str, ProcessUsage]:
     """Return the targets that a signal has stopped, by label."""
-    usages = store.cluster.usage.items()
-    live = ((label, usage) for label, usage in usages if label in store.targets)
+    usages = state.cluster.usage.items()
+    live = ((label, usage) for label, usage in usages if label in state.targets)
     return {label: usage for label, usage in live if usage.status == "stopped"}
 
 
@@ -213,7 +213,7 @@ def _add_slow_requests(analysis: Analysis, requests: Explanation) -> None:
     if evidence is None:
         return
     host_is_saturated = any(problem.kind is Kind.CPU_WAIT for problem in analysis.problems)
-    if evidence.cause is HoldKind.NO_CPU and host_is_saturated:
+    if evidence.cause is StallCause.NO_CPU and host_is_saturated:
         checks.reject("superseded by host-cpu-saturated")
     else:
         analysis.problems.append(standalone_detection(evidence, checks))

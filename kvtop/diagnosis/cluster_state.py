@@ -17,7 +17,7 @@ from kvtop.analysis.cluster_health import (
     assess_cluster,
 )
 from kvtop.events import MarkerKind
-from kvtop.state.run_state import Store
+from kvtop.state.run_state import RunState
 
 SETTLE_SECONDS = 2.0
 """After a fault or its end, clients time out (1 s), find the leader and work off their backlog."""
@@ -49,27 +49,27 @@ class ClusterState:
 class ClusterMonitor:
     """Assesses one cluster again and again. Its only state is for hysteresis."""
 
-    def __init__(self, store: Store) -> None:
-        self._store = store
+    def __init__(self, state: RunState) -> None:
+        self._state = state
         self._load: LoadSummary | None = None
         self._had_latency_problem = False
 
     def current_state(self) -> ClusterState | None:
         """Return the state now; None without a cluster. This is cheap enough for every redraw."""
-        health = assess_cluster(self._store)
+        health = assess_cluster(self._state)
         if health is None:
             return None
         start = max(self.settled_at(), health.time - LOAD_WINDOW_SECONDS)
-        load = summarize_load(client_intervals(self._store, start, inf), self._load)
+        load = summarize_load(client_intervals(self._state, start, inf), self._load)
         self._load = load or self._load
         return ClusterState(health, load)
 
     def client_impact(self, start: float, end: float) -> ClientImpact:
         """Return how the stress clients fared in a time range."""
-        newest = self._store.stress.last
+        newest = self._state.stress.last
         if newest is None or not newest.target_rate:
             return ClientImpact.THROUGHPUT
-        intervals = client_intervals(self._store, start, end)
+        intervals = client_intervals(self._state, start, end)
         self._had_latency_problem = has_latency_problem(intervals, self._had_latency_problem)
         load = summarize_load(intervals, self._load)
         if load is not None and load.is_overloaded:
@@ -78,14 +78,14 @@ class ClusterMonitor:
 
     def settled_at(self) -> float:
         """Return when the effects of the last fault, election or change of load were over."""
-        if not self._store.cluster.nodes:
+        if not self._state.cluster.nodes:
             return -inf
         first_election = None
-        for marker in self._store.markers.items:
+        for marker in self._state.markers.items:
             if marker.kind is MarkerKind.ELECTION:
                 first_election = marker
                 break
-        for marker in reversed(self._store.markers.items):
+        for marker in reversed(self._state.markers.items):
             if marker is first_election:
                 return marker.time  # The clients start after it.
             if marker.kind not in _UNRELATED_MARKERS:

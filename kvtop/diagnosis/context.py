@@ -184,7 +184,10 @@ def _generic_name(slices: Collection[Slice]) -> str:
 def _describe_wait(snapshot: Snapshot, state: State, slices: Collection[Slice]) -> Wait:
     program = snapshot.program.only({piece.pid for piece in slices})
     if state is State.ANSWER:
-        return Wait(state, commonest(item.peer or item.upstream for item in program.intervals))
+        return Wait(
+            state,
+            commonest(item.outbound.peer or item.outbound.upstream for item in program.intervals),
+        )
     if state is State.FILE_LOCK:
         return Wait(state, program.lock_holder)
     return Wait(state)

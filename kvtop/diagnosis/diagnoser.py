@@ -31,7 +31,7 @@ from kvtop.events import pid_on_host
 from kvtop.profile.frames import Frame
 from kvtop.profile.ring import host_of
 from kvtop.profile.scope import Scope
-from kvtop.state.run_state import Store
+from kvtop.state.run_state import RunState
 from kvtop.util.formatting import duration_text, plural
 from kvtop.util.sanitize import safe_text
 
@@ -61,7 +61,7 @@ class Diagnoser:
 
     def __init__(
         self,
-        store: Store,
+        state: RunState,
         *,
         resolve: Callable[[Frame], object] = lambda frame: None,
         stacks: AppStacks | None = None,
@@ -73,12 +73,12 @@ class Diagnoser:
         ``resolve`` is called with compiled functions whose source line is wanted. ``stacks`` shares
         a cache with other views. See `Analyzer` for ``is_final`` and ``exhaustive``.
         """
-        self._store = store
+        self._state = state
         self._stacks = StackQueries(
-            Accountant(store), stacks or AppStacks(store.table), SourceLocator(store, resolve)
+            Accountant(state), stacks or AppStacks(state.table), SourceLocator(state, resolve)
         )
-        self._cluster = ClusterMonitor(store)
-        self._analyzer = Analyzer(store, self._stacks, self._cluster, is_final, exhaustive)
+        self._cluster = ClusterMonitor(state)
+        self._analyzer = Analyzer(state, self._stacks, self._cluster, is_final, exhaustive)
         self._caches: dict[Scope, _ScopeCache] = {}
         self._failure = "", Diagnosis()
 
@@ -97,15 +97,20 @@ class Diagnoser:
 
     def cpu_functions(self, scope: Scope, label: str | None = None) -> CpuFunctions:
         """Return the application's functions by CPU time, for one target or host, or for all."""
-        store, cache = self._store, self._cache(scope)
+        state, cache = self._state, self._cache(scope)
         samples = scope.filter(self._newest(), label)
-        revisions = store.ring.revision, store.spied.revision, store.sources.revision
-        revision = revisions, store.table.rename_count, samples.start, tuple(store.places.values())
+        revisions = state.ring.revision, state.runtime_samples.revision, state.sources.revision
+        revision = (
+            revisions,
+            state.table.rename_count,
+            samples.start,
+            tuple(state.locations.values()),
+        )
         if revision != cache.cpu_revision:
             cache.cpu_revision, cache.cpu_tables = revision, {}
         if label not in cache.cpu_tables:
             stacks, locator = self._stacks.app_stacks, self._stacks.locator
-            cache.cpu_tables[label] = cpu_functions(store, stacks, locator, samples)
+            cache.cpu_tables[label] = cpu_functions(state, stacks, locator, samples)
         return cache.cpu_tables[label]
 
     def wait_functions(self, scope: Scope, label: str | None = None) -> tuple[WaitFunction, ...]:
@@ -122,12 +127,14 @@ class Diagnoser:
         return cache.wait_tables[label]
 
     def _pids(self, label: str | None) -> set[int]:
-        labels = {pid: items[-1].label for pid, items in self._store.activity.processes.items()}
+        labels = {pid: items[-1].label for pid, items in self._state.activity.processes.items()}
         return {pid for pid, name in labels.items() if label in (None, name, host_of(name))}
 
     def _newest(self) -> float:
-        store = self._store
-        return max(store.newest, store.ring.last_time or 0.0, store.spied.last_time or 0.0)
+        state = self._state
+        return max(
+            state.newest, state.ring.last_time or 0.0, state.runtime_samples.last_time or 0.0
+        )
 
     def _cache(self, scope: Scope) -> _ScopeCache:
         cache = self._caches.pop(scope, None) or _ScopeCache()
@@ -155,15 +162,15 @@ class Diagnoser:
 
     def _analysis_revision(self) -> object:
         """Return a value that changes whenever the rules should run again."""
-        store = self._store
-        if not store.activity.machine:
+        state = self._state
+        if not state.activity.machine:
             return "no data"
-        age = store.activity.machine[-1].time - store.info.started
+        age = state.activity.machine[-1].time - state.info.started
         if age < EARLY_SECONDS:
-            period: object = age, awaits_python_stacks(store)
+            period: object = age, awaits_python_stacks(state)
         else:
             period = age // SECONDS_BETWEEN_ANALYSES
-        return period, bool(store.targets), sorted(stopped_targets(store))
+        return period, bool(state.targets), sorted(stopped_targets(state))
 
     def _render(self, scope: Scope, cache: _ScopeCache) -> Diagnosis:
         analysis = cache.analysis
@@ -197,16 +204,16 @@ class Diagnoser:
 
     def _why_pending(self, scope: Scope, analysis: Analysis) -> str:
         """Return why not even a summary can be shown; empty if it can."""
-        stopped = stopped_targets(self._store) if scope.range is None else {}
+        stopped = stopped_targets(self._state) if scope.range is None else {}
         for label, usage in stopped.items():
             command = f"kill -CONT {pid_on_host(usage.pid)}"
             return f"{safe_text(label)} is stopped. Resume it with {command}"
         if analysis.summary is not None:
             return ""
-        has_begun = bool(self._store.activity.machine)
+        has_begun = bool(self._state.activity.machine)
         if self._analyzer.is_final or (has_begun and self._analyzer.is_complete(scope)):
             return f"Too short for a diagnosis ({self._sample_count()})"
-        if analysis.seconds >= SECONDS_FOR_SUMMARY and awaits_python_stacks(self._store):
+        if analysis.seconds >= SECONDS_FOR_SUMMARY and awaits_python_stacks(self._state):
             return "Collecting samples (waiting for Python stacks)"
         seconds_left = max(1, ceil(SECONDS_FOR_SUMMARY - analysis.seconds))
         return f"Collecting samples ({seconds_left} s left)"
@@ -220,7 +227,7 @@ class Diagnoser:
         return f"Measured for only {duration_text(analysis.seconds)} ({self._sample_count()})."
 
     def _sample_count(self) -> str:
-        return plural(len(self._store.ring) or len(self._store.spied), "sample")
+        return plural(len(self._state.ring) or len(self._state.runtime_samples), "sample")
 
 
 def _without_repetitions(findings: Sequence[Finding]) -> list[Finding]:

@@ -18,7 +18,7 @@ from kvtop.diagnosis.metrics import ProgramMetrics
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.thresholds import Above, AtLeast, Evaluation, ratio
 from kvtop.diagnosis.units import Unit
-from kvtop.events import Doing
+from kvtop.events import WaitChannel
 
 RELEASE_FACTOR = 0.5
 """Once a problem is shown, it stays until the measurements fall to this part of the thresholds."""
@@ -89,8 +89,8 @@ def is_long_polling(snapshot: Snapshot, checks: Evaluation) -> bool:
         return False
     if checks.passes(ImpactThresholds.MIN_BROADCAST_SHARE, _broadcast_share(program)):
         return True
-    immediate = program.total(lambda interval: interval.asked_at_once)
-    resend_share = ratio(immediate, program.total(lambda interval: interval.clients))
+    immediate = program.total(lambda interval: interval.inbound.back_to_back_clients)
+    resend_share = ratio(immediate, program.total(lambda interval: interval.inbound.slow_clients))
     return checks.passes(ImpactThresholds.MIN_IMMEDIATE_RESEND_SHARE, resend_share)
 
 
@@ -162,8 +162,8 @@ def _waits_for_next_job(piece: Slice, process: Activity) -> bool:
     thread = process.threads[piece.tid]
     if thread.asleep > thread.seconds / 2:
         return True  # It does not run at all for seconds at a time.
-    is_idle_loop = piece.doing is Doing.EVENTS and not piece.tasks
-    return is_idle_loop and not process.total(lambda interval: interval.questions)
+    is_idle_loop = piece.doing is WaitChannel.EVENTS and not piece.tasks
+    return is_idle_loop and not process.total(lambda interval: interval.outbound.packets_sent)
 
 
 def _highest_utilization(snapshot: Snapshot, hot_functions: Sequence[Bottleneck]) -> float:
@@ -211,7 +211,7 @@ def _process_utilization(snapshot: Snapshot) -> float:
 
 
 def _has_costly_requests(process: Activity) -> bool:
-    requests_per_second = process.rate(lambda interval: interval.requests)
+    requests_per_second = process.rate(lambda interval: interval.inbound.packets_received)
     if not requests_per_second:
         return False
     return process.ran / requests_per_second > MAX_CPU_SECONDS_OF_CHEAP_REQUEST
@@ -233,9 +233,16 @@ def _broadcast_share(program: ProgramMetrics) -> float:
 
     An overloaded server works through its clients one by one. The share is 0 unless both occur.
     """
-    crowded = [item for item in program.intervals if item.clients >= MIN_CLIENTS_TO_SEE_BROADCAST]
-    none_served = sum(interval.answered == 0 for interval in crowded)
-    all_served = sum(interval.answered == interval.clients for interval in crowded)
+    crowded = [
+        item
+        for item in program.intervals
+        if item.inbound.slow_clients >= MIN_CLIENTS_TO_SEE_BROADCAST
+    ]
+    none_served = sum(interval.inbound.slow_clients_served == 0 for interval in crowded)
+    all_served = sum(
+        interval.inbound.slow_clients_served == interval.inbound.slow_clients
+        for interval in crowded
+    )
     if none_served == 0 or all_served == 0:
         return 0.0
     return (none_served + all_served) / len(crowded)

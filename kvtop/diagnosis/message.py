@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from kvtop.util.immutable import immutable
+from dataclasses import dataclass
 
 MAX_HEADLINE_LENGTH = 72
 """Fits 80 columns together with a pane's frame and an icon."""
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Message:
     """A headline, the evidence for it, and what to do about it."""
 

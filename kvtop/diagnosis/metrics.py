@@ -15,7 +15,7 @@ from statistics import fmean, median, mode
 from kvtop.analysis.wall_time.process_totals import Activity, ThreadSums, commonest
 from kvtop.analysis.wall_time.slices import Slice, seconds_of, threads_at_a_time
 from kvtop.diagnosis.thresholds import ratio
-from kvtop.events import Doing, MachineActivity, ProcessActivity
+from kvtop.events import MachineActivity, ProcessActivity, WaitChannel
 
 MIN_INTERVALS_WITH_UPSTREAM_CALLS = 5
 """A single poll often finds fewer connections in use than there usually are."""
@@ -37,7 +37,7 @@ class UpstreamCalls:
     @property
     def server(self) -> str:
         """The server that it waited for most often."""
-        return commonest(interval.upstream for interval in self.intervals)
+        return commonest(interval.outbound.upstream for interval in self.intervals)
 
     @property
     def query(self) -> str:
@@ -52,23 +52,31 @@ class UpstreamCalls:
     @property
     def waiting_clients(self) -> float:
         """The median number of its own clients that waited at the same time."""
-        return median(interval.clients for interval in self.intervals)
+        return median(interval.inbound.slow_clients for interval in self.intervals)
 
     @cached_property
     def concurrency(self) -> int:
         """The most common number of calls in flight."""
-        return mode(interval.asked for interval in self.intervals)
+        return mode(interval.outbound.pending_calls for interval in self.intervals)
 
     @property
     def steady_share(self) -> float:
         """The share of intervals with exactly `concurrency` calls in flight."""
-        return fmean(interval.asked == self.concurrency for interval in self.intervals)
+        return fmean(
+            interval.outbound.pending_calls == self.concurrency for interval in self.intervals
+        )
 
     @property
     def capped_share(self) -> float:
         """The share of intervals with `concurrency` calls in flight and more clients than that."""
-        steady = [interval for interval in self.intervals if interval.asked == self.concurrency]
-        capped = [interval for interval in steady if interval.clients > self.concurrency]
+        steady = [
+            interval
+            for interval in self.intervals
+            if interval.outbound.pending_calls == self.concurrency
+        ]
+        capped = [
+            interval for interval in steady if interval.inbound.slow_clients > self.concurrency
+        ]
         return len(capped) / len(self.intervals)
 
 
@@ -109,7 +117,7 @@ class ProgramMetrics:
         """The threads of all processes."""
         return [thread for process in self.processes for thread in process.threads.values()]
 
-    def polls_in(self, wait: Doing) -> int:
+    def polls_in(self, wait: WaitChannel) -> int:
         """Return how many polls found a thread in this kind of wait."""
         return sum(thread.doing[wait] for thread in self.threads)
 
@@ -123,7 +131,7 @@ class ProgramMetrics:
     @property
     def kernel_cores(self) -> float:
         """The part of `cpu_cores` that is spent in the kernel."""
-        return self.rate(lambda interval: interval.system)
+        return self.rate(lambda interval: interval.cpu.system_seconds)
 
     @property
     def runnable_threads(self) -> float:
@@ -145,24 +153,24 @@ class ProgramMetrics:
     @property
     def processes_started_per_second(self) -> float:
         """The rate of process creation. Without perf, most short-lived processes are missed."""
-        return self.rate(lambda interval: interval.children)
+        return self.rate(lambda interval: interval.child_processes.started)
 
     # I/O
 
     @property
     def io_calls_per_second(self) -> float:
         """The rate of read and write system calls."""
-        return self.rate(lambda interval: interval.io_calls)
+        return self.rate(lambda interval: interval.io.calls)
 
     @property
     def io_bytes_per_second(self) -> float:
         """The data that read and write system calls move."""
-        return self.rate(lambda interval: interval.io_bytes)
+        return self.rate(lambda interval: interval.io.total_bytes)
 
     @property
     def disk_read_bytes_per_second(self) -> float:
         """The data that is read from block devices."""
-        return self.rate(lambda interval: interval.disk_read)
+        return self.rate(lambda interval: interval.io.disk_read_bytes)
 
     # As a server
 
@@ -179,60 +187,68 @@ class ProgramMetrics:
     @cached_property
     def requests(self) -> float:
         """The number of requests from clients."""
-        return self.total(lambda interval: interval.requests)
+        return self.total(lambda interval: interval.inbound.packets_received)
 
     @property
     def waiting_clients(self) -> float:
         """The mean number of clients that wait for a slow response."""
-        return self.rate(lambda interval: interval.clients * interval.interval)
+        return self.rate(lambda interval: interval.inbound.slow_clients * interval.interval)
 
     @property
     def slow_latencies(self) -> list[float]:
         """The mean latency of slow requests, in seconds, for each interval that had some."""
-        return [interval.client_waits for interval in self.intervals if interval.client_waits]
+        return [
+            interval.inbound.slow_latency
+            for interval in self.intervals
+            if interval.inbound.slow_latency
+        ]
 
     @property
     def unread_request_share(self) -> float:
         """The share of socket polls that found requests which nobody had read yet."""
-        unread = self.total(lambda interval: interval.queue_full)
-        return ratio(unread, self.total(lambda interval: interval.queue_looks))
+        unread = self.total(lambda interval: interval.inbound.polls_with_backlog)
+        return ratio(unread, self.total(lambda interval: interval.inbound.polls))
 
     # As a client
 
     @cached_property
     def outbound_requests(self) -> float:
         """The number of requests to other servers."""
-        return self.total(lambda interval: interval.questions)
+        return self.total(lambda interval: interval.outbound.packets_sent)
 
     @property
     def outbound_requests_per_second(self) -> float:
         """The rate of requests to other servers."""
-        return self.rate(lambda interval: interval.questions)
+        return self.rate(lambda interval: interval.outbound.packets_sent)
 
     @property
     def new_connections(self) -> float:
         """The number of connections that were opened. Most short-lived ones are missed."""
-        return self.total(lambda interval: interval.connected)
+        return self.total(lambda interval: interval.outbound.new_connections)
 
     @property
     def new_connections_per_second(self) -> float:
         """The rate of `new_connections`."""
-        return self.rate(lambda interval: interval.connected)
+        return self.rate(lambda interval: interval.outbound.new_connections)
 
     @property
     def received_bytes(self) -> float:
         """The size of all responses from other servers."""
-        return self.total(lambda interval: interval.fetched)
+        return self.total(lambda interval: interval.outbound.bytes_received)
 
     @cached_property
     def peer(self) -> str:
         """The server that threads were blocked on most often; empty if there is none."""
-        return commonest(interval.peer for interval in self.intervals)
+        return commonest(interval.outbound.peer for interval in self.intervals)
 
     @property
     def peer_cpu_share(self) -> float:
         """The median CPU utilization of `peer`; 0 unless it runs on the same host."""
-        shares = [item.peer_ran / item.interval for item in self.intervals if item.peer]
+        shares = [
+            item.outbound.peer_cpu_seconds / item.interval
+            for item in self.intervals
+            if item.outbound.peer
+        ]
         return median(shares) if shares else 0.0
 
     @property
@@ -240,7 +256,9 @@ class ProgramMetrics:
         """The number of intervals in which a call to `peer` got no response."""
         if not self.peer:
             return 0
-        return sum(interval.unanswered == self.peer for interval in self.intervals)
+        return sum(
+            interval.outbound.unresponsive_server == self.peer for interval in self.intervals
+        )
 
     @cached_property
     def upstream_calls(self) -> UpstreamCalls | None:
@@ -248,8 +266,10 @@ class ProgramMetrics:
 
         For a server, only those count during which its own clients waited.
         """
-        waiting = (interval for interval in self.intervals if interval.upstream)
-        relevant = tuple(item for item in waiting if item.clients or not item.queue_looks)
+        waiting = (interval for interval in self.intervals if interval.outbound.upstream)
+        relevant = tuple(
+            item for item in waiting if item.inbound.slow_clients or not item.inbound.polls
+        )
         if len(relevant) < MIN_INTERVALS_WITH_UPSTREAM_CALLS:
             return None
         return UpstreamCalls(relevant)
@@ -264,7 +284,7 @@ class ProgramMetrics:
     @cached_property
     def executing_query(self) -> str:
         """The query that this database server executed most often; empty for other programs."""
-        local = (interval for interval in self.intervals if not interval.peer)
+        local = (interval for interval in self.intervals if not interval.outbound.peer)
         return commonest(interval.query for interval in local if not interval.lock_holder)
 
     @cached_property
@@ -303,32 +323,32 @@ class HostMetrics:
     @property
     def busy_cores(self) -> float:
         """The mean number of CPUs in use."""
-        return self._mean(lambda interval: interval.busy)
+        return self._mean(lambda interval: interval.busy_cores)
 
     @property
     def stolen_cores(self) -> float:
         """The CPU time that this virtual machine wanted but did not get from the hypervisor."""
-        return self._mean(lambda interval: interval.stolen)
+        return self._mean(lambda interval: interval.steal_cores)
 
     @property
     def swap_ins_per_second(self) -> float:
         """The rate of pages that are read back from swap."""
-        return self._mean(lambda interval: interval.swapped)
+        return self._mean(lambda interval: interval.swap_in_rate)
 
     @property
     def retransmits_per_second(self) -> float:
         """The rate of TCP segments that are sent again."""
-        return self._mean(lambda interval: interval.resent)
+        return self._mean(lambda interval: interval.retransmit_rate)
 
     @property
     def segments_per_second(self) -> float:
         """The rate of TCP segments that are sent for the first time."""
-        return self._mean(lambda interval: interval.packets)
+        return self._mean(lambda interval: interval.segment_rate)
 
     def busiest_neighbor(self) -> tuple[str, float]:
         """Return the busiest program that is not profiled, and its share of the host's CPUs."""
         # The collector looks for one only after it has seen the host saturated.
-        known = [interval for interval in self.intervals if interval.other]
-        name = commonest(interval.other for interval in known)
-        used = sum(item.other_busy / item.cpus for item in known if item.other == name)
+        known = [interval for interval in self.intervals if interval.top_program]
+        name = commonest(interval.top_program for interval in known)
+        used = sum(item.top_program_cores / item.cpus for item in known if item.top_program == name)
         return name, ratio(used, len(known))

@@ -9,7 +9,7 @@ from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.requests.tail_latency import Explanation
 from kvtop.analysis.wall_time.breakdown import Account
 from kvtop.diagnosis.thresholds import Evaluation
-from kvtop.events.trace import Tool
+from kvtop.events.trace import TraceView
 
 MAX_FINDINGS_SHOWN = 3
 """Screens and ``--once`` show this many findings. JSON and reports have all of them."""
@@ -68,8 +68,8 @@ class View(StrEnum):
     OFF_CPU = "off_cpu"
     TIMELINE = "time_map"
     SLOW_REQUESTS = "slow_requests"
-    RUN_QUEUE = Tool.RUN_QUEUE.value
-    MEMORY = Tool.MEMORY.value
+    RUN_QUEUE = TraceView.RUN_QUEUE.value
+    MEMORY = TraceView.MEMORY.value
 
 
 @dataclass(frozen=True)

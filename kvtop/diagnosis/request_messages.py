@@ -14,40 +14,40 @@ from kvtop.analysis.requests.evidence import (
 from kvtop.analysis.requests.stages import Request
 from kvtop.analysis.requests.tail_latency import Explanation
 from kvtop.diagnosis.message import Message, first_that_fits
-from kvtop.events import HoldKind
+from kvtop.events import StallCause
 from kvtop.util.formatting import duration_text, plural
 
 _STALLS = {
-    HoldKind.FDATASYNC: "fdatasync on {process} stalled for {time}",
-    HoldKind.GC: "garbage collection on {process} took {time}",
-    HoldKind.APPLY: "applying entries on {process} took {time}",
-    HoldKind.SNAPSHOT: "a snapshot blocked {process} for {time}",
-    HoldKind.NO_CPU: "requests waited {time} for a CPU",
-    HoldKind.NO_LEADER: "requests waited {time} for a new leader",
-    HoldKind.PAUSED: "{process} was paused for {time}",
-    HoldKind.CODE: "other code blocked the event loop of {process} for {time}",
-    HoldKind.BLOCKED: "a blocking call stalled {process} for {time}",
-    HoldKind.GIL: "another thread of {process} held the GIL for {time}",
-    HoldKind.LARGE: "a large value blocked {process} for {time}",
-    HoldKind.NETWORK: "TCP retransmits to {process} cost {time}",
-    HoldKind.STEP: "one step in {process} took {time}",
-    HoldKind.QUEUE: "requests queued at {process} for {time}",
+    StallCause.FDATASYNC: "fdatasync on {process} stalled for {time}",
+    StallCause.GC: "garbage collection on {process} took {time}",
+    StallCause.APPLY: "applying entries on {process} took {time}",
+    StallCause.SNAPSHOT: "a snapshot blocked {process} for {time}",
+    StallCause.NO_CPU: "requests waited {time} for a CPU",
+    StallCause.NO_LEADER: "requests waited {time} for a new leader",
+    StallCause.PAUSED: "{process} was paused for {time}",
+    StallCause.CODE: "other code blocked the event loop of {process} for {time}",
+    StallCause.BLOCKED: "a blocking call stalled {process} for {time}",
+    StallCause.GIL: "another thread of {process} held the GIL for {time}",
+    StallCause.LARGE: "a large value blocked {process} for {time}",
+    StallCause.NETWORK: "TCP retransmits to {process} cost {time}",
+    StallCause.STEP: "one step in {process} took {time}",
+    StallCause.QUEUE: "requests queued at {process} for {time}",
 }
 RECOMMENDATIONS = {
-    HoldKind.FDATASYNC: "use a faster disk, or find out what else writes to it",
-    HoldKind.GC: "keep fewer objects, or collect less often",
-    HoldKind.APPLY: "make commands cheaper to apply: each one delays all others",
-    HoldKind.SNAPSHOT: "take snapshots less often",
-    HoldKind.NO_CPU: "stop other programs, or add CPUs",
-    HoldKind.NO_LEADER: "read the old leader's log to see why it was lost",
-    HoldKind.PAUSED: "find out what sent it SIGSTOP",
-    HoldKind.CODE: "move that code to another thread or process",
-    HoldKind.BLOCKED: "move the call to a thread, or use its asynchronous form",
-    HoldKind.GIL: "move that thread's work to another process",
-    HoldKind.LARGE: "split the value, or store it elsewhere",
-    HoldKind.NETWORK: "run ss -ti to see which connections retransmit",
-    HoldKind.STEP: "profile that step",
-    HoldKind.QUEUE: "send fewer concurrent requests, or give the leader more CPU time",
+    StallCause.FDATASYNC: "use a faster disk, or find out what else writes to it",
+    StallCause.GC: "keep fewer objects, or collect less often",
+    StallCause.APPLY: "make commands cheaper to apply: each one delays all others",
+    StallCause.SNAPSHOT: "take snapshots less often",
+    StallCause.NO_CPU: "stop other programs, or add CPUs",
+    StallCause.NO_LEADER: "read the old leader's log to see why it was lost",
+    StallCause.PAUSED: "find out what sent it SIGSTOP",
+    StallCause.CODE: "move that code to another thread or process",
+    StallCause.BLOCKED: "move the call to a thread, or use its asynchronous form",
+    StallCause.GIL: "move that thread's work to another process",
+    StallCause.LARGE: "split the value, or store it elsewhere",
+    StallCause.NETWORK: "run ss -ti to see which connections retransmit",
+    StallCause.STEP: "profile that step",
+    StallCause.QUEUE: "send fewer concurrent requests, or give the leader more CPU time",
 }
 
 
@@ -109,20 +109,20 @@ def _leader_change(change: LeaderChange) -> Message:
     headline = first_that_fits(f"{cause}; {election}", cause)
     if election not in headline:
         detail = f"Then {election}. {detail}"
-    return Message(headline, detail, RECOMMENDATIONS[change.stall or HoldKind.NO_LEADER])
+    return Message(headline, detail, RECOMMENDATIONS[change.stall or StallCause.NO_LEADER])
 
 
 def _slow_stage(slow: SlowStage) -> Message:
     spent = f'Slow requests spend {duration_text(slow.affected.delay_seconds)} in "{slow.stage}"'
     headline = first_that_fits(f"{spent} on {slow.process}" if slow.process else spent, spent)
-    return Message(headline, _impact(slow.affected), RECOMMENDATIONS[HoldKind.STEP])
+    return Message(headline, _impact(slow.affected), RECOMMENDATIONS[StallCause.STEP])
 
 
 def _disk_bound_writes(writes: DiskBoundWrites) -> Message:
     return Message(
         f"Writes are disk-bound: fdatasync takes {writes.share_of_latency:.0%} of their latency",
         "A write completes only when a majority of the nodes has synced it.",
-        RECOMMENDATIONS[HoldKind.FDATASYNC],
+        RECOMMENDATIONS[StallCause.FDATASYNC],
     )
 
 
@@ -132,7 +132,7 @@ def _saturated_leader(saturated: SaturatedLeader) -> Message:
         first_that_fits(f"Leader {saturated.leader} is saturated: requests take {latency}"),
         f"Its event loop runs {saturated.cpu_share:.0%} of the time, "
         f"and waits for a CPU {saturated.run_queue_share:.0%}.",
-        RECOMMENDATIONS[HoldKind.QUEUE],
+        RECOMMENDATIONS[StallCause.QUEUE],
     )
 
 

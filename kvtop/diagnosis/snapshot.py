@@ -14,11 +14,11 @@ from kvtop.analysis.wall_time.process_totals import Activity
 from kvtop.analysis.wall_time.slices import Slice, microseconds, seconds_of, with_reliable_stacks
 from kvtop.analysis.wall_time.wait_state import State
 from kvtop.diagnosis.metrics import HostMetrics, ProgramMetrics
-from kvtop.events import WALL_CLOCK, Flaw
+from kvtop.events import WALL_CLOCK, StackIssue
 from kvtop.profile.code_origin import CodeOrigin, code_origin
 from kvtop.profile.hotspots import CpuSamples
 from kvtop.profile.ring import SampleFilter
-from kvtop.state.run_state import Store
+from kvtop.state.run_state import RunState
 
 MIN_RELEVANT_SHARE = 0.02
 """Anything that takes less than this share of one thread's time explains no slowness."""
@@ -77,7 +77,7 @@ class Snapshot:
     profile: CpuSamples
     """The CPU samples, with native and kernel frames."""
     children: ShortLivedChildren
-    stack_issues: Sequence[Flaw]
+    stack_issues: Sequence[StackIssue]
     stacks: StackQueries
 
     @property
@@ -108,7 +108,11 @@ class Snapshot:
 
 
 def take_snapshot(
-    store: Store, stacks: StackQueries, processes: Sequence[Activity], host: str, span: SampleFilter
+    state: RunState,
+    stacks: StackQueries,
+    processes: Sequence[Activity],
+    host: str,
+    span: SampleFilter,
 ) -> Snapshot:
     """Collect the measurements of some processes of one host.
 
@@ -118,28 +122,28 @@ def take_snapshot(
     assert start is not None and end is not None
     program = ProgramMetrics(tuple(processes))
     pids = frozenset(process.pid for process in processes)
-    host_intervals = [interval for interval in store.activity.machine if interval.host == host]
-    children = ShortLivedChildren((), None, CpuSamples(store.table, {}))
+    host_intervals = [interval for interval in state.activity.machine if interval.host == host]
+    children = ShortLivedChildren((), None, CpuSamples(state.table, {}))
     if program.processes_started_per_second:
         on_host = replace(span, labels=frozenset([host]) if host else None)
-        children = _find_children(store, stacks, on_host, pids)
+        children = _find_children(state, stacks, on_host, pids)
     return Snapshot(
         program=program,
         host=HostMetrics([item for item in host_intervals if start <= item.time <= end]),
         breakdown=stacks.accountant.account(processes, start, end),
-        profile=CpuSamples(store.table, store.ring.stack_counts(replace(span, pids=pids))),
+        profile=CpuSamples(state.table, state.ring.stack_counts(replace(span, pids=pids))),
         children=children,
-        stack_issues=store.pipeline.flaws if store.pipeline else (),
+        stack_issues=state.pipeline.stack_issues if state.pipeline else (),
         stacks=stacks,
     )
 
 
 def _find_children(
-    store: Store, stacks: StackQueries, span: SampleFilter, known_pids: Collection[int]
+    state: RunState, stacks: StackQueries, span: SampleFilter, known_pids: Collection[int]
 ) -> ShortLivedChildren:
     """Summarize the samples of all processes other than the known ones."""
     samples_by_command, samples_by_stack, pids = Counter[str](), Counter[int](), set[int]()
-    for origin, counts in store.ring.stack_counts_by_origin(span).items():
+    for origin, counts in state.ring.stack_counts_by_origin(span).items():
         # perf writes ":1234" for a process whose name it missed.
         if origin.pid in known_pids or origin.comm.startswith(":"):
             continue
@@ -151,7 +155,9 @@ def _find_children(
     commands = tuple(command for command, samples in busiest if samples >= min_samples)
 
     wall_clock = replace(span, pids=frozenset(pids), events=frozenset([WALL_CLOCK]))
-    function = dominant_function(stacks.app_stacks.functions(store.spied.stack_counts(wall_clock)))
+    function = dominant_function(
+        stacks.app_stacks.functions(state.runtime_samples.stack_counts(wall_clock))
+    )
     if function is not None and code_origin(function.frame) < CodeOrigin.ENTRY_POINT:
         function = None
-    return ShortLivedChildren(commands, function, CpuSamples(store.table, samples_by_stack))
+    return ShortLivedChildren(commands, function, CpuSamples(state.table, samples_by_stack))

@@ -10,7 +10,7 @@ import shlex
 import shutil
 import sys
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from enum import StrEnum
 from errno import ENOSYS, EPERM
 from itertools import islice
@@ -29,7 +29,6 @@ from kvtop.linux.permissions import (
 )
 from kvtop.linux.procfs import proc_text
 from kvtop.linux.subprocesses import output_of
-from kvtop.util.immutable import immutable
 
 _NO_PERF = "no samples and no counters by perf"
 _HARDWARE = "cycles", "cache-misses", "branch-misses"
@@ -42,7 +41,7 @@ class CheckState(StrEnum):
     MISSING = "missing"
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Check:
     """The result of one check.
 

@@ -1,17 +1,20 @@
-"""Events of the perf tools: tables of system calls, locks, run queue, block I/O and memory.
+"""The tables of the trace views: system calls, locks, run queue, block I/O and memory accesses.
 
-The collectors in ``collectors/tools/`` send a ``ToolReading`` again and again: what part of the
-last moments perf recorded, and rows that sum it up. Times are seconds, sizes bytes.
+A trace collector periodically emits a `TraceReading` that summarizes its last few seconds and
+replaces the previous one.
 """
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from enum import StrEnum
 
-from kvtop.util.immutable import immutable
+from kvtop.events.field_types import Label, ProcessId, Timestamp
 
 
-class Tool(StrEnum):
+class TraceView(StrEnum):
+    """The subject of a trace. The value is also the name of its collector."""
+
     SYSCALLS = "syscalls"
     LOCKS = "locks"
     RUN_QUEUE = "run_queue"
@@ -19,96 +22,104 @@ class Tool(StrEnum):
     MEMORY = "memory"
 
 
-@immutable
-class Recording:
-    time: float
-    seconds: float
-    """Recorded time that the rows sum up."""
-    share: float
-    """The recorded part of all time, 0..1: perf records with breaks."""
-    events: float
-    """Events per recorded second."""
-    lost: int
-    """Events that the kernel dropped since the tool began."""
+@dataclass(frozen=True, slots=True)
+class TraceCoverage:
+    """How much was traced for a reading. To limit its overhead, perf traces intermittently."""
 
-    def each_second(self, value: float) -> float | None:
+    time: Timestamp
+    seconds: float
+    """The traced time that the rows summarize."""
+    share: float
+    """The traced share of wall time, 0..1."""
+    event_rate: float
+    """Events per traced second."""
+    lost: int
+    """Events that the kernel has dropped since the trace started."""
+
+    def per_second(self, value: float) -> float | None:
+        """Convert a total to a rate per traced second. Return None if nothing was traced."""
         return value / self.seconds if self.seconds > 0 else None
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Latency:
-    """Durations of ``count`` occurrences; None where none could be timed."""
+    """The durations of a set of operations."""
 
     count: int
-    """All that happened, also those that were not timed because they began before the recording."""
+    """All operations, including those that began before the trace and so have no duration."""
     timed: int
+    """The operations that have a duration."""
     total: float
     longest: float | None
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class SyscallRow:
-    """One system call of one thread on one file; ``file`` is empty where there is none to name."""
+    """The calls of one thread to one system call on one file."""
 
-    pid: int
-    tid: int
+    pid: ProcessId
+    tid: ProcessId
     comm: str
     call: str
     file: str
+    """Empty if the call takes no file descriptor, or if the file is unknown."""
     calls: Latency
     errors: tuple[tuple[str, int], ...]
-    """Errors by name, such as EAGAIN."""
+    """The number of failures by errno name, such as EAGAIN."""
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class LockRow:
+    """The waits of one process for one kind of lock at one call site."""
+
     kind: str
-    """futex, mutex, rwsem read, spinlock, ..."""
+    """For example "futex", "mutex", "rwsem read" or "spinlock"."""
     caller: str
     object: str
-    pid: int
+    pid: ProcessId
     comm: str
     waits: Latency
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class QueueRow:
-    """A thread's time on the run queue. ``longest`` needs tracepoints, the rest does not."""
+    """The time that one thread spent on the run queue."""
 
-    pid: int
-    tid: int
+    pid: ProcessId
+    tid: ProcessId
     comm: str
-    runs: int
-    """Times that it got a CPU."""
-    ran: float
-    waited: float
-    """Ready to run, without a CPU."""
+    timeslices: int
+    """How many times the thread was put on a CPU."""
+    cpu_seconds: float
+    wait_seconds: float
+    """The time spent runnable but waiting for a CPU."""
     longest: float | None
+    """The longest single wait. This is the only field that needs tracepoints."""
     seconds: float
-    """The time in which runs, ran and waited were counted."""
+    """The length of the period that the other fields cover."""
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class BlockRow:
-    """Requests of one kind to one device, from the driver's start on them to their completion.
+    """The requests of one kind to one block device, timed from issue to completion."""
 
-    ``buckets`` counts those that were timed: bucket N holds those of 2**N to 2**(N+1) microseconds.
-    """
-
-    device: str
+    device: Label
     operation: str
     comm: str
-    """Who ran when the request was issued: the writer, or a kernel thread on its behalf."""
+    """The thread that issued the request: the writer, or a kernel thread on its behalf."""
     requests: Latency
     size: int
     failed: int
     buckets: tuple[tuple[int, int], ...]
+    """A histogram: (N, requests that took 2**N to 2**(N+1) microseconds)."""
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class MemoryRow:
+    """The sampled memory accesses of one function that one level of the hierarchy served."""
+
     share: float
-    """Percent of the samples' weight."""
+    """Percent of the total weight of all samples."""
     samples: int
     access: str
     symbol: str
@@ -118,8 +129,10 @@ class MemoryRow:
 Row = SyscallRow | LockRow | QueueRow | BlockRow | MemoryRow
 
 
-@immutable
-class ToolReading:
-    tool: Tool
-    recording: Recording
+@dataclass(frozen=True, slots=True)
+class TraceReading:
+    """The current table of one trace view."""
+
+    view: TraceView
+    coverage: TraceCoverage
     rows: tuple[Row, ...]

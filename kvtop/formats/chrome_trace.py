@@ -128,15 +128,21 @@ class _Timeline:
         """Give each request a track of its own, because requests overlap."""
         for request in trace.requests:
             name = "write" if request.write else "read"
-            about: Row = {"problem": safe_text(request.problem)} if request.problem else {}
+            about: Row = (
+                {"problem": safe_text(request.retry_reason)} if request.retry_reason else {}
+            )
             yield from self._span(trace.label, "request", name, request.began, request.ended, about)
-        for turn in trace.turns:
+        for turn in trace.batches:
             requests = sum(last - first + 1 for _, first, last in turn.requests)
             about = {"requests": requests, "completed by": safe_text(turn.completed_by)}
             about["for"] = "writes" if turn.write else "reads"
-            yield from self._span(trace.label, "leader", "majority", turn.taken, turn.agreed, about)
-            yield from self._span(trace.label, "leader", "answer", turn.agreed, turn.answered, {})
-        for hold in trace.holds:
+            yield from self._span(
+                trace.label, "leader", "majority", turn.received_at, turn.quorum_at, about
+            )
+            yield from self._span(
+                trace.label, "leader", "answer", turn.quorum_at, turn.answered_at, {}
+            )
+        for hold in trace.stalls:
             yield from self._span(trace.label, "held", hold.kind.value, hold.began, hold.ended, {})
 
     def _span(

@@ -20,11 +20,10 @@ from kvtop.formats.svg.write import PLAIN, SvgMeta, SvgView
 from kvtop.profile.ring import HOST_SEPARATOR, SampleRing, host_of
 from kvtop.profile.stacks import MAX_STACK_BYTES, StackTable
 from kvtop.profile.tree import Groups
-from kvtop.util.immutable import immutable
 
 if TYPE_CHECKING:
     from kvtop.recording.reader import Recording
-    from kvtop.state.run_state import Store
+    from kvtop.state.run_state import RunState
 
 SampleSink = Callable[[list[StackSample]], None]
 """Called with the samples that have a time, in the order of the file, as they are read."""
@@ -81,7 +80,7 @@ class Profile:
     ``notes`` are sentences, without their full stop, on what is left out or doubtful. ``start``
     is the Unix time of the first sample and ``duration`` the span of all, s; 0 where unknown.
     ``period`` is the mean event count of a sample (ns of cpu-clock), 0 where unknown. ``recording``
-    and ``store`` are there where it is a run of kvtop.
+    and ``state`` are there where it is a run of kvtop.
     """
 
     table: StackTable
@@ -92,7 +91,7 @@ class Profile:
     duration: float = 0.0
     period: float = 0.0
     recording: Recording | None = None
-    store: Store | None = None
+    state: RunState | None = None
 
     @property
     def process_names(self) -> dict[int, str]:
@@ -139,7 +138,7 @@ class Profile:
         return [Split.NONE, *useful]
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class ExportData:
     """What a file is written from: folds by group, and ``ring`` where times are known.
 
@@ -157,7 +156,7 @@ class ExportData:
     period: float = 0.0
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class ReadOptions:
     """How to read: ``format`` None looks at the content; ``event`` None lets `choose_event` decide.
 

@@ -59,7 +59,7 @@ def open_run(
     except ValueError as error:
         raise ProfileError(f"cannot read {safe_name}: {error}.") from error
     budget.credit_parsed()
-    if profile.store is None:
+    if profile.state is None:
         _check_samples(profile, name, options)
     if profile.is_difference:
         fell, rose = fallen_and_risen(profile.counts_by_thread)

@@ -21,17 +21,17 @@ from kvtop.profile.ring import ALL_SAMPLES, Origin, SampleFilter, Weight
 from kvtop.profile.scope import shown_event
 from kvtop.recording.meta import RecordingError
 from kvtop.recording.reader import Recording
-from kvtop.state.run_state import Store
+from kvtop.state.run_state import RunState
 from kvtop.util.sanitize import safe_text
 
 
 def read_run(path: str, options: ReadOptions) -> Profile:
     try:
         recording = Recording.open(path, options.max_stack_bytes)
-        store = recording.store()
+        state = recording.load_state()
     except RecordingError as error:
         raise ProfileError(str(error)) from error
-    ring, spied, meta = store.ring, store.spied, recording.meta
+    ring, spied, meta = state.ring, state.runtime_samples, recording.meta
     weight: Weight = "period" if options.weight_by_period else "samples"
     chosen = _time_range(recording, options)
     events = [*ring.events, *spied.events]
@@ -47,11 +47,11 @@ def read_run(path: str, options: ReadOptions) -> Profile:
         folds, replaced = named.threads, named.replaced
     notes = _notes(event, events, spied.events if replaced else ())
     times = source.times(chosen)
-    seconds = store.sampled_seconds(chosen.start or -inf, chosen.end or inf)
+    seconds = state.sampled_seconds(chosen.start or -inf, chosen.end or inf)
     period = sum(source.stack_counts(chosen, "period").values()) / len(times) if times else 0.0
-    stats = store.pipeline if source is ring else None
+    stats = state.pipeline if source is ring else None
     return Profile(
-        store.table,
+        state.table,
         SvgMeta(
             title=meta.run.title,
             command=shlex.join(meta.command),
@@ -63,13 +63,13 @@ def read_run(path: str, options: ReadOptions) -> Profile:
             version=meta.kvtop,
             unit=unit_of_event(event, options.weight_by_period),
         ),
-        {_thread(store, origin): counts for origin, counts in folds.items()},
+        {_thread(state, origin): counts for origin, counts in folds.items()},
         [*notes, *recording.notes],
-        start=store.wall(times[0]) if times else 0.0,
+        start=state.wall_time(times[0]) if times else 0.0,
         duration=seconds,
         period=period,
         recording=recording,
-        store=store,
+        state=state,
     )
 
 
@@ -93,8 +93,8 @@ def _time_range(recording: Recording, options: ReadOptions) -> SampleFilter:
 
 
 def recorded_samples(profile: Profile, options: ReadOptions) -> list[StackSample]:
-    assert profile.store is not None and profile.recording is not None
-    ring = profile.store.ring
+    assert profile.state is not None and profile.recording is not None
+    ring = profile.state.ring
     chosen = replace(_time_range(profile.recording, options), events=frozenset(ring.events))
     return [sample for sample, _, _ in ring.iter_samples(chosen)]
 
@@ -108,6 +108,6 @@ def _chosen_event(wanted: str | None, events: list[str]) -> str:
     raise no_event(wanted, events)
 
 
-def _thread(store: Store, origin: Origin) -> Thread:
-    has_own_label = origin.label != store.info.name_process(origin.comm, origin.pid)
+def _thread(state: RunState, origin: Origin) -> Thread:
+    has_own_label = origin.label != state.info.name_process(origin.comm, origin.pid)
     return Thread(origin.comm, origin.pid, origin.tid, origin.label if has_own_label else "")

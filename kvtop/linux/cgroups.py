@@ -5,15 +5,15 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
 from kvtop.linux.procfs import proc_lines
-from kvtop.util.immutable import immutable
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class CpuLimit:
     cpus: float
     """That the processes of a cgroup may use together."""

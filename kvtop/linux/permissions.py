@@ -14,10 +14,10 @@ import platform
 import re
 import resource
 import struct
+from dataclasses import dataclass
 from pathlib import Path
 
 from kvtop.linux.procfs import proc_text
-from kvtop.util.immutable import immutable
 
 PREFERRED_BUFFER_BYTES = 4 << 20
 _DEFAULT_BUFFER = 512 << 10
@@ -88,7 +88,7 @@ def perf_errno() -> int:
     return 0
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Permissions:
     """What this process may do, from /proc/self/status."""
 

@@ -7,11 +7,10 @@ import re
 import struct
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from io import FileIO
 from pathlib import Path
 from typing import NamedTuple
-
-from kvtop.util.immutable import immutable
 
 _TICK = 1 / os.sysconf("SC_CLK_TCK")
 _PAGE = os.sysconf("SC_PAGE_SIZE")
@@ -34,7 +33,7 @@ MAX_COMMAND_LINE_BYTES = 128 << 10
 _NAMESPACE_PIDS = re.compile(r"^NSpid:.*\s(\d+)$", re.MULTILINE)
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class ProcStat:
     """One reading of /proc/PID/stat; ``comm`` is raw, times are seconds."""
 

@@ -17,6 +17,7 @@ import signal
 import subprocess
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from io import FileIO
 from typing import Self
@@ -25,7 +26,6 @@ from kvtop.linux import scheduling, tracefs
 from kvtop.linux.confined import MAX_ADDRESS_SPACE_BYTES
 from kvtop.linux.credentials import Credentials, drop_privileges
 from kvtop.util.async_tasks import result_within
-from kvtop.util.immutable import immutable
 from kvtop.workload.process import die_with_parent
 
 _log = logging.getLogger("kvtop.children")
@@ -36,7 +36,7 @@ MAX_HEAP_BYTES = 4 << 30
 _TRACEFS_COMMANDS = {("perf", "record"), ("perf", "stat"), ("perf", "list")}
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Confinement:
     """How to run a program that parses what a target controls."""
 

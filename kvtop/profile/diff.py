@@ -12,14 +12,13 @@ Folds must therefore count samples, not periods.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from math import copysign, log, sqrt
 from typing import Literal
 
 from kvtop.profile.frames import Frame
 from kvtop.profile.stacks import StackTable
 from kvtop.profile.tree import CallTree, Groups, call_tree
-from kvtop.util.immutable import immutable
 
 MIN_Z = 3.291
 """The z outside of which a change is called significant: one function in a thousand by chance.
@@ -42,7 +41,7 @@ Normalise = Literal["share", "time"]
 does the same in less time shows less of everything."""
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Side:
     """One side of a comparison: its fold, in samples, and the seconds that it covers."""
 
@@ -54,7 +53,7 @@ class Side:
         return sum(self.counts.values())
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Change:
     """A figure before and after, in samples and in the unit of the normalisation.
 

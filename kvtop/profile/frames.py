@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import re
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from enum import IntEnum
 
 from kvtop.profile.cython import source_name
 from kvtop.profile.demangle import CLONE_SUFFIX, MANGLED_PREFIXES, demangle
-from kvtop.util.immutable import immutable
 from kvtop.util.sanitize import safe_text
 
 UNKNOWN_SYMBOL = "[unknown]"
@@ -37,7 +36,7 @@ FRAME_KINDS_BY_NAME = {kind.name.lower(): kind for kind in FrameKind} | {
 """The kinds as files spell them, including the names in older recordings and rules files."""
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Frame:
     """A function as the screen names it; equal frames merge in every view.
 

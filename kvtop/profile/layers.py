@@ -20,7 +20,6 @@ from typing import Any
 
 from kvtop.profile.frames import FRAME_KINDS_BY_NAME, Frame, FrameKind
 from kvtop.profile.stacks import StackTable
-from kvtop.util.immutable import immutable
 from kvtop.util.sanitize import safe_text
 from kvtop.util.user_regex import Pattern, PatternError
 
@@ -40,7 +39,7 @@ class RuleError(ValueError):
     """What is wrong with a rules file: one sentence with the rule and its line."""
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Rule:
     """Which frames belong to a layer; every condition that is given must hold.
 

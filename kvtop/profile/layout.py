@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import NamedTuple
 
 from kvtop.profile.tree import ROOT, CallTree
-from kvtop.util.immutable import immutable
 
 
 class Box(NamedTuple):
@@ -17,7 +17,7 @@ class Box(NamedTuple):
     x1: float
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Layout:
     rows: tuple[tuple[Box, ...], ...]
     pruned: int  # nodes that were too narrow to draw

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import field
-
-from kvtop.util.immutable import immutable
+from dataclasses import dataclass, field
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Instruction:
     """One machine instruction: the samples that were taken in it, and the line it came from.
 
@@ -22,7 +20,7 @@ class Instruction:
     line: int = 0
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class SourceFile:
     """A source file and the samples per line (1 is the first), as far as lines are known.
 
@@ -42,7 +40,7 @@ class SourceFile:
         return sum(self.samples.values())
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Listing:
     """A function as measured: its source and machine code with the samples in them."""
 

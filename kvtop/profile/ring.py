@@ -11,7 +11,7 @@ from array import array
 from bisect import bisect_left, bisect_right
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from enum import StrEnum
 from itertools import compress
 from math import inf
@@ -19,7 +19,6 @@ from typing import Literal, NamedTuple, TypeVar
 
 from kvtop.events import Role, StackSample, pid_on_host
 from kvtop.profile.stacks import StackTable
-from kvtop.util.immutable import immutable
 
 Weight = Literal["samples", "period"]
 Number = TypeVar("Number", int, float)
@@ -73,7 +72,7 @@ def group_counts(
     return dict(sorted(groups.items()))
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class SampleFilter:
     """Which samples to fold; ``None`` means "any".
 

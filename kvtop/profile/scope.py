@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from math import inf, nextafter
 
 from kvtop.profile.ring import SampleFilter, SampleRing
-from kvtop.util.immutable import immutable
 
 WINDOWS = (5.0, 10.0, 30.0, 60.0, 120.0, 300.0, 600.0)  # seconds
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class TimeRange:
     """From ``start`` up to, and without, ``end``."""
 
@@ -29,7 +28,7 @@ class TimeRange:
         return nextafter(self.end, -inf)
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Scope:
     """A fixed ``range`` if there is one, else the last ``window`` seconds."""
 

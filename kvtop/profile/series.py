@@ -9,9 +9,8 @@ from __future__ import annotations
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
+from dataclasses import dataclass
 from math import inf, isnan, nan
-
-from kvtop.util.immutable import immutable
 
 _MAX_GAP_SHARE = 0.25  # of an interval
 Points = Sequence[tuple[float, float | None]]
@@ -161,7 +160,7 @@ class Cumulative:
         return low + (high - low) * (time - t0) / (t1 - t0), self._segments[after]
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Spike:
     """The time from ``start`` to ``end`` in which the figure was high, and its peak."""
 

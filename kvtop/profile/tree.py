@@ -22,7 +22,6 @@ from operator import attrgetter
 
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.stacks import FRAME_CODE, StackTable
-from kvtop.util.immutable import immutable
 from kvtop.util.sanitize import safe_text
 
 Groups = Mapping[str, Mapping[int, int]]
@@ -32,7 +31,7 @@ _LEFT_OUT = chr(0x10FFFF)
 """Letter of frames that are hidden; no profile has so many frames that it is used."""
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class TreeOptions:
     """How stacks become paths. The time of frames that are left out counts for their callers."""
 
@@ -44,7 +43,7 @@ class TreeOptions:
         return frame.kind is FrameKind.INTERPRETER
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class ViewOptions:
     """What a flamegraph shows: its folds by group, and how stacks become paths."""
 

@@ -1,9 +1,10 @@
-"""Turns events into JSON values and back, by the types of their fields.
+"""Converts dataclasses to JSON values and back, guided by the types of their fields.
 
 ``Marker(12.5, MarkerKind.KILL, "n1 was killed", "n1")`` becomes ``["Marker", 12.5, "kill",
-"n1 was killed", "n1"]``: the class, then its fields in the order that the file's schema gives. What
-comes back is checked: a text cannot reach the terminal with control characters, a number fits where
-it belongs.
+"n1 was killed", "n1"]``: the class name, then the fields in the order given by the file's schema.
+
+Decoding treats its input as untrusted. Every value is checked against the type of its field,
+numbers are bounded, and control characters are removed from strings.
 """
 
 from __future__ import annotations
@@ -14,182 +15,256 @@ import reprlib
 from collections.abc import Callable, Mapping
 from enum import Enum
 from functools import cache
-from math import isfinite
 from types import NoneType, UnionType
 from typing import Any, Union, get_args, get_origin, get_type_hints
 
+from kvtop.recording.aliases import NO_ALIASES, Aliases
 from kvtop.util.sanitize import safe_text
 
 Decode = Callable[[object], Any]
 Schema = Mapping[str, list[str]]
-"""Names of the fields of every dataclass, in the order of the file."""
-_MAX_TEXT = 16_384
+"""The field names of every dataclass, in the order in which the values are stored."""
+
 MAX_INT = (1 << 63) - 1
 MAX_LINE_NUMBER = 1 << 20
 """Views allocate a row for each line before a function. SQLite's amalgamation has 260,000."""
-_types_of_fields = cache(get_type_hints)
+_MAX_FLOAT = 1e18
+"""Far above any real measurement, and small enough that sums and products stay finite."""
+_MAX_STRING_LENGTH = 16_384
+_MAX_BUCKET_EXPONENT = 64
+"""Readers of a histogram compute ``2 ** exponent``."""
+
+_field_types = cache(get_type_hints)
 
 
 class DecodeError(ValueError):
-    """A value that is not what its field wants."""
+    """A value does not match the type or range of its field."""
 
 
 @cache
 def field_names(cls: type) -> list[str]:
+    """Return the names of a dataclass's fields, in declaration order."""
     return [field.name for field in dataclasses.fields(cls)]
 
 
 def pack(value: object) -> list[object]:
-    """A dataclass as a list; json.dumps calls it for those inside too."""
+    """Return a dataclass as a list of its class name and its fields, without recursing."""
     cls: Any = type(value)
     return [cls.__name__, *[getattr(value, name) for name in field_names(cls)]]
 
 
 def dump_line(value: object) -> bytes:
+    """Return a value as one line of JSON, with dataclasses packed at any depth."""
     return json.dumps(value, default=pack, separators=(",", ":")).encode() + b"\n"
 
 
 class Decoder:
-    """Turns JSON values into objects; ``schema`` is None if this version of kvtop wrote them.
+    """Turns JSON values into typed objects. It builds and caches one function per type."""
 
-    For each type a function that decodes it is made once, from those for the types of its fields.
-    """
+    def __init__(self, schema: Schema | None = None, aliases: Aliases = NO_ALIASES) -> None:
+        """Create a decoder for one file or connection.
 
-    def __init__(self, schema: Schema | None = None) -> None:
-        self._schema = schema
+        ``schema`` and ``aliases`` describe the writer. Leave them out if the writer is known to
+        be this version of kvtop.
+        """
+        self.aliases = aliases
+        self._schema = None if schema is None else _with_current_names(schema, aliases)
         self._decoders: dict[Any, Decode] = {}
 
-    def value(self, tp: Any, raw: object) -> Any:
-        return self._decoder(tp)(raw)
+    def value(self, value_type: Any, raw: object) -> Any:
+        """Decode ``raw`` as ``value_type``. Raises DecodeError."""
+        return self._decoder_for(value_type)(raw)
 
-    def _decoder(self, tp: Any) -> Decode:
-        known = self._decoders.get(tp)
-        if known is None:
-            known = self._decoders[tp] = self._make(tp)
-        return known
+    def _decoder_for(self, value_type: Any) -> Decode:
+        decode = self._decoders.get(value_type)
+        if decode is None:
+            decode = self._decoders[value_type] = self._build(value_type)
+        return decode
 
-    def _make(self, tp: Any) -> Decode:
-        origin, arguments = get_origin(tp), get_args(tp)
+    def _build(self, value_type: Any) -> Decode:
+        origin, arguments = get_origin(value_type), get_args(value_type)
         if origin in (Union, UnionType):
-            return self._make_union([a for a in arguments if a is not NoneType])
+            return self._build_union([choice for choice in arguments if choice is not NoneType])
         if origin is tuple:
-            return self._make_tuple(arguments)
-        if tp == Mapping[int, int]:
-            return _counts
-        if isinstance(tp, type):
-            if dataclasses.is_dataclass(tp):
-                return self._make_dataclass(tp)
-            if issubclass(tp, Enum):
-                return _enum(tp)
-        return _PLAIN[tp]
+            return self._build_tuple(arguments)
+        if value_type == Mapping[int, int]:
+            return _decode_counts
+        if isinstance(value_type, type):
+            if dataclasses.is_dataclass(value_type):
+                return self._build_dataclass(value_type)
+            if issubclass(value_type, Enum):
+                return _build_enum(value_type)
+        return _SCALAR_DECODERS[value_type]
 
-    def _make_union(self, choices: list[Any]) -> Decode:
-        """Decode one of several dataclasses, or one type or None."""
+    def _build_union(self, choices: list[Any]) -> Decode:
+        """Build a decoder for ``X | None``, or for a union of dataclasses."""
         if len(choices) == 1:
-            decode_one = self._decoder(choices[0])
-            return lambda raw: None if raw is None else decode_one(raw)
-        named = {c.__name__: c for c in choices}
+            decode_value = self._decoder_for(choices[0])
+            return lambda raw: None if raw is None else decode_value(raw)
+        classes = {choice.__name__: choice for choice in choices}
 
         def decode(raw: object) -> Any:
-            name = raw[0] if isinstance(raw, list) and raw else None
-            if not isinstance(name, str) or name not in named:
-                raise DecodeError(f"{reprlib.repr(name)} is none of {', '.join(named)}")
-            return self.value(named[name], raw)
+            name = self._class_name_of(raw)
+            if name not in classes:
+                raise DecodeError(f"expected one of {', '.join(classes)}, got {reprlib.repr(name)}")
+            return self.value(classes[name], raw)
 
         return decode
 
-    def _make_tuple(self, arguments: tuple[Any, ...]) -> Decode:
-        """Decode ``tuple[X, ...]`` (any number of X) or ``tuple[X, Y]`` (one of each)."""
-        decoders = [self._decoder(tp) for tp in arguments if tp is not Ellipsis]
+    def _build_tuple(self, arguments: tuple[Any, ...]) -> Decode:
+        """Build a decoder for ``tuple[X, ...]`` or ``tuple[X, Y]``."""
+        decoders = [self._decoder_for(item) for item in arguments if item is not Ellipsis]
 
-        def decode_all(raw: object) -> Any:
-            return tuple(map(decoders[0], _list(raw)))
+        def decode_variable_length(raw: object) -> Any:
+            return tuple(map(decoders[0], _decode_list(raw)))
 
-        def decode_each(raw: object) -> Any:
-            items = _list(raw)
+        def decode_fixed_length(raw: object) -> Any:
+            items = _decode_list(raw)
             if len(items) != len(decoders):
-                raise DecodeError(f"{len(decoders)} values belong here, not {len(items)}")
+                raise DecodeError(f"expected {len(decoders)} values, got {len(items)}")
             return tuple([decode(item) for decode, item in zip(decoders, items, strict=True)])
 
-        return decode_all if arguments[-1] is Ellipsis else decode_each
+        return decode_variable_length if arguments[-1] is Ellipsis else decode_fixed_length
 
-    def _make_dataclass(self, cls: type) -> Decode:
-        decoders = {name: self._decoder(tp) for name, tp in _types_of_fields(cls).items()}
-        known = field_names(cls) if self._schema is None else self._schema.get(cls.__name__, [])
-        # Their items are (exponent, count) of a histogram by powers of 2.
-        buckets = [name for name in decoders if name.endswith("buckets")]
+    def _build_dataclass(self, cls: type) -> Decode:
+        """Build a decoder that accepts a packed list, or an object with field names as keys.
+
+        Unknown fields are ignored and missing ones get their defaults.
+        """
+        decoders = {name: self._decoder_for(hint) for name, hint in _field_types(cls).items()}
+        checks = {name: _RANGE_CHECKS[name] for name in decoders if name in _RANGE_CHECKS}
+        stored = field_names(cls) if self._schema is None else self._schema.get(cls.__name__, [])
+        has_moved_fields = any("." in name for name in stored)
 
         def decode(raw: object) -> Any:
-            if isinstance(raw, list) and raw[:1] == [cls.__name__] and len(raw) == len(known) + 1:
-                raw = dict(zip(known, raw[1:], strict=True))
-            elif not isinstance(raw, dict):
-                raise DecodeError(f"this is no {cls.__name__}")
+            if not isinstance(raw, dict):
+                raw = self._unpack(raw, cls.__name__, stored)
+                if has_moved_fields:
+                    raw = _nest(raw)
             values = {name: decoders[name](raw[name]) for name in decoders if name in raw}
-            for name in buckets:
-                if any(not 0 <= number <= 64 for number, _ in values.get(name, ())):
-                    raise DecodeError("there is no such bucket")
-            if not 0 <= values.get("first", 0) <= MAX_LINE_NUMBER:
-                raise DecodeError("the line number is out of range")
+            for name, check in checks.items():
+                if name in values:
+                    check(values[name])
             try:
                 return cls(**values)
-            except TypeError as error:
+            except TypeError as error:  # A required field is missing.
                 raise DecodeError(f"{cls.__name__}: {error}") from None
 
         return decode
 
+    def _unpack(self, raw: object, class_name: str, names: list[str]) -> dict[str, object]:
+        """Reverse `pack`: return the raw values by field name."""
+        if self._class_name_of(raw) != class_name:
+            raise DecodeError(f"expected a {class_name}")
+        values = _decode_list(raw)[1:]
+        if len(values) != len(names):
+            raise DecodeError(f"expected {len(names)} fields in {class_name}, got {len(values)}")
+        return dict(zip(names, values, strict=True))
 
-def _list(raw: object) -> list[Any]:
-    if not isinstance(raw, list):
-        raise DecodeError("this is no list")
-    return raw
+    def _class_name_of(self, raw: object) -> str | None:
+        """Return the current name of the class that ``raw`` claims to be, if it is packed."""
+        if isinstance(raw, list) and raw and isinstance(raw[0], str):
+            return self.aliases.class_name(raw[0])
+        return None
 
 
-def _counts(raw: object) -> dict[int, int]:
-    if not isinstance(raw, dict):
-        raise DecodeError("these are no counts")
-    try:
-        # JSON has no numbers as keys.
-        return {integer(int(key)): integer(count) for key, count in raw.items()}
-    except ValueError as error:
-        raise DecodeError(str(error)) from None
+def _with_current_names(schema: Schema, aliases: Aliases) -> Schema:
+    current = {}
+    for stored_name, fields in schema.items():
+        class_name = aliases.class_name(stored_name)
+        current[class_name] = [aliases.field_name(class_name, field) for field in fields]
+    return current
 
 
-def _enum(tp: type[Enum]) -> Decode:
-    members: dict[object, Enum] = {member.value: member for member in tp}
+def _nest(values: dict[str, object]) -> dict[str, object]:
+    """Turn ``{"cpu.user": 1, "pid": 2}`` into ``{"cpu": {"user": 1}, "pid": 2}``."""
+    plain: dict[str, object] = {}
+    groups: dict[str, dict[str, object]] = {}
+    for path, value in values.items():
+        group, _, name = path.rpartition(".")
+        if group:
+            groups.setdefault(group, {})[name] = value
+        else:
+            plain[name] = value
+    return {**plain, **groups}
+
+
+def _build_enum(enum: type[Enum]) -> Decode:
+    members: dict[object, Enum] = {member.value: member for member in enum}
 
     def decode(raw: object) -> Enum:
         if not isinstance(raw, str | int) or raw not in members:
-            raise DecodeError(f"there is no such {tp.__name__}")
+            raise DecodeError(f"unknown {enum.__name__}")
         return members[raw]
 
     return decode
 
 
-def integer(raw: object) -> int:
-    if type(raw) is not int or not -MAX_INT <= raw <= MAX_INT:
-        raise DecodeError("this is no whole number")
+def _decode_list(raw: object) -> list[Any]:
+    if not isinstance(raw, list):
+        raise DecodeError("expected a list")
     return raw
 
 
-def number(raw: object) -> float:
-    if type(raw) not in (int, float):
-        raise DecodeError("this is no number")
-    assert isinstance(raw, int | float)
-    if not abs(raw) <= 1e18 or not isfinite(raw):
-        raise DecodeError("this number is out of range")
+def _decode_counts(raw: object) -> dict[int, int]:
+    if not isinstance(raw, dict):
+        raise DecodeError("expected an object of counts")
+    try:
+        # JSON keys are always strings.
+        return {decode_int(int(key)): decode_int(count) for key, count in raw.items()}
+    except ValueError as error:
+        raise DecodeError(str(error)) from None
+
+
+def decode_int(raw: object) -> int:
+    """Return ``raw`` if it is a 64-bit integer. Raises DecodeError."""
+    if type(raw) is not int or not -MAX_INT <= raw <= MAX_INT:
+        raise DecodeError("expected an integer")
+    return raw
+
+
+def decode_float(raw: object) -> float:
+    """Return ``raw`` as a finite float. Raises DecodeError."""
+    if isinstance(raw, bool) or not isinstance(raw, int | float):
+        raise DecodeError("expected a number")
+    if not abs(raw) <= _MAX_FLOAT:  # Written this way round to reject NaN too.
+        raise DecodeError("a number is out of range")
     return float(raw)
 
 
-def text(raw: object) -> str:
+def decode_str(raw: object) -> str:
+    """Return ``raw`` as a printable string of bounded length. Raises DecodeError."""
     if not isinstance(raw, str):
-        raise DecodeError("this is no text")
-    return safe_text(raw, _MAX_TEXT)
+        raise DecodeError("expected a string")
+    return safe_text(raw, _MAX_STRING_LENGTH)
 
 
-def _boolean(raw: object) -> bool:
+def _decode_bool(raw: object) -> bool:
     if not isinstance(raw, bool):
-        raise DecodeError("this is neither true nor false")
+        raise DecodeError("expected true or false")
     return raw
 
 
-_PLAIN: dict[Any, Decode] = {int: integer, float: number, str: text, bool: _boolean}
+def _check_histogram(buckets: tuple[tuple[int, int], ...]) -> None:
+    if any(not 0 <= exponent <= _MAX_BUCKET_EXPONENT for exponent, _ in buckets):
+        raise DecodeError("a histogram bucket is out of range")
+
+
+def _check_line_number(number: int) -> None:
+    if not 0 <= number <= MAX_LINE_NUMBER:
+        raise DecodeError("the line number is out of range")
+
+
+_SCALAR_DECODERS: dict[Any, Decode] = {
+    int: decode_int,
+    float: decode_float,
+    str: decode_str,
+    bool: _decode_bool,
+}
+_RANGE_CHECKS: dict[str, Callable[[Any], None]] = {
+    "buckets": _check_histogram,
+    "fdatasync_buckets": _check_histogram,
+    "first": _check_line_number,
+    "first_line": _check_line_number,
+}
+"""Checks for fields whose value decides how much memory or time their consumers need."""

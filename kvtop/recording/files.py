@@ -34,7 +34,7 @@ class RecordingFiles:
         self._ring = deque(_oldest_first(directory, _TIMESTAMPED))
         self._incidents = deque(_oldest_first(directory, _INCIDENT + _TIMESTAMPED))
 
-    def next(self, wall: float) -> Path:
+    def next_path(self, wall: float) -> Path:
         """Return the path of the next file; make room for it and an incident."""
         while self._ring and _age(self._ring[0]) > self._keep:
             _remove(self._ring.popleft())
@@ -42,7 +42,7 @@ class RecordingFiles:
         self._make_room()
         return self._ring[-1]
 
-    def next_incident(self, wall: float) -> Path:
+    def next_incident_path(self, wall: float) -> Path:
         self._incidents.append(self._path(_INCIDENT, wall))
         self._make_room()
         return self._incidents[-1]

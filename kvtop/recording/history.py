@@ -22,24 +22,24 @@ from kvtop.events import (
     Batch,
     CollectorStatus,
     Event,
-    FunctionPlace,
+    FunctionLocation,
     HostStatus,
     LogLine,
     Marker,
     NodeStatus,
     PipelineStats,
+    RuntimeSampleBatch,
     SampleBatch,
     SourceExcerpt,
-    SpiedBatch,
     StackSample,
     Target,
     TargetsChanged,
     WaitBatch,
     WaitStats,
 )
-from kvtop.events.trace import ToolReading
+from kvtop.events.trace import TraceReading
 from kvtop.profile.ring import SampleFilter, SampleRing
-from kvtop.state.run_state import RunInfo, Store
+from kvtop.state.run_state import RunInfo, RunState
 
 _MAX_EVENTS = 60_000
 """600 s of a hundred a second."""
@@ -73,14 +73,14 @@ class PastEvents:
         """The newest, which are no piece yet."""
         self._state_before: dict[object, Any] = {}
         """The state before the oldest piece."""
-        self._tools: dict[object, ToolReading] = {}
+        self._tools: dict[object, TraceReading] = {}
         """Only the newest reading of each tool, which may have hundreds of rows."""
 
     def add(self, event: Event) -> None:
         if isinstance(event, _EVENTS_IN_STORE):
             return
-        if isinstance(event, ToolReading):
-            self._tools[event.tool] = event
+        if isinstance(event, TraceReading):
+            self._tools[event.view] = event
             return
         self._events.append(event)
         if len(self._events) < _EVENTS_IN_A_PIECE:
@@ -94,40 +94,40 @@ class PastEvents:
         ):
             self._state_before |= pieces.popleft().state
 
-    def events(self, store: Store, seconds: float = inf) -> Iterator[Event]:
+    def events(self, run_state: RunState, seconds: float = inf) -> Iterator[Event]:
         """Return the events of the newest ``seconds`` of the store's run, in order of their time.
 
         First come those that describe the state at the beginning.
         """
         rings: _Rings = [
-            (SampleBatch, store.ring.copy()),
-            (SpiedBatch, store.spied.copy()),
-            (WaitBatch, store.waits.ring.copy()),
+            (SampleBatch, run_state.ring.copy()),
+            (RuntimeSampleBatch, run_state.runtime_samples.copy()),
+            (WaitBatch, run_state.waits.ring.copy()),
         ]
         pieces = list(self._pieces)
         if self._events:
             pieces.append(_pack(self._events))
-        start = self._first_moment(store, rings, pieces, seconds)
+        start = self._first_moment(run_state, rings, pieces, seconds)
         state = self._state_at(start, pieces)
-        if state and (owners := _owners(store.info, rings)):
+        if state and (owners := _owners(run_state.info, rings)):
             state.insert(0, TargetsChanged(start, owners))
         # Lists, because more markers and lines may come while these are written. A marker goes
         # before the status that it was made of, so that it is not made again.
         events = merge(
-            _by_time([marker for marker in store.markers.items if marker.time >= start]),
-            _by_time([line for line in store.logs.items if line.time >= start]),
+            _by_time([marker for marker in run_state.markers.items if marker.time >= start]),
+            _by_time([line for line in run_state.logs.items if line.time >= start]),
             _by_time(event for piece in pieces for event in piece.events() if event.time >= start),
             key=lambda time_and_event: time_and_event[0],
         )
         return chain(state, _with_samples(events, rings, start), list(self._tools.values()))
 
     def _first_moment(
-        self, store: Store, rings: _Rings, pieces: list[_Piece], seconds: float
+        self, state: RunState, rings: _Rings, pieces: list[_Piece], seconds: float
     ) -> float:
         """The time of the oldest event or sample that is held, but ``seconds`` ago at most."""
         first_times = [ring.first_time for _, ring in rings if ring.first_time is not None]
         if not pieces:
-            return min(first_times, default=store.info.started)
+            return min(first_times, default=state.info.started)
         newest = pieces[-1].last
         first_times.append(max(pieces[0].first, newest - self._seconds))
         return max(min(first_times), newest - seconds)
@@ -219,8 +219,8 @@ def _state_key(event: Event) -> object:
             return CollectorStatus, event.collector
         case HostStatus():
             return HostStatus, event.host
-        case FunctionPlace():
-            return FunctionPlace, event.symbol, event.object
+        case FunctionLocation():
+            return FunctionLocation, event.symbol, event.object
         case TargetsChanged() | PipelineStats() | WaitStats():
             return type(event)
         case _:

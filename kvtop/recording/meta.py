@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict
+from dataclasses import asdict, dataclass
 from typing import Any
 
 from kvtop.config.settings import UsageError
 from kvtop.recording.codec import DecodeError, Decoder
 from kvtop.state.run_state import RunInfo
-from kvtop.util.immutable import immutable
 
 MAGIC = "kvtop-recording"
-VERSION = (1, 2)
+VERSION = (2, 0)
 """A reader refuses a higher first number, and skips what a higher second one has brought."""
 
 
@@ -19,7 +18,7 @@ class RecordingError(UsageError):
     """A file that cannot be read as a recording, or not be written: one sentence."""
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class RecordingMeta:
     """What ran on what. ``event``, ``frequency`` and ``call_graph`` are as they were asked for.
 
@@ -49,13 +48,13 @@ class RecordingMeta:
     period: int = 0
     version: tuple[int, int] = VERSION
 
-    def head(self) -> dict[str, Any]:
+    def header(self) -> dict[str, Any]:
         meta = asdict(self)
         del meta["version"]
         return {MAGIC: list(self.version), "run": meta.pop("run"), "meta": meta}
 
     @classmethod
-    def of_head(cls, head: dict[str, Any]) -> RecordingMeta:
+    def from_header(cls, head: dict[str, Any]) -> RecordingMeta:
         raw = head.get("meta")
         if isinstance(raw, dict):
             raw |= {"run": head.get("run"), "version": head[MAGIC]}

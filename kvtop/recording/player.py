@@ -12,15 +12,15 @@ from math import inf
 from kvtop.events import (
     Batch,
     Event,
-    FunctionPlace,
+    FunctionLocation,
     FunctionSource,
     NodeStatus,
     SourceExcerpt,
     TargetsChanged,
 )
-from kvtop.events.trace import Tool, ToolReading
+from kvtop.events.trace import TraceReading, TraceView
 from kvtop.recording.reader import Recording, times_of
-from kvtop.state.run_state import Store
+from kvtop.state.run_state import RunState
 
 
 class Player:
@@ -28,12 +28,12 @@ class Player:
 
     def __init__(self, recording: Recording) -> None:
         self.recording = recording
-        whole = recording.empty_store()
+        whole = recording.empty_state()
         self._times: list[float] = []
         self._events: list[Event] = []
         newest = -inf
         for event in recording.events():
-            if isinstance(event, Batch | FunctionPlace | FunctionSource | SourceExcerpt):
+            if isinstance(event, Batch | FunctionLocation | FunctionSource | SourceExcerpt):
                 # Where functions are is true at any moment.
                 whole.apply(event)
                 continue
@@ -45,12 +45,12 @@ class Player:
             self._events.append(event)
         self._whole = whole
         times = whole.waits.ring.times()
-        self.waits = (times[0], times[-1]) if times else None
+        self.wait_span = (times[0], times[-1]) if times else None
         """The times of the first and the last wait in the recording."""
         self.start, self.end = recording.span
         self._next = 0
         self.position = self.start
-        self.store = self._empty_store()
+        self.state = self._empty_state()
         """Always the same object: a widget need not know that time went back."""
         self.seek(self.start)
 
@@ -62,27 +62,31 @@ class Player:
         self.position = time
         end = bisect_right(self._times, time)
         for event in self._events[self._next : end]:
-            self.store.apply(event)
+            self.state.apply(event)
         self._next = end
-        for ring in (self.store.ring, self.store.spied, self.store.waits.ring):
+        for ring in (self.state.ring, self.state.runtime_samples, self.state.waits.ring):
             ring.show_until(time)
 
-    def first_use_of(self, tool: Tool) -> float | None:
+    def first_use_of(self, tool: TraceView) -> float | None:
         for time, event in zip(self._times, self._events, strict=True):
-            if isinstance(event, ToolReading) and event.tool is tool:
+            if isinstance(event, TraceReading) and event.view is tool:
                 return time
         return None
 
-    def _empty_store(self) -> Store:
-        store = self.recording.empty_store()
+    def _empty_state(self) -> RunState:
+        state = self.recording.empty_state()
         whole = self._whole
-        store.ring, store.spied, store.waits.ring = whole.ring, whole.spied, whole.waits.ring
-        store.places, store.sources = whole.places, whole.sources
-        return store
+        state.ring, state.runtime_samples, state.waits.ring = (
+            whole.ring,
+            whole.runtime_samples,
+            whole.waits.ring,
+        )
+        state.locations, state.sources = whole.locations, whole.sources
+        return state
 
     def _rewind(self) -> None:
         """Empty the store; its revisions go on growing, so that panes redraw."""
-        old, new = self.store, self._empty_store()
+        old, new = self.state, self._empty_state()
         new.revision = old.revision + 1
         for part in ("counters", "stress", "requests", "cluster", "markers", "logs"):
             getattr(new, part).revision = getattr(old, part).revision + 1

@@ -16,11 +16,12 @@ from typing import Any, BinaryIO
 from kvtop.events import Batch, Event
 from kvtop.profile.ring import SampleRing, WaitRing
 from kvtop.profile.stacks import MAX_STACK_BYTES, StackTable
-from kvtop.recording.codec import DecodeError, Decoder, integer
+from kvtop.recording.aliases import aliases_for
+from kvtop.recording.codec import DecodeError, Decoder, decode_int
 from kvtop.recording.meta import MAGIC, VERSION, RecordingError, RecordingMeta
 from kvtop.recording.samples import KINDS, SampleDecoder
 from kvtop.recording.writer import END
-from kvtop.state.run_state import Store
+from kvtop.state.run_state import RunState
 from kvtop.util import budget
 from kvtop.util.bounded import (
     DamagedGzip,
@@ -49,7 +50,7 @@ class Recording:
         self.meta = meta
         self.table = StackTable(max_stack_bytes)
         """Has the stacks of the events that were read so far."""
-        self.cut = ""
+        self.warning = ""
         """A sentence if the file ends in the middle; set once it was read to the end."""
         self.skipped = 0
         """Events of the last reading that this version of kvtop does not understand."""
@@ -85,28 +86,28 @@ class Recording:
         self.skipped = reading.skipped
         why = unpacker.cut or reading.cut or ("" if reading.ended else "it has no end")
         self._span = reading.span or (self.meta.run.started, self.meta.run.started)
-        self.cut = f"The recording was cut off: {why}." if why else ""
+        self.warning = f"The recording was cut off: {why}." if why else ""
         if is_growing:
-            self.cut = "kvtop is still recording this file: what comes later is missing."
+            self.warning = "kvtop is still recording this file: what comes later is missing."
 
-    def store(self) -> Store:
-        store = self.empty_store()
+    def load_state(self) -> RunState:
+        state = self.empty_state()
         for event in self.events():
-            store.apply(event)
-        return store
+            state.apply(event)
+        return state
 
-    def empty_store(self) -> Store:
-        store = Store(self.meta.run, SampleRing(self.table, inf, _ALL_SAMPLES), _MAX_FIGURES)
-        store.waits.ring = WaitRing(self.table, inf, _ALL_SAMPLES)
-        store.spied = SampleRing(self.table, inf, _ALL_SAMPLES)
-        store.markers.items = deque(maxlen=_MAX_FIGURES)
-        store.logs.items = deque(maxlen=_MAX_FIGURES)
-        return store
+    def empty_state(self) -> RunState:
+        state = RunState(self.meta.run, SampleRing(self.table, inf, _ALL_SAMPLES), _MAX_FIGURES)
+        state.waits.ring = WaitRing(self.table, inf, _ALL_SAMPLES)
+        state.runtime_samples = SampleRing(self.table, inf, _ALL_SAMPLES)
+        state.markers.items = deque(maxlen=_MAX_FIGURES)
+        state.logs.items = deque(maxlen=_MAX_FIGURES)
+        return state
 
     @property
     def notes(self) -> list[str]:
         """What the last reading left out: sentences without their full stop."""
-        notes = [self.cut.rstrip(".")] if self.cut else []
+        notes = [self.warning.rstrip(".")] if self.warning else []
         if self.skipped:
             notes.append(f"{self.skipped:,} of its events are of another version and left out")
         return notes
@@ -198,10 +199,10 @@ class _Reading:
                 yield event
 
     def _event(self, line: list[Any]) -> Event | None:
-        name = line[0]
+        name = self._decoder.aliases.class_name(line[0])
         event: Event
         if name in KINDS:
-            event = self._samples.batch(line)
+            event = self._samples.batch([name, *line[1:]])
         elif self._samples.define(line):
             return None
         elif name == END:
@@ -223,7 +224,7 @@ def times_of(event: Event) -> tuple[float, ...]:
         return (min(times), max(times)) if times else ()
     time = getattr(event, "time", None)
     if time is None:
-        time = event.recording.time  # type: ignore[union-attr]
+        time = event.coverage.time  # type: ignore[union-attr]
     return (time,)
 
 
@@ -232,7 +233,7 @@ def _head(path: Path, line: bytes) -> tuple[Decoder, RecordingMeta]:
     try:
         head = load_json(line)
         version = head[MAGIC]
-        major, minor = map(integer, version)
+        major, minor = map(decode_int, version)
     except (ValueError, TypeError, KeyError):
         raise RecordingError(f"{name} is not a recording of kvtop.") from None
     if major > VERSION[0]:
@@ -241,7 +242,7 @@ def _head(path: Path, line: bytes) -> tuple[Decoder, RecordingMeta]:
             "open it with the newer kvtop that wrote it."
         )
     try:
-        return Decoder(_schema(head)), RecordingMeta.of_head(head)
+        return Decoder(_schema(head), aliases_for(major)), RecordingMeta.from_header(head)
     except (DecodeError, KeyError) as error:
         raise RecordingError(f"the head of {name} is damaged: {error}.") from None
 

@@ -23,7 +23,7 @@ from typing import Any, get_args
 from kvtop.events import Batch, StackSample
 from kvtop.profile.frames import FRAME_KINDS_BY_NAME, Frame
 from kvtop.profile.stacks import StackTable
-from kvtop.recording.codec import MAX_INT, DecodeError, integer, text
+from kvtop.recording.codec import MAX_INT, DecodeError, decode_int, decode_str
 from kvtop.util.bounded import LimitError
 
 KINDS: dict[str, type[Batch]] = {kind.__name__: kind for kind in get_args(Batch)}
@@ -212,11 +212,17 @@ def _frame(part: Any) -> Frame:
     symbol, name, kind, file, line = part[:5]
     if not isinstance(kind, str) or kind not in FRAME_KINDS_BY_NAME:
         raise DecodeError("there is no such kind of frame")
-    return Frame(text(symbol), text(name), FRAME_KINDS_BY_NAME[kind], text(file), integer(line))
+    return Frame(
+        decode_str(symbol),
+        decode_str(name),
+        FRAME_KINDS_BY_NAME[kind],
+        decode_str(file),
+        decode_int(line),
+    )
 
 
 def _origin(part: Any) -> _Origin:
     if not isinstance(part, list) or len(part) < 4:
         raise DecodeError("this is no origin")
     pid, tid, comm, event = part[:4]
-    return integer(pid), integer(tid), text(comm), text(event)
+    return decode_int(pid), decode_int(tid), decode_str(comm), decode_str(event)

@@ -79,7 +79,7 @@ class RecordingWriter:
         self._lines: list[bytes] = []
         try:
             # In a member of its own, which damage to what follows does not touch.
-            self.flush(dump_line({**meta.head(), "schema": schema()}), end=True)
+            self.flush(dump_line({**meta.header(), "schema": schema()}), end=True)
         except OSError as error:
             self.abandon()
             remove_file(path)

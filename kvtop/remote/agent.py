@@ -21,8 +21,8 @@ from kvtop.collectors.runtimes.async_tasks import TaskListError
 from kvtop.collectors.runtimes.python.py_spy import is_installed
 from kvtop.config.settings import Config, NoTargetError, UsageError
 from kvtop.doctor.environment import all_checks
-from kvtop.events import Batch, Event, Flaw, FlawKind, PipelineStats, TargetsChanged
-from kvtop.events.trace import Tool
+from kvtop.events import Batch, Event, PipelineStats, StackIssue, StackIssueKind, TargetsChanged
+from kvtop.events.trace import TraceView
 from kvtop.linux.procfs import read_stat
 from kvtop.linux.scheduling import yielding_cpu
 from kvtop.linux.subprocesses import wait_readable
@@ -75,16 +75,18 @@ class SendingSession(LocalSession):
             return
         if isinstance(event, TargetsChanged):
             self._retarget(event.targets)
-        self.store.apply(event)
+        self.state.apply(event)
         if isinstance(event, PipelineStats) and self._dropped:
-            flaw = Flaw(
-                FlawKind.LOST,
+            flaw = StackIssue(
+                StackIssueKind.LOST,
                 "ssh",
                 self._dropped,
                 cause="the connection is too slow for all of them",
-                remedy="sample less often (-F)",
+                hint="sample less often (-F)",
             )
-            event = replace(event, lost=event.lost + self._dropped, flaws=(*event.flaws, flaw))
+            event = replace(
+                event, lost=event.lost + self._dropped, stack_issues=(*event.stack_issues, flaw)
+            )
         self.outbox.put(pack(event))
 
     def _emit_samples(self, event: Any) -> None:
@@ -168,7 +170,7 @@ class Agent:
             self._session = _watch_nodes(config, nodes) if nodes else AgentSession(config)
             self._session.outbox = self._outbox
             await self._session.start()
-            info = self._session.store.info
+            info = self._session.state.info
             if info.python_frames == "py-spy" and not is_installed():
                 info = replace(info, python_frames=NO_SPY)
             return info, identified
@@ -186,7 +188,7 @@ class Agent:
             case "follow_wakers", (bool() as on,):
                 collectors.follow_wakers(on)
             case "follow_tool", (tool,):
-                collectors.follow_tool(None if tool is None else Tool(tool))
+                collectors.follow_tool(None if tool is None else TraceView(tool))
             case "annotate", (frame, start, end, pids):
                 span = SampleRange(start, end, None if pids is None else frozenset(pids))
                 return await collectors.annotate_processes(Decoder().value(Frame, frame), span)

@@ -15,7 +15,7 @@ from typing import Any
 from kvtop.collectors.perf.annotate.source_lines import AnnotateError
 from kvtop.collectors.runtimes.async_tasks import TaskListError
 from kvtop.events import PIDS_PER_HOST, CollectorStatus, Emit, Health, LogLine, pid_on_host
-from kvtop.events.trace import Tool
+from kvtop.events.trace import TraceView
 from kvtop.linux.output_files import OutputDirectory
 from kvtop.profile.frames import Frame
 from kvtop.profile.listing import Listing
@@ -25,7 +25,7 @@ from kvtop.remote.connection import AgentCallFailed, AgentConnection, Connection
 from kvtop.remote.merging import Merger
 from kvtop.session.base import Collectors
 from kvtop.session.collectors import pids_to_annotate
-from kvtop.state.run_state import Store
+from kvtop.state.run_state import RunState
 from kvtop.util.async_tasks import cancel, result_within
 
 CONNECTION = "ssh"
@@ -39,14 +39,14 @@ class RemoteCollectors(Collectors):
 
     def __init__(
         self,
-        store: Store,
+        state: RunState,
         emit: Emit,
         *,
         connection: AgentConnection | None,
         reword: Callable[[str], str],
     ) -> None:
         self.connection = connection
-        self.store = store
+        self.state = state
         self._emit = emit
         self._reword = reword
         self._recorded_on_demand: dict[str, tuple[object, ...]] = {}
@@ -104,17 +104,17 @@ class RemoteCollectors(Collectors):
     def follow_wakers(self, on: bool) -> None:
         self._record("follow_wakers", on)
 
-    def follow_tool(self, tool: Tool | None) -> None:
+    def follow_tool(self, tool: TraceView | None) -> None:
         self._recorded_on_demand["follow_tool"] = (tool,)
         self._run(self._follow_tool(tool))
 
-    async def _follow_tool(self, tool: Tool | None) -> None:
+    async def _follow_tool(self, tool: TraceView | None) -> None:
         await self._call_and_log("follow_tool", tool)
         if tool is not None and self.connection is not None:
-            self.store.tools.clear(tool)  # only now: old rows may have been on their way
+            self.state.traces.clear(tool)  # only now: old rows may have been on their way
 
     async def annotate(self, frame: Frame, start: float, end: float, label: str | None) -> Listing:
-        pids = pids_to_annotate(self.store, frame, start, end, label)
+        pids = pids_to_annotate(self.state, frame, start, end, label)
         remote_pids = None if pids is None else sorted({pid_on_host(pid) for pid in pids})
         if self.connection is None:
             raise AnnotateError(NOT_CONNECTED)
@@ -143,11 +143,11 @@ class HostsCollectors(Collectors):
         self,
         collectors: Sequence[RemoteCollectors],
         names: Sequence[str],
-        store: Store,
+        state: RunState,
         merger: Merger,
     ) -> None:
         self._by_host = dict(zip(names, collectors, strict=True))
-        self._store = store
+        self._state = state
         self._merger = merger
 
     async def finish(self, within: float) -> None:
@@ -170,12 +170,12 @@ class HostsCollectors(Collectors):
         for collectors in self._by_host.values():
             collectors.follow_wakers(on)
 
-    def follow_tool(self, tool: Tool | None) -> None:
-        if tool is Tool.MEMORY:
+    def follow_tool(self, tool: TraceView | None) -> None:
+        if tool is TraceView.MEMORY:
             # Its rows are shares of a host's accesses, and do not say of which process.
             reason = f"Works with one host only: kvtop --ssh {next(iter(self._by_host))}."
             now = time.monotonic()
-            self._store.apply(CollectorStatus(now, tool, Health.UNAVAILABLE, reason))
+            self._state.apply(CollectorStatus(now, tool, Health.UNAVAILABLE, reason))
             tool = None
         if tool is not None:
             self._merger.forget(tool)
@@ -186,7 +186,7 @@ class HostsCollectors(Collectors):
         """Annotate on the host with most samples: others may run another version of the code."""
         counts = {
             name: _samples_of(
-                self._store, frame, SampleFilter(start, end, frozenset((label or name,)))
+                self._state, frame, SampleFilter(start, end, frozenset((label or name,)))
             )
             for name in ([host_of(label)] if label else self._by_host)
         }
@@ -204,11 +204,11 @@ class HostsCollectors(Collectors):
         raise ValueError(NO_PERF_DATA)
 
 
-def _samples_of(store: Store, frame: Frame, filter: SampleFilter) -> int:
-    table = store.table
+def _samples_of(state: RunState, frame: Frame, filter: SampleFilter) -> int:
+    table = state.table
     return sum(
         samples
-        for ring in (store.ring, store.spied)
+        for ring in (state.ring, state.runtime_samples)
         for stack, samples in ring.stack_counts(filter).items()
         if any(table.frame(frame_id).function == frame for frame_id in table.frames(stack))
     )

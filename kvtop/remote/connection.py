@@ -13,7 +13,7 @@ from typing import Any
 
 from kvtop.config.values import Address
 from kvtop.linux.subprocesses import Child, big_pipe, wait_readable
-from kvtop.recording.codec import DecodeError, Decoder, number
+from kvtop.recording.codec import DecodeError, Decoder, decode_float
 from kvtop.remote.messages import HELLO, MAX_SECONDS_OF_SILENCE, Lines, Outbox
 from kvtop.remote.ssh import explain_ssh, make_bundle, ssh_command
 from kvtop.util.async_tasks import CpuThrottle, cancel, first_completed, result_within
@@ -192,7 +192,9 @@ class AgentConnection:
         try:
             match message:
                 case ["pong", sent_at, remote_time]:
-                    self.clock.measure(number(sent_at), number(remote_time), time.monotonic())
+                    self.clock.measure(
+                        decode_float(sent_at), decode_float(remote_time), time.monotonic()
+                    )
                     self._got_pong.set()
                 case ["result", int() as call, value]:
                     self._complete_call(call, value)

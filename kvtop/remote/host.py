@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
@@ -37,13 +37,13 @@ from kvtop.remote.collectors import CONNECTION, RemoteCollectors
 from kvtop.remote.connection import AgentCallFailed, AgentConnection, ConnectionFailed
 from kvtop.remote.memory_ceiling import MemoryCeiling
 from kvtop.remote.merging import add_earlier_stream
-from kvtop.remote.messages import ANEW, with_offset
+from kvtop.remote.messages import ANEW
 from kvtop.remote.ssh import reword
-from kvtop.state.run_state import RunInfo, Store
+from kvtop.remote.translation import shift_timestamps
+from kvtop.state.run_state import RunInfo, RunState
 from kvtop.util.async_tasks import cancel
 from kvtop.util.bounded import LimitError
 from kvtop.util.formatting import clock
-from kvtop.util.immutable import immutable
 from kvtop.util.sanitize import safe_text
 
 _log = logging.getLogger("kvtop.remote")
@@ -122,10 +122,10 @@ class Host:
             remote=str(self._address),
         )
 
-    def prepare(self, store: Store) -> None:
+    def prepare(self, state: RunState) -> None:
         """Take the store that all hosts share; it is made when the first one has answered."""
         self.collectors = RemoteCollectors(
-            store, self._emit, connection=self._connection, reword=self._reword
+            state, self._emit, connection=self._connection, reword=self._reword
         )
 
     def go_on(self, connecting: asyncio.Task[RunInfo]) -> None:
@@ -198,7 +198,7 @@ class Host:
                 event: Event = self._samples.batch(message)
             else:
                 event = self._decoder.value(Event, message)
-            event = self._localize(with_offset(event, connection.clock.offset))
+            event = self._localize(shift_timestamps(event, connection.clock.offset))
             if self._early is not None:
                 self._early.append(event)
                 return
@@ -320,13 +320,13 @@ class Host:
         if self._early is not None:
             return
         now = time.monotonic()
-        known = (CONNECTION, PerfRecord.name, PerfStat.name, *self.collectors.store.collectors)
+        known = (CONNECTION, PerfRecord.name, PerfStat.name, *self.collectors.state.collectors)
         for name in dict.fromkeys(known):
             text = reason if name in (CONNECTION, PerfRecord.name) else short or reason
             self._emit(CollectorStatus(now, name, health, text))
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Loss:
     """A lost connection; ``time`` (monotonic) and ``wall`` (Unix) are of the last message."""
 

@@ -4,68 +4,27 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
-from functools import partial, reduce
+from functools import reduce
 from typing import Any
 
 from kvtop.collectors.cluster.status import ClusterCollector, with_lag
 from kvtop.events import (
-    PIDS_PER_HOST,
     CollectorStatus,
     Event,
-    Flaw,
     Health,
     HostStatus,
-    LogLine,
-    Marker,
     NodeState,
     NodeStatus,
-    OwnUsage,
+    Overhead,
     PipelineStats,
     Role,
-    SampleBatch,
-    SpiedBatch,
+    StackIssue,
     TargetsChanged,
-    WaitBatch,
     WaitStats,
 )
-from kvtop.events.trace import Tool, ToolReading
-from kvtop.profile.ring import HOST_SEPARATOR, host_of
-from kvtop.remote.messages import with_fields
-
-_IDS = frozenset(("pid", "tid", "parent", "thread"))
-_NAMES = frozenset(("label", "device"))
-
-
-def with_unique_ids(event: Event, number: int, host: str) -> Event:
-    """Change an event's PIDs and names so that no other host has the same."""
-    base = number * PIDS_PER_HOST
-    match event:
-        case SampleBatch() | SpiedBatch() | WaitBatch():
-            samples = [
-                s._replace(pid=base + s.pid % PIDS_PER_HOST, tid=base + s.tid % PIDS_PER_HOST)
-                for s in event.samples
-            ]
-            return type(event)(tuple(samples))
-        case Marker():
-            text, label = f"{host}{HOST_SEPARATOR}{event.text}", event.label or host
-            return replace(event, text=text, label=label)
-        case NodeStatus():
-            pid = None if event.pid is None else base + event.pid
-            return replace(event, name=f"{host}{HOST_SEPARATOR}{event.name}", pid=pid)
-        case LogLine():
-            return replace(event, text=f"{host}{HOST_SEPARATOR}{event.text}")
-        case _:
-            changed: Event = with_fields(event, partial(_unique_value, base, host))
-            return changed
-
-
-def _unique_value(base: int, host: str, name: str, old: Any) -> Any:
-    if name == "host":
-        return host
-    if name in _NAMES and old:
-        return f"{host}{HOST_SEPARATOR}{old}"
-    # 0 stands for none, or for the whole machine.
-    return base + old % PIDS_PER_HOST if name in _IDS and old else old
+from kvtop.events.trace import TraceReading, TraceView
+from kvtop.profile.ring import host_of
+from kvtop.remote.translation import with_unique_ids
 
 
 class Merger:
@@ -103,8 +62,8 @@ class Merger:
                     event = replace(event, health=Health.OK, reason="")
                 kind = CollectorStatus, event.collector
                 return _merge_statuses(self._remember(kind, number, event))
-            case ToolReading():
-                return _merge_readings(self._remember((ToolReading, event.tool), number, event))
+            case TraceReading():
+                return _merge_readings(self._remember((TraceReading, event.view), number, event))
             case PipelineStats():
                 self._remember(PipelineStats, number, event)
                 if self._completes_round(PipelineStats, number):
@@ -113,8 +72,8 @@ class Merger:
                 waits = self._remember(WaitStats, number, event)
                 if self._completes_round(WaitStats, number):
                     return _merge_waits(waits)
-            case OwnUsage():
-                costs: list[OwnUsage] = self._remember(OwnUsage, number, event)
+            case Overhead():
+                costs: list[Overhead] = self._remember(Overhead, number, event)
                 return max(costs, key=lambda cost: cost.cpu_percent)
             case _:
                 return event
@@ -143,8 +102,8 @@ class Merger:
             return True
         return status.health is Health.DEGRADED and len(self._connected) < len(self._hosts)
 
-    def forget(self, tool: Tool) -> None:
-        self._newest.pop((ToolReading, tool), None)
+    def forget(self, tool: TraceView) -> None:
+        self._newest.pop((TraceReading, tool), None)
 
     def _remember(self, kind: object, number: int, event: Event) -> list[Any]:
         """Return the newest events of the connected hosts, or of all if none is connected."""
@@ -186,7 +145,7 @@ def _merge_streams(streams: Sequence[PipelineStats]) -> PipelineStats:
         delay=max((stream.delay for stream in streams if stream.delay is not None), default=None),
         call_graph=", ".join(dict.fromkeys(stream.call_graph for stream in streams)),
         events=tuple(dict.fromkeys(name for stream in streams for name in stream.events)),
-        sampled=max(stream.sampled for stream in streams),
+        sampled_seconds=max(stream.sampled_seconds for stream in streams),
     )
 
 
@@ -194,8 +153,8 @@ def add_earlier_stream(before: PipelineStats | None, now: PipelineStats) -> Pipe
     """Add the counts of the streams ``before`` one that began anew."""
     if before is None:
         return now
-    flaws: dict[tuple[str, str], Flaw] = {}
-    for flaw in (*now.flaws, *before.flaws):
+    flaws: dict[tuple[str, str], StackIssue] = {}
+    for flaw in (*now.stack_issues, *before.stack_issues):
         known = flaws.get((flaw.kind, flaw.object))
         samples = flaw.samples + (known.samples if known is not None else 0)
         flaws[flaw.kind, flaw.object] = replace(known or flaw, samples=samples)
@@ -203,26 +162,26 @@ def add_earlier_stream(before: PipelineStats | None, now: PipelineStats) -> Pipe
         now,
         samples=before.samples + now.samples,
         lost=before.lost + now.lost,
-        broken=before.broken + now.broken,
-        unresolved=before.unresolved + now.unresolved,
-        copied=before.copied + now.copied,
+        truncated=before.truncated + now.truncated,
+        unsymbolized=before.unsymbolized + now.unsymbolized,
+        copied_bytes=before.copied_bytes + now.copied_bytes,
         throttled=before.throttled + now.throttled,
-        flaws=tuple(sorted(flaws.values(), key=lambda flaw: -flaw.samples)),
+        stack_issues=tuple(sorted(flaws.values(), key=lambda flaw: -flaw.samples)),
     )
 
 
 def _merge_waits(hosts: Sequence[WaitStats]) -> WaitStats:
     newest = max(hosts, key=lambda host: host.time)
-    counts = "switches", "stacks", "threads", "lost", "told"
+    counts = "switch_rate", "stack_rate", "threads", "lost", "waits_with_stacks"
     sums = {name: sum(getattr(host, name) for host in hosts) for name in counts}
-    flaws = tuple(flaw for host in hosts for flaw in host.flaws)
-    since, every = min(host.since for host in hosts), max(host.every for host in hosts)
-    return replace(newest, since=since, every=every, flaws=flaws, **sums)
+    flaws = tuple(flaw for host in hosts for flaw in host.stack_issues)
+    since, every = min(host.since for host in hosts), max(host.stack_every for host in hosts)
+    return replace(newest, since=since, stack_every=every, stack_issues=flaws, **sums)
 
 
-def _merge_readings(readings: Sequence[ToolReading]) -> ToolReading:
-    recordings = [reading.recording for reading in readings]
+def _merge_readings(readings: Sequence[TraceReading]) -> TraceReading:
+    recordings = [reading.coverage for reading in readings]
     longest = max(recordings, key=lambda recording: recording.seconds)
-    events, lost = sum(r.events for r in recordings), sum(r.lost for r in recordings)
+    events, lost = sum(r.event_rate for r in recordings), sum(r.lost for r in recordings)
     rows = tuple(row for reading in readings for row in reading.rows)
-    return ToolReading(readings[0].tool, replace(longest, events=events, lost=lost), rows)
+    return TraceReading(readings[0].view, replace(longest, event_rate=events, lost=lost), rows)

@@ -12,11 +12,9 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
-from dataclasses import fields, is_dataclass
+from collections.abc import Iterable, Iterator
 from typing import Any
 
-from kvtop.events import Batch, Event
 from kvtop.linux.subprocesses import write_all
 from kvtop.recording.codec import DecodeError, dump_line
 from kvtop.util.bounded import LimitError, LineSplitter, load_json
@@ -76,26 +74,3 @@ class Outbox:
             self._lines.clear()
             await write_all(self.fd, data)
             self.backlog -= len(data)
-
-
-def with_fields(value: Any, change: Callable[[str, Any], Any]) -> Any:
-    """Copy an event; ``change(name, value)`` gives the new value of each field, at any depth."""
-    if isinstance(value, tuple):
-        return tuple([with_fields(item, change) for item in value])
-    if not is_dataclass(value) or isinstance(value, type):
-        return value
-    changed = {}
-    for field in fields(value):
-        inner = with_fields(getattr(value, field.name), change)
-        changed[field.name] = change(field.name, inner)
-    return type(value)(**changed)
-
-
-_TIMES = frozenset(("time", "since", "began", "ended", "sent", "taken", "agreed", "answered"))
-
-
-def with_offset(event: Event, seconds: float) -> Event:
-    if isinstance(event, Batch):
-        return type(event)(tuple([s._replace(time=s.time + seconds) for s in event.samples]))
-    copy: Event = with_fields(event, lambda name, old: old + seconds if name in _TIMES else old)
-    return copy

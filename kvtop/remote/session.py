@@ -19,7 +19,7 @@ from kvtop.remote.host import Host
 from kvtop.remote.merging import Merger
 from kvtop.session.base import Session, StartError
 from kvtop.session.recorder import open_recorder
-from kvtop.state.run_state import RunInfo, Store
+from kvtop.state.run_state import RunInfo, RunState
 from kvtop.util.async_tasks import cancel
 
 if TYPE_CHECKING:
@@ -73,14 +73,14 @@ class RemoteSession(Session):
         except BaseException:
             await cancel(*tasks.values())
             raise
-        self.store = Store(self._merge_infos(infos), self._ring)
+        self.state = RunState(self._merge_infos(infos), self._ring)
         for host in self.hosts:
-            host.prepare(self.store)
+            host.prepare(self.state)
         by_host = [host.collectors for host in self.hosts]
         self.collectors = by_host[0]
         if self._names:
-            self.collectors = HostsCollectors(by_host, self._names, self.store, self._merger)
-        self.recorder = open_recorder(self.store, self.config)
+            self.collectors = HostsCollectors(by_host, self._names, self.state, self._merger)
+        self.recorder = open_recorder(self.state, self.config)
         for host, task in tasks.items():
             host.go_on(task)
         # Each host reports its state before the screen is drawn.

@@ -3,26 +3,26 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 
 from kvtop.diagnosis.model import Diagnosis
-from kvtop.util.immutable import immutable
 
 Points = tuple[tuple[float, float | None], ...]
 """(seconds since the report's beginning, figure), in time order; None is a gap."""
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Text:
     text: str
     quiet: bool = False
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Code:
     lines: tuple[str, ...]
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Table:
     """Rows of text; ``align`` has a letter per column: l, r, or c for code, on the left."""
 
@@ -32,13 +32,13 @@ class Table:
     caption: str = ""
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Line:
     name: str
     points: Points
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Mark:
     """A moment that every chart marks, with a letter."""
 
@@ -47,7 +47,7 @@ class Mark:
     text: str
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Chart:
     """Lines over time, from ``start`` to ``end`` seconds; ``show`` writes a figure with its unit.
 
@@ -65,7 +65,7 @@ class Chart:
     note: str = ""
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Flame:
     title: str
     text: str
@@ -75,7 +75,7 @@ class Flame:
 Block = Text | Code | Table | Chart | Flame
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Section:
     """A heading and what stands under it; ``id`` is its anchor, letters only."""
 
@@ -86,14 +86,14 @@ class Section:
     """Whether it is folded: a reader opens it."""
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Tile:
     name: str
     value: str
     note: str
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Report:
     title: str
     subtitle: str
@@ -106,7 +106,7 @@ class Report:
     """One sentence for each part of a report that this file has no data for."""
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Recommendation:
     """An action to take, as a sentence, and the headlines of the findings that call for it."""
 

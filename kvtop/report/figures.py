@@ -17,7 +17,7 @@ from kvtop.events import Role
 from kvtop.report.blocks import Block, Chart, Line, Points, Table, Text, Tile
 from kvtop.report.source import Recorded, ReportInput
 from kvtop.report.structure import marks_of
-from kvtop.state.run_state import Store
+from kvtop.state.run_state import RunState
 from kvtop.util.formatting import (
     MISSING,
     amount,
@@ -35,22 +35,22 @@ _MAX_LINES = 8
 
 def per_operation(recorded: Recorded) -> float | None:
     """CPU seconds of everything but the clients per operation, by /proc."""
-    clients, used = client_totals(recorded.store), serving_cores(recorded)
+    clients, used = client_totals(recorded.state), serving_cores(recorded)
     return used / clients.rate if clients and clients.rate and used is not None else None
 
 
-def serving(store: Store) -> list[str]:
-    labels = {label for (label, _), t in store.all_targets.items() if t.role is not Role.CLIENT}
-    return sorted(labels | set(store.cluster.nodes))
+def serving(state: RunState) -> list[str]:
+    labels = {label for (label, _), t in state.all_targets.items() if t.role is not Role.CLIENT}
+    return sorted(labels | set(state.cluster.nodes))
 
 
 def serving_cores(recorded: Recorded) -> float | None:
     """CPU seconds a second of everything but the clients."""
-    return cpu_cores(recorded.store, serving(recorded.store))
+    return cpu_cores(recorded.state, serving(recorded.state))
 
 
 def figure_blocks(recorded: Recorded) -> tuple[Block, ...]:
-    clients = client_totals(recorded.store)
+    clients = client_totals(recorded.state)
     return (
         *([load_table(recorded, clients)] if clients is not None else []),
         *_stress_charts(recorded),
@@ -119,7 +119,7 @@ def _points(recorded: Recorded, points: Iterable[tuple[float, float | None]]) ->
 
 
 def _stress_charts(recorded: Recorded) -> tuple[Block, ...]:
-    stress = recorded.store.stress.intervals
+    stress = recorded.state.stress.intervals
 
     def line(name: str, field: str) -> Line:
         return Line(name, _points(recorded, ((one.time, getattr(one, field)) for one in stress)))
@@ -140,9 +140,9 @@ def _megabytes(value: float) -> str:
 
 
 def _cpu(recorded: Recorded) -> tuple[Block, ...]:
-    store, servers = recorded.store, serving(recorded.store)
+    state, servers = recorded.state, serving(recorded.state)
     usage = sorted(
-        store.cluster.usage_over_time.items(), key=lambda item: (item[0] not in servers, item[0])
+        state.cluster.usage_over_time.items(), key=lambda item: (item[0] not in servers, item[0])
     )
     rows = []
     for label, process in usage:
@@ -150,7 +150,7 @@ def _cpu(recorded: Recorded) -> tuple[Block, ...]:
         rows.append(
             (
                 label,
-                percent_text(cpu_cores(store, [label])),
+                percent_text(cpu_cores(state, [label])),
                 percent_text(None if busiest is None else busiest / 100),
                 _megabytes(process.rss.highest or 0.0),
                 integer_text(process.threads.highest),
@@ -172,7 +172,7 @@ def _cpu(recorded: Recorded) -> tuple[Block, ...]:
 
 
 def _disk(recorded: Recorded) -> tuple[Block, ...]:
-    nodes = sorted(recorded.store.cluster.fdatasync_p99.items())
+    nodes = sorted(recorded.state.cluster.fdatasync_p99.items())
     lines = [Line(name, _points(recorded, series.since(-inf))) for name, series in nodes]
     rows = [
         (
@@ -191,19 +191,19 @@ def _disk(recorded: Recorded) -> tuple[Block, ...]:
 
 
 def _counters(recorded: Recorded) -> tuple[Block, ...]:
-    store = recorded.store
-    lost = set(store.counters.unsupported)
-    events = [event for event in store.counters.events if event not in lost]
+    state = recorded.state
+    lost = set(state.counters.unsupported)
+    events = [event for event in state.counters.events if event not in lost]
     labels = [
         label
-        for label in store.counters.labels
-        if any(event_rate(store, [label], event) is not None for event in events)
+        for label in state.counters.labels
+        if any(event_rate(state, [label], event) is not None for event in events)
     ]
-    servers = serving(store)
+    servers = serving(state)
     labels = [label for label in labels if label in servers] or labels
     if not labels or not events:
         return ()
-    clients = client_totals(store)
+    clients = client_totals(state)
     if clients is not None and not clients.rate:
         clients = None
     head = ["Counter", *labels[:_MAX_LINES], *(["per operation"] if clients else [])]
@@ -215,7 +215,7 @@ def _counters(recorded: Recorded) -> tuple[Block, ...]:
         lines = [
             Line(label, _points(recorded, series.since(-inf)))
             for label in labels
-            if (series := store.counters.series(label, event)) is not None
+            if (series := state.counters.series(label, event)) is not None
         ]
         charts += _chart(recorded, event, "a second", number, lines)
     note = "Means per second of the time that a process ran; of clocks, CPU seconds a second. "
@@ -228,13 +228,13 @@ def _counters(recorded: Recorded) -> tuple[Block, ...]:
 def _counter_row(
     recorded: Recorded, event: str, labels: list[str], clients: ClientLoad | None
 ) -> tuple[str, ...]:
-    rates = [event_rate(recorded.store, [label], event) for label in labels]
+    rates = [event_rate(recorded.state, [label], event) for label in labels]
     # Clocks are counted in ms.
     is_clock = event.endswith("-clock")
     scaled = [None if rate is None else rate / 1e3 if is_clock else rate for rate in rates]
     row = [event, *map(number, scaled[:_MAX_LINES])]
     if clients is not None:
-        totals = [recorded.store.counters.total(label, event) for label in labels]
+        totals = [recorded.state.counters.total(label, event) for label in labels]
         amount = sum(total.amount for total in totals if total is not None)
         per_operation = amount / clients.operations
         row.append(duration_text(per_operation / 1e3) if is_clock else number(per_operation))
@@ -245,7 +245,7 @@ def _ipc_row(recorded: Recorded, labels: list[str], per_operation: bool) -> tupl
     row = ["instructions per cycle"]
     for label in labels[:_MAX_LINES]:
         cycles, instructions = (
-            event_rate(recorded.store, [label], event) for event in ("cycles", "instructions")
+            event_rate(recorded.state, [label], event) for event in ("cycles", "instructions")
         )
         ipc = instructions / cycles if cycles and instructions is not None else None
         row.append(number(ipc))
@@ -264,7 +264,7 @@ def tiles(material: ReportInput) -> tuple[Tile, ...]:
     total = sum(material.counts.values())
     note = f"over {span_text(material.seconds)}" if material.seconds else "in this file"
     if recorded is not None:
-        samples, lost = recorded.store.samples_and_lost
+        samples, lost = recorded.state.samples_and_lost
         if samples + lost:
             note = f"{percent_text(lost / (samples + lost), 2)} lost" if lost else "none lost"
     weight, _, unit = amount(total, material.unit).partition(" ")
@@ -273,7 +273,7 @@ def tiles(material: ReportInput) -> tuple[Tile, ...]:
 
 
 def _load_tiles(recorded: Recorded) -> list[Tile]:
-    clients = client_totals(recorded.store)
+    clients = client_totals(recorded.state)
     if clients is None:
         return []
     tiles = [
@@ -290,7 +290,7 @@ def _load_tiles(recorded: Recorded) -> list[Tile]:
 
 
 def _disk_tile(recorded: Recorded) -> list[Tile]:
-    nodes = recorded.store.cluster.nodes
-    p99 = fdatasync_p99(recorded.store, nodes)
+    nodes = recorded.state.cluster.nodes
+    p99 = fdatasync_p99(recorded.state, nodes)
     whose = "median" if len(nodes) == 1 else f"median, mean of {len(nodes)} nodes"
     return [] if p99 is None else [Tile("fdatasync p99", duration_text(p99), whose)]

@@ -42,8 +42,8 @@ def _named_groups(material: ReportInput) -> Groups:
     """Samples by target, with the names of Python's functions, which perf may not know."""
     if material.recorded is None:
         return material.groups
-    store = material.recorded.store
-    return group_counts(merged_stacks(store.ring, store.spied).threads, GroupKey.LABEL)
+    state = material.recorded.state
+    return group_counts(merged_stacks(state.ring, state.runtime_samples).threads, GroupKey.LABEL)
 
 
 def _meta(material: ReportInput, title: str, unit: str = "") -> SvgMeta:
@@ -55,7 +55,7 @@ def _meta(material: ReportInput, title: str, unit: str = "") -> SvgMeta:
 def _off_cpu(material: ReportInput) -> tuple[Block, ...]:
     if material.recorded is None:
         return ()
-    waits = material.recorded.store.waits
+    waits = material.recorded.state.waits
     folds = waits.ring.stack_counts_by(ALL_SAMPLES, GroupKey.LABEL, "period")
     groups = {name: kept for name, fold in folds.items() if (kept := to_milliseconds(fold))}
     if not groups:

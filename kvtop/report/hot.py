@@ -38,7 +38,7 @@ def folds_by_role(material: ReportInput) -> dict[str, dict[int, int]]:
     groups = {name: dict(counts) for name, counts in material.groups.items()}
     folds = {"all": dict(material.counts)}
     if material.recorded is not None:
-        ring, spied = material.recorded.store.ring, material.recorded.store.spied
+        ring, spied = material.recorded.state.ring, material.recorded.state.runtime_samples
         roles = {
             name: counts
             for name, members in _ROLES
@@ -138,8 +138,8 @@ def layer_blocks(material: ReportInput) -> tuple[Block, ...]:
 def diagnosis_of(material: ReportInput) -> Diagnosis:
     """Diagnose a whole recording, or else a file that has only stacks."""
     recorded = material.recorded
-    if recorded is not None and recorded.store.activity.machine:
-        return Diagnoser(recorded.store, is_final=True).diagnosis(WHOLE_RUN)
+    if recorded is not None and recorded.state.activity.machine:
+        return Diagnoser(recorded.state, is_final=True).diagnosis(WHOLE_RUN)
     return diagnose_profile(material.table, material.counts, material.unit)
 
 
@@ -147,8 +147,8 @@ def request_blocks(material: ReportInput) -> tuple[Block, ...]:
     """The worst request as a waterfall, with the sentence on all slow ones if there is one."""
     if material.recorded is None:
         return ()
-    store = material.recorded.store
-    slow = explain_slow_requests(store, -inf, inf)
+    state = material.recorded.state
+    slow = explain_slow_requests(state, -inf, inf)
     if not slow.requests:
         return ()
     message = describe_explanation(slow)

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from kvtop.analysis.run_metrics import median_of_known
-from kvtop.events import FlawKind, Health, PipelineStats
+from kvtop.events import Health, PipelineStats, StackIssueKind
 from kvtop.report.blocks import Block, Table, Text
 from kvtop.report.source import Recorded, ReportInput
-from kvtop.state.run_state import Store
+from kvtop.state.run_state import RunState
 from kvtop.util.formatting import (
     amount,
     listing,
@@ -24,7 +24,7 @@ def method_blocks(material: ReportInput) -> tuple[Block, ...]:
     if material.recorded is None:
         return _profile(material)
     recorded = material.recorded
-    stats = recorded.store.pipeline
+    stats = recorded.state.pipeline
     blocks: list[Block] = [Text(sentence) for sentence in _sampling(material, recorded, stats)]
     blocks += _flaws(stats)
     blocks += [Text(sentence) for sentence in _own_cost(recorded)]
@@ -47,7 +47,7 @@ def trust(material: ReportInput) -> str:
         f"thread's start, {percent_text(nameless / total)} end in a function without a name"
     )
     if material.recorded is not None:
-        samples, lost = material.recorded.store.samples_and_lost
+        samples, lost = material.recorded.state.samples_and_lost
         share = percent_text(lost / (samples + lost or 1), 2)
         text += f"; perf lost {lost:,} more ({share})" if lost else "; perf lost none"
     return f"{text}."
@@ -56,7 +56,7 @@ def trust(material: ReportInput) -> str:
 def _sampling(material: ReportInput, recorded: Recorded, stats: PipelineStats | None) -> list[str]:
     if stats is None:
         return ["perf took no samples: see what is missing below."]
-    store, ring = recorded.store, recorded.store.ring
+    state, ring = recorded.state, recorded.state.ring
     held = sum(material.counts.values())
     processes = len({origin.pid for origin in ring.origins})
     sentences = [
@@ -67,9 +67,9 @@ def _sampling(material: ReportInput, recorded: Recorded, stats: PipelineStats | 
     if ring.event is not None:
         sentences.append(f"Several events were sampled: what follows is of {ring.event} alone.")
     sentences += [sentence for sentence in (trust(material),) if sentence]
-    if throttled := sum(one.throttled for one in store.streams):
+    if throttled := sum(one.throttled for one in state.streams):
         sentences.append(f"The kernel throttled the sampling {plural(throttled, 'time')}.")
-    if intervals := store.stress.intervals:
+    if intervals := state.stress.intervals:
         clients = max(one.clients for one in intervals)
         interval = median_of_known(one.interval for one in intervals)
         sentences.append(
@@ -81,27 +81,27 @@ def _sampling(material: ReportInput, recorded: Recorded, stats: PipelineStats | 
 
 
 def _flaws(stats: PipelineStats | None) -> list[Block]:
-    if stats is None or not stats.flaws:
+    if stats is None or not stats.stack_issues:
         return []
     words = {
-        FlawKind.BROKEN: "does not reach its thread's start",
-        FlawKind.SKIPPED: "lacks the caller of the function that ran",
-        FlawKind.UNRESOLVED: "has no name",
-        FlawKind.UNNAMED: "has a caller without a name",
-        FlawKind.LOST: "lost",
+        StackIssueKind.TRUNCATED: "does not reach its thread's start",
+        StackIssueKind.MISSING_CALLER: "lacks the caller of the function that ran",
+        StackIssueKind.UNSYMBOLIZED_LEAF: "has no name",
+        StackIssueKind.UNSYMBOLIZED_CALLER: "has a caller without a name",
+        StackIssueKind.LOST: "lost",
     }
     rows = []
-    for flaw in stats.flaws[:8]:
+    for flaw in stats.stack_issues[:8]:
         # Lost samples are not among those that arrived.
-        total = stats.samples + (flaw.samples if flaw.kind is FlawKind.LOST else 0)
+        total = stats.samples + (flaw.samples if flaw.kind is StackIssueKind.LOST else 0)
         share = percent_text(flaw.samples / (total or 1))
-        rows.append((share, words[flaw.kind], flaw.object, flaw.cause, flaw.remedy))
+        rows.append((share, words[flaw.kind], flaw.object, flaw.cause, flaw.hint))
     head = ("Samples", "Flaw", "Object", "Cause", "Remedy")
     return [Table(head, "rlcll", tuple(rows), "Flaws of the samples")]
 
 
 def _own_cost(recorded: Recorded) -> list[str]:
-    own = recorded.store.own_over_time
+    own = recorded.state.overhead_history
     if not own:
         return []
     kvtop = median_of_known(one.cpu_percent for one in own)
@@ -113,12 +113,12 @@ def _own_cost(recorded: Recorded) -> list[str]:
 
 def _missing(recorded: Recorded) -> list[tuple[str, str]]:
     rows = []
-    if lost := recorded.store.counters.unsupported:
+    if lost := recorded.state.counters.unsupported:
         rows.append((listing(lost), "this machine has no such counters"))
-    rows += troubles(recorded.store, recorded.start, recorded.end)
-    if not recorded.store.stress.intervals:
+    rows += troubles(recorded.state, recorded.start, recorded.end)
+    if not recorded.state.stress.intervals:
         rows.append(("throughput and latency", "no clients of kvtop ran"))
-    if not len(recorded.store.waits.ring):
+    if not len(recorded.state.waits.ring):
         rows.append(("off-CPU time", "waits were not recorded (key w)"))
     return rows
 
@@ -140,13 +140,13 @@ def _profile(material: ReportInput) -> tuple[Block, ...]:
     return tuple(Text(sentence) for sentence in sentences)
 
 
-def troubles(store: Store, start: float, end: float) -> Iterator[tuple[str, str]]:
+def troubles(state: RunState, start: float, end: float) -> Iterator[tuple[str, str]]:
     """Collectors that did not do their work in the run from ``start`` to ``end``, and why.
 
     Those that did it at other times have the times of their trouble.
     """
-    for name in sorted(store.collectors):
-        told = [one for one in store.collector_log if one.collector == name]
+    for name in sorted(state.collectors):
+        told = [one for one in state.collector_log if one.collector == name]
         begun: dict[str, float] = {}
         whole = all(one.health is not Health.OK for one in told)
         for at, one in enumerate(told):

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
 from html import escape
 from math import ceil, floor, isfinite, log10
 from statistics import median
 
 from kvtop.report.blocks import Chart, Line, Points
 from kvtop.util.formatting import moment
-from kvtop.util.immutable import immutable
 from kvtop.util.sanitize import safe_text
 
 WIDE_PIXELS, NARROW_PIXELS = 920, 360
@@ -18,7 +18,7 @@ _HEIGHT = 216
 _STEPS = (1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 14400, 43200, 86400)
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class _Scale:
     """``y_of`` gives a figure's distance from the top in pixels; ``ticks`` have a line each."""
 

@@ -13,7 +13,7 @@ from kvtop.profile.ring import ALL_SAMPLES, GroupKey
 from kvtop.profile.stacks import StackTable, merge_counts
 from kvtop.profile.tree import Groups
 from kvtop.recording.meta import RecordingMeta
-from kvtop.state.run_state import Store
+from kvtop.state.run_state import RunState
 
 
 @dataclass(slots=True)
@@ -21,7 +21,7 @@ class Recorded:
     """What only a run of kvtop has; ``start`` and ``end`` are monotonic times of its events."""
 
     meta: RecordingMeta
-    store: Store
+    state: RunState
     start: float
     end: float
 
@@ -32,7 +32,7 @@ class Recorded:
     @property
     def wall(self) -> float:
         """Unix time of ``start``: a recording may begin with what was held from before it."""
-        return self.store.wall(self.start)
+        return self.state.wall_time(self.start)
 
 
 @dataclass(slots=True)
@@ -79,11 +79,11 @@ def open_material(path: str, rules: Sequence[Rule]) -> ReportInput:
     material = ReportInput(
         path, Path(path).name, profile, rules, profile.positive_groups(Split.COMMAND)
     )
-    store, recording = profile.store, profile.recording
-    if store is not None and recording is not None:
+    state, recording = profile.state, profile.recording
+    if state is not None and recording is not None:
         # Layers and findings are also of targets that ended before the recording did.
-        all_targets = {target.label: target for target in store.all_targets.values()}
-        store.targets = all_targets | store.targets
-        material.groups = store.ring.stack_counts_by(ALL_SAMPLES, GroupKey.LABEL)
-        material.recorded = Recorded(recording.meta, store, *recording.span)
+        all_targets = {target.label: target for target in state.all_targets.values()}
+        state.targets = all_targets | state.targets
+        material.groups = state.ring.stack_counts_by(ALL_SAMPLES, GroupKey.LABEL)
+        material.recorded = Recorded(recording.meta, state, *recording.span)
     return material

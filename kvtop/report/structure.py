@@ -91,12 +91,15 @@ def structure_blocks(recorded: Recorded) -> tuple[Block, ...]:
 
 
 def _nodes(recorded: Recorded) -> tuple[Block, ...]:
-    store, rows = recorded.store, []
-    for name, last in sorted(store.cluster.nodes.items()):
-        pids = {pid: None for label, pid in store.all_targets if label == name}
+    run_state, rows = recorded.state, []
+    for name, last in sorted(run_state.cluster.nodes.items()):
+        pids = {pid: None for label, pid in run_state.all_targets if label == name}
         if last.pid is not None:
             pids[last.pid] = None
-        spent, well = store.cluster.spent.get(name, {}), (NodeState.UP, NodeState.STARTING)
+        spent, well = (
+            run_state.cluster.role_seconds.get(name, {}),
+            (NodeState.UP, NodeState.STARTING),
+        )
         led, whole = spent.get((NodeState.UP, Role.LEADER), 0.0), sum(spent.values())
         down = sum(seconds for (state, _), seconds in spent.items() if state not in well)
         rows.append(
@@ -119,7 +122,7 @@ def _nodes(recorded: Recorded) -> tuple[Block, ...]:
 
 def _processes(recorded: Recorded) -> tuple[Block, ...]:
     targets = sorted(
-        recorded.store.all_targets.values(), key=lambda t: (t.role is Role.CLIENT, t.label, t.pid)
+        recorded.state.all_targets.values(), key=lambda t: (t.role is Role.CLIENT, t.label, t.pid)
     )
     shown = targets[:40]
     rows: list[tuple[str, ...]] = [
@@ -145,7 +148,7 @@ def _events(recorded: Recorded) -> tuple[Block, ...]:
     markers = markers_of(recorded)
     if not markers:
         return (Text("No election, kill, pause, restart or exit while it was recorded."),)
-    has_clients = bool(recorded.store.stress.intervals)
+    has_clients = bool(recorded.state.stress.intervals)
     rows = []
     for marker in markers[:MOST_EVENTS]:
         row = [
@@ -174,8 +177,8 @@ def _events(recorded: Recorded) -> tuple[Block, ...]:
 def _cost(recorded: Recorded, marker: Marker) -> list[str]:
     """What the clients saw around a moment."""
     time = marker.time
-    before = client_totals(recorded.store, time - SECONDS_COMPARED, time)
-    after = client_totals(recorded.store, time, time + SECONDS_COMPARED)
+    before = client_totals(recorded.state, time - SECONDS_COMPARED, time)
+    after = client_totals(recorded.state, time, time + SECONDS_COMPARED)
     return [
         integer_text(before.rate) if before is not None else MISSING,
         integer_text(after.min_rate) if after is not None else MISSING,
@@ -184,7 +187,7 @@ def _cost(recorded: Recorded, marker: Marker) -> list[str]:
 
 
 def markers_of(recorded: Recorded) -> list[Marker]:
-    return sorted(recorded.store.markers.items, key=lambda marker: marker.time)
+    return sorted(recorded.state.markers.items, key=lambda marker: marker.time)
 
 
 def marks_of(recorded: Recorded) -> tuple[Mark, ...]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 
 from kvtop.events import pid_on_host
-from kvtop.events.trace import Recording, ToolReading
+from kvtop.events.trace import TraceCoverage, TraceReading
 from kvtop.report.blocks import Block, Table, Text
 from kvtop.report.source import Recorded
 from kvtop.util.formatting import (
@@ -30,25 +30,25 @@ _SHOWN: dict[str, Callable[[float | None], str]] = {
 
 def tool_parts(recorded: Recorded) -> Iterator[tuple[str, str, tuple[Block, ...]]]:
     """Yield the ID, title and blocks of a section for each tool that recorded something."""
-    labels = {pid: label for label, pid in recorded.store.all_targets}
+    labels = {pid: label for label, pid in recorded.state.all_targets}
     for tool, about in TABLES.items():
-        if reading := recorded.store.tools.fullest(tool):
+        if reading := recorded.state.traces.most_complete(tool):
             how = Text(_how(recorded, reading, about.note))
             yield str(tool).replace("_", ""), about.name, (how, _table(reading, labels, about))
 
 
-def _how(recorded: Recorded, reading: ToolReading, note: str) -> str:
-    recording = reading.recording
+def _how(recorded: Recorded, reading: TraceReading, note: str) -> str:
+    recording = reading.coverage
     end = moment(recording.time - recorded.start)
     span = f"{span_text(round(recording.seconds, 1))} recorded up to {end}"
     if recording.share < 0.995:
         span += f", {percent_text(recording.share, 0)} of that time"
     lost = f"; {plural(recording.lost, 'event')} lost" if recording.lost else ""
-    text = f"The figures are of {span}, at {number(recording.events)} events/s{lost}."
+    text = f"The figures are of {span}, at {number(recording.event_rate)} events/s{lost}."
     return f"{text} {note[:1].upper()}{note[1:]}." if note else text
 
 
-def _table(reading: ToolReading, labels: Mapping[int, str], about: ToolTable) -> Table:
+def _table(reading: TraceReading, labels: Mapping[int, str], about: ToolTable) -> Table:
     def who(pid: int, comm: str) -> str:
         return labels.get(pid) or f"{comm}({pid_on_host(pid)})"
 
@@ -58,7 +58,7 @@ def _table(reading: ToolReading, labels: Mapping[int, str], about: ToolTable) ->
     rows = (
         (
             *(line.texts[key] for key in keys),
-            *(_figure(line, key, reading.recording) for key in about.figures),
+            *(_figure(line, key, reading.coverage) for key in about.figures),
         )
         for line in lines[:_MAX_ROWS]
     )
@@ -69,7 +69,7 @@ def _table(reading: ToolReading, labels: Mapping[int, str], about: ToolTable) ->
     return Table(heads, "c" * len(keys) + "r" * len(about.figures), tuple(rows), caption)
 
 
-def _figure(line: ToolLine, key: str, recording: Recording) -> str:
+def _figure(line: ToolLine, key: str, recording: TraceCoverage) -> str:
     if key == "failed":
         return ", ".join(f"{name} {times:,}" for name, times in line.errors.most_common(3))
     unit, value = FIGURES[key]

@@ -21,13 +21,13 @@ if TYPE_CHECKING:
     from kvtop.config.settings import Config
     from kvtop.diagnosis.diagnoser import Diagnoser
     from kvtop.diagnosis.model import Diagnosis
-    from kvtop.events import Event, FunctionPlace
-    from kvtop.events.trace import Tool
+    from kvtop.events import Event, FunctionLocation
+    from kvtop.events.trace import TraceView
     from kvtop.profile.frames import Frame
     from kvtop.profile.listing import Listing
     from kvtop.profile.scope import Scope
     from kvtop.session.recorder import Recorder
-    from kvtop.state.run_state import Store
+    from kvtop.state.run_state import RunState
     from kvtop.symbols.objects import CodeAddress
     from kvtop.workload.supervisor.protocol import Fault
 
@@ -71,7 +71,7 @@ class Collectors:
     def follow_wakers(self, on: bool) -> None:
         """Record also who ends the waits that are followed, or stop."""
 
-    def follow_tool(self, tool: Tool | None) -> None:
+    def follow_tool(self, tool: TraceView | None) -> None:
         """Start to record for a tool, in place of the one before; None only stops."""
 
     async def annotate(self, frame: Frame, start: float, end: float, label: str | None) -> Listing:
@@ -92,7 +92,7 @@ class Collectors:
 
     async def find_hottest_lines(
         self, frames: Iterable[Frame], span: SampleRange
-    ) -> list[FunctionPlace]:
+    ) -> list[FunctionLocation]:
         """Find where in compiled functions the time goes, and in functions inlined into them."""
         return []
 
@@ -106,7 +106,7 @@ class Collectors:
 class Session(ABC):
     """One run: a store that fills. ``start`` it once, and always ``stop`` it."""
 
-    store: Store
+    state: RunState
     """Set, like ``collectors``, once ``start`` has looked at the target."""
     collectors: Collectors
     recorder: Recorder | None = None
@@ -145,7 +145,7 @@ class Session(ABC):
 
     def emit(self, event: Event) -> None:
         debug_log.log_event(event)
-        self.store.apply(event)
+        self.state.apply(event)
 
     @property
     def now(self) -> float:
@@ -154,11 +154,11 @@ class Session(ABC):
     @property
     def measured_until(self) -> float:
         """The end of the measured time: now, if the run goes on."""
-        last = self.store.ring.last_time if self.ended else self._finished
+        last = self.state.ring.last_time if self.ended else self._finished
         return self.now if last is None else last
 
     def recent_stacks(self, window: float) -> dict[int, int]:
-        return self.store.ring.stack_counts(SampleFilter(start=self.measured_until - window))
+        return self.state.ring.stack_counts(SampleFilter(start=self.measured_until - window))
 
     def diagnosis(self, scope: Scope) -> Diagnosis:
         """Return why the targets are slow.
@@ -190,7 +190,7 @@ class Session(ABC):
         # Imported late, so that the first samples arrive sooner.
         from kvtop.collectors.perf.annotate.resolver import NativeLines
 
-        def emit_place(place: FunctionPlace) -> None:
+        def emit_place(place: FunctionLocation) -> None:
             self.emit(place)
             self.on_location_resolved()
 
@@ -208,9 +208,9 @@ class Session(ABC):
         from kvtop.diagnosis.diagnoser import Diagnoser
 
         return Diagnoser(
-            self.store,
+            self.state,
             resolve=self.native_lines.request_hottest_line,
-            stacks=app_stacks(self.store.table),
+            stacks=app_stacks(self.state.table),
             is_final=is_final,
             exhaustive=self.config.explain,
         )

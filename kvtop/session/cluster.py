@@ -121,7 +121,7 @@ class ClusterSession(LocalSession):
             return
         reason = "its supervisor has ended" if cluster.exited.is_set() else "no leader"
         reasons = [f"{reason} within {MAX_SECONDS_TO_SERVE:g} s"]
-        logs = self.store.logs.items
+        logs = self.state.logs.items
         reasons += [f"{line.source}: {line.text}" for line in logs if line.level == "error"]
         reasons += cluster.errors
         raise StartError(f"the cluster did not start: {reasons[-1].rstrip('.')}.")

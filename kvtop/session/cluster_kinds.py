@@ -6,7 +6,7 @@ import asyncio
 import re
 import shutil
 import subprocess
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -15,7 +15,6 @@ from kvtop.collectors.cluster.status import ClusterCollector, EtcdCollector, Log
 from kvtop.config.settings import Config, UsageError
 from kvtop.config.values import Address
 from kvtop.doctor.environment import has_perf_jit
-from kvtop.util.immutable import immutable
 from kvtop.util.sanitize import safe_text
 
 if TYPE_CHECKING:
@@ -30,7 +29,7 @@ _ETCD_IS_MISSING = (
 )
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class ClusterKind:
     """``frames`` is `RunInfo.python_frames`; ``jit``: whether Python gives perf its names."""
 

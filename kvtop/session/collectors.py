@@ -22,13 +22,13 @@ from kvtop.events import (
     CollectorStatus,
     Emit,
     Event,
-    FunctionPlace,
+    FunctionLocation,
     Health,
     LogLine,
     Target,
     WaitBatch,
 )
-from kvtop.events.trace import Tool
+from kvtop.events.trace import TraceView
 from kvtop.linux import gateway
 from kvtop.linux.output_files import OutputDirectory
 from kvtop.profile.frames import Frame, FrameKind
@@ -41,7 +41,7 @@ from kvtop.session.sampling_hints import (
     processes_with_loop,
     waiting_processes,
 )
-from kvtop.state.run_state import Store
+from kvtop.state.run_state import RunState
 from kvtop.util.async_tasks import cancel, set_within
 
 if TYPE_CHECKING:
@@ -64,9 +64,9 @@ _CPU_SHARE_OF_SPARING_SPY = 0.002
 class LocalCollectors(Collectors):
     """The collectors of a run on this machine; ``stop`` leaves no child behind."""
 
-    def __init__(self, config: Config, store: Store, emit: Emit) -> None:
+    def __init__(self, config: Config, state: RunState, emit: Emit) -> None:
         self._config = config
-        self._store = store
+        self._state = state
         self._emit = emit
         self.tasks: list[asyncio.Task[None]] = []
         # perf
@@ -79,7 +79,7 @@ class LocalCollectors(Collectors):
         self._activity = ActivityCollector(started=self._count_started, own_cost=own_cost)
         self._etcd_logs = EtcdLogs()
         self._spans: SpanListener | None = None
-        self._sources = SourceCollector(store.table, store.sources)
+        self._sources = SourceCollector(state.table, state.sources)
         # Python
         self._spy: PySpy | None = None
         self._lines: PythonLines | None = None
@@ -101,7 +101,7 @@ class LocalCollectors(Collectors):
             self._emit(LogLine(time.monotonic(), "perf", "error", facts.problem))
             return
         self.record = PerfRecord(
-            self._store.table,
+            self._state.table,
             pids,
             config.frequency,
             call_graph=config.call_graph,
@@ -115,7 +115,7 @@ class LocalCollectors(Collectors):
         # perf stat slows down a program that runs already, but hardly one that starts under it.
         self._stat.uses_proc = not facts.hardware and not config.command
         self._measuring = [self.launch(self.record), self.launch(self._stat)]
-        if not self._store.info.has_cluster:
+        if not self._state.info.has_cluster:
             self.tasks.append(asyncio.create_task(self._sample_waits_at_times()))
 
     def _may_downsample(self) -> bool:
@@ -126,7 +126,7 @@ class LocalCollectors(Collectors):
 
     @property
     def is_cpu_contended(self) -> bool:
-        return is_cpu_contended(self._store)
+        return is_cpu_contended(self._state)
 
     def report_perf(self, health: Health, reason: str) -> None:
         for name in (PerfRecord.name, PerfStat.name):
@@ -139,7 +139,7 @@ class LocalCollectors(Collectors):
         if self._config.otlp is not None:
             from kvtop.collectors.otlp import SpanListener
 
-            self._spans = SpanListener(self._config.otlp, tuple(self._store.targets.values()))
+            self._spans = SpanListener(self._config.otlp, tuple(self._state.targets.values()))
             self.launch(self._spans)
 
     def launch_runtime_samplers(self) -> None:
@@ -149,16 +149,16 @@ class LocalCollectors(Collectors):
         from kvtop.collectors.runtimes.nodejs import NodeStacks
         from kvtop.collectors.runtimes.python.collector import PySpy
 
-        targets = tuple(self._store.targets.values())
-        self._spy = PySpy(self._store.table, targets, self._nameless)
+        targets = tuple(self._state.targets.values())
+        self._spy = PySpy(self._state.table, targets, self._nameless)
         self.launch(self._spy)
-        self.launch(JavaStacks(self._store.table, lambda: self._pids, self._config.readonly))
-        self.launch(NodeStacks(self._store.table, lambda: self._pids))
-        if not self._store.info.has_cluster:
-            self.launch(TaskStacks(self._store.table, lambda: processes_with_loop(self._store)))
+        self.launch(JavaStacks(self._state.table, lambda: self._pids, self._config.readonly))
+        self.launch(NodeStacks(self._state.table, lambda: self._pids))
+        if not self._state.info.has_cluster:
+            self.launch(TaskStacks(self._state.table, lambda: processes_with_loop(self._state)))
 
     def _nameless(self) -> frozenset[int]:
-        return nameless_processes(self._store)
+        return nameless_processes(self._state)
 
     def launch(self, collector: Collector, emit: Emit | None = None) -> asyncio.Task[None]:
         # Those that have ended are let go; the others are awaited in `stop`, so perf is reaped.
@@ -201,9 +201,9 @@ class LocalCollectors(Collectors):
         """Have the source read that an event refers to."""
         if isinstance(event, Batch):
             self._sources.note_samples(event.samples)
-        elif isinstance(event, FunctionPlace):
+        elif isinstance(event, FunctionLocation):
             code = self.code_place(
-                Frame(event.within or event.symbol, event.object, FrameKind.NATIVE)
+                Frame(event.inlined_into or event.symbol, event.object, FrameKind.NATIVE)
             )
             if code is not None:
                 frame = Frame(event.symbol, event.object, FrameKind.NATIVE, event.file, event.line)
@@ -229,7 +229,7 @@ class LocalCollectors(Collectors):
 
     @property
     def _pids(self) -> list[int]:
-        return [target.pid for target in self._store.targets.values()]
+        return [target.pid for target in self._state.targets.values()]
 
     def reduce_overhead(self) -> None:
         if self.record is not None:
@@ -251,21 +251,21 @@ class LocalCollectors(Collectors):
 
         if (record := self._perf_for(OffCpu.name)) is not None:
             files, graph = record.substitutes, self._call_graph(record)
-            self.waits.begin(OffCpu(self._store.table, self._pids, files, graph))
+            self.waits.begin(OffCpu(self._state.table, self._pids, files, graph))
 
     def follow_wakers(self, on: bool) -> None:
         if self.waits.collector is not None:
             self.waits.collector.follow_wakers(on)
 
-    def follow_tool(self, tool: Tool | None) -> None:
+    def follow_tool(self, tool: TraceView | None) -> None:
         self._tool.end()
         if tool is None:
             return
-        self._store.tools.clear(tool)
+        self._state.traces.clear(tool)
         if (record := self._perf_for(tool)) is not None:
             self._tool.begin(self._make_tool(tool, record))
 
-    def _make_tool(self, tool: Tool, record: PerfRecord) -> TraceCollector | MemoryAccesses:
+    def _make_tool(self, tool: TraceView, record: PerfRecord) -> TraceCollector | MemoryAccesses:
         # Imported when one is opened, so that --attach has data sooner.
         from kvtop.collectors.trace.block_io import BlockIo
         from kvtop.collectors.trace.locks import Locks
@@ -273,11 +273,11 @@ class LocalCollectors(Collectors):
         from kvtop.collectors.trace.run_queue import SchedLatency
         from kvtop.collectors.trace.syscalls import Syscalls
 
-        if tool is Tool.LOCKS:
+        if tool is TraceView.LOCKS:
             graph = self._call_graph(record)
-            return Locks(self._store.table, self._pids, record.substitutes, graph)
+            return Locks(self._state.table, self._pids, record.substitutes, graph)
         traced = {kind.TOOL: kind for kind in (Syscalls, SchedLatency, BlockIo)}
-        return MemoryAccesses(self._pids) if tool is Tool.MEMORY else traced[tool](self._pids)
+        return MemoryAccesses(self._pids) if tool is TraceView.MEMORY else traced[tool](self._pids)
 
     def _call_graph(self, record: PerfRecord) -> str:
         """How other streams should unwind: the first one has found out what works."""
@@ -287,7 +287,7 @@ class LocalCollectors(Collectors):
         """Return perf for a collector that needs its help, and report that collector's status."""
         health, reason = Health.STARTING, ""
         if self.record is None:
-            health, reason = Health.UNAVAILABLE, self._store.health(PerfRecord.name).reason
+            health, reason = Health.UNAVAILABLE, self._state.health(PerfRecord.name).reason
         self._emit(CollectorStatus(time.monotonic(), name, health, reason))
         return self.record
 
@@ -302,14 +302,14 @@ class LocalCollectors(Collectors):
         while True:
             await asyncio.sleep(pause_seconds)
             spy, record = self._spy, self.record
-            pids = waiting_processes(self._store)
+            pids = waiting_processes(self._state)
             pids = [pid for pid in pids if spy is None or not spy.looks_at(pid)]
             if record is None or self.waits.collector is not None or not pids:
                 pause_seconds = 5.0
                 continue
             graph = self._call_graph(record)
             self._waits_came.clear()
-            self._bursts.begin(OffCpu(self._store.table, pids, record.substitutes, graph))
+            self._bursts.begin(OffCpu(self._state.table, pids, record.substitutes, graph))
             await set_within(self._waits_came, 8.0)
             await asyncio.sleep(WAIT_BURST_SECONDS)
             self._bursts.end()
@@ -330,12 +330,12 @@ class LocalCollectors(Collectors):
     async def annotate(self, frame: Frame, start: float, end: float, label: str | None) -> Listing:
         from kvtop.collectors.perf.annotate.source_lines import SampleRange
 
-        sampled = self._store.sampled_as(frame)
-        pids = pids_to_annotate(self._store, sampled, start, end, label)
+        sampled = self._state.sampled_as(frame)
+        pids = pids_to_annotate(self._state, sampled, start, end, label)
         listing = await self.annotate_processes(sampled, SampleRange(start, end, pids))
         if sampled == frame:
             return listing
-        place = self._store.places[frame.symbol, frame.object]
+        place = self._state.locations[frame.symbol, frame.object]
         files = sorted(listing.files, key=lambda file: file.name != place.file)
         return replace(listing, files=tuple(files), line=place.line)
 
@@ -368,7 +368,7 @@ class LocalCollectors(Collectors):
 
     async def find_hottest_lines(
         self, frames: Iterable[Frame], span: SampleRange
-    ) -> list[FunctionPlace]:
+    ) -> list[FunctionLocation]:
         return [] if self.record is None else await self.record.find_hottest_lines(frames, span)
 
     @property
@@ -383,14 +383,14 @@ class LocalCollectors(Collectors):
 
 
 def pids_to_annotate(
-    store: Store, frame: Frame, start: float, end: float, label: str | None
+    state: RunState, frame: Frame, start: float, end: float, label: str | None
 ) -> frozenset[int] | None:
     """The processes in which a function's lines are looked up; None for all."""
     if frame.kind is FrameKind.MANAGED or frame.file:
         from kvtop.profile.hotspots import pids_with_function
 
-        return pids_with_function((store.ring, store.spied), frame, start, end, label)
+        return pids_with_function((state.ring, state.runtime_samples), frame, start, end, label)
     if label is None:
         return None
     chosen = SampleFilter(labels=frozenset((label,)))
-    return frozenset(origin.pid for origin in store.ring.origins if chosen.accepts(origin))
+    return frozenset(origin.pid for origin in state.ring.origins if chosen.accepts(origin))

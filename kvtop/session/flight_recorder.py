@@ -9,7 +9,7 @@ from dataclasses import replace
 from kvtop.recording.files import RecordingFiles
 from kvtop.recording.meta import RecordingError
 from kvtop.session.recorder import Recorder, SavedRecording
-from kvtop.state.run_state import Store
+from kvtop.state.run_state import RunState
 
 MAX_FILE_SECONDS = 1800.0  # `kvtop replay` reads the whole of a file
 OVERLAP_SECONDS = 60.0
@@ -23,9 +23,9 @@ class FlightRecorder:
     """Records one file after the other, and calls ``say`` when it stops or goes on."""
 
     def __init__(
-        self, store: Store, recorder: Recorder, files: RecordingFiles, say: Callable[[str], None]
+        self, state: RunState, recorder: Recorder, files: RecordingFiles, say: Callable[[str], None]
     ) -> None:
-        self._store = store
+        self._state = state
         self._recorder = recorder
         self._files = files
         self._say = say
@@ -59,16 +59,16 @@ class FlightRecorder:
             self._start(now)
 
     def _is_complete(self, file: SavedRecording, now: float) -> bool:
-        clock_was_set = abs(_wall_offset() - self._store.info.wall_offset) > 1.0
+        clock_was_set = abs(_wall_offset() - self._state.info.wall_offset) > 1.0
         is_long = now - self._file_started_at >= MAX_FILE_SECONDS
         return is_long or clock_was_set or file.size >= self._files.max_file_size
 
     def _start(self, now: float) -> None:
         self._file_started_at = now
         past = OVERLAP_SECONDS + now - self._file_ended_at
-        self._store.info = replace(self._store.info, wall_offset=_wall_offset())
+        self._state.info = replace(self._state.info, wall_offset=_wall_offset())
         try:
-            self._recorder.start(self._files.next(time.time()), past)
+            self._recorder.start(self._files.next_path(time.time()), past)
         except (RecordingError, OSError) as error:
             self._stopped(f"{error}.", now)
             self._retry_at = now + _SECONDS_UNTIL_RETRY

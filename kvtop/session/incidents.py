@@ -16,9 +16,8 @@ from kvtop.analysis.wall_time.process_totals import Activity, add_up
 from kvtop.config.values import UNIT_BYTES, UNIT_SECONDS, parse_comparison
 from kvtop.events import MarkerKind
 from kvtop.profile.series import Series
-from kvtop.state.run_state import Store
+from kvtop.state.run_state import RunState
 from kvtop.util.formatting import duration_text, number, percent_text, size_text
-from kvtop.util.immutable import immutable
 
 SECONDS_BETWEEN_INCIDENTS = 60.0
 INCIDENT_SECONDS = 30.0
@@ -28,22 +27,22 @@ _MAX_DELAY = 2.0
 
 Reading = tuple[float, str]
 """A figure and its text."""
-Read = Callable[[Store, float], Reading | None]
+Read = Callable[[RunState, float], Reading | None]
 """Returns the worst figure since a time; None if nothing was measured."""
 
 
-def _worst(series: Callable[[Store], Series]) -> Read:
-    def read(store: Store, since: float) -> Reading | None:
-        values = [value for _, value in series(store).since(since) if value is not None]
+def _worst(series: Callable[[RunState], Series]) -> Read:
+    def read(state: RunState, since: float) -> Reading | None:
+        values = [value for _, value in series(state).since(since) if value is not None]
         return (max(values), duration_text(max(values))) if values else None
 
     return read
 
 
-def _slowest(store: Store, since: float) -> Reading | None:
+def _slowest(state: RunState, since: float) -> Reading | None:
     """A single request, where requests are traced."""
     slowest = 0.0
-    for trace in reversed(store.requests.items):
+    for trace in reversed(state.requests.items):
         if trace.time < since:
             break
         durations = [request.seconds for request in trace.requests]
@@ -52,43 +51,43 @@ def _slowest(store: Store, since: float) -> Reading | None:
     return (slowest, duration_text(slowest)) if slowest else None
 
 
-def _errors(store: Store, since: float) -> Reading | None:
-    last = store.stress.last
+def _errors(state: RunState, since: float) -> Reading | None:
+    last = state.stress.last
     if last is None or last.time < since or not last.interval:
         return None
     rate = last.errors / last.interval
     return rate, f"{number(rate)} a second"
 
 
-def _processes(store: Store, since: float) -> list[Activity]:
-    machine = store.activity.machine
+def _processes(state: RunState, since: float) -> list[Activity]:
+    machine = state.activity.machine
     if not machine:
         return []
     end = machine[-1].time
     start = min(since, end - _SECONDS_OF_FIGURES)
-    sums = (add_up(intervals, start, end) for intervals in store.activity.processes.values())
+    sums = (add_up(intervals, start, end) for intervals in state.activity.processes.values())
     return [process for process in sums if process is not None and process.seconds >= 4.0]
 
 
-def _cpu(store: Store, since: float) -> Reading | None:
-    processes = _processes(store, since)
+def _cpu(state: RunState, since: float) -> Reading | None:
+    processes = _processes(state, since)
     share = sum(process.ran for process in processes)
     return (100 * share, percent_text(share, 0)) if processes else None
 
 
-def _cpu_wait(store: Store, since: float) -> Reading | None:
+def _cpu_wait(state: RunState, since: float) -> Reading | None:
     """As the screen shows it, of the process that waits most."""
-    share = max((process.queued for process in _processes(store, since)), default=None)
+    share = max((process.queued for process in _processes(state, since)), default=None)
     return None if share is None else (100 * share, percent_text(share, 0))
 
 
-def _memory(store: Store, since: float) -> Reading | None:
-    processes = _processes(store, since)
-    total = sum(process.intervals[-1].rss for process in processes)
+def _memory(state: RunState, since: float) -> Reading | None:
+    processes = _processes(state, since)
+    total = sum(process.intervals[-1].memory.rss for process in processes)
     return (total, size_text(total)) if processes else None
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class WatchedFigure:
     """``causes`` are the kinds of findings that explain it."""
 
@@ -114,23 +113,23 @@ STRESS_CLIENT_METRICS = "p50", "p99", "p99.9", "errors"
 """Figures that kvtop only has of clients that it started itself."""
 
 
-def _elected(store: Store, since: float) -> Reading | None:
-    elections = [marker for marker in store.markers.items if marker.kind is MarkerKind.ELECTION]
+def _elected(state: RunState, since: float) -> Reading | None:
+    elections = [marker for marker in state.markers.items if marker.kind is MarkerKind.ELECTION]
     # The first one says who leads when kvtop comes.
     new = [marker.text for marker in elections[1:] if marker.time >= since]
     return (len(new), f"election: {new[-1]}") if new else None
 
 
-def _exited(store: Store, since: float) -> Reading | None:
+def _exited(state: RunState, since: float) -> Reading | None:
     kinds = MarkerKind.EXIT, MarkerKind.KILL
-    new = [m.text for m in store.markers.items if m.kind in kinds and m.time >= since]
+    new = [m.text for m in state.markers.items if m.kind in kinds and m.time >= since]
     return (len(new), new[-1]) if new else None
 
 
 EVENTS: dict[str, Read] = {"election": _elected, "exit": _exited}
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Condition:
     """``text`` is what the user wrote; ``name`` is that of the figure, '' for an event."""
 
@@ -141,9 +140,9 @@ class Condition:
     limit: float = 0.0
     causes: tuple[str, ...] = ()
 
-    def met(self, store: Store, since: float) -> Reading | None:
+    def met(self, state: RunState, since: float) -> Reading | None:
         """Return the figure if it meets the condition, with its name in the text."""
-        reading = self.read(store, since)
+        reading = self.read(state, since)
         if reading is None or not self.is_worse(reading[0], self.limit):
             return None
         figure, text = reading
@@ -202,8 +201,8 @@ class IncidentTracker:
     worse than before. All that happens within `INCIDENT_SECONDS` belongs to the same incident.
     """
 
-    def __init__(self, store: Store, conditions: Iterable[Condition], now: float) -> None:
-        self._store = store
+    def __init__(self, state: RunState, conditions: Iterable[Condition], now: float) -> None:
+        self._state = state
         self._pasts = {condition: _Past() for condition in conditions}
         self._looked_at = now
         self.current: Incident | None = None
@@ -211,7 +210,7 @@ class IncidentTracker:
     def poll(self, now: float) -> Incident | None:
         """Return an incident once it was followed long enough."""
         for condition, past in self._pasts.items():
-            reading = condition.met(self._store, self._looked_at - _MAX_DELAY)
+            reading = condition.met(self._state, self._looked_at - _MAX_DELAY)
             if reading is None:
                 continue
             figure, _ = reading

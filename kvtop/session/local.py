@@ -23,7 +23,7 @@ from kvtop.session.base import Session
 from kvtop.session.collectors import LocalCollectors
 from kvtop.session.jobs import check_options
 from kvtop.session.recorder import open_recorder
-from kvtop.state.run_state import RunInfo, Store
+from kvtop.state.run_state import RunInfo, RunState
 from kvtop.util import redact
 from kvtop.util.async_tasks import first_completed
 from kvtop.util.formatting import plural
@@ -92,9 +92,9 @@ class LocalSession(Session):
             watched=watched,
             readonly=self.config.readonly,
         )
-        self.store = Store(info, self._ring)
-        self.collectors = LocalCollectors(self.config, self.store, self.emit)
-        self.recorder = open_recorder(self.store, self.config)
+        self.state = RunState(info, self._ring)
+        self.collectors = LocalCollectors(self.config, self.state, self.emit)
+        self.recorder = open_recorder(self.state, self.config)
 
     async def _report_opened(self) -> None:
         """Let the screen open once perf has started: drawing would slow that down."""
@@ -114,7 +114,7 @@ class LocalSession(Session):
         )
         self.waiting_for = ""
         if not record.attached.is_set():
-            reason = self.store.health(record.name).reason
+            reason = self.state.health(record.name).reason
             text = reason or f"perf has not attached within {ATTACH_SECONDS:g} s"
             text = f"what starts now is not sampled from its beginning: {text}"
             self.emit(LogLine(time.monotonic(), record.name, "warning", text))

@@ -15,6 +15,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
 
 from kvtop import __version__
@@ -26,10 +27,9 @@ from kvtop.recording.history import PastEvents
 from kvtop.recording.meta import RecordingError, RecordingMeta
 from kvtop.recording.writer import RecordingWriter, starts_like_recording
 from kvtop.session.base import StartError
-from kvtop.state.run_state import Store
+from kvtop.state.run_state import RunState
 from kvtop.util import redact
 from kvtop.util.async_tasks import set_within
-from kvtop.util.immutable import immutable
 from kvtop.util.sanitize import safe_text
 
 RECORDING = "recording"
@@ -40,7 +40,7 @@ _PAST_EVENTS_WRITTEN_AT_ONCE = 500
 _log = logging.getLogger("kvtop.recorder")
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class SavedRecording:
     """A recording, with its size in bytes."""
 
@@ -55,18 +55,18 @@ class SavedRecording:
 class Recorder:
     """Records the events of a store, at most one file at a time."""
 
-    def __init__(self, store: Store, config: Config) -> None:
+    def __init__(self, state: RunState, config: Config) -> None:
         self.problem = ""
         """The reason why the last recording ended early; '' if it did not."""
-        self._store = store
+        self._state = state
         self._config = config
-        self._history = PastEvents(store.ring.seconds)
+        self._history = PastEvents(state.ring.seconds)
         self._writer: RecordingWriter | None = None
         self._take_event: Callable[[Event], object] | None = None
         """Takes each new event: the list of those that wait for the past, then the writer."""
         self._stop = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
-        store.hook = self._on_event
+        state.hook = self._on_event
 
     @property
     def current(self) -> SavedRecording | None:
@@ -83,12 +83,12 @@ class Recorder:
             return
 
         self.problem = ""
-        meta = recording_meta(self._store, self._config)
-        writer = self._writer = RecordingWriter(path, meta, self._store.table)
+        meta = recording_meta(self._state, self._config)
+        writer = self._writer = RecordingWriter(path, meta, self._state.table)
         self._stop.clear()
-        past = self._history.events(self._store, past_seconds) if past_seconds else iter(())
+        past = self._history.events(self._state, past_seconds) if past_seconds else iter(())
         # The stacks of events that wait live on in the store's rings.
-        waiting: list[Event] = list(self._store.sources.excerpts(self._store.newest))
+        waiting: list[Event] = list(self._state.sources.excerpts(self._state.newest))
         self._take_event = waiting.append
         self._task = asyncio.create_task(self._record(writer, past, waiting))
 
@@ -106,11 +106,11 @@ class Recorder:
     async def save(self, path: Path, past_seconds: float) -> None:
         """Write the last ``past_seconds`` into a new file; RecordingError, OSError."""
 
-        writer = RecordingWriter(path, recording_meta(self._store, self._config), self._store.table)
+        writer = RecordingWriter(path, recording_meta(self._state, self._config), self._state.table)
         try:
-            await _write(writer, self._history.events(self._store, past_seconds))
-            await _write(writer, self._store.sources.excerpts(self._store.newest))
-            for source in sources_of(self._store):
+            await _write(writer, self._history.events(self._state, past_seconds))
+            await _write(writer, self._state.sources.excerpts(self._state.newest))
+            for source in sources_of(self._state):
                 writer.write(source)
             await asyncio.to_thread(writer.close, time.monotonic())
         finally:
@@ -133,7 +133,7 @@ class Recorder:
                 await set_within(self._stop, FLUSH_SECONDS)
                 await asyncio.to_thread(writer.flush, writer.take())
             self._take_event = None
-            for source in sources_of(self._store):
+            for source in sources_of(self._state):
                 writer.write(source)
             await asyncio.to_thread(writer.close, time.monotonic())
         except OSError as error:
@@ -150,8 +150,8 @@ class Recorder:
         self.problem = f"The recording into {name} ended early: {reason}."
         _log.error("%s", self.problem)
         now = time.monotonic()
-        self._store.apply(CollectorStatus(now, RECORDING, Health.UNAVAILABLE, self.problem))
-        self._store.apply(LogLine(now, RECORDING, "error", self.problem))
+        self._state.apply(CollectorStatus(now, RECORDING, Health.UNAVAILABLE, self.problem))
+        self._state.apply(LogLine(now, RECORDING, "error", self.problem))
 
 
 async def _write(writer: RecordingWriter, past: Iterator[Event]) -> None:
@@ -161,19 +161,21 @@ async def _write(writer: RecordingWriter, past: Iterator[Event]) -> None:
             await asyncio.to_thread(writer.flush, writer.take())
 
 
-def sources_of(store: Store) -> Iterator[FunctionSource]:
+def sources_of(state: RunState) -> Iterator[FunctionSource]:
     """Yield the source of the busiest functions, so that a replay can show it."""
     # Not at the top: on other hosts, which have this module, there is no kvtop.analysis.
     from kvtop.analysis.app_frames import AppStacks
     from kvtop.analysis.merge_stacks import merged_stacks
 
-    functions = AppStacks(store.table).functions(merged_stacks(store.ring, store.spied).counts)
+    functions = AppStacks(state.table).functions(
+        merged_stacks(state.ring, state.runtime_samples).counts
+    )
     for function in sorted(functions, key=lambda function: -function.total_share)[:_MAX_SOURCES]:
-        file, _, line = store.source_of(function.frame).rpartition(":")
+        file, _, line = state.source_of(function.frame).rpartition(":")
         is_python = function.frame.kind is FrameKind.MANAGED
         if is_python:
             file = function.file
-        source = store.sources.file(file)
+        source = state.sources.file(file)
         if source is None:
             continue
         if is_python:
@@ -186,8 +188,8 @@ def sources_of(store: Store) -> Iterator[FunctionSource]:
             yield FunctionSource(time.monotonic(), function.frame.symbol, file, first, text)
 
 
-def open_recorder(store: Store, config: Config) -> Recorder:
-    recorder = Recorder(store, config)
+def open_recorder(state: RunState, config: Config) -> Recorder:
+    recorder = Recorder(state, config)
     if config.record is not None:
         try:
             back_up_existing(config.record)
@@ -232,16 +234,16 @@ def _check_is_recording(path: Path) -> None:
         raise RecordingError(refusal) from error
 
 
-def recording_meta(store: Store, config: Config) -> RecordingMeta:
-    commands = [target.command for target in store.targets.values()]
+def recording_meta(state: RunState, config: Config) -> RecordingMeta:
+    commands = [target.command for target in state.targets.values()]
     commands = commands or [redact.command_line(config.command)]
     return RecordingMeta(
         kvtop=__version__,
-        host=store.info.host,
-        kernel=store.info.kernel,
-        perf=store.info.perf_version,
-        cpu=store.info.cpu or cpu_model(),
-        cpus=store.info.cpus or os.cpu_count() or 0,
+        host=state.info.host,
+        kernel=state.info.kernel,
+        perf=state.info.perf_version,
+        cpu=state.info.cpu or cpu_model(),
+        cpus=state.info.cpus or os.cpu_count() or 0,
         event=config.event or "",
         frequency=0 if config.period else config.frequency,
         period=config.period,
@@ -249,7 +251,7 @@ def recording_meta(store: Store, config: Config) -> RecordingMeta:
         command=("kvtop", *redact.arguments(sys.argv[1:])),
         targets=tuple(command for command in commands if command),
         wall=time.time(),
-        run=store.info,
+        run=state.info,
     )
 
 

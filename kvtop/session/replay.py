@@ -10,7 +10,7 @@ from kvtop.collectors.runtimes.async_tasks import TaskListError
 from kvtop.config.settings import Config, UsageError
 from kvtop.config.values import TimeOfDay
 from kvtop.events import WALL_CLOCK, CollectorStatus, Health
-from kvtop.events.trace import Tool
+from kvtop.events.trace import TraceView
 from kvtop.linux.output_files import OutputDirectory
 from kvtop.profile.frames import Frame
 from kvtop.profile.listing import Listing, SourceFile
@@ -45,13 +45,13 @@ class ReplaySession(Session):
     async def start(self) -> None:
         # Not in a thread: the CPU and memory budget can interrupt only the main one.
         self.player = Player(self._recording)
-        self.store = self.player.store
+        self.state = self.player.state
         self.collectors = ReplayCollectors(self.player)
         start = self.player.start + self._start
         self.seek(start if self._time_of_day is None else self._find(self._time_of_day))
 
     def _find(self, time_of_day: TimeOfDay) -> float:
-        first, last = self.store.wall(self.player.start), self.store.wall(self.player.end)
+        first, last = self.state.wall_time(self.player.start), self.state.wall_time(self.player.end)
         wall = time_of_day(last)
         # A time without seconds means the whole minute.
         if not first - 60 < wall <= last:
@@ -60,18 +60,18 @@ class ReplaySession(Session):
                 f"nothing was recorded at {clock(wall)}: {name} is from {clock(first)} "
                 f"to {clock(last)}."
             )
-        return wall - self.store.info.wall_offset
+        return wall - self.state.info.wall_offset
 
     async def stop(self) -> None:
         """Do nothing: a replay has no processes."""
 
     def available_view(self, action: str) -> str:
-        nothing = action == "off_cpu" and self.player.waits is None
-        if action in tuple(Tool):
-            nothing = self.player.first_use_of(Tool(action)) is None
+        nothing = action == "off_cpu" and self.player.wait_span is None
+        if action in tuple(TraceView):
+            nothing = self.player.first_use_of(TraceView(action)) is None
         if not nothing:
             return action
-        return "wall_clock" if WALL_CLOCK in self.store.spied.events else "flamegraph"
+        return "wall_clock" if WALL_CLOCK in self.state.runtime_samples.events else "flamegraph"
 
     @property
     def now(self) -> float:
@@ -81,9 +81,10 @@ class ReplaySession(Session):
     def banner(self) -> str:
         state = f"▶ {self.speed:g}x" if self.playing else "⏸"
         position, length = (moment(t - self.player.start)[1:] for t in (self.now, self.player.end))
-        hosts = safe_text(", ".join(self.store.missing))
+        hosts = safe_text(", ".join(self.state.disconnected_hosts))
         missing = f"MISSING {hosts} " if hosts else ""
-        return f" REPLAY {state} {position}/{length} · {clock(self.store.wall(self.now))} {missing}"
+        time_of_day = clock(self.state.wall_time(self.now))
+        return f" REPLAY {state} {position}/{length} · {time_of_day} {missing}"
 
     def advance(self, seconds: float) -> None:
         if self.playing:
@@ -114,13 +115,13 @@ class ReplayCollectors(Collectors):
 
     async def annotate(self, frame: Frame, start: float, end: float, label: str | None) -> Listing:
         """Put the recorded source together with the lines in py-spy's stacks."""
-        store = self._player.store
-        file = frame.file or store.source_of(frame).rpartition(":")[0]
-        source = store.sources.functions.get((frame.symbol, file))
+        state = self._player.state
+        file = frame.file or state.source_of(frame).rpartition(":")[0]
+        source = state.sources.functions.get((frame.symbol, file))
         own, totals, total = Counter[int](), Counter[int](), 0
         chosen = SampleFilter(start, end, None if label is None else frozenset((label,)))
-        for stack, count in store.spied.stack_counts(chosen).items():
-            frames = [store.table.frame(frame_id) for frame_id in store.table.frames(stack)]
+        for stack, count in state.runtime_samples.stack_counts(chosen).items():
+            frames = [state.table.frame(frame_id) for frame_id in state.table.frames(stack)]
             lines = {f.line for f in frames if f.function == frame.function}
             totals.update(dict.fromkeys(lines, count))
             total += count if lines else 0
@@ -129,7 +130,7 @@ class ReplayCollectors(Collectors):
         if source is None and not totals:
             raise AnnotateError("Neither its source nor samples per line were recorded.")
         remark = "" if totals else "Samples per line of compiled functions are shown of a live run."
-        first = source.first if source is not None else 0
+        first = source.first_line if source is not None else 0
         text = ("",) * (first - 1) + (source.lines if source is not None else ())
         return Listing(
             own.total(),
@@ -146,23 +147,23 @@ class ReplayCollectors(Collectors):
         raise ValueError("a recording has no raw samples to write perf.data from")
 
     def follow_waits(self, on: bool) -> None:
-        if on and self._player.store.waits.ring.last_time is None:
+        if on and self._player.state.waits.ring.last_time is None:
             reason = "No waits were recorded: they are while one looks at them (key w)."
-            if (waits := self._player.waits) is not None:
+            if (waits := self._player.wait_span) is not None:
                 first, last = map(self._clock, waits)
                 reason = f"Waits were recorded from {first} to {last}: go there with , and . keys."
             self._report_missing("off_cpu", reason)
 
-    def follow_tool(self, tool: Tool | None) -> None:
-        if tool is not None and self._player.store.tools.reading(tool) is None:
+    def follow_tool(self, tool: TraceView | None) -> None:
+        if tool is not None and self._player.state.traces.reading(tool) is None:
             reason = "Nothing of this was recorded: it is while one looks at it."
             if (first := self._player.first_use_of(tool)) is not None:
                 reason = f"This was recorded from {self._clock(first)} on: go there with the . key."
             self._report_missing(tool, reason)
 
     def _clock(self, time: float) -> str:
-        return clock(self._player.store.wall(time))
+        return clock(self._player.state.wall_time(time))
 
     def _report_missing(self, collector: str, reason: str) -> None:
         now = self._player.position
-        self._player.store.apply(CollectorStatus(now, collector, Health.UNAVAILABLE, reason))
+        self._player.state.apply(CollectorStatus(now, collector, Health.UNAVAILABLE, reason))

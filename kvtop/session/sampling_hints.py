@@ -6,21 +6,25 @@ from __future__ import annotations
 import time
 from itertools import accumulate, takewhile
 
-from kvtop.events import Doing, ThreadActivity
+from kvtop.events import ThreadActivity, WaitChannel
 from kvtop.profile.ring import GroupKey, SampleFilter
 from kvtop.profile.stacks import StackTable
-from kvtop.state.run_state import Store
+from kvtop.state.run_state import RunState
 
 _SECONDS_TO_JUDGE_CPU, _MIN_CPUS_WANTED, _MIN_SHARE_QUEUED = 5.0, 0.5, 0.2
 _SECONDS_TO_JUDGE_NAMES, _SAMPLES_TO_JUDGE_NAMES = 30.0, 50
 _MIN_SHARE_NAMED = 0.1
-_WAITS_OF_INTEREST = frozenset(Doing) - {Doing.RUNNING, Doing.EVENTS, Doing.OTHER}
+_WAITS_OF_INTEREST = frozenset(WaitChannel) - {
+    WaitChannel.RUNNING,
+    WaitChannel.EVENTS,
+    WaitChannel.OTHER,
+}
 """Waits whose callers should be known."""
 
 
-def is_cpu_contended(store: Store) -> bool:
+def is_cpu_contended(state: RunState) -> bool:
     """Whether the targets lately waited for a CPU for much of the time that they could run."""
-    activity, since = store.activity, time.monotonic() - _SECONDS_TO_JUDGE_CPU
+    activity, since = state.activity, time.monotonic() - _SECONDS_TO_JUDGE_CPU
     if not activity.machine or activity.machine[0].time > since:
         return False
     threads = [
@@ -29,22 +33,22 @@ def is_cpu_contended(store: Store) -> bool:
         for interval in takewhile(lambda interval: interval.time > since, reversed(intervals))
         for thread in interval.threads
     ]
-    queued = sum(thread.queued for thread in threads)
-    wanted = queued + sum(thread.ran for thread in threads)
+    queued = sum(thread.run_queue_seconds for thread in threads)
+    wanted = queued + sum(thread.cpu_seconds for thread in threads)
     has_work = wanted >= _MIN_CPUS_WANTED * _SECONDS_TO_JUDGE_CPU
     return has_work and queued >= _MIN_SHARE_QUEUED * wanted
 
 
-def nameless_processes(store: Store) -> frozenset[int]:
+def nameless_processes(state: RunState) -> frozenset[int]:
     """Return the processes whose recent stacks have hardly any Python frames."""
     nameless = set()
     recent = SampleFilter(start=time.monotonic() - _SECONDS_TO_JUDGE_NAMES)
-    for label, counts in store.ring.stack_counts_by(recent, GroupKey.LABEL).items():
+    for label, counts in state.ring.stack_counts_by(recent, GroupKey.LABEL).items():
         samples = sum(counts.values())
-        if label not in store.targets or samples < _SAMPLES_TO_JUDGE_NAMES:
+        if label not in state.targets or samples < _SAMPLES_TO_JUDGE_NAMES:
             continue
-        pid = store.targets[label].pid
-        if not _are_named(store.table, counts, _MIN_SHARE_NAMED * samples):
+        pid = state.targets[label].pid
+        if not _are_named(state.table, counts, _MIN_SHARE_NAMED * samples):
             nameless.add(pid)
     return frozenset(nameless)
 
@@ -58,26 +62,29 @@ def _are_named(table: StackTable, counts: dict[int, int], min_samples: float) ->
     return any(total >= min_samples for total in accumulate(named))
 
 
-def waiting_processes(store: Store) -> list[int]:
+def waiting_processes(state: RunState) -> list[int]:
     """The processes whose threads run now and then, and do not only wait for events."""
     return [
         pid
-        for pid in store.activity.processes
+        for pid in state.activity.processes
         if any(
-            one.runs and _WAITS_OF_INTEREST & dict(one.doing).keys() for one in _threads(store, pid)
+            one.timeslices and _WAITS_OF_INTEREST & dict(one.wait_channels).keys()
+            for one in _threads(state, pid)
         )
     ]
 
 
-def processes_with_loop(store: Store) -> list[int]:
+def processes_with_loop(state: RunState) -> list[int]:
     """The targets in which a thread waits for events: their tasks may wait for something else."""
-    pids = (target.pid for target in store.targets.values())
+    pids = (target.pid for target in state.targets.values())
     return [
-        pid for pid in pids if any(Doing.EVENTS in dict(one.doing) for one in _threads(store, pid))
+        pid
+        for pid in pids
+        if any(WaitChannel.EVENTS in dict(one.wait_channels) for one in _threads(state, pid))
     ]
 
 
-def _threads(store: Store, pid: int) -> list[ThreadActivity]:
+def _threads(state: RunState, pid: int) -> list[ThreadActivity]:
     """Of the last seconds."""
-    intervals = list(store.activity.processes.get(pid, ()))[-3:]
+    intervals = list(state.activity.processes.get(pid, ()))[-3:]
     return [thread for interval in intervals for thread in interval.threads]

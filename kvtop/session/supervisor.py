@@ -14,7 +14,7 @@ import signal
 import tempfile
 import time
 from collections.abc import Callable
-from dataclasses import asdict, replace
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
 from kvtop.collectors.cluster.etcd_log import to_trace
@@ -24,15 +24,15 @@ from kvtop.events import (
     CollectorStatus,
     Emit,
     Health,
-    Hold,
-    HoldKind,
-    LeaderTurn,
+    LeaderBatch,
     LogLine,
     Marker,
     MarkerKind,
     NodeState,
     RequestTrace,
     Role,
+    Stall,
+    StallCause,
     StressStats,
     Target,
     TargetsChanged,
@@ -40,7 +40,6 @@ from kvtop.events import (
 from kvtop.linux.scheduling import restore_priority
 from kvtop.util import redact
 from kvtop.util.async_tasks import result_within
-from kvtop.util.immutable import immutable
 from kvtop.util.sanitize import DEFAULT_LIMIT, safe_text
 from kvtop.workload.etcd.traces import LoggedRequest
 from kvtop.workload.process import module_command, signal_name
@@ -52,7 +51,7 @@ MAX_SECONDS_TO_STOP = 10.0
 _CRASHES = signal.SIGSEGV, signal.SIGABRT, signal.SIGBUS, signal.SIGFPE, signal.SIGILL
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Member:
     name: str
     kind: str
@@ -302,7 +301,7 @@ class SupervisorProcess:
 
     def _on_trace(self, event: protocol.Trace) -> None:
         turns = (
-            LeaderTurn(taken, agreed, answered, by, write, tuple(map(tuple, requests)))
+            LeaderBatch(taken, agreed, answered, by, write, tuple(map(tuple, requests)))
             for taken, agreed, answered, by, write, requests in event.turns
         )
         if event.timed:
@@ -313,8 +312,8 @@ class SupervisorProcess:
                 time=event.time,
                 label=event.name,
                 requests=tuple(ClientRequest(*row) for row in event.requests),
-                turns=tuple(turns),
-                holds=tuple(Hold(HoldKind(row[0]), *row[1:]) for row in event.holds),
+                batches=tuple(turns),
+                stalls=tuple(Stall(StallCause(row[0]), *row[1:]) for row in event.holds),
             )
         )
 

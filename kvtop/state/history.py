@@ -22,12 +22,11 @@ from kvtop.events import (
     StressStats,
     WaitStats,
 )
-from kvtop.events.trace import Tool, ToolReading
+from kvtop.events.trace import TraceReading, TraceView
 from kvtop.profile.ring import SampleRing, WaitRing
 from kvtop.profile.series import Cumulative, Series
 from kvtop.profile.stacks import StackTable
 from kvtop.state.leadership import LeaderTracker
-from kvtop.util.immutable import immutable
 
 MIN_SHARE_NOT_MULTIPLEXED = 0.99
 _MAX_PROCESSES = 50
@@ -38,7 +37,7 @@ _MAX_FDATASYNC_TOTALS = 40
 _T = TypeVar("_T")
 
 
-class CounterStore:
+class CounterHistory:
     """Counter series per (label, event); ``label`` is a target's, a thread's or a core's."""
 
     def __init__(self, points: int) -> None:
@@ -108,12 +107,12 @@ class CounterStore:
             self._multiplexed.discard(key)
 
 
-class StressStore:
+class StressHistory:
     def __init__(self, points: int) -> None:
         self.revision = 0
         self.last: StressStats | None = None
         self.intervals: deque[StressStats] = deque(maxlen=points)
-        self.timed = True
+        self.has_latencies = True
         """Whether operations have latencies; else they are what the store says it committed."""
         self.operations = Cumulative(points)
         self.rate = Series(points)
@@ -128,7 +127,7 @@ class StressStore:
         self.last = stats
         self.intervals.append(stats)
         if stats.operations:
-            self.timed = stats.p50 is not None
+            self.has_latencies = stats.p50 is not None
         self.operations.add(stats.time - stats.interval, stats.time, stats.operations)
         self.rate.append(stats.time, stats.rate)
         self.p50.append(stats.time, stats.p50)
@@ -137,7 +136,7 @@ class StressStore:
         self.revision += 1
 
 
-class Spans:
+class TimeSpans:
     """The spans of time in which something was recorded."""
 
     def __init__(self) -> None:
@@ -161,12 +160,12 @@ class Spans:
         return sum(max(0.0, min(end, b) - max(start, a)) for a, b in self._spans)
 
 
-class WaitStore:
+class WaitHistory:
     """Where threads wait: the ring's periods are nanoseconds off the CPU, its events WaitStates."""
 
     def __init__(self, table: StackTable) -> None:
         self.ring: SampleRing = WaitRing(table, max_samples=500_000)
-        self._recorded = Spans()
+        self._recorded = TimeSpans()
 
     def add(self, stats: WaitStats) -> None:
         # Later waits are still on their way.
@@ -181,30 +180,30 @@ class WaitStore:
         return self._recorded.within(start, end)
 
 
-class ToolStore:
+class TraceReadings:
     def __init__(self) -> None:
-        self._readings: dict[Tool, ToolReading] = {}
-        self._fullest: dict[Tool, ToolReading] = {}
+        self._readings: dict[TraceView, TraceReading] = {}
+        self._fullest: dict[TraceView, TraceReading] = {}
 
-    def add(self, reading: ToolReading) -> None:
-        self._readings[reading.tool] = reading
-        fullest = self._fullest.get(reading.tool, reading)
-        if reading.rows and reading.recording.seconds >= 0.9 * fullest.recording.seconds:
-            self._fullest[reading.tool] = reading
+    def add(self, reading: TraceReading) -> None:
+        self._readings[reading.view] = reading
+        fullest = self._fullest.get(reading.view, reading)
+        if reading.rows and reading.coverage.seconds >= 0.9 * fullest.coverage.seconds:
+            self._fullest[reading.view] = reading
 
-    def reading(self, tool: Tool) -> ToolReading | None:
+    def reading(self, tool: TraceView) -> TraceReading | None:
         return self._readings.get(tool)
 
-    def fullest(self, tool: Tool) -> ToolReading | None:
+    def most_complete(self, tool: TraceView) -> TraceReading | None:
         """The newest reading among those that cover the most recorded time."""
         return self._fullest.get(tool)
 
-    def clear(self, tool: Tool) -> None:
+    def clear(self, tool: TraceView) -> None:
         self._readings.pop(tool, None)
         self._fullest.pop(tool, None)
 
 
-class ActivityStore:
+class ActivityHistory:
     """What machines and processes did in the last ``intervals``."""
 
     def __init__(self, hosts: int, intervals: int) -> None:
@@ -219,10 +218,10 @@ class ActivityStore:
             del self.processes[min(self.processes, key=lambda pid: self.processes[pid][-1].time)]
         self.processes.setdefault(activity.pid, deque(maxlen=self._intervals)).append(activity)
 
-    def cpu_wait(self, pid: int | None) -> float | None:
+    def run_queue_percent(self, pid: int | None) -> float | None:
         """Percent of the newest interval for which threads of the process waited for a CPU."""
         intervals = self.processes.get(pid or 0)
-        return 100 * intervals[-1].cpu_wait if intervals else None
+        return 100 * intervals[-1].run_queue_length if intervals else None
 
 
 @dataclass(slots=True)
@@ -239,7 +238,7 @@ class UsageSeries:
         self.threads.append(usage.time, usage.threads)
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class RoleChange:
     """What a node was from ``time`` until the next change."""
 
@@ -258,7 +257,7 @@ class FdatasyncTotal(NamedTuple):
 
 
 @dataclass(slots=True)
-class ClusterStore:
+class ClusterHistory:
     """The nodes of a cluster, and what the targets of any run use."""
 
     points: int
@@ -269,7 +268,7 @@ class ClusterStore:
     commits: dict[str, Series] = field(default_factory=dict)
     """Commit index per node over time, since the node's last start."""
     fdatasync_p99: dict[str, Series] = field(default_factory=dict)
-    spent: dict[str, dict[tuple[NodeState, Role], float]] = field(default_factory=dict)
+    role_seconds: dict[str, dict[tuple[NodeState, Role], float]] = field(default_factory=dict)
     """Seconds that each node was in each state and role."""
     role_history: dict[str, deque[RoleChange]] = field(default_factory=dict)
     fdatasync_totals: dict[str, deque[FdatasyncTotal]] = field(default_factory=dict)
@@ -299,7 +298,7 @@ class ClusterStore:
     def add_status(self, status: NodeStatus) -> None:
         name, before = status.name, self.nodes.get(status.name)
         self.nodes[name] = status
-        spent = self.spent.setdefault(name, {})
+        spent = self.role_seconds.setdefault(name, {})
         if before is not None:
             state = before.state, before.role
             spent[state] = spent.get(state, 0.0) + status.time - before.time

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+
 from kvtop.events import Marker, MarkerKind, NodeStatus
 from kvtop.util.formatting import duration_text
-from kvtop.util.immutable import immutable
 
 LEADER_LOSS_MARKERS = (MarkerKind.KILL, MarkerKind.EXIT, MarkerKind.PAUSE, MarkerKind.PARTITION)
 """After one of these, a leader can no longer serve."""
@@ -12,7 +13,7 @@ _IN_FLIGHT_SECONDS = 0.25
 """A status this soon after a fault may have been requested before kvtop knew of the fault."""
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Election:
     """A new leader, or a new term of the same one."""
 

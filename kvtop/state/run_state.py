@@ -1,4 +1,4 @@
-"""What is known now: a session puts every event into the `Store`, screens and reports read it.
+"""What is known now: a session puts every event into the `RunState`, screens and reports read it.
 
 All parts are bounded. Each has a ``revision`` that grows when its data changes, so that a pane
 redraws only then. No I/O and no screen.
@@ -7,7 +7,7 @@ redraws only then. No I/O and no screen.
 from __future__ import annotations
 
 from collections import deque
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from math import inf
 
 from kvtop.events import (
@@ -16,7 +16,7 @@ from kvtop.events import (
     CounterReading,
     Emit,
     Event,
-    FunctionPlace,
+    FunctionLocation,
     FunctionSource,
     Health,
     HostStatus,
@@ -25,15 +25,15 @@ from kvtop.events import (
     Marker,
     MarkerKind,
     NodeStatus,
-    OwnUsage,
+    Overhead,
     PipelineStats,
     ProcessActivity,
     ProcessUsage,
     RequestTrace,
     Role,
+    RuntimeSampleBatch,
     SampleBatch,
     SourceExcerpt,
-    SpiedBatch,
     StackSample,
     StressStats,
     Target,
@@ -42,7 +42,7 @@ from kvtop.events import (
     WaitStats,
     pid_on_host,
 )
-from kvtop.events.trace import ToolReading
+from kvtop.events.trace import TraceReading
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.ring import HOST_SEPARATOR, SampleRing
 from kvtop.profile.series import Series
@@ -50,10 +50,9 @@ from kvtop.profile.stacks import StackTable
 from kvtop.state import history as parts
 from kvtop.state.leadership import Election, describe_election
 from kvtop.state.sources import SourceIndex
-from kvtop.util.immutable import immutable
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class RunInfo:
     title: str
     host: str
@@ -88,7 +87,7 @@ _MAX_POINTS = 2400  # 20 minutes of two a second
 _MAX_LABELS = _MAX_PLACES = 5000
 
 
-class Store:
+class RunState:
     """Everything the screen shows. ``apply`` takes one event; it is called in one thread only.
 
     ``points`` figures of each kind are kept. ``hook``, if there is one, gets each event first.
@@ -99,18 +98,18 @@ class Store:
         self.ring = ring
         ring.separate_events()
         self.hook: Emit | None = None
-        self.counters = parts.CounterStore(points)
-        self.stress = parts.StressStore(points)
+        self.counters = parts.CounterHistory(points)
+        self.stress = parts.StressHistory(points)
         self.requests = parts.EventList[RequestTrace](2 * points)
         """Ten minutes of a cluster with two processes of clients."""
-        self.waits = parts.WaitStore(ring.table)
-        self.spied = SampleRing(ring.table, max_samples=500_000)
+        self.waits = parts.WaitHistory(ring.table)
+        self.runtime_samples = SampleRing(ring.table, max_samples=500_000)
         """Samples of py-spy, which are not perf's and never counted with them."""
-        self.spied.separate_events()
-        self.spied.show_event("py-spy")
-        self.activity = parts.ActivityStore(max(1, len(info.hosts)), points // 4)
-        self.tools = parts.ToolStore()
-        self.cluster = parts.ClusterStore(points)
+        self.runtime_samples.separate_events()
+        self.runtime_samples.show_event("py-spy")
+        self.activity = parts.ActivityHistory(max(1, len(info.hosts)), points // 4)
+        self.traces = parts.TraceReadings()
+        self.cluster = parts.ClusterHistory(points)
         self.markers = parts.EventList[Marker](500)
         self.logs = parts.EventList[LogLine](2000)
         self.collectors: dict[str, CollectorStatus] = {}
@@ -121,10 +120,10 @@ class Store:
         self.streams: deque[PipelineStats] = deque(maxlen=1000)
         """The last figures of each sample stream; a new stream counts from 0."""
         self.sample_rate = Series(points)
-        self.sampled = parts.Spans()
-        self.own: OwnUsage | None = None
-        self.own_over_time: deque[OwnUsage] = deque(maxlen=points)
-        self.places: dict[tuple[str, str], FunctionPlace] = {}
+        self.sampled_spans = parts.TimeSpans()
+        self.overhead: Overhead | None = None
+        self.overhead_history: deque[Overhead] = deque(maxlen=points)
+        self.locations: dict[tuple[str, str], FunctionLocation] = {}
         """Compiled functions by name and object."""
         self.sources = SourceIndex()
         self.targets: dict[str, Target] = {}
@@ -147,15 +146,17 @@ class Store:
             case SampleBatch():
                 self._add_samples(self.ring, event.samples)
                 if event.samples and (stats := self.pipeline) is not None:
-                    self.sampled.add(stats.time - stats.sampled, event.samples[-1].time)
-            case SpiedBatch():
-                self._add_samples(self.spied, event.samples)
+                    self.sampled_spans.add(
+                        stats.time - stats.sampled_seconds, event.samples[-1].time
+                    )
+            case RuntimeSampleBatch():
+                self._add_samples(self.runtime_samples, event.samples)
             case WaitBatch():
                 self._add_samples(self.waits.ring, event.samples)
             case WaitStats():
                 self.waits.add(event)
-            case ToolReading():
-                self.tools.add(event)
+            case TraceReading():
+                self.traces.add(event)
             case CounterReading():
                 self.counters.add(event)
             case NodeStatus():
@@ -172,7 +173,7 @@ class Store:
                 self.requests.add(event)
                 while self.requests.items[0].time < event.time - self.ring.seconds:
                     self.requests.items.popleft()
-            case FunctionPlace():
+            case FunctionLocation():
                 self._add_place(event)
             case FunctionSource():
                 self.sources.add_function(event)
@@ -184,9 +185,9 @@ class Store:
                 self.logs.add(event)
             case PipelineStats():
                 self._add_pipeline(event)
-            case OwnUsage():
-                self.own = event
-                self.own_over_time.append(event)
+            case Overhead():
+                self.overhead = event
+                self.overhead_history.append(event)
                 self.revision += 1
             case CollectorStatus():
                 self.collectors[event.collector] = event
@@ -201,13 +202,17 @@ class Store:
 
     def source_of(self, frame: Frame) -> str:
         """``file:line`` of a compiled function, '' if it was not looked up yet."""
-        place = self.places.get((frame.symbol, frame.object))
+        place = self.locations.get((frame.symbol, frame.object))
         return "" if place is None else f"{place.file}:{place.line}"
 
     def sampled_as(self, frame: Frame) -> Frame:
         """The function that samples name: that into which this one is inlined, or itself."""
-        place = self.places.get((frame.symbol, frame.object))
-        return frame if place is None or not place.within else replace(frame, symbol=place.within)
+        place = self.locations.get((frame.symbol, frame.object))
+        return (
+            frame
+            if place is None or not place.inlined_into
+            else replace(frame, symbol=place.inlined_into)
+        )
 
     def health(self, collector: str) -> CollectorStatus:
         """The newest status of a collector; STARTING before its first."""
@@ -215,7 +220,7 @@ class Store:
         return self.collectors.get(collector, starting)
 
     @property
-    def perf_starts(self) -> bool:
+    def is_perf_starting(self) -> bool:
         has_begun = self.pipeline is not None or self.ring.last_time is not None
         return not has_begun and self.health("perf_record").health is Health.STARTING
 
@@ -230,14 +235,14 @@ class Store:
         """The end of what views show. Time stands still when the last target has ended."""
         if self.ended is not None:
             return self.ended + 1.0  # with the marker of the end
-        latest = self.pipeline, self.stress.last, self.own
+        latest = self.pipeline, self.stress.last, self.overhead
         times = [self.info.started, *(event.time for event in latest if event is not None)]
         times += [reading.time for reading in self.cluster.usage.values()]
         times += [status.time for status in self.cluster.nodes.values()]
         return max(times)
 
     @property
-    def missing(self) -> list[str]:
+    def disconnected_hosts(self) -> list[str]:
         """Hosts without a connection."""
         return [status.host for status in self.hosts.values() if not status.connected]
 
@@ -250,13 +255,13 @@ class Store:
         """Of the stretch, in how much perf sampled what the ring still holds."""
         ring = self.ring
         if ring.first_time is None or ring.last_time is None:
-            return self.sampled.within(start, end)
+            return self.sampled_spans.within(start, end)
         start = max(start, ring.first_time if ring.dropped else ring.last_time - ring.seconds)
         # Old recordings do not tell.
         held = min(end, ring.last_time) - max(start, ring.first_time)
-        return self.sampled.within(start, end) or max(0.0, held)
+        return self.sampled_spans.within(start, end) or max(0.0, held)
 
-    def wall(self, time: float) -> float:
+    def wall_time(self, time: float) -> float:
         return time + self.info.wall_offset
 
     def _add_samples(self, ring: SampleRing, samples: tuple[StackSample, ...]) -> None:
@@ -266,13 +271,13 @@ class Store:
                 label_and_role = self.info.name_process(sample.comm, sample.pid), Role.OTHER
             ring.append(sample, *label_and_role)
 
-    def _add_place(self, place: FunctionPlace) -> None:
-        self.places[place.symbol, place.object] = place
+    def _add_place(self, place: FunctionLocation) -> None:
+        self.locations[place.symbol, place.object] = place
         if place.inlined:
             self.table.inlined[Frame(place.symbol, place.object, FrameKind.NATIVE)] = place.inlined
-        if len(self.places) > _MAX_PLACES:
-            oldest = next(iter(self.places))
-            del self.places[oldest]
+        if len(self.locations) > _MAX_PLACES:
+            oldest = next(iter(self.locations))
+            del self.locations[oldest]
             self.table.inlined.pop(Frame(*oldest, FrameKind.NATIVE), None)
 
     def _add_marker(self, marker: Marker) -> None:
@@ -313,7 +318,7 @@ class Store:
         events_before = before.events if before is not None else ()
         if stats.events and stats.events != events_before:
             self._follow_event(events_before, stats.events)
-        self.sampled.add(stats.time - stats.sampled, stats.time)
+        self.sampled_spans.add(stats.time - stats.sampled_seconds, stats.time)
         self.pipeline = stats
         self.revision += 1
 

@@ -44,7 +44,7 @@ class SourceIndex:
     def add_function(self, source: FunctionSource) -> None:
         """Add the recorded text of a function."""
         self.functions[source.symbol, source.file] = source
-        self._first_lines.setdefault((source.file, source.symbol), source.first)
+        self._first_lines.setdefault((source.file, source.symbol), source.first_line)
         self.revision += 1
 
     def add_file(self, path: str, text: SourceText) -> None:
@@ -68,8 +68,8 @@ class SourceIndex:
         if (path, number) in self._lines:
             return self._lines[path, number]
         source = self.functions.get((function, path))
-        if source is not None and 0 <= number - source.first < len(source.lines):
-            return source.lines[number - source.first]
+        if source is not None and 0 <= number - source.first_line < len(source.lines):
+            return source.lines[number - source.first_line]
         file = self._files.get(path)
         return None if file is None else file.line(number)
 
@@ -77,7 +77,7 @@ class SourceIndex:
         """Return the number and text of each line of a Python function; empty if it is unknown."""
         source = self.functions.get((function, path))
         if source is not None:
-            return list(enumerate(source.lines, source.first))
+            return list(enumerate(source.lines, source.first_line))
         file = self._files.get(path)
         if file is None:
             return []

@@ -15,12 +15,12 @@ from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Collection, Iterator
 from contextlib import closing, suppress
+from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
 from typing import TypeVar
 
 from kvtop.linux import gateway
-from kvtop.util.immutable import immutable
 
 _Answer = TypeVar("_Answer")
 MAGIC = b"\x7fELF"
@@ -52,7 +52,7 @@ class ElfError(Exception):
     """Not an ELF file of the kind that is read here."""
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class ElfSection:
     name: str
     type: int
@@ -239,7 +239,7 @@ def string_at(data: bytes, offset: int, max_length: int = 1000) -> str:
     return data[offset : end if end >= 0 else limit].decode(errors="replace")
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class SymbolTable:
     """Functions in order of their addresses: where they begin, their sizes, where names begin."""
 

@@ -18,10 +18,10 @@ import re
 import struct
 from bisect import bisect_right
 from collections.abc import Iterator
+from dataclasses import dataclass
 from functools import lru_cache
 
 from kvtop.symbols.elf import ElfError, ElfFile, ElfSection, read_object, string_at
-from kvtop.util.immutable import immutable
 
 GO_TABLE_SECTIONS = ".gopclntab", ".data.rel.ro.gopclntab"
 """Sections of which every Go program has one."""
@@ -33,7 +33,7 @@ _MAX_BUILD_INFO_BYTES = 1 << 20  # Kubernetes, with 200 modules, needs 20 kB
 _DEPENDENCY = re.compile(rb"\ndep\t(\S+)\t")
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class GoTable:
     """The function table of one file: ``pairs`` of (address, place of the function's record).
 

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import re
+from dataclasses import dataclass
 from pathlib import Path
 
 from kvtop.linux.procfs import proc_text
-from kvtop.util.immutable import immutable
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Runtime:
     """A run-time compiler and its remedies, in which ``{pid}`` stands for the process."""
 

@@ -18,6 +18,7 @@ from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Collection, Mapping
 from contextlib import closing, suppress
+from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
 
@@ -33,7 +34,6 @@ from kvtop.symbols.elf import (
     string_at,
     symbol_table,
 )
-from kvtop.util.immutable import immutable
 
 _EH_FRAME_HDR = struct.Struct("<4BiI")
 _VERSION, _COUNT_32, _TABLE_32 = 1, 0x03, 0x3B
@@ -50,7 +50,7 @@ _FLOAT_N_SUFFIX = re.compile(r"f\d+x?$")
 """The end of the names of <math.h>'s functions for _Float32, _Float64x and so on."""
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class FunctionStarts:
     """Where the functions of a stripped file begin, and the few names that are known."""
 

@@ -38,10 +38,10 @@ _READ_AHEAD_SECONDS = 3.0
 
 def shown_seconds(viewer: RunViewer) -> float:
     """Return how far back the charts and the role history reach."""
-    store, scope = viewer.store, viewer.scope
-    needed = min(store.newest - store.info.started, max(_DEFAULT_SPAN, scope.window))
+    state, scope = viewer.state, viewer.scope
+    needed = min(state.newest - state.info.started, max(_DEFAULT_SPAN, scope.window))
     if scope.range is not None:
-        needed = max(needed, store.newest - scope.range.start)
+        needed = max(needed, state.newest - scope.range.start)
     return next((seconds for seconds in SPANS if seconds >= needed), SPANS[-1])
 
 
@@ -54,11 +54,11 @@ class Chart(Pane):
     IS_FILLED: ClassVar[bool] = True
 
     def __init__(self, viewer: RunViewer) -> None:
-        super().__init__(viewer.store)
+        super().__init__(viewer.state)
         self.viewer = viewer
         self._tracks: list[Track] = []
         self._seconds = SPANS[0]
-        self._now = viewer.store.newest
+        self._now = viewer.state.newest
 
     def read_tracks(self, start: float) -> list[Track]:
         """Return the metrics to plot since ``start``; later ones are drawn over earlier ones."""
@@ -77,11 +77,11 @@ class Chart(Pane):
         return "Waiting for data"
 
     def data_revision(self) -> object:
-        store, viewer = self.store, self.viewer
-        return store.newest, store.markers.revision, viewer.label, viewer.scope
+        state, viewer = self.state, self.viewer
+        return state.newest, state.markers.revision, viewer.label, viewer.scope
 
     def update_data(self) -> None:
-        self._now = self.store.newest
+        self._now = self.state.newest
         self._seconds = shown_seconds(self.viewer)
         self._tracks = self.read_tracks(self._now - self._seconds - _READ_AHEAD_SECONDS)
 
@@ -144,7 +144,7 @@ class Chart(Pane):
         """Use the bottom of the frame as the time axis, with a marker for each event."""
         content_width = width - 2 * _PLOT_OFFSET
         plot_start = _PLOT_OFFSET + self.SCALE_WIDTH + 1
-        end_text = "now" if self.store.ended is None or self.store.info.has_cluster else "exit"
+        end_text = "now" if self.state.ended is None or self.state.info.has_cluster else "exit"
         axis_labels = [
             PlacedLabel(plot_start, text_label(f"-{span_text(self._seconds)}")),
             PlacedLabel(width - _PLOT_OFFSET - len(end_text), text_label(end_text)),
@@ -153,7 +153,7 @@ class Chart(Pane):
             return []
         axis = self._time_axis(content_width)
         markers_by_column = {}
-        for marker in filter(self.shows_marker, self.store.markers.items):
+        for marker in filter(self.shows_marker, self.state.markers.items):
             column = axis.column(marker.time) // DOTS_PER_COLUMN
             if 0 <= column < self._plot_width(content_width):
                 markers_by_column[plot_start + column] = marker
@@ -210,17 +210,17 @@ class ThroughputChart(Chart):
     SCALE_WIDTH = 5
 
     def read_tracks(self, start: float) -> list[Track]:
-        return [tracks.throughput(self.store, start)]
+        return [tracks.throughput(self.state, start)]
 
     def tick_text(self, value: float) -> str:
         return count(value)
 
     def shows_marker(self, marker: Marker) -> bool:
-        return marker.kind is not MarkerKind.ELECTION or not self.store.stress.timed
+        return marker.kind is not MarkerKind.ELECTION or not self.state.stress.has_latencies
 
     def status_labels(self) -> Sequence[Label]:
         labels = list(super().status_labels())
-        last = self.store.stress.last
+        last = self.state.stress.last
         if last is not None and last.errors and tracks.is_live(self.viewer):
             errors = count(round(last.errors / (last.interval or 1)))
             labels.append(text_label(f"{errors} errors/s", "bad bold"))
@@ -242,7 +242,7 @@ class LatencyChart(Chart):
     IS_FILLED = False
 
     def read_tracks(self, start: float) -> list[Track]:
-        return [tracks.median_latency(self.store, start), tracks.tail_latency(self.store, start)]
+        return [tracks.median_latency(self.state, start), tracks.tail_latency(self.state, start)]
 
     def scale_for(self, plotted: Sequence[float]) -> Scale:
         return log_scale(plotted)
@@ -263,7 +263,7 @@ class CpuChart(Chart):
     NAME = "CPU"
 
     def read_tracks(self, start: float) -> list[Track]:
-        return [tracks.cpu(self.store, start, self.viewer.label)]
+        return [tracks.cpu(self.state, start, self.viewer.label)]
 
     def scale_for(self, plotted: Sequence[float]) -> Scale:
         return linear_scale(plotted, min_top=1.0)
@@ -272,7 +272,7 @@ class CpuChart(Chart):
         return tracks.cpu_text(value)
 
     def shows_marker(self, marker: Marker) -> bool:
-        return self.store.stress.last is None
+        return self.state.stress.last is None
 
 
 class MemoryChart(Chart):
@@ -282,7 +282,7 @@ class MemoryChart(Chart):
     SCALE_WIDTH = 6
 
     def read_tracks(self, start: float) -> list[Track]:
-        return [tracks.memory(self.store, start, self.viewer.label)]
+        return [tracks.memory(self.state, start, self.viewer.label)]
 
     def scale_for(self, plotted: Sequence[float]) -> Scale:
         gigabyte, megabyte = 1e9, 1e6

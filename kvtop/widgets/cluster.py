@@ -149,22 +149,22 @@ class ClusterPane(TargetTable):
         self._pinned_fault_was_seen = False
 
     def data_revision(self) -> object:
-        return self.store.cluster.revision, self.viewer.label, self.viewer.scope
+        return self.state.cluster.revision, self.viewer.label, self.viewer.scope
 
     def update_data(self) -> None:
-        self._health = assess_cluster(self.store)
-        self.read_cpu_usage(self.store.cluster.nodes)
-        self.update_items(sorted(self.store.cluster.nodes))
+        self._health = assess_cluster(self.state)
+        self.read_cpu_usage(self.state.cluster.nodes)
+        self.update_items(sorted(self.state.cluster.nodes))
         if not self._user_moved_cursor:
             self._release_recovered_node()
-            self.select(self._pinned or self.store.cluster.leader or self.chosen)
+            self.select(self._pinned or self.state.cluster.leader or self.chosen)
 
     def rows_needed(self) -> int:
-        is_starting = not self.store.cluster.nodes and not self.store.info.watched
+        is_starting = not self.state.cluster.nodes and not self.state.info.watched
         return 1 + self.viewer.session.config.nodes if is_starting else super().rows_needed()
 
     def _release_recovered_node(self) -> None:
-        node = self.store.cluster.nodes.get(self._pinned or "")
+        node = self.state.cluster.nodes.get(self._pinned or "")
         if node is not None and _is_faulty(node):
             self._pinned_fault_was_seen = True
         elif self._pinned_fault_was_seen:
@@ -205,7 +205,7 @@ class ClusterPane(TargetTable):
     # Faults
 
     def _fault_keys(self) -> dict[str, FaultKey]:
-        node = self.store.cluster.nodes.get(self.chosen or "")
+        node = self.state.cluster.nodes.get(self.chosen or "")
         if node is None:
             return {}
         supported = self.viewer.session.supported_faults
@@ -222,7 +222,7 @@ class ClusterPane(TargetTable):
 
     def action_fault(self, key: str) -> None:
         """Inject or undo the fault of a key on the selected node."""
-        node = self.store.cluster.nodes.get(self.chosen or "")
+        node = self.state.cluster.nodes.get(self.chosen or "")
         action = None if node is None else fault_keys(node).get(key)
         if action is not None:
             self._pinned = self.chosen
@@ -259,11 +259,11 @@ class ClusterPane(TargetTable):
         return max(14, self.inner_width // 5)
 
     def row(self, item: str) -> Row:
-        node = self.store.cluster.nodes[item]
+        node = self.state.cluster.nodes[item]
         look = _look_of(node)
         color = look.style.split()[0]
-        changes = list(self.store.cluster.role_history.get(item, ()))
-        history = partial(role_history, changes, self.store.newest, shown_seconds(self.viewer))
+        changes = list(self.state.cluster.role_history.get(item, ()))
+        history = partial(role_history, changes, self.state.newest, shown_seconds(self.viewer))
         return (
             self.usage_cells(item, color)
             | self._log_cells(node, color)

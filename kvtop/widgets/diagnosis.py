@@ -52,9 +52,9 @@ class DiagnosisPane(Pane):
     """
 
     def __init__(self, viewer: RunViewer) -> None:
-        super().__init__(viewer.store)
+        super().__init__(viewer.state)
         self._viewer = viewer
-        self.quality = ProfileQuality(viewer.store)
+        self.quality = ProfileQuality(viewer.state)
         self.findings: Sequence[Finding] = ()
         """The problems, the worst first; without any, the summary."""
         self._cursor = 0
@@ -69,7 +69,7 @@ class DiagnosisPane(Pane):
         self.findings = _shown_findings(diagnosis)
         self._pending = (session.epilogue if session.ended else "") or diagnosis.pending
         self._quality_problem = self.quality.problem(_unsymbolized_share(diagnosis))
-        return self.findings, self._pending, self._quality_problem, self.store.sources.revision
+        return self.findings, self._pending, self._quality_problem, self.state.sources.revision
 
     def update_data(self) -> None:
         self._cursor = max(0, min(self._cursor, len(self.findings) - 1))
@@ -144,7 +144,7 @@ class DiagnosisPane(Pane):
         function = finding.function
         if function is None:
             return []
-        code = self.store.sources.line(function.file, function.line, function.frame.symbol)
+        code = self.state.sources.line(function.file, function.line, function.frame.symbol)
         if not code or not code.strip():
             return []
         location = safe_text(f"{function.file.rpartition('/')[2]}:{function.line}")

@@ -48,21 +48,21 @@ class Header(Pane, can_focus=False):
     """
 
     def __init__(self, viewer: RunViewer) -> None:
-        super().__init__(viewer.store)
+        super().__init__(viewer.state)
         self._viewer = viewer
 
     def data_revision(self) -> object:
-        return self.store.info.title, self._items()
+        return self.state.info.title, self._items()
 
     def _items(self) -> list[_Item]:
-        store, viewer = self.store, self._viewer
+        state, viewer = self.state, self._viewer
         items = self._state()
         if viewer.label is not None:
             items.append(_Item(f" only {safe_text(viewer.label)} (esc: all) ", "brand"))
-        items.append(_Item(f"up {moment(store.newest - store.info.started)[1:]}", rank=1))
-        if store.pipeline is not None:
-            items.append(_Item(store.pipeline.rate_text, rank=3))
-        shown_time = time_text(store, viewer.scope)
+        items.append(_Item(f"up {moment(state.newest - state.info.started)[1:]}", rank=1))
+        if state.pipeline is not None:
+            items.append(_Item(state.pipeline.rate_text, rank=3))
+        shown_time = time_text(state, viewer.scope)
         if viewer.scope.range is None or viewer.paused:
             items.append(_Item(shown_time, rank=2))
         else:
@@ -72,7 +72,7 @@ class Header(Pane, can_focus=False):
     def _state(self) -> list[_Item]:
         """Return the badge for the present state. Nothing is called healthy on a guess."""
         session = self._viewer.session
-        health = assess_cluster(self.store)
+        health = assess_cluster(self.state)
         if health is not None:
             return [_Item(*_CLUSTER_BADGES[health.condition])]
         if session.ended:
@@ -83,7 +83,7 @@ class Header(Pane, can_focus=False):
         return []
 
     def draw(self, width: int, height: int) -> list[Strip]:
-        title, items = safe_text(self.store.info.title), self._items()
+        title, items = safe_text(self.state.info.title), self._items()
         room = width - len(_BRAND) - 2
         title_width = min(width_of(title), room // 2)
         while len(items) > 1 and title_width + _width_of(items) > room:

@@ -5,7 +5,7 @@ Screens and panes add keys in their own ``KEYS``. Commands without a key are lis
 
 from __future__ import annotations
 
-from kvtop.util.immutable import immutable
+from dataclasses import dataclass
 
 _SHOWN = {
     "up": "↑", "down": "↓", "left": "←", "right": "→", "pageup": "pgup", "pagedown": "pgdn",
@@ -15,7 +15,7 @@ _SHOWN = {
 }  # fmt: skip
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Key:
     """A key and the action that it runs, or several: "up down" runs "cursor(-1) cursor(1)"."""
 

@@ -19,7 +19,7 @@ class OutputPane(Pane):
     DEFAULT_CSS = "OutputPane { padding: 0 1; }"
 
     def __init__(self, viewer: RunViewer) -> None:
-        super().__init__(viewer.store)
+        super().__init__(viewer.state)
         self._session = viewer.session
 
     @property

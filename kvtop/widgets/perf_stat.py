@@ -18,7 +18,7 @@ from kvtop.events import ProcessActivity
 from kvtop.profile.ring import host_of
 from kvtop.profile.series import Points
 from kvtop.state.history import MIN_SHARE_NOT_MULTIPLEXED
-from kvtop.state.run_state import Store
+from kvtop.state.run_state import RunState
 from kvtop.util.formatting import MISSING, integer_text, number, percent_text, size_text
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets import tracks
@@ -64,19 +64,19 @@ def _per_second(amount: float | None, activity: ProcessActivity) -> float | None
 _PROC_METRICS: Mapping[
     str, tuple[Callable[[ProcessActivity], float | None], Callable[[float | None], str]]
 ] = {
-    "run-queue wait": (lambda process: process.cpu_wait, tracks.cpu_text),
-    "read/write calls": (lambda process: _per_second(process.io_calls, process), integer_text),
-    "read/write bytes": (lambda process: _per_second(process.io_bytes, process), size_text),
-    "disk read": (lambda process: _per_second(process.disk_read, process), size_text),
+    "run-queue wait": (lambda process: process.run_queue_length, tracks.cpu_text),
+    "read/write calls": (lambda process: _per_second(process.io.calls, process), integer_text),
+    "read/write bytes": (lambda process: _per_second(process.io.total_bytes, process), size_text),
+    "disk read": (lambda process: _per_second(process.io.disk_read_bytes, process), size_text),
 }
 
 
-def counter_tracks(store: Store, start: float, label: str | None) -> Iterator[Track]:
+def counter_tracks(state: RunState, start: float, label: str | None) -> Iterator[Track]:
     """Yield the rows of the pane since ``start``, for one process or host or for all."""
-    unsupported = store.counters.unsupported
+    unsupported = state.counters.unsupported
     rates = {
-        event: time_series.counter_rate(store, event, start, label)
-        for event in store.counters.events
+        event: time_series.counter_rate(state, event, start, label)
+        for event in state.counters.events
         if event not in unsupported
     }
     for event, points in rates.items():
@@ -84,19 +84,19 @@ def counter_tracks(store: Store, start: float, label: str | None) -> Iterator[Tr
         for name, ratio in RATIOS.items():
             if ratio.numerator == event and ratio.denominator in rates:
                 yield Track(name, ratio.show, _divided(points, rates[ratio.denominator]))
-    if store.cluster.fdatasyncs:
-        yield Track("fdatasync", integer_text, time_series.fdatasync_rate(store, start, label))
-    if store.activity.processes:
+    if state.cluster.fdatasyncs:
+        yield Track("fdatasync", integer_text, time_series.fdatasync_rate(state, start, label))
+    if state.activity.processes:
         for name, (metric, show) in _PROC_METRICS.items():
-            yield Track(name, show, time_series.activity_metric(store, metric, start, label))
+            yield Track(name, show, time_series.activity_metric(state, metric, start, label))
 
 
-def is_estimate(store: Store, name: str, label: str | None) -> bool:
+def is_estimate(state: RunState, name: str, label: str | None) -> bool:
     """Return whether perf scaled a row's events, because they had to share a hardware counter."""
     ratio = RATIOS.get(name)
     events = (name,) if ratio is None else (ratio.numerator, ratio.denominator)
-    labels = time_series.shown_labels(store, store.counters.labels, label)
-    readings = (store.counters.last(target, event) for target in labels for event in events)
+    labels = time_series.shown_labels(state, state.counters.labels, label)
+    readings = (state.counters.last(target, event) for target in labels for event in events)
     return any(
         reading.running < MIN_SHARE_NOT_MULTIPLEXED
         for reading in readings
@@ -128,24 +128,24 @@ class PerfStatPane(LiveTable[Track]):
     sort_key = None
 
     def __init__(self, viewer: RunViewer) -> None:
-        super().__init__(viewer.store)
+        super().__init__(viewer.state)
         self._viewer = viewer
-        self._start = self._end = viewer.store.newest
+        self._start = self._end = viewer.state.newest
         self._tracks_by_target: dict[str, dict[str, Track]] = {}
 
     def data_revision(self) -> object:
-        return self.store.newest, self._viewer.label, self._viewer.scope
+        return self.state.newest, self._viewer.label, self._viewer.scope
 
     def update_data(self) -> None:
         self._start, self._end = tracks.shown_time(self._viewer)
         self._tracks_by_target = {}
-        self.update_items(list(counter_tracks(self.store, self._start, self._viewer.label)))
+        self.update_items(list(counter_tracks(self.state, self._start, self._viewer.label)))
 
     def status_labels(self) -> Sequence[Label]:
         return [text_label("per second" if tracks.is_live(self._viewer) else "avg per second")]
 
     def footer_labels(self) -> Sequence[Label]:
-        unsupported = self.store.counters.unsupported
+        unsupported = self.state.counters.unsupported
         if "cycles" in unsupported:
             return [text_label("no hardware counters")]
         if unsupported:
@@ -168,15 +168,15 @@ class PerfStatPane(LiveTable[Track]):
 
     def _target_columns(self) -> list[Column]:
         """Return a column for each process if all fit: a few of them would look like all."""
-        store = self.store
-        labels = time_series.shown_labels(store, store.counters.labels, self._viewer.label)
-        labels = [label for label in labels if label in store.targets]
+        state = self.state
+        labels = time_series.shown_labels(state, state.counters.labels, self._viewer.label)
+        labels = [label for label in labels if label in state.targets]
         if len(labels) < 2:
             return []
         targets_per_host = Counter(map(host_of, labels))
         columns = []
         for label in labels:
-            is_alone_on_host = store.info.hosts and targets_per_host[host_of(label)] == 1
+            is_alone_on_host = state.info.hosts and targets_per_host[host_of(label)] == 1
             name = host_of(label) if is_alone_on_host else label
             title = clip_middle(safe_text(name), _MAX_TARGET_WIDTH)
             columns.append(Column(f"target {label}", title, max(_VALUE_WIDTH, len(title)), rank=2))
@@ -219,14 +219,14 @@ class PerfStatPane(LiveTable[Track]):
         if label not in self._tracks_by_target:
             is_live = tracks.is_live(self._viewer)
             start = self._end - 2 * time_series.MAX_AGE_SECONDS if is_live else self._start
-            target_tracks = counter_tracks(self.store, start, label)
+            target_tracks = counter_tracks(self.state, start, label)
             self._tracks_by_target[label] = {track.name: track for track in target_tracks}
         return self._tracks_by_target[label][name]
 
     def _value_text(self, track: Track, label: str | None) -> str:
-        if self.store.info.has_cluster and not self.store.targets:
+        if self.state.info.has_cluster and not self.state.targets:
             return MISSING
         value = tracks.shown_value(track, self._viewer)
-        if value is not None and is_estimate(self.store, track.name, label):
+        if value is not None and is_estimate(self.state, track.name, label):
             return f"~{track.show(value)}"
         return track.show(value)

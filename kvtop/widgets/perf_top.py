@@ -94,26 +94,26 @@ class PerfTopPane(LiveTable[TopRow]):
     sort_key = "self"
 
     def __init__(self, viewer: RunViewer) -> None:
-        super().__init__(viewer.store)
+        super().__init__(viewer.state)
         self._viewer = viewer
         self.mode = Mode.FUNCTIONS
         self._user_chose_mode = False
         self._samples = 0
         self._has_trends = True
-        self._trends = FunctionTrends(viewer.store, TREND_CELLS)
+        self._trends = FunctionTrends(viewer.state, TREND_CELLS)
         self._trend_buckets: Sequence[Mapping[Frame, int] | None] | None = None
 
     # Data
 
     def data_revision(self) -> object:
-        store, viewer = self.store, self._viewer
+        state, viewer = self.state, self._viewer
         data = (
-            store.ring.revision,
-            store.spied.revision,
-            store.table.rename_count,
-            int(store.newest),
+            state.ring.revision,
+            state.runtime_samples.revision,
+            state.table.rename_count,
+            int(state.newest),
         )
-        return data, viewer.scope, viewer.label, self.mode, store.sources.revision
+        return data, viewer.scope, viewer.label, self.mode, state.sources.revision
 
     def update_data(self) -> None:
         if not self._user_chose_mode:
@@ -132,7 +132,7 @@ class PerfTopPane(LiveTable[TopRow]):
         session, scope = self._viewer.session, self._viewer.scope
         findings = session.diagnosis(scope).findings
         blamed = findings[0].function if findings else None
-        if blamed is None or self.store.info.has_cluster:
+        if blamed is None or self.state.info.has_cluster:
             return
         waits = session.wait_functions(scope)
         waits_there = any(wait.function and wait.function.frame == blamed.frame for wait in waits)
@@ -147,13 +147,13 @@ class PerfTopPane(LiveTable[TopRow]):
         return [TopRow(_with_line(row), row.self_share, row.total_share) for row in table.functions]
 
     def _symbol_rows(self) -> list[TopRow]:
-        viewer, store = self._viewer, self.store
-        counts = store.ring.stack_counts(viewer.scope.filter(store.newest, viewer.label))
+        viewer, state = self._viewer, self.state
+        counts = state.ring.stack_counts(viewer.scope.filter(state.newest, viewer.label))
         samples = self._samples = sum(counts.values())
         self._has_trends = True
         return [
             TopRow(symbol.frame, symbol.self_weight / samples, symbol.total / samples)
-            for symbol in hotspots(store.table, counts)
+            for symbol in hotspots(state.table, counts)
         ]
 
     def _wait_rows(self) -> list[TopRow]:
@@ -197,7 +197,7 @@ class PerfTopPane(LiveTable[TopRow]):
         """Return what the percentages are shares of."""
         if self.mode is Mode.WAITS:
             return "of non-idle time"
-        event = shown_event(self.store.ring)
+        event = shown_event(self.state.ring)
         samples = plural(self._samples, "sample")
         return samples if not event or is_cpu_time(event) else f"{samples} of {safe_text(event)}"
 
@@ -262,7 +262,7 @@ class PerfTopPane(LiveTable[TopRow]):
         if item.state is not None:
             row["state"] = Cell(_WAIT_NAMES[item.state])
         if item.frame is not None:
-            row["name"] = Cell("", function=self.store.table.display_frame(item.frame).symbol)
+            row["name"] = Cell("", function=self.state.table.display_frame(item.frame).symbol)
             row["trend"] = Cell("", draw=partial(self._trend, item.frame.function, style))
         return row
 
@@ -275,7 +275,7 @@ class PerfTopPane(LiveTable[TopRow]):
         if item.frame is None:
             return ""
         if self.mode is Mode.SYMBOLS:
-            return object_name(self.store.table.display_frame(item.frame).object)
+            return object_name(self.state.table.display_frame(item.frame).object)
         return location(self._viewer, item.frame)
 
     def _trend(self, frame: Frame, style: str, width: int) -> list[Span]:
@@ -295,7 +295,7 @@ class PerfTopPane(LiveTable[TopRow]):
             return wrap("No thread was blocked, other than while idle", width)
         if self.complaint():
             return []
-        return ["Starting perf" if self.store.perf_starts else "No CPU samples"]
+        return ["Starting perf" if self.state.is_perf_starting else "No CPU samples"]
 
     # Keys
 

@@ -8,7 +8,7 @@ from typing import ClassVar
 from textual.strip import Strip
 
 from kvtop.events import ListedProcess
-from kvtop.state.run_state import Store
+from kvtop.state.run_state import RunState
 from kvtop.util.formatting import percent_text, size_text
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets.keys import Key
@@ -36,8 +36,8 @@ class ProcessPicker(LiveTable[ListedProcess]):
 
     sort_key = "wants"
 
-    def __init__(self, store: Store) -> None:
-        super().__init__(store)
+    def __init__(self, state: RunState) -> None:
+        super().__init__(state)
         self.marked: set[int] = set()  # PIDs
 
     def data_revision(self) -> object:
@@ -85,7 +85,7 @@ class ProcessPicker(LiveTable[ListedProcess]):
             "mark": Cell("●" if item.pid in self.marked else "", "good"),
             "pid": figure(str, item.pid, "bold"),
             "user": Cell(safe_text(item.user, 40)),
-            "wants": figure(percent_text, (item.cpu_percent + item.lacks_percent) / 100),
+            "wants": figure(percent_text, (item.cpu_percent + item.run_queue_percent) / 100),
             "cpu": figure(percent_text, item.cpu_percent / 100),
             "rss": figure(size_text, item.rss),
             "command": Cell(_FOLDERS.sub("", safe_text(item.command))),

@@ -30,7 +30,7 @@ class TargetTable(LiveTable[str]):
     DEFAULT_CSS = "TargetTable { padding: 0 1; }"
 
     def __init__(self, viewer: RunViewer) -> None:
-        super().__init__(viewer.store)
+        super().__init__(viewer.state)
         self.viewer = viewer
         self._cpu_points: dict[str, Points] = {}
         self._trend_top = _MIN_TREND_TOP_CORES
@@ -45,16 +45,16 @@ class TargetTable(LiveTable[str]):
 
     def usage(self, label: str) -> ProcessUsage | None:
         """Return the newest reading of /proc, unless it is of an earlier process of this name."""
-        usage, target = self.store.cluster.usage.get(label), self.store.targets.get(label)
+        usage, target = self.state.cluster.usage.get(label), self.state.targets.get(label)
         if usage is None or target is None or usage.pid != target.pid:
             return None
-        return None if host_of(label) in self.store.missing else usage
+        return None if host_of(label) in self.state.disconnected_hosts else usage
 
     def read_cpu_usage(self, labels: Iterable[str]) -> None:
         """Read the CPU usage of these processes for `cpu_cores` and `usage_cells`."""
         start, _ = tracks.shown_time(self.viewer)
         self._cpu_points = {
-            label: time_series.process_cpu_cores(self.store, start, label) for label in labels
+            label: time_series.process_cpu_cores(self.state, start, label) for label in labels
         }
         all_points = chain.from_iterable(self._cpu_points.values())
         self._trend_top = max([_MIN_TREND_TOP_CORES, *(cores or 0.0 for _, cores in all_points)])
@@ -71,7 +71,7 @@ class TargetTable(LiveTable[str]):
         usage = self.usage(label)
         start, end = tracks.shown_time(self.viewer)
         points = self._cpu_points[label]
-        wait_percent = None if usage is None else self.store.activity.cpu_wait(usage.pid)
+        wait_percent = None if usage is None else self.state.activity.run_queue_percent(usage.pid)
         return {
             "name": Cell(safe_text(label), "accent bold" if label == self.viewer.label else "bold"),
             "cpu": figure(tracks.cpu_text, self.cpu_cores(label)),
@@ -116,10 +116,10 @@ class ProcessesPane(TargetTable):
 
     def data_revision(self) -> object:
         viewer = self.viewer
-        return self.store.newest, tuple(self.store.targets), viewer.label, viewer.scope
+        return self.state.newest, tuple(self.state.targets), viewer.label, viewer.scope
 
     def update_data(self) -> None:
-        targets = self.store.targets
+        targets = self.state.targets
         self._root_commands |= {
             label: target.command for label, target in targets.items() if target.parent is None
         }
@@ -135,15 +135,15 @@ class ProcessesPane(TargetTable):
         return [widened(name, map(safe_text, self.items)), *others]
 
     def status_labels(self) -> Sequence[Label]:
-        if len(self.store.targets) < 2:
+        if len(self.state.targets) < 2:
             return []
-        return [text_label(plural(len(self.store.targets), "process", "processes"))]
+        return [text_label(plural(len(self.state.targets), "process", "processes"))]
 
     def footer_labels(self) -> Sequence[Label]:
         return [self.filter_label()] if self.has_focus and len(self.items) > 1 else []
 
     def row(self, item: str) -> Row:
-        usage, target = self.usage(item), self.store.targets.get(item)
+        usage, target = self.usage(item), self.state.targets.get(item)
         state = self._state(item, usage)
         command = self._root_commands.get(item, "") if target is None else target.command
         return self.usage_cells(item, "first") | {
@@ -153,8 +153,8 @@ class ProcessesPane(TargetTable):
         }
 
     def _state(self, label: str, usage: ProcessUsage | None) -> str:
-        if host_of(label) in self.store.missing:
+        if host_of(label) in self.state.disconnected_hosts:
             return "no host"
-        if label not in self.store.targets:
+        if label not in self.state.targets:
             return "exited"
         return "" if usage is None else usage.status

@@ -40,7 +40,7 @@ class RequestTable(LiveTable[Request]):
     sort_key = "total"
 
     def __init__(self, viewer: RunViewer, waterfall: Waterfall) -> None:
-        super().__init__(viewer.store, id="requests")
+        super().__init__(viewer.state, id="requests")
         self._viewer = viewer
         self._waterfall = waterfall
         self._time_text = ""
@@ -77,7 +77,7 @@ class RequestTable(LiveTable[Request]):
             "part": figure(duration_text, item.longest_stage.seconds),
             "kind": Cell(item.kind, "dim"),
             "client": Cell(item.client, "dim"),
-            "time": Cell(clock_text(self.store.wall(item.began)), "dim", value=item.began),
+            "time": Cell(clock_text(self.state.wall_time(item.began)), "dim", value=item.began),
         }
 
     def empty_text(self, width: int) -> list[str]:

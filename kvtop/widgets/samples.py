@@ -35,9 +35,9 @@ def share_text(weight: int, total: int, unit: str = "samples") -> str:
 
 def samples(viewer: Viewer) -> MergedStacks:
     """Return the CPU samples of the viewer's target and time window."""
-    store = viewer.store
-    window = viewer.scope.filter(store.newest, viewer.label)
-    return merged_stacks(store.ring, store.spied, window)
+    state = viewer.state
+    window = viewer.scope.filter(state.newest, viewer.label)
+    return merged_stacks(state.ring, state.runtime_samples, window)
 
 
 class Caller(NamedTuple):
@@ -131,7 +131,7 @@ def location(viewer: Viewer, frame: Frame, detailed: bool = False) -> str:
     if detailed or category(frame) is Category.APPLICATION:
         source = viewer.source_of(frame)
     else:
-        source = viewer.store.source_of(frame)
+        source = viewer.state.source_of(frame)
     if source:
         return source if detailed else source.rpartition("/")[2]
-    return place(viewer.store.sources, viewer.store.table.display_frame(frame), full=detailed)
+    return place(viewer.state.sources, viewer.state.table.display_frame(frame), full=detailed)

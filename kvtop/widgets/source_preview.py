@@ -39,8 +39,8 @@ class _Source:
             if frame.kind is FrameKind.MANAGED and not self.line:
                 self.line = text.python_function(frame.symbol).first
         elif recorded is not None:
-            self.lines = ("",) * (recorded.first - 1) + recorded.lines
-            self.line = self.line or recorded.first
+            self.lines = ("",) * (recorded.first_line - 1) + recorded.lines
+            self.line = self.line or recorded.first_line
 
 
 class SourcePreview(Pane):
@@ -50,7 +50,7 @@ class SourcePreview(Pane):
     DEFAULT_CSS = "SourcePreview { padding: 0 1; }"
 
     def __init__(self, viewer: RunViewer, perf_top: PerfTopPane) -> None:
-        super().__init__(viewer.store)
+        super().__init__(viewer.state)
         self._viewer = viewer
         self._perf_top = perf_top
         self._frame: Frame | None = None
@@ -58,9 +58,9 @@ class SourcePreview(Pane):
         self._source: _Source | None = None
 
     def data_revision(self) -> object:
-        store, row = self.store, self._perf_top.chosen
+        state, row = self.state, self._perf_top.chosen
         self._frame = None if row is None else row.frame
-        return self._frame, int(store.newest), self._viewer.scope, store.sources.revision
+        return self._frame, int(state.newest), self._viewer.scope, state.sources.revision
 
     def update_data(self) -> None:
         frame, viewer = self._frame, self._viewer
@@ -70,18 +70,18 @@ class SourcePreview(Pane):
         if self._perf_top.mode is Mode.WAITS:
             counts = microseconds(viewer.session.diagnosis(viewer.scope).breakdown.active)
         elif self._perf_top.mode is Mode.SYMBOLS:
-            counts = self.store.ring.stack_counts(
-                viewer.scope.filter(self.store.newest, viewer.label)
+            counts = self.state.ring.stack_counts(
+                viewer.scope.filter(self.state.newest, viewer.label)
             )
         else:
             counts = dict(viewer.session.cpu_functions(viewer.scope, viewer.label).counts)
-        self._function = function_in(self.store.table, counts, frame)
-        self._source = _Source(self.store.sources, frame, viewer.source_of(frame))
+        self._function = function_in(self.state.table, counts, frame)
+        self._source = _Source(self.state.sources, frame, viewer.source_of(frame))
 
     def status_labels(self) -> Sequence[Label]:
         if self._frame is None:
             return []
-        symbol = self.store.table.display_frame(self._frame).symbol
+        symbol = self.state.table.display_frame(self._frame).symbol
         return [text_label(symbol, "bold"), text_label(location(self._viewer, self._frame))]
 
     def footer_labels(self) -> Sequence[Label]:

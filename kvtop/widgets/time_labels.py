@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvtop.profile.scope import Scope, TimeRange
-from kvtop.state.run_state import Store
+from kvtop.state.run_state import RunState
 from kvtop.util.formatting import clock, span_text
 
 
@@ -16,9 +16,9 @@ def range_text(range: TimeRange, wall_offset: float) -> str:
     return f"{clock_text(range.start + wall_offset)}–{clock_text(range.end + wall_offset)}"
 
 
-def time_text(store: Store, scope: Scope) -> str:
+def time_text(state: RunState, scope: Scope) -> str:
     """Return "last 30s", less while the run is younger, or a chosen time as start and end."""
     if scope.range is not None:
-        return range_text(scope.range, store.info.wall_offset)
-    age = max(1, round(store.newest - store.info.started))
+        return range_text(scope.range, state.info.wall_offset)
+    age = max(1, round(state.newest - state.info.started))
     return f"last {span_text(min(scope.window, age))}"

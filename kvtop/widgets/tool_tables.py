@@ -17,13 +17,12 @@ from kvtop.events.trace import (
     LockRow,
     MemoryRow,
     QueueRow,
-    Recording,
     Row,
     SyscallRow,
-    Tool,
+    TraceCoverage,
+    TraceView,
 )
 from kvtop.profile.labels import object_name
-from kvtop.util.immutable import immutable
 
 Who = Callable[[int, str], str]
 """What a process is called, by its PID and name."""
@@ -58,8 +57,8 @@ class ToolLine:
             case LockRow():
                 self._add(row.waits)
             case QueueRow():
-                self._add(Latency(row.runs, row.runs, row.waited, row.longest))
-                self.ran += row.ran
+                self._add(Latency(row.timeslices, row.timeslices, row.wait_seconds, row.longest))
+                self.ran += row.cpu_seconds
             case BlockRow():
                 self._add(row.requests)
                 self.size += row.size
@@ -125,12 +124,12 @@ TEXTS = {
     "thread": TextColumn("thread", 20, grow=1),
     "who": TextColumn("process", 12),
 }
-Figure = tuple[str, Callable[[ToolLine, Recording], float | None]]
+Figure = tuple[str, Callable[[ToolLine, TraceCoverage], float | None]]
 FIGURES: dict[str, Figure] = {
-    "rate": ("count", lambda line, recording: recording.each_second(line.count)),
-    "size": ("bytes", lambda line, recording: recording.each_second(line.size)),
-    "ran": ("share", lambda line, recording: recording.each_second(line.ran)),
-    "queued": ("share", lambda line, recording: recording.each_second(line.total)),
+    "rate": ("count", lambda line, recording: recording.per_second(line.count)),
+    "size": ("bytes", lambda line, recording: recording.per_second(line.size)),
+    "ran": ("share", lambda line, recording: recording.per_second(line.ran)),
+    "queued": ("share", lambda line, recording: recording.per_second(line.total)),
     "total": ("seconds", lambda line, recording: line.total if line.timed else None),
     "average": ("seconds", lambda line, recording: line.average),
     "longest": ("seconds", lambda line, recording: line.longest),
@@ -142,7 +141,7 @@ FIGURES: dict[str, Figure] = {
 _TIMES = {"total": "total", "average": "mean", "longest": "longest"}
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class ToolTable:
     """``groupings`` are ways to merge rows, ``figures`` have their titles."""
 
@@ -153,30 +152,30 @@ class ToolTable:
 
 
 TABLES = {
-    Tool.SYSCALLS: ToolTable(
+    TraceView.SYSCALLS: ToolTable(
         "System calls",
         (("call",), ("who", "call", "file"), ("who", "thread"), ("who", "thread", "call")),
         {"rate": "calls/s", "failed": "errors"} | _TIMES,
     ),
-    Tool.LOCKS: ToolTable(
+    TraceView.LOCKS: ToolTable(
         "Locks",
         (("kind", "caller", "object"), ("who", "kind", "caller", "object"), ("kind",)),
         {"rate": "waits/s"} | _TIMES,
         "futex: a lock of the program; others are locks in the kernel",
     ),
-    Tool.RUN_QUEUE: ToolTable(
+    TraceView.RUN_QUEUE: ToolTable(
         "Run queue",
         (("who", "thread"), ("who",)),
         {"rate": "runs/s", "ran": "ran", "queued": "waited"} | _TIMES,
         "waited: could run, but had no CPU",
     ),
-    Tool.BLOCK_IO: ToolTable(
+    TraceView.BLOCK_IO: ToolTable(
         "Disks of this machine",
         (("device", "operation"), ("device", "operation", "comm"), ("device",)),
         {"rate": "reqs/s", "size": "bytes/s", "failed": "errors"} | _TIMES,
         "of every process of the machine",
     ),
-    Tool.MEMORY: ToolTable(
+    TraceView.MEMORY: ToolTable(
         "Memory",
         (("access",), ("symbol", "object", "access")),
         {"weight": "weight", "samples": "samples"},

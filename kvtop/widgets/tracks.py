@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvtop.analysis import time_series
-from kvtop.state.run_state import Store
+from kvtop.state.run_state import RunState
 from kvtop.util.formatting import duration_text, integer_text, percent_text, size_text
 from kvtop.widgets.toolkit.plot import Track
 from kvtop.widgets.viewer import RunViewer
@@ -14,42 +14,42 @@ def cpu_text(cores: float | None) -> str:
     return percent_text(cores, 0)
 
 
-def throughput(store: Store, start: float) -> Track:
+def throughput(state: RunState, start: float) -> Track:
     """Return the operations per second of a cluster."""
-    name = "ops/s" if store.stress.timed else "commits/s"
-    return Track(name, integer_text, store.stress.rate.since(start), "first")
+    name = "ops/s" if state.stress.has_latencies else "commits/s"
+    return Track(name, integer_text, state.stress.rate.since(start), "first")
 
 
-def median_latency(store: Store, start: float) -> Track:
+def median_latency(state: RunState, start: float) -> Track:
     """Return the p50 latency that the clients measured."""
-    return Track("p50", duration_text, store.stress.p50.since(start), "third")
+    return Track("p50", duration_text, state.stress.p50.since(start), "third")
 
 
-def tail_latency(store: Store, start: float) -> Track:
+def tail_latency(state: RunState, start: float) -> Track:
     """Return the p99 latency that the clients measured."""
-    return Track("p99", duration_text, store.stress.p99.since(start), "second", peaks=True)
+    return Track("p99", duration_text, state.stress.p99.since(start), "second", peaks=True)
 
 
-def cpu(store: Store, start: float, label: str | None) -> Track:
+def cpu(state: RunState, start: float, label: str | None) -> Track:
     """Return the CPU usage in cores."""
-    return Track("CPU", cpu_text, time_series.cpu_cores(store, start, label), "first")
+    return Track("CPU", cpu_text, time_series.cpu_cores(state, start, label), "first")
 
 
-def memory(store: Store, start: float, label: str | None) -> Track:
+def memory(state: RunState, start: float, label: str | None) -> Track:
     """Return the resident set size."""
-    points = time_series.resident_bytes(store, start, label)
+    points = time_series.resident_bytes(state, start, label)
     return Track("RSS", size_text, points, "third", peaks=True)
 
 
-def all_tracks(store: Store, start: float, label: str | None) -> list[Track]:
+def all_tracks(state: RunState, start: float, label: str | None) -> list[Track]:
     """Return every metric that has data since ``start``, the most important first."""
-    threads = time_series.activity_metric(store, lambda p: p.thread_count, start, label)
-    files = time_series.activity_metric(store, lambda p: p.files, start, label)
+    threads = time_series.activity_metric(state, lambda p: p.thread_count, start, label)
+    files = time_series.activity_metric(state, lambda p: p.io.open_files, start, label)
     tracks = [
-        throughput(store, start),
-        tail_latency(store, start),
-        cpu(store, start, label),
-        memory(store, start, label),
+        throughput(state, start),
+        tail_latency(state, start),
+        cpu(state, start, label),
+        memory(state, start, label),
         Track("threads", integer_text, threads, "third", peaks=True),
         Track("open files", integer_text, files, "third", peaks=True),
     ]
@@ -58,20 +58,20 @@ def all_tracks(store: Store, start: float, label: str | None) -> list[Track]:
 
 def is_live(viewer: RunViewer) -> bool:
     """Return whether panes show current values, and not a summary of a time in the past."""
-    if viewer.store.ended is not None and not viewer.store.info.has_cluster:
+    if viewer.state.ended is not None and not viewer.state.info.has_cluster:
         return False
     return viewer.scope.range is None or viewer.paused
 
 
 def shown_time(viewer: RunViewer) -> tuple[float, float]:
     """Return the start and end of the time window, without the part before the run began."""
-    start, end = viewer.scope.bounds(viewer.store.newest)
+    start, end = viewer.scope.bounds(viewer.state.newest)
     assert start is not None and end is not None
-    return max(start, viewer.store.info.started), end
+    return max(start, viewer.state.info.started), end
 
 
 def shown_value(track: Track, viewer: RunViewer) -> float | None:
     """Return the current value of a metric, or its mean or peak if a past time is shown."""
     if is_live(viewer):
-        return time_series.latest(track.points, viewer.store.newest)
+        return time_series.latest(track.points, viewer.state.newest)
     return track.value_between(*shown_time(viewer))

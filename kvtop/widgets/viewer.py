@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from kvtop.profile.frames import Frame
     from kvtop.profile.scope import Scope
     from kvtop.session.base import Session
-    from kvtop.state.run_state import Store
+    from kvtop.state.run_state import RunState
     from kvtop.widgets.flamegraph.comparisons import Baseline
     from kvtop.widgets.keys import Key
     from kvtop.workload.supervisor.protocol import Fault
@@ -26,7 +26,7 @@ class Viewer(Protocol):
     """The keys of all screens."""
 
     @property
-    def store(self) -> Store: ...
+    def state(self) -> RunState: ...
 
     scope: Scope
     """The time that every screen shows."""

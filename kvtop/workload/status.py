@@ -5,20 +5,19 @@ Times are seconds, sizes bytes; a figure that does not exist yet is None.
 
 from __future__ import annotations
 
-from dataclasses import asdict, is_dataclass
+from dataclasses import asdict, dataclass, is_dataclass
 from functools import cache
 from types import UnionType
 from typing import Any, get_args, get_origin, get_type_hints
 
 from kvtop.util.http_client import HttpConnection, HttpError
-from kvtop.util.immutable import immutable
 
 
 def node_name(node: int) -> str:
     return f"node{node}"
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class PeerProgress:
     """What the leader knows of one peer; ``state`` is probe, replicate or snapshot."""
 
@@ -32,7 +31,7 @@ class PeerProgress:
     snapshot_offset: int | None
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class NodeReport:
     """One node at one moment. Counts are since the process started.
 

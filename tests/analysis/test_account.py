@@ -14,13 +14,13 @@ from hypothesis import strategies as st
 from kvtop.analysis.wall_time.breakdown import Accountant, divide_waits, entries
 from kvtop.analysis.wall_time.process_totals import add_up
 from kvtop.analysis.wall_time.wait_state import State
-from kvtop.events import Doing
+from kvtop.events import WaitChannel
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.recording.player import Player
 from kvtop.recording.reader import Recording
-from tests.made_up.run import make_store
+from tests.factories.run import make_state
 
-WAITS = st.sampled_from([Doing.SLEEP, Doing.PEER, Doing.FUTEX, Doing.DISK])
+WAITS = st.sampled_from([WaitChannel.SLEEP, WaitChannel.PEER, WaitChannel.FUTEX, WaitChannel.DISK])
 SECONDS = st.floats(0.01, 1000)
 
 
@@ -30,7 +30,7 @@ SECONDS = st.floats(0.01, 1000)
     st.dictionaries(st.integers(0, 9), st.lists(WAITS, max_size=2, unique=True)),
 )
 def test_no_second_is_lost_or_counted_twice(
-    waits: dict[Doing, float], stacks: dict[int, int], fits: dict[int, list[Doing]]
+    waits: dict[WaitChannel, float], stacks: dict[int, int], fits: dict[int, list[WaitChannel]]
 ) -> None:
     found = list(divide_waits(waits, stacks, lambda stack: tuple(fits.get(stack, ()))))
     for doing, seconds in waits.items():
@@ -94,14 +94,14 @@ def test_real_threads_are_where_they_say_they_are(tmp_path: Path) -> None:
             one.kill()
     player = Player(Recording.open(recording))
     player.seek(player.end)
-    activity = player.store.activity
+    activity = player.state.activity
     start, end = activity.machine[0].time, activity.machine[-1].time
     processes = [
         one for told in activity.processes.values() if (one := add_up(told, start, end)) is not None
     ]
     holders = {told.lock_holder for one in processes for told in one.intervals}
     assert any(one.endswith(f"(PID {process.pid})") for one in holders)
-    accountant = Accountant(player.store)
+    accountant = Accountant(player.state)
     account = accountant.account(processes, start, end)
     clock = sum(told.thread_count * told.interval for one in processes for told in one.intervals)
     assert account.seconds == pytest.approx(clock, rel=0.03)
@@ -116,7 +116,7 @@ def test_real_threads_are_where_they_say_they_are(tmp_path: Path) -> None:
 
 
 def test_what_a_function_calls_is_of_libraries() -> None:
-    store = make_store()
+    state = make_state()
     frames = [
         Frame(name, "", FrameKind.MANAGED, file)
         for name, file in (
@@ -125,6 +125,6 @@ def test_what_a_function_calls_is_of_libraries() -> None:
             ("JSONDecoder.decode", "/usr/lib/python3.11/json/decoder.py"),
         )
     ]
-    of = [store.table.stack_id([store.table.intern(one) for one in frames[:n]]) for n in (2, 3)]
-    calls = [Accountant(store).summary(stack).calls for stack in of]
+    of = [state.table.stack_id([state.table.intern(one) for one in frames[:n]]) for n in (2, 3)]
+    calls = [Accountant(state).summary(stack).calls for stack in of]
     assert calls == [(), ("json.JSONDecoder.decode",)]

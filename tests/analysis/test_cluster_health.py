@@ -21,9 +21,9 @@ from kvtop.recording.player import Player
 from kvtop.recording.reader import Recording
 from kvtop.session.recorder import Recorder
 from kvtop.state.history import MAX_ROLE_CHANGES
-from tests.made_up.cluster import ENTRIES_PER_POLL, POLL_SECONDS, QUICK_FDATASYNC, FakeCluster
-from tests.made_up.run import START, make_store
-from tests.made_up.session import config
+from tests.factories.cluster import ENTRIES_PER_POLL, POLL_SECONDS, QUICK_FDATASYNC, FakeCluster
+from tests.factories.run import START, make_state
+from tests.factories.session import config
 
 Inject = Callable[[FakeCluster, str], None]
 OUTAGES = [
@@ -36,7 +36,7 @@ SILENT = {"state": NodeState.SILENT, "error": "connection refused"}
 
 
 def test_a_run_without_nodes_has_no_health() -> None:
-    assert assess_cluster(make_store()) is None
+    assert assess_cluster(make_state()) is None
 
 
 def test_a_cluster_without_problems_is_healthy() -> None:
@@ -50,12 +50,12 @@ def test_a_cluster_without_problems_is_healthy() -> None:
 
 
 def test_a_cluster_is_starting_until_its_first_election() -> None:
-    store = make_store()
-    store.apply(NodeStatus(START, "node0", 1, NodeState.UP, Role.CANDIDATE, term=1))
-    store.apply(NodeStatus(START, "node1", 2, NodeState.STARTING))
-    store.apply(NodeStatus(START, "node2", 3, NodeState.STARTING))
+    state = make_state()
+    state.apply(NodeStatus(START, "node0", 1, NodeState.UP, Role.CANDIDATE, term=1))
+    state.apply(NodeStatus(START, "node1", 2, NodeState.STARTING))
+    state.apply(NodeStatus(START, "node2", 3, NodeState.STARTING))
 
-    health = assess_cluster(store)
+    health = assess_cluster(state)
 
     assert health is not None
     assert (health.condition, health.problems) == (ClusterCondition.STARTING, ())
@@ -80,7 +80,7 @@ def test_a_lost_leader_is_not_the_leader(inject: Inject, kind: ProblemKind) -> N
 
     health = cluster.health
     assert health.condition is ClusterCondition.ELECTING
-    assert health.leader is cluster.store.cluster.leader is None
+    assert health.leader is cluster.state.cluster.leader is None
     assert [(p.node, p.kind, p.is_leader) for p in health.problems] == [("node0", kind, True)]
 
 
@@ -127,7 +127,7 @@ def test_an_election_is_timed_from_the_fault_to_the_win_and_not_to_the_poll() ->
     assert election is not None and election.is_exact
     assert (election.previous_leader, election.leader, election.term) == ("node0", "node2", 2)
     assert election.leaderless_seconds == pytest.approx(0.48)
-    assert cluster.store.markers.items[-1].text == "node2 elected (term 2) after 480 ms"
+    assert cluster.state.markers.items[-1].text == "node2 elected (term 2) after 480 ms"
 
 
 def test_an_election_that_only_polls_saw_is_marked_as_approximate() -> None:
@@ -136,7 +136,7 @@ def test_an_election_that_only_polls_saw_is_marked_as_approximate() -> None:
 
     cluster.elect("node2", after=1.2)
 
-    assert cluster.store.markers.items[-1].text == "node2 elected (term 2) after about 1.2 s"
+    assert cluster.state.markers.items[-1].text == "node2 elected (term 2) after about 1.2 s"
 
 
 def test_a_pause_that_the_leader_survived_is_not_part_of_a_later_election() -> None:
@@ -149,7 +149,7 @@ def test_a_pause_that_the_leader_survived_is_not_part_of_a_later_election() -> N
     cluster.kill("node0")
     cluster.elect("node1", after=0.3)
 
-    assert cluster.store.markers.items[-1].text == "node1 elected (term 2) after 300 ms"
+    assert cluster.state.markers.items[-1].text == "node1 elected (term 2) after 300 ms"
 
 
 @pytest.mark.parametrize(
@@ -195,7 +195,7 @@ def test_a_node_is_not_partitioned_for_having_waited_through_an_outage() -> None
 def test_a_node_that_somebody_else_stopped_is_paused() -> None:
     cluster = FakeCluster()
 
-    cluster.store.apply(ProcessUsage(cluster.now, "node1", 101, 0.0, 1, 1, "stopped"))
+    cluster.state.apply(ProcessUsage(cluster.now, "node1", 101, 0.0, 1, 1, "stopped"))
 
     (problem,) = cluster.health.problems
     assert (problem.kind, problem.injected, problem.pid) == (ProblemKind.PAUSED, False, 101)
@@ -204,7 +204,7 @@ def test_a_node_that_somebody_else_stopped_is_paused() -> None:
 def test_a_reading_of_proc_from_before_the_resume_is_ignored() -> None:
     cluster = FakeCluster()
     cluster.pause("node1")
-    cluster.store.apply(ProcessUsage(cluster.now, "node1", 101, 0.0, 1, 1, "stopped"))
+    cluster.state.apply(ProcessUsage(cluster.now, "node1", 101, 0.0, 1, 1, "stopped"))
     cluster.run(POLL_SECONDS)
 
     cluster.recover("node1")
@@ -238,10 +238,10 @@ def test_unreachable_nodes_count_as_lost_unless_commits_advance(
 
 
 def test_the_leader_need_not_be_among_the_endpoints() -> None:
-    store = make_store()
-    store.apply(NodeStatus(START, "db1:2379", None, NodeState.UP, Role.FOLLOWER, 4, "8e9e05c5"))
+    state = make_state()
+    state.apply(NodeStatus(START, "db1:2379", None, NodeState.UP, Role.FOLLOWER, 4, "8e9e05c5"))
 
-    health = assess_cluster(store)
+    health = assess_cluster(state)
 
     assert health is not None
     assert (health.condition, health.leader) == (ClusterCondition.HEALTHY, "8e9e05c5")
@@ -346,7 +346,7 @@ def test_role_history_has_one_entry_per_change() -> None:
     cluster.kill("node0")
     cluster.run(5)
 
-    history = cluster.store.cluster.role_history["node0"]
+    history = cluster.state.cluster.role_history["node0"]
 
     assert [(change.state, change.role, change.partitioned) for change in history] == [
         (NodeState.UP, Role.LEADER, False),
@@ -363,16 +363,16 @@ def test_role_history_is_bounded() -> None:
         cluster.pause("node1")
         cluster.recover("node1")
 
-    assert len(cluster.store.cluster.role_history["node1"]) == MAX_ROLE_CHANGES
+    assert len(cluster.state.cluster.role_history["node1"]) == MAX_ROLE_CHANGES
 
 
 @pytest.mark.parametrize("begins", ["before the faults", "after the faults"])
 async def test_a_replay_has_the_same_health_and_markers(begins: str, tmp_path: Path) -> None:
-    store, path = make_store(), tmp_path / "faults.kvtop"
-    recorder = Recorder(store, config())
+    state, path = make_state(), tmp_path / "faults.kvtop"
+    recorder = Recorder(state, config())
     if begins == "before the faults":
         recorder.start(path)
-    cluster = FakeCluster(store=store)
+    cluster = FakeCluster(state=state)
     cluster.partition("node0")
     cluster.elect("node2")
     cluster.slow_disk("node1")
@@ -382,5 +382,5 @@ async def test_a_replay_has_the_same_health_and_markers(begins: str, tmp_path: P
     player = Player(Recording.open(path))
     player.seek(cluster.now)
 
-    assert assess_cluster(player.store) == cluster.health
-    assert player.store.markers.items == store.markers.items
+    assert assess_cluster(player.state) == cluster.health
+    assert player.state.markers.items == state.markers.items

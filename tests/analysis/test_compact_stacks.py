@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from kvtop.analysis.compact_stacks import Compacted, compact
 from kvtop.profile.stacks import StackTable
-from tests.made_up.stacks import STACKS, Stacks, fold, stack
+from tests.factories.stacks import STACKS, Stacks, fold, stack
 
 
 def counts_of(table: StackTable, stacks: dict[str, int]) -> dict[int, int]:

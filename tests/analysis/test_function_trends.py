@@ -6,8 +6,8 @@ import pytest
 
 from kvtop.analysis.function_trends import FunctionTrends
 from kvtop.profile.scope import Scope
-from kvtop.state.run_state import Store
-from tests.made_up.run import START, change, filled, play
+from kvtop.state.run_state import RunState
+from tests.factories.run import START, change, filled, play
 
 TERM_AT = 1
 """The index of ``Log.term_at`` among the stacks of the fake run."""
@@ -21,16 +21,16 @@ def trend_of(trends: FunctionTrends, raw: bool = False) -> list[int | None]:
 
 
 @pytest.fixture
-def store() -> Store:
+def state() -> RunState:
     return filled(60)
 
 
 @pytest.mark.parametrize("raw", [False, True])
-def test_a_function_that_became_hot_has_a_rising_trend(store: Store, raw: bool) -> None:
-    before = trend_of(FunctionTrends(store, 6), raw)
-    change(store, START + 50, 5, TERM_AT, per_second=100)
+def test_a_function_that_became_hot_has_a_rising_trend(state: RunState, raw: bool) -> None:
+    before = trend_of(FunctionTrends(state, 6), raw)
+    change(state, START + 50, 5, TERM_AT, per_second=100)
 
-    after = trend_of(FunctionTrends(store, 6), raw)
+    after = trend_of(FunctionTrends(state, 6), raw)
 
     assert after == [*before[:-1], (before[-1] or 0) + 500]
 
@@ -39,10 +39,10 @@ def test_time_before_the_run_is_a_gap() -> None:
     assert trend_of(FunctionTrends(filled(12), 6))[:4] == [None] * 4
 
 
-def test_cached_buckets_equal_fresh_ones_after_time_has_passed(store: Store) -> None:
-    trends = FunctionTrends(store, 6)
+def test_cached_buckets_equal_fresh_ones_after_time_has_passed(state: RunState) -> None:
+    trends = FunctionTrends(state, 6)
     trend_of(trends)
-    for event in play(store, START + 60, START + 72):
-        store.apply(event)
+    for event in play(state, START + 60, START + 72):
+        state.apply(event)
 
-    assert trend_of(trends) == trend_of(FunctionTrends(store, 6))
+    assert trend_of(trends) == trend_of(FunctionTrends(state, 6))

@@ -12,16 +12,15 @@ from kvtop.analysis.requests.tail_latency import Explanation, explain
 from kvtop.diagnosis.request_messages import describe_explanation
 from kvtop.events import (
     ClientRequest,
-    Hold,
-    HoldKind,
-    LeaderTurn,
+    LeaderBatch,
     Marker,
     MarkerKind,
     NodeState,
     NodeStatus,
-    ProcessActivity,
     RequestTrace,
     Role,
+    Stall,
+    StallCause,
     Step,
     StressStats,
     Target,
@@ -30,7 +29,8 @@ from kvtop.events import (
     TimedRequest,
 )
 from kvtop.formats.waterfall import lines
-from tests.made_up.run import START, change, filled, make_store
+from tests.factories.activity import process_activity
+from tests.factories.run import START, change, filled, make_state
 
 CLIENT, LEADER, FOLLOWER, OTHER = "client0", "node0", "node1", "node2"
 PORT = 4000
@@ -43,8 +43,8 @@ class Cluster:
 
     def __init__(self) -> None:
         self.requests: list[ClientRequest] = []
-        self.turns: dict[str, list[LeaderTurn]] = {LEADER: [], OTHER: []}
-        self.holds: dict[str, list[Hold]] = {CLIENT: [], LEADER: [], FOLLOWER: [], OTHER: []}
+        self.turns: dict[str, list[LeaderBatch]] = {LEADER: [], OTHER: []}
+        self.holds: dict[str, list[Stall]] = {CLIENT: [], LEADER: [], FOLLOWER: [], OTHER: []}
 
     def ask(
         self,
@@ -69,15 +69,15 @@ class Cluster:
         self.requests.append(ClientRequest(at, ended, write, PORT, number, sent, problem))
         if told:
             ids = ((PORT, number, number),)
-            self.turns[leader].append(LeaderTurn(taken, agreed, agreed, by, write, ids))
+            self.turns[leader].append(LeaderBatch(taken, agreed, agreed, by, write, ids))
 
-    def hold(self, label: str, kind: HoldKind, began: float, ended: float, loop: bool) -> None:
-        self.holds[label].append(Hold(kind, began, ended, loop))
+    def hold(self, label: str, kind: StallCause, began: float, ended: float, loop: bool) -> None:
+        self.holds[label].append(Stall(kind, began, ended, loop))
 
     def explain(self, usual: float = USUAL, *markers: Marker) -> Explanation:
         traces = [RequestTrace(10.0, CLIENT, requests=tuple(self.requests))]
-        traces += [RequestTrace(10.0, node, turns=tuple(t)) for node, t in self.turns.items()]
-        traces += [RequestTrace(10.0, node, holds=tuple(h)) for node, h in self.holds.items()]
+        traces += [RequestTrace(10.0, node, batches=tuple(t)) for node, t in self.turns.items()]
+        traces += [RequestTrace(10.0, node, stalls=tuple(h)) for node, h in self.holds.items()]
         return explain(traces, 0.0, 20.0, usual, markers)
 
 
@@ -126,12 +126,12 @@ def test_slow_requests_in_different_places_have_no_common_cause() -> None:
 @pytest.mark.parametrize(
     ("kind", "text", "delay"),
     [
-        (HoldKind.GC, "p99 spike: garbage collection on node1 took 39 ms", "39 ms"),
+        (StallCause.GC, "p99 spike: garbage collection on node1 took 39 ms", "39 ms"),
         (None, 'Slow requests spend 40 ms in "majority" on node1', "40 ms"),
     ],
 )
 def test_what_five_of_six_slow_requests_share_is_the_sentence(
-    kind: HoldKind | None, text: str, delay: str
+    kind: StallCause | None, text: str, delay: str
 ) -> None:
     cluster = Cluster()
     for second in range(5):
@@ -139,7 +139,7 @@ def test_what_five_of_six_slow_requests_share_is_the_sentence(
         if kind is not None:
             cluster.hold(FOLLOWER, kind, second + 0.001, second + 0.04, loop=True)
     cluster.ask(5.0, before=2.0)
-    cluster.hold(LEADER, HoldKind.APPLY, 5.0, 7.0, loop=True)
+    cluster.hold(LEADER, StallCause.APPLY, 5.0, 7.0, loop=True)
     assert lines_of(cluster.explain()) == (
         text,
         f"5 of the 6 slowest requests spent {delay} of 41 ms on this.",
@@ -150,7 +150,7 @@ def test_what_waited_for_the_request_before_has_the_cause_of_that_one() -> None:
     cluster = Cluster()
     for second in range(5):
         cluster.ask(float(second), majority=0.2)
-        cluster.hold(FOLLOWER, HoldKind.FDATASYNC, second + 0.001, second + 0.2, loop=False)
+        cluster.hold(FOLLOWER, StallCause.FDATASYNC, second + 0.001, second + 0.2, loop=False)
         for _ in range(9):
             told = ClientRequest(second + 0.01, second + 0.203, True, PORT, 99, second + 0.201)
             cluster.requests.append(told)
@@ -166,21 +166,21 @@ def test_names_the_disk_of_the_follower_that_completed_the_majority() -> None:
     cluster = Cluster()
     for second in range(10):
         cluster.ask(float(second), majority=0.041)
-        cluster.hold(FOLLOWER, HoldKind.FDATASYNC, second + 0.001, second + 0.041, loop=False)
-        cluster.hold(OTHER, HoldKind.FDATASYNC, second + 0.001, second + 0.4, loop=False)
+        cluster.hold(FOLLOWER, StallCause.FDATASYNC, second + 0.001, second + 0.041, loop=False)
+        cluster.hold(OTHER, StallCause.FDATASYNC, second + 0.001, second + 0.4, loop=False)
     found = cluster.explain()
     assert lines_of(found) == (
         "p99 spike: fdatasync on node1 stalled for 40 ms",
         "10 of the 10 slowest writes spent 40 ms of 42 ms on this.",
     )
-    assert (found.kind, found.process) == (HoldKind.FDATASYNC, FOLLOWER)
+    assert (found.kind, found.process) == (StallCause.FDATASYNC, FOLLOWER)
     assert found.requests[0].longest_stage.name == "majority"
 
 
 def test_a_request_as_a_waterfall() -> None:
     cluster = Cluster()
     cluster.ask(1.0, majority=0.039)
-    cluster.hold(FOLLOWER, HoldKind.FDATASYNC, 1.0105, 1.0305, loop=False)
+    cluster.hold(FOLLOWER, StallCause.FDATASYNC, 1.0105, 1.0305, loop=False)
     assert lines(cluster.explain().requests[0], 60) == [
         "40.0ms: write of client0",
         "to the leader        node0    █                        500µs",
@@ -197,23 +197,30 @@ def test_names_both_disks_where_either_may_decide() -> None:
     for second in range(10):
         by = (FOLLOWER, OTHER)[second % 2]
         cluster.ask(float(second), majority=0.041, by=by)
-        cluster.hold(by, HoldKind.FDATASYNC, second + 0.001, second + 0.041, loop=False)
+        cluster.hold(by, StallCause.FDATASYNC, second + 0.001, second + 0.041, loop=False)
     assert "fdatasync on node1 or node2" in describe_explanation(cluster.explain()).headline
 
 
 LOOP_HOLDS = (
-    *(HoldKind.GC, HoldKind.APPLY, HoldKind.CODE, HoldKind.BLOCKED, HoldKind.GIL, HoldKind.LARGE),
+    *(
+        StallCause.GC,
+        StallCause.APPLY,
+        StallCause.CODE,
+        StallCause.BLOCKED,
+        StallCause.GIL,
+        StallCause.LARGE,
+    ),
 )
 
 
 @pytest.mark.parametrize("kind", LOOP_HOLDS)
-def test_names_what_held_the_loop_of_the_leader(kind: HoldKind) -> None:
+def test_names_what_held_the_loop_of_the_leader(kind: StallCause) -> None:
     cluster = Cluster()
     for second in range(10):
         cluster.ask(float(second), before=0.04, write=False, told=second % 2 == 0)
         cluster.hold(LEADER, kind, float(second), second + 0.04, loop=True)
         # A late timer tells of it again.
-        cluster.hold(LEADER, HoldKind.BLOCKED, second + 0.001, second + 0.041, loop=True)
+        cluster.hold(LEADER, StallCause.BLOCKED, second + 0.001, second + 0.041, loop=True)
     found = cluster.explain()
     assert (found.kind, found.process) == (kind, LEADER)
     assert "10 of the 10 slowest reads" in describe_explanation(found).detail
@@ -224,7 +231,7 @@ def test_who_had_no_cpu_did_not_wait_for_the_disk() -> None:
     cluster = Cluster()
     for second in range(10):
         cluster.ask(float(second), majority=0.041)
-        for kind in (HoldKind.FDATASYNC, HoldKind.NO_CPU):
+        for kind in (StallCause.FDATASYNC, StallCause.NO_CPU):
             cluster.hold(FOLLOWER, kind, second + 0.001, second + 0.041, loop=False)
     assert "waited 40 ms for a CPU" in describe_explanation(cluster.explain()).headline
 
@@ -234,14 +241,14 @@ def test_packets_that_were_lost_explain_what_nothing_else_does(loser: str) -> No
     cluster = Cluster()
     for second in range(10):
         cluster.ask(float(second), majority=0.21)
-        cluster.hold(loser, HoldKind.NETWORK, second - 0.2, second + 0.3, loop=False)
-        cluster.hold(FOLLOWER, HoldKind.GC, second + 0.2, second + 0.21, loop=True)
+        cluster.hold(loser, StallCause.NETWORK, second - 0.2, second + 0.3, loop=False)
+        cluster.hold(FOLLOWER, StallCause.GC, second + 0.2, second + 0.21, loop=True)
     found = cluster.explain()
     assert lines_of(found) == (
         "p99 spike: TCP retransmits to node1 cost 200 ms",
         "10 of the 10 slowest writes spent 200 ms of 211 ms on this.",
     )
-    assert (found.kind, found.process) == (HoldKind.NETWORK, FOLLOWER)
+    assert (found.kind, found.process) == (StallCause.NETWORK, FOLLOWER)
 
 
 def test_a_killed_leader_is_a_stage_of_its_own() -> None:
@@ -279,24 +286,24 @@ def test_an_election_has_the_reason_for_which_the_leader_was_lost() -> None:
     for tenth in range(10):
         cluster.ask(tenth / 10)
         cluster.ask(1.0, retried=0.6, leader=OTHER)
-    cluster.hold(LEADER, HoldKind.GC, 1.0, 1.1, loop=True)
-    cluster.hold(LEADER, HoldKind.GC, 1.105, 1.405, loop=True)
-    cluster.hold(OTHER, HoldKind.NO_LEADER, 1.05, 1.5, loop=False)
+    cluster.hold(LEADER, StallCause.GC, 1.0, 1.1, loop=True)
+    cluster.hold(LEADER, StallCause.GC, 1.105, 1.405, loop=True)
+    cluster.hold(OTHER, StallCause.NO_LEADER, 1.05, 1.5, loop=False)
     found = cluster.explain()
     assert lines_of(found) == (
         "Leader node0 stalled for 400 ms (garbage collection)",
         "Then a new leader was elected. "
         "10 of the 10 slowest writes spent 600 ms of 602 ms on this.",
     )
-    assert (found.kind, found.process) == (HoldKind.GC, LEADER)
+    assert (found.kind, found.process) == (StallCause.GC, LEADER)
 
 
 def test_a_leader_that_was_cut_off_was_lost_for_that() -> None:
     cluster = Cluster()
     cluster.ask(0.5)
     cluster.ask(1.0, retried=0.6, leader=OTHER)
-    cluster.hold(LEADER, HoldKind.NETWORK, 0.9, 1.4, loop=False)
-    cluster.hold(OTHER, HoldKind.NO_LEADER, 1.0, 1.5, loop=False)
+    cluster.hold(LEADER, StallCause.NETWORK, 0.9, 1.4, loop=False)
+    cluster.hold(OTHER, StallCause.NO_LEADER, 1.0, 1.5, loop=False)
     assert describe_explanation(cluster.explain()).headline == (
         "Leader node0 stalled for 400 ms (the network); a new leader was elected"
     )
@@ -308,7 +315,7 @@ def test_what_was_sent_before_there_was_a_leader_hides_nothing() -> None:
         cluster.ask(1.0, retried=3.0)
     for second in range(5, 15):
         cluster.ask(float(second), majority=0.041)
-        cluster.hold(FOLLOWER, HoldKind.FDATASYNC, second + 0.001, second + 0.041, loop=False)
+        cluster.hold(FOLLOWER, StallCause.FDATASYNC, second + 0.001, second + 0.041, loop=False)
     found = cluster.explain()
     assert describe_explanation(found).headline.startswith("p99 spike: fdatasync on node1")
     assert len(found.requests) == 10
@@ -319,7 +326,7 @@ def test_without_an_election_nobody_waited_for_one() -> None:
     for second in range(10):
         cluster.ask(float(second))
         cluster.ask(second + 0.1, retried=0.6)
-        cluster.hold(LEADER, HoldKind.GC, second + 0.1, second + 0.7, loop=True)
+        cluster.hold(LEADER, StallCause.GC, second + 0.1, second + 0.7, loop=True)
     assert (
         describe_explanation(cluster.explain()).headline
         == "p99 spike: garbage collection on node0 took 600 ms"
@@ -343,7 +350,7 @@ def test_a_disk_that_is_always_slow_is_named_too() -> None:
     cluster = Cluster()
     for second in range(10):
         cluster.ask(float(second), majority=0.038)
-        cluster.hold(FOLLOWER, HoldKind.FDATASYNC, second + 0.001, second + 0.033, loop=False)
+        cluster.hold(FOLLOWER, StallCause.FDATASYNC, second + 0.001, second + 0.033, loop=False)
     assert (
         describe_explanation(cluster.explain(0.039)).headline
         == "Writes are disk-bound: fdatasync takes 82% of their latency"
@@ -392,23 +399,23 @@ def test_requests_that_take_longer_than_usual_count_before_the_others() -> None:
             Step("lock", second, second + lock),
             Step("work", second + lock, second + lock + 0.05),
         )
-        timed.append(TimedRequest("GET /", second, steps[-1].ended, steps, usual=0.05))
+        timed.append(TimedRequest("GET /", second, steps[-1].ended, steps, median_seconds=0.05))
     found = explain([RequestTrace(50.0, "app", timed=tuple(timed))], 0.0, 60.0)
     assert describe_explanation(found).headline.endswith('in "lock" on app')
     assert describe_explanation(found).detail.startswith("7 of the 7 slowest requests")
 
 
 def test_what_the_thread_ran_meanwhile_is_set_against_what_it_runs_as_a_rule() -> None:
-    store = filled()
+    state = filled()
     # In this second node1 runs little but one function.
-    change(store, START + 60, 1.0, 2, 300)
+    change(state, START + 60, 1.0, 2, 300)
     held = (START + 60.1, START + 60.9)
-    causes = (Cause(HoldKind.CODE, "node1", *held), Cause(HoldKind.CODE, "node1", *held))
-    found = Explanation(None, HoldKind.CODE, "node1", causes=causes)
-    first, *_ = functions_during_stalls(store, found, START, START + 61)
+    causes = (Cause(StallCause.CODE, "node1", *held), Cause(StallCause.CODE, "node1", *held))
+    found = Explanation(None, StallCause.CODE, "node1", causes=causes)
+    first, *_ = functions_during_stalls(state, found, START, START + 61)
     assert first.share > 0.9 > 0.5 > first.usual_share > 0
     assert (
-        functions_during_stalls(store, replace(found, kind=HoldKind.FDATASYNC), START, START + 61)
+        functions_during_stalls(state, replace(found, kind=StallCause.FDATASYNC), START, START + 61)
         == []
     )
 
@@ -425,17 +432,14 @@ def test_what_the_thread_ran_meanwhile_is_set_against_what_it_runs_as_a_rule() -
 def test_where_all_requests_are_slow_the_leader_cannot_keep_up(
     ran: float, queued: float, p50: float, told: str
 ) -> None:
-    store = make_store()
-    store.apply(TargetsChanged(0.0, (Target(LEADER, PID, Role.LEADER),)))
-    store.apply(NodeStatus(1.0, LEADER, PID, NodeState.UP, Role.LEADER, 1))
+    state = make_state()
+    state.apply(TargetsChanged(0.0, (Target(LEADER, PID, Role.LEADER),)))
+    state.apply(NodeStatus(1.0, LEADER, PID, NodeState.UP, Role.LEADER, 1))
     for second in range(1, 10):
-        store.apply(StressStats(float(second), 1.0, 900, 0, 450, 450, p50, p50, p50, 800, 0, 0))
+        state.apply(StressStats(float(second), 1.0, 900, 0, 450, 450, p50, p50, p50, 800, 0, 0))
         threads = (ThreadActivity(PID, "node", ran, queued, 100, ()),)
-        store.apply(
-            ProcessActivity(
-                *(float(second), 1.0, LEADER, PID, ran, 0.0, 0, 1, None, None, None),
-                *(0, 0.0, 0, 0, "", threads),
-            )
+        state.apply(
+            process_activity(float(second), 1.0, LEADER, PID, user_seconds=ran, threads=threads)
         )
     headline = "Leader node0 is saturated: requests take 800 ms" if told else ""
-    assert lines_of(explain_slow_requests(store, 0.0, 20.0)) == (headline, told)
+    assert lines_of(explain_slow_requests(state, 0.0, 20.0)) == (headline, told)

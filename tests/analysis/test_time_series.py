@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from kvtop.analysis.time_series import cpu_cores, latest, process_cpu_cores, sum_points
 from kvtop.events import CounterReading, ProcessUsage, Role, Target, TargetsChanged
-from kvtop.state.run_state import Store
-from tests.made_up.run import START, make_store
+from kvtop.state.run_state import RunState
+from tests.factories.run import START, make_state
 
 
-def count_cpu(store: Store, label: str, cores: float) -> None:
-    store.apply(CounterReading(START + 1, 1.0, label, "task-clock", 1000 * cores, "msec"))
+def count_cpu(state: RunState, label: str, cores: float) -> None:
+    state.apply(CounterReading(START + 1, 1.0, label, "task-clock", 1000 * cores, "msec"))
 
 
-def read_proc(store: Store, label: str, pid: int, cores: float) -> None:
-    store.apply(ProcessUsage(START + 1, label, pid, 100 * cores, 0, 1, "running"))
+def read_proc(state: RunState, label: str, pid: int, cores: float) -> None:
+    state.apply(ProcessUsage(START + 1, label, pid, 100 * cores, 0, 1, "running"))
 
 
 def test_readings_of_one_round_make_one_point() -> None:
@@ -35,36 +35,36 @@ def test_an_old_value_is_not_the_current_one() -> None:
 
 
 def test_the_stress_clients_do_not_count_as_the_clusters_cpu() -> None:
-    store = make_store(has_cluster=True)
+    state = make_state(has_cluster=True)
     targets = Target("node0", 1, Role.LEADER), Target("client0", 2, Role.CLIENT)
-    store.apply(TargetsChanged(START, targets))
-    count_cpu(store, "node0", 0.25)
-    count_cpu(store, "client0", 0.5)
+    state.apply(TargetsChanged(START, targets))
+    count_cpu(state, "node0", 0.25)
+    count_cpu(state, "client0", 0.5)
 
-    assert cpu_cores(store, START) == [(START + 1, 0.25)]
+    assert cpu_cores(state, START) == [(START + 1, 0.25)]
 
 
 def test_cpu_usage_comes_from_proc_without_perf_stat() -> None:
-    store = make_store(has_cluster=False)
-    read_proc(store, "app", 1, 0.5)
+    state = make_state(has_cluster=False)
+    read_proc(state, "app", 1, 0.5)
 
-    assert cpu_cores(store, START) == [(START + 1, 0.5)]
+    assert cpu_cores(state, START) == [(START + 1, 0.5)]
 
 
 def test_a_single_process_has_the_same_cpu_usage_as_the_whole_target() -> None:
-    store = make_store(has_cluster=False)
-    store.apply(TargetsChanged(START, (Target("app", 1, Role.OTHER),)))
-    count_cpu(store, "app", 0.5)
-    read_proc(store, "app", 1, 0.53)
+    state = make_state(has_cluster=False)
+    state.apply(TargetsChanged(START, (Target("app", 1, Role.OTHER),)))
+    count_cpu(state, "app", 0.5)
+    read_proc(state, "app", 1, 0.53)
 
-    assert process_cpu_cores(store, START, "app") == cpu_cores(store, START)
+    assert process_cpu_cores(state, START, "app") == cpu_cores(state, START)
 
 
 def test_a_parent_is_not_charged_for_the_cpu_of_its_children() -> None:
-    store = make_store(has_cluster=False)
+    state = make_state(has_cluster=False)
     targets = Target("master", 1, Role.OTHER), Target("worker", 2, Role.OTHER, parent=1)
-    store.apply(TargetsChanged(START, targets))
-    count_cpu(store, "master", 1.0)
-    read_proc(store, "master", 1, 0.0)
+    state.apply(TargetsChanged(START, targets))
+    count_cpu(state, "master", 1.0)
+    read_proc(state, "master", 1, 0.0)
 
-    assert process_cpu_cores(store, START, "master") == [(START + 1, 0.0)]
+    assert process_cpu_cores(state, START, "master") == [(START + 1, 0.0)]

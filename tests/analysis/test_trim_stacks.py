@@ -9,7 +9,7 @@ from kvtop.analysis.trim_stacks import StackTrimmer
 from kvtop.profile.categories import Category, category
 from kvtop.profile.frames import KERNEL_OBJECT, Frame, make_frame, managed_frame
 from kvtop.profile.stacks import StackTable
-from tests.made_up.stacks import STACKS, Stacks, fold
+from tests.factories.stacks import STACKS, Stacks, fold
 
 OBJECTS = {
     "c": "libc.so.6",

@@ -7,9 +7,9 @@ from pathlib import Path
 from textual.pilot import Pilot
 
 from kvtop.app.app import KvtopApp
-from kvtop.state.run_state import Store
-from tests.made_up.run import START, play
-from tests.made_up.session import FakeSession, config
+from kvtop.state.run_state import RunState
+from tests.factories.run import START, play
+from tests.factories.session import FakeSession, config
 from tests.widgets.render import screen_text
 
 
@@ -18,8 +18,8 @@ class Run:
 
     pilot: Pilot[int]
 
-    def __init__(self, directory: Path, *argv: str, store: Store | None = None) -> None:
-        self.session = FakeSession(config(*argv, output=directory), store)
+    def __init__(self, directory: Path, *argv: str, state: RunState | None = None) -> None:
+        self.session = FakeSession(config(*argv, output=directory), state)
         self.app = KvtopApp(self.session)
 
     async def press(self, *keys: str) -> str:
@@ -40,5 +40,5 @@ class Run:
         return "\n".join(n.message for n in self.app._notifications)
 
     def go_on(self, start: float = 60, end: float = 63) -> None:
-        for event in play(self.session.store, START + start, START + end):
-            self.session.store.apply(event)
+        for event in play(self.session.state, START + start, START + end):
+            self.session.state.apply(event)

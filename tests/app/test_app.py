@@ -28,30 +28,31 @@ from kvtop.diagnosis.model import Diagnosis, Finding, Severity
 from kvtop.diagnosis.model import Kind as FindingKind
 from kvtop.events import (
     WALL_CLOCK,
-    Doing,
+    CpuActivity,
     MachineActivity,
     PipelineStats,
     ProcessActivity,
     ProcessUsage,
     Role,
+    RuntimeSampleBatch,
     SampleBatch,
-    SpiedBatch,
     StackSample,
     Target,
     TargetsChanged,
     ThreadActivity,
+    WaitChannel,
 )
-from kvtop.events.trace import Tool
+from kvtop.events.trace import TraceView
 from kvtop.profile.frames import Frame, FrameKind, make_frame
 from kvtop.profile.ring import SampleFilter
 from kvtop.recording.reader import Recording
-from kvtop.state.run_state import Store
+from kvtop.state.run_state import RunState
 from kvtop.symbols.source_text import SourceText
 from kvtop.widgets.keys import KEYS
 from kvtop.widgets.toolkit.pane import Keyed
 from tests.app.run import Run
 from tests.collectors.helpers import processes
-from tests.made_up.run import START, filled, make_store
+from tests.factories.run import START, filled, make_state
 from tests.widgets import golden
 from tests.widgets.conftest import _utc as _utc
 
@@ -69,13 +70,13 @@ def pid() -> Iterator[int]:
         yield process.pid
 
 
-def program(file: Path, pid: int) -> Store:
+def program(file: Path, pid: int) -> RunState:
     """A run of a Python program: build is called by main, nearly always in line 10."""
     file.write_text(SOURCE)
-    store = make_store(has_cluster=False)
-    store.sources.add_file(str(file), SourceText(SOURCE))
-    store.apply(TargetsChanged(START, (Target("python3(7)", pid, Role.OTHER),)))
-    table = store.table
+    state = make_state(has_cluster=False)
+    state.sources.add_file(str(file), SourceText(SOURCE))
+    state.apply(TargetsChanged(START, (Target("python3(7)", pid, Role.OTHER),)))
+    table = state.table
 
     def stack(line: int) -> int:
         main = Frame("main", file.name, FrameKind.MANAGED, str(file), 5)
@@ -88,8 +89,8 @@ def program(file: Path, pid: int) -> Store:
             StackSample(START + second + n / 10, pid, pid, "python3", "cpu-clock", 1, stack(line))
             for n, line in enumerate(lines)
         )
-        store.apply(SampleBatch(tuple(samples)))
-    return store
+        state.apply(SampleBatch(tuple(samples)))
+    return state
 
 
 @pytest.fixture
@@ -102,7 +103,7 @@ def run(tmp_path: Path) -> Run:
 
 async def test_the_slow_line_and_who_calls_it_are_one_key_away(tmp_path: Path, pid: int) -> None:
     file = tmp_path / "slow.py"
-    run = Run(tmp_path, "--attach", "1", store=program(file, pid))
+    run = Run(tmp_path, "--attach", "1", state=program(file, pid))
     await run.session.collectors.read_sources()
     frame = Frame("build", "slow.py", FrameKind.MANAGED, str(file))
     headline, detail = "build uses 100% of CPU time", "Some detail. " * 25 + "the last one"
@@ -128,19 +129,22 @@ async def test_the_slow_line_and_who_calls_it_are_one_key_away(tmp_path: Path, p
         assert run.app.screen is run.app.dashboard
 
 
-@pytest.mark.parametrize(("doing", "size"), [(Doing.MUTEX, (80, 24)), (Doing.SYNC, (200, 50))])
+@pytest.mark.parametrize(
+    ("doing", "size"), [(WaitChannel.MUTEX, (80, 24)), (WaitChannel.SYNC, (200, 50))]
+)
 async def test_the_lines_of_a_function_that_waits_are_those_of_the_account(
-    tmp_path: Path, pid: int, doing: Doing, size: tuple[int, int]
+    tmp_path: Path, pid: int, doing: WaitChannel, size: tuple[int, int]
 ) -> None:
     file = tmp_path / "slow.py"
-    store, frame = program(file, pid), Frame("build", "slow.py", FrameKind.MANAGED, str(file))
-    waits = store.table.stack_id([store.table.intern(replace(frame, line=9))])
-    store.apply(SpiedBatch((StackSample(START, pid, pid, "python3", WALL_CLOCK, 1, waits),)))
+    state, frame = program(file, pid), Frame("build", "slow.py", FrameKind.MANAGED, str(file))
+    waits = state.table.stack_id([state.table.intern(replace(frame, line=9))])
+    state.apply(
+        RuntimeSampleBatch((StackSample(START, pid, pid, "python3", WALL_CLOCK, 1, waits),))
+    )
     thread = ThreadActivity(pid, "python3", 1.0, 0.0, 9, ((doing, 9),))
-    sums = 1.0, 0.0, 0, 1, 0, 0, 0, 0, 0.0, 0, 0, ""
-    store.apply(ProcessActivity(START, 10.0, "python3(7)", pid, *sums, (thread,)))
-    store.apply(MachineActivity(START, 10.0, 1.0, 2))
-    run = Run(tmp_path, "--attach", "1", store=store)
+    state.apply(ProcessActivity(START, 10.0, "python3(7)", pid, (thread,), cpu=CpuActivity(1.0)))
+    state.apply(MachineActivity(START, 10.0, 1.0, 2))
+    run = Run(tmp_path, "--attach", "1", state=state)
     await run.session.collectors.read_sources()
     async with run.app.run_test(size=size) as run.pilot:
         if size == (200, 50):
@@ -154,7 +158,7 @@ async def test_private_source_is_shown_after_the_function_stops_running(
     tmp_path: Path, pid: int
 ) -> None:
     file = tmp_path / "slow.py"
-    collectors = Run(tmp_path, "--attach", "1", store=program(file, pid)).session.collectors
+    collectors = Run(tmp_path, "--attach", "1", state=program(file, pid)).session.collectors
     file.chmod(0o600)
     await collectors.read_sources()
     frame = Frame("build", "slow.py", FrameKind.MANAGED, str(file))
@@ -176,7 +180,7 @@ async def test_what_a_request_waited_for_is_one_key_away(run: Run) -> None:
 
 
 async def test_what_is_said_of_requests_is_the_same_as_on_the_first_screen(tmp_path: Path) -> None:
-    run = Run(tmp_path, "--attach", "1", store=filled(has_cluster=False))
+    run = Run(tmp_path, "--attach", "1", state=filled(has_cluster=False))
     late = Finding(
         "upstream-wait", FindingKind.NETWORK, Severity.WARNING, "load waits for a server"
     )
@@ -188,8 +192,8 @@ async def test_what_is_said_of_requests_is_the_same_as_on_the_first_screen(tmp_p
 
 
 async def test_what_happened_a_while_ago_is_shown_on_every_screen(run: Run) -> None:
-    store = run.session.store
-    store.apply(replace(store.markers.items[-1], time=store.newest - 0.7))  # it ends after the run
+    state = run.session.state
+    state.apply(replace(state.markers.items[-1], time=state.newest - 0.7))  # it ends after the run
     async with run.app.run_test(size=SIZE) as run.pilot:
         text = await run.press("t")
         assert isinstance(run.app.screen, TimeScreen)
@@ -207,21 +211,21 @@ async def test_what_happened_a_while_ago_is_shown_on_every_screen(run: Run) -> N
         await run.press("f")
         graph = run.app.screen
         assert isinstance(graph, FlamegraphScreen)
-        held = store.ring.times(SampleFilter(chosen.start, chosen.last))
+        held = state.ring.times(SampleFilter(chosen.start, chosen.last))
         assert sum(graph.counts().values()) == len(held)
         await run.press("escape", "escape")
         assert run.app.scope.range is None
 
 
 async def test_three_minutes_ago_is_three_keys_away(tmp_path: Path) -> None:
-    run = Run(tmp_path, store=filled(300))
+    run = Run(tmp_path, state=filled(300))
     async with run.app.run_test(size=(80, 24)) as run.pilot:
         text = await run.press("t")
         assert "1-9 minutes ago" in text.splitlines()[-1]
         await run.press("3", "enter")
         chosen = run.app.scope.range
         assert chosen is not None
-        ago = run.session.store.newest - 180
+        ago = run.session.state.newest - 180
         assert chosen.start < ago < chosen.end and chosen.end - chosen.start == run.app.scope.window
 
 
@@ -291,9 +295,9 @@ async def test_everything_that_can_be_done_is_found_by_typing(run: Run) -> None:
         await run.pilot.pause(0.3)
         text = await run.press("enter")
         assert isinstance(run.app.screen, ToolScreen) and "Locks" in text
-        assert run.session.collectors.tools == [Tool.LOCKS]
+        assert run.session.collectors.tools == [TraceView.LOCKS]
         await run.press("escape")
-        assert run.session.collectors.tools == [Tool.LOCKS, None]
+        assert run.session.collectors.tools == [TraceView.LOCKS, None]
 
 
 def test_each_key_has_its_action() -> None:
@@ -341,7 +345,7 @@ async def test_a_recording_has_what_was_before_it(run: Run) -> None:
         run.go_on()
         assert "REC" not in await run.press("R")
         recording = Recording.open(file)
-        assert recording.store().ring.stack_counts() == run.session.store.ring.stack_counts()
+        assert recording.load_state().ring.stack_counts() == run.session.state.ring.stack_counts()
 
 
 async def test_perfs_own_files_are_saved_as_well(run: Run) -> None:
@@ -389,18 +393,18 @@ async def test_one_node_alone_and_all_again(run: Run) -> None:
         assert (
             0
             < sum(graph.counts().values())
-            < sum(run.session.store.ring.stack_counts().values()) / 3
+            < sum(run.session.state.ring.stack_counts().values()) / 3
         )
         await run.press("escape", "escape")
         assert app.label is None
 
 
 async def test_the_flamegraph_of_cpu_all_time_and_waits(run: Run) -> None:
-    store = run.session.store
+    state = run.session.state
     frame = Frame("spied_on", "app.py", FrameKind.MANAGED, "/srv/app.py")
-    stack = store.table.stack_id([store.table.intern(frame)])
+    stack = state.table.stack_id([state.table.intern(frame)])
     sample = StackSample(START + 59, 1, 1, "MainThread", "wall-clock", 20_000_000, stack)
-    store.apply(SpiedBatch((sample._replace(time=START + 31), sample)))
+    state.apply(RuntimeSampleBatch((sample._replace(time=START + 31), sample)))
     async with run.app.run_test(size=SIZE) as run.pilot:
         text = await run.press("f")
         assert "SkipList.insert" in text and run.session.collectors.followed == []
@@ -435,15 +439,15 @@ async def test_the_difference_is_a_switch_of_the_flamegraph(run: Run) -> None:
 
 
 async def test_a_baseline_has_the_names_of_py_spy_as_what_it_is_compared_with(run: Run) -> None:
-    store = run.session.store
+    state = run.session.state
     frames = (
         make_frame("_PyEval_EvalFrameDefault", "python3"),
         Frame("sell", "", FrameKind.MANAGED, "a.py"),
     )
-    for batch, frame in zip((SampleBatch, SpiedBatch), frames, strict=True):
-        stack = store.table.stack_id([store.table.intern(frame)])
-        store.apply(batch((StackSample(START + 60, 9, 9, "app", "cpu-clock", 1, stack),)))
-    store.apply(ProcessUsage(START + 61, "app", 9, 1.0, 1, 1, "running"))
+    for batch, frame in zip((SampleBatch, RuntimeSampleBatch), frames, strict=True):
+        stack = state.table.stack_id([state.table.intern(frame)])
+        state.apply(batch((StackSample(START + 60, 9, 9, "app", "cpu-clock", 1, stack),)))
+    state.apply(ProcessUsage(START + 61, "app", 9, 1.0, 1, 1, "running"))
     async with run.app.run_test(size=SIZE) as run.pilot:
         await run.press("f", "b")
         assert run.app.baseline and stack in run.app.baseline.side.counts
@@ -469,13 +473,13 @@ async def test_search_and_zoom_are_left_one_by_one(run: Run) -> None:
 
 
 async def test_two_events_are_shown_one_after_the_other(run: Run) -> None:
-    store = run.session.store
+    state = run.session.state
     async with run.app.run_test(size=SIZE) as run.pilot:
         run.app.action_next_event()
         await run.pilot.pause()
         assert "Only one event was sampled" in run.toasts()
-        last, stack = store.newest, next(iter(store.ring.stack_counts()))
-        store.apply(SampleBatch((StackSample(last, 1, 1, "x", "page-faults", 7, stack),)))
+        last, stack = state.newest, next(iter(state.ring.stack_counts()))
+        state.apply(SampleBatch((StackSample(last, 1, 1, "x", "page-faults", 7, stack),)))
         run.app.action_next_event()
         assert "1 sample of page-faults" in await run.text()
 
@@ -503,26 +507,26 @@ async def test_a_small_terminal_says_why_and_where(run: Run) -> None:
 
 
 async def test_the_last_figures_of_a_program_that_has_ended_stay(tmp_path: Path) -> None:
-    store = filled(has_cluster=False)
-    run = Run(tmp_path, "--attach", "1", store=store)
+    state = filled(has_cluster=False)
+    run = Run(tmp_path, "--attach", "1", state=state)
     async with run.app.run_test(size=(120, 40)) as run.pilot:
         cpu = re.findall(r"CPU \d+%", await run.text())[0]
-        store.apply(TargetsChanged(START + 60, ()))
+        state.apply(TargetsChanged(START + 60, ()))
         run.session.ended = True
         for minutes in range(1, 4):
-            store.apply(MachineActivity(START + 60 * minutes + 60, 1.0, 0.1, 2))
+            state.apply(MachineActivity(START + 60 * minutes + 60, 1.0, 0.1, 2))
             text = await run.text()
             assert cpu in text and " exited " in text.splitlines()[0]
             assert "append_entries" in text
 
 
 async def test_a_duration_ends_the_run(tmp_path: Path) -> None:
-    run = Run(tmp_path, "--duration", "0.1", store=make_store())
+    run = Run(tmp_path, "--duration", "0.1", state=make_state())
     async with run.app.run_test(size=SIZE) as run.pilot:
         await run.pilot.pause(0.2)
         assert run.app.return_code is None, "it counts from the first data"
         stats = PipelineStats(START, 0, 0, 0, 0, None, "cpu-clock", 99, "fp")
-        run.session.store.apply(stats)
+        run.session.state.apply(stats)
         while run.app.return_code is None:
             await run.pilot.pause(0.05)
     assert run.app.return_code == 0
@@ -537,9 +541,9 @@ def test_a_screen_is_loaded_when_it_is_opened() -> None:
 
 
 async def test_a_store_without_anything_says_what_it_waits_for(tmp_path: Path) -> None:
-    store = make_store(has_cluster=False)
-    store.apply(MachineActivity(START, 1.0, 0.1, 2))
-    run = Run(tmp_path, "--attach", "1", store=store)
+    state = make_state(has_cluster=False)
+    state.apply(MachineActivity(START, 1.0, 0.1, 2))
+    run = Run(tmp_path, "--attach", "1", state=state)
     async with run.app.run_test(size=(80, 24)) as run.pilot:
         for key in ("", "f", "escape", "t", "escape", "r", "escape", "w", "escape"):
             assert await run.press(*([key] if key else []))

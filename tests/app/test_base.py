@@ -32,8 +32,8 @@ from tests.app.run import Run
 from tests.app.test_app import pid as pid
 from tests.app.test_app import program
 from tests.collectors.helpers import until
+from tests.factories.session import FakeSession, config
 from tests.machine import on_machine
-from tests.made_up.session import FakeSession, config
 
 PLAIN = {ColorType.DEFAULT, ColorType.STANDARD}
 
@@ -249,7 +249,7 @@ async def test_kinds_of_code_and_of_work_differ_to_the_colour_blind(run: Run, ey
 async def test_all_text_is_legible(tmp_path: Path, pid: int, theme: str) -> None:
     """WCAG 2 asks for a contrast of 4.5, also on the boxes of a flamegraph."""
     file = tmp_path / "a.py"
-    run = Run(tmp_path, "--theme", theme, "--attach", "1", store=program(file, pid))
+    run = Run(tmp_path, "--theme", theme, "--attach", "1", state=program(file, pid))
     await run.session.collectors.read_sources()
     code = (
         'import os\n@deco\nclass A:\n    "Doc."\n    def f(x):\n        return 1.5, len(x)  # why\n'

@@ -23,7 +23,7 @@ from kvtop.events import (
 from kvtop.profile.frames import managed_frame
 from kvtop.widgets.dialogs import AskScreen
 from tests.app.run import Run
-from tests.made_up.run import START, filled, make_store
+from tests.factories.run import START, filled, make_state
 from tests.widgets import golden
 from tests.widgets.conftest import _utc as _utc
 from tests.widgets.render import screen_text, widget_text
@@ -40,14 +40,14 @@ def cluster(tmp_path: Path) -> Run:
 
 @pytest.fixture
 def service(tmp_path: Path) -> Run:
-    return Run(tmp_path, "--attach", "1", store=filled(has_cluster=False))
+    return Run(tmp_path, "--attach", "1", state=filled(has_cluster=False))
 
 
 def report(run: Run, name: str, **changes: object) -> None:
     """Deliver a new status of a node, half a second after the newest event."""
-    store = run.session.store
-    status = replace(store.cluster.nodes[name], time=store.newest + 0.5)
-    store.apply(replace(status, **changes))  # type: ignore[arg-type]
+    state = run.session.state
+    status = replace(state.cluster.nodes[name], time=state.newest + 0.5)
+    state.apply(replace(status, **changes))  # type: ignore[arg-type]
 
 
 def lose_quorum(run: Run) -> None:
@@ -129,7 +129,7 @@ async def test_a_click_on_a_title_maximizes_the_pane(cluster: Run) -> None:
 
 
 async def test_a_fault_is_marked_on_the_time_axis(cluster: Run) -> None:
-    cluster.session.store.apply(Marker(START + 20, MarkerKind.PAUSE, "node0 paused", "node0"))
+    cluster.session.state.apply(Marker(START + 20, MarkerKind.PAUSE, "node0 paused", "node0"))
     async with cluster.app.run_test(size=(200, 50)) as cluster.pilot:
         await cluster.text()
         axis = widget_text(cluster.app.dashboard.throughput).splitlines()[-1]
@@ -138,9 +138,9 @@ async def test_a_fault_is_marked_on_the_time_axis(cluster: Run) -> None:
 
 
 async def test_the_throughput_is_the_current_one_and_not_a_mean(cluster: Run) -> None:
-    store = cluster.session.store
-    assert store.stress.last is not None
-    store.apply(replace(store.stress.last, time=store.newest + 0.5, operations=0))
+    state = cluster.session.state
+    assert state.stress.last is not None
+    state.apply(replace(state.stress.last, time=state.newest + 0.5, operations=0))
     async with cluster.app.run_test(size=SIZE) as cluster.pilot:
         assert " 0 ops/s" in await cluster.text()
 
@@ -167,12 +167,12 @@ async def test_enter_opens_the_source_of_the_hottest_function(cluster: Run) -> N
 
 
 async def test_one_stray_sample_is_not_shown_as_100_percent(tmp_path: Path) -> None:
-    store = make_store(has_cluster=False)
-    stack = store.table.stack_id([store.table.intern(managed_frame("tick", "/srv/app.py"))])
-    store.apply(TargetsChanged(START, (Target("app", 7, Role.OTHER),)))
-    store.apply(SampleBatch((StackSample(START + 1, 7, 7, "app", "cpu-clock", 1, stack),)))
-    store.apply(ProcessUsage(START + 2, "app", 7, 0.0, 1, 1, "sleeping"))
-    run = Run(tmp_path, "--attach", "7", store=store)
+    state = make_state(has_cluster=False)
+    stack = state.table.stack_id([state.table.intern(managed_frame("tick", "/srv/app.py"))])
+    state.apply(TargetsChanged(START, (Target("app", 7, Role.OTHER),)))
+    state.apply(SampleBatch((StackSample(START + 1, 7, 7, "app", "cpu-clock", 1, stack),)))
+    state.apply(ProcessUsage(START + 2, "app", 7, 0.0, 1, 1, "sleeping"))
+    run = Run(tmp_path, "--attach", "7", state=state)
     async with run.app.run_test(size=SIZE) as run.pilot:
         text = await run.press("4")
 

@@ -11,15 +11,15 @@ import pytest
 
 from kvtop.app.screens.flamegraph import FlamegraphScreen
 from kvtop.app.screens.function import FunctionScreen
-from kvtop.events import ProcessUsage, SampleBatch, SpiedBatch, StackSample
+from kvtop.events import ProcessUsage, RuntimeSampleBatch, SampleBatch, StackSample
 from kvtop.formats.svg.write import read_svg
 from kvtop.profile.frames import Frame, make_frame, managed_frame
 from kvtop.profile.stacks import StackTable
 from kvtop.profile.tree import ROOT
-from kvtop.state.run_state import Store
+from kvtop.state.run_state import RunState
 from tests.app.run import Run
-from tests.made_up.run import START, make_store
-from tests.made_up.stacks import stack
+from tests.factories.run import START, make_state
+from tests.factories.stacks import stack
 from tests.widgets.conftest import _utc as _utc
 from tests.widgets.render import widget_text
 
@@ -31,58 +31,58 @@ PROFILE = {
 }
 
 
-def advance(store: Store, seconds: float) -> None:
-    store.apply(ProcessUsage(START + seconds, "app", 7, 1.0, 1, 1, "running"))
+def advance(state: RunState, seconds: float) -> None:
+    state.apply(ProcessUsage(START + seconds, "app", 7, 1.0, 1, 1, "running"))
 
 
 def samples(stack_id: int, count: int, seconds: float) -> tuple[StackSample, ...]:
     return (StackSample(START + seconds, 7, 7, "app", "cpu-clock", 1, stack_id),) * count
 
 
-def add_samples(store: Store, profile: dict[str, int], seconds: float) -> None:
+def add_samples(state: RunState, profile: dict[str, int], seconds: float) -> None:
     for names, count in profile.items():
-        store.apply(SampleBatch(samples(stack(store.table, *names.split()), count, seconds)))
-    advance(store, seconds + 1)
+        state.apply(SampleBatch(samples(stack(state.table, *names.split()), count, seconds)))
+    advance(state, seconds + 1)
 
 
-def c_program(profile: dict[str, int] = PROFILE) -> Store:
-    store = make_store(has_cluster=False)
-    add_samples(store, profile, seconds=1)
-    return store
+def c_program(profile: dict[str, int] = PROFILE) -> RunState:
+    state = make_state(has_cluster=False)
+    add_samples(state, profile, seconds=1)
+    return state
 
 
-def python_without_perf_support() -> Store:
+def python_without_perf_support() -> RunState:
     """Return a run in which perf saw memmove, and py-spy saw build_csv in the same thread."""
-    store = make_store(has_cluster=False)
+    state = make_state(has_cluster=False)
 
     def stack_of(*frames: Frame) -> int:
-        return store.table.stack_id([store.table.intern(frame) for frame in frames])
+        return state.table.stack_id([state.table.intern(frame) for frame in frames])
 
     eval_loop = make_frame("_PyEval_EvalFrameDefault", "python3.11")
-    store.apply(
+    state.apply(
         SampleBatch(samples(stack_of(eval_loop, make_frame("memmove", "libc.so.6")), 50, 1))
     )
-    store.apply(
-        SpiedBatch(samples(stack_of(managed_frame("build_csv", "/srv/slow.py", 17)), 20, 1))
+    state.apply(
+        RuntimeSampleBatch(samples(stack_of(managed_frame("build_csv", "/srv/slow.py", 17)), 20, 1))
     )
-    advance(store, 2)
-    return store
+    advance(state, 2)
+    return state
 
 
 @asynccontextmanager
 async def dashboard(
-    directory: Path, store: Store, size: tuple[int, int] = (120, 40)
+    directory: Path, state: RunState, size: tuple[int, int] = (120, 40)
 ) -> AsyncIterator[Run]:
-    run = Run(directory, "--attach", "1", store=store)
+    run = Run(directory, "--attach", "1", state=state)
     async with run.app.run_test(size=size) as run.pilot:
         yield run
 
 
 @asynccontextmanager
 async def flamegraph(
-    directory: Path, store: Store, size: tuple[int, int] = (120, 40)
+    directory: Path, state: RunState, size: tuple[int, int] = (120, 40)
 ) -> AsyncIterator[tuple[Run, FlamegraphScreen]]:
-    async with dashboard(directory, store, size) as run:
+    async with dashboard(directory, state, size) as run:
         await run.press("f")
         assert isinstance(run.app.screen, FlamegraphScreen)
         yield run, run.app.screen
@@ -105,7 +105,7 @@ async def test_a_snapshot_ignores_new_samples(tmp_path: Path) -> None:
     async with flamegraph(tmp_path, c_program()) as (run, _):
         before = await run.text()
 
-        add_samples(run.session.store, {"main later": 500}, seconds=10)
+        add_samples(run.session.state, {"main later": 500}, seconds=10)
 
         assert await run.text() == before
         assert re.search(r"snapshot at \d\d:\d\d:\d\d", before.splitlines()[0])
@@ -113,10 +113,10 @@ async def test_a_snapshot_ignores_new_samples(tmp_path: Path) -> None:
 
 async def test_a_snapshot_outlives_the_samples_in_the_ring(tmp_path: Path) -> None:
     async with flamegraph(tmp_path, c_program()) as (run, _):
-        store = run.session.store
-        add_samples(store, {"main later": 500}, seconds=2 * store.ring.seconds)
-        store.table.compact()
-        store.table.compact()
+        state = run.session.state
+        add_samples(state, {"main later": 500}, seconds=2 * state.ring.seconds)
+        state.table.compact()
+        state.table.compact()
 
         text = await run.press("a")
 
@@ -126,7 +126,7 @@ async def test_a_snapshot_outlives_the_samples_in_the_ring(tmp_path: Path) -> No
 async def test_l_follows_new_samples(tmp_path: Path) -> None:
     async with flamegraph(tmp_path, c_program()) as (run, _):
         await run.press("l")
-        add_samples(run.session.store, {"main later": 500}, seconds=10)
+        add_samples(run.session.state, {"main later": 500}, seconds=10)
 
         text = await run.text()
 
@@ -137,21 +137,21 @@ async def test_l_follows_new_samples(tmp_path: Path) -> None:
 async def test_l_again_holds_a_snapshot(tmp_path: Path) -> None:
     async with flamegraph(tmp_path, c_program()) as (run, _):
         await run.press("l", "l")
-        add_samples(run.session.store, {"main later": 500}, seconds=10)
+        add_samples(run.session.state, {"main later": 500}, seconds=10)
 
         assert "all · 100 samples" in await run.text()
 
 
 async def test_a_snapshot_before_the_first_sample_goes_live(tmp_path: Path) -> None:
-    async with flamegraph(tmp_path, make_store(has_cluster=False)) as (run, _):
-        add_samples(run.session.store, PROFILE, seconds=1)
+    async with flamegraph(tmp_path, make_state(has_cluster=False)) as (run, _):
+        add_samples(run.session.state, PROFILE, seconds=1)
 
         assert "all · 100 samples" in await run.text()
 
 
 async def test_the_source_screen_has_the_weights_of_the_snapshot(tmp_path: Path) -> None:
     async with flamegraph(tmp_path, c_program()) as (run, _):
-        add_samples(run.session.store, {"main later": 500}, seconds=10)
+        add_samples(run.session.state, {"main later": 500}, seconds=10)
 
         assert "total 60.0%, self 60.0%" in await run.press("tab", "enter")
 
@@ -294,7 +294,7 @@ async def test_s_saves_the_displayed_flamegraph_from_any_screen(tmp_path: Path, 
 
 async def test_s_saves_the_snapshot_not_the_newest_samples(tmp_path: Path) -> None:
     async with flamegraph(tmp_path, c_program()) as (run, _):
-        add_samples(run.session.store, {"main later": 500}, seconds=10)
+        add_samples(run.session.state, {"main later": 500}, seconds=10)
 
         await run.press("s")
 

@@ -85,11 +85,11 @@ async def test_who_wants_most_is_first_whether_it_gets_it_or_not() -> None:
         async with app.run_test(size=(120, 24)) as pilot, asyncio.timeout(60):
             # The kernel counts a wait for a CPU once it is over.
             while not any(
-                one.pid == both[1].pid and one.lacks_percent > one.cpu_percent
+                one.pid == both[1].pid and one.run_queue_percent > one.cpu_percent
                 for one in app.picker.shown
             ):
                 await pilot.pause(0.05)
-            wanted = [one.cpu_percent + one.lacks_percent for one in app.picker.shown]
+            wanted = [one.cpu_percent + one.run_queue_percent for one in app.picker.shown]
             # Rows keep their places unless one has clearly more.
             assert all(below <= above + 10 for above, below in pairwise(wanted))
 

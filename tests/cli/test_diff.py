@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from kvtop.cli.main import main
-from tests.made_up.compared import Made, slower
+from tests.factories.compared import Made, slower
 
 BEFORE = "_start;main;serve;encode 4000\n_start;main;serve;decode 3000\n_start;main;wait 3000\n"
 AFTER = (

@@ -11,9 +11,6 @@ from kvtop.cli.print_report import format_report, make_report, print_reports, sa
 from kvtop.cli.start import _reports
 from kvtop.events import (
     CollectorStatus,
-    Doing,
-    Flaw,
-    FlawKind,
     Health,
     Marker,
     MarkerKind,
@@ -22,31 +19,34 @@ from kvtop.events import (
     PipelineStats,
     Role,
     SampleBatch,
+    StackIssue,
+    StackIssueKind,
     StackSample,
     StressStats,
     Target,
     TargetsChanged,
+    WaitChannel,
 )
-from kvtop.state.run_state import Store
+from kvtop.state.run_state import RunState
 from kvtop.util.sanitize import safe_text
 from tests.diagnosis.scenario import blocked
-from tests.made_up.run import filled, make_store
-from tests.made_up.session import FakeSession, config
+from tests.factories.run import filled, make_state
+from tests.factories.session import FakeSession, config
 
 HOSTILE = "evil\x1b]0;owned\x07\x1b[2J\u202e\n\r\t[red]name"
 
 
-def session(*argv: str, store: Store | None = None) -> FakeSession:
-    return FakeSession(config("--batch", "--refresh", "0.1", *argv), store)
+def session(*argv: str, state: RunState | None = None) -> FakeSession:
+    return FakeSession(config("--batch", "--refresh", "0.1", *argv), state)
 
 
-def hostile_store() -> Store:
+def hostile_state() -> RunState:
     """A store in which every text that comes from outside is hostile."""
-    store = make_store(has_cluster=True)
-    table = store.table
+    state = make_state(has_cluster=True)
+    table = state.table
     frames = [table.frame_id(f"main{HOSTILE}", f"/lib/{HOSTILE}"), table.frame_id(HOSTILE, HOSTILE)]
     stack = table.stack_id(frames)
-    at = store.info.started
+    at = state.info.started
     for event in (
         TargetsChanged(at, (Target(HOSTILE, 1, Role.OTHER, HOSTILE),)),
         SampleBatch((StackSample(at, 1, 1, HOSTILE, "cpu-clock", 1, stack),)),
@@ -54,8 +54,8 @@ def hostile_store() -> Store:
         CollectorStatus(at, "perf_record", Health.DEGRADED, f"perf said {HOSTILE}"),
         Marker(at, MarkerKind.NOTE, HOSTILE),
     ):
-        store.apply(event)
-    return store
+        state.apply(event)
+    return state
 
 
 def report_text(made: FakeSession) -> str:
@@ -79,7 +79,7 @@ async def test_json_lines_are_one_object_each(capsys: pytest.CaptureFixture[str]
 
 
 async def test_json_of_a_run_that_has_nothing_yet(capsys: pytest.CaptureFixture[str]) -> None:
-    made = session("--json", "-n", "1", store=make_store())
+    made = session("--json", "-n", "1", state=make_state())
     made.ended = True
     await print_reports(made, made.config)
     report = json.loads(capsys.readouterr().out)
@@ -89,29 +89,29 @@ async def test_json_of_a_run_that_has_nothing_yet(capsys: pytest.CaptureFixture[
 
 
 def test_tables_fit_100_columns() -> None:
-    store = filled()
+    state = filled()
     huge = StressStats(
         1061.0, 0.5, 10**9, 10**9, 5 * 10**8, 5 * 10**8, 9.99, 99.9, 999.9, 64, 10**12, 10**12
     )
-    store.apply(huge)
-    store.apply(
+    state.apply(huge)
+    state.apply(
         NodeStatus(1061.0, "node0", 4194304, NodeState.STARTING, Role.CANDIDATE, 99999,
                    commit=10**10, lag=10**6)
     )  # fmt: skip
     long = CollectorStatus(1061.0, "perf_stat", Health.DEGRADED, "word " * 60)
-    store.apply(long)
-    text = report_text(session(store=store))
+    state.apply(long)
+    text = report_text(session(state=state))
     assert max(map(len, text.splitlines())) <= 100
     assert "candidate" in text and "node1" in text and "SkipList._find" in text
 
 
 def test_of_a_program_that_waits_the_table_is_the_account_of_time() -> None:
-    text = report_text(session(store=blocked(Doing.MUTEX, threads=3).store))
+    text = report_text(session(state=blocked(WaitChannel.MUTEX, threads=3).state))
     assert "95%       3  sell waits for a lock  [shop.py:4]" in text and "FUNCTION" not in text
 
 
 def test_a_finding_is_printed_as_headline_evidence_and_recommendation() -> None:
-    made = session(store=blocked(Doing.SYNC).store)
+    made = session(state=blocked(WaitChannel.SYNC).state)
     [finding] = make_report(made, made.config.window)["findings"]
     headline, detail, *rest = report_text(made).splitlines()[1:]
     assert headline == f"1. {finding['headline']}"
@@ -120,7 +120,7 @@ def test_a_finding_is_printed_as_headline_evidence_and_recommendation() -> None:
 
 
 def test_json_has_the_rule_the_source_line_and_the_whole_text_of_a_finding() -> None:
-    made = session(store=blocked(Doing.SYNC).store)
+    made = session(state=blocked(WaitChannel.SYNC).state)
     [finding] = make_report(made, made.config.window)["findings"]
     assert (finding["rule"], finding["kind"], finding["severity"]) == ("fsync", "disk", "warning")
     assert (finding["function"], finding["file"], finding["line"]) == ("sell", "/srv/shop.py", 4)
@@ -128,7 +128,7 @@ def test_json_has_the_rule_the_source_line_and_the_whole_text_of_a_finding() -> 
 
 
 async def test_explain_prints_one_report_with_the_rules(capsys: pytest.CaptureFixture[str]) -> None:
-    made = FakeSession(config("--explain", "--duration", "0.1"), blocked(Doing.SYNC).store)
+    made = FakeSession(config("--explain", "--duration", "0.1"), blocked(WaitChannel.SYNC).state)
     made.ended = True
     assert made.config.once
     await print_reports(made, made.config)
@@ -136,31 +136,31 @@ async def test_explain_prints_one_report_with_the_rules(capsys: pytest.CaptureFi
 
 
 def test_a_table_says_which_collector_does_not_work() -> None:
-    store = filled()
+    state = filled()
     reason = "perf is not there: install linux-perf."
-    store.apply(CollectorStatus(1061.0, "perf_record", Health.UNAVAILABLE, reason))
-    assert reason in report_text(session(store=store))
+    state.apply(CollectorStatus(1061.0, "perf_record", Health.UNAVAILABLE, reason))
+    assert reason in report_text(session(state=state))
 
 
 def test_a_table_says_why_stacks_are_not_whole() -> None:
-    store = make_store()
-    cut = Flaw(FlawKind.BROKEN, "x", 60, "x is odd", "mend x")
-    seldom = Flaw(FlawKind.BROKEN, "y", 4, "y is odd", "mend y")
-    stats = PipelineStats(store.info.started, 100, 0, 64, 0, 0.0, "cycles", 99, "fp", (cut, seldom))
-    store.apply(stats)
-    text = report_text(session(store=store))
+    state = make_state()
+    cut = StackIssue(StackIssueKind.TRUNCATED, "x", 60, "x is odd", "mend x")
+    seldom = StackIssue(StackIssueKind.TRUNCATED, "y", 4, "y is odd", "mend y")
+    stats = PipelineStats(state.info.started, 100, 0, 64, 0, 0.0, "cycles", 99, "fp", (cut, seldom))
+    state.apply(stats)
+    text = report_text(session(state=state))
     assert "60 samples broken: x is odd; mend x" in text and "y is odd" not in text
 
 
 def test_hostile_names_are_harmless_in_tables() -> None:
-    text = report_text(session(store=hostile_store()))
+    text = report_text(session(state=hostile_state()))
     assert "evil" in text
     assert all(character.isprintable() or character == "\n" for character in text)
     assert all(len(line) <= 100 for line in text.splitlines())
 
 
 async def test_hostile_names_are_harmless_in_json(capsys: pytest.CaptureFixture[str]) -> None:
-    made = session("--json", "-n", "1", store=hostile_store())
+    made = session("--json", "-n", "1", state=hostile_state())
     made.ended = True
     await print_reports(made, made.config)
     text = capsys.readouterr().out
@@ -172,14 +172,14 @@ async def test_hostile_names_are_harmless_in_json(capsys: pytest.CaptureFixture[
 
 async def test_a_duration_counts_from_the_first_answers_to_clients_on() -> None:
     whole = filled()
-    store = make_store(has_cluster=True)
-    made = session(store=store)
+    state = make_state(has_cluster=True)
+    made = session(state=state)
     running = asyncio.create_task(sample_for(made, 0.0))
     assert whole.pipeline is not None and whole.stress.last is not None
-    store.apply(whole.pipeline)
+    state.apply(whole.pipeline)
     await asyncio.sleep(0.3)
     assert not running.done()
-    store.apply(whole.stress.last)
+    state.apply(whole.stress.last)
     await running
 
 
@@ -205,10 +205,10 @@ async def test_once_is_one_report_over_the_time_measured(
     out = capsys.readouterr().out
     # What came before the first data is a part of it, as in the recording.
     if flag == "--json":
-        assert json.loads(out)["profile"]["samples"] == len(made.store.ring)
+        assert json.loads(out)["profile"]["samples"] == len(made.state.ring)
     else:
         assert out.count("samples of") == 1
-        assert f"{len(made.store.ring)} samples of" in out.replace(",", "")
+        assert f"{len(made.state.ring)} samples of" in out.replace(",", "")
 
 
 async def test_once_does_not_wait_for_targets_that_have_exited(

@@ -22,9 +22,9 @@ from kvtop.profile.stacks import StackTable
 from kvtop.recording.reader import Recording
 from kvtop.session.replay import ReplaySession
 from kvtop.util.formatting import clock
-from tests.made_up.recordings import META, write
-from tests.made_up.run import START, make_store, play, targets
-from tests.made_up.session import config
+from tests.factories.recordings import META, write
+from tests.factories.run import START, make_state, play, targets
+from tests.factories.session import config
 from tests.widgets import golden
 from tests.widgets.conftest import _utc as _utc
 from tests.widgets.render import screen_text
@@ -35,10 +35,10 @@ SIZE = (140, 45)
 @pytest.fixture(scope="module")
 def file(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Two minutes of the made-up run."""
-    store = make_store()
-    events = [TargetsChanged(START, targets()), *play(store, START, START + 120)]
+    state = make_state()
+    events = [TargetsChanged(START, targets()), *play(state, START, START + 120)]
     events.append(LogLine(START + 120, "kvtop", "info", "the end"))
-    return write(tmp_path_factory.mktemp("p") / "a.kvtop", events, store.table)
+    return write(tmp_path_factory.mktemp("p") / "a.kvtop", events, state.table)
 
 
 async def opened(file: Path, tmp_path: Path, start: float = 60) -> ReplayApp:
@@ -72,25 +72,25 @@ def toasts(app: ReplayApp) -> str:
 
 async def test_time_goes_forth_and_back(file: Path, tmp_path: Path) -> None:
     app = await opened(file, tmp_path)
-    store = app.session.store
+    state = app.session.state
     async with app.run_test(size=SIZE) as pilot:
         before = await shown(pilot)
-        count = len(store.ring)
+        count = len(state.ring)
         assert "1:05/2:00" in await shown(pilot, "full_stop")
-        assert len(store.ring) > count
+        assert len(state.ring) > count
         app.action_skip(-60)
         assert "0:05/2:00" in await shown(pilot)
-        assert len(store.ring) < count
+        assert len(state.ring) < count
         app.action_skip(60)
         assert "1:05/2:00" in await shown(pilot)
         again = await shown(pilot, "comma")
-        assert len(store.ring) == count
+        assert len(state.ring) == count
         assert [line for line in again.splitlines()[2:] if "REPLAY" not in line] == [
             line for line in before.splitlines()[2:] if "REPLAY" not in line
         ]
         app.action_edge(0)
         assert "0:00/2:00" in await shown(pilot)
-        assert len(store.ring) <= 1
+        assert len(state.ring) <= 1
         app.action_edge(1)
         assert "2:00/2:00" in await shown(pilot)
 
@@ -128,11 +128,11 @@ async def test_every_view_works_on_it(file: Path, tmp_path: Path) -> None:
         ):
             await shown(pilot, key)
             assert isinstance(app.screen, screen)
-            before = len(app.session.store.ring)
+            before = len(app.session.state.ring)
             await shown(pilot, "comma")
             await shown(pilot, "full_stop", "full_stop")
             assert isinstance(app.screen, screen)
-            assert len(app.session.store.ring) > before
+            assert len(app.session.state.ring) > before
             await shown(pilot, "escape")
             assert app.screen is app.dashboard
         await shown(pilot, "f", "b", "full_stop")
@@ -222,7 +222,7 @@ def test_of_a_directory_it_opens_the_file_of_that_time(tmp_path: Path) -> None:
     made = []
     for hour in range(3):
         meta = replace(META, wall=1_700_000_000.0 + 3600 * hour)
-        made.append(write(tmp_path / f"{hour}.kvtop", (), make_store().table, meta))
+        made.append(write(tmp_path / f"{hour}.kvtop", (), make_state().table, meta))
         os.utime(made[-1], (meta.wall + 3500,) * 2)
     (tmp_path / "3.kvtop").touch()
     for text, number in (("22:14", 0), ("23:13", 0), ("23:14", 1), ("00:30", 2), ("22:00", 0)):

@@ -27,10 +27,10 @@ from kvtop.report.html import write_html
 from kvtop.report.markdown import write_markdown
 from kvtop.report.method import troubles
 from kvtop.report.source import open_material
-from tests.made_up import report as made
-from tests.made_up.recordings import STARTED, write
-from tests.made_up.run import make_store
-from tests.made_up.stacks import stack
+from tests.factories import report as made
+from tests.factories.recordings import STARTED, write
+from tests.factories.run import make_state
+from tests.factories.stacks import stack
 
 
 @pytest.fixture
@@ -137,7 +137,7 @@ def test_time_in_which_nothing_ran_was_sampled_too(tmp_path: Path) -> None:
     hot = stack(table, "_start", "main", "hot")
     sample = StackSample(STARTED + 4, 7, 7, "prog", "cpu-clock", 10**7, hot)
     events: list[Event] = [
-        PipelineStats(STARTED + n, 0, 0, 0, 0, 0.1, "cpu-clock", 100, "fp", sampled=n)
+        PipelineStats(STARTED + n, 0, 0, 0, 0, 0.1, "cpu-clock", 100, "fp", sampled_seconds=n)
         for n in range(11)
     ]
     events.insert(6, SampleBatch((sample, sample._replace(time=STARTED + 5))))
@@ -148,19 +148,19 @@ def test_samples_that_began_anew_are_counted_on() -> None:
     def stats(at: float, samples: int, lost: int) -> PipelineStats:
         return PipelineStats(STARTED + at, samples, lost, 0, 0, 0.1, "cpu-clock", 99, "fp")
 
-    store = make_store()
+    state = make_state()
     for event in (stats(1, 50, 1), stats(2, 100, 2), stats(3, 10, 0), stats(4, 30, 3)):
-        store.apply(event)
-    assert (store.samples_and_lost, len(store.streams)) == ((130, 5), 2)
+        state.apply(event)
+    assert (state.samples_and_lost, len(state.streams)) == ((130, 5), 2)
 
 
 def test_troubles_have_their_time() -> None:
-    store = make_store()
+    state = make_state()
     for at, health in ((0, Health.STARTING), (1, Health.DEGRADED), (4, Health.OK)):
         reason = "no node answers" if health is Health.DEGRADED else ""
-        store.apply(CollectorStatus(at, "cluster", health, reason))
-    store.apply(CollectorStatus(2, "perf_stat", Health.UNAVAILABLE, "not allowed"))
-    assert [*troubles(store, 0.0, 9.0)] == [
+        state.apply(CollectorStatus(at, "cluster", health, reason))
+    state.apply(CollectorStatus(2, "perf_stat", Health.UNAVAILABLE, "not allowed"))
+    assert [*troubles(state, 0.0, 9.0)] == [
         ("cluster", "no node answers (+0:01 to +0:04)"),
         ("perf stat", "not allowed"),
     ]

@@ -19,8 +19,8 @@ from kvtop.cli.run import _go, recording_facts, summary, summary_lines
 from kvtop.config.settings import Config
 from kvtop.recording.reader import Recording
 from tests.collectors.helpers import KVTOP, SPIN, kvtop
-from tests.made_up.run import filled
-from tests.made_up.session import FakeSession, config
+from tests.factories.run import filled
+from tests.factories.session import FakeSession, config
 
 
 def session_of(*argv: str) -> tuple[FakeSession, Config]:
@@ -30,7 +30,7 @@ def session_of(*argv: str) -> tuple[FakeSession, Config]:
 
 def test_the_summary_adds_up() -> None:
     session, chosen = session_of()
-    stress = session.store.stress
+    stress = session.state.stress
     told = json.loads(json.dumps(summary(session, chosen, 30.0, False)))
     told["run"] |= recording_facts(None, "")
     load = told["load"]
@@ -41,8 +41,8 @@ def test_the_summary_adds_up() -> None:
     assert p99[0] <= load["p99"]["median"] <= p99[-1]
     assert told["profile"]["samples"] == sum(session.recent_stacks(30).values())
     totals = {(t["label"], t["event"]): t["value"] for t in told["totals"]}
-    label = session.store.counters.labels[0]
-    total = session.store.counters.total(label, "task-clock")
+    label = session.state.counters.labels[0]
+    total = session.state.counters.total(label, "task-clock")
     assert totals[label, "task-clock"] == total.amount
     assert any(f"{load['operations']:,} operations" in line for line in summary_lines(told))
     told["run"]["recording"] = {"file": "a.kvtop", "bytes": 2315}
@@ -60,7 +60,7 @@ async def test_it_ends_when_the_time_is_over(
     assert told["run"]["recording"]["file"] == str(tmp_path / "a.kvtop")
     assert told["run"]["seconds"] >= 0.3
     assert out.err == ""
-    assert not Recording.open(tmp_path / "a.kvtop").cut
+    assert not Recording.open(tmp_path / "a.kvtop").warning
 
 
 async def test_it_ends_with_its_targets(capsys: pytest.CaptureFixture[str]) -> None:
@@ -118,16 +118,16 @@ def test_a_command_is_recorded_from_start_to_end(tmp_path: Path) -> None:
     assert done.returncode == 0, done.stderr
     told: dict[str, Any] = json.loads(done.stdout)
     recording = Recording.open(file)
-    store = recording.store()
-    assert not recording.cut
+    state = recording.load_state()
+    assert not recording.warning
     assert not recording.skipped
     assert told["run"]["recording"]["bytes"] == file.stat().st_size
     assert recording.meta.command[:2] == ("kvtop", "run")
     assert any(sys.executable in target for target in recording.meta.targets)
     assert recording.meta.host == told["run"]["host"]
-    assert store.counters.labels
-    assert len(store.ring) == told["profile"]["samples"]
-    (pid,) = {origin.pid for origin in store.ring.origins} or {0}
+    assert state.counters.labels
+    assert len(state.ring) == told["profile"]["samples"]
+    (pid,) = {origin.pid for origin in state.ring.origins} or {0}
     assert not pid or not Path(f"/proc/{pid}").exists()
 
 
@@ -147,4 +147,4 @@ def test_signals_leave_a_whole_file(number: signal.Signals, tmp_path: Path) -> N
     assert json.loads(out)["run"]["interrupted"]
     recording = Recording.open(file)
     assert list(recording.events())
-    assert not recording.cut
+    assert not recording.warning

@@ -25,8 +25,8 @@ from kvtop.report.structure import date
 from kvtop.session.incidents import parse_condition
 from tests.collectors.helpers import answer, processes
 from tests.docs.pages import ROOT
-from tests.made_up.run import START, make_store, play
-from tests.made_up.session import FakeSession, config
+from tests.factories.run import START, make_state, play
+from tests.factories.session import FakeSession, config
 
 
 class PlayedSession(FakeSession):
@@ -43,8 +43,8 @@ class PlayedSession(FakeSession):
         await self.play(1)
 
     async def play(self, seconds: float) -> None:
-        for event in play(self.store, self.time, self.time + seconds):
-            self.store.apply(event)
+        for event in play(self.state, self.time, self.time + seconds):
+            self.state.apply(event)
         self.time += seconds
         await asyncio.sleep(0)
 
@@ -56,7 +56,7 @@ def watched(
         await one.run(session, session.config)
         await session.recorder.stop()
 
-    session = PlayedSession(config("--duration", str(seconds)), make_store())
+    session = PlayedSession(config("--duration", str(seconds)), make_state())
     found = [parse_condition(text) for text in conditions]
     files = RecordingFiles(directory, 1e9, 1e9)
     one = Watch(files, found, kept=deque(kept, 10), sleep=session.play)
@@ -216,6 +216,6 @@ def until(reached: Callable[[], bool]) -> None:
 def has_samples(directory: Path) -> bool:
     """The newest file, as far as it goes."""
     try:
-        return len(Recording.open(recordings_in(directory)[-1]).store().ring) > 5
+        return len(Recording.open(recordings_in(directory)[-1]).load_state().ring) > 5
     except (IndexError, RecordingError):
         return False  # just begun

@@ -13,7 +13,7 @@ import pytest
 
 from kvtop.collectors.proc.collector import ActivityCollector
 from kvtop.collectors.proc.sockets import Sockets
-from kvtop.events import Doing, Event, MachineActivity, ProcessActivity, Role, Target
+from kvtop.events import Event, MachineActivity, ProcessActivity, Role, Target, WaitChannel
 from tests.collectors.helpers import SPIN, answer, collect, processes
 from tests.machine import on_machine
 
@@ -135,27 +135,29 @@ async def watch(*pids: int, intervals: int = 2) -> list[ProcessActivity]:
     targets = [Target(str(pid), pid, Role.OTHER) for pid in pids]
     events = await collect(ActivityCollector(targets), enough(intervals * len(pids)))
     machine = [e for e in events if isinstance(e, MachineActivity)]
-    assert machine and all(0 <= one.busy <= one.cpus for one in machine)
+    assert machine and all(0 <= one.busy_cores <= one.cpus for one in machine)
     return [e for e in events if isinstance(e, ProcessActivity)]
 
 
-def doing(told: list[ProcessActivity], pid: int) -> Doing:
-    found: Counter[Doing] = Counter()
+def doing(told: list[ProcessActivity], pid: int) -> WaitChannel:
+    found: Counter[WaitChannel] = Counter()
     for one in told:
         if one.pid == pid:
             for thread in one.threads:
-                found.update(dict(thread.doing))
+                found.update(dict(thread.wait_channels))
     return found.most_common(1)[0][0]
 
 
 async def test_computing_and_sleeping_are_told_apart() -> None:
     with processes(SPIN, ["sleep", "60"]) as (busy, idle):
         told = await watch(busy.pid, idle.pid)
-    assert doing(told, busy.pid) is Doing.RUNNING
-    assert doing(told, idle.pid) is Doing.SLEEP
-    ran = {one.pid: one.threads[0].ran + one.threads[0].queued for one in told}
+    assert doing(told, busy.pid) is WaitChannel.RUNNING
+    assert doing(told, idle.pid) is WaitChannel.SLEEP
+    ran = {one.pid: one.threads[0].cpu_seconds + one.threads[0].run_queue_seconds for one in told}
     assert ran[busy.pid] > 10 * ran[idle.pid]
-    assert 1e5 < min(one.rss for one in told) < 1e6 and all(o.thread_count == 1 for o in told)
+    assert 1e5 < min(one.memory.rss for one in told) < 1e6 and all(
+        o.thread_count == 1 for o in told
+    )
 
 
 async def test_threads_that_live_for_a_moment_are_told_together() -> None:
@@ -165,17 +167,21 @@ async def test_threads_that_live_for_a_moment_are_told_together() -> None:
     main, *_ = told[-1].threads
     others = [thread for one in told for thread in one.threads if thread.tid == 0]
     assert main.tid == server.pid and len(others) == 3
-    looks = sum((Counter(dict(one.doing)) for one in others), Counter[Doing]())
-    assert looks.most_common(1)[0][0] is Doing.SLEEP
-    assert all(one.alive <= 5 for one in others) and sum(one.alive for one in others) > 3
+    looks = sum((Counter(dict(one.wait_channels)) for one in others), Counter[WaitChannel]())
+    assert looks.most_common(1)[0][0] is WaitChannel.SLEEP
+    assert (
+        all(one.thread_count <= 5 for one in others) and sum(one.thread_count for one in others) > 3
+    )
 
 
 async def test_requests_that_nobody_takes_are_seen_at_the_server() -> None:
     with processes([sys.executable, "-c", SLOW_SERVER]) as (server,):
         answer(server)
         told = await watch(server.pid, intervals=3)
-    assert sum(one.queue_looks for one in told) > 0
-    assert sum(one.queue_full for one in told) == sum(one.queue_looks for one in told)
+    assert sum(one.inbound.polls for one in told) > 0
+    assert sum(one.inbound.polls_with_backlog for one in told) == sum(
+        one.inbound.polls for one in told
+    )
 
 
 async def test_whom_a_client_waits_for_has_its_address() -> None:
@@ -185,9 +191,11 @@ async def test_whom_a_client_waits_for_has_its_address() -> None:
         answer(subscriber)
         told = await watch(*(client.pid for client in clients), subscriber.pid)
     for client, port in zip(clients, ports, strict=True):
-        assert doing(told, client.pid) is Doing.PEER
-        assert [one.peer for one in told if one.pid == client.pid][-1] == f"127.0.0.1:{port}"
-    assert doing(told, subscriber.pid) is Doing.OTHER, "who never asked waits for no answer"
+        assert doing(told, client.pid) is WaitChannel.PEER
+        assert [one.outbound.peer for one in told if one.pid == client.pid][
+            -1
+        ] == f"127.0.0.1:{port}"
+    assert doing(told, subscriber.pid) is WaitChannel.OTHER, "who never asked waits for no answer"
 
 
 @pytest.mark.parametrize("script", [GIVES_UP, SHUT_OUT], ids=["asks", "connects"])
@@ -214,7 +222,7 @@ async def test_the_server_that_is_waited_for_may_be_busy() -> None:
     ):
         answer(client)
         told = await watch(client.pid, intervals=4)
-    assert told[-1].peer_ran > 0
+    assert told[-1].outbound.peer_cpu_seconds > 0
 
 
 async def test_open_files_are_read_no_more_often_than_is_cheap() -> None:
@@ -223,13 +231,13 @@ async def test_open_files_are_read_no_more_often_than_is_cheap() -> None:
         target = Target("program", program.pid, Role.OTHER)
         for budget, is_cheap in ((1e-9, False), (1.0, True)):
             events = await collect(ActivityCollector([target], sockets=Sockets(budget)), enough(3))
-            counts = {one.files for one in events if isinstance(one, ProcessActivity)}
+            counts = {one.io.open_files for one in events if isinstance(one, ProcessActivity)}
             assert (len(counts) > 1) is is_cheap
 
 
 async def test_small_pieces_that_the_kernel_holds_back() -> None:
     def is_told(events: list[Event]) -> bool:
-        return any(isinstance(one, ProcessActivity) and one.held_back for one in events)
+        return any(isinstance(one, ProcessActivity) and one.nagle_delays for one in events)
 
     with processes([sys.executable, "-c", IN_PIECES]) as (client,):
         answer(client)
@@ -254,26 +262,32 @@ async def test_a_proxy_whose_clients_wait_for_the_server_behind_it() -> None:
                 await asyncio.sleep(0.3)
 
         def is_told(events: list[Event]) -> bool:
-            return any(isinstance(one, ProcessActivity) and one.client_waits for one in events)
+            return any(
+                isinstance(one, ProcessActivity) and one.inbound.slow_latency for one in events
+            )
 
         asks = asyncio.create_task(ask_again_and_again())
         events = await collect(ActivityCollector([Target("proxy", proxy.pid, Role.OTHER)]), is_told)
         asks.cancel()
-    told = [one for one in events if isinstance(one, ProcessActivity) and one.client_waits]
-    assert (told[0].upstream, told[0].clients, told[0].asked) == (address, 1, 1)
+    told = [one for one in events if isinstance(one, ProcessActivity) and one.inbound.slow_latency]
+    assert (
+        told[0].outbound.upstream,
+        told[0].inbound.slow_clients,
+        told[0].outbound.pending_calls,
+    ) == (address, 1, 1)
 
 
 @pytest.mark.parametrize(
     ("call", "state", "where", "expected"),
     [
-        ("17 0x3 0 0 0 0 0 0 0", "D", "folio_wait_bit_common", Doing.DISK),
-        ("-1 0x7ffc 0x55b5", "D", "folio_wait_bit_common", Doing.DISK),
-        ("-1 0x7ffc 0x55b5", "D", "madvise_do_behavior", Doing.MUTEX),
-        ("17 0x3 0 0 0 0 0 0 0", "S", "0", Doing.OTHER),
+        ("17 0x3 0 0 0 0 0 0 0", "D", "folio_wait_bit_common", WaitChannel.DISK),
+        ("-1 0x7ffc 0x55b5", "D", "folio_wait_bit_common", WaitChannel.DISK),
+        ("-1 0x7ffc 0x55b5", "D", "madvise_do_behavior", WaitChannel.MUTEX),
+        ("17 0x3 0 0 0 0 0 0 0", "S", "0", WaitChannel.OTHER),
     ],
 )
 def test_a_slow_disk_is_waited_for(
-    tmp_path: Path, call: str, state: str, where: str, expected: Doing
+    tmp_path: Path, call: str, state: str, where: str, expected: WaitChannel
 ) -> None:
     """The disks of those who run tests are fast."""
     for name, text in (("syscall", call), ("stat", f"7 (a (b) c) {state} 1 7"), ("wchan", where)):
@@ -295,19 +309,19 @@ async def test_waits_for_other_processes_without_tcp() -> None:
         for process in started:
             answer(process)
         told = await watch(*(process.pid for process in started))
-    assert doing(told, local.pid) is Doing.PEER
-    assert {doing(told, writer.pid) for writer in writers} == {Doing.PIPE}
-    assert doing(told, reader.pid) is doing(told, runner.pid) is Doing.CHILD
-    assert sum(one.children for one in told if one.pid == reader.pid) == 1
+    assert doing(told, local.pid) is WaitChannel.PEER
+    assert {doing(told, writer.pid) for writer in writers} == {WaitChannel.PIPE}
+    assert doing(told, reader.pid) is doing(told, runner.pid) is WaitChannel.CHILD
+    assert sum(one.child_processes.started for one in told if one.pid == reader.pid) == 1
 
 
 async def test_a_child_that_computes_is_seen_while_its_parent_waits() -> None:
     with processes([sys.executable, "-c", PARENT]) as (parent,):
         answer(parent)
         told = await watch(parent.pid, intervals=3)
-    assert doing(told, parent.pid) is Doing.CHILD
-    assert sum(one.children_cpu for one in told) > 0
-    assert told[-1].with_children == told[-1].interval
+    assert doing(told, parent.pid) is WaitChannel.CHILD
+    assert sum(one.child_processes.cpu_seconds for one in told) > 0
+    assert told[-1].child_processes.present_seconds == told[-1].interval
 
 
 async def test_kvtops_own_clients_are_not_watched() -> None:
@@ -326,7 +340,7 @@ async def test_a_transaction_that_waits_for_another_one() -> None:
         target = Target(f"postgres({backend.pid})", backend.pid, Role.OTHER)
         events = await collect(ActivityCollector([target]), enough(2))
     assert doing([e for e in events if isinstance(e, ProcessActivity)], backend.pid) is (
-        Doing.TRANSACTION
+        WaitChannel.TRANSACTION
     )
 
 
@@ -354,7 +368,10 @@ async def test_questions_are_counted_beside_requests() -> None:
     with processes([sys.executable, "-c", ASKS_MUCH]) as (program,):
         answer(program)
         told = await watch(program.pid, intervals=4)
-    requests, questions = (sum(one.requests for one in told), sum(one.questions for one in told))
+    requests, questions = (
+        sum(one.inbound.packets_received for one in told),
+        sum(one.outbound.packets_sent for one in told),
+    )
     # Its own client is one of those who ask, too.
     assert requests > 0 and 40 < questions / requests < 60
-    assert 9 * 40 < sum(one.fetched for one in told) / requests < 9 * 60
+    assert 9 * 40 < sum(one.outbound.bytes_received for one in told) / requests < 9 * 60

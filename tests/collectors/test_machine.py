@@ -56,6 +56,8 @@ def test_what_a_machine_lacks(tmp_path: Path) -> None:
 
     (tmp_path / "7" / "net").mkdir(parents=True)
     _, told, ended = on_machine({"/proc": tmp_path}, look)
-    assert told and ended and (ended.packets, ended.resent) == (0, 0), "process 7 has ended"
-    assert (told.busy / told.cpus, told.stolen / told.cpus) == pytest.approx((0.8, 0.3))
-    assert (told.swapped, told.packets, told.resent) == (500, 25, 1.5)
+    assert told and ended and (ended.segment_rate, ended.retransmit_rate) == (0, 0), (
+        "process 7 has ended"
+    )
+    assert (told.busy_cores / told.cpus, told.steal_cores / told.cpus) == pytest.approx((0.8, 0.3))
+    assert (told.swap_in_rate, told.segment_rate, told.retransmit_rate) == (500, 25, 1.5)

@@ -57,7 +57,7 @@ async def test_the_real_exporter_is_understood() -> None:
     assert [one.health for one in events if isinstance(one, CollectorStatus)] == [Health.OK]
     (trace,) = (one for one in events if isinstance(one, RequestTrace))
     (request,) = trace.timed
-    assert (trace.label, request.name, request.usual) == ("service", "GET /", 7.0)
+    assert (trace.label, request.name, request.median_seconds) == ("service", "GET /", 7.0)
     steps = [(one.name, round(one.ended - one.began), one.thread > 0) for one in request.steps]
     assert steps == [
         ("GET /", 1, False),

@@ -6,13 +6,13 @@ from collections.abc import Callable
 
 from kvtop.collectors.proc.collector import ActivityCollector
 from kvtop.collectors.proc.overhead import OwnCost
-from kvtop.events import Event, OwnUsage, ProcessUsage, Role, Target
+from kvtop.events import Event, Overhead, ProcessUsage, Role, Target
 from kvtop.linux.procfs import read_stat
 from tests.collectors.helpers import SPIN, collect, processes
 
 
 def readings(enough: int) -> Callable[[list[Event]], bool]:
-    return lambda events: sum(isinstance(e, OwnUsage) for e in events) >= enough
+    return lambda events: sum(isinstance(e, Overhead) for e in events) >= enough
 
 
 async def test_a_busy_process_and_an_idle_one() -> None:
@@ -27,7 +27,7 @@ async def test_a_busy_process_and_an_idle_one() -> None:
     assert busy_percent is not None and idle_percent is not None
     assert busy_percent > 5 * idle_percent and idle_percent < 5
     assert by_label["idle"][-1].threads == 1 and by_label["idle"][-1].rss > 100_000
-    own = [e for e in events if isinstance(e, OwnUsage)][-1]
+    own = [e for e in events if isinstance(e, Overhead)][-1]
     # What was named as perf's process is part of the whole.
     assert own.perf_cpu_percent > 0 and own.cpu_percent >= own.perf_cpu_percent
 
@@ -42,7 +42,7 @@ async def test_py_spys_part_is_not_counted_as_perfs() -> None:
         events = await collect(
             ActivityCollector(own_cost=OwnCost(lambda: (busy.pid,), cpu), interval=0.2), readings(2)
         )
-    own = [e for e in events if isinstance(e, OwnUsage)][-1]
+    own = [e for e in events if isinstance(e, Overhead)][-1]
     assert own.spy_cpu_percent > 5 * own.perf_cpu_percent
     assert own.cpu_percent >= own.spy_cpu_percent
 
@@ -60,4 +60,4 @@ async def test_a_command_that_ended_is_not_our_own_cpu() -> None:
         collector = ActivityCollector([Target("busy", busy.pid, Role.OTHER)], interval=0.2)
         events = await collect(collector, ended)
     # Its second of CPU within a tenth of one would be 1000 %.
-    assert all(e.cpu_percent < 500 for e in events if isinstance(e, OwnUsage))
+    assert all(e.cpu_percent < 500 for e in events if isinstance(e, Overhead))

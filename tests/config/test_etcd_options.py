@@ -9,7 +9,7 @@ import pytest
 from kvtop.cli.main import main
 from kvtop.config.settings import UsageError
 from kvtop.session import make_session
-from tests.made_up.session import config
+from tests.factories.session import config
 
 
 def test_endpoints_are_parsed_and_deduplicated() -> None:

@@ -21,26 +21,26 @@ from kvtop.events import (
     TASKS,
     WALL_CLOCK,
     Batch,
-    Doing,
     Event,
     MachineActivity,
-    ProcessActivity,
     Role,
+    RuntimeSampleBatch,
     SampleBatch,
-    SpiedBatch,
     StackSample,
     Target,
     TargetsChanged,
     ThreadActivity,
     WaitBatch,
+    WaitChannel,
     WaitState,
 )
 from kvtop.profile.frames import Frame, make_frame
 from kvtop.profile.ring import SampleRing
 from kvtop.profile.scope import Scope
 from kvtop.profile.stacks import StackTable
-from kvtop.state.run_state import RunInfo, Store
+from kvtop.state.run_state import RunInfo, RunState
 from tests.diagnosis.stacks import app, asyncio_call
+from tests.factories.activity import process_activity
 
 PID = 7
 SECONDS = 30
@@ -49,26 +49,26 @@ PEER = "10.0.0.5:5432"
 UPSTREAM = "10.0.0.5:80"
 
 # What 20 polls per second find a thread doing.
-RUNNING = {Doing.RUNNING: 20}
-PARKED = {Doing.FUTEX: 20}
-SLEEPING = {Doing.SLEEP: 20}
-IN_EPOLL = {Doing.EVENTS: 20}
-READING = {Doing.PEER: 20}
+RUNNING = {WaitChannel.RUNNING: 20}
+PARKED = {WaitChannel.FUTEX: 20}
+SLEEPING = {WaitChannel.SLEEP: 20}
+IN_EPOLL = {WaitChannel.EVENTS: 20}
+READING = {WaitChannel.PEER: 20}
 
 # Fields of ProcessActivity.
-SERVER: dict[str, Any] = {"queue_looks": 5}
-SLOW_CLIENTS: dict[str, Any] = {**SERVER, "client_waits": 0.52, "clients": 14}
-CALLS_UPSTREAM: dict[str, Any] = {"upstream": UPSTREAM, "asked": 14}
+SERVER: dict[str, Any] = {"polls": 5}
+SLOW_CLIENTS: dict[str, Any] = {**SERVER, "slow_latency": 0.52, "slow_clients": 14}
+CALLS_UPSTREAM: dict[str, Any] = {"upstream": UPSTREAM, "pending_calls": 14}
 
 _DEFAULT_FIELDS: dict[str, Any] = {
     "rss": 10 << 20,
-    "files": 4,
+    "open_files": 4,
     "io_calls": 0,
-    "io_bytes": 0,
-    "children": 0,
-    "children_cpu": 0,
-    "queue_looks": 0,
-    "queue_full": 0,
+    "io_total_bytes": 0,
+    "child_processes_started": 0,
+    "child_processes_cpu_seconds": 0,
+    "polls": 0,
+    "polls_with_backlog": 0,
     "peer": PEER,
 }
 
@@ -81,19 +81,19 @@ class Scenario:
     def __init__(self, seconds: int = SECONDS, has_cluster: bool = False, **host: Any) -> None:
         """``host`` has fields of `MachineActivity`."""
         info = RunInfo("shop", "lab", "6.1", "6.1", "on", 0.0, 0.0, has_cluster)
-        self.store = Store(info, SampleRing(StackTable()))
+        self.state = RunState(info, SampleRing(StackTable()))
         self.seconds = seconds
-        self._host = replace(MachineActivity(0.0, 1.0, busy=0.4, cpus=2), **host)
+        self._host = replace(MachineActivity(0.0, 1.0, busy_cores=0.4, cpus=2), **host)
         self._task_samples: list[StackSample] = []
         self.event(TargetsChanged(0.0, (Target("shop", PID, Role.OTHER),)))
         for second in range(1, seconds + 1):
             self.event(replace(self._host, time=float(second)))
 
     def event(self, event: Event) -> Self:
-        self.store.apply(event)
+        self.state.apply(event)
         return self
 
-    def extend(self, seconds: int, *threads: Mapping[Doing, int], **fields: Any) -> Self:
+    def extend(self, seconds: int, *threads: Mapping[WaitChannel, int], **fields: Any) -> Self:
         """Let the run go on, with a process as for `process`."""
         since, self.seconds = self.seconds, self.seconds + seconds
         for second in range(since + 1, self.seconds + 1):
@@ -102,7 +102,7 @@ class Scenario:
 
     def process(
         self,
-        *threads: Mapping[Doing, int],
+        *threads: Mapping[WaitChannel, int],
         cpu: float = 0.0,
         runnable: float = 0.0,
         kernel: float = 0.0,
@@ -116,7 +116,7 @@ class Scenario:
     ) -> Self:
         """Add a process. ``cpu`` and ``runnable`` are shares of each thread's time.
 
-        ``fields`` are those of `ProcessActivity`, per second. ``growth`` adds to some every second.
+        ``fields`` are for `process_activity`, per second. ``growth`` adds to some every second.
         """
         fields = {**_DEFAULT_FIELDS, "thread_count": len(threads), **fields}
         activities = tuple(
@@ -126,13 +126,13 @@ class Scenario:
         for second in range(since + 1, (until or self.seconds) + 1):
             grown = {name: fields[name] + step * second for name, step in (growth or {}).items()}
             self.event(
-                ProcessActivity(
+                process_activity(
                     time=float(second),
                     interval=1.0,
                     label=label,
                     pid=pid,
-                    user=cpu * len(threads) - kernel,
-                    system=kernel,
+                    user_seconds=cpu * len(threads) - kernel,
+                    system_seconds=kernel,
                     threads=activities + more_threads,
                     **fields | grown,
                 )
@@ -145,7 +145,7 @@ class Scenario:
 
     def wall_samples(self, count: int, *stack: Frame | str, **origin: Any) -> Self:
         """Add py-spy's samples of a thread that may be running or waiting."""
-        return self._samples(SpiedBatch, WALL_CLOCK, count, stack, **origin)
+        return self._samples(RuntimeSampleBatch, WALL_CLOCK, count, stack, **origin)
 
     def off_cpu_samples(self, count: int, *stack: Frame | str) -> Self:
         return self._samples(WaitBatch, WaitState.BLOCKED, count, stack)
@@ -161,7 +161,7 @@ class Scenario:
     def diagnose(self, scope: Scope = SCOPE, **options: Any) -> Diagnosis:
         """Return what a new `Diagnoser` with these options says."""
         self._flush_tasks()
-        diagnosis = Diagnoser(self.store, **options).diagnosis(scope)
+        diagnosis = Diagnoser(self.state, **options).diagnosis(scope)
         assert "Internal error" not in diagnosis.pending, diagnosis.pending
         return diagnosis
 
@@ -184,9 +184,9 @@ class Scenario:
     def detection(self) -> Detection:
         """The data behind the first finding, or else behind the summary."""
         self._flush_tasks()
-        store = self.store
-        stacks = StackQueries(Accountant(store), AppStacks(store.table), SourceLocator(store))
-        analyzer = Analyzer(store, stacks, ClusterMonitor(store), is_final=False, exhaustive=False)
+        state = self.state
+        stacks = StackQueries(Accountant(state), AppStacks(state.table), SourceLocator(state))
+        analyzer = Analyzer(state, stacks, ClusterMonitor(state), is_final=False, exhaustive=False)
         return analyzer.analyze(SCOPE, Analysis()).shown[0]
 
     @property
@@ -222,10 +222,10 @@ class Scenario:
         return self.event(batch(tuple(samples)))
 
     def _stack_id(self, frames: list[Frame]) -> int:
-        return self.store.table.stack_id([self.store.table.intern(frame) for frame in frames])
+        return self.state.table.stack_id([self.state.table.intern(frame) for frame in frames])
 
     def _flush_tasks(self) -> None:
-        self.event(SpiedBatch(tuple(sorted(self._task_samples))))
+        self.event(RuntimeSampleBatch(tuple(sorted(self._task_samples))))
         self._task_samples.clear()
 
 
@@ -242,10 +242,12 @@ def with_share(share: float, *callees: str, cpu: float = 1.0, **fields: Any) -> 
 
 
 def blocked(
-    wait: Doing, *callees: Frame, cpu: float = 0.05, threads: int = 1, **fields: Any
+    wait: WaitChannel, *callees: Frame, cpu: float = 0.05, threads: int = 1, **fields: Any
 ) -> Scenario:
     """Return a program whose threads nearly always wait in ``sell``, on line 4."""
-    scenario = Scenario().process(*[{wait: 19, Doing.RUNNING: 1}] * threads, cpu=cpu, **fields)
+    scenario = Scenario().process(
+        *[{wait: 19, WaitChannel.RUNNING: 1}] * threads, cpu=cpu, **fields
+    )
     for tid in range(PID, PID + threads):
         scenario.wall_samples(900, app("<module>"), app("sell", 4), *callees, tid=tid)
     return scenario
@@ -253,7 +255,7 @@ def blocked(
 
 def async_server(**fields: Any) -> Scenario:
     """Return an idle event loop whose clients wait. One task sleeps in the background."""
-    scenario = Scenario().process(IN_EPOLL, **{"requests": 5, **SLOW_CLIENTS, **fields})
+    scenario = Scenario().process(IN_EPOLL, **{"packets_received": 5, **SLOW_CLIENTS, **fields})
     return scenario.tasks(1, app("tidy", 2), asyncio_call("sleep"))
 
 
@@ -262,11 +264,11 @@ def proxy(**fields: Any) -> Scenario:
     return Scenario().process(IN_EPOLL, **{**SLOW_CLIENTS, **CALLS_UPSTREAM, **fields})
 
 
-def stalling_server(stall: Mapping[Doing, int], cpu: float = 0.0) -> Scenario:
+def stalling_server(stall: Mapping[WaitChannel, int], cpu: float = 0.0) -> Scenario:
     """Return a server that answers nobody for three seconds out of every ten."""
     scenario = Scenario()
     for start in range(0, SECONDS, 10):
         scenario.process(stall, cpu=cpu, **SERVER, since=start, until=start + 3)
-        scenario.process(IN_EPOLL, **SERVER, client_waits=3.0, since=start + 3, until=start + 4)
+        scenario.process(IN_EPOLL, **SERVER, slow_latency=3.0, since=start + 3, until=start + 4)
         scenario.process(IN_EPOLL, **SERVER, since=start + 4, until=start + 10)
     return scenario

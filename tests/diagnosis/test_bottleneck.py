@@ -26,10 +26,10 @@ from kvtop.diagnosis.rules.postgres import (
     QueryTempFiles,
 )
 from kvtop.events import (
-    Doing,
-    FunctionPlace,
+    FunctionLocation,
     InlinedPath,
     ThreadActivity,
+    WaitChannel,
 )
 from kvtop.profile.frames import Frame
 from kvtop.profile.ring import ALL_SAMPLES
@@ -136,12 +136,12 @@ def test_module_level_code_is_named_by_its_line() -> None:
 
 def test_back_pressure_in_a_pipeline_does_not_hide_its_slow_stage() -> None:
     scenario = cpu_bound(0.9).cpu_samples(900, app("parse", 3))
-    scenario.process({Doing.PIPE: 20}, pid=98).process({Doing.PIPE: 20}, pid=99)
+    scenario.process({WaitChannel.PIPE: 20}, pid=98).process({WaitChannel.PIPE: 20}, pid=99)
     assert (named(scenario.first), scenario.first.cost) == (("parse", 3), 1.0)
 
 
 def test_an_event_loops_own_cpu_time_does_not_hide_the_function_that_it_calls() -> None:
-    scenario = Scenario().process({Doing.SYNC: 4, Doing.RUNNING: 16}, cpu=0.8, **SERVER)
+    scenario = Scenario().process({WaitChannel.SYNC: 4, WaitChannel.RUNNING: 16}, cpu=0.8, **SERVER)
     scenario.wall_samples(900, *EVENT_LOOP, app("keep", 12))
     scenario.cpu_samples(900, *EVENT_LOOP, app("keep", 12)).cpu_samples(2000, *EVENT_LOOP)
     assert (scenario.first.rule_id, named(scenario.first)) == (CpuHotspot.id, ("keep", 12))
@@ -149,7 +149,9 @@ def test_an_event_loops_own_cpu_time_does_not_hide_the_function_that_it_calls() 
 
 def test_the_go_scheduler_is_not_a_lock() -> None:
     stack = "main.find shop", "regexp.MustCompile shop"
-    scenario = Scenario().process({Doing.FUTEX: 12, Doing.RUNNING: 8}, cpu=0.1, **SLOW_CLIENTS)
+    scenario = Scenario().process(
+        {WaitChannel.FUTEX: 12, WaitChannel.RUNNING: 8}, cpu=0.1, **SLOW_CLIENTS
+    )
     scenario.cpu_samples(300, *stack, "runtime.futex.abi0 shop", "futex_wait [kernel.kallsyms]")
     scenario.cpu_samples(500, *stack)
     assert (scenario.first.rule_id, named(scenario.first)) == (CpuHotspot.id, ("main.find", 0))
@@ -158,14 +160,16 @@ def test_the_go_scheduler_is_not_a_lock() -> None:
 
 def test_waiting_for_the_next_job_is_not_blamed_on_the_code_that_handles_jobs() -> None:
     stack = app("<module>"), app("sell", 4), package("PrettyPrinter.format", "python3.11/pprint.py")
-    scenario = Scenario().process({Doing.FUTEX: 12, Doing.RUNNING: 8}, cpu=0.4, **SLOW_CLIENTS)
+    scenario = Scenario().process(
+        {WaitChannel.FUTEX: 12, WaitChannel.RUNNING: 8}, cpu=0.4, **SLOW_CLIENTS
+    )
     scenario.wall_samples(900, *stack).cpu_samples(900, *stack)
     assert (scenario.first.rule_id, named(scenario.first)) == (CpuHotspot.id, ("sell", 4))
 
 
 def test_an_idle_loop_is_not_waiting_if_its_cpu_time_explains_the_slow_clients() -> None:
-    scenario = Scenario().process(IN_EPOLL, until=15, cpu=0.3, **SERVER, requests=5)
-    scenario.process(IN_EPOLL, since=15, cpu=0.3, **SLOW_CLIENTS, requests=5)
+    scenario = Scenario().process(IN_EPOLL, until=15, cpu=0.3, **SERVER, packets_received=5)
+    scenario.process(IN_EPOLL, since=15, cpu=0.3, **SLOW_CLIENTS, packets_received=5)
     breakdown = scenario.cpu_samples(900, app("hash", 2)).diagnose().breakdown
     assert {piece.state for piece in breakdown.active} == {State.COMPUTES}
 
@@ -181,8 +185,10 @@ def with_inlined_function() -> Scenario:
     host = "Shop::price_of(int)"
     paths = InlinedPath("", ("tax_of",), 9), InlinedPath("", (), 1)
     scenario = compiled_program()
-    scenario.event(FunctionPlace(2.0, host, "shop", "/srv/shop.cpp", 30, inlined=paths))
-    return scenario.event(FunctionPlace(2.0, "tax_of", "shop", "/srv/tax.cpp", 8, within=host))
+    scenario.event(FunctionLocation(2.0, host, "shop", "/srv/shop.cpp", 30, inlined=paths))
+    return scenario.event(
+        FunctionLocation(2.0, "tax_of", "shop", "/srv/tax.cpp", 8, inlined_into=host)
+    )
 
 
 def test_the_source_line_of_a_hot_compiled_function_is_requested_and_then_shown() -> None:
@@ -190,7 +196,7 @@ def test_the_source_line_of_a_hot_compiled_function_is_requested_and_then_shown(
     assert named(scenario.diagnose(resolve=requested.append).findings[0])[1] == 0
 
     scenario.event(
-        FunctionPlace(1.0, requested[-1].symbol, requested[-1].object, "/srv/shop.cpp", 30)
+        FunctionLocation(1.0, requested[-1].symbol, requested[-1].object, "/srv/shop.cpp", 30)
     )
     assert named(scenario.first) == ("Shop::price_of(int)", 30)
 
@@ -203,7 +209,7 @@ def test_an_inlined_function_is_named_and_its_host_is_resolved() -> None:
 
 
 def test_waits_are_attributed_to_inlined_functions_too() -> None:
-    scenario = with_inlined_function().process({Doing.MUTEX: 20})
+    scenario = with_inlined_function().process({WaitChannel.MUTEX: 20})
     finding = scenario.off_cpu_samples(9, "main shop", "Shop::price_of(int) shop").first
     assert (finding.kind, named(finding)) == (Kind.LOCK, ("tax_of", 8))
 
@@ -214,7 +220,7 @@ def test_waits_are_attributed_to_inlined_functions_too() -> None:
 def test_workers_that_replace_one_another_count_as_one() -> None:
     scenario = Scenario().process(IN_EPOLL)
     for start in range(0, SECONDS, 5):
-        scenario.process({Doing.SYNC: 20}, pid=90 + start, since=start, until=start + 5)
+        scenario.process({WaitChannel.SYNC: 20}, pid=90 + start, since=start, until=start + 5)
         scenario.wall_samples(90, app("sell"), pid=90 + start)
     assert (named(scenario.first), scenario.context.waiters) == (("sell", 1), 1)
     assert entries(scenario.diagnose().breakdown.active)[0].threads == 1
@@ -223,10 +229,10 @@ def test_workers_that_replace_one_another_count_as_one() -> None:
 def thread_per_request_server() -> Scenario:
     """Return a server with six threads at a time, none of which is sampled twice."""
     threads = ThreadActivity(
-        0, "others", 0.3, 0.0, 90, ((Doing.OTHER, 110), (Doing.RUNNING, 10)), 6.0
+        0, "others", 0.3, 0.0, 90, ((WaitChannel.OTHER, 110), (WaitChannel.RUNNING, 10)), 6.0
     )
     scenario = Scenario().process(
-        more_threads=(threads,), thread_count=7, client_waits=0.3, **SERVER
+        more_threads=(threads,), thread_count=7, slow_latency=0.3, **SERVER
     )
     for tid in range(PID + 1, PID + 201):
         scenario.wall_samples(1, app("show_item", 22), app("fetch_price", 18), SOCKET_READ, tid=tid)
@@ -240,14 +246,16 @@ def test_threads_that_live_for_one_request_are_counted_together() -> None:
 
 
 def test_threads_that_live_for_one_request_keep_their_stacks_in_the_off_cpu_profile() -> None:
-    store = thread_per_request_server().store
-    counts = Accountant(store).folds(ALL_SAMPLES, None, waits_only=True, with_rest=False)[""]
-    heaviest = store.table.frames(max(counts, key=counts.__getitem__))
-    assert store.table.frame(heaviest[-2]).symbol == "fetch_price"
+    state = thread_per_request_server().state
+    counts = Accountant(state).folds(ALL_SAMPLES, None, waits_only=True, with_rest=False)[""]
+    heaviest = state.table.frames(max(counts, key=counts.__getitem__))
+    assert state.table.frame(heaviest[-2]).symbol == "fetch_price"
 
 
 def test_a_thread_keeps_its_stack_after_it_is_merged_into_the_remaining_threads() -> None:
-    remaining = ThreadActivity(0, "others", 0.0, 0.0, 9, ((Doing.PEER, 20), (Doing.FUTEX, 60)), 4.0)
+    remaining = ThreadActivity(
+        0, "others", 0.0, 0.0, 9, ((WaitChannel.PEER, 20), (WaitChannel.FUTEX, 60)), 4.0
+    )
     scenario = Scenario().process(READING, until=1, **SLOW_CLIENTS)
     scenario.process(more_threads=(remaining,), since=1, **SLOW_CLIENTS)
     scenario.wall_samples(30, app("sell", 4), HTTP_POST, SOCKET_READ)
@@ -261,17 +269,25 @@ def test_a_thread_keeps_its_stack_after_it_is_merged_into_the_remaining_threads(
 
 def test_idle_java_threads_are_not_blamed_for_the_jvms_locks() -> None:
     scenario = (
-        Scenario().process({Doing.EVENTS: 9, Doing.MUTEX: 9}).wall_samples(90, java("EPoll.wait"))
+        Scenario()
+        .process({WaitChannel.EVENTS: 9, WaitChannel.MUTEX: 9})
+        .wall_samples(90, java("EPoll.wait"))
     )
     assert (scenario.first.rule_id, scenario.first.function) == (LockContention.id, None)
 
 
 def test_workers_that_wait_for_the_next_connection_wait_for_no_server() -> None:
     accept = package("SyncWorker.wait", "gunicorn/workers/sync.py")
-    fields = {**SERVER, **CALLS_UPSTREAM, "client_waits": 0.27, "clients": 1, "requests": 1}
+    fields = {
+        **SERVER,
+        **CALLS_UPSTREAM,
+        "slow_latency": 0.27,
+        "slow_clients": 1,
+        "packets_received": 1,
+    }
     scenario = Scenario()
     for pid in range(PID, PID + 4):
-        scenario.process({Doing.EVENTS: 14, Doing.PEER: 6}, cpu=0.01, pid=pid, **fields)
+        scenario.process({WaitChannel.EVENTS: 14, WaitChannel.PEER: 6}, cpu=0.01, pid=pid, **fields)
         scenario.wall_samples(700, accept, pid=pid)
         scenario.wall_samples(300, accept, app("fetch", 13), SOCKET_READ, pid=pid)
     assert list(map(named, scenario.diagnose().findings)) == [("fetch", 13)]
@@ -279,7 +295,7 @@ def test_workers_that_wait_for_the_next_connection_wait_for_no_server() -> None:
 
 
 def test_a_request_that_waits_for_a_lock_comes_before_the_background_thread_that_holds_it() -> None:
-    scenario = Scenario().process({Doing.MUTEX: 15, Doing.EVENTS: 5}, **SLOW_CLIENTS)
+    scenario = Scenario().process({WaitChannel.MUTEX: 15, WaitChannel.EVENTS: 5}, **SLOW_CLIENTS)
     scenario.wall_samples(9, FLASK, app("sell"))
     scenario.process(READING, pid=99).wall_samples(900, app("refresh", 8), HTTP_POST, pid=99)
     assert list(map(named, scenario.diagnose().findings)) == [("sell", 1), ("refresh", 8)]
@@ -288,7 +304,7 @@ def test_a_request_that_waits_for_a_lock_comes_before_the_background_thread_that
 
 def test_an_event_loop_without_stacks_waits_for_its_upstream() -> None:
     scenario = Scenario().process(
-        {Doing.EVENTS: 19, Doing.RUNNING: 1}, cpu=0.02, questions=9, **CALLS_UPSTREAM
+        {WaitChannel.EVENTS: 19, WaitChannel.RUNNING: 1}, cpu=0.02, packets_sent=9, **CALLS_UPSTREAM
     )
     assert (scenario.first.kind, scenario.first.function) == (Kind.NETWORK, None)
     assert scenario.context.wait == Wait(State.ANSWER, PEER)
@@ -340,7 +356,10 @@ def test_request_handlers_are_blamed_rather_than_more_numerous_background_tasks(
 
 def test_a_rarely_sampled_thread_stack_does_not_override_the_tasks() -> None:
     scenario = Scenario().process(
-        {Doing.EVENTS: 99, Doing.PEER: 1}, requests=5, **SLOW_CLIENTS, **CALLS_UPSTREAM
+        {WaitChannel.EVENTS: 99, WaitChannel.PEER: 1},
+        packets_received=5,
+        **SLOW_CLIENTS,
+        **CALLS_UPSTREAM,
     )
     scenario.wall_samples(99, *EVENT_LOOP, SELECT).wall_samples(
         1, *EVENT_LOOP, app("rate", 4), SOCKET_READ

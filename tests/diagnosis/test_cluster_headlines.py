@@ -14,7 +14,7 @@ from kvtop.diagnosis.message import MAX_HEADLINE_LENGTH
 from kvtop.diagnosis.rules.cluster import NewLeader
 from kvtop.events import MarkerKind, NodeState
 from kvtop.profile.scope import Scope
-from tests.made_up.cluster import POLL_SECONDS, RATE, FakeCluster
+from tests.factories.cluster import POLL_SECONDS, RATE, FakeCluster
 
 WINDOW = Scope(30)
 HEALTHY = "Healthy: keeping up with 1,000 ops/s, p99 typically under 10 ms"
@@ -35,7 +35,7 @@ def first_line(diagnoser: Diagnoser) -> str:
 
 
 def headline(cluster: FakeCluster) -> str:
-    return first_line(Diagnoser(cluster.store))
+    return first_line(Diagnoser(cluster.state))
 
 
 def test_a_healthy_cluster_is_described_without_waiting_for_samples() -> None:
@@ -45,7 +45,7 @@ def test_a_healthy_cluster_is_described_without_waiting_for_samples() -> None:
 @pytest.mark.parametrize(("inject", "verb"), OUTAGES)
 def test_a_fault_on_a_follower_is_named_at_once(inject: Inject, verb: str) -> None:
     cluster = FakeCluster()
-    diagnoser = Diagnoser(cluster.store)
+    diagnoser = Diagnoser(cluster.state)
     first_line(diagnoser)
 
     inject(cluster, "node1")
@@ -109,7 +109,7 @@ def test_the_reason_why_a_node_exited_is_in_the_detail() -> None:
     ending = "exited with code 1: cannot listen on 127.0.0.1:7001: Address already in use"
     cluster.mark(MarkerKind.EXIT, "node1", ending)
 
-    finding = Diagnoser(cluster.store).diagnosis(WINDOW).findings[0]
+    finding = Diagnoser(cluster.state).diagnosis(WINDOW).findings[0]
 
     assert finding.headline == "NO QUORUM: node0 is down, node1 is down"
     assert ending in finding.detail
@@ -165,7 +165,7 @@ def test_headlines_fit_with_long_endpoint_names(lost: int) -> None:
 
 def test_the_summary_stays_the_same_while_latency_and_rate_are_noisy() -> None:
     cluster, noise = FakeCluster(), random.Random(1)
-    diagnoser = Diagnoser(cluster.store)
+    diagnoser = Diagnoser(cluster.state)
     lines = set()
 
     for _ in range(600):
@@ -180,7 +180,7 @@ def test_the_summary_stays_the_same_while_latency_and_rate_are_noisy() -> None:
 
 def test_the_summary_follows_a_lasting_change_in_latency() -> None:
     cluster = FakeCluster()
-    diagnoser = Diagnoser(cluster.store)
+    diagnoser = Diagnoser(cluster.state)
     first_line(diagnoser)
 
     cluster.p99 = 0.02
@@ -195,7 +195,7 @@ def test_a_cluster_that_misses_its_target_rate_is_overloaded() -> None:
 
     cluster.run(2)
 
-    (finding,) = Diagnoser(cluster.store).diagnosis(WINDOW).findings
+    (finding,) = Diagnoser(cluster.state).diagnosis(WINDOW).findings
     assert finding.headline == "Overloaded: the cluster cannot keep up with 10,000 ops/s"
     assert finding.detail == "It serves about 5,200 ops/s."
 
@@ -210,7 +210,7 @@ def test_a_cluster_with_high_latency_is_not_called_healthy() -> None:
 
 
 def client_impact(cluster: FakeCluster) -> ClientImpact:
-    return ClusterMonitor(cluster.store).client_impact(cluster.now - 30, cluster.now)
+    return ClusterMonitor(cluster.state).client_impact(cluster.now - 30, cluster.now)
 
 
 @pytest.mark.parametrize(

@@ -18,11 +18,11 @@ from kvtop.diagnosis.rules.summary import Idle
 from kvtop.diagnosis.units import percent
 from kvtop.events import (
     CollectorStatus,
-    Doing,
     FunctionSource,
     Health,
     ProcessUsage,
     TargetsChanged,
+    WaitChannel,
 )
 from kvtop.profile.frames import Frame
 from kvtop.profile.scope import Scope, TimeRange
@@ -95,7 +95,7 @@ def python_program(seconds: int) -> Scenario:
 
 def test_python_is_diagnosed_as_soon_as_py_spy_delivers() -> None:
     scenario = python_program(6)
-    diagnoser = Diagnoser(scenario.store)
+    diagnoser = Diagnoser(scenario.state)
     assert diagnoser.diagnosis(SCOPE) == Diagnosis(
         pending="Collecting samples (waiting for Python stacks)"
     )
@@ -128,7 +128,7 @@ def test_a_short_fixed_range_does_not_wait_for_more_data() -> None:
 
 
 def test_a_stopped_program_is_neither_accused_nor_called_healthy() -> None:
-    scenario = Scenario().process(SLEEPING, queue_looks=5, queue_full=5)
+    scenario = Scenario().process(SLEEPING, polls=5, polls_with_backlog=5)
     scenario.wall_samples(900, *EVENT_LOOP, app("handle", 8), app("charge_card", 4))
     scenario.event(ProcessUsage(float(SECONDS), "shop", PID, 0.0, 10 << 20, 1, "stopped"))
     assert scenario.diagnose() == Diagnosis(pending="shop is stopped. Resume it with kill -CONT 7")
@@ -138,9 +138,9 @@ def test_an_internal_error_is_shown_instead_of_raised(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
-    store = young(9).store
-    diagnoser = Diagnoser(store)
-    monkeypatch.setattr(store, "info", None)
+    state = young(9).state
+    diagnoser = Diagnoser(state)
+    monkeypatch.setattr(state, "info", None)
     assert diagnoser.diagnosis(SCOPE).pending.startswith(
         "Internal error in the diagnosis: AttributeError"
     )
@@ -151,14 +151,14 @@ def test_an_internal_error_is_shown_instead_of_raised(
 
 
 def test_the_same_objects_are_returned_while_nothing_changes() -> None:
-    diagnoser = Diagnoser(young(SECONDS).store)
+    diagnoser = Diagnoser(young(SECONDS).state)
     assert diagnoser.diagnosis(SCOPE) is diagnoser.diagnosis(SCOPE)
     assert diagnoser.cpu_functions(SCOPE) is diagnoser.cpu_functions(SCOPE)
     assert diagnoser.wait_functions(SCOPE) is diagnoser.wait_functions(SCOPE)
 
 
 def test_two_scopes_do_not_evict_each_other() -> None:
-    diagnoser = Diagnoser(young(SECONDS).store)
+    diagnoser = Diagnoser(young(SECONDS).state)
     first = diagnoser.diagnosis(SCOPE)
     diagnoser.diagnosis(Scope(10.0))
     assert diagnoser.diagnosis(SCOPE) is first
@@ -167,7 +167,7 @@ def test_two_scopes_do_not_evict_each_other() -> None:
 @pytest.mark.parametrize(("seconds", "expected"), [(5, True), (4, False)])
 def test_the_rules_run_again_every_five_seconds(seconds: int, expected: bool) -> None:
     scenario = young(SECONDS)
-    diagnoser = Diagnoser(scenario.store)
+    diagnoser = Diagnoser(scenario.state)
     before = diagnoser.diagnosis(SCOPE).breakdown
     scenario.extend(seconds, RUNNING, cpu=1.0)
     assert (diagnoser.diagnosis(SCOPE).breakdown is not before) is expected
@@ -178,7 +178,7 @@ def test_the_rules_run_again_every_five_seconds(seconds: int, expected: bool) ->
 
 def test_a_cpu_share_follows_the_table_between_two_runs_of_the_rules() -> None:
     scenario = young(SECONDS)
-    diagnoser = Diagnoser(scenario.store)
+    diagnoser = Diagnoser(scenario.state)
     before = diagnoser.diagnosis(SCOPE)
     scenario.cpu_samples(100, app("load"))
 
@@ -201,8 +201,8 @@ def test_a_few_samples_give_no_percentage(samples: int, expected: bool) -> None:
 
 
 def test_a_wait_share_is_that_of_the_table() -> None:
-    scenario = blocked(Doing.PEER, HTTP_POST).process(RUNNING, cpu=0.25, pid=9)
-    [row] = Diagnoser(scenario.store).wait_functions(SCOPE)
+    scenario = blocked(WaitChannel.PEER, HTTP_POST).process(RUNNING, cpu=0.25, pid=9)
+    [row] = Diagnoser(scenario.state).wait_functions(SCOPE)
     assert row.function is not None and (row.function.symbol, row.function.line) == ("sell", 4)
     assert (row.state, row.seconds) == (State.ANSWER, pytest.approx(0.95 * SECONDS))
     assert stated_percentages(scenario.first) == [percent(row.share)] == ["76%"]
@@ -218,9 +218,9 @@ def test_a_wait_that_is_split_among_callees_gets_no_percentage() -> None:
 
 
 def test_the_tables_can_be_limited_to_one_target() -> None:
-    scenario = blocked(Doing.SYNC).process({Doing.PIPE: 20}, pid=9, label="sort")
+    scenario = blocked(WaitChannel.SYNC).process({WaitChannel.PIPE: 20}, pid=9, label="sort")
     scenario.cpu_samples(50, app("sell")).cpu_samples(70, "main sort", pid=9)
-    diagnoser = Diagnoser(scenario.store)
+    diagnoser = Diagnoser(scenario.state)
     assert [row.state for row in diagnoser.wait_functions(SCOPE, "sort")] == [State.OUTPUT]
     assert (
         diagnoser.cpu_functions(SCOPE, "shop").samples,
@@ -242,7 +242,7 @@ def line_of_flush(*stacks: tuple[int, Frame | str]) -> int:
     scenario = cpu_bound().event(FunctionSource(1.0, "flush", "/srv/shop.py", 10, FLUSH))
     for count, callee in stacks:
         scenario.cpu_samples(count, app("flush", 0), callee)
-    row = Diagnoser(scenario.store).cpu_functions(SCOPE).find(app("flush", 0))
+    row = Diagnoser(scenario.state).cpu_functions(SCOPE).find(app("flush", 0))
     assert row is not None
     return row.line
 

@@ -20,9 +20,9 @@ from kvtop.diagnosis.rules.event_loop import (
 )
 from kvtop.diagnosis.rules.summary import Busy, LongPolling, Sleeping
 from kvtop.events import (
-    Doing,
     SourceExcerpt,
     ThreadActivity,
+    WaitChannel,
 )
 from kvtop.profile.frames import Frame
 from tests.diagnosis.scenario import (
@@ -64,8 +64,10 @@ def impact_of(scenario: Scenario) -> object:
 
 
 def slow_for(slow_seconds: int, seconds: int = SECONDS) -> Scenario:
-    scenario = Scenario(seconds).process(IN_EPOLL, requests=5, **SLOW_CLIENTS, until=slow_seconds)
-    return scenario.process(IN_EPOLL, requests=5, **SERVER, since=slow_seconds)
+    scenario = Scenario(seconds).process(
+        IN_EPOLL, packets_received=5, **SLOW_CLIENTS, until=slow_seconds
+    )
+    return scenario.process(IN_EPOLL, packets_received=5, **SERVER, since=slow_seconds)
 
 
 @pytest.mark.parametrize(("slow_seconds", "expected"), [(7, True), (5, False)])
@@ -88,7 +90,7 @@ def test_a_batch_job_must_be_busy(cpu: float, expected: bool) -> None:
 
 @pytest.mark.parametrize(("polls", "expected"), [(61, True), (59, False)])
 def test_a_job_queues_worker_must_be_busy_most_of_the_time(polls: int, expected: bool) -> None:
-    scenario = Scenario().process({Doing.PEER: polls, Doing.EVENTS: 100 - polls})
+    scenario = Scenario().process({WaitChannel.PEER: polls, WaitChannel.EVENTS: 100 - polls})
     scenario.wall_samples(100 - polls, CELERY_WORKER, SELECT)
     scenario.wall_samples(polls, CELERY_WORKER, app("sell"), HTTP_POST, SOCKET_READ)
     assert impact_of(scenario) is (Impact.BATCH_JOB_BUSY if expected else Impact.NONE)
@@ -111,7 +113,9 @@ def test_python_threads_saturate_their_process_together() -> None:
 def test_native_threads_saturate_their_process_only_with_costly_requests(
     requests: int, expected: bool
 ) -> None:
-    scenario = Scenario().process(*[RUNNING | IN_EPOLL] * 3, cpu=0.45, **SERVER, requests=requests)
+    scenario = Scenario().process(
+        *[RUNNING | IN_EPOLL] * 3, cpu=0.45, **SERVER, packets_received=requests
+    )
     for tid in range(PID, PID + 3):
         scenario.cpu_samples(300, "main.report shop", tid=tid)
     assert bool(scenario.rule_ids) is expected
@@ -121,7 +125,7 @@ def test_native_threads_saturate_their_process_only_with_costly_requests(
 def test_a_worker_that_is_never_free_is_saturated_unless_it_only_relays(
     cpu: float, expected: bool
 ) -> None:
-    scenario = Scenario().process(READING, cpu=cpu, **SERVER, requests=900)
+    scenario = Scenario().process(READING, cpu=cpu, **SERVER, packets_received=900)
     request = FLASK, app("book"), HTTP_POST
     scenario.cpu_samples(900, *request).wall_samples(900, *request, SOCKET_READ)
     assert bool(scenario.rule_ids) is expected
@@ -129,7 +133,9 @@ def test_a_worker_that_is_never_free_is_saturated_unless_it_only_relays(
 
 @pytest.mark.parametrize(("computes_in", "expected"), [("sign", True), ("render", False)])
 def test_a_lock_is_saturated_if_its_holder_computes(computes_in: str, expected: bool) -> None:
-    scenario = Scenario().process(*[{Doing.MUTEX: 8, Doing.OTHER: 12}] * 4, cpu=0.1, **SERVER)
+    scenario = Scenario().process(
+        *[{WaitChannel.MUTEX: 8, WaitChannel.OTHER: 12}] * 4, cpu=0.1, **SERVER
+    )
     for tid in range(PID, PID + 4):
         scenario.cpu_samples(90, app(computes_in), tid=tid).wall_samples(
             90, FLASK, app("sign"), tid=tid
@@ -146,13 +152,13 @@ def test_periodic_cpu_stalls_make_clients_wait() -> None:
 
 
 def test_periodic_disk_stalls_make_clients_wait() -> None:
-    scenario = stalling_server({Doing.SYNC: 20})
+    scenario = stalling_server({WaitChannel.SYNC: 20})
     assert (scenario.first.kind, scenario.detection.slow_clients) == (Kind.DISK, SlowClients(None))
 
 
 def test_one_very_long_request_makes_clients_wait() -> None:
-    scenario = blocked(Doing.PEER, queue_looks=1, **CALLS_UPSTREAM)
-    scenario.process(PARKED, since=29, client_waits=20.0, queue_looks=1, **CALLS_UPSTREAM)
+    scenario = blocked(WaitChannel.PEER, polls=1, **CALLS_UPSTREAM)
+    scenario.process(PARKED, since=29, slow_latency=20.0, polls=1, **CALLS_UPSTREAM)
     assert (scenario.first.kind, scenario.detection.slow_clients) == (
         Kind.NETWORK,
         SlowClients(None),
@@ -190,7 +196,12 @@ def test_clients_that_are_all_answered_at_once_are_long_polling(
     for second in range(SECONDS):
         answered = 3 if second < mixed_seconds else 14 * (second % 2)
         scenario.process(
-            IN_EPOLL, requests=9, answered=answered, **SLOW_CLIENTS, since=second, until=second + 1
+            IN_EPOLL,
+            packets_received=9,
+            slow_clients_served=answered,
+            **SLOW_CLIENTS,
+            since=second,
+            until=second + 1,
         )
     assert scenario.rule_ids == ([] if expected else [TaskWait.id])
 
@@ -198,7 +209,11 @@ def test_clients_that_are_all_answered_at_once_are_long_polling(
 @pytest.mark.parametrize(("clients", "expected"), [(8, True), (7, False)])
 def test_clients_that_resend_immediately_are_long_polling(clients: int, expected: bool) -> None:
     scenario = Scenario().process(
-        IN_EPOLL, requests=9, answered=3, **SLOW_CLIENTS, asked_at_once=clients
+        IN_EPOLL,
+        packets_received=9,
+        slow_clients_served=3,
+        **SLOW_CLIENTS,
+        back_to_back_clients=clients,
     )
     assert scenario.rule_ids == ([] if expected else [TaskWait.id])
     assert (scenario.summary.evidence == LongPolling(pytest.approx(0.52), None)) is expected
@@ -207,7 +222,7 @@ def test_clients_that_resend_immediately_are_long_polling(clients: int, expected
 # Healthy programs
 
 
-def server(polls: dict[Doing, int], **fields: Any) -> Scenario:
+def server(polls: dict[WaitChannel, int], **fields: Any) -> Scenario:
     return Scenario().process(polls, **SERVER | fields)
 
 
@@ -217,7 +232,9 @@ def idle_tasks(count: int, *stack: Frame, **fields: Any) -> Scenario:
 
 def mostly_free_worker() -> Scenario:
     scenario = (
-        Scenario().process({Doing.PEER: 8, Doing.EVENTS: 12}).wall_samples(9, CELERY_WORKER, SELECT)
+        Scenario()
+        .process({WaitChannel.PEER: 8, WaitChannel.EVENTS: 12})
+        .wall_samples(9, CELERY_WORKER, SELECT)
     )
     return scenario.wall_samples(6, CELERY_WORKER, app("sell"), HTTP_POST, SOCKET_READ)
 
@@ -229,7 +246,7 @@ def forked_worker() -> Scenario:
 
 
 def brief_burst_of_threads() -> Scenario:
-    burst = ThreadActivity(0, "others", 0.05, 0.0, 9, ((Doing.PEER, 200),), 10.0)
+    burst = ThreadActivity(0, "others", 0.05, 0.0, 9, ((WaitChannel.PEER, 200),), 10.0)
     scenario = (
         Scenario().process(SLEEPING, until=28).process(SLEEPING, more_threads=(burst,), since=28)
     )
@@ -246,57 +263,63 @@ HEALTHY: dict[str, Callable[[], Scenario]] = {
     "asleep": lambda: Scenario().process(SLEEPING),
     "hardly runs": lambda: (
         Scenario()
-        .process({**IN_EPOLL, Doing.RUNNING: 1}, cpu=0.02)
+        .process({**IN_EPOLL, WaitChannel.RUNNING: 1}, cpu=0.02)
         .cpu_samples(600, app("build_csv"))
     ),
     "idle thread pool": lambda: Scenario().process(PARKED, PARKED, PARKED),
-    "supervisor": lambda: Scenario().process({Doing.CHILD: 20}),
-    "quiet server": lambda: server({Doing.EVENTS: 19, Doing.RUNNING: 1}, cpu=0.03),
-    "busy server": lambda: server({Doing.EVENTS: 14, Doing.RUNNING: 6}, cpu=0.3, queue_full=3),
+    "supervisor": lambda: Scenario().process({WaitChannel.CHILD: 20}),
+    "quiet server": lambda: server({WaitChannel.EVENTS: 19, WaitChannel.RUNNING: 1}, cpu=0.03),
+    "busy server": lambda: server(
+        {WaitChannel.EVENTS: 14, WaitChannel.RUNNING: 6}, cpu=0.3, polls_with_backlog=3
+    ),
     "worker in an event loop": lambda: Scenario().process(IN_EPOLL, **CALLS_UPSTREAM),
     "occasional calls": lambda: (
         Scenario()
         .process(IN_EPOLL, until=28)
-        .process(IN_EPOLL, since=28, questions=2, **CALLS_UPSTREAM)
+        .process(IN_EPOLL, since=28, packets_sent=2, **CALLS_UPSTREAM)
     ),
-    "few system calls": lambda: Scenario().process(SLEEPING, io_calls=900, io_bytes=900),
+    "few system calls": lambda: Scenario().process(SLEEPING, io_calls=900, io_total_bytes=900),
     "few new threads": lambda: Scenario().process(SLEEPING, threads_started=5),
     "brief burst of threads": brief_burst_of_threads,
-    "sleeps between rounds": lambda: blocked(Doing.SLEEP),
+    "sleeps between rounds": lambda: blocked(WaitChannel.SLEEP),
     "sleeps on a saturated host": lambda: blocked(
-        Doing.SLEEP, app("pause", 7), cpu=0.1, runnable=0.25
+        WaitChannel.SLEEP, app("pause", 7), cpu=0.1, runnable=0.25
     ),
     "little work on a saturated host": lambda: (
         Scenario()
-        .process({Doing.EVENTS: 13, Doing.RUNNING: 7}, cpu=0.1, runnable=0.25)
+        .process({WaitChannel.EVENTS: 13, WaitChannel.RUNNING: 7}, cpu=0.1, runnable=0.25)
         .cpu_samples(9, app("tick"))
     ),
-    "redis worker": lambda: blocked(Doing.PEER, package("StrictRedis.brpop", "redis/client.py")),
-    "scheduler": lambda: blocked(Doing.SLEEP, stdlib("scheduler.run", "sched.py")),
-    "queue consumer": lambda: blocked(Doing.FUTEX, stdlib("Queue.get", "queue.py")),
-    "Java queue consumer": lambda: blocked(
-        Doing.FUTEX, java("LinkedBlockingQueue.take"), *JAVA_PARK
+    "redis worker": lambda: blocked(
+        WaitChannel.PEER, package("StrictRedis.brpop", "redis/client.py")
     ),
-    "Java sleep": lambda: blocked(Doing.SLEEP, replace(JAVA_PARK[1], symbol="Thread.sleep")),
-    "awaits its process pool": lambda: blocked(Doing.FUTEX, POOL_RESULT),
+    "scheduler": lambda: blocked(WaitChannel.SLEEP, stdlib("scheduler.run", "sched.py")),
+    "queue consumer": lambda: blocked(WaitChannel.FUTEX, stdlib("Queue.get", "queue.py")),
+    "Java queue consumer": lambda: blocked(
+        WaitChannel.FUTEX, java("LinkedBlockingQueue.take"), *JAVA_PARK
+    ),
+    "Java sleep": lambda: blocked(WaitChannel.SLEEP, replace(JAVA_PARK[1], symbol="Thread.sleep")),
+    "awaits its process pool": lambda: blocked(WaitChannel.FUTEX, POOL_RESULT),
     "process pool worker": lambda: blocked(
-        Doing.FUTEX, stdlib("SimpleQueue.get", "queues.py"), CONDITION_WAIT
+        WaitChannel.FUTEX, stdlib("SimpleQueue.get", "queues.py"), CONDITION_WAIT
     ),
     "forked worker": forked_worker,
     "idle celery worker": lambda: (
-        Scenario().process(IN_EPOLL, questions=1, **CALLS_UPSTREAM).wall_samples(9, CELERY_WORKER)
+        Scenario()
+        .process(IN_EPOLL, packets_sent=1, **CALLS_UPSTREAM)
+        .wall_samples(9, CELERY_WORKER)
     ),
     "mostly free celery worker": mostly_free_worker,
     "wrote one log line": lambda: Scenario().process(IN_EPOLL, cpu=0.001, **CALLS_UPSTREAM),
     "serves long polls": lambda: stalling_server(IN_EPOLL),
     "polls for jobs until a timeout": lambda: blocked(
-        Doing.PEER, HTTP_POST, cpu=0, unanswered=PEER
+        WaitChannel.PEER, HTTP_POST, cpu=0, unresponsive_server=PEER
     ),
     "producer task": lambda: idle_tasks(1, app("make_ids"), asyncio_call("Queue.put")),
     "tasks at a semaphore": lambda: idle_tasks(4, app("work"), asyncio_call("Semaphore.acquire")),
     "supervisor task": lambda: idle_tasks(1, app("supervise"), asyncio_call("Process.wait")),
     "tasks that follow streams": lambda: idle_tasks(
-        5, app("follow"), asyncio_call("StreamReader.readline"), fetched=90, cpu=0.02
+        5, app("follow"), asyncio_call("StreamReader.readline"), bytes_received=90, cpu=0.02
     ),
     "tasks that wait for jobs": async_redis_worker,
 }

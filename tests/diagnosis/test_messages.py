@@ -120,7 +120,7 @@ from kvtop.diagnosis.rules.subprocess import (
 from kvtop.diagnosis.rules.summary import Busy, ClusterHealthy, Idle, LongPolling, Sleeping
 from kvtop.diagnosis.statement import Tables
 from kvtop.events import (
-    HoldKind,
+    StallCause,
 )
 from kvtop.profile.frames import Frame, FrameKind, make_frame
 from kvtop.state.leadership import Election
@@ -159,7 +159,7 @@ def cluster_examples() -> list[Rule]:
         )
         for rule in NodeRule.__subclasses__()
     ]
-    stall = CommonStall(HoldKind.FDATASYNC, ("node2",), Affected(12, 71, "write", 0.203, 0.205))
+    stall = CommonStall(StallCause.FDATASYNC, ("node2",), Affected(12, 71, "write", 0.203, 0.205))
     return [
         NoQuorum(no_quorum),
         NoLeader(healthy),
@@ -167,7 +167,7 @@ def cluster_examples() -> list[Rule]:
         NewLeader(healthy, ELECTION),
         NodeRestarted(healthy, "node0", ELECTION),
         Overloaded(healthy, LoadSummary(10_000, 5200, is_overloaded=True, p99_bound=None)),
-        SlowRequests(HoldKind.FDATASYNC, stall, 0.9),
+        SlowRequests(StallCause.FDATASYNC, stall, 0.9),
         ClusterHealthy(healthy, LoadSummary(1000, 1000, is_overloaded=False, p99_bound=0.01)),
     ]
 

@@ -68,7 +68,7 @@ def test_the_same_problem_on_several_hosts_is_one_finding() -> None:
 def test_host_saturation_and_the_hot_function_are_one_finding(
     cpu: float, first: type[Rule], second: type[Rule]
 ) -> None:
-    scenario = Scenario(busy=2.0).process(RUNNING, cpu=cpu, runnable=1 - cpu)
+    scenario = Scenario(busy_cores=2.0).process(RUNNING, cpu=cpu, runnable=1 - cpu)
     [finding] = scenario.cpu_samples(900, app("build_csv", 11)).diagnose().findings
     reported, companion = (item.id for item in (first, second))
     assert finding.rule_id == reported
@@ -78,7 +78,7 @@ def test_host_saturation_and_the_hot_function_are_one_finding(
 
 
 def test_a_starved_program_is_not_blocked_where_it_happens_to_stand() -> None:
-    scenario = Scenario(busy=2.0).process(RUNNING, cpu=0.04, runnable=0.96, **SLOW_CLIENTS)
+    scenario = Scenario(busy_cores=2.0).process(RUNNING, cpu=0.04, runnable=0.96, **SLOW_CLIENTS)
     assert (
         scenario.wall_samples(900, *EVENT_LOOP, app("valid_token", 4)).first.kind is Kind.CPU_WAIT
     )
@@ -140,7 +140,7 @@ def test_a_problem_stays_until_the_load_falls_to_half_of_its_threshold(
     cpu: float, expected: bool
 ) -> None:
     scope, scenario = Scope(9.5), Scenario().process(IN_EPOLL, cpu=0.9).cpu_samples(90, app("scan"))
-    diagnoser = Diagnoser(scenario.store)
+    diagnoser = Diagnoser(scenario.state)
     assert diagnoser.diagnosis(scope).findings
 
     scenario.extend(20, IN_EPOLL, cpu=cpu).cpu_samples(900, app("scan"))
@@ -149,9 +149,9 @@ def test_a_problem_stays_until_the_load_falls_to_half_of_its_threshold(
 
 
 def test_the_latency_stays_in_a_finding_while_a_few_slow_requests_remain() -> None:
-    overloaded: dict[str, Any] = {"cpu": 0.1, "runnable": 0.9, "queue_looks": 5, "queue_full": 5}
-    scope, scenario = Scope(22.0), Scenario(12).process(RUNNING, client_waits=0.5, **overloaded)
-    diagnoser = Diagnoser(scenario.cpu_samples(900, app("scan", 3)).store)
+    overloaded: dict[str, Any] = {"cpu": 0.1, "runnable": 0.9, "polls": 5, "polls_with_backlog": 5}
+    scope, scenario = Scope(22.0), Scenario(12).process(RUNNING, slow_latency=0.5, **overloaded)
+    diagnoser = Diagnoser(scenario.cpu_samples(900, app("scan", 3)).state)
     assert "500 ms" in diagnoser.diagnosis(scope).findings[0].detail
 
     scenario.extend(18, RUNNING, **overloaded)

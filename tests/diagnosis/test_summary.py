@@ -11,8 +11,8 @@ from kvtop.diagnosis.context import Wait
 from kvtop.diagnosis.rules.gc import GarbageCollection
 from kvtop.diagnosis.rules.summary import Busy, Idle, Sleeping
 from kvtop.events import (
-    Doing,
     SourceExcerpt,
+    WaitChannel,
 )
 from kvtop.profile.frames import Frame
 from tests.diagnosis.scenario import (
@@ -62,7 +62,7 @@ def test_a_healthy_server_is_summarized_by_its_hottest_function() -> None:
 def test_a_healthy_program_is_summarized_by_its_longest_wait() -> None:
     scenario = (
         Scenario()
-        .process({Doing.EVENTS: 9, Doing.DISK: 1})
+        .process({WaitChannel.EVENTS: 9, WaitChannel.DISK: 1})
         .wall_samples(9, *EVENT_LOOP, app("save", 4))
     )
     assert (scenario.summary.evidence, function_of(scenario)) == (Busy(pytest.approx(0.1)), "save")
@@ -123,6 +123,6 @@ def test_the_work_between_sleeps_is_summarized_too() -> None:
 
 
 def test_a_sleep_that_a_servers_library_calls_is_not_idle_time() -> None:
-    scenario = sleeping_poller(HTTP_POST, queue_looks=1)
+    scenario = sleeping_poller(HTTP_POST, polls=1)
     assert (scenario.summary.rule_id, function_of(scenario)) == (Busy.id, "poll")
     assert scenario.context.wait == Wait(State.SLEEP)

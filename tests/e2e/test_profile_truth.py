@@ -47,10 +47,10 @@ def test_python_c_and_kernel_frames_in_whole_stacks(tmp_path: Path) -> None:
         lambda every: len(every) > 9 and sampled(every) > 300,
         *("--record", str(tmp_path / "run.kvtop")),
     )
-    before = first["profile"]["stream"] or {"broken": 0}
+    before = first["profile"]["stream"] or {"truncated": 0}
     after = last["profile"]["stream"]
     samples = sampled([first, last])
-    assert after["broken"] - before["broken"] <= 0.05 * samples
+    assert after["truncated"] - before["truncated"] <= 0.05 * samples
 
     spots = last["profile"]["hot_symbols"]
     assert {"managed", "native", "kernel"} <= {spot["kind"] for spot in spots}

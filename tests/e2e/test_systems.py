@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from kvtop.doctor.environment import has_perf_jit
-from kvtop.events import SampleBatch, SpiedBatch, StackSample
+from kvtop.events import RuntimeSampleBatch, SampleBatch, StackSample
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.recording.reader import Recording
 from tests.collectors.helpers import compiled, kvtop
@@ -43,10 +43,10 @@ class Profile:
         events = list(run.events())
         self.table = run.table
         self.samples = self._first([e for e in events if isinstance(e, SampleBatch)])
-        self.spied = self._first([e for e in events if isinstance(e, SpiedBatch)])
+        self.spied = self._first([e for e in events if isinstance(e, RuntimeSampleBatch)])
 
     @staticmethod
-    def _first(batches: list[SampleBatch] | list[SpiedBatch]) -> list[StackSample]:
+    def _first(batches: list[SampleBatch] | list[RuntimeSampleBatch]) -> list[StackSample]:
         samples = [sample for batch in batches for sample in batch.samples]
         begin = min((sample.time for sample in samples), default=0)
         return [sample for sample in samples if sample.time <= begin + 10]

@@ -14,7 +14,7 @@ import pytest
 from kvtop.session import make_session
 from kvtop.session.base import Session
 from kvtop.session.local import LocalSession
-from tests.made_up.session import config
+from tests.factories.session import config
 from tests.programs import write_python_program
 
 AnySession = TypeVar("AnySession", bound=Session)
@@ -41,7 +41,7 @@ def samples_of(session: LocalSession) -> int:
 
 def symbols_of(session: LocalSession) -> set[str]:
     """Functions that were seen in the last half minute."""
-    table = session.store.ring.table
+    table = session.state.ring.table
     return {
         table.frame(f).symbol for stack in session.recent_stacks(30) for f in table.frames(stack)
     }

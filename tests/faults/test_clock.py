@@ -21,20 +21,20 @@ async def test_the_wall_clock_is_set(jump: float, monkeypatch: pytest.MonkeyPatc
     real = time.time
     with processes(SPIN) as (program,):
         async with attached(program.pid) as session:
-            store = session.store
-            (label,) = store.targets
-            await until(lambda: samples_of(session) > 20 and store.cluster.usage.get(label))
+            state = session.state
+            (label,) = state.targets
+            await until(lambda: samples_of(session) > 20 and state.cluster.usage.get(label))
             monkeypatch.setattr(time, "time", lambda: real() + jump)
-            seen, last = samples_of(session), store.ring.last_time or 0.0
-            usage = store.cluster.usage[label].time
-            await until(lambda: (store.ring.last_time or 0.0) > last + 1)
+            seen, last = samples_of(session), state.ring.last_time or 0.0
+            usage = state.cluster.usage[label].time
+            await until(lambda: (state.ring.last_time or 0.0) > last + 1)
             assert samples_of(session) > seen
-            await until(lambda: store.cluster.usage[label].time > usage + 1)
-            newest = store.ring.last_time or 0.0
+            await until(lambda: state.cluster.usage[label].time > usage + 1)
+            newest = state.ring.last_time or 0.0
             assert abs(newest - time.monotonic()) < 60, "not by the hours of the jump"
             app = KvtopApp(session)
             async with app.run_test(size=(120, 40)) as pilot:
                 app.tick()
                 await pilot.pause()
                 assert "no samples" not in screen_text(app)
-            assert store.health("perf_record").health is Health.OK
+            assert state.health("perf_record").health is Health.OK

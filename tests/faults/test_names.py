@@ -37,17 +37,17 @@ async def test_a_name_that_is_hostile_does_no_harm(name: bytes) -> None:
     with processes([sys.executable, "-c", NAMED.format(name=name)]) as (program,):
         assert answer(program)
         async with attached(program.pid) as session:
-            store = session.store
-            (label,) = store.targets
+            state = session.state
+            (label,) = state.targets
             assert label.isprintable() and label.endswith(f"({program.pid})")
-            await until(lambda: session.store.health("perf_record").health is Health.OK)
+            await until(lambda: session.state.health("perf_record").health is Health.OK)
             order(program, b"go on")
             child = int(answer(program))
-            await until(lambda: {program.pid, child} <= {o.pid for o in store.ring.origins})
+            await until(lambda: {program.pid, child} <= {o.pid for o in state.ring.origins})
             await until(lambda: samples_of(session) > 20)
-            await until(lambda: label in store.cluster.usage)
-            assert all(origin.comm.isprintable() for origin in store.ring.origins)
-            assert store.health("perf_record").health is Health.OK
+            await until(lambda: label in state.cluster.usage)
+            assert all(origin.comm.isprintable() for origin in state.ring.origins)
+            assert state.health("perf_record").health is Health.OK
             app = KvtopApp(session)
             async with app.run_test(size=(120, 40)) as pilot:
                 app.tick()

@@ -58,10 +58,10 @@ async def test_every_perf_of_a_session_may_be_killed() -> None:
     events = "-e", "cpu-clock,minor-faults"
     with processes(SPIN) as (program,):
         async with attached(program.pid, options=events) as session:
-            store = session.store
-            (label,) = store.targets
+            state = session.state
+            (label,) = state.targets
             await until(lambda: samples_of(session) > 20)
-            await until(lambda: store.counters.last(label, "task-clock"))
+            await until(lambda: state.counters.last(label, "task-clock"))
             await until(lambda: len(perfs()) == 3)
             victims = perfs()
             assert len(victims) == 3, "perf record, perf script, perf stat"
@@ -73,20 +73,20 @@ async def test_every_perf_of_a_session_may_be_killed() -> None:
                 return len(now) == 3 and not set(now) & set(victims)
 
             await until(restarted)
-            before = store.counters.last(label, "task-clock")
+            before = state.counters.last(label, "task-clock")
             assert before is not None
-            gaps = [m for m in store.markers.items if m.kind is MarkerKind.GAP]
+            gaps = [m for m in state.markers.items if m.kind is MarkerKind.GAP]
             assert gaps, "what was not recorded is marked"
-            at = store.ring.last_time or 0.0
-            await until(lambda: (store.ring.last_time or 0.0) > at + 0.5)
+            at = state.ring.last_time or 0.0
+            await until(lambda: (state.ring.last_time or 0.0) > at + 0.5)
 
             def counted_again() -> bool:
-                last = store.counters.last(label, "task-clock")
+                last = state.counters.last(label, "task-clock")
                 return last is not None and last.time > before.time
 
             await until(counted_again)
-            await until(lambda: store.health("perf_record").health is Health.OK)
-            await until(lambda: store.health("perf_stat").health is Health.OK)
+            await until(lambda: state.health("perf_record").health is Health.OK)
+            await until(lambda: state.health("perf_stat").health is Health.OK)
 
 
 async def test_a_perf_that_is_too_old_is_named_as_such(
@@ -97,7 +97,7 @@ async def test_a_perf_that_is_too_old_is_named_as_such(
     assert not facts.works and facts.version == "4.19.37"
     async with attached(os.getpid()) as session:
         for name in ("perf_record", "perf_stat"):
-            status = session.store.health(name)
+            status = session.state.health(name)
             assert status.health is Health.UNAVAILABLE
             assert "perf 4.19.37 is too old" in status.reason and "5.12" in status.reason
 

@@ -10,11 +10,11 @@ from pathlib import Path
 import pytest
 
 from kvtop.events import Health
-from kvtop.events.trace import Tool
+from kvtop.events.trace import TraceView
 from kvtop.session import make_session
 from tests.collectors.helpers import needs_perf, until
+from tests.factories.session import config
 from tests.faults.helpers import put_before_perf, started, symbols_of
-from tests.made_up.session import config
 
 pytestmark = [pytest.mark.e2e, needs_perf]
 
@@ -39,11 +39,11 @@ async def test_a_command_waits_for_a_slow_perf(
     async with started(make_session(replace(config(), command=command))) as session:
         assert (tmp_path / "begins").exists(), "the program did not wait"
         await until(lambda: sum(session.recent_stacks(30).values()) > 50)
-        assert session.store.health("perf_record").health is Health.OK
+        assert session.state.health("perf_record").health is Health.OK
         # perf has told of all that the program maps, or there were no names.
         await until(lambda: {"getppid", "_PyEval_EvalFrameDefault"} & symbols_of(session))
         assert "[unknown]" not in symbols_of(session)
         if os.geteuid() == 0:
-            session.collectors.follow_tool(Tool.SYSCALLS)
-            await until(lambda: session.store.tools.reading(Tool.SYSCALLS))
-            assert session.store.health(Tool.SYSCALLS).health is Health.OK
+            session.collectors.follow_tool(TraceView.SYSCALLS)
+            await until(lambda: session.state.traces.reading(TraceView.SYSCALLS))
+            assert session.state.health(TraceView.SYSCALLS).health is Health.OK

@@ -45,17 +45,17 @@ async def test_a_target_that_runs_another_program(tmp_path: Path) -> None:
             order(program, b"another")
             await until(lambda: {"by_three", "by_one"} <= symbols_of(session))
             assert not session.ended
-            assert session.store.health("perf_record").health is Health.OK
+            assert session.state.health("perf_record").health is Health.OK
 
 
 async def test_a_stopped_target_is_waited_for() -> None:
     with processes(SPIN) as (program,):
         os.kill(program.pid, signal.SIGSTOP)
         async with attached(program.pid) as session:
-            store = session.store
-            (label,) = store.targets
-            await until(lambda: label in store.cluster.usage)
-            await until(lambda: store.counters.last(label, "task-clock"))
+            state = session.state
+            (label,) = state.targets
+            await until(lambda: label in state.cluster.usage)
+            await until(lambda: state.counters.last(label, "task-clock"))
             assert samples_of(session) == 0 and not session.ended
             app = KvtopApp(session)
             async with app.run_test(size=(100, 30)) as pilot:
@@ -93,13 +93,13 @@ async def test_a_target_with_two_thousand_threads() -> None:
         assert answer(program)
         assert len(psutil.Process(program.pid).threads()) == 2001
         async with attached(program.pid) as session:
-            store = session.store
-            (label,) = store.targets
+            state = session.state
+            (label,) = state.targets
             await until(lambda: samples_of(session) > 50)
-            await until(lambda: label in store.cluster.usage)
-            assert store.cluster.usage[label].threads == 2001
-            await until(lambda: store.counters.last(label, "task-clock"))
-            assert store.health("perf_record").health is Health.OK
+            await until(lambda: label in state.cluster.usage)
+            assert state.cluster.usage[label].threads == 2001
+            await until(lambda: state.counters.last(label, "task-clock"))
+            assert state.health("perf_record").health is Health.OK
 
 
 COMPILES_ANEW = """
@@ -134,7 +134,7 @@ async def test_a_target_that_compiles_ten_thousand_functions_a_second(tmp_path: 
             await until(
                 lambda: any(int(n.removeprefix("churn_")) > newest + 10_000 for n in churned())
             )
-            record = session.store.health("perf_record")
+            record = session.state.health("perf_record")
             assert record.health is Health.OK, record.reason
-            stats = session.store.pipeline
-            assert stats is not None and stats.unresolved <= 0.1 * stats.samples
+            stats = session.state.pipeline
+            assert stats is not None and stats.unsymbolized <= 0.1 * stats.samples

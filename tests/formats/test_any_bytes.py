@@ -21,12 +21,12 @@ from kvtop.formats.write import OutputFormat, render
 from kvtop.profile.stacks import StackTable
 from kvtop.recording.meta import RecordingError
 from kvtop.recording.reader import Recording
+from tests.factories.perf_data import perf_data
+from tests.factories.recordings import STARTED, write
+from tests.factories.stacks import stack
 from tests.formats.test_chrome_trace import events
 from tests.formats.test_elsewhere import CASES, evented, speedscope
 from tests.formats.test_svg_read import PICTURE, drawn
-from tests.made_up.perf_data import perf_data
-from tests.made_up.recordings import STARTED, write
-from tests.made_up.stacks import stack
 
 SEEDS = [data for data, _, _ in CASES.values()] + [drawn(PICTURE).encode()]
 PIECES = [
@@ -87,7 +87,7 @@ def test_a_damaged_recording(tmp_path_factory: pytest.TempPathFactory, text: byt
         recording = Recording.open(path)
     except RecordingError:
         return
-    recording.store()
+    recording.load_state()
     write_chrome_trace(recording)
 
 

@@ -11,9 +11,7 @@ from kvtop.events import (
     ClientRequest,
     CounterReading,
     Event,
-    Hold,
-    HoldKind,
-    LeaderTurn,
+    LeaderBatch,
     Marker,
     MarkerKind,
     NodeState,
@@ -23,6 +21,8 @@ from kvtop.events import (
     Role,
     SampleBatch,
     StackSample,
+    Stall,
+    StallCause,
     StressStats,
     Target,
     TargetsChanged,
@@ -31,8 +31,8 @@ from kvtop.events import (
 from kvtop.formats.chrome_trace import write_chrome_trace
 from kvtop.profile.stacks import StackTable
 from kvtop.recording.reader import Recording
-from tests.made_up.recordings import STARTED, write
-from tests.made_up.stacks import stack
+from tests.factories.recordings import STARTED, write
+from tests.factories.stacks import stack
 
 PID = 4211
 
@@ -50,8 +50,8 @@ def events(table: StackTable) -> list[Event]:
         ClientRequest(STARTED + 1.0, STARTED + 1.5, True, 9, 1, STARTED + 1.2, "no leader"),
         ClientRequest(STARTED + 1.1, STARTED + 1.6, False, 9, 2, STARTED + 1.1),
     )
-    turn = LeaderTurn(STARTED + 1.3, STARTED + 1.4, STARTED + 1.45, "node1", True, ((9, 1, 3),))
-    hold = Hold(HoldKind.FDATASYNC, STARTED + 1.3, STARTED + 1.35, False)
+    turn = LeaderBatch(STARTED + 1.3, STARTED + 1.4, STARTED + 1.45, "node1", True, ((9, 1, 3),))
+    hold = Stall(StallCause.FDATASYNC, STARTED + 1.3, STARTED + 1.35, False)
     return [
         TargetsChanged(STARTED, (Target("node0", PID, Role.OTHER),)),
         # The second begins before the first is over, by the clocks of two CPUs.

@@ -12,7 +12,7 @@ from kvtop.formats.pprof import write_pprof
 from kvtop.formats.speedscope import write_speedscope
 from kvtop.formats.svg.write import SvgMeta, write_svg
 from kvtop.profile.stacks import StackTable
-from tests.made_up.stacks import STACKS, Stacks, fold
+from tests.factories.stacks import STACKS, Stacks, fold
 
 
 @given(STACKS.filter(bool))

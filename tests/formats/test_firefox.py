@@ -18,8 +18,8 @@ from kvtop.formats.write import OutputFormat, render
 from kvtop.profile.frames import NO_STACK
 from kvtop.profile.ring import SampleRing
 from kvtop.profile.stacks import StackTable
+from tests.factories.stacks import STACKS, Stacks, fold
 from tests.formats.test_elsewhere import firefox
-from tests.made_up.stacks import STACKS, Stacks, fold
 from tests.profile.test_ring import Row, entries, fill
 
 TABLES = ("samples", "stackTable", "frameTable", "funcTable", "resourceTable", "markers")

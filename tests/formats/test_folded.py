@@ -10,7 +10,7 @@ from kvtop.formats.detect import Format, detect
 from kvtop.formats.folded import read_folded, split_difference, unit_of, write_folded
 from kvtop.profile.frames import Frame, FrameKind, strip_clone_suffix
 from kvtop.profile.stacks import StackTable
-from tests.made_up.stacks import ANY_TEXT, stack
+from tests.factories.stacks import ANY_TEXT, stack
 
 
 def symbols(table: StackTable, counts: dict[int, int]) -> dict[tuple[str, ...], int]:

@@ -15,7 +15,7 @@ from kvtop.formats.pprof import write_pprof
 from kvtop.formats.svg.write import SvgMeta
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.stacks import StackTable
-from tests.made_up.stacks import STACKS, Stacks, fold
+from tests.factories.stacks import STACKS, Stacks, fold
 
 # github.com/google/pprof/proto/profile.proto: name, number, type ("*" is repeated).
 MESSAGES = {

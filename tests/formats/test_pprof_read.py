@@ -12,8 +12,8 @@ from kvtop.formats.pprof import InvalidPprofError, read_pprof, write_pprof
 from kvtop.formats.svg.write import SvgMeta
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.stacks import StackTable
+from tests.factories.stacks import STACKS, Stacks, fold, stack
 from tests.formats.test_pprof import PROFILE
-from tests.made_up.stacks import STACKS, Stacks, fold, stack
 
 
 def symbols(read: Profile, group: str = "") -> dict[tuple[str, ...], int]:

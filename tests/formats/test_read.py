@@ -13,11 +13,11 @@ from kvtop.events import StackSample
 from kvtop.formats.model import ExportData, Profile, ProfileError, ReadOptions, Split
 from kvtop.formats.read import open_profile
 from kvtop.formats.write import OutputFormat, render
+from tests.factories.perf_data import perf_data, record
 from tests.formats.test_elsewhere import perf, pprof
 from tests.formats.test_perf_text import FRAMES, HEADER, HEADS
 from tests.formats.test_pprof import PROFILE
 from tests.formats.test_svg_read import PICTURE, drawn
-from tests.made_up.perf_data import perf_data, record
 
 FOLDED = "_start;main;work 3\n_start;main;rest 1\n"
 

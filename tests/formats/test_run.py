@@ -15,8 +15,8 @@ from kvtop.events import (
     NodeStatus,
     PipelineStats,
     Role,
+    RuntimeSampleBatch,
     SampleBatch,
-    SpiedBatch,
     StackSample,
     Target,
     TargetsChanged,
@@ -26,8 +26,8 @@ from kvtop.formats.model import ProfileError, ReadOptions, Split
 from kvtop.formats.read import open_profile
 from kvtop.formats.run import recorded_samples
 from kvtop.profile.stacks import StackTable
+from tests.factories.recordings import META, RUN, STARTED, write
 from tests.formats.test_read import symbols
-from tests.made_up.recordings import META, RUN, STARTED, write
 
 APPLY, SEND, PYTHON = ("main", "apply"), ("main", "send"), ("<module>", "loop")
 
@@ -50,9 +50,9 @@ def file(tmp_path: Path) -> Path:
     node = NodeStatus(STARTED + 5, "node1", 20, NodeState.UP, Role.FOLLOWER, 1, "node0")
     events: list[Event] = [
         TargetsChanged(STARTED, (target,)),
-        SpiedBatch((sample(0.5, 10, "py-spy", spied),)),
+        RuntimeSampleBatch((sample(0.5, 10, "py-spy", spied),)),
         SampleBatch(tuple(sample(1 + n, 10, "cycles", apply) for n in range(4))),
-        PipelineStats(STARTED + 5, 4, 0, 0, 0, 0.1, "cycles", 99, "fp", sampled=4),
+        PipelineStats(STARTED + 5, 4, 0, 0, 0, 0.1, "cycles", 99, "fp", sampled_seconds=4),
         node,
         SampleBatch(tuple(sample(6 + n, 20, "cycles", send) for n in range(3))),
         SampleBatch((sample(9, 30, "faults", send),)),
@@ -89,7 +89,7 @@ def test_another_event_and_pyspys_stacks_are_shown_where_asked_for(file: Path) -
 def test_without_perf_pyspys_stacks_are_the_profile(tmp_path: Path) -> None:
     table = StackTable()
     stack = table.stack_id([table.frame_id(name, "a.py") for name in PYTHON])
-    path = write(tmp_path / "a", [SpiedBatch((sample(1, 10, "py-spy", stack),))], table)
+    path = write(tmp_path / "a", [RuntimeSampleBatch((sample(1, 10, "py-spy", stack),))], table)
     profile = open_profile(str(path))
     assert symbols(profile) == {"": {PYTHON: 1}}
     assert (profile.meta.event, profile.notes) == ("py-spy", [])

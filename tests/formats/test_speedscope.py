@@ -11,7 +11,7 @@ from hypothesis import given
 from kvtop.formats.speedscope import SCHEMA, read_speedscope, write_speedscope
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.stacks import StackTable
-from tests.made_up.stacks import STACKS, Stacks, fold
+from tests.factories.stacks import STACKS, Stacks, fold
 
 
 @given(STACKS, STACKS)

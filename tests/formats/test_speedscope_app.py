@@ -18,7 +18,7 @@ from kvtop.profile.stacks import StackTable
 from kvtop.profile.tree import Groups
 from tests.browser import browser as browser
 from tests.browser import needs_chromium
-from tests.made_up.stacks import stack
+from tests.factories.stacks import stack
 
 PACKAGE = "speedscope@1.25.0"
 pytestmark = pytest.mark.e2e

@@ -11,7 +11,7 @@ from hypothesis import given
 from kvtop.formats.svg.write import NotOurSvg, SvgMeta, read_svg, write_svg
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.stacks import StackTable
-from tests.made_up.stacks import STACKS, Stacks, fold, stack
+from tests.factories.stacks import STACKS, Stacks, fold, stack
 
 META = SvgMeta(
     title="node0, on-CPU",

@@ -8,6 +8,7 @@ from playwright.sync_api import Browser, Locator, Page
 
 from kvtop.formats.svg.write import SvgMeta, write_svg
 from kvtop.profile.stacks import StackTable
+from tests.factories.stacks import stack
 from tests.formats.test_svg_browser import (
     box,
     browser,
@@ -18,7 +19,6 @@ from tests.formats.test_svg_browser import (
     show,
     visit,
 )
-from tests.made_up.stacks import stack
 
 __all__ = ["browser", "example_shown", "page", "pytestmark"]
 

@@ -11,7 +11,7 @@ from kvtop.formats.svg.boxes import SvgBox, boxes_of, boxes_without
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.stacks import StackTable
 from kvtop.profile.tree import CallTree, TreeOptions, call_tree
-from tests.made_up.stacks import STACKS, Stacks, fold
+from tests.factories.stacks import STACKS, Stacks, fold
 
 
 def named(profile: CallTree, boxes: list[SvgBox]) -> set[tuple[Frame, int, int, int]]:

@@ -17,8 +17,8 @@ from kvtop.profile.labels import shorten
 from kvtop.profile.stacks import StackTable, pack
 from tests.browser import browser as browser
 from tests.browser import needs_chromium
+from tests.factories.stacks import stack
 from tests.formats.test_svg import HOSTILE, META
-from tests.made_up.stacks import stack
 
 LONG_NAMES = [
     "std::map<std::basic_string<char, std::allocator<char>>, int>::operator[](int const&)",

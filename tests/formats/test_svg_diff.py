@@ -15,8 +15,8 @@ from kvtop.profile.diff import Side, color_level
 from kvtop.profile.stacks import StackTable
 from kvtop.profile.tree import TreeOptions
 from kvtop.widgets.flamegraph.state import DiffState
+from tests.factories.stacks import STACKS, Stacks, fold, stack
 from tests.formats.test_svg import META, SVG, frames_of
-from tests.made_up.stacks import STACKS, Stacks, fold, stack
 
 TIMED = DiffMeta("calm", "busy", (10.0, 20.0))
 

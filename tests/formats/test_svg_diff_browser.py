@@ -10,11 +10,11 @@ from playwright.sync_api import Page
 from kvtop.formats.svg.diff import DiffMeta, write_svg_delta, write_svg_diff
 from kvtop.profile.stacks import StackTable
 from tests.browser import browser as browser
+from tests.factories.stacks import stack
 from tests.formats.test_svg import META
 from tests.formats.test_svg_browser import box, names, pytestmark, share, visit
 from tests.formats.test_svg_browser import page as page
 from tests.formats.test_svg_diff import TIMED, boxes, example
-from tests.made_up.stacks import stack
 
 __all__ = ["pytestmark"]
 

@@ -65,7 +65,7 @@ def test_pages_that_are_read_for_the_first_time_are_no_fault_of_the_limit(tmp_pa
         process = Process("python", begin.pid, begin, Sockets(), lambda pid, processes: None)
         for faults, again in (50, 7), (100, 7), (150, 27), (155, 87):
             (tmp_path / "memory.stat").write_text(f"workingset_refault_file {again}\n")
-            yield process.compare(replace(begin, disk_faults=faults), 1.0, 1.0).disk_faults
+            yield process.compare(replace(begin, disk_faults=faults), 1.0, 1.0).memory.major_faults
 
     (tmp_path / "memory").symlink_to(".")
     for name in "memory.max", "memory.current":

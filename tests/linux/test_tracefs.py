@@ -17,7 +17,7 @@ from kvtop.collectors.trace.syscalls import Syscalls
 from kvtop.collectors.trace.tracepoints import read_formats
 from kvtop.doctor.perf import CheckState, check_tracepoints
 from kvtop.events import Event
-from kvtop.events.trace import SyscallRow, ToolReading
+from kvtop.events.trace import SyscallRow, TraceReading
 from kvtop.linux import tracefs
 from kvtop.linux.permissions import read_permissions
 from tests.collectors.helpers import collect, needs_perf, of_kind, processes
@@ -72,7 +72,7 @@ def test_perf_stat_counts_a_tracepoint(tmp_path: Path) -> None:
 @pytest.mark.e2e
 def test_the_syscall_view_has_rows(tmp_path: Path) -> None:
     def calls_in(events: list[Event]) -> set[str]:
-        rows = [row for reading in of_kind(events, ToolReading) for row in reading.rows]
+        rows = [row for reading in of_kind(events, TraceReading) for row in reading.rows]
         return {row.call for row in of_kind(rows, SyscallRow)}
 
     def trace() -> set[str]:

@@ -11,7 +11,7 @@ from hypothesis import given
 from kvtop.profile.diff import Comparator, Side, aligned_trees
 from kvtop.profile.stacks import StackTable
 from kvtop.profile.tree import call_tree
-from tests.made_up.stacks import STACKS, Stacks, fold
+from tests.factories.stacks import STACKS, Stacks, fold
 
 
 def test_the_two_normalisations() -> None:

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 
 from kvtop.profile.frames import Frame, FrameKind, make_frame, strip_clone_suffix
-from tests.made_up.stacks import ANY_TEXT
+from tests.factories.stacks import ANY_TEXT
 
 PYTHON_SO = "/root/lib/libpython3.13.so.1.0"
 

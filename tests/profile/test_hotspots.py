@@ -11,7 +11,7 @@ from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.hotspots import hotspots, pids_with_function
 from kvtop.profile.ring import SampleRing
 from kvtop.profile.stacks import StackTable
-from tests.made_up.stacks import STACKS, Stacks, fold, stack
+from tests.factories.stacks import STACKS, Stacks, fold, stack
 
 
 @given(STACKS)

@@ -10,7 +10,7 @@ from hypothesis import given
 from kvtop.profile.layout import layout
 from kvtop.profile.stacks import StackTable
 from kvtop.profile.tree import ROOT, CallTree, call_tree
-from tests.made_up.stacks import STACKS, Stacks, fold
+from tests.factories.stacks import STACKS, Stacks, fold
 
 
 def build(stacks: Stacks) -> CallTree:

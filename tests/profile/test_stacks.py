@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from kvtop.profile.frames import FrameKind
 from kvtop.profile.stacks import StackTable
-from tests.made_up.stacks import stack
+from tests.factories.stacks import stack
 
 
 @given(st.lists(st.lists(st.integers(0, 5), max_size=4)))

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvtop.util.sanitize import safe_text
-from tests.made_up.stacks import ANY_TEXT
+from tests.factories.stacks import ANY_TEXT
 
 
 @given(ANY_TEXT, st.integers(1, 200))

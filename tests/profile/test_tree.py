@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from kvtop.profile.frames import FrameKind
 from kvtop.profile.stacks import StackTable
 from kvtop.profile.tree import ROOT, CallTree, TreeOptions, call_tree
-from tests.made_up.stacks import GLUE, STACKS, Stacks, fold
+from tests.factories.stacks import GLUE, STACKS, Stacks, fold
 
 OPTIONS = st.builds(TreeOptions, st.booleans())
 

@@ -13,7 +13,7 @@ from kvtop.events import Event, LogLine, SampleBatch, StackSample
 from kvtop.recording.meta import RecordingError
 from kvtop.recording.reader import Recording
 from kvtop.recording.writer import RecordingWriter
-from tests.made_up.recordings import META, STARTED, stacks_of, table_of
+from tests.factories.recordings import META, STARTED, stacks_of, table_of
 
 
 def _members(path: Path) -> tuple[list[Event], int]:
@@ -42,7 +42,7 @@ def _seen(path: Path) -> tuple[list[object], str]:
             seen.append((stacks_of(event, recording.table), [s[:6] for s in event.samples]))
         else:
             seen.append(event)
-    return seen, recording.cut
+    return seen, recording.warning
 
 
 def test_a_file_that_is_still_written_is_not_called_cut_off(tmp_path: Path) -> None:

@@ -31,7 +31,7 @@ def test_the_oldest_make_room(tmp_path: Path) -> None:
     files = RecordingFiles(tmp_path, SIZE, 1e9)
     made = []
     for _ in range(50):
-        made.append(fill(files.next(WALL())))
+        made.append(fill(files.next_path(WALL())))
         assert total(tmp_path) <= SIZE
     left = [path for path in made if path.exists()]
     assert left == made[-len(left) :] and len(left) > 10
@@ -41,9 +41,9 @@ def test_incidents_stay_longer_but_have_half_of_the_room(tmp_path: Path) -> None
     files = RecordingFiles(tmp_path, SIZE, 1e9)
     incidents = []
     for number in range(60):
-        fill(files.next(WALL()))
+        fill(files.next_path(WALL()))
         if number % 2:
-            incidents.append(fill(files.next_incident(WALL()), SIZE // 40))
+            incidents.append(fill(files.next_incident_path(WALL()), SIZE // 40))
             fill(incidents[-1].with_suffix(".html"), SIZE // 40)
         assert total(tmp_path) <= SIZE
     left = [path for path in incidents if path.exists()]
@@ -55,27 +55,27 @@ def test_incidents_stay_longer_but_have_half_of_the_room(tmp_path: Path) -> None
 def test_what_is_too_old_goes_incidents_stay(tmp_path: Path) -> None:
     files = RecordingFiles(tmp_path, SIZE, keep=3600)
     old, incident, new = (
-        fill(files.next(WALL())),
-        fill(files.next_incident(0)),
-        fill(files.next(WALL())),
+        fill(files.next_path(WALL())),
+        fill(files.next_incident_path(0)),
+        fill(files.next_path(WALL())),
     )
     for path in (old, incident):
         os.utime(path, (time.time() - 7200,) * 2)
     files = RecordingFiles(tmp_path, SIZE, keep=3600)
-    files.next(WALL())
+    files.next_path(WALL())
     assert (old.exists(), incident.exists(), new.exists()) == (False, True, True)
 
 
 def test_of_one_name_there_is_another_number(tmp_path: Path) -> None:
     files = RecordingFiles(tmp_path, SIZE, 1e9)
-    assert len({fill(files.next(0)) for _ in range(9)}) == 9
+    assert len({fill(files.next_path(0)) for _ in range(9)}) == 9
 
 
 def test_files_of_others_are_left_alone(tmp_path: Path) -> None:
     thesis = fill(tmp_path / "thesis.kvtop", 2 * SIZE)
     files = RecordingFiles(tmp_path, SIZE, 0)
-    fill(files.next(WALL()))
-    files.next(WALL())
+    fill(files.next_path(WALL()))
+    files.next_path(WALL())
     assert thesis.exists() and thesis not in recordings_in(tmp_path)
 
 
@@ -85,7 +85,7 @@ def test_where_the_disk_gets_full_the_oldest_give_way() -> None:
     def record() -> None:
         disk.chmod(0o755)  # root refuses a directory that others can write to
         files = RecordingFiles(disk, 1e9, 1e9)
-        made = [fill(files.next(WALL()), 80_000) for _ in range(9)]
+        made = [fill(files.next_path(WALL()), 80_000) for _ in range(9)]
         assert files.has_room() and made[0].exists()
         leave_room(disk, 4096)
         assert files.has_room()

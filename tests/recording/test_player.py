@@ -10,9 +10,9 @@ from kvtop.events import SampleBatch, TargetsChanged, WaitBatch
 from kvtop.profile.ring import GroupKey, SampleFilter
 from kvtop.recording.player import Player
 from kvtop.recording.reader import Recording
-from kvtop.state.run_state import Store
-from tests.made_up.recordings import write
-from tests.made_up.run import START, make_store, play, targets
+from kvtop.state.run_state import RunState
+from tests.factories.recordings import write
+from tests.factories.run import START, make_state, play, targets
 
 END = START + 40
 
@@ -20,36 +20,36 @@ END = START + 40
 @pytest.fixture(scope="module")
 def file(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """40 seconds of the made-up run."""
-    store = make_store()
-    events = [TargetsChanged(START, targets()), *play(store, START, END)]
-    return write(tmp_path_factory.mktemp("p") / "a.kvtop", events, store.table)
+    state = make_state()
+    events = [TargetsChanged(START, targets()), *play(state, START, END)]
+    return write(tmp_path_factory.mktemp("p") / "a.kvtop", events, state.table)
 
 
-def live(time: float) -> Store:
+def live(time: float) -> RunState:
     """What a live store held once all that happened up to a moment had come."""
-    store = make_store()
-    store.apply(TargetsChanged(START, targets()))
+    state = make_state()
+    state.apply(TargetsChanged(START, targets()))
     newest = START
-    for event in play(store, START, END):
+    for event in play(state, START, END):
         if isinstance(event, SampleBatch | WaitBatch):
             kept = tuple(sample for sample in event.samples if sample.time <= time)
-            store.apply(type(event)(kept))
+            state.apply(type(event)(kept))
             continue
         newest = max(newest, getattr(event, "time", newest))
         if newest <= time:
-            store.apply(event)
-    return store
+            state.apply(event)
+    return state
 
 
-def named(store: Store, counts: dict[int, int]) -> dict[tuple[str, ...], int]:
-    table = store.table
+def named(state: RunState, counts: dict[int, int]) -> dict[tuple[str, ...], int]:
+    table = state.table
     return {
         tuple(table.frame(f).symbol for f in table.frames(stack)): n for stack, n in counts.items()
     }
 
 
 def assert_shows(player: Player, time: float) -> None:
-    shown, wanted = player.store, live(time)
+    shown, wanted = player.state, live(time)
     assert len(shown.ring) == len(wanted.ring)
     assert shown.ring.last_time == wanted.ring.last_time
     assert shown.ring.first_time == wanted.ring.first_time
@@ -72,11 +72,11 @@ def assert_shows(player: Player, time: float) -> None:
 
 def test_every_moment_in_any_order(file: Path) -> None:
     player = Player(Recording.open(file))
-    store = player.store
+    state = player.state
     for offset in (0, 5, 5.25, 30, 12, 12, 3, 40, 0, 39.5):
         player.seek(player.start + offset)
         assert_shows(player, player.position)
-    assert player.store is store
+    assert player.state is state
 
 
 def test_the_ends_hold(file: Path) -> None:
@@ -91,11 +91,11 @@ def test_the_ends_hold(file: Path) -> None:
 def test_revisions_move_when_time_goes_back(file: Path) -> None:
     """A pane that looked before looks again, even where as much is there as was then."""
     player = Player(Recording.open(file))
-    store = player.store
+    state = player.state
     seen = set()
     for offset in (10, 20, 10, 20, 10):
         player.seek(player.start + offset)
-        parts = (store, store.counters, store.stress, store.cluster, store.markers, store.logs)
+        parts = (state, state.counters, state.stress, state.cluster, state.markers, state.logs)
         now = tuple(part.revision for part in parts)
         assert now not in seen
         seen.add(now)

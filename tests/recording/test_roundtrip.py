@@ -26,7 +26,7 @@ from kvtop.profile.stacks import StackTable
 from kvtop.recording.meta import MAGIC, VERSION, RecordingError
 from kvtop.recording.reader import Recording
 from kvtop.recording.writer import RecordingWriter
-from tests.made_up.recordings import (
+from tests.factories.recordings import (
     BATCHES,
     EVENT_CLASSES,
     META,
@@ -61,7 +61,7 @@ def test_every_event_comes_back(
         assert plain[0] == plain[1]
     else:
         assert found == [event]
-    assert not recording.cut
+    assert not recording.warning
     assert not recording.skipped
 
 
@@ -88,10 +88,10 @@ def test_store_holds_every_sample(tmp_path: Path) -> None:
     events = [
         SampleBatch((StackSample(t, 1, 2, "c", "e", 5, n % 12),)) for n, t in enumerate(times)
     ]
-    store = Recording.open(write(tmp_path / "a.kvtop", events, table)).store()
-    assert len(store.ring) == 12
-    assert store.ring.dropped == 0
-    assert list(store.ring.times()) == times
+    state = Recording.open(write(tmp_path / "a.kvtop", events, table)).load_state()
+    assert len(state.ring) == 12
+    assert state.ring.dropped == 0
+    assert list(state.ring.times()) == times
 
 
 def test_stacks_survive_compaction_of_the_writers_table(tmp_path: Path) -> None:
@@ -162,7 +162,7 @@ def _edited(path: Path, edit: Any) -> Path:
 def test_a_newer_version_says_so(tmp_path: Path) -> None:
     path = write(tmp_path / "a.kvtop", [], table_of())
     _edited(path, lambda lines: lines[0].update({MAGIC: [VERSION[0] + 1, 0]}))
-    with pytest.raises(RecordingError, match=r"is of format 2\.0, this kvtop reads 1\.x"):
+    with pytest.raises(RecordingError, match=rf"format {VERSION[0] + 1}\.0, .* {VERSION[0]}\.x"):
         Recording.open(path)
 
 
@@ -181,7 +181,7 @@ def test_what_a_newer_minor_version_brings_is_skipped(tmp_path: Path) -> None:
     recording = Recording.open(_edited(path, edit))
     assert list(recording.events()) == [marker, LogLine(STARTED, "a", "info", "b")]
     assert recording.skipped == 3
-    assert not recording.cut
+    assert not recording.warning
 
 
 def test_a_field_that_an_older_version_lacks_has_its_default(tmp_path: Path) -> None:

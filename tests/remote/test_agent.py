@@ -15,7 +15,7 @@ import pytest
 from kvtop.config.settings import Config, NoTargetError
 from kvtop.config.values import Address
 from kvtop.events import Health, LogLine
-from kvtop.events.trace import Tool
+from kvtop.events.trace import TraceView
 from kvtop.linux.permissions import may_sample_kernel
 from kvtop.linux.procfs import arguments, descendants
 from kvtop.remote.session import RemoteSession
@@ -75,26 +75,26 @@ async def test_it_runs_by_the_standard_library_alone_and_leaves_no_file(
     ssh = near(tmp_path, real(python))
     with processes(SPIN) as (spin,):
         async with session(ssh, spin.pid) as here:
-            store = here.store
-            (label,) = store.targets
-            assert label.endswith(f"({spin.pid})") and store.info.title == f"there: {label}"
+            state = here.state
+            (label,) = state.targets
+            assert label.endswith(f"({spin.pid})") and state.info.title == f"there: {label}"
             # Every module of its own that it may ever load: those of the waits and tools too.
             here.collectors.follow_waits(True)
-            for tool in Tool:
+            for tool in TraceView:
                 here.collectors.follow_tool(tool)
-                await until(lambda tool=tool: tool in store.collectors)
+                await until(lambda tool=tool: tool in state.collectors)
             await until(
-                lambda: here.recent_stacks(60) and store.counters.labels and store.cluster.usage
+                lambda: here.recent_stacks(60) and state.counters.labels and state.cluster.usage
             )
-            assert store.info.cpus == os.cpu_count()
-            off_cpu = store.health("off_cpu")
+            assert state.info.cpus == os.cpu_count()
+            off_cpu = state.health("off_cpu")
             if may_sample_kernel():
                 assert off_cpu.health in (Health.OK, Health.STARTING)
             else:
                 assert "perf_event_paranoid" in off_cpu.reason
             agents = [p for p in descendants(os.getpid()) if "-ISBc" in arguments(p)]
             assert agents
-            assert not [one for one in store.logs.items if one.level == "error"]
+            assert not [one for one in state.logs.items if one.level == "error"]
         assert not [pid for pid in agents if arguments(pid)]
     assert list((tmp_path / "home").iterdir()) == []
 
@@ -139,8 +139,8 @@ async def test_no_perf_on_the_host_is_said_with_its_name(tmp_path: Path) -> None
         pytest.skip("perf is where every administrator has it")
     with processes(SPIN) as (spin,):
         async with session(ssh, spin.pid) as here:
-            await until(lambda: here.store.health("perf_record").health is Health.UNAVAILABLE)
-            reason = here.store.health("perf_record").reason
+            await until(lambda: here.state.health("perf_record").health is Health.UNAVAILABLE)
+            reason = here.state.health("perf_record").reason
     assert reason.startswith("On there: perf is not installed:")
 
 
@@ -180,7 +180,7 @@ async def test_the_clock_of_the_host_is_told(tmp_path: Path) -> None:
     ssh = near(tmp_path, real(sys.executable))
     with processes(SPIN) as (spin,):
         async with session(ssh, spin.pid) as here:
-            lines = [one for one in here.store.logs.items if isinstance(one, LogLine)]
+            lines = [one for one in here.state.logs.items if isinstance(one, LogLine)]
             assert any("wrong by" in one.text for one in lines)
             connection = here.hosts[0].collectors.connection
             assert connection is not None

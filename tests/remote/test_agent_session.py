@@ -13,7 +13,7 @@ from kvtop.recording.samples import KINDS, SampleDecoder
 from kvtop.remote.agent import MAX_BYTES_ON_THEIR_WAY, AgentSession, pack_options
 from kvtop.remote.messages import ANEW, Outbox
 from kvtop.session.collectors import LocalCollectors
-from kvtop.state.run_state import RunInfo, Store
+from kvtop.state.run_state import RunInfo, RunState
 
 INFO = RunInfo("", "", "", "", "off", 0.0, 0.0, False)
 STATS = PipelineStats(1.0, 5, 2, 0, 0, None, "cycles", 99, "fp")
@@ -23,8 +23,8 @@ def agent() -> tuple[AgentSession, Outbox]:
     outbox = Outbox(-1)
     session = AgentSession(Config(attach=(1,)))
     session.outbox = outbox
-    session.store = Store(INFO, SampleRing(session._ring.table))
-    session.collectors = LocalCollectors(session.config, session.store, session.emit)
+    session.state = RunState(INFO, SampleRing(session._ring.table))
+    session.collectors = LocalCollectors(session.config, session.state, session.emit)
     return session, outbox
 
 

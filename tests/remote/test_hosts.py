@@ -7,7 +7,7 @@ import json
 import re
 import time
 from collections.abc import Iterator
-from dataclasses import MISSING, fields, is_dataclass, replace
+from dataclasses import fields, is_dataclass, replace
 from typing import Any, ClassVar, cast
 
 import pytest
@@ -21,6 +21,7 @@ from kvtop.diagnosis.diagnoser import Diagnoser
 from kvtop.events import (
     CollectorStatus,
     CounterReading,
+    CpuActivity,
     Event,
     Health,
     HostStatus,
@@ -38,7 +39,7 @@ from kvtop.events import (
     ThreadActivity,
     pid_on_host,
 )
-from kvtop.events.trace import QueueRow, Recording, Tool, ToolReading
+from kvtop.events.trace import QueueRow, TraceCoverage, TraceReading, TraceView
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.listing import Listing
 from kvtop.profile.ring import GroupKey, SampleFilter
@@ -48,14 +49,15 @@ from kvtop.recording.codec import dump_line, pack
 from kvtop.recording.samples import SampleEncoder
 from kvtop.remote.connection import AgentConnection, Clock, ConnectionFailed
 from kvtop.remote.host import Host
-from kvtop.remote.merging import Merger, with_unique_ids
+from kvtop.remote.merging import Merger
 from kvtop.remote.session import RemoteSession
+from kvtop.remote.translation import with_unique_ids
 from kvtop.session.base import StartError
 from kvtop.state.run_state import RunInfo
 from kvtop.workload.external.monitor import ExternalStore
 from tests.collectors.helpers import until
+from tests.factories.recordings import EVENT_CLASSES, strategy, table_of
 from tests.faults.helpers import started
-from tests.made_up.recordings import EVENT_CLASSES, strategy, table_of
 from tests.widgets.render import screen_text, widget_text
 
 PID = 7
@@ -148,15 +150,15 @@ async def test_the_same_pid_on_two_hosts_is_two_processes(there: Hosts) -> None:
     async with session("db1", "root@db2") as run:
         there["db1"].sample(30)
         there["db2"].sample(10)
-        store, ring = run.store, run.store.ring
-        assert list(store.targets) == ["db1: shop(7)", "db2: shop(7)"]
-        assert {pid_on_host(target.pid) for target in store.targets.values()} == {PID}
+        state, ring = run.state, run.state.ring
+        assert list(state.targets) == ["db1: shop(7)", "db2: shop(7)"]
+        assert {pid_on_host(target.pid) for target in state.targets.values()} == {PID}
         by_host = ring.stack_counts_by(SampleFilter(), GroupKey.HOST)
         assert [(host, *fold.values()) for host, fold in by_host.items()] == [
             ("db1", 30),
             ("db2", 10),
         ]
-        assert list(ring.stack_counts_by(SampleFilter(), GroupKey.LABEL)) == list(store.targets)
+        assert list(ring.stack_counts_by(SampleFilter(), GroupKey.LABEL)) == list(state.targets)
         assert list(ring.stack_counts_by(SampleFilter(), GroupKey.THREAD)) == [
             "db1: shop (7)",
             "db2: shop (7)",
@@ -165,14 +167,14 @@ async def test_the_same_pid_on_two_hosts_is_two_processes(there: Hosts) -> None:
         # One function, whoever runs it, and one time axis with its error.
         assert len(ring.stack_counts()) == 1
         assert abs((ring.last_time or 0) - time.monotonic()) < 5
-        assert all(s.clock_error == there[name].clock.error for name, s in store.hosts.items())
+        assert all(s.clock_error == there[name].clock.error for name, s in state.hosts.items())
 
 
 async def test_nodes_of_a_store_on_several_hosts_are_one_cluster(there: Hosts) -> None:
     """Of two that say they lead, the one of the newer term does."""
     own = ExternalStore(("node0", "node1", "node2"), ("db1", "root@db2", "db1"), find="x")
     async with session(own=own) as run:
-        db1, db2, cluster = there["db1"], there["db2"], run.store.cluster
+        db1, db2, cluster = there["db1"], there["db2"], run.state.cluster
         assert [db.calls[0][-1]["nodes"] for db in (db1, db2)] == [["node0", "node2"], ["node1"]]
         up = NodeStatus(db1.now, "node0", PID, NodeState.UP)
         db1.say(replace(up, role=Role.LEADER, term=1, commit=5))
@@ -182,16 +184,16 @@ async def test_nodes_of_a_store_on_several_hosts_are_one_cluster(there: Hosts) -
         old, new = cluster.nodes["db1: node0"], cluster.nodes["db2: node1"]
         assert (old.role, old.leader, old.lag) == (Role.FOLLOWER, "db2: node1", 3)
         assert cluster.leader == new.name
-        assert run.store.health("cluster").health is Health.OK
+        assert run.state.health("cluster").health is Health.OK
         # That the old one led is known before, and no election.
-        assert [m.text for m in run.store.markers.items] == ["db2: node1 is leader in term 2"]
+        assert [m.text for m in run.state.markers.items] == ["db2: node1 is leader in term 2"]
         FakeConnection.refused.add("db2")
         db2.lost.set_result("ssh to db2 ended: broken pipe.")
         await until(lambda: cluster.nodes["db2: node1"].state is NodeState.SILENT)
         # The host that is lost may have the leader: nothing is wrong with the file.
         db1.say(replace(up, role=Role.FOLLOWER, term=2, commit=9))
         db1.say(CollectorStatus(db1.now, "cluster", Health.DEGRADED, "No line says who leads."))
-        assert "No line" not in run.store.health("cluster").reason
+        assert "No line" not in run.state.health("cluster").reason
 
 
 def test_where_one_host_has_no_samples_the_others_are_added_up_once_a_second() -> None:
@@ -206,18 +208,18 @@ def test_where_one_host_has_no_samples_the_others_are_added_up_once_a_second() -
 async def test_a_host_that_is_lost_is_named_and_the_others_go_on(there: Hosts) -> None:
     FakeConnection.refused.add("db3")
     async with session("db1", "db2", "db3") as run:
-        assert run.store.missing == ["db3"] and "MISSING db3" in run.banner
+        assert run.state.disconnected_hosts == ["db3"] and "MISSING db3" in run.banner
         there["db2"].lost.set_result("ssh to db2 ended: broken pipe.")
         FakeConnection.refused.add("db2")
-        await until(lambda: run.store.missing == ["db2", "db3"])
+        await until(lambda: run.state.disconnected_hosts == ["db2", "db3"])
         there["db1"].sample(5)
-        assert len(run.store.ring) == 5 and not run.ended and not run.failed
+        assert len(run.state.ring) == 5 and not run.ended and not run.failed
         assert "MISSING db2, db3" in run.banner
-        assert "db2: connection lost" in [one.text for one in run.store.markers.items]
+        assert "db2: connection lost" in [one.text for one in run.state.markers.items]
         FakeConnection.refused.clear()
-        await until(lambda: not run.store.missing)
+        await until(lambda: not run.state.disconnected_hosts)
         there["db3"].sample(5)
-        assert len(run.store.ring) == 10 and not run.banner
+        assert len(run.state.ring) == 10 and not run.banner
 
 
 async def test_the_screen_has_the_hosts_in_one_table_and_says_who_is_missing(there: Hosts) -> None:
@@ -228,7 +230,7 @@ async def test_the_screen_has_the_hosts_in_one_table_and_says_who_is_missing(the
             there[name].say(ProcessUsage(now, f"shop({PID})", PID, 12.5, 1 << 20, 3, "running"))
         there["db2"].lost.set_result("gone.")
         FakeConnection.refused.add("db2")
-        await until(lambda: "refused" in run.store.hosts["db2"].reason)
+        await until(lambda: "refused" in run.state.hosts["db2"].reason)
         app = KvtopApp(run)
         async with app.run_test(size=(120, 40)) as pilot:
             app.tick()
@@ -267,7 +269,7 @@ async def test_rates_are_of_all_hosts_and_not_between_two(there: Hosts) -> None:
         for second in range(9):
             there["db1"].say(stats(begun + second, 100 * second))
             there["db2"].say(stats(begun + second + 0.01, 50 * second))
-        rates = [rate for _, rate in run.store.sample_rate.since(0.0)]
+        rates = [rate for _, rate in run.state.sample_rate.since(0.0)]
         assert len(rates) == 8 and all(rate == pytest.approx(150, rel=0.02) for rate in rates)
 
 
@@ -276,14 +278,14 @@ async def test_what_one_host_lacks_does_not_hide_the_others(there: Hosts) -> Non
         now = there["db1"].now
         there["db1"].say(CollectorStatus(now, "perf_stat", Health.OK))
         there["db2"].say(CollectorStatus(now, "perf_stat", Health.UNAVAILABLE, "No permission."))
-        status = run.store.health("perf_stat")
+        status = run.state.health("perf_stat")
         assert status.health is Health.DEGRADED and status.reason == "On db2: No permission."
         there["db2"].lost.set_result("gone.")
-        await until(lambda: run.store.health("perf_stat").health is Health.OK)
+        await until(lambda: run.state.health("perf_stat").health is Health.OK)
 
 
-@pytest.mark.parametrize("tool", [one for one in Tool if one is not Tool.MEMORY])
-async def test_a_tool_has_rows_of_each_host_and_a_state(there: Hosts, tool: Tool) -> None:
+@pytest.mark.parametrize("tool", [one for one in TraceView if one is not TraceView.MEMORY])
+async def test_a_tool_has_rows_of_each_host_and_a_state(there: Hosts, tool: TraceView) -> None:
     async with session("db1", "db2") as run:
         run.collectors.follow_tool(tool)
         await until(lambda: all(("follow_tool", tool) in host.calls for host in there.values()))
@@ -292,23 +294,21 @@ async def test_a_tool_has_rows_of_each_host_and_a_state(there: Hosts, tool: Tool
             now = there[name].now
             there[name].say(CollectorStatus(now, tool, Health.OK))
             row = QueueRow(PID, PID, "shop", 1, 0.5, 0.1, None, 1.0)
-            there[name].say(ToolReading(tool, Recording(now, 1.0, 1.0, 10.0, 0), (row,)))
+            there[name].say(TraceReading(tool, TraceCoverage(now, 1.0, 1.0, 10.0, 0), (row,)))
             there[name].say(CollectorStatus(now, tool, Health.OK))
-        reading = run.store.tools.reading(tool)
-        assert [run.store.info.name_process("shop", row.pid) for row in reading.rows] == [
+        reading = run.state.traces.reading(tool)
+        assert [run.state.info.name_process("shop", row.pid) for row in reading.rows] == [
             "db1: shop(7)",
             "db2: shop(7)",
         ]
-        assert reading.recording.events == 20
-        assert run.store.health(tool).health is Health.OK
+        assert reading.coverage.event_rate == 20
+        assert run.state.health(tool).health is Health.OK
 
 
 def busy(at: float, ran: float, queued: float) -> ProcessActivity:
     thread = ThreadActivity(PID, "shop", ran, queued, 10, ())
-    required = (f.name for f in fields(ProcessActivity) if f.default is MISSING)
-    activity = dict.fromkeys(required, 0) | {"files": None, "peer": ""}
-    named = {"time": at, "interval": 1.0, "label": f"shop({PID})", "pid": PID}
-    return ProcessActivity(**{**activity, **named, "user": ran, "threads": (thread,)})
+    cpu = CpuActivity(user_seconds=ran)
+    return ProcessActivity(at, 1.0, f"shop({PID})", PID, (thread,), cpu=cpu)
 
 
 async def test_findings_name_the_host_and_each_machine_is_judged_by_itself(there: Hosts) -> None:
@@ -318,7 +318,7 @@ async def test_findings_name_the_host_and_each_machine_is_judged_by_itself(there
             for name, full in (("db1", 0.1), ("db2", 2.0)):
                 there[name].say(busy(begun + second, 0.4, 0.0 if name == "db1" else 0.6))
                 there[name].say(MachineActivity(begun + second, 1.0, full, 2))
-        found = Diagnoser(run.store).diagnosis(Scope()).findings
+        found = Diagnoser(run.state).diagnosis(Scope()).findings
         (waits,) = [one for one in found if one.kind == "cpu-wait"]
         assert waits.text.startswith("db2: Host CPUs are saturated") and waits.host == "db2"
         assert all(one.text.startswith(("db1", "db2")) for one in found)
@@ -336,11 +336,11 @@ async def test_what_is_asked_goes_to_the_right_host(there: Hosts) -> None:
             (asked,) = [call for call in there[name].calls if call[0] == "annotate"]
             assert asked[1] == HOT and asked[4] == [PID]
             assert asked[2] == pytest.approx(now - 9 + 100, abs=0.1)
-        await run.collectors.list_tasks(run.store.targets["db2: shop(7)"].pid)
+        await run.collectors.list_tasks(run.state.targets["db2: shop(7)"].pid)
         assert ("list_tasks", PID) in there["db2"].calls
         assert "list_tasks" not in [call[0] for call in there["db1"].calls]
-        run.collectors.follow_tool(Tool.MEMORY)
-        assert "works with one host" in run.store.health(Tool.MEMORY).reason.lower()
+        run.collectors.follow_tool(TraceView.MEMORY)
+        assert "works with one host" in run.state.health(TraceView.MEMORY).reason.lower()
 
 
 @pytest.mark.parametrize("kind", EVENT_CLASSES)

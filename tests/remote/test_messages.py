@@ -2,20 +2,17 @@
 
 from __future__ import annotations
 
-import dataclasses
 import json
 from typing import Any
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
-from kvtop.events import Event, StackSample
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.listing import Instruction, Listing, SourceFile
 from kvtop.recording.codec import DecodeError, Decoder, dump_line
-from kvtop.remote.messages import Lines, with_offset
-from tests.made_up.recordings import EVENT_CLASSES, strategy, table_of
+from kvtop.remote.messages import Lines
 
 DEEP = b"[" * 99_999 + b"\n"
 VALUES = st.recursive(
@@ -45,38 +42,6 @@ def test_a_line_without_an_end_is_not_kept() -> None:
     with pytest.raises(DecodeError):
         for _ in range(20):
             list(lines.feed(b"x" * (1 << 20)))
-
-
-TABLE = table_of()
-TIMES = ("time", "since", "began", "ended", "sent", "taken", "agreed", "answered")
-
-
-def parts(value: Any, name: str = "") -> tuple[list[float], list[object]]:
-    """The times in an event, and all the rest of it."""
-    if name in TIMES:
-        return [value], []
-    items: list[tuple[str, Any]]
-    if isinstance(value, StackSample):
-        items = list(value._asdict().items())
-    elif dataclasses.is_dataclass(value):
-        items = [(f.name, getattr(value, f.name)) for f in dataclasses.fields(value)]
-    elif isinstance(value, tuple):
-        items = [("", item) for item in value]
-    else:
-        return [], [value]
-    found = [parts(item, name) for name, item in items]
-    return [t for times, _ in found for t in times], [o for _, rest in found for o in rest]
-
-
-@pytest.mark.parametrize("kind", EVENT_CLASSES)
-@settings(max_examples=20)
-@given(st.data())
-def test_all_times_of_every_event_are_moved_and_nothing_else(
-    kind: type[Event], data: st.DataObject
-) -> None:
-    event = data.draw(strategy(kind, TABLE))
-    times, rest = parts(event)
-    assert parts(with_offset(event, 1024.0)) == ([t + 1024.0 for t in times], rest)
 
 
 LISTING = Listing(

@@ -63,22 +63,22 @@ async def test_symbols_counters_and_source_come_over_it(host: Host, tmp_path: Pa
     with processes([str(program), "600"]) as (spin,):
         began = time.monotonic()
         async with started(RemoteSession(replace(config, attach=(spin.pid,)))) as session:
-            store = session.store
+            state = session.state
             await until(
-                lambda: sum(session.recent_stacks(60).values()) >= 50 and store.counters.labels
+                lambda: sum(session.recent_stacks(60).values()) >= 50 and state.counters.labels
             )
-            spots = hotspots(store.table, session.recent_stacks(60))
+            spots = hotspots(state.table, session.recent_stacks(60))
             hot = next(spot.frame for spot in spots if spot.frame.object == "hot_line")
             # By our clock: nothing from before the start, nothing from the time to come.
-            first, last = store.ring.first_time, store.ring.last_time
+            first, last = state.ring.first_time, state.ring.last_time
             assert first is not None and last is not None
             assert began - 0.1 <= first <= last <= time.monotonic() + 0.1
-            reading = store.counters.last(f"hot_line({spin.pid})", "task-clock")
+            reading = state.counters.last(f"hot_line({spin.pid})", "task-clock")
             assert reading is not None and reading.value
             listing = await session.collectors.annotate(hot, began, time.monotonic(), None)
             assert listing.samples > 0 and listing.instructions
             assert any(file.name.endswith("hot_line.c") and file.lines for file in listing.files)
-            assert store.own is not None and store.info.remote == f"{host.user}@127.0.0.1"
+            assert state.overhead is not None and state.info.remote == f"{host.user}@127.0.0.1"
     await until(lambda: not over_there(host))
 
 
@@ -95,7 +95,7 @@ async def test_nodes_of_a_store_there_are_found_with_their_roles(
     (tmp_path / "1.log").write_text("leads 3\n")
     with processes(["sleep", "421180"], ["sleep", "421181"]):
         async with started(RemoteSession(Config(ssh_command=host.ssh), own=own)) as session:
-            cluster = session.store.cluster
+            cluster = session.state.cluster
             await until(
                 lambda: cluster.leader == "node1" and cluster.nodes["node0"].role == "follower"
             )
@@ -130,33 +130,33 @@ async def test_a_connection_that_breaks_is_made_anew_with_what_was_followed(host
     with processes(SPIN) as (spin,):
         config = replace(config, attach=(spin.pid,), event="task-clock")
         async with started(RemoteSession(config, reconnect=True)) as session:
-            store = session.store
-            counters = store.counters
-            await until(lambda: store.pipeline and store.pipeline.samples and counters.labels)
-            before, counted = store.pipeline, counters.revision
+            state = session.state
+            counters = state.counters
+            await until(lambda: state.pipeline and state.pipeline.samples and counters.labels)
+            before, counted = state.pipeline, counters.revision
             for pid in descendants(os.getpid()):
                 if arguments(pid)[:1] == ["ssh"]:
                     os.kill(pid, signal.SIGKILL)
             await until(lambda: "CONNECTION LOST" in session.banner)
-            assert store.sample_rate.last is None and store.ring.last_time is not None
-            reason = store.health("perf_record").reason
+            assert state.sample_rate.last is None and state.ring.last_time is not None
+            reason = state.health("perf_record").reason
             assert "is from before" in reason and "next attempt" in reason
             await until(lambda: not session.banner)
-            gap, back = (m for m in store.markers.items if "connect" in m.text)
+            gap, back = (m for m in state.markers.items if "connect" in m.text)
             assert gap.kind is MarkerKind.GAP and "connected again" in back.text
-            await until(lambda: (store.ring.last_time or 0) > back.time)
+            await until(lambda: (state.ring.last_time or 0) > back.time)
             await until(lambda: counters.revision > counted)
-            await until(lambda: store.health("perf_record").health is not Health.UNAVAILABLE)
+            await until(lambda: state.health("perf_record").health is not Health.UNAVAILABLE)
             # What was chosen goes on, and so do the counts from where they were.
-            await until(lambda: (store.pipeline or before).samples > before.samples)
-            assert store.ring.events == [sampled_name("task-clock")]
+            await until(lambda: (state.pipeline or before).samples > before.samples)
+            assert state.ring.events == [sampled_name("task-clock")]
             spin.kill()
             spin.wait()
             for pid in descendants(os.getpid()):
                 if arguments(pid)[:1] == ["ssh"]:
                     os.kill(pid, signal.SIGKILL)
             await until(lambda: session.failed)
-            assert "has exited meanwhile" in store.health("perf_stat").reason
+            assert "has exited meanwhile" in state.health("perf_stat").reason
     await until(lambda: not over_there(host))
 
 

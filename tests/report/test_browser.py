@@ -15,7 +15,7 @@ from kvtop.report.html import write_html
 from kvtop.report.source import open_material
 from tests.browser import browser as browser
 from tests.browser import needs_chromium
-from tests.made_up import report as made
+from tests.factories import report as made
 
 pytestmark = [pytest.mark.e2e, needs_chromium]
 

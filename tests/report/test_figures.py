@@ -18,9 +18,9 @@ from kvtop.profile.stacks import StackTable
 from kvtop.report.blocks import Block, Chart, Flame, Report, Table, Text
 from kvtop.report.compose import compose
 from kvtop.report.source import open_material
-from tests.made_up import report as made
-from tests.made_up.recordings import write
-from tests.made_up.run import START, make_store, play
+from tests.factories import report as made
+from tests.factories.recordings import write
+from tests.factories.run import START, make_state, play
 
 SECONDS = range(made.SECONDS)
 NODES = ("node0", "node1", "node2")
@@ -161,13 +161,13 @@ def test_layers(report: Report) -> None:
 
 
 def test_findings_are_those_of_the_screen(report: Report, tmp_path: Path) -> None:
-    store = make_store(has_cluster=False)
-    events = list(play(store, START, START + 30))
-    path = write(tmp_path / "run.kvtop", events, store.table)
+    state = make_state(has_cluster=False)
+    events = list(play(state, START, START + 30))
+    path = write(tmp_path / "run.kvtop", events, state.table)
     for event in events:
-        store.apply(event)
+        state.apply(event)
     whole = Scope(range=TimeRange(START - 1, START + 31))
-    screen = Diagnoser(store).diagnosis(whole)
+    screen = Diagnoser(state).diagnosis(whole)
     shown = compose(open_material(str(path), ()), flames=False).diagnosis
     assert shown.summary is not None and screen.summary is not None
     assert (shown.findings, shown.summary.text) == (screen.findings, screen.summary.text)

@@ -19,7 +19,7 @@ from kvtop.cli.main import main
 from kvtop.cli.print_report import format_report, make_report
 from kvtop.recording.reader import Recording
 from kvtop.session.replay import ReplaySession
-from tests.made_up.session import config
+from tests.factories.session import config
 
 RUNS = sorted((Path(__file__).parents[1] / "fixtures" / "runs").glob("*.kvtop"))
 NOISE = {"percent", "share", "before", "mean", "of", "all", "s"}

@@ -8,13 +8,13 @@ import pytest
 
 from kvtop.config.layer_rules import load_rules
 from kvtop.events import Role, Target, TargetsChanged
-from kvtop.events.trace import MemoryRow, QueueRow, Recording, Tool, ToolReading
+from kvtop.events.trace import MemoryRow, QueueRow, TraceCoverage, TraceReading, TraceView
 from kvtop.profile.stacks import StackTable
 from kvtop.report.blocks import Report, Table, Text
 from kvtop.report.compose import compose
 from kvtop.report.source import open_material
-from tests.made_up import report as made
-from tests.made_up.recordings import STARTED, write
+from tests.factories import report as made
+from tests.factories.recordings import STARTED, write
 
 
 @pytest.fixture(scope="module")
@@ -82,9 +82,13 @@ def test_memory_accesses_of_one_reading(tmp_path: Path) -> None:
         MemoryRow(20.0, 30, "L1 hit", "find", "kvd"),
         MemoryRow(44.2, 267, "L3 hit", "f", "x"),
     )
-    reading = ToolReading(Tool.MEMORY, Recording(STARTED + 5, 2.0, 1.0, 133.5, 0), accesses)
+    reading = TraceReading(
+        TraceView.MEMORY, TraceCoverage(STARTED + 5, 2.0, 1.0, 133.5, 0), accesses
+    )
     untimed = QueueRow(7, 8, "t", 3, 0.1, 0.2, 0.1, 0.0)
-    other = ToolReading(Tool.RUN_QUEUE, Recording(STARTED + 6, 0.0, 1.0, 0.0, 0), (untimed,))
+    other = TraceReading(
+        TraceView.RUN_QUEUE, TraceCoverage(STARTED + 6, 0.0, 1.0, 0.0, 0), (untimed,)
+    )
     path = write(tmp_path / "a.kvtop", [target, reading, other], StackTable())
     found = compose(open_material(str(path), load_rules(None, {})))
     how, table = section(found, "memory")

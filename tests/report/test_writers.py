@@ -20,8 +20,8 @@ from kvtop.report.html import write_html
 from kvtop.report.markdown import write_markdown
 from kvtop.report.source import open_material
 from kvtop.util.formatting import number
+from tests.factories import report as made
 from tests.formats.test_svg import HOSTILE
-from tests.made_up import report as made
 
 CELL = re.compile(r"(?:\\[!-/:-@\[-`{-~]|[^|\\]|\\(?![!-/:-@\[-`{-~]))*\|")
 ALLOWED = {

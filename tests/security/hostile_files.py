@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable
 from kvtop.events import Event, FunctionSource, Marker, MarkerKind
 from kvtop.recording.codec import dump_line
 from kvtop.recording.writer import schema
-from tests.made_up.recordings import META, STARTED
+from tests.factories.recordings import META, STARTED
 
 MB = 1 << 20
 START_NS = int(STARTED * 1e9)
@@ -19,7 +19,7 @@ SPEEDSCOPE_HEAD = b'{"$schema": "https://www.speedscope.app/file-format-schema.j
 
 def recording(*lines: object, more: bytes = b"") -> bytes:
     """Return a recording with one function and one thread, then ``lines``, then raw text."""
-    head = {**META.head(), "schema": schema()}
+    head = {**META.header(), "schema": schema()}
     definitions = (
         ["frames", ["main", "app.py", "python", "/app.py", 3]],
         ["stacks", [1], [1]],
@@ -113,7 +113,7 @@ CAUGHT_BY_READERS: Files = {
     "line-number.kvtop": lambda: recording(
         samples([1]), FunctionSource(STARTED, "main", "/app.py", 10**12, ("pass",))
     ),
-    "not-a-number.kvtop": lambda: recording(more=b'["OwnUsage",1001,NaN,1,Infinity,0]\n'),
+    "not-a-number.kvtop": lambda: recording(more=b'["Overhead",1001,NaN,1,Infinity,0]\n'),
     "three-years.kvtop": lambda: recording(samples([9 * 10**16])),
     "zeros.pb.gz": lambda: _bomb(b"\x0a", b"\0"),
     "regex.pb.gz": lambda: gzip.compress(_pprof(b"a" * 60, b"a?" * 60 + b"a" * 60)),

@@ -12,7 +12,7 @@ import pytest
 from kvtop.formats import perf_process
 from kvtop.formats.model import ProfileError
 from kvtop.formats.read import open_profile
-from tests.made_up.perf_data import perf_data
+from tests.factories.perf_data import perf_data
 from tests.security.attacker import ATTACKER, Sandbox
 from tests.security.measured import run_kvtop
 

@@ -22,7 +22,7 @@ from kvtop.util.http_fetch import fetch_json
 from kvtop.workload.etcd.api import MemberStatus
 from kvtop.workload.etcd.prometheus import parse
 from kvtop.workload.status import NodeReport, fetch_status
-from tests.made_up.recordings import RUN
+from tests.factories.recordings import RUN
 from tests.security.measured import MB, run_kvtop
 from tests.workload.conftest import start_node
 

@@ -545,7 +545,7 @@ def test_watch_does_not_list_a_file_that_a_planted_index_leads_to(
 def test_watch_prunes_only_files_with_its_own_names(tmp_path: Path) -> None:
     (tmp_path / "2026-release.kvtop").write_text("precious")
 
-    RecordingFiles(tmp_path, 1e9, keep=0).next(time.time())
+    RecordingFiles(tmp_path, 1e9, keep=0).next_path(time.time())
 
     assert (tmp_path / "2026-release.kvtop").exists()
 

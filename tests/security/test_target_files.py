@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from kvtop.collectors.perf.script import ScriptParser
-from kvtop.events import SampleBatch, SpiedBatch, StackSample
+from kvtop.events import RuntimeSampleBatch, SampleBatch, StackSample
 from kvtop.linux import gateway
 from kvtop.profile.frames import managed_frame
 from kvtop.profile.stacks import StackTable
@@ -20,8 +20,8 @@ from kvtop.session.recorder import Recorder
 from kvtop.symbols.objects import ObjectSymbols
 from tests.collectors.helpers import KVTOP, kvtop, needs_perf
 from tests.e2e.terminal import Terminal
-from tests.made_up.run import START, make_store
-from tests.made_up.session import config
+from tests.factories.run import START, make_state
+from tests.factories.session import config
 from tests.security.attacker import ATTACKER, Sandbox
 from tests.security.targets import (
     compile_c,
@@ -121,14 +121,14 @@ def test_root_in_a_container_cannot_name_a_file_of_the_host(sandbox: Sandbox) ->
 async def test_replay_opens_no_path_that_the_recording_names(tmp_path: Path) -> None:
     source = tmp_path / "named-by-the-recording.py"
     source.write_text("def work():\n    pass\n")
-    store = make_store(has_cluster=False)
-    recorder = Recorder(store, config())
+    state = make_state(has_cluster=False)
+    recorder = Recorder(state, config())
     recorder.start(tmp_path / "run.kvtop")
     for line in (0, 2):
-        stack = store.table.stack_id([store.table.intern(managed_frame("work", str(source), line))])
+        stack = state.table.stack_id([state.table.intern(managed_frame("work", str(source), line))])
         sample = StackSample(START + line, 7, 7, "python3", "cpu-clock", 1, stack)
-        store.apply(SampleBatch((sample,) * 300))
-        store.apply(SpiedBatch((sample._replace(event="py-spy"),) * 300))
+        state.apply(SampleBatch((sample,) * 300))
+        state.apply(RuntimeSampleBatch((sample._replace(event="py-spy"),) * 300))
     await recorder.stop()
     os.utime(source, (0, 0))
 

@@ -24,7 +24,7 @@ from kvtop.workload.supervisor.protocol import (
     Resume,
     SlowDisk,
 )
-from tests.made_up.session import config
+from tests.factories.session import config
 
 ALL_FAULTS = set(get_args(Fault))
 

@@ -16,8 +16,8 @@ from kvtop.events import CollectorStatus, Emit, Health, LogLine, Role, Target, T
 from kvtop.session import debug_log
 from kvtop.session.jobs import keep_running
 from tests.collectors.helpers import SPIN, kvtop, needs_perf, processes
-from tests.made_up.run import START, play
-from tests.made_up.session import FakeSession, config
+from tests.factories.run import START, play
+from tests.factories.session import FakeSession, config
 
 
 @pytest.fixture
@@ -59,7 +59,7 @@ def test_a_collector_that_fails_leaves_its_traceback(file: Path) -> None:
 def test_events_that_are_data_are_not_logged(file: Path) -> None:
     session = FakeSession(config())
     size = file.stat().st_size
-    for event in play(session.store, START + 60, START + 61):
+    for event in play(session.state, START + 60, START + 61):
         if not isinstance(event, CollectorStatus | TargetsChanged):
             debug_log.log_event(event)
     grown = file.read_text()[size:]

@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 from kvtop.diagnosis.units import percent
-from kvtop.events import Doing
+from kvtop.events import WaitChannel
 from tests.diagnosis.scenario import RUNNING, SCOPE, Scenario, blocked, cpu_bound
 from tests.diagnosis.stacks import app
-from tests.made_up.session import FakeSession, config
+from tests.factories.session import FakeSession, config
 
 
 def session_of(scenario: Scenario) -> FakeSession:
-    return FakeSession(config("--attach", "7"), scenario.store)
+    return FakeSession(config("--attach", "7"), scenario.state)
 
 
 def test_the_diagnosis_is_kept_between_calls() -> None:
-    session = session_of(blocked(Doing.SYNC))
+    session = session_of(blocked(WaitChannel.SYNC))
     assert session.diagnosis(SCOPE) is session.diagnosis(SCOPE)
 
 
@@ -26,7 +26,7 @@ def test_a_finding_quotes_the_table_of_cpu_functions() -> None:
 
 
 def test_a_finding_quotes_the_table_of_waits() -> None:
-    session = session_of(blocked(Doing.MUTEX).process(RUNNING, cpu=0.25, pid=9))
+    session = session_of(blocked(WaitChannel.MUTEX).process(RUNNING, cpu=0.25, pid=9))
     longest = session.wait_functions(SCOPE)[0]
     assert percent(longest.share) in session.diagnosis(SCOPE).findings[0].headline
 

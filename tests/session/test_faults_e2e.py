@@ -28,8 +28,8 @@ from kvtop.workload.supervisor.protocol import (
     SlowDisk,
 )
 from tests.collectors.helpers import needs_etcd, until
+from tests.factories.session import config
 from tests.faults.helpers import put_before_perf, started
-from tests.made_up.session import config
 from tests.workload.harness import PATIENCE
 
 pytestmark = pytest.mark.e2e
@@ -44,23 +44,23 @@ class Observer:
 
     def __init__(self, session: Session) -> None:
         self.session = session
-        self.store = session.store
+        self.state = session.state
 
     @property
     def health(self) -> ClusterHealth:
-        health = assess_cluster(self.store)
+        health = assess_cluster(self.state)
         assert health is not None
         return health
 
     def status(self, name: str) -> NodeStatus:
-        return self.store.cluster.nodes[name]
+        return self.state.cluster.nodes[name]
 
     def pick(self, role: str) -> str:
-        nodes = self.store.cluster.nodes.values()
+        nodes = self.state.cluster.nodes.values()
         return next(node.name for node in nodes if node.role is Role(role.lower()))
 
     def marker_texts(self, kind: MarkerKind) -> list[str]:
-        return [marker.text for marker in self.store.markers.items if marker.kind is kind]
+        return [marker.text for marker in self.state.markers.items if marker.kind is kind]
 
     def first_line(self) -> str:
         diagnosis = self.session.diagnosis(Scope(30))
@@ -86,7 +86,7 @@ class Observer:
         await self.is_healthy()
 
     async def clients_report(self, accept: Callable[[StressStats], bool]) -> None:
-        await self.wait(lambda: self.store.stress.last and accept(self.store.stress.last))
+        await self.wait(lambda: self.state.stress.last and accept(self.state.stress.last))
 
 
 @pytest.fixture(autouse=True)
@@ -199,9 +199,9 @@ async def test_an_outage_shows_no_quorum_and_ends_without_a_burst(cluster: Obser
     cluster.session.inject(Pause(second))
     await cluster.says(f"NO QUORUM: {first} killed, {second} paused")
     await cluster.clients_report(lambda stats: stats.operations == 0)
-    stalled = cluster.store.stress.intervals[-1]
+    stalled = cluster.state.stress.intervals[-1]
     await cluster.clients_report(lambda stats: stats.time > stalled.time + 3)
-    outage_end = cluster.store.stress.intervals[-1]
+    outage_end = cluster.state.stress.intervals[-1]
     assert outage_end.total_operations == stalled.total_operations
 
     cluster.session.inject(Restart(first))
@@ -209,23 +209,23 @@ async def test_an_outage_shows_no_quorum_and_ends_without_a_burst(cluster: Obser
     await cluster.clients_report(
         lambda stats: stats.total_operations > stalled.total_operations + 2 * RATE
     )
-    last = cluster.store.stress.intervals[-1]
+    last = cluster.state.stress.intervals[-1]
     # Each client also completes the operation that it was waiting for, and rounds up by one.
     allowed = RATE * (last.time - outage_end.time + MAX_BACKLOG_SECONDS) + 2 * last.clients
     assert last.total_operations - outage_end.total_operations <= allowed
 
 
 async def test_the_load_changes_without_restarting_the_clients(cluster: Observer) -> None:
-    pids = {label: target.pid for label, target in cluster.store.targets.items()}
+    pids = {label: target.pid for label, target in cluster.state.targets.items()}
 
     cluster.session.change_load(faster=True)
 
     load = cluster.session.load
     assert load is not None and load > RATE
     await cluster.clients_report(lambda stats: stats.target_rate == load)
-    recent = cluster.store.stress.rate.since
+    recent = cluster.state.stress.rate.since
     await cluster.wait(lambda: sum((rate or 0) > 0.9 * load for _, rate in recent(0)) >= 4)
-    assert {label: target.pid for label, target in cluster.store.targets.items()} == pids
+    assert {label: target.pid for label, target in cluster.state.targets.items()} == pids
     assert cluster.marker_texts(MarkerKind.LOAD) == [f"load {load:,} ops/s"]
 
 
@@ -263,7 +263,7 @@ async def test_endpoints_reveal_a_fault_by_measurement_alone(
     assert isinstance(session, ClusterSession) and session._cluster is not None
     members = session._cluster.members
     addresses = {
-        name: f"127.0.0.1:{members[name].status_port}" for name in session.store.cluster.nodes
+        name: f"127.0.0.1:{members[name].status_port}" for name in session.state.cluster.nodes
     }
     async with started(
         make_session(config("--endpoints", ",".join(addresses.values())))

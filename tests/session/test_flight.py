@@ -12,32 +12,32 @@ from kvtop.recording.reader import Recording
 from kvtop.session.flight_recorder import MAX_FILE_SECONDS, OVERLAP_SECONDS, FlightRecorder
 from kvtop.session.recorder import Recorder
 from tests.collectors.helpers import until
+from tests.factories.run import START, fill, make_state, play
+from tests.factories.session import config
 from tests.machine import leave_room, on_machine
-from tests.made_up.run import START, fill, make_store, play
-from tests.made_up.session import config
 
 
 async def test_each_file_stands_alone(tmp_path: Path) -> None:
     """It begins with what was before, and with how things stood."""
-    store, said = make_store(), list[str]()
-    recorder = Recorder(store, config())
+    state, said = make_state(), list[str]()
+    recorder = Recorder(state, config())
     files = RecordingFiles(tmp_path, 1e9, 1e9)
-    recording = FlightRecorder(store, recorder, files, said.append)
+    recording = FlightRecorder(state, recorder, files, said.append)
     await recording.poll(START)
-    fill(store, 5)
-    for event in play(store, START + 65, START + 70):
-        store.apply(event)
+    fill(state, 5)
+    for event in play(state, START + 65, START + 70):
+        state.apply(event)
     await recording.poll(START + 70)
     assert len(recordings_in(tmp_path)) == 1
     await recording.poll(START + MAX_FILE_SECONDS)
-    for event in play(store, START + 70, START + 72):
-        store.apply(event)
+    for event in play(state, START + 70, START + 72):
+        state.apply(event)
     await recorder.stop()
     first, second = map(Recording.open, recordings_in(tmp_path))
     assert first.span == pytest.approx((START, START + 70), abs=1)
     assert second.span == pytest.approx((START + 70 - OVERLAP_SECONDS, START + 72), abs=1)
-    again = second.store()
-    assert again.targets == store.targets and again.cluster.nodes == store.cluster.nodes
+    again = second.load_state()
+    assert again.targets == state.targets and again.cluster.nodes == state.cluster.nodes
     assert not said
 
 
@@ -48,13 +48,13 @@ def test_a_full_disk_is_told_once(room: int, reason: str) -> None:
     """What is free may also be too little for the next second."""
 
     async def record() -> list[str]:
-        store, said, disk = make_store(), list[str](), Path("/mnt")
-        recorder = Recorder(store, config())
+        state, said, disk = make_state(), list[str](), Path("/mnt")
+        recorder = Recorder(state, config())
         await asyncio.to_thread(disk.chmod, 0o755)  # root refuses a world-writable directory
         files = RecordingFiles(disk, 1e9, 1e9)
-        recording = FlightRecorder(store, recorder, files, said.append)
+        recording = FlightRecorder(state, recorder, files, said.append)
         await recording.poll(0.0)
-        fill(store, 30)
+        fill(state, 30)
         leave_room(disk, room)
         if room:
             await until(lambda: recorder.current is None)

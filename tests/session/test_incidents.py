@@ -15,18 +15,18 @@ from kvtop.session.incidents import (
     IncidentTracker,
     parse_condition,
 )
-from kvtop.state.run_state import Store
-from tests.made_up.run import START, fill, make_store
+from kvtop.state.run_state import RunState
+from tests.factories.run import START, fill, make_state
 
 
-def text_of(condition: str, store: Store, since: float = START + 50) -> str | None:
-    found = parse_condition(condition).met(store, since)
+def text_of(condition: str, state: RunState, since: float = START + 50) -> str | None:
+    found = parse_condition(condition).met(state, since)
     return None if found is None else found[1]
 
 
 @pytest.fixture(scope="module")
-def store() -> Store:
-    return fill(make_store(), 60)
+def state() -> RunState:
+    return fill(make_state(), 60)
 
 
 @pytest.mark.parametrize(
@@ -45,21 +45,21 @@ def store() -> Store:
         ("exit", None),
     ],
 )
-def test_conditions(condition: str, text: str | None, store: Store) -> None:
-    assert text_of(condition, store) == text
+def test_conditions(condition: str, text: str | None, state: RunState) -> None:
+    assert text_of(condition, state) == text
 
 
 def test_without_figures_nothing_is_met() -> None:
-    empty = make_store()
+    empty = make_state()
     assert not any(figure.read(empty, START) for figure in METRICS.values())
 
 
 def test_who_leads_at_first_is_no_election() -> None:
-    store = make_store()
+    state = make_state()
     for term in (7, 8):
         text = f"node1 is leader in term {term}"
-        store.apply(Marker(START + term, MarkerKind.ELECTION, text, "node1"))
-        assert text_of("election", store, START) == (f"election: {text}" if term == 8 else None)
+        state.apply(Marker(START + term, MarkerKind.ELECTION, text, "node1"))
+        assert text_of("election", state, START) == (f"election: {text}" if term == 8 else None)
 
 
 @pytest.mark.parametrize(
@@ -73,21 +73,21 @@ def test_a_bad_one_is_a_sentence(text: str) -> None:
 
 
 def test_a_bad_stretch_is_one_incident_with_its_worst_figures() -> None:
-    store = make_store(has_cluster=True)
+    state = make_state(has_cluster=True)
     conditions = [parse_condition("p99>20ms"), parse_condition("exit")]
-    incidents, found = IncidentTracker(store, conditions, START), list[Incident]()
-    stats = fill(make_store(), 1).stress.last
+    incidents, found = IncidentTracker(state, conditions, START), list[Incident]()
+    stats = fill(make_state(), 1).stress.last
     assert stats is not None
 
     def second(time: float, p99: float) -> None:
-        store.apply(replace(stats, time=time, p99=p99))
+        state.apply(replace(stats, time=time, p99=p99))
         if (one := incidents.poll(time)) is not None:
             found.append(one)
 
     over = []
     for at in range(200):
         if at == 15:
-            store.apply(Marker(START + at, MarkerKind.EXIT, "db(7) exited"))
+            state.apply(Marker(START + at, MarkerKind.EXIT, "db(7) exited"))
         over += [(one.text, *times) for one, *times in incidents.long_conditions(START + at)]
         second(START + at, 0.084 if at == 20 else 0.03 if 10 <= at < 100 else 0.001)
     assert [(one.time, one.text) for one in found] == [(START + 10, "p99 84 ms, db(7) exited")]
@@ -100,13 +100,13 @@ def test_a_bad_stretch_is_one_incident_with_its_worst_figures() -> None:
 
 
 def test_one_that_gets_worse_is_judged_again() -> None:
-    store = make_store(has_cluster=True)
-    incidents = IncidentTracker(store, [parse_condition("p99>20ms")], START)
-    stats = fill(make_store(), 1).stress.last
+    state = make_state(has_cluster=True)
+    incidents = IncidentTracker(state, [parse_condition("p99>20ms")], START)
+    stats = fill(make_state(), 1).stress.last
     assert stats is not None
     found = []
     for at in range(150):
-        store.apply(replace(stats, time=START + at, p99=0.2 if at >= 80 else 0.03))
+        state.apply(replace(stats, time=START + at, p99=0.2 if at >= 80 else 0.03))
         if (one := incidents.poll(START + at)) is not None:
             found.append((one.time - START, one.text))
     assert found == [(0, "p99 30 ms"), (80, "p99 200 ms")]

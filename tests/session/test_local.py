@@ -37,9 +37,9 @@ from kvtop.session.supervisor import SupervisorProcess
 from kvtop.workload.supervisor.protocol import Kill, Pause, Restart, Resume
 from tests.collectors.helpers import needs_perf, needs_perf_jit, processes, until
 from tests.collectors.perf.test_record import remove_dump
+from tests.factories.run import make_state
+from tests.factories.session import config
 from tests.faults.helpers import attached, started
-from tests.made_up.run import make_store
-from tests.made_up.session import config
 from tests.widgets.render import screen_text
 
 BUSY = "while True: sum(range(1000))"
@@ -61,31 +61,31 @@ def no_perf(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.e2e
 async def test_a_process_is_sampled_counted_and_read(busy: subprocess.Popen[bytes]) -> None:
     async with attached(busy.pid) as session:
-        store = session.store
-        (label,) = store.targets
+        state = session.state
+        (label,) = state.targets
         await until(lambda: sum(session.recent_stacks(30).values()) > 50)
-        await until(lambda: store.counters.last(label, "task-clock"))
-        await until(lambda: label in store.cluster.usage and store.own)
-        assert store.health("perf_record").health is Health.OK
-        clock = store.counters.last(label, "task-clock")
+        await until(lambda: state.counters.last(label, "task-clock"))
+        await until(lambda: label in state.cluster.usage and state.overhead)
+        assert state.health("perf_record").health is Health.OK
+        clock = state.counters.last(label, "task-clock")
         assert clock is not None and clock.value is not None and clock.value > 0
-        assert store.cluster.usage[label].pid == busy.pid
+        assert state.cluster.usage[label].pid == busy.pid
         assert not session.ended
         busy.kill()
         busy.wait()
         await until(lambda: session.ended)
-        assert [m.kind for m in store.markers.items if m.label == label] == [MarkerKind.EXIT]
+        assert [m.kind for m in state.markers.items if m.label == label] == [MarkerKind.EXIT]
         assert sum(session.recent_stacks(30).values()) > 50
 
 
 @pytest.mark.usefixtures("no_perf")
 async def test_without_perf_the_screen_opens_and_says_so(busy: subprocess.Popen[bytes]) -> None:
     async with attached(busy.pid) as session:
-        store = session.store
-        await until(lambda: store.cluster.usage)
-        reason = store.health("perf_record").reason
+        state = session.state
+        await until(lambda: state.cluster.usage)
+        reason = state.health("perf_record").reason
         assert reason == perf_missing()
-        assert store.health("perf_stat").reason == reason
+        assert state.health("perf_stat").reason == reason
         app = KvtopApp(session)
         async with app.run_test(size=(120, 40)) as pilot:
             await pilot.pause()
@@ -104,7 +104,7 @@ async def test_all_that_is_not_profiled_is_said(tmp_path: Path) -> None:
     with processes([str(worker), "-c", code]) as (first,):
         await until(lambda: len(children([first.pid])) == 130)
         async with started(make_session(config("--attach-name", worker.name))) as session:
-            (text,) = (line.text for line in session.store.logs.items if line.source == "targets")
+            (text,) = (line.text for line in session.state.logs.items if line.source == "targets")
             assert text.startswith("66 processes match, of which 64 are profiled. ")
             assert text.endswith(" child processes run, of which 0 are profiled.")
 
@@ -115,13 +115,13 @@ async def test_py_spy_names_the_functions_of_a_cluster_that_perf_cannot_name(
 ) -> None:
     monkeypatch.setitem(sysconfig.get_config_vars(), "PY_HAVE_PERF_TRAMPOLINE", 0)
     async with started(make_session(config())) as session:
-        store = session.store
-        assert store.info.python_frames == "py-spy"
-        assert "3.13" in next(line.text for line in store.logs.items if line.source == "py-spy")
+        state = session.state
+        assert state.info.python_frames == "py-spy"
+        assert "3.13" in next(line.text for line in state.logs.items if line.source == "py-spy")
 
         def functions() -> set[str]:
-            stacks = store.spied.stack_counts(SampleFilter())
-            frames = [store.table.frame(f) for s in stacks for f in store.table.frames(s)]
+            stacks = state.runtime_samples.stack_counts(SampleFilter())
+            frames = [state.table.frame(f) for s in stacks for f in state.table.frames(s)]
             return {frame.symbol for frame in frames if "/workload/node/" in frame.file}
 
         await until(functions)
@@ -133,8 +133,8 @@ async def test_py_spy_stands_in_while_names_for_perf_are_in_a_buffer() -> None:
     # So few functions fill no buffer.
     command = (sys.executable, "-X", "perf_jit", "-c", BUSY)
     async with started(make_session(replace(config(), command=command))) as session:
-        (pid,) = (target.pid for target in session.store.targets.values())
-        await until(lambda: len(session.store.spied))
+        (pid,) = (target.pid for target in session.state.targets.values())
+        await until(lambda: len(session.state.runtime_samples))
     remove_dump(pid)
 
 
@@ -142,12 +142,12 @@ async def test_py_spy_stands_in_while_names_for_perf_are_in_a_buffer() -> None:
 @pytest.mark.usefixtures("no_perf")
 async def test_a_dead_supervisor_is_told() -> None:
     async with started(make_session(config("--clients", "1", "--rate", "50"))) as session:
-        store = session.store
+        state = session.state
         os.kill(session._cluster._process.pid, signal.SIGKILL)
-        await until(lambda: store.health("supervisor").health is Health.UNAVAILABLE)
-        assert "supervisor has ended" in store.health("supervisor").reason
+        await until(lambda: state.health("supervisor").health is Health.UNAVAILABLE)
+        assert "supervisor has ended" in state.health("supervisor").reason
         await asyncio.sleep(1)  # The poller of the nodes' statuses must not cover it.
-        assert "supervisor has ended" in store.health("supervisor").reason
+        assert "supervisor has ended" in state.health("supervisor").reason
         assert {m.state for m in session._cluster.members.values()} == {NodeState.DOWN}
         with pytest.raises(FaultError, match="no node0 any more"):
             session.inject(Kill("node0"))
@@ -186,16 +186,16 @@ class Flaky:
 
 
 async def test_a_collector_that_fails_is_started_again_and_the_gap_is_marked() -> None:
-    store = make_store()
-    collectors = LocalCollectors(config(), store, store.apply)
+    state = make_state()
+    collectors = LocalCollectors(config(), state, state.apply)
     flaky = Flaky()
     collectors.launch(flaky)
     await until(lambda: flaky.runs == 3)
     await asyncio.sleep(0)
-    gaps = [m.text for m in store.markers.items if m.kind is MarkerKind.GAP]
+    gaps = [m.text for m in state.markers.items if m.kind is MarkerKind.GAP]
     assert gaps == ["flaky failed", "flaky failed"]
-    assert "planted" in store.health("flaky").reason
-    assert [line.level for line in store.logs.items] == ["error", "error", "info"]
+    assert "planted" in state.health("flaky").reason
+    assert [line.level for line in state.logs.items] == ["error", "error", "info"]
     await collectors.stop()
 
 
@@ -235,10 +235,10 @@ def naps() -> Iterator[subprocess.Popen[bytes]]:
 @pytest.mark.skipif(os.geteuid() != 0, reason="the kernel's part of stacks needs root")
 async def test_waits_are_followed_only_while_somebody_looks(naps: subprocess.Popen[bytes]) -> None:
     async with attached(naps.pid) as session:
-        waits = session.store.waits
+        waits = session.state.waits
         session.collectors.follow_waits(True)
         await until(lambda: sum(waits.ring.stack_counts(weight="period").values()) > 0.5e9)
-        assert session.store.health("off_cpu").health is Health.OK
+        assert session.state.health("off_cpu").health is Health.OK
         (origin,) = {(o.pid, o.label) for o in waits.ring.origins}
         assert origin == (naps.pid, f"{Path(sys.executable).name[:15]}({naps.pid})")
         perf = session.collectors.waits.collector.child_pids
@@ -263,7 +263,7 @@ async def test_without_perf_the_reason_is_that_of_the_samples(
 ) -> None:
     async with attached(busy.pid) as session:
         session.collectors.follow_waits(True)
-        status = session.store.health("off_cpu")
+        status = session.state.health("off_cpu")
         assert (status.health, status.reason) == (Health.UNAVAILABLE, perf_missing())
 
 

@@ -19,9 +19,9 @@ from kvtop.session.supervisor import Member, SupervisorProcess
 from kvtop.workload.supervisor import children
 from kvtop.workload.supervisor.protocol import Kill, Pause, Restart, Resume
 from tests.collectors.helpers import until
+from tests.factories.session import config
 from tests.faults.helpers import started
 from tests.machine import NOBODY, on_machine
-from tests.made_up.session import config
 from tests.programs import PYTHON_IN_SHELL
 
 STORE = """
@@ -64,13 +64,13 @@ async def test_nodes_of_one_program_are_shown_killed_paused_and_started(
     session = make_session(config("--cluster", str(described)))
     assert isinstance(session, ClusterSession) and session.nodes_share_launcher
     async with started(session):
-        store = session.store
-        nodes = store.cluster.nodes
-        await until(lambda: store.cluster.leader == "node1" and nodes["node1"].commit == 9)
+        state = session.state
+        nodes = state.cluster.nodes
+        await until(lambda: state.cluster.leader == "node1" and nodes["node1"].commit == 9)
         assert nodes["node1"].term == 3
-        await until(lambda: len(nodes) == 3 and "client0" in store.targets)
+        await until(lambda: len(nodes) == 3 and "client0" in state.targets)
         await until(lambda: nodes["node2"].role is Role.FOLLOWER)
-        await until(lambda: "py-spy" in store.collectors)  # the client is a Python program
+        await until(lambda: "py-spy" in state.collectors)  # the client is a Python program
         session.inject(Pause("node2"))
         await until(lambda: nodes["node2"].state is NodeState.PAUSED)
         session.inject(Resume("node2"))
@@ -79,10 +79,10 @@ async def test_nodes_of_one_program_are_shown_killed_paused_and_started(
         before = nodes["node1"].pid
         session.inject(Restart("node0"))
         await until(lambda: nodes["node0"].state is NodeState.UP and nodes["node1"].pid != before)
-        await until(lambda: store.cluster.leader == "node1")
-        kinds = [marker.kind for marker in store.markers.items if marker.label == "node0"]
+        await until(lambda: state.cluster.leader == "node1")
+        kinds = [marker.kind for marker in state.markers.items if marker.label == "node0"]
         assert kinds == [MarkerKind.KILL, MarkerKind.RESTART]
-        pids = [target.pid for target in store.targets.values()]
+        pids = [target.pid for target in state.targets.values()]
     await until(lambda: not any(map(process_exists, pids)))
 
 

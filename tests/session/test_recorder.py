@@ -15,10 +15,10 @@ from kvtop.recording.history import PastEvents
 from kvtop.recording.meta import RecordingError
 from kvtop.recording.reader import Recording
 from kvtop.session.recorder import Recorder, back_up_existing
-from kvtop.state.run_state import Store
+from kvtop.state.run_state import RunState
+from tests.factories.run import START, make_state, play, targets
+from tests.factories.session import config
 from tests.machine import leave_room, on_machine
-from tests.made_up.run import START, make_store, play, targets
-from tests.made_up.session import config
 
 
 def named(ring: SampleRing) -> list[tuple[object, ...]]:
@@ -30,7 +30,7 @@ def named(ring: SampleRing) -> list[tuple[object, ...]]:
     )
 
 
-def assert_same(one: Store, two: Store) -> None:
+def assert_same(one: RunState, two: RunState) -> None:
     assert named(one.ring) == named(two.ring)
     assert named(one.waits.ring) == named(two.waits.ring)
     for key in (GroupKey.LABEL, GroupKey.ROLE):
@@ -52,86 +52,86 @@ def assert_same(one: Store, two: Store) -> None:
     assert one.stress.operations.amount == two.stress.operations.amount
 
 
-def run_to(store: Store, start: float, end: float) -> None:
+def run_to(state: RunState, start: float, end: float) -> None:
     """Let the made-up run go on."""
-    for event in play(store, START + start, START + end):
-        store.apply(event)
+    for event in play(state, START + start, START + end):
+        state.apply(event)
 
 
 async def test_from_the_start(tmp_path: Path) -> None:
     """Everything that the store took in, the election that it marked by itself once."""
-    store = make_store()
-    recorder = Recorder(store, config())
+    state = make_state()
+    recorder = Recorder(state, config())
     recorder.start(tmp_path / "a.kvtop")
-    store.apply(TargetsChanged(START, targets()))
-    run_to(store, 0, 20)
-    store.apply(NodeStatus(START + 21, "node2", 4103, NodeState.UP, Role.LEADER, term=99))
+    state.apply(TargetsChanged(START, targets()))
+    run_to(state, 0, 20)
+    state.apply(NodeStatus(START + 21, "node2", 4103, NodeState.UP, Role.LEADER, term=99))
     recorded = await recorder.stop()
     assert recorded.size == (tmp_path / "a.kvtop").stat().st_size
     recording = Recording.open(tmp_path / "a.kvtop")
-    again = recording.store()
-    assert not recording.cut
-    assert_same(again, store)
+    again = recording.load_state()
+    assert not recording.warning
+    assert_same(again, state)
     elections = [m for m in again.markers.items if m.kind is MarkerKind.ELECTION]
     assert len(elections) == len({m.text for m in elections})
     assert any("term 99" in m.text for m in elections)
-    assert recording.meta.run == store.info
+    assert recording.meta.run == state.info
     assert recording.meta.cpus == os.cpu_count()
     assert recorder.current is None
 
 
 async def test_afterwards(tmp_path: Path) -> None:
     """What is still held comes first, then what comes meanwhile, nothing twice."""
-    store = make_store()
-    recorder = Recorder(store, config())
-    store.apply(TargetsChanged(START, targets()))
-    run_to(store, 0, 30)
+    state = make_state()
+    recorder = Recorder(state, config())
+    state.apply(TargetsChanged(START, targets()))
+    run_to(state, 0, 30)
     recorder.start(tmp_path / "a.kvtop", past_seconds=inf)
-    run_to(store, 30, 32)
+    run_to(state, 30, 32)
     await asyncio.sleep(0)
-    run_to(store, 32, 40)
+    run_to(state, 32, 40)
     async with asyncio.timeout(0):  # Another key that saves cancels what waits for the end.
         await recorder.stop()
     await recorder.stop()
-    assert_same(Recording.open(tmp_path / "a.kvtop").store(), store)
+    assert_same(Recording.open(tmp_path / "a.kvtop").load_state(), state)
 
 
 async def test_long_afterwards(tmp_path: Path) -> None:
     """Of what is older than the rings the state is kept: whose samples they are, who is well."""
-    store = make_store()
+    state = make_state()
     history = PastEvents(10)
-    store.hook = history.add
-    store.ring.seconds = 10
-    store.apply(TargetsChanged(START, targets()))
-    run_to(store, 0, 40)
-    again = Store(store.info, SampleRing(store.table))
-    told = list(history.events(store))
+    state.hook = history.add
+    state.ring.seconds = 10
+    state.apply(TargetsChanged(START, targets()))
+    run_to(state, 0, 40)
+    again = RunState(state.info, SampleRing(state.table))
+    told = list(history.events(state))
     for event in told:
         again.apply(event)
-    assert named(again.ring) == named(store.ring)
-    assert again.targets == store.targets
-    assert again.cluster.nodes == store.cluster.nodes
-    assert again.collectors.keys() == store.collectors.keys()
+    assert named(again.ring) == named(state.ring)
+    assert again.targets == state.targets
+    assert again.cluster.nodes == state.cluster.nodes
+    assert again.collectors.keys() == state.collectors.keys()
     assert all(e.time >= START + 29 for e in told if hasattr(e, "time"))
 
 
 def test_a_full_disk_is_a_sentence() -> None:
     async def record() -> None:
-        store, disk = make_store(), Path("/mnt")
-        recorder = Recorder(store, config())
+        state, disk = make_state(), Path("/mnt")
+        recorder = Recorder(state, config())
         recorder.start(disk / "a.kvtop")
-        run_to(store, 0, 5)
+        run_to(state, 0, 5)
         leave_room(disk, 4096)
         await recorder.stop()
         leave_room(disk, 1 << 20)
         assert recorder.problem.endswith("ended early: No space left on device.")
-        assert store.health("recording").health is Health.UNAVAILABLE
-        assert recorder.problem in [line.text for line in store.logs.items]
+        assert state.health("recording").health is Health.UNAVAILABLE
+        assert recorder.problem in [line.text for line in state.logs.items]
         assert recorder.current is None
         recording = Recording.open(disk / "a.kvtop")
         assert sum(1 for _ in recording.events()) > 0
-        assert recording.cut
-        run_to(store, 5, 6)
+        assert recording.warning
+        run_to(state, 5, 6)
         recorder.start(disk / "b.kvtop")
         await recorder.stop()
         assert not recorder.problem
@@ -140,7 +140,7 @@ def test_a_full_disk_is_a_sentence() -> None:
 
 
 async def test_where_nothing_can_be_written(tmp_path: Path) -> None:
-    recorder = Recorder(make_store(), config())
+    recorder = Recorder(make_state(), config())
     (tmp_path / "file").touch()
     with pytest.raises(RecordingError, match=r"cannot write .*file/a\.kvtop: Not a directory"):
         recorder.start(tmp_path / "file" / "a.kvtop")
@@ -151,7 +151,7 @@ async def test_where_nothing_can_be_written(tmp_path: Path) -> None:
 async def test_a_recording_of_that_name_is_kept_as_old(tmp_path: Path) -> None:
     path = tmp_path / "a.kvtop"
     back_up_existing(path)
-    recorder = Recorder(make_store(), config())
+    recorder = Recorder(make_state(), config())
     recorder.start(path)
     await recorder.stop()
     before = path.read_bytes()

@@ -8,14 +8,14 @@ from pathlib import Path
 import pytest
 
 from kvtop.collectors.perf.annotate.source_lines import AnnotateError
-from kvtop.events import Role, SampleBatch, SpiedBatch, StackSample, Target, TargetsChanged
+from kvtop.events import Role, RuntimeSampleBatch, SampleBatch, StackSample, Target, TargetsChanged
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.recording.reader import Recording
 from kvtop.session.recorder import Recorder
 from kvtop.session.replay import ReplaySession
 from kvtop.symbols.source_text import SourceText
-from tests.made_up.run import START, make_store, play
-from tests.made_up.session import config
+from tests.factories.run import START, make_state, play
+from tests.factories.session import config
 
 TEXT = (
     "import time\n\ndef price(rows):\n    total = 0\n    for row in rows:\n        total += row\n"
@@ -25,20 +25,20 @@ TEXT = (
 async def test_the_source_and_its_lines_are_in_the_recording(tmp_path: Path) -> None:
     shop = tmp_path / "shop.py"
     shop.write_text(TEXT)
-    store = make_store(has_cluster=False)
-    recorder = Recorder(store, config())
+    state = make_state(has_cluster=False)
+    recorder = Recorder(state, config())
     recorder.start(tmp_path / "run.kvtop")
-    store.apply(TargetsChanged(START, (Target("shop", 7, Role.OTHER),)))
-    store.sources.add_file(str(shop), SourceText(TEXT))
+    state.apply(TargetsChanged(START, (Target("shop", 7, Role.OTHER),)))
+    state.sources.add_file(str(shop), SourceText(TEXT))
     price = Frame("price", "shop.py", FrameKind.MANAGED, str(shop))
     for line, count in ((5, 3), (6, 7)):
         frame = Frame("price", "shop.py", FrameKind.MANAGED, str(shop), line)
-        stack = store.table.stack_id([store.table.intern(frame)])
+        stack = state.table.stack_id([state.table.intern(frame)])
         sample = StackSample(START + line, 7, 7, "python3", "py-spy", 1, stack)
-        store.apply(SpiedBatch((sample,) * count))
-        perf = store.table.stack_id([store.table.frame_id("_PyEval", "/usr/bin/python3")])
+        state.apply(RuntimeSampleBatch((sample,) * count))
+        perf = state.table.stack_id([state.table.frame_id("_PyEval", "/usr/bin/python3")])
         batch = (sample._replace(event="cpu-clock", stack=perf),) * count
-        store.apply(SampleBatch(batch))
+        state.apply(SampleBatch(batch))
     await recorder.stop()
     shop.unlink()
 
@@ -53,11 +53,11 @@ async def test_the_source_and_its_lines_are_in_the_recording(tmp_path: Path) -> 
 
 
 async def test_a_finding_opens_what_was_recorded(tmp_path: Path) -> None:
-    store = make_store(has_cluster=False)
-    recorder = Recorder(store, config())
+    state = make_state(has_cluster=False)
+    recorder = Recorder(state, config())
     recorder.start(tmp_path / "run.kvtop")
-    for event in play(store, START, START + 5):
-        store.apply(event)
+    for event in play(state, START, START + 5):
+        state.apply(event)
     await recorder.stop()
     session = ReplaySession(config(), Recording.open(tmp_path / "run.kvtop"), inf)
     await session.start()

@@ -15,15 +15,15 @@ from kvtop.events import (
     Health,
     MachineActivity,
     PipelineStats,
-    ProcessActivity,
     ThreadActivity,
 )
 from kvtop.session.collectors import LocalCollectors
 from kvtop.session.jobs import counted_events
 from tests.collectors.helpers import SPIN, kvtop, processes, sampled_name, until
+from tests.factories.activity import process_activity
+from tests.factories.run import make_state
+from tests.factories.session import config
 from tests.faults.helpers import attached
-from tests.made_up.run import make_store
-from tests.made_up.session import config
 
 
 def test_options_of_perf_record() -> None:
@@ -61,11 +61,11 @@ async def test_several_events_are_sampled_and_counted() -> None:
     events = set(map(sampled_name, chosen))
     with processes(SPIN) as (process,):
         async with attached(process.pid, options=("-e", ",".join(chosen), "-D", "100")) as session:
-            store = session.store
-            await until(lambda: events <= {origin.event for origin in store.ring.origins})
-            await until(lambda: store.pipeline is not None and set(store.pipeline.events) == events)
-            await until(lambda: "cpu-clock" in store.counters.events)
-            assert store.health("perf_record").health is Health.OK
+            state = session.state
+            await until(lambda: events <= {origin.event for origin in state.ring.origins})
+            await until(lambda: state.pipeline is not None and set(state.pipeline.events) == events)
+            await until(lambda: "cpu-clock" in state.counters.events)
+            assert state.health("perf_record").health is Health.OK
             await asyncio.wait_for(session.stop(), 20)
 
 
@@ -81,12 +81,11 @@ async def test_several_events_are_sampled_and_counted() -> None:
 def test_cpu_time_is_short_where_targets_that_need_it_wait(
     ran: float, queued: float, short: bool
 ) -> None:
-    store, events = make_store(), list[Event]()
-    collectors = LocalCollectors(config(), store, events.append)
+    state, events = make_state(), list[Event]()
+    collectors = LocalCollectors(config(), state, events.append)
     assert not collectors.is_cpu_contended
     now, threads = time.monotonic(), (ThreadActivity(7, "main", ran, queued, 100, ()),)
     for at in range(-9, 1):
-        store.apply(MachineActivity(now + at, 1.0, 1.5, 2))
-        times = now + at, 1.0, "node0", 7, ran, 0.0
-        store.apply(ProcessActivity(*times, 0, 1, None, None, None, 0, 0.0, 0, 0, "", threads))
+        state.apply(MachineActivity(now + at, 1.0, 1.5, 2))
+        state.apply(process_activity(now + at, 1.0, "node0", 7, user_seconds=ran, threads=threads))
     assert collectors.is_cpu_contended == short

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from kvtop.analysis.requests.tail_latency import explain
-from kvtop.events import Event, HoldKind, RequestTrace
+from kvtop.events import Event, RequestTrace, StallCause
 from kvtop.session.supervisor import SupervisorProcess
-from tests.made_up.session import config
+from tests.factories.session import config
 
 SLOW_DISK = """
 import os, time
@@ -32,7 +32,7 @@ async def test_writes_that_wait_for_a_slow_disk(
     def take(event: Event) -> None:
         if isinstance(event, RequestTrace):
             traces.append(event)
-            if explain(traces, -inf, inf, usual=0.02).kind is HoldKind.FDATASYNC:
+            if explain(traces, -inf, inf, usual=0.02).kind is StallCause.FDATASYNC:
                 named.set()
 
     cluster = SupervisorProcess(take, lambda member: None, python_frames=False)

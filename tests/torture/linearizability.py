@@ -9,9 +9,8 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
 from enum import Enum
-
-from kvtop.util.immutable import immutable
 
 
 class OpKind(Enum):
@@ -23,7 +22,7 @@ class OpKind(Enum):
     REPLACE = "replace"
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Operation:
     """One call as its client saw it.
 
@@ -86,7 +85,7 @@ class Undecided(Exception):
     """The search took more steps than it was allowed."""
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Verdict:
     """Keys whose operations are not linearizable, and those that took too long to search."""
 

@@ -8,7 +8,7 @@ import pytest
 from textual.strip import Strip
 
 from kvtop.widgets.toolkit.pane import Pane
-from tests.made_up.run import make_store
+from tests.factories.run import make_state
 from tests.widgets.app import WidgetApp
 from tests.widgets.render import widget_text
 
@@ -37,7 +37,7 @@ async def test_a_defect_stays_in_its_pane(
     part: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
-    pane = Broken(make_store())
+    pane = Broken(make_state())
     pane.part = part
     async with WidgetApp(pane).run_test(size=(100, 12)) as pilot:
         assert "a defect: ValueError: [no] such figure." in widget_text(pane)
@@ -52,5 +52,5 @@ async def test_a_pane_without_a_line_is_not_drawn(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
-    async with WidgetApp(Broken(make_store())).run_test(size=(100, 2)):
+    async with WidgetApp(Broken(make_state())).run_test(size=(100, 2)):
         assert not (tmp_path / "kvtop").exists()

@@ -6,30 +6,30 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.events import CounterReading, OwnUsage, Role, Target, TargetsChanged
-from kvtop.state.run_state import Store
+from kvtop.events import CounterReading, Overhead, Role, Target, TargetsChanged
+from kvtop.state.run_state import RunState
 from tests.app.run import Run
-from tests.made_up.run import START, make_store
+from tests.factories.run import START, make_state
 from tests.widgets.render import widget_text
 
 
-def store_of(*labels: str, has_cluster: bool = False) -> Store:
-    store = make_store(has_cluster)
+def store_of(*labels: str, has_cluster: bool = False) -> RunState:
+    state = make_state(has_cluster)
     targets = tuple(Target(label, pid, Role.OTHER) for pid, label in enumerate(labels, 1))
-    store.apply(TargetsChanged(START, targets))
-    return store
+    state.apply(TargetsChanged(START, targets))
+    return state
 
 
 def count(
-    store: Store, label: str, event: str, value: float, second: int = 1, running: float = 1.0
+    state: RunState, label: str, event: str, value: float, second: int = 1, running: float = 1.0
 ) -> None:
-    store.apply(CounterReading(START + second, 1.0, label, event, value, "", running=running))
-    store.apply(OwnUsage(START + second, 0.0, 0, 0.0))
+    state.apply(CounterReading(START + second, 1.0, label, event, value, "", running=running))
+    state.apply(Overhead(START + second, 0.0, 0, 0.0))
 
 
-async def rows(store: Store, directory: Path) -> list[str]:
+async def rows(state: RunState, directory: Path) -> list[str]:
     """Return the text of each row of the maximized pane, without its sparkline."""
-    run = Run(directory, store=store)
+    run = Run(directory, state=state)
     async with run.app.run_test(size=(120, 12)) as run.pilot:
         await run.press("5")
         lines = widget_text(run.app.dashboard.perf_stat).splitlines()[1:-1]
@@ -49,36 +49,36 @@ async def test_a_ratio_follows_its_events(
     tmp_path: Path, counts: dict[str, int], ratio: str
 ) -> None:
     """The readings are constructed, because virtual machines have no hardware counters."""
-    store = store_of("a")
+    state = store_of("a")
     for event, value in counts.items():
-        count(store, "a", event, value)
+        count(state, "a", event, value)
 
-    assert (await rows(store, tmp_path))[2:] == [ratio]
+    assert (await rows(state, tmp_path))[2:] == [ratio]
 
 
 async def test_a_multiplexed_counter_is_marked_as_an_estimate(tmp_path: Path) -> None:
-    store = store_of("a", "b")
-    count(store, "a", "task-clock", 500)
-    count(store, "b", "task-clock", 250, running=0.5)
+    state = store_of("a", "b")
+    count(state, "a", "task-clock", 500)
+    count(state, "b", "task-clock", 250, running=0.5)
 
-    assert await rows(store, tmp_path) == ["all a b", "task-clock ~75% 50% ~25%"]
+    assert await rows(state, tmp_path) == ["all a b", "task-clock ~75% 50% ~25%"]
 
 
 async def test_an_old_reading_is_neither_shown_nor_added(tmp_path: Path) -> None:
-    store = store_of("a", "b")
-    count(store, "a", "page-faults", 1430, second=1)
-    count(store, "b", "page-faults", 7, second=9)
+    state = store_of("a", "b")
+    count(state, "a", "page-faults", 1430, second=1)
+    count(state, "b", "page-faults", 7, second=9)
 
-    assert (await rows(store, tmp_path))[1] == "page-faults 7 – 7"
+    assert (await rows(state, tmp_path))[1] == "page-faults 7 – 7"
 
 
 @pytest.mark.parametrize(("is_down", "expected"), [(False, "143"), (True, "–")])
 async def test_a_cluster_that_is_down_counts_nothing(
     tmp_path: Path, is_down: bool, expected: str
 ) -> None:
-    store = store_of("node0", has_cluster=True)
-    count(store, "node0", "page-faults", 143)
+    state = store_of("node0", has_cluster=True)
+    count(state, "node0", "page-faults", 143)
     if is_down:
-        store.apply(TargetsChanged(START + 1, ()))
+        state.apply(TargetsChanged(START + 1, ()))
 
-    assert await rows(store, tmp_path) == [f"page-faults {expected}"]
+    assert await rows(state, tmp_path) == [f"page-faults {expected}"]

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from kvtop.events import HoldKind
-from kvtop.util.immutable import immutable
+from dataclasses import dataclass
+
+from kvtop.events import StallCause
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Affected:
     """The slow requests that spent most of their time in one way."""
 
@@ -21,16 +22,16 @@ class Affected:
     """Their median latency."""
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class CommonStall:
     """Slow requests waited for the same kind of stall."""
 
-    kind: HoldKind
+    kind: StallCause
     processes: tuple[str, ...]
     affected: Affected
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class LeaderChange:
     """Slow requests waited for a new leader."""
 
@@ -40,12 +41,12 @@ class LeaderChange:
     """The text of the marker that ended the old leader, if there is one."""
     election: str = ""
     """The text of the marker of the election, if there is one."""
-    stall: HoldKind | None = None
+    stall: StallCause | None = None
     stall_seconds: float = 0.0
     """Without a fault: what kept the old leader from sending heartbeats, if that is known."""
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class SlowStage:
     """Slow requests spent their time in the same stage, for no known reason."""
 
@@ -54,14 +55,14 @@ class SlowStage:
     affected: Affected
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class DiskBoundWrites:
     """No write stands out, because all of them wait for fdatasync."""
 
     share_of_latency: float
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class SaturatedLeader:
     """All requests are slow, because they queue for the leader's event loop."""
 

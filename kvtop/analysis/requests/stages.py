@@ -9,17 +9,24 @@ from __future__ import annotations
 from bisect import bisect_right, insort
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from operator import attrgetter
 from typing import Literal
 
-from kvtop.events import ClientRequest, Hold, HoldKind, LeaderTurn, RequestTrace, Step, TimedRequest
-from kvtop.util.immutable import immutable
+from kvtop.events import (
+    ClientRequest,
+    LeaderBatch,
+    RequestTrace,
+    Stall,
+    StallCause,
+    Step,
+    TimedRequest,
+)
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Cause:
-    kind: HoldKind
+    kind: StallCause
     process: str
     """Whose thread it was: "node2"."""
     began: float
@@ -42,7 +49,7 @@ def total(causes: Iterable[Cause | Stage]) -> float:
     return sum(one.seconds for one in causes)
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Stage:
     """A part of a request's time; each begins where the last ended."""
 
@@ -60,7 +67,7 @@ class Stage:
         return self.ended - self.began
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Request:
     client: str
     is_write: bool
@@ -112,7 +119,7 @@ def timed_request(label: str, told: TimedRequest) -> Request:
         if ended > began:
             stages.append(Stage(step.name, label, began, ended, thread=step.thread))
         at = ended
-    return Request(label, False, tuple(stages), told.name, told.usual)
+    return Request(label, False, tuple(stages), told.name, told.median_seconds)
 
 
 Resource = tuple[str, Literal["event loop", "other thread", "network"]]
@@ -124,26 +131,28 @@ class Traces:
     """Finds the leader's side of a request, and what held whom at a time."""
 
     def __init__(self, traces: Sequence[RequestTrace]) -> None:
-        self._turns = defaultdict[tuple[int, bool], list[tuple[int, int, str, LeaderTurn]]](list)
+        self._turns = defaultdict[tuple[int, bool], list[tuple[int, int, str, LeaderBatch]]](list)
         """By port of the client and whether they write: first and last number, leader, turn."""
         self._leaders: list[tuple[float, str]] = []
         """Who answered when."""
         self._told_until = {trace.label: trace.time for trace in traces}
-        self._elections: list[Hold] = []
+        self._elections: list[Stall] = []
         held = defaultdict[Resource, list[Cause]](list)
         for trace in traces:
-            for turn in trace.turns:
-                self._leaders.append((turn.answered, trace.label))
+            for turn in trace.batches:
+                self._leaders.append((turn.answered_at, trace.label))
                 for port, first, last in turn.requests:
                     self._turns[port, turn.write].append((first, last, trace.label, turn))
-            for hold in trace.holds:
+            for hold in trace.stalls:
                 cause = Cause(hold.kind, trace.label, hold.began, hold.ended)
-                if hold.kind is HoldKind.NO_LEADER:
+                if hold.kind is StallCause.NO_LEADER:
                     self._elections.append(hold)
-                elif hold.kind is HoldKind.NETWORK:
+                elif hold.kind is StallCause.NETWORK:
                     held[trace.label, "network"].append(cause)
                 else:
-                    held[trace.label, "event loop" if hold.loop else "other thread"].append(cause)
+                    held[
+                        trace.label, "event loop" if hold.on_event_loop else "other thread"
+                    ].append(cause)
         for turns in self._turns.values():
             turns.sort(key=lambda one: one[:2])
         self._leaders.sort()
@@ -154,12 +163,12 @@ class Traces:
         way: list[Resource] = [(leader, "event loop"), (client, "event loop")]
         way += [(leader, "network"), (client, "network")]
         stages = []
-        if told.problem:
+        if told.retry_reason:
             stages.append(self._retries(told, leader, way))
-        elif told.sent > told.began:
-            stages.append(self._stage("queued", "", told.began, told.sent, way))
+        elif told.sent_at > told.began:
+            stages.append(self._stage("queued", "", told.began, told.sent_at, way))
         if turn is None:
-            stage = self._stage("cluster", leader, told.sent, told.ended, way)
+            stage = self._stage("cluster", leader, told.sent_at, told.ended, way)
             was_free = all(cause.process != leader for cause in stage.causes)
             # A leader tells its slowest turns: this one was not among them, or is yet to come.
             if told.ended <= self._told_until.get(leader, 0.0) and was_free:
@@ -169,11 +178,11 @@ class Traces:
         vote: list[Resource] = [(voter, "other thread")] if told.write else []
         vote += [(voter, "event loop"), (leader, "event loop")]
         vote += [(voter, "network"), (leader, "network")]
-        began = told.sent
+        began = told.sent_at
         for name, label, ended, resources in (
-            ("to the leader", leader, turn.taken, way),
-            ("majority", voter, turn.agreed, vote),
-            ("apply" if told.write else "read", leader, turn.answered, way[:1]),
+            ("to the leader", leader, turn.received_at, way),
+            ("majority", voter, turn.quorum_at, vote),
+            ("apply" if told.write else "read", leader, turn.answered_at, way[:1]),
             ("response", client, told.ended, way),
         ):
             ended = min(max(began, ended), told.ended)
@@ -181,13 +190,13 @@ class Traces:
             began = ended
         return Request(client, told.write, tuple(stages))
 
-    def _turn_of(self, told: ClientRequest) -> tuple[str, LeaderTurn | None]:
+    def _turn_of(self, told: ClientRequest) -> tuple[str, LeaderBatch | None]:
         """The leader, and the turn of its loop that took the request, if it was told."""
         turns = self._turns.get((told.port, told.write), [])
         at = bisect_right(turns, told.number, key=lambda one: one[0])
         if at:
             _, last, label, turn = turns[at - 1]
-            if told.number <= last and told.sent <= turn.answered <= told.ended:
+            if told.number <= last and told.sent_at <= turn.answered_at <= told.ended:
                 return label, turn
         return self.leader_at(told.ended), None
 
@@ -199,15 +208,15 @@ class Traces:
     def _retries(self, told: ClientRequest, leader: str, way: list[Resource]) -> Stage:
         before = self.leader_at(told.began)
         elections = [
-            one for one in self._elections if told.began < one.ended and one.began < told.sent
+            one for one in self._elections if told.began < one.ended and one.began < told.sent_at
         ]
         if before == leader and not elections:
-            return self._stage("retry", "", told.began, told.sent, way)
+            return self._stage("retry", "", told.began, told.sent_at, way)
         reasons = self._lost(before, elections[0]) if elections else ()
-        cause = Cause(HoldKind.NO_LEADER, before, told.began, told.sent, reasons=reasons)
-        return Stage("no leader", before, told.began, told.sent, (cause,))
+        cause = Cause(StallCause.NO_LEADER, before, told.began, told.sent_at, reasons=reasons)
+        return Stage("no leader", before, told.began, told.sent_at, (cause,))
 
-    def _lost(self, leader: str, election: Hold) -> tuple[Cause, ...]:
+    def _lost(self, leader: str, election: Stall) -> tuple[Cause, ...]:
         """What held the leader after it was heard last, of several kinds the longest; else its
         network."""
         heard = election.began
@@ -216,7 +225,7 @@ class Traces:
             if not stalls or one.began - stalls[-1][-1].ended > 0.01:
                 stalls.append([])
             stalls[-1].append(one)
-        kinds: defaultdict[HoldKind, list[Cause]] = defaultdict(list)
+        kinds: defaultdict[StallCause, list[Cause]] = defaultdict(list)
         for stall in stalls:
             if stall[0].began < heard + _MIN_ELECTION_TIMEOUT and stall[-1].ended > heard:
                 for one in stall:
@@ -239,9 +248,9 @@ class Traces:
 
 
 _PRIORITY = (
-    *(HoldKind.PAUSED, HoldKind.NO_CPU, HoldKind.GC, HoldKind.LARGE, HoldKind.FDATASYNC),
-    *(HoldKind.APPLY, HoldKind.SNAPSHOT, HoldKind.GIL, HoldKind.CODE, HoldKind.BLOCKED),
-    HoldKind.NETWORK,
+    *(StallCause.PAUSED, StallCause.NO_CPU, StallCause.GC, StallCause.LARGE, StallCause.FDATASYNC),
+    *(StallCause.APPLY, StallCause.SNAPSHOT, StallCause.GIL, StallCause.CODE, StallCause.BLOCKED),
+    StallCause.NETWORK,
 )
 """Who has no CPU seems to wait for all else, too; a late event loop is told whatever the reason."""
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from heapq import nlargest
 from itertools import chain
 from statistics import median, mode
@@ -23,9 +23,8 @@ from kvtop.analysis.requests.evidence import (
     SlowStage,
 )
 from kvtop.analysis.requests.stages import Cause, Request, Stage, Traces, timed_request, total
-from kvtop.events import HoldKind, Marker, MarkerKind, RequestTrace
+from kvtop.events import Marker, MarkerKind, RequestTrace, StallCause
 from kvtop.state.leadership import LEADER_LOSS_MARKERS
-from kvtop.util.immutable import immutable
 
 MAX_REQUESTS = 200
 MIN_SLOW_SECONDS = 0.01
@@ -37,12 +36,12 @@ _SECONDS_AROUND = 5.0
 """Other processes may report their part of a request so much earlier or later."""
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Explanation:
     """``evidence`` is None if no cause stands out; ``requests`` has the slowest first."""
 
     evidence: Evidence | None = None
-    kind: HoldKind | None = None
+    kind: StallCause | None = None
     process: str = ""
     """The process in which the requests were held up."""
     share: float = 0.0
@@ -72,7 +71,7 @@ def explain(
         request
         for request in own
         if request.seconds > max(MIN_SLOW_SECONDS, MIN_TIMES_USUAL * usual)
-        or any(cause.kind is HoldKind.NO_LEADER for cause in request.causes)
+        or any(cause.kind is StallCause.NO_LEADER for cause in request.causes)
     ]
     # Requests with a name have a usual duration of their own.
     unusual = [
@@ -94,8 +93,9 @@ def _slowest_between(traces: Iterable[RequestTrace], start: float, end: float) -
         (trace.label, request)
         for trace in traces
         for request in trace.requests
-        if start <= request.ended <= end and request.began <= request.sent < request.ended
-        if joined.leader_at(request.began) or not request.problem  # There was no first leader yet.
+        if start <= request.ended <= end and request.began <= request.sent_at < request.ended
+        if joined.leader_at(request.began)
+        or not request.retry_reason  # There was no first leader yet.
     )
     slowest = nlargest(MAX_REQUESTS, of_clients, key=lambda labelled: labelled[1].seconds)
     timed = (
@@ -126,7 +126,7 @@ def _explain_waits(slow: Iterable[Request]) -> Explanation:
 
 
 def _explain_waits_of(slow: Sequence[Request]) -> Explanation:
-    weights = defaultdict[HoldKind, float](float)
+    weights = defaultdict[StallCause, float](float)
     for cause in chain.from_iterable(request.causes for request in slow):
         # Squares, as one long wait makes a request slow; all requests have many short ones.
         weights[cause.kind] += cause.seconds**2
@@ -137,19 +137,19 @@ def _explain_waits_of(slow: Sequence[Request]) -> Explanation:
     )
 
 
-def _explain_waits_of_kind(kind: HoldKind, slow: Sequence[Request]) -> Explanation:
+def _explain_waits_of_kind(kind: StallCause, slow: Sequence[Request]) -> Explanation:
     """Explain the slow requests by one kind of stall, if enough of them waited for it."""
     waits = [[cause for cause in request.causes if cause.kind is kind] for request in slow]
     seconds = defaultdict[str, float](float)
     for cause in chain.from_iterable(waits):
         seconds[cause.process] += cause.seconds
     labels = sorted(seconds, key=seconds.__getitem__, reverse=True)
-    if kind is not HoldKind.NO_CPU:  # Only of the processes that mattered.
+    if kind is not StallCause.NO_CPU:  # Only of the processes that mattered.
         labels = [label for label in labels if seconds[label] >= 0.4 * seconds[labels[0]]]
         waits = [[cause for cause in causes if cause.process in labels] for causes in waits]
     operation = slow[0].kind if len({request.is_write for request in slow}) == 1 else "request"
     affected, share = _spent_mostly(waits, slow, operation)
-    fewest = 1 if kind is HoldKind.NO_LEADER else MIN_SLOW_REQUESTS
+    fewest = 1 if kind is StallCause.NO_LEADER else MIN_SLOW_REQUESTS
     if affected.count < fewest or (share < 0.25 and affected.count < len(slow) / 2):
         return Explanation()
     evidence = CommonStall(kind, tuple(sorted(labels[:2])), affected)
@@ -174,7 +174,7 @@ def _spent_mostly(
 
 def _with_election_reason(found: Explanation, markers: Iterable[Marker]) -> Explanation:
     """If requests waited for a new leader, add why the old one was lost."""
-    if found.kind is not HoldKind.NO_LEADER or not isinstance(found.evidence, CommonStall):
+    if found.kind is not StallCause.NO_LEADER or not isinstance(found.evidence, CommonStall):
         return found
     longest = max(found.causes, key=lambda cause: cause.seconds)
     fault, election = _leader_change_markers(longest, markers)
@@ -215,11 +215,11 @@ def _explain_longest_stage(slow: Sequence[Request]) -> Explanation:
     ]
     affected, share = _spent_mostly(spent, slow, "request")
     count = affected.count
-    kind = HoldKind.STEP if slow[0].name else None
+    kind = StallCause.STEP if slow[0].name else None
     if count < MIN_SLOW_REQUESTS or (kind is None and count <= _MIN_EXPLAINED * len(slow)):
         return Explanation()
     causes = tuple(
-        Cause(HoldKind.STEP, label, stage.began, stage.ended, thread=stage.thread)
+        Cause(StallCause.STEP, label, stage.began, stage.ended, thread=stage.thread)
         for stage in chain.from_iterable(spent)
     )
     return Explanation(SlowStage(name, label, affected), kind, label, share, causes)
@@ -230,8 +230,10 @@ def _explain_slow_disk(requests: Sequence[Request], usual: float) -> Explanation
     writes = [request for request in requests if request.is_write and request.seconds > shortest]
     if usual < MIN_SLOW_SECONDS or len(writes) < MIN_SLOW_REQUESTS:
         return Explanation()
-    causes = tuple(c for write in writes for c in write.causes if c.kind is HoldKind.FDATASYNC)
+    causes = tuple(c for write in writes for c in write.causes if c.kind is StallCause.FDATASYNC)
     share = total(causes) / sum(write.seconds for write in writes)
     if share < _MIN_EXPLAINED:
         return Explanation()
-    return Explanation(DiskBoundWrites(share), HoldKind.FDATASYNC, causes[0].process, share, causes)
+    return Explanation(
+        DiskBoundWrites(share), StallCause.FDATASYNC, causes[0].process, share, causes
+    )

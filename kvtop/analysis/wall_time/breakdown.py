@@ -13,7 +13,7 @@ from __future__ import annotations
 import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from math import inf
 
 from kvtop.analysis.merge_stacks import (
@@ -27,16 +27,15 @@ from kvtop.analysis.wall_time.slices import Slice, seconds_of, thread_count, tot
 from kvtop.analysis.wall_time.stack_traits import StackSummary, summarize
 from kvtop.analysis.wall_time.task_waits import divide_loop
 from kvtop.analysis.wall_time.wait_state import State, hidden_wait, state_of
-from kvtop.events import TASKS, Doing, Role, WaitState
+from kvtop.events import TASKS, Role, WaitChannel, WaitState
 from kvtop.profile.code_origin import CodeOrigin
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.inlined import with_inlined
 from kvtop.profile.ring import GroupKey, Origin, SampleFilter
-from kvtop.state.run_state import Store
-from kvtop.util.immutable import immutable
+from kvtop.state.run_state import RunState
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Account:
     """``seconds`` are those of all threads by the clock; ``slices`` add up to them."""
 
@@ -50,8 +49,8 @@ class Account:
 
 _CLIENTS_ALWAYS_WAIT = 0.7
 """A smaller part of the time is known only roughly, by a few looks."""
-_LOCKS = {Doing.MUTEX, Doing.FILE_LOCK, Doing.TRANSACTION}
-_CERTAIN_WAITS = _LOCKS | {Doing.SYNC, Doing.DISK, Doing.PEER, Doing.PIPE}
+_LOCKS = {WaitChannel.MUTEX, WaitChannel.FILE_LOCK, WaitChannel.TRANSACTION}
+_CERTAIN_WAITS = _LOCKS | {WaitChannel.SYNC, WaitChannel.DISK, WaitChannel.PEER, WaitChannel.PIPE}
 """The kernel alone tells them: a stack that says something else was seen at another moment.
 Only a mutex may be in any stack, as Python's GIL has one."""
 
@@ -59,10 +58,10 @@ Only a mutex may be in any stack, as Python's GIL has one."""
 class Accountant:
     """Makes accounts of a store again and again; remembers the summary of each stack."""
 
-    def __init__(self, store: Store) -> None:
-        self._store = store
-        self._table = store.table
-        self._version = self._table.generation, self._table.rename_count, store.sources.revision
+    def __init__(self, state: RunState) -> None:
+        self._state = state
+        self._table = state.table
+        self._version = self._table.generation, self._table.rename_count, state.sources.revision
         self._summaries: dict[int, StackSummary] = {}
 
     def account(
@@ -77,8 +76,10 @@ class Accountant:
         chosen = SampleFilter(start, end, pids=frozenset(one.pid for one in processes))
         known = {(one.pid, tid) for one in processes for tid in one.threads}
         # Where threads ran, by perf or else by py-spy; weights of two threads cannot be compared.
-        ran = _by_thread(running_stacks_by_thread(self._store.spied, chosen), known)
-        ran |= _by_thread(merged_stacks(self._store.ring, self._store.spied, chosen).threads, known)
+        ran = _by_thread(running_stacks_by_thread(self._state.runtime_samples, chosen), known)
+        ran |= _by_thread(
+            merged_stacks(self._state.ring, self._state.runtime_samples, chosen).threads, known
+        )
         waited = self._wait_stacks(chosen, known, native)
         slices: list[Slice] = []
         longest = max((one.seconds for one in processes), default=0.0)
@@ -136,11 +137,11 @@ class Accountant:
         who = process.pid, thread.tid, thread.seconds / process.seconds
         seconds_left = thread.seconds - thread.ran - thread.queued
         looks = Counter(thread.doing)
-        del looks[Doing.RUNNING]
+        del looks[WaitChannel.RUNNING]
         if seconds_left <= 0:
             return
         if not looks:
-            yield Slice(*who, State.REST, seconds_left, doing=Doing.OTHER)
+            yield Slice(*who, State.REST, seconds_left, doing=WaitChannel.OTHER)
             return
         waits = {doing: seconds_left * n / looks.total() for doing, n in looks.items()}
         is_guess = wait_stacks is None
@@ -159,13 +160,13 @@ class Accountant:
             summary = self.summary(stack)
             is_odd = doing not in summary.waits_for
             # An idle worker waits for no mutex but its runtime's, as while that collects garbage.
-            is_runtimes = doing is Doing.MUTEX and summary.awaits_work and not summary.has_gil
+            is_runtimes = doing is WaitChannel.MUTEX and summary.awaits_work and not summary.has_gil
             if (is_odd and is_guess) or (is_runtimes and (is_odd or summary.is_python)):
                 stack, summary = None, StackSummary()
             elif is_odd and summary.tells_its_wait:
                 if summary.function and doing not in _CERTAIN_WAITS:
                     doing = summary.waits_for[0]
-                elif doing in _CERTAIN_WAITS - {Doing.MUTEX}:
+                elif doing in _CERTAIN_WAITS - {WaitChannel.MUTEX}:
                     fits = (one for one in wait_stacks if doing in self.summary(one).waits_for)
                     stack = max(fits, key=wait_stacks.__getitem__, default=stack)
                     summary = self.summary(stack)
@@ -201,7 +202,7 @@ class Accountant:
                 # A library's loop has no part in what its processes do.
                 waits = waits._replace(stack=None, summary=StackSummary())
             both = [s for s in (waits, one._replace(seconds=one.seconds - seconds)) if s.seconds]
-            (in_loop if one.doing is Doing.EVENTS else others).extend(both)
+            (in_loop if one.doing is WaitChannel.EVENTS else others).extend(both)
         return others + (self._by_task(in_loop, process, chosen) if in_loop else [])
 
     def _by_task(
@@ -209,8 +210,8 @@ class Accountant:
     ) -> list[Slice]:
         """The time of a process's idle event loop, divided among its tasks where they are known."""
         chosen = replace(chosen, pids=frozenset((process.pid,)), events=frozenset((TASKS,)))
-        stacks = self._store.spied.stack_counts(chosen).items()
-        looks = len(set(self._store.spied.times(chosen))) if stacks else 0
+        stacks = self._state.runtime_samples.stack_counts(chosen).items()
+        looks = len(set(self._state.runtime_samples.times(chosen))) if stacks else 0
         # The threads of Go take turns: to the reader it is a single one.
         loop = max(in_loop, key=lambda one: process.threads[one.tid].ran)._replace(alive=1.0)
         tasks = [
@@ -232,7 +233,7 @@ class Accountant:
     def summary(self, stack: int | None) -> StackSummary:
         if stack is None:
             return StackSummary()
-        version = self._table.generation, self._table.rename_count, self._store.sources.revision
+        version = self._table.generation, self._table.rename_count, self._state.sources.revision
         if version != self._version:
             self._version = version
             self._summaries.clear()
@@ -242,7 +243,7 @@ class Accountant:
 
     def _source_line(self, frame: Frame) -> str | None:
         """The line that a frame was in, as it was recorded; None where it cannot be read."""
-        return self._store.sources.line(frame.file, frame.line, frame.symbol)
+        return self._state.sources.line(frame.file, frame.line, frame.symbol)
 
     def _wait_stacks(
         self, chosen: SampleFilter, known: Collection[tuple[int, int]], native: bool
@@ -251,11 +252,12 @@ class Accountant:
         # perf records waits from time to time: also older ones say where such a thread waits.
         waits = replace(chosen, start=None, events=frozenset((WaitState.BLOCKED,)))
         waited = with_inlined(
-            self._table, self._store.waits.ring.stack_counts_by_origin(waits, "period")
+            self._table, self._state.waits.ring.stack_counts_by_origin(waits, "period")
         )
         found = _by_thread(waited, known)
         ran, looks = (
-            _by_thread(one, known) for one in on_cpu_and_wall_stacks(self._store.spied, chosen)
+            _by_thread(one, known)
+            for one in on_cpu_and_wall_stacks(self._state.runtime_samples, chosen)
         )
         for who, counts in looks.items():
             if not native or who not in found:
@@ -306,7 +308,7 @@ class Accountant:
         start, end = chosen.start or -inf, chosen.end or inf
         processes = [
             process
-            for intervals in self._store.activity.processes.values()
+            for intervals in self._state.activity.processes.values()
             if chosen.labels is None or intervals[-1].label in chosen.labels
             if (process := add_up(intervals, start, end)) is not None
         ]
@@ -316,7 +318,7 @@ class Accountant:
         self, processes: Iterable[Activity], key: GroupKey
     ) -> dict[tuple[int, int], str]:
         """The group of each thread; many threads whose names differ by a number are one group."""
-        roles = {label: target.role for label, target in self._store.targets.items()}
+        roles = {label: target.role for label, target in self._state.targets.items()}
         origins = {
             (one.pid, tid): Origin(
                 one.pid, tid, thread.name, "", one.label, roles.get(one.label, Role.OTHER)
@@ -345,10 +347,10 @@ def _by_thread(
 
 
 def divide_waits(
-    waits: Mapping[Doing, float],
+    waits: Mapping[WaitChannel, float],
     stacks: Mapping[int, int],
-    possible: Callable[[int], tuple[Doing, ...]],
-) -> Iterator[tuple[Doing, int | None, float]]:
+    possible: Callable[[int], tuple[WaitChannel, ...]],
+) -> Iterator[tuple[WaitChannel, int | None, float]]:
     """Divide the seconds of each kind of wait among the stacks of a thread, by their weights.
 
     Waits and stacks are seen by different tools at different moments. So each stack first gets the
@@ -374,7 +376,7 @@ def divide_waits(
                 yield doing, stack, room * seconds / rest
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class AccountEntry:
     """What threads do in one function of the program; ``share`` is of all active time (0..1).
 

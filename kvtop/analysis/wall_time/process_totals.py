@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import accumulate, pairwise
 
-from kvtop.events import Doing, ProcessActivity
+from kvtop.events import ProcessActivity, WaitChannel
 
 
 @dataclass(slots=True)
@@ -25,7 +25,7 @@ class ThreadSums:
     """How long it lived; of many threads together, the sum."""
     lived: float = 0.0
     """How long it lived; of many threads together, how long at least one did."""
-    doing: Counter[Doing] = field(default_factory=Counter)
+    doing: Counter[WaitChannel] = field(default_factory=Counter)
 
 
 @dataclass
@@ -50,7 +50,7 @@ class Activity:
 
     @property
     def ran(self) -> float:
-        return self.rate(lambda one: one.user + one.system)
+        return self.rate(lambda one: one.cpu.user_seconds + one.cpu.system_seconds)
 
     @property
     def queued(self) -> float:
@@ -59,47 +59,51 @@ class Activity:
     @cached_property
     def serves(self) -> bool:
         """Whether it takes connections or requests."""
-        return any(one.queue_looks for one in self.intervals)
+        return any(one.inbound.polls for one in self.intervals)
 
     @cached_property
     def clients_wait(self) -> float:
         """The part of the time (0..1) in which clients wait too long for its answers."""
-        late = self.rate(lambda one: one.interval if one.client_waits else 0.0)
+        late = self.rate(lambda one: one.interval if one.inbound.slow_latency else 0.0)
         # A wait of many seconds is known when it is over. Without an upstream it may be for news.
-        waited = self.rate(lambda one: one.client_waits if one.upstream else 0.0)
+        waited = self.rate(lambda one: one.inbound.slow_latency if one.outbound.upstream else 0.0)
         # A stall comes and goes. What is always occupied may be a thread that no request needs.
         occupied = self.rate(lambda one: one.interval * _is_occupied(one))
-        queued = self.rate(lambda one: one.interval * (one.queue_full == one.queue_looks > 0))
-        stalled = min(occupied, max(queued, self.rate(lambda one: one.client_waits)))
+        queued = self.rate(
+            lambda one: one.interval * (one.inbound.polls_with_backlog == one.inbound.polls > 0)
+        )
+        stalled = min(occupied, max(queued, self.rate(lambda one: one.inbound.slow_latency)))
         return min(1.0, max(late, waited, stalled if occupied < 0.9 else 0.0, self.untaken))
 
     @cached_property
     def untaken(self) -> float:
         """The part of the time (0..1) in which requests wait that it does not take."""
-        looks = self.total(lambda one: one.queue_looks)
-        share = self.total(lambda one: one.queue_full) / looks if looks >= 5 else 0.0
+        looks = self.total(lambda one: one.inbound.polls)
+        share = (
+            self.total(lambda one: one.inbound.polls_with_backlog) / looks if looks >= 5 else 0.0
+        )
         # Of many requests some come just before each look. Who hardly runs takes those at once.
         is_idle = self.ran + self.queued < 0.1
-        few = self.rate(lambda one: one.requests) < 10
+        few = self.rate(lambda one: one.inbound.packets_received) < 10
         return share if few and share >= (0.5 if is_idle else 0.9) else 0.0
 
     @property
     def is_held_back(self) -> bool:
         """Whether Nagle's algorithm mostly delays what it sends, to clients or to a server."""
-        waits = sum(thread.doing[Doing.PEER] for thread in self.threads.values())
-        looks = self.total(lambda one: one.queue_looks) + waits
-        return self.total(lambda one: one.held_back) >= max(5, looks / 2)
+        waits = sum(thread.doing[WaitChannel.PEER] for thread in self.threads.values())
+        looks = self.total(lambda one: one.inbound.polls) + waits
+        return self.total(lambda one: one.nagle_delays) >= max(5, looks / 2)
 
     @cached_property
     def goes_on_after_timeouts(self) -> bool:
         """Whether it gets other answers then, unlike one that only asks again for its next job."""
-        timeouts = self.total(lambda one: bool(one.unanswered))
-        return 2 <= timeouts <= 2 * self.total(lambda one: bool(one.fetched))
+        timeouts = self.total(lambda one: bool(one.outbound.unresponsive_server))
+        return 2 <= timeouts <= 2 * self.total(lambda one: bool(one.outbound.bytes_received))
 
     @cached_property
     def awaits_response(self) -> float:
         """The part of the time (0..1) in which a server owes it an answer."""
-        return self.rate(lambda one: one.interval if one.upstream else 0.0)
+        return self.rate(lambda one: one.interval if one.outbound.upstream else 0.0)
 
     def growth(self, value: Callable[[ProcessActivity], float | None]) -> float:
         """By how much a second a figure rises at least from one third of the time to the next.
@@ -121,9 +125,15 @@ class Activity:
 
 def _is_occupied(one: ProcessActivity) -> bool:
     """Whether it computes, or a thread waits for a lock or the disk, in nearly all of that time."""
-    found = ({doing for doing, _ in thread.doing} for thread in one.threads if thread.doing)
-    stalls = {Doing.MUTEX, Doing.FILE_LOCK, Doing.SYNC, Doing.DISK}
-    return one.user + one.system >= 0.9 * one.interval or any(map(stalls.issuperset, found))
+    found = (
+        {doing for doing, _ in thread.wait_channels}
+        for thread in one.threads
+        if thread.wait_channels
+    )
+    stalls = {WaitChannel.MUTEX, WaitChannel.FILE_LOCK, WaitChannel.SYNC, WaitChannel.DISK}
+    return one.cpu.user_seconds + one.cpu.system_seconds >= 0.9 * one.interval or any(
+        map(stalls.issuperset, found)
+    )
 
 
 def add_up(intervals: Iterable[ProcessActivity], start: float, end: float) -> Activity | None:
@@ -137,16 +147,16 @@ def add_up(intervals: Iterable[ProcessActivity], start: float, end: float) -> Ac
         for told in one.threads:
             thread = threads.setdefault(told.tid, ThreadSums(told.tid))
             thread.name = told.name
-            thread.ran += told.ran
-            thread.queued += told.queued
-            thread.asleep += 0.0 if told.ran else one.interval * told.alive
-            thread.seconds += one.interval * told.alive
-            thread.lived += one.interval * min(1.0, told.alive)
-            for doing, looks in told.doing:
+            thread.ran += told.cpu_seconds
+            thread.queued += told.run_queue_seconds
+            thread.asleep += 0.0 if told.cpu_seconds else one.interval * told.thread_count
+            thread.seconds += one.interval * told.thread_count
+            thread.lived += one.interval * min(1.0, told.thread_count)
+            for doing, looks in told.wait_channels:
                 thread.doing[doing] += looks
     if others := threads.get(0):
         # The kernel forgets how long ended threads were queued, so looks at their state tell it.
-        ready = others.doing[Doing.RUNNING] / max(1, others.doing.total()) * others.seconds
+        ready = others.doing[WaitChannel.RUNNING] / max(1, others.doing.total()) * others.seconds
         others.queued = max(others.queued, ready - others.ran)
     return Activity(chosen[-1].label, chosen[-1].pid, seconds, threads, chosen)
 

@@ -8,7 +8,7 @@ from typing import NamedTuple, TypeVar
 
 from kvtop.analysis.wall_time.stack_traits import StackSummary
 from kvtop.analysis.wall_time.wait_state import State
-from kvtop.events import Doing
+from kvtop.events import WaitChannel
 
 Key = TypeVar("Key")
 
@@ -27,7 +27,7 @@ class Slice(NamedTuple):
     seconds: float
     stack: int | None = None
     summary: StackSummary = StackSummary()
-    doing: Doing = Doing.RUNNING
+    doing: WaitChannel = WaitChannel.RUNNING
     """What the kernel tells of it."""
     tasks: float = 0.0
 

@@ -1,7 +1,7 @@
 """What a stack says of its thread: the program's function in it, and what it may wait for there.
 
 The stack ``checkout (shop.py)`` > ``requests.post`` > ``socket.readinto`` means: the program's
-function `checkout` calls ``requests.post`` and may wait for an answer there (`Doing.PEER`).
+function `checkout` calls ``requests.post`` and may wait for an answer there (`WaitChannel.PEER`).
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import re
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from kvtop.events import Doing
+from kvtop.events import WaitChannel
 from kvtop.profile.code_origin import (
     CodeOrigin,
     code_origin,
@@ -43,7 +43,7 @@ class StackSummary(NamedTuple):
     """Whether workers wait here for their next job."""
     awaits_connection: bool = False
     """Whether it asks a pool for a connection here."""
-    waits_for: tuple[Doing, ...] = ()
+    waits_for: tuple[WaitChannel, ...] = ()
     """What a thread may wait for here, the likeliest first; () if the stack does not tell."""
     is_python: bool = False
     """Or Java, whose functions are known in the same way."""
@@ -69,7 +69,7 @@ class StackSummary(NamedTuple):
 
     @property
     def sleeps(self) -> bool:
-        return self.waits_for[:1] == (Doing.SLEEP,)
+        return self.waits_for[:1] == (WaitChannel.SLEEP,)
 
     @property
     def connects(self) -> bool:
@@ -88,13 +88,13 @@ def summarize(table: StackTable, stack: int, source_line: SourceLine) -> StackSu
     waits_for = _possible_waits(frames, source_line)
     if whose < CodeOrigin.LIBRARY or not own:  # Neither the program's code nor a library's.
         if python and not waits_for:  # The functions of an event loop or a thread pool alone.
-            waits_for = (*_CONDITION, Doing.EVENTS, Doing.POLL, Doing.OTHER)
+            waits_for = (*_CONDITION, WaitChannel.EVENTS, WaitChannel.POLL, WaitChannel.OTHER)
         idle = StackSummary(owner=whose, awaits_work=True, waits_for=waits_for)
         called_for = tuple(filter(None, [runtime_callee(frames)]))
         return idle._replace(calls=called_for, in_event_loop=in_loop, is_python=bool(python))
     if waits_for == _SOCKET and whose is CodeOrigin.LIBRARY:
         # A library that reads for no function of the program mostly waits for the next request.
-        waits_for = Doing.OTHER, Doing.POLL, Doing.EVENTS, Doing.PEER
+        waits_for = WaitChannel.OTHER, WaitChannel.POLL, WaitChannel.EVENTS, WaitChannel.PEER
     function, below = frames[own[-1]], frames[own[-1] + 1 :]
     caller = frames[max(0, own[0] - 1)]
     libraries = _library_functions(function, below, frames)
@@ -249,62 +249,73 @@ def _standard_file(frame: Frame) -> str:
 
 # ---- what it may wait for -----------------------------------------------------------------------
 
-_LOCK = Doing.MUTEX, Doing.FUTEX, Doing.FUTEX_TIMED
-_CONDITION = Doing.FUTEX, Doing.FUTEX_TIMED
-_SOCKET = Doing.PEER, Doing.OTHER, Doing.POLL, Doing.EVENTS, Doing.PIPE
-_FILE_SYNC = Doing.SYNC, Doing.DISK
-ASKS_SERVER = Doing.PEER, Doing.POLL, Doing.OTHER
+_LOCK = WaitChannel.MUTEX, WaitChannel.FUTEX, WaitChannel.FUTEX_TIMED
+_CONDITION = WaitChannel.FUTEX, WaitChannel.FUTEX_TIMED
+_SOCKET = (
+    WaitChannel.PEER,
+    WaitChannel.OTHER,
+    WaitChannel.POLL,
+    WaitChannel.EVENTS,
+    WaitChannel.PIPE,
+)
+_FILE_SYNC = WaitChannel.SYNC, WaitChannel.DISK
+ASKS_SERVER = WaitChannel.PEER, WaitChannel.POLL, WaitChannel.OTHER
 """Of calls that always ask a server, such as ``connect``."""
-_UNREADABLE_LINE = Doing.MUTEX, Doing.FUTEX, Doing.SLEEP
+_UNREADABLE_LINE = WaitChannel.MUTEX, WaitChannel.FUTEX, WaitChannel.SLEEP
 """Waits that have no frame of their own: one of them may be in a line that cannot be read."""
 _BY_PYTHON_FILE = {
     "threading.py": _CONDITION,
     "queue.py": _CONDITION,
-    "sched.py": (Doing.SLEEP,),
+    "sched.py": (WaitChannel.SLEEP,),
     **dict.fromkeys(("socket.py", "ssl.py", "client.py", "wait.py"), _SOCKET),
-    "selectors.py": (Doing.EVENTS, Doing.POLL, Doing.PEER, Doing.CHILD),
-    "subprocess.py": (Doing.CHILD, Doing.POLL, Doing.OTHER),
-    "connection.py": (Doing.POLL, Doing.OTHER, Doing.PIPE),
+    "selectors.py": (WaitChannel.EVENTS, WaitChannel.POLL, WaitChannel.PEER, WaitChannel.CHILD),
+    "subprocess.py": (WaitChannel.CHILD, WaitChannel.POLL, WaitChannel.OTHER),
+    "connection.py": (WaitChannel.POLL, WaitChannel.OTHER, WaitChannel.PIPE),
 }
 _BY_JAVA_FUNCTION = {
-    "Thread.sleep": (Doing.SLEEP,),
-    "EPoll.wait": (Doing.EVENTS,),
-    **dict.fromkeys(("FileDispatcherImpl.write0", "FileOutputStream.writeBytes"), (Doing.PIPE,)),
+    "Thread.sleep": (WaitChannel.SLEEP,),
+    "EPoll.wait": (WaitChannel.EVENTS,),
+    **dict.fromkeys(
+        ("FileDispatcherImpl.write0", "FileOutputStream.writeBytes"), (WaitChannel.PIPE,)
+    ),
     **dict.fromkeys(("SocketDispatcher.read0", "Net.poll", "Net.connect0"), _SOCKET),
 }
 _BY_SOURCE_LINE = (
-    (re.compile(r"\bsleep\("), (Doing.SLEEP,)),
-    (re.compile(r"\b(select|e?poll|accept)\("), (Doing.EVENTS, Doing.POLL, Doing.OTHER)),
+    (re.compile(r"\bsleep\("), (WaitChannel.SLEEP,)),
+    (
+        re.compile(r"\b(select|e?poll|accept)\("),
+        (WaitChannel.EVENTS, WaitChannel.POLL, WaitChannel.OTHER),
+    ),
     (re.compile(r"\bwith\b.*lock|\bwith [\w.]+:|\bacquire\b|lock\.", re.IGNORECASE), _LOCK),
-    (re.compile(r"\b(flock|lockf)\("), (Doing.FILE_LOCK,)),
+    (re.compile(r"\b(flock|lockf)\("), (WaitChannel.FILE_LOCK,)),
     (re.compile(r"\b(fsync|fdatasync|commit)\("), _FILE_SYNC),
     (re.compile(r"\b(getaddrinfo|gethostby\w+|connect)\("), ASKS_SERVER),
     (re.compile(r"\b(recv\w*|sendall)\("), _SOCKET),
-    (re.compile(r"\b(wait|waitpid|system|run)\("), (Doing.CHILD,)),
+    (re.compile(r"\b(wait|waitpid|system|run)\("), (WaitChannel.CHILD,)),
 )
 _BY_NATIVE_FUNCTION = (
-    (re.compile(r"time\.Sleep"), (Doing.SLEEP,)),
+    (re.compile(r"time\.Sleep"), (WaitChannel.SLEEP,)),
     (re.compile(r"_*(GI_)?_*(lll_lock_wait|pthread_(mutex|rwlock)_\w*lock\w*)"), _LOCK),
     (re.compile(r"_*(GI_)?_*pthread_cond_\w+|futex_\w+"), _CONDITION),
-    (re.compile(r"(hrtimer|do)_nanosleep|common_nsleep\w*"), (Doing.SLEEP,)),
-    (re.compile(r"ep_poll|do_epoll_wait|do_select|io_cqring_wait"), (Doing.EVENTS,)),
-    (re.compile(r"do_sys_poll|do_poll"), (Doing.POLL,)),
-    (re.compile(r"do_wait|kernel_wait4|spawnSync"), (Doing.CHILD,)),
-    (re.compile(r"(anon_)?pipe_write|sk_stream_wait_memory"), (Doing.PIPE,)),
-    (re.compile(r"(flock|posix)_lock_inode_wait|do_flock"), (Doing.FILE_LOCK,)),
+    (re.compile(r"(hrtimer|do)_nanosleep|common_nsleep\w*"), (WaitChannel.SLEEP,)),
+    (re.compile(r"ep_poll|do_epoll_wait|do_select|io_cqring_wait"), (WaitChannel.EVENTS,)),
+    (re.compile(r"do_sys_poll|do_poll"), (WaitChannel.POLL,)),
+    (re.compile(r"do_wait|kernel_wait4|spawnSync"), (WaitChannel.CHILD,)),
+    (re.compile(r"(anon_)?pipe_write|sk_stream_wait_memory"), (WaitChannel.PIPE,)),
+    (re.compile(r"(flock|posix)_lock_inode_wait|do_flock"), (WaitChannel.FILE_LOCK,)),
     (re.compile(r"(tcp|inet|unix|sock)_\w*recv\w*|sk_wait_data|unix_stream_\w+"), _SOCKET[:2]),
     (re.compile(r"io_schedule\w*|jbd2_\w+|ext4_sync_file|\w*f(data)?sync\w*"), _FILE_SYNC),
 )
 
 
-def _possible_waits(frames: Sequence[Frame], source_line: SourceLine) -> tuple[Doing, ...]:
+def _possible_waits(frames: Sequence[Frame], source_line: SourceLine) -> tuple[WaitChannel, ...]:
     # A queue of threads waits in a function that it calls, one of processes in itself.
     callers = [one for one in frames[-9:] if one is not frames[-1] or "multiproc" in one.file]
     if any(
         one.symbol.endswith("Queue.put") and code_origin(one) < CodeOrigin.ENTRY_POINT
         for one in callers
     ):
-        return (Doing.PIPE,)  # The queue is full.
+        return (WaitChannel.PIPE,)  # The queue is full.
     if frames and frames[-1].kind is FrameKind.MANAGED:
         return _waits_in_python(frames[-1], source_line)
     symbols = [frame.symbol for frame in frames[-24:]]
@@ -315,14 +326,14 @@ def _possible_waits(frames: Sequence[Frame], source_line: SourceLine) -> tuple[D
     return () if is_python and waits in (_LOCK, _CONDITION) else waits
 
 
-def _waits_in_python(frame: Frame, source_line: SourceLine) -> tuple[Doing, ...]:
+def _waits_in_python(frame: Frame, source_line: SourceLine) -> tuple[WaitChannel, ...]:
     """Of the innermost function, in Python or Java: by its name, else by its line of source."""
     if frame.file.endswith("/Native Method"):
         return _BY_JAVA_FUNCTION.get(frame.symbol, _LOCK)
     if frame.file.startswith("java/") or frame.file.endswith(".java"):
-        return (Doing.OTHER,)  # Only the garbage collection stops a thread there.
+        return (WaitChannel.OTHER,)  # Only the garbage collection stops a thread there.
     if frame.symbol == "sleep" and is_runtime_frame(frame):
-        return (Doing.SLEEP,)
+        return (WaitChannel.SLEEP,)
     is_own = code_origin(frame) >= CodeOrigin.ENTRY_POINT or frame.file.startswith("<")
     if not is_own and (waits := _BY_PYTHON_FILE.get(_standard_file(frame))):
         return waits
@@ -331,4 +342,4 @@ def _waits_in_python(frame: Frame, source_line: SourceLine) -> tuple[Doing, ...]
         return _UNREADABLE_LINE if is_own else ()
     found = next((waits for pattern, waits in _BY_SOURCE_LINE if pattern.search(line)), ())
     # What a client's library waits for is its server, as `waiting.wait(...)` of psycopg.
-    return _SOCKET if found == (Doing.CHILD,) and _CLIENT_CODE.search(frame.file) else found
+    return _SOCKET if found == (WaitChannel.CHILD,) and _CLIENT_CODE.search(frame.file) else found

@@ -91,7 +91,7 @@ def divide_loop(
 def _stands_by(waiting: Slice, process: Activity) -> bool:
     """Whether they are no requests, and wait only since there is nothing to do."""
     is_idle = process.ran < 0.005
-    uses_tcp = process.total(lambda one: one.questions + one.fetched)
+    uses_tcp = process.total(lambda one: one.outbound.packets_sent + one.outbound.bytes_received)
     return not waiting.summary.is_called_back and {
         State.QUEUE: waiting.tasks < 1.5,  # It makes things ahead; who takes them is told if slow.
         State.LOCK: is_idle and "Semaphore" in waiting.summary.below,

@@ -9,7 +9,7 @@ from typing import Any, ClassVar
 from textual.app import ComposeResult
 from textual.screen import Screen
 
-from kvtop.state.run_state import Store
+from kvtop.state.run_state import RunState
 from kvtop.widgets.dialogs import Closing, PromptScreen
 from kvtop.widgets.key_bar import KeyBar, KeyHint, hint_of
 from kvtop.widgets.keys import Key
@@ -40,8 +40,8 @@ class ProfileScreen(Closing, Keyed, Screen[None]):
         self._banner = ""
 
     @property
-    def store(self) -> Store:
-        return self.viewer.store
+    def state(self) -> RunState:
+        return self.viewer.state
 
     # The line at the bottom, and what ? lists
 

@@ -74,7 +74,7 @@ class DashboardScreen(ProfileScreen):
         super().__init__(viewer)
         self.header = Header(viewer)
         self.diagnosis = DiagnosisPane(viewer)
-        self.targets = ClusterPane(viewer) if self.store.info.has_cluster else ProcessesPane(viewer)
+        self.targets = ClusterPane(viewer) if self.state.info.has_cluster else ProcessesPane(viewer)
         self.output = OutputPane(viewer)
         self.throughput, self.latency = ThroughputChart(viewer), LatencyChart(viewer)
         self.cpu, self.memory = CpuChart(viewer), MemoryChart(viewer)
@@ -103,7 +103,7 @@ class DashboardScreen(ProfileScreen):
 
     def on_mount(self) -> None:
         self.refresh_data()
-        (self.targets if self.store.info.has_cluster else self.diagnosis).focus()
+        (self.targets if self.state.info.has_cluster else self.diagnosis).focus()
 
     def on_resize(self, event: events.Resize) -> None:
         self.refresh_data()
@@ -113,7 +113,7 @@ class DashboardScreen(ProfileScreen):
     def pane_in(self, slot: Slot) -> DashboardPane:
         """Return the pane that a slot holds now."""
         has_requests = self._has_requests()
-        has_latencies = has_requests and self.store.stress.timed
+        has_latencies = has_requests and self.state.stress.has_latencies
         second_choice = self.cpu if has_requests else self.memory
         panes: dict[Slot, DashboardPane] = {
             Slot.DIAGNOSIS: self.diagnosis,
@@ -129,7 +129,7 @@ class DashboardScreen(ProfileScreen):
 
     def _has_requests(self) -> bool:
         """Return whether requests are measured, or are about to be."""
-        return self.store.stress.last is not None or self.viewer.session.load is not None
+        return self.state.stress.last is not None or self.viewer.session.load is not None
 
     def _slot_regions(self) -> dict[Slot, Region]:
         width, height = self.app.size

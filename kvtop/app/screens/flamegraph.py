@@ -101,20 +101,20 @@ class FlamegraphScreen(GraphScreen):
         self.is_live = clock is not Clock.CPU  # Waits are recorded only from now on.
         self.snapshot = Snapshot(viewer)
         self.grouping: GroupKey | None = None
-        self.native = NativeGraph(self.store.table, id="native")
-        self.diff = DiffGraph(self.store.table, id="difference")
+        self.native = NativeGraph(self.state.table, id="native")
+        self.diff = DiffGraph(self.state.table, id="difference")
         for graph in self.native, self.diff:
             graph.display = False
             graph.locate = partial(location, viewer, detailed=True)
         self.comparison: Comparison | None = None
         self.difference: Difference | None = None
         """The samples of both sides while `comparison` is set."""
-        self._layers = Layers(self.store.table, load_rules(viewer.session.config.layers))
-        self._accountant = Accountant(self.store)
+        self._layers = Layers(self.state.table, load_rules(viewer.session.config.layers))
+        self._accountant = Accountant(self.state)
         self._includes_idle = False
         self._records_wakers = False
         self._seen_revision: object = None
-        self._seen_renames = self.store.table.rename_count
+        self._seen_renames = self.state.table.rename_count
 
     def on_mount(self) -> None:
         self._set_default_order()
@@ -161,23 +161,23 @@ class FlamegraphScreen(GraphScreen):
         self.snapshot = Snapshot(self.viewer)
 
     def refresh_data(self) -> None:
-        store = self.store
+        state = self.state
         if not self.snapshot.matches(self.viewer):  # The user changed it on another screen.
             self.on_scope_changed()
             return
         if self.comparison is None and not self.is_live:
-            if store.table.rename_count != self._seen_renames:  # Symbols that were resolved late.
+            if state.table.rename_count != self._seen_renames:  # Symbols that were resolved late.
                 self.rebuild()
             return
         revision = (
-            store.newest,
-            store.ring.revision,
-            store.health("off_cpu"),
-            store.table.rename_count,
+            state.newest,
+            state.ring.revision,
+            state.health("off_cpu"),
+            state.table.rename_count,
         )
         if revision == self._seen_revision:
             return
-        new_seconds = store.newest - self.snapshot.taken_at
+        new_seconds = state.newest - self.snapshot.taken_at
         if 0 < new_seconds < _MIN_NEW_SHARE_OF_WINDOW * self.viewer.scope.window:
             return
         self._seen_revision = revision
@@ -191,7 +191,7 @@ class FlamegraphScreen(GraphScreen):
         self.arrange_panes()
 
     def _update_graphs(self) -> None:
-        self._seen_renames = self.store.table.rename_count
+        self._seen_renames = self.state.table.rename_count
         if self.comparison is not None:
             self.difference = diff = compare(self.viewer, self.comparison, self.diff.state.options)
             self.diff.set_sides(diff.before.side, diff.after.side, diff.caption)
@@ -234,10 +234,10 @@ class FlamegraphScreen(GraphScreen):
 
     def _native_wait_groups(self, shown: Groups, grouping: GroupKey | None) -> Groups:
         """Return perf's stacks of the waits that the main graph shows with py-spy's stacks."""
-        if not len(self.store.spied):
+        if not len(self.state.runtime_samples):
             return {}
         shown_stacks = merge_counts(shown.values())
-        table = self.store.table
+        table = self.state.table
         return {
             name: {
                 stack: weight
@@ -281,7 +281,7 @@ class FlamegraphScreen(GraphScreen):
 
     def _empty_message(self) -> str:
         """Explain an empty graph; '' if there merely are no samples in the time window."""
-        status = self.store.health("perf_record" if self.clock is Clock.CPU else "off_cpu")
+        status = self.state.health("perf_record" if self.clock is Clock.CPU else "off_cpu")
         if status.health is Health.UNAVAILABLE:
             return safe_text(status.reason, 400)
         if self.clock is Clock.CPU:
@@ -333,9 +333,9 @@ class FlamegraphScreen(GraphScreen):
 
     def action_group(self) -> None:
         groupings = list(_GROUPING_NAMES)
-        if not self.store.info.hosts:
+        if not self.state.info.hosts:
             groupings.remove(GroupKey.HOST)
-        if not self.store.info.has_cluster:
+        if not self.state.info.has_cluster:
             groupings.remove(GroupKey.ROLE)
         self.grouping = groupings[(groupings.index(self.grouping) + 1) % len(groupings)]
         self.flamegraph.color_by_layer = self.native.color_by_layer = False
@@ -363,7 +363,7 @@ class FlamegraphScreen(GraphScreen):
     def _comparisons(self) -> list[Comparison]:
         viewer = self.viewer
         has_baseline = viewer.baseline is not None
-        return available_comparisons(self.store, has_baseline, viewer.scope, viewer.label)
+        return available_comparisons(self.state, has_baseline, viewer.scope, viewer.label)
 
     def action_set_baseline(self) -> None:
         if self.clock is not Clock.CPU:
@@ -375,7 +375,7 @@ class FlamegraphScreen(GraphScreen):
         if self.viewer.baseline is not None:
             self.viewer.baseline.release()
         baseline = Baseline(
-            self.store, self.snapshot.cpu.counts, self.snapshot.scope, self.viewer.label
+            self.state, self.snapshot.cpu.counts, self.snapshot.scope, self.viewer.label
         )
         self.viewer.baseline = baseline
         samples = plural(baseline.side.weight, "sample")

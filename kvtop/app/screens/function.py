@@ -48,14 +48,14 @@ class Callers(LiveTable[Caller]):
     sort_key = "share"
 
     def __init__(self, viewer: Viewer, frame: Frame, snapshot: Snapshot | None) -> None:
-        super().__init__(viewer.store)
+        super().__init__(viewer.state)
         self._viewer = viewer
         self._frame = frame
         self.snapshot = snapshot
         self.function = Function(0, 0, 0, [], {})
         self.wait_seconds: dict[State, float] = {}
         """Seconds by thread state; empty if the function mostly runs on the CPU."""
-        self._accountant = Accountant(viewer.store)
+        self._accountant = Accountant(viewer.state)
 
     @property
     def scope(self) -> Scope:
@@ -66,10 +66,10 @@ class Callers(LiveTable[Caller]):
         return "ns" if self.wait_seconds else "samples"
 
     def data_revision(self) -> object:
-        return self.store.ring.revision, self.scope, self._viewer.label
+        return self.state.ring.revision, self.scope, self._viewer.label
 
     def update_data(self) -> None:
-        window = self.scope.filter(self.store.newest, self._viewer.label)
+        window = self.scope.filter(self.state.newest, self._viewer.label)
         seconds_by_state = self._accountant.seconds_in(self._frame.function, window)
         if next(iter(seconds_by_state), State.COMPUTES) is State.COMPUTES:
             self.wait_seconds = {}
@@ -78,11 +78,11 @@ class Callers(LiveTable[Caller]):
             self.wait_seconds = seconds_by_state
             folds = self._accountant.folds(window, None, waits_only=False, with_rest=True)
             counts = folds.get("", {})
-        self.function = function_in(self.store.table, counts, self._frame)
+        self.function = function_in(self.state.table, counts, self._frame)
         if self._frame.kind is FrameKind.MANAGED:
             # Count the interpreter's work as self time, as the flamegraph does.
-            trimmed = trimmer_for(self.store.table).trim(counts)
-            self_weight = function_in(self.store.table, trimmed, self._frame).self_weight
+            trimmed = trimmer_for(self.state.table).trim(counts)
+            self_weight = function_in(self.state.table, trimmed, self._frame).self_weight
             self.function = self.function._replace(self_weight=self_weight)
         self.update_items(self.function.callers)
 
@@ -92,13 +92,13 @@ class Callers(LiveTable[Caller]):
         if self._frame.kind is FrameKind.MANAGED or not cpu.native_threads:
             return cpu.counts
         native_counts = merge_counts(cpu.native_threads.values())
-        in_native = function_in(self.store.table, native_counts, self._frame).total
-        in_named = function_in(self.store.table, cpu.counts, self._frame).total
+        in_native = function_in(self.state.table, native_counts, self._frame).total
+        in_named = function_in(self.state.table, cpu.counts, self._frame).total
         return native_counts if in_native > in_named else cpu.counts
 
     def update_border(self) -> None:
         self.set_title(self._frame.symbol)
-        window = time_text(self.store, self.scope) if self.snapshot is None else self.snapshot.title
+        window = time_text(self.state, self.scope) if self.snapshot is None else self.snapshot.title
         if self.wait_seconds:
             states = (
                 f"{state} {duration_text(seconds)}" for state, seconds in self.wait_seconds.items()
@@ -205,7 +205,7 @@ class FunctionScreen(PaneScreen):
 
     async def _load_listing(self) -> Listing:
         viewer = self.viewer
-        start, end = self.callers.scope.bounds(self.store.newest)
+        start, end = self.callers.scope.bounds(self.state.newest)
         # py-spy samples lines only while this screen is open, and perf's raw samples of an old
         # snapshot may be gone. Both need the time up to now, unless the user chose another time.
         needs_new_samples = (

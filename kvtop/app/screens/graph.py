@@ -61,7 +61,7 @@ class GraphScreen(ProfileScreen):
 
     def __init__(self, viewer: Viewer) -> None:
         super().__init__(viewer)
-        self.flamegraph = Flamegraph(self.store.table, id="flamegraph")
+        self.flamegraph = Flamegraph(self.state.table, id="flamegraph")
         self.flamegraph.locate = partial(location, viewer, detailed=True)
         self.graph = self.flamegraph
         """The graph that the tables are linked to, and that the keys act on."""
@@ -144,7 +144,7 @@ class GraphScreen(ProfileScreen):
 
     def show_groups(self, graph: Flamegraph, groups: Groups, caption: list[str]) -> None:
         """Trim raw stacks and show them in a graph, and in the tables if they are linked to it."""
-        trimmer, all_frames = trimmer_for(self.store.table), self.viewer.scope.all_frames
+        trimmer, all_frames = trimmer_for(self.state.table), self.viewer.scope.all_frames
         trimmed = {
             name: trimmer.trim(stacks, all_frames) for name, stacks in groups.items() if stacks
         }
@@ -207,7 +207,7 @@ class GraphScreen(ProfileScreen):
         function = self.graph.selected_function
         if function is None and self.functions.chosen is not None:
             function = self.functions.chosen.frame
-        table, counts = self.store.table, self.functions.counts
+        table, counts = self.state.table, self.functions.counts
         callers, callees = (
             neighbors(table, counts, table.intern(function)) if function else ({}, {})
         )

@@ -37,7 +37,7 @@ class RequestsScreen(PaneScreen):
         super().__init__(viewer)
         self.explanation = Explanation()
         self._sentence = Static(markup=False)
-        self.waterfall = Waterfall(self.store, id="waterfall")
+        self.waterfall = Waterfall(self.state, id="waterfall")
         self.pane = self.table = RequestTable(viewer, self.waterfall)
 
     def compose(self) -> ComposeResult:
@@ -60,14 +60,14 @@ class RequestsScreen(PaneScreen):
     def _show(self) -> None:
         self.explanation = self._diagnosis.requests
         self._sentence.update(self._text())
-        self.table.show(list(self.explanation.requests), time_text(self.store, self.viewer.scope))
+        self.table.show(list(self.explanation.requests), time_text(self.state, self.viewer.scope))
         self.waterfall.display = bool(self.explanation.requests)
 
     def _text(self) -> str:
         if not self.explanation.requests:
             findings = self._diagnosis.findings
             return findings[0].text if findings else self._diagnosis.pending
-        start, end = self.viewer.scope.bounds(self.store.ring.last_time)
+        start, end = self.viewer.scope.bounds(self.state.ring.last_time)
         headline = describe_explanation(self.explanation).headline
         if self.explanation.evidence is None or start is None or end is None:
             return headline
@@ -75,7 +75,7 @@ class RequestsScreen(PaneScreen):
         findings = self._diagnosis.findings
         texts = (finding.detail for finding in findings if finding.kind is Kind.REQUESTS)
         text = next(texts, headline)
-        ran = functions_during_stalls(self.store, self.explanation, start, end)
+        ran = functions_during_stalls(self.state, self.explanation, start, end)
         functions = ", ".join(
             f"{f.function.symbol} {100 * f.share:.0f} % (usually {100 * f.usual_share:.0f} %)"
             for f in ran[:2]

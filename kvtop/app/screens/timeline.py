@@ -56,7 +56,7 @@ class Timeline(Pane):
     )  # fmt: skip
 
     def __init__(self, viewer: RunViewer) -> None:
-        super().__init__(viewer.store)
+        super().__init__(viewer.state)
         self._viewer = viewer
         chosen = viewer.scope.range
         self.end: float | None = None if chosen is None else chosen.end
@@ -65,40 +65,40 @@ class Timeline(Pane):
     @property
     def chosen(self) -> TimeRange:
         """The chosen time, rounded to full seconds of the clock."""
-        end, offset = self.end, self.store.info.wall_offset
-        end = ceil((self.store.newest if end is None else end) + offset - 1e-3) - offset
+        end, offset = self.end, self.state.info.wall_offset
+        end = ceil((self.state.newest if end is None else end) + offset - 1e-3) - offset
         return TimeRange(end - self._viewer.scope.window, end)
 
     def data_revision(self) -> object:
-        store = self.store
-        return int(store.newest), store.markers.revision, store.logs.revision
+        state = self.state
+        return int(state.newest), state.markers.revision, state.logs.revision
 
     def happenings(self) -> list[Happening]:
-        store, markers = self.store, self.store.markers.items
+        state, markers = self.state, self.state.markers.items
         happenings = [Happening(m.time, m.text, MARKER_STYLES[m.kind], True) for m in markers]
-        if store.stress.last is not None:
-            p99 = store.stress.p99.since(self._span().start)
+        if state.stress.last is not None:
+            p99 = state.stress.p99.since(self._span().start)
             happenings += [
                 Happening(spike.end, f"p99 {duration_text(spike.peak)}", "second", True)
-                for spike in spikes(p99, store.stress.last.interval)[:5]
+                for spike in spikes(p99, state.stress.last.interval)[:5]
             ]
         happenings += [
             Happening(line.time, f"{line.source}: {line.text}", "dim", False)
-            for line in store.logs.items
+            for line in state.logs.items
             if line.level != "debug" and not any(_repeats(marker, line) for marker in markers)
         ]
         happenings = [item for item in happenings if self.matches_filter(item.text)]
         return sorted(happenings, key=lambda item: item.time)
 
     def _span(self) -> TimeSpan:
-        return run_span(self.store, self.inner_width - NAME_CELLS - FIGURE_CELLS)
+        return run_span(self.state, self.inner_width - NAME_CELLS - FIGURE_CELLS)
 
     def draw(self, width: int, height: int) -> list[Strip]:
         axis, chosen, dim = self._span(), self.chosen, self.style("dim")
         chart_rows = max(2, height * 3 // 5)
-        shown = all_tracks(self.store, axis.start - 2, self._viewer.label)
+        shown = all_tracks(self.state, axis.start - 2, self._viewer.label)
         shown = shown[: max(1, chart_rows // 2 - 1)]
-        marks = marker_row(list(self.store.markers.items), axis, self.style)
+        marks = marker_row(list(self.state.markers.items), axis, self.style)
         lines: list[list[Piece]] = [[(" " * NAME_CELLS, dim), *marks]]
         for index, track in enumerate(shown):
             # The first two, load and latency, change most and get most rows.
@@ -109,18 +109,18 @@ class Timeline(Pane):
         )
         ruler = " " * (NAME_CELLS + first) + "━" * (last - first + 1)
         lines.append([(ruler, self.style("accent"))])
-        lines.append([(" " * NAME_CELLS + time_axis(axis, self.store.info.wall_offset), dim)])
+        lines.append([(" " * NAME_CELLS + time_axis(axis, self.state.info.wall_offset), dim)])
         lines += self._event_lines(height - len(lines), chosen)
         return [self.line(line) for line in lines]
 
     def _event_lines(self, height: int, chosen: TimeRange) -> list[list[Piece]]:
         """The events up to the end of the chosen time, the newest first."""
         dim, accent = self.style("dim"), self.style("accent")
-        title = range_text(chosen, self.store.info.wall_offset)
+        title = range_text(chosen, self.state.info.wall_offset)
         lines: list[list[Piece]] = [[(title, accent), ("  and what happened before", dim)]]
         before = [item for item in self.happenings() if self.end is None or item.time <= chosen.end]
         for item in reversed(before[-max(0, height - 1) :] if height > 1 else []):
-            clock_time = clock(self.store.wall(item.time))
+            clock_time = clock(self.state.wall_time(item.time))
             time_style = accent if item.time >= chosen.start else dim
             lines.append(
                 [(f"{clock_time}  ", time_style), (safe_text(item.text), self.style(item.style))]
@@ -128,14 +128,14 @@ class Timeline(Pane):
         return lines if before else [*lines, [("nothing: no event and no log line", dim)]]
 
     def _choose_end(self, end: float) -> None:
-        newest = self.store.newest
-        oldest = self.store.info.started + self._viewer.scope.window
+        newest = self.state.newest
+        oldest = self.state.info.started + self._viewer.scope.window
         self.end = None if end >= newest else max(min(oldest, newest), end)
         self.redraw()
 
     def action_ago(self, minutes: int) -> None:
         """Put that moment into the middle of the chosen time."""
-        self._choose_end(self.store.newest - 60 * minutes + self._viewer.scope.window / 2)
+        self._choose_end(self.state.newest - 60 * minutes + self._viewer.scope.window / 2)
 
     def action_move(self, step: int) -> None:
         self._choose_end(self.chosen.end + step * self._viewer.scope.window)
@@ -143,13 +143,13 @@ class Timeline(Pane):
     def action_event(self, step: int) -> None:
         """Choose the time that ends just after the next event."""
         ends = [item.time + _SECONDS_AFTER_EVENT for item in self.happenings() if item.is_event]
-        now = self.store.newest if self.end is None else self.end
+        now = self.state.newest if self.end is None else self.end
         others = [end for end in ends if (end > now + 0.01 if step > 0 else end < now - 0.01)]
         if others:
             self._choose_end((min if step > 0 else max)(others))
 
     def action_edge(self, last: int) -> None:
-        self._choose_end(self.store.newest if last else 0.0)
+        self._choose_end(self.state.newest if last else 0.0)
 
     def on_click(self, event: events.Click) -> None:
         offset = event.get_content_offset(self)

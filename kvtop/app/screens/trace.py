@@ -12,7 +12,7 @@ from typing import ClassVar
 
 from kvtop.app.screens.base import PaneScreen
 from kvtop.events import Health
-from kvtop.events.trace import Recording, Tool
+from kvtop.events.trace import TraceCoverage, TraceView
 from kvtop.util.formatting import count, duration_text, percent_text, size_text, span_text
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets.keys import Key
@@ -29,31 +29,31 @@ _SHOWN: dict[str, Callable[[float | None], str]] = {
 
 
 class ToolRows(LiveTable[ToolLine]):
-    def __init__(self, viewer: RunViewer, tool: Tool) -> None:
-        super().__init__(viewer.store)
+    def __init__(self, viewer: RunViewer, tool: TraceView) -> None:
+        super().__init__(viewer.state)
         self.tool = tool
         self.about = TABLES[tool]
         self.grouping = self.about.groupings[0]
-        self.sort_key = "weight" if tool is Tool.MEMORY else "total"
+        self.sort_key = "weight" if tool is TraceView.MEMORY else "total"
         self.set_title(self.about.name)
-        self._recording: Recording | None = None
+        self._recording: TraceCoverage | None = None
 
     def data_revision(self) -> object:
-        health = self.store.health(self.tool)
-        return id(self.store.tools.reading(self.tool)), self.grouping, health
+        health = self.state.health(self.tool)
+        return id(self.state.traces.reading(self.tool)), self.grouping, health
 
     def update_data(self) -> None:
-        reading = self.store.tools.reading(self.tool)
-        labels = {target.pid: target.label for target in self.store.targets.values()}
+        reading = self.state.traces.reading(self.tool)
+        labels = {target.pid: target.label for target in self.state.targets.values()}
 
         def who(pid: int, comm: str) -> str:
-            return safe_text(labels.get(pid) or self.store.info.name_process(comm, pid), 60)
+            return safe_text(labels.get(pid) or self.state.info.name_process(comm, pid), 60)
 
-        self._recording = None if reading is None else reading.recording
+        self._recording = None if reading is None else reading.coverage
         self.update_items(merged(() if reading is None else reading.rows, self.grouping, who))
 
     def complaint(self) -> str:
-        status = self.store.health(self.tool)
+        status = self.state.health(self.tool)
         return safe_text(status.reason) if status.health is Health.UNAVAILABLE else ""
 
     def update_border(self) -> None:
@@ -100,7 +100,7 @@ class ToolRows(LiveTable[ToolLine]):
     def empty_text(self, width: int) -> list[str]:
         if self.pattern is not None:
             return ["nothing matches the search"]
-        if self.store.health(self.tool).health is Health.UNAVAILABLE:
+        if self.state.health(self.tool).health is Health.UNAVAILABLE:
             return []
         return ["recording: what has ended is shown …"]
 
@@ -113,7 +113,7 @@ class ToolScreen(PaneScreen):
     DEFAULT_CSS = "ToolScreen > ToolRows { height: 1fr; }"
     viewer: RunViewer
 
-    def __init__(self, viewer: RunViewer, tool: Tool) -> None:
+    def __init__(self, viewer: RunViewer, tool: TraceView) -> None:
         super().__init__(viewer)
         self.pane = self.table = ToolRows(viewer, tool)
 

@@ -5,14 +5,13 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import ClassVar
 
 from kvtop.collectors.base import StatusReporter
 from kvtop.events import Emit, Health, NodeState, NodeStatus, Role, Target, TargetsChanged
 from kvtop.util.async_tasks import in_step, set_within
 from kvtop.util.http_client import HttpConnection, HttpError
-from kvtop.util.immutable import immutable
 from kvtop.util.sanitize import safe_text
 from kvtop.workload.etcd.api import fetch_metrics, fetch_raft_state
 from kvtop.workload.etcd.api import fetch_status as fetch_member
@@ -34,7 +33,7 @@ _MAX_MEMBER_IDS = 1000
 """A hostile server could claim a new ID in every response."""
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class _Node:
     name: str
     pid: int | None

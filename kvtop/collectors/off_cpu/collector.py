@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from math import inf
 from typing import NoReturn
 
@@ -38,7 +39,6 @@ from kvtop.profile.runtime_frames import ASLEEP_BEFORE
 from kvtop.profile.stacks import StackTable
 from kvtop.symbols.objects import ObjectSymbols
 from kvtop.util.async_tasks import first_completed
-from kvtop.util.immutable import immutable
 
 NOT_SAMPLED = Frame("[stack not sampled]", "", FrameKind.UNKNOWN)
 USER_NOT_SAMPLED = Frame("[program's part not sampled]", "", FrameKind.UNKNOWN)
@@ -294,7 +294,7 @@ def count_switches(pids: Iterable[int]) -> dict[int, int]:
     return {tid: times.runs for pid in pids for tid, times in schedstat(pid).items()}
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class SampledThreads:
     """Record one in ``every`` switches of these threads; without ``tids`` of all threads."""
 

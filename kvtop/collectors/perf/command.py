@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 
 from kvtop.linux.permissions import buffer_options, call_graph_options
 from kvtop.linux.procfs import EVERY_PID
-from kvtop.util.immutable import immutable
 
 DWARF = "dwarf,40960"
 """libuv's uv__io_poll alone keeps 12 KiB on the stack: with 16 KiB a quarter of an uvloop program's
@@ -30,7 +30,7 @@ def record_command(
     return [*args, *events, "-o", "-", *target]
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Sampling:
     """What to sample of which processes.
 

@@ -11,13 +11,13 @@ import platform
 import re
 import shutil
 from contextlib import suppress
+from dataclasses import dataclass
 from errno import ENOSYS, EPERM
 from pathlib import Path
 
 from kvtop.linux import tracefs
 from kvtop.linux.permissions import Permissions, perf_errno, read_paranoid, read_permissions
 from kvtop.linux.subprocesses import output_of
-from kvtop.util.immutable import immutable
 from kvtop.util.sanitize import safe_text
 
 OLDEST_PERF = (5, 12)  # the first that answers "ping" on its control pipe
@@ -26,7 +26,7 @@ ON_HOST = "run kvtop on the host"
 _CONTAINER = f"start the container with {CONTAINER_OPTIONS}, or {ON_HOST}"
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class PerfSupport:
     """What perf can do here. ``problem`` is empty, or one sentence with the remedy."""
 

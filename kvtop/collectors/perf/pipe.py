@@ -16,9 +16,8 @@ import platform
 import struct
 from bisect import bisect_right
 from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import NamedTuple
-
-from kvtop.util.immutable import immutable
 
 MAGIC = b"PERFILE2"
 PIPE_HEADER = MAGIC + struct.pack("=Q", 16)
@@ -126,7 +125,7 @@ def as_record(data: bytes) -> Record:
     return Record(kind, misc, data)
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class EventAttr:
     """The parts of ``struct perf_event_attr`` that decide how records look."""
 

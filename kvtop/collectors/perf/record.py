@@ -32,7 +32,7 @@ from kvtop.collectors.perf.unwinding import Unwinding, is_large_machine
 from kvtop.events import (
     ENOUGH_SAMPLES,
     Emit,
-    FunctionPlace,
+    FunctionLocation,
     Health,
     Marker,
     MarkerKind,
@@ -207,7 +207,7 @@ class PerfRecord(StatusReporter):
 
     async def find_hottest_lines(
         self, frames: Iterable[Frame], span: SampleRange
-    ) -> list[FunctionPlace]:
+    ) -> list[FunctionLocation]:
         from kvtop.collectors.perf.annotate.source_lines import find_hottest_lines
 
         codes = {frame: code for frame in frames if (code := self.code_place(frame)) is not None}
@@ -338,7 +338,7 @@ class PerfRecord(StatusReporter):
         if samples >= 20 and broken:
             share, rate = broken / samples, samples / (now - checked_at)
             if self._unwinding.should_change(
-                share, rate, self._stats.most_common_truncation().remedy
+                share, rate, self._stats.most_common_truncation().hint
             ):
                 emit(Marker(now, MarkerKind.NOTE, self._unwinding.change))
                 self._changed.set()
@@ -350,7 +350,7 @@ class PerfRecord(StatusReporter):
             self._report_works(emit)
         else:
             worst = self._stats.most_common_truncation()
-            reason = f"Most stacks are cut off: {worst.cause}; {worst.remedy}."
+            reason = f"Most stacks are cut off: {worst.cause}; {worst.hint}."
             self._report(emit, Health.DEGRADED, reason)
 
     def _report_works(self, emit: Emit) -> None:

@@ -25,7 +25,7 @@ from math import inf
 from kvtop.collectors.perf.script_frames import FrameParser, clear_if_full
 from kvtop.collectors.perf.stack_quality import IssueKey, StackIssueCounts, find_stack_issues
 from kvtop.collectors.perf.synthetic_records import PADDING_MARK
-from kvtop.events import EVENT_MODIFIERS, FlawKind, StackSample
+from kvtop.events import EVENT_MODIFIERS, StackIssueKind, StackSample
 from kvtop.profile.frames import FrameKind
 from kvtop.profile.stacks import StackTable
 from kvtop.symbols.objects import ObjectSymbols
@@ -82,12 +82,12 @@ class ScriptParser:
     @property
     def broken(self) -> int:
         """Samples whose stacks do not reach their thread's start."""
-        return self.flaws.total(FlawKind.BROKEN)
+        return self.flaws.total(StackIssueKind.TRUNCATED)
 
     @property
     def unresolved(self) -> int:
         """Samples whose leaf has no name."""
-        return self.flaws.total(FlawKind.UNRESOLVED)
+        return self.flaws.total(StackIssueKind.UNSYMBOLIZED_LEAF)
 
     def feed(self, data: bytes, now: float = inf) -> list[StackSample]:
         """Return the samples whose text ``data`` completes.
@@ -267,11 +267,11 @@ class ScriptParser:
         if flaws := find_stack_issues(self._table, stack_id):
             return flaws
         if self.frames.without_frame_pointer and (skipping := self._object_that_skips(frames)):
-            return ((FlawKind.SKIPPED, skipping),)
+            return ((StackIssueKind.MISSING_CALLER, skipping),)
         if not self.frames.unnamed_code.isdisjoint(frames):
             # In such programs these are the user's own functions, others only run for them.
             caller = next(f for f in reversed(frames) if f in self.frames.unnamed_code)
-            return ((FlawKind.UNNAMED, self._table.frame(caller).object),)
+            return ((StackIssueKind.UNSYMBOLIZED_CALLER, self._table.frame(caller).object),)
         return ()
 
     def _object_that_skips(self, frames: list[int]) -> str:

@@ -12,14 +12,14 @@ from functools import cache
 from pathlib import Path
 
 from kvtop.collectors.perf.errors import permission_hint
-from kvtop.events import Flaw, FlawKind
+from kvtop.events import StackIssue, StackIssueKind
 from kvtop.linux.procfs import proc_text
 from kvtop.profile.frames import UNKNOWN_SYMBOL, FrameKind
 from kvtop.profile.stacks import StackTable
 from kvtop.symbols.perf_map import has_perf_map
 from kvtop.symbols.runtimes import runtime_of
 
-IssueKey = tuple[FlawKind, str]
+IssueKey = tuple[StackIssueKind, str]
 """The kind, and the object that is at fault."""
 _BUILD_ANEW = "build it with -fno-omit-frame-pointer, or if it is static with -Wl,--eh-frame-hdr"
 """Where DWARF does not help: static programs are linked without the table that perf unwinds by."""
@@ -66,9 +66,11 @@ def find_stack_issues(table: StackTable, stack: int) -> tuple[IssueKey, ...]:
         culprit = known[0].object if known else _NO_STACK
         if known and known[0].kind is FrameKind.MANAGED:
             culprit = _PYTHON_CODE
-        flaws.append((FlawKind.BROKEN, _MAX_STACK if len(frames) >= max_stack_depth() else culprit))
+        flaws.append(
+            (StackIssueKind.TRUNCATED, _MAX_STACK if len(frames) >= max_stack_depth() else culprit)
+        )
     if unresolved:
-        flaws.append((FlawKind.UNRESOLVED, frames[-1].object if frames else _NO_STACK))
+        flaws.append((StackIssueKind.UNSYMBOLIZED_LEAF, frames[-1].object if frames else _NO_STACK))
     return tuple(flaws)
 
 
@@ -85,7 +87,7 @@ class StackIssueCounts:
         """``shown`` has the names by which users know some objects."""
         self._shown = shown
         self._counts: Counter[IssueKey] = Counter()
-        self._past: Counter[FlawKind] = Counter()
+        self._past: Counter[StackIssueKind] = Counter()
 
     def archive(self) -> None:
         """Go on counting, but explain no more what was so far: it had other causes."""
@@ -98,19 +100,19 @@ class StackIssueCounts:
             known = (kind, culprit) in self._counts or len(self._counts) < 64
             self._counts[kind, culprit if known else "others"] += samples
 
-    def total(self, kind: FlawKind) -> int:
+    def total(self, kind: StackIssueKind) -> int:
         return self._past[kind] + sum(n for (k, _), n in self._counts.items() if k is kind)
 
     def explained(
         self, call_graph: str, jit_dumps: bool = False, lost: int = 0, dwarf_fails: bool = False
-    ) -> tuple[Flaw, ...]:
+    ) -> tuple[StackIssue, ...]:
         """Every flaw with cause and remedy, the most frequent first.
 
         ``jit_dumps``: whether a target writes the names of its compiled functions to a dump.
         ``lost``: samples that perf said it had no room for. ``dwarf_fails``: it was tried.
         """
         flaws = [
-            Flaw(
+            StackIssue(
                 kind,
                 culprit,
                 samples,
@@ -121,23 +123,27 @@ class StackIssueCounts:
             if samples and (culprit := self._shown.get(object_name, object_name))
         ]
         if dwarf_fails:
-            flaws = [replace(f, remedy=_BUILD_ANEW) if f.remedy == TRY_DWARF else f for f in flaws]
+            flaws = [replace(f, hint=_BUILD_ANEW) if f.hint == TRY_DWARF else f for f in flaws]
         if lost:
             smaller = "" if call_graph.startswith("fp") else ", or --call-graph fp"
             remedy = f"try a lower --frequency{smaller}"
-            flaws.append(Flaw(FlawKind.LOST, "perf", lost, "perf's buffers ran over", remedy))
+            flaws.append(
+                StackIssue(StackIssueKind.LOST, "perf", lost, "perf's buffers ran over", remedy)
+            )
         return tuple(sorted(flaws, key=lambda flaw: -flaw.samples))
 
 
-def _explain(kind: FlawKind, culprit: str, call_graph: str, jit_dumps: bool) -> tuple[str, str]:
+def _explain(
+    kind: StackIssueKind, culprit: str, call_graph: str, jit_dumps: bool
+) -> tuple[str, str]:
     if culprit == _NO_STACK:
         if os.geteuid():
             return "perf gave no stack", permission_hint()
         return "perf gave no stack: the process was just starting or ending", _NO_REMEDY
     frame_pointers = call_graph.startswith("fp")
-    if kind is FlawKind.SKIPPED:
+    if kind is StackIssueKind.MISSING_CALLER:
         return f"{culprit} keeps no frame pointers, which skip who calls it", TRY_DWARF
-    if kind is FlawKind.BROKEN:
+    if kind is StackIssueKind.TRUNCATED:
         return _explain_broken(culprit, frame_pointers, jit_dumps)
     if culprit.startswith("["):
         if culprit.startswith("[kernel"):

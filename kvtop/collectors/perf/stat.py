@@ -15,7 +15,7 @@ import signal
 import time
 from collections.abc import Iterable, Sequence
 from contextlib import AsyncExitStack
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import NamedTuple
 
@@ -30,7 +30,6 @@ from kvtop.events import EVENT_MODIFIERS, CounterReading, Emit, Health, Target
 from kvtop.linux.procfs import EVERY_PID, process_exists, started_since
 from kvtop.linux.subprocesses import Child, wait_readable
 from kvtop.util.async_tasks import cancel, in_step
-from kvtop.util.immutable import immutable
 from kvtop.util.sanitize import safe_text
 
 EVENTS = "task-clock", "context-switches", "cpu-migrations", "page-faults", *HARDWARE[:6]
@@ -73,7 +72,7 @@ def _plain_name(event: str) -> str:
     return aliases.get(name, name)
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class StatLine:
     """One line of ``perf stat -I MS -x ';'``; ``time`` is seconds since its start."""
 

@@ -11,7 +11,7 @@ from kvtop.collectors.perf.events import split_events
 from kvtop.collectors.perf.rewriter import Rewriter
 from kvtop.collectors.perf.script import ScriptParser
 from kvtop.collectors.perf.unwinding import Unwinding
-from kvtop.events import Flaw, FlawKind, PipelineStats, StackSample
+from kvtop.events import PipelineStats, StackIssue, StackIssueKind, StackSample
 
 
 class StreamStats:
@@ -44,13 +44,13 @@ class StreamStats:
         counts = Counter(lost=new.lost, copied=new.copied, throttled=new.throttled)
         return self._earlier_counts + counts
 
-    def flaws(self) -> tuple[Flaw, ...]:
+    def flaws(self) -> tuple[StackIssue, ...]:
         jit_dumps = self._rewriter is not None and self._rewriter.dumps.opened > 0
         lost, unwinding = self._counts()["lost"], self._unwinding
         return self._parser.flaws.explained(unwinding.mode, jit_dumps, lost, unwinding.dwarf_fails)
 
-    def most_common_truncation(self) -> Flaw:
-        return next(flaw for flaw in self.flaws() if flaw.kind is FlawKind.BROKEN)
+    def most_common_truncation(self) -> StackIssue:
+        return next(flaw for flaw in self.flaws() if flaw.kind is StackIssueKind.TRUNCATED)
 
     def read(self, options: Sampling, now: float, seconds: float) -> PipelineStats:
         """Return the sums; the present stream has sampled for so many ``seconds``."""
@@ -65,19 +65,19 @@ class StreamStats:
             now,
             samples=parser.samples,
             lost=counts["lost"],
-            broken=parser.broken,
-            unresolved=parser.unresolved,
+            truncated=parser.broken,
+            unsymbolized=parser.unresolved,
             delay=self._seconds_behind,
             event=event,
             frequency=0 if options.period else options.frequency,
             call_graph=self._unwinding.mode,
-            flaws=self.flaws(),
-            copied=counts["copied"],
+            stack_issues=self.flaws(),
+            copied_bytes=counts["copied"],
             throttled=counts["throttled"],
             events=names,
             period=options.period,
-            sampled=seconds,
-            every=self._rewriter.downsampler.every,
+            sampled_seconds=seconds,
+            unwind_every=self._rewriter.downsampler.every,
         )
 
     def _event_names(self, asked: str) -> tuple[str, ...]:

@@ -34,7 +34,7 @@ _FIRST_SECONDS_BETWEEN_LOOKS, _LATER_SECONDS_BETWEEN_LOOKS = 0.05, 0.45
 
 
 class ActivityCollector(StatusReporter):
-    """Emits ProcessUsage and ProcessActivity per target, MachineActivity and OwnUsage."""
+    """Emits ProcessUsage and ProcessActivity per target, MachineActivity and Overhead."""
 
     name = "activity"
 

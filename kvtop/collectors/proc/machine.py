@@ -90,14 +90,14 @@ class Machine:
         return MachineActivity(
             time=now,
             interval=interval,
-            busy=busy,
+            busy_cores=busy,
             cpus=cpus,
-            other=other,
-            other_busy=other_busy,
-            stolen=(self._cpu.stolen - before.stolen) / ticks * cpus,
-            swapped=(self._cpu.swapped_pages - before.swapped_pages) / interval,
-            resent=tcp.resent / interval,
-            packets=tcp.sent / interval,
+            top_program=other,
+            top_program_cores=other_busy,
+            steal_cores=(self._cpu.stolen - before.stolen) / ticks * cpus,
+            swap_in_rate=(self._cpu.swapped_pages - before.swapped_pages) / interval,
+            retransmit_rate=tcp.resent / interval,
+            segment_rate=tcp.sent / interval,
         )
 
     def _read_tcp(self, pid: int) -> _TcpSums:

@@ -6,7 +6,7 @@ import os
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 
-from kvtop.events import OwnUsage
+from kvtop.events import Overhead
 from kvtop.linux.procfs import ProcStat, read_stat
 
 
@@ -27,7 +27,7 @@ class OwnCost:
         """Targets that kvtop started: once they end, times(2) counts them among our own."""
         self._spy_cpu_by_time: deque[tuple[float, float]] = deque()
 
-    def read(self, now: float, targets: Mapping[int, ProcStat]) -> OwnUsage | None:
+    def read(self, now: float, targets: Mapping[int, ProcStat]) -> Overhead | None:
         """Return the use since the last reading; None at first, and when a command has ended."""
         times = os.times()
         own = times.user + times.system
@@ -58,7 +58,7 @@ class OwnCost:
         perf_percent = percent_of_cpu(time_before, perf_before, now, perf)
         spy_percent = percent_of_cpu(*self._spy_cpu_by_time[0], now, spy)
         total = own_percent + perf_percent + spy_percent
-        return OwnUsage(now, total, rss, perf_percent, spy_percent)
+        return Overhead(now, total, rss, perf_percent, spy_percent)
 
 
 def percent_of_cpu(before: float, spent_before: float, now: float, spent: float) -> float:

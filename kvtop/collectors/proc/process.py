@@ -22,7 +22,17 @@ from statistics import fmean
 from kvtop.collectors.proc.postgres import query_of, runs_query, transaction_holder
 from kvtop.collectors.proc.sockets import NO_UPSTREAM, PacketCounts, SlowClient, Sockets, Upstream
 from kvtop.collectors.thread_names import ThreadNames
-from kvtop.events import Doing, ProcessActivity, ThreadActivity
+from kvtop.events import (
+    ChildActivity,
+    CpuActivity,
+    InboundActivity,
+    IoActivity,
+    MemoryActivity,
+    OutboundActivity,
+    ProcessActivity,
+    ThreadActivity,
+    WaitChannel,
+)
 from kvtop.linux import procfs
 from kvtop.linux.cgroups import full_memory, most_limited_cpu_cgroup, read_cpu_limit
 from kvtop.linux.procfs import ProcStat, ThreadTimes, private_memory, proc_bytes
@@ -38,7 +48,7 @@ short-lived ones too; None if that is unknown."""
 class _Seen:
     """What was counted of a process since its last ProcessActivity, whose fields say more."""
 
-    doing: dict[int, Counter[Doing]] = field(default_factory=dict)
+    doing: dict[int, Counter[WaitChannel]] = field(default_factory=dict)
     """By thread: how often it was found in what."""
     thread_counts: list[int] = field(default_factory=list)
     """How many threads there were at each look."""
@@ -134,8 +144,8 @@ class Process:
         forks_before, self._forks = self._forks, self._started(pid, True)
         disk_faults, refaults_before = stat.disk_faults - before.disk_faults, self._refaults
         memory_limit, self._refaults = full_memory(pid) if disk_faults else (0, None)
-        found_in = {doing for thread in threads for doing, _ in thread.doing}
-        is_busy = stat.cpu - before.cpu > 0.1 * interval or Doing.TRANSACTION in found_in
+        found_in = {doing for thread in threads for doing, _ in thread.wait_channels}
+        is_busy = stat.cpu - before.cpu > 0.1 * interval or WaitChannel.TRANSACTION in found_in
         query, holder = self.sockets.query(pid, self._socket_inodes, server)
         unanswered = self._without_answer()
         return ProcessActivity(
@@ -143,43 +153,50 @@ class Process:
             interval=interval,
             label=self.label,
             pid=pid,
-            user=stat.user - before.user,
-            system=stat.system - before.system,
-            rss=private_memory(pid),
-            thread_count=stat.threads,
-            files=self._open_files,
-            io_calls=io_calls,
-            io_bytes=io_bytes,
-            children=max(seen.new_children, _increase(forks_before, self._forks) or 0),
-            children_cpu=children_cpu,
-            with_children=interval * fmean(seen.had_children or [0]),
-            queue_looks=seen.queue_looks,
-            queue_full=seen.queue_full,
-            peer=self.sockets.with_program(pid, server),
-            peer_ran=max(0.0, self._server[1] - server_before[1]) if same_server else 0.0,
             threads=threads,
+            thread_count=stat.threads,
             threads_started=_increase(threads_before, self._threads_started),
-            client_waits=fmean(waits) if waits else 0.0,
-            answered=len(waits),
-            clients=len(clients),
-            asked_at_once=sum(client.asked_at_once for client in clients),
-            upstream=self.sockets.with_program(pid, upstream.address),
-            asked=upstream.connections,
-            most_files=self._max_files,
-            cpu_limit=cpu_limit,
-            limited=seconds_limited,
-            held_back=seen.held_back,
-            disk_read=disk_read or 0,
-            disk_faults=min(disk_faults, _increase(refaults_before, self._refaults) or 0),
-            full_memory=memory_limit,
-            requests=seen.requests,
-            questions=seen.questions,
-            connected=seen.connected,
-            unanswered=self.sockets.with_program(pid, unanswered.peer if unanswered else ""),
-            cannot_connect=unanswered is not None and unanswered.cannot_connect,
-            dropped=seen.dropped,
+            cpu=CpuActivity(
+                stat.user - before.user, stat.system - before.system, cpu_limit, seconds_limited
+            ),
+            memory=MemoryActivity(
+                private_memory(pid),
+                min(disk_faults, _increase(refaults_before, self._refaults) or 0),
+                memory_limit,
+            ),
+            io=IoActivity(io_calls, io_bytes, disk_read or 0, self._open_files, self._max_files),
+            child_processes=ChildActivity(
+                max(seen.new_children, _increase(forks_before, self._forks) or 0),
+                children_cpu,
+                interval * fmean(seen.had_children or [0]),
+            ),
+            inbound=InboundActivity(
+                polls=seen.queue_looks,
+                polls_with_backlog=seen.queue_full,
+                slow_clients=len(clients),
+                slow_clients_served=len(waits),
+                slow_latency=fmean(waits) if waits else 0.0,
+                back_to_back_clients=sum(client.asked_at_once for client in clients),
+                packets_received=seen.requests,
+                dropped_connections=seen.dropped,
+            ),
+            outbound=OutboundActivity(
+                peer=self.sockets.with_program(pid, server),
+                peer_cpu_seconds=max(0.0, self._server[1] - server_before[1])
+                if same_server
+                else 0.0,
+                upstream=self.sockets.with_program(pid, upstream.address),
+                pending_calls=upstream.connections,
+                packets_sent=seen.questions,
+                bytes_received=seen.fetched.total(),
+                new_connections=seen.connected,
+                unresponsive_server=self.sockets.with_program(
+                    pid, unanswered.peer if unanswered else ""
+                ),
+                cannot_connect=unanswered is not None and unanswered.cannot_connect,
+            ),
+            nagle_delays=seen.held_back,
             query=query_of(pid) if is_busy and self.is_postgres else query,
-            fetched=seen.fetched.total(),
             lock_holder=holder or _lock_holder(pid, found_in),
         )
 
@@ -210,10 +227,10 @@ class Process:
         # The others are what is left in ``increases`` and ``doing``.
         alive = fmean(self.seen.thread_counts or [len(self.thread_times)]) - len(threads)
         if alive > 0:
-            ran = max(0.0, cpu - sum(thread.ran for thread in threads))
+            ran = max(0.0, cpu - sum(thread.cpu_seconds for thread in threads))
             queued = sum(times.queued_ns for times in increases.values()) / 1e9
             runs = sum(times.runs for times in increases.values())
-            looks = tuple(sum(doing.values(), Counter[Doing]()).items())
+            looks = tuple(sum(doing.values(), Counter[WaitChannel]()).items())
             threads.append(ThreadActivity(0, "others", ran, queued, runs, looks, alive))
         return tuple(threads)
 
@@ -357,11 +374,11 @@ def socket_inode(target: str) -> int:
     return int(target[8:-1]) if target.startswith("socket:[") else 0
 
 
-def _lock_holder(pid: int, found_in: set[Doing]) -> str:
+def _lock_holder(pid: int, found_in: set[WaitChannel]) -> str:
     """Who has the transaction or file that a thread of the process waits for; '' if unknown."""
-    if Doing.TRANSACTION in found_in:
+    if WaitChannel.TRANSACTION in found_in:
         return transaction_holder(pid)
-    return _holder_of_file(pid) if Doing.FILE_LOCK in found_in else ""
+    return _holder_of_file(pid) if WaitChannel.FILE_LOCK in found_in else ""
 
 
 def _holder_of_file(pid: int) -> str:

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from kvtop.collectors.runtimes.goroutines import Goroutines
 from kvtop.collectors.runtimes.python.coroutines import Coroutines
-from kvtop.events import TASKS, Emit, SpiedBatch, StackSample
+from kvtop.events import TASKS, Emit, RuntimeSampleBatch, StackSample
 from kvtop.linux.procfs import Memory
 from kvtop.profile.code_origin import CodeOrigin, code_origin
 from kvtop.profile.frames import Frame
@@ -31,7 +31,7 @@ class TaskListError(Exception):
 
 
 class TaskStacks:
-    """Emits SpiedBatch with a sample of each task, for the processes that ``pids`` gives."""
+    """Emits RuntimeSampleBatch with a sample of each task of the processes in ``pids``."""
 
     name = "tasks"
 
@@ -60,7 +60,7 @@ class TaskStacks:
         now, table = time.monotonic(), self._table
         stacks = [table.stack_id([table.intern(frame) for frame in task]) for task in tasks]
         if samples := [StackSample(now, pid, pid, "task", TASKS, 1, stack) for stack in stacks]:
-            emit(SpiedBatch(tuple(samples)))
+            emit(RuntimeSampleBatch(tuple(samples)))
 
 
 def reader_of(pid: int) -> Reader | None:

@@ -17,7 +17,7 @@ _SEARCH_INTERVAL_SECONDS = 2.0
 
 
 class RuntimeStacks(StatusReporter, ABC):
-    """Emits SpiedBatch as py-spy does: wall-clock samples of all threads, and CPU samples."""
+    """Emits RuntimeSampleBatch like py-spy: wall-clock samples of all threads, and CPU samples."""
 
     RUNTIME: ClassVar[Runtime]
 

@@ -29,7 +29,7 @@ from kvtop.collectors.runtimes.jvm_attach import (
     request_thread_dump,
 )
 from kvtop.collectors.runtimes.python.collector import PySpy
-from kvtop.events import WALL_CLOCK, Emit, Health, SpiedBatch, StackSample
+from kvtop.events import WALL_CLOCK, Emit, Health, RuntimeSampleBatch, StackSample
 from kvtop.linux.procfs import process_exists, read_stat, tids_by_namespace_tid
 from kvtop.profile.frames import Frame, managed_frame
 from kvtop.profile.stacks import StackTable
@@ -201,7 +201,7 @@ class JavaStacks(RuntimeStacks):
                     samples.append(sample._replace(event=PySpy.name))
             previous_cpu_ms = {thread.tid: thread.cpu_ms for thread in threads}
             self._report(emit, Health.OK)
-            emit(SpiedBatch(tuple(samples)))
+            emit(RuntimeSampleBatch(tuple(samples)))
             await asyncio.sleep(interval)
 
 

@@ -29,7 +29,7 @@ from typing import NamedTuple
 
 from kvtop.collectors.runtimes.base import RuntimeStacks
 from kvtop.collectors.runtimes.python.collector import PySpy
-from kvtop.events import WALL_CLOCK, Emit, Health, SpiedBatch, StackSample
+from kvtop.events import WALL_CLOCK, Emit, Health, RuntimeSampleBatch, StackSample
 from kvtop.linux.procfs import ThreadTimes, proc_text, process_exists, read_mappings, schedstat
 from kvtop.linux.stack_sampler import STACK_BYTES, StackCopy, StackSampler
 from kvtop.linux.subprocesses import wait_readable
@@ -94,7 +94,7 @@ class NodeStacks(RuntimeStacks):
                 weight, stack = round(1e9 * seconds), self._stack_id(frames)
                 samples.append(StackSample(sampled_at, pid, tid, "node", event, weight, stack))
             if samples:
-                emit(SpiedBatch(tuple(samples)))
+                emit(RuntimeSampleBatch(tuple(samples)))
             if is_poll_due:
                 polled_at, interval = now, max(_INTERVAL_SECONDS, cpu_seconds / _MAX_CPU_SHARE)
             if cpu_seconds > _INTERVAL_SECONDS:

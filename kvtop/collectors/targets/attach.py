@@ -7,6 +7,7 @@ import pwd
 import re
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from io import FileIO
 from pathlib import Path
 
@@ -17,7 +18,6 @@ from kvtop.linux.permissions import may_profile
 from kvtop.linux.procfs import arguments, descendants, proc_link, proc_text, process_exists
 from kvtop.symbols.perf_map import has_perf_map
 from kvtop.util import redact
-from kvtop.util.immutable import immutable
 from kvtop.util.sanitize import safe_text
 
 _PYTHON = re.compile(r"(?:^|/)(?:python|pypy)[\d.]*[a-z]*$")
@@ -29,7 +29,7 @@ class AttachError(Exception):
     """A PID that cannot be profiled: one sentence with the remedy, for exit code 2."""
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class PythonSupport:
     is_python: bool
     jit_dump: bool

@@ -10,13 +10,13 @@ import os
 import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
 
 from kvtop.collectors.perf.errors import permission_hint
 from kvtop.collectors.targets.attach import AttachError, attachable
 from kvtop.linux.procfs import all_pids, ancestors, arguments, proc_lines, read_stat
-from kvtop.util.immutable import immutable
 from kvtop.util.sanitize import safe_text
 from kvtop.util.timed_regex import SIMPLIFY, search
 
@@ -36,7 +36,7 @@ _PODMAN = (
 )
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Selection:
     """What the user asked for on the command line: the processes that fit any of these."""
 
@@ -56,7 +56,7 @@ class Selection:
         return bool(self.cgroup or self.container or self.unit)
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class SelectedProcesses:
     """The processes of a selection, and a sentence on those that were left out ('' for none)."""
 

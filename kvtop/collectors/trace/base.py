@@ -16,7 +16,7 @@ from kvtop.collectors.perf.trace import TraceEvent, TraceStream
 from kvtop.collectors.thread_names import ThreadNames
 from kvtop.collectors.trace.tracepoints import TracepointError, TracepointFormat, read_formats
 from kvtop.events import Emit, Health
-from kvtop.events.trace import Latency, Recording, Row, Tool, ToolReading
+from kvtop.events.trace import Latency, Row, TraceCoverage, TraceReading, TraceView
 from kvtop.linux.procfs import EVERY_PID
 from kvtop.util.async_tasks import first_completed
 
@@ -110,12 +110,12 @@ class RecordingStream(Protocol):
 
 
 class TraceCollector(RestartingCollector):
-    """Emits ToolReading (1 Hz) and CollectorStatus; ``run`` ends where it cannot go on.
+    """Emits TraceReading (1 Hz) and CollectorStatus; ``run`` ends where it cannot go on.
 
     A subclass names its ``EVENTS``, begins to ``record`` them, and makes rows of its tally.
     """
 
-    TOOL: ClassVar[Tool]
+    TOOL: ClassVar[TraceView]
     EVENTS: ClassVar[tuple[str, ...]]
     WHOLE_MACHINE: ClassVar[bool] = False
 
@@ -184,7 +184,7 @@ class TraceCollector(RestartingCollector):
     def emit_rows(self, emit: Emit, rate: float, lost: int) -> None:
         now = time.monotonic()
         seconds, share = self.covered()
-        emit(ToolReading(self.TOOL, Recording(now, seconds, share, rate, lost), self.rows()))
+        emit(TraceReading(self.TOOL, TraceCoverage(now, seconds, share, rate, lost), self.rows()))
 
 
 class TracepointCollector(TraceCollector):

@@ -17,7 +17,7 @@ from typing import ClassVar, NamedTuple
 from kvtop.collectors.perf.trace import GAP, TraceEvent
 from kvtop.collectors.trace.base import RollingTotals, TracepointCollector
 from kvtop.collectors.trace.tracepoints import TracepointFormat
-from kvtop.events.trace import BlockRow, Tool
+from kvtop.events.trace import BlockRow, TraceView
 from kvtop.util.sanitize import safe_text
 
 _ISSUE, _COMPLETE = "block:block_rq_issue", "block:block_rq_complete"
@@ -39,7 +39,7 @@ class _Pending(NamedTuple):
 
 
 class BlockIo(TracepointCollector):
-    TOOL = Tool.BLOCK_IO
+    TOOL = TraceView.BLOCK_IO
     EVENTS: ClassVar[tuple[str, ...]] = (_ISSUE, _COMPLETE)
     WHOLE_MACHINE = True
 

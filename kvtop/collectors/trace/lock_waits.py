@@ -12,11 +12,11 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 
 from kvtop.collectors.perf import pipe
 from kvtop.collectors.perf.pipe import EventAttr, Record
 from kvtop.collectors.perf.trace import ReorderBuffer
-from kvtop.util.immutable import immutable
 
 _U64 = struct.Struct("=Q")
 _RECORDS_NOT_FOR_PERF_SCRIPT = (5, 6, 69, 78)
@@ -25,7 +25,7 @@ FUTEX, _FUTEX_LOCK = 64, -1
 """What stands for the flags and the address of a futex, which has none here."""
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class LockPoint:
     """A tracepoint at which waits begin or end."""
 
@@ -34,7 +34,7 @@ class LockPoint:
     """Reads address and flags of the lock; None for futexes: a thread waits for one at a time."""
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class _Begin:
     """The sample of a wait's beginning, and where its time and period are."""
 

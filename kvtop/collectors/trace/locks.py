@@ -24,7 +24,7 @@ from kvtop.collectors.trace.base import RollingTotals, TraceCollector
 from kvtop.collectors.trace.lock_waits import FUTEX, LockPoint, LockWaits, split_period
 from kvtop.collectors.trace.tracepoints import TracepointError, TracepointFormat, read_formats
 from kvtop.events import StackSample
-from kvtop.events.trace import LockRow, Tool
+from kvtop.events.trace import LockRow, TraceView
 from kvtop.profile.frames import UNKNOWN_SYMBOL, Frame, FrameKind
 from kvtop.profile.stacks import StackTable
 from kvtop.symbols.objects import ObjectSymbols
@@ -47,7 +47,7 @@ class _Key(NamedTuple):
 
 
 class Locks(TraceCollector):
-    TOOL = Tool.LOCKS
+    TOOL = TraceView.LOCKS
     EVENTS: ClassVar[tuple[str, ...]] = (_ENTER, _EXIT)
     _totals: RollingTotals[_Key]
 

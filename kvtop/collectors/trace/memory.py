@@ -16,7 +16,7 @@ from typing import ClassVar
 from kvtop.collectors.base import RestartingCollector
 from kvtop.collectors.perf.errors import explain, perf_missing
 from kvtop.events import CollectorStatus, Emit, Health
-from kvtop.events.trace import MemoryRow, Recording, Tool, ToolReading
+from kvtop.events.trace import MemoryRow, TraceCoverage, TraceReading, TraceView
 from kvtop.linux.procfs import process_exists
 from kvtop.linux.subprocesses import Child, output_of
 from kvtop.util.sanitize import safe_text
@@ -29,9 +29,9 @@ _LEVEL = re.compile(r"[\[(][.kguHx!][\])]\s")
 
 
 class MemoryAccesses(RestartingCollector):
-    """Emits ToolReading every few seconds and CollectorStatus; ends where it cannot go on."""
+    """Emits TraceReading every few seconds and CollectorStatus; ends where it cannot go on."""
 
-    TOOL: ClassVar[Tool] = Tool.MEMORY
+    TOOL: ClassVar[TraceView] = TraceView.MEMORY
 
     def __init__(self, pids: Sequence[int]) -> None:
         super().__init__(pids)
@@ -77,8 +77,8 @@ class MemoryAccesses(RestartingCollector):
         samples = sum(row.samples for row in rows)
         now = time.monotonic()
         emit(CollectorStatus(now, self.name, Health.OK))
-        recording = Recording(now, seconds, 1.0, samples / seconds, 0)
-        emit(ToolReading(self.TOOL, recording, rows))
+        recording = TraceCoverage(now, seconds, 1.0, samples / seconds, 0)
+        emit(TraceReading(self.TOOL, recording, rows))
         await asyncio.sleep(0.1)
         return ""
 

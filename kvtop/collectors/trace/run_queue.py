@@ -19,7 +19,7 @@ from kvtop.collectors.perf.trace import GAP, TraceEvent
 from kvtop.collectors.trace.base import RollingTotals, TracepointCollector
 from kvtop.collectors.trace.tracepoints import TracepointFormat
 from kvtop.events import Emit, Health
-from kvtop.events.trace import QueueRow, Tool
+from kvtop.events.trace import QueueRow, TraceView
 from kvtop.linux.procfs import EVERY_PID, ThreadTimes, schedstat, threads_of
 
 _WAKEUP, _WAKEUP_NEW = "sched:sched_wakeup", "sched:sched_wakeup_new"
@@ -33,7 +33,7 @@ def read_schedstat(pids: Iterable[int]) -> dict[tuple[int, int], ThreadTimes]:
 class SchedLatency(TracepointCollector):
     """Measures each thread's waits for a CPU; without tracepoints, all but the longest wait."""
 
-    TOOL = Tool.RUN_QUEUE
+    TOOL = TraceView.RUN_QUEUE
     EVENTS: ClassVar[tuple[str, ...]] = (_WAKEUP, _WAKEUP_NEW, _SWITCH)
 
     _totals: RollingTotals[tuple[int, int]]

@@ -18,7 +18,7 @@ from kvtop.collectors.perf.trace import GAP, TraceEvent
 from kvtop.collectors.proc.sockets import Sockets
 from kvtop.collectors.trace.base import RollingTotals, TracepointCollector
 from kvtop.collectors.trace.tracepoints import TracepointError, TracepointFormat, read_formats
-from kvtop.events.trace import SyscallRow, Tool
+from kvtop.events.trace import SyscallRow, TraceView
 from kvtop.linux import gateway
 from kvtop.linux.procfs import proc_link
 from kvtop.linux.syscall_names import names
@@ -82,7 +82,7 @@ class _Key(NamedTuple):
 
 
 class Syscalls(TracepointCollector):
-    TOOL = Tool.SYSCALLS
+    TOOL = TraceView.SYSCALLS
     EVENTS: ClassVar[tuple[str, ...]] = (_ENTER, _EXIT)
 
     _totals: RollingTotals[_Key]

@@ -11,11 +11,11 @@ from __future__ import annotations
 import re
 import struct
 from collections.abc import Sequence
+from dataclasses import dataclass
 from pathlib import Path
 
 from kvtop.collectors.perf.errors import tracepoints_unreadable
 from kvtop.linux import tracefs
-from kvtop.util.immutable import immutable
 
 _ID = re.compile(r"^ID: (\d{1,9})$", re.MULTILINE)
 _FIELD = re.compile(
@@ -31,14 +31,14 @@ class TracepointError(Exception):
     """A tracepoint that cannot be read; the text is one sentence with the remedy."""
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Field:
     offset: int
     size: int
     signed: bool
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class TracepointFormat:
     """One tracepoint. ``id`` is the first u16 of its raw data (common_type)."""
 

@@ -26,7 +26,7 @@ from kvtop.diagnosis.model import Kind, Severity, View
 from kvtop.diagnosis.rules.base import StandaloneRule
 from kvtop.diagnosis.thresholds import AtMost, Evaluation
 from kvtop.diagnosis.units import Unit
-from kvtop.events import HoldKind
+from kvtop.events import StallCause
 from kvtop.state.leadership import Election
 
 _HAS_LEADER = "the cluster has a leader"
@@ -282,7 +282,7 @@ class SlowRequests(StandaloneRule):
     kind = Kind.REQUESTS
     view = View.SLOW_REQUESTS
 
-    cause: HoldKind
+    cause: StallCause
     details: Evidence
     explained_share: float = field(compare=False)
     """Of the slow requests' latency."""
@@ -300,5 +300,5 @@ class SlowRequests(StandaloneRule):
     @property
     def cost(self) -> float:
         """The share of latency that is explained. A queue leads, and other findings explain it."""
-        bonus = 1.0 if self.cause is HoldKind.QUEUE else 0.0
+        bonus = 1.0 if self.cause is StallCause.QUEUE else 0.0
         return self.explained_share + bonus

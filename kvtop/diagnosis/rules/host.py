@@ -66,7 +66,7 @@ class HostCpuSaturated(HostRule):
 def _cores_including_children(program: ProgramMetrics) -> float:
     # A process's children may be targets themselves, so the two estimates cannot be added.
     families = (
-        process.ran + process.rate(lambda interval: interval.children_cpu)
+        process.ran + process.rate(lambda interval: interval.child_processes.cpu_seconds)
         for process in program.processes
     )
     return max(program.cpu_cores, *families)
@@ -76,7 +76,7 @@ def _worst_run_queue_share(program: ProgramMetrics) -> float:
     shares = [0.0]
     for process in program.processes:
         # The kernel counts cgroup throttling as run-queue delay, but no neighbor causes that.
-        throttled = process.rate(lambda interval: interval.limited)
+        throttled = process.rate(lambda interval: interval.cpu.throttled_seconds)
         threads = process.threads.values()
         shares += [process.part(thread, thread.queued) - throttled for thread in threads]
     return max(shares)

@@ -31,10 +31,10 @@ class CpuThrottled(ProcessRule):
     @classmethod
     def detect(cls, snapshot: Snapshot, process: Activity, checks: Evaluation) -> Self | None:
         """Measure the time in which the cgroup was throttled."""
-        share = process.rate(lambda interval: interval.limited)
+        share = process.rate(lambda interval: interval.cpu.throttled_seconds)
         if not checks.passes(cls.MIN_THROTTLED_SHARE, share):
             return None
-        return cls(share, process.intervals[-1].cpu_limit)
+        return cls(share, process.intervals[-1].cpu.quota_cores)
 
     @property
     def cost(self) -> float:
@@ -81,7 +81,7 @@ class ListenBacklogFull(ProcessRule):
     @classmethod
     def detect(cls, snapshot: Snapshot, process: Activity, checks: Evaluation) -> Self | None:
         """Read the drop counters of its listening sockets."""
-        rate = process.rate(lambda interval: interval.dropped)
+        rate = process.rate(lambda interval: interval.inbound.dropped_connections)
         if not checks.passes(cls.MIN_DROPS_PER_SECOND, rate):
             return None
         return cls(rate)
@@ -110,10 +110,12 @@ class MemoryLimitReached(ProcessRule):
     @classmethod
     def detect(cls, snapshot: Snapshot, process: Activity, checks: Evaluation) -> Self | None:
         """Count the major faults while the cgroup was full."""
-        rate = process.rate(lambda interval: interval.disk_faults if interval.full_memory else 0)
+        rate = process.rate(
+            lambda interval: interval.memory.major_faults if interval.memory.reached_limit else 0
+        )
         if not checks.passes(cls.MIN_MAJOR_FAULTS_PER_SECOND, rate):
             return None
-        return cls(max(interval.full_memory for interval in process.intervals), rate)
+        return cls(max(interval.memory.reached_limit for interval in process.intervals), rate)
 
     @property
     def cost(self) -> float:
@@ -138,10 +140,10 @@ class FileLimitReached(ProcessRule):
     def detect(cls, snapshot: Snapshot, process: Activity, checks: Evaluation) -> Self | None:
         """Compare the latest number of open files with the limit."""
         latest = process.intervals[-1]
-        limit = latest.most_files or 0
+        limit = latest.io.max_open_files or 0
         if not checks.holds("the process has a limit", limit > 0):
             return None
-        if not checks.passes(cls.MIN_SHARE_OF_LIMIT, (latest.files or 0) / limit):
+        if not checks.passes(cls.MIN_SHARE_OF_LIMIT, (latest.io.open_files or 0) / limit):
             return None
         return cls(limit)
 
@@ -207,12 +209,12 @@ class FileLeak(GrowthRule):
     @classmethod
     def detect(cls, snapshot: Snapshot, process: Activity, checks: Evaluation) -> Self | None:
         """Measure the sustained growth of the number of file descriptors."""
-        growth = process.growth(lambda interval: interval.files)
+        growth = process.growth(lambda interval: interval.io.open_files)
         if not checks.passes(cls.MIN_GROWTH, growth):
             return None
         if not checks.passes(cls.MIN_SECONDS, process.seconds):
             return None
-        return cls._of(process, process.intervals[-1].files or 0, growth)
+        return cls._of(process, process.intervals[-1].io.open_files or 0, growth)
 
 
 @dataclass(frozen=True)
@@ -238,7 +240,10 @@ class MemoryGrowth(GrowthRule):
             "the program is not a JVM", "libjvm.so" not in snapshot.profile.objects
         ):
             return None
-        growth, rss = process.growth(lambda interval: interval.rss), process.intervals[-1].rss
+        growth, rss = (
+            process.growth(lambda interval: interval.memory.rss),
+            process.intervals[-1].memory.rss,
+        )
         if not checks.passes(cls.MIN_GROWTH, growth):
             return None
         if not checks.passes(cls.MIN_GROWTH_SHARE_OF_RSS, ratio(growth * process.seconds, rss)):

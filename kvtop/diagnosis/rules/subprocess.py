@@ -14,7 +14,7 @@ from kvtop.diagnosis.rules.base import BottleneckRule, FallbackRule
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.thresholds import AtLeast, Evaluation, ratio
 from kvtop.diagnosis.units import Unit
-from kvtop.events import Doing
+from kvtop.events import WaitChannel
 
 
 @dataclass(frozen=True)
@@ -58,7 +58,7 @@ def _busiest_leaf_command(program: ProgramMetrics) -> tuple[str, ...]:
     leaves = [
         process
         for process in program.processes
-        if not any(Doing.CHILD in thread.doing for thread in process.threads.values())
+        if not any(WaitChannel.CHILD in thread.doing for thread in process.threads.values())
     ]
     if not leaves:
         return ()

@@ -9,7 +9,7 @@ known.
 
 from __future__ import annotations
 
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 from kvtop.formats.differences import fallen_and_risen
 from kvtop.formats.svg.boxes import boxes_of
@@ -38,7 +38,6 @@ from kvtop.profile.diff import (
 from kvtop.profile.stacks import StackTable
 from kvtop.profile.tree import CallTree, Groups
 from kvtop.util.formatting import amount
-from kvtop.util.immutable import immutable
 from kvtop.util.sanitize import safe_text
 
 _MIN_RATIO_OF_RATES_TO_MENTION = 1.05
@@ -53,7 +52,7 @@ _WORDS_OF_STEPS = {
 }
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class DiffMeta:
     """What is compared: names of both sides, the seconds that each covers (0: unknown).
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 from html import escape
 
 from kvtop.formats.svg.boxes import SvgBox, fill_class
@@ -10,7 +11,6 @@ from kvtop.profile.categories import LEGEND, category
 from kvtop.profile.frames import Frame
 from kvtop.profile.labels import shorten
 from kvtop.util.formatting import amount
-from kvtop.util.immutable import immutable
 
 WIDTH = 1200
 PAD = 12
@@ -25,7 +25,7 @@ def foot_height(notes: list[str]) -> int:
     return 34 + 15 * len(notes)
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Page:
     """What is drawn, and what stands around it.
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator, Mapping
-from dataclasses import asdict, fields, replace
+from dataclasses import asdict, dataclass, fields, replace
 from functools import cache
 from importlib.resources import files
 
@@ -23,7 +23,6 @@ from kvtop.profile.stacks import StackTable
 from kvtop.profile.tree import CallTree, Groups, call_tree
 from kvtop.util.bounded import LimitError
 from kvtop.util.formatting import amount
-from kvtop.util.immutable import immutable
 from kvtop.util.sanitize import safe_text
 
 FORMAT = 1
@@ -31,7 +30,7 @@ _OPEN = '<metadata id="kvtop-profile">'
 _CLOSE = "</metadata>"
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class SvgMeta:
     """What the title and the footer say; texts may be hostile, empty ones are left out.
 
@@ -50,7 +49,7 @@ class SvgMeta:
     unit: str = "samples"
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class SvgView:
     """How the page looks when it is opened.
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from itertools import combinations
 
 from kvtop.analysis.merge_stacks import merged_stacks
@@ -14,9 +14,8 @@ from kvtop.profile.ring import GroupKey, SampleFilter, SampleRing
 from kvtop.profile.scope import Scope
 from kvtop.profile.stacks import PinnedStacks
 from kvtop.profile.tree import TreeOptions
-from kvtop.state.run_state import Store
+from kvtop.state.run_state import RunState
 from kvtop.util.formatting import clock
-from kvtop.util.immutable import immutable
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets.time_labels import time_text
 from kvtop.widgets.viewer import RunViewer
@@ -29,19 +28,19 @@ class Baseline:
     """Stack counts that are kept for later comparisons, until `release` is called."""
 
     def __init__(
-        self, store: Store, counts: Mapping[int, int], scope: Scope, label: str | None
+        self, state: RunState, counts: Mapping[int, int], scope: Scope, label: str | None
     ) -> None:
-        self.side = Side(counts, _sampled_seconds(store.ring, scope, store.newest))
-        end = scope.bounds(store.newest)[1] or store.newest
+        self.side = Side(counts, _sampled_seconds(state.ring, scope, state.newest))
+        end = scope.bounds(state.newest)[1] or state.newest
         target = "" if label is None else f" of {safe_text(label)}"
-        self.description = clock(store.wall(end)) + target
-        self._held = PinnedStacks(store.table, counts)
+        self.description = clock(state.wall_time(end)) + target
+        self._held = PinnedStacks(state.table, counts)
 
     def release(self) -> None:
         self._held.release()
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Selector:
     """Selects one side of a comparison: by default, all samples in the displayed time window."""
 
@@ -51,17 +50,17 @@ class Selector:
     outside_window: bool = False
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Comparison:
     before: Selector
     after: Selector
 
 
 def available_comparisons(
-    store: Store, has_baseline: bool, scope: Scope, label: str | None = None
+    state: RunState, has_baseline: bool, scope: Scope, label: str | None = None
 ) -> list[Comparison]:
     """Return the comparisons that have data, the most relevant first."""
-    ring, current = store.ring, Selector(label=label)
+    ring, current = state.ring, Selector(label=label)
     with_baseline, by_time, by_role = [], [], []
     if has_baseline:
         with_baseline = [Comparison(Selector(baseline=True), current)]
@@ -69,7 +68,7 @@ def available_comparisons(
         by_time = [Comparison(replace(current, outside_window=True), current)]
     if {Role.LEADER, Role.FOLLOWER} <= {origin.role for origin in ring.origins}:
         by_role = [Comparison(Selector(role=Role.FOLLOWER), Selector(role=Role.LEADER))]
-    labels = [target.label for target in store.targets.values() if target.role is not Role.CLIENT]
+    labels = [target.label for target in state.targets.values() if target.role is not Role.CLIENT]
     by_target = [
         Comparison(Selector(label=before), Selector(label=after))
         for before, after in combinations(sorted(labels)[:_MAX_COMPARED_TARGETS], 2)
@@ -79,7 +78,7 @@ def available_comparisons(
     return with_baseline + by_role + by_time + by_target
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class NamedSide:
     """One side of a comparison. ``remark`` is a caveat about its numbers."""
 
@@ -88,7 +87,7 @@ class NamedSide:
     remark: str = ""
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Difference:
     """Everything needed to draw or save a differential flamegraph."""
 
@@ -105,37 +104,37 @@ def compare(viewer: RunViewer, comparison: Comparison, options: TreeOptions) -> 
     before = _trimmed(viewer, _select(viewer, comparison.before))
     after = _trimmed(viewer, _select(viewer, comparison.after))
     names = " → ".join(f"{side.name} ({side.side.weight:,} samples)" for side in (before, after))
-    window = time_text(viewer.store, viewer.scope)
+    window = time_text(viewer.state, viewer.scope)
     caption = " · ".join(filter(None, (names, window, before.remark, after.remark)))
     return Difference(before, after, "share", window, safe_text(caption), options)
 
 
 def _trimmed(viewer: RunViewer, named: NamedSide) -> NamedSide:
-    counts = trimmer_for(viewer.store.table).trim(named.side.counts, viewer.scope.all_frames)
+    counts = trimmer_for(viewer.state.table).trim(named.side.counts, viewer.scope.all_frames)
     return replace(named, side=replace(named.side, counts=counts))
 
 
 def _select(viewer: RunViewer, selector: Selector) -> NamedSide:
-    store, scope = viewer.store, viewer.scope
+    state, scope = viewer.state, viewer.scope
     if selector.baseline and viewer.baseline is not None:
         return NamedSide(viewer.baseline.side, f"baseline {viewer.baseline.description}")
-    window = scope.filter(store.newest, selector.label)
-    seconds = _sampled_seconds(store.ring, scope, store.newest)
+    window = scope.filter(state.newest, selector.label)
+    seconds = _sampled_seconds(state.ring, scope, state.newest)
     if selector.outside_window:
-        return _outside_window(store, window, seconds, scope.range is not None)
+        return _outside_window(state, window, seconds, scope.range is not None)
     if selector.role is Role.FOLLOWER:
-        return _followers(store, window, seconds)
+        return _followers(state, window, seconds)
     if selector.role is not None:
         window, name = replace(window, roles=frozenset((selector.role,))), selector.role.value
     elif selector.label is not None:
         name = safe_text(selector.label)
     else:
         name = "now" if scope.range is None else "selected"
-    return NamedSide(Side(_counts(store, window), seconds), name)
+    return NamedSide(Side(_counts(state, window), seconds), name)
 
 
-def _counts(store: Store, window: SampleFilter) -> dict[int, int]:
-    return merged_stacks(store.ring, store.spied, window).counts
+def _counts(state: RunState, window: SampleFilter) -> dict[int, int]:
+    return merged_stacks(state.ring, state.runtime_samples, window).counts
 
 
 def _retained_seconds(ring: SampleRing, until: float | None) -> float:
@@ -151,12 +150,12 @@ def _sampled_seconds(ring: SampleRing, scope: Scope, until: float | None) -> flo
     return max(0.0, min(end, last) - max(start, first))
 
 
-def _followers(store: Store, window: SampleFilter, seconds: float) -> NamedSide:
+def _followers(state: RunState, window: SampleFilter, seconds: float) -> NamedSide:
     """Select all followers. Three followers over 10 s count as 30 s, which yields their mean."""
     window = replace(window, roles=frozenset((Role.FOLLOWER,)))
-    counts = _counts(store, window)
-    followers = store.ring.stack_counts_by(window, GroupKey.LABEL)
-    leaders = store.ring.stack_counts_by(
+    counts = _counts(state, window)
+    followers = state.ring.stack_counts_by(window, GroupKey.LABEL)
+    leaders = state.ring.stack_counts_by(
         replace(window, roles=frozenset((Role.LEADER,))), GroupKey.LABEL
     )
     if followers.keys() & leaders.keys():
@@ -168,13 +167,13 @@ def _followers(store: Store, window: SampleFilter, seconds: float) -> NamedSide:
 
 
 def _outside_window(
-    store: Store, window: SampleFilter, seconds: float, is_fixed: bool
+    state: RunState, window: SampleFilter, seconds: float, is_fixed: bool
 ) -> NamedSide:
     """Select the samples before a moving window, or before and after a fixed one."""
-    end = store.ring.last_time if is_fixed else window.end
-    counts = _counts(store, replace(window, start=None, end=None if is_fixed else window.end))
-    for stack, samples in _counts(store, window).items():
+    end = state.ring.last_time if is_fixed else window.end
+    counts = _counts(state, replace(window, start=None, end=None if is_fixed else window.end))
+    for stack, samples in _counts(state, window).items():
         counts[stack] = counts.get(stack, 0) - samples
     counts = {stack: samples for stack, samples in counts.items() if samples > 0}
-    side = Side(counts, max(0.0, _retained_seconds(store.ring, end) - seconds))
+    side = Side(counts, max(0.0, _retained_seconds(state.ring, end) - seconds))
     return NamedSide(side, "all other times" if is_fixed else "before")

@@ -34,7 +34,7 @@ class LiveFlamegraph(Flamegraph):
     DEFAULT_CSS = "LiveFlamegraph { scrollbar-size-vertical: 0; }"
 
     def __init__(self, viewer: RunViewer, *, id: str | None = None) -> None:
-        super().__init__(viewer.store.table, id=id)
+        super().__init__(viewer.state.table, id=id)
         self._viewer = viewer
         self.locate = partial(location, viewer)
         self._compacted = Compacted({})
@@ -50,23 +50,23 @@ class LiveFlamegraph(Flamegraph):
 
     def refresh_data(self) -> None:
         """Rebuild the graph if the view changed or enough new samples have arrived."""
-        viewer, store = self._viewer, self._viewer.store
+        viewer, state = self._viewer, self._viewer.state
         view = (
             viewer.scope,
             viewer.label,
-            store.ring.event,
-            store.table.rename_count,
-            store.health("perf_record").health,
+            state.ring.event,
+            state.table.rename_count,
+            state.health("perf_record").health,
             self.visible_rows,
         )
-        revision = store.ring.revision, store.spied.revision, store.newest
+        revision = state.ring.revision, state.runtime_samples.revision, state.newest
         if view == self._built_for:
             if revision == self._built_revision:
                 return
             if self._has_too_little_new_data():
                 return
         self._built_for, self._built_revision = view, revision
-        self._built_until = store.newest
+        self._built_until = state.newest
         try:
             self._defect = ""
             self._rebuild()
@@ -75,22 +75,22 @@ class LiveFlamegraph(Flamegraph):
             self.redraw()
 
     def _has_too_little_new_data(self) -> bool:
-        store = self._viewer.store
+        state = self._viewer.state
         if not self.state.tree.total[ROOT]:
             return False
-        if store.ended is not None:
+        if state.ended is not None:
             return False
-        shown_seconds = min(self._viewer.scope.window, store.newest - store.info.started)
-        return 0 <= store.newest - self._built_until < _MIN_NEW_SHARE_OF_WINDOW * shown_seconds
+        shown_seconds = min(self._viewer.scope.window, state.newest - state.info.started)
+        return 0 <= state.newest - self._built_until < _MIN_NEW_SHARE_OF_WINDOW * shown_seconds
 
     def _rebuild(self) -> None:
-        store = self._viewer.store
-        status = store.health("perf_record")
+        state = self._viewer.state
+        status = state.health("perf_record")
         is_unavailable = status.health is Health.UNAVAILABLE
         self.empty_message = safe_text(status.reason, 400) if is_unavailable else ""
-        trimmer = trimmer_for(store.table)
+        trimmer = trimmer_for(state.table)
         counts = trimmer.trim(samples(self._viewer).counts, self._viewer.scope.all_frames)
-        self._compacted = compact(store.table, counts, self.visible_rows - 1, self._compacted)
+        self._compacted = compact(state.table, counts, self.visible_rows - 1, self._compacted)
         self.set_groups({"": self._compacted.counts})
 
     @property

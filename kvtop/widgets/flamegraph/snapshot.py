@@ -19,24 +19,24 @@ class Snapshot:
     """The time window and the CPU samples that a viewer showed at one moment."""
 
     def __init__(self, viewer: Viewer) -> None:
-        store = self._store = viewer.store
+        state = self._state = viewer.state
         self._selection = _selection(viewer)
-        self._held = PinnedStacks(store.table)
-        self.taken_at = store.newest
-        self.filter = viewer.scope.filter(store.newest, viewer.label)
-        self.window_text = time_text(store, viewer.scope)
+        self._held = PinnedStacks(state.table)
+        self.taken_at = state.newest
+        self.filter = viewer.scope.filter(state.newest, viewer.label)
+        self.window_text = time_text(state, viewer.scope)
         self.title = self.window_text
         self.scope = viewer.scope
         """The viewer's scope, with a fixed range in place of its moving window."""
         if viewer.scope.range is None:
-            self.title = f"snapshot at {clock(store.wall(store.newest))}"
-            start = max(store.newest - viewer.scope.window, store.info.started)
-            self.scope = self.scope.limited_to(TimeRange(start, store.newest + _RANGE_END_MARGIN_S))
+            self.title = f"snapshot at {clock(state.wall_time(state.newest))}"
+            start = max(state.newest - viewer.scope.window, state.info.started)
+            self.scope = self.scope.limited_to(TimeRange(start, state.newest + _RANGE_END_MARGIN_S))
 
     @cached_property
     def cpu(self) -> MergedStacks:
         """The CPU samples. They stay valid until `release`, even if the ring drops them."""
-        samples = merged_stacks(self._store.ring, self._store.spied, self.filter)
+        samples = merged_stacks(self._state.ring, self._state.runtime_samples, self.filter)
         self._held.pin({*samples.counts, *merge_counts(samples.native_threads.values())})
         return samples
 
@@ -49,4 +49,4 @@ class Snapshot:
 
 
 def _selection(viewer: Viewer) -> object:
-    return viewer.scope.window, viewer.scope.range, viewer.label, viewer.store.ring.event
+    return viewer.scope.window, viewer.scope.range, viewer.label, viewer.state.ring.event

@@ -38,7 +38,7 @@ class FunctionTable(LiveTable[Hotspot]):
             self.function = function
 
     def __init__(self, viewer: Viewer, *, id: str | None = None) -> None:
-        super().__init__(viewer.store, id=id)
+        super().__init__(viewer.state, id=id)
         self._viewer = viewer
         self._total = 0
         self._unit = "samples"
@@ -66,7 +66,7 @@ class FunctionTable(LiveTable[Hotspot]):
         return {
             "self": Cell(share_text(item.self_weight, self._total, self._unit)),
             "total": Cell(share_text(item.total, self._total, self._unit)),
-            "function": Cell("", style, function=self.store.table.display_frame(item.frame).symbol),
+            "function": Cell("", style, function=self.state.table.display_frame(item.frame).symbol),
             "location": Cell(location(self._viewer, item.frame), "dim"),
         }
 
@@ -115,7 +115,7 @@ class TopFunctions(FunctionTable):
     def show_profile(self, counts: Mapping[int, int], unit: str) -> None:
         """List the functions in stack counts whose weights are in ``unit``."""
         self.counts, self._total, self._unit = counts, sum(counts.values()), unit
-        functions = hotspots(self.store.table, counts, skip_interpreter_frames=True)
+        functions = hotspots(self.state.table, counts, skip_interpreter_frames=True)
         functions = [
             function for function in functions if function.frame.kind is not FrameKind.GROUP
         ]
@@ -177,7 +177,7 @@ class NeighborTable(FunctionTable):
     def show_calls(self, function: str, weights: Mapping[int, int], total: int, unit: str) -> None:
         """List the neighbors (frame ID -> weight) of a function as shares of ``total``."""
         self._total, self._unit = total, unit
-        frame = self.store.table.frame
+        frame = self.state.table.frame
         rows = [Hotspot(frame_id, frame(frame_id), 0, n) for frame_id, n in weights.items()]
         self.update_items(sorted(rows, key=lambda row: (-row.total, row.frame.symbol)))
         self.can_focus = bool(rows) or self.has_focus

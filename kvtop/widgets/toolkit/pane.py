@@ -18,7 +18,7 @@ from textual.widget import Widget
 
 from kvtop.config.crash_log import report_crash
 from kvtop.events import Health
-from kvtop.state.run_state import Store
+from kvtop.state.run_state import RunState
 from kvtop.util.sanitize import safe_text
 from kvtop.util.user_regex import Pattern
 from kvtop.widgets.keys import Key
@@ -292,9 +292,11 @@ class Pane(LineWidget):
     COLLECTORS: ClassVar[tuple[str, ...]] = ()
     """Collectors that the pane needs; where one does not work, the pane shows why."""
 
-    def __init__(self, store: Store, *, id: str | None = None, classes: str | None = None) -> None:
+    def __init__(
+        self, state: RunState, *, id: str | None = None, classes: str | None = None
+    ) -> None:
         super().__init__(id=id, classes=classes)
-        self.store = store
+        self.state = state
         self.pattern: Pattern | None = None  # the filter
         self._seen_revision: object = None
 
@@ -310,7 +312,7 @@ class Pane(LineWidget):
 
     def refresh_data(self) -> None:
         try:
-            revision = self.data_revision(), tuple(self.store.health(c) for c in self.COLLECTORS)
+            revision = self.data_revision(), tuple(self.state.health(c) for c in self.COLLECTORS)
             if revision == self._seen_revision:
                 return
             self._seen_revision, self._defect = revision, ""
@@ -333,7 +335,7 @@ class Pane(LineWidget):
     def complaint(self) -> str:
         """The sentence of the first collector that does not work fully, or ''."""
         for name in self.COLLECTORS:
-            status = self.store.health(name)
+            status = self.state.health(name)
             if status.health in (Health.UNAVAILABLE, Health.DEGRADED) and status.reason:
                 return safe_text(status.reason)
         return ""

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from statistics import fmean
 
 from rich.style import Style
@@ -14,9 +15,8 @@ from rich.style import Style
 from kvtop.events import Marker, MarkerKind
 from kvtop.profile.scope import TimeRange
 from kvtop.profile.series import Points
-from kvtop.state.run_state import Store
+from kvtop.state.run_state import RunState
 from kvtop.util.formatting import clock, span_text
-from kvtop.util.immutable import immutable
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets.toolkit.glyphs import block_columns, sparkline
 from kvtop.widgets.toolkit.line import Piece, Span, fit, width_of
@@ -61,7 +61,7 @@ MARKER_STYLES = {
 }
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Track:
     """A figure over time; of several values in one column the highest counts where ``peaks``."""
 
@@ -82,7 +82,7 @@ class Track:
         return (max if self.peaks else fmean)(values) if values else None
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class TimeSpan:
     """The time range of a chart's columns, monotonic seconds; ``end`` is exclusive."""
 
@@ -107,10 +107,10 @@ def time_span(newest: float, seconds: float, cells: int) -> TimeSpan:
     return TimeSpan(end - seconds, end, cells)
 
 
-def run_span(store: Store, cells: int) -> TimeSpan:
+def run_span(state: RunState, cells: int) -> TimeSpan:
     """The whole run, or the last minutes of a long one."""
-    newest = store.newest
-    age = newest - store.info.started
+    newest = state.newest
+    age = newest - state.info.started
     return time_span(newest, next((span_ for span_ in _SPANS if span_ >= age), _SPANS[-1]), cells)
 
 

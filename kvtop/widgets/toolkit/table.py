@@ -7,7 +7,7 @@ of those that are on the screen. Sort order, filter and cursor survive new data.
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterable, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Any, ClassVar, Generic, NamedTuple, TypeVar
 
 from rich.style import Style
@@ -16,8 +16,7 @@ from textual.geometry import Size
 from textual.message import Message
 from textual.strip import Strip
 
-from kvtop.state.run_state import Store
-from kvtop.util.immutable import immutable
+from kvtop.state.run_state import RunState
 from kvtop.util.user_regex import Pattern
 from kvtop.widgets.keys import Key
 from kvtop.widgets.toolkit.line import (
@@ -35,7 +34,7 @@ from kvtop.widgets.toolkit.pane import Pane
 _COLUMN_GAP = 2
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Column:
     """A column; the one with the highest ``rank`` number leaves first when room is short.
 
@@ -129,8 +128,10 @@ class LiveTable(Pane, Generic[Item]):
     class CursorMoved(Message):
         """The user selected another row."""
 
-    def __init__(self, store: Store, *, id: str | None = None, classes: str | None = None) -> None:
-        super().__init__(store, id=id, classes=classes)
+    def __init__(
+        self, state: RunState, *, id: str | None = None, classes: str | None = None
+    ) -> None:
+        super().__init__(state, id=id, classes=classes)
         self.items: list[Item] = []
         self.shown: list[Item] = []
         self._cursor = 0

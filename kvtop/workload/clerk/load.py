@@ -18,7 +18,6 @@ from functools import lru_cache
 from itertools import accumulate, count
 from typing import Any, Protocol
 
-from kvtop.util.immutable import immutable
 from kvtop.workload.clerk.clerk import ClerkError
 from kvtop.workload.histogram import Histogram
 from kvtop.workload.tracing import MIN_STALL_SECONDS, Row, SlowestRows
@@ -29,7 +28,7 @@ _MAX_SLEEP_SECONDS = 0.25
 ZIPF_EXPONENT = 0.99  # as YCSB's default (Cooper et al., 2010)
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Mix:
     """What the clients do. ``rate`` is operations a second of all of them; 0 is flat out."""
 

@@ -7,11 +7,11 @@ and what is zero is left out.
 from __future__ import annotations
 
 from base64 import b64encode
+from dataclasses import dataclass
 from typing import Any
 
 from kvtop.util.bounded import to_counter
 from kvtop.util.http_client import HttpConnection, HttpError, Response
-from kvtop.util.immutable import immutable
 
 _OUR_FAULT = (400, 401, 403, 404, 405)
 """The gateway's HTTP statuses for gRPC's InvalidArgument, Unauthenticated and similar ones."""
@@ -21,7 +21,7 @@ class EtcdRefused(HttpError):
     """The request itself is wrong: every member would refuse it."""
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class MemberStatus:
     """The status of a member; sizes are bytes, ``leader`` is 0 if it knows none."""
 

@@ -10,11 +10,10 @@ import threading
 import time
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import asdict
+from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from kvtop.util.http_client import HttpConnection, HttpError
-from kvtop.util.immutable import immutable
 from kvtop.workload.etcd.api import fetch_status, get
 from kvtop.workload.process import module_command
 from kvtop.workload.supervisor.plan import Plan, client_commands, free_ports
@@ -24,7 +23,7 @@ PORTS_FILE = "etcd-cluster.json"
 """It lies beside the members' data, which is good only with the same ports."""
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class MemberPorts:
     """The ports of all members on which they listen to clients, and to their peers."""
 

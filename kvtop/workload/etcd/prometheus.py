@@ -12,10 +12,9 @@ import math
 import re
 from collections import deque
 from collections.abc import Collection
-from dataclasses import field
+from dataclasses import dataclass, field
 
 from kvtop.util.bounded import to_counter
-from kvtop.util.immutable import immutable
 
 _LINE = re.compile(
     r"^[ \t]*([a-zA-Z_:][a-zA-Z0-9_:]*)"
@@ -34,7 +33,7 @@ Buckets = tuple[tuple[float, float], ...]
 """(upper bound, observations at or below it), by rising bound; the last bound is infinite."""
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Metrics:
     """Samples without labels by name, and the buckets of histograms without other labels."""
 

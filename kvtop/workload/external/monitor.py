@@ -11,14 +11,13 @@ import re
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from dataclasses import field
+from dataclasses import dataclass, field
 from http.client import HTTPException
 from pathlib import Path
 from typing import Any
 
 from kvtop.util.bounded import to_counter
 from kvtop.util.http_fetch import fetch_json
-from kvtop.util.immutable import immutable
 from kvtop.util.timed_regex import SIMPLIFY, search
 from kvtop.workload.process import start_thread
 from kvtop.workload.supervisor.protocol import Status
@@ -32,7 +31,7 @@ _MAX_OLD_BYTES = 1 << 20
 """Bytes at the end of an old log in which the last election is looked for."""
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class ExternalStore:
     """What the store's file says; `own_file` explains the keys."""
 

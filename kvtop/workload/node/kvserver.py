@@ -18,11 +18,10 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from itertools import accumulate
 from pathlib import Path
 
-from kvtop.util.immutable import immutable
 from kvtop.workload.node.batch_tracer import BatchTracer
 from kvtop.workload.node.expiries import unix_ms
 from kvtop.workload.node.limits import (
@@ -83,7 +82,7 @@ TURN_SECONDS = 0.02
 _SECONDS_DEAF_AFTER_LATE_MESSAGE = 1.0
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Options:
     id: int
     peers: dict[int, NodeAddress]

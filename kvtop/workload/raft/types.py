@@ -6,13 +6,12 @@ Node ids are small non-negative ints. Indexes start at 1; index 0 with term 0 is
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from enum import Enum, IntEnum
 from typing import NamedTuple
 
-from kvtop.util.immutable import immutable
 
-
-@immutable
+@dataclass(frozen=True, slots=True)
 class Settings:
     """The limits and timeouts of a node. Sizes are bytes of entry data."""
 
@@ -74,7 +73,7 @@ class HardState(NamedTuple):
     vote: int | None = None
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Configuration:
     """Who votes and who only receives the log.
 
@@ -99,7 +98,7 @@ class ChangeKind(Enum):
     REMOVE = "remove"
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class ConfigChange:
     """Change one member. ``ADD_VOTER`` of a learner promotes it; the reverse demotes it."""
 
@@ -107,7 +106,7 @@ class ConfigChange:
     node: int
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class SnapshotMeta:
     """The last entry that a snapshot covers, and the configuration as of that entry."""
 
@@ -116,13 +115,13 @@ class SnapshotMeta:
     config: Configuration
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Snapshot:
     meta: SnapshotMeta
     data: bytes
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Message:
     """What every message carries. ``term`` is the sender's, save in a pre-vote (its next one)."""
 
@@ -131,7 +130,7 @@ class Message:
     term: int
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class PreVote(Message):
     """Would you vote for me in ``term``? Changes nothing at the receiver (dissertation, 9.6).
 
@@ -144,14 +143,14 @@ class PreVote(Message):
     stored_index: int = 0
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class PreVoteReply(Message):
     """Carries the asked term if granted, the refuser's own if not."""
 
     granted: bool
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Vote(Message):
     """RequestVote of Figure 2. ``transfer``: the leader itself asked for this election.
 
@@ -164,12 +163,12 @@ class Vote(Message):
     stored_index: int = 0
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class VoteReply(Message):
     granted: bool
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class AppendEntries(Message):
     """AppendEntries of Figure 2; ``entries`` may be empty (a probe)."""
 
@@ -179,7 +178,7 @@ class AppendEntries(Message):
     commit: int
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class AppendEntriesReply(Message):
     """The answer to ``AppendEntries``, durable before it leaves if it accepts.
 
@@ -194,7 +193,7 @@ class AppendEntriesReply(Message):
     conflict_term: int | None = None
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Heartbeat(Message):
     """Keeps followers quiet, carries the commit index, confirms reads of round ``context``."""
 
@@ -202,14 +201,14 @@ class Heartbeat(Message):
     context: int = 0
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class HeartbeatReply(Message):
     """Echoes ``context``: the sender still followed this leader when it answered."""
 
     context: int = 0
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class InstallSnapshot(Message):
     """One chunk of a snapshot of ``total`` bytes, starting at ``offset`` (Figure 13)."""
 
@@ -219,7 +218,7 @@ class InstallSnapshot(Message):
     data: bytes
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class InstallSnapshotReply(Message):
     """``offset`` bytes of the snapshot at ``index`` have come; ``done``: all, or none is needed."""
 
@@ -228,12 +227,12 @@ class InstallSnapshotReply(Message):
     done: bool
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class TimeoutNow(Message):
     """Leadership transfer: start an election at once (dissertation, 3.10)."""
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class ReadState:
     """The read with number ``context`` may be served once ``index`` is applied."""
 
@@ -250,7 +249,7 @@ class SoftState(NamedTuple):
     term: int
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Ready:
     """One round of work for the caller, in this order.
 

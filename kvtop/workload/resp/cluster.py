@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import binascii
 from collections.abc import Mapping
+from dataclasses import dataclass
 
-from kvtop.util.immutable import immutable
 from kvtop.workload.resp.types import CommandKind, CommandSpec, array, bulk, integer
 from kvtop.workload.rpc.peers import NodeAddress
 
@@ -21,7 +21,7 @@ def hash_slot(key: bytes) -> int:
     return binascii.crc_hqx(key, 0) % SLOTS
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Topology:
     """The nodes with a RESP port, as node ``own_id`` sees them.
 

@@ -7,7 +7,6 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import NamedTuple
 
-from kvtop.util.immutable import immutable
 from kvtop.workload.rpc.flow import FlowControlled
 from kvtop.workload.rpc.kv_pb2 import Command, Result
 
@@ -54,7 +53,7 @@ Handler = Callable[[list[bytes], Reply], None]
 Plan = Callable[[list[bytes]], CommandStep]
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class CommandSpec:
     """A command: its kind, its arguments (at most ``high``, None for any number), its handler.
 

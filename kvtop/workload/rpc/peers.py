@@ -9,8 +9,8 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Collection, Mapping
+from dataclasses import dataclass
 
-from kvtop.util.immutable import immutable
 from kvtop.workload.raft.types import AppendEntries, InstallSnapshot, Message
 from kvtop.workload.rpc.channel import Channel
 from kvtop.workload.rpc.kv_pb2 import Members
@@ -28,7 +28,7 @@ _SLOWEST_LINK_BYTES_A_SECOND = 1 << 20
 MAX_NODES = 1000
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class NodeAddress:
     host: str
     port: int

@@ -5,11 +5,9 @@ from __future__ import annotations
 import fcntl
 import json
 import os
-from dataclasses import asdict
+from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import IO
-
-from kvtop.util.immutable import immutable
 
 REPLACE_NODE_HINT = (
     "Remove this node from the cluster (kvtop kv member remove), then let it join again with an "
@@ -39,7 +37,7 @@ def lock_directory(directory: Path) -> IO[bytes]:
     return file
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Identity:
     """Whose data a directory holds."""
 

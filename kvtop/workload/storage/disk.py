@@ -12,8 +12,8 @@ import sys
 from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from dataclasses import dataclass
 
-from kvtop.util.immutable import immutable
 from kvtop.workload.histogram import RollingHistogram
 from kvtop.workload.raft.entries import EntryCodec
 from kvtop.workload.raft.types import Message, Ready, SnapshotMeta
@@ -45,7 +45,7 @@ class StorageFailed(Exception):
     """Nothing can become durable any more; the text is a sentence."""
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class DiskCallbacks:
     """Functions that the disk calls in the loop's thread."""
 

@@ -14,10 +14,10 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
-from kvtop.util.immutable import immutable
 from kvtop.workload.process import start_thread
 from kvtop.workload.raft.base import bootstrap
 from kvtop.workload.raft.entries import EntryCodec
@@ -46,7 +46,7 @@ from kvtop.workload.storage.wal_records import (
 from kvtop.workload.tracing import MIN_STALL_SECONDS, Tracer
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Recovered:
     """What is durable when the node starts, without an unfinished last batch of ``torn_bytes``."""
 
@@ -63,7 +63,7 @@ class Recovered:
         return self.hard_state == HardState() and self.snapshot is None and not self.entries
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Durable:
     """All writes up to ``number`` are durable: fdatasync took ``seconds`` for ``size`` bytes."""
 
@@ -72,26 +72,26 @@ class Durable:
     size: int
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class SnapshotSaved:
     file: SnapshotFile
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class DiskFailed:
     """Nothing is durable from here on; ``text`` is a sentence."""
 
     text: str
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class DiskFull:
     """The log waits for space; ``text`` is a sentence, or "" when it goes on."""
 
     text: str
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class SnapshotFailed:
     """The state could not be saved: the log grows until it can."""
 

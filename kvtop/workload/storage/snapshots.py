@@ -11,10 +11,10 @@ import os
 import struct
 import zlib
 from collections.abc import Iterable
+from dataclasses import dataclass
 from pathlib import Path
 from typing import BinaryIO
 
-from kvtop.util.immutable import immutable
 from kvtop.workload.raft.types import Configuration, SnapshotMeta
 from kvtop.workload.storage.directory import REPLACE_NODE_HINT, sync_directory
 
@@ -31,7 +31,7 @@ class DamagedSnapshot(Exception):
     """The newest snapshot cannot be read; the text says which and what to do."""
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class SnapshotFile:
     """A durable snapshot: its data is ``size`` bytes from ``offset`` on."""
 

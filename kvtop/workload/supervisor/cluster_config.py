@@ -9,10 +9,10 @@ from __future__ import annotations
 
 import re
 import tomllib
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from kvtop.util.immutable import immutable
 from kvtop.workload.rpc.peers import NodeAddress
 
 
@@ -20,7 +20,7 @@ class ConfigError(ValueError):
     """A file that cannot be used; the text names the file and the line."""
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class NodeConfig:
     """One node; port 0 for ``resp_port`` means no RESP, for ``status_port`` any free port."""
 
@@ -30,7 +30,7 @@ class NodeConfig:
     status_port: int = 0
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class ClusterConfig:
     """All nodes by id, and where their data goes (None: the caller decides)."""
 

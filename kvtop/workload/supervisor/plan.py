@@ -7,9 +7,9 @@ import os
 import random
 import socket
 from collections.abc import Sequence
+from dataclasses import dataclass
 from pathlib import Path
 
-from kvtop.util.immutable import immutable
 from kvtop.workload.process import module_command
 from kvtop.workload.supervisor.protocol import Start
 
@@ -19,7 +19,7 @@ PYTHON_WITH_JIT = module_command("kvtop.workload.supervisor.traced", "-X", "perf
 PYTHON_WITHOUT_JIT = module_command("kvtop.workload.supervisor.traced")
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Plan:
     ports: dict[str, tuple[int, int]]
     """The port and the status port by the name of the node."""

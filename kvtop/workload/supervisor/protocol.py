@@ -8,17 +8,15 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
-from dataclasses import fields
+from dataclasses import dataclass, fields
 from typing import Any, get_args
-
-from kvtop.util.immutable import immutable
 
 
 class ProtocolError(ValueError):
     """A line that is no command or no event; the text says why."""
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Start:
     """Start the cluster, and the stress clients unless ``no_stress``.
 
@@ -43,36 +41,36 @@ class Start:
     """Whether children tell what slows requests down."""
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Kill:
     name: str
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Pause:
     name: str
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Resume:
     name: str
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Restart:
     """Start a node that is dead; kill it first if it is not."""
 
     name: str
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Partition:
     """Drop all Raft messages to and from a node. Clients and the status port still reach it."""
 
     name: str
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Heal:
     """End the partition of a node."""
 
@@ -83,28 +81,28 @@ SLOW_DISK_DELAY = 0.05
 """Seconds. Far above a healthy disk's latency, and far below the election timeout of 250 ms."""
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class SlowDisk:
     """Add `SLOW_DISK_DELAY` to each fdatasync of a node's write-ahead log."""
 
     name: str
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class RestoreDisk:
     """Remove the delay that `SlowDisk` added."""
 
     name: str
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class SetLoad:
     """Set the target of all stress clients together, in operations per second; 0 is unlimited."""
 
     rate: float
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Stop:
     """End everything and exit."""
 
@@ -117,7 +115,7 @@ Fault = SignalFault | InternalFault
 Command = Start | Fault | SetLoad | Stop
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Started:
     """A child runs; ``kind`` is "node" or "client". Ports are None for clients."""
 
@@ -129,7 +127,7 @@ class Started:
     status_port: int | None = None
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Exited:
     """A child ended by ``signal``, or with ``returncode``; both are None if nobody knows it."""
 
@@ -143,39 +141,39 @@ class Exited:
     """What it wrote last, if it failed."""
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Paused:
     time: float
     name: str
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Resumed:
     time: float
     name: str
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class PartitionChanged:
     time: float
     name: str
     partitioned: bool
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class DiskDelayChanged:
     time: float
     name: str
     delay: float
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class LoadChanged:
     time: float
     rate: float
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Serving:
     """``leader`` has committed an entry of its term: the cluster takes reads and writes."""
 
@@ -184,7 +182,7 @@ class Serving:
     term: int
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Status:
     """A node's state as read from its log; what the log does not tell is None."""
 
@@ -197,7 +195,7 @@ class Status:
     applied: int | None = None
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Stress:
     """All stress clients together over one interval; latencies of acknowledged operations."""
 
@@ -216,7 +214,7 @@ class Stress:
     target_rate: float | None = None
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Trace:
     """What one child tells of slow requests; rows are those of ``workload/tracing.py``, and
     ``timed`` those of ``workload/etcd/traces.py``."""
@@ -229,7 +227,7 @@ class Trace:
     timed: tuple[Sequence[Any], ...] = ()
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Log:
     """A line that a child wrote; ``level`` is debug, info, warning or error."""
 
@@ -239,7 +237,7 @@ class Log:
     text: str
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Error:
     """A command that could not be carried out, or a child that could not start."""
 
@@ -247,7 +245,7 @@ class Error:
     message: str
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class Stopped:
     """All children are dead and all files are removed; nothing follows."""
 

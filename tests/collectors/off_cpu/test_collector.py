@@ -132,8 +132,8 @@ async def test_shares_and_sum_of_a_program_whose_waits_are_known(
     assert blocked > 0.95 * sum(shares.values())
     states = run.by(lambda s: s.event if "sleeps" in run.symbols(s) else None, pid)
     assert states[WaitState.BLOCKED] > 0.95 * sum(states.values())
-    assert run.stats[-1].every == 1 and run.stats[-1].lost == 0
-    assert max(s.switches for s in run.stats) > 10
+    assert run.stats[-1].stack_every == 1 and run.stats[-1].lost == 0
+    assert max(s.switch_rate for s in run.stats) > 10
     assert run.statuses[0].health is Health.OK
 
 
@@ -241,11 +241,11 @@ async def test_busy_threads_are_sampled_and_quiet_ones_seen_whole() -> None:
     with processes([sys.executable, "-c", code]) as (program,):
         answer(program)
         async with live(program.pid, max_stacks=20) as run:
-            await until(lambda: any(s.stacks and s.since < s.time for s in run.stats))
+            await until(lambda: any(s.stack_rate and s.since < s.time for s in run.stats))
             first = run.stats[-1]
-            assert first.every >= 3 and first.stacks < first.switches / 2
+            assert first.stack_every >= 3 and first.stack_rate < first.switch_rate / 2
             order(program, b"rest")
-            await until(lambda: run.stats[-1].every == 1)
+            await until(lambda: run.stats[-1].stack_every == 1)
             assert run.stats[-1].since > first.since, "what was between was not recorded"
 
 
@@ -260,8 +260,10 @@ async def test_a_long_wait_of_a_busy_thread_has_at_least_the_kernels_part() -> N
             return [symbols for symbols in found if symbols[0] == "[program's part not sampled]"]
 
         async with running(run.collector, run.events.append):
-            await until(lambda: len(in_kernel()) > 2 and any(s.told for s in run.stats))
-    assert run.stats[-1].every > 10
+            await until(
+                lambda: len(in_kernel()) > 2 and any(s.waits_with_stacks for s in run.stats)
+            )
+    assert run.stats[-1].stack_every > 10
     assert all("do_nanosleep" in symbols for symbols in in_kernel())
     assert "[stack not sampled]" not in {run.symbols(s)[0] for s in run.waits}
-    assert not run.stats[-1].flaws, "that is no broken stack"
+    assert not run.stats[-1].stack_issues, "that is no broken stack"

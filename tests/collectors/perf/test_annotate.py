@@ -32,7 +32,7 @@ from kvtop.collectors.perf.annotate.source_lines import (
 from kvtop.collectors.perf.pipe import EventAttr
 from kvtop.collectors.perf.raw_buffer import RawSampleBuffer
 from kvtop.collectors.perf.record import PerfRecord
-from kvtop.events import FunctionPlace, InlinedPath
+from kvtop.events import FunctionLocation, InlinedPath
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.listing import Instruction, Listing
 from kvtop.profile.stacks import StackTable
@@ -270,12 +270,12 @@ def test_of_a_function_it_is_known_what_the_compiler_put_into_it() -> None:
     calls = Calls(chains, {1: [find, tax, serve], 2: [serve]})
     own, inner = calls.functions(Frame("serve", "store", FrameKind.NATIVE), 1.0)
     assert own.inlined == (InlinedPath("", ("tax",), 7), InlinedPath("free", (), 2))
-    assert (own.file, own.line, own.within) == ("/a/s.cc", 28, "")
-    assert (inner.symbol, inner.line, inner.within) == ("tax", 5, "serve")
+    assert (own.file, own.line, own.inlined_into) == ("/a/s.cc", 28, "")
+    assert (inner.symbol, inner.line, inner.inlined_into) == ("tax", 5, "serve")
 
 
 async def test_a_run_goes_on_where_no_lines_can_be_looked_up() -> None:
-    async def busiest(frames: Collection[Frame], span: SampleRange) -> list[FunctionPlace]:
+    async def busiest(frames: Collection[Frame], span: SampleRange) -> list[FunctionLocation]:
         raise OSError("No space left on device")
 
     code = CodeAddress(1, "/srv/store", 16, False, "serve")

@@ -47,4 +47,4 @@ async def test_shown_within_two_points_at_two_thousand_samples(tmp_path: Path, g
         assert 100 * total[symbol] / taken == pytest.approx(share, abs=2), symbol
     stats = next(e for e in reversed(events) if isinstance(e, PipelineStats))
     assert stats.samples == samples_in(events[: events.index(stats)]), "those before this reading"
-    assert stats.lost == 0 and stats.unresolved <= 0.01 * taken
+    assert stats.lost == 0 and stats.unsymbolized <= 0.01 * taken

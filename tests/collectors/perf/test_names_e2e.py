@@ -115,19 +115,19 @@ async def test_functions_of_a_stripped_go_program(tmp_path: Path) -> None:
     assert seen.share(lambda names: names[0] == "runtime.goexit") > 0.3
     everything = {name for sample in seen.samples for name in seen.symbols(sample)}
     assert any(name.startswith("go.etcd.io/etcd/") for name in everything)
-    assert seen.stats.unresolved <= 0.02 * seen.stats.samples
+    assert seen.stats.unsymbolized <= 0.02 * seen.stats.samples
 
 
 async def test_a_stripped_program_is_told_with_the_remedy(tmp_path: Path) -> None:
     with processes([str(compiled(tmp_path, "spin.c", "-s", name="stripped"))]) as (program,):
         seen = Seen(program.pid)
         await seen.run(100)
-    worst = seen.stats.flaws[0]
+    worst = seen.stats.stack_issues[0]
     assert (worst.object, worst.cause) == ("stripped", "stripped has no symbols")
-    assert "kvtop doctor" in worst.remedy
+    assert "kvtop doctor" in worst.hint
     assert worst.samples > 0.9 * seen.stats.samples
     # A frame-pointer sample is its registers and some addresses.
-    assert 50 < seen.stats.copied / seen.stats.samples < 2000
+    assert 50 < seen.stats.copied_bytes / seen.stats.samples < 2000
 
 
 @pytest.mark.skipif(shutil.which("node") is None, reason="needs Node.js")
@@ -147,7 +147,9 @@ async def test_functions_of_a_jit_by_its_map_and_the_remedy_without(
         assert hot > 0.5
     else:
         assert hot == 0
-        assert any("--perf-basic-prof" in f.remedy for f in seen.stats.flaws), seen.stats.flaws
+        assert any("--perf-basic-prof" in f.hint for f in seen.stats.stack_issues), (
+            seen.stats.stack_issues
+        )
 
 
 @pytest.mark.parametrize("graph", ["fp", "dwarf"])
@@ -161,7 +163,7 @@ async def test_a_program_that_was_built_anew_while_it_runs(graph: str, tmp_path:
         seen = Seen(server.pid, graph)
         await seen.run(100)
     assert seen.share(lambda names: "by_three" in names or "by_one" in names) > 0.9
-    assert seen.stats.broken + seen.stats.unresolved <= 0.05 * seen.stats.samples
+    assert seen.stats.truncated + seen.stats.unsymbolized <= 0.05 * seen.stats.samples
 
 
 def container(*options: str) -> list[str]:
@@ -189,4 +191,4 @@ async def test_python_functions_in_a_container() -> None:
         seen = Seen(python, "auto")
         await seen.run(200)
     assert seen.share(lambda names: "busy" in names) > 0.9
-    assert seen.stats.broken <= 0.1 * seen.stats.samples
+    assert seen.stats.truncated <= 0.1 * seen.stats.samples

@@ -12,7 +12,7 @@ import pytest
 from kvtop.collectors.perf.annotate.resolver import NativeLines, first_line
 from kvtop.collectors.perf.annotate.source_lines import SampleRange
 from kvtop.collectors.perf.script import ScriptParser
-from kvtop.events import FunctionPlace
+from kvtop.events import FunctionLocation
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.stacks import StackTable
 from kvtop.symbols.objects import CodeAddress
@@ -73,7 +73,7 @@ async def nothing(frame: Frame, span: SampleRange) -> None:
 async def test_it_is_told_once_it_is_known(program: Path) -> None:
     main = Frame("main", program.name, FrameKind.NATIVE)
     place = CodeAddress(os.getpid(), str(program), inside(program, " main"), False)
-    known = asyncio.Queue[FunctionPlace]()
+    known = asyncio.Queue[FunctionLocation]()
     lines = NativeLines({main: place}.get, nothing, known.put_nowait)
     assert lines.place(main) == ("", 0)
     told = await asyncio.wait_for(known.get(), 30)

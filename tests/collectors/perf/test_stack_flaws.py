@@ -8,7 +8,7 @@ import pytest
 
 from kvtop.collectors.perf.script import ScriptParser
 from kvtop.collectors.perf.stack_quality import StackIssueCounts
-from kvtop.events import Flaw, FlawKind
+from kvtop.events import StackIssue, StackIssueKind
 from kvtop.profile.stacks import StackTable
 from tests.machine import NOBODY, on_machine
 
@@ -16,7 +16,7 @@ NO_ROOM = {"/tmp": Path("/proc")}
 """Of its file system no byte is free."""
 
 
-def found(frames: list[str], call_graph: str = "fp", jit_dumps: bool = False) -> list[Flaw]:
+def found(frames: list[str], call_graph: str = "fp", jit_dumps: bool = False) -> list[StackIssue]:
     """The flaws of one stack, leaf first."""
     parser = ScriptParser(StackTable())
     lines = "".join(f"\t{frame}\n" for frame in frames)
@@ -48,16 +48,20 @@ def test_a_whole_stack_with_names_lacks_nothing() -> None:
 )
 def test_why_a_name_is_missing(leaf: str, culprit: str, cause: str, remedy: str) -> None:
     (flaw,) = found([leaf, "2 _start (/bin/x)"])
-    assert (flaw.kind, flaw.object, flaw.samples) == (FlawKind.UNRESOLVED, culprit, 1)
-    assert cause in flaw.cause and remedy in flaw.remedy
+    assert (flaw.kind, flaw.object, flaw.samples) == (StackIssueKind.UNSYMBOLIZED_LEAF, culprit, 1)
+    assert cause in flaw.cause and remedy in flaw.hint
 
 
 def test_callers_that_were_compiled_without_names_are_told() -> None:
     """In JavaScript, where built-in functions run most, these are all of the user's own."""
     whole = ["1 sort (/bin/x)", "7f2a [unknown] (/tmp/perf-77.map)", "2 _start (/bin/x)"]
     (flaw,) = found(whole)
-    assert (flaw.kind, flaw.object, flaw.samples) == (FlawKind.UNNAMED, "perf-77.map", 1)
-    assert "--perf-basic-prof" in flaw.remedy
+    assert (flaw.kind, flaw.object, flaw.samples) == (
+        StackIssueKind.UNSYMBOLIZED_CALLER,
+        "perf-77.map",
+        1,
+    )
+    assert "--perf-basic-prof" in flaw.hint
     assert found([whole[0], "7f2a render (/tmp/perf-77.map)", whole[2]]) == []
 
 
@@ -66,20 +70,20 @@ def test_debug_symbols_are_fetched_where_the_variable_is_set(
 ) -> None:
     leaf = ["71d9d [unknown] (/usr/bin/x)", "2 _start (/bin/x)"]
     monkeypatch.delenv("DEBUGINFOD_URLS", raising=False)
-    assert "kvtop doctor" in found(leaf)[0].remedy
+    assert "kvtop doctor" in found(leaf)[0].hint
     monkeypatch.setenv("DEBUGINFOD_URLS", "https://debuginfod.example")
-    assert "are asked" in found(leaf)[0].remedy
+    assert "are asked" in found(leaf)[0].hint
 
 
 def test_why_a_stack_is_cut_off() -> None:
     cut = ["1 write (/lib/libc.so.6)", "2 work (/bin/x)", "7fff [unknown] ([unknown])"]
     (flaw,) = found(cut)
-    assert (flaw.kind, flaw.object) == (FlawKind.BROKEN, "x")
-    assert flaw.cause == "x keeps no frame pointers" and "dwarf" in flaw.remedy
+    assert (flaw.kind, flaw.object) == (StackIssueKind.TRUNCATED, "x")
+    assert flaw.cause == "x keeps no frame pointers" and "dwarf" in flaw.hint
     (flaw,) = found(cut, "dwarf")
-    assert "unwind tables" in flaw.cause and "--call-graph fp" in flaw.remedy
+    assert "unwind tables" in flaw.cause and "--call-graph fp" in flaw.hint
     (flaw,) = found(cut, "dwarf", True)
-    assert "buffer" in flaw.cause and "fflush" in flaw.remedy
+    assert "buffer" in flaw.cause and "fflush" in flaw.hint
 
 
 @pytest.mark.parametrize(
@@ -95,7 +99,7 @@ def test_why_a_stack_is_cut_off() -> None:
 def test_remedies_for_python_help_python(culprit: str, graph: str, cause: str, remedy: str) -> None:
     frame = "2 py::f:/app.py (/tmp/perf-7.map)" if culprit == "py" else f"2 g (/lib/{culprit})"
     (flaw,) = found(["1 work (/bin/x)", frame], graph)
-    assert flaw.cause.startswith(cause) and remedy in flaw.remedy
+    assert flaw.cause.startswith(cause) and remedy in flaw.hint
 
 
 @pytest.mark.parametrize(
@@ -104,15 +108,15 @@ def test_remedies_for_python_help_python(culprit: str, graph: str, cause: str, r
 )
 def test_code_of_a_program_with_a_dump_is_not_said_to_lack_a_map(frames: list[str]) -> None:
     for flaw in found(frames, "dwarf", True):
-        assert "buffer" in flaw.cause and "fflush" in flaw.remedy
+        assert "buffer" in flaw.cause and "fflush" in flaw.hint
 
 
 def test_no_stack_at_all() -> None:
     broken, unresolved = on_machine({}, lambda: found([]), user=NOBODY)
     assert broken.cause == unresolved.cause == "perf gave no stack"
-    assert "sudo" in broken.remedy
+    assert "sudo" in broken.hint
     # Root needs no more rights.
-    assert "sudo" not in found([])[0].remedy
+    assert "sudo" not in found([])[0].hint
 
 
 @pytest.mark.parametrize(
@@ -128,7 +132,7 @@ def test_names_that_found_no_room(frames: list[str], call_graph: str, jit_dumps:
     assert "no room" not in before.cause
     (flaw,) = on_machine(NO_ROOM, lambda: found(frames, call_graph, jit_dumps))
     assert flaw.cause == "/tmp has no room for the names of compiled functions"
-    assert "restart the program" in flaw.remedy
+    assert "restart the program" in flaw.hint
 
 
 def test_a_full_disk_is_not_blamed_for_code_that_is_in_a_file() -> None:
@@ -156,7 +160,7 @@ def test_hidden_kernel_names(
     frames = ["ffffffff81000000 [unknown] ([unknown])", "2 _start (/bin/x)"]
     files = {"/proc/sys/kernel/kptr_restrict": setting}
     (flaw,) = on_machine(files, lambda: found(frames), user)
-    assert cause in flaw.cause and remedy in flaw.remedy
+    assert cause in flaw.cause and remedy in flaw.hint
 
 
 def test_counts_add_up_and_are_bounded() -> None:
@@ -173,22 +177,22 @@ def test_counts_add_up_and_are_bounded() -> None:
 
 def test_a_program_has_the_name_by_which_it_was_started() -> None:
     counts = StackIssueCounts({"redis-check-rdb": "redis-server"})
-    counts.add(((FlawKind.UNRESOLVED, "redis-check-rdb"),), 1)
+    counts.add(((StackIssueKind.UNSYMBOLIZED_LEAF, "redis-check-rdb"),), 1)
     (flaw,) = counts.explained("dwarf")
     assert (flaw.object, flaw.cause) == ("redis-server", "redis-server has no symbols")
 
 
 def test_what_is_put_aside_counts_and_is_not_explained() -> None:
     counts = StackIssueCounts({})
-    counts.add(((FlawKind.BROKEN, "x"),), 5)
+    counts.add(((StackIssueKind.TRUNCATED, "x"),), 5)
     counts.archive()
-    counts.add(((FlawKind.BROKEN, "y"),), 2)
-    assert counts.total(FlawKind.BROKEN) == 7
+    counts.add(((StackIssueKind.TRUNCATED, "y"),), 2)
+    assert counts.total(StackIssueKind.TRUNCATED) == 7
     assert [(f.object, f.samples) for f in counts.explained("dwarf")] == [("y", 2)]
 
 
 def test_a_remedy_that_was_tried_is_not_told_again() -> None:
     counts = StackIssueCounts({})
-    counts.add(((FlawKind.BROKEN, "x"),), 5)
+    counts.add(((StackIssueKind.TRUNCATED, "x"),), 5)
     (flaw,) = counts.explained("fp", dwarf_fails=True)
-    assert flaw.cause == "x keeps no frame pointers" and "--eh-frame-hdr" in flaw.remedy
+    assert flaw.cause == "x keeps no frame pointers" and "--eh-frame-hdr" in flaw.hint

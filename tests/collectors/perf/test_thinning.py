@@ -44,14 +44,16 @@ async def test_half_of_the_samples_stand_for_all_cpu_time() -> None:
         )
         async with running(record, heard.events.append):
             await until(
-                lambda: any(stats.every > 1 for stats in of_kind(heard.events, PipelineStats))
+                lambda: any(
+                    stats.unwind_every > 1 for stats in of_kind(heard.events, PipelineStats)
+                )
             )
             began, ran = time.monotonic(), time.clock_gettime(clock)
             await until(lambda: len(samples_after(heard, began)) > 500)
             ended, ran = time.monotonic(), time.clock_gettime(clock) - ran
             await until(lambda: samples_after(heard, ended))
     first, *_, last = of_kind(heard.events, PipelineStats)
-    assert first.every == 1
+    assert first.unwind_every == 1
     taken = len(samples_after(heard, began)) - len(samples_after(heard, ended))
     assert taken / rate == pytest.approx(ran, rel=0.2)
     assert last.samples < len(heard.samples)

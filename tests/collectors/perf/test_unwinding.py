@@ -15,7 +15,7 @@ from kvtop.collectors.perf.record import PerfRecord
 from kvtop.collectors.perf.stack_quality import COPY_MORE, MORE_FRAMES, TRY_DWARF, max_stack_depth
 from kvtop.collectors.perf.unwinding import Unwinding
 from kvtop.collectors.targets.attach import comm_of
-from kvtop.events import Flaw, FlawKind, Marker, PipelineStats
+from kvtop.events import Marker, PipelineStats, StackIssue, StackIssueKind
 from kvtop.linux.procfs import EVERY_PID, started_since
 from tests.collectors.helpers import (
     Heard,
@@ -125,8 +125,8 @@ async def test_deep_stacks_are_said_to_be_cut_by_the_kernel(tmp_path: Path) -> N
 
         def reasons() -> list[str]:
             stats = [e for e in heard.events if isinstance(e, PipelineStats)]
-            told = [f for s in stats if s.call_graph == "fp" for f in s.flaws]
-            return [f"{flaw.cause}: {flaw.remedy}" for flaw in told]
+            told = [f for s in stats if s.call_graph == "fp" for f in s.stack_issues]
+            return [f"{flaw.cause}: {flaw.hint}" for flaw in told]
 
         async with running(record, heard.events.append):
             await until(reasons)
@@ -148,7 +148,7 @@ async def test_names_that_are_still_in_a_buffer_are_said_to_be_there_at_the_end_
             await until(lambda: record.forwarded > 100)
             record.finish()
             await until(lambda: not record.child_pids)
-        assert "still in a buffer" in of_kind(heard.events, PipelineStats)[-1].flaws[0].cause
+        assert "still in a buffer" in of_kind(heard.events, PipelineStats)[-1].stack_issues[0].cause
 
 
 @pytest.mark.e2e
@@ -163,13 +163,15 @@ async def test_frame_pointers_are_said_to_skip_who_calls_a_library(tmp_path: Pat
     with processes([str(program)]) as (process,):
         record = PerfRecord(heard.table, [process.pid], frequency=499, call_graph="fp")
 
-        def skipped() -> list[Flaw]:
+        def skipped() -> list[StackIssue]:
             stats = [e for e in heard.events if isinstance(e, PipelineStats)]
-            return [f for s in stats for f in s.flaws if f.kind is FlawKind.SKIPPED]
+            return [
+                f for s in stats for f in s.stack_issues if f.kind is StackIssueKind.MISSING_CALLER
+            ]
 
         async with running(record, heard.events.append):
             await until(skipped)
-    assert skipped()[0].object == "libplain.so" and skipped()[0].remedy == TRY_DWARF
+    assert skipped()[0].object == "libplain.so" and skipped()[0].hint == TRY_DWARF
 
 
 def build(*flags: str, text: str, to: Path) -> None:

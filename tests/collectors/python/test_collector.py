@@ -26,7 +26,7 @@ from kvtop.collectors.runtimes.python.py_spy import (
     record,
 )
 from kvtop.collectors.targets.attach import target_of
-from kvtop.events import CollectorStatus, Event, Health, SpiedBatch, StackSample
+from kvtop.events import CollectorStatus, Event, Health, RuntimeSampleBatch, StackSample
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.stacks import StackTable
 from kvtop.util.sanitize import safe_text
@@ -46,7 +46,7 @@ print(1, flush=True)
 
 
 def spied(events: list[Event]) -> list[StackSample]:
-    return [s for event in events if isinstance(event, SpiedBatch) for s in event.samples]
+    return [s for event in events if isinstance(event, RuntimeSampleBatch) for s in event.samples]
 
 
 @pytest.fixture
@@ -124,7 +124,7 @@ async def test_a_program_that_was_not_started_for_perf(program: subprocess.Popen
     table, events = StackTable(), list[Event]()
     spy = PySpy(table, [target_of(program.pid)])
     async with running(spy, events.append):
-        await until(lambda: any(isinstance(event, SpiedBatch) for event in events))
+        await until(lambda: any(isinstance(event, RuntimeSampleBatch) for event in events))
         samples = spied(events)
         names = {tuple(table.frame(f).symbol for f in table.frames(s.stack)) for s in samples}
         assert any(stack[-3:-1] == ("serve", "hash_keys") for stack in names)

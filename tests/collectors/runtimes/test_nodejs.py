@@ -10,7 +10,7 @@ import pytest
 
 from kvtop.collectors.runtimes.nodejs import NodeStacks
 from kvtop.collectors.runtimes.python.collector import PySpy
-from kvtop.events import WALL_CLOCK, Event, SpiedBatch
+from kvtop.events import WALL_CLOCK, Event, RuntimeSampleBatch
 from kvtop.profile.stacks import StackTable
 from kvtop.util.async_tasks import cancel
 from tests.collectors.helpers import processes, until
@@ -39,7 +39,7 @@ async def test_what_it_does(does: str, event: str, names: tuple[str, ...], tmp_p
     table, seen = StackTable(), set[tuple[str, ...]]()
 
     def keep(told: Event) -> None:
-        for one in told.samples if isinstance(told, SpiedBatch) else ():
+        for one in told.samples if isinstance(told, RuntimeSampleBatch) else ():
             frames = [table.frame(frame) for frame in table.frames(one.stack)]
             assert all(f.line == 4 for f in frames if f.symbol == does), "its line in app.js"
             if one.event == event:

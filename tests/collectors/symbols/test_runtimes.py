@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.events import Flaw, FlawKind
+from kvtop.events import StackIssue, StackIssueKind
 from kvtop.symbols.runtimes import runtime_of
 from tests.collectors.helpers import compiled, processes, until
 from tests.collectors.perf.test_stack_flaws import found
@@ -17,10 +17,10 @@ from tests.collectors.symbols.test_perf_map import tell
 PLAIN = ["2 _start (/bin/x)"]
 
 
-def flaw_of(pid: int, kind: FlawKind, call_graph: str = "fp") -> Flaw:
+def flaw_of(pid: int, kind: StackIssueKind, call_graph: str = "fp") -> StackIssue:
     """Of a stack that begins in compiled code without a name, and of one that ends there."""
     lines = [f"7f2a [unknown] (/tmp/perf-{pid}.map)"]
-    whole = kind is FlawKind.UNRESOLVED
+    whole = kind is StackIssueKind.UNSYMBOLIZED_LEAF
     return next(f for f in found(lines + PLAIN * whole, call_graph) if f.kind is kind)
 
 
@@ -38,38 +38,40 @@ async def test_the_compiler_is_named_with_its_own_remedy(
 ) -> None:
     with processes([str(compiled(tmp_path, "spin.c", name=file))]) as (program,):
         await until(lambda: runtime_of(program.pid))  # instead of what started it
-        flaw = flaw_of(program.pid, FlawKind.UNRESOLVED)
-        cut_off = flaw_of(program.pid, FlawKind.BROKEN)
-        unwound = flaw_of(program.pid, FlawKind.BROKEN, "dwarf,32768")
+        flaw = flaw_of(program.pid, StackIssueKind.UNSYMBOLIZED_LEAF)
+        cut_off = flaw_of(program.pid, StackIssueKind.TRUNCATED)
+        unwound = flaw_of(program.pid, StackIssueKind.TRUNCATED, "dwarf,32768")
     assert flaw.cause == f"compiled by {name} without a map"
     assert flaw.runtime == cut_off.runtime == name
-    assert remedy.format(pid=program.pid) in flaw.remedy
+    assert remedy.format(pid=program.pid) in flaw.hint
     # The last report comes when the program has ended.
-    assert flaw_of(program.pid, FlawKind.BROKEN, "fp") == cut_off
+    assert flaw_of(program.pid, StackIssueKind.TRUNCATED, "fp") == cut_off
     assert cut_off.cause == f"{name} keeps no frame pointers"
     assert unwound.cause == f"{name} has no unwind tables"
     # dwarf cannot help: such code has no tables to unwind by.
-    assert "dwarf" not in cut_off.remedy and "--call-graph fp" in unwound.remedy
-    assert ("PreserveFramePointer" in cut_off.remedy) == (name == "Java")
-    assert ("PreserveFramePointer" in unwound.remedy) == (name == "Java")
+    assert "dwarf" not in cut_off.hint and "--call-graph fp" in unwound.hint
+    assert ("PreserveFramePointer" in cut_off.hint) == (name == "Java")
+    assert ("PreserveFramePointer" in unwound.hint) == (name == "Java")
 
 
 async def test_java_that_has_written_its_map_writes_it_again(tmp_path: Path) -> None:
     with processes([str(compiled(tmp_path, "spin.c", name="libjvm.so"))]) as (program,):
         await until(lambda: runtime_of(program.pid))  # instead of what started it
         tell(program.pid, "")
-        flaw = flaw_of(program.pid, FlawKind.UNRESOLVED)
+        flaw = flaw_of(program.pid, StackIssueKind.UNSYMBOLIZED_LEAF)
     assert flaw.cause == "compiled by Java since it wrote its map"
-    assert flaw.remedy == f"run jcmd {program.pid} Compiler.perfmap again"
+    assert flaw.hint == f"run jcmd {program.pid} Compiler.perfmap again"
 
 
 def test_a_map_is_not_missed_where_there_is_one() -> None:
     with processes([sys.executable, "-c", "import time; time.sleep(100)"]) as (program,):
         tell(program.pid, "")
-        flaw = flaw_of(program.pid, FlawKind.UNRESOLVED)
+        flaw = flaw_of(program.pid, StackIssueKind.UNSYMBOLIZED_LEAF)
     assert flaw.cause == f"compiled code that /tmp/perf-{program.pid}.map does not name"
 
 
 def test_of_no_process_nothing_is_known() -> None:
     assert runtime_of(2**22 + 1) is None
-    assert re.search(r"node.*python.*Java", flaw_of(2**22 + 1, FlawKind.UNRESOLVED).remedy)
+    assert re.search(
+        r"node.*python.*Java", flaw_of(2**22 + 1, StackIssueKind.UNSYMBOLIZED_LEAF).hint
+    )

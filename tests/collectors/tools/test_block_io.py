@@ -16,7 +16,7 @@ from kvtop.collectors.perf.trace import GAP, TraceEvent
 from kvtop.collectors.trace.block_io import BlockIo, bucket_of, operation
 from kvtop.collectors.trace.tracepoints import parse_format
 from kvtop.events import Event
-from kvtop.events.trace import BlockRow, ToolReading
+from kvtop.events.trace import BlockRow, TraceReading
 from tests.collectors.helpers import SPIN, processes, running, until
 from tests.collectors.tools.test_tracepoints import RECORDED
 
@@ -140,7 +140,7 @@ async def test_writes_to_a_disk_are_seen_with_their_writer(tmp_path: Path, disk:
     events: list[Event] = []
 
     def seen() -> bool:
-        readings = [event for event in events if isinstance(event, ToolReading)]
+        readings = [event for event in events if isinstance(event, TraceReading)]
         own = [
             row
             for row in (readings[-1].rows if readings else ())

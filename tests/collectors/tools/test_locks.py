@@ -17,7 +17,7 @@ from kvtop.collectors.perf.substitute_files import SubstituteFiles
 from kvtop.collectors.trace.lock_waits import FUTEX, LockPoint, LockWaits, split_period
 from kvtop.collectors.trace.locks import Locks, futex_caller, kernel_caller, kernel_kind
 from kvtop.events import Event
-from kvtop.events.trace import LockRow, ToolReading
+from kvtop.events.trace import LockRow, TraceReading
 from kvtop.profile.frames import Frame, make_frame
 from kvtop.profile.stacks import StackTable
 from tests.collectors.helpers import processes, running, until
@@ -142,7 +142,7 @@ async def test_a_lock_that_is_held_for_long_is_waited_for() -> None:
     events: list[Event] = []
 
     def longest() -> float:
-        readings = [event for event in events if isinstance(event, ToolReading)]
+        readings = [event for event in events if isinstance(event, TraceReading)]
         found = [
             row.waits.longest or 0.0
             for row in (readings[-1].rows if readings else ())

@@ -112,7 +112,7 @@ async def test_what_was_recorded_is_what_the_kernel_summed_up() -> None:
         def both() -> dict[int, tuple[float, float]]:
             recorded = collector._delays.sums()
             return {
-                row.tid: (recorded[row.tid].total / 1e9, row.waited)
+                row.tid: (recorded[row.tid].total / 1e9, row.wait_seconds)
                 for row in collector.rows()
                 if row.tid in recorded
             }

@@ -19,7 +19,7 @@ from kvtop.collectors.perf.trace import GAP, TraceEvent
 from kvtop.collectors.trace.syscalls import OpenFiles, Syscalls, error_name
 from kvtop.collectors.trace.tracepoints import Field, TracepointFormat
 from kvtop.events import Event
-from kvtop.events.trace import SyscallRow, ToolReading
+from kvtop.events.trace import SyscallRow, TraceReading
 from kvtop.linux.syscall_names import names
 from tests.collectors.helpers import order, processes, running, until
 
@@ -149,7 +149,7 @@ async def test_every_call_of_a_known_program_is_counted(tmp_path: Path) -> None:
         collector = Syscalls([program.pid])
 
         def told() -> dict[tuple[str, str], SyscallRow]:
-            readings = [event for event in events if isinstance(event, ToolReading)]
+            readings = [event for event in events if isinstance(event, TraceReading)]
             if not readings:
                 return {}
             found = [row for row in readings[-1].rows if isinstance(row, SyscallRow)]

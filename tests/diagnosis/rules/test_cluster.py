@@ -11,11 +11,11 @@ from kvtop.diagnosis.model import Severity
 from kvtop.diagnosis.rules.cluster import NewLeader, NodeDown, NoQuorum, Overloaded, SlowRequests
 from kvtop.diagnosis.rules.cpu import CpuHotspot
 from kvtop.diagnosis.thresholds import Evaluation
-from kvtop.events import HoldKind, Marker, MarkerKind, NodeState, NodeStatus, Role, StressStats
+from kvtop.events import Marker, MarkerKind, NodeState, NodeStatus, Role, StallCause, StressStats
 from kvtop.profile.scope import Scope, TimeRange
 from tests.diagnosis.scenario import SCOPE, SECONDS, Scenario, cpu_bound
 from tests.diagnosis.stacks import app
-from tests.made_up.cluster import FakeCluster
+from tests.factories.cluster import FakeCluster
 
 
 def busy_cluster() -> Scenario:
@@ -33,7 +33,7 @@ def stop(scenario: Scenario, *names: str) -> Scenario:
 
 
 def reported(cluster: FakeCluster) -> list[tuple[str, Severity]]:
-    findings = Diagnoser(cluster.store).diagnosis(SCOPE).findings
+    findings = Diagnoser(cluster.state).diagnosis(SCOPE).findings
     return [(finding.rule_id, finding.severity) for finding in findings]
 
 
@@ -43,7 +43,7 @@ def test_a_node_that_is_down_outranks_a_hot_function() -> None:
 
 def test_a_lost_quorum_is_shown_at_once_and_replaces_the_findings_about_nodes() -> None:
     scenario = busy_cluster()
-    diagnoser = Diagnoser(scenario.store)
+    diagnoser = Diagnoser(scenario.state)
     breakdown = diagnoser.diagnosis(SCOPE).breakdown
 
     stop(scenario, "a", "b")
@@ -80,7 +80,7 @@ def test_an_election_is_reported_for_ten_seconds(seconds: int, expected: bool) -
 
 def test_an_undone_fault_takes_the_cached_findings_of_its_time_with_it() -> None:
     scenario = busy_cluster()
-    diagnoser = Diagnoser(scenario.store)
+    diagnoser = Diagnoser(scenario.state)
     assert diagnoser.diagnosis(SCOPE).findings
 
     scenario.event(Marker(SECONDS, MarkerKind.DISK_RESTORED, "a disk restored", "a"))
@@ -98,8 +98,8 @@ def test_a_hot_function_is_a_problem_only_if_the_stress_clients_suffer(
     assert scenario.rule_ids == rule_ids
 
 
-@pytest.mark.parametrize(("cause", "cost"), [(HoldKind.FDATASYNC, 0.8), (HoldKind.QUEUE, 1.8)])
-def test_slow_requests_cost_their_share_and_a_queue_leads(cause: HoldKind, cost: float) -> None:
+@pytest.mark.parametrize(("cause", "cost"), [(StallCause.FDATASYNC, 0.8), (StallCause.QUEUE, 1.8)])
+def test_slow_requests_cost_their_share_and_a_queue_leads(cause: StallCause, cost: float) -> None:
     explanation = Explanation(DiskBoundWrites(0.8), cause, "node2", 0.8)
     evidence = SlowRequests.detect(explanation, Evaluation(SlowRequests.id))
     assert evidence is not None and evidence.cost == cost

@@ -20,9 +20,9 @@ from kvtop.diagnosis.rules.cpu import (
     UnoptimizedBuild,
 )
 from kvtop.events import (
-    Flaw,
-    FlawKind,
     PipelineStats,
+    StackIssue,
+    StackIssueKind,
 )
 from kvtop.symbols.runtimes import RUNTIMES
 from tests.diagnosis.scenario import (
@@ -44,7 +44,7 @@ JIT_CODE = "[unknown] /tmp/perf-7.map"
 
 
 def unbuffered(calls: int = 500_000, size: float = 1, kernel: float = 0.5) -> Scenario:
-    scenario = cpu_bound(kernel=kernel, io_calls=calls, io_bytes=round(calls * size))
+    scenario = cpu_bound(kernel=kernel, io_calls=calls, io_total_bytes=round(calls * size))
     return scenario.cpu_samples(900, *NATIVE_READ)
 
 
@@ -175,7 +175,9 @@ def test_jit_symbols_matter_if_half_of_the_samples_need_them(
 
 
 def test_a_runtime_with_truncated_stacks_is_known_from_the_stack_quality_report() -> None:
-    issue = Flaw(FlawKind.UNRESOLVED, f"perf-{PID}.map", 900, "", "", runtime="Java")
+    issue = StackIssue(
+        StackIssueKind.UNSYMBOLIZED_LEAF, f"perf-{PID}.map", 900, "", "", runtime="Java"
+    )
     scenario = cpu_bound().cpu_samples(900, f"[unknown] perf-{PID}.map")
     scenario.event(PipelineStats(1.0, 900, 0, 0, 900, 0.0, "cpu-clock", 99, "fp", (issue,)))
     assert scenario.first.evidence == JitSymbolsMissing(RUNTIMES["libjvm.so"], str(PID))

@@ -21,7 +21,7 @@ from kvtop.diagnosis.rules.network import (
     UpstreamWait,
 )
 from kvtop.events import (
-    Doing,
+    WaitChannel,
 )
 from tests.diagnosis.scenario import (
     IN_EPOLL,
@@ -44,7 +44,7 @@ from tests.diagnosis.stacks import (
 
 def test_a_sleep_in_a_library_names_the_outermost_and_innermost_call() -> None:
     backoff = package("Retry._sleep_backoff", "urllib3/util/retry.py")
-    scenario = blocked(Doing.SLEEP, HTTP_POST, backoff)
+    scenario = blocked(WaitChannel.SLEEP, HTTP_POST, backoff)
     calls = scenario.context.calls
     assert scenario.rule_ids == [SleepWait.id]
     assert calls.entry_points == ("requests.Session.post",)
@@ -52,25 +52,29 @@ def test_a_sleep_in_a_library_names_the_outermost_and_innermost_call() -> None:
 
 
 def test_an_idle_loop_with_slow_clients_waits_for_a_task() -> None:
-    scenario = Scenario().process({**IN_EPOLL, Doing.MUTEX: 1}, requests=5, **SLOW_CLIENTS)
+    scenario = Scenario().process(
+        {**IN_EPOLL, WaitChannel.MUTEX: 1}, packets_received=5, **SLOW_CLIENTS
+    )
     assert scenario.cpu_samples(9).rule_ids == [TaskWait.id]
 
 
 def test_a_server_that_reads_from_one_client_while_others_queue() -> None:
-    scenario = Scenario().process({Doing.OTHER: 20}, queue_looks=5, queue_full=3, requests=2)
+    scenario = Scenario().process(
+        {WaitChannel.OTHER: 20}, polls=5, polls_with_backlog=3, packets_received=2
+    )
     assert scenario.rule_ids == [SlowClientBlocksServer.id]
 
 
 def test_delays_in_nginx_are_not_mistaken_for_long_polling() -> None:
     scenario = Scenario().process(
-        IN_EPOLL, requests=5, **SLOW_CLIENTS, asked_at_once=14, label="nginx"
+        IN_EPOLL, packets_received=5, **SLOW_CLIENTS, back_to_back_clients=14, label="nginx"
     )
     assert scenario.rule_ids == [NginxDelay.id]
 
 
 @pytest.mark.parametrize("fields", [SLOW_CLIENTS, SERVER], ids=["clients wait", "nobody waits yet"])
 def test_a_blocking_call_stalls_the_event_loop(fields: dict[str, Any]) -> None:
-    scenario = Scenario().process({Doing.PEER: 14, Doing.EVENTS: 6}, cpu=0.05, **fields)
+    scenario = Scenario().process({WaitChannel.PEER: 14, WaitChannel.EVENTS: 6}, cpu=0.05, **fields)
     scenario.wall_samples(700, *EVENT_LOOP, app("handle", 8), app("charge_card", 4))
     [finding] = scenario.wall_samples(300, *EVENT_LOOP, SELECT).diagnose().findings
     assert finding.evidence == EventLoopBlocked(pytest.approx(0.665))
@@ -78,7 +82,7 @@ def test_a_blocking_call_stalls_the_event_loop(fields: dict[str, Any]) -> None:
 
 
 def test_a_wait_for_a_child_process_stalls_the_event_loop() -> None:
-    scenario = Scenario().process({Doing.CHILD: 20})
+    scenario = Scenario().process({WaitChannel.CHILD: 20})
     scenario.wall_samples(9, *EVENT_LOOP, app("save", 4), COMMUNICATE)
     assert scenario.rule_ids == [EventLoopBlocked.id]
     assert scenario.context.wait == Wait(State.CHILD)
@@ -91,7 +95,9 @@ def test_gevent_is_an_event_loop() -> None:
 
 
 def test_a_blocked_event_loop_is_reported_with_its_cause() -> None:
-    scenario = Scenario().process({Doing.SYNC: 20}).wall_samples(9, *EVENT_LOOP, app("save", 4))
+    scenario = (
+        Scenario().process({WaitChannel.SYNC: 20}).wall_samples(9, *EVENT_LOOP, app("save", 4))
+    )
     assert (scenario.detection.evidence.id, scenario.detection.cause) == (
         EventLoopBlocked.id,
         FsyncWait(),
@@ -99,17 +105,17 @@ def test_a_blocked_event_loop_is_reported_with_its_cause() -> None:
 
 
 def test_low_concurrency_is_an_effect_of_a_blocked_event_loop_and_not_its_cause() -> None:
-    scenario = Scenario().process(READING, **SLOW_CLIENTS, upstream="10.0.0.5:80", asked=1)
+    scenario = Scenario().process(READING, **SLOW_CLIENTS, upstream="10.0.0.5:80", pending_calls=1)
     detection = scenario.wall_samples(9, *EVENT_LOOP, app("sell", 4)).detection
     assert (detection.evidence.id, detection.cause) == (EventLoopBlocked.id, None)
 
 
 def test_a_blocking_call_in_an_ordinary_thread_stalls_no_event_loop() -> None:
-    assert not blocked(Doing.PEER).matches(EventLoopBlocked)
+    assert not blocked(WaitChannel.PEER).matches(EventLoopBlocked)
 
 
 def test_busy_workers_are_counted_with_their_queue() -> None:
-    evidence = blocked(Doing.PEER, threads=3, **SLOW_CLIENTS).first.evidence
+    evidence = blocked(WaitChannel.PEER, threads=3, **SLOW_CLIENTS).first.evidence
     assert evidence == WorkersBusy(workers=3, queued_requests=11)
 
 
@@ -121,19 +127,20 @@ def test_the_worker_of_a_job_queue_is_assumed_to_have_a_backlog() -> None:
 
 
 def test_a_server_that_reads_every_request_at_once_has_free_workers() -> None:
-    scenario = Scenario().process(READING, **SLOW_CLIENTS | {"clients": 1})
+    scenario = Scenario().process(READING, **SLOW_CLIENTS | {"slow_clients": 1})
     assert not scenario.wall_samples(90, CELERY_WORKER, app("sell"), HTTP_POST).matches(WorkersBusy)
 
 
 @pytest.mark.parametrize(("cpu", "expected"), [(0.19, True), (0.21, False)])
 def test_busy_workers_must_be_blocked_most_of_the_time(cpu: float, expected: bool) -> None:
-    assert blocked(Doing.PEER, cpu=cpu, **SLOW_CLIENTS).matches(WorkersBusy) is expected
+    assert blocked(WaitChannel.PEER, cpu=cpu, **SLOW_CLIENTS).matches(WorkersBusy) is expected
 
 
 @pytest.mark.parametrize(("clients", "expected"), [(3, True), (2, False)])
 def test_a_queue_for_one_worker_needs_two_more_requests(clients: int, expected: bool) -> None:
     assert (
-        blocked(Doing.PEER, **SLOW_CLIENTS | {"clients": clients}).matches(WorkersBusy) is expected
+        blocked(WaitChannel.PEER, **SLOW_CLIENTS | {"slow_clients": clients}).matches(WorkersBusy)
+        is expected
     )
 
 
@@ -141,7 +148,7 @@ def test_a_queue_for_one_worker_needs_two_more_requests(clients: int, expected: 
 def test_a_queue_for_a_large_pool_needs_half_as_many_requests_again(
     clients: int, expected: bool
 ) -> None:
-    scenario = blocked(Doing.PEER, threads=8, **SLOW_CLIENTS | {"clients": clients})
+    scenario = blocked(WaitChannel.PEER, threads=8, **SLOW_CLIENTS | {"slow_clients": clients})
     assert scenario.matches(WorkersBusy) is expected
 
 
@@ -149,6 +156,11 @@ def test_a_queue_for_a_large_pool_needs_half_as_many_requests_again(
 def test_unread_requests_show_a_backlog_if_most_polls_find_some(
     unread: int, expected: bool
 ) -> None:
-    fields = SLOW_CLIENTS | {"clients": 1, "queue_looks": 100, "queue_full": unread, "requests": 12}
+    fields = SLOW_CLIENTS | {
+        "slow_clients": 1,
+        "polls": 100,
+        "polls_with_backlog": unread,
+        "packets_received": 12,
+    }
     evidence = WorkersBusy(workers=1, queued_requests=0) if expected else UpstreamWait()
-    assert blocked(Doing.PEER, **fields).first.evidence == evidence
+    assert blocked(WaitChannel.PEER, **fields).first.evidence == evidence

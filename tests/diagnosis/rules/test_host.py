@@ -12,9 +12,9 @@ from kvtop.diagnosis.rules.base import (
 from kvtop.diagnosis.rules.disk import FsyncWait
 from kvtop.diagnosis.rules.host import CpuSteal, HostCpuSaturated, PacketLoss, Swapping
 from kvtop.events import (
-    Doing,
     MachineActivity,
     ThreadActivity,
+    WaitChannel,
 )
 from tests.diagnosis.scenario import (
     RUNNING,
@@ -27,13 +27,15 @@ from tests.diagnosis.stacks import (
 
 def starved(busy: float = 2.0, cpu: float = 0.3, runnable: float = 0.7, **host: Any) -> Scenario:
     """Return a runnable program on a host with ``busy`` of two CPUs in use."""
-    return Scenario(busy=busy, **host).process(RUNNING, cpu=cpu, runnable=runnable)
+    return Scenario(busy_cores=busy, **host).process(RUNNING, cpu=cpu, runnable=runnable)
 
 
 def client(cpu: float = 0.9, **host: Any) -> Scenario:
     """Return a program that uses the CPU and the network."""
-    scenario = Scenario(**{"busy": 2.0, "packets": 90.0, **host})
-    return scenario.process({Doing.RUNNING: 1, Doing.SLEEP: 19}, cpu=cpu, questions=9)
+    scenario = Scenario(**{"busy_cores": 2.0, "segment_rate": 90.0, **host})
+    return scenario.process(
+        {WaitChannel.RUNNING: 1, WaitChannel.SLEEP: 19}, cpu=cpu, packets_sent=9
+    )
 
 
 def test_saturation_reports_the_run_queue_delay() -> None:
@@ -47,7 +49,9 @@ def test_saturation_needs_all_cpus_to_be_busy(busy: float, expected: bool) -> No
 
 @pytest.mark.parametrize(("children_cpu", "expected"), [(0.69, True), (0.71, False)])
 def test_the_programs_own_children_are_not_neighbors(children_cpu: float, expected: bool) -> None:
-    scenario = Scenario(busy=2.0).process(RUNNING, cpu=0.3, runnable=0.7, children_cpu=children_cpu)
+    scenario = Scenario(busy_cores=2.0).process(
+        RUNNING, cpu=0.3, runnable=0.7, child_processes_cpu_seconds=children_cpu
+    )
     assert scenario.rule_ids == ([HostCpuSaturated.id] if expected else [])
 
 
@@ -58,60 +62,64 @@ def test_saturation_needs_a_long_run_queue_delay(runnable: float, expected: bool
 
 @pytest.mark.parametrize(("cores", "expected"), [(0.42, True), (0.38, False)])
 def test_only_a_large_neighbor_is_named(cores: float, expected: bool) -> None:
-    evidence = starved(other="mysqld", other_busy=cores).evidence(HostCpuSaturated)
+    evidence = starved(top_program="mysqld", top_program_cores=cores).evidence(HostCpuSaturated)
     assert evidence is not None and evidence.neighbor == ("mysqld" if expected else "")
 
 
 def test_a_neighbors_share_leaves_out_the_time_before_it_was_looked_for() -> None:
-    scenario = starved(other="mysqld", other_busy=0.9)
-    scenario.store.activity.machine.appendleft(MachineActivity(0.5, 15.0, 2.0, 2))
+    scenario = starved(top_program="mysqld", top_program_cores=0.9)
+    scenario.state.activity.machine.appendleft(MachineActivity(0.5, 15.0, 2.0, 2))
     assert scenario.first.evidence == HostCpuSaturated(
         pytest.approx(0.7), "mysqld", pytest.approx(0.45)
     )
 
 
 def test_the_delay_of_short_lived_threads_is_not_saturation() -> None:
-    short_lived = ThreadActivity(0, "others", 0.01, 0.09, 9, ((Doing.RUNNING, 2),), 0.1)
-    scenario = Scenario(busy=2.0).process(RUNNING, cpu=0.9, more_threads=(short_lived,))
+    short_lived = ThreadActivity(0, "others", 0.01, 0.09, 9, ((WaitChannel.RUNNING, 2),), 0.1)
+    scenario = Scenario(busy_cores=2.0).process(RUNNING, cpu=0.9, more_threads=(short_lived,))
     assert not scenario.cpu_samples(900, app("build_csv")).matches(HostCpuSaturated)
 
 
 @pytest.mark.parametrize(("stolen", "expected"), [(0.21, True), (0.19, False)])
 def test_steal_must_be_a_tenth_of_the_cpu_time(stolen: float, expected: bool) -> None:
-    evidence = client(stolen=stolen).evidence(CpuSteal)
+    evidence = client(steal_cores=stolen).evidence(CpuSteal)
     assert evidence == (CpuSteal(pytest.approx(stolen / 2)) if expected else None)
 
 
 @pytest.mark.parametrize(("stolen", "expected"), [(0.11, True), (0.09, False)])
 def test_steal_on_an_idle_host_is_noise(stolen: float, expected: bool) -> None:
-    assert client(busy=0.2, stolen=stolen).matches(CpuSteal) is expected
+    assert client(busy_cores=0.2, steal_cores=stolen).matches(CpuSteal) is expected
 
 
 @pytest.mark.parametrize(("cpu", "expected"), [(0.31, True), (0.29, False)])
 def test_steal_matters_only_to_a_program_that_computes(cpu: float, expected: bool) -> None:
-    assert client(cpu, stolen=0.8).matches(CpuSteal) is expected
+    assert client(cpu, steal_cores=0.8).matches(CpuSteal) is expected
 
 
 @pytest.mark.parametrize(("pages", "expected"), [(100, True), (99, False)])
 def test_swapping_needs_a_minimum_rate(pages: int, expected: bool) -> None:
-    assert client(swapped=pages).evidence(Swapping) == (Swapping(pages) if expected else None)
+    assert client(swap_in_rate=pages).evidence(Swapping) == (Swapping(pages) if expected else None)
 
 
 @pytest.mark.parametrize(("retransmits", "expected"), [(3.0, True), (2.9, False)])
 def test_packet_loss_needs_a_minimum_rate(retransmits: float, expected: bool) -> None:
-    assert client(resent=retransmits).matches(PacketLoss) is expected
+    assert client(retransmit_rate=retransmits).matches(PacketLoss) is expected
 
 
 @pytest.mark.parametrize(("segments", "expected"), [(590, True), (610, False)])
 def test_packet_loss_needs_a_minimum_share(segments: int, expected: bool) -> None:
-    evidence = client(resent=12, packets=segments).evidence(PacketLoss)
+    evidence = client(retransmit_rate=12, segment_rate=segments).evidence(PacketLoss)
     assert evidence == (PacketLoss(12, 12 / segments) if expected else None)
 
 
 @pytest.mark.parametrize(("cpu", "expected"), [(0.9, True), (0.02, False)])
 @pytest.mark.parametrize(
     ("rule", "host"),
-    [(CpuSteal, {"stolen": 0.8}), (Swapping, {"swapped": 2836}), (PacketLoss, {"resent": 12})],
+    [
+        (CpuSteal, {"steal_cores": 0.8}),
+        (Swapping, {"swap_in_rate": 2836}),
+        (PacketLoss, {"retransmit_rate": 12}),
+    ],
 )
 def test_the_host_is_blamed_only_if_somebody_waits_for_the_program(
     rule: type[Rule], host: dict[str, float], cpu: float, expected: bool
@@ -120,5 +128,7 @@ def test_the_host_is_blamed_only_if_somebody_waits_for_the_program(
 
 
 def test_a_disk_bound_program_needs_neither_cpus_nor_the_network() -> None:
-    scenario = Scenario(packets=90, resent=12, stolen=0.3).process({Doing.SYNC: 20}, cpu=0.05)
+    scenario = Scenario(segment_rate=90, retransmit_rate=12, steal_cores=0.3).process(
+        {WaitChannel.SYNC: 20}, cpu=0.05
+    )
     assert scenario.wall_samples(900, app("sell", 4)).rule_ids == [FsyncWait.id]

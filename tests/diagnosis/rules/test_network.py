@@ -30,7 +30,7 @@ from kvtop.diagnosis.rules.network import (
     UpstreamWait,
 )
 from kvtop.events import (
-    Doing,
+    WaitChannel,
 )
 from tests.diagnosis.scenario import (
     CALLS_UPSTREAM,
@@ -55,7 +55,7 @@ from tests.diagnosis.stacks import (
 
 
 def test_a_wait_for_a_server_names_the_server_and_the_call() -> None:
-    scenario = blocked(Doing.PEER, HTTP_POST)
+    scenario = blocked(WaitChannel.PEER, HTTP_POST)
     assert scenario.rule_ids == [UpstreamWait.id]
     assert scenario.context.wait == Wait(State.ANSWER, PEER)
     assert scenario.context.calls == Calls(("requests.Session.post",))
@@ -63,38 +63,40 @@ def test_a_wait_for_a_server_names_the_server_and_the_call() -> None:
 
 @pytest.mark.parametrize(("delayed_polls", "expected"), [(10, True), (9, False)])
 def test_nagle_must_delay_half_of_the_requests(delayed_polls: int, expected: bool) -> None:
-    scenario = blocked(Doing.PEER, held_back=delayed_polls)
+    scenario = blocked(WaitChannel.PEER, nagle_delays=delayed_polls)
     assert (scenario.first.rule_id == NagleOnRequests.id) is expected
 
 
 def test_a_wait_for_port_53_is_slow_dns() -> None:
-    assert blocked(Doing.PEER, peer="10.0.0.2:53").first.evidence == SlowDns("10.0.0.2:53")
+    assert blocked(WaitChannel.PEER, peer="10.0.0.2:53").first.evidence == SlowDns("10.0.0.2:53")
 
 
 def test_a_worker_that_goes_on_after_timeouts_is_held_up_by_them() -> None:
-    scenario = blocked(Doing.PEER, HTTP_POST, cpu=0, unanswered=PEER, fetched=99)
+    scenario = blocked(
+        WaitChannel.PEER, HTTP_POST, cpu=0, unresponsive_server=PEER, bytes_received=99
+    )
     assert scenario.first.evidence == UpstreamTimeout(PEER, cannot_connect=False)
 
 
 def test_a_server_that_accepts_no_connection() -> None:
-    scenario = blocked(Doing.PEER, DB_CONNECT, unanswered=PEER, cannot_connect=True)
+    scenario = blocked(WaitChannel.PEER, DB_CONNECT, unresponsive_server=PEER, cannot_connect=True)
     assert scenario.first.evidence == UpstreamTimeout(PEER, cannot_connect=True)
 
 
 @pytest.mark.parametrize(("timeouts", "expected"), [(2, True), (1, False)])
 def test_a_single_timeout_is_not_reported(timeouts: int, expected: bool) -> None:
-    scenario = Scenario().process(READING, cpu=0.05, unanswered=PEER, until=timeouts)
+    scenario = Scenario().process(READING, cpu=0.05, unresponsive_server=PEER, until=timeouts)
     scenario.process(READING, cpu=0.05, since=timeouts).wall_samples(90, app("sell"), HTTP_POST)
     assert scenario.matches(UpstreamTimeout) is expected
 
 
 def test_n_plus_one_counts_calls_per_request() -> None:
     evidence = NPlusOneQueries(UPSTREAM, "", 40, True, connection_limit=0, reconnects=False)
-    assert proxy(requests=5, questions=200).first.evidence == evidence
+    assert proxy(packets_received=5, packets_sent=200).first.evidence == evidence
 
 
 def test_n_plus_one_counts_calls_per_second_in_a_batch_job() -> None:
-    scenario = blocked(Doing.PEER, **CALLS_UPSTREAM, questions=300, query="select 1")
+    scenario = blocked(WaitChannel.PEER, **CALLS_UPSTREAM, packets_sent=300, query="select 1")
     evidence = NPlusOneQueries(
         UPSTREAM, "select 1", 300, False, connection_limit=0, reconnects=False
     )
@@ -103,26 +105,29 @@ def test_n_plus_one_counts_calls_per_second_in_a_batch_job() -> None:
 
 @pytest.mark.parametrize(("calls", "expected"), [(50, True), (49, False)])
 def test_n_plus_one_needs_ten_calls_per_request(calls: int, expected: bool) -> None:
-    assert proxy(requests=5, questions=calls).matches(NPlusOneQueries) is expected
+    assert proxy(packets_received=5, packets_sent=calls).matches(NPlusOneQueries) is expected
 
 
 @pytest.mark.parametrize(("calls", "expected"), [(100, True), (99, False)])
 def test_n_plus_one_needs_a_high_rate_in_a_batch_job(calls: int, expected: bool) -> None:
     assert (
-        blocked(Doing.PEER, **CALLS_UPSTREAM, questions=calls).matches(NPlusOneQueries) is expected
+        blocked(WaitChannel.PEER, **CALLS_UPSTREAM, packets_sent=calls).matches(NPlusOneQueries)
+        is expected
     )
 
 
 @pytest.mark.parametrize(("calls", "expected"), [(310, True), (290, False)])
 def test_a_few_calls_do_not_explain_much_cpu_time(calls: int, expected: bool) -> None:
-    scenario = cpu_bound(0.9, **SLOW_CLIENTS, **CALLS_UPSTREAM, requests=2, questions=calls)
+    scenario = cpu_bound(
+        0.9, **SLOW_CLIENTS, **CALLS_UPSTREAM, packets_received=2, packets_sent=calls
+    )
     assert (scenario.cpu_samples(900, app("draw")).first.rule_id == NPlusOneQueries.id) is expected
 
 
 @pytest.mark.parametrize(("seconds", "expected"), [(5, True), (4, False)])
 def test_upstream_calls_must_be_seen_in_several_intervals(seconds: int, expected: bool) -> None:
-    scenario = proxy(requests=5, questions=200, until=seconds)
-    scenario.process(IN_EPOLL, **SLOW_CLIENTS, requests=5, questions=200, since=seconds)
+    scenario = proxy(packets_received=5, packets_sent=200, until=seconds)
+    scenario.process(IN_EPOLL, **SLOW_CLIENTS, packets_received=5, packets_sent=200, since=seconds)
     scenario.wall_samples(90, app("sell"), HTTP_POST).process(READING, pid=9, cpu=0.05)
     assert scenario.matches(NPlusOneQueries) is expected
 
@@ -134,12 +139,14 @@ def test_an_event_loop_is_limited_by_its_pool_if_that_is_mostly_full(
     calls: dict[str, Any] = {
         **SLOW_CLIENTS,
         "upstream": UPSTREAM,
-        "asked": 9,
-        "requests": 5,
-        "questions": 100,
+        "pending_calls": 9,
+        "packets_received": 5,
+        "packets_sent": 100,
     }
     scenario = Scenario().process(IN_EPOLL, **calls, until=seconds)
-    evidence = scenario.process(IN_EPOLL, **calls | {"clients": 9}, since=seconds).first.evidence
+    evidence = scenario.process(
+        IN_EPOLL, **calls | {"slow_clients": 9}, since=seconds
+    ).first.evidence
     assert isinstance(evidence, NPlusOneQueries)
     assert (evidence.calls, evidence.connection_limit) == (20, 9 if expected else 0)
 
@@ -149,19 +156,21 @@ def test_calls_reconnect_if_most_of_them_open_a_connection(
     connections: int, expected: bool
 ) -> None:
     scenario = blocked(
-        Doing.PEER,
+        WaitChannel.PEER,
         cpu=0.2,
         **SLOW_CLIENTS,
         **CALLS_UPSTREAM,
-        requests=5,
-        questions=40,
-        connected=connections,
+        packets_received=5,
+        packets_sent=40,
+        new_connections=connections,
     )
     assert scenario.first.evidence == SequentialCalls(UPSTREAM, "", 8, True, 0, reconnects=expected)
 
 
 def test_another_processs_calls_do_not_explain_a_wait() -> None:
-    scenario = Scenario().process(READING).process(IN_EPOLL, pid=9, questions=300, **CALLS_UPSTREAM)
+    scenario = (
+        Scenario().process(READING).process(IN_EPOLL, pid=9, packets_sent=300, **CALLS_UPSTREAM)
+    )
     scenario.wall_samples(90, CELERY_WORKER, app("sell", 4), HTTP_POST)
     scenario.wall_samples(90, CELERY_WORKER, pid=9)
     assert scenario.first.rule_id == WorkersBusy.id
@@ -170,24 +179,29 @@ def test_another_processs_calls_do_not_explain_a_wait() -> None:
 
 @pytest.mark.parametrize(("calls", "expected"), [(20, True), (19, False)])
 def test_sequential_calls_need_four_per_request(calls: int, expected: bool) -> None:
-    assert (proxy(requests=5, questions=calls).first.rule_id == SequentialCalls.id) is expected
+    assert (
+        proxy(packets_received=5, packets_sent=calls).first.rule_id == SequentialCalls.id
+    ) is expected
 
 
 @pytest.mark.parametrize(("calls", "expected"), [(40, True), (39, False)])
 def test_sequential_calls_need_a_high_rate_if_requests_are_not_counted(
     calls: int, expected: bool
 ) -> None:
-    assert proxy(questions=calls).matches(SequentialCalls) is expected
+    assert proxy(packets_sent=calls).matches(SequentialCalls) is expected
 
 
 @pytest.mark.parametrize(("in_flight", "expected"), [(14, True), (15, False)])
 def test_more_calls_than_clients_are_not_sequential(in_flight: int, expected: bool) -> None:
-    assert proxy(requests=5, questions=40, asked=in_flight).matches(SequentialCalls) is expected
+    assert (
+        proxy(packets_received=5, packets_sent=40, pending_calls=in_flight).matches(SequentialCalls)
+        is expected
+    )
 
 
 @pytest.mark.parametrize(("size", "expected"), [(1_010_000, True), (990_000, False)])
 def test_a_large_result_has_a_megabyte_per_request(size: int, expected: bool) -> None:
-    scenario = cpu_bound(requests=2, fetched=2 * size, query="select 1").cpu_samples(
+    scenario = cpu_bound(packets_received=2, bytes_received=2 * size, query="select 1").cpu_samples(
         900, *NATIVE_READ
     )
     assert scenario.first.evidence == (
@@ -198,7 +212,7 @@ def test_a_large_result_has_a_megabyte_per_request(size: int, expected: bool) ->
 @pytest.mark.parametrize(("cpu", "expected"), [(0.71, True), (0.69, False)])
 def test_a_busy_upstream_server_computes_most_of_the_time(cpu: float, expected: bool) -> None:
     evidence = BusyUpstream(PEER, cpu) if expected else UpstreamWait()
-    assert blocked(Doing.PEER, peer_ran=cpu).first.evidence == evidence
+    assert blocked(WaitChannel.PEER, peer_cpu_seconds=cpu).first.evidence == evidence
 
 
 @pytest.mark.parametrize(("share", "expected"), [(0.031, True), (0.029, False)])
@@ -220,7 +234,7 @@ def test_connections_are_refused_if_resets_are_sampled(resets: int, expected: bo
 def test_a_wait_in_connect_is_churn_if_connections_are_opened_often(
     rate: float, expected: bool
 ) -> None:
-    finding = blocked(Doing.PEER, DB_CONNECT, connected=rate).first
+    finding = blocked(WaitChannel.PEER, DB_CONNECT, new_connections=rate).first
     assert finding.rule_id == (ConnectionChurn.id if expected else UpstreamWait.id)
     assert finding.kind is Kind.NETWORK
 
@@ -231,29 +245,35 @@ def test_cpu_time_in_connect_is_churn_at_any_rate() -> None:
 
 
 def test_too_few_connections_counts_calls_and_clients() -> None:
-    assert proxy(asked=2).first.evidence == TooFewConnections(concurrency=2, waiting_clients=14)
+    assert proxy(pending_calls=2).first.evidence == TooFewConnections(
+        concurrency=2, waiting_clients=14
+    )
 
 
 @pytest.mark.parametrize(("clients", "expected"), [(3, True), (2, False)])
 def test_too_few_connections_needs_three_waiting_clients(clients: int, expected: bool) -> None:
-    assert proxy(asked=1, clients=clients).matches(TooFewConnections) is expected
+    assert proxy(pending_calls=1, slow_clients=clients).matches(TooFewConnections) is expected
 
 
 @pytest.mark.parametrize(("in_flight", "expected"), [(7, True), (8, False)])
 def test_too_few_connections_needs_twice_as_many_clients_as_calls(
     in_flight: int, expected: bool
 ) -> None:
-    assert proxy(asked=in_flight).matches(TooFewConnections) is expected
+    assert proxy(pending_calls=in_flight).matches(TooFewConnections) is expected
 
 
 def test_a_batch_job_that_makes_one_call_at_a_time() -> None:
-    assert blocked(Doing.PEER, upstream=UPSTREAM, asked=1).first.evidence == FixedConcurrency(1)
+    assert blocked(
+        WaitChannel.PEER, upstream=UPSTREAM, pending_calls=1
+    ).first.evidence == FixedConcurrency(1)
 
 
 @pytest.mark.parametrize(("seconds", "expected"), [(23, True), (22, False)])
 def test_fixed_concurrency_must_be_steady(seconds: int, expected: bool) -> None:
-    scenario = Scenario().process(READING, cpu=0.05, upstream=UPSTREAM, asked=4, until=seconds)
-    scenario.process(READING, cpu=0.05, upstream=UPSTREAM, asked=2, since=seconds)
+    scenario = Scenario().process(
+        READING, cpu=0.05, upstream=UPSTREAM, pending_calls=4, until=seconds
+    )
+    scenario.process(READING, cpu=0.05, upstream=UPSTREAM, pending_calls=2, since=seconds)
     assert scenario.wall_samples(90, app("sell"), HTTP_POST).matches(FixedConcurrency) is expected
 
 

@@ -18,7 +18,7 @@ from kvtop.diagnosis.rules.subprocess import (
     ThreadChurn,
 )
 from kvtop.events import (
-    Doing,
+    WaitChannel,
 )
 from tests.diagnosis.scenario import (
     IN_EPOLL,
@@ -37,19 +37,19 @@ from tests.diagnosis.stacks import (
 
 
 def test_a_wait_for_an_unknown_child() -> None:
-    scenario = blocked(Doing.CHILD, COMMUNICATE, SELECT, children=1)
+    scenario = blocked(WaitChannel.CHILD, COMMUNICATE, SELECT, child_processes_started=1)
     assert scenario.rule_ids == [ChildWait.id]
     assert scenario.context.calls == Calls(("subprocess.Popen._communicate",))
 
 
 def test_a_long_lived_child_is_named_by_its_command() -> None:
-    scenario = blocked(Doing.CHILD, COMMUNICATE, SELECT, children_cpu=1)
+    scenario = blocked(WaitChannel.CHILD, COMMUNICATE, SELECT, child_processes_cpu_seconds=1)
     scenario.process(RUNNING, pid=9, label="xz(9)")
     assert scenario.first.evidence == SlowChild(("xz",), None, 0.0)
 
 
 def test_a_short_lived_child_is_named_with_its_function() -> None:
-    scenario = Scenario().process({Doing.CHILD: 20}, children=1)
+    scenario = Scenario().process({WaitChannel.CHILD: 20}, child_processes_started=1)
     scenario.wall_samples(90, package("Worker.wait_for_horse", "rq/worker/base.py"))
     scenario.cpu_samples(9, "main python", pid=99, comm="python")
     evidence = scenario.wall_samples(90, app("address_of", 10), pid=99).first.evidence
@@ -59,17 +59,21 @@ def test_a_short_lived_child_is_named_with_its_function() -> None:
 
 
 @pytest.mark.parametrize(
-    "fields", [{}, {"queue_looks": 5, "queue_full": 4}], ids=["celery", "gunicorn"]
+    "fields", [{}, {"polls": 5, "polls_with_backlog": 4}], ids=["celery", "gunicorn"]
 )
 def test_a_supervisor_whose_workers_keep_restarting(fields: dict[str, Any]) -> None:
-    scenario = Scenario().process(IN_EPOLL, children=1, children_cpu=1, **fields)
+    scenario = Scenario().process(
+        IN_EPOLL, child_processes_started=1, child_processes_cpu_seconds=1, **fields
+    )
     scenario.cpu_samples(9, "main worker", pid=99, comm="worker")
     assert scenario.first.evidence == SlowChild(("worker",), None, starts_per_second=1.0)
 
 
 @pytest.mark.parametrize(("rate", "expected"), [(0.51, True), (0.49, False)])
 def test_restarts_are_stated_from_a_minimum_rate(rate: float, expected: bool) -> None:
-    scenario = blocked(Doing.CHILD, children=rate).cpu_samples(9, "main xz", pid=99, comm="xz")
+    scenario = blocked(WaitChannel.CHILD, child_processes_started=rate).cpu_samples(
+        9, "main xz", pid=99, comm="xz"
+    )
     assert scenario.first.evidence == SlowChild(
         ("xz",), None, pytest.approx(rate if expected else 0)
     )
@@ -77,29 +81,37 @@ def test_restarts_are_stated_from_a_minimum_rate(rate: float, expected: bool) ->
 
 @pytest.mark.parametrize(("samples", "expected"), [(31, True), (29, False)])
 def test_imports_must_take_a_large_share(samples: int, expected: bool) -> None:
-    scenario = blocked(Doing.CHILD, children_cpu=1).cpu_samples(100 - samples, "main sh")
+    scenario = blocked(WaitChannel.CHILD, child_processes_cpu_seconds=1).cpu_samples(
+        100 - samples, "main sh"
+    )
     scenario.cpu_samples(samples, "PyImport_ImportModuleLevelObject sh")
     assert (scenario.first.rule_id == SlowImports.id) is expected
 
 
 def test_process_churn_names_the_commands() -> None:
-    scenario = blocked(Doing.CHILD, children=20).cpu_samples(9, "main grep", pid=99, comm="grep")
+    scenario = blocked(WaitChannel.CHILD, child_processes_started=20).cpu_samples(
+        9, "main grep", pid=99, comm="grep"
+    )
     assert scenario.first.evidence == ProcessChurn(20, ("grep",))
 
 
 def test_an_event_loop_that_starts_processes_waits_for_them() -> None:
-    scenario = Scenario().process(IN_EPOLL, cpu=0.01, children=5, with_children=0.95)
+    scenario = Scenario().process(
+        IN_EPOLL, cpu=0.01, child_processes_started=5, child_processes_present_seconds=0.95
+    )
     assert scenario.first.evidence == ProcessChurn(5, ())
 
 
 @pytest.mark.parametrize(("rate", "expected"), [(3.1, True), (2.9, False)])
 def test_process_churn_needs_a_minimum_rate(rate: float, expected: bool) -> None:
-    assert blocked(Doing.CHILD, children=rate).matches(ProcessChurn) is expected
+    assert (
+        blocked(WaitChannel.CHILD, child_processes_started=rate).matches(ProcessChurn) is expected
+    )
 
 
 @pytest.mark.parametrize(("rate", "expected"), [(51, True), (49, False)])
 def test_process_churn_must_explain_part_of_the_cpu_time(rate: int, expected: bool) -> None:
-    assert with_share(0, children=rate).matches(ProcessChurn) is expected
+    assert with_share(0, child_processes_started=rate).matches(ProcessChurn) is expected
 
 
 @pytest.mark.parametrize(("rate", "expected"), [(1010, True), (990, False)])
@@ -110,7 +122,9 @@ def test_thread_churn_must_explain_part_of_the_cpu_time(rate: int, expected: boo
 
 @pytest.mark.parametrize(("rate", "expected"), [(30, True), (29, False)])
 def test_thread_churn_needs_a_minimum_rate(rate: int, expected: bool) -> None:
-    assert blocked(Doing.MUTEX, cpu=0.01, threads_started=rate).matches(ThreadChurn) is expected
+    assert (
+        blocked(WaitChannel.MUTEX, cpu=0.01, threads_started=rate).matches(ThreadChurn) is expected
+    )
 
 
 @pytest.mark.parametrize(("rate", "expected"), [(1.1, True), (0.9, False)])

@@ -10,23 +10,23 @@ from textual.pilot import Pilot
 
 from kvtop.events import SampleBatch, StackSample
 from kvtop.profile.tree import ROOT
-from kvtop.state.run_state import Store
+from kvtop.state.run_state import RunState
 from kvtop.widgets.flamegraph.live import LiveFlamegraph
 from tests.app.run import Run
-from tests.made_up.run import START, make_store
-from tests.made_up.stacks import stack
+from tests.factories.run import START, make_state
+from tests.factories.stacks import stack
 from tests.widgets.app import WidgetApp
 from tests.widgets.render import widget_text
 
 TRUNK = [f"trunk{depth}" for depth in range(8)]
 
 
-def store_with_long_trunk() -> Store:
-    store = make_store(has_cluster=False)
-    stacks = [stack(store.table, *TRUNK, leaf) for leaf in ("parse", "render")] * 10
+def state_with_long_trunk() -> RunState:
+    state = make_state(has_cluster=False)
+    stacks = [stack(state.table, *TRUNK, leaf) for leaf in ("parse", "render")] * 10
     samples = (StackSample(START, 7, 7, "app", "cpu-clock", 1, stack_id) for stack_id in stacks)
-    store.apply(SampleBatch(tuple(samples)))
-    return store
+    state.apply(SampleBatch(tuple(samples)))
+    return state
 
 
 @asynccontextmanager
@@ -38,7 +38,7 @@ async def shown(run: Run, height: int) -> AsyncIterator[tuple[LiveFlamegraph, Pi
 
 
 async def test_a_short_pane_collapses_the_shared_trunk_into_the_root(tmp_path: Path) -> None:
-    async with shown(Run(tmp_path, store=store_with_long_trunk()), height=7) as (graph, _):
+    async with shown(Run(tmp_path, state=state_with_long_trunk()), height=7) as (graph, _):
         _, root, *_, last_row, _ = widget_text(graph).splitlines()
 
         assert "all · 20 samples" in root and "trunk0" in root
@@ -46,7 +46,7 @@ async def test_a_short_pane_collapses_the_shared_trunk_into_the_root(tmp_path: P
 
 
 async def test_a_tall_pane_collapses_nothing(tmp_path: Path) -> None:
-    async with shown(Run(tmp_path, store=store_with_long_trunk()), height=14) as (graph, _):
+    async with shown(Run(tmp_path, state=state_with_long_trunk()), height=14) as (graph, _):
         assert "trunk0" in widget_text(graph).splitlines()[2]
 
 

@@ -7,9 +7,9 @@ from collections.abc import Hashable
 
 import pytest
 
-from kvtop.state.run_state import Store
+from kvtop.state.run_state import RunState
 from kvtop.widgets.toolkit.table import Cell, Column, LiveTable, Row, figure, fit_columns
-from tests.made_up.run import make_store
+from tests.factories.run import make_state
 from tests.widgets.app import WidgetApp
 from tests.widgets.render import widget_text
 
@@ -18,8 +18,8 @@ class Table(LiveTable[tuple[str, float]]):
     COLUMNS = (Column("name", "name", 6, 0, right=False, descending=False), Column("n", "n", 6, 1))
     sort_key = "n"
 
-    def __init__(self, store: Store) -> None:
-        super().__init__(store)
+    def __init__(self, state: RunState) -> None:
+        super().__init__(state)
         self.update_items([("a", 40.0), ("b", 30.0), ("c", 20.0), ("d", 10.0)])
 
     def data_revision(self) -> object:
@@ -45,13 +45,13 @@ def test_columns_leave_whole_and_by_priority() -> None:
 
 
 async def test_a_sorted_column_is_in_order_even_after_a_small_change() -> None:
-    table = Table(make_store())
+    table = Table(make_state())
     async with WidgetApp(table).run_test(size=(40, 12)):
         assert table.show(a=30, b=31, c=20, d=19) == "bacd"
 
 
 async def test_the_cursor_follows_the_row_that_the_user_selected() -> None:
-    table = Table(make_store())
+    table = Table(make_state())
     async with WidgetApp(table).run_test(size=(40, 12)) as pilot:
         table.focus()
         await pilot.press("down", "down")
@@ -60,7 +60,7 @@ async def test_the_cursor_follows_the_row_that_the_user_selected() -> None:
 
 
 async def test_sorting_by_a_click_on_the_title_and_choosing_by_one_on_a_row() -> None:
-    table = Table(make_store())
+    table = Table(make_state())
     async with WidgetApp(table).run_test(size=(40, 12)) as pilot:
         await pilot.pause()
         await pilot.click(table, offset=(2, 1))
@@ -72,7 +72,7 @@ async def test_sorting_by_a_click_on_the_title_and_choosing_by_one_on_a_row() ->
 
 
 async def test_a_search_stays_when_data_comes() -> None:
-    table = Table(make_store())
+    table = Table(make_state())
     async with WidgetApp(table).run_test(size=(40, 12)) as pilot:
         table.set_filter(re.compile("[bc]"))
         assert table.show(a=4, b=3, c=1, d=1) == "bc"
@@ -83,7 +83,7 @@ async def test_a_search_stays_when_data_comes() -> None:
 
 @pytest.mark.parametrize("number", [3, 30])
 async def test_a_table_that_is_longer_than_its_room_scrolls(number: int) -> None:
-    table = Table(make_store())
+    table = Table(make_state())
     async with WidgetApp(table).run_test(size=(40, 8)) as pilot:
         table.focus()
         table.show(**{f"row{n}": float(1000 - 10 * n) for n in range(number)})

@@ -13,7 +13,7 @@ import shutil
 import time
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from kvtop.collectors.perf.annotate import source_lines as source_places
@@ -30,7 +30,6 @@ from kvtop.profile.frames import UNKNOWN_SYMBOL, Frame, FrameKind
 from kvtop.profile.listing import Instruction, Listing, SourceFile
 from kvtop.symbols.objects import CodeAddress
 from kvtop.symbols.source_text import SourceError, read_source
-from kvtop.util.immutable import immutable
 from kvtop.util.sanitize import safe_text
 
 _BLOCK_HEAD = re.compile(r"^.*\|\s*Source code & Disassembly of (.*?) for \S.*\((\d+) samples")
@@ -127,7 +126,7 @@ def _reason(error: str) -> str:
     return safe_text(text.strip().rstrip("."), 200) or "it says nothing"
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class InstructionBlock:
     """The instructions of a function in one object, with their samples."""
 

@@ -22,7 +22,7 @@ from kvtop.collectors.perf.annotate.source_lines import (
     addr2line,
     parse_locations,
 )
-from kvtop.events import FunctionPlace
+from kvtop.events import FunctionLocation
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.symbols.elf import ElfFile, read_object
 from kvtop.symbols.objects import CodeAddress, debug_file, linked_address
@@ -33,8 +33,8 @@ class NativeLines:
     def __init__(
         self,
         code_place: Callable[[Frame], CodeAddress | None],
-        busiest: Callable[[Collection[Frame], SampleRange], Awaitable[list[FunctionPlace]]],
-        emit: Callable[[FunctionPlace], object],
+        busiest: Callable[[Collection[Frame], SampleRange], Awaitable[list[FunctionLocation]]],
+        emit: Callable[[FunctionLocation], object],
     ) -> None:
         self._code_place = code_place
         self._busiest = busiest
@@ -72,7 +72,7 @@ class NativeLines:
             self._known[frame] = place
             # Where most of its time goes says more.
             if frame not in self._looked_into_at:
-                self._emit(FunctionPlace(time.monotonic(), frame.symbol, frame.object, *place))
+                self._emit(FunctionLocation(time.monotonic(), frame.symbol, frame.object, *place))
 
     def request_hottest_line(self, frame: Frame) -> None:
         """Find out where in a function the time goes, and what is inlined there."""

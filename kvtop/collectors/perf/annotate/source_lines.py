@@ -23,7 +23,7 @@ from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from io import FileIO
 from itertools import chain
 from pathlib import Path
@@ -31,7 +31,7 @@ from typing import NamedTuple
 
 from kvtop.collectors.perf.pipe import SAMPLE, EventAttr, as_record
 from kvtop.collectors.perf.raw_buffer import RawSampleBuffer
-from kvtop.events import FunctionPlace, InlinedPath
+from kvtop.events import FunctionLocation, InlinedPath
 from kvtop.linux import gateway
 from kvtop.linux.confined import share_file
 from kvtop.linux.credentials import NOBODY
@@ -42,7 +42,6 @@ from kvtop.profile.frames import Frame, make_frame
 from kvtop.profile.labels import strip_arguments
 from kvtop.symbols.elf import ElfFile, is_held_by_kvtop, open_debug_info, read_object
 from kvtop.symbols.objects import CodeAddress, debug_file, linked_address
-from kvtop.util.immutable import immutable
 from kvtop.util.sanitize import safe_text
 
 TOOL_SECONDS = 20.0
@@ -60,7 +59,7 @@ class AnnotateError(Exception):
     """A function that cannot be annotated: one sentence with the reason."""
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class SampleRange:
     """Which samples count: monotonic seconds, both inclusive, and processes (None: all)."""
 
@@ -71,7 +70,7 @@ class SampleRange:
 
 async def find_hottest_lines(
     window: RawSampleBuffer, functions: Mapping[Frame, CodeAddress], span: SampleRange
-) -> list[FunctionPlace]:
+) -> list[FunctionLocation]:
     """Where in compiled functions the time goes, and in what is inlined into them."""
     if not functions or window.attr is None:
         return []
@@ -158,7 +157,7 @@ class Calls(NamedTuple):
                 samples_by_place[place] += count
         return samples_by_place
 
-    def functions(self, frame: Frame, now: float) -> list[FunctionPlace]:
+    def functions(self, frame: Frame, now: float) -> list[FunctionLocation]:
         """Return the busiest line of the function itself, and of each that is inlined into it."""
         lines: defaultdict[str, Counter[SourceLocation]] = defaultdict(Counter)
         """Samples per line, by function."""
@@ -176,10 +175,12 @@ class Calls(NamedTuple):
                 paths[callee, tuple(names)] += count
         places = []
         for name, counts in lines.items():
-            place = FunctionPlace(now, name, frame.object, *most_frequent(counts), frame.symbol)
+            place = FunctionLocation(now, name, frame.object, *most_frequent(counts), frame.symbol)
             if name == frame.symbol:
                 inlined_paths = tuple(InlinedPath(*path, n) for path, n in paths.items())
-                place = replace(place, within="", inlined=inlined_paths if len(lines) > 1 else ())
+                place = replace(
+                    place, inlined_into="", inlined=inlined_paths if len(lines) > 1 else ()
+                )
             places.append(place)
         return [place for place in places if place.line or place.inlined]
 

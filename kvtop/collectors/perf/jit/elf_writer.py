@@ -18,11 +18,11 @@ from __future__ import annotations
 import struct
 import sys
 from collections.abc import Sequence
+from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
 
 from kvtop.collectors.perf.jit.jitdump import ENCODINGS, CodeLoad, UnwindTables
-from kvtop.util.immutable import immutable
 
 TEXT_OFFSET = 0x40
 """Where the code begins. To libdw the file begins so many bytes before the code in memory, and no
@@ -37,7 +37,7 @@ _MAX_NAME = 4000
 _PRINTABLE = bytes(c if c >= 0x20 and c != 0x7F else ord("?") for c in range(256))
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class CodeRun:
     """Functions of equal code at equal distances; hashable, so that processes can share one."""
 

@@ -33,7 +33,6 @@ from kvtop.collectors.perf.pipe import EventAttr, MmapRecord, Record
 from kvtop.collectors.perf.synthetic_records import file_id, make_mmap2, map_into_own_process
 from kvtop.linux import gateway
 from kvtop.linux.procfs import read_mappings, shares_mount_namespace
-from kvtop.util.immutable import immutable
 
 _DUMP_NAME = re.compile(rb"(?:^|/)jit-\d+\.dump$")
 _MAX_DUMP_BYTES = 128 << 20
@@ -318,7 +317,7 @@ class JitObjects:
         return JitObject(fd, file_id(os.fstat(fd)), run.length)
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class JitObject:
     """An ELF object in memory, and the fields of its mapping record."""
 

@@ -10,8 +10,7 @@ from __future__ import annotations
 
 import struct
 import sys
-
-from kvtop.util.immutable import immutable
+from dataclasses import dataclass
 
 _MAGIC = 0x4A695444
 _HEADER = struct.Struct("=IIIIIIQQ")
@@ -25,7 +24,7 @@ ENCODINGS = b"\x01\x1b\x03\x3b"
 _MAX_SIZE = 16 << 20
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class UnwindTables:
     """How to find the caller of a function on the stack, as DWARF says it in ``.eh_frame``."""
 
@@ -37,7 +36,7 @@ class UnwindTables:
     """How much the compiler has mapped behind the code for these tables."""
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class CodeLoad:
     """A function that was compiled at ``time_ns`` (CLOCK_MONOTONIC) to ``address``."""
 

@@ -27,7 +27,7 @@ from kvtop.collectors.runtimes.python.py_spy import (
 )
 from kvtop.collectors.targets.attach import python_support
 from kvtop.collectors.thread_names import ThreadNames
-from kvtop.events import WALL_CLOCK, Emit, Health, SpiedBatch, StackSample, Target
+from kvtop.events import WALL_CLOCK, Emit, Health, RuntimeSampleBatch, StackSample, Target
 from kvtop.linux.procfs import process_exists, read_stat, schedstat
 from kvtop.profile.stacks import StackTable
 from kvtop.util.async_tasks import cancel, set_within, until_next
@@ -72,7 +72,7 @@ class Budget:
 
 
 class PySpy(StatusReporter, Spies):
-    """Emits SpiedBatch, a recording each, and CollectorStatus; ``history`` keeps the lines.
+    """Emits RuntimeSampleBatch, a recording each, and CollectorStatus; ``history`` keeps the lines.
 
     ``nameless`` gives the processes whose Python functions perf's samples lack.
     """
@@ -232,4 +232,4 @@ class PySpy(StatusReporter, Spies):
                 f"programs with many threads less often."
             )
         self._report(emit, Health.OK, " ".join(reasons))
-        emit(SpiedBatch(tuple(samples)))
+        emit(RuntimeSampleBatch(tuple(samples)))

@@ -5,12 +5,11 @@ from __future__ import annotations
 from array import array
 from collections import deque
 from collections.abc import Collection
-from dataclasses import field
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from kvtop.collectors.runtimes.python.py_spy import SpyRecording
 from kvtop.profile.frames import Frame
-from kvtop.util.immutable import immutable
 
 SECONDS = 600.0
 """As far back as the rings of samples reach."""
@@ -27,7 +26,7 @@ class _Recorded(NamedTuple):
     """The line's number in `LineHistory`, its samples as the leaf, and those anywhere."""
 
 
-@immutable
+@dataclass(frozen=True, slots=True)
 class FunctionLines:
     """Samples of a function by line: as the leaf (``own``), and anywhere on the stack.
 

@@ -19,7 +19,7 @@ from kvtop.events import (
     TargetsChanged,
 )
 from kvtop.profile.stacks import StackTable
-from tests.made_up.recordings import STARTED, write
+from tests.factories.recordings import STARTED, write
 
 HERTZ = 500
 

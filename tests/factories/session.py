@@ -10,17 +10,17 @@ from typing import get_args
 from kvtop.cli.main import build_parser
 from kvtop.collectors.runtimes.async_tasks import TaskListError
 from kvtop.config.settings import Config, load
-from kvtop.events.trace import Tool
+from kvtop.events.trace import TraceView
 from kvtop.linux.output_files import OutputDirectory
 from kvtop.profile.ring import SampleFilter
 from kvtop.session.base import Session
 from kvtop.session.cluster import next_load
 from kvtop.session.collectors import LocalCollectors
 from kvtop.session.recorder import Recorder
-from kvtop.state.run_state import Store
+from kvtop.state.run_state import RunState
 from kvtop.workload.supervisor.protocol import Fault
 from tests.collectors.helpers import running
-from tests.made_up.run import filled
+from tests.factories.run import filled
 
 
 def config(*argv: str, output: Path = Path()) -> Config:
@@ -33,10 +33,10 @@ class FakeCollectors(LocalCollectors):
     oldest_raw_sample_time: float | None = None
     is_cpu_contended = False
 
-    def __init__(self, config: Config, store: Store) -> None:
-        super().__init__(config, store, store.apply)
+    def __init__(self, config: Config, state: RunState) -> None:
+        super().__init__(config, state, state.apply)
         self.followed: list[bool] = []
-        self.tools: list[Tool | None] = []
+        self.tools: list[TraceView | None] = []
         self.refusal = ""
         """Why no Python program does what it is asked for."""
 
@@ -50,9 +50,9 @@ class FakeCollectors(LocalCollectors):
     async def read_sources(self) -> None:
         """Read the source of all samples in the store, as a running session does."""
         self._sources.note_samples(
-            item[0] for item in self._store.ring.iter_samples(SampleFilter())
+            item[0] for item in self._state.ring.iter_samples(SampleFilter())
         )
-        async with running(self._sources, self._store.apply):
+        async with running(self._sources, self._state.apply):
             await self._sources.wait_until_idle(within=60)
 
     async def list_tasks(self, pid: int) -> str:
@@ -66,19 +66,19 @@ class FakeCollectors(LocalCollectors):
     def follow_wakers(self, on: bool) -> None:
         """Nothing is recorded."""
 
-    def follow_tool(self, tool: Tool | None) -> None:
+    def follow_tool(self, tool: TraceView | None) -> None:
         self.tools.append(tool)
 
 
 class FakeSession(Session):
     """Reads like a running session; ``faults`` holds what it was asked to do to nodes."""
 
-    def __init__(self, config: Config, store: Store | None = None) -> None:
+    def __init__(self, config: Config, state: RunState | None = None) -> None:
         super().__init__(config)
         has_cluster = not config.attach
-        self.store = store or filled(has_cluster=has_cluster, readonly=config.readonly)
-        self.collectors: FakeCollectors = FakeCollectors(config, self.store)
-        self.recorder = Recorder(self.store, config)
+        self.state = state or filled(has_cluster=has_cluster, readonly=config.readonly)
+        self.collectors: FakeCollectors = FakeCollectors(config, self.state)
+        self.recorder = Recorder(self.state, config)
         self.faults: list[str] = []
         self._load = 1000 if has_cluster and not config.readonly else None
 
@@ -91,11 +91,11 @@ class FakeSession(Session):
     @property
     def measured_until(self) -> float:
         """The newest sample: the made-up run lies in the past."""
-        return self.store.ring.last_time or 0.0
+        return self.state.ring.last_time or 0.0
 
     @property
     def supported_faults(self) -> frozenset[type]:
-        if self.why_no_faults or not self.store.info.has_cluster:
+        if self.why_no_faults or not self.state.info.has_cluster:
             return frozenset()
         return frozenset(get_args(Fault))
 

@@ -1,4 +1,4 @@
-"""A store filled through ``Store.apply`` with a made-up run, the same at every call."""
+"""A store filled through ``RunState.apply`` with a made-up run, the same at every call."""
 
 from __future__ import annotations
 
@@ -12,34 +12,34 @@ from kvtop.events import (
     ClientRequest,
     CollectorStatus,
     CounterReading,
-    Doing,
     Event,
     Health,
-    Hold,
-    HoldKind,
-    LeaderTurn,
+    LeaderBatch,
     LogLine,
     MachineActivity,
     Marker,
     MarkerKind,
     NodeState,
     NodeStatus,
-    OwnUsage,
+    Overhead,
     PipelineStats,
-    ProcessActivity,
     ProcessUsage,
     RequestTrace,
     Role,
     SampleBatch,
     StackSample,
+    Stall,
+    StallCause,
     StressStats,
     Target,
     TargetsChanged,
     ThreadActivity,
+    WaitChannel,
 )
 from kvtop.profile.ring import SampleRing
 from kvtop.profile.stacks import StackTable
-from kvtop.state.run_state import RunInfo, Store
+from kvtop.state.run_state import RunInfo, RunState
+from tests.factories.activity import process_activity
 
 START = 1000.0
 WALL = 1_700_000_000.0 - START
@@ -97,7 +97,7 @@ EVENTS = (
 )  # fmt: skip
 
 
-def make_store(has_cluster: bool = True, readonly: bool = False) -> Store:
+def make_state(has_cluster: bool = True, readonly: bool = False) -> RunState:
     info = RunInfo(
         title="3-node Raft KV cluster" if has_cluster else "worker (4242)",
         host="lab7",
@@ -109,25 +109,25 @@ def make_store(has_cluster: bool = True, readonly: bool = False) -> Store:
         has_cluster=has_cluster,
         readonly=readonly,
     )
-    return Store(info, SampleRing(StackTable(), max_samples=200_000))
+    return RunState(info, SampleRing(StackTable(), max_samples=200_000))
 
 
-def fill(store: Store, seconds: float = 60.0) -> Store:
+def fill(state: RunState, seconds: float = 60.0) -> RunState:
     """Play ``seconds`` of a run into the store."""
-    for event in play(store, START, START + seconds):
-        store.apply(event)
-    return store
+    for event in play(state, START, START + seconds):
+        state.apply(event)
+    return state
 
 
-def filled(seconds: float = 60.0, has_cluster: bool = True, readonly: bool = False) -> Store:
+def filled(seconds: float = 60.0, has_cluster: bool = True, readonly: bool = False) -> RunState:
     """A store of its own after ``seconds`` of a run, which is played once for all tests."""
-    store: Store = pickle.loads(_filled(seconds, has_cluster, readonly))
-    return store
+    state: RunState = pickle.loads(_filled(seconds, has_cluster, readonly))
+    return state
 
 
 @cache
 def _filled(seconds: float, has_cluster: bool, readonly: bool) -> bytes:
-    return pickle.dumps(fill(make_store(has_cluster, readonly), seconds))
+    return pickle.dumps(fill(make_state(has_cluster, readonly), seconds))
 
 
 def targets() -> tuple[Target, ...]:
@@ -140,7 +140,7 @@ def targets() -> tuple[Target, ...]:
     return (*nodes, *clients)
 
 
-def play(store: Store, start: float, end: float) -> Iterator[Event]:
+def play(state: RunState, start: float, end: float) -> Iterator[Event]:
     """The events of [start, end) in steps of half a second."""
     chance = random.Random(round(start))
     step = round((start - START) * 2)
@@ -150,15 +150,15 @@ def play(store: Store, start: float, end: float) -> Iterator[Event]:
             yield CollectorStatus(start, name, Health.OK)
     time = start
     while time < end:
-        yield from _tick(store, chance, time, step)
+        yield from _tick(state, chance, time, step)
         step += 1
         time = START + step / 2
 
 
-def _tick(store: Store, chance: random.Random, time: float, step: int) -> Iterator[Event]:
+def _tick(state: RunState, chance: random.Random, time: float, step: int) -> Iterator[Event]:
     wave = 1 + 0.15 * math.sin(step / 9)
     index = 20_000 + step * 1750
-    if store.info.has_cluster:
+    if state.info.has_cluster:
         for n in range(3):
             leads = n == 1
             yield NodeStatus(
@@ -213,10 +213,10 @@ def _tick(store: Store, chance: random.Random, time: float, step: int) -> Iterat
     for at in range(100):
         target = chance.choice(targets())
         leaf = chance.choices(_LEAVES, _WEIGHTS)[0]
-        frames = [store.table.frame_id(*frame) for frame in _BASE + leaf]
+        frames = [state.table.frame_id(*frame) for frame in _BASE + leaf]
         if chance.random() < 0.02:
             frames = frames[4:]
-        stack = store.table.stack_id(frames)
+        stack = state.table.stack_id(frames)
         batch.append(
             StackSample(
                 time + at * 0.005, target.pid, target.pid, "python3", "cpu-clock", 10101010, stack
@@ -225,19 +225,30 @@ def _tick(store: Store, chance: random.Random, time: float, step: int) -> Iterat
     yield SampleBatch(tuple(batch))
     yield PipelineStats(
         *(time, (step + 1) * 100, 0, step * 2, step, 0.12, "cpu-clock", 99, "dwarf"),
-        sampled=step / 2,
+        sampled_seconds=step / 2,
     )
     yield MachineActivity(time, 0.5, 1.9 * wave, 8)
     for target in targets()[:3]:
         thread = ThreadActivity(
-            target.pid, "python3", 0.31 * wave, 0.01, 700, ((Doing.RUNNING, 9),)
+            target.pid, "python3", 0.31 * wave, 0.01, 700, ((WaitChannel.RUNNING, 9),)
         )
-        idle = ThreadActivity(0, "others", 0.0, 0.0, 0, ((Doing.FUTEX, 27),), 3.0)
-        yield ProcessActivity(
-            *(time, 0.5, target.label, target.pid, 0.25 * wave, 0.06 * wave, 61 << 20, 4, 40),
-            *(900, 240_000, 0, 0.0, 2, 0, "", (thread, idle)),
+        idle = ThreadActivity(0, "others", 0.0, 0.0, 0, ((WaitChannel.FUTEX, 27),), 3.0)
+        yield process_activity(
+            time,
+            0.5,
+            target.label,
+            target.pid,
+            user_seconds=0.25 * wave,
+            system_seconds=0.06 * wave,
+            rss=61 << 20,
+            thread_count=4,
+            open_files=40,
+            io_calls=900,
+            io_total_bytes=240_000,
+            polls=2,
+            threads=(thread, idle),
         )
-    yield OwnUsage(time, 9.4, 80 << 20, 5.1)
+    yield Overhead(time, 9.4, 80 << 20, 5.1)
     if step % 8 == 0:
         yield LogLine(
             time, f"node{step % 3}", "debug", f"appended {40 + step % 9} entries up to {index}"
@@ -251,18 +262,18 @@ def _traces(time: float, step: int) -> Iterator[Event]:
     read = ClientRequest(began, began + 0.002, False, 4000, 2 * step + 1, began)
     yield RequestTrace(time, "client0", requests=(write, read))
     numbers = ((4000, 2 * step, 2 * step),)
-    turn = LeaderTurn(began + 0.0002, agreed, agreed + 0.0001, "node2", True, numbers)
-    yield RequestTrace(time, "node1", turns=(turn,))
-    hold = Hold(HoldKind.FDATASYNC, began + 0.0004, agreed - 0.0001, False)
-    yield RequestTrace(time, "node2", holds=(hold,))
+    turn = LeaderBatch(began + 0.0002, agreed, agreed + 0.0001, "node2", True, numbers)
+    yield RequestTrace(time, "node1", batches=(turn,))
+    hold = Stall(StallCause.FDATASYNC, began + 0.0004, agreed - 0.0001, False)
+    yield RequestTrace(time, "node2", stalls=(hold,))
 
 
-def change(store: Store, start: float, seconds: float, leaf: int, per_second: int = 60) -> None:
+def change(state: RunState, start: float, seconds: float, leaf: int, per_second: int = 60) -> None:
     """More samples of one function (an index of the made-up leaves) on node1."""
-    frames = [store.table.frame_id(*frame) for frame in _BASE + _LEAVES[leaf]]
-    stack = store.table.stack_id(frames)
+    frames = [state.table.frame_id(*frame) for frame in _BASE + _LEAVES[leaf]]
+    stack = state.table.stack_id(frames)
     every = 1 / per_second
-    store.apply(
+    state.apply(
         SampleBatch(
             tuple(
                 StackSample(start + n * every, 4102, 4102, "python3", "cpu-clock", 10101010, stack)

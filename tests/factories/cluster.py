@@ -7,8 +7,8 @@ from typing import Any
 
 from kvtop.analysis.cluster_health import ClusterHealth, assess_cluster
 from kvtop.events import Marker, MarkerKind, NodeState, NodeStatus, Role, StressStats
-from kvtop.state.run_state import Store
-from tests.made_up.run import START, make_store
+from kvtop.state.run_state import RunState
+from tests.factories.run import START, make_state
 
 POLL_SECONDS = 0.5
 RATE = 1000
@@ -19,8 +19,8 @@ QUICK_FDATASYNC = 0.0003
 class FakeCluster:
     """node0 leads in term 1, and has served `RATE` ops/s for ten seconds."""
 
-    def __init__(self, size: int = 3, store: Store | None = None, prefix: str = "node") -> None:
-        self.store = store or make_store()
+    def __init__(self, size: int = 3, state: RunState | None = None, prefix: str = "node") -> None:
+        self.state = state or make_state()
         self.now = START
         self.names = [f"{prefix}{number}" for number in range(size)]
         self.leader: str | None = self.names[0]
@@ -39,7 +39,7 @@ class FakeCluster:
 
     @property
     def health(self) -> ClusterHealth:
-        health = assess_cluster(self.store)
+        health = assess_cluster(self.state)
         assert health is not None
         return health
 
@@ -55,7 +55,7 @@ class FakeCluster:
 
     def poll(self) -> None:
         for name in self.names:
-            self.store.apply(self._status(name))
+            self.state.apply(self._status(name))
 
     def kill(self, name: str) -> None:
         self._lose(name, MarkerKind.KILL, "killed", state=NodeState.DOWN)
@@ -95,7 +95,7 @@ class FakeCluster:
         self.poll()
 
     def mark(self, kind: MarkerKind, name: str, verb: str) -> None:
-        self.store.apply(Marker(self.now, kind, f"{name} {verb}", name))
+        self.state.apply(Marker(self.now, kind, f"{name} {verb}", name))
 
     def _lose(self, name: str, kind: MarkerKind, verb: str, **fields: Any) -> None:
         self.overrides[name] = fields
@@ -134,7 +134,7 @@ class FakeCluster:
 
     def _report_clients(self, operations: int) -> None:
         p99 = self.p99 if operations else None
-        self.store.apply(
+        self.state.apply(
             StressStats(
                 time=self.now,
                 interval=POLL_SECONDS,

@@ -10,18 +10,18 @@ from kvtop.events import (
     CollectorStatus,
     CounterReading,
     Event,
-    Flaw,
-    FlawKind,
     Health,
     Marker,
     MarkerKind,
     NodeState,
     NodeStatus,
-    OwnUsage,
+    Overhead,
     PipelineStats,
     ProcessUsage,
     Role,
     SampleBatch,
+    StackIssue,
+    StackIssueKind,
     StackSample,
     StressStats,
     Target,
@@ -36,16 +36,16 @@ from kvtop.events.trace import (
     LockRow,
     MemoryRow,
     QueueRow,
-    Recording,
     Row,
     SyscallRow,
-    Tool,
-    ToolReading,
+    TraceCoverage,
+    TraceReading,
+    TraceView,
 )
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.stacks import StackTable
 from kvtop.recording.meta import RecordingMeta
-from tests.made_up.recordings import META, STARTED, write
+from tests.factories.recordings import META, STARTED, write
 
 SECONDS = 40
 KILLED = 20
@@ -173,7 +173,13 @@ def events(stacks: Stacks) -> Iterator[Event]:
             )
         )
         lost = LOST_PER_SECOND * (second + 1)
-        flaw = Flaw(FlawKind.UNRESOLVED, "libx.so", unresolved, "it is stripped", "install symbols")
+        flaw = StackIssue(
+            StackIssueKind.UNSYMBOLIZED_LEAF,
+            "libx.so",
+            unresolved,
+            "it is stripped",
+            "install symbols",
+        )
         yield PipelineStats(
             end, samples, lost, broken, unresolved, 0.1, "cpu-clock", FREQUENCY, "fp", (flaw,)
         )
@@ -190,7 +196,7 @@ def events(stacks: Stacks) -> Iterator[Event]:
             *(slow and slow / 4, slow, slow and slow * 2),
             *(CLIENTS, 0, 0),
         )
-        yield OwnUsage(end, 12.0, 80 << 20, 5.0)
+        yield Overhead(end, 12.0, 80 << 20, 5.0)
         nanoseconds = 300_000_000
         blocked = StackSample(
             end, 101, 101, "python", WaitState.BLOCKED.value, nanoseconds, stacks.wait
@@ -200,11 +206,11 @@ def events(stacks: Stacks) -> Iterator[Event]:
     yield from tool_readings()
 
 
-def tool_rows() -> dict[Tool, tuple[Row, ...]]:
+def tool_rows() -> dict[TraceView, tuple[Row, ...]]:
     """What the tools told of ten seconds."""
     log, socket = "/data/0001.wal", "tcp 127.0.0.1:1→127.0.0.1:2"
     return {
-        Tool.SYSCALLS: (
+        TraceView.SYSCALLS: (
             SyscallRow(101, 101, "kv", "fdatasync", log, Latency(100, 99, 0.495, 0.02), ()),
             SyscallRow(
                 101, 103, "io", "read", socket, Latency(60, 50, 0.1, 0.01), (("EAGAIN", 7),)
@@ -216,29 +222,29 @@ def tool_rows() -> dict[Tool, tuple[Row, ...]]:
                 for n in range(9)
             ),
         ),
-        Tool.LOCKS: (
+        TraceView.LOCKS: (
             LockRow("futex", "Queue.get", "queue.py", 102, "kv", Latency(20, 20, 2.0, 0.5)),
             LockRow("spinlock", "__schedule", "[kernel]", 102, "kv", Latency(9, 9, 0.009, 0.004)),
         ),
-        Tool.RUN_QUEUE: (
+        TraceView.RUN_QUEUE: (
             QueueRow(102, 104, "io", 400, 2.5, 1.0, 0.03, 10.0),
             QueueRow(102, 102, "kv", 0, 0.0, 0.0, None, 10.0),
         ),
-        Tool.BLOCK_IO: (
+        TraceView.BLOCK_IO: (
             BlockRow("vda", "write sync", "kv", Latency(100, 100, 0.02, 0.004), 409_600, 3, ()),
         ),
     }
 
 
-def tool_readings() -> Iterator[ToolReading]:
+def tool_readings() -> Iterator[TraceReading]:
     """Readings at 10 and 20 s; one of nothing; and a last one, of too little, to be left out."""
     for tool, rows in tool_rows().items():
-        yield ToolReading(tool, Recording(STARTED + 10, 9.0, 1.0, 500.0, 0), rows[:1])
-        whole = Recording(STARTED + 20, 10.0, 0.25, 1234.0, 12)
-        yield ToolReading(tool, whole, rows)
-        short = Recording(STARTED + 35, 1.0, 1.0, 10.0, 12)
-        yield ToolReading(tool, short, (MemoryRow(1.0, 1, "L1 hit", "f", "o"),))
-    yield ToolReading(Tool.MEMORY, Recording(STARTED + 35, 10.0, 1.0, 0.0, 0), ())
+        yield TraceReading(tool, TraceCoverage(STARTED + 10, 9.0, 1.0, 500.0, 0), rows[:1])
+        whole = TraceCoverage(STARTED + 20, 10.0, 0.25, 1234.0, 12)
+        yield TraceReading(tool, whole, rows)
+        short = TraceCoverage(STARTED + 35, 1.0, 1.0, 10.0, 12)
+        yield TraceReading(tool, short, (MemoryRow(1.0, 1, "L1 hit", "f", "o"),))
+    yield TraceReading(TraceView.MEMORY, TraceCoverage(STARTED + 35, 10.0, 1.0, 0.0, 0), ())
 
 
 def record(path: Path, meta: RecordingMeta = META_OF_RUN) -> Path:

@@ -1,0 +1,249 @@
+"""What processes, their threads and the machine did in one interval, according to /proc.
+
+Unless a field says otherwise, counts and seconds are the increase during the interval.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import StrEnum
+
+from kvtop.events.field_types import HostName, Label, ProcessId, Timestamp
+
+
+@dataclass(frozen=True, slots=True)
+class ProcessUsage:
+    """The CPU and memory usage of a target, as top(1) would show it."""
+
+    time: Timestamp
+    label: Label
+    pid: ProcessId
+    cpu_percent: float | None
+    """Percent of one core since the previous reading, or None for the first reading."""
+    rss: int
+    threads: int
+    status: str
+
+
+class WaitChannel(StrEnum):
+    """The class of system call that a thread was blocked in when it was polled, or ``RUNNING``."""
+
+    RUNNING = "running"
+    MUTEX = "mutex"
+    """A contended pthread mutex, or a lock inside the kernel."""
+    FUTEX = "futex"
+    """A condition variable or semaphore without a timeout: idle workers, and Python's locks."""
+    FUTEX_TIMED = "futex with timeout"
+    """A condition variable with a timeout. This is how Python threads wait for the GIL."""
+    SYNC = "sync"
+    """fsync, fdatasync and similar calls."""
+    DISK = "disk"
+    """A disk read: of a file, a directory or a page of a mapped file."""
+    EVENTS = "events"
+    """epoll or select, where an idle event loop sleeps."""
+    POLL = "poll"
+    SLEEP = "sleep"
+    FILE_LOCK = "file lock"
+    CHILD = "child"
+    """The exit or the output of a child process."""
+    PEER = "peer"
+    """A response on a connection that the process opened."""
+    PIPE = "pipe"
+    """Space in a full pipe or socket whose reader is slow."""
+    TRANSACTION = "transaction"
+    """A database lock that another transaction holds."""
+    OTHER = "other"
+
+
+@dataclass(frozen=True, slots=True)
+class ThreadActivity:
+    """The scheduler statistics of one thread, and the states that polling found it in.
+
+    The entry with ``tid`` 0 aggregates all threads that are not listed individually: the least
+    busy ones, and those that started or exited during the interval.
+    """
+
+    tid: ProcessId
+    name: str
+    cpu_seconds: float
+    run_queue_seconds: float
+    """The time spent runnable but waiting for a CPU."""
+    timeslices: int
+    """How many times the thread was put on a CPU."""
+    wait_channels: tuple[tuple[WaitChannel, int], ...]
+    """The number of polls that found the thread in each wait channel."""
+    thread_count: float = 1.0
+    """The mean number of live threads that this entry stands for."""
+
+
+@dataclass(frozen=True, slots=True)
+class CpuActivity:
+    """The CPU time of a process, and the CPU quota of its cgroup."""
+
+    user_seconds: float = 0.0
+    system_seconds: float = 0.0
+    quota_cores: float = 0.0
+    """The number of cores that the cgroup may use, or 0 without a quota."""
+    throttled_seconds: float = 0.0
+    """The time for which the cgroup had used up its quota."""
+
+
+@dataclass(frozen=True, slots=True)
+class MemoryActivity:
+    """The memory of a process, and the memory pressure in its cgroup."""
+
+    rss: int = 0
+    """Current resident bytes, excluding shared memory."""
+    major_faults: int = 0
+    """Pages that had to be read from disk again because the cgroup is at its memory limit."""
+    reached_limit: int = 0
+    """The cgroup's memory limit in bytes if it is nearly reached, otherwise 0."""
+
+
+@dataclass(frozen=True, slots=True)
+class IoActivity:
+    """The reads, writes and file descriptors of a process. None means not readable."""
+
+    calls: int | None = None
+    """Read and write system calls, on any kind of file descriptor."""
+    total_bytes: int | None = None
+    """The bytes that these calls transferred."""
+    disk_read_bytes: int = 0
+    """Bytes read from disk, as opposed to the page cache."""
+    open_files: int | None = None
+    """The current number of file descriptors."""
+    max_open_files: int | None = None
+    """The soft ``RLIMIT_NOFILE``."""
+
+
+@dataclass(frozen=True, slots=True)
+class ChildActivity:
+    """The child processes of a process."""
+
+    started: int = 0
+    """New children. Without perf, most short-lived ones are missed."""
+    cpu_seconds: float = 0.0
+    present_seconds: float = 0.0
+    """The time in which the process had a child, estimated from polls while it was waiting."""
+
+
+@dataclass(frozen=True, slots=True)
+class InboundActivity:
+    """A process in its role as a server, as far as its TCP sockets show."""
+
+    polls: int = 0
+    """How many times kvtop polled the sockets. It stays 0 if the process does not listen."""
+    polls_with_backlog: int = 0
+    """How many of these polls found unaccepted connections or unread requests."""
+    slow_clients: int = 0
+    """The number of clients that were waiting for a slow response at the same time."""
+    slow_clients_served: int = 0
+    """How many of the slow clients had a response, or had given up, by the next poll."""
+    slow_latency: float = 0.0
+    """The mean number of seconds that those clients waited, or 0 if there were none."""
+    back_to_back_clients: int = 0
+    """How many of the slow clients sent their request right after the previous response."""
+    packets_received: int = 0
+    """Data packets from clients, an estimate of the number of requests."""
+    dropped_connections: int = 0
+    """Connections that did not fit into the accept queue."""
+
+
+@dataclass(frozen=True, slots=True)
+class OutboundActivity:
+    """A process in its role as a client of other servers.
+
+    A server is named ``ADDRESS:PORT``, or ``PROGRAM at ADDRESS:PORT`` if it runs on this host.
+    """
+
+    peer: str = ""
+    """The server that the process waited for most, or else the one that sent it the most data."""
+    peer_cpu_seconds: float = 0.0
+    """The CPU time of ``peer``, if it runs on this host."""
+    upstream: str = ""
+    """The server that the process waited for while its own slow clients were waiting.
+
+    For a process without clients, this is the server that it is waiting for now.
+    """
+    pending_calls: int = 0
+    """The number of connections that were waiting for ``upstream`` at the same time."""
+    packets_sent: int = 0
+    """Data packets to servers, an estimate of the number of outbound requests."""
+    bytes_received: int = 0
+    new_connections: int = 0
+    """Most short-lived connections are missed, along with their packets."""
+    unresponsive_server: str = ""
+    """A server that accepts no connections, or whose response the process stopped waiting for."""
+    cannot_connect: bool = False
+    """Whether ``unresponsive_server`` accepts no connections."""
+
+
+@dataclass(frozen=True, slots=True)
+class ProcessActivity:
+    """Everything that one process did in the ``interval`` seconds before ``time``."""
+
+    time: Timestamp
+    interval: float
+    label: Label
+    pid: ProcessId
+    threads: tuple[ThreadActivity, ...] = ()
+    """The busiest threads, followed by one entry for all others."""
+    thread_count: int = 1
+    threads_started: int | None = None
+    """New threads, or None without perf."""
+    cpu: CpuActivity = CpuActivity()
+    memory: MemoryActivity = MemoryActivity()
+    io: IoActivity = IoActivity()
+    child_processes: ChildActivity = ChildActivity()
+    inbound: InboundActivity = InboundActivity()
+    outbound: OutboundActivity = OutboundActivity()
+    nagle_delays: int = 0
+    """How many polls found Nagle's algorithm holding back a small segment, in either direction."""
+    query: str = ""
+    """The SQL statement that a busy or blocked database process runs, or that a client awaits."""
+    lock_holder: str = ""
+    """The holder of the file lock or transaction that a thread waits for: ``rsync (PID 12)``."""
+
+    @property
+    def run_queue_length(self) -> float:
+        """The mean number of threads that were runnable but waiting for a CPU."""
+        return sum(thread.run_queue_seconds for thread in self.threads) / self.interval
+
+
+@dataclass(frozen=True, slots=True)
+class MachineActivity:
+    """The load on the whole machine in one interval."""
+
+    time: Timestamp
+    interval: float
+    busy_cores: float
+    """The mean number of CPUs in use."""
+    cpus: int
+    top_program: str = ""
+    """The busiest program other than the targets, as "name" or "name(pid)".
+
+    It is looked up only while the CPUs are saturated.
+    """
+    top_program_cores: float = 0.0
+    host: HostName = ""
+    steal_cores: float = 0.0
+    """CPUs that this virtual machine wanted but did not get from the hypervisor."""
+    swap_in_rate: float = 0.0
+    """Pages per second read back from swap."""
+    retransmit_rate: float = 0.0
+    """TCP segments per second retransmitted in the targets' network namespace."""
+    segment_rate: float = 0.0
+    """TCP segments per second sent for the first time."""
+
+
+@dataclass(frozen=True, slots=True)
+class Overhead:
+    """The resources that kvtop itself uses. Percentages are of one core."""
+
+    time: Timestamp
+    cpu_percent: float
+    """The total, including perf and py-spy."""
+    rss: int
+    perf_cpu_percent: float
+    spy_cpu_percent: float = 0.0
+    """py-spy's share, averaged over the last minute because it runs in bursts."""

@@ -1,0 +1,198 @@
+"""Stack samples, statistics about the streams that carry them, and counter readings."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import NamedTuple
+
+from kvtop.events.field_types import Label, ProcessId, Timestamp
+
+ENOUGH_SAMPLES = 200
+"""The fewest samples to draw conclusions from: 30% of 200 has a 95% interval of ±6 points."""
+
+EVENT_MODIFIERS = re.compile(r":([ukhHGIpPSDWeb]+)$")
+"""Matches the modifiers after an event name, such as ``:u`` in ``cycles:u`` (perf-list(1))."""
+
+TASK_CLOCK = "task-clock"
+"""The perf event for CPU time. ``perf stat`` reports it in milliseconds."""
+
+WALL_CLOCK = "wall clock"
+"""The event name of runtime samples that cover all threads, whether running or waiting."""
+
+TASKS = "tasks"
+"""The event name of samples of an event loop: each poll yields one sample per suspended task."""
+
+
+def is_cpu_time(event: str) -> bool:
+    """Return whether a perf event measures time on a CPU, as opposed to, say, cache misses."""
+    return event.partition(":")[0] in ("cpu-clock", TASK_CLOCK, "cycles", "cpu-cycles")
+
+
+class StackSample(NamedTuple):
+    """One sample: which thread was observed, when, and with which stack.
+
+    This is a tuple because samples are created by the thousand, and a frozen dataclass takes four
+    times as long to construct.
+    """
+
+    time: Timestamp
+    pid: ProcessId
+    tid: ProcessId
+    comm: str
+    event: str
+    period: int
+    """The event count that the sample stands for: nanoseconds for cpu-clock, cycles for cycles."""
+    stack: int
+    """An ID in the run's `kvtop.profile.stacks.StackTable`."""
+
+
+@dataclass(frozen=True, slots=True)
+class SampleBatch:
+    """On-CPU samples from ``perf record``."""
+
+    samples: tuple[StackSample, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class RuntimeSampleBatch:
+    """Stacks reported by a language runtime (Python, Java, Node.js, Go) rather than by perf.
+
+    py-spy does not timestamp its samples, so they carry the midpoint of its recording.
+    """
+
+    samples: tuple[StackSample, ...]
+
+
+class WaitState(StrEnum):
+    """Why a thread is off the CPU. This is the ``event`` of the samples in a `WaitBatch`."""
+
+    BLOCKED = "blocked"
+    """The thread waits for input, a lock or a timer."""
+    READY = "ready"
+    """The thread is runnable and waits for a CPU."""
+
+
+@dataclass(frozen=True, slots=True)
+class WaitBatch:
+    """Off-CPU samples: ``period`` is the length of a wait in nanoseconds, ``time`` is its end.
+
+    A long wait is reported in several consecutive samples.
+    """
+
+    samples: tuple[StackSample, ...]
+
+
+Batch = SampleBatch | RuntimeSampleBatch | WaitBatch
+
+
+class StackIssueKind(StrEnum):
+    """What is wrong with a sample's stack. The values are stored in recordings."""
+
+    TRUNCATED = "broken"
+    """The stack does not reach the thread's entry point."""
+    MISSING_CALLER = "caller missing"
+    """The unwinder skipped the direct caller of a library function."""
+    UNSYMBOLIZED_LEAF = "unresolved"
+    """The leaf frame has no symbol."""
+    UNSYMBOLIZED_CALLER = "caller unnamed"
+    """The leaf frame has a symbol, but a JIT-compiled caller has none."""
+    LOST = "lost"
+    """The kernel dropped the sample because the ring buffer was full."""
+
+    @property
+    def label(self) -> str:
+        """The name to show to the user."""
+        return {"broken": "cut stacks", "unresolved": "no name"}.get(self.value, self.value)
+
+
+@dataclass(frozen=True, slots=True)
+class StackIssue:
+    """One kind of stack quality problem that one binary or library causes."""
+
+    kind: StackIssueKind
+    object: str
+    samples: int
+    """The number of affected samples since the stream started."""
+    cause: str
+    hint: str
+    """What the user can do about it."""
+    runtime: str = ""
+    """The runtime that generated the code, if ``object`` is a perf map."""
+
+
+@dataclass(frozen=True, slots=True)
+class PipelineStats:
+    """The state of perf's sample stream. Counts are cumulative since the stream started."""
+
+    time: Timestamp
+    samples: int
+    lost: int
+    truncated: int
+    """Stacks that do not reach their thread's entry point."""
+    unsymbolized: int
+    """Samples whose leaf frame has no symbol."""
+    delay: float | None
+    """The age of the newest sample when it was parsed, in seconds."""
+    event: str
+    """All sampled events in one string, for display."""
+    frequency: int
+    call_graph: str
+    stack_issues: tuple[StackIssue, ...] = ()
+    """The causes of bad stacks, most frequent first."""
+    copied_bytes: int = 0
+    """The size of the samples, stacks included. A target stands still while they are copied."""
+    throttled: int = 0
+    """How many times the kernel paused sampling to limit its overhead."""
+    events: tuple[str, ...] = ()
+    """The events that the current stream samples."""
+    period: int = 0
+    """Events (nanoseconds for a clock) between two samples, or 0 if ``frequency`` applies."""
+    sampled_seconds: float = 0.0
+    """For how long the current stream has been sampling."""
+    unwind_every: int = 1
+    """When CPU time is scarce, only one in this many samples is unwound and stands for the rest."""
+
+    @property
+    def rate_text(self) -> str:
+        """The sampling rate for display: "99 Hz" or "every 1,000"."""
+        return f"every {self.period:,}" if self.period else f"{self.frequency} Hz"
+
+
+@dataclass(frozen=True, slots=True)
+class WaitStats:
+    """The state of the off-CPU stream. It restarts when the targets create new threads."""
+
+    time: Timestamp
+    since: Timestamp
+    """The time of the stream's first wait."""
+    switch_rate: float
+    """Context switches per second, over the last second."""
+    stack_rate: float
+    """How many of these switches per second were recorded with a stack."""
+    stack_every: int
+    """For busy threads, only one in this many switches is recorded with a stack."""
+    threads: int
+    lost: int
+    """Records of this stream that the kernel dropped."""
+    waits_with_stacks: int = 0
+    """The waits in this stream that have a stack. ``stack_issues`` counts among these."""
+    stack_issues: tuple[StackIssue, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class CounterReading:
+    """How often a perf event occurred for one target in one interval."""
+
+    time: Timestamp
+    interval: float
+    label: Label
+    event: str
+    value: float | None
+    """The count (milliseconds for task-clock), or None if the event was not counted."""
+    unit: str
+    supported: bool = True
+    """False if the machine does not have this event at all."""
+    running: float = 1.0
+    """The share of the interval (0..1) in which the counter was scheduled on the hardware."""

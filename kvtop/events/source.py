@@ -1,0 +1,56 @@
+"""Source locations and source text, sent as events so that a replay needs no files."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from kvtop.events.field_types import Timestamp
+
+
+@dataclass(frozen=True, slots=True)
+class InlinedPath:
+    """The samples of a native function that fell into one chain of inlined functions."""
+
+    callee: str
+    """The function called from there, or "" if the samples are leaves."""
+    functions: tuple[str, ...]
+    """The inlined functions, outermost first. Empty for the function's own code."""
+    samples: int
+
+
+@dataclass(frozen=True, slots=True)
+class FunctionLocation:
+    """The hottest line of a native function, or its first line until the hottest is known."""
+
+    time: Timestamp
+    symbol: str
+    object: str
+    file: str
+    line: int
+    inlined_into: str = ""
+    """The function that this one is inlined into, if any. Samples name only that function."""
+    inlined: tuple[InlinedPath, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class FunctionSource:
+    """The source text of a function at the time of recording."""
+
+    time: Timestamp
+    symbol: str
+    file: str
+    first_line: int
+    """The line number of ``lines[0]``."""
+    lines: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class SourceExcerpt:
+    """The parts of a source file that sampled stacks refer to."""
+
+    time: Timestamp
+    file: str
+    lines: tuple[tuple[int, str], ...]
+    """The number and text of each line."""
+    first_lines: tuple[tuple[str, int], ...]
+    """The qualified name of each Python function, and the line where it starts."""

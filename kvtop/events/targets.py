@@ -1,0 +1,65 @@
+"""The processes that kvtop profiles, or offers to profile."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import StrEnum
+
+from kvtop.events.field_types import Label, ProcessId, Timestamp
+
+
+class Role(StrEnum):
+    """The current role of a profiled process. Processes outside a cluster are ``OTHER``."""
+
+    LEADER = "leader"
+    FOLLOWER = "follower"
+    CANDIDATE = "candidate"
+    CLIENT = "client"
+    OTHER = "other"
+    UNKNOWN = "unknown"
+
+
+@dataclass(frozen=True, slots=True)
+class Target:
+    """A profiled process."""
+
+    label: Label
+    """A node's name ("node0"), a stress client's name ("client0") or "comm(pid)"."""
+    pid: ProcessId
+    role: Role
+    command: str = ""
+    python_frames: bool = False
+    parent: ProcessId | None = None
+    """The target that this one descends from, and whose counters therefore include it."""
+    executable: str = ""
+    """The program's file name, if it was started through a link with a different name."""
+    started_as: str = ""
+    """The name of that link."""
+
+
+@dataclass(frozen=True, slots=True)
+class TargetsChanged:
+    """The complete set of live targets, sent after a start, exit, restart or election."""
+
+    time: Timestamp
+    targets: tuple[Target, ...]
+
+    @property
+    def object_aliases(self) -> dict[str, str]:
+        """The name to display for each executable that was started through a link."""
+        linked = (target for target in self.targets if target.started_as)
+        return {target.executable: target.started_as for target in linked}
+
+
+@dataclass(frozen=True, slots=True)
+class ListedProcess:
+    """A row of the process picker. Strings are not sanitized; percentages are of one core."""
+
+    pid: ProcessId
+    user: str
+    cpu_percent: float
+    run_queue_percent: float
+    """The time that its threads were runnable but waited for a CPU."""
+    rss: int | None
+    name: str
+    command: str

@@ -1,0 +1,90 @@
+"""Translation of a remote host's events to the local clock."""
+
+from __future__ import annotations
+
+import dataclasses
+from typing import Any, get_type_hints
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from kvtop.events import (
+    ClientRequest,
+    Event,
+    InboundActivity,
+    LeaderBatch,
+    ProcessActivity,
+    RequestTrace,
+    StackSample,
+    Stall,
+    StallCause,
+    Step,
+    TimedRequest,
+    Timestamp,
+    WaitStats,
+)
+from kvtop.recording.reader import times_of
+from kvtop.remote.translation import shift_timestamps
+from tests.factories.recordings import EVENT_CLASSES, strategy, table_of
+
+OFFSET = 1024.0
+TABLE = table_of()
+
+
+def test_the_clock_offset_is_not_added_to_the_number_of_served_clients() -> None:
+    inbound = InboundActivity(slow_clients=5, slow_clients_served=3)
+    activity = ProcessActivity(10.0, 1.0, "shop", 7, inbound=inbound)
+
+    shifted = shift_timestamps(activity, OFFSET)
+
+    assert shifted == dataclasses.replace(activity, time=10.0 + OFFSET)
+
+
+def request_trace(start: float) -> RequestTrace:
+    return RequestTrace(
+        start + 9,
+        "node0",
+        requests=(ClientRequest(start, start + 8, True, 4000, 1, sent_at=start + 1),),
+        batches=(LeaderBatch(start + 2, start + 3, start + 4, "node1", True, ((4000, 1, 1),)),),
+        stalls=(Stall(StallCause.GC, start + 2, start + 3, on_event_loop=True),),
+        timed=(TimedRequest("GET", start, start + 8, (Step("sql", start, start + 5),), 0.5),),
+    )
+
+
+def test_timestamps_nested_in_a_request_trace_are_shifted() -> None:
+    assert shift_timestamps(request_trace(10.0), OFFSET) == request_trace(10.0 + OFFSET)
+
+
+def test_the_start_of_the_off_cpu_stream_is_shifted() -> None:
+    stats = WaitStats(10.0, 4.0, 100.0, 50.0, 2, 1, 0)
+
+    shifted = shift_timestamps(stats, OFFSET)
+
+    assert shifted == dataclasses.replace(stats, time=10.0 + OFFSET, since=4.0 + OFFSET)
+
+
+def leaves(value: Any, declared_type: object = None) -> list[tuple[object, Any]]:
+    """Return the declared type and the value of every scalar in an event."""
+    if dataclasses.is_dataclass(value) or isinstance(value, StackSample):
+        hints = get_type_hints(type(value), include_extras=True)
+        return [leaf for name, hint in hints.items() for leaf in leaves(getattr(value, name), hint)]
+    if isinstance(value, tuple):
+        return [leaf for item in value for leaf in leaves(item)]
+    return [(declared_type, value)]
+
+
+@pytest.mark.parametrize("event_class", EVENT_CLASSES)
+@settings(max_examples=20)
+@given(st.data())
+def test_every_event_has_its_timestamps_shifted_and_nothing_else(
+    event_class: type[Event], data: st.DataObject
+) -> None:
+    event = data.draw(strategy(event_class, TABLE))
+
+    shifted = shift_timestamps(event, OFFSET)
+
+    assert times_of(shifted) == tuple(time + OFFSET for time in times_of(event))
+    assert leaves(shifted) == [
+        (hint, value + OFFSET if hint == Timestamp else value) for hint, value in leaves(event)
+    ]
