@@ -1,6 +1,6 @@
 """The events of the last minutes, held in memory for a recording that is begun afterwards.
 
-Samples are in the store's rings already, logs and markers in its lists. `PastEvents` holds the
+Samples are in the store's rings already, logs and markers in its lists. `EventHistory` holds the
 other events for as long, packed in pieces. Of each older piece it keeps the events that describe a
 state, such as the newest status of each node. A recording that begins in the past starts with that
 state; then come all events and samples since, in order of their time.
@@ -63,7 +63,7 @@ class _Piece(NamedTuple):
         return events
 
 
-class PastEvents:
+class EventHistory:
     """Give it every event; ``events`` returns those of a store's past."""
 
     def __init__(self, seconds: float) -> None:

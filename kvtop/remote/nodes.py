@@ -30,15 +30,15 @@ class NodesSession(WatchedSession, SendingSession):
         return collector
 
 
-def pack_store(state: ExternalStore) -> dict[Address, dict[str, Any]]:
+def pack_store(store: ExternalStore) -> dict[Address, dict[str, Any]]:
     """Return what the agent on each host needs to find its nodes."""
-    states: dict[Address, dict[str, Any]] = {}
-    for node, host in zip(state.nodes, state.hosts, strict=True):
-        nodes = states.setdefault(Address.parse(host), {"nodes": [], "may_be_down": False})
+    stores: dict[Address, dict[str, Any]] = {}
+    for node, host in zip(store.nodes, store.hosts, strict=True):
+        nodes = stores.setdefault(Address.parse(host), {"nodes": [], "may_be_down": False})
         nodes["nodes"].append(node)
-        nodes |= {"find": state.find, "file": state.file, "status": dict(state.status)}
-        nodes["log"] = {role: pattern.pattern for role, pattern in state.log.items()}
-    return states
+        nodes |= {"find": store.find, "file": store.file, "status": dict(store.status)}
+        nodes["log"] = {role: pattern.pattern for role, pattern in store.log.items()}
+    return stores
 
 
 def unpack_store(raw: dict[str, Any]) -> ExternalStore:

@@ -18,9 +18,9 @@ def make_session(config: Config) -> LocalSession:
         return AttachedSession(config)
     from kvtop.session.cluster import ClusterSession, WatchedSession
 
-    state = load_external_store(config)
-    watches = config.endpoints or (state is not None and state.find)
-    return (WatchedSession if watches else ClusterSession)(config, state)
+    store = load_external_store(config)
+    watches = config.endpoints or (store is not None and store.find)
+    return (WatchedSession if watches else ClusterSession)(config, store)
 
 
 def load_external_store(config: Config) -> ExternalStore | None:

@@ -14,7 +14,7 @@ from kvtop.collectors.perf.record import PerfRecord
 from kvtop.collectors.perf.stat import PerfStat
 from kvtop.collectors.perf.stream import write_script_text
 from kvtop.collectors.proc.collector import ActivityCollector
-from kvtop.collectors.proc.overhead import OwnCost
+from kvtop.collectors.proc.overhead import OverheadMeter
 from kvtop.collectors.source_code import SourceCollector
 from kvtop.config.settings import Config
 from kvtop.events import (
@@ -75,8 +75,10 @@ class LocalCollectors(Collectors):
         self._stat = PerfStat(interval=max(1.0, config.refresh), events=counted, delay=config.delay)
         self._measuring: list[asyncio.Task[None]] = []
         # /proc, logs and requests
-        own_cost = OwnCost(self.child_pids, self._spy_cpu)
-        self._activity = ActivityCollector(started=self._count_started, own_cost=own_cost)
+        overhead_meter = OverheadMeter(self.child_pids, self._spy_cpu)
+        self._activity = ActivityCollector(
+            started=self._count_started, overhead_meter=overhead_meter
+        )
         self._etcd_logs = EtcdLogs()
         self._spans: SpanListener | None = None
         self._sources = SourceCollector(state.table, state.sources)

@@ -23,7 +23,7 @@ from kvtop.config.settings import Config, UsageError
 from kvtop.events import CollectorStatus, Event, FunctionSource, Health, LogLine
 from kvtop.linux.output_files import open_own_file, rename_file
 from kvtop.profile.frames import FrameKind
-from kvtop.recording.history import PastEvents
+from kvtop.recording.history import EventHistory
 from kvtop.recording.meta import RecordingError, RecordingMeta
 from kvtop.recording.writer import RecordingWriter, starts_like_recording
 from kvtop.session.base import StartError
@@ -60,7 +60,7 @@ class Recorder:
         """The reason why the last recording ended early; '' if it did not."""
         self._state = state
         self._config = config
-        self._history = PastEvents(state.ring.seconds)
+        self._history = EventHistory(state.ring.seconds)
         self._writer: RecordingWriter | None = None
         self._take_event: Callable[[Event], object] | None = None
         """Takes each new event: the list of those that wait for the past, then the writer."""

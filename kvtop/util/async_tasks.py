@@ -12,7 +12,7 @@ STARTUP_SECONDS = 30.0
 """In this time after a start people wait for an answer, so that frequent polls are worth it."""
 
 
-def in_step(interval: float) -> float:
+def aligned_delay(interval: float) -> float:
     """Seconds to sleep until the monotonic clock is at a multiple of ``interval``.
 
     Loops that sleep so long wake kvtop up together: to wake up costs more than most of their work.
@@ -22,10 +22,10 @@ def in_step(interval: float) -> float:
     return left if left >= interval / 2 else left + interval
 
 
-def until_next(began_at: float, first_interval: float, later_interval: float) -> float:
-    """Seconds to sleep as by `in_step`, with the first interval for `STARTUP_SECONDS`."""
+def poll_delay(began_at: float, first_interval: float, later_interval: float) -> float:
+    """Seconds to sleep as by `aligned_delay`, with the first interval for `STARTUP_SECONDS`."""
     is_starting = time.monotonic() - began_at < STARTUP_SECONDS
-    return in_step(first_interval if is_starting else later_interval)
+    return aligned_delay(first_interval if is_starting else later_interval)
 
 
 async def first_completed(*work: Awaitable[T]) -> T:

@@ -11,7 +11,7 @@ import pytest
 
 from kvtop.events import Health, MarkerKind, NodeState, NodeStatus, Role, TargetsChanged
 from kvtop.profile.ring import ALL_SAMPLES, GroupKey, SampleRing
-from kvtop.recording.history import PastEvents
+from kvtop.recording.history import EventHistory
 from kvtop.recording.meta import RecordingError
 from kvtop.recording.reader import Recording
 from kvtop.session.recorder import Recorder, back_up_existing
@@ -99,7 +99,7 @@ async def test_afterwards(tmp_path: Path) -> None:
 async def test_long_afterwards(tmp_path: Path) -> None:
     """Of what is older than the rings the state is kept: whose samples they are, who is well."""
     state = make_state()
-    history = PastEvents(10)
+    history = EventHistory(10)
     state.hook = history.add
     state.ring.seconds = 10
     state.apply(TargetsChanged(START, targets()))

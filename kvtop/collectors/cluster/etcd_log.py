@@ -15,7 +15,7 @@ from kvtop.events import Emit, RequestTrace, Step, Target, TimedRequest
 from kvtop.linux import gateway
 from kvtop.linux.procfs import proc_link
 from kvtop.util import redact
-from kvtop.util.async_tasks import in_step
+from kvtop.util.async_tasks import aligned_delay
 from kvtop.util.sanitize import safe_text
 from kvtop.workload.etcd.traces import LoggedRequest, parse_trace
 
@@ -57,7 +57,7 @@ class EtcdLogs:
         while True:
             for trace in self.read():
                 emit(trace)
-            await asyncio.sleep(in_step(_READ_INTERVAL if self._logs else _SEARCH_INTERVAL))
+            await asyncio.sleep(aligned_delay(_READ_INTERVAL if self._logs else _SEARCH_INTERVAL))
 
     def read(self) -> Iterator[RequestTrace]:
         """Yield the requests that were logged since the last call."""

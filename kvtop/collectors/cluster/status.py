@@ -10,7 +10,7 @@ from typing import ClassVar
 
 from kvtop.collectors.base import StatusReporter
 from kvtop.events import Emit, Health, NodeState, NodeStatus, Role, Target, TargetsChanged
-from kvtop.util.async_tasks import in_step, set_within
+from kvtop.util.async_tasks import aligned_delay, set_within
 from kvtop.util.http_client import HttpConnection, HttpError
 from kvtop.util.sanitize import safe_text
 from kvtop.workload.etcd.api import fetch_metrics, fetch_raft_state
@@ -113,7 +113,7 @@ class ClusterCollector(StatusReporter):
                 if self._nodes[status.name] in nodes:
                     emit(status)
             self._report_health(statuses, emit)
-            await set_within(self._changed, in_step(self.interval))
+            await set_within(self._changed, aligned_delay(self.interval))
 
     async def fetch_node_status(
         self, name: str, pid: int | None, host: str, port: int

@@ -19,7 +19,7 @@ from typing import NamedTuple, Protocol
 
 from kvtop.linux.procfs import proc_bytes
 from kvtop.linux.subprocesses import Child
-from kvtop.util.async_tasks import in_step, until_next
+from kvtop.util.async_tasks import aligned_delay, poll_delay
 
 _PING_INTERVAL, _LATER_INTERVAL = 0.5, 1.0
 """Seconds between two orders to pass on what the buffers hold, at first and later.
@@ -89,9 +89,9 @@ class Control:
             is_new = time.monotonic() - began_at < _FIRST_SECONDS
             interval = _FIRST_INTERVAL if is_new else _PING_INTERVAL
             await asyncio.sleep(
-                in_step(min(interval, 0.15))
+                aligned_delay(min(interval, 0.15))
                 if self._spins
-                else until_next(began_at, interval, _LATER_INTERVAL)
+                else poll_delay(began_at, interval, _LATER_INTERVAL)
             )
             await self._order("ping")
 

@@ -29,7 +29,7 @@ from kvtop.collectors.proc.counters import read_counts
 from kvtop.events import EVENT_MODIFIERS, CounterReading, Emit, Health, Target
 from kvtop.linux.procfs import EVERY_PID, process_exists, started_since
 from kvtop.linux.subprocesses import Child, wait_readable
-from kvtop.util.async_tasks import cancel, in_step
+from kvtop.util.async_tasks import aligned_delay, cancel
 from kvtop.util.sanitize import safe_text
 
 EVENTS = "task-clock", "context-switches", "cpu-migrations", "page-faults", *HARDWARE[:6]
@@ -253,7 +253,7 @@ class PerfStat(StatusReporter):
         # /proc forgets the switches of threads that end.
         while before is not None and threads_ended <= 10:
             try:
-                await asyncio.sleep(in_step(self.interval))
+                await asyncio.sleep(aligned_delay(self.interval))
             finally:
                 # If this is cancelled, the interval that had begun is reported, too.
                 now, counts = time.monotonic(), read_counts(pid)

@@ -19,7 +19,7 @@ from collections.abc import Sequence
 
 from kvtop.collectors.base import StatusReporter
 from kvtop.collectors.proc.machine import Machine
-from kvtop.collectors.proc.overhead import OwnCost
+from kvtop.collectors.proc.overhead import OverheadMeter
 from kvtop.collectors.proc.process import Process, Started
 from kvtop.collectors.proc.sockets import Sockets
 from kvtop.collectors.proc.thread_state import doing
@@ -42,13 +42,13 @@ class ActivityCollector(StatusReporter):
         self,
         targets: Sequence[Target] = (),
         started: Started = lambda pid, processes: None,
-        own_cost: OwnCost | None = None,
+        overhead_meter: OverheadMeter | None = None,
         sockets: Sockets | None = None,
         interval: float = INTERVAL,
     ) -> None:
         self.retarget(targets)
         self._started = started
-        self._own_cost = OwnCost() if own_cost is None else own_cost
+        self._own_cost = OverheadMeter() if overhead_meter is None else overhead_meter
         self._last_stats: dict[int, ProcStat] = {}
         self._processes: dict[int, Process] = {}
         self._threads_to_look_at: list[tuple[Process, int]] = []

@@ -10,7 +10,7 @@ from kvtop.events import Overhead
 from kvtop.linux.procfs import ProcStat, read_stat
 
 
-class OwnCost:
+class OverheadMeter:
     """``child_pids`` gives the processes of perf and py-spy that run for kvtop; those that ended
     are counted through the times of reaped children (times(2)). ``spy_cpu`` gives the CPU seconds
     that py-spy has taken, running or not.

@@ -17,7 +17,7 @@ from kvtop.collectors.targets.attach import AttachError, comm_of, target_of
 from kvtop.collectors.targets.rules import Selection, find
 from kvtop.events import Emit, LogLine, Marker, MarkerKind, StackSample, Target, TargetsChanged
 from kvtop.linux.procfs import all_pids, proc_text, process_exists, read_stat
-from kvtop.util.async_tasks import until_next
+from kvtop.util.async_tasks import poll_delay
 from kvtop.util.sanitize import safe_text
 
 _POLL_INTERVAL, _LATER_INTERVAL = 0.5, 1.0
@@ -58,7 +58,7 @@ class TargetWatch:
     async def run(self, emit: Emit) -> None:
         polls, began = 0, time.monotonic()
         while self._alive:
-            await asyncio.sleep(until_next(began, _POLL_INTERVAL, _LATER_INTERVAL))
+            await asyncio.sleep(poll_delay(began, _POLL_INTERVAL, _LATER_INTERVAL))
             before = dict(self._alive)
             # This changes whenever a process or thread was created (proc_loadavg(5), last field).
             newest_pid = proc_text("loadavg").rpartition(" ")[2]

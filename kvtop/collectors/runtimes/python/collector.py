@@ -30,7 +30,7 @@ from kvtop.collectors.thread_names import ThreadNames
 from kvtop.events import WALL_CLOCK, Emit, Health, RuntimeSampleBatch, StackSample, Target
 from kvtop.linux.procfs import process_exists, read_stat, schedstat
 from kvtop.profile.stacks import StackTable
-from kvtop.util.async_tasks import cancel, set_within, until_next
+from kvtop.util.async_tasks import cancel, poll_delay, set_within
 
 _POLL_INTERVAL, _LATER_INTERVAL = 1.0, 3.0
 _MAX_RECORDINGS_AT_ONCE = 2
@@ -125,7 +125,7 @@ class PySpy(StatusReporter, Spies):
                     and self._nameless() == nameless
                     and self._programs() == programs
                 ):
-                    pause = until_next(began, _POLL_INTERVAL, _LATER_INTERVAL)
+                    pause = poll_delay(began, _POLL_INTERVAL, _LATER_INTERVAL)
                     await set_within(self._changed, pause)
         finally:
             await cancel(*running.values())

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvtop.util.async_tasks import CpuThrottle, cancel, first_completed, in_step, set_within
+from kvtop.util.async_tasks import CpuThrottle, aligned_delay, cancel, first_completed, set_within
 
 
 async def test_the_others_have_ended_when_the_first_result_is_there() -> None:
@@ -48,7 +48,7 @@ async def test_a_shielded_future_lives_on() -> None:
 def test_what_is_done_again_and_again_wakes_kvtop_up_together(interval: float) -> None:
     for _ in range(20):
         before = time.monotonic()
-        pause = in_step(interval)
+        pause = aligned_delay(interval)
         after = time.monotonic()
         # What has only just been done is not done again at once.
         assert interval / 2 <= pause <= 1.5 * interval

@@ -202,8 +202,11 @@ async def test_whom_a_client_waits_for_has_its_address() -> None:
 async def test_questions_that_are_given_up_without_an_answer_are_counted(script: str) -> None:
     def is_counted(events: list[Event]) -> bool:
         told = [one for one in events if isinstance(one, ProcessActivity)]
-        fields = "unanswered", "cannot_connect" if script is SHUT_OUT else "connected"
-        return all(any(getattr(one, field) for one in told) for field in fields)
+        fields = (
+            "unresponsive_server",
+            "cannot_connect" if script is SHUT_OUT else "new_connections",
+        )
+        return all(any(getattr(one.outbound, field) for one in told) for field in fields)
 
     with socket.create_server(("127.0.0.1", 0), backlog=0 if script is SHUT_OUT else 99) as server:
         command = [sys.executable, "-c", script, str(server.getsockname()[1])]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from kvtop.collectors.proc.collector import ActivityCollector
-from kvtop.collectors.proc.overhead import OwnCost
+from kvtop.collectors.proc.overhead import OverheadMeter
 from kvtop.events import Event, Overhead, ProcessUsage, Role, Target
 from kvtop.linux.procfs import read_stat
 from tests.collectors.helpers import SPIN, collect, processes
@@ -18,7 +18,9 @@ def readings(enough: int) -> Callable[[list[Event]], bool]:
 async def test_a_busy_process_and_an_idle_one() -> None:
     with processes(SPIN, ["sleep", "60"]) as (busy, idle):
         targets = [Target("busy", busy.pid, Role.OTHER), Target("idle", idle.pid, Role.OTHER)]
-        collector = ActivityCollector(targets, own_cost=OwnCost(lambda: (busy.pid,)), interval=0.2)
+        collector = ActivityCollector(
+            targets, overhead_meter=OverheadMeter(lambda: (busy.pid,)), interval=0.2
+        )
         events = await collect(collector, readings(4))
     usages = [e for e in events if isinstance(e, ProcessUsage)]
     by_label = {label: [u for u in usages if u.label == label] for label in ("busy", "idle")}
@@ -40,7 +42,8 @@ async def test_py_spys_part_is_not_counted_as_perfs() -> None:
             return stat.cpu
 
         events = await collect(
-            ActivityCollector(own_cost=OwnCost(lambda: (busy.pid,), cpu), interval=0.2), readings(2)
+            ActivityCollector(overhead_meter=OverheadMeter(lambda: (busy.pid,), cpu), interval=0.2),
+            readings(2),
         )
     own = [e for e in events if isinstance(e, Overhead)][-1]
     assert own.spy_cpu_percent > 5 * own.perf_cpu_percent
