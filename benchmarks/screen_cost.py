@@ -2,7 +2,7 @@
 
 ``python benchmarks/screen_cost.py [--seconds 60] [-- KVTOP OPTIONS]`` runs kvtop
 on a pseudo-terminal of 120x40 and reads /proc: CPU of kvtop itself, of its perf processes and of
-its py-spy as per cent of one core, and RSS. The cluster and its clients are not counted.
+its Python sampler as per cent of one core, and RSS. The cluster and its clients are left out.
 ``--threads 192`` attaches it to a Python program with so many idle threads and a busy one,
 ``--tasks 1000`` to one with so many idle tasks of asyncio.
 ``--watch`` measures ``kvtop watch``, which has no screen.
@@ -98,10 +98,10 @@ class Run:
         return process, [c for c in children if c.name() in ("perf", "stdbuf")]
 
     def spied(self) -> float:
-        """CPU seconds of py-spy: hardly anything else of kvtop's ends while it runs."""
+        """CPU seconds of the Python sampler: hardly anything else of kvtop's ends while it runs."""
         process = psutil.Process(self.pid)
         times = process.cpu_times()
-        running = [child for child in process.children() if child.name() == "py-spy"]
+        running = [child for child in process.children() if "python.sampler" in child.cmdline()[-1]]
         return times.children_user + times.children_system + seconds_of(running)
 
     def stop(self, key: bytes = b"q") -> None:
@@ -156,7 +156,7 @@ def measure(options: list[str], seconds: float) -> None:
     run = Run(options)
     if options[:1] == ["watch"]:
         run.wait_for("Watching")
-        run.read(30)  # It begins with a second of py-spy.
+        run.read(30)  # The Python sampler begins with a burst.
         tell(run, seconds)
         run.stop(b"\x03")
         return
@@ -175,7 +175,7 @@ def measure(options: list[str], seconds: float) -> None:
 def tell(run: Run, seconds: float) -> None:
     """Print what it costs in each minute."""
     own, perf = run.mine()
-    print("   at    kvtop CPU   perf CPU     py-spy    total   kvtop RSS   perf RSS")
+    print("   at    kvtop CPU   perf CPU    sampler    total   kvtop RSS   perf RSS")
     rounds = max(1, round(seconds / 60))
     for _ in range(rounds):
         before = time.monotonic(), seconds_of([own]), seconds_of(perf), run.spied()

@@ -32,7 +32,9 @@ class CpuFunctions:
     counts: Mapping[int, int]
     """The samples by stack."""
     runtime_sampled_share: float
-    """The share of samples whose stacks come from a runtime's sampler, such as py-spy."""
+    """The share of samples whose stacks come from a runtime's sampler."""
+    runtime_samples: int = 0
+    """How many stacks that sampler really read for them."""
 
     def find(self, frame: Frame) -> AppFunction | None:
         """Return the row of a function."""
@@ -63,7 +65,9 @@ def cpu_functions(
     named = merged_stacks(state.ring, state.runtime_samples, samples)
     functions = locator.locate(stacks.functions(named.counts), named.counts)
     samples_named = sum(named.counts.values())
-    return CpuFunctions(tuple(functions), samples_named, named.counts, named.replaced_share)
+    return CpuFunctions(
+        tuple(functions), samples_named, named.counts, named.replaced_share, named.runtime_samples
+    )
 
 
 def wait_functions(slices: Iterable[Slice], locator: SourceLocator) -> tuple[WaitFunction, ...]:

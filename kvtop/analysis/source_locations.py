@@ -1,6 +1,6 @@
 """Finds the source line to show for a function: its busiest line, wherever that is known.
 
-There are three sources. py-spy's samples have lines. Compiled functions are resolved in the
+There are three sources. Runtime samples have lines. Compiled functions are resolved in the
 background, and the result arrives as a `FunctionLocation` event. Python functions that perf names
 (``-X perf``) have no lines at all, but their callee often identifies one: time in ``fdatasync``
 belongs to the only line of the function that calls ``fdatasync``.

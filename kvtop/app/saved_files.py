@@ -67,7 +67,7 @@ async def save_view(directory: Path, shown: ViewOptions, table: StackTable, meta
 async def save_all_files(session: Session, request: SaveRequest) -> Path:
     """Write perf.data, perf.unfold, perf.folded and perf.svg to a new directory.
 
-    perf.folded and perf.svg hold untrimmed stacks, with py-spy's stacks where perf has no Python
+    perf.folded and perf.svg hold untrimmed stacks, with runtime stacks where perf has no Python
     frames. perf.data and perf.unfold hold perf's raw samples of every target, from the start of
     the window until now. They are written only for CPU time.
     """

@@ -250,6 +250,7 @@ def _profile(session: Session, window: float) -> dict[str, Any]:
         "stream": dataclasses.asdict(pipeline) if pipeline else None,
         "functions": [_function_row(state, function) for function in functions],
         "spied_percent": 100 * cpu.runtime_sampled_share,
+        "runtime_samples": cpu.runtime_samples,
         "hot_symbols": [_symbol_row(state, symbol, samples) for symbol in symbols],
     }
 
@@ -378,8 +379,8 @@ def _sample_count(profile: dict[str, Any]) -> str:
     if others:
         text += f" (beside them {', '.join(others)})"
     if profile["spied_percent"]:
-        source = "functions by looks into the program" if samples else "what follows are such looks"
-        text = f"{text.removesuffix('.')}; {source}"
+        source = plural(profile["runtime_samples"], "runtime stack sample")
+        text = f"{text.removesuffix('.')}; function names from {source}"
     return text
 
 

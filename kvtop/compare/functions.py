@@ -216,7 +216,7 @@ class Normalizer:
         """The samples of a function in each block, with what they are divided by."""
         units = []
         for block, exposure, count in zip(side.blocks, side.exposures, samples, strict=True):
-            # py-spy looks at Python's functions more or less often than perf takes samples.
+            # Python's functions are sampled at another rate than perf's.
             looks = block.looks if is_python else 1.0
             if exposure > 0:
                 units.append(Unit(count * looks, exposure * looks))

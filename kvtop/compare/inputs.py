@@ -1,8 +1,8 @@
 """Opens what is compared: the runs that kvtop recorded, and every profile that it reads.
 
 Each file becomes a `Run` with its figures, for all of its time and for each block of 2 s or more.
-For functions the blocks may be longer: Python's functions are named by py-spy, which needs seconds
-for each of its recordings. In the end the same function has the same id in all runs.
+For functions the blocks may be longer, so that each has samples of Python's stacks.
+In the end the same function has the same id in all runs.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from math import inf, nextafter
 from pathlib import Path
 
 from kvtop.analysis.app_frames import AppStacks
-from kvtop.analysis.merge_stacks import MergedStacks, merged_stacks, running_stacks_by_thread
+from kvtop.analysis.merge_stacks import MergedStacks, merged_stacks, runtime_threads
 from kvtop.analysis.requests.blocking_thread import explain_slow_requests
 from kvtop.analysis.run_metrics import (
     client_totals,
@@ -45,7 +45,7 @@ from kvtop.compare.model import (
 )
 from kvtop.config.settings import UsageError
 from kvtop.diagnosis import request_messages
-from kvtop.events import MarkerKind, SampleBatch, StackSample
+from kvtop.events import ON_CPU, MarkerKind, SampleBatch, StackSample
 from kvtop.formats.model import Profile, ReadOptions, Split
 from kvtop.formats.read import open_run
 from kvtop.formats.units import SAMPLES_UNIT, common_unit
@@ -285,14 +285,14 @@ class _StoreFigures:
         return block
 
     def edges_of_sampled(self, start: float, end: float) -> list[float]:
-        """The edges of blocks in each of which py-spy looked at nearly all processes.
+        """The edges of blocks in each of which nearly all processes have runtime samples.
 
-        It needs seconds for each recording, so that such a block may be several of `edges`.
+        At a low sampling rate, such a block may span several of `edges`.
         """
         times, chosen = edges(start, end), [0]
         parts = (SampleFilter(*part, self._labels) for part in pairwise(times))
         pids = [
-            {pid for pid, _ in running_stacks_by_thread(self._state.runtime_samples, part)}
+            {pid for pid, _ in runtime_threads(self._state.runtime_samples, part, ON_CPU)}
             for part in parts
         ]
         min_pids = _MIN_NAMED_SHARE * len(set[int]().union(*pids))
@@ -306,7 +306,7 @@ class _StoreFigures:
         named = self._named(start, nextafter(end, -inf))
         block = Block(end - start, named.counts)
         if named.replaced_share:
-            # Of the samples that py-spy named; a program that waits for a CPU has fewer of them.
+            # Runtime samples per perf sample; a program that waits for a CPU has more.
             block.looks = named.effective_samples / (named.replaced_share * block.samples)
         for name, totals in self._amounts.items():
             amount = _amount(totals, start, end)

@@ -48,7 +48,7 @@ class Block:
     waits: dict[str, float] | None = None
     """Share (0..1) of the threads' time by what they waited for; None where it was not recorded."""
     looks: float = 1.0
-    """How many looks of py-spy stand behind each sample of perf in one of Python's functions."""
+    """How many runtime samples stand behind each sample of perf in one of Python's functions."""
 
     @property
     def samples(self) -> int:

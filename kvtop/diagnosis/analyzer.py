@@ -22,7 +22,7 @@ from kvtop.diagnosis.rules.base import BottleneckRule, HostRule, Rule
 from kvtop.diagnosis.rules.cluster import SlowRequests
 from kvtop.diagnosis.snapshot import StackQueries, take_snapshot
 from kvtop.diagnosis.thresholds import Evaluation
-from kvtop.events import WALL_CLOCK, Health, ProcessUsage, StallCause
+from kvtop.events import PYTHON_SAMPLER, WALL_CLOCK, Health, ProcessUsage, StallCause
 from kvtop.profile.ring import SampleFilter, host_of
 from kvtop.profile.scope import Scope
 from kvtop.state.run_state import RunState
@@ -32,7 +32,7 @@ SECONDS_FOR_SUMMARY = 3.0
 SECONDS_FOR_PROBLEMS = 4.0
 """Every process is busy while it starts, and sockets have been polled too rarely before this."""
 MAX_SECONDS_WITHOUT_PYTHON_STACKS = 10.0
-"""py-spy normally delivers within 3 s. If it has not by now, the diagnosis does without it."""
+"""The sampler normally delivers within 1 s. If it has not by now, the diagnosis does without it."""
 CLUSTER_WARM_UP_SECONDS = 4.0
 """Nodes import their code and elect a leader in this time, which is left out of the diagnosis."""
 CLUSTER_MIN_WARM_UP_SECONDS = 1.5
@@ -186,9 +186,9 @@ class Analyzer:
 
 
 def awaits_python_stacks(state: RunState) -> bool:
-    """Return whether py-spy runs but has not yet delivered a sample of all threads."""
-    py_spy = state.collectors.get("py-spy")
-    if py_spy is None or py_spy.health not in (Health.STARTING, Health.OK):
+    """Return whether the Python sampler runs but has not yet delivered a sample of all threads."""
+    status = state.collectors.get(PYTHON_SAMPLER)
+    if status is None or status.health not in (Health.STARTING, Health.OK):
         return False
     return WALL_CLOCK not in state.runtime_samples.events
 

@@ -155,9 +155,8 @@ def _find_children(
     commands = tuple(command for command, samples in busiest if samples >= min_samples)
 
     wall_clock = replace(span, pids=frozenset(pids), events=frozenset([WALL_CLOCK]))
-    function = dominant_function(
-        stacks.app_stacks.functions(state.runtime_samples.stack_counts(wall_clock))
-    )
+    wall_time = state.runtime_samples.stack_counts(wall_clock, "period")
+    function = dominant_function(stacks.app_stacks.functions(wall_time))
     if function is not None and code_origin(function.frame) < CodeOrigin.ENTRY_POINT:
         function = None
     return ShortLivedChildren(commands, function, CpuSamples(state.table, samples_by_stack))

@@ -52,7 +52,7 @@ def check_python_frames(version: tuple[int, int], jit: bool) -> Check:
     if jit:
         return frames
     why = "was built without perf support" if version >= (3, 13) else "has no -X perf_jit"
-    cost = "Python's functions come from py-spy, in stacks of their own, not in perf's"
+    cost = "Python stacks are sampled separately, so they lack native and kernel frames"
     return frames.degraded(f"{name} {why}", cost, "make install PYTHON=python3.13")
 
 

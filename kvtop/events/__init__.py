@@ -48,6 +48,8 @@ from kvtop.events.requests import (
 from kvtop.events.samples import (
     ENOUGH_SAMPLES,
     EVENT_MODIFIERS,
+    ON_CPU,
+    PYTHON_SAMPLER,
     TASK_CLOCK,
     TASKS,
     WALL_CLOCK,
@@ -72,7 +74,9 @@ from kvtop.events.trace import TraceReading
 __all__ = [
     "ENOUGH_SAMPLES",
     "EVENT_MODIFIERS",
+    "ON_CPU",
     "PIDS_PER_HOST",
+    "PYTHON_SAMPLER",
     "TASKS",
     "TASK_CLOCK",
     "WALL_CLOCK",

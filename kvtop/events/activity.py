@@ -242,8 +242,8 @@ class Overhead:
 
     time: Timestamp
     cpu_percent: float
-    """The total, including perf and py-spy."""
+    """The total, including perf and the Python sampler."""
     rss: int
     perf_cpu_percent: float
     spy_cpu_percent: float = 0.0
-    """py-spy's share, averaged over the last minute because it runs in bursts."""
+    """The Python sampler's share, averaged over the last minute."""

@@ -21,6 +21,12 @@ TASK_CLOCK = "task-clock"
 WALL_CLOCK = "wall clock"
 """The event name of runtime samples that cover all threads, whether running or waiting."""
 
+ON_CPU = "on-cpu"
+"""The event name of runtime samples of running threads. `WALL_CLOCK` covers that time too."""
+
+PYTHON_SAMPLER = "python"
+"""The name of the collector that reads Python stacks."""
+
 TASKS = "tasks"
 """The event name of samples of an event loop: each poll yields one sample per suspended task."""
 
@@ -59,7 +65,8 @@ class SampleBatch:
 class RuntimeSampleBatch:
     """Stacks reported by a language runtime (Python, Java, Node.js, Go) rather than by perf.
 
-    py-spy does not timestamp its samples, so they carry the midpoint of its recording.
+    A sample's ``period`` is the nanoseconds of the thread's time that it stands for. Sampling rates
+    vary, so shares must be weighted by the period.
     """
 
     samples: tuple[StackSample, ...]

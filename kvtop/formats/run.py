@@ -1,8 +1,8 @@
 """Reads a recording of kvtop as a profile, for ``kvtop flame`` and comparisons.
 
 A recording has two rings of samples: perf's, in which Python's functions may have no names, and
-py-spy's, which has only these. Usually py-spy's stacks replace perf's where Python ran; if the user
-chose an event, the samples are those of the ring that has it.
+the runtime's, which has only these. Usually the latter replace perf's where Python ran; if the
+user chose an event, the samples are those of the ring that has it.
 """
 
 from __future__ import annotations
@@ -37,7 +37,9 @@ def read_run(path: str, options: ReadOptions) -> Profile:
     events = [*ring.events, *spied.events]
     event = _chosen_event(options.event, events) or shown_event(ring) or shown_event(spied)
     source = ring if event in ring.events else spied
-    if source is spied or options.event is not None:
+    if source is spied and weight == "samples":
+        folds, replaced = spied.time_weighted_counts(replace(chosen, events=frozenset((event,)))), 0
+    elif source is spied or options.event is not None:
         folds, replaced = (
             source.stack_counts_by_origin(replace(chosen, events=frozenset((event,))), weight),
             0,
@@ -74,13 +76,15 @@ def read_run(path: str, options: ReadOptions) -> Profile:
 
 
 def _notes(event: str, events: list[str], spied_events: Sequence[str]) -> list[str]:
-    """``spied_events`` are py-spy's, if Python's functions are from it."""
+    """``spied_events`` are the runtime sampler's, if it named the functions."""
     notes = []
     shown = {event, WALL_CLOCK, TASKS, *spied_events}
     if others := safe_text(", ".join(name for name in events if name not in shown), 400):
         notes.append(f"only the event {event} is shown; --event chooses another ({others})")
     if spied_events:
-        notes.append(f"Python's functions are from py-spy; --event {event} has C and the kernel")
+        notes.append(
+            f"functions are from the runtime's stacks; --event {event} has C and the kernel"
+        )
     return notes
 
 

@@ -398,6 +398,11 @@ def isolated_python_command(module: str) -> list[str]:
     return [sys.executable, "-I", "-S", "-c", code]
 
 
+def isolated_python_environment() -> dict[str, str]:
+    """Return the environment for `isolated_python_command`: what some builds need to start."""
+    return {name: os.environ[name] for name in ["LD_LIBRARY_PATH"] if name in os.environ}
+
+
 class _Worker:
     """The connection to the worker process, which starts with the first request."""
 
@@ -451,8 +456,6 @@ class _Worker:
         if is_running and self._control is not None:
             return self._control
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        # Some Python builds cannot start without this variable.
-        environment = {name: os.environ[name] for name in ["LD_LIBRARY_PATH"] if name in os.environ}
         with theirs:
             # It exits when the socket closes, so it ends with kvtop even after SIGKILL.
             self._process = subprocess.Popen(
@@ -461,7 +464,7 @@ class _Worker:
                 stdout=subprocess.DEVNULL,
                 stderr=subprocess.DEVNULL,
                 cwd="/",
-                env=environment,
+                env=isolated_python_environment(),
                 start_new_session=True,
             )
         scheduling.add_helper(self._process.pid)

@@ -166,8 +166,9 @@ class Memory(FileIO):
     What is not mapped reads as nothing, or as 0.
     """
 
-    def __init__(self, pid: int) -> None:
-        super().__init__(f"/proc/{pid}/mem")
+    def __init__(self, pid: int, descriptor: int | None = None) -> None:
+        """Open /proc/PID/mem, or take over a ``descriptor`` of it."""
+        super().__init__(f"/proc/{pid}/mem" if descriptor is None else descriptor)
 
     def at(self, address: int, size: int) -> bytes:
         try:

@@ -7,7 +7,9 @@ for a CPU, and raises its priority for as long as it is falling behind. See sche
 
 from __future__ import annotations
 
+import ctypes
 import os
+import struct
 import threading
 import time
 from collections.abc import Iterator
@@ -25,6 +27,11 @@ _USUAL_POLICY = os.sched_getscheduler(0)
 _STARTUP_SECONDS = 5.0
 _CHECK_INTERVAL_AT_STARTUP = 0.2
 _CHECK_INTERVAL = 0.5
+
+_SCHED_SETATTR = {"x86_64": 314, "aarch64": 274}.get(os.uname().machine, -1)
+_SCHED_ATTR = struct.Struct("=IIQiIQQQ")
+"""size, policy, flags, nice, priority, runtime, deadline, period"""
+_SHORT_SLICE_NS = 100_000  # the shortest that the kernel allows
 
 _helper_pids: set[int] = set()
 
@@ -109,6 +116,20 @@ def remove_helper(pid: int) -> None:
 def restore_priority() -> None:
     """Restore the priority that kvtop was started with, in a child such as a profiled command."""
     _set_thread_priority(0, _USUAL_POLICY, _USUAL_NICE)
+
+
+def request_prompt_wakeups() -> None:
+    """Ask for a short time slice, so that this thread preempts others when it wakes up.
+
+    That needs no privilege, and does not raise the thread's share of the CPU. Kernels before 6.12
+    ignore the request. See sched_setattr(2).
+    """
+    nice = os.getpriority(os.PRIO_PROCESS, 0)
+    policy = os.sched_getscheduler(0)
+    if policy == os.SCHED_OTHER:
+        attributes = _SCHED_ATTR.pack(_SCHED_ATTR.size, policy, 0, nice, 0, _SHORT_SLICE_NS, 0, 0)
+        this_thread = no_flags = ctypes.c_long(0)
+        ctypes.CDLL(None).syscall(_SCHED_SETATTR, this_thread, attributes, no_flags)
 
 
 def _watch(ladder: PriorityLadder, stop: threading.Event) -> None:

@@ -15,7 +15,7 @@ import shlex
 import shutil
 import signal
 import subprocess
-from collections.abc import Callable, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -43,10 +43,6 @@ class Confinement:
     credentials: Credentials
     descriptors: tuple[int, ...] = ()
     """Open files that the program inherits."""
-    prepare: Callable[[], None] | None = None
-    """Called in the child while it still has our privileges."""
-    executable: str = ""
-    """The program to run, if it is not the first argument."""
 
 
 def _needs_private_tracefs(args: Sequence[str]) -> bool:
@@ -55,13 +51,19 @@ def _needs_private_tracefs(args: Sequence[str]) -> bool:
 
 
 def _prepare_child(
-    parent: int, graceful: bool, mount_tracefs: bool, confinement: Confinement | None
+    parent: int,
+    graceful: bool,
+    mount_tracefs: bool,
+    confinement: Confinement | None,
+    is_punctual: bool,
 ) -> None:
     """Set up the child between fork and exec."""
     if mount_tracefs:
         # If this is not permitted, perf reports the missing tracefs when it needs it.
         with suppress(OSError):
             tracefs.mount_privately()
+    if is_punctual:
+        scheduling.restore_priority()
     if graceful:
         signal.signal(signal.SIGPIPE, signal.SIG_IGN)
     _lower_limit(resource.RLIMIT_DATA, MAX_HEAP_BYTES)
@@ -72,8 +74,6 @@ def _prepare_child(
 
 
 def _confine(confinement: Confinement) -> None:
-    if confinement.prepare is not None:
-        confinement.prepare()
     _lower_limit(resource.RLIMIT_AS, MAX_ADDRESS_SPACE_BYTES)
     os.chdir("/")
     drop_privileges(confinement.credentials)
@@ -114,17 +114,25 @@ class Child:
         stdout: int = asyncio.subprocess.DEVNULL,
         graceful: bool = False,
         confinement: Confinement | None = None,
+        environment: Mapping[str, str] | None = None,
+        is_punctual: bool = False,
     ) -> Self:
         """Start ``args`` without a shell, with messages in English. Raises OSError if that fails.
 
         A ``graceful`` program cleans up on SIGINT: it gets SIGINT when it is stopped or its parent
         dies, while others get SIGTERM or SIGKILL. With ``confinement`` the program runs under
-        other credentials and sees none of our environment.
+        other credentials and sees none of our environment. A program that ``is_punctual`` has to
+        wake up on time, and so does not share kvtop's low priority.
         """
-        executable, environment = None, {**os.environ, "LC_ALL": "C"}
+        executable = None
+        environment = {**(os.environ if environment is None else environment), "LC_ALL": "C"}
         if confinement is not None:
-            executable = confinement.executable or _find_program(args[0])
+            executable = _find_program(args[0])
             environment = {"LC_ALL": "C"}
+        mount_tracefs = _needs_private_tracefs(args)
+        prepare = partial(
+            _prepare_child, os.getpid(), graceful, mount_tracefs, confinement, is_punctual
+        )
         try:
             process = await asyncio.create_subprocess_exec(
                 *args,
@@ -134,14 +142,13 @@ class Child:
                 stderr=asyncio.subprocess.PIPE,
                 pass_fds=() if confinement is None else confinement.descriptors,
                 start_new_session=True,
-                preexec_fn=partial(
-                    _prepare_child, os.getpid(), graceful, _needs_private_tracefs(args), confinement
-                ),
+                preexec_fn=prepare,
                 env=environment,
             )
         except subprocess.SubprocessError as error:
             raise OSError(errno.EPERM, "its privileges could not be dropped") from error
-        scheduling.add_helper(process.pid)
+        if not is_punctual:
+            scheduling.add_helper(process.pid)
         _log.info("PID %d started: %s", process.pid, shlex.join(args))
         return cls(args, process, graceful)
 

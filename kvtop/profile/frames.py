@@ -43,7 +43,7 @@ class Frame:
     ``symbol``, ``object`` and ``file`` are safe display text. ``object`` is the short name that
     ``perf report`` shows (``libc.so.6``, ``[kernel.kallsyms]``), for Python the file's own.
     ``file`` is a source file, empty where unknown; ``line`` is 0 where unknown. Of a Python
-    function it is the line that ran, which only py-spy knows.
+    function it is the line that ran, which only the Python sampler knows.
     """
 
     symbol: str
@@ -58,6 +58,8 @@ class Frame:
         return replace(self, line=0) if self.line and self.kind is FrameKind.MANAGED else self
 
 
+NO_PYTHON_FRAME = Frame("[no Python frame]", "python", FrameKind.NATIVE)
+"""The whole stack of a thread that ran only C code when the Python sampler read it."""
 KERNEL_OBJECT = "[kernel.kallsyms]"
 _OFFSET = re.compile(r"\+0x[0-9a-f]+$")
 _KERNEL_OBJECT = re.compile(

@@ -256,6 +256,39 @@ class SampleRing:
             folds.setdefault(self._origins[origin_id], {})[stack] = amount
         return folds
 
+    def time_weighted_counts(
+        self, filter: SampleFilter = ALL_SAMPLES
+    ) -> dict[Origin, dict[int, int]]:
+        """Return counts that add up to the number of samples, in the proportions of their periods.
+
+        Use this where the sampling rate varies. With equal periods it is the the plain count.
+        """
+        periods = self.stack_counts_by_origin(filter, "period")
+        total_period = sum(sum(stacks.values()) for stacks in periods.values())
+        if total_period <= 0:
+            return self.stack_counts_by_origin(filter)
+        samples = len(self.times(filter))
+        folds: dict[Origin, dict[int, int]] = {}
+        period_so_far = samples_so_far = 0
+        for origin, stacks in periods.items():
+            for stack, period in stacks.items():
+                period_so_far += period
+                if count := round(samples * period_so_far / total_period) - samples_so_far:
+                    folds.setdefault(origin, {})[stack] = count
+                    samples_so_far += count
+        return folds
+
+    def time_spans(self, filter: SampleFilter = ALL_SAMPLES) -> dict[int, tuple[float, float]]:
+        """Return the times of the first and the last sample of each process, by PID."""
+        origin_ids, times = list(self._values(filter, self._origin_column)), self.times(filter)
+        first_times = dict(zip(reversed(origin_ids), reversed(times), strict=True))
+        spans: dict[int, tuple[float, float]] = {}
+        for origin_id, last_time in dict(zip(origin_ids, times, strict=True)).items():
+            pid = self._origins[origin_id].pid
+            first, last = spans.get(pid, (inf, -inf))
+            spans[pid] = min(first, first_times[origin_id]), max(last, last_time)
+        return spans
+
     def stack_counts_by(
         self, filter: SampleFilter, key: GroupKey, weight: Weight = "samples"
     ) -> dict[str, dict[int, int]]:

@@ -137,7 +137,7 @@ class StackTable:
         return self.packed_id(pack(frames))
 
     def without_lines(self, counts: Mapping[int, int]) -> dict[int, int]:
-        """Turn a fold of py-spy's stacks, which know lines, into one of functions."""
+        """Turn a fold of runtime stacks, which know lines, into one of functions."""
         ids = {
             stack: self.packed_id(
                 pack([self.intern(self._frames[frame].function) for frame in self.frames(stack)])

@@ -18,7 +18,6 @@ from typing import Any
 
 from kvtop.collectors.perf.annotate.source_lines import AnnotateError, SampleRange
 from kvtop.collectors.runtimes.async_tasks import TaskListError
-from kvtop.collectors.runtimes.python.py_spy import is_installed
 from kvtop.config.settings import Config, NoTargetError, UsageError
 from kvtop.doctor.environment import all_checks
 from kvtop.events import Batch, Event, PipelineStats, StackIssue, StackIssueKind, TargetsChanged
@@ -39,7 +38,6 @@ from kvtop.util.async_tasks import cancel, first_completed
 MAX_BYTES_ON_THEIR_WAY = 4 << 20
 """Beyond that samples are dropped: the connection is too slow for them."""
 _BOOT = Path("/proc/sys/kernel/random/boot_id")
-NO_SPY = "no Python functions: start it with python -X perf_jit, or install py-spy there"
 _SCREEN_CHECKS = ("terminal", "python")
 OPTIONS_OF_HOST = (
     *("attach", "attach_name", "cgroup", "container", "unit", "all"),
@@ -170,10 +168,7 @@ class Agent:
             self._session = _watch_nodes(config, nodes) if nodes else AgentSession(config)
             self._session.outbox = self._outbox
             await self._session.start()
-            info = self._session.state.info
-            if info.python_frames == "py-spy" and not is_installed():
-                info = replace(info, python_frames=NO_SPY)
-            return info, identified
+            return self._session.state.info, identified
         assert self._session is not None
         collectors = self._session.collectors
         match method, arguments:

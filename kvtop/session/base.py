@@ -60,10 +60,10 @@ class Collectors:
         """Wait, for a few seconds at most, until the source of all sampled frames has been read."""
 
     def reduce_overhead(self) -> None:
-        """Save CPU and memory in runs of days: hold no raw samples, and let py-spy look seldom."""
+        """Save CPU and memory in runs of days: hold no raw samples, and sample Python rarely."""
 
     def boost_sampling(self) -> None:
-        """Let py-spy look more often for a while, because something happens."""
+        """Sample Python more often for a while, because something happens."""
 
     def follow_waits(self, on: bool) -> None:
         """Record where threads wait, or stop; what was recorded stays for ten minutes."""
@@ -77,7 +77,7 @@ class Collectors:
     async def annotate(self, frame: Frame, start: float, end: float, label: str | None) -> Listing:
         """Return samples per line and instruction of a function, of one target or all.
 
-        Raw samples go back a minute at most. Lines of Python come from py-spy, which may have to
+        Raw samples go back a minute at most. Python lines come from a sampler, which may have to
         begin first (``Listing.more``). Raises AnnotateError, OSError.
         """
         raise NotImplementedError

@@ -11,7 +11,16 @@ from kvtop.collectors.cluster.status import ClusterCollector, LogStatusCollector
 from kvtop.collectors.perf.errors import PerfSupport, probe
 from kvtop.collectors.targets.attach import AttachError
 from kvtop.config.settings import Config, UsageError, prepare_store_directory
-from kvtop.events import CollectorStatus, Event, Health, LogLine, NodeState, SampleBatch, Target
+from kvtop.events import (
+    PYTHON_SAMPLER,
+    CollectorStatus,
+    Event,
+    Health,
+    LogLine,
+    NodeState,
+    SampleBatch,
+    Target,
+)
 from kvtop.linux.procfs import process_exists
 from kvtop.session.base import FaultError, StartError
 from kvtop.session.cluster_kinds import choose_kind
@@ -37,9 +46,9 @@ if TYPE_CHECKING:
     from kvtop.workload.external.monitor import ExternalStore
 
 MAX_SECONDS_TO_SERVE = 20.0
-_SPIED_CLUSTER = (
-    "py-spy tells the Python functions in samples of its own: "
-    "perf has their names from Python 3.13 on."
+_PYTHON_IS_SAMPLED_SEPARATELY = (
+    "Python stacks are sampled separately from native ones: "
+    "perf can name Python functions only with Python 3.13 or newer."
 )
 _NO_STRESS_HERE = "kvtop starts no stress clients on a cluster that it only watches."
 _NO_MEMBER_HERE = (
@@ -102,9 +111,11 @@ class ClusterSession(LocalSession):
         except OSError as error:
             raise StartError(f"no temporary directory can be made: {error}.") from error
         await self._wait_until_ready(cluster)
-        if kind.frames == "py-spy":
-            self.emit(LogLine(time.monotonic(), "py-spy", "info", _SPIED_CLUSTER))
-        if kind.frames == "py-spy" or (own is not None and config.python_frames != "off"):
+        if kind.frames == "sampled":
+            self.emit(
+                LogLine(time.monotonic(), PYTHON_SAMPLER, "info", _PYTHON_IS_SAMPLED_SEPARATELY)
+            )
+        if kind.frames == "sampled" or (own is not None and config.python_frames != "off"):
             self.collectors.launch_runtime_samplers()
 
     async def _wait_until_ready(self, cluster: SupervisorProcess) -> None:

@@ -60,7 +60,7 @@ async def choose_kind(config: Config, own: ExternalStore | None = None) -> Clust
     title = f"{config.nodes}-node Raft cluster"
     if config.python_frames == "off":
         return ClusterKind(title, config, ClusterCollector(), "off", jit=False)
-    frames = "on" if has_jit else "py-spy"
+    frames = "on" if has_jit else "sampled"
     return ClusterKind(title, config, ClusterCollector(), frames, has_jit)
 
 

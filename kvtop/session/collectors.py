@@ -37,7 +37,6 @@ from kvtop.session.base import Collectors
 from kvtop.session.jobs import Collector, OnDemand, counted_events, keep_running
 from kvtop.session.sampling_hints import (
     is_cpu_contended,
-    nameless_processes,
     processes_with_loop,
     waiting_processes,
 )
@@ -48,17 +47,17 @@ if TYPE_CHECKING:
     from kvtop.collectors.off_cpu.collector import OffCpu
     from kvtop.collectors.otlp import SpanListener
     from kvtop.collectors.perf.annotate.source_lines import SampleRange
-    from kvtop.collectors.runtimes.python.collector import PySpy
-    from kvtop.collectors.runtimes.python.lines import PythonLines
+    from kvtop.collectors.runtimes.python.collector import PythonStacks
     from kvtop.collectors.trace.base import TraceCollector
     from kvtop.collectors.trace.memory import MemoryAccesses
     from kvtop.profile.listing import Listing
+    from kvtop.session.python_sampling import PythonSampling
     from kvtop.symbols.objects import CodeAddress
 
 
 WAIT_BURST_SECONDS = 2.0
 SECONDS_BETWEEN_WAIT_BURSTS = 240.0
-_CPU_SHARE_OF_SPARING_SPY = 0.002
+_SPARING_SAMPLER_CPU_SHARE = 0.002
 
 
 class LocalCollectors(Collectors):
@@ -75,7 +74,7 @@ class LocalCollectors(Collectors):
         self._stat = PerfStat(interval=max(1.0, config.refresh), events=counted, delay=config.delay)
         self._measuring: list[asyncio.Task[None]] = []
         # /proc, logs and requests
-        overhead_meter = OverheadMeter(self.child_pids, self._spy_cpu)
+        overhead_meter = OverheadMeter(self.child_pids, self._sampler_cpu_seconds)
         self._activity = ActivityCollector(
             started=self._count_started, overhead_meter=overhead_meter
         )
@@ -83,8 +82,7 @@ class LocalCollectors(Collectors):
         self._spans: SpanListener | None = None
         self._sources = SourceCollector(state.table, state.sources)
         # Python
-        self._spy: PySpy | None = None
-        self._lines: PythonLines | None = None
+        self._python: PythonSampling | None = None
         # Only while somebody looks
         self.waits: OnDemand[OffCpu] = OnDemand(self.launch)
         self._tool: OnDemand[TraceCollector | MemoryAccesses] = OnDemand(self.launch)
@@ -144,23 +142,33 @@ class LocalCollectors(Collectors):
             self._spans = SpanListener(self._config.otlp, tuple(self._state.targets.values()))
             self.launch(self._spans)
 
+    def _python_sampling(self) -> PythonSampling:
+        # Imported only now, so that perf starts sooner.
+        from kvtop.session.python_sampling import PythonSampling
+
+        if self._python is None:
+            self._python = PythonSampling(self._state.runtime_samples, self.launch)
+        return self._python
+
+    @property
+    def _python_sampler(self) -> PythonStacks | None:
+        return None if self._python is None else self._python.sampler
+
+    async def prepare_python_sampler(self, command_pid: int) -> None:
+        """Get ready to sample a command's Python code from its first instruction."""
+        await self._python_sampling().prepare_for_command(command_pid)
+
     def launch_runtime_samplers(self) -> None:
         """Look into Python, JVMs and Node.js for the functions that perf has no names for."""
         from kvtop.collectors.runtimes.async_tasks import TaskStacks
         from kvtop.collectors.runtimes.java import JavaStacks
         from kvtop.collectors.runtimes.nodejs import NodeStacks
-        from kvtop.collectors.runtimes.python.collector import PySpy
 
-        targets = tuple(self._state.targets.values())
-        self._spy = PySpy(self._state.table, targets, self._nameless)
-        self.launch(self._spy)
+        self._python_sampling().start(self._pids)
         self.launch(JavaStacks(self._state.table, lambda: self._pids, self._config.readonly))
         self.launch(NodeStacks(self._state.table, lambda: self._pids))
         if not self._state.info.has_cluster:
             self.launch(TaskStacks(self._state.table, lambda: processes_with_loop(self._state)))
-
-    def _nameless(self) -> frozenset[int]:
-        return nameless_processes(self._state)
 
     def launch(self, collector: Collector, emit: Emit | None = None) -> asyncio.Task[None]:
         # Those that have ended are let go; the others are awaited in `stop`, so perf is reaped.
@@ -173,6 +181,8 @@ class LocalCollectors(Collectors):
         if self.record is not None:
             self.record.finish()
         self._stat.finish()
+        if (sampler := self._python_sampler) is not None:
+            await sampler.finish(within)
         if self._measuring:
             await asyncio.wait(self._measuring, timeout=within)
 
@@ -180,19 +190,18 @@ class LocalCollectors(Collectors):
         tasks, self.tasks = self.tasks, []
         for task in tasks:
             task.cancel()
-        if self._lines is not None:
-            await self._lines.stop()
         await cancel(*tasks)
         gateway.stop_worker()
 
     def child_pids(self) -> tuple[int, ...]:
         sources = (self.record, self._stat, self.waits, self._bursts, self._tool)
-        running = (*sources, self._spy, self._lines)
+        running = (*sources, self._python_sampler)
         pids = tuple(pid for c in running if c is not None for pid in c.child_pids)
         return pids + gateway.worker_pids()
 
-    def _spy_cpu(self) -> float:
-        return sum(spy.cpu for spy in (self._spy, self._lines) if spy is not None)
+    def _sampler_cpu_seconds(self) -> float:
+        sampler = self._python_sampler
+        return 0.0 if sampler is None else sampler.cpu_seconds
 
     def _count_started(self, pid: int, processes: bool) -> int | None:
         return None if self.record is None else self.record.started(pid, processes)
@@ -225,9 +234,11 @@ class LocalCollectors(Collectors):
         """Follow these targets from now on; ``counted`` have counters of their own."""
         self._stat.retarget(counted, {target.parent for target in targets})
         proc = self._activity, self._etcd_logs
-        for collector in (*proc, self.waits, self._tool, self._spy, self._spans):
+        for collector in (*proc, self.waits, self._tool, self._spans):
             if collector is not None:
                 collector.retarget(targets)
+        if self._python is not None:
+            self._python.retarget(target.pid for target in targets)
 
     @property
     def _pids(self) -> list[int]:
@@ -236,12 +247,12 @@ class LocalCollectors(Collectors):
     def reduce_overhead(self) -> None:
         if self.record is not None:
             self.record.window.seconds = 0.0
-        if self._spy is not None:
-            self._spy.budget.share = _CPU_SHARE_OF_SPARING_SPY
+        if (sampler := self._python_sampler) is not None:
+            sampler.limit_cpu(_SPARING_SAMPLER_CPU_SHARE)
 
     def boost_sampling(self) -> None:
-        if self._spy is not None:
-            self._spy.budget.refill()
+        if (sampler := self._python_sampler) is not None:
+            sampler.sample_faster()
 
     # Waits and tools, while somebody looks
 
@@ -297,15 +308,15 @@ class LocalCollectors(Collectors):
 
     async def _sample_waits_at_times(self) -> None:
         """Record two seconds of waits every few minutes, so that slow programs are explained before
-        somebody looks. Python is left out: py-spy sees its waits all the time."""
+        somebody looks. Python is left out: its sampler sees its waits all the time."""
         from kvtop.collectors.off_cpu.collector import OffCpu
 
         pause_seconds = 2.5
         while True:
             await asyncio.sleep(pause_seconds)
-            spy, record = self._spy, self.record
+            sampler, record = self._python_sampler, self.record
             pids = waiting_processes(self._state)
-            pids = [pid for pid in pids if spy is None or not spy.looks_at(pid)]
+            pids = [pid for pid in pids if sampler is None or pid not in sampler.sampled_pids]
             if record is None or self.waits.collector is not None or not pids:
                 pause_seconds = 5.0
                 continue
@@ -344,16 +355,14 @@ class LocalCollectors(Collectors):
     async def annotate_processes(self, frame: Frame, span: SampleRange) -> Listing:
         """Annotate a function for processes instead of a label."""
         from kvtop.collectors.perf.annotate.source_lines import AnnotateError
-        from kvtop.collectors.runtimes.python.lines import OFF, PythonLines, function_source
+        from kvtop.collectors.runtimes.python.lines import SAMPLER_IS_OFF, function_source
 
         # A function that did not run within the span still has its source shown.
         readers = span.pids or self._sources.readers_of(frame.file)
         if frame.kind is FrameKind.MANAGED:
             if self._config.python_frames == "off":
-                return await function_source(frame, readers, OFF)
-            if self._lines is None:
-                self._lines = PythonLines(self._spy)
-            return await self._lines.listing(frame, span, readers)
+                return await function_source(frame, readers, SAMPLER_IS_OFF)
+            return await self._python_sampling().listing(frame, span, readers)
         if frame.file:
             return await function_source(frame, readers, "Samples per line are not available.")
         if self.record is None:

@@ -155,6 +155,8 @@ class AttachedSession(LocalSession):
         self.collectors.launch_perf(facts, pids, command.call_graph if command is not None else "")
         await self._report_opened()
         if command is not None:
+            if config.python_frames != "off":
+                await self.collectors.prepare_python_sampler(command.pid)
             await self.wait_attached()
         # Launched only now: a command that still waits for perf would count as an idle process.
         self.collectors.launch_process_monitors()
@@ -206,7 +208,7 @@ class AttachedSession(LocalSession):
             return "on"
         if self._command is not None:
             return self._command.python_frames
-        return "py-spy" if any(python_support(t.pid).is_python for t in targets) else "off"
+        return "sampled" if any(python_support(t.pid).is_python for t in targets) else "off"
 
     @property
     def epilogue(self) -> str:

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from typing import NoReturn
 
 from kvtop.collectors.perf.annotate.source_lines import AnnotateError
 from kvtop.collectors.runtimes.async_tasks import TaskListError
+from kvtop.collectors.runtimes.python.lines import line_samples, with_line_samples
 from kvtop.config.settings import Config, UsageError
 from kvtop.config.values import TimeOfDay
 from kvtop.events import WALL_CLOCK, CollectorStatus, Health
@@ -114,31 +114,19 @@ class ReplayCollectors(Collectors):
         self._player = player
 
     async def annotate(self, frame: Frame, start: float, end: float, label: str | None) -> Listing:
-        """Put the recorded source together with the lines in py-spy's stacks."""
+        """Put the recorded source together with the lines in the runtime's stacks."""
         state = self._player.state
         file = frame.file or state.source_of(frame).rpartition(":")[0]
         source = state.sources.functions.get((frame.symbol, file))
-        own, totals, total = Counter[int](), Counter[int](), 0
-        chosen = SampleFilter(start, end, None if label is None else frozenset((label,)))
-        for stack, count in state.runtime_samples.stack_counts(chosen).items():
-            frames = [state.table.frame(frame_id) for frame_id in state.table.frames(stack)]
-            lines = {f.line for f in frames if f.function == frame.function}
-            totals.update(dict.fromkeys(lines, count))
-            total += count if lines else 0
-            if frames[-1].function == frame.function:
-                own[frames[-1].line] += count
-        if source is None and not totals:
+        selection = SampleFilter(start, end, None if label is None else frozenset((label,)))
+        samples = line_samples(state.runtime_samples, frame, selection)
+        if source is None and not samples.total:
             raise AnnotateError("Neither its source nor samples per line were recorded.")
-        remark = "" if totals else "Samples per line of compiled functions are shown of a live run."
+        remark = "Samples per line of compiled functions are shown of a live run."
         first = source.first_line if source is not None else 0
         text = ("",) * (first - 1) + (source.lines if source is not None else ())
-        return Listing(
-            own.total(),
-            (SourceFile(file, text, first, own, totals),),
-            remark=remark,
-            sampler="py-spy" if totals else "",
-            total=total,
-        )
+        files = (SourceFile(file, text, first),)
+        return with_line_samples(Listing(0, files, remark="" if samples.total else remark), samples)
 
     async def list_tasks(self, pid: int) -> NoReturn:
         raise TaskListError("This is a replay. Only the tasks of a running program can be listed.")

@@ -1,19 +1,15 @@
-"""What the figures so far say about how to measure on: is CPU time short, who has no names for its
-functions, and whose waits should be known?"""
+"""What the figures so far say about how to measure on: is CPU time short, and whose waits
+should be known?"""
 
 from __future__ import annotations
 
 import time
-from itertools import accumulate, takewhile
+from itertools import takewhile
 
 from kvtop.events import ThreadActivity, WaitChannel
-from kvtop.profile.ring import GroupKey, SampleFilter
-from kvtop.profile.stacks import StackTable
 from kvtop.state.run_state import RunState
 
 _SECONDS_TO_JUDGE_CPU, _MIN_CPUS_WANTED, _MIN_SHARE_QUEUED = 5.0, 0.5, 0.2
-_SECONDS_TO_JUDGE_NAMES, _SAMPLES_TO_JUDGE_NAMES = 30.0, 50
-_MIN_SHARE_NAMED = 0.1
 _WAITS_OF_INTEREST = frozenset(WaitChannel) - {
     WaitChannel.RUNNING,
     WaitChannel.EVENTS,
@@ -37,29 +33,6 @@ def is_cpu_contended(state: RunState) -> bool:
     wanted = queued + sum(thread.cpu_seconds for thread in threads)
     has_work = wanted >= _MIN_CPUS_WANTED * _SECONDS_TO_JUDGE_CPU
     return has_work and queued >= _MIN_SHARE_QUEUED * wanted
-
-
-def nameless_processes(state: RunState) -> frozenset[int]:
-    """Return the processes whose recent stacks have hardly any Python frames."""
-    nameless = set()
-    recent = SampleFilter(start=time.monotonic() - _SECONDS_TO_JUDGE_NAMES)
-    for label, counts in state.ring.stack_counts_by(recent, GroupKey.LABEL).items():
-        samples = sum(counts.values())
-        if label not in state.targets or samples < _SAMPLES_TO_JUDGE_NAMES:
-            continue
-        pid = state.targets[label].pid
-        if not _are_named(state.table, counts, _MIN_SHARE_NAMED * samples):
-            nameless.add(pid)
-    return frozenset(nameless)
-
-
-def _are_named(table: StackTable, counts: dict[int, int], min_samples: float) -> bool:
-    named = (
-        samples
-        for stack, samples in counts.items()
-        if not table.is_truncated(stack) and table.has_managed_frames(stack)
-    )
-    return any(total >= min_samples for total in accumulate(named))
 
 
 def waiting_processes(state: RunState) -> list[int]:

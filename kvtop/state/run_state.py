@@ -7,10 +7,12 @@ redraws only then. No I/O and no screen.
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from math import inf
 
 from kvtop.events import (
+    ON_CPU,
     PIDS_PER_HOST,
     CollectorStatus,
     CounterReading,
@@ -59,7 +61,7 @@ class RunInfo:
     kernel: str
     perf_version: str
     python_frames: str
-    """"on", "off", "py-spy" (apart from perf's), or one sentence on why they cannot be had."""
+    """"on", "off", "sampled" (apart from perf's), or one sentence on why they cannot be had."""
     started: float
     wall_offset: float
     """Wall clock minus monotonic clock at the start, seconds."""
@@ -87,6 +89,17 @@ _MAX_POINTS = 2400  # 20 minutes of two a second
 _MAX_LABELS = _MAX_PLACES = 5000
 
 
+_FORMER_NAME_OF_ON_CPU = "py-spy"
+
+
+def _with_current_event_names(samples: Iterable[StackSample]) -> tuple[StackSample, ...]:
+    """Translate the runtime stack samples of older recordings."""
+    return tuple(
+        sample._replace(event=ON_CPU) if sample.event == _FORMER_NAME_OF_ON_CPU else sample
+        for sample in samples
+    )
+
+
 class RunState:
     """Everything the screen shows. ``apply`` takes one event; it is called in one thread only.
 
@@ -104,9 +117,9 @@ class RunState:
         """Ten minutes of a cluster with two processes of clients."""
         self.waits = parts.WaitHistory(ring.table)
         self.runtime_samples = SampleRing(ring.table, max_samples=500_000)
-        """Samples of py-spy, which are not perf's and never counted with them."""
+        """Stacks that were read from a runtime. They are never added to perf's samples."""
         self.runtime_samples.separate_events()
-        self.runtime_samples.show_event("py-spy")
+        self.runtime_samples.show_event(ON_CPU)
         self.activity = parts.ActivityHistory(max(1, len(info.hosts)), points // 4)
         self.traces = parts.TraceReadings()
         self.cluster = parts.ClusterHistory(points)
@@ -150,7 +163,7 @@ class RunState:
                         stats.time - stats.sampled_seconds, event.samples[-1].time
                     )
             case RuntimeSampleBatch():
-                self._add_samples(self.runtime_samples, event.samples)
+                self._add_samples(self.runtime_samples, _with_current_event_names(event.samples))
             case WaitBatch():
                 self._add_samples(self.waits.ring, event.samples)
             case WaitStats():

@@ -142,7 +142,7 @@ class PerfTopPane(LiveTable[TopRow]):
     def _function_rows(self) -> list[TopRow]:
         table = self._viewer.session.cpu_functions(self._viewer.scope, self._viewer.label)
         self._samples = table.samples
-        # py-spy's samples have no time of their own, so they cannot show a trend.
+        # A runtime's sampler may run too rarely to show a trend.
         self._has_trends = table.runtime_sampled_share < 0.5
         return [TopRow(_with_line(row), row.self_share, row.total_share) for row in table.functions]
 

@@ -5,7 +5,14 @@ from __future__ import annotations
 import os
 from collections import deque
 
-from kvtop.events import ENOUGH_SAMPLES, Health, PipelineStats, StackIssue, StackIssueKind
+from kvtop.events import (
+    ENOUGH_SAMPLES,
+    PYTHON_SAMPLER,
+    Health,
+    PipelineStats,
+    StackIssue,
+    StackIssueKind,
+)
 from kvtop.state.run_state import RunState
 from kvtop.util.formatting import count, percent_text, size_text
 from kvtop.util.sanitize import safe_text
@@ -88,7 +95,7 @@ class ProfileQuality:
             and not ended_with_samples
         ):
             return safe_text(status.reason, 300)
-        for runtime in ("java", "node"):
+        for runtime in ("java", "node", PYTHON_SAMPLER):
             if state.health(runtime).health is Health.UNAVAILABLE:
                 return safe_text(state.health(runtime).reason, 300)
         for share, flaw in self.flaws():
@@ -117,8 +124,8 @@ class ProfileQuality:
             )
         if (frames := state.info.python_frames) not in ("on", "off"):
             lines.append(f"Python functions: {safe_text(frames)}")
-        if reason := state.health("py-spy").reason:
-            lines.append(safe_text(f"py-spy: {reason}"))
+        if reason := state.health(PYTHON_SAMPLER).reason:
+            lines.append(safe_text(reason, 300))
         lines += self._cost_lines()
         for kind, title in _GROUPS.items():
             flaws = [(share, flaw) for share, flaw in self.flaws() if flaw.kind is kind]
@@ -135,7 +142,7 @@ class ProfileQuality:
             cores = info.cpus or os.cpu_count() or 1
             lines.append(
                 f"kvtop itself uses {own.cpu_percent:.0f}% of a core, of {cores} (perf "
-                f"{own.perf_cpu_percent:.0f}%, py-spy {own.spy_cpu_percent:.0f}%)"
+                f"{own.perf_cpu_percent:.0f}%, Python sampler {own.spy_cpu_percent:.0f}%)"
             )
         if len(self._recent) > 1:
             seconds = self._recent[-1].time - self._recent[0].time

@@ -6,7 +6,7 @@ import pytest
 
 from kvtop.analysis.app_frames import AppFunction, AppStacks, dominant_function
 from kvtop.analysis.merge_stacks import merged_stacks
-from kvtop.events import Role, StackSample
+from kvtop.events import ON_CPU, Role, StackSample
 from kvtop.profile.frames import Frame, FrameKind, make_frame, short_file_name
 from kvtop.profile.ring import SampleFilter, SampleRing
 from kvtop.profile.stacks import StackTable
@@ -20,7 +20,7 @@ def python(name: str, file: str = "/srv/app/shop.py", line: int = 0) -> Frame:
 
 
 class Run:
-    """perf's samples and py-spy's, as a session keeps them."""
+    """perf's samples and the runtime's, as a session keeps them."""
 
     def __init__(self) -> None:
         self.table = StackTable()
@@ -34,7 +34,7 @@ class Run:
         self._add(self.perf, count, frames, tid, event)
 
     def spied(self, count: int, *frames: Frame, tid: int = 1) -> None:
-        self._add(self.spy, count, frames, tid, "py-spy")
+        self._add(self.spy, count, frames, tid, ON_CPU)
 
     def _add(
         self, ring: SampleRing, count: int, frames: tuple[Frame | str, ...], tid: int, event: str
@@ -73,7 +73,7 @@ def test_library_interpreter_c_and_kernel_count_for_the_nearest_own_function() -
     assert shares(run.functions) == {"export": (70, 100), "row": (30, 30)}
 
 
-def test_what_perf_has_no_names_for_is_divided_as_py_spy_saw_it_by_thread() -> None:
+def test_what_perf_has_no_names_for_is_divided_as_the_sampler_saw_it_by_thread() -> None:
     run = Run()
     run.sample(90, "_PyObject_Malloc /usr/bin/python3.13", tid=1)
     run.sample(10, "sre_ucs1_match /usr/bin/python3.13", tid=2)
@@ -91,7 +91,7 @@ def test_what_perf_has_no_names_for_is_divided_as_py_spy_saw_it_by_thread() -> N
     assert sum(named.counts.values()) == 100
 
 
-def test_what_perf_names_is_not_counted_once_more_by_py_spy() -> None:
+def test_what_perf_names_is_not_counted_once_more_by_the_sampler() -> None:
     run = Run()
     main, put = python("shop"), python("put")
     # The function that ran when perf was told the names has none, those that it calls have.
@@ -102,7 +102,7 @@ def test_what_perf_names_is_not_counted_once_more_by_py_spy() -> None:
     assert shares(run.functions) == {"put": (50, 50), "shop": (50, 100)}
 
 
-def test_what_py_spy_tells_of_many_threads_is_worth_as_many_looks() -> None:
+def test_what_the_sampler_tells_of_many_threads_is_worth_as_many_looks() -> None:
     uneven, many = Run(), Run()
     for tid, looks in ((11, 90), (12, 10)):
         uneven.sample(50, "_PyEval_EvalFrameDefault /usr/bin/python3.13", tid=tid)
@@ -146,7 +146,7 @@ def test_threads_that_each_were_seen_once_stand_for_those_that_were_not() -> Non
     assert shares(run.functions)["render"][0] > 80
 
 
-def test_py_spy_says_nothing_of_cache_misses() -> None:
+def test_the_sampler_says_nothing_of_cache_misses() -> None:
     run = Run()
     run.sample(9, "list_sort /usr/bin/python3.13", event="cache-misses")
     run.spied(9, python("parse"))

@@ -27,6 +27,7 @@ from kvtop.app.screens.trace import ToolScreen
 from kvtop.diagnosis.model import Diagnosis, Finding, Severity
 from kvtop.diagnosis.model import Kind as FindingKind
 from kvtop.events import (
+    ON_CPU,
     WALL_CLOCK,
     CpuActivity,
     MachineActivity,
@@ -438,15 +439,16 @@ async def test_the_difference_is_a_switch_of_the_flamegraph(run: Run) -> None:
         assert "Flamegraph · CPU" in text and isinstance(run.app.screen, FlamegraphScreen)
 
 
-async def test_a_baseline_has_the_names_of_py_spy_as_what_it_is_compared_with(run: Run) -> None:
+async def test_a_baseline_has_the_runtime_names_as_what_it_is_compared_with(run: Run) -> None:
     state = run.session.state
     frames = (
         make_frame("_PyEval_EvalFrameDefault", "python3"),
         Frame("sell", "", FrameKind.MANAGED, "a.py"),
     )
-    for batch, frame in zip((SampleBatch, RuntimeSampleBatch), frames, strict=True):
+    sources = (SampleBatch, "cpu-clock"), (RuntimeSampleBatch, ON_CPU)
+    for (batch, event), frame in zip(sources, frames, strict=True):
         stack = state.table.stack_id([state.table.intern(frame)])
-        state.apply(batch((StackSample(START + 60, 9, 9, "app", "cpu-clock", 1, stack),)))
+        state.apply(batch((StackSample(START + 60, 9, 9, "app", event, 1, stack),)))
     state.apply(ProcessUsage(START + 61, "app", 9, 1.0, 1, 1, "running"))
     async with run.app.run_test(size=SIZE) as run.pilot:
         await run.press("f", "b")

@@ -11,7 +11,7 @@ import pytest
 
 from kvtop.app.screens.flamegraph import FlamegraphScreen
 from kvtop.app.screens.function import FunctionScreen
-from kvtop.events import ProcessUsage, RuntimeSampleBatch, SampleBatch, StackSample
+from kvtop.events import ON_CPU, ProcessUsage, RuntimeSampleBatch, SampleBatch, StackSample
 from kvtop.formats.svg.write import read_svg
 from kvtop.profile.frames import Frame, make_frame, managed_frame
 from kvtop.profile.stacks import StackTable
@@ -52,7 +52,7 @@ def c_program(profile: dict[str, int] = PROFILE) -> RunState:
 
 
 def python_without_perf_support() -> RunState:
-    """Return a run in which perf saw memmove, and py-spy saw build_csv in the same thread."""
+    """Return a run in which perf saw memmove, and the sampler saw build_csv in the same thread."""
     state = make_state(has_cluster=False)
 
     def stack_of(*frames: Frame) -> int:
@@ -62,9 +62,8 @@ def python_without_perf_support() -> RunState:
     state.apply(
         SampleBatch(samples(stack_of(eval_loop, make_frame("memmove", "libc.so.6")), 50, 1))
     )
-    state.apply(
-        RuntimeSampleBatch(samples(stack_of(managed_frame("build_csv", "/srv/slow.py", 17)), 20, 1))
-    )
+    in_python = samples(stack_of(managed_frame("build_csv", "/srv/slow.py", 17)), 20, 1)
+    state.apply(RuntimeSampleBatch(tuple(sample._replace(event=ON_CPU) for sample in in_python)))
     advance(state, 2)
     return state
 
@@ -240,11 +239,11 @@ async def test_a_stray_sample_is_not_shown_as_a_percentage(tmp_path: Path) -> No
         assert "total 1 of 1" in source_text and "%" not in source_text
 
 
-# Python frames from py-spy
+# Python frames from the Python sampler
 
 
 @pytest.mark.parametrize("keys", [(), ("a",)], ids=["default", "all frames"])
-async def test_py_spy_and_perf_frames_are_shown_but_not_joined(
+async def test_python_and_perf_frames_are_shown_but_not_joined(
     tmp_path: Path, keys: tuple[str, ...]
 ) -> None:
     async with flamegraph(tmp_path, python_without_perf_support()) as (run, screen):

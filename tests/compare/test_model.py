@@ -33,7 +33,7 @@ def test_several_runs_tell_it() -> None:
     assert judgement(change, 0.01) == "worse"
 
 
-def test_python_is_judged_by_how_often_py_spy_looked() -> None:
+def test_python_is_judged_by_its_runtime_samples() -> None:
     table = StackTable()
     stacks = [
         table.stack_id([table.intern(Frame(name, "shop.py", kind))])

@@ -144,7 +144,7 @@ class Scenario:
         return self._samples(SampleBatch, "cpu-clock", count, stack, **origin)
 
     def wall_samples(self, count: int, *stack: Frame | str, **origin: Any) -> Self:
-        """Add py-spy's samples of a thread that may be running or waiting."""
+        """Add runtime samples of a thread that may be running or waiting."""
         return self._samples(RuntimeSampleBatch, WALL_CLOCK, count, stack, **origin)
 
     def off_cpu_samples(self, count: int, *stack: Frame | str) -> Self:

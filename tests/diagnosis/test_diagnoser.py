@@ -17,6 +17,7 @@ from kvtop.diagnosis.rules.cpu import (
 from kvtop.diagnosis.rules.summary import Idle
 from kvtop.diagnosis.units import percent
 from kvtop.events import (
+    PYTHON_SAMPLER,
     CollectorStatus,
     FunctionSource,
     Health,
@@ -90,10 +91,10 @@ def test_a_clusters_problems_are_reported_in_a_short_window_too() -> None:
 def python_program(seconds: int) -> Scenario:
     scenario = Scenario(seconds).process(RUNNING, cpu=0.9)
     scenario.cpu_samples(900, "_PyEval_EvalFrameDefault python3.13")
-    return scenario.event(CollectorStatus(1.0, "py-spy", Health.STARTING))
+    return scenario.event(CollectorStatus(1.0, PYTHON_SAMPLER, Health.STARTING))
 
 
-def test_python_is_diagnosed_as_soon_as_py_spy_delivers() -> None:
+def test_python_is_diagnosed_as_soon_as_python_sampler_delivers() -> None:
     scenario = python_program(6)
     diagnoser = Diagnoser(scenario.state)
     assert diagnoser.diagnosis(SCOPE) == Diagnosis(
@@ -105,7 +106,7 @@ def test_python_is_diagnosed_as_soon_as_py_spy_delivers() -> None:
 
 
 @pytest.mark.parametrize(("seconds", "expected"), [(10, True), (9, False)])
-def test_a_silent_py_spy_is_not_awaited_forever(seconds: int, expected: bool) -> None:
+def test_a_silent_python_sampler_is_not_awaited_forever(seconds: int, expected: bool) -> None:
     assert bool(python_program(seconds).rule_ids) is expected
 
 

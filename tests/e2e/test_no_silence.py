@@ -56,7 +56,7 @@ HEADLESS = (
 
 @pytest.fixture(scope="module")
 def busy() -> Iterator[int]:
-    """Of a program of Python py-spy would have data."""
+    """For a Python program, the Python sampler would have data."""
     with processes(("sh", "-c", "while :; do :; done")) as (program,):
         yield program.pid
 
@@ -150,7 +150,7 @@ def test_a_program_that_ended_at_once_brought_no_data() -> None:
     assert "the program ended too soon" in error and "exited with code 1" in error
 
 
-def test_without_perf_the_function_comes_from_py_spy(
+def test_without_perf_the_function_comes_from_the_python_sampler(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     put_before_perf(tmp_path, BROKEN, monkeypatch)

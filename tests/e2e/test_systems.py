@@ -69,7 +69,7 @@ def is_store(frame: Frame) -> bool:
 def test_the_cluster(tmp_path: Path, record_property: Callable[[str, str], None]) -> None:
     profile = Profile(tmp_path)
     own = profile.functions(profile.samples if has_perf_jit() else profile.spied, is_store)
-    whose = "perf" if has_perf_jit() else "py-spy"
+    whose = "perf" if has_perf_jit() else "the Python sampler"
     record_property(
         "measured",
         f"Python {platform.python_version()}: {profile.whole:.1%} of {len(profile.samples)} stacks "

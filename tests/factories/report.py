@@ -142,7 +142,7 @@ def events(stacks: Stacks) -> Iterator[Event]:
         for name, pid in PIDS.items()
     )
     yield TargetsChanged(STARTED, targets)
-    yield CollectorStatus(STARTED, "pyspy", Health.UNAVAILABLE, "py-spy is not installed.")
+    yield CollectorStatus(STARTED, "python", Health.UNAVAILABLE, "Python 3.2 is not supported.")
     samples = broken = unresolved = 0
     for second in range(SECONDS):
         end = STARTED + second + 1

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from kvtop.events import (
+    ON_CPU,
     Event,
     NodeState,
     NodeStatus,
@@ -50,7 +51,7 @@ def file(tmp_path: Path) -> Path:
     node = NodeStatus(STARTED + 5, "node1", 20, NodeState.UP, Role.FOLLOWER, 1, "node0")
     events: list[Event] = [
         TargetsChanged(STARTED, (target,)),
-        RuntimeSampleBatch((sample(0.5, 10, "py-spy", spied),)),
+        RuntimeSampleBatch((sample(0.5, 10, ON_CPU, spied),)),
         SampleBatch(tuple(sample(1 + n, 10, "cycles", apply) for n in range(4))),
         PipelineStats(STARTED + 5, 4, 0, 0, 0, 0.1, "cycles", 99, "fp", sampled_seconds=4),
         node,
@@ -75,24 +76,26 @@ def test_the_whole_time_is_shown_by_target(file: Path) -> None:
     assert (profile.duration, profile.start) == (8, RUN.wall_offset + STARTED + 1)
 
 
-def test_another_event_and_pyspys_stacks_are_shown_where_asked_for(file: Path) -> None:
+def test_another_event_and_runtime_stacks_are_shown_where_asked_for(file: Path) -> None:
     (note,) = open_profile(str(file)).notes
-    assert "--event" in note and "faults, py-spy" in note
+    assert "--event" in note and "faults, on-cpu" in note
     other = open_profile(str(file), ReadOptions(event="faults"))
     assert symbols(other, Split.COMMAND) == {"thread30": {SEND: 1}}
-    assert symbols(open_profile(str(file), ReadOptions(event="py-spy"))) == {"": {PYTHON: 1}}
+    assert symbols(open_profile(str(file), ReadOptions(event=ON_CPU))) == {"": {PYTHON: 1}}
     by_period = open_profile(str(file), ReadOptions(weight_by_period=True))
     assert symbols(by_period) == {"": {APPLY: 1000, SEND: 750}}
     assert by_period.meta.unit == "cycles"
 
 
-def test_without_perf_pyspys_stacks_are_the_profile(tmp_path: Path) -> None:
+def test_without_perf_the_py_spy_stacks_of_an_older_recording_are_the_profile(
+    tmp_path: Path,
+) -> None:
     table = StackTable()
     stack = table.stack_id([table.frame_id(name, "a.py") for name in PYTHON])
     path = write(tmp_path / "a", [RuntimeSampleBatch((sample(1, 10, "py-spy", stack),))], table)
     profile = open_profile(str(path))
     assert symbols(profile) == {"": {PYTHON: 1}}
-    assert (profile.meta.event, profile.notes) == ("py-spy", [])
+    assert (profile.meta.event, profile.notes) == (ON_CPU, [])
 
 
 def test_a_part_of_the_time(file: Path) -> None:

@@ -50,7 +50,7 @@ LISTING = Listing(
     (Instruction(4096, 5, "mov %rax,%rbx", "/src/a.c", 1), Instruction(4100, 2, "ret")),
     "no line table",
     2.5,
-    "py-spy",
+    "sampled",
     9,
     True,
 )

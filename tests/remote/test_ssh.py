@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from kvtop.collectors.perf import errors as perf_errors
-from kvtop.collectors.runtimes.python import py_spy
+from kvtop.collectors.runtimes.python import collector as python_collector
 from kvtop.collectors.targets import attach, rules
 from kvtop.config.values import Address
 from kvtop.linux.permissions import Permissions
@@ -63,11 +63,11 @@ def test_failures_become_sentences(code: int, said: str, sentence: str) -> None:
 def test_no_remedy_asks_to_start_kvtop_on_the_host() -> None:
     user = Permissions(frozenset(), 0, 1000)
     sentences = [perf_errors.explain_refusal(0, paranoid, user) for paranoid in (None, 1, 2, 3)]
-    sentences += [py_spy.explain("Permission denied"), perf_errors.tracepoints_unreadable(True)]
+    sentences += [python_collector.permission_problem(), perf_errors.tracepoints_unreadable(True)]
     for sentence in sentences:
         assert "add --ssh-sudo" in reword(sentence, THERE, False)
         assert "kvtop with" not in reword(sentence, THERE, True)
-    for module in (attach, rules, local, perf_errors, py_spy):
+    for module in (attach, rules, local, perf_errors, python_collector):
         text = " ".join(Path(str(module.__file__)).read_text().replace('"\n', "").split())
         others = text.replace("start kvtop with sudo", "").replace("run kvtop with sudo", "")
         assert "kvtop with sudo" not in others

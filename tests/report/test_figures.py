@@ -119,7 +119,7 @@ def test_counters(report: Report) -> None:
     assert "cycles" not in column(counters, "Counter")
     missing = table(report, "method", "What is missing")
     assert row(missing, "cycles")[1] == "this machine has no such counters"
-    assert row(missing, "pyspy")[1] == "py-spy is not installed"
+    assert row(missing, "python")[1] == "Python 3.2 is not supported"
 
 
 def test_hot_spots_of_every_role(report: Report) -> None:

@@ -16,7 +16,8 @@ import pytest
 from kvtop.collectors.perf.annotate.source_lines import SampleRange, addr2line
 from kvtop.collectors.perf.record import PerfRecord
 from kvtop.collectors.perf.script import ScriptParser
-from kvtop.collectors.runtimes.python import py_spy
+from kvtop.collectors.runtimes.python.collector import PythonStacks
+from kvtop.events import ON_CPU, WALL_CLOCK
 from kvtop.linux.credentials import CAP_SYS_PTRACE, NOBODY
 from kvtop.linux.procfs import proc_link, proc_text
 from kvtop.profile.frames import Frame, FrameKind
@@ -24,8 +25,8 @@ from kvtop.profile.stacks import StackTable
 from kvtop.symbols import debuginfod
 from kvtop.symbols.elf import symbol_table
 from kvtop.symbols.objects import ObjectSymbols
-from kvtop.util.async_tasks import first_completed
 from tests.collectors.helpers import needs_perf, running, until
+from tests.collectors.runtimes.samples import RuntimeSamples
 from tests.security.attacker import ATTACKER, Sandbox
 from tests.security.targets import BUSY_C_PROGRAM, compile_c, container_command, wait_until_ready
 
@@ -53,30 +54,36 @@ def containerized_python(sandbox: Sandbox) -> int:
     return python.pid
 
 
-async def test_py_spy_stays_outside_of_a_container(containerized_python: int) -> None:
-    spies = py_spy.Spies()
+async def test_the_python_sampler_has_no_privileges_and_stays_outside_of_a_container(
+    containerized_python: int,
+) -> None:
+    samples = RuntimeSamples()
+    sampler = PythonStacks(samples.table, [containerized_python])
 
-    async def inspect_py_spy() -> tuple[str, str, str]:
-        (pid,) = await until(lambda: spies.child_pids)
-        return proc_text(f"{pid}/status"), proc_text(f"{pid}/environ"), proc_link(f"{pid}/ns/pid")
+    async with running(sampler, samples.emit):
+        await until(lambda: samples.of(WALL_CLOCK))
+        (pid,) = sampler.child_pids
+        status, environment = proc_text(f"{pid}/status"), proc_text(f"{pid}/environ")
+        pid_namespace = proc_link(f"{pid}/ns/pid")
 
-    status, environment, pid_namespace = await first_completed(
-        inspect_py_spy(), py_spy.record(containerized_python, 30, spies)
-    )
-
+    capabilities = CAP_SYS_PTRACE if "hidepid=" in proc_text("self/mounts") else 0
     assert pid_namespace == proc_link("self/ns/pid")
-    assert f"Uid:\t{ATTACKER}\t{ATTACKER}\t{ATTACKER}" in status
-    assert f"CapPrm:\t{CAP_SYS_PTRACE:016x}" in status
-    assert environment == "LC_ALL=C\0"
+    assert f"Uid:\t{NOBODY.uid}\t{NOBODY.uid}\t{NOBODY.uid}" in status
+    assert f"CapPrm:\t{capabilities:016x}" in status
+    variables = {entry.partition("=")[0] for entry in environment.split("\0") if entry}
+    assert variables <= {"LC_ALL", "LD_LIBRARY_PATH"}
 
 
-async def test_py_spy_tells_sleeping_from_running_in_a_container(containerized_python: int) -> None:
-    recording = await py_spy.record(containerized_python, 3, py_spy.Spies())
+async def test_the_python_sampler_tells_sleeping_from_running_in_a_container(
+    containerized_python: int,
+) -> None:
+    samples = RuntimeSamples()
 
-    def samples_in(function: str) -> int:
-        return sum(s.samples for s in recording.stacks if s.frames[-1].symbol == function)
+    async with running(PythonStacks(samples.table, [containerized_python]), samples.emit):
+        await until(lambda: len(samples.of(ON_CPU)) >= 100)
 
-    assert samples_in("compute") > samples_in("rest")
+    assert samples.share(ON_CPU, "compute") > 0.9
+    assert samples.in_function(WALL_CLOCK, "rest")
 
 
 @pytest.fixture

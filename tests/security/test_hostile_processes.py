@@ -173,30 +173,31 @@ async def test_a_helper_cannot_take_memory_without_bound() -> None:
     assert "Cannot allocate memory" in error
 
 
-RUNS_PY_SPY = """
+RUNS_PYTHON_SAMPLER = """
 import asyncio, sys
-from kvtop.collectors.runtimes.python import py_spy
-asyncio.run(py_spy.record(int(sys.argv[1]), 60, py_spy.Spies()))
+from kvtop.collectors.runtimes.python.collector import PythonStacks
+from kvtop.profile.stacks import StackTable
+asyncio.run(PythonStacks(StackTable(), [int(sys.argv[1])]).run(lambda event: None))
 """
 
 
-async def test_a_stopped_py_spy_does_not_outlive_kvtop(sandbox: Sandbox) -> None:
+async def test_a_stopped_python_sampler_does_not_outlive_kvtop(sandbox: Sandbox) -> None:
     target = sandbox.start_python("print(1)\nwhile True: pass")
     parent = sandbox.start(
-        sys.executable, "-P", "-c", RUNS_PY_SPY, str(target.pid), user=0, group=0
+        sys.executable, "-P", "-c", RUNS_PYTHON_SAMPLER, str(target.pid), user=0, group=0
     )
-    (spy,) = await until(lambda: psutil.Process(parent.pid).children())
-    await until(lambda: spy.cmdline()[:1] == ["py-spy"])
-    spy.send_signal(signal.SIGSTOP)  # as its user may
-    await until(lambda: spy.status() == psutil.STATUS_STOPPED)
+    (sampler,) = await until(lambda: psutil.Process(parent.pid).children())
+    await until(lambda: any(file.path.endswith("/mem") for file in sampler.open_files()))
+    sampler.send_signal(signal.SIGSTOP)  # as its user may
+    await until(lambda: sampler.status() == psutil.STATUS_STOPPED)
 
     parent.kill()
 
     try:
-        await until(lambda: not procfs.process_exists(spy.pid))
+        await until(lambda: not procfs.process_exists(sampler.pid))
     finally:
         with suppress(psutil.NoSuchProcess):
-            spy.kill()
+            sampler.kill()
 
 
 async def test_reading_a_javascript_stack_stops_at_the_deadline(sandbox: Sandbox) -> None:

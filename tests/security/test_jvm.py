@@ -24,7 +24,7 @@ from kvtop.collectors.runtimes.jvm_attach import (
 from kvtop.events import WALL_CLOCK, Event, StackSample
 from kvtop.profile.stacks import StackTable
 from tests.collectors.helpers import collect, needs_perf
-from tests.collectors.python.test_collector import spied
+from tests.collectors.runtimes.samples import runtime_samples_in
 from tests.security.attacker import Sandbox
 from tests.security.targets import (
     BUSY_C_PROGRAM,
@@ -106,7 +106,7 @@ async def sampled_methods(pid: int) -> set[str]:
     table = StackTable()
 
     def cpu_samples(events: list[Event]) -> list[StackSample]:
-        return [sample for sample in spied(events) if sample.event != WALL_CLOCK]
+        return [sample for sample in runtime_samples_in(events) if sample.event != WALL_CLOCK]
 
     events = await collect(JavaStacks(table, lambda: (pid,)), lambda seen: bool(cpu_samples(seen)))
     return {table.frame(frame).symbol for frame in table.frames(cpu_samples(events)[0].stack)}

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from kvtop.collectors.perf.script import ScriptParser
-from kvtop.events import RuntimeSampleBatch, SampleBatch, StackSample
+from kvtop.events import ON_CPU, RuntimeSampleBatch, SampleBatch, StackSample
 from kvtop.linux import gateway
 from kvtop.profile.frames import managed_frame
 from kvtop.profile.stacks import StackTable
@@ -128,7 +128,7 @@ async def test_replay_opens_no_path_that_the_recording_names(tmp_path: Path) -> 
         stack = state.table.stack_id([state.table.intern(managed_frame("work", str(source), line))])
         sample = StackSample(START + line, 7, 7, "python3", "cpu-clock", 1, stack)
         state.apply(SampleBatch((sample,) * 300))
-        state.apply(RuntimeSampleBatch((sample._replace(event="py-spy"),) * 300))
+        state.apply(RuntimeSampleBatch((sample._replace(event=ON_CPU),) * 300))
     await recorder.stop()
     os.utime(source, (0, 0))
 

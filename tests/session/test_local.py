@@ -19,6 +19,7 @@ from kvtop.collectors.perf.errors import perf_missing
 from kvtop.collectors.targets.attach import children
 from kvtop.config.settings import Config, UsageError
 from kvtop.events import (
+    PYTHON_SAMPLER,
     Emit,
     Event,
     Health,
@@ -110,14 +111,16 @@ async def test_all_that_is_not_profiled_is_said(tmp_path: Path) -> None:
 
 
 @pytest.mark.e2e
-async def test_py_spy_names_the_functions_of_a_cluster_that_perf_cannot_name(
+async def test_the_python_sampler_names_the_functions_of_a_cluster_that_perf_cannot_name(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setitem(sysconfig.get_config_vars(), "PY_HAVE_PERF_TRAMPOLINE", 0)
     async with started(make_session(config())) as session:
         state = session.state
-        assert state.info.python_frames == "py-spy"
-        assert "3.13" in next(line.text for line in state.logs.items if line.source == "py-spy")
+        assert state.info.python_frames == "sampled"
+        assert "3.13" in next(
+            line.text for line in state.logs.items if line.source == PYTHON_SAMPLER
+        )
 
         def functions() -> set[str]:
             stacks = state.runtime_samples.stack_counts(SampleFilter())
@@ -129,7 +132,7 @@ async def test_py_spy_names_the_functions_of_a_cluster_that_perf_cannot_name(
 
 @pytest.mark.e2e
 @needs_perf_jit
-async def test_py_spy_stands_in_while_names_for_perf_are_in_a_buffer() -> None:
+async def test_the_python_sampler_stands_in_while_names_for_perf_are_in_a_buffer() -> None:
     # So few functions fill no buffer.
     command = (sys.executable, "-X", "perf_jit", "-c", BUSY)
     async with started(make_session(replace(config(), command=command))) as session:

@@ -11,7 +11,7 @@ import pytest
 
 from kvtop.cli.main import main
 from kvtop.config.settings import Config, UsageError
-from kvtop.events import MarkerKind, NodeState, Role
+from kvtop.events import PYTHON_SAMPLER, MarkerKind, NodeState, Role
 from kvtop.linux.procfs import process_exists
 from kvtop.session import make_session
 from kvtop.session.cluster import ClusterSession, stress_text
@@ -70,7 +70,7 @@ async def test_nodes_of_one_program_are_shown_killed_paused_and_started(
         assert nodes["node1"].term == 3
         await until(lambda: len(nodes) == 3 and "client0" in state.targets)
         await until(lambda: nodes["node2"].role is Role.FOLLOWER)
-        await until(lambda: "py-spy" in state.collectors)  # the client is a Python program
+        await until(lambda: PYTHON_SAMPLER in state.collectors)  # the client is a Python program
         session.inject(Pause("node2"))
         await until(lambda: nodes["node2"].state is NodeState.PAUSED)
         session.inject(Resume("node2"))

@@ -8,7 +8,15 @@ from pathlib import Path
 import pytest
 
 from kvtop.collectors.perf.annotate.source_lines import AnnotateError
-from kvtop.events import Role, RuntimeSampleBatch, SampleBatch, StackSample, Target, TargetsChanged
+from kvtop.events import (
+    ON_CPU,
+    Role,
+    RuntimeSampleBatch,
+    SampleBatch,
+    StackSample,
+    Target,
+    TargetsChanged,
+)
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.recording.reader import Recording
 from kvtop.session.recorder import Recorder
@@ -34,7 +42,7 @@ async def test_the_source_and_its_lines_are_in_the_recording(tmp_path: Path) -> 
     for line, count in ((5, 3), (6, 7)):
         frame = Frame("price", "shop.py", FrameKind.MANAGED, str(shop), line)
         stack = state.table.stack_id([state.table.intern(frame)])
-        sample = StackSample(START + line, 7, 7, "python3", "py-spy", 1, stack)
+        sample = StackSample(START + line, 7, 7, "python3", ON_CPU, 1, stack)
         state.apply(RuntimeSampleBatch((sample,) * count))
         perf = state.table.stack_id([state.table.frame_id("_PyEval", "/usr/bin/python3")])
         batch = (sample._replace(event="cpu-clock", stack=perf),) * count

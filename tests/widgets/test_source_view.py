@@ -96,14 +96,14 @@ SERVE = (
 )
 WAITING = Listing(
     files=(SourceFile("/srv/app.py", SERVE, 1),),
-    remark="py-spy is recording …",
-    sampler="py-spy, 50 Hz",
+    remark="Collecting samples…",
+    sampler="stack sampler",
     more=True,
 )
 
 
 def spied(*lines: tuple[int, int, int]) -> Listing:
-    """What py-spy saw: line, self, total."""
+    """The sampler's counts: line, self, total."""
     own = {line: count for line, count, _ in lines if count}
     totals = {line: count for line, _, count in lines}
     file = SourceFile("/srv/app.py", SERVE, 1, own, totals)
@@ -111,7 +111,7 @@ def spied(*lines: tuple[int, int, int]) -> Listing:
         sum(own.values()),
         (file,),
         seconds=4.0,
-        sampler="py-spy, 50 Hz",
+        sampler="stack sampler",
         total=sum(totals.values()),
         more=True,
     )
@@ -124,10 +124,10 @@ async def test_lines_of_python_fill_in_by_themselves() -> None:
             bench.view.update(listing := spied(*lines), *describe_listing(listing))
             await bench.pilot.pause()
 
-        assert "py-spy is recording …" in bench.text
+        assert "Collecting samples…" in bench.text
         assert bench.pointed == 1 and "%" not in bench.text.partition("recording")[2]
         await update((4, 0, 140), (6, 60, 60))
-        assert "200 samples in 4 s (py-spy, 50 Hz)." in bench.text
+        assert "200 samples in 4 s (stack sampler)." in bench.text
         assert "▶  70.0%            140      4         answer = apply(request)" in bench.text
         assert "   30.0%   30.0%     60      6         send(answer)" in bench.text
         assert bench.pointed == 4

@@ -81,7 +81,7 @@ def functions_during_stalls(
         return []
     threads = _causes_by_thread(state, found, start, end)
     moments = [one for tid, causes in threads.items() for one in _moments(tid, causes)]
-    # py-spy has Python's functions where perf has no names of them.
+    # The runtime's stacks name the Python functions that perf cannot.
     for ring in (state.runtime_samples, state.ring):
         counts = add_folds(map(ring.stack_counts, moments))
         if sum(counts.values()) >= 10:

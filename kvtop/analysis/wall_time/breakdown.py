@@ -2,7 +2,7 @@
 
 Three sources are joined. The kernel counts how long a thread ran and how long it was ready for a
 CPU. Many looks at its system calls say what it waited for in the rest of the time. The stacks of
-perf and py-spy only say where. An example, of a thread in 10 seconds:
+perf and the runtimes only say where. An example, of a thread in 10 seconds:
 
     it ran 2 s; 3 of 4 looks found it waiting for a socket, 1 of 4 sleeping
     -> 2 s computes in `parse`, 6 s waits for an answer in `fetch`, 2 s sleeps in `retry`
@@ -16,18 +16,13 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from math import inf
 
-from kvtop.analysis.merge_stacks import (
-    Threads,
-    merged_stacks,
-    on_cpu_and_wall_stacks,
-    running_stacks_by_thread,
-)
+from kvtop.analysis.merge_stacks import Threads, merged_stacks, runtime_threads
 from kvtop.analysis.wall_time.process_totals import Activity, ThreadSums, add_up
 from kvtop.analysis.wall_time.slices import Slice, seconds_of, thread_count, totals
 from kvtop.analysis.wall_time.stack_traits import StackSummary, summarize
 from kvtop.analysis.wall_time.task_waits import divide_loop
 from kvtop.analysis.wall_time.wait_state import State, hidden_wait, state_of
-from kvtop.events import TASKS, Role, WaitChannel, WaitState
+from kvtop.events import ON_CPU, TASKS, WALL_CLOCK, Role, WaitChannel, WaitState
 from kvtop.profile.code_origin import CodeOrigin
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.inlined import with_inlined
@@ -75,8 +70,8 @@ class Accountant:
         processes = tuple(processes)
         chosen = SampleFilter(start, end, pids=frozenset(one.pid for one in processes))
         known = {(one.pid, tid) for one in processes for tid in one.threads}
-        # Where threads ran, by perf or else by py-spy; weights of two threads cannot be compared.
-        ran = _by_thread(running_stacks_by_thread(self._state.runtime_samples, chosen), known)
+        # Where threads ran, by perf or else by the runtime. Weights are relative to their thread.
+        ran = _by_thread(runtime_threads(self._state.runtime_samples, chosen, ON_CPU), known)
         ran |= _by_thread(
             merged_stacks(self._state.ring, self._state.runtime_samples, chosen).threads, known
         )
@@ -255,13 +250,13 @@ class Accountant:
             self._table, self._state.waits.ring.stack_counts_by_origin(waits, "period")
         )
         found = _by_thread(waited, known)
-        ran, looks = (
-            _by_thread(one, known)
-            for one in on_cpu_and_wall_stacks(self._state.runtime_samples, chosen)
+        ran = _by_thread(runtime_threads(self._state.runtime_samples, chosen, ON_CPU), known)
+        wall_clock = _by_thread(
+            runtime_threads(self._state.runtime_samples, chosen, WALL_CLOCK), known
         )
-        for who, counts in looks.items():
+        for who, counts in wall_clock.items():
             if not native or who not in found:
-                # There are about as many looks at all threads as at those that run.
+                # Wall-clock samples include the time on a CPU.
                 found[who] = (counts - ran.get(who, Counter())) or counts
         return found
 

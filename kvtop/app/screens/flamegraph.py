@@ -65,7 +65,7 @@ _MIN_NEW_SHARE_OF_WINDOW = 1 / 200
 
 
 class NativeGraph(Flamegraph):
-    """perf's stacks of the threads whose functions were named by another sampler, such as py-spy.
+    """perf's stacks of the threads whose functions were named by their runtime's sampler.
 
     The two samplers run at different moments, so nothing says which native stack belongs under
     which Python frame. They get a graph of their own instead of a guessed place in the main one.
@@ -233,7 +233,7 @@ class FlamegraphScreen(GraphScreen):
         return {name: to_milliseconds(counts) for name, counts in folds.items()}
 
     def _native_wait_groups(self, shown: Groups, grouping: GroupKey | None) -> Groups:
-        """Return perf's stacks of the waits that the main graph shows with py-spy's stacks."""
+        """Return perf's stacks of the waits that the main graph shows with runtime stacks."""
         if not len(self.state.runtime_samples):
             return {}
         shown_stacks = merge_counts(shown.values())

@@ -184,7 +184,7 @@ class FunctionScreen(PaneScreen):
 
     @work(exclusive=True)
     async def action_again(self) -> None:
-        """Load the source, and keep updating it while py-spy adds samples."""
+        """Load the source, and keep updating it while samples arrive."""
         self.source.show(Listing(), "Reading the samples, the line table and the source…")
         listing = await self._load_listing()
         if self.callers.wait_seconds and self.callers.function.lines and listing.files:
@@ -206,7 +206,7 @@ class FunctionScreen(PaneScreen):
     async def _load_listing(self) -> Listing:
         viewer = self.viewer
         start, end = self.callers.scope.bounds(self.state.newest)
-        # py-spy samples lines only while this screen is open, and perf's raw samples of an old
+        # Lines may be sampled only while this screen is open, and perf's raw samples of an old
         # snapshot may be gone. Both need the time up to now, unless the user chose another time.
         needs_new_samples = (
             self.frame.kind is FrameKind.MANAGED or self.callers.snapshot is not None

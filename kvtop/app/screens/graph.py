@@ -287,8 +287,9 @@ class GraphScreen(ProfileScreen):
     def _tab_word(self) -> str:
         if not self.has_tables:
             return ""
-        last_graph = [graph for graph in self.graphs if graph.display][-1]
-        return "functions" if self.focused is last_graph else "next pane"
+        # None is displayed while the application shuts down.
+        displayed = [graph for graph in self.graphs if graph.display]
+        return "functions" if self.focused in displayed[-1:] else "next pane"
 
     def hints(self) -> list[KeyHint]:
         words = self.hint_words()

@@ -1,4 +1,4 @@
-"""The CPU and memory that kvtop itself uses, with perf and py-spy, for its header and reports."""
+"""The CPU and memory that kvtop itself uses, with its helpers, for its header and reports."""
 
 from __future__ import annotations
 
@@ -11,21 +11,24 @@ from kvtop.linux.procfs import ProcStat, read_stat
 
 
 class OverheadMeter:
-    """``child_pids`` gives the processes of perf and py-spy that run for kvtop; those that ended
-    are counted through the times of reaped children (times(2)). ``spy_cpu`` gives the CPU seconds
-    that py-spy has taken, running or not.
+    """Measures kvtop and its helper processes.
+
+    ``child_pids`` returns the running helpers; those that ended are counted through the times of
+    reaped children (times(2)). ``sampler_cpu`` returns the CPU seconds of the Python sampler.
     """
 
     def __init__(
-        self, child_pids: Callable[[], Iterable[int]] = tuple, spy_cpu: Callable[[], float] = float
+        self,
+        child_pids: Callable[[], Iterable[int]] = tuple,
+        sampler_cpu: Callable[[], float] = float,
     ) -> None:
         self._child_pids = child_pids
-        self._spy_cpu = spy_cpu
+        self._sampler_cpu = sampler_cpu
         self._before: tuple[float, float, float] | None = None
         """Time of the last reading, and the CPU seconds of kvtop and perf at that time."""
         self._commands: set[int] = set()
         """Targets that kvtop started: once they end, times(2) counts them among our own."""
-        self._spy_cpu_by_time: deque[tuple[float, float]] = deque()
+        self._sampler_cpu_by_time: deque[tuple[float, float]] = deque()
 
     def read(self, now: float, targets: Mapping[int, ProcStat]) -> Overhead | None:
         """Return the use since the last reading; None at first, and when a command has ended."""
@@ -44,21 +47,21 @@ class OverheadMeter:
             if stat is not None:
                 children += stat.cpu
                 rss += stat.rss
-        spy = self._spy_cpu()
-        perf = children - spy
-        self._spy_cpu_by_time.append((now, spy))
-        # py-spy works for two seconds and may rest for thirty: take its average of a minute.
-        while now - self._spy_cpu_by_time[0][0] > 60.0:
-            self._spy_cpu_by_time.popleft()
+        sampler = self._sampler_cpu()
+        perf = children - sampler
+        self._sampler_cpu_by_time.append((now, sampler))
+        # The sampler may use less than one clock tick per reading, so average over a minute.
+        while now - self._sampler_cpu_by_time[0][0] > 60.0:
+            self._sampler_cpu_by_time.popleft()
         before, self._before = self._before, (now, own, perf)
         if before is None:
             return None
         time_before, own_before, perf_before = before
         own_percent = percent_of_cpu(time_before, own_before, now, own)
         perf_percent = percent_of_cpu(time_before, perf_before, now, perf)
-        spy_percent = percent_of_cpu(*self._spy_cpu_by_time[0], now, spy)
-        total = own_percent + perf_percent + spy_percent
-        return Overhead(now, total, rss, perf_percent, spy_percent)
+        sampler_percent = percent_of_cpu(*self._sampler_cpu_by_time[0], now, sampler)
+        total = own_percent + perf_percent + sampler_percent
+        return Overhead(now, total, rss, perf_percent, sampler_percent)
 
 
 def percent_of_cpu(before: float, spent_before: float, now: float, spent: float) -> float:

@@ -8,16 +8,25 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import ClassVar
 
 from kvtop.collectors.base import StatusReporter
-from kvtop.events import Emit
+from kvtop.events import ON_CPU, WALL_CLOCK, Emit, StackSample
 from kvtop.profile.frames import Frame
 from kvtop.profile.stacks import StackTable
 from kvtop.symbols.runtimes import Runtime, runtime_of
 
-_SEARCH_INTERVAL_SECONDS = 2.0
+_FIRST_SEARCH_INTERVAL_SECONDS = 0.05
+_MAX_SEARCH_INTERVAL_SECONDS = 2.0
+
+
+def samples_of_thread(
+    time: float, thread: tuple[int, int, str], seconds: float, stack: int, is_running: bool
+) -> list[StackSample]:
+    """Return the wall-clock sample of a thread (PID, TID, name), and its on-CPU twin if it runs."""
+    events = (WALL_CLOCK, ON_CPU) if is_running else (WALL_CLOCK,)
+    return [StackSample(time, *thread, event, round(1e9 * seconds), stack) for event in events]
 
 
 class RuntimeStacks(StatusReporter, ABC):
-    """Emits RuntimeSampleBatch like py-spy: wall-clock samples of all threads, and CPU samples."""
+    """Emits wall-clock samples of all threads, and on-CPU samples of those that run."""
 
     RUNTIME: ClassVar[Runtime]
 
@@ -30,9 +39,11 @@ class RuntimeStacks(StatusReporter, ABC):
     async def run(self, emit: Emit) -> None:
         """Follow every target that uses the runtime, until cancelled."""
         self._followed.clear()
+        interval = _FIRST_SEARCH_INTERVAL_SECONDS
         async with asyncio.TaskGroup() as tasks:
             while True:
-                await asyncio.sleep(_SEARCH_INTERVAL_SECONDS)
+                await asyncio.sleep(interval)
+                interval = min(2 * interval, _MAX_SEARCH_INTERVAL_SECONDS)
                 for pid in set(self._pids()) - self._followed:
                     if runtime_of(pid) is self.RUNTIME:
                         self._followed.add(pid)

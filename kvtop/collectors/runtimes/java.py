@@ -28,8 +28,7 @@ from kvtop.collectors.runtimes.jvm_attach import (
     open_attach_socket,
     request_thread_dump,
 )
-from kvtop.collectors.runtimes.python.collector import PySpy
-from kvtop.events import WALL_CLOCK, Emit, Health, RuntimeSampleBatch, StackSample
+from kvtop.events import ON_CPU, WALL_CLOCK, Emit, Health, RuntimeSampleBatch, StackSample
 from kvtop.linux.procfs import process_exists, read_stat, tids_by_namespace_tid
 from kvtop.profile.frames import Frame, managed_frame
 from kvtop.profile.stacks import StackTable
@@ -64,7 +63,7 @@ class JavaThread(NamedTuple):
     frames: tuple[Frame, ...]
     """Root first."""
 
-    def runs(self, cpu_ms_before: float) -> bool:
+    def is_running(self, cpu_ms_before: float) -> bool:
         """Whether the program runs there, or has the JVM's own threads collect its garbage."""
         innermost = self.frames[-1]
         if innermost.symbol == "Runtime.gc":
@@ -197,8 +196,8 @@ class JavaStacks(RuntimeStacks):
                 stack, weight = self._stack_id(thread.frames), round(1e9 * interval)
                 sample = StackSample(sampled_at, pid, tid, thread.name, WALL_CLOCK, weight, stack)
                 samples.append(sample)
-                if thread.runs((previous_cpu_ms or {}).get(thread.tid, thread.cpu_ms)):
-                    samples.append(sample._replace(event=PySpy.name))
+                if thread.is_running((previous_cpu_ms or {}).get(thread.tid, thread.cpu_ms)):
+                    samples.append(sample._replace(event=ON_CPU))
             previous_cpu_ms = {thread.tid: thread.cpu_ms for thread in threads}
             self._report(emit, Health.OK)
             emit(RuntimeSampleBatch(tuple(samples)))

@@ -1,4 +1,4 @@
-"""JavaScript functions of a running Node.js, read from its memory: what py-spy does for Python.
+"""JavaScript functions of a running Node.js, read from its memory.
 
 perf has no names of what V8 compiles, unless Node.js was started for that. The file of Node.js says
 where V8's objects have their parts (``v8dbg_*``, made for debuggers). A call of a function of
@@ -28,8 +28,7 @@ from math import inf
 from typing import NamedTuple
 
 from kvtop.collectors.runtimes.base import RuntimeStacks
-from kvtop.collectors.runtimes.python.collector import PySpy
-from kvtop.events import WALL_CLOCK, Emit, Health, RuntimeSampleBatch, StackSample
+from kvtop.events import ON_CPU, WALL_CLOCK, Emit, Health, RuntimeSampleBatch, StackSample
 from kvtop.linux.procfs import ThreadTimes, proc_text, process_exists, read_mappings, schedstat
 from kvtop.linux.stack_sampler import STACK_BYTES, StackCopy, StackSampler
 from kvtop.linux.subprocesses import wait_readable
@@ -154,7 +153,7 @@ class _ThreadSamplers:
                 frames = self._or_event_loop(tid, self._memory.running_stack(copy))
                 self._last_running[tid] = frames
                 if frames:
-                    yield _ThreadStack(copy.time, tid, PySpy.name, frames)
+                    yield _ThreadStack(copy.time, tid, ON_CPU, frames)
             if sampler.fileno() in hung_up:
                 self._epoll.unregister(sampler)
                 self._samplers.pop(tid).close()

@@ -124,7 +124,7 @@ class Command:
         """Where Python's functions come from, as in `RunInfo`."""
         if not _is_python(self._program):
             return "off"
-        return "on" if _PERF_OPTION.search(" ".join(self.argv)) else "py-spy"
+        return "on" if _PERF_OPTION.search(" ".join(self.argv)) else "sampled"
 
     @property
     def call_graph(self) -> str:

@@ -34,7 +34,7 @@ async def test_a_busy_process_and_an_idle_one() -> None:
     assert own.perf_cpu_percent > 0 and own.cpu_percent >= own.perf_cpu_percent
 
 
-async def test_py_spys_part_is_not_counted_as_perfs() -> None:
+async def test_the_python_samplers_part_is_not_counted_as_perfs() -> None:
     with processes(SPIN) as (busy,):
 
         def cpu() -> float:

@@ -1,147 +1,156 @@
-"""Python stacks from outside: py-spy's text, and py-spy itself on a real program."""
+"""The Python sampler on real interpreters."""
 
 from __future__ import annotations
 
 import asyncio
-import subprocess
+import os
+import signal
 import sys
 import time
-from collections.abc import Iterator
-from pathlib import Path
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
-from kvtop.collectors.runtimes.python.collector import Budget, PySpy
-from kvtop.collectors.runtimes.python.py_spy import (
-    CUT_OFF,
-    LOOKS_A_SECOND,
-    Spies,
-    SpyRecording,
-    explain,
-    mark_torn,
-    parse_raw,
-    rate_for,
-    record,
-)
-from kvtop.collectors.targets.attach import target_of
-from kvtop.events import CollectorStatus, Event, Health, RuntimeSampleBatch, StackSample
-from kvtop.profile.frames import Frame, FrameKind
-from kvtop.profile.stacks import StackTable
-from kvtop.util.sanitize import safe_text
-from tests.collectors.helpers import SPIN, answer, collect, order, processes, running, until
-from tests.machine import on_machine
+from kvtop.collectors.runtimes.python.collector import PythonStacks, SamplerError
+from kvtop.collectors.runtimes.python.stack_reader import MAX_DEPTH, TRUNCATED
+from kvtop.collectors.targets.command import Command
+from kvtop.events import ON_CPU, WALL_CLOCK, Health
+from kvtop.linux.procfs import threads_of
+from tests.collectors.helpers import SPIN, answer, order, processes, running, until
+from tests.collectors.python.interpreters import with_every_python
+from tests.collectors.runtimes.samples import RuntimeSamples
 from tests.programs import PYTHON_IN_SHELL
 
-PROGRAM = """
-import threading
-def hash_keys():
-    return sum(i * i for i in range(2000))
+pytestmark = pytest.mark.e2e
+
+BURN = """
+import time
+def burn(seconds):
+    end = time.thread_time() + seconds
+    while time.thread_time() < end: pass
+"""
+"""Uses a given amount of CPU time, however busy the machine is."""
+
+
+def python_program(code: str) -> tuple[str, ...]:
+    return sys.executable, "-c", code
+
+
+@asynccontextmanager
+async def sampling(*commands: Sequence[str]) -> AsyncIterator[RuntimeSamples]:
+    """Start programs, and attach the sampler to them."""
+    samples = RuntimeSamples()
+    with processes(*commands) as started:
+        sampler = PythonStacks(samples.table, [process.pid for process in started])
+        async with running(sampler, samples.emit):
+            yield samples
+
+
+async def sample_command(*argv: str) -> RuntimeSamples:
+    """Sample a command from its start to its exit, as ``kvtop -- COMMAND`` does."""
+    samples, command = RuntimeSamples(), Command(argv)
+    await command.prepare()
+    sampler = PythonStacks(samples.table, [command.pid], is_command=True)
+    try:
+        async with running(sampler, samples.emit), asyncio.timeout(60):
+            await sampler.wait_until_ready()
+            await command.start_program()
+            await command.ended.wait()
+            await sampler.finish(within=30)
+    finally:
+        await command.stop()
+    assert command.returncode == 0, command.output
+    return samples
+
+
+TWO_THREADS = """import threading, time
+def compute():
+    while True: pass
 def serve():
-    while True: hash_keys()
-threading.Thread(target=serve, name="evil\\x1b[31m;name").start()
-print(1, flush=True)
+    compute()
+def wait():
+    time.sleep(600)
+threading.Thread(target=serve).start()
+wait()
 """
 
 
-def spied(events: list[Event]) -> list[StackSample]:
-    return [s for event in events if isinstance(event, RuntimeSampleBatch) for s in event.samples]
+@with_every_python
+async def test_running_and_blocked_threads_have_functions_and_lines(python: str) -> None:
+    async with sampling([python, "-c", TWO_THREADS]) as samples:
+        busy, *_ = await until(lambda: samples.in_function(ON_CPU, "compute"))
+        blocked, *_ = await until(lambda: samples.in_function(WALL_CLOCK, "wait"))
+
+    caller, callee = samples.frames(busy)[-2:]
+    assert (caller.symbol, caller.file, caller.line) == ("serve", "<string>", 5)
+    assert callee.line in (2, 3)
+    assert [frame.line for frame in samples.frames(blocked)] == [9, 7]
+    assert blocked.tid == blocked.pid
+    assert busy.tid != busy.pid
+    assert samples.statuses[-1].health is Health.OK
 
 
-@pytest.fixture
-def program() -> Iterator[subprocess.Popen[bytes]]:
-    with processes((sys.executable, "-c", PROGRAM)) as (process,):
-        assert answer(process)
-        yield process
+async def test_a_command_is_sampled_from_its_first_instant() -> None:
+    code = BURN + "def first(): burn(0.1)\ndef second(): burn(0.1)\nfirst(); second()"
+
+    samples = await sample_command(*python_program(code))
+
+    assert samples.share(ON_CPU, "first") > 0
+    assert samples.share(ON_CPU, "second") > 0
 
 
-def test_a_recording_is_read() -> None:
-    text = (
-        "\nthread (12): MainThread;<module> (/srv/a (1)/app.py:9);run (/srv/app.py:120) 47\n"
-        "thread (0x7F12);helper (<string>) 1\n"
-        "<module> (/srv/app.py) 2\n"
-        "thread (13): a;b 1;run (/srv/app.py) 9\n"
-        "py-spy> Wrote raw flamegraph data to '/dev/stdout'. Samples: 96 Errors: 3\n"
-    )
-    first, second, third, fourth = parse_raw(text)
-    assert (first.tid, first.thread, first.samples) == (12, "MainThread", 47)
-    assert first.frames[0] == Frame("<module>", "app.py", FrameKind.MANAGED, "/srv/a (1)/app.py")
-    assert first.frames[1] == Frame("run", "app.py", FrameKind.MANAGED, "/srv/app.py")
-    assert first.lines == (9, 120)
-    assert (second.tid, second.frames[0].file, second.lines) == (0, "<string>", (0,))
-    assert (third.tid, third.thread, third.samples) == (0, "", 2)
-    assert (fourth.thread, len(fourth.frames)) == ("a;b 1", 1)
+@pytest.mark.parametrize("start_child", ["subprocess", "fork", "shell"])
+async def test_a_short_lived_child_is_sampled(start_child: str) -> None:
+    child = BURN + "def child(): burn(0.2)\n"
+    commands = {
+        "subprocess": python_program(
+            f"import subprocess; subprocess.run({python_program(child + 'child()')})"
+        ),
+        "fork": python_program(child + "import os\nos.wait() if os.fork() else child()"),
+        "shell": ("sh", "-c", f"{PYTHON_IN_SHELL} -c '{child}child()'; true"),
+    }
+
+    samples = await sample_command(*commands[start_child])
+
+    assert samples.share(ON_CPU, "child") > 0
 
 
-def test_what_stands_between_frames_and_stacks_ends_none_within_a_name() -> None:
-    text = (
-        "thread (1);main (a.py:1);n;a\nme (a;b.py:3);last (a.py:5) 49\nthread (2);main (a.py:1) 1\n"
-    )
-    first, second = parse_raw(text)
-    assert [frame.symbol for frame in first.frames] == ["main", safe_text("n;a\nme"), "last"]
-    assert first.frames[1].file == "a;b.py"
-    assert (first.tid, first.samples, second.tid) == (1, 49, 2)
+async def test_kvtops_own_launcher_is_not_sampled() -> None:
+    samples = await sample_command("sleep", "0.1")
+
+    assert samples.of(WALL_CLOCK) == []
+    assert samples.statuses == []
 
 
-def test_stacks_without_their_beginning_are_marked() -> None:
-    text = (
-        "thread (1): M;<module> (a.py);run (a.py) 5\n"
-        "thread (1): M;run (a.py) 2\n"
-        "thread (2): C;callback (a.py) 3\n"
-    )
-    whole, torn, of_c = mark_torn(parse_raw(text))
-    assert whole.frames[0].symbol == "<module>"
-    assert torn.frames == (CUT_OFF, *whole.frames[1:])
-    # A thread that no Python code started may begin anywhere.
-    assert of_c.frames[0].symbol == "callback"
+async def test_shares_agree_with_the_cpu_time_used() -> None:
+    code = BURN + "def long(): burn(0.007)\ndef short(): burn(0.003)\nwhile True: long(); short()"
+
+    async with sampling(python_program(code)) as samples:
+        await until(lambda: len(samples.of(ON_CPU)) >= 600)
+
+    # Five standard deviations of 600 samples, since their weights differ.
+    assert samples.share(ON_CPU, "long") == pytest.approx(0.7, abs=0.1)
+    assert samples.share(ON_CPU, "short") == pytest.approx(0.3, abs=0.1)
 
 
-@given(st.text())
-def test_any_text_is_read_without_an_error_and_shown_safely(text: str) -> None:
-    for stack in mark_torn(parse_raw(text)):
-        assert stack.frames and stack.samples > 0
-        assert len(stack.lines) == len(stack.frames)
-        assert all(frame.symbol.isprintable() for frame in stack.frames)
+async def test_a_stalled_sampler_does_not_make_up_for_the_time_it_missed() -> None:
+    samples = RuntimeSamples()
+    with processes(SPIN) as (process,):
+        sampler = PythonStacks(samples.table, [process.pid])
+        async with running(sampler, samples.emit):
+            await until(lambda: samples.of(ON_CPU))
+            os.kill(sampler.child_pids[0], signal.SIGSTOP)
+            await asyncio.sleep(1.0)
+            resumed_at = time.monotonic()
+            os.kill(sampler.child_pids[0], signal.SIGCONT)
+            await until(lambda: samples.of(ON_CPU)[-1].time > resumed_at)
+
+    assert max(sample.period for sample in samples.of(ON_CPU)) < 0.5e9
 
 
-@given(
-    st.lists(st.tuples(st.text("ab(.<>)", min_size=1), st.integers(0, 10**6)), min_size=1),
-    st.sampled_from(["x.py", "/a b/c:d.py", "<frozen x>"]),
-    st.integers(1, 10**8),
-)
-def test_what_was_written_is_read(frames: list[tuple[str, int]], file: str, count: int) -> None:
-    line = ";".join(f"{name} ({file}{f':{at}' if at else ''})" for name, at in frames)
-    (stack,) = parse_raw(f"thread (7): T;{line} {count}")
-    assert [frame.symbol for frame in stack.frames] == [name for name, _ in frames]
-    assert {frame.file for frame in stack.frames} == {file}
-    assert list(stack.lines) == [at for _, at in frames]
-    assert stack.samples == count
-
-
-@pytest.mark.e2e
-async def test_a_program_that_was_not_started_for_perf(program: subprocess.Popen[bytes]) -> None:
-    table, events = StackTable(), list[Event]()
-    spy = PySpy(table, [target_of(program.pid)])
-    async with running(spy, events.append):
-        await until(lambda: any(isinstance(event, RuntimeSampleBatch) for event in events))
-        samples = spied(events)
-        names = {tuple(table.frame(f).symbol for f in table.frames(s.stack)) for s in samples}
-        assert any(stack[-3:-1] == ("serve", "hash_keys") for stack in names)
-        assert {sample.pid for sample in samples} == {program.pid}
-        assert {sample.tid for sample in samples} != {program.pid}
-        (start, ok) = (e for e in events if isinstance(e, CollectorStatus))
-        assert (start.health, ok.health) == (Health.STARTING, Health.OK)
-        # It ends while it is looked at: nothing to complain of.
-        program.kill()
-        program.wait()
-        await until(lambda: not spy.child_pids)
-        assert [e for e in events if isinstance(e, CollectorStatus)] == [start, ok]
-
-
-@pytest.mark.e2e
-@pytest.mark.alone  # it sets the CPU contention itself
-async def test_threads_that_were_only_woken_do_not_work_where_they_slept() -> None:
+@pytest.mark.alone  # It creates the CPU contention itself.
+async def test_a_thread_that_was_just_woken_gets_no_cpu_time_where_it_slept() -> None:
     code = """
 import threading, time
 def rest(): time.sleep(0.01)
@@ -151,101 +160,106 @@ def work():
         rest()
 for _ in range(4): threading.Thread(target=work).start()
 """
-    table, events = StackTable(), list[Event]()
-    with processes((sys.executable, "-c", code), SPIN, SPIN, SPIN) as (process, *_):
-        async with running(PySpy(table, [target_of(process.pid)]), events.append):
-            await until(lambda: len([s for s in spied(events) if s.event == PySpy.name]) > 20)
-    runs = [s for s in spied(events) if s.event == PySpy.name]
-    leaves = [table.frame(table.frames(sample.stack)[-1]).symbol for sample in runs]
-    assert leaves.count("rest") < len(leaves) / 10
+    with processes(SPIN, SPIN, SPIN):
+        async with sampling(python_program(code)) as samples:
+            await until(lambda: len(samples.in_function(ON_CPU, "work")) > 100)
+
+    assert samples.share(ON_CPU, "rest") < 0.1
+    assert samples.in_function(WALL_CLOCK, "rest")
 
 
-@pytest.mark.e2e
-async def test_a_script_that_becomes_a_python_program_is_looked_at() -> None:
-    script = f"read line; exec {PYTHON_IN_SHELL} -c 'input()'"
-    python = sys.executable, "-c", "input()"
-    with processes(("/bin/sh", "-c", script), python) as (process, other):
-        spy = PySpy(StackTable(), [target_of(process.pid), target_of(other.pid)])
-        async with running(spy, lambda event: None):
-            await until(lambda: spy.looks_at(other.pid))
-            order(process, b"go")
-            await until(lambda: spy.looks_at(process.pid))
+async def test_a_script_that_execs_python_is_sampled() -> None:
+    samples, script = RuntimeSamples(), f"read line; exec {PYTHON_IN_SHELL} -c 'input()'"
+    with processes(("/bin/sh", "-c", script), python_program("input()")) as (shell, other):
+        sampler = PythonStacks(samples.table, [shell.pid, other.pid])
+        async with running(sampler, samples.emit):
+            await until(lambda: sampler.sampled_pids == {other.pid})
+            order(shell, b"go")
+            await until(lambda: shell.pid in sampler.sampled_pids)
 
 
-@pytest.mark.e2e
-async def test_a_thread_without_a_name_in_python_has_that_of_the_kernel() -> None:
+async def test_several_processes_are_sampled_at_once() -> None:
+    async with sampling(SPIN, SPIN, SPIN) as samples:
+        await until(lambda: len({sample.pid for sample in samples.of(ON_CPU)}) == 3)
+
+
+async def test_threads_have_their_kernel_names() -> None:
     code = """
-import _thread, threading
+import _thread
 def spin():
     with open("/proc/thread-self/comm", "w") as comm: comm.write("spinner")
     while True: pass
 _thread.start_new_thread(spin, ())
-spin()
+input()
 """
-    with processes((sys.executable, "-c", code)) as (process,):
-        spy, events = PySpy(StackTable(), [target_of(process.pid)]), list[Event]()
-        async with running(spy, events.append):
-            await until(lambda: {s.comm for s in spied(events)} >= {"MainThread", "spinner"})
+    async with sampling(python_program(code)) as samples:
+        await until(lambda: any(sample.comm == "spinner" for sample in samples.of(ON_CPU)))
 
 
-@pytest.mark.e2e
-async def test_many_programs_have_their_turns() -> None:
-    with processes(SPIN, SPIN, SPIN) as programs:
-        spy = PySpy(StackTable(), [target_of(program.pid) for program in programs])
-        events: list[Event] = []
-        most = 0
-
-        def all_seen() -> bool:
-            nonlocal most
-            most = max(most, len(spy.child_pids))
-            return {s.pid for s in spied(events)} == {program.pid for program in programs}
-
-        async with running(spy, events.append):
-            await until(all_seen)
-    assert most == 2
+async def test_names_are_decoded_and_escaped() -> None:
+    code = """
+def wait(): input()
+name = "größe_数_\\x1b[2J"
+wait.__code__ = wait.__code__.replace(co_name=name, co_qualname=name)
+wait()
+"""
+    async with sampling(python_program(code)) as samples:
+        await until(lambda: samples.in_function(WALL_CLOCK, r"größe_数_\x1b[2J"))
 
 
-@pytest.mark.parametrize("threads", [1, 16, 192, 2000])
-def test_py_spy_keeps_to_its_budget_however_many_threads_there_are(threads: int) -> None:
-    """By a model: a look at a thread takes 0.35 ms of CPU, a start 30 ms."""
-    budget, rate, now, taken = Budget(), rate_for(threads), time.monotonic(), 0.0
-    began = now
-    while now < began + 3600:
-        now += budget.pause(now)
-        made = SpyRecording(now, 1, 2.0, [], 0.03 + 0.00035 * threads * rate * 2)
-        now, taken = now + 2.0, taken + made.cpu
-        budget.take(made.cpu, now)
-        rate = budget.rate(made, rate, 1)
-    assert taken <= Budget.AT_ONCE + Budget.SHARE * (now - began) + made.cpu
-    # And uses it: half of what it may at least, unless that is more than is wanted.
-    assert taken > Budget.SHARE * 1800 or rate == LOOKS_A_SECOND
+async def test_a_very_deep_stack_keeps_its_innermost_frames() -> None:
+    code = f"""
+import sys
+sys.setrecursionlimit({4 * MAX_DEPTH})
+def wait(): input()
+def descend(depth): descend(depth - 1) if depth else wait()
+descend({2 * MAX_DEPTH})
+"""
+    async with sampling(python_program(code)) as samples:
+        sample, *_ = await until(lambda: samples.in_function(WALL_CLOCK, "wait"))
+
+    assert samples.functions(sample)[0] == TRUNCATED.function
 
 
-async def test_what_py_spy_takes_is_measured_also_after_its_end(
-    program: subprocess.Popen[bytes],
-) -> None:
-    spies = Spies()
-    recording = await record(program.pid, 1, spies)
-    assert not spies.pids and spies.cpu == recording.cpu > 0
+async def test_idle_threads_are_covered_by_few_long_samples() -> None:
+    code = """
+import threading
+for _ in range(50): threading.Thread(target=threading.Event().wait).start()
+print(flush=True)
+input()
+"""
+    samples = RuntimeSamples()
+
+    def threads_with_long_samples() -> set[int]:
+        return {sample.tid for sample in samples.of(WALL_CLOCK) if sample.period >= 0.5e9}
+
+    with processes(python_program(code)) as (process,):
+        assert answer(process)
+        async with running(PythonStacks(samples.table, [process.pid]), samples.emit):
+            await until(lambda: threads_with_long_samples() == set(threads_of(process.pid)))
 
 
-def test_without_py_spy_a_sentence_says_how_to_get_it(
-    program: subprocess.Popen[bytes], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async def run() -> list[Event]:
-        spy = PySpy(StackTable(), [target_of(program.pid)])
-        return await collect(spy, lambda events: len(events) > 1)
+async def test_the_exit_of_a_target_is_no_error() -> None:
+    samples = RuntimeSamples()
+    with processes(SPIN) as (process,):
+        sampler = PythonStacks(samples.table, [process.pid])
+        async with running(sampler, samples.emit):
+            await until(lambda: samples.of(ON_CPU))
+            process.kill()
+            await until(lambda: not sampler.sampled_pids)
 
-    monkeypatch.setenv("PATH", str(tmp_path))
-    files = {str(Path(sys.executable).parent): tmp_path}
-    status = on_machine(files, lambda: asyncio.run(run()))[-1]
-    assert isinstance(status, CollectorStatus) and status.health is Health.UNAVAILABLE
-    assert "pip install py-spy" in status.reason
+    assert {status.health for status in samples.statuses} == {Health.STARTING, Health.OK}
 
 
-def test_its_errors_become_sentences() -> None:
-    assert "start kvtop with sudo" in explain("Permission Denied: Try running again")
-    assert "does not know this version" in explain(
-        "Error: Failed to find python version from target process\n\nStack backtrace:\n 0: x"
-    )
-    assert explain("Error: odd \x1b[31m\nmore") == "py-spy failed: odd \\x1b[31m."
+async def test_a_killed_sampler_is_an_error_and_its_cpu_time_still_counts() -> None:
+    samples = RuntimeSamples()
+    with processes(SPIN) as (process,):
+        sampler = PythonStacks(samples.table, [process.pid])
+        task = asyncio.create_task(sampler.run(samples.emit))
+        cpu_seconds = await until(lambda: sampler.cpu_seconds)
+        os.kill(sampler.child_pids[0], signal.SIGKILL)
+
+        with pytest.raises(SamplerError):
+            await task
+
+    assert sampler.cpu_seconds >= cpu_seconds

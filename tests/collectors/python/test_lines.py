@@ -1,151 +1,199 @@
-"""Lines of Python functions: what is kept of recordings, and a real program with a known split."""
+"""The source view of Python functions, with samples per line."""
 
 from __future__ import annotations
 
 import asyncio
 import os
-import subprocess
 import sys
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Iterator
-from contextlib import aclosing
-from math import inf
+from collections.abc import AsyncIterator, Iterator, Sequence
 from pathlib import Path
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from kvtop.collectors.perf.annotate.source_lines import AnnotateError, SampleRange
-from kvtop.collectors.runtimes.python.collector import PySpy
-from kvtop.collectors.runtimes.python.history import FunctionLines, LineHistory
-from kvtop.collectors.runtimes.python.lines import SAMPLER, PythonLines, function_source
-from kvtop.collectors.runtimes.python.py_spy import SpiedStack, SpyRecording
-from kvtop.profile.frames import Frame, FrameKind, make_frame
+from kvtop.collectors.runtimes.python import lines
+from kvtop.collectors.runtimes.python.lines import LineSamples, function_source, line_samples
+from kvtop.events import ON_CPU, WALL_CLOCK, Event, Role, RuntimeSampleBatch, StackSample
+from kvtop.profile.frames import Frame, make_frame, managed_frame
 from kvtop.profile.listing import Listing
+from kvtop.profile.ring import ALL_SAMPLES, SampleRing
 from kvtop.profile.stacks import StackTable
-from tests.collectors.helpers import answer, processes
+from kvtop.session import python_sampling
+from kvtop.session.jobs import Collector
+from kvtop.session.python_sampling import PythonSampling
+from kvtop.util.async_tasks import cancel
+from tests.collectors.helpers import answer, processes, until
+
+FILE = "/srv/app.py"
+Calls = Sequence[tuple[str, int]]
+"""The functions and lines of a stack, the root first."""
+
+
+class Run:
+    """A ring of runtime samples, and the sampler that fills it on demand."""
+
+    def __init__(self) -> None:
+        self.ring = SampleRing(StackTable())
+        self.ring.show_event(ON_CPU)
+        self.sampling = PythonSampling(self.ring, self._launch)
+        self.tasks: list[asyncio.Task[None]] = []
+
+    def add(
+        self, count: int, calls: Calls, file: str = FILE, at: float = 1.0, period: int = 1
+    ) -> None:
+        """Add on-CPU samples of this process."""
+        table, pid = self.ring.table, os.getpid()
+        stack = table.stack_id([table.intern(managed_frame(name, file, n)) for name, n in calls])
+        for event in (ON_CPU, WALL_CLOCK):
+            self._emit(
+                RuntimeSampleBatch(
+                    (StackSample(at, pid, pid, "app", event, period, stack),) * count
+                )
+            )
+
+    async def live_listing(self, frame: Frame, pid: int) -> Listing:
+        return await self.sampling.listing(
+            frame, SampleRange(0.0, time.monotonic(), frozenset([pid]))
+        )
+
+    def _launch(self, collector: Collector) -> asyncio.Task[None]:
+        self.tasks.append(asyncio.create_task(collector.run(self._emit)))
+        return self.tasks[-1]
+
+    def _emit(self, event: Event) -> None:
+        if isinstance(event, RuntimeSampleBatch):
+            for sample in event.samples:
+                self.ring.append(sample, "app", Role.OTHER)
+
+
+@pytest.fixture
+async def run() -> AsyncIterator[Run]:
+    run = Run()
+    yield run
+    await cancel(*run.tasks)
+
 
 CALLS = st.lists(st.tuples(st.sampled_from("abc"), st.integers(0, 4)), min_size=1, max_size=6)
-STACKS = st.lists(st.tuples(CALLS, st.integers(1, 50)), max_size=5)
-ROUNDS = st.lists(st.tuples(st.integers(1, 3), STACKS), min_size=1, max_size=6)
 
 
-def function(name: str, file: str = "/srv/app.py") -> Frame:
-    return Frame(name, "app.py", FrameKind.MANAGED, file)
+@given(st.lists(CALLS, max_size=20))
+def test_each_sample_counts_once_for_each_line(stacks: list[Calls]) -> None:
+    run = Run()
+    for calls in stacks:
+        run.add(1, calls)
+
+    samples = line_samples(run.ring, managed_frame("a", FILE), ALL_SAMPLES)
+
+    lines_of_stacks = [{line for name, line in calls if name == "a"} for calls in stacks]
+    assert samples.own == Counter(calls[-1][1] for calls in stacks if calls[-1][0] == "a")
+    assert samples.totals == Counter(line for seen in lines_of_stacks for line in seen if line)
+    assert samples.total == len([seen for seen in lines_of_stacks if seen])
 
 
-def stack(calls: list[tuple[str, int]], samples: int) -> SpiedStack:
-    frames = tuple(function(name) for name, _ in calls)
-    return SpiedStack(1, "T", frames, samples, tuple(line for _, line in calls))
+def test_lines_are_weighted_by_the_time_that_their_samples_stand_for() -> None:
+    run = Run()
+    run.add(50, [("a", 1)], period=2)
+    run.add(10, [("a", 2)], period=10)
+
+    assert line_samples(run.ring, managed_frame("a", FILE), ALL_SAMPLES).own == {1: 30, 2: 30}
 
 
-@settings(max_examples=40)
-@given(ROUNDS, st.integers(0, 6), st.integers(0, 6), st.sets(st.integers(1, 3)))
-def test_lines_are_those_of_the_recordings_in_the_time(
-    rounds: list[tuple[int, list[tuple[list[tuple[str, int]], int]]]],
-    start: int,
-    end: int,
-    pids: set[int],
-) -> None:
-    history = LineHistory()
-    own: Counter[int] = Counter()
-    totals: Counter[int] = Counter()
-    total = 0
-    seconds: Counter[int] = Counter()
-    for time_, (pid, stacks) in enumerate(rounds):
-        history.add(SpyRecording(time_, pid, 2.0, [stack(*one) for one in stacks]))
-        if not start <= time_ <= end or pid not in pids:
-            continue
-        seconds[pid] += 2
-        for calls, samples in stacks:
-            if calls[-1][0] == "a":
-                own[calls[-1][1]] += samples
-            lines = {line for name, line in calls if name == "a"}
-            totals.update(dict.fromkeys(lines - {0}, samples))
-            total += samples if lines else 0
-    found = history.lines(function("a"), start, end, pids)
-    assert (found.own, found.totals, found.total) == (own, totals, total)
-    assert found.seconds == max(seconds.values(), default=0)
+def test_the_same_name_in_another_file_is_another_function() -> None:
+    run = Run()
+    run.add(5, [("a", 3)])
+
+    assert line_samples(run.ring, managed_frame("a", "/other.py"), ALL_SAMPLES) == LineSamples()
 
 
-def test_the_same_name_elsewhere_is_another_function() -> None:
-    history = LineHistory()
-    history.add(SpyRecording(1.0, 7, 2.0, [stack([("a", 3)], 5)]))
-    assert history.lines(function("a", "/other.py"), -inf, inf) == FunctionLines(seconds=2.0)
-    assert history.lines(function("a"), -inf, inf) == FunctionLines({3: 5}, {3: 5}, 5, 2.0)
-
-
-def test_old_recordings_leave_and_room_is_bounded() -> None:
-    history = LineHistory(seconds=10, max_rows=8)
-    for at in range(4):
-        history.add(SpyRecording(at, 7, 2.0, [stack([("a", 1), ("b", 1)], 1)]))
-    # Four rows each: two places and two functions.
-    assert history.lines(function("a"), -inf, inf).seconds == 4
-    history.add(SpyRecording(50.0, 7, 2.0, []))
-    assert history.lines(function("a"), -inf, inf) == FunctionLines(seconds=2.0)
-    history.add(SpyRecording(51.0, 7, 2.0, [stack([("a", n) for n in range(1, 20)], 1)]))
-    assert not history.lines(function("a"), -inf, inf).total
-
-
-def test_names_without_end_are_forgotten() -> None:
-    history = LineHistory(max_places=10)
-    for at in range(12):
-        history.add(SpyRecording(at, 7, 2.0, [stack([(f"made{at}", 1)], 1)]))
-    assert history.lines(function("made0"), -inf, inf).total == 0
-    assert history.lines(function("made11"), -inf, inf).total == 1
-    assert history._places <= 12
-
-
-async def test_a_python_function_is_shown_without_figures(tmp_path: Path) -> None:
+@pytest.fixture
+def service(tmp_path: Path) -> Path:
     file = tmp_path / "service.py"
     file.write_text("import os\n\nclass Raft:\n    def step(self):\n        return os\n")
-    listing = await function_source(function("Raft.step", str(file)), [os.getpid()], "No lines.")
+    return file
+
+
+async def source_of(function: str, file: Path) -> Listing:
+    return await function_source(managed_frame(function, str(file)), [os.getpid()], "No lines.")
+
+
+async def test_the_source_begins_at_the_function(service: Path) -> None:
+    listing = await source_of("Raft.step", service)
+
     (source,) = listing.files
     assert (listing.remark, source.first, source.samples) == ("No lines.", 4, {})
     assert source.lines[3] == "    def step(self):"
-    gone = await function_source(function("Raft.gone", str(file)), [os.getpid()], "No lines.")
-    assert gone.remark == "Raft.gone is not in the file as it is now. No lines."
-    file.write_text("\n\n\nclass Raft:\n    def step(self):\n        return None\n")
-    assert (await function_source(function("Raft.step", str(file)), [os.getpid()])).files[
-        0
-    ].first == 5
-    assert (await function_source(make_frame(f"JS:*step {file}:3:1", ""), [os.getpid()])).files[
-        0
-    ].first == 3
+
+
+async def test_a_removed_function_is_reported(service: Path) -> None:
+    listing = await source_of("Raft.gone", service)
+
+    assert listing.remark == "Raft.gone is not in the file as it is now. No lines."
+
+
+async def test_an_edited_file_is_read_again(service: Path) -> None:
+    await source_of("Raft.step", service)
+    await asyncio.to_thread(service.write_text, "\n\n\nclass Raft:\n    def step(self): pass\n")
+
+    assert (await source_of("Raft.step", service)).files[0].first == 5
+
+
+async def test_a_javascript_function_begins_at_its_frames_line(service: Path) -> None:
+    listing = await function_source(make_frame(f"JS:*step {service}:3:1", ""), [os.getpid()])
+
+    assert listing.files[0].first == 3
+
+
+async def test_a_missing_file_is_an_error(tmp_path: Path) -> None:
     with pytest.raises(AnnotateError, match="cannot be read: No such file"):
-        await function_source(function("f", str(tmp_path / "x.py")), [os.getpid()])
+        await source_of("f", tmp_path / "missing.py")
 
 
-async def test_a_time_that_was_recorded_is_shown_and_nothing_is_recorded_for_it(
-    tmp_path: Path,
+def past_span(seconds_ago: float, pid: int) -> SampleRange:
+    middle = time.monotonic() - seconds_ago
+    return SampleRange(middle - 5, middle + 5, frozenset([pid]))
+
+
+async def test_a_past_range_with_samples_does_not_start_the_sampler(
+    run: Run, service: Path
 ) -> None:
-    file = tmp_path / "app.py"
-    file.write_text("def a():\n    b()\n    return 1\n")
-    spy = PySpy(StackTable())
-    frames = (function("a", str(file)), function("b", str(file)))
-    now = time.monotonic()
-    stacks = [SpiedStack(1, "T", frames, 7, (2, 9)), SpiedStack(1, "T", frames[:1], 3, (3,))]
-    spy.history.add(SpyRecording(now - 100, os.getpid(), 2.0, stacks))
-    lines = PythonLines(spy)
-    listing = await lines.listing(
-        frames[0], SampleRange(now - 101, now - 99, frozenset((os.getpid(),)))
-    )
-    assert (listing.total, listing.samples, listing.seconds) == (10, 3, 2.0)
-    assert (listing.sampler, listing.more, listing.remark) == (SAMPLER, False, "")
-    (source,) = listing.files
-    assert (source.totals, source.samples) == ({2: 7, 3: 3}, {3: 3})
-    # Another process, which py-spy cannot read: no figure is another's.
-    with processes(["sleep", "60"]) as (other,):
-        span = SampleRange(now - 101, now - 99, frozenset((other.pid,)))
-        listing = await lines.listing(frames[0], span)
-    assert (listing.total, listing.more) == (0, False)
-    assert "no process is left" in listing.remark
-    assert lines.child_pids == ()
+    at = time.monotonic() - 100
+    run.add(7, [("Raft.step", 4), ("other", 9)], str(service), at)
+    run.add(3, [("Raft.step", 5)], str(service), at + 2)
+
+    frame = managed_frame("Raft.step", str(service))
+    listing = await run.sampling.listing(frame, past_span(100, os.getpid()))
+
+    assert (listing.total, listing.samples, listing.seconds) == (10, 3, pytest.approx(2.0))
+    assert (listing.sampler, listing.more, listing.remark) == (lines.SAMPLER, False, "")
+    assert (listing.files[0].totals, listing.files[0].samples) == ({4: 7, 5: 3}, {5: 3})
+    assert run.tasks == []
 
 
-# By its own CPU time: on a full machine, time that passes is no measure of what it did.
+async def test_a_past_range_without_samples_shows_later_ones(run: Run, service: Path) -> None:
+    run.add(3, [("Raft.step", 5)], str(service), time.monotonic())
+
+    frame = managed_frame("Raft.step", str(service))
+    listing = await run.sampling.listing(frame, past_span(100, os.getpid()))
+
+    assert (listing.total, listing.remark) == (3, lines.LATER_SAMPLES)
+
+
+async def test_an_exited_process_does_not_get_anothers_samples(run: Run, service: Path) -> None:
+    run.add(3, [("Raft.step", 5)], str(service), time.monotonic() - 100)
+    with processes(["true"]) as (exited,):
+        pass
+
+    frame = managed_frame("Raft.step", str(service))
+    listing = await run.sampling.listing(frame, past_span(100, exited.pid), [os.getpid()])
+
+    assert (listing.total, listing.more, listing.remark) == (0, False, lines.NO_PROCESS)
+
+
+# It measures its own CPU time, so that a busy machine does not change the shares.
 PROGRAM = """
 from time import thread_time
 
@@ -162,84 +210,45 @@ def serve():
 print(1, flush=True)
 serve()
 """
-LONG, SHORT = 11, 12
-"""Lines of ``serve`` that take 70 % and 30 % of the time by construction."""
+LINE_WITH_70_PERCENT, LINE_WITH_30_PERCENT = 11, 12
 
 
 @pytest.fixture
-def program(tmp_path: Path) -> Iterator[tuple[subprocess.Popen[bytes], Path]]:
+def program(tmp_path: Path) -> Iterator[tuple[Frame, int]]:
+    """Provide the function ``serve``, and the PID of a process that runs it."""
     file = tmp_path / "known split.py"
     file.write_text(PROGRAM)
-    with processes([sys.executable, file]) as (process,):
+    with processes([sys.executable, str(file)]) as (process,):
         assert answer(process)
-        yield process, file
-
-
-async def answers(lines: PythonLines, frame: Frame, pid: int) -> AsyncIterator[Listing]:
-    """As an open view asks: again and again, for a time that goes on."""
-    began = time.monotonic()
-    while True:
-        span = SampleRange(began - 30, time.monotonic(), frozenset((pid,)))
-        yield await lines.listing(frame, span)
-        await asyncio.sleep(0.2)
+        yield managed_frame("serve", str(file)), process.pid
 
 
 @pytest.mark.e2e
-async def test_lines_have_the_shares_that_they_were_built_to_have(
-    program: tuple[subprocess.Popen[bytes], Path],
-) -> None:
-    process, file = program
-    lines = PythonLines()
-    frame = Frame("serve", file.name, FrameKind.MANAGED, str(file))
-    try:
-        async with asyncio.timeout(60), aclosing(answers(lines, frame, process.pid)) as asked:
-            first = await anext(asked)
-            assert first.more and not first.total and "py-spy is recording" in first.remark
-            async for listing in asked:
-                if listing.total >= 240:
-                    break
-            assert listing.sampler == SAMPLER and not listing.remark
-            (source,) = listing.files
-            assert source.first == 9
-            share = source.totals[LONG] / (source.totals[LONG] + source.totals[SHORT])
-            # py-spy's 20 ms are no multiple of the 11 ms: what is left is chance, at most 9 points
-            # (three standard deviations).
-            assert 0.61 < share < 0.79
-            assert source.totals[LONG] + source.totals[SHORT] >= 0.95 * listing.total
-            # It is the leaf hardly ever: `spin` is.
-            assert listing.samples < 0.1 * listing.total
-            spin = await lines.listing(
-                Frame("spin", file.name, FrameKind.MANAGED, str(file)),
-                SampleRange(0.0, time.monotonic(), frozenset((process.pid,))),
-            )
-            # Nothing was recorded then: what was later is shown, and told as that.
-            then = SampleRange(
-                time.monotonic() - 1000, time.monotonic() - 900, frozenset((process.pid,))
-            )
-            late = await lines.listing(frame, then)
-            assert late.total >= listing.total and "not there at the time" in late.remark
-            assert spin.samples > 0.9 * spin.total and set(spin.files[0].samples) <= {4, 5, 6, 7}
-    finally:
-        await lines.stop()
-    assert lines.child_pids == () and not lines._running
+async def test_lines_are_sampled_on_demand(run: Run, program: tuple[Frame, int]) -> None:
+    first = listing = await run.live_listing(*program)
+    async with asyncio.timeout(60):
+        while listing.total < 600:
+            await asyncio.sleep(0.2)
+            listing = await run.live_listing(*program)
+
+    assert (first.more, first.total, first.remark) == (True, 0, lines.COLLECTING)
+    assert (listing.sampler, listing.remark) == (lines.SAMPLER, "")
+    (source,) = listing.files
+    assert source.first == 9
+    assert source.totals[LINE_WITH_70_PERCENT] / listing.total == pytest.approx(0.7, abs=0.09)
+    assert source.totals[LINE_WITH_30_PERCENT] / listing.total == pytest.approx(0.3, abs=0.09)
+    assert listing.samples < 0.1 * listing.total  # `spin` is the innermost frame.
 
 
 @pytest.mark.e2e
-async def test_nobody_asks_any_more_and_the_recording_ends(
-    program: tuple[subprocess.Popen[bytes], Path],
+async def test_sampling_on_demand_ends_after_the_last_request(
+    run: Run, program: tuple[Frame, int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    process, file = program
-    lines = PythonLines(max_processes=1)
-    frame = Frame("serve", file.name, FrameKind.MANAGED, str(file))
-    try:
-        async with asyncio.timeout(60):
-            # This process runs Python too, and there is room for one.
-            span = SampleRange(0.0, time.monotonic(), frozenset((process.pid, os.getpid())))
-            listing = await lines.listing(frame, span)
-            assert listing.more
-            assert listing.remark.endswith("py-spy looks at 1 processes, at 1 more it does not.")
-            while not all(task.done() for task in lines._running.values()):  # noqa: ASYNC110
-                await asyncio.sleep(0.05)
-        assert lines.child_pids == ()
-    finally:
-        await lines.stop()
+    monkeypatch.setattr(python_sampling, "SECONDS_AFTER_LAST_REQUEST", 0.5)
+
+    await run.live_listing(*program)
+
+    (task,) = run.tasks
+    await until(task.done)
+    assert run.sampling.sampler is not None
+    assert run.sampling.sampler.child_pids == ()

@@ -1,4 +1,4 @@
-"""Functions of a real JVM, with their lines, without any option at its start."""
+"""Stacks of a real JVM that was started without any option, and the parser of its dumps."""
 
 from __future__ import annotations
 
@@ -11,10 +11,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvtop.collectors.runtimes.java import JavaStacks, parse_dump
-from kvtop.events import WALL_CLOCK
-from kvtop.profile.stacks import StackTable
-from tests.collectors.helpers import collect, processes
-from tests.collectors.python.test_collector import spied
+from kvtop.events import ON_CPU, WALL_CLOCK
+from tests.collectors.helpers import processes, running, until
+from tests.collectors.runtimes.samples import RuntimeSamples
 
 SPIN = """
 public class Spin {
@@ -31,30 +30,38 @@ public class Spin {
 """
 
 
+THREAD_HEADER = '"main" #1 prio=5 cpu=1413.84ms elapsed=7.20s tid=0x07 nid=0x5b2d runnable  [0x0]'
+CALL = "\tat Shop.sell(Shop.java:32)"
+
+
 @given(st.text())
-def test_no_text_is_an_error(text: str) -> None:
-    head = '"main" #1 prio=5 cpu=1413.84ms elapsed=7.20s tid=0x07 nid=0x5b2d runnable  [0x0]'
-    at = "\tat Letters.statement(Letters.java:32)"
+def test_any_text_is_parsed_without_an_error(text: str) -> None:
     list(parse_dump(text))
-    (thread, *_) = parse_dump(f"{head}\n{at}\n\n{text}")
+
+
+@given(st.text())
+def test_a_thread_is_parsed_whatever_follows_it(text: str) -> None:
+    thread, *_ = parse_dump(f"{THREAD_HEADER}\n{CALL}\n\n{text}")
+
     assert (thread.tid, thread.cpu_ms, thread.frames[0].line) == (0x5B2D, 1413.84, 32)
 
 
-def test_who_waits_for_a_monitor_is_told_from_who_was_stopped() -> None:
-    """The kernel sees a futex in both cases: the garbage collection stops all threads."""
-    head = '"main" #1 prio=5 cpu=13.84ms elapsed=7.20s tid=0x07 nid=0x5b2d waiting  [0x0]'
-    at = "\tat Shop.sell(Shop.java:32)"
-    for state, innermost in (
-        ("BLOCKED (on object monitor)", "synchronized"),
-        ("RUNNABLE", "Shop.sell"),
-    ):
-        (thread,) = parse_dump(f"{head}\n   java.lang.Thread.State: {state}\n{at}")
-        assert thread.frames[-1].symbol == innermost
-        assert thread.runs(cpu_ms_before=1.0) is (state == "RUNNABLE")
+@pytest.mark.parametrize(
+    ("state", "innermost", "is_running"),
+    [("BLOCKED (on object monitor)", "synchronized", False), ("RUNNABLE", "Shop.sell", True)],
+)
+def test_only_a_thread_that_is_blocked_on_a_monitor_gets_a_synchronized_frame(
+    state: str, innermost: str, is_running: bool
+) -> None:
+    """The kernel may see a futex in both cases, because garbage collection stops all threads."""
+    (thread,) = parse_dump(f"{THREAD_HEADER}\n   java.lang.Thread.State: {state}\n{CALL}")
+
+    assert thread.frames[-1].symbol == innermost
+    assert thread.is_running(cpu_ms_before=1.0) is is_running
 
 
 @pytest.fixture
-def program(tmp_path: Path) -> Path:
+def class_path(tmp_path: Path) -> Path:
     if shutil.which("jcmd") is None:
         pytest.skip("needs a JDK")
     (tmp_path / "Spin.java").write_text(SPIN)
@@ -64,23 +71,21 @@ def program(tmp_path: Path) -> Path:
 
 @pytest.mark.e2e
 @pytest.mark.parametrize(
-    ("arguments", "line", "innermost"), [((), 9, ""), (("1",), 10, "Runtime.gc")]
+    ("arguments", "line", "innermost"),
+    [((), 9, ("Spin.main", "Spin.turn")), (("1",), 10, ("Runtime.gc",))],
+    ids=["computing", "collecting garbage"],
 )
-async def test_what_runs_is_told_with_its_line(
-    program: Path, arguments: tuple[str, ...], line: int, innermost: str
+async def test_a_running_thread_has_its_method_and_line(
+    class_path: Path, arguments: tuple[str, ...], line: int, innermost: tuple[str, ...]
 ) -> None:
-    table = StackTable()
+    samples = RuntimeSamples()
 
-    with processes(["java", "-cp", str(program), "Spin", *arguments]) as (jvm,):
-        events = await collect(
-            JavaStacks(table, lambda: (jvm.pid,)),
-            lambda events: any(one.event != WALL_CLOCK for one in spied(events)),
-        )
-    told = spied(events)
-    sample = next(one for one in told if one.event != WALL_CLOCK)
-    assert {one.comm for one in told if one.event == WALL_CLOCK} > {"main"}
-    frames = [table.frame(frame) for frame in table.frames(sample.stack)]
-    main, last = frames[0], frames[-1]
-    assert (main.symbol, main.file, main.line) == ("Spin.main", "Spin.java", line)
-    assert last.symbol == innermost or not innermost
-    assert sample.pid == jvm.pid and sample.comm == "main"
+    with processes(["java", "-cp", str(class_path), "Spin", *arguments]) as (jvm,):
+        async with running(JavaStacks(samples.table, lambda: (jvm.pid,)), samples.emit):
+            sample, *_ = await until(lambda: samples.of(ON_CPU))
+
+    frames = samples.frames(sample)
+    assert (frames[0].symbol, frames[0].file, frames[0].line) == ("Spin.main", "Spin.java", line)
+    assert frames[-1].symbol in innermost
+    assert (sample.pid, sample.comm) == (jvm.pid, "main")
+    assert {sample.comm for sample in samples.of(WALL_CLOCK)} > {"main"}

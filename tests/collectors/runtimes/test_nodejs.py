@@ -1,51 +1,50 @@
-"""Functions of a real Node.js that was started without any option."""
+"""Stacks of a real Node.js process that was started without any option."""
 
 from __future__ import annotations
 
-import asyncio
 import shutil
 from pathlib import Path
 
 import pytest
 
 from kvtop.collectors.runtimes.nodejs import NodeStacks
-from kvtop.collectors.runtimes.python.collector import PySpy
-from kvtop.events import WALL_CLOCK, Event, RuntimeSampleBatch
-from kvtop.profile.stacks import StackTable
-from kvtop.util.async_tasks import cancel
-from tests.collectors.helpers import processes, until
+from kvtop.events import ON_CPU, WALL_CLOCK
+from tests.collectors.helpers import processes, running, until
+from tests.collectors.runtimes.samples import RuntimeSamples
 
 PROGRAM = """
 const { execSync } = require('child_process');
 const text = JSON.stringify(Array.from({ length: 1e5 }, (_, n) => n));
-const work = { computes() { return JSON.parse(text); }, asks() { return execSync('sleep 9'); } };
-function turn() { work[process.argv[2]]?.(); setTimeout(turn, 9); }
-setTimeout(turn, 9);
+const work = { compute() { return JSON.parse(text); }, block() { return execSync('sleep 9'); } };
+function tick() { work[process.argv[2]]?.(); setTimeout(tick, 9); }
+setTimeout(tick, 9);
 """
+LINE_OF_WORK = 4
 
 
 @pytest.mark.e2e
 @pytest.mark.skipif(shutil.which("node") is None, reason="needs Node.js")
 @pytest.mark.parametrize(
-    ("does", "event", "names"),
+    ("activity", "event", "innermost"),
     [
-        ("computes", PySpy.name, ("turn", "computes", "parse")),
-        ("asks", WALL_CLOCK, ("turn", "asks", "execSync", "spawnSync", "spawnSync", "spawn")),
-        ("rests", WALL_CLOCK, ("uv_run",)),
+        ("compute", ON_CPU, ["tick", "compute", "parse"]),
+        ("block", WALL_CLOCK, ["tick", "block", "execSync", "spawnSync", "spawnSync", "spawn"]),
+        ("idle", WALL_CLOCK, ["uv_run"]),
     ],
 )
-async def test_what_it_does(does: str, event: str, names: tuple[str, ...], tmp_path: Path) -> None:
+async def test_stacks_have_javascript_functions_and_lines(
+    activity: str, event: str, innermost: list[str], tmp_path: Path
+) -> None:
     (tmp_path / "app.js").write_text(PROGRAM)
-    table, seen = StackTable(), set[tuple[str, ...]]()
+    samples = RuntimeSamples()
 
-    def keep(told: Event) -> None:
-        for one in told.samples if isinstance(told, RuntimeSampleBatch) else ():
-            frames = [table.frame(frame) for frame in table.frames(one.stack)]
-            assert all(f.line == 4 for f in frames if f.symbol == does), "its line in app.js"
-            if one.event == event:
-                seen.add(tuple(frame.symbol for frame in frames)[-len(names) :])
+    def has_expected_stack() -> bool:
+        stacks = map(samples.functions, samples.of(event))
+        return any(stack[-len(innermost) :] == innermost for stack in stacks)
 
-    with processes(["node", str(tmp_path / "app.js"), does]) as (node,):
-        task = asyncio.create_task(NodeStacks(table, lambda: (node.pid,)).run(keep))
-        await until(lambda: names in seen)
-        await cancel(task)
+    with processes(["node", str(tmp_path / "app.js"), activity]) as (node,):
+        async with running(NodeStacks(samples.table, lambda: (node.pid,)), samples.emit):
+            await until(has_expected_stack)
+
+    frames = [frame for sample in samples.of(event) for frame in samples.frames(sample)]
+    assert {frame.line for frame in frames if frame.symbol == activity} <= {LINE_OF_WORK}

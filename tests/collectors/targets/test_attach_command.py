@@ -141,8 +141,8 @@ async def test_the_call_graph_suits_the_program(tmp_path: Path) -> None:
         (["sleep"], "dwarf", "off"),
         ([str(node)], "fp", "off"),
         ([str(bare)], "fp", "off"),
-        ([sys.executable], "dwarf", "py-spy"),
-        ([str(script)], "dwarf", "py-spy"),
+        ([sys.executable], "dwarf", "sampled"),
+        ([str(script)], "dwarf", "sampled"),
         ([sys.executable, "-X", "perf_jit", "app.py"], "dwarf", "on"),
         ([sys.executable, "-X", "perf", "app.py"], "fp", "on"),
     ):

@@ -1,235 +1,260 @@
-"""Python stacks of programs that were not started for perf: py-spy reads them from outside.
-
-py-spy has a clock and samples of its own, and writes them when a recording ends. So recordings of
-two seconds follow each other, and their stacks go to a ring of their own: a py-spy sample and a
-perf sample are never counted together. It looks at each thread 100 times a second, or as often as
-its budget allows. By turns it counts only the threads that run or are ready to, and all. Where CPUs
-are short, a thread that was woken is still seen in the call that it slept in.
-"""
+"""Runs the Python sampler process (`sampler`), and turns its reports into events."""
 
 from __future__ import annotations
 
 import asyncio
-import time
-from collections import defaultdict
-from collections.abc import Callable, Sequence
-from dataclasses import replace
+import json
+import os
+import socket
+from collections.abc import AsyncIterator, Iterable
+from contextlib import suppress
+from functools import lru_cache
+from io import FileIO
 
 from kvtop.collectors.base import StatusReporter
-from kvtop.collectors.runtimes.python import py_spy
-from kvtop.collectors.runtimes.python.history import LineHistory
-from kvtop.collectors.runtimes.python.py_spy import (
-    Place,
-    Spies,
-    SpyError,
-    SpyMissingError,
-    SpyRecording,
+from kvtop.collectors.perf.errors import ptrace_permission_hint
+from kvtop.collectors.runtimes.base import samples_of_thread
+from kvtop.collectors.runtimes.python.discovery import MAX_PYTHON_PROCESSES
+from kvtop.collectors.runtimes.python.interpreter import may_be_python
+from kvtop.collectors.runtimes.python.protocol import (
+    MAX_REPORT_BYTES,
+    TARGET_FILES,
+    Command,
+    Report,
 )
-from kvtop.collectors.targets.attach import python_support
+from kvtop.collectors.runtimes.python.sampler import CPU_SHARE, STEADY_INTERVAL_SECONDS
 from kvtop.collectors.thread_names import ThreadNames
-from kvtop.events import WALL_CLOCK, Emit, Health, RuntimeSampleBatch, StackSample, Target
-from kvtop.linux.procfs import process_exists, read_stat, schedstat
+from kvtop.events import PYTHON_SAMPLER, Emit, Health, RuntimeSampleBatch, StackSample
+from kvtop.linux import gateway
+from kvtop.linux.credentials import CAP_SYS_PTRACE, NOBODY, Credentials
+from kvtop.linux.permissions import read_permissions
+from kvtop.linux.procfs import ancestors, proc_bytes, read_stat
+from kvtop.linux.subprocesses import PIPE_SIZE, Child, big_pipe, wait_readable
+from kvtop.profile.frames import NO_PYTHON_FRAME, managed_frame
 from kvtop.profile.stacks import StackTable
-from kvtop.util.async_tasks import cancel, poll_delay, set_within
+from kvtop.util.async_tasks import set_within
+from kvtop.util.sanitize import safe_text
 
-_POLL_INTERVAL, _LATER_INTERVAL = 1.0, 3.0
-_MAX_RECORDINGS_AT_ONCE = 2
+_SECONDS_BETWEEN_CHECKS_FOR_PYTHON = 1.0
+_SECONDS_TO_START = 10.0
+_MIN_READS_TO_JUDGE = 200
+_MAX_DISCARDED_SHARE = 0.1
+"""Short-lived functions are discarded more often than others, so above this the shares suffer."""
+_NOTABLY_SLOW_INTERVAL_SECONDS = 3 * STEADY_INTERVAL_SECONDS
 
-
-class Budget:
-    """Lets py-spy take ``AT_ONCE`` CPU seconds for the first screen, then ``share`` of a core."""
-
-    SHARE = 0.04
-    AT_ONCE = 1.0
-
-    def __init__(self) -> None:
-        self.share = self.SHARE
-        self._taken = 0.0
-        """CPU seconds that no time has paid for yet."""
-        self._at = time.monotonic()
-
-    def take(self, cpu: float, now: float) -> None:
-        self._taken = max(0.0, self._taken - self.share * (now - self._at)) + cpu
-        self._at = now
-
-    def pause(self, now: float) -> float:
-        """Return the seconds until py-spy may look again."""
-        return max(0.0, (self._taken - self.AT_ONCE) / self.share - (now - self._at))
-
-    def refill(self) -> None:
-        """Let it take ``AT_ONCE`` again: now is the time to look."""
-        self._taken = 0.0
-
-    def rate(self, recording: SpyRecording, rate: int, recordings: int) -> int:
-        """Return the looks a second that fit the budget, by what the last recording cost."""
-        if not recording.cpu:
-            return rate
-        share = recording.cpu / recording.seconds
-        return max(
-            py_spy.MIN_LOOKS,
-            min(py_spy.LOOKS_A_SECOND, int(rate * self.SHARE / recordings / share)),
-        )
+_cached_frame = lru_cache(maxsize=20_000)(managed_frame)
 
 
-class PySpy(StatusReporter, Spies):
-    """Emits RuntimeSampleBatch, a recording each, and CollectorStatus; ``history`` keeps the lines.
+class SamplerError(Exception):
+    """The sampler process has failed."""
 
-    ``nameless`` gives the processes whose Python functions perf's samples lack.
-    """
 
-    name = "py-spy"
+class PythonStacks(StatusReporter):
+    """Emits the stacks of the followed Python processes and their descendants, and its status."""
 
-    def __init__(
-        self,
-        table: StackTable,
-        targets: Sequence[Target] = (),
-        nameless: Callable[[], frozenset[int]] = frozenset,
-    ) -> None:
-        super().__init__()
-        self.history = LineHistory()
+    name = PYTHON_SAMPLER
+
+    def __init__(self, table: StackTable, pids: Iterable[int], is_command: bool = False) -> None:
+        """``is_command`` says that ``pids`` is a command which kvtop is about to start.
+
+        The sampler then starts at once, and waits for that process to call execve(2). Otherwise it
+        starts when one of ``pids`` runs Python.
+        """
+        self.sampled_pids: frozenset[int] = frozenset()
+        self.problem = ""
+        """Why some Python process cannot be sampled, as a sentence."""
         self._table = table
-        self._nameless = nameless
-        self._targets = tuple(targets)
-        self._changed = asyncio.Event()
-        self._running: dict[int, asyncio.Task[None]] = {}
-        self.budget = Budget()
-        self._threads = ThreadNames()
-        self._left_out = 0
-        self._slots = asyncio.Semaphore(_MAX_RECORDINGS_AT_ONCE)
+        self._pids = tuple(pids)
+        self._is_command = is_command
+        self._awaits_exec = is_command
+        self._cpu_share = CPU_SHARE
+        self._thread_names = ThreadNames()
+        self._child: Child | None = None
+        self._control: socket.socket | None = None
+        self._has_reported = asyncio.Event()
+        self._has_exited = asyncio.Event()
+        self._is_finishing = False
+        self._cpu_seconds = self._cpu_seconds_of_ended = 0.0
+        self._reads = self._discarded = 0
 
-    def looks_at(self, pid: int) -> bool:
-        task = self._running.get(pid)
-        return task is not None and not task.done()
+    @property
+    def child_pids(self) -> tuple[int, ...]:
+        return () if self._child is None else (self._child.pid,)
 
-    def retarget(self, targets: Sequence[Target]) -> None:
-        self._targets = tuple(targets)
-        self._changed.set()
+    @property
+    def cpu_seconds(self) -> float:
+        """The CPU time that the sampler has used so far."""
+        if self._child is not None and (stat := read_stat(self._child.pid)) is not None:
+            self._cpu_seconds = self._cpu_seconds_of_ended + stat.cpu
+        return self._cpu_seconds
+
+    def follow(self, pids: Iterable[int]) -> None:
+        """Sample these processes and their descendants from now on."""
+        self._pids, self._awaits_exec = tuple(pids), False
+        self._send(Command.FOLLOW, *self._pids)
+
+    def limit_cpu(self, share: float) -> None:
+        """Let the sampler use this share (0..1) of one core in the long run."""
+        self._cpu_share = share
+        self._send(Command.SET_CPU_SHARE, share)
+
+    def sample_faster(self) -> None:
+        """Let the sampler exceed its CPU share for a while."""
+        self._send(Command.REFILL_BUDGET)
+
+    async def wait_until_ready(self) -> None:
+        """Return when the sampler is watching its targets, or has failed to start."""
+        await set_within(self._has_reported, _SECONDS_TO_START)
+
+    async def finish(self, within: float) -> None:
+        """Stop sampling, and return when the last samples have been emitted."""
+        self._is_finishing = True
+        if self._child is not None:
+            self._send(Command.FINISH)
+            await set_within(self._has_exited, within)
 
     async def run(self, emit: Emit) -> None:
-        running, began = self._running, time.monotonic()
-        # The screen and perf have the CPU first.
-        await asyncio.sleep(1.0)
+        """Sample until cancelled or finished. Raises SamplerError and OSError."""
+        while not self._is_command:
+            if await asyncio.to_thread(self._has_python_target):
+                break
+            await asyncio.sleep(_SECONDS_BETWEEN_CHECKS_FOR_PYTHON)
+        if self._is_finishing:
+            return
+        if not self._is_command:
+            self._report(emit, Health.STARTING)
+        self._has_exited.clear()
         try:
-            while True:
-                self._changed.clear()
-                nameless, programs = self._nameless(), self._programs()
-                wanted = await asyncio.to_thread(self._wanted, nameless)
-                for pid in running.keys() - wanted:
-                    await cancel(running.pop(pid))
-                if wanted and self._status is None:
-                    self._report(emit, Health.STARTING)
-                for pid in sorted(wanted - running.keys()):
-                    running[pid] = asyncio.create_task(self._follow(pid, emit))
-                while (
-                    not self._changed.is_set()
-                    and self._nameless() == nameless
-                    and self._programs() == programs
-                ):
-                    pause = poll_delay(began, _POLL_INTERVAL, _LATER_INTERVAL)
-                    await set_within(self._changed, pause)
+            await self._run_sampler(emit)
         finally:
-            await cancel(*running.values())
-            running.clear()
+            self._cpu_seconds_of_ended = self._cpu_seconds
+            self._child = self._control = None
+            self.sampled_pids = frozenset()
+            self._has_reported.set()
+            self._has_exited.set()
 
-    def _programs(self) -> list[str | None]:
-        """Return the targets' program names: a script may exec Python, and that another program."""
-        stats = (read_stat(target.pid) for target in self._targets)
-        return [None if stat is None else stat.comm for stat in stats]
+    def _has_python_target(self) -> bool:
+        return any(may_be_python(proc_bytes(f"{pid}/maps")) for pid in self._pids)
 
-    def _wanted(self, nameless: frozenset[int]) -> set[int]:
-        """Return the Python programs whose functions perf cannot name."""
-        wanted: list[int] = []
-        for target in self._targets:
-            support = python_support(target.pid)
-            has_names = (support.jit_dump or support.perf_map) and target.pid not in nameless
-            if support.is_python and not has_names:
-                wanted.append(target.pid)
-        self._left_out = max(0, len(wanted) - py_spy.MAX_PROCESSES)
-        return set(wanted[: py_spy.MAX_PROCESSES])
+    async def _run_sampler(self, emit: Emit) -> None:
+        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        reader, writer = big_pipe()
+        with ours, FileIO(reader):
+            with theirs, FileIO(writer, "w"):
+                child = self._child = await Child.spawn(
+                    gateway.isolated_python_command("kvtop.collectors.runtimes.python.sampler"),
+                    stdin=theirs.fileno(),
+                    stdout=writer,
+                    environment=gateway.isolated_python_environment(),
+                    is_punctual=True,
+                )
+            async with child:
+                ours.setblocking(False)
+                self._control = ours
+                self._send(Command.START, *self._credentials())
+                self._send(Command.AWAIT_EXEC if self._awaits_exec else Command.FOLLOW, *self._pids)
+                self.limit_cpu(self._cpu_share)
+                async for line in _lines(reader):
+                    self._take(Report.decode(line), emit)
+                code = await child.wait()
+        if not self._is_finishing:
+            reason = child.stderr.strip().rpartition("\n")[2] or f"exit code {code}"
+            raise SamplerError(safe_text(reason, 120))
 
-    async def _follow(self, pid: int, emit: Emit) -> None:
-        """Record by turns all threads (``idle``) and those that run, until the process ends.
+    def _credentials(self) -> Credentials:
+        """Return who the sampler runs as. For what it may not open itself, it has to ask kvtop.
 
-        All come first: they tell which of those that seem to run were only woken.
+        That takes milliseconds, so for a command it keeps the user, who is also the command's.
         """
-        seconds, idle, rate = 1, True, 0
-        # How many threads were at each line, on average.
-        threads_at = defaultdict[Place, float](float)
-        while (stat := read_stat(pid)) is not None and not stat.ended:
-            rate = rate or py_spy.rate_for(stat.threads)
-            try:
-                recording, starved = await self._record(pid, seconds, rate, idle)
-            except SpyMissingError as error:
-                self._report(emit, Health.UNAVAILABLE, str(error))
-                return
-            except SpyError as error:
-                if process_exists(pid):
-                    if python_support(pid).is_python:  # it may have become another program
-                        self._report(emit, Health.DEGRADED, str(error))
-                    await asyncio.sleep(py_spy.SECONDS_UNTIL_RETRY)
-                continue
-            looks = recording.seconds * rate
-            if idle:
-                threads_at.clear()
-                for stack in recording.stacks:
-                    threads_at[stack.place] += stack.samples / looks
-                self._deliver(recording, WALL_CLOCK, rate, emit)
-                # The rate changes only here: recordings of both kinds have as many looks.
-                recordings = min(_MAX_RECORDINGS_AT_ONCE, len(self._running))
-                rate = self.budget.rate(recording, rate, recordings)
-            else:
-                looks_at = {place: threads * looks for place, threads in threads_at.items()}
-                stacks = py_spy.without_wakings(recording.stacks, looks_at, starved)
-                recording = recording._replace(stacks=stacks)
-                self.history.add(recording)
-                self._deliver(recording, self.name, rate, emit)
-                seconds = py_spy.SECONDS_OF_RECORDING
-            idle = not idle
+        if (
+            self._is_command or read_permissions().in_user_namespace
+        ):  # which may lack the user nobody
+            return Credentials(os.geteuid(), os.getegid(), tuple(os.getgroups()), CAP_SYS_PTRACE)
+        # With the mount option hidepid, even the list of a process's threads needs this capability.
+        hides_processes = b"hidepid=" in proc_bytes("self/mounts")
+        return NOBODY._replace(capabilities=CAP_SYS_PTRACE if hides_processes else 0)
 
-    async def _record(
-        self, pid: int, seconds: int, rate: int, idle: bool
-    ) -> tuple[SpyRecording, float]:
-        """Record once the budget allows it; return also for which share of the time (0..1) the
-        threads were ready and had no CPU."""
-        async with self._slots:
-            while (pause := self.budget.pause(time.monotonic())) > 0:  # noqa: ASYNC110
-                await asyncio.sleep(min(pause, _POLL_INTERVAL))
-            ran_before, queued_before = self._cpu_times(pid)
-            recording = await py_spy.record(pid, seconds, self, rate, idle)
-            ran, queued = self._cpu_times(pid)
-            self.budget.take(recording.cpu, time.monotonic())
-        queued -= queued_before
-        return recording, queued / (ran - ran_before + queued) if queued > 0 else 0.0
+    def _send(self, command: Command, *arguments: object, descriptors: Iterable[int] = ()) -> None:
+        if self._control is not None:
+            # If the sampler has exited, `run` reports that. If it is stuck, kvtop must not wait.
+            with suppress(OSError):
+                message = json.dumps([command, *arguments]).encode()
+                socket.send_fds(self._control, [message], list(descriptors))
 
-    @staticmethod
-    def _cpu_times(pid: int) -> tuple[int, int]:
-        """Return the nanoseconds in which threads ran, and in which they waited for a CPU."""
-        threads = schedstat(pid).values()
-        return sum(times.ran_ns for times in threads), sum(times.queued_ns for times in threads)
+    def _take(self, report: Report, emit: Emit) -> None:
+        self._has_reported.set()
+        self.sampled_pids = frozenset(report.pids)
+        for pid, name in report.open_requests:
+            self._open_for_sampler(pid, name)
+        self._reads += report.reads
+        self._discarded += report.discarded
+        self.problem = _problem(report)
+        if self.problem:
+            self._report(emit, Health.DEGRADED if report.pids else Health.UNAVAILABLE, self.problem)
+        elif report.samples:
+            self._report(emit, Health.OK, self._caveats(report))
+        if report.samples:
+            emit(RuntimeSampleBatch(tuple(self._samples(report))))
 
-    def _deliver(self, recording: SpyRecording, event: str, rate: int, emit: Emit) -> None:
-        """Emit a recording's samples; all get its middle as their time, as py-spy gives none."""
-        table, samples, pid = self._table, [], recording.pid
-        for stack in py_spy.mark_torn(recording.stacks):
-            frames = [
-                table.intern(replace(frame, line=line))
-                for frame, line in zip(stack.frames, stack.lines, strict=True)
-            ]
-            # Python has no name for threads that C code began, or the module _thread.
-            name = stack.thread or self._threads.name(pid, stack.tid) or "thread"
-            thread, stack_id = (pid, stack.tid or pid, name), table.stack_id(frames)
-            sample = StackSample(recording.time, *thread, event, 1_000_000_000 // rate, stack_id)
-            samples += [sample] * stack.samples
-        reasons = []
-        if self._left_out:
-            programs = (
-                f"{py_spy.MAX_PROCESSES} Python programs, at {self._left_out} more it does not"
+    def _open_for_sampler(self, pid: int, name: str) -> None:
+        descriptors = []
+        is_followed = not {pid, *ancestors(pid)}.isdisjoint(self._pids)
+        if is_followed and name in TARGET_FILES:
+            with suppress(OSError):
+                descriptors.append(os.open(f"/proc/{pid}/{name}", os.O_RDONLY | os.O_CLOEXEC))
+        self._send(Command.OPENED, pid, name, descriptors=descriptors)
+        for descriptor in descriptors:
+            os.close(descriptor)
+
+    def _samples(self, report: Report) -> list[StackSample]:
+        table = self._table
+        frame_ids = [table.intern(_cached_frame(*location)) for location in report.locations]
+        stack_ids = [
+            table.stack_id([frame_ids[index] for index in stack] or [table.intern(NO_PYTHON_FRAME)])
+            for stack in report.stacks
+        ]
+        samples: list[StackSample] = []
+        for sampled_at, pid, tid, is_running, seconds, stack in report.samples:
+            thread = pid, tid, self._thread_names.name(pid, tid) or "python"
+            samples += samples_of_thread(sampled_at, thread, seconds, stack_ids[stack], is_running)
+        return samples
+
+    def _caveats(self, report: Report) -> str:
+        caveats = []
+        if report.skipped_processes:
+            caveats.append(f"Only {MAX_PYTHON_PROCESSES} Python processes are sampled at a time.")
+        if report.interval > _NOTABLY_SLOW_INTERVAL_SECONDS:
+            caveats.append(
+                f"The sampling rate is reduced to stay within {100 * self._cpu_share:g}% of a core."
             )
-            reasons.append(f"py-spy looks at {programs}.")
-        if rate <= py_spy.LOOKS_A_SECOND // 2:
-            reasons.append(
-                f"To take no more than {100 * self.budget.share:g} % of a core, py-spy looks at "
-                f"programs with many threads less often."
+        if self._discarded > _MAX_DISCARDED_SHARE * max(self._reads, _MIN_READS_TO_JUDGE):
+            caveats.append(
+                f"More than {100 * _MAX_DISCARDED_SHARE:g}% of the stacks changed while they were "
+                "read, and were discarded."
             )
-        self._report(emit, Health.OK, " ".join(reasons))
-        emit(RuntimeSampleBatch(tuple(samples)))
+        return " ".join(caveats)
+
+
+def _problem(report: Report) -> str:
+    if report.unsupported:
+        return f"Python function names are missing: {safe_text(report.unsupported)}."
+    if report.is_denied:
+        return permission_problem()
+    return ""
+
+
+def permission_problem() -> str:
+    """Return the message for a process whose memory kvtop may not read, with the fix."""
+    reason = f"kvtop may not read the program's memory: {ptrace_permission_hint()}"
+    return f"Python function names are missing, because {reason}."
+
+
+async def _lines(descriptor: int) -> AsyncIterator[bytes]:
+    """Yield the lines from a pipe until it is closed. Raises SamplerError for an endless one."""
+    partial = b""
+    while await wait_readable(descriptor) and (data := os.read(descriptor, PIPE_SIZE)):
+        *lines, partial = (partial + data).split(b"\n")
+        if len(partial) > MAX_REPORT_BYTES:
+            raise SamplerError("its report is too large")
+        for line in lines:
+            yield line

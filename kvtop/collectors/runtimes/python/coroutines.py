@@ -1,4 +1,4 @@
-"""Where the tasks of a Python program wait, read from its memory: py-spy sees only their loop.
+"""Where the tasks of a Python program wait, read from its memory: its threads only show a loop.
 
 A coroutine that waits has what it awaits on top of its own stack of values, so that a task is a
 chain: ``checkout > Lock.acquire``. Coroutines are found by the address of their type in the heap,
@@ -11,16 +11,23 @@ import os
 import re
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 
-from kvtop.linux.procfs import Memory, read_mappings
+from kvtop.collectors.runtimes.python.code_objects import CodeObjects, InconsistentReadError
+from kvtop.collectors.runtimes.python.interpreter import (
+    Interpreter,
+    UnsupportedPythonError,
+    find_interpreter,
+    may_be_python,
+)
+from kvtop.linux.procfs import Memory, proc_bytes, read_mappings
 from kvtop.profile.frames import Frame, managed_frame
-from kvtop.symbols.elf import ElfFile, read_object
 
 _CPU_SHARE_OF_SEARCHES = 0.003
-_MAX_COROUTINES, _MAX_DEPTH, _MAX_TEXT = 3000, 64, 1 << 16
+_MAX_COROUTINES, _MAX_DEPTH = 3000, 64
 _PAGE = os.sysconf("SC_PAGE_SIZE")
 _BLOCK, _MAX_BLOCKS = 1 << 16, 1 << 15
 
@@ -28,27 +35,23 @@ _BLOCK, _MAX_BLOCKS = 1 << 16, 1 << 15
 class _Layout(NamedTuple):
     """Where a version of CPython has what is read, in bytes from the start of each object.
 
-    Sources: pycore_frame.h, genobject.h, code.h and unicodeobject.h of each version.
+    Sources: pycore_frame.h and genobject.h of each version.
     """
 
     frame: int = 72
     """In a coroutine; its state is 5 bytes before."""
     suspended: tuple[int, ...] = (0xFF,)
-    code: int = 0
-    """In that frame."""
-    first_line: int = 68
-    """In the code."""
-    text: int = 40
-    """In a text of ASCII; in others it begins 16 bytes later, or 24 in Python 3.11."""
 
 
 _LAYOUTS = {
-    0x030B: _Layout(frame=80, code=32, first_line=72, text=48),
-    0x030C: _Layout(),
-    0x030D: _Layout(),
-    0x030E: _Layout(),
-    0x030F: _Layout(suspended=(2, 3)),
+    (3, 11): _Layout(frame=80),
+    (3, 12): _Layout(),
+    (3, 13): _Layout(),
+    (3, 14): _Layout(),
+    (3, 15): _Layout(suspended=(2, 3)),
 }
+_OBJECT_TYPE_OFFSET = 8
+"""Free-threaded builds have a larger object header, to which `_LAYOUTS` does not apply."""
 _WRAPPERS = b"coroutine_wrapper", b"async_generator_asend", b"async_generator_athrow"
 _AWAITABLES = b"coroutine", b"generator", b"async_generator"
 
@@ -56,9 +59,13 @@ _AWAITABLES = b"coroutine", b"generator", b"async_generator"
 class Coroutines:
     """Those of one process. It goes on while it is read, so all that is read may be wrong."""
 
-    def __init__(self, pid: int, version: int, coroutine_type: int) -> None:
-        self._pid, self._version, self._layout = pid, version, _LAYOUTS[version]
-        self._coroutine_type = re.compile(re.escape(coroutine_type.to_bytes(8, "little")))
+    def __init__(self, pid: int, interpreter: Interpreter) -> None:
+        self._pid, self._version = pid, interpreter.version
+        self._layout = _LAYOUTS[interpreter.version]
+        self._frame_code = interpreter.layout.frame_code
+        self._code_objects = CodeObjects(interpreter)
+        type_pointer = interpreter.coroutine_type.to_bytes(8, "little")
+        self._coroutine_type = re.compile(re.escape(type_pointer))
         self._blocks: list[int] = []
         """Of memory, in which coroutines were found: Python puts new ones where old ones were."""
         self._search_at = 0.0
@@ -68,12 +75,15 @@ class Coroutines:
     @classmethod
     def of(cls, pid: int) -> Coroutines | None:
         """None for other programs, and for Pythons of unknown versions."""
-        for file in read_mappings(pid):
-            if file.offset == 0 and "python" in Path(file.file).name.partition(".")[0]:
-                version, address = read_object(pid, file.file, _version_and_type) or (0, 0)
-                if version in _LAYOUTS:
-                    return cls(pid, version, file.address_of(address))
-        return None
+        maps, interpreter = proc_bytes(f"{pid}/maps"), None
+        if may_be_python(maps):
+            with suppress(OSError, UnsupportedPythonError), Memory(pid) as memory:
+                interpreter = find_interpreter(memory, maps)
+        if interpreter is None or interpreter.version not in _LAYOUTS:
+            return None
+        if interpreter.layout.object_type != _OBJECT_TYPE_OFFSET:
+            return None
+        return cls(pid, interpreter)
 
     def tasks(self, memory: Memory) -> list[tuple[Frame, ...]]:
         if time.monotonic() >= self._search_at:
@@ -122,68 +132,21 @@ class Coroutines:
         frame = memory.words(at + layout.frame, 9)
         if len(frame) < 9 or not memory.number(at, 4):  # No reference is left to it.
             return None
-        code, instruction, top = frame[layout.code // 8] & ~3, frame[7], frame[8]
+        code, instruction, top = frame[self._frame_code // 8] & ~3, frame[7], frame[8]
         if (code, instruction) not in self._places:
-            if _type_name(memory, code) != b"code":
+            try:
+                function, file, line, _ = self._code_objects.location(memory, code, instruction)
+            except InconsistentReadError:
                 return None
-            self._places[code, instruction] = self._place(memory, code, instruction)
-        if self._version < 0x030E:  # It is the number of values, and not yet their end.
+            self._places[code, instruction] = managed_frame(function, file, line)
+        if self._version < (3, 14):  # It is the number of values, and not yet their end.
             top = at + layout.frame + 8 * (9 + top % (1 << 32))
         # Since Python 3.15 something that is no object lies on top.
-        awaited = memory.number(top - (16 if self._version >= 0x030F else 8)) & ~3
+        awaited = memory.number(top - (16 if self._version >= (3, 15) else 8)) & ~3
         if (kind := _type_name(memory, awaited)) in _WRAPPERS:
             awaited = memory.number(awaited + 16)
         return self._places[code, instruction], awaited if kind in _WRAPPERS + _AWAITABLES else 0
 
-    def _place(self, memory: Memory, code: int, instruction: int) -> Frame:
-        file, name, lines = (memory.number(code + at) for at in (112, 128, 136))
-        first_instruction = code + memory.number(memory.number(code + 8) + 32)
-        table = memory.at(lines + 32, min(_MAX_TEXT, memory.number(lines + 16)))
-        line = memory.number(code + self._layout.first_line, 4)
-        line += _lines_until(table, (instruction - first_instruction) // 2)
-        line = line if 0 < line < 1 << 30 else 0
-        return managed_frame(self._text(memory, name), self._text(memory, file), line)
-
-    def _text(self, memory: Memory, at: int) -> str:
-        length, state = min(_MAX_TEXT, memory.number(at + 16)), memory.number(at + 32, 1)
-        size, begin = state >> 2 & 7, self._layout.text
-        if not state & 0x40:
-            begin += 24 if self._version == 0x030B else 16
-        encoding = {2: "utf-16-le", 4: "utf-32-le"}.get(size, "latin-1")
-        return memory.at(at + begin, size * length).decode(encoding, "replace")
-
 
 def _type_name(memory: Memory, at: int) -> bytes:
     return memory.at(memory.number(memory.number(at + 8) + 24), 24).partition(b"\0")[0]
-
-
-def _version_and_type(elf: ElfFile) -> tuple[int, int]:
-    """0x030B for Python 3.11, which was the first to tell it, and the address of PyCoro_Type."""
-    found, constants = dict(elf.variables(b"Py")), elf.section(".rodata")
-    if constants is None or not {"Py_Version", "PyCoro_Type"} <= found.keys():
-        return 0, 0
-    at = found["Py_Version"] - constants.address
-    return int.from_bytes(elf.read(constants)[at + 2 : at + 4], "little"), found["PyCoro_Type"]
-
-
-def _lines_until(table: bytes, instruction: int) -> int:
-    """How many lines behind a function's first one an instruction is, by its ``co_linetable``.
-
-    Source: CPython's InternalDocs/code_objects.md.
-    """
-    lines = 0
-    for entry in re.findall(rb"[\x80-\xff][\x00-\x7f]{0,24}", table):
-        kind = entry[0] >> 3 & 15
-        if kind in (13, 14):
-            number = 0
-            for at, byte in enumerate(entry[1:]):
-                number |= (byte & 63) << 6 * at
-                if not byte & 64:
-                    break
-            lines += -(number >> 1) if number & 1 else number >> 1
-        elif kind in (11, 12):
-            lines += kind - 10
-        instruction -= (entry[0] & 7) + 1
-        if instruction < 0:
-            break
-    return lines

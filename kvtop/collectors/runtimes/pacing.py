@@ -1,0 +1,45 @@
+"""Decides how often stacks are sampled: fast while a run is young, and within a CPU budget."""
+
+from __future__ import annotations
+
+MIN_INTERVAL_SECONDS = 0.002
+"""250 samples in half a second give a function's share to about 3 points (standard deviation)."""
+_YOUNG_SECONDS = 1.0
+
+
+def interval_at(age_seconds: float, steady_interval: float) -> float:
+    """Return the seconds between samples: they grow with the age, up to ``steady_interval``."""
+    return min(steady_interval, MIN_INTERVAL_SECONDS * max(1.0, age_seconds / _YOUNG_SECONDS))
+
+
+class CpuBudget:
+    """Allows ``burst_seconds`` of CPU time at first, and then ``share`` of one core."""
+
+    MAX_SHARE_IN_BURST = 0.15
+    """On a saturated machine, the target loses the CPU time that the sampler takes."""
+    _WEIGHT_OF_NEW_COST = 0.1
+    """Costs are averaged: pausing after each expensive sample would undercount deep stacks."""
+
+    def __init__(self, share: float, burst_seconds: float, now: float) -> None:
+        self.share = share
+        self._burst_seconds = burst_seconds
+        self._balance = burst_seconds
+        self._charged_at = now
+        self._mean_cost = 0.0
+
+    def charge(self, cpu_seconds: float, now: float) -> None:
+        """Account for one round of sampling."""
+        earned = self.share * (now - self._charged_at)
+        self._balance = min(self._burst_seconds, self._balance + earned) - cpu_seconds
+        self._charged_at = now
+        self._mean_cost += self._WEIGHT_OF_NEW_COST * (cpu_seconds - self._mean_cost)
+
+    def refill(self) -> None:
+        """Allow another burst."""
+        self._balance = self._burst_seconds
+
+    @property
+    def min_interval(self) -> float:
+        """The shortest time between two rounds, in seconds, that the budget allows now."""
+        share = self.MAX_SHARE_IN_BURST if self._balance > 0 else self.share
+        return self._mean_cost / share

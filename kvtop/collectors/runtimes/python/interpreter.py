@@ -1,0 +1,186 @@
+"""Finds CPython in a process: its version, its struct offsets and its global variables.
+
+Everything comes from the process's memory map and memory. No file of the target is opened.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from typing import NamedTuple
+
+from kvtop.collectors.runtimes.python.layout_table import LAYOUT_TABLE
+from kvtop.linux.procfs import Memory
+from kvtop.symbols.dynamic_symbols import DynamicSymbols
+
+Version = tuple[int, int]
+
+_START_OF_FILE = re.compile(rb"^([0-9a-f]+)-\S+ \S+ 0+ \S+ \d+ +(/.*)$", re.MULTILINE)
+_INTERPRETER_FILE = re.compile(rb"/(lib)?python[^/]*$")
+_SIGN_OF_PYTHON = re.compile(
+    rb"/(?:(?:lib)?python[^/\n]*$|uwsgi[^/\n]*$|lib-dynload/)|\.cpython-\d", re.MULTILINE
+)
+"""A program with a statically linked interpreter gives itself away by its extension modules."""
+_MAX_OBJECTS = 8
+
+_DEBUG_OFFSETS_COOKIE = b"xdebugpy"
+_FREE_THREADED_FLAG_OFFSET = 16  # in _Py_DebugOffsets, after the cookie and the version
+_MAX_STRUCT_OFFSET = 1 << 20  # The largest struct, PyInterpreterState, has about 220 KB.
+_MAX_HEADER_OFFSET = 1024  # for thread states, frames and code objects, which are read as a whole
+
+_NEW_SYMBOL_BY_VERSION = {
+    (3, 10): "Py_NewRef",
+    (3, 9): "PyFrame_GetCode",
+    (3, 8): "PyConfig_Clear",
+    (3, 7): "_PyRuntime",
+    (3, 6): "PyOS_FSPath",
+    (3, 5): "PyCoro_Type",
+    (3, 0): "PyBytes_Type",
+    (2, 7): "PyCapsule_Type",
+}
+"""``Py_Version`` exists since 3.11. Older versions are recognised by what they introduced."""
+
+_LOAD_RIP_RELATIVE = re.compile(rb"\x48\x8b\x05(.{4})", re.DOTALL)  # x86-64: mov rax, [rip + N]
+_ACCESSOR_BYTES = 16
+
+
+class UnsupportedPythonError(Exception):
+    """The process runs a CPython that cannot be read. The message says which."""
+
+
+class Layout(NamedTuple):
+    """Byte offsets in CPython's structs, named STRUCT_MEMBER; None if the version lacks the member.
+
+    A name that ends in ``_bit`` is the number of a bit field's lowest bit within its struct.
+    """
+
+    # _PyRuntimeState (3.7 and newer) and PyInterpreterState
+    interpreter_next: int
+    interpreter_threads: int
+    # PyThreadState
+    thread_next: int
+    thread_pthread: int
+    thread_frame: int
+    """Points to the innermost frame, or in 3.11 and 3.12 to the _PyCFrame that points to it."""
+    # _PyInterpreterFrame since 3.11, PyFrameObject before
+    frame_previous: int
+    frame_code: int
+    frame_instruction: int
+    """A pointer into the bytecode since 3.11, a 32-bit index before."""
+    # PyCodeObject
+    code_name: int
+    code_file: int
+    code_first_line: int
+    code_flags: int
+    code_line_table: int
+    # PyVarObject and PyBytesObject
+    object_type: int
+    object_size: int
+    bytes_data: int
+    # PyASCIIObject and PyCompactUnicodeObject; Python 2 has its names in byte strings.
+    string_length: int = 0
+    string_kind_bit: int = 0
+    string_compact_bit: int = 0
+    string_ascii_bit: int = 0
+    string_ascii_data: int = 0
+    string_compact_data: int = 0
+
+    runtime_interpreters: int | None = None
+    runtime_gil_holder: int | None = None
+    thread_native_id: int | None = None
+    thread_active_bit: int | None = None
+    """Set while the thread holds the GIL, or may run Python code in a free-threaded build."""
+    cframe_frame: int | None = None
+    frame_owner: int | None = None
+    code_bytecode: int | None = None
+    code_thread_copies: int | None = None
+    """Free-threaded builds give each thread its own copy of the bytecode."""
+
+
+class Interpreter(NamedTuple):
+    """The CPython of one process. Addresses are 0 where the version has no such variable."""
+
+    version: Version
+    layout: Layout
+    first_interpreter_pointer: int
+    gil_holder_pointer: int
+    code_type: int
+    coroutine_type: int
+
+
+def may_be_python(maps: bytes) -> bool:
+    """Return whether the content of /proc/PID/maps justifies reading the process's memory."""
+    return _SIGN_OF_PYTHON.search(maps) is not None
+
+
+def find_interpreter(memory: Memory, maps: bytes) -> Interpreter | None:
+    """Return None if the process has not loaded CPython. Raises UnsupportedPythonError."""
+    objects = [DynamicSymbols(memory, start) for start in _objects_to_search(maps)]
+
+    def address_of(name: str) -> int:
+        return next(filter(None, (symbols.address_of(name) for symbols in objects)), 0)
+
+    code_type = address_of("PyCode_Type")
+    if not code_type:
+        return None
+    version = _read_version(memory, address_of)
+    runtime = address_of("_PyRuntime")
+    layout = _read_layout(memory, version, runtime)
+    if layout.runtime_interpreters is None:
+        first_interpreter = _variable_returned_by(memory, address_of("PyInterpreterState_Head"))
+    else:
+        first_interpreter = runtime + layout.runtime_interpreters
+    if layout.runtime_gil_holder is None:
+        gil_holder = address_of("_PyThreadState_Current")
+    else:
+        gil_holder = runtime + layout.runtime_gil_holder
+    coroutine_type = address_of("PyCoro_Type")
+    return Interpreter(version, layout, first_interpreter, gil_holder, code_type, coroutine_type)
+
+
+def _objects_to_search(maps: bytes) -> list[int]:
+    """Return the start addresses of the program and of libpython, in the dynamic linker's order."""
+    starts = []
+    for index, (start, path) in enumerate(_START_OF_FILE.findall(maps)):
+        is_program = index == 0
+        if is_program or _INTERPRETER_FILE.search(path):
+            starts.append(int(start, 16))
+    return starts[:_MAX_OBJECTS]
+
+
+def _read_version(memory: Memory, address_of: Callable[[str], int]) -> Version:
+    if address := address_of("Py_Version"):
+        return memory.number(address + 3, 1), memory.number(address + 2, 1)
+    for version, symbol in _NEW_SYMBOL_BY_VERSION.items():
+        if address_of(symbol):
+            return version
+    raise UnsupportedPythonError("Python before 2.7 is not supported")
+
+
+def _read_layout(memory: Memory, version: Version, runtime: int) -> Layout:
+    """Return the table's row for a version, updated with the offsets that the process publishes."""
+    if version == (3, 0):
+        raise UnsupportedPythonError("Python 3.0 to 3.4 is not supported")
+    name = "{}.{}".format(*version)
+    publishes_offsets = memory.at(runtime, len(_DEBUG_OFFSETS_COOKIE)) == _DEBUG_OFFSETS_COOKIE
+    if publishes_offsets and memory.number(runtime + _FREE_THREADED_FLAG_OFFSET):
+        name += "t"
+    if name not in LAYOUT_TABLE:
+        raise UnsupportedPythonError(f"this version of kvtop does not support Python {name}")
+    row = LAYOUT_TABLE[name]
+    offsets = {member: row[member] for member in Layout._fields if member in row}
+    for member in offsets:
+        if publishes_offsets and f"debug_{member}" in row:
+            offsets[member] = memory.number(runtime + row[f"debug_{member}"])
+        is_in_large_struct = member.startswith(("runtime_", "interpreter_"))
+        if offsets[member] > (_MAX_STRUCT_OFFSET if is_in_large_struct else _MAX_HEADER_OFFSET):
+            raise UnsupportedPythonError(f"this build of Python {name} has an unknown layout")
+    return Layout(**offsets)
+
+
+def _variable_returned_by(memory: Memory, function: int) -> int:
+    """Return the address of the static variable that a one-line accessor function returns."""
+    load = _LOAD_RIP_RELATIVE.search(memory.at(function, _ACCESSOR_BYTES))
+    if load is None:
+        raise UnsupportedPythonError("Python before 3.7 is supported on x86-64 only")
+    return function + load.end() + int.from_bytes(load[1], "little", signed=True)

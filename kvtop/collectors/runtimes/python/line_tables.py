@@ -1,0 +1,75 @@
+"""Decodes the tables in which CPython maps bytecode offsets to source lines.
+
+Sources: CPython's Objects/lnotab_notes.txt (up to 3.10) and InternalDocs/code_objects.md.
+"""
+
+from __future__ import annotations
+
+import re
+import struct
+
+from kvtop.collectors.runtimes.python.interpreter import Version
+
+_INSTRUCTION_BYTES = 2
+_LOCATION_ENTRY = re.compile(rb"[\x80-\xff][\x00-\x7f]{0,5}")
+"""An entry's first byte, and enough of the following ones to hold its line delta."""
+_FIRST_ONE_LINE_FORM, _LAST_ONE_LINE_FORM = 10, 12
+_NO_COLUMNS_FORM, _LONG_FORM = 13, 14
+_NO_LINE_310 = -128
+
+
+def line_delta(version: Version, table: bytes, offset: int) -> int:
+    """Return how many lines after the code's first line the instruction at a byte offset is.
+
+    Any table is accepted. An instruction without a line gets that of the one before it.
+    """
+    if version >= (3, 11):
+        return _delta_in_location_table(table, offset)
+    pairs = table[: len(table) - len(table) % 2]
+    if version == (3, 10):
+        return _delta_in_line_table(pairs, offset)
+    return _delta_in_lnotab(pairs, offset, is_signed=version >= (3, 6))
+
+
+def _delta_in_location_table(table: bytes, offset: int) -> int:
+    delta = 0
+    for entry in _LOCATION_ENTRY.findall(table):
+        form = entry[0] >> 3 & 15
+        if form in (_NO_COLUMNS_FORM, _LONG_FORM):
+            delta += _signed_varint(entry[1:])
+        elif _FIRST_ONE_LINE_FORM <= form <= _LAST_ONE_LINE_FORM:
+            delta += form - _FIRST_ONE_LINE_FORM
+        offset -= _INSTRUCTION_BYTES * ((entry[0] & 7) + 1)
+        if offset < 0:
+            break
+    return delta
+
+
+def _signed_varint(data: bytes) -> int:
+    number = 0
+    for index, byte in enumerate(data):
+        number |= (byte & 63) << 6 * index
+        if not byte & 64:
+            break
+    return -(number >> 1) if number & 1 else number >> 1
+
+
+def _delta_in_line_table(pairs: bytes, offset: int) -> int:
+    delta = 0
+    for length, step in struct.iter_unpack("Bb", pairs):
+        if step != _NO_LINE_310:
+            delta += step
+        offset -= length
+        if offset < 0:
+            break
+    return delta
+
+
+def _delta_in_lnotab(pairs: bytes, offset: int, is_signed: bool) -> int:
+    delta = 0
+    for length, step in struct.iter_unpack("Bb" if is_signed else "BB", pairs):
+        offset -= length
+        if offset < 0:
+            break
+        delta += step
+    return delta

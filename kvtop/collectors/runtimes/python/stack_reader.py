@@ -1,0 +1,181 @@
+"""Reads the Python call stacks of another process while it keeps running.
+
+A running thread pushes and pops frames faster than they can be read. So reading has two steps:
+`StackReader.capture` copies the chain of frames in as few system calls as possible, and
+`StackReader.symbolize` then looks up the names. Either may raise InconsistentReadError.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Collection, Iterator
+from operator import itemgetter
+
+from kvtop.collectors.runtimes.python.code_objects import (
+    CodeObjects,
+    InconsistentReadError,
+    Location,
+)
+from kvtop.collectors.runtimes.python.interpreter import Interpreter, UnsupportedPythonError
+from kvtop.linux.procfs import Memory
+
+RawFrame = tuple[int, int, int]
+"""A frame's address, the address of its code object, and its instruction member."""
+Stack = tuple[Location, ...]
+"""The root first."""
+
+MAX_DEPTH = 2048  # twice Python's default recursion limit
+TRUNCATED = Location("[truncated]", "", 0)
+"""The root of a stack that is deeper than `MAX_DEPTH`."""
+MAX_THREAD_STATES = 4096
+_MAX_INTERPRETERS = 64
+_MAX_LINE_TABLE_BYTES_PER_STACK = 1 << 20  # about 0.1 s of decoding
+
+_PAGE_BYTES = 4096
+_POINTER_TAG_BITS = 3  # Python 3.14 and newer keep flags in the low bits of references.
+_FIRST_OWNER_WITHOUT_CODE = 3
+"""Frames of this and higher owners only mark the place where C code called Python."""
+_MAX_REREADS_OF_CALLER = 8
+_TID_OFFSETS_IN_PTHREAD = 0x2D0, 0xD0, 0x30, 0x20
+"""Where ``struct pthread`` has the thread ID: glibc on x86-64 and arm64, then musl on both."""
+
+
+class StackReader:
+    """Reads the stacks of one process. Raises UnsupportedPythonError if its layout is absurd."""
+
+    def __init__(self, memory: Memory, interpreter: Interpreter) -> None:
+        self._memory = memory
+        self._interpreter = interpreter
+        self._layout = layout = interpreter.layout
+        self._code_objects = CodeObjects(interpreter)
+        instruction_format = "i" if layout.code_bytecode is None else "Q"
+        self._frame_struct, self._frame_members = _struct_of(
+            (layout.frame_previous, "Q"),
+            (layout.frame_code, "Q"),
+            (layout.frame_instruction, instruction_format),
+        )
+        self._frame_size = max(self._frame_struct.size, (layout.frame_owner or 0) + 1)
+
+    def thread_states(self, tids: Collection[int]) -> dict[int, list[int]]:
+        """Return the addresses of the thread states of these threads: one for each interpreter.
+
+        ``tids`` are thread IDs in the process's own PID namespace.
+        """
+        states: dict[int, list[int]] = {}
+        for state in self._all_thread_states():
+            tid = next((tid for tid in self._possible_tids(state) if tid in tids), None)
+            if tid is not None:
+                states.setdefault(tid, []).append(state)
+        return states
+
+    def belongs_to(self, state: int, tid: int) -> bool:
+        """Return whether a thread state is still that of this thread."""
+        return tid in self._possible_tids(state)
+
+    def holds_gil(self, state: int) -> bool:
+        active_bit = self._layout.thread_active_bit
+        if active_bit is None:
+            return self._memory.number(self._interpreter.gil_holder_pointer) == state
+        return bool(self._memory.number(state + active_bit // 8, 1) >> active_bit % 8 & 1)
+
+    def capture(self, state: int) -> list[RawFrame]:
+        """Return the frames of a thread, the innermost first."""
+        address = self._memory.number(state + self._layout.thread_frame)
+        if self._layout.cframe_frame is not None:
+            address = self._memory.number(address + self._layout.cframe_frame)
+        read = self._memory.at
+        unpack, members_of = self._frame_struct.unpack_from, self._frame_members
+        size, owner_offset = self._frame_size, self._layout.frame_owner
+        # Callers lie just below their callees, so one read of a page yields up to 40 frames.
+        pages: dict[int, bytes] = {}
+        frames: list[RawFrame] = []
+        for _ in range(MAX_DEPTH):
+            if not address:
+                return frames
+            offset = address % _PAGE_BYTES
+            page = pages.get(address - offset, b"")
+            if len(page) < offset + size:
+                page = pages[address - offset] = read(address - offset, offset + size)
+                if len(page) < offset + size:
+                    raise InconsistentReadError
+            caller, code, instruction = members_of(unpack(page, offset))
+            code &= ~_POINTER_TAG_BITS
+            if owner_offset is None or page[offset + owner_offset] < _FIRST_OWNER_WITHOUT_CODE:
+                frames.append((address, code, instruction))
+            if not caller and self._code_objects.is_known_generator(code):
+                caller = self._reread_caller(address)
+            address = caller
+        if len(set(frames)) < len(frames) or not frames:
+            raise InconsistentReadError  # The chain is a loop.
+        return [*frames, (0, 0, 0)]
+
+    def symbolize(self, frames: list[RawFrame], known: dict[RawFrame, Location]) -> Stack:
+        """Return the stack of captured frames.
+
+        ``known`` has the frames of the thread's previous stack, and is updated. A frame that is
+        still at the same address and instruction needs no further reads.
+        """
+        code_objects = self._code_objects
+        work_limit = code_objects.line_table_bytes_scanned + _MAX_LINE_TABLE_BYTES_PER_STACK
+        locations = []
+        for frame in frames:
+            location = known.get(frame)
+            if location is None:
+                if code_objects.line_table_bytes_scanned > work_limit:
+                    raise InconsistentReadError
+                address, code, instruction = frame
+                if address:
+                    location = code_objects.location(self._memory, code, instruction)
+                else:
+                    location = TRUNCATED
+            locations.append(location)
+        known.clear()
+        known.update(zip(frames, locations, strict=True))
+        return tuple(reversed(locations))
+
+    def _reread_caller(self, frame: int) -> int:
+        """Return the caller of a generator that has just yielded, if it is resumed right away.
+
+        Giving up instead would lose most samples of generators that yield at a high rate.
+        """
+        for _ in range(_MAX_REREADS_OF_CALLER):
+            if caller := self._memory.number(frame + self._layout.frame_previous):
+                return caller
+        return 0
+
+    def _all_thread_states(self) -> list[int]:
+        layout, memory = self._layout, self._memory
+        states: list[int] = []
+        first = memory.number(self._interpreter.first_interpreter_pointer)
+        for interpreter in self._linked_list(first, layout.interpreter_next, _MAX_INTERPRETERS):
+            first_state = memory.number(interpreter + layout.interpreter_threads)
+            room = MAX_THREAD_STATES - len(states)
+            states += self._linked_list(first_state, layout.thread_next, room)
+        return states
+
+    def _linked_list(self, address: int, next_offset: int, max_length: int) -> list[int]:
+        nodes: dict[int, None] = {}
+        while address and address not in nodes and len(nodes) < max_length:
+            nodes[address] = None
+            address = self._memory.number(address + next_offset)
+        return list(nodes)
+
+    def _possible_tids(self, state: int) -> Iterator[int]:
+        if self._layout.thread_native_id is not None:
+            yield self._memory.number(state + self._layout.thread_native_id)
+        # Older versions have no such member, and early 3.11 releases do not update it after a fork.
+        pthread = self._memory.number(state + self._layout.thread_pthread)
+        for offset in _TID_OFFSETS_IN_PTHREAD:
+            yield self._memory.number(pthread + offset, 4)
+
+
+def _struct_of(*members: tuple[int, str]) -> tuple[struct.Struct, itemgetter[tuple[int, ...]]]:
+    """Return a struct with members at given offsets, and a function that restores their order."""
+    by_offset = sorted(members)
+    struct_format = "<"
+    for offset, member_format in by_offset:
+        padding = offset - struct.calcsize(struct_format)
+        if padding < 0:
+            raise UnsupportedPythonError("this build of Python has an unknown layout")
+        struct_format += f"{padding}x{member_format}"
+    return struct.Struct(struct_format), itemgetter(*map(by_offset.index, members))

@@ -1,0 +1,43 @@
+"""Notices new child processes within milliseconds, at little cost while there are none."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from io import FileIO
+from os import pread
+
+from kvtop.linux.procfs import proc_bytes, threads_of
+
+_LOADAVG_BYTES = 128
+_MAX_SECONDS_BETWEEN_SCANS = 0.5
+
+
+class TaskCreationWatch:
+    """Tells when it is worth looking for new processes and threads."""
+
+    def __init__(self) -> None:
+        self._loadavg = FileIO("/proc/loadavg")
+        self._newest_pid = b""
+        self._has_just_changed = False
+        self._scan_due_at = 0.0
+
+    def close(self) -> None:
+        self._loadavg.close()
+
+    def should_scan(self, now: float) -> bool:
+        """Return whether a process or thread may have been created since the last call."""
+        # The last field is the most recently assigned PID (proc_loadavg(5)).
+        newest_pid = pread(self._loadavg.fileno(), _LOADAVG_BYTES, 0).rpartition(b" ")[2]
+        has_changed = newest_pid != self._newest_pid
+        # A task appears in /proc only some time after it got its PID, so scan once more.
+        should_scan = has_changed or self._has_just_changed or now >= self._scan_due_at
+        self._newest_pid, self._has_just_changed = newest_pid, has_changed
+        if should_scan:
+            self._scan_due_at = now + _MAX_SECONDS_BETWEEN_SCANS
+        return should_scan
+
+
+def children_of(pid: int, tids: Collection[int] | None = None) -> list[int]:
+    """Return the children of a process, whose threads may be given if they are known."""
+    files = (f"{pid}/task/{tid}/children" for tid in (threads_of(pid) if tids is None else tids))
+    return [int(child) for file in files for child in proc_bytes(file).split()]

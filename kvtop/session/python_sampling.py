@@ -1,0 +1,111 @@
+"""Decides when the Python sampler runs: for the whole run, or while a source view needs lines."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Iterable
+from dataclasses import replace
+
+from kvtop.collectors.perf.annotate.source_lines import SampleRange
+from kvtop.collectors.runtimes.python import lines
+from kvtop.collectors.runtimes.python.collector import PythonStacks
+from kvtop.events import WALL_CLOCK
+from kvtop.linux.procfs import process_exists
+from kvtop.profile.frames import Frame
+from kvtop.profile.listing import Listing
+from kvtop.profile.ring import SampleFilter, SampleRing
+from kvtop.session.jobs import Collector
+
+SECONDS_AFTER_LAST_REQUEST = 4.0
+_MAX_LAG_OF_LIVE_VIEW_SECONDS = 2.0
+
+
+class PythonSampling:
+    """Owns the Python sampler of a run."""
+
+    def __init__(self, ring: SampleRing, launch: Callable[[Collector], asyncio.Task[None]]) -> None:
+        """``launch`` runs a collector, whose samples then arrive in ``ring``."""
+        self.sampler: PythonStacks | None = None
+        self._ring = ring
+        self._launch = launch
+        self._is_continuous = False
+        self._task: asyncio.Task[None] | None = None
+        self._stop_timer: asyncio.TimerHandle | None = None
+
+    async def prepare_for_command(self, pid: int) -> None:
+        """Start the sampler, and return when it is waiting for this process to call execve(2)."""
+        self.sampler = PythonStacks(self._ring.table, [pid], is_command=True)
+        self._is_continuous = True
+        self._task = self._launch(self.sampler)
+        await self.sampler.wait_until_ready()
+
+    def start(self, pids: Iterable[int]) -> None:
+        """Sample these processes, and later targets, until the run ends."""
+        self._is_continuous = True
+        self._follow(pids)
+
+    def retarget(self, pids: Iterable[int]) -> None:
+        """Follow the run's new targets, unless the sampler only runs on demand."""
+        if self._is_continuous:
+            self._follow(pids)
+
+    async def listing(
+        self, frame: Frame, span: SampleRange, readers: Iterable[int] = ()
+    ) -> Listing:
+        """Return a function's source with the samples of ``span``. Raises AnnotateError.
+
+        If a span in the past has no samples at all, later ones are used. The source is read with
+        the permissions of one of ``readers``, or else of ``span.pids``.
+        """
+        source = await lines.function_source(frame, readers or span.pids)
+        pids = span.pids or frozenset()
+        selection = SampleFilter(span.start, span.end, pids=pids)
+        is_past = span.end < time.monotonic() - _MAX_LAG_OF_LIVE_VIEW_SECONDS
+        is_final = is_past and self._sampled_seconds(selection) is not None
+        if is_past and not is_final:
+            selection = SampleFilter(span.end, pids=pids)
+        running = [] if is_final else [pid for pid in pids if process_exists(pid)]
+        if running and not self._is_continuous:
+            self._sample_for_a_while(running)
+        samples = lines.line_samples(self._ring, frame, selection)
+        seconds = self._sampled_seconds(selection)
+        if samples.total:
+            remark = lines.LATER_SAMPLES if is_past and not is_final else ""
+        elif seconds is not None:
+            remark = lines.NOT_ON_CPU
+        elif running and self.sampler is not None:
+            remark = self.sampler.problem or lines.COLLECTING
+        else:
+            remark = lines.NO_PROCESS
+        return replace(
+            lines.with_line_samples(source, samples),
+            remark=f"{source.remark} {remark}".strip(),
+            seconds=seconds if samples.total else None,
+            more=bool(running),
+        )
+
+    def _sampled_seconds(self, selection: SampleFilter) -> float | None:
+        """Return the time from the first sample to the last, or None if there is none."""
+        times = self._ring.times(replace(selection, events=frozenset([WALL_CLOCK])))
+        return times[-1] - times[0] if times else None
+
+    def _follow(self, pids: Iterable[int]) -> None:
+        if self._stop_timer is not None:
+            self._stop_timer.cancel()
+        if self.sampler is None:
+            self.sampler = PythonStacks(self._ring.table, pids)
+        else:
+            self.sampler.follow(pids)
+        if self._task is None:
+            self._task = self._launch(self.sampler)
+
+    def _sample_for_a_while(self, pids: Iterable[int]) -> None:
+        self._follow(pids)
+        loop = asyncio.get_running_loop()
+        self._stop_timer = loop.call_later(SECONDS_AFTER_LAST_REQUEST, self._stop)
+
+    def _stop(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
+            self._task = None

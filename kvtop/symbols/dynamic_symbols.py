@@ -1,0 +1,104 @@
+"""Looks up exported symbols in an ELF object as a process has loaded it, without opening its file.
+
+This works for stripped, deleted and replaced files, and in containers. The lookup is the dynamic
+linker's own, through the GNU hash table. Sources: elf(5), and glibc's elf/dl-lookup.c.
+"""
+
+from __future__ import annotations
+
+import struct
+
+from kvtop.linux.procfs import Memory
+
+_MAGIC = b"\x7fELF\x02\x01"  # 64 bits, little-endian
+_HEADER = struct.Struct("<6s26xQ16xH")  # magic, e_phoff, e_phnum
+_SEGMENT = struct.Struct("<I4xQQ32x")  # p_type, p_offset, p_vaddr
+_DYNAMIC_ENTRY = struct.Struct("<QQ")  # d_tag, d_ptr
+_HASH_HEADER = struct.Struct("<III4x")  # buckets, index of the first symbol, Bloom filter words
+_SYMBOL = struct.Struct("<I2xHQ8x")  # st_name, st_shndx, st_value
+_PT_LOAD, _PT_DYNAMIC = 1, 2
+_DT_NULL, _DT_STRTAB, _DT_SYMTAB, _DT_GNU_HASH = 0, 5, 6, 0x6FFFFEF5
+
+# Real objects stay far below these limits.
+_MAX_SEGMENTS = 64
+_MAX_DYNAMIC_ENTRIES = 256
+_MAX_CHAIN_LENGTH = 256
+
+
+class DynamicSymbols:
+    """The exported symbols of one object. Anything that is not such an object has none."""
+
+    def __init__(self, memory: Memory, start: int) -> None:
+        """``start`` is the address at which the beginning of the object's file is mapped."""
+        self._memory = memory
+        self._load_bias = 0
+        self._tables: dict[int, int] = {}
+        header = memory.at(start, _HEADER.size)
+        if len(header) < _HEADER.size:
+            return
+        magic, segments_offset, segment_count = _HEADER.unpack(header)
+        if magic != _MAGIC:
+            return
+        segments = self._records(
+            _SEGMENT, start + segments_offset, min(segment_count, _MAX_SEGMENTS)
+        )
+        linked_at = {kind: address - offset for kind, offset, address in reversed(segments)}
+        self._load_bias = start - linked_at.get(_PT_LOAD, 0)
+        dynamic = next((address for kind, _, address in segments if kind == _PT_DYNAMIC), None)
+        if dynamic is not None:
+            self._read_dynamic_section(self._load_bias + dynamic)
+
+    def address_of(self, name: str) -> int:
+        """Return the address of a function or variable that the object defines, or 0."""
+        if not self._tables.keys() >= {_DT_STRTAB, _DT_SYMTAB, _DT_GNU_HASH}:
+            return 0
+        wanted = name.encode() + b"\0"
+        for index in self._candidates(_gnu_hash(name)):
+            symbol_address = self._tables[_DT_SYMTAB] + index * _SYMBOL.size
+            for name_offset, section, value in self._records(_SYMBOL, symbol_address, 1):
+                found = self._memory.at(self._tables[_DT_STRTAB] + name_offset, len(wanted))
+                if section and found == wanted:
+                    return self._load_bias + value
+        return 0
+
+    def _read_dynamic_section(self, address: int) -> None:
+        for tag, pointer in self._records(_DYNAMIC_ENTRY, address, _MAX_DYNAMIC_ENTRIES):
+            if tag == _DT_NULL:
+                return
+            # glibc adds the load bias to these entries in place; musl does not.
+            is_relocated = pointer >= self._load_bias
+            self._tables[tag] = pointer if is_relocated else pointer + self._load_bias
+
+    def _candidates(self, name_hash: int) -> list[int]:
+        """Return the indices of the symbols whose names have this hash."""
+        table = self._tables[_DT_GNU_HASH]
+        header = self._records(_HASH_HEADER, table, 1)
+        if not header:
+            return []
+        bucket_count, first_symbol, filter_words = header[0]
+        if not bucket_count:
+            return []
+        buckets = table + _HASH_HEADER.size + 8 * filter_words
+        chain_start = self._memory.number(buckets + 4 * (name_hash % bucket_count), 4)
+        if chain_start < first_symbol:
+            return []
+        hashes = buckets + 4 * bucket_count
+        indices = []
+        for index in range(chain_start, chain_start + _MAX_CHAIN_LENGTH):
+            entry = self._memory.number(hashes + 4 * (index - first_symbol), 4)
+            if entry | 1 == name_hash | 1:
+                indices.append(index)
+            if entry & 1:  # The lowest bit marks the end of the chain.
+                break
+        return indices
+
+    def _records(self, record: struct.Struct, address: int, count: int) -> list[tuple[int, ...]]:
+        data = self._memory.at(address, count * record.size)
+        return list(record.iter_unpack(data[: len(data) - len(data) % record.size]))
+
+
+def _gnu_hash(name: str) -> int:
+    value = 5381
+    for byte in name.encode():
+        value = (value * 33 + byte) & 0xFFFFFFFF
+    return value

@@ -1,0 +1,104 @@
+"""Runtime stacks name only the time in which they were sampled, weighted by their periods."""
+
+from __future__ import annotations
+
+from kvtop.analysis.merge_stacks import merged_stacks
+from kvtop.events import ON_CPU, WALL_CLOCK, Role, StackSample
+from kvtop.profile.frames import NO_PYTHON_FRAME, Frame, make_frame, managed_frame
+from kvtop.profile.ring import ALL_SAMPLES, SampleFilter, SampleRing
+from kvtop.profile.stacks import StackTable
+
+BYTECODE_LOOP = make_frame("_PyEval_EvalFrameDefault", "/usr/bin/python3.13")
+FINALIZE = make_frame("Py_FinalizeEx", "/usr/bin/python3.13")
+PARSE, RENDER, SLEEP = (managed_frame(name, "/srv/app.py") for name in ("parse", "render", "sleep"))
+
+
+class Run:
+    """One thread. Samples are added for the whole seconds from ``start`` up to ``end``."""
+
+    def __init__(self) -> None:
+        self.table = StackTable()
+        self.perf, self.runtime = SampleRing(self.table), SampleRing(self.table)
+        self.runtime.show_event(ON_CPU)
+
+    def perf_samples(self, frame: Frame, start: int, end: int) -> None:
+        self._add(self.perf, "cpu-clock", frame, range(start, end), rate=10)
+
+    def running(self, frame: Frame, start: int, end: int, rate: int = 10) -> None:
+        self._add(self.runtime, ON_CPU, frame, range(start, end), rate)
+        self._add(self.runtime, WALL_CLOCK, frame, range(start, end), rate)
+
+    def blocked(self, frame: Frame, start: int, end: int) -> None:
+        self._add(self.runtime, WALL_CLOCK, frame, range(start, end), rate=10)
+
+    def counts(self, selection: SampleFilter = ALL_SAMPLES) -> dict[str, int]:
+        counts = merged_stacks(self.perf, self.runtime, selection).counts
+        return {self.table.frame(self.table.frames(s)[-1]).symbol: n for s, n in counts.items()}
+
+    def _add(self, ring: SampleRing, event: str, frame: Frame, seconds: range, rate: int) -> None:
+        stack = self.table.stack_id([self.table.intern(frame)])
+        for tick in range(seconds.start * rate, seconds.stop * rate):
+            sample = StackSample(tick / rate, 1, 1, "app", event, 10**9 // rate, stack)
+            ring.append(sample, "app", Role.OTHER)
+
+
+def test_the_time_before_the_first_runtime_sample_keeps_perfs_stacks() -> None:
+    run = Run()
+    run.perf_samples(BYTECODE_LOOP, 0, 5)
+    run.running(RENDER, 2, 5)
+
+    assert run.counts() == {BYTECODE_LOOP.symbol: 20, "render": 30}
+
+
+def test_the_time_after_the_last_runtime_sample_keeps_perfs_stacks() -> None:
+    run = Run()
+    run.perf_samples(BYTECODE_LOOP, 0, 2)
+    run.perf_samples(BYTECODE_LOOP, 5, 8)
+    run.running(RENDER, 0, 2)
+
+    assert run.counts() == {"render": 20, BYTECODE_LOOP.symbol: 30}
+
+
+def test_a_window_within_the_sampled_time_is_named_up_to_its_edges() -> None:
+    run = Run()
+    run.perf_samples(BYTECODE_LOOP, 0, 10)
+    run.running(RENDER, 0, 10, rate=1)
+
+    assert run.counts(SampleFilter(2.45, 5.45)) == {"render": 30}
+
+
+def test_a_higher_sampling_rate_does_not_raise_a_functions_share() -> None:
+    run = Run()
+    run.perf_samples(BYTECODE_LOOP, 0, 2)
+    run.running(PARSE, 0, 1, rate=50)
+    run.running(RENDER, 1, 2, rate=10)
+
+    assert run.counts() == {"parse": 10, "render": 10}
+    assert merged_stacks(run.perf, run.runtime).runtime_samples == 60
+
+
+def test_without_perf_the_counts_are_weighted_too() -> None:
+    run = Run()
+    run.running(PARSE, 0, 1, rate=50)
+    run.running(RENDER, 1, 2, rate=10)
+
+    assert run.counts() == {"parse": 30, "render": 30}
+
+
+def test_a_function_that_only_sleeps_gets_no_cpu_time() -> None:
+    run = Run()
+    run.perf_samples(BYTECODE_LOOP, 0, 30)
+    run.running(PARSE, 0, 30)
+    run.blocked(SLEEP, 30, 31)
+
+    assert run.counts() == {"parse": 300}
+
+
+def test_the_time_without_a_python_frame_is_described_by_perf() -> None:
+    run = Run()
+    run.perf_samples(BYTECODE_LOOP, 0, 3)
+    run.perf_samples(FINALIZE, 3, 4)
+    run.running(PARSE, 0, 3)
+    run.running(NO_PYTHON_FRAME, 3, 4)
+
+    assert run.counts() == {"parse": 30, FINALIZE.symbol: 10}

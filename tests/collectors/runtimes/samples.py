@@ -1,0 +1,51 @@
+"""Collects the output of a runtime's stack sampler."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable
+
+from kvtop.events import CollectorStatus, Event, RuntimeSampleBatch, StackSample
+from kvtop.profile.frames import Frame
+from kvtop.profile.stacks import StackTable
+
+
+def runtime_samples_in(events: Iterable[Event]) -> list[StackSample]:
+    batches = (event for event in events if isinstance(event, RuntimeSampleBatch))
+    return [sample for batch in batches for sample in batch.samples]
+
+
+class RuntimeSamples:
+    """Pass `table` to a collector, and `emit` to its ``run``."""
+
+    def __init__(self) -> None:
+        self.table = StackTable()
+        self.statuses: list[CollectorStatus] = []
+        self._samples: list[StackSample] = []
+
+    def emit(self, event: Event) -> None:
+        if isinstance(event, RuntimeSampleBatch):
+            self._samples += event.samples
+        elif isinstance(event, CollectorStatus):
+            self.statuses.append(event)
+
+    def of(self, event: str) -> list[StackSample]:
+        return [sample for sample in self._samples if sample.event == event]
+
+    def frames(self, sample: StackSample) -> list[Frame]:
+        """Return a sample's frames, the root first."""
+        return [self.table.frame(frame_id) for frame_id in self.table.frames(sample.stack)]
+
+    def functions(self, sample: StackSample) -> list[str]:
+        return [frame.symbol for frame in self.frames(sample)]
+
+    def in_function(self, event: str, function: str) -> list[StackSample]:
+        """Return the samples whose innermost frame is this function."""
+        return [sample for sample in self.of(event) if self.functions(sample)[-1] == function]
+
+    def share(self, event: str, function: str) -> float:
+        """Return the share (0..1) of the sampled time with the function anywhere on the stack."""
+        nanoseconds = Counter[bool]()
+        for sample in self.of(event):
+            nanoseconds[function in self.functions(sample)] += sample.period
+        return nanoseconds[True] / nanoseconds.total()

@@ -1,0 +1,60 @@
+"""Forged interpreter state cannot hang or crash the Python sampler."""
+
+from __future__ import annotations
+
+import sys
+
+import pytest
+
+from kvtop.collectors.runtimes.python.collector import PythonStacks
+from kvtop.events import ON_CPU
+from tests.collectors.helpers import SPIN, answer, processes, running, until
+from tests.collectors.runtimes.samples import RuntimeSamples
+
+pytestmark = pytest.mark.e2e
+
+FORGES_ITS_STATE = """
+import ctypes, os
+from kvtop.collectors.runtimes.python.interpreter import find_interpreter
+from kvtop.linux.procfs import Memory, proc_bytes
+
+memory = Memory(os.getpid())
+layout = find_interpreter(memory, proc_bytes("self/maps")).layout
+ctypes.pythonapi.PyThreadState_Get.restype = ctypes.c_void_p
+state = ctypes.pythonapi.PyThreadState_Get()
+
+def write(address, value):
+    ctypes.c_uint64.from_address(address).value = value
+
+def forge():
+    code = forge.__code__
+    frame = ctypes.c_uint64.from_address(state + layout.thread_frame).value
+    if layout.cframe_frame is not None:
+        frame = ctypes.c_uint64.from_address(frame + layout.cframe_frame).value
+    {forgery}
+    os.write(1, b"forged\\n")
+    while True: pass
+
+forge()
+"""
+FORGERIES = {
+    "loop of frames": "write(frame + layout.frame_previous, frame)",
+    "wild caller": "write(frame + layout.frame_previous, 2**64 - 8)",
+    "loop of threads": "write(state + layout.thread_next, state)",
+    "huge name": "write(id(code.co_qualname) + layout.string_length, 2**62)",
+    "huge line table": "write(id(code.co_linetable) + layout.object_size, 2**62)",
+}
+
+
+@pytest.mark.parametrize("forgery", FORGERIES)
+async def test_other_processes_are_still_sampled(forgery: str) -> None:
+    samples = RuntimeSamples()
+    forger = sys.executable, "-c", FORGES_ITS_STATE.format(forgery=FORGERIES[forgery])
+
+    with processes(forger, SPIN) as (hostile, honest):
+        assert answer(hostile) == b"forged\n"
+        sampler = PythonStacks(samples.table, [hostile.pid, honest.pid])
+        async with running(sampler, samples.emit):
+            await until(lambda: sum(s.pid == honest.pid for s in samples.of(ON_CPU)) >= 50)
+
+            assert sampler.sampled_pids == {hostile.pid, honest.pid}
