@@ -1,1 +1,1 @@
-"""``kvtop bench``: the store measured by pyperf."""
+"""The benchmarks of the store that ``kvtop bench`` runs with pyperf."""

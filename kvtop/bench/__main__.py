@@ -1,6 +1,6 @@
-"""The benchmarks as a script of pyperf: ``python -m kvtop.bench NAME ... [OPTIONS OF PYPERF]``.
+"""The pyperf script: ``python -m kvtop.bench NAME ... [PYPERF OPTIONS]``.
 
-pyperf runs it once more for every process that calibrates, warms up and measures.
+pyperf runs it again in each worker process, to calibrate, warm up and measure.
 """
 
 from __future__ import annotations
@@ -28,43 +28,43 @@ BENCHMARKS = {benchmark.name: benchmark for benchmark in CLUSTER}
 
 
 def measure(
-    words: Sequence[str],
+    argv: Sequence[str],
     module: str = "kvtop.bench",
     benchmarks: Mapping[str, Benchmark] = BENCHMARKS,
 ) -> pyperf.BenchmarkSuite:
-    """Measure benchmarks, each in several processes that pyperf starts by ``python -m module``.
+    """Run the benchmarks named in ``argv``, in workers that pyperf starts as ``python -m module``.
 
-    RuntimeError where a benchmark fails, SystemExit for a wrong option.
+    Raises RuntimeError if a benchmark fails, and SystemExit for an invalid option.
     """
     runner = pyperf.Runner(
         program_args=("-P", "-m", module),
         add_cmdline_args=_pass_names,
         metadata={"kvtop_version": __version__},
     )
-    if "--help" not in words:
-        # A short usage for the error message of a wrong option.
-        runner.argparser.usage = "kvtop bench NAME ... -- [options of pyperf, see --help]"
+    if "--help" not in argv:
+        # Keep the error for an invalid option short.
+        runner.argparser.usage = "kvtop bench NAME ... -- [pyperf options, see --help]"
     runner.argparser.add_argument("names", nargs="+", choices=benchmarks, metavar="NAME")
     runner.argparser.set_defaults(inherit_environ=["TMPDIR"])
-    if runner.parse_args(words).worker:
-        # Ends by an exception, so that files and clusters are removed.
+    if runner.parse_args(argv).worker:
+        # Turn SIGTERM into an exception, so that files and clusters are cleaned up.
         signal.signal(signal.SIGTERM, signal.default_int_handler)
         die_with_parent(os.getppid(), signal.SIGTERM)
     with _redirected(runner.args, "output"), _redirected(runner.args, "append"):
-        measured = []
+        results = []
         for name in runner.args.names:
             benchmark = benchmarks[name]
-            # `cache`: the data are made once, and only in a process that measures.
+            # Prepare lazily and once, so that only workers build the test data.
             prepared = cache(benchmark.prepare)
-            measured.append(
+            results.append(
                 runner.bench_time_func(
                     name,
                     lambda rounds, prepared=prepared: prepared()(rounds),
                     inner_loops=benchmark.operations,
-                    metadata={"description": benchmark.text},
+                    metadata={"description": benchmark.description},
                 )
             )
-    return pyperf.BenchmarkSuite(measured)
+    return pyperf.BenchmarkSuite(results)
 
 
 @contextmanager

@@ -1,6 +1,6 @@
-"""Benchmarks as data; ``__main__`` gives them to pyperf.
+"""Defines benchmarks, which ``__main__`` passes to pyperf.
 
-Those of the cluster measure it as its clients see it, a fresh one in every process.
+The cluster benchmarks measure from the clients' side. Every pyperf worker starts a fresh cluster.
 """
 
 from __future__ import annotations
@@ -11,26 +11,31 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 
+from kvtop.util.formatting import plural
 from kvtop.workload.clerk.load import Mix
 from kvtop.workload.clerk.stress_worker import StressFailed, run_load
 from kvtop.workload.supervisor.protocol import Start
 from kvtop.workload.supervisor.temporary_cluster import TemporaryCluster
 
 KEYS = 1000
+VALUE_SIZE = 256
+_PRELOAD_CLIENTS = 64
+_PRELOAD_WRITES = 10 * KEYS
+"""Keys are chosen at random, so it takes many writes to create nearly all of them."""
 
 Timer = Callable[[int], float]
-"""Runs the operation for a number of rounds; returns the seconds that they took."""
+"""Runs the operation for a number of rounds and returns the elapsed seconds."""
 
 
 @dataclass(frozen=True, slots=True)
 class Benchmark:
-    """One operation. A round of the timer carries out ``operations`` of them.
+    """A timed operation. Each round of the timer performs it ``operations`` times.
 
-    ``prepare`` makes the data and returns the timer; only a process that measures calls it.
+    ``prepare`` builds the test data and returns the timer. Only pyperf's workers call it.
     """
 
     name: str
-    text: str
+    description: str
     prepare: Callable[[], Timer]
     operations: int = 1
 
@@ -39,25 +44,25 @@ def _prepare(operation: str, clients: int) -> Timer:
     cluster = TemporaryCluster(Start(no_stress=True)).__enter__()
     atexit.register(cluster.close)
     if operation == "read":
-        _load(cluster, "write", 64, 10 * KEYS)  # so that there are keys to read
+        _load(cluster, "write", _PRELOAD_CLIENTS, _PRELOAD_WRITES)
     return partial(_load, cluster, operation, clients)
 
 
 def _load(cluster: TemporaryCluster, operation: str, clients: int, operations: int) -> float:
-    """Seconds that so many operations of all clients together take; reads are linearizable."""
-    reads = int(operation == "read")
+    """Return the seconds that all clients need for this many operations. Reads are linearizable."""
+    reads, writes = (1, 0) if operation == "read" else (0, 1)
     per_client = math.ceil(operations / clients)
-    mix = Mix(clients, reads, 1 - reads, value_size=256, keys=KEYS, operations=per_client)
-    figures = run_load(cluster.addresses, mix)
-    if figures["errors"]:
-        raise StressFailed(f"{figures['errors']:,} operations failed")
-    return float(figures["seconds"]) * operations / int(figures["operations"])
+    mix = Mix(clients, reads, writes, value_size=VALUE_SIZE, keys=KEYS, operations=per_client)
+    result = run_load(cluster.addresses, mix)
+    if result["errors"]:
+        raise StressFailed(f"{result['errors']:,} operations failed")
+    return float(result["seconds"]) * operations / int(result["operations"])
 
 
 CLUSTER = tuple(
     Benchmark(
         f"cluster.{operation}.{clients}",
-        f"a {operation}, clients: {clients}, three nodes",
+        f"one {operation} on three nodes, with {plural(clients, 'client')}",
         partial(_prepare, operation, clients),
     )
     for operation, clients in (("write", 1), ("write", 8), ("write", 64), ("read", 64))

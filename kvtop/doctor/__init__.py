@@ -1,1 +1,1 @@
-"""The checks of ``kvtop doctor``: what works on this machine, and how to fix the rest."""
+"""The checks of ``kvtop doctor``. They also run on ``--ssh`` hosts: standard library only."""

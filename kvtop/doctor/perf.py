@@ -1,4 +1,4 @@
-"""What ``kvtop doctor`` checks of perf and of the kernel; `environment` has the other checks."""
+"""Checks of perf and the kernel: version, permissions, limits, events and stack unwinding."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ import shlex
 import shutil
 import sys
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
-from enum import StrEnum
+from dataclasses import replace
 from errno import ENOSYS, EPERM
 from itertools import islice
 from pathlib import Path
 
 from kvtop.collectors.perf import errors as perf_errors
 from kvtop.collectors.perf.stack_quality import max_stack_depth
+from kvtop.doctor.check import Area, Check, CheckState, ok
 from kvtop.linux import tracefs
 from kvtop.linux.cgroups import most_limited_cpu_cgroup, read_cpu_limit
 from kvtop.linux.permissions import (
@@ -30,289 +30,297 @@ from kvtop.linux.permissions import (
 from kvtop.linux.procfs import proc_text
 from kvtop.linux.subprocesses import output_of
 
-_NO_PERF = "no samples and no counters by perf"
-_HARDWARE = "cycles", "cache-misses", "branch-misses"
-_PARANOID_1 = "sudo sysctl kernel.perf_event_paranoid=1"
+_NO_PERF = "no samples and no counters"
+_HARDWARE_EVENTS = "cycles", "cache-misses", "branch-misses"
+_LOWER_PARANOID = "sudo sysctl kernel.perf_event_paranoid=1"
+_MIN_OPEN_FILES = 4096
+"""perf opens a descriptor per thread and counter, so 1,024 covers only about 100 threads."""
+_SUGGESTED_OPEN_FILES = 65536
+_CONTROL_PAGE_KIB = 4
+"""The kernel locks one more page for each ring buffer."""
+_SUDO_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin"
+_UNWINDERS = "libunwind", "libdw-dwarf-unwind", "libdw"
+_CONTAINER_BY_CGROUP_NAME = {"kubepods": "kubernetes", "docker": "docker", "lxc": "lxc"}
 
 
-class CheckState(StrEnum):
-    OK = "ok"
-    DEGRADED = "degraded"
-    MISSING = "missing"
+async def perf_checks(permissions: Permissions) -> list[Check]:
+    """Run the checks, skipping those that an earlier failure makes meaningless."""
+    probe = await perf_errors.probe()
+    if not probe.version:
+        return [_missing_perf(probe.problem)]
+    version = check_version(probe.version, platform.release())
+    if version.state is CheckState.MISSING:
+        return [version]
+    checks = [
+        version,
+        check_own_processes(probe.problem, permissions),
+        check_seccomp(permissions, perf_errno()),
+    ]
+    if not probe.problem:
+        checks += [
+            check_paranoid(read_paranoid(), permissions),
+            check_capabilities(permissions),
+            *_check_limits(),
+            check_kernel_symbols(),
+            check_hardware(await _unsupported_hardware_events()),
+            check_tracepoints(permissions),
+        ]
+    return [*checks, check_unwinding(await _build_options())]
 
 
-@dataclass(frozen=True, slots=True)
-class Check:
-    """The result of one check.
-
-    ``found`` says what is there; if that is not ok, ``cost`` says what kvtop cannot do, and
-    ``remedy`` is the exact command, or empty. Without the ``needed`` ones kvtop does not work.
-    """
-
-    area: str
-    name: str
-    state: CheckState
-    found: str
-    cost: str = ""
-    remedy: str = ""
-    needed: bool = False
-
-    def degraded(self, found: str, cost: str, remedy: str = "") -> Check:
-        return replace(self, state=CheckState.DEGRADED, found=found, cost=cost, remedy=remedy)
-
-    def missing(self, found: str, cost: str, remedy: str = "") -> Check:
-        return replace(self, state=CheckState.MISSING, found=found, cost=cost, remedy=remedy)
+def adapt_fix(check: Check, permissions: Permissions) -> Check:
+    """Make the fix work as typed: root needs no sudo, and a container cannot change the kernel."""
+    fix = check.fix
+    if fix.startswith(("sudo sysctl", "sudo mount")) and not permissions.on_host:
+        fix = f"on the host: {fix}"
+    elif permissions.uid == 0:
+        fix = fix.replace("sudo ", "")
+    return replace(check, fix=fix)
 
 
-def ok(area: str, name: str, found: str, needed: bool = False) -> Check:
-    return Check(area, name, CheckState.OK, found, needed=needed)
+def _missing_perf(message: str) -> Check:
+    install_command = re.search(r"sudo [^.;]*(?:\.[^\s.;]+)*", message)
+    fix = install_command[0].rstrip(".") if install_command else ""
+    return ok(Area.PERF, "perf", "", required=True).missing(message, _NO_PERF, fix)
 
 
-async def perf_checks(rights: Permissions) -> list[Check]:
-    facts = await perf_errors.probe()
-    if not facts.version:
-        return [_missing_perf(facts.problem)]
-    checks = [check_version(facts.version, platform.release())]
-    if checks[0].state is CheckState.MISSING:
-        return checks
-    checks += [check_permission(facts.problem, rights), check_seccomp(rights, perf_errno())]
-    if not facts.problem:
-        checks += [check_paranoid(read_paranoid(), rights), check_capabilities(rights)]
-        checks += [*_check_limits(), check_kernel_names(), check_hardware(await _lacking_events())]
-        checks += [check_tracepoints(rights)]
-    try:
-        _, options, _ = await output_of(["perf", "version", "--build-options"])
-    except (OSError, TimeoutError):
-        options = ""
-    return checks + check_features(options)
-
-
-def as_typed(check: Check, rights: Permissions) -> Check:
-    """Change the remedy so that it works here: root needs no sudo, containers need their host."""
-    remedy = check.remedy
-    if remedy.startswith(("sudo sysctl", "sudo mount")) and not rights.on_host:
-        remedy = f"on the host: {remedy}"
-    elif rights.uid == 0:
-        remedy = remedy.replace("sudo ", "")
-    return replace(check, remedy=remedy)
-
-
-def _missing_perf(sentence: str) -> Check:
-    remedy = re.search(r"sudo [^.;]*(?:\.[^\s.;]+)*", sentence)
-    command = remedy[0].rstrip(".") if remedy else ""
-    return ok("perf", "perf", "", needed=True).missing(sentence, _NO_PERF, command)
-
-
-def check_version(version: str, kernel: str) -> Check:
-    perf_numbers, kernel_numbers = _numbers(version), _numbers(kernel)
-    text = f"version {version} on Linux {kernel}"
-    if perf_numbers < kernel_numbers:
-        text += "; the older perf reads the newer kernel's events"
-    check = ok("perf", "perf", text, needed=True)
-    if perf_numbers >= perf_errors.OLDEST_PERF:
+def check_version(perf_version: str, kernel_release: str) -> Check:
+    """Check that perf is recent enough. It may be older than the kernel."""
+    detail = f"version {perf_version} on Linux {kernel_release}"
+    if _major_minor(perf_version) < _major_minor(kernel_release):
+        detail += "; perf is older than the kernel, which is fine"
+    check = ok(Area.PERF, "perf", detail, required=True)
+    if _major_minor(perf_version) >= perf_errors.OLDEST_PERF:
         return check
+    oldest = ".".join(map(str, perf_errors.OLDEST_PERF))
     return check.missing(
-        f"version {version} is older than 5.12",
-        cost="it lacks options that kvtop needs",
-        remedy="update perf with the system's package manager",
+        f"version {perf_version} is older than {oldest}",
+        impact="it lacks options that kvtop needs",
+        fix="update perf with the system's package manager",
     )
 
 
-def _numbers(text: str) -> tuple[int, int]:
-    match = re.match(r"(\d+)\.(\d+)", text)
+def _major_minor(version: str) -> tuple[int, int]:
+    match = re.match(r"(\d+)\.(\d+)", version)
     return (int(match[1]), int(match[2])) if match else (0, 0)
 
 
-def check_permission(problem: str, rights: Permissions) -> Check:
-    """``problem`` is a sentence if perf may not even count events of its own process."""
-    profile = ok("rights", "own processes", "may be profiled", needed=True)
+def check_own_processes(problem: str, permissions: Permissions) -> Check:
+    """Report whether perf works at all. ``problem`` is why it could not count its own events."""
+    check = ok(Area.PERMISSIONS, "own processes", "can be profiled", required=True)
     if not problem:
-        return profile
-    by_setting = rights.sudo_helps and not rights.seccomp
-    remedy = _PARANOID_1 if by_setting else _remedy_in_container(rights)
-    return profile.missing(problem.partition(": ")[0], _NO_PERF, remedy)
-
-
-def check_paranoid(paranoid: int | None, rights: Permissions) -> Check:
-    setting = f"kernel.perf_event_paranoid is {paranoid}"
-    check = ok("rights", "kernel", setting)
-    if rights.perfmon:
-        who = "are root" if rights.uid == 0 else "have CAP_PERFMON"
-        return replace(check, found=f"{setting}, but you {who}")
-    if paranoid is not None and paranoid > 1:
-        return check.degraded(
-            f"{setting}: programs only, no kernel",
-            cost="no kernel frames, no context-switches counter, no off-CPU view",
-            remedy=_PARANOID_1,
-        )
-    if paranoid is not None and paranoid > 0:
-        return replace(check, found=f"{setting}: kernel frames of your own processes")
-    return check
-
-
-def check_capabilities(rights: Permissions) -> Check:
-    text = "may be profiled (CAP_PERFMON, CAP_SYS_PTRACE)"
-    check = ok("rights", "others' processes", text)
-    if rights.perfmon and "SYS_PTRACE" in rights.capabilities:
         return check
-    held = ", ".join(f"CAP_{c}" for c in sorted(rights.capabilities)) or "no capability"
+    sysctl_helps = permissions.sudo_helps and not permissions.seccomp
+    fix = _LOWER_PARANOID if sysctl_helps else _container_fix(permissions)
+    return check.missing(problem.partition(": ")[0], _NO_PERF, fix)
+
+
+def check_paranoid(paranoid: int | None, permissions: Permissions) -> Check:
+    """Check whether kernel.perf_event_paranoid allows profiling the kernel."""
+    setting = f"kernel.perf_event_paranoid is {paranoid}"
+    check = ok(Area.PERMISSIONS, "kernel", setting)
+    if permissions.perfmon:
+        privilege = "are root" if permissions.uid == 0 else "have CAP_PERFMON"
+        return replace(check, detail=f"{setting}, but you {privilege}")
+    if paranoid is None or paranoid < 1:
+        return check
+    if paranoid == 1:
+        return replace(check, detail=f"{setting}: kernel frames of your own processes")
     return check.degraded(
-        f"may not be profiled ({held})",
-        cost="--attach takes processes of your own only; no counters per core",
-        remedy=sudo_kvtop() if rights.sudo_helps else _remedy_in_container(rights),
+        f"{setting}: user space only",
+        impact="no kernel frames, no context-switches counter, no off-CPU view",
+        fix=_LOWER_PARANOID,
     )
 
 
-def _remedy_in_container(rights: Permissions) -> str:
-    """Return what gives rights where even root has none."""
-    if rights.in_user_namespace:
+def check_capabilities(permissions: Permissions) -> Check:
+    """Check whether other users' processes can be profiled."""
+    check = ok(Area.PERMISSIONS, "other users", "can be profiled (CAP_PERFMON, CAP_SYS_PTRACE)")
+    if permissions.perfmon and "SYS_PTRACE" in permissions.capabilities:
+        return check
+    held = ", ".join(f"CAP_{name}" for name in sorted(permissions.capabilities))
+    return check.degraded(
+        f"cannot be profiled ({held or 'no capabilities'})",
+        impact="--attach works only for your own processes; no per-core counters",
+        fix=_sudo_kvtop() if permissions.sudo_helps else _container_fix(permissions),
+    )
+
+
+def _container_fix(permissions: Permissions) -> str:
+    """Return the fix for a container, in which even root lacks the permissions."""
+    if permissions.in_user_namespace:
         return perf_errors.ON_HOST
-    return run_container(perf_errors.CONTAINER_OPTIONS)
+    return _container_run_command(perf_errors.CONTAINER_OPTIONS)
 
 
-def run_container(options: str) -> str:
-    return f"{'podman' if container_kind() == 'podman' else 'docker'} run {options} ..."
+def _container_run_command(options: str) -> str:
+    runtime = "podman" if container_kind() == "podman" else "docker"
+    return f"{runtime} run {options} ..."
 
 
-def sudo_kvtop() -> str:
-    """Return the command that starts this kvtop as root; sudo has a PATH of its own."""
-    path = shutil.which("kvtop", path="/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin")
-    return "sudo kvtop" if path else f"sudo {shlex.quote(sys.executable)} -P -m kvtop"
+def _sudo_kvtop() -> str:
+    """Return the command that starts this kvtop as root; sudo has its own PATH."""
+    if shutil.which("kvtop", path=_SUDO_PATH):
+        return "sudo kvtop"
+    return f"sudo {shlex.quote(sys.executable)} -P -m kvtop"
 
 
-def check_seccomp(rights: Permissions, error: int) -> Check:
-    """``error`` is the error number of kvtop's own perf_event_open(2)."""
+def check_seccomp(permissions: Permissions, errno: int) -> Check:
+    """Describe the container and its seccomp filter. ``errno`` is from perf_event_open(2)."""
     kind = container_kind()
-    where = f"in a {kind} container" if kind else "no container"
-    how = "system calls are not filtered"
-    if rights.seccomp:
-        passes = "forbids perf" if error in (EPERM, ENOSYS) else "lets perf pass"
-        how = f"a seccomp filter {passes}"
-    return ok("rights", "container", f"{where}, {how}")
+    container = f"in a {kind} container" if kind else "no container"
+    if not permissions.seccomp:
+        seccomp = "no seccomp filter"
+    elif errno in (EPERM, ENOSYS):
+        seccomp = "a seccomp filter blocks perf"
+    else:
+        seccomp = "the seccomp filter allows perf"
+    return ok(Area.PERMISSIONS, "container", f"{container}, {seccomp}")
 
 
 def container_kind(root: Path = Path("/")) -> str:
+    """Guess the container runtime from the traces that it leaves; return '' on a host."""
     if (root / ".dockerenv").exists():
         return "docker"
     if (root / "run/.containerenv").exists():
         return "podman"
     try:
-        groups = (root / "proc/1/cgroup").read_text(errors="replace")
+        cgroups = (root / "proc/1/cgroup").read_text(errors="replace")
     except OSError:
         return ""
-    for word, name in (("kubepods", "kubernetes"), ("docker", "docker"), ("lxc", "lxc")):
-        if word in groups:
-            return name
-    return ""
+    return next((kind for name, kind in _CONTAINER_BY_CGROUP_NAME.items() if name in cgroups), "")
 
 
 def _check_limits() -> list[Check]:
-    size = buffer_size()
-    memory = ok("limits", "perf's buffers", f"{size >> 10:,} KiB per CPU")
-    if size < PREFERRED_BUFFER_BYTES:
-        memory = memory.degraded(
-            f"{size >> 10:,} KiB per CPU may be locked, "
-            f"{PREFERRED_BUFFER_BYTES >> 10:,} are wanted",
-            cost="samples with DWARF stacks can be lost under load",
-            remedy=f"sudo sysctl kernel.perf_event_mlock_kb={(PREFERRED_BUFFER_BYTES >> 10) + 4}",
-        )
+    depth = f"{max_stack_depth()} frames with frame pointers (kernel.perf_event_max_stack)"
+    cgroup = most_limited_cpu_cgroup(os.getpid())
+    limit = read_cpu_limit(cgroup) if cgroup is not None else None
+    return [
+        _check_ring_buffer(),
+        _check_open_files(),
+        ok(Area.LIMITS, "stack depth", depth),
+        check_cpu_limit(limit.cpus if limit is not None else None),
+    ]
+
+
+def _check_ring_buffer() -> Check:
+    # In KiB, because that is the unit of the sysctl.
+    allowed_kib, preferred_kib = buffer_size() // 1024, PREFERRED_BUFFER_BYTES // 1024
+    check = ok(Area.LIMITS, "perf ring buffer", f"{allowed_kib:,} KiB per CPU")
+    if allowed_kib >= preferred_kib:
+        return check
+    return check.degraded(
+        f"limited to {allowed_kib:,} KiB per CPU; {preferred_kib:,} KiB is recommended",
+        impact="samples with DWARF stacks can be lost under load",
+        fix=f"sudo sysctl kernel.perf_event_mlock_kb={preferred_kib + _CONTROL_PAGE_KIB}",
+    )
+
+
+def _check_open_files() -> Check:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    files = ok("limits", "open files", _format_limit(soft))
-    if soft != resource.RLIM_INFINITY and soft < 4096:
-        files = files.degraded(
-            _format_limit(soft),
-            cost="each thread takes a file per counter: large targets are refused",
-            remedy=f"ulimit -n {min(65536, hard) if hard > 0 else 65536}",
-        )
-    depth = f"{max_stack_depth()} frames by frame pointers (kernel.perf_event_max_stack)"
-    stacks = ok("limits", "depth of stacks", depth)
-    group = most_limited_cpu_cgroup(os.getpid())
-    limit = read_cpu_limit(group) if group is not None else None
-    return [memory, files, stacks, check_cpu_limit(limit.cpus if limit is not None else None)]
-
-
-def _format_limit(value: int) -> str:
-    return "no limit" if value == resource.RLIM_INFINITY else f"{value:,}"
+    if soft == resource.RLIM_INFINITY:
+        return ok(Area.LIMITS, "open files", "no limit")
+    check = ok(Area.LIMITS, "open files", f"{soft:,}")
+    if soft >= _MIN_OPEN_FILES:
+        return check
+    suggested = min(_SUGGESTED_OPEN_FILES, hard) if hard > 0 else _SUGGESTED_OPEN_FILES
+    return check.degraded(
+        check.detail,
+        impact="perf needs a descriptor per thread and counter, so large targets fail",
+        fix=f"ulimit -n {suggested}",
+    )
 
 
 def check_cpu_limit(cpus: float | None) -> Check:
-    check = ok("limits", "CPU quota", f"none on {os.cpu_count()} CPUs")
+    """Check kvtop's own cgroup CPU quota, which the programs that it starts inherit."""
+    check = ok(Area.LIMITS, "CPU quota", f"none ({os.cpu_count()} CPUs)")
     if cpus is None:
         return check
     return check.degraded(
-        f"the cgroup may use {cpus:g} CPUs",
-        cost="what runs into the quota waits without a CPU, which looks like slow code",
-        remedy="start kvtop outside of the limited cgroup",
+        f"the cgroup is limited to {cpus:g} CPUs",
+        impact="throttling can look like slow code",
+        fix="start kvtop outside the limited cgroup",
     )
 
 
-def check_kernel_names(kptr_restrict: str | None = None, first_symbol: str | None = None) -> Check:
-    """``first_symbol`` is the first line of /proc/kallsyms, with the address 0 if it is hidden."""
+def check_kernel_symbols(
+    kptr_restrict: str | None = None, first_symbol: str | None = None
+) -> Check:
+    """Check whether kernel frames can be symbolized.
+
+    ``first_symbol`` is the first line of /proc/kallsyms, whose address is 0 if it is hidden. Both
+    arguments default to this system's values.
+    """
     if kptr_restrict is None:
         kptr_restrict = proc_text("sys/kernel/kptr_restrict").strip()
     if first_symbol is None:
-        try:
-            with Path("/proc/kallsyms").open() as file:
-                first_symbol = file.readline()
-        except OSError:
-            first_symbol = ""
-    check = ok("symbols", "kernel", "functions of the kernel have names")
-    cost = "kernel frames have no names"
+        first_symbol = _first_kernel_symbol()
+    check = ok(Area.SYMBOLS, "kernel", "symbols are available")
     if first_symbol and int(first_symbol.split()[0], 16):
         return check
+    impact = "kernel frames are unsymbolized"
     if kptr_restrict == "0":
-        return check.degraded("/proc/kallsyms hides the kernel's addresses", cost, _PARANOID_1)
+        return check.degraded("/proc/kallsyms hides kernel addresses", impact, _LOWER_PARANOID)
     setting = f"kernel.kptr_restrict is {kptr_restrict or 'unknown'}"
-    return check.degraded(setting, cost, "sudo sysctl kernel.kptr_restrict=0")
+    return check.degraded(setting, impact, "sudo sysctl kernel.kptr_restrict=0")
 
 
-async def _lacking_events() -> list[str]:
-    events = [f"{name}:u" for name in _HARDWARE]
+def _first_kernel_symbol() -> str:
     try:
-        refused, lacking = await perf_errors.count_once(",".join(events))
+        with Path("/proc/kallsyms").open() as file:
+            return file.readline()
+    except OSError:
+        return ""
+
+
+async def _unsupported_hardware_events() -> list[str]:
+    events = [f"{name}:u" for name in _HARDWARE_EVENTS]
+    try:
+        refused, unsupported = await perf_errors.count_once(",".join(events))
     except (OSError, TimeoutError):
         return events
-    return events if refused else lacking
+    return events if refused else unsupported
 
 
-def check_hardware(lacking: Sequence[str]) -> Check:
-    check = ok("events", "hardware", ", ".join(_HARDWARE))
-    if not lacking:
-        if proc_text("sys/kernel/nmi_watchdog").strip() == "1":
-            return check.degraded(
-                "the NMI watchdog keeps one counter",
-                cost="more counters take turns, which makes their figures estimates (~)",
-                remedy="sudo sysctl kernel.nmi_watchdog=0",
-            )
-        return check
-    names = ", ".join(name.removesuffix(":u") for name in lacking)
-    return check.degraded(
-        f"not supported by this machine: {names}",
-        cost="no IPC, no miss rates, no top-down; samples come from the cpu-clock timer",
-        remedy="run on the bare machine, or let the virtual machine have a PMU (qemu -cpu host)",
-    )
+def check_hardware(unsupported: Sequence[str]) -> Check:
+    """Check the hardware counters, given the events that perf could not count."""
+    check = ok(Area.EVENTS, "hardware", ", ".join(_HARDWARE_EVENTS))
+    if unsupported:
+        names = ", ".join(name.removesuffix(":u") for name in unsupported)
+        return check.degraded(
+            f"not supported by this machine: {names}",
+            impact="no IPC, miss rates or top-down analysis; sampling uses the cpu-clock timer",
+            fix="run on bare metal, or give the virtual machine a PMU (qemu -cpu host)",
+        )
+    if proc_text("sys/kernel/nmi_watchdog").strip() == "1":
+        return check.degraded(
+            "the NMI watchdog occupies one counter",
+            impact="more counters are multiplexed, which makes their values estimates (~)",
+            fix="sudo sysctl kernel.nmi_watchdog=0",
+        )
+    return check
 
 
-def check_tracepoints(rights: Permissions, directory: Path = tracefs.MOUNT_POINT) -> Check:
-    cost = "no tracepoints in -e, no perf trace, no perf lock, no block I/O"
-    check = ok("events", "tracepoints", "")
+def check_tracepoints(permissions: Permissions, directory: Path = tracefs.MOUNT_POINT) -> Check:
+    """Check that tracefs is available and readable."""
+    check = ok(Area.EVENTS, "tracepoints", "")
+    impact = "no tracepoints in -e, and no system call, lock or block I/O views"
     try:
-        number = sum(1 for _ in (directory / "events").iterdir())
-        # The directories may be anybody's to list and the files root's to read.
+        subsystems = list((directory / "events").iterdir())
+        # The directories can be world-readable while the files in them are not.
         for file in islice((directory / "events").glob("*/*/format"), 1):
             file.read_bytes()
     except FileNotFoundError:
         if directory == tracefs.MOUNT_POINT and tracefs.is_available():
-            return replace(check, found=_describe_other_tracefs())
-        remedy = f"sudo mount -t tracefs tracefs {directory}"
-        if not rights.on_host:
-            remedy = run_container(f"-v {directory}:{directory}")
-        return check.degraded(f"{directory} is not mounted", cost, remedy)
+            return replace(check, detail=_describe_other_tracefs())
+        fix = f"sudo mount -t tracefs tracefs {directory}"
+        if not permissions.on_host:
+            fix = _container_run_command(f"-v {directory}:{directory}")
+        return check.degraded(f"{directory} is not mounted", impact, fix)
     except OSError:
-        return check.degraded(
-            f"{directory} is not readable", cost, perf_errors.tracefs_access_command(directory)
-        )
-    return replace(check, found=f"{number:,} subsystems in {directory}")
+        fix = perf_errors.tracefs_access_command(directory)
+        return check.degraded(f"{directory} is not readable", impact, fix)
+    return replace(check, detail=f"{len(subsystems):,} subsystems in {directory}")
 
 
 def _describe_other_tracefs() -> str:
@@ -323,15 +331,23 @@ def _describe_other_tracefs() -> str:
     return "tracefs is not mounted; kvtop mounts it privately for perf"
 
 
-def check_features(options: str) -> list[Check]:
-    features = set(re.findall(r"^\s*([\w-]+): \[ on\s*\]", options, re.MULTILINE))
-    unwinders = [name for name in ("libunwind", "libdw-dwarf-unwind", "libdw") if name in features]
-    how = " and ".join(unwinders) or "perf does not tell its build"
-    checks = [ok("stacks", "DWARF unwinding", how)]
-    if options and not unwinders:
-        checks[0] = checks[0].missing(
-            "perf was built without libunwind",
-            cost="stacks of programs without frame pointers end after one frame",
-            remedy="install a perf that was built with libunwind or libdw",
-        )
-    return checks
+async def _build_options() -> str:
+    try:
+        _, stdout, _ = await output_of(["perf", "version", "--build-options"])
+    except (OSError, TimeoutError):
+        return ""
+    return stdout
+
+
+def check_unwinding(build_options: str) -> Check:
+    """Check for a DWARF unwinder in the output of ``perf version --build-options``."""
+    features = set(re.findall(r"^\s*([\w-]+): \[ on\s*\]", build_options, re.MULTILINE))
+    unwinders = " and ".join(name for name in _UNWINDERS if name in features)
+    check = ok(Area.STACKS, "DWARF unwinding", unwinders or "perf does not list its build options")
+    if unwinders or not build_options:
+        return check
+    return check.missing(
+        "perf was built without libunwind",
+        impact="stacks of programs without frame pointers end after one frame",
+        fix="install a perf that was built with libunwind or libdw",
+    )

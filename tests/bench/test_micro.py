@@ -1,4 +1,4 @@
-"""Every benchmark does what it says, once, and documents name those that there are."""
+"""Every benchmark runs, and the documentation names only benchmarks that exist."""
 
 from __future__ import annotations
 
@@ -15,28 +15,28 @@ import pytest
 from benchmarks.micro.__main__ import BENCHMARKS
 from benchmarks.micro.profile import make_text, profile_benchmarks
 from benchmarks.micro.store import STORE
-from kvtop.bench.__main__ import BENCHMARKS as OF_STORE
+from kvtop.bench.__main__ import BENCHMARKS as CLUSTER_BENCHMARKS
 from kvtop.bench.benchmark import Benchmark
 from kvtop.cli.main import command_parser
-from kvtop.cli.store.bench import chosen
+from kvtop.cli.store.bench import select_benchmarks
 from kvtop.collectors.perf.script import ScriptParser
 from kvtop.profile.stacks import StackTable
 from tests.docs.pages import ROOT
 
 
 @pytest.mark.parametrize("benchmark", STORE, ids=lambda benchmark: benchmark.name)
-def test_the_stores_run(benchmark: Benchmark) -> None:
+def test_store_benchmarks_run(benchmark: Benchmark) -> None:
     assert benchmark.prepare()(1) > 0
 
 
 @pytest.mark.parametrize(
     "benchmark", profile_benchmarks(scale=0.01), ids=lambda benchmark: benchmark.name
 )
-def test_the_profiles_run(benchmark: Benchmark) -> None:
+def test_profile_benchmarks_run(benchmark: Benchmark) -> None:
     assert benchmark.prepare()(1) > 0
 
 
-def test_made_text_is_perf_scripts_and_the_same_in_every_run() -> None:
+def test_generated_perf_script_text_is_valid_and_deterministic() -> None:
     parser = ScriptParser(StackTable())
     samples = parser.feed(make_text(500, 100))
     assert parser.samples == 500 and not parser.malformed
@@ -47,7 +47,7 @@ def test_made_text_is_perf_scripts_and_the_same_in_every_run() -> None:
 
 @pytest.mark.e2e
 @pytest.mark.parametrize("name", ["cluster.write.8", "cluster.read.64"])
-def test_the_cluster(name: str) -> None:
+def test_cluster_benchmarks_leave_no_process_behind(name: str) -> None:
     command = [sys.executable, "-c", RUN_ONE, name]
     nodes = subprocess.run(command, capture_output=True, check=True, text=True).stdout
     assert nodes and not any(map(psutil.pid_exists, map(int, nodes.split())))
@@ -84,6 +84,6 @@ def commands(path: Path) -> list[str]:
     "command",
     [pytest.param(c, id=c.strip() or "bare") for p in (PAGE, WORKFLOW) for c in commands(p)],
 )
-def test_commands(command: str) -> None:
+def test_documented_commands_select_existing_benchmarks(command: str) -> None:
     arguments = command_parser("bench").parse_args(shlex.split(command.partition(" -- ")[0]))
-    assert chosen(arguments.names, [*BENCHMARKS, *OF_STORE])
+    assert select_benchmarks(arguments.names, [*BENCHMARKS, *CLUSTER_BENCHMARKS])

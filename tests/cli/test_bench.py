@@ -1,4 +1,4 @@
-"""The command: its exit codes, its files, and one benchmark for real."""
+"""``kvtop bench``: exit codes, result files, and one real benchmark run."""
 
 from __future__ import annotations
 
@@ -10,34 +10,34 @@ import pyperf
 import pytest
 
 from benchmarks.micro.__main__ import BENCHMARKS
-from kvtop.bench.__main__ import BENCHMARKS as OF_STORE
+from kvtop.bench.__main__ import BENCHMARKS as CLUSTER_BENCHMARKS
 from kvtop.cli.main import main
-from kvtop.cli.store.bench import chosen, compare
+from kvtop.cli.store.bench import compare, select_benchmarks
 from tests.collectors.helpers import needs_perf
 
 QUICK = ["--", "-q", "--processes", "2", "--values", "2", "--warmups", "0", "--loops", "16"]
 Capture = pytest.CaptureFixture[str]
 
 
-def bench(*words: str | Path) -> subprocess.CompletedProcess[str]:
-    """In a process of its own: pyperf allows one runner in each."""
-    command = [sys.executable, "-m", "benchmarks.micro", *map(str, words)]
+def bench(*argv: str | Path) -> subprocess.CompletedProcess[str]:
+    """Run in a subprocess, because pyperf allows only one runner per process."""
+    command = [sys.executable, "-m", "benchmarks.micro", *map(str, argv)]
     return subprocess.run(command, capture_output=True, text=True, check=False)
 
 
-def made_up(path: Path, means: dict[str, float], host: str = "here") -> Path:
-    """Figures that nobody measured: twenty values each, 2 % apart."""
+def fake_results(path: Path, means: dict[str, float], host: str = "here") -> Path:
+    """Write a pyperf result with twenty values per benchmark, 2% apart."""
     spread = [1 + 0.02 * (number % 3 - 1) for number in range(20)]
     pyperf.BenchmarkSuite(
         [
             pyperf.Benchmark(
                 [
                     pyperf.Run(
-                        [mean * by],
+                        [mean * factor],
                         metadata={"name": name, "hostname": host},
                         collect_metadata=False,
                     )
-                    for by in spread
+                    for factor in spread
                 ]
             )
             for name, mean in means.items()
@@ -46,79 +46,81 @@ def made_up(path: Path, means: dict[str, float], host: str = "here") -> Path:
     return path
 
 
-def test_one_for_real(tmp_path: Path) -> None:
+def test_a_real_run_writes_a_result_that_serves_as_a_baseline(tmp_path: Path) -> None:
     first = tmp_path / "first.json"
-    done = bench("codec.frame", *QUICK, "-o", first)
-    assert done.returncode == 0, done.stderr
-    assert "codec.frame: Mean" in done.stdout
+    result = bench("codec.frame", *QUICK, "-o", first)
+    assert result.returncode == 0, result.stderr
+    assert "codec.frame: Mean" in result.stdout
     metadata = pyperf.Benchmark.load(str(first)).get_metadata()
     assert metadata["description"] == "an RPC frame, cut and packed"
     assert metadata["kvtop_version"]
-    done = bench("codec.frame", "--baseline", first, *QUICK)
-    assert done.returncode == 0, done.stderr
+    result = bench("codec.frame", "--baseline", first, *QUICK)
+    assert result.returncode == 0, result.stderr
 
 
 def test_slower_than_allowed_fails(tmp_path: Path, capfd: Capture) -> None:
-    before = made_up(tmp_path / "before.json", {"same": 1.0, "slow": 1.0, "fast": 1.0})
-    now = made_up(tmp_path / "now.json", {"same": 1.0, "slow": 1.2, "fast": 0.5})
+    before = fake_results(tmp_path / "before.json", {"same": 1.0, "slow": 1.0, "fast": 1.0})
+    now = fake_results(tmp_path / "now.json", {"same": 1.0, "slow": 1.2, "fast": 0.5})
     assert compare(before, now, 5) == 1
     printed = capfd.readouterr().out
     assert "Slower (1)" in printed and "1.20x slower" in printed
     assert compare(before, now, 25) == 0
     assert compare(before, now, None) == 0
-    assert compare(now, before, 5) == 1  # what was fast has become slower
+    assert compare(now, before, 5) == 1  # In this direction, "fast" is the regression.
     assert "hostname" not in capfd.readouterr().err
-    compare(made_up(tmp_path / "other.json", {"same": 1.0}, "there"), now, None)
+    compare(fake_results(tmp_path / "other.json", {"same": 1.0}, "there"), now, None)
     assert "hostname there, now here" in capfd.readouterr().err
 
 
 @pytest.mark.e2e
 @needs_perf
-def test_a_profile(tmp_path: Path) -> None:
-    done = bench("skiplist.get", "--profile", tmp_path, *QUICK)
-    assert done.returncode == 0, done.stderr
+def test_profile_saves_a_recording_and_a_flamegraph(tmp_path: Path) -> None:
+    result = bench("skiplist.get", "--profile", tmp_path, *QUICK)
+    assert result.returncode == 0, result.stderr
     assert "SkipList.get" in (tmp_path / "skiplist.get.svg").read_text()
     recording = tmp_path / "skiplist.get.kvtop"
     assert main(["diff", str(recording), str(recording), "-o", str(tmp_path / "diff.svg")]) == 0
 
 
-def test_what_pyperf_refuses() -> None:
+def test_invalid_pyperf_options_give_no_traceback() -> None:
     assert "unrecognized arguments: --fsat" in bench("codec.frame", "--", "--fsat").stderr
-    done = bench("codec.frame", "--", "--affinity", "99999")
-    assert (done.returncode, "Traceback" in done.stderr) == (1, False)
+    result = bench("codec.frame", "--", "--affinity", "99999")
+    assert (result.returncode, "Traceback" in result.stderr) == (1, False)
 
 
-def test_list(capfd: Capture) -> None:
+def test_list_prints_the_selected_benchmarks(capfd: Capture) -> None:
     assert main(["bench", "--list"]) == 0
-    assert [line.split()[0] for line in capfd.readouterr().out.splitlines()] == list(OF_STORE)
+    assert [line.split()[0] for line in capfd.readouterr().out.splitlines()] == list(
+        CLUSTER_BENCHMARKS
+    )
     assert main(["bench", "--list", "cluster.read"]) == 0
     assert all(line.startswith("cluster.read.") for line in capfd.readouterr().out.splitlines())
 
 
 @pytest.mark.parametrize(
-    ("words", "told"),
+    ("argv", "message"),
     [
         (["nothing-like-it"], "see --list"),
         (["--fail-on", "5"], "--fail-on needs --baseline"),
         (["--baseline", "/nonexistent.json"], "No such file"),
-        (["--baseline", "/etc/passwd"], "no result of pyperf"),
+        (["--baseline", "/etc/passwd"], "not a pyperf result"),
     ],
 )
-def test_mistakes_are_told(words: list[str], told: str, capfd: Capture) -> None:
-    assert main(["bench", *words]) == 2
-    assert told in capfd.readouterr().err
+def test_bad_usage_exits_with_2(argv: list[str], message: str, capfd: Capture) -> None:
+    assert main(["bench", *argv]) == 2
+    assert message in capfd.readouterr().err
 
 
 @pytest.mark.parametrize("text", ["[]", "{}", '{"version": "1.0", "benchmarks": 3}', "", "\0\0"])
-def test_a_baseline_that_is_none(text: str, tmp_path: Path) -> None:
+def test_an_invalid_baseline_exits_with_2(text: str, tmp_path: Path) -> None:
     path = tmp_path / "none.json"
     path.write_text(text)
     assert main(["bench", "--baseline", str(path)]) == 2
 
 
-def test_names_groups_and_globs() -> None:
-    every = list(BENCHMARKS)
-    assert chosen(["wal"], every) == ["wal.encode", "wal.sync", "wal.replay"]
-    assert chosen(["*.30s", "skiplist.get"], every) == ["skiplist.get", "fold.30s"]
-    assert chosen(["fold"], every) == chosen(["fold.*"], every)
-    assert chosen([], every) == every
+def test_benchmarks_are_selected_by_name_group_or_glob() -> None:
+    all_names = list(BENCHMARKS)
+    assert select_benchmarks(["wal"], all_names) == ["wal.encode", "wal.sync", "wal.replay"]
+    assert select_benchmarks(["*.30s", "skiplist.get"], all_names) == ["skiplist.get", "fold.30s"]
+    assert select_benchmarks(["fold"], all_names) == select_benchmarks(["fold.*"], all_names)
+    assert select_benchmarks([], all_names) == all_names

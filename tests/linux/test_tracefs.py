@@ -15,7 +15,8 @@ import pytest
 from kvtop.collectors.perf.errors import count_once
 from kvtop.collectors.trace.syscalls import Syscalls
 from kvtop.collectors.trace.tracepoints import read_formats
-from kvtop.doctor.perf import CheckState, check_tracepoints
+from kvtop.doctor.check import CheckState
+from kvtop.doctor.perf import check_tracepoints
 from kvtop.events import Event
 from kvtop.events.trace import SyscallRow, TraceReading
 from kvtop.linux import tracefs
@@ -87,7 +88,7 @@ def test_doctor_reports_the_private_mount(tmp_path: Path) -> None:
     check = without_tracefs(tmp_path, lambda: check_tracepoints(read_permissions()))
 
     assert check.state is CheckState.OK
-    assert "mounts it privately" in check.found
+    assert "mounts it privately" in check.detail
 
 
 def test_an_ordinary_user_gets_no_private_mount(tmp_path: Path) -> None:

@@ -104,7 +104,7 @@ def test_kv_takes_its_options_on_both_sides_of_the_verb(words: str) -> None:
 
 def test_kv_refuses_two_clusters(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["kv", "--target", "H:1", "get", "a", "--config", "f"]) == 2
-    assert "give one of them" in capsys.readouterr().err
+    assert "mutually exclusive" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(

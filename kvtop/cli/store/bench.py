@@ -17,46 +17,47 @@ from kvtop.linux.output_files import unused_path, write_new_file
 from kvtop.util.sanitize import safe_text
 from kvtop.workload.process import module_command
 
-TAKES_COMMAND = True  # the command line may end in -- and options of pyperf
+TAKES_COMMAND = True  # The arguments after -- are passed to pyperf.
 _DESCRIPTION = """\
-Measure the store as its clients see it, with pyperf. Its own options come after --.
+Benchmark the store from its clients' side, with pyperf. Options after -- go to pyperf.
 
   kvtop bench --list
   kvtop bench 'cluster.write.*' -- --fast -o before.json
   kvtop bench cluster.write.8 --baseline before.json --fail-on 5
   kvtop bench cluster.write.8 --profile now              now/cluster.write.8.kvtop and .svg
-  kvtop bench cluster -- --help                          all options of pyperf
+  kvtop bench cluster -- --help                          list pyperf's options
 """
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
+    """Declare the command's arguments."""
     parser.description = _DESCRIPTION
-    parser.usage = "kvtop bench [options] [NAME ...] [-- OPTIONS OF PYPERF]"
+    parser.usage = "kvtop bench [options] [NAME ...] [-- PYPERF OPTIONS]"
     add = parser.add_argument
-    add("names", nargs="*", metavar="NAME", help="benchmark or group")
+    add("names", nargs="*", metavar="NAME", help="benchmark, group or glob (default: all)")
     add("--list", action="store_true", help="list the benchmarks")
-    add("--baseline", type=Path, metavar="FILE", help="compare with this result of pyperf")
+    add("--baseline", type=Path, metavar="FILE", help="compare with this pyperf result")
     add(
         "--fail-on",
         type=number(0, 1e6),
         metavar="PERCENT",
-        help="with --baseline: exit with 1 if one is significantly slower by more",
+        help="with --baseline: exit with 1 on a significant slowdown of more than this",
     )
-    add("--profile", type=Path, metavar="DIR", help="record each there as well, with a flamegraph")
+    add("--profile", type=Path, metavar="DIR", help="also save a recording and flamegraph here")
 
 
 def run(arguments: argparse.Namespace, module: str = "kvtop.bench") -> int:
     """Measure, profile and compare; return the exit code. Raises UsageError."""
     suite = import_module(f"{module}.__main__")
     if arguments.fail_on is not None and arguments.baseline is None:
-        raise UsageError("--fail-on needs --baseline, to compare with.")
-    names = chosen(arguments.names, list(suite.BENCHMARKS))
+        raise UsageError("--fail-on needs --baseline FILE.")
+    names = select_benchmarks(arguments.names, list(suite.BENCHMARKS))
     if arguments.list:
         for name in names:
-            print(f"{name:<18}  {suite.BENCHMARKS[name].text}")
+            print(f"{name:<18}  {suite.BENCHMARKS[name].description}")
         return 0
     if arguments.baseline is not None:
-        _check(arguments.baseline)  # before a measurement of half an hour
+        _check_baseline(arguments.baseline)  # Fail now, not after half an hour of measuring.
     try:
         measured = suite.measure([*names, *getattr(arguments, "command", ())])
     except RuntimeError as error:
@@ -73,22 +74,26 @@ def run(arguments: argparse.Namespace, module: str = "kvtop.bench") -> int:
         return compare(arguments.baseline, current, arguments.fail_on)
 
 
-def chosen(wanted: Sequence[str], all_names: Sequence[str]) -> list[str]:
-    """The benchmarks that the command line asks for, in the order of the list; UsageError."""
-    if not wanted:
+def select_benchmarks(patterns: Sequence[str], all_names: Sequence[str]) -> list[str]:
+    """Return the benchmarks that match a name, group or glob, in list order. Raises UsageError."""
+    if not patterns:
         return list(all_names)
     matches = {
-        pattern: [n for n in all_names if fnmatchcase(n, pattern) or n.startswith(f"{pattern}.")]
-        for pattern in wanted
+        pattern: [
+            name
+            for name in all_names
+            if fnmatchcase(name, pattern) or name.startswith(f"{pattern}.")
+        ]
+        for pattern in patterns
     }
     for pattern, names in matches.items():
         if not names:
             shown = safe_text(pattern, 80)
-            raise UsageError(f"there is no benchmark {shown!r}: see --list.")
+            raise UsageError(f"unknown benchmark {shown!r}; see --list.")
     return [name for name in all_names if any(name in names for names in matches.values())]
 
 
-def _check(baseline: Path) -> None:
+def _check_baseline(baseline: Path) -> None:
     import pyperf  # type: ignore[import-untyped]
 
     try:
@@ -96,7 +101,7 @@ def _check(baseline: Path) -> None:
     except OSError as error:
         raise UsageError(f"cannot read {baseline}: {error.strerror}.") from error
     except (ValueError, KeyError, TypeError, AttributeError) as error:
-        raise UsageError(f"{baseline} is no result of pyperf.") from error
+        raise UsageError(f"{baseline} is not a pyperf result.") from error
 
 
 def _profile(module: str, name: str, directory: Path) -> None:
@@ -120,8 +125,8 @@ def compare(before: Path, current: Path, percent: float | None) -> int:
     old, new = (pyperf.BenchmarkSuite.load(str(path)).get_metadata() for path in (before, current))
     for key in ("hostname", "cpu_model_name", "python_version"):
         if old.get(key) != new.get(key):
-            differs = safe_text(f"{key} {old.get(key)}, now {new.get(key)}", 200)
-            print(f"kvtop: warning: the baseline is of another {differs}.", file=sys.stderr)
+            difference = safe_text(f"{key} {old.get(key)}, now {new.get(key)}", 200)
+            print(f"kvtop: warning: the baseline has a different {difference}.", file=sys.stderr)
     command = (*module_command("pyperf"), "compare_to", "--group-by-speed")
     comparison = subprocess.run(
         [*command, f"--min-speed={percent or 0}", before, current],
@@ -130,6 +135,6 @@ def compare(before: Path, current: Path, percent: float | None) -> int:
         check=False,
     )
     print(comparison.stdout, end="")
-    # pyperf prints the group of those that are slower first.
+    # pyperf prints the group of slower benchmarks first.
     slower = percent is not None and comparison.stdout.startswith("Slower (")
     return 1 if comparison.returncode or slower else 0

@@ -1,4 +1,4 @@
-"""Which cluster a command talks to: --config FILE, --target HOST:PORT,..., or KVTOP_TARGET."""
+"""Finds the cluster that a command connects to, from --config, --target or KVTOP_TARGET."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ VARIABLE = "KVTOP_TARGET"
 
 
 def targets(text: str) -> tuple[NodeAddress, ...]:
+    """Parse ``HOST:PORT,...``."""
     try:
         return tuple(map(parse_address, text.split(",")))
     except ValueError as error:
@@ -26,22 +27,26 @@ def targets(text: str) -> tuple[NodeAddress, ...]:
 
 
 def add_target_arguments(parser: argparse.ArgumentParser) -> None:
+    """Declare the options that `find_cluster` reads."""
     group = parser.add_mutually_exclusive_group()
-    group.add_argument("--config", type=Path, metavar="FILE", help="file with the nodes")
+    group.add_argument("--config", type=Path, metavar="FILE", help="cluster configuration file")
     group.add_argument(
         "--target",
         type=targets,
         metavar="HOST:PORT,...",
-        help=f"one or more nodes; one that answers is enough (${VARIABLE})",
+        help=f"node addresses; one reachable node is enough (default: ${VARIABLE})",
     )
 
 
 def find_cluster(
     arguments: argparse.Namespace, deadline: float = 5
 ) -> dict[int, NodeAddress] | None:
-    """The nodes of the cluster that options or environment name. Raises UsageError, ClerkError."""
+    """Return the addresses by node ID, or None if no cluster was specified.
+
+    Raises UsageError for invalid input, and ClerkError if no node responds within the deadline.
+    """
     if arguments.config is not None and arguments.target is not None:
-        raise UsageError("--config and --target name a cluster each; give one of them.")
+        raise UsageError("--config and --target are mutually exclusive.")
     if arguments.config is not None:
         return read_config(arguments.config).addresses
     target = arguments.target
@@ -54,6 +59,7 @@ def find_cluster(
 
 
 def read_config(path: Path) -> ClusterConfig:
+    """Load a cluster configuration file. Raises UsageError."""
     try:
         return load_config(path)
     except ConfigError as error:

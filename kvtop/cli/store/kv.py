@@ -15,6 +15,7 @@ from kvtop.cli.store.endpoints import VARIABLE, add_target_arguments, fail, find
 from kvtop.config.settings import UsageError
 from kvtop.config.values import integer, number
 from kvtop.linux.output_files import replace_durably
+from kvtop.util.formatting import duration_text
 from kvtop.workload.clerk.clerk import Clerk, ClerkError, Cluster
 from kvtop.workload.rpc.channel import Channel, RpcError
 from kvtop.workload.rpc.kv_pb2 import Change
@@ -22,78 +23,94 @@ from kvtop.workload.rpc.peers import NodeAddress
 from kvtop.workload.status import NodeReport
 from kvtop.workload.storage.backup import write_backup
 
-Action = Callable[[argparse.Namespace, dict[int, NodeAddress]], Coroutine[Any, Any, int]]
+Addresses = dict[int, NodeAddress]
+Operation = Callable[[argparse.Namespace, Addresses], Coroutine[Any, Any, int]]
+
+_DEFAULT_DEADLINE_SECONDS = 10.0
+_MAX_DISCOVERY_SECONDS = 5.0
+_STATUS_TIMEOUT_SECONDS = 1.0
+_STATUS_ROW = "{:<10} {:<14} {:>8} {:>12} {:>12} {:>10} {:>10}"
+_MEMBERSHIP_CHANGES = {
+    "add": (Change.ADD_LEARNER, "was added as a learner"),
+    "promote": (Change.ADD_VOTER, "is now a voter"),
+    "remove": (Change.REMOVE, "was removed; stop its process"),
+    "lead": (Change.TRANSFER, "was asked to take over as leader"),
+}
+"""Maps an action of ``kv member`` to its request and its success message."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.description = "Read and write single keys of a running cluster, or ask for its status."
-    _add_common_options(parser, 10.0)
-    # These options may stand before or after the verb. Without SUPPRESS the defaults of those after
-    # it would replace values from before it.
+    """Declare the command's subcommands and their arguments."""
+    parser.description = "Read and write keys of a running cluster, or show its status."
+    _add_common_options(parser, _DEFAULT_DEADLINE_SECONDS)
+    # These options may come before or after the verb. Without SUPPRESS, the verb's defaults would
+    # overwrite the values given before it.
     common = argparse.ArgumentParser(add_help=False, argument_default=argparse.SUPPRESS)
     _add_common_options(common, argparse.SUPPRESS)
     verbs = parser.add_subparsers(dest="verb", required=True, metavar="VERB")
 
-    def add_verb(name: str, text: str) -> argparse.ArgumentParser:
-        return verbs.add_parser(name, help=text, parents=[common], allow_abbrev=False)
+    def add_verb(name: str, operation: Operation, summary: str) -> argparse.ArgumentParser:
+        verb = verbs.add_parser(name, help=summary, parents=[common], allow_abbrev=False)
+        verb.set_defaults(operation=operation)
+        return verb
 
-    for name, text in (("get", "print the value of a key"), ("delete", "remove a key")):
-        add_verb(name, text).add_argument("key")
-    for name, text in (("put", "set a key"), ("append", "add to the end of a value")):
-        verb = add_verb(name, text)
+    add_verb("get", _get, "print the value of a key").add_argument("key")
+    add_verb("delete", _delete, "remove a key").add_argument("key")
+    for verb in (
+        add_verb("put", _put, "set a key"),
+        add_verb("append", _append, "append to a value"),
+    ):
         verb.add_argument("key")
         verb.add_argument("value")
-    scan = add_verb("scan", "print keys and values in order")
+    scan = add_verb("scan", _scan, "print keys and values in order")
     scan.add_argument("start", nargs="?", default="", help="first key")
-    scan.add_argument("end", nargs="?", help="end key, not included")
+    scan.add_argument("end", nargs="?", help="end key, exclusive")
     scan.add_argument(
         "--limit",
         type=integer(0, 1 << 31),
         default=0,
         metavar="N",
-        help="maximum number of pairs (all)",
+        help="maximum number of pairs (default: all)",
     )
-    member = add_verb("member", "list or change the members")
-    member.add_argument("action", choices=("list", *_CHANGES))
-    member.add_argument(
-        "node", nargs="?", type=integer(0, 9999), metavar="N", help="number of the node"
-    )
-    status = add_verb("status", "status of every node")
+    member = add_verb("member", _member, "list or change the members")
+    member.add_argument("action", choices=("list", *_MEMBERSHIP_CHANGES))
+    member.add_argument("node", nargs="?", type=integer(0, 9999), metavar="N", help="node ID")
+    status = add_verb("status", _status, "print the status of every node")
     status.add_argument("--json", action="store_true", default=False, help="print JSON lines")
-    add_verb("health", "exit code 0 if the cluster serves and every node answers")
-    backup = add_verb("backup", "save all data of this moment (kvtop server --restore reads it)")
+    add_verb("health", _health, "exit with 0 if the cluster serves and every member responds")
+    backup = add_verb("backup", _back_up, "save a snapshot of all data, for kvtop server --restore")
     backup.add_argument("file", type=Path)
 
 
-def _add_common_options(parser: argparse.ArgumentParser, deadline: float | str) -> None:
+def _add_common_options(parser: argparse.ArgumentParser, default_deadline: float | str) -> None:
     add_target_arguments(parser)
     parser.add_argument(
         "--deadline",
         type=number(0.001, 86_400),
-        default=deadline,
+        default=default_deadline,
         metavar="SECONDS",
-        help="timeout (10)",
+        help=f"timeout (default: {_DEFAULT_DEADLINE_SECONDS:g})",
     )
 
 
 def run(arguments: argparse.Namespace) -> int:
+    """Connect to the cluster and run the chosen operation."""
     if arguments.verb == "member" and (arguments.node is None) != (arguments.action == "list"):
-        raise UsageError("kv member takes list, or another action and the number of a node.")
+        raise UsageError("usage: kv member list, or kv member ACTION NODE_ID.")
     try:
-        addresses = find_cluster(arguments, min(5, arguments.deadline))
+        addresses = find_cluster(arguments, min(_MAX_DISCOVERY_SECONDS, arguments.deadline))
         if addresses is None:
             raise UsageError(
-                f"which cluster? Use --target HOST:PORT, --config FILE or ${VARIABLE}."
+                f"no cluster specified; use --target HOST:PORT, --config FILE or ${VARIABLE}."
             )
-        return asyncio.run(_ACTIONS.get(arguments.verb, _operate)(arguments, addresses))
+        operation: Operation = arguments.operation
+        return asyncio.run(operation(arguments, addresses))
     except ClerkError as error:
         return fail(error)
 
 
 @asynccontextmanager
-async def _clerk(
-    arguments: argparse.Namespace, addresses: dict[int, NodeAddress]
-) -> AsyncIterator[Clerk]:
+async def _clerk(arguments: argparse.Namespace, addresses: Addresses) -> AsyncIterator[Clerk]:
     cluster = Cluster(addresses)
     try:
         yield Clerk(cluster, deadline=arguments.deadline)
@@ -101,151 +118,11 @@ async def _clerk(
         await cluster.close()
 
 
-async def _operate(arguments: argparse.Namespace, addresses: dict[int, NodeAddress]) -> int:
+async def _get(arguments: argparse.Namespace, addresses: Addresses) -> int:
     async with _clerk(arguments, addresses) as clerk:
-        if arguments.verb == "scan":
-            end = None if arguments.end is None else _bytes(arguments.end)
-            for key, value in await clerk.scan(_bytes(arguments.start), end, arguments.limit):
-                print(f"{printable(key)}\t{printable(value)}")
-            return 0
-        key = _bytes(arguments.key)
-        if arguments.verb == "get":
-            return _print_value(await clerk.get(key), arguments.key)
-        if arguments.verb == "put":
-            await clerk.put(key, _bytes(arguments.value))
-        elif arguments.verb == "append":
-            print(await clerk.append(key, _bytes(arguments.value)))
-        elif not await clerk.delete(key):
-            return fail(f"there is no key {arguments.key!r}")
-        return 0
-
-
-_CHANGES = {
-    "add": (Change.ADD_LEARNER, "receives the log and does not vote yet"),
-    "promote": (Change.ADD_VOTER, "votes"),
-    "remove": (Change.REMOVE, "is no member any more; end its process"),
-    "lead": (Change.TRANSFER, "was asked to lead"),
-}
-
-
-async def _member(arguments: argparse.Namespace, addresses: dict[int, NodeAddress]) -> int:
-    if arguments.action == "list":
-        return await _list_members(addresses)
-    kind, outcome = _CHANGES[arguments.action]
-    async with _clerk(arguments, addresses) as clerk:
-        await clerk.change(kind, arguments.node)
-    print(f"node{arguments.node} {outcome}")
-    return 0
-
-
-async def _list_members(addresses: dict[int, NodeAddress]) -> int:
-    """Print the members as the node with the most committed entries knows them."""
-    answers = await ask_all(addresses)
-    reports = [answer for answer in answers if isinstance(answer, NodeReport)]
-    if not reports:
-        return fail("no node answers")
-    newest = max(reports, key=lambda report: report.commit)
-    for node in sorted({*newest.voters, *newest.learners}):
-        kind = "voter" if node in newest.voters else "learner"
-        address = addresses.get(node, "address not known")
-        print(f"node{node:<6} {kind:<8} {address}{'  leader' * (newest.leader == f'node{node}')}")
-    return 0
-
-
-async def _back_up(arguments: argparse.Namespace, addresses: dict[int, NodeAddress]) -> int:
-    async with _clerk(arguments, addresses) as clerk:
-        pieces = [piece async for piece in clerk.stream_backup()]
-    try:
-        with replace_durably(arguments.file) as file:
-            size = write_backup(file, pieces)
-    except OSError as error:
-        return fail(f"cannot write {arguments.file}: {error.strerror}")
-    print(f"{arguments.file}: {size:,} bytes")
-    return 0
-
-
-async def show_status(arguments: argparse.Namespace, addresses: dict[int, NodeAddress]) -> int:
-    answers = await ask_all(addresses)
-    reached = 0
-    if not arguments.json:
-        print(_ROW.format("NODE", "ROLE", "TERM", "COMMIT", "APPLIED", "KEYS", "FSYNC P99"))
-    for node, answer in zip(addresses, answers, strict=True):
-        if isinstance(answer, NodeReport):
-            reached += 1
-            print(json.dumps(answer.to_json()) if arguments.json else _row(answer))
-        elif arguments.json:
-            print(json.dumps({"name": f"node{node}", "failure": str(answer)}))
-        else:
-            print(f"node{node:<6} {answer}")
-    return 0 if reached else 1
-
-
-_ROW = "{:<10} {:<14} {:>8} {:>12} {:>12} {:>10} {:>10}"
-
-
-def _row(report: NodeReport) -> str:
-    p99 = "-" if report.fdatasync_p99 is None else f"{report.fdatasync_p99 * 1e3:.2f} ms"
-    role = (report.failure and "failed") or report.role
-    figures = report.term, report.commit, report.applied, report.keys, p99
-    row = _ROW.format(report.name, role, *figures)
-    return f"{row}\n  {report.failure}" if report.failure else row
-
-
-async def ask_all(addresses: dict[int, NodeAddress]) -> list[NodeReport | BaseException]:
-    return await asyncio.gather(
-        *(_ask_status(address) for address in addresses.values()), return_exceptions=True
-    )
-
-
-async def _ask_status(address: NodeAddress) -> NodeReport:
-    channel = Channel(address.host, address.port)
-    try:
-        if not await channel.wait_connected(1.0):
-            raise ClerkError(f"{address} {channel.problem}")
-        return NodeReport.from_json(json.loads(await channel.call("status", b"", 1.0)))
-    except (RpcError, ValueError) as error:
-        raise ClerkError(f"{address}: {error}") from None
-    finally:
-        channel.close()
-
-
-async def check_health(arguments: argparse.Namespace, addresses: dict[int, NodeAddress]) -> int:
-    """Exit code 0: a leader answers, and so does every member."""
-    answers = dict(zip(addresses, await ask_all(addresses), strict=True))
-    reports = [answer for answer in answers.values() if isinstance(answer, NodeReport)]
-    newest = max(reports, key=lambda report: (not report.problem, report.commit), default=None)
-    members = {*newest.voters, *newest.learners} if newest else answers.keys()
-    leader = newest and newest.leader
-    problems = []
-    for node, answer in answers.items():
-        problem = answer.problem if isinstance(answer, NodeReport) else str(answer)
-        if isinstance(answer, NodeReport) and newest and answer.cluster != newest.cluster:
-            problem = f"is of another cluster: {answer.failure or 'empty its directory'}"
-        elif node not in members:
-            continue
-        if problem:
-            problems.append(f"node{node}: {problem}")
-    state = "degraded" if problems else "healthy"
-    async with _clerk(arguments, addresses) as clerk:
-        try:
-            await clerk.get(b"")
-        except ClerkError as error:
-            leader, state = None, f"does not serve: {error}"
-    print("\n".join([f"{state}: {leader} leads" if leader else state, *problems]))
-    return 0 if state == "healthy" else 1
-
-
-_ACTIONS: dict[str, Action] = {
-    "status": show_status,
-    "health": check_health,
-    "member": _member,
-    "backup": _back_up,
-}
-
-
-def _print_value(value: bytes | None, key: str) -> int:
+        value = await clerk.get(_encode(arguments.key))
     if value is None:
-        return fail(f"there is no key {key!r}")
+        return fail(f"no key {arguments.key!r}")
     if sys.stdout.isatty():
         print(printable(value))
     else:
@@ -254,11 +131,159 @@ def _print_value(value: bytes | None, key: str) -> int:
     return 0
 
 
-def _bytes(text: str) -> bytes:
-    return text.encode("utf-8", "surrogateescape")
+async def _put(arguments: argparse.Namespace, addresses: Addresses) -> int:
+    async with _clerk(arguments, addresses) as clerk:
+        await clerk.put(_encode(arguments.key), _encode(arguments.value))
+    return 0
+
+
+async def _append(arguments: argparse.Namespace, addresses: Addresses) -> int:
+    async with _clerk(arguments, addresses) as clerk:
+        print(await clerk.append(_encode(arguments.key), _encode(arguments.value)))
+    return 0
+
+
+async def _delete(arguments: argparse.Namespace, addresses: Addresses) -> int:
+    async with _clerk(arguments, addresses) as clerk:
+        existed = await clerk.delete(_encode(arguments.key))
+    return 0 if existed else fail(f"no key {arguments.key!r}")
+
+
+async def _scan(arguments: argparse.Namespace, addresses: Addresses) -> int:
+    end = None if arguments.end is None else _encode(arguments.end)
+    async with _clerk(arguments, addresses) as clerk:
+        for key, value in await clerk.scan(_encode(arguments.start), end, arguments.limit):
+            print(f"{printable(key)}\t{printable(value)}")
+    return 0
+
+
+async def _member(arguments: argparse.Namespace, addresses: Addresses) -> int:
+    if arguments.action == "list":
+        return await _list_members(addresses)
+    change, outcome = _MEMBERSHIP_CHANGES[arguments.action]
+    async with _clerk(arguments, addresses) as clerk:
+        await clerk.change(change, arguments.node)
+    print(f"node{arguments.node} {outcome}")
+    return 0
+
+
+async def _list_members(addresses: Addresses) -> int:
+    """Print the membership according to the node with the highest commit index."""
+    reports = _successful(await _poll_nodes(addresses))
+    if not reports:
+        return fail("no node responds")
+    newest = max(reports, key=lambda report: report.commit)
+    for node in sorted({*newest.voters, *newest.learners}):
+        kind = "voter" if node in newest.voters else "learner"
+        address = addresses.get(node, "unknown address")
+        suffix = "  leader" if newest.leader == f"node{node}" else ""
+        print(f"node{node:<6} {kind:<8} {address}{suffix}")
+    return 0
+
+
+async def _back_up(arguments: argparse.Namespace, addresses: Addresses) -> int:
+    async with _clerk(arguments, addresses) as clerk:
+        chunks = [chunk async for chunk in clerk.stream_backup()]
+    try:
+        with replace_durably(arguments.file) as file:
+            size = write_backup(file, chunks)
+    except OSError as error:
+        return fail(f"cannot write {arguments.file}: {error.strerror}")
+    print(f"{arguments.file}: {size:,} bytes")
+    return 0
+
+
+async def _status(arguments: argparse.Namespace, addresses: Addresses) -> int:
+    responses = await _poll_nodes(addresses)
+    if not arguments.json:
+        print(_STATUS_ROW.format("NODE", "ROLE", "TERM", "COMMIT", "APPLIED", "KEYS", "FSYNC P99"))
+    for node, response in responses.items():
+        if isinstance(response, NodeReport):
+            print(json.dumps(response.to_json()) if arguments.json else _status_row(response))
+        elif arguments.json:
+            print(json.dumps({"name": f"node{node}", "failure": str(response)}))
+        else:
+            print(f"node{node:<6} {response}")
+    return 0 if _successful(responses) else 1
+
+
+def _status_row(report: NodeReport) -> str:
+    role = "failed" if report.failure else report.role
+    fsync_p99 = duration_text(report.fdatasync_p99)
+    row = _STATUS_ROW.format(
+        report.name, role, report.term, report.commit, report.applied, report.keys, fsync_p99
+    )
+    return f"{row}\n  {report.failure}" if report.failure else row
+
+
+async def _health(arguments: argparse.Namespace, addresses: Addresses) -> int:
+    """Return 0 if a read succeeds and no member has a problem."""
+    responses = await _poll_nodes(addresses)
+    reference = max(
+        _successful(responses), key=lambda report: (not report.problem, report.commit), default=None
+    )
+    problems = [
+        f"node{node}: {problem}"
+        for node, response in responses.items()
+        if (problem := _node_problem(node, response, reference))
+    ]
+    async with _clerk(arguments, addresses) as clerk:
+        try:
+            await clerk.get(b"")
+        except ClerkError as error:
+            print(f"unavailable: {error}", *problems, sep="\n")
+            return 1
+    state = "degraded" if problems else "healthy"
+    if reference is not None and reference.leader:
+        state += f": {reference.leader} leads"
+    print(state, *problems, sep="\n")
+    return 1 if problems else 0
+
+
+def _node_problem(
+    node: int, response: NodeReport | BaseException, reference: NodeReport | None
+) -> str:
+    """Describe a node's problem, or return ''. ``reference`` defines the cluster's membership."""
+    if reference is not None:
+        if isinstance(response, NodeReport) and response.cluster != reference.cluster:
+            return f"belongs to another cluster: {response.failure or 'empty its directory'}"
+        if node not in (*reference.voters, *reference.learners):
+            return ""
+    return response.problem if isinstance(response, NodeReport) else str(response)
+
+
+async def _poll_nodes(addresses: Addresses) -> dict[int, NodeReport | BaseException]:
+    """Request every node's status concurrently; return its report or the error."""
+    requests = map(_request_status, addresses.values())
+    responses = await asyncio.gather(*requests, return_exceptions=True)
+    return dict(zip(addresses, responses, strict=True))
+
+
+def _successful(responses: dict[int, NodeReport | BaseException]) -> list[NodeReport]:
+    return [response for response in responses.values() if isinstance(response, NodeReport)]
+
+
+async def _request_status(address: NodeAddress) -> NodeReport:
+    channel = Channel(address.host, address.port)
+    try:
+        if not await channel.wait_connected(_STATUS_TIMEOUT_SECONDS):
+            raise ClerkError(f"{address} {channel.problem}")
+        response = await channel.call("status", b"", _STATUS_TIMEOUT_SECONDS)
+        return NodeReport.from_json(json.loads(response))
+    except (RpcError, ValueError) as error:
+        raise ClerkError(f"{address}: {error}") from None
+    finally:
+        channel.close()
+
+
+def _encode(argument: str) -> bytes:
+    """Return the original bytes of a command-line argument."""
+    return argument.encode("utf-8", "surrogateescape")
 
 
 def printable(data: bytes) -> str:
-    """Text that shows all bytes; those that are not part of UTF-8 are like ``\\xff``."""
+    r"""Decode as UTF-8, escaping invalid bytes (``\xff``), control characters and backslashes."""
     text = data.replace(b"\\", b"\\\\").decode("utf-8", "backslashreplace")
-    return "".join(c if c.isprintable() else c.encode("unicode_escape").decode() for c in text)
+    return "".join(
+        char if char.isprintable() else char.encode("unicode_escape").decode() for char in text
+    )

@@ -1,7 +1,7 @@
-"""``kvtop simple-stress``: a load that needs no cluster: numbers, memory and strings.
+"""``kvtop simple-stress``: a CPU and memory load that needs no cluster.
 
 One operation is 1,000 products of random numbers, a list of 1,000 random integers, two strings
-joined and searched, and a sleep of 10 us. Each worker is a process, so that they run at once.
+joined and searched, and a sleep of 10 us. Each worker is a process, so that they run in parallel.
 """
 
 from __future__ import annotations
@@ -19,26 +19,34 @@ from kvtop.workload.process import die_with_parent
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.description = "Use the CPU and memory with random numbers, lists and strings."
+    """Declare the command's arguments."""
+    parser.description = "Load the CPU and memory with random numbers, lists and strings."
     add = parser.add_argument
-    add("--threads", type=integer(1, 1024), default=4, metavar="N", help="number of workers (4)")
+    add(
+        "--threads",
+        type=integer(1, 1024),
+        default=4,
+        metavar="N",
+        help="number of workers (default: %(default)s)",
+    )
     add(
         "--operations",
         type=integer(1, 1_000_000_000),
         default=1000,
         metavar="N",
-        help="operations per worker (1000)",
+        help="operations per worker (default: %(default)s)",
     )
     add("--json", action="store_true", help="print JSON")
 
 
 def run(arguments: argparse.Namespace) -> int:
+    """Run the workers to completion and print their throughput."""
     workers = arguments.threads
     context = multiprocessing.get_context("fork")
     with context.Pool(workers, _end_with_parent, (os.getpid(),)) as pool:
-        began = time.monotonic()
+        started_at = time.monotonic()
         seconds = pool.map(_work, [arguments.operations] * workers, chunksize=1)
-        elapsed = time.monotonic() - began
+        elapsed = time.monotonic() - started_at
     operations = workers * arguments.operations
     result = {
         "threads": workers,
@@ -51,7 +59,7 @@ def run(arguments: argparse.Namespace) -> int:
         print(json.dumps(result))
     else:
         rate = result["operations_per_second"]
-        print(f"{operations} operations of {workers} workers in {elapsed:.2f} s: {rate:,.0f}/s")
+        print(f"{operations} operations by {workers} workers in {elapsed:.2f} s: {rate:,.0f}/s")
     return 0
 
 
@@ -61,14 +69,15 @@ def _end_with_parent(parent: int) -> None:
 
 
 def _work(operations: int) -> float:
-    """Carry out random operations; returns the seconds that they took."""
-    began = time.monotonic()
+    """Run the operations and return the elapsed seconds."""
+    started_at = time.monotonic()
     for number in range(operations):
         random_operation(number)
-    return time.monotonic() - began
+    return time.monotonic() - started_at
 
 
 def random_operation(number: int) -> int:
+    """Run one operation of the workload."""
     total = multiply_random_numbers() + len(fill_random_list())
     total += join_and_search(f"key_{number}", f"value_{random.random()}")
     time.sleep(10e-6)
@@ -76,13 +85,16 @@ def random_operation(number: int) -> int:
 
 
 def multiply_random_numbers(count: int = 1000) -> int:
+    """Exercise floating-point arithmetic."""
     draw = random.random
     return int(sum(draw() * draw() for _ in range(count)))
 
 
 def fill_random_list(count: int = 1000) -> list[int]:
+    """Exercise memory allocation."""
     return sorted(int(random.random() * 1_000_000) for _ in range(count))
 
 
 def join_and_search(left: str, right: str) -> int:
+    """Exercise string handling."""
     return f"{left}:{right}".find(right)

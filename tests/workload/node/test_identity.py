@@ -88,7 +88,7 @@ async def test_old_members_do_not_come_between_after_a_forced_new_cluster(
     await connections.close()
     code, said = await health()
     assert code == 1
-    assert said.count("is of another cluster: a new cluster has taken the place") == 2
+    assert said.count("belongs to another cluster: a new cluster has taken the place") == 2
     for node in (alone, *old):
         await node.stop()
 
