@@ -1,7 +1,7 @@
 """A three-node etcd on loopback, and the worker that loads it as ``stress_worker`` loads ours.
 
 As a program it is that worker: ``python -m benchmarks.store_etcd JSON``; see ``stress_worker``.
-Its clients do the same work in the same loop, also on one connection to the leader. Where clients
+Its clients do the same work in the same loop, with as many connections to the leader. Where clients
 and servers share the CPUs, theirs must cost no more than ours: grpcio's take eight times the CPU,
 so these speak just enough HTTP/2 for unary calls.
 """
@@ -180,13 +180,17 @@ class _Client:
 
 async def _run(task: dict[str, Any]) -> None:
     host, _, port = task["target"].rpartition(":")
-    _, connection = await asyncio.get_running_loop().create_connection(
-        lambda: _Connection(task["target"]), host, int(port)
-    )
-    await _Client(connection).get(b"warm")
+    mix = Mix(**task["mix"])
+    connections = []
+    for _ in range(mix.clients if task.get("connection_per_client") else 1):
+        _, connection = await asyncio.get_running_loop().create_connection(
+            lambda: _Connection(task["target"]), host, int(port)
+        )
+        await _Client(connection).get(b"warm")
+        connections.append(connection)
     load = Load(
-        Mix(**task["mix"]),
-        lambda number: _Client(connection),
+        mix,
+        lambda client: _Client(connections[client % len(connections)]),
         lambda error: print(error, file=sys.stderr),
     )
     await run_on_cue(load)

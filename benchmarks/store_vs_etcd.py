@@ -1,12 +1,14 @@
-"""Writes and linearizable reads a second beside etcd, in one sitting with the same client model.
+"""Compares the store's write and linearizable read throughput with etcd's.
 
-``python -m benchmarks.store_vs_etcd [--seconds 4] [--rounds 5] [--json]``: one Markdown table in
-less than four minutes. Three nodes each on this machine, 256-byte values, fdatasync on a majority
-before every answer. The two systems take turns, in turn first, each with its nodes idle while the
-other works; figures are medians of the rounds, and a ratio is the median of the rounds' ratios
-with the least and the greatest. Clients and servers share the CPUs, so the last column shows what
-the clients took of them. The machine must be otherwise idle for the absolute figures.
-The etcd is the first one in PATH.
+Both systems run three nodes on this machine, store 256-byte values, and call fdatasync on a
+majority before they acknowledge a write. Each load runs in two ways:
+
+- shared: all clients use one connection, so their requests are batched;
+- per-client: each client has its own connection, like independent processes.
+
+The systems take turns, and the one that goes first alternates. The Markdown table shows medians
+over the rounds. Clients and servers compete for the CPUs, so its last column shows the clients'
+CPU time per operation. Run it on an idle machine. It uses the first etcd in PATH.
 """
 
 from __future__ import annotations
@@ -19,178 +21,193 @@ import shutil
 import statistics
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from benchmarks.store_etcd import EtcdCluster
+from kvtop.workload.clerk.load import split_evenly
 from kvtop.workload.histogram import Histogram
 from kvtop.workload.supervisor.protocol import Start
 from kvtop.workload.supervisor.temporary_cluster import TemporaryCluster
 
 Run = dict[str, float]
-MIN_SECONDS_OF_A_RATE = 0.25
+MIN_CALIBRATION_SECONDS = 0.25
+"""A shorter run says too little about the throughput."""
+SHARED, PER_CLIENT = "shared", "per-client"
 
 
-class Load(NamedTuple):
-    """So many clients that all read (linearizably), or all write, one operation after another."""
+class Scenario(NamedTuple):
+    """Closed-loop clients that all write, or all read."""
 
     operation: str
     clients: int
+    connections: str
 
 
-LOADS = (Load("write", 1), Load("write", 8), Load("write", 64), Load("read", 64))
-
-
-def calibrated(rate_of: Callable[[int], float], start: int, seconds: float) -> int:
-    """How many operations take about ``seconds``: runs that are too short to tell are repeated."""
-    operations = start
-    while True:
-        rate = rate_of(operations)
-        if operations >= rate * MIN_SECONDS_OF_A_RATE:
-            return max(start, math.ceil(rate * seconds))
-        operations = math.ceil(rate * MIN_SECONDS_OF_A_RATE * 2)
-
-
-def mix_of(line: Load) -> dict[str, int]:
-    """Fields of ``load.Mix``, the number of operations left out."""
-    return {
-        "clients": line.clients,
-        "reads": int(line.operation == "read"),
-        "writes": int(line.operation == "write"),
-        "value_size": 256,
-        "keys": 10_000,
-    }
-
-
-def measure(command: list[str], task: dict[str, Any], processes: int) -> Run:
-    """One run of workers that speak the protocol of ``stress_worker``."""
-    total = task["mix"]["clients"]
-    workers = []
-    for number in range(min(processes, total)):
-        clients = (total + processes - 1 - number) // processes
-        own = task | {"mix": task["mix"] | {"clients": clients}}
-        workers.append(
-            subprocess.Popen(
-                [*command, json.dumps(own)], stdin=subprocess.PIPE, stdout=subprocess.PIPE
-            )
-        )
-    for worker in workers:
-        assert worker.stdout is not None
-        assert worker.stdout.readline() == b"ready\n"
-    parts = []
-    for worker in workers:
-        assert worker.stdin is not None
-        worker.stdin.write(b"go\n")
-        worker.stdin.flush()
-    for worker in workers:
-        out, _ = worker.communicate()
-        parts.append(json.loads(out))
-    latency = Histogram()
-    for part in parts:
-        latency.merge(Histogram.from_json(part["latency"]))
-    seconds = max(p["ended"] for p in parts) - min(p["began"] for p in parts)
-    return {
-        "rate": latency.count / seconds,
-        "p50": latency.quantile(0.5) or 0.0,
-        "p99": latency.quantile(0.99) or 0.0,
-        "errors": sum(p["errors"] for p in parts),
-        "cpu": sum(p["cpu"] for p in parts) / latency.count,
-    }
+SCENARIOS = (
+    Scenario("write", 1, SHARED),  # with one client, both cases are the same
+    Scenario("write", 8, SHARED),
+    Scenario("write", 64, SHARED),
+    Scenario("read", 64, SHARED),
+    Scenario("write", 8, PER_CLIENT),
+    Scenario("write", 64, PER_CLIENT),
+    Scenario("read", 64, PER_CLIENT),
+)
 
 
 @dataclass(frozen=True, slots=True)
 class System:
-    """How to load one of the two."""
+    """A running cluster and the command that starts a ``stress_worker`` process for it."""
 
     name: str
     command: list[str]
     task: dict[str, Any]
+    processes: int
 
-    def run(self, line: Load, operations: int, processes: int) -> Run:
-        """One run of so many operations of all clients together."""
-        each = max(1, operations // line.clients)
-        task = self.task | {"mix": mix_of(line) | {"operations": each}}
-        return measure(self.command, task, processes)
+    def run(self, scenario: Scenario, operations: int) -> Run:
+        """Run ``operations`` in total and return throughput, latencies and client CPU time."""
+        workers = [
+            self._start_worker(scenario, clients, max(1, operations // scenario.clients))
+            for clients in split_evenly(scenario.clients, self.processes)
+        ]
+        for worker in workers:
+            assert worker.stdout is not None
+            assert worker.stdout.readline() == b"ready\n"
+        for worker in workers:
+            assert worker.stdin is not None
+            worker.stdin.write(b"go\n")
+            worker.stdin.flush()
+        return combine([json.loads(worker.communicate()[0]) for worker in workers])
+
+    def calibrate(self, scenario: Scenario, seconds: float) -> int:
+        """Return the number of operations that takes about ``seconds``."""
+        operations = minimum = scenario.clients * 20
+        while True:
+            rate = self.run(scenario, operations)["rate"]
+            if operations >= rate * MIN_CALIBRATION_SECONDS:
+                return max(minimum, math.ceil(rate * seconds))
+            operations = math.ceil(rate * MIN_CALIBRATION_SECONDS * 2)
+
+    def _start_worker(
+        self, scenario: Scenario, clients: int, operations: int
+    ) -> subprocess.Popen[bytes]:
+        reads, writes = (1, 0) if scenario.operation == "read" else (0, 1)
+        mix = {
+            "clients": clients,
+            "reads": reads,
+            "writes": writes,
+            "value_size": 256,
+            "keys": 10_000,
+            "operations": operations,
+        }
+        task = self.task | {"mix": mix, "connection_per_client": scenario.connections == PER_CLIENT}
+        return subprocess.Popen(
+            [*self.command, json.dumps(task)], stdin=subprocess.PIPE, stdout=subprocess.PIPE
+        )
+
+
+def combine(results: list[dict[str, Any]]) -> Run:
+    """Combine the results of the workers of one run."""
+    latency = Histogram()
+    for result in results:
+        latency.merge(Histogram.from_json(result["latency"]))
+    began = min(result["began"] for result in results)
+    ended = max(result["ended"] for result in results)
+    return {
+        "rate": latency.count / (ended - began),
+        "p50": latency.quantile(0.5) or 0.0,
+        "p99": latency.quantile(0.99) or 0.0,
+        "errors": sum(result["errors"] for result in results),
+        "cpu": sum(result["cpu"] for result in results) / latency.count,
+    }
 
 
 def alternate(
-    systems: tuple[System, System], line: Load, seconds: float, rounds: int, processes: int
+    systems: list[System], scenario: Scenario, seconds: float, rounds: int
 ) -> dict[str, list[Run]]:
-    """The runs of each system in ``rounds`` rounds, each begun by the other one."""
-    planned = {}
-    for system in systems:
-        planned[system.name] = calibrated(
-            lambda count, system=system: system.run(line, count, processes)["rate"],
-            line.clients * 20,
-            seconds,
-        )
+    """Run each system once per round, reversing their order every round."""
+    operations = {system.name: system.calibrate(scenario, seconds) for system in systems}
     runs: dict[str, list[Run]] = {system.name: [] for system in systems}
-    for number in range(rounds):
-        for system in systems if number % 2 == 0 else systems[::-1]:
-            runs[system.name].append(system.run(line, planned[system.name], processes))
+    for _ in range(rounds):
+        for system in systems:
+            runs[system.name].append(system.run(scenario, operations[system.name]))
+        systems = systems[::-1]
     return runs
 
 
-def summary(line: Load, runs: dict[str, list[Run]]) -> dict[str, Any]:
-    """Medians of the runs, and ratios of the runs of one round. Latencies in seconds."""
-    result: dict[str, Any] = {"operation": f"{line.operation}s", "clients": line.clients}
+def summarize(scenario: Scenario, runs: dict[str, list[Run]]) -> dict[str, Any]:
+    """Return medians over the rounds, and the range of the rounds' throughput ratios."""
+    summary: dict[str, Any] = scenario._asdict()
     for system, results in runs.items():
-        for figure in ("rate", "p50", "p99", "cpu"):
-            result[f"{system}_{figure}"] = statistics.median(r[figure] for r in results)
-        result[f"{system}_errors"] = sum(r["errors"] for r in results)
-    ours, theirs = runs["kvtop"], runs["etcd"]
-    ratios = [own["rate"] / other["rate"] for own, other in zip(ours, theirs, strict=True)]
-    result["ratio"] = statistics.median(ratios)
-    result["ratio_least"], result["ratio_greatest"] = min(ratios), max(ratios)
-    return result
+        for metric in ("rate", "p50", "p99", "cpu"):
+            summary[f"{system}_{metric}"] = statistics.median(run[metric] for run in results)
+        summary[f"{system}_errors"] = sum(run["errors"] for run in results)
+    rounds = zip(runs["kvtop"], runs["etcd"], strict=True)
+    ratios = [kvtop["rate"] / etcd["rate"] for kvtop, etcd in rounds]
+    return summary | {
+        "ratio": statistics.median(ratios),
+        "ratio_min": min(ratios),
+        "ratio_max": max(ratios),
+    }
 
 
 def table(summaries: list[dict[str, Any]]) -> Iterator[str]:
-    """The lines of a Markdown table."""
+    """Yield the lines of a Markdown table."""
     yield (
-        "| operation | clients | kvtop /s | etcd /s | ratio (least-greatest) | kvtop p50 / p99 ms "
-        "| etcd p50 / p99 ms | errors | clients' CPU us |"
+        "| connections | operation | clients | kvtop /s | etcd /s | ratio (min-max) "
+        "| kvtop p50 / p99 ms | etcd p50 / p99 ms | errors | client CPU us |"
     )
-    yield "|---|--:|--:|--:|--:|--:|--:|--:|--:|"
-    for s in summaries:
+    yield "|---|---|--:|--:|--:|--:|--:|--:|--:|--:|"
+    for row in summaries:
         yield (
-            f"| {s['operation']} | {s['clients']} | {s['kvtop_rate']:,.0f} | {s['etcd_rate']:,.0f} "
-            f"| {s['ratio']:.2f} ({s['ratio_least']:.2f}-{s['ratio_greatest']:.2f}) "
-            f"| {s['kvtop_p50'] * 1e3:.2f} / {s['kvtop_p99'] * 1e3:.2f} "
-            f"| {s['etcd_p50'] * 1e3:.2f} / {s['etcd_p99'] * 1e3:.2f} "
-            f"| {s['kvtop_errors'] + s['etcd_errors']} "
-            f"| {s['kvtop_cpu'] * 1e6:.0f} / {s['etcd_cpu'] * 1e6:.0f} |"
+            f"| {row['connections']} | {row['operation']} | {row['clients']} "
+            f"| {row['kvtop_rate']:,.0f} | {row['etcd_rate']:,.0f} "
+            f"| {row['ratio']:.2f} ({row['ratio_min']:.2f}-{row['ratio_max']:.2f}) "
+            f"| {row['kvtop_p50'] * 1e3:.2f} / {row['kvtop_p99'] * 1e3:.2f} "
+            f"| {row['etcd_p50'] * 1e3:.2f} / {row['etcd_p99'] * 1e3:.2f} "
+            f"| {row['kvtop_errors'] + row['etcd_errors']} "
+            f"| {row['kvtop_cpu'] * 1e6:.0f} / {row['etcd_cpu'] * 1e6:.0f} |"
         )
 
 
 def main() -> int:
-    """Entry point."""
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--seconds", type=float, default=4.0, help="of a run, about")
+    """Run the benchmark and print its results."""
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("--seconds", type=float, default=4.0, help="approximate length of a run")
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--processes", type=int, default=1, help="client processes")
+    parser.add_argument("--connections", choices=(SHARED, PER_CLIENT), help="default: both")
     parser.add_argument("--json", action="store_true")
     arguments = parser.parse_args()
     if shutil.which("etcd") is None:
         parser.error("etcd is missing: apt install etcd-server")
     version = subprocess.run(["etcd", "--version"], capture_output=True, text=True, check=True)
     print(version.stdout.splitlines()[0], file=sys.stderr)
-    with EtcdCluster() as etcd, TemporaryCluster(Start(no_stress=True)) as ours:
-        targets = {node: [a.host, a.port] for node, a in ours.addresses.items()}
-        own = [sys.executable, "-m", "kvtop.workload.clerk.stress_worker"]
-        other = [sys.executable, "-m", "benchmarks.store_etcd"]
-        systems = (
-            System("kvtop", own, {"targets": targets, "parent": os.getpid()}),
-            System("etcd", other, {"target": etcd.leader}),
-        )
+    with EtcdCluster() as etcd, TemporaryCluster(Start(no_stress=True)) as store:
+        targets = {node: [address.host, address.port] for node, address in store.addresses.items()}
+        systems = [
+            System(
+                "kvtop",
+                [sys.executable, "-m", "kvtop.workload.clerk.stress_worker"],
+                {"targets": targets, "parent": os.getpid()},
+                arguments.processes,
+            ),
+            System(
+                "etcd",
+                [sys.executable, "-m", "benchmarks.store_etcd"],
+                {"target": etcd.leader},
+                arguments.processes,
+            ),
+        ]
         summaries = []
-        for line in LOADS:
-            runs = alternate(
-                systems, line, arguments.seconds, arguments.rounds, arguments.processes
-            )
-            summaries.append(summary(line, runs))
-            print(f"{line.operation}s, {line.clients} clients: done", file=sys.stderr)
+        for scenario in SCENARIOS:
+            if arguments.connections in (None, scenario.connections):
+                runs = alternate(systems, scenario, arguments.seconds, arguments.rounds)
+                summaries.append(summarize(scenario, runs))
+                print(f"{scenario}: done", file=sys.stderr)
     print(json.dumps(summaries) if arguments.json else "\n".join(table(summaries)))
     return 0
 

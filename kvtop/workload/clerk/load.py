@@ -181,6 +181,12 @@ class Load:
         return due
 
 
+def split_evenly(clients: int, max_processes: int) -> list[int]:
+    """Return how many clients each process gets. No process is left without one."""
+    processes = min(clients, max_processes)
+    return [len(range(first, clients, processes)) for first in range(processes)]
+
+
 def _row(clerk: Any, due: float, started: float, ended: float, write: bool) -> Row:
     """Make the record of a slow operation: the fields of ``ClientRequest``."""
     sent, problem = due, ""

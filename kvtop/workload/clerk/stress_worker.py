@@ -1,9 +1,15 @@
-"""Runs a fixed number of operations on a cluster, in several processes, and adds up their results.
+"""Runs a fixed number of operations against a cluster, spread over several worker processes.
 
-`run_load` starts the processes: ``python -m kvtop.workload.clerk.stress_worker JSON`` where JSON
-has ``parent``, ``targets`` ({id: [host, port]}) and ``mix`` (the fields of ``load.Mix``). Each
-prints "ready", waits for a line, works, and prints ``{"began", "ended", "cpu", "reads", "writes",
-"errors", "latency"}`` in seconds.
+`run_load` starts each worker as ``python -m kvtop.workload.clerk.stress_worker TASK``. TASK is a
+JSON object:
+
+    parent                  the PID that the worker must not outlive
+    targets                 {node ID: [host, port]}
+    mix                     the fields of `load.Mix`
+    connection_per_client   optional; by default a worker's clients share one connection
+
+A worker connects, prints "ready" and waits for a line on standard input, so that all workers start
+together. At the end it prints its result as one JSON object (see `run_on_cue`).
 """
 
 from __future__ import annotations
@@ -21,36 +27,37 @@ from typing import Any
 import uvloop
 
 from kvtop.workload.clerk.clerk import Clerk, ClerkError, Cluster
-from kvtop.workload.clerk.load import Load, Mix
+from kvtop.workload.clerk.load import Load, Mix, split_evenly
 from kvtop.workload.histogram import Histogram
 from kvtop.workload.process import die_with_parent, module_command
 from kvtop.workload.rpc.peers import NodeAddress
 
-_QUANTILES = (("p50", 0.5), ("p90", 0.9), ("p99", 0.99), ("p99.9", 0.999), ("p99.99", 0.9999))
+_QUANTILES = {"p50": 0.5, "p90": 0.9, "p99": 0.99, "p99.9": 0.999, "p99.99": 0.9999}
+_CONNECT_DEADLINE_SECONDS = 10.0
+_OPERATION_DEADLINE_SECONDS = 5.0
 
 
 class StressFailed(Exception):
-    """The load did not finish; the text says why."""
+    """A worker process exited before it had finished."""
 
 
 def run_load(addresses: Mapping[int, NodeAddress], mix: Mix) -> dict[str, Any]:
-    """Run the load, and return its figures. Raises StressFailed.
+    """Run the load with one worker per CPU and return the combined results. Raises StressFailed.
 
-    ``seconds`` is from the first worker's start to the last one's end.
+    The result's ``seconds`` runs from the start of the first worker to the end of the last.
     """
-    count = min(mix.clients, os.cpu_count() or 1)
     workers = [
-        _start_worker(addresses, replace(mix, clients=(mix.clients + count - 1 - number) // count))
-        for number in range(count)
+        _start_worker(addresses, replace(mix, clients=clients))
+        for clients in split_evenly(mix.clients, os.cpu_count() or 1)
     ]
     try:
         for worker in workers:
-            _read_line(worker)
+            _read_line(worker)  # "ready"
         for worker in workers:
             assert worker.stdin is not None
             worker.stdin.write(b"go\n")
             worker.stdin.flush()
-        return _sum([json.loads(_read_line(worker)) for worker in workers])
+        return _combine([json.loads(_read_line(worker)) for worker in workers])
     finally:
         for worker in workers:
             worker.kill()
@@ -64,7 +71,7 @@ def _start_worker(addresses: Mapping[int, NodeAddress], mix: Mix) -> subprocess.
         [*module_command("kvtop.workload.clerk.stress_worker"), json.dumps(task)],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
-        process_group=0,  # Ctrl-C is not for them: they die with this process
+        process_group=0,  # Keeps Ctrl-C away from the workers. They die with this process.
     )
 
 
@@ -72,47 +79,58 @@ def _read_line(worker: subprocess.Popen[bytes]) -> bytes:
     assert worker.stdout is not None
     line = worker.stdout.readline()
     if not line:
-        raise StressFailed(f"a process of clients ended early with code {worker.wait()}")
+        raise StressFailed(f"a client process exited early with code {worker.wait()}")
     return line
 
 
-def _sum(parts: Sequence[dict[str, Any]]) -> dict[str, Any]:
+def _combine(results: Sequence[dict[str, Any]]) -> dict[str, Any]:
     latency = Histogram()
-    for part in parts:
-        latency.merge(Histogram.from_json(part["latency"]))
-    seconds = max(part["ended"] for part in parts) - min(part["began"] for part in parts)
+    for result in results:
+        latency.merge(Histogram.from_json(result["latency"]))
+    began = min(result["began"] for result in results)
+    seconds = max(result["ended"] for result in results) - began
     return {
         "operations": latency.count,
-        **{name: sum(part[name] for part in parts) for name in ("reads", "writes", "errors")},
+        **{name: sum(result[name] for result in results) for name in ("reads", "writes", "errors")},
         "seconds": seconds,
         "operations_per_second": latency.count / seconds,
-        "latency_seconds": {name: latency.quantile(share) for name, share in _QUANTILES},
+        "latency_seconds": {name: latency.quantile(share) for name, share in _QUANTILES.items()},
         "latency_max_seconds": latency.maximum,
     }
 
 
 async def _run(task: dict[str, Any]) -> None:
-    targets = {int(node): NodeAddress(*address) for node, address in task["targets"].items()}
-    cluster = Cluster(targets)
-    printed: list[str] = []
+    addresses = {int(node): NodeAddress(*address) for node, address in task["targets"].items()}
+    mix = Mix(**task["mix"])
+    connection_count = mix.clients if task.get("connection_per_client") else 1
+    clusters = [Cluster(addresses) for _ in range(connection_count)]
+    for cluster in clusters:
+        # Find the leader and connect to it before the clock starts.
+        await Clerk(cluster, deadline=_CONNECT_DEADLINE_SECONDS).get(b"")
+    has_printed_error = False
+
+    def connect(client: int) -> Clerk:
+        return Clerk(clusters[client % connection_count], deadline=_OPERATION_DEADLINE_SECONDS)
 
     def print_first_error(error: ClerkError) -> None:
-        if not printed:
-            printed.append(str(error))
+        nonlocal has_printed_error
+        if not has_printed_error:
+            has_printed_error = True
             print(f"kvtop: {error}", file=sys.stderr)
 
-    mix = Mix(**task["mix"])
-    load = Load(mix, lambda number: Clerk(cluster, deadline=5.0), print_first_error)
-    await Clerk(cluster, deadline=10.0).get(b"")  # finds the leader before the clock runs
-    await run_on_cue(load)
-    await cluster.close()
+    await run_on_cue(Load(mix, connect, print_first_error))
+    for cluster in clusters:
+        await cluster.close()
 
 
 async def run_on_cue(load: Load) -> None:
-    """The protocol in the module's docstring, from "ready" on."""
+    """Print "ready", wait for a line on standard input, run the load and print its result.
+
+    ``began`` and ``ended`` are CLOCK_MONOTONIC times, and ``cpu`` is the worker's CPU seconds.
+    """
     print("ready", flush=True)
     await asyncio.get_running_loop().run_in_executor(None, sys.stdin.readline)
-    began, cpu = time.monotonic(), time.process_time()
+    began, cpu_before = time.monotonic(), time.process_time()
     await load.run()
     ended = time.monotonic()
     counts = load.take_counts()
@@ -122,13 +140,14 @@ async def run_on_cue(load: Load) -> None:
         "reads": counts.reads,
         "writes": counts.writes,
         "errors": counts.errors,
-        "cpu": time.process_time() - cpu,
+        "cpu": time.process_time() - cpu_before,
         "latency": counts.latency.to_json(),
     }
     print(json.dumps(result), flush=True)
 
 
 def main() -> int:
+    """Run one worker process and return its exit code."""
     task = json.loads(sys.argv[1])
     die_with_parent(task["parent"])
     try:
