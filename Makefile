@@ -1,5 +1,5 @@
 # make run    create the environment and start kvtop     (make run ARGS="--clients 16")
-# make install    install the command kvtop, for sudo too (make uninstall removes it)
+# make install    install the commands, for sudo too (PREFIX=DIR: elsewhere; make uninstall)
 # make test   create the environment and pass the tests (make test-all: each of them)
 # make explore, make sim, make torture    look for what no test has met yet: minutes, by chance
 # make distros    follow the README on fresh Debians, with their Pythons and perfs (root, debootstrap)

@@ -1,12 +1,16 @@
 #!/bin/sh
-# Installs one command, kvtop, with its man page and shell completions: into /usr/local, where sudo
-# finds it too, or into ~/.local where there is no root. With "remove" it takes them away again.
+# Installs kvtop, its man page and shell completions, and the commands of the Raft store. They go to
+# $PREFIX if it is set, else to /usr/local, where sudo finds them too, or without root to ~/.local.
+# With the argument "remove", uninstalls them.
 set -eu
 cd "$(dirname "$0")/.."
 umask 022
 
+store_commands="raft_server kv_stress_test simple_stress_test"
 prefix=/usr/local
-if [ "$(id -u)" != 0 ]; then
+if [ -n "${PREFIX:-}" ]; then
+    prefix=$(realpath -m "$PREFIX")
+elif [ "$(id -u)" != 0 ]; then
     # The password is asked for on the terminal; on stderr stands only who may not use sudo.
     if command -v sudo >/dev/null && sudo -v -p "Password of %p, for /usr/local: " 2>/dev/null; then
         exec sudo -H PYTHON="${PYTHON:-}" "$0" "$@"
@@ -21,6 +25,9 @@ fish=$share/fish/vendor_completions.d/kvtop.fish
 
 if [ "${1:-}" = remove ]; then
     [ "$(readlink /usr/bin/kvtop)" != "$home/bin/kvtop" ] || rm /usr/bin/kvtop
+    for name in $store_commands; do
+        [ "$(readlink "$bin/$name")" != "$home/bin/$name" ] || rm "$bin/$name"
+    done
     rm -rf "$home" "$bin/kvtop" "$man" "$bash" "$zsh" "$fish"
     echo "Removed kvtop from $prefix."
     exit
@@ -35,7 +42,16 @@ fi
 "$home/bin/python" -I -m pip install --disable-pip-version-check .
 mkdir -p "$bin" "${man%/*}" "${bash%/*}" "${zsh%/*}" "${fish%/*}"
 ln -sf "$home/bin/kvtop" "$bin/kvtop"
-if [ "$(id -u)" = 0 ] && command -v sudo >/dev/null && ! sudo -n sh -c "command -v kvtop" >/dev/null; then
+for name in $store_commands; do
+    # The C++ project that the store is modelled on has programs with the same names.
+    if [ -e "$bin/$name" ] && [ "$(readlink "$bin/$name")" != "$home/bin/$name" ]; then
+        echo "Warning: $bin/$name is another program, and was kept. Ours is $home/bin/$name." >&2
+    else
+        ln -sf "$home/bin/$name" "$bin/$name"
+    fi
+done
+if [ -z "${PREFIX:-}" ] && [ "$(id -u)" = 0 ] && command -v sudo >/dev/null &&
+    ! sudo -n sh -c "command -v kvtop" >/dev/null; then
     # On Debian sid and others sudo looks only where packages install.
     ln -sf "$home/bin/kvtop" /usr/bin/kvtop
 fi
@@ -44,8 +60,9 @@ fi
 "$bin/kvtop" completion zsh >"$zsh"
 "$bin/kvtop" completion fish >"$fish"
 echo
-echo "kvtop is installed in $bin. To remove it: make uninstall"
-case "$(id -u):$PATH:" in
-0:* | *":$bin:"*) ;;
+echo "Installed in $bin: kvtop $store_commands"
+echo "To remove them: make uninstall${PREFIX:+ PREFIX='$prefix'}"
+case "$bin:$PATH:" in
+/usr/local/bin:* | *":$bin:"*) ;;
 *) echo "Your shell does not look there yet. Type: export PATH=\"$bin:\$PATH\"" ;;
 esac

@@ -260,6 +260,10 @@ def add_options(
                     "attach", nargs="*", action=JoinWithCommas, metavar="PID", help="same as -p PID"
                 )
             option.add_to(group)
+            if option.name == "call_graph":
+                group.add_argument(
+                    "-g", action="store_true", help="record call graphs, as in perf (always on)"
+                )
 
 
 def load(flags: Namespace, environ: Mapping[str, str] = os.environ) -> Config:

@@ -13,7 +13,7 @@ from typing import NoReturn
 
 import pytest
 
-from kvtop.cli.main import COMMANDS, main
+from kvtop.cli.main import COMMANDS, build_parser, main
 from tests.collectors.helpers import KVTOP, kvtop
 
 
@@ -202,3 +202,9 @@ def test_serve_without_its_extra_says_how_to_install_it(
     monkeypatch.setitem(sys.modules, "textual_serve.server", None)
     assert main(["serve"]) == 2
     assert "pip install '.[serve]'" in capsys.readouterr().err
+
+
+def test_the_options_of_perf_record_are_accepted() -> None:
+    arguments = build_parser().parse_args(["-F", "99", "-g", "-p", "4211"])
+
+    assert (arguments.frequency, arguments.attach) == ("99", "4211")

@@ -45,6 +45,7 @@ async def serve() -> AsyncIterator[Serve]:
     async def start(*words: str) -> asyncio.subprocess.Process:
         process = await asyncio.create_subprocess_exec(
             *(sys.executable, "-m", "kvtop", "server", "--config", *words),
+            stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.PIPE,
             process_group=0,
         )
@@ -266,10 +267,66 @@ async def test_stress_counts_every_operation(node: Node) -> None:
 
 
 @pytest.mark.e2e
-async def test_stress_without_a_target_brings_its_own_cluster() -> None:
-    code, out, _ = await _run("stress", "--threads", "2", "--operations", "50", "--json")
+def test_stress_starts_a_temporary_cluster_if_no_server_is_running(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    # Tests that run in parallel may have servers.
+    monkeypatch.setattr("kvtop.cli.store.stress.running_configs", list)
+
+    assert main(["stress", "--threads", "2", "--operations", "50", "--json"]) == 0
+
+    output = capsys.readouterr()
+    assert "temporary cluster" in output.err
+    assert json.loads(output.out)["operations"] == 100
+
+
+async def _serve_one_node(serve: Serve, path: Path) -> asyncio.subprocess.Process:
+    """Write a config file for one node, start its server and wait until it accepts writes."""
+    (port,) = free_ports(1)
+    await asyncio.to_thread(path.write_text, f"node0ip=127.0.0.1\nnode0port={port}\n")
+    server = await serve(str(path), "--dir", f"{path}.data")
+    assert (await _run("kv", "--deadline", "30", "--config", str(path), "put", "a", "1"))[0] == 0
+    return server
+
+
+@pytest.mark.e2e
+async def test_stress_loads_the_running_server_and_says_so(
+    serve: Serve, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config = tmp_path / "test.conf"
+    await _serve_one_node(serve, config)
+    monkeypatch.chdir(tmp_path)
+
+    code, _, errors = await _run("stress", "--threads", "1", "--operations", "5", "--mix", "0:1")
+
     assert code == 0
-    assert json.loads(out)["operations"] == 100
+    assert f"Using the running cluster of {config}" in errors
+    assert "key0" in (await _run("kv", "--config", str(config), "scan"))[1]
+
+
+@pytest.mark.e2e
+async def test_stress_does_not_choose_between_two_running_servers(
+    serve: Serve, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await _serve_one_node(serve, tmp_path / "first.conf")
+    await _serve_one_node(serve, tmp_path / "second.conf")
+    monkeypatch.chdir(tmp_path)
+
+    code, _, errors = await _run("stress")
+
+    assert code == 2
+    assert "choose one with --config" in errors
+
+
+@pytest.mark.e2e
+async def test_server_prints_a_perf_command_for_its_nodes(serve: Serve, tmp_path: Path) -> None:
+    server = await _serve_one_node(serve, tmp_path / "test.conf")
+    [node] = psutil.Process(server.pid).children()
+
+    server.terminate()
+    output, _ = await server.communicate()
+
+    assert f"perf record -F 99 -g -p {node.pid} -- sleep 30" in output.decode()
 
 
 def test_simple_stress_waits_for_all_workers(capsys: pytest.CaptureFixture[str]) -> None:

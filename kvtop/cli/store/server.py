@@ -14,6 +14,7 @@ from pathlib import Path
 from types import FrameType
 
 from kvtop.cli.store.endpoints import fail, read_config
+from kvtop.cli.store.running_servers import CONFIG_OPTION, NODE_MODULE
 from kvtop.config.settings import UsageError, prepare_store_directory
 from kvtop.config.values import integer
 from kvtop.workload.clerk.clerk import ClerkError, discover
@@ -91,6 +92,8 @@ def run(arguments: argparse.Namespace) -> int:
     except OSError as error:
         raise UsageError(str(error)) from None
     commands = {node: node_command(config, node, directory, arguments.resp_port) for node in chosen}
+    for command in commands.values():
+        command += [CONFIG_OPTION, str(arguments.config.resolve())]
     if arguments.force_new_cluster:
         commands[arguments.node].append("--force-new-cluster")
     if arguments.skip_entry:
@@ -114,7 +117,7 @@ def run(arguments: argparse.Namespace) -> int:
 def node_command(config: ClusterConfig, node: int, directory: Path, resp_base: int) -> list[str]:
     own = config.nodes[node]
     book = _listed(config.addresses)
-    command = [*module_command("kvtop.workload.node.main"), "--id", str(node), "--peers", book]
+    command = [*module_command(NODE_MODULE), "--id", str(node), "--peers", book]
     command += ["--dir", str(directory / f"node{node}"), "--cluster", str(_cluster_id(book))]
     command += ["--status-port", str(own.status_port), "--parent", str(os.getpid())]
     resp = {n: c.resp_port or (resp_base + n if resp_base else 0) for n, c in config.nodes.items()}
@@ -152,6 +155,18 @@ def _listed(book: Mapping[int, NodeAddress]) -> str:
     return ",".join(f"{node}={address}" for node, address in sorted(book.items()))
 
 
+def _print_profiling_hint(pids: Mapping[int, int]) -> None:
+    """Print the nodes' PIDs: ``perf record -p`` of this process would get no samples."""
+    nodes = ", ".join(f"node{node} (PID {pid})" for node, pid in pids.items())
+    print(
+        f"Started {nodes}.\n"
+        f"This process (PID {os.getpid()}) only waits for them. To profile them, run one of:\n"
+        f"  perf record -F 99 -g -p {','.join(map(str, pids.values()))} -- sleep 30\n"
+        f"  kvtop -p {os.getpid()}",
+        flush=True,
+    )
+
+
 def _run_nodes(commands: dict[int, list[str]]) -> int:
     """Run nodes until a signal comes or none is left; returns the exit code."""
     received: list[int] = []
@@ -168,6 +183,7 @@ def _run_nodes(commands: dict[int, list[str]]) -> int:
         for node, command in commands.items()
     }
     try:
+        _print_profiling_hint({node: child.pid for node, child in running.items()})
         while running and not received:
             time.sleep(0.1)
             for node in [node for node, child in running.items() if child.poll() is not None]:

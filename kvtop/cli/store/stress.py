@@ -5,13 +5,18 @@ from __future__ import annotations
 import argparse
 import contextlib
 import json
+import sys
 from typing import Any
 
-from kvtop.cli.store.endpoints import add_target_arguments, fail, find_cluster
+from kvtop.cli.store.endpoints import add_target_arguments, fail, find_cluster, read_config
+from kvtop.cli.store.running_servers import running_configs
+from kvtop.config.settings import UsageError
 from kvtop.config.values import integer, mix
+from kvtop.util.sanitize import safe_text
 from kvtop.workload.clerk.clerk import ClerkError
 from kvtop.workload.clerk.load import Mix
 from kvtop.workload.clerk.stress_worker import StressFailed, run_load
+from kvtop.workload.rpc.peers import NodeAddress
 from kvtop.workload.supervisor.protocol import Start
 from kvtop.workload.supervisor.temporary_cluster import ClusterError, TemporaryCluster
 
@@ -19,10 +24,12 @@ from kvtop.workload.supervisor.temporary_cluster import ClusterError, TemporaryC
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.description = (
         "Run a fixed number of reads and writes and print throughput and latencies.\n"
-        "Without a target, three nodes are started for it on this machine."
+        "Without a target, use the cluster that kvtop server is running for this user.\n"
+        "If there is none, start a temporary cluster of three nodes."
     )
     add_target_arguments(parser)
     add = parser.add_argument
+    add("--temporary", action="store_true", help="start a temporary cluster even if one is running")
     count = integer(1, 1_000_000_000)
     add("--threads", type=integer(1, 1024), default=8, metavar="N", help="concurrent clients (8)")
     add(
@@ -82,7 +89,7 @@ def run(arguments: argparse.Namespace) -> int:
     )
     result = {"threads": arguments.threads, "pipeline": arguments.pipeline}
     try:
-        addresses = find_cluster(arguments)
+        addresses = _choose_cluster(arguments)
         with contextlib.ExitStack() as stack:
             if addresses is None:
                 start = Start(no_stress=True)
@@ -92,6 +99,30 @@ def run(arguments: argparse.Namespace) -> int:
         return fail(error)
     print(json.dumps(result) if arguments.json else _as_text(result))
     return 1 if result["errors"] else 0
+
+
+def _choose_cluster(arguments: argparse.Namespace) -> dict[int, NodeAddress] | None:
+    """Say which cluster gets the load, and return its nodes, or None for a temporary cluster."""
+    if arguments.temporary:
+        if arguments.config or arguments.target:
+            raise UsageError("--temporary starts its own cluster: leave out --config and --target.")
+        print("Using a temporary cluster.", file=sys.stderr)
+        return None
+    addresses = find_cluster(arguments)
+    cluster = "the cluster"
+    if addresses is None:
+        configs = running_configs()
+        if not configs:
+            print("Using a temporary cluster, because no raft_server is running.", file=sys.stderr)
+            return None
+        if len(configs) > 1:
+            paths = ", ".join(map(str, configs))
+            raise UsageError(f"several clusters are running ({paths}): choose one with --config.")
+        addresses = read_config(configs[0]).addresses
+        cluster = f"the running cluster of {configs[0]}"
+    nodes = ", ".join(map(str, addresses.values()))
+    print(safe_text(f"Using {cluster} at {nodes}."), file=sys.stderr)
+    return addresses
 
 
 def _as_text(result: dict[str, Any]) -> str:

@@ -66,6 +66,7 @@ def build_parser() -> argparse.ArgumentParser:
     parser.add_argument("--segment-size", type=int, default=SEGMENT_SIZE, metavar="BYTES")
     parser.add_argument("--trace", action="store_true", help="tell what slows requests down")
     parser.add_argument("--parent", type=int, default=0, help="process to die with")
+    parser.add_argument("--server-config", help="unused here; kvtop stress looks for it in /proc")
     parser.add_argument("--control", action="store_true", help="read faults from standard input")
     return parser
 
