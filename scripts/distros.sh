@@ -63,7 +63,7 @@ try_out() { # try_out PYTHON; inside a system, with a checkout in /srv/kvtop
         runuser -u admin -- $own -m pytest -m "" tests/docs/test_execution.py
     fi
     echo "-- reasons and whole stacks"
-    $own -m pytest -m "" tests/e2e/test_systems.py tests/collectors/test_perf_errors.py
+    $own -m pytest -m "" tests/e2e/test_systems.py tests/collectors/perf/test_errors.py
 }
 
 failed=""

@@ -26,10 +26,10 @@ ALONE = {
     "collectors/off_cpu/test_collector.py",
     "collectors/off_cpu/test_wakers.py",
     "collectors/perf/test_known_split.py",
-    "collectors/tools/test_block_io.py",
-    "collectors/tools/test_locks.py",
-    "collectors/tools/test_run_queue.py",
-    "collectors/tools/test_syscalls.py",
+    "collectors/trace/test_block_io.py",
+    "collectors/trace/test_locks.py",
+    "collectors/trace/test_run_queue.py",
+    "collectors/trace/test_syscalls.py",
 }
 """Where e2e tests compare shares of time, or trace the whole machine."""
 

@@ -15,7 +15,7 @@ ALL_EXITED = "Every profiled process has exited."
 
 
 class StatusReporter:
-    """Emits CollectorStatus whenever it changes how the collector works."""
+    """Base class of collectors that emit a CollectorStatus whenever their health changes."""
 
     name: str
     _status: tuple[Health, str] | None = None
@@ -27,47 +27,47 @@ class StatusReporter:
 
 
 class GiveUpError(Exception):
-    """There is no use in recording again: one sentence with the reason."""
+    """Restarting the recording would not help. The message says why."""
 
 
 class RestartingCollector(StatusReporter):
-    """Records processes that may change meanwhile, again and again until it makes no sense."""
+    """Base class of collectors that restart their recording when it fails or the targets change."""
 
     def __init__(self, pids: Sequence[int]) -> None:
         self._pids = tuple(pids)
         self._changed = asyncio.Event()
 
     def retarget(self, pids: Sequence[int]) -> None:
-        """Follow these processes from now on; nothing is interrupted where none is new."""
+        """Record these processes from now on. Only a new process causes a restart."""
         if not set(pids) <= set(self._pids):
             self._changed.set()
         self._pids = tuple(pids)
 
     async def _until_changed(self) -> str:
-        """Return '', which is no reason to give up."""
+        """Wait until a restart is needed, and return "" as the reason: it is not a failure."""
         await self._changed.wait()
         return ""
 
-    def _is_final(self, reason: str) -> bool:
+    def _is_permanent(self, reason: str) -> bool:
+        """Return whether this failure would only happen again."""
         return reason in (perf_missing(), not_permitted(), kernel_profiling_denied())
 
     async def _keep_recording(
         self,
         record: Callable[[tuple[int, ...]], Awaitable[str]],
         emit: Emit,
-        without_targets: bool = False,
+        system_wide: bool = False,
     ) -> None:
-        """Record the processes that live, and again whenever ``record`` ends.
+        """Call ``record`` with the live targets, and call it again whenever it returns.
 
-        ``record`` is to return when `_until_changed` does, as the processes are others then, or
-        when it fails, with the reason. After several failures in a row, or one that will not
-        pass, this gives up.
+        ``record`` must return when `_until_changed` does, or with an error message when it fails.
+        This gives up after a permanent failure, or after several in a row.
         """
         failures = 0
         while failures < MAX_FAILURES_IN_A_ROW:
             self._changed.clear()
             alive = tuple(pid for pid in self._pids if process_exists(pid))
-            if not alive and not without_targets:
+            if not alive and not system_wide:
                 self._report(emit, Health.UNAVAILABLE, ALL_EXITED)
                 await self._changed.wait()
                 continue
@@ -79,5 +79,5 @@ class RestartingCollector(StatusReporter):
             if self._changed.is_set() or not all(map(process_exists, alive)):
                 failures = 0
                 continue
-            failures = MAX_FAILURES_IN_A_ROW if self._is_final(reason) else failures + 1
+            failures = MAX_FAILURES_IN_A_ROW if self._is_permanent(reason) else failures + 1
             self._report(emit, Health.UNAVAILABLE, reason)

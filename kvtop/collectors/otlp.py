@@ -1,7 +1,7 @@
-"""Receives OpenTelemetry spans of services (OTLP over HTTP, POST /v1/traces).
+"""Receives OpenTelemetry spans over OTLP/HTTP and reports the slowest requests.
 
-https://opentelemetry.io/docs/specs/otlp/#otlphttp. Spans are attributed to the process at the
-other end of the connection, whatever service they name.
+See https://opentelemetry.io/docs/specs/otlp/#otlphttp. Spans are attributed to the process at the
+other end of the connection, regardless of the service that they name.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ from kvtop.util.http_stream import ServerStream, encode_response
 from kvtop.util.sanitize import safe_text
 
 THREAD_KEY = "thread.native_id"
-"""The standard ``thread.id`` is another one."""
+"""The attribute with the kernel's thread ID. The standard ``thread.id`` is a runtime's own."""
 _HOST = "127.0.0.1"
 MAX_CONNECTIONS = 64
 """Beyond this the oldest is closed, so idle clients cannot lock exporters out."""
@@ -47,44 +47,55 @@ _REQUEST_SECONDS = 10.0
 _MAX_ATTRIBUTES = 256
 """Attributes of a span that are searched. The SDKs send at most 128 by default."""
 _MAX_WAITING_SPANS = 20_000
-_MAX_REQUESTS, _MAX_STEPS, _MAX_DEPTH = 10, 100, 50
-_MAX_KEPT, _MAX_NAMES = 200, 1000
+_MAX_REQUESTS = 10
+"""The slowest requests that are reported per process and interval."""
+_REPORT_INTERVAL = 2.0
+_MAX_STEPS = 100
+_MAX_DEPTH = 50
+_MAX_DURATIONS_PER_NAME = 200
+_MAX_NAMES = 1000
+_MAX_NAME_LENGTH = 200
 _REMOTE_PARENT = 0x300
-_ENTRIES = trace_pb2.Span.SPAN_KIND_SERVER, trace_pb2.Span.SPAN_KIND_CONSUMER
+"""SPAN_FLAGS_CONTEXT_HAS_IS_REMOTE_MASK | SPAN_FLAGS_CONTEXT_IS_REMOTE_MASK"""
+_ENTRY_KINDS = trace_pb2.Span.SPAN_KIND_SERVER, trace_pb2.Span.SPAN_KIND_CONSUMER
 
 
 class SpanListener(StatusReporter):
+    """An OTLP server on loopback that emits a RequestTrace per target every two seconds."""
+
     name = "otlp"
 
     def __init__(self, port: int, targets: Sequence[Target] = ()) -> None:
         self.port = port
         self._spans: dict[int, SpanTrees] = {}
         self._slowest: dict[int, list[TimedRequest]] = {}
-        self._slots = asyncio.Semaphore(_MAX_BODIES_IN_MEMORY)
+        self._body_slots = asyncio.Semaphore(_MAX_BODIES_IN_MEMORY)
         self._deadlines: dict[asyncio.StreamWriter, asyncio.Timeout] = {}
         """The open connections, oldest first."""
         self._throttle = CpuThrottle()
-        self._warned_of_stranger = False
+        self._warned_of_unknown_sender = False
         self.retarget(targets)
 
     def retarget(self, targets: Sequence[Target]) -> None:
+        """Accept spans from these processes from now on."""
         self._labels = {target.pid: target.label for target in targets}
         self._spans = {pid: self._spans.get(pid) or SpanTrees() for pid in self._labels}
 
     async def run(self, emit: Emit) -> None:
+        """Serve until cancelled."""
         try:
             server = await asyncio.start_server(partial(self._serve, emit), _HOST, self.port)
         except OSError as error:
-            reason = f"Port {self.port} is not free ({error.strerror}): choose another for --otlp."
+            reason = f"Cannot listen on port {self.port} ({error.strerror}): change --otlp."
             self._report(emit, Health.UNAVAILABLE, reason)
             emit(LogLine(time.monotonic(), self.name, "error", reason))
             return
         self.port = server.sockets[0].getsockname()[1]
-        text = f"OpenTelemetry spans are taken at http://{_HOST}:{self.port} from any local user"
+        text = f"Accepting OpenTelemetry spans at http://{_HOST}:{self.port} from any local user"
         emit(LogLine(time.monotonic(), self.name, "info", text))
         try:
             while True:
-                await asyncio.sleep(2.0)
+                await asyncio.sleep(_REPORT_INTERVAL)
                 self.emit_slowest(emit)
         finally:
             server.close()
@@ -122,31 +133,32 @@ class SpanListener(StatusReporter):
             pid = _find_sender(port, self.port, self._labels)
         if pid is None:
             await stream.discard_body(MAX_BODY_BYTES)
-            self._warn_of_stranger(emit)
+            self._warn_of_unknown_sender(emit)
             return
-        async with self._slots:
+        async with self._body_slots:
             body = await stream.read_body(MAX_BODY_BYTES)
             await self._throttle.pause()
             with self._throttle:
-                self._take(pid, parse_spans(body, has_gzip_body(request)), emit)
+                self._add_spans(pid, parse_spans(body, has_gzip_body(request)), emit)
 
-    def _warn_of_stranger(self, emit: Emit) -> None:
-        if not self._warned_of_stranger:
-            self._warned_of_stranger = True
-            text = "Spans of a process that is not profiled are left out: see --attach."
+    def _warn_of_unknown_sender(self, emit: Emit) -> None:
+        if not self._warned_of_unknown_sender:
+            self._warned_of_unknown_sender = True
+            text = "Ignoring spans from a process that is not being profiled: see --attach."
             emit(LogLine(time.monotonic(), self.name, "warning", text))
 
-    def _take(self, pid: int, spans: Iterator[trace_pb2.Span], emit: Emit) -> None:
+    def _add_spans(self, pid: int, spans: Iterator[trace_pb2.Span], emit: Emit) -> None:
         trees = self._spans.get(pid)
         if trees is None:
             return  # the process exited while its body was being read
         # A list first: a malformed span must not leave the trees half updated.
-        parsed = [TraceSpan.of(span) for span in islice(spans, _MAX_WAITING_SPANS)]
+        parsed = [TraceSpan.from_proto(span) for span in islice(spans, _MAX_WAITING_SPANS)]
         requests = self._slowest.get(pid, []) + trees.add(parsed)
         self._slowest[pid] = nlargest(_MAX_REQUESTS, requests, key=lambda r: r.ended - r.began)
         self._report(emit, Health.OK)
 
     def emit_slowest(self, emit: Emit) -> None:
+        """Emit each target's slowest requests since the last call."""
         slowest, self._slowest = self._slowest, {}
         for pid, requests in slowest.items():
             if requests and pid in self._labels:
@@ -170,22 +182,26 @@ def _find_sender(port: int, server_port: int, pids: Iterable[int]) -> int | None
 
 @dataclass(frozen=True, slots=True)
 class TraceSpan:
+    """The parts of a span that kvtop uses. Times are seconds on CLOCK_MONOTONIC."""
+
     name: str
     began: float
     ended: float
     thread: int
     id: bytes
     parent: bytes
-    """b'' for the span with which a request enters the process."""
+    """Empty for an entry span, with which a request enters the process."""
 
     @classmethod
-    def of(cls, span: trace_pb2.Span) -> TraceSpan:
-        entry = span.kind in _ENTRIES or span.flags & _REMOTE_PARENT == _REMOTE_PARENT
+    def from_proto(cls, span: trace_pb2.Span) -> TraceSpan:
+        """Convert and sanitize a span from an exporter."""
+        has_remote_parent = span.flags & _REMOTE_PARENT == _REMOTE_PARENT
+        entry = span.kind in _ENTRY_KINDS or has_remote_parent
         attributes = islice(span.attributes, _MAX_ATTRIBUTES)
         thread = next((a.value.int_value for a in attributes if a.key == THREAD_KEY), 0)
         offset = time.time() - time.monotonic()
         return cls(
-            safe_text(redact.text(span.name, 200), 200),
+            safe_text(redact.text(span.name, _MAX_NAME_LENGTH), _MAX_NAME_LENGTH),
             span.start_time_unix_nano / 1e9 - offset,
             span.end_time_unix_nano / 1e9 - offset,
             thread if 0 < thread < 1 << 31 else 0,
@@ -195,45 +211,50 @@ class TraceSpan:
 
 
 class SpanTrees:
-    """Spans of one process until the request is complete: its parts end, and come, before it."""
+    """Assembles one process's spans into requests.
+
+    Child spans end, and so arrive, before their parent. They are kept until the entry span does.
+    """
 
     def __init__(self) -> None:
         self._children: OrderedDict[bytes, list[TraceSpan]] = OrderedDict()
-        self._count = 0
-        self._seconds: defaultdict[str, deque[float]] = defaultdict(lambda: deque(maxlen=_MAX_KEPT))
+        self._pending_count = 0
+        self._durations: defaultdict[str, deque[float]] = defaultdict(
+            lambda: deque(maxlen=_MAX_DURATIONS_PER_NAME)
+        )
 
     def add(self, spans: Iterable[TraceSpan]) -> list[TimedRequest]:
-        """Return the requests that ended."""
+        """Add spans, and return the requests that they complete."""
         entries = []
         for span in spans:
             if span.parent:
                 self._children.setdefault(span.parent, []).append(span)
-                self._count += 1
+                self._pending_count += 1
             elif span.ended > span.began:
                 entries.append(span)
-        while self._count > _MAX_WAITING_SPANS:
-            self._count -= len(self._children.popitem(last=False)[1])
+        while self._pending_count > _MAX_WAITING_SPANS:
+            self._pending_count -= len(self._children.popitem(last=False)[1])
         for span in entries:
-            if len(self._seconds) > _MAX_NAMES:
-                self._seconds.clear()
-            self._seconds[span.name].append(span.ended - span.began)
+            if len(self._durations) > _MAX_NAMES:
+                self._durations.clear()
+            self._durations[span.name].append(span.ended - span.began)
         return [self._request(span) for span in entries]
 
     def usual(self, name: str) -> float:
-        """Median of the latest requests of this name, seconds."""
-        return median(self._seconds.get(name) or (0.0,))
+        """Return the median duration of the latest requests with this name, in seconds."""
+        return median(self._durations.get(name) or (0.0,))
 
     def _request(self, entry: TraceSpan) -> TimedRequest:
         steps = tuple(self._steps(entry, entry.began, entry.ended, _MAX_DEPTH))
         if len(steps) > _MAX_STEPS:
-            steps = _summed(steps)
+            steps = _merge_by_name(steps)
         return TimedRequest(entry.name, entry.began, entry.ended, steps)
 
     def _steps(self, span: TraceSpan, began: float, ended: float, depth: int) -> Iterator[Step]:
-        """Split a span into steps: its children, and its own time between them."""
+        """Split a span into steps: its children, and its self time between them."""
         covered_until = began
         children = self._children.pop(span.id, []) if depth else []
-        self._count -= len(children)
+        self._pending_count -= len(children)
         for child in sorted(children, key=lambda child: child.began):
             start, end = max(covered_until, child.began), min(child.ended, ended)
             if end > start:
@@ -245,10 +266,10 @@ class SpanTrees:
             yield Step(span.name, covered_until, ended, span.thread)
 
 
-def _summed(steps: Sequence[Step]) -> tuple[Step, ...]:
-    """Merge steps of one name, such as a thousand queries; the longest come first.
+def _merge_by_name(steps: Sequence[Step]) -> tuple[Step, ...]:
+    """Merge steps with the same name, such as a thousand queries, and put the longest first.
 
-    They are laid end to end: their times are not when they ran.
+    The merged steps are laid end to end, so only their durations are meaningful.
     """
     sums: defaultdict[tuple[str, int], float] = defaultdict(float)
     for step in steps:

@@ -19,7 +19,7 @@ _MAX_FILES = 5000
 
 
 class SourceCollector:
-    """Emits a SourceExcerpt for the frames that it is shown.
+    """Emits a SourceExcerpt for the frames that are passed to it.
 
     A file is read with the permissions of the process whose stack named it.
     """

@@ -1,4 +1,4 @@
-"""Reads a container's or service's limits on CPUs and memory: cgroups(7), versions 1 and 2."""
+"""Reads the CPU and memory limits of a process's cgroups, in versions 1 and 2 (cgroups(7))."""
 
 from __future__ import annotations
 
@@ -12,91 +12,101 @@ from typing import NamedTuple
 
 from kvtop.linux.procfs import proc_lines
 
+_MEMORY_FULL_SHARE = 0.9
+"""The kernel reclaims pages in batches, so a cgroup at its limit hovers slightly below it."""
+
 
 @dataclass(frozen=True, slots=True)
 class CpuLimit:
+    """The CPU quota of a cgroup, and how long it has been throttled."""
+
     cpus: float
-    """That the processes of a cgroup may use together."""
+    """The number of CPUs that the cgroup's processes may use together."""
     reached: float
-    """Seconds so far in which they had to wait, as they had used up their time."""
+    """Total seconds of the scheduling periods in which the quota ran out."""
 
 
 def most_limited_cpu_cgroup(pid: int) -> Path | None:
-    """The directory of the group over a process whose limit is the tightest."""
+    """Return the directory of the cgroup with the lowest CPU quota over a process, or None."""
     limits = {
-        folder: limit
-        for folder in _groups(pid, "cpu")
-        if (limit := read_cpu_limit(folder)) is not None
+        directory: limit
+        for directory in _cgroup_directories(pid, "cpu")
+        if (limit := read_cpu_limit(directory)) is not None
     }
-    return min(limits, key=lambda folder: limits[folder].cpus, default=None)
+    return min(limits, key=lambda directory: limits[directory].cpus, default=None)
 
 
-def _groups(pid: int, controller: str) -> Iterator[Path]:
-    """The directories of the groups that limit a process by a controller, such as "cpu"."""
+def _cgroup_directories(pid: int, controller: str) -> Iterator[Path]:
+    """Yield the directories of a process's cgroups and their ancestors for one controller."""
     paths = {}
     for line in map(os.fsdecode, proc_lines(f"{pid}/cgroup")):
         _, controllers, path = line.split(":", 2)  # as in 4:cpu,cpuacct:/system.slice
         paths.update(dict.fromkeys(controllers.split(","), path))
-    for tree in _trees(controller):
-        # In a container the tree may begin at its own group.
-        path = paths.get(tree.controller, "/").removeprefix(tree.root.rstrip("/")).strip("/")
+    for hierarchy in _hierarchies(controller):
+        # In a container, the hierarchy may be mounted at the container's own cgroup.
+        path = (
+            paths.get(hierarchy.controller, "/").removeprefix(hierarchy.root.rstrip("/")).strip("/")
+        )
         for group in (Path(path), *Path(path).parents):
-            yield Path(tree.mount_point) / group
+            yield Path(hierarchy.mount_point) / group
 
 
-class _Tree(NamedTuple):
-    """A hierarchy of cgroups; version 2 has one for all controllers, which is named ''."""
+class _Hierarchy(NamedTuple):
+    """A mounted cgroup hierarchy. In version 2, ``controller`` is empty: it has them all."""
 
     controller: str
     root: str
-    """The group at its top."""
+    """The cgroup that appears at the mount point."""
     mount_point: str
 
 
 @cache
-def _trees(controller: str) -> tuple[_Tree, ...]:
-    """Cached: mounts stay where they are, and the kernel takes milliseconds to list them."""
-    trees = []
+def _hierarchies(controller: str) -> tuple[_Hierarchy, ...]:
+    """Return the hierarchies of a controller. Cached, as listing mounts takes milliseconds."""
+    hierarchies = []
     # 36 25 0:31 / /sys/fs/cgroup rw,nosuid shared:9 - cgroup2 cgroup rw
     for line in map(os.fsdecode, proc_lines("self/mountinfo")):
         mount, _, source = line.partition(" - ")
         kind, _, options = source.split(" ", 2)
         if kind == "cgroup2" or (kind == "cgroup" and controller in options.split(",")):
             root, mount_point = mount.split(" ")[3:5]
-            trees.append(_Tree(controller if kind == "cgroup" else "", root, mount_point))
-    return tuple(trees)
+            hierarchies.append(
+                _Hierarchy(controller if kind == "cgroup" else "", root, mount_point)
+            )
+    return tuple(hierarchies)
 
 
-def read_cpu_limit(folder: Path) -> CpuLimit | None:
-    """Read the CPU limit of a group; None if it has none, has gone, or may not be read."""
+def read_cpu_limit(directory: Path) -> CpuLimit | None:
+    """Return a cgroup's CPU limit, or None if it has none, is gone, or is not readable."""
     with suppress(OSError, ValueError):
-        if (folder / "cpu.max").exists():
-            quota, period = (folder / "cpu.max").read_text().split()
+        if (directory / "cpu.max").exists():
+            quota, period = (directory / "cpu.max").read_text().split()
         else:
-            quota = (folder / "cpu.cfs_quota_us").read_text()
-            period = (folder / "cpu.cfs_period_us").read_text()
+            quota = (directory / "cpu.cfs_quota_us").read_text()
+            period = (directory / "cpu.cfs_period_us").read_text()
         if quota == "max" or int(quota) < 0:
             return None
-        counts = dict(line.split() for line in (folder / "cpu.stat").read_text().splitlines())
+        counts = dict(line.split() for line in (directory / "cpu.stat").read_text().splitlines())
         reached = int(counts["nr_throttled"]) * int(period) / 1e6
         return CpuLimit(int(quota) / int(period), reached)
     return None
 
 
 def full_memory(pid: int) -> tuple[int, int | None]:
-    """The bytes that a process's group may have in memory, if these are in use; 0 otherwise.
+    """Return the memory limit in bytes and the refault count of a cgroup that is at its limit.
 
-    With them comes how often the group needed a page again that had been dropped: files that were
-    read once also fill the memory, but nobody misses them.
+    The result is ``(0, None)`` if no cgroup of the process is. A refault is a page that was evicted
+    and then needed again. It tells memory pressure from a page cache that is merely full of files
+    that were read once.
     """
-    for folder in _groups(pid, "memory"):
+    for directory in _cgroup_directories(pid, "memory"):
         for limit_file, usage_file, refaults in (
             ("memory.max", "memory.current", "workingset_refault"),
             ("memory.limit_in_bytes", "memory.usage_in_bytes", "total_workingset_refault"),
         ):
             with suppress(OSError, ValueError):
-                limit = int((folder / limit_file).read_text())
-                if int((folder / usage_file).read_text()) >= 0.9 * limit:
-                    counts = map(str.split, (folder / "memory.stat").read_text().splitlines())
+                limit = int((directory / limit_file).read_text())
+                if int((directory / usage_file).read_text()) >= _MEMORY_FULL_SHARE * limit:
+                    counts = map(str.split, (directory / "memory.stat").read_text().splitlines())
                     return limit, sum(int(n) for name, n in counts if name.startswith(refaults))
     return 0, None

@@ -81,10 +81,12 @@ class Request(NamedTuple):
     awaited_path: str = ""
 
     def encode(self) -> bytes:
+        """Serialize the request for the worker's socket."""
         return json.dumps(self).encode()
 
     @classmethod
     def decode(cls, message: bytes) -> Request:
+        """Parse a request that `encode` has serialized."""
         request = cls(*json.loads(message))
         credentials = Credentials(*request.credentials)
         return request._replace(operation=Operation(request.operation), credentials=credentials)

@@ -46,6 +46,8 @@ class UnsafePathError(PermissionError):
 
 
 class User(NamedTuple):
+    """The user and group that own a file."""
+
     uid: int
     gid: int
 

@@ -1,4 +1,8 @@
-"""Reads /proc (proc_pid_stat(5)) with the standard library: hosts of --ssh have nothing else."""
+"""Reads process information from /proc (proc(5)).
+
+Only the standard library is used, because ``--ssh`` hosts have nothing else installed. A process
+can exit at any moment, so most functions return an empty result instead of raising.
+"""
 
 from __future__ import annotations
 
@@ -12,8 +16,8 @@ from io import FileIO
 from pathlib import Path
 from typing import NamedTuple
 
-_TICK = 1 / os.sysconf("SC_CLK_TCK")
-_PAGE = os.sysconf("SC_PAGE_SIZE")
+_SECONDS_PER_TICK = 1 / os.sysconf("SC_CLK_TCK")
+_PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 _STATES = {
     "R": "running",
     "S": "sleeping",
@@ -25,17 +29,21 @@ _STATES = {
     "P": "parked",
     "I": "idle",
 }
-_CHUNK = 65536
+_READ_BYTES = 65536
 MAX_FILE_BYTES = 16 << 20
 """Enough for 200,000 ordinary mappings. With long paths, /proc/PID/maps can have gigabytes."""
 MAX_COMMAND_LINE_BYTES = 128 << 10
 """The kernel's limit for one argument. PR_SET_MM_MAP makes a command line as long as memory."""
 _NAMESPACE_PIDS = re.compile(r"^NSpid:.*\s(\d+)$", re.MULTILINE)
+_STAT_FIELDS_USED = 22
+"""The fields of /proc/PID/stat after the command name, up to and including rss."""
+EVERY_PID = 0
+"""Stands for all processes in a list of PIDs: perf is then started with -a instead of -p."""
 
 
 @dataclass(frozen=True, slots=True)
 class ProcStat:
-    """One reading of /proc/PID/stat; ``comm`` is raw, times are seconds."""
+    """One reading of /proc/PID/stat. Times are in seconds, and ``comm`` is not sanitized."""
 
     pid: int
     comm: str
@@ -44,25 +52,26 @@ class ProcStat:
     cpu: float
     threads: int
     started: float
-    """After boot (CLOCK_BOOTTIME), to a clock tick."""
+    """The start time on CLOCK_BOOTTIME, rounded down to a clock tick."""
     rss: int
-    """Bytes."""
+    """The resident set size in bytes."""
     user: float = 0.0
     system: float = 0.0
     children: float = 0.0
-    """CPU seconds of those that were reaped."""
+    """CPU seconds of the children that have been reaped."""
     disk_faults: int = 0
 
     @property
     def ended(self) -> bool:
-        """Whether it has exited and was not reaped yet."""
+        """Whether the process has exited but has not been reaped yet."""
         return self.state in ("zombie", "dead")
 
 
 def proc_bytes(name: str, max_bytes: int = MAX_FILE_BYTES) -> bytes:
-    """The start of a file of /proc, such as "123/maps"; b'' if it is gone or closed to this user.
+    """Read up to ``max_bytes`` of a /proc file such as "123/maps", or b"" if that fails.
 
-    Path.read_bytes() takes three times the CPU, and many of these are read each second.
+    This avoids Path.read_bytes(), which takes three times the CPU: kvtop reads many of these files
+    every second.
     """
     try:
         fd = os.open(f"/proc/{name}", os.O_RDONLY | os.O_CLOEXEC)
@@ -70,7 +79,7 @@ def proc_bytes(name: str, max_bytes: int = MAX_FILE_BYTES) -> bytes:
         return b""
     try:
         parts = []
-        while part := os.read(fd, min(_CHUNK, max_bytes)):
+        while part := os.read(fd, min(_READ_BYTES, max_bytes)):
             parts.append(part)
             max_bytes -= len(part)
         return b"".join(parts)
@@ -81,24 +90,27 @@ def proc_bytes(name: str, max_bytes: int = MAX_FILE_BYTES) -> bytes:
 
 
 def proc_text(name: str) -> str:
+    """Read a /proc file as text, or "" if that fails."""
     return proc_bytes(name).decode(errors="replace")
 
 
 def proc_lines(name: str) -> list[bytes]:
-    """Return the complete lines of a file of /proc.
+    """Return the complete lines of a /proc file.
 
-    Only a line feed ends one. `splitlines` also splits at characters that a path may contain.
+    Only a line feed ends a line. `splitlines` would also split at characters that paths may
+    contain.
     """
     return proc_bytes(name).split(b"\n")[:-1]
 
 
 def read_stat(pid: int) -> ProcStat | None:
-    # The name may hold anything, brackets and spaces too.
+    """Parse /proc/PID/stat (proc_pid_stat(5)), or return None if the process is gone."""
+    # The command name may contain anything, including parentheses and spaces.
     head, _, tail = proc_text(f"{pid}/stat").rpartition(")")
     fields = tail.split()
-    if len(fields) < 22:
+    if len(fields) < _STAT_FIELDS_USED:
         return None
-    user, system = int(fields[11]) * _TICK, int(fields[12]) * _TICK
+    user, system = int(fields[11]) * _SECONDS_PER_TICK, int(fields[12]) * _SECONDS_PER_TICK
     return ProcStat(
         pid,
         comm=head.partition("(")[2],
@@ -106,37 +118,37 @@ def read_stat(pid: int) -> ProcStat | None:
         parent=int(fields[1]),
         cpu=user + system,
         threads=int(fields[17]),
-        started=int(fields[19]) * _TICK,
-        rss=int(fields[21]) * _PAGE,
+        started=int(fields[19]) * _SECONDS_PER_TICK,
+        rss=int(fields[21]) * _PAGE_BYTES,
         user=user,
         system=system,
-        children=(int(fields[13]) + int(fields[14])) * _TICK,
+        children=(int(fields[13]) + int(fields[14])) * _SECONDS_PER_TICK,
         disk_faults=int(fields[9]),
     )
 
 
 def private_memory(pid: int) -> int:
-    """Bytes that the process shares with no other one, and that are in no file."""
+    """Return the resident bytes that are neither shared with other processes nor file-backed."""
     fields = proc_bytes(f"{pid}/statm").split()
-    return (int(fields[1]) - int(fields[2])) * _PAGE if fields else 0
+    return (int(fields[1]) - int(fields[2])) * _PAGE_BYTES if fields else 0
 
 
 def cpu_seconds_with_children(pid: int, user_only: bool) -> float:
-    """Return the CPU seconds of a process and its ended children; 0 if it has exited."""
+    """Return the CPU seconds of a process and its reaped children, or 0 if it is gone."""
     fields = proc_bytes(f"{pid}/stat").rpartition(b")")[2].split()
     # utime, stime, cutime, cstime
-    return sum(map(int, fields[11:15:2] if user_only else fields[11:15])) * _TICK
+    return sum(map(int, fields[11:15:2] if user_only else fields[11:15])) * _SECONDS_PER_TICK
 
 
 def proc_link(name: str) -> str:
-    """Return where a link of /proc, such as "123/fd/4", leads; '' as in `proc_bytes`."""
+    """Return the target of a /proc symlink such as "123/fd/4", or "" if that fails."""
     with suppress(OSError):
         return os.readlink(f"/proc/{name}")  # noqa: PTH115 (Path takes several times the CPU)
     return ""
 
 
 class Mapping(NamedTuple):
-    """A part of a process's memory; ``file`` may also be a name in brackets, as of [vdso]."""
+    """One line of /proc/PID/maps. ``file`` may also be a pseudo-path such as [vdso]."""
 
     start: int
     end: int
@@ -146,13 +158,16 @@ class Mapping(NamedTuple):
     file: str
 
     def address_of(self, linked_at: int) -> int:
-        """Where a symbol is in memory, of the file that begins with this mapping."""
+        """Convert a symbol's link-time address to its run-time one.
+
+        Call it on the first mapping.
+        """
         # A position-independent file is linked at address 0, others where they are loaded.
         return linked_at + (self.start if linked_at < self.start else 0)
 
 
 def read_mappings(pid: int) -> Iterator[Mapping]:
-    """Yield nothing if the process has exited or is another user's (proc_pid_maps(5))."""
+    """Yield a process's mappings (proc_pid_maps(5)), or nothing if they are not readable."""
     for line in proc_lines(f"{pid}/maps"):
         span, _, offset, device, inode, *file = line.split(None, 5)
         start, end = (int(address, 16) for address in span.split(b"-"))
@@ -161,9 +176,10 @@ def read_mappings(pid: int) -> Iterator[Mapping]:
 
 
 class Memory(FileIO):
-    """The memory of a process; OSError if it has exited or is another user's.
+    """Reads the memory of another process.
 
-    What is not mapped reads as nothing, or as 0.
+    Opening raises OSError if the process has exited or may not be traced. Reading never raises:
+    unmapped memory reads as empty bytes, or as 0.
     """
 
     def __init__(self, pid: int, descriptor: int | None = None) -> None:
@@ -171,20 +187,24 @@ class Memory(FileIO):
         super().__init__(f"/proc/{pid}/mem" if descriptor is None else descriptor)
 
     def at(self, address: int, size: int) -> bytes:
+        """Return up to ``size`` bytes at ``address``."""
         try:
             return os.pread(self.fileno(), size, address)
         except (OSError, OverflowError):
             return b""
 
     def number(self, address: int, size: int = 8) -> int:
+        """Return the unsigned little-endian integer of ``size`` bytes at ``address``."""
         return int.from_bytes(self.at(address, size), "little")
 
     def words(self, address: int, count: int) -> list[int]:
+        """Return up to ``count`` unsigned 64-bit words, starting at ``address``."""
         data = self.at(address, 8 * count)
         return list(struct.unpack_from(f"{len(data) // 8}Q", data))
 
 
 def threads_of(pid: int) -> list[int]:
+    """Return the thread IDs of a process, or an empty list if it is gone."""
     try:
         with os.scandir(f"/proc/{pid}/task") as entries:
             return [int(entry.name) for entry in entries]
@@ -193,19 +213,19 @@ def threads_of(pid: int) -> list[int]:
 
 
 def namespace_pid(task: str) -> int | None:
-    """Return the id in its own PID namespace of a process, or of a thread ("123/task/124")."""
+    """Return the ID of a task ("123" or "123/task/124") in its innermost PID namespace."""
     match = _NAMESPACE_PIDS.search(proc_text(f"{task}/status"))
     return None if match is None else int(match[1])
 
 
 def tids_by_namespace_tid(pid: int) -> dict[int, int]:
-    """Map thread ids in the process's PID namespace to ours, the main thread first."""
-    numbers = ((namespace_pid(f"{pid}/task/{tid}"), tid) for tid in threads_of(pid))
-    return {inside: tid for inside, tid in numbers if inside is not None}
+    """Map thread IDs in the process's PID namespace to those in ours, the main thread first."""
+    pairs = ((namespace_pid(f"{pid}/task/{tid}"), tid) for tid in threads_of(pid))
+    return {inner_tid: tid for inner_tid, tid in pairs if inner_tid is not None}
 
 
 class ThreadTimes(NamedTuple):
-    """Nanoseconds that a thread was on a CPU and waited for one, and how often it got one."""
+    """A thread's time on a CPU and on the run queue, and its number of time slices."""
 
     ran_ns: int = 0
     queued_ns: int = 0
@@ -213,21 +233,26 @@ class ThreadTimes(NamedTuple):
 
 
 def schedstat(pid: int) -> dict[int, ThreadTimes]:
+    """Return the scheduler statistics of a process's threads by thread ID."""
     times_by_thread = {}
     for tid in threads_of(pid):
         parts = proc_bytes(f"{pid}/task/{tid}/schedstat").split()
-        if len(parts) == 3:
+        if len(parts) == len(ThreadTimes._fields):
             times_by_thread[tid] = ThreadTimes(*map(int, parts))
     return times_by_thread
 
 
 def all_pids() -> list[int]:
+    """Return the PIDs of all running processes in ascending order."""
     with os.scandir("/proc") as entries:
         return sorted(int(entry.name) for entry in entries if entry.name.isdecimal())
 
 
 def descendants(*pids: int) -> list[int]:
-    """Return all descendants, without kvtop and its children: a watched shell may have these."""
+    """Return all descendants of the processes.
+
+    kvtop and its own children are excluded, in case the target is the shell that started kvtop.
+    """
     children: dict[int, list[int]] = {}
     for other in {*all_pids()} - {os.getpid()}:
         stat = read_stat(other)
@@ -240,6 +265,7 @@ def descendants(*pids: int) -> list[int]:
 
 
 def ancestors(pid: int) -> list[int]:
+    """Return the PIDs of a process's parent, grandparent and so on."""
     parents: list[int] = []
     stat = read_stat(pid)
     while stat is not None and stat.parent > 0:
@@ -249,6 +275,7 @@ def ancestors(pid: int) -> list[int]:
 
 
 def arguments(pid: int) -> list[str]:
+    """Return a process's command line. It is empty for kernel threads and exited processes."""
     raw = proc_bytes(f"{pid}/cmdline", MAX_COMMAND_LINE_BYTES)
     return [os.fsdecode(part) for part in raw.rstrip(b"\0").split(b"\0")] if raw else []
 
@@ -259,24 +286,20 @@ def process_title(pid: int) -> bytes:
 
 
 def shares_mount_namespace(pid: int) -> bool:
-    """Whether a process sees the same files as we do, not those of a container."""
+    """Return whether a process sees the same mounts as kvtop. True if that is unknown."""
     with suppress(OSError):
         return Path(f"/proc/{pid}/ns/mnt").samefile("/proc/self/ns/mnt")
     return True
 
 
-EVERY_PID = 0
-"""perf is started with -a instead of -p."""
-
-
 def started_since(pids: Sequence[int], since: float) -> tuple[int, ...]:
-    """Descendants of processes that began at ``since`` (CLOCK_BOOTTIME seconds) or later."""
+    """Return the descendants that started at ``since`` (CLOCK_BOOTTIME seconds) or later."""
     stats = map(read_stat, () if EVERY_PID in pids else descendants(*pids))
     return tuple(stat.pid for stat in stats if stat is not None and stat.started >= since)
 
 
 def process_exists(pid: int) -> bool:
-    """Whether the process runs; one that has ended and was not reaped does not."""
+    """Return whether a process is running. A zombie does not count."""
     if pid == EVERY_PID:
         return True
     stat = read_stat(pid)

@@ -52,6 +52,7 @@ class PriorityLadder:
 
     @property
     def nice(self) -> int:
+        """The nice value that kvtop should have now."""
         return self._levels[self._step]
 
     def update(self, seconds: float, threads: list[tuple[float, float]]) -> None:

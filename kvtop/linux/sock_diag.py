@@ -1,7 +1,10 @@
-"""Asks the kernel about sockets: who is connected to whom, and which end waits for the other.
+"""Queries the kernel for the state of sockets, to tell which end of a connection is waiting.
 
-The kernel knows when data was sent and received last: the end that sent last waits for an answer.
-sock_diag(7) needs no rights in one's own network namespace, and root in those of containers.
+kvtop does not see the data on a connection. But the kernel records when each socket last sent and
+received data, and the end that sent last is usually waiting for a response.
+
+The interface is sock_diag(7). It needs no privileges in our own network namespace, and root in that
+of a container.
 """
 
 from __future__ import annotations
@@ -19,210 +22,106 @@ from threading import Thread
 from typing import NamedTuple
 
 SLOW_SECONDS = 0.05
-"""Who waits for less is not slow."""
+"""A request that has waited for less than this is not considered slow."""
 CONTROL_FRAME_SECONDS = 0.01
-"""What a client sends so soon after an answer only confirms it, as with HTTP/2: no question."""
-_MAX_BYTES_OF_RECEIPT = 39
-"""That of HTTP/2 to a ping, in TLS 1.3. The shortest requests of HTTP/1.1 are longer."""
-_LONGEST_TIMEOUT = 30.0
-"""Seconds; what has had no answer for longer is more likely a line for a receiver of logs."""
+"""Data that a client sends this soon after a response is a control frame, as in HTTP/2."""
 DNS_PORT_SUFFIX = ":53"
-"""The end of a name server's address."""
-_SOCK_DIAG, _BY_FAMILY = 4, 20
-_GET, _DUMP = 0x1, 0x301
-_DIAG_INFO, _DIAG_MEMORY = 2, 7
-_UNIX_NAME, _UNIX_PEER = 0, 2
-_ESTABLISHED, _CONNECTS, _CLOSED_HERE, _LISTENS = 1, 2, (4, 5), 10
-_ALL_BUT_TIME_WAIT = 0xFFF & ~(1 << 6)
+"""The end of a DNS server's address."""
+_MAX_CONTROL_FRAME_BYTES = 39
+"""An HTTP/2 PING acknowledgement under TLS 1.3. The shortest HTTP/1.1 requests are longer."""
+_MAX_RESPONSE_SECONDS = 30.0
+"""A peer that has not responded for longer is more likely a log receiver than a slow server."""
+_MAX_SEGMENTS_PER_REQUEST = 2
+"""Many clients write the headers and the body separately."""
+_TLS_HANDSHAKE_SEGMENTS = 3
+"""A TLS 1.3 server sends its second and third segments, the session tickets, unprompted."""
+_INITIAL_RTO_MS = 1000
+"""The delay before the first SYN is retransmitted (RFC 6298)."""
+_MAX_ROUND_TRIP_MS = 300
+"""A round trip to the other side of the world."""
+
+# linux/netlink.h and linux/sock_diag.h
+_NETLINK_SOCK_DIAG = 4
+_SOCK_DIAG_BY_FAMILY = 20
+_NLM_F_REQUEST = 0x1
+_NLM_F_DUMP = 0x300
+_NLMSG_HEADER = struct.Struct("=IHHII")  # length, type, flags, sequence number, port ID
+_ATTRIBUTE_HEADER = struct.Struct("=HH")  # length, type
+_RECEIVE_BYTES = 1 << 18
+
+# linux/inet_diag.h: attribute types, and the members of struct inet_diag_msg
+_INET_DIAG_INFO = 2
+_INET_DIAG_SKMEMINFO = 7
+_SK_MEMINFO_DROPS_OFFSET = 32
+_FAMILY, _STATE, _RETRANS = 0, 1, 3
+_SOCKET_ID = slice(4, 52)
+_SOURCE_PORT, _DESTINATION_PORT = slice(4, 6), slice(6, 8)
+_SOURCE_ADDRESS, _DESTINATION_ADDRESS = slice(8, 24), slice(24, 40)
+_EXPIRES, _RQUEUE, _INODE = 52, 56, 68
+_INET_DIAG_MSG_BYTES = 72
+_IPV4_MAPPED_PREFIX = bytes(10) + b"\xff\xff"
+
+# linux/unix_diag.h
+_UNIX_DIAG_NAME = 0
+_UNIX_DIAG_PEER = 2
+_UNIX_DIAG_MSG_BYTES = 16
+_ANY_COOKIE = b"\xff" * 8
+
+# net/tcp_states.h
+_TCP_ESTABLISHED = 1
+_TCP_SYN_SENT = 2
+_TCP_FIN_WAIT1 = 4
+_TCP_FIN_WAIT2 = 5
+_TCP_TIME_WAIT = 6
+_TCP_LISTEN = 10
+_ALL_STATES_BUT_TIME_WAIT = 0xFFF & ~(1 << _TCP_TIME_WAIT)
+
+_U32 = struct.Struct("=I")
 
 
-class Connection:
-    """A socket of TCP or UDP: struct inet_diag_msg (linux/inet_diag.h) with its attributes."""
+class TcpInfo(NamedTuple):
+    """The members of ``struct tcp_info`` (linux/tcp.h) that we use, under the kernel's names."""
 
-    __slots__ = ("_message",)
+    snd_mss: int  # bytes in a full segment
+    unacked: int  # segments in flight
+    last_data_sent: int  # milliseconds ago
+    last_data_recv: int  # milliseconds ago
+    last_ack_recv: int  # milliseconds ago
+    bytes_received: int
+    segs_out: int  # including ACKs without data
+    notsent_bytes: int  # written by the application, not yet sent
+    data_segs_in: int
+    data_segs_out: int
 
-    def __init__(self, message: bytes) -> None:
-        self._message = message
 
-    def _number(self, at: int) -> int:
-        return int(struct.unpack_from("=I", self._message, at)[0])
+_TCP_INFO_MEMBERS = {  # offset and struct format
+    "snd_mss": (16, "I"),
+    "unacked": (24, "I"),
+    "last_data_sent": (44, "I"),
+    "last_data_recv": (52, "I"),
+    "last_ack_recv": (56, "I"),
+    "bytes_received": (128, "Q"),
+    "segs_out": (136, "I"),
+    "notsent_bytes": (144, "I"),
+    "data_segs_in": (152, "I"),
+    "data_segs_out": (156, "I"),
+}
 
-    @property
-    def port(self) -> int:
-        return int.from_bytes(self._message[4:6])
 
-    @property
-    def inode(self) -> int:
-        return self._number(68)
+def _tcp_info_struct() -> struct.Struct:
+    """Return a struct that reads all members of `TcpInfo` in one call, and skips the others."""
+    layout = "="
+    for name in TcpInfo._fields:
+        offset, code = _TCP_INFO_MEMBERS[name]
+        layout += f"{offset - struct.calcsize(layout)}x{code}"
+    return struct.Struct(layout)
 
-    @property
-    def listens(self) -> bool:
-        return self._message[1] == _LISTENS
 
-    @property
-    def is_open(self) -> bool:
-        return self._message[1] in (_ESTABLISHED, _CONNECTS)
-
-    @property
-    def is_orphaned(self) -> bool:
-        """Whether the other end has yet to follow this one, which has closed."""
-        # After shutdown(2) its process still has the socket, and reads the answer.
-        return self._message[1] in _CLOSED_HERE and not self.inode
-
-    @property
-    def cannot_connect(self) -> bool:
-        """Whether it has asked for the connection for longer than a way around the world takes."""
-        retries, ms_until_retry = self._message[3], self._number(52)
-        # The first retry comes after a second (RFC 6298).
-        return self._message[1] == _CONNECTS and (retries > 0 or 1000 - ms_until_retry > 300)
-
-    @property
-    def is_tcp(self) -> bool:
-        return self._info_at() > 0
-
-    @property
-    def queue(self) -> int:
-        """Bytes that nobody has read, or connections that nobody has accepted."""
-        return self._number(56)
-
-    @property
-    def peer(self) -> str:
-        """ADDRESS:PORT of the other end."""
-        return self._end(self._message[24:40], self._message[6:8])
-
-    @property
-    def name(self) -> str:
-        """As in ``tcp 127.0.0.1:80→127.0.0.1:3456``; one that listens has no other end."""
-        here = self._end(self._message[8:24], self._message[4:6])
-        there = f"→{self.peer}" if any(self._message[6:8]) else ""
-        return f"{'tcp' if self.is_tcp else 'udp'} {here}{there}"
-
-    def _end(self, address: bytes, packed_port: bytes) -> str:
-        family, port = self._message[0], int.from_bytes(packed_port)
-        if family == socket.AF_INET:
-            return f"{socket.inet_ntop(family, address[:4])}:{port}"
-        if address.startswith(b"\0" * 10 + b"\xff\xff"):
-            return f"{socket.inet_ntop(socket.AF_INET, address[12:])}:{port}"
-        return f"[{socket.inet_ntop(family, address)}]:{port}"
-
-    def has_pending_request(self, within: float) -> bool:
-        """Whether this end sent something and has had no answer; for UDP, if it asks a name server.
-
-        The kernel's clock has steps of some milliseconds. Where question and answer lie in one
-        step, it is not known which came last: only what is at most ``within`` seconds old then
-        counts as a question.
-        """
-        if not self._info_at():
-            return self.peer.endswith(DNS_PORT_SUFFIX)
-        since_sent, since_received, packets, answers = self.traffic
-        is_later = since_sent < since_received or (not answers and since_sent < _LONGEST_TIMEOUT)
-        return packets > 0 and (is_later or since_sent == since_received <= within)
-
-    def awaits_response(self, within: float, at_once: int = 1) -> bool:
-        """Whether this end has asked and will have an answer, unlike one that only writes a log.
-
-        ``at_once`` questions may have a common answer, as of clients that share a connection.
-        """
-        *_, questions, answers = self.traffic
-        return self.has_pending_request(within) and _are_answered(questions, at_once * answers)
-
-    @property
-    def sent_last(self) -> bool:
-        """Whether that is certain. Where question and answer lie in one step of the kernel's clock,
-        a later acknowledgement without data tells that the question came last."""
-        since_sent, since_received, *_ = self.traffic
-        since_acknowledged = self._number(at + 56) / 1e3 if (at := self._info_at()) else inf
-        return min(since_sent, since_acknowledged) < since_received
-
-    @property
-    def client_wait_seconds(self) -> float:
-        """For how long the other end, a client, has waited for an answer; 0 if it does not wait."""
-        since_sent, since_received, answers, questions = self.traffic
-        is_newer = since_received + CONTROL_FRAME_SECONDS < since_sent
-        waits = questions > 0 and (is_newer or not answers) and _are_answered(questions, answers)
-        return since_received if waits else 0.0
-
-    def received_back_to_back_request(self, before: Connection) -> bool:
-        """Whether since ``before`` one question has come, as if at once after an answer.
-
-        Load generators ask within a step of the kernel's clock, so that it might be a quick answer
-        as well. But from the second time on, such an answer would itself acknowledge its question.
-        """
-        old, new = before.traffic, self.traffic
-        return (
-            new.packets_sent > old.packets_sent
-            and new.packets_received == old.packets_received + 1
-            and 0 <= new.since_sent - new.since_received <= CONTROL_FRAME_SECONDS
-            and self.bytes_received - before.bytes_received > _MAX_BYTES_OF_RECEIPT
-            and self.pure_acks_sent > before.pure_acks_sent
-        )
-
-    @property
-    def pure_acks_sent(self) -> int:
-        """How many packets without data this end has sent."""
-        at = self._info_at()
-        return self._number(at + 136) - self._number(at + 156) if at else 0
-
-    def pushed_data(self, before: Connection) -> bool:
-        """Whether this end had sent last and was quiet, and then sent again without a question."""
-        old, new = before.traffic, self.traffic
-        # TLS 1.3 sends its tickets, the second and third packet, after the first question has come.
-        was_quiet = SLOW_SECONDS < old.since_sent < old.since_received and old.packets_sent > 3
-        return (
-            was_quiet
-            and new.packets_sent > old.packets_sent
-            and new.packets_received == old.packets_received
-        )
-
-    @property
-    def is_delayed_by_nagle(self) -> bool:
-        """Whether a small piece waits until the other end has confirmed the one before it: Nagle's
-        algorithm, and the other end confirms it up to 40 ms late."""
-        if not (at := self._info_at()):
-            return False
-        full, unconfirmed, unsent = struct.unpack_from("=I4xI116xI", self._message, at + 16)
-        return bool(unconfirmed and 0 < unsent < full)
-
-    @property
-    def traffic(self) -> Traffic:
-        if not (at := self._info_at()):
-            return Traffic(inf, inf, 0, 0)
-        if self._message[1] == _CONNECTS:
-            return Traffic(0.0, inf, 1, 0)  # it asks for the connection
-        sent_ms, received_ms, packets_in, packets_out = struct.unpack_from(
-            "=I4xI96xII", self._message, at + 44
-        )
-        return Traffic(sent_ms / 1e3, received_ms / 1e3, packets_out, packets_in)
-
-    @property
-    def bytes_received(self) -> int:
-        at = self._info_at()
-        return int(struct.unpack_from("=Q", self._message, at + 128)[0]) if at else 0
-
-    @property
-    def drops(self) -> int:
-        """Of one that listens: how many connections it has ignored so far, its queue being full."""
-        at = self._info_at(_DIAG_MEMORY)
-        return self._number(at + 32) if at else 0
-
-    def _info_at(self, attribute: int = _DIAG_INFO) -> int:
-        """Where an attribute begins, such as struct tcp_info; 0 if it is missing."""
-        at = 72
-        while at + 4 <= len(self._message):
-            length, kind = struct.unpack_from("=HH", self._message, at)
-            if kind == attribute:
-                return at + 4
-            at += max(4, length + 3 & ~3)
-        return 0
-
-    def read_again(self, link: socket.socket) -> Connection | None:
-        """Return the connection as it is now; None if it is gone."""
-        request = _inet_request(self._message[0], socket.IPPROTO_TCP, self._message[4:52])
-        return next(map(Connection, _ask(link, _GET, request)), None)
+_TCP_INFO = _tcp_info_struct()
 
 
 class Traffic(NamedTuple):
-    """Seconds since an end of a connection sent and received data, and packets of data in all."""
+    """Seconds since a socket last sent and received data, and its total segments with data."""
 
     since_sent: float
     since_received: float
@@ -230,80 +129,340 @@ class Traffic(NamedTuple):
     packets_received: int
 
 
-def _are_answered(questions: int, answers: int) -> bool:
-    """Whether the other end answers (a request may take two packets), unlike a receiver of logs."""
-    return questions <= 2 * max(1, answers)
+_NO_TRAFFIC = Traffic(inf, inf, 0, 0)
+_CONNECTING = Traffic(0.0, inf, 1, 0)
+"""A SYN counts as a request that has just been sent."""
 
 
-def all_connections(link: socket.socket) -> list[Connection]:
-    """Return the sockets of UDP and TCP in the network namespace of `open_netlink`."""
+class Connection:
+    """A snapshot of a TCP or UDP socket: ``struct inet_diag_msg`` and its attributes.
+
+    A host can have many thousands of sockets, so members are decoded only when they are used.
+    """
+
+    __slots__ = ("_message", "_tcp_info")
+
+    def __init__(self, message: bytes) -> None:
+        self._message = message
+        self._tcp_info: TcpInfo | None = None
+
+    @property
+    def tcp_info(self) -> TcpInfo | None:
+        """The kernel's TCP statistics, or None for UDP and for sockets that have none."""
+        if self._tcp_info is None and (offset := self._attribute_offset(_INET_DIAG_INFO)):
+            # The structure grows with each kernel version. Members that it lacks read as 0.
+            data = self._message[offset : offset + _TCP_INFO.size].ljust(_TCP_INFO.size, b"\0")
+            self._tcp_info = TcpInfo._make(_TCP_INFO.unpack(data))
+        return self._tcp_info
+
+    @property
+    def is_tcp(self) -> bool:
+        """Whether this is a TCP socket."""
+        return self.tcp_info is not None
+
+    @property
+    def port(self) -> int:
+        """The local port."""
+        return int.from_bytes(self._message[_SOURCE_PORT])
+
+    @property
+    def inode(self) -> int:
+        """The number in ``socket:[N]`` under /proc/PID/fd, or 0 if no process has the socket."""
+        return self._u32(_INODE)
+
+    @property
+    def peer(self) -> str:
+        """The remote end as ADDRESS:PORT."""
+        return self._format_address(_DESTINATION_ADDRESS, _DESTINATION_PORT)
+
+    @property
+    def name(self) -> str:
+        """A description such as ``tcp 127.0.0.1:80→127.0.0.1:3456``. A listener has no peer."""
+        protocol = "tcp" if self.is_tcp else "udp"
+        local = self._format_address(_SOURCE_ADDRESS, _SOURCE_PORT)
+        if any(self._message[_DESTINATION_PORT]):
+            return f"{protocol} {local}→{self.peer}"
+        return f"{protocol} {local}"
+
+    @property
+    def listens(self) -> bool:
+        """Whether this is a listening socket."""
+        return self._message[_STATE] == _TCP_LISTEN
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the socket is connected or connecting."""
+        return self._message[_STATE] in (_TCP_ESTABLISHED, _TCP_SYN_SENT)
+
+    @property
+    def is_orphaned(self) -> bool:
+        """Whether the process has closed the socket, and the peer has yet to close its end."""
+        # After shutdown(2) the state is the same, but the process still reads the response.
+        return self._message[_STATE] in (_TCP_FIN_WAIT1, _TCP_FIN_WAIT2) and not self.inode
+
+    @property
+    def cannot_connect(self) -> bool:
+        """Whether a SYN has gone unanswered for longer than any round trip takes."""
+        if self._message[_STATE] != _TCP_SYN_SENT:
+            return False
+        if self._message[_RETRANS] > 0:
+            return True
+        waited_ms = _INITIAL_RTO_MS - self._u32(_EXPIRES)
+        return waited_ms > _MAX_ROUND_TRIP_MS
+
+    @property
+    def queue(self) -> int:
+        """Unread bytes, or for a listener, connections that have not been accepted yet."""
+        return self._u32(_RQUEUE)
+
+    @property
+    def drops(self) -> int:
+        """For a listener, the connections dropped so far because the accept queue was full."""
+        offset = self._attribute_offset(_INET_DIAG_SKMEMINFO)
+        return self._u32(offset + _SK_MEMINFO_DROPS_OFFSET) if offset else 0
+
+    @property
+    def traffic(self) -> Traffic:
+        """When the socket last sent and received data, and how many segments in total."""
+        info = self.tcp_info
+        if info is None:
+            return _NO_TRAFFIC
+        if self._message[_STATE] == _TCP_SYN_SENT:
+            return _CONNECTING
+        return Traffic(
+            info.last_data_sent / 1e3,
+            info.last_data_recv / 1e3,
+            info.data_segs_out,
+            info.data_segs_in,
+        )
+
+    @property
+    def bytes_received(self) -> int:
+        """The total number of bytes received."""
+        info = self.tcp_info
+        return 0 if info is None else info.bytes_received
+
+    @property
+    def pure_acks_sent(self) -> int:
+        """The total number of segments sent without data."""
+        info = self.tcp_info
+        return 0 if info is None else info.segs_out - info.data_segs_out
+
+    @property
+    def is_delayed_by_nagle(self) -> bool:
+        """Whether Nagle's algorithm (RFC 896) is holding data back.
+
+        It keeps a partial segment until all earlier data is acknowledged. With delayed ACKs on the
+        other side, that adds up to 40 ms to each response.
+        """
+        info = self.tcp_info
+        if info is None:
+            return False
+        has_partial_segment = 0 < info.notsent_bytes < info.snd_mss
+        return has_partial_segment and info.unacked > 0
+
+    @property
+    def sent_last(self) -> bool:
+        """Whether this end is certain to have sent data after it last received any.
+
+        Both can happen within one tick of the kernel's clock. A later ACK from the peer then shows
+        that the send came second.
+        """
+        info = self.tcp_info
+        if info is None:
+            return False
+        traffic = self.traffic
+        return min(traffic.since_sent, info.last_ack_recv / 1e3) < traffic.since_received
+
+    def has_pending_request(self, within: float) -> bool:
+        """Return whether this end has sent data and received nothing since.
+
+        The kernel's clock ticks every few milliseconds. If the last send and receive fall into the
+        same tick, their order is unknown, and they count only if they are at most ``within``
+        seconds old. UDP has no such times, so only sockets connected to a DNS server count.
+        """
+        if not self.is_tcp:
+            return self.peer.endswith(DNS_PORT_SUFFIX)
+        since_sent, since_received, requests, responses = self.traffic
+        if requests == 0:
+            return False
+        if since_sent < since_received:
+            return True
+        if responses == 0 and since_sent < _MAX_RESPONSE_SECONDS:
+            return True
+        return since_sent == since_received and since_sent <= within
+
+    def awaits_response(self, within: float, at_once: int = 1) -> bool:
+        """Return whether a request is pending on a connection whose peer usually responds.
+
+        This excludes one-way streams such as logs. ``at_once`` is the number of requests that may
+        share one response segment, as when several threads use the connection.
+        """
+        if not self.has_pending_request(within):
+            return False
+        traffic = self.traffic
+        return _is_request_response(traffic.packets_sent, at_once * traffic.packets_received)
+
+    @property
+    def client_wait_seconds(self) -> float:
+        """On a server's socket, how long the client has been waiting for a response, or 0."""
+        since_sent, since_received, responses, requests = self.traffic
+        if requests == 0:
+            return 0.0
+        if not _is_request_response(requests, responses):
+            return 0.0
+        request_came_last = since_received + CONTROL_FRAME_SECONDS < since_sent
+        return since_received if request_came_last or responses == 0 else 0.0
+
+    def received_back_to_back_request(self, before: Connection) -> bool:
+        """Return whether the one request since ``before`` came right after a response.
+
+        A closed-loop client resends within one tick of the kernel's clock, which looks the same as
+        a fast response. The ACKs tell them apart: a fast response carries the ACK of its request,
+        while a request that has to wait is acknowledged by a segment without data.
+        """
+        old, new = before.traffic, self.traffic
+        has_responded = new.packets_sent > old.packets_sent
+        has_one_request = new.packets_received == old.packets_received + 1
+        if not (has_responded and has_one_request):
+            return False
+        if not 0 <= new.since_sent - new.since_received <= CONTROL_FRAME_SECONDS:
+            return False
+        if self.bytes_received - before.bytes_received <= _MAX_CONTROL_FRAME_BYTES:
+            return False
+        return self.pure_acks_sent > before.pure_acks_sent
+
+    def pushed_data(self, before: Connection) -> bool:
+        """Return whether this end was idle at ``before``, and then sent data without a request."""
+        old, new = before.traffic, self.traffic
+        if old.packets_sent <= _TLS_HANDSHAKE_SEGMENTS:
+            return False
+        was_idle_after_sending = SLOW_SECONDS < old.since_sent < old.since_received
+        if not was_idle_after_sending:
+            return False
+        return new.packets_sent > old.packets_sent and new.packets_received == old.packets_received
+
+    def read_again(self, netlink: socket.socket) -> Connection | None:
+        """Return a new snapshot of this TCP socket, or None if it is gone."""
+        message = self._message
+        request = _inet_request(message[_FAMILY], socket.IPPROTO_TCP, message[_SOCKET_ID])
+        return next(map(Connection, _query(netlink, request)), None)
+
+    def _u32(self, offset: int) -> int:
+        return int(_U32.unpack_from(self._message, offset)[0])
+
+    def _format_address(self, address_field: slice, port_field: slice) -> str:
+        address, port = self._message[address_field], int.from_bytes(self._message[port_field])
+        if self._message[_FAMILY] == socket.AF_INET:
+            return f"{socket.inet_ntop(socket.AF_INET, address[:4])}:{port}"
+        if address.startswith(_IPV4_MAPPED_PREFIX):
+            return f"{socket.inet_ntop(socket.AF_INET, address[-4:])}:{port}"
+        return f"[{socket.inet_ntop(socket.AF_INET6, address)}]:{port}"
+
+    def _attribute_offset(self, attribute: int) -> int:
+        """Return where the payload of a netlink attribute starts, or 0 if it is missing."""
+        offset, header_size = _INET_DIAG_MSG_BYTES, _ATTRIBUTE_HEADER.size
+        while offset + header_size <= len(self._message):
+            length, kind = _ATTRIBUTE_HEADER.unpack_from(self._message, offset)
+            if kind == attribute:
+                return offset + header_size
+            offset += max(header_size, _align(length))
+        return 0
+
+
+def _is_request_response(request_segments: int, response_segments: int) -> bool:
+    """Return whether the peer responds to what it receives, unlike a log receiver."""
+    return request_segments <= _MAX_SEGMENTS_PER_REQUEST * max(1, response_segments)
+
+
+def all_connections(netlink: socket.socket) -> list[Connection]:
+    """Return all UDP and TCP sockets in the network namespace of ``netlink``."""
     return [
         Connection(message)
         for protocol in (socket.IPPROTO_UDP, socket.IPPROTO_TCP)
         for family in (socket.AF_INET, socket.AF_INET6)
-        for message in _ask(link, _DUMP, _inet_request(family, protocol))
+        for message in _query(netlink, _inet_request(family, protocol), dump=True)
     ]
 
 
-def unix_path(link: socket.socket, inode: int) -> str | None:
-    """The path of a Unix socket, '' if it is a client's end; None if it is no Unix socket."""
-    name = _ask_unix(link, inode, _UNIX_NAME)
-    return None if name is None else os.fsdecode(name.strip(b"\0")) or ("@" if name else "")
+def unix_path(netlink: socket.socket, inode: int) -> str | None:
+    """Return the path of a Unix socket, "" if it is unbound, or None for another kind of socket."""
+    name = _unix_attribute(netlink, inode, _UNIX_DIAG_NAME)
+    if name is None:
+        return None
+    if not name:
+        return ""
+    return os.fsdecode(name.strip(b"\0")) or "@"  # an abstract address may be all zero bytes
 
 
-def unix_peer(link: socket.socket, inode: int) -> int:
-    """The inode of the other end of a Unix socket; 0 if it has none."""
-    return int.from_bytes(_ask_unix(link, inode, _UNIX_PEER) or b"", sys.byteorder)
+def unix_peer(netlink: socket.socket, inode: int) -> int:
+    """Return the inode of the other end of a Unix socket, or 0 if it has none."""
+    return int.from_bytes(_unix_attribute(netlink, inode, _UNIX_DIAG_PEER) or b"", sys.byteorder)
 
 
-def _ask_unix(link: socket.socket, inode: int, attribute: int) -> bytes | None:
-    """An attribute of a Unix socket, b"" if it has none; None if it is no Unix socket."""
-    # The last eight bytes stand for any cookie.
-    request = struct.pack("=BxxxIII", socket.AF_UNIX, _ALL_BUT_TIME_WAIT, inode, 1 << attribute)
-    for answer in _ask(link, _GET, request + b"\xff" * 8):
-        length, kind = struct.unpack_from("=HH", answer, 16) if len(answer) >= 20 else (0, 0)
-        return answer[20 : 16 + length] if kind == attribute else b""
-    return None
+def _unix_attribute(netlink: socket.socket, inode: int, attribute: int) -> bytes | None:
+    """Return an attribute of a Unix socket, b"" if it is missing, or None for another socket."""
+    # struct unix_diag_req: family, states, inode, attributes to show, cookie
+    request = struct.pack(
+        "=B3xIII8s", socket.AF_UNIX, _ALL_STATES_BUT_TIME_WAIT, inode, 1 << attribute, _ANY_COOKIE
+    )
+    message = next(_query(netlink, request), None)
+    if message is None:
+        return None
+    attributes = message[_UNIX_DIAG_MSG_BYTES:]
+    if len(attributes) < _ATTRIBUTE_HEADER.size:
+        return b""
+    length, kind = _ATTRIBUTE_HEADER.unpack_from(attributes)
+    return attributes[_ATTRIBUTE_HEADER.size : length] if kind == attribute else b""
 
 
 def _inet_request(family: int, protocol: int, socket_id: bytes = bytes(48)) -> bytes:
-    """Struct inet_diag_req_v2: all sockets of this kind, or the one with the id."""
-    attributes = 1 << _DIAG_INFO - 1 | 1 << _DIAG_MEMORY - 1
-    return struct.pack("=BBBxI", family, protocol, attributes, _ALL_BUT_TIME_WAIT) + socket_id
+    """Return a ``struct inet_diag_req_v2`` for all sockets of a kind, or for the given one."""
+    extensions = (1 << (_INET_DIAG_INFO - 1)) | (1 << (_INET_DIAG_SKMEMINFO - 1))
+    header = struct.pack("=BBBxI", family, protocol, extensions, _ALL_STATES_BUT_TIME_WAIT)
+    return header + socket_id
 
 
-def _ask(link: socket.socket, flags: int, request: bytes) -> Iterator[bytes]:
-    """Yield the kernel's answers: none if there is no such socket."""
-    link.send(struct.pack("=IHHII", 16 + len(request), _BY_FAMILY, flags, 0, 0) + request)
+def _query(netlink: socket.socket, request: bytes, dump: bool = False) -> Iterator[bytes]:
+    """Send a request, and yield one message for each socket that matches it."""
+    flags = _NLM_F_REQUEST | _NLM_F_DUMP if dump else _NLM_F_REQUEST
+    header_size = _NLMSG_HEADER.size
+    header = _NLMSG_HEADER.pack(header_size + len(request), _SOCK_DIAG_BY_FAMILY, flags, 0, 0)
+    netlink.send(header + request)
     while True:
-        data, offset = link.recv(1 << 18), 0
+        data, offset = netlink.recv(_RECEIVE_BYTES), 0
         while offset < len(data):
-            length, kind = struct.unpack_from("=IH", data, offset)
-            if kind != _BY_FAMILY:
+            length, kind, _, _, _ = _NLMSG_HEADER.unpack_from(data, offset)
+            if kind != _SOCK_DIAG_BY_FAMILY:  # NLMSG_DONE or NLMSG_ERROR
                 return
-            yield data[offset + 16 : offset + length]
-            offset += length + 3 & ~3
-        if flags == _GET:
+            yield data[offset + header_size : offset + length]
+            offset += _align(length)
+        if not dump:
             return
 
 
-def open_netlink(pid: int) -> socket.socket | None:
-    """Open a socket to the kernel's sock_diag in the network namespace of a process.
+def _align(length: int) -> int:
+    """Round up to netlink's alignment of four bytes."""
+    return (length + 3) & ~3
 
-    A thread of its own enters the namespace, so that the rest of kvtop stays where it is.
+
+def open_netlink(pid: int) -> socket.socket | None:
+    """Open a sock_diag socket in the network namespace of a process, or return None if we may not.
+
+    A short-lived thread enters the namespace, so the rest of kvtop stays where it is.
     """
-    links: list[socket.socket] = []
+    opened: list[socket.socket] = []
 
     def enter_and_open() -> None:
         with suppress(OSError), Path(f"/proc/{pid}/ns/net").open("rb") as namespace:
-            own_inode = Path("/proc/self/ns/net").stat().st_ino
-            is_own = own_inode == os.fstat(namespace.fileno()).st_ino
-            if is_own or ctypes.CDLL(None).setns(namespace.fileno(), 0) == 0:
-                link = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _SOCK_DIAG)
-                link.settimeout(1.0)
-                links.append(link)
+            our_inode = Path("/proc/self/ns/net").stat().st_ino
+            is_ours = our_inode == os.fstat(namespace.fileno()).st_ino
+            if is_ours or ctypes.CDLL(None).setns(namespace.fileno(), 0) == 0:
+                netlink = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_SOCK_DIAG)
+                netlink.settimeout(1.0)
+                opened.append(netlink)
 
     thread = Thread(target=enter_and_open)
     thread.start()
     thread.join()
-    return links[0] if links else None
+    return opened[0] if opened else None

@@ -74,7 +74,7 @@ class StackSampler:
     """
 
     def __init__(self, tid: int, period_seconds: float) -> None:
-        """Raises OSError if the thread has exited, or this user may not profile it."""
+        """Start sampling. Raises OSError if the thread has exited or may not be profiled."""
         try:
             self._fd = _open_event(tid, period_seconds, flags=_USE_CLOCKID)
         except PermissionError:
@@ -86,9 +86,11 @@ class StackSampler:
             raise
 
     def fileno(self) -> int:
+        """Return the descriptor of the perf event."""
         return self._fd
 
     def close(self) -> None:
+        """Stop sampling and release the ring buffer."""
         self._buffer.close()
         os.close(self._fd)
 

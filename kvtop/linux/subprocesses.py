@@ -1,6 +1,7 @@
-"""Runs child processes that never outlive kvtop: own session, killed with their parent, reaped.
+"""Runs child processes that never outlive kvtop.
 
-Callers give pipes as file descriptors of their own; stderr is drained and its end kept.
+Each child gets its own session, is killed when kvtop dies, and is always reaped. Callers pass pipes
+as file descriptors. Standard error is drained, and its tail is kept for error messages.
 """
 
 from __future__ import annotations
@@ -29,11 +30,14 @@ from kvtop.util.async_tasks import result_within
 from kvtop.workload.process import die_with_parent
 
 _log = logging.getLogger("kvtop.children")
-_SECONDS_TO_DIE = 2.0
+_KILL_TIMEOUT_SECONDS = 2.0
 """A process that waits for a FUSE server's response ignores even SIGKILL, and is left behind."""
 MAX_HEAP_BYTES = 4 << 30
 """For each child. perf copies every name in a symbol table, and the names may all overlap."""
 _TRACEFS_COMMANDS = {("perf", "record"), ("perf", "stat"), ("perf", "list")}
+_STDERR_TAIL_BYTES = 16 << 10
+PIPE_SIZE = 1 << 20
+"""The largest pipe that an ordinary user may ask for by default (pipe(7), pipe-max-size)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,7 +97,7 @@ def _find_program(name: str) -> str:
 
 
 class Child:
-    """A running child process; leaving the ``async with`` block ends and reaps it."""
+    """A running child process. Leaving the ``async with`` block stops and reaps it."""
 
     def __init__(
         self, args: Sequence[str], process: asyncio.subprocess.Process, graceful: bool
@@ -102,7 +106,7 @@ class Child:
         self._process = process
         self._first_signal = signal.SIGINT if graceful else signal.SIGTERM
         self._stderr = bytearray()
-        self._logged = False
+        self._exit_logged = False
         self._drain = asyncio.create_task(self._drain_stderr())
 
     @classmethod
@@ -154,26 +158,32 @@ class Child:
 
     @property
     def pid(self) -> int:
+        """The child's PID, which is also its process group ID."""
         return self._process.pid
 
     @property
     def returncode(self) -> int | None:
+        """The exit code, the negated signal number if it was killed, or None while it runs."""
         return self._process.returncode
 
     @property
     def stderr(self) -> str:
+        """The tail of what the child has written to standard error."""
         return self._stderr.decode(errors="replace")
 
     async def wait(self) -> int:
-        """Wait for the end, and for the rest of stderr."""
+        """Wait for the child to exit and for the rest of its stderr, and return the exit code."""
         code = await self._process.wait()
         with suppress(TimeoutError):
-            # A grandchild that holds stderr open must not hold us.
+            # A grandchild may keep stderr open indefinitely.
             await result_within(asyncio.shield(self._drain), 0.5)
         return code
 
     async def stop(self, within: float = 1.0) -> None:
-        """Ask the process group to end, kill it after ``within`` seconds or if cancelled, reap."""
+        """Signal the process group and reap the child.
+
+        It is killed after ``within`` seconds, or at once if this coroutine is cancelled.
+        """
         try:
             if self.returncode is None:
                 self.send(self._first_signal)
@@ -183,11 +193,11 @@ class Child:
             if self.returncode is None:
                 self.send(signal.SIGKILL)
                 with suppress(TimeoutError):
-                    await result_within(self._process.wait(), _SECONDS_TO_DIE)
+                    await result_within(self._process.wait(), _KILL_TIMEOUT_SECONDS)
             self._drain.cancel()
             scheduling.remove_helper(self.pid)
-            if not self._logged:
-                self._logged = True
+            if not self._exit_logged:
+                self._exit_logged = True
                 last = self.stderr.strip().rpartition("\n")[2]
                 _log.info("PID %d (%s) ended: %s %s", self.pid, self.args[0], self.returncode, last)
 
@@ -198,6 +208,7 @@ class Child:
         await self.stop()
 
     def send(self, number: signal.Signals) -> None:
+        """Send a signal to the child's process group, unless the child has exited."""
         if self.returncode is None:
             with suppress(ProcessLookupError):
                 os.killpg(self.pid, number)
@@ -207,13 +218,16 @@ class Child:
         assert stream is not None
         while chunk := await stream.read(4096):
             self._stderr += chunk
-            del self._stderr[:-16_384]
+            del self._stderr[:-_STDERR_TAIL_BYTES]
 
 
 async def output_of(
     args: Sequence[str], within: float = 5.0, confinement: Confinement | None = None
 ) -> tuple[int, str, str]:
-    """Exit status, stdout and stderr of a short command; TimeoutError after ``within`` seconds."""
+    """Run a short command, and return its exit code, stdout and stderr.
+
+    Raises TimeoutError after ``within`` seconds, and OSError if it cannot be started.
+    """
     reader, writer = os.pipe()
     with FileIO(reader):
         with FileIO(writer, "w"):
@@ -223,12 +237,8 @@ async def output_of(
             return await child.wait(), output.decode(errors="replace"), child.stderr
 
 
-PIPE_SIZE = 1 << 20
-"""Room for 64 DWARF samples; what an ordinary user may ask for (pipe(7), pipe-max-size)."""
-
-
 def big_pipe() -> tuple[int, int]:
-    """Make a pipe as large as the user may have, and return its ends."""
+    """Create a pipe of `PIPE_SIZE` bytes if permitted, and return its read and write ends."""
     reader, writer = os.pipe()
     with suppress(OSError):
         fcntl.fcntl(writer, fcntl.F_SETPIPE_SZ, PIPE_SIZE)
@@ -236,10 +246,10 @@ def big_pipe() -> tuple[int, int]:
 
 
 async def wait_readable(fd: int, within: float | None = None) -> bool:
-    """Wait until there is something to read, or the end; False after ``within`` seconds."""
+    """Wait for data or end of file. Return False if ``within`` seconds pass first."""
     loop = asyncio.get_running_loop()
     ready: asyncio.Future[None] = loop.create_future()
-    loop.add_reader(fd, _done, ready)
+    loop.add_reader(fd, _resolve, ready)
     try:
         async with asyncio.timeout(within):
             await ready
@@ -251,7 +261,7 @@ async def wait_readable(fd: int, within: float | None = None) -> bool:
 
 
 async def write_all(fd: int, data: bytes) -> None:
-    """Write all of ``data`` to a non-blocking ``fd``; BrokenPipeError when nobody reads it."""
+    """Write all of ``data`` to a non-blocking ``fd``. Raises BrokenPipeError without a reader."""
     loop = asyncio.get_running_loop()
     view = memoryview(data)
     while view:
@@ -259,7 +269,7 @@ async def write_all(fd: int, data: bytes) -> None:
             view = view[os.write(fd, view) :]
         except BlockingIOError:
             ready: asyncio.Future[None] = loop.create_future()
-            loop.add_writer(fd, _done, ready)
+            loop.add_writer(fd, _resolve, ready)
             try:
                 await ready
             finally:
@@ -267,6 +277,7 @@ async def write_all(fd: int, data: bytes) -> None:
 
 
 async def read_to_end(fd: int, limit: int = 1 << 22) -> bytes:
+    """Read until end of file, or until at least ``limit`` bytes have arrived."""
     parts: list[bytes] = []
     size = 0
     while size < limit:
@@ -279,6 +290,6 @@ async def read_to_end(fd: int, limit: int = 1 << 22) -> bytes:
     return b"".join(parts)
 
 
-def _done(future: asyncio.Future[None]) -> None:
+def _resolve(future: asyncio.Future[None]) -> None:
     if not future.done():
         future.set_result(None)

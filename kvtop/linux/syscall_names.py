@@ -1,4 +1,4 @@
-"""Names of system calls by number: of x86-64, and of the architectures that share one table.
+"""System call names by number, for x86-64 and the architectures that use the generic table.
 
 The numbers are the kernel's ABI and never change: arch/x86/entry/syscalls/syscall_64.tbl, and
 include/uapi/asm-generic/unistd.h for arm64, riscv64 and loongarch64.
@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import platform
 
-# New calls have one number everywhere from Linux 5.1 on.
-_ON_ALL = """
+# Since Linux 5.1, new system calls have the same number on all architectures.
+_COMMON = """
     pidfd_send_signal io_uring_setup io_uring_enter io_uring_register open_tree move_mount fsopen
     fsconfig fsmount fspick pidfd_open clone3 close_range openat2 pidfd_getfd faccessat2
     process_madvise epoll_pwait2 mount_setattr quotactl_fd landlock_create_ruleset landlock_add_rule
@@ -55,7 +55,7 @@ _X86_64 = {
     kexec_file_load bpf execveat userfaultfd membarrier mlock2 copy_file_range preadv2 pwritev2
     pkey_mprotect pkey_alloc pkey_free statx io_pgetevents rseq
 """,
-    424: _ON_ALL,
+    424: _COMMON,
 }
 _GENERIC = {
     0: """
@@ -94,11 +94,12 @@ _GENERIC = {
     mlock2 copy_file_range preadv2 pwritev2 pkey_mprotect pkey_alloc pkey_free statx io_pgetevents
     rseq kexec_file_load
 """,
-    424: _ON_ALL,
+    424: _COMMON,
 }
 _BY_MACHINE = {"x86_64": _X86_64, "aarch64": _GENERIC, "riscv64": _GENERIC, "loongarch64": _GENERIC}
 
 
 def names(machine: str | None = None) -> dict[int, str]:
+    """Return system call names by number for an architecture, by default this machine's."""
     runs = _BY_MACHINE.get(platform.machine() if machine is None else machine, {})
     return {first + i: name for first, text in runs.items() for i, name in enumerate(text.split())}

@@ -107,7 +107,7 @@ async def test_says_that_the_port_is_taken() -> None:
         await SpanListener(listener.port).run(events.append)
     (status,) = (one for one in events if isinstance(one, CollectorStatus))
     assert status.health is Health.UNAVAILABLE
-    assert "choose another for --otlp" in status.reason
+    assert "change --otlp" in status.reason
 
 
 def span(name: str, began: float, ended: float, id: str, parent: str = "") -> TraceSpan:

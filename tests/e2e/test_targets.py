@@ -38,7 +38,7 @@ def test_a_command_is_profiled_from_its_start_and_ended(spin: Path, tmp_path: Pa
         terminal.wait_for("quit, and end it as well")
         terminal.keys("y")
         assert terminal.wait_exit() == 0
-        terminal.wait_for(r"kvtop: sh\([0-9]+\) was ended with kvtop\.")
+        terminal.wait_for(r"kvtop: sh\([0-9]+\) was stopped when kvtop exited\.")
         Footprint(tuple(children)).assert_gone()
 
 

@@ -1,4 +1,4 @@
-"""A cluster that somebody else runs: asks its members, and finds those that run on this machine."""
+"""Polls the members of a running cluster (``--endpoints``), and finds their local processes."""
 
 from __future__ import annotations
 
@@ -22,6 +22,8 @@ from kvtop.util.sanitize import safe_text
 from kvtop.workload.status import fetch_status
 
 Address = tuple[str, int]
+_MAX_START_TIME_ERROR = 2.0
+"""Seconds by which two readings of a process's start time can differ, due to clock adjustments."""
 
 
 @dataclass(slots=True)
@@ -29,17 +31,17 @@ class _Endpoint:
     address: Address
     etcd: EtcdMember | None = None
     version: str = ""
-    """Of which store it is; empty until it answers."""
+    """The kind of store, such as "etcd 3.5.16". Empty until the endpoint has responded."""
     started_at: float | None = None
-    """When its process was started (Unix time), if it says so."""
+    """The Unix time at which its process started, if it reports that."""
     claimed_pid: int | None = None
 
 
 class EndpointsCollector(ClusterCollector):
-    """Emits NodeStatus per endpoint, TargetsChanged when the local processes among them change.
+    """Emits a NodeStatus per endpoint, and TargetsChanged when the local processes change.
 
-    An endpoint is named as the user wrote it. One that does not answer is SILENT, and its kind
-    is asked for again: something else may listen there when it answers the next time.
+    An endpoint keeps the name that the user gave. One that does not respond is SILENT, and its kind
+    is detected again, because a different program may be listening there next time.
     """
 
     state_if_silent: ClassVar[NodeState | None] = NodeState.SILENT
@@ -49,23 +51,28 @@ class EndpointsCollector(ClusterCollector):
         self._endpoints = {_name(address): _Endpoint(address) for address in addresses}
         self._on_change = on_change
         self._names_by_id: dict[int, str] = {}
-        """By the number that etcd gives a member; all members fill it."""
+        """Endpoint names by etcd member ID. Every member's response adds to it."""
         self._unconfirmed: set[tuple[str, int]] = set()
-        """Listeners that were not the member at the last check: they may have been restarted."""
+        """Listeners that did not match their member at the last check, perhaps after a restart."""
         self._warnings: set[str] = set()
         for name, endpoint in self._endpoints.items():
-            self.set_process(name, None, NodeState.UP, *endpoint.address)  # so that it is asked
+            self.set_process(
+                name, None, NodeState.UP, *endpoint.address
+            )  # only UP nodes are polled
 
     @property
     def title(self) -> str:
-        kinds = ", ".join(sorted({one.version for one in self._endpoints.values()} - {""}))
+        """A heading such as "3 endpoints: etcd 3.5.16"."""
+        kinds = ", ".join(
+            sorted({endpoint.version for endpoint in self._endpoints.values()} - {""})
+        )
         count = len(self._endpoints)
-        return f"{count} endpoint{'' if count == 1 else 's'}: {kinds or 'no answer yet'}"
+        return f"{count} endpoint{'' if count == 1 else 's'}: {kinds or 'no response yet'}"
 
     async def fetch_node_status(
         self, name: str, pid: int | None, host: str, port: int
     ) -> NodeStatus:
-        """Ask for the status as of etcd, then as of a node of kvtop. Raises HttpError."""
+        """Try etcd's status API first, then that of a kvtop node. Raises HttpError."""
         endpoint = self._endpoints[name]
         member = endpoint.etcd or EtcdMember(host, port)
         try:
@@ -75,13 +82,15 @@ class EndpointsCollector(ClusterCollector):
             if endpoint.etcd is not None or isinstance(error, NoResponseError):
                 endpoint.etcd = None
                 raise HttpError(str(error).removeprefix(f"{name}: ")) from None
-            return await self._ask_kvtop(name, pid, host, port)
+            return await self._fetch_kvtop_status(name, pid, host, port)
         endpoint.etcd, endpoint.claimed_pid = member, None
         endpoint.version = f"etcd {safe_text(member.version, 20)}"
         endpoint.started_at = member.started
         return status
 
-    async def _ask_kvtop(self, name: str, pid: int | None, host: str, port: int) -> NodeStatus:
+    async def _fetch_kvtop_status(
+        self, name: str, pid: int | None, host: str, port: int
+    ) -> NodeStatus:
         try:
             report = await fetch_status(host, port, cluster.TIMEOUT)
         except HttpError:
@@ -92,13 +101,14 @@ class EndpointsCollector(ClusterCollector):
         return replace(cluster.from_report(name, report), pid=pid)
 
     async def discover_targets(self) -> tuple[Target, ...]:
-        """Ask each endpoint once; return those that run here, to which perf can attach."""
+        """Poll each endpoint once, and return the local processes that perf can attach to."""
         await asyncio.gather(*map(self._read_status, list(self._nodes.values())))
         targets = await self._find_local(lambda event: None)
-        self._warnings.clear()  # Nobody has read them: `run` gives them again.
+        self._warnings.clear()  # They were discarded above, so let `run` emit them again.
         return targets
 
     async def run(self, emit: Emit) -> None:
+        """Poll the endpoints and track their local processes until cancelled."""
         async with asyncio.TaskGroup() as group:
             group.create_task(super().run(emit))
             group.create_task(
@@ -112,11 +122,11 @@ class EndpointsCollector(ClusterCollector):
         before, self._unconfirmed = self._unconfirmed, set()
         for name, endpoint in self._endpoints.items():
             pid = pids.get(name)
-            if pid is not None and not self._is_the_member(name, pid):
+            if pid is not None and not self._is_member_process(name, pid):
                 self._unconfirmed.add((name, pid))
-                # After a restart the member has yet to tell its new PID: only twice is a reason.
+                # A restarted member has yet to report its new PID, so warn only the second time.
                 if (name, pid) in before and endpoint.version:
-                    text = f"PID {pid}, which listens there, only forwards to the member"
+                    text = f"PID {pid} listens on that port, but only forwards to the member"
                     self._warn(emit, name, text)
                 pid = None
             self.set_process(name, pid, NodeState.UP, *endpoint.address)
@@ -130,20 +140,20 @@ class EndpointsCollector(ClusterCollector):
             targets[pid] = replace(target, label=name, role=Role.UNKNOWN)
         return tuple(targets.values())
 
-    def _is_the_member(self, name: str, pid: int) -> bool:
-        """Whether the process is the one that answers: ssh and container proxies listen too."""
+    def _is_member_process(self, name: str, pid: int) -> bool:
+        """Return whether the listener is the member itself, not an ssh tunnel or a proxy."""
         endpoint = self._endpoints[name]
         if endpoint.claimed_pid is not None:
             return endpoint.claimed_pid == pid
         if not endpoint.version:
-            return False  # It has never answered.
+            return False  # It has never responded.
         if endpoint.started_at is None:
-            return True  # It does not say more.
+            return True  # There is nothing to compare with.
         try:
-            # Two readings differ by clock ticks and steps.
-            return abs(psutil.Process(pid).create_time() - endpoint.started_at) <= 2.0
+            started_at = psutil.Process(pid).create_time()
         except psutil.Error:
             return False
+        return abs(started_at - endpoint.started_at) <= _MAX_START_TIME_ERROR
 
     def _warn(self, emit: Emit, name: str, text: str) -> None:
         if text not in self._warnings:
@@ -157,9 +167,9 @@ def _name(address: Address) -> str:
 
 
 def find_listeners(addresses: Mapping[str, Address]) -> dict[str, int]:
-    """Find the local processes that listen on the addresses; only root sees other users' ones."""
+    """Return the PID that listens on each local address. Only root sees those of other users."""
     interfaces = psutil.net_if_addrs().values()
-    own_ips = {a.address.partition("%")[0] for group in interfaces for a in group}
+    local_ips = {a.address.partition("%")[0] for group in interfaces for a in group}
     listening: dict[Address, int] = {}
     for connection in psutil.net_connections("tcp"):
         if connection.status != psutil.CONN_LISTEN or not connection.laddr:
@@ -169,8 +179,8 @@ def find_listeners(addresses: Mapping[str, Address]) -> dict[str, int]:
             listening[ip.removeprefix("::ffff:"), port] = connection.pid
     pids = {}
     for name, (host, port) in addresses.items():
-        for ip in _ips_of(host):
-            if ip not in own_ips and not ipaddress.ip_address(ip).is_loopback:
+        for ip in _resolve_host(host):
+            if ip not in local_ips and not ipaddress.ip_address(ip).is_loopback:
                 continue
             pid = next(
                 (listening[a, port] for a in (ip, "0.0.0.0", "::") if (a, port) in listening), 0
@@ -181,9 +191,9 @@ def find_listeners(addresses: Mapping[str, Address]) -> dict[str, int]:
     return pids
 
 
-def _ips_of(host: str) -> list[str]:
+def _resolve_host(host: str) -> list[str]:
     try:
-        answers = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
+        results = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError):
         return []
-    return [str(address[0]).partition("%")[0] for *_, address in answers]
+    return [str(address[0]).partition("%")[0] for *_, address in results]

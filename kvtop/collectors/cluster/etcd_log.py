@@ -1,4 +1,4 @@
-"""Reads slow requests from the logs of etcd processes among the targets, if these are files."""
+"""Reads slow-request traces from the log files of any etcd processes among the targets."""
 
 from __future__ import annotations
 
@@ -21,39 +21,42 @@ from kvtop.workload.etcd.traces import LoggedRequest, parse_trace
 
 _READ_INTERVAL, _SEARCH_INTERVAL = 0.5, 2.0
 _MAX_BYTES_READ_AT_ONCE = 1 << 20
-"""Of a log that grows faster the rest is left out."""
+"""If a log grows by more than this between two reads, the older part is skipped."""
 _MAX_NAME = 200
 
 
 def to_trace(label: str, *requests: LoggedRequest) -> RequestTrace:
+    """Convert requests from an etcd log into an event, with redacted and sanitized names."""
     timed = []
     for name, began, ended, steps in requests:
-        parts = tuple(Step(_shown(step), start, end) for step, start, end in steps)
-        timed.append(TimedRequest(_shown(name), began, ended, parts))
+        parts = tuple(Step(_sanitize(step), start, end) for step, start, end in steps)
+        timed.append(TimedRequest(_sanitize(name), began, ended, parts))
     return RequestTrace(time.monotonic(), label, timed=tuple(timed))
 
 
-def _shown(name: str) -> str:
+def _sanitize(name: str) -> str:
     return safe_text(redact.text(name, _MAX_NAME), _MAX_NAME)
 
 
 class EtcdLogs:
-    """Reads the files to which etcd processes write standard error, from now on."""
+    """Tails the files to which etcd processes write their standard error."""
 
     name = "etcd_log"
 
     def __init__(self) -> None:
         self._labels: dict[int, str] = {}
         self._logs: dict[int, BinaryIO] = {}
-        """By PID; processes that write the same file share an entry."""
+        """The open logs by PID. Processes that write to the same file share one."""
 
     def retarget(self, targets: Sequence[Target]) -> None:
+        """Watch these processes from now on, and close the logs of all others."""
         self._labels = {target.pid: target.label for target in targets}
         ended = [self._logs.pop(pid) for pid in self._logs.keys() - self._labels.keys()]
         for log in set(ended).difference(self._logs.values()):
             log.close()
 
     async def run(self, emit: Emit) -> None:
+        """Emit a RequestTrace for new log entries until cancelled."""
         while True:
             for trace in self.read():
                 emit(trace)
@@ -63,7 +66,7 @@ class EtcdLogs:
         """Yield the requests that were logged since the last call."""
         writers = defaultdict[BinaryIO, list[str]](list)
         for pid, label in self._labels.items():
-            # Again and again: a command becomes etcd only after it was made a target.
+            # Check every time: a command becomes a target before it execs etcd.
             if pid not in self._logs and (log := _open_log(pid, self._logs.values())) is not None:
                 self._logs[pid] = log
             if pid in self._logs:
@@ -74,9 +77,9 @@ class EtcdLogs:
 
 
 def _open_log(pid: int, opened: Iterable[BinaryIO]) -> BinaryIO | None:
-    """Open the file of standard error, unless it is in ``opened``, and return it.
+    """Open a process's standard error at its end, or return the same file from ``opened``.
 
-    None if there is none, or the process is no etcd.
+    The result is None if the process is not etcd or does not log to a file.
     """
     if Path(proc_link(f"{pid}/exe")).name != "etcd":
         return None
@@ -96,9 +99,9 @@ def _open_log(pid: int, opened: Iterable[BinaryIO]) -> BinaryIO | None:
 
 
 def _read(log: BinaryIO) -> list[LoggedRequest]:
-    """Return the requests in the complete lines; the next call begins after these."""
+    """Return the requests in the new complete lines, and move the file position past them."""
     start, size = log.tell(), os.fstat(log.fileno()).st_size
-    if size < start:  # it was emptied
+    if size < start:  # the log was truncated
         start = log.seek(0)
     elif size > start + _MAX_BYTES_READ_AT_ONCE:
         start = log.seek(size - _MAX_BYTES_READ_AT_ONCE)

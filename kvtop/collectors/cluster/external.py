@@ -1,4 +1,4 @@
-"""A user's own Raft store that runs already: its processes, its log files, its status pages."""
+"""Monitors a running third-party Raft store through its processes, logs and status pages."""
 
 from __future__ import annotations
 
@@ -21,34 +21,35 @@ from kvtop.workload.external.monitor import ExternalStore, RoleTracker, why_no_l
 
 
 class ExternalClusterCollector(LogStatusCollector):
-    """Emits NodeStatus per node, TargetsChanged when their processes are others."""
+    """Emits a NodeStatus per node, and TargetsChanged when the nodes' processes change."""
 
     def __init__(
         self, store: ExternalStore, path: Path, on_change: TargetsCallback, interval: float = 0.5
     ) -> None:
-        # Old lines are read at once.
+        # The existing log lines are read at once, so a leader should show up quickly.
         self.warn_after_seconds = 2.0
         self.may_be_down = False
-        """Whether it may begin while no node runs."""
+        """Whether it is acceptable that no node is running at the start."""
         super().__init__(partial(why_no_leader, store, path.parent), interval)
         self.title = f"{len(store.nodes)} nodes of {path.name}"
         self._store = store
         self._on_change = on_change
         self._roles = RoleTracker(store, path.parent)
-        self._known: dict[str, int] = {}
-        """PIDs by node, if only the order of their start distinguishes the nodes."""
+        self._pid_by_node: dict[str, int] = {}
+        """PIDs by node name, for nodes that can be told apart only by their start order."""
 
     async def discover_targets(self) -> tuple[Target, ...]:
-        """Return the nodes that run. AttachError if none may be profiled."""
+        """Return the running nodes. Raises AttachError if none can be profiled."""
         targets = await self._find()
         if not targets and (pids := [node.pid for node in self._nodes.values() if node.pid]):
-            resolve(pids)  # says why they may not be profiled
+            resolve(pids)  # raises an error that says why they cannot be profiled
         if not targets and not self.may_be_down:
             pattern = safe_text(self._store.find, 60)
             raise AttachError(f"no process has a command line that matches {pattern!r}")
         return targets
 
     async def run(self, emit: Emit) -> None:
+        """Read the logs and track the processes until cancelled."""
         await self._read(emit)
         async with asyncio.TaskGroup() as group:
             group.create_task(super().run(emit))
@@ -66,7 +67,7 @@ class ExternalClusterCollector(LogStatusCollector):
             if self._roles.problem:
                 emit(LogLine(time.monotonic(), self.name, "error", self._roles.problem))
                 self._roles.problem = ""
-            await asyncio.sleep(0)  # for whatever else the view has to do
+            await asyncio.sleep(0)  # a long log must not freeze the screen
         statuses = self._roles.statuses(time.monotonic())
         self.status_by_node = {status.name: status for status in statuses}
 
@@ -75,7 +76,7 @@ class ExternalClusterCollector(LogStatusCollector):
             lambda: {pid: " ".join(arguments(pid)) for pid in all_pids()}
         )
         try:
-            pids = self._pids(commands)
+            pids = self._assign_pids(commands)
         except TimeoutError:
             raise AttachError(f"find takes too long: {SIMPLIFY}") from None
         targets = []
@@ -87,12 +88,12 @@ class ExternalClusterCollector(LogStatusCollector):
                 self._roles.ended(name)
                 continue
             self._roles.started(name)
-            with suppress(AttachError):  # it is another user's, or has just ended
+            with suppress(AttachError):  # it belongs to another user, or has just exited
                 (target,) = resolve((pid,))
                 targets.append(replace(target, label=name, role=Role.UNKNOWN))
         return tuple(targets)
 
-    def _pids(self, commands: Mapping[int, str]) -> dict[str, int]:
+    def _assign_pids(self, commands: Mapping[int, str]) -> dict[str, int]:
         """Assign processes to nodes by the number in their command lines or their start order."""
         find, names = self._store.find, self._store.nodes
         if "{n}" in find:
@@ -100,24 +101,27 @@ class ExternalClusterCollector(LogStatusCollector):
             matches = {name: _matching(p, commands, one_node=True) for name, p in patterns.items()}
             return {name: pids[0] for name, pids in matches.items() if pids}
         pids = _matching(find, commands)
-        if not self._known and 0 < len(pids) < len(names):
+        if not self._pid_by_node and 0 < len(pids) < len(names):
             raise AttachError(
-                f"{len(pids)} of {len(names)} nodes run, and nothing tells which: "
-                "start the others, or have the number {n} in find"
+                f"{len(pids)} of {len(names)} nodes are running, and kvtop cannot tell which: "
+                "start the others, or put the node number {n} in find"
             )
-        # One that has just forked has a child with its command line.
+        # Keep earlier assignments, because a node that forks has a child with its command line.
         regex = re.compile(find)
-        self._known = {n: p for n, p in self._known.items() if search(regex, commands.get(p, ""))}
-        missing = (name for name in names if name not in self._known)
-        new = (pid for pid in pids if pid not in self._known.values())
-        self._known |= dict(zip(missing, new, strict=False))
-        return self._known
+        self._pid_by_node = {
+            n: p for n, p in self._pid_by_node.items() if search(regex, commands.get(p, ""))
+        }
+        missing = (name for name in names if name not in self._pid_by_node)
+        new = (pid for pid in pids if pid not in self._pid_by_node.values())
+        self._pid_by_node |= dict(zip(missing, new, strict=False))
+        return self._pid_by_node
 
 
 def _matching(pattern: str, commands: Mapping[int, str], one_node: bool = False) -> list[int]:
-    """Return processes whose command lines match, the oldest first, without parents of others.
+    """Return the processes whose command lines match, oldest first, without wrapper processes.
 
-    If the pattern is that of ``one_node``, its forks have the same command line and are no nodes.
+    A wrapper is a matching parent of a matching process. If the pattern is that of ``one_node``, a
+    child with an identical command line is only a fork, and does not make its parent a wrapper.
     """
     regex = re.compile(pattern)
     stats = [read_stat(pid) for pid, command in commands.items() if search(regex, command)]

@@ -1,4 +1,4 @@
-"""Asks nodes of the store and members of etcd for their status twice a second."""
+"""Polls the status of kvtop nodes and etcd members twice per second."""
 
 from __future__ import annotations
 
@@ -28,9 +28,13 @@ _ROLES = {
 }
 TIMEOUT = 0.8
 _MAX_TIMER_DELAY = 0.05
-"""Seconds by which a timer fires late at most while the event loop is responsive."""
+"""The most that a timer fires late, in seconds, while the event loop is responsive."""
 _MAX_MEMBER_IDS = 1000
 """A hostile server could claim a new ID in every response."""
+_PROCESS_SEARCH_INTERVAL = 2.0
+"""Each search reads all of /proc."""
+_METRICS_INTERVAL = 2.0
+"""etcd's metrics page has 150 kB, which takes a member several milliseconds to write."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,27 +65,28 @@ async def follow(
             if known is not None:
                 on_change(targets)
             known = targets
-        await asyncio.sleep(2.0)  # each search reads all of /proc
+        await asyncio.sleep(_PROCESS_SEARCH_INTERVAL)
 
 
 class ClusterCollector(StatusReporter):
-    """Emits NodeStatus per node, ``interval`` seconds apart.
+    """Emits a NodeStatus for each node every ``interval`` seconds.
 
-    The supervisor says whether a process is up, paused or down (`set_process`); the node says the
-    rest. A node that does not answer has an ``error``, unless its process has just been started.
+    The supervisor reports whether a process is up, paused or down (`set_process`), and the node
+    itself reports the rest. A node that does not respond gets an ``error``, unless it has just been
+    started.
     """
 
     name = "cluster"
     state_if_silent: ClassVar[NodeState | None] = None
-    """State of a node that does not answer, if it has no supervisor."""
+    """The state of a node that does not respond, if there is no supervisor to report it."""
 
     def __init__(self, interval: float = 0.5, max_start: float = 15.0) -> None:
         self.interval, self._max_start = interval, max_start
         self._nodes: dict[str, _Node] = {}
-        self._answered: set[tuple[str, int | None]] = set()
+        self._has_responded: set[tuple[str, int | None]] = set()
         self._changed = asyncio.Event()
         self._warning = ""
-        """Why the nodes' status may be wrong."""
+        """A reason why the nodes' status may be wrong, or empty."""
 
     def set_process(
         self,
@@ -104,12 +109,13 @@ class ClusterCollector(StatusReporter):
         self._changed.set()
 
     async def run(self, emit: Emit) -> None:
+        """Poll all nodes until cancelled."""
         while True:
             self._changed.clear()
             nodes = sorted(self._nodes.values(), key=lambda node: node.name)
             statuses = with_lag(await asyncio.gather(*map(self._read_status, nodes)))
             for status in statuses:
-                # The supervisor may have said something newer while the node was being asked.
+                # Skip the result if the supervisor reported a change during the poll.
                 if self._nodes[status.name] in nodes:
                     emit(status)
             self._report_health(statuses, emit)
@@ -118,12 +124,13 @@ class ClusterCollector(StatusReporter):
     async def fetch_node_status(
         self, name: str, pid: int | None, host: str, port: int
     ) -> NodeStatus:
+        """Fetch one node's status. Raises HttpError."""
         return from_report(name, await fetch_status(host, port, TIMEOUT))
 
     async def _read_status(self, node: _Node) -> NodeStatus:
-        asked_at = time.monotonic()
+        polled_at = time.monotonic()
         status = await self._poll(node)
-        if status.error and time.monotonic() - asked_at > TIMEOUT + _MAX_TIMER_DELAY:
+        if status.error and time.monotonic() - polled_at > TIMEOUT + _MAX_TIMER_DELAY:
             # The timeout itself came late, so kvtop was stalled, and the node may be fine.
             status = await self._poll(node)
         return replace(status, partitioned=node.partitioned, disk_delay=node.disk_delay)
@@ -135,21 +142,21 @@ class ClusterCollector(StatusReporter):
         try:
             status = await self.fetch_node_status(node.name, node.pid, node.host, node.port)
         except HttpError as error:
-            starting = node.state is NodeState.STARTING
-            never = (node.name, node.pid) not in self._answered
-            if starting and never and now - node.known_since < self._max_start:
+            is_starting = node.state is NodeState.STARTING
+            never_responded = (node.name, node.pid) not in self._has_responded
+            if is_starting and never_responded and now - node.known_since < self._max_start:
                 return NodeStatus(now, node.name, node.pid, node.state)
-            state = self.state_if_silent or (NodeState.UP if starting else node.state)
+            state = self.state_if_silent or (NodeState.UP if is_starting else node.state)
             text = safe_text(str(error), 200)
             return NodeStatus(time.monotonic(), node.name, node.pid, state, error=text)
-        self._answered.add((node.name, node.pid))
+        self._has_responded.add((node.name, node.pid))
         return status
 
     def _report_health(self, statuses: list[NodeStatus], emit: Emit) -> None:
         silent = [s for s in statuses if s.error]
         health = (Health.DEGRADED, self._warning) if self._warning else (Health.OK, "")
         if silent and len(silent) == len(statuses):
-            health = (Health.UNAVAILABLE, f"No node answers: {silent[0].error}.")
+            health = (Health.UNAVAILABLE, f"No node responds: {silent[0].error}.")
         elif silent:
             names = ", ".join(s.name for s in silent)
             health = (Health.DEGRADED, f"{names}: {silent[0].error}.")
@@ -158,24 +165,25 @@ class ClusterCollector(StatusReporter):
 
 
 class LogStatusCollector(ClusterCollector):
-    """Nodes of a user's own store, whose status comes from their logs."""
+    """Collects the status of a third-party store, whose nodes report it only in their logs."""
 
     warn_after_seconds = 15.0
-    """A node should lead by then."""
+    """A leader is expected within this time."""
 
     def __init__(self, why_no_leader: Callable[[], str], interval: float = 0.5) -> None:
-        """``why_no_leader`` looks for the reason, which may take a second."""
+        """``why_no_leader`` returns a warning message, and may block for a second."""
         super().__init__(interval)
         self._why_no_leader = why_no_leader
         self.status_by_node: dict[str, Status] = {}
 
     async def run(self, emit: Emit) -> None:
+        """Emit the nodes' status until cancelled."""
         async with asyncio.TaskGroup() as group:
             group.create_task(super().run(emit))
-            group.create_task(self._look_for_leader())
+            group.create_task(self._warn_until_first_leader())
 
-    async def _look_for_leader(self) -> None:
-        """Warn until a node has led. Later a missing leader is an election, not a wrong file."""
+    async def _warn_until_first_leader(self) -> None:
+        """Warn until the first leader appears. After that, a missing leader means an election."""
         end = time.monotonic() + self.warn_after_seconds
         while all(status.role != "leader" for status in self.status_by_node.values()):
             if time.monotonic() >= end:
@@ -186,7 +194,7 @@ class LogStatusCollector(ClusterCollector):
     async def fetch_node_status(
         self, name: str, pid: int | None, host: str, port: int
     ) -> NodeStatus:
-        """Return the status from the node's log; without any, only that it runs."""
+        """Return the status from the node's log, or only that it is up if the log has none."""
         status = NodeStatus(time.monotonic(), name, pid, NodeState.UP)
         logged = self.status_by_node.get(name)
         if logged is None:
@@ -202,6 +210,7 @@ class LogStatusCollector(ClusterCollector):
 
 
 def from_report(name: str, report: NodeReport) -> NodeStatus:
+    """Convert a kvtop node's report into an event, with sanitized text."""
     return NodeStatus(
         time.monotonic(),
         name,
@@ -224,7 +233,7 @@ def from_report(name: str, report: NodeReport) -> NodeStatus:
 
 
 def with_lag(statuses: list[NodeStatus]) -> list[NodeStatus]:
-    """Fill ``lag``: entries behind the commit index of the leader with the highest term."""
+    """Set each ``lag`` to the entries behind the commit index of the leader of the highest term."""
     leaders = [s for s in statuses if s.role is Role.LEADER and s.commit is not None]
     leaders = [leader for leader in leaders if not leader.partitioned]
     if not leaders:
@@ -239,6 +248,8 @@ STARTED = "process_start_time_seconds"
 
 
 class EtcdMember:
+    """Polls one etcd member over a persistent connection."""
+
     def __init__(self, host: str, port: int) -> None:
         self.version = ""
         self._connection = HttpConnection(host, port)
@@ -249,13 +260,13 @@ class EtcdMember:
 
     @property
     def started(self) -> float | None:
-        """When the process was started, by its own account; Unix time."""
+        """The Unix time at which the member says that its process started."""
         return self._metrics.values.get(STARTED)
 
     async def read(self, name: str, pid: int | None, names: dict[int, str]) -> NodeStatus:
         """Fetch the status, and every two seconds the metrics. Raises HttpError.
 
-        ``names`` has the members' names by their ids; this one's is added.
+        ``names`` maps member IDs to names, and this member is added to it.
         """
         status = await fetch_member(self._connection, TIMEOUT)
         self.version = status.version
@@ -266,8 +277,7 @@ class EtcdMember:
         if not status.leader:
             state = await fetch_raft_state(self._connection, TIMEOUT)
             role = Role.CANDIDATE if state.endswith("Candidate") else Role.UNKNOWN
-        # The text is 150 kB long, which costs a member some milliseconds to write.
-        if time.monotonic() - self._metrics_read_at >= 2.0:
+        if time.monotonic() - self._metrics_read_at >= _METRICS_INTERVAL:
             self._metrics_read_at = time.monotonic()
             text = await fetch_metrics(self._connection, TIMEOUT)
             self._metrics = parse(text, (FSYNC, f"{FSYNC}_count", f"{FSYNC}_sum", KEYS, STARTED))
@@ -293,10 +303,13 @@ class EtcdMember:
         )
 
     def close(self) -> None:
+        """Close the connection."""
         self._connection.close()
 
 
 class EtcdCollector(ClusterCollector):
+    """Collects the status of an etcd cluster that kvtop has started."""
+
     def __init__(self) -> None:
         super().__init__()
         self._members: dict[tuple[str, int], EtcdMember] = {}
@@ -305,6 +318,6 @@ class EtcdCollector(ClusterCollector):
     async def fetch_node_status(
         self, name: str, pid: int | None, host: str, port: int
     ) -> NodeStatus:
-        """Ask the member for its status, but not for its PID. Raises HttpError."""
+        """Fetch one member's status. etcd does not report its PID. Raises HttpError."""
         member = self._members.setdefault((host, port), EtcdMember(host, port))
         return await member.read(name, pid, self._names)

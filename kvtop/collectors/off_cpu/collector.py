@@ -1,12 +1,12 @@
-"""The collector of waits: where the targets' threads are when they are not on a CPU.
+"""Collects off-CPU time: the stacks in which the targets' threads wait, and for how long.
 
-It runs only while its figures are on the screen. It records the software event ``context-switches``
-instead of the tracepoint sched:sched_switch, which is at the same place in the kernel. That needs
-no tracefs and no root: perf_event_paranoid at 1 is enough.
+It runs only while a view needs it. It records the software event ``context-switches`` instead of
+the tracepoint sched:sched_switch. Both fire at the same place in the kernel, but the software event
+needs neither tracefs nor root: a perf_event_paranoid of 1 is enough.
 
-A stack for every switch can cost too much. So the switches of each thread are counted for a moment
-(`switch_rates`), then two recordings begin (`plan`): quiet threads have all their stacks, busy ones
-those of one in N switches.
+Taking a stack at every switch can be too expensive. So the collector first measures each thread's
+switch rate (`switch_rates`) and then starts up to two recordings (`plan`): one with every stack for
+the quiet threads, and one with a stack for one in N switches for the busy threads.
 """
 
 from __future__ import annotations
@@ -41,15 +41,20 @@ from kvtop.symbols.objects import ObjectSymbols
 from kvtop.util.async_tasks import first_completed
 
 NOT_SAMPLED = Frame("[stack not sampled]", "", FrameKind.UNKNOWN)
-USER_NOT_SAMPLED = Frame("[program's part not sampled]", "", FrameKind.UNKNOWN)
+USER_NOT_SAMPLED = Frame("[user stack not sampled]", "", FrameKind.UNKNOWN)
 _ASLEEP_BEFORE = Frame(ASLEEP_BEFORE, "", FrameKind.UNKNOWN)
 WAKERS_STATUS = "wakers"
-_STOPPED = "Waits are not followed at "
-MAX_STACKS_A_SECOND = 250  # one by DWARF costs the target about 0.1 ms
+_STOPPED = "Off-CPU profiling stopped at "
+MAX_STACKS_A_SECOND = 250  # a DWARF stack costs the target about 0.1 ms
+_MAX_QUIET_SWITCHES_PER_SECOND = 50.0
+_MAX_SECONDS_ABOVE_LIMIT = 3
+"""A shorter burst of context switches does not stop the collector."""
+_MAX_QUIET_SECONDS = 5
+"""After this long with few switches, the recording is restarted to sample all of them."""
 
 
 class OffCpu(RestartingCollector):
-    """Emits WaitBatch, WaitStats (1 Hz) and CollectorStatus; ``run`` ends where it cannot go on."""
+    """Emits WaitBatch, CollectorStatus, and WaitStats once per second."""
 
     name = "off_cpu"
 
@@ -62,7 +67,7 @@ class OffCpu(RestartingCollector):
         max_switches: int = 50_000,
         max_stacks: int = MAX_STACKS_A_SECOND,
     ) -> None:
-        """Both limits are per second."""
+        """``max_switches`` and ``max_stacks`` are per second."""
         self._table = table
         self._substitutes = substitutes
         self._max_switches, self._max_stacks = max_switches, max_stacks
@@ -73,38 +78,41 @@ class OffCpu(RestartingCollector):
         self._wakers: Wakers | None = None
 
     def follow_wakers(self, on: bool) -> None:
+        """Choose whether each wait gets a frame that names the thread that woke it up."""
         if on != self._with_wakers:
             self._with_wakers = on
             self._changed.set()
 
     @property
     def child_pids(self) -> tuple[int, ...]:
+        """The PIDs of the running perf processes."""
         wakers = self._wakers.pids if self._wakers is not None else ()
         return (*(pid for recording in self._recordings for pid in recording.pids), *wakers)
 
     async def run(self, emit: Emit) -> None:
+        """Record until cancelled, or until recording fails for good."""
         reason = ""
 
         async def record(pids: tuple[int, ...]) -> str:
             nonlocal reason
             rates = await switch_rates(pids)
             if sum(rates.values()) > self._max_switches:
-                raise GiveUpError(self._too_many(sum(rates.values())))
-            parts = plan(rates, self._max_stacks)
-            # perf refuses all of the threads if one of them has ended: then it records the process.
-            if len(parts) == 1 or reason == THREAD_EXITED:
-                parts = [SampledThreads((), max(part.every for part in parts))] if parts else []
-            reason = await self._record(parts, rates, pids, emit)
+                raise GiveUpError(self._rate_limit_message(sum(rates.values())))
+            groups = plan(rates, self._max_stacks)
+            # perf fails if any listed thread has exited, so prefer to name whole processes.
+            if groups and (len(groups) == 1 or reason == THREAD_EXITED):
+                groups = [SampledThreads((), max(group.every for group in groups))]
+            reason = await self._record(groups, rates, pids, emit)
             return reason
 
         await self._keep_recording(record, emit)
 
-    def _is_final(self, reason: str) -> bool:
-        return super()._is_final(reason) or reason.startswith(_STOPPED)
+    def _is_permanent(self, reason: str) -> bool:
+        return super()._is_permanent(reason) or reason.startswith(_STOPPED)
 
     async def _record(
         self,
-        parts: list[SampledThreads],
+        groups: list[SampledThreads],
         rates: dict[int, float],
         pids: tuple[int, ...],
         emit: Emit,
@@ -121,10 +129,13 @@ class OffCpu(RestartingCollector):
         wakers = self._wakers
         deliver = emit_samples if wakers is None else wakers.add
         self._recordings += [
-            _Recording(pids, part, call_graph, self._table, self._substitutes, deliver, flaws)
-            for part in parts
+            _Recording(pids, group, call_graph, self._table, self._substitutes, deliver, flaws)
+            for group in groups
         ]
-        tasks = [self._report_stats(parts, threads, call_graph, flaws, emit), self._until_changed()]
+        tasks = [
+            self._report_stats(groups, threads, call_graph, flaws, emit),
+            self._until_changed(),
+        ]
         tasks += [recording.run() for recording in self._recordings]
         if wakers is not None:
             tasks.append(_report_wakers(wakers, emit))
@@ -138,14 +149,14 @@ class OffCpu(RestartingCollector):
 
     async def _report_stats(
         self,
-        parts: list[SampledThreads],
+        groups: list[SampledThreads],
         threads: int,
         call_graph: str,
         flaws: StackIssueCounts,
         emit: Emit,
     ) -> str:
-        """Emit WaitStats once a second; return when it cannot go on, with the reason."""
-        every = max((part.every for part in parts), default=1)
+        """Emit WaitStats once per second. Return the reason when recording has to stop."""
+        every = max((group.every for group in groups), default=1)
         counted_at, switches_before, stacks_before = time.monotonic(), 0, 0
         seconds_above_limit = quiet_seconds = 0
         while True:
@@ -165,35 +176,39 @@ class OffCpu(RestartingCollector):
             stack_rate = (stacks - stacks_before) / (now - counted_at)
             counted_at, switches_before, stacks_before = now, switches, stacks
 
-            first_times = [r.first for r in recordings if r.first is not None]
+            first_times = [
+                r.first_sample_time for r in recordings if r.first_sample_time is not None
+            ]
             since = min(first_times, default=now)
-            lost = sum(r.lost for r in recordings if r.first is not None)
+            lost = sum(r.lost for r in recordings if r.first_sample_time is not None)
             samples = sum(recording.samples for recording in recordings)
             dumps = any(recording.rewriter.dumps.pids for recording in recordings)
             explained = flaws.explained(call_graph, dumps)
             emit(WaitStats(now, since, rate, stack_rate, every, threads, lost, samples, explained))
 
             seconds_above_limit = seconds_above_limit + 1 if rate > self._max_switches else 0
-            if seconds_above_limit >= 3:
-                return self._too_many(rate)
-            has_few = bool(first_times) and every > 1 and rate < self._max_stacks / 2
-            quiet_seconds = quiet_seconds + 1 if has_few else 0
-            if stack_rate > 2 * self._max_stacks or quiet_seconds >= 5:
-                # The threads do something else than when their switches were counted.
+            if seconds_above_limit >= _MAX_SECONDS_ABOVE_LIMIT:
+                return self._rate_limit_message(rate)
+            is_undersampling = bool(first_times) and every > 1 and rate < self._max_stacks / 2
+            quiet_seconds = quiet_seconds + 1 if is_undersampling else 0
+            if stack_rate > 2 * self._max_stacks or quiet_seconds >= _MAX_QUIET_SECONDS:
+                # The switch rates have changed since the plan was made.
                 self._changed.set()
 
-    def _too_many(self, rate: float) -> str:
+    def _rate_limit_message(self, rate: float) -> str:
         return (
-            f"{_STOPPED}{rate:,.0f} context switches a second, the limit is "
-            f"{self._max_switches:,}: attach to fewer processes."
+            f"{_STOPPED}{rate:,.0f} context switches per second (the limit is "
+            f"{self._max_switches:,}): attach to fewer processes."
         )
 
 
 class _Recording(Stream):
+    """Records the waits of one group of threads."""
+
     def __init__(
         self,
         pids: tuple[int, ...],
-        part: SampledThreads,
+        group: SampledThreads,
         call_graph: str,
         table: StackTable,
         substitutes: SubstituteFiles,
@@ -204,20 +219,21 @@ class _Recording(Stream):
         self._deliver_samples = take
         self._table = table
         self._threads = ThreadNames()
-        self.first: float | None = None
-        """Time of the first wait with a stack; earlier waits are left out.
+        self.first_sample_time: float | None = None
+        """The time of the first wait with a stack. Earlier waits are dropped.
 
-        Until then perf script reads the targets' files, and perf's buffers may overflow.
+        Until then, perf script is still reading the targets' files, and perf's buffers may
+        overflow.
         """
         self._lost_before = self._kernel_samples = 0
         parser = ScriptParser(table, substitutes.names, symbols=ObjectSymbols())
         parser.flaws = flaws
         parser.set_call_graph(call_graph)
-        command = switches_command(pids, part.tids, call_graph, part.every)
+        command = switches_command(pids, group.tids, call_graph, group.every)
         control = Control()
         self.attached = control.attached
         rewriter = Rewriter(substitutes, filter=self._filter)
-        super().__init__(command, pids, rewriter, control, parser, self._add_lengths)
+        super().__init__(command, pids, rewriter, control, parser, self._decode_periods)
 
     @property
     def samples(self) -> int:
@@ -231,33 +247,35 @@ class _Recording(Stream):
         for record in records:
             if record.type in (COMM, FORK):
                 self._threads.take(record)
-        passed = self.waits.feed(records, time.monotonic_ns())
-        unseen = self.waits.take_stackless()
-        if unseen and self.first is not None:
-            self._deliver_samples(list(map(self._without_stack, unseen)))
-        return passed
+        forwarded = self.waits.feed(records, time.monotonic_ns())
+        stackless = self.waits.take_stackless()
+        if stackless and self.first_sample_time is not None:
+            self._deliver_samples(list(map(self._without_stack, stackless)))
+        return forwarded
 
     def _without_stack(self, wait: StacklessWait) -> StackSample:
         frame = self._table.intern(NOT_SAMPLED if wait.began else _ASLEEP_BEFORE)
-        thread = wait.pid, wait.tid, self._threads.name(wait.pid, wait.tid)
-        wait_fields = _state(wait.ready), wait.length_ns, self._table.stack_id([frame])
-        return StackSample(wait.end_ns / 1e9, *thread, *wait_fields)
+        comm = self._threads.name(wait.pid, wait.tid)
+        stack = self._table.stack_id([frame])
+        return StackSample(
+            wait.end_ns / 1e9, wait.pid, wait.tid, comm, _state(wait.ready), wait.length_ns, stack
+        )
 
-    def _add_lengths(self, parsed: list[StackSample]) -> None:
+    def _decode_periods(self, parsed: list[StackSample]) -> None:
         samples = []
         for sample in parsed:
             length, ready = split_period(sample.period)
             self._threads.learn(sample.tid, sample.comm)
             if is_kernel_only(sample.period):
-                sample = self._kernel_only(sample)
+                sample = self._mark_kernel_only(sample)
             samples.append(sample._replace(period=length, event=_state(ready)))
         if samples:
-            if self.first is None:
-                self.first, self._lost_before = samples[0].time, self.rewriter.lost
+            if self.first_sample_time is None:
+                self.first_sample_time, self._lost_before = samples[0].time, self.rewriter.lost
             self._deliver_samples(samples)
 
-    def _kernel_only(self, sample: StackSample) -> StackSample:
-        """Add a frame that says that the program's part was not sampled; that is no flaw."""
+    def _mark_kernel_only(self, sample: StackSample) -> StackSample:
+        """Mark a sample that has only a kernel stack by design, so that it is not an issue."""
         table = self._table
         self._parser.flaws.add(find_stack_issues(table, sample.stack), -1)
         self._kernel_samples += 1
@@ -270,7 +288,7 @@ def _state(ready: bool) -> str:
 
 
 async def _report_wakers(wakers: Wakers, emit: Emit) -> NoReturn:
-    """Record wakings, and report why that ended; the waits are recorded on."""
+    """Record wake-ups and report why that ended. Never returns, so waits are still recorded."""
     emit(CollectorStatus(time.monotonic(), WAKERS_STATUS, Health.OK))
     reason = await wakers.run()
     emit(CollectorStatus(time.monotonic(), WAKERS_STATUS, Health.UNAVAILABLE, reason))
@@ -279,9 +297,9 @@ async def _report_wakers(wakers: Wakers, emit: Emit) -> NoReturn:
 
 
 async def switch_rates(pids: Iterable[int], seconds: float = 0.3) -> dict[int, float]:
-    """Count each thread's switches a second for so many ``seconds``; 0 for new threads.
+    """Measure each thread's context switches per second. New threads get 0.
 
-    The kernel keeps these sums anyway, so this costs the targets nothing.
+    The kernel maintains these counters anyway, so this costs the targets nothing.
     """
     pids = tuple(pids)
     began, before = time.monotonic(), count_switches(pids)
@@ -291,39 +309,40 @@ async def switch_rates(pids: Iterable[int], seconds: float = 0.3) -> dict[int, f
 
 
 def count_switches(pids: Iterable[int]) -> dict[int, int]:
+    """Return the total context switches of the processes' threads by thread ID."""
     return {tid: times.runs for pid in pids for tid, times in schedstat(pid).items()}
 
 
 @dataclass(frozen=True, slots=True)
 class SampledThreads:
-    """Record one in ``every`` switches of these threads; without ``tids`` of all threads."""
+    """A group of threads with a stack for one in ``every`` switches. No ``tids`` means all."""
 
     tids: tuple[int, ...]
     every: int
 
 
 def plan(rates: Mapping[int, float], budget: float = MAX_STACKS_A_SECOND) -> list[SampledThreads]:
-    """Choose what to record, so that about ``budget`` stacks a second come.
+    """Group threads by their switch rates so that perf takes about ``budget`` stacks per second.
 
-    If every switch would be too much, only one in N of the busy threads is recorded. N is a prime:
-    in a loop with a fixed number of switches, it must not always be the same one.
+    If sampling every switch is too much, busy threads get a stack for one in N switches. N is a
+    prime, so that a loop with a fixed number of switches is not always sampled at the same one.
     """
     if not rates:
         return []
     if sum(rates.values()) <= budget:
         return [SampledThreads(tuple(sorted(rates)), 1)]
-    quiet_tids = {tid for tid, rate in rates.items() if rate <= 50.0}
+    quiet_tids = {tid for tid, rate in rates.items() if rate <= _MAX_QUIET_SWITCHES_PER_SECOND}
     while quiet_tids and sum(rates[tid] for tid in quiet_tids) > budget / 2:
-        # Too many of them: the less busy half keeps its privilege.
+        # Together they use too much of the budget, so keep only the quieter half.
         quiet_tids = set(sorted(quiet_tids, key=rates.__getitem__)[: len(quiet_tids) // 2])
     budget_left = budget - sum(rates[tid] for tid in quiet_tids)
     busy_tids = rates.keys() - quiet_tids
-    every = _prime_from(sum(rates[tid] for tid in busy_tids) / budget_left)
-    parts = [SampledThreads(tuple(sorted(busy_tids)), every)]
-    return [*parts, SampledThreads(tuple(sorted(quiet_tids)), 1)] if quiet_tids else parts
+    every = _next_odd_prime(sum(rates[tid] for tid in busy_tids) / budget_left)
+    groups = [SampledThreads(tuple(sorted(busy_tids)), every)]
+    return [*groups, SampledThreads(tuple(sorted(quiet_tids)), 1)] if quiet_tids else groups
 
 
-def _prime_from(minimum: float) -> int:
+def _next_odd_prime(minimum: float) -> int:
     number = max(3, int(minimum))
     while number < minimum or any(number % d == 0 for d in range(2, int(number**0.5) + 1)):
         number += 1

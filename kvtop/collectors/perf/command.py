@@ -1,4 +1,4 @@
-"""The command lines of ``perf record``; its standard input is a socket for `Control`."""
+"""Builds ``perf record`` command lines. perf's standard input is the socket of a `Control`."""
 
 from __future__ import annotations
 
@@ -9,33 +9,40 @@ from kvtop.linux.permissions import buffer_options, call_graph_options
 from kvtop.linux.procfs import EVERY_PID
 
 DWARF = "dwarf,40960"
-"""libuv's uv__io_poll alone keeps 12 KiB on the stack: with 16 KiB a quarter of an uvloop program's
-stacks is cut off, with 24 KiB one in ten. Main threads of the cluster's nodes need 32 to 40."""
+"""The default stack copy is 40 KiB.
+
+libuv's uv__io_poll alone keeps 12 KiB on the stack. With 16 KiB, a quarter of a uvloop program's
+stacks are truncated, and with 24 KiB one in ten. The cluster's nodes need 32 to 40 KiB.
+"""
 _ALL_CPUS = "-e", "cpu-clock:I", "-m", "16M"
-"""``:I`` leaves out idle CPUs. A busy one fills 4 MiB with stacks in a second."""
+"""``:I`` excludes idle CPUs. A busy CPU fills 4 MiB with stacks every second."""
 
 
 def record_command(
     events: Sequence[str], pids: Sequence[int], call_graph: str = "", start_disabled: bool = False
 ) -> list[str]:
-    """``events`` are options that say what to record; ``(EVERY_PID,)`` means all processes.
+    """Return a ``perf record`` command that writes to its standard output.
 
-    If ``start_disabled``, perf waits for a command to begin.
+    ``events`` are the options that say what to record. ``(EVERY_PID,)`` means all processes. With
+    ``start_disabled``, perf records nothing until it receives the "enable" command.
     """
     args = ["perf", "record", "--control", "fd:0,0", "--no-buildid", "-k", "CLOCK_MONOTONIC"]
     args += buffer_options()
-    args += call_graph_options(DWARF if call_graph == "dwarf" else call_graph) if call_graph else []
-    args += ["-D", "-1"] if start_disabled else []
+    if call_graph:
+        args += call_graph_options(DWARF if call_graph == "dwarf" else call_graph)
+    if start_disabled:
+        args += ["-D", "-1"]
     target = ["-a"] if EVERY_PID in pids else ["-p", ",".join(map(str, pids))]
     return [*args, *events, "-o", "-", *target]
 
 
 @dataclass(frozen=True, slots=True)
 class Sampling:
-    """What to sample of which processes.
+    """The processes to sample, and how to sample them.
 
-    ``call_graph`` is fp, dwarf, ``dwarf,BYTES`` or lbr. ``event`` None lets perf choose: cycles
-    where the machine has them, cpu-clock otherwise. A ``period`` counts instead of the frequency.
+    ``call_graph`` is fp, dwarf, ``dwarf,BYTES`` or lbr. Without an ``event``, perf uses cycles if
+    the machine has that counter, and cpu-clock otherwise. A nonzero ``period`` overrides
+    ``frequency``.
     """
 
     pids: tuple[int, ...]
@@ -45,26 +52,31 @@ class Sampling:
     period: int = 0
 
     def command(self, start_disabled: bool = False, all_cpus: bool = False) -> list[str]:
-        """``all_cpus``: perf samples the CPUs, and the caller takes what ``pids`` used of them."""
+        """Return the command line.
+
+        With ``all_cpus``, perf samples every process, and the caller filters the records by PID.
+        """
         events = ["-c", str(self.period)] if self.period else ["-F", str(self.frequency)]
         if all_cpus:
             events += _ALL_CPUS
             return record_command(events, (EVERY_PID,), self.call_graph, start_disabled)
-        events += ["-e", self.event] if self.event is not None else []
+        if self.event is not None:
+            events += ["-e", self.event]
         return record_command(events, self.pids, self.call_graph, start_disabled)
 
 
 def switches_command(
     pids: Sequence[int], tids: Sequence[int], call_graph: str, every: int
 ) -> list[str]:
-    """Records context switches, with the stacks of one in ``every``.
+    """Return a command that records all context switches, and the stack of one in ``every``.
 
-    Without ``tids`` it records all threads of ``pids`` that live when perf attaches.
+    Without ``tids``, it records all threads of ``pids`` that exist when perf attaches.
     """
     events = ["--no-bpf-event", "--inherit", "--switch-events"]
     events += ["-e", "context-switches", "-c", str(every)]
     if every > 1 and call_graph.startswith("dwarf"):
-        # The last option is for the second event: the first one has the user's stack as a copy.
+        # A second, cheap event takes the kernel stack of every switch. --kernel-callchains affects
+        # only that event, because the first one copies the user stack.
         events += ["-e", "context-switches/period=1,call-graph=fp/", "--kernel-callchains"]
     command = record_command(events, tids or pids, call_graph)
     if tids:
@@ -75,7 +87,7 @@ def switches_command(
 def tracepoints_command(
     events: Sequence[str], pids: Sequence[int], filters: Mapping[str, str] | None = None
 ) -> list[str]:
-    """``filters`` has conditions by event name: only what meets them is recorded."""
+    """Return a command that records tracepoints, with ``filters`` by event name."""
     options: list[str] = []
     for event in events:
         options += ["-e", event]

@@ -1,10 +1,11 @@
 """Sends commands to a running ``perf record`` through its standard input (``--control``).
 
-perf answers from its main loop alone: the first answer says that it records.
+perf acknowledges commands only from its main loop, so the first acknowledgement means that it is
+recording.
 
-Once a thread that it is attached to has ended, poll(2) returns at once and for ever (POLLHUP), and
-perf 5.9 to 7.2 does nothing but ask again. Such a perf is halted between its orders. It is never
-halted before it has answered, so a slow one is left alone.
+This module also works around a bug in perf 5.9 to 7.2. Once a profiled thread has exited, poll(2)
+keeps returning POLLHUP at once, and perf spins. Such a perf is stopped with SIGSTOP between
+commands. It is stopped only after it has acknowledged, so a perf that is merely slow is left alone.
 """
 
 from __future__ import annotations
@@ -22,16 +23,26 @@ from kvtop.linux.subprocesses import Child
 from kvtop.util.async_tasks import aligned_delay, poll_delay
 
 _PING_INTERVAL, _LATER_INTERVAL = 0.5, 1.0
-"""Seconds between two orders to pass on what the buffers hold, at first and later.
+"""Seconds between the pings that make perf flush its buffers, early in a run and later on.
 
-perf would wait until one is half full, or (--no-buffering) wake up for every sample, and with it
-all processes that read its output: on a busy machine this takes CPU time from the targets.
+On its own, perf waits until a buffer is half full. With --no-buffering it wakes up for every sample
+and wakes the whole pipeline, which takes CPU time from the targets on a busy machine.
 """
-_FIRST_INTERVAL, _FIRST_SECONDS = 0.05, 2.0
+_STARTUP_INTERVAL, _STARTUP_SECONDS = 0.05, 2.0
+"""Frequent pings at startup get the first samples on the screen sooner."""
+_MAX_STOPPED_SECONDS = 0.15
+"""A stopped perf does not drain its buffers, so it must be resumed often."""
+_MIN_SPIN_CPU_NS, _MIN_SPIN_CPU_SHARE = 5_000_000, 0.1
+_MIN_BYTES_PER_CPU_NS = 0.25
+"""A perf that does useful work writes more than one byte per four nanoseconds of CPU time."""
+_MAX_RATE_OVERSHOOT = 1.5
+"""Continuous recording ends when the event rate exceeds the target by this factor."""
+_MIN_PAUSE_SECONDS = 0.2
+_RECORDING_PING_INTERVAL = 0.2
 
 
 class _Usage(NamedTuple):
-    """What a process had used at a time, and the bytes that it had written."""
+    """The CPU time that a process had used at ``time_ns``, and the bytes it had written."""
 
     time_ns: int
     cpu_ns: int
@@ -39,7 +50,7 @@ class _Usage(NamedTuple):
 
 
 class Control:
-    """The other end of perf record's standard input; ``run`` has it pass on what it has."""
+    """Owns the control socket of one ``perf record``, and makes it flush its buffers regularly."""
 
     def __init__(
         self,
@@ -47,67 +58,72 @@ class Control:
         delay: float = 0.0,
         spawned: asyncio.Event | None = None,
     ) -> None:
-        """A perf that is off at first is switched on ``delay`` seconds after it has begun."""
+        """With a ``delay``, a perf that starts disabled is enabled after that many seconds."""
         self.attached = asyncio.Event() if attached is None else attached
-        """Set once perf records: what its targets start from then on is followed too."""
+        """Set once perf is recording.
+
+        It also follows the children that targets start from then on.
+        """
         self.spawned = asyncio.Event() if spawned is None else spawned
         self._delay = delay
         self._perf: Child | None = None
         self._socket, self._perf_socket = socket.socketpair()
         self._socket.setblocking(False)
-        self._usage_at_last_answer: _Usage | None = None
-        self._spins = False
+        self._usage_at_last_ack: _Usage | None = None
+        self._stop_when_idle = False
 
     async def spawn(self, args: Sequence[str], stdout: int) -> Child:
+        """Start perf with the control socket as its standard input. Raises OSError."""
         try:
             self._perf = await Child.spawn(args, stdin=self._perf_socket.fileno(), stdout=stdout)
             self.spawned.set()
         finally:
-            # So that its end shows here.
+            # Close our copy, so that we see end of file when perf exits.
             self._perf_socket.close()
         return self._perf
 
     def close(self) -> None:
+        """Close the control socket."""
         self._socket.close()
         self._perf_socket.close()
 
     async def run(self) -> None:
+        """Send commands until perf exits."""
         try:
             with suppress(ConnectionError):
-                await self._order("ping")
+                await self._execute("ping")
                 self.attached.set()
-                await self._give_orders()
+                await self._control_loop()
         finally:
-            self._send(signal.SIGCONT)
+            self._signal(signal.SIGCONT)
 
-    async def _give_orders(self) -> None:
+    async def _control_loop(self) -> None:
         if self._delay:
             await asyncio.sleep(self._delay)
-            await self._order("enable")
+            await self._execute("enable")
         began_at = time.monotonic()
         while True:
-            is_new = time.monotonic() - began_at < _FIRST_SECONDS
-            interval = _FIRST_INTERVAL if is_new else _PING_INTERVAL
-            await asyncio.sleep(
-                aligned_delay(min(interval, 0.15))
-                if self._spins
-                else poll_delay(began_at, interval, _LATER_INTERVAL)
-            )
-            await self._order("ping")
+            is_starting = time.monotonic() - began_at < _STARTUP_SECONDS
+            interval = _STARTUP_INTERVAL if is_starting else _PING_INTERVAL
+            if self._stop_when_idle:
+                await asyncio.sleep(aligned_delay(min(interval, _MAX_STOPPED_SECONDS)))
+            else:
+                await asyncio.sleep(poll_delay(began_at, interval, _LATER_INTERVAL))
+            await self._execute("ping")
 
-    async def _order(self, *commands: str) -> None:
-        """Give perf commands, and wait until it has obeyed each; ConnectionError if perf ends."""
-        self._spins = self._spins or self._is_spinning()
-        if self._spins:
-            self._send(signal.SIGCONT)
+    async def _execute(self, *commands: str) -> None:
+        """Send commands and wait for each acknowledgement. Raises ConnectionError if perf exits."""
+        self._stop_when_idle = self._stop_when_idle or self._is_spinning()
+        if self._stop_when_idle:
+            self._signal(signal.SIGCONT)
         for command in commands:
             await self._send_command(command)
-        if self._spins:
-            # It may have answered without a look at its buffers; before this answer it has looked.
+        if self._stop_when_idle:
+            # perf may acknowledge before it drains its buffers. By the second ack, it has.
             await self._send_command("ping")
-            self._send(signal.SIGSTOP)
+            self._signal(signal.SIGSTOP)
         else:
-            self._usage_at_last_answer = self._read_usage()
+            self._usage_at_last_ack = self._read_usage()
 
     async def _send_command(self, command: str) -> None:
         loop = asyncio.get_running_loop()
@@ -116,105 +132,107 @@ class Control:
             raise ConnectionResetError("perf has closed its control socket")
 
     def _is_spinning(self) -> bool:
-        """Whether perf has computed since its last answer without writing much."""
-        last, current = self._usage_at_last_answer, self._read_usage()
+        """Return whether perf has used CPU time since the last command without writing much."""
+        last, current = self._usage_at_last_ack, self._read_usage()
         if last is None or current is None:
             return False
-        ran_ns = current.cpu_ns - last.cpu_ns
-        if ran_ns <= max(5_000_000, 0.1 * (current.time_ns - last.time_ns)):
+        cpu_ns, elapsed_ns = current.cpu_ns - last.cpu_ns, current.time_ns - last.time_ns
+        if cpu_ns <= max(_MIN_SPIN_CPU_NS, _MIN_SPIN_CPU_SHARE * elapsed_ns):
             return False
-        # A perf that has something to do writes more than a byte in four nanoseconds.
-        return current.written - last.written < 0.25 * ran_ns
+        return current.written - last.written < _MIN_BYTES_PER_CPU_NS * cpu_ns
 
     def _read_usage(self) -> _Usage | None:
-        """Return None if the kernel does not say, or perf has ended."""
+        """Return perf's usage, or None if perf has exited or the kernel has no schedstat."""
         assert self._perf is not None
-        # Of its first thread: the others pass nothing on.
-        ran = proc_bytes(f"{self._perf.pid}/schedstat").split()
-        if not ran:
+        # Only the main thread matters, because the others write no records.
+        schedstat = proc_bytes(f"{self._perf.pid}/schedstat").split()
+        if not schedstat:
             return None
-        # Only root may know of a perf that has capabilities of its own.
+        # If the perf binary has file capabilities, only root can read this.
         io = proc_bytes(f"{self._perf.pid}/io").split()
-        return _Usage(time.monotonic_ns(), int(ran[0]), int(io[3]) if io else 0)
+        return _Usage(time.monotonic_ns(), int(schedstat[0]), int(io[3]) if io else 0)
 
-    def _send(self, number: signal.Signals) -> None:
+    def _signal(self, number: signal.Signals) -> None:
         if self._perf is not None:
             self._perf.send(number)
 
 
 class EventCounts(Protocol):
-    """How many events came so far, and how many were lost."""
+    """Running totals of the events that were received and lost."""
 
     seen: int
     lost: int
 
 
 class DutyCycleControl(Control):
-    """Switches perf record on and off, so that it never records too much.
+    """Bounds the cost of a frequent event by recording only a part of each second.
 
-    It begins with a short time. Then it records without a pause if there are few events; if there
-    are many, it records the part of each second that brings about ``wanted`` of them.
+    The first recording lasts ``shortest`` seconds. If events are rare, perf then records
+    continuously. Otherwise it records long enough in each second to get about ``target_rate``
+    events.
 
-    ``on`` and ``off`` are the commands that begin and end a recording; ``begin`` are those before
-    the first. ``stopped`` is called with the time (ns) at the end of each.
+    ``on`` and ``off`` are the commands that start and pause a recording, and ``begin`` is sent once
+    before the first. ``on_pause`` is called with the time in nanoseconds at the end of each
+    recording.
     """
 
     def __init__(
         self,
         counts: EventCounts,
-        wanted: float,
+        target_rate: float,
         *,
         shortest: float = 0.1,
         begin: tuple[str, ...] = (),
         on: tuple[str, ...] = ("enable",),
         off: tuple[str, ...] = ("disable",),
-        stopped: Callable[[int], None] | None = None,
+        on_pause: Callable[[int], None] | None = None,
     ) -> None:
         super().__init__()
         self.counts = counts
         self.recorded = 0.0
-        """Seconds."""
-        self._wanted = wanted
+        """The total seconds that perf has recorded."""
+        self._target_rate = target_rate
         self._shortest = shortest
         self._begin, self._on, self._off = begin, on, off
-        self._stopped = stopped
+        self._on_pause = on_pause
 
-    async def _give_orders(self) -> None:
-        await self._order(*self._begin)
+    async def _control_loop(self) -> None:
+        await self._execute(*self._begin)
         seconds = self._shortest
         while True:
             rate = await self._record(seconds)
-            seconds = max(self._shortest, min(1.0, self._wanted / max(rate, 1.0)))
+            seconds = max(self._shortest, min(1.0, self._target_rate / max(rate, 1.0)))
 
     async def _record(self, seconds: float) -> float:
-        """Record for this part of a second, then pause; return how many events a second came.
+        """Record for a fraction of a second, pause, and return the events per recorded second.
 
-        Without a pause, it records until there are too many.
+        If ``seconds`` is 1, keep recording until the rate gets too high.
         """
-        await self._order(*self._on)
+        await self._execute(*self._on)
         while True:
             began_at, seen_before = time.monotonic(), self.counts.seen
             await self._keep_recording(began_at, seconds)
             seen = self.counts.seen - seen_before
-            if seconds < 1.0 or seen > 1.5 * self._wanted * (time.monotonic() - began_at):
+            max_seen = _MAX_RATE_OVERSHOOT * self._target_rate * (time.monotonic() - began_at)
+            if seconds < 1.0 or seen > max_seen:
                 break
         off_at = time.monotonic()
-        await self._order(*self._off)
+        await self._execute(*self._off)
         ended_at = time.monotonic()
         self.recorded += ended_at - off_at
-        if self._stopped is not None:
-            self._stopped(time.monotonic_ns())
-        await asyncio.sleep(max(1.0 - seconds, 0.2))
-        # What perf still had counts, too.
-        await self._order("ping")
+        if self._on_pause is not None:
+            self._on_pause(time.monotonic_ns())
+        await asyncio.sleep(max(1.0 - seconds, _MIN_PAUSE_SECONDS))
+        # Count the events that were still in perf's buffers.
+        await self._execute("ping")
         return (self.counts.seen - seen_before) / (ended_at - began_at)
 
     async def _keep_recording(self, began_at: float, seconds: float) -> None:
         counted_until = began_at
         while (seconds_left := began_at + seconds - counted_until) > 0:
-            await asyncio.sleep(min(0.2, seconds / 4, seconds_left))
-            # perf record passes on what it has: it would wait until its buffer is half full.
-            await self._order("ping")
+            await asyncio.sleep(min(_RECORDING_PING_INTERVAL, seconds / 4, seconds_left))
+            # Flush the buffers, or perf would wait until they are half full.
+            await self._execute("ping")
             now = time.monotonic()
             self.recorded += now - counted_until
             counted_until = now

@@ -1,6 +1,6 @@
-"""Explains why perf does not work, each time in one plain sentence with the remedy.
+"""Turns perf's failures into one-line error messages that include the fix.
 
-All words about perf that does not work are here, so that screen, batch and doctor say the same.
+The dashboard, batch mode and ``kvtop doctor`` all take these messages from here, so they agree.
 """
 
 from __future__ import annotations
@@ -20,51 +20,65 @@ from kvtop.linux.permissions import Permissions, perf_errno, read_paranoid, read
 from kvtop.linux.subprocesses import output_of
 from kvtop.util.sanitize import safe_text
 
-OLDEST_PERF = (5, 12)  # the first that answers "ping" on its control pipe
+OLDEST_PERF = (5, 12)  # the first version that supports "ping" on its control pipe
 CONTAINER_OPTIONS = "--cap-add PERFMON --cap-add SYS_PTRACE --security-opt seccomp=unconfined"
 ON_HOST = "run kvtop on the host"
-_CONTAINER = f"start the container with {CONTAINER_OPTIONS}, or {ON_HOST}"
+_CONTAINER_HINT = f"start the container with {CONTAINER_OPTIONS}, or {ON_HOST}"
+THREAD_EXITED = "A thread exited while perf was attaching to it."
+_UNSUPPORTED_EVENT = "This machine does not support the event: see perf list."
+_FIXED_EXPLANATIONS = {
+    r"not supported|ENOENT|No supported events": _UNSUPPORTED_EVENT,
+    r"Too many open files|EMFILE": (
+        "Too many threads for the open file limit: raise it with ulimit -n 65536."
+    ),
+    r"No space left": "No space left on the disk: free some and start again.",
+}
+"""Messages that do not depend on the environment, by a regex for perf's error output."""
 
 
 @dataclass(frozen=True, slots=True)
 class PerfSupport:
-    """What perf can do here. ``problem`` is empty, or one sentence with the remedy."""
+    """What perf can do on this machine. ``problem`` is an error message, or empty."""
 
     version: str
-    """As in "6.1.187"; empty if perf is missing."""
+    """For example "6.1.187". Empty if perf is missing."""
     problem: str = ""
     hardware: bool = False
-    """Whether the processor's own counters (cycles, ...) can be read."""
+    """Whether hardware counters such as cycles are available."""
 
     @property
     def works(self) -> bool:
+        """Whether perf is installed, recent enough, and permitted."""
         return not self.problem
 
 
 def as_root(command: str) -> str:
-    """Put sudo before a command, unless kvtop runs as root: small systems have no sudo."""
+    """Prefix a command with sudo, unless kvtop runs as root: minimal systems have no sudo."""
     return f"sudo {command}" if os.geteuid() else command
 
 
 def permission_hint(paranoid: int | None = None) -> str:
-    """How to get the rights to profile, such as "start kvtop with sudo"; ``paranoid`` is the value
-    of kernel.perf_event_paranoid that is enough, if one is."""
-    rights = read_permissions()
-    if not rights.sudo_helps:
-        return ON_HOST if rights.in_user_namespace else _CONTAINER
-    setting = f"run sudo sysctl kernel.perf_event_paranoid={paranoid}, or "
-    return f"{setting if paranoid is not None and rights.on_host else ''}start kvtop with sudo"
+    """Return advice on how to get permission to profile, such as "start kvtop with sudo".
+
+    ``paranoid`` is the value of kernel.perf_event_paranoid that would suffice, if there is one.
+    """
+    permissions = read_permissions()
+    if not permissions.sudo_helps:
+        return ON_HOST if permissions.in_user_namespace else _CONTAINER_HINT
+    if paranoid is not None and permissions.on_host:
+        return f"run sudo sysctl kernel.perf_event_paranoid={paranoid}, or start kvtop with sudo"
+    return "start kvtop with sudo"
 
 
 def ptrace_permission_hint() -> str:
-    """How to read a program's memory, as ptrace(2) does."""
-    setting = (
-        ", or run sudo sysctl kernel.yama.ptrace_scope=0" if read_permissions().on_host else ""
-    )
-    return f"{permission_hint()}{setting}"
+    """Return advice on how to get permission to read another process's memory."""
+    if read_permissions().on_host:
+        return f"{permission_hint()}, or run sudo sysctl kernel.yama.ptrace_scope=0"
+    return permission_hint()
 
 
 def perf_missing() -> str:
+    """Return the message for a missing perf, with this distribution's install command."""
     release: dict[str, str] = {}
     with suppress(OSError):
         release = platform.freedesktop_os_release()
@@ -92,51 +106,55 @@ def _install_commands() -> dict[str, str]:
 
 
 def not_permitted() -> str:
-    """Why the kernel refuses perf: kvtop tries to open an event itself to find out."""
+    """Return why the kernel refuses perf. kvtop opens an event itself to find out."""
     return explain_refusal(perf_errno(), read_paranoid(), read_permissions())
 
 
-def explain_refusal(error: int, paranoid: int | None, rights: Permissions) -> str:
-    """``error`` is the errno that kvtop gets when it measures itself. It is 0 if that works, and
-    only the target or the event is forbidden."""
-    if error in (EPERM, ENOSYS) and rights.seccomp:
-        return f"A seccomp filter forbids perf, as usual in containers: {_CONTAINER}."
+def explain_refusal(error: int, paranoid: int | None, permissions: Permissions) -> str:
+    """Return the message for a refused perf_event_open(2).
+
+    ``error`` is the errno that kvtop gets when it measures itself. It is 0 if that works, which
+    means that only the target or the event is forbidden.
+    """
+    if error in (EPERM, ENOSYS) and permissions.seccomp:
+        return f"A seccomp filter forbids perf, as usual in containers: {_CONTAINER_HINT}."
     if error == ENOSYS:
         return "This kernel has no perf events, or a sandbox hides them: run kvtop on the host."
-    if not (rights.perfmon or rights.sudo_helps or rights.in_user_namespace):
-        return f"Containers without CAP_PERFMON may not use perf: {_CONTAINER}."
+    if not (permissions.perfmon or permissions.sudo_helps or permissions.in_user_namespace):
+        return f"Containers without CAP_PERFMON may not use perf: {_CONTAINER_HINT}."
     if error:
         return (
             f"The kernel lets only root use perf (kernel.perf_event_paranoid is {paranoid}): "
             f"{permission_hint(1)}."
         )
-    if paranoid is not None and paranoid > 1 and not rights.perfmon:
+    if paranoid is not None and paranoid > 1 and not permissions.perfmon:
         return (
             f"Not permitted (kernel.perf_event_paranoid is {paranoid}): profile a process of your "
             f"own, or {permission_hint(1)}."
         )
     return (
-        "Not permitted: the process belongs to another user or runs with more rights; "
+        "Not permitted: the process belongs to another user or has more privileges; "
         f"{permission_hint()}."
     )
 
 
 def perf_too_old(version: str = "") -> str:
-    which = f"perf {version}" if version else "perf"
+    """Return the message for a perf that is older than `OLDEST_PERF`."""
+    name = f"perf {version}" if version else "perf"
     oldest = ".".join(map(str, OLDEST_PERF))
-    return (
-        f"{which} is too old for kvtop, which needs {oldest} or newer: update it with the system."
-    )
+    return f"{name} is too old for kvtop, which needs {oldest} or newer: upgrade it."
 
 
 def kernel_profiling_denied() -> str:
+    """Return the message for a view that needs kernel samples, which this user may not take."""
     return (
-        f"Only the kernel tells that, and it is closed to you (kernel.perf_event_paranoid is "
+        f"This view needs permission to profile the kernel (kernel.perf_event_paranoid is "
         f"{read_paranoid()}): {permission_hint(1)}."
     )
 
 
 def system_wide_denied() -> str:
+    """Return the message for a user who may not profile all processes at once."""
     return (
         f"the kernel lets only root profile the whole machine (kernel.perf_event_paranoid is "
         f"{read_paranoid()}): {permission_hint(0)}"
@@ -144,10 +162,10 @@ def system_wide_denied() -> str:
 
 
 def tracefs_access_command(directory: Path = tracefs.MOUNT_POINT) -> str:
-    """The command that lets an ordinary user read and open tracepoints.
+    """Return the command that lets an ordinary user read and open tracepoints.
 
-    The mode of a mount is its top directory's alone (kernel documentation, ftrace); files in it
-    are their group's to read.
+    The ``mode`` option applies only to the root directory (kernel documentation, ftrace), so
+    ``gid`` is needed too: the files in it are readable by their group.
     """
     return (
         f"sudo mount -o remount,mode=750,gid=$(id -g) {directory} && "
@@ -156,33 +174,46 @@ def tracefs_access_command(directory: Path = tracefs.MOUNT_POINT) -> str:
 
 
 def tracepoints_unreadable(mounted: bool) -> str:
+    """Return the message for a tracefs that is not readable, or not ``mounted``."""
     if mounted:
         command = tracefs_access_command()
-        return f"Tracepoints can be read by root only: run {command}, or {permission_hint()}."
+        return f"Only root can read tracepoints: run {command}, or {permission_hint()}."
     if not read_permissions().on_host:
         return (
-            "Containers do not see the kernel's tracepoints: start it with "
+            "This container cannot see the kernel's tracepoints: start it with "
             "-v /sys/kernel/tracing:/sys/kernel/tracing, or run kvtop on the host."
         )
     if os.geteuid():
         # Root would get a private mount.
-        return f"Tracepoints can be read by root only: {permission_hint()}."
+        return f"Only root can read tracepoints: {permission_hint()}."
     return (
         "Tracepoints need tracefs, which is not mounted: run "
         f"{as_root('mount -t tracefs tracefs /sys/kernel/tracing')}."
     )
 
 
-THREAD_EXITED = "A thread ended while perf attached to it."
-
-
 def explain(stderr: str, code: int | None = None) -> str:
-    """perf's own error text as one plain sentence with its remedy.
+    """Translate perf's error output into a one-line message that includes the fix.
 
-    ``code`` is its exit status, negative for a signal: used if there is no text.
+    ``code`` is perf's exit code, or a negated signal number. It is used if perf printed nothing.
     """
     text = stderr.strip()
-    if re.search(r"perf not found for kernel", text):
+    if not text:
+        return _explain_silent_exit(code)
+    if message := _explain_access_error(text) or _explain_other_error(text):
+        return message
+    last_line = safe_text(text.splitlines()[-1], 120).rstrip(".")
+    return f"perf failed: {last_line}."
+
+
+def unknown_event(event: str) -> str:
+    """Return the message for an event name that perf rejects."""
+    return f"perf does not know the event {safe_text(event, 80)}: see perf list."
+
+
+def _explain_access_error(text: str) -> str:
+    """Explain why perf could not reach the kernel or the target, or return ""."""
+    if "perf not found for kernel" in text:
         return (
             "perf does not match the running kernel: "
             f"{as_root(f'apt-get install linux-tools-{platform.release()}')}."
@@ -201,15 +232,16 @@ def explain(stderr: str, code: int | None = None) -> str:
         return tracepoints_unreadable(mounted=True)
     if "unknown tracepoint" in text and not tracefs.is_available():
         return tracepoints_unreadable(mounted=False)
+    return ""
+
+
+def _explain_other_error(text: str) -> str:
+    """Explain a bad event, an exhausted resource or an unknown option, or return ""."""
     if match := re.search(r"event syntax error: '([^'\n]*)'", text):
-        return (
-            f"perf does not know the event {safe_text(match[1], 60)}: see perf list for those "
-            "of this machine."
-        )
-    if re.search(r"not supported|ENOENT|No supported events", text):
-        return "This machine does not have the event: see perf list for those that it has."
-    if re.search(r"Too many open files|EMFILE", text):
-        return "Too many threads for the limit on open files: raise it with ulimit -n 65536."
+        return unknown_event(match[1])
+    for pattern, message in _FIXED_EXPLANATIONS.items():
+        if re.search(pattern, text):
+            return message
     if re.search(r"mlock|Cannot allocate memory|ENOMEM", text):
         return (
             "perf may not lock enough memory: run sudo sysctl kernel.perf_event_mlock_kb=4096, "
@@ -217,45 +249,46 @@ def explain(stderr: str, code: int | None = None) -> str:
         )
     if re.search(r"unknown (option|field)|Usage: perf|[Ii]nvalid -F", text):
         return perf_too_old()
-    if re.search(r"No space left", text):
-        return "No space left on the disk: free some and start again."
-    last = text.splitlines()[-1] if text else ""
-    return f"perf failed: {safe_text(last, 120).rstrip('.')}." if last else _ended_silently(code)
+    return ""
 
 
-def _ended_silently(code: int | None) -> str:
+def _explain_silent_exit(code: int | None) -> str:
     if code is None or code == 0:
-        return "perf ended without a word."
+        return "perf exited without an error message."
     if code < 0:
-        return f"perf was ended from outside, by signal {-code}."
-    # perf lists the threads, then attaches to each: one that has ended meanwhile ends perf too.
+        return f"perf was killed by signal {-code}."
+    # perf lists the threads and then attaches to each. If one has exited in between, perf fails.
     return (
-        f"perf ended without a word (exit status {code}), as perf record does where a thread ends "
-        "while it attaches."
+        f"perf exited with {code} and no error message, which can happen when a thread exits "
+        "while perf is attaching."
     )
 
 
 async def count_once(events: str, within: float = 5.0) -> tuple[str, list[str]]:
-    """Try to count events; return perf's error text and the events that this machine lacks."""
+    """Run ``perf stat`` once, and return its error output and the unsupported events.
+
+    The error output is empty if perf succeeded.
+    """
     command = ["perf", "stat", "-x", ";", "--log-fd", "1", "-e", events, "--", "true"]
     code, counts, error = await output_of(command, within)
-    lacking = re.findall(r"^<not supported>;[^;]*;([^;\n]+)", counts, re.MULTILINE)
-    return error + counts if code else "", lacking
+    unsupported = re.findall(r"^<not supported>;[^;]*;([^;\n]+)", counts, re.MULTILINE)
+    return error + counts if code else "", unsupported
 
 
 async def probe() -> PerfSupport:
+    """Check that perf is installed, recent enough and permitted, by running it."""
     if shutil.which("perf") is None:
         return PerfSupport("", perf_missing())
     try:
-        (_, version_text, version_error), (refused, lacking) = await asyncio.gather(
+        (_, version_text, version_error), (stat_error, unsupported) = await asyncio.gather(
             output_of(["perf", "--version"]), count_once("task-clock:u,cycles:u")
         )
     except (OSError, TimeoutError) as error:
-        return PerfSupport("", f"perf does not run: {safe_text(str(error), 120)}.")
+        return PerfSupport("", f"Cannot run perf: {safe_text(str(error), 120)}.")
     match = re.search(r"((\d+)\.(\d+)[\w.-]*)", version_text)
     version = match[1] if match else ""
-    if not version or refused:
-        return PerfSupport(version, explain(version_error + refused))
+    if not version or stat_error:
+        return PerfSupport(version, explain(version_error + stat_error))
     if match is not None and (int(match[2]), int(match[3])) < OLDEST_PERF:
         return PerfSupport(version, perf_too_old(version))
-    return PerfSupport(version, hardware=not lacking)
+    return PerfSupport(version, hardware=not unsupported)

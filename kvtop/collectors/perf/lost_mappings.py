@@ -1,7 +1,8 @@
-"""Tells perf script what processes map, if perf has lost the records of that.
+"""Resends a process's memory mappings to perf script when perf has lost those records.
 
-perf script looks for functions in the files that a process maps. If perf's buffers overflow while a
-program starts, it never hears of that program's files, and can read none of its stacks.
+perf script looks up symbols in the files that a process maps. If perf's buffers overflow while a
+program starts, perf script never learns about that program's files, and cannot resolve any of its
+stacks.
 """
 
 from __future__ import annotations
@@ -15,42 +16,49 @@ from kvtop.events import StackSample
 from kvtop.profile.frames import UNKNOWN_SYMBOL
 from kvtop.profile.stacks import StackTable
 
+_MAX_TRACKED_PIDS = 1000
+_RESEND_AT_SAMPLE_COUNTS = (3, 30, 300, 3000)
+"""Some code really is in no file, so resending backs off exponentially."""
+
 
 class LostMappings:
-    """Belongs to one stream: reads mappings from /proc, and sends them through its rewriter."""
+    """Reads mappings from /proc and injects them through the rewriter of one stream."""
 
     def __init__(self, table: StackTable, rewriter: Rewriter) -> None:
         self._table = table
         self._rewriter = rewriter
         self._samples_without_file: Counter[int] = Counter()
-        self._lately_sampled_pids: set[int] = set()
-        self._lost_before = self._lost_lately = 0
+        self._recent_pids: set[int] = set()
+        self._lost_two_calls_ago = self._lost_one_call_ago = 0
 
     def check(self, samples: Sequence[StackSample]) -> None:
         """Send the mappings of processes that have samples outside of every known file."""
-        self._lately_sampled_pids.update(sample.pid for sample in samples)
+        self._recent_pids.update(sample.pid for sample in samples)
         for sample in samples:
             if not self._table.has_unsymbolized_leaf(sample.stack):
                 continue
             frames = self._table.frames(sample.stack)
             if frames and self._table.frame(frames[-1]).object != UNKNOWN_SYMBOL:
                 continue
-            if len(self._samples_without_file) > 1000:
+            if len(self._samples_without_file) > _MAX_TRACKED_PIDS:
                 self._samples_without_file.clear()
             self._samples_without_file[sample.pid] += 1
-            # Code that is in no file stays without one: try it less and less often.
-            if self._samples_without_file[sample.pid] in (3, 30, 300, 3000):
+            if self._samples_without_file[sample.pid] in _RESEND_AT_SAMPLE_COUNTS:
                 self._rewriter.add_mappings(sample.pid, time.monotonic())
 
     def send_after_loss(self) -> bool:
-        """Send mappings and return True if records were lost since the call before the last.
+        """Resend mappings and return True if records were lost in the last two intervals.
 
-        perf script prints samples late: those of a program that began just then follow the loss.
+        One interval is not enough: perf script prints samples late, so those of a program that
+        started during the loss appear only after it.
         """
-        has_lost = self._rewriter.lost > self._lost_before
+        has_lost = self._rewriter.lost > self._lost_two_calls_ago
         if has_lost:
-            for pid in self._lately_sampled_pids:
+            for pid in self._recent_pids:
                 self._rewriter.add_mappings(pid, time.monotonic())
-        self._lost_before, self._lost_lately = self._lost_lately, self._rewriter.lost
-        self._lately_sampled_pids.clear()
+        self._lost_two_calls_ago, self._lost_one_call_ago = (
+            self._lost_one_call_ago,
+            self._rewriter.lost,
+        )
+        self._recent_pids.clear()
         return has_lost

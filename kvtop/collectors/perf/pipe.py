@@ -1,13 +1,14 @@
-"""Cuts the binary stream that ``perf record -o -`` writes into records, and reads these.
+"""Splits the binary stream of ``perf record -o -`` into records, and decodes them.
 
-After a 16-byte header ("PERFILE2", its size) come records: ``{u32 type, u16 misc, u16 size}`` and a
-body. A HEADER_ATTR record describes each event: its ``sample_type`` has a bit for each field that
-SAMPLE records of the event have, always in this order, eight bytes each:
+The stream has a 16-byte header ("PERFILE2" and its size), followed by records. Each consists of
+``{u32 type, u16 misc, u16 size}`` and a body. A HEADER_ATTR record describes each event. Its
+``sample_type`` has one bit for each field of that event's SAMPLE records. These fields take eight
+bytes each, and always come in this order:
 
-    IDENTIFIER, IP, TID (with the pid), TIME, ADDR, ID, STREAM_ID, CPU, PERIOD
+    IDENTIFIER, IP, TID (with the PID), TIME, ADDR, ID, STREAM_ID, CPU, PERIOD
 
-Larger ones follow: the registers, and a copy of the stack. Sources: perf_event_open(2), and
-tools/perf/Documentation/perf.data-file-format.txt.
+Variable-size fields follow, such as the registers and the copy of the user stack. Sources:
+perf_event_open(2) and tools/perf/Documentation/perf.data-file-format.txt.
 """
 
 from __future__ import annotations
@@ -22,25 +23,37 @@ from typing import NamedTuple
 MAGIC = b"PERFILE2"
 PIPE_HEADER = MAGIC + struct.pack("=Q", 16)
 
-# Types of records.
-LOST, COMM, EXIT, THROTTLE, FORK, SAMPLE = 2, 3, 4, 5, 7, 9
-MMAP2, LOST_SAMPLES = 10, 13
+# Record types: enum perf_event_type (linux/perf_event.h) without the PERF_RECORD_ prefix.
+LOST = 2
+COMM = 3
+EXIT = 4
+THROTTLE = 5
+UNTHROTTLE = 6
+FORK = 7
+SAMPLE = 9
+MMAP2 = 10
+LOST_SAMPLES = 13
 CGROUP = 19
 FIRST_USER_TYPE = 64
-"""Types from here on are made by perf itself, those below by the kernel."""
-HEADER_ATTR, TRACING_DATA, FINISHED_ROUND, AUXTRACE = 64, 66, 68, 71
-EVENT_UPDATE, HEADER_FEATURE = 78, 80
+"""Records from this type on are written by perf itself, not by the kernel."""
+HEADER_ATTR = 64
+TRACING_DATA = 66
+FINISHED_ROUND = 68
+ID_INDEX = 69
+AUXTRACE = 71
+EVENT_UPDATE = 78
+HEADER_FEATURE = 80
 
 # Bits of ``sample_type``.
 IP, TID, TIME, ADDR, READ, CALLCHAIN, ID, CPU, PERIOD, STREAM_ID, RAW = (1 << n for n in range(11))
 REGS_USER, STACK_USER, DATA_SRC, IDENTIFIER = 1 << 12, 1 << 13, 1 << 15, 1 << 16
 
 TRACEPOINT = 2
-"""The type of an event."""
+"""PERF_TYPE_TRACEPOINT, a value of `EventAttr.type`."""
 MISC_BUILD_ID = 1 << 14
 """PERF_RECORD_MISC_MMAP_BUILD_ID: the record has the file's build id in place of its inode."""
 MISC_EXEC = 1 << 13
-"""PERF_RECORD_MISC_COMM_EXEC; in a FORK, where only perf itself sets it: do not copy mappings."""
+"""PERF_RECORD_MISC_COMM_EXEC. On a FORK that perf synthesizes, it means: inherit no mappings."""
 
 HEAD = struct.Struct("=IHH")
 MMAP2_BODY = struct.Struct("=IIQQQIIQQII")
@@ -49,6 +62,16 @@ PID_TID_TIME = struct.Struct("=IIQ")
 """PID, TID and time of a SAMPLE."""
 _U64 = struct.Struct("=Q")
 _SP_BIT = {"x86_64": 7, "aarch64": 31}.get(platform.machine())
+"""The stack pointer's bit in the mask of sampled registers (asm/perf_regs.h)."""
+_MAX_RECORD_BYTES = 1 << 16
+_REGS_ABI_32, _REGS_ABI_64 = 1, 2
+_HEADER_VERSION = 5
+
+# struct perf_event_attr: type, config, sample_type and flags, then the user stack settings.
+_ATTR_START = struct.Struct("=I4xQ8xQ8xQ")
+_ATTR_USER_STACK = struct.Struct("=80xQI")  # sample_regs_user, sample_stack_user
+_EXCLUDE_KERNEL = 1 << 5
+_SAMPLE_ID_ALL = 1 << 18
 
 
 class PipeFormatError(Exception):
@@ -56,7 +79,7 @@ class PipeFormatError(Exception):
 
 
 class Record(NamedTuple):
-    """One record; ``data`` is all of it, its 8-byte header and any payload behind it included."""
+    """One record. ``data`` includes the 8-byte header, and any payload that follows the record."""
 
     type: int
     misc: int
@@ -64,15 +87,18 @@ class Record(NamedTuple):
 
 
 class PipeReader:
+    """Splits the stream into records incrementally."""
+
     def __init__(self) -> None:
         self._unfinished = b""
         self._has_header = False
         self._attr: EventAttr | None = None
 
     def feed(self, chunk: bytes | memoryview) -> list[Record]:
-        """Return the records that ``chunk`` completes; PipeFormatError if the stream is malformed.
+        """Return the records that ``chunk`` completes. Raises PipeFormatError.
 
-        Samples come without unused room (`trim_stack`): most of the stream is that.
+        Samples are returned without the unused part of their stack copy (`trim_stack`), which is
+        most of the stream.
         """
         records: list[Record] = []
         start = 0
@@ -86,16 +112,16 @@ class PipeReader:
             self._has_header = True
             start = len(PIPE_HEADER)
         elif self._unfinished:
-            # Most reads end within a sample. Its parts are put together, not all that came.
-            first = self._unfinished + chunk[: 1 << 16]
-            start = self._cut_records(first, 0, records) - len(self._unfinished)
+            # Most reads end inside a sample. Join only its two parts, to avoid copying the chunk.
+            first = self._unfinished + chunk[:_MAX_RECORD_BYTES]
+            start = self._split_records(first, 0, records) - len(self._unfinished)
             if start < 0:
                 chunk, start = self._unfinished + chunk, 0
-        self._unfinished = bytes(chunk[self._cut_records(chunk, start, records) :])
+        self._unfinished = bytes(chunk[self._split_records(chunk, start, records) :])
         return records
 
-    def _cut_records(self, data: bytes | memoryview, start: int, records: list[Record]) -> int:
-        """Add the complete records behind ``start`` to ``records``; return where they end."""
+    def _split_records(self, data: bytes | memoryview, start: int, records: list[Record]) -> int:
+        """Append the complete records from ``start`` on, and return the offset after them."""
         view, end = memoryview(data), len(data)
         while start + 8 <= end:
             kind, misc, size = HEAD.unpack_from(data, start)
@@ -121,13 +147,14 @@ class PipeReader:
 
 
 def as_record(data: bytes) -> Record:
+    """Wrap the bytes of one record, header included."""
     kind, misc, _ = HEAD.unpack_from(data)
     return Record(kind, misc, data)
 
 
 @dataclass(frozen=True, slots=True)
 class EventAttr:
-    """The parts of ``struct perf_event_attr`` that decide how records look."""
+    """The members of ``struct perf_event_attr`` that determine the layout of records."""
 
     type: int
     config: int
@@ -135,18 +162,19 @@ class EventAttr:
     sample_id_all: bool
     exclude_kernel: bool
     stack_size: int = 0
-    """Bytes of user stack that a sample has room for; 0 without DWARF call graphs."""
+    """The bytes reserved for the user stack in each sample. 0 without DWARF call graphs."""
     user_regs: int = 0
-    """The mask of the registers that a sample has; 0 without DWARF call graphs."""
+    """The mask of sampled user registers. 0 without DWARF call graphs."""
 
     @property
     def name(self) -> str:
+        """The name in perf of a generic hardware or software event, or "" for any other."""
         names = _EVENT_NAMES.get(self.type, "").split()
         known = names[self.config] if self.config < len(names) else ""
         return f"{known}:u" if known and self.exclude_kernel else known
 
     def sample_id(self, pid: int, tid: int, time_ns: int) -> bytes:
-        """The trailer that every non-sample record carries under ``sample_id_all``."""
+        """Return the trailer that every non-sample record carries under ``sample_id_all``."""
         if not self.sample_id_all:
             return b""
         parts = []
@@ -154,26 +182,28 @@ class EventAttr:
             parts.append(struct.pack("=II", pid, tid))
         if self.sample_type & TIME:
             parts.append(struct.pack("=Q", time_ns))
-        # 0 is what perf writes into records it makes itself.
+        # perf also zeroes these fields in the records that it synthesizes.
         others = self.sample_type & (ID | STREAM_ID | CPU | IDENTIFIER)
         return b"".join(parts) + bytes(8 * others.bit_count())
 
     @property
     def pid_offset(self) -> int:
-        """Where a SAMPLE has `PID_TID_TIME`."""
-        return 8 + 8 * (self.sample_type & IP) + 8 * (self.sample_type & IDENTIFIER > 0)
+        """The offset of `PID_TID_TIME` in a SAMPLE record."""
+        return HEAD.size + 8 * (self.sample_type & (IDENTIFIER | IP)).bit_count()
 
     @property
     def period_offset(self) -> int:
-        """Where a SAMPLE with PID, TID and time has its period, or what follows it."""
+        """The offset at which a SAMPLE record has its period, or would have it."""
         between = self.sample_type & (ADDR | ID | STREAM_ID | CPU)
-        return self.pid_offset + 16 + 8 * between.bit_count()
+        return self.pid_offset + PID_TID_TIME.size + 8 * between.bit_count()
 
     def time_of(self, record: Record) -> int:
-        """When the kernel made a record, ns; 0 if it does not say."""
-        if not self.sample_type & TIME or not (record.type == SAMPLE or self.sample_id_all):
+        """Return a record's timestamp in nanoseconds, or 0 if it has none."""
+        if not self.sample_type & TIME:
             return 0
-        offset = 8 * (self.sample_type & TID > 0)
+        if record.type != SAMPLE and not self.sample_id_all:
+            return 0
+        offset = 8 if self.sample_type & TID else 0
         if record.type == SAMPLE:
             offset += self.pid_offset
         else:
@@ -181,7 +211,7 @@ class EventAttr:
         return int.from_bytes(record.data[offset : offset + 8], "little")
 
     def pid_and_time(self, sample: bytes) -> tuple[int, int]:
-        """Process and time, ns, of a SAMPLE record; 0 for what it does not say."""
+        """Return the PID and the time in nanoseconds of a SAMPLE record. Missing fields are 0."""
         start = self.pid_offset
         pid = int.from_bytes(sample[start : start + 4], "little") if self.sample_type & TID else 0
         return pid, self.time_of(as_record(sample))
@@ -193,41 +223,42 @@ _EVENT_NAMES = {
     1: "cpu-clock task-clock page-faults context-switches cpu-migrations minor-faults major-faults",
 }
 HARDWARE = tuple(_EVENT_NAMES[0].split())
-"""perf's names of what processors count, by the kernel's numbers (enum perf_hw_id)."""
+"""perf's names of the generic hardware events, in the order of enum perf_hw_id."""
 
 
 def read_attr(data: bytes) -> EventAttr | None:
-    if len(data) < 56:
+    """Decode a HEADER_ATTR record, or return None if it is truncated."""
+    if len(data) < HEAD.size + _ATTR_START.size:
         return None
-    event_type, _, config, _, sample_type, _, flags = struct.unpack_from("=IIQQQQQ", data, 8)
+    event_type, config, sample_type, flags = _ATTR_START.unpack_from(data, HEAD.size)
     stack_size = user_regs = 0
-    if sample_type & STACK_USER and len(data) >= 100:
-        user_regs, stack_size = struct.unpack_from("=QI", data, 88)
+    if sample_type & STACK_USER and len(data) >= HEAD.size + _ATTR_USER_STACK.size:
+        user_regs, stack_size = _ATTR_USER_STACK.unpack_from(data, HEAD.size)
         user_regs = user_regs if sample_type & REGS_USER else 0
     return EventAttr(
         event_type,
         config & 0xFFFFFFFF,
         sample_type,
-        sample_id_all=bool(flags & 1 << 18),
-        exclude_kernel=bool(flags & 1 << 5),
+        sample_id_all=bool(flags & _SAMPLE_ID_ALL),
+        exclude_kernel=bool(flags & _EXCLUDE_KERNEL),
         stack_size=stack_size,
         user_regs=user_regs,
     )
 
 
 def event_ids(data: bytes) -> tuple[int, ...]:
-    """Return the ids of an event's samples, one for each CPU, from its HEADER_ATTR record."""
-    ids_at = 8 + int.from_bytes(data[12:16], "little")
-    count = max(0, len(data) - ids_at) // 8
-    return struct.unpack(f"={count}Q", data[ids_at : ids_at + 8 * count])
+    """Return the IDs that identify an event's samples, one per CPU, from its HEADER_ATTR record."""
+    ids_offset = 8 + int.from_bytes(data[12:16], "little")
+    count = max(0, len(data) - ids_offset) // 8
+    return struct.unpack(f"={count}Q", data[ids_offset : ids_offset + 8 * count])
 
 
 def read_perf_version(data: bytes) -> str:
-    """Return the version in a HEADER_FEATURE record, as in "6.1.187"; '' if it has another one."""
+    """Return perf's version, such as "6.1.187", from a HEADER_FEATURE record, or else ""."""
     if len(data) < 20:
         return ""
     feature, size = struct.unpack_from("=QI", data, 8)
-    if feature != 5:  # HEADER_VERSION
+    if feature != _HEADER_VERSION:
         return ""
     return data[20 : 20 + size].partition(b"\0")[0].decode(errors="replace")
 
@@ -242,16 +273,23 @@ def lost_count(record: Record) -> int:
 
 
 def record_pid(data: bytes) -> int:
-    """Return the pid of a COMM, FORK, EXIT or MMAP2 record; -1 if the record is cut short."""
+    """Return the PID of a COMM, FORK, EXIT or MMAP2 record, or -1 if it is truncated."""
     return int.from_bytes(data[8:12], "little") if len(data) >= 12 else -1
 
 
+def parent_pid(fork: Record) -> int:
+    """Return the PID of the parent in a FORK or EXIT record."""
+    return int.from_bytes(fork.data[12:16], "little")
+
+
 def is_process(record: Record) -> bool:
-    """Whether a FORK or EXIT is that of a process, not of another one of its threads."""
+    """Return whether a FORK or EXIT record is about a main thread: its PID equals its TID."""
     return record.data[8:12] == record.data[16:20]
 
 
 class MmapRecord(NamedTuple):
+    """The fields of an MMAP2 record."""
+
     pid: int
     tid: int
     address: int
@@ -259,10 +297,11 @@ class MmapRecord(NamedTuple):
     offset: int
     filename: bytes
     file: bytes
-    """Identifies the file among others of its name: device and inode, or a part of its build id."""
+    """Tells files with the same name apart: device and inode, or a part of the build ID."""
 
 
 def read_mmap2(data: bytes) -> MmapRecord | None:
+    """Decode an MMAP2 record, or return None if it is truncated."""
     if len(data) < MMAP2_NAME_AT:
         return None
     pid, tid, address, length, offset = MMAP2_BODY.unpack_from(data, 8)[:5]
@@ -271,68 +310,74 @@ def read_mmap2(data: bytes) -> MmapRecord | None:
 
 
 def trim_stack(data: bytes | memoryview, attr: EventAttr, functions: Sequence[int] = ()) -> bytes:
-    """Return a SAMPLE record without the unused room behind its copy of the user stack.
+    """Return a SAMPLE record without the unused space after its copy of the user stack.
 
-    The kernel writes ``{u64 size, char data[size], u64 used}`` with the size that was asked for,
-    of which typically half is used.
+    The kernel writes ``{u64 size, char data[size], u64 used}`` with the requested size, of which
+    typically half is used.
 
-    ``functions`` says, in order, where the process's run-time compiled functions begin.
-    The copy ends before them: the kernel copies on behind the end of a thread's stack, and perf
-    script would look for the functions' unwind tables in that copy instead of in their objects.
+    ``functions`` are the sorted start addresses of the process's JIT-compiled code. The copy is
+    also cut off before them. The kernel copies past the end of a thread's stack, and perf script
+    would read the functions' unwind tables from that copy instead of from their ELF objects.
     """
-    stack_at, used_at = _find_stack(data, attr)
-    if not stack_at:
+    stack_offset, used_offset = _find_stack(data, attr)
+    if not stack_offset:
         return bytes(data)
-    (used,) = _U64.unpack_from(data, used_at)
+    (used,) = _U64.unpack_from(data, used_offset)
     if functions:
-        used = min(used, _room_below(data, stack_at, attr, functions))
-    room = (used + 7) & ~7
+        used = min(used, _bytes_until_jit_code(data, stack_offset, attr, functions))
+    padded_size = (used + 7) & ~7
     kind, misc, _ = HEAD.unpack_from(data)
-    length = stack_at + room + len(data) - used_at
+    length = stack_offset + padded_size + len(data) - used_offset
     return b"".join(
         (
             HEAD.pack(kind, misc, length),
-            data[8 : stack_at - 8],
-            _U64.pack(room),
-            data[stack_at : stack_at + room],
+            data[8 : stack_offset - 8],
+            _U64.pack(padded_size),
+            data[stack_offset : stack_offset + padded_size],
             _U64.pack(used),
-            data[used_at + 8 :],
+            data[used_offset + 8 :],
         )
     )
 
 
 def has_stack(sample: bytes, attr: EventAttr) -> bool:
-    """Whether it has a copy of the user stack, also an empty one."""
+    """Return whether a sample has a copy of the user stack, even an empty one."""
     return _find_stack(sample, attr)[0] > 0
 
 
 def _find_stack(data: bytes | memoryview, attr: EventAttr) -> tuple[int, int]:
-    """Where the copy begins, with all its room or trimmed, and where its length is; 0 for none."""
-    used_at = len(data) - (16 if attr.sample_type & DATA_SRC else 8)
-    is_last = attr.sample_type & ~(STACK_USER | DATA_SRC | IDENTIFIER) < STACK_USER
-    if attr.stack_size and is_last and used_at >= 24:
-        (used,) = _U64.unpack_from(data, used_at)
-        if used <= attr.stack_size:
-            for size in (attr.stack_size, (used + 7) & ~7):
-                stack_at = used_at - size
-                if stack_at >= 16 and _U64.unpack_from(data, stack_at - 8)[0] == size:
-                    return stack_at, used_at
+    """Return the offsets of the stack copy and of its ``used`` field, or (0, 0) without a copy.
+
+    The fields before the copy vary in size, so it is located from the end of the record. It has
+    either its full size or the size that `trim_stack` left.
+    """
+    used_offset = len(data) - (16 if attr.sample_type & DATA_SRC else 8)
+    is_last_field = attr.sample_type & ~(STACK_USER | DATA_SRC | IDENTIFIER) < STACK_USER
+    if not attr.stack_size or not is_last_field or used_offset < 24:
+        return 0, 0
+    (used,) = _U64.unpack_from(data, used_offset)
+    if used > attr.stack_size:
+        return 0, 0
+    for size in (attr.stack_size, (used + 7) & ~7):
+        stack_offset = used_offset - size
+        if stack_offset >= 16 and _U64.unpack_from(data, stack_offset - 8)[0] == size:
+            return stack_offset, used_offset
     return 0, 0
 
 
-def _room_below(
-    data: bytes | memoryview, stack_at: int, attr: EventAttr, functions: Sequence[int]
+def _bytes_until_jit_code(
+    data: bytes | memoryview, stack_offset: int, attr: EventAttr, functions: Sequence[int]
 ) -> int:
-    """Bytes from the stack pointer to the next function above it."""
-    regs_at = stack_at - 8 - 8 * attr.user_regs.bit_count()
+    """Return the distance from the stack pointer to the next JIT-compiled function above it."""
+    regs_offset = stack_offset - 8 - 8 * attr.user_regs.bit_count()
     unlimited = attr.stack_size
-    if _SP_BIT is None or not attr.sample_type & REGS_USER or regs_at < 16:
+    if _SP_BIT is None or not attr.sample_type & REGS_USER or regs_offset < 16:
         return unlimited
-    # Before the registers stands how wide they are: 1 or 2, 0 if there are none.
-    has_registers = _U64.unpack_from(data, regs_at - 8)[0] in (1, 2)
+    # The registers are preceded by their ABI, which is 0 if the sample has none.
+    has_registers = _U64.unpack_from(data, regs_offset - 8)[0] in (_REGS_ABI_32, _REGS_ABI_64)
     if not has_registers or not attr.user_regs >> _SP_BIT & 1:
         return unlimited
-    stack_pointer_at = regs_at + 8 * (attr.user_regs & (1 << _SP_BIT) - 1).bit_count()
-    (pointer,) = _U64.unpack_from(data, stack_pointer_at)
+    stack_pointer_offset = regs_offset + 8 * (attr.user_regs & (1 << _SP_BIT) - 1).bit_count()
+    (pointer,) = _U64.unpack_from(data, stack_pointer_offset)
     above = bisect_right(functions, pointer)
     return unlimited if above == len(functions) else functions[above] - pointer

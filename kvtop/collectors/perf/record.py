@@ -1,9 +1,9 @@
-"""The collector of stack samples: keeps perf running, and looks whether its samples are good.
+"""Collects on-CPU stack samples: keeps perf running and monitors the quality of its samples.
 
-`PerfRecord.run` starts perf anew when it has failed, the processes are others, or another way to
-sample turns out to be better. That is seen by checks once a second (`_check_every_second`).
+`PerfRecord.run` restarts perf when it fails, when the targets change, or when the checks in
+`_check_every_second` find a better way to sample.
 
-perf's events are inherited: attached to a process before it forks, perf follows all its children.
+perf's events are inherited, so once perf is attached to a process, it follows all new children.
 """
 
 from __future__ import annotations
@@ -14,9 +14,11 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
 from math import inf
-from typing import TYPE_CHECKING, NoReturn
+from typing import NoReturn
 
 from kvtop.collectors.base import ALL_EXITED, StatusReporter
+from kvtop.collectors.perf.annotate import disassembly, source_lines
+from kvtop.collectors.perf.annotate.source_lines import SampleRange
 from kvtop.collectors.perf.command import Sampling
 from kvtop.collectors.perf.control import Control
 from kvtop.collectors.perf.errors import not_permitted, perf_missing, permission_hint
@@ -42,18 +44,21 @@ from kvtop.events import (
 from kvtop.linux.permissions import has_unlimited_mlock, may_sample_machine
 from kvtop.linux.procfs import EVERY_PID, cpu_seconds_with_children, process_exists, started_since
 from kvtop.profile.frames import Frame
+from kvtop.profile.listing import Listing
 from kvtop.profile.runtime_frames import is_idle
 from kvtop.profile.stacks import StackTable
 from kvtop.symbols.objects import CodeAddress, ObjectSymbols
 from kvtop.util.async_tasks import first_completed, set_within
 
-if TYPE_CHECKING:
-    from kvtop.collectors.perf.annotate.source_lines import SampleRange
-    from kvtop.profile.listing import Listing
-
 _STATS_INTERVAL = 1.0
 _BACKOFF = (0.5, 1.0, 2.0, 4.0, 8.0)
-_ALL_CPUS = "all CPUs are sampled from here on: most threads run too briefly to be seen otherwise"
+_ALL_CPUS_NOTE = "switched to sampling all CPUs: most threads are too short-lived to be sampled"
+_MAX_FAILURES = 3
+"""Consecutive runs of perf without a sample, after which the collector gives up."""
+_MIN_SAMPLES_TO_SWITCH_UNWINDER = 20
+_QUALITY_WINDOW_SECONDS = 5.0
+_MAX_TRUNCATED_SHARE = 0.5
+"""With more truncated stacks than this, the collector reports itself as degraded."""
 
 
 class PerfRecord(StatusReporter):
@@ -75,20 +80,21 @@ class PerfRecord(StatusReporter):
         may_downsample: Callable[[], bool] = bool,
         all_cpus: bool = False,
     ) -> None:
-        """``may_downsample`` says whether samples may be left out, as when CPU time is short.
+        """Configure the collector. ``delay`` is in milliseconds.
 
-        With ``all_cpus`` all CPUs are sampled from the beginning, if that is allowed and cheap;
-        otherwise only once most CPU time turns out to have no samples.
+        ``may_downsample`` returns whether samples may be skipped to save CPU time. With
+        ``all_cpus``, all CPUs are sampled from the start if that is permitted and cheap. Otherwise
+        that happens only once most of the targets' CPU time turns out to have no samples.
         """
         self.options = Sampling(tuple(pids), frequency, call_graph, event, period)
         self.attached = asyncio.Event()
-        """Set while perf samples: children that the targets start from then on are seen."""
+        """Set while perf is sampling. Children that the targets start meanwhile are followed."""
         self.spawned = asyncio.Event()
-        """Set once perf has been started, which needs a fifth of a second to attach."""
+        """Set once perf has been started. It needs about 0.2 s more to attach."""
         self.given_up = asyncio.Event()
         self.window = RawSampleBuffer()
         self.substitutes = SubstituteFiles()
-        """Other streams of the same processes use them, too."""
+        """Shared with the other streams that record the same processes."""
         self.window.find_copy = self.substitutes.path
         self._table = table
         self._parser = ScriptParser(table, self.substitutes.names, symbols=ObjectSymbols())
@@ -98,50 +104,57 @@ class PerfRecord(StatusReporter):
 
         self._stream: Stream | None = None
         self._changed = asyncio.Event()
-        """Set when perf must be started anew."""
-        # A clock tick early: times of processes are that coarse.
+        """Set when perf must be restarted."""
+        # Subtract a clock tick, which is the resolution of process start times.
         self._began_at = time.clock_gettime(time.CLOCK_BOOTTIME) - 0.01
         self._delay_until = time.monotonic() + delay / 1000
         self._sampling_since: float | None = None
         self._finished_at = inf
 
-        # For the checks.
+        # State of the periodic checks.
         self._may_downsample = may_downsample
-        self._may_see_all = may_sample_machine() and has_unlimited_mlock()
-        self._all_cpus = all_cpus and self._may_see_all and not is_large_machine()
-        """Whether the CPUs are sampled instead of the threads, many of which may end too soon."""
+        self._may_sample_all_cpus = may_sample_machine() and has_unlimited_mlock()
+        self._all_cpus = all_cpus and self._may_sample_all_cpus and not is_large_machine()
+        """Whether perf samples CPUs instead of threads, so that it sees short-lived ones."""
         self._coverage = Coverage()
-        self._stacks_checked = 0.0, 0, 0
-        """When stacks were judged last; how many there were until then, and how many cut off."""
+        self._quality_window_start = 0.0, 0, 0
+        """The start of the quality window: its time, and the total and truncated samples then."""
 
     @property
     def child_pids(self) -> tuple[int, ...]:
+        """The PIDs of the running perf processes."""
         return self._stream.pids if self._stream is not None else ()
 
     @property
     def call_graph(self) -> str:
+        """The unwinding method in use, as a value of ``--call-graph``."""
         return self._unwinding.mode
 
     @property
     def _samples_cpu_time(self) -> bool:
-        """Whether samples of some processes stand for the CPU time that they use."""
+        """Whether the number of samples should match the CPU time of specific processes."""
         options = self.options
         return not options.event and not options.period and options.pids != (EVERY_PID,)
 
     @property
     def forwarded(self) -> int:
+        """The number of samples that the current stream has passed to perf script."""
         return self._stream.rewriter.forwarded if self._stream is not None else 0
 
     def started(self, pid: int, processes: bool) -> int | None:
-        """Return how many threads, or processes, one started since perf began; None before that."""
+        """Count the threads or child ``processes`` that ``pid`` has started under this perf.
+
+        The result is None until perf has been started.
+        """
         return None if self._stream is None else self._stream.rewriter.started[pid, processes]
 
     def reconfigure(self, options: Sampling) -> None:
+        """Restart perf with new options."""
         self.options = options
         self._changed.set()
 
     def finish(self) -> None:
-        """Stop sampling: ``run`` returns when the last samples have come."""
+        """Stop sampling. `run` returns once the last samples have arrived."""
         self._finished_at = time.monotonic()
         if self._stream is not None and self._stream.pids:
             self._stream.finish()
@@ -149,6 +162,7 @@ class PerfRecord(StatusReporter):
             self._changed.set()
 
     async def run(self, emit: Emit) -> None:
+        """Sample until `finish` is called, restarting perf whenever that is needed."""
         failures = 0
         try:
             while self._finished_at == inf:
@@ -157,7 +171,7 @@ class PerfRecord(StatusReporter):
                 if not alive:
                     await self._give_up(emit, ALL_EXITED)
                     continue
-                # A perf that comes late does not follow the children there are already.
+                # perf does not follow children that started before it attached, so list them.
                 pids = tuple(dict.fromkeys((*alive, *started_since(alive, self._began_at))))
                 reason = await self._stream_once(pids, emit)
                 if self._finished_at < inf:
@@ -168,69 +182,68 @@ class PerfRecord(StatusReporter):
                     failures = 0
                     continue
                 if self._all_cpus and reason == not_permitted():
-                    # Root of a container is refused all the same.
-                    self._all_cpus = self._may_see_all = False
+                    # Root in a container can have the capabilities and still be refused.
+                    self._all_cpus = self._may_sample_all_cpus = False
                     continue
                 failures = 0 if self.forwarded else failures + 1
-                if failures >= 3 or reason == perf_missing():
+                if failures >= _MAX_FAILURES or reason == perf_missing():
                     await self._give_up(emit, reason)
                     failures = 0
                 else:
-                    await self._pause(emit, reason, failures)
+                    await self._back_off(emit, reason, failures)
         finally:
             self.substitutes.close()
 
-    async def _pause(self, emit: Emit, reason: str, failures: int) -> None:
-        """Wait before the next attempt, the longer the more have failed."""
+    async def _back_off(self, emit: Emit, reason: str, failures: int) -> None:
+        """Wait before the next attempt, with exponential backoff."""
         seconds = _BACKOFF[min(failures, len(_BACKOFF) - 1)]
         emit(Marker(time.monotonic(), MarkerKind.GAP, "sampling stopped"))
         self._report(emit, Health.DEGRADED, f"{reason} Trying again in {seconds:g} s.")
         await set_within(self._changed, seconds)
         if self._finished_at == inf:
-            # A run that ends meanwhile keeps the reason why it has no samples.
+            # If the run ended during the wait, it keeps the status that explains the missing
+            # samples.
             self._report(emit, Health.STARTING, reason)
 
     async def _give_up(self, emit: Emit, reason: str) -> None:
+        """Report that perf is unavailable, and wait until the targets or options change."""
         self._report(emit, Health.UNAVAILABLE, reason)
         self.given_up.set()
         await self._changed.wait()
         self.given_up.clear()
-        # Where nothing is to follow, the reason for that is the last word.
+        # If the run is over, the reason stays as the final status.
         if self._finished_at == inf:
             self._report(emit, Health.STARTING)
         elif reason == ALL_EXITED:
-            # Which is no fault of perf's.
+            # Targets that exit are not a failure of perf.
             self._report(emit, Health.OK if self._parser.samples else Health.STARTING)
 
     def code_place(self, frame: Frame) -> CodeAddress | None:
+        """Return where a function was first sampled, or None if that is unknown."""
         return self._parser.frames.code_place(frame)
 
     async def find_hottest_lines(
         self, frames: Iterable[Frame], span: SampleRange
     ) -> list[FunctionLocation]:
-        from kvtop.collectors.perf.annotate.source_lines import find_hottest_lines
-
+        """Return the source line with the most samples in each of these compiled functions."""
         codes = {frame: code for frame in frames if (code := self.code_place(frame)) is not None}
-        return await find_hottest_lines(self.window, codes, span)
+        return await source_lines.find_hottest_lines(self.window, codes, span)
 
     async def annotate(self, frame: Frame, span: SampleRange) -> Listing:
-        """Samples per line and instruction of a function that is no Python's; AnnotateError."""
-        # Imported when it is asked for, so that --attach has data sooner.
-        from kvtop.collectors.perf.annotate.disassembly import annotate
-
-        return await annotate(self.window, frame, self.code_place(frame), span)
+        """Return samples per line and instruction of a native function. Raises AnnotateError."""
+        return await disassembly.annotate(self.window, frame, self.code_place(frame), span)
 
     async def _stream_once(self, pids: tuple[int, ...], emit: Emit) -> str:
-        """Run perf until it ends; return a sentence on why."""
+        """Run perf until it exits, and return a message that says why it did."""
         delay = max(0.0, self._delay_until - time.monotonic())
         all_cpus, self._coverage = self._all_cpus and self._samples_cpu_time, Coverage()
-        # Of a large machine there would be too many stacks to copy.
+        # All CPUs of a large machine would produce too many stack copies for DWARF.
         unwound = (EVERY_PID, *pids) if all_cpus and is_large_machine() else pids
         before, call_graph = self.call_graph, self._unwinding.begin(unwound)
         if call_graph != before:
             self._parser.set_call_graph(call_graph)
             self._parser.flaws.archive()
-            self._judge_stacks_from_now()
+            self._restart_quality_window()
         sampling = replace(self.options, pids=pids, call_graph=call_graph)
         command = sampling.command(start_disabled=delay > 0, all_cpus=all_cpus)
         control = Control(self.attached, delay, self.spawned)
@@ -241,10 +254,14 @@ class PerfRecord(StatusReporter):
         mappings = LostMappings(self._table, rewriter)
         deliver = partial(self._deliver, mappings, emit)
         self._stream = stream = Stream(command, pids, rewriter, control, self._parser, deliver)
-        until = self._until_changed() if tree_filter is None else self._follow(tree_filter, pids)
+        stop_condition = (
+            self._until_changed()
+            if tree_filter is None
+            else self._stop_when_targets_exit(tree_filter, pids)
+        )
         checks = self._check_every_second(mappings, emit)
         try:
-            return await first_completed(stream.run(), until, checks)
+            return await first_completed(stream.run(), stop_condition, checks)
         finally:
             self.attached.clear()
             if self._sampling_since is not None:
@@ -256,10 +273,12 @@ class PerfRecord(StatusReporter):
         await self._changed.wait()
         return ""
 
-    async def _follow(self, tree_filter: ProcessTreeFilter, pids: tuple[int, ...]) -> str:
-        """Stop perf when the processes have ended, which it does not notice as it samples CPUs."""
+    async def _stop_when_targets_exit(
+        self, tree_filter: ProcessTreeFilter, pids: tuple[int, ...]
+    ) -> str:
+        """Stop perf when the targets have exited. When sampling CPUs, it does not notice that."""
         await first_completed(self.attached.wait(), self._changed.wait())
-        # Some began while perf did.
+        # Add the children that started while perf was attaching.
         tree_filter.add(started_since(pids, self._began_at))
         while not await set_within(self._changed, 2.0):
             if self._stream is not None and not tree_filter.forget_ended():
@@ -273,9 +292,9 @@ class PerfRecord(StatusReporter):
         if not samples:
             return
         if self._stats.add(samples):
-            self._report_works(emit)
-            # Programs that just started have not written the names of their functions yet.
-            self._judge_stacks_from_now()
+            self._report_sampling(emit)
+            # Ignore earlier stacks: a new program has not written its JIT symbols yet.
+            self._restart_quality_window()
         mappings.check(samples)
         emit(SampleBatch(tuple(samples)))
 
@@ -285,24 +304,24 @@ class PerfRecord(StatusReporter):
         self._sampling_since = time.monotonic()
         while True:
             if mappings.send_after_loss():
-                # What was cut off until now is no fault of the program's.
+                # The stacks so far were truncated by the lost records, not by the program.
                 self._parser.flaws.archive()
-                self._judge_stacks_from_now()
-            self._thin()
+                self._restart_quality_window()
+            self._adjust_downsampling()
             self._check_coverage(emit)
             self._emit_stats(emit)
             self._check_stacks(emit)
             await asyncio.sleep(_STATS_INTERVAL)
 
-    def _thin(self) -> None:
-        """Unwind fewer samples where the targets lack CPU time."""
+    def _adjust_downsampling(self) -> None:
+        """Unwind only every other sample while the targets are short of CPU time."""
         assert self._stream is not None
         rewriter = self._stream.rewriter
-        has_many = rewriter.downsampler.has_many(_STATS_INTERVAL)
-        rewriter.set_downsampling(2 if has_many and self._may_downsample() else 1)
+        is_worthwhile = rewriter.downsampler.is_worthwhile(_STATS_INTERVAL)
+        rewriter.set_downsampling(2 if is_worthwhile and self._may_downsample() else 1)
 
     def _check_coverage(self, emit: Emit) -> None:
-        """Sample the CPUs where most threads end before their first sample."""
+        """Switch to sampling all CPUs if most threads exit before their first sample."""
         options, stream = self.options, self._stream
         assert stream is not None
         attr = stream.rewriter.attr
@@ -315,27 +334,28 @@ class PerfRecord(StatusReporter):
         self._coverage.add(cpu_seconds, samples / options.frequency)
         if not self._coverage.is_poor:
             return
-        if self._may_see_all:
+        if self._may_sample_all_cpus:
             self._all_cpus = True
-            emit(Marker(time.monotonic(), MarkerKind.NOTE, _ALL_CPUS))
+            emit(Marker(time.monotonic(), MarkerKind.NOTE, _ALL_CPUS_NOTE))
             self._changed.set()
         else:
-            self._report_works(emit)
+            self._report_sampling(emit)
 
     def _emit_stats(self, emit: Emit) -> None:
         assert self._sampling_since is not None
         now = min(time.monotonic(), self._finished_at)
         emit(self._stats.read(self.options, now, max(0.0, now - self._sampling_since)))
 
-    def _judge_stacks_from_now(self) -> None:
-        self._stacks_checked = time.monotonic(), self._parser.samples, self._parser.broken
+    def _restart_quality_window(self) -> None:
+        self._quality_window_start = time.monotonic(), self._parser.samples, self._parser.broken
 
     def _check_stacks(self, emit: Emit) -> None:
+        """Switch the unwinding method or report a problem if many stacks are truncated."""
         now = time.monotonic()
-        checked_at, samples_before, broken_before = self._stacks_checked
+        checked_at, samples_before, truncated_before = self._quality_window_start
         samples = self._parser.samples - samples_before
-        broken = self._parser.broken - broken_before
-        if samples >= 20 and broken:
+        broken = self._parser.broken - truncated_before
+        if samples >= _MIN_SAMPLES_TO_SWITCH_UNWINDER and broken:
             share, rate = broken / samples, samples / (now - checked_at)
             if self._unwinding.should_change(
                 share, rate, self._stats.most_common_truncation().hint
@@ -343,19 +363,19 @@ class PerfRecord(StatusReporter):
                 emit(Marker(now, MarkerKind.NOTE, self._unwinding.change))
                 self._changed.set()
                 return
-        if now - checked_at < 5.0 or samples < ENOUGH_SAMPLES:
+        if now - checked_at < _QUALITY_WINDOW_SECONDS or samples < ENOUGH_SAMPLES:
             return
-        self._judge_stacks_from_now()
-        if broken <= 0.5 * samples:
-            self._report_works(emit)
+        self._restart_quality_window()
+        if broken <= _MAX_TRUNCATED_SHARE * samples:
+            self._report_sampling(emit)
         else:
             worst = self._stats.most_common_truncation()
-            reason = f"Most stacks are cut off: {worst.cause}; {worst.hint}."
+            reason = f"Most stacks are truncated: {worst.cause}; {worst.hint}."
             self._report(emit, Health.DEGRADED, reason)
 
-    def _report_works(self, emit: Emit) -> None:
+    def _report_sampling(self, emit: Emit) -> None:
         if self._coverage.is_poor:
-            reason = f"Most threads run too briefly to be sampled: {permission_hint()}."
+            reason = f"Most threads are too short-lived to be sampled: {permission_hint()}."
             self._report(emit, Health.DEGRADED, reason)
         else:
             self._report(emit, Health.OK)

@@ -1,14 +1,14 @@
-"""Changes perf record's stream before perf script reads it; does no I/O and reads no clock.
+"""Rewrites perf record's stream before perf script reads it.
 
-`Rewriter.feed` takes records and returns the bytes to pass on. Most records go on as they are.
+`Rewriter.feed` takes records and returns the bytes to forward. Most records pass unchanged, but:
 
-- The names of run-time compiled functions are inserted: each before the first record that was made
-  after the compilation. A compiler writes them late, so all records wait a moment if functions are
-  being compiled.
-- What would mislead perf script is changed or left out.
-- Events get a random mark in their names. perf script prints symbols and paths as they are, so one
-  with line breaks can imitate a sample of any process; but it cannot contain the mark.
-- If perf has nothing more for now, padding makes perf script print the samples that it holds back.
+- Mappings for JIT-compiled functions are inserted, each before the first record that is newer than
+  the function. Compilers write their dumps late, so while code is being compiled, all records are
+  delayed briefly.
+- Records that would mislead perf script are changed or dropped.
+- Event names get a random marker. perf script prints symbols and paths verbatim, so a name with
+  line breaks could imitate a sample of any process, but it cannot contain the marker.
+- When perf has no more data, padding makes perf script flush the samples that it has buffered.
 """
 
 from __future__ import annotations
@@ -34,12 +34,19 @@ from kvtop.collectors.perf.synthetic_records import (
 from kvtop.events import StackSample
 
 RecordFilter = Callable[[list[Record]], list[Record]]
-"""Returns the records to pass on; called several times a second, also without records."""
+"""Returns the records to forward. It is called several times per second, even without records."""
 BYTES_HELD_BY_PERF_SCRIPT = 4096
 _MARK_BYTES = 12
 _POLL_INTERVAL = 0.25
-_SECONDS_UNTIL_NAMES_COME = 0.1
-"""Twice the interval at which kvtop's own programs write names."""
+_JIT_DELAY_SECONDS = 0.1
+"""Twice the interval at which kvtop's own programs flush their JIT dumps."""
+_COMPILING_SECONDS_AFTER_DUMP = 5.0
+_COMPILING_SECONDS_AFTER_FUNCTION = 1.0
+"""How long more functions are expected after a new dump, and after a new function."""
+_MAX_TRACKED_EXECS = 4096
+_MIN_RATE_TO_START_DOWNSAMPLING, _MIN_RATE_TO_KEEP_DOWNSAMPLING = 100, 50
+"""Samples per second. Below that, there is too little CPU time to save."""
+_MAX_DOWNSAMPLING_STEPS = 100
 
 
 class Rewriter:
@@ -62,40 +69,40 @@ class Rewriter:
         self._newest_sample: Record | None = None
 
         self._held: deque[tuple[float, Record]] = deque()
-        """Records that were not passed on yet, with the time of their arrival."""
+        """Records that have not been forwarded yet, with their arrival times."""
         self.dumps = JitDumps(substitutes.jit)
         self._known_dumps = 0
         self._next_poll_at = 0.0
         self._compiling_until = 0.0
-        """Until then functions are expected, as a dump or a function has just been found."""
-        self._names: list[tuple[int, bytes]] = []
-        """A heap of functions compiled after the last record: time (ns) and mapping record."""
+        """Until this time, more JIT functions are expected, so records are delayed."""
+        self._jit_mappings: list[tuple[int, bytes]] = []
+        """A heap of JIT functions newer than the last record: time (ns) and mapping record."""
         self._exec_time_ns: dict[int, int] = {}
-        """When each process last ran another program (exec)."""
+        """When each process last called exec."""
         self._perf_has_more = self._script_holds_samples = False
 
         self.copied = 0
-        """Bytes of all samples."""
+        """The total size of all samples in bytes."""
         self.throttled = 0
         self.forwarded = 0
         self.started: Counter[tuple[int, bool]] = Counter()
-        """How many threads each process started; with True, how many child processes."""
+        """The threads that each PID has started. With True, its child processes instead."""
         self._samples_read = 0
         self._lost = {pipe.LOST: 0.0, pipe.LOST_SAMPLES: 0.0}
-        """Lost samples, as the kernel counts them while perf runs, and as perf does at its end."""
+        """Lost samples, as counted by the kernel during the run and by perf at its end."""
 
     @property
     def lost(self) -> int:
         """Estimate how many of the lost samples the filter would have passed on."""
-        passed = (self.downsampler.seen + 1) / (self._samples_read + 1)
-        return round(max(self._lost.values()) * min(1.0, passed))
+        passed_share = (self.downsampler.seen + 1) / (self._samples_read + 1)
+        return round(max(self._lost.values()) * min(1.0, passed_share))
 
     def feed(self, records: list[Record], now: float) -> bytes:
-        """Take new records; return the bytes to pass on now."""
+        """Take new records, and return the bytes to forward now."""
         if records:
-            # perf ends each look at its buffers with this.
+            # perf ends each pass over its buffers with this record.
             self._perf_has_more = records[-1].type != pipe.FINISHED_ROUND
-        self._samples_read += sum(record.type == pipe.SAMPLE for record in records)
+        self._samples_read += len([record for record in records if record.type == pipe.SAMPLE])
         if self._filter is not None:
             records = self._filter(records)
         self._held.extend((now, record) for record in records)
@@ -104,81 +111,85 @@ class Rewriter:
         self._script_holds_samples |= self.forwarded > forwarded_before
         is_idle = not self._perf_has_more and not self._held
         if self._script_holds_samples and is_idle and self.attr is not None:
-            # perf script puts a round's samples out at the end of the next round.
+            # perf script prints a round's samples only at the end of the following round.
             output += ROUND + ROUND + padding(self.attr, BYTES_HELD_BY_PERF_SCRIPT)
             self._script_holds_samples = False
         return output
 
     def timeout(self, now: float) -> float | None:
-        """Seconds after which `feed` has something to do without records; None for never."""
+        """Return the seconds until `feed` has work without new records, or None for never."""
         if self._held:
-            return max(0.0, self._held[0][0] + _SECONDS_UNTIL_NAMES_COME - now)
+            return max(0.0, self._held[0][0] + _JIT_DELAY_SECONDS - now)
         return _POLL_INTERVAL if self.dumps.pids or self._filter is not None else None
 
     def set_downsampling(self, every: int) -> None:
-        """Pass on only one in so many samples from now on."""
+        """Forward only one in ``every`` samples from now on."""
         if every != self.downsampler.every and self.attr is not None and self._newest_sample:
             self.downsampler.set(every, self.attr.time_of(self._newest_sample) / 1e9)
 
     def add_mappings(self, pid: int, now: float) -> None:
-        """Tell perf script what a process maps: perf may have lost the records of that."""
-        self.dumps.look((pid,))
+        """Send perf script a process's current mappings, in case perf has lost those records."""
+        self.dumps.discover((pid,))
         if self.attr is not None:
-            # perf script takes what is late as it comes; what is early would end its portion.
+            # Backdate them: perf script accepts late records, but an early one ends its round.
             records = mappings(pid, self.attr, int((now - 1) * 1e9))
             self._held.extend((now, record) for record in records)
 
     def _release(self, now: float) -> bytes:
-        """Return the records that need not wait any more, with the names that come before them."""
+        """Return the records that are due, each preceded by the JIT mappings that it may need."""
         self._notice_new_dump(now)
-        waits_for_names = now < self._compiling_until
-        if now >= self._next_poll_at or (waits_for_names and self._has_due(now)):
+        is_compiling = now < self._compiling_until
+        if now >= self._next_poll_at or (is_compiling and self._has_due_record(now)):
             self._poll_dumps(now)
         parts: list[bytes] = []
-        while self._has_due(now):
+        while self._has_due_record(now):
             _, record = self._held.popleft()
-            self._insert_names(record, now, parts)
-            self._pass_on(record, now, parts)
+            self._insert_jit_mappings(record, now, parts)
+            self._forward(record, now, parts)
             if self._notice_new_dump(now):
                 self._poll_dumps(now)
         return b"".join(parts)
 
-    def _has_due(self, now: float) -> bool:
-        """Whether the oldest record has waited as long as it must."""
-        seconds = _SECONDS_UNTIL_NAMES_COME if now < self._compiling_until else 0.0
+    def _has_due_record(self, now: float) -> bool:
+        """Return whether the oldest held record has been delayed long enough."""
+        seconds = _JIT_DELAY_SECONDS if now < self._compiling_until else 0.0
         return bool(self._held) and now - self._held[0][0] >= seconds
 
     def _notice_new_dump(self, now: float) -> bool:
         if self.dumps.opened == self._known_dumps:
             return False
         self._known_dumps = self.dumps.opened
-        self._compiling_until = now + 5.0
+        self._compiling_until = now + _COMPILING_SECONDS_AFTER_DUMP
         return True
 
     def _poll_dumps(self, now: float) -> None:
         if self.attr is not None:
             self._next_poll_at = now + _POLL_INTERVAL
             for name in self.dumps.poll(self.attr):
-                heappush(self._names, name)
-                self._compiling_until = max(self._compiling_until, now + 1.0)
+                heappush(self._jit_mappings, name)
+                expected_until = now + _COMPILING_SECONDS_AFTER_FUNCTION
+                self._compiling_until = max(self._compiling_until, expected_until)
 
-    def _insert_names(self, record: Record, now: float, parts: list[bytes]) -> None:
-        """Add the names of functions to ``parts`` that were compiled before the record was made.
+    def _insert_jit_mappings(self, record: Record, now: float, parts: list[bytes]) -> None:
+        """Append the mappings of the JIT functions that are older than the record.
 
-        They must not come earlier: perf script sorts by time, in portions, and a record whose time
-        is ahead of the stream ends a portion too early.
+        They must not be sent earlier. perf script sorts by time within each round, and a record
+        that is ahead of the stream ends the round too early.
         """
-        if not self._names or self.attr is None or record.type >= pipe.FIRST_USER_TYPE:
+        if not self._jit_mappings or self.attr is None or record.type >= pipe.FIRST_USER_TYPE:
             return
         time_ns = self.attr.time_of(record)
-        while self._names and self._names[0][0] <= time_ns:
-            parts.append(self._keep(pipe.as_record(heappop(self._names)[1]), now))
+        while self._jit_mappings and self._jit_mappings[0][0] <= time_ns:
+            parts.append(self._buffer(pipe.as_record(heappop(self._jit_mappings)[1]), now))
 
-    def _pass_on(self, record: Record, now: float, parts: list[bytes]) -> None:
-        """Add a record to ``parts``, changed if it would mislead perf script, or drop it."""
+    def _forward(self, record: Record, now: float, parts: list[bytes]) -> None:
+        """Append a record to ``parts``.
+
+        One that would mislead perf script is changed or dropped.
+        """
         attr = self.attr
         if record.type == pipe.SAMPLE:
-            self._pass_sample(record, now, parts)
+            self._forward_sample(record, now, parts)
             return
         if not self.dumps.passes(record):
             return
@@ -195,7 +206,7 @@ class Rewriter:
                 return
         elif record.type == pipe.COMM and attr is not None:
             self._forget_mappings_at_exec(record, attr, now, parts)
-        self._keep(record, now)
+        self._buffer(record, now)
         if record.type == pipe.MMAP2 and attr is not None:
             record = self._substitutes.substitute(record, attr)
         elif record.type == pipe.EVENT_UPDATE:
@@ -210,29 +221,29 @@ class Rewriter:
         self.sample_mark = mark
         return marked
 
-    def _pass_sample(self, record: Record, now: float, parts: list[bytes]) -> None:
+    def _forward_sample(self, record: Record, now: float, parts: list[bytes]) -> None:
         self._newest_sample = record
         if self.attr is not None and self.dumps.pids:
             code = self.dumps.code_of(self.attr.pid_and_time(record.data)[0])
             if code:
                 record = record._replace(data=trim_stack(record.data, self.attr, code))
         self.copied += len(record.data)
-        self._keep(record, now)
+        self._buffer(record, now)
         if self.downsampler.passes():
             self.forwarded += 1
             parts.append(record.data)
 
     def _is_fork_before_exec(self, fork: Record) -> bool:
-        """Count a start; return whether a process has run another program since it was started.
+        """Count a new thread or process, and return whether its exec has already been seen.
 
-        Such a record came late, from another CPU's buffer: perf script would forget all that it
-        knows of the process.
+        Such a FORK arrived late, from another CPU's buffer. It would make perf script forget
+        everything that it knows about the process.
         """
         pid = pipe.record_pid(fork.data)
         if not pipe.is_process(fork):
             self.started[pid, False] += 1
             return False
-        self.started[int.from_bytes(fork.data[12:16], "little"), True] += 1
+        self.started[pipe.parent_pid(fork), True] += 1
         exec_ns = self._exec_time_ns.pop(pid, 0)
         return self.attr is not None and self.attr.time_of(fork) < exec_ns
 
@@ -240,22 +251,22 @@ class Rewriter:
         self, comm: Record, attr: EventAttr, now: float, parts: list[bytes]
     ) -> None:
         if fork := forget_mappings(comm, attr):
-            parts.append(self._keep(pipe.as_record(fork), now))
-            if len(self._exec_time_ns) >= 4096:
-                # The oldest: a record is never so late that it would be missed.
+            parts.append(self._buffer(pipe.as_record(fork), now))
+            if len(self._exec_time_ns) >= _MAX_TRACKED_EXECS:
+                # Drop the oldest entry. No FORK is late enough to still need it.
                 del self._exec_time_ns[next(iter(self._exec_time_ns))]
             self._exec_time_ns[pipe.record_pid(comm.data)] = attr.time_of(comm)
 
-    def _keep(self, record: Record, now: float) -> bytes:
+    def _buffer(self, record: Record, now: float) -> bytes:
         if self._window is not None:
             self._window.keep(record, now)
         return record.data
 
 
 class Downsampler:
-    """Passes one in ``every`` samples, chosen at random, which counts for all of them.
+    """Forwards one random sample out of each ``every``, and weights it to stand for all of them.
 
-    So perf script takes less CPU time, if the targets lack that.
+    This saves CPU time in perf script when the targets need it.
     """
 
     def __init__(self) -> None:
@@ -264,19 +275,22 @@ class Downsampler:
         self._seen_before = 0
         self._chosen = 0
         self._steps: list[tuple[float, int]] = [(0.0, 1)]
-        """Pairs of a time and of the ``every`` that applies from then on."""
+        """Pairs of a time and the value of ``every`` that applies from then on."""
 
     def set(self, every: int, since: float) -> None:
-        """Pass one in so many of the samples after ``since``, monotonic seconds."""
+        """Forward one in ``every`` of the samples after ``since``, in monotonic seconds."""
         self.every = every
-        self._steps = [*self._steps[-100:], (since, every)]
+        self._steps = [*self._steps[-_MAX_DOWNSAMPLING_STEPS:], (since, every)]
 
-    def has_many(self, seconds: float) -> bool:
-        """Whether there are so many samples that it pays; call it every so many ``seconds``."""
+    def is_worthwhile(self, seconds: float) -> bool:
+        """Return whether samples are frequent enough to downsample. Call it every ``seconds``."""
         rate, self._seen_before = (self.seen - self._seen_before) / seconds, self.seen
-        return rate >= (50 if self.every > 1 else 100)
+        if self.every > 1:
+            return rate >= _MIN_RATE_TO_KEEP_DOWNSAMPLING
+        return rate >= _MIN_RATE_TO_START_DOWNSAMPLING
 
     def passes(self) -> bool:
+        """Count the next sample, and return whether to forward it."""
         index = self.seen % self.every
         self.seen += 1
         if index == 0:
@@ -284,7 +298,7 @@ class Downsampler:
         return index == self._chosen
 
     def weigh(self, samples: Iterable[StackSample]) -> list[StackSample]:
-        """Repeat each sample as often as it counts."""
+        """Repeat each sample once for every sample that it stands for."""
         if len(self._steps) == 1:
             return list(samples)
         weighted = []

@@ -1,17 +1,17 @@
-"""Turns the text of ``perf script`` into samples, incrementally and fast.
+"""Parses the text output of ``perf script`` into samples, incrementally.
 
-A sample ends with an empty line. Its first line has the thread, the time, the period and the
-event. The stack follows, the innermost function first; `FrameParser` reads its lines:
+A sample ends with an empty line. Its first line has the thread, the time, the period and the event.
+The stack follows, innermost frame first, and is parsed by `FrameParser`:
 
     Web Content 7/9  1640.833185406:   10101010 cpu-clock:pppH:
                 1fb2 work (/srv/program)
                1c104 main (/srv/program)
 
-Threads, events and stacks come again and again. So `_parse` only looks up what their text meant
-the last time, and `_parse_slowly` reads a new one.
+This is a hot path, and the same threads, events and stacks recur constantly. So `_parse` only looks
+their text up in caches, and `_parse_slowly` handles what is new.
 
-The text is hostile: thread names may hold spaces, line breaks and escape sequences, symbols
-anything. Nothing here raises on it; what cannot be read is counted in ``malformed``.
+The text is untrusted: thread names can contain spaces, line breaks and escape sequences, and
+symbols can contain anything. The parser never raises. It counts bad samples in ``malformed``.
 """
 
 from __future__ import annotations
@@ -34,6 +34,10 @@ from kvtop.util.sanitize import safe_text
 FIELDS = "comm,pid,tid,time,event,period,ip,sym,dso"
 
 _MAX_PERIOD = (1 << 63) - 1
+_MAX_SAMPLE_BYTES = 4 << 20
+_MAX_HEADER_LINES = 32
+"""A thread name has 15 bytes, so it cannot spread a genuine header over more lines."""
+_MAX_SECONDS_AHEAD = 1.0
 _FIELD_END = ": "
 _HEADER = re.compile(
     r"(?P<comm>.*) +(?P<pid>-?\d{1,10})/(?P<tid>-?\d{1,10}) +(?P<time>\d{1,12}\.\d{1,12}): +"
@@ -43,12 +47,12 @@ _HEADER = re.compile(
 
 
 class ScriptParser:
-    """Feed it what ``perf script -F FIELDS --ns --no-inline`` prints, in pieces of any size.
+    """Parses the output of ``perf script -F FIELDS --ns --no-inline``, fed in chunks of any size.
 
-    Samples come back in the order of the text. ``table`` gives frames and stacks their ids.
-    ``renamed`` has the names of objects by their path, or by their directory with its slash.
-    ``symbols`` finds functions that perf does not know. Each cache has at most ``cache_size``
-    entries. Counts are since the start.
+    Samples are returned in the order of the text, and ``table`` assigns the IDs of their frames and
+    stacks. ``renamed`` maps an object's path, or its directory with a trailing slash, to a display
+    name. ``symbols`` resolves the functions that perf cannot name. Each cache holds at most
+    ``cache_size`` entries. All counters are running totals.
     """
 
     def __init__(
@@ -65,42 +69,43 @@ class ScriptParser:
         self._table = table
         self._cache_size = cache_size
         self._unfinished = b""
-        # What texts meant: "Web Content 7/9", "cpu-clock:pppH", "10101010 cpu-clock:pppH".
+        # Caches by text: "Web Content 7/9", "cpu-clock:pppH" and "10101010 cpu-clock:pppH".
         self._thread_by_text: dict[str, tuple[str, int, int]] = {}
         self._event_by_text: dict[str, str] = {}
         self._event_and_period_by_text: dict[str, tuple[str, int]] = {}
         self._stack_by_hash: dict[int, int] = {}
-        """Keys are 64-bit hashes of the text: that of a deep stack has 10,000 characters."""
-        self._flaws_by_stack: dict[int, tuple[IssueKey, ...]] = {}
+        """Keyed by the 64-bit hash of the text, because a deep stack has 10,000 characters."""
+        self._issues_by_stack: dict[int, tuple[IssueKey, ...]] = {}
         self._generation = table.generation
-        """Of the table: when it has moved, ids in the caches are no longer valid."""
+        """When the table's generation changes, the cached IDs become invalid."""
 
     def set_call_graph(self, call_graph: str) -> None:
+        """Tell the parser how perf unwinds, which determines the issues that a stack can have."""
         self.frames.by_frame_pointers = call_graph.startswith("fp")
         self._forget_ids()
 
     @property
     def broken(self) -> int:
-        """Samples whose stacks do not reach their thread's start."""
+        """The number of samples whose stack does not reach the start of its thread."""
         return self.flaws.total(StackIssueKind.TRUNCATED)
 
     @property
     def unresolved(self) -> int:
-        """Samples whose leaf has no name."""
+        """The number of samples whose leaf frame is unsymbolized."""
         return self.flaws.total(StackIssueKind.UNSYMBOLIZED_LEAF)
 
     def feed(self, data: bytes, now: float = inf) -> list[StackSample]:
         """Return the samples whose text ``data`` completes.
 
-        Samples from the future get the time ``now`` (CLOCK_MONOTONIC, seconds). Dated hours ahead,
-        they would make the ring drop all later ones as too old.
+        Samples dated in the future get the time ``now`` (CLOCK_MONOTONIC seconds). Otherwise they
+        would make the ring drop all later samples as too old.
         """
         return self._samples_in(self._take_complete_samples(data), now)
 
     async def feed_live(self, data: bytes, now: float, mark: str = "") -> list[StackSample]:
-        """Like `feed`, but the event loop keeps running while the target's files are read.
+        """Parse like `feed`, but read the target's files without blocking the event loop.
 
-        A sample's PID decides with whose permissions that happens. So samples without ``mark``
+        A sample's PID decides with whose permissions files are read. So samples without ``mark``
         (`Rewriter.sample_mark`) count as malformed.
         """
         text = self._without_forgeries(self._take_complete_samples(data), mark)
@@ -109,17 +114,17 @@ class ScriptParser:
         return self._samples_in(text, now)
 
     def _without_forgeries(self, text: str, mark: str) -> str:
-        """Return the samples that contain ``mark``, without it."""
+        """Return the samples that contain ``mark``, with the mark removed."""
         if not mark:
             return text
         blocks = text.split("\n\n")
         genuine = [block for block in blocks if mark in block]
         if len(genuine) < len(blocks):
-            self.malformed += sum(mark not in block for block in blocks if block.strip())
+            self.malformed += sum(1 for block in blocks if mark not in block and block.strip())
         return "\n\n".join(genuine).replace(mark, "")
 
     def _new_lines(self, text: str) -> dict[str, int]:
-        """Return the lines of stacks that were not parsed before, each with the PID it is from."""
+        """Return the frame lines that are not cached yet, each with the PID of its sample."""
         self._check_generation()
         pid_by_line: dict[str, int] = {}
         for block in text.split("\n\n"):
@@ -141,7 +146,7 @@ class ScriptParser:
         end = text.rfind(b"\n\n")
         if end < 0:
             self._unfinished = text
-            if len(text) > 4 << 20:
+            if len(text) > _MAX_SAMPLE_BYTES:
                 self._unfinished = b""
                 self.malformed += 1
             return ""
@@ -150,14 +155,15 @@ class ScriptParser:
 
     def _samples_in(self, text: str, now: float) -> list[StackSample]:
         samples = self._parse(text)
-        latest = now + 1.0
+        latest = now + _MAX_SECONDS_AHEAD
         if all(sample.time <= latest for sample in samples):
             return samples
         return [s if s.time <= latest else s._replace(time=now) for s in samples]
 
     def reset(self) -> None:
-        """Forget the beginning of a sample that will not be completed: the stream has ended."""
-        self.malformed += bool(self._unfinished.strip())
+        """Discard an incomplete sample, because the stream has ended."""
+        if self._unfinished.strip():
+            self.malformed += 1
         self._unfinished = b""
 
     def _check_generation(self) -> None:
@@ -168,7 +174,7 @@ class ScriptParser:
     def _parse(self, text: str) -> list[StackSample]:
         self._check_generation()
         threads, events = self._thread_by_text, self._event_and_period_by_text
-        stacks, flaws_by_stack = self._stack_by_hash, self._flaws_by_stack
+        stacks, issues_by_stack = self._stack_by_hash, self._issues_by_stack
         samples: list[StackSample] = []
         append, make = samples.append, tuple.__new__
         flaws: list[tuple[IssueKey, ...]] = []
@@ -181,7 +187,7 @@ class ScriptParser:
                 stack_id = stacks.get(hash(stack))
                 if stack_id is None:
                     stack_id = self._parse_stack(stack, pid)
-                # What StackSample(...) does, without its detour through Python.
+                # Equivalent to StackSample(...), but skips its Python-level __new__.
                 append(make(StackSample, (float(seconds), pid, tid, comm, event, period, stack_id)))
             except (KeyError, ValueError):
                 sample = self._parse_slowly(block)
@@ -189,15 +195,15 @@ class ScriptParser:
                     continue
                 append(sample)
                 stack_id = sample.stack
-            if stack_id in flaws_by_stack:
-                flaws.append(flaws_by_stack[stack_id])
+            if stack_id in issues_by_stack:
+                flaws.append(issues_by_stack[stack_id])
         self.samples += len(samples)
-        for flaws_of_stack, count in Counter(flaws).items():
-            self.flaws.add(flaws_of_stack, count)
+        for stack_issues, count in Counter(flaws).items():
+            self.flaws.add(stack_issues, count)
         return samples
 
     def _parse_event(self, text: str) -> tuple[str, int]:
-        """Return event and period; KeyError or ValueError if the event is new."""
+        """Return the event and the period. Raises KeyError or ValueError for a new event."""
         period, event = text.split(None, 1)
         event_and_period = self._event_by_text[event], min(int(period), _MAX_PERIOD)
         clear_if_full(self._event_and_period_by_text, self._cache_size)
@@ -205,7 +211,7 @@ class ScriptParser:
         return event_and_period
 
     def _parse_slowly(self, block: str) -> StackSample | None:
-        """Parse a block with a new thread or event; None if it is empty or malformed."""
+        """Parse a sample with a new thread or event. Return None if it is empty or malformed."""
         block = block.strip("\n")
         if not block.strip():
             return None
@@ -217,7 +223,8 @@ class ScriptParser:
         thread = safe_text(header["comm"].strip()), int(header["pid"]), int(header["tid"])
         event = safe_text(EVENT_MODIFIERS.sub(_scope, header["event"]))
         fields = lines[0].split(_FIELD_END, 2)
-        if header_lines == 1 and len(fields) == 3 and not fields[2].strip():
+        has_plain_header = header_lines == 1 and len(fields) == 3 and not fields[2].strip()
+        if has_plain_header:
             clear_if_full(self._thread_by_text, self._cache_size)
             self._thread_by_text[fields[0].rpartition(" ")[0]] = thread
             clear_if_full(self._event_by_text, self._cache_size)
@@ -231,51 +238,56 @@ class ScriptParser:
         return StackSample(float(header["time"]), pid, tid, comm, event, period, stack_id)
 
     def _parse_stack(self, text: str, pid: int) -> int:
-        """Return the id of a new stack; ValueError if the text does not begin with a frame."""
+        """Return the ID of a new stack. Raises ValueError if the text is not a list of frames."""
         has_frames = text.startswith("\n\t")
         if not has_frames and text.strip("\n"):
             raise ValueError("no frames")
-        # The root first; before the first line break stands nothing.
+        # Reverse to root first, and skip the empty string before the first line break.
         lines = text.split("\n")[:0:-1] if has_frames else []
         frames = self.frames.parse(lines, pid)
         if frames and not self._table.is_thread_entry(frames[0]):
-            frames = self._cut_before_thread_start(frames)
+            frames = self._drop_frames_above_entry(frames)
         stack_id = self._table.stack_id(frames)
         if len(self._stack_by_hash) >= self._cache_size:
             self._forget_stacks()
         self._stack_by_hash[hash(text)] = stack_id
-        flaws = self._find_flaws(stack_id, frames)
+        flaws = self._find_issues(stack_id, frames)
         if flaws:
-            self._flaws_by_stack[stack_id] = flaws
+            self._issues_by_stack[stack_id] = flaws
         return stack_id
 
-    def _cut_before_thread_start(self, frames: list[int]) -> list[int]:
-        """Drop what stands above the beginning of a thread.
+    def _drop_frames_above_entry(self, frames: list[int]) -> list[int]:
+        """Drop the bogus frames above a thread's entry point.
 
-        libc keeps no frame pointers there: a chain goes on to whatever the register held, which in
-        static programs is often the address of some function.
+        libc keeps no frame pointers there, so the chain continues to whatever the register held. In
+        static programs, that is often the address of some function.
         """
-        called = self.frames.called_by_starts
-        if called.isdisjoint(frames):
+        entry_callees = self.frames.entry_callees
+        if entry_callees.isdisjoint(frames):
             return frames
-        start = next(index for index, frame in enumerate(frames) if frame in called)
+        start = next(index for index, frame in enumerate(frames) if frame in entry_callees)
         while start and self._table.is_thread_entry(frames[start - 1]):
             start -= 1
         return frames[start:]
 
-    def _find_flaws(self, stack_id: int, frames: list[int]) -> tuple[IssueKey, ...]:
+    def _find_issues(self, stack_id: int, frames: list[int]) -> tuple[IssueKey, ...]:
         if flaws := find_stack_issues(self._table, stack_id):
             return flaws
-        if self.frames.without_frame_pointer and (skipping := self._object_that_skips(frames)):
-            return ((StackIssueKind.MISSING_CALLER, skipping),)
-        if not self.frames.unnamed_code.isdisjoint(frames):
-            # In such programs these are the user's own functions, others only run for them.
-            caller = next(f for f in reversed(frames) if f in self.frames.unnamed_code)
+        if self.frames.without_frame_pointer and (
+            object_name := self._leaf_object_without_frame_pointer(frames)
+        ):
+            return ((StackIssueKind.MISSING_CALLER, object_name),)
+        if not self.frames.unsymbolized_jit_frames.isdisjoint(frames):
+            # In a JIT runtime, these frames are the application's own code, so they matter most.
+            caller = next(f for f in reversed(frames) if f in self.frames.unsymbolized_jit_frames)
             return ((StackIssueKind.UNSYMBOLIZED_CALLER, self._table.frame(caller).object),)
         return ()
 
-    def _object_that_skips(self, frames: list[int]) -> str:
-        """Frame pointers skip the caller of a running function that keeps none."""
+    def _leaf_object_without_frame_pointer(self, frames: list[int]) -> str:
+        """Return the object of the innermost user frame if it keeps no frame pointer, or "".
+
+        Frame pointer unwinding skips the caller of such a function.
+        """
         for frame_id in reversed(frames):
             frame = self._table.frame(frame_id)
             if frame.kind is not FrameKind.KERNEL:
@@ -288,33 +300,33 @@ class ScriptParser:
 
     def _forget_stacks(self) -> None:
         self._stack_by_hash.clear()
-        self._flaws_by_stack.clear()
+        self._issues_by_stack.clear()
 
 
 def _scope(modifiers: re.Match[str]) -> str:
-    """Keep "user only" or "kernel only" of an event's modifiers; the others do not matter here."""
+    """Reduce an event's modifiers to ":u", ":k" or nothing. The others do not matter here."""
     scope = {"u", "k"} & set(modifiers[1])
     return f":{scope.pop()}" if len(scope) == 1 else ""
 
 
 def _find_header(lines: list[str]) -> tuple[int, re.Match[str] | None]:
-    """Return the number of header lines, and the header; (0, None) if there is none.
+    """Return the number of header lines and the parsed header, or (0, None).
 
-    A thread name may hold line breaks, and 15 bytes are enough for a whole false header; but what
-    follows that one is the true header and no frame.
+    A thread name can contain line breaks, and its 15 bytes are enough for a fake header. But a fake
+    header is followed by the real one, not by a frame.
     """
     for count in range(1, len(lines) + 1):
         if count == len(lines) or lines[count].startswith("\t"):
             match = _HEADER.fullmatch("\n".join(lines[:count]))
             if match is not None:
                 return count, match
-            if count > 32:
+            if count > _MAX_HEADER_LINES:
                 break
     return 0, None
 
 
 def _without_padding(text: bytes) -> bytes:
-    """Drop the whole lines that padding (`made_records.padding`) was printed as."""
+    """Remove the lines that perf script printed for `synthetic_records.padding`."""
     parts: list[bytes] = []
     done = 0
     while (mark := text.find(PADDING_MARK, done)) >= 0 and (end := text.find(b"\n", mark)) >= 0:

@@ -1,11 +1,11 @@
-"""Finds the functions that the lines of a stack stand for, in the text of ``perf script``.
+"""Parses the frame lines in the output of ``perf script``.
 
 A line has an address, a function and its object:
 
                 1fb2 work (/srv/program)
 
-If perf has no name for the function, `ObjectSymbols` looks for one. A name that a server has to
-send first (debuginfod) is put in its place later.
+If perf cannot name the function, `ObjectSymbols` tries. A symbol that has to be downloaded from
+debuginfod replaces the placeholder later.
 """
 
 from __future__ import annotations
@@ -26,19 +26,23 @@ from kvtop.symbols.gopclntab import dependency_module
 from kvtop.symbols.objects import CodeAddress, ObjectSymbols, resolve_cython_generator
 from kvtop.symbols.perf_map import map_pid
 
-# The object is what stands in the last parentheses that open with a path or a bracket.
+# The object is in the last pair of parentheses that starts with a slash or a bracket.
 _LINE = re.compile(r"\s*([0-9a-f]{1,16}) (?:(.*) )?\(([/\[].*)\)", re.DOTALL)
-_OTHER_LINE = re.compile(r"\s*([0-9a-f]{1,16}) ?(.*?)(?: \(([^()]*)\))?", re.DOTALL)
-_USUAL_LINE = re.compile(r"\t[ 0-9a-f]{16} \S")
-_FUNCTION_AT = 18
-"""In a usual line the address ends here; the rest is the same for the whole function."""
-_CALLED_BY_STARTS = frozenset(
+_FALLBACK_LINE = re.compile(r"\s*([0-9a-f]{1,16}) ?(.*?)(?: \(([^()]*)\))?", re.DOTALL)
+_REGULAR_LINE = re.compile(r"\t[ 0-9a-f]{16} \S")
+_SYMBOL_COLUMN = 18
+"""Where the address ends in a regular line. The rest is the same for the whole function."""
+_ENTRY_CALLEES = frozenset(
     ("__libc_start_call_main", "start_thread", "runtime.goexit", "runtime.goexit.abi0")
 )
+_NULL_RETURN_ADDRESS = "f" * 16
+"""perf prints return addresses minus one, so this is the 0 that terminates a stack."""
+_MAX_CODE_ADDRESSES = 50_000
+_NAME_UPDATE_INTERVAL = 3.0
 
 
 class _ResolvedLine(NamedTuple):
-    """What a line of a stack means, as far as finding that out needs the target's files."""
+    """The result of looking a frame line up in the target's files."""
 
     code: CodeAddress
     shown_symbol: str
@@ -49,7 +53,7 @@ class _ResolvedLine(NamedTuple):
 
 
 class FrameParser:
-    """Turns lines into ids of frames; the parameters are those of `ScriptParser`."""
+    """Turns frame lines into frame IDs. The parameters are those of `ScriptParser`."""
 
     def __init__(
         self,
@@ -63,38 +67,39 @@ class FrameParser:
         self._symbols = symbols
         self._cache_size = cache_size
         self._frames: dict[str, int] = {}
-        """By line; where perf knows the function's name, by the line without the address."""
-        self._place_by_frame: dict[Frame, CodeAddress] = {}
+        """Keyed by the line, without its address if perf knows the function's name."""
+        self._address_by_frame: dict[Frame, CodeAddress] = {}
         self._awaiting_name: dict[int, tuple[Frame, str]] = {}
-        """Functions whose names are being fetched, and their file's path; old ids are skipped."""
+        """Frames whose symbols are being downloaded, with the path of their file."""
         self._names_updated_at = 0.0
         self._prefetched: dict[str, _ResolvedLine | None] = {}
         self._symbols_lock = threading.Lock()
-        """The thread of a cancelled stream may still use ``symbols`` when the next one starts."""
+        """A cancelled stream's thread may still be using ``symbols`` when the next one starts."""
         self.by_frame_pointers = False
         """Whether perf unwinds by frame pointers."""
         self.without_frame_pointer: set[int] = set()
-        """Functions that keep none, so that their callers are missing in stacks."""
-        self.called_by_starts: set[int] = set()
-        """Functions that only the beginnings of threads call."""
-        self.unnamed_code: set[int] = set()
-        """Functions without a name that were compiled at run time."""
+        """Functions that keep no frame pointer, so that their callers are missing from stacks."""
+        self.entry_callees: set[int] = set()
+        """Functions that are called only by a thread's entry point."""
+        self.unsymbolized_jit_frames: set[int] = set()
+        """JIT-compiled functions without a symbol."""
 
     def parse(self, lines: list[str], pid: int) -> list[int]:
-        known = self._frames.get
-        frames = [known(line[_FUNCTION_AT:]) for line in lines]
+        """Return the frame IDs of these lines from process ``pid``, skipping malformed ones."""
+        lookup = self._frames.get
+        frames = [lookup(line[_SYMBOL_COLUMN:]) for line in lines]
         if None not in frames:
             return cast(list[int], frames)
-        for at, line in enumerate(lines):
-            if frames[at] is None:
-                frames[at] = known(line)
-            if frames[at] is None:
-                frames[at] = self._parse_line(line, pid)
+        for index, line in enumerate(lines):
+            if frames[index] is None:
+                frames[index] = lookup(line)
+            if frames[index] is None:
+                frames[index] = self._parse_line(line, pid)
         return [frame for frame in frames if frame is not None]
 
     def is_known(self, line: str) -> bool:
         """Return whether a line can be parsed without reading any file."""
-        return line[_FUNCTION_AT:] in self._frames or line in self._frames
+        return line[_SYMBOL_COLUMN:] in self._frames or line in self._frames
 
     async def prefetch(self, pid_by_line: Mapping[str, int]) -> None:
         """Read the files that these lines need in a thread, so that `parse` does not block."""
@@ -106,23 +111,25 @@ class FrameParser:
         self._prefetched = await asyncio.to_thread(resolve_all)
 
     def _resolve(self, line: str, pid: int) -> _ResolvedLine | None:
-        """Look a line up in the target's files; None if it is no frame. Changes no table."""
-        # Where the end is missing, looking for it would take the square of the line's length.
+        """Look a line up in the target's files, or return None if it is not a frame.
+
+        This runs in a thread, so it must not change the stack table.
+        """
+        # Without the closing parenthesis, the first regex would take quadratic time.
         parts = _LINE.fullmatch(line) if line.endswith(")") else None
-        parts = parts or _OTHER_LINE.fullmatch(line)
-        # perf prints return addresses less one: this was 0, which ends a stack.
-        if parts is None or parts[1] == "f" * 16:
+        parts = parts or _FALLBACK_LINE.fullmatch(line)
+        if parts is None or parts[1] == _NULL_RETURN_ADDRESS:
             return None
         address = int(parts[1], 16)
         symbol, path = parts[2] or UNKNOWN_SYMBOL, parts[3] or UNKNOWN_SYMBOL
         perf_has_name = symbol != UNKNOWN_SYMBOL
         if self._symbols is None or not self._symbols.may_open(path):
-            # Text from a file: the paths and PIDs in it say nothing about this machine.
+            # The text comes from a file, so its paths and PIDs do not refer to this machine.
             code = CodeAddress(pid, path, address, True, symbol)
             object_name = self._object_name(path, address)
             return _ResolvedLine(code, symbol, object_name, perf_has_name, False, False)
         is_file = path.startswith("/")
-        # Of code compiled at run time perf may print an old name: it reads the map only once.
+        # perf reads a perf map only once, so its name for JIT code may be stale.
         is_in_map = map_pid(path) is not None
         if is_file and (is_in_map or not perf_has_name):
             symbol = self._symbols.name(pid, path, address) or symbol
@@ -149,34 +156,34 @@ class FrameParser:
             self.without_frame_pointer.add(frame_id)
         self._note_properties(frame_id, resolved.code)
         has_final_name = resolved.perf_has_name and not resolved.is_in_perf_map
-        key = line[_FUNCTION_AT:] if has_final_name and _USUAL_LINE.match(line) else line
+        key = line[_SYMBOL_COLUMN:] if has_final_name and _REGULAR_LINE.match(line) else line
         clear_if_full(self._frames, self._cache_size)
         self._frames[key] = frame_id
         return frame_id
 
     def _object_name(self, path: str, address: int) -> str:
-        """Return the name that users know for the path that perf printed."""
+        """Return the display name for the object path that perf printed."""
         if path == UNKNOWN_SYMBOL and address >= KERNEL_SPACE:
             return KERNEL_OBJECT
         return self._renamed.get(path) or self._renamed.get(path[: path.rfind("/") + 1]) or path
 
     def _note_properties(self, frame_id: int, code: CodeAddress) -> None:
         frame = self._table.frame(frame_id)
-        if code.symbol in _CALLED_BY_STARTS:
-            self.called_by_starts.add(frame_id)
+        if code.symbol in _ENTRY_CALLEES:
+            self.entry_callees.add(frame_id)
         is_unknown = frame.kind is FrameKind.UNKNOWN
         if is_unknown and JIT_CODE.fullmatch(frame.object):
-            self.unnamed_code.add(frame_id)
+            self.unsymbolized_jit_frames.add(frame_id)
         if code.path[0] != "/":
             return
-        if not is_unknown and len(self._place_by_frame) < 50_000:
-            self._place_by_frame.setdefault(frame, code)
+        if not is_unknown and len(self._address_by_frame) < _MAX_CODE_ADDRESSES:
+            self._address_by_frame.setdefault(frame, code)
 
     def code_place(self, frame: Frame) -> CodeAddress | None:
-        """Return where a function was sampled first."""
-        # On stacks without Python the interpreter's functions are native code like any other.
-        places = self._place_by_frame
-        return places.get(frame) or places.get(replace(frame, kind=FrameKind.INTERPRETER))
+        """Return where a function was first sampled, or None if that is unknown."""
+        # In stacks without Python frames, interpreter functions are shown as native code.
+        addresses = self._address_by_frame
+        return addresses.get(frame) or addresses.get(replace(frame, kind=FrameKind.INTERPRETER))
 
     def _await_name(self, frame_id: int, path: str) -> None:
         if self._symbols is None or not self._symbols.is_waiting:
@@ -184,16 +191,17 @@ class FrameParser:
         clear_if_full(self._awaiting_name, self._cache_size)
         frame = self._table.frame(frame_id)
         if self._awaiting_name.setdefault(frame_id, (frame, path))[1] != path:
-            # Two files of one name have a function there: not the same one.
+            # Two files with the same name have a function at this address, so it is ambiguous.
             self._awaiting_name[frame_id] = frame, ""
 
     async def update_names(self) -> None:
-        """Use function names that were fetched meanwhile; call it every second or so."""
+        """Apply the symbols that have been downloaded meanwhile. Call it about once per second."""
         now = time.monotonic()
         if self._symbols is None:
             return
-        # At once after a download: frames cannot be renamed once another stream uses the new names.
-        if now - self._names_updated_at < 3.0 and not self._symbols.has_finished_download:
+        # Update right after a download: once another stream uses the new names, renaming fails.
+        is_due = now - self._names_updated_at >= _NAME_UPDATE_INTERVAL
+        if not is_due and not self._symbols.has_finished_download:
             return
         self._names_updated_at = now
         if not await asyncio.to_thread(self._has_new_names, self._symbols):
@@ -213,17 +221,19 @@ class FrameParser:
             return symbols.has_new_names()
 
     def set_perf_version(self, version: str) -> None:
-        """Versions differ in what they print as the address of a function without a name."""
+        """Set perf's version, which determines how it prints unsymbolized addresses."""
         if self._symbols is not None:
             self._symbols.set_perf_version(version)
 
     def forget_ids(self) -> None:
+        """Drop all cached frame IDs, because they are no longer valid."""
         self._frames.clear()
         self.without_frame_pointer.clear()
-        self.called_by_starts.clear()
-        self.unnamed_code.clear()
+        self.entry_callees.clear()
+        self.unsymbolized_jit_frames.clear()
 
 
 def clear_if_full(cache: dict[Any, Any], size: int) -> None:
+    """Empty a cache that has reached ``size`` entries. This is cheaper than LRU eviction."""
     if len(cache) >= size:
         cache.clear()

@@ -1,9 +1,9 @@
-"""Counts events per target: runs a ``perf stat -I`` for each, and emits its lines as readings.
+"""Collects event counters by running one ``perf stat -I`` per target.
 
-What /proc counts as well is read there where the machine has no other events: ``perf stat`` slows
-down every context switch of a process that runs already.
+On a machine without hardware counters, the events are read from /proc where possible, because
+``perf stat`` slows down every context switch of the target.
 
-The separated-values output is read, not ``-j``: perf has had it since 3.x, JSON only since 6.0.
+The CSV output is parsed instead of ``-j``, because perf has had JSON output only since 6.0.
 """
 
 from __future__ import annotations
@@ -34,24 +34,30 @@ from kvtop.util.sanitize import safe_text
 
 EVENTS = "task-clock", "context-switches", "cpu-migrations", "page-faults", *HARDWARE[:6]
 TOPDOWN = ("slots", "topdown-retiring", "topdown-bad-spec", "topdown-fe-bound", "topdown-be-bound")
-"""Intel's level 1 from Ice Lake on: one group, slots first (perf-stat(1), --topdown)."""
-_EVENTS_OF_CPU = Path("/sys/bus/event_source/devices/cpu/events")
+"""Intel's top-down level 1, from Ice Lake on. It must be one group, led by slots (perf-stat(1))."""
+_CPU_EVENTS_DIRECTORY = Path("/sys/bus/event_source/devices/cpu/events")
 SEPARATOR = ";"
 _TIME = re.compile(r"[0-9]{1,10}\.[0-9]{1,9}")
 _NUMBER = re.compile(r"[0-9]{1,20}(\.[0-9]{1,9})?")
-# cpu_core/cycles/ and cpu_atom/cycles/ of a hybrid processor are one event to the reader.
+# On a hybrid CPU, cpu_core/cycles/ and cpu_atom/cycles/ are reported as one event.
 _HYBRID = re.compile(r"cpu_(?:core|atom|lowpower)/([^/]+)/[a-zA-Z]*")
+_MAX_LINE_LENGTH = 1 << 16
+_MAX_EXITED_THREADS = 10
+"""/proc forgets the context switches of exited threads, so with more the counts are too low."""
+_MAX_THREADS_FOR_PROC = 200
+"""With more threads, reading /proc takes more CPU time than perf stat does."""
+_RETRY_SECONDS = 5.0
 
 
 def default_events() -> tuple[str, ...]:
     """Return `EVENTS`, and the top-down group if this processor has it."""
-    if all((_EVENTS_OF_CPU / name).exists() for name in TOPDOWN[:2]):
+    if all((_CPU_EVENTS_DIRECTORY / name).exists() for name in TOPDOWN[:2]):
         return (*EVENTS, f"{{{','.join(TOPDOWN)}}}")
     return EVENTS
 
 
 def with_sampled(events: Sequence[str], sampled: Sequence[str]) -> tuple[str, ...]:
-    """The events to count, with those that are sampled; each once, whatever its modifier."""
+    """Add the sampled events to those that are counted, ignoring modifiers and aliases."""
     known = {_plain_name(part) for event in events for part in _group_members(event)}
     added = []
     for name in (part for event in sampled for part in _group_members(event)):
@@ -74,7 +80,7 @@ def _plain_name(event: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class StatLine:
-    """One line of ``perf stat -I MS -x ';'``; ``time`` is seconds since its start."""
+    """One line of ``perf stat -I MS -x ';'``. ``time`` is in seconds since perf started."""
 
     time: float
     event: str
@@ -82,11 +88,11 @@ class StatLine:
     unit: str
     supported: bool
     running: float
-    """Share of the interval that the event was on the hardware; the value is scaled by it."""
+    """The share of the interval in which the counter was scheduled. ``value`` is scaled up."""
 
 
 def parse_line(line: str) -> StatLine | None:
-    """Read a line such as ``0.5006;475.50;msec;task-clock;475499204;100.00``; None for others."""
+    """Parse a line such as ``0.5006;475.50;msec;task-clock;475499204;100.00``, or return None."""
     parts = line.strip().split(SEPARATOR)
     if len(parts) < 4 or not _TIME.fullmatch(parts[0].strip()):
         return None
@@ -107,26 +113,26 @@ def parse_line(line: str) -> StatLine | None:
     supported = raw != "<not supported>"
     is_user_only = "u" in modifiers and "k" not in modifiers
     if is_user_only and event in ("context-switches", "cpu-migrations"):
-        # Only the kernel does this: counted for programs alone, as for ordinary users, it is 0.
+        # These happen only in the kernel, so a count restricted to user space is always 0.
         value, supported = None, False
     return StatLine(float(parts[0]), event, value, safe_text(unit, 20), supported, running)
 
 
 class StatParser:
-    """Lines to readings: knows intervals, and adds up the halves of a hybrid processor."""
+    """Turns the output of one ``perf stat`` into readings with absolute times and intervals."""
 
     def __init__(self, label: str) -> None:
         self._label = label
         self._began_at: float | None = None
-        """When perf's clock was 0, according to the line that arrived with the least delay."""
+        """When perf's clock was 0, estimated from the line that arrived with the least delay."""
         self._unfinished = ""
         self._newest_line_time = 0.0
         self._interval = 0.0
 
     def feed(self, data: bytes, now: float) -> list[CounterReading]:
-        """Return the readings of the lines that ``data`` completes; it arrived at ``now``."""
+        """Return the readings of the lines that ``data``, which arrived at ``now``, completes."""
         *texts, self._unfinished = (self._unfinished + data.decode(errors="replace")).split("\n")
-        if len(self._unfinished) > 1 << 16:
+        if len(self._unfinished) > _MAX_LINE_LENGTH:
             self._unfinished = ""
         lines = [line for text in texts if (line := parse_line(text)) is not None]
         merged: dict[tuple[float, str], StatLine] = {}
@@ -135,21 +141,33 @@ class StatParser:
             merged[key] = _merge(merged[key], line) if key in merged else line
         readings: list[CounterReading] = []
         if lines:
-            began = now - max(line.time for line in lines)
-            self._began_at = began if self._began_at is None else min(self._began_at, began)
+            estimated_start = now - max(line.time for line in lines)
+            self._began_at = (
+                estimated_start if self._began_at is None else min(self._began_at, estimated_start)
+            )
         for line in merged.values():
             if line.time > self._newest_line_time:
                 self._interval = line.time - self._newest_line_time
                 self._newest_line_time = line.time
             if line.time == self._newest_line_time and self._interval > 0:
                 measured_at = (self._began_at or 0.0) + line.time
-                what = line.event, line.value, line.unit, line.supported, line.running
-                readings.append(CounterReading(measured_at, self._interval, self._label, *what))
+                readings.append(
+                    CounterReading(
+                        measured_at,
+                        self._interval,
+                        self._label,
+                        line.event,
+                        line.value,
+                        line.unit,
+                        line.supported,
+                        line.running,
+                    )
+                )
         return readings
 
 
 def _merge(first: StatLine, second: StatLine) -> StatLine:
-    """Add up the counts of one event by the two kinds of cores of a hybrid processor."""
+    """Add up one event's counts from the two core types of a hybrid CPU."""
     values = [line.value for line in (first, second) if line.value is not None]
     return replace(
         first,
@@ -161,14 +179,14 @@ def _merge(first: StatLine, second: StatLine) -> StatLine:
 
 
 class _Job(NamedTuple):
-    """What one ``perf stat`` counts."""
+    """The target of one ``perf stat`` process."""
 
     label: str
     pid: int
 
 
 class PerfStat(StatusReporter):
-    """Emits CounterReading per target, event and interval, and CollectorStatus."""
+    """Emits a CounterReading for each target, event and interval, and CollectorStatus."""
 
     name = "perf_stat"
 
@@ -183,7 +201,7 @@ class PerfStat(StatusReporter):
         self.events = default_events() if events is None else tuple(events)
         self._delay_until = time.monotonic() + delay / 1000
         self.uses_proc = False
-        """Whether /proc is read as long as it suffices: for machines without hardware events."""
+        """Whether to read /proc for as long as that is accurate. Set without hardware counters."""
         self._targets = tuple(targets)
         self._changed = asyncio.Event()
         self._finished = False
@@ -193,23 +211,25 @@ class PerfStat(StatusReporter):
 
     @property
     def child_pids(self) -> tuple[int, ...]:
+        """The PIDs of the running perf processes."""
         return tuple(self._children.values())
 
     def retarget(self, targets: Sequence[Target], parents: Iterable[int | None] = ()) -> None:
-        """Count these targets from now on; those that were counted before are not interrupted.
+        """Count these targets from now on, without interrupting the existing ones.
 
-        ``parents`` are processes whose children are counted with them.
+        ``parents`` are the processes whose children are included in their counts.
         """
         self._targets = tuple(targets)
         self._parents = frozenset(parents)
         self._changed.set()
 
     def finish(self) -> None:
-        """Count no more: ``run`` returns once the last interval has come."""
+        """Stop counting. `run` returns once the last interval has been emitted."""
         self._finished = True
         self.retarget(())
 
     async def run(self, emit: Emit) -> None:
+        """Keep one counting task per target until `finish` is called."""
         running: dict[_Job, asyncio.Task[None]] = {}
         try:
             while True:
@@ -219,12 +239,12 @@ class PerfStat(StatusReporter):
                 if self._finished:
                     return
                 for job in sorted(wanted - running.keys()):
-                    running[job] = asyncio.create_task(self._follow(job, emit))
+                    running[job] = asyncio.create_task(self._count_target(job, emit))
                 await self._changed.wait()
         finally:
             await cancel(*running.values())
 
-    async def _follow(self, job: _Job, emit: Emit) -> None:
+    async def _count_target(self, job: _Job, emit: Emit) -> None:
         pid = job.pid
         proc_has_events = PROC_EVENTS.issuperset(set(self.events).difference(HARDWARE))
         reads_proc = self.uses_proc and proc_has_events and pid != EVERY_PID
@@ -232,7 +252,7 @@ class PerfStat(StatusReporter):
             await asyncio.sleep(self._delay_until - time.monotonic())
             await self._count_in_proc(job, emit)
         while process_exists(pid):
-            # perf follows new children only: those that came while /proc was read are named.
+            # perf follows only new children, so list those that started while /proc was read.
             pids = pid, *(started_since((pid,), self._began_at) if reads_proc else ())
             try:
                 error = await self._count(job, pids, emit)
@@ -240,44 +260,47 @@ class PerfStat(StatusReporter):
                 self._report(emit, Health.UNAVAILABLE, perf_missing())
                 return
             if not all(map(process_exists, pids[1:])):
-                # perf refuses all of them if one has ended before it looked.
+                # perf fails if any of the listed processes has exited before it attached.
                 await asyncio.sleep(0.2)
             elif process_exists(pid):
                 self._report(emit, Health.UNAVAILABLE, error)
-                await asyncio.sleep(5.0)
+                await asyncio.sleep(_RETRY_SECONDS)
 
     async def _count_in_proc(self, job: _Job, emit: Emit) -> None:
-        """Count by /proc as long as that is complete: until the target starts children, say."""
+        """Count with /proc until that becomes inaccurate, as when the target starts children."""
         label, pid = job
-        counted_at, before, threads_ended = time.monotonic(), read_counts(pid), 0
-        # /proc forgets the switches of threads that end.
-        while before is not None and threads_ended <= 10:
+        counted_at, before, exited_threads = time.monotonic(), read_counts(pid), 0
+        while before is not None and exited_threads <= _MAX_EXITED_THREADS:
             try:
                 await asyncio.sleep(aligned_delay(self.interval))
             finally:
-                # If this is cancelled, the interval that had begun is reported, too.
+                # Also report the partial interval when this task is cancelled.
                 now, counts = time.monotonic(), read_counts(pid)
                 if counts is not None:
                     self._report(emit, Health.OK)
                     increments = counts.since(before)
                     for event in self.events:
                         value, unit = increments.get(event), "msec" if "-clock" in event else ""
-                        count = label, event, value, unit, event in increments
-                        emit(CounterReading(now, now - counted_at, *count))
+                        supported = event in increments
+                        emit(
+                            CounterReading(
+                                now, now - counted_at, label, event, value, unit, supported
+                            )
+                        )
             if counts is None or counts.children_faults > before.children_faults:
                 return
-            # perf counts many threads for less CPU time than reading /proc takes.
-            if pid in self._parents or len(counts.threads) > 200:
+            if pid in self._parents or len(counts.threads) > _MAX_THREADS_FOR_PROC:
                 return
-            threads_ended += len(before.threads.keys() - counts.threads.keys())
+            exited_threads += len(before.threads.keys() - counts.threads.keys())
             counted_at, before = now, counts
 
     async def _count(self, job: _Job, pids: tuple[int, ...], emit: Emit) -> str:
-        """Run perf until it ends; return a sentence on why. FileNotFoundError without perf."""
+        """Run perf until it exits, and return why it did. Raises FileNotFoundError without perf."""
         args = ["perf", "stat", "-I", str(round(self.interval * 1000)), "-x", SEPARATOR]
         args += ["--log-fd", "1", "-e", ",".join(self.events)]
         delay = round((self._delay_until - time.monotonic()) * 1000)
-        args += ["-D", str(delay)] if delay > 0 else []
+        if delay > 0:
+            args += ["-D", str(delay)]
         args += ["-a"] if pids == (EVERY_PID,) else ["-p", ",".join(map(str, pids))]
 
         async with AsyncExitStack() as stack:
@@ -292,7 +315,7 @@ class PerfStat(StatusReporter):
             try:
                 output = await asyncio.shield(reading)
             except asyncio.CancelledError:
-                # perf still prints the interval that had begun.
+                # On SIGINT, perf prints the partial interval before it exits.
                 child.send(signal.SIGINT)
                 await asyncio.wait((reading,), timeout=1.0)
                 raise
@@ -302,7 +325,7 @@ class PerfStat(StatusReporter):
             return explain(child.stderr or output, child.returncode)
 
     async def _deliver(self, source: int, parser: StatParser, emit: Emit) -> str:
-        """Emit readings until perf ends; return the end of its output."""
+        """Emit readings until perf exits, and return the tail of its output."""
         last_output = b""
         while await wait_readable(source) and (data := os.read(source, 1 << 16)):
             last_output = (last_output + data)[-4096:]

@@ -1,7 +1,7 @@
-"""Runs ``perf record`` and what reads its output: the processes and the pipes between them.
+"""Runs ``perf record`` and ``perf script``, and moves the data through the pipes between them.
 
-The stream is passed on in batches, 60 ms apart, instead of at every write of perf: a tenth of the
-wake-ups, and a sample is delayed by less than a refresh of the screen.
+Data is forwarded in batches instead of on every write by perf. That takes a tenth of the wake-ups,
+and delays a sample by less than one screen refresh.
 """
 
 from __future__ import annotations
@@ -27,15 +27,21 @@ from kvtop.linux.output_files import OutputDirectory, invoking_user
 from kvtop.linux.subprocesses import Child, big_pipe, wait_readable, write_all
 from kvtop.util.async_tasks import cancel, result_within
 
-_CHUNK = 1 << 20
+_READ_BYTES = 1 << 20
 SCRIPT_OPTIONS = ("--ns", "--no-inline", "--max-stack", "1024", "-F", FIELDS)
+ENDED = "perf ended."
+"""The reason that `RecordStream.run` returns if nothing went wrong."""
+_NORMAL_EXIT_CODES = 0, None, -signal.SIGPIPE, -signal.SIGINT
+_SCRIPT_BATCH_SECONDS = 0.03
+"""Once perf script starts printing, this is long enough for it to finish the batch."""
+_SCRIPT_DRAIN_SECONDS = 5.0
 
 
 class RecordStream:
-    """A ``perf record`` under `Control`, whose records a subclass takes. Runs once."""
+    """Runs one ``perf record`` process and passes its records to a subclass. Not reusable."""
 
     PAUSE: ClassVar[float]
-    """Seconds to wait before reading: perf writes each of its buffers separately."""
+    """Seconds to wait before reading, because perf writes each CPU's buffer separately."""
 
     def __init__(self, command: Sequence[str], control: Control) -> None:
         self.pids: tuple[int, ...] = ()
@@ -44,23 +50,25 @@ class RecordStream:
         self._record: Child | None = None
 
     async def take(self, records: list[Record]) -> None:
-        """Handle records; called with an empty list after each `timeout`."""
+        """Handle a batch of records. The batch is empty after a `timeout`."""
         raise NotImplementedError
 
     def timeout(self) -> float | None:
+        """Return the seconds after which `take` is called without records, or None for never."""
         raise NotImplementedError
 
     async def begin(self, stack: AsyncExitStack) -> tuple[Child, ...]:
-        """Start the processes that read the stream; FileNotFoundError without perf."""
+        """Start and return any downstream processes. Raises FileNotFoundError without perf."""
         return ()
 
     async def until_end(self, pump: asyncio.Task[None]) -> None:
+        """Wait until the stream has ended."""
         await asyncio.wait((pump,))
 
     async def run(self) -> str:
-        """Stream until perf ends; return a sentence on why."""
+        """Stream until perf exits, and return a message that says why it did."""
         async with AsyncExitStack() as stack:
-            # Called last: as long as there are `pids`, its owner waits for this stream's end.
+            # This runs last: the owner waits for the stream to end as long as it has `pids`.
             stack.callback(self._forget_children)
             stack.callback(self._control.close)
             source, sink = open_pipe(stack)
@@ -87,22 +95,23 @@ class RecordStream:
         self.pids = ()
 
     def finish(self) -> None:
+        """Ask perf to flush its buffers and exit."""
         if self._record is not None:
             self._record.send(signal.SIGINT)
 
     async def _pump(self, source: int) -> None:
         os.set_blocking(source, False)
         reader = PipeReader()
-        # One for all: as large ones come and go, small things between them would keep their room.
-        # It begins with a page: the kernel takes 2.5 times as long to copy to where malloc puts it.
-        buffer = memoryview(mmap(-1, _CHUNK))
+        # One buffer is reused, because large short-lived allocations fragment the heap. It is
+        # page-aligned, which makes the kernel's copy 2.5 times faster than with malloc's alignment.
+        buffer = memoryview(mmap(-1, _READ_BYTES))
         while (size := await self._read_or_time_out(source, buffer)) != 0:
             await self.take(reader.feed(buffer[:size]) if size else [])
-            # Neither of the pipes may ever have kept it waiting.
+            # Yield to the event loop, in case neither pipe ever blocks.
             await asyncio.sleep(0)
 
     async def _read_or_time_out(self, source: int, buffer: memoryview) -> int | None:
-        """Fill the buffer; return the number of bytes, 0 at the end, None after a timeout."""
+        """Read into the buffer. Return the byte count, 0 at end of file, or None on a timeout."""
         try:
             return os.readv(source, (buffer,))
         except BlockingIOError:
@@ -113,9 +122,9 @@ class RecordStream:
 
 
 class Stream(RecordStream):
-    """A ``perf record`` whose records go through the rewriter to ``perf script`` and the parser.
+    """The sampling pipeline: ``perf record``, `Rewriter`, ``perf script``, `ScriptParser`.
 
-    ``deliver`` is called with the samples as they come.
+    ``deliver`` is called with each batch of samples.
     """
 
     PAUSE = 0.005
@@ -136,10 +145,11 @@ class Stream(RecordStream):
         self._deliver = deliver
 
     async def begin(self, stack: AsyncExitStack) -> tuple[Child, ...]:
+        """Start ``perf script``."""
         stack.callback(self.rewriter.dumps.close)
         source, self._script_in = open_pipe(stack)
-        self._text, sink = open_pipe(stack)
-        # 4096 is what glibc takes for a pipe anyway, except where memory pages are larger.
+        self._script_out, sink = open_pipe(stack)
+        # Pin the size of the stdout buffer: glibc uses the page size, which may be larger.
         buffered = ["stdbuf", f"-o{BYTES_HELD_BY_PERF_SCRIPT}"] if shutil.which("stdbuf") else []
         command = [*buffered, "perf", "script", "-i", "-", "--show-cgroup-events", *SCRIPT_OPTIONS]
         script = await stack.enter_async_context(
@@ -152,39 +162,42 @@ class Stream(RecordStream):
         return (script,)
 
     async def until_end(self, pump: asyncio.Task[None]) -> None:
-        reading = asyncio.create_task(self._read(self._text.fileno()))
-        finding = asyncio.create_task(self._find_dumps())
+        """Wait until either perf process ends, then read the remaining samples."""
+        reading = asyncio.create_task(self._read(self._script_out.fileno()))
+        dump_search = asyncio.create_task(self._find_dumps())
         try:
             await asyncio.wait((pump, reading), return_when=asyncio.FIRST_COMPLETED)
-            # Without readers or writers on the other side both perfs come to an end.
+            # Closing the pipes makes both perf processes exit.
             await cancel(pump)
             self._script_in.close()
-            await asyncio.wait((reading,), timeout=5.0)
+            await asyncio.wait((reading,), timeout=_SCRIPT_DRAIN_SECONDS)
         finally:
-            await cancel(pump, reading, finding)
-            # With all its pipes closed nothing keeps perf script from tidying up.
+            await cancel(pump, reading, dump_search)
+            # With both pipes closed, perf script cannot block while it cleans up.
             self._script_in.close()
-            self._text.close()
+            self._script_out.close()
 
     def timeout(self) -> float | None:
+        """Return the seconds until the rewriter has work to do without new records."""
         return self.rewriter.timeout(time.monotonic())
 
     async def take(self, records: list[Record]) -> None:
-        if out := self.rewriter.feed(records, time.monotonic()):
-            await write_all(self._script_in.fileno(), out)
+        """Rewrite the records and write them to ``perf script``."""
+        if output := self.rewriter.feed(records, time.monotonic()):
+            await write_all(self._script_in.fileno(), output)
 
     async def _find_dumps(self) -> None:
         """Look for JIT dumps that perf missed between reading mappings and recording new ones."""
         await self._control.attached.wait()
-        self.rewriter.dumps.look(self._targets)
+        self.rewriter.dumps.discover(self._targets)
         await asyncio.sleep(1.0)
-        self.rewriter.dumps.look(self._targets)
+        self.rewriter.dumps.discover(self._targets)
 
     async def _read(self, source: int) -> None:
         while True:
             await wait_readable(source)
-            await asyncio.sleep(0.03)  # until the answer is whole
-            data = os.read(source, _CHUNK)
+            await asyncio.sleep(_SCRIPT_BATCH_SECONDS)
+            data = os.read(source, _READ_BYTES)
             if not data:
                 return
             self._parser.frames.set_perf_version(self.rewriter.perf_version)
@@ -195,7 +208,7 @@ class Stream(RecordStream):
 
 
 async def write_script_text(directory: OutputDirectory) -> None:
-    """Save ``perf script``'s text of the directory's perf.data as perf.unfold. Raises OSError."""
+    """Run ``perf script`` on the directory's perf.data and save perf.unfold. Raises OSError."""
     command = ["perf", "script", "-i", str(directory.stable_path / "perf.data"), *SCRIPT_OPTIONS]
     if invoking_user() is not None:
         command.append("--force")  # root's perf refuses a file that belongs to another user
@@ -206,12 +219,9 @@ async def write_script_text(directory: OutputDirectory) -> None:
 
 
 def open_pipe(stack: AsyncExitStack) -> tuple[FileIO, FileIO]:
+    """Create a large pipe whose read and write ends are closed with ``stack``."""
     source, sink = big_pipe()
     return stack.enter_context(FileIO(source)), stack.enter_context(FileIO(sink, "w"))
-
-
-ENDED = "perf ended."
-_NO_FAULT = 0, None, -signal.SIGPIPE, -signal.SIGINT
 
 
 async def _explain_end(children: Sequence[Child], pump: asyncio.Task[None]) -> str:
@@ -220,13 +230,13 @@ async def _explain_end(children: Sequence[Child], pump: asyncio.Task[None]) -> s
             await result_within(child.wait(), 1.0)
     error = None if pump.cancelled() else pump.exception()
     if isinstance(error, PipeFormatError):
-        return f"perf record sent what kvtop cannot read: {error}."
+        return f"Cannot parse the output of perf record: {error}."
     if error is not None and not isinstance(error, BrokenPipeError):
         raise error
-    failed = [child for child in children if child.returncode not in _NO_FAULT]
+    failed = [child for child in children if child.returncode not in _NORMAL_EXIT_CODES]
     if not failed:
         return ENDED
-    # perf record also fails where perf script did, without a word or for want of a reader.
+    # When perf script fails, perf record fails too, silently or with a broken pipe.
     informative = [c for c in failed if c.stderr.strip() and "Broken pipe" not in c.stderr]
     child = (informative or failed)[0]
     return explain(child.stderr, child.returncode)

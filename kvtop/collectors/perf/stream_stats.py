@@ -1,4 +1,4 @@
-"""Sums up the streams of a run for `PipelineStats`: samples, losses, and what the stacks lack."""
+"""Accumulates sample counts, losses and stack issues across restarts of perf."""
 
 from __future__ import annotations
 
@@ -15,14 +15,16 @@ from kvtop.events import PipelineStats, StackIssue, StackIssueKind, StackSample
 
 
 class StreamStats:
+    """Builds the `PipelineStats` of a run, which may consist of several streams."""
+
     def __init__(self, parser: ScriptParser, unwinding: Unwinding) -> None:
         self._parser = parser
         self._unwinding = unwinding
         self._rewriter: Rewriter | None = None
         self._earlier_counts = Counter[str]()
-        """Of the streams before this one: each counts from 0."""
+        """The totals of the earlier streams, because each rewriter counts from 0."""
         self._events: dict[str, None] = {}
-        self._seconds_behind: float | None = None
+        self._lag_seconds: float | None = None
 
     def begin(self, rewriter: Rewriter) -> None:
         """Count a new stream from now on."""
@@ -31,35 +33,37 @@ class StreamStats:
         self._events.clear()
 
     def add(self, samples: Sequence[StackSample]) -> bool:
-        """Return whether these samples are the first of the stream."""
+        """Note a batch of samples, and return whether it is the first of this stream."""
         are_first = not self._events
         self._events.update(dict.fromkeys(sample.event for sample in samples))
-        self._seconds_behind = time.monotonic() - samples[-1].time
+        self._lag_seconds = time.monotonic() - samples[-1].time
         return are_first
 
     def _counts(self) -> Counter[str]:
-        new = self._rewriter
-        if new is None:
+        rewriter = self._rewriter
+        if rewriter is None:
             return self._earlier_counts
-        counts = Counter(lost=new.lost, copied=new.copied, throttled=new.throttled)
+        counts = Counter(lost=rewriter.lost, copied=rewriter.copied, throttled=rewriter.throttled)
         return self._earlier_counts + counts
 
     def flaws(self) -> tuple[StackIssue, ...]:
+        """Return the stack issues so far, the most frequent first."""
         jit_dumps = self._rewriter is not None and self._rewriter.dumps.opened > 0
         lost, unwinding = self._counts()["lost"], self._unwinding
         return self._parser.flaws.explained(unwinding.mode, jit_dumps, lost, unwinding.dwarf_fails)
 
     def most_common_truncation(self) -> StackIssue:
+        """Return the main cause of truncated stacks. There must be at least one such stack."""
         return next(flaw for flaw in self.flaws() if flaw.kind is StackIssueKind.TRUNCATED)
 
     def read(self, options: Sampling, now: float, seconds: float) -> PipelineStats:
-        """Return the sums; the present stream has sampled for so many ``seconds``."""
+        """Return the statistics. The current stream has been sampling for ``seconds``."""
         assert self._rewriter is not None
         parser, counts = self._parser, self._counts()
         names = self._event_names(options.event or "")
         event = options.event or ",".join(names)
         if len(names) == 1 and len(split_events(event)) == 1:
-            # What perf took in place of what was asked for.
+            # Report the event that perf actually used, which may be a fallback.
             event = names[0]
         return PipelineStats(
             now,
@@ -67,7 +71,7 @@ class StreamStats:
             lost=counts["lost"],
             truncated=parser.broken,
             unsymbolized=parser.unresolved,
-            delay=self._seconds_behind,
+            delay=self._lag_seconds,
             event=event,
             frequency=0 if options.period else options.frequency,
             call_graph=self._unwinding.mode,
@@ -80,9 +84,9 @@ class StreamStats:
             unwind_every=self._rewriter.downsampler.every,
         )
 
-    def _event_names(self, asked: str) -> tuple[str, ...]:
+    def _event_names(self, requested: str) -> tuple[str, ...]:
         def position(name: str) -> int:
-            return asked.find(name) if name in asked else len(asked)
+            return requested.find(name) if name in requested else len(requested)
 
         if self._events:
             return tuple(sorted(self._events, key=position))

@@ -1,13 +1,13 @@
-"""Lets perf script read files that it cannot open by their path:
+"""Gives perf script access to files that it cannot open by their paths.
 
-- The kernel's ``[vdso]`` is no file. perf would write a copy of it to ``/tmp/perf-vdso.so-XXXXXX``
+- The kernel's ``[vdso]`` is not a file. perf would write a copy to ``/tmp/perf-vdso.so-XXXXXX``
   (tools/perf/util/vdso.c), and leave it there when it is killed.
-- Builds and upgrades delete or replace programs and libraries that still run.
-- Two files may have one path, in two containers or before and after a build. perf script would
-  print the same for both.
+- Builds and upgrades delete or replace programs and libraries that are still running.
+- Two files can have the same path, in two containers or before and after a build. perf script would
+  use the same symbols for both.
 
-kvtop holds these files open, and perf reads them as ``/proc/PID/task/PID/fd/N``. So no copy is left
-behind, however either ends.
+kvtop keeps these files open, and perf reads them as ``/proc/PID/task/PID/fd/N``. So no copy is left
+behind, no matter how either process ends.
 """
 
 from __future__ import annotations
@@ -30,45 +30,47 @@ from kvtop.symbols.elf import MAGIC, MAX_FILE_BYTES
 
 VDSO = "[vdso]"
 _DIRECTORY = f"/proc/{os.getpid()}/task/{os.getpid()}/fd/"
-"""JIT objects have another one (`JIT_OBJECT_DIRECTORY`), which tells them apart."""
+"""This differs from `JIT_OBJECT_DIRECTORY`, so that a path shows which kind of file it is."""
 _DELETED = b" (deleted)"
 MAX_TOTAL_BYTES = 1 << 30
 """Held files are copied to disk beside each perf.data, and a sparse one can claim any size."""
+_MAX_FILES = 128
+_MAX_TRACKED_PATHS = 20_000
 _Key = tuple[bytes, bytes]
-"""Path of a file, and its id (`MmapRecord.file`)."""
+"""A file's path and its ID (`MmapRecord.file`)."""
 
 
 class SubstituteFiles:
-    """Open files that perf reads instead; several streams of the same processes share them."""
+    """The open files that perf reads instead. Streams of the same processes share them."""
 
     def __init__(self) -> None:
         self.jit = JitObjects()
         self.names = {JIT_OBJECT_DIRECTORY: "jit"}
-        """Names to show, by the path or directory that perf script prints."""
+        """Display names by the path or directory that perf script prints."""
         self._descriptors: dict[_Key, int | None] = {}
         """None stands for a file that cannot be opened, or is too large."""
         self._total_bytes = 0
         self._first_file_of_path: dict[tuple[bytes, int], bytes] = {}
-        """File ids by path, and by whether the id is an inode or a build id."""
-        # A collector that is cancelled before it ran never comes to close them.
+        """The first file ID seen for each path, separately for inodes and build IDs."""
+        # A collector that is cancelled before it starts never gets to call close().
         self._closer = weakref.finalize(self, _close, self._descriptors, self.jit)
         self._remember((VDSO.encode(), b""), _copy_vdso())
 
     def substitute(self, record: Record, attr: EventAttr) -> Record:
-        """Return the record of a mapping, with the path of the open file where it needs one."""
+        """Return an MMAP2 record, redirected to kvtop's open file if it needs a substitute."""
         mapped = pipe.read_mmap2(record.data)
         if mapped is None:
             return record
         if (hidden := hide_perf_map(record, attr)) is not None:
             return hidden
         key = _key(mapped)
-        has_room = len(self._descriptors) < 128 and self._closer.alive
+        has_room = len(self._descriptors) < _MAX_FILES and self._closer.alive
         if key not in self._descriptors and has_room and self._is_ambiguous(record, mapped):
             self._remember(key, _open_mapped(mapped))
         fd = self._descriptors.get(key)
         if fd is None:
             return record
-        # The vdso is mapped from its beginning, whatever the record says.
+        # The vDSO is mapped from offset 0, whatever the record says.
         offset = 0 if mapped.filename == VDSO.encode() else mapped.offset
         data = rename_mmap2(record.data, attr, f"{_DIRECTORY}{fd}".encode(), offset)
         if not shares_mount_namespace(mapped.pid):
@@ -76,20 +78,21 @@ class SubstituteFiles:
         return record._replace(data=data)
 
     def path(self, mapped: MmapRecord) -> Path | None:
-        """Return where an unreachable file can be read; None if its own path will do."""
+        """Return the path of a file's substitute, or None if it does not need one."""
         fd = self._descriptors.get(_key(mapped))
         return None if fd is None else Path(f"{_DIRECTORY}{fd}")
 
     def close(self) -> None:
-        """Close the files; records that name them cannot be read any more."""
+        """Close the files. Records that refer to them can no longer be resolved."""
         self._closer()
 
     def _is_ambiguous(self, record: Record, mapped: MmapRecord) -> bool:
+        """Return whether the mapped file is deleted, or shares its path with another file."""
         if not mapped.filename.startswith(b"/") or mapped.filename.startswith(b"//"):
             return False
-        if len(self._first_file_of_path) >= 20_000:
+        if len(self._first_file_of_path) >= _MAX_TRACKED_PATHS:
             self._first_file_of_path.clear()
-        # perf 7 asks for build ids, and the kernel has one of some mappings of a file only.
+        # perf 7 requests build IDs, but the kernel provides one for only some mappings of a file.
         key = mapped.filename, record.misc & pipe.MISC_BUILD_ID
         first = self._first_file_of_path.setdefault(key, mapped.file)
         return first != mapped.file or mapped.filename.endswith(_DELETED)
@@ -120,9 +123,10 @@ def _close(descriptors: dict[_Key, int | None], jit: JitObjects) -> None:
 
 
 def _open_mapped(mapped: MmapRecord) -> int | None:
-    """The program or library behind a mapping; None if there is none, or not for this user.
+    """Open the ELF file behind a mapping, or return None if that is not possible.
 
-    Only root may follow links in map_files; the program itself is open to who may profile it.
+    Only root may follow the links in map_files. The main executable is open to anyone who may
+    profile the process.
     """
     area = f"map_files/{mapped.address:x}-{mapped.address + mapped.length:x}"
     for link in (area, "exe"):
@@ -130,7 +134,7 @@ def _open_mapped(mapped: MmapRecord) -> int | None:
             descriptor = gateway.open_proc_link(mapped.pid, link, MAX_FILE_BYTES)
         except OSError:
             continue
-        # The name is that which the process itself sees, the inode may be an overlay's.
+        # Either can differ: the name is relative to the process, and the inode may be an overlay's.
         same_name = os.fsencode(proc_link(f"{mapped.pid}/{link}")) == mapped.filename
         same_inode = os.fstat(descriptor).st_ino == int.from_bytes(mapped.file[8:], "little")
         if (same_name or same_inode) and os.pread(descriptor, len(MAGIC), 0) == MAGIC:

@@ -1,4 +1,4 @@
-"""Makes and changes records of perf's stream, before perf script reads it."""
+"""Creates and modifies records in perf's stream, for perf script to read."""
 
 from __future__ import annotations
 
@@ -12,23 +12,36 @@ from kvtop.symbols.perf_map import UNREADABLE_DIRECTORY
 
 _USER_MODE = 2
 ROUND = struct.pack("=IHH", pipe.FINISHED_ROUND, 0, 8)
-"""Tells perf script that it may put out what it held back to sort by time."""
+"""A FINISHED_ROUND record, which lets perf script print what it has held back for sorting."""
 
 
 def make_mmap2(mapped: MmapRecord, attr: EventAttr, time_ns: int) -> bytes:
+    """Return an MMAP2 record for an executable, private mapping."""
     name = mapped.filename + bytes(8 - len(mapped.filename) % 8)
-    # PROT_READ | PROT_EXEC, MAP_PRIVATE
-    body = struct.pack("=IIQQQ16sQII", *mapped[:5], mapped.file, 0, 5, 2)
+    inode_generation, protection = 0, mmap.PROT_READ | mmap.PROT_EXEC
+    body = struct.pack(
+        "=IIQQQ16sQII",
+        mapped.pid,
+        mapped.tid,
+        mapped.address,
+        mapped.length,
+        mapped.offset,
+        mapped.file,
+        inode_generation,
+        protection,
+        mmap.MAP_PRIVATE,
+    )
     body += name + attr.sample_id(mapped.pid, mapped.tid, time_ns)
     return HEAD.pack(pipe.MMAP2, _USER_MODE, 8 + len(body)) + body
 
 
 def file_id(status: os.stat_result) -> bytes:
-    """Return what identifies a file in `MmapRecord`."""
+    """Return a file's device and inode in the format of `MmapRecord.file`."""
     return struct.pack("=IIQ", os.major(status.st_dev), os.minor(status.st_dev), status.st_ino)
 
 
 def rename_mmap2(data: bytes, attr: EventAttr, filename: bytes, offset: int) -> bytes:
+    """Return a copy of an MMAP2 record with another file name and file offset."""
     pid, tid, address, length, _, *rest = MMAP2_BODY.unpack_from(data, 8)
     body = MMAP2_BODY.pack(pid, tid, address, length, offset, *rest)
     body += filename + bytes(8 - len(filename) % 8)
@@ -62,10 +75,10 @@ def hide_perf_map(record: Record, attr: EventAttr) -> Record | None:
 
 
 def map_into_own_process(data: bytes, attr: EventAttr) -> bytes:
-    """Return an MMAP2 record that says that kvtop has mapped the same file.
+    """Return an MMAP2 record which claims that kvtop has mapped the same file.
 
-    perf looks for a file in the mount namespace of the process that mapped it last. In that of a
-    container it would not find the files that kvtop holds.
+    perf opens a file in the mount namespace of the process that mapped it last. In a container's
+    namespace, it would not find the files that kvtop holds.
     """
     _, _, _, _, _, *rest = MMAP2_BODY.unpack_from(data, 8)
     pid, unused = os.getpid(), 0x1000
@@ -76,11 +89,11 @@ def map_into_own_process(data: bytes, attr: EventAttr) -> bytes:
 
 
 def forget_mappings(record: Record, attr: EventAttr) -> bytes:
-    """Return the FORK record that has to precede the COMM record of an exec; nothing for others.
+    """Return the FORK record that must precede the COMM record of an exec, or b"" for others.
 
-    perf (seen in 6.1) keeps the mappings that a process had inherited before its exec, and where a
-    library was mapped lower by the parent, DWARF unwinding through it fails ever after. A FORK
-    record of the kind that perf synthesises makes it begin anew.
+    perf (seen in 6.1) keeps the mappings that a process inherited before its exec. If the parent
+    had a library at a lower address, DWARF unwinding through that library fails from then on. A
+    FORK record like those that perf synthesizes resets the mappings.
     """
     if record.type != pipe.COMM or not record.misc & pipe.MISC_EXEC or len(record.data) < 16:
         return b""
@@ -111,11 +124,12 @@ PADDING_MARK = b"PERF_RECORD_CGROUP cgroup: 1 /kvtop-padding/"
 
 
 def padding(attr: EventAttr, size: int) -> bytes:
-    """A record for which ``perf script --show-cgroup-events`` prints more than ``size`` bytes.
+    """Return a record that makes ``perf script --show-cgroup-events`` print over ``size`` bytes.
 
-    Without a time, so that it is printed at once. It pushes out what perf's standard output still
-    holds, which no signal or option does; line buffering (stdbuf -oL) would take as much CPU time
-    again as unwinding the stacks. kvtop asks perf for no CGROUP records, so there are no others.
+    The output pushes out what is still in perf's stdout buffer, which no signal or option does.
+    Line buffering (stdbuf -oL) would cost as much CPU time as the unwinding. The record has no
+    timestamp, so it is printed at once. kvtop requests no CGROUP records, so there are no real
+    ones.
     """
     path = b"/kvtop-padding/" + b"-" * size
     path += bytes(8 - len(path) % 8)

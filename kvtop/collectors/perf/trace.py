@@ -1,8 +1,8 @@
-"""Reads tracepoints live: turns ``perf record``'s binary stream into events in order of time.
+"""Turns the tracepoint records of ``perf record`` into a live stream of time-ordered events.
 
-Nothing is decoded but who, when and the raw fields: at 30,000 events a second this takes a third of
-what ``perf trace`` takes. So that it never takes much, recording is switched on and off in turn
-where there are many events; what is told of it are the stretches that were recorded.
+Only the thread, the time and the raw payload are decoded. At 30,000 events per second, that takes a
+third of the CPU time of ``perf trace``. At higher rates, recording is duty-cycled, and the results
+cover only the recorded intervals.
 """
 
 from __future__ import annotations
@@ -20,14 +20,19 @@ from kvtop.collectors.perf.stream import RecordStream
 from kvtop.collectors.thread_names import ThreadNames
 
 GAP = -1
-"""The type of a `TraceEvent` beside the kernel's ids: events may be missing here."""
+"""The type of a `TraceEvent` that marks a point where events may be missing."""
 Item = TypeVar("Item", bound=tuple[Any, ...])
 MAX_NS_OUT_OF_ORDER = 500_000_000
+"""perf has one buffer per CPU and drains them in turn, so records arrive out of order."""
+_MAX_EVENTS_PER_SECOND = 30_000
+"""Reading this many takes a tenth of a core."""
+_RAW_SIZE_BYTES = 4
+"""The length field in front of a sample's raw payload."""
 _TIME = itemgetter(0)
 
 
 class TraceEvent(NamedTuple):
-    """One event; ``time_ns`` is CLOCK_MONOTONIC, ``raw`` begins with the common fields."""
+    """One tracepoint hit. ``time_ns`` is on CLOCK_MONOTONIC, and ``raw`` is the full payload."""
 
     time_ns: int
     type: int
@@ -37,34 +42,39 @@ class TraceEvent(NamedTuple):
 
 
 class TraceReader:
+    """Decodes tracepoint samples and sorts them by time. ``seen`` and ``lost`` are totals."""
+
     def __init__(self, threads: ThreadNames | None = None) -> None:
-        """``threads`` learns the names of those that begin while this is read."""
+        """``threads`` is told the names of threads that start during the recording."""
         self.lost = 0
         self.seen = 0
         self._threads = threads
         self._attr: EventAttr | None = None
-        self._who_at = self._raw_at = 0
+        self._pid_offset = self._raw_offset = 0
         self._events: ReorderBuffer[TraceEvent] = ReorderBuffer()
 
     def feed(self, records: list[Record], now_ns: int) -> list[TraceEvent]:
-        """Return the events whose order is final by now; call this also without records."""
+        """Return the events whose order is now final. Call it regularly, even without records."""
         for record in records:
-            self._take_record(record)
+            self._handle_record(record)
         return self.before(self._events.horizon(now_ns, bool(records)))
 
     def before(self, horizon_ns: int) -> list[TraceEvent]:
+        """Remove and return the events up to ``horizon_ns``, in order."""
         return self._events.before(horizon_ns)
 
     def gap(self, time_ns: int) -> None:
-        self._events.push_own(TraceEvent(time_ns, GAP, 0, 0, b""))
+        """Insert a `GAP` event."""
+        self._events.push_synthetic(TraceEvent(time_ns, GAP, 0, 0, b""))
 
-    def _take_record(self, record: Record) -> None:
+    def _handle_record(self, record: Record) -> None:
         kind, _, data = record
         if kind == pipe.SAMPLE and self._attr is not None:
-            if len(data) < self._raw_at + 4:
-                raise PipeFormatError("a sample is cut short")
-            pid, tid, time_ns = pipe.PID_TID_TIME.unpack_from(data, self._who_at)
-            raw = data[self._raw_at + 4 :]
+            payload_offset = self._raw_offset + _RAW_SIZE_BYTES
+            if len(data) < payload_offset:
+                raise PipeFormatError("a sample is truncated")
+            pid, tid, time_ns = pipe.PID_TID_TIME.unpack_from(data, self._pid_offset)
+            raw = data[payload_offset:]
             self.seen += 1
             self._events.push(TraceEvent(time_ns, int.from_bytes(raw[:2], "little"), pid, tid, raw))
         elif kind == pipe.HEADER_ATTR:
@@ -82,18 +92,19 @@ class TraceReader:
             return
         fields = attr.sample_type
         if not fields & pipe.RAW or fields & (pipe.CALLCHAIN | pipe.READ):
-            raise PipeFormatError("the samples have other fields than were asked for")
+            raise PipeFormatError("the samples have unexpected fields")
         if self._attr is not None and self._attr.sample_type != fields:
-            raise PipeFormatError("the events' samples differ")
+            raise PipeFormatError("the events have different sample layouts")
         self._attr = attr
-        self._who_at, self._raw_at = (
-            attr.pid_offset,
-            attr.period_offset + 8 * (fields & pipe.PERIOD > 0),
-        )
+        self._pid_offset = attr.pid_offset
+        self._raw_offset = attr.period_offset + (8 if fields & pipe.PERIOD else 0)
 
 
 class TraceStream(RecordStream):
-    """Runs once. ``deliver`` gets the events in order, several times a second also none."""
+    """Records tracepoints.
+
+    ``deliver`` gets ordered batches, which may be empty, several times per second.
+    """
 
     PAUSE = 0.05
 
@@ -105,39 +116,46 @@ class TraceStream(RecordStream):
     ) -> None:
         self._deliver = deliver
         self._reader = reader = TraceReader(threads)
-        # Reading so many events takes a tenth of a core.
-        self.timer = DutyCycleControl(reader, wanted=30_000, stopped=reader.gap)
+        self.timer = DutyCycleControl(reader, _MAX_EVENTS_PER_SECOND, on_pause=reader.gap)
         super().__init__(command, self.timer)
 
     def timeout(self) -> float:
+        """Return the longest time between two calls of ``deliver``."""
         return 0.2
 
     async def take(self, records: list[Record]) -> None:
+        """Deliver the events whose order is final."""
         self._deliver(self._reader.feed(records, time.monotonic_ns()))
 
 
 class ReorderBuffer(Generic[Item]):
-    """Sorts tuples by their first item: the time, ns of CLOCK_MONOTONIC. The sort is stable."""
+    """Sorts tuples stably by their first item, a CLOCK_MONOTONIC time in nanoseconds."""
 
     def __init__(self) -> None:
         self.newest = 0
         self._queue: list[Item] = []
 
     def push(self, item: Item) -> None:
+        """Add an item from perf's stream."""
         self._queue.append(item)
         self.newest = max(self.newest, item[0])
 
-    def push_own(self, item: Item) -> None:
-        """Add an item of kvtop itself, which does not show how far perf's buffers were read."""
+    def push_synthetic(self, item: Item) -> None:
+        """Add an item that kvtop created. It says nothing about how far perf has been read."""
         self._queue.append(item)
 
-    def horizon(self, now_ns: int, fresh: bool) -> int:
-        """Return the time up to which all items are there; ``fresh``: perf has just sent some."""
-        # As long as there is something to read, who knows what is still to be read. The clock
-        # counts where a record is dated ahead of it.
-        return (min(self.newest, now_ns) if fresh else now_ns) - MAX_NS_OUT_OF_ORDER
+    def horizon(self, now_ns: int, has_new_records: bool) -> int:
+        """Return the time up to which all items have arrived.
+
+        ``has_new_records`` means that perf has just sent records, so there may be a backlog.
+        """
+        # With a backlog, only the stream itself tells how far we are. The clock caps that, in case
+        # a record is dated in the future.
+        read_until = min(self.newest, now_ns) if has_new_records else now_ns
+        return read_until - MAX_NS_OUT_OF_ORDER
 
     def before(self, horizon_ns: int) -> list[Item]:
+        """Remove and return the items up to ``horizon_ns``, in order."""
         self._queue.sort(key=_TIME)
         count = bisect_right(self._queue, horizon_ns, key=_TIME)
         items = self._queue[:count]
@@ -145,4 +163,5 @@ class ReorderBuffer(Generic[Item]):
         return items
 
     def clear(self) -> None:
+        """Drop all items."""
         self._queue.clear()

@@ -1,8 +1,9 @@
 """Chooses how stacks are unwound: by frame pointers, or by DWARF from a copy of the stack.
 
-With frame pointers (fp), each function keeps a pointer to the frame of its caller: the kernel
-follows them when it takes a sample. Where compilers leave them out, DWARF tables in the program say
-how to find the caller: the kernel copies the stack, and perf script searches it later.
+With frame pointers (fp), each function saves a pointer to its caller's frame, and the kernel
+follows that chain when it takes a sample. If the compiler omits them, the DWARF tables in the
+binary describe how to find the caller. The kernel then copies the stack, and perf script unwinds it
+later.
 """
 
 from __future__ import annotations
@@ -20,31 +21,42 @@ from kvtop.symbols.elf import ElfFile, read_object
 from kvtop.symbols.gopclntab import GO_TABLE_SECTIONS
 from kvtop.symbols.runtimes import runtime_of
 
-_MODE_OF_REMEDY = {TRY_DWARF: "dwarf", TRY_FP: "fp", COPY_MORE: "fp"}
-_NOTES_OF_CHANGES = {
-    ("dwarf", 2): "stacks by DWARF: frame pointers are missing",
-    ("dwarf", 3): "stacks by DWARF again: frame pointers tell no more",
-    ("fp", 2): "stacks by frame pointers: DWARF does not reach their threads' start",
-    ("fp", 3): "stacks by frame pointers again: DWARF tells no more",
+_MODE_BY_FIX = {TRY_DWARF: "dwarf", TRY_FP: "fp", COPY_MORE: "fp"}
+_SWITCH_NOTES = {
+    ("dwarf", 2): "switched to DWARF unwinding: frame pointers are missing",
+    ("dwarf", 3): "switched back to DWARF unwinding: frame pointers were no better",
+    ("fp", 2): "switched to frame pointers: DWARF stacks are truncated",
+    ("fp", 3): "switched back to frame pointers: DWARF was no better",
 }
-"""The key is the new mode, and how many modes there were."""
+"""Keyed by the new mode and the number of modes used so far."""
+_MAX_MODES = 3
+"""The first mode, the other one, and the first one again."""
+_MAX_CPUS_FOR_DWARF = 10
+_MAX_DWARF_SAMPLES_PER_SECOND = 1000.0
+"""That is 32 MB/s of stack copies, and a whole core for perf script."""
+_MIN_DWARF_BUFFER_BYTES = 128 << 10
+"""With a smaller ring buffer, all samples with DWARF stacks are lost."""
+_ACCEPTABLE_TRUNCATED_SHARE = 0.1
+_MOSTLY_TRUNCATED_SHARE = 0.5
+_MIN_IMPROVEMENT = 0.1
+"""The other mode is kept only if it lowers the share of truncated stacks by this much."""
 
 
 def is_large_machine() -> bool:
-    """Whether all CPUs together have more stacks than can be copied and read: 1000 a second."""
-    return (os.cpu_count() or 1) > 10
+    """Return whether sampling all CPUs would produce too many stack copies for DWARF."""
+    return (os.cpu_count() or 1) > _MAX_CPUS_FOR_DWARF
 
 
-def choose_call_graph(pids: Sequence[int], asked: str = "auto") -> str:
-    """Choose dwarf or fp for these processes if ``asked`` is auto.
+def choose_call_graph(pids: Sequence[int], requested: str = "auto") -> str:
+    """Return ``requested``, or if that is "auto", choose "dwarf" or "fp" for these processes.
 
-    The usual choice is dwarf: frame pointers skip the callers of functions that keep none, such as
-    libc's, so it would not be seen who copies or waits. The choice is fp for code without unwind
-    tables (Go, run-time compilers, Python under -X perf), and for the whole of a large machine,
-    which has too many stacks to copy.
+    DWARF is the default, because frame pointers skip the callers of functions that keep none, such
+    as libc's. That would hide which function copies memory or waits. Frame pointers are used for
+    code without unwind tables (Go, JIT compilers, Python under -X perf), and for all CPUs of a
+    large machine.
     """
-    if asked != "auto":
-        return asked
+    if requested != "auto":
+        return requested
     if EVERY_PID in pids and is_large_machine():
         return "fp"
     supports = [python_support(pid) for pid in pids]
@@ -58,10 +70,10 @@ def choose_call_graph(pids: Sequence[int], asked: str = "auto") -> str:
 
 
 def has_unwind_tables(pid: int, program: str) -> bool:
-    """Return whether perf can unwind a process's program by DWARF; True if that is unknown."""
+    """Return whether perf can unwind a process's program by DWARF. True if that is unknown."""
 
     def read(elf: ElfFile) -> bool:
-        # Go has tables for the C parts at most.
+        # A Go binary has unwind tables only for its C parts, if at all.
         return elf.section(".eh_frame_hdr") is not None and elf.section(*GO_TABLE_SECTIONS) is None
 
     return not program or read_object(pid, program, read) is not False
@@ -69,11 +81,11 @@ def has_unwind_tables(pid: int, program: str) -> bool:
 
 @lru_cache(maxsize=1024)
 def keeps_frame_pointers(pid: int, path: str) -> bool:
-    """Whether the functions of an object keep frame pointers; True if that cannot be seen."""
-    return read_object(pid, path, _begins_with_frames) is not False
+    """Return whether an object's functions keep frame pointers. True if that is unknown."""
+    return read_object(pid, path, _has_frame_pointer_prologues) is not False
 
 
-def _begins_with_frames(elf: ElfFile) -> bool | None:
+def _has_frame_pointer_prologues(elf: ElfFile) -> bool | None:
     code = elf.section(".text")
     if (
         platform.machine() != "x86_64"
@@ -81,77 +93,80 @@ def _begins_with_frames(elf: ElfFile) -> bool | None:
         or elf.section(*GO_TABLE_SECTIONS) is not None
     ):
         return None
-    # Compilers make about one such beginning per KiB of code, or none; libraries that keep no
-    # frame pointers have one in 20 KiB, written by hand.
-    push_frame = b"\x55\x48\x89\xe5"  # push %rbp; mov %rsp, %rbp
-    return elf.read(code).count(push_frame) * 4096 > code.size
+    # With frame pointers, this prologue occurs about once per KiB of code. Without them,
+    # hand-written assembly still has about one per 20 KiB.
+    prologue = b"\x55\x48\x89\xe5"  # push %rbp; mov %rsp, %rbp
+    return elf.read(code).count(prologue) * 4096 > code.size
 
 
 class Unwinding:
-    """How the stacks of a stream are unwound: ``mode`` is a ``--call-graph`` of perf record.
+    """Chooses the unwinding method of a run. ``mode`` is a value of ``--call-graph``.
 
-    Whether a program keeps frame pointers or brings unwind tables is only seen in its stacks.
-    If most are cut off, the other way is tried, once, and given up if it does not unwind clearly
-    more of them. ``first`` is what auto begins with, if the processes do not show it.
+    Only the stacks themselves show whether a program keeps frame pointers or has unwind tables. If
+    most are truncated, the other method is tried once, and is kept only if it is clearly better. In
+    auto mode, ``first`` overrides the initial choice.
     """
 
-    def __init__(self, asked: str, first: str = "") -> None:
-        self.mode = asked
-        self._is_auto = asked == "auto"
-        self._given_first = first
+    def __init__(self, requested: str, first: str = "") -> None:
+        self.mode = requested
+        self._is_auto = requested == "auto"
+        self._first_override = first
         self._modes: list[str] = []
-        """The first, then perhaps the other, then perhaps the first again."""
-        self._broken_at_first = 0.0
-        """Share of the stacks that were cut off in the first mode."""
+        """The modes used so far, in order."""
+        self._first_truncated_share = 0.0
+        """The share of truncated stacks in the first mode."""
         self._may_change = False
         self._pids: tuple[int, ...] = ()
 
     def begin(self, pids: Sequence[int]) -> str:
-        """Return the mode of a new stream of these processes."""
+        """Return the mode for a new stream of these processes."""
         self._pids = tuple(pids)
         if self._is_auto:
             if len(self._modes) < 2:
-                given = self._given_first if EVERY_PID not in pids else ""
-                self._modes = [given or choose_call_graph(pids)]
-            has_room = buffer_size() >= 128 << 10  # Else all samples with DWARF stacks are lost.
+                override = self._first_override if EVERY_PID not in pids else ""
+                self._modes = [override or choose_call_graph(pids)]
+            has_room = buffer_size() >= _MIN_DWARF_BUFFER_BYTES
             self.mode = self._modes[-1] if has_room else "fp"
-            # On a whole machine most cut stacks are of programs that do not matter.
+            # System-wide, most truncated stacks belong to programs that do not matter.
             self._may_change = has_room and self._pids != (EVERY_PID,)
         return self.mode
 
-    def should_change(self, broken: float, rate: float, remedy: str) -> bool:
-        """Whether to start again, in another mode that `begin` then returns.
+    def should_change(self, truncated_share: float, rate: float, remedy: str) -> bool:
+        """Return whether to restart perf in another mode, which `begin` then returns.
 
-        ``broken`` is the share of stacks that are cut off, ``rate`` is samples a second.
+        ``truncated_share`` is the share of truncated stacks, and ``rate`` is in samples per second.
+        ``remedy`` is the suggested fix for the most common cause of truncation.
         """
-        if not self._may_change or len(self._modes) == 3:
+        if not self._may_change or len(self._modes) == _MAX_MODES:
             return False
         if len(self._modes) == 1:
-            new_mode = self._other_mode(broken, rate, remedy)
+            new_mode = self._other_mode(truncated_share, rate, remedy)
         else:
-            is_better = broken <= self._broken_at_first - 0.1
-            # With MORE_FRAMES the kernel's limit cuts stacks off: the first mode would not help.
+            is_better = truncated_share <= self._first_truncated_share - _MIN_IMPROVEMENT
+            # MORE_FRAMES means that stacks hit the kernel's depth limit, so going back is no help.
             new_mode = "" if is_better or remedy == MORE_FRAMES else self._modes[0]
         if new_mode:
             self._modes.append(new_mode)
-            self._may_change = False  # what the old stream still brings does not count
+            self._may_change = False  # ignore the remaining samples of the old stream
         return bool(new_mode)
 
-    def _other_mode(self, broken: float, rate: float, remedy: str) -> str:
-        """Return the mode to try; '' to stay."""
-        other = _MODE_OF_REMEDY.get(remedy, "")
-        # More samples would be 32 MB/s, and a core for perf script.
-        too_many = other == "dwarf" and rate > 1000.0
-        if broken <= 0.1 or other in ("", self.mode) or too_many:
+    def _other_mode(self, truncated_share: float, rate: float, remedy: str) -> str:
+        """Return the mode to try next, or "" to keep the current one."""
+        if truncated_share <= _ACCEPTABLE_TRUNCATED_SHARE:
             return ""
-        self._broken_at_first = broken
-        if broken <= 0.5:
-            # Only some so far. But if the processes, or those started since, now run code without
-            # unwind tables, soon all stacks are cut off.
+        other = _MODE_BY_FIX.get(remedy, "")
+        if other in ("", self.mode):
+            return ""
+        if other == "dwarf" and rate > _MAX_DWARF_SAMPLES_PER_SECOND:
+            return ""
+        self._first_truncated_share = truncated_share
+        if truncated_share <= _MOSTLY_TRUNCATED_SHARE:
+            # Only some stacks are truncated so far. But if the targets or their new children now
+            # run code without unwind tables, soon all of them will be.
             pids = (*self._pids, *started_since(self._pids, 0.0))
             if other == "dwarf" or choose_call_graph(pids) != "fp":
                 return ""
-            self._broken_at_first = 1.0
+            self._first_truncated_share = 1.0
         return other
 
     @property
@@ -161,4 +176,5 @@ class Unwinding:
 
     @property
     def change(self) -> str:
-        return _NOTES_OF_CHANGES[self._modes[-1], len(self._modes)]
+        """A note for the timeline that describes the latest switch."""
+        return _SWITCH_NOTES[self._modes[-1], len(self._modes)]

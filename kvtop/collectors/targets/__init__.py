@@ -1,1 +1,1 @@
-"""Which processes are measured, and what they are."""
+"""Finds, starts and tracks the processes that kvtop profiles."""

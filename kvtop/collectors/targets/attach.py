@@ -23,36 +23,40 @@ from kvtop.util.sanitize import safe_text
 _PYTHON = re.compile(r"(?:^|/)(?:python|pypy)[\d.]*[a-z]*$")
 _JIT_DUMP = re.compile(r"/jit-\d+\.dump$", re.MULTILINE)
 _LIBPYTHON = re.compile(r"/(?:libpython[\d.]+[a-z]*\.so[\d.]*|python[\d.]*[a-z]*)$", re.MULTILINE)
+_PF_KTHREAD = 0x00200000
 
 
 class AttachError(Exception):
-    """A PID that cannot be profiled: one sentence with the remedy, for exit code 2."""
+    """A process cannot be profiled. The message includes the fix, and kvtop exits with 2."""
 
 
 @dataclass(frozen=True, slots=True)
 class PythonSupport:
+    """Whether a process is Python, and how it exposes its functions to perf."""
+
     is_python: bool
     jit_dump: bool
-    """Started with -X perf_jit (3.13 or newer): its functions come by name, stacks whole."""
+    """Started with -X perf_jit (3.13 or newer), which gives symbols and complete stacks."""
     perf_map: bool
-    """Started with -X perf (3.12 or newer): functions come by name given frame pointers."""
+    """Started with -X perf (3.12 or newer), which gives symbols but needs frame pointers."""
 
 
 def resolve(pids: Sequence[int]) -> tuple[Target, ...]:
-    """The targets for these PIDs; AttachError for one that cannot be profiled."""
+    """Return the targets for these PIDs. Raises AttachError if one cannot be profiled."""
     return tuple(target_of(pid) for pid in dict.fromkeys(pids))
 
 
 def children(pids: Sequence[int]) -> tuple[Target, ...]:
-    """Return the descendants that run already: a server's workers do what it is asked for."""
+    """Return the running descendants, because a server's workers often do the actual work."""
     targets = []
     for pid in descendants(*pids):
-        with suppress(AttachError):  # It has exited, or is another user's.
+        with suppress(AttachError):  # It has exited, or belongs to another user.
             targets.append(target_of(pid))
     return tuple(targets)
 
 
 def attachable(pid: int) -> bool:
+    """Return whether a process can be profiled."""
     try:
         target_of(pid)
     except AttachError:
@@ -61,6 +65,7 @@ def attachable(pid: int) -> bool:
 
 
 def python_support(pid: int) -> PythonSupport:
+    """Inspect a process's mappings and command line for Python and its perf support."""
     maps = proc_text(f"{pid}/maps")
     jit = _JIT_DUMP.search(maps) is not None
     command = arguments(pid)
@@ -71,12 +76,13 @@ def python_support(pid: int) -> PythonSupport:
 
 
 def target_of(pid: int) -> Target:
+    """Describe a process as a target. Raises AttachError if it cannot be profiled."""
     try:
         stat = Path(f"/proc/{pid}/stat").read_text(errors="replace")
         status = Path(f"/proc/{pid}/status").read_text(errors="replace")
         owner = Path(f"/proc/{pid}").stat().st_uid
     except OSError:
-        raise AttachError(f"there is no process {pid}; see ps -e for those that run") from None
+        raise AttachError(f"there is no process {pid}; see ps -e") from None
     fields = dict(re.findall(r"^(\w+):\s*([^\n]*)$", status, re.MULTILINE))
     comm = safe_text(stat.partition("(")[2].rpartition(")")[0], 40)
     leader = int(fields.get("Tgid", pid))
@@ -84,11 +90,12 @@ def target_of(pid: int) -> Target:
         raise AttachError(f"{pid} is a thread of process {leader}: attach to {leader}")
     if not process_exists(pid):
         raise AttachError(f"process {pid} ({comm}) has exited")
-    if int(stat.rpartition(")")[2].split()[6]) & 0x00200000:  # PF_KTHREAD
-        raise AttachError(f"{pid} ({comm}) is a thread of the kernel, which has no program to show")
+    flags = int(stat.rpartition(")")[2].split()[6])
+    if flags & _PF_KTHREAD:
+        raise AttachError(f"{pid} ({comm}) is a kernel thread, which cannot be attached to")
     if not may_profile(pid):
         if str(os.getuid()) in fields.get("Uid", "").split()[:1]:
-            why = "has changed its user, or forbids to be traced"
+            why = "has changed its user, or does not allow tracing"
             raise AttachError(f"your process {pid} ({comm}) {why}: {permission_hint()}")
         raise AttachError(
             f"process {pid} ({comm}) belongs to {_user_name(owner)}: "
@@ -96,7 +103,7 @@ def target_of(pid: int) -> Target:
         )
     support = python_support(pid)
     command = safe_text(redact.command_line(arguments(pid), 200), 200)
-    executable, started_as = _names_of(pid)
+    executable, started_as = _executable_and_alias(pid)
     return Target(
         f"{comm}({pid})",
         pid,
@@ -108,8 +115,8 @@ def target_of(pid: int) -> Target:
     )
 
 
-def _names_of(pid: int) -> tuple[str, str]:
-    """Return `program_names`, if the first argument is another name of the process's executable."""
+def _executable_and_alias(pid: int) -> tuple[str, str]:
+    """Return `program_names` if argv[0] is a link to the process's executable, else two ""."""
     program = Path(proc_link(f"{pid}/exe"))
     started_as = Path("".join(arguments(pid)[:1]).partition(" ")[0]).name
     names = program_names(program.name, started_as)
@@ -136,6 +143,7 @@ def program_names(executable: str, started_as: str) -> tuple[str, str]:
 
 
 def comm_of(pid: int) -> str:
+    """Return a process's sanitized command name, or "" if it has exited."""
     return safe_text(proc_text(f"{pid}/comm")[:-1], 40)
 
 

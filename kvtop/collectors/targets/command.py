@@ -1,7 +1,7 @@
-"""``kvtop -- COMMAND``: a program that kvtop starts, profiles from its first instruction, and ends.
+"""Runs ``kvtop -- COMMAND``: starts a program, profiles it from the beginning, and stops it.
 
-A process is made first and waits; once perf is attached to it, it becomes the program. What waits
-is an interpreter of its own, not a fork of kvtop: that would keep pipes of kvtop's open.
+A launcher process is created first, and execs the program once perf has attached to it. The
+launcher is a separate interpreter, because a fork of kvtop would keep kvtop's pipes open.
 """
 
 from __future__ import annotations
@@ -35,13 +35,14 @@ from kvtop.util.sanitize import DEFAULT_LIMIT, safe_text
 from kvtop.workload.etcd.traces import parse_trace
 from kvtop.workload.process import die_with_parent, signal_name
 
-_SECONDS_FROM_TERM_TO_KILL = 3.0
-_LINES_AT_ONCE = 50
+_GRACE_SECONDS = 3.0
+_MAX_LINES_PER_READ = 50
 _LINES_KEPT = 1000
-_CHUNK = 1 << 16
+_CHUNK_BYTES = 1 << 16
+_MAX_CHUNKS_PER_READ = 16
 _PYTHON = re.compile(r"(^|/)(python|pypy)[\d.]*[a-z]*$")
 _PERF_OPTION = re.compile(r" -X ?perf(_jit)?( |$)")
-_WAIT_AND_EXEC = """
+_LAUNCHER = """
 import os, signal, sys
 ready, gate, failed = map(int, sys.argv[1:4])
 for number in signal.SIGPIPE, signal.SIGXFSZ:
@@ -58,15 +59,17 @@ except OSError as error:
     os.write(failed, str(error.errno).encode())
     os._exit(127)
 """
-"""Reports that it runs, waits for a byte, and becomes the program. Python ignores two signals,
-which the program must not inherit."""
+"""The launcher reports that it is ready, waits for a byte, and execs the program.
+
+Python ignores SIGPIPE and SIGXFSZ, which the program must not inherit.
+"""
 
 
 class Command:
-    """Runs a program: call ``prepare``, then ``start_program``, and always ``stop``."""
+    """Runs a program. Call `prepare`, then `start_program`, and finally always `stop`."""
 
     def __init__(self, argv: Sequence[str], log: Path | None = None) -> None:
-        """Raises AttachError if there is no such program, or the log cannot be written."""
+        """Find the program and open its log. Raises AttachError if either fails."""
         self.argv = tuple(argv)
         self.name = safe_text(argv[0].rpartition("/")[2], 40)
         self.ended = asyncio.Event()
@@ -76,7 +79,7 @@ class Command:
         self._stopped = False
         self._reaping: asyncio.Task[None] | None = None
         self._output = -1
-        self._cut_line = b""
+        self._partial_line = b""
         self._secrets = redact.secret_values(argv)
         self._redacted_lines: deque[str] = deque(maxlen=_LINES_KEPT)
         self._new_lines: deque[str] = deque(maxlen=_LINES_KEPT)
@@ -94,6 +97,7 @@ class Command:
 
     @property
     def label(self) -> str:
+        """The program's name and PID, as in "python3(123)"."""
         return f"{self.name}({self.pid})"
 
     @property
@@ -108,6 +112,7 @@ class Command:
 
     @property
     def target(self) -> Target:
+        """The program as a target, with its command line redacted."""
         program = Path(self._program)
         executable, started_as = program_names(program.resolve().name, program.name)
         return Target(
@@ -121,16 +126,16 @@ class Command:
 
     @property
     def python_frames(self) -> str:
-        """Where Python's functions come from, as in `RunInfo`."""
+        """The source of Python frames, as in `RunInfo`."""
         if not _is_python(self._program):
             return "off"
         return "on" if _PERF_OPTION.search(" ".join(self.argv)) else "sampled"
 
     @property
     def call_graph(self) -> str:
-        """The value of --call-graph that fits the program."""
+        """The value of --call-graph that suits the program."""
         match = _PERF_OPTION.search(" ".join(self.argv))
-        # What Python compiles under -X perf has no unwind tables.
+        # The trampolines of -X perf have no unwind tables.
         is_under_perf = _is_python(self._program) and match is not None and not match[1]
         program = Path(self._program)
         if is_under_perf or is_runtime(program):
@@ -138,12 +143,12 @@ class Command:
         return "dwarf" if has_unwind_tables(os.getpid(), str(program.absolute())) else "fp"
 
     async def prepare(self) -> None:
-        """Make the process, which waits for `start_program`."""
+        """Start the launcher, which waits for `start_program`. Raises AttachError."""
         self._ready, ready = os.pipe()
         gate, self._start_pipe = os.pipe()
         self._failed, failed = os.pipe()
         child_fds = ready, gate, failed
-        command = [sys.executable, "-I", "-S", "-c", _WAIT_AND_EXEC, *map(str, child_fds)]
+        command = [sys.executable, "-I", "-S", "-c", _LAUNCHER, *map(str, child_fds)]
         try:
             process = await asyncio.create_subprocess_exec(
                 *command,
@@ -154,7 +159,7 @@ class Command:
                 stderr=self._writer,
                 pass_fds=child_fds,
                 start_new_session=True,
-                preexec_fn=partial(_become_target, os.getpid()),
+                preexec_fn=partial(_prepare_launcher, os.getpid()),
             )
         except OSError as error:
             raise AttachError(f"cannot start {self.name}: {error.strerror}") from error
@@ -164,9 +169,9 @@ class Command:
             self._writer = -1
         self.pid = process.pid
         self._reaping = asyncio.create_task(self._reap(process))
-        # From then on it only waits, and has nothing left to be sampled.
+        # Once the launcher is ready it only waits, so none of its own work gets sampled.
         await wait_readable(self._ready)
-        # A short command may have exited by the time that its files are read.
+        # Capture its credentials now: a short command may be gone when its files are read.
         gateway.context_of(self.pid)
 
     async def _reap(self, process: asyncio.subprocess.Process) -> None:
@@ -174,9 +179,10 @@ class Command:
         self.ended.set()
 
     async def start_program(self) -> None:
+        """Let the launcher exec the program. Raises AttachError if that fails."""
         with suppress(BrokenPipeError):
             os.write(self._start_pipe, b"g")
-        # Closed by the kernel when it runs the program.
+        # The pipe is close-on-exec, so end of file without data means success.
         if not (failure := await read_to_end(self._failed)):
             return
         number = int(failure)
@@ -186,15 +192,16 @@ class Command:
         raise AttachError(f"cannot start {safe_text(self.argv[0], 80)}: {reason}")
 
     async def run(self, emit: Emit) -> None:
-        await asyncio.gather(self.follow(emit), self._report_end(emit))
+        """Emit the program's output and its exit as log lines."""
+        await asyncio.gather(self.follow(emit), self._report_exit(emit))
 
-    async def _report_end(self, emit: Emit) -> None:
+    async def _report_exit(self, emit: Emit) -> None:
         await self.ended.wait()
         level = "warning" if self.returncode else "info"
         emit(LogLine(time.monotonic(), self.label, level, self.describe_exit()))
 
     async def follow(self, emit: Emit) -> None:
-        """Emit the program's output as log lines; it never has to wait for kvtop."""
+        """Emit the program's output as log lines, fast enough that it never blocks on the pipe."""
         if self._output < 0:
             text = f"its output goes to {self._log}"
             emit(LogLine(time.monotonic(), self.name, "info", safe_text(text)))
@@ -205,58 +212,63 @@ class Command:
             now = time.monotonic()
             if requests := [request for request in map(parse_trace, texts) if request is not None]:
                 emit(to_trace(self.label, *requests))
-            for text in texts[-_LINES_AT_ONCE:]:
+            for text in texts[-_MAX_LINES_PER_READ:]:
                 emit(LogLine(now, self.name, "info", safe_text(self._redact(text))))
-            if len(texts) > _LINES_AT_ONCE:
-                text = f"{len(texts) - _LINES_AT_ONCE:,} more lines at once are left out"
+            if len(texts) > _MAX_LINES_PER_READ:
+                text = f"{len(texts) - _MAX_LINES_PER_READ:,} more lines omitted"
                 emit(LogLine(now, self.name, "debug", text))
             if not data:
                 return
             await asyncio.sleep(0.1)
 
     def _lines(self, data: bytes) -> list[str]:
-        """Return the complete lines; without ``data``, at the end, also the last incomplete one."""
-        *lines, rest = (self._cut_line + data).split(b"\n")
+        """Return the new complete lines.
+
+        Empty ``data`` means end of file, which ends a line too.
+        """
+        *lines, rest = (self._partial_line + data).split(b"\n")
         if not data and rest:
             lines, rest = [rest], b""
-        self._cut_line = rest[-_CHUNK:]
+        self._partial_line = rest[-_CHUNK_BYTES:]
         texts = [line.decode(errors="replace") for line in lines]
         self._new_lines.extend(texts)
         return texts
 
     def describe_exit(self) -> str:
+        """Say how the program exited, or return "" while it is running."""
         code = self.returncode
         if code is None:
             return ""
         if self._stopped and code < 0:
-            return f"{self.label} was ended with kvtop"
+            return f"{self.label} was stopped when kvtop exited"
         if code >= 0:
             return f"{self.label} exited with code {code}"
-        return f"{self.label} was ended by {signal_name(-code)}"
+        return f"{self.label} was killed by {signal_name(-code)}"
 
     async def stop(self) -> None:
+        """Terminate the program's process group, kill it if necessary, and close the pipes."""
         self._stopped = self._stopped or not self.ended.is_set()
         if self.pid and self._signal(signal.SIGTERM):
-            deadline = time.monotonic() + _SECONDS_FROM_TERM_TO_KILL
-            # The group may outlive the program, and its end is not signalled.
+            deadline = time.monotonic() + _GRACE_SECONDS
+            # Poll, because the group can outlive the program, and nothing signals its end.
             while self._signal(0) and time.monotonic() < deadline:  # noqa: ASYNC110
                 await asyncio.sleep(0.02)
             self._signal(signal.SIGKILL)
-            await set_within(self.ended, _SECONDS_FROM_TERM_TO_KILL)
+            await set_within(self.ended, _GRACE_SECONDS)
         if self._reaping is not None:
             self._reaping.cancel()
         if self._output >= 0:
-            # What it wrote when it was ended.
+            # Keep what the program wrote while it was shutting down.
             self._lines(_drain(self._output))
             self._lines(b"")
-        # A process that still waits for its start ends when these are closed.
+        # A launcher that is still waiting exits when these are closed.
         for fd in (self._start_pipe, self._ready, self._failed, self._writer, self._output):
             if fd >= 0:
                 os.close(fd)
         self._start_pipe = self._ready = self._failed = self._writer = self._output = -1
 
     def _signal(self, number: int) -> bool:
-        """Send a signal to the process group; return False if that is empty."""
+        """Signal the process group, and return False if it no longer exists."""
         try:
             os.killpg(self.pid, number)
         except ProcessLookupError:
@@ -266,16 +278,16 @@ class Command:
         return True
 
 
-def _become_target(parent: int) -> None:
+def _prepare_launcher(parent: int) -> None:
     restore_priority()
     die_with_parent(parent)
 
 
 def _drain(fd: int) -> bytes:
-    """Read what is there now, up to 1 MiB; b'' at the end."""
+    """Read up to 1 MiB of the available data. The result is empty at end of file."""
     parts: list[bytes] = []
     with suppress(BlockingIOError):
-        while len(parts) < 16 and (part := os.read(fd, _CHUNK)):
+        while len(parts) < _MAX_CHUNKS_PER_READ and (part := os.read(fd, _CHUNK_BYTES)):
             parts.append(part)
     return b"".join(parts)
 

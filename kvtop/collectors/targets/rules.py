@@ -1,6 +1,6 @@
-"""Finds the processes that have a name or run in a cgroup, a container or a systemd unit.
+"""Selects processes by name, cgroup, container or systemd unit.
 
-All of it is read from /proc: neither docker nor systemd has to be there.
+Everything is read from files, so neither docker nor systemd has to be installed.
 """
 
 from __future__ import annotations
@@ -21,14 +21,15 @@ from kvtop.util.sanitize import safe_text
 from kvtop.util.timed_regex import SIMPLIFY, search
 
 MAX_TARGETS = 64
-"""Processes that are attached to at once: perf holds a descriptor per thread and CPU."""
+"""The most processes to attach to at once. perf needs a descriptor per thread and CPU."""
 _PROFILERS = frozenset(("perf", "py-spy"))
 _SHELLS = frozenset(("sh", "bash", "dash", "zsh", "ksh", "fish"))
-_PROGRAMS_THAT_NAME_OTHERS = _PROFILERS | {
+_TOOLS_THAT_REFER_TO_PROGRAMS = _PROFILERS | {
     *("watch", "tail", "less", "more", "grep", "pgrep", "pkill", "vi", "vim", "nano", "emacs"),
     *("man", "journalctl", "systemctl", "service", "strace", "gdb"),
     *("sudo", "su", "ssh", "tmux", "screen", "timeout"),
 }
+_MAX_COMM_LENGTH = 15
 _CONTAINER_ID = re.compile(r"[0-9a-f]{12,64}")
 _PODMAN = (
     Path("/var/lib/containers/storage/overlay-containers/containers.json"),
@@ -38,59 +39,62 @@ _PODMAN = (
 
 @dataclass(frozen=True, slots=True)
 class Selection:
-    """What the user asked for on the command line: the processes that fit any of these."""
+    """The user's choice of processes. A process is selected if it matches any of the fields."""
 
     pids: tuple[int, ...] = ()
     name: str = ""
-    """Regex, searched in the names of processes; in command lines where no name matches."""
+    """A regex for process names. Command lines are searched only if no name matches."""
     cgroup: str = ""
     container: str = ""
     unit: str = ""
 
     @property
     def is_rule(self) -> bool:
+        """Whether processes that start later can match too."""
         return bool(self.name or self.is_group)
 
     @property
     def is_group(self) -> bool:
+        """Whether a cgroup, container or unit is selected."""
         return bool(self.cgroup or self.container or self.unit)
 
 
 @dataclass(frozen=True, slots=True)
 class SelectedProcesses:
-    """The processes of a selection, and a sentence on those that were left out ('' for none)."""
+    """The processes that match a selection, and a note about any that were skipped."""
 
     pids: tuple[int, ...]
     remark: str = ""
 
 
 def find(selection: Selection) -> SelectedProcesses:
-    """The processes that are meant now; AttachError if there is none, or none permitted."""
+    """Return the processes that match now. Raises AttachError if none does or none is permitted."""
     pids_in_order = dict.fromkeys(selection.pids)
-    remarks: list[str] = []
+    notes: list[str] = []
     for rule, matches in _matches(selection):
         permitted = [pid for pid in matches if attachable(pid)]
         if not permitted:
-            raise AttachError(
-                f"the {len(matches):,} processes of {rule} belong to other users: "
-                + permission_hint()
-                if len(matches) > 1
-                else f"process {matches[0]} of {rule} belongs to another user: {permission_hint()}"
-            )
+            raise AttachError(_other_users_message(rule, matches))
         if len(permitted) < len(matches):
-            left_out = len(matches) - len(permitted)
-            remarks.append(f"{left_out:,} processes of {rule} belong to other users.")
+            excluded = len(matches) - len(permitted)
+            notes.append(f"{excluded:,} processes of {rule} belong to other users.")
         pids_in_order |= dict.fromkeys(permitted)
     pids = tuple(pids_in_order)
     if len(pids) > MAX_TARGETS and len(pids) > len(selection.pids):
-        room = max(MAX_TARGETS, len(selection.pids))
-        remarks.append(f"{len(pids):,} processes match, of which {room} are profiled.")
-        pids = pids[:room]
-    return SelectedProcesses(pids, " ".join(remarks))
+        limit = max(MAX_TARGETS, len(selection.pids))
+        notes.append(f"{len(pids):,} processes match, of which {limit} are profiled.")
+        pids = pids[:limit]
+    return SelectedProcesses(pids, " ".join(notes))
+
+
+def _other_users_message(rule: str, pids: Sequence[int]) -> str:
+    if len(pids) == 1:
+        return f"process {pids[0]} of {rule} belongs to another user: {permission_hint()}"
+    return f"the {len(pids):,} processes of {rule} belong to other users: {permission_hint()}"
 
 
 def _matches(selection: Selection) -> Iterator[tuple[str, list[int]]]:
-    """Yield each rule as text with its processes; AttachError if there are none."""
+    """Yield a description of each rule with its processes. Raises AttachError if it has none."""
     if selection.name:
         yield f"/{safe_text(selection.name, 60)}/", _by_name(selection.name)
     if selection.cgroup:
@@ -105,69 +109,76 @@ def _by_name(pattern: str) -> list[int]:
     regex = re.compile(pattern)
     commands = {pid: command for pid in all_pids() if (command := arguments(pid))}
     kvtops = {os.getpid(), *(pid for pid, command in commands.items() if _is_kvtop(command))}
-    # What started kvtop has the pattern in its own command line.
-    left_out = kvtops.union(ancestors(os.getpid()))
+    # kvtop's ancestors, such as sudo or a shell, may have the pattern in their command lines.
+    excluded = kvtops.union(ancestors(os.getpid()))
     named, mentioned = [], []
     for pid, command in commands.items():
         stat = read_stat(pid)
-        if stat is None or pid in left_out:
+        if stat is None or pid in excluded:
             continue
         if stat.parent in kvtops and stat.comm in _PROFILERS:
             continue
         try:
-            if search(regex, _whole_name(stat.comm, command)):
+            if search(regex, _full_name(stat.comm, command)):
                 named.append(pid)
-            elif (match := search(regex, " ".join(command))) is not None and (
-                match.start() < len(command[0]) or not _names_others(command)
-            ):
+            elif _command_line_matches(regex, command):
                 mentioned.append(pid)
         except TimeoutError:
             text = f"{safe_text(pattern, 60)!r} takes too long: {SIMPLIFY}"
             raise AttachError(text) from None
-    # An editor with redis.conf open is not meant while there is a redis.
+    # Prefer names: while redis is running, an editor with redis.conf open is not meant.
     pids = named or mentioned
     if not pids:
         raise AttachError(
             f"no process has a name or command line that matches {safe_text(pattern, 60)!r}; "
-            "see ps -ef for those that run"
+            "see ps -ef"
         )
     return pids
 
 
+def _command_line_matches(regex: re.Pattern[str], command: Sequence[str]) -> bool:
+    match = search(regex, " ".join(command))
+    if match is None:
+        return False
+    is_in_program_path = match.start() < len(command[0])
+    return is_in_program_path or not _refers_to_other_programs(command)
+
+
 def _is_kvtop(command: Sequence[str]) -> bool:
-    """Whether it is any kvtop, started as `kvtop`, `python .../kvtop` or `python -m kvtop`."""
-    script = next((word for word in command[1:] if not word.startswith("-")), "")
+    """Return whether this is `kvtop`, `python .../kvtop` or `python -m kvtop`."""
+    script = next((argument for argument in command[1:] if not argument.startswith("-")), "")
     program = Path(command[0]).name
-    is_run = Path(script).name == "kvtop" or ("-m", "kvtop") in pairwise(command)
-    return program == "kvtop" or (program.startswith("python") and is_run)
+    runs_kvtop = Path(script).name == "kvtop" or ("-m", "kvtop") in pairwise(command)
+    return program == "kvtop" or (program.startswith("python") and runs_kvtop)
 
 
-def _names_others(command: Sequence[str]) -> bool:
-    """Whether its arguments are about other programs, as those of `tail` and `sh -c`."""
+def _refers_to_other_programs(command: Sequence[str]) -> bool:
+    """Return whether a command's arguments refer to other programs, as with `tail` or `sh -c`."""
     program = Path(command[0]).name
-    runs_text = any(re.fullmatch("-[a-z]*c", word) for word in command[1:3])
-    return program in _PROGRAMS_THAT_NAME_OTHERS or (program in _SHELLS and runs_text)
+    has_dash_c = any(re.fullmatch("-[a-z]*c", argument) for argument in command[1:3])
+    return program in _TOOLS_THAT_REFER_TO_PROGRAMS or (program in _SHELLS and has_dash_c)
 
 
-def _whole_name(comm: str, command: Sequence[str]) -> str:
-    """The kernel keeps 15 bytes of a name; the program's own has the rest where it begins so.
+def _full_name(comm: str, command: Sequence[str]) -> str:
+    """Return a process's name, completed from argv[0] if the kernel has truncated it.
 
-    A shell that runs a script is named by the kernel as the script: the shell's name is meant.
+    The kernel names a shell after the script that it runs, but here the shell's name is used.
     """
     program = Path(command[0]).name
-    is_whole = program in _SHELLS or (len(comm) >= 15 and program.startswith(comm))
-    return program if is_whole else comm
+    is_truncated = len(comm) >= _MAX_COMM_LENGTH and program.startswith(comm)
+    use_program_name = program in _SHELLS or is_truncated
+    return program if use_program_name else comm
 
 
 def cgroups_of(pid: int) -> list[str]:
-    """Paths of a process in every hierarchy (cgroups(7)), without those at the root."""
+    """Return a process's cgroup path in each hierarchy (cgroups(7)), except for root cgroups."""
     lines = map(os.fsdecode, proc_lines(f"{pid}/cgroup"))
     paths = (line.split(":", 2)[2] for line in lines if line.count(":") >= 2)
     return [path for path in paths if path != "/"]
 
 
 def _members(is_wanted: Callable[[str], bool]) -> dict[str, list[int]]:
-    """The processes of all cgroups whose path is wanted."""
+    """Return the PIDs in each cgroup whose path is wanted."""
     pids_by_cgroup: dict[str, list[int]] = {}
     for pid in all_pids():
         for path in dict.fromkeys(cgroups_of(pid)):
@@ -185,7 +196,7 @@ def _by_cgroup(text: str) -> list[int]:
         raise AttachError("the root cgroup holds every process: -a profiles the whole machine")
     if not any(Path(m + inner).is_dir() for m in ([mount] if mount is not None else mounts)):
         raise AttachError(f"there is no cgroup {safe_text(text, 120)}; see systemd-cgls")
-    pids = _flat(_members(lambda p: p == inner or p.startswith(f"{inner}/")))
+    pids = _all_members(_members(lambda p: p == inner or p.startswith(f"{inner}/")))
     if not pids:
         raise AttachError(f"no process runs in the cgroup {safe_text(text, 120)}")
     return pids
@@ -199,7 +210,7 @@ def _cgroup_mounts() -> list[str]:
 
 def _by_unit(text: str) -> list[int]:
     unit = text if text.endswith((".service", ".scope", ".slice")) else f"{text}.service"
-    pids = _flat(_members(lambda path: unit in path.split("/")))
+    pids = _all_members(_members(lambda path: unit in path.split("/")))
     if not pids:
         raise AttachError(
             f"no process runs in the systemd unit {safe_text(unit, 80)}; "
@@ -209,11 +220,13 @@ def _by_unit(text: str) -> list[int]:
 
 
 def _by_container(text: str) -> list[int]:
+    """Find a container by ID prefix, then by docker or podman name, then by LXC or machine name."""
     groups: dict[str, list[int]] = {}
     if re.fullmatch("[0-9a-f]{4,64}", text):
         groups = _members(lambda path: any(i.startswith(text) for i in _CONTAINER_ID.findall(path)))
-    for wanted in () if groups else _ids_of_name(text):
-        groups |= _members(lambda path, wanted=wanted: wanted in path)  # type: ignore[misc]
+    if not groups:
+        named_ids = _ids_of_name(text)
+        groups = _members(lambda path: any(known_id in path for known_id in named_ids))
     if not groups:
         named = re.compile(rf"(lxc\.payload\.|machine-|lxc/)?{re.escape(text)}(\.scope|\.service)?")
         groups = _members(lambda path: any(named.fullmatch(part) for part in _parts(path)))
@@ -222,19 +235,19 @@ def _by_container(text: str) -> list[int]:
     ids = {i for path in groups for i in _CONTAINER_ID.findall(path) if i.startswith(text)}
     if len(ids) > 1:
         raise AttachError(
-            f"{len(ids)} containers have an ID that begins with {text}: give more of it"
+            f"{len(ids)} containers have an ID that begins with {text}: give a longer prefix"
         )
-    return _flat(groups)
+    return _all_members(groups)
 
 
 def _parts(path: str) -> list[str]:
-    """The names in a path, and each two that follow each other, as in ``lxc/web``."""
+    """Return a path's components, and each adjacent pair of them, as in ``lxc/web``."""
     parts = path.strip("/").split("/")
     return [*parts, *(f"{a}/{b}" for a, b in pairwise(parts))]
 
 
 def _ids_of_name(name: str) -> list[str]:
-    """IDs of the containers that docker or podman keep under a name, as far as one may look."""
+    """Return the IDs of the docker and podman containers with this name, as far as we may read."""
     ids: list[str] = []
     with suppress(OSError, ValueError):
         ids += [
@@ -249,5 +262,5 @@ def _ids_of_name(name: str) -> list[str]:
     return ids
 
 
-def _flat(groups: dict[str, list[int]]) -> list[int]:
+def _all_members(groups: dict[str, list[int]]) -> list[int]:
     return sorted({pid for pids in groups.values() for pid in pids})

@@ -1,8 +1,10 @@
-"""Keeps the list of attached processes up to date: removes those that ended, adds new children,
-and others that match the user's selection (``--attach-name`` and its like).
+"""Keeps the list of attached processes up to date.
 
-perf follows children by itself, from their first instruction. Here they get a name and rows of
-their own. Their counters are part of their parent's (perf stat inherits, too) while that one lives.
+Processes that exit are removed. New children are added, and so are new matches of the user's
+selection, such as ``--attach-name``.
+
+perf follows children on its own, from their first instruction. This module gives them names and
+rows. Their counters are included in their parent's while it lives, because perf stat inherits too.
 """
 
 from __future__ import annotations
@@ -22,15 +24,17 @@ from kvtop.util.sanitize import safe_text
 
 _POLL_INTERVAL, _LATER_INTERVAL = 0.5, 1.0
 _POLLS_PER_SEARCH = 4
+_MAX_CHANGES_LISTED = 3
+"""More processes that start or exit in one poll are logged as a single line."""
 MAX_LISTED = 256
-"""Rows of processes that run at the same time; the samples of others still have their names."""
+"""The most processes that get a row at once. The samples of others still have their names."""
 
 
 class TargetWatch:
-    """Emits TargetsChanged, a marker and a line where a target ends, a line for a new one.
+    """Emits TargetsChanged and log lines when processes start or exit, and a marker for exits.
 
-    ``attach_more`` is called with all PIDs where a process appeared that perf does not follow
-    by itself.
+    ``attach_more`` is called with all PIDs when a process appears that perf does not follow on its
+    own.
     """
 
     name = "targets"
@@ -46,21 +50,22 @@ class TargetWatch:
         self._attach_more = attach_more
         self._tree = _ProcessTree()
         self._not_followed = set(self._tree.children(self._alive, set()))
-        """Descendants that were there before perf was: it does not follow them, nor theirs."""
+        """Descendants that predate perf. It follows neither them nor their children."""
         self._sampled: set[int] = set()
         self._last_pid = ""
-        self._is_full = self._told_full = False
+        self._is_full = self._warned_full = False
 
     def add_sampled(self, samples: Iterable[StackSample]) -> None:
-        """Add the processes of perf's samples: one that is not known descends from a target."""
+        """Note the PIDs in perf's samples. An unknown one must be a descendant of a target."""
         self._sampled.update({sample.pid for sample in samples} - self._alive.keys())
 
     async def run(self, emit: Emit) -> None:
+        """Poll for changes until all targets have exited."""
         polls, began = 0, time.monotonic()
         while self._alive:
             await asyncio.sleep(poll_delay(began, _POLL_INTERVAL, _LATER_INTERVAL))
             before = dict(self._alive)
-            # This changes whenever a process or thread was created (proc_loadavg(5), last field).
+            # The last field is the most recently created PID or TID (proc_loadavg(5)).
             newest_pid = proc_text("loadavg").rpartition(" ")[2]
             if newest_pid != self._last_pid:
                 self._add(self._tree.children(self._alive, self._not_followed))
@@ -71,22 +76,24 @@ class TargetWatch:
             if polls % _POLLS_PER_SEARCH == 0:
                 if self._selection.is_rule and newest_pid != self._last_pid:
                     self._search(emit)
-                # Not at every poll: the next search must know of all that has started since.
+                # Update it only here, so that the next search notices everything since this one.
                 self._last_pid = newest_pid
-            self._remove_ended()
+            self._remove_exited()
             self._rename()
             if self._alive != before:
                 self._report_changes(before, emit)
 
     def _add(self, parents: dict[int, int | None]) -> None:
         for pid, parent in parents.items():
-            if pid in self._alive or len(self._alive) >= MAX_LISTED:
-                self._is_full = self._is_full or pid not in self._alive
+            if pid in self._alive:
+                continue
+            if len(self._alive) >= MAX_LISTED:
+                self._is_full = True
                 continue
             try:
                 target = target_of(pid)
             except AttachError:
-                continue  # It has exited, or has become another user's.
+                continue  # It has exited, or now belongs to another user.
             self._alive[pid] = replace(target, parent=parent)
 
     def _search(self, emit: Emit) -> None:
@@ -98,19 +105,19 @@ class TargetWatch:
         for pid in new:
             self._add({pid: None})
         if any(pid in self._alive for pid in new):
-            text = f"{len(new)} more fit what was asked for: sampling starts anew with them"
+            text = f"{len(new)} more processes match: restarting perf to include them"
             emit(LogLine(time.monotonic(), self.name, "info", text))
             self._attach_more(tuple(self._alive))
 
-    def _remove_ended(self) -> None:
+    def _remove_exited(self) -> None:
         for pid in [pid for pid in self._alive if not process_exists(pid)]:
-            ended = self._alive.pop(pid)
+            exited = self._alive.pop(pid)
             for child in [t for t in self._alive.values() if t.parent == pid]:
-                # A parent that was itself counted with another passes its children on to that.
-                self._alive[child.pid] = replace(child, parent=ended.parent)
+                # If the parent was itself counted under another target, so are its children now.
+                self._alive[child.pid] = replace(child, parent=exited.parent)
 
     def _rename(self) -> None:
-        """Children run another program than the one that forked them, often at once."""
+        """Update the names of children that have called exec since they were added."""
         for pid, child in self._alive.items():
             if child.parent is None or child.label == f"{comm_of(pid)}({pid})":
                 continue
@@ -120,54 +127,58 @@ class TargetWatch:
     def _report_changes(self, before: dict[int, Target], emit: Emit) -> None:
         now = time.monotonic()
         started = [t for pid, t in self._alive.items() if pid not in before]
-        ended = [t for pid, t in before.items() if pid not in self._alive]
-        for target in ended:
+        exited = [t for pid, t in before.items() if pid not in self._alive]
+        for target in exited:
             if target.parent is None:
                 emit(Marker(now, MarkerKind.EXIT, f"{target.label} exited", target.label))
                 emit(LogLine(now, target.label, "warning", "the process has exited"))
-        children = [t for t in ended if t.parent is not None]
-        for targets, verb in ((started, "started"), (children, "ended")):
-            if len(targets) > 3:
-                emit(LogLine(now, self.name, "info", f"{len(targets)} processes {verb}"))
-                continue
-            for target in targets:
-                command = safe_text(target.command, 100) if verb == "started" else ""
-                emit(LogLine(now, target.label, "info", f"{verb} {command}".strip()))
-        if self._is_full and not self._told_full:
-            self._told_full = True
+        children = [t for t in exited if t.parent is not None]
+        if len(started) > _MAX_CHANGES_LISTED:
+            emit(LogLine(now, self.name, "info", f"{len(started)} processes started"))
+        else:
+            for target in started:
+                text = f"started {safe_text(target.command, 100)}".strip()
+                emit(LogLine(now, target.label, "info", text))
+        if len(children) > _MAX_CHANGES_LISTED:
+            emit(LogLine(now, self.name, "info", f"{len(children)} processes exited"))
+        else:
+            for target in children:
+                emit(LogLine(now, target.label, "info", "exited"))
+        if self._is_full and not self._warned_full:
+            self._warned_full = True
             text = f"more than {MAX_LISTED} processes: the others have samples, but no rows"
             emit(LogLine(now, self.name, "warning", text))
         emit(TargetsChanged(now, tuple(self._alive.values())))
 
 
 class _ProcessTree:
-    """Who was started by whom. Few processes are read twice: there may be thousands."""
+    """Caches the parent of every process, because there may be thousands to read."""
 
     def __init__(self) -> None:
         self._parents: dict[int, int] = {}
 
-    def children(self, known: Iterable[int], left_out: set[int]) -> dict[int, int | None]:
-        """Map each new descendant of the ``known`` processes to that one of them.
+    def children(self, known: Iterable[int], excluded: set[int]) -> dict[int, int | None]:
+        """Map each new descendant of the ``known`` processes to its nearest known ancestor.
 
-        Processes in ``left_out`` and their descendants do not count. Those that have ended are
-        removed from the set.
+        Processes in ``excluded`` and their descendants are skipped. Those that have exited are
+        removed from that set.
         """
         parents = self._parents
         running = set(all_pids())
         for pid in parents.keys() - running:
             del parents[pid]
-        # A process whose parent has ended has another parent by now.
+        # A process whose parent has exited has been reparented, so read it again.
         orphans = {pid for pid, parent in parents.items() if parent not in parents}
         for pid in orphans | (running - parents.keys()):
             stat = read_stat(pid)
             if stat is not None:
                 parents[pid] = stat.parent
         family = set(known)
-        left_out &= parents.keys()
+        excluded &= parents.keys()
         ancestors: dict[int, int | None] = {}
         for pid in parents.keys() - family:
             ancestor = pid
-            while ancestor not in family and ancestor not in left_out and ancestor in parents:
+            while ancestor not in family and ancestor not in excluded and ancestor in parents:
                 ancestor = parents[ancestor]
             if ancestor in family:
                 ancestors[pid] = ancestor

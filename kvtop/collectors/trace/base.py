@@ -1,4 +1,7 @@
-"""Base classes of the tools, which record while on the screen and emit rows once a second."""
+"""Base classes for the collectors of the trace views, which emit a table every second.
+
+They record only while their view is on the screen.
+"""
 
 from __future__ import annotations
 
@@ -26,9 +29,10 @@ WINDOW_SECONDS = 10
 
 @dataclass(slots=True)
 class Totals:
-    """What happened under one key: times in ns, ``size`` in bytes.
+    """The aggregated events of one table row. Durations are in nanoseconds, ``size`` in bytes.
 
-    ``marks`` counts what a tool wants to tell apart: errors, or classes of durations.
+    ``timed`` counts the events whose duration is known. ``breakdown`` counts events by a key that
+    the collector chooses, such as an errno or a histogram bucket.
     """
 
     count: int = 0
@@ -37,63 +41,71 @@ class Totals:
     longest: int = 0
     size: int = 0
     waited: int = 0
-    marks: Counter[int] = field(default_factory=Counter)
+    breakdown: Counter[int] = field(default_factory=Counter)
 
     def add(self, duration: int | None) -> None:
+        """Count an event, and its duration if that is known."""
         self.count += 1
         if duration is not None:
-            self.time(duration)
+            self.add_duration(duration)
 
-    def time(self, duration: int) -> None:
+    def add_duration(self, duration: int) -> None:
+        """Record the duration of an event that has already been counted."""
         self.timed += 1
         self.total += duration
         if duration > self.longest:
             self.longest = duration
 
     def merge(self, other: Totals) -> None:
+        """Add another row's totals to this one."""
         self.count += other.count
         self.timed += other.timed
         self.total += other.total
         self.longest = max(self.longest, other.longest)
         self.size += other.size
         self.waited += other.waited
-        self.marks.update(other.marks)
+        self.breakdown.update(other.breakdown)
 
     @property
     def latency(self) -> Latency:
+        """The counts and durations, converted to seconds."""
         longest = self.longest / 1e9 if self.timed else None
         return Latency(self.count, self.timed, self.total / 1e9, longest)
 
 
 class RollingTotals(Generic[Key]):
-    """Sums by key over the latest slices of time; a slice is a second or so."""
+    """Totals by key over a sliding window. The window consists of slices of about one second."""
 
     def __init__(self) -> None:
         self._slice: dict[Key, Totals] = defaultdict(Totals)
         self._slices: deque[tuple[float, float, dict[Key, Totals]]] = deque(maxlen=WINDOW_SECONDS)
-        """Seconds that were recorded, seconds that passed, and the sums."""
+        """For each slice: the seconds recorded, the seconds elapsed, and the totals."""
 
     def __len__(self) -> int:
         return len(self._slice)
 
     def totals_for(self, key: Key) -> Totals:
-        """The sum of the present slice, to be added to."""
+        """Return the mutable totals of a key in the current slice."""
         return self._slice[key]
 
     def end_slice(self, seconds_recorded: float, seconds: float) -> None:
+        """Close the current slice, which lasted ``seconds``, and start a new one."""
         self._slices.append((seconds_recorded, seconds, self._slice))
         self._slice = defaultdict(Totals)
 
     @property
     def recorded(self) -> float:
+        """The seconds that were recorded within the window."""
         return sum(seconds for seconds, _, _ in self._slices)
 
     @property
     def share(self) -> float:
-        passed = sum(passed for _, passed, _ in self._slices)
-        return min(1.0, self.recorded / passed) if passed > 0 else 1.0
+        """The share of the window that was recorded, from 0 to 1."""
+        elapsed = sum(elapsed for _, elapsed, _ in self._slices)
+        return min(1.0, self.recorded / elapsed) if elapsed > 0 else 1.0
 
     def sums(self) -> dict[Key, Totals]:
+        """Return the totals of the whole window by key."""
         merged: dict[Key, Totals] = defaultdict(Totals)
         for _, _, sums in self._slices:
             for key, totals in sums.items():
@@ -102,17 +114,24 @@ class RollingTotals(Generic[Key]):
 
 
 class RecordingStream(Protocol):
+    """A duty-cycled ``perf record`` pipeline."""
+
     @property
-    def pids(self) -> tuple[int, ...]: ...
+    def pids(self) -> tuple[int, ...]:
+        """The PIDs of the pipeline's processes."""
+
     @property
-    def timer(self) -> DutyCycleControl: ...
-    async def run(self) -> str: ...
+    def timer(self) -> DutyCycleControl:
+        """The control that switches recording on and off."""
+
+    async def run(self) -> str:
+        """Record until perf exits, and return why it did."""
 
 
 class TraceCollector(RestartingCollector):
-    """Emits TraceReading (1 Hz) and CollectorStatus; ``run`` ends where it cannot go on.
+    """Emits a table every second, and a CollectorStatus when its health changes.
 
-    A subclass names its ``EVENTS``, begins to ``record`` them, and makes rows of its tally.
+    A subclass lists its tracepoints in ``EVENTS`` and implements `prepare`, `record` and `rows`.
     """
 
     TOOL: ClassVar[TraceView]
@@ -124,36 +143,43 @@ class TraceCollector(RestartingCollector):
         super().__init__(pids)
         self._totals: RollingTotals[Any] = RollingTotals()
         self._stream: RecordingStream | None = None
-        self._missing = ""  # a sentence of the subclass, if it can record only a part
+        self._limitation = ""
+        """A warning that the subclass sets if it can record only some of its events."""
 
     def prepare(self, formats: dict[str, TracepointFormat]) -> None:
+        """Look up the fields of the tracepoints. Raises TracepointError."""
         raise NotImplementedError
 
     def record(self, pids: tuple[int, ...]) -> RecordingStream:
+        """Create a stream that records these processes."""
         raise NotImplementedError
 
     def rows(self) -> tuple[Row, ...]:
+        """Return the table for the current window."""
         raise NotImplementedError
 
     def end_slice(self, seconds_recorded: float, seconds: float) -> None:
+        """Close a slice that lasted ``seconds``, of which ``seconds_recorded`` were recorded."""
         self._totals.end_slice(seconds_recorded, seconds)
 
     def covered(self) -> tuple[float, float]:
-        """Return the seconds recorded for the rows, and their share of the time passed, 0..1."""
+        """Return the seconds recorded for the table, and their share of the window from 0 to 1."""
         return self._totals.recorded, self._totals.share
 
     @property
     def child_pids(self) -> tuple[int, ...]:
+        """The PIDs of the running perf processes."""
         return () if self._stream is None else self._stream.pids
 
     async def run(self, emit: Emit) -> None:
+        """Record until cancelled, or until recording fails for good."""
         try:
             self.prepare(read_formats(self.EVENTS))
         except TracepointError as error:
             self._report(emit, Health.UNAVAILABLE, str(error))
             return
         await self._keep_recording(
-            lambda pids: self._record(pids, emit), emit, without_targets=self.WHOLE_MACHINE
+            lambda pids: self._record(pids, emit), emit, system_wide=self.WHOLE_MACHINE
         )
 
     async def _record(self, pids: tuple[int, ...], emit: Emit) -> str:
@@ -171,34 +197,38 @@ class TraceCollector(RestartingCollector):
             await asyncio.sleep(1.0)
             now, recorded, counts = time.monotonic(), stream.timer.recorded, stream.timer.counts
             if not recorded:
-                # perf still looks at what the processes are.
+                # perf is still attaching.
                 slice_began = now
                 continue
             seconds = recorded - recorded_before
             self.end_slice(seconds, now - slice_began)
             rate = (counts.seen - seen_before) / seconds if seconds > 0 else 0.0
             slice_began, recorded_before, seen_before = now, recorded, counts.seen
-            self._report(emit, Health.DEGRADED if self._missing else Health.OK, self._missing)
+            self._report(emit, Health.DEGRADED if self._limitation else Health.OK, self._limitation)
             self.emit_rows(emit, rate, counts.lost)
 
     def emit_rows(self, emit: Emit, rate: float, lost: int) -> None:
+        """Emit the table, with the events per recorded second and the total of lost events."""
         now = time.monotonic()
         seconds, share = self.covered()
         emit(TraceReading(self.TOOL, TraceCoverage(now, seconds, share, rate, lost), self.rows()))
 
 
 class TracepointCollector(TraceCollector):
-    """Reads tracepoints without stacks; a subclass makes sums of them in ``take``."""
+    """A trace collector for tracepoints without stacks. A subclass aggregates them in `take`."""
 
     def __init__(self, pids: Sequence[int]) -> None:
         super().__init__(pids)
         self.threads = ThreadNames()
 
     def take(self, events: list[TraceEvent]) -> None:
+        """Add a time-ordered batch of events to the totals."""
         raise NotImplementedError
 
     def command(self, pids: tuple[int, ...]) -> list[str]:
+        """Return the ``perf record`` command line for these processes."""
         return tracepoints_command(self.EVENTS, (EVERY_PID,) if self.WHOLE_MACHINE else pids)
 
     def record(self, pids: tuple[int, ...]) -> TraceStream:
+        """Create a stream that passes its events to `take`."""
         return TraceStream(self.command(pids), self.take, self.threads)

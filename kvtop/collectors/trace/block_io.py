@@ -1,9 +1,9 @@
-"""Block I/O of the whole machine: how long devices take for requests.
+"""Measures block I/O latency for the whole machine.
 
-From block:block_rq_issue, when the driver is given the request, to block:block_rq_complete. Both
-come about in whatever context, so that they cannot be told apart by process. Requests are counted
-when they are issued: perf misses what interrupts do on an idle CPU of some kernels (seen on 6.18),
-so that a completion may be missing.
+A request lasts from block:block_rq_issue, when the driver receives it, to block:block_rq_complete.
+Both fire in arbitrary contexts, so they cannot be filtered by process. Requests are counted when
+they are issued, because a completion can be missing: on some kernels (seen in 6.18), perf misses
+interrupts on an idle CPU.
 """
 
 from __future__ import annotations
@@ -21,10 +21,14 @@ from kvtop.events.trace import BlockRow, TraceView
 from kvtop.util.sanitize import safe_text
 
 _ISSUE, _COMPLETE = "block:block_rq_issue", "block:block_rq_complete"
-_BUCKET_OF_FAILED = 1000
-"""The mark of a request that failed; those below are buckets."""
-# Letters of rwbs, blk_fill_rwbs() in kernel/trace/blktrace.c.
+_FAILED = 1000
+"""The key of failed requests in `Totals.breakdown`. Lower keys are histogram buckets."""
+# The letters of the rwbs field: blk_fill_rwbs() in kernel/trace/blktrace.c.
 _OPERATIONS = {"R": "read", "W": "write", "D": "discard", "E": "erase", "F": "flush"}
+_FLAGS = {"A": "ahead", "S": "sync", "M": "metadata", "F": "through"}
+_MAX_PENDING_REQUESTS = 100_000
+_MAX_ROWS = 1000
+_MINOR_BITS = 20  # in the kernel's internal dev_t
 
 
 class _Key(NamedTuple):
@@ -39,6 +43,8 @@ class _Pending(NamedTuple):
 
 
 class BlockIo(TracepointCollector):
+    """Aggregates block requests by device, operation and issuing command."""
+
     TOOL = TraceView.BLOCK_IO
     EVENTS: ClassVar[tuple[str, ...]] = (_ISSUE, _COMPLETE)
     WHOLE_MACHINE = True
@@ -50,19 +56,21 @@ class BlockIo(TracepointCollector):
         self._pending: dict[tuple[int, int], _Pending] = {}
 
     def prepare(self, formats: dict[str, TracepointFormat]) -> None:
+        """Look up the fields of the issue and completion tracepoints."""
         issue, complete = formats[_ISSUE], formats[_COMPLETE]
         self._issue_id, self._complete_id = issue.id, complete.id
         self._issue = issue.reader("dev", "sector", "bytes", "rwbs", "comm")
         self._complete = complete.reader("dev", "sector", "error")
 
     def take(self, events: list[TraceEvent]) -> None:
+        """Count issued requests, and time them by matching completions on device and sector."""
         for time_ns, kind, _, _, raw in events:
             if kind == self._issue_id and len(raw) >= self._issue.size:
                 device, sector, size, rwbs, comm = self._issue.unpack_from(raw)
-                if len(self._pending) >= 100_000:
+                if len(self._pending) >= _MAX_PENDING_REQUESTS:
                     self._pending.clear()
-                key = _Key(device, operation(_text(rwbs)), safe_text(_text(comm), 40))
-                if len(self._totals) >= 1000:
+                key = _Key(device, operation(_c_string(rwbs)), safe_text(_c_string(comm), 40))
+                if len(self._totals) >= _MAX_ROWS:
                     key = key._replace(comm="(others)")
                 totals = self._totals.totals_for(key)
                 totals.add(None)
@@ -70,57 +78,64 @@ class BlockIo(TracepointCollector):
                 self._pending[device, sector] = _Pending(time_ns, key)
             elif kind == self._complete_id and len(raw) >= self._complete.size:
                 device, sector, error = self._complete.unpack_from(raw)
-                began = self._pending.pop((device, sector), None)
-                if began is not None:
-                    self._add_duration(began.key, time_ns - began.time_ns, error)
+                request = self._pending.pop((device, sector), None)
+                if request is not None:
+                    self._add_duration(request.key, time_ns - request.time_ns, error)
             elif kind == GAP:
                 self._pending.clear()
 
     def _add_duration(self, key: _Key, duration_ns: int, error: int) -> None:
         totals = self._totals.totals_for(key)
-        totals.time(duration_ns)
-        totals.marks[bucket_of(duration_ns)] += 1
+        totals.add_duration(duration_ns)
+        totals.breakdown[bucket_of(duration_ns)] += 1
         if error:
-            totals.marks[_BUCKET_OF_FAILED] += 1
+            totals.breakdown[_FAILED] += 1
 
     def rows(self) -> tuple[BlockRow, ...]:
+        """Return one row per device, operation and command, with a latency histogram."""
         rows = []
         for key, totals in self._totals.sums().items():
-            failed = totals.marks.pop(_BUCKET_OF_FAILED, 0)
-            columns = _device_name(key.device), key.operation, key.comm, totals.latency, totals.size
-            rows.append(BlockRow(*columns, failed, tuple(sorted(totals.marks.items()))))
+            failed = totals.breakdown.pop(_FAILED, 0)
+            histogram = tuple(sorted(totals.breakdown.items()))
+            rows.append(
+                BlockRow(
+                    _device_name(key.device),
+                    key.operation,
+                    key.comm,
+                    totals.latency,
+                    totals.size,
+                    failed,
+                    histogram,
+                )
+            )
         return tuple(rows)
 
 
 @cache
 def _device_name(number: int) -> str:
-    name = f"{number >> 20}:{number & 0xFFFFF}"
+    major, minor = divmod(number, 1 << _MINOR_BITS)
+    name = f"{major}:{minor}"
     with suppress(OSError):
         name = Path(f"/sys/dev/block/{name}").readlink().name
     return safe_text(name, 40)
 
 
 def bucket_of(nanoseconds: int) -> int:
-    """Return N for a duration of 2**N to 2**(N+1) microseconds; 0 also for less."""
+    """Return N for a duration from 2**N to 2**(N+1) microseconds, or 0 for a shorter one."""
     return max(0, (nanoseconds // 1000).bit_length() - 1)
 
 
 def operation(rwbs: str) -> str:
-    """The kernel's letters in words: "WS" is a write that somebody waits for, "write sync"."""
-    # In front of another operation an F stands for a flush before it.
-    letters = rwbs[1:] if rwbs[:1] == "F" and rwbs[1:2] in _OPERATIONS else rwbs
-    # "FF" is a flush alone.
+    """Spell out the kernel's rwbs letters. For example, "WS" becomes "write sync"."""
+    # An F before another operation means a preceding flush. "FF" is a plain flush.
+    has_preflush = rwbs[:1] == "F" and rwbs[1:2] in _OPERATIONS
+    letters = rwbs[1:] if has_preflush else rwbs
     words = [_OPERATIONS.get(letters[:1], safe_text(rwbs, 10) or "none")]
-    if letters is not rwbs and letters[0] != "F":
+    if has_preflush and letters[0] != "F":
         words.insert(0, "flush +")
-    rest = letters[1:]
-    words += [
-        word
-        for letter, word in (("A", "ahead"), ("S", "sync"), ("M", "metadata"), ("F", "through"))
-        if letter in rest
-    ]
+    words += [word for letter, word in _FLAGS.items() if letter in letters[1:]]
     return " ".join(words)
 
 
-def _text(raw: bytes) -> str:
+def _c_string(raw: bytes) -> str:
     return raw.partition(b"\0")[0].decode(errors="replace")

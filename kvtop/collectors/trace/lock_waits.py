@@ -1,11 +1,11 @@
-"""Turns the beginnings and ends of waits for locks into samples that have the length of the wait.
+"""Joins the start and the end of each lock wait into one sample that carries its length.
 
-perf takes a stack when a thread begins to wait, and none when it has the lock. `LockWaits` joins
-the two by thread and lock. It passes on the first record, changed so that perf script prints when
-the wait ended, and in place of the period its length and the kind of lock:
+perf takes a stack when a thread starts to wait, but not when it gets the lock. `LockWaits` matches
+the two records by thread and lock. It forwards the first one, with the end of the wait as its time,
+and with the length and the lock's flags encoded in its period:
 
     thread 7 waits for lock A    10 ms  stack
-    thread 7 has lock A          14 ms            ->   14 ms  stack  period (4 ms, kind)
+    thread 7 has lock A          14 ms            ->   14 ms  stack  period (4 ms, flags)
 """
 
 from __future__ import annotations
@@ -19,10 +19,16 @@ from kvtop.collectors.perf.pipe import EventAttr, Record
 from kvtop.collectors.perf.trace import ReorderBuffer
 
 _U64 = struct.Struct("=Q")
-_RECORDS_NOT_FOR_PERF_SCRIPT = (5, 6, 69, 78)
-"""THROTTLE, UNTHROTTLE, ID_INDEX, EVENT_UPDATE: may name events that perf script shall not know."""
-FUTEX, _FUTEX_LOCK = 64, -1
-"""What stands for the flags and the address of a futex, which has none here."""
+_DROPPED_RECORDS = (pipe.THROTTLE, pipe.UNTHROTTLE, pipe.ID_INDEX, pipe.EVENT_UPDATE)
+"""These can refer to the end events, which are hidden from perf script."""
+_KERNEL_FLAGS_MASK = 63
+FUTEX = 64
+"""The flags value for a futex. It is above all flags of kernel locks."""
+_FLAG_BITS = 7
+_MAX_LENGTH_NS = (1 << 55) - 1
+_FUTEX_LOCK = -1
+"""Stands in for the address of a futex: a thread waits for only one at a time."""
+_MAX_PENDING_WAITS = 50_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,67 +37,67 @@ class LockPoint:
 
     begins: bool
     fields: struct.Struct | None
-    """Reads address and flags of the lock; None for futexes: a thread waits for one at a time."""
+    """Unpacks the lock's address and, at the start of a wait, its flags. None for futexes."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Begin:
-    """The sample of a wait's beginning, and where its time and period are."""
+    """The sample at the start of a wait, and the offsets of its time and period."""
 
     sample: bytes
-    time_at: int
+    time_offset: int
     period_offset: int
     flags: int
 
     def ended_sample(self, end_ns: int, length: int) -> Record:
         """Return the sample with the wait's end as its time, and its length as the period."""
         data = bytearray(self.sample)
-        _U64.pack_into(data, self.time_at, end_ns)
-        length = min(max(length, 0), (1 << 55) - 1)
-        _U64.pack_into(data, self.period_offset, length << 7 | self.flags)
+        _U64.pack_into(data, self.time_offset, end_ns)
+        length = min(max(length, 0), _MAX_LENGTH_NS)
+        _U64.pack_into(data, self.period_offset, length << _FLAG_BITS | self.flags)
         return Record(pipe.SAMPLE, int.from_bytes(data[4:6], "little"), bytes(data))
 
 
 def split_period(period: int) -> tuple[int, int]:
-    """Return the length of a wait (ns) and the flags of its lock."""
-    return period >> 7, period & 127
+    """Decode a period into the wait's nanoseconds and the lock's flags."""
+    return divmod(period, 1 << _FLAG_BITS)
 
 
 class LockWaits:
-    """Turns records of tracepoints into samples of waits; ``points`` has them by kernel id."""
+    """Turns tracepoint records into samples of waits. ``points`` is keyed by tracepoint ID."""
 
     def __init__(self, points: Mapping[int, LockPoint]) -> None:
         self.seen = 0
-        """How many waits have begun."""
+        """The number of waits that have started."""
         self.lost = 0
         self._points = dict(points)
         self._events: dict[int, tuple[LockPoint, EventAttr]] = {}
-        """By the id that samples have."""
+        """Keyed by the event ID in each sample."""
         self._queue: ReorderBuffer[tuple[int, tuple[int, int], _Begin | None]] = ReorderBuffer()
-        """Time (ns), thread and lock; None for the end of a wait."""
+        """The time (ns), the thread and lock, and the sample if this is the start of a wait."""
         self._pending: dict[tuple[int, int], tuple[int, _Begin]] = {}
         """By thread and lock: the time (ns) at which the wait began, and its sample."""
 
     def feed(self, records: Sequence[Record], now_ns: int) -> list[Record]:
-        """Return the records to pass on now (``now_ns`` is CLOCK_MONOTONIC). Call it often."""
+        """Return the records to forward now. Call it regularly, even without records."""
         result: list[Record] = []
         for record in records:
             if record.type == pipe.SAMPLE and self._events:
                 self._queue_sample(record.data)
             elif record.type == pipe.HEADER_ATTR:
-                if self._learn_event(record.data):
+                if self._register_event(record.data):
                     result.append(record)
             elif record.type in (pipe.LOST, pipe.LOST_SAMPLES):
-                # Ends may be among the lost records: which waits go on is not known.
+                # The lost records may include ends, so no pending wait can be trusted.
                 self.lost += pipe.lost_count(record)
                 self._queue.clear()
                 self._pending.clear()
-            elif record.type not in _RECORDS_NOT_FOR_PERF_SCRIPT:
+            elif record.type not in _DROPPED_RECORDS:
                 result.append(record)
         return result + self._join(self._queue.horizon(now_ns, bool(records)))
 
-    def _learn_event(self, data: bytes) -> bool:
-        """Read the description of an event; return False if perf script must not know it."""
+    def _register_event(self, data: bytes) -> bool:
+        """Register an event's attributes, and return whether perf script should see them."""
         attr = pipe.read_attr(data)
         if attr is None or attr.type != pipe.TRACEPOINT or attr.config not in self._points:
             return True
@@ -102,27 +108,28 @@ class LockWaits:
         return point.begins
 
     def _queue_sample(self, data: bytes) -> None:
-        """Queue the beginning or the end of a wait."""
+        """Queue the start or the end of a wait."""
         event = self._events.get(int.from_bytes(data[8:16], "little"))
         if event is None:
             return
         point, attr = event
-        raw_at = attr.period_offset + 8
-        if len(data) < raw_at + 8:
+        raw_offset = attr.period_offset + 8
+        if len(data) < raw_offset + 8:
             return
         if attr.sample_type & pipe.CALLCHAIN:
-            raw_at += 8 + 8 * int.from_bytes(data[raw_at : raw_at + 8], "little")
+            raw_offset += 8 + 8 * int.from_bytes(data[raw_offset : raw_offset + 8], "little")
         _, tid, time_ns = pipe.PID_TID_TIME.unpack_from(data, attr.pid_offset)
         lock, flags = _FUTEX_LOCK, FUTEX
         if point.fields is not None:
-            if len(data) < raw_at + 4 + point.fields.size:
+            if len(data) < raw_offset + 4 + point.fields.size:
                 return
-            values = point.fields.unpack_from(data, raw_at + 4)
-            lock, flags = values[0], values[1] & 63 if len(values) > 1 else 0
-        self.seen += point.begins
-        begin = (
-            _Begin(data, attr.pid_offset + 8, attr.period_offset, flags) if point.begins else None
-        )
+            values = point.fields.unpack_from(data, raw_offset + 4)
+            lock = values[0]
+            flags = values[1] & _KERNEL_FLAGS_MASK if len(values) > 1 else 0
+        begin = None
+        if point.begins:
+            self.seen += 1
+            begin = _Begin(data, attr.pid_offset + 8, attr.period_offset, flags)
         self._queue.push((time_ns, (tid, lock), begin))
 
     def _join(self, horizon: int) -> list[Record]:
@@ -134,8 +141,8 @@ class LockWaits:
                 if earlier_begin is not None:
                     result.append(earlier_begin.ended_sample(time_ns, time_ns - began_ns))
                 continue
-            if len(self._pending) >= 50_000:
+            if len(self._pending) >= _MAX_PENDING_WAITS:
                 self._pending.clear()
-            # A mutex is spun for first, then slept for: one wait that began with the spinning.
+            # A mutex reports two starts, spinning and then sleeping. The wait began with the first.
             self._pending[tid, lock] = time_ns if lock == _FUTEX_LOCK else began_ns, begin
         return result

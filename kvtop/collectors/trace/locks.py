@@ -1,9 +1,9 @@
-"""Waits for locks by caller: those of the kernel, and the futexes that programs' locks end in.
+"""Measures lock contention by caller, for kernel locks and for the futexes behind user locks.
 
-The stack is taken where a wait begins, and the caller is the innermost function that is no part of
-the lock: ``handle`` in ``main > handle > pthread_mutex_lock > futex_wait``. If there are many
-waits, their beginnings are recorded a part of the time. The ends always are: so long waits are
-timed, too. `LockWaits` joins both, and gives each sample the length of its wait.
+The stack is taken when a wait starts. The caller is the innermost function that is not part of the
+lock itself, such as ``handle`` in ``main > handle > pthread_mutex_lock > futex_wait``. When waits
+are frequent, their starts are duty-cycled. Their ends are always recorded, so that long waits are
+timed too. `LockWaits` joins the two.
 """
 
 from __future__ import annotations
@@ -31,11 +31,16 @@ from kvtop.symbols.objects import ObjectSymbols
 
 _BEGIN, _END = "lock:contention_begin", "lock:contention_end"
 _ENTER, _EXIT = "syscalls:sys_enter_futex", "syscalls:sys_exit_futex"
-_DWARF_STACKS, _STACKS = 250, 3000
-"""Waits a second to record with their stacks; a DWARF one costs the target about 0.1 ms."""
-# FUTEX_WAIT, LOCK_PI, WAIT_BITSET, WAIT_REQUEUE_PI, LOCK_PI2; PRIVATE and CLOCK_REALTIME or not.
-_WAITS = [op + flags for op in (0, 6, 9, 11, 13) for flags in (0, 128, 256, 384)]
-_FILTER = " || ".join(f"op == {op}" for op in _WAITS)
+_MAX_DWARF_STACKS, _MAX_FP_STACKS = 250, 3000
+"""Waits per second to record with their stacks. A DWARF stack costs the target about 0.1 ms."""
+# linux/futex.h: FUTEX_WAIT, LOCK_PI, WAIT_BITSET, WAIT_REQUEUE_PI and LOCK_PI2.
+_WAIT_OPERATIONS = (0, 6, 9, 11, 13)
+_PRIVATE, _CLOCK_REALTIME = 128, 256
+_FLAG_COMBINATIONS = (0, _PRIVATE, _CLOCK_REALTIME, _PRIVATE | _CLOCK_REALTIME)
+_WAIT_OPCODES = [
+    operation | flags for operation in _WAIT_OPERATIONS for flags in _FLAG_COMBINATIONS
+]
+_FILTER = " || ".join(f"op == {op}" for op in _WAIT_OPCODES)
 
 
 class _Key(NamedTuple):
@@ -47,6 +52,8 @@ class _Key(NamedTuple):
 
 
 class Locks(TraceCollector):
+    """Aggregates lock waits by kind of lock, caller and thread name."""
+
     TOOL = TraceView.LOCKS
     EVENTS: ClassVar[tuple[str, ...]] = (_ENTER, _EXIT)
     _totals: RollingTotals[_Key]
@@ -65,6 +72,7 @@ class Locks(TraceCollector):
         self._points: dict[int, LockPoint] = {}
 
     def prepare(self, formats: dict[str, TracepointFormat]) -> None:
+        """Look up the futex tracepoints, and those for kernel locks if this kernel has them."""
         self._points = {
             formats[_ENTER].id: LockPoint(True, None),
             formats[_EXIT].id: LockPoint(False, None),
@@ -72,17 +80,19 @@ class Locks(TraceCollector):
         try:
             kernel = read_formats((_BEGIN, _END))
         except TracepointError:
-            self._missing = "This kernel does not tell of its own locks (5.19 does): futexes only."
+            self._limitation = "Showing only futexes: kernel lock contention needs Linux 5.19."
             return
         begin, end = kernel[_BEGIN], kernel[_END]
         self._points[begin.id] = LockPoint(True, begin.reader("lock_addr", "flags"))
         self._points[end.id] = LockPoint(False, end.reader("lock_addr"))
 
     def record(self, pids: tuple[int, ...]) -> _Recording:
+        """Create a stream that records these processes' lock waits with stacks."""
         graph = choose_call_graph(pids, self._call_graph)
         return _Recording(pids, graph, self._points, self._table, self._substitutes, self._totals)
 
     def rows(self) -> tuple[LockRow, ...]:
+        """Return one row per kind of lock, caller, process and thread name."""
         return tuple(LockRow(*key, totals.latency) for key, totals in self._totals.sums().items())
 
 
@@ -94,15 +104,15 @@ class _Recording(Stream):
         points: dict[int, LockPoint],
         table: StackTable,
         substitutes: SubstituteFiles,
-        tally: RollingTotals[_Key],
+        totals: RollingTotals[_Key],
     ) -> None:
         self._waits = LockWaits(points)
         has_kernel_locks = len(points) > len(Locks.EVENTS)
         begins = (_BEGIN, _ENTER) if has_kernel_locks else (_ENTER,)
-        self._table, self._totals = table, tally
+        self._table, self._totals = table, totals
         self.timer = DutyCycleControl(
             self._waits,
-            _DWARF_STACKS if call_graph.startswith("dwarf") else _STACKS,
+            _MAX_DWARF_STACKS if call_graph.startswith("dwarf") else _MAX_FP_STACKS,
             shortest=0.05,
             begin=("enable",),
             on=tuple(f"enable {event}" for event in begins),
@@ -113,9 +123,9 @@ class _Recording(Stream):
             substitutes, filter=lambda records: self._waits.feed(records, time.monotonic_ns())
         )
         command = locks_command(pids, call_graph, has_kernel_locks)
-        super().__init__(command, pids, rewriter, self.timer, parser, self._add_to_tally)
+        super().__init__(command, pids, rewriter, self.timer, parser, self._add_samples)
 
-    def _add_to_tally(self, samples: list[StackSample]) -> None:
+    def _add_samples(self, samples: list[StackSample]) -> None:
         for sample in samples:
             length, flags = split_period(sample.period)
             stack = [self._table.frame(frame) for frame in self._table.frames(sample.stack)]
@@ -132,14 +142,14 @@ class _Recording(Stream):
 
 
 def locks_command(pids: Sequence[int], call_graph: str, kernel: bool) -> list[str]:
-    """``kernel``: whether this kernel has tracepoints of its own locks."""
+    """Return the ``perf record`` command. ``kernel`` adds the tracepoints of kernel locks."""
     events = ["-e", _BEGIN, "-e", f"{_END}/call-graph=no/"] if kernel else []
     events += ["-e", _ENTER, "--filter", _FILTER, "-e", f"{_EXIT}/call-graph=no/"]
     return record_command(events, pids, call_graph, start_disabled=True)
 
 
 # Flags of lock:contention_begin, include/trace/events/lock.h.
-_SPIN, _READ_LOCK, _WRITE, _RT, _PERCPU, _MUTEX = (1 << bit for bit in range(6))
+_SPIN, _READ, _WRITE, _RT, _PERCPU, _MUTEX = (1 << bit for bit in range(6))
 _KERNEL_LOCKS = re.compile(
     r"(__)?traceiter_|trace_|perf_|_*(raw_)?(spin|read|write)_(un)?(try)?lock|_*mutex_"
     r"|(native_|__pv_|pv_)?queued_|ww_mutex|_*rwsem|_*down(_|$)|_*rt_(mutex|spin|read|write)"
@@ -155,7 +165,12 @@ _USER_LOCKS = re.compile(
 
 
 def kernel_kind(flags: int) -> str:
-    side = ", read" if flags & _READ_LOCK else ", write" if flags & _WRITE else ""
+    """Name a kernel lock by the flags of lock:contention_begin, such as "rwsem, read"."""
+    side = ""
+    if flags & _READ:
+        side = ", read"
+    elif flags & _WRITE:
+        side = ", write"
     if flags & _MUTEX:
         return "mutex"
     if flags & _PERCPU:
@@ -176,7 +191,7 @@ def kernel_caller(stack: Sequence[Frame]) -> Frame | None:
 
 
 def futex_caller(stack: Sequence[Frame]) -> tuple[str, Frame | None]:
-    """Return the kind of lock and its caller: a Python function if there is one in the stack."""
+    """Return the kind of futex wait and its caller, preferring a Python function."""
     user_frames = [frame for frame in stack if frame.kind is not FrameKind.KERNEL]
     kind = "GIL (futex)" if any(frame.symbol == "take_gil" for frame in user_frames) else "futex"
     callers = [frame for frame in user_frames if not _USER_LOCKS.match(frame.symbol)]

@@ -1,6 +1,7 @@
-"""perf mem: sampled loads and stores, where the processor can sample them.
+"""Samples memory loads and stores with ``perf mem``, on CPUs that support it.
 
-Whether it can is asked of perf itself. Then a few seconds at a time are recorded and reported.
+perf itself is asked whether it is supported. The collector then alternates between recording for a
+few seconds and running ``perf mem report``.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import ClassVar
 
-from kvtop.collectors.base import RestartingCollector
+from kvtop.collectors.base import ALL_EXITED, RestartingCollector
 from kvtop.collectors.perf.errors import explain, perf_missing
 from kvtop.events import CollectorStatus, Emit, Health
 from kvtop.events.trace import MemoryRow, TraceCoverage, TraceReading, TraceView
@@ -21,15 +22,17 @@ from kvtop.linux.procfs import process_exists
 from kvtop.linux.subprocesses import Child, output_of
 from kvtop.util.sanitize import safe_text
 
-_SECONDS = 2
+_RECORDING_SECONDS = 2
+_MAX_ROWS = 5000
+_MAX_LINE_LENGTH = 2000
 SORT_KEYS = "mem,sym,dso"
 _ROW = re.compile(r"\s*(\d{1,3}(?:\.\d{1,6})?)%\s+(?:(\d{1,12})\s+)?(\S.*?)\s*", re.ASCII)
 _LEVEL = re.compile(r"[\[(][.kguHx!][\])]\s")
-"""perf writes [.] before a program's function and [k] before one of the kernel."""
+"""perf prints [.] before a user function, and [k] before a kernel function."""
 
 
 class MemoryAccesses(RestartingCollector):
-    """Emits TraceReading every few seconds and CollectorStatus; ends where it cannot go on."""
+    """Emits a table of memory accesses every few seconds, and CollectorStatus."""
 
     TOOL: ClassVar[TraceView] = TraceView.MEMORY
 
@@ -40,9 +43,11 @@ class MemoryAccesses(RestartingCollector):
 
     @property
     def child_pids(self) -> tuple[int, ...]:
+        """The PID of the running perf process, if there is one."""
         return self._children
 
     async def run(self, emit: Emit) -> None:
+        """Record until cancelled, or until perf fails."""
         reason = await check_support()
         with tempfile.TemporaryDirectory("", "kvtop-mem-", ignore_cleanup_errors=True) as directory:
             while not reason:
@@ -50,13 +55,14 @@ class MemoryAccesses(RestartingCollector):
         emit(CollectorStatus(time.monotonic(), self.name, Health.UNAVAILABLE, reason))
 
     async def _record_once(self, data: Path, emit: Emit) -> str:
+        """Record and emit one table. Return an error message, or "" on success."""
         alive = [str(pid) for pid in self._pids if process_exists(pid)]
         if not alive:
-            return "Every profiled process has exited."
+            return ALL_EXITED
         began = time.monotonic()
         args = ["perf", "mem", "record", "-o", str(data), "-F", "997"]
         async with await Child.spawn(
-            [*args, "-p", ",".join(alive), "--", "sleep", str(_SECONDS)]
+            [*args, "-p", ",".join(alive), "--", "sleep", str(_RECORDING_SECONDS)]
         ) as child:
             self._children = (child.pid,)
             try:
@@ -70,7 +76,7 @@ class MemoryAccesses(RestartingCollector):
         try:
             code, text, error = await output_of(report, 30.0)
         except TimeoutError:
-            return "perf mem report did not come to an end."
+            return "perf mem report timed out."
         if code:
             return explain(error)
         rows = parse_report(text)
@@ -84,22 +90,22 @@ class MemoryAccesses(RestartingCollector):
 
 
 async def check_support() -> str:
-    """Return one sentence, from perf's list of memory events; '' if it has one."""
+    """Return why ``perf mem`` cannot work on this machine, or "" if it can."""
     try:
         code, output, error = await output_of(["perf", "mem", "record", "-e", "list"])
     except FileNotFoundError:
         return perf_missing()
-    except (OSError, TimeoutError) as failed:
-        return f"perf mem does not run: {safe_text(str(failed), 120)}."
+    except (OSError, TimeoutError) as failure:
+        return f"Cannot run perf mem: {safe_text(str(failure), 120)}."
     return explain_list(code, output + error)
 
 
 def explain_list(code: int, output: str) -> str:
-    """What ``perf mem record -e list`` said, as one sentence; empty if an event is there."""
+    """Turn the result of ``perf mem record -e list`` into an error message, or "" if it works."""
     if re.search(r"not supported", output):
         return (
-            "This machine cannot sample memory accesses, as perf mem says: that takes a processor "
-            "with PEBS, IBS or SPE, and no virtual machine that hides it."
+            "This machine cannot sample memory accesses: perf mem needs a CPU with PEBS, IBS or "
+            "SPE, which virtual machines usually hide."
         )
     if code == 0 or re.search(r":\s*available", output):
         return ""
@@ -107,27 +113,27 @@ def explain_list(code: int, output: str) -> str:
 
 
 def parse_report(text: str) -> tuple[MemoryRow, ...]:
-    """Read rows such as ``61.20%  120  L1 or L1 hit  [.] std::map<int, long>::find  kvd``."""
+    """Parse rows such as ``61.20%  120  L1 or L1 hit  [.] std::map<int, long>::find  kvd``."""
     rows = []
     for line in text.split("\n"):
-        match = _ROW.fullmatch(line[:2000])
+        match = _ROW.fullmatch(line[:_MAX_LINE_LENGTH])
         if match is None or not 0 <= float(match[1]) <= 100:
             continue
         access, symbol, object_name = _columns(match[3])
         access, symbol = safe_text(access, 60) or "unknown", safe_text(symbol, 200) or "[unknown]"
         share, samples = float(match[1]), int(match[2] or 0)
         rows.append(MemoryRow(share, samples, access, symbol, safe_text(object_name, 100)))
-        if len(rows) >= 5000:
+        if len(rows) >= _MAX_ROWS:
             break
     return tuple(rows)
 
 
 def _columns(rest: str) -> tuple[str, str, str]:
-    """Access, symbol, object: separated by two blanks or more, the symbol by its level's mark."""
+    """Split a row into access type, symbol and object, at the level mark and at double spaces."""
     mark = _LEVEL.search(rest)
     if mark is None:
         parts = re.split(r"\s{2,}", rest, maxsplit=2)
         parts += [""] * (3 - len(parts))
         return parts[0], parts[1], parts[2]
-    behind = re.split(r"\s{2,}", rest[mark.end() :].strip(), maxsplit=2)
-    return rest[: mark.start()].strip(), behind[0], behind[1] if len(behind) > 1 else ""
+    after_mark = re.split(r"\s{2,}", rest[mark.end() :].strip(), maxsplit=2)
+    return rest[: mark.start()].strip(), after_mark[0], after_mark[1] if len(after_mark) > 1 else ""

@@ -1,7 +1,7 @@
-"""System calls of the targets: what ``strace -c`` shows, but no program is stopped for it.
+"""Counts and times the targets' system calls, like ``strace -c`` but without stopping them.
 
-A call is counted when it returns (raw_syscalls:sys_exit); it took the time since the same thread's
-raw_syscalls:sys_enter. One that does not return, such as exit_group, is not counted.
+A call is counted when it returns (raw_syscalls:sys_exit), and is timed from the same thread's
+raw_syscalls:sys_enter. A call that never returns, such as exit_group, is not counted.
 """
 
 from __future__ import annotations
@@ -25,9 +25,17 @@ from kvtop.linux.syscall_names import names
 from kvtop.symbols.elf import MAX_FILE_BYTES
 from kvtop.util.sanitize import safe_text
 
+_FILE_NAME_SECONDS = 3.0
+_MAX_LOOKUPS_PER_SECOND = 500
+_MAX_CACHED_FILES = 10_000
+_MAX_ROWS_BY_FILE = 3000
+_MAX_ROWS_BY_THREAD = 20_000
+"""With more rows in one slice, further calls are no longer split by file, or by thread."""
+_MAX_ERRNO = 4095
+
 
 class OpenFiles:
-    """Names of the files behind descriptors, remembered for some seconds."""
+    """Caches the names of the files behind descriptors for a few seconds."""
 
     def __init__(self) -> None:
         self._known: dict[tuple[int, int], tuple[str, float]] = {}
@@ -35,25 +43,27 @@ class OpenFiles:
         self._lookups, self._counted_since = 0, 0.0
 
     def name(self, pid: int, fd: int) -> str:
+        """Return a sanitized path or socket description, or "" if it is unknown."""
         now = time.monotonic()
         known_name, read_at = self._known.get((pid, fd), ("", -inf))
-        if now - read_at < 3.0:
+        if now - read_at < _FILE_NAME_SECONDS:
             return known_name
         if now - self._counted_since >= 1.0:
             self._counted_since, self._lookups = now, 0
         self._lookups += 1
-        if self._lookups > 500:
+        if self._lookups > _MAX_LOOKUPS_PER_SECOND:
             return known_name
-        if len(self._known) >= 10_000:
+        if len(self._known) >= _MAX_CACHED_FILES:
             self._known.clear()
-        name = self._look(pid, fd)
+        name = self._read_name(pid, fd)
         self._known[pid, fd] = name, now
         return name
 
     def closed(self, pid: int, fd: int) -> None:
+        """Forget a descriptor, because its number will be reused."""
         self._known.pop((pid, fd), None)
 
-    def _look(self, pid: int, fd: int) -> str:
+    def _read_name(self, pid: int, fd: int) -> str:
         target = proc_link(f"{pid}/fd/{fd}")
         if target.startswith("socket:"):
             name = self._sockets.name(pid, int(target.removeprefix("socket:").strip("[]")))
@@ -64,8 +74,8 @@ class OpenFiles:
 
 
 _ENTER, _EXIT = "raw_syscalls:sys_enter", "raw_syscalls:sys_exit"
-# The kernel's own, which it turns into EINTR or a repetition (include/linux/errno.h).
-_RESTARTS = {
+# Kernel-internal codes, which become EINTR or a restarted call (include/linux/errno.h).
+_RESTART_ERRORS = {
     512: "ERESTARTSYS",
     513: "ERESTARTNOINTR",
     514: "ERESTARTNOHAND",
@@ -82,6 +92,8 @@ class _Key(NamedTuple):
 
 
 class Syscalls(TracepointCollector):
+    """Aggregates system calls by thread, call and file."""
+
     TOOL = TraceView.SYSCALLS
     EVENTS: ClassVar[tuple[str, ...]] = (_ENTER, _EXIT)
 
@@ -90,17 +102,19 @@ class Syscalls(TracepointCollector):
     def __init__(self, pids: Sequence[int]) -> None:
         super().__init__(pids)
         self._pending: dict[int, tuple[int, int, int]] = {}
-        """By thread: when its call began (ns), the call's number and first argument."""
+        """By thread: the start (ns), number and first argument of its current call."""
         self._names = names()
         self._files = OpenFiles()
 
     def prepare(self, formats: dict[str, TracepointFormat]) -> None:
+        """Look up the fields of the entry and exit tracepoints."""
         enter, leave = formats[_ENTER], formats[_EXIT]
         self._enter_id, self._exit_id = enter.id, leave.id
         self._enter = enter.reader("id", "args")
         self._exit = leave.reader("id", "ret")
 
     def take(self, events: list[TraceEvent]) -> None:
+        """Match each exit with its thread's entry, and count the call."""
         pending, enter_id, exit_id = self._pending, self._enter_id, self._exit_id
         for time_ns, kind, pid, tid, raw in events:
             if kind == enter_id and len(raw) >= self._enter.size:
@@ -108,23 +122,27 @@ class Syscalls(TracepointCollector):
                 pending[tid] = time_ns, number, argument
             elif kind == exit_id and len(raw) >= self._exit.size:
                 number, returned = self._exit.unpack_from(raw)
-                began_ns, entered, argument = pending.pop(tid, (0, -1, 0))
-                if number >= 0:
-                    has_begin = entered == number
-                    file = self._file(pid, number, argument) if has_begin else ""
-                    key = _Key(pid, tid if len(self._totals) < 20_000 else 0, number, file)
-                    totals = self._totals.totals_for(key)
-                    totals.add(time_ns - began_ns if has_begin else None)
-                    if -4095 <= returned < 0:
-                        totals.marks[-returned] += 1
+                self._on_exit(time_ns, pid, tid, number, returned)
             elif kind == GAP:
                 pending.clear()
 
+    def _on_exit(self, time_ns: int, pid: int, tid: int, number: int, returned: int) -> None:
+        began_ns, entered_number, argument = self._pending.pop(tid, (0, -1, 0))
+        if number < 0:
+            return
+        saw_entry = entered_number == number
+        file = self._file(pid, number, argument) if saw_entry else ""
+        key = _Key(pid, tid if len(self._totals) < _MAX_ROWS_BY_THREAD else 0, number, file)
+        totals = self._totals.totals_for(key)
+        totals.add(time_ns - began_ns if saw_entry else None)
+        if -_MAX_ERRNO <= returned < 0:
+            totals.breakdown[-returned] += 1
+
     def _file(self, pid: int, number: int, argument: int) -> str:
-        """Return the file that a call was about; '' if its first argument is no descriptor."""
+        """Return the file that a call operated on, or "" if its first argument is no descriptor."""
         call, fd = self._names.get(number, ""), argument & 0xFFFFFFFF
-        # If a second has many keys, calls are not told apart by file.
-        if len(self._totals) >= 3000 or fd >= 1 << 31 or not _takes_file(call):
+        is_negative = fd >= 1 << 31
+        if is_negative or len(self._totals) >= _MAX_ROWS_BY_FILE or not _takes_file(call):
             return ""
         file = self._files.name(pid, fd)
         if call == "close":
@@ -132,24 +150,25 @@ class Syscalls(TracepointCollector):
         return file
 
     def rows(self) -> tuple[SyscallRow, ...]:
+        """Return one row per thread, call and file, with its errors by name."""
         rows = []
         for key, totals in self._totals.sums().items():
             comm = self.threads.name(key.pid, key.tid) if key.tid else "(other threads)"
-            errors = tuple((error_name(number), n) for number, n in totals.marks.most_common())
-            call = self._call(key.pid, key.number)
+            errors = tuple((error_name(number), n) for number, n in totals.breakdown.most_common())
+            call = self._call_name(key.pid, key.number)
             rows.append(SyscallRow(key.pid, key.tid, comm, call, key.file, totals.latency, errors))
         return tuple(rows)
 
-    def _call(self, pid: int, number: int) -> str:
+    def _call_name(self, pid: int, number: int) -> str:
         if _is_32_bit(pid):
-            # A 32-bit program's calls have other numbers.
+            # 32-bit programs use a different table of numbers.
             return f"nr {number} (32-bit)"
         return self._names.get(number) or f"nr {number}"
 
 
 def error_name(number: int) -> str:
-    """As in errno(3), or the kernel's name of one that never reaches a program."""
-    return errno.errorcode.get(number) or _RESTARTS.get(number) or str(number)
+    """Return the errno(3) name of an error, or the kernel's name for an internal one."""
+    return errno.errorcode.get(number) or _RESTART_ERRORS.get(number) or str(number)
 
 
 @lru_cache(maxsize=1000)
@@ -163,12 +182,12 @@ def _is_32_bit(pid: int) -> bool:
 
 @cache
 def _takes_file(call: str) -> bool:
-    """Whether a call's first argument is a file descriptor: the kernel says so."""
+    """Return whether a call's first argument is a file descriptor, according to its tracepoint."""
     event = f"syscalls:sys_enter_{call}"
     try:
         fields = read_formats([event])[event].fields
     except TracepointError:
         return False
-    # The first field is the call's number, the second its first argument.
+    # The first field is the call's number, and the second is its first argument.
     arguments = [field for field in fields if not field.startswith("common_")]
     return len(arguments) > 1 and arguments[1] in _FD_NAMES

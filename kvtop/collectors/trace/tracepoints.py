@@ -1,4 +1,4 @@
-"""Reads the layout of tracepoints: where an event's fields are in its raw data.
+"""Reads the formats of tracepoints, which say where each field is in the raw payload.
 
 The files events/SYSTEM/NAME/format in tracefs (kernel documentation, trace/events.rst) have a line
 for each field:
@@ -24,15 +24,19 @@ _FIELD = re.compile(
     re.MULTILINE,
 )
 _NAME = re.compile(r"(\w+)(?:\[\w*\])?\s*$", re.ASCII)
-_CODES = {1: "b", 2: "h", 4: "i", 8: "q"}
+_INTEGER_CODES = {1: "b", 2: "h", 4: "i", 8: "q"}
+_STRING_FIELDS = ("rwbs", "comm")
+"""Character arrays whose size can be a multiple of 8, like that of an array of longs."""
 
 
 class TracepointError(Exception):
-    """A tracepoint that cannot be read; the text is one sentence with the remedy."""
+    """A tracepoint cannot be read. The message says why, and how to fix it."""
 
 
 @dataclass(frozen=True, slots=True)
 class Field:
+    """The position of one field in a tracepoint's payload, in bytes."""
+
     offset: int
     size: int
     signed: bool
@@ -40,34 +44,38 @@ class Field:
 
 @dataclass(frozen=True, slots=True)
 class TracepointFormat:
-    """One tracepoint. ``id`` is the first u16 of its raw data (common_type)."""
+    """The layout of one tracepoint. ``id`` is the first u16 of its payload (common_type)."""
 
     id: int
     fields: dict[str, Field]
 
     def reader(self, *names: str) -> struct.Struct:
-        """Make a reader of these fields, which must be in the order of the data.
+        """Return a struct that unpacks these fields, which must be given in payload order.
 
-        For ``sector`` above it is ``struct.Struct("=16xQ")``. It reads text as bytes, and only the
-        first element of other arrays. Raises TracepointError if a field is missing.
+        For ``sector`` above, it is ``struct.Struct("=16xQ")``. Strings are read as bytes. Of other
+        arrays, only the first element is read. Raises TracepointError if a field is missing.
         """
-        layout, end = "=", 0
+        layout = "="
         for name in names:
-            field = self.fields.get(name)
+            field, end = self.fields.get(name), struct.calcsize(layout)
             if field is None or field.offset < end:
-                raise TracepointError(f"The kernel's tracepoints have no field {name} any more.")
-            layout += f"{field.offset - end}x"
-            type_code = _CODES.get(field.size)
-            if type_code is None:
-                # An array: all characters of a text, or the first number.
-                text = f"{field.size}s"
-                type_code = text if field.size % 8 or name in ("rwbs", "comm") else _CODES[8]
-            layout += type_code if field.signed or type_code.endswith("s") else type_code.upper()
-            end = field.offset + struct.calcsize(f"={type_code}")
+                raise TracepointError(f"This kernel's tracepoint has no field {name}.")
+            layout += f"{field.offset - end}x{_struct_code(name, field)}"
         return struct.Struct(layout)
 
 
+def _struct_code(name: str, field: Field) -> str:
+    code = _INTEGER_CODES.get(field.size)
+    if code is None:  # an array
+        is_string = name in _STRING_FIELDS or field.size % 8 != 0
+        if is_string:
+            return f"{field.size}s"
+        code = _INTEGER_CODES[8]
+    return code if field.signed else code.upper()
+
+
 def parse_format(text: str) -> TracepointFormat | None:
+    """Parse the contents of a ``format`` file, or return None if it has no ID."""
     id_line = _ID.search(text)
     if id_line is None:
         return None

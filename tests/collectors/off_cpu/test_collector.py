@@ -218,7 +218,7 @@ async def test_too_many_switches_are_refused_with_a_sentence() -> None:
         async with live(program.pid, max_switches=20) as run:
             await until(lambda: bool(run.statuses))
             assert run.statuses[-1].health is Health.UNAVAILABLE
-            assert "context switches a second, the limit is 20" in run.statuses[-1].reason
+            assert "context switches per second (the limit is 20" in run.statuses[-1].reason
             assert not run.collector.child_pids
 
 
@@ -257,7 +257,7 @@ async def test_a_long_wait_of_a_busy_thread_has_at_least_the_kernels_part() -> N
 
         def in_kernel() -> list[list[str]]:
             found = [run.symbols(s) for s in run.waits if s.period > 0.2e9]
-            return [symbols for symbols in found if symbols[0] == "[program's part not sampled]"]
+            return [symbols for symbols in found if symbols[0] == "[user stack not sampled]"]
 
         async with running(run.collector, run.events.append):
             await until(

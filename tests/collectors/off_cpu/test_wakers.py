@@ -44,7 +44,7 @@ def made(taken: list[StackSample] | None = None) -> tuple[StackTable, Wakers]:
 
 def test_the_last_waking_within_the_wait_counts() -> None:
     _, wakers = made()
-    wakers._deliver([waking(10 * S, 50), waking(11 * S, 51, 8), waking(12 * S, 50, 8)])
+    wakers._add_wakeups([waking(10 * S, 50), waking(11 * S, 51, 8), waking(12 * S, 50, 8)])
     assert wakers.waker(50, 10 * S + 5, S).symbol == "woken by seven (7)"
     assert wakers.waker(50, 12 * S + 5, S).symbol == "woken by eight (8)"
     assert wakers.waker(50, 11 * S + 500, S) == STILL_WAITING
@@ -54,16 +54,16 @@ def test_the_last_waking_within_the_wait_counts() -> None:
     assert wakers.waker(99, 10 * S, S) == WAKER_UNKNOWN
     # So far the stream is not read yet.
     assert wakers.waker(50, 13 * S, S // 2) == WAKER_UNKNOWN
-    wakers._deliver([TraceEvent(20 * S, GAP, 0, 0, b"")])
+    wakers._add_wakeups([TraceEvent(20 * S, GAP, 0, 0, b"")])
     assert wakers.waker(50, 20 * S, S) == WAKER_UNKNOWN
 
 
 def test_bystanders_are_not_blamed() -> None:
     _, wakers = made()
-    wakers._deliver([waking(10 * S, 50, flags=0x08), waking(11 * S, 50, flags=0x10)])
+    wakers._add_wakeups([waking(10 * S, 50, flags=0x08), waking(11 * S, 50, flags=0x10)])
     assert wakers.waker(50, 10 * S, S) == INTERRUPT
     assert wakers.waker(50, 11 * S, S // 2).symbol == "woken in softirq, on seven (7)"
-    wakers._deliver([waking(12 * S, 50, tid=0)])
+    wakers._add_wakeups([waking(12 * S, 50, tid=0)])
     assert wakers.waker(50, 12 * S, S // 2) == INTERRUPT
 
 
@@ -71,12 +71,12 @@ def test_waits_are_passed_on_with_one_frame_more_and_what_is_ready_as_it_is() ->
     taken: list[StackSample] = []
     table, wakers = made(taken)
     stack = table.stack_id([table.frame_id("main", "app")])
-    wakers._deliver([waking(10 * S - 5, 50)])
+    wakers._add_wakeups([waking(10 * S - 5, 50)])
     blocked = StackSample(10.0, 50, 50, "app", WaitState.BLOCKED, S, stack)
     wakers.add([blocked, blocked._replace(event=WaitState.READY)])
     wakers.flush(10.1)
     assert taken == []
-    wakers._deliver([waking(11 * S, 51)])
+    wakers._add_wakeups([waking(11 * S, 51)])
     wakers.flush(10.2)
     names = [[table.frame(f).symbol for f in table.frames(s.stack)] for s in taken]
     assert names == [["main", "woken by seven (7)"], ["main"]]

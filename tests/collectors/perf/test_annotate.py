@@ -148,11 +148,11 @@ async def test_the_hot_line_of_a_real_program(program: Path) -> None:
             mine = await record.annotate(spin, SampleRange(0, now, frozenset((one.pid,))))
             late = await record.annotate(spin, SampleRange(now - 0.4, now))
             past = await record.annotate(spin, SampleRange(0, 0.001))
-            with pytest.raises(AnnotateError, match="no sample taken in the code of a function"):
+            with pytest.raises(AnnotateError, match="no samples in this function"):
                 await record.annotate(
                     Frame("idle", "hot_line", FrameKind.NATIVE), SampleRange(0, now)
                 )
-            with pytest.raises(AnnotateError, match="no name"):
+            with pytest.raises(AnnotateError, match="unsymbolized function"):
                 await record.annotate(
                     Frame("[unknown]", "", FrameKind.UNKNOWN), SampleRange(0, now)
                 )
@@ -167,7 +167,7 @@ async def test_the_hot_line_of_a_real_program(program: Path) -> None:
     assert max(every.instructions, key=lambda one: one.samples).line == HOT
     assert late.seconds == pytest.approx(0.4) and every.seconds is not None
     assert 0.4 < every.seconds < 30
-    assert past.samples >= 150 and past.remark.startswith("These are the newest samples: ")
+    assert past.samples >= 150 and past.remark.startswith("Showing the newest samples: ")
     assert 0 < mine.samples < every.samples and 0 < late.samples < every.samples
     left = recordings() - before_all
     await until(lambda: not left & recordings())  # others' may be among them, and go as well

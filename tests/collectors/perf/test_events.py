@@ -24,9 +24,9 @@ def test_lists_are_split_outside_of_groups_and_terms(parts: list[str]) -> None:
         ("{cpu-clock,page-faults}", ""),
         ("nosuch", "does not know the event nosuch"),
         ("cpu-clock,nosuch", "does not know the event nosuch"),
-        ("cpu-clok", "is it cpu-clock?"),
+        ("cpu-clok", "did you mean cpu-clock?"),
         ("page-faults,,", "does not know"),
-        ("", "no name"),
+        ("", "name is empty"),
     ],
 )
 async def test_perf_itself_judges_an_event(event: str, words: str) -> None:

@@ -263,10 +263,10 @@ def test_a_dump_that_the_stream_did_not_tell_of_is_found_among_the_mappings(
     path.write_bytes(HEADER + load(b"hot"))
     dumps = JitDumps(JitObjects())
     with path.open("rb") as file, mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ):
-        dumps.look([os.getpid(), 2**22])
+        dumps.discover([os.getpid(), 2**22])
     assert dumps.pids == {os.getpid()} and dumps.opened == 1
-    dumps.look([os.getpid()])
+    dumps.discover([os.getpid()])
     assert dumps.opened == 1
     dumps.close()
-    dumps.look([os.getpid()])
+    dumps.discover([os.getpid()])
     assert dumps.pids == set()

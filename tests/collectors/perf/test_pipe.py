@@ -184,11 +184,11 @@ def test_the_window_forgets_processes_that_ended_but_none_that_live() -> None:
             exit_body = struct.pack("=IIIIQ", pid, 1, pid, 1, 0)
             window.keep(Record(EXIT, 0, record(EXIT, exit_body)), 0.0)
         window.keep(Record(SAMPLE, 0, record(SAMPLE, bytes(8))), 10.0)
-    pids = {read_mmap2(r.data).pid for _, r in window._state if r.type == MMAP2}  # type: ignore[union-attr]
+    pids = {read_mmap2(r.data).pid for _, r in window._metadata if r.type == MMAP2}  # type: ignore[union-attr]
     assert 100 in pids and len(pids) < 40
     for _ in range(1000):
         window.keep(mapping(100, b"/bin/endless"), 10.0)
-    assert window._state_bytes <= 4000
+    assert window._metadata_bytes <= 4000
 
 
 def test_what_samples_have_in_common_is_held_once_and_written_as_it_was(tmp_path: Path) -> None:

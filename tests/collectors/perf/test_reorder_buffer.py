@@ -19,7 +19,7 @@ def test_nothing_is_lost_and_nothing_comes_before_its_time(reads: list[list[int]
         for at, time in enumerate(times):
             put.append((time, f"{number}.{at:02}"))
             queue.push(put[-1])
-        horizon = queue.horizon(3 * MAX_NS_OUT_OF_ORDER, fresh=bool(times))
+        horizon = queue.horizon(3 * MAX_NS_OUT_OF_ORDER, has_new_records=bool(times))
         settled = queue.before(horizon)
         assert all(time <= horizon for time, _ in settled)
         assert [time for time, _ in settled] == sorted(time for time, _ in settled)
@@ -38,15 +38,15 @@ def test_those_of_one_time_keep_their_order() -> None:
 def test_while_perf_has_something_to_read_its_newest_record_is_the_clock() -> None:
     queue: ReorderBuffer[Item] = ReorderBuffer()
     queue.push((7 * MAX_NS_OUT_OF_ORDER, "read"))
-    queue.push_own((9 * MAX_NS_OUT_OF_ORDER, "kvtop's own"))
+    queue.push_synthetic((9 * MAX_NS_OUT_OF_ORDER, "kvtop's own"))
     now = 10 * MAX_NS_OUT_OF_ORDER
-    assert queue.horizon(now, fresh=True) == 6 * MAX_NS_OUT_OF_ORDER
-    assert queue.horizon(now, fresh=False) == 9 * MAX_NS_OUT_OF_ORDER
+    assert queue.horizon(now, has_new_records=True) == 6 * MAX_NS_OUT_OF_ORDER
+    assert queue.horizon(now, has_new_records=False) == 9 * MAX_NS_OUT_OF_ORDER
 
 
 def test_a_record_of_the_future_does_not_let_the_others_pass_unsorted() -> None:
     queue: ReorderBuffer[Item] = ReorderBuffer()
     queue.push((10**15, "of the future"))
     now = 10 * MAX_NS_OUT_OF_ORDER
-    assert queue.horizon(now, fresh=True) == 9 * MAX_NS_OUT_OF_ORDER
+    assert queue.horizon(now, has_new_records=True) == 9 * MAX_NS_OUT_OF_ORDER
     assert queue.before(now) == []

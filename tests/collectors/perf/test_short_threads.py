@@ -74,10 +74,10 @@ async def test_a_thread_for_each_piece_of_work(tmp_path: Path) -> None:
 
     with processes([str(compiled(tmp_path, "short_threads.c", "-pthread"))]) as (program,):
         record = PerfRecord(heard.table, [program.pid], 299, call_graph="fp")
-        record._may_see_all = False
+        record._may_sample_all_cpus = False
         async with running(record, heard.events.append):
-            await until(lambda: any("too briefly" in one.reason for one in heard.statuses))
-            record._may_see_all = True
+            await until(lambda: any("too short-lived" in one.reason for one in heard.statuses))
+            record._may_sample_all_cpus = True
             await until(lambda: len(heard.samples) >= 250)
             program.kill()
             program.wait()

@@ -96,7 +96,7 @@ async def test_a_program_without_frame_pointers_gets_whole_stacks(tmp_path: Path
         async with running(record, heard.events.append):
             await until(lambda: record.call_graph == "dwarf" and callers() >= 50)
     assert [e.text for e in heard.events if isinstance(e, Marker)] == [
-        "stacks by DWARF: frame pointers are missing"
+        "switched to DWARF unwinding: frame pointers are missing"
     ]
 
 
@@ -130,7 +130,7 @@ async def test_deep_stacks_are_said_to_be_cut_by_the_kernel(tmp_path: Path) -> N
 
         async with running(record, heard.events.append):
             await until(reasons)
-    assert reasons()[0].startswith(f"the kernel cuts stacks at {max_stack_depth()} frames")
+    assert reasons()[0].startswith(f"the kernel truncates stacks at {max_stack_depth()} frames")
     assert "sudo sysctl kernel.perf_event_max_stack=" in reasons()[0]
 
 
@@ -148,7 +148,7 @@ async def test_names_that_are_still_in_a_buffer_are_said_to_be_there_at_the_end_
             await until(lambda: record.forwarded > 100)
             record.finish()
             await until(lambda: not record.child_pids)
-        assert "still in a buffer" in of_kind(heard.events, PipelineStats)[-1].stack_issues[0].cause
+        assert "has not flushed" in of_kind(heard.events, PipelineStats)[-1].stack_issues[0].cause
 
 
 @pytest.mark.e2e

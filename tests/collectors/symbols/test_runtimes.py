@@ -11,7 +11,7 @@ import pytest
 from kvtop.events import StackIssue, StackIssueKind
 from kvtop.symbols.runtimes import runtime_of
 from tests.collectors.helpers import compiled, processes, until
-from tests.collectors.perf.test_stack_flaws import found
+from tests.collectors.perf.test_stack_quality import found
 from tests.collectors.symbols.test_perf_map import tell
 
 PLAIN = ["2 _start (/bin/x)"]
@@ -67,7 +67,7 @@ def test_a_map_is_not_missed_where_there_is_one() -> None:
     with processes([sys.executable, "-c", "import time; time.sleep(100)"]) as (program,):
         tell(program.pid, "")
         flaw = flaw_of(program.pid, StackIssueKind.UNSYMBOLIZED_LEAF)
-    assert flaw.cause == f"compiled code that /tmp/perf-{program.pid}.map does not name"
+    assert flaw.cause == f"JIT code that is missing from /tmp/perf-{program.pid}.map"
 
 
 def test_of_no_process_nothing_is_known() -> None:

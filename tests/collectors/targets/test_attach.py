@@ -61,7 +61,7 @@ def test_a_zombie_a_thread_and_a_kernel_thread() -> None:
     stop.set()
     thread.join()
     if Path("/proc/2/comm").read_text() == "kthreadd\n":
-        with pytest.raises(AttachError, match="thread of the kernel"):
+        with pytest.raises(AttachError, match="kernel thread"):
             resolve([2])
 
 

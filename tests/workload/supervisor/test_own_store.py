@@ -263,7 +263,9 @@ async def test_nodes_of_one_command_line_are_told_apart_by_their_start(tmp_path:
         first.kill()
         first.wait()
         assert [target.label for target in await found.discover_targets()] == ["node1"]
-        with pytest.raises(AttachError, match="1 of 2 nodes run, and nothing tells which"):
+        with pytest.raises(
+            AttachError, match="1 of 2 nodes are running, and kvtop cannot tell which"
+        ):
             await ExternalClusterCollector(store, tmp_path, lambda targets: None).discover_targets()
 
 

@@ -1,7 +1,7 @@
-"""Samples per instruction and per source line of one function, by ``perf annotate``.
+"""Attributes the samples of one function to its instructions and source lines.
 
-``perf annotate`` counts only samples in the function itself. Those in what a line calls are in the
-call chains of the same recording (`find_calls`).
+``perf annotate`` counts only the samples in the function itself. The samples in a line's callees
+come from the call chains of the same recording (`find_calls`).
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from kvtop.collectors.perf.annotate import source_lines as source_places
+from kvtop.collectors.perf.annotate import source_lines
 from kvtop.collectors.perf.annotate.source_lines import (
     UNKNOWN_LOCATION,
     AnnotateError,
@@ -34,46 +34,48 @@ from kvtop.util.sanitize import safe_text
 
 _BLOCK_HEAD = re.compile(r"^.*\|\s*Source code & Disassembly of (.*?) for \S.*\((\d+) samples")
 _INSTRUCTION = re.compile(r"^\s*(\d+)\s*:\s*([0-9a-f]+):\s*(.*?)\s*$")
+_MAX_INSTRUCTIONS = 50_000
+_MAX_SOURCE_FILES = 8
 
 
 async def annotate(
     window: RawSampleBuffer, frame: Frame, code: CodeAddress | None, span: SampleRange
 ) -> Listing:
-    """Return the lines and instructions of a compiled function; AnnotateError, OSError.
+    """Return the annotated listing of a compiled function. Raises AnnotateError or OSError.
 
-    ``code`` has the object's path and perf's name of the function, which may differ from the one on
-    the screen; without it there are no samples of what the lines call. If the samples of the time
-    span are no longer in the window, the newest ones are used, and a remark says so.
+    ``code`` has the object's path and perf's name for the function, which may differ from the
+    displayed one. Without it, the samples in callees are missing. If the samples of ``span`` have
+    already left the buffer, the newest ones are used, and the listing says so.
     """
-    nameless = frame.symbol in (UNKNOWN_SYMBOL, f"[{frame.object}]")
-    if frame.kind in (FrameKind.UNKNOWN, FrameKind.GROUP) or nameless:
-        raise AnnotateError("What has no name cannot be annotated.")
+    is_unsymbolized = frame.symbol in (UNKNOWN_SYMBOL, f"[{frame.object}]")
+    if frame.kind in (FrameKind.UNKNOWN, FrameKind.GROUP) or is_unsymbolized:
+        raise AnnotateError("An unsymbolized function cannot be annotated.")
     if shutil.which("objdump") is None:
         raise AnnotateError("objdump is missing: install the package binutils.")
-    remarks = []
+    notes = []
     if (oldest := window.oldest) is not None and span.end < oldest:
-        # Frozen, or chosen, longer ago than raw samples are kept.
+        # The view is paused, or shows a time that is older than the raw samples.
         span = replace(span, start=oldest, end=time.monotonic())
-        remarks.append(
-            f"These are the newest samples: addresses are kept for {window.seconds:g} s, "
-            "and the time in view is longer ago."
+        notes.append(
+            f"Showing the newest samples: addresses are kept for only {window.seconds:g} s, "
+            "and the selected time is older."
         )
     seconds = span.end - max(span.start, oldest or span.end)
     codes = [] if code is None else [code]
-    async with source_places.recording(window, codes, span) as (data, debug_files):
+    async with source_lines.recording(window, codes, span) as (data, debug_files):
         block, own_calls = await _read_recording(data, debug_files, frame, code)
         debug = None if code is None else debug_files[code]
-        places = await _places(block, code, debug)
+        locations = await _source_locations(block, code, debug)
     instructions = tuple(
         replace(instruction, file=safe_text(file), line=line)
-        for instruction, (file, line) in zip(block.instructions, places, strict=True)
+        for instruction, (file, line) in zip(block.instructions, locations, strict=True)
     )
     pid = 0 if code is None else code.pid
-    files = await asyncio.to_thread(_source_files, block, places, own_calls, pid)
+    files = await asyncio.to_thread(_source_files, block, locations, own_calls, pid)
     if not files:
-        remarks.append("Its lines are unknown: compile it with -g, or see kvtop doctor.")
+        notes.append("No line information: compile with -g, or see kvtop doctor.")
     return Listing(
-        block.samples, files, instructions, " ".join(remarks), seconds, total=own_calls.total
+        block.samples, files, instructions, " ".join(notes), seconds, total=own_calls.total
     )
 
 
@@ -83,22 +85,22 @@ async def _read_recording(
     frame: Frame,
     code: CodeAddress | None,
 ) -> tuple[InstructionBlock, Calls]:
-    """Return the samples of a function's instructions, and those of what it calls."""
+    """Return the samples in a function's instructions, and those in its callees."""
     debug = None if code is None else debug_files[code]
     symbol = frame.symbol if code is None else code.symbol
-    perf = source_places.perf_command("annotate", debug, symbol, data.parent)
+    perf = source_lines.perf_command("annotate", debug, symbol, data.parent)
     blocks, calls = await asyncio.gather(
         _perf_annotate(perf, data, symbol),
-        source_places.find_calls(data, debug_files),
+        source_lines.find_calls(data, debug_files),
         return_exceptions=True,
     )
     if isinstance(calls, BaseException):
         raise calls
     own_calls = calls[code] if code is not None else Calls()
     if not isinstance(blocks, BaseException):
-        return _own_block(blocks, frame), own_calls
+        return _select_block(blocks, frame), own_calls
     if isinstance(blocks, AnnotateError) and code is not None and own_calls.total:
-        # It only calls others.
+        # All of its samples are in callees.
         return InstructionBlock(code.path, 0, ()), own_calls
     raise blocks
 
@@ -107,23 +109,22 @@ async def _perf_annotate(perf: list[str], data: Path, symbol: str) -> list[Instr
     objdump = [*isolated_python_command("kvtop.linux.confined"), shutil.which("objdump") or ""]
     options = ["--stdio", "-n", "-P", "--no-source", f"--objdump={shlex.join(objdump)}"]
     command = [*perf, *options, "-i", str(data), f"--symbol={symbol}"]
-    text, error = await source_places.run_tool(command)
+    text, error = await source_lines.run_tool(command)
     blocks = await asyncio.to_thread(parse_annotate, text)
     if not blocks and "has no samples" in error:
-        raise AnnotateError(
-            "perf annotate finds no sample taken in the code of a function of this name."
-        )
+        raise AnnotateError("perf annotate found no samples in this function's own code.")
     if not blocks:
-        raise AnnotateError(f"perf annotate cannot: {_reason(error)}.")
+        raise AnnotateError(f"perf annotate failed: {_first_sentence(error)}.")
     return blocks
 
 
-def _reason(error: str) -> str:
+def _first_sentence(error: str) -> str:
+    """Return the first sentence of perf annotate's error output."""
     lines = [line.strip() for line in error.splitlines()]
     headings = "", "Error:"
     messages = [m for m in lines if m not in headings and not m.startswith("Couldn't annotate")]
     text = " ".join(messages).partition(". ")[0].partition("Note that")[0]
-    return safe_text(text.strip().rstrip("."), 200) or "it says nothing"
+    return safe_text(text.strip().rstrip("."), 200) or "no error message"
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,7 +137,7 @@ class InstructionBlock:
 
 
 def parse_annotate(text: str) -> list[InstructionBlock]:
-    """Read ``perf annotate --stdio -n -P --no-source``: a block for each object, such as this.
+    """Parse ``perf annotate --stdio -n -P --no-source``, which prints one block per object.
 
     Samples | Source code & Disassembly of /srv/hot for cpu-clock (15 samples, ...)
          13 :   1164:   mov    0x2ebd(%rip),%r9
@@ -147,37 +148,38 @@ def parse_annotate(text: str) -> list[InstructionBlock]:
         if head := _BLOCK_HEAD.match(line):
             heads.append((head[1], int(head[2])))
             bodies.append([])
-        elif bodies and len(bodies[-1]) < 50_000 and (match := _INSTRUCTION.match(line)):
+        elif bodies and len(bodies[-1]) < _MAX_INSTRUCTIONS and (match := _INSTRUCTION.match(line)):
             code = safe_text(match[3].expandtabs(8), 200)
             bodies[-1].append(Instruction(int(match[2], 16), int(match[1]), code))
     blocks = zip(heads, bodies, strict=True)
     return [InstructionBlock(name, samples, tuple(body)) for (name, samples), body in blocks]
 
 
-def _own_block(blocks: Sequence[InstructionBlock], frame: Frame) -> InstructionBlock:
-    """The block of the frame's object, else the one with the most samples."""
+def _select_block(blocks: Sequence[InstructionBlock], frame: Frame) -> InstructionBlock:
+    """Return the block of the frame's object, or else the one with the most samples."""
     own = [block for block in blocks if block.object.rpartition("/")[2] == frame.object]
     return max(own or blocks, key=lambda block: block.samples)
 
 
-async def _places(
+async def _source_locations(
     block: InstructionBlock, code: CodeAddress | None, debug: Path | None
 ) -> list[SourceLocation]:
+    """Return the source location of each instruction."""
     addresses = [instruction.address for instruction in block.instructions]
     text = ""
     if code is not None:
-        text = await source_places.addr2line(code.pid, code.path, debug, addresses)
-    places = await asyncio.to_thread(source_places.parse_locations, text)
-    return places if len(places) == len(addresses) else [UNKNOWN_LOCATION] * len(addresses)
+        text = await source_lines.addr2line(code.pid, code.path, debug, addresses)
+    locations = await asyncio.to_thread(source_lines.parse_locations, text)
+    return locations if len(locations) == len(addresses) else [UNKNOWN_LOCATION] * len(addresses)
 
 
 def _source_files(
-    block: InstructionBlock, places: Sequence[SourceLocation], calls: Calls, pid: int
+    block: InstructionBlock, locations: Sequence[SourceLocation], calls: Calls, pid: int
 ) -> tuple[SourceFile, ...]:
-    """The files with the function's lines, its own first, then those of what is inlined into it."""
-    # By file and line: samples in its instructions; ``totals`` also has those in what it calls.
+    """Return the function's source file, followed by the files of the code inlined into it."""
+    # Both are by file and line. ``samples`` has self samples, ``totals`` includes callees.
     samples: dict[str, Counter[int]] = {}
-    for instruction, (file, line) in zip(block.instructions, places, strict=True):
+    for instruction, (file, line) in zip(block.instructions, locations, strict=True):
         if line:
             samples.setdefault(file, Counter())[line] += instruction.samples
     totals: dict[str, dict[int, int]] = {}
@@ -185,18 +187,19 @@ def _source_files(
     for (file, line), count in totals_by_line.items():
         samples.setdefault(file, Counter())
         totals.setdefault(file, {})[line] = count
-    # The outermost function at an address is the function itself, the others are inlined into it.
+    # The outermost function at an address is the function itself. The others are inlined.
     own_files = Counter(
-        inlined[-1].file for inlined in calls.places.values() if inlined and inlined[-1].line
+        inlined[-1].file for inlined in calls.locations.values() if inlined and inlined[-1].line
     )
-    first_place = next(
-        (place for place in places if place[1]), source_places.most_frequent(totals_by_line)
+    first_location = next(
+        (location for location in locations if location[1]),
+        source_lines.most_frequent(totals_by_line),
     )
-    own_file = max(own_files, key=own_files.__getitem__, default=first_place[0])
-    first_line = next((line for file, line in places if line and file == own_file), 0)
+    own_file = max(own_files, key=own_files.__getitem__, default=first_location[0])
+    first_line = next((line for file, line in locations if line and file == own_file), 0)
     names = sorted(samples, key=lambda name: (name != own_file, -samples[name].total(), name))
     files = []
-    for name in names[:8]:
+    for name in names[:_MAX_SOURCE_FILES]:
         counts = {line: n for line, n in samples[name].items() if n}
         if not counts and name not in totals and name != own_file:
             continue

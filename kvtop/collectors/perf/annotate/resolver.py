@@ -1,7 +1,7 @@
-"""Finds source lines of compiled functions in the background, and emits them.
+"""Finds the source lines of compiled functions in the background, and emits them.
 
-At first a function has the line where it begins (`NativeLines.place`). If it matters, its samples
-show in which line most of its time goes (`NativeLines.request_hottest_line`).
+At first, a function is shown with the line where it begins (`NativeLines.place`). For important
+functions, the samples then show which line is the hottest (`NativeLines.request_hottest_line`).
 """
 
 from __future__ import annotations
@@ -28,36 +28,44 @@ from kvtop.symbols.elf import ElfFile, read_object
 from kvtop.symbols.objects import CodeAddress, debug_file, linked_address
 from kvtop.util.sanitize import safe_text
 
+_MAX_CACHED_FUNCTIONS = 5000
+_REFRESH_SECONDS = 60.0
+"""The hottest line of a function is looked up at most this often."""
+_SAMPLE_WINDOW_SECONDS = 10.0
+
 
 class NativeLines:
+    """Looks up source locations on demand, without ever making the caller wait."""
+
     def __init__(
         self,
         code_place: Callable[[Frame], CodeAddress | None],
-        busiest: Callable[[Collection[Frame], SampleRange], Awaitable[list[FunctionLocation]]],
+        find_hottest: Callable[[Collection[Frame], SampleRange], Awaitable[list[FunctionLocation]]],
         emit: Callable[[FunctionLocation], object],
     ) -> None:
         self._code_place = code_place
-        self._busiest = busiest
+        self._find_hottest = find_hottest
         self._emit = emit
-        self._known: dict[Frame, SourceLocation] = {}
-        self._looked_into_at: dict[Frame, float] = {}
-        self._to_look_into: set[Frame] = set()
-        self._turn = asyncio.Lock()
-        """Only one addr2line runs at a time: for a large program it takes a CPU for a while."""
+        self._first_lines: dict[Frame, SourceLocation] = {}
+        self._hottest_requested_at: dict[Frame, float] = {}
+        self._hottest_pending: set[Frame] = set()
+        self._lookup_lock = asyncio.Lock()
+        """Only one addr2line runs at a time, because a large program keeps it busy for a while."""
         self._jobs: set[asyncio.Task[None]] = set()
 
     def place(self, frame: Frame) -> SourceLocation:
+        """Return where a function begins. If that is not known yet, start looking it up."""
         if frame.kind not in (FrameKind.NATIVE, FrameKind.INTERPRETER):
             return UNKNOWN_LOCATION
-        known = self._known.get(frame)
+        known = self._first_lines.get(frame)
         if known is None:
             code = self._code_place(frame)
             if code is None:
-                return UNKNOWN_LOCATION  # it may be sampled yet
-            if len(self._known) >= 5000:
-                self._known.clear()
-            known = self._known[frame] = UNKNOWN_LOCATION
-            self._start(self._ask(frame, code))
+                return UNKNOWN_LOCATION  # not cached, because it may still be sampled
+            if len(self._first_lines) >= _MAX_CACHED_FUNCTIONS:
+                self._first_lines.clear()
+            known = self._first_lines[frame] = UNKNOWN_LOCATION
+            self._start(self._resolve_first_line(frame, code))
         return known
 
     def source_of(self, frame: Frame) -> str:
@@ -65,36 +73,41 @@ class NativeLines:
         file, line = self.place(frame)
         return f"{file}:{line}" if file else ""
 
-    async def _ask(self, frame: Frame, code: CodeAddress) -> None:
-        async with self._turn:
+    async def _resolve_first_line(self, frame: Frame, code: CodeAddress) -> None:
+        async with self._lookup_lock:
             place = await first_line(code)
         if place != UNKNOWN_LOCATION:
-            self._known[frame] = place
-            # Where most of its time goes says more.
-            if frame not in self._looked_into_at:
+            self._first_lines[frame] = place
+            # The hottest line is more useful, so do not overwrite it.
+            if frame not in self._hottest_requested_at:
                 self._emit(FunctionLocation(time.monotonic(), frame.symbol, frame.object, *place))
 
     def request_hottest_line(self, frame: Frame) -> None:
-        """Find out where in a function the time goes, and what is inlined there."""
-        now = time.monotonic()
-        if frame.kind is not FrameKind.NATIVE or now - self._looked_into_at.get(frame, -inf) < 60.0:
+        """Start looking up a function's hottest line, and the functions inlined into it."""
+        if frame.kind is not FrameKind.NATIVE:
             return
-        if self._code_place(frame) is not None:
-            self._looked_into_at[frame] = now
-            self._to_look_into.add(frame)
-            if len(self._to_look_into) == 1:  # A task may begin at once, before others are added.
-                self._start(self._look(now))
+        now = time.monotonic()
+        if now - self._hottest_requested_at.get(frame, -inf) < _REFRESH_SECONDS:
+            return
+        if self._code_place(frame) is None:
+            return
+        self._hottest_requested_at[frame] = now
+        self._hottest_pending.add(frame)
+        if len(self._hottest_pending) == 1:  # otherwise a task is already waiting for this batch
+            self._start(self._resolve_hottest_lines(now))
 
-    async def _look(self, now: float) -> None:
-        async with self._turn:
-            wanted, self._to_look_into = self._to_look_into, set()
+    async def _resolve_hottest_lines(self, now: float) -> None:
+        async with self._lookup_lock:
+            wanted, self._hottest_pending = self._hottest_pending, set()
             # If this fails, the function is reported without a line.
             with suppress(OSError):
-                for place in await self._busiest(wanted, SampleRange(now - 10.0, now)):
+                for place in await self._find_hottest(
+                    wanted, SampleRange(now - _SAMPLE_WINDOW_SECONDS, now)
+                ):
                     self._emit(place)
 
     async def wait_until_idle(self) -> None:
-        """Wait until all that was asked for is known, or cannot be."""
+        """Wait until all pending lookups have finished."""
         await asyncio.gather(*self._jobs)
 
     def _start(self, job: Coroutine[None, None, None]) -> None:
@@ -115,7 +128,7 @@ async def first_line(code: CodeAddress) -> SourceLocation:
         text = await addr2line(code.pid, code.path, debug, [address], "-i")
     except (OSError, AnnotateError):
         return UNKNOWN_LOCATION
-    # Functions that are inlined there come first.
+    # The last location is the function itself. Those before it are inlined there.
     name, line = parse_locations(text)[-1]
     return safe_text(name), line
 

@@ -1,8 +1,8 @@
 """Finds the source lines of compiled functions in which samples were taken.
 
-The samples of a time span go into a temporary perf.data (`recording`). For each function,
-``perf script`` prints the addresses at which stacks were in it (`parse_chains`), and addr2line
-tells what is there, which may be several functions if some are inlined (`parse_inlined`):
+The samples of a time range are written to a temporary perf.data (`recording`). ``perf script``
+prints the addresses at which each stack passed through a function (`parse_chains`). addr2line then
+resolves each address, to several functions if some are inlined (`parse_inlined`):
 
     0x0000000000003013
     find
@@ -47,21 +47,21 @@ from kvtop.util.sanitize import safe_text
 TOOL_SECONDS = 20.0
 _MAX_OUTPUT_BYTES = 32 << 20
 SourceLocation = tuple[str, int]
-"""A source file and a line in it; '' and 0 if unknown."""
+"""A source file and a line number, or "" and 0 if they are unknown."""
 UNKNOWN_LOCATION: SourceLocation = ("", 0)
-_PLACE = re.compile(r"^(.*):(\d+|\?)(?: \(discriminator \d+\))?$")
+_LOCATION = re.compile(r"^(.*):(\d+|\?)(?: \(discriminator \d+\))?$")
 _LIBRARY_CODE = re.compile(
     r"^/usr/(include|lib|share|src|local/go)/|^/rustc/|/go/(src|pkg/mod)/|/\.cargo/|/\.rustup/"
 )
 
 
 class AnnotateError(Exception):
-    """A function that cannot be annotated: one sentence with the reason."""
+    """A function cannot be annotated. The message says why."""
 
 
 @dataclass(frozen=True, slots=True)
 class SampleRange:
-    """Which samples count: monotonic seconds, both inclusive, and processes (None: all)."""
+    """Selects samples by an inclusive range of monotonic seconds, and by PIDs (None for all)."""
 
     start: float
     end: float
@@ -71,14 +71,16 @@ class SampleRange:
 async def find_hottest_lines(
     window: RawSampleBuffer, functions: Mapping[Frame, CodeAddress], span: SampleRange
 ) -> list[FunctionLocation]:
-    """Where in compiled functions the time goes, and in what is inlined into them."""
+    """Return the hottest line of each function, and of the functions inlined into it."""
     if not functions or window.attr is None:
         return []
     async with recording(window, functions.values(), span) as (data, debug_files):
         calls = await find_calls(data, debug_files)
     now = time.monotonic()
     return [
-        place for frame, code in functions.items() for place in calls[code].functions(frame, now)
+        location
+        for frame, code in functions.items()
+        for location in calls[code].functions(frame, now)
     ]
 
 
@@ -86,14 +88,17 @@ async def find_hottest_lines(
 async def recording(
     window: RawSampleBuffer, codes: Iterable[CodeAddress], span: SampleRange
 ) -> AsyncIterator[tuple[Path, dict[CodeAddress, Path | None]]]:
-    """Write samples to a perf.data in a directory of its own; find the files of debug symbols."""
+    """Write the selected samples to a temporary perf.data.
+
+    Yields the file's path, and the separate debug file of each function if it has one.
+    """
     if window.attr is None:
         raise AnnotateError("perf has recorded nothing yet.")
-    cut = window.cut(_wanted(window.attr, span))
+    cut = window.cut(_sample_filter(window.attr, span))
     with (
         tempfile.TemporaryDirectory(prefix="kvtop-annotate-") as name,
         existing_directory(Path(name)) as output,
-        # Waits for the thread at the end: else it would write into a directory that is deleted.
+        # This exits first, so the thread never writes into a deleted directory.
         ThreadPoolExecutor(1) as writer,
     ):
         directory = Path(name)
@@ -101,7 +106,7 @@ async def recording(
         await asyncio.get_running_loop().run_in_executor(writer, cut.write, output, 0.0)
         debug_files = {code: await asyncio.to_thread(debug_file, code) for code in codes}
         for debug in set(filter(None, debug_files.values())):
-            # Where perf looks for it.
+            # Link the file into a build ID cache, where perf looks for it.
             build_id = debug.parent.name
             link = directory / ".build-id" / build_id[:2] / build_id[2:] / "debug"
             link.parent.mkdir(parents=True)
@@ -109,7 +114,7 @@ async def recording(
         yield data, debug_files
 
 
-def _wanted(attr: EventAttr, span: SampleRange) -> Callable[[bytes], bool]:
+def _sample_filter(attr: EventAttr, span: SampleRange) -> Callable[[bytes], bool]:
     start, end = round(span.start * 1e9), round(span.end * 1e9)
 
     def wanted(sample: bytes) -> bool:
@@ -122,7 +127,7 @@ def _wanted(attr: EventAttr, span: SampleRange) -> Callable[[bytes], bool]:
 
 
 class Inlined(NamedTuple):
-    """A function at an address: the one that perf names there, or one that is inlined into it."""
+    """A function at an address: either the one that perf names, or one inlined into it."""
 
     symbol: str
     file: str
@@ -130,96 +135,101 @@ class Inlined(NamedTuple):
 
 
 class CallSite(NamedTuple):
-    """The address at which a stack was in a function, and what it called there ('' for nothing)."""
+    """The address at which a stack passed through a function, and its callee ("" for a leaf)."""
 
     address: int
     callee: str
 
 
 class Calls(NamedTuple):
-    """Where samples were in one function that was on their stacks."""
+    """The samples whose stacks contain one function, by their position in that function."""
 
     chains: Mapping[frozenset[CallSite], int] = {}
-    """Samples by where they were: in several places at once if the function is recursive."""
-    places: Mapping[int, Sequence[Inlined]] = {}
-    """What is at each address, the innermost inlined function first."""
+    """Sample counts by call sites. A recursive function has several in one stack."""
+    locations: Mapping[int, Sequence[Inlined]] = {}
+    """The functions at each address, the innermost inlined one first."""
 
     @property
     def total(self) -> int:
+        """The number of samples."""
         return sum(self.chains.values())
 
     def lines(self) -> Counter[SourceLocation]:
-        """Samples per line, each counted once however often its stack is in the line."""
-        samples_by_place: Counter[SourceLocation] = Counter()
+        """Return the samples per line. A sample counts once per line, even in recursion."""
+        samples_by_location: Counter[SourceLocation] = Counter()
         for calls, count in self.chains.items():
-            functions = chain.from_iterable(self.places.get(call.address, ()) for call in calls)
-            for place in {(f.file, f.line) for f in functions if f.line}:
-                samples_by_place[place] += count
-        return samples_by_place
+            functions = chain.from_iterable(self.locations.get(call.address, ()) for call in calls)
+            for location in {(f.file, f.line) for f in functions if f.line}:
+                samples_by_location[location] += count
+        return samples_by_location
 
     def functions(self, frame: Frame, now: float) -> list[FunctionLocation]:
-        """Return the busiest line of the function itself, and of each that is inlined into it."""
+        """Return the hottest line of the function itself, and of each function inlined into it."""
         lines: defaultdict[str, Counter[SourceLocation]] = defaultdict(Counter)
         """Samples per line, by function."""
         paths: Counter[tuple[str, tuple[str, ...]]] = Counter()
-        """Samples by what was called there, and by the inlined functions that called it."""
+        """Samples by callee, and by the inlined functions that led to it."""
         for calls, count in self.chains.items():
             for address, callee in calls:
-                # The function itself, and those that are inlined there from the outermost in.
-                own, *inlined = reversed(self.places.get(address) or [Inlined("", "", 0)])
+                # The function itself comes first, then the inlined ones from the outside in.
+                outer, *inlined = reversed(self.locations.get(address) or [Inlined("", "", 0)])
                 inlined = [f for f in inlined if f.line and not _LIBRARY_CODE.search(f.file)]
                 frames = (make_frame(f.symbol, frame.object) for f in inlined)
                 names = [strip_arguments(inner.symbol) for inner in frames]
-                for name, function in zip((frame.symbol, *names), (own, *inlined), strict=True):
-                    lines[name][function.file, function.line] += count * (function.line > 0)
+                for name, function in zip((frame.symbol, *names), (outer, *inlined), strict=True):
+                    lines[name][function.file, function.line] += count if function.line > 0 else 0
                 paths[callee, tuple(names)] += count
-        places = []
+        locations = []
         for name, counts in lines.items():
-            place = FunctionLocation(now, name, frame.object, *most_frequent(counts), frame.symbol)
+            location = FunctionLocation(
+                now, name, frame.object, *most_frequent(counts), frame.symbol
+            )
             if name == frame.symbol:
                 inlined_paths = tuple(InlinedPath(*path, n) for path, n in paths.items())
-                place = replace(
-                    place, inlined_into="", inlined=inlined_paths if len(lines) > 1 else ()
+                location = replace(
+                    location, inlined_into="", inlined=inlined_paths if len(lines) > 1 else ()
                 )
-            places.append(place)
-        return [place for place in places if place.line or place.inlined]
+            locations.append(location)
+        return [location for location in locations if location.line or location.inlined]
 
 
 def most_frequent(counts: Counter[SourceLocation]) -> SourceLocation:
+    """Return the location with the most samples, or `UNKNOWN_LOCATION` if there is none."""
     return counts.most_common(1)[0][0] if counts else UNKNOWN_LOCATION
 
 
 async def find_calls(
     data: Path, functions: Mapping[CodeAddress, Path | None]
 ) -> defaultdict[CodeAddress, Calls]:
-    """Find where samples were in each function; ``functions`` have their files of debug symbols."""
+    """Return the call sites of each function. ``functions`` maps each to its debug file."""
     directory = data.parent
     result: defaultdict[CodeAddress, Calls] = defaultdict(Calls)
-    printed: dict[tuple[str, ...], str] = {}
+    script_output: dict[tuple[str, ...], str] = {}
     for code, debug in functions.items():
         command = *perf_command("script", debug, code.symbol, directory), "-i", str(data)
         with suppress(AnnotateError):
-            if command not in printed:
+            if command not in script_output:
                 options = "-F", "pid,ip,sym,dso", "--no-inline"
-                printed[command], _ = await run_tool((*command, *options))
-            text = printed[command]
+                script_output[command], _ = await run_tool((*command, *options))
+            text = script_output[command]
             pid, chains = await asyncio.to_thread(parse_chains, text, code.symbol, code.path)
             addresses = sorted({call.address for calls in chains for call in calls})
             linked = await asyncio.to_thread(linked_addresses, code.path, pid, addresses, code.raw)
-            # binutils names an inlined function wrongly when it is asked for it the first time: ask
-            # for all addresses twice, and take the second answers.
+            # binutils misnames an inlined function on the first query for it. So query all
+            # addresses twice, and use the second results.
             twice = 2 * list(linked.values())
-            # Not with `pid`: the source files that it names are read with code.pid's permissions.
-            answers = await addr2line(code.pid, code.path, debug, twice, "-a", "-i", "-f")
-            inlined = parse_inlined(answers)
+            # Use code.pid, not pid: the source files are later read with its permissions.
+            results = await addr2line(code.pid, code.path, debug, twice, "-a", "-i", "-f")
+            inlined = parse_inlined(results)
             result[code] = Calls(chains, dict(zip(linked, inlined[len(linked) :], strict=False)))
     return result
 
 
 def parse_chains(text: str, symbol: str, path: str) -> tuple[int, Counter[frozenset[CallSite]]]:
-    """Return a process that ran the function, and the samples by where they were in it.
+    """Return a PID that ran the function, and the sample counts by call sites.
 
-    Addresses are as ``perf script`` prints them, but those of callers are in the call itself.
+    Addresses are as ``perf script`` prints them, except that return addresses are moved back by one
+    byte, into the call instruction.
     """
     chains: Counter[frozenset[CallSite]] = Counter()
     last_pid = 0
@@ -233,7 +243,7 @@ def parse_chains(text: str, symbol: str, path: str) -> tuple[int, Counter[frozen
             if line.endswith(line_end):
                 with suppress(ValueError):
                     address = int(line[: -len(line_end)], 16)
-                    calls.add(CallSite(address - (depth > 0), callee))
+                    calls.add(CallSite(address - 1 if depth > 0 else address, callee))
             _, _, called = line.strip().partition(" ")
             name, _, dso = called.rpartition(" (")
             callee = make_frame(name, dso.removesuffix(")")).symbol
@@ -246,50 +256,58 @@ def parse_chains(text: str, symbol: str, path: str) -> tuple[int, Counter[frozen
 def linked_addresses(path: str, pid: int, addresses: Iterable[int], raw: bool) -> dict[int, int]:
     """Translate addresses that ``perf script`` printed to those that addr2line understands."""
 
-    def look(elf: ElfFile) -> dict[int, int]:
-        places = {at: linked_address(elf, CodeAddress(pid, path, at, raw)) for at in addresses}
-        return {at: place for at, place in places.items() if place is not None}
+    def translate(elf: ElfFile) -> dict[int, int]:
+        locations = {
+            address: linked_address(elf, CodeAddress(pid, path, address, raw))
+            for address in addresses
+        }
+        return {
+            address: location for address, location in locations.items() if location is not None
+        }
 
-    return read_object(pid, path, look) or {}
+    return read_object(pid, path, translate) or {}
 
 
 def parse_inlined(text: str) -> list[list[Inlined]]:
-    """Read ``addr2line -a -i -f``: the functions at each address, the innermost inlined first."""
-    answers: list[list[str]] = []
+    """Parse ``addr2line -a -i -f`` into the functions at each address, the innermost first."""
+    results: list[list[str]] = []
     for line in text.splitlines():
         if re.fullmatch(r"0x[0-9a-f]{16}", line):
-            answers.append([])
-        elif answers:
-            answers[-1].append(line)
+            results.append([])
+        elif results:
+            results[-1].append(line)
     return [
         [
-            Inlined(safe_text(name), *place)
-            for name, place in zip(
+            Inlined(safe_text(name), *location)
+            for name, location in zip(
                 lines[::2], parse_locations("\n".join(lines[1::2])), strict=False
             )
         ]
-        for lines in answers
+        for lines in results
     ]
 
 
 def parse_locations(text: str) -> list[SourceLocation]:
-    """The lines of ``addr2line``, such as ``/srv/store.cc:28`` or ``??:0``."""
-    places: list[SourceLocation] = []
-    for answer in text.removesuffix("\n").split("\n"):
-        match = _PLACE.match(answer)
-        known = match is not None and match[1] != "??" and match[2].isascii() and match[2].isdigit()
-        places.append(
-            (match[1], int(match[2])) if match is not None and known else UNKNOWN_LOCATION
-        )
-    return places
+    """Parse lines of ``addr2line`` output, such as ``/srv/store.cc:28`` or ``??:0``."""
+    return [_parse_location(line) for line in text.removesuffix("\n").split("\n")]
 
 
-def perf_command(verb: str, debug: Path | None, symbol: str, directory: Path) -> list[str]:
-    """Return the beginning of a command line that lets perf name a function as ``symbol``."""
+def _parse_location(text: str) -> SourceLocation:
+    match = _LOCATION.match(text)
+    if match is None:
+        return UNKNOWN_LOCATION
+    file, line = match.groups()
+    if file == "??" or not (line.isascii() and line.isdigit()):
+        return UNKNOWN_LOCATION
+    return file, int(line)
+
+
+def perf_command(subcommand: str, debug: Path | None, symbol: str, directory: Path) -> list[str]:
+    """Return the start of a perf command line under which the function is named ``symbol``."""
     if debug is None:
-        return ["perf", verb]
+        return ["perf", subcommand]
     keep_mangled = ["--no-demangle"] if symbol.startswith(MANGLED_PREFIXES) else []
-    return ["perf", "--buildid-dir", str(directory), verb, *keep_mangled]
+    return ["perf", "--buildid-dir", str(directory), subcommand, *keep_mangled]
 
 
 async def addr2line(
@@ -345,7 +363,7 @@ async def run_tool(
                     )
                 async with child, asyncio.timeout(timeout):
                     data = await read_to_end(reader, _MAX_OUTPUT_BYTES)
-                    # A tool that has more to say must not wait for us to read it.
+                    # Close the pipe, so that a tool with more output does not block.
                     output.close()
                     await child.wait()
         except TimeoutError:

@@ -1,15 +1,15 @@
-"""Gives perf script names and unwind tables for run-time compiled code, by records in its input.
+"""Injects records that give perf script the symbols and unwind tables of JIT-compiled code.
 
-``perf inject --jit`` does this for files; it cannot stream. The steps:
+``perf inject --jit`` does this for files, but it cannot stream. The steps are:
 
-1. `JitDumps` sees in the stream that a process maps its ``jit-PID.dump``, and opens that.
-2. `SharedDump` reads new functions as the file grows, and puts alike ones into runs.
-3. `JitObjects` makes a small ELF file of each run, which processes with the same code share.
-4. A mapping record says that the process maps this file since the time of the compilation, so that
+1. `JitDumps` sees in the stream that a process has mapped its ``jit-PID.dump``, and opens it.
+2. `SharedDump` reads new functions as the file grows, and groups similar ones into runs.
+3. `JitObjects` writes a small ELF file for each run. Processes with the same code share it.
+4. An MMAP2 record claims that the process mapped this file when the code was compiled, so that
    perf script sorts it before the samples that hit the code.
 
-The ELF files are anonymous (memfd_create(2)); perf opens them through ``/proc/PID/fd``. So nothing
-is left in a directory, however kvtop ends.
+The ELF files are anonymous (memfd_create(2)), and perf opens them through ``/proc/PID/fd``. So no
+file is left behind, no matter how kvtop ends.
 """
 
 from __future__ import annotations
@@ -37,94 +37,105 @@ from kvtop.linux.procfs import read_mappings, shares_mount_namespace
 _DUMP_NAME = re.compile(rb"(?:^|/)jit-\d+\.dump$")
 _MAX_DUMP_BYTES = 128 << 20
 MAX_RUNS = 100_000
-"""Both hold for all open dumps together, which are kept in memory. The rest stays unnamed."""
+"""Both limits apply to all open dumps together. Code beyond them stays unsymbolized."""
 MAX_OPENS_PER_PROCESS = 16
-"""A process maps its dump once per exec. Opening it costs kvtop far more than that."""
+"""A process maps its dump once per exec. Opening it costs kvtop far more than mapping it costs."""
 _MAX_RUNS_PER_POLL = 2000
 _MAX_POLL_CPU_SECONDS = 0.25
 _MAX_POLL_CPU_SHARE = 0.2
 """Dumps are read on the event loop. After a poll that was cut short, the next one has to wait."""
 _MAX_OBJECT_BYTES = 256 << 20
 """The total size of all ELF objects."""
+_READ_BYTES, _READS_PER_POLL = 1 << 16, 16
+_WANTED_DESCRIPTORS = 65536
+_RESERVED_DESCRIPTORS = 512
+"""Left for the other files that kvtop opens."""
 JIT_OBJECT_DIRECTORY = f"/proc/{os.getpid()}/fd/"
-"""What the file names of all JIT objects begin with, as perf script prints them."""
+"""The prefix of every JIT object's path, as perf script prints it."""
 
 
 class JitDumps:
-    """The dumps of the profiled processes, and the mapping records that came out of them."""
+    """Follows the JIT dumps of the profiled processes, and turns them into mapping records."""
 
     def __init__(self, objects: JitObjects) -> None:
         self.objects = objects
         self.opened = 0
         self._processes: dict[int, _Process] = {}
         self._inherited: dict[int, _MappedCode] = {}
-        """What children mapped when they were forked and did not exec yet. Never changed."""
+        """The JIT code that forked children have inherited, until they exec. Never mutated."""
         self._opens: Counter[int] = Counter()
         self._next_poll_at = 0.0
 
     @property
     def pids(self) -> frozenset[int]:
+        """The processes whose dumps are being followed."""
         return frozenset(self._processes)
 
     def code_of(self, pid: int) -> Sequence[int]:
-        """Return the addresses, in order, at which a process has runs of compiled functions."""
+        """Return the sorted start addresses of a process's runs of JIT-compiled functions."""
         process = self._processes.get(pid)
         mapped = self._inherited.get(pid) if process is None else process.mapped
         return () if mapped is None else mapped.addresses
 
     def passes(self, record: Record) -> bool:
-        """Take note of a record; return False if it must not reach perf script.
-
-        The kernel reports the anonymous memory that code is compiled into in one piece and again
-        whenever it grows; perf would let that hide the functions in it.
-        """
+        """Update the state from a record, and return False if it must not reach perf script."""
         if record.type == pipe.MMAP2:
             mapped = pipe.read_mmap2(record.data)
-            if mapped is None:
-                return True
-            if mapped.filename.startswith(b"/proc/"):
-                # Only a mount over /proc gives such a name. It would pass for a file of kvtop's.
-                return False
-            if _DUMP_NAME.search(mapped.filename):
-                self._open(mapped.pid, mapped.filename)
-            return mapped.filename != b"//anon" or mapped.pid not in self._processes
+            return mapped is None or self._on_mapping(mapped)
         if record.type == pipe.FORK:
-            pid, parent = struct.unpack_from("=II", record.data, 8)
-            process = self._processes.get(parent)
-            if pid != parent and process is not None:
-                self._inherited[pid] = process.snapshot = process.snapshot or process.mapped.copy()
-            elif pid != parent and parent in self._inherited:
-                self._inherited[pid] = self._inherited[parent]
+            self._on_fork(pipe.record_pid(record.data), pipe.parent_pid(record))
         elif record.type == pipe.COMM and record.misc & pipe.MISC_EXEC:
             self._inherited.pop(pipe.record_pid(record.data), None)
-        elif record.type == pipe.EXIT:
-            pid, _, tid = struct.unpack_from("=III", record.data, 8)
-            if pid == tid:
-                self._inherited.pop(pid, None)
-                self._opens.pop(pid, None)
-                if pid in self._processes:
-                    self._processes[pid].exited = True
+        elif record.type == pipe.EXIT and pipe.is_process(record):
+            self._on_exit(pipe.record_pid(record.data))
         return True
 
-    def look(self, pids: Iterable[int]) -> None:
-        """Follow the dumps that processes have mapped before the stream began."""
+    def _on_mapping(self, mapped: MmapRecord) -> bool:
+        """Open the mapped file if it is a dump, and return whether to forward the record."""
+        if mapped.filename.startswith(b"/proc/"):
+            # Only a mount over /proc gives such a name. It could impersonate one of kvtop's files.
+            return False
+        if _DUMP_NAME.search(mapped.filename):
+            self._open(mapped.pid, mapped.filename)
+        # The kernel reports a JIT's anonymous memory as a whole, and again whenever it grows. In
+        # perf, that mapping would replace those of the individual functions.
+        return mapped.filename != b"//anon" or mapped.pid not in self._processes
+
+    def _on_fork(self, pid: int, parent_pid: int) -> None:
+        if pid == parent_pid:  # a new thread
+            return
+        parent = self._processes.get(parent_pid)
+        if parent is not None:
+            parent.snapshot = parent.snapshot or parent.mapped.copy()
+            self._inherited[pid] = parent.snapshot
+        elif parent_pid in self._inherited:
+            self._inherited[pid] = self._inherited[parent_pid]
+
+    def _on_exit(self, pid: int) -> None:
+        self._inherited.pop(pid, None)
+        self._opens.pop(pid, None)
+        if pid in self._processes:
+            self._processes[pid].exited = True
+
+    def discover(self, pids: Iterable[int]) -> None:
+        """Open the dumps that these processes mapped before the stream began."""
         for pid in pids:
             if pid in self._processes:
                 continue
-            files = (os.fsencode(part.file) for part in read_mappings(pid))
+            files = (os.fsencode(mapping.file) for mapping in read_mappings(pid))
             if dump := next(filter(_DUMP_NAME.search, files), None):
                 self._open(pid, dump)
 
     def poll(self, attr: EventAttr) -> list[tuple[int, bytes]]:
-        """Return time (ns) and mapping record of the functions compiled since the last call."""
+        """Return the time (ns) and mapping record of each run compiled since the last call."""
         records: list[tuple[int, bytes]] = []
         if time.monotonic() < self._next_poll_at:
             return records
         cpu_before = time.thread_time()
         for process in list(self._processes.values()):
-            # To the end of the queue, in case this poll is cut short.
+            # Move it to the end of the queue, in case this poll is cut short.
             self._processes[process.pid] = self._processes.pop(process.pid)
-            self.objects.read_on(process.dump)
+            self.objects.read_more(process.dump)
             records += self._map_new_runs(process, attr)
             if process.is_finished:
                 self._close(process)
@@ -135,6 +146,7 @@ class JitDumps:
         return records
 
     def close(self) -> None:
+        """Stop following all dumps."""
         for process in list(self._processes.values()):
             self._close(process)
 
@@ -159,22 +171,29 @@ class JitDumps:
 
     def _map_new_runs(self, process: _Process, attr: EventAttr) -> list[tuple[int, bytes]]:
         records: list[tuple[int, bytes]] = []
-        first = process.runs_passed_on
+        first = process.runs_forwarded
         new_runs = process.dump.runs[first : first + _MAX_RUNS_PER_POLL]
-        process.runs_passed_on += len(new_runs)
+        process.runs_forwarded += len(new_runs)
         now_ns = time.monotonic_ns()
         for tid, claimed_ns, address, run in new_runs:
-            time_ns = min(claimed_ns, now_ns)  # A record is kept until its time has come.
+            time_ns = min(claimed_ns, now_ns)  # a record dated in the future would be held forever
             process.snapshot = None
             insort(process.mapped.addresses, address)
             jit_object = self.objects.get(run, process.mapped.counts)
             if jit_object is None:
                 continue
-            place = address, jit_object.length, TEXT_OFFSET
-            mapped = MmapRecord(process.pid, tid, *place, jit_object.filename, jit_object.file)
+            mapped = MmapRecord(
+                process.pid,
+                tid,
+                address,
+                jit_object.length,
+                TEXT_OFFSET,
+                jit_object.filename,
+                jit_object.file,
+            )
             record = make_mmap2(mapped, attr, time_ns)
             records.append((time_ns, record))
-            # perf looks for a file where the process that mapped it last sees it: that must be us.
+            # perf opens a file in the namespace of the process that mapped it last.
             if not process.shares_mount_namespace:
                 records.append((time_ns + 1, map_into_own_process(record, attr)))
         return records
@@ -186,7 +205,7 @@ class _MappedCode:
 
     counts: Counter[CodeRun] = field(default_factory=Counter)
     addresses: list[int] = field(default_factory=list)
-    """Where runs begin, in order."""
+    """The sorted start addresses of the runs."""
 
     def copy(self) -> _MappedCode:
         return _MappedCode(Counter(self.counts), list(self.addresses))
@@ -198,24 +217,24 @@ class _Process:
     dump: SharedDump
     mapped: _MappedCode
     shares_mount_namespace: bool
-    runs_passed_on: int = 0
+    runs_forwarded: int = 0
     exited: bool = False
     snapshot: _MappedCode | None = None
     """A copy of ``mapped`` that children share until it changes."""
 
     @property
     def is_finished(self) -> bool:
-        if self.runs_passed_on < len(self.dump.runs):
+        if self.runs_forwarded < len(self.dump.runs):
             return False
         return self.dump.broken or (self.exited and not self.dump.has_more)
 
 
 class SharedDump:
-    """One dump, read once for all streams that follow its process."""
+    """One dump file, which is read once for all streams that follow its process."""
 
     def __init__(self, fd: int) -> None:
         self.runs: list[tuple[int, int, int, CodeRun]] = []
-        """Thread, time (ns), address, and what was compiled there."""
+        """The thread ID, time (ns), address and code of each run."""
         self.users = 0
         self.has_more = True
         self._fd = fd
@@ -224,32 +243,35 @@ class SharedDump:
 
     @property
     def broken(self) -> bool:
+        """Whether the dump is malformed, so that nothing more can be read from it."""
         return self._reader.broken
 
-    def read_on(self) -> None:
+    def read_more(self) -> None:
         """Read up to 1 MiB of what was written since the last call."""
-        chunks = list(takewhile(bool, (os.read(self._fd, 1 << 16) for _ in range(16))))
+        reads = (os.read(self._fd, _READ_BYTES) for _ in range(_READS_PER_POLL))
+        chunks = list(takewhile(bool, reads))
         self.bytes_read += sum(map(len, chunks))
-        self.has_more = len(chunks) == 16
+        self.has_more = len(chunks) == _READS_PER_POLL
         for first, run in make_runs([load for c in chunks for load in self._reader.feed(c)]):
             self.runs.append((first.tid, first.time_ns, first.address, run))
 
     def close(self) -> None:
+        """Close the file."""
         os.close(self._fd)
 
 
 class JitObjects:
-    """One ELF object per run of functions, however many processes compiled it.
+    """Keeps one ELF object per run of functions, however many processes have compiled it.
 
-    Streams that share this class read each dump once.
+    Streams that share an instance also read each dump only once.
 
-    perf finds the unwind table of an object by the lowest address at which the process maps it: a
-    process that compiled the same run twice needs two objects.
+    perf finds an object's unwind table by the lowest address at which the process maps it. So a
+    process that compiles the same run twice needs two objects.
     """
 
     def __init__(self, limit: int | None = None) -> None:
         self.limit = _raise_descriptor_limit() if limit is None else limit
-        """How many objects there may be; each costs a descriptor and a few pages of memory."""
+        """The maximum number of objects. Each costs a descriptor and a few pages of memory."""
         self._objects: dict[tuple[CodeRun, int], JitObject] = {}
         self._dumps: dict[tuple[int, int], SharedDump] = {}
         self._total_bytes = 0
@@ -259,9 +281,9 @@ class JitObjects:
         return len(self._objects)
 
     def get(self, run: CodeRun, used: Counter[CodeRun]) -> JitObject | None:
-        """Return the object of a run; None if the limit is reached.
+        """Return the object for a run, or None if the limit has been reached.
 
-        ``used`` belongs to the process and counts the runs that it has mapped.
+        ``used`` counts the runs that the calling process has mapped, and is updated.
         """
         key = run, used[run]
         used[run] += 1
@@ -274,7 +296,7 @@ class JitObjects:
         return jit_object
 
     def share(self, fd: int) -> SharedDump:
-        """Return the dump that was opened as ``fd``; the caller must not close that any more."""
+        """Take ownership of ``fd``, and return the shared dump for that file."""
         stat = os.fstat(fd)
         key = stat.st_dev, stat.st_ino
         dump = self._dumps.get(key)
@@ -285,17 +307,18 @@ class JitObjects:
         dump.users += 1
         return dump
 
-    def read_on(self, dump: SharedDump) -> None:
+    def read_more(self, dump: SharedDump) -> None:
         """Read more of a dump, unless the open dumps hold too much already."""
         if self._dump_bytes >= _MAX_DUMP_BYTES or self._dump_runs >= MAX_RUNS:
             dump.has_more = False
             return
         bytes_before, runs_before = dump.bytes_read, len(dump.runs)
-        dump.read_on()
+        dump.read_more()
         self._dump_bytes += dump.bytes_read - bytes_before
         self._dump_runs += len(dump.runs) - runs_before
 
     def unshare(self, dump: SharedDump) -> None:
+        """Release a dump from `share`. It is closed when its last user releases it."""
         dump.users -= 1
         if not dump.users:
             dump.close()
@@ -304,6 +327,7 @@ class JitObjects:
             self._dumps = {key: other for key, other in self._dumps.items() if other is not dump}
 
     def close(self) -> None:
+        """Close all ELF objects."""
         for jit_object in self._objects.values():
             os.close(jit_object.fd)
         self._objects.clear()
@@ -327,33 +351,38 @@ class JitObject:
 
     @property
     def filename(self) -> bytes:
+        """The path by which perf can open the object."""
         return f"{JIT_OBJECT_DIRECTORY}{self.fd}".encode()
 
 
 def _raise_descriptor_limit() -> int:
+    """Raise RLIMIT_NOFILE if possible, and return how many descriptors JIT objects may use."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = 65536 if hard == resource.RLIM_INFINITY else min(hard, 65536)
+    wanted = (
+        _WANTED_DESCRIPTORS if hard == resource.RLIM_INFINITY else min(hard, _WANTED_DESCRIPTORS)
+    )
     if soft != resource.RLIM_INFINITY and soft < wanted:
         with suppress(OSError, ValueError):
             resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
             soft = wanted
-    limit = 65536 if soft == resource.RLIM_INFINITY else soft
-    return max(0, limit - 512)  # which kvtop needs for other files
+    limit = _WANTED_DESCRIPTORS if soft == resource.RLIM_INFINITY else soft
+    return max(0, limit - _RESERVED_DESCRIPTORS)
 
 
 def mappings(pid: int, attr: EventAttr, time_ns: int) -> list[Record]:
-    """Return an MMAP2 record for each part of a file that a process maps now, except JIT dumps.
+    """Return an MMAP2 record for each current file mapping of a process, except JIT dumps.
 
-    They replace those that were lost: perf script would unwind none of the process's stacks.
+    They replace lost records, without which perf script could not unwind the process's stacks.
     """
     records = []
-    for part in read_mappings(pid):
-        name = os.fsencode(part.file)
+    for mapping in read_mappings(pid):
+        name = os.fsencode(mapping.file)
         if not name.startswith((b"/", b"[vdso]")) or _DUMP_NAME.search(name):
             continue
-        device = (int(number, 16) for number in part.device.split(":"))
-        file = struct.pack("=IIQ", *device, part.inode)
-        place = part.start, part.end - part.start, part.offset
-        mapped = MmapRecord(pid, pid, *place, name, file)
+        device = (int(number, 16) for number in mapping.device.split(":"))
+        file = struct.pack("=IIQ", *device, mapping.inode)
+        mapped = MmapRecord(
+            pid, pid, mapping.start, mapping.end - mapping.start, mapping.offset, name, file
+        )
         records.append(pipe.as_record(make_mmap2(mapped, attr, time_ns)))
     return records

@@ -1,9 +1,9 @@
-"""Reads ``jit-PID.dump``, in which a run-time compiler tells perf what code it made.
+"""Parses ``jit-PID.dump``, in which a JIT compiler describes its code for perf.
 
-CPython 3.13 writes one with ``-X perf_jit``, Node.js with ``--perf-prof``. It is read as it grows.
-Each record has a kind, its size and a time, then its content. A function takes one or two records:
-UNWINDING_INFO says how to find its caller on the stack, and CODE_LOAD has its name, address and
-code. Format: tools/perf/Documentation/jitdump-specification.txt. Code that moves is not followed.
+CPython 3.13 writes one under ``-X perf_jit``, and Node.js under ``--perf-prof``. The file is read
+as it grows. Each record has a type, a size and a timestamp, followed by its body. A function takes
+one or two records: an optional UNWINDING_INFO, and a CODE_LOAD with its name, address and code.
+Code that moves is not tracked. Source: tools/perf/Documentation/jitdump-specification.txt.
 """
 
 from __future__ import annotations
@@ -13,27 +13,28 @@ import sys
 from dataclasses import dataclass
 
 _MAGIC = 0x4A695444
-_HEADER = struct.Struct("=IIIIIIQQ")
-_RECORD = struct.Struct("=IIQ")
+_HEADER = struct.Struct("=IIIIIIQQ")  # magic, version, size, machine, padding, PID, time, flags
+_RECORD = struct.Struct("=IIQ")  # type, size, time
 _CODE_LOAD, _UNWINDING_INFO = 0, 4
-_LOAD = struct.Struct("=IIQQQQ")
-_UNWINDING = struct.Struct("=QQQ")
-_INDEX = struct.Struct("=4siIii")
+_LOAD = struct.Struct("=IIQQQQ")  # PID, TID, vma, code address, code size, code index
+_UNWINDING = struct.Struct("=QQQ")  # size of the data, of its .eh_frame_hdr, and of the mapping
+_INDEX = struct.Struct("=4siIii")  # an .eh_frame_hdr with a single entry
+_FDE_HEADER_BYTES = 12  # length, CIE pointer, start address
 ENCODINGS = b"\x01\x1b\x03\x3b"
-"""Version 1; pointer, count and table as linkers write them, relative to the table."""
+"""The start of an ``.eh_frame_hdr``: version 1, with the encodings that linkers use."""
 _MAX_SIZE = 16 << 20
 
 
 @dataclass(frozen=True, slots=True)
 class UnwindTables:
-    """How to find the caller of a function on the stack, as DWARF says it in ``.eh_frame``."""
+    """The DWARF call frame information of one function, as in ``.eh_frame``."""
 
-    common: bytes
-    """The CIE: alike for all functions."""
-    own: bytes
-    """The FDE: begins with its length, where the CIE is, and where the code is."""
+    cie: bytes
+    """The Common Information Entry, which is the same for all functions."""
+    fde: bytes
+    """The Frame Description Entry. It starts with its length, CIE pointer and code address."""
     mapped_bytes: int
-    """How much the compiler has mapped behind the code for these tables."""
+    """The bytes that the compiler has reserved after the code for these tables."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,38 +51,38 @@ class CodeLoad:
 
 
 class JitDumpReader:
-    """Incremental reader of one dump; ``broken`` once its text makes no sense, for good."""
+    """Parses one dump incrementally. After malformed data, it is ``broken`` for good."""
 
     def __init__(self) -> None:
         self.broken = False
         self._has_header = False
-        self._rest = b""
+        self._unfinished = b""
         self._unwinding: UnwindTables | None = None
-        """Of the function whose code comes next."""
+        """The tables for the next CODE_LOAD record."""
 
     def feed(self, chunk: bytes) -> list[CodeLoad]:
         """Return the functions whose records ``chunk`` completes."""
         loads: list[CodeLoad] = []
-        data = self._rest + chunk
-        at = 0
+        data = self._unfinished + chunk
+        offset = 0
         if not self._has_header and not self.broken:
             if len(data) < _HEADER.size:
-                self._rest = data
+                self._unfinished = data
                 return loads
             magic, _, size, *_ = _HEADER.unpack_from(data)
             self.broken = magic != _MAGIC or size < _HEADER.size
             self._has_header = True
-            at = size
-        while not self.broken and at + _RECORD.size <= len(data):
-            kind, size, time_ns = _RECORD.unpack_from(data, at)
+            offset = size
+        while not self.broken and offset + _RECORD.size <= len(data):
+            kind, size, time_ns = _RECORD.unpack_from(data, offset)
             if not _RECORD.size <= size <= _MAX_SIZE:
                 self.broken = True
-            elif at + size > len(data):
+            elif offset + size > len(data):
                 break
             else:
-                self._read_record(kind, time_ns, data[at + _RECORD.size : at + size], loads)
-                at += size
-        self._rest = b"" if self.broken else data[at:]
+                self._read_record(kind, time_ns, data[offset + _RECORD.size : offset + size], loads)
+                offset += size
+        self._unfinished = b"" if self.broken else data[offset:]
         return loads
 
     def _read_record(self, kind: int, time_ns: int, body: bytes, loads: list[CodeLoad]) -> None:
@@ -99,20 +100,21 @@ class JitDumpReader:
 
 
 def _read_tables(data: bytes, index_size: int, mapped_bytes: int) -> UnwindTables | None:
-    """Read ``.eh_frame``, and its index ``.eh_frame_hdr``, which says where the only FDE is.
+    """Extract the CIE and FDE from an ``.eh_frame`` that is followed by its ``.eh_frame_hdr``.
 
-    The index makes up the last ``index_size`` bytes. None if there are more functions in it.
+    The header is the last ``index_size`` bytes. The result is None unless the data describes
+    exactly one function.
     """
-    index_at = len(data) - index_size
-    if index_size != _INDEX.size or index_at < 0:
+    index_offset = len(data) - index_size
+    if index_size != _INDEX.size or index_offset < 0:
         return None
     if mapped_bytes > _MAX_SIZE:
         return None
-    encodings, _, count, _, distance = _INDEX.unpack_from(data, index_at)
-    own_at = index_at + distance
-    if (encodings, count) != (ENCODINGS, 1) or not 0 < own_at < index_at:
+    encodings, _, count, _, distance = _INDEX.unpack_from(data, index_offset)
+    fde_offset = index_offset + distance
+    if (encodings, count) != (ENCODINGS, 1) or not 0 < fde_offset < index_offset:
         return None
-    end = own_at + 4 + int.from_bytes(data[own_at : own_at + 4], sys.byteorder)
-    if not own_at + 12 < end <= index_at:
+    end = fde_offset + 4 + int.from_bytes(data[fde_offset : fde_offset + 4], sys.byteorder)
+    if not fde_offset + _FDE_HEADER_BYTES < end <= index_offset:
         return None
-    return UnwindTables(data[:own_at], data[own_at:end], mapped_bytes)
+    return UnwindTables(data[:fde_offset], data[fde_offset:end], mapped_bytes)

@@ -88,7 +88,7 @@ async def test_children_come_and_go_and_are_counted_with_their_parent(parent: Pr
         await until(lambda: {t.pid for t in watched.targets} == {pid})
         lines = of_kind(watched.events, LogLine)
         assert any(line.text.startswith("started") for line in lines)
-        assert any(line.text.startswith("ended") for line in lines)
+        assert any(line.text.startswith("exited") for line in lines)
         # Only the end of what was asked for is a mark on the timelines.
         assert not of_kind(watched.events, Marker)
 

@@ -18,7 +18,7 @@ from kvtop.collectors.trace.tracepoints import parse_format
 from kvtop.events import Event
 from kvtop.events.trace import BlockRow, TraceReading
 from tests.collectors.helpers import SPIN, processes, running, until
-from tests.collectors.tools.test_tracepoints import RECORDED
+from tests.collectors.trace.test_tracepoints import RECORDED
 
 ISSUE, COMPLETE = 2104, 2107
 # The fields of events/block/block_rq_issue/format, Linux 6.18.

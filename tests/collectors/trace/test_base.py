@@ -26,7 +26,7 @@ def test_merged_sums_are_the_sums_of_all(added: list[tuple[int | None, int]]) ->
         part = Totals()
         for one in (whole, part):
             one.add(duration)
-            one.marks[mark] += 1
+            one.breakdown[mark] += 1
         merged.merge(part)
     assert whole == merged
     timed = [duration for duration, _ in added if duration is not None]

@@ -67,7 +67,7 @@ async def test_a_flood_of_output_does_not_hold_it_up() -> None:
     lines = texts(events)
     assert lines[-1] == "line 299999" or lines[-2] == "line 299999"
     assert len(lines) < 20_000
-    assert any("more lines at once are left out" in line for line in lines)
+    assert any("more lines omitted" in line for line in lines)
 
 
 async def test_its_output_goes_to_a_file(tmp_path: Path) -> None:
@@ -91,7 +91,7 @@ async def test_it_is_ended_with_its_children() -> None:
     following.cancel()
     await command.stop()
     assert command.returncode == -signal.SIGKILL
-    assert command.describe_exit() == f"sh({command.pid}) was ended with kvtop"
+    assert command.describe_exit() == f"sh({command.pid}) was stopped when kvtop exited"
     assert not psutil.pid_exists(command.pid)
     assert not psutil.pid_exists(child) or psutil.Process(child).status() == "zombie"
 
@@ -103,7 +103,7 @@ async def test_one_that_never_got_to_run_leaves_nothing(tmp_path: Path) -> None:
     await command.prepare()
     await command.stop()
     await command.stop()
-    assert command.describe_exit() == f"touch({command.pid}) was ended with kvtop"
+    assert command.describe_exit() == f"touch({command.pid}) was stopped when kvtop exited"
     assert not made.exists()
     assert not psutil.pid_exists(command.pid)
     assert descriptors() == before

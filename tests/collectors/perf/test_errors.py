@@ -24,7 +24,7 @@ from tests.machine import on_machine
     [
         ("Couldn't create thread/CPU maps: No such process\n", "has exited"),
         ("Couldn't create thread/CPU maps: Too many open files\n", "ulimit -n"),
-        ("The sys_perf_event_open() syscall returned with 3 (No such process)", "A thread ended"),
+        ("The sys_perf_event_open() syscall returned with 3 (No such process)", "A thread exited"),
         ("event syntax error: 'nosuch'\n   \\___ parser error", "nosuch"),
         ("The sys_perf_event_open() syscall returned with 24 (Too many open files)", "ulimit"),
         ("Permission error mapping pages.\n perf_event_mlock_kb ... mlock", "perf_event_mlock_kb"),
@@ -75,9 +75,9 @@ def test_a_tracepoint_is_unknown_only_where_tracepoints_can_be_seen(tmp_path: Pa
 @pytest.mark.parametrize(
     ("code", "words"),
     [
-        (255, "a thread ends while it attaches"),
-        (-9, "from outside, by signal 9"),
-        (None, "a word."),
+        (255, "a thread exits while perf is attaching"),
+        (-9, "killed by signal 9"),
+        (None, "an error message."),
     ],
 )
 def test_a_perf_that_said_nothing_is_told_by_its_exit_status(code: int | None, words: str) -> None:

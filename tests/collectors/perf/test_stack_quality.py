@@ -72,7 +72,7 @@ def test_debug_symbols_are_fetched_where_the_variable_is_set(
     monkeypatch.delenv("DEBUGINFOD_URLS", raising=False)
     assert "kvtop doctor" in found(leaf)[0].hint
     monkeypatch.setenv("DEBUGINFOD_URLS", "https://debuginfod.example")
-    assert "are asked" in found(leaf)[0].hint
+    assert "is querying" in found(leaf)[0].hint
 
 
 def test_why_a_stack_is_cut_off() -> None:
@@ -83,7 +83,7 @@ def test_why_a_stack_is_cut_off() -> None:
     (flaw,) = found(cut, "dwarf")
     assert "unwind tables" in flaw.cause and "--call-graph fp" in flaw.hint
     (flaw,) = found(cut, "dwarf", True)
-    assert "buffer" in flaw.cause and "fflush" in flaw.hint
+    assert "not flushed" in flaw.cause and "fflush" in flaw.hint
 
 
 @pytest.mark.parametrize(
@@ -92,7 +92,7 @@ def test_why_a_stack_is_cut_off() -> None:
         ("libpython3.12.so.1.0", "fp", "libpython3.12.so.1.0 keeps no frame", "-X perf_jit"),
         ("python3.12", "fp", "python3.12 keeps no frame", "dwarf without -X perf"),
         ("py", "fp", "this Python keeps no frame", "-X perf_jit"),
-        ("py", "dwarf", "python -X perf makes no unwind tables", "-X perf_jit"),
+        ("py", "dwarf", "python -X perf writes no unwind tables", "-X perf_jit"),
         ("pythonic", "dwarf", "pythonic has no unwind tables", "-fno-omit-frame-pointer"),
     ],
 )
@@ -108,12 +108,12 @@ def test_remedies_for_python_help_python(culprit: str, graph: str, cause: str, r
 )
 def test_code_of_a_program_with_a_dump_is_not_said_to_lack_a_map(frames: list[str]) -> None:
     for flaw in found(frames, "dwarf", True):
-        assert "buffer" in flaw.cause and "fflush" in flaw.hint
+        assert "not flushed" in flaw.cause and "fflush" in flaw.hint
 
 
 def test_no_stack_at_all() -> None:
     broken, unresolved = on_machine({}, lambda: found([]), user=NOBODY)
-    assert broken.cause == unresolved.cause == "perf gave no stack"
+    assert broken.cause == unresolved.cause == "perf recorded no stack"
     assert "sudo" in broken.hint
     # Root needs no more rights.
     assert "sudo" not in found([])[0].hint
@@ -129,9 +129,9 @@ def test_no_stack_at_all() -> None:
 )
 def test_names_that_found_no_room(frames: list[str], call_graph: str, jit_dumps: bool) -> None:
     (before,) = found(frames, call_graph, jit_dumps)
-    assert "no room" not in before.cause
+    assert "no space left" not in before.cause
     (flaw,) = on_machine(NO_ROOM, lambda: found(frames, call_graph, jit_dumps))
-    assert flaw.cause == "/tmp has no room for the names of compiled functions"
+    assert flaw.cause == "/tmp has no space left for JIT symbols"
     assert "restart the program" in flaw.hint
 
 
@@ -148,8 +148,8 @@ def test_a_full_disk_is_not_blamed_for_code_that_is_in_a_file() -> None:
         ("2", 0, "kernel.kptr_restrict is 2", "sudo sysctl kernel.kptr_restrict=1, then"),
         ("2", NOBODY, "kernel.kptr_restrict is 2", "sudo sysctl kernel.kptr_restrict=0, then"),
         ("1", NOBODY, "kernel.kptr_restrict is 1", "start kvtop with sudo"),
-        ("0", NOBODY, "without a name", "sudo sysctl kernel.perf_event_paranoid=1"),
-        ("0", 0, "without a name", "none is known"),
+        ("0", NOBODY, "without a symbol", "sudo sysctl kernel.perf_event_paranoid=1"),
+        ("0", 0, "without a symbol", "no known fix"),
     ],
 )
 def test_hidden_kernel_names(
