@@ -29,7 +29,7 @@ from benchmarks.tables import show
 from kvtop.analysis.requests.tail_latency import Explanation, explain
 from kvtop.cli.main import build_parser
 from kvtop.config.settings import load
-from kvtop.diagnosis.request_messages import describe_explanation
+from kvtop.diagnosis.messages.requests import describe_explanation
 from kvtop.events import Event, RequestTrace, StallCause, StressStats
 from kvtop.session.supervisor import SupervisorProcess
 from kvtop.workload.supervisor.protocol import Start, Stress

@@ -62,4 +62,4 @@ def test_tables_over_an_enumeration_know_all_its_members() -> None:
                 if (module, name) in used and name not in PARTIAL:
                     lacking[module, name] = missing(module, node.value)
     assert not {table: members for table, members in lacking.items() if members}
-    assert lacking["kvtop.diagnosis.request_messages", "RECOMMENDATIONS"] == set()
+    assert lacking["kvtop.diagnosis.messages.requests", "RECOMMENDATIONS"] == set()

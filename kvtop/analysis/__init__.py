@@ -1,1 +1,1 @@
-"""What the figures mean: data in, data out; no screen, no HTML."""
+"""Derives meaning from measurements: pure functions of the run state, with no I/O or wording."""

@@ -1,17 +1,19 @@
-"""Where the time goes in the user's own program: what every view of the profile shows first.
+"""Attributes samples to the application's own functions, which every view shows first.
 
-The program's own functions are those of its source files, not of the interpreter, its standard
-library, installed packages, system libraries or the kernel; what these do counts for the nearest
-own function above them. A stack without one has the next best: functions of packages, then those
-of the interpreter or the event loop. So a program that is itself an installed package has names.
+An application function is one from the program's source files. Time in the interpreter, the
+standard library, installed packages, system libraries or the kernel counts for the nearest
+application function above it.
+
+A stack without application code falls back to its library functions, and then to the runtime. A
+program that is itself an installed package therefore still gets function names.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
-from dataclasses import replace
-from functools import cache, lru_cache
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import lru_cache
 from typing import NamedTuple
 
 from kvtop.profile.code_origin import CodeOrigin, code_origin, is_dispatcher, representative_frames
@@ -20,221 +22,297 @@ from kvtop.profile.hotspots import Hotspot
 from kvtop.profile.labels import object_name
 from kvtop.profile.stacks import StackTable, pack
 
+MIN_DOMINANT_SHARE = 0.3
+"""If no function has this total share, the time is spread out and none is to blame."""
+MIN_SHARE_OF_LARGEST = 0.7
+"""A callee with this part of the largest total share explains most of what its callers cost."""
+MIN_TOTAL_SHARE_OF_DISPATCHER = 0.9
+MAX_SELF_SHARE_OF_DISPATCHER = 0.1
+"""A function that is on nearly every stack but does little itself only hands out the work."""
+MIN_SELF_SHARE_OF_NOTABLE_CALLER = 0.05
+"""The dominant function's caller is worth naming if it does this much work of its own."""
+_V8_BUILTINS_FILE = "node:v8"
+
 
 class AppFunction(NamedTuple):
-    """A function with its shares of the CPU (0..1): ``own`` without and ``total`` with the other
-    functions of the program that it calls.
-
-    ``file`` is '' and ``line`` 0 where unknown; ``line`` had the most samples. ``depth`` is how
-    far from the program's start it was found at most.
-    """
+    """An application function and its shares of a profile, from 0 to 1."""
 
     frame: Frame
+    """The function, without a line."""
     file: str
+    """Empty if unknown."""
     line: int
+    """The line with the most samples; 0 if unknown."""
     self_share: float = 0.0
+    """Includes library calls, but not calls of other application functions."""
     total_share: float = 0.0
+    """Includes all callees."""
     samples: int = 0
+    """The weight behind `self_share`."""
     depth: int = 0
+    """The largest number of application functions that were found above it."""
     within: str = ""
-    """The function that nearly all of the CPU goes to, where this is the main part of it."""
+    """The name of a caller that gives it context. Only `dominant_function` sets it."""
 
     @property
     def symbol(self) -> str:
+        """The function's name."""
         return self.frame.symbol
 
 
-def dominant_function(functions: Iterable[AppFunction]) -> AppFunction | None:
-    """The function to blame for the use of the CPU; None where no function stands out.
+def dominant_function(functions: Sequence[AppFunction]) -> AppFunction | None:
+    """Return the function that is most responsible for the time, or None if none stands out.
 
-    It is the deepest one that has most of what the greatest has: with main 100 %, report 95 % and
-    sort 40 %, it is `report`.
+    It is the deepest function that still has most of the largest total share. With ``main`` at
+    100%, ``report`` at 95% and ``sort`` at 40%, that is ``report``.
     """
-    functions = list(functions)
-    largest = max((one.total_share for one in functions), default=0.0)
-    if largest < 0.3:
+    largest = max((function.total_share for function in functions), default=0.0)
+    if largest < MIN_DOMINANT_SHARE:
         return None
-    most = [one for one in functions if one.total_share >= 0.7 * largest]
-    # What is built into V8 says less than who calls it.
-    *callers, suspect = sorted(
-        most, key=lambda one: (one.file != "node:v8", one.depth, one.total_share)
-    )
-    if suspect.total_share > 0.9 and suspect.self_share < 0.1:
-        # It only hands out the work, as a server does that has many commands.
-        part = dominant_function(one for one in functions if one.total_share <= 0.9)
-        return None if part is None else part._replace(within=part.within or suspect.symbol)
-    is_part = (
-        callers
-        and callers[-1].self_share >= 0.05
-        and callers[-1].total_share + suspect.total_share > 1
-    )
-    return suspect._replace(within=callers[-1].symbol) if is_part else suspect
+    min_share = MIN_SHARE_OF_LARGEST * largest
+    hot_path = [function for function in functions if function.total_share >= min_share]
+    *callers, deepest = sorted(hot_path, key=_specificity)
+
+    if _only_dispatches(deepest):
+        handlers = [
+            function
+            for function in functions
+            if function.total_share <= MIN_TOTAL_SHARE_OF_DISPATCHER
+        ]
+        handler = dominant_function(handlers)
+        if handler is None or handler.within:
+            return handler
+        return handler._replace(within=deepest.symbol)
+    if callers and _is_notable_caller(callers[-1], deepest):
+        return deepest._replace(within=callers[-1].symbol)
+    return deepest
 
 
-class _Blame(NamedTuple):
-    """The functions to blame for what a stack did, as ids of frames without lines."""
+def _specificity(function: AppFunction) -> tuple[bool, int, float]:
+    """Sort by how much a function's name says. A V8 built-in says less than any of its callers."""
+    return function.file != _V8_BUILTINS_FILE, function.depth, function.total_share
+
+
+def _only_dispatches(function: AppFunction) -> bool:
+    """Return whether a function merely calls others, as a server's command dispatcher does."""
+    is_everywhere = function.total_share > MIN_TOTAL_SHARE_OF_DISPATCHER
+    return is_everywhere and function.self_share < MAX_SELF_SHARE_OF_DISPATCHER
+
+
+def _is_notable_caller(caller: AppFunction, callee: AppFunction) -> bool:
+    # Shares that add up to more than 1 prove that the two are on the same stacks.
+    shares_stacks = caller.total_share + callee.total_share > 1
+    return shares_stacks and caller.self_share >= MIN_SELF_SHARE_OF_NOTABLE_CALLER
+
+
+class _ReducedStack(NamedTuple):
+    stack: int
+    has_function: bool
+    """Whether it has application or library code, and not just runtime or system code."""
+
+
+class _Attribution(NamedTuple):
+    """The functions that a stack's weight counts for, as IDs of frames without lines."""
 
     innermost: int | None
     lines: dict[int, int]
-    """The line that each function was in, the outermost function first."""
+    """The line that each function was executing, outermost function first."""
+
+
+@dataclass(slots=True)
+class _FunctionWeights:
+    total: int = 0
+    self_weight: int = 0
+    depth: int = 0
+    by_line: dict[int, int] = field(default_factory=dict)
+
+    @property
+    def hottest_line(self) -> int:
+        return max(reversed(self.by_line), key=self.by_line.__getitem__, default=0)
 
 
 class AppStacks:
-    """Reduces stacks to the program's own functions, and remembers the result for each stack.
+    """Reduces stacks to their application functions, and caches the result for each stack.
 
-    ``main > checkout > json.loads > memmove`` becomes ``main > checkout``: `checkout` is to blame
-    for what it called. ``with_callee`` keeps the first call below, which explains a wait.
+    ``main > checkout > json.loads > memmove`` becomes ``main > checkout``. With ``with_callee``,
+    the first library call is kept as well, because it explains a wait.
+
+    All methods take stack counts: a mapping from stack ID to weight.
     """
 
     def __init__(self, table: StackTable, with_callee: bool = False) -> None:
         self._table = table
         self._with_callee = with_callee
-        self._version = table.generation, table.rename_count
-        """Ids of the table are valid as long as this stays the same."""
-        self._owner = cache(
-            lambda one: (code_origin(table.frame(one)), is_dispatcher(table.frame(one)))
-        )
-        self._reduced: dict[int, tuple[int, bool]] = {}
-        """By stack: the reduced one, and whether it is the program's or a library's."""
-        self._objects: dict[int, int] = {}
-        """By reduced stack: the same with objects, ``[libc]``, in place of functions."""
-        self._blame: dict[int, _Blame] = {}
-        """By reduced stack."""
+        self._table_version = table.generation, table.rename_count
+        self._origins: dict[int, tuple[CodeOrigin, bool]] = {}
+        """By frame: whose code it is, and whether it is a dispatcher."""
+        self._reduced: dict[int, _ReducedStack] = {}
+        """By original stack."""
+        self._collapsed: dict[int, int] = {}
+        """By reduced stack: the same with object names, such as ``[libc]``, for functions."""
+        self._attributions: dict[int, _Attribution] = {}
+        """By reduced or collapsed stack."""
 
     def reduce(self, counts: Mapping[int, int]) -> dict[int, int]:
-        """The same weights on stacks of the program's own functions, without lines."""
-        return self._table.without_lines(self._reduce(counts))
+        """Return the same weights on stacks of application functions, without line numbers."""
+        return self._table.without_lines(self._reduce_counts(counts))
 
     def map_stacks(self, counts: Mapping[int, int]) -> dict[int, int]:
-        """The stack of the functions to blame, for each stack of a fold."""
-        table, fold = self._table, self._reduce(counts)
-        found = {}
+        """Map each stack to the stack of the functions that `functions` attributes it to."""
+        reduced_counts = self._reduce_counts(counts)
+        mapping = {}
         for stack in counts:
-            reduced, _ = self._reduced[stack]
-            blamed = self._blamed(reduced if reduced in fold else self._objects[reduced])
-            (found[stack],) = table.without_lines({table.packed_id(pack(blamed)): 1})
-        return found
+            reduced = self._reduced[stack].stack
+            if reduced not in reduced_counts:
+                reduced = self._collapsed[reduced]
+            attributed = self._stack_id(self._without_entry_points(reduced))
+            [mapping[stack]] = self._table.without_lines({attributed: 1})
+        return mapping
 
     def functions(
         self, counts: Mapping[int, int], without: AppFunction | None = None
     ) -> list[AppFunction]:
-        """The functions in the stacks of a fold, the one that runs most first.
+        """Return the functions of a profile, in descending order of self share.
 
-        With ``without`` those in the stacks that lack this function; shares are of all stacks.
+        ``without`` skips the stacks that contain that function. Shares are still of all stacks.
         """
-        hidden = None if without is None else self._table.intern(without.frame)
-        own, total = defaultdict[int | None, int](int), defaultdict[int, int](int)
-        depth, by_line = defaultdict[int, int](int), defaultdict[tuple[int, int], int](int)
-        fold = self._reduce(counts)
-        for stack, weight in fold.items():
-            blame = self._blame.get(stack) or self._blame_of(stack)
-            if hidden in blame.lines:
-                continue
-            own[blame.innermost] += weight
-            for at, (function, line) in enumerate(blame.lines.items()):
-                total[function] += weight
-                if at > depth[function]:
-                    depth[function] = at
-                if line:
-                    by_line[function, line] += weight
-        busiest_line = dict(sorted(by_line, key=by_line.__getitem__))  # The last of each counts.
-        whole = sum(fold.values())
-        found = [
-            AppFunction(
-                (frame := self._table.frame(function)),
+        reduced_counts = self._reduce_counts(counts)
+        excluded = None if without is None else self._table.intern(without.frame)
+        total_weight = sum(reduced_counts.values())
+        functions = []
+        for function_id, weights in self._weigh_functions(reduced_counts, excluded).items():
+            frame = self._table.frame(function_id)
+            function = AppFunction(
+                frame,
                 frame.file,
-                busiest_line.get(function, 0),
-                self_share=own[function] / whole,
-                total_share=weight / whole,
-                samples=own[function],
-                depth=depth[function],
+                weights.hottest_line,
+                self_share=weights.self_weight / total_weight,
+                total_share=weights.total / total_weight,
+                samples=weights.self_weight,
+                depth=weights.depth,
             )
-            for function, weight in total.items()
-        ]
-        return sorted(
-            found, key=lambda one: (-one.self_share, -one.total_share, one.symbol, one.file)
-        )
+            functions.append(function)
+        return sorted(functions, key=_rank)
 
     def hotspots(self, counts: Mapping[int, int]) -> list[Hotspot]:
-        """As `functions`, in the unit of the fold; a frame has the line with most samples."""
-        whole = sum(counts.values())
+        """Return `functions` with absolute weights. Each frame has its hottest line."""
+        total_weight = sum(counts.values())
         return [
             Hotspot(
-                self._table.intern(one.frame),
-                replace(one.frame, line=one.line) if one.line else one.frame,
-                one.samples,
-                round(one.total_share * whole),
+                self._table.intern(function.frame),
+                replace(function.frame, line=function.line) if function.line else function.frame,
+                function.samples,
+                round(function.total_share * total_weight),
             )
-            for one in self.functions(counts)
+            for function in self.functions(counts)
         ]
 
-    def _blamed(self, reduced: int) -> tuple[int, ...]:
-        """Its frames without what only starts the program, unless there is nothing else."""
-        frames, frame = self._table.frames(reduced), self._table.frame
-        return (
-            tuple(one for one in frames if code_origin(frame(one)) is not CodeOrigin.ENTRY_POINT)
-            or frames[-1:]
-        )
+    def _weigh_functions(
+        self, reduced_counts: Mapping[int, int], excluded: int | None
+    ) -> dict[int, _FunctionWeights]:
+        functions = defaultdict[int, _FunctionWeights](_FunctionWeights)
+        for stack, weight in reduced_counts.items():
+            attribution = self._attributions.get(stack) or self._attribute(stack)
+            if attribution.innermost is None or excluded in attribution.lines:
+                continue
+            for depth, (function_id, line) in enumerate(attribution.lines.items()):
+                weights = functions[function_id]
+                weights.total += weight
+                if depth > weights.depth:
+                    weights.depth = depth
+                if line:
+                    weights.by_line[line] = weights.by_line.get(line, 0) + weight
+            functions[attribution.innermost].self_weight += weight
+        return functions
 
-    def _blame_of(self, reduced: int) -> _Blame:
-        function, lines = None, dict[int, int]()
-        for frame in map(self._table.frame, self._blamed(reduced)):
-            function = self._table.intern(frame.function)
-            lines[function] = frame.line  # Of a recursion the innermost call counts.
-        blame = self._blame[reduced] = _Blame(function, lines)
-        return blame
+    def _attribute(self, reduced: int) -> _Attribution:
+        function_id, lines = None, dict[int, int]()
+        for frame in map(self._table.frame, self._without_entry_points(reduced)):
+            function_id = self._table.intern(frame.function)
+            lines[function_id] = frame.line  # In a recursion, the innermost call wins.
+        self._attributions[reduced] = _Attribution(function_id, lines)
+        return self._attributions[reduced]
 
-    def _reduce(self, counts: Mapping[int, int]) -> dict[int, int]:
-        version = self._table.generation, self._table.rename_count
-        if version != self._version:
-            self._version = version
-            self._owner.cache_clear()
-            self._reduced, self._objects, self._blame = {}, {}, {}
+    def _without_entry_points(self, reduced: int) -> Sequence[int]:
+        """Return a stack's frames without ``main`` and the like, unless there is nothing else."""
+        frame_ids = self._table.frames(reduced)
+        named = [
+            frame_id
+            for frame_id in frame_ids
+            if code_origin(self._table.frame(frame_id)) is not CodeOrigin.ENTRY_POINT
+        ]
+        return named or frame_ids[-1:]
+
+    def _reduce_counts(self, counts: Mapping[int, int]) -> dict[int, int]:
+        self._drop_stale_ids()
         program: dict[int, int] = {}
-        others: dict[int, int] = {}
+        background: dict[int, int] = {}
         for stack, weight in counts.items():
-            reduced, is_program = self._reduced.get(stack) or self._reduce_stack(stack)
-            fold = program if is_program else others
-            fold[reduced] = fold.get(reduced, 0) + weight
-        if sum(others.values()) > sum(program.values()):
-            return program | others
-        # What runs beside the program is of interest as a whole.
-        for reduced, weight in others.items():
-            if reduced not in self._objects:
-                objects = [self._object(frame) for frame in self._table.frames(reduced)]
-                self._objects[reduced] = self._table.packed_id(pack(objects))
-            named = self._objects[reduced]
-            program[named] = program.get(named, 0) + weight
+            reduced, has_function = self._reduced.get(stack) or self._reduce_stack(stack)
+            group = program if has_function else background
+            group[reduced] = group.get(reduced, 0) + weight
+        if sum(background.values()) > sum(program.values()):
+            return program | background
+        # Background work, such as that of GC threads, is minor: one row per object is enough.
+        for reduced, weight in background.items():
+            collapsed = self._collapse_to_objects(reduced)
+            program[collapsed] = program.get(collapsed, 0) + weight
         return program
 
-    def _reduce_stack(self, stack: int) -> tuple[int, bool]:
-        frames = self._table.frames(stack)
-        owned = [*map(self._owner, frames)]
-        greatest, indices = representative_frames(owned)
-        if greatest >= CodeOrigin.ENTRY_POINT:
-            # Main and module level code are added, but not what only started an event loop.
-            loops = [at for at in range(indices[0]) if owned[at][1]]
-            begin = loops[-1] if loops else 0
-            indices = [
-                at for at in range(begin, len(owned)) if owned[at][0] >= CodeOrigin.ENTRY_POINT
-            ]
-        if self._with_callee and indices:
-            below = range(indices[-1] + 1, len(frames))
-            indices += [at for at in below if owned[at][0] is not CodeOrigin.RUNTIME][:1]
-        reduced = self._table.packed_id(pack([frames[at] for at in indices]))
-        self._reduced[stack] = reduced, greatest >= CodeOrigin.LIBRARY
+    def _drop_stale_ids(self) -> None:
+        version = self._table.generation, self._table.rename_count
+        if version != self._table_version:
+            self._table_version = version
+            self._origins.clear()
+            self._reduced.clear()
+            self._collapsed.clear()
+            self._attributions.clear()
+
+    def _reduce_stack(self, stack: int) -> _ReducedStack:
+        frame_ids = self._table.frames(stack)
+        infos = [self._origins.get(frame_id) or self._classify(frame_id) for frame_id in frame_ids]
+        origins = [origin for origin, _ in infos]
+        highest_origin, kept = representative_frames(infos)
+        if highest_origin >= CodeOrigin.ENTRY_POINT:
+            # Add main and module-level code, but not code that only started an event loop.
+            dispatchers = [i for i, (_, dispatches) in enumerate(infos[: kept[0]]) if dispatches]
+            candidates = range(max(dispatchers, default=0), len(origins))
+            kept = [index for index in candidates if origins[index] >= CodeOrigin.ENTRY_POINT]
+        if self._with_callee and kept:
+            callees = range(kept[-1] + 1, len(origins))
+            kept += [index for index in callees if origins[index] is not CodeOrigin.RUNTIME][:1]
+        reduced = self._stack_id([frame_ids[index] for index in kept])
+        self._reduced[stack] = _ReducedStack(reduced, highest_origin >= CodeOrigin.LIBRARY)
         return self._reduced[stack]
 
-    def _object(self, frame_id: int) -> int:
-        """The frame that stands for all of a compiled object: ``[libc]``."""
+    def _classify(self, frame_id: int) -> tuple[CodeOrigin, bool]:
+        frame = self._table.frame(frame_id)
+        self._origins[frame_id] = code_origin(frame), is_dispatcher(frame)
+        return self._origins[frame_id]
+
+    def _collapse_to_objects(self, reduced: int) -> int:
+        if reduced not in self._collapsed:
+            objects = [self._object_frame(frame_id) for frame_id in self._table.frames(reduced)]
+            self._collapsed[reduced] = self._stack_id(objects)
+        return self._collapsed[reduced]
+
+    def _object_frame(self, frame_id: int) -> int:
+        """Return the frame that stands for a whole compiled object, such as ``[libc]``."""
         frame = self._table.frame(frame_id)
         if frame.kind is FrameKind.MANAGED or not frame.object:
             return frame_id
         name = f"[{object_name(frame.object).strip('[]')}]"
         return self._table.intern(replace(frame, symbol=name, file="", line=0))
 
+    def _stack_id(self, frame_ids: Sequence[int]) -> int:
+        return self._table.packed_id(pack(frame_ids))
+
+
+def _rank(function: AppFunction) -> tuple[float, float, str, str]:
+    return -function.self_share, -function.total_share, function.symbol, function.file
+
 
 @lru_cache(maxsize=2)
 def app_stacks(table: StackTable) -> AppStacks:
-    """The one of all that looks at a table again and again in the main thread: half the work."""
+    """Return the `AppStacks` that all views of a table share. Use it from the main thread only."""
     return AppStacks(table)

@@ -39,6 +39,8 @@ MIN_STALL_SECONDS = 0.2
 
 @dataclass(frozen=True, slots=True)
 class LoadSummary:
+    """The throughput and latency that the stress clients get, rounded for display."""
+
     target_rate: float
     """Operations per second; 0 is unlimited."""
     rate: float
@@ -49,6 +51,7 @@ class LoadSummary:
 
     @property
     def is_slow(self) -> bool:
+        """Whether the typical p99 is far above that of a healthy cluster."""
         return self.p99_bound is not None and self.p99_bound >= MIN_SLOW_BOUND
 
 

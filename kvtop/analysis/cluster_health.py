@@ -1,6 +1,6 @@
 """Assesses the current condition of a Raft cluster from the newest status of its nodes.
 
-`assess_cluster` is pure. It reads only the store, and takes the time of the newest status as the
+`assess_cluster` is pure. It reads the run state, and takes the time of the newest status as the
 present, so a replay gives the same result. The diagnosis has the wording.
 """
 
@@ -39,6 +39,8 @@ RECENT_RESTART_SECONDS = 10.0
 
 
 class ClusterCondition(StrEnum):
+    """The state of the cluster as a whole."""
+
     STARTING = "starting"
     HEALTHY = "healthy"
     DEGRADED = "degraded"
@@ -70,6 +72,8 @@ class ProblemKind(StrEnum):
 
 
 class LagTrend(StrEnum):
+    """How a follower's distance from the leader is changing."""
+
     STUCK = "stuck"
     GROWING = "growing"
     SHRINKING = "shrinking"
@@ -77,6 +81,8 @@ class LagTrend(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Lag:
+    """How far a follower's commit index is behind the leader's."""
+
     entries: int
     seconds: float
     """The age of the oldest entry that the follower has not committed."""
@@ -105,6 +111,8 @@ class NodeProblem:
 
 @dataclass(frozen=True, slots=True)
 class ClusterHealth:
+    """The cluster's condition at one moment, and the problems of its nodes."""
+
     time: float
     """The time of the newest status."""
     condition: ClusterCondition
@@ -123,9 +131,11 @@ class ClusterHealth:
 
     @property
     def majority(self) -> int:
+        """The number of nodes that a quorum needs."""
         return self.total // 2 + 1
 
     def nodes_with(self, kind: ProblemKind) -> tuple[str, ...]:
+        """Return the names of the nodes whose most severe problem is of this kind."""
         return tuple(problem.node for problem in self.problems if problem.kind is kind)
 
     def election_that_replaced(self, problem: NodeProblem) -> Election | None:
@@ -193,7 +203,7 @@ def _classify(
     only_unreachable = {problem.kind for problem in lost} == {ProblemKind.UNREACHABLE}
     if only_unreachable and _is_making_progress(state, now):
         return ClusterCondition.DEGRADED  # The nodes work, although kvtop cannot reach them.
-    if 2 * len(lost) >= len(cluster.nodes):
+    if len(lost) >= len(cluster.nodes) / 2:
         return ClusterCondition.NO_QUORUM
     if leader is None:
         return ClusterCondition.ELECTING if _has_begun(state) else ClusterCondition.STARTING

@@ -27,6 +27,8 @@ _Stacks = list[tuple[Sequence[int], int]]
 
 
 class Compacted(NamedTuple):
+    """The shortened stack counts, and what was removed from them."""
+
     counts: dict[int, int]
     trunk: tuple[Frame, ...] = ()
     """The removed trunk, outermost frame first."""

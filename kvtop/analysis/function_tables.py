@@ -14,9 +14,14 @@ from functools import cached_property
 from kvtop.analysis.app_frames import AppFunction, AppStacks
 from kvtop.analysis.merge_stacks import merged_stacks
 from kvtop.analysis.source_locations import SourceLocator
-from kvtop.analysis.wall_time.breakdown import AccountEntry, entries
-from kvtop.analysis.wall_time.slices import Slice, microseconds, totals, with_reliable_stacks
-from kvtop.analysis.wall_time.wait_state import State
+from kvtop.analysis.wall_time.rows import BreakdownRow, breakdown_rows
+from kvtop.analysis.wall_time.slices import (
+    Slice,
+    microseconds_by_stack,
+    seconds_by,
+    with_reliable_stacks,
+)
+from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.profile.frames import Frame
 from kvtop.profile.ring import SampleFilter
 from kvtop.state.run_state import RunState
@@ -27,7 +32,7 @@ class CpuFunctions:
     """The application's functions in the CPU samples of a time range."""
 
     functions: tuple[AppFunction, ...]
-    """Highest self share first. ``own`` is the self share, and ``total`` includes callees."""
+    """Highest self share first."""
     samples: int
     counts: Mapping[int, int]
     """The samples by stack."""
@@ -51,7 +56,7 @@ class WaitFunction:
 
     function: AppFunction | None
     """The innermost application function; None if there is none, or if no stack was recorded."""
-    state: State
+    state: ThreadState
     share: float
     """Of the active time of all threads: on a CPU or blocked, but neither idle nor runnable."""
     seconds: float
@@ -62,32 +67,34 @@ def cpu_functions(
     state: RunState, stacks: AppStacks, locator: SourceLocator, samples: SampleFilter
 ) -> CpuFunctions:
     """Attribute the CPU samples that match a filter to the application's functions."""
-    named = merged_stacks(state.ring, state.runtime_samples, samples)
-    functions = locator.locate(stacks.functions(named.counts), named.counts)
-    samples_named = sum(named.counts.values())
+    merged = merged_stacks(state.ring, state.runtime_samples, samples)
+    functions = locator.locate(stacks.functions(merged.counts), merged.counts)
+    sample_count = sum(merged.counts.values())
     return CpuFunctions(
-        tuple(functions), samples_named, named.counts, named.replaced_share, named.runtime_samples
+        tuple(functions), sample_count, merged.counts, merged.replaced_share, merged.runtime_samples
     )
 
 
 def wait_functions(slices: Iterable[Slice], locator: SourceLocator) -> tuple[WaitFunction, ...]:
     """Return the off-CPU rows of a wall-time breakdown, the longest wait first."""
-    active = [piece for piece in slices if piece.state not in (State.REST, State.NO_CPU)]
-    groups = defaultdict[tuple[Frame, State], list[Slice]](list)
+    active = [
+        piece for piece in slices if piece.state not in (ThreadState.IDLE, ThreadState.RUNNABLE)
+    ]
+    groups = defaultdict[tuple[Frame, ThreadState], list[Slice]](list)
     for piece in active:
-        if piece.summary.function is not None and piece.state is not State.COMPUTES:
-            groups[piece.summary.function.function, piece.state].append(piece)
+        if piece.traits.function is not None and piece.state is not ThreadState.ON_CPU:
+            groups[piece.traits.function.function, piece.state].append(piece)
 
-    def function_of(entry: AccountEntry) -> AppFunction | None:
-        if entry.function is None:
+    def locate_function(row: BreakdownRow) -> AppFunction | None:
+        if row.function is None:
             return None
-        waits = with_reliable_stacks(groups[entry.function.function, entry.state])
-        frame = next(iter(totals(waits, lambda piece: piece.summary.function))) or entry.function
+        waits = with_reliable_stacks(groups[row.function.function, row.state])
+        frame = next(iter(seconds_by(waits, lambda piece: piece.traits.function))) or row.function
         function = AppFunction(frame.function, frame.file, frame.line)
-        return locator.locate([function], microseconds(waits))[0]
+        return locator.locate([function], microseconds_by_stack(waits))[0]
 
     return tuple(
-        WaitFunction(function_of(entry), entry.state, entry.share, entry.seconds, entry.threads)
-        for entry in entries(active)
-        if entry.state is not State.COMPUTES
+        WaitFunction(locate_function(row), row.state, row.share, row.seconds, row.threads)
+        for row in breakdown_rows(active)
+        if row.state is not ThreadState.ON_CPU
     )

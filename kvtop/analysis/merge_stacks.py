@@ -1,13 +1,12 @@
-"""Give perf's samples the function names that a runtime's sampler knows.
+"""Gives perf's samples the function names that a runtime sampler knows.
 
-Without ``-X perf``, perf sees only the interpreter: ``_PyEval_EvalFrameDefault``. Another sampler
-sees the Python functions of the same threads, but not their CPU time. Each thread's perf
+Without ``-X perf``, perf sees only the interpreter: ``_PyEval_EvalFrameDefault``. The runtime
+sampler sees the Python functions of the same threads, but not their CPU time. Each thread's perf
 weight is therefore distributed in the proportions of its runtime samples: 90 perf samples, and
-runtime samples in `parse` and `load` at two to one, become 60 samples in `parse` and 30 in `load`.
+runtime samples in ``parse`` and ``load`` at two to one, become 60 in ``parse`` and 30 in ``load``.
 Java and Node.js are treated in the same way.
 
 The two samplers fire at different moments, so a Python stack is never joined with a native one.
-What perf sampled before a process's first runtime sample, or after its last, keeps perf's stack.
 """
 
 from __future__ import annotations
@@ -15,12 +14,14 @@ from __future__ import annotations
 import re
 from bisect import bisect_right
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from itertools import accumulate, pairwise
+from typing import NamedTuple
 
-from kvtop.events import ON_CPU, WALL_CLOCK, is_cpu_time
+from kvtop.analysis.runtime_coverage import uncovered_samples
+from kvtop.events import ON_CPU, is_cpu_time
 from kvtop.profile.frames import NO_PYTHON_FRAME
 from kvtop.profile.inlined import with_inlined
 from kvtop.profile.ring import ALL_SAMPLES, Origin, SampleFilter, SampleRing, Weight
@@ -31,221 +32,215 @@ _MAX_UNNAMED_SHARE = 0.1
 """Even with -X perf, a few stacks lack Python frames. Up to this share, perf's stacks are kept."""
 _MIN_SAMPLES_OF_WAITING_THREAD = 3
 """A thread with this many runtime samples, and none from perf, is long-lived and mostly waits."""
-_SECONDS_COVERED_BEFORE_FIRST_SAMPLE = 0.02  # two sampling intervals
-_SECONDS_COVERED_AFTER_LAST_SAMPLE = 1.0
-"""In a live run, the newest runtime samples may still be on their way."""
-_COVERAGE_MARGIN_SECONDS = 5.0
-"""A sample this close to a time range shows that the sampler was running at the range's edge."""
+_INTERPRETER_OBJECT = re.compile(r"python|libjvm|^perf-\d+\.map")
 
-CountsByThread = dict[Origin, dict[int, int]]
-Parts = list[tuple[Origin, dict[int, int]]]
-"""The stack counts of one thread, or of several threads that are treated as one."""
 ThreadId = tuple[int, int]
-"""PID and TID. TID 0 stands for several threads."""
-Threads = dict[ThreadId, Counter[int]]
-"""Weights by stack for each thread."""
+"""A PID and a TID."""
+StacksByThread = dict[ThreadId, Counter[int]]
+"""The weight of each stack ID, for each thread."""
+_StacksByOrigin = dict[Origin, dict[int, int]]
 
 
 @dataclass
 class MergedStacks:
-    """Stack counts by thread, with the runtime's stacks where perf's have no Python frames."""
+    """perf's stack counts, with the runtime sampler's stacks where perf's have no names."""
 
-    threads: CountsByThread
+    threads: _StacksByOrigin
     replaced: int = 0
-    """The weight that was distributed over the runtime's stacks."""
+    """The weight that was distributed over the runtime sampler's stacks."""
     effective_samples: int = 0
-    """Kish's effective size of the runtime's sample. Few samples of a busy thread make it small."""
-    native_threads: CountsByThread = field(default_factory=dict)
+    """Kish's effective size of that sample. Few samples of a busy thread make it small."""
+    native_threads: _StacksByOrigin = field(default_factory=dict)
     """perf's original stacks for the replaced weight."""
     runtime_samples: int = 0
-    """How many runtime samples the replaced weight is based on."""
+    """The number of runtime samples that the replaced weight is based on."""
 
     @cached_property
     def counts(self) -> dict[int, int]:
+        """The stack counts of all threads together."""
         return merge_counts(self.threads.values())
 
     @property
     def replaced_share(self) -> float:
-        """The share (0..1) of the CPU time that is shown with the runtime's stacks."""
+        """The share of the weight, from 0 to 1, that has the runtime sampler's stacks."""
         return self.replaced / (sum(self.counts.values()) or 1)
 
 
+class _Replacement(NamedTuple):
+    """Some of perf's stacks, and the threads whose runtime samples take over their weight."""
+
+    native: _StacksByOrigin
+    sources: list[ThreadId]
+
+
 def merged_stacks(
-    ring: SampleRing,
-    spied: SampleRing,
-    chosen: SampleFilter = ALL_SAMPLES,
+    perf_samples: SampleRing,
+    runtime_samples: SampleRing,
+    samples: SampleFilter = ALL_SAMPLES,
     weight: Weight = "samples",
 ) -> MergedStacks:
-    """Count the stacks that perf sampled (``ring``), with names from the runtime (``spied``)."""
-    table = ring.table
-    if not len(ring):
-        # Without permission for perf, the runtime's samples of running threads stand for CPU time.
-        folds = spied.time_weighted_counts(replace(chosen, events=None, comms=None))
-        total = _total_weight(folds.items())
-        return MergedStacks(folds, total, total, runtime_samples=total)
-    measured = ring.stack_counts_by_origin(chosen, weight)
-    named = MergedStacks(with_inlined(table, measured))
-    if not len(spied) or not is_cpu_time(shown_event(ring)):
-        return named
-    covered = dict(named.threads)
-    uncovered = _outside_of_runtime_sampling(ring, spied, chosen, weight)
+    """Count the stacks that match a filter, with weights from perf and names from the runtime."""
+    if not len(perf_samples):
+        # Without permission to use perf, the samples of running threads stand for CPU time.
+        threads = runtime_samples.time_weighted_counts(replace(samples, events=None, comms=None))
+        total = _total_weight(threads)
+        return MergedStacks(threads, replaced=total, effective_samples=total, runtime_samples=total)
+
+    table = perf_samples.table
+    measured = perf_samples.stack_counts_by_origin(samples, weight)
+    merged = MergedStacks(with_inlined(table, measured))
+    if not len(runtime_samples) or not is_cpu_time(shown_event(perf_samples)):
+        return merged
+
+    uncovered = uncovered_samples(perf_samples, runtime_samples, samples, weight)
+    covered = dict(merged.threads)
     for origin in uncovered.keys() & measured.keys():
         remaining = {origin: dict(Counter(measured[origin]) - uncovered[origin])}
         covered[origin] = with_inlined(table, remaining).get(origin, {})
-    nanoseconds = runtime_threads(spied, chosen, ON_CPU)
-    counts = runtime_threads(spied, chosen, ON_CPU, "samples")
-    sample_counts = {thread: stacks.total() for thread, stacks in counts.items()}
-    variance = 0.0
-    for parts, threads in _replacements(table, covered, sample_counts):
-        stacks = sum((nanoseconds[thread] for thread in threads), Counter[int]())
-        if parts and stacks:
-            samples = sum(sample_counts[thread] for thread in threads)
-            variance += _total_weight(parts) ** 2 / samples
-            named.runtime_samples += samples
-            _replace(named, table, parts, _with_native_stacks(table, stacks, parts))
-    named.effective_samples = round(named.replaced**2 / variance) if variance else 0
-    return named
+    _name_stacks(merged, table, covered, runtime_samples, samples)
+    return merged
 
 
 def runtime_threads(
-    spied: SampleRing, chosen: SampleFilter, event: str, weight: Weight = "period"
-) -> Threads:
+    runtime_samples: SampleRing, samples: SampleFilter, event: str, weight: Weight = "period"
+) -> StacksByThread:
     """Return the runtime's samples of one event by thread and stack, in nanoseconds by default."""
-    threads = Threads()
-    # A runtime's thread names may differ from the kernel's.
-    selection = replace(chosen, events=frozenset([event]), comms=None)
-    for origin, stacks in spied.stack_counts_by_origin(selection, weight).items():
-        threads.setdefault(origin[:2], Counter()).update(stacks)
+    threads = StacksByThread()
+    # A runtime's thread names may differ from the kernel's, so they cannot be filtered on.
+    samples = replace(samples, events=frozenset([event]), comms=None)
+    for origin, counts in runtime_samples.stack_counts_by_origin(samples, weight).items():
+        threads.setdefault((origin.pid, origin.tid), Counter()).update(counts)
     return threads
 
 
-def _outside_of_runtime_sampling(
-    ring: SampleRing, spied: SampleRing, chosen: SampleFilter, weight: Weight
-) -> dict[Origin, Counter[int]]:
-    """Return perf's samples from before each process's first runtime sample, and after its last."""
-    start = None if chosen.start is None else chosen.start - _COVERAGE_MARGIN_SECONDS
-    end = None if chosen.end is None else chosen.end + _COVERAGE_MARGIN_SECONDS
-    nearby = SampleFilter(start, end, pids=chosen.pids, events=frozenset([ON_CPU, WALL_CLOCK]))
-    covered = {
-        pid: (
-            first - _SECONDS_COVERED_BEFORE_FIRST_SAMPLE,
-            last + _SECONDS_COVERED_AFTER_LAST_SAMPLE,
-        )
-        for pid, (first, last) in spied.time_spans(nearby).items()
-    }
-    early, late = dict[int, tuple[float, float]](), dict[int, tuple[float, float]]()
-    for pid, (first, last) in ring.time_spans(chosen).items():
-        since, until = covered.get(pid, (first, last))
-        if first < since:
-            early[pid] = first, min(since, last)
-        if last > until:
-            late[pid] = max(until, first), last
-    outside = defaultdict[Origin, Counter[int]](Counter)
-    for gaps in filter(None, (early, late)):
-        starts, ends = zip(*gaps.values(), strict=True)
-        selection = replace(chosen, start=min(starts), end=max(ends), pids=frozenset(gaps))
-        for sample, label, role in ring.iter_samples(selection):
-            gap_start, gap_end = gaps[sample.pid]
-            if gap_start <= sample.time <= gap_end:
-                origin = Origin(sample.pid, sample.tid, sample.comm, sample.event, label, role)
-                outside[origin][sample.stack] += 1 if weight == "samples" else sample.period
-    return outside
-
-
-def _replace(
-    named: MergedStacks, table: StackTable, parts: Parts, stacks: Mapping[int, int]
+def _name_stacks(
+    merged: MergedStacks,
+    table: StackTable,
+    candidates: _StacksByOrigin,
+    runtime_samples: SampleRing,
+    samples: SampleFilter,
 ) -> None:
-    """Replace perf's stacks in ``parts`` by the same weight in the proportions of ``stacks``."""
-    weights = [sum(counts.values()) for _, counts in parts]
-    for (origin, old), new in zip(parts, _distribute(table, stacks, weights), strict=True):
-        named.threads[origin] = Counter(named.threads[origin]) - Counter(old) + new
-        named.native_threads[origin] = old
-    named.replaced += sum(weights)
+    """Replace those of the ``candidates`` in ``merged`` that lack names."""
+    nanoseconds = runtime_threads(runtime_samples, samples, ON_CPU)
+    counts = runtime_threads(runtime_samples, samples, ON_CPU, "samples")
+    sample_counts = {thread: stacks.total() for thread, stacks in counts.items()}
+    variance = 0.0
+    for native, sources in _find_replacements(table, candidates, sample_counts):
+        named = sum((nanoseconds[thread] for thread in sources), Counter[int]())
+        if not native or not named:
+            continue
+        _replace_stacks(merged, table, native, _fill_in_native_stacks(table, named, native))
+        sample_count = sum(sample_counts[thread] for thread in sources)
+        merged.runtime_samples += sample_count
+        variance += _total_weight(native) ** 2 / sample_count
+    merged.effective_samples = round(merged.replaced**2 / variance) if variance else 0
 
 
-def _with_native_stacks(table: StackTable, stacks: Counter[int], parts: Parts) -> Counter[int]:
+def _replace_stacks(
+    merged: MergedStacks, table: StackTable, native: _StacksByOrigin, named: Mapping[int, int]
+) -> None:
+    """Move the weight of some of perf's stacks to other stacks, in the proportions of those."""
+    weights = [sum(counts.values()) for counts in native.values()]
+    for origin, new_counts in zip(native, _distribute(table, named, weights), strict=True):
+        untouched = Counter(merged.threads[origin]) - Counter(native[origin])
+        merged.threads[origin] = untouched + new_counts
+    merged.native_threads |= native
+    merged.replaced += sum(weights)
+
+
+def _fill_in_native_stacks(
+    table: StackTable, named: Counter[int], native: _StacksByOrigin
+) -> Counter[int]:
     """Describe the time without a Python frame by perf's stacks outside of the bytecode loop."""
-
-    def is_in_bytecode_loop(stack: int) -> bool:
-        return any("PyEval_EvalFrame" in table.frame(frame).symbol for frame in table.frames(stack))
-
     placeholder = table.stack_id([table.intern(NO_PYTHON_FRAME)])
-    if placeholder not in stacks:
-        return stacks
-    measured = merge_counts(counts for _, counts in parts)
-    native = {stack: count for stack, count in measured.items() if not is_in_bytecode_loop(stack)}
-    if not native:
-        return stacks
-    (native_stacks,) = _distribute(table, native, [stacks[placeholder]])
-    return stacks - Counter({placeholder: stacks[placeholder]}) + native_stacks
+    if placeholder not in named:
+        return named
+    outside_loop = _filter_stacks(native, lambda stack: not _is_in_bytecode_loop(table, stack))
+    if not outside_loop:
+        return named
+    [substitutes] = _distribute(table, merge_counts(outside_loop.values()), [named[placeholder]])
+    return named - Counter({placeholder: named[placeholder]}) + substitutes
 
 
-def _replacements(
-    table: StackTable, folds: CountsByThread, sample_counts: Mapping[ThreadId, int]
-) -> Iterator[tuple[Parts, list[ThreadId]]]:
-    """Yield perf's stacks together with the threads whose runtime stacks replace them.
+def _find_replacements(
+    table: StackTable, native: _StacksByOrigin, sample_counts: Mapping[ThreadId, int]
+) -> Iterator[_Replacement]:
+    """Yield the stacks of perf that lack names, together with the threads that supply them.
 
-    The sampler misses most short-lived threads, such as those of a thread-per-request server. Their
-    stacks are replaced together, by those of the short-lived threads that it did sample.
+    ``sample_counts`` has the number of runtime samples of each thread. The runtime sampler misses
+    most short-lived threads, such as those of a thread-per-request server. Their stacks are
+    replaced together, by those of the short-lived threads that it did sample.
     """
-    processes = {pid for pid, _ in sample_counts}
-    threads = defaultdict[ThreadId, Parts](list)
-    for origin, counts in folds.items():
-        if origin.pid in processes:
-            threads[origin[:2]].append((origin, counts))
-    weights = {thread: _total_weight(parts) for thread, parts in threads.items()}
-    missed = defaultdict[int, Parts](list)
-    for (pid, tid), parts in threads.items():
-        unnamed = [
-            (
-                origin,
-                {stack: n for stack, n in counts.items() if not table.has_managed_frames(stack)},
-            )
-            for origin, counts in parts
-        ]
+    sampled_pids = {pid for pid, _ in sample_counts}
+    threads = defaultdict[ThreadId, _StacksByOrigin](dict)
+    for origin, counts in native.items():
+        if origin.pid in sampled_pids:
+            threads[origin.pid, origin.tid][origin] = counts
+    weights = {thread: _total_weight(stacks) for thread, stacks in threads.items()}
+
+    missed = defaultdict[int, _StacksByOrigin](dict)
+    for (pid, tid), stacks in threads.items():
+        unnamed = _filter_stacks(stacks, lambda stack: not table.has_managed_frames(stack))
         if (pid, tid) not in sample_counts:
-            for origin, counts in unnamed:
-                if inside := {s: n for s, n in counts.items() if _is_interpreted(table, s)}:
-                    missed[pid].append((origin, inside))
+            if interpreted := _filter_stacks(unnamed, lambda stack: _is_interpreted(table, stack)):
+                missed[pid] |= interpreted
         elif _total_weight(unnamed) > _MAX_UNNAMED_SHARE * weights[pid, tid]:
-            # Named stacks are replaced too, because the runtime's samples cover both kinds. What
-            # ran before the interpreter in the same process, such as a shell, is left alone.
-            interpreted = [
-                (origin, counts)
-                for origin, counts in parts
-                if any(_is_interpreted(table, stack) for stack in counts)
-            ]
-            yield interpreted, [(pid, tid)]
-    for pid, parts in missed.items():
-        yield parts, _short_lived_threads(pid, weights, sample_counts)
+            # Stacks that have names are replaced too, because the runtime sampled both kinds.
+            yield _Replacement(_without_wrapper_scripts(table, stacks), [(pid, tid)])
+
+    for pid, stacks in missed.items():
+        yield _Replacement(stacks, _short_lived_threads(pid, weights, sample_counts))
+
+
+def _filter_stacks(threads: _StacksByOrigin, keep: Callable[[int], bool]) -> _StacksByOrigin:
+    filtered = {}
+    for origin, counts in threads.items():
+        if kept := {stack: weight for stack, weight in counts.items() if keep(stack)}:
+            filtered[origin] = kept
+    return filtered
+
+
+def _without_wrapper_scripts(table: StackTable, stacks: _StacksByOrigin) -> _StacksByOrigin:
+    """Leave out what a thread ran under another name, before it executed the interpreter."""
+    return {
+        origin: counts
+        for origin, counts in stacks.items()
+        if any(_is_interpreted(table, stack) for stack in counts)
+    }
 
 
 def _short_lived_threads(
-    pid: int, weights: Mapping[ThreadId, int], sample_counts: Mapping[ThreadId, int]
+    pid: int, perf_weights: Mapping[ThreadId, int], sample_counts: Mapping[ThreadId, int]
 ) -> list[ThreadId]:
     """Return the threads with runtime samples that used no more CPU than those without any."""
-    missed = [thread for thread in weights if thread[0] == pid and thread not in sample_counts]
-    limit = max(weights[thread] for thread in missed)
-    sampled = [thread for thread in sample_counts if thread[0] == pid]
-    short_lived = [thread for thread in sampled if 0 < weights.get(thread, 0) <= limit]
-    unknown_to_perf = [thread for thread in sampled if thread not in weights]
+    max_weight = max(
+        weight
+        for (thread_pid, tid), weight in perf_weights.items()
+        if thread_pid == pid and (pid, tid) not in sample_counts
+    )
+    sampled = [(pid, tid) for thread_pid, tid in sample_counts if thread_pid == pid]
+    unseen_by_perf = [thread for thread in sampled if thread not in perf_weights]
+    short_lived = [thread for thread in sampled if 0 < perf_weights.get(thread, 0) <= max_weight]
     short_lived += [
         thread
-        for thread in unknown_to_perf
+        for thread in unseen_by_perf
         if sample_counts[thread] < _MIN_SAMPLES_OF_WAITING_THREAD
     ]
-    return short_lived or unknown_to_perf
+    return short_lived or unseen_by_perf
 
 
-def _total_weight(parts: Iterable[tuple[Origin, dict[int, int]]]) -> int:
-    return sum(sum(counts.values()) for _, counts in parts)
-
-
-_INTERPRETER = re.compile(r"python|libjvm|^perf-\d+\.map")
+def _total_weight(threads: _StacksByOrigin) -> int:
+    return sum(sum(counts.values()) for counts in threads.values())
 
 
 def _is_interpreted(table: StackTable, stack: int) -> bool:
-    return any(_INTERPRETER.search(table.frame(frame).object) for frame in table.frames(stack))
+    frames = map(table.frame, table.frames(stack))
+    return any(_INTERPRETER_OBJECT.search(frame.object) for frame in frames)
+
+
+def _is_in_bytecode_loop(table: StackTable, stack: int) -> bool:
+    frames = map(table.frame, table.frames(stack))
+    return any("PyEval_EvalFrame" in frame.symbol for frame in frames)
 
 
 def _distribute(
@@ -253,14 +248,19 @@ def _distribute(
 ) -> Iterator[Counter[int]]:
     """Yield stack counts that sum to each amount and together have the proportions of ``counts``.
 
-    {a: 2, b: 1} and the amounts 7 and 3 yield {a: 6, b: 1} and {b: 3}. Rounding errors go to the
-    next stack in sort order, so that no function gains or loses more than 1.
+    {a: 2, b: 1} and the amounts 7 and 3 yield {a: 6, b: 1} and {b: 3}: the stacks are laid end to
+    end on a line of length 10, which is then cut at 7. Rounding errors go to the next stack in
+    sort order, so that no function gains or loses more than 1.
     """
-    stacks, amount, total = sorted(counts, key=table.packed), sum(amounts), sum(counts.values())
-    ends = [amount * reached // total for reached in accumulate(map(counts.__getitem__, stacks))]
+    stacks = sorted(counts, key=table.packed)
+    length, total_weight = sum(amounts), sum(counts.values())
+    cumulative_weights = accumulate(counts[stack] for stack in stacks)
+    stack_ends = [length * weight // total_weight for weight in cumulative_weights]
     for start, end in pairwise(accumulate(amounts, initial=0)):
-        fold = Counter[int]()
-        while start < end:
-            index = bisect_right(ends, start)
-            fold[stacks[index]], start = min(end, ends[index]) - start, ends[index]
-        yield fold
+        part = Counter[int]()
+        position = start
+        while position < end:
+            index = bisect_right(stack_ends, position)
+            part[stacks[index]] = min(end, stack_ends[index]) - position
+            position = stack_ends[index]
+        yield part

@@ -1,4 +1,7 @@
-"""The figures of a run over all of its time, or a part: the same in every output."""
+"""Aggregates throughput, latency and CPU use over a time range, the same way for every output.
+
+Times are monotonic seconds. By default, the range is the whole run.
+"""
 
 from __future__ import annotations
 
@@ -6,23 +9,18 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from itertools import pairwise
 from math import inf
-from statistics import median
+from statistics import fmean, median
 
 from kvtop.events import TASK_CLOCK
 from kvtop.profile.series import Cumulative
 from kvtop.state.run_state import RunState
 
 
-def median_of_known(values: Iterable[float | None]) -> float | None:
-    known = [value for value in values if value is not None]
-    return median(known) if known else None
-
-
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class ClientLoad:
-    """The clients' figures over a stretch; latencies are those of its intervals, seconds.
+    """What the stress clients did in a time range. Latencies are in seconds.
 
-    Percentiles of intervals cannot be merged: ``p99`` is the median of theirs.
+    The percentiles of several intervals cannot be merged, so each one here is their median.
     """
 
     seconds: float
@@ -31,89 +29,113 @@ class ClientLoad:
     reads: int
     writes: int
     min_rate: float
-    """Operations a second of the worst interval."""
+    """Operations per second in the slowest interval."""
     max_rate: float
     p50: float | None
     p99: float | None
     p999: float | None
     worst_p99: float | None
+    """The highest p99 of any interval."""
     worst_at: float | None
-    """The end of the interval that had it, monotonic."""
+    """The end of that interval."""
 
     @property
     def rate(self) -> float:
+        """The mean number of operations per second."""
         return self.operations / self.seconds if self.seconds else 0.0
 
 
+def median_of_known(values: Iterable[float | None]) -> float | None:
+    """Return the median of the values that are not None, or None if there are none."""
+    known = [value for value in values if value is not None]
+    return median(known) if known else None
+
+
 def client_totals(state: RunState, start: float = -inf, end: float = inf) -> ClientLoad | None:
-    """Of the intervals that lie in the stretch; None without any."""
-    stats = [
-        one
-        for one in state.stress.intervals
-        if one.interval > 0 and one.time - one.interval >= start and one.time <= end
+    """Add up the stress clients' intervals that lie wholly in a range; None if there are none."""
+    intervals = [
+        stats
+        for stats in state.stress.intervals
+        if stats.interval > 0 and start <= stats.time - stats.interval and stats.time <= end
     ]
-    if not stats:
+    if not intervals:
         return None
-    rates = [one.rate for one in stats]
-    worst = max(stats, key=lambda one: one.p99 or 0.0)
+    worst = max(intervals, key=lambda stats: stats.p99 or 0.0)
     return ClientLoad(
-        sum(one.interval for one in stats),
-        sum(one.operations for one in stats),
-        sum(one.errors for one in stats),
-        sum(one.reads for one in stats),
-        sum(one.writes for one in stats),
-        min(rates),
-        max(rates),
-        median_of_known(one.p50 for one in stats),
-        median_of_known(one.p99 for one in stats),
-        median_of_known(one.p999 for one in stats),
-        worst.p99,
-        None if worst.p99 is None else worst.time,
+        seconds=sum(stats.interval for stats in intervals),
+        operations=sum(stats.operations for stats in intervals),
+        errors=sum(stats.errors for stats in intervals),
+        reads=sum(stats.reads for stats in intervals),
+        writes=sum(stats.writes for stats in intervals),
+        min_rate=min(stats.rate for stats in intervals),
+        max_rate=max(stats.rate for stats in intervals),
+        p50=median_of_known(stats.p50 for stats in intervals),
+        p99=median_of_known(stats.p99 for stats in intervals),
+        p999=median_of_known(stats.p999 for stats in intervals),
+        worst_p99=worst.p99,
+        worst_at=None if worst.p99 is None else worst.time,
     )
 
 
 def cpu_cores(
     state: RunState, labels: Collection[str], start: float = -inf, end: float = inf
 ) -> float | None:
-    """CPU seconds a second of these together; None where nobody counted them."""
-    if (milliseconds := event_rate(state, labels, TASK_CLOCK, start, end)) is not None:
-        return milliseconds / 1e3
-    usage = state.cluster.usage_over_time
-    series = {label: one.cpu.since(start) for label, one in usage.items()}
-    used = [
-        (share or 0.0) / 100 * (time - before)
+    """Return the mean number of cores that some targets use together; None if not measured.
+
+    The value comes from perf's task-clock counter, or else from /proc.
+    """
+    milliseconds_per_second = event_rate(state, labels, TASK_CLOCK, start, end)
+    if milliseconds_per_second is not None:
+        return milliseconds_per_second / 1000
+    return _cpu_cores_from_proc(state, labels, start)
+
+
+def _cpu_cores_from_proc(state: RunState, labels: Collection[str], start: float) -> float | None:
+    histories = state.cluster.usage_over_time
+    readings = {label: history.cpu.since(start) for label, history in histories.items()}
+    cpu_seconds = [
+        (percent or 0.0) / 100 * (time - previous_time)
         for label in labels
-        for (before, _), (time, share) in pairwise(series.get(label, ()))
+        for (previous_time, _), (time, percent) in pairwise(readings.get(label, ()))
     ]
-    times = [time for points in series.values() for time, _ in points]
-    return sum(used) / (max(times) - min(times)) if used and max(times) > min(times) else None
+    seconds = _span([time for series in readings.values() for time, _ in series])
+    return sum(cpu_seconds) / seconds if cpu_seconds and seconds > 0 else None
 
 
 def event_rate(
     state: RunState, labels: Iterable[str], event: str, start: float = -inf, end: float = inf
 ) -> float | None:
-    """Events a second (ms, of clocks) of these together, while one of them was counted."""
-    totals = [one for label in labels if (one := state.counters.total(label, event))]
-    return combined_rate(totals, start, end)
+    """Return how often per second a perf event occurs in some targets; None if not counted.
+
+    Clock events count milliseconds.
+    """
+    counters = [counter for label in labels if (counter := state.counters.total(label, event))]
+    return combined_rate(counters, start, end)
 
 
 def combined_rate(
-    totals: Iterable[Cumulative], start: float = -inf, end: float = inf
+    counters: Collection[Cumulative], start: float = -inf, end: float = inf
 ) -> float | None:
-    """What all of them counted a second, from the first that began to the last that ended."""
-    totals = list(totals)
-    times = [time for one in totals for time in one.ends(start, end)]
-    seconds = max(times, default=0.0) - min(times, default=0.0)
-    return sum(one.known(start, end)[0] for one in totals) / seconds if seconds > 0 else None
+    """Return the increase of several counters per second, from the first reading to the last."""
+    seconds = _span([time for counter in counters for time in counter.ends(start, end)])
+    if seconds <= 0:
+        return None
+    increases = (counter.known(start, end) for counter in counters)
+    return sum(increase for increase, _ in increases) / seconds
 
 
 def fdatasync_p99(
     state: RunState, nodes: Collection[str], start: float = -inf, end: float = inf
 ) -> float | None:
-    """Seconds, the median over time, and the mean of these nodes."""
-    series = [one for node, one in state.cluster.fdatasync_p99.items() if node in nodes]
-    medians = [
-        median_of_known(value for time, value in one.since(start) if time <= end) for one in series
-    ]
-    known = [one for one in medians if one is not None]
-    return sum(known) / len(known) if known else None
+    """Return the p99 of fdatasync in seconds: the median over time, averaged over some nodes."""
+    medians = (
+        median_of_known(p99 for time, p99 in series.since(start) if time <= end)
+        for node, series in state.cluster.fdatasync_p99.items()
+        if node in nodes
+    )
+    known = [p99 for p99 in medians if p99 is not None]
+    return fmean(known) if known else None
+
+
+def _span(times: Collection[float]) -> float:
+    return max(times) - min(times) if times else 0.0

@@ -32,7 +32,7 @@ class SourceLocator:
     def __init__(
         self, state: RunState, resolve: Callable[[Frame], object] = lambda frame: None
     ) -> None:
-        """``resolve`` starts the search for the busiest line of a compiled function."""
+        """Create a locator. ``resolve`` starts a search for a compiled function's busiest line."""
         self._state = state
         self._resolve = resolve
         self._version: object = None
@@ -50,7 +50,7 @@ class SourceLocator:
     ) -> list[AppFunction]:
         """Return the functions with their file and busiest line. ``weights`` are by stack."""
         lacks_lines = any(
-            item.frame.kind is FrameKind.MANAGED and not item.line for item in functions
+            function.frame.kind is FrameKind.MANAGED and not function.line for function in functions
         )
         call_sites = self._busiest_call_sites(weights) if lacks_lines else {}
         return [self._locate(function, call_sites) for function in functions]
@@ -59,8 +59,12 @@ class SourceLocator:
         frame = function.frame
         if function.file:
             return function._replace(line=function.line or call_sites.get(frame, 0))
-        place = self._state.locations.get((frame.symbol, frame.object))
-        return function if place is None else function._replace(file=place.file, line=place.line)
+        location = self._state.locations.get((frame.symbol, frame.object))
+        return (
+            function
+            if location is None
+            else function._replace(file=location.file, line=location.line)
+        )
 
     def _busiest_call_sites(self, weights: Mapping[int, int]) -> dict[Frame, int]:
         """Return the line that takes most of each function's time, where its callees tell."""
@@ -98,7 +102,9 @@ class SourceLocator:
                 self._call_lines[frame_id] = self._index_calls(frame)
             if call_lines := self._call_lines[frame_id]:
                 callees = _callee_names(map(table.frame, islice(frame_ids, depth + 1, None)))
-                sites[frame_id] = next((call_lines[n] for n in callees if n in call_lines), 0)
+                sites[frame_id] = next(
+                    (call_lines[name] for name in callees if name in call_lines), 0
+                )
         return sites
 
     def _index_calls(self, frame: Frame) -> dict[str, int]:

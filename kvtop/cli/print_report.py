@@ -14,8 +14,8 @@ from math import inf
 from typing import Any, TypeVar
 
 from kvtop.analysis.app_frames import AppFunction
-from kvtop.analysis.wall_time.breakdown import NO_NAME, entries
-from kvtop.analysis.wall_time.wait_state import State
+from kvtop.analysis.wall_time.rows import UNSYMBOLIZED_CODE, breakdown_rows
+from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.config.settings import DEFAULT_ONCE_SECONDS, Config
 from kvtop.diagnosis.explain import explain
 from kvtop.diagnosis.model import MAX_FINDINGS_SHOWN, Diagnosis, Finding
@@ -221,7 +221,7 @@ def make_report(
                 "seconds": entry.seconds,
                 "share": entry.share,
             }
-            for entry in entries(diagnosis.breakdown.active)
+            for entry in breakdown_rows(diagnosis.breakdown.active)
         ],
         "own": dataclasses.asdict(state.overhead) if state.overhead else None,
         "collectors": {
@@ -311,8 +311,8 @@ def format_report(report: dict[str, Any]) -> str:
             f"p99.9 {_ms(stress['p999'])}  errors {stress['total_errors']:,}"
         )
     # Waits for a CPU are left out, as on the screen.
-    account = [entry for entry in report["account"] if entry["state"] != State.NO_CPU]
-    waited = sum(entry["seconds"] for entry in account if entry["state"] != State.COMPUTES)
+    account = [entry for entry in report["account"] if entry["state"] != ThreadState.RUNNABLE]
+    waited = sum(entry["seconds"] for entry in account if entry["state"] != ThreadState.ON_CPU)
     active = sum(entry["seconds"] for entry in account)
     waits = waited > max(
         MAX_SHARE_OF_HIDDEN_WAITS * active, MIN_RELEVANT_SHARE * profile["seconds"]
@@ -388,7 +388,7 @@ def _account_table(account: list[dict[str, Any]]) -> list[str]:
     lines = [f"{'TIME':>7}{'THREADS':>8}  WHERE THE ACTIVE TIME GOES"]
     whole = sum(entry["seconds"] for entry in account)
     for entry in account[:TABLE_ROWS]:
-        name = shorten(entry["function"] or entry["other"] or NO_NAME, 30)
+        name = shorten(entry["function"] or entry["other"] or UNSYMBOLIZED_CODE, 30)
         file = safe_text((entry["file"] or "").rpartition("/")[2], 20)
         place = file and (f"  [{file}:{entry['line']}]" if entry["line"] else f"  [{file}]")
         if (percent := 100 * entry["seconds"] / whole) >= 0.5:

@@ -20,7 +20,7 @@ from kvtop.compare.model import (
     measure,
 )
 from kvtop.config.settings import UsageError
-from kvtop.diagnosis.phrases import function_location
+from kvtop.diagnosis.messages.phrases import function_location
 from kvtop.diagnosis.units import percent
 from kvtop.events import is_cpu_time
 from kvtop.formats.units import SAMPLES_UNIT

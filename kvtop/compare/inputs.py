@@ -26,8 +26,8 @@ from kvtop.analysis.run_metrics import (
     median_of_known,
 )
 from kvtop.analysis.wall_time import process_totals as activity
-from kvtop.analysis.wall_time.breakdown import Accountant
-from kvtop.analysis.wall_time.wait_state import State
+from kvtop.analysis.wall_time.breakdown import BreakdownBuilder
+from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.compare.model import (
     CPU,
     ERRORS,
@@ -44,7 +44,7 @@ from kvtop.compare.model import (
     edges,
 )
 from kvtop.config.settings import UsageError
-from kvtop.diagnosis import request_messages
+from kvtop.diagnosis.messages import requests as request_messages
 from kvtop.events import ON_CPU, MarkerKind, SampleBatch, StackSample
 from kvtop.formats.model import Profile, ReadOptions, Split
 from kvtop.formats.read import open_run
@@ -241,7 +241,7 @@ class _StoreFigures:
 
         self._state = state
         self._is_wanted = is_wanted
-        self._accountant = Accountant(state)
+        self._breakdown_builder = BreakdownBuilder(state)
         self._waiters: defaultdict[tuple[str, str], float] = defaultdict(float)
         """(state, function) -> the seconds that threads spent there."""
         # Which samples count, by label and event; None stands for all.
@@ -331,20 +331,20 @@ class _StoreFigures:
             process
             for intervals in self._state.activity.processes.values()
             if self._is_wanted(intervals[-1].label)
-            if (process := activity.add_up(intervals, start, end)) is not None
+            if (process := activity.sum_intervals(intervals, start, end)) is not None
         ]
-        account = self._accountant.account(processes, start, end)
+        account = self._breakdown_builder.build(processes, start, end)
         if account.seconds:
-            block.waits = dict.fromkeys(map(str, State), 0.0)
+            block.waits = dict.fromkeys(map(str, ThreadState), 0.0)
             for time in account.active:
                 block.waits[time.state] += time.seconds / account.seconds
-                if time.summary.function is not None and time.summary.waits_for:
-                    name = safe_text(time.summary.function.symbol, MAX_NAME_LENGTH)
+                if time.traits.function is not None and time.traits.possible_waits:
+                    name = safe_text(time.traits.function.symbol, MAX_NAME_LENGTH)
                     self._waiters[str(time.state), name] += time.seconds
 
     @property
     def waiting(self) -> dict[str, str]:
-        """State of threads -> the function that is in it most."""
+        """ThreadState of threads -> the function that is in it most."""
         return dict(sorted(self._waiters, key=self._waiters.__getitem__))
 
     def _add_common_figures(self, block: Block, start: float, end: float) -> None:

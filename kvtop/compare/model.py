@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, replace
 from math import sqrt
 from typing import Literal
 
-from kvtop.analysis.wall_time.wait_state import State
+from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.compare.statistics import Estimate, EstimatedDifference, Unit, difference, estimate
 from kvtop.events import TASK_CLOCK, FunctionLocation
 from kvtop.formats.units import SAMPLES_UNIT
@@ -74,7 +74,7 @@ class Run:
     kernel: str = ""
     notes: list[str] = field(default_factory=list)
     waiting: dict[str, str] = field(default_factory=dict)
-    """State of threads -> the function that is in it most."""
+    """ThreadState of threads -> the function that is in it most."""
     places: Mapping[tuple[str, str], FunctionLocation] = field(default_factory=dict)
     """(name, object) of a compiled function -> its source line."""
     sources: SourceIndex = field(default_factory=SourceIndex)
@@ -291,7 +291,8 @@ def metrics(pair: Pair) -> list[Metric]:
         for run in side
         for name, share in (run.whole.waits or {}).items()
         # Computing is compared by function; waits for a CPU or the GIL depend on what else runs.
-        if share >= MIN_SHARE_OF_WAIT and name not in (State.COMPUTES, State.NO_CPU, State.GIL)
+        if share >= MIN_SHARE_OF_WAIT
+        and name not in (ThreadState.ON_CPU, ThreadState.RUNNABLE, ThreadState.GIL)
     )
     blocks = [block for side in pair.sides for run in side for block in run.blocks]
     events = dict.fromkeys(name for block in blocks for name in block.amounts)

@@ -13,5 +13,5 @@ One diagnosis passes through these modules, in this order:
 caches that result, and repeats step 6 on each call so that percentages are current.
 
 The package reads only the run's state, never /proc or a source file, so a replay gets the same
-diagnosis as the live run. docs/rules.md lists the rules and explains how to add one.
+diagnosis as the live run. docs/rules.md lists the rules; CONTRIBUTING.md shows how to add one.
 """

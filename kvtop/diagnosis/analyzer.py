@@ -10,8 +10,8 @@ from dataclasses import dataclass, field, replace
 
 from kvtop.analysis.requests.blocking_thread import explain_slow_requests
 from kvtop.analysis.requests.tail_latency import Explanation
-from kvtop.analysis.wall_time.breakdown import Account
-from kvtop.analysis.wall_time.process_totals import Activity, add_up
+from kvtop.analysis.wall_time.breakdown import Breakdown
+from kvtop.analysis.wall_time.process_totals import ProcessTotals, sum_intervals
 from kvtop.diagnosis.cluster_state import ClientImpact, ClusterMonitor
 from kvtop.diagnosis.detection import Detection, standalone_detection
 from kvtop.diagnosis.engine import diagnose
@@ -52,7 +52,7 @@ class Analysis:
 
     problems: list[Detection] = field(default_factory=list)
     summary: Detection | None = None
-    breakdowns: list[Account] = field(default_factory=list)
+    breakdowns: list[Breakdown] = field(default_factory=list)
     """One for each host."""
     requests: Explanation = field(default_factory=Explanation)
     evaluations: list[Evaluation] = field(default_factory=list)
@@ -65,9 +65,9 @@ class Analysis:
         return self.problems or ([self.summary] if self.summary else [])
 
     @property
-    def breakdown(self) -> Account:
+    def breakdown(self) -> Breakdown:
         """The breakdown of the host with the most thread time."""
-        return max(self.breakdowns, key=lambda breakdown: breakdown.seconds, default=Account())
+        return max(self.breakdowns, key=lambda breakdown: breakdown.seconds, default=Breakdown())
 
 
 @dataclass(frozen=True)
@@ -165,10 +165,10 @@ class Analyzer:
             analysis.problems += self._without_replication_waits(problems)
         return result.summary and replace(result.summary, host=host)
 
-    def _processes(self, host: str, start: float, end: float) -> list[Activity]:
+    def _processes(self, host: str, start: float, end: float) -> list[ProcessTotals]:
         histories = self.state.activity.processes.values()
         on_host = (item for item in histories if not host or host_of(item[-1].label) == host)
-        totals = (add_up(history, start, end) for history in on_host)
+        totals = (sum_intervals(history, start, end) for history in on_host)
         return [process for process in totals if process is not None]
 
     def _has_enough_data(self, seconds: float) -> bool:

@@ -10,19 +10,27 @@ from kvtop.analysis.app_frames import AppFunction, dominant_function
 from kvtop.analysis.wall_time.slices import (
     Slice,
     main_state,
-    mostly,
-    seconds_of,
-    thread_count,
-    totals,
+    majority,
+    seconds_by,
+    total_seconds,
+    waiter_count,
 )
-from kvtop.analysis.wall_time.stack_traits import StackSummary
-from kvtop.analysis.wall_time.wait_state import State
+from kvtop.analysis.wall_time.stack_traits import StackTraits
+from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis.metrics import ProgramMetrics
 from kvtop.diagnosis.snapshot import MIN_RELEVANT_SHARE, Snapshot
 from kvtop.profile.code_origin import CodeOrigin, code_origin
 from kvtop.profile.frames import Frame
 
-BLOCKING_STATES = frozenset((State.SLEEP, State.ANSWER, State.DISK, State.CHILD, State.OUTPUT))
+BLOCKING_STATES = frozenset(
+    (
+        ThreadState.SLEEP,
+        ThreadState.UPSTREAM,
+        ThreadState.DISK,
+        ThreadState.CHILD,
+        ThreadState.OUTPUT,
+    )
+)
 """The states of a thread that is in a blocking call, as opposed to waiting for another thread."""
 
 MIN_SELF_SHARE = 0.2
@@ -43,7 +51,7 @@ class Bottleneck:
 
     function: AppFunction | None
     """None if the time belongs to no single function, as in an idle event loop."""
-    state: State
+    state: ThreadState
     slices: tuple[Slice, ...]
     """The time in `state`."""
     inclusive_slices: tuple[Slice, ...]
@@ -56,10 +64,10 @@ class Bottleneck:
     """Whether counters may explain it. They are per process, so they describe only the top one."""
 
     @cached_property
-    def stack(self) -> StackSummary:
+    def stack(self) -> StackTraits:
         """The traits of the stack that takes the most time."""
-        by_stack = totals(self.slices, lambda piece: (piece.stack, piece.summary))
-        return next((summary for _, summary in by_stack), StackSummary())
+        by_stack = seconds_by(self.slices, lambda piece: (piece.stack, piece.traits))
+        return next((summary for _, summary in by_stack), StackTraits())
 
     @property
     def pids(self) -> set[int]:
@@ -69,19 +77,19 @@ class Bottleneck:
     @property
     def waiters(self) -> int:
         """The number of threads that are involved, or of tasks if `has_tasks`."""
-        return thread_count(self.slices)
+        return waiter_count(self.slices)
 
     @property
     def has_tasks(self) -> bool:
         """Whether coroutines or goroutines wait, while their thread is free."""
-        return any(piece.tasks for piece in self.slices)
+        return any(piece.task_count for piece in self.slices)
 
     @property
     def is_outside_application(self) -> bool:
         """Whether most of the time has no named application function on the stack."""
         if self.function is not None or not self.slices:
             return False
-        return not mostly(self.slices, lambda piece: piece.summary.function is not None)
+        return not majority(self.slices, lambda piece: piece.traits.function is not None)
 
     @property
     def blocks_event_loop(self) -> bool:
@@ -127,7 +135,7 @@ def select_bottlenecks(
     snapshot: Snapshot, hot_functions: Sequence[Bottleneck], clients_wait: bool
 ) -> list[Bottleneck]:
     """Return what is reported if the program is too slow, the most important first."""
-    if seconds_of(snapshot.work) < snapshot.min_relevant_seconds:
+    if total_seconds(snapshot.work) < snapshot.min_relevant_seconds:
         return []
     if clients_wait:
         hot_functions = _request_path_first(hot_functions)
@@ -135,7 +143,7 @@ def select_bottlenecks(
     selected = relevant[:1] + [replace(function, is_primary=False) for function in relevant[1:]]
 
     unattributed = _unattributed_work(snapshot)
-    share = seconds_of(unattributed) / seconds_of(snapshot.work)
+    share = total_seconds(unattributed) / total_seconds(snapshot.work)
     largest_function_share = max((function.share for function in relevant), default=0.0)
     has_owner = largest_function_share >= MIN_SHARE_TO_OWN_HELPER_THREADS * share
     if share > MIN_UNATTRIBUTED_SHARE and not has_owner:
@@ -148,12 +156,12 @@ def select_bottlenecks(
 def _function_bottleneck(snapshot: Snapshot, function: AppFunction) -> Bottleneck:
     inclusive = snapshot.stacks.within(function, snapshot.work)
     state = main_state(inclusive)
-    if state is State.GIL and _cpu_seconds(inclusive) > _cpu_seconds(snapshot.work) / 2:
+    if state is ThreadState.GIL and _cpu_seconds(inclusive) > _cpu_seconds(snapshot.work) / 2:
         # Its threads wait for each other, so its own CPU time is the cause.
-        state = State.COMPUTES
+        state = ThreadState.ON_CPU
     slices = tuple(piece for piece in inclusive if piece.state is state)
     program = snapshot.program
-    if state is State.ANSWER:
+    if state is ThreadState.UPSTREAM:
         # The program's other processes may be talking to other servers.
         program = program.only({piece.pid for piece in slices})
     return Bottleneck(
@@ -161,7 +169,7 @@ def _function_bottleneck(snapshot: Snapshot, function: AppFunction) -> Bottlenec
         state=state,
         slices=slices,
         inclusive_slices=tuple(inclusive),
-        share=seconds_of(inclusive) / seconds_of(snapshot.work),
+        share=total_seconds(inclusive) / total_seconds(snapshot.work),
         program=program,
     )
 
@@ -169,21 +177,21 @@ def _function_bottleneck(snapshot: Snapshot, function: AppFunction) -> Bottlenec
 def _program_bottleneck(snapshot: Snapshot, candidates: Sequence[Slice]) -> Bottleneck:
     state = main_state(candidates)
     slices = tuple(piece for piece in candidates if piece.state is state)
-    share = seconds_of(slices) / seconds_of(snapshot.work)
+    share = total_seconds(slices) / total_seconds(snapshot.work)
     return Bottleneck(None, state, slices, slices, share, snapshot.program)
 
 
 def _cpu_seconds(slices: Sequence[Slice]) -> float:
-    return seconds_of(piece for piece in slices if piece.state is State.COMPUTES)
+    return total_seconds(piece for piece in slices if piece.state is ThreadState.ON_CPU)
 
 
 def _unattributed_work(snapshot: Snapshot) -> list[Slice]:
     """Return the slices without an application function on the stack."""
-    slices = [piece for piece in snapshot.work if piece.summary.function is None]
+    slices = [piece for piece in snapshot.work if piece.traits.function is None]
     if snapshot.profile.objects:
         return slices
     # Without a single sample, CPU time is not unattributed but unmeasured.
-    return [piece for piece in slices if piece.state is not State.COMPUTES]
+    return [piece for piece in slices if piece.state is not ThreadState.ON_CPU]
 
 
 def _request_path_first(hot_functions: Sequence[Bottleneck]) -> Sequence[Bottleneck]:
@@ -192,11 +200,11 @@ def _request_path_first(hot_functions: Sequence[Bottleneck]) -> Sequence[Bottlen
     The background thread takes more time, but it delays clients only through that lock.
     """
     match hot_functions:
-        case [background, handler, *rest] if handler.state is State.LOCK:
+        case [background, handler, *rest] if handler.state is ThreadState.LOCK:
             if _handles_requests(handler) and not _handles_requests(background):
                 return [replace(handler, share=background.share), background, *rest]
     return hot_functions
 
 
 def _handles_requests(bottleneck: Bottleneck) -> bool:
-    return any(piece.summary.is_called_back for piece in bottleneck.inclusive_slices)
+    return any(piece.traits.is_callback for piece in bottleneck.inclusive_slices)

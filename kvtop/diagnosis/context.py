@@ -8,23 +8,23 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 
 from kvtop.analysis.app_frames import AppFunction, dominant_function
-from kvtop.analysis.wall_time.process_totals import commonest
+from kvtop.analysis.wall_time.process_totals import most_common_name
 from kvtop.analysis.wall_time.slices import (
     Slice,
     main_state,
-    mostly,
-    seconds_of,
-    totals,
+    majority,
+    seconds_by,
+    total_seconds,
     with_reliable_stacks,
 )
-from kvtop.analysis.wall_time.wait_state import State
+from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis.bottleneck import Bottleneck
 from kvtop.diagnosis.metrics import command_name
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.unnamed_code import identify_unnamed_code
 from kvtop.profile.code_origin import CodeOrigin, code_origin
 
-LOCK_STATES = (State.LOCK, State.CONNECTION, State.GIL)
+LOCK_STATES = (ThreadState.LOCK, ThreadState.CONNECTION, ThreadState.GIL)
 
 MIN_SELF_SHARE_OF_WAIT = 0.7
 """Below this, a function's row in the table of waits would understate what its callees wait."""
@@ -48,7 +48,7 @@ class Waiter(StrEnum):
 class Wait:
     """A thread state, with the other party if that is known."""
 
-    state: State
+    state: ThreadState
     counterpart: str = ""
     """The server that owes a response, or the process that holds a file lock."""
 
@@ -102,9 +102,9 @@ def describe(snapshot: Snapshot, bottleneck: Bottleneck) -> Context:
     """Return the context of a bottleneck."""
     if bottleneck.function is not None:
         return _describe_function(snapshot, bottleneck, bottleneck.function)
-    if bottleneck.state is State.COMPUTES and bottleneck.is_outside_application:
+    if bottleneck.state is ThreadState.ON_CPU and bottleneck.is_outside_application:
         return _describe_unnamed_code(snapshot, bottleneck)
-    caller = _find_client_function(snapshot) if bottleneck.state is State.ANSWER else None
+    caller = _find_client_function(snapshot) if bottleneck.state is ThreadState.UPSTREAM else None
     return Context(
         wait=_describe_wait(snapshot, bottleneck.state, bottleneck.slices),
         function=caller,
@@ -117,7 +117,7 @@ def find_calls(bottleneck: Bottleneck) -> Calls:
     """Return the library calls in which a function spends most of its time."""
     if bottleneck.function is None:
         return Calls()
-    if bottleneck.state is State.OUTPUT and not bottleneck.stack.in_library:
+    if bottleneck.state is ThreadState.OUTPUT and not bottleneck.stack.in_library:
         # The source line names the wrong call: json.dumps in print(json.dumps(row)).
         return Calls()
     slices = with_reliable_stacks(bottleneck.slices)
@@ -125,14 +125,14 @@ def find_calls(bottleneck: Bottleneck) -> Calls:
         return Calls((chain[0],), chain[-1] if len(chain) > 1 else "")
 
     # If the hot function belongs to a library itself, its callees are not listed as calls.
-    innermost = mostly(slices, lambda piece: piece.summary.function)
+    innermost = majority(slices, lambda piece: piece.traits.function)
     is_library = innermost is not None and code_origin(innermost) is CodeOrigin.LIBRARY
     if innermost and is_library and innermost.function != bottleneck.function.frame:
         return Calls((innermost.symbol,))
 
-    seconds = totals(slices, lambda piece: "".join(piece.summary.calls[:1]))
+    seconds = seconds_by(slices, lambda piece: "".join(piece.traits.calls[:1]))
     top_two = [call for call in list(seconds)[:2] if call]
-    if sum(seconds[call] for call in top_two) > seconds_of(slices) / 2:
+    if sum(seconds[call] for call in top_two) > total_seconds(slices) / 2:
         return Calls(tuple(sorted(top_two)))
     return Calls()
 
@@ -142,12 +142,12 @@ def _describe_function(
 ) -> Context:
     wait = _describe_wait(snapshot, bottleneck.state, bottleneck.slices)
     calls = find_calls(bottleneck)
-    if bottleneck.state is State.COMPUTES:
-        package = mostly(bottleneck.slices, lambda piece: piece.summary.package)
+    if bottleneck.state is ThreadState.ON_CPU:
+        package = majority(bottleneck.slices, lambda piece: piece.traits.package)
         return Context(wait, function, calls=calls, package=package or "")
     waiter = Waiter.THREAD
     if bottleneck.has_tasks:
-        waiter = Waiter.TASK if bottleneck.stack.is_python else Waiter.GOROUTINE
+        waiter = Waiter.TASK if bottleneck.stack.is_managed else Waiter.GOROUTINE
     return Context(
         wait,
         function,
@@ -162,42 +162,44 @@ def _describe_function(
 def _describe_unnamed_code(snapshot: Snapshot, bottleneck: Bottleneck) -> Context:
     unnamed = identify_unnamed_code(snapshot)
     code = unnamed.name or _generic_name(bottleneck.slices)
-    call = mostly(bottleneck.slices, lambda piece: "".join(piece.summary.calls))
-    on_cpu = (piece for piece in snapshot.breakdown.active if piece.state is State.COMPUTES)
+    call = majority(bottleneck.slices, lambda piece: "".join(piece.traits.calls))
+    on_cpu = (piece for piece in snapshot.breakdown.active if piece.state is ThreadState.ON_CPU)
     return Context(
-        Wait(State.COMPUTES),
+        Wait(ThreadState.ON_CPU),
         code=code,
         code_is_part=bool(unnamed.name) and unnamed.runtime is None,
-        code_cpu_share=seconds_of(bottleneck.slices) / seconds_of(on_cpu),
+        code_cpu_share=total_seconds(bottleneck.slices) / total_seconds(on_cpu),
         calls=Calls((call,)) if call and call != code else Calls(),
     )
 
 
 def _generic_name(slices: Collection[Slice]) -> str:
-    if mostly(slices, lambda piece: piece.summary.in_event_loop):
+    if majority(slices, lambda piece: piece.traits.in_event_loop):
         return "The event loop"
-    if mostly(slices, lambda piece: piece.summary.owner is CodeOrigin.RUNTIME):
+    if majority(slices, lambda piece: piece.traits.origin is CodeOrigin.RUNTIME):
         return "The interpreter"
     return "Code outside the application"
 
 
-def _describe_wait(snapshot: Snapshot, state: State, slices: Collection[Slice]) -> Wait:
+def _describe_wait(snapshot: Snapshot, state: ThreadState, slices: Collection[Slice]) -> Wait:
     program = snapshot.program.only({piece.pid for piece in slices})
-    if state is State.ANSWER:
+    if state is ThreadState.UPSTREAM:
         return Wait(
             state,
-            commonest(item.outbound.peer or item.outbound.upstream for item in program.intervals),
+            most_common_name(
+                item.outbound.peer or item.outbound.upstream for item in program.intervals
+            ),
         )
-    if state is State.FILE_LOCK:
+    if state is ThreadState.FILE_LOCK:
         return Wait(state, program.lock_holder)
     return Wait(state)
 
 
 def _is_mostly_in(function: AppFunction | None, slices: Collection[Slice]) -> bool:
     """Return whether this is the innermost application function for most of the time."""
-    seconds = totals(slices, lambda piece: (frame := piece.summary.function) and frame.function)
+    seconds = seconds_by(slices, lambda piece: (frame := piece.traits.function) and frame.function)
     self_seconds = seconds.get(function.frame if function else None, 0.0)
-    return self_seconds >= MIN_SELF_SHARE_OF_WAIT * seconds_of(slices)
+    return self_seconds >= MIN_SELF_SHARE_OF_WAIT * total_seconds(slices)
 
 
 def _process_name(snapshot: Snapshot, pids: Collection[int]) -> str:
@@ -215,7 +217,7 @@ def _find_client_function(snapshot: Snapshot) -> AppFunction | None:
 
     An event loop waits for the responses in epoll, where no application function is on the stack.
     """
-    in_client_library = [piece for piece in snapshot.work if piece.summary.is_client]
+    in_client_library = [piece for piece in snapshot.work if piece.traits.is_client]
     function = dominant_function(snapshot.stacks.functions(in_client_library))
     if function is None or code_origin(function.frame) < CodeOrigin.APPLICATION:
         return None
@@ -226,10 +228,10 @@ def _dominant_calls(slices: Collection[Slice]) -> list[str]:
     """Return the calls that are on the stack more than half of the time, outermost first."""
     seconds, depths = defaultdict[str, float](float), defaultdict[str, int](int)
     for piece in slices:
-        for depth, call in enumerate(piece.summary.calls):
+        for depth, call in enumerate(piece.traits.calls):
             seconds[call] += piece.seconds
             depths[call] = max(depth, depths[call])
-    half = seconds_of(slices) / 2
+    half = total_seconds(slices) / 2
     return sorted((call for call in seconds if seconds[call] > half), key=depths.__getitem__)
 
 
@@ -237,15 +239,15 @@ def _find_blocker(
     snapshot: Snapshot, bottleneck: Bottleneck, function: AppFunction
 ) -> Blocker | None:
     """Return what the holder of a lock, or the consumer of a full queue, is doing."""
-    if bottleneck.state is State.QUEUE:
+    if bottleneck.state is ThreadState.QUEUE:
         return _find_concurrent_work(snapshot, function, wait_seconds=0.0)
     if bottleneck.state not in LOCK_STATES:
         return None
-    longest_wait = max(totals(bottleneck.slices, lambda piece: piece.tid).values())
+    longest_wait = max(seconds_by(bottleneck.slices, lambda piece: piece.tid).values())
     if holding := _holder_slices(snapshot, bottleneck, function, longest_wait):
         return _describe_holder(snapshot, holding, function)
     # Tasks share their thread's time.
-    tasks = max(1.0, sum(piece.tasks for piece in bottleneck.slices))
+    tasks = max(1.0, sum(piece.task_count for piece in bottleneck.slices))
     return _find_concurrent_work(snapshot, function, longest_wait / tasks)
 
 
@@ -253,20 +255,20 @@ def _holder_slices(
     snapshot: Snapshot, bottleneck: Bottleneck, function: AppFunction, longest_wait: float
 ) -> list[Slice]:
     """Return the time that is spent while holding the lock; empty if that cannot be told."""
-    is_mutex = bottleneck.state is State.LOCK
+    is_mutex = bottleneck.state is ThreadState.LOCK
     candidates = snapshot.work
     if is_mutex:
         # Idle time is included, because a holder that sleeps counts as idle.
         candidates = snapshot.stacks.within(function, snapshot.breakdown.slices)
-    not_holding = (*LOCK_STATES, State.REST)
-    holding = [item for item in candidates if item.state not in not_holding or item.summary.sleeps]
+    not_holding = (*LOCK_STATES, ThreadState.IDLE)
+    holding = [item for item in candidates if item.state not in not_holding or item.traits.sleeps]
 
-    cpu_seconds = seconds_of(piece for piece in holding if piece.state is State.COMPUTES)
+    cpu_seconds = total_seconds(piece for piece in holding if piece.state is ThreadState.ON_CPU)
     # An event loop computes for all of its tasks, not just for the holder.
-    has_tasks = any(piece.tasks for piece in holding)
+    has_tasks = any(piece.task_count for piece in holding)
     if has_tasks or cpu_seconds < MIN_CPU_SHARE_OF_HOLDER * longest_wait:
-        holding = [piece for piece in holding if piece.state is not State.COMPUTES]
-    if is_mutex and seconds_of(holding) > MAX_CONCURRENT_HOLDERS * snapshot.program.seconds:
+        holding = [piece for piece in holding if piece.state is not ThreadState.ON_CPU]
+    if is_mutex and total_seconds(holding) > MAX_CONCURRENT_HOLDERS * snapshot.program.seconds:
         return []
     return holding
 
@@ -276,8 +278,10 @@ def _describe_holder(
 ) -> Blocker:
     state = main_state(holding)
     slices = [piece for piece in holding if piece.state is state]
-    wait = _describe_wait(snapshot, State.SLEEP if state is State.REST else state, slices)
-    stack = max(slices, key=lambda piece: piece.seconds).summary
+    wait = _describe_wait(
+        snapshot, ThreadState.SLEEP if state is ThreadState.IDLE else state, slices
+    )
+    stack = max(slices, key=lambda piece: piece.seconds).traits
     frame, call = stack.function, stack.calls[-1] if stack.calls else ""
     # The waiting function is named already, so its library call says more.
     if frame is None or (call and frame.function == waiting_function.frame):
@@ -293,6 +297,6 @@ def _find_concurrent_work(
     if not functions:
         return None
     slices = snapshot.stacks.within(functions[0], working)
-    if seconds_of(slices) <= MIN_OVERLAP_OF_BLOCKER * wait_seconds:
+    if total_seconds(slices) <= MIN_OVERLAP_OF_BLOCKER * wait_seconds:
         return None
     return Blocker(_describe_wait(snapshot, main_state(slices), slices), functions[0])

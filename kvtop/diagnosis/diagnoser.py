@@ -10,7 +10,7 @@ from math import ceil, inf
 from kvtop.analysis.app_frames import AppStacks
 from kvtop.analysis.function_tables import CpuFunctions, WaitFunction, cpu_functions, wait_functions
 from kvtop.analysis.source_locations import SourceLocator
-from kvtop.analysis.wall_time.breakdown import Accountant
+from kvtop.analysis.wall_time.breakdown import BreakdownBuilder
 from kvtop.config.crash_log import report_crash
 from kvtop.diagnosis.analyzer import (
     SECONDS_FOR_PROBLEMS,
@@ -40,6 +40,7 @@ EARLY_SECONDS = 15.0
 SECONDS_BETWEEN_ANALYSES = 5.0
 """After that, the rules run only this often: they take tens of milliseconds."""
 MAX_CACHED_SCOPES = 4
+"""Enough for switching back and forth between a few time windows."""
 
 
 @dataclass
@@ -75,7 +76,7 @@ class Diagnoser:
         """
         self._state = state
         self._stacks = StackQueries(
-            Accountant(state), stacks or AppStacks(state.table), SourceLocator(state, resolve)
+            BreakdownBuilder(state), stacks or AppStacks(state.table), SourceLocator(state, resolve)
         )
         self._cluster = ClusterMonitor(state)
         self._analyzer = Analyzer(state, self._stacks, self._cluster, is_final, exhaustive)

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 from statistics import fmean
 
 from kvtop.analysis.cluster_health import ClusterCondition
-from kvtop.analysis.wall_time.wait_state import State
+from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis.bottleneck import Bottleneck, find_hot_functions, select_bottlenecks
 from kvtop.diagnosis.cluster_state import ClusterState
 from kvtop.diagnosis.context import describe
@@ -76,7 +76,7 @@ class _RuleRunner:
         return Detection(
             evidence,
             kind=fallback.kind if evidence.inherits_kind else evidence.kind,
-            view=View.FLAMEGRAPH if bottleneck.state is State.COMPUTES else View.WALL_CLOCK,
+            view=View.FLAMEGRAPH if bottleneck.state is ThreadState.ON_CPU else View.WALL_CLOCK,
             cost=bottleneck.share,
             function=context.function,
             context=context,
@@ -178,6 +178,6 @@ def _with_cpu_cause(snapshot: Snapshot, summary: Detection) -> Detection:
     """Add what the CPU time is spent on to the summary of a busy program without a hot function."""
     if summary.function is not None or summary.cost < MAX_MOSTLY_IDLE_SHARE:
         return summary
-    whole_program = Bottleneck(None, State.COMPUTES, (), (), 1.0, snapshot.program)
+    whole_program = Bottleneck(None, ThreadState.ON_CPU, (), (), 1.0, snapshot.program)
     (best, _), *_ = _RuleRunner(snapshot).match(whole_program)
     return summary if isinstance(best, FallbackRule) else replace(summary, cause=best)

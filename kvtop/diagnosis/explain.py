@@ -7,8 +7,8 @@ from collections.abc import Iterator, Sequence
 
 from kvtop.diagnosis.engine import IMPACT_ID
 from kvtop.diagnosis.impact import Impact
+from kvtop.diagnosis.messages.phrases import STATE_NAMES
 from kvtop.diagnosis.model import Diagnosis
-from kvtop.diagnosis.phrases import STATE_NAMES
 from kvtop.diagnosis.rules import ALL_RULES, BOTTLENECK_RULES, SUMMARIES
 from kvtop.diagnosis.rules.base import BottleneckRule, Rule
 from kvtop.diagnosis.rules.cluster import ClusterRule

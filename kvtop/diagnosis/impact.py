@@ -10,9 +10,9 @@ from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from enum import Enum
 
-from kvtop.analysis.wall_time.process_totals import Activity
-from kvtop.analysis.wall_time.slices import Slice, main_state, totals
-from kvtop.analysis.wall_time.wait_state import MIN_BUSY, State
+from kvtop.analysis.wall_time.process_totals import ProcessTotals
+from kvtop.analysis.wall_time.slices import Slice, main_state, seconds_by
+from kvtop.analysis.wall_time.thread_state import MIN_BUSY_SHARE, ThreadState
 from kvtop.diagnosis.bottleneck import BLOCKING_STATES, Bottleneck
 from kvtop.diagnosis.metrics import ProgramMetrics
 from kvtop.diagnosis.snapshot import Snapshot
@@ -47,10 +47,12 @@ class ImpactThresholds:
         3.0, Unit.SECONDS, "Sockets are polled, so one or two slow intervals may be chance."
     )
     MIN_JOB_BUSY_SHARE = AtLeast(
-        MIN_BUSY, Unit.SHARE, "A program that works less is a daemon with periodic tasks."
+        MIN_BUSY_SHARE, Unit.SHARE, "A program that works less is a daemon with periodic tasks."
     )
     MIN_QUEUE_WORKER_BUSY_SHARE = AtLeast(
-        2 * MIN_BUSY, Unit.SHARE, "Jobs do not queue up for a worker that is free half the time."
+        2 * MIN_BUSY_SHARE,
+        Unit.SHARE,
+        "Jobs do not queue up for a worker that is free half the time.",
     )
     MIN_UTILIZATION = AtLeast(
         0.9, Unit.SHARE, "Queues grow quickly above this, even before responses are slow."
@@ -85,7 +87,7 @@ def is_long_polling(snapshot: Snapshot, checks: Evaluation) -> bool:
     for a timer or a future that no rule explains.
     """
     program = snapshot.program
-    if main_state(snapshot.work) is not State.TASK or program.is_nginx:
+    if main_state(snapshot.work) is not ThreadState.TASK or program.is_nginx:
         return False
     if checks.passes(ImpactThresholds.MIN_BROADCAST_SHARE, _broadcast_share(program)):
         return True
@@ -100,31 +102,33 @@ def busiest_thread_share(program: ProgramMetrics, slices: Iterable[Slice]) -> fl
     shares = defaultdict[tuple[int, int], float](float)
     for piece in slices:
         process = processes[piece.pid]
-        shares[piece.pid, piece.tid] += process.part(process.threads[piece.tid], piece.seconds)
+        shares[piece.pid, piece.tid] += process.share_of_wall_time(
+            process.threads[piece.tid], piece.seconds
+        )
     return max(shares.values(), default=0.0)
 
 
 def _clients_wait(program: ProgramMetrics, factor: float, checks: Evaluation) -> bool:
     # Shares are added up, because each of a server's processes may see only a few clients.
-    share = sum(process.clients_wait for process in program.processes)
+    share = sum(process.slow_request_share for process in program.processes)
     if not checks.passes(ImpactThresholds.MIN_SLOW_CLIENT_SHARE.scaled(factor), share):
         return False
-    seconds = sum(process.clients_wait * process.seconds for process in program.processes)
+    seconds = sum(process.slow_request_share * process.seconds for process in program.processes)
     return checks.passes(ImpactThresholds.MIN_SLOW_CLIENT_SECONDS.scaled(factor), seconds)
 
 
 def _job_is_busy(snapshot: Snapshot, factor: float, checks: Evaluation) -> bool:
     program = snapshot.program
     critical = _critical_slices(snapshot)
-    runnable = [piece for piece in critical if piece.state is State.NO_CPU]
-    working = [piece for piece in critical if piece.state is not State.NO_CPU]
+    runnable = [piece for piece in critical if piece.state is ThreadState.RUNNABLE]
+    working = [piece for piece in critical if piece.state is not ThreadState.RUNNABLE]
     # Time in the run queue counts neither for nor against the program.
     schedulable_share = 1 - busiest_thread_share(program, runnable)
     working_share = busiest_thread_share(program, working)
     busy_share = working_share / schedulable_share if schedulable_share > 0 else 1.0
 
     threshold = ImpactThresholds.MIN_JOB_BUSY_SHARE
-    if any(piece.summary.in_worker for piece in critical):
+    if any(piece.traits.in_worker for piece in critical):
         threshold = ImpactThresholds.MIN_QUEUE_WORKER_BUSY_SHARE
     return checks.passes(threshold.scaled(factor), busy_share)
 
@@ -140,29 +144,29 @@ def _critical_slices(snapshot: Snapshot) -> list[Slice]:
     ]
 
 
-def _is_critical(piece: Slice, process: Activity, is_server: bool) -> bool:
-    stack = piece.summary
+def _is_critical(piece: Slice, process: ProcessTotals, is_server: bool) -> bool:
+    stack = piece.traits
     if piece.state in BLOCKING_STATES and stack.in_event_loop and stack.function is not None:
         return True  # All other tasks of the event loop are stalled.
-    if piece.state is State.TRANSACTION:
+    if piece.state is ThreadState.TRANSACTION:
         return True
-    if piece.state is State.OUTPUT and piece.tasks > 0:
+    if piece.state is ThreadState.OUTPUT and piece.task_count > 0:
         return True  # A task that cannot send delays everything that it would send next.
     if is_server:
         return False  # Whether its clients wait is measured separately.
     return not _waits_for_next_job(piece, process)
 
 
-def _waits_for_next_job(piece: Slice, process: Activity) -> bool:
+def _waits_for_next_job(piece: Slice, process: ProcessTotals) -> bool:
     """Return whether a wait for a server is a worker's blocking read from its job queue."""
-    if piece.state is not State.ANSWER:
+    if piece.state is not ThreadState.UPSTREAM:
         return False
-    if piece.summary.in_worker or process.goes_on_after_timeouts:
+    if piece.traits.in_worker or process.progresses_despite_timeouts:
         return False  # It has a job already.
     thread = process.threads[piece.tid]
-    if thread.asleep > thread.seconds / 2:
+    if thread.dormant_seconds > thread.seconds / 2:
         return True  # It does not run at all for seconds at a time.
-    is_idle_loop = piece.doing is WaitChannel.EVENTS and not piece.tasks
+    is_idle_loop = piece.channel is WaitChannel.EVENTS and not piece.task_count
     return is_idle_loop and not process.total(lambda interval: interval.outbound.packets_sent)
 
 
@@ -188,43 +192,43 @@ def _thread_utilization(snapshot: Snapshot) -> float:
     return busiest_thread_share(program, occupied)
 
 
-def _occupies_thread(piece: Slice, process: Activity) -> bool:
+def _occupies_thread(piece: Slice, process: ProcessTotals) -> bool:
     """Return whether a slice keeps its thread from taking another request."""
-    if piece.state in (State.COMPUTES, State.NO_CPU):
+    if piece.state in (ThreadState.ON_CPU, ThreadState.RUNNABLE):
         return True
-    if piece.state is not State.ANSWER or piece.tasks:
+    if piece.state is not ThreadState.UPSTREAM or piece.task_count:
         return False
     # A request handler that hardly runs may be relaying an event stream.
     thread = process.threads[piece.tid]
-    return piece.summary.is_called_back and thread.ran >= MIN_BUSY * thread.seconds
+    return piece.traits.is_callback and thread.cpu_seconds >= MIN_BUSY_SHARE * thread.seconds
 
 
 def _process_utilization(snapshot: Snapshot) -> float:
     """Return the highest CPU use among the processes that more threads would not speed up."""
-    pids_with_gil = {piece.pid for piece in snapshot.breakdown.active if piece.summary.has_gil}
+    pids_with_gil = {piece.pid for piece in snapshot.breakdown.active if piece.traits.has_gil}
     cpu_bound = (
         process
         for process in snapshot.program.processes
         if process.pid in pids_with_gil or _has_costly_requests(process)
     )
-    return max((process.ran for process in cpu_bound), default=0.0)
+    return max((process.cpu_cores for process in cpu_bound), default=0.0)
 
 
-def _has_costly_requests(process: Activity) -> bool:
+def _has_costly_requests(process: ProcessTotals) -> bool:
     requests_per_second = process.rate(lambda interval: interval.inbound.packets_received)
     if not requests_per_second:
         return False
-    return process.ran / requests_per_second > MAX_CPU_SECONDS_OF_CHEAP_REQUEST
+    return process.cpu_cores / requests_per_second > MAX_CPU_SECONDS_OF_CHEAP_REQUEST
 
 
 def _lock_utilization(program: ProgramMetrics, hot_functions: Sequence[Bottleneck]) -> float:
     """Return the highest mean number of threads that queue for a lock in one function."""
     queue_lengths = [0.0]
     for function in hot_functions:
-        seconds = totals(function.inclusive_slices, lambda piece: piece.state)
+        seconds = seconds_by(function.inclusive_slices, lambda piece: piece.state)
         # Unless the holder computes in the same function, the threads may be waiting for an event.
-        if seconds.get(State.COMPUTES, 0.0) >= MIN_BUSY * program.seconds:
-            queue_lengths.append(seconds.get(State.LOCK, 0.0) / program.seconds)
+        if seconds.get(ThreadState.ON_CPU, 0.0) >= MIN_BUSY_SHARE * program.seconds:
+            queue_lengths.append(seconds.get(ThreadState.LOCK, 0.0) / program.seconds)
     return max(queue_lengths)
 
 

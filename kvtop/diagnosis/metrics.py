@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from functools import cached_property
 from statistics import fmean, median, mode
 
-from kvtop.analysis.wall_time.process_totals import Activity, ThreadSums, commonest
-from kvtop.analysis.wall_time.slices import Slice, seconds_of, threads_at_a_time
+from kvtop.analysis.wall_time.process_totals import ProcessTotals, ThreadTotals, most_common_name
+from kvtop.analysis.wall_time.slices import Slice, concurrent_threads, total_seconds
 from kvtop.diagnosis.thresholds import ratio
 from kvtop.events import MachineActivity, ProcessActivity, WaitChannel
 
@@ -37,12 +37,12 @@ class UpstreamCalls:
     @property
     def server(self) -> str:
         """The server that it waited for most often."""
-        return commonest(interval.outbound.upstream for interval in self.intervals)
+        return most_common_name(interval.outbound.upstream for interval in self.intervals)
 
     @property
     def query(self) -> str:
         """The query that it waited for most often; empty if unknown."""
-        return commonest(interval.query for interval in self.intervals)
+        return most_common_name(interval.query for interval in self.intervals)
 
     @property
     def seconds(self) -> float:
@@ -84,7 +84,7 @@ class UpstreamCalls:
 class ProgramMetrics:
     """The sum over one or more processes."""
 
-    processes: tuple[Activity, ...]
+    processes: tuple[ProcessTotals, ...]
 
     def only(self, pids: Collection[int]) -> ProgramMetrics:
         """Return the metrics of some of the processes."""
@@ -100,7 +100,7 @@ class ProgramMetrics:
 
     def share_of_thread_time(self, slices: Collection[Slice]) -> float:
         """Return the share of their own threads' wall time that some slices take."""
-        return ratio(seconds_of(slices), threads_at_a_time(slices) * self.seconds)
+        return ratio(total_seconds(slices), concurrent_threads(slices) * self.seconds)
 
     @cached_property
     def seconds(self) -> float:
@@ -113,20 +113,20 @@ class ProgramMetrics:
         return [interval for process in self.processes for interval in process.intervals]
 
     @cached_property
-    def threads(self) -> list[ThreadSums]:
+    def threads(self) -> list[ThreadTotals]:
         """The threads of all processes."""
         return [thread for process in self.processes for thread in process.threads.values()]
 
     def polls_in(self, wait: WaitChannel) -> int:
         """Return how many polls found a thread in this kind of wait."""
-        return sum(thread.doing[wait] for thread in self.threads)
+        return sum(thread.wait_channels[wait] for thread in self.threads)
 
     # CPU
 
     @cached_property
     def cpu_cores(self) -> float:
         """The mean number of cores in use."""
-        return sum(process.ran for process in self.processes)
+        return sum(process.cpu_cores for process in self.processes)
 
     @property
     def kernel_cores(self) -> float:
@@ -136,12 +136,12 @@ class ProgramMetrics:
     @property
     def runnable_threads(self) -> float:
         """The mean number of threads that wait for a CPU."""
-        return sum(process.queued for process in self.processes)
+        return sum(process.runnable_threads for process in self.processes)
 
     def cpu_share_of_threads(self, name: re.Pattern[str]) -> float:
         """Return the share of CPU time that threads with a matching name use."""
-        matching = sum(thread.ran for thread in self.threads if name.match(thread.name))
-        return ratio(matching, sum(thread.ran for thread in self.threads))
+        matching = sum(thread.cpu_seconds for thread in self.threads if name.match(thread.name))
+        return ratio(matching, sum(thread.cpu_seconds for thread in self.threads))
 
     # Threads and child processes
 
@@ -177,7 +177,7 @@ class ProgramMetrics:
     @property
     def is_server(self) -> bool:
         """Whether any process listens on a socket."""
-        return any(process.serves for process in self.processes)
+        return any(process.is_server for process in self.processes)
 
     @property
     def is_nginx(self) -> bool:
@@ -239,7 +239,7 @@ class ProgramMetrics:
     @cached_property
     def peer(self) -> str:
         """The server that threads were blocked on most often; empty if there is none."""
-        return commonest(interval.outbound.peer for interval in self.intervals)
+        return most_common_name(interval.outbound.peer for interval in self.intervals)
 
     @property
     def peer_cpu_share(self) -> float:
@@ -279,25 +279,27 @@ class ProgramMetrics:
     @cached_property
     def query(self) -> str:
         """The query that was run or waited for most often; empty if unknown."""
-        return commonest(interval.query for interval in self.intervals)
+        return most_common_name(interval.query for interval in self.intervals)
 
     @cached_property
     def executing_query(self) -> str:
         """The query that this database server executed most often; empty for other programs."""
         local = (interval for interval in self.intervals if not interval.outbound.peer)
-        return commonest(interval.query for interval in local if not interval.lock_holder)
+        return most_common_name(interval.query for interval in local if not interval.lock_holder)
 
     @cached_property
     def lock_holder(self) -> str:
         """Who most often held the file lock or row lock that it waited for; empty if unknown."""
-        return commonest(interval.lock_holder for interval in self.intervals)
+        return most_common_name(interval.lock_holder for interval in self.intervals)
 
     @property
     def blocked_query(self) -> str:
         """The query that waited for `lock_holder`, or else `query`."""
         if not self.lock_holder:
             return self.query
-        return commonest(interval.query for interval in self.intervals if interval.lock_holder)
+        return most_common_name(
+            interval.query for interval in self.intervals if interval.lock_holder
+        )
 
     @property
     def blocked_query_share(self) -> float:
@@ -349,6 +351,6 @@ class HostMetrics:
         """Return the busiest program that is not profiled, and its share of the host's CPUs."""
         # The collector looks for one only after it has seen the host saturated.
         known = [interval for interval in self.intervals if interval.top_program]
-        name = commonest(interval.top_program for interval in known)
+        name = most_common_name(interval.top_program for interval in known)
         used = sum(item.top_program_cores / item.cpus for item in known if item.top_program == name)
         return name, ratio(used, len(known))

@@ -7,7 +7,7 @@ from enum import IntEnum, StrEnum
 
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.requests.tail_latency import Explanation
-from kvtop.analysis.wall_time.breakdown import Account
+from kvtop.analysis.wall_time.breakdown import Breakdown
 from kvtop.diagnosis.thresholds import Evaluation
 from kvtop.events.trace import TraceView
 
@@ -110,7 +110,7 @@ class Diagnosis:
     """Where the time goes, whether or not there is a problem."""
     pending: str = ""
     """Why there are neither findings nor a summary; otherwise empty."""
-    breakdown: Account = field(default=Account(), compare=False)
+    breakdown: Breakdown = field(default=Breakdown(), compare=False)
     """The wall-time breakdown; of the busiest host if there are several."""
     requests: Explanation = field(default=Explanation(), compare=False)
     evaluations: tuple[Evaluation, ...] = field(default=(), compare=False)

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from kvtop.analysis.app_frames import AppStacks, dominant_function
 from kvtop.analysis.function_tables import CpuFunctions
-from kvtop.analysis.wall_time.wait_state import State
+from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis.context import Context, Wait
 from kvtop.diagnosis.detection import Detection
 from kvtop.diagnosis.model import Diagnosis, View
@@ -30,7 +30,7 @@ def diagnose_profile(table: StackTable, counts: Mapping[int, int], unit: str) ->
     function = dominant_function(cpu.functions)
     if function is None:
         return Diagnosis(pending="No function stands out")
-    context = Context(Wait(State.COMPUTES), function)
+    context = Context(Wait(ThreadState.ON_CPU), function)
     hotspot = CpuHotspot()
     detection = Detection(
         hotspot, hotspot.kind, View.FLAMEGRAPH, function.total_share, function, context

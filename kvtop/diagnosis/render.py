@@ -6,10 +6,10 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 from kvtop.diagnosis.detection import Detection, SlowClients
-from kvtop.diagnosis.message import MAX_HEADLINE_LENGTH, Message
-from kvtop.diagnosis.messages import message_for
+from kvtop.diagnosis.messages.base import MAX_HEADLINE_LENGTH, Message
+from kvtop.diagnosis.messages.phrases import context_sentences, function_name
+from kvtop.diagnosis.messages.templates import message_for
 from kvtop.diagnosis.model import Finding, Kind
-from kvtop.diagnosis.phrases import context_sentences, function_name
 from kvtop.diagnosis.statement import Statement, Tables, make_statement
 from kvtop.util.formatting import duration_text, listing, significant
 from kvtop.util.sanitize import safe_text

@@ -9,10 +9,15 @@ from functools import cached_property
 
 from kvtop.analysis.app_frames import AppFunction, AppStacks, dominant_function
 from kvtop.analysis.source_locations import SourceLocator
-from kvtop.analysis.wall_time.breakdown import Account, Accountant
-from kvtop.analysis.wall_time.process_totals import Activity
-from kvtop.analysis.wall_time.slices import Slice, microseconds, seconds_of, with_reliable_stacks
-from kvtop.analysis.wall_time.wait_state import State
+from kvtop.analysis.wall_time.breakdown import Breakdown, BreakdownBuilder
+from kvtop.analysis.wall_time.process_totals import ProcessTotals
+from kvtop.analysis.wall_time.slices import (
+    Slice,
+    microseconds_by_stack,
+    total_seconds,
+    with_reliable_stacks,
+)
+from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis.metrics import HostMetrics, ProgramMetrics
 from kvtop.events import WALL_CLOCK, StackIssue
 from kvtop.profile.code_origin import CodeOrigin, code_origin
@@ -25,13 +30,14 @@ MIN_RELEVANT_SHARE = 0.02
 MIN_SHARE_OF_CHILD_COMMAND = 0.1
 """Commands with a smaller share of the child processes' CPU time are not worth naming."""
 MAX_CHILD_COMMANDS = 3
+"""More names would not fit into a headline."""
 
 
 @dataclass(frozen=True)
 class StackQueries:
     """Looks up functions in the stacks of a wall-time breakdown. Its caches outlive a snapshot."""
 
-    accountant: Accountant
+    builder: BreakdownBuilder
     app_stacks: AppStacks
     locator: SourceLocator
 
@@ -42,18 +48,18 @@ class StackQueries:
 
         ``without`` leaves out the stacks that contain that function.
         """
-        return self.app_stacks.functions(microseconds(slices), without)
+        return self.app_stacks.functions(microseconds_by_stack(slices), without)
 
     def within(self, function: AppFunction, slices: Collection[Slice]) -> list[Slice]:
         """Return the slices that have a function on their stack."""
-        return self.accountant.within(function.frame, slices)
+        return self.builder.slices_within(function.frame, slices)
 
     def locate(self, function: AppFunction, slices: Sequence[Slice]) -> AppFunction:
         """Set the file, and the line that takes most of these slices, as far as they are known."""
         reliable = with_reliable_stacks(slices)
         lines = {other.frame: other.line for other in self.functions(reliable)}
         function = function._replace(line=lines.get(function.frame, function.line))
-        return self.locator.locate([function], microseconds(reliable))[0]
+        return self.locator.locate([function], microseconds_by_stack(reliable))[0]
 
 
 @dataclass(frozen=True)
@@ -72,7 +78,7 @@ class Snapshot:
 
     program: ProgramMetrics
     host: HostMetrics
-    breakdown: Account
+    breakdown: Breakdown
     """Every second of every thread, by state and stack."""
     profile: CpuSamples
     """The CPU samples, with native and kernel frames."""
@@ -92,25 +98,27 @@ class Snapshot:
         Run-queue delay belongs to no function, and the host rules report it. Overhead is left out
         as well, unless there is almost nothing else.
         """
-        active = [piece for piece in self.breakdown.active if piece.state is not State.NO_CPU]
+        active = [
+            piece for piece in self.breakdown.active if piece.state is not ThreadState.RUNNABLE
+        ]
         useful = [piece for piece in active if not self._is_overhead(piece)]
-        return useful if seconds_of(useful) >= self.min_relevant_seconds else active
+        return useful if total_seconds(useful) >= self.min_relevant_seconds else active
 
     def _is_overhead(self, piece: Slice) -> bool:
         """Return whether a slice is only a side effect of what application functions do."""
-        if piece.summary.function is not None:
+        if piece.traits.function is not None:
             return False
-        if piece.state is State.OUTPUT:
+        if piece.state is ThreadState.OUTPUT:
             # Back pressure in a pipeline: the slow reader is another process of the program.
             return len(self.program.processes) > 1
         # Python's event loops and thread pools run on behalf of the functions that they call.
-        return piece.state is State.COMPUTES and piece.summary.is_python
+        return piece.state is ThreadState.ON_CPU and piece.traits.is_managed
 
 
 def take_snapshot(
     state: RunState,
     stacks: StackQueries,
-    processes: Sequence[Activity],
+    processes: Sequence[ProcessTotals],
     host: str,
     span: SampleFilter,
 ) -> Snapshot:
@@ -130,7 +138,7 @@ def take_snapshot(
     return Snapshot(
         program=program,
         host=HostMetrics([item for item in host_intervals if start <= item.time <= end]),
-        breakdown=stacks.accountant.account(processes, start, end),
+        breakdown=stacks.builder.build(processes, start, end),
         profile=CpuSamples(state.table, state.ring.stack_counts(replace(span, pids=pids))),
         children=children,
         stack_issues=state.pipeline.stack_issues if state.pipeline else (),

@@ -7,9 +7,9 @@ from dataclasses import dataclass
 
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.function_tables import CpuFunctions, WaitFunction
-from kvtop.analysis.wall_time.wait_state import State
+from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis.context import Context
-from kvtop.diagnosis.phrases import activity, function_location, function_name
+from kvtop.diagnosis.messages.phrases import activity, function_location, function_name
 from kvtop.diagnosis.units import percent
 
 MIN_SAMPLES_FOR_SHARE = 20
@@ -69,9 +69,9 @@ def make_statement(context: Context, tables: Tables) -> Statement:
         if context.code_is_part:
             return Statement(None, share, f"is in native code, mostly {context.code}")
         return Statement(None, context.code, f"uses {share}")
-    if function is not None and context.wait.state is State.COMPUTES:
+    if function is not None and context.wait.state is ThreadState.ON_CPU:
         return _cpu_statement(context, function, tables.cpu())
-    if context.wait.state is State.COMPUTES:
+    if context.wait.state is ThreadState.ON_CPU:
         subject = context.process or "The program"
         return Statement(None, subject, "is CPU-bound, with no single hot function")
     return _wait_statement(context, tables.waits())

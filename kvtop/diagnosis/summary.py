@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from kvtop.analysis.app_frames import AppFunction
-from kvtop.analysis.wall_time.slices import main_state, mostly
-from kvtop.analysis.wall_time.wait_state import State
+from kvtop.analysis.wall_time.slices import main_state, majority
+from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis.bottleneck import Bottleneck
 from kvtop.diagnosis.context import Context, describe
 from kvtop.diagnosis.detection import Detection, SlowClients
@@ -54,7 +54,7 @@ def summarize(
     if busy_share < MAX_IDLE_SHARE:
         return detection(Idle(), View.FLAMEGRAPH, None, None)
 
-    busy = Busy(busy_share, main_state(active) is State.NO_CPU)
+    busy = Busy(busy_share, main_state(active) is ThreadState.RUNNABLE)
     notable = _notable_function(hot_functions, busy_share)
     if notable is None:
         if busy_share >= MAX_MOSTLY_IDLE_SHARE and snapshot.profile.objects:
@@ -82,13 +82,11 @@ def _find_sleep(snapshot: Snapshot) -> tuple[AppFunction | None, float]:
     """Return the application function that sleeps between rounds of work, and its share of time."""
     if snapshot.program.is_server:
         return None, 0.0  # A server's sleeping threads are housekeeping.
-    idle = (piece for piece in snapshot.breakdown.slices if piece.state is State.REST)
+    idle = (piece for piece in snapshot.breakdown.slices if piece.state is ThreadState.IDLE)
     sleeps = [
-        item
-        for item in idle
-        if item.summary.sleeps and item.summary.owner >= CodeOrigin.ENTRY_POINT
+        item for item in idle if item.traits.sleeps and item.traits.origin >= CodeOrigin.ENTRY_POINT
     ]
-    frame = mostly(sleeps, lambda piece: piece.summary.function)
+    frame = majority(sleeps, lambda piece: piece.traits.function)
     if frame is None:
         return None, 0.0
     function = AppFunction(frame.function, frame.file, frame.line)

@@ -34,7 +34,7 @@ class UnnamedCode:
 def identify_unnamed_code(snapshot: Snapshot) -> UnnamedCode:
     """Return whose code most CPU samples are in."""
     profile = snapshot.profile
-    pid = pid_on_host(max(snapshot.program.processes, key=lambda process: process.ran).pid)
+    pid = pid_on_host(max(snapshot.program.processes, key=lambda process: process.cpu_cores).pid)
     runtime = _find_runtime(snapshot, pid)
     if runtime is not None and profile.share(JIT_FRAMES) >= MIN_JIT_SHARE:
         return UnnamedCode(runtime.name, pid, runtime=runtime)

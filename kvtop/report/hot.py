@@ -9,9 +9,9 @@ from kvtop.analysis.app_frames import AppStacks
 from kvtop.analysis.merge_stacks import merged_stacks
 from kvtop.analysis.requests.blocking_thread import explain_slow_requests
 from kvtop.diagnosis.diagnoser import Diagnoser
+from kvtop.diagnosis.messages.requests import describe_explanation
 from kvtop.diagnosis.model import Diagnosis
 from kvtop.diagnosis.profile_only import diagnose_profile
-from kvtop.diagnosis.request_messages import describe_explanation
 from kvtop.events import Role
 from kvtop.formats.waterfall import lines
 from kvtop.profile.frames import Frame

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from math import inf
 
-from kvtop.analysis.wall_time.process_totals import Activity, add_up
+from kvtop.analysis.wall_time.process_totals import ProcessTotals, sum_intervals
 from kvtop.config.values import UNIT_BYTES, UNIT_SECONDS, parse_comparison
 from kvtop.events import MarkerKind
 from kvtop.profile.series import Series
@@ -59,25 +59,25 @@ def _errors(state: RunState, since: float) -> Reading | None:
     return rate, f"{number(rate)} a second"
 
 
-def _processes(state: RunState, since: float) -> list[Activity]:
+def _processes(state: RunState, since: float) -> list[ProcessTotals]:
     machine = state.activity.machine
     if not machine:
         return []
     end = machine[-1].time
     start = min(since, end - _SECONDS_OF_FIGURES)
-    sums = (add_up(intervals, start, end) for intervals in state.activity.processes.values())
+    sums = (sum_intervals(intervals, start, end) for intervals in state.activity.processes.values())
     return [process for process in sums if process is not None and process.seconds >= 4.0]
 
 
 def _cpu(state: RunState, since: float) -> Reading | None:
     processes = _processes(state, since)
-    share = sum(process.ran for process in processes)
+    share = sum(process.cpu_cores for process in processes)
     return (100 * share, percent_text(share, 0)) if processes else None
 
 
 def _cpu_wait(state: RunState, since: float) -> Reading | None:
     """As the screen shows it, of the process that waits most."""
-    share = max((process.queued for process in _processes(state, since)), default=None)
+    share = max((process.runnable_threads for process in _processes(state, since)), default=None)
     return None if share is None else (100 * share, percent_text(share, 0))
 
 

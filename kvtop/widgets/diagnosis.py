@@ -8,8 +8,8 @@ from typing import ClassVar, NamedTuple
 from textual import events
 from textual.strip import Strip
 
-from kvtop.analysis.wall_time.slices import seconds_of
-from kvtop.analysis.wall_time.wait_state import State
+from kvtop.analysis.wall_time.slices import total_seconds
+from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis.model import Diagnosis, Finding, Severity
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets.keys import Key
@@ -179,6 +179,6 @@ def _shown_findings(diagnosis: Diagnosis) -> Sequence[Finding]:
 
 def _unsymbolized_share(diagnosis: Diagnosis) -> float:
     """Return the share (0..1) of on-CPU time that no named function accounts for."""
-    on_cpu = [piece for piece in diagnosis.breakdown.active if piece.state is State.COMPUTES]
-    unnamed = [piece for piece in on_cpu if piece.summary.function is None]
-    return seconds_of(unnamed) / (seconds_of(on_cpu) or 1.0)
+    on_cpu = [piece for piece in diagnosis.breakdown.active if piece.state is ThreadState.ON_CPU]
+    unnamed = [piece for piece in on_cpu if piece.traits.function is None]
+    return total_seconds(unnamed) / (total_seconds(on_cpu) or 1.0)

@@ -10,7 +10,7 @@ from typing import ClassVar, NamedTuple
 
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.function_trends import FunctionTrends
-from kvtop.analysis.wall_time.wait_state import State
+from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.events import is_cpu_time
 from kvtop.profile.categories import Category, category
 from kvtop.profile.frames import Frame, FrameKind
@@ -47,7 +47,7 @@ class TopRow(NamedTuple):
     """None for a wait without a stack."""
     self_share: float
     total_share: float
-    state: State | None = None
+    state: ThreadState | None = None
 
 
 TREND_CELLS = 8
@@ -61,19 +61,19 @@ _STYLE_OF_CATEGORY = {
     Category.KERNEL: "kernel",
 }
 _WAIT_NAMES = {
-    State.LOCK: "lock",
-    State.GIL: "GIL",
-    State.CONNECTION: "conn. pool",
-    State.FILE_LOCK: "file lock",
-    State.TRANSACTION: "row lock",
-    State.DISK: "disk",
-    State.ANSWER: "network",
-    State.CHILD: "subprocess",
-    State.OUTPUT: "full pipe",
-    State.QUEUE: "full queue",
-    State.SLEEP: "sleep",
-    State.TASK: "await",
-    State.CLIENT: "slow client",
+    ThreadState.LOCK: "lock",
+    ThreadState.GIL: "GIL",
+    ThreadState.CONNECTION: "conn. pool",
+    ThreadState.FILE_LOCK: "file lock",
+    ThreadState.TRANSACTION: "row lock",
+    ThreadState.DISK: "disk",
+    ThreadState.UPSTREAM: "network",
+    ThreadState.CHILD: "subprocess",
+    ThreadState.OUTPUT: "full pipe",
+    ThreadState.QUEUE: "full queue",
+    ThreadState.SLEEP: "sleep",
+    ThreadState.TASK: "await",
+    ThreadState.CLIENT: "slow client",
 }
 
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 
 from textual.strip import Strip
 
-from kvtop.analysis.wall_time.slices import microseconds
+from kvtop.analysis.wall_time.slices import microseconds_by_stack
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.state.sources import SourceIndex
 from kvtop.util.sanitize import safe_text
@@ -68,7 +68,7 @@ class SourcePreview(Pane):
         if frame is None:
             return
         if self._perf_top.mode is Mode.WAITS:
-            counts = microseconds(viewer.session.diagnosis(viewer.scope).breakdown.active)
+            counts = microseconds_by_stack(viewer.session.diagnosis(viewer.scope).breakdown.active)
         elif self._perf_top.mode is Mode.SYMBOLS:
             counts = self.state.ring.stack_counts(
                 viewer.scope.filter(self.state.newest, viewer.label)

@@ -33,7 +33,10 @@ class Run:
 
     def counts(self, selection: SampleFilter = ALL_SAMPLES) -> dict[str, int]:
         counts = merged_stacks(self.perf, self.runtime, selection).counts
-        return {self.table.frame(self.table.frames(s)[-1]).symbol: n for s, n in counts.items()}
+        return {
+            self.table.frame(self.table.frames(stack)[-1]).symbol: count
+            for stack, count in counts.items()
+        }
 
     def _add(self, ring: SampleRing, event: str, frame: Frame, seconds: range, rate: int) -> None:
         stack = self.table.stack_id([self.table.intern(frame)])

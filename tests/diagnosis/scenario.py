@@ -8,7 +8,7 @@ from typing import Any, Self, TypeVar
 
 from kvtop.analysis.app_frames import AppStacks
 from kvtop.analysis.source_locations import SourceLocator
-from kvtop.analysis.wall_time.breakdown import Accountant
+from kvtop.analysis.wall_time.breakdown import BreakdownBuilder
 from kvtop.diagnosis.analyzer import Analysis, Analyzer
 from kvtop.diagnosis.cluster_state import ClusterMonitor
 from kvtop.diagnosis.context import Context
@@ -185,7 +185,7 @@ class Scenario:
         """The data behind the first finding, or else behind the summary."""
         self._flush_tasks()
         state = self.state
-        stacks = StackQueries(Accountant(state), AppStacks(state.table), SourceLocator(state))
+        stacks = StackQueries(BreakdownBuilder(state), AppStacks(state.table), SourceLocator(state))
         analyzer = Analyzer(state, stacks, ClusterMonitor(state), is_final=False, exhaustive=False)
         return analyzer.analyze(SCOPE, Analysis()).shown[0]
 

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from kvtop.analysis.wall_time.breakdown import Accountant, entries
-from kvtop.analysis.wall_time.slices import seconds_of
-from kvtop.analysis.wall_time.wait_state import State
+from kvtop.analysis.wall_time.breakdown import BreakdownBuilder
+from kvtop.analysis.wall_time.rows import breakdown_rows
+from kvtop.analysis.wall_time.slices import total_seconds
+from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis.context import Blocker, Calls, Wait, Waiter
 from kvtop.diagnosis.model import Finding, Kind
 from kvtop.diagnosis.rules.base import (
@@ -68,7 +69,7 @@ def named(finding: Finding) -> tuple[str, int]:
 
 
 def active_seconds(scenario: Scenario) -> float:
-    return seconds_of(scenario.diagnose().breakdown.active)
+    return total_seconds(scenario.diagnose().breakdown.active)
 
 
 # CPU time
@@ -171,7 +172,7 @@ def test_an_idle_loop_is_not_waiting_if_its_cpu_time_explains_the_slow_clients()
     scenario = Scenario().process(IN_EPOLL, until=15, cpu=0.3, **SERVER, packets_received=5)
     scenario.process(IN_EPOLL, since=15, cpu=0.3, **SLOW_CLIENTS, packets_received=5)
     breakdown = scenario.cpu_samples(900, app("hash", 2)).diagnose().breakdown
-    assert {piece.state for piece in breakdown.active} == {State.COMPUTES}
+    assert {piece.state for piece in breakdown.active} == {ThreadState.ON_CPU}
 
 
 # Compiled functions
@@ -223,7 +224,7 @@ def test_workers_that_replace_one_another_count_as_one() -> None:
         scenario.process({WaitChannel.SYNC: 20}, pid=90 + start, since=start, until=start + 5)
         scenario.wall_samples(90, app("sell"), pid=90 + start)
     assert (named(scenario.first), scenario.context.waiters) == (("sell", 1), 1)
-    assert entries(scenario.diagnose().breakdown.active)[0].threads == 1
+    assert breakdown_rows(scenario.diagnose().breakdown.active)[0].threads == 1
 
 
 def thread_per_request_server() -> Scenario:
@@ -247,7 +248,9 @@ def test_threads_that_live_for_one_request_are_counted_together() -> None:
 
 def test_threads_that_live_for_one_request_keep_their_stacks_in_the_off_cpu_profile() -> None:
     state = thread_per_request_server().state
-    counts = Accountant(state).folds(ALL_SAMPLES, None, waits_only=True, with_rest=False)[""]
+    counts = BreakdownBuilder(state).nanoseconds_by_stack(
+        ALL_SAMPLES, None, waits_only=True, include_idle=False
+    )[""]
     heaviest = state.table.frames(max(counts, key=counts.__getitem__))
     assert state.table.frame(heaviest[-2]).symbol == "fetch_price"
 
@@ -307,7 +310,7 @@ def test_an_event_loop_without_stacks_waits_for_its_upstream() -> None:
         {WaitChannel.EVENTS: 19, WaitChannel.RUNNING: 1}, cpu=0.02, packets_sent=9, **CALLS_UPSTREAM
     )
     assert (scenario.first.kind, scenario.first.function) == (Kind.NETWORK, None)
-    assert scenario.context.wait == Wait(State.ANSWER, PEER)
+    assert scenario.context.wait == Wait(ThreadState.UPSTREAM, PEER)
 
 
 # Tasks of an event loop
@@ -316,16 +319,18 @@ def test_an_event_loop_without_stacks_waits_for_its_upstream() -> None:
 @pytest.mark.parametrize(
     ("calls", "state"),
     [
-        ([asyncio_call("Lock.acquire")], State.LOCK),
-        ([asyncio_call("Semaphore.acquire")], State.LOCK),
+        ([asyncio_call("Lock.acquire")], ThreadState.LOCK),
+        ([asyncio_call("Semaphore.acquire")], ThreadState.LOCK),
         (
             [package(name, "sqlalchemy/util.py") for name in ("greenlet_spawn", "wait_for")],
-            State.CONNECTION,
+            ThreadState.CONNECTION,
         ),
     ],
     ids=["lock", "semaphore", "pool"],
 )
-def test_an_idle_loop_waits_for_what_its_tasks_wait_for(calls: list[Frame], state: State) -> None:
+def test_an_idle_loop_waits_for_what_its_tasks_wait_for(
+    calls: list[Frame], state: ThreadState
+) -> None:
     scenario = async_server(**CALLS_UPSTREAM).tasks(9, AIOHTTP, app("rate", 4), *calls)
     scenario.tasks(1, AIOHTTP, app("rate", 5), REDIS_GET)
     scenario.tasks(50, AIOHTTP, app("chat"), package("WebSocket.receive", "aiohttp/web_ws.py"))
@@ -333,9 +338,9 @@ def test_an_idle_loop_waits_for_what_its_tasks_wait_for(calls: list[Frame], stat
     assert named(scenario.first) == ("rate", 4)
     assert (context.wait.state, context.waiters, context.waiter) == (state, 9, Waiter.TASK)
     assert context.blocker == Blocker(
-        Wait(State.ANSWER, PEER), None, "redis.Redis.get", holds_lock=True
+        Wait(ThreadState.UPSTREAM, PEER), None, "redis.Redis.get", holds_lock=True
     )
-    assert seconds_of(breakdown.slices) == pytest.approx(breakdown.seconds)
+    assert total_seconds(breakdown.slices) == pytest.approx(breakdown.seconds)
 
 
 @pytest.mark.parametrize(("calls", "rule"), [([asyncio_call("sleep")], SleepWait), ([], TaskWait)])

@@ -10,7 +10,7 @@ import pytest
 from kvtop.analysis.client_load import MIN_STALL_SECONDS, SPIKE_SECONDS
 from kvtop.diagnosis.cluster_state import ClientImpact, ClusterMonitor
 from kvtop.diagnosis.diagnoser import Diagnoser
-from kvtop.diagnosis.message import MAX_HEADLINE_LENGTH
+from kvtop.diagnosis.messages.base import MAX_HEADLINE_LENGTH
 from kvtop.diagnosis.rules.cluster import NewLeader
 from kvtop.events import MarkerKind, NodeState
 from kvtop.profile.scope import Scope

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvtop.analysis.wall_time.wait_state import State
+from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis.context import Blocker, Calls, Wait, Waiter
 from kvtop.diagnosis.model import Kind
 from kvtop.diagnosis.rules.cpu import (
@@ -155,7 +155,7 @@ def test_a_native_client_library_in_poll_waits_for_its_server() -> None:
     stack = "send shop", "curl_easy_perform libcurl.so.4", "do_sys_poll [kernel.kallsyms]"
     scenario = Scenario().process({WaitChannel.POLL: 20}, cpu=0.01).off_cpu_samples(9, *stack)
     assert (scenario.context.wait, call_path(scenario)) == (
-        Wait(State.ANSWER, PEER),
+        Wait(ThreadState.UPSTREAM, PEER),
         ("curl_easy_perform",),
     )
 
@@ -164,7 +164,7 @@ def test_a_parked_java_client_waits_for_its_server() -> None:
     stack = java("LambdaForm$MH.run"), java("HttpClient.send"), *JAVA_PARK
     context = blocked(WaitChannel.FUTEX, *stack, **CALLS_UPSTREAM).context
     assert (context.wait, context.calls.entry_points) == (
-        Wait(State.ANSWER, PEER),
+        Wait(ThreadState.UPSTREAM, PEER),
         ("HttpClient.send",),
     )
 
@@ -185,7 +185,7 @@ def test_a_packages_source_line_tells_what_it_waits_for(name: str, line: str) ->
         FunctionSource(1.0, call.symbol, call.file, 9, (line,))
     )
     assert (scenario.context.wait.state, call_path(scenario)) == (
-        State.ANSWER,
+        ThreadState.UPSTREAM,
         (f"{name}.Connection.ask",),
     )
 
@@ -221,7 +221,7 @@ def test_the_holder_is_described_by_its_library_call() -> None:
     emit = package("HTTPHandler.emit", "logs/handlers.py")
     blocker = contended(WaitChannel.PEER, app("<module>"), app("sell", 4), emit)
     assert blocker == Blocker(
-        Wait(State.ANSWER, PEER), None, "logs.HTTPHandler.emit", holds_lock=True
+        Wait(ThreadState.UPSTREAM, PEER), None, "logs.HTTPHandler.emit", holds_lock=True
     )
 
 
@@ -229,7 +229,7 @@ def test_a_holder_that_sleeps_is_not_idle() -> None:
     nanosleep = Frame("hrtimer_nanosleep", "[kernel]", FrameKind.KERNEL)
     blocker = contended(WaitChannel.SLEEP, app("<module>"), app("sell", 4), nanosleep)
     assert (blocker.wait, location(blocker), blocker.holds_lock) == (
-        Wait(State.SLEEP),
+        Wait(ThreadState.SLEEP),
         ("sell", 4),
         True,
     )
@@ -238,7 +238,7 @@ def test_a_holder_that_sleeps_is_not_idle() -> None:
 def test_the_holder_is_described_by_the_application_function_that_it_calls() -> None:
     blocker = contended(WaitChannel.PEER, app("sell", 5), app("ask", 8), HTTP_POST)
     assert (blocker.wait.state, location(blocker), blocker.holds_lock) == (
-        State.ANSWER,
+        ThreadState.UPSTREAM,
         ("ask", 8),
         True,
     )
@@ -247,7 +247,7 @@ def test_the_holder_is_described_by_the_application_function_that_it_calls() -> 
 def test_a_function_elsewhere_is_only_said_to_run_at_the_same_time() -> None:
     blocker = contended(WaitChannel.PEER, app("refresh", 8), HTTP_POST)
     assert (blocker.wait.state, location(blocker), blocker.holds_lock) == (
-        State.ANSWER,
+        ThreadState.UPSTREAM,
         ("refresh", 8),
         False,
     )
@@ -259,7 +259,7 @@ def test_an_event_loops_cpu_time_is_not_the_holders() -> None:
     blocker = scenario.tasks(
         30, AIOHTTP, app("rate", 4), asyncio_call("Lock.acquire")
     ).context.blocker
-    assert blocker is not None and blocker.wait.state is State.ANSWER
+    assert blocker is not None and blocker.wait.state is ThreadState.UPSTREAM
 
 
 def test_goroutines_at_a_full_channel_are_described_with_its_reader() -> None:
@@ -270,7 +270,7 @@ def test_goroutines_at_a_full_channel_are_described_with_its_reader() -> None:
     )
     context = scenario.tasks(1, root, "main.pass", "net/http.(*Client).Do", park).context
     assert (context.wait.state, context.waiters, context.waiter) == (
-        State.QUEUE,
+        ThreadState.QUEUE,
         12,
         Waiter.GOROUTINE,
     )
@@ -278,5 +278,5 @@ def test_goroutines_at_a_full_channel_are_described_with_its_reader() -> None:
     assert context.blocker is not None
     assert (location(context.blocker), context.blocker.wait) == (
         ("main.pass", 0),
-        Wait(State.ANSWER, PEER),
+        Wait(ThreadState.UPSTREAM, PEER),
     )

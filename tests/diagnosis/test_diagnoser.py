@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from kvtop.analysis.wall_time.wait_state import State
+from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis.diagnoser import Diagnoser
 from kvtop.diagnosis.model import Diagnosis, Finding
 from kvtop.diagnosis.rules.cpu import (
@@ -205,7 +205,7 @@ def test_a_wait_share_is_that_of_the_table() -> None:
     scenario = blocked(WaitChannel.PEER, HTTP_POST).process(RUNNING, cpu=0.25, pid=9)
     [row] = Diagnoser(scenario.state).wait_functions(SCOPE)
     assert row.function is not None and (row.function.symbol, row.function.line) == ("sell", 4)
-    assert (row.state, row.seconds) == (State.ANSWER, pytest.approx(0.95 * SECONDS))
+    assert (row.state, row.seconds) == (ThreadState.UPSTREAM, pytest.approx(0.95 * SECONDS))
     assert stated_percentages(scenario.first) == [percent(row.share)] == ["76%"]
 
 
@@ -222,7 +222,7 @@ def test_the_tables_can_be_limited_to_one_target() -> None:
     scenario = blocked(WaitChannel.SYNC).process({WaitChannel.PIPE: 20}, pid=9, label="sort")
     scenario.cpu_samples(50, app("sell")).cpu_samples(70, "main sort", pid=9)
     diagnoser = Diagnoser(scenario.state)
-    assert [row.state for row in diagnoser.wait_functions(SCOPE, "sort")] == [State.OUTPUT]
+    assert [row.state for row in diagnoser.wait_functions(SCOPE, "sort")] == [ThreadState.OUTPUT]
     assert (
         diagnoser.cpu_functions(SCOPE, "shop").samples,
         diagnoser.cpu_functions(SCOPE).samples,

@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from kvtop.analysis.wall_time.wait_state import State
+from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis.explain import explain
 from kvtop.diagnosis.rules import ALL_RULES, BOTTLENECK_RULES, SUMMARIES
 from kvtop.diagnosis.rules.base import (
@@ -64,6 +64,8 @@ def test_every_rule_class_is_registered_under_its_own_id() -> None:
     assert len({rule.id for rule in ALL_RULES}) == len(ALL_RULES)
 
 
-@pytest.mark.parametrize("state", sorted(set(State) - {State.REST, State.NO_CPU}))
-def test_every_thread_state_ends_with_a_rule_that_always_matches(state: State) -> None:
+@pytest.mark.parametrize(
+    "state", sorted(set(ThreadState) - {ThreadState.IDLE, ThreadState.RUNNABLE})
+)
+def test_every_thread_state_ends_with_a_rule_that_always_matches(state: ThreadState) -> None:
     assert issubclass(BOTTLENECK_RULES[state][-1], FallbackRule)

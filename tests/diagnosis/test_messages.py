@@ -22,12 +22,12 @@ from kvtop.analysis.cluster_health import (
 )
 from kvtop.analysis.function_tables import CpuFunctions, WaitFunction
 from kvtop.analysis.requests.evidence import Affected, CommonStall
-from kvtop.analysis.wall_time.wait_state import State
+from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis import units
 from kvtop.diagnosis.context import Blocker, Calls, Context, Wait, Waiter
 from kvtop.diagnosis.detection import Detection, SlowClients
-from kvtop.diagnosis.message import MAX_HEADLINE_LENGTH
-from kvtop.diagnosis.messages import TEMPLATES
+from kvtop.diagnosis.messages.base import MAX_HEADLINE_LENGTH
+from kvtop.diagnosis.messages.templates import TEMPLATES
 from kvtop.diagnosis.model import Kind, Severity, View
 from kvtop.diagnosis.render import render
 from kvtop.diagnosis.rules import ALL_RULES, BOTTLENECK_RULES
@@ -140,7 +140,7 @@ REFRESH = AppFunction(app("refresh", 0), "/srv/shop.py", 8)
 NATIVE = AppFunction(make_frame("dictNext", "store"), "", 0, 0.4, 0.85, within="keysCommand")
 QUERY = "select * from orders where email = ?"
 ELECTION = Election(8.0, "node2", 2, "node0", leaderless_seconds=0.48, is_exact=True)
-ON_CPU, FOR_SERVER = Wait(State.COMPUTES), Wait(State.ANSWER, PEER)
+ON_CPU, FOR_SERVER = Wait(ThreadState.ON_CPU), Wait(ThreadState.UPSTREAM, PEER)
 
 
 def cluster_examples() -> list[Rule]:
@@ -265,12 +265,14 @@ def in_usual_context(evidence: Rule) -> Detection:
     states = [state for state, rules in BOTTLENECK_RULES.items() if type(evidence) in rules]
     if not states:
         return about(evidence, None)
-    state = State.ANSWER if State.ANSWER in states else states[0]
-    return about(evidence, Context(FOR_SERVER if state is State.ANSWER else Wait(state), SELL))
+    state = ThreadState.UPSTREAM if ThreadState.UPSTREAM in states else states[0]
+    return about(
+        evidence, Context(FOR_SERVER if state is ThreadState.UPSTREAM else Wait(state), SELL)
+    )
 
 
 def lock_wait(blocker: Blocker, **fields: Any) -> Detection:
-    return about(LockContention(), Context(Wait(State.LOCK), SELL, blocker=blocker, **fields))
+    return about(LockContention(), Context(Wait(ThreadState.LOCK), SELL, blocker=blocker, **fields))
 
 
 STRIPPED = Context(ON_CPU, code="liblzma.so.5", code_is_part=True, code_cpu_share=0.9)
@@ -292,9 +294,11 @@ DETECTIONS = [
         Context(FOR_SERVER, SELL, calls=Calls(("requests.post",), "socket.recv")),
         slow_clients=SlowClients(0.5234),
     ),
-    about(FileLockWait(), Context(Wait(State.FILE_LOCK, "rsync (PID 12, user backup)"), SELL)),
-    about(OutputBlocked(), Context(Wait(State.OUTPUT), process="sort")),
-    about(EventLoopBlocked(0.47), Context(Wait(State.DISK), SELL), cause=FsyncWait()),
+    about(
+        FileLockWait(), Context(Wait(ThreadState.FILE_LOCK, "rsync (PID 12, user backup)"), SELL)
+    ),
+    about(OutputBlocked(), Context(Wait(ThreadState.OUTPUT), process="sort")),
+    about(EventLoopBlocked(0.47), Context(Wait(ThreadState.DISK), SELL), cause=FsyncWait()),
     about(ThreadLeak(433, 18, clients_wait=False), None, process="worker(4211)"),
     lock_wait(Blocker(FOR_SERVER, None, "logging.HTTPHandler.emit", holds_lock=True), waiters=8),
     lock_wait(
@@ -304,13 +308,15 @@ DETECTIONS = [
         calls=Calls(("asyncio.Semaphore.acquire",)),
     ),
     about(Busy(0.67), Context(ON_CPU, SELL)),
-    about(Busy(0.1), Context(Wait(State.DISK), SELL)),
+    about(Busy(0.1), Context(Wait(ThreadState.DISK), SELL)),
 ]
 
 
 def tables(*functions: AppFunction) -> Tables:
     waits = [
-        WaitFunction(function, state, 0.95, 28.5, 1) for function in (SELL, None) for state in State
+        WaitFunction(function, state, 0.95, 28.5, 1)
+        for function in (SELL, None)
+        for state in ThreadState
     ]
     return Tables(cpu=lambda: CpuFunctions(functions, 1000, {}, 0.0), waits=lambda: waits)
 
@@ -344,7 +350,9 @@ def test_a_headline_fits_and_every_ongoing_problem_has_a_recommendation(
 @given(name=st.text(min_size=1), file=st.text(max_size=200), peer=st.text(max_size=200))
 def test_any_name_from_a_target_gives_printable_lines(name: str, file: str, peer: str) -> None:
     function = AppFunction(Frame(name, file, FrameKind.MANAGED, file), file, 4)
-    finding = render(about(SlowDns(peer), Context(Wait(State.ANSWER, peer), function)), tables())
+    finding = render(
+        about(SlowDns(peer), Context(Wait(ThreadState.UPSTREAM, peer), function)), tables()
+    )
     assert len(finding.headline) <= MAX_HEADLINE_LENGTH
     assert finding.text.isprintable()
 

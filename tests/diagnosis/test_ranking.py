@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from kvtop.analysis.app_frames import AppFunction
-from kvtop.analysis.wall_time.wait_state import State
+from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis.context import Calls, Context, Wait
 from kvtop.diagnosis.detection import Detection, SlowClients
 from kvtop.diagnosis.diagnoser import Diagnoser
@@ -104,7 +104,7 @@ SHOWN = detection(
     LOCK,
     0.5,
     function=SELL,
-    context=Context(Wait(State.LOCK), SELL, waiters=8, calls=Calls(("json.dumps",))),
+    context=Context(Wait(ThreadState.LOCK), SELL, waiters=8, calls=Calls(("json.dumps",))),
     slow_clients=SlowClients(0.412),
 )
 
@@ -123,7 +123,7 @@ def with_context(**fields: Any) -> dict[str, Any]:
             with_context(calls=Calls(("json.dumps",), "encode")), True, id="another inner call"
         ),
         pytest.param({"function": SELL._replace(line=5)}, True, id="a neighboring line"),
-        pytest.param(with_context(wait=Wait(State.SLEEP)), False, id="another state"),
+        pytest.param(with_context(wait=Wait(ThreadState.SLEEP)), False, id="another state"),
         pytest.param({"evidence": PoolExhausted()}, False, id="another rule"),
     ],
 )

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from kvtop.analysis.wall_time.wait_state import State
+from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis.context import Wait
 from kvtop.diagnosis.rules.gc import GarbageCollection
 from kvtop.diagnosis.rules.summary import Busy, Idle, Sleeping
@@ -66,13 +66,13 @@ def test_a_healthy_program_is_summarized_by_its_longest_wait() -> None:
         .wall_samples(9, *EVENT_LOOP, app("save", 4))
     )
     assert (scenario.summary.evidence, function_of(scenario)) == (Busy(pytest.approx(0.1)), "save")
-    assert scenario.context.wait == Wait(State.DISK)
+    assert scenario.context.wait == Wait(ThreadState.DISK)
 
 
 def test_a_request_handlers_wait_is_summarized_even_if_no_client_is_seen_to_wait() -> None:
     scenario = light_server(0.0).tasks(1, AIOHTTP, app("rate"), HTTP_POST)
     assert (scenario.rule_ids, function_of(scenario)) == ([], "rate")
-    assert scenario.context.wait.state is State.ANSWER
+    assert scenario.context.wait.state is ThreadState.UPSTREAM
 
 
 @pytest.mark.parametrize(("cpu", "expected"), [(0.004, True), (0.006, False)])
@@ -125,4 +125,4 @@ def test_the_work_between_sleeps_is_summarized_too() -> None:
 def test_a_sleep_that_a_servers_library_calls_is_not_idle_time() -> None:
     scenario = sleeping_poller(HTTP_POST, polls=1)
     assert (scenario.summary.rule_id, function_of(scenario)) == (Busy.id, "poll")
-    assert scenario.context.wait == Wait(State.SLEEP)
+    assert scenario.context.wait == Wait(ThreadState.SLEEP)

@@ -41,13 +41,13 @@ def test_the_function_that_copies_strings_stands_above_memmove(tmp_path: Path) -
     script.write_text(REPORTS)
     command = [sys.executable, "-m", "kvtop", "--", sys.executable, str(script)]
     with Terminal(command, 80, 24, tmp_path) as terminal:
-        terminal.wait_for(r"total_of +(computes +)?reports\.py:6")
+        terminal.wait_for(r"total_of +(on CPU +)?reports\.py:6")
         terminal.keys("f")
         terminal.wait_for(r"total_of[\s\S]*mem(move|cpy)")
         terminal.keys("a")
         terminal.wait_for(r"total_of[\s\S]*all frames")
         terminal.keys("Escape")
-        terminal.wait_for(r"total_of +(computes +)?reports\.py:6")
+        terminal.wait_for(r"total_of +(on CPU +)?reports\.py:6")
         terminal.keys("q")
         terminal.wait_for(r"quit,[\s│]+and[\s│]+end")  # where it wraps depends on the path
         terminal.keys("y")

@@ -1,14 +1,15 @@
-"""Which thread held up the slow requests of a run, and what did it do meanwhile?
+"""Examines the thread that held up the slow requests of a run.
 
-`slow_requests` names the process and the cause by traces alone. Here the samples of its threads, in
-just these moments, tell what ran. A step is a part of a request that the program timed and named.
+`tail_latency` names a process and a cause from request traces alone. This module adds what the rest
+of the run's state knows: whether the leader is saturated, and which functions ran during a stall.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
+from heapq import nlargest
 from math import inf
 from statistics import median
 from typing import NamedTuple
@@ -17,50 +18,30 @@ from kvtop.analysis.app_frames import AppFunction, AppStacks, dominant_function
 from kvtop.analysis.requests.evidence import SaturatedLeader
 from kvtop.analysis.requests.stages import Cause
 from kvtop.analysis.requests.tail_latency import Explanation, explain
-from kvtop.analysis.wall_time.process_totals import add_up
+from kvtop.analysis.run_metrics import median_of_known
+from kvtop.analysis.wall_time.process_totals import ThreadTotals, sum_intervals
 from kvtop.events import StallCause
 from kvtop.profile.code_origin import is_event_loop
 from kvtop.profile.ring import SampleFilter
-from kvtop.profile.stacks import merge_counts as add_folds
+from kvtop.profile.stacks import merge_counts
 from kvtop.state.run_state import RunState
 
+BASELINE_SECONDS = 600.0
+"""The usual latency is the median over this much time, so that one incident hardly moves it."""
+MIN_QUEUEING_LATENCY = 0.03
+"""A request needs a few milliseconds. At a median of 30 ms, requests mostly wait for each other."""
+MIN_SATURATED_CPU_DEMAND = 0.85
+"""An event loop that is running or runnable for this much of the time has no capacity left."""
+MAX_STALLS_EXAMINED = 100
+"""Each stall costs one query of the samples, so only the longest ones are examined."""
+MIN_SAMPLES = 10
+"""A stall of 40 ms has about four samples, which say nothing. Several stalls must add up."""
+MIN_SHARE_INCREASE = 0.1
+"""A function is unusual if its share during the stalls exceeds its normal share by this much."""
 
-def explain_slow_requests(state: RunState, start: float, end: float) -> Explanation:
-    """Explain the slow requests of a run; the usual latency is the median of ten minutes."""
-    last = min(end, state.stress.p50.last_time or end)
-    medians = [p50 for _, p50 in state.stress.p50.since(last - 600.0) if p50 is not None]
-    usual = median(medians) if medians else 0.0
-    found = explain(state.requests.items, start, end, usual, state.markers.items)
-    # Unless one thread held them up, all may wait for each other.
-    may_queue = found.kind in (None, StallCause.NO_CPU, StallCause.FDATASYNC)
-    queue = _explain_queue(state, start, end) if may_queue else None
-    return found if queue is None else replace(queue, requests=found.requests)
-
-
-def _explain_queue(state: RunState, start: float, end: float) -> Explanation | None:
-    """Explain why all requests are slow: the leader cannot keep up. None where it can."""
-    medians = [p50 for time, p50 in state.stress.p50.since(start) if p50 and time <= end]
-    leader = state.cluster.leader
-    # Requests that take 30 ms mostly wait for each other.
-    if leader not in state.targets or not medians or (usual := median(medians)) < 0.03:
-        return None
-    activity = add_up(state.activity.processes.get(state.targets[leader].pid, ()), start, end)
-    loop = activity.threads.get(activity.pid) if activity is not None else None
-    if loop is None or loop.ran + loop.queued < 0.85 * loop.seconds:
-        return None
-    evidence = SaturatedLeader(leader, usual, loop.ran / loop.seconds, loop.queued / loop.seconds)
-    return Explanation(evidence, StallCause.QUEUE, leader, 1.0)
-
-
-class Ran(NamedTuple):
-    """A function and its share (0..1) of a thread's samples: during slow requests, and usually."""
-
-    function: AppFunction
-    share: float
-    usual_share: float
-
-
-_IN_CODE = (
+_SYMPTOMS_OF_OVERLOAD = None, StallCause.NO_CPU, StallCause.FDATASYNC
+"""The causes that an overloaded leader also produces. Any other one is a stall in its own right."""
+_ON_CPU_CAUSES = (
     StallCause.CODE,
     StallCause.APPLY,
     StallCause.GC,
@@ -70,73 +51,137 @@ _IN_CODE = (
 )
 
 
+class StallFunction(NamedTuple):
+    """A function and its total share of a thread's samples, from 0 to 1."""
+
+    function: AppFunction
+    share: float
+    """While slow requests waited for the thread."""
+    usual_share: float
+    """Over the whole time range."""
+
+    @property
+    def increase(self) -> float:
+        """How much more it ran during the stalls."""
+        return self.share - self.usual_share
+
+
+def explain_slow_requests(state: RunState, start: float, end: float) -> Explanation:
+    """Explain the slowest of a run's requests that ended between two times."""
+    latest = min(end, state.stress.p50.last_time or end)
+    baseline = median_of_known(p50 for _, p50 in state.stress.p50.since(latest - BASELINE_SECONDS))
+    explanation = explain(state.requests.items, start, end, baseline or 0.0, state.markers.items)
+    if explanation.kind not in _SYMPTOMS_OF_OVERLOAD:
+        return explanation
+    saturated = _find_saturated_leader(state, start, end)
+    if saturated is None:
+        return explanation
+    return Explanation(
+        saturated, StallCause.QUEUE, saturated.leader, share=1.0, requests=explanation.requests
+    )
+
+
+def _find_saturated_leader(state: RunState, start: float, end: float) -> SaturatedLeader | None:
+    """Check whether all requests are slow because the leader's event loop cannot keep up."""
+    leader = state.cluster.leader
+    if leader is None or leader not in state.targets:
+        return None
+    medians = [p50 for time, p50 in state.stress.p50.since(start) if p50 and time <= end]
+    latency = median(medians) if medians else 0.0
+    if latency < MIN_QUEUEING_LATENCY:
+        return None
+    loop = _main_thread(state, state.targets[leader].pid, start, end)
+    if loop is None or loop.cpu_demand_seconds < MIN_SATURATED_CPU_DEMAND * loop.seconds:
+        return None
+    return SaturatedLeader(
+        leader,
+        latency,
+        cpu_share=loop.cpu_seconds / loop.seconds,
+        run_queue_share=loop.run_queue_seconds / loop.seconds,
+    )
+
+
+def _main_thread(state: RunState, pid: int, start: float, end: float) -> ThreadTotals | None:
+    process = sum_intervals(state.activity.processes.get(pid, ()), start, end)
+    return None if process is None else process.threads.get(pid)
+
+
 def functions_during_stalls(
-    state: RunState, found: Explanation, start: float, end: float
-) -> list[Ran]:
-    """The functions that the thread to blame ran while slow requests waited for it.
+    state: RunState, explanation: Explanation, start: float, end: float
+) -> list[StallFunction]:
+    """Return the functions that ran unusually much while slow requests waited, the most first.
 
-    All requests count together: a single one of 40 ms has some four samples, which say nothing.
+    If none did, the result is the dominant function. It is empty if the stalls were not spent on
+    a CPU, or have too few samples.
     """
-    if found.kind not in _IN_CODE:
+    if explanation.kind not in _ON_CPU_CAUSES:
         return []
-    threads = _causes_by_thread(state, found, start, end)
-    moments = [one for tid, causes in threads.items() for one in _moments(tid, causes)]
-    # The runtime's stacks name the Python functions that perf cannot.
+    stalls = _stalls_by_thread(state, explanation, SampleFilter(start, end))
+    stall_ranges = [
+        time_range for tid, causes in stalls.items() for time_range in _merge_ranges(tid, causes)
+    ]
+    # Prefer the runtime sampler, which has names where perf sees only the interpreter.
     for ring in (state.runtime_samples, state.ring):
-        counts = add_folds(map(ring.stack_counts, moments))
-        if sum(counts.values()) >= 10:
-            break
-    else:
-        return []
-    stacks = AppStacks(state.table)
-    whole_time = SampleFilter(start, end, tids=frozenset(threads))
-    usual = {
-        function.frame: function.total_share
-        for function in stacks.functions(ring.stack_counts(whole_time))
-    }
-    functions = stacks.functions(counts)
-    all_ran = [Ran(one, one.total_share, usual.get(one.frame, 0.0)) for one in functions]
-    unusual = [ran for ran in all_ran if ran.share - ran.usual_share >= 0.1]
-    unusual.sort(key=lambda ran: ran.usual_share - ran.share)
-    suspect = dominant_function(functions)
-    return unusual or [ran for ran in all_ran if ran.function is suspect]
+        stall_counts = merge_counts(map(ring.stack_counts, stall_ranges))
+        if sum(stall_counts.values()) >= MIN_SAMPLES:
+            usual_counts = ring.stack_counts(SampleFilter(start, end, tids=frozenset(stalls)))
+            return _compare_profiles(AppStacks(state.table), stall_counts, usual_counts)
+    return []
 
 
-def _causes_by_thread(
-    state: RunState, found: Explanation, start: float, end: float
+def _compare_profiles(
+    stacks: AppStacks, stall_counts: Mapping[int, int], usual_counts: Mapping[int, int]
+) -> list[StallFunction]:
+    usual = {function.frame: function.total_share for function in stacks.functions(usual_counts)}
+    functions = stacks.functions(stall_counts)
+    rows = [
+        StallFunction(function, function.total_share, usual.get(function.frame, 0.0))
+        for function in functions
+    ]
+    unusual = [row for row in rows if row.increase >= MIN_SHARE_INCREASE]
+    if unusual:
+        return sorted(unusual, key=lambda row: row.increase, reverse=True)
+    dominant = dominant_function(functions)
+    return [row for row in rows if dominant and row.function.frame == dominant.frame]
+
+
+def _stalls_by_thread(
+    state: RunState, explanation: Explanation, time_range: SampleFilter
 ) -> dict[int, list[Cause]]:
-    target = state.targets.get(found.process)
+    """Return the longest stalls of the responsible process, by the TID that may have run then."""
+    target = state.targets.get(explanation.process)
     if target is None:
         return {}
-    causes = defaultdict[int, list[Cause]](list)
-    for cause in sorted(found.causes, key=lambda cause: cause.seconds, reverse=True)[:100]:
-        if cause.process == found.process:
-            causes[cause.thread].append(cause)
-    without_thread = causes.pop(0, [])
-    main = SampleFilter(start, end, tids=frozenset((target.pid,)))
-    if found.kind is StallCause.GIL:
+    by_thread = defaultdict[int, list[Cause]](list)
+    for cause in nlargest(MAX_STALLS_EXAMINED, explanation.causes, key=lambda cause: cause.seconds):
+        if cause.process == explanation.process:
+            by_thread[cause.thread].append(cause)
+
+    without_thread = by_thread.pop(0, [])
+    main_tid = target.pid
+    if explanation.kind is StallCause.GIL:
         # Any thread but the main one may have held the GIL.
-        threads = {origin.tid for origin in state.ring.origins if origin.pid == target.pid}
-        causes.update(dict.fromkeys(threads - {target.pid}, without_thread))
-    elif without_thread and (found.kind is not StallCause.STEP or _runs_loop(state, main)):
-        # It was the main thread. Only a step outside of an event loop may be in any thread.
-        causes[target.pid] += without_thread
-    return causes
+        tids = {origin.tid for origin in state.ring.origins if origin.pid == target.pid}
+        return by_thread | dict.fromkeys(tids - {main_tid}, without_thread)
+    if not without_thread:
+        return by_thread
+    # Stalls are measured on the main thread, but without an event loop a step can run anywhere.
+    is_step = explanation.kind is StallCause.STEP
+    if not is_step or _runs_event_loop(state, replace(time_range, tids=frozenset([main_tid]))):
+        by_thread[main_tid] += without_thread
+    return by_thread
 
 
-def _moments(tid: int, causes: Iterable[Cause]) -> Iterator[SampleFilter]:
-    """Time ranges that do not overlap, although several requests waited at once."""
-    until = -inf
+def _merge_ranges(tid: int, causes: Iterable[Cause]) -> Iterator[SampleFilter]:
+    """Yield filters that match each sample once, although several requests waited at once."""
+    covered_until = -inf
     for cause in sorted(causes, key=lambda cause: cause.began):
-        if cause.ended > until:
-            yield SampleFilter(max(until, cause.began), cause.ended, tids=frozenset((tid,)))
-            until = cause.ended
+        if cause.ended > covered_until:
+            yield SampleFilter(max(covered_until, cause.began), cause.ended, tids=frozenset([tid]))
+            covered_until = cause.ended
 
 
-def _runs_loop(state: RunState, thread: SampleFilter) -> bool:
-    table = state.table
-    stacks = (
-        stack for ring in (state.ring, state.runtime_samples) for stack in ring.stack_counts(thread)
-    )
-    frames = {frame for stack in stacks for frame in table.frames(stack)}
-    return any(is_event_loop(table.frame(frame)) for frame in frames)
+def _runs_event_loop(state: RunState, thread: SampleFilter) -> bool:
+    stacks = [*state.ring.stack_counts(thread), *state.runtime_samples.stack_counts(thread)]
+    frame_ids = {frame_id for stack in stacks for frame_id in state.table.frames(stack)}
+    return any(is_event_loop(state.table.frame(frame_id)) for frame_id in frame_ids)

@@ -1,4 +1,4 @@
-"""What was found out about slow requests, as data. `messages.py` has the wording."""
+"""The possible explanations of slow requests, as data."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ class Affected:
     slow_requests: int
     """All slow requests of this ``operation``, affected or not."""
     operation: str
-    """"read", "write", or "request" for a mix."""
+    """Either "read" or "write", or "request" for a mix of both."""
     delay_seconds: float
     """The median time that they lost in this way."""
     latency_seconds: float

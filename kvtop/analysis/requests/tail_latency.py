@@ -1,8 +1,10 @@
 """Finds the common cause of the slowest requests in their traces.
 
-A request has stages, such as "majority", and causes: what held up the thread that a stage waited
-for. `explain` returns the cause that accounts for the most time, or else the longest stage.
-`messages.py` has the wording. Times are monotonic seconds.
+`explain` tries these explanations in order, and returns the first that has enough support:
+
+1. The slow requests waited for the same kind of stall, or spent unusually long in the same step.
+2. No write stands out, because all of them wait for a slow disk.
+3. The slow requests spent their time in the same stage, for an unknown reason.
 """
 
 from __future__ import annotations
@@ -22,218 +24,286 @@ from kvtop.analysis.requests.evidence import (
     LeaderChange,
     SlowStage,
 )
-from kvtop.analysis.requests.stages import Cause, Request, Stage, Traces, timed_request, total
-from kvtop.events import Marker, MarkerKind, RequestTrace, StallCause
+from kvtop.analysis.requests.stages import (
+    QUEUED,
+    Cause,
+    Request,
+    Stage,
+    from_timed_request,
+    total_duration,
+)
+from kvtop.analysis.requests.traces import TraceIndex
+from kvtop.events import ClientRequest, Marker, MarkerKind, RequestTrace, StallCause
 from kvtop.state.leadership import LEADER_LOSS_MARKERS
 
 MAX_REQUESTS = 200
+"""Only this many of the slowest requests are examined, which bounds the work per call."""
 MIN_SLOW_SECONDS = 0.01
+"""Scheduling noise alone can delay a request by less than this."""
 MIN_TIMES_USUAL = 3.0
+"""A request is slow if it takes more than this many times the median latency."""
 MIN_SLOW_REQUESTS = 5
-_MIN_EXPLAINED = 0.5
-"""The part of its time (0..1) that a request must spend in a wait to be explained by it."""
-_SECONDS_AROUND = 5.0
-"""Other processes may report their part of a request so much earlier or later."""
+"""Fewer requests with the same cause may be a coincidence."""
+MIN_EXPLAINED_SHARE = 0.5
+"""A cause explains a request if it accounts for this much of its latency."""
+MIN_SHARE_OF_MINORITY_CAUSE = 0.25
+"""A cause that explains fewer than half of the slow requests needs this share of their time."""
+MIN_RELATIVE_STALL_TIME = 0.4
+"""A process that stalled for less, relative to the worst one, is not named."""
+MAX_PROCESSES_NAMED = 2
+"""Either follower of a three-node cluster can complete a majority."""
+MAX_REPORT_DELAY_SECONDS = 5.0
+"""Processes report their part of a request at most this much earlier or later than the client."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Explanation:
-    """``evidence`` is None if no cause stands out; ``requests`` has the slowest first."""
+    """Why the slowest requests of a time range were slow."""
 
     evidence: Evidence | None = None
+    """None if no cause stands out."""
     kind: StallCause | None = None
+    """None if it is known only where the time went, but not why."""
     process: str = ""
-    """The process in which the requests were held up."""
+    """The label of the process in which the requests were held up."""
     share: float = 0.0
-    """The part (0..1) of the slow requests' time that this explains."""
+    """The share of the slow requests' time that the evidence explains, from 0 to 1."""
     causes: tuple[Cause, ...] = ()
-    """Every wait that ``evidence`` counts."""
+    """Every stall that the evidence counts."""
     requests: tuple[Request, ...] = ()
+    """The requests that were examined, the slowest first."""
     slow_count: int = 0
-    """How many requests were slow; time in the queue behind an earlier request does not count."""
+    """How many of them were slow, not counting time in the queue behind an earlier request."""
 
 
 def explain(
     traces: Iterable[RequestTrace],
     start: float,
     end: float,
-    usual: float = 0.0,
+    median_seconds: float = 0.0,
     markers: Iterable[Marker] = (),
 ) -> Explanation:
-    """Explain the requests that ended in [start, end]; ``usual`` is the median latency, seconds.
+    """Explain the slowest of the requests that ended between two times.
 
-    ``markers`` tell which nodes were killed.
+    ``median_seconds`` is the usual latency. ``markers`` supply the faults and elections.
     """
-    requests = _slowest_between(traces, start, end)
-    # While it was queued, it waited for the one before: that one tells why.
-    own = (replace(r, stages=r.stages[r.stages[0].name == "queued" :]) for r in requests)
-    slow = [
+    requests = _find_slowest(traces, start, end)
+    # A queued request waited for its predecessor, whose own trace has the cause.
+    unqueued = map(_without_queue_time, requests)
+    slow = [request for request in unqueued if _is_slow(request, median_seconds)]
+    traced = [request for request in slow if not request.name]
+    unusually_slow_named = [
         request
-        for request in own
-        if request.seconds > max(MIN_SLOW_SECONDS, MIN_TIMES_USUAL * usual)
-        or any(cause.kind is StallCause.NO_LEADER for cause in request.causes)
+        for request in slow
+        if request.name and request.seconds > MIN_TIMES_USUAL * request.usual_seconds
     ]
-    # Requests with a name have a usual duration of their own.
-    unusual = [
-        one for one in slow if one.name and one.seconds > MIN_TIMES_USUAL * one.usual_seconds
-    ]
-    explanation = _strongest([_explain_waits(slow), _explain_longest_stage(unusual)])
+
+    explanation = _strongest(_explain_by_stalls(traced), _explain_by_stage(unusually_slow_named))
     if explanation.evidence is None:
-        explanation = _explain_slow_disk(requests, usual)
+        explanation = _explain_by_slow_disk(requests, median_seconds)
+    if explanation.evidence is None:
+        explanation = _explain_by_stage(slow)
     explanation = _with_election_reason(explanation, markers)
-    if explanation.evidence is None:
-        explanation = _explain_longest_stage(slow)
     return replace(explanation, requests=tuple(requests), slow_count=len(slow))
 
 
-def _slowest_between(traces: Iterable[RequestTrace], start: float, end: float) -> list[Request]:
-    traces = [one for one in traces if start - _SECONDS_AROUND <= one.time <= end + _SECONDS_AROUND]
-    joined = Traces(traces)
-    of_clients = (
+def _find_slowest(traces: Iterable[RequestTrace], start: float, end: float) -> list[Request]:
+    earliest, latest = start - MAX_REPORT_DELAY_SECONDS, end + MAX_REPORT_DELAY_SECONDS
+    nearby = [trace for trace in traces if earliest <= trace.time <= latest]
+    index = TraceIndex(nearby)
+
+    from_clients = (
         (trace.label, request)
-        for trace in traces
+        for trace in nearby
         for request in trace.requests
-        if start <= request.ended <= end and request.began <= request.sent_at < request.ended
-        if joined.leader_at(request.began)
-        or not request.retry_reason  # There was no first leader yet.
+        if start <= request.ended <= end and _is_usable(request, index)
     )
-    slowest = nlargest(MAX_REQUESTS, of_clients, key=lambda labelled: labelled[1].seconds)
-    timed = (
-        timed_request(trace.label, request)
-        for trace in traces
+    # Joining is expensive, so select first.
+    selected = nlargest(MAX_REQUESTS, from_clients, key=lambda pair: pair[1].seconds)
+    requests = [index.join(client, request) for client, request in selected]
+    requests += [
+        from_timed_request(trace.label, request)
+        for trace in nearby
         for request in trace.timed
         if start <= request.ended <= end and request.began < request.ended
-    )
-    requests = [*(joined.request(client, request) for client, request in slowest), *timed]
+    ]
     return nlargest(MAX_REQUESTS, requests, key=lambda request: request.seconds)
 
 
-def _strongest(explanations: Iterable[Explanation]) -> Explanation:
-    return max(explanations, key=lambda explanation: total(explanation.causes))
+def _is_usable(request: ClientRequest, index: TraceIndex) -> bool:
+    """Reject inconsistent times, and retries from before the cluster's first election."""
+    if not request.began <= request.sent_at < request.ended:
+        return False
+    return not request.retry_reason or bool(index.leader_at(request.began))
 
 
-# ---- what they waited for -----------------------------------------------------------------------
+def _without_queue_time(request: Request) -> Request:
+    if request.stages[0].name != QUEUED:
+        return request
+    return replace(request, stages=request.stages[1:] or request.stages)
 
 
-def _explain_waits(slow: Iterable[Request]) -> Explanation:
-    """Name what writes waited for, or reads; if neither have a common cause, all together."""
-    slow = [request for request in slow if not request.name]
-    by_kind = (
-        [request for request in slow if request.is_write is write] for write in (True, False)
-    )
-    found = _strongest(_explain_waits_of(requests) for requests in by_kind)
-    return found if found.evidence else _explain_waits_of(slow)
+def _is_slow(request: Request, median_seconds: float) -> bool:
+    if request.seconds > max(MIN_SLOW_SECONDS, MIN_TIMES_USUAL * median_seconds):
+        return True
+    return any(cause.kind is StallCause.NO_LEADER for cause in request.causes)
 
 
-def _explain_waits_of(slow: Sequence[Request]) -> Explanation:
-    weights = defaultdict[StallCause, float](float)
-    for cause in chain.from_iterable(request.causes for request in slow):
-        # Squares, as one long wait makes a request slow; all requests have many short ones.
-        weights[cause.kind] += cause.seconds**2
-    kinds = sorted(weights, key=weights.__getitem__, reverse=True)
-    explanations = (_explain_waits_of_kind(kind, slow) for kind in kinds)
-    return next(
-        (explanation for explanation in explanations if explanation.evidence), Explanation()
-    )
+def _strongest(*explanations: Explanation) -> Explanation:
+    return max(explanations, key=lambda explanation: total_duration(explanation.causes))
 
 
-def _explain_waits_of_kind(kind: StallCause, slow: Sequence[Request]) -> Explanation:
-    """Explain the slow requests by one kind of stall, if enough of them waited for it."""
-    waits = [[cause for cause in request.causes if cause.kind is kind] for request in slow]
-    seconds = defaultdict[str, float](float)
-    for cause in chain.from_iterable(waits):
-        seconds[cause.process] += cause.seconds
-    labels = sorted(seconds, key=seconds.__getitem__, reverse=True)
-    if kind is not StallCause.NO_CPU:  # Only of the processes that mattered.
-        labels = [label for label in labels if seconds[label] >= 0.4 * seconds[labels[0]]]
-        waits = [[cause for cause in causes if cause.process in labels] for causes in waits]
-    operation = slow[0].kind if len({request.is_write for request in slow}) == 1 else "request"
-    affected, share = _spent_mostly(waits, slow, operation)
-    fewest = 1 if kind is StallCause.NO_LEADER else MIN_SLOW_REQUESTS
-    if affected.count < fewest or (share < 0.25 and affected.count < len(slow) / 2):
-        return Explanation()
-    evidence = CommonStall(kind, tuple(sorted(labels[:2])), affected)
-    return Explanation(evidence, kind, labels[0], share, tuple(chain.from_iterable(waits)))
-
-
-def _spent_mostly(
-    spent: Iterable[Iterable[Cause | Stage]], slow: Sequence[Request], operation: str
+def _measure_impact(
+    slow: Sequence[Request], delays: Sequence[Sequence[Cause | Stage]], operation: str
 ) -> tuple[Affected, float]:
-    """Return the requests that spent most of their time in ``spent``, which has a list for each
-    request, and the share of all requests' time that ``spent`` takes."""
-    parts = [total(waits) for waits in spent]
-    mostly = [
-        (part, request.seconds)
-        for part, request in zip(parts, slow, strict=True)
-        if part >= _MIN_EXPLAINED * request.seconds
+    """Return the requests that their delays explain, and the delays' share of all latency.
+
+    ``delays`` has one list for each request.
+    """
+    delay_seconds = [total_duration(periods) for periods in delays]
+    explained = [
+        (delay, request.seconds)
+        for delay, request in zip(delay_seconds, slow, strict=True)
+        if delay >= MIN_EXPLAINED_SHARE * request.seconds
     ]
-    part, whole = map(median, zip(*mostly, strict=True)) if mostly else (0.0, 0.0)
-    share = sum(parts) / sum(request.seconds for request in slow)
-    return Affected(len(mostly), len(slow), operation, part, whole), share
+    affected = Affected(
+        count=len(explained),
+        slow_requests=len(slow),
+        operation=operation,
+        delay_seconds=median(delay for delay, _ in explained) if explained else 0.0,
+        latency_seconds=median(latency for _, latency in explained) if explained else 0.0,
+    )
+    return affected, sum(delay_seconds) / total_duration(slow)
 
 
-def _with_election_reason(found: Explanation, markers: Iterable[Marker]) -> Explanation:
-    """If requests waited for a new leader, add why the old one was lost."""
-    if found.kind is not StallCause.NO_LEADER or not isinstance(found.evidence, CommonStall):
-        return found
-    longest = max(found.causes, key=lambda cause: cause.seconds)
-    fault, election = _leader_change_markers(longest, markers)
-    change = LeaderChange(longest.process, found.evidence.affected, fault, election)
-    stalls = max((cause.reasons for cause in found.causes), key=total)
+# A common stall
+
+
+def _explain_by_stalls(slow: Sequence[Request]) -> Explanation:
+    """Explain either the writes or the reads, or both together if neither has its own cause."""
+    writes = [request for request in slow if request.is_write]
+    reads = [request for request in slow if not request.is_write]
+    separately = _strongest(_explain_by_worst_stall(writes), _explain_by_worst_stall(reads))
+    return separately if separately.evidence else _explain_by_worst_stall(slow)
+
+
+def _explain_by_worst_stall(slow: Sequence[Request]) -> Explanation:
+    weights = defaultdict[StallCause, float](float)
+    for request in slow:
+        for cause in request.causes:
+            # Squaring favors the one long stall that makes a request slow over its many short ones.
+            weights[cause.kind] += cause.seconds**2
+    for kind in sorted(weights, key=weights.__getitem__, reverse=True):
+        explanation = _explain_by_stall(kind, slow)
+        if explanation.evidence is not None:
+            return explanation
+    return Explanation()
+
+
+def _explain_by_stall(kind: StallCause, slow: Sequence[Request]) -> Explanation:
+    """Explain the slow requests by one kind of stall, if enough of them waited for it."""
+    processes = _most_stalled_processes(kind, slow)
+    stalls = [
+        [cause for cause in request.causes if cause.kind is kind and cause.process in processes]
+        for request in slow
+    ]
+    is_uniform = len({request.is_write for request in slow}) == 1
+    affected, share = _measure_impact(slow, stalls, slow[0].kind if is_uniform else "request")
+
+    # One request that waited for an election is proof enough.
+    if affected.count < (1 if kind is StallCause.NO_LEADER else MIN_SLOW_REQUESTS):
+        return Explanation()
+    if affected.count < len(slow) / 2 and share < MIN_SHARE_OF_MINORITY_CAUSE:
+        return Explanation()
+    evidence = CommonStall(kind, tuple(sorted(processes[:MAX_PROCESSES_NAMED])), affected)
+    return Explanation(evidence, kind, processes[0], share, tuple(chain.from_iterable(stalls)))
+
+
+def _most_stalled_processes(kind: StallCause, slow: Iterable[Request]) -> list[str]:
+    """Return the processes that had a significant amount of one kind of stall, the worst first."""
+    seconds = defaultdict[str, float](float)
+    for request in slow:
+        for cause in request.causes:
+            if cause.kind is kind:
+                seconds[cause.process] += cause.seconds
+    processes = sorted(seconds, key=seconds.__getitem__, reverse=True)
+    if kind is StallCause.NO_CPU:
+        return processes  # A lack of CPUs is the host's problem, whichever process it hits.
+    min_seconds = MIN_RELATIVE_STALL_TIME * seconds[processes[0]]
+    return [process for process in processes if seconds[process] >= min_seconds]
+
+
+def _with_election_reason(explanation: Explanation, markers: Iterable[Marker]) -> Explanation:
+    """If the requests waited for a new leader, add why the old one was lost."""
+    evidence = explanation.evidence
+    if not isinstance(evidence, CommonStall) or evidence.kind is not StallCause.NO_LEADER:
+        return explanation
+    longest_wait = max(explanation.causes, key=lambda cause: cause.seconds)
+    fault, election = _leader_change_markers(longest_wait, markers)
+    change = LeaderChange(longest_wait.process, evidence.affected, fault, election)
+    stalls = max((cause.reasons for cause in explanation.causes), key=total_duration)
     if fault or not stalls:
-        return replace(found, evidence=change)
-    change = replace(change, stall=stalls[0].kind, stall_seconds=total(stalls))
-    return replace(found, evidence=change, kind=stalls[0].kind, causes=stalls)
+        return replace(explanation, evidence=change)
+    change = replace(change, stall=stalls[0].kind, stall_seconds=total_duration(stalls))
+    return replace(explanation, evidence=change, kind=stalls[0].kind, causes=stalls)
 
 
 def _leader_change_markers(wait: Cause, markers: Iterable[Marker]) -> tuple[str, str]:
     """Return the texts of the fault that began a wait for a leader, and the election that ended it.
 
-    Either may be ''.
+    Either may be empty.
     """
     fault = election = ""
     for marker in markers:
         is_fault = marker.kind in LEADER_LOSS_MARKERS and marker.label == wait.process
-        if is_fault and wait.began - _SECONDS_AROUND < marker.time < wait.ended:
+        if is_fault and wait.began - MAX_REPORT_DELAY_SECONDS < marker.time < wait.ended:
             fault = marker.text
         is_first_election = marker.kind is MarkerKind.ELECTION and not election
-        if is_first_election and wait.began < marker.time < wait.ended + _SECONDS_AROUND:
+        if is_first_election and wait.began < marker.time < wait.ended + MAX_REPORT_DELAY_SECONDS:
             election = marker.text
     return fault, election
 
 
-# ---- without a common wait ----------------------------------------------------------------------
+# No common stall
 
 
-def _explain_longest_stage(slow: Sequence[Request]) -> Explanation:
+def _explain_by_stage(slow: Sequence[Request]) -> Explanation:
+    """Explain the slow requests by the stage that is most often their longest."""
     if not slow:
         return Explanation()
-    name, label = mode((one.longest_stage.name, one.longest_stage.process) for one in slow)
-    spent = [
-        [stage for stage in request.stages if (stage.name, stage.process) == (name, label)]
+    longest_stages = (request.longest_stage for request in slow)
+    name, process = mode((stage.name, stage.process) for stage in longest_stages)
+    stages = [
+        [stage for stage in request.stages if (stage.name, stage.process) == (name, process)]
         for request in slow
     ]
-    affected, share = _spent_mostly(spent, slow, "request")
-    count = affected.count
-    kind = StallCause.STEP if slow[0].name else None
-    if count < MIN_SLOW_REQUESTS or (kind is None and count <= _MIN_EXPLAINED * len(slow)):
+    affected, share = _measure_impact(slow, stages, "request")
+    if affected.count < MIN_SLOW_REQUESTS:
+        return Explanation()
+    # A step that the program has named is a cause in itself. A stage of Raft is only a location.
+    is_named_step = bool(slow[0].name)
+    if not is_named_step and affected.count <= len(slow) / 2:
         return Explanation()
     causes = tuple(
-        Cause(StallCause.STEP, label, stage.began, stage.ended, thread=stage.thread)
-        for stage in chain.from_iterable(spent)
+        Cause(StallCause.STEP, process, stage.began, stage.ended, thread=stage.thread)
+        for stage in chain.from_iterable(stages)
     )
-    return Explanation(SlowStage(name, label, affected), kind, label, share, causes)
+    kind = StallCause.STEP if is_named_step else None
+    return Explanation(SlowStage(name, process, affected), kind, process, share, causes)
 
 
-def _explain_slow_disk(requests: Sequence[Request], usual: float) -> Explanation:
-    shortest = max(MIN_SLOW_SECONDS, usual / MIN_TIMES_USUAL)
-    writes = [request for request in requests if request.is_write and request.seconds > shortest]
-    if usual < MIN_SLOW_SECONDS or len(writes) < MIN_SLOW_REQUESTS:
+def _explain_by_slow_disk(requests: Iterable[Request], median_seconds: float) -> Explanation:
+    """Check whether even the usual latency is high because every write waits for fdatasync."""
+    if median_seconds < MIN_SLOW_SECONDS:
         return Explanation()
-    causes = tuple(c for write in writes for c in write.causes if c.kind is StallCause.FDATASYNC)
-    share = total(causes) / sum(write.seconds for write in writes)
-    if share < _MIN_EXPLAINED:
+    min_seconds = max(MIN_SLOW_SECONDS, median_seconds / MIN_TIMES_USUAL)
+    writes = [request for request in requests if request.is_write and request.seconds > min_seconds]
+    if len(writes) < MIN_SLOW_REQUESTS:
         return Explanation()
-    return Explanation(
-        DiskBoundWrites(share), StallCause.FDATASYNC, causes[0].process, share, causes
+    syncs = tuple(
+        cause for write in writes for cause in write.causes if cause.kind is StallCause.FDATASYNC
     )
+    share = total_duration(syncs) / total_duration(writes)
+    if share < MIN_EXPLAINED_SHARE:
+        return Explanation()
+    return Explanation(DiskBoundWrites(share), StallCause.FDATASYNC, syncs[0].process, share, syncs)

@@ -1,412 +1,289 @@
-"""The account of time: what the program's threads do with each second, and in which function.
-
-Three sources are joined. The kernel counts how long a thread ran and how long it was ready for a
-CPU. Many looks at its system calls say what it waited for in the rest of the time. The stacks of
-perf and the runtimes only say where. An example, of a thread in 10 seconds:
-
-    it ran 2 s; 3 of 4 looks found it waiting for a socket, 1 of 4 sleeping
-    -> 2 s computes in `parse`, 6 s waits for an answer in `fetch`, 2 s sleeps in `retry`
-"""
+"""Builds the wall-time breakdown of a run: every second of every thread, by state and stack."""
 
 from __future__ import annotations
 
 import re
 from collections import Counter, defaultdict
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from math import inf
 
-from kvtop.analysis.merge_stacks import Threads, merged_stacks, runtime_threads
-from kvtop.analysis.wall_time.process_totals import Activity, ThreadSums, add_up
-from kvtop.analysis.wall_time.slices import Slice, seconds_of, thread_count, totals
-from kvtop.analysis.wall_time.stack_traits import StackSummary, summarize
-from kvtop.analysis.wall_time.task_waits import divide_loop
-from kvtop.analysis.wall_time.wait_state import State, hidden_wait, state_of
-from kvtop.events import ON_CPU, TASKS, WALL_CLOCK, Role, WaitChannel, WaitState
-from kvtop.profile.code_origin import CodeOrigin
+from kvtop.analysis.merge_stacks import (
+    StacksByThread,
+    ThreadId,
+    merged_stacks,
+    runtime_threads,
+)
+from kvtop.analysis.wall_time.hidden_waits import reveal_hidden_waits
+from kvtop.analysis.wall_time.process_totals import OTHER_THREADS, ProcessTotals, sum_intervals
+from kvtop.analysis.wall_time.slices import Slice, seconds_by, total_seconds
+from kvtop.analysis.wall_time.stack_traits import StackTraits, inspect_stack
+from kvtop.analysis.wall_time.task_waits import TaskStack, attribute_to_tasks
+from kvtop.analysis.wall_time.thread_state import ThreadState
+from kvtop.analysis.wall_time.thread_time import ThreadSlicer
+from kvtop.events import ON_CPU, TASKS, WALL_CLOCK, Role, WaitState
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.inlined import with_inlined
 from kvtop.profile.ring import GroupKey, Origin, SampleFilter
 from kvtop.state.run_state import RunState
 
+MAX_SEPARATE_POOL_THREADS = 16
+"""More threads whose names differ only by a number would crowd a flamegraph, so they are merged."""
 
-@dataclass(frozen=True, slots=True)
-class Account:
-    """``seconds`` are those of all threads by the clock; ``slices`` add up to them."""
+
+@dataclass(frozen=True)
+class Breakdown:
+    """The wall time of some processes."""
 
     seconds: float = 0.0
+    """The sum of the lifetimes of all threads."""
     slices: tuple[Slice, ...] = ()
+    """They add up to `seconds`."""
 
     @property
     def active(self) -> tuple[Slice, ...]:
-        return tuple(one for one in self.slices if one.state is not State.REST)
+        """The slices that are not idle."""
+        return tuple(piece for piece in self.slices if piece.state is not ThreadState.IDLE)
 
 
-_CLIENTS_ALWAYS_WAIT = 0.7
-"""A smaller part of the time is known only roughly, by a few looks."""
-_LOCKS = {WaitChannel.MUTEX, WaitChannel.FILE_LOCK, WaitChannel.TRANSACTION}
-_CERTAIN_WAITS = _LOCKS | {WaitChannel.SYNC, WaitChannel.DISK, WaitChannel.PEER, WaitChannel.PIPE}
-"""The kernel alone tells them: a stack that says something else was seen at another moment.
-Only a mutex may be in any stack, as Python's GIL has one."""
-
-
-class Accountant:
-    """Makes accounts of a store again and again; remembers the summary of each stack."""
+class BreakdownBuilder:
+    """Builds breakdowns for one run. Reuse an instance: it caches the traits of each stack."""
 
     def __init__(self, state: RunState) -> None:
         self._state = state
         self._table = state.table
-        self._version = self._table.generation, self._table.rename_count, state.sources.revision
-        self._summaries: dict[int, StackSummary] = {}
+        self._traits: dict[int, StackTraits] = {}
+        self._traits_version: object = None
 
-    def account(
-        self, processes: Iterable[Activity], start: float, end: float, native: bool = False
-    ) -> Account:
-        """Account for these processes, whose activity was added up from ``start`` to ``end``.
+    def build(
+        self, processes: Sequence[ProcessTotals], start: float, end: float, native: bool = False
+    ) -> Breakdown:
+        """Return the breakdown of processes whose totals cover the time from start to end.
 
-        With ``native`` waits are in C and in the kernel where perf recorded them there, instead of
-        in functions of Python.
+        With ``native``, waits get perf's native and kernel stacks where those were recorded,
+        instead of the runtime sampler's Python or Java stacks.
         """
-        processes = tuple(processes)
-        chosen = SampleFilter(start, end, pids=frozenset(one.pid for one in processes))
-        known = {(one.pid, tid) for one in processes for tid in one.threads}
-        # Where threads ran, by perf or else by the runtime. Weights are relative to their thread.
-        ran = _by_thread(runtime_threads(self._state.runtime_samples, chosen, ON_CPU), known)
-        ran |= _by_thread(
-            merged_stacks(self._state.ring, self._state.runtime_samples, chosen).threads, known
-        )
-        waited = self._wait_stacks(chosen, known, native)
+        samples = SampleFilter(start, end, pids=frozenset(process.pid for process in processes))
+        listed = {(process.pid, tid) for process in processes for tid in process.threads}
+        running = self._running_stacks(samples, listed)
+        blocked = self._blocked_stacks(samples, listed, native)
+        longest_lifetime = max((process.seconds for process in processes), default=0.0)
+
         slices: list[Slice] = []
-        longest = max((one.seconds for one in processes), default=0.0)
         for process in processes:
-            own = self._without_false_rest(process, self._found(process, ran, waited), chosen)
-            # Of many threads together, only as many count as are not at rest.
-            others = [one for one in own if not one.tid and one.state is not State.REST]
-            alive = seconds_of(others) / process.seconds
-            own = [one for one in own if one.tid or one.state is State.REST]
-            own += [one._replace(alive=alive) for one in others]
-            # Of processes that follow one another, only as many count as live at a time.
-            lived = process.seconds / longest
-            slices += own if lived == 1 else [one._replace(alive=lived * one.alive) for one in own]
-        seconds = sum(thread.seconds for one in processes for thread in one.threads.values())
-        return Account(seconds, tuple(slices))
+            measured = self._slice_threads(process, running, blocked)
+            loop_slices, other_slices = reveal_hidden_waits(process, measured)
+            if loop_slices:
+                task_stacks = self._task_stacks(process, samples)
+                loop_slices = attribute_to_tasks(loop_slices, task_stacks, process)
+            slices += _correct_thread_counts(other_slices + loop_slices, process, longest_lifetime)
+        threads = (thread for process in processes for thread in process.threads.values())
+        return Breakdown(sum(thread.seconds for thread in threads), tuple(slices))
 
-    def _found(self, process: Activity, ran: Threads, waited: Threads) -> list[Slice]:
-        found: list[Slice] = []
-        # While a thread is not among the busiest, its time is that of "the others", thread 0.
-        others = waited.setdefault((process.pid, 0), Counter())
-        for tid, thread in process.threads.items():
-            if tid and (absent := 1 - thread.seconds / process.seconds) > 0:
-                stacks = waited.get((process.pid, tid), Counter()).items()
-                others += Counter({stack: round(absent * weight) for stack, weight in stacks})
-        for thread in process.threads.values():
-            # A short-lived thread may have no samples: it does what the other short ones do.
-            who = process.pid, thread.tid
-            alike = who if thread.seconds >= process.seconds else (process.pid, 0)
-            run_stacks = ran.get(who) or ran.get(alike) or Counter[int]()
-            wait_stacks = waited.get(who) or waited.get(alike) or None
-            found += self._running(process, thread, run_stacks)
-            found += self._waiting(process, thread, run_stacks, wait_stacks)
-        return found
-
-    def _running(
-        self, process: Activity, thread: ThreadSums, stacks: Mapping[int, int]
-    ) -> Iterator[Slice]:
-        who = process.pid, thread.tid, thread.seconds / process.seconds
-        whole = sum(stacks.values())
-        for stack, weight in stacks.items():
-            if seconds := thread.ran * weight / whole:
-                yield Slice(*who, State.COMPUTES, seconds, stack, self.summary(stack))
-        if thread.ran and not whole:
-            yield Slice(*who, State.COMPUTES, thread.ran)
-        if thread.queued:
-            yield Slice(*who, State.NO_CPU, min(thread.queued, thread.seconds))
-
-    def _waiting(
-        self,
-        process: Activity,
-        thread: ThreadSums,
-        run_stacks: Mapping[int, int],
-        wait_stacks: Mapping[int, int] | None,
-    ) -> Iterator[Slice]:
-        who = process.pid, thread.tid, thread.seconds / process.seconds
-        seconds_left = thread.seconds - thread.ran - thread.queued
-        looks = Counter(thread.doing)
-        del looks[WaitChannel.RUNNING]
-        if seconds_left <= 0:
-            return
-        if not looks:
-            yield Slice(*who, State.REST, seconds_left, doing=WaitChannel.OTHER)
-            return
-        waits = {doing: seconds_left * n / looks.total() for doing, n in looks.items()}
-        is_guess = wait_stacks is None
-        if wait_stacks is None:
-            # Who waits often is also seen running on its way into the wait.
-            wait_stacks = {
-                stack: weight
-                for stack, weight in run_stacks.items()
-                if not thread.doing.keys().isdisjoint(self.summary(stack).waits_for)
-            }
-        # Who waits for Python's lock waits for another thread that computes.
-        others = sum(one.ran + one.queued for one in process.threads.values() if one is not thread)
-        for doing, stack, seconds in divide_waits(
-            waits, wait_stacks, lambda stack: self.summary(stack).waits_for
-        ):
-            summary = self.summary(stack)
-            is_odd = doing not in summary.waits_for
-            # An idle worker waits for no mutex but its runtime's, as while that collects garbage.
-            is_runtimes = doing is WaitChannel.MUTEX and summary.awaits_work and not summary.has_gil
-            if (is_odd and is_guess) or (is_runtimes and (is_odd or summary.is_python)):
-                stack, summary = None, StackSummary()
-            elif is_odd and summary.tells_its_wait:
-                if summary.function and doing not in _CERTAIN_WAITS:
-                    doing = summary.waits_for[0]
-                elif doing in _CERTAIN_WAITS - {WaitChannel.MUTEX}:
-                    fits = (one for one in wait_stacks if doing in self.summary(one).waits_for)
-                    stack = max(fits, key=wait_stacks.__getitem__, default=stack)
-                    summary = self.summary(stack)
-            state = state_of(doing, summary, process, thread)
-            if state is State.GIL and seconds > others:
-                state = State.REST
-            yield Slice(*who, state, seconds, stack, summary, doing)
-
-    def _without_false_rest(
-        self, process: Activity, found: list[Slice], chosen: SampleFilter
-    ) -> list[Slice]:
-        """The slices; the part of a thread's rest in which others wait for it gets its true state.
-
-        A web server in epoll looks idle. If its clients wait for answers in 60 % of the time, then
-        60 % of its rest is a wait for a database or a timer, unless other threads explain it.
-        """
-        known = [s for s in found if s.state not in (State.COMPUTES, State.NO_CPU, State.REST)]
-        own_waits = totals((s for s in known if not s.summary.in_event_loop), lambda s: s.tid)
-        ran = process.ran * process.seconds if process.clients_wait < _CLIENTS_ALWAYS_WAIT else 0.0
-        told = seconds_of(known) + ran
-        is_explained = process.serves and 2 * told >= process.clients_wait * process.seconds > 0
-        in_loop, others = list[Slice](), list[Slice]()
-        for one in found:
-            thread = process.threads[one.tid]
-            # A thread with waits of its own has one request at a time: between them it rests.
-            if one.state is not State.REST or own_waits.get(one.tid, 0) > 0.1 * thread.seconds:
-                others.append(one)
-                continue
-            state, part = hidden_wait(one.doing, one.summary, process, thread)
-            seconds = 0.0 if is_explained else part * one.seconds
-            waits = one._replace(state=state, seconds=seconds)
-            if state is State.CHILD and one.summary.owner is CodeOrigin.LIBRARY:
-                # A library's loop has no part in what its processes do.
-                waits = waits._replace(stack=None, summary=StackSummary())
-            both = [s for s in (waits, one._replace(seconds=one.seconds - seconds)) if s.seconds]
-            (in_loop if one.doing is WaitChannel.EVENTS else others).extend(both)
-        return others + (self._by_task(in_loop, process, chosen) if in_loop else [])
-
-    def _by_task(
-        self, in_loop: list[Slice], process: Activity, chosen: SampleFilter
-    ) -> list[Slice]:
-        """The time of a process's idle event loop, divided among its tasks where they are known."""
-        chosen = replace(chosen, pids=frozenset((process.pid,)), events=frozenset((TASKS,)))
-        stacks = self._state.runtime_samples.stack_counts(chosen).items()
-        looks = len(set(self._state.runtime_samples.times(chosen))) if stacks else 0
-        # The threads of Go take turns: to the reader it is a single one.
-        loop = max(in_loop, key=lambda one: process.threads[one.tid].ran)._replace(alive=1.0)
-        tasks = [
-            loop._replace(stack=stack, summary=summary, tasks=count / looks)
-            for stack, count in stacks
-            if (summary := self.summary(stack)).owner >= CodeOrigin.ENTRY_POINT
-        ]
-        idle = seconds_of(in_loop)
-        seconds = min(idle, process.seconds)  # There may be more loops, which have no tasks.
-        hidden = totals((one for one in in_loop if one.state is not State.REST), lambda s: s.state)
-        state, part = next(iter(hidden), State.TASK), min(1.0, sum(hidden.values()) / seconds)
-        if not tasks or not (found := divide_loop(tasks, process, seconds, state, part)):
-            return in_loop
-        left = 1 - seconds_of(found) / idle
-        return found + [s._replace(state=State.REST, seconds=left * s.seconds) for s in in_loop]
-
-    # ---- stacks -----------------------------------------------------------------------------
-
-    def summary(self, stack: int | None) -> StackSummary:
+    def traits(self, stack: int | None) -> StackTraits:
+        """Return the traits of a stack, or the defaults for None."""
         if stack is None:
-            return StackSummary()
+            return StackTraits()
         version = self._table.generation, self._table.rename_count, self._state.sources.revision
-        if version != self._version:
-            self._version = version
-            self._summaries.clear()
-        if stack not in self._summaries:
-            self._summaries[stack] = summarize(self._table, stack, self._source_line)
-        return self._summaries[stack]
+        if version != self._traits_version:
+            self._traits_version = version
+            self._traits.clear()
+        if stack not in self._traits:
+            frames = [self._table.frame(frame_id) for frame_id in self._table.frames(stack)]
+            self._traits[stack] = inspect_stack(frames, self._source_line)
+        return self._traits[stack]
 
-    def _source_line(self, frame: Frame) -> str | None:
-        """The line that a frame was in, as it was recorded; None where it cannot be read."""
-        return self._state.sources.line(frame.file, frame.line, frame.symbol)
-
-    def _wait_stacks(
-        self, chosen: SampleFilter, known: Collection[tuple[int, int]], native: bool
-    ) -> Threads:
-        """The stacks in which threads were off the CPU, with weights of any unit."""
-        # perf records waits from time to time: also older ones say where such a thread waits.
-        waits = replace(chosen, start=None, events=frozenset((WaitState.BLOCKED,)))
-        waited = with_inlined(
-            self._table, self._state.waits.ring.stack_counts_by_origin(waits, "period")
-        )
-        found = _by_thread(waited, known)
-        ran = _by_thread(runtime_threads(self._state.runtime_samples, chosen, ON_CPU), known)
-        wall_clock = _by_thread(
-            runtime_threads(self._state.runtime_samples, chosen, WALL_CLOCK), known
-        )
-        for who, counts in wall_clock.items():
-            if not native or who not in found:
-                # Wall-clock samples include the time on a CPU.
-                found[who] = (counts - ran.get(who, Counter())) or counts
-        return found
-
-    def within(self, function: Frame, slices: Collection[Slice]) -> list[Slice]:
-        """Those in which the function is on the stack, whatever line it is in."""
+    def slices_within(self, function: Frame, slices: Collection[Slice]) -> list[Slice]:
+        """Return the slices that have a function anywhere on their stack, at any line."""
         table = self._table
-        paths = {one.stack: table.frames(one.stack) for one in slices if one.stack is not None}
-        frames = {frame for path in paths.values() for frame in path}
-        # To compare the names first is fast: `function` makes a new frame.
-        named = [frame for frame in frames if table.frame(frame).symbol == function.symbol]
-        same = {frame for frame in named if table.frame(frame).function == function}
-        found = {stack for stack, path in paths.items() if not same.isdisjoint(path)}
-        return [one for one in slices if one.stack in found]
+        stacks = {piece.stack for piece in slices if piece.stack is not None}
+        frames_by_stack = {stack: table.frames(stack) for stack in stacks}
+        matching_frames = {
+            frame_id
+            for frame_id in set[int]().union(*frames_by_stack.values())
+            # Comparing names first is much faster, because `Frame.function` creates a frame.
+            if table.frame(frame_id).symbol == function.symbol
+            if table.frame(frame_id).function == function
+        }
+        matching_stacks = {
+            stack for stack in stacks if not matching_frames.isdisjoint(frames_by_stack[stack])
+        }
+        return [piece for piece in slices if piece.stack in matching_stacks]
 
-    def seconds_in(self, function: Frame, chosen: SampleFilter) -> dict[State, float]:
-        """What threads do in a function and in those that it calls, the most first."""
-        found = self.within(function, self._of(chosen, native=False)[1].slices)
-        return totals(found, lambda one: one.state)
+    def seconds_by_state(self, function: Frame, samples: SampleFilter) -> dict[ThreadState, float]:
+        """Return the time in a function and its callees by state, in descending order."""
+        _, breakdown = self._build_for_filter(samples, native=False)
+        return seconds_by(self.slices_within(function, breakdown.slices), lambda piece: piece.state)
 
-    def folds(
+    def nanoseconds_by_stack(
         self,
-        chosen: SampleFilter,
+        samples: SampleFilter,
         key: GroupKey | None,
         waits_only: bool,
-        with_rest: bool,
+        include_idle: bool,
         native: bool = False,
     ) -> dict[str, dict[int, int]]:
-        """Nanoseconds by group ('' without a ``key``) and stack, of all time or of waits alone."""
-        processes, account = self._of(chosen, native)
-        names = self._group_names(processes, key) if key is not None else {}
-        folds = defaultdict[str, dict[int, int]](dict)
-        for one in account.slices if with_rest else account.active:
-            if waits_only and one.state is State.COMPUTES:
-                continue
-            stack = one.stack
-            if stack is None:
-                frame = Frame(f"[{one.state}]", "", FrameKind.UNKNOWN)
-                stack = self._table.stack_id([self._table.intern(frame)])
-            counts = folds[names.get((one.pid, one.tid), "")]
-            counts[stack] = counts.get(stack, 0) + round(1e9 * one.seconds)
-        return dict(sorted(folds.items()))
+        """Return the data for a wall-clock or off-CPU flamegraph: {group: {stack: nanoseconds}}.
 
-    def _of(self, chosen: SampleFilter, native: bool) -> tuple[list[Activity], Account]:
-        start, end = chosen.start or -inf, chosen.end or inf
+        Without a ``key``, the only group is "". Time without a stack gets a single frame that
+        names its state. See `build` for ``native``.
+        """
+        processes, breakdown = self._build_for_filter(samples, native)
+        group_names = {} if key is None else self._group_names(processes, key)
+        groups = defaultdict[str, dict[int, int]](dict)
+        for piece in breakdown.slices if include_idle else breakdown.active:
+            if waits_only and piece.state is ThreadState.ON_CPU:
+                continue
+            stack = self._placeholder_stack(piece.state) if piece.stack is None else piece.stack
+            counts = groups[group_names.get((piece.pid, piece.tid), "")]
+            counts[stack] = counts.get(stack, 0) + round(1e9 * piece.seconds)
+        return dict(sorted(groups.items()))
+
+    def _build_for_filter(
+        self, samples: SampleFilter, native: bool
+    ) -> tuple[list[ProcessTotals], Breakdown]:
+        start, end = samples.start or -inf, samples.end or inf
         processes = [
             process
             for intervals in self._state.activity.processes.values()
-            if chosen.labels is None or intervals[-1].label in chosen.labels
-            if (process := add_up(intervals, start, end)) is not None
+            if samples.labels is None or intervals[-1].label in samples.labels
+            if (process := sum_intervals(intervals, start, end)) is not None
         ]
-        return processes, self.account(processes, start, end, native)
+        return processes, self.build(processes, start, end, native)
+
+    def _slice_threads(
+        self, process: ProcessTotals, running: StacksByThread, blocked: StacksByThread
+    ) -> list[Slice]:
+        others = process.pid, OTHER_THREADS
+        blocked = blocked | {others: _blocked_stacks_of_other_threads(process, blocked)}
+        slices = []
+        for thread in process.threads.values():
+            thread_id = process.pid, thread.tid
+            # A short-lived thread may have no samples. Assume that it does what its peers do.
+            fallback = others if thread.seconds < process.seconds else thread_id
+            running_stacks = running.get(thread_id) or running.get(fallback) or Counter()
+            blocked_stacks = blocked.get(thread_id) or blocked.get(fallback) or Counter()
+            slicer = ThreadSlicer(process, thread, running_stacks, blocked_stacks, self.traits)
+            slices += slicer.slices()
+        return slices
+
+    def _running_stacks(
+        self, samples: SampleFilter, listed: Collection[ThreadId]
+    ) -> StacksByThread:
+        """Return on-CPU stacks from perf, or else from the runtime sampler.
+
+        The weights of different threads may therefore have different units.
+        """
+        from_runtime = runtime_threads(self._state.runtime_samples, samples, ON_CPU)
+        from_perf = merged_stacks(self._state.ring, self._state.runtime_samples, samples).threads
+        return _group_by_thread(from_runtime, listed) | _group_by_thread(from_perf, listed)
+
+    def _blocked_stacks(
+        self, samples: SampleFilter, listed: Collection[ThreadId], native: bool
+    ) -> StacksByThread:
+        """Return off-CPU stacks. The weights of different threads may have different units."""
+        # perf records waits only in occasional bursts, so older ones are used as well.
+        waits = replace(samples, start=None, events=frozenset([WaitState.BLOCKED]))
+        from_perf = self._state.waits.ring.stack_counts_by_origin(waits, "period")
+        blocked = _group_by_thread(with_inlined(self._table, from_perf), listed)
+
+        on_cpu = runtime_threads(self._state.runtime_samples, samples, ON_CPU)
+        wall_clock = runtime_threads(self._state.runtime_samples, samples, WALL_CLOCK)
+        running = _group_by_thread(on_cpu, listed)
+        for thread_id, counts in _group_by_thread(wall_clock, listed).items():
+            if native and thread_id in blocked:
+                continue
+            # Wall-clock samples include the time on a CPU.
+            blocked[thread_id] = (counts - running.get(thread_id, Counter())) or counts
+        return blocked
+
+    def _task_stacks(self, process: ProcessTotals, samples: SampleFilter) -> list[TaskStack]:
+        tasks = replace(samples, pids=frozenset([process.pid]), events=frozenset([TASKS]))
+        counts = self._state.runtime_samples.stack_counts(tasks)
+        if not counts:
+            return []
+        snapshots = len(set(self._state.runtime_samples.times(tasks)))
+        return [
+            TaskStack(stack, self.traits(stack), count / snapshots)
+            for stack, count in counts.items()
+        ]
+
+    def _source_line(self, frame: Frame) -> str | None:
+        return self._state.sources.line(frame.file, frame.line, frame.symbol)
+
+    def _placeholder_stack(self, state: ThreadState) -> int:
+        frame = Frame(f"[{state}]", "", FrameKind.UNKNOWN)
+        return self._table.stack_id([self._table.intern(frame)])
 
     def _group_names(
-        self, processes: Iterable[Activity], key: GroupKey
-    ) -> dict[tuple[int, int], str]:
-        """The group of each thread; many threads whose names differ by a number are one group."""
-        roles = {label: target.role for label, target in self._state.targets.items()}
-        origins = {
-            (one.pid, tid): Origin(
-                one.pid, tid, thread.name, "", one.label, roles.get(one.label, Role.OTHER)
-            )
-            for one in processes
-            for tid, thread in one.threads.items()
-        }
-        names = {who: origin.group(key) for who, origin in origins.items()}
+        self, processes: Iterable[ProcessTotals], key: GroupKey
+    ) -> dict[ThreadId, str]:
+        origins = {}
+        for process in processes:
+            target = self._state.targets.get(process.label)
+            role = Role.OTHER if target is None else target.role
+            for tid, thread in process.threads.items():
+                origin = Origin(process.pid, tid, thread.name, "", process.label, role)
+                origins[process.pid, tid] = origin
+        names = {thread_id: origin.group(key) for thread_id, origin in origins.items()}
         if key is GroupKey.THREAD:
-            alike = {who: re.sub(r"\d+", "N", origin.comm) for who, origin in origins.items()}
-            counts = Counter(alike.values())
-            names |= {
-                who: f"{name} × {counts[name]}" for who, name in alike.items() if counts[name] > 16
-            }
+            names |= _thread_pool_names(origins)
         return names
 
 
-def _by_thread(
-    folds: Mapping[Origin, dict[int, int]] | Threads, known: Collection[tuple[int, int]]
-) -> Threads:
-    """All but the ``known`` threads are put together as thread 0 of their process."""
-    found: Threads = {}
-    for (pid, tid, *_), counts in folds.items():
-        found.setdefault((pid, tid if (pid, tid) in known else 0), Counter()).update(counts)
-    return found
+def _group_by_thread(
+    stack_counts: Mapping[Origin, dict[int, int]] | StacksByThread, listed: Collection[ThreadId]
+) -> StacksByThread:
+    """Merge stack counts by thread. Threads that are not ``listed`` go to `OTHER_THREADS`."""
+    grouped: StacksByThread = {}
+    for (pid, tid, *_), counts in stack_counts.items():
+        thread_id = (pid, tid) if (pid, tid) in listed else (pid, OTHER_THREADS)
+        grouped.setdefault(thread_id, Counter()).update(counts)
+    return grouped
 
 
-def divide_waits(
-    waits: Mapping[WaitChannel, float],
-    stacks: Mapping[int, int],
-    possible: Callable[[int], tuple[WaitChannel, ...]],
-) -> Iterator[tuple[WaitChannel, int | None, float]]:
-    """Divide the seconds of each kind of wait among the stacks of a thread, by their weights.
+def _blocked_stacks_of_other_threads(
+    process: ProcessTotals, blocked: StacksByThread
+) -> Counter[int]:
+    """Return the stacks of `OTHER_THREADS`, including threads that were part of it for a while.
 
-    Waits and stacks are seen by different tools at different moments. So each stack first gets the
-    waits that are ``possible`` in it; what is left of both is joined in proportion.
+    The collector lists a thread by itself only while it is among the busiest.
     """
-    whole = sum(stacks.values())
-    if not whole:
-        yield from ((doing, None, seconds) for doing, seconds in waits.items())
-        return
-    seconds_left, unfilled = dict(waits), dict[int, float]()
-    for stack, weight in stacks.items():
-        unfilled[stack] = sum(waits.values()) * weight / whole
-        for doing in possible(stack):
-            seconds = min(unfilled[stack], seconds_left.get(doing, 0.0))
-            if seconds > 0:
-                yield doing, stack, seconds
-                seconds_left[doing] -= seconds
-                unfilled[stack] -= seconds
-    rest = sum(seconds_left.values())
-    for stack, room in unfilled.items():
-        for doing, seconds in seconds_left.items():
-            if room > 0 and seconds > 0:
-                yield doing, stack, room * seconds / rest
+    stacks = Counter(blocked.get((process.pid, OTHER_THREADS), ()))
+    for tid, thread in process.threads.items():
+        unlisted_share = 1 - thread.seconds / process.seconds
+        if tid == OTHER_THREADS or unlisted_share <= 0:
+            continue
+        weights = blocked.get((process.pid, tid), Counter()).items()
+        stacks += Counter({stack: round(unlisted_share * weight) for stack, weight in weights})
+    return stacks
 
 
-@dataclass(frozen=True, slots=True)
-class AccountEntry:
-    """What threads do in one function of the program; ``share`` is of all active time (0..1).
+def _correct_thread_counts(
+    slices: Iterable[Slice], process: ProcessTotals, longest_lifetime: float
+) -> list[Slice]:
+    """Make `Slice.thread_count` the number of threads that are involved at the same time."""
+    corrected, active_others = list[Slice](), list[Slice]()
+    for piece in slices:
+        is_active_other = piece.tid == OTHER_THREADS and piece.state is not ThreadState.IDLE
+        (active_others if is_active_other else corrected).append(piece)
+    # The idle members of a thread pool take no part in what the active ones do.
+    active_count = total_seconds(active_others) / process.seconds
+    corrected += [piece._replace(thread_count=active_count) for piece in active_others]
 
-    The function has the line that most of the time goes to. Without one, ``other`` says what runs.
-    """
-
-    function: Frame | None
-    other: str
-    state: State
-    threads: int
-    seconds: float
-    share: float
-
-
-NO_NAME = "code without a name"
-
-
-def entries(slices: Collection[Slice]) -> list[AccountEntry]:
-    groups = defaultdict[tuple[Frame | None, str, State], list[Slice]](list)
-    for one in slices:
-        function = one.summary.function
-        other = _without_function(one) if function is None else ""
-        groups[function and function.function, other, one.state].append(one)
-    whole = seconds_of(slices) or 1.0
-    found = []
-    for (_, other, state), group in groups.items():
-        seconds, count = seconds_of(group), thread_count(group)
-        function = next(iter(totals(group, lambda one: one.summary.function)))
-        found.append(AccountEntry(function, other, state, count, seconds, seconds / whole))
-    return sorted(found, key=lambda entry: -entry.seconds)
+    # Ten processes that run one after the other count as one.
+    lifetime_share = process.seconds / longest_lifetime
+    if lifetime_share == 1:
+        return corrected
+    return [piece._replace(thread_count=lifetime_share * piece.thread_count) for piece in corrected]
 
 
-def _without_function(one: Slice) -> str:
-    if one.stack is None and one.state is not State.COMPUTES:
-        return ""  # No stack was recorded.
-    if one.summary.in_event_loop:
-        return "the event loop"
-    return "the interpreter" if one.summary.owner is CodeOrigin.RUNTIME else NO_NAME
+def _thread_pool_names(origins: Mapping[ThreadId, Origin]) -> dict[ThreadId, str]:
+    """Return a common name, such as ``worker-N × 40``, for each thread of a large pool."""
+    patterns = {thread: re.sub(r"\d+", "N", origin.comm) for thread, origin in origins.items()}
+    sizes = Counter(patterns.values())
+    return {
+        thread: f"{pattern} × {sizes[pattern]}"
+        for thread, pattern in patterns.items()
+        if sizes[pattern] > MAX_SEPARATE_POOL_THREADS
+    }

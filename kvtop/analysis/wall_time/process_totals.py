@@ -1,4 +1,8 @@
-"""What a process did over a stretch of time, added up from the intervals that were read."""
+"""Adds up the kernel's counters for one process over a time range.
+
+The /proc collector reports one `ProcessActivity` per process about once a second. `ProcessTotals`
+combines these intervals, and derives estimates such as how often clients had to wait.
+"""
 
 from __future__ import annotations
 
@@ -8,159 +12,283 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import accumulate, pairwise
 
-from kvtop.events import ProcessActivity, WaitChannel
+from kvtop.events import ProcessActivity, ThreadActivity, WaitChannel
+
+OTHER_THREADS = 0
+"""The pseudo TID under which the collector reports all short-lived and rarely active threads."""
+
+MIN_CPU_SHARE_OF_STALL = 0.9
+"""A process that is on a CPU for this much of an interval had no time for other requests."""
+MAX_STALL_SHARE = 0.9
+"""A stall comes and goes. Being occupied for longer than this is steady background work."""
+_STALLING_CHANNELS = frozenset(
+    (WaitChannel.MUTEX, WaitChannel.FILE_LOCK, WaitChannel.SYNC, WaitChannel.DISK)
+)
+
+MIN_SOCKET_POLLS = 5
+"""Something that fewer polls have seen may be a coincidence."""
+MAX_PACKET_RATE_TO_JUDGE_BACKLOG = 10.0
+"""At a higher rate per second, some request always arrives just before a poll."""
+MAX_CPU_DEMAND_OF_IDLE_SERVER = 0.1
+"""A server that wants less than this share of a core should read each request at once."""
+MIN_BACKLOG_SHARE_WHEN_IDLE = 0.5
+MIN_BACKLOG_SHARE_WHEN_BUSY = 0.9
+"""The share of polls that must find unread requests. A busy server often has some."""
+
+MIN_TIMEOUTS = 2
+"""A single timeout is not a pattern."""
+MIN_SAMPLES_PER_THIRD = 3
+"""`ProcessTotals.growth_rate` takes the minimum of each third, which needs a few values."""
+
+Metric = Callable[[ProcessActivity], float | None]
+"""Reads one value from an interval; None if it was not measured."""
 
 
 @dataclass(slots=True)
-class ThreadSums:
-    """The sums of a `ThreadActivity`, whose ``tid`` 0 is many brief or idle threads together."""
+class ThreadTotals:
+    """The totals of one thread, or of several if `tid` is `OTHER_THREADS`."""
 
-    tid: int = 0
+    tid: int = OTHER_THREADS
     name: str = ""
-    ran: float = 0.0
-    queued: float = 0.0
-    asleep: float = 0.0
-    """Seconds in intervals in which it never ran."""
+    cpu_seconds: float = 0.0
+    run_queue_seconds: float = 0.0
+    dormant_seconds: float = 0.0
+    """The length of the intervals in which it did not run at all."""
     seconds: float = 0.0
-    """How long it lived; of many threads together, the sum."""
-    lived: float = 0.0
-    """How long it lived; of many threads together, how long at least one did."""
-    doing: Counter[WaitChannel] = field(default_factory=Counter)
+    """Its lifetime within the range. For several threads, the sum of their lifetimes."""
+    present_seconds: float = 0.0
+    """The same as `seconds`, but for several threads the time in which at least one existed."""
+    wait_channels: Counter[WaitChannel] = field(default_factory=Counter)
+    """The number of polls that found it in each wait channel."""
+
+    @property
+    def cpu_demand_seconds(self) -> float:
+        """The time in which it was running or runnable."""
+        return self.cpu_seconds + self.run_queue_seconds
+
+    def add(self, activity: ThreadActivity, interval_seconds: float) -> None:
+        """Add the measurements of one interval."""
+        self.name = activity.name
+        self.cpu_seconds += activity.cpu_seconds
+        self.run_queue_seconds += activity.run_queue_seconds
+        self.seconds += interval_seconds * activity.thread_count
+        self.present_seconds += interval_seconds * min(1.0, activity.thread_count)
+        if not activity.cpu_seconds:
+            self.dormant_seconds += interval_seconds * activity.thread_count
+        for channel, polls in activity.wait_channels:
+            self.wait_channels[channel] += polls
 
 
 @dataclass
-class Activity:
-    """The sums of one process; rates are per second of ``seconds``."""
+class ProcessTotals:
+    """The totals of one process. Shares are between 0 and 1, and relative to `seconds`."""
 
     label: str
     pid: int
     seconds: float
-    threads: dict[int, ThreadSums]
+    """How long the process was measured. Always positive."""
+    threads: dict[int, ThreadTotals]
+    """By TID."""
     intervals: Sequence[ProcessActivity]
 
-    def total(self, value: Callable[[ProcessActivity], float | None]) -> float:
-        return sum(value(one) or 0.0 for one in self.intervals)
+    def total(self, metric: Metric) -> float:
+        """Return the sum of a metric over all intervals."""
+        return sum(metric(interval) or 0.0 for interval in self.intervals)
 
-    def rate(self, value: Callable[[ProcessActivity], float | None]) -> float:
-        return self.total(value) / self.seconds
+    def rate(self, metric: Metric) -> float:
+        """Return the sum of a metric per second."""
+        return self.total(metric) / self.seconds
 
-    def part(self, thread: ThreadSums, seconds: float) -> float:
-        """These seconds of a thread as a part of the time; many threads together count as one."""
-        return seconds / (thread.seconds or 1.0) * thread.lived / self.seconds
+    def share_of_time(self, predicate: Callable[[ProcessActivity], object]) -> float:
+        """Return the share of time taken by the intervals for which a predicate holds."""
+        matching = (interval for interval in self.intervals if predicate(interval))
+        return sum(interval.interval for interval in matching) / self.seconds
 
-    @property
-    def ran(self) -> float:
-        return self.rate(lambda one: one.cpu.user_seconds + one.cpu.system_seconds)
+    def share_of_wall_time(self, thread: ThreadTotals, seconds: float) -> float:
+        """Convert some of a thread's seconds to a share. `OTHER_THREADS` counts as one thread."""
+        return seconds / (thread.seconds or 1.0) * thread.present_seconds / self.seconds
 
-    @property
-    def queued(self) -> float:
-        return sum(thread.queued for thread in self.threads.values()) / self.seconds
+    def growth_rate(self, metric: Metric) -> float:
+        """Return by how much a metric rises per second at least, if it rises steadily.
 
-    @cached_property
-    def serves(self) -> bool:
-        """Whether it takes connections or requests."""
-        return any(one.inbound.polls for one in self.intervals)
-
-    @cached_property
-    def clients_wait(self) -> float:
-        """The part of the time (0..1) in which clients wait too long for its answers."""
-        late = self.rate(lambda one: one.interval if one.inbound.slow_latency else 0.0)
-        # A wait of many seconds is known when it is over. Without an upstream it may be for news.
-        waited = self.rate(lambda one: one.inbound.slow_latency if one.outbound.upstream else 0.0)
-        # A stall comes and goes. What is always occupied may be a thread that no request needs.
-        occupied = self.rate(lambda one: one.interval * _is_occupied(one))
-        queued = self.rate(
-            lambda one: one.interval * (one.inbound.polls_with_backlog == one.inbound.polls > 0)
-        )
-        stalled = min(occupied, max(queued, self.rate(lambda one: one.inbound.slow_latency)))
-        return min(1.0, max(late, waited, stalled if occupied < 0.9 else 0.0, self.untaken))
-
-    @cached_property
-    def untaken(self) -> float:
-        """The part of the time (0..1) in which requests wait that it does not take."""
-        looks = self.total(lambda one: one.inbound.polls)
-        share = (
-            self.total(lambda one: one.inbound.polls_with_backlog) / looks if looks >= 5 else 0.0
-        )
-        # Of many requests some come just before each look. Who hardly runs takes those at once.
-        is_idle = self.ran + self.queued < 0.1
-        few = self.rate(lambda one: one.inbound.packets_received) < 10
-        return share if few and share >= (0.5 if is_idle else 0.9) else 0.0
-
-    @property
-    def is_held_back(self) -> bool:
-        """Whether Nagle's algorithm mostly delays what it sends, to clients or to a server."""
-        waits = sum(thread.doing[WaitChannel.PEER] for thread in self.threads.values())
-        looks = self.total(lambda one: one.inbound.polls) + waits
-        return self.total(lambda one: one.nagle_delays) >= max(5, looks / 2)
-
-    @cached_property
-    def goes_on_after_timeouts(self) -> bool:
-        """Whether it gets other answers then, unlike one that only asks again for its next job."""
-        timeouts = self.total(lambda one: bool(one.outbound.unresponsive_server))
-        return 2 <= timeouts <= 2 * self.total(lambda one: bool(one.outbound.bytes_received))
-
-    @cached_property
-    def awaits_response(self) -> float:
-        """The part of the time (0..1) in which a server owes it an answer."""
-        return self.rate(lambda one: one.interval if one.outbound.upstream else 0.0)
-
-    def growth(self, value: Callable[[ProcessActivity], float | None]) -> float:
-        """By how much a second a figure rises at least from one third of the time to the next.
-
-        The least of each third counts, and what comes down again does not grow, nor what was not
-        measured throughout, or not for long.
+        The range is split into thirds, and their minimums are compared, so that spikes do not
+        count. The result is 0 if the metric has gaps or too few values, or if it ever gives back
+        more than half of its range, as the heap of a garbage-collected runtime does.
         """
-        figures = [n for one in self.intervals if (n := value(one)) is not None]
-        size = len(figures) // 3
-        if size < 3 or len(figures) < len(self.intervals):
+        values = [value for value in map(metric, self.intervals) if value is not None]
+        third = len(values) // 3
+        if third < MIN_SAMPLES_PER_THIRD or len(values) < len(self.intervals):
             return 0.0
-        fall = max(high - n for high, n in zip(accumulate(figures, max), figures, strict=True))
-        if 2 * fall > max(figures) - min(figures):
+        peaks = accumulate(values, max)
+        largest_drop = max(peak - value for peak, value in zip(peaks, values, strict=True))
+        if largest_drop > (max(values) - min(values)) / 2:
             return 0.0
-        least = [min(figures[at : at + size]) for at in range(0, 3 * size, size)]
-        length = size * self.seconds / len(figures)
-        return min(after - before for before, after in pairwise(least)) / length
+        minimums = [min(values[start : start + third]) for start in (0, third, 2 * third)]
+        smallest_rise = min(after - before for before, after in pairwise(minimums))
+        seconds_per_third = third * self.seconds / len(values)
+        return smallest_rise / seconds_per_third
+
+    # CPU
+
+    @property
+    def cpu_cores(self) -> float:
+        """The mean number of cores in use."""
+        return self.rate(_cpu_seconds)
+
+    @property
+    def runnable_threads(self) -> float:
+        """The mean number of threads that wait for a CPU."""
+        return sum(thread.run_queue_seconds for thread in self.threads.values()) / self.seconds
+
+    # As a server
+
+    @cached_property
+    def is_server(self) -> bool:
+        """Whether it listens on a socket."""
+        return any(interval.inbound.polls for interval in self.intervals)
+
+    @property
+    def receives_requests(self) -> bool:
+        """Whether clients sent it data. The master of a pre-fork server only listens."""
+        return any(interval.inbound.packets_received for interval in self.intervals)
+
+    @cached_property
+    def slow_request_share(self) -> float:
+        """The estimated share of time in which clients waited for slow responses.
+
+        kvtop sees sockets, not requests, so there are four partial signals. Each misses some
+        cases, and the strongest one is the estimate.
+        """
+        # Intervals in which a slow request completed.
+        completed = self.share_of_time(lambda interval: interval.inbound.slow_latency)
+
+        # A request that takes many seconds completes in only one interval, so count its latency.
+        # Without a pending upstream call, it might be a long poll instead.
+        behind_upstream = self.rate(
+            lambda interval: interval.inbound.slow_latency if interval.outbound.upstream else 0.0
+        )
+
+        strongest = max(completed, behind_upstream, self._stall_share, self.unread_request_share)
+        return min(1.0, strongest)
+
+    @property
+    def _stall_share(self) -> float:
+        """The share of time in stalls (GC, lock, fsync), as far as they affected clients."""
+        stalled = self.share_of_time(_is_stalled)
+        if stalled >= MAX_STALL_SHARE:
+            return 0.0
+        affected = max(
+            self.share_of_time(_always_had_unread_requests),
+            self.rate(lambda interval: interval.inbound.slow_latency),
+        )
+        return min(stalled, affected)
+
+    @cached_property
+    def unread_request_share(self) -> float:
+        """The share of time in which requests sat in its accept queue or receive buffers.
+
+        It is 0 unless the backlog is too persistent to be explained by the arrival rate.
+        """
+        polls = self.total(lambda interval: interval.inbound.polls)
+        if polls < MIN_SOCKET_POLLS:
+            return 0.0
+        packet_rate = self.rate(lambda interval: interval.inbound.packets_received)
+        if packet_rate >= MAX_PACKET_RATE_TO_JUDGE_BACKLOG:
+            return 0.0
+        is_idle = self.cpu_cores + self.runnable_threads < MAX_CPU_DEMAND_OF_IDLE_SERVER
+        min_share = MIN_BACKLOG_SHARE_WHEN_IDLE if is_idle else MIN_BACKLOG_SHARE_WHEN_BUSY
+        share = self.total(lambda interval: interval.inbound.polls_with_backlog) / polls
+        return share if share >= min_share else 0.0
+
+    # As a client
+
+    @property
+    def sends_requests(self) -> bool:
+        """Whether it sent data to another server."""
+        return any(interval.outbound.packets_sent for interval in self.intervals)
+
+    @cached_property
+    def upstream_wait_share(self) -> float:
+        """The share of time in which another server owed it a response."""
+        return self.share_of_time(lambda interval: interval.outbound.upstream)
+
+    @cached_property
+    def progresses_despite_timeouts(self) -> bool:
+        """Whether some of its calls time out while others get responses.
+
+        A worker that polls an empty job queue times out too, but receives nothing in between.
+        """
+        outbound = [interval.outbound for interval in self.intervals]
+        with_timeout = sum(1 for traffic in outbound if traffic.unresponsive_server)
+        with_response = sum(1 for traffic in outbound if traffic.bytes_received)
+        return with_timeout >= MIN_TIMEOUTS and with_response >= with_timeout / 2
+
+    @property
+    def is_delayed_by_nagle(self) -> bool:
+        """Whether at least half of the socket polls found Nagle's algorithm holding data back."""
+        as_client = sum(thread.wait_channels[WaitChannel.PEER] for thread in self.threads.values())
+        as_server = self.total(lambda interval: interval.inbound.polls)
+        delays = self.total(lambda interval: interval.nagle_delays)
+        return delays >= max(MIN_SOCKET_POLLS, (as_server + as_client) / 2)
+
+    # Child processes
+
+    @property
+    def children_started_per_second(self) -> float:
+        """The rate at which it starts processes. Without perf, most short-lived ones are missed."""
+        return self.rate(lambda interval: interval.child_processes.started)
+
+    @property
+    def children_cpu_cores(self) -> float:
+        """The mean number of cores that its child processes use."""
+        return self.rate(lambda interval: interval.child_processes.cpu_seconds)
 
 
-def _is_occupied(one: ProcessActivity) -> bool:
-    """Whether it computes, or a thread waits for a lock or the disk, in nearly all of that time."""
-    found = (
-        {doing for doing, _ in thread.wait_channels}
-        for thread in one.threads
-        if thread.wait_channels
-    )
-    stalls = {WaitChannel.MUTEX, WaitChannel.FILE_LOCK, WaitChannel.SYNC, WaitChannel.DISK}
-    return one.cpu.user_seconds + one.cpu.system_seconds >= 0.9 * one.interval or any(
-        map(stalls.issuperset, found)
-    )
-
-
-def add_up(intervals: Iterable[ProcessActivity], start: float, end: float) -> Activity | None:
-    """The intervals of one process that end in a stretch of time; None where none does."""
-    chosen = [one for one in intervals if start <= one.time <= end]
-    seconds = sum(one.interval for one in chosen)
+def sum_intervals(
+    intervals: Iterable[ProcessActivity], start: float, end: float
+) -> ProcessTotals | None:
+    """Add up the intervals of one process that end in a time range; None if there are none."""
+    selected = [interval for interval in intervals if start <= interval.time <= end]
+    seconds = sum(interval.interval for interval in selected)
     if seconds <= 0:
         return None
-    threads: dict[int, ThreadSums] = {}
-    for one in chosen:
-        for told in one.threads:
-            thread = threads.setdefault(told.tid, ThreadSums(told.tid))
-            thread.name = told.name
-            thread.ran += told.cpu_seconds
-            thread.queued += told.run_queue_seconds
-            thread.asleep += 0.0 if told.cpu_seconds else one.interval * told.thread_count
-            thread.seconds += one.interval * told.thread_count
-            thread.lived += one.interval * min(1.0, told.thread_count)
-            for doing, looks in told.wait_channels:
-                thread.doing[doing] += looks
-    if others := threads.get(0):
-        # The kernel forgets how long ended threads were queued, so looks at their state tell it.
-        ready = others.doing[WaitChannel.RUNNING] / max(1, others.doing.total()) * others.seconds
-        others.queued = max(others.queued, ready - others.ran)
-    return Activity(chosen[-1].label, chosen[-1].pid, seconds, threads, chosen)
+    threads: dict[int, ThreadTotals] = {}
+    for interval in selected:
+        for activity in interval.threads:
+            if activity.tid not in threads:
+                threads[activity.tid] = ThreadTotals(activity.tid)
+            threads[activity.tid].add(activity, interval.interval)
+    if OTHER_THREADS in threads:
+        _estimate_run_queue_delay(threads[OTHER_THREADS])
+    return ProcessTotals(selected[-1].label, selected[-1].pid, seconds, threads, selected)
 
 
-def commonest(names: Iterable[str]) -> str:
-    """Of those that are not empty; '' without any."""
-    return next((name for name, _ in Counter(filter(None, names)).most_common(1)), "")
+def most_common_name(names: Iterable[str]) -> str:
+    """Return the most frequent non-empty name, or "" if there is none."""
+    counts = Counter(name for name in names if name)
+    return counts.most_common(1)[0][0] if counts else ""
+
+
+def _estimate_run_queue_delay(threads: ThreadTotals) -> None:
+    """Derive run-queue delay from polls, because the kernel discards it when a thread exits."""
+    polls = max(1, threads.wait_channels.total())
+    running_or_runnable = threads.wait_channels[WaitChannel.RUNNING] / polls * threads.seconds
+    estimate = running_or_runnable - threads.cpu_seconds
+    threads.run_queue_seconds = max(threads.run_queue_seconds, estimate)
+
+
+def _cpu_seconds(interval: ProcessActivity) -> float:
+    return interval.cpu.user_seconds + interval.cpu.system_seconds
+
+
+def _always_had_unread_requests(interval: ProcessActivity) -> bool:
+    inbound = interval.inbound
+    return inbound.polls > 0 and inbound.polls_with_backlog == inbound.polls
+
+
+def _is_stalled(interval: ProcessActivity) -> bool:
+    """Return whether an interval was spent on a CPU, or with a thread stuck on a lock or disk."""
+    if _cpu_seconds(interval) >= MIN_CPU_SHARE_OF_STALL * interval.interval:
+        return True
+    polled = (thread.wait_channels for thread in interval.threads if thread.wait_channels)
+    return any(all(channel in _STALLING_CHANNELS for channel, _ in polls) for polls in polled)

@@ -1,4 +1,4 @@
-"""The unit of the account of time, and sums of it."""
+"""The unit of a wall-time breakdown, and functions that aggregate it."""
 
 from __future__ import annotations
 
@@ -6,80 +6,97 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import NamedTuple, TypeVar
 
-from kvtop.analysis.wall_time.stack_traits import StackSummary
-from kvtop.analysis.wall_time.wait_state import State
+from kvtop.analysis.wall_time.stack_traits import StackTraits
+from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.events import WaitChannel
 
 Key = TypeVar("Key")
 
 
 class Slice(NamedTuple):
-    """Seconds that a thread was in one state and in one stack, whose ID is None if unknown.
-
-    ``alive`` is the part of the time that the thread lived; ``tid`` 0 stands for several.
-    Where an event loop waits for its ``tasks``, the stack is theirs.
-    """
+    """The time that one thread spent in one state with one stack."""
 
     pid: int
     tid: int
-    alive: float
-    state: State
+    """`OTHER_THREADS` if the slice stands for several threads."""
+    thread_count: float
+    """The mean number of threads that it stands for; below 1 for a short-lived thread."""
+    state: ThreadState
     seconds: float
     stack: int | None = None
-    summary: StackSummary = StackSummary()
-    doing: WaitChannel = WaitChannel.RUNNING
-    """What the kernel tells of it."""
-    tasks: float = 0.0
+    """The stack's ID, or None if no stack was recorded."""
+    traits: StackTraits = StackTraits()
+    channel: WaitChannel = WaitChannel.RUNNING
+    """The kind of system call that the thread was blocked in."""
+    task_count: float = 0.0
+    """If an event loop waits for its tasks: their mean number. The stack is then theirs."""
+
+    def without_stack(self) -> Slice:
+        """Return a copy that is attributed to no function."""
+        return self._replace(stack=None, traits=StackTraits())
 
 
-def totals(slices: Iterable[Slice], key: Callable[[Slice], Key]) -> dict[Key, float]:
-    """Seconds by a key, the most first."""
+def total_seconds(slices: Iterable[Slice]) -> float:
+    """Return the combined duration of some slices."""
+    return sum(piece.seconds for piece in slices)
+
+
+def seconds_by(slices: Iterable[Slice], key: Callable[[Slice], Key]) -> dict[Key, float]:
+    """Group slices by a key, and return the seconds of each group in descending order."""
     seconds = defaultdict[Key, float](float)
-    for one in slices:
-        seconds[key(one)] += one.seconds
-    return dict(sorted(seconds.items(), key=lambda one: -one[1]))
+    for piece in slices:
+        seconds[key(piece)] += piece.seconds
+    return dict(sorted(seconds.items(), key=lambda item: item[1], reverse=True))
 
 
-def seconds_of(slices: Iterable[Slice]) -> float:
-    return sum(one.seconds for one in slices)
+def microseconds_by_stack(slices: Iterable[Slice]) -> dict[int, int]:
+    """Convert slices to stack counts. Slices without a stack are left out."""
+    counts = {}
+    for stack, seconds in seconds_by(slices, lambda piece: piece.stack).items():
+        microseconds = round(1e6 * seconds)
+        if stack is not None and microseconds:
+            counts[stack] = microseconds
+    return counts
 
 
-def microseconds(slices: Iterable[Slice]) -> dict[int, int]:
-    """The slices as a fold: time by stack."""
-    sums = totals(slices, lambda one: one.stack)
-    return {one: n for one, s in sums.items() if one is not None and (n := round(1e6 * s))}
+def concurrent_threads(slices: Iterable[Slice]) -> float:
+    """Return how many of the threads behind some slices exist at the same time, on average."""
+    by_thread = {(piece.pid, piece.tid): piece.thread_count for piece in slices}
+    return sum(by_thread.values())
 
 
-def threads_at_a_time(slices: Iterable[Slice]) -> float:
-    return sum({(one.pid, one.tid): one.alive for one in slices}.values())
+def concurrent_tasks(slices: Iterable[Slice]) -> float:
+    """Return the mean number of coroutines or goroutines behind some slices."""
+    return sum(piece.task_count for piece in slices)
 
 
-def thread_count(slices: Collection[Slice]) -> int:
-    """Or that of tasks, where they are of tasks."""
-    return max(1, round(sum(one.tasks for one in slices) or threads_at_a_time(slices)))
+def waiter_count(slices: Collection[Slice]) -> int:
+    """Return the number of tasks behind some slices, or else of threads. It is at least 1."""
+    return max(1, round(concurrent_tasks(slices) or concurrent_threads(slices)))
 
 
-def main_state(slices: Iterable[Slice]) -> State:
-    return next(iter(totals(slices, lambda one: one.state)), State.REST)
+def main_state(slices: Iterable[Slice]) -> ThreadState:
+    """Return the state that takes the most time; idle if there are no slices."""
+    return next(iter(seconds_by(slices, lambda piece: piece.state)), ThreadState.IDLE)
 
 
-def mostly(slices: Collection[Slice], key: Callable[[Slice], Key]) -> Key | None:
-    """What more than half of the time went to."""
-    sums = totals(slices, key)
-    half = sum(sums.values()) / 2
-    return next((one for one, seconds in sums.items() if seconds > half), None)
+def majority(slices: Iterable[Slice], key: Callable[[Slice], Key]) -> Key | None:
+    """Return the value of a key that takes more than half of the time, if there is one."""
+    groups = seconds_by(slices, key)
+    half = sum(groups.values()) / 2
+    return next((value for value, seconds in groups.items() if seconds > half), None)
 
 
 def with_reliable_stacks(slices: Sequence[Slice]) -> Sequence[Slice]:
     """Leave out waits whose stack is from just before or after them, unless there are no others.
 
-    Thread states and stacks are sampled at different moments.
+    Such slices exist because thread states and stacks are sampled at different moments.
     """
     reliable = [piece for piece in slices if _has_reliable_stack(piece)]
     return reliable or slices
 
 
 def _has_reliable_stack(piece: Slice) -> bool:
-    if piece.state is State.COMPUTES or piece.tasks:
+    if piece.state is ThreadState.ON_CPU or piece.task_count:
         return True
-    return piece.summary.tells_its_wait or piece.summary.is_client
+    return piece.traits.identifies_wait or piece.traits.is_client

@@ -1,116 +1,259 @@
-"""What an idle event loop waits for, by looks at its tasks: those of asyncio, and goroutines.
+"""Attributes the idle time of an event loop to its asyncio tasks or goroutines.
 
-The loop's time is divided among the tasks that hold something up. With 9 tasks at a lock and one
-that asks a server, 10 s of epoll are 9 s of waiting for the lock and 1 s for an answer.
+The time is divided among the tasks that delay something. If nine tasks wait for a lock and one for
+a server, 10 s in epoll become 9 s of waiting for the lock and 1 s of waiting for a response.
 """
 
 from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
 
-from kvtop.analysis.wall_time.process_totals import Activity
-from kvtop.analysis.wall_time.slices import Slice
-from kvtop.analysis.wall_time.stack_traits import StackSummary
-from kvtop.analysis.wall_time.wait_state import State, children_work, unexplained
+from kvtop.analysis.wall_time.hidden_waits import HiddenWait, unexplained_wait_share
+from kvtop.analysis.wall_time.process_totals import ProcessTotals
+from kvtop.analysis.wall_time.slices import Slice, concurrent_tasks, main_state, total_seconds
+from kvtop.analysis.wall_time.stack_traits import StackTraits
+from kvtop.analysis.wall_time.thread_state import ThreadState, has_working_children
+from kvtop.profile.code_origin import CodeOrigin
 from kvtop.profile.frames import Frame
 
-_STATE_BY_CALLS = (
-    # SQLAlchemy's pool has its own functions in a greenlet, which is not seen.
-    (
-        r"wait_for_\w*connection|greenlet_spawn>wait_for|sql\.\(\*DB\)\.conn>\w+\.sel",
-        State.CONNECTION,
-    ),
-    (r"(Lock|Semaphore|Limiter)\.acquire|sync\.\(\*(RW)?Mutex", State.LOCK),
-    (r"Queue\.put|runtime\.chansend", State.QUEUE),
-    (r"drain(_helper)?$|poll\.\(\*FD\)\.Write", State.OUTPUT),
-    (r"Process\.(wait|communicate)|exec\.\(\*Cmd\)", State.CHILD),
-)
-_WAITS_IN_POOL = "Queue.get", "wait_for", "Condition.wait"
-_OF_STREAMS = State.SLEEP, State.OUTPUT, State.QUEUE, State.CHILD
-"""Where no client waits, a request that waits so is a stream of news."""
+MIN_SLOW_REQUEST_SHARE = 0.1
+"""If clients wait for this much of the time, the tasks are examined to find out why."""
+MIN_TASKS_TO_EXPLAIN_CLIENTS = 0.5
+"""A task that is blocked in fewer than half of the samples cannot be why clients keep waiting."""
+MAX_TASKS_OF_SINGLETON = 1.5
+"""A mean number of tasks below this rounds to one: a background task, not a set of requests."""
+MAX_CORES_OF_IDLE_PROCESS = 0.005
+"""Heartbeats and timers alone use less CPU than this."""
+MAX_UPSTREAM_SHARE_OF_SUBSCRIBER = 0.1
+"""A task that reads from a server that hardly ever owes it a response is waiting for a push."""
+
+_STATE_BY_CALLEE_PATH = {
+    # SQLAlchemy runs its pool in a greenlet, whose frames are not visible.
+    re.compile(
+        r"wait_for_\w*connection|greenlet_spawn>wait_for|sql\.\(\*DB\)\.conn>\w+\.sel"
+    ): ThreadState.CONNECTION,
+    re.compile(r"(Lock|Semaphore|Limiter)\.acquire|sync\.\(\*(RW)?Mutex"): ThreadState.LOCK,
+    re.compile(r"Queue\.put|runtime\.chansend"): ThreadState.QUEUE,
+    re.compile(r"drain(_helper)?$|poll\.\(\*FD\)\.Write"): ThreadState.OUTPUT,
+    re.compile(r"Process\.(wait|communicate)|exec\.\(\*Cmd\)"): ThreadState.CHILD,
+}
+_BACKOFF = re.compile(r"retry|backoff|limit", re.IGNORECASE)
+_STREAM_READ = re.compile(r"StreamReader|netFD\)\.Read")
+_WAITS_INSIDE_POOL = "Queue.get", "wait_for", "Condition.wait"
+_STREAMING_STATES = ThreadState.SLEEP, ThreadState.OUTPUT, ThreadState.QUEUE, ThreadState.CHILD
+"""If no client waits, a request handler in one of these states is streaming events."""
+_MILLITASKS_PER_TASK = 1000
 
 
-def _state(stack: StackSummary, process: Activity) -> State:
-    """TASK where it awaits a future, an event or a channel: that may be work, or rest."""
-    if stack.awaits_thread:
-        return State.REST  # That thread has its own place in the account.
-    for calls, state in _STATE_BY_CALLS:
-        if re.search(calls, stack.below):
-            return state
-    if stack.sleeps:
-        is_told_to = stack.is_client or re.search(r"(?i)retry|backoff|limit", stack.below)
-        is_work = is_told_to or (process.serves and stack.is_called_back)
-        return State.SLEEP if is_work else State.REST
-    if stack.awaits_work and not stack.below.endswith("Queue.get"):
-        return State.REST
-    if stack.awaits_connection and stack.below.endswith(_WAITS_IN_POOL):
-        return State.CONNECTION
-    # A server that reads by itself may wait for the next request.
-    reads = not process.serves and re.search(r"StreamReader|netFD\)\.Read", stack.below)
-    return State.ANSWER if stack.is_client or reads else State.TASK
+class TaskStack(NamedTuple):
+    """A stack in which tasks were found suspended."""
+
+    stack: int
+    traits: StackTraits
+    task_count: float
+    """The mean number of tasks with this stack per sample."""
 
 
-def divide_loop(
-    found: Sequence[Slice], process: Activity, seconds: float, hidden: State, part: float
+class _Blame(NamedTuple):
+    """The tasks that delay something, and the share of the loop's idle time that they get."""
+
+    tasks: list[Slice]
+    share: float
+
+
+def attribute_to_tasks(
+    loop_slices: list[Slice], task_stacks: Iterable[TaskStack], process: ProcessTotals
 ) -> list[Slice]:
-    """The tasks with their parts of the loop's idle ``seconds``; [] leaves these to the loop.
+    """Divide the time that a process spends in epoll among its tasks.
 
-    By its sockets alone, the loop would be in the state ``hidden`` for that ``part`` of the time.
+    ``loop_slices`` are returned unchanged if the tasks do not explain them.
     """
-    tasks = [one._replace(state=_state(one.summary, process)) for one in found]
-    tasks = [one._replace(state=State.REST) if _stands_by(one, process) else one for one in tasks]
-    waiting = [one for one in tasks if one.state not in (State.REST, State.TASK)]
-    vague = [one._replace(state=hidden) for one in tasks if one.state is State.TASK]
-    streams = {t.stack for t in tasks if t.state in _OF_STREAMS and t.summary.is_called_back}
-    if process.clients_wait >= 0.1 and _number(waiting) >= 0.5:
-        part = unexplained(process)
-    elif process.clients_wait >= 0.1:
-        # Requests wait for something that shows no more than a future does, or they are own tasks.
-        waiting = [one for one in vague if one.summary.is_called_back and part]
-        # Heartbeats are as many at each look.
-        sleeps = (t for t in tasks if t.summary.sleeps and t.tasks > 1.5 and t.tasks % 1)
-        waiting += [one._replace(state=State.SLEEP) for one in sleeps if part]
-        if part and not waiting:
-            return []
-    elif waiting := [one for one in waiting if not (process.serves and one.stack in streams)]:
-        part = _busiest(waiting, tasks)
-    else:
-        waiting = vague if part else []
-        part *= _number(waiting) / _number(tasks)
-    chosen = {one.stack for one in waiting}
-    resting = [one for one in tasks if one.stack not in chosen and one.state is State.REST]
-    return [
-        one._replace(seconds=seconds * share * one.tasks / _number(group))
-        for group, share in ((waiting, part), (resting, 1 - part))
-        for one in group
+    tasks = _make_task_slices(loop_slices, task_stacks, process)
+    if not tasks:
+        return loop_slices
+    loop_seconds = total_seconds(loop_slices)
+    # A process may have further loops without tasks, so the tasks get the time of only one.
+    seconds = min(loop_seconds, process.seconds)
+    blame = _assign_blame(tasks, process, _summarize_hidden_waits(loop_slices, seconds))
+    if blame is None:
+        return loop_slices
+
+    blamed_stacks = {task.stack for task in blame.tasks}
+    idle_tasks = [
+        task for task in tasks if task.state is ThreadState.IDLE and task.stack not in blamed_stacks
+    ]
+    attributed = _distribute(seconds * blame.share, blame.tasks)
+    attributed += _distribute(seconds * (1 - blame.share), idle_tasks)
+    if not attributed:
+        return loop_slices
+    remaining_share = 1 - total_seconds(attributed) / loop_seconds
+    return attributed + [
+        piece._replace(state=ThreadState.IDLE, seconds=remaining_share * piece.seconds)
+        for piece in loop_slices
     ]
 
 
-def _stands_by(waiting: Slice, process: Activity) -> bool:
-    """Whether they are no requests, and wait only since there is nothing to do."""
-    is_idle = process.ran < 0.005
-    uses_tcp = process.total(lambda one: one.outbound.packets_sent + one.outbound.bytes_received)
-    return not waiting.summary.is_called_back and {
-        State.QUEUE: waiting.tasks < 1.5,  # It makes things ahead; who takes them is told if slow.
-        State.LOCK: is_idle and "Semaphore" in waiting.summary.below,
-        State.CHILD: not children_work(process),
-        State.ANSWER: process.awaits_response < 0.1 and bool(uses_tcp or is_idle),  # a subscriber
-    }.get(waiting.state, False)
+def _make_task_slices(
+    loop_slices: Sequence[Slice], task_stacks: Iterable[TaskStack], process: ProcessTotals
+) -> list[Slice]:
+    """Return a slice with the right state, but no time yet, for each stack of application tasks."""
+    # Go's threads take turns running the loop, so they are presented as a single thread.
+    loop = max(loop_slices, key=lambda piece: process.threads[piece.tid].cpu_seconds)
+    template = loop._replace(thread_count=1.0, seconds=0.0)
+    tasks = []
+    for task in task_stacks:
+        if task.traits.origin < CodeOrigin.ENTRY_POINT:
+            continue
+        state = _classify_task(task.traits, process)
+        if _is_standing_by(task, state, process):
+            state = ThreadState.IDLE
+        tasks.append(
+            template._replace(
+                state=state, stack=task.stack, traits=task.traits, task_count=task.task_count
+            )
+        )
+    return tasks
 
 
-def _number(tasks: Sequence[Slice]) -> float:
-    return sum(one.tasks for one in tasks)
+def _summarize_hidden_waits(loop_slices: Iterable[Slice], seconds: float) -> HiddenWait:
+    """Return what the loop waits for according to its sockets alone."""
+    waits = [piece for piece in loop_slices if piece.state is not ThreadState.IDLE]
+    if not waits:
+        return HiddenWait(ThreadState.TASK, 0.0)
+    return HiddenWait(main_state(waits), min(1.0, total_seconds(waits) / seconds))
 
 
-def _busiest(waiting: Sequence[Slice], tasks: Sequence[Slice]) -> float:
-    """The greatest part (0..1) of their time that tasks of one kind are ``waiting``.
+def _distribute(seconds: float, tasks: Sequence[Slice]) -> list[Slice]:
+    total = concurrent_tasks(tasks)
+    return [task._replace(seconds=seconds * task.task_count / total) for task in tasks]
 
-    Of 30 tasks that each ask for a moment and then pause, one asks at all times: they are idle.
+
+# What each task waits for
+
+
+def _classify_task(stack: StackTraits, process: ProcessTotals) -> ThreadState:
+    """Return a task's state. TASK means a bare future, event or channel: work or idleness."""
+    if stack.awaits_thread:
+        return ThreadState.IDLE  # That thread has slices of its own.
+    for pattern, state in _STATE_BY_CALLEE_PATH.items():
+        if pattern.search(stack.callee_path):
+            return state
+    if stack.sleeps:
+        return ThreadState.SLEEP if _sleep_delays_work(stack, process) else ThreadState.IDLE
+    if stack.awaits_work and not stack.callee_path.endswith("Queue.get"):
+        return ThreadState.IDLE
+    if stack.awaits_connection and stack.callee_path.endswith(_WAITS_INSIDE_POOL):
+        return ThreadState.CONNECTION
+    if stack.is_client:
+        return ThreadState.UPSTREAM
+    # In a server, the same read may be waiting for the next request.
+    if not process.is_server and _STREAM_READ.search(stack.callee_path):
+        return ThreadState.UPSTREAM
+    return ThreadState.TASK
+
+
+def _sleep_delays_work(stack: StackTraits, process: ProcessTotals) -> bool:
+    if stack.is_client or _BACKOFF.search(stack.callee_path):
+        return True
+    return process.is_server and stack.is_callback
+
+
+def _is_standing_by(task: TaskStack, state: ThreadState, process: ProcessTotals) -> bool:
+    """Return whether a background task is blocked only because there is nothing to do."""
+    if task.traits.is_callback:
+        return False
+    is_process_idle = process.cpu_cores < MAX_CORES_OF_IDLE_PROCESS
+    match state:
+        case ThreadState.QUEUE:
+            # A single producer that works ahead. If its consumer is slow, that is reported.
+            return task.task_count < MAX_TASKS_OF_SINGLETON
+        case ThreadState.LOCK:
+            return is_process_idle and "Semaphore" in task.traits.callee_path
+        case ThreadState.CHILD:
+            return not has_working_children(process)
+        case ThreadState.UPSTREAM:
+            if process.upstream_wait_share >= MAX_UPSTREAM_SHARE_OF_SUBSCRIBER:
+                return False
+            return is_process_idle or _has_visible_upstream_traffic(process)
+        case _:
+            return False
+
+
+def _has_visible_upstream_traffic(process: ProcessTotals) -> bool:
+    """Return whether its calls use TCP. Otherwise, pending ones could not have been seen."""
+    if process.sends_requests:
+        return True
+    return any(interval.outbound.bytes_received for interval in process.intervals)
+
+
+# Which tasks delay something
+
+
+def _assign_blame(
+    tasks: Sequence[Slice], process: ProcessTotals, hidden: HiddenWait
+) -> _Blame | None:
+    """Choose the tasks that get the loop's waiting time; None if it should stay with the loop."""
+    blocked = [task for task in tasks if task.state not in (ThreadState.IDLE, ThreadState.TASK)]
+    if process.slow_request_share >= MIN_SLOW_REQUEST_SHARE:
+        if concurrent_tasks(blocked) >= MIN_TASKS_TO_EXPLAIN_CLIENTS:
+            return _Blame(blocked, unexplained_wait_share(process))
+        return _blame_likely_requests(tasks, hidden)
+
+    if process.is_server:
+        blocked = [task for task in blocked if not _is_streaming(task)]
+    if blocked:
+        return _Blame(blocked, _highest_blocked_share(blocked, tasks))
+    on_futures = _tasks_on_futures(tasks, hidden)
+    return _Blame(on_futures, hidden.share * concurrent_tasks(on_futures) / concurrent_tasks(tasks))
+
+
+def _blame_likely_requests(tasks: Sequence[Slice], hidden: HiddenWait) -> _Blame | None:
+    """Find the tasks that clients wait for, although none of them is visibly blocked."""
+    if not hidden.share:
+        return _Blame([], 0.0)
+    requests = [task for task in _tasks_on_futures(tasks, hidden) if task.traits.is_callback]
+    requests += [
+        task._replace(state=ThreadState.SLEEP)
+        for task in tasks
+        if task.traits.sleeps and _comes_and_goes(task)
+    ]
+    return _Blame(requests, hidden.share) if requests else None
+
+
+def _tasks_on_futures(tasks: Iterable[Slice], hidden: HiddenWait) -> list[Slice]:
+    """Return the tasks that await a bare future, in the state that the sockets suggest."""
+    if not hidden.share:
+        return []
+    return [task._replace(state=hidden.state) for task in tasks if task.state is ThreadState.TASK]
+
+
+def _comes_and_goes(task: Slice) -> bool:
+    """Return whether the number of tasks with a stack varies. That of heartbeats is constant."""
+    return task.task_count > MAX_TASKS_OF_SINGLETON and not task.task_count.is_integer()
+
+
+def _is_streaming(task: Slice) -> bool:
+    return task.traits.is_callback and task.state in _STREAMING_STATES
+
+
+def _highest_blocked_share(blocked: Iterable[Slice], tasks: Iterable[Slice]) -> float:
+    """Return the largest share of their time that the tasks of one function spend blocked.
+
+    If 30 tasks each make a brief call and then pause, one of them is nearly always in a call. The
+    program is still idle, because each task is blocked for only a thirtieth of its time.
     """
-    waits, all_of = Counter[Frame | None](), Counter[Frame | None]()
-    for sums, some in (waits, waiting), (all_of, tasks):
-        for one in some:
-            sums[one.summary.outermost] += round(1000 * one.tasks)
-    return max(number / max(1000, all_of[function]) for function, number in waits.items())
+    totals = _millitasks_by_function(tasks)
+    return max(
+        count / max(_MILLITASKS_PER_TASK, totals[function])
+        for function, count in _millitasks_by_function(blocked).items()
+    )
+
+
+def _millitasks_by_function(tasks: Iterable[Slice]) -> Counter[Frame | None]:
+    counts = Counter[Frame | None]()
+    for task in tasks:
+        counts[task.traits.outermost_function] += round(_MILLITASKS_PER_TASK * task.task_count)
+    return counts

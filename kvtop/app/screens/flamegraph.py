@@ -11,7 +11,7 @@ from enum import StrEnum
 from functools import partial
 from typing import ClassVar
 
-from kvtop.analysis.wall_time.breakdown import Accountant
+from kvtop.analysis.wall_time.breakdown import BreakdownBuilder
 from kvtop.app.screens.function import FunctionScreen
 from kvtop.app.screens.graph import GraphScreen
 from kvtop.config.layer_rules import load_rules
@@ -110,7 +110,7 @@ class FlamegraphScreen(GraphScreen):
         self.difference: Difference | None = None
         """The samples of both sides while `comparison` is set."""
         self._layers = Layers(self.state.table, load_rules(viewer.session.config.layers))
-        self._accountant = Accountant(self.state)
+        self._breakdown_builder = BreakdownBuilder(self.state)
         self._includes_idle = False
         self._records_wakers = False
         self._seen_revision: object = None
@@ -227,7 +227,7 @@ class FlamegraphScreen(GraphScreen):
     def _wait_groups(self, grouping: GroupKey | None, native: bool) -> Groups:
         """Return milliseconds off the CPU, and for the wall clock also those on it."""
         off_cpu_only = self.clock is Clock.OFF_CPU
-        folds = self._accountant.folds(
+        folds = self._breakdown_builder.nanoseconds_by_stack(
             self.snapshot.filter, grouping, off_cpu_only, self._includes_idle, native=native
         )
         return {name: to_milliseconds(counts) for name, counts in folds.items()}

@@ -11,8 +11,8 @@ from textual import work
 from textual.app import ComposeResult
 
 from kvtop.analysis.trim_stacks import trimmer_for
-from kvtop.analysis.wall_time.breakdown import Accountant
-from kvtop.analysis.wall_time.wait_state import State
+from kvtop.analysis.wall_time.breakdown import BreakdownBuilder
+from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.app.screens.base import PaneScreen
 from kvtop.collectors.perf.annotate.source_lines import AnnotateError
 from kvtop.profile.frames import Frame, FrameKind
@@ -53,9 +53,9 @@ class Callers(LiveTable[Caller]):
         self._frame = frame
         self.snapshot = snapshot
         self.function = Function(0, 0, 0, [], {})
-        self.wait_seconds: dict[State, float] = {}
+        self.wait_seconds: dict[ThreadState, float] = {}
         """Seconds by thread state; empty if the function mostly runs on the CPU."""
-        self._accountant = Accountant(viewer.state)
+        self._breakdown_builder = BreakdownBuilder(viewer.state)
 
     @property
     def scope(self) -> Scope:
@@ -70,13 +70,15 @@ class Callers(LiveTable[Caller]):
 
     def update_data(self) -> None:
         window = self.scope.filter(self.state.newest, self._viewer.label)
-        seconds_by_state = self._accountant.seconds_in(self._frame.function, window)
-        if next(iter(seconds_by_state), State.COMPUTES) is State.COMPUTES:
+        seconds_by_state = self._breakdown_builder.seconds_by_state(self._frame.function, window)
+        if next(iter(seconds_by_state), ThreadState.ON_CPU) is ThreadState.ON_CPU:
             self.wait_seconds = {}
             counts = self._cpu_counts()
         else:
             self.wait_seconds = seconds_by_state
-            folds = self._accountant.folds(window, None, waits_only=False, with_rest=True)
+            folds = self._breakdown_builder.nanoseconds_by_stack(
+                window, None, waits_only=False, include_idle=True
+            )
             counts = folds.get("", {})
         self.function = function_in(self.state.table, counts, self._frame)
         if self._frame.kind is FrameKind.MANAGED:

@@ -10,8 +10,8 @@ from textual.widgets import Static
 from kvtop.analysis.requests.blocking_thread import functions_during_stalls
 from kvtop.analysis.requests.tail_latency import Explanation
 from kvtop.app.screens.base import PaneScreen
+from kvtop.diagnosis.messages.requests import describe_explanation
 from kvtop.diagnosis.model import Diagnosis, Kind
-from kvtop.diagnosis.request_messages import describe_explanation
 from kvtop.widgets.key_bar import KeyBar
 from kvtop.widgets.requests import RequestTable, Waterfall
 from kvtop.widgets.time_labels import time_text

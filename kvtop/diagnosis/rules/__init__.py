@@ -1,11 +1,11 @@
-"""All rules, in their order of precedence. docs/rules.md explains how to add one."""
+"""All rules, in their order of precedence. CONTRIBUTING.md explains how to add one."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from itertools import chain
 
-from kvtop.analysis.wall_time.wait_state import State
+from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis.rules import (
     cluster,
     cpu,
@@ -22,8 +22,8 @@ from kvtop.diagnosis.rules import (
 )
 from kvtop.diagnosis.rules.base import BottleneckRule, HostRule, ProcessRule, Rule
 
-BOTTLENECK_RULES: Mapping[State, tuple[type[BottleneckRule], ...]] = {
-    State.COMPUTES: (
+BOTTLENECK_RULES: Mapping[ThreadState, tuple[type[BottleneckRule], ...]] = {
+    ThreadState.ON_CPU: (
         postgres.CorrelatedSubquery,
         postgres.QuerySort,
         postgres.QueryTempFiles,
@@ -49,7 +49,7 @@ BOTTLENECK_RULES: Mapping[State, tuple[type[BottleneckRule], ...]] = {
         cpu.SymbolsMissing,
         cpu.CpuHotspot,
     ),
-    State.ANSWER: (
+    ThreadState.UPSTREAM: (
         event_loop.EventLoopBlocked,
         network.NagleOnRequests,
         network.SlowDns,
@@ -66,14 +66,14 @@ BOTTLENECK_RULES: Mapping[State, tuple[type[BottleneckRule], ...]] = {
         network.FixedConcurrency,
         network.UpstreamWait,
     ),
-    State.DISK: (
+    ThreadState.DISK: (
         event_loop.EventLoopBlocked,
         disk.FsyncWait,
         disk.DiskReads,
         event_loop.WorkersBusy,
         disk.DiskWait,
     ),
-    State.CHILD: (
+    ThreadState.CHILD: (
         event_loop.EventLoopBlocked,
         subprocess.SlowImports,
         subprocess.ProcessChurn,
@@ -81,30 +81,30 @@ BOTTLENECK_RULES: Mapping[State, tuple[type[BottleneckRule], ...]] = {
         event_loop.WorkersBusy,
         subprocess.ChildWait,
     ),
-    State.SLEEP: (
+    ThreadState.SLEEP: (
         event_loop.EventLoopBlocked,
         locks.SqliteBusy,
         network.ConnectionChurn,
         event_loop.WorkersBusy,
         event_loop.SleepWait,
     ),
-    State.LOCK: (
+    ThreadState.LOCK: (
         subprocess.ThreadChurn,
         gc.GarbageCollection,
         network.ConnectionChurn,
         locks.LockContention,
     ),
-    State.TASK: (event_loop.NginxDelay, network.ConnectionChurn, event_loop.TaskWait),
-    State.OUTPUT: (event_loop.EventLoopBlocked, disk.OutputBlocked),
-    State.GIL: (locks.GilWait,),
-    State.CONNECTION: (locks.PoolExhausted,),
-    State.FILE_LOCK: (locks.FileLockWait,),
-    State.QUEUE: (locks.QueueFull,),
-    State.TRANSACTION: (postgres.TransactionLockWait,),
-    State.CLIENT: (event_loop.SlowClientBlocksServer,),
+    ThreadState.TASK: (event_loop.NginxDelay, network.ConnectionChurn, event_loop.TaskWait),
+    ThreadState.OUTPUT: (event_loop.EventLoopBlocked, disk.OutputBlocked),
+    ThreadState.GIL: (locks.GilWait,),
+    ThreadState.CONNECTION: (locks.PoolExhausted,),
+    ThreadState.FILE_LOCK: (locks.FileLockWait,),
+    ThreadState.QUEUE: (locks.QueueFull,),
+    ThreadState.TRANSACTION: (postgres.TransactionLockWait,),
+    ThreadState.CLIENT: (event_loop.SlowClientBlocksServer,),
     # Neither of these is ever a bottleneck.
-    State.NO_CPU: (),
-    State.REST: (),
+    ThreadState.RUNNABLE: (),
+    ThreadState.IDLE: (),
 }
 """The rules that explain each thread state. The first match wins, so specific rules come first.
 The last one is the state's `FallbackRule`."""

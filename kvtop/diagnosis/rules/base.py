@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 from dataclasses import dataclass
 from typing import ClassVar, Self
 
-from kvtop.analysis.wall_time.process_totals import Activity
+from kvtop.analysis.wall_time.process_totals import ProcessTotals
 from kvtop.diagnosis.bottleneck import Bottleneck
 from kvtop.diagnosis.model import Kind, Severity, View
 from kvtop.diagnosis.snapshot import Snapshot
@@ -80,7 +80,7 @@ class ProcessRule(StandaloneRule):
 
     @classmethod
     @abstractmethod
-    def detect(cls, snapshot: Snapshot, process: Activity, checks: Evaluation) -> Self | None:
+    def detect(cls, snapshot: Snapshot, process: ProcessTotals, checks: Evaluation) -> Self | None:
         """Return the evidence, or None if the rule does not match."""
 
 

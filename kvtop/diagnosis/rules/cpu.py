@@ -6,8 +6,8 @@ import re
 from dataclasses import dataclass
 from typing import ClassVar, Self
 
-from kvtop.analysis.wall_time.slices import totals
-from kvtop.analysis.wall_time.wait_state import MIN_BUSY
+from kvtop.analysis.wall_time.slices import seconds_by
+from kvtop.analysis.wall_time.thread_state import MIN_BUSY_SHARE
 from kvtop.diagnosis.bottleneck import Bottleneck
 from kvtop.diagnosis.model import Kind
 from kvtop.diagnosis.rules.base import BottleneckRule, FallbackRule
@@ -105,7 +105,7 @@ class BusyPolling(BottleneckRule):
         0.005, Unit.SHARE, "A busy server polls often too, but then it reads or writes."
     )
     MIN_DEMAND = AtLeast(
-        MIN_BUSY, Unit.CORES, "An idle event loop has few samples, and most are in its poll."
+        MIN_BUSY_SHARE, Unit.CORES, "An idle event loop has few samples, and most are in its poll."
     )
 
     @classmethod
@@ -222,11 +222,11 @@ class UnevenLoad(BottleneckRule):
         workers = {
             piece.pid
             for piece in snapshot.breakdown.slices
-            if piece.summary.function is not None and piece.summary.function.function in frames
+            if piece.traits.function is not None and piece.traits.function.function in frames
         }
         if not checks.passes(cls.MIN_PROCESSES, len(workers)):
             return None
-        seconds = totals(bottleneck.inclusive_slices, lambda piece: piece.pid).values()
+        seconds = seconds_by(bottleneck.inclusive_slices, lambda piece: piece.pid).values()
         busiest_share = max(seconds) / sum(seconds)
         if not checks.passes(cls.MIN_BUSIEST_SHARE, busiest_share):
             return None

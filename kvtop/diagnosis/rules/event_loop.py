@@ -116,8 +116,8 @@ class WorkersBusy(BottleneckRule):
 def _concurrent_demand(snapshot: Snapshot) -> float:
     """Return how many clients wait, or how many callers wait for a thread pool if that is more."""
     seconds = snapshot.program.seconds
-    callers = (piece for piece in snapshot.breakdown.slices if piece.summary.awaits_thread)
-    waiting_callers = sum(piece.tasks or piece.seconds / seconds for piece in callers)
+    callers = (piece for piece in snapshot.breakdown.slices if piece.traits.awaits_thread)
+    waiting_callers = sum(piece.task_count or piece.seconds / seconds for piece in callers)
     return max(snapshot.program.waiting_clients, waiting_callers)
 
 

@@ -6,7 +6,7 @@ import re
 from dataclasses import dataclass
 from typing import Self
 
-from kvtop.analysis.wall_time.wait_state import MIN_BUSY, State
+from kvtop.analysis.wall_time.thread_state import MIN_BUSY_SHARE, ThreadState
 from kvtop.diagnosis.bottleneck import Bottleneck
 from kvtop.diagnosis.model import Kind
 from kvtop.diagnosis.rules.base import BottleneckRule
@@ -37,14 +37,14 @@ class GarbageCollection(BottleneckRule):
         0.3, Unit.SHARE, "Healthy programs that allocate a lot spend up to a quarter on it."
     )
     MIN_CORES_TO_EXPLAIN_LOCK_WAITS = AtLeast(
-        MIN_BUSY, Unit.CORES, "In a process that hardly runs, pauses are too short to matter."
+        MIN_BUSY_SHARE, Unit.CORES, "In a process that hardly runs, pauses are too short to matter."
     )
 
     @classmethod
     def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
         """Measure the collector by its threads and by its functions, and take the larger share."""
         program = bottleneck.program
-        is_lock_wait = bottleneck.state is State.LOCK
+        is_lock_wait = bottleneck.state is ThreadState.LOCK
         if is_lock_wait and not checks.passes(
             cls.MIN_CORES_TO_EXPLAIN_LOCK_WAITS, program.cpu_cores
         ):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Self
 
-from kvtop.analysis.wall_time.wait_state import MIN_BUSY
+from kvtop.analysis.wall_time.thread_state import MIN_BUSY_SHARE
 from kvtop.diagnosis.metrics import ProgramMetrics
 from kvtop.diagnosis.model import Kind, View
 from kvtop.diagnosis.rules.base import HostRule
@@ -66,7 +66,7 @@ class HostCpuSaturated(HostRule):
 def _cores_including_children(program: ProgramMetrics) -> float:
     # A process's children may be targets themselves, so the two estimates cannot be added.
     families = (
-        process.ran + process.rate(lambda interval: interval.child_processes.cpu_seconds)
+        process.cpu_cores + process.rate(lambda interval: interval.child_processes.cpu_seconds)
         for process in program.processes
     )
     return max(program.cpu_cores, *families)
@@ -78,7 +78,10 @@ def _worst_run_queue_share(program: ProgramMetrics) -> float:
         # The kernel counts cgroup throttling as run-queue delay, but no neighbor causes that.
         throttled = process.rate(lambda interval: interval.cpu.throttled_seconds)
         threads = process.threads.values()
-        shares += [process.part(thread, thread.queued) - throttled for thread in threads]
+        shares += [
+            process.share_of_wall_time(thread, thread.run_queue_seconds) - throttled
+            for thread in threads
+        ]
     return max(shares)
 
 
@@ -95,7 +98,7 @@ class CpuSteal(HostRule):
     MIN_STEAL_SHARE = AtLeast(0.1, Unit.SHARE, "A few percent are normal in any cloud.")
     MIN_STOLEN_CORES = AtLeast(0.1, Unit.CORES, "On an idle host, the share is noise.")
     MIN_PROGRAM_CORES = AtLeast(
-        MIN_BUSY, Unit.CORES, "A program that hardly computes loses little."
+        MIN_BUSY_SHARE, Unit.CORES, "A program that hardly computes loses little."
     )
 
     @classmethod

@@ -6,8 +6,8 @@ import re
 from dataclasses import dataclass
 from typing import Self
 
-from kvtop.analysis.wall_time.slices import thread_count
-from kvtop.analysis.wall_time.wait_state import State
+from kvtop.analysis.wall_time.slices import waiter_count
+from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis.bottleneck import Bottleneck
 from kvtop.diagnosis.context import find_calls
 from kvtop.diagnosis.model import Kind
@@ -78,8 +78,8 @@ class GilContention(BottleneckRule):
         """Measure how long other threads wait for the GIL."""
         if not checks.exists(bottleneck.function, "a function stands out"):
             return None
-        waits = [piece for piece in snapshot.work if piece.state is State.GIL]
-        threads = thread_count(waits) if waits else 0
+        waits = [piece for piece in snapshot.work if piece.state is ThreadState.GIL]
+        threads = waiter_count(waits) if waits else 0
         if not checks.passes(cls.MIN_THREADS, threads):
             return None
         share = snapshot.program.share_of_thread_time(waits)

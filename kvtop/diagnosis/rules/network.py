@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import ClassVar, Self
 
-from kvtop.analysis.wall_time.slices import mostly
-from kvtop.analysis.wall_time.wait_state import State
+from kvtop.analysis.wall_time.slices import majority
+from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis.bottleneck import Bottleneck
 from kvtop.diagnosis.metrics import ProgramMetrics, UpstreamCalls
 from kvtop.diagnosis.model import Kind
@@ -39,7 +39,7 @@ class NagleOnRequests(BottleneckRule):
     @classmethod
     def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
         """Check whether most socket polls found a small segment that was held back."""
-        is_delayed = any(process.is_held_back for process in bottleneck.program.processes)
+        is_delayed = any(process.is_delayed_by_nagle for process in bottleneck.program.processes)
         if not checks.holds("small segments mostly wait for an ACK", is_delayed):
             return None
         return cls()
@@ -168,7 +168,7 @@ class NPlusOneQueries(ChattyCallsRule):
     def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
         """Compare the number of outbound calls with the number of incoming requests."""
         program = bottleneck.program
-        if bottleneck.state is State.COMPUTES:
+        if bottleneck.state is ThreadState.ON_CPU:
             cpu_per_call = ratio(program.cpu_cores, program.outbound_requests_per_second)
             if not checks.passes(cls.MAX_CPU_PER_CALL, cpu_per_call):
                 return None
@@ -299,10 +299,10 @@ class ConnectionChurn(BottleneckRule):
         """Check whether the time is spent in a library's connect call."""
         if not checks.exists(bottleneck.function, "a function stands out"):
             return None
-        connects = bool(mostly(bottleneck.slices, lambda piece: piece.summary.connects))
+        connects = bool(majority(bottleneck.slices, lambda piece: piece.traits.connects))
         if not checks.holds("most of the time is in a connect call", connects):
             return None
-        if bottleneck.state is State.COMPUTES:
+        if bottleneck.state is ThreadState.ON_CPU:
             return cls()
         rate = bottleneck.program.new_connections_per_second
         if not checks.passes(cls.MIN_CONNECTIONS_PER_SECOND, rate):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import ClassVar, Self
 
-from kvtop.analysis.wall_time.process_totals import Activity
+from kvtop.analysis.wall_time.process_totals import ProcessTotals
 from kvtop.diagnosis.model import Kind, Severity, View
 from kvtop.diagnosis.rules.base import ProcessRule
 from kvtop.diagnosis.snapshot import Snapshot
@@ -29,7 +29,7 @@ class CpuThrottled(ProcessRule):
     )
 
     @classmethod
-    def detect(cls, snapshot: Snapshot, process: Activity, checks: Evaluation) -> Self | None:
+    def detect(cls, snapshot: Snapshot, process: ProcessTotals, checks: Evaluation) -> Self | None:
         """Measure the time in which the cgroup was throttled."""
         share = process.rate(lambda interval: interval.cpu.throttled_seconds)
         if not checks.passes(cls.MIN_THROTTLED_SHARE, share):
@@ -51,11 +51,11 @@ class NagleOnResponses(ProcessRule):
     view = View.OFF_CPU
 
     @classmethod
-    def detect(cls, snapshot: Snapshot, process: Activity, checks: Evaluation) -> Self | None:
+    def detect(cls, snapshot: Snapshot, process: ProcessTotals, checks: Evaluation) -> Self | None:
         """Check whether most socket polls found a small segment that was held back."""
-        if not checks.holds("the process is a server", process.serves):
+        if not checks.holds("the process is a server", process.is_server):
             return None
-        if not checks.holds("small segments mostly wait for an ACK", process.is_held_back):
+        if not checks.holds("small segments mostly wait for an ACK", process.is_delayed_by_nagle):
             return None
         return cls()
 
@@ -79,7 +79,7 @@ class ListenBacklogFull(ProcessRule):
     )
 
     @classmethod
-    def detect(cls, snapshot: Snapshot, process: Activity, checks: Evaluation) -> Self | None:
+    def detect(cls, snapshot: Snapshot, process: ProcessTotals, checks: Evaluation) -> Self | None:
         """Read the drop counters of its listening sockets."""
         rate = process.rate(lambda interval: interval.inbound.dropped_connections)
         if not checks.passes(cls.MIN_DROPS_PER_SECOND, rate):
@@ -108,7 +108,7 @@ class MemoryLimitReached(ProcessRule):
     )
 
     @classmethod
-    def detect(cls, snapshot: Snapshot, process: Activity, checks: Evaluation) -> Self | None:
+    def detect(cls, snapshot: Snapshot, process: ProcessTotals, checks: Evaluation) -> Self | None:
         """Count the major faults while the cgroup was full."""
         rate = process.rate(
             lambda interval: interval.memory.major_faults if interval.memory.reached_limit else 0
@@ -137,7 +137,7 @@ class FileLimitReached(ProcessRule):
     )
 
     @classmethod
-    def detect(cls, snapshot: Snapshot, process: Activity, checks: Evaluation) -> Self | None:
+    def detect(cls, snapshot: Snapshot, process: ProcessTotals, checks: Evaluation) -> Self | None:
         """Compare the latest number of open files with the limit."""
         latest = process.intervals[-1]
         limit = latest.io.max_open_files or 0
@@ -167,6 +167,7 @@ class GrowthRule(ProcessRule):
     clients_wait: bool
 
     SLOW_CLIENT_SHARE: ClassVar[float] = 0.2
+    """The share of time with slow responses from which on clients count as waiting."""
 
     @property
     def cost(self) -> float:
@@ -174,8 +175,8 @@ class GrowthRule(ProcessRule):
         return 0.2 if self.clients_wait else 0.7
 
     @classmethod
-    def _of(cls, process: Activity, current: float, growth_per_second: float) -> Self:
-        return cls(current, growth_per_second, process.clients_wait >= cls.SLOW_CLIENT_SHARE)
+    def _of(cls, process: ProcessTotals, current: float, growth_per_second: float) -> Self:
+        return cls(current, growth_per_second, process.slow_request_share >= cls.SLOW_CLIENT_SHARE)
 
 
 @dataclass(frozen=True)
@@ -188,9 +189,9 @@ class ThreadLeak(GrowthRule):
     MIN_GROWTH = AtLeast(2, Unit.PER_SECOND, "Thread pools that warm up grow more slowly.")
 
     @classmethod
-    def detect(cls, snapshot: Snapshot, process: Activity, checks: Evaluation) -> Self | None:
+    def detect(cls, snapshot: Snapshot, process: ProcessTotals, checks: Evaluation) -> Self | None:
         """Measure the sustained growth of the thread count."""
-        growth = process.growth(lambda interval: interval.thread_count)
+        growth = process.growth_rate(lambda interval: interval.thread_count)
         if not checks.passes(cls.MIN_GROWTH, growth):
             return None
         return cls._of(process, process.intervals[-1].thread_count, growth)
@@ -207,9 +208,9 @@ class FileLeak(GrowthRule):
     MIN_SECONDS = Above(15, Unit.SECONDS, "The garbage collector may still close forgotten files.")
 
     @classmethod
-    def detect(cls, snapshot: Snapshot, process: Activity, checks: Evaluation) -> Self | None:
+    def detect(cls, snapshot: Snapshot, process: ProcessTotals, checks: Evaluation) -> Self | None:
         """Measure the sustained growth of the number of file descriptors."""
-        growth = process.growth(lambda interval: interval.io.open_files)
+        growth = process.growth_rate(lambda interval: interval.io.open_files)
         if not checks.passes(cls.MIN_GROWTH, growth):
             return None
         if not checks.passes(cls.MIN_SECONDS, process.seconds):
@@ -233,7 +234,7 @@ class MemoryGrowth(GrowthRule):
     MIN_SECONDS = Above(15, Unit.SECONDS, "Every program grows while it warms up.")
 
     @classmethod
-    def detect(cls, snapshot: Snapshot, process: Activity, checks: Evaluation) -> Self | None:
+    def detect(cls, snapshot: Snapshot, process: ProcessTotals, checks: Evaluation) -> Self | None:
         """Measure the sustained growth of the resident set size."""
         # The JVM grows up to its maximum heap size before it collects in earnest.
         if not checks.holds(
@@ -241,7 +242,7 @@ class MemoryGrowth(GrowthRule):
         ):
             return None
         growth, rss = (
-            process.growth(lambda interval: interval.memory.rss),
+            process.growth_rate(lambda interval: interval.memory.rss),
             process.intervals[-1].memory.rss,
         )
         if not checks.passes(cls.MIN_GROWTH, growth):

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Self
 
 from kvtop.analysis.app_frames import AppFunction
-from kvtop.analysis.wall_time.wait_state import MIN_PROCESSES_A_SECOND
+from kvtop.analysis.wall_time.thread_state import MIN_SPAWNS_PER_SECOND
 from kvtop.diagnosis.bottleneck import Bottleneck
 from kvtop.diagnosis.metrics import ProgramMetrics, command_name
 from kvtop.diagnosis.model import Kind
@@ -58,11 +58,11 @@ def _busiest_leaf_command(program: ProgramMetrics) -> tuple[str, ...]:
     leaves = [
         process
         for process in program.processes
-        if not any(WaitChannel.CHILD in thread.doing for thread in process.threads.values())
+        if not any(WaitChannel.CHILD in thread.wait_channels for thread in process.threads.values())
     ]
     if not leaves:
         return ()
-    return (command_name(max(leaves, key=lambda process: process.ran).label),)
+    return (command_name(max(leaves, key=lambda process: process.cpu_cores).label),)
 
 
 @dataclass(frozen=True)
@@ -104,7 +104,7 @@ class ProcessChurn(BottleneckRule):
 
     CPU_SECONDS_PER_START = 0.002  # fork and exec of a small program
     MIN_STARTS_PER_SECOND = AtLeast(
-        MIN_PROCESSES_A_SECOND, Unit.PER_SECOND, "Fewer children are slow by themselves."
+        MIN_SPAWNS_PER_SECOND, Unit.PER_SECOND, "Fewer children are slow by themselves."
     )
     MIN_ESTIMATED_CPU_SHARE = AtLeast(
         0.1, Unit.SHARE, "At 2 ms per start, they must explain part of the CPU time."

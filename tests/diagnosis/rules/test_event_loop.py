@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from kvtop.analysis.wall_time.wait_state import State
+from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis.context import Wait
 from kvtop.diagnosis.rules.disk import FsyncWait
 from kvtop.diagnosis.rules.event_loop import (
@@ -85,7 +85,7 @@ def test_a_wait_for_a_child_process_stalls_the_event_loop() -> None:
     scenario = Scenario().process({WaitChannel.CHILD: 20})
     scenario.wall_samples(9, *EVENT_LOOP, app("save", 4), COMMUNICATE)
     assert scenario.rule_ids == [EventLoopBlocked.id]
-    assert scenario.context.wait == Wait(State.CHILD)
+    assert scenario.context.wait == Wait(ThreadState.CHILD)
 
 
 def test_gevent_is_an_event_loop() -> None:

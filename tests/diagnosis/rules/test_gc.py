@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvtop.analysis.wall_time.wait_state import State
+from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis.context import Wait
 from kvtop.diagnosis.rules.cpu import (
     CpuHotspot,
@@ -61,7 +61,7 @@ def test_the_collector_is_known_by_its_threads_while_the_application_is_stopped(
 def test_the_collector_explains_lock_waits() -> None:
     scenario = stopped_workers(worker_cpu=0.2, collector_cpu=0.9)
     assert scenario.first.evidence == GarbageCollection(pytest.approx(0.6))
-    assert scenario.context.wait == Wait(State.LOCK)
+    assert scenario.context.wait == Wait(ThreadState.LOCK)
 
 
 @pytest.mark.parametrize(("cores", "expected"), [(0.31, True), (0.29, False)])

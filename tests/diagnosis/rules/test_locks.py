@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import pytest
 
-from kvtop.analysis.wall_time.wait_state import State
+from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis.context import Calls, Wait
 from kvtop.diagnosis.rules.locks import (
     FileLockWait,
@@ -58,7 +58,7 @@ def test_a_wait_inside_a_pool_checkout_is_pool_exhaustion() -> None:
 def test_a_file_lock_names_its_holder() -> None:
     scenario = blocked(WaitChannel.FILE_LOCK, lock_holder="rsync (PID 12)")
     assert scenario.rule_ids == [FileLockWait.id]
-    assert scenario.context.wait == Wait(State.FILE_LOCK, "rsync (PID 12)")
+    assert scenario.context.wait == Wait(ThreadState.FILE_LOCK, "rsync (PID 12)")
 
 
 def test_a_full_queue_names_what_its_consumer_does() -> None:
@@ -69,7 +69,7 @@ def test_a_full_queue_names_what_its_consumer_does() -> None:
     blocker = scenario.context.blocker
     assert scenario.first.rule_id == QueueFull.id
     assert blocker is not None and blocker.function is not None
-    assert (blocker.function.symbol, blocker.wait) == ("save", Wait(State.DISK))
+    assert (blocker.function.symbol, blocker.wait) == ("save", Wait(ThreadState.DISK))
 
 
 GIL_WAITS = pytest.mark.parametrize(
@@ -110,7 +110,7 @@ def test_threads_that_wait_for_each_other_are_cpu_bound(
 ) -> None:
     scenario = all_computing(python_threads(wait, callees))
     assert scenario.first.evidence == GilContention(threads=2, wait_share=pytest.approx(0.65))
-    assert scenario.context.wait == Wait(State.COMPUTES)
+    assert scenario.context.wait == Wait(ThreadState.ON_CPU)
 
 
 @pytest.mark.parametrize(("waiters", "expected"), [(2, True), (1, False)])

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from kvtop.analysis.wall_time.wait_state import State
+from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis.context import Calls, Wait
 from kvtop.diagnosis.model import Kind
 from kvtop.diagnosis.rules.cpu import (
@@ -57,7 +57,7 @@ from tests.diagnosis.stacks import (
 def test_a_wait_for_a_server_names_the_server_and_the_call() -> None:
     scenario = blocked(WaitChannel.PEER, HTTP_POST)
     assert scenario.rule_ids == [UpstreamWait.id]
-    assert scenario.context.wait == Wait(State.ANSWER, PEER)
+    assert scenario.context.wait == Wait(ThreadState.UPSTREAM, PEER)
     assert scenario.context.calls == Calls(("requests.Session.post",))
 
 
@@ -174,7 +174,7 @@ def test_another_processs_calls_do_not_explain_a_wait() -> None:
     scenario.wall_samples(90, CELERY_WORKER, app("sell", 4), HTTP_POST)
     scenario.wall_samples(90, CELERY_WORKER, pid=9)
     assert scenario.first.rule_id == WorkersBusy.id
-    assert scenario.context.wait == Wait(State.ANSWER, PEER)
+    assert scenario.context.wait == Wait(ThreadState.UPSTREAM, PEER)
 
 
 @pytest.mark.parametrize(("calls", "expected"), [(20, True), (19, False)])

@@ -10,9 +10,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, TypeVar
 
-from kvtop.diagnosis import cluster_messages, request_messages
-from kvtop.diagnosis.message import Message
-from kvtop.diagnosis.phrases import function_location
+from kvtop.diagnosis.messages import cluster as cluster_messages
+from kvtop.diagnosis.messages import requests as request_messages
+from kvtop.diagnosis.messages.base import Message
+from kvtop.diagnosis.messages.phrases import function_location
 from kvtop.diagnosis.rules import (
     cluster,
     cpu,

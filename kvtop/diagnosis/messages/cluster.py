@@ -1,4 +1,4 @@
-"""The wording of a cluster's condition. `messages.py` uses it for the cluster rules.
+"""The wording of a cluster's condition. `templates` uses it for the cluster rules.
 
 A headline has no value that changes from poll to poll, so it stays the same while its cause lasts.
 """
@@ -16,7 +16,7 @@ from kvtop.analysis.cluster_health import (
     NodeProblem,
     ProblemKind,
 )
-from kvtop.diagnosis.message import Message, first_that_fits
+from kvtop.diagnosis.messages.base import Message, first_that_fits
 from kvtop.state.leadership import Election, describe_election
 from kvtop.util.formatting import duration_text, significant
 

@@ -13,7 +13,7 @@ from kvtop.analysis.requests.evidence import (
 )
 from kvtop.analysis.requests.stages import Request
 from kvtop.analysis.requests.tail_latency import Explanation
-from kvtop.diagnosis.message import Message, first_that_fits
+from kvtop.diagnosis.messages.base import Message, first_that_fits
 from kvtop.events import StallCause
 from kvtop.util.formatting import duration_text, plural
 

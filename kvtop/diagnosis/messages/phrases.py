@@ -3,48 +3,32 @@
 from __future__ import annotations
 
 from kvtop.analysis.app_frames import AppFunction
-from kvtop.analysis.wall_time.wait_state import State
+from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis.context import Blocker, Calls, Context, Wait, Waiter
 from kvtop.profile.code_origin import MAX_NAME_LENGTH
 from kvtop.profile.labels import shorten, strip_arguments
 
 STATE_NAMES = {
-    State.COMPUTES: "CPU time",
-    State.NO_CPU: "run-queue delay",
-    State.LOCK: "a lock",
-    State.GIL: "the GIL",
-    State.CONNECTION: "a connection pool",
-    State.FILE_LOCK: "a file lock",
-    State.TRANSACTION: "a transaction lock",
-    State.DISK: "disk I/O",
-    State.ANSWER: "another server",
-    State.CHILD: "a child process",
-    State.OUTPUT: "blocked output",
-    State.QUEUE: "a full queue",
-    State.SLEEP: "a sleep",
-    State.TASK: "a timer or task",
-    State.CLIENT: "a slow client",
-    State.REST: "idle time",
+    ThreadState.ON_CPU: "CPU time",
+    ThreadState.RUNNABLE: "run-queue delay",
+    ThreadState.LOCK: "a lock",
+    ThreadState.GIL: "the GIL",
+    ThreadState.CONNECTION: "a connection pool",
+    ThreadState.FILE_LOCK: "a file lock",
+    ThreadState.TRANSACTION: "a transaction lock",
+    ThreadState.DISK: "disk I/O",
+    ThreadState.UPSTREAM: "another server",
+    ThreadState.CHILD: "a child process",
+    ThreadState.OUTPUT: "blocked output",
+    ThreadState.QUEUE: "a full queue",
+    ThreadState.SLEEP: "a sleep",
+    ThreadState.TASK: "a timer or task",
+    ThreadState.CLIENT: "a slow client",
+    ThreadState.IDLE: "idle time",
 }
 """Each thread state as the name of a bottleneck."""
-_ACTIVITIES = {
-    State.COMPUTES: "runs on the CPU",
-    State.NO_CPU: "waits for a CPU",
-    State.LOCK: "waits for a lock",
-    State.GIL: "waits for Python's GIL",
-    State.CONNECTION: "waits for a free pool connection",
-    State.FILE_LOCK: "waits for a file lock",
-    State.TRANSACTION: "waits for another transaction's lock",
-    State.DISK: "waits for disk I/O",
-    State.ANSWER: "waits for a response",
-    State.CHILD: "waits for a child process",
-    State.OUTPUT: "waits for its output to be read",
-    State.QUEUE: "waits for space in a full queue",
-    State.SLEEP: "sleeps",
-    State.TASK: "waits for a timer or another task",
-    State.CLIENT: "waits for one client while others queue",
-    State.REST: "is idle",
-}
+_PREDICATES = {ThreadState.ON_CPU: "runs on the CPU", ThreadState.IDLE: "is idle"}
+"""The values of all other states are predicates already."""
 
 
 def function_name(function: AppFunction) -> str:
@@ -65,10 +49,10 @@ def function_location(function: AppFunction) -> str:
 
 def activity(wait: Wait) -> str:
     """Return a predicate such as ``waits for a response from 10.0.0.5:5432``."""
-    text = _ACTIVITIES[wait.state]
+    text = _PREDICATES.get(wait.state, wait.state.value)
     if not wait.counterpart:
         return text
-    preposition = "from" if wait.state is State.ANSWER else "held by"
+    preposition = "from" if wait.state is ThreadState.UPSTREAM else "held by"
     return f"{text} {preposition} {wait.counterpart}"
 
 
@@ -79,7 +63,7 @@ def context_sentences(context: Context) -> list[str]:
     if context.waiters > 1:
         predicate = f"wait in {place}" if place else "are waiting"
         sentences.append(f"{context.waiters:,} {context.waiter}s {predicate}.")
-    elif place and context.wait.state is State.COMPUTES:
+    elif place and context.wait.state is ThreadState.ON_CPU:
         sentences.append(f"Most of that is in {place}.")
     elif place:
         subject = "It" if context.waiter is Waiter.THREAD else f"One {context.waiter}"

@@ -1,0 +1,170 @@
+"""Finds the waits of threads that look idle although somebody is waiting for them.
+
+An asynchronous web server sits in epoll both when it has no requests and when all of its requests
+wait for a database. If its clients wait for 60% of the time, and no other thread accounts for
+that, then 60% of its idle time is really a wait.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+
+from kvtop.analysis.wall_time.process_totals import ProcessTotals, ThreadTotals
+from kvtop.analysis.wall_time.slices import Slice, seconds_by, total_seconds
+from kvtop.analysis.wall_time.stack_traits import StackTraits
+from kvtop.analysis.wall_time.thread_state import ThreadState, spawns_frequently
+from kvtop.events import WaitChannel
+from kvtop.profile.code_origin import CodeOrigin
+
+MIN_RELIABLE_SLOW_REQUEST_SHARE = 0.7
+"""A smaller share rests on few polls, so CPU time alone may be enough to account for it."""
+MAX_BLOCKED_SHARE_OF_EVENT_LOOP = 0.1
+"""A thread that is visibly blocked for longer handles one request at a time, and hides nothing."""
+MIN_SPAWNS_PER_SECOND_OF_LAUNCHER = 0.5
+"""An event loop that starts processes this often, and serves nobody, is waiting for them."""
+MIN_UPSTREAM_COVERAGE = 0.75
+"""If upstream calls cover less of the clients' wait, requests wait for something else as well."""
+MIN_RELATIVE_CPU_OF_MAIN_LOOP = 0.1
+"""A loop with less CPU time, relative to the busiest thread, is a helper thread of the runtime."""
+
+_NOT_BLOCKED = ThreadState.ON_CPU, ThreadState.RUNNABLE, ThreadState.IDLE
+
+
+class HiddenWait(NamedTuple):
+    """The true state of a thread during part of its apparently idle time."""
+
+    state: ThreadState
+    share: float
+    """The part of the idle time, from 0 to 1."""
+
+
+_TRULY_IDLE = HiddenWait(ThreadState.IDLE, 0.0)
+
+
+class RevealedSlices(NamedTuple):
+    """All slices of a process, after its hidden waits have been given their true state."""
+
+    event_loop: list[Slice]
+    """The time in epoll, which the loop's tasks may explain further."""
+    other: list[Slice]
+
+
+def reveal_hidden_waits(process: ProcessTotals, slices: Sequence[Slice]) -> RevealedSlices:
+    """Split each idle slice of a process into a hidden wait and the time that is truly idle."""
+    blocked = [piece for piece in slices if piece.state not in _NOT_BLOCKED]
+    is_explained = _explains_slow_requests(process, total_seconds(blocked))
+    synchronous_threads = _find_synchronous_threads(process, blocked)
+
+    revealed = RevealedSlices([], [])
+    for piece in slices:
+        if piece.state is not ThreadState.IDLE or piece.tid in synchronous_threads:
+            revealed.other.append(piece)
+            continue
+        hidden = _TRULY_IDLE if is_explained else _find_hidden_wait(piece, process)
+        group = revealed.event_loop if piece.channel is WaitChannel.EVENTS else revealed.other
+        group.extend(_split(piece, hidden))
+    return revealed
+
+
+def unexplained_wait_share(process: ProcessTotals, idle_share: float = 1.0) -> float:
+    """Return the part of the idle time in which clients wait although no CPU time is wanted.
+
+    ``idle_share`` is the idle time as a share of the wall time.
+    """
+    unexplained = process.slow_request_share - process.cpu_cores - process.runnable_threads
+    return min(1.0, max(0.0, unexplained) / idle_share)
+
+
+def _explains_slow_requests(process: ProcessTotals, blocked_seconds: float) -> bool:
+    """Return whether the visible activity of a server covers half of its clients' wait."""
+    slow_seconds = process.slow_request_share * process.seconds
+    if not process.is_server or slow_seconds <= 0:
+        return False
+    visible_seconds = blocked_seconds
+    if process.slow_request_share < MIN_RELIABLE_SLOW_REQUEST_SHARE:
+        visible_seconds += process.cpu_cores * process.seconds
+    return visible_seconds >= slow_seconds / 2
+
+
+def _find_synchronous_threads(process: ProcessTotals, blocked: Sequence[Slice]) -> set[int]:
+    """Return the TIDs of the threads that make blocking calls outside of an event loop."""
+    outside_loop = (piece for piece in blocked if not piece.traits.in_event_loop)
+    return {
+        tid
+        for tid, seconds in seconds_by(outside_loop, lambda piece: piece.tid).items()
+        if seconds > MAX_BLOCKED_SHARE_OF_EVENT_LOOP * process.threads[tid].seconds
+    }
+
+
+def _split(idle: Slice, hidden: HiddenWait) -> Iterator[Slice]:
+    wait = idle._replace(state=hidden.state, seconds=hidden.share * idle.seconds)
+    if hidden.state is ThreadState.CHILD and idle.traits.origin is CodeOrigin.LIBRARY:
+        wait = wait.without_stack()  # A library's loop is not to blame for what its children do.
+    remainder = idle._replace(seconds=idle.seconds - wait.seconds)
+    return (piece for piece in (wait, remainder) if piece.seconds)
+
+
+def _find_hidden_wait(idle: Slice, process: ProcessTotals) -> HiddenWait:
+    thread = process.threads[idle.tid]
+    share = unexplained_wait_share(process, 1 - thread.cpu_demand_seconds / thread.seconds)
+    match idle.channel:
+        case WaitChannel.SLEEP if not idle.traits.awaits_work:
+            return HiddenWait(ThreadState.SLEEP, share)
+        case WaitChannel.OTHER if _is_stuck_on_one_client(idle.traits, process):
+            return HiddenWait(ThreadState.CLIENT, share)
+        case WaitChannel.EVENTS if _is_launcher(process):
+            return HiddenWait(ThreadState.CHILD, _share_with_children(process))
+        case WaitChannel.EVENTS | WaitChannel.POLL:
+            return _find_hidden_wait_of_loop(idle.traits, process, thread, share)
+        case _:
+            return _TRULY_IDLE
+
+
+def _is_stuck_on_one_client(stack: StackTraits, process: ProcessTotals) -> bool:
+    """Return whether a server reads from one client while the requests of others stay unread."""
+    if not process.unread_request_share:
+        return False
+    return process.receives_requests or WaitChannel.PEER in stack.possible_waits
+
+
+def _is_launcher(process: ProcessTotals) -> bool:
+    """Return whether a process keeps starting children, and handles no requests itself."""
+    only_listens = bool(process.unread_request_share) and not process.receives_requests
+    if process.is_server and not only_listens:
+        return False
+    return process.children_started_per_second >= MIN_SPAWNS_PER_SECOND_OF_LAUNCHER
+
+
+def _share_with_children(process: ProcessTotals) -> float:
+    """Estimate the time spent waiting for children that exit too soon to have their own slices."""
+    share = process.children_cpu_cores
+    if spawns_frequently(process):
+        share = max(share, process.rate(lambda interval: interval.child_processes.present_seconds))
+    return min(1.0, share)
+
+
+def _find_hidden_wait_of_loop(
+    stack: StackTraits, process: ProcessTotals, thread: ThreadTotals, share: float
+) -> HiddenWait:
+    """Classify time in epoll or poll. Clients wait during ``share`` of that time."""
+    has_function = stack.function is not None
+    if has_function and stack.awaits_work:
+        return _TRULY_IDLE
+    if process.upstream_wait_share and not process.is_server:
+        return HiddenWait(ThreadState.UPSTREAM, process.upstream_wait_share)
+    if process.upstream_wait_share > MIN_UPSTREAM_COVERAGE * share:
+        return HiddenWait(ThreadState.UPSTREAM, share)
+    if has_function and not stack.in_event_loop:
+        return _TRULY_IDLE
+    if not _handles_requests(process, thread):
+        return _TRULY_IDLE
+    # Node.js waits for child processes in a nested event loop.
+    return HiddenWait(ThreadState.CHILD if spawns_frequently(process) else ThreadState.TASK, share)
+
+
+def _handles_requests(process: ProcessTotals, thread: ThreadTotals) -> bool:
+    if not process.receives_requests:
+        return False
+    busiest = max(other.cpu_seconds for other in process.threads.values())
+    return thread.cpu_seconds >= MIN_RELATIVE_CPU_OF_MAIN_LOOP * busiest

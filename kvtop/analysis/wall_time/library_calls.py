@@ -1,0 +1,111 @@
+"""Finds the library functions that an application function is calling.
+
+They let a finding say that ``checkout`` waits in ``requests.post``, and not merely that it waits.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Sequence
+
+from kvtop.analysis.wall_time.frame_files import package_name
+from kvtop.profile.code_origin import CodeOrigin, code_origin, library_calls_at_leaf, library_name
+from kvtop.profile.frames import Frame, FrameKind
+from kvtop.profile.runtime_frames import is_runtime_frame
+
+CLIENT_LIBRARY = re.compile(
+    r"client|connect"
+    r"|:(curl_|PQ|mysql_|redis)"  # symbols of C libraries
+    r"|/(asyncpg|psycopg\w*|redis|httpx|httpcore|requests|urllib3)/",  # Python packages
+    re.IGNORECASE,
+)
+"""Matches ``FILE:SYMBOL``, or just the file, of code that sends requests to a server."""
+
+_POOL_CHECKOUT = re.compile(
+    # QueuePool._do_get and HikariPool.getConnection, but not ThreadPoolExecutor.getTask
+    r"(?!.*thread).*pool\w*\.(_?(do_)?get\w*|borrow\w*|lease\w*|acquire\w*|connection)"
+    r"|database/sql\.\(\*DB\)\.conn",
+    re.IGNORECASE,
+)
+_DOTTED_CALL = re.compile(r"([A-Za-z_][\w.]*\.[A-Za-z_]\w*)\(")
+
+# These four patterns match calls that add nothing to "the function waits".
+_WAIT_CALL = re.compile(r".*\b(sleep|acquire|wait|join|get_\w+_loop)")
+_NATIVE_WAIT_PRIMITIVE = re.compile(
+    # Go
+    r"time\.Sleep|runtime\.(gopark|netpoll|sema|chan(send|recv)$).*"
+    r"|internal/poll\..*|.*\.runtime_\w+"
+    # glibc
+    r"|_*(GI_)?_*(syscall|lll_\w+|(clock_)?nanosleep|u?sleep|epoll_\w+|p?poll|p?select|futex\w*"
+    r"|pthread_(mutex|cond|rwlock|join|clockjoin)\w*)(@.*)?"
+    # V8, except for the methods of JavaScript's built-in types
+    r"|(v8::|Builtins_)(?!\S*Prototype).*"
+)
+_DECORATOR = re.compile(
+    r".*<locals>\.(_.*|\w*wrap\w*|inner|helper|decorat\w*|manager_method)|.*__aenter__"
+)
+_PRIVATE_OR_GENERIC = re.compile(r"(.*\.)?(<\w+>|_?wrap\w*|inner|_?call\w*|__call__|run)|_.*")
+
+
+def find_library_frames(frames: Sequence[Frame], function_index: int) -> list[Frame]:
+    """Return the library frames below the function at an index of a stack, outermost first."""
+    callees = frames[function_index + 1 :]
+    if frames[function_index].kind is FrameKind.MANAGED:
+        return [frame for frame in callees if _is_managed_library(frame)]
+    # In compiled languages, the standard library is linked into the program itself.
+    libraries = [
+        frame
+        for frame in callees
+        if frame.kind is FrameKind.NATIVE and code_origin(frame) is CodeOrigin.LIBRARY
+    ]
+    libraries += library_calls_at_leaf(reversed(frames))
+    return [frame for frame in libraries if not _NATIVE_WAIT_PRIMITIVE.fullmatch(frame.symbol)]
+
+
+def name_calls(libraries: Iterable[Frame]) -> tuple[str, ...]:
+    """Return the qualified names of the library frames that a reader would recognize."""
+    calls = [frame for frame in libraries if not _DECORATOR.fullmatch(frame.symbol)]
+    # The first call is what the application wrote, so it is kept whatever its name.
+    inner = [frame for frame in calls[1:] if not _PRIVATE_OR_GENERIC.fullmatch(frame.symbol)]
+    return tuple(dict.fromkeys(map(_qualified_name, [*calls[:1], *inner])))
+
+
+def first_call_in_line(line: str) -> str:
+    """Return ``db.execute`` for the source line ``rows = db.execute(query)``, or "" if none."""
+    match = _DOTTED_CALL.search(line)
+    return match[1] if match else ""
+
+
+def name_call_in_line(line: str) -> tuple[str, ...]:
+    """Return the call in a source line, unless it merely waits, as ``lock.acquire`` does.
+
+    Functions of C extensions have no Python frame, so only the source line can name them.
+    """
+    call = first_call_in_line(line)
+    return (call,) if call and not _WAIT_CALL.match(call) else ()
+
+
+def calls_server(libraries: Iterable[Frame]) -> bool:
+    """Return whether any frame belongs to a library that sends requests to a server."""
+    return any(CLIENT_LIBRARY.search(f"{frame.file}:{frame.symbol}") for frame in libraries)
+
+
+def checks_out_connection(libraries: Iterable[Frame]) -> bool:
+    """Return whether any frame takes a connection from a pool."""
+    return any(_POOL_CHECKOUT.fullmatch(frame.symbol) for frame in libraries)
+
+
+def _is_managed_library(frame: Frame) -> bool:
+    if frame.kind is not FrameKind.MANAGED:
+        return False
+    if code_origin(frame) >= CodeOrigin.ENTRY_POINT:
+        return False  # The application's own comprehensions and lambdas.
+    return not is_runtime_frame(frame) or "Semaphore" in frame.symbol
+
+
+def _qualified_name(frame: Frame) -> str:
+    """Return ``requests.Session.post`` for the frame of ``Session.post``."""
+    if frame.kind is not FrameKind.MANAGED:
+        return library_name(frame)
+    function = frame.symbol.partition(".<locals>")[0]
+    return ".".join(part for part in (package_name(frame), function) if part)

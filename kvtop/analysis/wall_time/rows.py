@@ -1,0 +1,61 @@
+"""Condenses a wall-time breakdown into table rows, one for each function and thread state."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection
+from dataclasses import dataclass
+
+from kvtop.analysis.wall_time.slices import Slice, seconds_by, total_seconds, waiter_count
+from kvtop.analysis.wall_time.thread_state import ThreadState
+from kvtop.profile.code_origin import CodeOrigin
+from kvtop.profile.frames import Frame
+
+UNSYMBOLIZED_CODE = "unsymbolized code"
+
+
+@dataclass(frozen=True)
+class BreakdownRow:
+    """The time that threads spend in one function and one state."""
+
+    function: Frame | None
+    """The innermost application function, with the line that takes the most time."""
+    other: str
+    """Without a function: what runs instead, such as "the event loop". Empty if unknown."""
+    state: ThreadState
+    threads: int
+    """The number of threads or tasks involved."""
+    seconds: float
+    share: float
+    """The share of the time of all rows, from 0 to 1."""
+
+
+def breakdown_rows(slices: Collection[Slice]) -> list[BreakdownRow]:
+    """Group slices by function and state, and return the rows in descending order of time."""
+    groups = defaultdict[tuple[Frame | None, str, ThreadState], list[Slice]](list)
+    for piece in slices:
+        frame = piece.traits.function
+        if frame is None:
+            groups[None, _describe_other_code(piece), piece.state].append(piece)
+        else:
+            groups[frame.function, "", piece.state].append(piece)
+
+    total = total_seconds(slices) or 1.0
+    rows = []
+    for (_, other, state), group in groups.items():
+        hottest_line = next(iter(seconds_by(group, lambda piece: piece.traits.function)))
+        seconds = total_seconds(group)
+        rows.append(
+            BreakdownRow(hottest_line, other, state, waiter_count(group), seconds, seconds / total)
+        )
+    return sorted(rows, key=lambda row: row.seconds, reverse=True)
+
+
+def _describe_other_code(piece: Slice) -> str:
+    if piece.stack is None and piece.state is not ThreadState.ON_CPU:
+        return ""  # No stack was recorded for this wait.
+    if piece.traits.in_event_loop:
+        return "the event loop"
+    if piece.traits.origin is CodeOrigin.RUNTIME:
+        return "the interpreter"
+    return UNSYMBOLIZED_CODE

@@ -1,0 +1,189 @@
+"""Classifies a blocked thread as either idle or waiting for something that delays its work.
+
+The kernel reports only the kind of system call, which is ambiguous. A thread that reads from a
+socket may be waiting for a database's response, or for its next request. The stack and the
+process's counters decide between the two.
+"""
+
+from __future__ import annotations
+
+from enum import StrEnum
+from typing import assert_never
+
+from kvtop.analysis.wall_time.possible_waits import SERVER_CALL_WAITS
+from kvtop.analysis.wall_time.process_totals import ProcessTotals, ThreadTotals
+from kvtop.analysis.wall_time.stack_traits import StackTraits
+from kvtop.events import WaitChannel
+from kvtop.profile.code_origin import CodeOrigin
+
+MIN_BUSY_SHARE = 0.3
+"""A thread that works for less of its time is a daemon with periodic tasks."""
+MIN_SPAWNS_PER_SECOND = 3.0
+"""Starting processes at this rate is part of a program's work, and not supervision."""
+MIN_CORES_OF_WORKING_CHILDREN = 0.05
+"""Child processes that use less CPU than this are idle."""
+MIN_SHARE_OF_SECONDS_WITH_SPAWN = 0.3
+"""A program that starts a process this regularly runs commands, even if they use no CPU."""
+
+
+class ThreadState(StrEnum):
+    """What a thread does with its time. The values appear in tables and in JSON output."""
+
+    ON_CPU = "on CPU"
+    RUNNABLE = "waits for a CPU"
+    LOCK = "waits for a lock"
+    GIL = "waits for Python's GIL"
+    CONNECTION = "waits for a free pool connection"
+    FILE_LOCK = "waits for a file lock"
+    TRANSACTION = "waits for another transaction's lock"
+    DISK = "waits for disk I/O"
+    UPSTREAM = "waits for a response"
+    CHILD = "waits for a child process"
+    OUTPUT = "waits for its output to be read"
+    QUEUE = "waits for space in a full queue"
+    SLEEP = "sleeps"
+    TASK = "waits for a timer or another task"
+    CLIENT = "waits for one client while others queue"
+    IDLE = "idle"
+    """It waits for work. All other states count as active time."""
+
+
+def classify_wait(
+    channel: WaitChannel, stack: StackTraits, process: ProcessTotals, thread: ThreadTotals
+) -> ThreadState:
+    """Return the state of a thread that is blocked in a wait channel with a given stack."""
+    match channel:
+        case WaitChannel.FILE_LOCK:
+            return ThreadState.FILE_LOCK
+        case WaitChannel.TRANSACTION:
+            return ThreadState.TRANSACTION
+        case WaitChannel.SYNC | WaitChannel.DISK:
+            return ThreadState.DISK
+        case WaitChannel.PIPE:
+            return ThreadState.QUEUE if "Queue.put" in stack.callee_path else ThreadState.OUTPUT
+        case WaitChannel.MUTEX:
+            return ThreadState.GIL if _is_inside_gil(channel, stack) else ThreadState.LOCK
+        case WaitChannel.PEER:
+            return _classify_socket_read(stack, process)
+        case WaitChannel.CHILD:
+            return _classify_child_wait(stack, process)
+        case WaitChannel.SLEEP:
+            return _classify_sleep(stack, process, thread)
+        case WaitChannel.FUTEX | WaitChannel.FUTEX_TIMED:
+            return _classify_futex(channel, stack, process)
+        case WaitChannel.EVENTS | WaitChannel.POLL | WaitChannel.OTHER:
+            return _classify_poll(channel, stack)
+        case WaitChannel.RUNNING:
+            raise ValueError("a running thread does not wait")
+        case _:
+            assert_never(channel)
+
+
+def spawns_frequently(process: ProcessTotals) -> bool:
+    """Return whether a process starts several child processes every second."""
+    return process.children_started_per_second >= MIN_SPAWNS_PER_SECOND
+
+
+def has_working_children(process: ProcessTotals) -> bool:
+    """Return whether a process's children work for it. A supervisor of idle children is idle."""
+    if process.children_cpu_cores >= MIN_CORES_OF_WORKING_CHILDREN:
+        return True
+    return _spawns_regularly(process)
+
+
+def _spawns_regularly(process: ProcessTotals) -> bool:
+    share = process.rate(lambda interval: min(1, interval.child_processes.started))
+    return share >= MIN_SHARE_OF_SECONDS_WITH_SPAWN
+
+
+def _is_idle_worker(stack: StackTraits) -> bool:
+    """Return whether a thread waits for its next job, or runs nothing but runtime code."""
+    return stack.awaits_work or stack.function is None
+
+
+def _is_inside_gil(channel: WaitChannel, stack: StackTraits) -> bool:
+    """Return whether a wait belongs to the GIL, which is a mutex and a condition variable.
+
+    That is the case if the thread runs Python code that makes no such call itself.
+    """
+    return stack.has_gil and channel not in stack.possible_waits
+
+
+def _classify_socket_read(stack: StackTraits, process: ProcessTotals) -> ThreadState:
+    if stack.awaits_work:
+        return ThreadState.IDLE
+    if process.is_server and stack.origin is CodeOrigin.LIBRARY:
+        return ThreadState.IDLE  # No application function runs, so it reads the next request.
+    return ThreadState.UPSTREAM
+
+
+def _classify_child_wait(stack: StackTraits, process: ProcessTotals) -> ThreadState:
+    blocks_event_loop = stack.in_event_loop and stack.function is not None
+    if blocks_event_loop or spawns_frequently(process):
+        return ThreadState.CHILD
+    if stack.origin < CodeOrigin.LIBRARY:
+        return ThreadState.IDLE
+    # A thread that joins long-lived workers is idle however busy they are.
+    is_working = _spawns_regularly(process) if stack.awaits_work else has_working_children(process)
+    return ThreadState.CHILD if is_working else ThreadState.IDLE
+
+
+def _classify_sleep(
+    stack: StackTraits, process: ProcessTotals, thread: ThreadTotals
+) -> ThreadState:
+    """Distinguish a sleep that delays work from a pause between two rounds of work."""
+    if _is_idle_worker(stack):
+        return ThreadState.IDLE
+    schedulable_seconds = thread.seconds - thread.run_queue_seconds
+    is_busy = thread.cpu_seconds >= MIN_BUSY_SHARE * schedulable_seconds
+    # If the source line has no sleep, the thread is in a C extension, such as SQLite.
+    in_extension = stack.is_managed and WaitChannel.SLEEP not in stack.possible_waits
+    handles_request = process.is_server and stack.is_callback
+    delays_work = any(
+        (is_busy, stack.in_library, in_extension, handles_request, stack.in_event_loop)
+    )
+    return ThreadState.SLEEP if delays_work else ThreadState.IDLE
+
+
+def _classify_futex(
+    channel: WaitChannel, stack: StackTraits, process: ProcessTotals
+) -> ThreadState:
+    if _is_idle_worker(stack):
+        return ThreadState.IDLE
+    if stack.awaits_connection:
+        return ThreadState.CONNECTION
+    if _waits_for_client_thread(channel, stack, process):
+        return ThreadState.UPSTREAM
+    if _is_inside_gil(channel, stack):
+        # CPython always waits for the GIL with a timeout, the switch interval.
+        return ThreadState.GIL if channel is WaitChannel.FUTEX_TIMED else ThreadState.IDLE
+    is_lock = WaitChannel.MUTEX in stack.possible_waits or stack.in_library
+    return ThreadState.LOCK if is_lock else ThreadState.IDLE
+
+
+def _waits_for_client_thread(
+    channel: WaitChannel, stack: StackTraits, process: ProcessTotals
+) -> bool:
+    """Return whether a client library waits on a futex while its I/O thread reads the response."""
+    if not stack.is_client:
+        return False
+    if not (process.upstream_wait_share or process.sends_requests):
+        return False
+    # A timed wait that the stack does not account for is more likely the GIL.
+    return channel is WaitChannel.FUTEX or channel in stack.possible_waits
+
+
+def _classify_poll(channel: WaitChannel, stack: StackTraits) -> ThreadState:
+    """Classify epoll, poll or an unrecognized call. Sockets with a timeout read through these."""
+    if _is_idle_worker(stack):
+        return ThreadState.IDLE
+    is_poll = channel is WaitChannel.POLL
+    managed_code_reads = stack.is_managed and WaitChannel.PEER in stack.possible_waits
+    client_library_reads = stack.is_client and is_poll
+    if not (managed_code_reads or client_library_reads):
+        return ThreadState.IDLE
+    # A read is a wait for a response only if the thread has sent a request before.
+    application_polls = is_poll and stack.origin is CodeOrigin.APPLICATION
+    calls_server = stack.possible_waits == SERVER_CALL_WAITS
+    has_sent_request = any((stack.in_library, stack.in_event_loop, calls_server, application_polls))
+    return ThreadState.UPSTREAM if has_sent_request else ThreadState.IDLE

@@ -1,0 +1,65 @@
+"""Builds synthetic profiles that have samples from both perf and a runtime sampler."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from kvtop.analysis.app_frames import AppFunction, AppStacks
+from kvtop.analysis.merge_stacks import MergedStacks, merged_stacks
+from kvtop.events import ON_CPU, Role, StackSample
+from kvtop.profile.frames import Frame, FrameKind, make_frame, short_file_name
+from kvtop.profile.ring import SampleRing
+from kvtop.profile.stacks import StackTable
+
+SAMPLE_TIME = 1.0
+
+
+def python(name: str, file: str = "/srv/app/shop.py", line: int = 0) -> Frame:
+    """Return the frame of a Python function, by default one of the application."""
+    return Frame(name, short_file_name(file), FrameKind.MANAGED, file, line)
+
+
+class Profile:
+    """The samples of one process. Stacks start at the root."""
+
+    def __init__(self) -> None:
+        self.table = StackTable()
+        self.perf = SampleRing(self.table)
+        self.runtime = SampleRing(self.table)
+
+    def add_perf(
+        self, count: int, *stack: Frame | str, tid: int = 1, event: str = "cpu-clock"
+    ) -> None:
+        """Add perf's samples. A string is a native frame, written as ``"symbol object"``."""
+        frames = [
+            make_frame(*frame.rsplit(" ", 1)) if isinstance(frame, str) else frame
+            for frame in stack
+        ]
+        self._add(self.perf, count, frames, tid, event)
+
+    def add_runtime(self, count: int, *stack: Frame, tid: int = 1) -> None:
+        """Add the runtime's samples of a running thread."""
+        self._add(self.runtime, count, stack, tid, ON_CPU)
+
+    @property
+    def merged(self) -> MergedStacks:
+        return merged_stacks(self.perf, self.runtime)
+
+    @property
+    def functions(self) -> list[AppFunction]:
+        return AppStacks(self.table).functions(self.merged.counts)
+
+    @property
+    def shares(self) -> dict[str, tuple[int, int]]:
+        """The self and total percentage of each function, by name."""
+        return {
+            function.symbol: (round(100 * function.self_share), round(100 * function.total_share))
+            for function in self.functions
+        }
+
+    def _add(
+        self, ring: SampleRing, count: int, frames: Sequence[Frame], tid: int, event: str
+    ) -> None:
+        stack = self.table.stack_id([self.table.intern(frame) for frame in frames])
+        for _ in range(count):
+            ring.append(StackSample(SAMPLE_TIME, 1, tid, "app", event, 1, stack), "app", Role.OTHER)

@@ -1,0 +1,100 @@
+"""perf supplies the weight of each thread, and the runtime the names of its Python functions."""
+
+from __future__ import annotations
+
+import pytest
+
+from kvtop.analysis.merge_stacks import merged_stacks
+from kvtop.profile.ring import SampleFilter
+from tests.analysis.profiles import SAMPLE_TIME, Profile, python
+
+EVAL_LOOP = "_PyEval_EvalFrameDefault /usr/bin/python3.13"
+
+
+def test_each_threads_perf_weight_is_divided_in_the_runtimes_proportions() -> None:
+    profile = Profile()
+    profile.add_perf(90, "_PyObject_Malloc /usr/bin/python3.13", tid=1)
+    profile.add_perf(10, "sre_ucs1_match /usr/bin/python3.13", tid=2)
+    # On a saturated host, the runtime finds both threads runnable equally often.
+    profile.add_runtime(40, python("main"), python("parse", line=7), tid=1)
+    profile.add_runtime(20, python("main"), python("parse", line=9), tid=1)
+    profile.add_runtime(60, python("serve", line=3), tid=2)
+
+    assert profile.shares == {"parse": (90, 90), "serve": (10, 10)}
+    locations = [(function.file, function.line) for function in profile.functions]
+    assert locations == [("/srv/app/shop.py", 7), ("/srv/app/shop.py", 3)]
+    assert profile.merged.replaced_share == 1
+    assert sum(profile.merged.counts.values()) == 100
+
+
+def test_a_function_that_both_samplers_name_is_counted_once() -> None:
+    profile = Profile()
+    shop, put = python("shop"), python("put")
+    # A function that was already running when perf support was enabled has no perf frame.
+    profile.add_perf(50, EVAL_LOOP)
+    profile.add_perf(50, EVAL_LOOP, put)
+    profile.add_runtime(30, shop)
+    profile.add_runtime(30, shop, put)
+
+    assert profile.shares == {"put": (50, 50), "shop": (50, 100)}
+
+
+@pytest.mark.parametrize(("samples_by_thread", "expected"), [([90, 10], 36), ([5] * 20, 100)])
+def test_uneven_sampling_of_equally_busy_threads_lowers_the_effective_size(
+    samples_by_thread: list[int], expected: int
+) -> None:
+    profile = Profile()
+    for tid, samples in enumerate(samples_by_thread, start=11):
+        profile.add_perf(50, EVAL_LOOP, tid=tid)
+        profile.add_runtime(samples, python("handle"), tid=tid)
+
+    assert profile.merged.effective_samples == expected
+
+
+def test_a_thread_that_the_runtime_missed_gets_the_stacks_of_another() -> None:
+    profile = Profile()
+    profile.add_perf(3, EVAL_LOOP, tid=11)
+    profile.add_perf(1, "dgemm libopenblas.so.0", tid=12)
+    profile.add_runtime(5, python("handle"), tid=13)
+
+    assert profile.shares == {"handle": (75, 75), "[libopenblas]": (25, 25)}
+
+
+def test_long_lived_threads_do_not_stand_in_for_short_lived_ones() -> None:
+    profile = Profile()
+    profile.add_perf(5, EVAL_LOOP, tid=11)
+    profile.add_runtime(2, python("build_report"), tid=11)
+    profile.add_perf(5, EVAL_LOOP, tid=12)  # missed by the runtime
+    profile.add_runtime(9, python("accept_loop"), tid=13)  # mostly waiting
+    profile.add_perf(90, EVAL_LOOP, tid=14)
+    profile.add_runtime(50, python("clean_up"), tid=14)
+
+    assert profile.shares == {"clean_up": (90, 90), "build_report": (10, 10)}
+
+
+def test_threads_that_only_the_runtime_saw_once_stand_in_for_those_it_missed() -> None:
+    profile = Profile()
+    for tid in range(20, 40):
+        profile.add_perf(1, EVAL_LOOP, tid=tid)
+    profile.add_runtime(1, python("parse"), tid=20)
+    for tid in range(40, 49):
+        profile.add_runtime(1, python("render"), tid=tid)
+
+    self_percent, _ = profile.shares["render"]
+    assert self_percent > 80
+
+
+def test_the_runtime_is_ignored_for_events_other_than_cpu_time() -> None:
+    profile = Profile()
+    profile.add_perf(9, "list_sort /usr/bin/python3.13", event="cache-misses")
+    profile.add_runtime(9, python("parse"))
+
+    assert profile.shares == {"list_sort": (100, 100)}
+
+
+def test_samples_before_the_time_range_are_left_out() -> None:
+    profile = Profile()
+    profile.add_perf(1, python("early"))
+
+    later = SampleFilter(start=SAMPLE_TIME + 1)
+    assert not merged_stacks(profile.perf, profile.runtime, later).counts

@@ -1,0 +1,85 @@
+"""What a stack implies about its thread: its function, its calls and its possible waits."""
+
+from __future__ import annotations
+
+import pytest
+
+from kvtop.analysis.wall_time.stack_traits import StackTraits, inspect_stack
+from kvtop.events import WaitChannel
+from kvtop.profile.frames import Frame
+from tests.analysis.profiles import python
+
+STDLIB = "/usr/lib/python3.11"
+PACKAGES = "/srv/venv/lib/python3.11/site-packages"
+CHECKOUT = python("checkout", line=4)
+CONDITION_WAIT = python("Condition.wait", f"{STDLIB}/threading.py")
+QUEUE_GET = python("Queue.get", f"{STDLIB}/queue.py")
+
+
+def inspect(*frames: Frame, line: str | None = None) -> StackTraits:
+    return inspect_stack(frames, lambda frame: line)
+
+
+def test_a_comprehension_is_not_a_library_call() -> None:
+    assert inspect(CHECKOUT, python("checkout.<locals>.<dictcomp>")).calls == ()
+
+
+def test_library_calls_are_named_with_their_package() -> None:
+    decode = python("JSONDecoder.decode", f"{STDLIB}/json/decoder.py")
+    traits = inspect(CHECKOUT, python("checkout.<locals>.<dictcomp>"), decode)
+    assert traits.calls == ("json.JSONDecoder.decode",)
+
+
+@pytest.mark.parametrize(
+    ("line", "calls"), [("rows = db.execute(query)", ("db.execute",)), ("lock.acquire()", ())]
+)
+def test_a_call_without_a_frame_is_read_from_the_source_line(
+    line: str, calls: tuple[str, ...]
+) -> None:
+    assert inspect(CHECKOUT, line=line).calls == calls
+
+
+@pytest.mark.parametrize(
+    ("line", "channel"),
+    [
+        ("time.sleep(1)", WaitChannel.SLEEP),
+        ("with self._LOCK:", WaitChannel.MUTEX),
+        ("os.fsync(descriptor)", WaitChannel.SYNC),
+        ("data = connection.recv(4096)", WaitChannel.PEER),
+    ],
+)
+def test_the_source_line_predicts_the_wait(line: str, channel: WaitChannel) -> None:
+    assert inspect(CHECKOUT, line=line).possible_waits[0] is channel
+
+
+def test_an_unrecorded_line_may_wait_but_identifies_no_wait() -> None:
+    traits = inspect(CHECKOUT, line=None)
+    assert traits.possible_waits
+    assert not traits.identifies_wait
+
+
+def test_a_call_into_an_http_library_is_a_client_call() -> None:
+    assert inspect(CHECKOUT, python("post", f"{PACKAGES}/requests/api.py")).is_client
+
+
+def test_a_thread_in_queue_get_awaits_work() -> None:
+    assert inspect(CHECKOUT, QUEUE_GET, CONDITION_WAIT).awaits_work
+
+
+def test_the_queue_inside_a_connection_pool_is_not_a_job_queue() -> None:
+    pool = python("QueuePool._do_get", f"{PACKAGES}/sqlalchemy/pool/impl.py")
+    traits = inspect(CHECKOUT, pool, QUEUE_GET, CONDITION_WAIT)
+    assert traits.awaits_connection
+    assert not traits.awaits_work
+
+
+@pytest.mark.parametrize(
+    ("caller", "expected"),
+    [
+        (python("Flask.dispatch_request", f"{PACKAGES}/flask/app.py"), True),
+        (python("Thread.run", f"{STDLIB}/threading.py"), False),
+    ],
+    ids=["web framework", "thread start"],
+)
+def test_only_a_framework_calls_the_application_back(caller: Frame, expected: bool) -> None:
+    assert inspect(caller, CHECKOUT).is_callback is expected
