@@ -1,15 +1,13 @@
-"""The same folders as ``kvtop``, and four levels of proof for the Raft store.
+"""The tests mirror the layout of ``kvtop``. The Raft store is tested at four levels.
 
-``workload/raft``: one core and a few messages. What a cluster does not show: what is refused, and
-what it costs (messages, bytes, waits for a disk). The rules that make Raft safe are not proved
-there but in
+``workload/raft``: one named test per rule of the Raft paper, and the scenarios of MIT 6.5840. A
+failure says which rule broke.
 
-``sim``: a whole cluster in virtual time, with the real core, log and files. Safety, liveness and
-durability, whatever fails in whatever order. Each rule of the paper is also broken on purpose
-(``planted.py``), and has to be found.
+``sim``: whole clusters in virtual time under random faults, with the real core and WAL. It checks
+safety, liveness and durability, and must find each of the bugs planted in ``planted.py``.
 
-``torture``: real processes, connections and disks under random faults. What clients saw must be
-linearizable, so the node keeps what the core promises.
+``torture``: real processes, connections and disks under random faults. The history that clients
+observe must be linearizable.
 
-``workload/**/*_e2e.py``: what an operator meets: nodes join, are killed, and have a full disk.
+``workload/**/*_e2e.py``: operations on real processes, such as joins, kills and full disks.
 """

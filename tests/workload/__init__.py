@@ -1,1 +1,1 @@
-"""Proves each part of the store by itself, and in ``*_e2e`` that they fit. Raft: see ``tests``."""
+"""Tests of the Raft store. The docstring of ``tests`` describes their four levels."""

@@ -13,22 +13,22 @@ from kvtop.workload.raft.types import (
     ConfigChange,
     HeartbeatReply,
 )
-from tests.workload.raft.harness import answer, drain, leader
+from tests.workload.raft.harness import deliver, drain, make_leader
 
 KNOWN = range(5)
 
 
 def _leader(*answering: int, learner: int | None = None) -> Raft:
     """Node 0 leads 0, 1 and 2; of the others only these still answer."""
-    raft = leader(voters=range(3))
-    answer(raft, *(AppendEntriesReply(n, 0, raft.term, True, raft.log.last_index) for n in (1, 2)))
+    raft = make_leader(voters=range(3))
+    deliver(raft, *(AppendEntriesReply(n, 0, raft.term, True, raft.log.last_index) for n in (1, 2)))
     if learner is not None:
         raft.propose_config(ConfigChange(ChangeKind.ADD_LEARNER, learner))
         drain(raft)
         index = raft.log.last_index
-        answer(raft, *(AppendEntriesReply(n, 0, raft.term, True, index) for n in (1, 2)))
+        deliver(raft, *(AppendEntriesReply(n, 0, raft.term, True, index) for n in (1, 2)))
     for _ in range(3 * raft.settings.election_ticks):
-        answer(raft, *(HeartbeatReply(n, 0, raft.term) for n in answering))
+        deliver(raft, *(HeartbeatReply(n, 0, raft.term) for n in answering))
         raft.tick()
     drain(raft)
     return raft
@@ -63,11 +63,11 @@ def test_a_voter_is_added_only_while_all_answer_and_with_its_data() -> None:
         f"node 3 has yet to catch up: it lacks {raft.log.committed} entries"
     )
     for _ in range(2):  # the first answer brings an entry that says so
-        answer(raft, AppendEntriesReply(3, 0, raft.term, True, raft.log.last_index))
+        deliver(raft, AppendEntriesReply(3, 0, raft.term, True, raft.log.last_index))
     assert not _refusal(raft, ChangeKind.ADD_VOTER, 3)
     raft.propose([b""] * (MAX_MISSING_ENTRIES + 1))
     drain(raft)
-    answer(raft, *(AppendEntriesReply(n, 0, raft.term, True, raft.log.last_index) for n in (1, 2)))
+    deliver(raft, *(AppendEntriesReply(n, 0, raft.term, True, raft.log.last_index) for n in (1, 2)))
     assert "lacks 1001 entries" in _refusal(raft, ChangeKind.ADD_VOTER, 3)
     assert _refusal(raft, ChangeKind.ADD_VOTER, 4) == "node 4 is no member yet: add it first"
 

@@ -1,11 +1,14 @@
-"""One core by hand: build it in a given state, feed it, and see what comes out."""
+"""Helpers that build one Raft core in a given state, feed it messages and collect its output.
+
+Logs are written as lists of terms, as in the paper's figures: [1, 1, 2] has three entries.
+"""
 
 from __future__ import annotations
 
 import random
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from kvtop.workload.raft.core import Raft, Settings
 from kvtop.workload.raft.types import (
@@ -26,15 +29,33 @@ from kvtop.workload.raft.types import (
 M = TypeVar("M", bound=Message)
 
 
+@dataclass(slots=True)
+class Output:
+    """Everything that a core produced during one `drain`."""
+
+    messages: list[Message] = field(default_factory=list)
+    committed: list[Entry] = field(default_factory=list)
+    reads: list[ReadState] = field(default_factory=list)
+
+    def of(self, message_type: type[M]) -> list[M]:
+        """Return the messages of one type."""
+        return [message for message in self.messages if isinstance(message, message_type)]
+
+    def only(self, message_type: type[M]) -> M:
+        """Return the message of this type, and fail unless there is exactly one."""
+        [message] = self.of(message_type)
+        return message
+
+
 def entries(terms: Sequence[int], first: int = 1) -> tuple[Entry, ...]:
-    """One entry per term; equal (index, term) have equal data."""
+    """Return one entry per term. Entries with the same index and term have the same data."""
     return tuple(
         Entry(index, term, EntryKind.NORMAL, b"%d in %d" % (index, term))
         for index, term in enumerate(terms, first)
     )
 
 
-def node(
+def make_node(
     log: Sequence[int] = (),
     *,
     id: int = 0,
@@ -46,10 +67,10 @@ def node(
     settings: Settings | None = None,
     seed: int = 1,
 ) -> Raft:
-    """A node that just started, with a log of entries of these terms."""
+    """Return a follower that has just started. Its term defaults to that of its last entry."""
     members = frozenset((*voters, *learners))
-    config_before = Configuration(frozenset(voters), frozenset(learners), members)
-    meta = snapshot or SnapshotMeta(0, 0, config_before)
+    config = Configuration(frozenset(voters), frozenset(learners), bootstrapped=members)
+    meta = snapshot or SnapshotMeta(0, 0, config)
     if term is None:
         term = log[-1] if log else meta.term
     return Raft(
@@ -61,24 +82,18 @@ def node(
     )
 
 
-@dataclass(slots=True)
-class Output:
-    """What came out of a core since the last look."""
-
-    messages: list[Message] = field(default_factory=list)
-    committed: list[Entry] = field(default_factory=list)
-    reads: list[ReadState] = field(default_factory=list)
-
-    def of(self, kind: type[M]) -> list[M]:
-        return [message for message in self.messages if isinstance(message, kind)]
-
-    def one(self, kind: type[M]) -> M:
-        [message] = self.of(kind)
-        return message
+def make_leader(log: Sequence[int] = (), commit: bool = False, **options: Any) -> Raft:
+    """Return a newly elected leader. With ``commit``, all voters have acknowledged its no-op."""
+    raft = make_node(log, **options)
+    others = sorted(raft.configuration.voters - {raft.id})
+    elect(raft, *others)
+    if commit:
+        deliver(raft, *acks(raft, raft.log.last_index, *others))
+    return raft
 
 
 def drain(raft: Raft, *, sync: bool = True) -> Output:
-    """Do all that the core asks for, at once; without ``sync`` the disk never finishes."""
+    """Process every pending Ready. Without ``sync``, no disk write ever completes."""
     output = Output()
     while (ready := raft.ready()) is not None:
         output.messages += ready.messages
@@ -94,14 +109,14 @@ def drain(raft: Raft, *, sync: bool = True) -> Output:
     return output
 
 
-def answer(raft: Raft, *messages: Message) -> Output:
-    """Feed messages and drain."""
+def deliver(raft: Raft, *messages: Message) -> Output:
+    """Step the core with each message, then drain it."""
     for message in messages:
         raft.step(message)
     return drain(raft)
 
 
-def append(
+def append_entries(
     raft: Raft,
     prev: tuple[int, int],
     terms: Sequence[int],
@@ -110,22 +125,24 @@ def append(
     term: int | None = None,
     sender: int = 1,
 ) -> AppendEntries:
-    """AppendEntries from ``sender``: after ``prev`` (index, term), entries of these terms."""
-    new = entries(terms, prev[0] + 1)
-    return AppendEntries(sender, raft.id, raft.term if term is None else term, *prev, new, commit)
+    """Return a message for ``raft`` with entries of these terms after ``prev`` (index, term)."""
+    term = raft.term if term is None else term
+    return AppendEntries(sender, raft.id, term, *prev, entries(terms, prev[0] + 1), commit)
 
 
-def accept(raft: Raft, index: int, *senders: int) -> list[AppendEntriesReply]:
+def acks(raft: Raft, index: int, *senders: int) -> list[AppendEntriesReply]:
+    """Return each sender's acknowledgement of the entries up to ``index``."""
     return [AppendEntriesReply(sender, raft.id, raft.term, True, index) for sender in senders]
 
 
-def role_of(raft: Raft) -> RaftRole:
-    """Its role now: a call, so that type checkers do not take it for constant."""
-    return raft.role
+def tick(raft: Raft, count: int) -> None:
+    """Advance the core's clock without draining it."""
+    for _ in range(count):
+        raft.tick()
 
 
 def time_out(raft: Raft) -> Output:
-    """Let the election timeout pass."""
+    """Tick until the node campaigns or the longest election timeout has passed, then drain it."""
     for _ in range(2 * raft.settings.election_ticks):
         raft.tick()
         if raft.role is not RaftRole.FOLLOWER:
@@ -134,28 +151,22 @@ def time_out(raft: Raft) -> Output:
 
 
 def elect(raft: Raft, *voters: int) -> Output:
-    """Make it leader of the next term by the votes of ``voters``; what it sends then."""
+    """Make the node leader with the votes of ``voters``, and return its first output as leader."""
     time_out(raft)
     if raft.role is RaftRole.PRE_CANDIDATE:
-        for voter in voters:
-            raft.step(PreVoteReply(voter, raft.id, raft.term + 1, True))
-        drain(raft)
+        deliver(raft, *[PreVoteReply(voter, raft.id, raft.term + 1, True) for voter in voters])
     assert role_of(raft) is (RaftRole.CANDIDATE if voters else RaftRole.LEADER)
-    output = answer(raft, *(VoteReply(voter, raft.id, raft.term, True) for voter in voters))
+    output = deliver(raft, *[VoteReply(voter, raft.id, raft.term, True) for voter in voters])
     assert raft.role is RaftRole.LEADER
     return output
 
 
-def leader(log: Sequence[int] = (), commit: bool = False, **options: object) -> Raft:
-    """A node that leads, drained; with ``commit`` its no-op is committed by node 1."""
-    raft = node(log, **options)  # type: ignore[arg-type]
-    others = sorted(raft.configuration.voters - {raft.id})
-    elect(raft, *others)
-    if commit:
-        answer(raft, *accept(raft, raft.log.last_index, *others))
-    return raft
+def role_of(raft: Raft) -> RaftRole:
+    """Return the current role. Unlike ``raft.role``, type checkers do not narrow it."""
+    return raft.role
 
 
 def terms_of(raft: Raft) -> list[int]:
+    """Return the term of each entry in the log."""
     log = raft.log
-    return [e.term for e in log.entries_between(log.snapshot_index + 1, log.last_index)]
+    return [entry.term for entry in log.entries_between(log.snapshot_index + 1, log.last_index)]

@@ -1,12 +1,19 @@
-"""Single-step membership changes and learners (dissertation, chapter 4)."""
+"""Single-server membership changes and learners (dissertation, chapter 4)."""
 
 from __future__ import annotations
+
+import random
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvtop.workload.raft.membership import decode_configuration, encode_configuration
+from kvtop.workload.raft.core import Raft, Settings, bootstrap
+from kvtop.workload.raft.log import EntriesLost
+from kvtop.workload.raft.membership import (
+    decode_configuration,
+    encode_configuration,
+)
 from kvtop.workload.raft.types import (
     AppendEntries,
     ChangeKind,
@@ -15,21 +22,39 @@ from kvtop.workload.raft.types import (
     Configuration,
     Entry,
     EntryKind,
+    HardState,
     Heartbeat,
+    HeartbeatReply,
+    Message,
     PreVote,
+    PreVoteReply,
     RaftRole,
     TimeoutNow,
     Vote,
     VoteReply,
 )
-from tests.workload.raft.harness import accept, answer, drain, leader, node, role_of, time_out
+from tests.workload.raft.harness import (
+    acks,
+    deliver,
+    drain,
+    make_leader,
+    make_node,
+    role_of,
+    time_out,
+)
 
 ids = st.frozensets(st.integers(0, 2**32 - 1), max_size=9)
-ADD_3 = ConfigChange(ChangeKind.ADD_VOTER, 3)
+ADD_VOTER_3 = ConfigChange(ChangeKind.ADD_VOTER, 3)
+
+
+def config_entry(index: int, term: int, voters: set[int]) -> Entry:
+    """Return a log entry that holds a configuration with these voters."""
+    config = Configuration(frozenset(voters))
+    return Entry(index, term, EntryKind.CONFIG, encode_configuration(config))
 
 
 @given(ids, ids, ids)
-def test_configurations_survive_encoding(
+def test_configuration_encoding_round_trips(
     voters: frozenset[int], learners: frozenset[int], bootstrapped: frozenset[int]
 ) -> None:
     config = Configuration(voters, learners, bootstrapped)
@@ -37,7 +62,7 @@ def test_configurations_survive_encoding(
 
 
 @given(st.binary(max_size=40))
-def test_other_bytes_are_refused_or_mean_themselves(data: bytes) -> None:
+def test_arbitrary_bytes_decode_to_a_configuration_or_raise_value_error(data: bytes) -> None:
     try:
         config = decode_configuration(data)
     except ValueError:
@@ -45,81 +70,129 @@ def test_other_bytes_are_refused_or_mean_themselves(data: bytes) -> None:
     assert len(config.voters) + len(config.learners) <= len(data)
 
 
-def config_entry(index: int, term: int, voters: set[int]) -> Entry:
-    config = Configuration(frozenset(voters))
-    return Entry(index, term, EntryKind.CONFIG, encode_configuration(config))
+def test_a_configuration_takes_effect_when_it_is_appended() -> None:
+    """Section 4.1."""
+    raft = make_leader(commit=True)
+    index = raft.propose_config(ADD_VOTER_3)
+    assert raft.configuration.voters == {0, 1, 2, 3}
+    drain(raft)
+    deliver(raft, *acks(raft, index, 1))
+    assert raft.log.committed == index - 1, "two of four are no majority"
+    deliver(raft, *acks(raft, index, 3))
+    assert raft.configuration.bootstrapped == {0, 1, 2, 3}
+    deliver(raft, *acks(raft, index + 1, 1, 3))
+    assert raft.log.committed == index + 1
 
 
-def test_a_learner_receives_and_does_not_vote_or_count() -> None:
-    raft = leader(commit=True)
-    index = raft.propose_config(ConfigChange(ChangeKind.ADD_LEARNER, 3))
-    assert 3 in {message.receiver for message in drain(raft).of(AppendEntries)}
-    answer(raft, *accept(raft, index, 3))
-    assert raft.log.committed == index - 1
-    learner = node(id=3, learners=(3,))
-    time_out(learner)
-    assert role_of(learner) is RaftRole.FOLLOWER
-    answer(learner, TimeoutNow(0, 3, 0))
-    assert role_of(learner) is RaftRole.FOLLOWER
+def test_truncating_a_configuration_entry_restores_the_previous_one() -> None:
+    """Section 4.1."""
+    raft = make_node(term=1)
+    deliver(raft, AppendEntries(1, 0, 1, 0, 0, (config_entry(1, 1, {0, 1, 2, 3}),), 0))
+    assert raft.configuration.voters == {0, 1, 2, 3}
+    noop = Entry(1, 2, EntryKind.NOOP, b"")
+    deliver(raft, AppendEntries(2, 0, 2, 0, 0, (noop,), 0))
+    assert raft.configuration.voters == {0, 1, 2}
 
 
-def test_one_change_at_a_time() -> None:
-    raft = leader(commit=True)
-    raft.propose_config(ADD_3)
+def test_only_one_change_may_be_uncommitted() -> None:
+    """Section 4.1."""
+    raft = make_leader(commit=True)
+    raft.propose_config(ADD_VOTER_3)
     with pytest.raises(ChangeRefused, match="not committed"):
         raft.propose_config(ConfigChange(ChangeKind.ADD_VOTER, 4))
 
 
-def test_no_change_before_the_leader_committed_in_its_term() -> None:
+def test_a_leader_commits_an_entry_of_its_term_before_any_change() -> None:
     with pytest.raises(ChangeRefused, match="of its term"):
-        leader().propose_config(ADD_3)
+        make_leader().propose_config(ADD_VOTER_3)
 
 
 @pytest.mark.parametrize(
     "change", [ConfigChange(ChangeKind.ADD_VOTER, 1), ConfigChange(ChangeKind.REMOVE, 9)]
 )
-def test_a_change_must_change_something(change: ConfigChange) -> None:
+def test_a_change_without_effect_is_refused(change: ConfigChange) -> None:
     with pytest.raises(ChangeRefused):
-        leader(commit=True).propose_config(change)
+        make_leader(commit=True).propose_config(change)
 
 
-def test_the_last_voter_stays() -> None:
-    raft = leader(voters=(0,), commit=True)
+def test_the_last_voter_cannot_be_removed() -> None:
+    raft = make_leader(voters=(0,), commit=True)
     with pytest.raises(ChangeRefused, match="last voter"):
         raft.propose_config(ConfigChange(ChangeKind.REMOVE, 0))
 
 
-def test_a_leader_that_is_removed_steps_down_once_that_is_committed() -> None:
-    raft = leader(commit=True)
+def test_a_learner_receives_entries_but_neither_counts_nor_campaigns() -> None:
+    """Section 4.2.1."""
+    raft = make_leader(commit=True)
+    index = raft.propose_config(ConfigChange(ChangeKind.ADD_LEARNER, 3))
+    assert 3 in {message.receiver for message in drain(raft).of(AppendEntries)}
+    deliver(raft, *acks(raft, index, 3))
+    assert raft.log.committed == index - 1
+    learner = make_node(id=3, learners=(3,))
+    time_out(learner)
+    assert role_of(learner) is RaftRole.FOLLOWER
+    deliver(learner, TimeoutNow(0, 3, 0))
+    assert role_of(learner) is RaftRole.FOLLOWER
+
+
+def test_a_lost_probe_to_a_new_member_is_resent() -> None:
+    raft = make_leader(commit=True)
+    raft.propose_config(ADD_VOTER_3)
+    assert [message.receiver for message in drain(raft).of(AppendEntries)].count(3) == 1
+    for _ in range(3 * raft.settings.heartbeat_ticks):
+        raft.tick()
+        drain(raft)
+    again = deliver(raft, HeartbeatReply(3, 0, raft.term)).of(AppendEntries)
+    assert [message.receiver for message in again] == [3]
+
+
+def test_a_removed_peer_gets_no_entries_and_does_not_count() -> None:
+    raft = make_leader(commit=True)
+    index = raft.propose_config(ConfigChange(ChangeKind.REMOVE, 2))
+    assert {message.receiver for message in drain(raft).of(AppendEntries)} == {1}
+    deliver(raft, *acks(raft, index, 2))
+    assert raft.log.committed == index - 1
+    deliver(raft, *acks(raft, index, 1))
+    assert raft.log.committed == index
+
+
+def test_a_removed_leader_steps_down_once_its_removal_is_committed() -> None:
+    """Section 4.2.2."""
+    raft = make_leader(commit=True)
     index = raft.propose_config(ConfigChange(ChangeKind.REMOVE, 0))
     drain(raft)
-    answer(raft, *accept(raft, index, 1))
+    deliver(raft, *acks(raft, index, 1))
     assert role_of(raft) is RaftRole.LEADER, "it does not count itself any more"
-    output = answer(raft, *accept(raft, index, 2))
+    output = deliver(raft, *acks(raft, index, 2))
     assert role_of(raft) is RaftRole.FOLLOWER
     assert {message.commit for message in output.of(Heartbeat)} == {index}
     assert time_out(raft).messages == []
 
 
-def test_a_node_that_holds_its_own_removal_uncommitted_still_runs() -> None:
-    """It may hold the longest log; without it nobody could be elected (4.2.2)."""
-    raft = node(term=1)
-    answer(raft, AppendEntries(1, 0, 1, 0, 0, (config_entry(1, 1, {1, 2}),), 0))
+def test_a_node_campaigns_until_its_own_removal_is_committed() -> None:
+    """Section 4.2.2. It may have the longest log, and then nobody else can be elected."""
+    raft = make_node(term=1)
+    deliver(raft, AppendEntries(1, 0, 1, 0, 0, (config_entry(1, 1, {1, 2}),), 0))
     assert {message.receiver for message in time_out(raft).of(PreVote)} == {1, 2}
-    raft = node(term=1)
-    answer(raft, AppendEntries(1, 0, 1, 0, 0, (config_entry(1, 1, {1, 2}),), 1))
+    raft = make_node(term=1)
+    deliver(raft, AppendEntries(1, 0, 1, 0, 0, (config_entry(1, 1, {1, 2}),), 1))
     assert time_out(raft).messages == []
 
 
-def test_a_node_that_joins_takes_no_part_until_it_is_told() -> None:
-    raft = node(id=3, voters=())
+def test_a_joining_node_does_not_campaign_before_it_is_added() -> None:
+    raft = make_node(id=3, voters=())
     assert time_out(raft).messages == []
-    answer(raft, AppendEntries(0, 3, 1, 0, 0, (config_entry(1, 1, {0, 1, 2, 3}),), 1))
+    deliver(raft, AppendEntries(0, 3, 1, 0, 0, (config_entry(1, 1, {0, 1, 2, 3}),), 1))
     assert raft.configuration.voters == {0, 1, 2, 3}
 
 
-def test_a_node_that_forgets_the_others_commits_its_log_alone() -> None:
-    raft = node([1, 1, 2], term=2)
+def test_a_joining_node_does_not_vote_for_an_empty_log() -> None:
+    assert not deliver(make_node(voters=()), Vote(1, 0, 1, 0, 0)).only(VoteReply).granted
+    assert deliver(make_node(voters=()), Vote(1, 0, 1, 1, 1)).only(VoteReply).granted
+
+
+def test_a_forced_new_cluster_commits_the_survivors_log() -> None:
+    raft = make_node([1, 1, 2], term=2)
     raft.forget_other_members()
     committed = time_out(raft).committed
     assert role_of(raft) is RaftRole.LEADER
@@ -127,15 +200,28 @@ def test_a_node_that_forgets_the_others_commits_its_log_alone() -> None:
     assert [entry.index for entry in committed] == [1, 2, 3, 4, 5]
 
 
-def test_a_node_that_joins_does_not_help_to_found_another_cluster() -> None:
-    assert not answer(node(voters=()), Vote(1, 0, 1, 0, 0)).one(VoteReply).granted
-    assert answer(node(voters=()), Vote(1, 0, 1, 1, 1)).one(VoteReply).granted
+def test_a_new_cluster_records_which_members_have_stored_entries() -> None:
+    raft = Raft(Settings(0), random.Random(0), HardState(), bootstrap((0, 1, 2)))
+    while raft.role is not RaftRole.LEADER:
+        raft.tick()
+        deliver(raft, PreVoteReply(1, 0, raft.term + 1, True), VoteReply(1, 0, raft.term, True))
+    assert raft.configuration.bootstrapped == {0}
+    deliver(raft, *acks(raft, 1, 1))
+    assert raft.configuration.bootstrapped == {0, 1}
+    assert raft.log.committed == 0, "what node 1 stored counts once this is stored, too"
+    deliver(raft, *acks(raft, raft.log.last_index, 1))
+    assert raft.log.committed == raft.log.last_index
 
 
-def test_a_change_that_is_truncated_is_taken_back() -> None:
-    raft = node(term=1)
-    answer(raft, AppendEntries(1, 0, 1, 0, 0, (config_entry(1, 1, {0, 1, 2, 3}),), 0))
-    assert raft.configuration.voters == {0, 1, 2, 3}
-    noop = Entry(1, 2, EntryKind.NOOP, b"")
-    answer(raft, AppendEntries(2, 0, 2, 0, 0, (noop,), 0))
-    assert raft.configuration.voters == {0, 1, 2}
+@pytest.mark.parametrize(
+    "message",
+    [
+        Heartbeat(1, 0, 2, 1),
+        PreVote(1, 0, 3, 9, 2, stored_index=1),
+        Vote(1, 0, 3, 9, 2, stored_index=1),
+    ],
+    ids=lambda message: type(message).__name__,
+)
+def test_a_member_that_lost_its_log_stops(message: Message) -> None:
+    with pytest.raises(EntriesLost, match="its log ends at 0"):
+        make_node().step(message)

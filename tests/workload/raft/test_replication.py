@@ -1,8 +1,6 @@
-"""Pipelining and its limits, repair after losses, what waits for the disk, and reads."""
+"""Pipelining, flow control, retransmission and durability (dissertation, section 10.2)."""
 
 from __future__ import annotations
-
-import pytest
 
 from kvtop.workload.raft.core import Settings
 from kvtop.workload.raft.progress import ProgressState
@@ -11,26 +9,23 @@ from kvtop.workload.raft.types import (
     AppendEntriesReply,
     Heartbeat,
     HeartbeatReply,
-    NotLeader,
-    RaftRole,
-    ReadState,
+    Vote,
 )
 from tests.workload.raft.harness import (
     Output,
-    accept,
-    answer,
-    append,
+    acks,
+    append_entries,
+    deliver,
     drain,
-    elect,
     entries,
-    leader,
-    node,
-    terms_of,
+    make_leader,
+    make_node,
+    tick,
 )
 
 
-def to_node_1(output: Output) -> list[list[int]]:
-    """The indexes in each AppendEntries to node 1."""
+def indexes_sent_to_node_1(output: Output) -> list[list[int]]:
+    """Return the entry indexes of each AppendEntries message to node 1."""
     return [
         [entry.index for entry in message.entries]
         for message in output.of(AppendEntries)
@@ -38,129 +33,177 @@ def to_node_1(output: Output) -> list[list[int]]:
     ]
 
 
-def test_entries_are_sent_ahead_of_answers() -> None:
-    raft = leader(commit=True)
+# --- batching and flow control ---
+
+
+def test_entries_are_pipelined() -> None:
+    raft = make_leader(commit=True)
     for _ in range(3):
         raft.propose(b"x")
-        sent = to_node_1(drain(raft))
+        sent = indexes_sent_to_node_1(drain(raft))
     assert sent == [[4]]
     assert raft.peers[1].inflight == 3
 
 
-def test_proposals_between_two_readys_share_a_message() -> None:
-    raft = leader(commit=True)
+def test_proposals_between_two_readys_are_batched() -> None:
+    raft = make_leader(commit=True)
     raft.propose(b"x")
     raft.propose([b"y", b"z"])
-    assert to_node_1(drain(raft)) == [[2, 3, 4]]
+    assert indexes_sent_to_node_1(drain(raft)) == [[2, 3, 4]]
 
 
-def test_new_entries_go_to_a_majority_at_once_and_to_the_others_at_the_next_tick() -> None:
+def test_new_entries_go_to_the_thrifty_quorum_first_and_to_the_rest_on_a_tick() -> None:
     def receivers() -> set[int]:
         raft.propose(b"x")
         return {message.receiver for message in drain(raft).of(AppendEntries)}
 
-    raft = leader(commit=True)
+    raft = make_leader(commit=True)
     assert receivers() == {1}
     raft.tick()
     assert receivers() == {1, 2}
-    answer(raft, *accept(raft, raft.log.last_index, 2))  # Node 1 does not answer.
+    deliver(raft, *acks(raft, raft.log.last_index, 2))  # Node 1 does not answer.
     assert receivers() == {2}
     # An idle tick, when all have everything, is no reason to choose others.
     for sender in (2, 1):
-        answer(raft, *accept(raft, raft.log.last_index, sender))
+        deliver(raft, *acks(raft, raft.log.last_index, sender))
         raft.tick()
         drain(raft)
     assert receivers() == {2}
 
 
-def test_messages_in_flight_are_limited() -> None:
+def test_inflight_messages_are_limited() -> None:
     settings = Settings(0, max_inflight_messages=2, max_message_entries=1)
-    raft = leader(commit=True, settings=settings)
+    raft = make_leader(commit=True, settings=settings)
     raft.propose([b"x"] * 5)
-    assert to_node_1(drain(raft)) == [[2], [3]]
-    assert to_node_1(answer(raft, *accept(raft, 2, 1))) == [[4]]
-    assert to_node_1(answer(raft, *accept(raft, 4, 1))) == [[5], [6]]
+    assert indexes_sent_to_node_1(drain(raft)) == [[2], [3]]
+    assert indexes_sent_to_node_1(deliver(raft, *acks(raft, 2, 1))) == [[4]]
+    assert indexes_sent_to_node_1(deliver(raft, *acks(raft, 4, 1))) == [[5], [6]]
 
 
-def test_bytes_in_flight_are_limited() -> None:
+def test_inflight_bytes_are_limited() -> None:
     settings = Settings(0, max_inflight_bytes=250, max_message_bytes=100)
-    raft = leader(commit=True, settings=settings)
+    raft = make_leader(commit=True, settings=settings)
     raft.propose([bytes(100)] * 6)
-    assert to_node_1(drain(raft)) == [[2], [3], [4]]
+    assert indexes_sent_to_node_1(drain(raft)) == [[2], [3], [4]]
     assert raft.peers[1].inflight_bytes == 300
-    assert to_node_1(answer(raft, *accept(raft, 3, 1))) == [[5], [6]]
+    assert indexes_sent_to_node_1(deliver(raft, *acks(raft, 3, 1))) == [[5], [6]]
 
 
-def test_a_probed_peer_gets_one_message_until_it_answers() -> None:
-    raft = leader([1, 1])
+def test_an_entry_larger_than_the_message_limit_is_sent_alone() -> None:
+    raft = make_leader(commit=True, settings=Settings(0, max_message_bytes=10))
+    raft.propose([bytes(100), b"x", b"y"])
+    assert indexes_sent_to_node_1(drain(raft)) == [[2], [3, 4]]
+
+
+def test_a_probed_peer_gets_one_message_until_it_replies() -> None:
+    raft = make_leader([1, 1])
     raft.propose(b"x")
-    assert to_node_1(drain(raft)) == []
-    assert to_node_1(answer(raft, *accept(raft, 3, 1))) == [[4]]
+    assert indexes_sent_to_node_1(drain(raft)) == []
+    assert indexes_sent_to_node_1(deliver(raft, *acks(raft, 3, 1))) == [[4]]
     assert raft.peers[1].state is ProgressState.REPLICATE
 
 
-def test_nothing_is_probed_while_answers_come() -> None:
-    raft = leader(commit=True)
-    answer(raft, *accept(raft, 1, 2))
+def test_a_peer_that_makes_progress_is_not_probed() -> None:
+    raft = make_leader(commit=True)
+    deliver(raft, *acks(raft, 1, 2))
     for _ in range(20):
         raft.propose(b"x")
         drain(raft)
         for _ in range(raft.settings.heartbeat_ticks):
             raft.tick()
-        output = answer(
-            raft, *accept(raft, raft.log.last_index, 1, 2), HeartbeatReply(1, 0, raft.term)
+        output = deliver(
+            raft, *acks(raft, raft.log.last_index, 1, 2), HeartbeatReply(1, 0, raft.term)
         )
-        assert to_node_1(output) == []
+        assert indexes_sent_to_node_1(output) == []
 
 
-def test_an_idle_leader_sends_heartbeats_alone() -> None:
-    raft = leader(commit=True)
-    answer(raft, *accept(raft, 1, 2))
+def test_an_idle_leader_sends_only_heartbeats() -> None:
+    raft = make_leader(commit=True)
+    deliver(raft, *acks(raft, 1, 2))
     sent = []
     for _ in range(5 * raft.settings.heartbeat_ticks):
         raft.tick()
-        beats = drain(raft).messages
-        sent += beats + answer(raft, *(HeartbeatReply(m.receiver, 0, 1) for m in beats)).messages
+        heartbeats = drain(raft).messages
+        sent += (
+            heartbeats
+            + deliver(raft, *(HeartbeatReply(m.receiver, 0, 1) for m in heartbeats)).messages
+        )
     assert [(type(message), message.receiver) for message in sent] == [
         (Heartbeat, 1),
         (Heartbeat, 2),
     ] * 5
 
 
-def test_only_leaders_take_commands_and_others_name_the_leader() -> None:
-    raft = node()
-    with pytest.raises(NotLeader) as nobody:
-        raft.propose(b"x")
-    assert nobody.value.leader is None
-    answer(raft, Heartbeat(2, 0, 1, 0))
-    with pytest.raises(NotLeader) as known:
-        raft.propose(b"x")
-    assert known.value.leader == 2
+def test_committed_entries_per_ready_are_limited() -> None:
+    raft = make_node([1] * 10, term=1, settings=Settings(0, max_committed_per_ready=4))
+    raft.step(Heartbeat(1, 0, 1, 10))
+    sizes = []
+    while (ready := raft.ready()) is not None:
+        sizes.append(len(ready.committed))
+    assert sizes == [4, 4, 2]
 
 
-def test_a_broken_connection_makes_the_leader_probe() -> None:
-    raft = leader(commit=True)
+# --- lost and late messages ---
+
+
+def test_an_unreachable_peer_is_probed_again() -> None:
+    raft = make_leader(commit=True)
     raft.propose(b"x")
     drain(raft)
     raft.report_unreachable(1)
-    assert to_node_1(drain(raft)) == [[2]]
+    assert indexes_sent_to_node_1(drain(raft)) == [[2]]
 
 
-def test_late_and_doubled_answers_change_nothing() -> None:
-    raft = leader(commit=True)
+def test_lost_entries_are_detected_by_heartbeats_and_resent() -> None:
+    raft = make_leader(commit=True)
+    raft.propose(b"x")
+    drain(raft)
+    tick(raft, 3 * raft.settings.heartbeat_ticks)
+    drain(raft)
+    probe = deliver(raft, HeartbeatReply(1, 0, raft.term)).only(AppendEntries)
+    assert (probe.prev_index, probe.entries) == (2, ())
+    resent = deliver(raft, AppendEntriesReply(1, 0, raft.term, False, 2, 2, None))
+    assert indexes_sent_to_node_1(resent) == [[2]]
+
+
+def test_lost_entries_are_resent_under_a_constant_read_load() -> None:
+    raft = make_leader()  # node 1 never got the first entry
+    deliver(raft, *acks(raft, 1, 2))
+    resent: list[list[int]] = []
+    for context in range(3 * raft.settings.heartbeat_ticks):
+        raft.tick()
+        raft.read_index(context)
+        heartbeat = drain(raft).of(Heartbeat)[-1]
+        replies = (HeartbeatReply(node, 0, raft.term, heartbeat.context) for node in (1, 2))
+        resent += indexes_sent_to_node_1(deliver(raft, *replies))
+    assert [1] in resent
+
+
+def test_late_and_duplicate_replies_are_ignored() -> None:
+    raft = make_leader(commit=True)
     raft.propose([b"x"] * 3)
     drain(raft)
-    answer(raft, *accept(raft, 4, 1))
+    deliver(raft, *acks(raft, 4, 1))
     late = AppendEntriesReply(1, 0, raft.term, False, 1, 1, None)
-    assert to_node_1(answer(raft, late, late, *accept(raft, 2, 1))) == []
+    assert indexes_sent_to_node_1(deliver(raft, late, late, *acks(raft, 2, 1))) == []
     assert (raft.peers[1].match, raft.peers[1].next) == (4, 5)
 
 
-# --- durability --------------------------------------------------------------------------------
+def test_a_heartbeat_never_commits_past_the_followers_match_index() -> None:
+    raft = make_leader(commit=True)
+    raft.propose([b"x"] * 3)
+    drain(raft)
+    deliver(raft, *acks(raft, 4, 1))
+    tick(raft, raft.settings.heartbeat_ticks)
+    heartbeats = {message.receiver: message.commit for message in drain(raft).of(Heartbeat)}
+    assert (raft.log.committed, heartbeats) == (4, {1: 4, 2: 1})
 
 
-def test_a_leaders_entries_leave_before_its_own_disk_has_them() -> None:
-    raft = leader(commit=True)
+# --- durability (section 10.2.1) ---
+
+
+def test_a_leader_sends_entries_before_it_has_persisted_them() -> None:
+    raft = make_leader(commit=True)
     raft.propose(b"x")
     ready = raft.ready()
     assert ready.must_sync
@@ -168,22 +211,48 @@ def test_a_leaders_entries_leave_before_its_own_disk_has_them() -> None:
     assert ready.messages_after_sync == ()
 
 
-def test_a_quorum_of_others_commits_what_the_leaders_disk_has_not_finished() -> None:
-    raft = leader(commit=True)
+def test_a_leader_counts_itself_only_for_entries_it_has_persisted() -> None:
+    raft = make_leader(commit=True)
+    raft.propose(b"x")
+    ready = raft.ready()
+    assert ready is not None
+    assert {type(message) for message in ready.messages} == {AppendEntries}
+    raft.step(*acks(raft, 2, 1))
+    assert raft.log.committed == 1
+    raft.persisted(ready.number)
+    assert raft.log.committed == 2
+
+
+def test_a_quorum_of_followers_commits_without_the_leaders_disk() -> None:
+    raft = make_leader(commit=True)
     raft.propose(b"x")
     drain(raft, sync=False)
-    for reply in accept(raft, 2, 1, 2):
+    for reply in acks(raft, 2, 1, 2):
         raft.step(reply)
     output = drain(raft, sync=False)
     assert [entry.index for entry in output.committed] == [2]
     assert raft.log.persisted == 1
 
 
-def test_a_write_of_entries_that_were_replaced_meanwhile_proves_nothing() -> None:
-    raft = node(term=1)
-    raft.step(append(raft, (0, 0), [1, 1, 1]))
+def test_one_sync_can_cover_several_readys() -> None:
+    raft = make_leader(commit=True)
+    numbers = []
+    for _ in range(3):
+        raft.propose(b"x")
+        ready = raft.ready()
+        assert ready is not None
+        numbers.append(ready.number)
+    raft.persisted(numbers[1])
+    assert raft.log.persisted == 3
+    raft.persisted(numbers[2])
+    assert raft.log.persisted == 4
+
+
+def test_a_completed_write_of_replaced_entries_does_not_count() -> None:
+    raft = make_node(term=1)
+    raft.step(append_entries(raft, (0, 0), [1, 1, 1]))
     first = raft.ready()
-    raft.step(append(raft, (1, 1), [2], term=2, sender=2))
+    raft.step(append_entries(raft, (1, 1), [2], term=2, sender=2))
     second = raft.ready()
     assert first is not None and second is not None
     assert (second.truncate_from, second.entries) == (2, entries([2], 2))
@@ -193,88 +262,24 @@ def test_a_write_of_entries_that_were_replaced_meanwhile_proves_nothing() -> Non
     assert raft.log.persisted == 2
 
 
-def test_nothing_but_entries_and_votes_waits_for_the_disk() -> None:
-    raft = node(term=1)
-    raft.step(append(raft, (0, 0), [1]))
+def test_no_message_reveals_a_term_that_is_not_yet_durable() -> None:
+    raft = make_node(term=1)
+    raft.step(Vote(1, 0, 5, 0, 0))
+    raft.ready()
+    raft.step(Heartbeat(1, 0, 5, 0))
+    ready = raft.ready()
+    assert ready is not None
+    assert ready.messages == ()
+    assert ready.messages_after_sync == (HeartbeatReply(0, 1, 5, 0),)
+
+
+def test_heartbeat_replies_and_rejections_do_not_wait_for_the_disk() -> None:
+    raft = make_node(term=1)
+    raft.step(append_entries(raft, (0, 0), [1]))
     assert raft.ready() is not None
     raft.step(Heartbeat(1, 0, 1, 0, 5))
     ready = raft.ready()
     assert ready.messages == (HeartbeatReply(0, 1, 1, 5),)
-    raft.step(append(raft, (7, 1), [1]))
-    refused = raft.ready()
-    assert [type(message) for message in refused.messages] == [AppendEntriesReply]
-
-
-def test_committed_entries_come_in_portions() -> None:
-    raft = node([1] * 10, term=1, settings=Settings(0, max_committed_per_ready=4))
-    raft.step(Heartbeat(1, 0, 1, 10))
-    sizes = []
-    while (ready := raft.ready()) is not None:
-        sizes.append(len(ready.committed))
-    assert sizes == [4, 4, 2]
-
-
-LEADER = [1, 1, 1, 4, 4, 5, 5, 6, 6, 6]
-FOLLOWERS = {
-    "a": [1, 1, 1, 4, 4, 5, 5, 6, 6],
-    "b": [1, 1, 1, 4],
-    "c": [1, 1, 1, 4, 4, 5, 5, 6, 6, 6, 6],
-    "d": [1, 1, 1, 4, 4, 5, 5, 6, 6, 6, 7, 7],
-    "e": [1, 1, 1, 4, 4, 4, 4],
-    "f": [1, 1, 1, 2, 2, 2, 3, 3, 3, 3, 3],
-}
-
-
-@pytest.mark.parametrize("name", FOLLOWERS)
-@pytest.mark.parametrize("batch", [1, 1024])
-def test_figure_7(name: str, batch: int) -> None:
-    follower = node(FOLLOWERS[name], id=1)
-    leader = node(LEADER, id=0, term=7, settings=Settings(0, max_message_entries=batch))
-    queue = elect(leader, 2).of(AppendEntries)
-    refused = 0
-    while queue:
-        message = queue.pop(0)
-        if message.receiver != 1:
-            continue
-        for reply in answer(follower, message).of(AppendEntriesReply):
-            refused += not reply.accepted
-            leader.step(reply)
-        queue += drain(leader).of(AppendEntries)
-    assert terms_of(follower) == terms_of(leader) == [*LEADER, 8]
-    assert follower.log.entries_between(1, 11) == leader.log.entries_between(1, 11)
-    # Section 5.3: one refusal a conflicting term, not one an entry.
-    assert refused <= 2
-
-
-def test_reads_of_one_moment_share_a_round_and_write_no_entry() -> None:
-    raft = leader(commit=True)
-    for context in range(100):
-        raft.read_index(context)
-    output = drain(raft)
-    assert len(output.of(Heartbeat)) == 2
-    assert len(answer(raft, HeartbeatReply(1, 0, raft.term, 1)).reads) == 100
-    assert raft.log.last_index == 1
-
-
-def test_a_single_voter_confirms_alone() -> None:
-    raft = leader(voters=(0,), commit=True)
-    raft.read_index(1)
-    assert drain(raft).reads == [ReadState(1, 1)]
-
-
-def test_only_leaders_take_reads_and_a_deposed_one_forgets_them() -> None:
-    with pytest.raises(NotLeader):
-        node().read_index(1)
-    raft = leader(commit=True)
-    raft.read_index(1)
-    drain(raft)
-    answer(raft, Heartbeat(1, 0, raft.term + 1, 0))
-    assert raft.role is RaftRole.FOLLOWER
-    assert not raft._reads.waiting and not raft._reads.asked
-
-
-def test_an_answer_to_an_earlier_round_confirms_nothing() -> None:
-    raft = leader(commit=True)
-    raft.read_index(1)
-    drain(raft)
-    assert answer(raft, HeartbeatReply(1, 0, raft.term, 0)).reads == []
+    raft.step(append_entries(raft, (7, 1), [1]))
+    rejected = raft.ready()
+    assert [type(message) for message in rejected.messages] == [AppendEntriesReply]

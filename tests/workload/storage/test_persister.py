@@ -1,4 +1,4 @@
-"""Durability: what was reported durable is there after a restart, whatever the crash left."""
+"""The write-ahead log and snapshots: anything reported as durable survives a crash."""
 
 from __future__ import annotations
 
@@ -36,13 +36,13 @@ from kvtop.workload.storage.persister import (
     describe_write_error,
 )
 from kvtop.workload.storage.snapshots import DamagedSnapshot, SnapshotFile
-from kvtop.workload.storage.wal_records import entries_record, hard_state_record
+from kvtop.workload.storage.wal_records import entries_record, hard_state_record, truncate_record
 
 CONFIG = Configuration(frozenset({0, 1, 2}), frozenset({3}))
 SEGMENT = 64 << 10
 
 
-def test_a_second_process_reads_and_changes_nothing(tmp_path: Path) -> None:
+def test_a_second_persister_cannot_open_the_directory(tmp_path: Path) -> None:
     first = Persister(tmp_path)
     with pytest.raises(DirectoryInUse, match="runs already"):
         Persister(tmp_path)
@@ -51,7 +51,7 @@ def test_a_second_process_reads_and_changes_nothing(tmp_path: Path) -> None:
 
 
 class _Log:
-    """A persister driven from a test, each write waited for."""
+    """A started Persister whose methods wait for the outcome of each write."""
 
     def __init__(self, directory: Path, segment_size: int = SEGMENT) -> None:
         self.persister = Persister(directory, segment_size)
@@ -70,7 +70,7 @@ class _Log:
         self._number += 1
         write = LogWrite(self._number, records, last, state, snapshot)
         if snapshot is None and self._number % 2:
-            # Every other write as the replica's loop does it, if it can.
+            # Cover both paths: try every other write inline, as the event loop does.
             try:
                 durable = self.persister.write_now(write)
             except OSError as error:
@@ -80,9 +80,9 @@ class _Log:
         self.persister.write(write)
         return self.reports.get(timeout=20)
 
-    def append(self, first: int, datas: list[bytes], term: int = 1) -> PersisterEvent:
-        batch = _entries(first, datas, term)
-        last = first + len(datas) - 1
+    def append(self, first: int, payloads: list[bytes], term: int = 1) -> PersisterEvent:
+        batch = _entries(first, payloads, term)
+        last = first + len(payloads) - 1
         return self.write(entries_record(first, len(batch), pack_entries(batch)), last)
 
     def vote(self, state: HardState) -> PersisterEvent:
@@ -93,9 +93,9 @@ class _Log:
         return self.reports.get(timeout=20)
 
 
-def _entries(first: int, datas: list[bytes], term: int = 1) -> tuple[Entry, ...]:
+def _entries(first: int, payloads: list[bytes], term: int = 1) -> tuple[Entry, ...]:
     return tuple(
-        Entry(index, term, EntryKind.NORMAL, data) for index, data in enumerate(datas, first)
+        Entry(index, term, EntryKind.NORMAL, data) for index, data in enumerate(payloads, first)
     )
 
 
@@ -105,14 +105,161 @@ def _reopen(directory: Path) -> Recovered:
     return log.recovered
 
 
-def test_perf_and_ps_know_its_thread_by_name(tmp_path: Path) -> None:
+def test_term_vote_and_entries_survive_a_restart(tmp_path: Path) -> None:
+    """Raft paper, Figure 2: persistent state."""
+    log = _Log(tmp_path)
+    assert log.recovered.entries == []
+    assert log.recovered.hard_state == HardState()
+    log.vote(HardState(4, 2))
+    report = log.append(1, [b"a", b"b"], term=4)
+    assert isinstance(report, Durable)
+    assert report.seconds > 0
+    log.persister.stop()
+    recovered = _reopen(tmp_path)
+    assert recovered.hard_state == HardState(4, 2)
+    assert tuple(recovered.entries) == _entries(1, [b"a", b"b"], 4)
+    assert recovered.torn_bytes == 0
+
+
+def test_overwritten_entries_stay_overwritten_after_a_restart(tmp_path: Path) -> None:
+    """Raft paper, section 5.3."""
+    log = _Log(tmp_path)
+    log.append(1, [b"a", b"b", b"c"])
+    log.write(truncate_record(2))
+    log.append(2, [b"B"], term=2)
+    log.append(2, [b"BB"], term=3)
+    log.persister.stop()
+    assert [(e.term, e.data) for e in _reopen(tmp_path).entries] == [(1, b"a"), (3, b"BB")]
+
+
+def test_the_log_continues_across_segments_and_restarts(tmp_path: Path) -> None:
+    written: list[bytes] = []
+    for start in range(3):
+        log = _Log(tmp_path)
+        assert [entry.data for entry in log.recovered.entries] == written
+        for number in range(60):
+            data = bytes([start]) * (1000 + number)
+            log.append(len(written) + 1, [data, b"small"])
+            written += [data, b"small"]
+        log.vote(HardState(start + 1, None))
+        log.persister.stop()
+    assert len(list((tmp_path / "log").glob("*.wal"))) > 2
+    recovered = _reopen(tmp_path)
+    assert [entry.data for entry in recovered.entries] == written
+    assert recovered.hard_state == HardState(3, None)
+
+
+def test_a_batch_larger_than_a_segment_gets_its_own_segment(tmp_path: Path) -> None:
+    log = _Log(tmp_path)
+    log.append(1, [b"x" * (3 * SEGMENT)])
+    log.append(2, [b"after"])
+    log.persister.stop()
+    assert [len(e.data) for e in _reopen(tmp_path).entries] == [3 * SEGMENT, 5]
+
+
+def test_a_snapshot_deletes_the_segments_that_it_covers(tmp_path: Path) -> None:
+    """Raft paper, section 7."""
+    log = _Log(tmp_path)
+    for index in range(1, 201):
+        log.append(index, [bytes(2000)])
+    before = log.persister.segment_count
+    report = log.snapshot(190, b"state at 190")
+    assert isinstance(report, SnapshotSaved)
+    assert report.file.read(6, 100) == b"at 190"
+    log.append(201, [b"last"])
+    log.vote(HardState(9, 1))
+    log.persister.stop()
+    assert log.persister.segment_count < before
+    recovered = _reopen(tmp_path)
+    assert recovered.snapshot is not None
+    assert recovered.snapshot.meta == SnapshotMeta(190, 1, CONFIG)
+    assert recovered.snapshot.read(0, 100) == b"state at 190"
+    assert [entry.index for entry in recovered.entries] == list(range(191, 202))
+    assert recovered.hard_state == HardState(9, 1)
+
+
+def test_a_received_snapshot_discards_the_log(tmp_path: Path) -> None:
+    """Raft paper, Figure 13, rule 7."""
+    log = _Log(tmp_path)
+    log.append(1, [b"stale"] * 5)
+    meta = SnapshotMeta(3, 7, CONFIG)
+    assert isinstance(log.write(snapshot=Snapshot(meta, b"received")), Durable)
+    log.append(4, [b"new"], term=7)
+    log.persister.stop()
+    for _ in range(2):
+        recovered = _reopen(tmp_path)
+        assert recovered.snapshot is not None
+        assert recovered.snapshot.meta == meta
+        assert [(e.index, e.data) for e in recovered.entries] == [(4, b"new")]
+
+
+def test_a_crash_right_after_saving_a_received_snapshot_still_discards_the_log(
+    tmp_path: Path,
+) -> None:
+    log = _Log(tmp_path)
+    log.append(1, [b"stale"] * 5)
+    log.write(snapshot=Snapshot(SnapshotMeta(3, 7, CONFIG), b"received"))
+    log.persister.stop()
+    path = next((tmp_path / "log").glob("*.wal"))
+    data = bytearray(path.read_bytes())
+    last = data.rindex(wal._BATCH_MAGIC.to_bytes(4, "little"))
+    data[last:] = bytes(len(data) - last)  # the restart record never reached the disk
+    path.write_bytes(data)
+    log = _Log(tmp_path)
+    assert log.recovered.entries == []
+    log.append(4, [b"new"], term=7)
+    log.persister.stop()
+    assert [(e.index, e.data) for e in _reopen(tmp_path).entries] == [(4, b"new")]
+
+
+@settings(max_examples=40, deadline=None)
+@given(data=st.data())
+def test_a_torn_last_batch_is_discarded(
+    tmp_path_factory: pytest.TempPathFactory, data: st.DataObject
+) -> None:
+    """A power loss leaves some sectors of the batch as they were: filled with zeros."""
+    directory = tmp_path_factory.mktemp("torn")
+    log = _Log(directory)
+    log.append(1, [b"kept"])
+    log.append(2, [b"torn" * data.draw(st.integers(1, 1000)) + bytes(data.draw(st.integers(0, 9)))])
+    log.persister.stop()
+    path = _only_segment(directory)
+    content = bytearray(path.read_bytes())
+    start = _batch_positions(content)[-1]
+    end = len(content.rstrip(b"\0"))
+    sectors = range(start // 512, (end - 1) // 512 + 1)
+    for sector in data.draw(st.sets(st.sampled_from(sectors), min_size=1)):
+        first, last = max(start, sector * 512), min(end, (sector + 1) * 512)
+        content[first:last] = bytes(last - first)
+    path.write_bytes(content)
+    assert [entry.data for entry in _reopen(directory).entries] == [b"kept"]
+    log = _Log(directory)
+    log.append(2, [b"next"])
+    log.persister.stop()
+    assert [entry.data for entry in _reopen(directory).entries] == [b"kept", b"next"]
+
+
+def test_a_short_write_of_the_last_batch_is_discarded(tmp_path: Path) -> None:
+    log = _Log(tmp_path)
+    log.append(1, [b"kept"])
+    log.append(2, [b"torn" * 40])
+    log.persister.stop()
+    path = _only_segment(tmp_path)
+    content = bytearray(path.read_bytes())
+    middle = _batch_positions(content)[-1] + 60
+    content[middle:] = bytes(len(content) - middle)
+    path.write_bytes(content)
+    assert [entry.data for entry in _reopen(tmp_path).entries] == [b"kept"]
+
+
+def test_the_writer_thread_has_a_name_that_perf_and_ps_show(tmp_path: Path) -> None:
     log = _Log(tmp_path)
     names = [path.read_text() for path in Path("/proc/self/task").glob("*/comm")]
     log.persister.stop()
     assert "wal\n" in names
 
 
-def test_only_the_newest_snapshot_stays(tmp_path: Path) -> None:
+def test_only_the_newest_snapshot_is_kept(tmp_path: Path) -> None:
     log = _Log(tmp_path)
     log.append(1, [b"a", b"b", b"c"])
     log.snapshot(1, b"one")
@@ -139,15 +286,17 @@ def _only_segment(directory: Path) -> Path:
     return path
 
 
-def _flip(path: Path, at: int, bits: int = 1) -> None:
+def _flip(path: Path, offset: int, bits: int = 1) -> None:
     content = bytearray(path.read_bytes())
-    content[at] ^= bits
+    content[offset] ^= bits
     path.write_bytes(content)
 
 
 def _batch_positions(data: bytes) -> list[int]:
     magic = wal._BATCH_MAGIC.to_bytes(4, "little")
-    return [at for at in range(wal.FIRST_BATCH, len(data), 8) if data[at : at + 4] == magic]
+    return [
+        offset for offset in range(wal.FIRST_BATCH, len(data), 8) if data.startswith(magic, offset)
+    ]
 
 
 @settings(max_examples=40, deadline=None)
@@ -155,8 +304,8 @@ def _batch_positions(data: bytes) -> list[int]:
 def test_a_damaged_last_batch_is_refused(
     tmp_path_factory: pytest.TempPathFactory, data: st.DataObject
 ) -> None:
-    """It was written whole, so its entries may have been acknowledged."""
-    directory = tmp_path_factory.mktemp("rotten")
+    """The batch was written completely, so its entries may have been acknowledged."""
+    directory = tmp_path_factory.mktemp("bit-rot")
     log = _Log(directory)
     log.append(1, [b"kept"])
     zeros = bytes(data.draw(st.sampled_from([0, 1100])))
@@ -183,9 +332,9 @@ def test_damage_in_the_middle_is_refused(
     log.persister.stop()
     path = _only_segment(directory)
     content = path.read_bytes()
-    at = data.draw(st.integers(wal.FIRST_BATCH, _batch_positions(content)[-1] - 1))
-    padding = not content[at]
-    _flip(path, at, data.draw(st.integers(1, 255)))
+    offset = data.draw(st.integers(wal.FIRST_BATCH, _batch_positions(content)[-1] - 1))
+    padding = not content[offset]
+    _flip(path, offset, data.draw(st.integers(1, 255)))
     try:
         recovered = _reopen(directory)
     except wal.DamagedLog as error:
@@ -229,7 +378,7 @@ def test_a_damaged_header_is_refused(tmp_path: Path) -> None:
         _reopen(tmp_path)
 
 
-def test_a_value_cannot_forge_a_batch(tmp_path: Path) -> None:
+def test_a_stored_value_cannot_pass_for_a_batch(tmp_path: Path) -> None:
     log = _Log(tmp_path)
     log.append(1, [b"kept"])
     forged = wal.encode_batch(0, 4, b"")
@@ -242,14 +391,14 @@ def test_a_value_cannot_forge_a_batch(tmp_path: Path) -> None:
         _reopen(tmp_path)
 
 
-@pytest.mark.parametrize("at", [0, 30, -10])
-def test_a_damaged_snapshot_is_refused(tmp_path: Path, at: int) -> None:
+@pytest.mark.parametrize("offset", [0, 30, -10])
+def test_a_damaged_snapshot_is_refused(tmp_path: Path, offset: int) -> None:
     log = _Log(tmp_path)
     log.append(1, [b"a"])
     log.snapshot(1, b"the state" * 100)
     log.persister.stop()
     path = next((tmp_path / "snapshots").iterdir())
-    _flip(path, at)
+    _flip(path, offset)
     with pytest.raises(DamagedSnapshot, match=path.name):
         _reopen(tmp_path)
 
@@ -280,31 +429,31 @@ def test_a_half_written_snapshot_is_ignored(tmp_path: Path) -> None:
     assert not list((tmp_path / "snapshots").iterdir())
 
 
-def test_stopping_gives_up_an_unfinished_snapshot_and_leaves_no_thread(tmp_path: Path) -> None:
+def test_stop_aborts_an_unfinished_snapshot_and_joins_its_thread(tmp_path: Path) -> None:
     log = _Log(tmp_path)
     log.append(1, [b"a"])
-    asked, go_on = threading.Event(), threading.Event()
+    started, resume = threading.Event(), threading.Event()
 
-    def pieces() -> Iterator[bytes]:
+    def chunks() -> Iterator[bytes]:
         yield b"begun"
-        asked.set()
-        go_on.wait(20)
+        started.set()
+        resume.wait(20)
         yield b"never needed"
 
-    log.persister.save_snapshot(SnapshotMeta(1, 1, CONFIG), pieces())
-    assert asked.wait(20)
+    log.persister.save_snapshot(SnapshotMeta(1, 1, CONFIG), chunks())
+    assert started.wait(20)
     stopping = threading.Thread(target=log.persister.stop)
     stopping.start()
     while not log.persister._stopping.is_set():
         pass
-    go_on.set()
+    resume.set()
     stopping.join(20)
     assert not [thread for thread in threading.enumerate() if thread.name == "snapshot"]
     assert not list((tmp_path / "snapshots").iterdir())
     assert _reopen(tmp_path).snapshot is None
 
 
-def test_a_write_of_the_callers_thread_is_durable(tmp_path: Path) -> None:
+def test_an_inline_write_is_durable(tmp_path: Path) -> None:
     log = _Log(tmp_path)
     entries = _entries(1, [b"a"])
     records = entries_record(1, 1, pack_entries(entries))
@@ -315,10 +464,10 @@ def test_a_write_of_the_callers_thread_is_durable(tmp_path: Path) -> None:
     assert tuple(_reopen(tmp_path).entries) == entries
 
 
-def test_the_callers_thread_never_waits_for_the_writers(tmp_path: Path) -> None:
+def test_an_inline_write_is_declined_if_it_would_have_to_wait(tmp_path: Path) -> None:
     log = _Log(tmp_path)
     small = LogWrite(1, b"x", 1)
-    # Too large for what is left of the segment: a new one would have to be filled first.
+    # Too large for what is left of the segment: a new one would have to be allocated first.
     assert log.persister.write_now(LogWrite(1, bytes(2 * SEGMENT), 1)) is None
     with log.persister._log_lock:
         assert log.persister.write_now(small) is None
@@ -328,7 +477,7 @@ def test_the_callers_thread_never_waits_for_the_writers(tmp_path: Path) -> None:
     log.persister.stop()
 
 
-def test_the_log_goes_on_when_a_full_disk_has_space_again(
+def test_writing_resumes_when_a_full_disk_has_space_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pwrite = os.pwrite
@@ -355,7 +504,7 @@ def test_the_log_goes_on_when_a_full_disk_has_space_again(
         assert isinstance(full, DiskFull) and "Make space, and this node goes on" in full.text
     assert log.reports.get(timeout=20) == DiskFull("")
     assert isinstance(log.reports.get(timeout=20), Durable)
-    log.append(2, [bytes(SEGMENT)])  # in the next segment: nothing is left of the part
+    log.append(2, [bytes(SEGMENT)])  # starts a new segment; a leftover would now be damage
     log.persister.stop()
     assert tuple(_reopen(tmp_path).entries[:1]) == entries
 
@@ -378,7 +527,7 @@ def test_nothing_is_written_after_a_failed_sync(
     log.persister.stop()
 
 
-def test_the_log_goes_on_when_no_thread_can_be_started(
+def test_writing_continues_when_no_thread_can_be_started(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     log = _Log(tmp_path)
