@@ -1,4 +1,9 @@
-"""What cluster clients of Redis ask for: who serves which keys. Here the leader serves all."""
+"""Replies for Redis Cluster clients, which ask which node serves which keys.
+
+The store is presented as a cluster with one shard: the leader is the master of all hash slots, and
+the followers are its replicas. The formats are those of the Redis Cluster specification,
+https://redis.io/docs/latest/operate/oss_and_stack/reference/cluster-spec/.
+"""
 
 from __future__ import annotations
 
@@ -9,82 +14,99 @@ from dataclasses import dataclass
 from kvtop.workload.resp.types import CommandKind, CommandSpec, array, bulk, integer
 from kvtop.workload.rpc.peers import NodeAddress
 
-SLOTS = 16384
+SLOT_COUNT = 16384
+
+_COMMANDS_WITHOUT_FIXED_KEYS = frozenset(
+    (b"DBSIZE", b"KEYS", b"SCAN", b"FLUSHDB", b"FLUSHALL", b"EVAL", b"EVALSHA")
+)
+_MULTI_KEY_STEPS = {b"MGET": 1, b"EXISTS": 1, b"DEL": 1, b"UNLINK": 1, b"MSET": 2}
+"""Commands that take any number of keys, with the distance from one key to the next."""
+_FLAGS = {CommandKind.READ: [b"+readonly\r\n"], CommandKind.WRITE: [b"+write\r\n"]}
 
 
 def hash_slot(key: bytes) -> int:
-    """The slot that Redis Cluster gives a key: CRC-16/XMODEM of it, or of its {tag}."""
-    start = key.find(b"{")
-    end = key.find(b"}", start + 1)
-    if start >= 0 and end > start + 1:
-        key = key[start + 1 : end]
-    return binascii.crc_hqx(key, 0) % SLOTS
+    """Return the hash slot of a key: the CRC-16/XMODEM of its ``{tag}``, or of the whole key."""
+    tag_start = key.find(b"{")
+    tag_end = key.find(b"}", tag_start + 1)
+    if tag_start >= 0 and tag_end > tag_start + 1:
+        key = key[tag_start + 1 : tag_end]
+    return binascii.crc_hqx(key, 0) % SLOT_COUNT
 
 
 @dataclass(frozen=True, slots=True)
 class Topology:
-    """The nodes with a RESP port, as node ``own_id`` sees them.
-
-    While there is no leader, ``leader`` is the node itself: clients ask it again soon.
-    """
+    """One node's view of the cluster."""
 
     own_id: int
     leader: int
+    """While there is no leader, this is ``own_id``, so that clients soon ask this node again."""
     term: int
     addresses: Mapping[int, NodeAddress]
+    """The RESP address of each node that has one."""
 
     def slots(self) -> bytes:
-        nodes = sorted(self.addresses.items(), key=lambda item: (item[0] != self.leader, item[0]))
-        entries = [
-            array([bulk(address.host.encode()), integer(address.port), bulk(_name(node))])
-            for node, address in nodes
-        ]
-        return array([array([integer(0), integer(SLOTS - 1), *entries])])
+        """Encode the reply to CLUSTER SLOTS: one range of slots, with the master listed first."""
+        leader_first = sorted(self.addresses, key=lambda node: (node != self.leader, node))
+        entries = [self._slots_entry(node) for node in leader_first]
+        return array([array([integer(0), integer(SLOT_COUNT - 1), *entries])])
 
     def nodes(self) -> bytes:
-        lines = []
-        for node, address in sorted(self.addresses.items()):
-            flags = "myself," if node == self.own_id else ""
-            if node == self.leader:
-                role, slots = "master -", f" 0-{SLOTS - 1}"
-            else:
-                role, slots = f"slave {_name(self.leader).decode()}", ""
-            state = f"0 0 {self.term} connected"
-            name = f"{_name(node).decode()} {address}@{address.port}"
-            lines.append(f"{name} {flags}{role} {state}{slots}\n")
-        return bulk("".join(lines).encode())
+        """Encode the reply to CLUSTER NODES, which has one line per node."""
+        return bulk("".join(self._nodes_line(node) for node in sorted(self.addresses)).encode())
 
     def info(self, serving: bool) -> bytes:
+        """Encode the reply to CLUSTER INFO."""
         lines = [
             f"cluster_state:{'ok' if serving else 'fail'}",
-            f"cluster_slots_assigned:{SLOTS}",
+            f"cluster_slots_assigned:{SLOT_COUNT}",
             f"cluster_known_nodes:{len(self.addresses)}",
             "cluster_size:1",
             f"cluster_current_epoch:{self.term}",
         ]
         return bulk("\r\n".join(lines).encode() + b"\r\n")
 
+    def _slots_entry(self, node: int) -> bytes:
+        address = self.addresses[node]
+        name = _node_name(node)
+        return array([bulk(address.host.encode()), integer(address.port), bulk(name.encode())])
 
-def _name(node: int) -> bytes:
-    """Clients expect 40 hexadecimal digits."""
-    return b"%040x" % node
+    def _nodes_line(self, node: int) -> str:
+        address = self.addresses[node]
+        is_leader = node == self.leader
+        flags = "master" if is_leader else "slave"
+        if node == self.own_id:
+            flags = f"myself,{flags}"
+        master = "-" if is_leader else _node_name(self.leader)
+        ping_sent = pong_received = "0"
+        fields = [_node_name(node), f"{address}@{address.port}", flags, master]
+        fields += [ping_sent, pong_received, str(self.term), "connected"]
+        if is_leader:
+            fields.append(f"0-{SLOT_COUNT - 1}")
+        return " ".join(fields) + "\n"
 
 
-_NO_KEY = frozenset((b"DBSIZE", b"KEYS", b"SCAN", b"FLUSHDB", b"FLUSHALL", b"EVAL", b"EVALSHA"))
-_ALL_KEYS = {b"MGET": 1, b"EXISTS": 1, b"DEL": 1, b"UNLINK": 1, b"MSET": 2}
-"""Commands with any number of keys, and the distance between two."""
+def _node_name(node: int) -> str:
+    """Format a node ID as the 40 hexadecimal digits that clients expect."""
+    return f"{node:040x}"
 
 
-def describe(name: bytes, spec: CommandSpec) -> bytes:
-    """An entry of the answer to COMMAND: clients find the keys of a request with it."""
-    arity = spec.low + 1 if spec.low == spec.high else -spec.low - 1
-    if spec.kind not in (CommandKind.READ, CommandKind.WRITE) or name in _NO_KEY:
-        keys = 0, 0, 0
-    elif name in _ALL_KEYS:
-        keys = 1, -1, _ALL_KEYS[name]
-    else:
-        keys = 1, 1, 1
-    flags = {CommandKind.READ: [b"+readonly\r\n"], CommandKind.WRITE: [b"+write\r\n"]}.get(
-        spec.kind, []
-    )
-    return array([bulk(name.lower()), integer(arity), array(flags), *map(integer, keys)])
+def describe_command(name: bytes, spec: CommandSpec) -> bytes:
+    """Encode one entry of the reply to COMMAND. Clients use it to find the keys in a request."""
+    # The arity includes the command name. A negative arity is a minimum.
+    arity = spec.min_args + 1
+    if spec.max_args != spec.min_args:
+        arity = -arity
+    flags = array(_FLAGS.get(spec.kind, []))
+    key_positions = map(integer, _key_positions(name, spec))
+    return array([bulk(name.lower()), integer(arity), flags, *key_positions])
+
+
+def _key_positions(name: bytes, spec: CommandSpec) -> tuple[int, int, int]:
+    """Return the position of the first key, that of the last (-1 for the end), and the step."""
+    if spec.kind not in (CommandKind.READ, CommandKind.WRITE):
+        return 0, 0, 0
+    if name in _COMMANDS_WITHOUT_FIXED_KEYS:
+        return 0, 0, 0
+    if name in _MULTI_KEY_STEPS:
+        return 1, -1, _MULTI_KEY_STEPS[name]
+    return 1, 1, 1

@@ -1,6 +1,7 @@
-"""Matches keys with the patterns of Redis: * ? [a-z] [^a], and \\ before a literal character.
+r"""Redis's glob patterns, as used by KEYS, SCAN and CONFIG GET.
 
-A pattern becomes a regular expression: ``key*[0-9]?`` is ``key.*[0-9].``
+The syntax is ``*``, ``?``, ``[a-z]`` and ``[^a]``, with ``\`` to escape a character. A pattern is
+translated into a regular expression: ``key*[0-9]?`` becomes ``key.*[0-9].``
 """
 
 from __future__ import annotations
@@ -11,52 +12,53 @@ from functools import lru_cache
 
 from kvtop.workload.resp.types import CommandError
 
-MAX_PATTERN = 1024
+MAX_PATTERN_BYTES = 1024
 _TOKEN = re.compile(
     rb"""(?P<stars> \*+ )
     | (?P<any> \? )
-    | \[ (?P<not> \^? ) (?P<set> ( ( \\. | [^]] ) (-.)? )* ) \]?
-    | \\? (?P<byte> . )""",
+    | \[ (?P<negation> \^? ) (?P<set> ( ( \\. | [^]] ) (-.)? )* ) \]?
+    | \\? (?P<literal> . )""",
     re.DOTALL | re.VERBOSE,
 )
-_RANGE = re.compile(rb"\\?(.)(?:-(.))?", re.DOTALL)
-"""A part of a set: one character, or two with a minus between them."""
+_SET_ITEM = re.compile(rb"\\?(.)(?:-(.))?", re.DOTALL)
+"""A single character or a range, such as ``a-z``."""
 
 
 def matcher(pattern: bytes) -> Callable[[bytes], re.Match[bytes] | None]:
-    """Return a function that matches a key. Raises CommandError."""
-    if len(pattern) > MAX_PATTERN:
-        raise CommandError(f"ERR a pattern may have {MAX_PATTERN} bytes")
-    return _compiled(pattern).fullmatch
+    """Return a function that matches a whole key. Raises CommandError for an overlong pattern."""
+    if len(pattern) > MAX_PATTERN_BYTES:
+        raise CommandError(f"ERR a pattern may have at most {MAX_PATTERN_BYTES} bytes")
+    return _compile(pattern).fullmatch
 
 
 @lru_cache(maxsize=64)
-def _compiled(pattern: bytes) -> re.Pattern[bytes]:
-    parts = [b""]
-    """What is between the stars, as regular expressions."""
+def _compile(pattern: bytes) -> re.Pattern[bytes]:
+    segments = [b""]  # the regular expressions for the text between the stars
     for token in _TOKEN.finditer(pattern):
         if token["stars"]:
-            parts.append(b"")
+            segments.append(b"")
         else:
-            parts[-1] += _one_byte(token)
-    if len(parts) == 1:
-        return re.compile(parts[0], re.DOTALL)
-    # a*b*c is a(?>.*?b).*c: the group takes the first b, and never looks for another one. That
-    # would be of no use, and with many stars it could take for ever.
-    first, *middle, last = parts
-    groups = b"".join(b"(?>.*?%b)" % part for part in middle)
+            segments[-1] += _translate_token(token)
+    if len(segments) == 1:
+        return re.compile(segments[0], re.DOTALL)
+    # a*b*c becomes a(?>.*?b).*c. The atomic group commits to the first b. A later b could not match
+    # where the first one fails, and backtracking over many stars would take exponential time.
+    first, *middle, last = segments
+    groups = b"".join(b"(?>.*?%b)" % segment for segment in middle)
     return re.compile(first + groups + b".*" + last, re.DOTALL)
 
 
-def _one_byte(token: re.Match[bytes]) -> bytes:
-    if token["byte"]:
-        return re.escape(token["byte"])
-    if token["any"] or (token["not"] and not token["set"]):
+def _translate_token(token: re.Match[bytes]) -> bytes:
+    """Translate a token that matches exactly one byte."""
+    if token["literal"]:
+        return re.escape(token["literal"])
+    if token["any"]:
         return b"."
     if not token["set"]:
-        return b"(?!)"  # nothing matches []
+        # [^] matches any byte, and [] matches none.
+        return b"." if token["negation"] else b"(?!)"
     ranges = b""
-    for first, last in _RANGE.findall(token["set"]):
-        low, high = sorted((first, last or first))
+    for first, last in _SET_ITEM.findall(token["set"]):
+        low, high = sorted((first, last or first))  # Redis accepts [z-a].
         ranges += re.escape(low) + b"-" + re.escape(high)
-    return b"[%b%b]" % (token["not"], ranges)
+    return b"[%b%b]" % (token["negation"], ranges)

@@ -1,158 +1,198 @@
-r"""Parses the requests of Redis clients: ``GET key`` on a line (inline), or what programs send:
+r"""An incremental parser for the requests of Redis clients.
+
+A request is either an inline command, such as ``GET key`` on a line, or an array of bulk strings:
 
     *2\r\n  $3\r\nGET\r\n  $3\r\nkey\r\n      (without the spaces)
 
-``*`` is the number of words, ``$`` the length of the next one. A length is only a claim of the
-client: no memory is taken for it before its bytes have come.
+``*`` gives the number of arguments and ``$`` the length of the next one. Lengths are untrusted, so
+no memory is allocated for an argument before its bytes have arrived. Error messages follow Redis.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
-MAX_REQUEST = 16 << 20
-MAX_WORDS = 1 << 20
-UNTRUSTED_WORDS, UNTRUSTED_BYTES = 10, 16 << 10
-"""Words of a request, and bytes of each, before the client has given its password (as Redis)."""
-_MAX_LINE = 64 << 10
-_MAX_LENGTH_LINE = 32
-_ARRAY, _BULK = b"*$"
+MAX_REQUEST_BYTES = 16 << 20
+MAX_ARGS = 1 << 20
+# Redis applies the same two limits until a client has authenticated.
+MAX_UNAUTHENTICATED_ARGS = 10
+MAX_UNAUTHENTICATED_ARG_BYTES = 16 << 10
+
+_MAX_INLINE_BYTES = 64 << 10
+_MAX_HEADER_BYTES = 32
+"""The longest ``*count`` or ``$length`` line."""
+_CRLF_SIZE = 2
+_ARRAY_MARKER = ord("*")
+_BULK_MARKER = ord("$")
 _TLS_HANDSHAKE = b"\x16\x03"
-_LINES_OF_REQUEST = {b"*%d" % words: 2 * words + 1 for words in range(1, UNTRUSTED_WORDS + 1)}
-"""By the first line of a request: one that begins with ``*2`` has five."""
-_LENGTH_LINES = [b"$%d" % length for length in range(4096)]
+
+# Lookup tables for the fast path. They cover only requests that even an unauthenticated client may
+# send, so the fast path needs no limit checks.
+_FAST_PATH_MAX_BYTES = 64 << 10
+_LINE_COUNT_BY_HEADER = {
+    b"*%d" % count: 1 + 2 * count for count in range(1, MAX_UNAUTHENTICATED_ARGS + 1)
+}
+_BULK_HEADER_BY_LENGTH = [b"$%d" % length for length in range(4096)]
 
 
 class RespError(ValueError):
-    """The connection is of no use any more; the text says why."""
+    """The client violated the protocol, and the rest of its stream cannot be parsed."""
 
 
 class RequestParser:
-    def __init__(self, trusted: bool) -> None:
-        self.trusted = trusted
-        """Whether the client has given its password, or need not."""
-        self._words: list[bytes] = []
-        self._missing_words = 0
-        """Words that the request lacks; 0 between two requests."""
-        self._size = 0
-        """Bytes of its words that have come."""
-        self._pieces: list[bytes] = []
-        """The beginning of a word or line that is not whole yet."""
+    """Splits the byte stream of one connection into requests."""
+
+    def __init__(self, authenticated: bool) -> None:
+        self.authenticated = authenticated
+        """Whether the full size limits apply. It may change between two yielded requests."""
+        self._args: list[bytes] = []
+        """The complete arguments of the current request."""
+        self._args_bytes = 0
+        self._missing_args = 0
+        """Arguments that the current request still lacks; 0 between requests."""
+        self._chunks: list[bytes] = []
+        """The received part of an incomplete line or argument."""
         self._missing_bytes = 0
-        """Bytes that it lacks at least."""
+        """A lower bound on the bytes that are needed to complete it."""
 
     def feed(self, data: bytes) -> Iterator[list[bytes]]:
-        """Yield every request that is whole now. A ValueError ends the stream."""
-        if not self._missing_words and not self._pieces:
-            requests = _split_plain(data)
-            if requests is not None:
-                yield from requests
-                return
-        if self._pieces:
-            # Joining only once a word is whole keeps a large one linear in its size.
-            self._pieces.append(data)
+        """Yield each request that ``data`` completes, as its command name and arguments.
+
+        Raises `RespError`, or a plain ValueError for a length that is not a number.
+        """
+        if self._chunks:
+            # Joining on every call would take quadratic time for a large argument.
+            self._chunks.append(data)
             self._missing_bytes -= len(data)
             if self._missing_bytes > 0:
                 return
-            data = b"".join(self._pieces)
-            self._pieces.clear()
-        position, end = 0, len(data)
-        missing = 1
-        while position < end:
-            if not self._missing_words and data[position] != _ARRAY:
-                # An inline request.
-                line_end = data.find(b"\n", position)
-                if line_end < 0:
-                    _check_line(end - position, _MAX_LINE)
-                    break
-                if words := data[position:line_end].split():
-                    _refuse_browser(words)
-                    yield words
-                position = line_end + 1
-                continue
-            line_end = data.find(b"\r\n", position, position + _MAX_LENGTH_LINE)
-            if line_end < 0:
-                _check_line(end - position, _MAX_LENGTH_LINE)
-                break
-            length = int(data[position + 1 : line_end])
-            if not self._missing_words:
-                # The line is like *2: a request begins.
-                self._check_word_count(length)
-                self._missing_words = max(0, length)
-                position = line_end + 2
-                continue
-            # The line is like $3: a word follows.
-            if data[position] != _BULK:
-                raise RespError(f"expected '$', got '{chr(data[position])}'")
-            word_end = line_end + 2 + length
-            if word_end + 2 > end or not 0 <= length <= UNTRUSTED_BYTES:
-                self._check_word_size(length)
-            if word_end + 2 > end:
-                missing = word_end + 2 - end
-                break
-            self._words.append(data[line_end + 2 : word_end])
-            self._size += length
-            position = word_end + 2
-            self._missing_words -= 1
-            if not self._missing_words:
-                words, self._words, self._size = self._words, [], 0
-                yield words
-        if position < end:
-            self._pieces.append(data[position:])
-            self._missing_bytes = missing
-        elif self._size > MAX_REQUEST:
+            data = b"".join(self._chunks)
+            self._chunks.clear()
+        elif not self._missing_args:
+            requests = _split_simple_requests(data)
+            if requests is not None:
+                yield from requests
+                return
+        yield from self._parse(data)
+
+    def _parse(self, data: bytes) -> Iterator[list[bytes]]:
+        # Each reader returns the position after what it consumed, and consumes nothing if its
+        # element is incomplete.
+        position = 0
+        self._missing_bytes = 1
+        while position < len(data):
+            start = position
+            if self._missing_args:
+                position = self._read_bulk_strings(data, start)
+            elif data[start] == _ARRAY_MARKER:
+                position = self._read_array_header(data, start)
+            else:
+                position = self._read_inline(data, start)
+            if position == start:
+                self._chunks.append(data[start:])
+                return
+            if self._args and not self._missing_args:
+                request, self._args, self._args_bytes = self._args, [], 0
+                yield request
+        if self._args_bytes > MAX_REQUEST_BYTES:
             raise RespError("the request is too long")
 
-    def _check_word_count(self, count: int) -> None:
-        if not self.trusted and count > UNTRUSTED_WORDS:
-            raise RespError("unauthenticated multibulk length")
-        if count > MAX_WORDS:
-            raise RespError("invalid multibulk length")
+    def _read_inline(self, data: bytes, position: int) -> int:
+        line_end = data.find(b"\n", position)
+        if line_end < 0:
+            if len(data) - position >= _MAX_INLINE_BYTES:
+                raise RespError("too big inline request")
+            return position
+        args = data[position:line_end].split()
+        if args:
+            _reject_other_protocols(args)
+            self._args = args
+        return line_end + 1
 
-    def _check_word_size(self, size: int) -> None:
-        if not self.trusted and size > UNTRUSTED_BYTES:
+    def _read_array_header(self, data: bytes, position: int) -> int:
+        line_end = data.find(b"\r\n", position, position + _MAX_HEADER_BYTES)
+        if line_end < 0:
+            _check_partial_header(len(data) - position)
+            return position
+        count = int(data[position + 1 : line_end])
+        if not self.authenticated and count > MAX_UNAUTHENTICATED_ARGS:
+            raise RespError("unauthenticated multibulk length")
+        if count > MAX_ARGS:
+            raise RespError("invalid multibulk length")
+        self._missing_args = max(0, count)
+        return line_end + _CRLF_SIZE
+
+    def _read_bulk_strings(self, data: bytes, position: int) -> int:
+        """Read as many of the current request's missing arguments as ``data`` contains."""
+        end = len(data)
+        while self._missing_args:
+            line_end = data.find(b"\r\n", position, position + _MAX_HEADER_BYTES)
+            if line_end < 0:
+                _check_partial_header(end - position)
+                break
+            length = int(data[position + 1 : line_end])
+            if data[position] != _BULK_MARKER:
+                raise RespError(f"expected '$', got '{chr(data[position])}'")
+            arg_start = line_end + _CRLF_SIZE
+            next_position = arg_start + length + _CRLF_SIZE
+            if next_position > end:
+                self._check_arg_length(length)
+                self._missing_bytes = next_position - end
+                break
+            if not 0 <= length <= MAX_UNAUTHENTICATED_ARG_BYTES:  # Short arguments skip the call.
+                self._check_arg_length(length)
+            self._args.append(data[arg_start : arg_start + length])
+            self._args_bytes += length
+            self._missing_args -= 1
+            position = next_position
+        return position
+
+    def _check_arg_length(self, length: int) -> None:
+        if not self.authenticated and length > MAX_UNAUTHENTICATED_ARG_BYTES:
             raise RespError("unauthenticated bulk length")
-        if not 0 <= size <= MAX_REQUEST - self._size:
+        if not 0 <= length <= MAX_REQUEST_BYTES - self._args_bytes:
             raise RespError("invalid bulk length")
 
 
-def _split_plain(data: bytes) -> list[list[bytes]] | None:
-    """Split data of whole requests with short words, at half the cost; return None for other data.
+def _check_partial_header(size: int) -> None:
+    if size >= _MAX_HEADER_BYTES:
+        raise RespError("invalid length")
 
-    Every second line is then a word, and the line before it has its length. Most data is so.
+
+def _split_simple_requests(data: bytes) -> list[list[bytes]] | None:
+    """Parse the common case at half the cost, or return None if ``data`` does not fit it.
+
+    The common case is complete requests whose arguments are short and contain no CRLF. Splitting
+    into lines then gives each request's header, followed by alternating lengths and arguments.
     """
-    if len(data) > _MAX_LINE:
+    if len(data) > _FAST_PATH_MAX_BYTES:
         return None
     lines = data.split(b"\r\n")
     requests = []
     position, last = 0, len(lines) - 1
     try:
         while position < last:
-            end = position + _LINES_OF_REQUEST[lines[position]]
-            words = lines[position + 2 : end : 2]
-            if lines[position + 1 : end : 2] != [_LENGTH_LINES[len(word)] for word in words]:
+            end = position + _LINE_COUNT_BY_HEADER[lines[position]]
+            args = lines[position + 2 : end : 2]
+            if lines[position + 1 : end : 2] != [_BULK_HEADER_BY_LENGTH[len(arg)] for arg in args]:
                 return None
-            requests.append(words)
+            requests.append(args)
             position = end
     except LookupError:
         return None
-    return None if position > last or lines[last] else requests
+    is_complete = position == last and not lines[last]
+    return requests if is_complete else None
 
 
-def _refuse_browser(words: list[bytes]) -> None:
+def _reject_other_protocols(args: list[bytes]) -> None:
     """Raise RespError for an inline request that is really a line of HTTP or TLS.
 
     Any web page can make the browser send a POST to this port. Without this check, each line of
     its body would run as a command. Redis looks for ``POST`` and ``Host:``. The request line is
     checked here for any method, because ``SET /key HTTP/1.1`` is a valid command.
     """
-    is_request_line = len(words) == 3 and words[1][:1] == b"/" and words[2].startswith(b"HTTP/")
-    if is_request_line or words[0].upper() in (b"POST", b"HOST:"):
+    is_request_line = len(args) == 3 and args[1].startswith(b"/") and args[2].startswith(b"HTTP/")
+    if is_request_line or args[0].upper() in (b"POST", b"HOST:"):
         raise RespError("this port speaks RESP, not HTTP")
-    if words[0].startswith(_TLS_HANDSHAKE):
+    if args[0].startswith(_TLS_HANDSHAKE):
         raise RespError("this port speaks RESP, not TLS")
-
-
-def _check_line(size: int, max_size: int) -> None:
-    if size >= max_size:
-        raise RespError("too big inline request" if max_size == _MAX_LINE else "invalid length")

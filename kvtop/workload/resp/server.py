@@ -1,10 +1,10 @@
-"""Speaks RESP 2, the protocol of Redis, with clients such as redis-cli and redis-py.
+"""A RESP2 server for Redis clients such as redis-cli and redis-py.
 
-`RespServer` has a `_Connection` for each client, which runs the commands of `resp_commands`.
+`RespServer` creates a `_Connection` for each client, which runs the handlers in `commands`.
 
-A connection's commands take effect in the order they were sent: pipelined reads run together and
-pipelined writes run together, but never a read beside a write. Writes are as durable as a clerk's.
-They carry no session: a client that retries after a lost answer may write twice.
+The commands of a connection take effect in the order in which they were sent. Pipelined reads run
+concurrently and so do pipelined writes, but a read never overlaps a write. Writes are as durable as
+a `Clerk`'s, but they have no session: a client that retries after a lost reply may write twice.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ from kvtop.workload.resp.types import (
     CommandError,
     CommandKind,
     CommandSpec,
-    CommandStep,
     Reply,
+    TransactionStep,
     array,
     error,
 )
@@ -31,78 +31,93 @@ from kvtop.workload.resp.writes import returns_old_value
 from kvtop.workload.rpc.flow import FlowControlled
 from kvtop.workload.rpc.provider import Listener
 
-MAX_QUEUED = 4096
-"""Commands that may wait on one connection before it is no longer read."""
-MAX_BYTES_UNANSWERED = 32 << 20
+# A connection is not read while it exceeds one of these two limits.
+MAX_PENDING_COMMANDS = 4096
+MAX_PENDING_BYTES = 32 << 20
+
 MAX_TRANSACTION_BYTES = 8 << 20
-"""Includes all arguments, answers that are known already, and some bytes for each command."""
-_TOO_LONG = f"a transaction may have {MAX_KEYS} commands and {MAX_TRANSACTION_BYTES} bytes"
-_BYTES_OF_COMMAND_ITSELF = 64
-_BYTES_PARSED_AT_ONCE = 16 << 10
-_TURN_SECONDS = 0.02
-"""After this time of running commands, the loop does other things first."""
-Execute = Callable[[list[CommandStep | bytes], Reply], None]
-"""Carries out a transaction: steps, and answers that are known already."""
+"""Counts the arguments, the replies that are already known, and an overhead per command."""
+_COMMAND_OVERHEAD_BYTES = 64
+_MAX_COMMAND_ARGS = 2 * MAX_KEYS
+"""Enough for an MSET of the largest allowed number of keys."""
+_PARSE_CHUNK_BYTES = 16 << 10
+"""Input is parsed in chunks of this size, which bounds the queue of parsed commands."""
+_TIME_SLICE_SECONDS = 0.02
+"""How long all connections together may run commands in one event-loop iteration."""
+_MAX_QUOTED_ARGS = 8
+_MAX_QUOTED_ARG_BYTES = 128
+
+ExecuteTransaction = Callable[[list[TransactionStep], Reply], None]
+
+
+class _WrongArgumentCount(CommandError):
+    def __init__(self, name: bytes) -> None:
+        self.reason = f"wrong number of arguments for '{_display_name(name)}' command"
+        super().__init__(f"ERR {self.reason}")
 
 
 class RespServer(Listener):
+    """Accepts Redis clients, and shares the event loop fairly among them and the Raft node."""
+
     def __init__(
-        self, commands: dict[bytes, CommandSpec], execute: Execute, password: bytes = b""
+        self, commands: dict[bytes, CommandSpec], execute: ExecuteTransaction, password: bytes = b""
     ) -> None:
-        """``commands`` by name in capitals; an empty ``password`` asks for none."""
+        """Serve ``commands``, keyed by upper-case name. An empty ``password`` disables AUTH."""
         super().__init__(lambda: _Connection(self))
-        self.waiting: dict[_Connection, None] = {}
-        """Connections that go on with their commands in the next turn, in this order."""
-        self._turn_ends_at = 0.0
-        """0 between two turns."""
         self.commands = commands
         self.execute = execute
         self.password = password
+        self.deferred: dict[_Connection, None] = {}
+        """Connections that ran out of time and continue in the next time slice, in order."""
+        self._slice_ends_at: float | None = None
+        """None until the first command of an event-loop iteration starts a time slice."""
 
-    def is_turn_over(self) -> bool:
-        """Whether the loop must do other things now: many pipelines could hold it for seconds."""
+    def is_slice_used_up(self) -> bool:
+        """Return whether commands must yield to the event loop. Starts a time slice if needed.
+
+        Without this limit, many pipelining clients could delay Raft's heartbeats for seconds.
+        """
         now = time.monotonic()
-        if not self._turn_ends_at:
-            self._turn_ends_at = now + _TURN_SECONDS
-            asyncio.get_running_loop().call_soon(self._next_turn)
-        return now > self._turn_ends_at
+        if self._slice_ends_at is None:
+            self._slice_ends_at = now + _TIME_SLICE_SECONDS
+            asyncio.get_running_loop().call_soon(self._resume_deferred)
+        return now > self._slice_ends_at
 
-    def _next_turn(self) -> None:
-        self._turn_ends_at = 0.0
-        for connection in list(self.waiting):
-            del self.waiting[connection]
-            connection.go_on()
-            if self._turn_ends_at and self.is_turn_over():
+    def _resume_deferred(self) -> None:
+        self._slice_ends_at = None
+        for connection in list(self.deferred):
+            del self.deferred[connection]
+            connection.advance()
+            if self._slice_ends_at is not None and self.is_slice_used_up():
                 break
 
 
 class _Connection(FlowControlled):
-    """One client: data comes in, is parsed into commands, which run, and leaves as replies.
+    """One client. Its data passes through three queues: input, commands and replies.
 
-    `go_on` does as much of this as is possible now. The rest waits for replies to earlier commands,
-    for a client that has to read its replies, or for the next turn of the loop: each of these calls
-    `go_on` again.
+    `advance` moves as much as it can through them. It stops when a command must wait for earlier
+    replies, when the client does not read its replies, or when the time slice is used up. It is
+    called again when that condition ends.
     """
 
     def __init__(self, server: RespServer) -> None:
         super().__init__()
         self._server = server
-        self._parser = RequestParser(trusted=not server.password)
-        self._received: deque[bytes] = deque()
-        """Data that is not parsed yet."""
-        self._problem = ""
-        """A protocol error, to be answered after the queued commands."""
-        self._queue: deque[list[bytes]] = deque()
-        """Commands that have not run yet."""
+        self._parser = RequestParser(authenticated=not server.password)
+        self._unparsed: deque[bytes] = deque()
+        self._requests: deque[list[bytes]] = deque()
+        """Parsed commands that have not started yet."""
         self._replies: deque[Reply] = deque()
-        """Of the commands that have, in their order; some may still wait for the log."""
-        self._kind = CommandKind.LOCAL
-        """The kind of the commands that run now."""
-        self._bytes_unanswered = 0
-        self._paused = False
-        self._closing = False
-        self._flushing = False
+        """The unsent replies to started commands, in order. Some may still be empty."""
+        self._running_kind = CommandKind.LOCAL
+        self._protocol_error = ""
+        """Sent after the replies to all earlier commands. It ends the connection."""
+        self._pending_bytes = 0
+        """Bytes received since all three queues were last empty."""
         self._transaction: Transaction | None = None
+        self._is_reading_paused = False
+        self._is_closing = False
+        self._is_flush_scheduled = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
@@ -113,8 +128,8 @@ class _Connection(FlowControlled):
         self._server.connections[self] = None
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._received.clear()
-        self._queue.clear()
+        self._unparsed.clear()
+        self._requests.clear()
         self._replies.clear()
         self._server.connections.pop(self, None)
         super().connection_lost(exc)
@@ -124,99 +139,117 @@ class _Connection(FlowControlled):
         self._schedule_flush()
 
     def data_received(self, data: bytes) -> None:
-        self._bytes_unanswered += len(data)
-        if len(data) <= _BYTES_PARSED_AT_ONCE:
-            self._received.append(data)
+        self._pending_bytes += len(data)
+        if len(data) <= _PARSE_CHUNK_BYTES:
+            self._unparsed.append(data)
         else:
-            self._received += (
-                data[start : start + _BYTES_PARSED_AT_ONCE]
-                for start in range(0, len(data), _BYTES_PARSED_AT_ONCE)
-            )
-        self.go_on()
-        # A transaction takes memory until EXEC, as the beginning of a request does until its end.
-        is_whole = self._transaction is None and (self._replies or self._queue or self._received)
-        if not is_whole or self._unfinished:
-            self.hold(0 if is_whole else len(data))
+            starts = range(0, len(data), _PARSE_CHUNK_BYTES)
+            self._unparsed.extend(data[start : start + _PARSE_CHUNK_BYTES] for start in starts)
+        self.advance()
+        # An open transaction holds memory until EXEC, just like an incomplete request.
+        if self._transaction is not None or self._is_idle():
+            self.add_partial_bytes(len(data))
+        elif self._partial_bytes:
+            self.clear_partial_bytes()
 
-    def go_on(self) -> None:
-        while self._run_queued() and (self._received or self._problem):
-            if self._problem:
-                self._replies.append(Reply(self, self._schedule_flush))
-                self._replies[-1](error(self._problem))
-                self._closing = True
+    def advance(self) -> None:
+        """Parse input and start commands until something has to wait."""
+        while self._run_requests():
+            if self._protocol_error:
+                reply = Reply(self, self._schedule_flush)
+                self._replies.append(reply)
+                reply(error(self._protocol_error))
+                self._is_closing = True
                 break
-            self._parse(self._received.popleft())
-        self._throttle()
+            if not self._unparsed:
+                break
+            self._parse(self._unparsed.popleft())
+        self._apply_backpressure()
+
+    def _is_idle(self) -> bool:
+        return not (self._replies or self._requests or self._unparsed)
 
     def _parse(self, data: bytes) -> None:
         try:
             for request in self._parser.feed(data):
-                self._queue.append(request)
-                if not self._parser.trusted:
-                    self._run_queued(at_once=True)  # it may hold the password
-        except ValueError as problem:
-            text = str(problem) if isinstance(problem, RespError) else "invalid length"
-            self._problem = f"ERR Protocol error: {text}"
+                self._requests.append(request)
+                if not self._parser.authenticated:
+                    # This may be AUTH, which raises the parser's limits for the next request.
+                    self._run_requests(ignore_time_slice=True)
+        except RespError as violation:
+            self._protocol_error = f"ERR Protocol error: {violation}"
+        except ValueError:
+            self._protocol_error = "ERR Protocol error: invalid length"
 
-    def _run_queued(self, at_once: bool = False) -> bool:
-        """Run queued commands; return whether the queue is empty and more may run."""
-        queue, commands = self._queue, self._server.commands
-        while not self._closing and not self.congested:
-            if not at_once and self._server.is_turn_over():
-                self._server.waiting[self] = None  # it calls `go_on` in the next turn
+    def _run_requests(self, ignore_time_slice: bool = False) -> bool:
+        """Start parsed commands. Return whether all have started and more could follow."""
+        requests, commands = self._requests, self._server.commands
+        while not self._is_closing and not self.congested:
+            if not ignore_time_slice and self._server.is_slice_used_up():
+                self._server.deferred[self] = None
                 break
-            if not queue:
+            if not requests:
                 return True
-            words = queue[0]
-            name = words[0].upper()
+            request = requests[0]
+            name = request[0].upper()
             spec = commands.get(name)
-            kind = self._kind_of(name, words, spec)
+            kind = self._effective_kind(name, request, spec)
             if kind is not CommandKind.LOCAL:
-                if self._replies and (kind is not self._kind or kind is CommandKind.LARGE_WRITE):
-                    break  # it must wait for the replies to the commands before it
-                self._kind = kind
-            queue.popleft()
-            self._run(name, words, spec)
+                may_overlap = kind is self._running_kind and kind is not CommandKind.EXCLUSIVE_WRITE
+                if self._replies and not may_overlap:
+                    break
+                self._running_kind = kind
+            requests.popleft()
+            self._run(name, request, spec)
         return False
 
-    def _kind_of(self, name: bytes, words: list[bytes], spec: CommandSpec | None) -> CommandKind:
-        if spec is None or (self._transaction is not None and spec.run is not None):
-            return CommandKind.LOCAL  # an error, or queued until EXEC
-        if spec.kind is CommandKind.WRITE and returns_old_value(name, words):
-            return CommandKind.LARGE_WRITE
+    def _effective_kind(
+        self, name: bytes, request: list[bytes], spec: CommandSpec | None
+    ) -> CommandKind:
+        if spec is None:
+            return CommandKind.LOCAL  # It only produces an error.
+        if self._transaction is not None and spec.run is not None:
+            return CommandKind.LOCAL  # It is only queued until EXEC.
+        if spec.kind is CommandKind.WRITE and returns_old_value(name, request):
+            return CommandKind.EXCLUSIVE_WRITE
         return spec.kind
 
-    def _run(self, name: bytes, words: list[bytes], spec: CommandSpec | None) -> None:
+    def _run(self, name: bytes, request: list[bytes], spec: CommandSpec | None) -> None:
         reply = Reply(self, self._schedule_flush)
         self._replies.append(reply)
         try:
-            self._check(name, words, spec)
-            assert spec is not None
+            spec = self._validate(name, request, spec)
             if spec.run is None:
-                self._change_transaction(name, reply)
+                self._control_transaction(name, reply)
             elif self._transaction is None or name == b"QUIT":
-                spec.run(words[1:], reply)
+                spec.run(request[1:], reply)
             else:
-                self._transaction.add(spec, words, reply)
+                self._transaction.add(spec, request, reply)
                 reply(b"+QUEUED\r\n")
-        except CommandError as problem:
-            text = str(problem)
-            if self._transaction is not None:
-                self._transaction.aborted = True
-            if name == b"EXEC" and text.startswith("ERR wrong number"):
-                self._transaction = None
-                text = f"EXECABORT Transaction discarded because of: {text[4:]}"
-            reply(error(text))
-        except Exception as problem:
-            reply(error(f"ERR internal error: {type(problem).__name__}: {problem}"))
-            context = {"message": "a command failed", "exception": problem}
+        except CommandError as rejection:
+            self._reject(name, rejection, reply)
+        except Exception as bug:
+            reply(error(f"ERR internal error: {type(bug).__name__}: {bug}"))
+            context = {"message": "a command failed", "exception": bug}
             asyncio.get_running_loop().call_exception_handler(context)
         if name == b"QUIT":
-            self._closing = True
+            self._is_closing = True
 
-    def _change_transaction(self, name: bytes, reply: Reply) -> None:
+    def _reject(self, name: bytes, rejection: CommandError, reply: Reply) -> None:
+        """Reply with an error. As in Redis, this also aborts an open transaction."""
+        if name == b"EXEC" and isinstance(rejection, _WrongArgumentCount):
+            self._transaction = None
+            reply(error(f"EXECABORT Transaction discarded because of: {rejection.reason}"))
+            return
+        if self._transaction is not None:
+            self._transaction.aborted = True
+        reply(error(str(rejection)))
+
+    def _control_transaction(self, name: bytes, reply: Reply) -> None:
+        """Handle MULTI, EXEC or DISCARD."""
         if name == b"MULTI":
             if self._transaction is not None:
+                # Not a CommandError, because this one does not abort the transaction.
                 reply(error("ERR MULTI calls can not be nested"))
                 return
             self._transaction = Transaction()
@@ -232,42 +265,48 @@ class _Connection(FlowControlled):
         else:
             reply(array([]))
 
-    def _check(self, name: bytes, words: list[bytes], spec: CommandSpec | None) -> None:
-        if name in (b"AUTH", b"HELLO"):
-            self._authenticate(name, words[1:])
-        if not self._parser.trusted and name != b"QUIT":
+    def _validate(self, name: bytes, request: list[bytes], spec: CommandSpec | None) -> CommandSpec:
+        """Check the authentication, the name and the number of arguments. Raises CommandError."""
+        if name == b"AUTH":
+            self._authenticate(request[1:])
+        elif name == b"HELLO":
+            self._authenticate_hello(request[1:])
+        if not self._parser.authenticated and name != b"QUIT":
             raise CommandError("NOAUTH Authentication required.")
         if spec is None:
-            command, *arguments = (word[:128].decode("ascii", "replace") for word in words[:9])
-            text = "".join(f"'{argument}' " for argument in arguments)
-            raise CommandError(f"ERR unknown command '{command}', with args beginning with: {text}")
-        count = len(words) - 1
-        if count > 2 * MAX_KEYS:
+            raise _unknown_command(request)
+        arg_count = len(request) - 1
+        if arg_count > _MAX_COMMAND_ARGS:
             raise CommandError(f"ERR {TOO_MANY_KEYS}")
-        if count < spec.low or (spec.high is not None and count > spec.high):
-            command = name.decode("ascii", "replace").lower()
-            raise CommandError(f"ERR wrong number of arguments for '{command}' command")
+        if arg_count < spec.min_args:
+            raise _WrongArgumentCount(name)
+        if spec.max_args is not None and arg_count > spec.max_args:
+            raise _WrongArgumentCount(name)
+        return spec
 
-    def _authenticate(self, name: bytes, words: list[bytes]) -> None:
-        if name == b"HELLO":
-            upper = [word.upper() for word in words]
-            if b"AUTH" not in upper:
-                return
-            words = words[upper.index(b"AUTH") + 1 :][:2]
+    def _authenticate_hello(self, args: list[bytes]) -> None:
+        """Handle the ``AUTH username password`` option of HELLO, if it is present."""
+        options = [arg.upper() for arg in args]
+        if b"AUTH" in options:
+            start = options.index(b"AUTH") + 1
+            self._authenticate(args[start : start + 2])
+
+    def _authenticate(self, credentials: list[bytes]) -> None:
+        """Check ``[username] password``. The username is ignored."""
         if not self._server.password:
             raise CommandError("ERR AUTH called without any password configured")
-        if not words or not hmac.compare_digest(words[-1], self._server.password):
+        if not credentials or not hmac.compare_digest(credentials[-1], self._server.password):
             raise CommandError("WRONGPASS invalid username-password pair or user is disabled.")
-        self._parser.trusted = True
+        self._parser.authenticated = True
 
     def _schedule_flush(self) -> None:
-        if not self._flushing:
-            self._flushing = True
+        if not self._is_flush_scheduled:
+            self._is_flush_scheduled = True
             asyncio.get_running_loop().call_soon(self._flush_replies)
 
     def _flush_replies(self) -> None:
-        """Send the replies that are next in order, then go on with what had to wait."""
-        self._flushing = False
+        """Send the replies up to the first that is not ready, then resume waiting commands."""
+        self._is_flush_scheduled = False
         ready = []
         replies = self._replies
         while replies and (encoded := replies[0].encoded) is not None:
@@ -276,60 +315,82 @@ class _Connection(FlowControlled):
         if ready and self.transport is not None:
             self.transport.write(b"".join(ready))
             self.release_memory()
-        if not replies and not self._queue and not self._received:
-            self._bytes_unanswered = 0
-        if self._closing and not replies:
+        if self._is_idle():
+            self._pending_bytes = 0
+        if self._is_closing and not replies:
             self.close()
         else:
-            self.go_on()
+            self.advance()
 
-    def _throttle(self) -> None:
+    def _apply_backpressure(self) -> None:
+        """Stop reading from the socket while too much is pending, and resume afterwards."""
         if self.transport is None or self.transport.is_closing():
             return
         must_pause = (
-            bool(self._received)
-            or len(self._queue) + len(self._replies) > MAX_QUEUED
-            or self._bytes_unanswered > MAX_BYTES_UNANSWERED
+            bool(self._unparsed)
+            or len(self._requests) + len(self._replies) > MAX_PENDING_COMMANDS
+            or self._pending_bytes > MAX_PENDING_BYTES
         )
-        if must_pause and not self._paused:
+        if must_pause == self._is_reading_paused:
+            return
+        self._is_reading_paused = must_pause
+        if must_pause:
             self.transport.pause_reading()
-        elif self._paused and not must_pause:
+        else:
             self.transport.resume_reading()
-        self._paused = must_pause
 
 
 class Transaction:
-    """MULTI ... EXEC: what a connection queues becomes one entry of the log, or nothing."""
+    """The commands between MULTI and EXEC. They become a single log entry."""
 
     def __init__(self) -> None:
         self.aborted = False
-        """Whether a command could not be queued: then none may be carried out."""
-        self._steps: list[CommandStep | bytes] = []
+        """Whether a command was rejected, in which case EXEC executes none of them."""
+        self._steps: list[TransactionStep] = []
         self._size = 0
 
-    def add(self, spec: CommandSpec, words: list[bytes], reply: Reply) -> None:
-        """Queue a command; CommandError if it cannot be part of a transaction."""
+    def add(self, spec: CommandSpec, request: list[bytes], reply: Reply) -> None:
+        """Queue a command. Raises CommandError if it cannot be part of this transaction.
+
+        A command that does not access keys runs immediately, and its reply is kept for EXEC. So is
+        the error for an invalid argument, which does not abort the transaction in Redis either.
+        """
         if spec.plan is None and spec.kind is not CommandKind.LOCAL:
-            name = words[0].decode("ascii", "replace").lower()
+            name = _display_name(request[0])
             raise CommandError(f"ERR '{name}' is not supported in a transaction")
-        self._size += _BYTES_OF_COMMAND_ITSELF + sum(map(len, words))
+        self._size += _COMMAND_OVERHEAD_BYTES + sum(map(len, request))
         if self._size > MAX_TRANSACTION_BYTES or len(self._steps) == MAX_KEYS:
             self._steps.clear()
-            raise CommandError(f"ERR {_TOO_LONG}")
+            limits = f"{MAX_KEYS} commands and {MAX_TRANSACTION_BYTES} bytes"
+            raise CommandError(f"ERR a transaction may have {limits}")
         if self.aborted:
             return
         try:
             if spec.plan is not None:
-                self._steps.append(spec.plan(words[1:]))
+                self._steps.append(spec.plan(request[1:]))
             elif spec.run is not None:
-                spec.run(words[1:], reply)
-                self._steps.append(reply.encoded or b"")
-                self._size += len(reply.encoded or b"")
-        except CommandError as problem:
-            self._steps.append(error(str(problem)))
+                spec.run(request[1:], reply)
+                encoded = reply.encoded or b""
+                self._steps.append(encoded)
+                self._size += len(encoded)
+        except CommandError as rejection:
+            self._steps.append(error(str(rejection)))
 
-    def finish(self) -> list[CommandStep | bytes]:
-        """Return the steps for EXEC. Raises CommandError after an abort."""
+    def finish(self) -> list[TransactionStep]:
+        """Return the steps for EXEC. Raises CommandError if the transaction was aborted."""
         if self.aborted:
             raise CommandError("EXECABORT Transaction discarded because of previous errors.")
         return self._steps
+
+
+def _display_name(name: bytes) -> str:
+    return name.decode("ascii", "replace").lower()
+
+
+def _unknown_command(request: list[bytes]) -> CommandError:
+    name, *args = (
+        arg[:_MAX_QUOTED_ARG_BYTES].decode("ascii", "replace")
+        for arg in request[: 1 + _MAX_QUOTED_ARGS]
+    )
+    quoted_args = "".join(f"'{arg}' " for arg in args)
+    return CommandError(f"ERR unknown command '{name}', with args beginning with: {quoted_args}")

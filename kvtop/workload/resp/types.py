@@ -1,4 +1,7 @@
-"""What commands of the RESP server are made of, and the encoding of their replies."""
+"""The types that describe Redis commands, and the RESP2 encoding of replies.
+
+The protocol is specified at https://redis.io/docs/latest/develop/reference/protocol-spec/.
+"""
 
 from __future__ import annotations
 
@@ -12,74 +15,88 @@ from kvtop.workload.rpc.kv_pb2 import Command, Result
 
 OK = b"+OK\r\n"
 NIL = b"$-1\r\n"
+SYNTAX_ERROR = "ERR syntax error"
 
 
 @dataclass(slots=True, eq=False)
 class Reply:
-    """Takes the answer to one command, and sends it after those to earlier commands."""
+    """The slot for the reply to one command. Call it with the encoded reply.
+
+    The connection sends a reply only after the replies to all earlier commands.
+    """
 
     client: FlowControlled
     flush: Callable[[], None]
     encoded: bytes | None = None
 
     def __call__(self, encoded: bytes) -> None:
+        """Store the reply and ask the connection to send what is ready."""
         self.encoded = encoded
         self.flush()
 
 
 class CommandKind(Enum):
-    """What a command does to the data: commands of one kind may overlap."""
+    """How a command accesses the data. Pipelined commands of one kind may run concurrently."""
 
     LOCAL = "local"
+    """Does not access the data, so it can run alongside any other command."""
     READ = "read"
     WRITE = "write"
-    LARGE_WRITE = "large write"
-    """Overlaps with nothing: its reply has old values, and has to be made at once."""
+    EXCLUSIVE_WRITE = "exclusive write"
+    """Runs alone, because its reply contains old values that may be large and cannot wait."""
 
 
 class CommandError(Exception):
-    """The command is refused; the text starts with the error's code."""
+    """A command was rejected. The message starts with a Redis error code, such as ERR."""
 
 
 class CommandStep(NamedTuple):
-    """A command as an entry of the log carries it out, and the reply that its result makes."""
+    """A Redis command, translated into a command for the Raft log."""
 
     key: bytes
+    """The first key, whose hash slot is reported in a MOVED redirection."""
     command: Command
     encode: Callable[[Result], bytes]
+    """Builds the RESP reply from the state machine's result."""
 
 
 Handler = Callable[[list[bytes], Reply], None]
-Plan = Callable[[list[bytes]], CommandStep]
+"""Executes a command, given its arguments without the command name."""
+Planner = Callable[[list[bytes]], CommandStep]
+"""Translates a command's arguments into a step, without executing it."""
+TransactionStep = CommandStep | bytes
+"""A queued command: a step to execute, or a reply that is already known."""
 
 
 @dataclass(frozen=True, slots=True)
 class CommandSpec:
-    """A command: its kind, its arguments (at most ``high``, None for any number), its handler.
-
-    Without a handler it begins or ends a transaction, which is the connection's own business.
-    ``plan`` makes a step of a transaction of the arguments; None: it cannot be one.
-    """
+    """An entry of the command table."""
 
     kind: CommandKind
-    low: int
-    high: int | None
+    min_args: int
+    max_args: int | None
+    """None means any number."""
     run: Handler | None
-    plan: Plan | None = None
+    """None for MULTI, EXEC and DISCARD, which the connection handles itself."""
+    plan: Planner | None = None
+    """Used instead of ``run`` in a transaction. Only LOCAL commands can be queued without it."""
 
 
 def bulk(value: bytes | None) -> bytes:
+    """Encode a bulk string, or the null reply for None."""
     return NIL if value is None else b"$%d\r\n%b\r\n" % (len(value), value)
 
 
 def integer(value: int) -> bytes:
+    """Encode an integer."""
     return b":%d\r\n" % value
 
 
 def array(items: list[bytes]) -> bytes:
+    """Encode an array of items that are already encoded."""
     return b"*%d\r\n%b" % (len(items), b"".join(items))
 
 
-def error(text: str) -> bytes:
-    """An error; line ends in the text would end it early, so they go."""
-    return b"-%b\r\n" % text.replace("\r", " ").replace("\n", " ").encode()
+def error(message: str) -> bytes:
+    """Encode an error. Line breaks would end it early, so they are replaced with spaces."""
+    return b"-%b\r\n" % message.replace("\r", " ").replace("\n", " ").encode()

@@ -1,4 +1,5 @@
-"""Remote calls: length-prefixed frames over TCP, many in flight on one connection.
+"""Remote procedure calls: length-prefixed frames over TCP, multiplexed on one connection.
 
-``provider`` is the serving side (a registry of methods), ``channel`` the calling side.
+`provider.Provider` is the server and `channel.Channel` the client. `peers.Peers` uses channels to
+carry Raft messages between nodes.
 """

@@ -1,6 +1,7 @@
-"""The calling side: a `Channel` to one address, whose connection is made again when it breaks.
+"""The RPC client: a `Channel` to one address, which reconnects whenever its connection breaks.
 
-Calls that begin in one turn of the event loop share a request; many may wait for their replies.
+Calls of the same method that start in the same event-loop iteration are batched into one request.
+Any number of calls can be in flight, and their replies may arrive in any order.
 """
 
 from __future__ import annotations
@@ -16,47 +17,55 @@ from google.protobuf.message import DecodeError
 
 from kvtop.util.async_tasks import set_within
 from kvtop.workload.rpc.envelope_pb2 import NONE, Failure, Reply, Request
-from kvtop.workload.rpc.frames import MAX_CALLS, FrameConnection
+from kvtop.workload.rpc.frames import MAX_CALLS, ONE_WAY_ID, FrameConnection
 from kvtop.workload.rpc.secret import (
     HELLO,
     NONCE_SIZE,
     PROVE,
     SECRET_VARIABLE,
-    caller_proof,
+    client_proof,
     server_proof,
     shared_secret,
 )
 
-_SWEEP_SECONDS = 0.02
-"""So often one timer looks for calls past their deadline."""
-_CONNECT_SECONDS = 2.0
-_MAX_BYTES_OF_SHARED_REQUEST = 64 << 10
+_DEADLINE_CHECK_SECONDS = 0.02
+"""One periodic timer checks all deadlines, which is cheaper than a timer for each call."""
+_CONNECT_TIMEOUT_SECONDS = 2.0
+_MAX_BATCH_BYTES = 64 << 10
+_MAX_KERNEL_UNSENT_BYTES = 128 << 10
+"""Further unsent data stays in this process, where `Channel.unsent` can count it."""
 
 
 class RpcError(Exception):
-    """A call that brought no result."""
+    """A call did not return a result."""
 
 
 class NotConnected(RpcError):
-    """There is no connection; the request was not sent."""
+    """The request was not sent because there is no connection."""
 
 
 class ConnectionLost(RpcError):
-    """The connection broke after the request was sent: it may have been carried out."""
+    """The connection broke after the request was sent. The server may have executed it."""
 
 
 class DeadlineExceeded(RpcError):
-    """No reply in time: the request may have been carried out."""
+    """No reply arrived in time. The server may have executed the request."""
 
 
 class CallFailed(RpcError):
+    """The server replied with an error, whose code is ``failure``."""
+
     def __init__(self, failure: Failure, message: str) -> None:
         super().__init__(message)
         self.failure = failure
 
 
 class Channel:
-    """Calls to ``host:port``. Connects by itself, and again after a loss, until closed."""
+    """A client for the `Provider` at ``host:port``.
+
+    After `start` or `wait_connected`, it keeps reconnecting until it is closed. It must be created
+    inside a running event loop.
+    """
 
     def __init__(
         self,
@@ -68,179 +77,208 @@ class Channel:
         greeting: tuple[bytes, bytes] | None = None,
         secret: bytes | None = None,
     ) -> None:
-        """Pauses between attempts to connect are seconds; each is twice as long as the last.
+        """Create a channel without connecting yet.
 
-        ``greeting``: name and body of a one-way request that opens every connection.
-        ``secret`` None: the one of the environment.
+        The delay between connection attempts doubles from ``min_backoff`` to ``max_backoff``
+        seconds. ``greeting`` is the name and body of a one-way message that is sent first on every
+        connection. ``secret`` defaults to the one in the environment.
         """
-        self.host, self.port = host, port
+        self.host = host
+        self.port = port
         self.problem = "does not accept connections: is it running?"
-        """Why the last attempt to connect failed."""
-        self.connections = 0
-        """How often it has connected."""
-        self._secret = shared_secret() if secret is None else secret
-        self._first_pause, self._max_pause = min_backoff, max_backoff
-        self._greeting = greeting
-        self._connection: _CallingConnection | None = None
-        self._pending: dict[int, tuple[asyncio.Future[bytes], float]] = {}
-        """By the number of a call: its reply to come, and its deadline."""
-        self._next_number = 1
+        """Why the last connection attempt failed, worded to follow the server's name."""
+        self.connect_count = 0
+        """The number of connections that have been established so far."""
         self.last_number = 0
-        self._keeper: asyncio.Task[None] | None = None
-        self._lost = asyncio.Event()
+        """The number of the most recent call. Tracing uses it to find the call on the server."""
+        self._secret = shared_secret() if secret is None else secret
+        self._min_backoff = min_backoff
+        self._max_backoff = max_backoff
+        self._greeting = greeting
+        self._connection: _ClientConnection | None = None
+        self._pending: dict[int, tuple[asyncio.Future[bytes], float]] = {}
+        """The future and the deadline of each call in flight, by call number."""
+        self._next_number = 1
+        self._connect_task: asyncio.Task[None] | None = None
         self._connected = asyncio.Event()
-        self._sweeping: asyncio.TimerHandle | None = None
+        self._disconnected = asyncio.Event()
+        self._deadline_timer: asyncio.TimerHandle | None = None
         self._closed = False
         self._loop = asyncio.get_running_loop()
 
     @property
     def connected(self) -> bool:
+        """Whether there is an authenticated connection."""
         return self._connection is not None
 
     @property
     def local_port(self) -> int:
-        """The local port of the connection; 0 without one."""
+        """The local port of the connection, or 0 if there is none."""
         return 0 if self._connection is None else self._connection.port
 
     @property
     def is_congested(self) -> bool:
-        """Whether more than 64 KiB wait that the operating system has not taken yet."""
+        """Whether the write buffer is above asyncio's high-water mark (64 KiB)."""
         return self._connection is not None and self._connection.congested
 
     @property
     def unsent(self) -> int:
-        """Bytes queued that the operating system has not taken yet."""
+        """The number of bytes in the write buffer."""
         return 0 if self._connection is None else self._connection.unsent
 
     def start(self) -> None:
-        if self._keeper is None and not self._closed:
-            self._keeper = asyncio.create_task(self._keep_connected())
+        """Start connecting in the background, unless that is already under way."""
+        if self._connect_task is None and not self._closed:
+            self._connect_task = asyncio.create_task(self._keep_connected())
 
     async def wait_connected(self, within: float) -> bool:
+        """Wait up to ``within`` seconds for a connection, and return whether there is one."""
         self.start()
         return self._connection is not None or await set_within(self._connected, within)
 
     def send(self, name: bytes, body: bytes) -> bool:
-        """Send a one-way request; return False if there is no connection."""
+        """Send a one-way message. Return False if there is no connection."""
         if self._connection is None:
             return False
-        self._connection.send_frame(0, name + b"\0", body)
+        self._connection.send_frame(ONE_WAY_ID, name + b"\0", body)
         return True
 
     def call(self, method: str, body: bytes, timeout: float) -> asyncio.Future[bytes]:
-        """Return a future of the reply's body, or of an RpcError. Cancel it to forget the call."""
+        """Call a method and return a future for the body of its reply.
+
+        The future fails with an `RpcError`, at the latest after ``timeout`` seconds. Cancelling it
+        discards the reply, but does not stop the server from executing the request.
+        """
         if self._connection is None:
             future: asyncio.Future[bytes] = self._loop.create_future()
             future.set_exception(NotConnected(f"no connection to {self.host}:{self.port}"))
             return future
         return self._call_on(self._connection, method, body, timeout)
 
-    def _call_on(
-        self, connection: _CallingConnection, method: str, body: bytes, timeout: float
-    ) -> asyncio.Future[bytes]:
-        future: asyncio.Future[bytes] = self._loop.create_future()
-        self.last_number = number = connection.call(method, body, timeout)
-        self._pending[number] = (future, self._loop.time() + timeout)
-        if self._sweeping is None:
-            self._sweeping = self._loop.call_later(_SWEEP_SECONDS, self._sweep_deadlines)
-        return future
-
-    def take_numbers(self, count: int) -> int:
-        """Reserve numbers for calls, and return the first."""
-        self._next_number += count
-        return self._next_number - count
-
     def close(self) -> None:
+        """Close the connection for good. Calls in flight fail with `ConnectionLost`."""
         self._closed = True
-        if self._keeper is not None:
-            self._keeper.cancel()
+        if self._connect_task is not None:
+            self._connect_task.cancel()
         if self._connection is not None:
             self._connection.close()
-            self.lost(self._connection)
-        if self._sweeping is not None:
-            self._sweeping.cancel()
+            self._on_connection_lost(self._connection)
+        if self._deadline_timer is not None:
+            self._deadline_timer.cancel()
 
-    def lost(self, connection: _CallingConnection) -> None:
+    def _call_on(
+        self, connection: _ClientConnection, method: str, body: bytes, timeout: float
+    ) -> asyncio.Future[bytes]:
+        future: asyncio.Future[bytes] = self._loop.create_future()
+        self.last_number = number = connection.queue_call(method, body, timeout)
+        self._pending[number] = (future, self._loop.time() + timeout)
+        if self._deadline_timer is None:
+            self._schedule_deadline_check()
+        return future
+
+    def _reserve_call_numbers(self) -> int:
+        """Reserve consecutive numbers for the calls of one batch, and return the first."""
+        first = self._next_number
+        self._next_number += MAX_CALLS
+        return first
+
+    def _on_reply(self, first_number: int, payload: bytes) -> None:
+        """Resolve the calls that a reply belongs to, unless they timed out or were cancelled."""
+        try:
+            reply = Reply.FromString(payload)
+        except DecodeError:
+            raise ValueError("malformed reply") from None
+        pending = self._pending
+        if reply.failure != NONE:
+            future, _ = pending.pop(first_number, (None, 0.0))
+            if future is not None and not future.done():
+                future.set_exception(CallFailed(reply.failure, reply.message))
+        for number, body in enumerate(reply.bodies, first_number):
+            future, _ = pending.pop(number, (None, 0.0))
+            if future is not None and not future.done():
+                future.set_result(body)
+
+    def _on_connection_lost(self, connection: _ClientConnection) -> None:
         if self._connection is not connection:
             return
         self._connection = None
         self._connected.clear()
-        self._lost.set()
+        self._disconnected.set()
+        message = f"connection to {self.host}:{self.port} lost"
+        if connection.error:
+            message += f": {connection.error}"
         pending, self._pending = self._pending, {}
-        reason = f": {connection.error}" if connection.error else ""
         for future, _ in pending.values():
             if not future.done():
-                text = f"connection to {self.host}:{self.port} lost{reason}"
-                future.set_exception(ConnectionLost(text))
+                future.set_exception(ConnectionLost(message))
 
-    def reply_received(self, number: int, payload: bytes) -> None:
-        """Hand replies to their calls; late ones, of forgotten calls, are dropped."""
-        try:
-            reply = Reply.FromString(payload)
-        except DecodeError:
-            raise ValueError("a frame that is no reply") from None
-        pending = self._pending
-        if reply.failure != NONE:
-            future, _ = pending.pop(number, (None, 0.0))
-            if future is not None and not future.done():
-                future.set_exception(CallFailed(reply.failure, reply.message))
-        for call_number, body in enumerate(reply.bodies, number):
-            future, _ = pending.pop(call_number, (None, 0.0))
-            if future is not None and not future.done():
-                future.set_result(body)
+    def _schedule_deadline_check(self) -> None:
+        self._deadline_timer = self._loop.call_later(_DEADLINE_CHECK_SECONDS, self._expire_calls)
 
-    def _sweep_deadlines(self) -> None:
-        self._sweeping = None
+    def _expire_calls(self) -> None:
+        self._deadline_timer = None
         now = self._loop.time()
-        late = [number for number, (_, deadline) in self._pending.items() if deadline <= now]
-        for number in late:
+        expired = [number for number, (_, deadline) in self._pending.items() if deadline <= now]
+        for number in expired:
             future, _ = self._pending.pop(number)
             if not future.done():
                 future.set_exception(DeadlineExceeded(f"no reply from {self.host}:{self.port}"))
         if self._pending:
-            self._sweeping = self._loop.call_later(_SWEEP_SECONDS, self._sweep_deadlines)
+            self._schedule_deadline_check()
 
     async def _keep_connected(self) -> None:
-        pause = self._first_pause
+        backoff = self._min_backoff
         while not self._closed:
-            try:
-                # Not ``wait_for``: in Python 3.11 it returns so late that a loss may come before.
-                async with asyncio.timeout(_CONNECT_SECONDS):
-                    _, connection = await self._loop.create_connection(
-                        lambda: _CallingConnection(self), self.host, self.port
-                    )
-                if self._secret:
-                    await self._prove_secret(connection)
-            except (OSError, TimeoutError, RpcError) as error:
-                if isinstance(error, RpcError):
-                    self.problem = str(error)
-            else:
-                self._lost.clear()
-                self._connection = connection
-                self.connections += 1
-                self._connected.set()
-                if self._greeting is not None:
-                    self.send(*self._greeting)
+            connection = await self._connect()
+            if connection is not None:
                 connected_at = self._loop.time()
-                await self._lost.wait()
-                # A proxy without a server behind it accepts, and closes at once.
-                if self._loop.time() - connected_at > self._max_pause:
-                    pause = self._first_pause
+                await self._use_until_lost(connection)
+                # Only a connection that lasted resets the backoff. A proxy without a server behind
+                # it accepts and closes immediately, which would otherwise cause a busy loop.
+                if self._loop.time() - connected_at > self._max_backoff:
+                    backoff = self._min_backoff
                     continue
-            # Jitter keeps the callers of a node that comes back from arriving together.
-            await asyncio.sleep(pause * random.uniform(0.5, 1.0))
-            pause = min(self._max_pause, pause * 2)
+            # Jitter keeps all clients of a restarted node from arriving at the same moment.
+            await asyncio.sleep(backoff * random.uniform(0.5, 1.0))
+            backoff = min(self._max_backoff, backoff * 2)
 
-    async def _prove_secret(self, connection: _CallingConnection) -> None:
-        """Let both ends show that they know the secret. An RpcError ends the connection."""
-        own_nonce = os.urandom(NONCE_SIZE)
+    async def _connect(self) -> _ClientConnection | None:
+        """Make one attempt to connect and authenticate. Return None if it fails."""
         try:
-            answer = await self._call_on(connection, HELLO, own_nonce, _CONNECT_SECONDS)
-            nonces = own_nonce + answer[:NONCE_SIZE]
-            if not hmac.compare_digest(answer[NONCE_SIZE:], server_proof(self._secret, nonces)):
-                raise NotConnected(f"has another {SECRET_VARIABLE} than this process")
-            proof = caller_proof(self._secret, nonces)
-            await self._call_on(connection, PROVE, proof, _CONNECT_SECONDS)
+            # In Python 3.11, wait_for() returns so late that the connection can be lost unnoticed.
+            async with asyncio.timeout(_CONNECT_TIMEOUT_SECONDS):
+                _, connection = await self._loop.create_connection(
+                    lambda: _ClientConnection(self), self.host, self.port
+                )
+            if self._secret:
+                await self._authenticate(connection)
+        except RpcError as error:
+            self.problem = str(error)
+            return None
+        except OSError:  # includes TimeoutError
+            return None
+        return connection
+
+    async def _use_until_lost(self, connection: _ClientConnection) -> None:
+        self._disconnected.clear()
+        self._connection = connection
+        self.connect_count += 1
+        self._connected.set()
+        if self._greeting is not None:
+            self.send(*self._greeting)
+        await self._disconnected.wait()
+
+    async def _authenticate(self, connection: _ClientConnection) -> None:
+        """Run the handshake of `secret`. On failure, abort the connection and raise RpcError."""
+        client_nonce = os.urandom(NONCE_SIZE)
+        try:
+            reply = await self._call_on(connection, HELLO, client_nonce, _CONNECT_TIMEOUT_SECONDS)
+            server_nonce, received_proof = reply[:NONCE_SIZE], reply[NONCE_SIZE:]
+            nonces = client_nonce + server_nonce
+            if not hmac.compare_digest(received_proof, server_proof(self._secret, nonces)):
+                raise NotConnected(f"uses a different {SECRET_VARIABLE} than this process")
+            proof = client_proof(self._secret, nonces)
+            await self._call_on(connection, PROVE, proof, _CONNECT_TIMEOUT_SECONDS)
         except CallFailed:
             connection.abort()
             raise NotConnected(f"has no secret, but {SECRET_VARIABLE} is set here") from None
@@ -249,66 +287,66 @@ class Channel:
             raise
 
 
-class _CallingConnection(FrameConnection):
-    """Packs the calls of a channel into requests, and gives it the replies."""
+@dataclass(slots=True)
+class _Batch:
+    """Calls of one method that will be sent as one request."""
+
+    method: str
+    first_number: int
+    """The number of the first call. The others are numbered consecutively."""
+    bodies: list[bytes] = field(default_factory=list)
+    total_bytes: int = 0
+    timeout: float = 0.0
+    """The longest timeout of any of the calls, in seconds."""
+
+
+class _ClientConnection(FrameConnection):
+    """One connection of a channel. It batches the channel's calls and forwards the replies."""
 
     def __init__(self, channel: Channel) -> None:
         super().__init__()
         self._channel = channel
-        self._requests: dict[str, _SharedRequest] = {}
+        self._batches: dict[str, _Batch] = {}
+        """The unsent batch of each method."""
 
-    def call(self, method: str, body: bytes, timeout: float) -> int:
-        """Queue a call for the end of this turn of the loop, and return its number."""
-        request = self._requests.get(method)
-        if (
-            request is None
-            or len(request.bodies) == MAX_CALLS
-            or request.size + len(body) > _MAX_BYTES_OF_SHARED_REQUEST
-        ):
-            if request is not None:
-                self._send_request(request)
-            if not self._requests:
+    def queue_call(self, method: str, body: bytes, timeout: float) -> int:
+        """Add a call to its method's batch and return the call's number."""
+        batch = self._batches.get(method)
+        if batch is None:
+            if not self._batches:
                 self._loop.call_soon(self.flush)
-            request = _SharedRequest(method, self._channel.take_numbers(MAX_CALLS))
-            self._requests[method] = request
-        request.bodies.append(body)
-        request.size += len(body)
-        request.timeout = max(request.timeout, timeout)
-        return request.number + len(request.bodies) - 1
+            batch = self._start_batch(method)
+        elif len(batch.bodies) == MAX_CALLS or batch.total_bytes + len(body) > _MAX_BATCH_BYTES:
+            self._send_batch(batch)
+            batch = self._start_batch(method)
+        batch.bodies.append(body)
+        batch.total_bytes += len(body)
+        batch.timeout = max(batch.timeout, timeout)
+        return batch.first_number + len(batch.bodies) - 1
 
-    def _send_request(self, request: _SharedRequest) -> None:
-        timeout_ms = max(1, int(request.timeout * 1000))
-        message = Request(method=request.method, bodies=request.bodies, timeout_ms=timeout_ms)
-        self.send_frame(request.number, message.SerializeToString())
+    def _start_batch(self, method: str) -> _Batch:
+        batch = self._batches[method] = _Batch(method, self._channel._reserve_call_numbers())
+        return batch
+
+    def _send_batch(self, batch: _Batch) -> None:
+        timeout_ms = max(1, int(batch.timeout * 1000))  # 0 would mean no timeout
+        request = Request(method=batch.method, bodies=batch.bodies, timeout_ms=timeout_ms)
+        self.send_frame(batch.first_number, request.SerializeToString())
 
     def flush(self) -> None:
-        requests, self._requests = self._requests, {}
-        for request in requests.values():
-            self._send_request(request)
+        batches, self._batches = self._batches, {}
+        for batch in batches.values():
+            self._send_batch(batch)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
         self.port = (transport.get_extra_info("sockname") or ("", 0))[1]
-        # Data that has to wait waits in this process, where ``unsent`` counts it.
-        tcp_socket = transport.get_extra_info("socket")
-        tcp_socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, 128 << 10)
+        tcp = transport.get_extra_info("socket")
+        tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, _MAX_KERNEL_UNSENT_BYTES)
 
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
-        self._channel.lost(self)
+        self._channel._on_connection_lost(self)
 
     def frame_received(self, request_id: int, payload: bytes) -> None:
-        self._channel.reply_received(request_id, payload)
-
-
-@dataclass(slots=True)
-class _SharedRequest:
-    """Calls of one method that began in one turn of the loop."""
-
-    method: str
-    number: int
-    """The number of the first call; the others follow."""
-    size: int = 0
-    """Bytes of all bodies."""
-    timeout: float = 0.0
-    bodies: list[bytes] = field(default_factory=list)
+        self._channel._on_reply(request_id, payload)

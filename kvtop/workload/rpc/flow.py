@@ -1,7 +1,8 @@
-"""Flow control for all connections of a node: answers wait while clients do not read earlier ones.
+"""Backpressure and memory limits that are shared by all connections of a node.
 
-One slow client makes only its own connection wait. If many are slow, their unread answers take much
-memory, and large answers to anybody wait.
+A client that does not read its responses stalls only its own connection. If many clients do so,
+their buffered responses add up, so large responses to everyone are deferred or made smaller.
+Partly received requests are limited in the same way, across all connections.
 """
 
 from __future__ import annotations
@@ -12,89 +13,113 @@ from collections.abc import Callable
 from typing import ClassVar, cast
 
 MAX_LARGE_RESPONSES = 12
-"""For each so many connections that use memory for unsent data, answers have half the size."""
-MAX_BYTES_OF_SMALL_ANSWER = 64 << 10
+"""Connections that may buffer a large response at the same time."""
+SMALL_RESPONSE_BYTES = 64 << 10
+"""Responses up to this size are never deferred."""
 MAX_PARTIAL_REQUEST_BYTES = 512 << 20
-"""Of requests that are not whole yet. The client that was silent for longest is cut off then."""
+"""Total size of incomplete requests. Above it, the client that was idle longest is dropped."""
+_STALLED_CLIENT_TIMEOUT_MS = 30_000
+"""The kernel closes a connection whose peer has accepted no data for this long (tcp(7))."""
 
 
 class FlowControlled(asyncio.Protocol):
-    """A connection. It is clogged while more waits to be sent than fits the kernel's buffers."""
+    """A TCP connection that takes part in the node's flow control.
+
+    A connection is *congested* while asyncio's write buffer is above its high-water mark, which
+    means that the peer reads more slowly than this side writes.
+    """
 
     _memory_users: ClassVar[set[FlowControlled]] = set()
-    """The clogged connections of this process, and those that are about to get a large answer."""
-    _waiting_for_memory: ClassVar[list[Callable[[], None]]] = []
-    """What to call when any connection of this process is clogged no more."""
-
-    _unfinished: ClassVar[dict[FlowControlled, int]] = {}
-    """Bytes of requests that are not whole yet, of the client that was silent for longest first."""
+    """Connections that are congested or have reserved memory for a large response."""
+    _memory_waiters: ClassVar[list[Callable[[], None]]] = []
+    """Callbacks to run when any connection leaves ``_memory_users``."""
+    _partial_bytes: ClassVar[dict[FlowControlled, int]] = {}
+    """The size of each connection's incomplete request, least recently active first."""
 
     def __init__(self) -> None:
         self.transport: asyncio.Transport | None = None
         self.congested = False
-        self._waiting: list[Callable[[], None]] = []
-        """What to call when this connection is clogged no more."""
+        self._drain_waiters: list[Callable[[], None]] = []
+        """Callbacks to run when this connection is no longer congested."""
 
     @classmethod
     def max_response_size(cls, limit: int) -> int:
-        """Return ``limit`` bytes, or less while others' unread answers take much memory."""
-        return max(
-            limit >> len(cls._memory_users) // MAX_LARGE_RESPONSES, MAX_BYTES_OF_SMALL_ANSWER
-        )
+        """Return ``limit`` (bytes), halved for every `MAX_LARGE_RESPONSES` slow connections."""
+        halvings = len(cls._memory_users) // MAX_LARGE_RESPONSES
+        return max(limit >> halvings, SMALL_RESPONSE_BYTES)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Keep the transport, and have the kernel time out a peer that stops reading."""
         self.transport = cast(asyncio.Transport, transport)
-        # The kernel closes the connection if the client reads nothing for 30,000 ms.
-        tcp_socket = transport.get_extra_info("socket")
-        tcp_socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 30_000)
+        tcp = transport.get_extra_info("socket")
+        tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, _STALLED_CLIENT_TIMEOUT_MS)
 
     def connection_lost(self, exc: Exception | None) -> None:
+        """Release the connection's share of the limits and wake all waiters."""
         self.transport = None
-        self._unfinished.pop(self, None)
+        self._partial_bytes.pop(self, None)
         self.resume_writing()
 
     def close(self) -> None:
+        """Close the connection after buffered data has been sent."""
         if self.transport is not None:
             self.transport.close()
 
     def abort(self) -> None:
+        """Close the connection immediately and discard buffered data."""
         if self.transport is not None:
             self.transport.abort()
 
-    def hold(self, size: int) -> None:
-        """Count ``size`` more bytes of a request that is not whole yet; 0 says that it is."""
-        unfinished = self._unfinished
-        held = unfinished.pop(self, 0)
-        if size:
-            unfinished[self] = held + size
-            if sum(unfinished.values()) > MAX_PARTIAL_REQUEST_BYTES:
-                next(iter(unfinished)).abort()
+    def add_partial_bytes(self, size: int) -> None:
+        """Count ``size`` more bytes of an incomplete request against the node's limit."""
+        partial_bytes = self._partial_bytes
+        # Removing and reinserting moves this connection to the end, as the most recently active.
+        partial_bytes[self] = partial_bytes.pop(self, 0) + size
+        if sum(partial_bytes.values()) > MAX_PARTIAL_REQUEST_BYTES:
+            longest_idle = next(iter(partial_bytes))
+            longest_idle.abort()
+
+    def clear_partial_bytes(self) -> None:
+        """Stop counting this connection's request, because it is complete."""
+        self._partial_bytes.pop(self, None)
 
     def pause_writing(self) -> None:
+        """Mark the connection as congested. Called by asyncio."""
         self.congested = True
         self._memory_users.add(self)
 
     def resume_writing(self) -> None:
+        """Mark the connection as drained and schedule the waiters. Called by asyncio."""
         self.congested = False
         self._memory_users.discard(self)
-        for waiting in (self._waiting, self._waiting_for_memory):
-            for resume in waiting:
-                # Not at once: many clients may have gone together.
-                asyncio.get_running_loop().call_soon(resume)
-            waiting.clear()
+        for waiters in (self._drain_waiters, self._memory_waiters):
+            for callback in waiters:
+                # Deferred, so that clients that disconnected together are all gone by then.
+                asyncio.get_running_loop().call_soon(callback)
+            waiters.clear()
 
     def reserve_memory(self, size: int) -> bool:
-        """Whether an answer of so many bytes may be made; call ``release_memory`` after it."""
-        if size <= MAX_BYTES_OF_SMALL_ANSWER:
+        """Return whether a response of ``size`` bytes may be built now.
+
+        Call `release_memory` once it has been written. If the result is False, retry through
+        `call_when_writable`.
+        """
+        if size <= SMALL_RESPONSE_BYTES:
             return True
         if len(self._memory_users) < MAX_LARGE_RESPONSES:
             self._memory_users.add(self)
         return self in self._memory_users
 
     def release_memory(self) -> None:
+        """End a reservation. A congested connection keeps it until its buffer has drained."""
         if not self.congested and self in self._memory_users:
-            FlowControlled.resume_writing(self)
+            FlowControlled.resume_writing(self)  # without the extra work of a subclass
 
-    def call_when_writable(self, resume: Callable[[], None]) -> None:
-        """Call ``resume`` when this client has read its data, or any other if this one has."""
-        (self._waiting if self.congested else self._waiting_for_memory).append(resume)
+    def call_when_writable(self, callback: Callable[[], None]) -> None:
+        """Run ``callback`` once it is worth trying a deferred response again.
+
+        That is when this connection has drained or, if it is not congested, when any other
+        connection releases its memory.
+        """
+        waiters = self._drain_waiters if self.congested else self._memory_waiters
+        waiters.append(callback)

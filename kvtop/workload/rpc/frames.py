@@ -1,8 +1,13 @@
-"""Frames, in which requests and replies travel over TCP, and the connection that both sides use.
+"""The framing of the RPC protocol, and the connection class that client and server share.
 
-A frame is u32 length, u64 request id, payload (big-endian; length counts id and payload). The
-payload is a ``Request`` or ``Reply``; with id 0 it is a one-way request, which has no reply: its
-method, a zero byte and its body.
+A frame is big-endian:
+
+    u32  length of the rest of the frame
+    u64  request ID
+    ...  payload
+
+The payload is a ``Request`` or a ``Reply`` (envelope.proto). A frame with ID 0 is a one-way
+message that gets no reply. Its payload is a name, a zero byte and a body.
 """
 
 from __future__ import annotations
@@ -15,134 +20,149 @@ from typing import ClassVar
 
 from kvtop.workload.rpc.flow import FlowControlled
 
+ONE_WAY_ID = 0
 MAX_FRAME = 16 << 20
-"""Bytes of the largest frame, id included; a larger one closes the connection."""
+"""The largest value of the length field. A longer frame closes the connection."""
 MAX_CALLS = 256
-"""So many calls may share a request."""
-_MIN_LARGE_FRAME = 5 << 18
-"""A frame with more bytes has a large value: no batch of small entries has so many."""
-_MAX_BYTES_READ_AT_ONCE = 64 << 10
+"""The largest number of calls that are batched into one request."""
+_LARGE_FRAME_BYTES = 1280 << 10
+"""No batch of small entries is this long, so a longer frame must contain a large value."""
+_YIELD_AFTER_READ_BYTES = 64 << 10
+"""After a longer read, other connections get a turn before this one is read again."""
 
 _HEADER = struct.Struct(">IQ")
-_ID_SIZE = 8
 _LENGTH_SIZE = 4
+_ID_SIZE = 8
 
 
 def pack_frame(request_id: int, *payload: bytes) -> bytes:
-    """Make a frame, whose payload comes in pieces."""
+    """Build a frame. The payload may be given in parts, which saves a copy."""
     header = _HEADER.pack(_ID_SIZE + sum(map(len, payload)), request_id)
     return b"".join((header, *payload))
 
 
 class FrameReader:
-    __slots__ = ("_missing", "_pieces", "max_frame")
+    """An incremental parser that splits a byte stream into frames."""
+
+    __slots__ = ("_chunks", "_missing_bytes", "max_frame")
+
     last_large_frame_at: ClassVar = -inf
-    """When any connection of this process received a large value: a reason for slow requests."""
+    """When this process last received a large value. Tracing uses it to explain stalls."""
 
     def __init__(self, max_frame: int = MAX_FRAME) -> None:
         self.max_frame = max_frame
-        self._pieces: list[bytes] = []
-        """The beginning of a frame that is not whole yet."""
-        self._missing = 0
-        """Bytes that it lacks, or that its header lacks."""
+        self._chunks: list[bytes] = []
+        """The received part of an incomplete frame."""
+        self._missing_bytes = 0
+        """Bytes needed to complete that frame, or its header if the length is still unknown."""
 
     def feed(self, data: bytes) -> list[tuple[int, bytes]]:
-        """Return (request id, payload) of every frame that is whole now. Raises ValueError."""
-        if self._pieces:
-            # Joining only once a frame is whole keeps a large frame linear in its size.
-            self._pieces.append(data)
-            self._missing -= len(data)
-            if self._missing > 0:
+        """Return the request ID and payload of each frame that ``data`` completes.
+
+        Raises ValueError if a frame has an invalid length.
+        """
+        if self._chunks:
+            # Joining on every call would take quadratic time for a large frame.
+            self._chunks.append(data)
+            self._missing_bytes -= len(data)
+            if self._missing_bytes > 0:
                 return []
-            data = b"".join(self._pieces)
-            self._pieces.clear()
+            data = b"".join(self._chunks)
+            self._chunks.clear()
         frames = []
         position, end = 0, len(data)
-        self._missing = _HEADER.size
+        needed_bytes = _HEADER.size
         while end - position >= _HEADER.size:
             length, request_id = _HEADER.unpack_from(data, position)
             if not _ID_SIZE <= length <= self.max_frame:
                 raise ValueError(
-                    f"frame of {length} bytes; from {_ID_SIZE} to {self.max_frame} allowed"
+                    f"invalid frame length {length}: must be {_ID_SIZE} to {self.max_frame} bytes"
                 )
-            if length > _MIN_LARGE_FRAME:  # true when it begins to come, and again when it is whole
+            if length > _LARGE_FRAME_BYTES:
+                # Reached twice: when the frame starts to arrive and when it is complete.
                 FrameReader.last_large_frame_at = time.monotonic()
             frame_end = position + _LENGTH_SIZE + length
             if frame_end > end:
-                self._missing = _LENGTH_SIZE + length
+                needed_bytes = _LENGTH_SIZE + length
                 break
             frames.append((request_id, data[position + _HEADER.size : frame_end]))
             position = frame_end
         if position < end:
-            self._pieces.append(data[position:])
-            self._missing -= end - position
+            self._chunks.append(data[position:])
+            self._missing_bytes = needed_bytes - (end - position)
         return frames
 
 
 class FrameConnection(FlowControlled):
-    """One TCP connection that carries frames both ways; subclasses say what a frame means."""
+    """A TCP connection that sends and receives frames. Subclasses implement `frame_received`."""
 
     def __init__(self, max_frame: int = MAX_FRAME) -> None:
         super().__init__()
         self.reader = FrameReader(max_frame)
-        self._loop = asyncio.get_running_loop()
-        self._outgoing: list[bytes] = []
         self.error: Exception | None = None
-        """Why this side closed the connection, if it did."""
+        """The protocol error that made this side close the connection, if any."""
         self.port = 0
-        """The caller's port, which both ends know; 0 before it is connected."""
-
-    def frame_received(self, request_id: int, payload: bytes) -> None:
-        """Handle a frame; a ValueError closes this connection alone."""
-        raise NotImplementedError
-
-    def send_frame(self, request_id: int, *payload: bytes) -> None:
-        """Send a frame; it is dropped once the connection is closed."""
-        if self.transport is not None:
-            # Not ``writelines``: early releases of Python 3.12 and 3.13 never pause this side then.
-            self.transport.write(pack_frame(request_id, *payload))
-
-    def gather_frame(self, request_id: int, payload: bytes) -> None:
-        """Send a frame at the end of this turn of the loop, together with others."""
-        if self.transport is None:
-            return
-        if not self._outgoing:
-            self._loop.call_soon(self.flush)
-        self._outgoing.append(pack_frame(request_id, payload))
+        """The client's port, which identifies the connection on both ends; 0 until connected."""
+        self._loop = asyncio.get_running_loop()
+        self._queued_frames: list[bytes] = []
 
     @property
     def unsent(self) -> int:
-        """Bytes that the operating system has not taken yet."""
+        """The number of bytes that are buffered here because the kernel has not accepted them."""
         return 0 if self.transport is None else self.transport.get_write_buffer_size()
 
+    def frame_received(self, request_id: int, payload: bytes) -> None:
+        """Handle one frame. Raising ValueError closes this connection."""
+        raise NotImplementedError
+
+    def send_frame(self, request_id: int, *payload: bytes) -> None:
+        """Send a frame immediately. It is dropped if the connection is closed."""
+        if self.transport is not None:
+            # In early releases of Python 3.12 and 3.13, writelines() never calls pause_writing().
+            self.transport.write(pack_frame(request_id, *payload))
+
+    def queue_frame(self, request_id: int, payload: bytes) -> None:
+        """Send a frame in the next event-loop iteration, in one write with other queued frames."""
+        if self.transport is None:
+            return
+        if not self._queued_frames:
+            self._loop.call_soon(self.flush)
+        self._queued_frames.append(pack_frame(request_id, payload))
+
+    def flush(self) -> None:
+        """Write all queued frames."""
+        if self.transport is not None and self._queued_frames:
+            self.transport.write(b"".join(self._queued_frames))
+        self._queued_frames.clear()
+
     def close(self) -> None:
+        """Send the queued frames, then close the connection."""
         self.flush()
         super().close()
 
     def connection_lost(self, exc: Exception | None) -> None:
+        """Discard the queued frames."""
         super().connection_lost(exc)
-        self._outgoing.clear()
+        self._queued_frames.clear()
 
     def data_received(self, data: bytes) -> None:
+        """Pass each complete frame to `frame_received`."""
         try:
             frames = self.reader.feed(data)
-            if not frames or self._unfinished:
-                self.hold(0 if frames else len(data))
+            if not frames:
+                self.add_partial_bytes(len(data))
+            elif self._partial_bytes:
+                self.clear_partial_bytes()
             for request_id, payload in frames:
                 self.frame_received(request_id, payload)
         except ValueError as error:
             self.error = error
             self.abort()
-        if len(data) > _MAX_BYTES_READ_AT_ONCE and self.transport is not None:
-            # There is more. Without a pause the loop would read all of it before anything else.
+        if len(data) > _YIELD_AFTER_READ_BYTES and self.transport is not None:
+            # More data is likely. Without a pause, the loop would read it all before other work.
             self.transport.pause_reading()
-            self._loop.call_soon(self._read_on)
+            self._loop.call_soon(self._resume_reading)
 
-    def _read_on(self) -> None:
+    def _resume_reading(self) -> None:
         if self.transport is not None and not self.transport.is_closing():
             self.transport.resume_reading()
-
-    def flush(self) -> None:
-        if self.transport is not None and self._outgoing:
-            self.transport.write(b"".join(self._outgoing))
-        self._outgoing.clear()

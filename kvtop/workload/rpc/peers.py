@@ -1,7 +1,10 @@
-"""Connections to the other nodes: Raft messages leave one-way and may be lost, as Raft allows.
+"""A node's connections to the other nodes of its cluster.
 
-A node first sends its own address on every connection, so that a running cluster learns where a new
-node is. The addresses of the command line stay, though: the way to a node may lead through a relay.
+Raft messages are sent one-way and may be dropped, which Raft tolerates.
+
+A node announces its own address at the start of every connection, so a running cluster learns
+where a new node listens. An announcement never replaces the known address of a voter, because the
+configured route to it may lead through a proxy.
 """
 
 from __future__ import annotations
@@ -18,18 +21,26 @@ from kvtop.workload.rpc.raft_messages import MessageCodec
 
 logger = logging.getLogger("node")
 
-RAFT_MESSAGE, ANNOUNCE = b"raft2", b"announce"
-"""Names of one-way requests. The first one changes with the format of entries and snapshots."""
-MAX_UNSENT = 32 << 20
-"""Bytes that may wait for a slow peer; what comes on top is dropped."""
-_MAX_SHORT_MESSAGE = 64 << 10
-_SLOWEST_LINK_BYTES_A_SECOND = 1 << 20
-"""A slower link may get a long message twice."""
+RAFT_MESSAGE = b"raft2"
+"""The name of a one-way Raft message. It changes with the format of entries and snapshots."""
+ANNOUNCE = b"announce"
+"""The name of the one-way message in which a node announces its address."""
 MAX_NODES = 1000
+"""Addresses of further nodes are ignored, which bounds the number of outgoing connections."""
+MAX_UNSENT = 32 << 20
+"""Bytes that may be buffered for a slow peer. Beyond that, entries and snapshots are dropped."""
+_LARGE_MESSAGE_BYTES = 64 << 10
+"""A longer message is not retransmitted while the first copy may still be in transit."""
+_MIN_LINK_BYTES_PER_SECOND = 1 << 20
+_MAX_LINK_LATENCY_SECONDS = 1.0
+"""The slowest expected link. On a slower one, a large message may be sent twice."""
+_MAX_PORT = 65535
 
 
 @dataclass(frozen=True, slots=True)
 class NodeAddress:
+    """The host and TCP port on which a node listens."""
+
     host: str
     port: int
 
@@ -38,15 +49,16 @@ class NodeAddress:
 
 
 class _Link:
-    """Two connections to one node, so that heartbeats overtake a long message on a slow link."""
+    """Two connections to one peer, so that heartbeats can overtake a large message."""
 
     def __init__(self, address: NodeAddress, greeting: tuple[bytes, bytes]) -> None:
         host, port = address.host, address.port
+        # Peers retry sooner than clients, so a restarted node hears its leader before it times out.
         self._main = Channel(host, port, min_backoff=0.01, max_backoff=0.2, greeting=greeting)
         self._urgent = Channel(host, port, min_backoff=0.01, max_backoff=0.2, greeting=greeting)
-        self._last_long_message: tuple[int, int, int] | None = None
-        """Number of the connection, term and start; None if the last message was short."""
-        self._may_repeat_at = 0.0
+        self._large_message_key: tuple[int, int, int] | None = None
+        """The connection count, term and position of the last replication message, if large."""
+        self._retransmit_at = 0.0
 
     def start(self) -> None:
         self._main.start()
@@ -57,125 +69,148 @@ class _Link:
         self._urgent.close()
 
     def send(self, message: Message, body: bytes) -> bool:
-        """Send a message; a long one not again while a slow link may still carry it."""
+        """Send ``body``, the encoded ``message``. Return False if it had to be dropped."""
         is_congested = self._main.is_congested
         if not isinstance(message, (AppendEntries, InstallSnapshot)):
-            return (self._urgent if is_congested else self._main).send(RAFT_MESSAGE, body)
-        long_message = None
-        if len(body) > _MAX_SHORT_MESSAGE:
-            start = message.prev_index if isinstance(message, AppendEntries) else message.offset
-            long_message = self._main.connections, message.term, start
+            channel = self._urgent if is_congested else self._main
+            return channel.send(RAFT_MESSAGE, body)
+
+        key = None
+        if len(body) > _LARGE_MESSAGE_BYTES:
+            position = message.prev_index if isinstance(message, AppendEntries) else message.offset
+            key = (self._main.connect_count, message.term, position)
             now = asyncio.get_running_loop().time()
-            if long_message == self._last_long_message and now < self._may_repeat_at:
-                return True
-            self._may_repeat_at = now + 1 + len(body) / _SLOWEST_LINK_BYTES_A_SECOND
+            if key == self._large_message_key and now < self._retransmit_at:
+                return True  # The first copy may still be in transit.
+            transfer_seconds = len(body) / _MIN_LINK_BYTES_PER_SECOND
+            self._retransmit_at = now + _MAX_LINK_LATENCY_SECONDS + transfer_seconds
         is_full = is_congested and self._main.unsent > MAX_UNSENT
         sent = not is_full and self._main.send(RAFT_MESSAGE, body)
-        self._last_long_message = long_message if sent else None
+        self._large_message_key = key if sent else None
         return sent
 
 
 class Peers:
+    """The addresses of all nodes, and a link to each of the other nodes."""
+
     def __init__(
         self,
         own_id: int,
         addresses: Mapping[int, NodeAddress],
-        introduction: Members,
+        announcement: Members,
         codec: MessageCodec,
     ) -> None:
-        """``introduction`` has this node's own address, for the other nodes."""
+        """Create the links. ``announcement`` holds the cluster ID and this node's address."""
         self.addresses = dict(addresses)
-        self._own_id = own_id
-        self.cluster = introduction.cluster
-        self._codec = codec
-        self._greeting = ANNOUNCE, introduction.SerializeToString()
-        self._links = {
-            node: _Link(addresses[node], self._greeting) for node in addresses if node != own_id
-        }
+        self.cluster = announcement.cluster
         self.partitioned = False
-        """An injected fault: while it is set, all messages to and from other nodes are lost."""
+        """Fault injection: while this is set, all messages to and from peers are lost."""
+        self._own_id = own_id
+        self._codec = codec
+        self._greeting = (ANNOUNCE, announcement.SerializeToString())
+        self._links = {
+            node: _Link(address, self._greeting)
+            for node, address in addresses.items()
+            if node != own_id
+        }
         self._started = False
-        self._warned = False
+        self._warned_of_foreign_node = False
 
     def start(self) -> None:
+        """Start connecting to all peers."""
         self._started = True
         for link in self._links.values():
             link.start()
 
-    def members(self) -> Members:
-        return members(self.cluster, self.addresses)
-
-    def learn_addresses(self, announced: Members, voters: Collection[int]) -> None:
-        """Connect to the addresses that a node announces. ValueError if its cluster is another.
-
-        Only a node that is not among the ``voters`` may change its address.
-        """
-        if announced.cluster != self.cluster:
-            self._warn_of_stranger(announced)
-            raise ValueError("a node of another cluster")
-        for node, address in read_addresses(announced).items():
-            known_address = self.addresses.get(node)
-            if node == self._own_id or address == known_address:
-                continue
-            if known_address and node in voters:
-                continue
-            if not known_address and len(self.addresses) >= MAX_NODES:
-                continue
-            if node in self._links:
-                self._links.pop(node).close()
-            self.addresses[node] = address
-            self._links[node] = link = _Link(address, self._greeting)
-            if self._started:
-                link.start()
-
-    def _warn_of_stranger(self, announced: Members) -> None:
-        """Log the first node of another cluster: this may be why there is no leader."""
-        if not self._warned:
-            self._warned = True
-            for node, address in read_addresses(announced).items():
-                logger.warning(
-                    "refused node%d at %s: its configuration file or its data is of another "
-                    "cluster. Use the same file for all nodes (localhost is not the same as "
-                    "127.0.0.1), then start them again.",
-                    node,
-                    address,
-                )
+    def close(self) -> None:
+        """Close all connections."""
+        for link in self._links.values():
+            link.close()
 
     def send(self, message: Message) -> bool:
-        """Return False if the message was dropped: the peer is not connected or too slow."""
+        """Send a Raft message. Return False if the peer is unknown, disconnected or too slow."""
         if self.partitioned:
             return True  # As in a real partition, the sender does not learn of the loss.
         link = self._links.get(message.receiver)
         return link is not None and link.send(message, self._codec.encode(message))
 
-    def close(self) -> None:
-        for link in self._links.values():
-            link.close()
+    def members(self) -> Members:
+        """Return the cluster ID and all known addresses as a protobuf message."""
+        return members(self.cluster, self.addresses)
+
+    def learn_addresses(self, announced: Members, voters: Collection[int]) -> None:
+        """Connect to newly announced addresses. Known ``voters`` keep their address.
+
+        Raises ValueError if the announcement comes from a different cluster.
+        """
+        if announced.cluster != self.cluster:
+            self._warn_of_foreign_node(announced)
+            raise ValueError("announcement from a different cluster")
+        for node, address in read_addresses(announced).items():
+            if self._accepts_address(node, address, voters):
+                self._replace_link(node, address)
+
+    def _accepts_address(self, node: int, address: NodeAddress, voters: Collection[int]) -> bool:
+        if node == self._own_id:
+            return False
+        if node not in self.addresses:
+            return len(self.addresses) < MAX_NODES
+        return address != self.addresses[node] and node not in voters
+
+    def _replace_link(self, node: int, address: NodeAddress) -> None:
+        if node in self._links:
+            self._links.pop(node).close()
+        self.addresses[node] = address
+        self._links[node] = link = _Link(address, self._greeting)
+        if self._started:
+            link.start()
+
+    def _warn_of_foreign_node(self, announced: Members) -> None:
+        """Log the first node of a different cluster, since it may explain a missing leader."""
+        if self._warned_of_foreign_node:
+            return
+        self._warned_of_foreign_node = True
+        for node, address in read_addresses(announced).items():
+            logger.warning(
+                "refused node%d at %s: its configuration file or its data belongs to a different "
+                "cluster. Use the same file for all nodes (localhost is not the same as "
+                "127.0.0.1), then restart them.",
+                node,
+                address,
+            )
 
 
 def members(cluster: int, addresses: Mapping[int, NodeAddress]) -> Members:
-    result = Members(cluster=cluster)
+    """Build a ``Members`` message from a cluster ID and the address of each node."""
+    message = Members(cluster=cluster)
     for node, address in sorted(addresses.items()):
-        result.members.add(id=node, host=address.host, port=address.port)
-    return result
+        message.members.add(id=node, host=address.host, port=address.port)
+    return message
 
 
-def read_addresses(announced: Members) -> dict[int, NodeAddress]:
-    return {member.id: NodeAddress(member.host, member.port) for member in announced.members}
+def read_addresses(message: Members) -> dict[int, NodeAddress]:
+    """Return the addresses in a ``Members`` message, by node ID."""
+    return {member.id: NodeAddress(member.host, member.port) for member in message.members}
 
 
 def parse_address(text: str) -> NodeAddress:
+    """Parse ``HOST:PORT``. An IPv6 host may be in brackets. Raises ValueError."""
     host, _, port = text.rpartition(":")
-    if not host or not port.isascii() or not port.isdigit() or not 0 <= int(port) <= 65535:
+    if not host or not _is_decimal(port) or int(port) > _MAX_PORT:
         raise ValueError(f"{text!r} is not HOST:PORT")
     return NodeAddress(host.strip("[]"), int(port))
 
 
 def parse_peers(text: str) -> dict[int, NodeAddress]:
+    """Parse a comma-separated list of ``ID=HOST:PORT``. Raises ValueError."""
     addresses: dict[int, NodeAddress] = {}
-    for part in text.split(","):
-        node, _, address = part.partition("=")
-        if not node.isascii() or not node.isdigit() or int(node) in addresses:
-            raise ValueError(f"{part!r} is not ID=HOST:PORT with an id of its own")
+    for item in text.split(","):
+        node, _, address = item.partition("=")
+        if not _is_decimal(node) or int(node) in addresses:
+            raise ValueError(f"{item!r} is not ID=HOST:PORT with a unique ID")
         addresses[int(node)] = parse_address(address)
     return addresses
+
+
+def _is_decimal(text: str) -> bool:
+    return text.isascii() and text.isdigit()

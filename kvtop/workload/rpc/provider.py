@@ -1,7 +1,7 @@
-"""The serving side: a registry of methods, and a connection per caller.
+"""The RPC server: a `Provider` accepts connections and dispatches requests to registered handlers.
 
-The handler of a method is called in the event loop, and must not block. It answers through
-``Call.reply``, now or later: a batch of writes needs no task for each.
+A handler runs in the event loop and must not block. It responds through `Call.reply`, immediately
+or later, so a pending write needs no task of its own.
 """
 
 from __future__ import annotations
@@ -23,54 +23,119 @@ from kvtop.workload.rpc.envelope_pb2 import (
     Request,
 )
 from kvtop.workload.rpc.flow import FlowControlled
-from kvtop.workload.rpc.frames import MAX_CALLS, MAX_FRAME, FrameConnection
+from kvtop.workload.rpc.frames import MAX_CALLS, MAX_FRAME, ONE_WAY_ID, FrameConnection
 from kvtop.workload.rpc.parsing import BadRequest, parse
 from kvtop.workload.rpc.secret import (
     HELLO,
     NONCE_SIZE,
     PROVE,
     SECRET_VARIABLE,
-    caller_proof,
+    client_proof,
     server_proof,
     shared_secret,
 )
 
 logger = logging.getLogger("node")
 
-
 MAX_CONNECTIONS = 10_000
-"""Each port has so many, or fewer if the process may not have as many open files."""
+"""The default limit per port. A node lowers it if RLIMIT_NOFILE is too low."""
+MAX_UNSENT = 64 << 20
+"""A client that keeps sending requests with this many bytes of replies unread is disconnected."""
+_MAX_REPLY_BYTES = MAX_FRAME - 1024
+"""The total size of a reply's bodies. The rest of the frame is left for the envelope."""
+_MAX_UNAUTHENTICATED_FRAME = 4096
+"""Enough for the handshake, and too little for an unauthenticated client to exhaust memory."""
+_MAX_EXCESS_CONNECTIONS = 32
+"""Connections that are accepted on probation above the limit, so that peers can get through."""
+_PROBATION_SECONDS = 5.0
+_MAX_QUOTED_METHOD_LENGTH = 100
+
+
+@dataclass(slots=True, eq=False)
+class Call:
+    """A call that awaits its reply. For a batched method, it holds all calls of one request."""
+
+    connection: FrameConnection
+    number: int
+    """The number of the first call. The others are numbered consecutively."""
+    bodies: Sequence[bytes]
+    timeout: float
+    """Seconds from arrival until the client gives up. 0 means no deadline."""
+    is_split: bool = False
+    """Whether this call was split from a batch. The replies to such calls share one write."""
+
+    @property
+    def body(self) -> bytes:
+        """The body of the first call, which is the only one unless the method is batched."""
+        return self.bodies[0]
+
+    @property
+    def port(self) -> int:
+        """The client's port."""
+        return self.connection.port
+
+    def split(self) -> Iterator[Call]:
+        """Yield a separate call for each body."""
+        for number, body in enumerate(self.bodies, self.number):
+            yield Call(self.connection, number, (body,), self.timeout, is_split=True)
+
+    def reply(self, *bodies: bytes) -> None:
+        """Send one reply body for each call. Nothing is sent if the client has disconnected."""
+        size = sum(map(len, bodies))
+        if size > _MAX_REPLY_BYTES:
+            # An oversized frame would make the client disconnect and retry forever.
+            self.fail(INTERNAL, f"a reply of {size} bytes exceeds the limit of {_MAX_REPLY_BYTES}")
+            return
+        send = self.connection.queue_frame if self.is_split else self.connection.send_frame
+        send(self.number, Reply(bodies=bodies).SerializeToString())
+
+    def fail(self, failure: Failure, message: str) -> None:
+        """Reply to each call with the same error."""
+        reply = Reply(failure=failure, message=message).SerializeToString()
+        for offset in range(len(self.bodies)):
+            self.connection.queue_frame(self.number + offset, reply)
+
+
+Handler = Callable[[Call], None]
 
 
 class Listener:
-    """Listens on one port; its connections enter themselves in ``connections`` and leave it."""
+    """A TCP server on one port. It is the base of the RPC, RESP and status servers."""
 
-    def __init__(self, accept: Callable[[], FlowControlled]) -> None:
+    def __init__(self, create_connection: Callable[[], FlowControlled]) -> None:
         self.connections: dict[FlowControlled, None] = {}
+        """The open connections, oldest first. Each one adds and removes itself."""
         self.max_connections = MAX_CONNECTIONS
         self.backlog = 1024
-        self._accept = accept
+        self._create_connection = create_connection
         self._server: asyncio.Server | None = None
 
     @property
     def port(self) -> int:
+        """The port on which the started server listens."""
         assert self._server is not None
         return int(self._server.sockets[0].getsockname()[1])
 
     async def start(self, host: str, port: int, unset_variable: str = "") -> None:
-        """Listen. Raises OSError, also if other machines can connect without a secret."""
+        """Start listening.
+
+        If the server has no secret, pass the name of the environment variable that would set one
+        as ``unset_variable``. Only loopback addresses are allowed then. Raises OSError.
+        """
         loop = asyncio.get_running_loop()
         self._server = await loop.create_server(
-            self._accept, host, port, backlog=self.backlog, start_serving=False
+            self._create_connection, host, port, backlog=self.backlog, start_serving=False
         )
-        names = [server.getsockname()[0] for server in self._server.sockets]
-        if unset_variable and not all(ip_address(name).is_loopback for name in names):
+        addresses = [ip_address(sock.getsockname()[0]) for sock in self._server.sockets]
+        if unset_variable and not all(address.is_loopback for address in addresses):
             self._server.close()
-            remedy = f"set {unset_variable}, or listen on 127.0.0.1"
-            raise OSError(f"other machines can reach {host}: {remedy}")
+            raise OSError(
+                f"other machines can reach {host}: set {unset_variable}, or listen on 127.0.0.1"
+            )
         await self._server.start_serving()
 
     async def stop(self) -> None:
+        """Stop listening and close all connections."""
         if self._server is not None:
             self._server.close()
             # A connection that was just accepted registers itself in the next loop iteration.
@@ -80,37 +145,32 @@ class Listener:
 
 
 class Provider(Listener):
+    """An RPC server with a registry of methods."""
+
     def __init__(self, max_frame: int = MAX_FRAME, secret: bytes | None = None) -> None:
-        """``secret`` None: the one of the environment."""
-        super().__init__(lambda: _ServingConnection(self))
+        """Create a server. ``secret`` defaults to the one in the environment."""
+        super().__init__(lambda: _ServerConnection(self))
         self.max_frame = max_frame
         self.secret = shared_secret() if secret is None else secret
-        self._methods: dict[str, Handler] = {}
-        self._joint: set[str] = set()
         self.one_way: dict[bytes, Callable[[bytes], None]] = {}
-        """What takes the messages of other nodes, by name."""
-        self._warned = False
+        """The handler of each one-way message, by name. Only peers send such messages."""
+        self._handlers: dict[str, Handler] = {}
+        self._batched_methods: set[str] = set()
+        self._warned_of_unauthenticated = False
 
     def register(self, method: str, handler: Handler, *, batched: bool = False) -> None:
-        """``batched``: the handler takes all calls of one request together."""
-        self._methods[method] = handler
+        """Register a method. A ``batched`` handler gets all calls of a request as one `Call`."""
+        self._handlers[method] = handler
         if batched:
-            self._joint.add(method)
-
-    def warn_of_stranger(self, transport: asyncio.Transport | None) -> None:
-        """Log the first caller that does not know the secret: it may be a node that lacks it."""
-        if transport is not None and not self._warned:
-            self._warned = True
-            host = transport.get_extra_info("peername")[0]
-            logger.warning("refused a caller from %s that does not know %s", host, SECRET_VARIABLE)
+            self._batched_methods.add(method)
 
     def dispatch(self, method: str, call: Call) -> None:
-        """Hand a request to its handler; failures of the handler answer this call alone."""
-        handler = self._methods.get(method)
+        """Run the handler of a method. If it raises an exception, only this call fails."""
+        handler = self._handlers.get(method)
         if handler is None:
-            call.fail(UNKNOWN_METHOD, f"no method {method[:100]!r}")
+            call.fail(UNKNOWN_METHOD, f"no method {method[:_MAX_QUOTED_METHOD_LENGTH]!r}")
             return
-        if len(call.bodies) > 1 and method not in self._joint:
+        if len(call.bodies) > 1 and method not in self._batched_methods:
             for single_call in call.split():
                 self.dispatch(method, single_call)
             return
@@ -124,143 +184,104 @@ class Provider(Listener):
                 {"message": f"the handler of {method} failed", "exception": error}
             )
 
-
-MAX_UNSENT = 64 << 20
-"""A caller that sends requests but does not read this many bytes of replies is cut off."""
-
-_MAX_REPLY = MAX_FRAME - 1024
-
-
-@dataclass(slots=True, eq=False)
-class Call:
-    """One call, or several of a method that takes them together, and the way to reply."""
-
-    connection: FrameConnection
-    number: int
-    """The number of the first call."""
-    bodies: Sequence[bytes]
-    timeout: float
-    """For so many seconds from now the caller waits; 0 means for ever."""
-    is_part: bool = False
-    """Whether the request has other calls, so that their replies leave together."""
-
-    @property
-    def body(self) -> bytes:
-        return self.bodies[0]
-
-    def split(self) -> Iterator[Call]:
-        for number, body in enumerate(self.bodies, self.number):
-            yield Call(self.connection, number, (body,), self.timeout, is_part=True)
-
-    @property
-    def port(self) -> int:
-        return self.connection.port
-
-    def reply(self, *bodies: bytes) -> None:
-        """Answer each call; nothing happens if the caller has gone."""
-        size = sum(map(len, bodies))
-        if size > _MAX_REPLY:
-            # The caller would cut the connection, and ask again.
-            self.fail(INTERNAL, f"the reply has {size} bytes; {_MAX_REPLY} are possible")
-        else:
-            send = self.connection.gather_frame if self.is_part else self.connection.send_frame
-            send(self.number, Reply(bodies=bodies).SerializeToString())
-
-    def fail(self, failure: Failure, message: str) -> None:
-        reply = Reply(failure=failure, message=message).SerializeToString()
-        for offset in range(len(self.bodies)):
-            self.connection.gather_frame(self.number + offset, reply)
+    def warn_of_unauthenticated(self, transport: asyncio.Transport | None) -> None:
+        """Log the first client that lacks the secret, since it may be a misconfigured node."""
+        if transport is None or self._warned_of_unauthenticated:
+            return
+        self._warned_of_unauthenticated = True
+        host = transport.get_extra_info("peername")[0]
+        logger.warning("refused a client from %s that does not know %s", host, SECRET_VARIABLE)
 
 
-Handler = Callable[[Call], None]
+class _ServerConnection(FrameConnection):
+    """The server's end of one connection.
 
-
-_MAX_FRAME_OF_STRANGER = 4096
-"""Bytes of a frame from a caller that has not proved to know the secret."""
-_MAX_SURPLUS = 32
-"""So many connections above the limit are accepted for a moment: other nodes must get through."""
-_TRIAL_SECONDS = 5.0
-
-
-class _ServingConnection(FrameConnection):
-    """One caller. It is cut off after a trial, unless it proves to know the secret, if one is set.
-
-    Above the limit of connections, only those of other nodes survive the trial.
+    A connection is on probation until it has authenticated. One that exceeds the connection limit
+    is also on probation until it proves to be a peer by sending a one-way message. Whatever is
+    still on probation after `_PROBATION_SECONDS` is closed.
     """
 
     def __init__(self, provider: Provider) -> None:
-        self._trusted = not provider.secret
-        super().__init__(provider.max_frame if self._trusted else _MAX_FRAME_OF_STRANGER)
+        self._authenticated = not provider.secret
+        super().__init__(provider.max_frame if self._authenticated else _MAX_UNAUTHENTICATED_FRAME)
         self._provider = provider
         self._nonces = b""
-        self._is_surplus = False
-        """Whether there were too many connections already."""
+        self._is_over_limit = False
+
+    @property
+    def _is_on_probation(self) -> bool:
+        return self._is_over_limit or not self._authenticated
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
         self.port = (transport.get_extra_info("peername") or ("", 0))[1]
-        surplus = len(self._provider.connections) - self._provider.max_connections
-        self._is_surplus = surplus >= 0
-        if surplus >= _MAX_SURPLUS:
+        excess = len(self._provider.connections) - self._provider.max_connections
+        self._is_over_limit = excess >= 0
+        if excess >= _MAX_EXCESS_CONNECTIONS:
             self.abort()
             return
         self._provider.connections[self] = None
-        if self._is_surplus or not self._trusted:
-            self._loop.call_later(_TRIAL_SECONDS, self._end_trial)
+        if self._is_on_probation:
+            self._loop.call_later(_PROBATION_SECONDS, self._end_probation)
 
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
         self._provider.connections.pop(self, None)
 
     def frame_received(self, request_id: int, payload: bytes) -> None:
-        if not request_id:
-            self._take_message(payload)
+        if request_id == ONE_WAY_ID:
+            self._handle_one_way(payload)
             return
         method, call = self._parse_request(request_id, payload)
-        if not self._trusted:
+        if not self._authenticated:
             self._authenticate(method, call)
-        elif self._is_surplus:
+        elif self._is_over_limit:
             limit = self._provider.max_connections
-            call.fail(BAD_REQUEST, f"the node has {limit} connections and takes no more")
+            call.fail(BAD_REQUEST, f"the node has reached its limit of {limit} connections")
         else:
             self._provider.dispatch(method, call)
 
-    def _take_message(self, payload: bytes) -> None:
-        """Take a one-way request: a name, a zero byte, and the body."""
+    def _handle_one_way(self, payload: bytes) -> None:
+        if not self._authenticated:
+            self._provider.warn_of_unauthenticated(self.transport)
+            return
         name, _, body = payload.partition(b"\0")
-        take = self._provider.one_way.get(name)
-        if not self._trusted:
-            self._provider.warn_of_stranger(self.transport)
-        elif take is not None:
-            self._is_surplus = False
-            take(body)
+        handler = self._provider.one_way.get(name)
+        if handler is not None:
+            self._is_over_limit = False  # Peers are exempt from the limit.
+            handler(body)
 
     def _parse_request(self, number: int, payload: bytes) -> tuple[str, Call]:
         request = parse(Request, payload)
         if not 0 < len(request.bodies) <= MAX_CALLS:
-            raise ValueError(f"a request has up to {MAX_CALLS} bodies")
+            raise ValueError(f"a request must have 1 to {MAX_CALLS} bodies")
         if self.congested and self.unsent > MAX_UNSENT:
-            raise ValueError("the caller does not read its replies")
+            raise ValueError("the client does not read its replies")
         return request.method, Call(self, number, request.bodies, request.timeout_ms / 1000)
 
     def _authenticate(self, method: str, call: Call) -> None:
-        secret = self._provider.secret
-        if method == HELLO and len(call.body) == NONCE_SIZE and not self._nonces:
-            own_nonce = os.urandom(NONCE_SIZE)
-            self._nonces = call.body + own_nonce
-            call.reply(own_nonce + server_proof(secret, self._nonces))
-        elif (
-            method == PROVE
-            and self._nonces
-            and hmac.compare_digest(call.body, caller_proof(secret, self._nonces))
-        ):
-            self._trusted = True
+        """Handle a call of the handshake in `secret`, and reject any other call."""
+        if method == HELLO and self._is_valid_hello(call.body):
+            server_nonce = os.urandom(NONCE_SIZE)
+            self._nonces = call.body + server_nonce
+            call.reply(server_nonce + server_proof(self._provider.secret, self._nonces))
+        elif method == PROVE and self._is_valid_proof(call.body):
+            self._authenticated = True
             self.reader.max_frame = self._provider.max_frame
             call.reply(b"")
         else:
             call.fail(BAD_REQUEST, f"the cluster has a secret: set {SECRET_VARIABLE} to it")
-            self._provider.warn_of_stranger(self.transport)
+            self._provider.warn_of_unauthenticated(self.transport)
 
-    def _end_trial(self) -> None:
-        if self._is_surplus or not self._trusted:
+    def _is_valid_hello(self, client_nonce: bytes) -> bool:
+        is_first_hello = not self._nonces
+        return is_first_hello and len(client_nonce) == NONCE_SIZE
+
+    def _is_valid_proof(self, proof: bytes) -> bool:
+        if not self._nonces:
+            return False
+        return hmac.compare_digest(proof, client_proof(self._provider.secret, self._nonces))
+
+    def _end_probation(self) -> None:
+        if self._is_on_probation:
             self.abort()

@@ -1,8 +1,11 @@
-"""Turns Raft messages into bytes and back, for `peers.Peers` and `node/service.py`.
+"""The wire format of Raft messages.
 
-A message is its kind (u8), the cluster (u64), and its fields in their order (little-endian). The
-rest is entries, or the configuration and data of a snapshot. A node makes and reads so many that
-protobuf, with an object for each, took a tenth of its time.
+A message is little-endian. It has a type code (u8), the cluster ID (u64), and then the fields of
+the message in declaration order. Variable-length data follows: the entries of an AppendEntries, or
+the configuration and the data of an InstallSnapshot.
+
+Protobuf is not used here. A node handles so many messages that building an object for each of
+them took a tenth of its CPU time.
 """
 
 from __future__ import annotations
@@ -16,11 +19,11 @@ from kvtop.workload.raft import types as raft
 from kvtop.workload.raft.entries import EntryCodec
 from kvtop.workload.raft.membership import decode_configuration, encode_configuration
 
-_HEAD = "<BQIIQ"
-"""Kind, cluster, sender, receiver, term."""
+_HEADER_FORMAT = "<BQIIQ"
+"""Type code, cluster ID, sender, receiver, term."""
 _LAYOUTS: dict[type[raft.Message], struct.Struct] = {
-    kind: struct.Struct(_HEAD + fields)
-    for kind, fields in (
+    message_type: struct.Struct(_HEADER_FORMAT + field_format)
+    for message_type, field_format in (
         (raft.PreVote, "QQQ"),
         (raft.PreVoteReply, "?"),
         (raft.Vote, "QQ?Q"),
@@ -34,59 +37,67 @@ _LAYOUTS: dict[type[raft.Message], struct.Struct] = {
         (raft.TimeoutNow, ""),
     )
 }
-"""What `struct` makes of each kind: the head, then the other fields of the message."""
-_KINDS = tuple(_LAYOUTS)
-_NUMBERS = {kind: number for number, kind in enumerate(_KINDS)}
-_FIELDS: dict[type[raft.Message], Callable[[raft.Message], tuple[Any, ...]]] = {
-    kind: attrgetter(*kind.__match_args__) for kind in _KINDS
+"""The fixed-size part of each message. Its position here is its type code, so only append."""
+_TYPES = tuple(_LAYOUTS)
+_TYPE_CODES = {message_type: code for code, message_type in enumerate(_TYPES)}
+_FIELD_GETTERS: dict[type[raft.Message], Callable[[raft.Message], tuple[Any, ...]]] = {
+    message_type: attrgetter(*message_type.__match_args__) for message_type in _TYPES
 }
-"""Functions that return all fields of a message."""
 
 
 class MessageCodec:
-    def __init__(self, cluster: int, codec: EntryCodec) -> None:
-        """``cluster``: the 64-bit id that keeps two clusters on one machine apart."""
+    """Encodes and decodes the Raft messages of one cluster."""
+
+    def __init__(self, cluster: int, entry_codec: EntryCodec) -> None:
+        """Create a codec. The 64-bit ``cluster`` ID keeps clusters that share ports apart."""
         self._cluster = cluster
-        self._codec = codec
+        self._entry_codec = entry_codec
 
     def encode(self, message: raft.Message) -> bytes:
-        kind = type(message)
-        fields = _FIELDS[kind](message)
-        rest = b""
+        """Serialize a message."""
+        message_type = type(message)
+        fields = _FIELD_GETTERS[message_type](message)
+        payload = b""
         if isinstance(message, raft.AppendEntries):
-            *head, entries, commit = fields
-            fields = *head, len(entries), commit
+            *leading, entries, commit = fields
+            fields = (*leading, len(entries), commit)
             if entries:
-                rest = self._codec.pack(entries)
+                payload = self._entry_codec.pack(entries)
         elif isinstance(message, raft.AppendEntriesReply):
-            *head, conflict_term = fields
-            fields = *head, 0 if conflict_term is None else conflict_term + 1  # 0 says None
+            *leading, conflict_term = fields
+            # Terms are shifted by one, so that 0 can stand for None.
+            fields = (*leading, 0 if conflict_term is None else conflict_term + 1)
         elif isinstance(message, raft.InstallSnapshot):
-            *head, meta, offset, total, data = fields
+            *leading, meta, offset, total, data = fields
             config = encode_configuration(meta.config)
-            fields = *head, meta.index, meta.term, len(config), offset, total
-            rest = config + data
-        return _LAYOUTS[kind].pack(_NUMBERS[kind], self._cluster, *fields) + rest
+            fields = (*leading, meta.index, meta.term, len(config), offset, total)
+            payload = config + data
+        type_code = _TYPE_CODES[message_type]
+        return _LAYOUTS[message_type].pack(type_code, self._cluster, *fields) + payload
 
     def decode(self, data: bytes) -> raft.Message:
-        """Raises ValueError."""
+        """Parse a message. Raises ValueError if it is malformed or from a different cluster."""
         try:
-            kind = _KINDS[data[0]]
-            layout = _LAYOUTS[kind]
+            message_type = _TYPES[data[0]]
+            layout = _LAYOUTS[message_type]
             _, cluster, *fields = layout.unpack_from(data)
         except (IndexError, struct.error):
             raise ValueError("not a Raft message") from None
         if cluster != self._cluster:
-            raise ValueError("a message of another cluster")
-        if kind is raft.AppendEntries:
-            # Behind sender, receiver and term: prev_index, prev_term, number of entries, commit.
-            count, first = fields[5], fields[3] + 1
-            fields[5] = self._codec.unpack(first, count, data[layout.size :]) if count else ()
-        elif kind is raft.AppendEntriesReply:
-            fields[6] = fields[6] - 1 if fields[6] else None  # the conflict's term
-        elif kind is raft.InstallSnapshot:
-            *head, index, term, config_size, offset, total = fields
-            end = layout.size + config_size
-            config = decode_configuration(data[layout.size : end])
-            fields = [*head, raft.SnapshotMeta(index, term, config), offset, total, data[end:]]
-        return kind(*fields)
+            raise ValueError("message from a different cluster")
+        if message_type is raft.AppendEntries:
+            sender, receiver, term, prev_index, prev_term, count, commit = fields
+            entries: tuple[raft.Entry, ...] = ()
+            if count:
+                entries = self._entry_codec.unpack(prev_index + 1, count, data[layout.size :])
+            fields = [sender, receiver, term, prev_index, prev_term, entries, commit]
+        elif message_type is raft.AppendEntriesReply:
+            shifted_conflict_term = fields.pop()
+            fields.append(shifted_conflict_term - 1 if shifted_conflict_term else None)
+        elif message_type is raft.InstallSnapshot:
+            *leading, index, term, config_size, offset, total = fields
+            config_end = layout.size + config_size
+            config = decode_configuration(data[layout.size : config_end])
+            meta = raft.SnapshotMeta(index, term, config)
+            fields = [*leading, meta, offset, total, data[config_end:]]
+        return message_type(*fields)

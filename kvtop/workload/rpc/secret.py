@@ -1,7 +1,12 @@
-"""Both ends of a connection prove that they know the cluster's secret, without sending it.
+"""Mutual challenge-response authentication with the cluster's shared secret.
 
-Each proof is an HMAC of a random number from either end. What follows is neither encrypted nor
-signed: where others can read or change the traffic, it needs a tunnel.
+The handshake takes two calls, and the secret itself is never sent:
+
+    hello(client nonce)  ->  server nonce + server proof
+    prove(client proof)  ->  empty reply
+
+Each proof is an HMAC of both nonces, so it is valid for one connection only. Later traffic is
+neither encrypted nor signed. Use a tunnel on networks where others can read or modify it.
 """
 
 from __future__ import annotations
@@ -10,20 +15,21 @@ import hmac
 import os
 
 SECRET_VARIABLE = "KVTOP_SECRET"
-HELLO, PROVE = "hello", "prove"
-"""Two calls: hello takes the caller's random number, and returns the server's with its proof; prove
-takes the caller's proof."""
+HELLO = "hello"
+PROVE = "prove"
 NONCE_SIZE = 32
 
 
 def shared_secret() -> bytes:
-    """Return the secret of the cluster; b"" if it has none."""
+    """Return the cluster's secret from the environment, or ``b""`` if none is set."""
     return os.environ.get(SECRET_VARIABLE, "").encode()
 
 
 def server_proof(secret: bytes, nonces: bytes) -> bytes:
+    """Compute the server's proof. ``nonces`` is the client's nonce followed by the server's."""
     return hmac.digest(secret, b"server" + nonces, "sha256")
 
 
-def caller_proof(secret: bytes, nonces: bytes) -> bytes:
+def client_proof(secret: bytes, nonces: bytes) -> bytes:
+    """Compute the client's proof. Its different prefix prevents a replay of the server's."""
     return hmac.digest(secret, b"caller" + nonces, "sha256")
