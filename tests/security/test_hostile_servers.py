@@ -171,7 +171,7 @@ async def test_a_node_report_with_a_bad_field_is_refused(
 
 @pytest.mark.parametrize("index", [float("inf"), "9" * 400], ids=["infinite", "huge"])
 def test_an_etcd_status_with_an_absurd_index_is_refused(index: object) -> None:
-    with pytest.raises(ValueError, match="no status"):
+    with pytest.raises(ValueError, match="not the status"):
         MemberStatus.from_json({"header": {"member_id": "1"}, "version": "3", "raftIndex": index})
 
 

@@ -40,7 +40,7 @@ client = "{PYTHON_IN_SHELL} -c 'import time; time.sleep(1000)'"
 
 [log]
 leader = 'node (?P<node>\\d) 当选 term (?P<term>\\d+)'
-figures = 'commit (?P<node>\\d): (?P<commit>\\d+)'
+metrics = 'commit (?P<node>\\d): (?P<commit>\\d+)'
 """
 
 

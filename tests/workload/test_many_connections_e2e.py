@@ -67,7 +67,7 @@ async def test_idle_clients_leave_files_for_the_log(tmp_path: Path) -> None:
         for number in range(6):
             await clerk.put(b"%d" % number, b"x" * (SEGMENT // 2))
         assert _segments(tmp_path) > 1
-        with pytest.raises(Refused, match="connections and takes no more"):
+        with pytest.raises(Refused, match="reached its limit of"):
             await Clerk(late).get(b"a")
         assert b"max number of clients" in await idle[-1][0].read()
         node = Channel("127.0.0.1", port)  # another node is heard all the same

@@ -1,1 +1,1 @@
-"""etcd's HTTP interface, for the workload and the collectors."""
+"""Runs a local etcd cluster, and reads the API, the metrics and the log of its members."""

@@ -1,4 +1,4 @@
-"""A cluster of etcd: how its members start, and which of them leads."""
+"""Launches a local etcd cluster for the supervisor, and reports each new leader."""
 
 from __future__ import annotations
 
@@ -20,91 +20,108 @@ from kvtop.workload.supervisor.plan import Plan, client_commands, free_ports
 from kvtop.workload.supervisor.protocol import Serving, Start, to_json
 
 PORTS_FILE = "etcd-cluster.json"
-"""It lies beside the members' data, which is good only with the same ports."""
+"""Saved next to the members' data, because etcd can reuse that data only with the same ports."""
+_QUOTA_BYTES = 8 << 30
+_REQUEST_TIMEOUT_SECONDS = 1.0
+_POLL_SECONDS = 0.25
 
 
 @dataclass(frozen=True, slots=True)
 class MemberPorts:
-    """The ports of all members on which they listen to clients, and to their peers."""
+    """The client port and the peer port of each member, by node number."""
 
     token: str
-    """Tells this cluster from others."""
+    """The ``--initial-cluster-token``, which keeps members of different clusters apart."""
     clients: tuple[int, ...]
     peers: tuple[int, ...]
 
 
 def make_etcd_plan(options: Start, directory: Path, interval: float) -> Plan:
-    """Plan members with their data in ``directory``. Raises ValueError, OSError."""
+    """Plan the members, with their data in ``directory``, and the stress clients.
+
+    The clients report every ``interval`` seconds. Raises ValueError or OSError.
+    """
     members = load_ports(directory, options)
-    # Members tell their status at the port for clients.
+    # etcd serves its status on the client port.
     ports = {f"node{node}": (port, port) for node, port in enumerate(members.clients)}
-    commands = {name: member_command(members, n, directory) for n, name in enumerate(ports)}
+    commands = {name: member_command(members, node, directory) for node, name in enumerate(ports)}
+    clients: dict[str, list[str]] = {}
     if not options.no_stress:
-        targets = ",".join(f"{n}=127.0.0.1:{port}" for n, port in enumerate(members.clients))
-        commands |= client_commands(options, targets, interval)
-    return Plan(ports, commands, controlled=frozenset(commands.keys() - ports.keys()))
+        targets = ",".join(f"{node}=127.0.0.1:{port}" for node, port in enumerate(members.clients))
+        clients = client_commands(options, targets, interval)
+    return Plan(ports, commands | clients, controlled=frozenset(clients))
 
 
 def load_ports(directory: Path, options: Start) -> MemberPorts:
-    """Read the ports from ``directory``, or choose new ones. Raises ValueError, OSError."""
+    """Read the ports saved in ``directory``, or choose free ones and save them.
+
+    Raises OSError, or ValueError if the file is damaged or has a different number of members.
+    """
     path = directory / PORTS_FILE
     try:
         data = json.loads(path.read_text())
         members = MemberPorts(str(data["token"]), tuple(data["clients"]), tuple(data["peers"]))
     except FileNotFoundError:
-        clients = free_ports(options.nodes)
-        token = f"kvtop-{random.getrandbits(64):016x}"
-        members = MemberPorts(token, tuple(clients), tuple(free_ports(options.nodes, clients)))
+        members = _choose_ports(options.nodes)
         path.write_text(json.dumps(asdict(members)) + "\n")
     except (ValueError, KeyError, TypeError):
-        raise ValueError(f"{path} is damaged: remove {directory} to start anew") from None
+        raise ValueError(f"{path} is damaged: remove {directory} to start over") from None
     count = len(members.clients)
     if count != options.nodes:
-        raise ValueError(f"{directory} holds {count} members of etcd, not {options.nodes}")
+        raise ValueError(f"{directory} holds {count} etcd members, not {options.nodes}")
     return members
 
 
+def _choose_ports(count: int) -> MemberPorts:
+    client_ports = free_ports(count)
+    peer_ports = free_ports(count, client_ports)
+    token = f"kvtop-{random.getrandbits(64):016x}"
+    return MemberPorts(token, tuple(client_ports), tuple(peer_ports))
+
+
 def member_command(ports: MemberPorts, node: int, directory: Path) -> list[str]:
-    client = f"http://127.0.0.1:{ports.clients[node]}"
-    peer = f"http://127.0.0.1:{ports.peers[node]}"
-    members = ",".join(f"node{n}=http://127.0.0.1:{port}" for n, port in enumerate(ports.peers))
+    """Return the command line of one member, wrapped so that it exits with this process."""
+    client_url = f"http://127.0.0.1:{ports.clients[node]}"
+    peer_url = f"http://127.0.0.1:{ports.peers[node]}"
+    peers = ",".join(f"node{peer}=http://127.0.0.1:{port}" for peer, port in enumerate(ports.peers))
     return [
         *(*module_command("kvtop.workload.process"), str(os.getpid())),
         *("etcd", "--name", f"node{node}", "--data-dir", str(directory / f"node{node}")),
-        *("--listen-client-urls", client, "--advertise-client-urls", client),
-        *("--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer),
-        *("--initial-cluster", members, "--initial-cluster-token", ports.token),
-        # Without these, the history of all keys fills the default quota of 2 GiB in half an hour.
+        *("--listen-client-urls", client_url, "--advertise-client-urls", client_url),
+        *("--listen-peer-urls", peer_url, "--initial-advertise-peer-urls", peer_url),
+        *("--initial-cluster", peers, "--initial-cluster-token", ports.token),
+        # Without these, the revision history fills the default quota of 2 GiB in half an hour.
         *("--auto-compaction-mode", "periodic", "--auto-compaction-retention", "1m"),
-        *("--quota-backend-bytes", str(8 << 30)),
+        *("--quota-backend-bytes", str(_QUOTA_BYTES)),
         *("--logger", "zap", "--log-outputs", "stderr", "--log-level", "info"),
     ]
 
 
-_TIMEOUT_SECONDS = 1.0
-
-
 def watch_leaders(ports: Mapping[str, int]) -> int:
-    """Ask the members who leads, in a thread.
+    """Poll the members in a background thread, and return the read end of a pipe.
 
-    Return a file descriptor, from which comes a `Serving` event for each leader that can write.
+    The pipe carries one line of JSON, a `Serving` event, whenever a new leader can serve requests.
+    ``ports`` has the client port of each member, by name.
     """
-    reading, writing = os.pipe()
+    read_fd, write_fd = os.pipe()
     members = {name: HttpConnection("127.0.0.1", port) for name, port in ports.items()}
+    thread = threading.Thread(
+        target=lambda: asyncio.run(_report_leaders(members, write_fd)), daemon=True
+    )
+    thread.start()
+    return read_fd
 
-    async def watch() -> None:
-        last_term = 0
-        while True:
-            for name, member in members.items():
-                with suppress(HttpError):
-                    status = await fetch_status(member, _TIMEOUT_SECONDS)
-                    if status.leader == status.member and status.term > last_term:
-                        # This read needs a majority and an entry committed in the term.
-                        await get(member, b"\0", _TIMEOUT_SECONDS)
-                        last_term = status.term
-                        event = Serving(time.monotonic(), name, last_term)
-                        os.write(writing, to_json(event).encode() + b"\n")
-            await asyncio.sleep(0.25)
 
-    threading.Thread(target=lambda: asyncio.run(watch()), daemon=True).start()
-    return reading
+async def _report_leaders(members: Mapping[str, HttpConnection], write_fd: int) -> None:
+    reported_term = 0
+    while True:
+        for name, connection in members.items():
+            with suppress(HttpError):
+                status = await fetch_status(connection, _REQUEST_TIMEOUT_SECONDS)
+                if status.leader == status.member and status.term > reported_term:
+                    # This read succeeds only once the leader has committed an entry in its term.
+                    await get(connection, b"\0", _REQUEST_TIMEOUT_SECONDS)
+                    reported_term = status.term
+                    event = Serving(time.monotonic(), name, status.term)
+                    os.write(write_fd, to_json(event).encode() + b"\n")
+        await asyncio.sleep(_POLL_SECONDS)

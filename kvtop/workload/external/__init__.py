@@ -1,1 +1,1 @@
-"""Runs and monitors a store that the user describes in a TOML file."""
+"""Runs and monitors an external Raft store, which the user describes in a TOML file."""

@@ -1,21 +1,14 @@
-"""Reads the file that says how somebody's own Raft store starts, and who tells its roles.
+r"""Loads the TOML file that describes an external Raft store (``kvtop --cluster FILE``).
 
     nodes = 3
     start = "./server --id {n} --port 700{n}"
     client = "./load --port 7000"
 
     [log]
-    leader = 'entering leader state: term=(?P<term>\\d+)'
+    leader = 'entering leader state: term=(?P<term>\d+)'
 
-``start`` is run for each node, or once if it has no ``{n}``: then the program's children are the
-nodes, in the order of their start. Nodes that run already have ``find`` instead: a pattern for
-their command lines, with or without ``{n}`` as well. ``hosts`` are their machines, one for each
-node.
-
-Patterns of ``[log]`` have the groups of `FIGURES` and, in a log that several nodes write, ``node``.
-They are for the output of what kvtop starts, and for ``file`` where nodes log to one. Instead of
-``[log]``, or beside it, ``[status]`` has the ``url`` of a node's JSON and where in it its ``role``
-and figures are.
+The keys are documented in docs/store.md and on `ExternalStore`. Every error names the file and,
+where possible, the line.
 """
 
 from __future__ import annotations
@@ -24,11 +17,17 @@ import os
 import re
 import shlex
 import shutil
-from collections.abc import Callable
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from kvtop.workload.external.monitor import FIGURES, ROLES, ExternalStore
+from kvtop.workload.external.monitor import (
+    METRICS,
+    METRICS_ONLY,
+    NODE_NUMBER,
+    ROLES,
+    ExternalStore,
+)
 from kvtop.workload.process import module_command
 from kvtop.workload.supervisor.cluster_config import (
     ConfigError,
@@ -38,8 +37,9 @@ from kvtop.workload.supervisor.cluster_config import (
 )
 from kvtop.workload.supervisor.plan import LAUNCHER, Plan
 
-_MAX_NODES = 99
-_KEYS = {
+_MAX_PROCESSES = 99
+"""The limit for ``nodes`` and for ``clients``."""
+_KEY_TYPES = {
     "nodes": int,
     "first": int,
     "start": str,
@@ -50,152 +50,204 @@ _KEYS = {
     "log": dict,
     "status": dict,
 }
-_KINDS = {int: "a number", str: "text", dict: "a table", list: "a list"}
-Refuse = Callable[[str, str], ConfigError]
-"""Makes the error for a key, with its line, from the key and what is wrong with it."""
+_TYPE_NAMES = {int: "a number", str: "a string", dict: "a table", list: "a list"}
+_LOG_KEYS = ("file", *ROLES, METRICS_ONLY)
+_LOG_KEY_ALIASES = {"figures": METRICS_ONLY}
+"""Names that earlier versions of kvtop used."""
+_STATUS_KEYS = ("url", "role", *METRICS)
+_PATTERN_GROUPS = ("node", *METRICS)
+
+_SUDO = re.compile(r"(^|[\s'\"/])sudo\s")
+_SHELL_SYNTAX = re.compile(r"&&?|\|\|?|;|[\d&]?>+\S*|~/\S*|\$[A-Z{]\S*")
+"""An argument that only a shell would interpret: an operator, a redirection or an expansion."""
+_SHELL_PREFIX = re.compile(r"\w+=|cd$")
+"""A first word that is not a program: a variable assignment or ``cd``."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Source:
+    """The file that is being loaded, for error messages."""
+
+    path: Path
+    text: str
+
+    def error(self, key: str, reason: str) -> ConfigError:
+        """Return an error that points at the line of ``key``."""
+        return bad_line(self.path, line_of(self.text, key), f"{key} {reason}")
 
 
 def load_store(path: Path, directory: Path | None = None) -> ExternalStore:
-    """Read and check the file. Raises ConfigError.
+    """Read and validate the description of a store. Raises ConfigError.
 
-    Programs run in ``directory``, or in the file's if none is given.
+    Its commands will run in ``directory``, which defaults to the directory of the file.
     """
-    try:
-        text = path.read_text("utf-8-sig")
-    except OSError as error:
-        raise ConfigError(f"cannot read {path}: {error.strerror}") from None
-    except UnicodeDecodeError:
-        raise ConfigError(f"{path} is no text") from None
-    data = read_toml(text, path)
-
-    def refuse(key: str, reason: str) -> ConfigError:
-        return config_error(path, find_key_line(text, key), f"{key} {reason}")
-
-    _check_keys(data, refuse)
-    if "nodes" not in data or ("start" in data) == ("find" in data):
-        raise ConfigError(f"{path}: nodes is needed, and either start or find")
-    first = data.pop("first", 0)
-    nodes = tuple(f"node{number}" for number in range(first, first + data.pop("nodes")))
-    _check_commands(data, first, directory or path.parent, refuse)
-    log = data.pop("log", {})
-    file = log.pop("file", "")
-    if not isinstance(file, str):
-        raise refuse("file", "must be text")
-    for key, value in log.items():
-        if key not in (*ROLES, "figures") or not isinstance(value, str):
-            raise refuse(key, f"is none of file, {', '.join(ROLES)}, figures, each a text")
-        log[key] = _pattern(key, value, refuse)
-    _check_status(data.get("status", {}), "leader" in log, path, refuse)
-    store = ExternalStore(nodes, tuple(map(str, data.pop("hosts", ()))), log=log, file=file, **data)
-    _check_sources(store, refuse)
+    source = _Source(path, _read_text(path))
+    data = read_toml(source.text, path)
+    _check_keys(data, source)
+    _check_commands(data, directory or path.parent, source)
+    log_file, log_patterns = _parse_log_table(data.get("log", {}), source)
+    status = data.get("status", {})
+    _check_status_table(status, "leader" in log_patterns, source)
+    first = data.get("first", 0)
+    store = ExternalStore(
+        nodes=tuple(f"node{number}" for number in range(first, first + data["nodes"])),
+        hosts=tuple(map(str, data.get("hosts", ()))),
+        start=data.get("start", ""),
+        find=data.get("find", ""),
+        client=data.get("client", ""),
+        clients=data.get("clients", 1),
+        log=log_patterns,
+        file=log_file,
+        status=status,
+    )
+    if store.hosts:
+        _check_hosts(store, source)
+    _check_nodes_are_distinguishable(store, source)
+    if store.find and store.log and not store.file:
+        raise source.error("log", "needs a file: kvtop sees the output only of nodes it starts")
     return store
 
 
-def _check_keys(data: dict[str, Any], refuse: Refuse) -> None:
+def make_external_plan(store: ExternalStore, no_stress: bool, directory: Path) -> Plan:
+    """Plan the store's nodes and clients for the supervisor. They run in ``directory``."""
+    if store.has_launcher:
+        commands = {LAUNCHER: store.start}
+    else:
+        commands = {name: store.for_node(store.start, name) for name in store.nodes}
+    if store.client and not no_stress:
+        for number in range(store.clients):
+            commands[f"client{number}"] = store.client.replace(NODE_NUMBER, str(number))
+    # The wrapper makes each command exit when the supervisor does.
+    wrapper = [*module_command("kvtop.workload.process"), str(os.getpid())]
+    command_lines = {name: [*wrapper, *shlex.split(command)] for name, command in commands.items()}
+    unknown_ports = dict.fromkeys(store.nodes, (0, 0))
+    return Plan(unknown_ports, command_lines, directory)
+
+
+def _read_text(path: Path) -> str:
+    try:
+        return path.read_text("utf-8-sig")
+    except OSError as error:
+        raise ConfigError(f"cannot read {path}: {error.strerror}") from None
+    except UnicodeDecodeError:
+        raise ConfigError(f"{path} is not a text file") from None
+
+
+def _check_keys(data: dict[str, Any], source: _Source) -> None:
     for key, value in data.items():
-        if key not in _KEYS:
-            raise refuse(key, f"is unknown: there are {', '.join(_KEYS)}")
-        if type(value) is not _KEYS[key]:
-            raise refuse(key, f"must be {_KINDS[_KEYS[key]]}")
+        if key not in _KEY_TYPES:
+            raise source.error(key, f"is an unknown key: use {', '.join(_KEY_TYPES)}")
+        if type(value) is not _KEY_TYPES[key]:  # isinstance() would accept true as a number.
+            raise source.error(key, f"must be {_TYPE_NAMES[_KEY_TYPES[key]]}")
     for key in ("nodes", "clients"):
-        if not 1 <= data.get(key, 1) <= _MAX_NODES:
-            raise refuse(key, f"must be 1 to {_MAX_NODES}")
+        if not 1 <= data.get(key, 1) <= _MAX_PROCESSES:
+            raise source.error(key, f"must be 1 to {_MAX_PROCESSES}")
     if data.get("first", 0) < 0:
-        raise refuse("first", "must be 0 or more")
+        raise source.error("first", "must be 0 or more")
+    has_start_or_find = len(data.keys() & {"start", "find"}) == 1
+    if "nodes" not in data or not has_start_or_find:
+        raise ConfigError(f"{source.path}: set nodes, and either start or find")
 
 
-def _check_commands(data: dict[str, Any], first: int, directory: Path, refuse: Refuse) -> None:
+def _check_commands(data: dict[str, Any], directory: Path, source: _Source) -> None:
     if "find" in data:
         if "client" in data:
-            raise refuse("client", "is for nodes that kvtop starts")
-        _pattern("find", data["find"], refuse)
-    for key, number in (("start", first), ("client", 0)):
-        command = data.get(key, "").replace("{n}", str(number))
-        if key in data and (problem := _problem(command, directory)):
-            raise refuse(key, problem)
+            raise source.error("client", "requires start: kvtop only watches nodes that it finds")
+        _compile_pattern("find", data["find"], source)
+    for key, first_number in (("start", data.get("first", 0)), ("client", 0)):
+        if key not in data:
+            continue
+        problem = _command_problem(data[key].replace(NODE_NUMBER, str(first_number)), directory)
+        if problem:
+            raise source.error(key, problem)
 
 
-def _check_status(status: dict[str, Any], log_has_leader: bool, path: Path, refuse: Refuse) -> None:
-    for key, value in status.items():
-        if key not in ("url", "role", *FIGURES) or type(value) is not str:
-            raise refuse(key, f"is none of url, role, {', '.join(FIGURES)}, each a text")
-    if not log_has_leader and not {"url", "role"} <= status.keys():
-        raise ConfigError(f"{path}: who leads must be told by leader in [log] or role in [status]")
-    if status and not re.match("https?://.", status.get("url", "")):
-        key = "url" if "url" in status else "status"
-        raise refuse(key, "needs an address that begins with http://")
-
-
-def _check_sources(store: ExternalStore, refuse: Refuse) -> None:
-    """Check that the logs and status pages of several nodes can be told apart."""
-    if store.hosts:
-        _check_hosts(store, refuse)
-    hosts = store.hosts or ("this machine",) * len(store.nodes)
-    share_host = len(set(hosts)) < len(hosts)
-    if share_host and "{n}" not in store.status.get("url", "{n}"):
-        raise refuse("url", "must have {n}, the number of the node")
-    share_log = store.has_launcher
-    if store.file:
-        share_log = share_host and "{n}" not in store.file
-    for key, pattern in store.log.items():
-        if share_log and "node" not in pattern.groupindex:
-            raise refuse(key, "needs a group (?P<node>...), as all nodes write to one log")
-    if store.find and store.log and not store.file:
-        raise refuse("log", "needs a file: kvtop reads the output only of what it starts")
-
-
-def _check_hosts(store: ExternalStore, refuse: Refuse) -> None:
-    if not store.find:
-        raise refuse("hosts", "is for nodes that run already: write find in place of start")
-    if len(store.hosts) != len(store.nodes):
-        raise refuse("hosts", f"must name {len(store.nodes)} hosts, one for each node")
-    if store.file and not store.file.startswith("/"):
-        raise refuse("file", "must begin with /, as it is on another host")
-    if "leader" in store.log and "term" not in store.log["leader"].groupindex:
-        raise refuse("leader", "needs a group (?P<term>...), which tells the newest of two leaders")
-
-
-_SHELL_WORD = re.compile(r"&&?|\|\|?|;|[\d&]?>+\S*|~/\S*|\$[A-Z{]\S*")
-_SHELL_COMMAND = re.compile(r"\w+=|cd$")
-
-
-def _problem(command: str, directory: Path) -> str:
-    """Return why a command cannot be run, or ""."""
+def _command_problem(command: str, directory: Path) -> str:
+    """Return why a command cannot be run without a shell, or "" if it can."""
     try:
         words = shlex.split(command)
     except ValueError as error:
-        return f"is no command: {str(error).lower()}"
+        return f"is not a valid command: {str(error).lower()}"
     if not words:
         return "must be a command"
-    if os.geteuid() and re.search(r"(^|[\s'\"/])sudo\s", command):
-        return (
-            "has sudo, and kvtop could not end what that starts: leave it out, and run sudo kvtop"
-        )
-    has_shell_word = "sh -c " not in command and any(map(_SHELL_WORD.fullmatch, words))
-    if _SHELL_COMMAND.match(words[0]) or has_shell_word:
+    if os.geteuid() != 0 and _SUDO.search(command):
+        return "uses sudo, so kvtop could not stop it: remove sudo and run sudo kvtop instead"
+    has_shell_syntax = "sh -c " not in command and any(map(_SHELL_SYNTAX.fullmatch, words))
+    if has_shell_syntax or _SHELL_PREFIX.match(words[0]):
         return "needs a shell: write sh -c '...', or the name of a script"
     program = directory / words[0] if "/" in words[0] else words[0]
-    return "" if shutil.which(program) else f"cannot be run: there is no program {program}"
+    if not shutil.which(program):
+        return f"cannot be run: there is no program {program}"
+    return ""
 
 
-def _pattern(key: str, value: str, refuse: Refuse) -> re.Pattern[str]:
+def _parse_log_table(
+    table: dict[str, Any], source: _Source
+) -> tuple[str, dict[str, re.Pattern[str]]]:
+    """Return the log file and the compiled patterns of ``[log]``."""
+    patterns = {}
+    for key, value in table.items():
+        name = _LOG_KEY_ALIASES.get(key, key)
+        if name not in _LOG_KEYS:
+            raise source.error(key, f"is an unknown key in [log]: use {', '.join(_LOG_KEYS)}")
+        if not isinstance(value, str):
+            raise source.error(key, "must be a string")
+        if name != "file":
+            patterns[name] = _compile_pattern(key, value, source)
+    return table.get("file", ""), patterns
+
+
+def _compile_pattern(key: str, text: str, source: _Source) -> re.Pattern[str]:
     try:
-        pattern = re.compile(value)
+        pattern = re.compile(text)
     except re.error as error:
-        raise refuse(key, f"is no regular expression: {error}") from None
-    if unknown := pattern.groupindex.keys() - {"node", *FIGURES}:
-        raise refuse(key, f"has a group {min(unknown)}: there are node, {', '.join(FIGURES)}")
+        raise source.error(key, f"is not a valid regular expression: {error}") from None
+    unknown_groups = pattern.groupindex.keys() - _PATTERN_GROUPS
+    if unknown_groups:
+        known = ", ".join(_PATTERN_GROUPS)
+        raise source.error(key, f"has an unknown group {min(unknown_groups)}: use {known}")
     return pattern
 
 
-def make_external_plan(store: ExternalStore, no_stress: bool, directory: Path) -> Plan:
-    commands = {LAUNCHER: store.start}
-    if not store.has_launcher:
-        commands = {name: store.for_node(store.start, name) for name in store.nodes}
-    if store.client and not no_stress:
-        clients = range(store.clients)
-        commands |= {f"client{n}": store.client.replace("{n}", str(n)) for n in clients}
-    # Each command ends with the supervisor.
-    wrapper = [*module_command("kvtop.workload.process"), str(os.getpid())]
-    command_lines = {name: [*wrapper, *shlex.split(text)] for name, text in commands.items()}
-    return Plan(dict.fromkeys(store.nodes, (0, 0)), command_lines, directory)
+def _check_status_table(table: dict[str, Any], has_leader_pattern: bool, source: _Source) -> None:
+    for key, value in table.items():
+        if key not in _STATUS_KEYS:
+            raise source.error(key, f"is an unknown key in [status]: use {', '.join(_STATUS_KEYS)}")
+        if not isinstance(value, str):
+            raise source.error(key, "must be a string")
+    reports_role = "url" in table and "role" in table
+    if not has_leader_pattern and not reports_role:
+        raise ConfigError(
+            f"{source.path}: to identify the leader, set leader in [log], "
+            "or url and role in [status]"
+        )
+    if table and not re.match("https?://.", table.get("url", "")):
+        key = "url" if "url" in table else "status"
+        raise source.error(key, "needs an address that begins with http://")
+
+
+def _check_hosts(store: ExternalStore, source: _Source) -> None:
+    if not store.find:
+        raise source.error("hosts", "requires nodes that already run: use find instead of start")
+    if len(store.hosts) != len(store.nodes):
+        raise source.error("hosts", f"must name {len(store.nodes)} hosts, one for each node")
+    if store.file and not store.file.startswith("/"):
+        raise source.error("file", "must be an absolute path, because it is on another host")
+    if "leader" in store.log and "term" not in store.log["leader"].groupindex:
+        raise source.error("leader", "needs a group (?P<term>...) to identify the newest leader")
+
+
+def _check_nodes_are_distinguishable(store: ExternalStore, source: _Source) -> None:
+    """Check that each log line and each status page can be attributed to one node."""
+    host_count = len(set(store.hosts)) if store.hosts else 1
+    nodes_share_a_host = host_count < len(store.nodes)
+    url = store.status.get("url")
+    if nodes_share_a_host and url is not None and NODE_NUMBER not in url:
+        raise source.error("url", f"must contain {NODE_NUMBER}, the number of the node")
+    if store.file:
+        nodes_share_a_log = nodes_share_a_host and NODE_NUMBER not in store.file
+    else:
+        nodes_share_a_log = store.has_launcher
+    for key, pattern in store.log.items():
+        if nodes_share_a_log and "node" not in pattern.groupindex:
+            raise source.error(key, "needs a group (?P<node>...), because all nodes share one log")
