@@ -73,7 +73,7 @@ class _Source:
 
     def error(self, key: str, reason: str) -> ConfigError:
         """Return an error that points at the line of ``key``."""
-        return bad_line(self.path, line_of(self.text, key), f"{key} {reason}")
+        return config_error(self.path, find_key_line(self.text, key), f"{key} {reason}")
 
 
 def load_store(path: Path, directory: Path | None = None) -> ExternalStore:

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from kvtop.workload.external.monitor import ExternalStore, RoleTracker, decode_line
-from kvtop.workload.supervisor.lines import INTERVAL
+from kvtop.workload.supervisor.child_output import INTERVAL
 from kvtop.workload.supervisor.plan import LAUNCHER
 from kvtop.workload.supervisor.protocol import Error, Event, Log, Serving, Stress
 
@@ -18,7 +18,7 @@ _MAX_ERROR_LINES_PER_SECOND = 5
 
 
 class ExternalStoreLines:
-    """Handles the output of an external store, with the same interface as `ClusterLines`."""
+    """Handles the output of an external store, with the same interface as `ChildOutputParser`."""
 
     def __init__(
         self, store: ExternalStore, directory: Path, emit: Callable[[Event], None]
@@ -49,7 +49,7 @@ class ExternalStoreLines:
             self._last_commit_sample = None
         return self._last_lines.pop(name, "")
 
-    def look(self, now: float) -> None:
+    def poll(self, now: float) -> None:
         """Read the log files and status pages, then emit the nodes' status and the throughput."""
         for name, text in self._roles.lines():
             self._handle_line(name, text, now)

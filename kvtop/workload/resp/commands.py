@@ -292,7 +292,7 @@ class RespCommands:
             def read(max_bytes: int) -> bytes:
                 limit = max_bytes if returns_values else sys.maxsize
                 try:
-                    return encode(self._server.look_up(keys, limit))
+                    return encode(self._server.get_values(keys, limit))
                 except ValueError as too_large:
                     return error(f"ERR {too_large}")
 
@@ -448,7 +448,9 @@ class RespCommands:
             return error("CLUSTERDOWN there is no leader at the moment; try again")
         address = self._addresses.get(result.leader)
         if address is None:
-            return error(f"CLUSTERDOWN the RESP port of the leader, node{result.leader}, is unknown")
+            return error(
+                f"CLUSTERDOWN the RESP port of the leader, node{result.leader}, is unknown"
+            )
         return error(f"MOVED {hash_slot(key)} {address}")
 
 

@@ -10,13 +10,13 @@ from pathlib import Path
 
 from kvtop.collectors.cluster.etcd_log import EtcdLogs
 from kvtop.events import Role, Target
-from tests.etcd.test_traces import as_json
+from tests.workload.etcd.test_traces import json_line
 
 
 def test_what_members_write_to_one_log_from_now_on_is_read_once(tmp_path: Path) -> None:
     program = shutil.copy(shutil.which("sleep") or "", tmp_path / "etcd")
     with (tmp_path / "log").open("w") as log, ExitStack() as members:
-        print(as_json("trace[1] old"), file=log, flush=True)
+        print(json_line("trace[1] old"), file=log, flush=True)
         pids = [os.getpid()]
         for _ in range(2):
             member = members.enter_context(subprocess.Popen([program, "60"], stderr=log))
@@ -26,13 +26,13 @@ def test_what_members_write_to_one_log_from_now_on_is_read_once(tmp_path: Path) 
         logs = EtcdLogs()
         logs.retarget(targets)
         assert not list(logs.read())
-        print("other", as_json("trace[2] \x1bput"), as_json()[:20], sep="\n", end="", file=log)
+        print("other", json_line("trace[2] \x1bput"), json_line()[:20], sep="\n", end="", file=log)
         log.flush()
         (trace,) = logs.read()
         assert trace.label == "node1 or node2"
         assert [request.name for request in trace.timed] == ["\\x1bput"]
         logs.retarget(targets[:2])
-        print(as_json()[20:], file=log, flush=True)
+        print(json_line()[20:], file=log, flush=True)
         (trace,) = logs.read()
         assert trace.label == "node1"
         assert [request.name for request in trace.timed] == ["range"]

@@ -1,4 +1,4 @@
-"""Every kind of Raft message as bytes."""
+"""The wire format of Raft messages."""
 
 from __future__ import annotations
 
@@ -15,59 +15,63 @@ from kvtop.workload.rpc.raft_messages import MessageCodec
 
 ids = st.integers(0, 2**32 - 1)
 numbers = st.integers(0, 2**63)
-head = (ids, ids, numbers)
+header = (ids, ids, numbers)
 configurations = st.builds(
     raft.Configuration,
     st.frozensets(ids, max_size=3),
     st.frozensets(ids, max_size=2),
     st.frozensets(ids),
 )
-metas = st.builds(raft.SnapshotMeta, numbers, numbers, configurations)
+snapshot_metas = st.builds(raft.SnapshotMeta, numbers, numbers, configurations)
 
 
 @st.composite
-def appends(draw: st.DrawFn) -> raft.AppendEntries:
-    first = draw(st.integers(0, 2**60))
+def append_entries(draw: st.DrawFn) -> raft.AppendEntries:
+    prev_index = draw(st.integers(0, 2**60))
     items = draw(st.lists(st.tuples(numbers, st.sampled_from(raft.EntryKind), st.binary())))
-    entries = tuple(raft.Entry(first + 1 + i, *item) for i, item in enumerate(items))
+    entries = tuple(raft.Entry(prev_index + 1 + i, *item) for i, item in enumerate(items))
     return raft.AppendEntries(
-        draw(ids), draw(ids), draw(numbers), first, draw(numbers), entries, draw(numbers)
+        draw(ids), draw(ids), draw(numbers), prev_index, draw(numbers), entries, draw(numbers)
     )
 
 
 messages = st.one_of(
-    st.builds(raft.PreVote, *head, numbers, numbers),
-    st.builds(raft.PreVoteReply, *head, st.booleans()),
-    st.builds(raft.Vote, *head, numbers, numbers, st.booleans()),
-    st.builds(raft.VoteReply, *head, st.booleans()),
-    appends(),
-    st.builds(raft.AppendEntriesReply, *head, st.booleans(), numbers, numbers, st.none() | numbers),
-    st.builds(raft.Heartbeat, *head, numbers, numbers),
-    st.builds(raft.HeartbeatReply, *head, numbers),
-    st.builds(raft.InstallSnapshot, *head, metas, numbers, numbers, st.binary(max_size=50)),
-    st.builds(raft.InstallSnapshotReply, *head, numbers, numbers, st.booleans()),
-    st.builds(raft.TimeoutNow, *head),
+    st.builds(raft.PreVote, *header, numbers, numbers),
+    st.builds(raft.PreVoteReply, *header, st.booleans()),
+    st.builds(raft.Vote, *header, numbers, numbers, st.booleans()),
+    st.builds(raft.VoteReply, *header, st.booleans()),
+    append_entries(),
+    st.builds(
+        raft.AppendEntriesReply, *header, st.booleans(), numbers, numbers, st.none() | numbers
+    ),
+    st.builds(raft.Heartbeat, *header, numbers, numbers),
+    st.builds(raft.HeartbeatReply, *header, numbers),
+    st.builds(
+        raft.InstallSnapshot, *header, snapshot_metas, numbers, numbers, st.binary(max_size=50)
+    ),
+    st.builds(raft.InstallSnapshotReply, *header, numbers, numbers, st.booleans()),
+    st.builds(raft.TimeoutNow, *header),
 )
 
 
 @given(messages)
-def test_round_trip(message: raft.Message) -> None:
+def test_message_survives_a_round_trip(message: raft.Message) -> None:
     codec = MessageCodec(7, EntryCodec())
     assert MessageCodec(7, EntryCodec()).decode(codec.encode(message)) == message
 
 
-def test_every_message_of_the_core_has_a_form() -> None:
-    kinds = {kind.__name__ for kind in raft.Message.__subclasses__()}
-    assert {kind.__name__ for kind in raft_messages._LAYOUTS} == kinds
+def test_every_message_type_has_a_wire_format() -> None:
+    declared = {message_type.__name__ for message_type in raft.Message.__subclasses__()}
+    assert {message_type.__name__ for message_type in raft_messages._LAYOUTS} == declared
 
 
-def test_a_message_of_another_cluster_is_refused() -> None:
+def test_message_from_a_different_cluster_is_rejected() -> None:
     data = MessageCodec(1, EntryCodec()).encode(raft.TimeoutNow(0, 1, 2))
-    with pytest.raises(ValueError, match="another cluster"):
+    with pytest.raises(ValueError, match="different cluster"):
         MessageCodec(2, EntryCodec()).decode(data)
 
 
 @given(st.binary(max_size=100))
-def test_any_bytes_are_a_message_or_refused(data: bytes) -> None:
+def test_arbitrary_bytes_decode_or_raise_value_error(data: bytes) -> None:
     with suppress(ValueError):
         MessageCodec(0, EntryCodec()).decode(data)

@@ -1,9 +1,8 @@
-"""A real etcd under the supervisor: it loses its leader and serves on; nothing outlives it."""
+"""A real etcd cluster under the supervisor: failover, restarts and cleanup."""
 
 from __future__ import annotations
 
 import asyncio
-import json
 import os
 import shutil
 import signal
@@ -15,7 +14,6 @@ from kvtop.linux.procfs import arguments, process_exists
 from kvtop.util.http_client import HttpConnection
 from kvtop.workload.etcd.api import fetch_status
 from kvtop.workload.etcd.cluster import PORTS_FILE, load_ports
-from kvtop.workload.etcd.traces import parse_log_line
 from kvtop.workload.supervisor.protocol import (
     Exited,
     Kill,
@@ -35,27 +33,27 @@ from tests.workload.harness import SupervisedCluster, wait_all_gone
 
 @pytest.mark.e2e
 @needs_etcd
-async def test_a_killed_leader_is_replaced_and_comes_back(tmp_path: Path) -> None:
+async def test_cluster_recovers_from_a_killed_and_from_a_paused_leader(tmp_path: Path) -> None:
     start = Start(cluster="etcd", clients=4, dir=str(tmp_path))
     async with SupervisedCluster(start) as cluster:
         await cluster.wait_for(Stress, lambda event: event.operations > 0)
         since = len(cluster.events)
         cluster.send(Kill(cluster.all(Serving)[-1].leader))
-        dead = await cluster.wait_for(Exited, since=since)
-        assert dead.signal == signal.SIGKILL
-        after = await cluster.wait_for(Serving, since=since)
-        assert after.leader != dead.name
-        port, since = cluster.started(dead.name).port, len(cluster.events)
+        killed = await cluster.wait_for(Exited, since=since)
+        assert killed.signal == signal.SIGKILL
+        new_leader = await cluster.wait_for(Serving, since=since)
+        assert new_leader.leader != killed.name
+        port, since = cluster.started(killed.name).port, len(cluster.events)
         await cluster.wait_for(Stress, lambda event: event.operations > 0, since)
-        cluster.send(Restart(dead.name))
-        again = await cluster.wait_for(Started, since=since)
-        assert (again.name, again.port) == (dead.name, port)
+        cluster.send(Restart(killed.name))
+        restarted = await cluster.wait_for(Started, since=since)
+        assert (restarted.name, restarted.port) == (killed.name, port)
         cluster.send(Pause(cluster.all(Serving)[-1].leader))
         paused = await cluster.wait_for(Paused)
         await asyncio.sleep(0.3)
         cluster.send(Resume(paused.name))
-        slow = await cluster.wait_for(Trace, lambda event: event.timed)
-        _, began, ended, _ = slow.timed[0]
+        trace = await cluster.wait_for(Trace, lambda event: event.timed)
+        _, began, ended, _ = trace.timed[0]
         assert ended - began > 0.1
         pids = cluster.pids
     assert not any(map(process_exists, pids))
@@ -64,7 +62,7 @@ async def test_a_killed_leader_is_replaced_and_comes_back(tmp_path: Path) -> Non
 
 @pytest.mark.e2e
 @needs_etcd
-async def test_data_that_were_kept_are_found_again(tmp_path: Path) -> None:
+async def test_cluster_resumes_from_its_data_directory(tmp_path: Path) -> None:
     start = Start(cluster="etcd", no_stress=True, dir=str(tmp_path))
     terms = []
     for _ in range(2):
@@ -80,32 +78,33 @@ async def test_data_that_were_kept_are_found_again(tmp_path: Path) -> None:
 
 @pytest.mark.e2e
 @needs_etcd
-async def test_members_die_with_a_supervisor_that_is_killed() -> None:
+async def test_members_exit_when_the_supervisor_is_killed() -> None:
     async with SupervisedCluster(Start(cluster="etcd", clients=1)) as cluster:
         await cluster.wait_for(Stress)
-        words = arguments(cluster.started("node0").pid)
-        directory = Path(words[words.index("--data-dir") + 1]).parent
+        command_line = arguments(cluster.started("node0").pid)
+        directory = Path(command_line[command_line.index("--data-dir") + 1]).parent
         os.kill(cluster.process.pid, signal.SIGKILL)
         await cluster.process.wait()
         await wait_all_gone(cluster.pids)
-    await asyncio.to_thread(
-        shutil.rmtree, directory
-    )  # its user's part, as SupervisorProcess does it
+    await asyncio.to_thread(shutil.rmtree, directory)  # normally done by the supervisor's parent
 
 
-def test_the_addresses_of_a_cluster_stay(tmp_path: Path) -> None:
-    first = load_ports(tmp_path, Start(cluster="etcd"))
-    assert load_ports(tmp_path, Start(cluster="etcd")) == first
-    assert len({*first.clients, *first.peers}) == 6
-    with pytest.raises(ValueError, match="holds 3 members of etcd, not 5"):
+def test_chosen_ports_are_distinct_and_reused(tmp_path: Path) -> None:
+    ports = load_ports(tmp_path, Start(cluster="etcd"))
+
+    assert len({*ports.clients, *ports.peers}) == 6
+    assert load_ports(tmp_path, Start(cluster="etcd")) == ports
+
+
+def test_saved_cluster_cannot_be_resized(tmp_path: Path) -> None:
+    load_ports(tmp_path, Start(cluster="etcd", nodes=3))
+
+    with pytest.raises(ValueError, match="holds 3 etcd members, not 5"):
         load_ports(tmp_path, Start(cluster="etcd", nodes=5))
+
+
+def test_damaged_ports_file_is_reported(tmp_path: Path) -> None:
     (tmp_path / PORTS_FILE).write_text("{")
+
     with pytest.raises(ValueError, match="is damaged"):
         load_ports(tmp_path, Start(cluster="etcd"))
-
-
-def test_lines_of_etcds_log_are_read() -> None:
-    line = {"level": "warn", "ts": "x", "caller": "a.go:1", "msg": "slow", "took": "2s"}
-    assert parse_log_line(json.dumps(line)) == ("warning", "slow took=2s")
-    for other in ("", "{", "[1]", '{"level":"loud","msg":"x"}', "[" * 100_000):
-        assert parse_log_line(other) is None

@@ -1,4 +1,4 @@
-"""Cluster clients of Redis find the leader, also after it has gone."""
+"""Redis Cluster clients find the leader, including after a failover."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from kvtop.workload.resp.cluster import hash_slot
 from tests.workload.conftest import leader_of
 
 
-def test_slots_are_those_of_redis_cluster() -> None:
+def test_hash_slots_match_redis_cluster() -> None:
     # Values of CLUSTER KEYSLOT, from the Redis Cluster specification and redis-cli.
     assert hash_slot(b"123456789") == 12739
     assert hash_slot(b"foo") == 12182
@@ -18,7 +18,7 @@ def test_slots_are_those_of_redis_cluster() -> None:
     assert hash_slot(b"foo{}{bar}") != hash_slot(b"bar")
 
 
-async def test_a_cluster_client_goes_on_after_the_leader_has_gone(nodes: list[Node]) -> None:
+async def test_cluster_client_continues_after_a_failover(nodes: list[Node]) -> None:
     async with RedisCluster(host="127.0.0.1", port=nodes[0].resp_server.port, protocol=2) as client:
         assert await client.incr("counter") == 1
         assert await client.mset({"{a}1": "x", "{a}2": "y"})
@@ -31,12 +31,12 @@ async def test_a_cluster_client_goes_on_after_the_leader_has_gone(nodes: list[No
             assert await client.exists("lock") == 1
 
 
-async def test_each_node_says_who_leads(nodes: list[Node]) -> None:
+async def test_every_node_assigns_all_slots_to_the_leader(nodes: list[Node]) -> None:
     leader = await leader_of(nodes)
     for node in nodes:
         async with redis.asyncio.Redis(port=node.resp_server.port, protocol=2) as client:
-            found = await client.cluster("NODES")
-            assert len(found) == 3
-            (serving,) = [address for address, fields in found.items() if fields["slots"]]
-            assert serving == f"127.0.0.1:{leader.resp_server.port}"
+            topology = await client.cluster("NODES")
+            assert len(topology) == 3
+            (master,) = [address for address, fields in topology.items() if fields["slots"]]
+            assert master == f"127.0.0.1:{leader.resp_server.port}"
             assert (await client.cluster("INFO"))["cluster_state"] == "ok"

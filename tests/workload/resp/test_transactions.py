@@ -1,4 +1,4 @@
-"""MULTI ... EXEC as redis-py sends it: one entry of the log, or nothing."""
+"""MULTI and EXEC: a transaction is applied as one log entry or not at all."""
 
 from __future__ import annotations
 
@@ -11,22 +11,26 @@ from kvtop.workload.resp.server import MAX_TRANSACTION_BYTES
 from tests.workload.node.exchange import exchange
 
 
-async def test_a_default_pipeline_is_one_entry(node: Node, client: redis.asyncio.Redis) -> None:
+async def test_transaction_is_one_log_entry(node: Node, client: redis.asyncio.Redis) -> None:
     await client.set("text", "x")
-    before = node.server.raft.log.last_index
+    last_index_before = node.server.raft.log.last_index
     pipe = client.pipeline()
-    pipe.incr("n").get("n").mget("n", "no").append("n", "0").strlen("n").exists("n", "no")
+    pipe.incr("n").get("n").mget("n", "missing").append("n", "0").strlen("n").exists("n", "missing")
     pipe.incr("text").delete("n").get("n")
     results = await pipe.execute(raise_on_error=False)
     assert results[:6] == [1, b"1", [b"1", None], 2, 2, 1]
     assert isinstance(results[6], redis.ResponseError)
     assert results[7:] == [1, None]
-    assert node.server.raft.log.last_index == before + 1
+    assert node.server.raft.log.last_index == last_index_before + 1
 
 
-@pytest.mark.parametrize("refused", [b"GET", b"LPUSH a 1", b"KEYS *", b"MSET a"])
-async def test_an_error_while_queueing_aborts(node: Node, refused: bytes) -> None:
-    commands = b"MULTI\r\nSET a 1\r\n" + refused + b"\r\nSET a 2\r\nEXEC\r\nGET a\r\nQUIT\r\n"
+@pytest.mark.parametrize("invalid_command", [b"GET", b"LPUSH a 1", b"KEYS *", b"MSET a"])
+async def test_error_while_queueing_aborts_the_transaction(
+    node: Node, invalid_command: bytes
+) -> None:
+    commands = (
+        b"MULTI\r\nSET a 1\r\n" + invalid_command + b"\r\nSET a 2\r\nEXEC\r\nGET a\r\nQUIT\r\n"
+    )
     lines = (await exchange(node, commands)).split(b"\r\n")
     assert lines[:2] == [b"+OK", b"+QUEUED"]
     assert lines[2].startswith(b"-ERR ")
@@ -36,14 +40,14 @@ async def test_an_error_while_queueing_aborts(node: Node, refused: bytes) -> Non
     ]
 
 
-async def test_watch_is_refused_before_anything_is_done(client: redis.asyncio.Redis) -> None:
+async def test_watch_is_rejected(client: redis.asyncio.Redis) -> None:
     async with client.pipeline() as pipe:
         with pytest.raises(redis.ResponseError, match="WATCH is not supported"):
             await pipe.watch("a")
     assert await client.ping()
 
 
-async def test_a_transaction_has_a_number_of_commands(node: Node) -> None:
+async def test_number_of_commands_is_limited(node: Node) -> None:
     async def execute(count: int) -> bytes:
         return await exchange(node, b"MULTI\r\n" + count * b"INCR n\r\n" + b"EXEC\r\nQUIT\r\n")
 
@@ -52,7 +56,7 @@ async def test_a_transaction_has_a_number_of_commands(node: Node) -> None:
     assert b"$5\r\n20000\r\n" in await exchange(node, b"GET n\r\nQUIT\r\n")
 
 
-async def test_a_transaction_has_a_size(client: redis.asyncio.Redis) -> None:
+async def test_total_size_of_arguments_is_limited(client: redis.asyncio.Redis) -> None:
     pipe = client.pipeline()
     for _ in range(3):
         pipe.set("a", b"x" * (MAX_TRANSACTION_BYTES // 2))

@@ -1,4 +1,4 @@
-"""The Prometheus text format: whatever comes, what is wanted is read and nothing is made up."""
+"""Parsing the Prometheus text format, and quantiles of its histograms."""
 
 from __future__ import annotations
 
@@ -28,16 +28,16 @@ COUNTS = st.lists(st.integers(0, 10**6), min_size=1, max_size=12)
 
 
 def histogram(observed: list[int]) -> Buckets:
-    """Buckets of 1, 2, 4 ... milliseconds with so many observations each, the last unbounded."""
-    total, parts = 0, []
+    """Build buckets of 1, 2, 4, ... ms from the count in each. The last one is unbounded."""
+    total, buckets = 0, []
     for number, count in enumerate(observed):
         total += count
         bound = math.inf if number == len(observed) - 1 else 0.001 * 2**number
-        parts.append((bound, float(total)))
-    return tuple(parts)
+        buckets.append((bound, float(total)))
+    return tuple(buckets)
 
 
-def test_what_is_wanted_is_found() -> None:
+def test_only_the_wanted_metrics_are_parsed() -> None:
     metrics = parse(TEXT, (FSYNC, f"{FSYNC}_count", KEYS))
     assert metrics.values == {f"{FSYNC}_count": 100.0, KEYS: 8482.0}
     assert metrics.histograms == {FSYNC: ((0.001, 90.0), (0.002, 99.0), (math.inf, 100.0))}
@@ -45,7 +45,7 @@ def test_what_is_wanted_is_found() -> None:
 
 
 @pytest.mark.parametrize("number", ["NaN", "+Inf", "many", ""])
-def test_what_is_no_number_is_no_figure(number: str) -> None:
+def test_invalid_count_is_reported_as_missing(number: str) -> None:
     assert parse(f"{KEYS} {number}\n", (KEYS,)).as_integer(KEYS) is None
 
 
@@ -59,63 +59,66 @@ def test_what_is_no_number_is_no_figure(number: str) -> None:
         f"{FSYNC}_bucket 5\n",
     ],
 )
-def test_half_a_histogram_is_none(text: str) -> None:
+def test_incomplete_or_inconsistent_histogram_is_dropped(text: str) -> None:
     assert parse(text, (FSYNC,)).histograms == {}
 
 
 @given(st.text())
-def test_any_text_is_survived(text: str) -> None:
+def test_arbitrary_text_does_not_raise(text: str) -> None:
     parse(text, (FSYNC, KEYS))
     parse(f"{KEYS}{{{text}", (KEYS,))
 
 
 @given(st.text(st.characters(exclude_characters='"\\\n\r', exclude_categories=("Cs",))))
-def test_labels_with_any_text_stay_labels(label: str) -> None:
+def test_labeled_sample_is_ignored_whatever_its_label_contains(label: str) -> None:
     assert parse(f'{KEYS}{{to="{label}"}} 5\n{KEYS} 7\n', (KEYS,)).values == {KEYS: 7.0}
 
 
 @given(COUNTS, st.floats(0, 1))
-def test_a_quantile_lies_in_the_bucket_that_holds_its_rank(
-    observed: list[int], share: float
+def test_quantile_lies_in_the_bucket_that_holds_its_rank(
+    observed: list[int], fraction: float
 ) -> None:
     buckets = histogram(observed)
-    found = quantile(share, buckets)
+    estimate = quantile(fraction, buckets)
     if not sum(observed):
-        assert found is None
+        assert estimate is None
         return
-    assert found is not None
-    rank = share * sum(observed)
+    assert estimate is not None
+    rank = fraction * sum(observed)
     below = sum(
-        count for bound, count in zip(_bounds(buckets), observed, strict=True) if bound < found
+        count for bound, count in zip(_bounds(buckets), observed, strict=True) if bound < estimate
     )
-    assert below <= rank + 1e-6 * sum(observed) or math.isclose(found, _bounds(buckets)[-2])
-    assert 0 <= found <= max((b for b in _bounds(buckets) if b != math.inf), default=0.0)
+    assert below <= rank + 1e-6 * sum(observed) or math.isclose(estimate, _bounds(buckets)[-2])
+    assert 0 <= estimate <= max((b for b in _bounds(buckets) if b != math.inf), default=0.0)
 
 
 def _bounds(buckets: Buckets) -> list[float]:
     return [bound for bound, _ in buckets]
 
 
-def test_a_quantile_is_linear_within_its_bucket() -> None:
+def test_quantile_is_interpolated_within_its_bucket() -> None:
     assert quantile(0.5, histogram([0, 100, 0])) == pytest.approx(0.0015)
-    assert quantile(0.99, histogram([0, 0, 5])) == pytest.approx(0.002)  # no upper bound
+
+
+def test_quantile_in_the_unbounded_bucket_is_its_lower_bound() -> None:
+    assert quantile(0.99, histogram([0, 0, 5])) == pytest.approx(0.002)
 
 
 @given(st.lists(st.tuples(st.integers(0, 999), st.integers(0, 999)), min_size=1, max_size=9))
-def test_the_increase_is_what_came_in_between(pairs: list[tuple[int, int]]) -> None:
-    before = histogram([first for first, _ in pairs])
-    after = histogram([first + more for first, more in pairs])
-    assert increase(before, after) == histogram([more for _, more in pairs])
+def test_increase_is_the_difference_of_two_scrapes(pairs: list[tuple[int, int]]) -> None:
+    before = histogram([initial for initial, _ in pairs])
+    after = histogram([initial + added for initial, added in pairs])
+    assert increase(before, after) == histogram([added for _, added in pairs])
 
 
-def test_a_process_that_began_anew_counts_from_nothing() -> None:
+@pytest.mark.parametrize("before", [[5, 5, 5], [5, 5]], ids=["lower counts", "other bounds"])
+def test_increase_after_a_restart_is_the_whole_histogram(before: list[int]) -> None:
     after = histogram([1, 2, 3])
-    assert increase(histogram([5, 5, 5]), after) == after
-    assert increase(histogram([5, 5]), after) == after
+    assert increase(histogram(before), after) == after
 
 
-def test_the_recent_quantile_forgets() -> None:
-    recent = RecentQuantile(0.5, span=10)
+def test_recent_quantile_covers_only_its_window() -> None:
+    recent = RecentQuantile(0.5, window_seconds=10)
     slow, fast = histogram([0, 0, 100, 0]), histogram([100, 0, 100, 0])
     assert recent.update(0, histogram([0, 0, 0, 0])) is None
     assert recent.update(1, slow) == pytest.approx(0.003)

@@ -1,0 +1,184 @@
+"""The RESP server of a real node, driven by redis-py, by Redis's tools and by raw bytes."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+
+import pytest
+import redis.asyncio
+from hypothesis import HealthCheck, given, settings
+from hypothesis import strategies as st
+from redis.asyncio import Redis
+
+from kvtop.workload.node.limits import MAX_READ_BYTES
+from kvtop.workload.node.main import Node
+from kvtop.workload.resp.commands import MAX_CURSORS
+from kvtop.workload.resp.types import OK, bulk
+from tests.collectors.helpers import until
+from tests.workload.node.exchange import exchange
+
+PING = b"*1\r\n$4\r\nPING\r\n"
+needs_redis_tools = pytest.mark.skipif(
+    not shutil.which("redis-benchmark"), reason="redis-tools are not installed"
+)
+
+
+async def test_keys_and_scan_return_the_matching_keys(client: Redis) -> None:
+    numbered_keys = [b"key%03d" % number for number in range(57)]
+    await client.mset(dict.fromkeys([*numbered_keys, b"other"], "v"))
+
+    assert await client.keys("oth*") == [b"other"]
+    assert sorted([key async for key in client.scan_iter("key*", count=10)]) == numbered_keys
+
+
+async def test_scan_rejects_an_unknown_cursor(client: Redis) -> None:
+    with pytest.raises(redis.ResponseError, match="invalid cursor"):
+        await client.scan(cursor=987654)
+
+
+async def test_used_cursors_are_evicted_before_the_cursor_of_a_paused_scan(client: Redis) -> None:
+    await client.mset({f"{number:03}": "" for number in range(200)})
+    cursor, keys = await client.scan(count=10)
+    abandoned_scans = client.pipeline(transaction=False)
+    for _ in range(MAX_CURSORS - 2):
+        abandoned_scans.scan(count=1)
+    await abandoned_scans.execute()
+
+    assert len([key async for key in client.scan_iter(count=10)]) == 200
+
+    while cursor:
+        cursor, page = await client.scan(cursor, count=10)
+        keys += page
+    assert len(keys) == 200
+
+
+async def test_mget_limits_the_size_of_its_reply(client: Redis) -> None:
+    await client.set("big", b"x" * (MAX_READ_BYTES // 2))
+
+    assert len(await client.mget("big", "missing")) == 2
+    with pytest.raises(redis.ResponseError, match="use fewer keys"):
+        await client.mget("big", "big", "big")
+
+
+async def test_info_reports_the_raft_state(client: Redis) -> None:
+    info = await client.info()
+
+    assert info["raft_role"] == "leader"
+    assert info["role"] == "master"
+    assert info["raft_term"] >= 1
+
+
+@pytest.mark.parametrize(
+    ("pattern", "settings"),
+    [
+        ("append*", {"appendonly": "yes", "appendfsync": "always"}),
+        ("save", {"save": ""}),
+        ("maxmemory", {}),
+    ],
+)
+async def test_config_get_describes_durability(
+    client: Redis, pattern: str, settings: dict[str, str]
+) -> None:
+    assert await client.config_get(pattern) == settings
+
+
+async def test_single_node_reports_a_healthy_cluster(node: Node) -> None:
+    assert b"cluster_state:ok" in await exchange(node, b"CLUSTER INFO\r\nQUIT\r\n")
+
+
+async def test_command_lists_every_command(node: Node) -> None:
+    count = len(node.resp_server.commands)
+
+    response = await exchange(node, b"COMMAND COUNT\r\nCOMMAND\r\nQUIT\r\n")
+
+    assert response.startswith(b":%d\r\n*%d\r\n" % (count, count))
+
+
+async def test_commands_require_the_password(node: Node) -> None:
+    node.resp_server.password = b"secret"
+
+    response = await exchange(node, b"GET a\r\nAUTH wrong\r\nSET a 1\r\nQUIT\r\n")
+
+    assert response.split(b"\r\n")[:3] == [
+        b"-NOAUTH Authentication required.",
+        b"-WRONGPASS invalid username-password pair or user is disabled.",
+        b"-NOAUTH Authentication required.",
+    ]
+    port = node.resp_server.port
+    async with Redis(host="127.0.0.1", port=port, protocol=2, password="secret") as client:
+        assert await client.get("a") is None
+        assert await client.set("a", "1")
+
+
+@pytest.mark.parametrize(
+    "garbage", [b"*1\r\n:5\r\n", b"*x\r\n", b"*1\r\n$-5\r\n", b"*2\r\n$3\r\nGET\r\n*0\r\n"]
+)
+async def test_protocol_error_closes_only_its_own_connection(
+    node: Node, client: Redis, garbage: bytes
+) -> None:
+    await client.set("a", "1")
+
+    response = await exchange(node, PING + garbage)
+
+    assert response.startswith(b"+PONG\r\n-ERR Protocol error")
+    assert await client.get("a") == b"1"
+
+
+@settings(suppress_health_check=[HealthCheck.function_scoped_fixture], max_examples=60)
+@given(st.lists(st.binary(max_size=40), max_size=4))
+async def test_node_survives_arbitrary_bytes(node: Node, chunks: list[bytes]) -> None:
+    _, writer = await asyncio.open_connection("127.0.0.1", node.resp_server.port)
+    for chunk in chunks:
+        writer.write(chunk)
+        await asyncio.sleep(0)
+    writer.close()
+
+    assert await exchange(node, PING, b"\r\n") == b"+PONG\r\n"
+
+
+async def test_replies_to_a_client_that_does_not_read_are_not_all_buffered(
+    node: Node, client: Redis
+) -> None:
+    value, read_count = b"x" * (1 << 20), 64
+    await client.set("big", value)
+    other_connections = set(node.resp_server.connections)
+    reader, writer = await asyncio.open_connection("127.0.0.1", node.resp_server.port)
+
+    writer.write(b"GET big\r\n" * read_count + b"SET big 1\r\nGET big\r\nQUIT\r\n")
+
+    (connection,) = await until(lambda: node.resp_server.connections.keys() - other_connections)
+    transport = connection.transport
+    assert transport is not None
+    await until(transport.get_write_buffer_size)
+    for _ in range(100):  # enough event-loop iterations to have buffered every reply
+        await client.get("other")
+        assert transport.get_write_buffer_size() < 4 * len(value)
+    assert await reader.read() == bulk(value) * read_count + OK + bulk(b"1") + OK
+    writer.close()
+
+
+async def run_redis_tool(program: str, node: Node, *arguments: str) -> str:
+    process = await asyncio.create_subprocess_exec(
+        program, "-p", str(node.resp_server.port), *arguments, stdout=asyncio.subprocess.PIPE
+    )
+    output, _ = await process.communicate()
+    assert process.returncode == 0
+    return output.decode()
+
+
+@pytest.mark.e2e
+@needs_redis_tools
+async def test_redis_cli_can_write(node: Node) -> None:
+    assert await run_redis_tool("redis-cli", node, "SET", "k", "v") == "OK\n"
+
+
+@pytest.mark.e2e
+@needs_redis_tools
+async def test_redis_benchmark_completes_its_string_tests(node: Node) -> None:
+    options = ("-n", "500", "-P", "4", "--csv", "-t", "ping,set,get,incr,mset")
+
+    _header, *rows = (await run_redis_tool("redis-benchmark", node, *options)).splitlines()
+
+    completed = {row.split('"')[1] for row in rows}
+    assert completed == {"PING_INLINE", "PING_MBULK", "SET", "GET", "INCR", "MSET (10 keys)"}
