@@ -107,7 +107,7 @@ def test_what_kvtop_may_not_end_is_named() -> None:
     def end() -> None:
         with subprocess.Popen(["sleep", "1"]):
             os.setresuid(NOBODY, NOBODY, NOBODY)
-            children.end_orphans()
+            children.kill_orphans()
 
     on_machine({}, end)
     session = ClusterSession(config())

@@ -55,6 +55,11 @@ class RequestParser:
         self._missing_bytes = 0
         """A lower bound on the bytes that are needed to complete it."""
 
+    @property
+    def is_mid_request(self) -> bool:
+        """Whether the parser holds the beginning of a request that is not complete yet."""
+        return bool(self._missing_args or self._chunks)
+
     def feed(self, data: bytes) -> Iterator[list[bytes]]:
         """Yield each request that ``data`` completes, as its command name and arguments.
 

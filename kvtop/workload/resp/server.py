@@ -146,8 +146,9 @@ class _Connection(FlowControlled):
             starts = range(0, len(data), _PARSE_CHUNK_BYTES)
             self._unparsed.extend(data[start : start + _PARSE_CHUNK_BYTES] for start in starts)
         self.advance()
-        # An open transaction holds memory until EXEC, just like an incomplete request.
-        if self._transaction is not None or self._is_idle():
+        # An open transaction holds memory until EXEC, just like an incomplete request. Input that
+        # has not been parsed yet may turn out to be either.
+        if self._transaction is not None or self._unparsed or self._parser.is_mid_request:
             self.add_partial_bytes(len(data))
         elif self._partial_bytes:
             self.clear_partial_bytes()
@@ -165,9 +166,6 @@ class _Connection(FlowControlled):
                 break
             self._parse(self._unparsed.popleft())
         self._apply_backpressure()
-
-    def _is_idle(self) -> bool:
-        return not (self._replies or self._requests or self._unparsed)
 
     def _parse(self, data: bytes) -> None:
         try:
@@ -201,6 +199,8 @@ class _Connection(FlowControlled):
                 self._running_kind = kind
             requests.popleft()
             self._run(name, request, spec)
+            if self._partial_bytes and self._transaction is None:
+                self.clear_partial_bytes()
         return False
 
     def _effective_kind(
@@ -315,7 +315,7 @@ class _Connection(FlowControlled):
         if ready and self.transport is not None:
             self.transport.write(b"".join(ready))
             self.release_memory()
-        if self._is_idle():
+        if not (replies or self._requests or self._unparsed):
             self._pending_bytes = 0
         if self._is_closing and not replies:
             self.close()

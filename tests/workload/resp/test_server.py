@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import shutil
+from contextlib import suppress
 
 import pytest
 import redis.asyncio
@@ -155,6 +156,20 @@ async def test_replies_to_a_client_that_does_not_read_are_not_all_buffered(
         await client.get("other")
         assert transport.get_write_buffer_size() < 4 * len(value)
     assert await reader.read() == bulk(value) * read_count + OK + bulk(b"1") + OK
+    writer.close()
+
+
+async def test_incomplete_request_is_counted_even_if_parsing_is_deferred(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvtop.workload.rpc.flow.MAX_PARTIAL_REQUEST_BYTES", 1 << 20)
+    monkeypatch.setattr("kvtop.workload.resp.server._TIME_SLICE_SECONDS", 0.0)  # as if overloaded
+    reader, writer = await asyncio.open_connection("127.0.0.1", node.resp_server.port)
+
+    writer.write(b"*2\r\n$3\r\nGET\r\n$%d\r\n" % (4 << 20) + bytes(2 << 20))
+
+    with suppress(ConnectionError):
+        assert await asyncio.wait_for(reader.read(), 20) == b""
     writer.close()
 
 
