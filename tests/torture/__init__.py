@@ -1,1 +1,4 @@
-"""Random faults on real processes for as long as one likes; then what clients saw is judged."""
+"""Fault injection on a real cluster, with a linearizability check of the clients' history.
+
+Unlike `tests.sim`, this uses real processes, sockets and files. The entry point is `main`.
+"""

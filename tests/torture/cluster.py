@@ -1,4 +1,4 @@
-"""The cluster that a torture run breaks: real nodes, with a relay on every link between two."""
+"""A cluster of real node processes, with a proxy on every link so that the network can fail."""
 
 from __future__ import annotations
 
@@ -10,23 +10,30 @@ import shutil
 import signal
 import subprocess
 import sys
+from contextlib import suppress
+from itertools import permutations
 from pathlib import Path
 
 from kvtop.util.async_tasks import cancel, first_completed
 from kvtop.workload.rpc.peers import NodeAddress
+from kvtop.workload.storage.wal import batch_size, encode_batch
 from kvtop.workload.supervisor.plan import free_ports
 
-_SLOW_BYTES_A_SECOND = 4 << 20
+_SLOW_LINK_BYTES_PER_SECOND = 4 << 20
+_FREE_BYTES_ON_FULL_DISK = 1024
+_SECTOR_BYTES = 512
+_TORN_PAYLOAD_BYTES = (600, 5000)
+"""Longer than one sector, so that a part of the batch can be missing."""
 
 
 class LinkProxy:
-    """Relays connections to ``target`` in both directions until ``cut``."""
+    """A TCP proxy to ``target``. While it is cut, it holds data back without closing anything."""
 
     def __init__(self, target: NodeAddress) -> None:
-        self._target = target
-        self._open = asyncio.Event()
-        self._open.set()
         self.slow = False
+        self._target = target
+        self._is_open = asyncio.Event()
+        self._is_open.set()
         self._server: asyncio.Server | None = None
         self._tasks: set[asyncio.Task[None]] = set()
 
@@ -40,10 +47,10 @@ class LinkProxy:
         self._server = await asyncio.start_server(self._serve, "127.0.0.1", 0)
 
     def cut(self) -> None:
-        self._open.clear()
+        self._is_open.clear()
 
     def heal(self) -> None:
-        self._open.set()
+        self._is_open.set()
         self.slow = False
 
     async def stop(self) -> None:
@@ -56,93 +63,104 @@ class LinkProxy:
         assert task is not None
         self._tasks.add(task)
         try:
-            await self._open.wait()
-            far_reader, far_writer = await asyncio.open_connection(
-                self._target.host, self._target.port
-            )
-        except OSError:
-            writer.transport.abort()
-            return
+            with suppress(OSError):  # The target is down.
+                await self._connect_and_relay(reader, writer)
         finally:
             self._tasks.discard(task)
-        self._tasks.add(task)
+            writer.transport.abort()
+
+    async def _connect_and_relay(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
+        await self._is_open.wait()
+        target = self._target
+        target_reader, target_writer = await asyncio.open_connection(target.host, target.port)
         try:
-            await first_completed(self._relay(reader, far_writer), self._relay(far_reader, writer))
+            await first_completed(
+                self._relay(reader, target_writer), self._relay(target_reader, writer)
+            )
         finally:
-            self._tasks.discard(task)
-            writer.transport.abort()
-            far_writer.transport.abort()
+            target_writer.transport.abort()
 
     async def _relay(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        try:
+        """Copy data until either side disconnects."""
+        with suppress(OSError):
             while data := await reader.read(1 << 16):
-                await self._open.wait()
+                await self._is_open.wait()
                 if self.slow:
-                    await asyncio.sleep(len(data) / _SLOW_BYTES_A_SECOND)
+                    await asyncio.sleep(len(data) / _SLOW_LINK_BYTES_PER_SECOND)
                 writer.write(data)
                 await writer.drain()
-        except OSError:
-            pass  # either side has gone: the other is dropped too
-
-
-_BYTES_UNTIL_FULL = 1024
 
 
 class TortureCluster:
-    """Nodes as child processes. ``links[i, j]`` carries what node i sends to node j."""
+    """The node processes, their data directories and the links between them."""
 
-    def __init__(self, nodes: int, directory: Path) -> None:
-        self.count = nodes
+    def __init__(self, size: int, directory: Path) -> None:
+        addresses = [NodeAddress("127.0.0.1", port) for port in free_ports(2 * size)]
+        self.size = size
+        self.addresses = dict(enumerate(addresses[:size]))
+        self.resp_addresses = addresses[size:]
+        self.paused: set[int] = set()
+        self.start_count = 0
         self._directory = directory
-        ports = free_ports(2 * nodes)
-        self.resp = [NodeAddress("127.0.0.1", port) for port in ports[nodes:]]
-        self.addresses = {node: NodeAddress("127.0.0.1", ports[node]) for node in range(nodes)}
-        self.links = {
-            (near, far): LinkProxy(self.addresses[far])
-            for near in range(nodes)
-            for far in range(nodes)
-            if near != far
+        self._links = {
+            (sender, receiver): LinkProxy(self.addresses[receiver])
+            for sender, receiver in permutations(range(size), 2)
         }
         self._processes: dict[int, subprocess.Popen[bytes]] = {}
-        self.paused: set[int] = set()
         self._joining: set[int] = set()
-        self.starts = 0
+
+    @property
+    def running(self) -> list[int]:
+        """The nodes whose process exists, including paused ones."""
+        return [node for node, process in self._processes.items() if process.poll() is None]
+
+    @property
+    def dead(self) -> list[int]:
+        return [node for node, process in self._processes.items() if process.poll() is not None]
 
     async def start(self) -> None:
-        for link in self.links.values():
+        for link in self._links.values():
             await link.start()
-        for node in range(self.count):
+        for node in range(self.size):
             self.start_node(node)
 
+    async def stop(self) -> None:
+        for node in self.running:
+            self.kill(node)
+        for link in self._links.values():
+            await link.stop()
+
+    # Processes
+
     def start_node(self, node: int) -> None:
-        book = {n: self.links[node, n].address for n in range(self.count) if n != node}
-        book[node] = self.addresses[node]
-        peers = ",".join(f"{n}={address}" for n, address in sorted(book.items()))
-        log = (self._directory / f"node{node}.log").open("ab")
-        with log:
+        with (self._directory / f"node{node}.log").open("ab") as log:
             self._processes[node] = subprocess.Popen(
-                [
-                    *(sys.executable, "-m", "kvtop.workload.node.main", "--id", str(node)),
-                    *("--peers", peers, "--listen", str(self.addresses[node])),
-                    *("--dir", str(self._directory / f"node{node}")),
-                    *("--snapshot-entries", "500", "--segment-size", str(1 << 20)),
-                    *("--resp", ",".join(f"{n}={address}" for n, address in enumerate(self.resp))),
-                    *("--parent", str(os.getpid()), *["--join"] * (node in self._joining)),
-                ],
+                self._command(node),
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
                 stderr=log,
                 process_group=0,
             )
-        self.starts += 1
+        self.start_count += 1
 
-    @property
-    def running(self) -> list[int]:
-        return [n for n, process in self._processes.items() if process.poll() is None]
-
-    @property
-    def dead(self) -> list[int]:
-        return [n for n, process in self._processes.items() if process.poll() is not None]
+    def _command(self, node: int) -> list[str]:
+        peers = {
+            peer: address if peer == node else self._links[node, peer].address
+            for peer, address in self.addresses.items()
+        }
+        command = [
+            *(sys.executable, "-m", "kvtop.workload.node.main", "--id", str(node)),
+            *("--peers", _format_addresses(peers), "--listen", str(self.addresses[node])),
+            *("--resp", _format_addresses(dict(enumerate(self.resp_addresses)))),
+            *("--dir", str(self._data_directory(node)), "--parent", str(os.getpid())),
+            # Small limits make snapshots and segment rotation frequent.
+            *("--snapshot-entries", "500", "--segment-size", str(1 << 20)),
+        ]
+        if node in self._joining:
+            command.append("--join")
+        return command
 
     def kill(self, node: int) -> None:
         process = self._processes[node]
@@ -158,49 +176,83 @@ class TortureCluster:
         self._processes[node].send_signal(signal.SIGCONT)
         self.paused.discard(node)
 
-    def fill_disk(self, node: int) -> None:
-        """Let all that this node writes soon fail, as on a full disk (setrlimit(2): EFBIG)."""
-        pid = self._processes[node].pid
-        segments = self._segments(node)
-        written = len(segments[-1].read_bytes().rstrip(b"\0")) if segments else 0
-        limit = written + _BYTES_UNTIL_FULL
-        resource.prlimit(pid, resource.RLIMIT_FSIZE, (limit, limit))
+    # Disks
 
-    def lose_data(self, node: int, join: bool = False) -> None:
-        """Empty the directory of a dead node; ``join``: it then starts as a new member."""
-        shutil.rmtree(self._directory / f"node{node}", ignore_errors=True)
+    def fill_disk(self, node: int) -> None:
+        """Make the node's writes fail soon, with EFBIG in place of a full disk's ENOSPC."""
+        segment = self._last_segment(node)
+        limit = _FREE_BYTES_ON_FULL_DISK + (len(_used_bytes(segment)) if segment else 0)
+        resource.prlimit(self._processes[node].pid, resource.RLIMIT_FSIZE, (limit, limit))
+
+    def erase_data(self, node: int, join: bool = False) -> None:
+        """Delete the data of a dead node. With ``join``, it restarts as a new member."""
+        shutil.rmtree(self._data_directory(node), ignore_errors=True)
         if join:
             self._joining.add(node)
 
-    def flip_bit(self, node: int, chance: random.Random) -> None:
-        """Anywhere in what a dead node wrote to its log last."""
-        segments = self._segments(node)
-        if not segments:
+    def flip_bit(self, node: int, rng: random.Random) -> None:
+        """Corrupt one bit in the last WAL segment of a dead node."""
+        segment = self._last_segment(node)
+        if segment is None:
             return
-        with segments[-1].open("r+b") as file:
-            written = file.read().rstrip(b"\0")
-            at = chance.randrange(len(written))
-            file.seek(at)
-            file.write(bytes([written[at] ^ 1 << chance.randrange(8)]))
+        data = _used_bytes(segment)
+        offset = rng.randrange(len(data))
+        _overwrite(segment, offset, bytes([data[offset] ^ (1 << rng.randrange(8))]))
 
-    def _segments(self, node: int) -> list[Path]:
-        return sorted((self._directory / f"node{node}" / "log").glob("*.wal"))
+    def tear_log(self, node: int, rng: random.Random) -> bool:
+        """Append part of a batch to a dead node's WAL, as a power loss during a write would.
 
-    def cut(self, near: set[int], far: set[int], both_ways: bool) -> None:
-        for (a, b), link in self.links.items():
-            if (a in near and b in far) or (both_ways and a in far and b in near):
+        Returns False if the segment has no room for it.
+        """
+        segment = self._last_segment(node)
+        if segment is None:
+            return False
+        # The last batch may end with zeros, so leave a gap.
+        offset = batch_size(len(_used_bytes(segment)))
+        batch = encode_batch(0, 0, rng.randbytes(rng.randrange(*_TORN_PAYLOAD_BYTES)))
+        if offset + len(batch) > segment.stat().st_size:
+            return False
+        # A sector is written completely or not at all.
+        last_sector = rng.randint(
+            offset // _SECTOR_BYTES + 1, (offset + len(batch)) // _SECTOR_BYTES
+        )
+        _overwrite(segment, offset, batch[: last_sector * _SECTOR_BYTES - offset])
+        return True
+
+    def _data_directory(self, node: int) -> Path:
+        return self._directory / f"node{node}"
+
+    def _last_segment(self, node: int) -> Path | None:
+        return max((self._data_directory(node) / "log").glob("*.wal"), default=None)
+
+    # Network
+
+    def cut(self, senders: set[int], receivers: set[int]) -> None:
+        """Hold back everything that ``senders`` send to ``receivers``."""
+        for (sender, receiver), link in self._links.items():
+            if sender in senders and receiver in receivers:
                 link.cut()
 
     def slow_down(self, node: int) -> None:
-        for ends, link in self.links.items():
-            link.slow = node in ends
+        """Limit the bandwidth of all links to and from a node."""
+        for endpoints, link in self._links.items():
+            link.slow = node in endpoints
 
     def heal(self) -> None:
-        for link in self.links.values():
+        for link in self._links.values():
             link.heal()
 
-    async def stop(self) -> None:
-        for node in self.running:
-            self.kill(node)
-        for link in self.links.values():
-            await link.stop()
+
+def _format_addresses(addresses: dict[int, NodeAddress]) -> str:
+    return ",".join(f"{node}={address}" for node, address in addresses.items())
+
+
+def _used_bytes(segment: Path) -> bytes:
+    """Return the contents of a WAL segment without the zeros that it was preallocated with."""
+    return segment.read_bytes().rstrip(b"\0")
+
+
+def _overwrite(path: Path, offset: int, data: bytes) -> None:
+    with path.open("r+b") as file:
+        file.seek(offset)
+        file.write(data)

@@ -1,7 +1,10 @@
-"""Whether a history of operations could have happened one at a time, each within its interval.
+"""A linearizability checker for histories of key-value operations.
 
-The search is Wing and Gong's with Lowe's memory of (what is done, state), run per key: keys are
-independent objects, so a history is linearizable if its part for each key is (Herlihy and Wing).
+A history is linearizable if its operations can be ordered so that each takes effect at one instant
+between its call and its return, and every result agrees with that order.
+
+The search is that of Wing and Gong (1993) with Lowe's (2017) memoization. Keys are independent
+objects, so each key is checked separately (Herlihy and Wing, 1990).
 """
 
 from __future__ import annotations
@@ -12,6 +15,12 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from enum import Enum
 
+MAX_STEPS = 10_000_000
+
+State = str | None
+"""The value of one key, or None if the key does not exist."""
+Result = str | bool | None
+
 
 class OpKind(Enum):
     GET = "get"
@@ -19,38 +28,45 @@ class OpKind(Enum):
     APPEND = "append"
     DELETE = "delete"
     CAS = "cas"
+    """Set the key if its state is ``expected``."""
     REPLACE = "replace"
+    """Set the key if it exists."""
 
 
 @dataclass(frozen=True, slots=True)
 class Operation:
-    """One call as its client saw it.
-
-    ``result`` is the value read by GET (None: no such key) and whether CAS or REPLACE set the value
-    (None: not known); nothing else has one. CAS sets ``value`` if the key holds ``expected`` (None:
-    if it is absent), REPLACE if there is the key.
-    ``returned`` is ``math.inf`` if no answer came: it may have happened later, or never.
-    """
+    """One call, as its client observed it."""
 
     client: int
     key: str
     kind: OpKind
     called: float
     returned: float
+    """Infinite if there was no response. The operation may then take effect later, or never."""
     value: str = ""
-    expected: str | None = None
-    result: str | bool | None = None
+    expected: State = None
+    result: Result = None
+    """For GET, the state that was read. For CAS and REPLACE, whether it wrote, if known."""
 
     @property
     def is_pending(self) -> bool:
         return math.isinf(self.returned)
 
 
-State = str | None
+@dataclass(frozen=True, slots=True)
+class Verdict:
+    """The keys that are not linearizable, and those for which the search gave up."""
+
+    violated: tuple[str, ...]
+    undecided: tuple[str, ...] = ()
+
+
+class Undecided(Exception):
+    """The search exceeded its step limit."""
 
 
 def step(state: State, op: Operation) -> tuple[bool, State]:
-    """Do ``op`` on a key in ``state``: whether its result fits, and the state after it."""
+    """Apply ``op`` to the model. Return whether its result is possible, and the new state."""
     match op.kind:
         case OpKind.GET:
             return op.is_pending or op.result == state, state
@@ -64,103 +80,12 @@ def step(state: State, op: Operation) -> tuple[bool, State]:
             swaps = state == op.expected
             return op.result in (None, swaps), op.value if swaps else state
         case OpKind.REPLACE:
-            present = state is not None
-            return op.result in (None, present), op.value if present else None
+            exists = state is not None
+            return op.result in (None, exists), op.value if exists else None
 
 
-class _Node:
-    """A call or a return in the doubly linked list of what is still to be placed."""
-
-    __slots__ = ("before", "id", "next", "op", "returns")
-
-    def __init__(self, op: Operation | None, id: int) -> None:
-        self.op = op  # None marks a return.
-        self.id = id
-        self.before: _Node | None = None
-        self.next: _Node | None = None
-        self.returns: _Node | None = None
-
-
-class Undecided(Exception):
-    """The search took more steps than it was allowed."""
-
-
-@dataclass(frozen=True, slots=True)
-class Verdict:
-    """Keys whose operations are not linearizable, and those that took too long to search."""
-
-    violated: tuple[str, ...]
-    undecided: tuple[str, ...] = ()
-
-
-def is_linearizable(operations: Sequence[Operation], max_steps: int = 10_000_000) -> bool:
-    """Check operations on ONE key that starts absent; Undecided after ``max_steps``.
-
-    The search is exponential in the number of concurrent operations at worst. One without an
-    answer is concurrent with all that follows, so try first whether those that nobody saw may
-    as well not have happened.
-    """
-    answered = [op for op in operations if not op.is_pending or op.kind is not OpKind.GET]
-    seen_values = _values_seen(answered)
-    visible = [
-        op
-        for op in answered
-        if not op.is_pending or any(op.value in value for value in seen_values)
-    ]
-    return _search(visible, max_steps) or (
-        len(visible) < len(answered) and _search(answered, max_steps)
-    )
-
-
-def _values_seen(operations: Iterable[Operation]) -> set[str]:
-    seen: set[str] = set()
-    for op in operations:
-        if op.kind is OpKind.GET and isinstance(op.result, str):
-            seen.add(op.result)
-        elif op.kind is OpKind.CAS and op.result is True and op.expected is not None:
-            seen.add(op.expected)
-    return seen
-
-
-def _search(operations: Sequence[Operation], max_steps: int) -> bool:
-    head = _linked(operations)
-    pending = sum(1 << id for id, op in enumerate(operations) if op.is_pending)
-    everything = (1 << len(operations)) - 1
-    done = 0
-    state: State = None
-    seen: set[tuple[int, State]] = set()
-    placed: list[tuple[_Node, State]] = []
-    node = head.next
-    steps = 0
-    while done | pending != everything:
-        assert node is not None
-        steps += 1
-        if steps > max_steps:
-            raise Undecided
-        if node.op is not None:
-            fits, after = step(state, node.op)
-            key = (done | 1 << node.id, after)
-            if fits and key not in seen:
-                seen.add(key)
-                placed.append((node, state))
-                done, state = key
-                _lift(node)
-                node = head.next
-            else:
-                node = node.next
-        elif placed:
-            # A return that cannot be passed: take back the operation placed last.
-            node, state = placed.pop()
-            done &= ~(1 << node.id)
-            _unlift(node)
-            node = node.next
-        else:
-            return False
-    return True
-
-
-def check(history: Iterable[Operation], max_steps: int = 10_000_000) -> Verdict:
-    """Check every key of a history; every key starts absent. ``max_steps`` is per key."""
+def check(history: Iterable[Operation], max_steps: int = MAX_STEPS) -> Verdict:
+    """Check a history in which no key exists initially. ``max_steps`` applies to each key."""
     by_key: dict[str, list[Operation]] = defaultdict(list)
     for op in history:
         by_key[op.key].append(op)
@@ -174,32 +99,119 @@ def check(history: Iterable[Operation], max_steps: int = 10_000_000) -> Verdict:
     return Verdict(tuple(violated), tuple(undecided))
 
 
-def _linked(operations: Sequence[Operation]) -> _Node:
-    """Calls and returns in time order behind a head; at one time calls come first."""
-    events: list[tuple[float, int, _Node]] = []
-    for id, op in enumerate(operations):
-        call, back = _Node(op, id), _Node(None, id)
-        call.returns = back
-        events += [(op.called, 0, call), (op.returned, 1, back)]
-    events.sort(key=lambda event: event[:2])
-    head = last = _Node(None, -1)
-    for _, _, node in events:
-        last.next, node.before = node, last
-        last = node
+def is_linearizable(operations: Sequence[Operation], max_steps: int = MAX_STEPS) -> bool:
+    """Check the operations on a single key. Raises Undecided after ``max_steps``.
+
+    The search is exponential in the number of concurrent operations, and a pending operation is
+    concurrent with all later ones. So the first attempt assumes that pending writes whose values
+    nobody observed never took effect.
+    """
+    relevant = [op for op in operations if not (op.is_pending and op.kind is OpKind.GET)]
+    observed_values = _observed_values(relevant)
+
+    def is_observed(op: Operation) -> bool:
+        return not op.is_pending or any(op.value in value for value in observed_values)
+
+    observed = list(filter(is_observed, relevant))
+    if _search(observed, max_steps):
+        return True
+    return len(observed) < len(relevant) and _search(relevant, max_steps)
+
+
+def _observed_values(operations: Iterable[Operation]) -> set[str]:
+    values: set[str] = set()
+    for op in operations:
+        if op.kind is OpKind.GET and isinstance(op.result, str):
+            values.add(op.result)
+        elif op.kind is OpKind.CAS and op.result is True and op.expected is not None:
+            values.add(op.expected)
+    return values
+
+
+class _Event:
+    """A call or a return, in the doubly linked list of operations that are not linearized yet."""
+
+    __slots__ = ("index", "next", "op", "previous", "return_event")
+
+    def __init__(self, op: Operation | None, index: int) -> None:
+        self.op = op
+        """None for a return."""
+        self.index = index
+        """The position of the operation in the history, and its bit in sets of operations."""
+        self.previous: _Event | None = None
+        self.next: _Event | None = None
+        self.return_event: _Event | None = None
+
+
+def _search(operations: Sequence[Operation], max_steps: int) -> bool:
+    """Search depth-first for an order that contains every completed operation.
+
+    Any operation whose call precedes the first remaining return can be linearized next.
+    """
+    head = _build_event_list(operations)
+    completed = sum(1 << index for index, op in enumerate(operations) if not op.is_pending)
+    linearized = 0
+    state: State = None
+    visited: set[tuple[int, State]] = set()
+    stack: list[tuple[_Event, State]] = []  # each linearized call, with the state before it
+    event = head.next
+    steps = 0
+    while linearized & completed != completed:
+        assert event is not None
+        steps += 1
+        if steps > max_steps:
+            raise Undecided
+        if event.op is None:
+            # This operation has returned, but could not be linearized. Undo the last choice.
+            if not stack:
+                return False
+            event, state = stack.pop()
+            linearized &= ~(1 << event.index)
+            _relink(event)
+            event = event.next
+            continue
+        is_possible, new_state = step(state, event.op)
+        configuration = (linearized | 1 << event.index, new_state)
+        if is_possible and configuration not in visited:
+            visited.add(configuration)
+            stack.append((event, state))
+            linearized, state = configuration
+            _unlink(event)
+            event = head.next
+        else:
+            event = event.next
+    return True
+
+
+def _build_event_list(operations: Sequence[Operation]) -> _Event:
+    """Link all calls and returns in time order, and return a sentinel that precedes them."""
+    timed_events: list[tuple[float, _Event]] = []
+    for index, op in enumerate(operations):
+        call = _Event(op, index)
+        call.return_event = _Event(None, index)
+        timed_events += [(op.called, call), (op.returned, call.return_event)]
+    # At equal times calls come first, so that the operations count as concurrent.
+    timed_events.sort(key=lambda item: (item[0], item[1].op is None))
+    head = last = _Event(None, -1)
+    for _, event in timed_events:
+        last.next, event.previous = event, last
+        last = event
     return head
 
 
-def _lift(call: _Node) -> None:
-    for node in (call, call.returns):
-        assert node is not None and node.before is not None
-        node.before.next = node.next
-        if node.next is not None:
-            node.next.before = node.before
+def _unlink(call: _Event) -> None:
+    """Remove a call and its return from the list. They keep their own links for `_relink`."""
+    for event in (call, call.return_event):
+        assert event is not None and event.previous is not None
+        event.previous.next = event.next
+        if event.next is not None:
+            event.next.previous = event.previous
 
 
-def _unlift(call: _Node) -> None:
-    for node in (call.returns, call):
-        assert node is not None and node.before is not None
-        node.before.next = node
-        if node.next is not None:
-            node.next.before = node
+def _relink(call: _Event) -> None:
+    """Undo the most recent `_unlink`."""
+    for event in (call.return_event, call):
+        assert event is not None and event.previous is not None
+        event.previous.next = event
+        if event.next is not None:
+            event.next.previous = event

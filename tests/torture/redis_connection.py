@@ -1,108 +1,117 @@
-"""A connection of a torture run to the RESP ports. It repeats only what was certainly refused."""
+"""A Redis client that follows the leader, and retries only commands that certainly did not run.
+
+redis-py cannot be used here, because it also retries commands whose outcome is unknown.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import time
+from collections import deque
 from collections.abc import Sequence
+from typing import NoReturn
 
 from kvtop.workload.clerk.clerk import OutcomeUnknown, Refused
 from kvtop.workload.resp.types import array, bulk
 from kvtop.workload.rpc.peers import NodeAddress, parse_address
 
-_TIMEOUT = 3.0
+_TIMEOUT_SECONDS = 3.0
+_RETRY_SECONDS = 0.02
 
 Reply = bytes | int | None | list["Reply"]
 
 
+class _ErrorReply(bytes):
+    """The message of an error reply."""
+
+
 class RedisConnection:
+    """A connection to one node at a time. It moves to another node after a failure."""
+
     def __init__(self, addresses: Sequence[NodeAddress]) -> None:
-        self._addresses = list(addresses)
+        self._addresses = deque(addresses)
+        """The current node comes first."""
         self._streams: tuple[asyncio.StreamReader, asyncio.StreamWriter] | None = None
 
-    async def ask(self, *commands: list[str]) -> Reply:
-        """Send commands at once; the reply to the last one.
+    async def execute(self, *commands: list[str]) -> Reply:
+        """Pipeline the commands and return the reply to the last one.
 
-        Raises Refused, OutcomeUnknown; ValueError for an error that no fault explains.
+        Raises Refused if it did not run, OutcomeUnknown if it may have run, and ValueError for an
+        error that no injected fault explains.
         """
-        until = time.monotonic() + _TIMEOUT
+        deadline = time.monotonic() + _TIMEOUT_SECONDS
         while True:
             try:
-                return await self._ask_once(commands)
+                return await self._execute_once(commands)
             except Refused:
-                if time.monotonic() > until:
+                if time.monotonic() > deadline:
                     raise
-                await asyncio.sleep(0.02)
+                await asyncio.sleep(_RETRY_SECONDS)
 
     def close(self) -> None:
         if self._streams is not None:
-            self._streams[1].transport.abort()
+            _, writer = self._streams
+            writer.transport.abort()
             self._streams = None
 
-    async def _ask_once(self, commands: Sequence[list[str]]) -> Reply:
+    async def _execute_once(self, commands: Sequence[list[str]]) -> Reply:
         reader, writer = await self._connect()
-        reply: Reply = None
         try:
-            async with asyncio.timeout(_TIMEOUT):
-                for words in commands:
-                    writer.write(array([bulk(word.encode()) for word in words]))
-                for _ in commands:
-                    reply = await _read(reader)
-        except (OSError, TimeoutError, asyncio.IncompleteReadError) as error:
-            self._leave()
+            async with asyncio.timeout(_TIMEOUT_SECONDS):
+                for command in commands:
+                    writer.write(array([bulk(arg.encode()) for arg in command]))
+                replies = [await _read_reply(reader) for _ in commands]
+        except (OSError, asyncio.IncompleteReadError) as error:
+            self._switch_node()
             raise OutcomeUnknown(str(error)) from None
         except asyncio.CancelledError:
-            self._leave()
+            self._switch_node()
             raise
-        if isinstance(reply, _Error):
-            self._raise(reply.decode())
-        return reply
+        if isinstance(replies[-1], _ErrorReply):
+            self._handle_error(replies[-1].decode())
+        return replies[-1]
 
     async def _connect(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         if self._streams is None:
             address = self._addresses[0]
             try:
-                async with asyncio.timeout(_TIMEOUT):
+                async with asyncio.timeout(_TIMEOUT_SECONDS):
                     self._streams = await asyncio.open_connection(address.host, address.port)
-            except (OSError, TimeoutError) as error:
-                self._leave()
+            except OSError as error:
+                self._switch_node()
                 raise Refused(str(error)) from None
         return self._streams
 
-    def _leave(self) -> None:
-        """Try the next node."""
+    def _switch_node(self) -> None:
         self.close()
-        self._addresses.append(self._addresses.pop(0))
+        self._addresses.rotate(-1)
 
-    def _raise(self, text: str) -> None:
-        code, *rest = text.split(" ")
+    def _handle_error(self, message: str) -> NoReturn:
+        code, *details = message.split(" ")
         if code == "UNKNOWN":
-            raise OutcomeUnknown(text)
+            raise OutcomeUnknown(message)
         if code == "MOVED":
+            _slot, leader = details
             self.close()
-            leader = parse_address(rest[1])
-            self._addresses.remove(leader)
-            self._addresses.insert(0, leader)
-        elif code in ("CLUSTERDOWN", "UNAVAILABLE", "BUSY"):
-            self._leave()
-        else:
-            raise ValueError(text)
-        raise Refused(text)
+            self._addresses.rotate(-self._addresses.index(parse_address(leader)))
+            raise Refused(message)
+        if code in ("CLUSTERDOWN", "UNAVAILABLE", "BUSY"):
+            self._switch_node()
+            raise Refused(message)
+        raise ValueError(message)
 
 
-class _Error(bytes):
-    """The text of an error reply."""
-
-
-async def _read(reader: asyncio.StreamReader) -> Reply:
-    line = (await reader.readuntil(b"\r\n"))[:-2]
-    kind, rest = line[:1], line[1:]
-    if kind == b"-":
-        return _Error(rest)
-    if kind == b"+":
-        return rest
-    if kind == b":":
-        return int(rest)
-    if kind == b"*":
-        return [await _read(reader) for _ in range(int(rest))]
-    return None if rest == b"-1" else (await reader.readexactly(int(rest) + 2))[:-2]
+async def _read_reply(reader: asyncio.StreamReader) -> Reply:
+    line = (await reader.readuntil(b"\r\n")).removesuffix(b"\r\n")
+    marker, text = line[:1], line[1:]
+    if marker == b"-":
+        return _ErrorReply(text)
+    if marker == b"+":
+        return text
+    if marker == b":":
+        return int(text)
+    if marker == b"*":
+        return [await _read_reply(reader) for _ in range(int(text))]
+    if text == b"-1":
+        return None
+    return (await reader.readexactly(int(text) + 2)).removesuffix(b"\r\n")

@@ -1,4 +1,4 @@
-"""A short torture of real processes, and the relay that makes its partitions."""
+"""Short runs of the torture test, and tests of its own tooling."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.torture.main import scratch_directory
 pytestmark = pytest.mark.e2e
 
 
-async def _torture(*arguments: str) -> tuple[int, str]:
+async def run_torture(*arguments: str) -> tuple[int, str]:
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", "tests.torture.main", "--clients", "6", *arguments),
         stdout=asyncio.subprocess.PIPE,
@@ -26,22 +26,29 @@ async def _torture(*arguments: str) -> tuple[int, str]:
 
 
 @pytest.mark.parametrize(
-    "faults", ["kill leader,partition", "pause leader,slow link", "full disk,lost disk"]
+    "faults",
+    [
+        "kill leader,partition",
+        "pause leader,slow link",
+        "full disk,lost disk",
+        "torn log,abusive clients",
+    ],
 )
-async def test_a_short_torture_is_linearizable(faults: str) -> None:
-    code, output = await _torture("--seconds", "8", "--seed", "11", "--faults", faults)
-    assert code == 0, output
+async def test_short_run_is_linearizable(faults: str) -> None:
+    exit_code, output = await run_torture("--seconds", "8", "--seed", "11", "--faults", faults)
+    assert exit_code == 0, output
     assert "verdict: linearizable" in output
     assert "faults: 0" not in output
+    assert "invariant workloads: 0" not in output
 
 
 @pytest.mark.slow
-async def test_a_long_torture_is_linearizable() -> None:
-    code, output = await _torture("--seconds", "60")
-    assert code == 0, output
+async def test_long_run_with_all_faults_is_linearizable() -> None:
+    exit_code, output = await run_torture("--seconds", "60")
+    assert exit_code == 0, output
 
 
-def test_the_directory_of_a_run_goes_with_it_or_with_the_next_run(tmp_path: Path) -> None:
+def test_scratch_directories_are_removed_unless_they_are_in_use(tmp_path: Path) -> None:
     (tmp_path / "kvtop-torture-killed" / "node0").mkdir(parents=True)
     with pytest.raises(LookupError), scratch_directory(str(tmp_path)) as first:
         with scratch_directory(str(tmp_path)) as second:
@@ -50,7 +57,7 @@ def test_the_directory_of_a_run_goes_with_it_or_with_the_next_run(tmp_path: Path
     assert list(tmp_path.iterdir()) == []
 
 
-async def test_a_cut_link_holds_back_and_a_healed_one_delivers() -> None:
+async def test_cut_link_holds_data_back_until_it_is_healed() -> None:
     async def echo(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         while data := await reader.read(100):
             writer.write(data)

@@ -1,0 +1,268 @@
+"""Injects random faults into a `TortureCluster`, one at a time."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import random
+import time
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from itertools import cycle, islice
+
+from kvtop.workload.clerk.clerk import Clerk, ClerkError, Cluster
+from kvtop.workload.resp.types import array, bulk
+from kvtop.workload.rpc.channel import RpcError
+from kvtop.workload.rpc.kv_pb2 import Change
+from kvtop.workload.status import NodeReport
+from tests.torture.cluster import TortureCluster
+
+_LONGER_THAN_AN_ELECTION = (0.7, 2.0)
+"""A range of seconds. The election timeout is 0.25 to 0.5 s."""
+_FAILURE_DETECTION_SECONDS = 5.0
+"""The time that a node gets to notice a full disk or the loss of its data."""
+_STATUS_TIMEOUT_SECONDS = 0.5
+_ABUSIVE_CLIENTS = 100
+_ABUSIVE_REQUESTS = (
+    b"",
+    b"*500000000\r\n",
+    b"*1\r\n$9999999999\r\n",
+    array([bulk(b"ECHO"), bulk(bytes(60_000))]) * 20,
+)
+
+
+class Nemesis:
+    """Each fault method injects a fault, lets it last, and returns whether it took effect."""
+
+    def __init__(self, cluster: TortureCluster, rng: random.Random) -> None:
+        self._cluster = cluster
+        self._rng = rng
+        self._connections = Cluster(cluster.addresses)
+        self._clerk = Clerk(self._connections, deadline=3.0)
+        self.injected: Counter[str] = Counter()
+        self.faults: dict[str, Callable[[], Awaitable[bool]]] = {
+            "kill": self.kill_node,
+            "kill leader": self.kill_leader,
+            "kill all": self.kill_all,
+            "pause": self.pause_node,
+            "pause leader": self.pause_leader,
+            "partition": self.partition,
+            "one-way partition": self.partition_one_way,
+            "slow link": self.slow_link,
+            "abusive clients": self.abusive_clients,
+            "torn log": self.tear_log,
+            "full disk": self.fill_disk,
+            "lost disk": self.lose_disk,
+            "flipped bit": self.flip_bit,
+            "member change": self.change_member,
+            "transfer": self.transfer_leadership,
+        }
+
+    async def run(self, names: list[str]) -> None:
+        """Inject the named faults until cancelled, and recover after each."""
+        while True:
+            await self._sleep(0.3, 1.5)
+            name = self._rng.choice(names)
+            if await self.faults[name]():
+                self.injected[name] += 1
+            self.recover()
+
+    def recover(self) -> None:
+        """Heal the network, resume paused nodes and restart dead ones."""
+        self._cluster.heal()
+        for node in list(self._cluster.paused):
+            self._cluster.resume(node)
+        for node in self._cluster.dead:
+            self._cluster.start_node(node)
+
+    async def close(self) -> None:
+        await self._connections.close()
+
+    # Processes
+
+    async def kill_node(self) -> bool:
+        self._cluster.kill(self._random_node())
+        await self._sleep(0.2, 1.5)
+        return True
+
+    async def kill_leader(self) -> bool:
+        self._cluster.kill(self._leader())
+        await self._sleep(0.2, 1.5)
+        return True
+
+    async def kill_all(self) -> bool:
+        for node in self._cluster.running:
+            self._cluster.kill(node)
+        await self._sleep(0.0, 0.3)
+        return True
+
+    async def pause_node(self) -> bool:
+        self._cluster.pause(self._random_node())
+        await self._sleep(*_LONGER_THAN_AN_ELECTION)
+        return True
+
+    async def pause_leader(self) -> bool:
+        """Stop the leader until it is replaced. It wakes up believing that it still leads."""
+        self._cluster.pause(self._leader())
+        await self._sleep(*_LONGER_THAN_AN_ELECTION)
+        return True
+
+    # Network
+
+    async def partition(self) -> bool:
+        minority, majority = self._random_split()
+        self._cluster.cut(minority, majority)
+        self._cluster.cut(majority, minority)
+        await self._sleep(*_LONGER_THAN_AN_ELECTION)
+        return True
+
+    async def partition_one_way(self) -> bool:
+        """Let a minority receive but not send, or the reverse."""
+        senders, receivers = self._rng.sample(self._random_split(), 2)
+        self._cluster.cut(senders, receivers)
+        await self._sleep(*_LONGER_THAN_AN_ELECTION)
+        return True
+
+    async def slow_link(self) -> bool:
+        """Replicate a large value while the links of one node are slow."""
+        self._cluster.slow_down(self._random_node())
+        with suppress(ClerkError):
+            await self._clerk.put(b"large", bytes(2 << 20))
+        await self._sleep(0.2, 1.0)
+        return True
+
+    async def abusive_clients(self) -> bool:
+        """Connect many clients that stay silent, announce gigabytes, or never read replies."""
+        address = self._cluster.resp_addresses[self._random_node()]
+        writers = []
+        try:
+            for request in islice(cycle(_ABUSIVE_REQUESTS), _ABUSIVE_CLIENTS):
+                _, writer = await asyncio.open_connection(address.host, address.port)
+                writers.append(writer)
+                writer.write(request)
+            await self._sleep(0.5, 1.5)
+        except OSError:
+            return False
+        finally:
+            for writer in writers:
+                writer.transport.abort()
+        return True
+
+    # Disks
+
+    async def tear_log(self) -> bool:
+        """Kill a node as if in the middle of a write."""
+        node = self._random_node()
+        self._cluster.kill(node)
+        is_torn = self._cluster.tear_log(node, self._rng)
+        await self._sleep(0.0, 0.5)
+        return is_torn
+
+    async def fill_disk(self) -> bool:
+        """Make a node's writes fail. It has space again after its restart."""
+        node = self._random_node()
+        self._cluster.fill_disk(node)
+        has_failed = await self._wait_for_failure(node)
+        await self._sleep(0.0, 1.0)
+        self._cluster.kill(node)
+        return has_failed
+
+    async def lose_disk(self) -> bool:
+        """Restart a node without its data. It must refuse to vote, and is then replaced."""
+        node = self._random_node()
+        self._cluster.kill(node)
+        self._cluster.erase_data(node)
+        self._cluster.start_node(node)
+        has_failed = await self._wait_for_failure(node)
+        await self._replace(node)
+        return has_failed
+
+    async def flip_bit(self) -> bool:
+        """Corrupt a node's log. If the node refuses to start, it is replaced."""
+        node = self._random_node()
+        self._cluster.kill(node)
+        self._cluster.flip_bit(node, self._rng)
+        self._cluster.start_node(node)
+        while await self._fetch_status(node) is None:
+            if node in self._cluster.dead:
+                await self._replace(node)
+                return True
+        return False
+
+    # Administration
+
+    async def change_member(self) -> bool:
+        """Remove a member and add it again."""
+        node = self._random_node()
+        is_removed = await self._try_change(Change.REMOVE, node)
+        await self._sleep(0.2, 1.0)
+        await self._add_member(node)
+        return is_removed
+
+    async def transfer_leadership(self) -> bool:
+        return await self._try_change(Change.TRANSFER, self._random_node())
+
+    async def _replace(self, node: int) -> None:
+        """Replace a node with an empty one that has the same ID, as an operator would."""
+        self._cluster.kill(node)
+        await self._change(Change.REMOVE, node)
+        self._cluster.erase_data(node, join=True)
+        self._cluster.start_node(node)
+        await self._add_member(node)
+
+    async def _add_member(self, node: int) -> None:
+        await self._change(Change.ADD_LEARNER, node)
+        await self._change(Change.ADD_VOTER, node)
+
+    async def _change(self, kind: Change.Kind, node: int) -> None:
+        while not await self._try_change(kind, node):  # noqa: ASYNC110
+            await asyncio.sleep(0.1)
+
+    async def _try_change(self, kind: Change.Kind, node: int) -> bool:
+        try:
+            await self._clerk.change(kind, node)
+        except ClerkError as error:
+            # An earlier attempt may have succeeded without a response.
+            return "already is so" in str(error)
+        return True
+
+    # Helpers
+
+    async def _wait_for_failure(self, node: int) -> bool:
+        """Return whether the node reports a failure, or exits, within the allowed time."""
+        deadline = time.monotonic() + _FAILURE_DETECTION_SECONDS
+        while True:
+            status = await self._fetch_status(node)
+            if node in self._cluster.dead or (status is not None and status.failure):
+                return True
+            if time.monotonic() >= deadline:
+                return False
+            await self._sleep(0.1, 0.3)
+
+    async def _fetch_status(self, node: int) -> NodeReport | None:
+        channel = self._connections.channel(node)
+        if not await channel.wait_connected(_STATUS_TIMEOUT_SECONDS):
+            return None
+        try:
+            body = await channel.call("status", b"", _STATUS_TIMEOUT_SECONDS)
+        except RpcError:
+            return None
+        return NodeReport.from_json(json.loads(body))
+
+    async def _sleep(self, min_seconds: float, max_seconds: float) -> None:
+        await asyncio.sleep(self._rng.uniform(min_seconds, max_seconds))
+
+    def _random_node(self) -> int:
+        return self._rng.choice(self._cluster.running)
+
+    def _leader(self) -> int:
+        """Return the last known leader, or a random node if that one is not running."""
+        leader = self._connections.leader
+        return leader if leader in self._cluster.running else self._random_node()
+
+    def _random_split(self) -> tuple[set[int], set[int]]:
+        """Divide the nodes into a minority and a majority."""
+        nodes = range(self._cluster.size)
+        minority = set(self._rng.sample(nodes, self._rng.randint(1, (len(nodes) - 1) // 2)))
+        return minority, set(nodes) - minority
