@@ -105,6 +105,7 @@ def run(tmp_path: Path) -> Run:
 async def test_the_slow_line_and_who_calls_it_are_one_key_away(tmp_path: Path, pid: int) -> None:
     file = tmp_path / "slow.py"
     run = Run(tmp_path, "--attach", "1", state=program(file, pid))
+    run.session.state.apply(MachineActivity(START + 40, 1.0, 0.5, 2))
     await run.session.collectors.read_sources()
     frame = Frame("build", "slow.py", FrameKind.MANAGED, str(file))
     headline, detail = "build uses 100% of CPU time", "Some detail. " * 25 + "the last one"
@@ -121,7 +122,7 @@ async def test_the_slow_line_and_who_calls_it_are_one_key_away(tmp_path: Path, p
         assert "the last one" in text and re.search(r"slow.py:10 +text \+= 'x'", text)
         text = await run.press("enter")
         assert isinstance(run.app.screen, FunctionScreen)
-        assert re.search(r"100.0%.* main", text), text
+        assert re.search(r"100.0%.* main", text)
         assert "slow.py:5" in text, "who calls it"
         assert "10     text += 'x'" in text, "and its lines"
         text = await run.press("enter")
@@ -387,7 +388,7 @@ async def test_one_node_alone_and_all_again(run: Run) -> None:
     async with app.run_test(size=SIZE) as run.pilot:
         app.dashboard.targets.focus()
         text = await run.press("enter")
-        assert app.label == "node1" and "only node1 · esc: all" in text
+        assert app.label == "node1" and "only node1 (esc: all)" in text
         await run.press("f")
         graph = app.screen
         assert isinstance(graph, FlamegraphScreen)
@@ -512,13 +513,13 @@ async def test_the_last_figures_of_a_program_that_has_ended_stay(tmp_path: Path)
     state = filled(has_cluster=False)
     run = Run(tmp_path, "--attach", "1", state=state)
     async with run.app.run_test(size=(120, 40)) as run.pilot:
-        cpu = re.findall(r"CPU \d+%", await run.text())[0]
+        assert re.search(r"CPU 3\d\d%", await run.text())
         state.apply(TargetsChanged(START + 60, ()))
         run.session.ended = True
         for minutes in range(1, 4):
             state.apply(MachineActivity(START + 60 * minutes + 60, 1.0, 0.1, 2))
             text = await run.text()
-            assert cpu in text and " exited " in text.splitlines()[0]
+            assert re.search(r"avg CPU 3\d\d%", text) and " exited " in text.splitlines()[0]
             assert "append_entries" in text
 
 

@@ -226,7 +226,7 @@ async def test_the_screen_has_the_hosts_in_one_table_and_says_who_is_missing(the
     async with session("db1", "db2") as run:
         now = there["db1"].now
         for name in ("db1", "db2"):
-            there[name].say(CounterReading(now, 1.0, f"shop({PID})", "task-clock", 5.0, "msec"))
+            there[name].say(CounterReading(now, 1.0, f"shop({PID})", "task-clock", 120.0, "msec"))
             there[name].say(ProcessUsage(now, f"shop({PID})", PID, 12.5, 1 << 20, 3, "running"))
         there["db2"].lost.set_result("gone.")
         FakeConnection.refused.add("db2")
@@ -237,7 +237,7 @@ async def test_the_screen_has_the_hosts_in_one_table_and_says_who_is_missing(the
             await pilot.pause()
             assert "db2 is missing: db2 cannot be reached by ssh" in screen_text(app)
             processes = widget_text(app.dashboard.targets)
-            assert re.search(r"db1: shop\(7\) +running +12% ", processes), processes
+            assert re.search(r"db1: shop\(7\) +running +12% ", processes)
             assert re.search(r"db2: shop\(7\) +no host +–", processes)
             assert re.search(r"all +db1 +db2", widget_text(app.dashboard.perf_stat))
 

@@ -105,7 +105,7 @@ def test_cpu_and_its_cost(report: Report) -> None:
     cores = sum(cpu_seconds(name) for name in NODES) / span
     each = cores / (sum(made.rate(s) for s in SECONDS) / made.SECONDS)
     tiles = {tile.name: tile.value for tile in report.tiles}
-    assert tiles["CPU per operation"] == f"{1e3 * each:.2f} ms"
+    assert tiles["CPU per operation"] == f"{1e3 * each:.1f} ms"
     assert tiles["fdatasync p99"] == f"{(2 + 4 + 2) / 3:.2f} ms"
 
 

@@ -72,7 +72,7 @@ def test_locks_run_queue_and_block_io(report: Report) -> None:
         ["node2", "kv 102", "0", "0.0%", "0.0%", "–", "–", "–"],
     ]
     _, block = section(report, "blockio")
-    figures = ["10", "40 KiB", "failed 3", "20 ms", "200 µs", "4 ms"]
+    figures = ["10", "41 kB", "failed 3", "20 ms", "200 µs", "4 ms"]
     assert rows(block) == [["vda", "write sync", "kv", *figures]]
 
 
