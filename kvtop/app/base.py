@@ -102,7 +102,7 @@ class ScreenApp(Keyed, BaseApp[int]):
         self.top.search()
 
     def action_help(self) -> None:
-        placeholder = "Search what can be done here; enter does it"
+        placeholder = "Search commands; enter runs the selected one"
         self.push_screen(CommandPalette([_Commands], placeholder=placeholder))
 
     async def action_quit(self) -> None:

@@ -269,7 +269,7 @@ class PerfTopPane(LiveTable[TopRow]):
     def _share_text(self, share: float) -> str:
         if self._shows_counts:
             return f"{round(share * self._samples)} of {self._samples}"
-        return f"{share:.1%}" if share < _MAX_SHARE_WITH_DECIMAL else f"{share:.0%}"
+        return f"{share:.1%}" if 0 < share < _MAX_SHARE_WITH_DECIMAL else f"{share:.0%}"
 
     def _location(self, item: TopRow) -> str:
         if item.frame is None:

@@ -47,6 +47,16 @@ class Terminal:
         """PID of the shell that runs the program."""
         return int(self._tmux("display-message", "-p", "-t", "t", "#{pane_pid}"))
 
+    @property
+    def device(self) -> Path:
+        """The terminal's device file, to which other programs can write."""
+        return Path(self._tmux("display-message", "-p", "-t", "t", "#{pane_tty}").strip())
+
+    @property
+    def reports_mouse(self) -> bool:
+        """Whether the program asked the terminal for mouse events."""
+        return self._tmux("display-message", "-p", "-t", "t", "#{mouse_any_flag}").strip() == "1"
+
     def close(self) -> None:
         """End the terminal as a closed window does (the program gets SIGHUP)."""
         subprocess.run(["tmux", "-L", self._socket, "kill-server"], capture_output=True)
@@ -65,9 +75,9 @@ class Terminal:
             sequence = f"\x1b[<{button};{column + 1};{row + 1}{end}"
             self._tmux("send-keys", "-t", "t", "-H", *(f"{ord(c):x}" for c in sequence))
 
-    def text(self) -> str:
-        """What the screen shows now."""
-        return self._tmux("capture-pane", "-p", "-t", "t")
+    def text(self, with_styles: bool = False) -> str:
+        """Return what the screen shows now, optionally with the escape codes of its styles."""
+        return self._tmux("capture-pane", "-pe" if with_styles else "-p", "-t", "t")
 
     def wait_for(self, pattern: str, seconds: float = 60) -> re.Match[str]:
         """Wait until the screen matches; AssertionError shows the last screen."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from tests.collectors.helpers import processes
 import os
 import shutil
 import subprocess
@@ -56,7 +57,7 @@ def test_a_target_that_exits_is_said_and_its_past_stays(cpp_program: Path, tmp_p
         terminal.wait_for("hash_keys")
         process.kill()
         process.wait()
-        terminal.wait_for(r"\A[^\n]* ended ")
+        terminal.wait_for(r"\A[^\n]* exited ")
         assert "hash_keys" in terminal.text()
         children = psutil.Process(terminal.shell_pid).children(recursive=True)
         terminal.keys("q")
@@ -66,12 +67,13 @@ def test_a_target_that_exits_is_said_and_its_past_stays(cpp_program: Path, tmp_p
 
 def test_a_program_without_work_has_no_shares_of_nothing(tmp_path: Path) -> None:
     code = "import socket; socket.create_server(('127.0.0.1', 0)).accept()"
-    with subprocess.Popen([sys.executable, "-c", code]) as program:
-        with Terminal([*KVTOP, "--attach", str(program.pid)], 80, 24, tmp_path) as terminal:
-            terminal.wait_for(
-                r"Idle: all threads are waiting for work[\s\S]*next to no active time"
-            )
-        program.kill()
+    with (
+        processes([sys.executable, "-c", code]) as (program,),
+        Terminal([*KVTOP, "--attach", str(program.pid)], 80, 24, tmp_path) as terminal,
+    ):
+        terminal.wait_for("Idle: all threads are waiting for work")
+
+        assert "100%" not in terminal.text().partition("4 perf top")[2]
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")

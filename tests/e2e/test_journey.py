@@ -13,43 +13,59 @@ from tests.e2e.terminal import Terminal
 pytestmark = pytest.mark.e2e
 
 
-def test_cluster_flamegraph_svg_and_a_killed_leader(tmp_path: Path) -> None:
-    with Terminal([*KVTOP, "--rate", "500"], 120, 40, tmp_path) as terminal:
-        leader = terminal.wait_for(r"(?m)^ (node\d) +leader")[1]
-        assert "sudo kill" not in terminal.text()  # said of what is left at the end
-        terminal.wait_for(r"requests/s +\d")
-        terminal.wait_for(r"\d+% .*\.py")
+LEADER = r"★ +(node\d) +leader"
 
-        terminal.keys("f")
-        terminal.wait_for("esc back")
-        terminal.wait_for(r"KvServer|kvserver|[Rr]aft|step|_forever|_PyEval|Runner\.run")
+
+def test_a_new_user_kills_the_leader_opens_source_and_saves_the_svg(tmp_path: Path) -> None:
+    with Terminal([*KVTOP, "--rate", "500"], 120, 40, tmp_path) as terminal:
+        leader = terminal.wait_for(LEADER)[1]
+        terminal.wait_for(rf"{leader}:  x kill[\s\S]* [1-9][\d,]* ops/s")
+
+        terminal.keys("x")
+        new_leader = terminal.wait_for(r"(node\d) elected \(term \d+\) after")[1]
+        assert new_leader != leader
+        terminal.wait_for(rf"{leader} +down")
+
+        terminal.wait_for(r"\d% .*\.py")
+        terminal.keys("4", "Enter")
+        terminal.wait_for(r"caller[\s\S]*Source")
         terminal.keys("Escape")
-        terminal.wait_for("f flamegraph")
+        terminal.wait_for("4 perf top")
 
         terminal.keys("s")
         saved = terminal.wait_for(r"kvtop-\d{8}-\d{6}\.svg")[0]
-        assert "<svg" in (tmp_path / saved).read_text()[:2000]
-
-        terminal.keys("S")
-        terminal.wait_for(r"kvtop-\d{8}-\d{6}(?!\.svg)\b")
-        directory = next(path for path in tmp_path.iterdir() if path.is_dir())
-        kept = {path.name for path in directory.iterdir()}
-        assert {"perf.data", "perf.unfold", "perf.folded", "perf.svg"} <= kept
-        report = subprocess.run(
-            # Inlined calls would ask addr2line for every address: over a minute with perf 6.12.
-            ["perf", "report", "-i", "perf.data", "--stdio", "--no-children", "--no-inline"],
-            cwd=directory,
-            capture_output=True,
-            text=True,
-            timeout=60,
-        )
-        assert "Overhead" in report.stdout
-
-        terminal.keys("Tab", *["Down"] * int(leader[-1]), "x")
-        terminal.wait_for(rf"What shall happen to {leader}, leader")
-        terminal.keys("k")
-        terminal.wait_for(rf"{leader}.*(down|DOWN)")
-        new = terminal.wait_for(r"(?m)^ (node\d) +leader")[1]
-        assert new != leader
         terminal.keys("q")
         assert terminal.wait_exit() == 0
+        terminal.wait_for(rf"Saved[\s\S]*{saved[:9]}")
+    assert "<svg" in (tmp_path / saved).read_text()[:2000]
+
+
+def test_a_lost_quorum_is_shown_until_it_is_restored(tmp_path: Path) -> None:
+    with Terminal([*KVTOP, "--rate", "200"], 80, 24, tmp_path) as terminal:
+        terminal.wait_for(LEADER)
+        terminal.keys("Home", "x")
+        terminal.wait_for(r"node0 +down")
+
+        terminal.keys("Down", "p")
+        terminal.wait_for("NO QUORUM: node0 killed, node1 paused")
+        terminal.wait_for(" 0 ops/s")
+
+        terminal.keys("p")
+        terminal.wait_for(r"quorum 2/3[\s\S]* [1-9][\d,]* ops/s")
+        assert "NO QUORUM" not in terminal.text()
+
+
+def test_perf_reads_the_files_that_were_saved(tmp_path: Path) -> None:
+    with Terminal([*KVTOP, "--rate", "500"], 120, 40, tmp_path) as terminal:
+        terminal.wait_for(r"\d% .*\.py")
+        terminal.keys("S")
+        terminal.wait_for(r"kvtop-\d{8}-\d{6}\b")
+    (directory,) = tmp_path.glob("kvtop-*")
+
+    # Inlined calls would ask addr2line for every address: over a minute with perf 6.12.
+    command = ["perf", "report", "-i", "perf.data", "--stdio", "--no-children", "--no-inline"]
+    report = subprocess.run(command, cwd=directory, capture_output=True, text=True, timeout=60)
+
+    saved = {path.name for path in directory.iterdir()}
+    assert {"perf.data", "perf.unfold", "perf.folded", "perf.svg"} <= saved
+    assert "Overhead" in report.stdout

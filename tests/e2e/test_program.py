@@ -41,15 +41,15 @@ def test_the_function_that_copies_strings_stands_above_memmove(tmp_path: Path) -
     script.write_text(REPORTS)
     command = [sys.executable, "-m", "kvtop", "--", sys.executable, str(script)]
     with Terminal(command, 80, 24, tmp_path) as terminal:
-        terminal.wait_for(r"total_of +(on CPU +)?reports\.py:6")
+        terminal.wait_for(r"total_of \(reports\.py:6\)")
         terminal.keys("f")
         terminal.wait_for(r"total_of[\s\S]*mem(move|cpy)")
         terminal.keys("a")
         terminal.wait_for(r"total_of[\s\S]*all frames")
         terminal.keys("Escape")
-        terminal.wait_for(r"total_of +(on CPU +)?reports\.py:6")
+        terminal.wait_for(r"total_of \(reports\.py:6\)")
         terminal.keys("q")
-        terminal.wait_for(r"quit,[\s│]+and[\s│]+end")  # where it wraps depends on the path
+        terminal.wait_for("Quit and terminate")
         terminal.keys("y")
         assert terminal.wait_exit() == 0
 
@@ -97,13 +97,13 @@ def test_who_blocks_the_event_loop_is_named_and_proven(tmp_path: Path) -> None:
         stack.callback(ended.set)
         for _ in range(3):
             clients.submit(buy, port, ended)
-        terminal.wait_for(r"the event loop is blocked in charge_card \(shop\.py:6\): \d+ %")
+        terminal.wait_for(r"event loop is blocked[\s\S]*charge_card \(shop\.py:6\) sleeps")
         terminal.keys("Enter")
         terminal.wait_for(r"serve[\s\S]*def charge_card")
         terminal.keys("Escape")
-        terminal.wait_for(r"the event loop is blocked in charge_card")
+        terminal.wait_for(r"event loop is blocked.*charge_card")
         terminal.keys("q")
-        terminal.wait_for(r"quit,[\s│]+and[\s│]+end")  # where it wraps depends on the path
+        terminal.wait_for("Quit and terminate")
         terminal.keys("y")
         assert terminal.wait_exit() == 0
 
@@ -125,6 +125,6 @@ def test_functions_of_node_have_names_and_lines(tmp_path: Path) -> None:
     done = kvtop("run", "--duration", "6", "--json", "--", "node", script, cwd=tmp_path)
     told = json.loads(done.stdout)
     finding = next(one for one in told["findings"] if one["kind"] == "cpu")
-    assert finding["text"].startswith("priceOf (basket.mjs:1) takes ")
+    assert finding["text"].startswith("priceOf (basket.mjs:1) uses ")
     assert not list(Path("/tmp").glob(f"perf-{told['usage'][0]['pid']}.map"))
     assert list(tmp_path.iterdir()) == [script]

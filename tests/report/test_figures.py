@@ -106,7 +106,7 @@ def test_cpu_and_its_cost(report: Report) -> None:
     each = cores / (sum(made.rate(s) for s in SECONDS) / made.SECONDS)
     tiles = {tile.name: tile.value for tile in report.tiles}
     assert tiles["CPU per operation"] == f"{1e3 * each:.1f} ms"
-    assert tiles["fdatasync p99"] == f"{(2 + 4 + 2) / 3:.2f} ms"
+    assert tiles["fdatasync p99"] == f"{(2 + 4 + 2) / 3:.1f} ms"
 
 
 def test_counters(report: Report) -> None:

@@ -155,7 +155,7 @@ class DashboardScreen(ProfileScreen):
                 x, y, pane.styles.width, pane.styles.height = regions[pane]
                 pane.styles.offset = x, _HEADER_LINES + y
         if self.focused is not None and self.focused not in regions:
-            next(iter(regions)).focus()
+            self.set_focus(next(iter(regions)))
 
     def refresh_data(self) -> None:
         if not self.header.is_mounted:
@@ -177,7 +177,7 @@ class DashboardScreen(ProfileScreen):
         """Give the whole screen to one pane; the same key again restores the dashboard."""
         slot = Slot(number)
         self._set_maximized(None if slot is self.maximized_slot else slot)
-        self.pane_in(slot).focus()
+        self.set_focus(self.pane_in(slot))  # At once, because the next key may be waiting.
 
     def _set_maximized(self, slot: Slot | None) -> None:
         self.maximized_slot = slot
