@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from kvtop.profile.tree import ROOT, Groups, TreeOptions
+from kvtop.widgets.samples import has_too_few_samples
 from functools import partial
 
 from textual import events
@@ -104,8 +106,12 @@ class LiveFlamegraph(Flamegraph):
         self._viewer.show_function(frame)
 
     def _root_label(self, width: int) -> str:
-        """Append the collapsed frames, dropping the outermost ones that do not fit."""
-        label = super()._root_label(width)
+        """Append the collapsed frames, dropping the outermost ones that do not fit.
+
+        The sample count is left to perf top, which is refreshed more often, unless it is a warning.
+        """
+        is_sparse = has_too_few_samples(self.state.tree.total[ROOT], self.unit)
+        label = super()._root_label(width) if is_sparse else "all"
         note = " · pass-through frames hidden" if self._compacted.skipped_calls else ""
         names = [self._frame_name(frame) for frame in self._compacted.trunk]
         for skipped in range(len(names)):

@@ -41,7 +41,7 @@ async def test_a_short_pane_collapses_the_shared_trunk_into_the_root(tmp_path: P
     async with shown(Run(tmp_path, state=state_with_long_trunk()), height=7) as (graph, _):
         _, root, *_, last_row, _ = widget_text(graph).splitlines()
 
-        assert "all · 20 samples" in root and "trunk0" in root
+        assert "all" in root and "trunk0" in root
         assert "parse" in last_row and "render" in last_row
 
 
