@@ -105,7 +105,7 @@ def run(tmp_path: Path) -> Run:
 async def test_the_slow_line_and_who_calls_it_are_one_key_away(tmp_path: Path, pid: int) -> None:
     file = tmp_path / "slow.py"
     run = Run(tmp_path, "--attach", "1", state=program(file, pid))
-    run.session.state.apply(MachineActivity(START + 40, 1.0, 0.5, 2))
+    run.session.state.apply(ProcessUsage(START + 40, "python3(7)", pid, 10.0, 1, 1, "running"))
     await run.session.collectors.read_sources()
     frame = Frame("build", "slow.py", FrameKind.MANAGED, str(file))
     headline, detail = "build uses 100% of CPU time", "Some detail. " * 25 + "the last one"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from tests.collectors.helpers import processes
 import os
 import shutil
 import subprocess

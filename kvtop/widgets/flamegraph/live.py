@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from kvtop.profile.tree import ROOT, Groups, TreeOptions
-from kvtop.widgets.samples import has_too_few_samples
 from functools import partial
 
 from textual import events
@@ -16,7 +14,7 @@ from kvtop.profile.frames import Frame
 from kvtop.profile.tree import ROOT
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets.flamegraph.widget import Flamegraph
-from kvtop.widgets.samples import location, samples
+from kvtop.widgets.samples import has_too_few_samples, location, samples
 from kvtop.widgets.toolkit.line import width_of
 from kvtop.widgets.viewer import RunViewer
 
