@@ -72,11 +72,6 @@ int main(void) {
 #if SINCE(7)
     OFFSET(runtime_interpreters, _PyRuntimeState, interpreters.head);
 #endif
-#if SINCE(12)
-    BIT(thread_active_bit, PyThreadState, _status.active);
-#elif SINCE(7)
-    OFFSET(runtime_gil_holder, _PyRuntimeState, gilstate.tstate_current);
-#endif
     OFFSET(interpreter_next, PyInterpreterState, next);
     OFFSET(thread_next, PyThreadState, next);
     OFFSET(thread_pthread, PyThreadState, thread_id);

@@ -1,51 +1,74 @@
-"""Tells whether a thread of another process is on a CPU, preempted, just woken or blocked.
+"""Tells whether a thread of another process is on a CPU, waiting for one, or blocked.
 
-The kernel shows the first three all as state R. But a thread that was just woken is still in the
-call that it slept in, so a profiler that counts it as running charges CPU time to ``sleep``. The
-scheduler's counters tell them apart: a thread is on a CPU if it has been switched in once more than
-it has been switched out. Sources: proc_pid_status(5), Documentation/scheduler/sched-stats.rst.
+The kernel shows the first two as state R. But a thread that waits for a CPU stands where it was
+woken or preempted, typically in a system call, so a profiler that counts it as running charges CPU
+time to ``sleep``. Two tests find the threads that really were running:
+
+- A thread is on a CPU if it has been switched in once more than it has been switched out.
+- The caller's own wake-up may have preempted a thread. Then that thread stopped running at the
+  moment when the caller began to.
+
+Sources: proc_pid_status(5), Documentation/scheduler/sched-stats.rst and kernel/sched/debug.c.
 """
 
 from __future__ import annotations
 
 import os
+import re
+from contextlib import suppress
 from enum import Enum, auto
 from io import FileIO
 
 _SCHEDSTAT_BYTES = 128
 _STATUS_BYTES = 16 << 10
+_SCHED_HEADER_BYTES = 512
+_EXEC_START = re.compile(rb"^se\.exec_start +: +(\d+\.\d+)$", re.MULTILINE)
+_MAX_MS_OF_CONTEXT_SWITCH = 0.05
 
 
-class RunState(Enum):
+class SchedulerState(Enum):
     """What the scheduler is doing with a thread."""
 
     ON_CPU = auto()
-    PREEMPTED = auto()
-    WOKEN = auto()
-    """It has not run since it last blocked."""
-    RUNNABLE = auto()
-    """Preempted or woken: both have happened since the thread was last probed."""
+    DISPLACED = auto()
+    """It was on a CPU until the caller woke up and took its place."""
+    QUEUED = auto()
+    """It was already waiting for a CPU."""
     BLOCKED = auto()
+
+
+class WakeupClock:
+    """Reads when the calling thread was last given a CPU, by that CPU's scheduler clock."""
+
+    def __init__(self) -> None:
+        self._sched: FileIO | None = None
+        with suppress(OSError):  # Before Linux 6.15, it needs CONFIG_SCHED_DEBUG.
+            self._sched = FileIO("/proc/thread-self/sched")
+
+    def read(self) -> float | None:
+        """Return milliseconds, or None if the kernel does not say. Call it right after waking."""
+        return None if self._sched is None else _last_ran_ms(self._sched)
 
 
 class ThreadProbe:
     """Keeps a thread's files in /proc open. All methods raise OSError once it has exited."""
 
     def __init__(self, pid: int, tid: int) -> None:
-        self._schedstat = FileIO(f"/proc/{pid}/task/{tid}/schedstat")
+        self._directory = f"/proc/{pid}/task/{tid}"
+        self._schedstat = FileIO(f"{self._directory}/schedstat")
         try:
-            self._status = FileIO(f"/proc/{pid}/task/{tid}/status")
+            self._status = FileIO(f"{self._directory}/status")
             status = self._read_status()
         except OSError:
             self._schedstat.close()
             raise
         self.inner_tid = _last_number(status, b"\nNSpid:") or tid
         """The thread's ID in its own PID namespace."""
-        self._switches = 0, 0
-        """Voluntary and involuntary context switches at the last probe."""
-        self._state = RunState.RUNNABLE
+        self._voluntary_switches = 0
+        self._was_blocked = False
 
     def close(self) -> None:
+        """Close the thread's files."""
         self._schedstat.close()
         self._status.close()
 
@@ -53,46 +76,46 @@ class ThreadProbe:
         """Return a value that changes whenever the thread gets or leaves a CPU. This is cheap."""
         return os.pread(self._schedstat.fileno(), _SCHEDSTAT_BYTES, 0)
 
-    def state_since(self, counters: bytes) -> RunState | None:
-        """Return the thread's state in the time since `counters` returned this value.
+    def state_since(self, counters: bytes, woke_at_ms: float | None) -> SchedulerState | None:
+        """Return the thread's state since `counters` returned this value, or None if it changed.
 
-        Returns None if the state has changed in that time.
+        ``woke_at_ms`` is from the caller's `WakeupClock`. Without it, every thread that was
+        preempted and has not blocked since the last call counts as displaced.
         """
         status = self._read_status()
         counters_now = self.counters()
         switched_in = int(counters.split()[2])
         if int(counters_now.split()[2]) != switched_in:
             return None
+        is_blocked = b"\nState:\tR" not in status
+        if is_blocked and counters_now != counters:
+            return None
         voluntary = _last_number(status, b"\nvoluntary_ctxt_switches:")
         involuntary = _last_number(status, b"\nnonvoluntary_ctxt_switches:")
-        is_on_cpu = switched_in > voluntary + involuntary
-        if b"\nState:\tR" not in status:
-            if counters_now != counters:
-                return None
-            state = RunState.BLOCKED
-        elif is_on_cpu:
-            state = RunState.ON_CPU
-        else:
-            state = self._why_runnable(voluntary, involuntary)
-        self._switches, self._state = (voluntary, involuntary), state
-        return state
+        may_have_been_woken = self._was_blocked or voluntary != self._voluntary_switches
+        self._voluntary_switches, self._was_blocked = voluntary, is_blocked
+        if is_blocked:
+            return SchedulerState.BLOCKED
+        if switched_in > voluntary + involuntary:
+            return SchedulerState.ON_CPU
+        is_displaced = (
+            not may_have_been_woken if woke_at_ms is None else self._ran_until(woke_at_ms)
+        )
+        return SchedulerState.DISPLACED if is_displaced else SchedulerState.QUEUED
 
-    def _why_runnable(self, voluntary: int, involuntary: int) -> RunState:
-        has_blocked = voluntary != self._switches[0]
-        was_preempted = involuntary != self._switches[1]
-        if has_blocked:
-            return RunState.RUNNABLE if was_preempted else RunState.WOKEN
-        if was_preempted:
-            return RunState.PREEMPTED
-        return RunState.WOKEN if self._state is RunState.BLOCKED else self._state
+    def _ran_until(self, time_ms: float) -> bool:
+        with FileIO(f"{self._directory}/sched") as sched:
+            last_ran_ms = _last_ran_ms(sched)
+        return last_ran_ms is not None and abs(last_ran_ms - time_ms) < _MAX_MS_OF_CONTEXT_SWITCH
 
     def _read_status(self) -> bytes:
         return os.pread(self._status.fileno(), _STATUS_BYTES, 0)
 
 
-def cpu_ns(counters: bytes) -> int:
-    """Return the CPU time in a value of `ThreadProbe.counters`. It lags while the thread runs."""
-    return int(counters.split()[0])
+def _last_ran_ms(sched: FileIO) -> float | None:
+    """Return when the scheduler last started, stopped or accounted for a thread."""
+    match = _EXEC_START.search(os.pread(sched.fileno(), _SCHED_HEADER_BYTES, 0))
+    return None if match is None else float(match[1])
 
 
 def _last_number(status: bytes, label: bytes) -> int:

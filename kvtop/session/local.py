@@ -153,9 +153,13 @@ class AttachedSession(LocalSession):
         command = self._command
         pids = tuple(target.pid for target in targets) or (EVERY_PID,)
         self.collectors.launch_perf(facts, pids, command.call_graph if command is not None else "")
+        samples_runtimes = config.python_frames != "off" and not config.all
+        if samples_runtimes and command is None:
+            # At once: what perf samples before their first sample stays without function names.
+            self.collectors.launch_runtime_samplers()
         await self._report_opened()
         if command is not None:
-            if config.python_frames != "off":
+            if samples_runtimes:
                 await self.collectors.prepare_python_sampler(command.pid)
             await self.wait_attached()
         # Launched only now: a command that still waits for perf would count as an idle process.
@@ -170,7 +174,7 @@ class AttachedSession(LocalSession):
             self.collectors.launch(self._watch)
         else:
             self.collectors.launch(MachineWatch())
-        if config.python_frames != "off" and not config.all:
+        if samples_runtimes and command is not None:
             self.collectors.launch_runtime_samplers()
 
     async def _find_targets(self) -> tuple[str, tuple[Target, ...]]:

@@ -9,6 +9,7 @@ import sys
 import time
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
+from pathlib import Path
 
 import pytest
 
@@ -166,6 +167,27 @@ for _ in range(4): threading.Thread(target=work).start()
 
     assert samples.share(ON_CPU, "rest") < 0.1
     assert samples.in_function(WALL_CLOCK, "rest")
+
+
+@pytest.mark.skipif(not Path("/proc/self/sched").exists(), reason="needs CONFIG_SCHED_DEBUG")
+@pytest.mark.alone
+async def test_a_system_call_at_which_threads_are_preempted_gets_no_extra_cpu_time() -> None:
+    """Reading its CPU clock makes the kernel notice that a thread's time slice is over."""
+    code = """
+import threading, time
+def read_clock(): time.thread_time()
+def work():
+    while True:
+        for number in range(60_000): pass
+        read_clock()
+        time.sleep(0.005)
+for _ in range(3): threading.Thread(target=work).start()
+"""
+    with processes(SPIN, SPIN, SPIN):
+        async with sampling(python_program(code)) as samples:
+            await until(lambda: len(samples.of(ON_CPU)) > 200)
+
+    assert samples.share(ON_CPU, "read_clock") < 0.1
 
 
 async def test_a_script_that_execs_python_is_sampled() -> None:

@@ -86,10 +86,7 @@ class Layout(NamedTuple):
     string_compact_data: int = 0
 
     runtime_interpreters: int | None = None
-    runtime_gil_holder: int | None = None
     thread_native_id: int | None = None
-    thread_active_bit: int | None = None
-    """Set while the thread holds the GIL, or may run Python code in a free-threaded build."""
     cframe_frame: int | None = None
     frame_owner: int | None = None
     code_bytecode: int | None = None
@@ -103,7 +100,6 @@ class Interpreter(NamedTuple):
     version: Version
     layout: Layout
     first_interpreter_pointer: int
-    gil_holder_pointer: int
     code_type: int
     coroutine_type: int
 
@@ -130,12 +126,8 @@ def find_interpreter(memory: Memory, maps: bytes) -> Interpreter | None:
         first_interpreter = _variable_returned_by(memory, address_of("PyInterpreterState_Head"))
     else:
         first_interpreter = runtime + layout.runtime_interpreters
-    if layout.runtime_gil_holder is None:
-        gil_holder = address_of("_PyThreadState_Current")
-    else:
-        gil_holder = runtime + layout.runtime_gil_holder
     coroutine_type = address_of("PyCoro_Type")
-    return Interpreter(version, layout, first_interpreter, gil_holder, code_type, coroutine_type)
+    return Interpreter(version, layout, first_interpreter, code_type, coroutine_type)
 
 
 def _objects_to_search(maps: bytes) -> list[int]:

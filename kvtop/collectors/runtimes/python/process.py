@@ -2,24 +2,20 @@
 
 from __future__ import annotations
 
-import random
 from collections.abc import Collection
 from contextlib import suppress
 from typing import NamedTuple
 
-from kvtop.collectors.runtimes.python.blocking_sites import BlockingSites
 from kvtop.collectors.runtimes.python.code_objects import InconsistentReadError, Location
 from kvtop.collectors.runtimes.python.interpreter import Interpreter
 from kvtop.collectors.runtimes.python.stack_reader import RawFrame, Stack, StackReader
 from kvtop.linux.procfs import Memory
-from kvtop.linux.thread_probe import RunState, ThreadProbe, cpu_ns
+from kvtop.linux.thread_probe import SchedulerState, ThreadProbe
 
 MAX_THREADS = 2000
 MAX_SECONDS_PER_IDLE_SAMPLE = 0.5
 """A thread that stays blocked is not read again, and gets one sample for this much time."""
 _MAX_ATTEMPTS = 3
-_MAX_CPU_NS_TO_ENTER_A_WAIT = 200_000
-"""A thread that uses less CPU time than this before it blocks was only on its way into the wait."""
 _MAX_SECONDS_BETWEEN_SEARCHES = 1.0
 _PAUSE_PER_SECOND_WITHOUT_FRAMES = 0.125
 
@@ -35,6 +31,16 @@ class Sample(NamedTuple):
     seconds: float
     """How much of the thread's time, up to ``time``, the sample stands for."""
     stack: Stack
+
+
+class Tick(NamedTuple):
+    """One round of sampling."""
+
+    time: float
+    seconds: float
+    """How much time its samples stand for."""
+    woke_at_ms: float | None
+    """The sampler's `WakeupClock`."""
 
 
 class _Thread:
@@ -55,15 +61,13 @@ class _Thread:
         self.blocked_in: Stack | None = None
         self.unreported_seconds = 0.0
         self.last_blocked_at = now
-        self.unconfirmed: tuple[Sample, int] | None = None
-        """A sample that may show the thread entering a wait, and its CPU nanoseconds by then."""
 
 
 class PythonProcess:
     """One process that runs CPython. Always `close` it."""
 
     def __init__(self, pid: int, memory: Memory, interpreter: Interpreter) -> None:
-        """Raises UnsupportedPythonError."""
+        """Take over ``memory``. Raises UnsupportedPythonError."""
         self.pid = pid
         self.reads = 0
         self.discarded = 0
@@ -72,7 +76,6 @@ class PythonProcess:
         self._interpreter = interpreter
         self._reader = StackReader(memory, interpreter)
         self._threads: dict[int, _Thread] = {}
-        self._blocking_sites = BlockingSites()
         self._searched_at = 0.0
 
     @property
@@ -81,6 +84,7 @@ class PythonProcess:
         return not self._memory.at(self._interpreter.code_type, 1)
 
     def close(self) -> None:
+        """Close the files of the process and its threads."""
         for thread in self._threads.values():
             thread.probe.close()
         self._threads.clear()
@@ -93,17 +97,18 @@ class PythonProcess:
                 with suppress(OSError):
                     self._threads[tid] = _Thread(self.pid, tid, now)
 
-    def sample(self, now: float, seconds: float, samples: list[Sample]) -> None:
-        """Append samples that stand for the last ``seconds`` of each thread."""
+    def sample(self, tick: Tick, samples: list[Sample]) -> None:
+        """Append a sample of each thread that is running or blocked."""
         for thread in list(self._threads.values()):
             try:
                 counters = thread.probe.counters()
                 if counters != thread.counters_off_cpu:
                     self._report_blocked_time(thread, samples)
-                    self._sample_thread(thread, counters, now, seconds, samples)
+                    if (sample := self._sample_thread(thread, counters, tick)) is not None:
+                        samples.append(sample)
                 elif thread.blocked_in is not None:
-                    thread.unreported_seconds += seconds
-                    thread.last_blocked_at = now
+                    thread.unreported_seconds += tick.seconds
+                    thread.last_blocked_at = tick.time
                     if thread.unreported_seconds >= MAX_SECONDS_PER_IDLE_SAMPLE:
                         self._report_blocked_time(thread, samples)
             except OSError:
@@ -121,70 +126,40 @@ class PythonProcess:
             time = thread.last_blocked_at
             samples.append(Sample(time, self.pid, thread.tid, False, seconds, thread.blocked_in))
 
-    def _sample_thread(
-        self, thread: _Thread, counters: bytes, now: float, seconds: float, samples: list[Sample]
-    ) -> None:
+    def _sample_thread(self, thread: _Thread, counters: bytes, tick: Tick) -> Sample | None:
         thread.counters_off_cpu, thread.blocked_in = b"", None
         self.reads += 1
         for attempt in range(_MAX_ATTEMPTS):
             if attempt:
                 counters = thread.probe.counters()
             with suppress(InconsistentReadError):
-                state, stack = self._read(thread, counters, now)
+                state, stack = self._read(thread, counters, tick)
                 break
         else:
             self.discarded += 1
-            return
-        if state is not RunState.ON_CPU:
+            return None
+        if state is not SchedulerState.ON_CPU:
             thread.counters_off_cpu = counters
-        self._confirm_previous_sample(thread, stack, cpu_ns(counters), samples)
-        sample = Sample(now, self.pid, thread.tid, state is not RunState.BLOCKED, seconds, stack)
-        if state is RunState.BLOCKED:
-            self._blocking_sites.add_blocked(stack)
+        if state is SchedulerState.QUEUED:
+            return None
+        if state is SchedulerState.BLOCKED:
             thread.blocked_in = stack
-            if stack:
-                samples.append(sample)
-        elif state is RunState.WOKEN:
-            self._blocking_sites.add_woken(stack)
-        elif state is RunState.ON_CPU:
-            self._blocking_sites.add_computing(stack)
-            samples.append(sample)
-        elif not self._may_be_in_a_wait(thread, stack):
-            samples.append(sample)
-        elif state is RunState.PREEMPTED:
-            thread.unconfirmed = sample, cpu_ns(counters)
-        elif random.random() < self._blocking_sites.probability_of_computing(stack):
-            samples.append(sample)
+            if not stack:
+                return None
+        is_running = state is not SchedulerState.BLOCKED
+        return Sample(tick.time, self.pid, thread.tid, is_running, tick.seconds, stack)
 
-    def _may_be_in_a_wait(self, thread: _Thread, stack: Stack) -> bool:
-        # A thread releases the GIL before it blocks, and cannot take it again before it runs.
-        return stack in self._blocking_sites and not any(map(self._reader.holds_gil, thread.states))
-
-    def _confirm_previous_sample(
-        self, thread: _Thread, stack: Stack, cpu_ns_now: int, samples: list[Sample]
-    ) -> None:
-        """Append a held-back sample, unless the thread has since done nothing but enter a wait.
-
-        Releasing the GIL wakes another thread, which often preempts this one at once. Without this
-        check, a busy machine would charge CPU time to calls such as ``sleep``.
-        """
-        if thread.unconfirmed is None:
-            return
-        (sample, cpu_ns_before), thread.unconfirmed = thread.unconfirmed, None
-        has_moved = stack[-1:] != sample.stack[-1:]
-        if has_moved or cpu_ns_now - cpu_ns_before > _MAX_CPU_NS_TO_ENTER_A_WAIT:
-            self._blocking_sites.add_computing(sample.stack)
-            samples.append(sample)
-
-    def _read(self, thread: _Thread, counters: bytes, now: float) -> tuple[RunState, Stack]:
-        frames = self._capture(thread, now)
-        state = thread.probe.state_since(counters)
+    def _read(self, thread: _Thread, counters: bytes, tick: Tick) -> tuple[SchedulerState, Stack]:
+        frames = self._capture(thread, tick.time)
+        state = thread.probe.state_since(counters, tick.woke_at_ms)
         if state is None:
             raise InconsistentReadError
+        if state is SchedulerState.QUEUED:
+            return state, ()
         stack = self._reader.symbolize(frames, thread.known_frames)
         if stack and not stack[0].is_resumable:
             thread.starts_in_function = True
-        elif stack and thread.starts_in_function and state is RunState.ON_CPU:
+        elif stack and thread.starts_in_function and state is SchedulerState.ON_CPU:
             raise InconsistentReadError  # A generator yielded, which unlinks it from its caller.
         return state, stack
 

@@ -23,12 +23,13 @@ from typing import Any
 from kvtop.collectors.runtimes.pacing import MIN_INTERVAL_SECONDS, CpuBudget, interval_at
 from kvtop.collectors.runtimes.python.code_objects import Location
 from kvtop.collectors.runtimes.python.discovery import ProcessTree
-from kvtop.collectors.runtimes.python.process import Sample
+from kvtop.collectors.runtimes.python.process import Sample, Tick
 from kvtop.collectors.runtimes.python.protocol import MAX_COMMAND_BYTES, Command, Report
 from kvtop.collectors.runtimes.python.stack_reader import Stack
 from kvtop.linux.credentials import Credentials, drop_privileges
 from kvtop.linux.procfs import proc_bytes
 from kvtop.linux.scheduling import request_prompt_wakeups
+from kvtop.linux.thread_probe import WakeupClock
 from kvtop.workload.process import die_with_parent
 
 STEADY_INTERVAL_SECONDS = 0.01
@@ -52,6 +53,7 @@ class Sampler:
     def __init__(self, control: socket.socket) -> None:
         now = time.monotonic()
         self._control = control
+        self._wakeup_clock = WakeupClock()
         self._samples: list[Sample] = []
         self._tree = ProcessTree(self._samples)
         self._budget = CpuBudget(CPU_SHARE, _BURST_CPU_SECONDS, now)
@@ -72,16 +74,15 @@ class Sampler:
         select.select([self._control], [], [])  # The first report must follow the first command.
         due_at, cpu_before = time.monotonic(), time.thread_time()
         while self._serve_commands_until(due_at):
-            now = time.monotonic()
+            woke_at_ms, now = self._wakeup_clock.read(), time.monotonic()
             if self._is_awaiting_exec():
                 self._report()
                 self._started_at = self._sampled_at = now
                 due_at, cpu_before = now + MIN_INTERVAL_SECONDS, time.thread_time()
                 continue
+            self._sample(now, woke_at_ms)
             if now >= self._discovery_due_at:
                 cpu_before += self._discover(now)
-                now = time.monotonic()
-            self._sample(now)
             if now >= self._report_due_at or self._tree.open_requests:
                 self._report()
                 self._report_due_at = now + _REPORT_INTERVAL_SECONDS
@@ -136,11 +137,13 @@ class Sampler:
         self._discovery_due_at = now + max(interval, self._discovery_budget.min_interval)
         return cost
 
-    def _sample(self, now: float) -> None:
+    def _sample(self, now: float, woke_at_ms: float | None) -> None:
         seconds = min(now - self._sampled_at, _MAX_INTERVALS_PER_SAMPLE * self._interval)
         self._sampled_at = now
-        for process in self._tree.pythons.values():
-            process.sample(time.monotonic(), seconds, self._samples)
+        processes = list(self._tree.pythons.values())
+        random.shuffle(processes)  # The last ones lose samples if the sampler is preempted.
+        for process in processes:
+            process.sample(Tick(time.monotonic(), seconds, woke_at_ms), self._samples)
             self._reads += process.reads
             self._discarded += process.discarded
             process.reads = process.discarded = 0

@@ -27,6 +27,7 @@ Stack = tuple[Location, ...]
 MAX_DEPTH = 2048  # twice Python's default recursion limit
 TRUNCATED = Location("[truncated]", "", 0)
 """The root of a stack that is deeper than `MAX_DEPTH`."""
+_TRUNCATION_MARK: RawFrame = (0, 0, 0)
 MAX_THREAD_STATES = 4096
 _MAX_INTERPRETERS = 64
 _MAX_LINE_TABLE_BYTES_PER_STACK = 1 << 20  # about 0.1 s of decoding
@@ -72,12 +73,6 @@ class StackReader:
         """Return whether a thread state is still that of this thread."""
         return tid in self._possible_tids(state)
 
-    def holds_gil(self, state: int) -> bool:
-        active_bit = self._layout.thread_active_bit
-        if active_bit is None:
-            return self._memory.number(self._interpreter.gil_holder_pointer) == state
-        return bool(self._memory.number(state + active_bit // 8, 1) >> active_bit % 8 & 1)
-
     def capture(self, state: int) -> list[RawFrame]:
         """Return the frames of a thread, the innermost first."""
         address = self._memory.number(state + self._layout.thread_frame)
@@ -89,9 +84,13 @@ class StackReader:
         # Callers lie just below their callees, so one read of a page yields up to 40 frames.
         pages: dict[int, bytes] = {}
         frames: list[RawFrame] = []
+        visited: set[int] = set()
         for _ in range(MAX_DEPTH):
             if not address:
                 return frames
+            if address in visited:
+                raise InconsistentReadError  # The chain is a loop.
+            visited.add(address)
             offset = address % _PAGE_BYTES
             page = pages.get(address - offset, b"")
             if len(page) < offset + size:
@@ -105,9 +104,7 @@ class StackReader:
             if not caller and self._code_objects.is_known_generator(code):
                 caller = self._reread_caller(address)
             address = caller
-        if len(set(frames)) < len(frames) or not frames:
-            raise InconsistentReadError  # The chain is a loop.
-        return [*frames, (0, 0, 0)]
+        return [*frames, _TRUNCATION_MARK]
 
     def symbolize(self, frames: list[RawFrame], known: dict[RawFrame, Location]) -> Stack:
         """Return the stack of captured frames.
