@@ -1,4 +1,4 @@
-"""Real processes to look at, collectors that run, and waiting for what they emit."""
+"""Helpers to start real processes, run collectors, and wait for their events."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ SPIN = (sys.executable, "-c", "while True: pass")
 KVTOP = (sys.executable, "-m", "kvtop")
 needs_perf = pytest.mark.skipif(shutil.which("perf") is None, reason="needs perf")
 needs_all_cpus = pytest.mark.skipif(
-    not may_sample_machine(), reason="needs the right to sample all CPUs"
+    not may_sample_machine(), reason="needs permission to sample all CPUs"
 )
 needs_perf_jit = pytest.mark.skipif(sys.version_info < (3, 13), reason="needs Python 3.13")
 needs_etcd = pytest.mark.skipif(not shutil.which("etcd"), reason="needs etcd (Debian: etcd-server)")
 
 
-class Runs(Protocol):
+class Collector(Protocol):
     async def run(self, emit: Emit) -> None: ...
 
 
@@ -39,7 +39,7 @@ class Runs(Protocol):
 def processes(
     *commands: Sequence[str], cwd: Path | None = None
 ) -> Iterator[list[subprocess.Popen[bytes]]]:
-    """The commands as running processes; killed, reaped, and their jit files removed."""
+    """Start the commands. On exit, kill and reap them, and remove their JIT files."""
     started = [
         subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, cwd=cwd)
         for command in commands
@@ -55,9 +55,9 @@ def processes(
 
 
 def kvtop(*argv: str | Path, **options: Any) -> subprocess.CompletedProcess[str]:
-    """Run it to its end, without a terminal; ``options`` are those of `subprocess.run`."""
-    usual: dict[str, Any] = {"stdin": subprocess.DEVNULL, "capture_output": True, "timeout": 120}
-    return subprocess.run([*KVTOP, *argv], text=True, **usual | options)
+    """Run kvtop to completion without a terminal. ``options`` go to `subprocess.run`."""
+    defaults: dict[str, Any] = {"stdin": subprocess.DEVNULL, "capture_output": True, "timeout": 120}
+    return subprocess.run([*KVTOP, *argv], text=True, **defaults | options)
 
 
 def sampled_name(event: str) -> str:
@@ -65,24 +65,24 @@ def sampled_name(event: str) -> str:
     return event if may_sample_kernel() else f"{event}:u"
 
 
-def order(process: subprocess.Popen[bytes], words: bytes) -> None:
+def order(process: subprocess.Popen[bytes], line: bytes) -> None:
     """Write a line to the standard input of one of `processes`."""
     assert process.stdin is not None
-    process.stdin.write(words + b"\n")
+    process.stdin.write(line + b"\n")
     process.stdin.flush()
 
 
 def answer(process: subprocess.Popen[bytes]) -> bytes:
-    """The next line of its standard output."""
+    """Read the next line from the standard output of one of `processes`."""
     assert process.stdout is not None
     return process.stdout.readline()
 
 
 def compiled(directory: Path, source: str, *flags: str, name: str | None = None) -> Path:
-    """A fixture's program; skips the test where the compiler is missing.
+    """Compile a program from the fixtures, or skip the test if the compiler is missing.
 
-    Without optimisation unless ``flags`` say other: then the leaf has a frame of its own too,
-    and a chain of frame pointers misses nobody.
+    It is not optimized unless ``flags`` say so. Then even leaf functions have a frame, and the
+    frame pointer chain skips no caller.
     """
     compiler = "gcc" if source.endswith(".c") else "g++"
     if shutil.which(compiler) is None:
@@ -93,16 +93,19 @@ def compiled(directory: Path, source: str, *flags: str, name: str | None = None)
     return program
 
 
-async def until(found: Callable[[], T], seconds: float = 60) -> T:
-    """The first result that is true; TimeoutError if none comes. Patient: a machine may be busy."""
+async def until(condition: Callable[[], T], seconds: float = 60) -> T:
+    """Poll ``condition`` until it returns a true value, and return that. Raises TimeoutError.
+
+    The default timeout is generous, because the machine may be busy.
+    """
     async with asyncio.timeout(seconds):
-        while not (result := found()):  # noqa: ASYNC110
+        while not (result := condition()):  # noqa: ASYNC110
             await asyncio.sleep(0.01)
     return result
 
 
-async def collect(collector: Runs, done: Callable[[list[Event]], bool]) -> list[Event]:
-    """Run a collector until its events are enough, then cancel it as a session does."""
+async def collect(collector: Collector, done: Callable[[list[Event]], bool]) -> list[Event]:
+    """Run a collector until ``done`` accepts its events, then cancel it as a session does."""
     events: list[Event] = []
     task = asyncio.create_task(collector.run(events.append))
     try:
@@ -113,11 +116,12 @@ async def collect(collector: Runs, done: Callable[[list[Event]], bool]) -> list[
 
 
 def of_kind(events: Iterable[object], kind: type[T]) -> list[T]:
+    """Return the events of one type."""
     return [event for event in events if isinstance(event, kind)]
 
 
 class Heard:
-    """What a collector of stacks emitted so far; the names of its frames are in ``table``."""
+    """The events that a stack collector has emitted so far. ``table`` has their frames."""
 
     def __init__(self) -> None:
         self.table = StackTable()
@@ -136,8 +140,8 @@ class Heard:
 
 
 @asynccontextmanager
-async def running(collector: Runs, emit: Emit) -> AsyncIterator[None]:
-    """A collector that runs within the block, and whose children are gone after it."""
+async def running(collector: Collector, emit: Emit) -> AsyncIterator[None]:
+    """Run a collector within the block, and check that it leaves no child process behind."""
     task = asyncio.create_task(collector.run(emit))
     try:
         yield

@@ -1,4 +1,4 @@
-"""Spans of the real OpenTelemetry SDK become requests with their steps."""
+"""Tests receiving spans from the real OpenTelemetry SDK, and assembling them into requests."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ async def listening(*targets: Target) -> AsyncIterator[tuple[SpanListener, list[
 
 
 def send(port: int) -> None:
-    """A request with two parts, the first of which has a hostile name."""
+    """Export a request with two child spans, the first of which has a hostile name."""
     url = f"http://127.0.0.1:{port}/v1/traces"
     provider = TracerProvider()
     exporter = OTLPSpanExporter(url, timeout=20, compression=Compression.Gzip)
@@ -43,22 +43,24 @@ def send(port: int) -> None:
     request = tracer.start_span("GET /", kind=SpanKind.SERVER, start_time=second)
     inside = set_span_in_context(request)
     for name, start in (("\x1b[2J", 2), ("render", 5)):
-        part = tracer.start_span(name, inside, attributes=thread, start_time=start * second)
-        part.end((start + 2) * second)
+        child = tracer.start_span(name, inside, attributes=thread, start_time=start * second)
+        child.end((start + 2) * second)
     request.end(8 * second)
     provider.shutdown()
 
 
-async def test_the_real_exporter_is_understood() -> None:
+async def test_spans_from_the_real_exporter_become_a_request() -> None:
     async with listening(ME) as (listener, events):
         await asyncio.to_thread(send, listener.port)
         listener.emit_slowest(events.append)
-    assert "from any local user" in next(one.text for one in events if isinstance(one, LogLine))
-    assert [one.health for one in events if isinstance(one, CollectorStatus)] == [Health.OK]
-    (trace,) = (one for one in events if isinstance(one, RequestTrace))
+    assert "from any local user" in next(
+        event.text for event in events if isinstance(event, LogLine)
+    )
+    assert [event.health for event in events if isinstance(event, CollectorStatus)] == [Health.OK]
+    (trace,) = (event for event in events if isinstance(event, RequestTrace))
     (request,) = trace.timed
     assert (trace.label, request.name, request.median_seconds) == ("service", "GET /", 7.0)
-    steps = [(one.name, round(one.ended - one.began), one.thread > 0) for one in request.steps]
+    steps = [(step.name, round(step.ended - step.began), step.thread > 0) for step in request.steps]
     assert steps == [
         ("GET /", 1, False),
         ("\\x1b[2J", 2, True),
@@ -68,13 +70,13 @@ async def test_the_real_exporter_is_understood() -> None:
     ]
 
 
-async def test_a_process_that_is_not_profiled_is_named_once() -> None:
+async def test_spans_of_an_unprofiled_process_cause_one_warning() -> None:
     async with listening() as (listener, events):
         await asyncio.to_thread(send, listener.port)
         await asyncio.to_thread(send, listener.port)
         listener.emit_slowest(events.append)
-    assert [one.level for one in events if isinstance(one, LogLine)] == ["info", "warning"]
-    assert not [one for one in events if isinstance(one, RequestTrace)]
+    assert [event.level for event in events if isinstance(event, LogLine)] == ["info", "warning"]
+    assert not [event for event in events if isinstance(event, RequestTrace)]
 
 
 HEADERS = b"Host: localhost\r\nContent-Type: application/x-protobuf\r\n"
@@ -93,7 +95,7 @@ HEADERS = b"Host: localhost\r\nContent-Type: application/x-protobuf\r\n"
         b"x" * 100_000,
     ],
 )
-async def test_refuses_what_is_no_message_of_spans(request_: bytes) -> None:
+async def test_malformed_requests_are_rejected(request_: bytes) -> None:
     async with listening(ME) as (listener, _):
         reader, writer = await asyncio.open_connection("127.0.0.1", listener.port)
         writer.write(request_)
@@ -101,11 +103,11 @@ async def test_refuses_what_is_no_message_of_spans(request_: bytes) -> None:
         writer.close()
 
 
-async def test_says_that_the_port_is_taken() -> None:
+async def test_a_port_in_use_is_reported() -> None:
     async with listening(ME) as (listener, _):
         events: list[Event] = []
         await SpanListener(listener.port).run(events.append)
-    (status,) = (one for one in events if isinstance(one, CollectorStatus))
+    (status,) = (event for event in events if isinstance(event, CollectorStatus))
     assert status.health is Health.UNAVAILABLE
     assert "change --otlp" in status.reason
 
@@ -116,10 +118,10 @@ def span(name: str, began: float, ended: float, id: str, parent: str = "") -> Tr
 
 def steps(trees: SpanTrees, *spans: TraceSpan) -> list[tuple[str, float, float]]:
     (request,) = trees.add(spans)
-    return [(one.name, one.began, one.ended) for one in request.steps]
+    return [(step.name, step.began, step.ended) for step in request.steps]
 
 
-def test_parts_come_before_the_request_and_may_overlap() -> None:
+def test_child_spans_arrive_first_and_may_overlap() -> None:
     trees = SpanTrees()
     assert not trees.add([span("query", 2, 3, "c", "b"), span("b", 1, 4, "b", "a")])
     assert steps(trees, span("late", 3, 9, "d", "a"), span("a", 0, 6, "a")) == [
@@ -132,7 +134,7 @@ def test_parts_come_before_the_request_and_may_overlap() -> None:
 
 
 def test_a_thousand_queries_are_one_step() -> None:
-    queries = [span("query", at, at + 0.75, str(at), "a") for at in range(1000)]
+    queries = [span("query", index, index + 0.75, str(index), "a") for index in range(1000)]
     assert steps(SpanTrees(), *queries, span("a", 0, 1000, "a")) == [
         ("query", 0, 750),
         ("a", 750, 1000),
@@ -141,6 +143,6 @@ def test_a_thousand_queries_are_one_step() -> None:
 
 def test_spans_without_a_request_are_forgotten() -> None:
     trees = SpanTrees()
-    trees.add(span("lost", 0, 1, "", str(at)) for at in range(30_000))
+    trees.add(span("lost", 0, 1, "", str(index)) for index in range(30_000))
     assert steps(trees, span("a", 0, 1, "0")) == [("a", 0, 1)]
     assert steps(trees, span("a", 0, 1, "29999")) == [("lost", 0, 1)]

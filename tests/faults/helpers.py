@@ -1,4 +1,4 @@
-"""Sessions that are started and stopped, and a perf that is not the real one."""
+"""Helpers to start and stop sessions, and to replace perf with a wrapper."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ AnySession = TypeVar("AnySession", bound=Session)
 
 @asynccontextmanager
 async def started(session: AnySession) -> AsyncIterator[AnySession]:
-    """Start it, and stop it at the end."""
+    """Start a session, and stop it when the block ends."""
     try:
         await session.start()
         yield session
@@ -35,12 +35,12 @@ def attached(*pids: int, options: Sequence[str] = ()) -> AbstractAsyncContextMan
 
 
 def samples_of(session: LocalSession) -> int:
-    """Samples of the last half minute."""
+    """Return the number of samples in the last 30 seconds."""
     return sum(session.recent_stacks(30).values())
 
 
 def symbols_of(session: LocalSession) -> set[str]:
-    """Functions that were seen in the last half minute."""
+    """Return the functions that were sampled in the last 30 seconds."""
     table = session.state.ring.table
     return {
         table.frame(f).symbol for stack in session.recent_stacks(30) for f in table.frames(stack)
@@ -48,6 +48,6 @@ def symbols_of(session: LocalSession) -> set[str]:
 
 
 def put_before_perf(directory: Path, code: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A Python program called perf that is found before the real one, which is ``REAL`` in it."""
+    """Put a Python script named perf first on PATH. In it, ``REAL`` is the real perf's path."""
     write_python_program(directory / "perf", f"REAL = {shutil.which('perf')!r}\n{code}")
     monkeypatch.setenv("PATH", f"{directory}{os.pathsep}{os.environ['PATH']}")

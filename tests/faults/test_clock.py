@@ -1,4 +1,4 @@
-"""The wall clock jumps: what is measured goes by the monotonic one."""
+"""Tests that jumps of the wall clock do not affect measurements, which use the monotonic clock."""
 
 from __future__ import annotations
 
@@ -16,8 +16,10 @@ pytestmark = [pytest.mark.e2e, needs_perf]
 
 
 @pytest.mark.parametrize("jump", [-7200.0, 7200.0])
-async def test_the_wall_clock_is_set(jump: float, monkeypatch: pytest.MonkeyPatch) -> None:
-    """``time.time`` is moved, which is what a clock that is set looks like from inside."""
+async def test_a_jump_of_the_wall_clock_changes_nothing(
+    jump: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """``time.time`` is patched, which is how a clock change looks from inside the process."""
     real = time.time
     with processes(SPIN) as (program,):
         async with attached(program.pid) as session:
@@ -31,7 +33,7 @@ async def test_the_wall_clock_is_set(jump: float, monkeypatch: pytest.MonkeyPatc
             assert samples_of(session) > seen
             await until(lambda: state.cluster.usage[label].time > usage + 1)
             newest = state.ring.last_time or 0.0
-            assert abs(newest - time.monotonic()) < 60, "not by the hours of the jump"
+            assert abs(newest - time.monotonic()) < 60, "sample times followed the jump"
             app = KvtopApp(session)
             async with app.run_test(size=(120, 40)) as pilot:
                 app.tick()

@@ -1,4 +1,4 @@
-"""A process is attached to and left again, over and over: nothing is left of it."""
+"""Tests that repeatedly attaching and detaching leaks no descriptor, process or file."""
 
 from __future__ import annotations
 
@@ -25,18 +25,18 @@ def files_in(directory: Path) -> set[Path]:
 
 
 def descriptors() -> dict[str, str]:
-    """Open files of this process."""
-    found = {}
+    """Return the open files of this process by descriptor."""
+    files = {}
     for path in Path("/proc/self/fd").iterdir():
         try:
-            found[path.name] = str(path.readlink())
+            files[path.name] = str(path.readlink())
         except FileNotFoundError:
             continue
-    return found
+    return files
 
 
 async def cycle(pid: int, until_samples: bool) -> None:
-    """Once, with waits followed as well."""
+    """Attach and detach once, with off-CPU profiling enabled."""
     async with attached(pid) as session:
         session.collectors.follow_waits(True)
         if until_samples:
@@ -46,8 +46,8 @@ async def cycle(pid: int, until_samples: bool) -> None:
 @pytest.mark.parametrize(
     "cycles", [10, pytest.param(200, marks=[pytest.mark.slow, pytest.mark.timeout(900)])]
 )
-def test_nothing_is_left_of_many_sessions(cycles: int, tmp_path: Path) -> None:
-    # A directory of its own: any kvtop beside this one leaves its files in the usual one.
+def test_many_sessions_leak_nothing(cycles: int, tmp_path: Path) -> None:
+    # Use a private TMPDIR, because other kvtop processes create files in the shared one.
     check = f"from tests.faults import test_cycles as t; t.asyncio.run(t.repeat({cycles}))"
     environ = {**os.environ, "TMPDIR": str(tmp_path)}
     subprocess.run([sys.executable, "-c", check], cwd=PROJECT, env=environ, check=True)
@@ -56,14 +56,14 @@ def test_nothing_is_left_of_many_sessions(cycles: int, tmp_path: Path) -> None:
 async def repeat(cycles: int) -> None:
     directory = Path(tempfile.gettempdir())
     with processes(SPIN) as (program,):
-        await cycle(program.pid, True)  # what is opened once and kept
+        await cycle(program.pid, True)  # opens the resources that are kept for good
         gc.collect()
         others = {p.pid for p in psutil.Process().children(recursive=True)}
         files = files_in(directory)
         opened = descriptors()
         for number in range(cycles):
             await cycle(program.pid, number % 10 == 0)
-        await asyncio.sleep(0.1)  # The last one's callbacks, which hold it.
+        await asyncio.sleep(0.1)  # Pending callbacks still refer to the last session.
         gc.collect()
         assert sorted(descriptors().values()) == sorted(opened.values())
         assert {p.pid for p in psutil.Process().children(recursive=True)} == others

@@ -1,4 +1,4 @@
-"""No space in /tmp: in a mount namespace of their own, so that nobody else is without."""
+"""Tests kvtop with a full /tmp, in a private mount namespace so that others are not affected."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ pytestmark = [
 ]
 PROJECT = Path(__file__).parents[2]
 UNSHARE = ["unshare", "--mount", "--propagation", "private"]
-# Where the project itself lies in /tmp it is put back to its place, past the empty file system.
+# If the project itself is under /tmp, it is mounted back on top of the empty file system.
 FULL = """
 set -e
 aside=$1 project=$2; shift 2
@@ -33,9 +33,9 @@ exec "$@"
 
 
 def kvtop_without_space(*argv: str) -> subprocess.CompletedProcess[str]:
-    """Run kvtop where nothing more can be written to /tmp."""
+    """Run kvtop with no space left in /tmp."""
     if subprocess.run([*UNSHARE, "true"], check=False, capture_output=True).returncode:
-        pytest.skip("needs the right to make a mount namespace")
+        pytest.skip("needs permission to create a mount namespace")
     with TemporaryDirectory(dir="/var/tmp") as aside:
         command = [*UNSHARE, "sh", "-c", FULL, "sh", aside, str(PROJECT)]
         command += [sys.executable, "-m", "kvtop", *argv]
@@ -43,33 +43,33 @@ def kvtop_without_space(*argv: str) -> subprocess.CompletedProcess[str]:
 
 
 @needs_perf
-def test_a_process_is_profiled_all_the_same() -> None:
+def test_a_process_can_still_be_profiled() -> None:
     with processes(SPIN) as (program,):
         argv = ("--attach", str(program.pid), "--json", "-n", "4", "--refresh", "1")
-        done = kvtop_without_space(*argv)
-    assert done.returncode == 0, done.stderr
-    last = json.loads(done.stdout.splitlines()[-1])
+        result = kvtop_without_space(*argv)
+    assert result.returncode == 0, result.stderr
+    last = json.loads(result.stdout.splitlines()[-1])
     assert last["profile"]["samples"] > 0 and last["profile"]["hot_symbols"]
 
 
-def test_a_cluster_keeps_its_data_elsewhere_and_leaves_nothing_there() -> None:
-    before = elsewhere()
-    done = kvtop_without_space("--json", "-n", "6", "--clients", "1")
-    assert done.returncode == 0, done.stderr
-    last = json.loads(done.stdout.splitlines()[-1])
+def test_a_cluster_uses_another_directory_and_cleans_it_up() -> None:
+    before = fallback_directories()
+    result = kvtop_without_space("--json", "-n", "6", "--clients", "1")
+    assert result.returncode == 0, result.stderr
+    last = json.loads(result.stdout.splitlines()[-1])
     assert {node["state"] for node in last["nodes"]} == {"up"}
     assert last["stress"]["total_operations"] > 0
-    assert elsewhere() <= before
+    assert fallback_directories() <= before
 
 
-def elsewhere() -> set[Path]:
-    """Data of clusters where Python's tempfile goes when it cannot write to /tmp."""
-    places = Path("/var/tmp"), PROJECT
-    return {path for place in places for path in place.glob("kvtop-*")}
+def fallback_directories() -> set[Path]:
+    """Return the cluster directories in the places that tempfile falls back to."""
+    parents = Path("/var/tmp"), PROJECT
+    return {path for parent in parents for path in parent.glob("kvtop-*")}
 
 
-def test_a_cluster_that_may_only_go_there_is_refused_with_a_sentence() -> None:
-    done = kvtop_without_space("--json", "-n", "2", "--clients", "1", "--dir", "/tmp/data")
-    assert done.returncode == 1
-    assert "No space left on device" in done.stderr
-    assert done.stderr.count("\n") == 1 and "Traceback" not in done.stderr
+def test_a_full_data_directory_gives_one_error_message() -> None:
+    result = kvtop_without_space("--json", "-n", "2", "--clients", "1", "--dir", "/tmp/data")
+    assert result.returncode == 1
+    assert "No space left on device" in result.stderr
+    assert result.stderr.count("\n") == 1 and "Traceback" not in result.stderr

@@ -1,4 +1,4 @@
-"""Threads and processes whose names are bytes that no text has, or that a terminal acts upon."""
+"""Tests process names that are invalid UTF-8 or contain terminal control sequences."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.widgets.render import screen_text
 pytestmark = [pytest.mark.e2e, needs_perf]
 
 NAMES = [b"\xff\xfe\xe2\x28)", b"\x1b[31mred\x1b]0;x", b"a\nb/1 2: ) R", "\u202etxt[/b]".encode()]
-"""The third is as a line of perf script and of /proc/PID/stat may look."""
+"""The third imitates a line of perf script's output, and of /proc/PID/stat."""
 NAMED = """
 import ctypes, os, sys, threading
 def call_me(name): ctypes.CDLL(None).prctl(15, name, 0, 0, 0)
@@ -33,7 +33,7 @@ while True: sum(range(1000))
 
 
 @pytest.mark.parametrize("name", NAMES)
-async def test_a_name_that_is_hostile_does_no_harm(name: bytes) -> None:
+async def test_a_hostile_name_is_sanitized_everywhere(name: bytes) -> None:
     with processes([sys.executable, "-c", NAMED.format(name=name)]) as (program,):
         assert answer(program)
         async with attached(program.pid) as session:

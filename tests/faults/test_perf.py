@@ -1,4 +1,4 @@
-"""perf that is killed, too old, or stalls in the middle of a record."""
+"""Tests a perf that is killed, is too old, or stalls in the middle of a record."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.faults.helpers import attached, put_before_perf, samples_of
 
 pytestmark = [pytest.mark.e2e, needs_perf]
 
-OLD = """
+OLD_PERF = """
 import sys
 if sys.argv[1:] == ["--version"]:
     print("perf version 4.19.37")
@@ -27,7 +27,7 @@ else:
     sys.exit("Error: unknown option `no-such'")
 """
 
-STALLING = """
+STALLING_PERF = """
 import os, signal, subprocess, sys, time
 if sys.argv[1] != "record":
     os.execv(REAL, ["perf", *sys.argv[1:]])
@@ -40,21 +40,21 @@ while chunk := os.read(record.stdout.fileno(), 1 << 16):
 """
 
 
-def perfs() -> list[int]:
+def perf_pids() -> list[int]:
     family = psutil.Process().children(recursive=True)
     return [p.pid for p in family if p.is_running() and name_of(p) == "perf"]
 
 
 def name_of(process: psutil.Process) -> str:
-    """Empty for one that has ended."""
+    """Return a process's name, or "" if it has exited."""
     try:
         return "" if process.status() == psutil.STATUS_ZOMBIE else process.name()
     except psutil.NoSuchProcess:
         return ""
 
 
-async def test_every_perf_of_a_session_may_be_killed() -> None:
-    # Without hardware counters, /proc tells all but the second event.
+async def test_every_perf_process_is_restarted_after_a_kill() -> None:
+    # Without hardware counters, only the second event needs perf stat instead of /proc.
     events = "-e", "cpu-clock,minor-faults"
     with processes(SPIN) as (program,):
         async with attached(program.pid, options=events) as session:
@@ -62,23 +62,23 @@ async def test_every_perf_of_a_session_may_be_killed() -> None:
             (label,) = state.targets
             await until(lambda: samples_of(session) > 20)
             await until(lambda: state.counters.last(label, "task-clock"))
-            await until(lambda: len(perfs()) == 3)
-            victims = perfs()
+            await until(lambda: len(perf_pids()) == 3)
+            victims = perf_pids()
             assert len(victims) == 3, "perf record, perf script, perf stat"
             for pid in victims:
                 os.kill(pid, signal.SIGKILL)
 
             def restarted() -> bool:
-                now = perfs()
+                now = perf_pids()
                 return len(now) == 3 and not set(now) & set(victims)
 
             await until(restarted)
             before = state.counters.last(label, "task-clock")
             assert before is not None
             gaps = [m for m in state.markers.items if m.kind is MarkerKind.GAP]
-            assert gaps, "what was not recorded is marked"
-            at = state.ring.last_time or 0.0
-            await until(lambda: (state.ring.last_time or 0.0) > at + 0.5)
+            assert gaps, "the gap in the recording has a marker"
+            last_sample_time = state.ring.last_time or 0.0
+            await until(lambda: (state.ring.last_time or 0.0) > last_sample_time + 0.5)
 
             def counted_again() -> bool:
                 last = state.counters.last(label, "task-clock")
@@ -89,12 +89,12 @@ async def test_every_perf_of_a_session_may_be_killed() -> None:
             await until(lambda: state.health("perf_stat").health is Health.OK)
 
 
-async def test_a_perf_that_is_too_old_is_named_as_such(
+async def test_an_old_perf_is_reported_as_too_old(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    put_before_perf(tmp_path, OLD, monkeypatch)
-    facts = await probe()
-    assert not facts.works and facts.version == "4.19.37"
+    put_before_perf(tmp_path, OLD_PERF, monkeypatch)
+    support = await probe()
+    assert not support.works and support.version == "4.19.37"
     async with attached(os.getpid()) as session:
         for name in ("perf_record", "perf_stat"):
             status = session.state.health(name)
@@ -102,12 +102,12 @@ async def test_a_perf_that_is_too_old_is_named_as_such(
             assert "perf 4.19.37 is too old" in status.reason and "5.12" in status.reason
 
 
-async def test_a_stream_that_stalls_after_one_byte_goes_on(
+async def test_a_stream_that_stalls_inside_a_record_continues(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # Its stacks are whole: where it takes long, kvtop would complain about those of Python.
+    # A C program has complete stacks. In a long run, kvtop would warn about those of Python.
     command = [str(compiled(tmp_path, "spin.c"))]
-    put_before_perf(tmp_path, STALLING, monkeypatch)
+    put_before_perf(tmp_path, STALLING_PERF, monkeypatch)
     with processes(command) as (program,):
         run = Live([program.pid], "fp")
         async with running(run.record, run.events.append):
@@ -115,7 +115,7 @@ async def test_a_stream_that_stalls_after_one_byte_goes_on(
                 lambda: len(run.samples) > 100 and len(of_kind(run.events, SampleBatch)) > 2
             )
             stalled = psutil.Process(run.record.child_pids[0]).children()
-            assert [p.name() for p in stalled] == ["perf"], "the stalling one is between"
+            assert [p.name() for p in stalled] == ["perf"], "the wrapper runs the real perf"
         assert {s.pid for s in run.samples} == {program.pid}
         times = [s.time for s in run.samples]
         assert times == sorted(times) and len(set(times)) == len(times)

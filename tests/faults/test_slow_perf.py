@@ -1,4 +1,4 @@
-"""perf record that needs long to begin, as where more programs compute than there are cores."""
+"""Tests a perf record that is slow to start, as on an overloaded machine."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.faults.helpers import put_before_perf, started, symbols_of
 
 pytestmark = [pytest.mark.e2e, needs_perf]
 
-SLOW = """
+SLOW_PERF = """
 import os, sys, time
 if sys.argv[1] == "record":
     end = time.process_time() + 0.3
@@ -34,13 +34,13 @@ PROGRAM = "import os\nwhile True: os.getppid(), sum(range(20_000))"
 async def test_a_command_waits_for_a_slow_perf(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    put_before_perf(tmp_path, SLOW, monkeypatch)
+    put_before_perf(tmp_path, SLOW_PERF, monkeypatch)
     command = (sys.executable, "-c", PROGRAM)
     async with started(make_session(replace(config(), command=command))) as session:
         assert (tmp_path / "begins").exists(), "the program did not wait"
         await until(lambda: sum(session.recent_stacks(30).values()) > 50)
         assert session.state.health("perf_record").health is Health.OK
-        # perf has told of all that the program maps, or there were no names.
+        # perf has recorded all of the program's mappings, or these symbols would be missing.
         await until(lambda: {"getppid", "_PyEval_EvalFrameDefault"} & symbols_of(session))
         assert "[unknown]" not in symbols_of(session)
         if os.geteuid() == 0:

@@ -1,4 +1,4 @@
-"""Targets that run another program, are stopped, have 2,000 threads, or compile without end."""
+"""Tests targets that exec, are stopped, have 2,000 threads, or compile code without end."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from tests.widgets.render import screen_text
 pytestmark = [pytest.mark.e2e, needs_perf]
 
 
-async def test_a_target_that_runs_another_program(tmp_path: Path) -> None:
+async def test_sampling_continues_across_an_exec(tmp_path: Path) -> None:
     spin = str(compiled(tmp_path, "spin.c"))
     code = (
         "import os, sys, threading\n"
@@ -48,7 +48,7 @@ async def test_a_target_that_runs_another_program(tmp_path: Path) -> None:
             assert session.state.health("perf_record").health is Health.OK
 
 
-async def test_a_stopped_target_is_waited_for() -> None:
+async def test_sampling_resumes_when_a_stopped_target_continues() -> None:
     with processes(SPIN) as (program,):
         os.kill(program.pid, signal.SIGSTOP)
         async with attached(program.pid) as session:
@@ -59,13 +59,13 @@ async def test_a_stopped_target_is_waited_for() -> None:
             assert samples_of(session) == 0 and not session.ended
             app = KvtopApp(session)
             async with app.run_test(size=(100, 30)) as pilot:
-                remedy = f"kill -CONT {program.pid}"
-                while remedy not in screen_text(app):
+                hint = f"kill -CONT {program.pid}"
+                while hint not in screen_text(app):
                     app.tick()
                     await pilot.pause(0.1)
                 os.kill(program.pid, signal.SIGCONT)
                 await until(lambda: samples_of(session) > 20)
-                while remedy in screen_text(app):
+                while hint in screen_text(app):
                     app.tick()
                     await pilot.pause(0.1)
             seen = samples_of(session)
@@ -88,7 +88,7 @@ sys.stdin.readline()
 """
 
 
-async def test_a_target_with_two_thousand_threads() -> None:
+async def test_a_target_with_two_thousand_threads_is_profiled() -> None:
     with processes([sys.executable, "-c", THREADS]) as (program,):
         assert answer(program)
         assert len(psutil.Process(program.pid).threads()) == 2001
@@ -102,7 +102,7 @@ async def test_a_target_with_two_thousand_threads() -> None:
             assert state.health("perf_record").health is Health.OK
 
 
-COMPILES_ANEW = """
+COMPILES_FOREVER = """
 import time, types
 def work(): return sum(range(1500))
 start = time.monotonic()
@@ -117,9 +117,11 @@ for n in range(1_000_000_000):
 
 
 @needs_perf_jit
-async def test_a_target_that_compiles_ten_thousand_functions_a_second(tmp_path: Path) -> None:
+async def test_kvtop_keeps_up_with_ten_thousand_new_jit_functions_per_second(
+    tmp_path: Path,
+) -> None:
     script = tmp_path / "churn.py"
-    script.write_text(COMPILES_ANEW)
+    script.write_text(COMPILES_FOREVER)
     with processes([sys.executable, "-X", "perf_jit", str(script)]) as (program,):
         answer(program)
         async with attached(program.pid) as session:
@@ -130,7 +132,7 @@ async def test_a_target_that_compiles_ten_thousand_functions_a_second(tmp_path: 
             await until(lambda: len(churned()) > 50)
             seen = churned()
             newest = max(int(name.removeprefix("churn_")) for name in seen)
-            # It keeps up: functions are named that did not exist yet when the first ones were.
+            # Functions compiled a second after the first ones get their symbols too.
             await until(
                 lambda: any(int(n.removeprefix("churn_")) > newest + 10_000 for n in churned())
             )

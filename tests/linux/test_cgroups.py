@@ -1,4 +1,4 @@
-"""Limits of groups as the kernel writes them, and those of a real group where one can be made."""
+"""Tests reading cgroup limits, from synthetic files and from a real cgroup if permitted."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ STAT = "nr_periods 90\nnr_throttled 40"
         ({}, None),
     ],
 )
-def test_a_limit_and_how_long_it_was_reached(
+def test_the_cpu_quota_and_throttled_time_are_read(
     tmp_path: Path, files: Mapping[str, str], expected: CpuLimit | None
 ) -> None:
     for name, text in {"cpu.stat": STAT, **files}.items():
@@ -47,35 +47,35 @@ def test_a_limit_and_how_long_it_was_reached(
         ({}, (0, None)),
     ],
 )
-def test_a_group_that_has_all_the_memory_it_may(
+def test_a_cgroup_at_its_memory_limit_is_detected(
     tmp_path: Path, files: Mapping[str, str], expected: tuple[int, int | None]
 ) -> None:
-    (tmp_path / "memory").symlink_to(".")  # The first version of cgroups looks in there.
+    (tmp_path / "memory").symlink_to(".")  # cgroup v1 has a directory per controller.
     stat = "cache 9\nworkingset_refault_anon 3\nworkingset_refault_file 4\n"
     stat += "total_workingset_refault_anon 30\ntotal_workingset_refault_file 50"
     for name, text in {"memory.stat": stat, **files}.items():
         (tmp_path / name).write_text(f"{text}\n")
-    found = on_machine({"/sys/fs/cgroup": tmp_path}, lambda: full_memory(os.getpid()))
-    assert found == expected
+    result = on_machine({"/sys/fs/cgroup": tmp_path}, lambda: full_memory(os.getpid()))
+    assert result == expected
 
 
-def test_pages_that_are_read_for_the_first_time_are_no_fault_of_the_limit(tmp_path: Path) -> None:
-    def pages_read_again() -> Iterator[int]:
+def test_only_refaults_are_attributed_to_the_memory_limit(tmp_path: Path) -> None:
+    def reported_faults() -> Iterator[int]:
         begin = ProcStat(os.getpid(), "python", "R", 1, cpu=0, threads=1, started=0, rss=0)
         process = Process("python", begin.pid, begin, Sockets(), lambda pid, processes: None)
-        for faults, again in (50, 7), (100, 7), (150, 27), (155, 87):
-            (tmp_path / "memory.stat").write_text(f"workingset_refault_file {again}\n")
+        for faults, refaults in (50, 7), (100, 7), (150, 27), (155, 87):
+            (tmp_path / "memory.stat").write_text(f"workingset_refault_file {refaults}\n")
             yield process.compare(replace(begin, disk_faults=faults), 1.0, 1.0).memory.major_faults
 
     (tmp_path / "memory").symlink_to(".")
     for name in "memory.max", "memory.current":
         (tmp_path / name).write_text("5000\n")
-    found = on_machine({"/sys/fs/cgroup": tmp_path}, lambda: list(pages_read_again()))
-    assert found == [0, 0, 20, 5]
+    result = on_machine({"/sys/fs/cgroup": tmp_path}, lambda: list(reported_faults()))
+    assert result == [0, 0, 20, 5]
 
 
 def make_limited_group() -> Path:
-    """May use a tenth of a CPU, like the group in it."""
+    """Create a cgroup with a quota of 0.1 CPUs and a subgroup, or skip the test."""
     hierarchies = Path("/sys/fs/cgroup"), Path("/sys/fs/cgroup/cpu")
     for top in hierarchies:
         group = top / f"kvtop-{os.getpid()}"
@@ -88,10 +88,10 @@ def make_limited_group() -> Path:
                 (group / "inner").mkdir()
                 return group
         group.rmdir()
-    pytest.skip("no group with a CPU limit can be made here")
+    pytest.skip("cannot create a cgroup with a CPU limit here")
 
 
-def test_the_limit_of_a_group_above_counts() -> None:
+def test_the_limit_of_a_parent_cgroup_applies() -> None:
     group = make_limited_group()
     try:
         with processes(SPIN) as (busy,):
@@ -100,7 +100,7 @@ def test_the_limit_of_a_group_above_counts() -> None:
             while (limit := read_cpu_limit(group)) == CpuLimit(0.1, 0.0):
                 assert proc_text(f"{busy.pid}/stat")
             assert limit is not None and limit.reached > 0
-            # It may only be removed when it is empty.
+            # A cgroup can be removed only when it is empty.
             (group.parent / "cgroup.procs").write_text(str(busy.pid))
     finally:
         (group / "inner").rmdir()

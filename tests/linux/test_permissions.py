@@ -1,4 +1,4 @@
-"""Ring buffers as large as the limits allow, and no larger."""
+"""Tests that perf's ring buffers are as large as the memory lock limits allow."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def test_all_buffers_fit_the_limit(limit: int, cpus: int, size: int) -> None:
 
 
 def settings(directory: Path, **values: int) -> dict[str, Path]:
-    """These settings of the kernel, as `on_machine` takes them."""
+    """Return files that override these sysctls, in the form that `on_machine` takes."""
     for name, value in values.items():
         (directory / name).write_text(f"{value}\n")
     return {f"/proc/sys/kernel/{name}": directory / name for name in values}
@@ -46,22 +46,22 @@ def test_an_ordinary_user_gets_what_the_limit_allows(
 ) -> None:
     limit = (os.cpu_count() or 1) * (buffer + resource.getpagesize())
 
-    def look() -> list[str]:
+    def observe() -> list[str]:
         resource.setrlimit(resource.RLIMIT_MEMLOCK, (limit, limit))
         return buffer_options()
 
     files = settings(tmp_path, perf_event_paranoid=paranoid)
-    assert on_machine(files, look, user=NOBODY) == options
+    assert on_machine(files, observe, user=NOBODY) == options
 
 
 @pytest.mark.parametrize(("allowed", "mode"), [(8, "fp"), (516, "dwarf")])
-def test_stacks_are_copied_only_where_perfs_buffers_have_room(
+def test_auto_chooses_dwarf_only_if_the_buffers_are_large_enough(
     tmp_path: Path, allowed: int, mode: str
 ) -> None:
-    def look() -> tuple[str, str]:
+    def observe() -> tuple[str, str]:
         resource.setrlimit(resource.RLIMIT_MEMLOCK, (0, 0))
-        me = [os.getpid()]
-        return Unwinding("auto", "dwarf").begin(me), Unwinding("dwarf").begin(me)
+        pids = [os.getpid()]
+        return Unwinding("auto", "dwarf").begin(pids), Unwinding("dwarf").begin(pids)
 
     files = settings(tmp_path, perf_event_paranoid=2, perf_event_mlock_kb=allowed)
-    assert on_machine(files, look, user=NOBODY) == (mode, "dwarf"), "the second as asked for"
+    assert on_machine(files, observe, user=NOBODY) == (mode, "dwarf"), "an explicit mode is kept"

@@ -1,4 +1,4 @@
-"""--endpoints: kinds found by asking, silence shown, local members found by who listens."""
+"""Tests ``--endpoints``: detecting the kind of store, silent members, and local processes."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.workload.harness import SupervisedCluster
 
 
 def last(events: list[Event]) -> dict[str, NodeStatus]:
-    """The newest status by name."""
+    """Return the newest status of each node."""
     return {event.name: event for event in events if isinstance(event, NodeStatus)}
 
 
@@ -35,7 +35,7 @@ async def test_a_listener_is_found_by_its_address() -> None:
     server.close()
 
 
-async def test_what_does_not_answer_and_what_is_no_member_are_told_apart() -> None:
+async def test_a_closed_port_and_an_unknown_server_have_different_errors() -> None:
     def greet_and_close(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(b"hello\n")
         writer.close()
@@ -53,13 +53,13 @@ async def test_what_does_not_answer_and_what_is_no_member_are_told_apart() -> No
 
 
 @pytest.mark.e2e
-async def test_nodes_of_kvtop_are_found_and_profiled() -> None:
+async def test_kvtop_nodes_are_detected_and_profiled() -> None:
     async with SupervisedCluster(Start(no_stress=True)) as cluster:
         nodes = {cluster.started(f"node{n}").status_port: n for n in range(3)}
         collector = EndpointsCollector([("127.0.0.1", p) for p in nodes if p], lambda t: None)
         pids = {cluster.started(f"node{n}").pid for n in range(3)}
         for _ in range(20):
-            # On a busy machine a node may not answer in time at once.
+            # On a busy machine, a node may miss the first polls.
             targets = await collector.discover_targets()
             if len(targets) == len(pids):
                 break
@@ -69,36 +69,38 @@ async def test_nodes_of_kvtop_are_found_and_profiled() -> None:
 
 @pytest.mark.e2e
 @needs_etcd
-async def test_members_of_etcd_tell_their_figures() -> None:
+async def test_etcd_members_report_their_metrics() -> None:
     async with SupervisedCluster(Start(cluster="etcd", clients=2)) as cluster:
         await cluster.wait_for(Stress, lambda event: event.operations > 0)
         started = [cluster.started(f"node{n}") for n in range(3)]
         ports = {event.name: event.port or 0 for event in started}
         endpoints = EndpointsCollector([("127.0.0.1", p) for p in ports.values()], lambda t: None)
         (silent,) = free_ports(1)
-        own = EtcdCollector()
+        collector = EtcdCollector()
         for event in started:
-            own.set_process(event.name, event.pid, NodeState.UP, "127.0.0.1", event.port or 0)
-        own.set_process("node3", None, NodeState.STARTING, "127.0.0.1", silent)
+            collector.set_process(event.name, event.pid, NodeState.UP, "127.0.0.1", event.port or 0)
+        collector.set_process("node3", None, NodeState.STARTING, "127.0.0.1", silent)
 
         def complete(events: list[Event]) -> bool:
             statuses = last(events)
             measured = [s for s in statuses.values() if s.fdatasync_p99 and s.keys and s.db_size]
             return len(measured) == 3 and all(s.lag is not None for s in measured)
 
-        seen = last(await collect(own, complete))
-        assert seen.pop("node3").state is NodeState.STARTING
-        assert sorted(s.role for s in seen.values()).count(Role.LEADER) == 1
-        leader = next(s.name for s in seen.values() if s.role is Role.LEADER)
-        assert {s.leader for s in seen.values()} == {leader}
-        assert all(s.commit and s.applied and s.fdatasyncs and s.term for s in seen.values())
+        statuses_by_name = last(await collect(collector, complete))
+        assert statuses_by_name.pop("node3").state is NodeState.STARTING
+        assert sorted(s.role for s in statuses_by_name.values()).count(Role.LEADER) == 1
+        leader = next(s.name for s in statuses_by_name.values() if s.role is Role.LEADER)
+        assert {s.leader for s in statuses_by_name.values()} == {leader}
+        assert all(
+            s.commit and s.applied and s.fdatasyncs and s.term for s in statuses_by_name.values()
+        )
 
         targets = await endpoints.discover_targets()
         assert {target.pid for target in targets} == {event.pid for event in started}
         assert endpoints.title.startswith("3 endpoints: etcd 3.")
 
-        def without_one(events: list[Event]) -> bool:
-            found = [e for e in events if isinstance(e, TargetsChanged)]
-            return bool(found) and len(found[-1].targets) == 3
+        def has_all_targets(events: list[Event]) -> bool:
+            changes = [e for e in events if isinstance(e, TargetsChanged)]
+            return bool(changes) and len(changes[-1].targets) == 3
 
-        await collect(endpoints, without_one)
+        await collect(endpoints, has_all_targets)

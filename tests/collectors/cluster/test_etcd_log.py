@@ -1,4 +1,4 @@
-"""The log of an etcd that runs already, where standard error is a file."""
+"""Tests tailing the log file of a running etcd."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from kvtop.events import Role, Target
 from tests.workload.etcd.test_traces import json_line
 
 
-def test_what_members_write_to_one_log_from_now_on_is_read_once(tmp_path: Path) -> None:
+def test_new_entries_in_a_shared_log_are_read_once(tmp_path: Path) -> None:
     program = shutil.copy(shutil.which("sleep") or "", tmp_path / "etcd")
     with (tmp_path / "log").open("w") as log, ExitStack() as members:
         print(json_line("trace[1] old"), file=log, flush=True)

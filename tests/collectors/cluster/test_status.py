@@ -1,4 +1,4 @@
-"""Node status: from a real HTTP answer to events, lag, and silence."""
+"""Tests polling the status of nodes over real HTTP connections."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.collectors.helpers import collect, of_kind
 
 
 def report(name: str, role: str, commit: int, term: int = 3) -> NodeReport:
-    """What does not matter here is 0."""
+    """Return a report in which all other fields are 0."""
     named = {"name": name, "role": role, "commit": commit, "term": term, "leader": "node0"}
     named |= {"keys": 5, "fdatasync_p99": 0.002, "peers": (), "voters": (0, 1, 2), "learners": ()}
     named |= {"snapshot_running": False, "failure": ""}
@@ -23,12 +23,12 @@ def report(name: str, role: str, commit: int, term: int = 3) -> NodeReport:
     return NodeReport(**(dict.fromkeys(needed, 0) | named))  # type: ignore[arg-type]
 
 
-async def serve(answer: Callable[[], bytes | None]) -> tuple[asyncio.Server, int]:
-    """A status port; ``None`` is a node that hangs."""
+async def serve(respond: Callable[[], bytes | None]) -> tuple[asyncio.Server, int]:
+    """Start a status server. If ``respond`` returns None, the node hangs."""
 
     async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")
-        body = answer()
+        body = respond()
         if body is None:
             await asyncio.sleep(5)
         else:
@@ -39,7 +39,7 @@ async def serve(answer: Callable[[], bytes | None]) -> tuple[asyncio.Server, int
     return server, server.sockets[0].getsockname()[1]
 
 
-async def test_figures_and_lag_behind_the_leader_of_the_highest_term() -> None:
+async def test_lag_is_measured_against_the_leader_of_the_highest_term() -> None:
     reports = [
         report("node0", "leader", 100, term=3),
         report("node1", "follower", 93),
@@ -52,50 +52,50 @@ async def test_figures_and_lag_behind_the_leader_of_the_highest_term() -> None:
         server, port = await serve(lambda body=body: body)  # type: ignore[misc]
         servers.append(server)
         collector.set_process(item.name, 4242, NodeState.UP, "127.0.0.1", port)
-    events = await collect(collector, lambda es: len(es) >= 4)
+    events = await collect(collector, lambda events: len(events) >= 4)
     for server in servers:
         server.close()
-    found = {e.name: e for e in events if isinstance(e, NodeStatus)}
-    assert found["node0"].role is Role.LEADER and found["node0"].lag == 0
-    assert found["node1"].role is Role.FOLLOWER and found["node1"].lag == 7
-    assert found["node1"].fdatasync_p99 == 0.002 and found["node1"].keys == 5
-    assert found["node2"].lag == 0
+    statuses = {e.name: e for e in events if isinstance(e, NodeStatus)}
+    assert statuses["node0"].role is Role.LEADER and statuses["node0"].lag == 0
+    assert statuses["node1"].role is Role.FOLLOWER and statuses["node1"].lag == 7
+    assert statuses["node1"].fdatasync_p99 == 0.002 and statuses["node1"].keys == 5
+    assert statuses["node2"].lag == 0
     status = next(e for e in events if isinstance(e, CollectorStatus))
     assert status.health is Health.OK
 
 
-async def test_silence_is_no_figure_and_down_is_not_asked() -> None:
-    asked = 0
+async def test_a_silent_node_has_no_metrics_and_a_paused_one_is_not_polled() -> None:
+    polls = 0
 
     def hang() -> None:
-        nonlocal asked
-        asked += 1
+        nonlocal polls
+        polls += 1
 
     server, port = await serve(hang)
     collector = ClusterCollector(interval=10)
     collector.set_process("node0", 7, NodeState.UP, "127.0.0.1", port)
-    events = await collect(collector, lambda es: any(isinstance(e, NodeStatus) for e in es))
+    events = await collect(collector, lambda events: any(isinstance(e, NodeStatus) for e in events))
     silent = next(e for e in events if isinstance(e, NodeStatus))
     assert silent.state is NodeState.UP and silent.role is Role.UNKNOWN
     assert silent.commit is silent.lag is silent.keys is None and "no response" in silent.error
-    assert asked
-    asked = 0
+    assert polls
+    polls = 0
     collector.set_process("node0", 7, NodeState.PAUSED, "127.0.0.1", port)
-    events = await collect(collector, lambda es: any(isinstance(e, NodeStatus) for e in es))
+    events = await collect(collector, lambda events: any(isinstance(e, NodeStatus) for e in events))
     paused = next(e for e in events if isinstance(e, NodeStatus))
     assert (paused.state, paused.pid, paused.error) == (NodeState.PAUSED, 7, "")
-    assert not asked
+    assert not polls
     server.close()
 
 
 async def test_a_node_is_not_blamed_for_a_timeout_while_kvtop_was_stalled() -> None:
     body = json.dumps(report("node0", "leader", 100).to_json()).encode()
-    answers = [None, body]
+    responses = [None, body]
 
     def stall_the_first_time() -> bytes | None:
-        if len(answers) > 1:
+        if len(responses) > 1:
             time.sleep(1.5 * TIMEOUT)  # The collector shares this event loop.
-        return answers.pop(0)
+        return responses.pop(0)
 
     server, port = await serve(stall_the_first_time)
     collector = ClusterCollector(interval=10)
@@ -107,36 +107,42 @@ async def test_a_node_is_not_blamed_for_a_timeout_while_kvtop_was_stalled() -> N
     assert of_kind(events, NodeStatus)[0].role is Role.LEADER
 
 
-async def test_a_node_that_starts_is_up_once_it_answers() -> None:
+async def test_a_starting_node_is_up_once_it_responds() -> None:
     body = json.dumps(report("node0", "candidate", 0).to_json()).encode()
     collector = ClusterCollector(interval=0.05)
     collector.set_process("node0", 7, NodeState.STARTING, "127.0.0.1", 1)
-    events = await collect(collector, lambda es: any(isinstance(e, NodeStatus) for e in es))
+    events = await collect(collector, lambda events: any(isinstance(e, NodeStatus) for e in events))
     assert next(e.state for e in events if isinstance(e, NodeStatus)) is NodeState.STARTING
     server, port = await serve(lambda: body)
     collector.set_process("node0", 7, NodeState.STARTING, "127.0.0.1", port)
-    events = await collect(collector, lambda es: 0 in [e.commit for e in of_kind(es, NodeStatus)])
+    events = await collect(
+        collector, lambda events: 0 in [e.commit for e in of_kind(events, NodeStatus)]
+    )
     server.close()
     newest = [e for e in events if isinstance(e, NodeStatus)][-1]
     assert newest.state is NodeState.UP and newest.role is Role.CANDIDATE
 
 
-async def test_a_node_that_answered_once_does_not_start_again() -> None:
+async def test_a_node_that_has_responded_is_never_starting_again() -> None:
     body = json.dumps(report("node0", "follower", 0).to_json()).encode()
-    answers = [body]
-    server, port = await serve(lambda: answers.pop() if answers else None)
+    responses = [body]
+    server, port = await serve(lambda: responses.pop() if responses else None)
     collector = ClusterCollector(interval=0.05)
     collector.set_process("node0", 7, NodeState.STARTING, "127.0.0.1", port)
-    events = await collect(collector, lambda es: any(e.error for e in of_kind(es, NodeStatus)))
+    events = await collect(
+        collector, lambda events: any(e.error for e in of_kind(events, NodeStatus))
+    )
     server.close()
     states = [e.state for e in events if isinstance(e, NodeStatus)]
     assert states[0] is NodeState.UP and states[-1] is NodeState.UP
     assert any(isinstance(e, CollectorStatus) and e.health is Health.UNAVAILABLE for e in events)
 
 
-async def test_a_node_that_never_answers_is_not_starting_for_ever() -> None:
+async def test_a_node_that_never_responds_stops_counting_as_starting() -> None:
     collector = ClusterCollector(interval=0.05, max_start=0.2)
     collector.set_process("node0", 7, NodeState.STARTING, "127.0.0.1", 1)
-    events = await collect(collector, lambda es: any(e.error for e in of_kind(es, NodeStatus)))
+    events = await collect(
+        collector, lambda events: any(e.error for e in of_kind(events, NodeStatus))
+    )
     states = [e.state for e in events if isinstance(e, NodeStatus)]
     assert states[0] is NodeState.STARTING and states[-1] is NodeState.UP

@@ -1,4 +1,4 @@
-"""Waits on real perf: known shares in C and Python, the whole of a thread's time, refusals."""
+"""Tests off-CPU profiling with the real perf, on programs whose waits are known."""
 
 from __future__ import annotations
 
@@ -32,14 +32,14 @@ from tests.collectors.helpers import (
 )
 
 pytestmark = [pytest.mark.e2e, needs_perf]
-permitted = pytest.mark.skipif(
+needs_kernel_stacks = pytest.mark.skipif(
     os.geteuid() != 0 and (read_paranoid() or 0) > 1,
-    reason="the kernel's part of stacks needs root or perf_event_paranoid at 1",
+    reason="kernel stacks need root or a perf_event_paranoid of 1",
 )
 
 
 class Live(Heard):
-    """A collector that runs, and what it emitted."""
+    """An off-CPU collector and the events that it has emitted."""
 
     def __init__(self, pids: list[int], call_graph: str = "auto", **limits: int) -> None:
         super().__init__()
@@ -53,12 +53,12 @@ class Live(Heard):
     def stats(self) -> list[WaitStats]:
         return of_kind(self.events, WaitStats)
 
-    def by(self, name: Callable[[StackSample], str | None], pid: int) -> Counter[str]:
-        """Nanoseconds of a process's waits, by a name for each."""
+    def nanoseconds_by(self, name: Callable[[StackSample], str | None], pid: int) -> Counter[str]:
+        """Return the nanoseconds of a process's waits, grouped by ``name``."""
         sums: Counter[str] = Counter()
         for sample in self.waits:
-            if sample.pid == pid and (found := name(sample)) is not None:
-                sums[found] += sample.period
+            if sample.pid == pid and (key := name(sample)) is not None:
+                sums[key] += sample.period
         return sums
 
     def seconds(self, pid: int) -> float:
@@ -77,7 +77,7 @@ def waits_program(tmp_path_factory: pytest.TempPathFactory) -> str:
     return str(compiled(tmp_path_factory.mktemp("waits"), "waits.c"))
 
 
-UNTIL_ORDERED = """
+SLEEP_UNTIL_INPUT = """
 import sys, threading, time
 order = threading.Thread(target=sys.stdin.readline, daemon=True)
 order.start()
@@ -85,69 +85,71 @@ print("ready", flush=True)
 while order.is_alive(): time.sleep({})
 {}
 """
-"""Naps of so many seconds until a line comes, then what follows."""
+"""Sleeps in short steps until a line arrives on stdin, then runs the second argument."""
 
 
 THREAD_PER_REQUEST = """
 import threading, time
 while True:
-    one = threading.Thread(target=time.sleep, args=(0.05,))
-    one.start()
-    one.join()
+    thread = threading.Thread(target=time.sleep, args=(0.05,))
+    thread.start()
+    thread.join()
 """
 
 
 def on_cpu(pid: int) -> float:
-    """Seconds that the main thread was on a CPU (proc(5), schedstat's first figure)."""
+    """Return the CPU seconds of the main thread, from schedstat (proc(5))."""
     return int(Path(f"/proc/{pid}/task/{pid}/schedstat").read_text().split()[0]) / 1e9
 
 
-@permitted
-async def test_shares_and_sum_of_a_program_whose_waits_are_known(
+@needs_kernel_stacks
+async def test_waits_match_the_programs_own_log_and_add_up_to_wall_time(
     waits_program: str, tmp_path: Path
 ) -> None:
-    diary = tmp_path / "diary"
-    with processes([waits_program, str(diary)]) as (program,):
+    wait_log = tmp_path / "diary"
+    with processes([waits_program, str(wait_log)]) as (program,):
         pid = program.pid
         async with live(pid) as run:
             await until(lambda: bool(run.waits))
-            start, worked = time.monotonic(), on_cpu(pid)
+            start, cpu_seconds = time.monotonic(), on_cpu(pid)
             await asyncio.sleep(4)
-            end, worked = time.monotonic(), on_cpu(pid) - worked
+            end, cpu_seconds = time.monotonic(), on_cpu(pid) - cpu_seconds
             await until(lambda: run.waits[-1].time > end)
     within = [s for s in run.waits if s.pid == pid and start < s.time <= end]
     waited = sum(s.period for s in within) / 1e9
-    # A wait at each edge may be wholly in or out, and 0.1 s is the longest of them.
-    assert abs(waited + worked - (end - start)) < 0.25
+    # A wait at either edge is counted entirely or not at all, and the longest takes 0.1 s.
+    assert abs(waited + cpu_seconds - (end - start)) < 0.25
     shares: Counter[str] = Counter()
     for sample in within:
         if sample.event == WaitState.BLOCKED:
             names = (n for n in run.symbols(sample) if n in ("sleeps", "reads", "works"))
             shares[next(names, "other")] += sample.period
     blocked = shares["sleeps"] + shares["reads"]
-    turns = [[float(word) for word in line.split()] for line in diary.read_text().splitlines()]
-    slept = sum(sleeps for at, sleeps, _ in turns if start < at <= end)
-    read = sum(reads for at, _, reads in turns if start < at <= end)
+    iterations = [
+        [float(word) for word in line.split()] for line in wait_log.read_text().splitlines()
+    ]
+    slept = sum(sleeps for logged_at, sleeps, _ in iterations if start < logged_at <= end)
+    read = sum(reads for logged_at, _, reads in iterations if start < logged_at <= end)
     assert abs(shares["sleeps"] / blocked - slept / (slept + read)) < 0.05
     assert blocked > 0.95 * sum(shares.values())
-    states = run.by(lambda s: s.event if "sleeps" in run.symbols(s) else None, pid)
+    states = run.nanoseconds_by(lambda s: s.event if "sleeps" in run.symbols(s) else None, pid)
     assert states[WaitState.BLOCKED] > 0.95 * sum(states.values())
     assert run.stats[-1].stack_every == 1 and run.stats[-1].lost == 0
     assert max(s.switch_rate for s in run.stats) > 10
     assert run.statuses[0].health is Health.OK
 
 
-@permitted
-async def test_threads_that_end_before_perf_attaches_hide_nobodys_waits() -> None:
+@needs_kernel_stacks
+async def test_threads_that_exit_while_perf_attaches_do_not_break_the_recording() -> None:
     with processes([sys.executable, "-c", THREAD_PER_REQUEST]) as (program,):
         async with live(program.pid) as run:
             await until(lambda: {s.tid for s in run.waits} - {program.pid} or run.statuses)
     assert run.statuses[0].health is Health.OK
 
 
-@permitted
+@needs_kernel_stacks
 @needs_perf_jit
-async def test_python_functions_that_wait_by_name() -> None:
+async def test_waiting_python_functions_have_symbols() -> None:
     command = [sys.executable, "-X", "perf_jit", str(FIXTURES / "python_waits.py")]
     with processes(command) as (program,):
         async with live(program.pid) as run:
@@ -156,8 +158,8 @@ async def test_python_functions_that_wait_by_name() -> None:
             def name(sample: StackSample) -> str:
                 return next((n for n in run.symbols(sample) if n in names), "other")
 
-            await until(lambda: sum(run.by(name, program.pid)[n] for n in names) > 3e9)
-            shares = run.by(name, program.pid)
+            await until(lambda: sum(run.nanoseconds_by(name, program.pid)[n] for n in names) > 3e9)
+            shares = run.nanoseconds_by(name, program.pid)
             assert abs(shares["naps"] / sum(shares[n] for n in names) - 60 / 90) < 0.06
             whole = [s for s in run.waits if name(s) == "naps"]
             kernel = [s for s in whole if "schedule" in run.symbols(s)[-1]]
@@ -165,9 +167,9 @@ async def test_python_functions_that_wait_by_name() -> None:
             assert all(run.symbols(s)[0] in ("_start", "clone3") for s in whole)
 
 
-@permitted
-async def test_a_thread_that_sleeps_on_is_seen_before_it_wakes() -> None:
-    with processes([sys.executable, "-c", UNTIL_ORDERED.format(0.02, "time.sleep(100)")]) as (
+@needs_kernel_stacks
+async def test_an_ongoing_wait_is_reported_before_it_ends() -> None:
+    with processes([sys.executable, "-c", SLEEP_UNTIL_INPUT.format(0.02, "time.sleep(100)")]) as (
         program,
     ):
         answer(program)
@@ -183,37 +185,41 @@ async def test_a_thread_that_sleeps_on_is_seen_before_it_wakes() -> None:
             assert "clock_nanosleep" in " ".join(run.symbols(long))
 
 
-@permitted
-async def test_another_process_is_followed_from_then_on() -> None:
+@needs_kernel_stacks
+async def test_retargeting_follows_the_new_process() -> None:
     code = "import time\nwhile True: time.sleep(0.01)"
     naps = [sys.executable, "-c", code]
-    with processes(naps, naps) as (one, other):
-        async with live(one.pid) as run:
-            await until(lambda: run.seconds(one.pid) > 0.5)
-            assert not run.seconds(other.pid)
-            run.collector.retarget([other.pid])
-            await until(lambda: run.seconds(other.pid) > 0.5)
+    with processes(naps, naps) as (first_process, second_process):
+        async with live(first_process.pid) as run:
+            await until(lambda: run.seconds(first_process.pid) > 0.5)
+            assert not run.seconds(second_process.pid)
+            run.collector.retarget([second_process.pid])
+            await until(lambda: run.seconds(second_process.pid) > 0.5)
 
 
-@permitted
-async def test_the_end_of_one_process_leaves_the_recording_of_the_others_alone() -> None:
+@needs_kernel_stacks
+async def test_a_target_that_exits_does_not_restart_perf() -> None:
     naps = [sys.executable, "-c", "import time\nwhile True: time.sleep(0.01)"]
-    with processes(naps, naps) as (one, other):
-        async with live(one.pid, other.pid) as run:
-            await until(lambda: run.seconds(one.pid) > 0.5 and run.seconds(other.pid) > 0.5)
-            perf, before = run.collector.child_pids, run.seconds(one.pid)
-            other.kill()
-            other.wait()
-            run.collector.retarget([one.pid])
-            await until(lambda: run.seconds(one.pid) > before + 1)
+    with processes(naps, naps) as (first_process, second_process):
+        async with live(first_process.pid, second_process.pid) as run:
+            await until(
+                lambda: (
+                    run.seconds(first_process.pid) > 0.5 and run.seconds(second_process.pid) > 0.5
+                )
+            )
+            perf, before = run.collector.child_pids, run.seconds(first_process.pid)
+            second_process.kill()
+            second_process.wait()
+            run.collector.retarget([first_process.pid])
+            await until(lambda: run.seconds(first_process.pid) > before + 1)
             assert run.collector.child_pids == perf
 
 
-@permitted
-async def test_too_many_switches_are_refused_with_a_sentence() -> None:
+@needs_kernel_stacks
+async def test_too_many_context_switches_are_refused_with_a_message() -> None:
     code = "import time\nprint(flush=True)\nwhile True: time.sleep(0.002)"
     with processes([sys.executable, "-c", code]) as (program,):
-        # While it starts it hardly switches.
+        # It hardly switches while it starts.
         answer(program)
         async with live(program.pid, max_switches=20) as run:
             await until(lambda: bool(run.statuses))
@@ -222,9 +228,9 @@ async def test_too_many_switches_are_refused_with_a_sentence() -> None:
             assert not run.collector.child_pids
 
 
-@permitted
-async def test_a_rate_that_grows_beyond_the_limit_ends_it() -> None:
-    code = UNTIL_ORDERED.format(0.1, "while True: time.sleep(0.002)")
+@needs_kernel_stacks
+async def test_recording_stops_when_the_switch_rate_exceeds_the_limit() -> None:
+    code = SLEEP_UNTIL_INPUT.format(0.1, "while True: time.sleep(0.002)")
     with processes([sys.executable, "-c", code]) as (program,):
         answer(program)
         async with live(program.pid, max_switches=100) as run:
@@ -235,9 +241,9 @@ async def test_a_rate_that_grows_beyond_the_limit_ends_it() -> None:
             assert not run.collector.child_pids
 
 
-@permitted
-async def test_busy_threads_are_sampled_and_quiet_ones_seen_whole() -> None:
-    code = UNTIL_ORDERED.format(0.001, "while True: time.sleep(0.3)")
+@needs_kernel_stacks
+async def test_busy_threads_are_sampled_and_quiet_ones_fully_recorded() -> None:
+    code = SLEEP_UNTIL_INPUT.format(0.001, "while True: time.sleep(0.3)")
     with processes([sys.executable, "-c", code]) as (program,):
         answer(program)
         async with live(program.pid, max_stacks=20) as run:
@@ -246,18 +252,18 @@ async def test_busy_threads_are_sampled_and_quiet_ones_seen_whole() -> None:
             assert first.stack_every >= 3 and first.stack_rate < first.switch_rate / 2
             order(program, b"rest")
             await until(lambda: run.stats[-1].stack_every == 1)
-            assert run.stats[-1].since > first.since, "what was between was not recorded"
+            assert run.stats[-1].since > first.since, "the recording was restarted"
 
 
-@permitted
-async def test_a_long_wait_of_a_busy_thread_has_at_least_the_kernels_part() -> None:
+@needs_kernel_stacks
+async def test_a_long_wait_of_a_busy_thread_has_at_least_its_kernel_stack() -> None:
     code = "import time\nwhile True:\n for _ in range(200): time.sleep(0.001)\n time.sleep(0.25)"
     with processes([sys.executable, "-c", code]) as (program,):
         run = Live([program.pid], "dwarf", max_stacks=5)
 
         def in_kernel() -> list[list[str]]:
-            found = [run.symbols(s) for s in run.waits if s.period > 0.2e9]
-            return [symbols for symbols in found if symbols[0] == "[user stack not sampled]"]
+            stacks = [run.symbols(s) for s in run.waits if s.period > 0.2e9]
+            return [symbols for symbols in stacks if symbols[0] == "[user stack not sampled]"]
 
         async with running(run.collector, run.events.append):
             await until(
@@ -266,4 +272,4 @@ async def test_a_long_wait_of_a_busy_thread_has_at_least_the_kernels_part() -> N
     assert run.stats[-1].stack_every > 10
     assert all("do_nanosleep" in symbols for symbols in in_kernel())
     assert "[stack not sampled]" not in {run.symbols(s)[0] for s in run.waits}
-    assert not run.stats[-1].stack_issues, "that is no broken stack"
+    assert not run.stats[-1].stack_issues, "a kernel-only stack is not truncated"

@@ -1,4 +1,4 @@
-"""Which switches to record a stack of, and how many there are."""
+"""Tests measuring context switch rates, and planning which switches get a stack."""
 
 from __future__ import annotations
 
@@ -18,27 +18,27 @@ def test_few_switches_are_all_recorded() -> None:
     assert plan({}) == []
 
 
-def test_of_busy_threads_one_in_n_so_that_the_budget_holds() -> None:
-    busy, seldom = plan({1: 5000.0, 2: 3000.0, 3: 10.0, 4: 0.0})
-    assert busy.tids == (1, 2) and seldom == SampledThreads((3, 4), 1)
+def test_busy_threads_are_sampled_to_stay_within_the_budget() -> None:
+    busy, quiet = plan({1: 5000.0, 2: 3000.0, 3: 10.0, 4: 0.0})
+    assert busy.tids == (1, 2) and quiet == SampledThreads((3, 4), 1)
     assert 8000 / 240 <= busy.every < 8000 / 240 + 6
 
 
-def test_a_regular_loop_does_not_hide_behind_the_choice() -> None:
+def test_the_sampling_interval_is_prime() -> None:
     (busy,) = plan({1: 4000.0})
-    # 1 in 16, which the budget asks for, would show a loop of two or four switches one of them.
+    # The budget asks for 1 in 16, which would always hit the same switch of a loop of two or four.
     assert busy.every == 17
 
 
 @given(st.dictionaries(st.integers(1, 3000), st.floats(0, 5000), min_size=1, max_size=400))
-def test_every_thread_is_in_one_part_and_the_budget_is_kept(rates: dict[int, float]) -> None:
-    parts = plan(rates)
-    tids = [tid for part in parts for tid in part.tids]
+def test_every_thread_is_in_one_group_and_the_budget_is_kept(rates: dict[int, float]) -> None:
+    groups = plan(rates)
+    tids = [tid for group in groups for tid in group.tids]
     assert sorted(tids) == sorted(rates)
-    assert sum(sum(rates[t] for t in part.tids) / part.every for part in parts) <= 251
+    assert sum(sum(rates[t] for t in group.tids) / group.every for group in groups) <= 251
 
 
-async def test_rates_of_a_thread_that_naps_and_of_one_that_spins() -> None:
+async def test_the_switch_rate_of_a_sleeping_thread_is_measured() -> None:
     with processes(NAPS, SPIN) as (naps, spins):
         rates = await switch_rates((naps.pid, spins.pid), 1.0)
     assert set(rates) == {naps.pid, spins.pid}

@@ -1,4 +1,4 @@
-"""Samples per line and instruction: perf's text, hostile text, and a real program's hot line."""
+"""Tests the annotation of functions: parsing tool output, and finding a real program's hot line."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ from kvtop.symbols.objects import CodeAddress
 from tests.collectors.helpers import FIXTURES, processes, running, until
 from tests.machine import on_machine
 
-ANSWER = """\
+ANNOTATE_OUTPUT = """\
  Samples |	Source code & Disassembly of /tmp/d/hot for cpu-clock:pppH (15 samples, percent: local period)
 ---------------------------------------------------------------------------------------------------------------
          :
@@ -54,8 +54,8 @@ ANSWER = """\
 """  # noqa: E501
 
 
-def test_what_perf_says() -> None:
-    assert parse_annotate(ANSWER) == [
+def test_perf_annotate_output_is_parsed_into_one_block_per_object() -> None:
+    assert parse_annotate(ANNOTATE_OUTPUT) == [
         InstructionBlock(
             "/tmp/d/hot",
             15,
@@ -79,10 +79,10 @@ def test_what_perf_says() -> None:
         )
     ),
 )
-def test_any_text_is_read_and_what_comes_out_is_safe(
+def test_arbitrary_annotate_output_parses_to_printable_instructions(
     noise: str, lines: list[tuple[int, int, str]]
 ) -> None:
-    head = ANSWER.partition("\n")[0]
+    head = ANNOTATE_OUTPUT.partition("\n")[0]
     body = "\n".join(f"{n:8} :   {address:x}:   {code}" for n, address, code in lines)
     parse_annotate(noise)
     *_, block = parse_annotate(f"{noise}\n{head}\n{body}\n")
@@ -92,16 +92,16 @@ def test_any_text_is_read_and_what_comes_out_is_safe(
 
 
 @given(st.lists(st.tuples(st.text(st.characters(exclude_characters="\n")), st.integers(1, 10**6))))
-def test_places_have_any_name(places: list[tuple[str, int]]) -> None:
+def test_source_locations_may_have_any_file_name(places: list[tuple[str, int]]) -> None:
     places = [(name, line) for name, line in places if name != "??"]
-    answer = "".join(f"{name}:{line}\n" for name, line in places)
+    output = "".join(f"{name}:{line}\n" for name, line in places)
     if places:
-        assert parse_locations(answer) == places
+        assert parse_locations(output) == places
 
 
-def test_places_that_are_not_known() -> None:
-    answer = "??:0\n??:?\n/a b/c.c:?\n/a:b/c.c:7 (discriminator 3)\nnonsense\n"
-    assert parse_locations(answer) == [("", 0), ("", 0), ("", 0), ("/a:b/c.c", 7), ("", 0)]
+def test_unknown_or_malformed_source_locations_are_empty() -> None:
+    output = "??:0\n??:?\n/a b/c.c:?\n/a:b/c.c:7 (discriminator 3)\nnonsense\n"
+    assert parse_locations(output) == [("", 0), ("", 0), ("", 0), ("/a:b/c.c", 7), ("", 0)]
 
 
 # A real program under real perf
@@ -122,11 +122,11 @@ def program(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return build(tmp_path_factory.mktemp("hot"))
 
 
-def recordings() -> set[Path]:
+def temporary_recordings() -> set[Path]:
     return set(Path(tempfile.gettempdir()).glob("kvtop-annotate-*"))
 
 
-HOT = 1 + next(
+HOT_LINE = 1 + next(
     n
     for n, line in enumerate((FIXTURES / "hot_line.c").read_text().splitlines())
     if "the hot line */" in line
@@ -134,20 +134,22 @@ HOT = 1 + next(
 
 
 @pytest.mark.e2e
-async def test_the_hot_line_of_a_real_program(program: Path) -> None:
-    before_all = recordings()
+async def test_the_hot_line_of_a_real_program_is_found(program: Path) -> None:
+    before_all = temporary_recordings()
     spin = Frame("spin", "hot_line", FrameKind.NATIVE)
-    with processes([program, "30"], [program, "30"]) as (one, other):
-        record = PerfRecord(StackTable(), [one.pid, other.pid], 199, "fp")
+    with processes([program, "30"], [program, "30"]) as (process, other):
+        record = PerfRecord(StackTable(), [process.pid, other.pid], 199, "fp")
         async with running(record, lambda event: None):
             await until(lambda: record.forwarded >= 200)
             now = time.monotonic()
-            before = record.forwarded  # what was sampled until now is on its way still
+            before = record.forwarded  # samples taken until now are still in the pipeline
             await until(lambda: record.forwarded >= before + 50)
-            every = await record.annotate(spin, SampleRange(0, now))
-            mine = await record.annotate(spin, SampleRange(0, now, frozenset((one.pid,))))
-            late = await record.annotate(spin, SampleRange(now - 0.4, now))
-            past = await record.annotate(spin, SampleRange(0, 0.001))
+            listing = await record.annotate(spin, SampleRange(0, now))
+            one_process = await record.annotate(
+                spin, SampleRange(0, now, frozenset((process.pid,)))
+            )
+            recent = await record.annotate(spin, SampleRange(now - 0.4, now))
+            expired = await record.annotate(spin, SampleRange(0, 0.001))
             with pytest.raises(AnnotateError, match="no samples in this function"):
                 await record.annotate(
                     Frame("idle", "hot_line", FrameKind.NATIVE), SampleRange(0, now)
@@ -156,27 +158,27 @@ async def test_the_hot_line_of_a_real_program(program: Path) -> None:
                 await record.annotate(
                     Frame("[unknown]", "", FrameKind.UNKNOWN), SampleRange(0, now)
                 )
-    own = every.files[0]
-    assert own.name == str(program.with_suffix(".c")) and not every.remark
-    assert own.lines[HOT - 1].strip().startswith("sink += sink / (i | 3)")
-    assert max(own.samples, key=own.samples.__getitem__) == HOT
-    assert own.samples[HOT] >= 0.9 * every.samples >= 0.9 * 150
-    assert own.weight == sum(one.samples for one in every.instructions) == every.samples
-    assert own.first == 8
-    assert every.samples <= every.total <= 1.1 * every.samples
-    assert max(every.instructions, key=lambda one: one.samples).line == HOT
-    assert late.seconds == pytest.approx(0.4) and every.seconds is not None
-    assert 0.4 < every.seconds < 30
-    assert past.samples >= 150 and past.remark.startswith("Showing the newest samples: ")
-    assert 0 < mine.samples < every.samples and 0 < late.samples < every.samples
-    left = recordings() - before_all
-    await until(lambda: not left & recordings())  # others' may be among them, and go as well
+    source = listing.files[0]
+    assert source.name == str(program.with_suffix(".c")) and not listing.remark
+    assert source.lines[HOT_LINE - 1].strip().startswith("sink += sink / (i | 3)")
+    assert max(source.samples, key=source.samples.__getitem__) == HOT_LINE
+    assert source.samples[HOT_LINE] >= 0.9 * listing.samples >= 0.9 * 150
+    assert source.weight == sum(i.samples for i in listing.instructions) == listing.samples
+    assert source.first == 8
+    assert listing.samples <= listing.total <= 1.1 * listing.samples
+    assert max(listing.instructions, key=lambda i: i.samples).line == HOT_LINE
+    assert recent.seconds == pytest.approx(0.4) and listing.seconds is not None
+    assert 0.4 < listing.seconds < 30
+    assert expired.samples >= 150 and expired.remark.startswith("Showing the newest samples: ")
+    assert 0 < one_process.samples < listing.samples and 0 < recent.samples < listing.samples
+    left = temporary_recordings() - before_all
+    await until(lambda: not left & temporary_recordings())  # other tests' directories disappear too
 
 
 async def annotated(program: Path, symbol: str, call_graph: str) -> Listing:
-    """A function of the program, after some hundred samples."""
-    with processes([program, "30"]) as (one,):
-        record = PerfRecord(StackTable(), [one.pid], 199, call_graph)
+    """Profile the program for 100 samples, and annotate one of its functions."""
+    with processes([program, "30"]) as (process,):
+        record = PerfRecord(StackTable(), [process.pid], 199, call_graph)
         async with running(record, lambda event: None):
             await until(lambda: record.forwarded >= 100)
             frame = Frame(symbol, "hot_line", FrameKind.NATIVE)
@@ -184,32 +186,34 @@ async def annotated(program: Path, symbol: str, call_graph: str) -> Listing:
 
 
 @pytest.mark.e2e
-async def test_what_a_line_calls_counts_for_it(program: Path) -> None:
-    # A function that calls none may have no frame pointer, whatever gcc is told.
-    found = await annotated(program, "main", "dwarf,4096")
-    (file,) = found.files
+async def test_samples_in_callees_count_for_the_calling_line(program: Path) -> None:
+    # A leaf function may have no frame pointer, whatever gcc is told.
+    listing = await annotated(program, "main", "dwarf,4096")
+    (file,) = listing.files
     call = 1 + next(n for n, line in enumerate(file.lines) if "spin(100000);" in line)
-    assert file.totals[call] >= 0.9 * found.total >= 45
-    assert found.samples < 0.1 * found.total
+    assert file.totals[call] >= 0.9 * listing.total >= 45
+    assert listing.samples < 0.1 * listing.total
 
 
 @pytest.mark.e2e
-async def test_perf_is_asked_by_the_name_that_it_has(tmp_path: Path) -> None:
+async def test_a_function_is_annotated_by_its_raw_symbol_not_its_display_name(
+    tmp_path: Path,
+) -> None:
     cython_program = build(tmp_path, "-Dspin=__pyx_f_8hot_line_spin")
-    found = await annotated(cython_program, "hot_line.spin [cdef]", "fp")
-    samples = found.files[0].samples
-    assert max(samples, key=samples.__getitem__) == HOT
+    listing = await annotated(cython_program, "hot_line.spin [cdef]", "fp")
+    samples = listing.files[0].samples
+    assert max(samples, key=samples.__getitem__) == HOT_LINE
 
 
-async def test_what_takes_too_long_is_ended(tmp_path: Path) -> None:
+async def test_a_tool_that_times_out_is_killed(tmp_path: Path) -> None:
     with pytest.raises(AnnotateError, match=r"sleep took longer than 0\.1 s"):
         await run_tool(["sleep", "60"], timeout=0.1)
     assert "sleep" not in [child.name() for child in psutil.Process().children()]
 
 
 @pytest.mark.parametrize("turns", range(1, 4))
-def test_leaving_early_leaves_no_file(turns: int, tmp_path: Path) -> None:
-    """The screen ends what it waits for, then the event loop does so again."""
+def test_cancelling_an_annotation_leaves_no_temporary_file(turns: int, tmp_path: Path) -> None:
+    """The task is cancelled twice: by the screen, and again when the event loop closes."""
     window = RawSampleBuffer()
     window.attr = EventAttr(1, 0, 1 << 1 | 1 << 2, sample_id_all=True, exclude_kernel=False)
     frame = Frame("spin", "hot_line", FrameKind.NATIVE)
@@ -241,16 +245,16 @@ CHAINS = """\
 """  # noqa: W291
 
 
-def test_callers_are_in_the_call_and_leaves_where_they_are() -> None:
-    pid, found = parse_chains(CHAINS, "serve", "/srv/store")
+def test_return_addresses_are_moved_into_the_call_instruction() -> None:
+    pid, chains = parse_chains(CHAINS, "serve", "/srv/store")
     assert pid == 4211
-    assert found == {
+    assert chains == {
         frozenset((CallSite(0x3013, "hash(int)"), CallSite(0x304F, "serve"))): 1,
         frozenset((CallSite(0x3020, ""),)): 1,
     }
 
 
-def test_a_line_counts_a_stack_once() -> None:
+def test_a_sample_counts_once_per_line() -> None:
     inlined = parse_inlined(
         "0x0000000000003013\nfind\n/a/algo.h:5\nserve\n/a/s.cc:28 (discriminator 2)\n"
         "0x000000000000304f\nserve\n/a/s.cc:28\n0x0000000000003020\n??\n??:0\n"
@@ -263,7 +267,7 @@ def test_a_line_counts_a_stack_once() -> None:
     assert calls.lines() == Counter({("/a/s.cc", 28): 9, ("/a/algo.h", 5): 7})
 
 
-def test_of_a_function_it_is_known_what_the_compiler_put_into_it() -> None:
+def test_inlined_application_functions_get_their_own_hottest_line() -> None:
     serve, tax = Inlined("serve", "/a/s.cc", 28), Inlined("_Z3taxi", "/a/tax.cc", 5)
     find = Inlined("std::find", "/usr/include/c++/14/algo.h", 5)
     chains = {frozenset((CallSite(1, ""),)): 7, frozenset((CallSite(2, "free"),)): 2}
@@ -274,7 +278,7 @@ def test_of_a_function_it_is_known_what_the_compiler_put_into_it() -> None:
     assert (inner.symbol, inner.line, inner.inlined_into) == ("tax", 5, "serve")
 
 
-async def test_a_run_goes_on_where_no_lines_can_be_looked_up() -> None:
+async def test_a_failed_line_lookup_does_not_raise() -> None:
     async def busiest(frames: Collection[Frame], span: SampleRange) -> list[FunctionLocation]:
         raise OSError("No space left on device")
 
@@ -285,6 +289,6 @@ async def test_a_run_goes_on_where_no_lines_can_be_looked_up() -> None:
 
 
 @given(st.text())
-def test_no_text_is_an_error(text: str) -> None:
+def test_arbitrary_tool_output_never_raises(text: str) -> None:
     parse_chains(text + f"\n\n{text}\n\tx f (/x)\n{text}", "f", "/x")
     parse_inlined(text)

@@ -1,4 +1,4 @@
-"""Sentences about perf that does not work, and the probe of the real one."""
+"""Tests the error messages for perf's failures, and the probe of the real perf."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.machine import on_machine
 
 
 @pytest.mark.parametrize(
-    ("stderr", "words"),
+    ("stderr", "expected"),
     [
         ("Couldn't create thread/CPU maps: No such process\n", "has exited"),
         ("Couldn't create thread/CPU maps: Too many open files\n", "ulimit -n"),
@@ -36,10 +36,10 @@ from tests.machine import on_machine
         ("surprise \x1b[31m", "surprise"),
     ],
 )
-def test_what_perf_says_in_one_sentence(stderr: str, words: str) -> None:
-    sentence = explain(stderr)
-    assert words in sentence
-    assert "\n" not in sentence and sentence.isprintable() and sentence.endswith(".")
+def test_perf_errors_become_one_printable_line(stderr: str, expected: str) -> None:
+    message = explain(stderr)
+    assert expected in message
+    assert "\n" not in message and message.isprintable() and message.endswith(".")
 
 
 @pytest.mark.parametrize(
@@ -52,36 +52,44 @@ def test_what_perf_says_in_one_sentence(stderr: str, words: str) -> None:
         ("ID=unheard-of", "linux-perf (Debian)"),
     ],
 )
-def test_without_perf_the_package_of_the_distribution_is_named(
+def test_missing_perf_names_the_package_of_the_distribution(
     system: str, package: str, tmp_path: Path
 ) -> None:
     (tmp_path / "release").write_text(system)
-    asked = "from kvtop.collectors.perf import errors; print(errors.perf_missing())"
-    command = [sys.executable, "-c", asked]
+    script = "from kvtop.collectors.perf import errors; print(errors.perf_missing())"
+    command = [sys.executable, "-c", script]
     files = {"/etc/os-release": tmp_path / "release"}
     assert package in on_machine(files, lambda: subprocess.check_output(command, text=True))
 
 
-def test_a_tracepoint_is_unknown_only_where_tracepoints_can_be_seen(tmp_path: Path) -> None:
-    said = "event syntax error: 'sched:sched_switch'\n \\___ unknown tracepoint"
-    files = {"/sys/kernel": tmp_path}
-    unseen = on_machine(files, lambda: explain(said))
-    assert "racepoints" in unseen and "does not know" not in unseen
+UNKNOWN_TRACEPOINT = "event syntax error: 'sched:sched_switch'\n \\___ unknown tracepoint"
+
+
+def test_an_unknown_tracepoint_without_tracefs_is_blamed_on_tracefs(tmp_path: Path) -> None:
+    message = on_machine({"/sys/kernel": tmp_path}, lambda: explain(UNKNOWN_TRACEPOINT))
+
+    assert "racepoints" in message
+    assert "does not know" not in message
+
+
+def test_an_unknown_tracepoint_with_tracefs_is_blamed_on_its_name(tmp_path: Path) -> None:
     (tmp_path / "tracing" / "events").mkdir(parents=True)
-    seen = on_machine(files, lambda: explain(said))
-    assert "does not know the event sched:sched_switch" in seen
+
+    message = on_machine({"/sys/kernel": tmp_path}, lambda: explain(UNKNOWN_TRACEPOINT))
+
+    assert "does not know the event sched:sched_switch" in message
 
 
 @pytest.mark.parametrize(
-    ("code", "words"),
+    ("code", "expected"),
     [
         (255, "a thread exits while perf is attaching"),
         (-9, "killed by signal 9"),
         (None, "an error message."),
     ],
 )
-def test_a_perf_that_said_nothing_is_told_by_its_exit_status(code: int | None, words: str) -> None:
-    assert words in explain("", code)
+def test_a_silent_failure_is_explained_by_the_exit_code(code: int | None, expected: str) -> None:
+    assert expected in explain("", code)
     assert "surprise" in explain("surprise", code)
 
 
@@ -90,7 +98,7 @@ CONTAINER = Permissions(frozenset(), 0, 0, root_capabilities=frozenset({"SYS_PTR
 
 
 @pytest.mark.parametrize(
-    ("error", "paranoid", "rights", "words"),
+    ("error", "paranoid", "permissions", "expected"),
     [
         (0, 2, USER, "run sudo sysctl kernel.perf_event_paranoid=1"),
         (EACCES, 4, USER, "only root"),
@@ -102,10 +110,10 @@ CONTAINER = Permissions(frozenset(), 0, 0, root_capabilities=frozenset({"SYS_PTR
         (ENOSYS, None, USER, "no perf events"),
     ],
 )
-def test_refusals_have_the_remedy_that_works_there(
-    error: int, paranoid: int | None, rights: Permissions, words: str
+def test_a_refusal_suggests_a_fix_that_works_in_this_environment(
+    error: int, paranoid: int | None, permissions: Permissions, expected: str
 ) -> None:
-    assert words in explain_refusal(error, paranoid, rights)
+    assert expected in explain_refusal(error, paranoid, permissions)
 
 
 PROBE = (
@@ -114,44 +122,44 @@ PROBE = (
 
 
 @pytest.mark.e2e
-def test_behind_a_seccomp_filter_it_is_named(tmp_path: Path) -> None:
-    """As Docker's and Podman's: perf itself only says "No permission to enable"."""
+def test_a_seccomp_filter_is_named_as_the_cause(tmp_path: Path) -> None:
+    """Docker and Podman install such a filter, and perf only says "No permission to enable"."""
     filtered = compiled(tmp_path, "no_perf.c")
-    said = subprocess.check_output([filtered, sys.executable, "-c", PROBE], text=True)
-    assert "A seccomp filter forbids perf" in said and "--cap-add" in said
+    output = subprocess.check_output([filtered, sys.executable, "-c", PROBE], text=True)
+    assert "A seccomp filter forbids perf" in output and "--cap-add" in output
 
 
 @pytest.mark.e2e
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root has capabilities to give up")
 @pytest.mark.parametrize(
-    ("container", "remedy"),
+    ("container", "hint"),
     [
         (["setpriv", "--bounding-set=-perfmon,-sys_admin,-sys_ptrace"], "--cap-add PERFMON"),
         (["unshare", "--user", "--map-root-user"], "run kvtop on the host"),
     ],
     ids=["rootful", "rootless"],
 )
-def test_root_of_a_container_is_not_told_to_use_sudo(container: list[str], remedy: str) -> None:
+def test_root_in_a_container_is_not_told_to_use_sudo(container: list[str], hint: str) -> None:
     if subprocess.run([*container, "true"], capture_output=True, check=False).returncode:
         pytest.skip("no user namespaces here, as below chroot")
-    asked = "from kvtop.collectors.perf import errors; print(errors.permission_hint(1))"
-    said = subprocess.check_output([*container, sys.executable, "-c", asked], text=True)
-    assert remedy in said and "sudo" not in said
+    script = "from kvtop.collectors.perf import errors; print(errors.permission_hint(1))"
+    output = subprocess.check_output([*container, sys.executable, "-c", script], text=True)
+    assert hint in output and "sudo" not in output
 
 
 @given(st.text(max_size=200))
-def test_any_text_gives_a_sentence(text: str) -> None:
+def test_arbitrary_error_output_gives_a_printable_message(text: str) -> None:
     assert explain(text).isprintable()
 
 
 @pytest.mark.e2e
-async def test_probe_of_the_real_perf() -> None:
-    facts = await probe()
-    assert facts.works and facts.version[0].isdigit()
+async def test_probe_finds_the_real_perf() -> None:
+    support = await probe()
+    assert support.works and support.version[0].isdigit()
 
 
 @pytest.mark.e2e
-async def test_probe_without_perf(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_probe_reports_a_missing_perf(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", "/nonexistent")
-    facts = await probe()
-    assert not facts.works and facts.problem == perf_missing()
+    support = await probe()
+    assert not support.works and support.problem == perf_missing()

@@ -1,4 +1,4 @@
-"""What perf says of bad events."""
+"""Tests the validation of event names."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from tests.collectors.helpers import sampled_name
 
 
 @given(st.lists(st.sampled_from(["a", "{b,c}:S", "cpu/event=1,umask=2/", "s:t"]), max_size=5))
-def test_lists_are_split_outside_of_groups_and_terms(parts: list[str]) -> None:
+def test_event_lists_are_split_outside_of_groups_and_terms(parts: list[str]) -> None:
     assert split_events(",".join(parts)) == parts
 
 
 @pytest.mark.e2e
 @pytest.mark.parametrize(
-    ("event", "words"),
+    ("event", "expected"),
     [
         ("cpu-clock,page-faults", ""),
         ("{cpu-clock,page-faults}", ""),
@@ -29,19 +29,19 @@ def test_lists_are_split_outside_of_groups_and_terms(parts: list[str]) -> None:
         ("", "name is empty"),
     ],
 )
-async def test_perf_itself_judges_an_event(event: str, words: str) -> None:
-    sentence = await check_sampling(event)
-    assert words in sentence and bool(sentence) == bool(words)
-    assert sentence.isprintable()
+async def test_events_are_validated_by_running_perf(event: str, expected: str) -> None:
+    message = await check_sampling(event)
+    assert expected in message and bool(message) == bool(expected)
+    assert message.isprintable()
 
 
 @pytest.mark.e2e
 async def test_an_event_that_perf_would_replace_silently_is_refused() -> None:
-    """perf record -e cycles samples cpu-clock where there are no cycles, and does not say so."""
+    """Without a cycles counter, perf record -e cycles silently samples cpu-clock."""
     counting = "perf", "stat", "--log-fd", "1", "-e", "cycles:u", "true"
     if "<not supported>" not in (await output_of(counting))[1]:
         pytest.skip("this machine counts cycles")
-    sentence = await check_sampling("cpu-clock,cycles")
+    message = await check_sampling("cpu-clock,cycles")
     # perf 7 refuses it by itself.
     unsupported = f"{sampled_name('cycles')}: not supported by this machine"
-    assert sentence.startswith((unsupported, "cycles cannot be sampled on this machine"))
+    assert message.startswith((unsupported, "cycles cannot be sampled on this machine"))

@@ -1,4 +1,4 @@
-"""Dumps of compiled code: reading as they grow, objects, mapping records."""
+"""Tests reading JIT dumps as they grow, and the ELF objects and mapping records made from them."""
 
 from __future__ import annotations
 
@@ -53,14 +53,14 @@ def load(name: bytes, address: int = 0x1000, time: int = 5, unwinding: bool = Tr
 
 
 def read(data: bytes, size: int) -> list[CodeLoad]:
-    reader, found = JitDumpReader(), []
-    for at in range(0, len(data), size):
-        found += reader.feed(data[at : at + size])
-    return found
+    reader, loads = JitDumpReader(), []
+    for index in range(0, len(data), size):
+        loads += reader.feed(data[index : index + size])
+    return loads
 
 
 @given(st.integers(1, 300))
-def test_a_dump_may_grow_in_pieces_of_any_size(size: int) -> None:
+def test_a_dump_can_be_read_in_chunks_of_any_size(size: int) -> None:
     dump = HEADER + load(b"py::a:/x.py") + load(b"py::b:/x.py", 0x2000, 9, unwinding=False)
     assert read(dump, size) == [
         CodeLoad(7, 7, 5, 0x1000, b"py::a:/x.py", CODE, UNWINDING),
@@ -73,35 +73,42 @@ def test_garbage_never_raises(data: bytes, header: bool, size: int) -> None:
     read((HEADER if header else b"") + data, size)
 
 
-def test_nonsense_ends_the_reading() -> None:
+def test_a_bad_header_marks_the_dump_as_broken() -> None:
     reader = JitDumpReader()
-    assert reader.feed(b"x" * 100) == [] and reader.broken
+
+    assert reader.feed(b"x" * 100) == []
+    assert reader.broken
+
+
+def test_nothing_is_read_after_a_record_with_a_bad_size() -> None:
     reader = JitDumpReader()
     reader.feed(HEADER + struct.pack("=IIQ", 0, 3, 0))
-    assert reader.broken and reader.feed(load(b"a")) == []
+
+    assert reader.broken
+    assert reader.feed(load(b"a")) == []
 
 
-def test_the_object_is_an_elf_file_that_others_can_read(tmp_path: Path) -> None:
+def test_readelf_accepts_the_object(tmp_path: Path) -> None:
     file = tmp_path / "a.so"
     names = (b"py::f\n\x1b:/x.py", b"py::g:/x.py")
     file.write_bytes(jit_elf(CodeRun(names[:1], CODE, UNWINDING, 0)))
-    shown = subprocess.run(["readelf", "-SsW", file], capture_output=True, text=True, check=True)
-    assert "py::f??:/x.py" in shown.stdout
-    assert f"{TEXT_OFFSET:016x}" in shown.stdout
-    assert all(s in shown.stdout for s in (".text", ".eh_frame ", ".eh_frame_hdr"))
+    readelf = subprocess.run(["readelf", "-SsW", file], capture_output=True, text=True, check=True)
+    assert "py::f??:/x.py" in readelf.stdout
+    assert f"{TEXT_OFFSET:016x}" in readelf.stdout
+    assert all(s in readelf.stdout for s in (".text", ".eh_frame ", ".eh_frame_hdr"))
     file.write_bytes(jit_elf(CodeRun(names, CODE, None, 0x40)))
-    shown = subprocess.run(["readelf", "-sW", file], capture_output=True, text=True, check=True)
-    assert f"{TEXT_OFFSET + 0x40:016x}" in shown.stdout and "py::g:/x.py" in shown.stdout
+    readelf = subprocess.run(["readelf", "-sW", file], capture_output=True, text=True, check=True)
+    assert f"{TEXT_OFFSET + 0x40:016x}" in readelf.stdout and "py::g:/x.py" in readelf.stdout
 
 
 def loads_at(*addresses: int) -> list[CodeLoad]:
     return [
-        CodeLoad(7, 7, at, address, b"py::f%d:/x.py" % at, CODE, UNWINDING)
-        for at, address in enumerate(addresses)
+        CodeLoad(7, 7, index, address, b"py::f%d:/x.py" % index, CODE, UNWINDING)
+        for index, address in enumerate(addresses)
     ]
 
 
-def test_neighbours_share_an_object_and_one_table_that_readers_accept(tmp_path: Path) -> None:
+def test_adjacent_functions_share_an_object_and_its_unwind_table(tmp_path: Path) -> None:
     loads = loads_at(*range(0x1000, 0x1000 + 30 * 0x110, 0x110), 0x9000, 0x9110, 0x9330)
     runs = make_runs(loads)
     # A gap ends a run.
@@ -121,46 +128,48 @@ def test_neighbours_share_an_object_and_one_table_that_readers_accept(tmp_path: 
         for i in range(len(run.names)):
             start, fde = struct.unpack_from("=ii", table, header + 12 + 8 * i)
             assert header + start == i * run.stride
-            # The FDE's own start of code is relative to where that number stands.
+            # The FDE's start address is relative to the position of that field.
             (begin,) = struct.unpack_from("=i", table, header + fde + 8)
             assert header + fde + 8 + begin == i * run.stride
 
 
-def test_files_have_their_place_beside_each_other_for_libdw() -> None:
-    """It takes the whole file for mapped, from a page's beginning on (dwfl_report_elf)."""
+def test_objects_of_adjacent_functions_do_not_overlap_in_libdw() -> None:
+    """libdw treats the whole file as mapped, from the start of a page (dwfl_report_elf)."""
     ((_, run),) = make_runs(loads_at(0x1000))
     image = jit_elf(run)
     (headers,) = struct.unpack_from("=Q", image, 32)
     _, _, offset, address, _, _, size, align = struct.unpack_from("=IIQQQQQQ", image, headers)
     assert offset == address == TEXT_OFFSET < align and address & -align == 0
-    # CPython 3.14 puts functions so far apart.
+    # CPython 3.14 puts functions this far apart.
     assert address + size <= 0x60
 
 
-def test_unlike_neighbours_do_not_share() -> None:
-    plain = CodeLoad(7, 7, 0, 0x1110, b"g", CODE, None)
-    assert len(make_runs([*loads_at(0x1000), plain, *loads_at(0x1220)])) == 3
-    # Too close for the tables.
-    assert len(make_runs(loads_at(0x1000, 0x1020))) == 2
-    # What lies between them may be anybody's.
-    assert len(make_runs(loads_at(0x1000, 0x9000))) == 2
+def test_functions_with_different_unwind_tables_do_not_share_an_object() -> None:
+    without_tables = CodeLoad(7, 7, 0, 0x1110, b"g", CODE, None)
+
+    assert len(make_runs([*loads_at(0x1000), without_tables, *loads_at(0x1220)])) == 3
+
+
+@pytest.mark.parametrize("distance", [0x20, 0x8000], ids=["no room for tables", "far apart"])
+def test_functions_at_an_unsuitable_distance_do_not_share_an_object(distance: int) -> None:
+    assert len(make_runs(loads_at(0x1000, 0x1000 + distance))) == 2
 
 
 def test_objects_are_shared_between_processes_but_not_within_one() -> None:
     objects = JitObjects(limit=3)
-    one = CodeRun((b"f",), CODE, None, 0)
+    run = CodeRun((b"f",), CODE, None, 0)
     first, second = Counter[CodeRun](), Counter[CodeRun]()
-    made = objects.get(one, first)
-    assert made is not None and objects.get(one, second) is made
-    again = objects.get(one, first)
-    assert again is not None and again.fd != made.fd
-    assert Path(made.filename.decode()).read_bytes()[:4] == b"\x7fELF"
-    assert file_id(os.fstat(made.fd)) == made.file
-    assert objects.get(one, first) is not None
-    assert objects.get(one, first) is None
+    shared = objects.get(run, first)
+    assert shared is not None and objects.get(run, second) is shared
+    again = objects.get(run, first)
+    assert again is not None and again.fd != shared.fd
+    assert Path(shared.filename.decode()).read_bytes()[:4] == b"\x7fELF"
+    assert file_id(os.fstat(shared.fd)) == shared.file
+    assert objects.get(run, first) is not None
+    assert objects.get(run, first) is None
     objects.close()
     with pytest.raises(OSError):
-        os.fstat(made.fd)
+        os.fstat(shared.fd)
 
 
 def mmap2(pid: int, name: bytes) -> Record:
@@ -187,7 +196,7 @@ def test_a_dump_seen_in_the_stream_is_followed_until_the_process_exits(public_di
     assert dumps.passes(mmap2(7, b"/usr/lib/libc.so.6")) and not dumps.pids
     assert dumps.passes(mmap2(7, b"//anon"))
     assert dumps.passes(mmap2(7, os.fsencode(dump)))
-    # From now on what would hide the functions stays out of the stream.
+    # From now on, anonymous mappings are dropped, because they would hide the functions.
     assert not dumps.passes(mmap2(7, b"//anon"))
     assert dumps.passes(mmap2(8, b"//anon"))
     ((time_ns, early),) = dumps.poll(ATTR)
@@ -207,7 +216,7 @@ def test_a_dump_seen_in_the_stream_is_followed_until_the_process_exits(public_di
     objects.close()
 
 
-def test_a_forked_child_gets_objects_of_its_own_until_it_execs(public_dir: Path) -> None:
+def test_a_forked_child_inherits_jit_code_until_it_execs(public_dir: Path) -> None:
     for pid in (7, 8, 9):
         (public_dir / f"jit-{pid}.dump").write_bytes(HEADER + load(b"py::f:/x.py"))
     objects = JitObjects()
@@ -227,7 +236,7 @@ def test_a_forked_child_gets_objects_of_its_own_until_it_execs(public_dir: Path)
     objects.close()
 
 
-def test_what_is_no_regular_file_is_not_opened(public_dir: Path) -> None:
+def test_only_regular_files_are_opened_as_dumps(public_dir: Path) -> None:
     dumps = JitDumps(JitObjects(limit=1))
     os.mkfifo(public_dir / "jit-7.dump")
     (public_dir / "jit-8.dump").symlink_to("/etc/passwd")
@@ -243,10 +252,10 @@ def test_two_streams_of_a_process_read_its_dump_once(public_dir: Path) -> None:
     first, second = JitDumps(objects), JitDumps(objects)
     assert first.passes(mmap2(7, os.fsencode(path)))
     assert len(first.poll(ATTR)) == 2
-    # What the other one has read is not read again, and the file may even have shrunk since.
+    # The second stream reuses what the first has read, even if the file has shrunk since.
     os.truncate(path, len(HEADER))
     assert second.passes(mmap2(7, os.fsencode(path)))
-    assert [at for at, _ in second.poll(ATTR)] == [5, 5]
+    assert [index for index, _ in second.poll(ATTR)] == [5, 5]
     assert len(objects) == 2
     first.close()
     assert second.poll(ATTR) == [] and second.pids == {7}
@@ -256,7 +265,7 @@ def test_two_streams_of_a_process_read_its_dump_once(public_dir: Path) -> None:
     objects.close()
 
 
-def test_a_dump_that_the_stream_did_not_tell_of_is_found_among_the_mappings(
+def test_a_dump_missing_from_the_stream_is_found_in_the_mappings(
     public_dir: Path,
 ) -> None:
     path = public_dir / "jit-7.dump"

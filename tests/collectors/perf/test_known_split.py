@@ -1,4 +1,4 @@
-"""A program whose CPU split is known by construction, shown live by the collector."""
+"""Tests the live collector against a program whose split of CPU time is known."""
 
 from __future__ import annotations
 
@@ -23,7 +23,9 @@ def samples_in(events: list[Event]) -> int:
 
 
 @pytest.mark.parametrize("graph", ["fp", "dwarf,8192"])
-async def test_shown_within_two_points_at_two_thousand_samples(tmp_path: Path, graph: str) -> None:
+async def test_shares_are_within_two_points_at_two_thousand_samples(
+    tmp_path: Path, graph: str
+) -> None:
     pointers = "-fno-omit-frame-pointer" if graph == "fp" else "-fomit-frame-pointer"
     program = compiled(tmp_path, "known_split.cc", "-O1", pointers)
     table = StackTable()
@@ -46,5 +48,5 @@ async def test_shown_within_two_points_at_two_thousand_samples(tmp_path: Path, g
     for symbol, share in SPLIT.items():
         assert 100 * total[symbol] / taken == pytest.approx(share, abs=2), symbol
     stats = next(e for e in reversed(events) if isinstance(e, PipelineStats))
-    assert stats.samples == samples_in(events[: events.index(stats)]), "those before this reading"
+    assert stats.samples == samples_in(events[: events.index(stats)])
     assert stats.lost == 0 and stats.unsymbolized <= 0.01 * taken

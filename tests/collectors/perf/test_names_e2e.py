@@ -1,4 +1,4 @@
-"""Names that are hard to come by, live: stripped Go, a JIT's map, another mount namespace."""
+"""Tests symbols that are hard to get: stripped Go, JIT code, replaced files, containers."""
 
 from __future__ import annotations
 
@@ -57,15 +57,15 @@ while True: busy()
 """
 
 
-class Seen(Heard):
-    """Samples and names of a collector that ran."""
+class Profile(Heard):
+    """Runs a collector, and keeps its samples and symbols."""
 
     def __init__(self, pid: int, call_graph: str = "fp") -> None:
         super().__init__()
         self.record = PerfRecord(self.table, [pid], frequency=499, call_graph=call_graph)
 
     async def run(self, count: int) -> None:
-        """Until so many samples and a reading of the stream were seen."""
+        """Collect until ``count`` samples and then a PipelineStats have arrived."""
 
         def enough(events: list[Event]) -> bool:
             self.events = events
@@ -98,7 +98,7 @@ def _post(url: str, body: bytes) -> None:
 
 
 @pytest.mark.skipif(not Path("/usr/bin/etcd").exists(), reason="needs Debian's etcd-server")
-async def test_functions_of_a_stripped_go_program(tmp_path: Path) -> None:
+async def test_a_stripped_go_program_has_symbols(tmp_path: Path) -> None:
     client, peer = (f"http://127.0.0.1:{port}" for port in free_ports(2))
     command = ["/usr/bin/etcd", "--data-dir", str(tmp_path / "data"), "--log-level", "panic"]
     command += ["--listen-client-urls", client, "--advertise-client-urls", client]
@@ -106,81 +106,81 @@ async def test_functions_of_a_stripped_go_program(tmp_path: Path) -> None:
     command += ["--initial-cluster", f"default={peer}"]
     with processes(command) as (etcd,):
         load = asyncio.create_task(put_forever(client))
-        seen = Seen(etcd.pid)
+        profile = Profile(etcd.pid)
         try:
-            await seen.run(300)
+            await profile.run(300)
         finally:
             await cancel(load)
-    assert seen.share(lambda names: any(name.startswith("runtime.") for name in names)) > 0.9
-    assert seen.share(lambda names: names[0] == "runtime.goexit") > 0.3
-    everything = {name for sample in seen.samples for name in seen.symbols(sample)}
+    assert profile.share(lambda names: any(name.startswith("runtime.") for name in names)) > 0.9
+    assert profile.share(lambda names: names[0] == "runtime.goexit") > 0.3
+    everything = {name for sample in profile.samples for name in profile.symbols(sample)}
     assert any(name.startswith("go.etcd.io/etcd/") for name in everything)
-    assert seen.stats.unsymbolized <= 0.02 * seen.stats.samples
+    assert profile.stats.unsymbolized <= 0.02 * profile.stats.samples
 
 
-async def test_a_stripped_program_is_told_with_the_remedy(tmp_path: Path) -> None:
+async def test_a_stripped_c_program_is_reported_with_a_fix(tmp_path: Path) -> None:
     with processes([str(compiled(tmp_path, "spin.c", "-s", name="stripped"))]) as (program,):
-        seen = Seen(program.pid)
-        await seen.run(100)
-    worst = seen.stats.stack_issues[0]
+        profile = Profile(program.pid)
+        await profile.run(100)
+    worst = profile.stats.stack_issues[0]
     assert (worst.object, worst.cause) == ("stripped", "stripped has no symbols")
     assert "kvtop doctor" in worst.hint
-    assert worst.samples > 0.9 * seen.stats.samples
-    # A frame-pointer sample is its registers and some addresses.
-    assert 50 < seen.stats.copied_bytes / seen.stats.samples < 2000
+    assert worst.samples > 0.9 * profile.stats.samples
+    # A frame pointer sample has only a header and a list of addresses.
+    assert 50 < profile.stats.copied_bytes / profile.stats.samples < 2000
 
 
 @pytest.mark.skipif(shutil.which("node") is None, reason="needs Node.js")
 @pytest.mark.parametrize("named", [True, False])
-async def test_functions_of_a_jit_by_its_map_and_the_remedy_without(
-    named: bool, tmp_path: Path
-) -> None:
+async def test_jit_functions_need_a_perf_map_and_kvtop_says_so(named: bool, tmp_path: Path) -> None:
     options = ["--perf-basic-prof"] if named else []
-    # Where it runs it leaves a log of its own.
+    # Node.js writes a log file into its working directory.
     with processes(["node", *options, "-e", NODE_SOURCE], cwd=tmp_path) as (node,):
         # perf misses memory that is mapped while it attaches, so let V8 finish starting.
         assert answer(node) == b"compiled\n"
-        seen = Seen(node.pid)
-        await seen.run(600)
-    hot = seen.share(lambda names: any("hotNumbers" in name for name in names))
+        profile = Profile(node.pid)
+        await profile.run(600)
+    hot = profile.share(lambda names: any("hotNumbers" in name for name in names))
     if named:
         assert hot > 0.5
     else:
         assert hot == 0
-        assert any("--perf-basic-prof" in f.hint for f in seen.stats.stack_issues), (
-            seen.stats.stack_issues
+        assert any("--perf-basic-prof" in f.hint for f in profile.stats.stack_issues), (
+            profile.stats.stack_issues
         )
 
 
 @pytest.mark.parametrize("graph", ["fp", "dwarf"])
-async def test_a_program_that_was_built_anew_while_it_runs(graph: str, tmp_path: Path) -> None:
+async def test_a_program_that_is_rebuilt_while_it_runs_keeps_its_symbols(
+    graph: str, tmp_path: Path
+) -> None:
     program = compiled(tmp_path, "spin.c", name="server")
     with processes([str(program)]) as (server,):
-        await until(lambda: runs(server.pid, program))
-        # As a linker does: the new file takes the name of the old one.
+        await until(lambda: is_running(server.pid, program))
+        # Like a linker, replace the file instead of overwriting it.
         program.unlink()
         compiled(tmp_path, "known_split.cc", name="server")
-        seen = Seen(server.pid, graph)
-        await seen.run(100)
-    assert seen.share(lambda names: "by_three" in names or "by_one" in names) > 0.9
-    assert seen.stats.truncated + seen.stats.unsymbolized <= 0.05 * seen.stats.samples
+        profile = Profile(server.pid, graph)
+        await profile.run(100)
+    assert profile.share(lambda names: "by_three" in names or "by_one" in names) > 0.9
+    assert profile.stats.truncated + profile.stats.unsymbolized <= 0.05 * profile.stats.samples
 
 
 def container(*options: str) -> list[str]:
-    """What runs a command in a mount namespace; skips the test where that is not allowed."""
+    """Return a command prefix for a new mount namespace, or skip the test if it is forbidden."""
     unshare = ["unshare", "--mount", "--propagation", "private", *options]
     if subprocess.run([*unshare, "true"], check=False, capture_output=True).returncode:
-        pytest.skip("needs the right to make namespaces")
+        pytest.skip("needs permission to create namespaces")
     return unshare
 
 
-def runs(pid: int, program: Path) -> bool:
+def is_running(pid: int, program: Path) -> bool:
     return Path(f"/proc/{pid}/exe").readlink().name == program.name
 
 
 @needs_perf_jit
-async def test_python_functions_in_a_container() -> None:
-    # There neither kvtop's processes nor its files are to be seen.
+async def test_python_functions_in_a_container_have_symbols() -> None:
+    # The container sees neither kvtop's processes nor its files.
     command = f"exec {shlex.quote(str(INTERPRETER))} -X perf_jit -c '{FLUSHING}'"
     inside = ["sh", "-c", f"mount -t tmpfs none /tmp && {command}"]
     own_pids = "--pid", "--mount-proc", "--fork", "--kill-child"
@@ -188,7 +188,7 @@ async def test_python_functions_in_a_container() -> None:
         await until(lambda: descendants(outer.pid))
         python = descendants(outer.pid)[0]
         await until(lambda: "/jit-" in Path(f"/proc/{python}/maps").read_text())
-        seen = Seen(python, "auto")
-        await seen.run(200)
-    assert seen.share(lambda names: "busy" in names) > 0.9
-    assert seen.stats.truncated <= 0.1 * seen.stats.samples
+        profile = Profile(python, "auto")
+        await profile.run(200)
+    assert profile.share(lambda names: "busy" in names) > 0.9
+    assert profile.stats.truncated <= 0.1 * profile.stats.samples

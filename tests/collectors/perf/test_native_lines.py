@@ -1,4 +1,4 @@
-"""Where functions begin, of a program whose source is known."""
+"""Tests finding the first source line of a compiled function."""
 
 from __future__ import annotations
 
@@ -32,56 +32,67 @@ int main(int, char **argv) {
 
 @pytest.fixture(scope="module")
 def program(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    folder = tmp_path_factory.mktemp("lines")
-    (folder / "twice.cc").write_text(SOURCE)
+    directory = tmp_path_factory.mktemp("lines")
+    (directory / "twice.cc").write_text(SOURCE)
     build = ["g++", "-g", "-O0", "-fno-inline", "twice.cc", "-o", "twice"]
-    subprocess.run(build, cwd=folder, check=True)
-    return folder / "twice"
+    subprocess.run(build, cwd=directory, check=True)
+    return directory / "twice"
 
 
-def inside(program: Path, name: str) -> int:
-    """An address in a function, behind its first instruction."""
-    told = subprocess.run(["nm", "-C", program], check=True, capture_output=True, text=True).stdout
-    (line,) = [line for line in told.splitlines() if name in line]
+def address_in(program: Path, name: str) -> int:
+    """Return an address in a function, after its first instruction."""
+    listing = subprocess.run(
+        ["nm", "-C", program], check=True, capture_output=True, text=True
+    ).stdout
+    (line,) = [line for line in listing.splitlines() if name in line]
     return int(line.split()[0], 16) + 5
 
 
-def strip(program: Path, bare: Path, option: str) -> None:
-    subprocess.run(["strip", option, "-o", bare, program], check=True)
+def strip(program: Path, stripped: Path, option: str) -> None:
+    subprocess.run(["strip", option, "-o", stripped, program], check=True)
 
 
-async def test_a_function_begins_where_its_source_says(program: Path) -> None:
-    for name, line in (("twice<", 3), (" main", 7)):
-        place = CodeAddress(os.getpid(), str(program), inside(program, name), False)
-        assert await first_line(place) == (str(program.parent / "twice.cc"), line)
+@pytest.mark.parametrize(("name", "line"), [("twice<", 3), (" main", 7)])
+async def test_the_first_line_matches_the_source(program: Path, name: str, line: int) -> None:
+    code = CodeAddress(os.getpid(), str(program), address_in(program, name), False)
+
+    assert await first_line(code) == (str(program.parent / "twice.cc"), line)
 
 
-async def test_without_a_line_table_nothing_is_said(program: Path, tmp_path: Path) -> None:
-    address = inside(program, " main")
-    for option in ("-g", "-s"):
-        bare = tmp_path / f"bare{option}"
-        strip(program, bare, option)
-        assert await first_line(CodeAddress(os.getpid(), str(bare), address, False)) == ("", 0)
-    for path in ("/none", str(tmp_path / "twice.cc"), "/dev/zero"):
-        assert await first_line(CodeAddress(os.getpid(), path, address, False)) == ("", 0)
+@pytest.mark.parametrize("option", ["-g", "-s"])
+async def test_a_stripped_program_has_no_lines(program: Path, tmp_path: Path, option: str) -> None:
+    stripped = tmp_path / "stripped"
+    strip(program, stripped, option)
+    code = CodeAddress(os.getpid(), str(stripped), address_in(program, " main"), False)
+
+    assert await first_line(code) == ("", 0)
 
 
-async def nothing(frame: Frame, span: SampleRange) -> None:
-    """No sample is left to look into."""
+@pytest.mark.parametrize("path", ["/none", "twice.cc", "/dev/zero"])
+async def test_a_path_that_is_not_an_elf_file_has_no_lines(program: Path, path: str) -> None:
+    code = CodeAddress(os.getpid(), str(program.parent / path), address_in(program, " main"), False)
+
+    assert await first_line(code) == ("", 0)
 
 
-async def test_it_is_told_once_it_is_known(program: Path) -> None:
+async def no_samples(frame: Frame, span: SampleRange) -> None:
+    """Stand in for the lookup of hottest lines, which these tests do not use."""
+
+
+async def test_a_location_is_emitted_and_cached_once_it_is_resolved(program: Path) -> None:
     main = Frame("main", program.name, FrameKind.NATIVE)
-    place = CodeAddress(os.getpid(), str(program), inside(program, " main"), False)
+    code = CodeAddress(os.getpid(), str(program), address_in(program, " main"), False)
     known = asyncio.Queue[FunctionLocation]()
-    lines = NativeLines({main: place}.get, nothing, known.put_nowait)
+    lines = NativeLines({main: code}.get, no_samples, known.put_nowait)
     assert lines.place(main) == ("", 0)
-    told = await asyncio.wait_for(known.get(), 30)
-    assert lines.place(main) == (told.file, told.line) == (str(program.parent / "twice.cc"), 7)
+    location = await asyncio.wait_for(known.get(), 30)
+    assert (
+        lines.place(main) == (location.file, location.line) == (str(program.parent / "twice.cc"), 7)
+    )
     assert lines.place(Frame("other", "x", FrameKind.NATIVE)) == ("", 0)
 
 
-def test_the_parser_remembers_where_functions_of_files_were_sampled() -> None:
+def test_the_parser_remembers_where_functions_were_sampled() -> None:
     table = StackTable()
     parser = ScriptParser(table)
     parser.feed(
@@ -100,7 +111,7 @@ def test_the_parser_remembers_where_functions_of_files_were_sampled() -> None:
     assert known("one", "app", FrameKind.NATIVE) == CodeAddress(7, "/opt/app", 0x1238, True, "one")
     assert known("do_it", "[kernel.kallsyms]", FrameKind.KERNEL) is None
     assert known("[unknown]", "app", FrameKind.UNKNOWN) is None
-    # It is glue between Python's functions, and native code where there are none.
+    # The same function is an interpreter frame in Python stacks, and a native frame elsewhere.
     for kind in (FrameKind.INTERPRETER, FrameKind.NATIVE):
         name = "_PyEval_EvalFrameDefault"
         assert known(name, "python3", kind) == CodeAddress(7, "/opt/python3", 0x3000, True, name)

@@ -1,4 +1,4 @@
-"""Self and total per function equal perf report's on the same recordings, through the parser."""
+"""Tests that self and total times match those of perf report on the same recording."""
 
 from __future__ import annotations
 
@@ -43,9 +43,9 @@ def run(*argv: str) -> str:
 
 
 def read_report(data: Path, *options: str) -> dict[Name, list[float]]:
-    """Percents per (object, symbol); several where an object has several functions of a name.
+    """Return perf report's percentages by object and symbol, one for each function of that name.
 
-    What has no name is left out: perf lists it by address, and we by object.
+    Unsymbolized frames are skipped, because perf lists them by address and kvtop by object.
     """
     report = "perf", "report", "-i", str(data), "--stdio", "--no-inline", "--max-stack", "1024"
     shares: dict[Name, list[float]] = defaultdict(list)
@@ -57,7 +57,7 @@ def read_report(data: Path, *options: str) -> dict[Name, list[float]]:
 
 
 @pytest.mark.parametrize(
-    ("what", "graph"),
+    ("workload", "graph"),
     [
         ("recursive with frame pointers", "fp"),
         ("recursive without frame pointers", "dwarf,32768"),
@@ -66,15 +66,15 @@ def read_report(data: Path, *options: str) -> dict[Name, list[float]]:
         ("python", "dwarf,32768"),
     ],
 )
-def test_the_figures_are_those_of_perf_report(tmp_path: Path, what: str, graph: str) -> None:
-    if what == "python":
+def test_self_and_total_times_match_perf_report(tmp_path: Path, workload: str, graph: str) -> None:
+    if workload == "python":
         command = [sys.executable, "-c", PYTHON]
     else:
-        with_pointers = what.endswith("with frame pointers")
+        with_pointers = workload.endswith("with frame pointers")
         flag = "-fno-omit-frame-pointer" if with_pointers else "-fomit-frame-pointer"
         command = [str(compiled(tmp_path, "recursive.cc", "-O1", flag))]
     data = tmp_path / "perf.data"
-    # An odd period: what is weighed is time, not the number of samples.
+    # An odd period shows that samples are weighted by time, not counted.
     record = "perf", "record", "-q", "-e", "cpu-clock", "-c", "1234567", *call_graph_options(graph)
     run(*record, "-o", str(data), *command)
     table = StackTable()
@@ -90,12 +90,14 @@ def test_the_figures_are_those_of_perf_report(tmp_path: Path, what: str, graph: 
     assert everything == sum(sample.period for sample in samples)
 
     rows = [
-        h
-        for h in hotspots(table, counts)
-        if h.frame.kind is not FrameKind.UNKNOWN and h.frame.symbol != f"[{h.frame.object}]"
+        row
+        for row in hotspots(table, counts)
+        if row.frame.kind is not FrameKind.UNKNOWN and row.frame.symbol != f"[{row.frame.object}]"
     ]
-    ours_self = {(h.frame.object, h.frame.symbol): h.self_weight for h in rows if h.self_weight}
-    ours_total = {(h.frame.object, h.frame.symbol): h.total for h in rows}
+    ours_self = {
+        (row.frame.object, row.frame.symbol): row.self_weight for row in rows if row.self_weight
+    }
+    ours_total = {(row.frame.object, row.frame.symbol): row.total for row in rows}
     theirs_self = read_report(data, "--no-children", "-F", "overhead,dso,sym")
     theirs_total = read_report(data, "--children", "-F", "overhead_children,dso,sym")
     assert set(ours_self) == set(theirs_self)
@@ -107,11 +109,11 @@ def test_the_figures_are_those_of_perf_report(tmp_path: Path, what: str, graph: 
     for name, shares in theirs_total.items():
         bound = 0.0051 * len(shares)
         share = 100 * ours_total[name] / everything
-        # Functions of one name are one here: on one stack they count once.
+        # kvtop merges functions with the same name, and counts them once per stack.
         assert max(shares) - bound <= share <= sum(shares) + bound, name
 
-    if what == "recursive with frame pointers":
-        # Nothing is on the stack more often than all the time, however deep it recurses.
+    if workload == "recursive with frame pointers":
+        # Recursion must not push a function's total above 100%.
         assert max(ours_total.values()) <= everything
         deepest = max((table.frames(stack) for stack in counts), key=len)
         assert max(Counter(deepest).values()) > 5

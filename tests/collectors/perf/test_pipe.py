@@ -1,4 +1,4 @@
-"""Framing of the binary stream, records made here, and the window of the past."""
+"""Tests the framing of perf's binary stream, synthetic records, and the raw sample buffer."""
 
 from __future__ import annotations
 
@@ -64,14 +64,14 @@ RECORDS = st.lists(
 def test_any_chunking_gives_the_same_records(
     items: list[tuple[int, bytes]], chunking: tuple[int, int]
 ) -> None:
-    """Also in chunks that are longer than a record can be."""
+    """The chunks include some that are larger than any record."""
     size, times = chunking
     items = items * times
     stream = PIPE_HEADER + b"".join(record(kind, body) for kind, body in items)
-    reader, found = PipeReader(), []
-    for at in range(0, len(stream), size):
-        found += reader.feed(stream[at : at + size])
-    assert [(r.type, r.data[8:]) for r in found] == items
+    reader, parsed = PipeReader(), []
+    for offset in range(0, len(stream), size):
+        parsed += reader.feed(stream[offset : offset + size])
+    assert [(r.type, r.data[8:]) for r in parsed] == items
 
 
 @given(st.binary(max_size=200))
@@ -85,21 +85,25 @@ def test_garbage_raises_only_its_own_error(data: bytes) -> None:
                 forget_mappings(item, attr())
 
 
-def test_what_is_no_pipe_is_refused() -> None:
+@pytest.mark.parametrize(
+    "stream",
+    [
+        pytest.param(b"PERFILE2" + struct.pack("=Q", 104) + bytes(100), id="file header"),
+        pytest.param(b"nope", id="no header"),
+        pytest.param(PIPE_HEADER + struct.pack("=IHH", SAMPLE, 0, 4), id="impossible size"),
+    ],
+)
+def test_a_malformed_stream_is_rejected(stream: bytes) -> None:
     with pytest.raises(PipeFormatError):
-        PipeReader().feed(b"PERFILE2" + struct.pack("=Q", 104) + bytes(100))
-    with pytest.raises(PipeFormatError):
-        PipeReader().feed(b"nope")
-    with pytest.raises(PipeFormatError):
-        PipeReader().feed(PIPE_HEADER + struct.pack("=IHH", SAMPLE, 0, 4))
+        PipeReader().feed(stream)
 
 
-def test_payloads_behind_records_are_not_taken_for_records() -> None:
+def test_payloads_after_records_are_not_parsed_as_records() -> None:
     tracing = record(TRACING_DATA, struct.pack("=II", 16, 0)) + b"x" * 16
     aux = record(AUXTRACE, struct.pack("=Q", 24) + bytes(32)) + b"y" * 24
-    found = PipeReader().feed(PIPE_HEADER + tracing + aux + record(SAMPLE, b"z" * 8))
-    assert [r.type for r in found] == [TRACING_DATA, AUXTRACE, SAMPLE]
-    assert found[0].data == tracing and found[1].data == aux
+    parsed = PipeReader().feed(PIPE_HEADER + tracing + aux + record(SAMPLE, b"z" * 8))
+    assert [r.type for r in parsed] == [TRACING_DATA, AUXTRACE, SAMPLE]
+    assert parsed[0].data == tracing and parsed[1].data == aux
 
 
 def test_losses_are_counted() -> None:
@@ -110,12 +114,12 @@ def test_losses_are_counted() -> None:
 
 
 @given(st.sampled_from([TID | TIME, TID | TIME | ID, TIME, TID, TID | TIME | IDENTIFIER | ID]))
-def test_a_mapping_record_reads_back(sample_type: int) -> None:
+def test_a_mapping_record_round_trips(sample_type: int) -> None:
     layout = attr(sample_type)
-    made = MmapRecord(7, 8, 0x1000, 96, 0x80, b"/proc/1/fd/9", struct.pack("=IIQ", 8, 1, 42))
-    data = make_mmap2(made, layout, 123456)
-    (found,) = PipeReader().feed(PIPE_HEADER + data)
-    mapped = read_mmap2(found.data)
+    original = MmapRecord(7, 8, 0x1000, 96, 0x80, b"/proc/1/fd/9", struct.pack("=IIQ", 8, 1, 42))
+    data = make_mmap2(original, layout, 123456)
+    (parsed,) = PipeReader().feed(PIPE_HEADER + data)
+    mapped = read_mmap2(parsed.data)
     assert mapped == (7, 8, 0x1000, 96, 0x80, b"/proc/1/fd/9", struct.pack("=IIQ", 8, 1, 42))
     assert layout.time_of(as_record(data)) == (123456 if sample_type & TIME else 0)
     assert len(data) % 8 == 0
@@ -125,8 +129,8 @@ def test_an_exec_drops_inherited_mappings() -> None:
     layout = attr()
     body = struct.pack("=II16s", 7, 7, b"python") + layout.sample_id(7, 7, 99)
     fork = forget_mappings(Record(COMM, MISC_EXEC, record(COMM, body, MISC_EXEC)), layout)
-    made = as_record(fork)
-    assert (made.type, made.misc) == (FORK, MISC_EXEC)
+    original = as_record(fork)
+    assert (original.type, original.misc) == (FORK, MISC_EXEC)
     assert struct.unpack_from("=IIIIQ", fork, 8) == (7, 0, 7, 0, 99)
     assert layout.time_of(as_record(fork)) == 99
     assert forget_mappings(Record(COMM, 0, record(COMM, body)), layout) == b""
@@ -147,103 +151,103 @@ def mapping(pid: int, name: bytes) -> Record:
     return as_record(make_mmap2(mapped, attr(), 5))
 
 
-def save(window: RawSampleBuffer, path: Path, since: float) -> int:
+def save(buffer: RawSampleBuffer, path: Path, since: float) -> int:
     path.mkdir(exist_ok=True)
     with existing_directory(path) as directory:
-        return window.write(directory, since)
+        return buffer.write(directory, since)
 
 
-def made_window(seconds: float = 60.0, max_bytes: int = 48 << 20) -> RawSampleBuffer:
-    window = RawSampleBuffer(seconds, max_bytes)
-    window.attr = attr()
-    return window
+def make_buffer(seconds: float = 60.0, max_bytes: int = 48 << 20) -> RawSampleBuffer:
+    buffer = RawSampleBuffer(seconds, max_bytes)
+    buffer.attr = attr()
+    return buffer
 
 
 def written(path: Path) -> list[Record]:
-    """The records in a perf.data (perf.data-file-format.txt)."""
+    """Return the records in a perf.data file (perf.data-file-format.txt)."""
     data = path.read_bytes()
     begin, size = struct.unpack_from("=QQ", data, 40)
     return PipeReader().feed(PIPE_HEADER + data[begin : begin + size])
 
 
-def test_the_window_keeps_time_and_room() -> None:
-    window = made_window(seconds=10, max_bytes=1000)
+def test_the_buffer_is_bounded_by_age_and_size() -> None:
+    buffer = make_buffer(seconds=10, max_bytes=1000)
     for second in range(20):
-        window.keep(Record(SAMPLE, 0, record(SAMPLE, bytes(42))), float(second))
-    assert window.oldest == 9.0 and window.dropped == 0
+        buffer.keep(Record(SAMPLE, 0, record(SAMPLE, bytes(42))), float(second))
+    assert buffer.oldest == 9.0 and buffer.dropped == 0
     for _ in range(30):
-        window.keep(Record(SAMPLE, 0, record(SAMPLE, bytes(92))), 20.0)
-    assert window.size <= 1000 and window.dropped > 0
+        buffer.keep(Record(SAMPLE, 0, record(SAMPLE, bytes(92))), 20.0)
+    assert buffer.size <= 1000 and buffer.dropped > 0
 
 
-def test_the_window_forgets_processes_that_ended_but_none_that_live() -> None:
-    window = made_window(seconds=1, max_bytes=4000)
+def test_the_buffer_forgets_only_exited_processes() -> None:
+    buffer = make_buffer(seconds=1, max_bytes=4000)
     for pid in range(100, 140):
-        window.keep(mapping(pid, b"/bin/x"), 0.0)
+        buffer.keep(mapping(pid, b"/bin/x"), 0.0)
         if pid != 100:
             exit_body = struct.pack("=IIIIQ", pid, 1, pid, 1, 0)
-            window.keep(Record(EXIT, 0, record(EXIT, exit_body)), 0.0)
-        window.keep(Record(SAMPLE, 0, record(SAMPLE, bytes(8))), 10.0)
-    pids = {read_mmap2(r.data).pid for _, r in window._metadata if r.type == MMAP2}  # type: ignore[union-attr]
+            buffer.keep(Record(EXIT, 0, record(EXIT, exit_body)), 0.0)
+        buffer.keep(Record(SAMPLE, 0, record(SAMPLE, bytes(8))), 10.0)
+    pids = {read_mmap2(r.data).pid for _, r in buffer._metadata if r.type == MMAP2}  # type: ignore[union-attr]
     assert 100 in pids and len(pids) < 40
     for _ in range(1000):
-        window.keep(mapping(100, b"/bin/endless"), 10.0)
-    assert window._metadata_bytes <= 4000
+        buffer.keep(mapping(100, b"/bin/endless"), 10.0)
+    assert buffer._metadata_bytes <= 4000
 
 
-def test_what_samples_have_in_common_is_held_once_and_written_as_it_was(tmp_path: Path) -> None:
+def test_shared_stack_chunks_are_stored_once_and_written_intact(tmp_path: Path) -> None:
     callers = random.Random(1).randbytes(30_000)
     samples = [record(SAMPLE, bytes([n]) * 300 * n + callers) for n in range(100)]
-    window = made_window()
+    buffer = make_buffer()
     tracemalloc.start()
     try:
         for sample in samples:
-            window.keep(as_record(sample), 1.0)
+            buffer.keep(as_record(sample), 1.0)
         held = tracemalloc.get_traced_memory()[0]
     finally:
         tracemalloc.stop()
-    assert held < 0.6 * window.size == 0.6 * sum(map(len, samples))
-    assert save(window, tmp_path, 0.0) == len(samples)
-    assert [found.data for found in written(tmp_path / "perf.data")] == samples
+    assert held < 0.6 * buffer.size == 0.6 * sum(map(len, samples))
+    assert save(buffer, tmp_path, 0.0) == len(samples)
+    assert [parsed.data for parsed in written(tmp_path / "perf.data")] == samples
 
 
-def test_what_is_written_begins_with_all_state_and_ends_with_the_newest(tmp_path: Path) -> None:
-    window = made_window(seconds=100)
-    window.keep(mapping(1, b"/bin/x"), 0.0)
+def test_a_saved_file_has_all_metadata_followed_by_the_recent_samples(tmp_path: Path) -> None:
+    buffer = make_buffer(seconds=100)
+    buffer.keep(mapping(1, b"/bin/x"), 0.0)
     for second in range(5):
-        window.keep(Record(SAMPLE, 0, record(SAMPLE, bytes([second] * 8))), float(second))
-    assert save(window, tmp_path, 3.0) == 2
-    found = written(tmp_path / "perf.data")
-    assert [r.type for r in found] == [MMAP2, SAMPLE, SAMPLE]
-    assert found[-1].data[8:] == bytes([4] * 8)
+        buffer.keep(Record(SAMPLE, 0, record(SAMPLE, bytes([second] * 8))), float(second))
+    assert save(buffer, tmp_path, 3.0) == 2
+    parsed = written(tmp_path / "perf.data")
+    assert [r.type for r in parsed] == [MMAP2, SAMPLE, SAMPLE]
+    assert parsed[-1].data[8:] == bytes([4] * 8)
     assert [path.name for path in tmp_path.iterdir()] == ["perf.data"]
 
 
-def test_objects_of_compiled_code_are_copied_beside_and_never_stale(tmp_path: Path) -> None:
-    """A number that an earlier save used may stand for other functions by now."""
+def test_jit_objects_are_copied_afresh_for_each_save(tmp_path: Path) -> None:
+    """A descriptor number from an earlier save may refer to other functions by now."""
     for content in (b"first", b"second"):
         object_file = os.memfd_create("object")
         os.write(object_file, content)
-        window = made_window()
-        window.keep(mapping(7, f"{JIT_OBJECT_DIRECTORY}{object_file}".encode()), 0.0)
+        buffer = make_buffer()
+        buffer.keep(mapping(7, f"{JIT_OBJECT_DIRECTORY}{object_file}".encode()), 0.0)
         directory = tmp_path / content.decode()
-        save(window, directory, 0.0)
+        save(buffer, directory, 0.0)
         os.close(object_file)
-        (found,) = written(directory / "perf.data")
-        mapped = read_mmap2(found.data)
+        (parsed,) = written(directory / "perf.data")
+        mapped = read_mmap2(parsed.data)
         assert mapped is not None and (mapped.pid, mapped.address) == (7, 0x1000)
-        assert attr().time_of(found) == 5
+        assert attr().time_of(parsed) == 5
         copy = Path(os.fsdecode(mapped.filename))
         assert copy.parent == directory / "perf.data.jit" and copy.read_bytes() == content
 
 
-def test_perf_annotate_gets_the_vdso_as_a_file_for_it_leaves_its_own_copy(tmp_path: Path) -> None:
+def test_the_vdso_is_copied_only_for_perf_annotate(tmp_path: Path) -> None:
     (tmp_path / "page").write_bytes(b"code")
-    window = made_window()
-    window.find_copy = lambda mapped: tmp_path / "page" if mapped.filename == b"[vdso]" else None
-    window.keep(mapping(7, b"[vdso]"), 0.0)
+    buffer = make_buffer()
+    buffer.find_copy = lambda mapped: tmp_path / "page" if mapped.filename == b"[vdso]" else None
+    buffer.keep(mapping(7, b"[vdso]"), 0.0)
     names = []
-    for name, saved in (("whole", window), ("cut", window.cut(lambda sample: True))):
+    for name, saved in (("whole", buffer), ("cut", buffer.cut(lambda sample: True))):
         save(saved, tmp_path / name, 0.0)
         mapped = read_mmap2(written(tmp_path / name / "perf.data")[0].data)
         names.append(os.fsdecode(mapped.filename))
@@ -251,7 +255,7 @@ def test_perf_annotate_gets_the_vdso_as_a_file_for_it_leaves_its_own_copy(tmp_pa
     assert Path(names[1]).read_bytes() == b"code"
 
 
-def test_perf_tells_its_version() -> None:
+def test_the_perf_version_is_read_from_its_feature_record() -> None:
     def feature(number: int, payload: bytes) -> bytes:
         body = struct.pack("=Q", number) + payload
         return struct.pack("=IHH", 80, 0, 8 + len(body)) + body

@@ -1,4 +1,4 @@
-"""The live stream on real perf: known truth in C, Python by name, faults, nothing left behind."""
+"""Tests the sampling collector with the real perf, on C and Python programs and under faults."""
 
 from __future__ import annotations
 
@@ -43,19 +43,21 @@ pytestmark = [pytest.mark.e2e, needs_perf]
 
 
 def remove_dump(pid: int) -> None:
-    """What -X perf_jit of a process left behind."""
+    """Delete the dump that a process wrote under -X perf_jit."""
     Path(f"/tmp/jit-{pid}.dump").unlink()
 
 
 class Live(Heard):
-    """A collector that runs, and what it emitted."""
+    """A sampling collector and the events that it has emitted."""
 
     def __init__(self, pids: list[int], call_graph: str = "auto") -> None:
         super().__init__()
         self.record = PerfRecord(self.table, pids, frequency=199, call_graph=call_graph)
 
-    async def more(self, count: int, wanted: Callable[[StackSample], bool]) -> list[StackSample]:
-        """Wait for so many new samples of a kind."""
+    async def next_samples(
+        self, count: int, wanted: Callable[[StackSample], bool]
+    ) -> list[StackSample]:
+        """Wait for ``count`` new samples that are ``wanted``, and return them."""
         before = len(self.samples)
         await until(lambda: sum(map(wanted, self.samples[before:])) >= count)
         return [s for s in self.samples[before:] if wanted(s)]
@@ -74,7 +76,7 @@ def spin_program(tmp_path_factory: pytest.TempPathFactory) -> str:
     return str(compiled(tmp_path_factory.mktemp("spin"), "spin.c"))
 
 
-LOSING = """
+LOSSY_PERF = """
 import os, struct, subprocess, sys
 if sys.argv[1] != "record":
     os.execv(REAL, ["perf", *sys.argv[1:]])
@@ -90,55 +92,57 @@ while head := records.read(8):
     sys.stdout.buffer.write(head + data)
     sys.stdout.buffer.flush()
 """
-"""A perf that loses the records of some mappings, as a real one does on a full machine."""
+"""A perf wrapper that drops some mapping records, as the real one does on a saturated machine."""
 
 
 @pytest.mark.parametrize("graph", ["fp", "dwarf"])
-async def test_a_program_whose_mappings_perf_lost_has_its_stacks_soon(
+async def test_stacks_recover_after_mapping_records_are_lost(
     spin_program: str, graph: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    losing = LOSING.format(condition="is_another_program", instead='b"", b""')
-    put_before_perf(tmp_path, losing, monkeypatch)
+    lossy_perf = LOSSY_PERF.format(condition="is_another_program", instead='b"", b""')
+    put_before_perf(tmp_path, lossy_perf, monkeypatch)
     with processes(["sh", "-c", f"read _; exec {spin_program}"]) as (program,):
         async with live([program.pid], graph) as run:
             order(program, b"")
-            await run.more(20, lambda s: "main" in run.symbols(s))
+            await run.next_samples(20, lambda s: "main" in run.symbols(s))
 
 
-async def test_perf_takes_no_whole_core_after_the_end_of_a_target(spin_program: str) -> None:
+async def test_perf_does_not_spin_after_a_target_exits(spin_program: str) -> None:
     with processes([spin_program], [spin_program]) as (first, other):
         async with live([first.pid, other.pid]) as run:
-            await run.more(50, lambda s: s.pid == first.pid)
+            await run.next_samples(50, lambda s: s.pid == first.pid)
             first.kill()
             await asyncio.sleep(1.0)
             children = [psutil.Process(pid) for pid in run.record.child_pids]
             began, before = time.monotonic(), sum(sum(c.cpu_times()[:2]) for c in children)
-            await run.more(400, lambda s: s.pid == other.pid)
+            await run.next_samples(400, lambda s: s.pid == other.pid)
             used = sum(sum(c.cpu_times()[:2]) for c in children) - before
-            # Left alone perf record wants two cores from then on.
+            # Without the workaround, perf record would spin from here on.
             assert used < 0.4 * (time.monotonic() - began)
 
 
 @needs_perf_jit
-async def test_python_functions_by_name_after_late_calls_and_a_restart() -> None:
+async def test_python_functions_have_symbols_after_late_calls_and_a_restart() -> None:
     family = [sys.executable, str(FIXTURES / "python_family.py")]
     with processes(family) as (parent,):
         answer(parent)
         dumps = []
         async with live([parent.pid], "dwarf") as run:
             pids = []
-            for words in (b"start", b"kill\nstart"):
-                order(parent, words)
+            for commands in (b"start", b"kill\nstart"):
+                order(parent, commands)
                 pids.append(int(answer(parent)))
                 dumps.append(Path(f"/tmp/jit-{pids[-1]}.dump"))
                 pid = pids[-1]
-                # Until a function's name has been flushed and read its stacks are cut off.
-                await run.more(1, lambda s, p=pid: s.pid == p and "called_late" in run.symbols(s))
-                samples = await run.more(200, lambda s, p=pid: s.pid == p)
-                whole = [s for s in samples if not run.table.is_truncated(s.stack)]
-                assert len(whole) >= 0.95 * len(samples)
-                found = {name for s in whole for name in run.symbols(s)}
-                assert {"hot_outer", "hot_inner", "called_late", "_start"} <= found
+                # Stacks are truncated until the function's symbol has been flushed and read.
+                await run.next_samples(
+                    1, lambda s, p=pid: s.pid == p and "called_late" in run.symbols(s)
+                )
+                samples = await run.next_samples(200, lambda s, p=pid: s.pid == p)
+                complete = [s for s in samples if not run.table.is_truncated(s.stack)]
+                assert len(complete) >= 0.95 * len(samples)
+                symbols = {name for s in complete for name in run.symbols(s)}
+                assert {"hot_outer", "hot_inner", "called_late", "_start"} <= symbols
             assert pids[0] != pids[1]
             order(parent, b"quit")
             await until(lambda: bool(run.statuses) and "exited" in run.statuses[-1].reason)
@@ -149,33 +153,33 @@ async def test_python_functions_by_name_after_late_calls_and_a_restart() -> None
 
 
 @needs_perf_jit
-async def test_python_functions_have_names_after_samples_were_lost_at_their_start(
+async def test_python_functions_have_symbols_after_records_were_lost_at_startup(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The record of the file with the names is lost as well."""
-    # It ends as the mapping's did, with the thread and time: perf 7 refuses a record without them.
+    """The lost records include the mapping of the JIT dump."""
+    # Keep the mapping's sample ID trailer, because perf 7 rejects a record without one.
     end = "data[data.index(0, 64) // 8 * 8 + 8 :]"
     lost = f'struct.pack("=IHH", {LOST}, 0, 24 + len({end})), struct.pack("=QQ", 1, 9) + {end}'
-    losing = LOSING.format(condition='b"/jit-" in data', instead=lost)
-    put_before_perf(tmp_path, losing, monkeypatch)
+    lossy_perf = LOSSY_PERF.format(condition='b"/jit-" in data', instead=lost)
+    put_before_perf(tmp_path, lossy_perf, monkeypatch)
     with processes([sys.executable, str(FIXTURES / "python_family.py")]) as (parent,):
         answer(parent)
         async with live([parent.pid], "dwarf") as run:
-            # The names that there are when it begins are looked for anyway.
+            # Wait until the search for dumps at startup is over.
             await asyncio.sleep(2.0)
             order(parent, b"start")
             pid = int(answer(parent))
-            await run.more(50, lambda s: s.pid == pid and "hot_outer" in run.symbols(s))
+            await run.next_samples(50, lambda s: s.pid == pid and "hot_outer" in run.symbols(s))
             order(parent, b"quit")
     remove_dump(pid)
 
 
-async def test_what_is_past_can_be_saved_and_read_by_perf(
+async def test_recent_samples_can_be_saved_and_read_by_perf(
     spin_program: str, tmp_path: Path
 ) -> None:
     with processes([spin_program]) as (program,):
         async with live([program.pid]) as run:
-            await run.more(100, lambda s: True)
+            await run.next_samples(100, lambda s: True)
             data = tmp_path / "perf.data"
             with existing_directory(tmp_path) as directory:
                 saved = run.record.window.write(directory, 0.0)
@@ -189,7 +193,7 @@ async def test_what_is_past_can_be_saved_and_read_by_perf(
     assert share is not None and float(share[1]) > 50 > float(share[2])
 
 
-async def test_a_saved_profile_holds_the_program_that_was_replaced(
+async def test_a_saved_profile_includes_a_replaced_program(
     spin_program: str, tmp_path: Path
 ) -> None:
     program = shutil.copy(spin_program, tmp_path / "server")
@@ -197,7 +201,7 @@ async def test_a_saved_profile_holds_the_program_that_was_replaced(
         await until(lambda: "server" in Path(f"/proc/{server.pid}/maps").read_text())
         program.unlink()
         async with live([server.pid]) as run:
-            await run.more(50, lambda _: True)
+            await run.next_samples(50, lambda _: True)
             with existing_directory(tmp_path) as directory:
                 assert run.record.window.write(directory, 0.0) >= 50
     report = ["perf", "report", "-i", str(tmp_path / "perf.data"), "--stdio", "--sort", "dso,sym"]
@@ -206,24 +210,24 @@ async def test_a_saved_profile_holds_the_program_that_was_replaced(
 
 
 @needs_perf_jit
-async def test_perf_started_again_sees_the_children_of_before() -> None:
+async def test_a_restarted_perf_follows_existing_children() -> None:
     family = [sys.executable, str(FIXTURES / "python_family.py")]
     with processes(family) as (parent,):
         answer(parent)
         async with live([parent.pid], "dwarf") as run:
             order(parent, b"start")
             child = int(answer(parent))
-            await run.more(20, lambda s: s.pid == child)
+            await run.next_samples(20, lambda s: s.pid == child)
             os.kill(run.record.child_pids[0], signal.SIGKILL)
             await until(lambda: any(isinstance(e, Marker) for e in run.events))
-            await run.more(1, lambda s: s.pid == child and "hot_inner" in run.symbols(s))
+            await run.next_samples(1, lambda s: s.pid == child and "hot_inner" in run.symbols(s))
             order(parent, b"quit")
             await until(lambda: "exited" in run.statuses[-1].reason)
         remove_dump(child)
 
 
-async def test_perf_killed_in_the_middle_leaves_no_file() -> None:
-    """perf would read the vdso from a file in /tmp, which only an orderly end removes."""
+async def test_a_killed_perf_leaves_no_file() -> None:
+    """perf would copy the vDSO to /tmp, and it deletes that copy only on a clean exit."""
     code = "import time\nwhile True: time.monotonic()"
     left = vdso_files()
     with processes([sys.executable, "-c", code]) as (program,):
@@ -233,12 +237,12 @@ async def test_perf_killed_in_the_middle_leaves_no_file() -> None:
                 frames = map(run.table.frame, run.table.frames(sample.stack))
                 return any(frame.object == "[vdso]" for frame in frames)
 
-            samples = await run.more(20, in_vdso)
+            samples = await run.next_samples(20, in_vdso)
             assert sum(not run.table.is_truncated(s.stack) for s in samples) >= 18
             assert any("clock_gettime" in name for s in samples for name in run.symbols(s))
             os.kill(run.record.child_pids[1], signal.SIGKILL)
             await until(lambda: run.statuses[-1].health is Health.DEGRADED)
-    await until(lambda: vdso_files() <= left)  # another perf's go away with it
+    await until(lambda: vdso_files() <= left)  # other perf processes remove their own
 
 
 @needs_perf_jit
@@ -251,7 +255,7 @@ async def test_stacks_may_be_deeper_than_perf_shows_by_default() -> None:
     )
     with processes([sys.executable, "-X", "perf_jit", "-c", code]) as (program,):
         async with live([program.pid], "dwarf,65528") as run:
-            samples = await run.more(100, lambda s: s.pid == program.pid)
+            samples = await run.next_samples(100, lambda s: s.pid == program.pid)
     depths = [run.symbols(s).count("deep") for s in samples if not run.table.is_truncated(s.stack)]
     assert len(depths) >= 0.9 * len(samples)
     assert max(depths) == 51
@@ -259,8 +263,8 @@ async def test_stacks_may_be_deeper_than_perf_shows_by_default() -> None:
 
 
 @needs_perf_jit
-async def test_threads_that_come_and_go_have_whole_stacks_and_names() -> None:
-    """A function for each thread, compiled when the thread begins and gone with it."""
+async def test_short_lived_threads_have_complete_stacks_and_symbols() -> None:
+    """Each thread runs its own function, which is compiled when the thread starts."""
     code = (
         "import ctypes, threading, time\n"
         "flush = ctypes.CDLL(None).fflush\n"
@@ -269,23 +273,25 @@ async def test_threads_that_come_and_go_have_whole_stacks_and_names() -> None:
         "print('ready', flush=True)\n"
         "for n in range(10_000):\n"
         "    exec(f'def thread_{n}(): spin(0.2)', globals())\n"
-        "    one = threading.Thread(target=globals().pop(f'thread_{n}'))\n"
-        "    one.start()\n"
-        "    while one.is_alive(): flush(None), time.sleep(0.03)\n"
+        "    thread = threading.Thread(target=globals().pop(f'thread_{n}'))\n"
+        "    thread.start()\n"
+        "    while thread.is_alive(): flush(None), time.sleep(0.03)\n"
     )
     with processes([sys.executable, "-X", "perf_jit", "-c", code]) as (program,):
-        # perf misses what a program maps while it attaches: the dump must be there before.
+        # perf misses mappings that are created while it attaches, so wait for the dump.
         assert answer(program)
         async with live([program.pid], "dwarf") as run:
-            await run.more(20, lambda s: True)
-            samples = await run.more(300, lambda s: s.tid != s.pid)
-    whole = [s for s in samples if not run.table.is_truncated(s.stack)]
-    assert len(whole) >= 0.95 * len(samples)
-    own = {s.tid: {n for n in run.symbols(s) if re.fullmatch(r"thread_\d+", n)} for s in whole}
-    assert len(own) >= 5
+            await run.next_samples(20, lambda s: True)
+            samples = await run.next_samples(300, lambda s: s.tid != s.pid)
+    complete = [s for s in samples if not run.table.is_truncated(s.stack)]
+    assert len(complete) >= 0.95 * len(samples)
+    functions_by_tid = {
+        s.tid: {n for n in run.symbols(s) if re.fullmatch(r"thread_\d+", n)} for s in complete
+    }
+    assert len(functions_by_tid) >= 5
     # No thread seems to run another one's function.
-    names = [name for found in own.values() for name in found]
-    assert len(names) == len(set(names)) >= 0.6 * len(own)
+    names = [name for functions in functions_by_tid.values() for name in functions]
+    assert len(names) == len(set(names)) >= 0.6 * len(functions_by_tid)
 
 
 def vdso_files() -> set[Path]:
@@ -296,8 +302,8 @@ def jit_objects(dump: Path) -> list[Path]:
     return list(dump.parent.glob(f"jitted-{dump.stem.removeprefix('jit-')}-*"))
 
 
-async def test_a_lonely_sample_does_not_wait_for_the_next() -> None:
-    """What perf script holds back, to sort and in its buffer, is pushed out when it is quiet."""
+async def test_a_single_sample_does_not_wait_for_the_next() -> None:
+    """When the stream goes quiet, padding flushes what perf script has buffered."""
     code = "input()\nfor _ in range(20_000_000): pass\ninput()"
     with processes([sys.executable, "-c", code]) as (program,):
         async with live([program.pid], "fp") as run:

@@ -1,4 +1,4 @@
-"""What is passed on to perf script when: names before the samples that need them."""
+"""Tests the order in which the rewriter forwards records: JIT symbols before their samples."""
 
 from __future__ import annotations
 
@@ -31,10 +31,10 @@ from tests.collectors.perf.test_jit import ATTR, HEADER, event, load, mmap2
 @pytest.fixture
 def rewriter() -> Iterator[Rewriter]:
     substitutes = SubstituteFiles()
-    made = Rewriter(substitutes)
-    made.attr = ATTR
-    yield made
-    made.dumps.close()
+    rewriter = Rewriter(substitutes)
+    rewriter.attr = ATTR
+    yield rewriter
+    rewriter.dumps.close()
     substitutes.close()
 
 
@@ -42,66 +42,72 @@ def sample(time_ns: int) -> Record:
     return event(SAMPLE, struct.pack("=IIQ", 7, 7, time_ns))
 
 
-def give(rewriter: Rewriter, *records: Record, now: float) -> list[str | int]:
-    """What is passed on when these arrive, samples by their time."""
-    passed: list[str | int] = []
+def lost(count: int) -> Record:
+    return event(LOST, struct.pack("=QQ", 1, count))
+
+
+def forward(rewriter: Rewriter, *records: Record, now: float) -> list[str | int]:
+    """Feed records, and describe what is forwarded: samples by time, others by a label."""
+    forwarded: list[str | int] = []
     for record in PipeReader().feed(PIPE_HEADER + rewriter.feed(list(records), now)):
         mapped = read_mmap2(record.data)
         if record.type == SAMPLE:
-            passed.append(ATTR.time_of(record))
+            forwarded.append(ATTR.time_of(record))
         else:
-            passed.append(Path(os.fsdecode(mapped.filename)).name if mapped else "round")
-    return ["name" if isinstance(one, str) and one.isdigit() else one for one in passed]
+            forwarded.append(Path(os.fsdecode(mapped.filename)).name if mapped else "round")
+    return ["name" if isinstance(item, str) and item.isdigit() else item for item in forwarded]
 
 
-def test_samples_wait_for_the_names_of_a_young_dump(rewriter: Rewriter, tmp_path: Path) -> None:
+def test_samples_wait_for_the_symbols_of_a_new_dump(rewriter: Rewriter, tmp_path: Path) -> None:
     dump = tmp_path / "jit-7.dump"
     dump.write_bytes(HEADER)
-    found = mmap2(os.getpid(), os.fsencode(dump))
-    assert give(rewriter, sample(1), now=100) == [1]
-    assert give(rewriter, sample(2), found, sample(5), now=100) == [2, "jit-7.dump"]
-    assert give(rewriter, sample(6), now=100) == []
+    dump_mapping = mmap2(os.getpid(), os.fsencode(dump))
+    assert forward(rewriter, sample(1), now=100) == [1]
+    assert forward(rewriter, sample(2), dump_mapping, sample(5), now=100) == [2, "jit-7.dump"]
+    assert forward(rewriter, sample(6), now=100) == []
     assert rewriter.forwarded == 2
     dump.write_bytes(HEADER + load(b"py::f:/x.py", time=4))
-    assert give(rewriter, sample(7), now=100.2) == ["name", 5, 6]
-    # Once it is not young any more, and nothing was compiled of late, nothing waits.
+    assert forward(rewriter, sample(7), now=100.2) == ["name", 5, 6]
+    # Records are delayed only while the dump is new or functions were compiled recently.
     with dump.open("ab") as file:
         file.write(load(b"py::g:/x.py", 0x9000, time=8))
-    assert give(rewriter, now=104.9) == [7]
-    assert give(rewriter, sample(8), now=105.5) == []
-    assert give(rewriter, sample(9), now=106.5) == ["name", 8, 9]
+    assert forward(rewriter, now=104.9) == [7]
+    assert forward(rewriter, sample(8), now=105.5) == []
+    assert forward(rewriter, sample(9), now=106.5) == ["name", 8, 9]
 
 
-def test_lost_samples_count_as_those_do_that_are_passed_on(rewriter: Rewriter) -> None:
-    give(rewriter, sample(1), event(LOST_SAMPLES, struct.pack("=Q", 3)), now=100)
+def test_lost_samples_are_scaled_by_the_downsampling_factor(rewriter: Rewriter) -> None:
+    forward(rewriter, sample(1), event(LOST_SAMPLES, struct.pack("=Q", 3)), now=100)
     assert rewriter.lost == 3
     rewriter.set_downsampling(2)
     for now in range(101, 111):
-        give(rewriter, event(LOST_SAMPLES, struct.pack("=Q", 1)), now=now)
+        forward(rewriter, event(LOST_SAMPLES, struct.pack("=Q", 1)), now=now)
     assert rewriter.lost == 8
 
 
-def test_a_loss_is_counted_once_and_only_the_part_of_what_is_looked_at(rewriter: Rewriter) -> None:
-    def lost(count: int) -> Record:
-        return event(LOST, struct.pack("=QQ", 1, count))
+def test_a_loss_that_perf_repeats_at_exit_is_counted_once(rewriter: Rewriter) -> None:
+    forward(rewriter, *[sample(time_ns) for time_ns in range(9)], lost(20), now=1)
+    forward(rewriter, event(LOST_SAMPLES, struct.pack("=Q", 20)), now=2)
 
-    give(rewriter, *[sample(at) for at in range(9)], lost(20), now=1)
-    give(rewriter, event(LOST_SAMPLES, struct.pack("=Q", 20)), now=2)
-    assert rewriter.lost == 20, "perf repeats at its end what the kernel said"
-    substitutes = SubstituteFiles()
+    assert rewriter.lost == 20
+
+
+def test_a_loss_is_scaled_by_the_share_of_samples_that_pass_the_filter() -> None:
+    substitutes, other = SubstituteFiles(), sample(2)
     one_of_four = Rewriter(substitutes, filter=lambda records: [r for r in records if r != other])
-    other = sample(2)
-    give(one_of_four, *[sample(1)] * 24, *[other] * 75, lost(100), now=1)
+
+    forward(one_of_four, *[sample(1)] * 24, *[other] * 75, lost(100), now=1)
+
     assert one_of_four.lost == 25
     substitutes.close()
 
 
-def test_what_has_waited_long_enough_comes_with_the_names(
+def test_jit_mappings_are_interleaved_with_samples_by_time(
     rewriter: Rewriter, tmp_path: Path
 ) -> None:
-    """No name sooner than its time: perf script would take that for the time of the stream."""
+    """A mapping that came early would make perf script advance its clock too far."""
     dump = tmp_path / "jit-7.dump"
-    loads = [load(b"py::f:/x.py", at * 4096, at) for at in (4, 6, 6, 9)]
+    loads = [load(b"py::f:/x.py", time_ns * 4096, time_ns) for time_ns in (4, 6, 6, 9)]
     dump.write_bytes(HEADER + b"".join(loads))
     records = [
         mmap2(os.getpid(), os.fsencode(dump)),
@@ -110,25 +116,25 @@ def test_what_has_waited_long_enough_comes_with_the_names(
         as_record(ROUND),
         sample(6),
     ]
-    assert give(rewriter, *records, now=1) == ["jit-7.dump"]
-    assert give(rewriter, now=60) == [3, "name", 5, "round", "name", "name", 6]
-    assert give(rewriter, sample(10), now=120) == ["name", 10]
+    assert forward(rewriter, *records, now=1) == ["jit-7.dump"]
+    assert forward(rewriter, now=60) == [3, "name", 5, "round", "name", "name", 6]
+    assert forward(rewriter, sample(10), now=120) == ["name", 10]
 
 
-def test_a_fork_read_after_the_exec_that_followed_it_is_left_out(rewriter: Rewriter) -> None:
+def test_a_fork_that_arrives_after_its_exec_is_dropped(rewriter: Rewriter) -> None:
     def fork(pid: int, tid: int, time_ns: int) -> Record:
         body = struct.pack("=IIIIQ", pid, 6, tid, 6, time_ns)
         return event(FORK, body + ATTR.sample_id(pid, tid, time_ns))
 
     run = struct.pack("=II16s", 7, 7, b"python") + ATTR.sample_id(7, 7, 20)
-    passed = rewriter.feed([event(COMM, run, MISC_EXEC), fork(7, 7, 10), fork(8, 8, 10)], 0.0)
-    kinds = [record.type for record in PipeReader().feed(PIPE_HEADER + passed)]
-    # The first is kvtop's own, which makes perf begin anew.
+    forwarded = rewriter.feed([event(COMM, run, MISC_EXEC), fork(7, 7, 10), fork(8, 8, 10)], 0.0)
+    kinds = [record.type for record in PipeReader().feed(PIPE_HEADER + forwarded)]
+    # The first FORK is synthetic, and makes perf forget the inherited mappings.
     assert kinds == [FORK, COMM, FORK]
     assert rewriter.feed([fork(7, 7, 30)], 0.0)
 
 
-def test_threads_and_processes_are_counted_by_who_starts_them(rewriter: Rewriter) -> None:
+def test_new_threads_and_processes_are_counted_by_parent(rewriter: Rewriter) -> None:
     pairs = ((7, 71), (7, 72), (8, 81), (9, 9))
     rewriter.feed([event(FORK, struct.pack("=IIIIQ", p, 6, t, 6, 1)) for p, t in pairs], 0.0)
     assert rewriter.started == {(7, False): 2, (8, False): 1, (6, True): 1}

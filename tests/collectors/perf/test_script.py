@@ -1,9 +1,10 @@
-"""The parser of perf script's text: figures, hostile input, any chunking."""
+"""Tests the parser of perf script's output, including hostile input and arbitrary chunking."""
 
 from __future__ import annotations
 
 import tracemalloc
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -31,8 +32,8 @@ def parse(text: bytes, size: int = 0) -> tuple[list[StackSample], ScriptParser]:
     parser = ScriptParser(StackTable(), {"/proc/77/fd/": "jit"})
     size = size or max(len(text), 1)
     samples = []
-    for at in range(0, len(text), size):
-        samples += parser.feed(text[at : at + size])
+    for offset in range(0, len(text), size):
+        samples += parser.feed(text[offset : offset + size])
     return samples, parser
 
 
@@ -41,7 +42,7 @@ def symbols(parser: ScriptParser, sample: StackSample) -> list[str]:
     return [table.frame(f).symbol for f in table.frames(sample.stack)]
 
 
-def test_reads_every_figure() -> None:
+def test_every_field_of_a_sample_is_parsed() -> None:
     samples, parser = parse(TEXT)
     first, second = samples
     assert first.time == 1640.824133968
@@ -61,7 +62,7 @@ def test_reads_every_figure() -> None:
     assert (parser.samples, parser.broken, parser.unresolved, parser.malformed) == (2, 1, 0, 0)
 
 
-def test_names_objects_of_compiled_code_alike() -> None:
+def test_jit_objects_of_different_processes_share_one_name() -> None:
     text = b"""\
 node 1/1  1.0:   1 cycles: \n\t  85 Function:~work (/proc/77/fd/12)\n
 node 2/2  1.0:   1 cycles: \n\t  85 Function:~work (/proc/77/fd/13)\n\n"""
@@ -70,7 +71,7 @@ node 2/2  1.0:   1 cycles: \n\t  85 Function:~work (/proc/77/fd/13)\n\n"""
     assert parser._table.frame(parser._table.frames(samples[0].stack)[0]).object == "jit"
 
 
-def test_nothing_stands_above_the_beginning_of_a_program() -> None:
+def test_frames_above_the_entry_point_are_dropped() -> None:
     text = b"""\
 static 1/1  1.0:   1 cycles:\x20
 \t            1fb2 work (/srv/static)
@@ -85,18 +86,22 @@ usual 2/2  1.0:   1 cycles:\x20
 \t    7ffc0854800b [unknown] ([unknown])
 
 """
-    (static, usual), parser = parse(text)
+    (static, dynamic), parser = parse(text)
     assert symbols(parser, static) == ["__libc_start_call_main", "work"]
     begin = ["__libc_start_main@@GLIBC_2.34", "__libc_start_call_main"]
-    assert symbols(parser, usual) == [*begin, "work"]
+    assert symbols(parser, dynamic) == [*begin, "work"]
     assert parser.broken == 0
-    # A program's own function may have such a name.
+
+
+def test_a_python_function_named_like_an_entry_point_is_not_one() -> None:
     text = b"py 3/3  1.0:   1 cycles: \n\t 1 py::start_thread:/a (/b)\n\t 2 py::run:/a (/b)\n\n"
-    (cut_off,), parser = parse(text)
-    assert (symbols(parser, cut_off), parser.broken) == (["run", "start_thread"], 1)
+
+    (truncated,), parser = parse(text)
+
+    assert (symbols(parser, truncated), parser.broken) == (["run", "start_thread"], 1)
 
 
-def test_same_result_from_cache_and_without() -> None:
+def test_the_caches_do_not_change_the_result() -> None:
     cached, _ = parse(TEXT * 3)
     parser = ScriptParser(StackTable(), {"/proc/77/fd/": "jit"}, cache_size=1)
     assert parser.feed(TEXT * 3) == cached
@@ -105,8 +110,8 @@ def test_same_result_from_cache_and_without() -> None:
 
 def test_a_function_is_one_frame_at_every_address() -> None:
     text = "".join(
-        f"a 1/1 1.0:   5 cycles: \n\t{at:16x} {name} ({dso})\n\n"
-        for at in (1, 2, 0xFFFFFFFF81000000)
+        f"a 1/1 1.0:   5 cycles: \n\t{offset:16x} {name} ({dso})\n\n"
+        for offset in (1, 2, 0xFFFFFFFF81000000)
         for name, dso in (("f", "/x"), ("f", "/y"), ("f(int) const", "/x"), ("[unknown]", "/x"))
     )
     samples, parser = parse(text.encode())
@@ -120,7 +125,7 @@ def test_a_function_is_one_frame_at_every_address() -> None:
     assert len({s.stack for s in samples}) == 4
 
 
-def test_survives_a_compaction_of_the_table() -> None:
+def test_the_parser_survives_a_compaction_of_the_table() -> None:
     table = StackTable()
     parser = ScriptParser(table)
     parser.feed(TEXT)
@@ -130,32 +135,37 @@ def test_survives_a_compaction_of_the_table() -> None:
         assert table.frames(sample.stack)
 
 
-SHOWN_EVENTS = [
-    ("cycles:P", "cycles"),
-    ("cpu-clock:pppH", "cpu-clock"),
-    ("cpu-clock:uhpppH", "cpu-clock:u"),
-    ("cycles:uk", "cycles"),
-    ("cycles", "cycles"),
-]
+@pytest.mark.parametrize(
+    ("printed", "event"),
+    [
+        ("cycles:P", "cycles"),
+        ("cpu-clock:pppH", "cpu-clock"),
+        ("cpu-clock:uhpppH", "cpu-clock:u"),
+        ("cycles:uk", "cycles"),
+        ("cycles", "cycles"),
+    ],
+)
+def test_only_user_and_kernel_modifiers_are_kept(printed: str, event: str) -> None:
+    samples, _ = parse(f"a 1/1 1.0:  5 {printed}: \n\t 1 f (/x)\n\n".encode())
+
+    assert samples[0].event == event
 
 
-def test_modifiers_of_precision_are_dropped_and_of_scope_kept() -> None:
-    for shown, event in SHOWN_EVENTS:
-        samples, _ = parse(f"a 1/1 1.0:  5 {shown}: \n\t 1 f (/x)\n\n".encode())
-        assert samples[0].event == event
+@pytest.mark.parametrize(
+    "name", [" 1/1 1.0: 1 e:\n", "a\nb", "x 1/1 1.0: 1 e:", "\n", ")(", "\x1b[31m\x07"]
+)
+def test_a_thread_name_cannot_forge_a_header(name: str) -> None:
+    """A name's 15 bytes are enough for a fake header and a line break."""
+    text = f"{name:>16} 42/43  9.5:   7 cycles: \n\t 1 f (/x)\n\n".encode()
+
+    samples, parser = parse(text)
+
+    assert [(s.pid, s.tid, s.time, s.period) for s in samples] == [(42, 43, 9.5, 7)]
+    assert samples[0].comm.isprintable()
+    assert symbols(parser, samples[0]) == ["f"]
 
 
-def test_a_thread_name_cannot_forge_a_header() -> None:
-    """15 bytes suffice for a false header and a line break; the true one follows."""
-    for name in (" 1/1 1.0: 1 e:\n", "a\nb", "x 1/1 1.0: 1 e:", "\n", ")(", "\x1b[31m\x07"):
-        text = f"{name:>16} 42/43  9.5:   7 cycles: \n\t 1 f (/x)\n\n".encode()
-        samples, parser = parse(text)
-        assert [(s.pid, s.tid, s.time, s.period) for s in samples] == [(42, 43, 9.5, 7)], name
-        assert samples[0].comm.isprintable()
-        assert symbols(parser, samples[0]) == ["f"]
-
-
-def test_a_cut_line_and_an_empty_stack_are_counted_not_raised() -> None:
+def test_malformed_samples_and_empty_stacks_are_counted() -> None:
     samples, parser = parse(b"a 1/1 1.0:   5 cycles: \n\n\tnonsense\n\ngarbage\n\n")
     assert len(samples) == 1
     assert parser.broken == parser.unresolved == 1
@@ -165,7 +175,7 @@ def test_a_cut_line_and_an_empty_stack_are_counted_not_raised() -> None:
     assert (parser.samples, parser.malformed) == (1, 3)
 
 
-def test_a_block_without_end_is_dropped() -> None:
+def test_an_endless_sample_is_dropped() -> None:
     parser = ScriptParser(StackTable())
     for _ in range(6):
         parser.feed(b"x" * (1 << 20))
@@ -173,7 +183,7 @@ def test_a_block_without_end_is_dropped() -> None:
     assert len(parser._unfinished) < 4 << 20
 
 
-PIECES = st.sampled_from(
+FRAGMENTS = st.sampled_from(
     [
         TEXT,
         b"\n",
@@ -193,18 +203,18 @@ PIECES = st.sampled_from(
 )
 
 
-@given(st.lists(PIECES | st.binary(max_size=20), max_size=12), st.integers(1, 40))
-def test_any_chunking_gives_the_same(pieces: list[bytes], size: int) -> None:
-    text = b"".join(pieces)
-    whole, one = parse(text)
-    split, other = parse(text, size)
+@given(st.lists(FRAGMENTS | st.binary(max_size=20), max_size=12), st.integers(1, 40))
+def test_any_chunking_gives_the_same_samples(fragments: list[bytes], size: int) -> None:
+    text = b"".join(fragments)
+    whole, whole_parser = parse(text)
+    split, split_parser = parse(text, size)
     assert whole == split
-    assert (one.samples, one.broken, one.unresolved) == (
-        other.samples,
-        other.broken,
-        other.unresolved,
+    assert (whole_parser.samples, whole_parser.broken, whole_parser.unresolved) == (
+        split_parser.samples,
+        split_parser.broken,
+        split_parser.unresolved,
     )
-    assert one._unfinished.strip(b"\n") == other._unfinished.strip(b"\n")
+    assert whole_parser._unfinished.strip(b"\n") == split_parser._unfinished.strip(b"\n")
 
 
 @given(st.binary(max_size=400))
@@ -213,7 +223,7 @@ def test_garbage_never_raises(text: bytes) -> None:
         assert sample.comm.isprintable() and sample.event.isprintable()
 
 
-def test_what_pushes_out_perfs_buffer_leaves_no_trace() -> None:
+def test_padding_leaves_no_trace_in_the_samples() -> None:
     attr = EventAttr(1, 0, 6, True, False)
     path = padding(attr, 50)[16:].partition(b"\0")[0]
     line = (
@@ -231,7 +241,9 @@ def test_what_pushes_out_perfs_buffer_leaves_no_trace() -> None:
 
 def test_the_text_of_deep_stacks_is_not_kept() -> None:
     def text(stack: int) -> bytes:
-        lines = "\n".join(f"\t{stack * 500 + at:16x} function_{at} (store)" for at in range(500))
+        lines = "\n".join(
+            f"\t{stack * 500 + offset:16x} function_{offset} (store)" for offset in range(500)
+        )
         return f"store 7/7 {stack}.000000001: 1 cpu-clock: \n{lines}\n\n".encode()
 
     parser = ScriptParser(StackTable())
@@ -246,7 +258,7 @@ def test_the_text_of_deep_stacks_is_not_kept() -> None:
     assert held < 0.1 * 200 * len(text(0))
 
 
-def test_only_a_sample_of_the_future_gets_another_date() -> None:
+def test_only_samples_from_the_future_are_redated() -> None:
     times = [8.0, 10.5, 9000.0, 9.0]
     text = "".join(f"a 1/1 {time:.6f}:  5 cycles: \n\t1 f (/bin/x)\n\n" for time in times)
     samples = ScriptParser(StackTable()).feed(text.encode(), now=10.0)

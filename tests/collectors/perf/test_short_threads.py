@@ -1,4 +1,4 @@
-"""Threads that end before perf would sample them are seen all the same."""
+"""Tests that threads which exit before their first sample are still profiled."""
 
 from __future__ import annotations
 
@@ -19,19 +19,19 @@ from tests.collectors.helpers import SPIN, Heard, compiled, needs_perf, processe
 from tests.collectors.perf.test_jit import ATTR, event
 from tests.faults.helpers import put_before_perf
 
-NEEDS_RIGHTS = pytest.mark.skipif(
+needs_all_cpus = pytest.mark.skipif(
     not (may_sample_machine() and has_unlimited_mlock()),
-    reason="needs the right to sample all CPUs",
+    reason="needs permission to sample all CPUs",
 )
 
 
-def test_samples_that_stand_for_too_little_cpu_time_are_noticed() -> None:
+def test_coverage_is_poor_only_after_two_undersampled_intervals() -> None:
     coverage = Coverage()
     for used, sampled, poor in (
         (5.0, 0.0, False),
         (6.0, 0.9, False),
         (6.1, 0.9, False),
-        # A child has ended that perf did not follow.
+        # A child that perf did not follow has been reaped.
         (99.0, 1.9, False),
         (100.0, 2.9, False),
         (101.0, 3.0, False),
@@ -51,14 +51,14 @@ def test_records_of_other_processes_are_dropped() -> None:
 
     tree_filter = ProcessTreeFilter([os.getpid()])
     tree_filter._attr = ATTR
-    mine, end = os.getpid(), as_record(ROUND)
-    # 70 was there before perf and is not followed; 72 ran before another CPU told who started it.
-    records = [sample(mine), sample(71), sample(72), fork(70, mine, 0), fork(71, 1, 5)]
+    our_pid, end = os.getpid(), as_record(ROUND)
+    # 70 predates perf, so it is not followed. The FORK of 72 arrives late, from another CPU.
+    records = [sample(our_pid), sample(71), sample(72), fork(70, our_pid, 0), fork(71, 1, 5)]
     assert tree_filter(records) == []
-    assert tree_filter([fork(72, mine, 6), sample(70), end]) == [
-        sample(mine),
+    assert tree_filter([fork(72, our_pid, 6), sample(70), end]) == [
+        sample(our_pid),
         sample(72),
-        fork(72, mine, 6),
+        fork(72, our_pid, 6),
         end,
     ]
     assert tree_filter.forget_ended()
@@ -67,27 +67,29 @@ def test_records_of_other_processes_are_dropped() -> None:
 
 @pytest.mark.e2e
 @needs_perf
-@NEEDS_RIGHTS
-async def test_a_thread_for_each_piece_of_work(tmp_path: Path) -> None:
-    """Each runs for less than lies between two samples, first in one function, then another."""
-    heard = Heard()
+@needs_all_cpus
+async def test_short_lived_threads_switch_perf_to_all_cpus(tmp_path: Path) -> None:
+    """Each thread runs for less than one sampling period, in two functions in turn."""
+    output = Heard()
 
     with processes([str(compiled(tmp_path, "short_threads.c", "-pthread"))]) as (program,):
-        record = PerfRecord(heard.table, [program.pid], 299, call_graph="fp")
+        record = PerfRecord(output.table, [program.pid], 299, call_graph="fp")
         record._may_sample_all_cpus = False
-        async with running(record, heard.events.append):
-            await until(lambda: any("too short-lived" in one.reason for one in heard.statuses))
+        async with running(record, output.events.append):
+            await until(
+                lambda: any("too short-lived" in status.reason for status in output.statuses)
+            )
             record._may_sample_all_cpus = True
-            await until(lambda: len(heard.samples) >= 250)
+            await until(lambda: len(output.samples) >= 250)
             program.kill()
             program.wait()
             await until(record.given_up.is_set)
-    found = Counter(name for sample in heard.samples for name in heard.symbols(sample))
+    counts = Counter(name for sample in output.samples for name in output.symbols(sample))
     # Four standard deviations.
-    assert found["light"] / (found["light"] + found["heavy"]) == pytest.approx(0.3, abs=0.12)
+    assert counts["light"] / (counts["light"] + counts["heavy"]) == pytest.approx(0.3, abs=0.12)
 
 
-REFUSED = """
+PERF_THAT_REFUSES_ALL_CPUS = """
 import os, sys
 if "-a" in sys.argv:
     sys.exit("Error: Permission denied")
@@ -97,14 +99,14 @@ os.execv(REAL, ["perf", *sys.argv[1:]])
 
 @pytest.mark.e2e
 @needs_perf
-@NEEDS_RIGHTS
-async def test_a_container_whose_root_may_not_see_all_cpus(
+@needs_all_cpus
+async def test_a_refusal_to_sample_all_cpus_falls_back_to_threads(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    put_before_perf(tmp_path, REFUSED, monkeypatch)
-    heard = Heard()
+    put_before_perf(tmp_path, PERF_THAT_REFUSES_ALL_CPUS, monkeypatch)
+    output = Heard()
     with processes(SPIN) as (program,):
-        record = PerfRecord(heard.table, [program.pid], 99, call_graph="fp", all_cpus=True)
-        async with running(record, heard.events.append):
-            await until(lambda: heard.statuses)
-    assert heard.statuses[0].health is Health.OK, heard.statuses
+        record = PerfRecord(output.table, [program.pid], 99, call_graph="fp", all_cpus=True)
+        async with running(record, output.events.append):
+            await until(lambda: output.statuses)
+    assert output.statuses[0].health is Health.OK, output.statuses

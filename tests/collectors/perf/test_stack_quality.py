@@ -1,4 +1,4 @@
-"""What stacks lack: counted by culprit, with cause and remedy, through the parser."""
+"""Tests detecting stack issues through the parser, and their causes and fixes."""
 
 from __future__ import annotations
 
@@ -12,24 +12,26 @@ from kvtop.events import StackIssue, StackIssueKind
 from kvtop.profile.stacks import StackTable
 from tests.machine import NOBODY, on_machine
 
-NO_ROOM = {"/tmp": Path("/proc")}
-"""Of its file system no byte is free."""
+FULL_TMP = {"/tmp": Path("/proc")}
+"""Mounts a file system without any free space on /tmp."""
 
 
-def found(frames: list[str], call_graph: str = "fp", jit_dumps: bool = False) -> list[StackIssue]:
-    """The flaws of one stack, leaf first."""
+def issues_of(
+    frames: list[str], call_graph: str = "fp", jit_dumps: bool = False
+) -> list[StackIssue]:
+    """Return the issues of one stack, which is given leaf first."""
     parser = ScriptParser(StackTable())
     lines = "".join(f"\t{frame}\n" for frame in frames)
     assert len(parser.feed(f"a 1/1 1.0:  5 cycles: \n{lines}\n".encode())) == 1
     return list(parser.flaws.explained(call_graph, jit_dumps))
 
 
-def test_a_whole_stack_with_names_lacks_nothing() -> None:
-    assert found(["1 f (/bin/x)", "2 _start (/bin/x)"]) == []
+def test_a_complete_symbolized_stack_has_no_issues() -> None:
+    assert issues_of(["1 f (/bin/x)", "2 _start (/bin/x)"]) == []
 
 
 @pytest.mark.parametrize(
-    ("leaf", "culprit", "cause", "remedy"),
+    ("leaf", "culprit", "cause", "hint"),
     [
         ("71d9d [unknown] (/usr/bin/x)", "x", "x has no symbols", "kvtop doctor"),
         (
@@ -46,48 +48,61 @@ def test_a_whole_stack_with_names_lacks_nothing() -> None:
         ("ffffffff81000000 [unknown] ([kernel.kallsyms])", "[kernel.kallsyms]", "kernel", ""),
     ],
 )
-def test_why_a_name_is_missing(leaf: str, culprit: str, cause: str, remedy: str) -> None:
-    (flaw,) = found([leaf, "2 _start (/bin/x)"])
-    assert (flaw.kind, flaw.object, flaw.samples) == (StackIssueKind.UNSYMBOLIZED_LEAF, culprit, 1)
-    assert cause in flaw.cause and remedy in flaw.hint
+def test_an_unsymbolized_leaf_is_explained(leaf: str, culprit: str, cause: str, hint: str) -> None:
+    (issue,) = issues_of([leaf, "2 _start (/bin/x)"])
+    assert (issue.kind, issue.object, issue.samples) == (
+        StackIssueKind.UNSYMBOLIZED_LEAF,
+        culprit,
+        1,
+    )
+    assert cause in issue.cause and hint in issue.hint
 
 
-def test_callers_that_were_compiled_without_names_are_told() -> None:
-    """In JavaScript, where built-in functions run most, these are all of the user's own."""
+def test_unsymbolized_jit_callers_are_reported() -> None:
+    """In JavaScript, the leaf is often a builtin that the application's functions call."""
     whole = ["1 sort (/bin/x)", "7f2a [unknown] (/tmp/perf-77.map)", "2 _start (/bin/x)"]
-    (flaw,) = found(whole)
-    assert (flaw.kind, flaw.object, flaw.samples) == (
+    (issue,) = issues_of(whole)
+    assert (issue.kind, issue.object, issue.samples) == (
         StackIssueKind.UNSYMBOLIZED_CALLER,
         "perf-77.map",
         1,
     )
-    assert "--perf-basic-prof" in flaw.hint
-    assert found([whole[0], "7f2a render (/tmp/perf-77.map)", whole[2]]) == []
+    assert "--perf-basic-prof" in issue.hint
+    assert issues_of([whole[0], "7f2a render (/tmp/perf-77.map)", whole[2]]) == []
 
 
-def test_debug_symbols_are_fetched_where_the_variable_is_set(
+def test_the_fix_mentions_debuginfod_when_it_is_configured(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     leaf = ["71d9d [unknown] (/usr/bin/x)", "2 _start (/bin/x)"]
     monkeypatch.delenv("DEBUGINFOD_URLS", raising=False)
-    assert "kvtop doctor" in found(leaf)[0].hint
+    assert "kvtop doctor" in issues_of(leaf)[0].hint
     monkeypatch.setenv("DEBUGINFOD_URLS", "https://debuginfod.example")
-    assert "is querying" in found(leaf)[0].hint
-
-
-def test_why_a_stack_is_cut_off() -> None:
-    cut = ["1 write (/lib/libc.so.6)", "2 work (/bin/x)", "7fff [unknown] ([unknown])"]
-    (flaw,) = found(cut)
-    assert (flaw.kind, flaw.object) == (StackIssueKind.TRUNCATED, "x")
-    assert flaw.cause == "x keeps no frame pointers" and "dwarf" in flaw.hint
-    (flaw,) = found(cut, "dwarf")
-    assert "unwind tables" in flaw.cause and "--call-graph fp" in flaw.hint
-    (flaw,) = found(cut, "dwarf", True)
-    assert "not flushed" in flaw.cause and "fflush" in flaw.hint
+    assert "is querying" in issues_of(leaf)[0].hint
 
 
 @pytest.mark.parametrize(
-    ("culprit", "graph", "cause", "remedy"),
+    ("call_graph", "jit_dumps", "cause", "hint"),
+    [
+        ("fp", False, "x keeps no frame pointers", "dwarf"),
+        ("dwarf", False, "unwind tables", "--call-graph fp"),
+        ("dwarf", True, "not flushed", "fflush"),
+    ],
+)
+def test_a_truncated_stack_is_explained(
+    call_graph: str, jit_dumps: bool, cause: str, hint: str
+) -> None:
+    frames = ["1 write (/lib/libc.so.6)", "2 work (/bin/x)", "7fff [unknown] ([unknown])"]
+
+    (issue,) = issues_of(frames, call_graph, jit_dumps)
+
+    assert (issue.kind, issue.object) == (StackIssueKind.TRUNCATED, "x")
+    assert cause in issue.cause
+    assert hint in issue.hint
+
+
+@pytest.mark.parametrize(
+    ("culprit", "graph", "cause", "hint"),
     [
         ("libpython3.12.so.1.0", "fp", "libpython3.12.so.1.0 keeps no frame", "-X perf_jit"),
         ("python3.12", "fp", "python3.12 keeps no frame", "dwarf without -X perf"),
@@ -96,27 +111,28 @@ def test_why_a_stack_is_cut_off() -> None:
         ("pythonic", "dwarf", "pythonic has no unwind tables", "-fno-omit-frame-pointer"),
     ],
 )
-def test_remedies_for_python_help_python(culprit: str, graph: str, cause: str, remedy: str) -> None:
+def test_truncated_python_stacks_get_python_specific_fixes(
+    culprit: str, graph: str, cause: str, hint: str
+) -> None:
     frame = "2 py::f:/app.py (/tmp/perf-7.map)" if culprit == "py" else f"2 g (/lib/{culprit})"
-    (flaw,) = found(["1 work (/bin/x)", frame], graph)
-    assert flaw.cause.startswith(cause) and remedy in flaw.hint
+    (issue,) = issues_of(["1 work (/bin/x)", frame], graph)
+    assert issue.cause.startswith(cause) and hint in issue.hint
 
 
 @pytest.mark.parametrize(
     "frames",
     [["7f2a [unknown] (/tmp/perf-77.map)"], ["7f2a [unknown] (/tmp/perf-77.map)", "2 _start (/x)"]],
 )
-def test_code_of_a_program_with_a_dump_is_not_said_to_lack_a_map(frames: list[str]) -> None:
-    for flaw in found(frames, "dwarf", True):
-        assert "not flushed" in flaw.cause and "fflush" in flaw.hint
+def test_a_program_with_a_jit_dump_is_not_told_to_write_a_perf_map(frames: list[str]) -> None:
+    for issue in issues_of(frames, "dwarf", True):
+        assert "not flushed" in issue.cause and "fflush" in issue.hint
 
 
-def test_no_stack_at_all() -> None:
-    broken, unresolved = on_machine({}, lambda: found([]), user=NOBODY)
+def test_an_empty_stack_suggests_sudo_only_to_ordinary_users() -> None:
+    broken, unresolved = on_machine({}, lambda: issues_of([]), user=NOBODY)
     assert broken.cause == unresolved.cause == "perf recorded no stack"
     assert "sudo" in broken.hint
-    # Root needs no more rights.
-    assert "sudo" not in found([])[0].hint
+    assert "sudo" not in issues_of([])[0].hint
 
 
 @pytest.mark.parametrize(
@@ -127,24 +143,26 @@ def test_no_stack_at_all() -> None:
         (["7f2a [unknown] (/tmp/perf-77.map)", "2 _start (/bin/x)"], "fp", False),
     ],
 )
-def test_names_that_found_no_room(frames: list[str], call_graph: str, jit_dumps: bool) -> None:
-    (before,) = found(frames, call_graph, jit_dumps)
+def test_missing_jit_symbols_are_blamed_on_a_full_tmp(
+    frames: list[str], call_graph: str, jit_dumps: bool
+) -> None:
+    (before,) = issues_of(frames, call_graph, jit_dumps)
     assert "no space left" not in before.cause
-    (flaw,) = on_machine(NO_ROOM, lambda: found(frames, call_graph, jit_dumps))
-    assert flaw.cause == "/tmp has no space left for JIT symbols"
-    assert "restart the program" in flaw.hint
+    (issue,) = on_machine(FULL_TMP, lambda: issues_of(frames, call_graph, jit_dumps))
+    assert issue.cause == "/tmp has no space left for JIT symbols"
+    assert "restart the program" in issue.hint
 
 
 def test_a_full_disk_is_not_blamed_for_code_that_is_in_a_file() -> None:
     frames = ["1 write (/lib/libc.so.6)", "2 work (/bin/x)"]
-    (flaw,) = on_machine(NO_ROOM, lambda: found(frames))
-    assert flaw.cause == "x keeps no frame pointers"
+    (issue,) = on_machine(FULL_TMP, lambda: issues_of(frames))
+    assert issue.cause == "x keeps no frame pointers"
 
 
 @pytest.mark.parametrize(
-    ("value", "user", "cause", "remedy"),
+    ("value", "user", "cause", "hint"),
     [
-        # Root needs no more than 1; others see names only where they may profile the kernel.
+        # Root sees symbols at 1. Others need 0, and permission to profile the kernel.
         ("2", 0, "kernel.kptr_restrict is 2", "sudo sysctl kernel.kptr_restrict=1, then"),
         ("2", NOBODY, "kernel.kptr_restrict is 2", "sudo sysctl kernel.kptr_restrict=0, then"),
         ("1", NOBODY, "kernel.kptr_restrict is 1", "start kvtop with sudo"),
@@ -152,15 +170,15 @@ def test_a_full_disk_is_not_blamed_for_code_that_is_in_a_file() -> None:
         ("0", 0, "without a symbol", "no known fix"),
     ],
 )
-def test_hidden_kernel_names(
-    tmp_path: Path, value: str, user: int, cause: str, remedy: str
+def test_hidden_kernel_symbols_are_explained(
+    tmp_path: Path, value: str, user: int, cause: str, hint: str
 ) -> None:
     setting = tmp_path / "kptr_restrict"
     setting.write_text(f"{value}\n")
     frames = ["ffffffff81000000 [unknown] ([unknown])", "2 _start (/bin/x)"]
     files = {"/proc/sys/kernel/kptr_restrict": setting}
-    (flaw,) = on_machine(files, lambda: found(frames), user)
-    assert cause in flaw.cause and remedy in flaw.hint
+    (issue,) = on_machine(files, lambda: issues_of(frames), user)
+    assert cause in issue.cause and hint in issue.hint
 
 
 def test_counts_add_up_and_are_bounded() -> None:
@@ -169,20 +187,20 @@ def test_counts_add_up_and_are_bounded() -> None:
         for _ in range(2):
             text = f"a 1/1 1.0:  5 cycles: \n\t 1 [unknown] (/bin/x{number})\n\n"
             parser.feed(text.encode())
-    shown = parser.flaws.explained("fp")
+    issues = parser.flaws.explained("fp")
     assert parser.broken == parser.unresolved == 600
-    assert sum(f.samples for f in shown) == 1200
-    assert len(shown) < 100
+    assert sum(f.samples for f in issues) == 1200
+    assert len(issues) < 100
 
 
-def test_a_program_has_the_name_by_which_it_was_started() -> None:
+def test_a_program_is_shown_by_the_name_it_was_started_with() -> None:
     counts = StackIssueCounts({"redis-check-rdb": "redis-server"})
     counts.add(((StackIssueKind.UNSYMBOLIZED_LEAF, "redis-check-rdb"),), 1)
-    (flaw,) = counts.explained("dwarf")
-    assert (flaw.object, flaw.cause) == ("redis-server", "redis-server has no symbols")
+    (issue,) = counts.explained("dwarf")
+    assert (issue.object, issue.cause) == ("redis-server", "redis-server has no symbols")
 
 
-def test_what_is_put_aside_counts_and_is_not_explained() -> None:
+def test_archived_issues_are_counted_but_not_explained() -> None:
     counts = StackIssueCounts({})
     counts.add(((StackIssueKind.TRUNCATED, "x"),), 5)
     counts.archive()
@@ -191,8 +209,8 @@ def test_what_is_put_aside_counts_and_is_not_explained() -> None:
     assert [(f.object, f.samples) for f in counts.explained("dwarf")] == [("y", 2)]
 
 
-def test_a_remedy_that_was_tried_is_not_told_again() -> None:
+def test_dwarf_is_not_suggested_again_after_it_failed() -> None:
     counts = StackIssueCounts({})
     counts.add(((StackIssueKind.TRUNCATED, "x"),), 5)
-    (flaw,) = counts.explained("fp", dwarf_fails=True)
-    assert flaw.cause == "x keeps no frame pointers" and "--eh-frame-hdr" in flaw.hint
+    (issue,) = counts.explained("fp", dwarf_fails=True)
+    assert issue.cause == "x keeps no frame pointers" and "--eh-frame-hdr" in issue.hint

@@ -1,4 +1,4 @@
-"""The parser of perf stat, and the collector on a real process."""
+"""Tests the parser of perf stat's output, and the collector on real processes."""
 
 from __future__ import annotations
 
@@ -30,13 +30,13 @@ from tests.faults.helpers import put_before_perf
 
 def parse(text: bytes, size: int) -> list[CounterReading]:
     parser = StatParser("node0")
-    found = []
-    for at in range(0, len(text), size):
-        found += parser.feed(text[at : at + size], 10.0)
-    return found
+    readings = []
+    for offset in range(0, len(text), size):
+        readings += parser.feed(text[offset : offset + size], 10.0)
+    return readings
 
 
-def test_hardware_counters_scaling_and_what_is_missing() -> None:
+def test_hardware_counters_are_parsed_with_scaling_and_missing_values() -> None:
     text = (FIXTURES / "perf_stat_hardware.constructed.csv").read_bytes()
     readings = parse(text, len(text))
     first = {r.event: r for r in readings if r.time < 10.0}
@@ -53,7 +53,7 @@ def test_hardware_counters_scaling_and_what_is_missing() -> None:
     assert second["cycles"].interval == pytest.approx(0.500605363)
 
 
-def test_a_machine_without_hardware_counters() -> None:
+def test_unsupported_counters_have_no_value() -> None:
     text = (FIXTURES / "perf_stat_virtual.recorded.csv").read_bytes()
     readings = {r.event: r for r in parse(text, len(text))}
     assert readings["context-switches"].value == 48
@@ -61,7 +61,7 @@ def test_a_machine_without_hardware_counters() -> None:
 
 
 @given(st.integers(1, 200))
-def test_lines_may_come_in_pieces(size: int) -> None:
+def test_any_chunking_gives_the_same_readings(size: int) -> None:
     text = (FIXTURES / "perf_stat_virtual.recorded.csv").read_bytes()
     pieces = parse(text, size)
     assert [(r.event, r.value, r.interval) for r in pieces] == [
@@ -84,7 +84,7 @@ LINE = st.sampled_from(
 
 
 @given(st.lists(LINE | st.text(max_size=10), max_size=20))
-def test_garbage_gives_no_false_figures(pieces: list[str]) -> None:
+def test_garbage_gives_no_impossible_readings(pieces: list[str]) -> None:
     for reading in parse("".join(pieces).encode(errors="replace"), 5):
         assert reading.interval > 0
         assert reading.value is None or reading.value >= 0
@@ -109,7 +109,7 @@ async def test_counts_real_processes_and_follows_a_new_pid() -> None:
         events = await collect(stat, done)
     for reading in task_clocks(events):
         assert reading.value is not None
-        # Milliseconds of CPU time in the interval: no more than it is long.
+        # The milliseconds of CPU time cannot exceed the length of the interval.
         assert 0 < reading.value <= reading.interval * 1000 * 1.1
     assert len(children) == 1 and not psutil.pid_exists(children[0])
     assert [e.health for e in events if isinstance(e, CollectorStatus)] == [Health.OK]
@@ -120,15 +120,15 @@ def task_clocks(events: list[Event]) -> list[CounterReading]:
     return [r for r in readings if r.event == "task-clock" and r.value]
 
 
-def test_what_only_the_kernel_does_is_unknown_to_an_ordinary_user_and_not_0() -> None:
-    """perf 6.1 says 0 context-switches:u to a user who may not look into the kernel."""
+def test_kernel_only_events_are_unsupported_for_an_ordinary_user() -> None:
+    """perf 6.1 reports 0 context-switches:u to a user who may not profile the kernel."""
     (reading,) = parse(b"     0.5;0;;context-switches:u;1403539;100.00;;\n", 100)
     assert reading.value is None and not reading.supported
     (faults,) = parse(b"     0.5;45;;page-faults:u;1246208;100.00;;\n", 100)
     assert faults.value == 45
 
 
-def test_times_hold_still_however_late_perf_is_read() -> None:
+def test_timestamps_do_not_drift_when_output_is_read_late() -> None:
     parser = StatParser("node0")
     line = "     {}.0;7;;page-faults;1;100.00;;\n"
     late = [0.0, 0.4, 0.0, 0.3]
@@ -138,7 +138,7 @@ def test_times_hold_still_however_late_perf_is_read() -> None:
     assert [r.time for r in readings] == [101, 102, 103, 104]
 
 
-def test_sampled_events_are_counted_too_and_each_once() -> None:
+def test_sampled_events_are_also_counted_but_only_once() -> None:
     assert with_sampled(
         ("page-faults", "cycles"), ["{faults,sched:sched_switch}:S", "cycles:u"]
     ) == (*("page-faults", "cycles"), "sched:sched_switch")
@@ -155,8 +155,8 @@ for line in sys.stdin:
         turn(500)
     elif line == "threads\\n":
         threads = [threading.Thread(target=time.sleep, args=(0.3,)) for _ in range(20)]
-        for one in threads: one.start()
-        for one in threads: one.join()
+        for thread in threads: thread.start()
+        for thread in threads: thread.join()
     elif line == "sleep\\n":
         threading.Thread(target=subprocess.run, args=[("sleep", "60")]).start()
     elif line == "child\\n":
@@ -167,8 +167,8 @@ for line in sys.stdin:
 
 @pytest.mark.e2e
 @pytest.mark.parametrize("short_lived", [b"child", b"threads"])
-async def test_perf_counts_only_what_proc_does_not_tell(short_lived: bytes) -> None:
-    """An attached event slows down each context switch of the target."""
+async def test_perf_stat_starts_only_when_proc_is_no_longer_accurate(short_lived: bytes) -> None:
+    """An attached perf event slows down every context switch of the target."""
     with processes((sys.executable, "-c", FAMILY)) as (program,):
         answer(program)
         stat = PerfStat([Target("node0", program.pid, Role.OTHER)], interval=0.1)
@@ -177,18 +177,18 @@ async def test_perf_counts_only_what_proc_does_not_tell(short_lived: bytes) -> N
         readings = partial(of_kind, events, CounterReading)
 
         def count(event: str) -> float:
-            return sum(one.value or 0 for one in readings() if one.event == event)
+            return sum(reading.value or 0 for reading in readings() if reading.event == event)
 
         async with running(stat, events.append):
             await until(readings)
             order(program, b"turn")
             await until(lambda: count("context-switches") >= 500)
             assert not stat.child_pids
-            assert 0 < count("task-clock") < 1000 * sum(one.interval for one in readings())
+            assert 0 < count("task-clock") < 1000 * sum(reading.interval for reading in readings())
             assert {"cycles", "instructions"} <= {r.event for r in readings() if not r.supported}
             order(program, short_lived)
             await until(lambda: stat.child_pids)
-            # An interpreter's start takes a thousand, and nothing else here takes any.
+            # Starting an interpreter causes about a thousand page faults. Nothing else here does.
             before = count("page-faults")
             while short_lived == b"child" and count("page-faults") < before + 500:
                 order(program, b"child")
@@ -196,11 +196,11 @@ async def test_perf_counts_only_what_proc_does_not_tell(short_lived: bytes) -> N
 
 
 @pytest.mark.e2e
-async def test_a_child_that_has_just_ended_does_not_end_the_counting(
+async def test_a_child_that_has_just_exited_does_not_stop_the_counting(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """perf refuses all processes if one of them is gone."""
-    put_before_perf(tmp_path, TOO_LATE, monkeypatch)
+    """perf fails if any of the listed processes is gone."""
+    put_before_perf(tmp_path, LATE_PERF, monkeypatch)
     with processes((sys.executable, "-c", FAMILY)) as (program,):
         answer(program)
         stat = PerfStat([Target("node0", program.pid, Role.OTHER)], interval=0.1)
@@ -213,11 +213,11 @@ async def test_a_child_that_has_just_ended_does_not_end_the_counting(
             await until(lambda: stat.child_pids)
             before = len(events)
             await until(lambda: len(events) > before)
-    told = [event for event in events if isinstance(event, CollectorStatus)]
-    assert [status.health for status in told] == [Health.OK]
+    statuses = [event for event in events if isinstance(event, CollectorStatus)]
+    assert [status.health for status in statuses] == [Health.OK]
 
 
-TOO_LATE = """
+LATE_PERF = """
 import os, pathlib, sys, time
 pids = sys.argv[sys.argv.index("-p") + 1].split(",") if "-p" in sys.argv else []
 for pid in pids[1:]:
@@ -226,4 +226,4 @@ for pid in pids[1:]:
     pathlib.Path(__file__).with_name("ended").touch()
 os.execv(REAL, ["perf", *sys.argv[1:]])
 """
-"""A perf that looks at the children of a process when they have ended."""
+"""A perf wrapper that kills the target's children just before it attaches to them."""

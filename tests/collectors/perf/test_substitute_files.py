@@ -1,4 +1,4 @@
-"""Stand-ins: the same code, in records of the same process."""
+"""Tests the substitutes for files that perf cannot open by their paths."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ ATTR = EventAttr(1, 0, 1 << 1 | 1 << 2 | 1 << 7, sample_id_all=True, exclude_ker
 
 @pytest.fixture
 def substitutes() -> Iterator[SubstituteFiles]:
-    made = SubstituteFiles()
-    yield made
-    made.close()
+    files = SubstituteFiles()
+    yield files
+    files.close()
 
 
 def mapping(name: bytes, pid: int = 0, inode: int = 0) -> bytes:
@@ -32,7 +32,7 @@ def mapping(name: bytes, pid: int = 0, inode: int = 0) -> bytes:
     return make_mmap2(MmapRecord(pid or os.getpid(), 9, *where, name, file), ATTR, 123_456_789)
 
 
-def test_a_mapping_of_the_vdso_names_a_file_with_its_code(substitutes: SubstituteFiles) -> None:
+def test_the_vdso_is_mapped_from_a_file_with_its_code(substitutes: SubstituteFiles) -> None:
     record = substitutes.substitute(as_record(mapping(VDSO.encode())), ATTR)
     mapped = read_mmap2(record.data)
     assert mapped is not None and mapped[:5] == (os.getpid(), 9, 0x7FFD0000, 0x2000, 0)
@@ -47,10 +47,14 @@ def test_a_mapping_of_the_vdso_names_a_file_with_its_code(substitutes: Substitut
     assert not Path(path).exists()
 
 
-def test_all_other_records_stay_as_they_are(substitutes: SubstituteFiles) -> None:
-    for name in (b"/usr/lib/libc.so.6", b"[vsyscall]", b"/not/there (deleted)"):
-        record = as_record(mapping(name))
-        assert substitutes.substitute(record, ATTR) is record
+@pytest.mark.parametrize("name", [b"/usr/lib/libc.so.6", b"[vsyscall]", b"/not/there (deleted)"])
+def test_other_mappings_are_unchanged(name: bytes, substitutes: SubstituteFiles) -> None:
+    record = as_record(mapping(name))
+
+    assert substitutes.substitute(record, ATTR) is record
+
+
+def test_nothing_is_substituted_after_closing(substitutes: SubstituteFiles) -> None:
     substitutes.close()
     record = as_record(mapping(VDSO.encode()))
     assert substitutes.substitute(record, ATTR) is record
@@ -64,7 +68,7 @@ def test_perf_is_never_sent_to_a_perf_map(name: bytes, substitutes: SubstituteFi
     assert renamed.filename.startswith((b"/dev/null/perf-", b"/tmp/./perf-"))
 
 
-def test_a_build_id_stays_in_its_place(substitutes: SubstituteFiles) -> None:
+def test_a_build_id_is_preserved(substitutes: SubstituteFiles) -> None:
     data = bytearray(mapping(VDSO.encode()))
     data[4:6] = (1 << 14 | 2).to_bytes(2, "little")
     data[40:64] = bytes(range(24))
@@ -73,7 +77,9 @@ def test_a_build_id_stays_in_its_place(substitutes: SubstituteFiles) -> None:
     assert record.data[4:6] == data[4:6] and record.data[40:64] == bytes(range(24))
 
 
-def test_a_file_told_by_build_id_and_by_inode_is_one_file(substitutes: SubstituteFiles) -> None:
+def test_a_file_identified_by_both_build_id_and_inode_needs_no_substitute(
+    substitutes: SubstituteFiles,
+) -> None:
     name = os.fsencode(Path("/proc/self/exe").readlink())
     by_inode = as_record(mapping(name, inode=7))
     data = bytearray(by_inode.data)
@@ -83,7 +89,7 @@ def test_a_file_told_by_build_id_and_by_inode_is_one_file(substitutes: Substitut
         assert substitutes.substitute(record, ATTR) is record
 
 
-async def test_two_files_of_one_path_are_told_apart(
+async def test_two_files_with_the_same_path_are_distinguished(
     substitutes: SubstituteFiles, tmp_path: Path
 ) -> None:
     program = tmp_path / "server"

@@ -1,4 +1,4 @@
-"""The binary stream of tracepoints: order, gaps, hostile bytes."""
+"""Tests decoding tracepoint records: ordering, gaps and hostile bytes."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from kvtop.collectors.perf.trace import GAP, TraceEvent, TraceReader
 
 SECOND = 1_000_000_000
 FIELDS = 1 << 16 | 1 | 2 | 4 | 1 << 7 | 1 << 8 | 1 << 10
-"""IDENTIFIER, IP, TID, TIME, CPU, PERIOD, RAW, as perf record asks for."""
+"""IDENTIFIER, IP, TID, TIME, CPU, PERIOD and RAW, as perf record requests them."""
 
 
 def attr(fields: int = FIELDS) -> bytes:
@@ -40,7 +40,7 @@ def lost(count: int, time_ns: int) -> bytes:
 
 
 class Reader(TraceReader):
-    """Takes the stream as perf writes it."""
+    """A TraceReader that takes raw bytes, as perf writes them."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -50,33 +50,33 @@ class Reader(TraceReader):
         return self.feed(self._pipe.feed(data), now_ns)
 
 
-def test_events_come_in_order_of_time_once_they_are_old_enough() -> None:
+def test_events_are_released_in_time_order_once_they_are_old_enough() -> None:
     reader = Reader()
     data = PIPE_HEADER + attr() + sample(3 * SECOND, 3) + sample(SECOND, 1) + sample(2 * SECOND, 2)
-    found = reader.read(data, 3 * SECOND)
-    assert [event.tid for event in found] == [1, 2]
+    events = reader.read(data, 3 * SECOND)
+    assert [event.tid for event in events] == [1, 2]
     assert [event.tid for event in reader.feed([], 4 * SECOND)] == [3]
-    assert reader.seen == 3 and found[0].type == 443
+    assert reader.seen == 3 and events[0].type == 443
 
 
-def test_what_was_lost_is_counted_and_leaves_a_gap() -> None:
+def test_lost_events_are_counted_and_leave_a_gap() -> None:
     reader = Reader()
     data = PIPE_HEADER + attr() + sample(SECOND, 1) + lost(9, 2 * SECOND) + sample(3 * SECOND, 3)
-    found = reader.read(data, 0) + reader.before(9 * SECOND)
+    events = reader.read(data, 0) + reader.before(9 * SECOND)
     assert reader.lost == 9
-    assert [event.type for event in found] == [443, GAP, 443]
+    assert [event.type for event in events] == [443, GAP, 443]
 
 
-def test_samples_with_other_fields_are_refused() -> None:
+def test_samples_with_unexpected_fields_are_rejected() -> None:
     with pytest.raises(PipeFormatError):
         Reader().read(PIPE_HEADER + attr(FIELDS | 1 << 5), 0)
 
 
 @given(st.binary(max_size=300), st.booleans())
-def test_any_bytes_are_events_or_no_stream(data: bytes, begun: bool) -> None:
+def test_arbitrary_bytes_give_events_or_a_format_error(data: bytes, has_attr: bool) -> None:
     reader = Reader()
     try:
-        reader.read(PIPE_HEADER + attr() if begun else PIPE_HEADER, 0)
+        reader.read(PIPE_HEADER + attr() if has_attr else PIPE_HEADER, 0)
         reader.read(data, 0)
     except PipeFormatError:
         return

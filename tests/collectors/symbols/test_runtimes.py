@@ -11,7 +11,7 @@ import pytest
 from kvtop.events import StackIssue, StackIssueKind
 from kvtop.symbols.runtimes import runtime_of
 from tests.collectors.helpers import compiled, processes, until
-from tests.collectors.perf.test_stack_quality import found
+from tests.collectors.perf.test_stack_quality import issues_of
 from tests.collectors.symbols.test_perf_map import tell
 
 PLAIN = ["2 _start (/bin/x)"]
@@ -21,7 +21,7 @@ def flaw_of(pid: int, kind: StackIssueKind, call_graph: str = "fp") -> StackIssu
     """Of a stack that begins in compiled code without a name, and of one that ends there."""
     lines = [f"7f2a [unknown] (/tmp/perf-{pid}.map)"]
     whole = kind is StackIssueKind.UNSYMBOLIZED_LEAF
-    return next(f for f in found(lines + PLAIN * whole, call_graph) if f.kind is kind)
+    return next(f for f in issues_of(lines + PLAIN * whole, call_graph) if f.kind is kind)
 
 
 @pytest.mark.parametrize(

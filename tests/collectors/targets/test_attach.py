@@ -1,4 +1,4 @@
-"""Which processes may be profiled, and what is said of those that may not."""
+"""Tests which processes can be attached to, and the errors for those that cannot."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from kvtop.linux.procfs import arguments
 from tests.collectors.helpers import answer, needs_perf_jit, processes, until
 
 
-async def test_an_ordinary_process() -> None:
+async def test_an_ordinary_process_becomes_a_target() -> None:
     with processes(["sleep", "60"]) as (sleeper,):
         # Popen returns while the kernel is still laying out the new program's arguments.
         await until(lambda: arguments(sleeper.pid))
@@ -29,30 +29,35 @@ async def test_an_ordinary_process() -> None:
         assert choose_call_graph([sleeper.pid]) == "dwarf"
 
 
-async def test_one_that_was_started_by_a_link(tmp_path: Path) -> None:
-    """As Debian's redis-server, which is a link to redis-check-rdb."""
+async def test_a_program_started_through_a_symlink_has_both_names(tmp_path: Path) -> None:
+    """Debian's redis-server, for example, is a link to redis-check-rdb."""
     program = shutil.copy(shutil.which("sleep") or "", tmp_path / "check")
     (tmp_path / "server").symlink_to("check")
     with processes([str(tmp_path / "server"), "60"], [program, "60"]) as (linked, plain):
         await until(lambda: arguments(linked.pid) and arguments(plain.pid))
-        found = [(one.executable, one.started_as) for one in resolve([linked.pid, plain.pid])]
-    assert found == [("check", "server"), ("", "")]
+        names = [
+            (target.executable, target.started_as) for target in resolve([linked.pid, plain.pid])
+        ]
+    assert names == [("check", "server"), ("", "")]
 
 
-def test_one_that_is_not_there() -> None:
+def test_a_missing_process_is_refused() -> None:
     gone = subprocess.Popen(["true"])
     gone.wait()
     with pytest.raises(AttachError, match="there is no process"):
         resolve([gone.pid])
 
 
-def test_a_zombie_a_thread_and_a_kernel_thread() -> None:
+def test_a_zombie_is_refused() -> None:
     zombie = subprocess.Popen(["true"])
     while b"Z" not in Path(f"/proc/{zombie.pid}/stat").read_bytes().rpartition(b")")[2]:
         pass
     with pytest.raises(AttachError, match="has exited"):
         resolve([zombie.pid])
     zombie.wait()
+
+
+def test_a_thread_is_refused_in_favor_of_its_process() -> None:
     stop = threading.Event()
     thread = threading.Thread(target=stop.wait)
     thread.start()
@@ -60,19 +65,23 @@ def test_a_zombie_a_thread_and_a_kernel_thread() -> None:
         resolve([thread.native_id or 0])
     stop.set()
     thread.join()
-    if Path("/proc/2/comm").read_text() == "kthreadd\n":
-        with pytest.raises(AttachError, match="kernel thread"):
-            resolve([2])
 
 
-def test_python_is_known_by_what_it_mapped() -> None:
+def test_a_kernel_thread_is_refused() -> None:
+    if Path("/proc/2/comm").read_text() != "kthreadd\n":
+        pytest.skip("this PID namespace has no kernel threads")
+    with pytest.raises(AttachError, match="kernel thread"):
+        resolve([2])
+
+
+def test_python_is_detected_by_its_mappings() -> None:
     support = python_support(os.getpid())
     assert support.is_python and not support.jit_dump
     assert choose_call_graph([os.getpid()]) == "dwarf"
 
 
 @needs_perf_jit
-def test_perf_jit_is_known_by_its_dump() -> None:
+def test_perf_jit_is_detected_by_its_dump() -> None:
     command = [sys.executable, "-X", "perf_jit", "-c", "print(1, flush=True); input()"]
     with processes(command) as (process,):
         assert answer(process) == b"1\n"

@@ -1,4 +1,4 @@
-"""A program that kvtop starts: its output, its end, and what cannot be started."""
+"""Tests running a command as a target: its output, its exit, and errors at startup."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def texts(events: list[Event]) -> list[str]:
     return [event.text for event in events if isinstance(event, LogLine)]
 
 
-async def test_it_waits_until_it_may_go() -> None:
+async def test_the_launcher_waits_until_the_program_is_started() -> None:
     command = Command(["true"])
     await command.prepare()
     assert psutil.Process(command.pid).is_running()
@@ -53,14 +53,14 @@ async def test_it_waits_until_it_may_go() -> None:
     assert command.describe_exit() == f"true({command.pid}) exited with code 0"
 
 
-async def test_its_output_becomes_log_lines_and_its_code_is_told() -> None:
+async def test_output_becomes_log_lines_and_the_exit_code_is_reported() -> None:
     script = "echo one; echo 'two\x1b[31m' >&2; printf three; exit 7"
     command, events = await run("sh", "-c", script)
     assert texts(events) == ["one", "two\\x1b[31m", "three"]
     assert command.describe_exit() == f"sh({command.pid}) exited with code 7"
 
 
-async def test_a_flood_of_output_does_not_hold_it_up() -> None:
+async def test_a_flood_of_output_does_not_block_the_program() -> None:
     code = "import sys\nfor i in range(300_000): print('line', i)"
     command, events = await run(sys.executable, "-c", code)
     assert command.returncode == 0
@@ -70,17 +70,20 @@ async def test_a_flood_of_output_does_not_hold_it_up() -> None:
     assert any("more lines omitted" in line for line in lines)
 
 
-async def test_its_output_goes_to_a_file(tmp_path: Path) -> None:
+async def test_output_is_appended_to_the_log_file(tmp_path: Path) -> None:
     log = tmp_path / "out"
     log.write_text("before\n")
     _, events = await run("sh", "-c", "echo one", log=log)
     assert log.read_text() == "before\none\n"
     assert texts(events) == [f"its output goes to {log}"]
+
+
+def test_an_unwritable_log_file_is_refused(tmp_path: Path) -> None:
     with pytest.raises(AttachError, match="cannot write"):
         Command(["true"], tmp_path / "nowhere" / "out")
 
 
-async def test_it_is_ended_with_its_children() -> None:
+async def test_stopping_kills_the_whole_process_group() -> None:
     command = Command(["sh", "-c", "sleep 60 & p=$!; trap '' TERM; echo $p; wait; sleep 60"])
     await command.prepare()
     await command.start_program()
@@ -96,30 +99,38 @@ async def test_it_is_ended_with_its_children() -> None:
     assert not psutil.pid_exists(child) or psutil.Process(child).status() == "zombie"
 
 
-async def test_one_that_never_got_to_run_leaves_nothing(tmp_path: Path) -> None:
+async def test_stopping_before_the_start_leaves_nothing_behind(tmp_path: Path) -> None:
     before = descriptors()
-    made = tmp_path / "made"
-    command = Command(["touch", str(made)])
+    marker_file = tmp_path / "made"
+    command = Command(["touch", str(marker_file)])
     await command.prepare()
     await command.stop()
     await command.stop()
     assert command.describe_exit() == f"touch({command.pid}) was stopped when kvtop exited"
-    assert not made.exists()
+    assert not marker_file.exists()
     assert not psutil.pid_exists(command.pid)
     assert descriptors() == before
 
 
-async def test_what_cannot_be_started_is_one_sentence(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("name", "reason"),
+    [
+        ("kvtop-no-such", "there is no such command in PATH"),
+        ("{directory}/nothing", "there is no such file"),
+        ("{directory}", "it is a directory"),
+        ("{directory}/plain", "it is not executable; see chmod"),
+    ],
+)
+def test_a_program_that_cannot_be_found_is_refused(tmp_path: Path, name: str, reason: str) -> None:
+    (tmp_path / "plain").write_text("hello")
+
+    with pytest.raises(AttachError, match=reason):
+        Command([name.format(directory=tmp_path)])
+
+
+async def test_an_executable_file_that_is_not_a_program_is_refused(tmp_path: Path) -> None:
     plain = tmp_path / "plain"
     plain.write_text("hello")
-    for name, why in (
-        ("kvtop-no-such", "there is no such command in PATH"),
-        (f"{tmp_path}/nothing", "there is no such file"),
-        (str(tmp_path), "it is a directory"),
-        (str(plain), "it is not executable; see chmod"),
-    ):
-        with pytest.raises(AttachError, match=why):
-            Command([name])
     plain.chmod(0o755)
     command = Command([str(plain)])
     await command.prepare()
@@ -128,24 +139,43 @@ async def test_what_cannot_be_started_is_one_sentence(tmp_path: Path) -> None:
     await command.stop()
 
 
-async def test_the_call_graph_suits_the_program(tmp_path: Path) -> None:
+async def choices_for(*argv: str | Path) -> tuple[str, str]:
+    """Return the call graph and the source of Python frames that are chosen for a command."""
+    command = Command([str(argument) for argument in argv])
+    try:
+        return command.call_graph, command.python_frames
+    finally:
+        await command.stop()
+
+
+@pytest.mark.parametrize(
+    ("argv", "expected"),
+    [
+        (["sleep"], ("dwarf", "off")),
+        ([sys.executable], ("dwarf", "sampled")),
+        ([sys.executable, "-X", "perf_jit", "app.py"], ("dwarf", "on")),
+        ([sys.executable, "-X", "perf", "app.py"], ("fp", "on")),
+    ],
+)
+async def test_the_call_graph_suits_the_command(argv: list[str], expected: tuple[str, str]) -> None:
+    assert await choices_for(*argv) == expected
+
+
+async def test_a_python_script_is_recognized_by_its_shebang(tmp_path: Path) -> None:
     script = tmp_path / "tool"
     script.write_text("#!/usr/bin/env -S python3 -u\n")
     script.chmod(0o755)
-    # As Go programs are: without the tables that perf unwinds by.
-    bare = compiled(tmp_path, "spin.c", "-Wl,--no-eh-frame-hdr")
-    # Run-time compilers make code without tables, too.
-    node = tmp_path / "node"
-    shutil.copy("/bin/sleep", node)
-    for argv, graph, frames in (
-        (["sleep"], "dwarf", "off"),
-        ([str(node)], "fp", "off"),
-        ([str(bare)], "fp", "off"),
-        ([sys.executable], "dwarf", "sampled"),
-        ([str(script)], "dwarf", "sampled"),
-        ([sys.executable, "-X", "perf_jit", "app.py"], "dwarf", "on"),
-        ([sys.executable, "-X", "perf", "app.py"], "fp", "on"),
-    ):
-        command = Command(argv)
-        assert (command.call_graph, command.python_frames) == (graph, frames)
-        await command.stop()
+
+    assert await choices_for(script) == ("dwarf", "sampled")
+
+
+async def test_a_program_without_unwind_tables_uses_frame_pointers(tmp_path: Path) -> None:
+    program = compiled(tmp_path, "spin.c", "-Wl,--no-eh-frame-hdr")
+
+    assert await choices_for(program) == ("fp", "off")
+
+
+async def test_a_jit_runtime_uses_frame_pointers(tmp_path: Path) -> None:
+    node = shutil.copy("/bin/sleep", tmp_path / "node")
+
+    assert await choices_for(node) == ("fp", "off")

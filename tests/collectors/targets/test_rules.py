@@ -1,4 +1,4 @@
-"""Which processes a name, a control group, a container and a unit stand for: real ones."""
+"""Tests selecting real processes by name, cgroup, container and systemd unit."""
 
 from __future__ import annotations
 
@@ -24,27 +24,27 @@ CONTAINER = uuid.uuid4().hex * 2
 
 @pytest.fixture
 def mark() -> str:
-    """A word that no other command line has."""
+    """Return a string that occurs in no other command line."""
     return f"kvtop-{uuid.uuid4().hex}"
 
 
 @pytest.fixture
 def sleepers(mark: str) -> Iterator[list[subprocess.Popen[bytes]]]:
-    """Three processes with the mark in their command line."""
+    """Start three processes with the mark in their command lines."""
     code = "import time; print(1, flush=True); time.sleep(60)"
-    with processes(*[[sys.executable, "-c", code, mark]] * 3) as some:
-        assert all(map(answer, some))
-        yield some
+    with processes(*[[sys.executable, "-c", code, mark]] * 3) as started:
+        assert all(map(answer, started))
+        yield started
 
 
-class Group:
-    """A control group with one process in it."""
+class Cgroup:
+    """A cgroup with one process in it."""
 
     def __init__(self, inner: str) -> None:
         self.inner = inner
         self.process = subprocess.Popen(["sleep", "60"])
         self.path: Path | None = None
-        self._made: list[Path] = []
+        self._created: list[Path] = []
         for mount in MOUNTS:
             try:
                 self._make(Path(mount), inner)
@@ -60,15 +60,15 @@ class Group:
             path /= part
             if not path.exists():
                 path.mkdir()
-                self._made.append(path)
+                self._created.append(path)
         (path / "cgroup.procs").write_text(str(self.process.pid))
         self.path = path
 
     def close(self) -> None:
         self.process.kill()
         self.process.wait()
-        for path in reversed(self._made):
-            # A process that was just reaped may keep its group for a moment.
+        for path in reversed(self._created):
+            # A process that was just reaped may keep its cgroup busy for a moment.
             for _ in range(200):
                 try:
                     path.rmdir()
@@ -78,25 +78,27 @@ class Group:
 
 
 @pytest.fixture
-def group(request: pytest.FixtureRequest) -> Iterator[Group]:
-    made = Group(request.param)
-    if made.path is None:
-        made.close()
-        pytest.skip("no control group can be made here")
-    yield made
-    made.close()
+def group(request: pytest.FixtureRequest) -> Iterator[Cgroup]:
+    cgroup = Cgroup(request.param)
+    if cgroup.path is None:
+        cgroup.close()
+        pytest.skip("cannot create a cgroup here")
+    yield cgroup
+    cgroup.close()
 
 
-def test_a_name_means_all_that_match(mark: str, sleepers: list[subprocess.Popen[bytes]]) -> None:
-    found = find(Selection(name=f"{mark}$"))
-    assert set(found.pids) == {one.pid for one in sleepers}
-    assert found.remark == ""
+def test_a_name_selects_all_matching_processes(
+    mark: str, sleepers: list[subprocess.Popen[bytes]]
+) -> None:
+    selected = find(Selection(name=f"{mark}$"))
+    assert set(selected.pids) == {process.pid for process in sleepers}
+    assert selected.remark == ""
     with pytest.raises(AttachError, match="no process has a name or command line that matches"):
         find(Selection(name=f"^{mark}"))
 
 
-def test_kvtop_and_who_started_it_are_not_meant(mark: str) -> None:
-    # Its own command line has the pattern, and so has its parent's.
+def test_kvtop_and_its_ancestors_are_not_selected(mark: str) -> None:
+    # The pattern is in its own command line, and in that of its parent.
     code = (
         "import sys; from kvtop.collectors.targets.rules import Selection, find\n"
         "from kvtop.collectors.targets.attach import AttachError\n"
@@ -109,7 +111,7 @@ def test_kvtop_and_who_started_it_are_not_meant(mark: str) -> None:
     assert b"no process has a name" in subprocess.check_output([sys.executable, "-c", script, mark])
 
 
-def test_a_name_never_means_kvtop_or_who_only_mentions_the_program(tmp_path: Path) -> None:
+def test_a_name_skips_kvtop_and_tools_that_only_mention_the_program(tmp_path: Path) -> None:
     def named(pattern: str) -> tuple[int, ...]:
         return on_machine({"/proc": tmp_path}, lambda: find(Selection(name=pattern)).pids)
 
@@ -134,20 +136,20 @@ def test_a_name_never_means_kvtop_or_who_only_mentions_the_program(tmp_path: Pat
 
 def test_a_pattern_that_takes_too_long_is_refused() -> None:
     with processes(["sh", "-c", "echo; read _", "a" * 26 + "!"]) as (slow,):
-        answer(slow)  # Before, it may have no command line yet.
+        answer(slow)  # Until then, it may have no command line.
         with pytest.raises(AttachError, match=r"takes too long: simplify"):
             find(Selection(name="(a+)+$"))
 
 
-def test_more_than_can_be_had_are_capped_with_a_sentence(tmp_path: Path) -> None:
+def test_too_many_matches_are_capped_with_a_note(tmp_path: Path) -> None:
     for pid in range(10, 13 + MAX_TARGETS):
         make_process(tmp_path, pid, 1, "worker")
-    found = on_machine({"/proc": tmp_path}, lambda: find(Selection(name="worker")))
-    assert found.pids == tuple(range(10, 10 + MAX_TARGETS))
-    assert found.remark == "67 processes match, of which 64 are profiled."
+    selected = on_machine({"/proc": tmp_path}, lambda: find(Selection(name="worker")))
+    assert selected.pids == tuple(range(10, 10 + MAX_TARGETS))
+    assert selected.remark == "67 processes match, of which 64 are profiled."
 
 
-def test_children_that_run_already_are_found() -> None:
+def test_running_children_are_found() -> None:
     code = (
         "import subprocess; p = subprocess.Popen(['sleep', '60'])\n"
         "print(p.pid, flush=True); p.wait()"
@@ -155,10 +157,10 @@ def test_children_that_run_already_are_found() -> None:
     parent = subprocess.Popen([sys.executable, "-c", code], stdout=subprocess.PIPE)
     child = int(parent.stdout.readline())
     try:
-        assert [one.pid for one in children((parent.pid,))] == [child]
-        found = [one.pid for one in children((os.getppid(), parent.pid))]
-        assert child in found and not {os.getpid(), parent.pid} & set(found)
-        # What kvtop itself started is no part of the shell that it was started in.
+        assert [process.pid for process in children((parent.pid,))] == [child]
+        selected = [process.pid for process in children((os.getppid(), parent.pid))]
+        assert child in selected and not {os.getpid(), parent.pid} & set(selected)
+        # kvtop's own children do not count as descendants of the shell that started it.
         assert not {os.getpid(), parent.pid, child} & {*descendants(os.getppid())}
     finally:
         os.kill(child, 9)
@@ -166,7 +168,7 @@ def test_children_that_run_already_are_found() -> None:
 
 
 @pytest.mark.parametrize("group", [f"/kvtop-test-{os.getpid()}/inner"], ids=["own"], indirect=True)
-def test_a_control_group_and_those_below_it(group: Group) -> None:
+def test_a_cgroup_includes_its_subgroups(group: Cgroup) -> None:
     top = group.inner.rpartition("/")[0]
     for text in (group.inner, top, str(group.path), top.strip("/")):
         assert find(Selection(cgroup=text)).pids == (group.process.pid,)
@@ -177,15 +179,18 @@ def test_a_control_group_and_those_below_it(group: Group) -> None:
         find(Selection(cgroup=group.inner))
 
 
-def test_a_control_group_that_does_not_exist_or_is_everything() -> None:
+def test_a_missing_cgroup_is_refused() -> None:
     with pytest.raises(AttachError, match="there is no cgroup /kvtop/nowhere"):
         find(Selection(cgroup="/kvtop/nowhere"))
+
+
+def test_the_root_cgroup_is_refused() -> None:
     with pytest.raises(AttachError, match="-a profiles the whole machine"):
         find(Selection(cgroup="/"))
 
 
 @pytest.mark.parametrize("group", [f"/docker/{CONTAINER}"], ids=["docker"], indirect=True)
-def test_a_container_by_the_beginning_of_its_id(group: Group) -> None:
+def test_a_container_is_found_by_an_id_prefix(group: Cgroup) -> None:
     for text in (CONTAINER[:12], CONTAINER):
         assert find(Selection(container=text)).pids == (group.process.pid,)
 
@@ -193,23 +198,23 @@ def test_a_container_by_the_beginning_of_its_id(group: Group) -> None:
 @pytest.mark.parametrize(
     "group", [f"/kvtop.slice/docker-{CONTAINER}.scope"], ids=["docker scope"], indirect=True
 )
-def test_a_container_by_the_name_that_docker_keeps(group: Group, tmp_path: Path) -> None:
-    kept = tmp_path / "docker" / "containers" / CONTAINER
-    kept.mkdir(parents=True)
-    (kept / "config.v2.json").write_text('{"Name": "/web"}')
-    found = on_machine({"/var/lib": tmp_path}, lambda: find(Selection(container="web")))
-    assert found.pids == (group.process.pid,)
+def test_a_container_is_found_by_its_docker_name(group: Cgroup, tmp_path: Path) -> None:
+    directory = tmp_path / "docker" / "containers" / CONTAINER
+    directory.mkdir(parents=True)
+    (directory / "config.v2.json").write_text('{"Name": "/web"}')
+    selected = on_machine({"/var/lib": tmp_path}, lambda: find(Selection(container="web")))
+    assert selected.pids == (group.process.pid,)
     with pytest.raises(AttachError, match="no process runs in a container db"):
         find(Selection(container="db"))
 
 
 @pytest.mark.parametrize("group", ["/lxc.payload.kvtop-test"], indirect=True)
-def test_a_container_by_its_group(group: Group) -> None:
+def test_an_lxc_container_is_found_by_its_cgroup(group: Cgroup) -> None:
     assert find(Selection(container="kvtop-test")).pids == (group.process.pid,)
 
 
 @pytest.mark.parametrize("group", ["/kvtop.slice/kvtop-test.service"], indirect=True)
-def test_a_unit_with_and_without_its_ending(group: Group) -> None:
+def test_a_unit_is_found_with_and_without_its_suffix(group: Cgroup) -> None:
     assert find(Selection(unit="kvtop-test")).pids == (group.process.pid,)
     assert find(Selection(unit="kvtop-test.service")).pids == (group.process.pid,)
     assert find(Selection(unit="kvtop.slice")).pids == (group.process.pid,)
@@ -218,7 +223,7 @@ def test_a_unit_with_and_without_its_ending(group: Group) -> None:
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")
-def test_those_of_other_users_are_refused(
+def test_processes_of_other_users_are_refused(
     mark: str, sleepers: list[subprocess.Popen[bytes]]
 ) -> None:
     code = (
@@ -228,6 +233,6 @@ def test_those_of_other_users_are_refused(
         "try: find(Selection(name=sys.argv[1][::-1]))\n"
         "except AttachError as error: print(error)"
     )
-    said = subprocess.check_output([sys.executable, "-c", code, mark[::-1]], text=True)
-    assert "the 3 processes of" in said
-    assert "belong to other users: start kvtop with sudo" in said
+    output = subprocess.check_output([sys.executable, "-c", code, mark[::-1]], text=True)
+    assert "the 3 processes of" in output
+    assert "belong to other users: start kvtop with sudo" in output

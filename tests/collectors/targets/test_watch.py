@@ -1,4 +1,4 @@
-"""The list of targets while processes come and go."""
+"""Tests keeping the list of targets up to date while processes start and exit."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ for line in sys.stdin:
 
 @pytest.fixture
 def parent() -> Iterator[Process]:
-    """A process that starts and ends a child when told to; its children end with it."""
+    """Start a process that creates and kills a child on request. Its children die with it."""
     command = [sys.executable, "-u", "-c", PARENT]
     with subprocess.Popen(command, stdin=PIPE, stdout=PIPE, process_group=0) as process:
         yield process
@@ -57,7 +57,7 @@ def start_child(parent: Process) -> int:
 
 
 class Watched:
-    """A watch, and what it said."""
+    """A TargetWatch and the events that it has emitted."""
 
     def __init__(self, targets: list[Target], selection: Selection = Selection()) -> None:  # noqa: B008
         self.events: list[Event] = []
@@ -77,7 +77,7 @@ def newest_targets(events: list[Event]) -> tuple[Target, ...]:
     return changes[-1].targets if changes else ()
 
 
-async def test_children_come_and_go_and_are_counted_with_their_parent(parent: Process) -> None:
+async def test_children_are_added_and_removed_under_their_parent(parent: Process) -> None:
     pid = parent.pid
     watched = Watched([target_of(pid)])
     async with watched.running():
@@ -89,16 +89,16 @@ async def test_children_come_and_go_and_are_counted_with_their_parent(parent: Pr
         lines = of_kind(watched.events, LogLine)
         assert any(line.text.startswith("started") for line in lines)
         assert any(line.text.startswith("exited") for line in lines)
-        # Only the end of what was asked for is a mark on the timelines.
+        # Only the exit of a selected process gets a marker on the timelines.
         assert not of_kind(watched.events, Marker)
 
 
-def test_the_number_of_a_parent_that_ended_goes_to_a_grandchild(tmp_path: Path) -> None:
-    # Numbers come round again only after thousands of processes.
+def test_the_pid_of_an_exited_parent_can_be_reused_by_a_grandchild(tmp_path: Path) -> None:
+    # Real PIDs wrap around only after thousands of processes, so /proc is faked.
     def start(pid: int, parent: int) -> None:
         make_process(tmp_path, pid, parent, "app")
 
-    def look() -> list[dict[int, int | None]]:
+    def observe() -> list[dict[int, int | None]]:
         tree = watch._ProcessTree()
         seen = [tree.children([10], set())]
         shutil.rmtree(tmp_path / "10")
@@ -109,10 +109,10 @@ def test_the_number_of_a_parent_that_ended_goes_to_a_grandchild(tmp_path: Path) 
 
     for pid, parent in ((1, 0), (10, 1), (20, 10)):
         start(pid, parent)
-    assert on_machine({"/proc": tmp_path}, look) == [{20: 10}, {}, {10: 20}, {}]
+    assert on_machine({"/proc": tmp_path}, observe) == [{20: 10}, {}, {10: 20}, {}]
 
 
-async def test_children_that_perf_does_not_follow_are_no_targets(parent: Process) -> None:
+async def test_children_that_predate_perf_are_not_targets(parent: Process) -> None:
     start_child(parent)
     watched = Watched([target_of(parent.pid)])
     async with watched.running():
@@ -121,8 +121,8 @@ async def test_children_that_perf_does_not_follow_are_no_targets(parent: Process
         assert {t.pid for t in watched.targets} == {parent.pid, new}
 
 
-async def test_more_processes_than_rows_are_told_once(parent: Process) -> None:
-    """Threads stand for the processes that fill the list: they have a directory in /proc, too."""
+async def test_a_full_list_is_reported_once(parent: Process) -> None:
+    """Threads fill the list in place of processes, because they have /proc directories too."""
     end = threading.Event()
     threads = [threading.Thread(target=end.wait) for _ in range(MAX_LISTED - 2)]
     for thread in threads:
@@ -141,7 +141,7 @@ async def test_more_processes_than_rows_are_told_once(parent: Process) -> None:
         end.set()
 
 
-async def test_a_child_that_becomes_another_program_has_its_name(parent: Process) -> None:
+async def test_a_child_is_renamed_after_exec(parent: Process) -> None:
     code = "import os, sys; sys.stdin.readline(); os.execvp('sleep', ['sleep', '60'])"
     watched = Watched([target_of(parent.pid)])
     async with watched.running():
@@ -152,7 +152,7 @@ async def test_a_child_that_becomes_another_program_has_its_name(parent: Process
             await until(lambda: f"sleep({child.pid})" in {t.label for t in watched.targets})
 
 
-async def test_a_child_outlives_its_parent_and_is_counted_itself(parent: Process) -> None:
+async def test_an_orphaned_child_becomes_a_top_level_target(parent: Process) -> None:
     watched = Watched([target_of(parent.pid)])
     async with watched.running():
         child = start_child(parent)
@@ -165,20 +165,20 @@ async def test_a_child_outlives_its_parent_and_is_counted_itself(parent: Process
         assert [marker.text for marker in markers] == [f"{markers[0].label} exited"]
 
 
-async def test_who_fits_the_rule_later_is_attached_to() -> None:
+async def test_a_later_match_of_the_selection_is_attached_to() -> None:
     mark = f"kvtop-{uuid.uuid4().hex}"
     argv = [sys.executable, "-c", "import time; time.sleep(60)", mark]
     with processes(argv) as (first,):
         watched = Watched([target_of(first.pid)], Selection(name=mark))
         async with watched.running():
-            # Not a child of the first, so perf does not follow it by itself.
+            # This is not a child of the first, so perf does not follow it on its own.
             with processes(argv) as (second,):
                 await until(lambda: watched.attached)
                 assert watched.attached[-1] == (first.pid, second.pid)
                 assert {t.pid for t in watched.targets} == {first.pid, second.pid}
 
 
-async def test_the_busiest_of_the_machine() -> None:
+async def test_a_system_wide_run_lists_the_busiest_processes() -> None:
     events: list[Event] = []
     with processes(SPIN) as (busy,):
         async with running(MachineWatch(), events.append):

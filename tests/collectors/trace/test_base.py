@@ -1,4 +1,4 @@
-"""Sums over the last turns."""
+"""Tests the rolling totals of the trace views."""
 
 from __future__ import annotations
 
@@ -8,25 +8,25 @@ from hypothesis import strategies as st
 from kvtop.collectors.trace.base import WINDOW_SECONDS, RollingTotals, Totals
 
 
-def test_only_the_last_turns_count() -> None:
-    tally: RollingTotals[str] = RollingTotals()
-    for turn in range(WINDOW_SECONDS + 3):
-        tally.totals_for("a").add(turn)
-        tally.end_slice(0.5, 1.0)
-    one = tally.sums()["a"]
-    assert (one.count, one.longest) == (WINDOW_SECONDS, WINDOW_SECONDS + 2)
-    assert tally.recorded == 0.5 * WINDOW_SECONDS and tally.share == 0.5
-    assert RollingTotals().share == 1.0 and not tally
+def test_only_the_slices_in_the_window_count() -> None:
+    rolling: RollingTotals[str] = RollingTotals()
+    for second in range(WINDOW_SECONDS + 3):
+        rolling.totals_for("a").add(second)
+        rolling.end_slice(0.5, 1.0)
+    totals = rolling.sums()["a"]
+    assert (totals.count, totals.longest) == (WINDOW_SECONDS, WINDOW_SECONDS + 2)
+    assert rolling.recorded == 0.5 * WINDOW_SECONDS and rolling.share == 0.5
+    assert RollingTotals().share == 1.0 and not rolling
 
 
 @given(st.lists(st.tuples(st.none() | st.integers(0, 10**12), st.integers(0, 3)), max_size=40))
-def test_merged_sums_are_the_sums_of_all(added: list[tuple[int | None, int]]) -> None:
+def test_merged_totals_equal_the_totals_of_all_events(added: list[tuple[int | None, int]]) -> None:
     whole, merged = Totals(), Totals()
-    for duration, mark in added:
+    for duration, key in added:
         part = Totals()
-        for one in (whole, part):
-            one.add(duration)
-            one.breakdown[mark] += 1
+        for totals in (whole, part):
+            totals.add(duration)
+            totals.breakdown[key] += 1
         merged.merge(part)
     assert whole == merged
     timed = [duration for duration, _ in added if duration is not None]

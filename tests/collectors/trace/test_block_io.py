@@ -1,4 +1,4 @@
-"""Block I/O: known requests, the kernel's letters, and a file that is written through to a disk."""
+"""Tests the block I/O view, on synthetic requests and with writes to a real disk."""
 
 from __future__ import annotations
 
@@ -34,32 +34,32 @@ ISSUE_FORMAT = """ID: 2104
 US = 1000
 
 
-def tool() -> BlockIo:
-    made = BlockIo()
+def make_collector() -> BlockIo:
+    collector = BlockIo()
     issue, complete = parse_format(ISSUE_FORMAT), parse_format(RECORDED)
     assert issue is not None and complete is not None
-    made.prepare({"block:block_rq_issue": issue, "block:block_rq_complete": complete})
-    return made
+    collector.prepare({"block:block_rq_issue": issue, "block:block_rq_complete": complete})
+    return collector
 
 
-def issue(at: int, sector: int, rwbs: bytes, size: int, comm: bytes = b"db") -> TraceEvent:
+def issue(time_ns: int, sector: int, rwbs: bytes, size: int, comm: bytes = b"db") -> TraceEvent:
     raw = struct.pack("=8xI4xQIIH10s16s", 254 << 20, sector, 8, size, 0, rwbs, comm)
-    return TraceEvent(at, ISSUE, 0, 0, raw)
+    return TraceEvent(time_ns, ISSUE, 0, 0, raw)
 
 
-def complete(at: int, sector: int, error: int = 0) -> TraceEvent:
+def complete(time_ns: int, sector: int, error: int = 0) -> TraceEvent:
     raw = struct.pack("=8xI4xQIiH10s", 254 << 20, sector, 8, error, 0, b"")
-    return TraceEvent(at, COMPLETE, 0, 0, raw)
+    return TraceEvent(time_ns, COMPLETE, 0, 0, raw)
 
 
-def rows(made: BlockIo) -> dict[tuple[str, str], BlockRow]:
-    made.end_slice(1.0, 1.0)
-    return {(row.operation, row.comm): row for row in made.rows()}
+def rows(collector: BlockIo) -> dict[tuple[str, str], BlockRow]:
+    collector.end_slice(1.0, 1.0)
+    return {(row.operation, row.comm): row for row in collector.rows()}
 
 
 def test_a_request_lasts_from_issue_to_completion_of_its_sector() -> None:
-    made = tool()
-    made.take(
+    collector = make_collector()
+    collector.take(
         [
             issue(0, 100, b"WS", 4096),
             issue(10 * US, 200, b"R", 8192, b"re\x1bad"),
@@ -68,35 +68,41 @@ def test_a_request_lasts_from_issue_to_completion_of_its_sector() -> None:
             complete(4000 * US, 300),
         ]
     )
-    found = rows(made)
-    write, read = found["write sync", "db"], found["read", "re\\x1bad"]
+    by_key = rows(collector)
+    write, read = by_key["write sync", "db"], by_key["read", "re\\x1bad"]
     assert write.requests.total == 70e-6 and write.size == 4096 and write.buckets == ((6, 1),)
     assert read.requests.longest == 3e-3 and read.failed == 1 and read.buckets == ((11, 1),)
-    assert len(found) == 2
+    assert len(by_key) == 2
 
 
 def test_requests_across_a_gap_are_not_timed() -> None:
-    made = tool()
-    made.take([issue(0, 100, b"W", 1), TraceEvent(1, GAP, 0, 0, b""), complete(2, 100)])
-    (row,) = rows(made).values()
+    collector = make_collector()
+    collector.take([issue(0, 100, b"W", 1), TraceEvent(1, GAP, 0, 0, b""), complete(2, 100)])
+    (row,) = rows(collector).values()
     assert (row.requests.count, row.requests.timed, row.size, row.buckets) == (1, 0, 1, ())
 
 
-def test_requests_whose_completion_is_not_told_are_counted_and_not_timed() -> None:
-    made = tool()
-    # The second request to the sector shows that the first one was done at some time.
-    made.take([issue(0, 100, b"W", 10), issue(9 * US, 100, b"W", 10), complete(12 * US, 100)])
-    (row,) = rows(made).values()
+def test_requests_without_a_completion_are_counted_but_not_timed() -> None:
+    collector = make_collector()
+    # The second request to the sector implies that the first one has completed.
+    collector.take([issue(0, 100, b"W", 10), issue(9 * US, 100, b"W", 10), complete(12 * US, 100)])
+    (row,) = rows(collector).values()
     assert (row.requests.count, row.requests.timed, row.size) == (2, 1, 20)
     assert row.requests.total == 3e-6 and row.buckets == ((1, 1),)
 
 
-def test_letters_are_told_in_words() -> None:
-    assert operation("WS") == "write sync"
-    assert operation("FF") == "flush"
-    assert operation("FWFS") == "flush + write sync through"
-    assert operation("RA") == "read ahead"
-    assert operation("WSM") == "write sync metadata"
+@pytest.mark.parametrize(
+    ("rwbs", "expected"),
+    [
+        ("WS", "write sync"),
+        ("FF", "flush"),
+        ("FWFS", "flush + write sync through"),
+        ("RA", "read ahead"),
+        ("WSM", "write sync metadata"),
+    ],
+)
+def test_rwbs_letters_are_spelled_out(rwbs: str, expected: str) -> None:
+    assert operation(rwbs) == expected
 
 
 def test_buckets_are_powers_of_two_of_microseconds() -> None:
@@ -109,9 +115,11 @@ def test_buckets_are_powers_of_two_of_microseconds() -> None:
     )
 )
 def test_any_events_make_printable_rows(events: list[tuple[int, bytes]]) -> None:
-    made = tool()
-    made.take([TraceEvent(at, kind, 0, 0, raw) for at, (kind, raw) in enumerate(events)])
-    for row in rows(made).values():
+    collector = make_collector()
+    collector.take(
+        [TraceEvent(time_ns, kind, 0, 0, raw) for time_ns, (kind, raw) in enumerate(events)]
+    )
+    for row in rows(collector).values():
         assert (row.device + row.operation + row.comm).isprintable()
         assert sum(n for _, n in row.buckets) == row.requests.count
 
@@ -131,7 +139,7 @@ while True:
 def disk(tmp_path: Path) -> None:
     device = tmp_path.stat().st_dev
     if not Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}").exists():
-        pytest.skip("the temporary directory is on no block device")
+        pytest.skip("the temporary directory is not on a block device")
 
 
 @pytest.mark.e2e
@@ -141,15 +149,15 @@ async def test_writes_to_a_disk_are_seen_with_their_writer(tmp_path: Path, disk:
 
     def seen() -> bool:
         readings = [event for event in events if isinstance(event, TraceReading)]
-        own = [
+        writes = [
             row
             for row in (readings[-1].rows if readings else ())
             if isinstance(row, BlockRow) and row.comm == "kvtop-writer" and "write" in row.operation
         ]
-        size, timed = sum(row.size for row in own), sum(row.requests.timed for row in own)
+        size, timed = sum(row.size for row in writes), sum(row.requests.timed for row in writes)
         return size >= 20 * 4096 and timed >= 5
 
-    # Some kernels let perf see what interrupts do only where they interrupt something.
+    # Some kernels show interrupts to perf only on a CPU that is not idle.
     busy = [("nice", *SPIN)] * (os.cpu_count() or 1)
     with processes([sys.executable, "-c", WRITER, str(tmp_path / "log")], *busy):
         async with running(BlockIo(), events.append):

@@ -1,4 +1,4 @@
-"""perf mem: its reports as rows, and what it says of a machine without."""
+"""Tests parsing the reports and the event list of perf mem."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from kvtop.collectors.trace.memory import explain_list, parse_report
 from tests.collectors.helpers import FIXTURES
 
 
-def test_a_recorded_report_by_source_of_the_data() -> None:
+def test_a_report_by_data_source_is_parsed() -> None:
     rows = parse_report((FIXTURES / "perf_mem_sources.recorded.txt").read_text())
     assert [(row.share, row.samples, row.access) for row in rows] == [
         (44.23, 267, "LFB or LFB hit"),
@@ -20,10 +20,10 @@ def test_a_recorded_report_by_source_of_the_data() -> None:
     ]
 
 
-def test_a_report_with_functions() -> None:
+def test_a_report_with_functions_is_parsed() -> None:
     rows = parse_report((FIXTURES / "perf_mem_functions.constructed.txt").read_text())
-    found = [(row.samples, row.access, row.symbol, row.object) for row in rows]
-    assert found == [
+    columns = [(row.samples, row.access, row.symbol, row.object) for row in rows]
+    assert columns == [
         (120, "L1 or L1 hit", "std::map<int, long>::find", "kvd"),
         (31, "Local RAM or RAM hit", "copy_user_generic", "[kernel.kallsyms]"),
         (2, "N/A", "0x00007f3c", "libc.so.6"),
@@ -31,15 +31,17 @@ def test_a_report_with_functions() -> None:
 
 
 @given(st.text(alphabet=st.characters(codec="utf-8")))
-def test_any_text_is_a_report(text: str) -> None:
+def test_arbitrary_text_gives_printable_rows(text: str) -> None:
     for row in parse_report(f"    12.50%   7  {text}\n{text}\n  3.00%  1  L1 hit  [.] {text}  lib"):
         assert (row.access + row.symbol + row.object).isprintable()
         assert 0 <= row.share <= 100
 
 
-def test_what_perf_says_of_its_memory_events() -> None:
+def test_the_event_list_shows_whether_perf_mem_is_supported() -> None:
     # Recorded on a virtual machine without PEBS, perf 6.1.
-    said = explain_list(255, "failed: memory events not supported\n")
-    assert said.startswith("This machine cannot sample memory accesses") and said.endswith(".")
+    message = explain_list(255, "failed: memory events not supported\n")
+    assert message.startswith("This machine cannot sample memory accesses") and message.endswith(
+        "."
+    )
     assert explain_list(0, "ldlat-loads  : available\nldlat-stores : available\n") == ""
     assert "sudo" in explain_list(255, "Permission denied")

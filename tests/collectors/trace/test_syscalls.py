@@ -1,4 +1,4 @@
-"""System calls: known events, names, and a program whose calls are known to the last one."""
+"""Tests the system call view, on synthetic events and on a program whose calls are known."""
 
 from __future__ import annotations
 
@@ -27,10 +27,10 @@ ENTER, EXIT = 443, 442
 MS = 1_000_000
 
 
-def tool() -> Syscalls:
-    made = Syscalls([1])
+def make_collector() -> Syscalls:
+    collector = Syscalls([1])
     number = Field(8, 8, True)
-    made.prepare(
+    collector.prepare(
         {
             "raw_syscalls:sys_enter": TracepointFormat(
                 ENTER, {"id": number, "args": Field(16, 48, False)}
@@ -40,28 +40,28 @@ def tool() -> Syscalls:
             ),
         }
     )
-    return made
+    return collector
 
 
-def enter(at: int, tid: int, number: int, fd: int = 0) -> TraceEvent:
+def enter(time_ns: int, tid: int, number: int, fd: int = 0) -> TraceEvent:
     raw = struct.pack("=HBBiq6Q", ENTER, 0, 0, 0, number, fd, 0, 0, 0, 0, 0)
-    return TraceEvent(at, ENTER, 1, tid, raw)
+    return TraceEvent(time_ns, ENTER, 1, tid, raw)
 
 
-def leave(at: int, tid: int, number: int, returned: int = 0) -> TraceEvent:
+def leave(time_ns: int, tid: int, number: int, returned: int = 0) -> TraceEvent:
     raw = struct.pack("=HBBiqq", EXIT, 0, 0, 0, number, returned)
-    return TraceEvent(at, EXIT, 1, tid, raw)
+    return TraceEvent(time_ns, EXIT, 1, tid, raw)
 
 
-def rows(made: Syscalls) -> dict[tuple[int, str], SyscallRow]:
-    made.end_slice(1.0, 1.0)
-    return {(row.tid, row.call): row for row in made.rows()}
+def rows(collector: Syscalls) -> dict[tuple[int, str], SyscallRow]:
+    collector.end_slice(1.0, 1.0)
+    return {(row.tid, row.call): row for row in collector.rows()}
 
 
 def test_a_call_lasts_from_its_entry_to_its_return_in_the_same_thread() -> None:
-    made = tool()
+    collector = make_collector()
     futex = next(number for number, name in names().items() if name == "futex")
-    made.take(
+    collector.take(
         [
             enter(0, 10, futex),
             enter(MS, 11, futex),
@@ -70,20 +70,20 @@ def test_a_call_lasts_from_its_entry_to_its_return_in_the_same_thread() -> None:
             leave(6 * MS, 12, futex, -516),
         ]
     )
-    found = rows(made)
-    first = found[10, "futex"]
+    results = rows(collector)
+    first = results[10, "futex"]
     assert first.calls.total == 0.003 and first.errors == (("EAGAIN", 1),)
-    assert found[11, "futex"].calls.longest == 0.004 and not found[11, "futex"].errors
-    # It began before the recording: counted, not timed.
-    late = found[12, "futex"]
+    assert results[11, "futex"].calls.longest == 0.004 and not results[11, "futex"].errors
+    # This call began before the recording, so it is counted but not timed.
+    late = results[12, "futex"]
     assert late.calls.count == 1 and late.calls.timed == 0 and late.calls.longest is None
     assert late.errors == (("ERESTART_RESTARTBLOCK", 1),)
 
 
 def test_nothing_is_timed_across_a_gap() -> None:
-    made = tool()
-    made.take([enter(0, 10, 202), TraceEvent(5, GAP, 0, 0, b""), leave(MS, 10, 202)])
-    (row,) = rows(made).values()
+    collector = make_collector()
+    collector.take([enter(0, 10, 202), TraceEvent(5, GAP, 0, 0, b""), leave(MS, 10, 202)])
+    (row,) = rows(collector).values()
     assert row.calls.count == 1 and row.calls.timed == 0
 
 
@@ -98,22 +98,30 @@ def test_nothing_is_timed_across_a_gap() -> None:
     )
 )
 def test_any_events_make_printable_rows(events: list[tuple[int, int, bytes, int]]) -> None:
-    made = tool()
-    made.take([TraceEvent(at, kind, 1, tid, raw) for kind, tid, raw, at in events])
-    for row in rows(made).values():
+    collector = make_collector()
+    collector.take([TraceEvent(time_ns, kind, 1, tid, raw) for kind, tid, raw, time_ns in events])
+    for row in rows(collector).values():
         assert (row.comm + row.call + row.file).isprintable()
         assert row.calls.timed <= row.calls.count
 
 
-def test_names_agree_with_the_systems_own_table() -> None:
+def test_names_match_the_kernel_headers() -> None:
     header = Path("/usr/include/x86_64-linux-gnu/asm/unistd_64.h")
     if not header.exists():
         pytest.skip("no kernel headers")
-    found = re.findall(r"#define __NR_(\w+)\s+(\d+)", header.read_text())
+    results = re.findall(r"#define __NR_(\w+)\s+(\d+)", header.read_text())
     known = names("x86_64")
-    assert all(known.get(int(number), name) == name for name, number in found)
-    assert names("aarch64")[84] == "sync_file_range" and names("sparc") == {}
-    assert error_name(errno.EBADF) == "EBADF" and error_name(4000) == "4000"
+    assert all(known.get(int(number), name) == name for name, number in results)
+
+
+def test_names_depend_on_the_architecture() -> None:
+    assert names("aarch64")[84] == "sync_file_range"
+    assert names("sparc") == {}
+
+
+def test_errors_are_named_or_else_shown_as_numbers() -> None:
+    assert error_name(errno.EBADF) == "EBADF"
+    assert error_name(4000) == "4000"
 
 
 def test_descriptors_have_the_names_of_files_and_sockets(tmp_path: Path) -> None:
@@ -148,23 +156,25 @@ async def test_every_call_of_a_known_program_is_counted(tmp_path: Path) -> None:
     with processes([sys.executable, "-c", PROGRAM, str(path)]) as (program,):
         collector = Syscalls([program.pid])
 
-        def told() -> dict[tuple[str, str], SyscallRow]:
+        def latest_rows() -> dict[tuple[str, str], SyscallRow]:
             readings = [event for event in events if isinstance(event, TraceReading)]
             if not readings:
                 return {}
-            found = [row for row in readings[-1].rows if isinstance(row, SyscallRow)]
-            return {(row.call, row.file): row for row in found}
+            results = [row for row in readings[-1].rows if isinstance(row, SyscallRow)]
+            return {(row.call, row.file): row for row in results}
 
         async with running(collector, events.append):
-            # From here on it records without a pause.
+            # From here on, recording is continuous.
             await until(
                 lambda: collector._stream is not None and collector._stream.timer.recorded > 1.5
             )
             order(program, b"")
-            await until(lambda: ("fsync", "") in told() and ("write", str(path)) in told())
-            await until(lambda: told()["fsync", ""].calls.count == 7)
+            await until(
+                lambda: ("fsync", "") in latest_rows() and ("write", str(path)) in latest_rows()
+            )
+            await until(lambda: latest_rows()["fsync", ""].calls.count == 7)
             assert collector.child_pids
-    found = told()
-    written = found["write", str(path)]
+    results = latest_rows()
+    written = results["write", str(path)]
     assert written.calls.count == written.calls.timed == 300 and not written.errors
-    assert found["fsync", ""].errors == (("EBADF", 7),)
+    assert results["fsync", ""].errors == (("EBADF", 7),)

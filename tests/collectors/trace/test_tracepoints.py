@@ -1,4 +1,4 @@
-"""Formats of tracepoints: a recorded one, hostile ones, and what is said where there are none."""
+"""Tests parsing tracepoint formats, and the errors when they are not available."""
 
 from __future__ import annotations
 
@@ -34,40 +34,48 @@ print fmt: "%d,%d", REC->dev
 """
 
 
-def test_fields_are_read_where_the_kernel_says_they_are() -> None:
-    found = parse_format(RECORDED)
-    assert found is not None and found.id == 2107
+def test_fields_are_read_at_their_declared_offsets() -> None:
+    tracepoint = parse_format(RECORDED)
+    assert tracepoint is not None and tracepoint.id == 2107
     raw = struct.pack("=HBBiI4xQIiH10s2xI", 2107, 0, 0, 7, 0xFE00000, 8192, 8, -5, 0, b"WS", 0)
-    assert found.reader("dev", "sector", "error").unpack_from(raw) == (0xFE00000, 8192, -5)
-    assert found.reader("sector", "rwbs").unpack_from(raw) == (8192, b"WS".ljust(10, b"\0"))
+    assert tracepoint.reader("dev", "sector", "error").unpack_from(raw) == (0xFE00000, 8192, -5)
+    assert tracepoint.reader("sector", "rwbs").unpack_from(raw) == (8192, b"WS".ljust(10, b"\0"))
 
 
-def test_a_field_that_is_not_there_is_no_figure() -> None:
-    found = parse_format(RECORDED)
-    assert found is not None
+def test_a_missing_field_is_an_error() -> None:
+    tracepoint = parse_format(RECORDED)
+    assert tracepoint is not None
     with pytest.raises(TracepointError, match="no field bytes"):
-        found.reader("bytes")
+        tracepoint.reader("bytes")
 
 
 @given(st.text(max_size=400))
-def test_any_text_is_a_format_or_none(text: str) -> None:
+def test_arbitrary_text_gives_a_format_or_none(text: str) -> None:
     for candidate in (text, RECORDED + text, text + RECORDED):
-        found = parse_format(candidate)
-        assert found is None or found.id >= 0
+        tracepoint = parse_format(candidate)
+        assert tracepoint is None or tracepoint.id >= 0
 
 
-def refusal() -> str:
-    with pytest.raises(TracepointError) as refused:
+def error_message() -> str:
+    with pytest.raises(TracepointError) as raised:
         read_formats(["block:block_rq_issue"])
-    return str(refused.value)
+    return str(raised.value)
 
 
-def test_what_is_missing_is_said_with_its_remedy(tmp_path: Path) -> None:
-    files = {"/sys/kernel": tmp_path}
-    assert re.search(r"run (sudo )?mount -t tracefs", on_machine(files, refusal))
+def test_without_tracefs_the_error_says_how_to_mount_it(tmp_path: Path) -> None:
+    # Without a mount point, not even root can mount it privately.
+    message = on_machine({"/sys/kernel": tmp_path}, error_message)
+
+    assert re.search(r"run (sudo )?mount -t tracefs", message)
+
+
+def test_a_missing_tracepoint_is_named(tmp_path: Path) -> None:
     (tmp_path / "tracing" / "events").mkdir(parents=True)
-    assert "no tracepoint block:block_rq_issue" in on_machine(files, refusal)
+
+    assert "no tracepoint block:block_rq_issue" in on_machine(
+        {"/sys/kernel": tmp_path}, error_message
+    )
 
 
-def test_without_rights_root_is_asked_for() -> None:
-    assert "start kvtop with sudo" in on_machine({}, refusal, user=NOBODY)
+def test_an_ordinary_user_is_told_to_use_sudo() -> None:
+    assert "start kvtop with sudo" in on_machine({}, error_message, user=NOBODY)
