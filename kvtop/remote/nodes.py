@@ -20,10 +20,10 @@ class NodesSession(WatchedSession, SendingSession):
     may_be_down = False
     """Whether to wait for nodes if none runs now, instead of an error."""
 
-    def _watch(self) -> ExternalClusterCollector:
-        assert self._own_store is not None
+    def _make_status_collector(self) -> ExternalClusterCollector:
+        assert self._external_store is not None
         collector = ExternalClusterCollector(
-            self._own_store, Path(self.config.cluster), self._members_moved
+            self._external_store, Path(self.config.cluster), self._on_members_changed
         )
         collector.warn_after_seconds = 20.0
         collector.may_be_down = self.may_be_down

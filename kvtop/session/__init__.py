@@ -1,4 +1,12 @@
-"""What happens in a run: who is measured, what measures, and where it is kept."""
+"""Runs one profiling session, live or replayed.
+
+A session finds or starts its targets, launches the collectors, and feeds their events into the run
+state. Screens and commands use it only through the interface in `base`.
+
+This package is also shipped to other hosts by ``--ssh``, where only the standard library is
+available. Imports inside functions are deliberate: they either keep such dependencies out, or
+shorten the time to the first sample.
+"""
 
 from __future__ import annotations
 
@@ -11,22 +19,25 @@ if TYPE_CHECKING:
 
 
 def make_session(config: Config) -> LocalSession:
-    # Imported only here, so that --attach has data sooner.
+    """Return the kind of local session that the options ask for. It has not been started yet."""
     if config.attaches and not config.endpoints:
         from kvtop.session.local import AttachedSession
 
         return AttachedSession(config)
+
     from kvtop.session.cluster import ClusterSession, WatchedSession
 
     store = load_external_store(config)
-    watches = config.endpoints or (store is not None and store.find)
-    return (WatchedSession if watches else ClusterSession)(config, store)
+    is_running_already = config.endpoints or (store is not None and store.find)
+    if is_running_already:
+        return WatchedSession(config, store)
+    return ClusterSession(config, store)
 
 
 def load_external_store(config: Config) -> ExternalStore | None:
-    """Read the file of ``--cluster``, if one is given."""
+    """Load the description of the user's store from ``--cluster FILE.toml``, if that was given."""
     if config.attaches or config.endpoints or not config.cluster.endswith(".toml"):
         return None
-    from kvtop.session.cluster_kinds import load_own
+    from kvtop.session.cluster_kinds import read_store_description
 
-    return load_own(config)
+    return read_store_description(config)

@@ -1,4 +1,4 @@
-"""What every run can do, be it live, on another machine or a replay: all that screens rely on."""
+"""The interface that screens and commands use, whether a run is local, remote or replayed."""
 
 from __future__ import annotations
 
@@ -33,131 +33,152 @@ if TYPE_CHECKING:
 
 
 class StartError(Exception):
-    """The run could not start: one sentence with the reason, exit code 1."""
+    """The run could not start. The message gives the reason, and kvtop exits with 1."""
 
 
 class FaultError(Exception):
-    """A fault that cannot be injected now: one sentence with the reason."""
+    """A fault cannot be injected now. The message gives the reason."""
 
 
 class Collectors:
-    """What screens and commands ask a session's collectors for. Here nothing can be done."""
+    """The requests that screens and commands can make of a session's collectors.
+
+    The defaults do nothing, so a subclass overrides only what it supports.
+    """
 
     @property
     def oldest_raw_sample_time(self) -> float | None:
-        """The time of the oldest raw sample for perf.data; None without one."""
+        """The time of the oldest sample that `save_perf_data` could write, if there is one."""
         return None
 
     @property
     def is_cpu_contended(self) -> bool:
-        """Whether the targets wait for CPUs that kvtop uses as well."""
+        """Whether the targets wait for CPUs, so that kvtop's own CPU use slows them down."""
         return False
 
     async def finish(self, within: float) -> None:
-        """Stop sampling and counting; return when the last figures have come."""
+        """Stop sampling and counting, and wait up to ``within`` seconds for the last data."""
 
     async def wait_for_sources(self) -> None:
         """Wait, for a few seconds at most, until the source of all sampled frames has been read."""
 
     def reduce_overhead(self) -> None:
-        """Save CPU and memory in runs of days: hold no raw samples, and sample Python rarely."""
+        """Prepare for a run of days: keep no raw samples, and sample Python less often."""
 
     def boost_sampling(self) -> None:
-        """Sample Python more often for a while, because something happens."""
+        """Sample Python more often for a while, because an incident has begun."""
 
     def follow_waits(self, on: bool) -> None:
-        """Record where threads wait, or stop; what was recorded stays for ten minutes."""
+        """Start or stop recording off-CPU stacks. What was recorded is kept for ten minutes."""
 
     def follow_wakers(self, on: bool) -> None:
-        """Record also who ends the waits that are followed, or stop."""
+        """Start or stop recording which threads end the waits that are being followed."""
 
     def follow_tool(self, tool: TraceView | None) -> None:
-        """Start to record for a tool, in place of the one before; None only stops."""
+        """Record the data of a trace view instead of the previous one's. None just stops."""
 
     async def annotate(self, frame: Frame, start: float, end: float, label: str | None) -> Listing:
-        """Return samples per line and instruction of a function, of one target or all.
+        """Return a function's samples by line and instruction, for one target or for all.
 
-        Raw samples go back a minute at most. Python lines come from a sampler, which may have to
-        begin first (``Listing.more``). Raises AnnotateError, OSError.
+        Raw samples reach back one minute at most. Python lines come from a sampler that may have
+        to be started first; the listing then says that more data will follow.
+
+        Raises:
+            AnnotateError: The function cannot be annotated.
+            OSError: A temporary file cannot be written.
         """
         raise NotImplementedError
 
     async def list_tasks(self, pid: int) -> str:
-        """Return where the asyncio tasks or goroutines of a process wait; TaskListError."""
+        """Return a text that shows where a process's asyncio tasks or goroutines are waiting.
+
+        Raises:
+            TaskListError: The tasks cannot be read.
+        """
         raise NotImplementedError
 
     def code_place(self, frame: Frame) -> CodeAddress | None:
-        """The place of a sample in a compiled function; None if it was never sampled."""
+        """Return the address of a sample in a compiled function; None if it was never sampled."""
         return None
 
     async def find_hottest_lines(
         self, frames: Iterable[Frame], span: SampleRange
     ) -> list[FunctionLocation]:
-        """Find where in compiled functions the time goes, and in functions inlined into them."""
+        """Return the hottest lines of compiled functions, and of the functions inlined in them."""
         return []
 
     async def save_perf_data(self, directory: OutputDirectory, window: float) -> None:
-        """Write perf.data and perf.unfold of the last ``window`` seconds.
+        """Write perf.data and perf.unfold with the samples of the last ``window`` seconds.
 
-        Raises ValueError if perf recorded nothing, OSError if a file cannot be written.
+        Raises:
+            ValueError: perf has recorded nothing.
+            OSError: A file cannot be written.
         """
 
 
 class Session(ABC):
-    """One run: a store that fills. ``start`` it once, and always ``stop`` it."""
+    """One run. Call `start` once, and always call `stop`, even if starting has failed."""
 
     state: RunState
-    """Set, like ``collectors``, once ``start`` has looked at the target."""
+    """Like `collectors`, it exists once `opened` is set or `start` has returned."""
     collectors: Collectors
     recorder: Recorder | None = None
     """None if nothing can be recorded, as in a replay."""
     waiting_for = ""
-    """What `start` waits for, to be shown."""
+    """What `start` is currently waiting for, to be shown to the user."""
     ended = False
     """Whether every target has exited."""
     nodes_share_launcher = False
     """Whether one program starts all nodes, so that none can be restarted alone."""
     failed = False
-    """Whether nothing more can come for another reason, which `epilogue` gives."""
+    """Whether the run cannot continue for any other reason. `epilogue` then explains it."""
 
     def __init__(self, config: Config) -> None:
         self.config = config
         self.saved_paths: list[Path] = []
         """The files that the user saved from the screen."""
         self.opened = asyncio.Event()
-        """Set once there is a store to show, though `start` still goes on."""
+        """Set as soon as there is a state to show, which may be before `start` returns."""
         self.on_location_resolved: Callable[[], object] = lambda: None
         """Called when the source line of a compiled function has been resolved."""
-        self._finished: float | None = None
+        self._finished_at: float | None = None
 
     @abstractmethod
     async def start(self) -> None:
-        """Return once the run goes on; UsageError for wrong options, StartError."""
+        """Find or start the targets, and return once they are being measured.
+
+        Raises:
+            UsageError: The options cannot work.
+            StartError: The run failed to start for another reason.
+        """
 
     @abstractmethod
     async def stop(self) -> None:
-        """End every child and remove every temporary file; safe to call twice."""
+        """End all child processes and remove all temporary files. It is safe to call twice."""
 
     async def finish(self, within: float = 5.0) -> None:
-        """Stop measuring; return when the last figures have come."""
-        self._finished = self.now
+        """Stop measuring, and wait up to ``within`` seconds for the last data."""
+        self._finished_at = self.now
         await self.collectors.finish(within)
 
     def emit(self, event: Event) -> None:
+        """Apply an event to the run state. Collectors report everything through this method."""
         debug_log.log_event(event)
         self.state.apply(event)
 
     @property
     def now(self) -> float:
+        """The current time of the run, in monotonic seconds."""
         return time.monotonic()
 
     @property
     def measured_until(self) -> float:
-        """The end of the measured time: now, if the run goes on."""
-        last = self.state.ring.last_time if self.ended else self._finished
+        """The end of the measured time, which is `now` while the run continues."""
+        last = self.state.ring.last_time if self.ended else self._finished_at
         return self.now if last is None else last
 
     def recent_stacks(self, window: float) -> dict[int, int]:
+        """Return the CPU samples of the last ``window`` measured seconds, by stack ID."""
         return self.state.ring.stack_counts(SampleFilter(start=self.measured_until - window))
 
     def diagnosis(self, scope: Scope) -> Diagnosis:
@@ -190,12 +211,12 @@ class Session(ABC):
         # Imported late, so that the first samples arrive sooner.
         from kvtop.collectors.perf.annotate.resolver import NativeLines
 
-        def emit_place(place: FunctionLocation) -> None:
+        def emit_location(place: FunctionLocation) -> None:
             self.emit(place)
             self.on_location_resolved()
 
         return NativeLines(
-            self.collectors.code_place, self.collectors.find_hottest_lines, emit_place
+            self.collectors.code_place, self.collectors.find_hottest_lines, emit_location
         )
 
     @cached_property
@@ -215,33 +236,34 @@ class Session(ABC):
             exhaustive=self.config.explain,
         )
 
-    def available_view(self, action: str) -> str:
-        """The action that shows what a finding is based on, or another if that was not recorded."""
-        return action
+    def available_view(self, view: str) -> str:
+        """Return the view to open for a finding: its own, or a substitute if that has no data."""
+        return view
 
     @property
     def banner(self) -> str:
+        """The recording or replay status for the title bar; empty if there is none."""
         current = self.recorder.current if self.recorder is not None else None
         return "" if current is None else f" ● REC {current.size_text} "
 
     @property
     def incomplete(self) -> bool:
-        """Whether something that was asked for will not come any more: then the run has failed."""
+        """Whether some requested data will never arrive, so that kvtop exits with an error."""
         return self.failed
 
     @property
     def epilogue(self) -> str:
-        """How the command ended that kvtop started; '' without one."""
+        """A closing message for the user, such as how the profiled command ended; may be empty."""
         return ""
 
     @property
     def output(self) -> Sequence[str]:
-        """The last lines of the command that kvtop started; not safe to show."""
+        """The last output lines of the command that kvtop started. They are not sanitized."""
         return ()
 
     @property
     def why_no_faults(self) -> str:
-        """Why nothing may be killed, paused or restarted here; '' if it may."""
+        """The reason why no fault may be injected; empty if faults are allowed."""
         return "--readonly disables faults" if self.config.readonly else ""
 
     @property
@@ -259,6 +281,10 @@ class Session(ABC):
         return
 
     def inject(self, fault: Fault) -> None:
-        """Apply or undo a fault. Raises FaultError."""
+        """Apply or undo a fault.
+
+        Raises:
+            FaultError: The fault is not allowed, or does not apply.
+        """
         reason = self.why_no_faults or "kvtop did not start this target, so it does not touch it"
         raise FaultError(reason)

@@ -1,4 +1,4 @@
-"""Runs of a Raft cluster: one that kvtop starts and may harm, or one that runs already."""
+"""Sessions for a Raft cluster: one that kvtop starts and controls, or one that it only watches."""
 
 from __future__ import annotations
 
@@ -28,6 +28,7 @@ from kvtop.session.jobs import check_options
 from kvtop.session.local import LocalSession
 from kvtop.session.supervisor import Member, SupervisorProcess
 from kvtop.util.async_tasks import first_completed
+from kvtop.util.formatting import plural
 from kvtop.workload.supervisor.protocol import (
     Fault,
     Heal,
@@ -46,14 +47,15 @@ if TYPE_CHECKING:
     from kvtop.workload.external.monitor import ExternalStore
 
 MAX_SECONDS_TO_SERVE = 20.0
+"""A cluster that has no leader by then has failed to start."""
 _PYTHON_IS_SAMPLED_SEPARATELY = (
     "Python stacks are sampled separately from native ones: "
     "perf can name Python functions only with Python 3.13 or newer."
 )
-_NO_STRESS_HERE = "kvtop starts no stress clients on a cluster that it only watches."
-_NO_MEMBER_HERE = (
-    "No endpoint is a process of this machine that may be profiled: run kvtop where the members "
-    "run, with sudo where they belong to another user."
+_WATCHED_WITHOUT_STRESS = "kvtop starts no stress clients on a cluster that it only watches."
+_NO_LOCAL_MEMBER = (
+    "No endpoint is a local process that kvtop may profile. Run kvtop on a member's host, with "
+    "sudo if the member belongs to another user."
 )
 LOAD_STEPS = (100, 200, 500, 1_000, 2_000, 5_000, 10_000)
 """Operations per second. The step above the last one is unlimited."""
@@ -72,36 +74,37 @@ def next_load(load: int, faster: bool) -> int:
 class ClusterSession(LocalSession):
     """A cluster that kvtop starts.
 
-    First comes the supervisor, to which perf attaches. Only then it starts the nodes, as its
+    The supervisor starts first, and perf attaches to it. Only then does it start the nodes as its
     children, so that perf follows them from their first instruction.
     """
 
-    def __init__(self, config: Config, own_store: ExternalStore | None = None) -> None:
+    def __init__(self, config: Config, external_store: ExternalStore | None = None) -> None:
         super().__init__(config)
-        self._own_store = own_store
-        self.nodes_share_launcher = own_store is not None and own_store.has_launcher
+        self._external_store = external_store
+        self.nodes_share_launcher = external_store is not None and external_store.has_launcher
         self._cluster: SupervisorProcess | None = None
         self._status: ClusterCollector | None = None
         self._supervisor_pid = 0
         self._load = config.rate
 
     async def start(self) -> None:
+        """Start the supervisor, perf and the nodes, and wait until the cluster is ready."""
         await check_options(self.config)
         if self.config.dir is not None:
             prepare_store_directory(self.config.dir)
-        kind = await choose_kind(self.config, self._own_store)
+        kind = await choose_kind(self.config, self._external_store)
         config = self.config = kind.config
         self._status = kind.collector
-        own = self._own_store
-        cluster = SupervisorProcess(self.emit, self._member_changed, kind.jit)
+        external = self._external_store
+        cluster = SupervisorProcess(self.emit, self._on_member_changed, kind.jit)
         self._cluster = self._owned = cluster
-        supervisor, facts = await asyncio.gather(cluster.spawn(), probe())
+        supervisor, perf = await asyncio.gather(cluster.spawn(), probe())
         self._supervisor_pid = supervisor
-        title = f"{kind.title}, {stress_text(config)}" if own is None else kind.title
-        self._open_store(title, facts, kind.frames, has_cluster=True)
-        if reason := _why_no_stress(config, own):
+        title = f"{kind.title}, {stress_text(config)}" if external is None else kind.title
+        self._create_state(title, perf, kind.python_frames, has_cluster=True)
+        if reason := _why_no_stress(config, external):
             self.emit(CollectorStatus(time.monotonic(), "stress", Health.UNAVAILABLE, reason))
-        self.collectors.launch_perf(facts, (supervisor,))
+        self.collectors.launch_perf(perf, (supervisor,))
         await self._report_opened()
         self.collectors.launch(self._status)
         self.collectors.launch_process_monitors()
@@ -109,41 +112,55 @@ class ClusterSession(LocalSession):
         try:
             cluster.start(config)
         except OSError as error:
-            raise StartError(f"no temporary directory can be made: {error}.") from error
+            raise StartError(f"cannot create a temporary directory: {error}.") from error
         await self._wait_until_ready(cluster)
-        if kind.frames == "sampled":
+        if kind.python_frames == "sampled":
             self.emit(
                 LogLine(time.monotonic(), PYTHON_SAMPLER, "info", _PYTHON_IS_SAMPLED_SEPARATELY)
             )
-        if kind.frames == "sampled" or (own is not None and config.python_frames != "off"):
+        if kind.python_frames == "sampled" or (
+            external is not None and config.python_frames != "off"
+        ):
             self.collectors.launch_runtime_samplers()
 
     async def _wait_until_ready(self, cluster: SupervisorProcess) -> None:
-        """Wait for a leader. Somebody's own store may take long to elect one, which the screen
-        shows: there it is enough that a node has started."""
-        is_own, is_headless = self._own_store is not None, self.config.headless
-        ready = cluster.started if is_own and not is_headless else cluster.serving
-        timeout = asyncio.sleep(MAX_SECONDS_TO_SERVE, False)
+        """Wait for a leader, or raise StartError.
+
+        An external store may take long to elect one, so it is enough that a node has started. The
+        screen then shows the election; a headless run still waits for it.
+        """
+        is_external, is_headless = self._external_store is not None, self.config.headless
+        required = cluster.started if is_external else cluster.serving
+        awaited = cluster.serving if is_headless else required
         await first_completed(
-            ready.wait(), cluster.exited.wait(), cluster.all_nodes_down.wait(), timeout
+            awaited.wait(),
+            cluster.exited.wait(),
+            cluster.all_nodes_down.wait(),
+            asyncio.sleep(MAX_SECONDS_TO_SERVE),
         )
-        has_begun = (cluster.started if is_own else cluster.serving).is_set()
-        if has_begun and not (is_headless and cluster.all_nodes_down.is_set()):
-            return
-        reason = "its supervisor has ended" if cluster.exited.is_set() else "no leader"
-        reasons = [f"{reason} within {MAX_SECONDS_TO_SERVE:g} s"]
-        logs = self.state.logs.items
-        reasons += [f"{line.source}: {line.text}" for line in logs if line.level == "error"]
-        reasons += cluster.errors
-        raise StartError(f"the cluster did not start: {reasons[-1].rstrip('.')}.")
+        has_nothing_to_report = is_headless and cluster.all_nodes_down.is_set()
+        if not required.is_set() or has_nothing_to_report:
+            reason = self._why_start_failed(cluster).rstrip(".")
+            raise StartError(f"the cluster did not start: {reason}.")
+
+    def _why_start_failed(self, cluster: SupervisorProcess) -> str:
+        """Return the most specific reason that is known."""
+        if cluster.errors:
+            return cluster.errors[-1]
+        for line in reversed(self.state.logs.items):
+            if line.level == "error":
+                return f"{line.source}: {line.text}"
+        symptom = "its supervisor has ended" if cluster.exited.is_set() else "no leader"
+        return f"{symptom} within {MAX_SECONDS_TO_SERVE:g} s"
 
     def emit(self, event: Event) -> None:
+        """Apply an event. Samples of the supervisor are dropped: it is not part of the cluster."""
         if isinstance(event, SampleBatch):
-            # perf has to be attached to the supervisor, which is no part of the cluster.
-            event = SampleBatch(tuple(s for s in event.samples if s.pid != self._supervisor_pid))
+            samples = (sample for sample in event.samples if sample.pid != self._supervisor_pid)
+            event = SampleBatch(tuple(samples))
         super().emit(event)
 
-    def _member_changed(self, member: Member) -> None:
+    def _on_member_changed(self, member: Member) -> None:
         if self._status is not None and member.status_port is not None:
             if isinstance(self._status, LogStatusCollector) and member.status is not None:
                 self._status.status_by_node[member.name] = member.status
@@ -160,13 +177,22 @@ class ClusterSession(LocalSession):
 
     @property
     def epilogue(self) -> str:
-        members = self._cluster.members.values() if self._cluster is not None else ()
-        alive = (member.pid for member in members if member.state is not NodeState.DOWN)
-        left = " ".join(str(pid) for pid in alive if process_exists(pid))
-        return left and f"what runs as another user goes on: end it with sudo kill {left}"
+        """A warning about members that kvtop had no permission to stop."""
+        if self._cluster is None:
+            return ""
+        survivors = [
+            str(member.pid)
+            for member in self._cluster.members.values()
+            if member.state is not NodeState.DOWN and process_exists(member.pid)
+        ]
+        if not survivors:
+            return ""
+        command = f"sudo kill {' '.join(survivors)}"
+        return f"processes of another user are still running: stop them with {command}"
 
     @property
     def supported_faults(self) -> frozenset[type]:
+        """All faults for kvtop's own store, and only signals for other stores."""
         if self.why_no_faults:
             return frozenset()
         if self.config.cluster != "raft":
@@ -178,11 +204,13 @@ class ClusterSession(LocalSession):
 
     @property
     def load(self) -> int | None:
-        if self.config.readonly or self.config.no_stress or self._own_store is not None:
+        """The target rate of kvtop's stress clients, if they run and may be changed."""
+        if self.config.readonly or self.config.no_stress or self._external_store is not None:
             return None
         return self._load
 
     def change_load(self, faster: bool) -> None:
+        """Move the stress clients to the next of the `LOAD_STEPS`."""
         if self.load is None or self._cluster is None:
             return
         load = next_load(self._load, faster)
@@ -191,6 +219,7 @@ class ClusterSession(LocalSession):
             self._cluster.send(SetLoad(load))
 
     def inject(self, fault: Fault) -> None:
+        """Check that a fault applies to its member, and pass it to the supervisor."""
         cluster = self._cluster
         if self.why_no_faults or cluster is None:
             super().inject(fault)
@@ -199,7 +228,7 @@ class ClusterSession(LocalSession):
             raise FaultError(f"this cluster does not support the fault {type(fault).__name__}")
         member = cluster.members.get(fault.name)
         if member is None or cluster.exited.is_set():
-            raise FaultError(f"there is no {fault.name} any more")
+            raise FaultError(f"{fault.name} no longer exists")
         if reason := _why_not_applicable(fault, member):
             raise FaultError(f"{fault.name} {reason}")
         cluster.send(fault)
@@ -226,64 +255,64 @@ def _why_not_applicable(fault: Fault, member: Member) -> str:
 
 
 class WatchedSession(LocalSession):
-    """A cluster that runs already, whose members on this machine are profiled."""
+    """A cluster that is already running. Its members on this machine are profiled."""
 
-    _facts: PerfSupport
+    _perf: PerfSupport
 
-    def __init__(self, config: Config, own_store: ExternalStore | None = None) -> None:
+    def __init__(self, config: Config, external_store: ExternalStore | None = None) -> None:
         super().__init__(config)
-        self._own_store = own_store
+        self._external_store = external_store
 
     async def start(self) -> None:
+        """Contact the members, and launch the collectors for the local ones."""
         await check_options(self.config)
-        watch = self._watch()
+        watch = self._make_status_collector()
         try:
-            self._facts, targets = await asyncio.gather(probe(), watch.discover_targets())
+            self._perf, targets = await asyncio.gather(probe(), watch.discover_targets())
         except AttachError as error:
             raise UsageError(f"{error}.") from None
         frames = "on" if any(target.python_frames for target in targets) else "off"
-        self._open_store(watch.title, self._facts, frames, has_cluster=True, watched=True)
+        self._create_state(watch.title, self._perf, frames, has_cluster=True, watched=True)
         now = time.monotonic()
-        self.emit(CollectorStatus(now, "stress", Health.UNAVAILABLE, _NO_STRESS_HERE))
-        self.collectors.report_perf(Health.UNAVAILABLE, _NO_MEMBER_HERE)
+        self.emit(CollectorStatus(now, "stress", Health.UNAVAILABLE, _WATCHED_WITHOUT_STRESS))
+        self.collectors.report_perf(Health.UNAVAILABLE, _NO_LOCAL_MEMBER)
         self.collectors.launch(watch)
         self.collectors.launch_process_monitors()
-        self._members_moved(targets)
-        if self._own_store is not None and self.config.python_frames != "off":
+        self._on_members_changed(targets)
+        if self._external_store is not None and self.config.python_frames != "off":
             self.collectors.launch_runtime_samplers()
 
-    def _watch(self) -> EndpointsCollector | ExternalClusterCollector:
-        if self._own_store is None:
+    def _make_status_collector(self) -> EndpointsCollector | ExternalClusterCollector:
+        if self._external_store is None:
             from kvtop.collectors.cluster.endpoints import EndpointsCollector
 
-            return EndpointsCollector(self.config.endpoints, self._members_moved)
+            return EndpointsCollector(self.config.endpoints, self._on_members_changed)
         from kvtop.collectors.cluster.external import ExternalClusterCollector
 
         return ExternalClusterCollector(
-            self._own_store, Path(self.config.cluster), self._members_moved
+            self._external_store, Path(self.config.cluster), self._on_members_changed
         )
 
-    def _members_moved(self, targets: tuple[Target, ...]) -> None:
+    def _on_members_changed(self, targets: tuple[Target, ...]) -> None:
         pids = tuple(target.pid for target in targets)
         if self.collectors.record is not None:
             self.collectors.attach(pids)
         elif targets:
-            self.collectors.launch_perf(self._facts, pids)
+            self.collectors.launch_perf(self._perf, pids)
 
     def _retarget(self, targets: tuple[Target, ...]) -> None:
-        """Follow the members that run now. Others may come back, so the run goes on."""
+        """Follow the members that run now. The run continues without any, as they may return."""
         self.collectors.retarget(targets, targets)
 
 
-def _why_no_stress(config: Config, own: ExternalStore | None) -> str:
+def _why_no_stress(config: Config, external: ExternalStore | None) -> str:
     if config.no_stress:
-        return "No stress clients run, as --no-stress asks."
-    if own is None or own.reports_commits:
+        return "The stress clients are disabled by --no-stress."
+    if external is None or external.reports_commits:
         return ""
-    return f"{Path(config.cluster).name} does not say who tells the commit index."
+    return f"{Path(config.cluster).name} has no source for the commit index."
 
 
 def stress_text(config: Config) -> str:
-    if config.no_stress:
-        return "no stress"
-    return f"{config.clients} client{'' if config.clients == 1 else 's'}"
+    """Describe the stress clients for the title of the run."""
+    return "no stress" if config.no_stress else plural(config.clients, "client")

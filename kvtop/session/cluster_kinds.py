@@ -1,4 +1,4 @@
-"""Which cluster kvtop starts: its own Raft store, etcd, or the store of the user's FILE.toml."""
+"""Chooses the cluster that kvtop starts: its own Raft store, etcd, or an external store."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from kvtop.workload.external.monitor import ExternalStore
 
 OLDEST_ETCD = (3, 4)
-"""The first version whose gateway speaks /v3/ and whose log is JSON."""
+"""The first version that has the /v3/ gateway and writes its log as JSON."""
 _ETCD_IS_MISSING = (
     "etcd is not installed: run sudo apt-get install etcd-server (Debian 12, Ubuntu 24.04 and "
     "newer; before that the package is etcd), sudo dnf install etcd, or put a release of "
@@ -29,25 +29,38 @@ _ETCD_IS_MISSING = (
 )
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class ClusterKind:
-    """``frames`` is `RunInfo.python_frames`; ``jit``: whether Python gives perf its names."""
+    """The settings that depend on which store is started."""
 
     title: str
     config: Config
+    """The user's options, adjusted for this store."""
     collector: ClusterCollector
-    frames: str
+    """Reports the status of its nodes."""
+    python_frames: str
+    """Where Python function names come from; see `RunInfo.python_frames`."""
     jit: bool
+    """Whether its Python processes are started with ``-X perf_jit``."""
 
 
-async def choose_kind(config: Config, own: ExternalStore | None = None) -> ClusterKind:
-    if own is not None:
+async def choose_kind(config: Config, external: ExternalStore | None = None) -> ClusterKind:
+    """Return the settings for the store that the options select.
+
+    Raises:
+        UsageError: The store, or the requested kind of Python frames, is not available.
+    """
+    if external is not None:
         from kvtop.workload.external.monitor import why_no_leader
 
-        title = f"{len(own.nodes)}-node store of {safe_text(Path(config.cluster).name, 40)}"
-        why = partial(why_no_leader, own, _directory(config))
+        title = f"{len(external.nodes)}-node store of {safe_text(Path(config.cluster).name, 40)}"
+        explain_no_leader = partial(why_no_leader, external, _store_directory(config))
         return ClusterKind(
-            title, _with_full_paths(config), LogStatusCollector(why), "off", jit=False
+            title,
+            _with_absolute_paths(config),
+            LogStatusCollector(explain_no_leader),
+            "off",
+            jit=False,
         )
     has_jit = has_perf_jit()
     if config.python_frames == "jit" and not has_jit:
@@ -66,8 +79,8 @@ async def choose_kind(config: Config, own: ExternalStore | None = None) -> Clust
 
 async def _etcd(config: Config) -> ClusterKind:
     version = await asyncio.to_thread(find_etcd_version)
-    # Only the clients are Python. Go keeps frame pointers and brings no unwind tables, so that
-    # dwarf, which their Python frames need, would cut etcd's own stacks.
+    # Python frames need DWARF unwinding, which truncates etcd's stacks: Go has frame pointers but
+    # no unwind tables. Only the stress clients are Python, so etcd wins unless the user insists.
     jit = config.python_frames == "jit"
     if config.call_graph == "auto" and not jit:
         config = replace(config, call_graph="fp")
@@ -76,7 +89,11 @@ async def _etcd(config: Config) -> ClusterKind:
 
 
 def find_etcd_version() -> str:
-    """The version of the etcd on the PATH, as in "3.4.23"; UsageError without one that serves."""
+    """Return the version of the etcd on the PATH, such as "3.4.23".
+
+    Raises:
+        UsageError: etcd is missing, broken or too old.
+    """
     if shutil.which("etcd") is None:
         raise UsageError(_ETCD_IS_MISSING)
     try:
@@ -84,38 +101,43 @@ def find_etcd_version() -> str:
             ["etcd", "--version"], capture_output=True, timeout=10, check=True, text=True
         ).stdout
     except (OSError, ValueError, subprocess.SubprocessError) as error:
-        raise UsageError(f"etcd does not run: {error}.") from None
+        raise UsageError(f"cannot run etcd: {error}.") from None
     match = re.search(r"^etcd Version: ((\d+)\.(\d+)\.[\w.+-]+)", output, re.MULTILINE)
     if match is None:
-        raise UsageError("etcd does not tell its version: kvtop needs etcd 3.4 or newer.")
+        raise UsageError("cannot determine the version of etcd: kvtop needs etcd 3.4 or newer.")
     if (int(match[2]), int(match[3])) < OLDEST_ETCD:
         raise UsageError(f"etcd {match[1]} is too old: kvtop needs 3.4 or newer.")
     return match[1]
 
 
-def load_own(config: Config) -> ExternalStore:
-    """Read the file of ``--cluster``; UsageError."""
-    # Imported only here, so that kvtop's own cluster has data sooner.
+def read_store_description(config: Config) -> ExternalStore:
+    """Read and validate the TOML file that ``--cluster`` names.
+
+    Raises:
+        UsageError: The file is unreadable or invalid.
+    """
     from kvtop.workload.external.config import load_store
     from kvtop.workload.supervisor.cluster_config import ConfigError
 
     try:
-        store = load_store(Path(config.cluster), _directory(config))
+        store = load_store(Path(config.cluster), _store_directory(config))
     except ConfigError as error:
         raise UsageError(f"{error}.") from None
     try:
         for host in store.hosts:
             Address.parse(host)
     except ValueError as error:
-        raise UsageError(f"{config.cluster}: each of hosts {error}.") from None
+        raise UsageError(f"{config.cluster}: each entry of hosts {error}.") from None
     return store
 
 
-def _directory(config: Config) -> Path:
-    """The directory of the user's own store: ``--dir``, or that of its file."""
+def _store_directory(config: Config) -> Path:
+    """Return the working directory of an external store: ``--dir``, or that of its TOML file."""
     return (config.dir or Path(config.cluster).parent).absolute()
 
 
-def _with_full_paths(config: Config) -> Config:
-    """Make paths absolute for the supervisor, which reads the file once more."""
-    return replace(config, cluster=str(Path(config.cluster).absolute()), dir=_directory(config))
+def _with_absolute_paths(config: Config) -> Config:
+    """Make the paths absolute for the supervisor, which reads the TOML file again."""
+    return replace(
+        config, cluster=str(Path(config.cluster).absolute()), dir=_store_directory(config)
+    )

@@ -1,4 +1,14 @@
-"""Starts, controls and stops the collectors of a run on this machine."""
+"""Starts, controls and stops the collectors of a run on this machine.
+
+A session launches three groups of collectors, which then run until it stops:
+
+- `LocalCollectors.launch_perf` samples stacks and counts events.
+- `LocalCollectors.launch_process_monitors` reads /proc, logs and source files.
+- `LocalCollectors.launch_runtime_samplers` supplies the function names that perf cannot see.
+
+Off-CPU stacks and trace views cost more, so they are recorded only while they are on the screen.
+The exception is a short burst of off-CPU stacks every few minutes, for the diagnosis.
+"""
 
 from __future__ import annotations
 
@@ -37,8 +47,8 @@ from kvtop.session.base import Collectors
 from kvtop.session.jobs import Collector, OnDemand, counted_events, keep_running
 from kvtop.session.sampling_hints import (
     is_cpu_contended,
-    processes_with_loop,
-    waiting_processes,
+    pids_with_blocking_calls,
+    pids_with_event_loop,
 )
 from kvtop.state.run_state import RunState
 from kvtop.util.async_tasks import cancel, set_within
@@ -56,12 +66,18 @@ if TYPE_CHECKING:
 
 
 WAIT_BURST_SECONDS = 2.0
+"""The length of a burst of off-CPU recording, counted from its first data."""
 SECONDS_BETWEEN_WAIT_BURSTS = 240.0
-_SPARING_SAMPLER_CPU_SHARE = 0.002
+_SECONDS_BEFORE_FIRST_WAIT_BURST = 2.5
+"""By then, /proc has shown which processes block."""
+_SECONDS_BETWEEN_BURST_ATTEMPTS = 5.0
+_MAX_SECONDS_TO_FIRST_WAIT = 8.0
+"""A burst ends even if no thread wakes up, and so no wait is reported."""
+_REDUCED_SAMPLER_CPU_SHARE = 0.002
 
 
 class LocalCollectors(Collectors):
-    """The collectors of a run on this machine; ``stop`` leaves no child behind."""
+    """The collectors of a run on this machine. `stop` leaves no child process behind."""
 
     def __init__(self, config: Config, state: RunState, emit: Emit) -> None:
         self._config = config
@@ -72,7 +88,7 @@ class LocalCollectors(Collectors):
         self.record: PerfRecord | None = None  # None if perf does not work
         counted = counted_events(config.event)
         self._stat = PerfStat(interval=max(1.0, config.refresh), events=counted, delay=config.delay)
-        self._measuring: list[asyncio.Task[None]] = []
+        self._perf_tasks: list[asyncio.Task[None]] = []
         # /proc, logs and requests
         overhead_meter = OverheadMeter(self.child_pids, self._sampler_cpu_seconds)
         self._activity = ActivityCollector(
@@ -83,22 +99,25 @@ class LocalCollectors(Collectors):
         self._sources = SourceCollector(state.table, state.sources)
         # Python
         self._python: PythonSampling | None = None
-        # Only while somebody looks
+        # Collectors that run only while their view is open
         self.waits: OnDemand[OffCpu] = OnDemand(self.launch)
-        self._tool: OnDemand[TraceCollector | MemoryAccesses] = OnDemand(self.launch)
-        # Waits that nobody asked for
-        self._bursts: OnDemand[OffCpu] = OnDemand(self._launch_quietly)
-        self._waits_came = asyncio.Event()
+        self._trace: OnDemand[TraceCollector | MemoryAccesses] = OnDemand(self.launch)
+        # Off-CPU bursts for the diagnosis
+        self._wait_bursts: OnDemand[OffCpu] = OnDemand(self._launch_wait_burst)
+        self._waits_arrived = asyncio.Event()
 
     # Starting and stopping
 
-    def launch_perf(self, facts: PerfSupport, pids: tuple[int, ...], first_graph: str = "") -> None:
-        """Attach perf; if it cannot work, its panes say why, and the run goes on."""
+    def launch_perf(self, perf: PerfSupport, pids: tuple[int, ...], first_graph: str = "") -> None:
+        """Attach perf to some processes. If it cannot work, report why and continue without it.
+
+        ``first_graph`` is the call graph mode to start with if the options leave it to kvtop.
+        """
         config = self._config
-        health = Health.STARTING if facts.works else Health.UNAVAILABLE
-        self.report_perf(health, facts.problem)
-        if not facts.works:
-            self._emit(LogLine(time.monotonic(), "perf", "error", facts.problem))
+        health = Health.STARTING if perf.works else Health.UNAVAILABLE
+        self.report_perf(health, perf.problem)
+        if not perf.works:
+            self._emit(LogLine(time.monotonic(), "perf", "error", perf.problem))
             return
         self.record = PerfRecord(
             self._state.table,
@@ -110,29 +129,32 @@ class LocalCollectors(Collectors):
             delay=config.delay,
             first_graph=first_graph,
             may_downsample=self._may_downsample,
-            all_cpus=not facts.hardware,
+            all_cpus=not perf.hardware,
         )
         # perf stat slows down a program that runs already, but hardly one that starts under it.
-        self._stat.uses_proc = not facts.hardware and not config.command
-        self._measuring = [self.launch(self.record), self.launch(self._stat)]
+        self._stat.uses_proc = not perf.hardware and not config.command
+        self._perf_tasks = [self.launch(self.record), self.launch(self._stat)]
         if not self._state.info.has_cluster:
-            self.tasks.append(asyncio.create_task(self._sample_waits_at_times()))
+            self.tasks.append(asyncio.create_task(self._record_wait_bursts()))
 
     def _may_downsample(self) -> bool:
-        """Whether samples may be left out: not if the user has asked for a rate or an event."""
+        """Return whether to drop samples to save CPU, which never overrides the user's options."""
         config = self._config
-        chosen = config.event or config.period or config.frequency != Config().frequency
-        return not chosen and self.is_cpu_contended
+        is_explicit = config.event or config.period or config.frequency != Config().frequency
+        return not is_explicit and self.is_cpu_contended
 
     @property
     def is_cpu_contended(self) -> bool:
+        """Whether the targets have recently spent much of their time in the run queue."""
         return is_cpu_contended(self._state)
 
     def report_perf(self, health: Health, reason: str) -> None:
+        """Report the same status for perf record and perf stat."""
         for name in (PerfRecord.name, PerfStat.name):
             self._emit(CollectorStatus(time.monotonic(), name, health, reason))
 
     def launch_process_monitors(self) -> None:
+        """Start reading /proc, etcd's logs and source files, and receiving spans if asked to."""
         self.launch(self._activity)
         self.launch(self._etcd_logs)
         self.launch(self._sources)
@@ -159,7 +181,7 @@ class LocalCollectors(Collectors):
         await self._python_sampling().prepare_for_command(command_pid)
 
     def launch_runtime_samplers(self) -> None:
-        """Look into Python, JVMs and Node.js for the functions that perf has no names for."""
+        """Start sampling Python, Java and Node.js stacks, and the tasks of event loops."""
         from kvtop.collectors.runtimes.async_tasks import TaskStacks
         from kvtop.collectors.runtimes.java import JavaStacks
         from kvtop.collectors.runtimes.nodejs import NodeStacks
@@ -168,25 +190,28 @@ class LocalCollectors(Collectors):
         self.launch(JavaStacks(self._state.table, lambda: self._pids, self._config.readonly))
         self.launch(NodeStacks(self._state.table, lambda: self._pids))
         if not self._state.info.has_cluster:
-            self.launch(TaskStacks(self._state.table, lambda: processes_with_loop(self._state)))
+            self.launch(TaskStacks(self._state.table, lambda: pids_with_event_loop(self._state)))
 
     def launch(self, collector: Collector, emit: Emit | None = None) -> asyncio.Task[None]:
-        # Those that have ended are let go; the others are awaited in `stop`, so perf is reaped.
+        """Run a collector until `stop`. ``emit`` replaces the session's handler of events."""
+        # Keep every unfinished task, even a cancelled one: `stop` awaits it so that perf is reaped.
         self.tasks = [task for task in self.tasks if not task.done()]
         task = asyncio.create_task(keep_running(collector, emit or self._emit))
         self.tasks.append(task)
         return task
 
     async def finish(self, within: float) -> None:
+        """Stop perf, and wait up to ``within`` seconds for its last data."""
         if self.record is not None:
             self.record.finish()
         self._stat.finish()
         if (sampler := self._python_sampler) is not None:
             await sampler.finish(within)
-        if self._measuring:
-            await asyncio.wait(self._measuring, timeout=within)
+        if self._perf_tasks:
+            await asyncio.wait(self._perf_tasks, timeout=within)
 
     async def stop(self) -> None:
+        """Cancel all collectors, and wait until their child processes have exited."""
         tasks, self.tasks = self.tasks, []
         for task in tasks:
             task.cancel()
@@ -194,9 +219,16 @@ class LocalCollectors(Collectors):
         gateway.stop_worker()
 
     def child_pids(self) -> tuple[int, ...]:
-        sources = (self.record, self._stat, self.waits, self._bursts, self._tool)
-        running = (*sources, self._python_sampler)
-        pids = tuple(pid for c in running if c is not None for pid in c.child_pids)
+        """Return the PIDs of all helper processes, whose cost counts as kvtop's overhead."""
+        owners = (
+            self.record,
+            self._stat,
+            self.waits,
+            self._wait_bursts,
+            self._trace,
+            self._python_sampler,
+        )
+        pids = tuple(pid for owner in owners if owner is not None for pid in owner.child_pids)
         return pids + gateway.worker_pids()
 
     def _sampler_cpu_seconds(self) -> float:
@@ -209,7 +241,7 @@ class LocalCollectors(Collectors):
     # Source code
 
     def note_source_locations(self, event: Event) -> None:
-        """Have the source read that an event refers to."""
+        """Queue the source files that an event refers to for reading."""
         if isinstance(event, Batch):
             self._sources.note_samples(event.samples)
         elif isinstance(event, FunctionLocation):
@@ -221,20 +253,21 @@ class LocalCollectors(Collectors):
                 self._sources.note_frame(code.pid, frame)
 
     async def wait_for_sources(self) -> None:
+        """Wait, for a few seconds at most, until all queued source files have been read."""
         await self._sources.wait_until_idle(gateway.TIMEOUT_SECONDS)
 
-    # Steering
+    # Changes during the run
 
     def attach(self, pids: tuple[int, ...]) -> None:
-        """Sample these processes: some came that perf does not follow by itself."""
+        """Restart perf with these PIDs, because some are not descendants of those it follows."""
         if self.record is not None:
             self.record.reconfigure(replace(self.record.options, pids=pids))
 
     def retarget(self, targets: tuple[Target, ...], counted: tuple[Target, ...]) -> None:
-        """Follow these targets from now on; ``counted`` have counters of their own."""
+        """Follow these targets from now on. Those in ``counted`` get their own perf stat."""
         self._stat.retarget(counted, {target.parent for target in targets})
         proc = self._activity, self._etcd_logs
-        for collector in (*proc, self.waits, self._tool, self._spans):
+        for collector in (*proc, self.waits, self._trace, self._spans):
             if collector is not None:
                 collector.retarget(targets)
         if self._python is not None:
@@ -245,40 +278,47 @@ class LocalCollectors(Collectors):
         return [target.pid for target in self._state.targets.values()]
 
     def reduce_overhead(self) -> None:
+        """Keep no raw samples, and lower the Python sampler's CPU budget."""
         if self.record is not None:
             self.record.window.seconds = 0.0
         if (sampler := self._python_sampler) is not None:
-            sampler.limit_cpu(_SPARING_SAMPLER_CPU_SHARE)
+            sampler.limit_cpu(_REDUCED_SAMPLER_CPU_SHARE)
 
     def boost_sampling(self) -> None:
+        """Refill the Python sampler's CPU budget."""
         if (sampler := self._python_sampler) is not None:
             sampler.sample_faster()
 
-    # Waits and tools, while somebody looks
+    # Off-CPU stacks and trace views, on demand
 
     def follow_waits(self, on: bool) -> None:
+        """Start or stop recording off-CPU stacks."""
         self.waits.end()
         if not on:
             return
         from kvtop.collectors.off_cpu.collector import OffCpu
 
-        if (record := self._perf_for(OffCpu.name)) is not None:
+        if (record := self._require_perf(OffCpu.name)) is not None:
             files, graph = record.substitutes, self._call_graph(record)
             self.waits.begin(OffCpu(self._state.table, self._pids, files, graph))
 
     def follow_wakers(self, on: bool) -> None:
+        """Start or stop recording which threads end the waits."""
         if self.waits.collector is not None:
             self.waits.collector.follow_wakers(on)
 
     def follow_tool(self, tool: TraceView | None) -> None:
-        self._tool.end()
+        """Switch to recording for another trace view, or stop for None."""
+        self._trace.end()
         if tool is None:
             return
         self._state.traces.clear(tool)
-        if (record := self._perf_for(tool)) is not None:
-            self._tool.begin(self._make_tool(tool, record))
+        if (record := self._require_perf(tool)) is not None:
+            self._trace.begin(self._make_trace_collector(tool, record))
 
-    def _make_tool(self, tool: TraceView, record: PerfRecord) -> TraceCollector | MemoryAccesses:
+    def _make_trace_collector(
+        self, tool: TraceView, record: PerfRecord
+    ) -> TraceCollector | MemoryAccesses:
         # Imported when one is opened, so that --attach has data sooner.
         from kvtop.collectors.trace.block_io import BlockIo
         from kvtop.collectors.trace.locks import Locks
@@ -293,54 +333,59 @@ class LocalCollectors(Collectors):
         return MemoryAccesses(self._pids) if tool is TraceView.MEMORY else traced[tool](self._pids)
 
     def _call_graph(self, record: PerfRecord) -> str:
-        """How other streams should unwind: the first one has found out what works."""
+        """Return the unwinding mode for further perf streams. The main one has found what works."""
         return record.call_graph if self._config.call_graph == "auto" else self._config.call_graph
 
-    def _perf_for(self, name: str) -> PerfRecord | None:
-        """Return perf for a collector that needs its help, and report that collector's status."""
+    def _require_perf(self, name: str) -> PerfRecord | None:
+        """Return the main perf stream for a collector that depends on it, and report its status."""
         health, reason = Health.STARTING, ""
         if self.record is None:
             health, reason = Health.UNAVAILABLE, self._state.health(PerfRecord.name).reason
         self._emit(CollectorStatus(time.monotonic(), name, health, reason))
         return self.record
 
-    # Waits now and then
+    # Off-CPU bursts
 
-    async def _sample_waits_at_times(self) -> None:
-        """Record two seconds of waits every few minutes, so that slow programs are explained before
-        somebody looks. Python is left out: its sampler sees its waits all the time."""
+    async def _record_wait_bursts(self) -> None:
+        """Record off-CPU stacks briefly every few minutes, so that the diagnosis can name waits."""
         from kvtop.collectors.off_cpu.collector import OffCpu
 
-        pause_seconds = 2.5
+        await asyncio.sleep(_SECONDS_BEFORE_FIRST_WAIT_BURST)
         while True:
-            await asyncio.sleep(pause_seconds)
-            sampler, record = self._python_sampler, self.record
-            pids = waiting_processes(self._state)
-            pids = [pid for pid in pids if sampler is None or pid not in sampler.sampled_pids]
-            if record is None or self.waits.collector is not None or not pids:
-                pause_seconds = 5.0
+            record, pids = self.record, self._pids_for_wait_burst()
+            if record is None or not pids:
+                await asyncio.sleep(_SECONDS_BETWEEN_BURST_ATTEMPTS)
                 continue
-            graph = self._call_graph(record)
-            self._waits_came.clear()
-            self._bursts.begin(OffCpu(self._state.table, pids, record.substitutes, graph))
-            await set_within(self._waits_came, 8.0)
+            self._waits_arrived.clear()
+            call_graph = self._call_graph(record)
+            self._wait_bursts.begin(OffCpu(self._state.table, pids, record.substitutes, call_graph))
+            await set_within(self._waits_arrived, _MAX_SECONDS_TO_FIRST_WAIT)
             await asyncio.sleep(WAIT_BURST_SECONDS)
-            self._bursts.end()
-            pause_seconds = SECONDS_BETWEEN_WAIT_BURSTS
+            self._wait_bursts.end()
+            await asyncio.sleep(SECONDS_BETWEEN_WAIT_BURSTS)
 
-    def _launch_quietly(self, collector: Collector) -> asyncio.Task[None]:
-        """Run a collector of which only the waits are reported, not its health."""
+    def _pids_for_wait_burst(self) -> list[int]:
+        """Return the processes that block, and whose waits nothing else is recording."""
+        if self.waits.collector is not None:
+            return []
+        pids = pids_with_blocking_calls(self._state)
+        sampler = self._python_sampler
+        return [pid for pid in pids if sampler is None or pid not in sampler.sampled_pids]
+
+    def _launch_wait_burst(self, collector: Collector) -> asyncio.Task[None]:
+        """Run an off-CPU collector, but drop its status reports: the user did not ask for it."""
 
         def emit(event: Event) -> None:
             if isinstance(event, WaitBatch):
-                self._waits_came.set()
+                self._waits_arrived.set()
                 self._emit(event)
 
         return self.launch(collector, emit)
 
-    # A function line by line, and raw samples
+    # Annotation and raw samples
 
     async def annotate(self, frame: Frame, start: float, end: float, label: str | None) -> Listing:
+        """Annotate a function. An inlined one is shown within the function that contains it."""
         from kvtop.collectors.perf.annotate.source_lines import SampleRange
 
         sampled = self._state.sampled_as(frame)
@@ -353,7 +398,7 @@ class LocalCollectors(Collectors):
         return replace(listing, files=tuple(files), line=place.line)
 
     async def annotate_processes(self, frame: Frame, span: SampleRange) -> Listing:
-        """Annotate a function for processes instead of a label."""
+        """Annotate a function for the given processes and time range."""
         from kvtop.collectors.perf.annotate.source_lines import AnnotateError
         from kvtop.collectors.runtimes.python.lines import SAMPLER_IS_OFF, function_source
 
@@ -366,29 +411,34 @@ class LocalCollectors(Collectors):
         if frame.file:
             return await function_source(frame, readers, "Samples per line are not available.")
         if self.record is None:
-            raise AnnotateError("perf does not run.")
+            raise AnnotateError("perf is not running.")
         return await self.record.annotate(frame, span)
 
     async def list_tasks(self, pid: int) -> str:
+        """Describe the asyncio tasks or goroutines of a process."""
         from kvtop.collectors.runtimes.async_tasks import describe_tasks
 
         return await asyncio.to_thread(describe_tasks, pid)
 
     def code_place(self, frame: Frame) -> CodeAddress | None:
+        """Return the address of a sample in a compiled function, if perf has one."""
         return None if self.record is None else self.record.code_place(frame)
 
     async def find_hottest_lines(
         self, frames: Iterable[Frame], span: SampleRange
     ) -> list[FunctionLocation]:
+        """Resolve the hottest lines of compiled functions from perf's raw samples."""
         return [] if self.record is None else await self.record.find_hottest_lines(frames, span)
 
     @property
     def oldest_raw_sample_time(self) -> float | None:
+        """The time of the oldest raw sample that is still held."""
         return None if self.record is None else self.record.window.oldest
 
     async def save_perf_data(self, directory: OutputDirectory, window: float) -> None:
+        """Write perf.data and perf.unfold with the samples of the last ``window`` seconds."""
         if self.record is None:
-            raise ValueError("perf does not run, so there is no perf.data to keep")
+            raise ValueError("perf is not running, so there is no perf.data to save")
         self.record.window.write(directory, time.monotonic() - window)
         await write_script_text(directory)
 
@@ -396,12 +446,12 @@ class LocalCollectors(Collectors):
 def pids_to_annotate(
     state: RunState, frame: Frame, start: float, end: float, label: str | None
 ) -> frozenset[int] | None:
-    """The processes in which a function's lines are looked up; None for all."""
+    """Return the processes whose samples make up a function's annotation; None means all."""
     if frame.kind is FrameKind.MANAGED or frame.file:
         from kvtop.profile.hotspots import pids_with_function
 
         return pids_with_function((state.ring, state.runtime_samples), frame, start, end, label)
     if label is None:
         return None
-    chosen = SampleFilter(labels=frozenset((label,)))
-    return frozenset(origin.pid for origin in state.ring.origins if chosen.accepts(origin))
+    by_label = SampleFilter(labels=frozenset((label,)))
+    return frozenset(origin.pid for origin in state.ring.origins if by_label.accepts(origin))

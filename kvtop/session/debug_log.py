@@ -1,7 +1,7 @@
-"""The log of ``--debug``: what kvtop and its collectors did, one line an event, never the data.
+"""Writes the log of ``--debug``, which users can attach to a bug report.
 
-Samples, counters, keys and values have no place in it: only children (command lines, exits),
-collectors (health, failures with tracebacks), targets, markers and errors.
+It has one line for each thing that kvtop did: child processes, the health and failures of
+collectors, targets, markers and errors. It never contains samples, counters, keys or values.
 """
 
 from __future__ import annotations
@@ -24,15 +24,15 @@ from kvtop.util import redact
 from kvtop.util.sanitize import safe_text
 
 MAX_BYTES = 8 << 20
-"""The size at which a new log begins; the old one is kept beside it, as FILE.1."""
+"""The size at which the log is rotated. The previous one is kept as FILE.1."""
 _START_OF_LOG = re.compile(rb"[\d-]{10} [\d:.]{12} [A-Z]+ (kvtop|asyncio)\b")
 _log = logging.getLogger("kvtop.session")
 # Without --debug nothing may reach the terminal, which is where logging's last resort writes.
 logging.getLogger("kvtop").addHandler(logging.NullHandler())
 
 
-class _Clean(logging.Formatter):
-    """Formats records so that they hold no secrets and no terminal obeys their text."""
+class _SanitizingFormatter(logging.Formatter):
+    """Redacts secrets and removes terminal control characters."""
 
     def format(self, record: logging.LogRecord) -> str:
         lines = super().format(record).splitlines()
@@ -40,19 +40,21 @@ class _Clean(logging.Formatter):
 
 
 class LogFileHandler(logging.Handler):
-    """Appends to a log, and starts a new one after ``max_bytes``.
+    """Appends to a log file, and rotates it after ``max_bytes``.
 
-    The standard library's RotatingFileHandler opens, renames and removes files by path.
+    The standard library's RotatingFileHandler opens, renames and removes files by path, which is
+    unsafe for root in a directory that other users can write to.
     """
 
     def __init__(self, path: Path) -> None:
-        """Raises OSError if the log cannot be opened."""
+        """Open the log, or raise OSError."""
         super().__init__()
         self.max_bytes = MAX_BYTES
         self._path = path.absolute()
         self._descriptor = open_for_append(path, make_parents=True)
 
     def emit(self, record: logging.LogRecord) -> None:
+        """Write one record, after rotating the log if the record would not fit."""
         try:
             line = f"{self.format(record)}\n".encode(errors="backslashreplace")
             if self._is_full(len(line)):
@@ -62,6 +64,7 @@ class LogFileHandler(logging.Handler):
             self.handleError(record)
 
     def close(self) -> None:
+        """Close the file. It is safe to call twice."""
         if self._descriptor >= 0:
             os.close(self._descriptor)
             self._descriptor = -1
@@ -93,19 +96,26 @@ def _may_replace(backup: Path) -> bool:
 
 
 def start(path: Path, argv: list[str]) -> None:
+    """Send kvtop's and asyncio's logging to a file, and log the version and command line.
+
+    Raises:
+        UsageError: The file cannot be written.
+    """
     try:
         handler = LogFileHandler(path)
     except OSError as error:
         raise UsageError(f"--debug cannot write {path}: {error.strerror}.") from error
     handler.setFormatter(
-        _Clean("%(asctime)s.%(msecs)03d %(levelname)s %(name)s: %(message)s", "%Y-%m-%d %H:%M:%S")
+        _SanitizingFormatter(
+            "%(asctime)s.%(msecs)03d %(levelname)s %(name)s: %(message)s", "%Y-%m-%d %H:%M:%S"
+        )
     )
     for name, level in (("kvtop", logging.DEBUG), ("asyncio", logging.WARNING)):
         logger = logging.getLogger(name)
         logger.setLevel(level)
         logger.propagate = False
         logger.addHandler(handler)
-    # A full disk must not write on the screen.
+    # Otherwise, logging would print a traceback over the screen when the disk is full.
     logging.raiseExceptions = False
     command = shlex.join(redact.arguments(argv))
     logging.getLogger("kvtop").info(
@@ -116,6 +126,7 @@ def start(path: Path, argv: list[str]) -> None:
 
 
 def log_event(event: Event) -> None:
+    """Log an event if it concerns kvtop's own operation. Measurements are ignored."""
     if not _log.isEnabledFor(logging.INFO):
         return
     match event:

@@ -1,9 +1,8 @@
-"""Finds incidents for ``kvtop watch``: times in which a run meets one of the user's conditions.
+"""Detects incidents for ``kvtop watch``: periods in which a run meets a condition of the user's.
 
-    condition = FIGURE ( ">" | "<" ) NUMBER UNIT | EVENT
+    condition = METRIC ( ">" | "<" ) NUMBER UNIT | EVENT
 
-Examples are ``p99>50ms`` and ``election``; the syntax is that of ``kvtop diff --fail-on``. Once a
-second `IncidentTracker` has each condition read its figure from the store.
+Examples are ``p99>50ms`` and ``election``. The syntax is that of ``kvtop diff --fail-on``.
 """
 
 from __future__ import annotations
@@ -11,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from math import inf
+from typing import NamedTuple
 
 from kvtop.analysis.wall_time.process_totals import ProcessTotals, sum_intervals
 from kvtop.config.values import UNIT_BYTES, UNIT_SECONDS, parse_comparison
@@ -20,27 +20,40 @@ from kvtop.state.run_state import RunState
 from kvtop.util.formatting import duration_text, number, percent_text, size_text
 
 SECONDS_BETWEEN_INCIDENTS = 60.0
+"""A condition must be clear for this long before it counts as a new incident."""
 INCIDENT_SECONDS = 30.0
-_MIN_TIMES_WORSE = 2.0
-_SECONDS_OF_FIGURES = 5.0
-_MAX_DELAY = 2.0
+"""Everything that happens within this time of an incident's start belongs to that incident."""
+_MIN_FACTOR_FOR_NEW_INCIDENT = 2.0
+"""A condition that never cleared starts a new incident only if it gets this many times worse."""
+_AVERAGING_SECONDS = 5.0
+"""CPU metrics are averaged over this time, so that one busy second is not an incident."""
+_MIN_PROCESS_SECONDS = 4.0
+"""A process that was measured for less time is still starting, and is ignored."""
+_MAX_REPORT_DELAY_SECONDS = 2.0
+"""Measurements arrive up to this late, so each poll looks back further than the previous one."""
 
-Reading = tuple[float, str]
-"""A figure and its text."""
-Read = Callable[[RunState, float], Reading | None]
-"""Returns the worst figure since a time; None if nothing was measured."""
+
+class Reading(NamedTuple):
+    """A measured value and its text for display."""
+
+    value: float
+    text: str
 
 
-def _worst(series: Callable[[RunState], Series]) -> Read:
+Reader = Callable[[RunState, float], Reading | None]
+"""Returns the worst value of a metric since a time, or None if nothing was measured."""
+
+
+def _highest_latency(series: Callable[[RunState], Series]) -> Reader:
     def read(state: RunState, since: float) -> Reading | None:
         values = [value for _, value in series(state).since(since) if value is not None]
-        return (max(values), duration_text(max(values))) if values else None
+        return Reading(max(values), duration_text(max(values))) if values else None
 
     return read
 
 
-def _slowest(state: RunState, since: float) -> Reading | None:
-    """A single request, where requests are traced."""
+def _slowest_request(state: RunState, since: float) -> Reading | None:
+    """Read the latency of the slowest traced request."""
     slowest = 0.0
     for trace in reversed(state.requests.items):
         if trace.time < since:
@@ -48,15 +61,15 @@ def _slowest(state: RunState, since: float) -> Reading | None:
         durations = [request.seconds for request in trace.requests]
         durations += [request.ended - request.began for request in trace.timed]
         slowest = max([slowest, *durations])
-    return (slowest, duration_text(slowest)) if slowest else None
+    return Reading(slowest, duration_text(slowest)) if slowest else None
 
 
-def _errors(state: RunState, since: float) -> Reading | None:
+def _error_rate(state: RunState, since: float) -> Reading | None:
     last = state.stress.last
     if last is None or last.time < since or not last.interval:
         return None
     rate = last.errors / last.interval
-    return rate, f"{number(rate)} a second"
+    return Reading(rate, f"{number(rate)} per second")
 
 
 def _processes(state: RunState, since: float) -> list[ProcessTotals]:
@@ -64,97 +77,123 @@ def _processes(state: RunState, since: float) -> list[ProcessTotals]:
     if not machine:
         return []
     end = machine[-1].time
-    start = min(since, end - _SECONDS_OF_FIGURES)
-    sums = (sum_intervals(intervals, start, end) for intervals in state.activity.processes.values())
-    return [process for process in sums if process is not None and process.seconds >= 4.0]
+    start = min(since, end - _AVERAGING_SECONDS)
+    totals = (
+        sum_intervals(intervals, start, end) for intervals in state.activity.processes.values()
+    )
+    return [
+        process
+        for process in totals
+        if process is not None and process.seconds >= _MIN_PROCESS_SECONDS
+    ]
 
 
 def _cpu(state: RunState, since: float) -> Reading | None:
+    """Read the CPU use of all processes together, in percent of one core."""
     processes = _processes(state, since)
     share = sum(process.cpu_cores for process in processes)
-    return (100 * share, percent_text(share, 0)) if processes else None
+    return Reading(100 * share, percent_text(share, 0)) if processes else None
 
 
 def _cpu_wait(state: RunState, since: float) -> Reading | None:
-    """As the screen shows it, of the process that waits most."""
+    """Read the run-queue delay of the process that waits most, in percent."""
     share = max((process.runnable_threads for process in _processes(state, since)), default=None)
-    return None if share is None else (100 * share, percent_text(share, 0))
+    return None if share is None else Reading(100 * share, percent_text(share, 0))
 
 
 def _memory(state: RunState, since: float) -> Reading | None:
+    """Read the resident memory of all processes together."""
     processes = _processes(state, since)
     total = sum(process.intervals[-1].memory.rss for process in processes)
-    return (total, size_text(total)) if processes else None
+    return Reading(total, size_text(total)) if processes else None
 
 
 @dataclass(frozen=True, slots=True)
-class WatchedFigure:
-    """``causes`` are the kinds of findings that explain it."""
+class Metric:
+    """Something that a condition can compare with a limit."""
 
     units: Mapping[str, float]
-    read: Read
+    """The factor for each unit in which the limit can be written."""
+    read: Reader
     causes: tuple[str, ...] = ()
+    """The kinds of findings that can explain it."""
 
 
-_SECONDS = {unit: UNIT_SECONDS[unit] for unit in ("us", "µs", "ms", "s")}
-_WHY_SLOW = "requests", "cpu-wait"
+_LATENCY_UNITS = {unit: UNIT_SECONDS[unit] for unit in ("us", "µs", "ms", "s")}
+_LATENCY_CAUSES = "requests", "cpu-wait"
 METRICS = {
-    "p50": WatchedFigure(_SECONDS, _worst(lambda s: s.stress.p50), _WHY_SLOW),
-    "p99": WatchedFigure(_SECONDS, _worst(lambda s: s.stress.p99), _WHY_SLOW),
-    "p99.9": WatchedFigure(_SECONDS, _worst(lambda s: s.stress.p999), _WHY_SLOW),
-    "request": WatchedFigure(_SECONDS, _slowest, _WHY_SLOW),
-    "errors": WatchedFigure({"": 1.0, "/s": 1.0}, _errors, _WHY_SLOW),
-    "cpu": WatchedFigure({"%": 1.0}, _cpu, ("cpu",)),  # of one core, all processes together
-    "cpu-wait": WatchedFigure({"%": 1.0}, _cpu_wait, ("cpu-wait",)),
-    "memory": WatchedFigure(UNIT_BYTES, _memory, ("memory",)),  # resident, all processes together
+    "p50": Metric(
+        _LATENCY_UNITS, _highest_latency(lambda state: state.stress.p50), _LATENCY_CAUSES
+    ),
+    "p99": Metric(
+        _LATENCY_UNITS, _highest_latency(lambda state: state.stress.p99), _LATENCY_CAUSES
+    ),
+    "p99.9": Metric(
+        _LATENCY_UNITS, _highest_latency(lambda state: state.stress.p999), _LATENCY_CAUSES
+    ),
+    "request": Metric(_LATENCY_UNITS, _slowest_request, _LATENCY_CAUSES),
+    "errors": Metric({"": 1.0, "/s": 1.0}, _error_rate, _LATENCY_CAUSES),
+    "cpu": Metric({"%": 1.0}, _cpu, ("cpu",)),
+    "cpu-wait": Metric({"%": 1.0}, _cpu_wait, ("cpu-wait",)),
+    "memory": Metric(UNIT_BYTES, _memory, ("memory",)),
 }
 
 STRESS_CLIENT_METRICS = "p50", "p99", "p99.9", "errors"
-"""Figures that kvtop only has of clients that it started itself."""
+"""The metrics that exist only if kvtop runs its own stress clients."""
 
 
-def _elected(state: RunState, since: float) -> Reading | None:
+def _elections(state: RunState, since: float) -> Reading | None:
     elections = [marker for marker in state.markers.items if marker.kind is MarkerKind.ELECTION]
-    # The first one says who leads when kvtop comes.
+    # The first marker only says which node was the leader when kvtop started.
     new = [marker.text for marker in elections[1:] if marker.time >= since]
-    return (len(new), f"election: {new[-1]}") if new else None
+    return Reading(len(new), f"election: {new[-1]}") if new else None
 
 
-def _exited(state: RunState, since: float) -> Reading | None:
-    kinds = MarkerKind.EXIT, MarkerKind.KILL
-    new = [m.text for m in state.markers.items if m.kind in kinds and m.time >= since]
-    return (len(new), new[-1]) if new else None
+def _exits(state: RunState, since: float) -> Reading | None:
+    texts = [
+        marker.text
+        for marker in state.markers.items
+        if marker.kind in (MarkerKind.EXIT, MarkerKind.KILL) and marker.time >= since
+    ]
+    return Reading(len(texts), texts[-1]) if texts else None
 
 
-EVENTS: dict[str, Read] = {"election": _elected, "exit": _exited}
+EVENTS: dict[str, Reader] = {"election": _elections, "exit": _exits}
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Condition:
-    """``text`` is what the user wrote; ``name`` is that of the figure, '' for an event."""
+    """A limit on a metric, or an event. An event is a count that must stay at 0."""
 
     text: str
-    read: Read
+    """What the user wrote."""
+    read: Reader
     name: str = ""
+    """The name of the metric; empty for an event."""
     above: bool = True
+    """Whether values above the limit are the bad ones."""
     limit: float = 0.0
     causes: tuple[str, ...] = ()
+    """The kinds of findings that can explain it."""
 
-    def met(self, state: RunState, since: float) -> Reading | None:
-        """Return the figure if it meets the condition, with its name in the text."""
+    def check(self, state: RunState, since: float) -> Reading | None:
+        """Return the worst reading since a time if it meets the condition, or else None."""
         reading = self.read(state, since)
-        if reading is None or not self.is_worse(reading[0], self.limit):
+        if reading is None or not self.is_worse(reading.value, self.limit):
             return None
-        figure, text = reading
-        return figure, f"{self.name} {text}".lstrip()
+        return reading._replace(text=f"{self.name} {reading.text}".lstrip())
 
-    def is_worse(self, figure: float, other: float, times: float = 1.0) -> bool:
-        """Whether a figure is so many times as bad: above the other one for ``p99>50ms``."""
-        return figure > other * times if self.above else figure < other / times
+    def is_worse(self, value: float, other: float, factor: float = 1.0) -> bool:
+        """Return whether a value is more than ``factor`` times as bad as another."""
+        return value > other * factor if self.above else value < other / factor
 
 
 def parse_condition(text: str) -> Condition:
-    """Raises ValueError with a sentence on what is wrong."""
+    """Parse a condition such as ``p99>50ms``.
+
+    Raises:
+        ValueError: It is invalid. The message says how to correct it.
+    """
     if text in EVENTS:
         return Condition(text, EVENTS[text])
     known = f"{', '.join(METRICS)} with > or <, {' or '.join(EVENTS)}"
@@ -162,86 +201,103 @@ def parse_condition(text: str) -> Condition:
         name, above, limit, unit = parse_comparison(text)
     except ValueError as error:
         raise ValueError(f"{error}: write it as 'p99>50ms', 'cpu-wait>30%' or election") from None
-    figure = METRICS.get(name)
-    if figure is None:
-        raise ValueError(f"there is no figure {name!r}: known are {known}")
-    if unit not in figure.units:
-        units = ", ".join(filter(None, figure.units)) or "no unit"
+    metric = METRICS.get(name)
+    if metric is None:
+        raise ValueError(f"unknown metric {name!r}: use {known}")
+    if unit not in metric.units:
+        units = ", ".join(filter(None, metric.units)) or "no unit"
         raise ValueError(f"{text!r} needs one of these units: {units}")
-    return Condition(text, figure.read, name, above, limit * figure.units[unit], figure.causes)
+    return Condition(text, metric.read, name, above, limit * metric.units[unit], metric.causes)
 
 
 @dataclass(slots=True)
 class Incident:
-    """What happened from ``time`` on: the conditions that were met, each with its worst figure."""
+    """A period in which at least one condition was met."""
 
     time: float
+    """When it began, in monotonic seconds."""
     worst: dict[Condition, Reading] = field(default_factory=dict)
+    """The worst reading of each condition that was met."""
 
     @property
     def text(self) -> str:
-        return ", ".join(text for _, text in self.worst.values())
+        """A summary, such as ``p99 84 ms, node1 exited``."""
+        return ", ".join(reading.text for reading in self.worst.values())
+
+    def add(self, condition: Condition, reading: Reading) -> None:
+        """Keep a reading if it is the condition's worst so far."""
+        previous = self.worst.get(condition)
+        if previous is None or condition.is_worse(reading.value, previous.value):
+            self.worst[condition] = reading
 
 
 @dataclass(slots=True)
-class _Past:
-    """When a condition was met, and how bad it was."""
-
+class _ConditionHistory:
     last_met_at: float = -inf
-    began: float | None = None
-    """Since when it has been met again and again; None if it was not for a while."""
-    worst: float | None = None
-    """The worst figure of the last incident."""
+    streak_began_at: float | None = None
+    """Since when it has been met without a long enough pause; None if it is clear."""
+    worst_value: float | None = None
+    """Its worst value in the latest incident."""
 
 
 class IncidentTracker:
-    """Call ``look`` once a second.
+    """Merges the alerts of several conditions into incidents. Call `poll` once a second.
 
-    A condition that is met begins an incident, unless it was met a moment ago: then it must be much
-    worse than before. All that happens within `INCIDENT_SECONDS` belongs to the same incident.
+    A condition starts an incident when it is met after a quiet period, or when it has become much
+    worse than in the previous incident.
     """
 
     def __init__(self, state: RunState, conditions: Iterable[Condition], now: float) -> None:
         self._state = state
-        self._pasts = {condition: _Past() for condition in conditions}
-        self._looked_at = now
+        self._histories = {condition: _ConditionHistory() for condition in conditions}
+        self._polled_at = now
         self.current: Incident | None = None
+        """The incident that is in progress."""
 
     def poll(self, now: float) -> Incident | None:
-        """Return an incident once it was followed long enough."""
-        for condition, past in self._pasts.items():
-            reading = condition.met(self._state, self._looked_at - _MAX_DELAY)
-            if reading is None:
-                continue
-            figure, _ = reading
-            is_new = now - past.last_met_at > SECONDS_BETWEEN_INCIDENTS
-            past.last_met_at = now
-            past.began = now if past.began is None else past.began
-            is_much_worse = past.worst is not None and condition.is_worse(
-                figure, past.worst, _MIN_TIMES_WORSE
-            )
-            if self.current is None and (is_new or is_much_worse):
-                self.current = Incident(now)
-            if self.current is not None:
-                worst = self.current.worst.get(condition)
-                if worst is None or condition.is_worse(figure, worst[0]):
-                    self.current.worst[condition] = reading
-                past.worst, _ = self.current.worst[condition]
-        self._looked_at = now
+        """Check all conditions. Return the current incident once it is `INCIDENT_SECONDS` old."""
+        since = self._polled_at - _MAX_REPORT_DELAY_SECONDS
+        self._polled_at = now
+        for condition in self._histories:
+            if (reading := condition.check(self._state, since)) is not None:
+                self._record(condition, reading, now)
         if self.current is not None and now - self.current.time >= INCIDENT_SECONDS:
             return self.end()
         return None
 
     def long_conditions(self, now: float) -> Iterator[tuple[Condition, float, float]]:
-        """Yield (condition, begin, end) of those met for longer than an incident is followed."""
-        for condition, past in self._pasts.items():
-            is_over = now - past.last_met_at > SECONDS_BETWEEN_INCIDENTS
-            if past.began is not None and is_over:
-                began, past.began = past.began, None
-                if past.last_met_at - began > INCIDENT_SECONDS:
-                    yield condition, began, past.last_met_at
+        """Yield (condition, start, end) once for each streak that outlasted its incident.
+
+        A streak is yielded when its condition has been clear for `SECONDS_BETWEEN_INCIDENTS`.
+        """
+        for condition, history in self._histories.items():
+            began_at = history.streak_began_at
+            if began_at is None or now - history.last_met_at <= SECONDS_BETWEEN_INCIDENTS:
+                continue
+            history.streak_began_at = None
+            if history.last_met_at - began_at > INCIDENT_SECONDS:
+                yield condition, began_at, history.last_met_at
 
     def end(self) -> Incident | None:
-        """Return the incident that is being followed, as far as it has come."""
-        ended, self.current = self.current, None
-        return ended
+        """End the current incident now, and return it."""
+        incident, self.current = self.current, None
+        return incident
+
+    def _record(self, condition: Condition, reading: Reading, now: float) -> None:
+        history = self._histories[condition]
+        if self.current is None and self._starts_incident(condition, reading, now):
+            self.current = Incident(now)
+        history.last_met_at = now
+        if history.streak_began_at is None:
+            history.streak_began_at = now
+        if self.current is not None:
+            self.current.add(condition, reading)
+            history.worst_value = self.current.worst[condition].value
+
+    def _starts_incident(self, condition: Condition, reading: Reading, now: float) -> bool:
+        history = self._histories[condition]
+        if now - history.last_met_at > SECONDS_BETWEEN_INCIDENTS:
+            return True
+        if history.worst_value is None:
+            return False
+        return condition.is_worse(reading.value, history.worst_value, _MIN_FACTOR_FOR_NEW_INCIDENT)

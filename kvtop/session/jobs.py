@@ -1,4 +1,4 @@
-"""Runs collectors: for the whole run, or only while their figures are on the screen."""
+"""Runs collectors as asyncio tasks, and checks beforehand that perf accepts the options."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Callable, Sequence
+from itertools import chain, repeat
 from typing import Generic, Protocol, TypeVar
 
 from kvtop.collectors.perf.events import check_sampling, split_events
@@ -16,61 +17,70 @@ from kvtop.linux.permissions import call_graph_options
 
 _log = logging.getLogger("kvtop.collecting")
 RESTART_DELAYS = (0.5, 1.0, 2.0, 5.0, 10.0)
+"""The seconds before each restart of a collector that keeps failing. The last one repeats."""
 
 
 class Collector(Protocol):
-    """A source of figures; ``run`` works until cancelled and leaves no child behind."""
+    """A source of events."""
 
     name: str
 
-    async def run(self, emit: Emit) -> None: ...
+    async def run(self, emit: Emit) -> None:
+        """Emit events until cancelled, and leave no child process behind."""
 
 
 class FollowingCollector(Collector, Protocol):
-    @property
-    def child_pids(self) -> tuple[int, ...]: ...
+    """A collector that runs helper processes and can switch to other targets."""
 
-    def retarget(self, pids: Sequence[int]) -> None: ...
+    @property
+    def child_pids(self) -> tuple[int, ...]:
+        """The PIDs of its helper processes, whose cost counts as kvtop's overhead."""
+
+    def retarget(self, pids: Sequence[int]) -> None:
+        """Follow these processes from now on."""
 
 
 CollectorT = TypeVar("CollectorT", bound=FollowingCollector)
 
 
 class OnDemand(Generic[CollectorT]):
-    """Runs one collector at a time, and only while its figures are shown."""
+    """A slot for one expensive collector, which runs only while its data is wanted."""
 
     def __init__(self, launch: Callable[[Collector], asyncio.Task[None]]) -> None:
-        """``launch`` runs a collector; its task is awaited, so that perf is reaped, elsewhere."""
+        """Create an empty slot. ``launch`` starts a task, and must also await it in the end."""
         self.collector: CollectorT | None = None
         self._launch = launch
-        self._running: asyncio.Task[None] | None = None
+        self._task: asyncio.Task[None] | None = None
 
     def begin(self, collector: CollectorT) -> None:
+        """Start a collector in place of the current one."""
         self.end()
-        self.collector, self._running = collector, self._launch(collector)
+        self.collector, self._task = collector, self._launch(collector)
 
     def end(self) -> None:
-        if self._running is not None:
-            self._running.cancel()
-            self.collector = self._running = None
+        """Cancel the current collector, if there is one."""
+        if self._task is not None:
+            self._task.cancel()
+            self.collector = self._task = None
 
     def retarget(self, targets: Sequence[Target]) -> None:
+        """Pass new targets on to the current collector."""
         if self.collector is not None:
             self.collector.retarget([target.pid for target in targets])
 
     @property
     def child_pids(self) -> tuple[int, ...]:
+        """The PIDs of the current collector's helper processes."""
         return () if self.collector is None else self.collector.child_pids
 
 
 async def keep_running(collector: Collector, emit: Emit) -> None:
-    """Run a collector; one that fails is started again, at growing distances."""
-    for failures in range(1_000_000):
+    """Run a collector, and restart it with increasing delays whenever it raises an exception."""
+    for delay in chain(RESTART_DELAYS, repeat(RESTART_DELAYS[-1])):
         try:
             await collector.run(emit)
             return
         except Exception as error:
-            delay = RESTART_DELAYS[min(failures, len(RESTART_DELAYS) - 1)]
             now = time.monotonic()
             reason = f"{collector.name} failed ({error!r}); trying again in {delay:g} s."
             _log.exception("%s failed", collector.name)
@@ -81,7 +91,7 @@ async def keep_running(collector: Collector, emit: Emit) -> None:
 
 
 async def check_options(config: Config) -> None:
-    """Raise UsageError if perf cannot sample what special options ask for."""
+    """Raise UsageError if perf cannot sample with the chosen event or with LBR call graphs."""
     if config.event is None and config.call_graph != "lbr":
         return
     if problem := await sampling_problem(config.event, config):
@@ -89,7 +99,7 @@ async def check_options(config: Config) -> None:
 
 
 async def sampling_problem(event: str | None, config: Config) -> str:
-    """Why perf cannot sample this event with these options; '' if it can."""
+    """Return why perf cannot sample an event with these options, or "" if it can."""
     options: tuple[str, ...] = ()
     if config.period:
         options += ("-c", str(config.period))
@@ -99,4 +109,5 @@ async def sampling_problem(event: str | None, config: Config) -> str:
 
 
 def counted_events(event: str | None) -> tuple[str, ...]:
+    """Return the events for perf stat: the defaults, plus those that are being sampled."""
     return with_sampled(default_events(), split_events(event or ""))

@@ -1,4 +1,4 @@
-"""Runs over processes of this machine: picked ones, a command that kvtop starts, or all."""
+"""Sessions that profile this machine: selected processes, a command, or everything."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import platform
 import time
 from collections.abc import Sequence
 from dataclasses import replace
+from heapq import nlargest
 from typing import TYPE_CHECKING
 
 from kvtop.collectors.perf.errors import PerfSupport, probe, system_wide_denied
@@ -35,12 +36,14 @@ if TYPE_CHECKING:
 
 
 ATTACH_SECONDS = 60.0
+"""How long a new target is held back until perf is ready. perf is slow on a busy machine."""
 WHOLE_MACHINE = Target("machine", EVERY_PID, Role.OTHER, "every process")
-_SECONDS_ROW_STAYS = 10.0
+_MAX_LABELS_IN_TITLE = 3
+_MAX_TITLE_LENGTH = 60
 
 
 class LocalSession(Session):
-    """What runs on this machine have in common. A subclass finds the targets in its ``start``."""
+    """The base class of sessions on this machine. Subclasses find their targets in `start`."""
 
     collectors: LocalCollectors
 
@@ -48,19 +51,21 @@ class LocalSession(Session):
         super().__init__(config)
         self._ring = SampleRing(StackTable(MAX_STACK_BYTES, MAX_LIVE_FRAMES))
         self._owned: SupervisorProcess | Command | None = None
-        """The command or cluster that kvtop started, and has to end."""
+        """The command or cluster that kvtop started, and must therefore stop."""
 
     async def stop(self) -> None:
-        parts = []
-        if self.recorder is not None:  # `_open_store` made it and the collectors.
-            # First: that kvtop ends its cluster is no part of the run.
+        """Finish the recording, then stop the collectors and whatever kvtop started."""
+        stopping = []
+        if self.recorder is not None:  # Otherwise, `start` failed before there were collectors.
+            # Stop it first, so that the recording does not show kvtop ending its own cluster.
             await self.recorder.stop()
-            parts.append(self.collectors.stop)
+            stopping.append(self.collectors.stop())
         if self._owned is not None:
-            parts.append(self._owned.stop)
-        await asyncio.gather(*(stop() for stop in parts))
+            stopping.append(self._owned.stop())
+        await asyncio.gather(*stopping)
 
     def emit(self, event: Event) -> None:
+        """Apply an event, and let the collectors follow the targets and sources that it names."""
         if isinstance(event, TargetsChanged):
             self._retarget(event.targets)
         self.collectors.note_source_locations(event)
@@ -70,10 +75,10 @@ class LocalSession(Session):
         self.ended = not targets
         self.collectors.retarget(targets, targets)
 
-    def _open_store(
+    def _create_state(
         self,
         title: str,
-        facts: PerfSupport,
+        perf: PerfSupport,
         python_frames: str,
         *,
         has_cluster: bool = False,
@@ -84,7 +89,7 @@ class LocalSession(Session):
             title=title,
             host=platform.node(),
             kernel=platform.release(),
-            perf_version=facts.version,
+            perf_version=perf.version,
             python_frames=python_frames,
             started=now,
             wall_offset=time.time() - now,
@@ -104,7 +109,7 @@ class LocalSession(Session):
         self.opened.set()
 
     async def wait_attached(self) -> None:
-        """Wait for perf, so that it follows the targets from their first instruction."""
+        """Wait until perf is attached, so that it sees new targets from their first instruction."""
         record = self.collectors.record
         if record is None:
             return
@@ -114,26 +119,27 @@ class LocalSession(Session):
         )
         self.waiting_for = ""
         if not record.attached.is_set():
-            reason = self.state.health(record.name).reason
-            text = reason or f"perf has not attached within {ATTACH_SECONDS:g} s"
-            text = f"what starts now is not sampled from its beginning: {text}"
-            self.emit(LogLine(time.monotonic(), record.name, "warning", text))
+            timed_out = f"perf did not attach within {ATTACH_SECONDS:g} s"
+            reason = self.state.health(record.name).reason or timed_out
+            warning = f"the target's start-up is not sampled: {reason}"
+            self.emit(LogLine(time.monotonic(), record.name, "warning", warning))
 
 
 class AttachedSession(LocalSession):
-    """A run over processes, or over a command.
+    """Profiles running processes, the whole machine, or a command.
 
-    kvtop starts a command as a child that waits. Once perf is attached to it, it becomes the
-    program, so that perf sees that from its first instruction.
+    A command is started as a child process that waits. It executes the program only once perf is
+    attached, so that perf sees the program from its first instruction.
     """
 
     def __init__(self, config: Config) -> None:
         super().__init__(config)
         self._command: Command | None = None
         self._watch: TargetWatch | None = None
-        self._remark = ""
+        self._selection_warning = ""
 
     async def start(self) -> None:
+        """Find the targets or prepare the command, and launch the collectors."""
         config = self.config
         await check_options(config)
         probing = asyncio.create_task(probe())
@@ -142,17 +148,17 @@ class AttachedSession(LocalSession):
         except AttachError as error:
             raise NoTargetError(f"{error}.") from None
         finally:
-            # After an error, too: asyncio hangs at its end if a process is still being started.
-            facts = await probing
-        self._open_store(title, facts, self._python_frames(targets))
+            # Await it even after an error: asyncio hangs at exit if a process is being spawned.
+            perf = await probing
+        self._create_state(title, perf, self._python_frames(targets))
         if not config.all:
             self._watch = TargetWatch(targets, selection(self.config), self.collectors.attach)
         self.emit(TargetsChanged(time.monotonic(), targets))
-        if self._remark:
-            self.emit(LogLine(time.monotonic(), "targets", "warning", self._remark))
+        if self._selection_warning:
+            self.emit(LogLine(time.monotonic(), "targets", "warning", self._selection_warning))
         command = self._command
         pids = tuple(target.pid for target in targets) or (EVERY_PID,)
-        self.collectors.launch_perf(facts, pids, command.call_graph if command is not None else "")
+        self.collectors.launch_perf(perf, pids, command.call_graph if command is not None else "")
         samples_runtimes = config.python_frames != "off" and not config.all
         if samples_runtimes and command is None:
             # At once: what perf samples before their first sample stays without function names.
@@ -178,51 +184,60 @@ class AttachedSession(LocalSession):
             self.collectors.launch_runtime_samplers()
 
     async def _find_targets(self) -> tuple[str, tuple[Target, ...]]:
-        """Return the title of the run, and its targets at the start."""
-        # Imported only here, so that --attach has data sooner.
+        """Return the title of the run and its initial targets."""
         if self.config.command:
-            from kvtop.collectors.targets.command import Command
-
-            self._command = self._owned = Command(self.config.command, self.config.command_log)
-            await self._command.prepare()
-            return safe_text(redact.command_line(self.config.command), 60), (self._command.target,)
+            return await self._prepare_command()
         if self.config.all:
             if not may_sample_machine():
                 raise AttachError(system_wide_denied())
             return "the whole machine", ()
-        chosen = selection(self.config)
-        selected = find(chosen)
-        self._remark = selected.remark
-        named = resolve(selected.pids)
-        title = ", ".join(target.label for target in named[:3])
-        title += f" and {len(named) - 3} more" if len(named) > 3 else ""
-        descendants = () if chosen.is_group else children(selected.pids)
-        if descendants:
-            title += f" with {plural(len(descendants), 'child process', 'child processes')}"
-        room = max(0, MAX_TARGETS - len(named))
-        if (count := len(descendants)) > room:
-            remark = f"{count:,} child processes run, of which {room} are profiled."
-            self._remark = f"{selected.remark} {remark}".lstrip()
-        return title, (*named, *descendants[:room])
+        return self._find_selected_processes()
+
+    async def _prepare_command(self) -> tuple[str, tuple[Target, ...]]:
+        from kvtop.collectors.targets.command import Command
+
+        self._command = self._owned = Command(self.config.command, self.config.command_log)
+        await self._command.prepare()
+        title = safe_text(redact.command_line(self.config.command), _MAX_TITLE_LENGTH)
+        return title, (self._command.target,)
+
+    def _find_selected_processes(self) -> tuple[str, tuple[Target, ...]]:
+        criteria = selection(self.config)
+        matches = find(criteria)
+        selected = resolve(matches.pids)
+        # A cgroup already includes the children of its processes.
+        descendants = () if criteria.is_group else children(matches.pids)
+
+        self._selection_warning = matches.remark
+        room = max(0, MAX_TARGETS - len(selected))
+        if len(descendants) > room:
+            too_many = f"Only {room} of {len(descendants):,} child processes are profiled."
+            self._selection_warning = f"{matches.remark} {too_many}".lstrip()
+        return _title(selected, len(descendants)), (*selected, *descendants[:room])
 
     def _python_frames(self, targets: tuple[Target, ...]) -> str:
+        """Return where Python function names come from: "on" (perf), "sampled" or "off"."""
         if self.config.python_frames == "off":
             return "off"
         if any(target.python_frames for target in targets):
             return "on"
         if self._command is not None:
             return self._command.python_frames
-        return "sampled" if any(python_support(t.pid).is_python for t in targets) else "off"
+        has_python = any(python_support(target.pid).is_python for target in targets)
+        return "sampled" if has_python else "off"
 
     @property
     def epilogue(self) -> str:
+        """How the command ended; empty if kvtop started none."""
         return self._command.describe_exit() if self._command is not None else ""
 
     @property
     def output(self) -> Sequence[str]:
+        """The command's last output lines."""
         return self._command.output if self._command is not None else ()
 
     def emit(self, event: Event) -> None:
+        """Apply an event. Samples also reveal new child processes."""
         if isinstance(event, SampleBatch) and self._watch is not None:
             self._watch.add_sampled(event.samples)
         super().emit(event)
@@ -237,10 +252,12 @@ class AttachedSession(LocalSession):
             pids = tuple(target.pid for target in targets)
             record.options = replace(record.options, pids=pids)
         # perf stat counts children with their parents.
-        self.collectors.retarget(targets, tuple(t for t in targets if t.parent is None))
+        roots = tuple(target for target in targets if target.parent is None)
+        self.collectors.retarget(targets, roots)
 
 
 def selection(config: Config) -> Selection:
+    """Return the criteria by which the options select processes."""
     return Selection(
         config.attach,
         config.attach_name,
@@ -250,43 +267,62 @@ def selection(config: Config) -> Selection:
     )
 
 
+def _title(selected: Sequence[Target], child_count: int) -> str:
+    title = ", ".join(target.label for target in selected[:_MAX_LABELS_IN_TITLE])
+    if len(selected) > _MAX_LABELS_IN_TITLE:
+        title += f" and {len(selected) - _MAX_LABELS_IN_TITLE} more"
+    if child_count:
+        title += f" with {plural(child_count, 'child process', 'child processes')}"
+    return title
+
+
 class MachineWatch:
-    """Emits TargetsChanged with the processes that used the most CPU time lately."""
+    """Chooses the targets of ``--all``: the processes that have recently used the most CPU."""
 
     name = "targets"
 
+    FIRST_POLL_SECONDS = 0.3
+    """Short, so that the screen fills at once."""
+    POLL_SECONDS = 2.0
+    MAX_BUSIEST = 30
+    """Each poll adds at most this many processes."""
+    RETENTION_SECONDS = 10.0
+    """A process stays a target for this long after it was among the busiest."""
+
     def __init__(self) -> None:
-        self._cpu_seconds: dict[int, float] = {}  # by PID, at the last reading
-        self._busy_at: dict[int, float] = {}
+        self._cpu_seconds: dict[int, float] = {}
+        """By PID, as of the previous poll."""
+        self._last_busy_at: dict[int, float] = {}
 
     async def run(self, emit: Emit) -> None:
-        shown: tuple[Target, ...] = ()
-        self._busiest_targets()
-        pause = 0.3
+        """Poll /proc until cancelled, and emit `TargetsChanged` whenever the selection changes."""
+        current: tuple[Target, ...] = ()
+        self._poll()  # CPU use is the difference between two polls.
+        await asyncio.sleep(self.FIRST_POLL_SECONDS)
         while True:
-            await asyncio.sleep(pause)
-            pause = 2.0
-            targets = self._busiest_targets()
-            if targets and targets != shown:
-                shown = targets
+            targets = self._poll()
+            if targets and targets != current:
+                current = targets
                 emit(TargetsChanged(time.monotonic(), targets))
+            await asyncio.sleep(self.POLL_SECONDS)
 
-    def _busiest_targets(self) -> tuple[Target, ...]:
+    def _poll(self) -> tuple[Target, ...]:
         now = time.monotonic()
         stats = {pid: stat for pid in all_pids() if (stat := read_stat(pid)) is not None}
         used = {pid: stat.cpu - self._cpu_seconds.get(pid, stat.cpu) for pid, stat in stats.items()}
         self._cpu_seconds = {pid: stat.cpu for pid, stat in stats.items()}
-        for pid in sorted(used, key=lambda pid: -used[pid])[:30]:
+        for pid in nlargest(self.MAX_BUSIEST, used, key=used.__getitem__):
             if used[pid] > 0:
-                self._busy_at[pid] = now
-        self._busy_at = {
+                self._last_busy_at[pid] = now
+        self._last_busy_at = {
             pid: busy_at
-            for pid, busy_at in self._busy_at.items()
-            if pid in stats and now - busy_at < _SECONDS_ROW_STAYS
+            for pid, busy_at in self._last_busy_at.items()
+            if pid in stats and now - busy_at < self.RETENTION_SECONDS
         }
-        targets = []
-        for pid in sorted(self._busy_at):
-            label = f"{safe_text(stats[pid].comm, 40)}({pid})"
-            command = safe_text(redact.command_line(arguments(pid), 200), 200)
-            targets.append(Target(label, pid, Role.OTHER, command, parent=EVERY_PID))
-        return tuple(targets)
+        return tuple(_machine_target(pid, stats[pid].comm) for pid in sorted(self._last_busy_at))
+
+
+def _machine_target(pid: int, name: str) -> Target:
+    label = f"{safe_text(name, limit=40)}({pid})"
+    command = safe_text(redact.command_line(arguments(pid), limit=200), limit=200)
+    return Target(label, pid, Role.OTHER, command, parent=EVERY_PID)

@@ -25,7 +25,7 @@ class PythonSampling:
     """Owns the Python sampler of a run."""
 
     def __init__(self, ring: SampleRing, launch: Callable[[Collector], asyncio.Task[None]]) -> None:
-        """``launch`` runs a collector, whose samples then arrive in ``ring``."""
+        """Create the owner. ``launch`` runs a collector, whose samples then arrive in ``ring``."""
         self.sampler: PythonStacks | None = None
         self._ring = ring
         self._launch = launch

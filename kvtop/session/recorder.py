@@ -1,8 +1,8 @@
-"""Records a run into a file: from its start, or from a key press on, with the minutes before that.
+"""Records a run to a file, either from its start or on request with the preceding minutes.
 
-`Recorder` gets every event of the store. While a file is recorded, a task writes first the past,
-then what came meanwhile; from then on events are encoded where they come, and a thread compresses
-and writes them once a second, so that a slow disk holds nothing up.
+`Recorder` sees every event of the run state. When a recording starts, a task first writes the
+history, and then the events that arrived in the meantime. From then on, events are encoded as they
+arrive. A thread compresses and writes them once a second, so that a slow disk blocks nothing.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from kvtop import __version__
 from kvtop.config.settings import Config, UsageError
 from kvtop.events import CollectorStatus, Event, FunctionSource, Health, LogLine
 from kvtop.linux.output_files import open_own_file, rename_file
-from kvtop.profile.frames import FrameKind
+from kvtop.profile.frames import Frame, FrameKind
 from kvtop.recording.history import EventHistory
 from kvtop.recording.meta import RecordingError, RecordingMeta
 from kvtop.recording.writer import RecordingWriter, starts_like_recording
@@ -33,27 +33,32 @@ from kvtop.util.async_tasks import set_within
 from kvtop.util.sanitize import safe_text
 
 RECORDING = "recording"
+"""The collector name under which the recorder reports its health."""
 FLUSH_SECONDS = 1.0
-_MAX_SOURCES, _MAX_LINES, _LINES_OF_COMPILED_FUNCTION = 10, 500, 60
-"""How many functions' source is recorded, and how much of each: compiled ones have no known end."""
-_PAST_EVENTS_WRITTEN_AT_ONCE = 500
+_MAX_FUNCTION_SOURCES = 10
+"""The source of this many of the hottest functions is recorded."""
+_MAX_SOURCE_LINES = 500
+_ASSUMED_LINES_OF_COMPILED_FUNCTION = 60
+"""It is not known where a compiled function's source ends."""
+_EVENTS_PER_FLUSH = 500
 _log = logging.getLogger("kvtop.recorder")
 
 
 @dataclass(frozen=True, slots=True)
 class SavedRecording:
-    """A recording, with its size in bytes."""
+    """A recording file and its size in bytes."""
 
     path: Path
     size: int
 
     @property
     def size_text(self) -> str:
+        """The size for display."""
         return f"{self.size / 1e6:.1f} MB" if self.size >= 1e6 else f"{self.size / 1e3:.0f} kB"
 
 
 class Recorder:
-    """Records the events of a store, at most one file at a time."""
+    """Records the events of a run, to at most one file at a time."""
 
     def __init__(self, state: RunState, config: Config) -> None:
         self.problem = ""
@@ -62,22 +67,26 @@ class Recorder:
         self._config = config
         self._history = EventHistory(state.ring.seconds)
         self._writer: RecordingWriter | None = None
-        self._take_event: Callable[[Event], object] | None = None
-        """Takes each new event: the list of those that wait for the past, then the writer."""
+        self._sink: Callable[[Event], object] | None = None
+        """Receives new events: a buffer while the history is being written, then the writer."""
         self._stop = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
         state.hook = self._on_event
 
     @property
     def current(self) -> SavedRecording | None:
+        """The file that is being recorded, if any."""
         if self._writer is None:
             return None
         return SavedRecording(self._writer.path, self._writer.size)
 
     def start(self, path: Path, past_seconds: float = 0.0) -> None:
-        """Record into a new file from now on, and what is held of the last ``past_seconds``.
+        """Start recording to a new file, beginning with up to ``past_seconds`` of history.
 
-        RecordingError if the file cannot be made; one that is recorded already goes on.
+        This does nothing if a recording is already in progress.
+
+        Raises:
+            RecordingError: The file cannot be created.
         """
         if self._task is not None:
             return
@@ -86,31 +95,35 @@ class Recorder:
         meta = recording_meta(self._state, self._config)
         writer = self._writer = RecordingWriter(path, meta, self._state.table)
         self._stop.clear()
-        past = self._history.events(self._state, past_seconds) if past_seconds else iter(())
-        # The stacks of events that wait live on in the store's rings.
-        waiting: list[Event] = list(self._state.sources.excerpts(self._state.newest))
-        self._take_event = waiting.append
-        self._task = asyncio.create_task(self._record(writer, past, waiting))
+        history = self._history.events(self._state, past_seconds) if past_seconds else iter(())
+        # Buffering events is safe, because the sample rings keep their stacks alive.
+        pending: list[Event] = list(self._state.sources.excerpts(self._state.newest))
+        self._sink = pending.append
+        self._task = asyncio.create_task(self._record(writer, history, pending))
 
     async def stop(self) -> SavedRecording | None:
-        """End the file properly; None if nothing was recorded."""
+        """Finish the file and return it, or return None if nothing is being recorded."""
         if self._task is None or self._writer is None:
             return None
-        self._take_event = None
+        self._sink = None
         writer, task = self._writer, self._task
         self._stop.set()
         with suppress(asyncio.CancelledError):
-            await asyncio.shield(task)  # Whoever stops waiting, the file gets its end.
+            await asyncio.shield(task)  # Finish the file even if the caller is cancelled.
         return SavedRecording(writer.path, writer.size)
 
     async def save(self, path: Path, past_seconds: float) -> None:
-        """Write the last ``past_seconds`` into a new file; RecordingError, OSError."""
+        """Write the last ``past_seconds`` to a new file, independently of `start` and `stop`.
 
+        Raises:
+            RecordingError: The file cannot be created.
+            OSError: Writing failed.
+        """
         writer = RecordingWriter(path, recording_meta(self._state, self._config), self._state.table)
         try:
-            await _write(writer, self._history.events(self._state, past_seconds))
-            await _write(writer, self._state.sources.excerpts(self._state.newest))
-            for source in sources_of(self._state):
+            await _write_in_batches(writer, self._history.events(self._state, past_seconds))
+            await _write_in_batches(writer, self._state.sources.excerpts(self._state.newest))
+            for source in _hot_function_sources(self._state):
                 writer.write(source)
             await asyncio.to_thread(writer.close, time.monotonic())
         finally:
@@ -118,34 +131,34 @@ class Recorder:
 
     def _on_event(self, event: Event) -> None:
         self._history.add(event)
-        if self._take_event is not None:
-            self._take_event(event)
+        if self._sink is not None:
+            self._sink(event)
 
     async def _record(
-        self, writer: RecordingWriter, past: Iterator[Event], waiting: list[Event]
+        self, writer: RecordingWriter, history: Iterator[Event], pending: list[Event]
     ) -> None:
         try:
-            await _write(writer, past)
-            for event in waiting:
+            await _write_in_batches(writer, history)
+            for event in pending:
                 writer.write(event)
-            self._take_event = writer.write
+            self._sink = writer.write
             while not self._stop.is_set():
                 await set_within(self._stop, FLUSH_SECONDS)
                 await asyncio.to_thread(writer.flush, writer.take())
-            self._take_event = None
-            for source in sources_of(self._state):
+            self._sink = None
+            for source in _hot_function_sources(self._state):
                 writer.write(source)
             await asyncio.to_thread(writer.close, time.monotonic())
         except OSError as error:
-            self._end_early(writer, error.strerror or str(error))
+            self._report_write_error(writer, error.strerror or str(error))
         finally:
-            self._take_event = None
+            self._sink = None
             self._writer = self._task = None
             writer.abandon()
 
-    def _end_early(self, writer: RecordingWriter, reason: str) -> None:
-        """End the recording; the run goes on, and the file can be read up to there."""
-        self._take_event = None
+    def _report_write_error(self, writer: RecordingWriter, reason: str) -> None:
+        """Stop recording but let the run continue. The file stays readable up to this point."""
+        self._sink = None
         name = safe_text(str(writer.path))
         self.problem = f"The recording into {name} ended early: {reason}."
         _log.error("%s", self.problem)
@@ -154,41 +167,53 @@ class Recorder:
         self._state.apply(LogLine(now, RECORDING, "error", self.problem))
 
 
-async def _write(writer: RecordingWriter, past: Iterator[Event]) -> None:
-    for number, event in enumerate(past):
+async def _write_in_batches(writer: RecordingWriter, events: Iterator[Event]) -> None:
+    """Write many events, and let the event loop run after each batch."""
+    for count, event in enumerate(events, start=1):
         writer.write(event)
-        if number % _PAST_EVENTS_WRITTEN_AT_ONCE == _PAST_EVENTS_WRITTEN_AT_ONCE - 1:
+        if count % _EVENTS_PER_FLUSH == 0:
             await asyncio.to_thread(writer.flush, writer.take())
 
 
-def sources_of(state: RunState) -> Iterator[FunctionSource]:
-    """Yield the source of the busiest functions, so that a replay can show it."""
-    # Not at the top: on other hosts, which have this module, there is no kvtop.analysis.
+def _hot_function_sources(state: RunState) -> Iterator[FunctionSource]:
+    """Yield the source of the hottest functions, so that a replay can show it."""
+    # Imported here, because --ssh ships this module but not these.
     from kvtop.analysis.app_frames import AppStacks
     from kvtop.analysis.merge_stacks import merged_stacks
 
-    functions = AppStacks(state.table).functions(
-        merged_stacks(state.ring, state.runtime_samples).counts
-    )
-    for function in sorted(functions, key=lambda function: -function.total_share)[:_MAX_SOURCES]:
-        file, _, line = state.source_of(function.frame).rpartition(":")
-        is_python = function.frame.kind is FrameKind.MANAGED
-        if is_python:
-            file = function.file
-        source = state.sources.file(file)
-        if source is None:
-            continue
-        if is_python:
-            first, last = source.python_function(function.frame.symbol)
-        else:
-            first = int(line or 0)
-            last = first + _LINES_OF_COMPILED_FUNCTION
-        if first:
-            text = source.lines[first - 1 : min(last, first + _MAX_LINES)]
-            yield FunctionSource(time.monotonic(), function.frame.symbol, file, first, text)
+    counts = merged_stacks(state.ring, state.runtime_samples).counts
+    functions = AppStacks(state.table).functions(counts)
+    functions.sort(key=lambda function: function.total_share, reverse=True)
+    for function in functions[:_MAX_FUNCTION_SOURCES]:
+        if (source := _function_source(state, function.frame)) is not None:
+            yield source
+
+
+def _function_source(state: RunState, frame: Frame) -> FunctionSource | None:
+    is_managed = frame.kind is FrameKind.MANAGED
+    native_file, _, native_line = state.source_of(frame).rpartition(":")
+    file = frame.file if is_managed else native_file
+    source = state.sources.file(file)
+    if source is None:
+        return None
+    if is_managed:
+        first, last = source.python_function(frame.symbol)
+    else:
+        first = int(native_line or 0)
+        last = first + _ASSUMED_LINES_OF_COMPILED_FUNCTION
+    if not first:
+        return None
+    lines = source.lines[first - 1 : min(last, first + _MAX_SOURCE_LINES)]
+    return FunctionSource(time.monotonic(), frame.symbol, file, first, lines)
 
 
 def open_recorder(state: RunState, config: Config) -> Recorder:
+    """Return the recorder for a run, and start it if ``--record`` was given.
+
+    Raises:
+        UsageError: Another file has that name.
+        StartError: The file cannot be created.
+    """
     recorder = Recorder(state, config)
     if config.record is not None:
         try:
@@ -203,9 +228,10 @@ def open_recorder(state: RunState, config: Config) -> Recorder:
 
 
 def back_up_existing(path: Path) -> None:
-    """Rename an older recording of this name to FILE.old, as ``perf record`` does.
+    """Rename an existing recording of this name to FILE.old, as ``perf record`` does.
 
-    Raises RecordingError if that would move or replace anything but a recording.
+    Raises:
+        RecordingError: That would move or replace something other than a recording.
     """
     if not os.path.lexists(path):
         return
@@ -220,9 +246,9 @@ def back_up_existing(path: Path) -> None:
 
 
 def _check_is_recording(path: Path) -> None:
-    """Raise RecordingError unless this is a recording of ours, or an empty file."""
+    """Raise RecordingError unless a file is the user's own recording, or empty."""
     name = safe_text(str(path))
-    refusal = f"{name} exists and is no recording: name another file"
+    refusal = f"{name} exists and is not a recording: choose another name"
     try:
         with open_own_file(path) as file:
             is_empty = os.fstat(file.fileno()).st_size == 0
@@ -235,6 +261,7 @@ def _check_is_recording(path: Path) -> None:
 
 
 def recording_meta(state: RunState, config: Config) -> RecordingMeta:
+    """Return the header of a recording: the host, the sampling options and the targets."""
     commands = [target.command for target in state.targets.values()]
     commands = commands or [redact.command_line(config.command)]
     return RecordingMeta(
@@ -256,7 +283,7 @@ def recording_meta(state: RunState, config: Config) -> RecordingMeta:
 
 
 def cpu_model() -> str:
-    """The CPU's model in /proc/cpuinfo (proc(5)), or else its architecture."""
+    """Return the CPU's model name from /proc/cpuinfo, or else its architecture."""
     with suppress(OSError):
         for line in Path("/proc/cpuinfo").read_text(errors="replace").splitlines():
             name, _, value = line.partition(":")

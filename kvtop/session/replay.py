@@ -1,4 +1,4 @@
-"""A session over a recording: time goes as fast as one likes, and nothing runs."""
+"""Replays a recording as a session, at any speed and without running any collector."""
 
 from __future__ import annotations
 
@@ -22,10 +22,13 @@ from kvtop.util.formatting import clock, moment
 from kvtop.util.sanitize import safe_text
 
 SPEEDS = (0.25, 0.5, 1.0, 2.0, 4.0, 8.0, 16.0, 32.0)
+_COMPILED_LINES_NOT_RECORDED = "Samples per line of compiled functions need a live run."
 
 
 class ReplaySession(Session):
-    why_no_faults = "this is a replay, nothing runs here"
+    """A session whose clock is the playback position in a recording."""
+
+    why_no_faults = "faults cannot be injected into a replay"
 
     def __init__(
         self,
@@ -34,23 +37,25 @@ class ReplaySession(Session):
         start: float = 0.0,
         time_of_day: TimeOfDay | None = None,
     ) -> None:
+        """Prepare to play from ``start`` seconds into the recording, or from a time of day."""
         super().__init__(config)
         self.speed = 1.0
         self.playing = True
         self._recording = recording
-        self._start = start
+        self._start_offset = start
         self._time_of_day = time_of_day
         self.player: Player
 
     async def start(self) -> None:
+        """Load the recording, and seek to the starting position."""
         # Not in a thread: the CPU and memory budget can interrupt only the main one.
         self.player = Player(self._recording)
         self.state = self.player.state
         self.collectors = ReplayCollectors(self.player)
-        start = self.player.start + self._start
-        self.seek(start if self._time_of_day is None else self._find(self._time_of_day))
+        start = self.player.start + self._start_offset
+        self.seek(start if self._time_of_day is None else self._position_of(self._time_of_day))
 
-    def _find(self, time_of_day: TimeOfDay) -> float:
+    def _position_of(self, time_of_day: TimeOfDay) -> float:
         first, last = self.state.wall_time(self.player.start), self.state.wall_time(self.player.end)
         wall = time_of_day(last)
         # A time without seconds means the whole minute.
@@ -65,20 +70,27 @@ class ReplaySession(Session):
     async def stop(self) -> None:
         """Do nothing: a replay has no processes."""
 
-    def available_view(self, action: str) -> str:
-        nothing = action == "off_cpu" and self.player.wait_span is None
-        if action in tuple(TraceView):
-            nothing = self.player.first_use_of(TraceView(action)) is None
-        if not nothing:
-            return action
+    def available_view(self, view: str) -> str:
+        """Return a view if its data was recorded, and otherwise the most similar flamegraph."""
+        if self._was_recorded(view):
+            return view
         return "wall_clock" if WALL_CLOCK in self.state.runtime_samples.events else "flamegraph"
+
+    def _was_recorded(self, view: str) -> bool:
+        if view == "off_cpu":
+            return self.player.wait_span is not None
+        if view in tuple(TraceView):
+            return self.player.first_use_of(TraceView(view)) is not None
+        return True
 
     @property
     def now(self) -> float:
+        """The playback position, on the monotonic clock of the recorded run."""
         return self.player.position
 
     @property
     def banner(self) -> str:
+        """The playback state, position and time of day, and any hosts without data."""
         state = f"▶ {self.speed:g}x" if self.playing else "⏸"
         position, length = (moment(t - self.player.start)[1:] for t in (self.now, self.player.end))
         hosts = safe_text(", ".join(self.state.disconnected_hosts))
@@ -87,66 +99,74 @@ class ReplaySession(Session):
         return f" REPLAY {state} {position}/{length} · {time_of_day} {missing}"
 
     def advance(self, seconds: float) -> None:
+        """Play for ``seconds`` of real time, and pause at the end of the recording."""
         if self.playing:
             self.seek(self.now + seconds * self.speed)
             self.playing = self.now < self.player.end
 
     def seek(self, time: float) -> None:
+        """Move the playback position."""
         self.player.seek(time)
 
     def toggle(self) -> None:
-        """Pause or play; at the end begin again."""
+        """Pause or resume. At the end of the recording, start over."""
         if not self.playing and self.now >= self.player.end:
             self.seek(self.player.start)
         self.playing = not self.playing
 
     def change_speed(self, faster: bool) -> None:
+        """Switch to the next higher or lower of the `SPEEDS`."""
         if faster:
-            self.speed = min((s for s in SPEEDS if s > self.speed), default=SPEEDS[-1])
+            self.speed = min((speed for speed in SPEEDS if speed > self.speed), default=SPEEDS[-1])
         else:
-            self.speed = max((s for s in SPEEDS if s < self.speed), default=SPEEDS[0])
+            self.speed = max((speed for speed in SPEEDS if speed < self.speed), default=SPEEDS[0])
 
 
 class ReplayCollectors(Collectors):
-    """Answers from the recording in place of collectors."""
+    """Serves requests for more data from the recording, or explains why it has none."""
 
     def __init__(self, player: Player) -> None:
         self._player = player
 
     async def annotate(self, frame: Frame, start: float, end: float, label: str | None) -> Listing:
-        """Put the recorded source together with the lines in the runtime's stacks."""
+        """Combine a function's recorded source with the line numbers in the runtime's samples."""
         state = self._player.state
         file = frame.file or state.source_of(frame).rpartition(":")[0]
         source = state.sources.functions.get((frame.symbol, file))
-        selection = SampleFilter(start, end, None if label is None else frozenset((label,)))
-        samples = line_samples(state.runtime_samples, frame, selection)
+        labels = None if label is None else frozenset([label])
+        samples = line_samples(state.runtime_samples, frame, SampleFilter(start, end, labels))
         if source is None and not samples.total:
             raise AnnotateError("Neither its source nor samples per line were recorded.")
-        remark = "Samples per line of compiled functions are shown of a live run."
-        first = source.first_line if source is not None else 0
-        text = ("",) * (first - 1) + (source.lines if source is not None else ())
-        files = (SourceFile(file, text, first),)
-        return with_line_samples(Listing(0, files, remark="" if samples.total else remark), samples)
+
+        first_line, lines = (0, ()) if source is None else (source.first_line, source.lines)
+        text = ("",) * (first_line - 1) + lines  # Padded, so that line numbers are right.
+        remark = "" if samples.total else _COMPILED_LINES_NOT_RECORDED
+        listing = Listing(0, (SourceFile(file, text, first_line),), remark=remark)
+        return with_line_samples(listing, samples)
 
     async def list_tasks(self, pid: int) -> NoReturn:
+        """Raise TaskListError, because listing tasks needs a live process."""
         raise TaskListError("This is a replay. Only the tasks of a running program can be listed.")
 
     async def save_perf_data(self, directory: OutputDirectory, window: float) -> None:
+        """Raise ValueError, because recordings hold no raw samples."""
         raise ValueError("a recording has no raw samples to write perf.data from")
 
     def follow_waits(self, on: bool) -> None:
+        """If there are no off-CPU stacks at this position, report when there are some."""
         if on and self._player.state.waits.ring.last_time is None:
-            reason = "No waits were recorded: they are while one looks at them (key w)."
+            reason = "No waits were recorded. kvtop records them while their view is open."
             if (waits := self._player.wait_span) is not None:
                 first, last = map(self._clock, waits)
-                reason = f"Waits were recorded from {first} to {last}: go there with , and . keys."
+                reason = f"Waits were recorded from {first} to {last}. Seek with the , and . keys."
             self._report_missing("off_cpu", reason)
 
     def follow_tool(self, tool: TraceView | None) -> None:
+        """If a trace view has no data at this position, report when it has some."""
         if tool is not None and self._player.state.traces.reading(tool) is None:
-            reason = "Nothing of this was recorded: it is while one looks at it."
+            reason = "This view was not recorded. kvtop records it only while it is open."
             if (first := self._player.first_use_of(tool)) is not None:
-                reason = f"This was recorded from {self._clock(first)} on: go there with the . key."
+                reason = f"This was recorded from {self._clock(first)} on. Seek with the . key."
             self._report_missing(tool, reason)
 
     def _clock(self, time: float) -> str:

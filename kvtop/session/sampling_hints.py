@@ -1,63 +1,78 @@
-"""What the figures so far say about how to measure on: is CPU time short, and whose waits
-should be known?"""
+"""Derives from recent measurements which processes need which collectors."""
 
 from __future__ import annotations
 
 import time
-from itertools import takewhile
+from collections.abc import Iterator
+from itertools import islice, takewhile
 
 from kvtop.events import ThreadActivity, WaitChannel
 from kvtop.state.run_state import RunState
 
-_SECONDS_TO_JUDGE_CPU, _MIN_CPUS_WANTED, _MIN_SHARE_QUEUED = 5.0, 0.5, 0.2
-_WAITS_OF_INTEREST = frozenset(WaitChannel) - {
+_CONTENTION_WINDOW_SECONDS = 5.0
+_MIN_CORES_WANTED = 0.5
+"""Targets that want less CPU than this do not miss what kvtop takes."""
+_MIN_RUN_QUEUE_SHARE = 0.2
+"""The CPUs are contended if the targets queue for this much of the time that they want to run."""
+
+
+_RECENT_INTERVALS = 3
+_BLOCKING_CHANNELS = frozenset(WaitChannel) - {
     WaitChannel.RUNNING,
     WaitChannel.EVENTS,
     WaitChannel.OTHER,
 }
-"""Waits whose callers should be known."""
+"""The waits whose stacks can name a bottleneck. That of an idle event loop cannot."""
 
 
 def is_cpu_contended(state: RunState) -> bool:
-    """Whether the targets lately waited for a CPU for much of the time that they could run."""
-    activity, since = state.activity, time.monotonic() - _SECONDS_TO_JUDGE_CPU
-    if not activity.machine or activity.machine[0].time > since:
+    """Return whether the targets have recently spent much of their time waiting for a CPU."""
+    since = time.monotonic() - _CONTENTION_WINDOW_SECONDS
+    host_intervals = state.activity.machine
+    if not host_intervals or host_intervals[0].time > since:
         return False
     threads = [
         thread
-        for intervals in activity.processes.values()
+        for intervals in state.activity.processes.values()
         for interval in takewhile(lambda interval: interval.time > since, reversed(intervals))
         for thread in interval.threads
     ]
-    queued = sum(thread.run_queue_seconds for thread in threads)
-    wanted = queued + sum(thread.cpu_seconds for thread in threads)
-    has_work = wanted >= _MIN_CPUS_WANTED * _SECONDS_TO_JUDGE_CPU
-    return has_work and queued >= _MIN_SHARE_QUEUED * wanted
+    queued_seconds = sum(thread.run_queue_seconds for thread in threads)
+    wanted_seconds = queued_seconds + sum(thread.cpu_seconds for thread in threads)
+    if wanted_seconds < _MIN_CORES_WANTED * _CONTENTION_WINDOW_SECONDS:
+        return False
+    return queued_seconds >= _MIN_RUN_QUEUE_SHARE * wanted_seconds
 
 
-def waiting_processes(state: RunState) -> list[int]:
-    """The processes whose threads run now and then, and do not only wait for events."""
+def pids_with_blocking_calls(state: RunState) -> list[int]:
+    """Return the processes with a thread that both runs and blocks, so that perf sees its waits."""
     return [
         pid
         for pid in state.activity.processes
-        if any(
-            one.timeslices and _WAITS_OF_INTEREST & dict(one.wait_channels).keys()
-            for one in _threads(state, pid)
-        )
+        if any(map(_runs_and_blocks, _recent_threads(state, pid)))
     ]
 
 
-def processes_with_loop(state: RunState) -> list[int]:
-    """The targets in which a thread waits for events: their tasks may wait for something else."""
-    pids = (target.pid for target in state.targets.values())
+def pids_with_event_loop(state: RunState) -> list[int]:
+    """Return the targets with a thread in epoll. Their tasks may be waiting for something else."""
     return [
-        pid
-        for pid in pids
-        if any(WaitChannel.EVENTS in dict(one.wait_channels) for one in _threads(state, pid))
+        target.pid
+        for target in state.targets.values()
+        if any(map(_waits_for_events, _recent_threads(state, target.pid)))
     ]
 
 
-def _threads(state: RunState, pid: int) -> list[ThreadActivity]:
-    """Of the last seconds."""
-    intervals = list(state.activity.processes.get(pid, ()))[-3:]
-    return [thread for interval in intervals for thread in interval.threads]
+def _recent_threads(state: RunState, pid: int) -> Iterator[ThreadActivity]:
+    intervals = state.activity.processes.get(pid, ())
+    for interval in islice(reversed(intervals), _RECENT_INTERVALS):
+        yield from interval.threads
+
+
+def _runs_and_blocks(thread: ThreadActivity) -> bool:
+    if not thread.timeslices:
+        return False
+    return any(channel in _BLOCKING_CHANNELS for channel, _ in thread.wait_channels)
+
+
+def _waits_for_events(thread: ThreadActivity) -> bool:
+    return any(channel is WaitChannel.EVENTS for channel, _ in thread.wait_channels)

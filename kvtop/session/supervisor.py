@@ -1,8 +1,8 @@
-"""Starts the supervisor of kvtop's own cluster, and turns its messages into events.
+"""Starts the supervisor of a cluster, and turns its messages into events.
 
-The supervisor (`kvtop.workload.supervisor`) is the parent of all nodes and stress clients, so a
-``perf record`` that is attached to it first follows every one of them, restarted ones included.
-When its standard input closes, however kvtop ended, it ends them and removes their files.
+The supervisor (`kvtop.workload.supervisor`) is the parent of all nodes and stress clients. A
+``perf record`` that is attached to it therefore follows all of them, including restarted ones.
+When its standard input closes, however kvtop has ended, it stops them and removes their files.
 """
 
 from __future__ import annotations
@@ -48,13 +48,20 @@ from kvtop.workload.supervisor.children import TemporaryFiles, kill_group
 
 _log = logging.getLogger("kvtop.cluster")
 MAX_SECONDS_TO_STOP = 10.0
-_CRASHES = signal.SIGSEGV, signal.SIGABRT, signal.SIGBUS, signal.SIGFPE, signal.SIGILL
+"""After this long, the supervisor is killed."""
+_MAX_MESSAGE_BYTES = 1 << 20
+_MAX_ERRORS_KEPT = 20
+_MAX_EXIT_REASON_LENGTH = 200
+_CRASH_SIGNALS = signal.SIGSEGV, signal.SIGABRT, signal.SIGBUS, signal.SIGFPE, signal.SIGILL
 
 
 @dataclass(frozen=True, slots=True)
 class Member:
+    """A node or a stress client of the cluster."""
+
     name: str
     kind: str
+    """Either "node" or "client"."""
     pid: int
     state: NodeState
     status_port: int | None
@@ -62,14 +69,15 @@ class Member:
     """The node's status, if its log has one."""
     partitioned: bool = False
     disk_delay: float = 0.0
+    """The injected delay of each fdatasync, in seconds."""
 
 
-def _shown(output: str, limit: int = DEFAULT_LIMIT) -> str:
+def _sanitize(output: str, limit: int = DEFAULT_LIMIT) -> str:
     """Return what a node or client wrote, without secrets and safe for terminals."""
     return safe_text(redact.text(output, limit), limit)
 
 
-def _ended(member: Member) -> Member:
+def _as_exited(member: Member) -> Member:
     """Return a member whose process has ended, and with it the faults injected into it."""
     return replace(member, state=NodeState.DOWN, partitioned=False, disk_delay=0.0)
 
@@ -77,25 +85,34 @@ def _ended(member: Member) -> Member:
 def _describe_signal(number: int) -> str:
     if number == signal.SIGKILL:
         return "killed"
-    if number in _CRASHES:
+    if number in _CRASH_SIGNALS:
         return f"crashed: {signal_name(number)}"
     return f"killed by {signal_name(number)}"
 
 
 class SupervisorProcess:
-    """The supervisor as a child process; ``changed`` is called with each member that changed."""
+    """The supervisor as a child process of kvtop. Call `spawn`, `start`, and finally `stop`."""
 
-    def __init__(self, emit: Emit, changed: Callable[[Member], None], python_frames: bool) -> None:
+    def __init__(
+        self, emit: Emit, on_change: Callable[[Member], None], python_frames: bool
+    ) -> None:
+        """Prepare to run a supervisor.
+
+        ``on_change`` is called with each member whose state has changed. With ``python_frames``,
+        the members are started so that perf can name their Python functions.
+        """
         self.members: dict[str, Member] = {}
         self.started = asyncio.Event()
+        """Set once the first member has been started."""
         self.serving = asyncio.Event()
+        """Set once the cluster has had a leader."""
         self.exited = asyncio.Event()
         """Set when the supervisor has ended."""
         self.all_nodes_down = asyncio.Event()
-        """Set while no node runs, after one did."""
+        """Set while all nodes that were started are down."""
         self.errors: list[str] = []
         self._emit = emit
-        self._changed = changed
+        self._on_change = on_change
         self._python_frames = python_frames
         self._process: asyncio.subprocess.Process | None = None
         self._readers: list[asyncio.Task[None]] = []
@@ -104,6 +121,7 @@ class SupervisorProcess:
         """Ends processes and removes files if the supervisor is killed before it can."""
 
     async def spawn(self) -> int:
+        """Start the supervisor without any members, and return its PID."""
         process = await asyncio.create_subprocess_exec(
             *module_command("kvtop.workload.supervisor.main"),
             stdin=asyncio.subprocess.PIPE,
@@ -111,7 +129,7 @@ class SupervisorProcess:
             stderr=asyncio.subprocess.PIPE,
             start_new_session=True,
             preexec_fn=restore_priority,
-            limit=1 << 20,
+            limit=_MAX_MESSAGE_BYTES,
         )
         _log.info("PID %d started: the supervisor of the cluster", process.pid)
         self._process = process
@@ -120,6 +138,11 @@ class SupervisorProcess:
         return process.pid
 
     def start(self, config: Config) -> None:
+        """Tell the supervisor to start the nodes and clients.
+
+        Raises:
+            OSError: No temporary directory can be created for them.
+        """
         directory = config.dir
         if directory is None:
             directory = Path(tempfile.mkdtemp(prefix="kvtop-"))
@@ -142,7 +165,7 @@ class SupervisorProcess:
         )
 
     async def stop(self) -> None:
-        """End the cluster; return when its processes are dead and its files removed."""
+        """Stop the cluster, and return once its processes have exited and its files are removed."""
         process = self._process
         if process is None:
             return
@@ -156,7 +179,7 @@ class SupervisorProcess:
             # Its children die with it (PR_SET_PDEATHSIG), but not what they started.
             process.kill()
             await process.wait()
-            self._end_members()
+            self._kill_members()
         await asyncio.gather(*self._readers, return_exceptions=True)
         _log.info("PID %d (the supervisor) ended: %s", process.pid, process.returncode)
         self._process = None
@@ -165,6 +188,7 @@ class SupervisorProcess:
         self._leftovers.remove_all()
 
     def send(self, command: protocol.Command) -> None:
+        """Send a command to the supervisor. It is dropped if the supervisor is not running."""
         process = self._process
         if process is not None and process.stdin is not None and not process.stdin.is_closing():
             process.stdin.write(protocol.to_json(command).encode() + b"\n")
@@ -175,41 +199,59 @@ class SupervisorProcess:
             try:
                 line = await process.stdout.readline()
             except ValueError:  # It is longer than the pipe's limit.
-                text = "A message of the cluster has more than 1 MiB, and was left out."
+                text = "Dropped a message from the cluster that is larger than 1 MiB."
                 self._emit(LogLine(time.monotonic(), "supervisor", "warning", text))
                 continue
             with contextlib.suppress(protocol.ProtocolError):
                 self._handle(protocol.event_from_json(line))
         self.exited.set()
         if not self._stopping:
-            self._report_lost()
+            self._report_unexpected_exit()
 
     async def _read_errors(self, process: asyncio.subprocess.Process) -> None:
         assert process.stderr is not None
         while line := await process.stderr.readline():
-            text = _shown(line.decode(errors="replace").rstrip())
+            text = _sanitize(line.decode(errors="replace").rstrip())
             self._emit(LogLine(time.monotonic(), "supervisor", "error", text))
             self.errors.append(text)
-            del self.errors[:-20]
+            del self.errors[:-_MAX_ERRORS_KEPT]
 
-    def _report_lost(self) -> None:
+    def _report_unexpected_exit(self) -> None:
         """Report that the supervisor died, and its children with it."""
         now = time.monotonic()
         text = "The supervisor has ended unexpectedly, and the cluster with it: start kvtop again."
         self._emit(LogLine(now, "supervisor", "error", text))
         self._emit(CollectorStatus(now, "supervisor", Health.UNAVAILABLE, text))
         self._emit(Marker(now, MarkerKind.EXIT, text))
-        self._end_members()
+        self._kill_members()
         self._emit_targets(now)
 
-    def _end_members(self) -> None:
-        """End processes that users' own programs have started: they outlive the supervisor."""
+    def _kill_members(self) -> None:
+        """Kill each member's process group: an external store's children outlive the supervisor."""
         for member in list(self.members.values()):
             if member.state is not NodeState.DOWN:
                 kill_group(member.pid)
-            self._update(_ended(member))
+            self._update(_as_exited(member))
 
     def _handle(self, event: protocol.Event) -> None:
+        match event:
+            case protocol.Stress():
+                self._emit(StressStats(**asdict(event)))
+            case protocol.Trace():
+                self._on_trace(event)
+            case protocol.LoadChanged():
+                load = f"{event.rate:,.0f} ops/s" if event.rate else "unlimited"
+                self._emit(Marker(event.time, MarkerKind.LOAD, f"load {load}"))
+            case protocol.Log():
+                self._emit(LogLine(event.time, event.source, event.level, _sanitize(event.text)))
+            case protocol.Error():
+                text = _sanitize(event.message)
+                self.errors.append(text)
+                self._emit(LogLine(event.time, "supervisor", "error", text))
+            case _:
+                self._handle_member_event(event)
+
+    def _handle_member_event(self, event: protocol.Event) -> None:
         match event:
             case protocol.Started():
                 _log.info("PID %d started: %s", event.pid, event.name)
@@ -226,32 +268,15 @@ class SupervisorProcess:
                 self._on_partition_changed(event)
             case protocol.DiskDelayChanged():
                 self._on_disk_delay_changed(event)
-            case protocol.LoadChanged():
-                load = f"{event.rate:,.0f} ops/s" if event.rate else "unlimited"
-                self._emit(Marker(event.time, MarkerKind.LOAD, f"load {load}"))
             case protocol.Serving():
                 self._on_serving(event)
-            case protocol.Status():
-                if (member := self.members.get(event.name)) is not None:
-                    self._update(replace(member, status=event))
-            case protocol.Stress():
-                self._emit(StressStats(**asdict(event)))
-            case protocol.Trace():
-                self._on_trace(event)
-            case protocol.Log():
-                text = _shown(event.text)
-                self._emit(LogLine(event.time, event.source, event.level, text))
-            case protocol.Error():
-                text = _shown(event.message)
-                self.errors.append(text)
-                self._emit(LogLine(event.time, "supervisor", "error", text))
-            case protocol.Stopped():
-                pass
+            case protocol.Status() if event.name in self.members:
+                self._update(replace(self.members[event.name], status=event))
 
     def _on_serving(self, event: protocol.Serving) -> None:
         self.serving.set()
         if (leader := self.members.get(event.leader)) is not None:
-            self._changed(leader)  # Show the new leader now instead of at the next poll.
+            self._on_change(leader)  # Show the new leader now instead of at the next poll.
 
     def _on_partition_changed(self, event: protocol.PartitionChanged) -> None:
         name = event.name
@@ -283,8 +308,8 @@ class SupervisorProcess:
         member = self.members.get(event.name)
         if member is None or member.pid != event.pid:
             return
-        self._update(_ended(member))
-        reason = f": {_shown(event.reason, 200)}" if event.reason else ""
+        self._update(_as_exited(member))
+        reason = f": {_sanitize(event.reason, _MAX_EXIT_REASON_LENGTH)}" if event.reason else ""
         if event.signal is not None:
             text = f"{event.name} {_describe_signal(event.signal)}{reason}"
             self._mark(event.time, MarkerKind.KILL, text, event.name)
@@ -324,7 +349,7 @@ class SupervisorProcess:
 
     def _update(self, member: Member) -> None:
         self.members[member.name] = member
-        self._changed(member)
+        self._on_change(member)
 
     def _mark(self, time: float, kind: MarkerKind, text: str, label: str) -> None:
         self._emit(Marker(time, kind, text, label))

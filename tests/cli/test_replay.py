@@ -160,7 +160,7 @@ async def test_nodes_of_a_recording_cannot_be_disturbed(file: Path, tmp_path: Pa
     async with app.run_test(size=SIZE) as pilot:
         app.dashboard.targets.focus()
         await shown(pilot, "x")
-        assert toasts(app) == "This is a replay, nothing runs here."
+        assert toasts(app) == "Faults cannot be injected into a replay."
         assert app.screen is app.dashboard
 
 

@@ -87,7 +87,7 @@ async def test_a_recording_that_fails_is_exit_code_1(capsys: pytest.CaptureFixtu
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [
-        (["--record", "taken.kvtop"], "exists and is no recording: name another file."),
+        (["--record", "taken.kvtop"], "exists and is not a recording: choose another name."),
         (["--duration", "x"], "must be a number"),
         (["--"], "after -- comes the command"),
         (["--theme", "dark"], "unrecognized arguments"),

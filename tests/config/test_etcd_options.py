@@ -38,7 +38,7 @@ def test_a_missing_etcd_gets_an_install_hint(
 
 @pytest.mark.parametrize(
     ("version", "message"),
-    [("etcd Version: 3.3.25", "too old"), ("nothing", "does not tell its version")],
+    [("etcd Version: 3.3.25", "too old"), ("nothing", "cannot determine the version")],
 )
 async def test_an_etcd_that_is_too_old_is_refused(
     version: str, message: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -381,7 +381,7 @@ def test_record_does_not_replace_an_old_file_that_is_no_recording(tmp_path: Path
     (tmp_path / "run.kvtop").write_bytes(RECORDING.read_bytes())
     (tmp_path / "run.kvtop.old").write_text("precious")
 
-    with pytest.raises(RecordingError, match=r"run\.kvtop\.old exists and is no recording"):
+    with pytest.raises(RecordingError, match=r"run\.kvtop\.old exists and is not a recording"):
         back_up_existing(tmp_path / "run.kvtop")
 
     assert (tmp_path / "run.kvtop.old").read_text() == "precious"

@@ -1,4 +1,4 @@
-"""The log of --debug: what was done, no data, nothing that a terminal would act upon."""
+"""The debug log records kvtop's own actions, but no measurements or control characters."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.factories.session import FakeSession, config
 
 @pytest.fixture
 def file(tmp_path: Path) -> Iterator[Path]:
-    """Where a log is being written; logging is as it was afterwards."""
+    """Start a debug log and yield its path. The logging configuration is restored afterwards."""
     path = tmp_path / "new" / "debug.log"
     loggers = [logging.getLogger(name) for name in ("kvtop", "asyncio")]
     before = [(log, log.level, log.propagate, list(log.handlers)) for log in loggers]
@@ -45,40 +45,45 @@ class Broken:
     async def run(self, emit: Emit) -> None:
         self.runs += 1
         if self.runs == 1:
-            raise ZeroDivisionError("as it was built to")
+            raise ZeroDivisionError("planted")
 
 
 def test_a_collector_that_fails_leaves_its_traceback(file: Path) -> None:
     asyncio.run(keep_running(Broken(), FakeSession(config()).emit))
     text = file.read_text()
     assert "Traceback" in text
-    assert "ZeroDivisionError: as it was built to" in text
+    assert "ZeroDivisionError: planted" in text
     assert "broken: degraded" in text
 
 
-def test_events_that_are_data_are_not_logged(file: Path) -> None:
+def test_measurements_and_info_lines_are_not_logged(file: Path) -> None:
     session = FakeSession(config())
     size = file.stat().st_size
     for event in play(session.state, START + 60, START + 61):
         if not isinstance(event, CollectorStatus | TargetsChanged):
             debug_log.log_event(event)
-    grown = file.read_text()[size:]
-    assert all(line.split()[2] in ("WARNING", "ERROR") for line in grown.splitlines())
+    appended = file.read_text()[size:]
+    assert all(line.split()[2] in ("WARNING", "ERROR") for line in appended.splitlines())
     debug_log.log_event(LogLine(START, "node0", "info", "put secret"))
     assert "secret" not in file.read_text()
 
 
-def test_hostile_text_and_the_rights_of_the_file(file: Path) -> None:
+def test_control_characters_are_removed(file: Path) -> None:
     debug_log.log_event(TargetsChanged(0.0, (Target("a\x1b[2Jb\nc", 1, Role.OTHER),)))
     debug_log.log_event(CollectorStatus(0.0, "x", Health.DEGRADED, "\x9b2J\u202e"))
     text = file.read_text()
     assert not set(text) & set("\x1b\x9b\u202e")
+
+
+def test_only_the_owner_can_read_the_log(file: Path) -> None:
     assert file.stat().st_mode & 0o777 == 0o600
 
 
-def test_a_log_that_is_full_begins_anew(file: Path) -> None:
+def test_a_full_log_is_rotated(file: Path) -> None:
     log = logging.getLogger("kvtop")
-    handler = next(h for h in log.handlers if isinstance(h, debug_log.LogFileHandler))
+    handler = next(
+        handler for handler in log.handlers if isinstance(handler, debug_log.LogFileHandler)
+    )
     handler.max_bytes = 300
     for number in range(10):
         log.info("line %d %s", number, "x" * 100)
@@ -87,7 +92,7 @@ def test_a_log_that_is_full_begins_anew(file: Path) -> None:
         assert kept.stat().st_mode & 0o777 == 0o600
 
 
-def test_a_place_where_nothing_can_be_written() -> None:
+def test_an_unwritable_path_is_a_usage_error() -> None:
     with pytest.raises(UsageError, match="--debug cannot write /proc/"):
         debug_log.start(Path("/proc/none/debug.log"), [])
 
@@ -97,18 +102,18 @@ def test_without_debug_a_failure_does_not_reach_the_terminal() -> None:
         "import logging, kvtop.session.local\n"
         "logging.getLogger('kvtop.session').error('not to be seen')"
     )
-    done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True)
-    assert (done.returncode, done.stderr) == (0, "")
+    result = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True)
+    assert (result.returncode, result.stderr) == (0, "")
 
 
 @pytest.mark.e2e
 @needs_perf
-def test_a_real_run(tmp_path: Path) -> None:
+def test_a_real_run_logs_its_target_and_child_processes(tmp_path: Path) -> None:
     with processes(SPIN) as (busy,):
         argv = ("--attach", str(busy.pid), "--once", "--duration", "1", "--debug", "run.log")
-        done = kvtop(*argv, cwd=tmp_path)
-    assert (done.returncode, done.stderr) == (0, "")
-    assert "samples of" in done.stdout
+        result = kvtop(*argv, cwd=tmp_path)
+    assert (result.returncode, result.stderr) == (0, "")
+    assert "samples of" in result.stdout
     text = (tmp_path / "run.log").read_text()
     assert f"(PID {busy.pid})" in text
     assert "started: perf record" in text

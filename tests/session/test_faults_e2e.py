@@ -1,4 +1,4 @@
-"""Each fault and its undo on a real cluster: what it does, and what the diagnosis says."""
+"""Injects and undoes each fault on a real cluster, and checks its effect and the diagnosis."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ class Observer:
     def marker_texts(self, kind: MarkerKind) -> list[str]:
         return [marker.text for marker in self.state.markers.items if marker.kind is kind]
 
-    def first_line(self) -> str:
+    def headline(self) -> str:
         diagnosis = self.session.diagnosis(Scope(30))
         shown = diagnosis.findings[0] if diagnosis.findings else diagnosis.summary
         return shown.headline if shown else diagnosis.pending
@@ -71,21 +71,21 @@ class Observer:
         try:
             await until(condition, PATIENCE)
         except (TimeoutError, AssertionError):
-            pytest.fail(f"gave up at {self.first_line()!r}: {self.health}")
+            pytest.fail(f"gave up at {self.headline()!r}: {self.health}")
 
-    async def says(self, pattern: str) -> None:
-        await self.wait(lambda: re.fullmatch(pattern, self.first_line()))
+    async def wait_for_headline(self, pattern: str) -> None:
+        await self.wait(lambda: re.fullmatch(pattern, self.headline()))
 
-    async def is_healthy(self) -> None:
+    async def wait_until_healthy(self) -> None:
         await self.wait(lambda: self.health.condition is ClusterCondition.HEALTHY)
 
-    async def catches_up(self, name: str) -> None:
-        """Wait until a node has entries that are yet to be written."""
+    async def wait_for_catch_up(self, name: str) -> None:
+        """Wait until a node has committed a new entry and the cluster is healthy."""
         commit = self.health.commit or 0
         await self.wait(lambda: (self.status(name).commit or 0) > commit)
-        await self.is_healthy()
+        await self.wait_until_healthy()
 
-    async def clients_report(self, accept: Callable[[StressStats], bool]) -> None:
+    async def wait_for_stats(self, accept: Callable[[StressStats], bool]) -> None:
         await self.wait(lambda: self.state.stress.last and accept(self.state.stress.last))
 
 
@@ -100,8 +100,8 @@ async def running_cluster(*options: str) -> AsyncIterator[Observer]:
     arguments = "--rate", str(RATE), "--python-frames", "off", *options
     async with started(make_session(config(*arguments))) as session:
         observer = Observer(session)
-        await observer.clients_report(lambda stats: stats.operations > 0 and stats.clients == 8)
-        await observer.is_healthy()
+        await observer.wait_for_stats(lambda stats: stats.operations > 0 and stats.clients == 8)
+        await observer.wait_until_healthy()
         yield observer
 
 
@@ -123,11 +123,11 @@ async def test_kill_and_restart(cluster: Observer, role: str, consequence: str) 
     node = cluster.pick(role)
 
     cluster.session.inject(Kill(node))
-    await cluster.says(f"{role} {node} killed; {consequence}")
+    await cluster.wait_for_headline(f"{role} {node} killed; {consequence}")
 
     cluster.session.inject(Restart(node))
-    await cluster.says(rf"\w+ {node} restarted.*")
-    await cluster.catches_up(node)
+    await cluster.wait_for_headline(rf"\w+ {node} restarted.*")
+    await cluster.wait_for_catch_up(node)
 
 
 @ROLES
@@ -135,11 +135,11 @@ async def test_pause_and_resume(cluster: Observer, role: str, consequence: str) 
     node = cluster.pick(role)
 
     cluster.session.inject(Pause(node))
-    await cluster.says(f"{role} {node} paused; {consequence}")
+    await cluster.wait_for_headline(f"{role} {node} paused; {consequence}")
 
     cluster.session.inject(Resume(node))
-    await cluster.catches_up(node)
-    assert "paused" not in cluster.first_line()
+    await cluster.wait_for_catch_up(node)
+    assert "paused" not in cluster.headline()
 
 
 @ROLES
@@ -147,7 +147,7 @@ async def test_partition_and_heal(cluster: Observer, role: str, consequence: str
     node = cluster.pick(role)
 
     cluster.session.inject(Partition(node))
-    await cluster.says(f"{role} {node} partitioned; {consequence}")
+    await cluster.wait_for_headline(f"{role} {node} partitioned; {consequence}")
     # Its status port shows that it hears no leader, and that nobody answers its pre-votes.
     await cluster.wait(lambda: cluster.status(node).role is Role.CANDIDATE)
     cut_off = cluster.status(node)
@@ -159,8 +159,8 @@ async def test_partition_and_heal(cluster: Observer, role: str, consequence: str
     )
 
     cluster.session.inject(Heal(node))
-    await cluster.catches_up(node)
-    assert "partitioned" not in cluster.first_line()
+    await cluster.wait_for_catch_up(node)
+    assert "partitioned" not in cluster.headline()
     assert cluster.marker_texts(MarkerKind.HEAL) == [f"{node} reconnected"]
 
 
@@ -169,13 +169,13 @@ async def test_slow_disk_and_restore(cluster: Observer, role: str) -> None:
     node = cluster.pick(role)
 
     cluster.session.inject(SlowDisk(node))
-    await cluster.says(rf"{role} {node} has a slow disk: fdatasync takes about \d+ ms")
+    await cluster.wait_for_headline(rf"{role} {node} has a slow disk: fdatasync takes about \d+ ms")
     (problem,) = (problem for problem in cluster.health.problems if problem.injected)
     assert (problem.fdatasync_seconds or 0) >= cluster.status(node).disk_delay == SLOW_DISK_DELAY
 
     cluster.session.inject(RestoreDisk(node))
-    await cluster.catches_up(node)
-    assert "slow disk" not in cluster.first_line()
+    await cluster.wait_for_catch_up(node)
+    assert "slow disk" not in cluster.headline()
 
 
 async def test_restarting_a_node_removes_its_injected_faults(cluster: Observer) -> None:
@@ -186,27 +186,27 @@ async def test_restarting_a_node_removes_its_injected_faults(cluster: Observer) 
 
     cluster.session.inject(Restart(node))
 
-    await cluster.catches_up(node)
+    await cluster.wait_for_catch_up(node)
     assert (cluster.status(node).partitioned, cluster.status(node).disk_delay) == (False, 0.0)
 
 
 async def test_an_outage_shows_no_quorum_and_ends_without_a_burst(cluster: Observer) -> None:
     first = cluster.pick("leader")
     cluster.session.inject(Kill(first))
-    await cluster.says(f"Leader {first} killed; {ELECTED}")
+    await cluster.wait_for_headline(f"Leader {first} killed; {ELECTED}")
     second = cluster.pick("leader")
 
     cluster.session.inject(Pause(second))
-    await cluster.says(f"NO QUORUM: {first} killed, {second} paused")
-    await cluster.clients_report(lambda stats: stats.operations == 0)
+    await cluster.wait_for_headline(f"NO QUORUM: {first} killed, {second} paused")
+    await cluster.wait_for_stats(lambda stats: stats.operations == 0)
     stalled = cluster.state.stress.intervals[-1]
-    await cluster.clients_report(lambda stats: stats.time > stalled.time + 3)
+    await cluster.wait_for_stats(lambda stats: stats.time > stalled.time + 3)
     outage_end = cluster.state.stress.intervals[-1]
     assert outage_end.total_operations == stalled.total_operations
 
     cluster.session.inject(Restart(first))
-    await cluster.says(f"Leader {second} paused; {ELECTED}")
-    await cluster.clients_report(
+    await cluster.wait_for_headline(f"Leader {second} paused; {ELECTED}")
+    await cluster.wait_for_stats(
         lambda stats: stats.total_operations > stalled.total_operations + 2 * RATE
     )
     last = cluster.state.stress.intervals[-1]
@@ -222,7 +222,7 @@ async def test_the_load_changes_without_restarting_the_clients(cluster: Observer
 
     load = cluster.session.load
     assert load is not None and load > RATE
-    await cluster.clients_report(lambda stats: stats.target_rate == load)
+    await cluster.wait_for_stats(lambda stats: stats.target_rate == load)
     recent = cluster.state.stress.rate.since
     await cluster.wait(lambda: sum((rate or 0) > 0.9 * load for _, rate in recent(0)) >= 4)
     assert {label: target.pid for label, target in cluster.state.targets.items()} == pids
@@ -245,7 +245,7 @@ async def test_etcd_reports_a_killed_leader() -> None:
 
         cluster.session.inject(Kill(leader))
 
-        await cluster.says(f"Leader {leader} killed; {APPROXIMATELY_ELECTED}")
+        await cluster.wait_for_headline(f"Leader {leader} killed; {APPROXIMATELY_ELECTED}")
 
 
 @pytest.mark.parametrize(
@@ -269,9 +269,9 @@ async def test_endpoints_reveal_a_fault_by_measurement_alone(
         make_session(config("--endpoints", ",".join(addresses.values())))
     ) as watching:
         outside = Observer(watching)
-        await outside.says("Healthy.*")
+        await outside.wait_for_headline("Healthy.*")
         node = cluster.pick("follower")
 
         session.inject(fault(node))
 
-        await outside.says(f"Follower {addresses[node]} {symptom}")
+        await outside.wait_for_headline(f"Follower {addresses[node]} {symptom}")

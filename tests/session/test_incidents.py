@@ -1,4 +1,4 @@
-"""Conditions of kvtop watch: what they mean, and that a bad stretch is told once."""
+"""The conditions of ``kvtop watch``, and how their alerts merge into incidents."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ from kvtop.session.incidents import (
     INCIDENT_SECONDS,
     METRICS,
     SECONDS_BETWEEN_INCIDENTS,
-    Incident,
     IncidentTracker,
     parse_condition,
 )
@@ -19,9 +18,9 @@ from kvtop.state.run_state import RunState
 from tests.factories.run import START, fill, make_state
 
 
-def text_of(condition: str, state: RunState, since: float = START + 50) -> str | None:
-    found = parse_condition(condition).met(state, since)
-    return None if found is None else found[1]
+def alert_text(condition: str, state: RunState, since: float = START + 50) -> str | None:
+    reading = parse_condition(condition).check(state, since)
+    return None if reading is None else reading.text
 
 
 @pytest.fixture(scope="module")
@@ -45,68 +44,91 @@ def state() -> RunState:
         ("exit", None),
     ],
 )
-def test_conditions(condition: str, text: str | None, state: RunState) -> None:
-    assert text_of(condition, state) == text
+def test_a_condition_that_is_met_reports_its_value(
+    condition: str, text: str | None, state: RunState
+) -> None:
+    assert alert_text(condition, state) == text
 
 
-def test_without_figures_nothing_is_met() -> None:
-    empty = make_state()
-    assert not any(figure.read(empty, START) for figure in METRICS.values())
+@pytest.mark.parametrize("name", METRICS)
+def test_a_metric_has_no_reading_before_it_is_measured(name: str) -> None:
+    assert METRICS[name].read(make_state(), START) is None
 
 
-def test_who_leads_at_first_is_no_election() -> None:
+def test_only_a_change_of_the_leader_counts_as_an_election() -> None:
     state = make_state()
-    for term in (7, 8):
-        text = f"node1 is leader in term {term}"
-        state.apply(Marker(START + term, MarkerKind.ELECTION, text, "node1"))
-        assert text_of("election", state, START) == (f"election: {text}" if term == 8 else None)
+
+    state.apply(Marker(START + 7, MarkerKind.ELECTION, "node1 is leader in term 7", "node1"))
+    assert alert_text("election", state, START) is None
+
+    state.apply(Marker(START + 8, MarkerKind.ELECTION, "node1 is leader in term 8", "node1"))
+    assert alert_text("election", state, START) == "election: node1 is leader in term 8"
 
 
 @pytest.mark.parametrize(
     "text",
     ["", "p99", "p99>50", "p99>x ms", "p98>5ms", "cpu>5ms", "memory>5", "elections", "p99>.s"],
 )
-def test_a_bad_one_is_a_sentence(text: str) -> None:
+def test_an_invalid_condition_gets_a_one_line_explanation(text: str) -> None:
     with pytest.raises(ValueError, match=r".") as error:
         parse_condition(text)
     assert "\n" not in str(error.value) and "invalid" not in str(error.value)
 
 
-def test_a_bad_stretch_is_one_incident_with_its_worst_figures() -> None:
-    state = make_state(has_cluster=True)
-    conditions = [parse_condition("p99>20ms"), parse_condition("exit")]
-    incidents, found = IncidentTracker(state, conditions, START), list[Incident]()
-    stats = fill(make_state(), 1).stress.last
-    assert stats is not None
-
-    def second(time: float, p99: float) -> None:
-        state.apply(replace(stats, time=time, p99=p99))
-        if (one := incidents.poll(time)) is not None:
-            found.append(one)
-
-    over = []
-    for at in range(200):
-        if at == 15:
-            state.apply(Marker(START + at, MarkerKind.EXIT, "db(7) exited"))
-        over += [(one.text, *times) for one, *times in incidents.long_conditions(START + at)]
-        second(START + at, 0.084 if at == 20 else 0.03 if 10 <= at < 100 else 0.001)
-    assert [(one.time, one.text) for one in found] == [(START + 10, "p99 84 ms, db(7) exited")]
-    assert over == [("p99>20ms", START + 10, pytest.approx(START + 100, abs=3))]
-    # After a calm time it is another one, which is told when it has been followed.
-    assert SECONDS_BETWEEN_INCIDENTS < 200 - 100
-    for at in range(200, 200 + int(INCIDENT_SECONDS) + 1):
-        second(START + at, 0.03 if at == 200 else 0.001)
-    assert len(found) == 2 and incidents.end() is None
+NORMAL_P99, SLOW_P99 = 0.001, 0.03
 
 
-def test_one_that_gets_worse_is_judged_again() -> None:
-    state = make_state(has_cluster=True)
-    incidents = IncidentTracker(state, [parse_condition("p99>20ms")], START)
-    stats = fill(make_state(), 1).stress.last
-    assert stats is not None
-    found = []
-    for at in range(150):
-        state.apply(replace(stats, time=START + at, p99=0.2 if at >= 80 else 0.03))
-        if (one := incidents.poll(START + at)) is not None:
-            found.append((one.time - START, one.text))
-    assert found == [(0, "p99 30 ms"), (80, "p99 200 ms")]
+class Watch:
+    """Feeds a tracker one latency report per second, and collects what it returns."""
+
+    def __init__(self, *conditions: str) -> None:
+        self.state = make_state(has_cluster=True)
+        self.now = START
+        self.tracker = IncidentTracker(self.state, map(parse_condition, conditions), START)
+        self.incidents: list[tuple[float, str]] = []
+        """The start, relative to the run's, and the text."""
+        self.streaks: list[tuple[str, float, float]] = []
+        self._stats = fill(make_state(), 1).stress.last
+
+    def run(self, seconds: float, p99: float) -> None:
+        assert self._stats is not None
+        for _ in range(round(seconds)):
+            for condition, start, end in self.tracker.long_conditions(self.now):
+                self.streaks.append((condition.text, start - START, end - START))
+            self.state.apply(replace(self._stats, time=self.now, p99=p99))
+            if (incident := self.tracker.poll(self.now)) is not None:
+                self.incidents.append((incident.time - START, incident.text))
+            self.now += 1
+
+
+def test_alerts_merge_into_one_incident_with_the_worst_values() -> None:
+    watch = Watch("p99>20ms", "exit")
+    watch.run(10, NORMAL_P99)
+    watch.run(5, SLOW_P99)
+    watch.state.apply(Marker(watch.now, MarkerKind.EXIT, "db(7) exited"))
+    watch.run(5, SLOW_P99)
+    watch.run(1, p99=0.084)
+    watch.run(79, SLOW_P99)
+    watch.run(100, NORMAL_P99)
+
+    assert watch.incidents == [(10, "p99 84 ms, db(7) exited")]
+    assert watch.streaks == [("p99>20ms", 10, pytest.approx(100, abs=3))]
+
+
+def test_an_alert_after_a_quiet_period_is_a_new_incident() -> None:
+    watch = Watch("p99>20ms")
+    watch.run(1, SLOW_P99)
+    watch.run(SECONDS_BETWEEN_INCIDENTS + 10, NORMAL_P99)
+    watch.run(1, SLOW_P99)
+    watch.run(INCIDENT_SECONDS, NORMAL_P99)
+
+    assert len(watch.incidents) == 2
+    assert watch.tracker.end() is None
+
+
+def test_a_lasting_condition_that_gets_much_worse_is_a_new_incident() -> None:
+    watch = Watch("p99>20ms")
+    watch.run(80, SLOW_P99)
+    watch.run(70, p99=0.2)
+
+    assert watch.incidents == [(0, "p99 30 ms"), (80, "p99 200 ms")]

@@ -1,4 +1,4 @@
-"""A session: with real perf, without perf, with a collector that fails, without supervisor."""
+"""Local sessions: with real perf, without perf, and when a collector or the supervisor fails."""
 
 from __future__ import annotations
 
@@ -60,7 +60,9 @@ def no_perf(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.e2e
-async def test_a_process_is_sampled_counted_and_read(busy: subprocess.Popen[bytes]) -> None:
+async def test_an_attached_process_is_sampled_counted_and_polled_until_it_exits(
+    busy: subprocess.Popen[bytes],
+) -> None:
     async with attached(busy.pid) as session:
         state = session.state
         (label,) = state.targets
@@ -75,12 +77,16 @@ async def test_a_process_is_sampled_counted_and_read(busy: subprocess.Popen[byte
         busy.kill()
         busy.wait()
         await until(lambda: session.ended)
-        assert [m.kind for m in state.markers.items if m.label == label] == [MarkerKind.EXIT]
+        assert [marker.kind for marker in state.markers.items if marker.label == label] == [
+            MarkerKind.EXIT
+        ]
         assert sum(session.recent_stacks(30).values()) > 50
 
 
 @pytest.mark.usefixtures("no_perf")
-async def test_without_perf_the_screen_opens_and_says_so(busy: subprocess.Popen[bytes]) -> None:
+async def test_without_perf_the_screen_opens_and_gives_the_reason(
+    busy: subprocess.Popen[bytes],
+) -> None:
     async with attached(busy.pid) as session:
         state = session.state
         await until(lambda: state.cluster.usage)
@@ -98,7 +104,7 @@ async def test_without_perf_the_screen_opens_and_says_so(busy: subprocess.Popen[
 
 
 @pytest.mark.usefixtures("no_perf")
-async def test_all_that_is_not_profiled_is_said(tmp_path: Path) -> None:
+async def test_a_warning_counts_the_processes_beyond_the_target_limit(tmp_path: Path) -> None:
     (worker := tmp_path / "many-workers").symlink_to("/bin/bash")
     # Each worker has a child, which ends with the pipe.
     code = "exec 3<&0; for n in {1..65}; do (/bin/cat <&3; :) & done; wait"
@@ -107,7 +113,7 @@ async def test_all_that_is_not_profiled_is_said(tmp_path: Path) -> None:
         async with started(make_session(config("--attach-name", worker.name))) as session:
             (text,) = (line.text for line in session.state.logs.items if line.source == "targets")
             assert text.startswith("66 processes match, of which 64 are profiled. ")
-            assert text.endswith(" child processes run, of which 0 are profiled.")
+            assert text.endswith(" child processes are profiled.") and "Only 0 of " in text
 
 
 @pytest.mark.e2e
@@ -124,7 +130,9 @@ async def test_the_python_sampler_names_the_functions_of_a_cluster_that_perf_can
 
         def functions() -> set[str]:
             stacks = state.runtime_samples.stack_counts(SampleFilter())
-            frames = [state.table.frame(f) for s in stacks for f in state.table.frames(s)]
+            frames = [
+                state.table.frame(frame) for stack in stacks for frame in state.table.frames(stack)
+            ]
             return {frame.symbol for frame in frames if "/workload/node/" in frame.file}
 
         await until(functions)
@@ -133,7 +141,7 @@ async def test_the_python_sampler_names_the_functions_of_a_cluster_that_perf_can
 @pytest.mark.e2e
 @needs_perf_jit
 async def test_the_python_sampler_stands_in_while_names_for_perf_are_in_a_buffer() -> None:
-    # So few functions fill no buffer.
+    # CPython flushes its jitdump only when the buffer is full, and so few functions never fill it.
     command = (sys.executable, "-X", "perf_jit", "-c", BUSY)
     async with started(make_session(replace(config(), command=command))) as session:
         (pid,) = (target.pid for target in session.state.targets.values())
@@ -143,31 +151,31 @@ async def test_the_python_sampler_stands_in_while_names_for_perf_are_in_a_buffer
 
 @pytest.mark.e2e
 @pytest.mark.usefixtures("no_perf")
-async def test_a_dead_supervisor_is_told() -> None:
+async def test_the_death_of_the_supervisor_is_reported() -> None:
     async with started(make_session(config("--clients", "1", "--rate", "50"))) as session:
         state = session.state
         os.kill(session._cluster._process.pid, signal.SIGKILL)
         await until(lambda: state.health("supervisor").health is Health.UNAVAILABLE)
         assert "supervisor has ended" in state.health("supervisor").reason
-        await asyncio.sleep(1)  # The poller of the nodes' statuses must not cover it.
+        await asyncio.sleep(1)  # The next poll of the nodes must not overwrite the reason.
         assert "supervisor has ended" in state.health("supervisor").reason
-        assert {m.state for m in session._cluster.members.values()} == {NodeState.DOWN}
-        with pytest.raises(FaultError, match="no node0 any more"):
+        assert {member.state for member in session._cluster.members.values()} == {NodeState.DOWN}
+        with pytest.raises(FaultError, match="node0 no longer exists"):
             session.inject(Kill("node0"))
 
 
-async def test_a_message_that_is_too_long_is_left_out_and_others_follow() -> None:
-    told: list[Event] = []
-    run = SupervisorProcess(told.append, lambda member: None, False)
+async def test_an_oversized_message_is_dropped_and_later_ones_arrive() -> None:
+    events: list[Event] = []
+    run = SupervisorProcess(events.append, lambda member: None, False)
     await run.spawn()
     try:
         for name in "long" * ((1 << 18) - 10), "short":
-            run.send(Kill(name))  # The answer has the name and some words.
+            run.send(Kill(name))  # The error message repeats the name.
         await until(lambda: len(run.errors) == 1)
     finally:
         await run.stop()
-    first, other = (event.text for event in told if isinstance(event, LogLine))
-    assert "was left out" in first
+    first, other = (event.text for event in events if isinstance(event, LogLine))
+    assert first.startswith("Dropped a message")
     assert other.startswith("short does not run")
 
 
@@ -180,7 +188,7 @@ class Flaky:
         self.runs = 0
 
     async def run(self, emit: Emit) -> None:
-        """Fail, fail, then say that all is well."""
+        """Fail on the first two runs, then log one line and keep running."""
         self.runs += 1
         if self.runs < 3:
             raise RuntimeError("planted")
@@ -188,14 +196,14 @@ class Flaky:
         await asyncio.sleep(3600)
 
 
-async def test_a_collector_that_fails_is_started_again_and_the_gap_is_marked() -> None:
+async def test_a_failing_collector_is_restarted_and_the_gap_is_marked() -> None:
     state = make_state()
     collectors = LocalCollectors(config(), state, state.apply)
     flaky = Flaky()
     collectors.launch(flaky)
     await until(lambda: flaky.runs == 3)
     await asyncio.sleep(0)
-    gaps = [m.text for m in state.markers.items if m.kind is MarkerKind.GAP]
+    gaps = [marker.text for marker in state.markers.items if marker.kind is MarkerKind.GAP]
     assert gaps == ["flaky failed", "flaky failed"]
     assert "planted" in state.health("flaky").reason
     assert [line.level for line in state.logs.items] == ["error", "error", "info"]
@@ -209,50 +217,51 @@ async def test_a_process_that_does_not_exist_is_a_usage_error(pid: int) -> None:
             pass
 
 
-async def test_faults_are_refused_where_kvtop_started_nothing() -> None:
+async def test_faults_are_refused_for_an_attached_process() -> None:
     session = make_session(config("--attach", "1"))
     with pytest.raises(FaultError, match="did not start this target"):
         session.inject(Kill("node0"))
 
 
-async def test_readonly_refuses_every_fault() -> None:
+@pytest.mark.parametrize("fault", [Kill, Pause, Resume, Restart])
+async def test_readonly_refuses_every_fault(fault: type[Kill | Pause | Resume | Restart]) -> None:
     session = ClusterSession(config("--readonly"))
-    session._cluster = SupervisorProcess(session.emit, lambda member: None, False)
-    for fault in (Kill, Pause, Resume, Restart):
-        with pytest.raises(FaultError, match="--readonly"):
-            session.inject(fault("node0"))
+    session._cluster = SupervisorProcess(session.emit, lambda member: None, python_frames=False)
+
+    with pytest.raises(FaultError, match="--readonly"):
+        session.inject(fault("node0"))
 
 
-NAPS = "import time\nwhile True: time.sleep(0.005)"
+SHORT_SLEEPS = "import time\nwhile True: time.sleep(0.005)"
 
 
 @pytest.fixture
-def naps() -> Iterator[subprocess.Popen[bytes]]:
+def sleeper() -> Iterator[subprocess.Popen[bytes]]:
     """A process that sleeps 5 ms at a time."""
-    with processes([sys.executable, "-c", NAPS]) as (process,):
+    with processes([sys.executable, "-c", SHORT_SLEEPS]) as (process,):
         yield process
 
 
 @pytest.mark.e2e
 @needs_perf
 @pytest.mark.skipif(os.geteuid() != 0, reason="the kernel's part of stacks needs root")
-async def test_waits_are_followed_only_while_somebody_looks(naps: subprocess.Popen[bytes]) -> None:
-    async with attached(naps.pid) as session:
+async def test_waits_are_recorded_only_on_demand(sleeper: subprocess.Popen[bytes]) -> None:
+    async with attached(sleeper.pid) as session:
         waits = session.state.waits
         session.collectors.follow_waits(True)
         await until(lambda: sum(waits.ring.stack_counts(weight="period").values()) > 0.5e9)
         assert session.state.health("off_cpu").health is Health.OK
-        (origin,) = {(o.pid, o.label) for o in waits.ring.origins}
-        assert origin == (naps.pid, f"{Path(sys.executable).name[:15]}({naps.pid})")
+        (origin,) = {(origin.pid, origin.label) for origin in waits.ring.origins}
+        assert origin == (sleeper.pid, f"{Path(sys.executable).name[:15]}({sleeper.pid})")
         perf = session.collectors.waits.collector.child_pids
         assert perf and set(perf) <= set(session.collectors.child_pids())
         session.collectors.follow_waits(False)
         assert session.collectors.waits.collector is None
         await until(lambda: not any(map(process_exists, perf)))
         seen = len(waits.ring)
-        assert seen, "what was recorded stays"
+        assert seen, "stopping keeps the recorded waits"
         session.collectors.follow_waits(True)
-        assert len(waits.ring) == seen, "also where another recording begins"
+        assert len(waits.ring) == seen, "starting again keeps them too"
         session.collectors.follow_waits(False)
         session.collectors.follow_waits(True)
         await until(lambda: len(waits.ring) > seen)
@@ -261,7 +270,7 @@ async def test_waits_are_followed_only_while_somebody_looks(naps: subprocess.Pop
 
 
 @pytest.mark.usefixtures("no_perf")
-async def test_without_perf_the_reason_is_that_of_the_samples(
+async def test_without_perf_off_cpu_recording_gives_the_same_reason(
     busy: subprocess.Popen[bytes],
 ) -> None:
     async with attached(busy.pid) as session:
@@ -270,8 +279,8 @@ async def test_without_perf_the_reason_is_that_of_the_samples(
         assert (status.health, status.reason) == (Health.UNAVAILABLE, perf_missing())
 
 
-async def test_a_start_that_fails_leaves_nothing_behind() -> None:
-    """What still started a process would hold up the end for ever."""
+async def test_a_failed_start_leaves_no_task_behind() -> None:
+    """A task that is still spawning a process would keep asyncio from shutting down."""
     before = asyncio.all_tasks()
     with pytest.raises(UsageError):
         await AttachedSession(Config(attach=(1 << 22,))).start()

@@ -1,4 +1,4 @@
-"""A run in a file: from the start, afterwards, on a full disk, over another file."""
+"""Recording a run: from its start, with its history, on a full disk, and over another file."""
 
 from __future__ import annotations
 
@@ -21,106 +21,111 @@ from tests.factories.session import config
 from tests.machine import leave_room, on_machine
 
 
-def named(ring: SampleRing) -> list[tuple[object, ...]]:
-    """The samples of a ring, their stacks by name, in order of time."""
+def resolved_samples(ring: SampleRing) -> list[tuple[object, ...]]:
+    """Return a ring's samples in order of time, with frames instead of stack IDs."""
     table = ring.table
     return sorted(
-        (*sample[:6], label, role, tuple(table.frame(f) for f in table.frames(sample.stack)))
+        (
+            *sample[:6],
+            label,
+            role,
+            tuple(table.frame(frame_id) for frame_id in table.frames(sample.stack)),
+        )
         for sample, label, role in ring.iter_samples()
     )
 
 
-def assert_same(one: RunState, two: RunState) -> None:
-    assert named(one.ring) == named(two.ring)
-    assert named(one.waits.ring) == named(two.waits.ring)
+def assert_same_state(left: RunState, right: RunState) -> None:
+    assert resolved_samples(left.ring) == resolved_samples(right.ring)
+    assert resolved_samples(left.waits.ring) == resolved_samples(right.waits.ring)
     for key in (GroupKey.LABEL, GroupKey.ROLE):
-        sides = [s.ring.stack_counts_by(ALL_SAMPLES, key).items() for s in (one, two)]
-        sums = [[(group, sum(fold.values())) for group, fold in side] for side in sides]
+        sides = [side.ring.stack_counts_by(ALL_SAMPLES, key).items() for side in (left, right)]
+        sums = [[(group, sum(counts.values())) for group, counts in groups] for groups in sides]
         assert sums[0] == sums[1]
-    assert list(one.markers.items) == list(two.markers.items)
-    assert list(one.logs.items) == list(two.logs.items)
-    assert one.cluster.nodes == two.cluster.nodes
-    assert one.targets == two.targets
-    assert one.pipeline == two.pipeline
-    assert one.collectors == two.collectors
-    for label in one.counters.labels:
-        for event in one.counters.events:
-            series = [s.counters.series(label, event) for s in (one, two)]
-            points = [None if s is None else s.since(0) for s in series]
+    assert list(left.markers.items) == list(right.markers.items)
+    assert list(left.logs.items) == list(right.logs.items)
+    assert left.cluster.nodes == right.cluster.nodes
+    assert left.targets == right.targets
+    assert left.pipeline == right.pipeline
+    assert left.collectors == right.collectors
+    for label in left.counters.labels:
+        for event in left.counters.events:
+            series = [side.counters.series(label, event) for side in (left, right)]
+            points = [None if side is None else side.since(0) for side in series]
             assert points[0] == points[1]
-    assert one.stress.rate.since(0) == two.stress.rate.since(0)
-    assert one.stress.operations.amount == two.stress.operations.amount
+    assert left.stress.rate.since(0) == right.stress.rate.since(0)
+    assert left.stress.operations.amount == right.stress.operations.amount
 
 
-def run_to(state: RunState, start: float, end: float) -> None:
-    """Let the made-up run go on."""
+def advance(state: RunState, start: float, end: float) -> None:
+    """Apply the events of a simulated run between two offsets from its start."""
     for event in play(state, START + start, START + end):
         state.apply(event)
 
 
-async def test_from_the_start(tmp_path: Path) -> None:
-    """Everything that the store took in, the election that it marked by itself once."""
+async def test_a_recording_from_the_start_restores_the_same_state(tmp_path: Path) -> None:
+    """The state derives election markers itself, so they must not be duplicated by a replay."""
     state = make_state()
     recorder = Recorder(state, config())
     recorder.start(tmp_path / "a.kvtop")
     state.apply(TargetsChanged(START, targets()))
-    run_to(state, 0, 20)
+    advance(state, 0, 20)
     state.apply(NodeStatus(START + 21, "node2", 4103, NodeState.UP, Role.LEADER, term=99))
     recorded = await recorder.stop()
     assert recorded.size == (tmp_path / "a.kvtop").stat().st_size
     recording = Recording.open(tmp_path / "a.kvtop")
-    again = recording.load_state()
+    replayed = recording.load_state()
     assert not recording.warning
-    assert_same(again, state)
-    elections = [m for m in again.markers.items if m.kind is MarkerKind.ELECTION]
-    assert len(elections) == len({m.text for m in elections})
-    assert any("term 99" in m.text for m in elections)
+    assert_same_state(replayed, state)
+    elections = [marker for marker in replayed.markers.items if marker.kind is MarkerKind.ELECTION]
+    assert len(elections) == len({marker.text for marker in elections})
+    assert any("term 99" in marker.text for marker in elections)
     assert recording.meta.run == state.info
     assert recording.meta.cpus == os.cpu_count()
     assert recorder.current is None
 
 
-async def test_afterwards(tmp_path: Path) -> None:
-    """What is still held comes first, then what comes meanwhile, nothing twice."""
+async def test_a_late_recording_has_the_history_and_each_new_event_once(tmp_path: Path) -> None:
     state = make_state()
     recorder = Recorder(state, config())
     state.apply(TargetsChanged(START, targets()))
-    run_to(state, 0, 30)
+    advance(state, 0, 30)
     recorder.start(tmp_path / "a.kvtop", past_seconds=inf)
-    run_to(state, 30, 32)
+    advance(state, 30, 32)
     await asyncio.sleep(0)
-    run_to(state, 32, 40)
-    async with asyncio.timeout(0):  # Another key that saves cancels what waits for the end.
+    advance(state, 32, 40)
+    async with asyncio.timeout(0):  # A second key press cancels the first wait for the end.
         await recorder.stop()
     await recorder.stop()
-    assert_same(Recording.open(tmp_path / "a.kvtop").load_state(), state)
+    assert_same_state(Recording.open(tmp_path / "a.kvtop").load_state(), state)
 
 
-async def test_long_afterwards(tmp_path: Path) -> None:
-    """Of what is older than the rings the state is kept: whose samples they are, who is well."""
+async def test_history_keeps_the_targets_and_nodes_after_their_events_expire(
+    tmp_path: Path,
+) -> None:
     state = make_state()
     history = EventHistory(10)
     state.hook = history.add
     state.ring.seconds = 10
     state.apply(TargetsChanged(START, targets()))
-    run_to(state, 0, 40)
-    again = RunState(state.info, SampleRing(state.table))
-    told = list(history.events(state))
-    for event in told:
-        again.apply(event)
-    assert named(again.ring) == named(state.ring)
-    assert again.targets == state.targets
-    assert again.cluster.nodes == state.cluster.nodes
-    assert again.collectors.keys() == state.collectors.keys()
-    assert all(e.time >= START + 29 for e in told if hasattr(e, "time"))
+    advance(state, 0, 40)
+    replayed = RunState(state.info, SampleRing(state.table))
+    events = list(history.events(state))
+    for event in events:
+        replayed.apply(event)
+    assert resolved_samples(replayed.ring) == resolved_samples(state.ring)
+    assert replayed.targets == state.targets
+    assert replayed.cluster.nodes == state.cluster.nodes
+    assert replayed.collectors.keys() == state.collectors.keys()
+    assert all(event.time >= START + 29 for event in events if hasattr(event, "time"))
 
 
-def test_a_full_disk_is_a_sentence() -> None:
+def test_a_full_disk_ends_the_recording_and_leaves_it_readable() -> None:
     async def record() -> None:
         state, disk = make_state(), Path("/mnt")
         recorder = Recorder(state, config())
         recorder.start(disk / "a.kvtop")
-        run_to(state, 0, 5)
+        advance(state, 0, 5)
         leave_room(disk, 4096)
         await recorder.stop()
         leave_room(disk, 1 << 20)
@@ -131,7 +136,7 @@ def test_a_full_disk_is_a_sentence() -> None:
         recording = Recording.open(disk / "a.kvtop")
         assert sum(1 for _ in recording.events()) > 0
         assert recording.warning
-        run_to(state, 5, 6)
+        advance(state, 5, 6)
         recorder.start(disk / "b.kvtop")
         await recorder.stop()
         assert not recorder.problem
@@ -139,7 +144,7 @@ def test_a_full_disk_is_a_sentence() -> None:
     on_machine({"/mnt": None}, lambda: asyncio.run(record()))
 
 
-async def test_where_nothing_can_be_written(tmp_path: Path) -> None:
+async def test_an_unwritable_path_is_a_recording_error(tmp_path: Path) -> None:
     recorder = Recorder(make_state(), config())
     (tmp_path / "file").touch()
     with pytest.raises(RecordingError, match=r"cannot write .*file/a\.kvtop: Not a directory"):
@@ -148,7 +153,7 @@ async def test_where_nothing_can_be_written(tmp_path: Path) -> None:
     assert await recorder.stop() is None
 
 
-async def test_a_recording_of_that_name_is_kept_as_old(tmp_path: Path) -> None:
+async def test_an_existing_recording_is_renamed_to_old(tmp_path: Path) -> None:
     path = tmp_path / "a.kvtop"
     back_up_existing(path)
     recorder = Recorder(make_state(), config())
@@ -161,12 +166,12 @@ async def test_a_recording_of_that_name_is_kept_as_old(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("kind", ["text", "directory"])
-def test_another_file_is_never_touched(kind: str, tmp_path: Path) -> None:
+def test_a_file_that_is_not_a_recording_is_never_replaced(kind: str, tmp_path: Path) -> None:
     path = tmp_path / "thesis.txt"
     if kind == "text":
         path.write_text("years of work")
     else:
         path.mkdir()
-    with pytest.raises(RecordingError, match="exists and is no recording"):
+    with pytest.raises(RecordingError, match="exists and is not a recording"):
         back_up_existing(path)
     assert path.exists()

@@ -1,4 +1,4 @@
-"""What a recording proves without the program, its files or perf."""
+"""A replay works without the program, its source files or perf."""
 
 from __future__ import annotations
 
@@ -25,19 +25,19 @@ from kvtop.symbols.source_text import SourceText
 from tests.factories.run import START, make_state, play
 from tests.factories.session import config
 
-TEXT = (
+SOURCE = (
     "import time\n\ndef price(rows):\n    total = 0\n    for row in rows:\n        total += row\n"
 )
 
 
-async def test_the_source_and_its_lines_are_in_the_recording(tmp_path: Path) -> None:
+async def test_a_function_is_annotated_after_its_source_file_is_deleted(tmp_path: Path) -> None:
     shop = tmp_path / "shop.py"
-    shop.write_text(TEXT)
+    shop.write_text(SOURCE)
     state = make_state(has_cluster=False)
     recorder = Recorder(state, config())
     recorder.start(tmp_path / "run.kvtop")
     state.apply(TargetsChanged(START, (Target("shop", 7, Role.OTHER),)))
-    state.sources.add_file(str(shop), SourceText(TEXT))
+    state.sources.add_file(str(shop), SourceText(SOURCE))
     price = Frame("price", "shop.py", FrameKind.MANAGED, str(shop))
     for line, count in ((5, 3), (6, 7)):
         frame = Frame("price", "shop.py", FrameKind.MANAGED, str(shop), line)
@@ -60,7 +60,7 @@ async def test_the_source_and_its_lines_are_in_the_recording(tmp_path: Path) -> 
         await session.collectors.annotate(Frame("f", "x", FrameKind.NATIVE), START, START + 9, None)
 
 
-async def test_a_finding_opens_what_was_recorded(tmp_path: Path) -> None:
+async def test_a_finding_opens_the_flamegraph_if_its_view_was_not_recorded(tmp_path: Path) -> None:
     state = make_state(has_cluster=False)
     recorder = Recorder(state, config())
     recorder.start(tmp_path / "run.kvtop")

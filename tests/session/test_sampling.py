@@ -1,4 +1,4 @@
-"""Options of sampling are checked with perf before anything starts."""
+"""Sampling options reach perf, are validated before the start, and adapt to CPU contention."""
 
 from __future__ import annotations
 
@@ -26,41 +26,56 @@ from tests.factories.session import config
 from tests.faults.helpers import attached
 
 
-def test_options_of_perf_record() -> None:
-    by_rate = Sampling((1,), 99).command()
-    assert by_rate[by_rate.index("-F") + 1] == "99" and "-c" not in by_rate and "-D" not in by_rate
+def test_perf_record_samples_by_frequency_by_default() -> None:
+    command = Sampling((1,), 99).command()
+
+    assert command[command.index("-F") + 1] == "99"
+    assert "-c" not in command
+    assert "-D" not in command
+
+
+@pytest.mark.parametrize(
+    ("option", "value"), [("-c", "1000"), ("-D", "-1"), ("-e", "{a,b}"), ("--call-graph", "lbr")]
+)
+def test_explicit_options_are_passed_to_perf_record(option: str, value: str) -> None:
     command = Sampling((1,), 99, "lbr", "{a,b}", period=1000).command(start_disabled=True)
+
+    assert command[command.index(option) + 1] == value
     assert "-F" not in command
-    for option, value in (("-c", "1000"), ("-D", "-1"), ("-e", "{a,b}"), ("--call-graph", "lbr")):
-        assert command[command.index(option) + 1] == value
 
 
-def test_what_is_sampled_is_counted_too() -> None:
+def test_sampled_events_are_also_counted() -> None:
     assert set(EVENTS) <= set(counted_events(None))
     assert counted_events("sched:sched_switch,page-faults")[-1] == "sched:sched_switch"
 
 
-def test_the_rate_in_words() -> None:
-    stats = PipelineStats(0, 0, 0, 0, 0, None, "cpu-clock", 99, "fp")
-    assert stats.rate_text == "99 Hz"
-    stats = PipelineStats(0, 0, 0, 0, 0, None, "cpu-clock", 0, "fp", period=1_000_000)
-    assert stats.rate_text == "every 1,000,000"
+@pytest.mark.parametrize(
+    ("frequency", "period", "text"), [(99, 0, "99 Hz"), (0, 1_000_000, "every 1,000,000")]
+)
+def test_the_sampling_rate_is_a_frequency_or_a_period(
+    frequency: int, period: int, text: str
+) -> None:
+    stats = PipelineStats(0, 0, 0, 0, 0, None, "cpu-clock", frequency, "fp", period=period)
+
+    assert stats.rate_text == text
 
 
 @pytest.mark.e2e
 @pytest.mark.parametrize("options", [("-e", "nosuch"), ("--call-graph", "lbr", "-e", "cpu-clock")])
-def test_a_bad_event_is_one_sentence_and_exit_code_2(options: tuple[str, ...]) -> None:
-    done = kvtop("--attach", str(os.getpid()), "--once", *options)
-    assert done.returncode == 2 and not done.stdout
-    assert done.stderr.startswith("kvtop: ") and done.stderr.count("\n") == 1
+def test_a_bad_event_prints_one_error_and_exits_with_2(options: tuple[str, ...]) -> None:
+    result = kvtop("--attach", str(os.getpid()), "--once", *options)
+    assert result.returncode == 2 and not result.stdout
+    assert result.stderr.startswith("kvtop: ") and result.stderr.count("\n") == 1
 
 
 @pytest.mark.e2e
 async def test_several_events_are_sampled_and_counted() -> None:
-    chosen = "task-clock", "cpu-clock"
-    events = set(map(sampled_name, chosen))
+    requested = "task-clock", "cpu-clock"
+    events = set(map(sampled_name, requested))
     with processes(SPIN) as (process,):
-        async with attached(process.pid, options=("-e", ",".join(chosen), "-D", "100")) as session:
+        async with attached(
+            process.pid, options=("-e", ",".join(requested), "-D", "100")
+        ) as session:
             state = session.state
             await until(lambda: events <= {origin.event for origin in state.ring.origins})
             await until(lambda: state.pipeline is not None and set(state.pipeline.events) == events)
@@ -70,22 +85,27 @@ async def test_several_events_are_sampled_and_counted() -> None:
 
 
 @pytest.mark.parametrize(
-    ("ran", "queued", "short"),
+    ("cpu_share", "run_queue_share", "expected"),
     [
         (0.9, 0.05, False),
         (0.6, 0.3, True),
-        # Who wants hardly any CPU time does not lack what kvtop takes.
+        # A nearly idle target does not miss the CPU time that kvtop takes.
         (0.05, 0.1, False),
     ],
 )
-def test_cpu_time_is_short_where_targets_that_need_it_wait(
-    ran: float, queued: float, short: bool
+def test_cpus_are_contended_if_a_busy_target_waits_in_the_run_queue(
+    cpu_share: float, run_queue_share: float, expected: bool
 ) -> None:
     state, events = make_state(), list[Event]()
     collectors = LocalCollectors(config(), state, events.append)
     assert not collectors.is_cpu_contended
-    now, threads = time.monotonic(), (ThreadActivity(7, "main", ran, queued, 100, ()),)
-    for at in range(-9, 1):
-        state.apply(MachineActivity(now + at, 1.0, 1.5, 2))
-        state.apply(process_activity(now + at, 1.0, "node0", 7, user_seconds=ran, threads=threads))
-    assert collectors.is_cpu_contended == short
+    now, threads = (
+        time.monotonic(),
+        (ThreadActivity(7, "main", cpu_share, run_queue_share, 100, ()),),
+    )
+    for second in range(-9, 1):
+        state.apply(MachineActivity(now + second, 1.0, 1.5, 2))
+        state.apply(
+            process_activity(now + second, 1.0, "node0", 7, user_seconds=cpu_share, threads=threads)
+        )
+    assert collectors.is_cpu_contended == expected

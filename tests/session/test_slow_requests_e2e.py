@@ -1,4 +1,4 @@
-"""A cluster whose disks are slow says so by itself."""
+"""The traces of a real cluster with slow disks reveal fdatasync as the cause."""
 
 from __future__ import annotations
 
@@ -21,24 +21,24 @@ os.fdatasync = lambda file: (time.sleep(0.1), fdatasync(file))
 """
 
 
-async def test_writes_that_wait_for_a_slow_disk(
+async def test_slow_writes_are_blamed_on_fdatasync(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "sitecustomize.py").write_text(SLOW_DISK)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
     traces: deque[RequestTrace] = deque(maxlen=30)
-    named = asyncio.Event()
+    is_diagnosed = asyncio.Event()
 
-    def take(event: Event) -> None:
+    def on_event(event: Event) -> None:
         if isinstance(event, RequestTrace):
             traces.append(event)
-            if explain(traces, -inf, inf, usual=0.02).kind is StallCause.FDATASYNC:
-                named.set()
+            if explain(traces, -inf, inf, median_seconds=0.02).kind is StallCause.FDATASYNC:
+                is_diagnosed.set()
 
-    cluster = SupervisorProcess(take, lambda member: None, python_frames=False)
+    cluster = SupervisorProcess(on_event, lambda member: None, python_frames=False)
     await cluster.spawn()
     try:
         cluster.start(config("--rate", "20", "--mix", "0:100"))
-        await asyncio.wait_for(named.wait(), 60)
+        await asyncio.wait_for(is_diagnosed.wait(), 60)
     finally:
         await cluster.stop()

@@ -1,4 +1,4 @@
-"""``--cluster my.toml``: somebody's own Raft store, here a script that writes the lines of one."""
+"""``--cluster my.toml`` runs an external Raft store, here a script that imitates one's log."""
 
 from __future__ import annotations
 
@@ -32,8 +32,8 @@ for n in 0 1 2; do
     /bin/sleep 1000" &
 done
 """
-"""One program that starts three nodes, which write to one log, and leaves them alone."""
-DESCRIBED = f"""
+"""A launcher that starts three nodes, which share one log, and does not supervise them."""
+DESCRIPTION = f"""
 nodes = 3
 start = "/bin/sh store.sh"
 client = "{PYTHON_IN_SHELL} -c 'import time; time.sleep(1000)'"
@@ -45,23 +45,23 @@ metrics = 'commit (?P<node>\\d): (?P<commit>\\d+)'
 
 
 @pytest.fixture
-def described(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """The file of a store, on a machine without perf."""
+def store_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Write the description of a store, and hide perf."""
     monkeypatch.setenv("PATH", str(tmp_path))
     (tmp_path / "store.sh").write_text(STORE)
     file = tmp_path / "my.toml"
-    file.write_text(DESCRIBED)
+    file.write_text(DESCRIPTION)
     return file
 
 
 @pytest.mark.e2e
-@pytest.mark.parametrize("then", ["wait", "exit"])
-async def test_nodes_of_one_program_are_shown_killed_paused_and_started(
-    described: Path, then: str
+@pytest.mark.parametrize("last_command", ["wait", "exit"])
+async def test_nodes_of_a_shared_launcher_can_be_paused_killed_and_restarted(
+    store_file: Path, last_command: str
 ) -> None:
-    with described.with_name("store.sh").open("a") as script:
-        script.write(then)
-    session = make_session(config("--cluster", str(described)))
+    with store_file.with_name("store.sh").open("a") as script:
+        script.write(last_command)
+    session = make_session(config("--cluster", str(store_file)))
     assert isinstance(session, ClusterSession) and session.nodes_share_launcher
     async with started(session):
         state = session.state
@@ -86,24 +86,26 @@ async def test_nodes_of_one_program_are_shown_killed_paused_and_started(
     await until(lambda: not any(map(process_exists, pids)))
 
 
-def test_a_bad_file_is_one_sentence(described: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    described.write_text("nodes = 3\nstart = './none'")
-    assert main(["--cluster", str(described), "--once"]) == 2
+def test_an_invalid_description_is_a_usage_error_with_its_line(
+    store_file: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    store_file.write_text("nodes = 3\nstart = './none'")
+    assert main(["--cluster", str(store_file), "--once"]) == 2
     assert "my.toml:2: start cannot be run: there is no program" in capsys.readouterr().err
 
 
-def test_nodes_that_end_at_once_are_told_with_what_they_wrote_last(
-    described: Path, capsys: pytest.CaptureFixture[str]
+def test_a_node_that_exits_at_once_is_reported_with_its_last_output(
+    store_file: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    described.write_text(
+    store_file.write_text(
         "nodes = 2\nstart = \"/bin/sh -c 'echo {n}: Address in use; exit 1'\"\n[log]\nleader = 'x'"
     )
-    assert main(["--cluster", str(described), "--once"]) == 1
+    assert main(["--cluster", str(store_file), "--once"]) == 1
     assert re.search(r"node(\d) exited with code 1: \1: Address in use", capsys.readouterr().err)
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")
-def test_what_kvtop_may_not_end_is_named() -> None:
+def test_processes_that_kvtop_may_not_kill_are_listed() -> None:
     def end() -> None:
         with subprocess.Popen(["sleep", "1"]):
             os.setresuid(NOBODY, NOBODY, NOBODY)
@@ -111,14 +113,14 @@ def test_what_kvtop_may_not_end_is_named() -> None:
 
     on_machine({}, end)
     session = ClusterSession(config())
-    session._cluster = run = SupervisorProcess(session.emit, session._member_changed, False)
+    session._cluster = run = SupervisorProcess(session.emit, session._on_member_changed, False)
     run.members["node0"] = Member("node0", "node", os.getpid(), NodeState.UP, None)
     assert session.epilogue.endswith(f"sudo kill {os.getpid()}")
 
 
-def test_options_of_our_own_stores_are_refused(described: Path) -> None:
+def test_options_of_the_built_in_store_are_refused(store_file: Path) -> None:
     with pytest.raises(UsageError, match="--clients has no effect on your own store"):
-        config("--cluster", str(described), "--clients", "3")
+        config("--cluster", str(store_file), "--clients", "3")
 
 
 @pytest.mark.parametrize(
@@ -129,5 +131,5 @@ def test_options_of_our_own_stores_are_refused(described: Path) -> None:
         (Config(no_stress=True, rate=300), "no stress"),
     ],
 )
-def test_the_load_is_told_as_it_was_asked_for(config: Config, text: str) -> None:
+def test_the_title_describes_the_stress_clients(config: Config, text: str) -> None:
     assert stress_text(config) == text

@@ -1,4 +1,4 @@
-"""A flight recorder: file after file, and a full disk."""
+"""The flight recorder rotates its files, and pauses while the disk is full."""
 
 from __future__ import annotations
 
@@ -17,12 +17,11 @@ from tests.factories.session import config
 from tests.machine import leave_room, on_machine
 
 
-async def test_each_file_stands_alone(tmp_path: Path) -> None:
-    """It begins with what was before, and with how things stood."""
-    state, said = make_state(), list[str]()
+async def test_a_rotated_file_repeats_the_recent_history_and_the_state(tmp_path: Path) -> None:
+    state, notices = make_state(), list[str]()
     recorder = Recorder(state, config())
     files = RecordingFiles(tmp_path, 1e9, 1e9)
-    recording = FlightRecorder(state, recorder, files, said.append)
+    recording = FlightRecorder(state, recorder, files, notices.append)
     await recording.poll(START)
     fill(state, 5)
     for event in play(state, START + 65, START + 70):
@@ -36,27 +35,28 @@ async def test_each_file_stands_alone(tmp_path: Path) -> None:
     first, second = map(Recording.open, recordings_in(tmp_path))
     assert first.span == pytest.approx((START, START + 70), abs=1)
     assert second.span == pytest.approx((START + 70 - OVERLAP_SECONDS, START + 72), abs=1)
-    again = second.load_state()
-    assert again.targets == state.targets and again.cluster.nodes == state.cluster.nodes
-    assert not said
+    replayed = second.load_state()
+    assert replayed.targets == state.targets and replayed.cluster.nodes == state.cluster.nodes
+    assert not notices
 
 
 @pytest.mark.parametrize(
-    ("room", "reason"), [(0, "The disk is nearly full"), (16 << 10, "No space left on device")]
+    ("free_bytes", "reason"),
+    [(0, "The disk is nearly full"), (16 << 10, "No space left on device")],
 )
-def test_a_full_disk_is_told_once(room: int, reason: str) -> None:
-    """What is free may also be too little for the next second."""
+def test_a_full_disk_and_its_recovery_are_each_reported_once(free_bytes: int, reason: str) -> None:
+    """With a little free space, the check passes but the next write fails."""
 
     async def record() -> list[str]:
-        state, said, disk = make_state(), list[str](), Path("/mnt")
+        state, notices, disk = make_state(), list[str](), Path("/mnt")
         recorder = Recorder(state, config())
         await asyncio.to_thread(disk.chmod, 0o755)  # root refuses a world-writable directory
         files = RecordingFiles(disk, 1e9, 1e9)
-        recording = FlightRecorder(state, recorder, files, said.append)
+        recording = FlightRecorder(state, recorder, files, notices.append)
         await recording.poll(0.0)
         fill(state, 30)
-        leave_room(disk, room)
-        if room:
+        leave_room(disk, free_bytes)
+        if free_bytes:
             await until(lambda: recorder.current is None)
         for second in range(1, 4):
             await recording.poll(second)
@@ -66,8 +66,8 @@ def test_a_full_disk_is_told_once(room: int, reason: str) -> None:
             await recording.poll(second)
         assert recorder.current is not None
         await recorder.stop()
-        return said
+        return notices
 
-    stopped, again = on_machine({"/mnt": None}, lambda: asyncio.run(record()))
-    assert reason in stopped
-    assert again == "There is room again: recording goes on."
+    paused, resumed = on_machine({"/mnt": None}, lambda: asyncio.run(record()))
+    assert reason in paused
+    assert resumed == "Disk space is available again. Recording has resumed."
