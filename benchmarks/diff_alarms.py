@@ -26,10 +26,12 @@ from collections import Counter
 from pathlib import Path
 
 from kvtop.compare.comparison import Comparison, compare
-from kvtop.compare.gate import parse_condition
+from kvtop.compare.conditions import parse_condition
+from kvtop.compare.gate import Status
+from kvtop.compare.headline import headline, main_culprit
 from kvtop.compare.inputs import open_pair
-from kvtop.compare.model import Block, Choice, Pair, Run
-from kvtop.compare.statistics import Estimate, Unit, difference, estimate
+from kvtop.compare.model import Block, Pair, Run, Selection
+from kvtop.compare.statistics import Estimate, Observation, difference, estimate
 from kvtop.profile.stacks import StackTable, merge_counts
 
 CONDITIONS = ("cpu/op>5%", "ops/s<-5%", "p50>5%", "p99>10%", "p99.9>10%", "context-switches/op>5%")
@@ -100,51 +102,59 @@ def _run(path: Path, seconds: int, environment: dict[str, str]) -> None:
 def judge(directory: Path, pairs: int, skip: float) -> None:
     """Print how many pairs of the same build fail, and what is found of the planted runs."""
     same = sorted(directory.glob("same-*.kvtop"))
-    opened = open_pair([*map(str, same)], [], Choice(skip=skip))
+    opened = open_pair([*map(str, same)], [], Selection(skip=skip))
     runs = opened.before
     chosen = [
-        (one, runs[at + step])
+        (first, runs[at + step])
         for step in range(1, len(runs))
-        for at, one in enumerate(runs)
+        for at, first in enumerate(runs)
         if at + step < len(runs)
     ][:pairs]
     alarms: Counter[str] = Counter()
     any_alarm = inconclusive = functions = 0
-    for one, two in chosen:
-        found = judged(Pair([one], [two], opened.table))
-        failed = [verdict.condition.text for verdict in found.verdicts if verdict.fails]
+    for first, second in chosen:
+        result = compare_with_conditions(Pair([first], [second], opened.table))
+        failed = [
+            verdict.condition.text for verdict in result.verdicts if verdict.status is Status.FAIL
+        ]
         alarms.update(failed)
         any_alarm += bool(failed)
-        inconclusive += found.is_inconclusive
+        if result.status is Status.INCONCLUSIVE:
+            inconclusive += 1
         if failed:
-            print(f"  {one.name} and {two.name}: {failed}", flush=True)
-        functions += any(f.own.significant(found.alpha) for f in found.functions)
+            print(f"  {first.name} and {second.name}: {failed}", flush=True)
+        functions += any(f.self_time.significant(result.alpha) for f in result.functions)
     print(f"{len(chosen)} pairs of the same build, {len(CONDITIONS)} conditions together:")
     print(f"  {any_alarm} pairs fail; by condition: {dict(alarms) or 'none'}")
     print(f"  {inconclusive} pairs are inconclusive: past a limit, but not significantly")
     print(f"  {functions} pairs in which a function is called changed")
     for path in sorted(directory.glob("planted-*.kvtop")):
         before = directory / path.name.replace("planted", "same")
-        told(f"{before.stem} and {path.stem}", compared([before], [path], skip))
+        print_planted(f"{before.stem} and {path.stem}", compare_files([before], [path], skip))
     planted = sorted(directory.glob("planted-*.kvtop"))
     if len(planted) > 1:
         befores = [directory / path.name.replace("planted", "same") for path in planted]
-        told(f"{len(planted)} runs a side", compared(befores, planted, skip))
+        print_planted(f"{len(planted)} runs a side", compare_files(befores, planted, skip))
 
 
 def simulate(pairs: int) -> None:
     """Print how often equal runs raise an alarm, and 10 points more of a function are found."""
-    chance = random.Random(5)
-    print("samples  program  alarms  named, from 5 %, 15 %, 30 %")
+    rng = random.Random(5)
+    print("samples  program  alarms  named, from 5%, 15%, 30%")
     for samples in (500, 1000, 2000):
         for kind, bursts in (("steady", 0.0), ("bursts", 0.6)):
-            alarms = sum(named(chance, samples, bursts, 0.15, 0.0) != "" for _ in range(pairs))
-            found = [
-                sum(named(chance, samples, bursts, start, 0.1) == "f0" for _ in range(pairs))
+            alarms = sum(
+                detected_function(rng, samples, bursts, 0.15, 0.0) != "" for _ in range(pairs)
+            )
+            result = [
+                sum(
+                    detected_function(rng, samples, bursts, start, 0.1) == "f0"
+                    for _ in range(pairs)
+                )
                 for start in (0.05, 0.15, 0.3)
             ]
-            shares = " ".join(f"{100 * n / pairs:5.0f} %" for n in found)
-            print(f"{samples:7} {kind:>8} {100 * alarms / pairs:5.1f} %  {shares}", flush=True)
+            shares = " ".join(f"{100 * n / pairs:5.0f}%" for n in result)
+            print(f"{samples:7} {kind:>8} {100 * alarms / pairs:5.1f}%  {shares}", flush=True)
 
 
 def drift(pairs: int) -> None:
@@ -174,51 +184,55 @@ def noisy_run(
     for _ in range(seconds):
         state = correlation * state + rng.gauss(0, math.sqrt(1 - correlation**2))
         values.append(level * math.exp(noise * state))
-    blocks = [Unit(sum(values[start : start + 2]), 2.0) for start in range(0, seconds, 2)]
+    blocks = [Observation(sum(values[start : start + 2]), 2.0) for start in range(0, seconds, 2)]
     return estimate(blocks, independent=False)
 
 
-def named(chance: random.Random, samples: int, bursts: float, start: float, more: float) -> str:
+def detected_function(
+    rng: random.Random, samples: int, bursts: float, start: float, more: float
+) -> str:
     """The function that `kvtop diff` names where f0 gains so much; f1 may work in bursts."""
     table = StackTable()
     stacks = [table.stack_id([table.frame_id(f"f{n}", "/bin/shop")]) for n in range(10)]
-    weights = [chance.uniform(0.1, 1.0) for _ in stacks[1:]]
+    weights = [rng.uniform(0.1, 1.0) for _ in stacks[1:]]
     runs = []
     for share in (start, start + more):
         blocks = []
         for _ in range(6):
             shares = [share, *((1 - share) * weight / sum(weights) for weight in weights)]
-            shares[1] *= max(0.0, chance.gauss(1.0, bursts))
-            drawn = chance.choices(stacks, shares, k=samples // 6)
+            shares[1] *= max(0.0, rng.gauss(1.0, bursts))
+            drawn = rng.choices(stacks, shares, k=samples // 6)
             blocks.append(Block(2.0, dict(Counter(drawn))))
         whole = Block(12.0, merge_counts(block.counts for block in blocks))
         runs.append(Run("run", whole, blocks, blocks))
-    culprit = compare(Pair(runs[:1], runs[1:], table)).culprit
+    culprit = main_culprit(compare(Pair(runs[:1], runs[1:], table)))
     return "" if culprit is None else culprit.frame.symbol
 
 
-def compared(before: list[Path], after: list[Path], skip: float) -> Comparison:
+def compare_files(before: list[Path], after: list[Path], skip: float) -> Comparison:
     """The comparison with the conditions above."""
-    return judged(open_pair([*map(str, before)], [*map(str, after)], Choice(skip=skip)))
+    return compare_with_conditions(
+        open_pair([*map(str, before)], [*map(str, after)], Selection(skip=skip))
+    )
 
 
-def judged(pair: Pair) -> Comparison:
+def compare_with_conditions(pair: Pair) -> Comparison:
     """Every condition, at the confidence that is kvtop's own."""
     return compare(pair, [parse_condition(text) for text in CONDITIONS])
 
 
-def told(title: str, found: Comparison) -> None:
+def print_planted(title: str, result: Comparison) -> None:
     """One planted comparison in three lines."""
-    cpu = next(m for m in found.metrics if m.metric.name == "cpu/op").change
+    cpu = next(m for m in result.metrics if m.metric.name == "cpu/op").change
     assert cpu.relative is not None and cpu.p is not None
-    print(f"{title}: cpu/op {100 * cpu.relative:+.1f} % (p = {cpu.p:.2g})")
-    print("  fails:", [v.condition.text for v in found.verdicts if v.fails])
-    print(f"  {found.headline}")
-    rank = [f.frame.symbol for f in found.functions].index("StateMachine.apply_batch")
-    own = found.functions[rank].own
+    print(f"{title}: cpu/op {100 * cpu.relative:+.1f}% (p = {cpu.p:.2g})")
+    print("  fails:", [v.condition.text for v in result.verdicts if v.status is Status.FAIL])
+    print(f"  {headline(result)}")
+    rank = [f.frame.symbol for f in result.functions].index("StateMachine.apply_batch")
+    self_time = result.functions[rank].self_time
     print(
-        f"  StateMachine.apply_batch is number {rank + 1}: {1e6 * own.delta:+.1f} us/op, "
-        f"p = {own.p:.2g}, q = {own.q:.2g}"
+        f"  StateMachine.apply_batch is number {rank + 1}: {1e6 * self_time.delta:+.1f} us/op, "
+        f"p = {self_time.p:.2g}, q = {self_time.q:.2g}"
     )
 
 

@@ -16,6 +16,9 @@ from kvtop.util.sanitize import safe_text
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
 
+STDOUT = "-"
+"""The file name that stands for standard output."""
+
 
 class OutputError(Exception):
     """Writing to standard output failed. The message is empty for a broken pipe.
@@ -89,7 +92,7 @@ def write_output(name: str, data: bytes, *, may_replace: bool = True) -> bool:
 
     Pass ``may_replace=False`` if kvtop chose the name, so that nothing is overwritten by surprise.
     """
-    if name == "-":
+    if name == STDOUT:
         sys.stdout.buffer.write(data)
         sys.stdout.buffer.flush()
         return True

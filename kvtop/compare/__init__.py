@@ -1,1 +1,6 @@
-"""``kvtop diff``: what changed between two runs, what of it is noise, and whether a gate fails."""
+"""Compares two runs for ``kvtop diff``, and separates real changes from noise.
+
+`inputs` loads the files into the types of `model`. `metrics` and `functions` test each change with
+`statistics`, and `gate` evaluates the ``--fail-on`` conditions. `comparison` is the entry point.
+`headline`, `text` and `json_output` present its result.
+"""

@@ -1,52 +1,66 @@
-"""How much each function changed, on its own and with what it calls, and whether it is noise.
+"""Compares the self time and total time of each function.
 
-Say a function has 20 % of the samples before and 30 % after, and an operation took 50 µs of CPU
-before and 60 µs after. Then the function took 10 µs and 18 µs of each operation: these are its
-rates. Whether they differ by more than noise is tested with its samples in each block of time.
+Suppose that a function has 20% of the samples before and 30% after, while CPU per operation rose
+from 50 µs to 60 µs. Its rates are then 10 µs and 18 µs per operation. Its sample counts in each
+block decide whether that change is significant.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass, replace
-from enum import StrEnum
+from enum import Enum, StrEnum, auto
 from functools import cached_property
 from math import inf
+from typing import NamedTuple
 
-from kvtop.compare.model import CPU, OPS, Block, Pair, Run
+from kvtop.compare.model import CPU, OPS, Block, Pair, Run, total_counts
 from kvtop.compare.statistics import (
     MIN_BLOCKS,
-    Unit,
-    counts_test,
-    dispersion,
-    false_discovery,
-    summed,
+    Observation,
+    compare_counts,
+    median_dispersion,
+    pool,
+    q_values,
 )
 from kvtop.formats.units import SAMPLES_UNIT
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.hotspots import Hotspot, hotspots
 
-_MIN_SAMPLES_A_BLOCK = 5
-MIN_SAMPLES_TO_COMPARE = 10
-"""On both sides together; with fewer samples no change is significant."""
+_MIN_SAMPLES_PER_BLOCK = 5
+"""The usual minimum expected count for a chi-square statistic."""
 
 
 class Basis(StrEnum):
-    """What the CPU time of functions is divided by."""
+    """What the CPU time of a function is divided by."""
 
     OPERATION = "operation"
     SECOND = "second"
     SHARE = "share"
 
 
-@dataclass(frozen=True, slots=True)
-class Figure:
-    """The samples of a function on both sides, as shares (0..1) and as rates.
+class Attribution(Enum):
+    """Which samples count for a function."""
 
-    Rates are seconds of CPU (samples, where no CPU time is known) by operation or second, or the
-    shares again. ``p`` is the probability of such a change by chance, None where the weights are no
-    counts; ``q`` is the false discovery rate among all functions. ``dispersion`` is the variance
-    between blocks, divided by that of counting.
+    SELF = auto()
+    """Those in which it is the leaf."""
+    TOTAL = auto()
+    """Those in which it is anywhere on the stack."""
+
+
+class SampleCounts(NamedTuple):
+    """The samples of a function on one side."""
+
+    total: int
+    per_block: Sequence[int]
+
+
+@dataclass(frozen=True, slots=True)
+class SampleChange:
+    """The samples of a function on both sides: as counts, shares (0..1) and rates.
+
+    A rate is CPU seconds (or samples, if CPU time is unknown) per operation or per second. With
+    `Basis.SHARE` it equals the share.
     """
 
     before: int
@@ -56,207 +70,255 @@ class Figure:
     before_rate: float
     after_rate: float
     p: float | None
+    """The p-value, or None if the weights are not counts and so cannot be tested."""
     dispersion: float
+    """The variance between blocks, relative to pure counting noise."""
     q: float | None = None
+    """The p-value after correcting for the number of functions (false discovery rate)."""
 
     @property
     def delta(self) -> float:
+        """The absolute change of the rate."""
         return self.after_rate - self.before_rate
 
     @property
     def relative(self) -> float | None:
-        """after / before - 1; None where there was nothing before."""
+        """The relative change of the rate, or None if the function is new."""
         return self.after_rate / self.before_rate - 1 if self.before_rate else None
 
+    @property
+    def samples(self) -> int:
+        """The samples of both sides together."""
+        return self.before + self.after
+
     def significant(self, alpha: float) -> bool:
+        """Return whether the change is significant at this false discovery rate."""
         return self.q is not None and self.q < alpha
 
 
 @dataclass(frozen=True, slots=True)
 class FunctionChange:
+    """How one function changed."""
+
     frame_id: int
     frame: Frame
-    own: Figure
-    total: Figure
+    self_time: SampleChange
+    total_time: SampleChange
+
+    def by(self, attribution: Attribution) -> SampleChange:
+        """Return the change of its self time or of its total time."""
+        return self.self_time if attribution is Attribution.SELF else self.total_time
+
+
+def default_basis(pair: Pair) -> Basis:
+    """Compare per operation if both sides count operations, and otherwise by share."""
+    return Basis.OPERATION if _both_measured(pair, OPS) else Basis.SHARE
 
 
 def function_changes(normalizer: Normalizer) -> list[FunctionChange]:
-    """Every function of either side, the greatest change of its own weight first."""
+    """Compare every function of either side; the largest change of self time comes first."""
     pair = normalizer.pair
-    own, total = _figures(normalizer, own=True), _figures(normalizer, own=False)
+    self_times = _test_all_functions(normalizer, Attribution.SELF)
+    total_times = _test_all_functions(normalizer, Attribution.TOTAL)
     changes = []
-    for frame_id in own:
+    for frame_id, self_time in self_times.items():
         frame = pair.table.frame(frame_id)
-        line = pair.lines.get(frame, 0) or pair.after[0].sources.line_number(frame)
-        with_line = replace(frame, line=line)
-        changes.append(FunctionChange(frame_id, with_line, own[frame_id], total[frame_id]))
-    changes.sort(
-        key=lambda c: (-abs(c.own.delta), -abs(c.total.delta), c.frame.symbol, c.frame.object)
-    )
+        line = pair.hottest_lines.get(frame) or pair.after[0].sources.line_number(frame)
+        frame = replace(frame, line=line)
+        changes.append(FunctionChange(frame_id, frame, self_time, total_times[frame_id]))
+    return sorted(changes, key=_largest_change_first)
+
+
+def _largest_change_first(function: FunctionChange) -> tuple[float, float, str, str]:
+    sizes = -abs(function.self_time.delta), -abs(function.total_time.delta)
+    return *sizes, function.frame.symbol, function.frame.object
+
+
+def _test_all_functions(
+    normalizer: Normalizer, attribution: Attribution
+) -> dict[int, SampleChange]:
+    """Test each function, controlling the false discovery rate.
+
+    A function with 10% of the samples gets 10% of the error probability, so that a large one is
+    detected among any number of small ones. That is valid because the sum of both sides' samples is
+    independent of their difference (Genovese, Roeder and Wasserman, Biometrika 93, 2006).
+    """
+    before, after = (side.by_function(attribution) for side in normalizer.sides)
+    changes = {}
+    for frame_id in before.keys() | after.keys():
+        changes[frame_id] = normalizer.compare(
+            before.get(frame_id, normalizer.before.no_samples),
+            after.get(frame_id, normalizer.after.no_samples),
+            [frame_id],
+        )
+    tested = {
+        frame_id: (change.p, change.samples)
+        for frame_id, change in changes.items()
+        if change.p is not None and change.samples
+    }
+    mean_samples = sum(samples for _, samples in tested.values()) / max(len(tested), 1)
+    weighted_p = [min(p * mean_samples / samples, 1.0) for p, samples in tested.values()]
+    for frame_id, q in zip(tested, q_values(weighted_p), strict=True):
+        changes[frame_id] = replace(changes[frame_id], q=q)
     return changes
 
 
-def _figures(normalizer: Normalizer, own: bool) -> dict[int, Figure]:
-    """The figure of each function, with ``q``.
+def group_change(
+    normalizer: Normalizer, frame_ids: Set[int], attribution: Attribution
+) -> SampleChange:
+    """Compare several functions as one. A sample counts once, even if it contains several."""
+    table = normalizer.pair.table
 
-    A function with 10 % of all samples gets 10 % of the error probability, so that a large one is
-    found among any number of small ones. The samples of both sides together say nothing of the
-    difference (Genovese, Roeder and Wasserman, Biometrika 93, 2006).
-    """
-    before, after = normalizer.samples(own)
-    figures = {}
-    for frame in before[0].keys() | after[0].keys():
-        samples_before = [part.get(frame, 0) for part in before]
-        samples_after = [part.get(frame, 0) for part in after]
-        figures[frame] = normalizer.figure(samples_before, samples_after, [frame])
-    tested = [
-        (frame, figure.p, figure.before + figure.after)
-        for frame, figure in figures.items()
-        if figure.p is not None and figure.before + figure.after
-    ]
-    mean = sum(samples for _, _, samples in tested) / max(len(tested), 1)
-    rates = false_discovery([min(p * mean / samples, 1.0) for _, p, samples in tested])
-    for (frame, _, _), q in zip(tested, rates, strict=True):
-        figures[frame] = replace(figures[frame], q=q)
-    return figures
-
-
-def group_figure(normalizer: Normalizer, frames: Set[int], own: bool) -> Figure:
-    """The figure of several functions together, without (``own``) or with what they call."""
-    pair, first = normalizer.pair, -1 if own else 0
-
-    def samples(counts: Mapping[int, int]) -> int:
-        stacks = ((pair.table.frames(stack)[first:], n) for stack, n in counts.items())
-        return sum(n for stack, n in stacks if not frames.isdisjoint(stack))
+    def matching_samples(counts: Mapping[int, int]) -> int:
+        matching = 0
+        for stack, weight in counts.items():
+            frames = table.frames(stack)
+            if not frame_ids.isdisjoint(frames[-1:] if attribution is Attribution.SELF else frames):
+                matching += weight
+        return matching
 
     before, after = (
-        [samples(pair.whole(side)), *(samples(block.counts) for block in pair.repeated(side))]
-        for side in pair.sides
+        SampleCounts(
+            matching_samples(side.counts), [matching_samples(block.counts) for block in side.blocks]
+        )
+        for side in normalizer.sides
     )
-    return normalizer.figure(before, after, frames)
+    return normalizer.compare(before, after, frame_ids)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class _Side:
-    """The runs before or after, and what the samples in them are divided by.
+    """The samples of one side, and what they are divided by."""
 
-    ``samples`` and ``rate`` are those of all functions together.
-    """
-
-    samples: int
-    rate: float
+    pair: Pair
+    counts: Mapping[int, int]
     blocks: Sequence[Block]
+    rate: float
+    """The rate of all functions together."""
     exposures: Sequence[float]
-    """For each block how many samples a function with the rate 1 would have in it."""
+    """For each block, the samples that a function with a rate of 1 would have in it."""
+
+    @cached_property
+    def samples(self) -> int:
+        return max(sum(self.counts.values()), 1)
+
+    @cached_property
+    def no_samples(self) -> SampleCounts:
+        return SampleCounts(0, [0] * len(self.blocks))
+
+    def by_function(self, attribution: Attribution) -> dict[int, SampleCounts]:
+        """Return the samples of each function, by frame ID."""
+        is_self = attribution is Attribution.SELF
+        whole, *blocks = (
+            {spot.frame_id: spot.self_weight if is_self else spot.total for spot in spots}
+            for spots in self._hotspots
+        )
+        return {
+            frame_id: SampleCounts(total, [block.get(frame_id, 0) for block in blocks])
+            for frame_id, total in whole.items()
+        }
+
+    @cached_property
+    def _hotspots(self) -> list[list[Hotspot]]:
+        all_counts = (self.counts, *(block.counts for block in self.blocks))
+        return [hotspots(self.pair.table, counts) for counts in all_counts]
 
 
 class Normalizer:
-    """Turns samples of functions into rates that compare, and tests how they changed."""
+    """Converts sample counts to comparable rates, and tests their change."""
 
     def __init__(self, pair: Pair, basis: Basis) -> None:
         self.pair = pair
         self.basis = basis
-        self.in_cpu = basis is not Basis.SHARE and _both_have(pair, CPU)
-        """Whether rates are seconds of CPU, and not samples."""
-        # Samples after count as if they had been taken as often as before.
-        self.sides = self._side(pair.before, 1.0), self._side(pair.after, pair.sampling or 1.0)
-        runs = [run for side in pair.sides for run in side if run.samples]
-        self.counted = all(run.unit == SAMPLES_UNIT for run in runs)
-        """Whether the weights are counts, whose noise is known."""
-        self.repeated = pair.independent or all(len(s.blocks) >= MIN_BLOCKS for s in self.sides)
-        """Whether there are enough runs or blocks to show more noise than that of counting."""
+        self.in_cpu_seconds = basis is not Basis.SHARE and _both_measured(pair, CPU)
+        """Whether rates are in CPU seconds rather than samples."""
+        self.before = self._make_side(pair.before, sample_weight=1.0)
+        self.after = self._make_side(pair.after, sample_weight=pair.period_ratio or 1.0)
+        self.sides = self.before, self.after
+        self.has_counts = all(run.unit == SAMPLES_UNIT for run in pair.runs if run.samples)
+        """Whether the weights are counts. The noise of other weights is unknown."""
+        fewest_blocks = min(len(side.blocks) for side in self.sides)
+        self.has_repeats = pair.independent or fewest_blocks >= MIN_BLOCKS
+        """Whether there are enough runs or blocks to reveal more than counting noise."""
 
-    def _side(self, runs: Sequence[Run], weight_of_sample: float) -> _Side:
-        blocks = self.pair.repeated(runs)
-        runs = [run for run in runs if run.samples]
-        samples = max(sum(run.samples for run in runs), 1)
-        if self.basis is Basis.SHARE:
-            return _Side(samples, 1.0 if runs else 0.0, blocks, [block.samples for block in blocks])
-        if self.in_cpu:
-            used = sum(run.whole.amounts.get(CPU, 0.0) for run in runs)
-            # As measured: where samples are lost, they are fewer than the frequency.
-            measured = [block for block in blocks if CPU in block.amounts]
-            cpu_seconds = sum(block.amounts[CPU] for block in measured) or inf
-            samples_per_used = sum(block.samples for block in measured) / cpu_seconds
-        else:
-            used = samples * weight_of_sample
-            samples_per_used = 1 / weight_of_sample
-        amount = sum(self._amount(run.whole) for run in runs)
-        exposures = [self._amount(block) * samples_per_used for block in blocks]
-        return _Side(samples, used / amount if amount else 0.0, blocks, exposures)
-
-    def _amount(self, block: Block) -> float:
-        """The seconds or operations by which rates are divided."""
-        return block.seconds if self.basis is Basis.SECOND else block.amounts.get(OPS, 0.0)
-
-    def figure(self, before: Sequence[int], after: Sequence[int], frames: Iterable[int]) -> Figure:
-        """The figure of some functions by their samples: in a whole side, then in its blocks."""
-        old, new = self.sides
-        before_share, after_share = before[0] / old.samples, after[0] / new.samples
-        p, spread = None, 1.0
-        if self.counted and all(sum(side.exposures) for side in self.sides):
-            is_python = self._is_python(frames)
-            units = self._units(old, before[1:], is_python), self._units(new, after[1:], is_python)
-            p, spread = counts_test(*units, self.basis is Basis.SHARE, self._usual_dispersion)
-        return Figure(
-            before[0],
-            after[0],
+    def compare(
+        self, before: SampleCounts, after: SampleCounts, frame_ids: Iterable[int]
+    ) -> SampleChange:
+        """Compare the samples that these functions have on each side."""
+        before_share = before.total / self.before.samples
+        after_share = after.total / self.after.samples
+        p, dispersion = None, 1.0
+        if self.has_counts and all(sum(side.exposures) for side in self.sides):
+            is_managed = self._is_managed(frame_ids)
+            p, dispersion = compare_counts(
+                self._observations(self.before, before, is_managed),
+                self._observations(self.after, after, is_managed),
+                binomial=self.basis is Basis.SHARE,
+                min_dispersion=self._typical_dispersion,
+            )
+        return SampleChange(
+            before.total,
+            after.total,
             before_share,
             after_share,
-            before_rate=before_share * old.rate,
-            after_rate=after_share * new.rate,
+            before_rate=before_share * self.before.rate,
+            after_rate=after_share * self.after.rate,
             p=p,
-            dispersion=spread,
+            dispersion=dispersion,
         )
 
-    def _is_python(self, frames: Iterable[int]) -> bool:
-        return any(self.pair.table.frame(frame).kind is FrameKind.MANAGED for frame in frames)
+    def _make_side(self, runs: Sequence[Run], sample_weight: float) -> _Side:
+        """Build a side. ``sample_weight`` converts its samples to the first side's frequency."""
+        counts, blocks = total_counts(runs), self.pair.stack_observations(runs)
+        sampled = [run for run in runs if run.samples]
+        if self.basis is Basis.SHARE:
+            rate = 1.0 if sampled else 0.0
+            return _Side(self.pair, counts, blocks, rate, [block.samples for block in blocks])
+        if self.in_cpu_seconds:
+            cost = sum(run.whole.totals.get(CPU, 0.0) for run in sampled)
+            # Measured, because lost samples make it lower than the nominal frequency.
+            measured = [block for block in blocks if CPU in block.totals]
+            cpu_seconds = sum(block.totals[CPU] for block in measured) or inf
+            samples_per_cost = sum(block.samples for block in measured) / cpu_seconds
+        else:
+            cost = sum(counts.values()) * sample_weight
+            samples_per_cost = 1 / sample_weight
+        divisor = sum(self._divisor(run.whole) for run in sampled)
+        exposures = [self._divisor(block) * samples_per_cost for block in blocks]
+        return _Side(self.pair, counts, blocks, cost / divisor if divisor else 0.0, exposures)
 
-    def _units(self, side: _Side, samples: Sequence[int], is_python: bool) -> list[Unit]:
-        """The samples of a function in each block, with what they are divided by."""
-        units = []
-        for block, exposure, count in zip(side.blocks, side.exposures, samples, strict=True):
-            # Python's functions are sampled at another rate than perf's.
-            looks = block.looks if is_python else 1.0
+    def _divisor(self, block: Block) -> float:
+        return block.seconds if self.basis is Basis.SECOND else block.totals.get(OPS, 0.0)
+
+    def _is_managed(self, frame_ids: Iterable[int]) -> bool:
+        frames = map(self.pair.table.frame, frame_ids)
+        return any(frame.kind is FrameKind.MANAGED for frame in frames)
+
+    def _observations(
+        self, side: _Side, samples: SampleCounts, is_managed: bool
+    ) -> list[Observation]:
+        observations = []
+        for block, exposure, count in zip(
+            side.blocks, side.exposures, samples.per_block, strict=True
+        ):
+            # The precision of a managed function depends on the runtime sampler, not on perf.
+            scale = block.runtime_sample_ratio if is_managed else 1.0
             if exposure > 0:
-                units.append(Unit(count * looks, exposure * looks))
-        return units if self.repeated or not units else [summed(units)]
+                observations.append(Observation(count * scale, exposure * scale))
+        if observations and not self.has_repeats:
+            return [pool(observations)]
+        return observations
 
     @cached_property
-    def _usual_dispersion(self) -> float:
-        units = []
-        for side, (_, *blocks) in zip(self.sides, self.samples(own=True), strict=True):
-            for frame in set[int]().union(*blocks):
-                counts = [block.get(frame, 0) for block in blocks]
-                # Chi-square needs some samples a block; a function may have run at the start only.
-                if sum(counts) >= _MIN_SAMPLES_A_BLOCK * len(counts):
-                    units.append(self._units(side, counts, self._is_python([frame])))
-        return dispersion(units, self.basis is Basis.SHARE)
-
-    def samples(self, own: bool) -> list[list[dict[int, int]]]:
-        """Function -> samples, without (``own``) or with what it calls: for each side in all of it,
-        then in its blocks."""
-        return [
-            [{s.frame_id: s.self_weight if own else s.total for s in part} for part in parts]
-            for parts in self._hotspots
+    def _typical_dispersion(self) -> float:
+        functions = [
+            self._observations(side, samples, self._is_managed([frame_id]))
+            for side in self.sides
+            for frame_id, samples in side.by_function(Attribution.SELF).items()
+            if sum(samples.per_block) >= _MIN_SAMPLES_PER_BLOCK * len(side.blocks)
         ]
-
-    @cached_property
-    def _hotspots(self) -> list[list[list[Hotspot]]]:
-        pair = self.pair
-        return [
-            [
-                hotspots(pair.table, counts)
-                for counts in (pair.whole(side), *(block.counts for block in pair.repeated(side)))
-            ]
-            for side in pair.sides
-        ]
+        return median_dispersion(functions, binomial=self.basis is Basis.SHARE)
 
 
-def _both_have(pair: Pair, amount: str) -> bool:
-    return all(any(run.whole.amounts.get(amount, 0.0) > 0 for run in side) for side in pair.sides)
-
-
-def best_basis(pair: Pair) -> Basis:
-    """OPERATION where both sides count operations, else SHARE."""
-    return Basis.OPERATION if _both_have(pair, OPS) else Basis.SHARE
+def _both_measured(pair: Pair, counter: str) -> bool:
+    return all(any(run.whole.totals.get(counter, 0.0) > 0 for run in side) for side in pair.sides)

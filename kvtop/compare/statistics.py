@@ -1,10 +1,9 @@
-"""Tells a change from noise: how exactly two figures are known, and how likely chance explains
-them.
+"""The significance tests that separate a change from noise.
 
-A figure such as CPU per operation is an amount by an exposure, here operations. It is measured in
-several units: blocks of one run, or whole runs. The more these differ, the greater is the standard
-error of the figure, and the greater must a change be. ``p`` is the probability of so great a change
-by chance. docs/internals/statistics.md says why these tests, and how often they are wrong.
+A metric such as CPU per operation is a ratio of an amount to an exposure (here, operations). It is
+observed several times, in the blocks of one run or in whole runs. The more the observations vary,
+the larger the standard error, and the larger a change must be to count as significant.
+docs/internals/statistics.md explains the choice of tests and gives their measured error rates.
 """
 
 from __future__ import annotations
@@ -17,204 +16,243 @@ from math import exp, inf, isinf, lgamma, log, log1p, sqrt
 from statistics import NormalDist, median
 
 MIN_BLOCKS = 4
+"""Fewer blocks give no usable estimate of their autocorrelation."""
+_MIN_RUNS = 2
 _MIN_EXPECTED_COUNT = 5
-"""With fewer expected counts on a side they are not nearly normal (Cochran, 1954)."""
+"""Below this, the normal approximation of counts fails (Cochran, 1954)."""
 _MIN_DEGREES_OF_FREEDOM = 3.0
 """The floor for strongly correlated blocks; it is what `MIN_BLOCKS` independent blocks have.
 
 With 2, a change must exceed ten standard errors, which a threefold slowdown often does not.
 """
+_MAX_AUTOCORRELATION = 0.9
+"""The variance inflation grows without bound as the autocorrelation approaches 1."""
 _POWER = 0.8
 """The chance that a run of the recommended length makes the same change significant."""
+_NORMAL_DEGREES_OF_FREEDOM = 1e4
+"""From here on, Student's t distribution is practically normal."""
+_MAX_EXPONENT = 700
+"""`math.exp` overflows just above this."""
+_BISECTION_STEPS = 80
+_SERIES_TOLERANCE = 1e-15
 
 
 @dataclass(frozen=True, slots=True)
-class Unit:
-    """One block or run: an amount, and the exposure that it is divided by (> 0)."""
+class Observation:
+    """The amount counted in one block or run, and the positive exposure that it is divided by."""
 
     amount: float
     exposure: float
 
 
-def summed(units: Sequence[Unit]) -> Unit:
-    return Unit(sum(u.amount for u in units), sum(u.exposure for u in units))
+def pool(observations: Sequence[Observation]) -> Observation:
+    """Add up observations into one."""
+    return Observation(
+        sum(observation.amount for observation in observations),
+        sum(observation.exposure for observation in observations),
+    )
 
 
 @dataclass(frozen=True, slots=True)
 class Estimate:
-    """A ratio with its standard error, which is None where there are too few units."""
+    """A ratio and its uncertainty."""
 
     value: float
     error: float | None
+    """The standard error, or None if there are too few observations."""
     df: float
-    units: int
+    """The degrees of freedom of ``error``."""
+    observations: int
 
 
 @dataclass(frozen=True, slots=True)
-class EstimatedDifference:
-    """Two estimates of one figure.
+class Difference:
+    """The change between two estimates of one metric.
 
-    ``relative`` is after / before - 1, None where only before is 0; ``low`` and ``high`` enclose it
-    with the confidence asked for. ``p`` is the probability of a change as great by chance.
-    ``low``, ``high`` and ``p`` are None where the variance is not known.
+    ``low``, ``high`` and ``p`` are None if the variance is unknown.
     """
 
     before: Estimate
     after: Estimate
     relative: float | None
-    low: float | None
-    high: float | None
-    p: float | None
+    """``after / before - 1``, or None if the metric rose from 0."""
+    low: float | None = None
+    high: float | None = None
+    """The bounds of the confidence interval of ``relative``."""
+    p: float | None = None
+    """The two-sided p-value."""
 
     @property
     def delta(self) -> float:
+        """The absolute change."""
         return self.after.value - self.before.value
 
 
-def estimate(units: Sequence[Unit], independent: bool) -> Estimate:
-    """How great a figure is, and how exactly that is known: the ratio of the sums, and its error.
+def estimate(observations: Sequence[Observation], independent: bool) -> Estimate:
+    """Estimate the ratio of the sums and its standard error (Cochran, Sampling Techniques, 6.3).
 
-    Units that are not ``independent`` are blocks in time order.
+    Observations that are not ``independent`` are the blocks of one run, in time order.
     """
-    exposure = sum(unit.exposure for unit in units)
-    value = sum(unit.amount for unit in units) / exposure
-    count = len(units)
-    if count < (2 if independent else MIN_BLOCKS):
-        return Estimate(value, None, 0.0, count)
-    residuals = [unit.amount - value * unit.exposure for unit in units]
-    variance = sum(r * r for r in residuals) / (count - 1) / count / (exposure / count) ** 2
+    total, count = pool(observations), len(observations)
+    ratio = total.amount / total.exposure
+    if count < (_MIN_RUNS if independent else MIN_BLOCKS):
+        return Estimate(ratio, None, 0.0, count)
+    residuals = [observation.amount - ratio * observation.exposure for observation in observations]
+    mean_exposure = total.exposure / count
+    variance = _sum_of_squares(residuals) / (count - 1) / count / mean_exposure**2
+    if independent:
+        return Estimate(ratio, sqrt(variance), count - 1.0, count)
     # Even perfectly correlated blocks are worth one observation, so the factor is at most their
     # number. The estimate exceeds that for a short run with a trend, such as a warm-up.
-    widening = 1.0 if independent else min(correlation_factor(residuals), count)
-    df = count - 1.0 if independent else max(count / widening - 1, _MIN_DEGREES_OF_FREEDOM)
-    return Estimate(value, sqrt(variance * widening), df, count)
+    inflation = min(variance_inflation(residuals), count)
+    df = max(count / inflation - 1, _MIN_DEGREES_OF_FREEDOM)
+    return Estimate(ratio, sqrt(variance * inflation), df, count)
 
 
-def correlation_factor(values: Sequence[float]) -> float:
-    """By how much the variance of a mean grows because neighbours are alike, 1 or more.
+def variance_inflation(residuals: Sequence[float]) -> float:
+    """Return the factor (at least 1) by which autocorrelation increases the variance of a mean.
 
-    (1 + r) / (1 - r) of an AR(1) process with r the first autocorrelation of residuals, corrected
-    for the bias of short series (Kendall, Biometrika 41, 1954).
+    This is (1 + r) / (1 - r) for an AR(1) process, where r is the lag-1 autocorrelation, corrected
+    for its bias in short series (Kendall, Biometrika 41, 1954).
     """
-    power = sum(value * value for value in values)
-    if power <= 0:
+    sum_of_squares = _sum_of_squares(residuals)
+    if sum_of_squares <= 0:
         return 1.0
-    first = sum(a * b for a, b in pairwise(values)) / power
-    first += (1 + 3 * first) / len(values)
-    first = min(max(first, 0.0), 0.9)
-    return (1 + first) / (1 - first)
+    correlation = sum(first * second for first, second in pairwise(residuals)) / sum_of_squares
+    correlation += (1 + 3 * correlation) / len(residuals)
+    correlation = min(max(correlation, 0.0), _MAX_AUTOCORRELATION)
+    return (1 + correlation) / (1 - correlation)
 
 
 def difference(
     before: Estimate, after: Estimate, confidence: float, independent: bool = False
-) -> EstimatedDifference:
-    """By how much a figure changed, and whether by more than noise.
+) -> Difference:
+    """Compare two estimates with Welch's t-test.
 
-    This is Welch's test of the logarithm of the ratio (delta method), or of the difference at 0.
-    Where one side has several ``independent`` runs and the other only one, the run-to-run
-    variance of the several, relative to their value, counts for that one as well.
+    The test uses the log of their ratio (delta method), or the plain difference if a value is 0.
+    If only one side has several ``independent`` runs, their relative variance is used for both.
     """
-    old, new = before.value, after.value
-    relative = new / old - 1 if old else None if new else 0.0
-    df = 0.0
-    if independent and (before.units == 1) != (after.units == 1):
-        # Both errors come from the same runs, so they have the degrees of freedom of those.
-        df = max(before.df, after.df)
-        before, after = _with_error_of(before, after), _with_error_of(after, before)
+    relative = _relative_change(before.value, after.value)
+    shared_df = None
+    if independent and (before.observations == 1) != (after.observations == 1):
+        # Both errors then come from the same runs, and have those runs' degrees of freedom.
+        shared_df = max(before.df, after.df)
+        before, after = _borrow_error(before, after), _borrow_error(after, before)
     if before.error is None or after.error is None:
-        return EstimatedDifference(before, after, relative, None, None, None)
-    logarithms = old > 0 and new > 0
-    change = log(new) - log(old) if logarithms else new - old
-    errors = (before.error / old, after.error / new) if logarithms else (before.error, after.error)
-    variance = sum(e * e for e in errors)
-    if variance <= 0:
-        # Without any variance every change is certain.
-        return EstimatedDifference(
-            before, after, relative, relative, relative, 0.0 if change else 1.0
-        )
-    df = df or welch_df(errors, (before.df, after.df))
-    p = two_sided(change / sqrt(variance), df)
-    reach = quantile(confidence, df) * sqrt(variance)
-    low, high = change - reach, change + reach
-    if logarithms:
-        return EstimatedDifference(before, after, relative, _exp(low) - 1, _exp(high) - 1, p)
-    if not old:
-        return EstimatedDifference(before, after, relative, None, None, p)
-    low, high = sorted((low / old, high / old))
-    return EstimatedDifference(before, after, relative, low, high, p)
+        return Difference(before, after, relative)
+
+    use_logs = before.value > 0 and after.value > 0
+    if use_logs:
+        change = log(after.value) - log(before.value)
+        errors = before.error / before.value, after.error / after.value
+    else:
+        change = after.value - before.value
+        errors = before.error, after.error
+    standard_error = sqrt(_sum_of_squares(errors))
+    if standard_error == 0:
+        return Difference(before, after, relative, relative, relative, p=0.0 if change else 1.0)
+
+    df = shared_df or _welch_df(errors, (before.df, after.df))
+    p = two_sided_p(change / standard_error, df)
+    margin = critical_t(confidence, df) * standard_error
+    low, high = change - margin, change + margin
+    if use_logs:
+        return Difference(before, after, relative, _safe_exp(low) - 1, _safe_exp(high) - 1, p)
+    if before.value == 0:
+        return Difference(before, after, relative, p=p)
+    low, high = sorted((low / before.value, high / before.value))
+    return Difference(before, after, relative, low, high, p)
 
 
-def _with_error_of(side: Estimate, other: Estimate) -> Estimate:
+def _relative_change(before: float, after: float) -> float | None:
+    if before:
+        return after / before - 1
+    return None if after else 0.0
+
+
+def _borrow_error(side: Estimate, other: Estimate) -> Estimate:
     """Give a single run the relative error that each run of the other side has."""
-    if side.units > 1 or other.error is None or other.value <= 0:
+    if side.observations > 1 or other.error is None or other.value <= 0:
         return side
-    error = other.error / other.value * sqrt(other.units) * side.value
+    error = other.error / other.value * sqrt(other.observations) * side.value
     return Estimate(side.value, error, other.df, 1)
 
 
-def _exp(x: float) -> float:
-    return exp(x) if x < 700 else inf
+def _safe_exp(exponent: float) -> float:
+    return exp(exponent) if exponent < _MAX_EXPONENT else inf
 
 
-def welch_df(errors: Sequence[float], dfs: Sequence[float]) -> float:
-    """Degrees of freedom by Welch and Satterthwaite."""
-    denominator = sum(e**4 / df for e, df in zip(errors, dfs, strict=True) if df > 0)
-    numerator = sum(e * e for e in errors) ** 2
-    return max(numerator / denominator, 1.0) if denominator > 0 else inf
+def _sum_of_squares(values: Sequence[float]) -> float:
+    return sum(value * value for value in values)
 
 
-def counts_test(
-    before: Sequence[Unit], after: Sequence[Unit], binomial: bool, usual: float = 1.0
+def _welch_df(errors: Sequence[float], dfs: Sequence[float]) -> float:
+    """Return the Welch-Satterthwaite degrees of freedom."""
+    denominator = sum(error**4 / df for error, df in zip(errors, dfs, strict=True) if df > 0)
+    if denominator <= 0:
+        return inf
+    return max(_sum_of_squares(errors) ** 2 / denominator, 1.0)
+
+
+def compare_counts(
+    before: Sequence[Observation],
+    after: Sequence[Observation],
+    binomial: bool,
+    min_dispersion: float = 1.0,
 ) -> tuple[float, float]:
-    """The probability of such a change of counts by chance, and the dispersion.
+    """Test whether sample counts changed. Returns the p-value and the dispersion.
 
-    Samples are counts, and 100 of them might by chance have been 90 or 110. The dispersion is how
-    many times greater the variance between units is. A few units may be alike by chance, so it is
-    never below the ``usual`` one, that of all functions.
-
-    This is the score test of two Poisson rates (``binomial``: of two shares), with its variance
-    multiplied by the Pearson dispersion (McCullagh and Nelder, Generalized Linear Models, 2nd ed.,
-    9.2).
+    This is the score test for two Poisson rates or, if ``binomial``, two proportions. Its variance
+    is multiplied by the Pearson dispersion: how much more the observations vary than counting noise
+    explains (McCullagh and Nelder, Generalized Linear Models, 2nd ed., 9.2). A few observations can
+    agree by chance, so callers pass the dispersion of a typical function as a floor.
     """
-    old, new = summed(before), summed(after)
-    pooled = (old.amount + new.amount) / ((old.exposure + new.exposure) or 1)
-    if pooled * min(old.exposure, new.exposure) < _MIN_EXPECTED_COUNT or (binomial and pooled >= 1):
-        return 1.0, usual
-    variance = pooled * (1 - pooled if binomial else 1.0) * (1 / old.exposure + 1 / new.exposure)
-    scaled = _scaled((before, after), binomial)
-    df = sum(len(units) - 1 for units in scaled)
-    chi = sum(s * s for units in scaled for s in units)
-    spread = max(usual, chi / df) if df else usual
-    z = (new.amount / new.exposure - old.amount / old.exposure) / sqrt(variance * spread)
-    return two_sided(z, inf), spread
+    old, new = pool(before), pool(after)
+    pooled_rate = (old.amount + new.amount) / ((old.exposure + new.exposure) or 1)
+    if pooled_rate * min(old.exposure, new.exposure) < _MIN_EXPECTED_COUNT:
+        return 1.0, min_dispersion
+    if binomial and pooled_rate >= 1:
+        return 1.0, min_dispersion
+    variance = _counting_variance(pooled_rate, binomial) * (1 / old.exposure + 1 / new.exposure)
+
+    residuals = [_pearson_residuals(side, binomial) for side in (before, after)]
+    df = sum(len(side) - 1 for side in residuals if side)
+    chi_square = sum(map(_sum_of_squares, residuals))
+    dispersion = max(min_dispersion, chi_square / df) if df else min_dispersion
+    z = (new.amount / new.exposure - old.amount / old.exposure) / sqrt(variance * dispersion)
+    return two_sided_p(z, inf), dispersion
 
 
-def dispersion(functions: Sequence[Sequence[Unit]], binomial: bool) -> float:
-    """The median of the functions' chi-squares, each divided by its degrees of freedom; at least 1.
+def median_dispersion(functions: Sequence[Sequence[Observation]], binomial: bool) -> float:
+    """Return the dispersion of a typical function, at least 1.
 
-    The median, because a few functions run in bursts, such as those that collect garbage.
+    The median ignores the few functions that run in bursts, such as a garbage collector.
     """
-    ratios = [
-        # Of chance alone the median is a little less than 1 (Wilson and Hilferty, PNAS 17, 1931).
-        sum(s * s for s in units) / df / (1 - 2 / (9 * df)) ** 3
-        for units in _scaled(functions, binomial)
-        if (df := len(units) - 1)
+    dispersions = []
+    for observations in functions:
+        if residuals := _pearson_residuals(observations, binomial):
+            df = len(residuals) - 1
+            # The median of a chi-square distribution (Wilson and Hilferty, PNAS 17, 1931).
+            expected_median = df * (1 - 2 / (9 * df)) ** 3
+            dispersions.append(_sum_of_squares(residuals) / expected_median)
+    return max(1.0, median(dispersions)) if dispersions else 1.0
+
+
+def _counting_variance(rate: float, binomial: bool) -> float:
+    return rate * (1 - rate) if binomial else rate
+
+
+def _pearson_residuals(observations: Sequence[Observation], binomial: bool) -> list[float]:
+    """Return each deviation from the common rate in standard errors; none if that is undefined."""
+    total = pool(observations)
+    rate = total.amount / total.exposure if total.exposure else 0.0
+    variance = _counting_variance(rate, binomial)
+    if len(observations) <= 1 or variance <= 0:
+        return []
+    return [
+        (observation.amount - rate * observation.exposure) / sqrt(variance * observation.exposure)
+        for observation in observations
     ]
-    return max(1.0, median(ratios)) if ratios else 1.0
-
-
-def _scaled(sides: Sequence[Sequence[Unit]], binomial: bool) -> list[list[float]]:
-    """How far each unit is from the rate of its side, in standard errors of counting."""
-    scaled = []
-    for units in sides:
-        whole = summed(units)
-        rate = whole.amount / whole.exposure if whole.exposure else 0.0
-        variance = rate * (1 - rate if binomial else 1.0)
-        if len(units) > 1 and variance > 0:
-            scaled.append(
-                [(u.amount - rate * u.exposure) / sqrt(variance * u.exposure) for u in units]
-            )
-    return scaled
 
 
 def sample_size_factor(p: float, alpha: float) -> float:
@@ -231,50 +269,53 @@ def sample_size_factor(p: float, alpha: float) -> float:
     return (required_z / observed_z) ** 2
 
 
-def false_discovery(probabilities: Sequence[float]) -> list[float]:
-    """For each probability the lowest false discovery rate at which it counts as a change.
+def q_values(p_values: Sequence[float]) -> list[float]:
+    """Return, for each p-value, the lowest false discovery rate at which it is significant.
 
-    Benjamini and Hochberg, J. R. Stat. Soc. B 57, 1995.
+    See Benjamini and Hochberg, J. R. Stat. Soc. B 57, 1995.
     """
-    count = len(probabilities)
-    order = sorted(range(count), key=lambda i: -probabilities[i])
+    count = len(p_values)
+    largest_first = sorted(range(count), key=lambda index: -p_values[index])
     adjusted, lowest = [1.0] * count, 1.0
-    for rank, index in zip(range(count, 0, -1), order, strict=True):
-        lowest = min(lowest, probabilities[index] * (count / rank))
+    for rank, index in zip(range(count, 0, -1), largest_first, strict=True):
+        lowest = min(lowest, p_values[index] * (count / rank))
         adjusted[index] = lowest
     return adjusted
 
 
-def two_sided(t: float, df: float) -> float:
-    """P(|T| >= |t|) with ``df`` > 0 degrees of freedom, which need not be whole."""
+def two_sided_p(t: float, df: float) -> float:
+    """Return P(|T| >= |t|) for Student's t distribution. ``df`` > 0 may be fractional."""
     if isinf(t):
         return 0.0
-    if df >= 1e4:
+    if df >= _NORMAL_DEGREES_OF_FREEDOM:
         return 2 * NormalDist().cdf(-abs(t))
     return _incomplete_beta(df / 2, 0.5, df / (df + t * t))
 
 
 @lru_cache(maxsize=4096)
-def quantile(confidence: float, df: float) -> float:
-    """The t that ``confidence`` (0..1) of the distribution lies within, on both sides of 0."""
-    wanted, low, high = 1 - confidence, 0.0, 1.0
-    while two_sided(high, df) > wanted:
+def critical_t(confidence: float, df: float) -> float:
+    """Return the t for which P(|T| < t) equals ``confidence`` (0..1), by bisection."""
+    alpha, low, high = 1 - confidence, 0.0, 1.0
+    while two_sided_p(high, df) > alpha:
         high *= 2
-    for _ in range(80):
+    for _ in range(_BISECTION_STEPS):
         middle = (low + high) / 2
-        low, high = (middle, high) if two_sided(middle, df) > wanted else (low, middle)
+        if two_sided_p(middle, df) > alpha:
+            low = middle
+        else:
+            high = middle
     return (low + high) / 2
 
 
 def _incomplete_beta(a: float, b: float, x: float) -> float:
-    """The regularised one, I_x(a, b), by its power series (DLMF 8.17.8)."""
+    """Return the regularized incomplete beta function I_x(a, b), by its series (DLMF 8.17.8)."""
     if x <= 0:
         return 0.0
-    if x > (a + 1) / (a + b + 2):  # the series of the other end needs fewer terms
+    if x > (a + 1) / (a + b + 2):  # The symmetric series converges faster.
         return 1 - _incomplete_beta(b, a, 1 - x)
     term = exp(lgamma(a + b) - lgamma(a + 1) - lgamma(b) + a * log(x) + b * log1p(-x))
     total, n = 0.0, 0
-    while term > 1e-15 * total:
+    while term > _SERIES_TOLERANCE * total:
         total += term
         term *= (a + b + n) / (a + 1 + n) * x
         n += 1

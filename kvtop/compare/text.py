@@ -1,223 +1,229 @@
-"""A comparison as text for a terminal of 100 columns, and the words that Markdown shares."""
+"""Writes a comparison as text for a terminal, or as Markdown for a pull request."""
 
 from __future__ import annotations
 
 import re
 import textwrap
 from collections.abc import Iterator, Sequence
-from itertools import chain
 from math import isinf
+from typing import NamedTuple
 
 from kvtop.compare.comparison import Comparison
-from kvtop.compare.functions import MIN_SAMPLES_TO_COMPARE, Basis, Figure, FunctionChange
-from kvtop.compare.gate import Verdict
-from kvtop.compare.model import Metric, MetricChange, Run
-from kvtop.util.formatting import amount, number
+from kvtop.compare.functions import Attribution, Basis, FunctionChange, SampleChange
+from kvtop.compare.gate import Status, Verdict
+from kvtop.compare.headline import headline
+from kvtop.compare.metrics import MetricChange
+from kvtop.compare.model import Run
+from kvtop.compare.statistics import Difference
+from kvtop.formats.units import SAMPLES_UNIT
+from kvtop.util.formatting import MISSING, amount, number
 from kvtop.util.sanitize import safe_text
 
-_UNITS = {"us": " µs", "percent": " %", "bytes": " MiB", "count": ""}
+_COLUMNS = 100
+_MIN_SAMPLES_TO_LIST = 10
+"""Counting both sides. With fewer, no change can be significant."""
+_MAX_INTERVAL_SHOWN = 10.0
+_METRIC_ROW = "{:<22}{:>13}{:>13}{:>11}{:>22}  {}"
+_FUNCTION_ROW = "{:>9}{:>9}{:>10}{:>10}  {}"
+_MARKDOWN_ICONS = {Status.PASS: "✅", Status.FAIL: "❌", Status.INCONCLUSIVE: "⚠️"}
+_MARKDOWN_SPECIAL = re.compile(r"([\\`*_{}\[\]<>#|~&@!])")
+"""Markup, and the @ that would notify a user."""
 
 
-def value_text(metric: Metric, value: float) -> str:
-    shown = value / (1 << 20) if metric.unit == "bytes" else value * metric.scale
-    return f"{number(shown)}{_UNITS.get(metric.unit, f' {metric.unit}')}"
+class _RateUnit(NamedTuple):
+    heading: str
+    suffix: str
+    scale: float
 
 
-def percent(share: float | None, digits: int = 1) -> str:
-    if share is None:
-        return "new"
-    if isinf(share):
-        return "new" if share > 0 else "gone"
-    return f"{100 * share:+.{digits}f} %"
+_SHARE_UNIT = _RateUnit("% of all samples", "pp", 100.0)
+_CPU_UNITS = {
+    Basis.OPERATION: _RateUnit("CPU µs/op", "µs/op", 1e6),
+    Basis.SECOND: _RateUnit("CPU ms/s", "ms/s", 1e3),
+}
+_SAMPLE_UNITS = {
+    Basis.OPERATION: _RateUnit("samples/op", "samples/op", 1.0),
+    Basis.SECOND: _RateUnit("samples/s", "samples/s", 1.0),
+}
 
 
-def interval(change: MetricChange) -> str:
-    """The confidence interval of the change; its end is cut at tenfold."""
-    low, high = change.change.low, change.change.high
-    if low is None or high is None:
-        return "-"
-    above = f"{100 * high:+.1f} %" if high <= 10.0 else "> +1000 %"
-    return f"{100 * low:+.1f} … {above}"
+def write_text(comparison: Comparison, max_functions: int) -> str:
+    """Return the headline, the verdicts, and the tables of metrics and functions."""
+    lines = [f"{headline(comparison)}."]
+    for verdict in comparison.verdicts:
+        lines += _verdict_lines(comparison, verdict)
+    lines += ["", *_detail_lines(comparison, max_functions)]
+    return "".join(f"{line}\n" for line in lines)
 
 
-def judgement(change: MetricChange, alpha: float) -> str:
-    if change.change.p is None:
-        return "needs runs" if change.metric.by_start else "too short"
-    if not change.significant(alpha):
-        return "noise"
-    if not change.metric.better:
-        return "changed"
-    return "worse" if change.worse else "better"
+def write_markdown(comparison: Comparison, max_functions: int) -> str:
+    """Return the headline and the verdicts, followed by the tables in a code block."""
+    lines = [f"### {_escape_markdown(headline(comparison))}", ""]
+    for verdict in comparison.verdicts:
+        condition = _escape_markdown(safe_text(verdict.condition.text))
+        lines.append(f"- {_MARKDOWN_ICONS[verdict.status]} {condition}: {verdict_text(verdict)}")
+    # Backticks in a function's name could end the code block.
+    details = "\n".join(_detail_lines(comparison, max_functions)).replace("`", "'")
+    return "\n".join((*lines, "", "```text", details, "```", ""))
 
 
-def rate_unit(comparison: Comparison) -> tuple[str, float]:
-    """The unit in which rates of functions are shown, and the factor from a rate to it."""
-    match comparison.basis, comparison.in_cpu:
-        case Basis.OPERATION, True:
-            return "CPU µs/op", 1e6
-        case Basis.OPERATION, False:
-            return "samples/op", 1.0
-        case Basis.SECOND, True:
-            return "CPU ms/s", 1e3
-        case Basis.SECOND, False:
-            return "samples/s", 1.0
-    return "share %", 100.0
-
-
-def rate_text(comparison: Comparison, rate: float) -> str:
-    return number(rate * rate_unit(comparison)[1])
-
-
-def delta_text(comparison: Comparison, delta: float) -> str:
-    text = rate_text(comparison, abs(delta))
-    unit = rate_unit(comparison)[0].removeprefix("CPU ").removeprefix("share ")
-    unit = "pp" if unit == "%" else unit
-    return f"{'-' if delta < 0 else '+'}{text} {unit}"
-
-
-def side_text(runs: Sequence[Run]) -> str:
-    names = ", ".join(safe_text(run.name, 80) for run in runs)
-    seconds = sum(run.seconds for run in runs)
-    samples = sum(run.samples for run in runs)
-    unit = next((run.unit for run in runs if run.samples), "samples")
-    parts = [f"{seconds:,.1f} s"] if seconds else []
-    if samples:
-        parts.append(amount(samples, safe_text(unit, 40)))
-    return f"{names} ({', '.join(parts)})"
-
-
-def method_text(comparison: Comparison) -> str:
-    pair = comparison.pair
-    level = f"{100 * comparison.confidence:g} %"
-    if pair.independent:
-        units = f"{len(pair.before)} and {len(pair.after)} runs"
-    else:
-        blocks = len(pair.before[0].blocks), len(pair.after[0].blocks)
-        if max(blocks) == 1:
-            return f"significance {level}, of the counts alone"
-        units = f"{blocks[0]} and {blocks[1]} blocks of one run each"
-    return f"significance {level}, from {units}"
-
-
-def function_name(function: FunctionChange, limit: int = 120) -> str:
-    frame = function.frame
-    where = safe_text(frame.object.rsplit("/", 1)[-1], 24).strip("[]")
-    if frame.line:
-        where += f":{frame.line}"
-    if not where or where == frame.symbol.strip("[]"):
-        return safe_text(frame.symbol, limit)
-    return f"{safe_text(frame.symbol, limit - len(where) - 4)}  [{where}]"
-
-
-Row = tuple[FunctionChange, Figure]
-
-
-def _sorted(comparison: Comparison, rows: list[Row]) -> list[Row]:
-    """Changes that are no noise first, then by size; without functions that have few samples."""
-    rows = [row for row in rows if row[1].before + row[1].after >= MIN_SAMPLES_TO_COMPARE]
-    rows.sort(key=lambda row: (not row[1].significant(comparison.alpha), -abs(row[1].delta)))
-    return rows
-
-
-def condition_text(verdict: Verdict) -> str:
-    if verdict.condition.points:
-        change = f"{100 * verdict.change:+.2f} pp"
-    else:
-        change = percent(verdict.change)
-    if verdict.fails:
-        return f"{change}, p = {verdict.p:.2g}"
-    if verdict.past:
+def verdict_text(verdict: Verdict) -> str:
+    """Describe the change that a condition measured, with advice if it is inconclusive."""
+    format_change = _points_text if verdict.condition.in_points else _relative_text
+    change = format_change(verdict.change)
+    if verdict.status is Status.FAIL:
+        return f"{change} (p = {verdict.p:.2g})"
+    if verdict.status is Status.INCONCLUSIVE:
         return f"{change}, which may be noise (p = {verdict.p:.2g}); {verdict.advice}"
     return change
 
 
-def _status(verdict: Verdict) -> str:
-    if verdict.fails:
-        return "FAIL"
-    return "INCONCLUSIVE" if verdict.is_inconclusive else "PASS"
+def assessment(row: MetricChange, alpha: float) -> str:
+    """Return the last column of the metrics table."""
+    if row.change.p is None:
+        return "needs more runs" if row.metric.needs_several_runs else "too short"
+    if not row.significant(alpha):
+        return "noise"
+    if row.metric.better is None:
+        return "changed"
+    return "worse" if row.is_worse else "better"
 
 
-_MARKDOWN_MARKS = {"FAIL": "❌", "INCONCLUSIVE": "⚠️", "PASS": "✅"}
-COLUMNS = 100
-_HEAD = f"{'BEFORE':>9}{'AFTER':>9}{'CHANGE':>10}{'SHARE':>10}  NAME"
+def _escape_markdown(text: str) -> str:
+    return _MARKDOWN_SPECIAL.sub(r"\\\1", text)
 
 
-def write_text(comparison: Comparison, rows: int) -> str:
-    lines = chain((f"{comparison.headline}.",), _verdicts(comparison), _details(comparison, rows))
-    return "".join(f"{line}\n".replace(" \n", "\n") for line in lines)
+def _verdict_lines(comparison: Comparison, verdict: Verdict) -> Iterator[str]:
+    condition, unit = verdict.condition, _rate_unit(comparison)
+    yield f"{verdict.status.upper()}  {safe_text(condition.text)}: {verdict_text(verdict)}"
+    for function in verdict.culprits:
+        delta = function.by(condition.attribution).delta * unit.scale
+        sign = "-" if delta < 0 else "+"
+        yield f"      {_function_name(function)}: {sign}{number(abs(delta))} {unit.suffix}"
 
 
-def write_markdown(comparison: Comparison, rows: int) -> str:
-    """For a comment on a pull request: the answer, and the rest as it is on a terminal."""
-    lines = [f"### {_escaped(comparison.headline)}", ""]
-    for verdict in comparison.verdicts:
-        mark = _MARKDOWN_MARKS[_status(verdict)]
-        text = _escaped(safe_text(verdict.condition.text))
-        lines.append(f"- {mark} {text}: {condition_text(verdict)}")
-    # No name in the text may end the code block.
-    details = "\n".join(_details(comparison, rows)).replace("`", "'")
-    return "\n".join((*lines, "", "```text", details.strip(), "```", ""))
-
-
-def _escaped(text: str) -> str:
-    """Text that Markdown shows as it is: no markup, no mention of a person."""
-    return re.sub(r"([\\`*_{}\[\]<>#|~&@!])", r"\\\1", text)
-
-
-def _verdicts(comparison: Comparison) -> Iterator[str]:
-    for verdict in comparison.verdicts:
-        state = _status(verdict)
-        yield f"{state}  {safe_text(verdict.condition.text)}: {condition_text(verdict)}"
-        for function in verdict.guilty:
-            change = delta_text(comparison, verdict.figure(function).delta)
-            yield f"       {function_name(function)}: {change}"
-
-
-def _details(comparison: Comparison, rows: int) -> Iterator[str]:
-    pair = comparison.pair
-    yield ""
-    yield f"before  {side_text(pair.before)}"
-    yield f"after   {side_text(pair.after)}"
-    yield f"        {method_text(comparison)}"
+def _detail_lines(comparison: Comparison, max_functions: int) -> Iterator[str]:
+    yield f"before  {_side_text(comparison.pair.before)}"
+    yield f"after   {_side_text(comparison.pair.after)}"
+    yield f"        {_method_text(comparison)}"
     for note in comparison.notes:
-        yield from textwrap.wrap(f"note: {note}.", COLUMNS, subsequent_indent="  ")
-    yield from _metrics(comparison)
+        yield from textwrap.wrap(safe_text(f"note: {note}."), _COLUMNS, subsequent_indent="  ")
+    if comparison.metrics:
+        yield ""
+        yield from _metrics_table(comparison)
     if comparison.functions:
-        heading, _ = rate_unit(comparison)
-        own = _sorted(comparison, [(f, f.own) for f in comparison.functions])[:rows]
-        total = _sorted(comparison, [(f, f.total) for f in comparison.functions])[:rows]
-        yield from ("", f"FUNCTIONS, on their own ({heading})", _HEAD)
-        yield from (_row(comparison, *row) for row in own)
-        # Both tables are the same where no function calls another.
-        if [(f.frame_id, figure) for f, figure in own] != [(f.frame_id, g) for f, g in total]:
-            yield from ("", f"FUNCTIONS, with what they call ({heading})", _HEAD)
-            yield from (_row(comparison, *row) for row in total)
-        yield from ("", "~ may be noise")
+        yield from _function_tables(comparison, max_functions)
 
 
-def _metrics(comparison: Comparison) -> Iterator[str]:
-    if not comparison.metrics:
-        return
-    head = f"{100 * comparison.confidence:g} % INTERVAL"
-    yield ""
-    yield f"{'FIGURE':<22}{'BEFORE':>13}{'AFTER':>13}{'CHANGE':>11}{head:>22}"
+def _side_text(runs: Sequence[Run]) -> str:
+    names = ", ".join(safe_text(run.name, 80) for run in runs)
+    sizes = []
+    if seconds := sum(run.seconds for run in runs):
+        sizes.append(f"{seconds:,.1f} s")
+    if samples := sum(run.samples for run in runs):
+        unit = next((run.unit for run in runs if run.samples), SAMPLES_UNIT)
+        sizes.append(amount(samples, safe_text(unit, 40)))
+    return f"{names} ({', '.join(sizes)})"
+
+
+def _method_text(comparison: Comparison) -> str:
+    pair = comparison.pair
+    before_blocks, after_blocks = len(pair.before[0].blocks), len(pair.after[0].blocks)
+    if pair.independent:
+        source = f"{len(pair.before)} and {len(pair.after)} runs"
+    elif max(before_blocks, after_blocks) == 1:
+        source = "sample counts only"
+    else:
+        source = f"{before_blocks} and {after_blocks} blocks of one run each"
+    return f"{100 * comparison.confidence:g}% confidence, from {source}"
+
+
+def _metrics_table(comparison: Comparison) -> Iterator[str]:
+    interval_heading = f"{100 * comparison.confidence:g}% INTERVAL"
+    yield _METRIC_ROW.format("METRIC", "BEFORE", "AFTER", "CHANGE", interval_heading, "").rstrip()
     for row in comparison.metrics:
-        before, after = (
-            value_text(row.metric, side.value) for side in (row.change.before, row.change.after)
-        )
-        change = percent(row.change.relative)
-        yield (
-            f"{safe_text(row.metric.name, 38):<22}{before:>13}{after:>13}{change:>11}"
-            f"{interval(row):>22}  {judgement(row, comparison.alpha)}"
+        yield _METRIC_ROW.format(
+            safe_text(row.metric.name, 38),
+            row.metric.format(row.change.before.value),
+            row.metric.format(row.change.after.value),
+            _relative_text(row.change.relative),
+            _interval_text(row.change),
+            assessment(row, comparison.alpha),
         )
 
 
-def _row(comparison: Comparison, function: FunctionChange, figure: Figure) -> str:
-    before = rate_text(comparison, figure.before_rate)
-    after = rate_text(comparison, figure.after_rate)
-    share = f"{100 * (figure.after_share - figure.before_share):+.2f} pp"
-    mark = "" if figure.significant(comparison.alpha) else "~ "
-    return (
-        f"{before:>9}{after:>9}{percent(figure.relative):>10}{share:>10}  "
-        f"{mark}{function_name(function, 56)}"
+def _function_tables(comparison: Comparison, max_functions: int) -> Iterator[str]:
+    unit = _rate_unit(comparison)
+    header = _FUNCTION_ROW.format("BEFORE", "AFTER", "CHANGE", "SHARE", "FUNCTION")
+    self_rows = _function_rows(comparison, Attribution.SELF, max_functions)
+    total_rows = _function_rows(comparison, Attribution.TOTAL, max_functions)
+    yield from ("", f"SELF TIME ({unit.heading})", header, *self_rows)
+    if total_rows != self_rows:  # They are equal if no function calls another.
+        yield from ("", f"TOTAL TIME ({unit.heading})", header, *total_rows)
+    yield from ("", "~ not significant")
+
+
+def _function_rows(comparison: Comparison, attribution: Attribution, limit: int) -> list[str]:
+    """Return the significant changes and then the others, each ordered by size."""
+
+    def rank(function: FunctionChange) -> tuple[bool, float]:
+        change = function.by(attribution)
+        return not change.significant(comparison.alpha), -abs(change.delta)
+
+    listed = [
+        function
+        for function in comparison.functions
+        if function.by(attribution).samples >= _MIN_SAMPLES_TO_LIST
+    ]
+    return [
+        _function_row(comparison, function, function.by(attribution))
+        for function in sorted(listed, key=rank)[:limit]
+    ]
+
+
+def _function_row(comparison: Comparison, function: FunctionChange, change: SampleChange) -> str:
+    scale = _rate_unit(comparison).scale
+    marker = "" if change.significant(comparison.alpha) else "~ "
+    return _FUNCTION_ROW.format(
+        number(change.before_rate * scale),
+        number(change.after_rate * scale),
+        _relative_text(change.relative),
+        _points_text(change.after_share - change.before_share),
+        marker + _function_name(function, max_length=56),
     )
+
+
+def _function_name(function: FunctionChange, max_length: int = 120) -> str:
+    frame = function.frame
+    location = safe_text(frame.object.rsplit("/", 1)[-1], 24).strip("[]")
+    if frame.line:
+        location += f":{frame.line}"
+    if not location or location == frame.symbol.strip("[]"):
+        return safe_text(frame.symbol, max_length)
+    suffix = f"  [{location}]"
+    return safe_text(frame.symbol, max_length - len(suffix)) + suffix
+
+
+def _rate_unit(comparison: Comparison) -> _RateUnit:
+    units = _CPU_UNITS if comparison.in_cpu_seconds else _SAMPLE_UNITS
+    return units.get(comparison.basis, _SHARE_UNIT)
+
+
+def _relative_text(change: float | None) -> str:
+    if change is None:
+        return "new"
+    if isinf(change):
+        return "new" if change > 0 else "gone"
+    return f"{change:+.1%}"
+
+
+def _points_text(share_difference: float) -> str:
+    return f"{100 * share_difference:+.2f} pp"
+
+
+def _interval_text(change: Difference) -> str:
+    if change.low is None or change.high is None:
+        return MISSING
+    if change.high > _MAX_INTERVAL_SHOWN:
+        return f"{change.low:+.1%} … >{_MAX_INTERVAL_SHOWN:+.0%}"
+    return f"{change.low:+.1%} … {change.high:+.1%}"

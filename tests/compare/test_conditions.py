@@ -1,4 +1,4 @@
-"""The little language of --fail-on."""
+"""Parsing of ``--fail-on`` conditions."""
 
 from __future__ import annotations
 
@@ -8,39 +8,54 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvtop.compare.gate import ConditionError, Of, parse_condition
+from kvtop.compare.conditions import ConditionError, parse_condition
+from kvtop.compare.functions import Attribution
 
 
-def test_a_metric() -> None:
-    found = parse_condition(" cpu/op > 5% ")
-    assert (found.of, found.name, found.above, found.limit) == (Of.METRIC, "cpu/op", True, 0.05)
-    assert found.beyond(0.051) and not found.beyond(0.05)
-    found = parse_condition("ops/s<-5%")
-    assert found.beyond(-0.06) and not found.beyond(0.5)
-    assert parse_condition("fdatasync p99>0%").name == "fdatasync p99"
+def test_an_upper_limit_is_exceeded_only_above_it() -> None:
+    condition = parse_condition(" cpu/op > 5% ")
+    assert (condition.subject, condition.pattern) == ("cpu/op", None)
+    assert (condition.above, condition.limit) == (True, 0.05)
+    assert condition.is_exceeded_by(0.051) and not condition.is_exceeded_by(0.05)
 
 
-def test_functions_by_regex_which_may_hold_the_signs() -> None:
-    found = parse_condition("self:operator<<|vector<int>::at>2pp")
-    assert found.of is Of.SELF and found.points and found.limit == pytest.approx(0.02)
-    assert found.regex is not None and found.regex.search("vector<int>::at")
-    found = parse_condition("total:Encode>10%")
-    assert found.regex is not None and not found.regex.search("encode")
-    found = parse_condition("total:encode>10%")
-    assert found.regex is not None and found.regex.search("Encode")
+def test_a_lower_limit_is_exceeded_only_below_it() -> None:
+    condition = parse_condition("ops/s<-5%")
+    assert condition.is_exceeded_by(-0.06) and not condition.is_exceeded_by(0.5)
+
+
+def test_a_metric_name_may_contain_spaces() -> None:
+    assert parse_condition("fdatasync p99>0%").subject == "fdatasync p99"
+
+
+def test_a_function_pattern_may_contain_comparison_operators() -> None:
+    condition = parse_condition("self:operator<<|vector<int>::at>2pp")
+    assert condition.attribution is Attribution.SELF
+    assert condition.in_points and condition.limit == pytest.approx(0.02)
+    assert condition.pattern is not None and condition.pattern.search("vector<int>::at")
+
+
+@pytest.mark.parametrize(
+    ("regex", "name", "matches"), [("Encode", "encode", False), ("encode", "Encode", True)]
+)
+def test_a_pattern_is_case_sensitive_if_it_has_capitals(
+    regex: str, name: str, matches: bool
+) -> None:
+    pattern = parse_condition(f"total:{regex}>10%").pattern
+    assert pattern is not None and bool(pattern.search(name)) == matches
 
 
 @pytest.mark.parametrize("text", [
     "", "cpu/op", "cpu/op=5%", "cpu/op>5", "cpu/op>5pp", "cpu/op>-5%", "ops/s<5%", "self:>2pp",
     "self:(>2pp", ">5%", "cpu/op>.%", "cpu/op>1.2.3%", "cpu/op>5%x",
 ])  # fmt: skip
-def test_a_bad_one_is_told_in_one_line(text: str) -> None:
+def test_an_invalid_condition_gets_a_one_line_error(text: str) -> None:
     with pytest.raises(ConditionError) as error:
         parse_condition(text)
     assert "\n" not in str(error.value)
 
 
 @given(st.text(max_size=40))
-def test_any_text_is_a_condition_or_refused(text: str) -> None:
+def test_any_text_parses_or_raises_condition_error(text: str) -> None:
     with suppress(ConditionError):
         parse_condition(text)

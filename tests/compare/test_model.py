@@ -1,4 +1,4 @@
-"""Which figures of two runs can be told from noise, and what their samples stand for."""
+"""Which changes can be tested, and how samples are normalized."""
 
 from __future__ import annotations
 
@@ -6,34 +6,35 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.compare.functions import Basis, Normalizer, function_changes
+from kvtop.compare.functions import Basis, Normalizer, SampleCounts, function_changes
 from kvtop.compare.inputs import open_pair
-from kvtop.compare.model import MEMORY, RUN_TIME, Block, Choice, Pair, Run, measure
-from kvtop.compare.text import judgement
+from kvtop.compare.metrics import metric_changes
+from kvtop.compare.model import MEMORY, RUN_TIME, Block, Pair, Run, Selection
+from kvtop.compare.text import assessment
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.stacks import StackTable
 
 
-def resident(*sizes: float) -> Run:
-    blocks = [Block(2.0, levels={MEMORY: (2 * size, 2.0)}) for size in sizes]
-    return Run("run", Block(2.0, levels={MEMORY: (sum(sizes) / len(sizes), 1.0)}), blocks, blocks)
+def run_with_rss(*sizes: float) -> Run:
+    blocks = [Block(2.0, gauges={MEMORY: (2 * size, 2.0)}) for size in sizes]
+    return Run("run", Block(2.0, gauges={MEMORY: (sum(sizes) / len(sizes), 1.0)}), blocks, blocks)
 
 
-def test_one_run_a_side_tells_nothing_of_memory() -> None:
-    one, two = resident(*[1000.0] * 9, 1000.1), resident(*[1013.0] * 9, 1013.1)
-    (change,) = measure(Pair([one], [two], StackTable()), 0.99)
+def test_memory_is_not_tested_with_one_run_per_side() -> None:
+    before, after = run_with_rss(*[1000.0] * 9, 1000.1), run_with_rss(*[1013.0] * 9, 1013.1)
+    (change,) = metric_changes(Pair([before], [after], StackTable()), 0.99)
     assert change.change.relative == pytest.approx(0.013, rel=1e-3)
-    assert change.change.p is None and judgement(change, 0.01) == "needs runs"
+    assert change.change.p is None and assessment(change, 0.01) == "needs more runs"
 
 
-def test_several_runs_tell_it() -> None:
-    one = [resident(size) for size in (1000.0, 1001.0, 999.0, 1000.0)]
-    two = [resident(size) for size in (1500.0, 1502.0, 1499.0, 1500.0)]
-    (change,) = measure(Pair(one, two, StackTable()), 0.99)
-    assert judgement(change, 0.01) == "worse"
+def test_memory_is_tested_with_several_runs() -> None:
+    before = [run_with_rss(size) for size in (1000.0, 1001.0, 999.0, 1000.0)]
+    after = [run_with_rss(size) for size in (1500.0, 1502.0, 1499.0, 1500.0)]
+    (change,) = metric_changes(Pair(before, after, StackTable()), 0.99)
+    assert assessment(change, 0.01) == "worse"
 
 
-def test_python_is_judged_by_its_runtime_samples() -> None:
+def test_python_functions_use_the_runtime_sample_count() -> None:
     table = StackTable()
     stacks = [
         table.stack_id([table.intern(Frame(name, "shop.py", kind))])
@@ -46,16 +47,16 @@ def test_python_is_judged_by_its_runtime_samples() -> None:
     # The program waited for a CPU most of the time, so perf has few samples of it.
     runs = []
     for counts in ((10, 80, 10), (20, 60, 20)):
-        block = Block(12.0, dict(zip(stacks, counts, strict=True)), looks=10.0)
+        block = Block(12.0, dict(zip(stacks, counts, strict=True)), runtime_sample_ratio=10.0)
         runs.append(Run("run", block, [block], [block]))
     pair = Pair(runs[:1], runs[1:], table)
     changes = function_changes(Normalizer(pair, Basis.SHARE))
-    p = {change.frame.symbol: change.own.p for change in changes}
+    p = {change.frame.symbol: change.self_time.p for change in changes}
     assert p["price"] is not None and p["price"] < 0.001
     assert p["deflate"] is not None and p["deflate"] > 0.01
 
 
-def test_samples_of_another_rate_count_for_what_they_stand_for() -> None:
+def test_different_sampling_periods_give_equal_rates() -> None:
     blocks = [Block(2.0, {0: samples}) for samples in (200, 2000)]
     runs = [
         Run("run", block, [block], [block], event="cycles", period=period)
@@ -64,31 +65,34 @@ def test_samples_of_another_rate_count_for_what_they_stand_for() -> None:
     table = StackTable()
     assert table.stack_id([table.frame_id("f", "/bin/x")]) == 0
     normalizer = Normalizer(Pair(runs[:1], runs[1:], table), Basis.SECOND)
-    figure = normalizer.figure([200, 200], [2000, 2000], [0])
-    assert (figure.before_rate, figure.after_rate) == (100, pytest.approx(100))
-    assert figure.p == pytest.approx(1)
+    change = normalizer.compare(SampleCounts(200, [200]), SampleCounts(2000, [2000]), [0])
+    assert (change.before_rate, change.after_rate) == (100, pytest.approx(100))
+    assert change.p == pytest.approx(1)
 
 
 def test_times_do_not_depend_on_the_sampling_rate() -> None:
     block = Block(2.0, {0: 100})
     runs = [Run("run", block, [block], [block], unit="ns", period=p) for p in (1e7, 1e6)]
-    assert Pair(runs[:1], runs[1:], StackTable()).sampling == 1
+    assert Pair(runs[:1], runs[1:], StackTable()).period_ratio == 1
 
 
-def test_a_program_that_ended_by_itself_is_compared_by_how_long_it_ran() -> None:
-    def ran(seconds: float) -> Run:
-        block = Block(2.0, levels={RUN_TIME: (seconds, 1.0)})
+def test_run_time_is_tested_only_with_several_runs() -> None:
+    def run_lasting(seconds: float) -> Run:
+        block = Block(2.0, gauges={RUN_TIME: (seconds, 1.0)})
         return Run("run", block, [block] * 8, [block] * 8)
 
-    (change,) = measure(Pair([ran(15.0)], [ran(31.0)], StackTable()), 0.99)
-    assert judgement(change, 0.01) == "needs runs"
-    slow, fast = [ran(31.0 + n / 10) for n in range(3)], [ran(15.0 + n / 10) for n in range(3)]
-    (change,) = measure(Pair(fast, slow, StackTable()), 0.99)
-    assert judgement(change, 0.01) == "worse"
+    (change,) = metric_changes(Pair([run_lasting(15.0)], [run_lasting(31.0)], StackTable()), 0.99)
+    assert assessment(change, 0.01) == "needs more runs"
+    slow, fast = (
+        [run_lasting(31.0 + n / 10) for n in range(3)],
+        [run_lasting(15.0 + n / 10) for n in range(3)],
+    )
+    (change,) = metric_changes(Pair(fast, slow, StackTable()), 0.99)
+    assert assessment(change, 0.01) == "worse"
 
 
-def test_samples_without_a_stack_have_no_name(tmp_path: Path) -> None:
+def test_samples_without_a_stack_are_unsymbolized(tmp_path: Path) -> None:
     (path := tmp_path / "perf.txt").write_text(
         "app 1 1.0: 1 cycles:\n\tff f+0x1 (/bin/app)\n\napp 1 1.1: 1 cycles:\n\n"
     )
-    assert open_pair([str(path)], [str(path)], Choice()).nameless == (0.5, 0.5)
+    assert open_pair([str(path)], [str(path)], Selection()).unsymbolized == (0.5, 0.5)

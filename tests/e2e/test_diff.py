@@ -21,13 +21,13 @@ def profiles(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
     """perf.data of the same work twice, and of two thirds more in encode."""
     directory = tmp_path_factory.mktemp("planted")
     program = compiled(directory, "planted.c")
-    found = {}
+    result = {}
     for name, percent in (("one", 0), ("two", 0), ("slow", 66)):
-        found[name] = directory / f"{name}.data"
-        perf = ["perf", "record", "-qB", "-e", "cpu-clock:u", "-F", "999", "-o", found[name]]
+        result[name] = directory / f"{name}.data"
+        perf = ["perf", "record", "-qB", "-e", "cpu-clock:u", "-F", "999", "-o", result[name]]
         perf += call_graph_options("fp")
         subprocess.run([*perf, program, str(ROUNDS), str(percent)], check=True, timeout=60)
-    return found
+    return result
 
 
 def diff(*argv: str | Path) -> tuple[int, dict[str, Any]]:
@@ -37,15 +37,16 @@ def diff(*argv: str | Path) -> tuple[int, dict[str, Any]]:
 
 
 def test_planted_work_is_named(profiles: dict[str, Path]) -> None:
-    code, found = diff(profiles["one"], profiles["slow"], "--fail-on", "self:encode>2pp")
+    code, result = diff(profiles["one"], profiles["slow"], "--fail-on", "self:encode>2pp")
     assert code == 1
     # 49.8 of 119.8 instead of 30 of 100.
-    assert found["conditions"][0]["change"] == pytest.approx(49.8 / 119.8 - 0.3, abs=0.05)
-    assert found["headline"].startswith("encode takes ")
+    assert result["conditions"][0]["change"] == pytest.approx(49.8 / 119.8 - 0.3, abs=0.05)
+    assert result["headline"].startswith("encode uses ")
     grown = [
-        one["symbol"]
-        for one in found["functions"]
-        if one["self"]["significant"] and one["self"]["after_share"] > one["self"]["before_share"]
+        function["symbol"]
+        for function in result["functions"]
+        if function["self"]["significant"]
+        and function["self"]["after_share"] > function["self"]["before_share"]
     ]
     assert grown == ["encode"]
 

@@ -155,5 +155,6 @@ async def test_what_two_outputs_show_is_the_same(
                 assert abs(one.value - other.value) <= one.error + other.error, (key, told)
     assert shared >= 12
     found = [one["text"] for one in said["--json"]["findings"]]
-    listed = re.findall(r"^\d+\. (.*?) Try: ", re.sub(r"\\|\*\*", "", said["report"]), re.MULTILINE)
+    findings_section = said["report"].partition("## Recommendations")[0]
+    listed = re.findall(r"^\d+\. (.*)$", re.sub(r"\\|\*\*", "", findings_section), re.MULTILINE)
     assert [text.removesuffix(".") + "." for text in found] == listed

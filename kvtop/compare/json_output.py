@@ -1,0 +1,109 @@
+"""Writes a comparison as JSON. docs/compare.md describes the schema."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import asdict
+from math import isfinite
+from typing import Any
+
+from kvtop import __version__
+from kvtop.compare.comparison import Comparison
+from kvtop.compare.functions import SampleChange
+from kvtop.compare.gate import Verdict
+from kvtop.compare.headline import headline
+from kvtop.compare.metrics import MetricChange
+from kvtop.compare.model import Run
+from kvtop.profile.frames import Frame
+
+SCHEMA = "kvtop-diff/3"
+
+
+def write_json(comparison: Comparison, max_functions: int | None) -> str:
+    """Return the JSON document, with all functions if ``max_functions`` is None."""
+    pair, alpha = comparison.pair, comparison.alpha
+    functions = [
+        {
+            **_frame(function.frame),
+            "self": _sample_change(function.self_time, alpha),
+            "total": _sample_change(function.total_time, alpha),
+        }
+        for function in comparison.functions[:max_functions]
+    ]
+    document = {
+        "schema": SCHEMA,
+        "kvtop": __version__,
+        "headline": headline(comparison),
+        "status": comparison.status,
+        "before": [_run(run) for run in pair.before],
+        "after": [_run(run) for run in pair.after],
+        "confidence": comparison.confidence,
+        "observations": "runs" if pair.independent else "blocks",
+        "function_basis": comparison.basis,
+        "function_unit": "cpu_seconds" if comparison.in_cpu_seconds else "samples",
+        "metrics": [_metric(row, alpha) for row in comparison.metrics],
+        "functions": functions,
+        "conditions": [_verdict(verdict) for verdict in comparison.verdicts],
+        "notes": list(comparison.notes),
+    }
+    document = _without_infinities(document)
+    return json.dumps(document, indent=1, ensure_ascii=False, allow_nan=False) + "\n"
+
+
+def _run(run: Run) -> dict[str, Any]:
+    return {
+        "name": run.name,
+        "seconds": run.seconds or None,
+        "blocks": len(run.blocks),
+        "weight": run.samples,
+        "unit": run.unit,
+        "event": run.event,
+        "host": run.host,
+        "kernel": run.kernel,
+    }
+
+
+def _metric(row: MetricChange, alpha: float) -> dict[str, Any]:
+    return {
+        "name": row.metric.name,
+        "better": row.metric.better,
+        **asdict(row.change),
+        "significant": None if row.change.p is None else row.significant(alpha),
+    }
+
+
+def _sample_change(change: SampleChange, alpha: float) -> dict[str, Any]:
+    significant = None if change.p is None else change.significant(alpha)
+    return {**asdict(change), "relative": change.relative, "significant": significant}
+
+
+def _frame(frame: Frame) -> dict[str, Any]:
+    return {**asdict(frame), "kind": frame.kind.name.lower()}
+
+
+def _verdict(verdict: Verdict) -> dict[str, Any]:
+    condition = verdict.condition
+    return {
+        "condition": condition.text,
+        "status": verdict.status,
+        "change": verdict.change,
+        "unit": "share" if condition.in_points else "relative",
+        "limit": condition.limit,
+        "p": verdict.p,
+        "advice": verdict.advice or None,
+        "culprits": [
+            {**_frame(function.frame), "change": function.by(condition.attribution).delta}
+            for function in verdict.culprits
+        ],
+    }
+
+
+def _without_infinities(value: Any) -> Any:
+    """Replace infinity and NaN, which JSON cannot represent, with null."""
+    if isinstance(value, dict):
+        return {key: _without_infinities(item) for key, item in value.items()}
+    if isinstance(value, list):
+        return [_without_infinities(item) for item in value]
+    if isinstance(value, float) and not isfinite(value):
+        return None
+    return value
