@@ -21,9 +21,6 @@ class TaskCreationWatch:
         self._has_just_changed = False
         self._scan_due_at = 0.0
 
-    def close(self) -> None:
-        self._loadavg.close()
-
     def should_scan(self, now: float) -> bool:
         """Return whether a process or thread may have been created since the last call."""
         # The last field is the most recently assigned PID (proc_loadavg(5)).

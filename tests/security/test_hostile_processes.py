@@ -18,7 +18,7 @@ from kvtop.collectors.perf.jit import injector
 from kvtop.collectors.perf.jit.injector import JitDumps, JitObjects
 from kvtop.collectors.perf.pipe import MmapRecord, Record, as_record
 from kvtop.collectors.perf.synthetic_records import file_id, make_mmap2
-from kvtop.collectors.runtimes.nodejs import V8Memory
+from kvtop.collectors.runtimes.v8 import V8Memory
 from kvtop.linux import gateway, procfs
 from kvtop.linux.subprocesses import MAX_HEAP_BYTES, output_of
 from tests.collectors.helpers import KVTOP, needs_perf, until

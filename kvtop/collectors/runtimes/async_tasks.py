@@ -1,4 +1,4 @@
-"""Looks at where the tasks of asyncio and Go wait: their threads only show an idle loop."""
+"""Samples the stacks of waiting asyncio tasks and goroutines, whose threads only look idle."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
 
-from kvtop.collectors.runtimes.goroutines import Goroutines
-from kvtop.collectors.runtimes.python.coroutines import Coroutines
+from kvtop.collectors.runtimes.goroutines import GoroutineReader
+from kvtop.collectors.runtimes.python.coroutines import CoroutineReader
 from kvtop.events import TASKS, Emit, RuntimeSampleBatch, StackSample
 from kvtop.linux.procfs import Memory
 from kvtop.profile.code_origin import CodeOrigin, code_origin
@@ -19,11 +19,16 @@ from kvtop.profile.frames import Frame
 from kvtop.profile.stacks import StackTable
 from kvtop.util.formatting import plural
 
-_CPU_SHARE = 0.005
-_SECONDS_BETWEEN_LOOKS = 0.5
-_CPU_SECONDS_AT_ONCE = 0.5
-"""What the looks may take beyond their share, so that the first answer has enough of them."""
-Reader = Coroutines | Goroutines
+_MAX_CPU_SHARE = 0.005  # of one core
+_BURST_CPU_SECONDS = 0.5
+"""Sampling may exceed its share by this much, so that the first diagnosis has enough samples."""
+_MIN_INTERVAL_SECONDS = 0.5
+_JITTER = 0.5
+"""Intervals vary by this fraction, so that samples are never in step with the program's timers."""
+
+TaskReader = CoroutineReader | GoroutineReader
+TaskStack = tuple[Frame, ...]
+"""The root first."""
 
 
 class TaskListError(Exception):
@@ -31,52 +36,58 @@ class TaskListError(Exception):
 
 
 class TaskStacks:
-    """Emits RuntimeSampleBatch with a sample of each task of the processes in ``pids``."""
+    """Emits one sample for each waiting task, about twice a second."""
 
     name = "tasks"
 
     def __init__(self, table: StackTable, pids: Callable[[], Iterable[int]]) -> None:
+        """``pids`` returns the processes that currently have an event loop."""
         self._table = table
         self._pids = pids
 
     async def run(self, emit: Emit) -> None:
-        readers: dict[int, Reader | None] = {}
-        pause, cpu_left = _SECONDS_BETWEEN_LOOKS, _CPU_SECONDS_AT_ONCE
+        """Sample until cancelled."""
+        readers: dict[int, TaskReader | None] = {}
+        interval, cpu_balance = _MIN_INTERVAL_SECONDS, _BURST_CPU_SECONDS
         while True:
-            # Never in step with a timer of the program.
-            await asyncio.sleep(pause * random.uniform(0.5, 1.5))
-            cpu_left = min(_CPU_SECONDS_AT_ONCE, cpu_left + _CPU_SHARE * pause)
-            before, readers = readers, {}
-            for pid in self._pids():
-                reader = before[pid] if pid in before else await asyncio.to_thread(reader_of, pid)
-                readers[pid] = reader
+            await asyncio.sleep(interval * random.uniform(1 - _JITTER, 1 + _JITTER))
+            cpu_balance = min(_BURST_CPU_SECONDS, cpu_balance + _MAX_CPU_SHARE * interval)
+            readers = {
+                pid: readers[pid] if pid in readers else await asyncio.to_thread(task_reader, pid)
+                for pid in self._pids()
+            }
+            for pid, reader in readers.items():
                 if reader is not None:
-                    tasks, cpu = await asyncio.to_thread(look, pid, reader)
-                    cpu_left -= cpu
-                    self._deliver(pid, tasks, emit)
-            pause = max(_SECONDS_BETWEEN_LOOKS, -cpu_left / _CPU_SHARE)
+                    stacks, cpu_seconds = await asyncio.to_thread(_timed_read, pid, reader)
+                    cpu_balance -= cpu_seconds
+                    self._emit_samples(pid, stacks, emit)
+            interval = max(_MIN_INTERVAL_SECONDS, -cpu_balance / _MAX_CPU_SHARE)
 
-    def _deliver(self, pid: int, tasks: Iterable[tuple[Frame, ...]], emit: Emit) -> None:
+    def _emit_samples(self, pid: int, stacks: Iterable[TaskStack], emit: Emit) -> None:
         now, table = time.monotonic(), self._table
-        stacks = [table.stack_id([table.intern(frame) for frame in task]) for task in tasks]
-        if samples := [StackSample(now, pid, pid, "task", TASKS, 1, stack) for stack in stacks]:
+        stack_ids = [table.stack_id([table.intern(frame) for frame in stack]) for stack in stacks]
+        samples = [StackSample(now, pid, pid, "task", TASKS, 1, stack) for stack in stack_ids]
+        if samples:
             emit(RuntimeSampleBatch(tuple(samples)))
 
 
-def reader_of(pid: int) -> Reader | None:
-    """None for programs in other languages."""
-    return Coroutines.of(pid) or Goroutines.of(pid)
+def task_reader(pid: int) -> TaskReader | None:
+    """Return None unless the process runs Go, or a supported version of Python."""
+    return CoroutineReader.for_process(pid) or GoroutineReader.for_process(pid)
 
 
-def look(pid: int, reader: Reader) -> tuple[list[tuple[Frame, ...]], float]:
-    """The functions of each task that waits, the outermost first, and the CPU seconds of the look.
-
-    There are none of a process that has ended or is another user's.
-    """
-    began, tasks = time.thread_time(), []
+def read_task_stacks(pid: int, reader: TaskReader) -> list[TaskStack]:
+    """Return the stacks of waiting tasks; none if the process has exited or may not be read."""
     with suppress(OSError), Memory(pid) as memory:
-        tasks = reader.tasks(memory)
-    return tasks, time.thread_time() - began
+        return reader.waiting_stacks(memory)
+    return []
+
+
+def _timed_read(pid: int, reader: TaskReader) -> tuple[list[TaskStack], float]:
+    """Return the stacks of waiting tasks, and the CPU seconds that reading them took."""
+    cpu_before = time.thread_time()
+    stacks = read_task_stacks(pid, reader)
+    return stacks, time.thread_time() - cpu_before
 
 
 def describe_tasks(pid: int) -> str:
@@ -84,23 +95,22 @@ def describe_tasks(pid: int) -> str:
 
     Raises TaskListError if the process has none, or its runtime is not supported.
     """
-    reader = reader_of(pid)
-    stacks = Counter(look(pid, reader)[0] if reader is not None else ())
+    reader = task_reader(pid)
+    stacks = Counter(read_task_stacks(pid, reader) if reader is not None else ())
     if not stacks:
         raise TaskListError("The program has no waiting asyncio task (Python 3.11+) or goroutine.")
     lines = []
     for stack, count in stacks.most_common():
         lines.append(plural(count, "task"))
-        # The frames above the first application frame are the same for all of a server's requests.
-        first = next(
-            (
-                depth
-                for depth, frame in enumerate(stack)
-                if code_origin(frame) >= CodeOrigin.ENTRY_POINT
-            ),
-            0,
-        )
-        for frame in stack[first:]:
+        for frame in _from_first_application_frame(stack):
             location = f" ({Path(frame.file).name}:{frame.line})" if frame.line else ""
             lines.append(f"  {frame.symbol}{location}")
     return "\n".join(lines)
+
+
+def _from_first_application_frame(stack: TaskStack) -> TaskStack:
+    """Drop the framework's outer frames, which are the same for all of a server's requests."""
+    for depth, frame in enumerate(stack):
+        if code_origin(frame) >= CodeOrigin.ENTRY_POINT:
+            return stack[depth:]
+    return stack

@@ -1,7 +1,7 @@
-"""Where the goroutines of a Go program wait, read from its memory.
+"""Reads the stacks of blocked goroutines from the memory of a Go program.
 
-The runtime has a list of all of them, ``allgs``. One that waits has its registers in its record
-(type ``g`` of runtime/runtime2.go), and frame pointers lead from there to its callers.
+The runtime lists all goroutines in the slice ``allgs``. A goroutine that is not running has its
+registers saved in its ``g`` struct (runtime/runtime2.go), and frame pointers lead to its callers.
 """
 
 from __future__ import annotations
@@ -18,74 +18,120 @@ from kvtop.symbols.elf import ElfFile, ElfSection, read_object
 from kvtop.symbols.gopclntab import GoTable, dependency_module, go_table
 from kvtop.util.sanitize import safe_text
 
-_MAX_GOROUTINES, _MAX_DEPTH = 2000, 64
-_STACK_BEGIN, _STACK_END, _THREAD, _INSTRUCTION, _ITSELF = 0, 1, 6, 8, 9
-_FRAME_POINTER = slice(12, 14)
-"""Places in a record, in words of 8 bytes; Go 1.25 has moved the frame pointer."""
+_WORD_BYTES = 8
+_PAGE_BYTES = 4096
+_PARK_FUNCTION = "runtime.gopark"
+"""The innermost function of every blocked goroutine."""
+
+# Members of ``struct g``, as indices of words.
+_G_STACK_LO, _G_STACK_HI = 0, 1
+_G_M = 6  # the thread that runs the goroutine, or nil
+_G_SCHED_PC = 8
+_G_SCHED_G = 9  # points back to the struct itself
+_G_SCHED_BP = slice(12, 14)  # word 12 since Go 1.25, word 13 before
+_G_WORDS = _G_SCHED_BP.stop
+
+# Limits on what is read from an untrusted process.
+_MAX_SAMPLED_GOROUTINES = 2000
+_MAX_LISTED_GOROUTINES = 1 << 20
+_MAX_ALLGS_CAPACITY = 1 << 24
+_MAX_BSS_WORDS = 1 << 20
+_MAX_DEPTH = 64
+_MAX_LINE = 1 << 30
+_MAX_CACHED_FRAMES = 20_000
 
 
-class Goroutines:
-    def __init__(self, pid: int, path: str, table: GoTable, shift: int, bss: ElfSection) -> None:
-        """``shift``: how much further up a position-independent program is than it was linked."""
-        self._pid, self._path, self._table = pid, path, table
-        self._shift, self._variables = shift, bss
-        self._list_at = 0
-        self._frame = lru_cache(maxsize=20_000)(self._find_frame)
+class GoroutineReader:
+    """Reads the goroutines of one process, which keeps running meanwhile."""
+
+    def __init__(
+        self, pid: int, path: str, table: GoTable, load_bias: int, bss: ElfSection
+    ) -> None:
+        """``load_bias`` is the difference between run-time and link-time addresses."""
+        self._pid = pid
+        self._path = path
+        self._table = table
+        self._load_bias = load_bias
+        self._bss = bss
+        self._allgs_address = 0
+        self._frame_at = lru_cache(maxsize=_MAX_CACHED_FRAMES)(self._symbolize)
 
     @classmethod
-    def of(cls, pid: int) -> Goroutines | None:
-        """None for programs in other languages."""
+    def for_process(cls, pid: int) -> GoroutineReader | None:
+        """Return None unless the process runs a Go program."""
         path = proc_link(f"{pid}/exe")
-        loaded_at = next((one.start for one in read_mappings(pid) if one.file == path), 0)
+        starts = (mapping.start for mapping in read_mappings(pid) if mapping.file == path)
+        loaded_at = next(starts, 0)
 
-        def read(elf: ElfFile) -> Goroutines | None:
-            if (table := go_table(elf)) is None or (bss := elf.section(".bss")) is None:
+        def from_elf(elf: ElfFile) -> GoroutineReader | None:
+            table = go_table(elf)
+            bss = elf.section(".bss")
+            if table is None or bss is None:
                 return None
-            linked_at = min(one.address or bss.address for one in elf.sections) // 4096 * 4096
+            lowest_address = min(section.address or bss.address for section in elf.sections)
+            linked_at = lowest_address - lowest_address % _PAGE_BYTES
             return cls(pid, path, table, loaded_at - linked_at, bss)
 
-        return read_object(pid, path, read)
+        return read_object(pid, path, from_elf)
 
-    def tasks(self, memory: Memory) -> list[tuple[Frame, ...]]:
-        """Of very many, those of some that are chosen by chance."""
-        self._list_at = self._list_at or self._find_list(memory)
-        first, count = memory.number(self._list_at), min(1 << 20, memory.number(self._list_at + 8))
-        records = memory.words(first, count)
-        chosen = random.sample(records, min(len(records), _MAX_GOROUTINES))
-        stacks = (tuple(map(self._frame, _callers(memory, record)))[::-1] for record in chosen)
-        return [stack for stack in stacks if stack and stack[-1].symbol == "runtime.gopark"]
+    def waiting_stacks(self, memory: Memory) -> list[tuple[Frame, ...]]:
+        """Return the stacks of blocked goroutines, root first; of very many, a random sample."""
+        if not self._allgs_address:
+            self._allgs_address = self._find_allgs(memory)
+        array = memory.number(self._allgs_address)
+        length = memory.number(self._allgs_address + _WORD_BYTES)
+        goroutines = memory.words(array, min(length, _MAX_LISTED_GOROUTINES))
+        stacks = []
+        for goroutine in random.sample(goroutines, min(len(goroutines), _MAX_SAMPLED_GOROUTINES)):
+            frames = [self._frame_at(address) for address in _return_addresses(memory, goroutine)]
+            if frames and frames[0].symbol == _PARK_FUNCTION:
+                stacks.append(tuple(reversed(frames)))
+        return stacks
 
-    def _find_list(self, memory: Memory) -> int:
-        """It is known by what it holds, as stripped programs have no names of variables."""
-        begin = self._variables.address + self._shift
-        words = memory.words(begin, min(1 << 20, self._variables.size // 8))
-        for at, (first, count, room) in enumerate(zip(words, words[1:], words[2:], strict=False)):
-            if first and 1 < count <= room < 1 << 24:
-                ends = memory.number(first), memory.number(first + 8 * (count - 1))
-                if all(one and memory.number(one + 8 * _ITSELF) == one for one in ends):
-                    return begin + 8 * at
+    def _find_allgs(self, memory: Memory) -> int:
+        """Return the address of ``allgs``, or 0.
+
+        Stripped programs have no names of variables, so it is recognized by its content.
+        """
+        start = self._bss.address + self._load_bias
+        words = memory.words(start, min(self._bss.size // _WORD_BYTES, _MAX_BSS_WORDS))
+        slice_headers = zip(words, words[1:], words[2:], strict=False)
+        for index, (array, length, capacity) in enumerate(slice_headers):
+            is_plausible = array and 1 < length <= capacity < _MAX_ALLGS_CAPACITY
+            if is_plausible and _is_array_of_goroutines(memory, array, length):
+                return start + _WORD_BYTES * index
         return 0
 
-    def _find_frame(self, returns_to: int) -> Frame:
-        call = returns_to - self._shift - 1
-        name = self._table.name(call) or ""
+    def _symbolize(self, return_address: int) -> Frame:
+        """Return the frame of a call. Only application code gets a file and a line."""
+        call_address = return_address - self._load_bias - 1
+        name = self._table.name(call_address) or ""
         frame = make_frame(name, dependency_module(self._pid, self._path, name) or self._path)
         if code_origin(frame) < CodeOrigin.ENTRY_POINT:
             return frame
-        file, line = self._table.source_location(call)
-        return replace(frame, file=safe_text(file), line=line if 0 < line < 1 << 30 else 0)
+        file, line = self._table.source_location(call_address)
+        return replace(frame, file=safe_text(file), line=line if 0 < line < _MAX_LINE else 0)
 
 
-def _callers(memory: Memory, address: int) -> Iterator[int]:
-    """Addresses in the code, the innermost first; none of a goroutine that a thread runs."""
-    record = memory.words(address, _FRAME_POINTER.stop)
-    if len(record) < _FRAME_POINTER.stop or record[_THREAD]:
+def _is_array_of_goroutines(memory: Memory, array: int, length: int) -> bool:
+    """Return whether the first and the last item point to structs that point to themselves."""
+    ends = memory.number(array), memory.number(array + _WORD_BYTES * (length - 1))
+    return all(g and memory.number(g + _WORD_BYTES * _G_SCHED_G) == g for g in ends)
+
+
+def _return_addresses(memory: Memory, goroutine: int) -> Iterator[int]:
+    """Yield the code addresses on a goroutine's stack, innermost first; none while it runs."""
+    g = memory.words(goroutine, _G_WORDS)
+    if len(g) < _G_WORDS or g[_G_M]:
         return
-    yield record[_INSTRUCTION]
-    stack = range(record[_STACK_BEGIN], record[_STACK_END])
-    frame = next((word for word in record[_FRAME_POINTER] if word in stack), 0)
+    yield g[_G_SCHED_PC]
+    stack = range(g[_G_STACK_LO], g[_G_STACK_HI])
+    frame_pointer = next((word for word in g[_G_SCHED_BP] if word in stack), 0)
     for _ in range(_MAX_DEPTH):
-        if frame not in stack or len(words := memory.words(frame, 2)) < 2:
+        if frame_pointer not in stack:
             return
-        frame, caller = words
-        yield caller
+        try:
+            frame_pointer, return_address = memory.words(frame_pointer, 2)
+        except ValueError:  # The stack has been freed.
+            return
+        yield return_address

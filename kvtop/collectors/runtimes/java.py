@@ -1,7 +1,7 @@
-"""Java's functions and lines, from thread dumps such as jstack prints.
+"""Samples the stacks of a JVM through thread dumps, such as jstack prints.
 
-perf has no names of what the JVM compiles, and no callers without an option at its start. A thread
-in a dump looks like this; it has run if its ``cpu`` has grown since the dump before:
+perf cannot name the code that the JVM compiles, nor unwind it without -XX:+PreserveFramePointer.
+A thread in a dump looks like this. It counts as running if ``cpu`` has grown since the last dump:
 
     "main" #1 prio=5 cpu=1413.84ms elapsed=7.20s tid=0x07 nid=0x5b2d runnable  [0x0]
        java.lang.Thread.State: RUNNABLE
@@ -21,14 +21,14 @@ from functools import lru_cache
 from statistics import median_low
 from typing import NamedTuple
 
-from kvtop.collectors.runtimes.base import RuntimeStacks
+from kvtop.collectors.runtimes.base import RuntimeStacks, samples_of_thread
 from kvtop.collectors.runtimes.hotspot import GarbageCollectionWatch, SafepointClock
 from kvtop.collectors.runtimes.jvm_attach import (
     AttachRefusedError,
     open_attach_socket,
     request_thread_dump,
 )
-from kvtop.events import ON_CPU, WALL_CLOCK, Emit, Health, RuntimeSampleBatch, StackSample
+from kvtop.events import Emit, Health, RuntimeSampleBatch, StackSample
 from kvtop.linux.procfs import process_exists, read_stat, tids_by_namespace_tid
 from kvtop.profile.frames import Frame, managed_frame
 from kvtop.profile.stacks import StackTable
@@ -45,10 +45,15 @@ _SECONDS_UNTIL_REATTACH = 60.0
 _MAX_THREADS = 2000
 _MAX_DEPTH = 1024  # the JVM's own default, MaxJavaStackTraceDepth
 _MAX_LINE_LENGTH = 1000
+_MAX_NAME_LENGTH = 40
 _CPU_TIME = re.compile(r"\bcpu=(\d{1,15}\.\d{1,9})ms ")
 _NATIVE_ID = re.compile(r"\bnid=(0x[0-9a-f]{1,6}|[1-9]\d{0,6}) ")
 _CALL = re.compile(r"\tat ([^(]+)\((?:([^/()]+)/)?([^:()]+)(?::(\d{1,9}))?\)$")
 _BLOCKED = "Thread.State: BLOCKED"
+_MONITOR_WAIT = "synchronized"
+"""The name of the frame that is added to a thread which is blocked on a monitor."""
+_NATIVE_METHOD = "Native Method"
+_LIBRARY_PREFIX = "java/"
 _LIBRARIES = re.compile(
     r"(org\.(apache|springframework|eclipse|hibernate|postgresql|jboss|slf4j)|com\.(google|mysql"
     r"|fasterxml|zaxxer)|io\.(netty|micrometer|vertx|undertow)|ch\.qos|reactor|kotlin|scala)\."
@@ -56,31 +61,35 @@ _LIBRARIES = re.compile(
 
 
 class JavaThread(NamedTuple):
+    """One thread of a thread dump."""
+
     name: str
     tid: int
+    """In the JVM's own PID namespace."""
     cpu_ms: float
-    """Milliseconds that it has run so far."""
+    """The CPU time that it has used so far."""
     frames: tuple[Frame, ...]
-    """Root first."""
+    """The root first."""
 
     def is_running(self, cpu_ms_before: float) -> bool:
-        """Whether the program runs there, or has the JVM's own threads collect its garbage."""
+        """Return whether the CPU time since the previous dump should be charged to this stack."""
         innermost = self.frames[-1]
         if innermost.symbol == "Runtime.gc":
-            return True
-        # The JVM's threads for references, and idle ones of pools, run a moment between two looks.
-        rests = innermost.file.endswith("/Native Method") and all(
-            frame.file.startswith("java/") for frame in self.frames
-        )
-        # Who waits at a monitor has run where its holder is now.
-        return self.cpu_ms > cpu_ms_before and not rests and innermost.symbol != "synchronized"
+            return True  # The garbage collector's threads work on its behalf.
+        if innermost.symbol == _MONITOR_WAIT:
+            return False  # It used its CPU time elsewhere, before it blocked.
+        # Idle pool threads and the JVM's reference handlers wake up briefly between two dumps.
+        is_library_only = all(frame.file.startswith(_LIBRARY_PREFIX) for frame in self.frames)
+        if is_library_only and innermost.file.endswith(f"/{_NATIVE_METHOD}"):
+            return False
+        return self.cpu_ms > cpu_ms_before
 
 
 def parse_dump(text: str) -> Iterator[JavaThread]:
     """Yield the threads that run Java code; none for JVMs before 11, which omit CPU times."""
     for block in text.split("\n\n", _MAX_THREADS)[:_MAX_THREADS]:
-        head, *lines = block.strip("\n").split("\n", _MAX_DEPTH)
-        name, _, details = head[:_MAX_LINE_LENGTH].rpartition('" ')
+        header, *lines = block.strip("\n").split("\n", _MAX_DEPTH)
+        name, _, details = header[:_MAX_LINE_LENGTH].rpartition('" ')
         cpu_time, native_id = _CPU_TIME.search(details), _NATIVE_ID.search(details)
         if not name.startswith('"') or cpu_time is None or native_id is None:
             continue
@@ -89,18 +98,20 @@ def parse_dump(text: str) -> Iterator[JavaThread]:
         if not frames:
             continue
         if _BLOCKED in block:
-            frames = (_frame("synchronized", "java.base", "Native Method", None), *frames)
+            frames = (_frame(_MONITOR_WAIT, "java.base", _NATIVE_METHOD, None), *frames)
         tid = int(native_id[1], 0)
-        yield JavaThread(safe_text(name[1:], 40), tid, float(cpu_time[1]), frames[::-1])
+        yield JavaThread(
+            safe_text(name[1:], _MAX_NAME_LENGTH), tid, float(cpu_time[1]), frames[::-1]
+        )
 
 
 @lru_cache(maxsize=20_000)
 def _frame(name: str, module: str | None, file: str, line: str | None) -> Frame:
     """Mark library code in the file name: the JDK's has a module, others a known package."""
     if module or _LIBRARIES.match(name):
-        file = f"java/{module or 'lib'}/{file}"
-    # As of Python: what only looks from outside can name is treated alike everywhere.
-    return managed_frame(".".join(name.split(".")[-2:]), file, int(line or 0))
+        file = f"{_LIBRARY_PREFIX}{module or 'lib'}/{file}"
+    class_and_method = ".".join(name.split(".")[-2:])
+    return managed_frame(class_and_method, file, int(line or 0))
 
 
 class PauseBudget:
@@ -174,7 +185,7 @@ class JavaStacks(RuntimeStacks):
         budget = PauseBudget()
         clock = await asyncio.to_thread(SafepointClock, pid)
         collections = await asyncio.to_thread(GarbageCollectionWatch, pid)
-        outer_ids = tids_by_namespace_tid(pid)
+        host_tids = tids_by_namespace_tid(pid)
         previous_cpu_ms: dict[int, float] | None = None
         while True:
             sampled_at = time.monotonic()
@@ -186,18 +197,16 @@ class JavaStacks(RuntimeStacks):
                     raise
                 return
             threads, pause_seconds, cpu_seconds = dump
-            if any(thread.tid not in outer_ids for thread in threads):
-                outer_ids = tids_by_namespace_tid(pid)
+            if any(thread.tid not in host_tids for thread in threads):
+                host_tids = tids_by_namespace_tid(pid)
             interval = budget.interval_after(pause_seconds, has_collected)
             interval = max(interval, cpu_seconds / _MAX_CPU_SHARE)
-            samples = []
+            samples: list[StackSample] = []
             for thread in threads:
-                tid = outer_ids.get(thread.tid, thread.tid)
-                stack, weight = self._stack_id(thread.frames), round(1e9 * interval)
-                sample = StackSample(sampled_at, pid, tid, thread.name, WALL_CLOCK, weight, stack)
-                samples.append(sample)
-                if thread.is_running((previous_cpu_ms or {}).get(thread.tid, thread.cpu_ms)):
-                    samples.append(sample._replace(event=ON_CPU))
+                identity = pid, host_tids.get(thread.tid, thread.tid), thread.name
+                cpu_ms_before = (previous_cpu_ms or {}).get(thread.tid, thread.cpu_ms)
+                stack, is_running = self._stack_id(thread.frames), thread.is_running(cpu_ms_before)
+                samples += samples_of_thread(sampled_at, identity, interval, stack, is_running)
             previous_cpu_ms = {thread.tid: thread.cpu_ms for thread in threads}
             self._report(emit, Health.OK)
             emit(RuntimeSampleBatch(tuple(samples)))

@@ -79,6 +79,7 @@ class PythonStacks(StatusReporter):
 
     @property
     def child_pids(self) -> tuple[int, ...]:
+        """The PID of the sampler, while it runs."""
         return () if self._child is None else (self._child.pid,)
 
     @property
@@ -155,7 +156,7 @@ class PythonStacks(StatusReporter):
                 self._send(Command.AWAIT_EXEC if self._awaits_exec else Command.FOLLOW, *self._pids)
                 self.limit_cpu(self._cpu_share)
                 async for line in _lines(reader):
-                    self._take(Report.decode(line), emit)
+                    self._handle_report(Report.decode(line), emit)
                 code = await child.wait()
         if not self._is_finishing:
             reason = child.stderr.strip().rpartition("\n")[2] or f"exit code {code}"
@@ -181,7 +182,7 @@ class PythonStacks(StatusReporter):
                 message = json.dumps([command, *arguments]).encode()
                 socket.send_fds(self._control, [message], list(descriptors))
 
-    def _take(self, report: Report, emit: Emit) -> None:
+    def _handle_report(self, report: Report, emit: Emit) -> None:
         self._has_reported.set()
         self.sampled_pids = frozenset(report.pids)
         for pid, name in report.open_requests:

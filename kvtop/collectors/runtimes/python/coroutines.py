@@ -1,8 +1,9 @@
-"""Where the tasks of a Python program wait, read from its memory: its threads only show a loop.
+"""Reads the stacks of suspended coroutines from the memory of a Python process.
 
-A coroutine that waits has what it awaits on top of its own stack of values, so that a task is a
-chain: ``checkout > Lock.acquire``. Coroutines are found by the address of their type in the heap,
-which needs nothing of asyncio's own lists, and works with uvloop and trio as well.
+The thread of an event loop only shows ``select``, so these stacks tell what its tasks wait for.
+A suspended coroutine has the object that it awaits on top of its value stack, which makes a task a
+chain such as ``checkout > Lock.acquire``. Coroutines are found by scanning the heap for pointers to
+their type. That needs none of asyncio's data structures, and so also works with uvloop and trio.
 """
 
 from __future__ import annotations
@@ -23,130 +24,182 @@ from kvtop.collectors.runtimes.python.interpreter import (
     find_interpreter,
     may_be_python,
 )
+from kvtop.collectors.runtimes.python.stack_reader import POINTER_TAG_BITS
 from kvtop.linux.procfs import Memory, proc_bytes, read_mappings
 from kvtop.profile.frames import Frame, managed_frame
 
-_CPU_SHARE_OF_SEARCHES = 0.003
-_MAX_COROUTINES, _MAX_DEPTH = 3000, 64
-_PAGE = os.sysconf("SC_PAGE_SIZE")
-_BLOCK, _MAX_BLOCKS = 1 << 16, 1 << 15
+_MAX_CPU_SHARE_OF_HEAP_SCANS = 0.003
+_MAX_COROUTINES = 3000
+_MAX_DEPTH = 64
+_BLOCK_BYTES = 64 << 10
+_MAX_BLOCKS = 1 << 15  # 2 GB
+_MAX_MAPPING_BYTES = 16 << 30  # Larger mappings are reserved address space, not heap.
+
+_WORD_BYTES = 8
+_PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
+_PAGEMAP_ENTRY_BYTES = 8
+_RUN_OF_PRESENT_PAGES = re.compile(rb"[\x80-\xff]{1,%d}" % (_BLOCK_BYTES // _PAGE_BYTES))
+"""Matches the highest bytes of pagemap entries; bit 63 means present (proc_pid_pagemap(5))."""
+
+# Byte offsets that all supported versions share, except for their free-threaded builds.
+_OBJECT_TYPE = 8
+_TYPE_NAME = 24
+_WRAPPED_COROUTINE = 16
+_STATE_BEFORE_FRAME = 5
+_MAX_TYPE_NAME_BYTES = 24
+# Members of _PyInterpreterFrame, as indices of words. The value stack follows its header.
+_FRAME_INSTRUCTION, _FRAME_STACK_TOP, _FRAME_HEADER_WORDS = 7, 8, 9
+
+_WRAPPER_TYPES = b"coroutine_wrapper", b"async_generator_asend", b"async_generator_athrow"
+_TYPES_WITH_FRAME = b"coroutine", b"generator", b"async_generator"
 
 
-class _Layout(NamedTuple):
-    """Where a version of CPython has what is read, in bytes from the start of each object.
+class _CoroutineLayout(NamedTuple):
+    """What differs between CPython versions. Sources: their pycore_frame.h and genobject.h."""
 
-    Sources: pycore_frame.h and genobject.h of each version.
-    """
-
-    frame: int = 72
-    """In a coroutine; its state is 5 bytes before."""
-    suspended: tuple[int, ...] = (0xFF,)
+    frame_offset: int = 72
+    suspended_states: tuple[int, ...] = (0xFF,)
+    has_stack_pointer: bool = False
+    """Whether the top of the value stack is stored as a pointer, instead of an index."""
+    awaited_depth: int = 1
+    """The position of the awaited object on the value stack; 1 is the top."""
 
 
 _LAYOUTS = {
-    (3, 11): _Layout(frame=80),
-    (3, 12): _Layout(),
-    (3, 13): _Layout(),
-    (3, 14): _Layout(),
-    (3, 15): _Layout(suspended=(2, 3)),
+    (3, 11): _CoroutineLayout(frame_offset=80),
+    (3, 12): _CoroutineLayout(),
+    (3, 13): _CoroutineLayout(),
+    (3, 14): _CoroutineLayout(has_stack_pointer=True),
+    (3, 15): _CoroutineLayout(suspended_states=(2, 3), has_stack_pointer=True, awaited_depth=2),
 }
-_OBJECT_TYPE_OFFSET = 8
-"""Free-threaded builds have a larger object header, to which `_LAYOUTS` does not apply."""
-_WRAPPERS = b"coroutine_wrapper", b"async_generator_asend", b"async_generator_athrow"
-_AWAITABLES = b"coroutine", b"generator", b"async_generator"
 
 
-class Coroutines:
-    """Those of one process. It goes on while it is read, so all that is read may be wrong."""
+class _Suspension(NamedTuple):
+    """Where a coroutine is suspended."""
+
+    frame: Frame
+    awaited: int
+    """The address of the coroutine that it awaits, or 0 for anything else, such as a future."""
+
+
+class CoroutineReader:
+    """Reads the coroutines of one process, which keeps running meanwhile."""
 
     def __init__(self, pid: int, interpreter: Interpreter) -> None:
-        self._pid, self._version = pid, interpreter.version
+        self._pid = pid
         self._layout = _LAYOUTS[interpreter.version]
-        self._frame_code = interpreter.layout.frame_code
+        self._frame_code_index = interpreter.layout.frame_code // _WORD_BYTES
         self._code_objects = CodeObjects(interpreter)
-        type_pointer = interpreter.coroutine_type.to_bytes(8, "little")
-        self._coroutine_type = re.compile(re.escape(type_pointer))
+        type_pointer = interpreter.coroutine_type.to_bytes(_WORD_BYTES, "little")
+        self._type_pointer = re.compile(re.escape(type_pointer))
         self._blocks: list[int] = []
-        """Of memory, in which coroutines were found: Python puts new ones where old ones were."""
-        self._search_at = 0.0
-        self._places: dict[tuple[int, int], Frame] = {}
-        """By code and instruction."""
+        """Where the last scan found coroutines. The allocator puts new ones in the same blocks."""
+        self._scan_due_at = 0.0
+        self._frames: dict[tuple[int, int], Frame] = {}
+        """By code object and instruction, for one call of `waiting_stacks`."""
 
     @classmethod
-    def of(cls, pid: int) -> Coroutines | None:
-        """None for other programs, and for Pythons of unknown versions."""
+    def for_process(cls, pid: int) -> CoroutineReader | None:
+        """Return None unless the process runs a supported version of CPython."""
         maps, interpreter = proc_bytes(f"{pid}/maps"), None
         if may_be_python(maps):
             with suppress(OSError, UnsupportedPythonError), Memory(pid) as memory:
                 interpreter = find_interpreter(memory, maps)
         if interpreter is None or interpreter.version not in _LAYOUTS:
             return None
-        if interpreter.layout.object_type != _OBJECT_TYPE_OFFSET:
-            return None
-        return cls(pid, interpreter)
+        is_free_threaded = interpreter.layout.object_type != _OBJECT_TYPE
+        return None if is_free_threaded else cls(pid, interpreter)
 
-    def tasks(self, memory: Memory) -> list[tuple[Frame, ...]]:
-        if time.monotonic() >= self._search_at:
-            self._search(memory)
-        self._places.clear()
-        found = (
-            block + match.start() - 8
-            for block in self._blocks
-            for match in self._coroutine_type.finditer(memory.at(block, _BLOCK))
-        )
-        steps: dict[int, tuple[Frame, int] | None] = {}
-        chains: dict[int, list[Frame]] = {}
-        for address in islice(found, _MAX_COROUTINES):
-            chain = chains[address] = []
-            while address and len(chain) < _MAX_DEPTH:
-                if address not in steps:
-                    steps[address] = self._step(memory, address)
-                if (step := steps[address]) is None:
-                    break
-                frame, address = step
-                chain.append(frame)
-        awaited = {step[1] for step in steps.values() if step is not None}
-        return [tuple(chain) for first, chain in chains.items() if chain and first not in awaited]
+    def waiting_stacks(self, memory: Memory) -> list[tuple[Frame, ...]]:
+        """Return the chain of coroutines of each suspended task, root first. Raises OSError."""
+        if time.monotonic() >= self._scan_due_at:
+            self._scan_heap(memory)
+        self._frames.clear()
+        suspensions: dict[int, _Suspension | None] = {}
+        chains = {
+            coroutine: self._chain(memory, coroutine, suspensions)
+            for coroutine in islice(self._candidates(memory), _MAX_COROUTINES)
+        }
+        awaited = {suspension.awaited for suspension in suspensions.values() if suspension}
+        return [chain for root, chain in chains.items() if chain and root not in awaited]
 
-    def _search(self, memory: Memory) -> None:
-        began, has_coroutine = time.thread_time(), self._coroutine_type.search
-        blocks = islice(self._resident_blocks(), _MAX_BLOCKS)
-        self._blocks = [block for block in blocks if has_coroutine(memory.at(block, _BLOCK))]
-        self._search_at = time.monotonic() + (time.thread_time() - began) / _CPU_SHARE_OF_SEARCHES
+    def _candidates(self, memory: Memory) -> Iterator[int]:
+        """Yield the addresses of everything that looks like a coroutine."""
+        for block in self._blocks:
+            for match in self._type_pointer.finditer(memory.at(block, _BLOCK_BYTES)):
+                yield block + match.start() - _OBJECT_TYPE
 
-    def _resident_blocks(self) -> Iterator[int]:
-        """Only what is in memory: to read the rest would fetch it from swap (proc_pid_pagemap)."""
-        with Path(f"/proc/{self._pid}/pagemap").open("rb", 0) as pagemap:
+    def _chain(
+        self, memory: Memory, coroutine: int, suspensions: dict[int, _Suspension | None]
+    ) -> tuple[Frame, ...]:
+        """Follow what a coroutine awaits. ``suspensions`` caches all that have been read."""
+        frames: list[Frame] = []
+        while coroutine and len(frames) < _MAX_DEPTH:
+            if coroutine not in suspensions:
+                suspensions[coroutine] = self._read_suspension(memory, coroutine)
+            suspension = suspensions[coroutine]
+            if suspension is None:
+                break
+            frames.append(suspension.frame)
+            coroutine = suspension.awaited
+        return tuple(frames)
+
+    def _scan_heap(self, memory: Memory) -> None:
+        cpu_before = time.thread_time()
+        self._blocks = [
+            block
+            for block in islice(self._resident_heap_blocks(), _MAX_BLOCKS)
+            if self._type_pointer.search(memory.at(block, _BLOCK_BYTES))
+        ]
+        cpu_seconds = time.thread_time() - cpu_before
+        self._scan_due_at = time.monotonic() + cpu_seconds / _MAX_CPU_SHARE_OF_HEAP_SCANS
+
+    def _resident_heap_blocks(self) -> Iterator[int]:
+        """Yield the addresses of heap blocks in RAM. Reading the others would swap them in."""
+        with Path(f"/proc/{self._pid}/pagemap").open("rb", buffering=0) as pagemap:
             for start, end, *_, file in read_mappings(self._pid):
-                if (file in ("", "[heap]") or file.startswith("[anon:")) and end - start < 1 << 34:
-                    size, first = 8 * (end - start) // _PAGE, 8 * start // _PAGE
-                    flags = os.pread(pagemap.fileno(), size, first)[7::8]
-                    for run in re.finditer(rb"[\x80-\xff]{1,%d}" % (_BLOCK // _PAGE), flags):
-                        yield start + run.start() * _PAGE
+                is_anonymous = file in ("", "[heap]") or file.startswith("[anon:")
+                if not is_anonymous or end - start >= _MAX_MAPPING_BYTES:
+                    continue
+                size = (end - start) // _PAGE_BYTES * _PAGEMAP_ENTRY_BYTES
+                offset = start // _PAGE_BYTES * _PAGEMAP_ENTRY_BYTES
+                entries = os.pread(pagemap.fileno(), size, offset)
+                highest_bytes = entries[_PAGEMAP_ENTRY_BYTES - 1 :: _PAGEMAP_ENTRY_BYTES]
+                for run in _RUN_OF_PRESENT_PAGES.finditer(highest_bytes):
+                    yield start + run.start() * _PAGE_BYTES
 
-    def _step(self, memory: Memory, at: int) -> tuple[Frame, int] | None:
-        """Where a coroutine waits, and which one it awaits (0: a future); None unless it waits."""
-        layout = self._layout
-        if memory.number(at + layout.frame - 5, 1) not in layout.suspended:
+    def _read_suspension(self, memory: Memory, coroutine: int) -> _Suspension | None:
+        """Return None unless this is the address of a live, suspended coroutine."""
+        frame = coroutine + self._layout.frame_offset
+        if memory.number(frame - _STATE_BEFORE_FRAME, size=1) not in self._layout.suspended_states:
             return None
-        frame = memory.words(at + layout.frame, 9)
-        if len(frame) < 9 or not memory.number(at, 4):  # No reference is left to it.
+        header = memory.words(frame, _FRAME_HEADER_WORDS)
+        reference_count = memory.number(coroutine, size=4)
+        if len(header) < _FRAME_HEADER_WORDS or not reference_count:
             return None
-        code, instruction, top = frame[self._frame_code // 8] & ~3, frame[7], frame[8]
-        if (code, instruction) not in self._places:
+        position = header[self._frame_code_index] & ~POINTER_TAG_BITS, header[_FRAME_INSTRUCTION]
+        if position not in self._frames:
             try:
-                function, file, line, _ = self._code_objects.location(memory, code, instruction)
+                location = self._code_objects.location(memory, *position)
             except InconsistentReadError:
                 return None
-            self._places[code, instruction] = managed_frame(function, file, line)
-        if self._version < (3, 14):  # It is the number of values, and not yet their end.
-            top = at + layout.frame + 8 * (9 + top % (1 << 32))
-        # Since Python 3.15 something that is no object lies on top.
-        awaited = memory.number(top - (16 if self._version >= (3, 15) else 8)) & ~3
-        if (kind := _type_name(memory, awaited)) in _WRAPPERS:
-            awaited = memory.number(awaited + 16)
-        return self._places[code, instruction], awaited if kind in _WRAPPERS + _AWAITABLES else 0
+            self._frames[position] = managed_frame(location.function, location.file, location.line)
+        awaited = self._awaited_coroutine(memory, frame, header[_FRAME_STACK_TOP])
+        return _Suspension(self._frames[position], awaited)
+
+    def _awaited_coroutine(self, memory: Memory, frame: int, stack_top: int) -> int:
+        if not self._layout.has_stack_pointer:
+            value_count = stack_top & 0xFFFFFFFF  # a 32-bit member
+            stack_top = frame + _WORD_BYTES * (_FRAME_HEADER_WORDS + value_count)
+        slot = stack_top - _WORD_BYTES * self._layout.awaited_depth
+        awaited = memory.number(slot) & ~POINTER_TAG_BITS
+        type_name = _type_name(memory, awaited)
+        if type_name in _WRAPPER_TYPES:
+            return memory.number(awaited + _WRAPPED_COROUTINE)
+        return awaited if type_name in _TYPES_WITH_FRAME else 0
 
 
-def _type_name(memory: Memory, at: int) -> bytes:
-    return memory.at(memory.number(memory.number(at + 8) + 24), 24).partition(b"\0")[0]
+def _type_name(memory: Memory, instance: int) -> bytes:
+    type_object = memory.number(instance + _OBJECT_TYPE)
+    name = memory.at(memory.number(type_object + _TYPE_NAME), _MAX_TYPE_NAME_BYTES)
+    return name.partition(b"\0")[0]

@@ -36,7 +36,7 @@ class _Program(NamedTuple):
     started_at: bytes
 
 
-class _AskedError(Exception):
+class _OpenRequestedError(Exception):
     """kvtop has been asked to open a file; the caller has to try again when it has answered."""
 
 
@@ -69,7 +69,7 @@ class ProcessTree:
     """The followed processes and all their descendants."""
 
     def __init__(self, samples: list[Sample]) -> None:
-        """The last samples of a process that ends are appended to ``samples``."""
+        """Create an empty tree. It appends the last samples of exited processes to ``samples``."""
         self.open_requests: list[tuple[int, str]] = []
         self.pythons: dict[int, PythonProcess] = {}
         self._samples = samples
@@ -85,10 +85,12 @@ class ProcessTree:
 
     @property
     def is_denied(self) -> bool:
+        """Whether there is a Python process whose memory even kvtop may not read."""
         return any(process.is_denied for process in self._processes.values())
 
     @property
     def skipped(self) -> int:
+        """The number of Python processes beyond `MAX_PYTHON_PROCESSES`."""
         return sum(process.is_skipped for process in self._processes.values())
 
     def follow(self, pids: Collection[int]) -> None:
@@ -169,7 +171,7 @@ class ProcessTree:
         cpu_before = time.thread_time()
         try:
             self._inspect(process, now)
-        except _AskedError:
+        except _OpenRequestedError:
             process.is_waiting_for_kvtop = True
             return
         _close_unused_files(process)
@@ -208,7 +210,7 @@ class ProcessTree:
                 memory.close()
 
     def _open(self, process: _Process, name: str) -> int:
-        """Return a new descriptor of a file in /proc/PID. Raises OSError or _AskedError."""
+        """Return a new descriptor of a file in /proc/PID. Raises OSError or _OpenRequestedError."""
         if name in process.opened:
             descriptor = process.opened[name]
             if descriptor is None:
@@ -219,7 +221,7 @@ class ProcessTree:
         except PermissionError:
             # It is another user's, or Yama lets only ancestors read it, and kvtop is one.
             self.open_requests.append((process.pid, name))
-            raise _AskedError from None
+            raise _OpenRequestedError from None
 
 
 def _chunks(descriptor: int) -> Iterator[bytes]:

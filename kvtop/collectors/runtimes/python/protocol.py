@@ -59,8 +59,10 @@ class Report(NamedTuple):
     """How many of the ``reads`` of a stack were inconsistent."""
 
     def encode(self) -> bytes:
+        """Return the report as one line."""
         return json.dumps(self, separators=(",", ":")).encode() + b"\n"
 
     @classmethod
     def decode(cls, line: bytes) -> Report:
+        """Parse a line that `encode` returned."""
         return cls(*json.loads(line))

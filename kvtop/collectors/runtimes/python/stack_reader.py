@@ -33,7 +33,7 @@ _MAX_INTERPRETERS = 64
 _MAX_LINE_TABLE_BYTES_PER_STACK = 1 << 20  # about 0.1 s of decoding
 
 _PAGE_BYTES = 4096
-_POINTER_TAG_BITS = 3  # Python 3.14 and newer keep flags in the low bits of references.
+POINTER_TAG_BITS = 3  # Python 3.14 and newer keep flags in the low bits of references.
 _FIRST_OWNER_WITHOUT_CODE = 3
 """Frames of this and higher owners only mark the place where C code called Python."""
 _MAX_REREADS_OF_CALLER = 8
@@ -98,7 +98,7 @@ class StackReader:
                 if len(page) < offset + size:
                     raise InconsistentReadError
             caller, code, instruction = members_of(unpack(page, offset))
-            code &= ~_POINTER_TAG_BITS
+            code &= ~POINTER_TAG_BITS
             if owner_offset is None or page[offset + owner_offset] < _FIRST_OWNER_WITHOUT_CODE:
                 frames.append((address, code, instruction))
             if not caller and self._code_objects.is_known_generator(code):

@@ -1,0 +1,144 @@
+"""Stacks of waiting asyncio tasks and goroutines, in real programs."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from kvtop.collectors.runtimes.async_tasks import (
+    TaskListError,
+    TaskStack,
+    describe_tasks,
+    read_task_stacks,
+    task_reader,
+)
+from tests.collectors.helpers import answer, processes, until
+from tests.collectors.python.interpreters import installed_pythons, is_free_threaded, version_of
+
+PYTHON_PROGRAM = """import asyncio, contextlib, sys
+@contextlib.asynccontextmanager
+async def held(lock):
+    async with lock: yield
+async def größe(lock):
+    async with held(lock):
+        await asyncio.sleep(99)
+async def main():
+    await asyncio.gather(*[asyncio.sleep(0.01) for _ in range(50)])  # These have ended.
+    größe.__code__ = größe.__code__.replace(co_qualname="größe\\x1b[2J")
+    lock = asyncio.Lock()
+    tasks = [asyncio.create_task(größe(lock)) for _ in range(8)]
+    await asyncio.sleep(0)
+    print(flush=True)
+    await asyncio.gather(*tasks)
+asyncio.run(main())
+"""
+GO_PROGRAM = """package main
+import ("fmt"; "sync"; "time")
+var lock sync.Mutex
+//go:noinline
+func find() {
+    lock.Lock()
+    time.Sleep(time.Hour)
+}
+func main() { for i := 0; i < 8; i++ { go find() }; fmt.Println(); time.Sleep(time.Hour) }
+"""
+# In both programs, one of eight tasks sleeps while it holds the lock that the others wait for.
+TASKS, LINE_OF_LOCK, LINE_OF_SLEEP = 8, 6, 7
+EXPECTED_LINES = [LINE_OF_LOCK] * (TASKS - 1) + [LINE_OF_SLEEP]
+
+
+@contextmanager
+def started(*command: str) -> Iterator[int]:
+    """Provide the PID of a program that has created its tasks."""
+    with processes(command) as (process,):
+        assert answer(process)
+        yield process.pid
+
+
+def first_line(stack: TaskStack) -> int:
+    return next((frame.line for frame in stack if frame.line), 0)
+
+
+def call_chain(stack: TaskStack) -> str:
+    return ">".join(frame.symbol for frame in stack)
+
+
+async def worker_stacks(pid: int) -> list[TaskStack]:
+    """Return the stacks of the eight tasks by line, once all of them wait."""
+    reader = task_reader(pid)
+    assert reader is not None
+
+    def read_if_complete() -> list[TaskStack]:
+        stacks = [
+            stack
+            for stack in read_task_stacks(pid, reader)
+            if "main" not in stack[0].symbol and first_line(stack) in EXPECTED_LINES
+        ]
+        return sorted(stacks, key=first_line) if len(stacks) >= TASKS else []
+
+    return await until(read_if_complete)
+
+
+@pytest.mark.parametrize("python", installed_pythons())
+async def test_a_task_is_a_chain_of_coroutines_with_lines(python: str) -> None:
+    if version_of(python) < (3, 11) or is_free_threaded(python):
+        pytest.skip("tasks are read in Python 3.11 and newer, with the GIL")
+
+    with started(python, "-c", PYTHON_PROGRAM) as pid:
+        stacks = await worker_stacks(pid)
+
+    assert [first_line(stack) for stack in stacks] == EXPECTED_LINES
+    assert ">held>" in call_chain(stacks[0])
+    assert call_chain(stacks[0]).endswith(">Lock.acquire")
+    assert call_chain(stacks[-1]).endswith(">sleep")
+
+
+async def test_the_task_list_groups_equal_stacks_and_escapes_names() -> None:
+    with started(sys.executable, "-c", PYTHON_PROGRAM) as pid:
+        await worker_stacks(pid)
+        text = describe_tasks(pid)
+
+    assert text.startswith("7 tasks\n  größe")
+    assert text.count(" task") == 3
+    assert "\x1b" not in text
+
+
+def test_an_exited_process_has_no_tasks() -> None:
+    with started(sys.executable, "-c", PYTHON_PROGRAM) as pid:
+        reader = task_reader(pid)
+
+    assert reader is not None
+    assert read_task_stacks(pid, reader) == []
+
+
+@pytest.mark.skipif(shutil.which("go") is None, reason="needs Go")
+@pytest.mark.parametrize(
+    "options", [(), ("-buildmode=pie", "-ldflags=-s -w")], ids=["default", "stripped PIE"]
+)
+async def test_a_goroutine_has_its_own_line_where_a_lock_is_inlined(
+    options: tuple[str, ...], tmp_path: Path
+) -> None:
+    (tmp_path / "main.go").write_text(GO_PROGRAM)
+    build = ["go", "build", *options, "-o", "shop", "main.go"]
+    await asyncio.to_thread(subprocess.run, build, cwd=tmp_path, check=True)
+
+    with started(str(tmp_path / "shop")) as pid:
+        stacks = await worker_stacks(pid)
+        text = describe_tasks(pid)
+
+    assert [first_line(stack) for stack in stacks] == EXPECTED_LINES
+    assert "(*Mutex)" in call_chain(stacks[0])
+    assert "main.find>time.Sleep" in call_chain(stacks[-1])
+    assert "main.find (main.go:6)" in text
+
+
+def test_a_program_in_another_language_has_no_task_list() -> None:
+    with processes(["sleep", "60"]) as (process,), pytest.raises(TaskListError, match="no waiting"):
+        describe_tasks(process.pid)
