@@ -1,6 +1,10 @@
-"""Proves that Raft itself is right, whatever fails in whatever order: one seed decides everything.
+"""A deterministic simulator for the Raft core and the storage layer.
 
-A simulator in virtual time runs the real core, log and log reader; machine, clients and network are
-simulated. Ten invariants hold at each event, afterwards the cluster recovers, and what clients saw
-is linearizable. ``planted.py`` shows that it finds mistakes.
+It runs the real core, WAL and recovery code in virtual time, with a simulated network, page cache,
+state machine and clients. One seed determines the whole run, so every failure can be replayed.
+
+`invariants` are checked after every event. At the end the cluster must recover, and the clients'
+history must be linearizable. `planted` shows that the simulator detects known Raft bugs.
+
+All times are microseconds of virtual time. Start reading at `runner`.
 """

@@ -1,4 +1,4 @@
-"""``python -m tests.sim --seeds 10000``: run many seeds, print what they did."""
+"""Run many simulator seeds in parallel and print totals: ``python -m tests.sim --seeds 10000``."""
 
 from __future__ import annotations
 
@@ -13,46 +13,58 @@ from functools import partial
 
 from tests.sim.runner import Failure, Report, simulate
 
+_PROGRESS_EVERY = 500
 
-def _try(simulate: Callable[[int], Report], seed: int) -> Report | str:
+Simulate = Callable[[int], Report]
+
+
+def _report_or_error(simulate: Simulate, seed: int) -> Report | str:
+    """Run one seed in a worker process. A failure is returned as text, which can be pickled."""
     try:
         return simulate(seed)
     except Failure as failure:
         return str(failure)
 
 
-def main(arguments: list[str] | None = None, simulate: Callable[[int], Report] = simulate) -> int:
+def _totals(report: Report) -> dict[str, int]:
+    return {
+        "events": report.events,
+        "operations": report.operations,
+        "unanswered": report.unanswered,
+        "commits": report.commits,
+        "terms": report.terms,
+        "undecided histories": report.undecided,
+    }
+
+
+def main(arguments: list[str] | None = None, simulate: Simulate = simulate) -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.sim", description=__doc__)
-    parser.add_argument("--seeds", type=int, default=1000, help="how many (default 1000)")
+    parser.add_argument("--seeds", type=int, default=1000, help="number of seeds (default 1000)")
     parser.add_argument("--first", type=int, default=0, help="the first seed (default 0)")
-    parser.add_argument("--jobs", type=int, default=os.cpu_count(), help="processes")
+    parser.add_argument("--jobs", type=int, default=os.cpu_count(), help="worker processes")
     options = parser.parse_args(arguments)
     seeds = range(options.first, options.first + options.seeds)
     totals: Counter[str] = Counter()
     faults: Counter[str] = Counter()
     messages: Counter[str] = Counter()
-    failures: list[str] = []
-    begun = time.monotonic()
+    failures = 0
+    started_at = time.monotonic()
     with ProcessPoolExecutor(options.jobs) as pool:
-        for count, result in enumerate(pool.map(partial(_try, simulate), seeds, chunksize=8), 1):
-            if isinstance(result, str):
-                failures.append(result)
-                print(f"FAILED {result}", flush=True)
-            else:
-                totals["events"] += result.events
-                totals["operations"] += result.operations
-                totals["unanswered"] += result.unanswered
-                totals["commits"] += result.commits
-                totals["terms"] += result.terms
-                totals["undecided histories"] += result.undecided
+        results = pool.map(partial(_report_or_error, simulate), seeds, chunksize=8)
+        for finished, result in enumerate(results, 1):
+            if isinstance(result, Report):
+                totals.update(_totals(result))
                 faults += result.faults
                 messages += result.messages
-            if count % 500 == 0:
-                print(f"{count} of {len(seeds)} seeds, {len(failures)} failed", flush=True)
-    print(f"seeds {seeds.start}..{seeds.stop - 1} in {time.monotonic() - begun:.0f} s")
+            else:
+                failures += 1
+                print(f"FAILED {result}", flush=True)
+            if finished % _PROGRESS_EVERY == 0:
+                print(f"{finished} of {len(seeds)} seeds, {failures} failed", flush=True)
+    print(f"seeds {seeds.start}..{seeds.stop - 1} in {time.monotonic() - started_at:.0f} s")
     for title, counts in (("totals", totals), ("faults", faults), ("messages", messages)):
-        print(f"{title}: " + ", ".join(f"{name} {n}" for name, n in sorted(counts.items())))
-    print(f"failed: {len(failures)}")
+        print(f"{title}: " + ", ".join(f"{name} {count}" for name, count in sorted(counts.items())))
+    print(f"failed: {failures}")
     return 1 if failures else 0
 
 

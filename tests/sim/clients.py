@@ -1,4 +1,4 @@
-"""Clients of the simulated cluster: one call at a time each, retried; their calls are a history."""
+"""Simulated clients. Each runs one operation at a time, retries it, and records the outcome."""
 
 from __future__ import annotations
 
@@ -10,170 +10,185 @@ from tests.sim.cluster import Cluster
 from tests.sim.machine import Command, Result
 from tests.torture.linearizability import Operation, OpKind
 
-_WRITES = (OpKind.PUT, OpKind.APPEND, OpKind.CAS, OpKind.DELETE)
+_READ_SHARE = 0.4
+_WRITE_KINDS = (OpKind.PUT, OpKind.APPEND, OpKind.CAS, OpKind.DELETE)
+_CURRENT_EXPECTATION_SHARE = 0.8
+"""The share of compare-and-sets that expect the value that was read last. The others must fail."""
+_ATTEMPT_LIMITS = (2, 10, 10**9)
+"""Some clients give up quickly, some never."""
+_LATENCY = (100, 2_000)
+_RETRY_DELAY = (1_000, 10_000)
 
 
 class Client:
-    """Asks a node, another if that one refuses or is silent, until it is answered or gives up."""
+    """Sends an operation to a node, and to another after a rejection or a timeout."""
 
-    def __init__(self, clients: Clients, rng: random.Random) -> None:
-        self._clients = clients
-        self._cluster = clients.cluster
+    def __init__(self, pool: ClientPool, rng: random.Random) -> None:
+        self._pool = pool
+        self._cluster = pool.cluster
         self._rng = rng
-        self._id = clients.new_id()
-        self._number = 0
+        self._session = pool.new_session()
+        self._sequence = 0
         self._target = 0
         self._attempt = 0
-        self._patience = 0
-        self._command = b""
+        """Identifies the current attempt, so that events of earlier ones can be ignored."""
+        self._attempts_left = 0
         self._operation: Operation | None = None
-        self._think()
+        self._encoded_command = b""
+        self._schedule_next_operation()
 
     @property
     def is_idle(self) -> bool:
         return self._operation is None
 
-    def _think(self) -> None:
-        self._cluster.after(self._rng.randrange(self._cluster.parameters.think), self._begin)
+    def start(self, kind: OpKind, key: str) -> None:
+        """Start an operation. The client must be idle."""
+        self._sequence += 1
+        value = "" if kind is OpKind.GET else f"{self._session}.{self._sequence};"
+        expected = self._pool.expected_value(self._rng, key) if kind is OpKind.CAS else None
+        now = self._cluster.now
+        self._operation = Operation(self._session, key, kind, now, math.inf, value, expected)
+        if kind is not OpKind.GET:
+            command = Command(self._session, self._sequence, key, kind, value, expected)
+            self._encoded_command = self._pool.register_command(command)
+        self._attempts_left = self._rng.choice(_ATTEMPT_LIMITS)
+        self._send()
 
-    def _begin(self) -> None:
-        if self._clients.stopped:
+    def _schedule_next_operation(self) -> None:
+        delay = self._rng.randrange(self._cluster.parameters.think_time)
+        self._cluster.after(delay, self._start_random_operation)
+
+    def _start_random_operation(self) -> None:
+        if self._pool.stopped:
             return
         rng = self._rng
-        kind = OpKind.GET if rng.random() < 0.4 else rng.choice(_WRITES)
-        key = f"k{rng.randrange(self._cluster.parameters.keys)}"
-        self.call(kind, key)
+        kind = OpKind.GET if rng.random() < _READ_SHARE else rng.choice(_WRITE_KINDS)
+        self.start(kind, _key_name(rng.randrange(self._cluster.parameters.keys)))
 
-    def call(self, kind: OpKind, key: str) -> None:
-        """Start an operation; the client must be idle."""
-        self._number += 1
-        value = f"{self._id}.{self._number};" if kind is not OpKind.GET else ""
-        expected = self._clients.guess(self._rng, key) if kind is OpKind.CAS else None
-        self._operation = Operation(
-            self._id, key, kind, self._cluster.now, math.inf, value, expected
-        )
-        if kind is not OpKind.GET:
-            command = Command(self._id, self._number, key, kind, value, expected)
-            self._command = self._clients.encode(command)
-        self._patience = self._rng.choice((2, 10, 10**9))
-        self._try()
-
-    def _try(self) -> None:
-        """Send the call to the target; give up, or go on to another node, if nothing comes."""
+    def _send(self) -> None:
         self._attempt += 1
-        attempt = self._attempt
-        cluster, rng = self._cluster, self._rng
-        operation = self._operation
+        attempt, operation, command = self._attempt, self._operation, self._encoded_command
         assert operation is not None
+        cluster, rng = self._cluster, self._rng
         node = cluster.nodes[self._target]
-        command = self._command
 
-        def answer(done: bool, result: Result) -> None:
-            cluster.after(rng.randrange(100, 2_000), lambda: self._answered(attempt, done, result))
+        def respond(succeeded: bool, result: Result) -> None:
+            latency = rng.randrange(*_LATENCY)
+            cluster.after(latency, lambda: self._on_outcome(attempt, succeeded, result))
 
-        def arrive() -> None:
+        def deliver() -> None:
             if operation.kind is OpKind.GET:
-                node.read(operation.key, answer)
+                node.read(operation.key, respond)
             else:
-                node.write(command, answer)
+                node.write(command, respond)
 
-        if self._cluster.network.quality.drop < rng.random():
-            cluster.after(rng.randrange(100, 2_000), arrive)
-        cluster.after(cluster.parameters.patience, lambda: self._answered(attempt, False, None))
+        is_dropped = rng.random() <= cluster.network.quality.drop
+        if not is_dropped:
+            cluster.after(rng.randrange(*_LATENCY), deliver)
+        timeout = cluster.parameters.client_timeout
+        cluster.after(timeout, lambda: self._on_outcome(attempt, False, None))
 
-    def _answered(self, attempt: int, done: bool, result: Result) -> None:
+    def _on_outcome(self, attempt: int, succeeded: bool, result: Result) -> None:
         operation = self._operation
         if attempt != self._attempt or operation is None:
             return
-        if done:
+        if succeeded:
             if operation.kind not in (OpKind.GET, OpKind.CAS):
                 result = None
-            operation = replace(operation, returned=self._cluster.now, result=result)
-            self._finish(operation)
+            self._finish(replace(operation, returned=self._cluster.now, result=result))
             return
-        self._patience -= 1
-        if self._patience <= 0 and not self._clients.stopped:
-            # It may still happen, so whoever calls next is another client.
-            self._finish(operation)
-            self._id = self._clients.new_id()
-            self._number = 0
+        self._attempts_left -= 1
+        if self._attempts_left > 0 or self._pool.stopped:
+            self._schedule_retry()
             return
+        # The abandoned operation may still take effect, so later ones need a new session.
+        self._finish(operation)
+        self._session = self._pool.new_session()
+        self._sequence = 0
+
+    def _schedule_retry(self) -> None:
         self._target = self._rng.randrange(len(self._cluster.nodes))
         self._attempt += 1
-        again = self._attempt
+        attempt = self._attempt
 
         def retry() -> None:
-            if again == self._attempt:
-                self._try()
+            if attempt == self._attempt:
+                self._send()
 
-        self._cluster.after(self._rng.randrange(1_000, 10_000), retry)
+        self._cluster.after(self._rng.randrange(*_RETRY_DELAY), retry)
 
     def _finish(self, operation: Operation) -> None:
-        self._clients.record(operation)
+        self._pool.record(operation)
         self._operation = None
-        self._think()
+        self._schedule_next_operation()
 
 
-class Clients:
-    """All clients of a run, and the history they make."""
+class ClientPool:
+    """All clients of a run, and their combined history."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
         self.history: list[Operation] = []
         self.stopped = False
-        self._ids = 0
-        self._values: dict[str, str | None] = {}
-        self._commands: dict[str, bytes] = {}
-        self.clients = [
+        self._session_count = 0
+        self._last_read: dict[str, str | None] = {}
+        self._commands_by_value: dict[str, bytes] = {}
+        self._clients = [
             Client(self, random.Random(f"client {number} of {cluster.seed}"))
             for number in range(cluster.parameters.clients)
         ]
 
-    def new_id(self) -> int:
-        self._ids += 1
-        return self._ids
-
-    def encode(self, command: Command) -> bytes:
-        """The command as a log entry, remembered by its value, which no other command has."""
-        self._commands[command.value] = command.encode()
-        return self._commands[command.value]
-
-    def record(self, operation: Operation) -> None:
-        """An operation ended, or its client gave up."""
-        self.history.append(operation)
-        if operation.kind is OpKind.GET and isinstance(operation.result, str | None):
-            self._values[operation.key] = operation.result
-
-    def truth(self) -> list[Operation]:
-        """The history, where the simulator's knowledge replaces answers that never came.
-
-        A write whose client gave up happened by the time it was first applied, or never. Without
-        this the check would try each of them at all later moments.
-        """
-        known = []
-        for operation in self.history:
-            if operation.is_pending:
-                command = self._commands.get(operation.value)
-                if command is None or command not in self.cluster.first_applied:
-                    continue
-                operation = replace(operation, returned=self.cluster.first_applied[command])
-            known.append(operation)
-        return known
-
-    def guess(self, rng: random.Random, key: str) -> str | None:
-        """A value that ``key`` may well hold."""
-        return self._values.get(key) if rng.random() < 0.8 else "never"
-
-    def stop(self) -> None:
-        """Begin nothing more; what is under way goes on."""
-        self.stopped = True
-
-    def read_all(self) -> None:
-        """One more read of every key; all clients must be idle."""
-        for number in range(self.cluster.parameters.keys):
-            self.clients[0].call(OpKind.GET, f"k{number}")
-            self.cluster.run_until(lambda: self.clients[0].is_idle)
-
     @property
     def are_idle(self) -> bool:
-        return all(client.is_idle for client in self.clients)
+        return all(client.is_idle for client in self._clients)
+
+    def new_session(self) -> int:
+        self._session_count += 1
+        return self._session_count
+
+    def register_command(self, command: Command) -> bytes:
+        """Encode a command, and remember it under its value, which is unique."""
+        encoded = self._commands_by_value[command.value] = command.encode()
+        return encoded
+
+    def record(self, operation: Operation) -> None:
+        """Add an operation that has completed or was abandoned."""
+        self.history.append(operation)
+        if operation.kind is OpKind.GET and isinstance(operation.result, str | None):
+            self._last_read[operation.key] = operation.result
+
+    def expected_value(self, rng: random.Random, key: str) -> str | None:
+        """Choose the value that a compare-and-set expects."""
+        is_current = rng.random() < _CURRENT_EXPECTATION_SHARE
+        return self._last_read.get(key) if is_current else "never"
+
+    def stop(self) -> None:
+        """Start no more operations. Those in progress are retried until they complete."""
+        self.stopped = True
+
+    def read_all_keys(self) -> None:
+        """Read every key once more. All clients must be idle."""
+        reader = self._clients[0]
+        for number in range(self.cluster.parameters.keys):
+            reader.start(OpKind.GET, _key_name(number))
+            self.cluster.run_until(lambda: reader.is_idle)
+
+    def resolved_history(self) -> list[Operation]:
+        """Return the history without pending operations, using what only the simulator knows.
+
+        An abandoned write either took effect by the time it was first applied, or never did.
+        Without this knowledge, the checker would have to try it at every later point.
+        """
+        first_applied = self.cluster.first_applied
+        resolved = []
+        for operation in self.history:
+            command = self._commands_by_value.get(operation.value)
+            if not operation.is_pending:
+                resolved.append(operation)
+            elif command in first_applied:
+                resolved.append(replace(operation, returned=first_applied[command]))
+        return resolved
+
+
+def _key_name(number: int) -> str:
+    return f"k{number}"

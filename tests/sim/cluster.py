@@ -1,4 +1,4 @@
-"""Nodes, network and virtual time. One seed decides all; the same seed gives the same run."""
+"""The simulated cluster: its nodes, its network, and the event queue that drives them."""
 
 from __future__ import annotations
 
@@ -11,13 +11,14 @@ from kvtop.workload.raft.types import Entry, Message
 from tests.sim.invariants import ALL, Invariant, Violation
 from tests.sim.network import Network
 from tests.sim.node import Node
-from tests.sim.parameters import TICK, NetworkQuality, Parameters
+from tests.sim.parameters import NORMAL_DISK_LATENCY, TICK, NetworkQuality, Parameters
 
 _MAX_EVENTS = 300_000
+"""A run with more events is caught in a message storm."""
 
 
 class Cluster:
-    """A queue of events in virtual microseconds. Invariants are checked after each of them."""
+    """A discrete-event simulation that checks the invariants after every step of a node."""
 
     def __init__(
         self,
@@ -32,40 +33,41 @@ class Cluster:
         self.now = 0
         self.events = 0
         self.first_applied: dict[bytes, int] = {}
-        """When a command was first applied anywhere."""
+        """The time at which each command was first applied on any node."""
         self._queue: list[tuple[int, int, Callable[[], None]]] = []
+        """A heap of time, sequence number and action."""
         self._scheduled = 0
         self.rng = random.Random(f"cluster {seed}")
         self.network = Network(
             random.Random(f"network {seed}"), self.parameters.network, self._deliver_after
         )
         self.invariants = [invariant(self) for invariant in invariants]
-        self._on_event = _overriding(self.invariants, "after_event")
-        self._on_message = _overriding(self.invariants, "on_message")
-        self._on_apply = _overriding(self.invariants, "on_apply")
-        self._on_restore = _overriding(self.invariants, "on_restore")
+        self._on_event = [invariant.after_event for invariant in self.invariants]
+        self._on_message = [invariant.on_message for invariant in self.invariants]
+        self._on_apply = [invariant.on_apply for invariant in self.invariants]
+        self._on_restore = [invariant.on_restore for invariant in self.invariants]
         self.nodes: list[Node] = []
         voters = range(self.parameters.voters)
-        for id in voters:
-            self.nodes.append(Node(self, id, bootstrap(voters)))
+        for node_id in voters:
+            self.nodes.append(Node(self, node_id, bootstrap(voters)))
         for _ in range(self.parameters.spares):
             self.nodes.append(Node(self, len(self.nodes), bootstrap(())))
 
-    # --- time ----------------------------------------------------------------------------------
+    # Virtual time
 
     def after(self, delay: int, action: Callable[[], None]) -> None:
-        """Do ``action`` after ``delay`` microseconds; equal times keep their order."""
+        """Schedule ``action``. Actions that are due at the same time run in scheduling order."""
         self._scheduled += 1
         heapq.heappush(self._queue, (self.now + delay, self._scheduled, action))
 
     def run(self, duration: int) -> None:
-        """Let ``duration`` microseconds pass."""
+        """Advance the simulation by ``duration``."""
         end = self.now + duration
         self.run_until(lambda: False, duration)
         self.now = end
 
     def run_until(self, condition: Callable[[], bool], limit: int = 3_000_000) -> bool:
-        """Run until the condition holds; False if it does not within ``limit`` microseconds."""
+        """Run until the condition holds. Return False if that takes longer than ``limit``."""
         end = self.now + limit
         while not condition():
             if not self._queue or self._queue[0][0] > end:
@@ -73,11 +75,11 @@ class Cluster:
             self.now, _, action = heapq.heappop(self._queue)
             self.events += 1
             if self.events > _MAX_EVENTS:
-                raise Violation(f"more than {_MAX_EVENTS} events: messages breed messages")
+                raise Violation(f"more than {_MAX_EVENTS} events: probably a message storm")
             action()
         return True
 
-    # --- what nodes use ------------------------------------------------------------------------
+    # Called by nodes
 
     def send(self, messages: Iterable[Message]) -> None:
         for message in messages:
@@ -86,29 +88,30 @@ class Cluster:
             self.network.send(message)
 
     def check(self, node: Node) -> None:
-        """Something happened at ``node``: look whether all still holds."""
+        """Check the invariants after a step of ``node``."""
         for hook in self._on_event:
             hook(node)
 
     def applied(self, node: Node, entry: Entry) -> None:
+        """Record that ``node`` applied an entry."""
         for command in entry.data.splitlines():
             self.first_applied.setdefault(command, self.now)
         for hook in self._on_apply:
             hook(node, entry)
 
     def restored(self, node: Node) -> None:
-        """``node`` loaded a snapshot into its machine."""
+        """Record that ``node`` restored its state machine from a snapshot."""
         for hook in self._on_restore:
             hook(node)
 
     def _deliver_after(self, delay: int, message: Message) -> None:
         self.after(delay, lambda: self.nodes[message.receiver].deliver(message))
 
-    # --- what tests and the nemesis use --------------------------------------------------------
+    # Called by tests and the nemesis
 
     @property
     def leader(self) -> Node | None:
-        """The running leader of the highest term, if one leads."""
+        """The running leader with the highest term, if there is one."""
         leaders = [node for node in self.nodes if node.is_leader]
         return max(leaders, key=lambda node: node.raft.term, default=None)
 
@@ -119,24 +122,15 @@ class Cluster:
         for node in self.nodes:
             node.disk.close()
 
-    def calm(self) -> None:
-        """End all faults: heal, wake, restart, and make network, disks and clocks good."""
+    def end_faults(self) -> None:
+        """Repair the network, the disks and the clocks, and restart or resume all nodes."""
         self.network.heal()
         self.network.quality = NetworkQuality()
         for node in self.nodes:
             node.tick_interval = TICK
-            node.disk_delay = (200, 2_000)
+            node.disk_latency = NORMAL_DISK_LATENCY
             node.disk.files.fail_sync = False
             if not node.up:
                 node.start()
             elif node.is_paused:
                 node.resume()
-
-
-def _overriding(invariants: Sequence[Invariant], name: str) -> list[Callable[..., None]]:
-    """The hooks of those invariants that have one of their own."""
-    return [
-        getattr(invariant, name)
-        for invariant in invariants
-        if getattr(type(invariant), name) is not getattr(Invariant, name)
-    ]

@@ -1,7 +1,8 @@
-"""A node's disk: the real log and snapshots on simulated files, and a queue in front of them.
+"""A node's disk: the real `Persister` on top of the simulated page cache.
 
-One synchronisation is under way at a time and covers all writes queued when it began, as group
-commit does. A crash may come between any two calls of it.
+As with group commit, one sync runs at a time and covers all writes that were queued when it
+started. A crash can happen between any two of its system calls. A model of the durable state runs
+alongside, and every recovery must arrive at a state that the model allows.
 """
 
 from __future__ import annotations
@@ -29,13 +30,15 @@ from kvtop.workload.storage.wal import FIRST_BATCH
 from tests.sim.files import Killed, PageCache
 from tests.sim.invariants import Violation
 
-_SEGMENT = 8 << 10
-_MEMORY = Path("/dev/shm")
-"""Real disks are slow, and here they prove nothing."""
+_SEGMENT_BYTES = 8 << 10
+_TMPFS = Path("/dev/shm")
+"""Durability is simulated, so a real disk would only be slower."""
+_NEVER = -1
+_CALLS_BEFORE_CRASH = (0, 1, 1, 2, 3, 5, 8, 13)
 
 
-class State:
-    """What the disk holds, as far as the node knows."""
+class DurableState:
+    """The model of a node's durable state."""
 
     def __init__(self, hard_state: HardState, snapshot: Snapshot, entries: list[Entry]) -> None:
         self.hard_state = hard_state
@@ -44,7 +47,7 @@ class State:
 
     @property
     def base(self) -> int:
-        """Index before the first entry of ``entries``."""
+        """The index just before the first of ``entries``."""
         return self.snapshot.meta.index
 
     def store(self, ready: Ready) -> None:
@@ -61,11 +64,11 @@ class State:
         self.entries = list(entries_after(snapshot.meta, self.entries))
         self.snapshot = snapshot
 
-    def copy(self) -> State:
-        return State(self.hard_state, self.snapshot, list(self.entries))
+    def copy(self) -> DurableState:
+        return DurableState(self.hard_state, self.snapshot, list(self.entries))
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, State) and vars(self) == vars(other)
+        return isinstance(other, DurableState) and vars(self) == vars(other)
 
     def __str__(self) -> str:
         last = self.entries[-1][:2] if self.entries else (self.base, self.snapshot.meta.term)
@@ -73,18 +76,18 @@ class State:
 
 
 class Disk:
-    """What is durable, and the queue in front of it."""
+    """A node's storage, and the queue of writes that are not durable yet."""
 
     def __init__(self, name: str, meta: SnapshotMeta) -> None:
         self.queue: deque[Ready] = deque()
         self._name = name
         self._rng = random.Random(f"disk of {name}")
-        self.has_rotten = False
-        self._empty = Snapshot(meta, b"")
-        self.state = State(HardState(), self._empty, [])
-        self._possible = [self.state]
-        """What a start may find."""
-        parent = _MEMORY if _MEMORY.exists() else None
+        self.is_corrupted = False
+        self._empty_snapshot = Snapshot(meta, b"")
+        self.state = DurableState(HardState(), self._empty_snapshot, [])
+        self._allowed_states = [self.state]
+        """The states that the next recovery is allowed to find."""
+        parent = _TMPFS if _TMPFS.exists() else None
         root = Path(tempfile.mkdtemp(prefix="kvtop-sim-", dir=parent))
         self.files = PageCache(root, self._rng)
         self._root = root
@@ -94,20 +97,21 @@ class Disk:
         self.close = weakref.finalize(self, _remove, root, self._persisters)
 
     def start(self) -> None:
+        """Recover, possibly with crashes along the way, and compare the result to the model."""
         while (recovered := self._recover()) is None:
             pass
         file = recovered.snapshot
-        snapshot = Snapshot(file.meta, file.read(0, file.size)) if file else self._empty
-        self.state = State(recovered.hard_state, snapshot, recovered.entries)
-        if self.state not in self._possible:
-            expected = " or ".join(map(str, self._possible))
+        snapshot = Snapshot(file.meta, file.read(0, file.size)) if file else self._empty_snapshot
+        self.state = DurableState(recovered.hard_state, snapshot, recovered.entries)
+        if self.state not in self._allowed_states:
+            expected = " or ".join(map(str, self._allowed_states))
             raise Violation(f"Durability: {self._name} found {self.state}, not {expected}")
-        self._possible = [self.state]
+        self._allowed_states = [self.state]
 
     def _recover(self) -> Recovered | None:
-        """None if the process died meanwhile."""
-        self.files.calls_left = self._rng.choice((-1, -1, -1, self._rng.randrange(12)))
-        persister = Persister(self._root, _SEGMENT)
+        """Try to recover. Return None if the process was killed or the disk failed."""
+        self.files.calls_left = self._rng.choice((_NEVER, _NEVER, _NEVER, self._rng.randrange(12)))
+        persister = Persister(self._root, _SEGMENT_BYTES)
         try:
             with self.files:
                 recovered = persister.recover()
@@ -119,38 +123,38 @@ class Disk:
         return recovered
 
     def write(self, ready: Ready) -> None:
-        """Queue what the Ready stores."""
+        """Queue the changes of a Ready."""
         self.queue.append(ready)
 
-    def synchronise(self, count: int) -> list[Ready] | None:
-        """Make the oldest ``count`` writes durable; None if the disk failed."""
-        readys = [self.queue[position] for position in range(count)]
-        if not self._write(readys):
+    def sync(self, count: int) -> list[Ready] | None:
+        """Make the oldest ``count`` writes durable and return them, or None if the disk failed."""
+        batch = [self.queue[position] for position in range(count)]
+        if not self._write(batch):
             return None
-        for ready in readys:
+        for ready in batch:
             self.state.store(ready)
             self.queue.popleft()
-        return readys
+        return batch
 
-    def _write(self, readys: list[Ready]) -> bool:
-        """As the thread of the log does it; False if the disk failed."""
+    def _write(self, batch: list[Ready]) -> bool:
+        """Run the persister's writer thread synchronously. Return False if the disk failed."""
         [persister] = self._persisters
-        for ready in readys:
+        for ready in batch:
             if ready.must_sync:
                 persister.write(make_log_write(ready, self._codec))
         persister._queue.put(None)
         with self.files:
             persister._write_log()
-        return self._is_well()
+        return self._had_no_failure()
 
     def crash(self, writing: int, power_loss: bool) -> None:
-        """The process dies while it writes the ``writing`` oldest of the queue, or before."""
-        self._possible = [self.state.copy()]
+        """Kill the process at a random point in writing the oldest ``writing`` queued writes."""
+        self._allowed_states = [self.state.copy()]
         for ready in list(self.queue)[:writing]:
-            self._possible.append(self._possible[-1].copy())
-            self._possible[-1].store(ready)
+            self._allowed_states.append(self._allowed_states[-1].copy())
+            self._allowed_states[-1].store(ready)
         if writing:
-            self.files.calls_left = self._rng.choice((0, 1, 1, 2, 3, 5, 8, 13))
+            self.files.calls_left = self._rng.choice(_CALLS_BEFORE_CRASH)
             with suppress(Killed):
                 self._write(list(self.queue)[:writing])
         self.queue.clear()
@@ -159,33 +163,32 @@ class Disk:
             self.files.lose_power()
 
     def save_snapshot(self, snapshot: Snapshot) -> bool:
-        """Store a snapshot of the node's own, drop the entries it replaces; False if it failed."""
+        """Save a local snapshot and drop the entries it covers. Return False on failure."""
         if snapshot.meta.index > self.state.base:
             with self.files:
                 self._persisters[0].save_snapshot(snapshot.meta, [snapshot.data])
-            if not self._is_well():
+            if not self._had_no_failure():
                 return False
             self.state.save(snapshot)
         return True
 
-    def _is_well(self) -> bool:
-        """Whether nothing failed since the last time."""
+    def _had_no_failure(self) -> bool:
+        """Return whether the persister has reported no failure since the last call."""
         reports, self._reports[:] = self._reports[:], []
         return not any(isinstance(report, DiskFailed | SnapshotFailed) for report in reports)
 
     def flip_bit(self) -> None:
-        """Let one bit of the log's last file rot, without a word; the node must be down."""
-        self.has_rotten = True
+        """Silently corrupt one bit of the last WAL segment. The node must be down."""
+        self.is_corrupted = True
         path = max((self._root / "log").glob("*.wal"))
         data = bytearray(path.read_bytes())
         end = len(data.rstrip(b"\0"))
-        data[self._rng.randrange(FIRST_BATCH, max(end, FIRST_BATCH + 1))] ^= (
-            1 << self._rng.randrange(8)
-        )
+        offset = self._rng.randrange(FIRST_BATCH, max(end, FIRST_BATCH + 1))
+        data[offset] ^= 1 << self._rng.randrange(8)
         path.write_bytes(data)
 
     def holds(self, index: int, term: int) -> bool:
-        """Whether the entry is durable here, as itself or inside the snapshot."""
+        """Return whether an entry is durable here, in the log or covered by the snapshot."""
         state = self.state
         if index <= state.base:
             return True

@@ -1,7 +1,10 @@
-"""File system calls below one directory, as a kernel with a page cache carries them out.
+"""A model of the page cache, for injecting crashes, power losses and fsync errors.
 
-What a process wrote survives its death; only what it synced survives a power loss. After a failed
-sync the kernel takes the pages for clean: later syncs do not write them, only a new write does.
+The real files play the page cache, and this module tracks what has reached the disk. Written data
+survives a crash of the process, but only synced data is certain to survive a power loss.
+
+As in Linux, a failed fsync marks the dirty pages as clean. A later fsync succeeds without writing
+them, unless they are written again (https://wiki.postgresql.org/wiki/Fsync_Errors).
 """
 
 from __future__ import annotations
@@ -14,25 +17,25 @@ from pathlib import Path
 
 from kvtop.workload.storage import persister
 
-_PAGE = 4096
-_SECTOR = 512
+_PAGE_BYTES = 4096
+_SECTOR_BYTES = 512
 _PWRITE, _RENAME, _UNLINK = os.pwrite, os.rename, os.unlink
 
 
 class Killed(BaseException):
-    """The process is gone; none of its handlers runs."""
+    """The simulated process was killed. This is no Exception, so that no handler catches it."""
 
 
 class _File:
-    """``stored`` is on the disk; ``lost`` are pages that only look as if they were."""
-
-    def __init__(self, stored: bytes = b"") -> None:
-        self.stored = stored
-        self.lost: set[int] = set()
+    def __init__(self, durable: bytes = b"") -> None:
+        self.durable = durable
+        """The contents on the disk."""
+        self.lost_pages: set[int] = set()
+        """Pages that a failed fsync marked as clean without writing them."""
 
 
 class _FinishedThread:
-    """It ran to its end when it was started."""
+    """Stands in for a thread whose function has already been run synchronously."""
 
     def join(self) -> None:
         pass
@@ -42,68 +45,72 @@ class _FinishedThread:
 
 
 class PageCache:
-    """Within its context, this process's calls are those of the simulated one."""
+    """A context manager that intercepts the system calls of the storage layer."""
 
     def __init__(self, root: Path, rng: random.Random) -> None:
         self.fail_sync = False
-        """Whether the next sync of a file fails."""
+        """Whether the next fsync of a file fails."""
         self.calls_left = -1
-        """Calls until the process is killed; negative: it is not."""
+        """The number of system calls after which the process is killed. Negative means never."""
         self._rng = rng
         self._files: dict[str, _File] = {}
-        self._synced_names: dict[str, dict[str, _File]] = {str(root): {}}
-        """By directory."""
-        self._real: list[tuple[object, str, object]] = []
+        self._durable_entries: dict[str, dict[str, _File]] = {str(root): {}}
+        """The durable entries of each directory."""
+        self._originals: list[tuple[object, str, object]] = []
 
     def __enter__(self) -> None:
-        self._replace(os, "pwrite", self._pwrite)
-        self._replace(os, "fsync", self._sync)
-        self._replace(os, "fdatasync", self._sync)
-        self._replace(os, "rename", self._rename)
-        self._replace(os, "unlink", self._unlink)
-        self._replace(persister, "start_thread", _run_at_once)
+        self._patch(os, "pwrite", self._pwrite)
+        self._patch(os, "fsync", self._sync)
+        self._patch(os, "fdatasync", self._sync)
+        self._patch(os, "rename", self._rename)
+        self._patch(os, "unlink", self._unlink)
+        self._patch(persister, "start_thread", _run_synchronously)
 
     def __exit__(self, *error: object) -> None:
-        for module, name, real in self._real:
-            setattr(module, name, real)
-        self._real.clear()
+        for module, name, original in self._originals:
+            setattr(module, name, original)
+        self._originals.clear()
         self.calls_left = -1
 
-    def _replace(self, module: object, name: str, simulated: Callable[..., object]) -> None:
-        self._real.append((module, name, getattr(module, name)))
+    def _patch(self, module: object, name: str, simulated: Callable[..., object]) -> None:
+        self._originals.append((module, name, getattr(module, name)))
         setattr(module, name, simulated)
 
     def lose_power(self) -> None:
-        """Leave what is on the disk, and by chance some of what was on its way there."""
-        kept: dict[str, _File] = {}
-        for directory, names in self._synced_names.items():
+        """Reset all files to their durable state, plus a random part of the unsynced changes."""
+        surviving: dict[str, _File] = {}
+        for directory, entries in self._durable_entries.items():
             if self._rng.random() < 0.5:
-                names.clear()
-                names.update(self._names_in(directory))
+                entries.clear()
+                entries.update(self._entries_of(directory))
             for path in Path(directory).iterdir():
                 if path.is_file():
                     file = self._files.get(str(path))
                     if file is not None and self._rng.random() < 0.5:
-                        file.stored = self._torn(file.stored, path.read_bytes())
+                        file.durable = self._torn(file.durable, path.read_bytes())
                     path.unlink()
-            for name, file in names.items():
-                names[name] = kept[f"{directory}/{name}"] = _File(file.stored)
-                Path(directory, name).write_bytes(file.stored)
-        self._files = kept
+            for name, file in entries.items():
+                entries[name] = surviving[f"{directory}/{name}"] = _File(file.durable)
+                Path(directory, name).write_bytes(file.durable)
+        self._files = surviving
 
-    def _torn(self, stored: bytes, written: bytes) -> bytes:
-        stored = stored.ljust(len(written), b"\0")
+    def _torn(self, durable: bytes, written: bytes) -> bytes:
+        """Return a file in which each changed sector may or may not have reached the disk."""
+        durable = durable.ljust(len(written), b"\0")
         sectors = []
-        for at in range(0, len(written), _SECTOR):
-            old, new = stored[at : at + _SECTOR], written[at : at + _SECTOR]
+        for offset in range(0, len(written), _SECTOR_BYTES):
+            old, new = (
+                durable[offset : offset + _SECTOR_BYTES],
+                written[offset : offset + _SECTOR_BYTES],
+            )
             sectors.append(new if old == new or self._rng.random() < 0.5 else old)
         return b"".join(sectors)
 
-    def _names_in(self, directory: str) -> dict[str, _File]:
+    def _entries_of(self, directory: str) -> dict[str, _File]:
         paths = [path for path in sorted(Path(directory).iterdir()) if path.is_file()]
         return {path.name: self._files.setdefault(str(path), _File()) for path in paths}
 
-    # --- the calls -----------------------------------------------------------------------------
+    # The intercepted system calls
 
     def _count_call(self) -> None:
         if self.calls_left == 0:
@@ -113,33 +120,42 @@ class PageCache:
     def _pwrite(self, descriptor: int, data: bytes, position: int) -> int:
         self._count_call()
         if self.calls_left == 0:
-            # A signal ends a write between two pages.
-            pages = self._rng.randint(0, len(data) // _PAGE + 2)
-            data = data[: max(0, pages * _PAGE - position % _PAGE)]
+            # A signal can cut a write short at a page boundary.
+            pages = self._rng.randint(0, len(data) // _PAGE_BYTES + 2)
+            data = data[: max(0, pages * _PAGE_BYTES - position % _PAGE_BYTES)]
         written = _PWRITE(descriptor, data, position)
         file = self._files.setdefault(_path_of(descriptor), _File())
-        file.lost -= set(range(position // _PAGE, (position + written) // _PAGE + 1))
+        file.lost_pages -= set(
+            range(position // _PAGE_BYTES, (position + written) // _PAGE_BYTES + 1)
+        )
         return written
 
     def _sync(self, descriptor: int) -> None:
         self._count_call()
         path = _path_of(descriptor)
         if path not in self._files and Path(path).is_dir():
-            self._synced_names[path] = self._names_in(path)
+            self._durable_entries[path] = self._entries_of(path)
             return
         file = self._files.setdefault(path, _File())
         data = Path(path).read_bytes()
-        pages = range(0, len(data), _PAGE)
+        pages = range(0, len(data), _PAGE_BYTES)
         if self.fail_sync:
             self.fail_sync = False
-            old = file.stored
-            changed = [at for at in pages if old[at : at + _PAGE] != data[at : at + _PAGE]]
-            file.lost.update(at // _PAGE for at in changed)
+            old = file.durable
+            changed = [
+                offset
+                for offset in pages
+                if old[offset : offset + _PAGE_BYTES] != data[offset : offset + _PAGE_BYTES]
+            ]
+            file.lost_pages.update(offset // _PAGE_BYTES for offset in changed)
             raise OSError(errno.EIO, os.strerror(errno.EIO))
-        if file.lost:
-            sources = [(file.stored if at // _PAGE in file.lost else data, at) for at in pages]
-            data = b"".join([source[at : at + _PAGE] for source, at in sources])
-        file.stored = data
+        if file.lost_pages:
+            sources = [
+                (file.durable if offset // _PAGE_BYTES in file.lost_pages else data, offset)
+                for offset in pages
+            ]
+            data = b"".join([source[offset : offset + _PAGE_BYTES] for source, offset in sources])
+        file.durable = data
 
     def _rename(self, old: Path, new: Path) -> None:
         self._count_call()
@@ -148,7 +164,7 @@ class PageCache:
 
     def _unlink(self, path: Path, *, dir_fd: int | None = None) -> None:
         if dir_fd is not None:
-            # An earlier run's directory is removed: garbage may be collected at any time.
+            # The garbage collector is removing the directory of an earlier run.
             _UNLINK(path, dir_fd=dir_fd)
             return
         self._count_call()
@@ -157,9 +173,11 @@ class PageCache:
 
 
 def _path_of(descriptor: int) -> str:
-    return os.readlink(f"/proc/self/fd/{descriptor}")  # noqa: PTH115  # half the time of a Path
+    return os.readlink(f"/proc/self/fd/{descriptor}")  # noqa: PTH115  # twice as fast as Path
 
 
-def _run_at_once(name: str, run: Callable[..., object], *arguments: object) -> _FinishedThread:
+def _run_synchronously(
+    name: str, run: Callable[..., object], *arguments: object
+) -> _FinishedThread:
     run(*arguments)
     return _FinishedThread()

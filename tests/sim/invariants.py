@@ -1,9 +1,9 @@
-"""What must hold at every moment of every run."""
+"""The safety properties that are checked throughout a run. Figures refer to the Raft paper."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NoReturn
 
 from kvtop.workload.raft.membership import has_quorum
 from kvtop.workload.raft.types import (
@@ -22,31 +22,33 @@ if TYPE_CHECKING:
 
 
 class Violation(Exception):
-    """An invariant does not hold; the text names it and says where."""
+    """A property was violated. The message starts with its name and a colon."""
 
 
 class Invariant:
-    """Watches one cluster for one run; hooks that it does not override are never called."""
+    """Observes one run through the hooks that it overrides."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
 
     def after_event(self, node: Node) -> None:
-        """Something happened at ``node``."""
+        """Called after every step of ``node``."""
 
     def on_message(self, message: Message) -> None:
-        """``message`` leaves its sender."""
+        """Called when a message is sent."""
 
     def on_apply(self, node: Node, entry: Entry) -> None:
-        """``node`` applied ``entry``."""
+        """Called after ``node`` has applied an entry."""
 
     def on_restore(self, node: Node) -> None:
-        """``node`` loaded a snapshot into its machine."""
+        """Called after ``node`` has restored its state machine from a snapshot."""
 
-    def demand(self, holds: bool, text: str) -> None:
-        """Raise a Violation unless it holds."""
-        if not holds:
-            raise Violation(f"{type(self).__name__}: {text}")
+    def require(self, condition: bool, message: str) -> None:
+        if not condition:
+            self.fail(message)
+
+    def fail(self, message: str) -> NoReturn:
+        raise Violation(f"{type(self).__name__}: {message}")
 
 
 class ElectionSafety(Invariant):
@@ -62,18 +64,17 @@ class ElectionSafety(Invariant):
     def after_event(self, node: Node) -> None:
         if node.raft.role is not RaftRole.LEADER:
             return
-        me = (node.id, node.incarnation)
-        other = self._leaders.setdefault(node.raft.term, me)
-        if other != me:
-            self.demand(False, f"node {node.id} and node {other[0]} lead term {node.raft.term}")
+        leader = (node.id, node.incarnation)
+        other = self._leaders.setdefault(node.raft.term, leader)
+        if other != leader:
+            self.fail(f"node {node.id} and node {other[0]} lead term {node.raft.term}")
 
 
 class OneVote(Invariant):
-    """A node gives at most one vote in a term, also across crashes (Figure 2, RequestVote).
+    """A node votes at most once per term, even across crashes (Figure 2, RequestVote).
 
-    Counts a vote when it leaves its voter; asking for votes is a vote for oneself.
-
-    A node with a new disk is another voter here. ElectionSafety finds out if that does harm.
+    A vote counts when it is sent, and requesting votes counts as voting for oneself. A node with a
+    new disk is treated as a different voter. ElectionSafety detects whether that does harm.
     """
 
     def __init__(self, cluster: Cluster) -> None:
@@ -87,9 +88,9 @@ class OneVote(Invariant):
             candidate = message.receiver
         else:
             return
-        disk = self.cluster.nodes[message.sender].disks
+        disk = self.cluster.nodes[message.sender].disk_count
         other = self._votes.setdefault((message.sender, disk, message.term), candidate)
-        self.demand(
+        self.require(
             other == candidate,
             f"node {message.sender} votes for {other} and {candidate} in term {message.term}",
         )
@@ -98,7 +99,7 @@ class OneVote(Invariant):
 class LeaderAppendOnly(Invariant):
     """A leader never overwrites or deletes entries of its log (Figure 3).
 
-    Holds on to the last entry of each leadership; LogMatching looks at what is before it.
+    It tracks only each leader's last entry. LogMatching covers the entries before it.
     """
 
     def __init__(self, cluster: Cluster) -> None:
@@ -113,53 +114,41 @@ class LeaderAppendOnly(Invariant):
         log = raft.log
         term, index, last_term = self._last.get(node.id, (0, 0, 0))
         if term == raft.term:
-            kept = index < log.snapshot_index or log.term_at(index) == last_term
-            self.demand(kept, f"leader {node.id} of term {term} lost its entry {index}")
+            is_kept = index < log.snapshot_index or log.term_at(index) == last_term
+            self.require(is_kept, f"leader {node.id} of term {term} lost its entry {index}")
         self._last[node.id] = (raft.term, log.last_index, log.last_term)
 
 
 class LogMatching(Invariant):
     """Logs that hold an entry of the same index and term are equal up to it (Figure 3).
 
-    By induction: each (index, term) has one content and one term before it, in all logs ever.
+    This follows by induction if an index and a term always have the same data and the same
+    preceding term, in every log of the run.
     """
 
     def __init__(self, cluster: Cluster) -> None:
         super().__init__(cluster)
         self._known: dict[tuple[int, int], tuple[int, Entry]] = {}
         self._seen: dict[int, tuple[int, Sequence[Entry]]] = {}
+        """The snapshot index and the entries of each node when it was last checked."""
 
     def after_event(self, node: Node) -> None:
         log = node.raft.log
         entries = log.entries_between(log.snapshot_index + 1, log.last_index)
-        state = (log.snapshot_index, entries)
-        if self._seen.get(node.id) == state:
-            return
         seen_start, seen = self._seen.get(node.id, (0, ()))
-        self._seen[node.id] = state
-        previous = log.snapshot_term
-        offset = log.snapshot_index - seen_start
-        for position, entry in enumerate(entries):
-            before, previous = previous, entry.term
-            old = position + offset
-            if (
-                0 < old < len(seen)
-                and entry is seen[old]
-                and entries[position - 1] is seen[old - 1]
-            ):
-                continue
-            known = self._known.setdefault((entry.index, entry.term), (before, entry))
-            self.demand(
-                known == (before, entry),
-                f"node {node.id} has {entry} after term {before}, elsewhere it is {known}",
-            )
+        self._seen[node.id] = (log.snapshot_index, entries)
+        only_grew = seen_start == log.snapshot_index and entries[: len(seen)] == seen
+        checked = len(seen) if only_grew else 0
+        previous_term = entries[checked - 1].term if checked else log.snapshot_term
+        for entry in entries[checked:]:
+            known = self._known.setdefault((entry.index, entry.term), (previous_term, entry))
+            if known != (previous_term, entry):
+                self.fail(f"node {node.id} has {entry} after term {previous_term}, not {known}")
+            previous_term = entry.term
 
 
 class CommittedImmutable(Invariant):
-    """What one node knows to be committed is never anything else, on any node, at any time.
-
-    Remembers every committed entry of the run, and each node's commit index.
-    """
+    """All nodes commit the same entry at each index, and never commit beyond their log."""
 
     def __init__(self, cluster: Cluster) -> None:
         super().__init__(cluster)
@@ -168,26 +157,27 @@ class CommittedImmutable(Invariant):
 
     def after_event(self, node: Node) -> None:
         log = node.raft.log
-        who = (node.id, node.incarnation)
-        last = self._commits.get(who, 0)
+        process = (node.id, node.incarnation)
+        last = self._commits.get(process, 0)
         if log.committed == last:
             return
-        self._commits[who] = log.committed
-        self.demand(
+        self._commits[process] = log.committed
+        self.require(
             log.committed <= log.last_index,
             f"node {node.id} committed {log.committed} but its log ends at {log.last_index}",
         )
         for entry in log.entries_between(max(last, log.snapshot_index) + 1, log.committed):
             known = self._entries.setdefault(entry.index, entry)
-            self.demand(known == entry, f"node {node.id} commits {entry}, another did {known}")
+            self.require(
+                known == entry, f"node {node.id} commits {entry}, another node committed {known}"
+            )
 
 
 class CommittedOnQuorum(Invariant):
-    """A leader that raises the commit index finds the entry durable on a majority of the voters.
+    """A leader commits an entry only when it is durable on a majority of the voters.
 
-    Looks at the disks, of crashed nodes too: what is not synchronised does not count.
-
-    A lost disk held what its node had acknowledged, and the answer may still be on its way.
+    It inspects the disks, including those of crashed nodes, so unsynced data does not count. A lost
+    disk does count, because its node's acknowledgment may have been in flight.
     """
 
     def __init__(self, cluster: Cluster) -> None:
@@ -208,7 +198,7 @@ class CommittedOnQuorum(Invariant):
             if other.disk.holds(index, term) or other.lost_disk
         ]
         voters = sorted(raft.configuration.voters)
-        self.demand(
+        self.require(
             has_quorum(voters, holders),
             f"leader {node.id} commits {index}, but of voters {voters} only {holders} hold it",
         )
@@ -217,7 +207,7 @@ class CommittedOnQuorum(Invariant):
 class LeaderCompleteness(Invariant):
     """An entry committed in a term is in the logs of the leaders of all later terms (Figure 3).
 
-    Notes in which term each index was first known to be committed.
+    It records the term in which each index was first seen to be committed.
     """
 
     def __init__(self, cluster: Cluster) -> None:
@@ -234,8 +224,8 @@ class LeaderCompleteness(Invariant):
         for index in range(len(self._committed), log.committed + 1):
             term = log.term_at(index)
             if term is None:
-                # Compacted before this node was looked at: impossible unless it skipped ahead.
-                self.demand(False, f"node {node.id} commits unknown entry {index}")
+                # The entry is already compacted, although no node was seen to commit it.
+                self.fail(f"node {node.id} commits unknown entry {index}")
             else:
                 self._committed.append((raft.term, term))
 
@@ -244,7 +234,7 @@ class LeaderCompleteness(Invariant):
         for index in range(log.snapshot_index + 1, len(self._committed)):
             commit_term, term = self._committed[index]
             if commit_term < node.raft.term:
-                self.demand(
+                self.require(
                     log.term_at(index) == term,
                     f"leader {node.id} of term {node.raft.term} lacks entry {index} of term "
                     f"{term}, committed in term {commit_term}",
@@ -254,7 +244,7 @@ class LeaderCompleteness(Invariant):
 class StateMachineSafety(Invariant):
     """No two nodes apply different entries at one index, and equal indexes mean equal states.
 
-    Compares the digest of everything applied so far; a snapshot must carry the same one.
+    It compares the digest of all applied entries, which snapshots carry as well.
     """
 
     def __init__(self, cluster: Cluster) -> None:
@@ -270,13 +260,13 @@ class StateMachineSafety(Invariant):
     def _compare(self, node: Node) -> None:
         machine = node.machine
         known = self._digests.setdefault(machine.applied, machine.digest)
-        self.demand(known == machine.digest, f"node {node.id} differs at {machine.applied}")
+        self.require(known == machine.digest, f"node {node.id} differs at {machine.applied}")
 
 
 class Monotonic(Invariant):
-    """Term, commit and applied index never fall while a node runs; the term not even by a crash.
+    """The term, the commit index and the applied index never decrease while a node runs.
 
-    A term that others have seen must be durable, or a crash could take it back.
+    A term must also be durable before it is sent to others, or a crash could revert it.
     """
 
     def __init__(self, cluster: Cluster) -> None:
@@ -285,24 +275,25 @@ class Monotonic(Invariant):
 
     def after_event(self, node: Node) -> None:
         raft = node.raft
-        state = (raft.term, raft.log.committed, node.machine.applied)
+        committed, applied = raft.log.committed, node.machine.applied
+        state = (raft.term, committed, applied)
         last = self._last.setdefault((node.id, node.incarnation), state)
         if state == last:
             return
         self._last[node.id, node.incarnation] = state
-        self.demand(
+        self.require(
             all(new >= old for new, old in zip(state, last, strict=True)),
             f"node {node.id}: (term, commit, applied) {last} became {state}",
         )
-        self.demand(state[2] <= state[1], f"node {node.id} applied past its commit index")
+        self.require(applied <= committed, f"node {node.id} applied past its commit index")
 
     def on_message(self, message: Message) -> None:
         if isinstance(message, (PreVote, PreVoteReply)):
             return
         durable = self.cluster.nodes[message.sender].disk.state.hard_state.term
-        self.demand(
+        self.require(
             message.term <= durable,
-            f"node {message.sender} speaks of term {message.term}, durable is {durable}",
+            f"node {message.sender} sends term {message.term}, but only {durable} is durable",
         )
 
 

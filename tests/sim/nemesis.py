@@ -1,4 +1,4 @@
-"""Faults at random moments: what goes wrong, where, and for how long."""
+"""Injects random faults into the simulated cluster. Faults can overlap."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.sim.parameters import TICK, random_quality
 
 
 class Nemesis:
-    """Does one fault after another until it is stopped; counts them by name."""
+    """Injects faults until it is stopped. A fault method returns whether it could be applied."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
@@ -39,102 +39,112 @@ class Nemesis:
             (self.pause_leader, 2),
             (self.isolate_leader, 4),
             (self.partition, 4),
-            (self.one_way, 2),
+            (self.partition_one_way, 2),
             (self.network, 1),
             (self.slow_disk, 2),
             (self.skew_clock, 1),
             (self.transfer, 2),
             (self.change_members, 4),
         ]
-        # Each run has its own mix: some faults often, some never.
+        # Each run gets its own mix, in which some faults are frequent and others absent.
         if names := cluster.parameters.faults:
-            chosen = [(fault, int(fault.__name__ in names)) for fault, _ in faults]
+            self._weights = [1 if fault.__name__ in names else 0 for fault, _ in faults]
         else:
-            chosen = [(fault, weight * self._rng.choice((0, 1, 1, 4))) for fault, weight in faults]
-        self._faults = [fault for fault, _ in chosen]
-        self._weights = [weight for _, weight in chosen]
+            self._weights = [weight * self._rng.choice((0, 1, 1, 4)) for _, weight in faults]
+        self._faults = [fault for fault, _ in faults]
         if not any(self._weights):
             self._weights[0] = 1
-        self._next()
+        self._schedule_next_fault()
 
-    def _next(self) -> None:
-        self.cluster.after(self._rng.randint(*self.cluster.parameters.fault_gap), self._strike)
+    def _schedule_next_fault(self) -> None:
+        self.cluster.after(
+            self._rng.randint(*self.cluster.parameters.fault_gap), self._inject_fault
+        )
 
-    def _strike(self) -> None:
+    def _inject_fault(self) -> None:
         if self.stopped:
             return
         [fault] = self._rng.choices(self._faults, self._weights)
         if fault():
             self.counts[fault.__name__] += 1
-        self._next()
+        self._schedule_next_fault()
 
-    def _for_a_while(self, end: Callable[[], None]) -> bool:
-        """Let what was just begun end after a time between a message's and some elections'."""
+    def _end_later(self, end: Callable[[], None]) -> bool:
+        """Schedule the end of a fault, after half a tick to several election timeouts."""
+
+        def end_unless_stopped() -> None:
+            if not self.stopped:
+                end()
+
         ticks = 2 ** self._rng.uniform(-1, 6)
-        self.cluster.after(int(ticks * TICK), lambda: None if self.stopped else end())
+        self.cluster.after(int(ticks * TICK), end_unless_stopped)
         return True
 
-    def _any(self, nodes: list[Node]) -> Node | None:
+    def _choose(self, nodes: list[Node]) -> Node | None:
         return self._rng.choice(nodes) if nodes else None
 
-    # --- processes -----------------------------------------------------------------------------
+    def _running(self) -> list[Node]:
+        return [node for node in self.cluster.nodes if node.up]
+
+    # Processes
 
     def crash(self) -> bool:
-        """kill -9 of one node, which comes back later."""
-        return self._crash(self._any([node for node in self.cluster.nodes if node.up]))
+        """Kill a node and restart it later."""
+        return self._crash(self._choose(self._running()))
 
     def lose_power(self) -> bool:
-        """The same with its machine."""
-        return self._crash(self._any([node for node in self.cluster.nodes if node.up]), True)
+        """Cut the power of a node and restart it later."""
+        return self._crash(self._choose(self._running()), power_loss=True)
 
     def crash_leader(self) -> bool:
         return self._crash(self.cluster.leader)
 
     def crash_all(self) -> bool:
-        running = [node for node in self.cluster.nodes if node.up]
+        running = self._running()
         for node in running:
             self._crash(node, power_loss=True)
         return bool(running)
 
     def lose_power_after_restart(self) -> bool:
-        """kill -9, a restart at once, and no power soon after it."""
-        running = [node for node in self.cluster.nodes if node.up]
-        node = self._any([node for node in running if node.disk.queue] or running)
+        """Kill a node, restart it immediately, and cut its power soon afterwards."""
+        running = self._running()
+        node = self._choose([node for node in running if node.disk.queue] or running)
         if node is None:
             return False
         node.crash(power_loss=False)
         node.start()
-        self.cluster.after(self._rng.randint(0, 20_000), lambda: self._crash_again(node, True))
+        self.cluster.after(self._rng.randint(0, 20_000), lambda: self._crash_if_running(node, True))
         return True
 
     def burst(self) -> bool:
+        """Propose several entries at once."""
         count = self._rng.randint(2, 12)
-        return self._ask_leader(lambda raft: raft.propose([b"burst"] * count))
+        return self._on_leader(lambda raft: raft.propose([b"burst"] * count))
 
     def crash_in_burst(self) -> bool:
-        """A leader dies while its entries are on their way: some are here, some there."""
+        """Kill the leader while a burst is only partly replicated."""
         leader = self.cluster.leader
         if leader is None or not self.burst():
             return False
-        self.cluster.after(self._rng.randint(0, 4_000), lambda: self._crash_again(leader))
+        self.cluster.after(self._rng.randint(0, 4_000), lambda: self._crash_if_running(leader))
         return True
 
-    def _crash_again(self, node: Node, power_loss: bool = False) -> None:
+    def _crash_if_running(self, node: Node, power_loss: bool = False) -> None:
         if node.up and not self.stopped:
             self._crash(node, power_loss)
 
     def isolate_in_burst(self) -> bool:
-        """A leader goes on appending what nobody hears of."""
+        """Let an isolated leader append entries that nobody else receives."""
         return self.isolate_leader() and self.burst()
 
     def _crash(self, node: Node | None, power_loss: bool = False) -> bool:
         if node is None:
             return False
         node.crash(power_loss)
-        return self._for_a_while(lambda: None if node.up else node.start())
+        return self._end_later(node.start_if_down)
 
     def pause(self) -> bool:
-        return self._pause(self._any([node for node in self.cluster.nodes if node.up]))
+        return self._pause(self._choose(self._running()))
 
     def pause_leader(self) -> bool:
         return self._pause(self.cluster.leader)
@@ -143,9 +153,9 @@ class Nemesis:
         if node is None or node.is_paused:
             return False
         node.pause()
-        return self._for_a_while(node.resume)
+        return self._end_later(node.resume)
 
-    # --- network -------------------------------------------------------------------------------
+    # Network
 
     def isolate_leader(self) -> bool:
         leader = self.cluster.leader
@@ -158,48 +168,48 @@ class Nemesis:
     def _cut(self, side: list[int]) -> bool:
         network = self.cluster.network
         network.partition(side, {node.id for node in self.cluster.nodes} - set(side))
-        return self._for_a_while(network.heal)
+        return self._end_later(network.heal)
 
-    def one_way(self) -> bool:
-        """One node hears, but is not heard; or the reverse."""
+    def partition_one_way(self) -> bool:
+        """Let one node receive but not send, or the reverse."""
         ids = [node.id for node in self.cluster.nodes]
         sides = [[self._rng.choice(ids)], ids]
         self._rng.shuffle(sides)
         self.cluster.network.block(*sides)
-        return self._for_a_while(self.cluster.network.heal)
+        return self._end_later(self.cluster.network.heal)
 
     def network(self) -> bool:
         self.cluster.network.quality = random_quality(self._rng)
         return True
 
-    # --- machines ------------------------------------------------------------------------------
+    # Disks and clocks
 
     def slow_disk(self) -> bool:
         node = self._rng.choice(self.cluster.nodes)
-        usual = self.cluster.parameters.disk
-        node.disk_delay = (50_000, 300_000)
-        return self._for_a_while(lambda: setattr(node, "disk_delay", usual))
+        normal = self.cluster.parameters.disk_latency
+        node.disk_latency = (50_000, 300_000)
+        return self._end_later(lambda: setattr(node, "disk_latency", normal))
 
     def fail_sync(self) -> bool:
-        """One disk fails once, which ends its node; somebody starts it again."""
+        """Fail a node's next fsync, which stops the node, and restart it later."""
         node = self._rng.choice(self.cluster.nodes)
         node.disk.files.fail_sync = True
-        return self._for_a_while(lambda: None if node.up else node.start())
+        return self._end_later(node.start_if_down)
 
     def lose_disk(self) -> bool:
-        """A voter's machine is set up anew and started as it was the first time."""
-        node = self._any_expendable()
+        """Restart a voter with an empty disk and its original configuration."""
+        node = self._crash_expendable_voter()
         if node is None:
             return False
         node.lost_disk = True
-        node.replace_disk(node.meta)
-        self._for_a_while(lambda: None if node.up else node.start())
+        node.replace_disk(node.bootstrap_meta)
+        self._end_later(node.start_if_down)
         self._replace(node)
         return True
 
     def flip_bit(self) -> bool:
-        """The log of a voter rots while it is down: it may not start without what it lost."""
-        node = self._any_expendable()
+        """Corrupt the log of a stopped voter. It must not start with entries missing."""
+        node = self._crash_expendable_voter()
         if node is None:
             return False
         node.disk.flip_bit()
@@ -208,21 +218,22 @@ class Nemesis:
             self._replace(node)
         return True
 
-    def _any_expendable(self) -> Node | None:
-        """A voter that is down now, and without whose disk the cluster can go on."""
+    def _crash_expendable_voter(self) -> Node | None:
+        """Crash and return a voter whose data the cluster can afford to lose, if there is one."""
         nodes = self.cluster.nodes
         leader = self.cluster.leader
         if leader is None or any(node.lost_disk or node.is_paused for node in nodes):
-            # Who is paused may have been asked for a change of members before.
+            # A paused node may have a membership change in its backlog.
             return None
         if any(len(node.raft.configuration.voters) in (1, 2) for node in nodes):
-            # Also a change that is not committed yet can leave two voters, who need each other.
+            # Even an uncommitted change can leave two voters, which both have to be available.
             return None
         voters = [nodes[voter] for voter in leader.raft.configuration.voters]
         for state in (node.disk.state for node in voters):
             config = ConfigHistory(state.base, state.snapshot.meta.config, state.entries).current
             if not config.bootstrapped.issuperset(leader.raft.configuration.voters):
-                # Who does not know that a voter stored something takes its empty disk for new.
+                # This node does not know that all voters have data, so it could mistake an empty
+                # disk for a new node.
                 return None
         node = self._rng.choice(voters)
         if node.up:
@@ -230,12 +241,12 @@ class Nemesis:
         return node
 
     def _replace(self, node: Node) -> None:
-        """Remove it from the cluster; then let it join with an empty disk."""
+        """Remove a node from the cluster, then restart it empty. Retries until that is done."""
         leader = self.cluster.leader
         if leader is not None and leader is not node:
             raft = leader.raft
             if node.id in raft.configuration.members:
-                self._ask_leader(
+                self._on_leader(
                     lambda raft: raft.propose_config(ConfigChange(ChangeKind.REMOVE, node.id))
                 )
             elif raft.configuration == raft.snapshot_meta(raft.applied_index).config:
@@ -248,38 +259,39 @@ class Nemesis:
         self.cluster.after(100_000, lambda: self._replace(node))
 
     def skew_clock(self) -> bool:
-        """One clock runs up to twice as fast, or half as fast."""
+        """Make one clock run at between half and twice the normal speed."""
         node = self._rng.choice(self.cluster.nodes)
         node.tick_interval = int(TICK * 2 ** self._rng.uniform(-1, 1))
         return True
 
-    # --- operators -----------------------------------------------------------------------------
+    # Administration
 
-    def _ask_leader(self, request: Callable[[Raft], object]) -> bool:
+    def _on_leader(self, request: Callable[[Raft], object]) -> bool:
+        """Run a request on the leader's core, and return whether it was accepted."""
         leader = self.cluster.leader
         if leader is None:
             return False
         accepted: list[bool] = []
 
-        def ask(raft: Raft) -> None:
+        def attempt(raft: Raft) -> None:
             with suppress(NotLeader, ChangeRefused):
                 request(raft)
                 accepted.append(True)
 
-        leader.call(ask)
+        leader.call(attempt)
         return bool(accepted)
 
     def transfer(self) -> bool:
-        """Leadership goes to another node, if all goes well."""
-        to = self._rng.choice(self.cluster.nodes).id
-        return self._ask_leader(lambda raft: raft.transfer_leadership(to))
+        """Ask the leader to transfer its leadership to a random node."""
+        target = self._rng.choice(self.cluster.nodes).id
+        return self._on_leader(lambda raft: raft.transfer_leadership(target))
 
     def change_members(self) -> bool:
-        """Add, promote, demote or remove a member, mostly one that may be spared."""
+        """Add, promote, demote or remove a random node."""
         if any(node.lost_disk for node in self.cluster.nodes):
             return False
         node = self._rng.choice(self.cluster.nodes).id
         kind = self._rng.choice(
             (ChangeKind.ADD_VOTER, ChangeKind.ADD_VOTER, ChangeKind.ADD_LEARNER, ChangeKind.REMOVE)
         )
-        return self._ask_leader(lambda raft: raft.propose_config(ConfigChange(kind, node)))
+        return self._on_leader(lambda raft: raft.propose_config(ConfigChange(kind, node)))

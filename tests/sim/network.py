@@ -1,17 +1,20 @@
-"""Messages between nodes: delayed, dropped, doubled, reordered, cut off (one way too)."""
+"""The simulated network, which delays, drops, duplicates, reorders and blocks messages."""
 
 from __future__ import annotations
 
 import random
 from collections import Counter
 from collections.abc import Callable, Iterable
+from itertools import product
 
 from kvtop.workload.raft.types import Message
 from tests.sim.parameters import NetworkQuality
 
+_STRAGGLER_FACTOR = 20
+
 
 class Network:
-    """Decides what happens to each message; ``schedule`` (delay, message) delivers it."""
+    """Decides the fate of each message, and calls ``schedule(delay, message)`` to deliver it."""
 
     def __init__(
         self, rng: random.Random, quality: NetworkQuality, schedule: Callable[[int, Message], None]
@@ -27,22 +30,24 @@ class Network:
         if (message.sender, message.receiver) in self._blocked:
             return
         quality = self.quality
-        random = self._rng.random
-        if quality.drop and random() < quality.drop:
+        draw = self._rng.random
+        if quality.drop and draw() < quality.drop:
             return
-        copies = 2 if quality.duplicate and random() < quality.duplicate else 1
-        low, high = quality.delay
+        copies = 2 if quality.duplicate and draw() < quality.duplicate else 1
+        min_delay, max_delay = quality.delay
         for _ in range(copies):
-            delay = low + int(random() * (high - low))
-            if quality.straggle and random() < quality.straggle:
-                delay += int(random() * 20 * high)
+            delay = min_delay + int(draw() * (max_delay - min_delay))
+            if quality.straggle and draw() < quality.straggle:
+                delay += int(draw() * _STRAGGLER_FACTOR * max_delay)
             self._schedule(delay, message)
 
     def block(self, senders: Iterable[int], receivers: Iterable[int]) -> None:
-        receivers = list(receivers)
-        self._blocked |= {(a, b) for a in senders for b in receivers if a != b}
+        """Drop messages in one direction only."""
+        links = product(senders, receivers)
+        self._blocked |= {(sender, receiver) for sender, receiver in links if sender != receiver}
 
     def partition(self, group: Iterable[int], rest: Iterable[int]) -> None:
+        """Drop messages between two groups in both directions."""
         group, rest = list(group), list(rest)
         self.block(group, rest)
         self.block(rest, group)

@@ -1,4 +1,4 @@
-"""One simulated process: a Raft core, a machine and a disk, driven as the real node does it."""
+"""A simulated node process, which drives its Raft core in the same way as the real one."""
 
 from __future__ import annotations
 
@@ -28,25 +28,29 @@ if TYPE_CHECKING:
     from tests.sim.cluster import Cluster
 
 Reply = Callable[[bool, Result], None]
-"""(whether it was done for sure, its result). Not done for sure means it may happen yet."""
+"""Takes whether a request succeeded, and its result. A failed write may still take effect."""
+
+_RESTART_DELAY = 100_000
+_SYNCS_PER_SNAPSHOT = 3
 
 
 class Node:
-    """A process that can crash, come back with what its disk kept, and be paused."""
+    """A process that can be paused, crash, and restart from its disk."""
 
     def __init__(self, cluster: Cluster, id: int, meta: SnapshotMeta) -> None:
         self.cluster = cluster
         self.id = id
-        self.meta = meta
-        """Of an empty disk."""
+        self.bootstrap_meta = meta
+        """The configuration that the node starts with if its disk is empty."""
         self.disk = Disk(f"node {id} of {cluster.seed}", meta)
-        self.disks = 1
-        """How many it had so far."""
+        self.disk_count = 1
+        """The number of disks that the node has had, including the current one."""
         self.lost_disk = False
-        """Whether it came back with an empty disk, and was not replaced yet."""
-        self.disk_delay = cluster.parameters.disk
+        """Whether the node has lost its data and has not yet rejoined as a new member."""
+        self.disk_latency = cluster.parameters.disk_latency
         self.tick_interval = TICK
         self.incarnation = 0
+        """Changes with every start and crash, which invalidates the scheduled actions."""
         self.up = False
         self._rng = random.Random(f"node {id} of {cluster.seed}")
         self._backlog: list[Callable[[], None]] | None = None
@@ -54,15 +58,15 @@ class Node:
 
     @property
     def is_paused(self) -> bool:
-        """Whether the process is stopped; what comes meanwhile waits."""
+        """Whether the process is stopped. Its events pile up until it resumes."""
         return self._backlog is not None
 
     def start(self) -> None:
-        """Start from what the disk holds."""
+        """Recover from the disk and start. The node stays down if its log is corrupted."""
         try:
             self.disk.start()
         except DamagedLog:
-            if not self.disk.has_rotten:
+            if not self.disk.is_corrupted:
                 raise
             self.lost_disk = True
             return
@@ -90,63 +94,69 @@ class Node:
             len(stored.snapshot.data),
             self._read_snapshot,
         )
-        self.machine = Machine()
-        self.machine.load(stored.snapshot.data)
+        self.machine = Machine.from_snapshot(stored.snapshot.data)
         self._syncing = 0
-        self._saving = False
+        """The number of queued writes that the sync in progress covers."""
+        self._is_saving_snapshot = False
         self._to_apply: deque[Entry | Snapshot] = deque()
-        self._gathered: list[tuple[bytes, Reply]] = []
+        self._batch: list[tuple[bytes, Reply]] = []
         self._writes: dict[int, tuple[int, list[Reply]]] = {}
+        """The term and the waiting clients of each proposed entry, by index."""
         self._reads: dict[int, tuple[str, Reply]] = {}
-        self._confirmed: list[ReadState] = []
+        self._confirmed_reads: list[ReadState] = []
         self._next_context = 0
         self._later(self._rng.randrange(TICK), self._tick)
 
+    def start_if_down(self) -> None:
+        if not self.up:
+            self.start()
+
     def crash(self, power_loss: bool = True) -> None:
-        """Lose the memory, and with the power also what no sync has finished."""
+        """Kill the process. With ``power_loss``, unsynced data may be lost as well."""
         self.up = False
         self._backlog = None
         self.incarnation += 1
         self.disk.crash(self._syncing, power_loss)
 
     def replace_disk(self, meta: SnapshotMeta) -> None:
-        """Put in an empty disk; the node must be down."""
+        """Install an empty disk. The node must be down."""
         self.disk.close()
-        self.meta = meta
-        self.disks += 1
-        self.disk = Disk(f"node {self.id} of {self.cluster.seed}, disk {self.disks}", meta)
+        self.bootstrap_meta = meta
+        self.disk_count += 1
+        self.disk = Disk(f"node {self.id} of {self.cluster.seed}, disk {self.disk_count}", meta)
 
     def pause(self) -> None:
         self._backlog = []
 
     def resume(self) -> None:
-        """Go on, and find all that came meanwhile."""
+        """Continue, and handle the events that piled up."""
         backlog, self._backlog = self._backlog or [], None
         for action in backlog:
             if self._backlog is None:
                 action()
 
     def deliver(self, message: Message) -> None:
-        self._do(lambda: self.raft.step(message))
+        self._step(lambda: self.raft.step(message))
 
     def call(self, action: Callable[[Raft], object]) -> None:
-        """Let an outsider (a test, the nemesis) use the core, then do what follows from it."""
-        self._do(lambda: action(self.raft))
+        """Run ``action`` on the core as one step. For tests and the nemesis."""
+        self._step(lambda: action(self.raft))
 
     def write(self, data: bytes, reply: Reply) -> None:
+        """Add a command to the batch that becomes the next log entry."""
 
-        def gather() -> None:
-            if not self._gathered:
-                self._later(self.cluster.parameters.turn, self._propose)
-            self._gathered.append((data, reply))
+        def add_to_batch() -> None:
+            if not self._batch:
+                self._later(self.cluster.parameters.batch_window, self._propose)
+            self._batch.append((data, reply))
 
-        self._do(gather)
+        self._step(add_to_batch)
 
     def _propose(self) -> None:
-        gathered, self._gathered = self._gathered, []
-        replies = [reply for _, reply in gathered]
+        batch, self._batch = self._batch, []
+        replies = [reply for _, reply in batch]
         try:
-            index = self.raft.propose(b"\n".join(data for data, _ in gathered))
+            index = self.raft.propose(b"\n".join(data for data, _ in batch))
         except NotLeader:
             for reply in replies:
                 reply(False, None)
@@ -154,8 +164,9 @@ class Node:
             self._writes[index] = (self.raft.term, replies)
 
     def read(self, key: str, reply: Reply) -> None:
+        """Start a linearizable read with ReadIndex."""
 
-        def ask() -> None:
+        def request_read_index() -> None:
             self._next_context += 1
             try:
                 self.raft.read_index(self._next_context)
@@ -164,109 +175,107 @@ class Node:
                 return
             self._reads[self._next_context] = (key, reply)
 
-        self._do(ask)
+        self._step(request_read_index)
 
-    # --- the loop of a real node ---------------------------------------------------------------
+    # The event loop of a node
 
-    def _do(self, action: Callable[[], object]) -> None:
+    def _step(self, action: Callable[[], object]) -> None:
+        """Run an action, handle the core's output, and check the invariants."""
         if not self.up:
             return
         if self._backlog is not None:
-            incarnation = self.incarnation
-
-            def act() -> None:
-                if incarnation == self.incarnation:
-                    self._do(action)
-
-            self._backlog.append(act)
+            self._backlog.append(self._in_this_incarnation(action))
             return
         try:
             action()
         except EntriesLost:
             if self.raft.log.last_index:
                 raise
-            # Its disk is lost; or new, and an old message was for the one before it.
+            # The node lost its disk, or got a late message that was meant for its old one.
             self.crash()
-            self.cluster.after(100_000, lambda: None if self.up else self.start())
+            self.cluster.after(_RESTART_DELAY, self.start_if_down)
         if self.up:
-            self._drain()
+            self._handle_all_ready()
             self.cluster.check(self)
 
     def _later(self, delay: int, action: Callable[[], None]) -> None:
-        """Do ``action`` in this incarnation after a delay."""
+        self.cluster.after(delay, self._in_this_incarnation(action))
+
+    def _in_this_incarnation(self, action: Callable[[], object]) -> Callable[[], None]:
+        """Wrap an action as a step that is skipped if the node has crashed in the meantime."""
         incarnation = self.incarnation
 
-        def act() -> None:
+        def step_unless_crashed() -> None:
             if incarnation == self.incarnation:
-                self._do(action)
+                self._step(action)
 
-        self.cluster.after(delay, act)
+        return step_unless_crashed
 
     def _tick(self) -> None:
         self.raft.tick()
         self._later(self.tick_interval, self._tick)
 
-    def _drain(self) -> None:
+    def _handle_all_ready(self) -> None:
         while (ready := self.raft.ready()) is not None:
-            self._handle(ready)
+            self._handle_ready(ready)
 
-    def _handle(self, ready: Ready) -> None:
+    def _handle_ready(self, ready: Ready) -> None:
         if ready.soft_state is not None:
             self._fail_requests()
         self.cluster.send(ready.messages)
         if ready.must_sync or ready.messages_after_sync:
             self.disk.write(ready)
-            self._synchronise()
+            self._start_sync()
         if ready.snapshot is not None:
             self._to_apply.append(ready.snapshot)
         self._to_apply += ready.committed
-        self._confirmed += ready.reads
-        if self._to_apply or self._confirmed:
+        self._confirmed_reads += ready.reads
+        if self._to_apply or self._confirmed_reads:
             delay = self.cluster.parameters.apply_delay
             if delay:
                 self._later(self._rng.randrange(delay), self._apply)
             else:
                 self._apply()
 
-    def _synchronise(self) -> None:
+    def _start_sync(self) -> None:
         if not self._syncing and self.disk.queue:
             self._syncing = len(self.disk.queue)
-            writes = any(ready.must_sync for ready in self.disk.queue)
-            delay = self._rng.randint(*self.disk_delay) if writes else 0
-            self._later(delay, self._synchronised)
+            has_writes = any(ready.must_sync for ready in self.disk.queue)
+            delay = self._rng.randint(*self.disk_latency) if has_writes else 0
+            self._later(delay, self._finish_sync)
 
-    def _synchronised(self) -> None:
-        finished = self.disk.synchronise(self._syncing)
+    def _finish_sync(self) -> None:
+        finished = self.disk.sync(self._syncing)
         if finished is None:
-            # It serves no longer until it is started again.
+            # After a disk error, the real node stops serving until it is restarted.
             self.crash(power_loss=False)
             return
         self._syncing = 0
         for ready in finished:
             self.raft.persisted(ready.number)
             self.cluster.send(ready.messages_after_sync)
-        self._synchronise()
+        self._start_sync()
 
     def _apply(self) -> None:
         while self._to_apply:
             item = self._to_apply.popleft()
             if isinstance(item, Snapshot):
-                self.machine.load(item.data)
+                self.machine = Machine.from_snapshot(item.data)
                 self.cluster.restored(self)
             else:
                 results = self.machine.apply(item)
                 self.cluster.applied(self, item)
                 term, replies = self._writes.pop(item.index, (0, []))
-                done = term == item.term
+                is_our_entry = term == item.term
                 for number, reply in enumerate(replies):
-                    reply(done, results[number] if done else None)
+                    reply(is_our_entry, results[number] if is_our_entry else None)
         self.raft.applied(self.machine.applied)
         self._serve_reads()
         self._maybe_save_snapshot()
 
     def _serve_reads(self) -> None:
         waiting = []
-        for read in self._confirmed:
+        for read in self._confirmed_reads:
             if read.context not in self._reads:
                 continue
             if read.index <= self.machine.applied:
@@ -274,10 +283,10 @@ class Node:
                 reply(True, self.machine.values.get(key))
             else:
                 waiting.append(read)
-        self._confirmed = waiting
+        self._confirmed_reads = waiting
 
     def _fail_requests(self) -> None:
-        """The core forgets what it was asked in another role or term."""
+        """Fail all pending requests, which the core forgets when its role or term changes."""
         requests = [reply for _, replies in self._writes.values() for reply in replies]
         requests += [reply for _, reply in self._reads.values()]
         self._writes, self._reads = {}, {}
@@ -287,17 +296,17 @@ class Node:
     def _maybe_save_snapshot(self) -> None:
         applied = self.machine.applied
         every = self.cluster.parameters.snapshot_every
-        if self._saving or applied - self.disk.state.base < every:
+        if self._is_saving_snapshot or applied - self.disk.state.base < every:
             return
-        self._saving = True
-        snapshot = Snapshot(self.raft.snapshot_meta(applied), self.machine.dump())
+        self._is_saving_snapshot = True
+        snapshot = Snapshot(self.raft.snapshot_meta(applied), self.machine.to_snapshot())
 
         def save() -> None:
-            self._saving = False
-            if self.disk.save_snapshot(snapshot):  # if not, the log goes on growing
+            self._is_saving_snapshot = False
+            if self.disk.save_snapshot(snapshot):  # Otherwise the log keeps growing.
                 self.raft.compact(snapshot.meta, len(snapshot.data))
 
-        self._later(self._rng.randint(*self.disk_delay) * 3, save)
+        self._later(self._rng.randint(*self.disk_latency) * _SYNCS_PER_SNAPSHOT, save)
 
     def _read_snapshot(self, meta: SnapshotMeta, offset: int, size: int) -> bytes | None:
         snapshot = self.disk.state.snapshot
@@ -305,5 +314,5 @@ class Node:
 
     @property
     def is_leader(self) -> bool:
-        """Whether it is up and thinks that it leads."""
+        """Whether the node is running and considers itself the leader."""
         return self.up and self.raft.role is RaftRole.LEADER

@@ -1,4 +1,4 @@
-"""What one seed decides before a run starts. Times are microseconds of virtual time."""
+"""The configuration of a simulator run. Times are microseconds; a pair is a range to draw from."""
 
 from __future__ import annotations
 
@@ -6,25 +6,29 @@ import random
 from dataclasses import dataclass, field
 
 TICK = 10_000
+NORMAL_DISK_LATENCY = (200, 2_000)
 
 
 @dataclass(slots=True)
 class NetworkQuality:
-    """How messages between nodes fare; changes during a run."""
+    """The probabilities and delays of the network between nodes. The default is reliable."""
 
     drop: float = 0.0
     duplicate: float = 0.0
     delay: tuple[int, int] = (100, 1_000)
     straggle: float = 0.0
-    """Share of messages that take up to twenty times as long: reordering."""
+    """The share of messages that take up to twenty times longer, and so are reordered."""
 
 
 @dataclass(frozen=True, slots=True)
 class Parameters:
-    """A cluster and its load. The default is a quiet one of three nodes."""
+    """A cluster, its load and its faults. The default is three nodes without clients."""
 
     voters: int = 3
     spares: int = 0
+    """Running nodes outside the initial configuration, which the nemesis can add."""
+
+    # Passed to the Raft core
     election_ticks: int = 10
     heartbeat_ticks: int = 2
     pre_vote: bool = True
@@ -33,25 +37,35 @@ class Parameters:
     max_message_bytes: int = 1 << 20
     max_inflight_messages: int = 16
     snapshot_chunk_bytes: int = 64
-    snapshot_every: int = 1_000_000
     keep_entries: int = 10
-    disk: tuple[int, int] = (200, 2_000)
+
+    # The node around the core
+    snapshot_every: int = 1_000_000
+    """The number of applied entries after which a node takes a snapshot."""
+    disk_latency: tuple[int, int] = NORMAL_DISK_LATENCY
     apply_delay: int = 0
-    turn: int = 0
-    """Writes that come within so long share an entry."""
+    """The longest delay between committing an entry and applying it."""
+    batch_window: int = 0
+    """Writes that arrive within this time share one log entry."""
+
+    # Clients
     clients: int = 0
     keys: int = 2
-    think: int = 30_000
-    patience: int = 150_000
-    """How long a client waits for an answer before it asks another node."""
+    think_time: int = 30_000
+    """The longest pause between two operations of a client."""
+    client_timeout: int = 150_000
+
+    # Faults
     network: NetworkQuality = field(default_factory=NetworkQuality)
     fault_gap: tuple[int, int] = (40_000, 400_000)
     faults: tuple[str, ...] = ()
-    """Names of the nemesis's faults, equally often; empty: a random mix of all."""
+    """Names of `Nemesis` methods, used equally often. Empty selects a random mix of all."""
     duration: int = 2_500_000
+    """How long faults are injected."""
 
     @classmethod
     def from_seed(cls, seed: int) -> Parameters:
+        """Draw random parameters. Reordering these lines changes the run of every seed."""
         rng = random.Random(f"parameters {seed}")
         return cls(
             voters=rng.choice((2, 3, 3, 3, 3, 4, 5, 5)),
@@ -66,20 +80,20 @@ class Parameters:
             snapshot_chunk_bytes=rng.choice((16, 64, 4096)),
             snapshot_every=rng.choice((5, 20, 60, 1_000_000)),
             keep_entries=rng.choice((0, 3, 20)),
-            disk=rng.choice(((100, 500), (200, 5_000), (1_000, 40_000))),
+            disk_latency=rng.choice(((100, 500), (200, 5_000), (1_000, 40_000))),
             apply_delay=rng.choice((0, 0, 0, 20_000)),
             clients=rng.choice((1, 2, 4, 6)),
             keys=rng.choice((1, 2, 4)),
-            think=rng.choice((5_000, 20_000, 60_000)),
-            patience=rng.choice((20_000, 60_000, 150_000)),
+            think_time=rng.choice((5_000, 20_000, 60_000)),
+            client_timeout=rng.choice((20_000, 60_000, 150_000)),
             network=random_quality(rng),
             fault_gap=rng.choice(((5_000, 80_000), (20_000, 200_000), (50_000, 500_000))),
-            turn=rng.choice((0, 500, 10_000)),
+            batch_window=rng.choice((0, 500, 10_000)),
         )
 
 
 def random_quality(rng: random.Random) -> NetworkQuality:
-    """Anything from a good network to one that loses a third."""
+    """Draw anything from a reliable network to one that drops 30% of all messages."""
     return NetworkQuality(
         drop=rng.choice((0.0, 0.0, 0.01, 0.1, 0.3)),
         duplicate=rng.choice((0.0, 0.0, 0.05, 0.2)),

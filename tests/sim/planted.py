@@ -1,6 +1,7 @@
-"""Known Raft mistakes, one class each: the correct core with one rule broken.
+"""Known Raft bugs, each a subclass of the correct core that breaks one rule.
 
-The simulator has to find every one of them; test_planted_bugs.py holds it to that.
+test_planted_bugs.py requires the simulator to find every one of them. Figures and sections refer to
+the Raft paper. "The original project" is KVstorageBaseRaft-cpp, which this store re-creates.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from tests.sim.parameters import NetworkQuality, Parameters
 
 
 class VoteNotPersisted(Raft):
-    """The term is stored, the vote is not: after a crash the node votes again."""
+    """The term is persisted but the vote is not, so the node can vote again after a crash."""
 
     def ready(self) -> Ready | None:
         ready = super().ready()
@@ -37,7 +38,7 @@ class VoteNotPersisted(Raft):
 
 
 class TermNotPersisted(Raft):
-    """Neither term nor vote are stored (the original project's node forgets both)."""
+    """Neither the term nor the vote is persisted, as in the original project."""
 
     def ready(self) -> Ready | None:
         ready = super().ready()
@@ -45,7 +46,7 @@ class TermNotPersisted(Raft):
 
 
 class DoubleVote(Raft):
-    """Any candidate with a good log gets a vote, also the second one of a term."""
+    """Every candidate with an up-to-date log gets a vote, even the second one in a term."""
 
     def _on_vote(self, message: Vote) -> None:
         self.vote = None
@@ -72,14 +73,14 @@ class LongerLogWins(Raft):
 
 
 class CommitOfOldTerm(Raft):
-    """Figure 8: entries of earlier terms are committed by counting."""
+    """Figure 8: entries of earlier terms are committed by counting replicas."""
 
     def _maybe_commit(self) -> None:
         self.log.commit_to(quorum_index(self.configuration.voters, self._match_of))
 
 
 class StaleTailKept(Raft):
-    """A conflict replaces single entries and keeps what follows (the original project)."""
+    """A conflict overwrites entries but keeps those after them, as in the original project."""
 
     def _truncate_from(self, index: int) -> None:
         self._kept_tail = list(self.log.entries_between(index, self.log.last_index))
@@ -93,7 +94,7 @@ class StaleTailKept(Raft):
 
 
 class CommitBeyondMatched(Raft):
-    """Followers commit min(leaderCommit, own last index), also what was never compared."""
+    """Followers commit up to their last index, including entries that were never matched."""
 
     def _broadcast_heartbeat(self) -> None:
         matches = {node: progress.match for node, progress in self.peers.items()}
@@ -104,29 +105,29 @@ class CommitBeyondMatched(Raft):
             progress.match = matches[node]
 
 
-class AnswerBeforeSync(Raft):
-    """A follower acknowledges entries that its disk does not have yet."""
+class AckBeforeSync(Raft):
+    """A follower acknowledges entries before they are durable."""
 
     def _send(self, message: Message, after_sync: bool = False) -> None:
         super()._send(message, after_sync and not isinstance(message, AppendEntriesReply))
 
 
 class VoteBeforeSync(Raft):
-    """Votes, and requests for them, leave before the disk has them."""
+    """Votes and vote requests are sent before the vote is durable."""
 
     def _is_hard_state_durable(self) -> bool:
         return True
 
 
 class LeaderCountsUnsynced(Raft):
-    """A leader counts itself for entries that its own disk does not have yet."""
+    """A leader counts its own copy of an entry before it is durable."""
 
     def _match_of(self, node: int) -> int:
         return self.log.last_index if node == self.id else super()._match_of(node)
 
 
 class ReadWithoutQuorum(Raft):
-    """A leader answers reads at once, though another may have been elected meanwhile."""
+    """A leader serves reads without confirming that it has not been deposed."""
 
     def _start_read_round(self) -> None:
         super()._start_read_round()
@@ -142,7 +143,7 @@ class ReadBeforeOwnCommit(Raft):
 
 
 class TruncateOnStaleAppend(Raft):
-    """A late AppendEntries shortens a log that holds more than it, all of it in agreement."""
+    """A delayed AppendEntries truncates later entries although they do not conflict."""
 
     def _take_entries(self, message: AppendEntries) -> None:
         super()._take_entries(message)
@@ -152,7 +153,7 @@ class TruncateOnStaleAppend(Raft):
 
 
 class NoConsistencyCheck(Raft):
-    """AppendEntries is accepted without looking at the entry before (Figure 2, rule 2)."""
+    """AppendEntries is accepted without checking the previous entry (Figure 2, rule 2)."""
 
     def _on_append(self, message: AppendEntries) -> None:
         if message.prev_index <= self.log.last_index:
@@ -162,7 +163,7 @@ class NoConsistencyCheck(Raft):
 
 
 class OldTermAccepted(Raft):
-    """AppendEntries of a deposed leader is taken (Figure 2, rule 1)."""
+    """AppendEntries from a deposed leader is accepted (Figure 2, rule 1)."""
 
     def step(self, message: Message) -> None:
         if isinstance(message, AppendEntries) and message.term < self.term:
@@ -171,7 +172,7 @@ class OldTermAccepted(Raft):
 
 
 class VotesOfOldTermCount(Raft):
-    """A candidate counts answers to its earlier candidacies."""
+    """A candidate counts votes from its earlier terms."""
 
     def step(self, message: Message) -> None:
         if isinstance(message, VoteReply) and message.term < self.term:
@@ -191,7 +192,7 @@ class HalfIsEnough(Raft):
 
 
 class MembersChangeTogether(Raft):
-    """A membership change may begin before the one before it is committed."""
+    """A membership change can start before the previous one is committed."""
 
     def propose_config(self, change: ConfigChange) -> int:
         committed, self.log.committed = self.log.committed, self.log.last_index
@@ -202,7 +203,7 @@ class MembersChangeTogether(Raft):
 
 
 class SnapshotKeepsLog(Raft):
-    """InstallSnapshot leaves a conflicting log behind the snapshot in place."""
+    """InstallSnapshot keeps the entries after the snapshot even if the log conflicts with it."""
 
     def _on_install_snapshot(self, message: InstallSnapshot) -> None:
         log = self.log
@@ -216,8 +217,8 @@ class SnapshotKeepsLog(Raft):
             log.append(tail)
 
 
-class ReadsPutHeartbeatsOff(Raft):
-    """A round of reads counts as a heartbeat, so under reads nobody looks for lost messages."""
+class ReadsPostponeHeartbeats(Raft):
+    """Read rounds reset the heartbeat timer, so lost messages are never resent under load."""
 
     def _broadcast_heartbeat(self) -> None:
         super()._broadcast_heartbeat()
@@ -225,7 +226,7 @@ class ReadsPutHeartbeatsOff(Raft):
 
 
 class OldProgressKept(Raft):
-    """Who is elected again goes on from what followers had in its earlier term."""
+    """A re-elected leader keeps the followers' match indexes from its earlier term."""
 
     def _enter_role(self, role: RaftRole, leader: int | None) -> None:
         peers = self.peers
@@ -234,7 +235,7 @@ class OldProgressKept(Raft):
 
 
 class NoOpMissing(Raft):
-    """A new leader writes no entry, so what its predecessors left may never be committed."""
+    """A new leader appends no entry, so those of earlier terms may never be committed."""
 
     def _become_leader(self) -> None:
         super()._become_leader()
@@ -246,31 +247,33 @@ class NoOpMissing(Raft):
 
 
 @dataclass(frozen=True, slots=True)
-class Planted:
-    """A mistake, the rules whose violation shows it, and the weather in which it shows soon."""
+class PlantedBug:
+    """A bug, and how the simulator is expected to find it."""
 
     bug: type[Raft]
-    shows: frozenset[str]
-    weather: dict[str, object] = field(default_factory=dict)
+    detected_by: frozenset[str]
+    """The properties, one of which the bug must violate."""
+    overrides: dict[str, object] = field(default_factory=dict)
+    """Parameters that make the bug likely to show."""
 
     def parameters(self, seed: int) -> Parameters:
-        """What the seed decides, but for the weather."""
-        return replace(Parameters.from_seed(seed), **self.weather)  # type: ignore[arg-type]
+        """Return the seed's parameters with the overrides applied."""
+        return replace(Parameters.from_seed(seed), **self.overrides)  # type: ignore[arg-type]
 
 
-def _planted(bug: type[Raft], shows: str, **weather: object) -> Planted:
-    return Planted(bug, frozenset(shows.split()), weather)
+def _planted(bug: type[Raft], detected_by: str, **overrides: object) -> PlantedBug:
+    return PlantedBug(bug, frozenset(detected_by.split()), overrides)
 
 
-_DUELS = {"pre_vote": False, "election_ticks": 4, "heartbeat_ticks": 1}
+_CONTESTED_ELECTIONS = {"pre_vote": False, "election_ticks": 4, "heartbeat_ticks": 1}
 
-BUGS: tuple[Planted, ...] = (
+BUGS: tuple[PlantedBug, ...] = (
     _planted(
         VoteNotPersisted,
         "OneVote ElectionSafety",
-        **_DUELS,
+        **_CONTESTED_ELECTIONS,
         voters=3,
-        disk=(100, 500),
+        disk_latency=(100, 500),
         network=NetworkQuality(0.1, 0.05, (1_000, 20_000), 0.1),
         faults=("crash", "crash_all", "crash_leader"),
         fault_gap=(5_000, 60_000),
@@ -282,7 +285,7 @@ BUGS: tuple[Planted, ...] = (
     _planted(
         CommitOfOldTerm,
         "LeaderCompleteness",
-        **_DUELS,
+        **_CONTESTED_ELECTIONS,
         voters=5,
         spares=0,
         max_message_entries=1,
@@ -293,7 +296,7 @@ BUGS: tuple[Planted, ...] = (
     ),
     _planted(StaleTailKept, "LogMatching"),
     _planted(CommitBeyondMatched, "StateMachineSafety CommittedImmutable EntriesLost"),
-    _planted(AnswerBeforeSync, "CommittedOnQuorum"),
+    _planted(AckBeforeSync, "CommittedOnQuorum"),
     _planted(VoteBeforeSync, "Monotonic"),
     _planted(LeaderCountsUnsynced, "CommittedOnQuorum"),
     _planted(
@@ -301,11 +304,11 @@ BUGS: tuple[Planted, ...] = (
         "Linearizability",
         voters=3,
         spares=0,
-        disk=(100, 500),
+        disk_latency=(100, 500),
         clients=6,
         keys=1,
-        think=5_000,
-        patience=20_000,
+        think_time=5_000,
+        client_timeout=20_000,
         check_quorum=False,
         faults=("pause_leader", "isolate_leader", "skew_clock"),
         fault_gap=(5_000, 80_000),
@@ -324,7 +327,7 @@ BUGS: tuple[Planted, ...] = (
     _planted(
         VotesOfOldTermCount,
         "ElectionSafety",
-        **_DUELS,
+        **_CONTESTED_ELECTIONS,
         voters=5,
         spares=0,
         network=NetworkQuality(0.1, 0.2, (1_000, 30_000), 0.15),
@@ -354,7 +357,7 @@ BUGS: tuple[Planted, ...] = (
     _planted(
         OldProgressKept,
         "CommittedImmutable CommittedOnQuorum EntriesLost LeaderCompleteness StateMachineSafety",
-        **_DUELS,
+        **_CONTESTED_ELECTIONS,
         voters=5,
         spares=0,
         faults=("isolate_in_burst", "isolate_leader", "partition"),
@@ -362,15 +365,15 @@ BUGS: tuple[Planted, ...] = (
     ),
     _planted(NoOpMissing, "Liveness"),
     _planted(
-        ReadsPutHeartbeatsOff,
+        ReadsPostponeHeartbeats,
         "Liveness",
         voters=3,
         spares=0,
         heartbeat_ticks=2,
         snapshot_every=1_000_000,
-        disk=(100, 500),
+        disk_latency=(100, 500),
         clients=6,
-        think=2_000,
+        think_time=2_000,
         duration=300_000,
     ),
 )

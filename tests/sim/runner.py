@@ -1,26 +1,31 @@
-"""One run: trouble, then peace, in which the cluster must come to life again."""
+"""Runs one seed: a phase with faults, then a phase without, in which the cluster must recover."""
 
 from __future__ import annotations
 
 from collections import Counter
 from contextlib import closing, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 from kvtop.workload.raft.core import Raft
 from kvtop.workload.raft.types import NotLeader
-from tests.sim.clients import Clients
+from tests.sim.clients import ClientPool
 from tests.sim.cluster import Cluster
 from tests.sim.invariants import Violation
 from tests.sim.nemesis import Nemesis
 from tests.sim.parameters import Parameters
 from tests.torture.linearizability import check
 
-_PEACE = 6_000_000
-_BUSY = 300_000
+_TRANSFER_TIMEOUT = 300_000
+_LOAD_WITHOUT_FAULTS = 300_000
+_CATCH_UP_TIMEOUT = 2_000_000
+_RECOVERY_TIMEOUT = 6_000_000
+# With such small chunks and frequent snapshots, each snapshot may be replaced before it arrives.
+_TINY_CHUNK_BYTES = 16
+_FREQUENT_SNAPSHOT_ENTRIES = 20
 
 
 class Failure(Exception):
-    """A run that broke a rule; replay it with the seed."""
+    """A run failed. ``reason`` starts with the name of the violated property and a colon."""
 
     def __init__(self, seed: int, reason: str) -> None:
         super().__init__(f"seed {seed}: {reason}")
@@ -30,97 +35,112 @@ class Failure(Exception):
 
 @dataclass(slots=True)
 class Report:
-    """What a run did; equal for equal seeds."""
+    """The statistics of a successful run. The same seed always gives an equal report."""
 
     seed: int
-    events: int = 0
-    operations: int = 0
-    unanswered: int = 0
-    commits: int = 0
-    terms: int = 0
-    faults: Counter[str] = field(default_factory=Counter)
-    messages: Counter[str] = field(default_factory=Counter)
-    digest: int = 0
-    undecided: int = 0
-    """Keys whose history has so many unanswered calls that the search gave up."""
+    events: int
+    operations: int
+    unanswered: int
+    commits: int
+    terms: int
+    faults: Counter[str]
+    messages: Counter[str]
+    digest: int
+    """A checksum of all applied entries."""
+    undecided: int
+    """The number of keys for which the linearizability checker gave up."""
 
 
 def simulate(
     seed: int, raft_class: type[Raft] = Raft, parameters: Parameters | None = None
 ) -> Report:
-    """Run one seed; Failure if an invariant, linearizability or liveness does not hold."""
+    """Run one seed. Raises Failure if an invariant, liveness or linearizability is violated."""
     try:
-        parameters = parameters or Parameters.from_seed(seed)
-        with closing(Cluster(seed, parameters, raft_class)) as cluster:
-            return _run_cluster(cluster, parameters)
-    except Failure:
-        raise
+        with closing(
+            Cluster(seed, parameters or Parameters.from_seed(seed), raft_class)
+        ) as cluster:
+            return _run(cluster)
     except Violation as violation:
         raise Failure(seed, str(violation)) from violation
     except Exception as error:
         raise Failure(seed, f"{type(error).__name__}: {error}") from error
 
 
-def _run_cluster(cluster: Cluster, parameters: Parameters) -> Report:
-    seed = cluster.seed
-    clients = Clients(cluster)
+def _run(cluster: Cluster) -> Report:
+    clients = ClientPool(cluster)
     nemesis = Nemesis(cluster)
-    cluster.run(parameters.duration)
+    cluster.run(cluster.parameters.duration)
+
     nemesis.stopped = True
-    cluster.calm()
-    _miss_an_election(cluster)
-    cluster.run(_BUSY)
-    committed = max(node.raft.log.committed for node in cluster.nodes)
-    # A snapshot in many chunks may be replaced again and again before it has arrived.
-    in_time = parameters.snapshot_chunk_bytes > 16 or parameters.snapshot_every > 20
-    if in_time and not cluster.run_until(lambda: _have_all(cluster, committed), _PEACE // 3):
-        raise Failure(seed, f"Liveness: a member stays behind under load ({_state(cluster)})")
+    cluster.end_faults()
+    _let_a_member_miss_an_election(cluster)
+    cluster.run(_LOAD_WITHOUT_FAULTS)
+    _check_members_catch_up_under_load(cluster)
+
     clients.stop()
-    if not cluster.run_until(lambda: clients.are_idle and _is_converged(cluster), _PEACE):
-        raise Failure(seed, f"Liveness: no progress after the faults ended ({_state(cluster)})")
-    clients.read_all()
-    verdict = check(clients.truth())
+    if not cluster.run_until(
+        lambda: clients.are_idle and _has_converged(cluster), _RECOVERY_TIMEOUT
+    ):
+        raise Violation(f"Liveness: no progress after the faults ended ({_describe(cluster)})")
+    clients.read_all_keys()
+    verdict = check(clients.resolved_history())
     if verdict.violated:
-        raise Failure(seed, f"Linearizability: {verdict}")
+        raise Violation(f"Linearizability: {verdict}")
+
     leader = cluster.leader
     assert leader is not None
     return Report(
-        seed,
-        cluster.events,
-        len(clients.history),
-        sum(operation.is_pending for operation in clients.history),
-        leader.raft.log.committed,
-        leader.raft.term,
-        nemesis.counts,
-        cluster.network.sent,
-        leader.machine.digest,
-        len(verdict.undecided),
+        seed=cluster.seed,
+        events=cluster.events,
+        operations=len(clients.history),
+        unanswered=sum(operation.is_pending for operation in clients.history),
+        commits=leader.raft.log.committed,
+        terms=leader.raft.term,
+        faults=nemesis.counts,
+        messages=cluster.network.sent,
+        digest=leader.machine.digest,
+        undecided=len(verdict.undecided),
     )
 
 
-def _miss_an_election(cluster: Cluster) -> None:
-    """A member does not hear the first messages of a new leader, which clients ask at once."""
+def _let_a_member_miss_an_election(cluster: Cluster) -> None:
+    """Transfer the leadership while one voter is isolated, so that it misses the first appends.
+
+    The new leader must repair this although clients keep it busy from the start.
+    """
     cluster.run_until(lambda: cluster.leader is not None)
     leader = cluster.leader
-    others = leader.raft.configuration.voters - {leader.id} if leader is not None else ()
-    if leader is None or len(others) < 2:
+    if leader is None:
         return
-    successor, absent, *_ = sorted(others)
-    cluster.isolate(absent)
+    followers = sorted(leader.raft.configuration.voters - {leader.id})
+    if len(followers) < 2:
+        return
+    successor, isolated, *_ = followers
+    cluster.isolate(isolated)
     with suppress(NotLeader):
         leader.call(lambda raft: raft.transfer_leadership(successor))
-    cluster.run_until(lambda: cluster.nodes[successor].is_leader, _BUSY)
+    cluster.run_until(lambda: cluster.nodes[successor].is_leader, _TRANSFER_TIMEOUT)
     cluster.run(1_000)
     cluster.network.heal()
 
 
-def _is_converged(cluster: Cluster) -> bool:
-    """Whether one leads and all members applied its whole log."""
-    return cluster.leader is not None and _have_all(cluster, cluster.leader.raft.log.last_index)
+def _check_members_catch_up_under_load(cluster: Cluster) -> None:
+    parameters = cluster.parameters
+    has_tiny_chunks = parameters.snapshot_chunk_bytes <= _TINY_CHUNK_BYTES
+    if has_tiny_chunks and parameters.snapshot_every <= _FREQUENT_SNAPSHOT_ENTRIES:
+        return
+    committed = max(node.raft.log.committed for node in cluster.nodes)
+    if not cluster.run_until(lambda: _all_members_applied(cluster, committed), _CATCH_UP_TIMEOUT):
+        raise Violation(f"Liveness: a member stays behind under load ({_describe(cluster)})")
 
 
-def _have_all(cluster: Cluster, index: int) -> bool:
-    """Whether one leads and all members applied its log up to ``index``."""
+def _has_converged(cluster: Cluster) -> bool:
+    """Return whether there is a leader and all members have applied its whole log."""
+    leader = cluster.leader
+    return leader is not None and _all_members_applied(cluster, leader.raft.log.last_index)
+
+
+def _all_members_applied(cluster: Cluster, index: int) -> bool:
     leader = cluster.leader
     if leader is None:
         return False
@@ -128,10 +148,10 @@ def _have_all(cluster: Cluster, index: int) -> bool:
     return all(cluster.nodes[member].machine.applied >= index for member in members)
 
 
-def _state(cluster: Cluster) -> str:
-    nodes = (
-        f"{node.id}: {node.raft.role.value} of {node.raft.term}, {node.raft.log.committed}"
-        f"/{node.raft.log.last_index}, applied {node.machine.applied}"
+def _describe(cluster: Cluster) -> str:
+    return "; ".join(
+        f"node {node.id}: {node.raft.role.value} in term {node.raft.term}, "
+        f"committed {node.raft.log.committed} of {node.raft.log.last_index}, "
+        f"applied {node.machine.applied}"
         for node in cluster.nodes
     )
-    return "; ".join(nodes)

@@ -1,4 +1,4 @@
-"""What a node found at its start is as durable as what it wrote itself."""
+"""Recovery must make the data that it reads durable, since the node is about to act on it."""
 
 from __future__ import annotations
 
@@ -12,28 +12,43 @@ from kvtop.workload.storage.persister import LogWrite, Persister
 from kvtop.workload.storage.wal_records import hard_state_record
 from tests.sim.files import Killed, PageCache
 
-_VOTE = HardState(3, 1)
+VOTE = HardState(3, 1)
+SEGMENT_BYTES = 8192
 
 
-@pytest.mark.parametrize("fault", ["killed before the sync", "failed sync"])
-def test_a_vote_that_was_read_survives_a_power_loss(tmp_path: Path, fault: str) -> None:
-    found = []
+def write_vote_without_syncing(directory: Path, files: PageCache, sync_fails: bool) -> None:
+    """Leave a vote in the page cache: the fsync fails, or the process is killed before it."""
+    persister = Persister(directory, SEGMENT_BYTES)
+    with files:
+        persister.recover()
+        if sync_fails:
+            files.fail_sync = True
+        else:
+            files.calls_left = 1
+        with pytest.raises((Killed, OSError)):
+            persister.write_now(LogWrite(1, hard_state_record(VOTE), 0, VOTE))
+    persister.stop()
+
+
+def recover_hard_state(directory: Path, files: PageCache) -> HardState:
+    persister = Persister(directory, SEGMENT_BYTES)
+    with files:
+        hard_state = persister.recover().hard_state
+    persister.stop()
+    return hard_state
+
+
+@pytest.mark.parametrize("sync_fails", [False, True], ids=["killed before fsync", "fsync fails"])
+def test_recovered_vote_survives_a_power_loss(tmp_path: Path, sync_fails: bool) -> None:
+    before_power_loss, after_power_loss = [], []
     for seed in range(10):
         directory = tmp_path / str(seed)
         files = PageCache(directory, random.Random(seed))
-        with files:
-            writer = Persister(directory, 8192)
-            writer.recover()
-            files.fail_sync = fault == "failed sync"
-            files.calls_left = -1 if files.fail_sync else 1
-            with pytest.raises((Killed, OSError)):
-                writer.write_now(LogWrite(1, hard_state_record(_VOTE), 0, _VOTE))
-        writer.stop()
-        for _ in range(2):
-            with files:
-                reader = Persister(directory, 8192)
-                found.append(reader.recover().hard_state)
-            reader.stop()
-            files.lose_power()
-    assert _VOTE in found
-    assert found[::2] == found[1::2]
+        write_vote_without_syncing(directory, files, sync_fails)
+
+        before_power_loss.append(recover_hard_state(directory, files))
+        files.lose_power()
+        after_power_loss.append(recover_hard_state(directory, files))
+
+    assert VOTE in before_power_loss
+    assert after_power_loss == before_power_loss

@@ -1,34 +1,42 @@
-"""The simulator is worth its time only if it finds mistakes: every planted one has to be found."""
+"""Tests the simulator itself: it must find every planted bug."""
 
 from __future__ import annotations
 
 import pytest
 
 from kvtop.workload.raft.core import Raft
-from tests.sim.planted import BUGS, Planted
+from tests.sim.planted import BUGS, PlantedBug
 from tests.sim.runner import Failure, simulate
 
-_SEEDS = 200
-_BEGIN = {
+_MAX_SEEDS = 200
+_FIRST_SEEDS = {
     "LongerLogWins": 20,
     "VotesOfOldTermCount": 40,
     "CommitOfOldTerm": 151,
     "OldProgressKept": 83,
     "ReadWithoutQuorum": 11,
-    "ReadsPutHeartbeatsOff": 3,
+    "ReadsPostponeHeartbeats": 3,
 }
-"""The first seed for those that few seeds show: seconds are saved, and any seed would do."""
+"""Shortcuts for bugs that few seeds expose. They only save time: any starting seed should work."""
 
 
 @pytest.mark.parametrize("planted", BUGS, ids=lambda planted: planted.bug.__name__)
-def test_the_simulator_finds(planted: Planted) -> None:
-    begin = _BEGIN.get(planted.bug.__name__, 0)
-    for seed in range(begin, begin + _SEEDS):
+def test_simulator_finds_the_bug(planted: PlantedBug) -> None:
+    first_seed = _FIRST_SEEDS.get(planted.bug.__name__, 0)
+    for seed in range(first_seed, first_seed + _MAX_SEEDS):
         try:
             simulate(seed, planted.bug, planted.parameters(seed))
         except Failure as failure:
-            assert failure.reason.split(":")[0] in planted.shows, failure
-            # The same seed with the right rules must pass: the bug is what was found.
+            assert failure.reason.split(":")[0] in planted.detected_by, failure
+            # The correct core must pass the same run, or the failure was not due to the bug.
             simulate(seed, Raft, planted.parameters(seed))
             return
-    pytest.fail(f"{_SEEDS} seeds did not show {planted.bug.__name__}")
+    pytest.fail(f"{_MAX_SEEDS} seeds did not expose {planted.bug.__name__}")
+
+
+@pytest.mark.parametrize("planted", BUGS, ids=lambda planted: planted.bug.__name__)
+def test_bug_overrides_only_methods_that_the_core_has(planted: PlantedBug) -> None:
+    """After a rename in the core, an override would silently have no effect."""
+    methods = [name for name, value in vars(planted.bug).items() if callable(value)]
+
+    assert [name for name in methods if not hasattr(Raft, name)] == []

@@ -1,4 +1,4 @@
-"""A sample of the seeds that ``make sim`` runs, and that a seed decides everything."""
+"""A sample of the seeds that ``make sim`` runs, determinism, and the command line."""
 
 from __future__ import annotations
 
@@ -28,16 +28,16 @@ def reports(first: int) -> tuple[Report, ...]:
 
 
 @pytest.mark.parametrize("first", range(0, _SEEDS, _BATCH))
-def test_seeds(first: int, record_property: Callable[[str, object], None]) -> None:
+def test_seeds_pass(first: int, record_property: Callable[[str, object], None]) -> None:
     assert not any(report.undecided for report in reports(first))
     operations = sum(report.operations for report in reports(first))
     faults = sum(report.faults.total() for report in reports(first))
     seeds = f"simulated seeds {first}..{first + _BATCH - 1}"
-    # What was simulated belongs in the log of every run.
+    # This appears in the summary of the test run.
     record_property("measured", f"{seeds}: {operations} operations, {faults} faults, none failed")
 
 
-def test_the_sample_has_all_faults_and_messages() -> None:
+def test_sample_covers_every_fault_and_message_type() -> None:
     faults: Counter[str] = Counter()
     messages: Counter[str] = Counter()
     for first in range(0, _SEEDS, _BATCH):
@@ -48,17 +48,19 @@ def test_the_sample_has_all_faults_and_messages() -> None:
     assert len(messages) == 11
 
 
-def test_a_seed_replays_exactly_in_another_process() -> None:
+@pytest.mark.parametrize("hash_seed", ["1", "2"])
+def test_seed_replays_exactly_in_another_process(hash_seed: str) -> None:
     code = "from tests.sim.runner import simulate; print(simulate(7))"
     root = Path(__file__).parents[2]
-    for hash_seed in ("1", "2"):
-        environ = {**os.environ, "PYTHONHASHSEED": hash_seed}
-        other = subprocess.check_output([sys.executable, "-c", code], cwd=root, env=environ)
-        assert other.decode().strip() == repr(simulate(7))
+    environ = {**os.environ, "PYTHONHASHSEED": hash_seed}
+
+    output = subprocess.check_output([sys.executable, "-c", code], cwd=root, env=environ, text=True)
+
+    assert output.strip() == repr(simulate(7))
 
 
-def test_invariant_leader_append_only() -> None:
-    """No planted mistake breaks this one alone, so break it by hand."""
+def test_truncating_the_log_of_a_leader_violates_leader_append_only() -> None:
+    """No planted bug violates only this invariant, so the test does it directly."""
     assert LeaderAppendOnly in ALL
     cluster = Cluster(invariants=(LeaderAppendOnly,))
     assert cluster.run_until(lambda: cluster.leader is not None)
@@ -68,7 +70,7 @@ def test_invariant_leader_append_only() -> None:
         leader.call(lambda raft: raft.log.truncate_from(raft.log.last_index))
 
 
-def test_the_command_prints_seeds_counts_and_failures(capsys: pytest.CaptureFixture[str]) -> None:
+def test_command_prints_a_summary(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--seeds", "4", "--first", "30", "--jobs", "1"]) == 0
     lines = capsys.readouterr().out.splitlines()
     assert lines[0].startswith("seeds 30..33 in ")
@@ -76,7 +78,7 @@ def test_the_command_prints_seeds_counts_and_failures(capsys: pytest.CaptureFixt
     assert lines[-1] == "failed: 0"
 
 
-def test_the_command_names_the_seed_that_failed(capsys: pytest.CaptureFixture[str]) -> None:
-    forgetful = partial(simulate, raft_class=TermNotPersisted)
-    assert main(["--seeds", "1", "--first", "5"], forgetful) == 1
+def test_command_names_the_seed_that_failed(capsys: pytest.CaptureFixture[str]) -> None:
+    simulate_with_bug = partial(simulate, raft_class=TermNotPersisted)
+    assert main(["--seeds", "1", "--first", "5"], simulate_with_bug) == 1
     assert "FAILED seed 5: Monotonic" in capsys.readouterr().out

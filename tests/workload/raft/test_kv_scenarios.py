@@ -32,7 +32,7 @@ def _scenario(
         voters=5,
         clients=clients,
         keys=keys,
-        think=10_000,
+        think_time=10_000,
         network=NetworkQuality(network.drop, network.duplicate, network.delay, network.straggle),
         faults=faults or _NO_FAULTS,
         fault_gap=(300_000, 900_000) if faults else (10**9, 10**9),
