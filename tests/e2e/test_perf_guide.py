@@ -7,9 +7,11 @@ import re
 import signal
 import subprocess
 import sys
+import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from typing import IO
 
 import pytest
 
@@ -36,14 +38,14 @@ class Shell:
         }
         self._environment["PATH"] = os.pathsep.join([str(prefix / "bin"), *path])
 
-    def start(self, line: str) -> subprocess.Popen[str]:
-        """Start a command line with its standard output and error on one pipe."""
+    def start(self, line: str, output: IO[str] | int) -> subprocess.Popen[str]:
+        """Start a command line that writes its standard output and error to ``output``."""
         return subprocess.Popen(
             ["bash", "-c", line],
             cwd=self.directory,
             env=self._environment,
             stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE,
+            stdout=output,
             stderr=subprocess.STDOUT,
             text=True,
             process_group=0,
@@ -51,15 +53,18 @@ class Shell:
 
     def run(self, line: str, exit_codes: tuple[int, ...] = (0,)) -> str:
         """Run a command line, check its exit code and return its output."""
-        process = self.start(line)
-        output, _ = process.communicate()
-        assert process.returncode in exit_codes, f"{line}\n{output}"
+        # Not a pipe: perf record would write its samples there instead of to perf.data.
+        with tempfile.TemporaryFile("w+") as file:
+            exit_code = self.start(line, file).wait()
+            file.seek(0)
+            output = file.read()
+        assert exit_code in exit_codes, f"{line}\n{output}"
         return output
 
     @contextmanager
     def background(self, line: str) -> Iterator[subprocess.Popen[str]]:
         """Run a command as if in another terminal, and press Ctrl-C at the end of the block."""
-        process = self.start(f"exec {line}")
+        process = self.start(f"exec {line}", subprocess.PIPE)
         try:
             yield process
         finally:
