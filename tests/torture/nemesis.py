@@ -224,7 +224,7 @@ class Nemesis:
             await self._clerk.change(kind, node)
         except ClerkError as error:
             # An earlier attempt may have succeeded without a response.
-            return "already is so" in str(error)
+            return "no effect" in str(error)
         return True
 
     # Helpers

@@ -1,19 +1,19 @@
-"""The state of a node, and what its rules as follower, candidate and leader share.
+"""The state of a Raft node, and the transitions that all roles share.
 
-`ElectionRules`, `FollowerRules` and `LeaderRules` extend `RaftBase`; `core.Raft` is all of them.
-They do no I/O: what is to be sent, stored and applied they hand to the caller as a `Ready`.
+The rules of each role are in `election`, `follower` and `leader`. `core.Raft` combines them.
 """
 
 from __future__ import annotations
 
 import random
 from collections import deque
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from kvtop.workload.raft.log import RaftLog, entries_after
-from kvtop.workload.raft.membership import ConfigHistory, encode_configuration, has_quorum
+from kvtop.workload.raft.membership import ConfigHistory, encode_configuration
 from kvtop.workload.raft.progress import Progress
+from kvtop.workload.raft.read_index import ReadRounds
 from kvtop.workload.raft.types import (
     Configuration,
     Entry,
@@ -23,7 +23,6 @@ from kvtop.workload.raft.types import (
     Message,
     PreVote,
     RaftRole,
-    ReadState,
     Settings,
     Snapshot,
     SnapshotMeta,
@@ -31,15 +30,17 @@ from kvtop.workload.raft.types import (
 )
 
 SnapshotReader = Callable[[SnapshotMeta, int, int], bytes | None]
-"""Called with snapshot, offset and size; returns these bytes, or None if the snapshot is gone."""
+"""Takes a snapshot, an offset and a size. Returns those bytes, or None if the snapshot is gone."""
 
 
 def bootstrap(voters: Sequence[int], learners: Sequence[int] = ()) -> SnapshotMeta:
-    """Return the empty log of a new cluster; for a node that joins one, ``bootstrap(())``."""
+    """Return the starting point of an empty log. A node that joins a cluster passes no voters."""
     return SnapshotMeta(0, 0, Configuration(frozenset(voters), frozenset(learners)))
 
 
 class RaftBase:
+    """All state of a node (Figure 2, "State"). Times are counted in ticks."""
+
     def __init__(
         self,
         settings: Settings,
@@ -50,83 +51,101 @@ class RaftBase:
         snapshot_size: int = 0,
         read_snapshot: SnapshotReader | None = None,
     ) -> None:
-        """Start from what is durable: the newest ``snapshot`` and the stored ``entries``.
+        """Start as a follower from the durable state: the newest snapshot and the stored entries.
 
-        A node that never ran takes ``HardState()`` and ``bootstrap(voters)``. ``read_snapshot``
-        and ``snapshot_size`` serve peers that lag behind the log. Entries that the snapshot
-        replaces are dropped (``log.entries_after``): the caller's log must drop the same.
+        A new node passes ``HardState()`` and ``bootstrap(voters)``. The leader uses
+        ``snapshot_size`` and ``read_snapshot`` to send the snapshot to lagging followers. Entries
+        that `entries_after` discards must also be discarded from the caller's stored log.
         """
         self.settings = settings
         self.id = settings.id
         self.term = hard_state.term
+        """The latest term that this node has seen. It never decreases."""
         self.vote = hard_state.vote
+        """The candidate that got this node's vote in ``term``. Only a new term resets it."""
         self.role = RaftRole.FOLLOWER
         self.leader: int | None = None
+        """The leader of ``term``, if known."""
         entries = entries_after(snapshot, entries)
         self.log = RaftLog(snapshot.index, snapshot.term, entries)
         self.applied_index = snapshot.index
+        """The last entry that the caller has applied. Invariant: <= ``log.applying``."""
         self._rng = rng
         self._configs = ConfigHistory(snapshot.index, snapshot.config, entries)
         self._writes = UnsyncedWrites(hard_state)
-        # Snapshots.
+        self._leader_commit = 0
+        """The highest commit index in any AppendEntries received. It may exceed the local log."""
+
+        # Snapshots
         self._snapshot = snapshot
-        """The newest durable snapshot, for peers that lag behind the log."""
+        """The newest snapshot. Invariant: its index >= ``log.snapshot_index``."""
         self._snapshot_size = snapshot_size
         self._read_snapshot = read_snapshot
-        self._received: Snapshot | None = None
-        """A snapshot that has arrived, for the next Ready."""
-        self._assembly: SnapshotAssembly | None = None
-        """A snapshot that is still arriving."""
-        # What the next Ready has, and what the caller knows from the last one.
+        self._incoming_snapshot: IncomingSnapshot | None = None
+
+        # Output for the next Ready
         self._messages: list[Message] = []
         self._messages_after_sync: list[Message] = []
-        self._last_ready = 0
-        self._given_hard_state = hard_state
-        self._given_soft_state: SoftState | None = None
-        self._heard_committed = 0
-        """The last entry that a leader called committed; this log may lack it."""
-        # Elections; times are ticks.
+        self._received_snapshot: Snapshot | None = None
+
+        # What earlier Readys have reported
+        self._ready_number = 0
+        self._reported_hard_state = hard_state
+        self._reported_soft_state: SoftState | None = None
+
+        # Elections
         self._votes: dict[int, bool] = {}
-        """The answers to this node's candidacy."""
+        """Each voter's first reply in this node's current campaign."""
         self._election_elapsed = 0
+        """Ticks since the election timer was reset. On a leader, since the last quorum check."""
         self._election_timeout = 0
-        # Leader only.
-        self.committed_by = settings.id
-        """The node whose answer, or disk, completed the last majority."""
+
+        # Leader only
         self.peers: dict[int, Progress] = {}
-        self._sent_to_all = 0
-        """Entries up to this index go to all nodes at once, later ones to the quick voters only."""
-        self._quick_voters: list[int] = []
-        """The majority that was the first to store entry ``_sent_to_all``."""
-        self._must_choose_voters = False
+        """One entry per other member of the configuration. Empty unless this node is leader."""
+        self.committed_by = settings.id
+        """The node whose acknowledgement or sync last advanced the commit index, for tracing."""
+        self._thrifty_quorum: list[int] = []
+        """The majority that gets new entries at once. See the docstring of `leader`."""
+        self._broadcast_index = 0
+        """Entries up to this index may go to every peer, later ones only to the thrifty quorum."""
+        self._must_choose_quorum = False
+        """Whether to choose a new thrifty quorum once ``_broadcast_index`` is committed."""
         self._reads = ReadRounds()
         self._heartbeat_elapsed = 0
         self._transferee: int | None = None
-        """The node that is to lead next, at the caller's wish."""
+        """The target of the leadership transfer in progress. Proposals are refused meanwhile."""
         self._transfer_elapsed = 0
+
         self._reset_election_timer()
 
     @property
     def configuration(self) -> Configuration:
-        """The newest configuration in the log, committed or not."""
+        """The newest configuration in the log, committed or not (dissertation 4.1)."""
         return self._configs.current
 
     @property
     def hard_state(self) -> HardState:
-        """Term and vote now; they may not be durable yet."""
+        """The current term and vote. They may not be durable yet."""
         return HardState(self.term, self.vote)
 
     def _send(self, message: Message, after_sync: bool = False) -> None:
-        """Queue a message; it waits for the disk if a crash could take back its term or vote."""
-        if after_sync or not (self._is_hard_state_durable() or isinstance(message, PreVote)):
-            self._messages_after_sync.append(message)
-        else:
+        """Queue a message for the next Ready.
+
+        Invariant: no message reveals a term or vote that a crash could undo. Otherwise the node
+        could vote twice in one term. A PreVote is exempt because it promises nothing.
+        """
+        may_send_now = self._is_hard_state_durable() or isinstance(message, PreVote)
+        if may_send_now and not after_sync:
             self._messages.append(message)
+        else:
+            self._messages_after_sync.append(message)
 
     def _is_hard_state_durable(self) -> bool:
-        return self._writes.hard_state == (self.term, self.vote)
+        return self._writes.durable_hard_state == (self.term, self.vote)
 
     def _reset_election_timer(self) -> None:
+        """Draw a new random timeout, which makes split votes rare (section 5.2)."""
         ticks = self.settings.election_ticks
         self._election_elapsed = 0
         self._election_timeout = self._rng.randrange(ticks, 2 * ticks)
@@ -137,7 +156,19 @@ class RaftBase:
             self.vote = None
         self._enter_role(RaftRole.FOLLOWER, leader)
 
+    def _become_leader(self) -> None:
+        """Take office and append a no-op entry.
+
+        A leader can commit entries of earlier terms only together with one of its own (section
+        5.4.2), and does not know the true commit index before that (section 8).
+        """
+        self._enter_role(RaftRole.LEADER, self.id)
+        self._heartbeat_elapsed = 0
+        no_op_index = self._append(EntryKind.NOOP, (b"",))
+        self._update_peers(no_op_index)
+
     def _enter_role(self, role: RaftRole, leader: int | None) -> None:
+        """Change the role, and reset all state that belongs to the previous one."""
         self.role = role
         self.leader = leader
         self._votes = {}
@@ -146,31 +177,28 @@ class RaftBase:
         self._transferee = None
         self._reset_election_timer()
 
-    def _become_leader(self) -> None:
-        """Lead this term: Figure 2 "upon election", with a no-op that can be committed."""
-        self._enter_role(RaftRole.LEADER, self.id)
-        self._heartbeat_elapsed = 0
-        self._update_peers(self._append(EntryKind.NOOP, (b"",)))
-
-    def _send_log_to_all(self) -> None:
-        if self._sent_to_all != self.log.last_index:  # else nothing shows who is quick
-            self._sent_to_all = self.log.last_index
-            self._must_choose_voters = True
+    def _open_log_to_all_peers(self) -> None:
+        """Let every peer have the whole log. The first to store it form the next thrifty quorum."""
+        # Without new entries there is no race that would show which peers are fastest.
+        if self._broadcast_index != self.log.last_index:
+            self._broadcast_index = self.log.last_index
+            self._must_choose_quorum = True
 
     def _update_peers(self, next_index: int) -> None:
-        """Make ``peers`` follow the configuration; new ones are probed from ``next_index`` down."""
+        """Make ``peers`` match the configuration. New peers are probed at ``next_index``."""
         others = self.configuration.members - {self.id}
-        for node in [node for node in self.peers if node not in others]:
+        for node in self.peers.keys() - others:
             del self.peers[node]
         for node in sorted(others - self.peers.keys()):
             self.peers[node] = Progress(next_index)
-        self._send_log_to_all()
+        self._open_log_to_all_peers()
 
-    def _stored_index_of(self, node: int) -> int:
-        """Return 1 if ``node`` has surely stored entry 1 (see `Configuration`), else 0."""
-        return int(node in self.configuration.bootstrapped)
+    def _known_stored_index(self, node: int) -> int:
+        """Return an index that ``node`` must have, according to `Configuration.bootstrapped`."""
+        return 1 if node in self.configuration.bootstrapped else 0
 
     def _append(self, kind: EntryKind, batch: Sequence[bytes]) -> int:
+        """Append one entry of the current term per item, and return the index of the first."""
         first = self.log.last_index + 1
         term = self.term
         self.log.append([Entry(index, term, kind, data) for index, data in enumerate(batch, first)])
@@ -183,70 +211,33 @@ class RaftBase:
 
     def _truncate_from(self, index: int) -> None:
         self.log.truncate_from(index)
-        self._writes.replaced_from(index)
+        self._writes.invalidate_from(index)
         self._configs.truncate_from(index)
 
 
-class SnapshotAssembly:
-    """Puts together the chunks of a snapshot, all from one leader: others' bytes may differ."""
+class IncomingSnapshot:
+    """The chunks of a snapshot that have arrived so far (Figure 13, rules 2 to 4)."""
 
     def __init__(self, chunk: InstallSnapshot) -> None:
-        self.term = chunk.term
-        self.meta: SnapshotMeta = chunk.meta
-        self.total = chunk.total
+        self._identity = (chunk.term, chunk.meta, chunk.total)
         self.data = bytearray()
 
-    def fits(self, chunk: InstallSnapshot) -> bool:
-        return (self.term, self.meta, self.total) == (chunk.term, chunk.meta, chunk.total)
+    def matches(self, chunk: InstallSnapshot) -> bool:
+        """Return whether the chunk is of this snapshot.
+
+        The term is compared too, because two leaders may serialize the same state differently.
+        """
+        return self._identity == (chunk.term, chunk.meta, chunk.total)
 
     def add(self, chunk: InstallSnapshot) -> None:
+        """Append the chunk if it is the next one. Duplicates and gaps are ignored."""
         if chunk.offset == len(self.data):
             self.data += chunk.data
 
 
-class ReadRounds:
-    """Reads wait until a quorum confirms that this node still leads; one round asks for many.
-
-    Each read is a number that the caller chose, its ``context``.
-    """
-
-    def __init__(self) -> None:
-        self.waiting: list[int] = []
-        """Reads for the next round."""
-        self.asked: list[int] = []
-        """Reads of the present round."""
-        self._acks: set[int] = set()
-        self._index = 0
-        self.round = 0
-        self.last_ack = 0
-        """The node whose answer came last in the newest round."""
-
-    def add(self, context: int) -> None:
-        self.waiting.append(context)
-
-    def start(self, commit: int, leader: int) -> None:
-        self.asked, self.waiting = self.waiting, []
-        self._index = commit
-        self.round += 1
-        self._acks = {leader}
-
-    def acknowledge(self, node: int, answered_round: int) -> None:
-        if self.asked and answered_round == self.round:
-            self._acks.add(node)
-            self.last_ack = node
-
-    def take_confirmed(self, voters: Collection[int]) -> list[ReadState]:
-        """Return the reads of the round if a quorum of ``voters`` has answered it."""
-        if not self.asked or not has_quorum(voters, self._acks):
-            return []
-        confirmed = [ReadState(context, self._index) for context in self.asked]
-        self.asked = []
-        return confirmed
-
-
 @dataclass(slots=True)
 class _Write:
-    """What is durable once the Ready with this number is."""
+    """What will be durable once the Ready with this number is."""
 
     number: int
     last_index: int
@@ -254,26 +245,29 @@ class _Write:
 
 
 class UnsyncedWrites:
-    """The Readys that are not durable yet; several may become so at once, never out of order."""
+    """The Readys that the caller is still writing. They complete in order, often many at once."""
 
     def __init__(self, hard_state: HardState) -> None:
         self._queue: deque[_Write] = deque()
-        self.hard_state = hard_state
-        """The newest one that is durable."""
+        self.durable_hard_state = hard_state
 
     def add(self, number: int, last_index: int, hard_state: HardState) -> None:
+        """Record that Ready ``number`` stores the log up to ``last_index``, and ``hard_state``."""
         self._queue.append(_Write(number, last_index, hard_state))
 
-    def replaced_from(self, index: int) -> None:
-        """Entries from ``index`` on were replaced: writes of the old ones prove nothing."""
+    def invalidate_from(self, index: int) -> None:
+        """Record that the entries from ``index`` on were replaced.
+
+        Writes in progress hold the old entries, so their completion says nothing about the new.
+        """
         for write in self._queue:
             write.last_index = min(write.last_index, index - 1)
 
-    def done(self, number: int) -> int | None:
-        """Take note that all writes up to ``number`` are durable; return the last durable index."""
+    def complete(self, number: int) -> int | None:
+        """Complete the writes up to ``number``. Return the last index that they made durable."""
         last_index: int | None = None
         while self._queue and self._queue[0].number <= number:
             write = self._queue.popleft()
             last_index = write.last_index
-            self.hard_state = write.hard_state
+            self.durable_hard_state = write.hard_state
         return last_index

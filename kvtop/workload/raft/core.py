@@ -1,8 +1,8 @@
-"""One Raft node without sockets, files, clocks or seeds of its own.
+"""The interface of one Raft node. It has no sockets, files, clocks or random seeds of its own.
 
-The caller feeds ``tick``, ``step``, ``propose`` and ``read_index``, then drains ``ready`` and does
-what each ``Ready`` says. Calls are cheap: entries proposed and messages received between two
-calls of ``ready`` share one AppendEntries per peer, one write and one round of heartbeats.
+The caller provides input with `Raft.tick`, `Raft.step`, `Raft.propose` and `Raft.read_index`. It
+then calls `Raft.ready` and carries out the result. All input between two calls of `Raft.ready` is
+batched: it shares one AppendEntries per peer, one disk write and one round of heartbeats.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from kvtop.workload.raft.types import (
     ConfigChange,
     Configuration,
     EntryKind,
+    HardState,
     Heartbeat,
     HeartbeatReply,
     InstallSnapshot,
@@ -45,14 +46,16 @@ from kvtop.workload.raft.types import (
 
 __all__ = ["Raft", "Settings", "SnapshotReader", "bootstrap"]
 
+MAX_TERM_JUMP = 1 << 32
+"""A message whose term is further ahead is dropped. Terms have 64 bits, and one corrupt message
+with the largest term would make every later election impossible."""
+
 _FROM_LEADER = (AppendEntries, Heartbeat, InstallSnapshot)
 _TO_LEADER = (AppendEntriesReply, HeartbeatReply, InstallSnapshotReply)
-MAX_TERM_JUMP = 1 << 32
-"""A message that is further ahead is dropped: nobody can be elected after the last term."""
 
 
 class Raft(ElectionRules, FollowerRules, LeaderRules):
-    """One node of a cluster. Not thread-safe: one thread makes all calls."""
+    """One node of a cluster. It is not thread-safe."""
 
     @cached_property
     def _handlers(self) -> dict[type[Message], Callable[[Any], None]]:
@@ -70,24 +73,23 @@ class Raft(ElectionRules, FollowerRules, LeaderRules):
             TimeoutNow: self._on_timeout_now,
         }
 
-    # --- what the caller asks ------------------------------------------------------------------
-
     @property
     def has_more_committed(self) -> bool:
-        """Whether committed entries are yet to be given out in a Ready."""
-        return self.log.released < self.log.committed
+        """Whether there are committed entries that no Ready has returned yet."""
+        return self.log.applying < self.log.committed
 
     @property
     def confirmed_by(self) -> int:
-        """The node whose answer completed the last round of reads."""
+        """The node whose heartbeat reply completed the last read round, for tracing."""
         return self._reads.last_ack
 
-    # --- what the caller feeds -----------------------------------------------------------------
+    # --- input ---------------------------------------------------------------------------------
 
     def tick(self, missed: int = 0) -> None:
-        """Take note that a tick has passed, and ``missed`` more in which this process was busy.
+        """Advance the clock by one tick.
 
-        Those count for heartbeats only: messages that came meanwhile may still wait to be read.
+        ``missed`` is the number of ticks that were skipped because the process stalled. They make
+        heartbeats due but not elections, since the leader's messages may be waiting in a socket.
         """
         if self.role is RaftRole.LEADER:
             self._tick_leader(missed)
@@ -95,54 +97,64 @@ class Raft(ElectionRules, FollowerRules, LeaderRules):
             self._tick_election()
 
     def step(self, message: Message) -> None:
-        """Handle a message; any may come late, twice, or never."""
-        if message.term != self.term and not self._enter_term_of(message):
+        """Handle a message. Messages may be late, duplicated or lost.
+
+        Raises EntriesLost or LogCorrupted if this node's data cannot be trusted.
+        """
+        if message.term != self.term and not self._reconcile_term(message):
             return
         if isinstance(message, _TO_LEADER) and self.role is not RaftRole.LEADER:
             return
         self._handlers[type(message)](message)
 
     def propose(self, data: bytes | Sequence[bytes]) -> int:
-        """Append one entry, or several in order; return the index of the first.
+        """Append one entry, or several in order, and return the first index. Raises NotLeader.
 
-        The caller keeps ``term`` with the index: the entry is done when an entry of that term
-        comes back in ``Ready.committed`` at that index. Raises NotLeader.
+        The caller must remember the current term with the index. The proposal has succeeded only
+        if `Ready.committed` returns an entry with both.
         """
-        self._check_leading()
+        self._require_leadership()
         return self._append(EntryKind.NORMAL, (data,) if isinstance(data, bytes) else data)
 
     def read_index(self, context: int) -> None:
-        """Ask for a linearizable read; ``Ready.reads`` answers with ``context``. NotLeader."""
+        """Request a linearizable read. `Ready.reads` returns ``context``. Raises NotLeader."""
         if self.role is not RaftRole.LEADER:
             raise NotLeader(self.leader)
         self._reads.add(context)
 
     def propose_config(self, change: ConfigChange) -> int:
-        self._check_leading()
+        """Append a membership change and return its index. Raises NotLeader, ChangeRefused.
+
+        Invariant: consecutive configurations differ by one member, so any two of their majorities
+        overlap (dissertation 4.1).
+        """
+        self._require_leadership()
         if self._configs.current_index > self.log.committed:
             raise ChangeRefused("another change is not committed yet")
         if not self._is_committed_in_term():
-            # Without this two leaders' changes could have disjoint majorities (Ongaro, 2015).
+            # Otherwise the changes of two leaders could have disjoint majorities. See Ongaro,
+            # "bug in single-server membership changes", raft-dev mailing list, July 2015.
             raise ChangeRefused("this leader has not committed an entry of its term yet")
-        config = apply_change(self.configuration, change)
-        index = self._append_config(config)
+        index = self._append_config(apply_change(self.configuration, change))
         self._update_peers(index)
         return index
 
     def forget_other_members(self) -> None:
-        """Go on alone after the majority is lost for good; all of this log counts as committed.
+        """Make this node the only member, to recover from the permanent loss of a majority.
 
-        No other member may ever run again with its data: it could form a majority with others.
+        Its whole log will be committed. This is unsafe if the other members ever run again with
+        their data, because they could form a second majority.
         """
-        alone = frozenset((self.id,))
-        self._append_config(Configuration(alone, bootstrapped=alone))
+        only_this_node = frozenset((self.id,))
+        self._append_config(Configuration(only_this_node, bootstrapped=only_this_node))
 
     def transfer_leadership(self, to: int) -> None:
-        """Hand over to voter ``to`` once it has the whole log; given up after T ticks.
+        """Make voter ``to`` the leader once it has the whole log (dissertation 3.10).
 
-        Until then proposals are refused with ``to`` as the hint. NotLeader, ChangeRefused.
+        Proposals are redirected to it meanwhile. The transfer is aborted after an election
+        timeout. Raises NotLeader, ChangeRefused.
         """
-        self._check_leading()
+        self._require_leadership()
         if to == self.id or to not in self.configuration.voters:
             raise ChangeRefused(f"node {to} is not another voter")
         self._transferee = to
@@ -151,119 +163,141 @@ class Raft(ElectionRules, FollowerRules, LeaderRules):
             self._send(TimeoutNow(self.id, to, self.term))
 
     def report_unreachable(self, node: int) -> None:
-        """What was sent to ``node`` is probably lost (its connection broke)."""
+        """Report that the connection to ``node`` broke, so messages in flight are probably lost."""
         progress = self.peers.get(node)
         if progress is not None and progress.state is ProgressState.REPLICATE:
             progress.become_probe(progress.match + 1)
 
     def persisted(self, number: int) -> None:
-        """Take note that all Readys up to ``number`` are durable."""
-        index = self._writes.done(number)
+        """Report that all Readys up to ``number`` are durable."""
+        index = self._writes.complete(number)
         if index is not None and index > self.log.persisted:
             self.log.persisted = index
             if self.role is RaftRole.LEADER:
-                before = self.log.committed
-                self._record_bootstrapped()
-                self._maybe_commit()
-                if self.log.committed > before:
-                    self.committed_by = self.id
+                self._on_match_advanced(self.id, index)
         if self.role is RaftRole.CANDIDATE and self._is_hard_state_durable():
-            # Not before: after a crash, a lone voter could lead the same term again.
+            # If its own vote counted earlier, a sole voter could crash and lead one term twice.
             self._count_vote(self.id, True)
 
     def applied(self, index: int) -> None:
+        """Report that the state machine has applied all entries up to ``index``."""
         self.applied_index = index
 
+    # --- snapshots -----------------------------------------------------------------------------
+
     def snapshot_meta(self, index: int) -> SnapshotMeta:
-        """Return the head of a snapshot at applied ``index``; ValueError if that is compacted."""
+        """Return the metadata for a snapshot at ``index``.
+
+        Raises ValueError if that entry is not applied yet, or already compacted away.
+        """
         term = self.log.term_at(index)
         if term is None or index > self.applied_index:
             raise ValueError(f"no snapshot can be taken at {index}")
         return SnapshotMeta(index, term, self._configs.at(index))
 
     def compact(self, meta: SnapshotMeta, size: int) -> int:
-        """A snapshot is durable, ``size`` bytes long: forget the entries that it replaces.
+        """Report a durable snapshot of ``size`` bytes, and discard the entries that it covers.
 
-        Of these, the newest ``keep_entries`` with ``keep_bytes`` stay for peers that are a little
-        late, and so does what is not yet durable. Returns the last index that was forgotten.
+        The newest entries (`Settings.keep_entries`) and those that are not yet durable are kept.
+        Returns the last index that was discarded.
         """
         if meta.index > self._snapshot.index:
             self._snapshot = meta
             self._snapshot_size = size
             settings = self.settings
             kept = self.log.count_back(meta.index, settings.keep_entries, settings.keep_bytes)
-            cut = min(meta.index - kept, self.log.persisted)
-            if cut > self.log.snapshot_index:
-                self.log.compact(cut)
-                self._configs.compact(cut)
+            last_discarded = min(meta.index - kept, self.log.persisted)
+            if last_discarded > self.log.snapshot_index:
+                self.log.compact(last_discarded)
+                self._configs.compact(last_discarded)
         return self.log.snapshot_index
 
-    # --- what the caller gets ------------------------------------------------------------------
+    # --- output --------------------------------------------------------------------------------
 
     def ready(self) -> Ready | None:
-        """The next round of work, or None. Call again until it is None."""
+        """Return the next batch of work, or None if there is none."""
         reads: tuple[ReadState, ...] = ()
         if self.role is RaftRole.LEADER:
             self._broadcast_appends()
-            if self._reads.waiting or self._reads.asked:
+            if self._reads.waiting or self._reads.in_flight:
                 self._start_read_round()
-                reads = tuple(self._reads.take_confirmed(self.configuration.voters))
+                reads = self._reads.take_confirmed(self.configuration.voters)
         truncate_from, entries = self.log.take_unstable()
         committed = self.log.take_committed(self.settings.max_committed_per_ready)
-        hard_state = soft_state = None
-        if self._given_hard_state != (self.term, self.vote):
-            hard_state = self._given_hard_state = self.hard_state
-        if self._given_soft_state != (self.role, self.leader, self.term):
-            soft_state = self._given_soft_state = SoftState(self.role, self.leader, self.term)
-        snapshot, self._received = self._received, None
+        hard_state = self._take_changed_hard_state()
+        soft_state = self._take_changed_soft_state()
+        snapshot, self._received_snapshot = self._received_snapshot, None
         messages, self._messages = tuple(self._messages), []
-        after_sync, self._messages_after_sync = tuple(self._messages_after_sync), []
-        must_sync = bool(entries) or bool(hard_state or snapshot) or truncate_from is not None
-        if not (must_sync or messages or after_sync or committed or reads or soft_state):
+        messages_after_sync, self._messages_after_sync = tuple(self._messages_after_sync), []
+
+        must_sync = any((entries, hard_state, snapshot, truncate_from))
+        if not any((must_sync, messages, messages_after_sync, committed, reads, soft_state)):
             return None
-        self._last_ready += 1
+        self._ready_number += 1
         if must_sync:
-            self._writes.add(self._last_ready, self.log.last_index, self._given_hard_state)
+            self._writes.add(self._ready_number, self.log.last_index, self._reported_hard_state)
         return Ready(
-            self._last_ready,
-            must_sync,
-            soft_state,
-            hard_state,
-            snapshot,
-            truncate_from,
-            entries,
-            messages,
-            after_sync,
-            committed,
-            reads,
+            number=self._ready_number,
+            must_sync=must_sync,
+            soft_state=soft_state,
+            hard_state=hard_state,
+            snapshot=snapshot,
+            truncate_from=truncate_from,
+            entries=entries,
+            messages=messages,
+            messages_after_sync=messages_after_sync,
+            committed=committed,
+            reads=reads,
         )
+
+    def _take_changed_hard_state(self) -> HardState | None:
+        if self._reported_hard_state == (self.term, self.vote):
+            return None
+        self._reported_hard_state = self.hard_state
+        return self._reported_hard_state
+
+    def _take_changed_soft_state(self) -> SoftState | None:
+        if self._reported_soft_state == (self.role, self.leader, self.term):
+            return None
+        self._reported_soft_state = SoftState(self.role, self.leader, self.term)
+        return self._reported_soft_state
 
     # --- terms ---------------------------------------------------------------------------------
 
-    def _check_leading(self) -> None:
+    def _require_leadership(self) -> None:
         if self.role is not RaftRole.LEADER:
             raise NotLeader(self.leader)
         if self._transferee is not None:
             raise NotLeader(self._transferee)
 
-    def _enter_term_of(self, message: Message) -> bool:
-        """Become a follower if the message has a higher term. Return False to drop the message."""
+    def _reconcile_term(self, message: Message) -> bool:
+        """Apply the rules of section 5.1 to a message of another term. Return whether to handle it.
+
+        Afterwards the handlers can assume that any message but a pre-vote has the current term.
+        """
         if message.term > self.term + MAX_TERM_JUMP:
             return False
-        if isinstance(message, PreVote) or (isinstance(message, PreVoteReply) and message.granted):
-            return True  # these are about a term that may never begin
+        if _has_hypothetical_term(message):
+            return True
         if message.term < self.term:
-            self._answer_old_term(message)
+            self._reject_stale_term(message)
             return False
-        if isinstance(message, Vote) and not message.transfer and self._hears_leader():
-            return False  # a node that was cut off must not depose a leader that works
+        if isinstance(message, Vote) and not message.transfer and self._has_live_leader():
+            return False  # A removed or partitioned node must not depose it (dissertation 4.2.3).
         leader = message.sender if isinstance(message, _FROM_LEADER) else None
         self._become_follower(message.term, leader)
         return True
 
-    def _answer_old_term(self, message: Message) -> None:
-        """Tell the sender of the newer term, so that it steps down or asks anew."""
+    def _reject_stale_term(self, message: Message) -> None:
+        """Tell a stale leader or candidate the current term, so that it steps down."""
         if isinstance(message, _FROM_LEADER):
             self._send(AppendEntriesReply(self.id, message.sender, self.term, False, 0))
         elif isinstance(message, Vote):
             self._send(VoteReply(self.id, message.sender, self.term, False))
+
+
+def _has_hypothetical_term(message: Message) -> bool:
+    """Return whether the message carries a term that its pre-candidate has not started yet."""
+    if isinstance(message, PreVoteReply):
+        return message.granted
+    return isinstance(message, PreVote)

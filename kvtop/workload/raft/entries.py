@@ -1,6 +1,7 @@
-"""Log entries as one run of bytes, the same in the write-ahead log and in AppendEntries.
+"""The binary encoding of log entries, shared by the WAL and AppendEntries messages.
 
-Each entry is u8 kind, u64 term, u32 length (little-endian), data; the index is implied.
+Each entry is a u8 kind, a u64 term and a u32 length, all little-endian, followed by its data.
+Indexes are not stored, because the entries are contiguous.
 """
 
 from __future__ import annotations
@@ -15,23 +16,25 @@ _KINDS = tuple(EntryKind)
 
 
 def pack_entries(entries: Sequence[Entry]) -> bytes:
+    """Serialize contiguous entries."""
     pack = _HEADER.pack
-    pieces = []
+    parts = []
     for _, term, kind, data in entries:
-        pieces.append(pack(kind, term, len(data)))
-        pieces.append(data)
-    return b"".join(pieces)
+        parts.append(pack(kind, term, len(data)))
+        parts.append(data)
+    return b"".join(parts)
 
 
 def unpack_entries(first: int, count: int, data: bytes) -> tuple[Entry, ...]:
-    unpack, size = _HEADER.unpack_from, _HEADER.size
-    make = tuple.__new__  # half the cost of Entry(), fifty thousand times a second
+    """Parse ``count`` entries, numbering them from ``first``. Raises ValueError."""
+    unpack, header_size = _HEADER.unpack_from, _HEADER.size
+    make = tuple.__new__  # This is a hot path, and Entry() costs twice as much.
     entries = []
     position = 0
     try:
         for index in range(first, first + count):
             kind, term, length = unpack(data, position)
-            position += size
+            position += header_size
             end = position + length
             entries.append(make(Entry, (index, term, _KINDS[kind], data[position:end])))
             position = end
@@ -43,10 +46,10 @@ def unpack_entries(first: int, count: int, data: bytes) -> tuple[Entry, ...]:
 
 
 class EntryCodec:
-    """Packs and unpacks with a memory of the last run.
+    """Packs and unpacks entries, and caches the last result.
 
-    A leader packs the same entries for each peer and for its log, and a follower writes to its
-    log what it has just unpacked: one conversion serves them all.
+    A leader packs the same entries for each peer and for its WAL, and a follower writes the entries
+    that it has just unpacked. With the cache, each node converts them only once.
     """
 
     def __init__(self) -> None:
@@ -54,15 +57,18 @@ class EntryCodec:
         self._bytes = b""
 
     def pack(self, entries: tuple[Entry, ...]) -> bytes:
+        """Return the same as `pack_entries`."""
         if entries != self._entries:
             self._bytes = pack_entries(entries)
             self._entries = entries
         return self._bytes
 
     def unpack(self, first: int, count: int, data: bytes) -> tuple[Entry, ...]:
-        if data != self._bytes or not self._entries or self._entries[0].index != first:
+        """Return the same as `unpack_entries`. Raises ValueError."""
+        starts_at_first = bool(self._entries) and self._entries[0].index == first
+        if not starts_at_first or data != self._bytes:
             self._entries = unpack_entries(first, count, data)
             self._bytes = data
         elif len(self._entries) != count:
-            raise ValueError(f"{count} entries announced, {len(self._entries)} came")
+            raise ValueError(f"expected {count} entries, got {len(self._entries)}")
         return self._entries

@@ -1,13 +1,13 @@
-"""Rules of followers: take entries, commits and snapshots from the leader.
+"""How a follower accepts entries, commit indexes and snapshots (Figures 2 and 13).
 
-AppendEntries names the entry before its own ones: ``prev_index`` and ``prev_term``. If the follower
-has that entry, both logs are equal up to there, and it takes the new ones. If not, it refuses, and
-the leader tries again from an earlier entry (Raft paper, Figures 2 and 13, section 5.3).
+Each AppendEntries names the entry just before its new ones. If the follower has that entry, the
+two logs are identical up to it (the Log Matching property, section 5.3), and it accepts the new
+ones. Otherwise it rejects the message, and the leader retries from an earlier index.
 """
 
 from __future__ import annotations
 
-from kvtop.workload.raft.base import RaftBase, SnapshotAssembly
+from kvtop.workload.raft.base import IncomingSnapshot, RaftBase
 from kvtop.workload.raft.membership import ConfigHistory
 from kvtop.workload.raft.types import (
     AppendEntries,
@@ -23,8 +23,13 @@ from kvtop.workload.raft.types import (
 
 
 class FollowerRules(RaftBase):
-    def _follow(self, message: Message) -> bool:
-        """Follow the leader that sent this. Return False if this node leads the same term."""
+    """The handlers for messages from the leader of the current term."""
+
+    def _follow_sender(self, message: Message) -> bool:
+        """Accept the sender as leader and reset the election timer.
+
+        Returns False if this node leads the same term, which a correct cluster never causes.
+        """
         if self.role is RaftRole.LEADER:
             return False
         if self.role is not RaftRole.FOLLOWER or self.leader != message.sender:
@@ -33,85 +38,103 @@ class FollowerRules(RaftBase):
         return True
 
     def _on_append(self, message: AppendEntries) -> None:
-        if not self._follow(message):
+        """Handle AppendEntries (Figure 2, rules 2 to 5). Rule 1 is in `Raft._reconcile_term`."""
+        if not self._follow_sender(message):
             return
-        self._heard_committed = max(self._heard_committed, message.commit)
-        prev = message.prev_index
-        # What is compacted away is committed, hence equal to the leader's.
-        if prev >= self.log.snapshot_index and self.log.term_at(prev) != message.prev_term:
-            self._refuse(message)
+        self._leader_commit = max(self._leader_commit, message.commit)
+        if not self._has_previous_entry(message):
+            self._reject_append(message)
             return
         self._take_entries(message)
-        matched = prev + len(message.entries)
-        self.log.commit_to(min(message.commit, matched))
-        reply = AppendEntriesReply(self.id, message.sender, self.term, True, matched)
+        # Entries past this index were not compared, and may differ from the leader's.
+        last_matching = message.prev_index + len(message.entries)
+        self.log.commit_to(min(message.commit, last_matching))
+        reply = AppendEntriesReply(self.id, message.sender, self.term, True, last_matching)
         self._send(reply, after_sync=True)
 
+    def _has_previous_entry(self, message: AppendEntries) -> bool:
+        if message.prev_index < self.log.snapshot_index:
+            return True  # Compacted entries are committed, so they match the leader's.
+        return self.log.term_at(message.prev_index) == message.prev_term
+
     def _take_entries(self, message: AppendEntries) -> None:
-        """Append what is new. Cut the log only where an entry differs: the message may be old."""
-        skip = max(0, self.log.snapshot_index - message.prev_index)
-        entries = message.entries[skip:] if skip else message.entries
+        """Append the entries that are new (rules 3 and 4).
+
+        The log is truncated only at a real conflict. A delayed message may hold fewer entries than
+        this node has already acknowledged, and those must not be lost.
+        """
+        compacted = max(0, self.log.snapshot_index - message.prev_index)
+        entries = message.entries[compacted:]
+        entries = entries[self.log.first_conflict(entries) :]
         if not entries:
             return
         if entries[0].index <= self.log.last_index:
-            entries = entries[self.log.first_conflict(entries) :]
-            if not entries:
-                return
-            if entries[0].index <= self.log.last_index:
-                self._truncate_from(entries[0].index)
+            self._truncate_from(entries[0].index)
         self.log.append(entries)
         self._configs.extend(entries)
 
-    def _refuse(self, message: AppendEntries) -> None:
-        """Reject entries, and say where the logs may agree: before the term that differs."""
-        prev = message.prev_index
-        conflict_term = self.log.term_at(prev)
+    def _reject_append(self, message: AppendEntries) -> None:
+        """Reject the message with a hint that lets the leader skip a whole term (section 5.3)."""
+        conflict_term = self.log.term_at(message.prev_index)
         if conflict_term is None:
             conflict_index = self.log.last_index + 1
         else:
             conflict_index = self.log.first_index_of_term(conflict_term)
         reply = AppendEntriesReply(
-            self.id, message.sender, self.term, False, prev, conflict_index, conflict_term
+            self.id,
+            message.sender,
+            self.term,
+            accepted=False,
+            index=message.prev_index,
+            conflict_index=conflict_index,
+            conflict_term=conflict_term,
         )
         self._send(reply)
 
     def _on_heartbeat(self, message: Heartbeat) -> None:
-        if self._follow(message):
-            # The leader never names a commit index past what this node acknowledged.
-            self.log.check_reaches(message.commit)
-            self.log.commit_to(message.commit)
-            self._send(HeartbeatReply(self.id, message.sender, self.term, message.context))
+        if not self._follow_sender(message):
+            return
+        # A heartbeat's commit index never exceeds what this node has acknowledged.
+        self.log.require_index(message.commit)
+        self.log.commit_to(message.commit)
+        self._send(HeartbeatReply(self.id, message.sender, self.term, message.context))
 
     def _on_install_snapshot(self, message: InstallSnapshot) -> None:
-        if not self._follow(message):
+        """Handle one chunk of a snapshot (Figure 13)."""
+        if not self._follow_sender(message):
             return
         meta = message.meta
-        if meta.index > self.log.committed and self.log.term_at(meta.index) == meta.term:
-            # The log has all entries of the snapshot already (Figure 13, rule 6).
+        if self.log.term_at(meta.index) == meta.term:
+            # Rule 6: the log already holds everything in the snapshot, so keep the log.
             self.log.commit_to(meta.index)
         if meta.index > self.log.committed:
-            if self._assembly is None or not self._assembly.fits(message):
-                self._assembly = SnapshotAssembly(message)
-            self._assembly.add(message)
-            data = self._assembly.data
+            data = self._add_chunk(message)
             if len(data) < message.total:
-                self._reply_snapshot(message, offset=len(data), done=False)
+                self._reply_to_chunk(message, offset=len(data), done=False)
                 return
             self._restore(Snapshot(meta, bytes(data)))
-        self._assembly = None
-        self._reply_snapshot(message, message.total, done=True)
+        self._incoming_snapshot = None
+        self._reply_to_chunk(message, offset=message.total, done=True)
+
+    def _add_chunk(self, chunk: InstallSnapshot) -> bytearray:
+        """Add a chunk, starting over if it is of another snapshot. Return all data so far."""
+        if self._incoming_snapshot is None or not self._incoming_snapshot.matches(chunk):
+            self._incoming_snapshot = IncomingSnapshot(chunk)
+        self._incoming_snapshot.add(chunk)
+        return self._incoming_snapshot.data
 
     def _restore(self, snapshot: Snapshot) -> None:
+        """Replace the log and the configuration with the snapshot's (rules 7 and 8)."""
         meta = snapshot.meta
-        self._writes.replaced_from(self.log.committed + 1)
+        self._writes.invalidate_from(self.log.committed + 1)
         self.log.restore(meta)
         self._configs = ConfigHistory(meta.index, meta.config, ())
-        self._received = snapshot
+        self._received_snapshot = snapshot
         self._snapshot = meta
         self._snapshot_size = len(snapshot.data)
 
-    def _reply_snapshot(self, message: InstallSnapshot, offset: int, done: bool) -> None:
-        reply = InstallSnapshotReply(
-            self.id, message.sender, self.term, message.meta.index, offset, done
-        )
+    def _reply_to_chunk(self, chunk: InstallSnapshot, offset: int, done: bool) -> None:
+        index = chunk.meta.index
+        reply = InstallSnapshotReply(self.id, chunk.sender, self.term, index, offset, done)
+        # The final reply counts as an acknowledgement of all entries in the snapshot.
         self._send(reply, after_sync=done)

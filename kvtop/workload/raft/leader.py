@@ -1,11 +1,13 @@
-"""Rules of leaders: send entries, count answers, commit, confirm reads.
+"""How a leader replicates entries, advances the commit index and confirms reads (section 5.3).
 
-For each other node the leader has a `Progress`, whose ``match`` is the last entry that is equal and
-stored there. An entry of this term is committed once a majority has it. A node whose ``match`` is
-not known yet gets one message at a time, a probe; any other gets entries ahead of its answers.
+The leader tracks each peer in a `Progress`. An entry of its own term is committed once a majority
+of the voters has it on disk.
 
-New entries go at once to a majority only, the voters that were the first to store earlier ones. The
-others get them at the next tick, many in one message: each message costs a node more than an entry.
+Replication is thrifty (Moraru et al., "There Is More Consensus in Egalitarian Parliaments", 2013):
+new entries go at once only to the fastest majority. The other peers get them on the next tick, in
+one batch, because a message costs a follower far more than an entry does. That broadcast is also a
+race, whose winners form the next thrifty quorum. A slow member therefore delays commits only
+until the next tick.
 """
 
 from __future__ import annotations
@@ -22,17 +24,22 @@ from kvtop.workload.raft.types import (
     HeartbeatReply,
     InstallSnapshot,
     InstallSnapshotReply,
+    Message,
     TimeoutNow,
 )
 
 
 class LeaderRules(RaftBase):
+    """The leader's timers, and its handlers for replies of the current term."""
+
+    # --- timers --------------------------------------------------------------------------------
+
     def _tick_leader(self, missed: int) -> None:
-        self._send_log_to_all()
+        self._open_log_to_all_peers()
         self._election_elapsed += 1
         if self._election_elapsed >= self.settings.election_ticks:
             self._election_elapsed = 0
-            if self.settings.check_quorum and not self._heard_quorum():
+            if self.settings.check_quorum and not self._check_quorum():
                 self._become_follower(self.term, None)
                 return
         if self._transferee is not None:
@@ -41,58 +48,69 @@ class LeaderRules(RaftBase):
                 self._transferee = None
         self._heartbeat_elapsed += 1 + missed
         if self._heartbeat_elapsed >= self.settings.heartbeat_ticks:
-            # Reads also send heartbeats. If those put this off, no lost message would be noticed.
+            # The heartbeats of read rounds must not reset this timer. It also detects lost
+            # messages, which would go unnoticed under a constant read load.
             self._heartbeat_elapsed = 0
             for progress in self.peers.values():
-                progress.mark_interval()
+                progress.check_for_stall()
             self._broadcast_heartbeat()
 
-    def _heard_quorum(self) -> bool:
-        heard = {node for node, progress in self.peers.items() if progress.active}
+    def _check_quorum(self) -> bool:
+        """Return whether a quorum has replied since the last check (dissertation 6.2)."""
+        active = {node for node, progress in self.peers.items() if progress.recent_active}
         for progress in self.peers.values():
-            progress.end_quorum_check()
-        return has_quorum(self.configuration.voters, heard | {self.id})
+            progress.start_quorum_interval()
+        return has_quorum(self.configuration.voters, active | {self.id})
+
+    # --- sending -------------------------------------------------------------------------------
 
     def _broadcast_heartbeat(self) -> None:
         for node, progress in self.peers.items():
-            commit = min(max(progress.match, self._stored_index_of(node)), self.log.committed)
+            # Beyond its match index, a follower's entries may differ from the committed ones.
+            stored = max(progress.match, self._known_stored_index(node))
+            commit = min(stored, self.log.committed)
             self._send(Heartbeat(self.id, node, self.term, commit, self._reads.round))
 
     def _broadcast_appends(self) -> None:
+        """Send each peer as many of its missing entries as flow control allows."""
         last_index, settings = self.log.last_index, self.settings
-        if self._must_choose_voters and self.log.committed >= self._sent_to_all:
-            self._must_choose_voters = False
-            # This node comes first of those that are as quick: its own disk costs no message.
-            voters = sorted(self.configuration.voters, key=lambda node: node != self.id)
-            voters.sort(key=self._match_of, reverse=True)
-            self._quick_voters = voters[: majority(voters)]
+        if self._must_choose_quorum and self.log.committed >= self._broadcast_index:
+            self._choose_thrifty_quorum()
         for node, progress in self.peers.items():
-            if progress.next > self._sent_to_all and node not in self._quick_voters:
+            if progress.next > self._broadcast_index and node not in self._thrifty_quorum:
                 continue
             while progress.next <= last_index and progress.may_send(
                 settings.max_inflight_messages, settings.max_inflight_bytes
             ):
-                self._send_next(node, progress, settings.max_message_entries)
+                self._send_append(node, progress, settings.max_message_entries)
 
-    def _send_next(self, node: int, progress: Progress, max_entries: int) -> None:
-        """Send the next entries. Without any, this asks whether the peer has all that was sent."""
-        prev = progress.next - 1
-        prev_term = self.log.term_at(prev)
+    def _choose_thrifty_quorum(self) -> None:
+        """Choose the majority with the longest stored logs."""
+        self._must_choose_quorum = False
+        # The leader wins ties, because writing to its own disk needs no message.
+        voters = sorted(self.configuration.voters, key=lambda node: node != self.id)
+        voters.sort(key=self._match_of, reverse=True)
+        self._thrifty_quorum = voters[: majority(voters)]
+
+    def _send_append(self, node: int, progress: Progress, max_entries: int) -> None:
+        """Send the peer's next entries, or a snapshot if they have been compacted away."""
+        prev_index = progress.next - 1
+        prev_term = self.log.term_at(prev_index)
         if prev_term is None:
-            self._start_snapshot(node, progress)
+            self._start_snapshot_transfer(node, progress)
             return
-        max_bytes, commit = self.settings.max_message_bytes, self.log.committed
-        entries, size = self.log.batch(progress.next, max_entries, max_bytes)
-        self._send(AppendEntries(self.id, node, self.term, prev, prev_term, entries, commit))
+        entries, size = self.log.batch(progress.next, max_entries, self.settings.max_message_bytes)
+        commit = self.log.committed
+        self._send(AppendEntries(self.id, node, self.term, prev_index, prev_term, entries, commit))
         if entries:
-            progress.sent(prev + len(entries), size)
+            progress.record_sent(prev_index + len(entries), size)
 
-    def _start_snapshot(self, node: int, progress: Progress) -> None:
+    def _start_snapshot_transfer(self, node: int, progress: Progress) -> None:
         progress.become_snapshot(SnapshotTransfer(self._snapshot, self._snapshot_size))
         self._send_chunk(node, progress)
 
     def _send_chunk(self, node: int, progress: Progress) -> None:
-        """Send the chunk at the transfer's offset; with a newer snapshot if the old one is gone."""
+        """Send the transfer's next chunk, or start over if a newer snapshot has replaced it."""
         transfer = progress.transfer
         if transfer is None or self._read_snapshot is None:
             return
@@ -100,51 +118,100 @@ class LeaderRules(RaftBase):
         data = self._read_snapshot(transfer.meta, transfer.offset, size)
         if data is None:
             if transfer.meta != self._snapshot:
-                self._start_snapshot(node, progress)
+                self._start_snapshot_transfer(node, progress)
             return
         chunk = InstallSnapshot(
             self.id, node, self.term, transfer.meta, transfer.offset, transfer.total, data
         )
         self._send(chunk)
 
+    def _retransmit(self, node: int, progress: Progress) -> None:
+        """Recover from lost messages to a peer that replies to heartbeats but makes no progress."""
+        if progress.state is ProgressState.SNAPSHOT:
+            self._send_chunk(node, progress)
+        elif progress.state is ProgressState.PROBE and progress.next <= self.log.last_index:
+            progress.probe_sent = False
+        elif progress.match < self.log.last_index:
+            # The peer accepts an empty append if only its reply was lost, and else rejects it.
+            self._send_append(node, progress, max_entries=0)
+
+    # --- replies -------------------------------------------------------------------------------
+
+    def _mark_active(self, reply: Message) -> Progress | None:
+        """Record that the sender is alive. Return its progress, or None if it was removed."""
+        progress = self.peers.get(reply.sender)
+        if progress is not None:
+            progress.recent_active = True
+        return progress
+
     def _on_append_reply(self, message: AppendEntriesReply) -> None:
-        progress = self.peers.get(message.sender)
+        progress = self._mark_active(message)
         if progress is None:
             return
-        progress.active = True
         if not message.accepted:
             if not progress.is_stale_rejection(message.index):
-                progress.become_probe(self._next_after_rejection(message))
+                progress.become_probe(self._next_index_after_rejection(message))
             return
-        advanced = progress.accepted(message.index)
-        if progress.state is not ProgressState.REPLICATE and (
-            progress.match >= self.log.snapshot_index
-        ):
+        has_advanced = progress.record_ack(message.index)
+        can_use_log = progress.match >= self.log.snapshot_index
+        if can_use_log and progress.state is not ProgressState.REPLICATE:
             progress.become_replicate()
-        if advanced:
-            self._on_match(message.sender, progress)
+        if has_advanced:
+            self._on_match_advanced(message.sender, progress.match)
 
-    def _next_after_rejection(self, message: AppendEntriesReply) -> int:
-        """Return the next index to try; it skips a whole term at a time (section 5.3)."""
+    def _next_index_after_rejection(self, message: AppendEntriesReply) -> int:
+        """Return the next index to probe, skipping the conflicting term (end of section 5.3)."""
         next_index = message.conflict_index
         if message.conflict_term is not None:
-            last = self.log.last_index_of_term(message.conflict_term)
-            if self.log.term_at(last) == message.conflict_term:
-                next_index = last + 1
+            last_of_term = self.log.last_index_of_term(message.conflict_term)
+            if self.log.term_at(last_of_term) == message.conflict_term:
+                # Both logs have entries of that term, and agree up to the leader's last one.
+                next_index = last_of_term + 1
         return min(next_index, message.index)
 
-    def _on_match(self, node: int, progress: Progress) -> None:
-        before = self.log.committed
+    def _on_heartbeat_reply(self, message: HeartbeatReply) -> None:
+        progress = self._mark_active(message)
+        if progress is None:
+            return
+        self._reads.acknowledge(message.sender, message.context)
+        if progress.stalled:
+            progress.stalled = False
+            self._retransmit(message.sender, progress)
+
+    def _on_install_snapshot_reply(self, message: InstallSnapshotReply) -> None:
+        progress = self._mark_active(message)
+        if progress is None:
+            return
+        if message.done:
+            if progress.record_ack(message.index):
+                self._on_match_advanced(message.sender, progress.match)
+            if progress.state is ProgressState.SNAPSHOT:
+                progress.become_replicate()
+            return
+        transfer = progress.transfer
+        if transfer is None or transfer.meta.index != message.index:
+            return
+        has_advanced = message.offset > transfer.offset
+        transfer.offset = message.offset
+        # If not, the reply is a duplicate or the peer has restarted. _retransmit handles both.
+        if has_advanced:
+            self._send_chunk(message.sender, progress)
+
+    # --- committing ----------------------------------------------------------------------------
+
+    def _on_match_advanced(self, node: int, match: int) -> None:
+        """React to the news that ``node``, which may be this one, has stored up to ``match``."""
+        committed_before = self.log.committed
         self._record_bootstrapped()
-        if progress.match > before:
+        if match > committed_before or node == self.id:
             self._maybe_commit()
-        if self.log.committed > before:
+        if self.log.committed > committed_before:
             self.committed_by = node
-        if node == self._transferee and progress.match == self.log.last_index:
+        if node == self._transferee and match == self.log.last_index:
             self._send(TimeoutNow(self.id, node, self.term))
 
     def _record_bootstrapped(self) -> None:
-        """Log which members have stored entries, before their answers count."""
+        """Append a configuration entry if a member has stored its first entry."""
         config = self._configs.current
         if len(config.bootstrapped) == len(config.voters) + len(config.learners):
             return
@@ -153,75 +220,47 @@ class LeaderRules(RaftBase):
             self._append_config(replace(config, bootstrapped=stored))
 
     def _match_of(self, node: int) -> int:
-        """Return the last index that ``node`` has on disk for sure."""
+        """Return the last index that ``node`` is known to have on disk."""
         if node == self.id:
             return self.log.persisted
         progress = self.peers.get(node)
         return progress.match if progress is not None else 0
 
     def _maybe_commit(self) -> None:
-        """Commit what a majority has, if it is of the current term (Figure 2, leaders, last rule).
-
-        The majority must have the newest configuration, too, which says who stored earlier entries.
-        """
+        """Commit the highest index that is on a majority (Figure 2, last rule for leaders)."""
         voters = self._configs.current.voters
         index = quorum_index(voters, self._match_of)
-        if index <= self.log.committed or self.log.term_at(index) != self.term:
+        if index <= self.log.committed:
             return
+        if self.log.term_at(index) != self.term:
+            return  # A later leader could still overwrite it (section 5.4.2, Figure 8).
         if index < self._configs.current_index:
+            # A member's acknowledgement counts only once the majority also has the configuration
+            # that lists it as bootstrapped. Otherwise the loss of its disk could go unnoticed.
             return
         self.log.commit_to(index)
         if self.id not in voters:
-            # This node's own removal is committed: tell the others, then leave office (4.2.2).
-            self._send_log_to_all()
-            self._broadcast_appends()
-            self._broadcast_heartbeat()
-            self._become_follower(self.term, None)
+            self._step_down_after_removal()
 
-    def _on_heartbeat_reply(self, message: HeartbeatReply) -> None:
-        progress = self.peers.get(message.sender)
-        if progress is None:
-            return
-        progress.active = True
-        self._reads.acknowledge(message.sender, message.context)
-        if progress.stalled:
-            progress.stalled = False
-            self._resend(message.sender, progress)
+    def _step_down_after_removal(self) -> None:
+        """Announce that this leader's own removal is committed, and resign (dissertation 4.2.2)."""
+        self._open_log_to_all_peers()
+        self._broadcast_appends()
+        self._broadcast_heartbeat()
+        self._become_follower(self.term, None)
 
-    def _resend(self, node: int, progress: Progress) -> None:
-        """Send again to a peer that answers, but has made no progress for an interval."""
-        if progress.state is ProgressState.SNAPSHOT:
-            self._send_chunk(node, progress)
-        elif progress.state is ProgressState.PROBE and progress.next <= self.log.last_index:
-            progress.probe_sent = False
-        elif progress.match < self.log.last_index:
-            self._send_next(node, progress, max_entries=0)
-
-    def _on_install_snapshot_reply(self, message: InstallSnapshotReply) -> None:
-        progress = self.peers.get(message.sender)
-        if progress is None:
-            return
-        progress.active = True
-        if message.done:
-            if progress.accepted(message.index):
-                self._on_match(message.sender, progress)
-            if progress.state is ProgressState.SNAPSHOT:
-                progress.become_replicate()
-            return
-        transfer = progress.transfer
-        if transfer is None or transfer.meta.index != message.index:
-            return
-        has_more = message.offset > transfer.offset
-        transfer.offset = message.offset
-        if has_more:  # else the reply is a repeat, or the peer lost data: the next stall resends
-            self._send_chunk(message.sender, progress)
+    # --- reads ---------------------------------------------------------------------------------
 
     def _is_committed_in_term(self) -> bool:
+        """Return whether this leader has committed an entry of its own term."""
         return self.log.term_at(self.log.committed) == self.term
 
     def _start_read_round(self) -> None:
-        """Ask for confirmation of the reads that wait, unless a round is under way."""
-        if self._reads.waiting and not self._reads.asked and self._is_committed_in_term():
-            self._reads.start(self.log.committed, self.id)
-            if self.configuration.voters != {self.id}:
-                self._broadcast_heartbeat()
+        """Start a ReadIndex round for the waiting reads, if possible (dissertation 6.4)."""
+        if not self._reads.waiting or self._reads.in_flight:
+            return
+        if not self._is_committed_in_term():
+            return  # Until then, its commit index may be behind that of the previous leader.
+        self._reads.start(self.log.committed, self.id)
+        if self.configuration.voters != {self.id}:
+            self._broadcast_heartbeat()

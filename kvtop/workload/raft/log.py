@@ -1,9 +1,4 @@
-"""The replicated log in memory: which part is stored, committed, handed out to be applied.
-
-``snapshot_index`` <= ``released`` <= ``committed`` <= ``last_index``. Entries up to
-``snapshot_index`` are gone. ``persisted`` may lag behind ``committed``: a quorum of others can
-commit what this node's disk has not finished.
-"""
+"""The in-memory copy of the replicated log."""
 
 from __future__ import annotations
 
@@ -17,169 +12,195 @@ _TERM = attrgetter("term")
 
 
 class LogCorrupted(Exception):
-    """The log was about to lose a committed entry; the node must stop."""
+    """A leader tried to overwrite a committed entry. Raft rules this out, so the node must stop."""
 
 
 class EntriesLost(Exception):
-    """Entries that this node had acknowledged are gone; it must stop, and vote no more."""
+    """Entries that this node had acknowledged are missing. It must stop, and never vote again."""
 
 
 def entries_after(meta: SnapshotMeta, entries: Sequence[Entry]) -> Sequence[Entry]:
-    """Return the stored ``entries`` that continue the snapshot. Raises ValueError for a gap.
+    """Return the stored entries that continue the snapshot. Raises ValueError for a gap.
 
-    There are none if the log on disk lacks the snapshot's last entry, or has another one there:
-    then the snapshot came from a leader, and replaces the log.
+    If the log lacks the snapshot's last entry or has a different one at that index, the snapshot
+    came from a leader and replaces the whole log (Figure 13, rules 6 and 7).
     """
     if not entries or entries[0].index == meta.index + 1:
         return entries
     if entries[0].index > meta.index:
         missing = f"entries {meta.index + 1} to {entries[0].index - 1}"
         raise ValueError(f"{missing} are missing between the snapshot and the log")
-    at_meta = meta.index - entries[0].index
-    if at_meta >= len(entries) or entries[at_meta].term != meta.term:
+    position = meta.index - entries[0].index
+    if position >= len(entries) or entries[position].term != meta.term:
         return ()
-    return entries[at_meta + 1 :]
+    return entries[position + 1 :]
 
 
 class RaftLog:
-    """Entries after ``snapshot_index``; every index is a log index, not a list position."""
+    """The entries after the last compaction, and how far they are stored, committed and applied.
+
+    Invariants:
+
+    - ``snapshot_index <= applying <= committed <= last_index``
+    - ``persisted <= last_index``
+    - Indexes are contiguous and terms never decrease, so the log can be bisected by term.
+
+    Every parameter called an index is a log index, never a list position.
+    """
 
     def __init__(self, index: int, term: int, entries: Sequence[Entry]) -> None:
-        """``entries`` follow the snapshot at (``index``, ``term``) without a gap (ValueError)."""
+        """Start with durable entries that follow (index, term). Raises ValueError for a gap."""
         for expected, entry in enumerate(entries, index + 1):
             if entry.index != expected:
                 raise ValueError(f"log has entry {entry.index} where {expected} belongs")
         self.snapshot_index = index
+        """The last entry that was compacted away."""
         self.snapshot_term = term
+        """Its term, for the consistency check of the entry after it (section 7)."""
         self._entries = list(entries)
         self.last_index = index + len(self._entries)
         self.committed = index
-        self.released = index
+        """The highest index known to be on a quorum. It never decreases."""
+        self.applying = index
+        """The highest index that was handed to the caller to apply."""
         self.persisted = self.last_index
-        self._unstable = self.last_index + 1
-        """The first entry that `take_unstable` has not given to the disk yet."""
+        """The highest index on this node's disk. It can be below ``committed``, because a quorum
+        of other nodes may be faster."""
+        self._first_unstable = self.last_index + 1
+        """The first entry that has not been handed to the caller to store."""
         self._pending_truncation: int | None = None
-        """From which index on the disk must first drop entries."""
+        """The index from which the caller must delete stored entries before it appends more."""
 
     @property
     def last_term(self) -> int:
+        """The term of the last entry, even if that was compacted away."""
         return self._entries[-1].term if self._entries else self.snapshot_term
 
     def term_at(self, index: int) -> int | None:
-        position = index - self.snapshot_index - 1
-        if position == -1:
+        """Return the term at ``index``, or None if it is before the snapshot or past the end."""
+        if index == self.snapshot_index:
             return self.snapshot_term
-        if 0 <= position < len(self._entries):
-            return self._entries[position].term
+        if self.snapshot_index < index <= self.last_index:
+            return self._entries[self._position(index)].term
         return None
 
     def entries_between(self, first: int, last: int) -> Sequence[Entry]:
-        """Entries ``first``..``last``, both included; both must be in the log."""
-        base = self.snapshot_index + 1
-        return self._entries[first - base : last - base + 1]
+        """Return the entries from ``first`` to ``last`` inclusive. Both must be in the log."""
+        return self._entries[self._position(first) : self._position(last) + 1]
 
     def batch(self, first: int, max_entries: int, max_bytes: int) -> tuple[tuple[Entry, ...], int]:
-        """Return entries from ``first`` within both limits (at least one), and their bytes."""
-        position = first - self.snapshot_index - 1
-        chosen = self._entries[position : position + max_entries]
+        """Return the entries from ``first`` on that fit both limits, and their size.
+
+        The first entry is included even if it alone exceeds ``max_bytes``.
+        """
+        position = self._position(first)
+        candidates = self._entries[position : position + max_entries]
         size = 0
-        for count, entry in enumerate(chosen):
+        for count, entry in enumerate(candidates):
+            if count and size + len(entry.data) > max_bytes:
+                return tuple(candidates[:count]), size
             size += len(entry.data)
-            if size > max_bytes and count:
-                return tuple(chosen[:count]), size - len(entry.data)
-        return tuple(chosen), size
+        return tuple(candidates), size
 
     def count_back(self, last: int, max_entries: int, max_bytes: int) -> int:
-        """Count the entries before and including ``last`` that are within both limits."""
-        end = last - self.snapshot_index
-        count = 0
-        for entry in reversed(self._entries[max(0, end - max_entries) : max(0, end)]):
-            max_bytes -= len(entry.data)
-            if max_bytes < 0:
+        """Return how many entries, counting back from ``last``, fit both limits."""
+        end = max(0, self._position(last) + 1)
+        count = size = 0
+        for entry in reversed(self._entries[max(0, end - max_entries) : end]):
+            size += len(entry.data)
+            if size > max_bytes:
                 break
             count += 1
         return count
 
     def is_up_to_date(self, last_index: int, last_term: int) -> bool:
-        """Whether a log that ends so is at least as up to date as this one (section 5.4.1)."""
+        """Return whether a log with this last entry is at least as up to date (section 5.4.1)."""
         return (last_term, last_index) >= (self.last_term, self.last_index)
 
-    def append(self, entries: Sequence[Entry]) -> None:
-        self._entries.extend(entries)
-        self.last_index += len(entries)
-
-    def truncate_from(self, index: int) -> None:
-        """Drop ``index`` and all after it; LogCorrupted if one of them is committed."""
-        if index <= self.committed:
-            raise LogCorrupted(f"entry {index} conflicts, but {self.committed} is committed")
-        del self._entries[index - self.snapshot_index - 1 :]
-        self.last_index = index - 1
-        if index < self._unstable:
-            self._unstable = index
-            earlier = self._pending_truncation
-            self._pending_truncation = index if earlier is None else min(earlier, index)
-        self.persisted = min(self.persisted, index - 1)
-
     def first_conflict(self, entries: Sequence[Entry]) -> int:
-        """Return the position in ``entries`` of the first that this log lacks or has otherwise."""
+        """Return the position in ``entries`` of the first one that is not in this log.
+
+        Comparing index and term is enough, by the Log Matching property (section 5.3).
+        """
         for position, entry in enumerate(entries):
-            if entry.index > self.last_index or self.term_at(entry.index) != entry.term:
+            if self.term_at(entry.index) != entry.term:
                 return position
         return len(entries)
 
     def first_index_of_term(self, term: int) -> int:
+        """Return the first index whose term is >= ``term``, or ``last_index + 1``."""
         return self.snapshot_index + 1 + bisect_left(self._entries, term, key=_TERM)
 
     def last_index_of_term(self, term: int) -> int:
-        """Return the last index whose term is <= ``term``, or the snapshot's index."""
+        """Return the last index whose term is <= ``term``, or ``snapshot_index``."""
         return self.snapshot_index + bisect_right(self._entries, term, key=_TERM)
 
-    def check_reaches(self, index: int) -> None:
-        """Raise EntriesLost if the log ends before ``index``, which this node once stored."""
+    def require_index(self, index: int) -> None:
+        """Raise EntriesLost if the log ends before ``index``, which it is known to have held."""
         if index > self.last_index:
             raise EntriesLost(
                 f"this node had stored entry {index} of the log, and now its log ends at "
                 f"{self.last_index}"
             )
 
+    def append(self, entries: Sequence[Entry]) -> None:
+        """Append entries that start at ``last_index + 1``."""
+        self._entries.extend(entries)
+        self.last_index += len(entries)
+
+    def truncate_from(self, index: int) -> None:
+        """Delete the entry at ``index`` and all later ones. Raises LogCorrupted if committed."""
+        if index <= self.committed:
+            raise LogCorrupted(f"entry {index} conflicts, but {self.committed} is committed")
+        del self._entries[self._position(index) :]
+        self.last_index = index - 1
+        self.persisted = min(self.persisted, self.last_index)
+        if index < self._first_unstable:
+            # A truncation that is already pending starts at _first_unstable, so this one covers it.
+            self._first_unstable = self._pending_truncation = index
+
     def commit_to(self, index: int) -> None:
+        """Advance the commit index to ``index``, but not past the end of the log."""
         self.committed = max(self.committed, min(index, self.last_index))
 
     def take_unstable(self) -> tuple[int | None, tuple[Entry, ...]]:
-        """Return what must be stored: the index from which to cut (or None), and new entries."""
-        cut, self._pending_truncation = self._pending_truncation, None
-        if self._unstable > self.last_index:
-            return cut, ()
-        entries = tuple(self._entries[self._unstable - self.snapshot_index - 1 :])
-        self._unstable = self.last_index + 1
-        return cut, entries
+        """Return the changes to store: the index to truncate from, if any, and the new entries."""
+        truncate_from, self._pending_truncation = self._pending_truncation, None
+        if self._first_unstable > self.last_index:
+            return truncate_from, ()
+        entries = tuple(self._entries[self._position(self._first_unstable) :])
+        self._first_unstable = self.last_index + 1
+        return truncate_from, entries
 
     def take_committed(self, limit: int) -> tuple[Entry, ...]:
-        if self.released >= self.committed:
+        """Return up to ``limit`` committed entries that no earlier call has returned."""
+        if self.applying >= self.committed:
             return ()
-        last = min(self.committed, self.released + limit)
-        entries = tuple(self.entries_between(self.released + 1, last))
-        self.released = last
+        last = min(self.committed, self.applying + limit)
+        entries = tuple(self.entries_between(self.applying + 1, last))
+        self.applying = last
         return entries
 
     def compact(self, index: int) -> None:
-        if index > min(self.persisted, self.released):
-            raise ValueError(f"cannot compact to {index}: not stored and released up to there")
+        """Discard the entries up to ``index``. Raises ValueError if they are still needed."""
+        if index > min(self.persisted, self.applying):
+            raise ValueError(f"cannot compact to {index}: it is not yet stored and applied")
         if index <= self.snapshot_index:
             return
-        term = self.term_at(index)
-        assert term is not None
-        del self._entries[: index - self.snapshot_index]
+        self.snapshot_term = self._entries[self._position(index)].term
+        del self._entries[: self._position(index) + 1]
         self.snapshot_index = index
-        self.snapshot_term = term
 
     def restore(self, meta: SnapshotMeta) -> None:
-        # Other entries will take the place of those that were stored and not committed.
+        """Replace the whole log with a snapshot from the leader (Figure 13, rule 7)."""
+        # Stored but uncommitted entries may differ from the leader's, so they no longer count.
         self.persisted = min(self.persisted, self.committed)
         self._entries.clear()
         self.snapshot_index = self.last_index = meta.index
         self.snapshot_term = meta.term
-        self.committed = meta.index
-        self.released = meta.index
-        self._unstable = meta.index + 1
+        self.committed = self.applying = meta.index
+        self._first_unstable = meta.index + 1
         self._pending_truncation = None
+
+    def _position(self, index: int) -> int:
+        return index - self.snapshot_index - 1

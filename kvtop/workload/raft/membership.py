@@ -1,8 +1,4 @@
-"""Configurations: their bytes in CONFIG entries, single-step changes, and the history in the log.
-
-A configuration counts from the moment it is in the log, committed or not (dissertation, 4.1), so
-truncating the log can take one back.
-"""
+"""Quorums and cluster membership (dissertation, chapter 4)."""
 
 from __future__ import annotations
 
@@ -18,48 +14,55 @@ from kvtop.workload.raft.types import (
     EntryKind,
 )
 
+_COUNTS = struct.Struct("<HH")
+"""The numbers of voters and learners. Their IDs follow, then those of the bootstrapped members."""
+_NODE_ID = struct.Struct("<I")
+
 
 def majority(voters: Collection[int]) -> int:
-    """How many voters are more than half; an empty set can never reach it."""
+    """Return the size of a quorum. Without voters it is 1, so no quorum exists."""
     return len(voters) // 2 + 1
 
 
-def has_quorum(voters: Collection[int], agreeing: Collection[int]) -> bool:
-    return sum(1 for voter in voters if voter in agreeing) >= majority(voters)
+def has_quorum(voters: Collection[int], nodes: Collection[int]) -> bool:
+    """Return whether ``nodes`` include a majority of ``voters``."""
+    return sum(1 for voter in voters if voter in nodes) >= majority(voters)
 
 
 def quorum_index(voters: Collection[int], match: Callable[[int], int]) -> int:
-    """Return the highest index that a majority has; ``match`` returns a voter's last index."""
+    """Return the highest index that is on a majority. ``match`` returns a voter's match index."""
     if not voters:
         return 0
     indexes = sorted([match(voter) for voter in voters], reverse=True)
-    return indexes[len(indexes) // 2]
-
-
-_COUNTS = struct.Struct("<HH")
+    return indexes[majority(voters) - 1]
 
 
 def encode_configuration(config: Configuration) -> bytes:
+    """Return the data of a CONFIG entry."""
     ids = [*sorted(config.voters), *sorted(config.learners), *sorted(config.bootstrapped)]
     counts = _COUNTS.pack(len(config.voters), len(config.learners))
-    return counts + struct.pack(f"<{len(ids)}I", *ids)
+    return counts + b"".join(map(_NODE_ID.pack, ids))
 
 
 def decode_configuration(data: bytes) -> Configuration:
+    """Parse the data of a CONFIG entry. Raises ValueError."""
     try:
-        voters, learners = _COUNTS.unpack_from(data)
-        ids = struct.unpack(f"<{(len(data) - _COUNTS.size) // 4}I", data[_COUNTS.size :])
+        voter_count, learner_count = _COUNTS.unpack_from(data)
+        ids = [node for (node,) in _NODE_ID.iter_unpack(data[_COUNTS.size :])]
     except struct.error as error:
-        raise ValueError(f"not a configuration: {error}") from None
-    if len(ids) < voters + learners:
-        raise ValueError(f"not a configuration: {len(ids)} of {voters + learners} members")
-    members = voters + learners
+        raise ValueError(f"invalid configuration: {error}") from None
+    member_count = voter_count + learner_count
+    if len(ids) < member_count:
+        raise ValueError(f"invalid configuration: {len(ids)} IDs for {member_count} members")
     return Configuration(
-        frozenset(ids[:voters]), frozenset(ids[voters:members]), frozenset(ids[members:])
+        voters=frozenset(ids[:voter_count]),
+        learners=frozenset(ids[voter_count:member_count]),
+        bootstrapped=frozenset(ids[member_count:]),
     )
 
 
 def apply_change(config: Configuration, change: ConfigChange) -> Configuration:
+    """Return the configuration after a change. Raises ChangeRefused."""
     node = frozenset((change.node,))
     voters, learners = config.voters - node, config.learners - node
     if change.kind is ChangeKind.ADD_VOTER:
@@ -68,37 +71,48 @@ def apply_change(config: Configuration, change: ConfigChange) -> Configuration:
         learners |= node
     if not voters:
         raise ChangeRefused("the last voter cannot be removed")
-    result = Configuration(voters, learners, config.bootstrapped & (voters | learners))
-    if result == config:
-        raise ChangeRefused("the configuration already is so")
-    return result
+    changed = Configuration(voters, learners, config.bootstrapped & (voters | learners))
+    if changed == config:
+        raise ChangeRefused("this change would have no effect")
+    return changed
 
 
 class ConfigHistory:
-    """The configurations in the log, each with the index of its entry; the last one counts."""
+    """The configurations in the log, each with the index of its entry.
+
+    A configuration takes effect as soon as it is appended (dissertation 4.1). Truncating the log
+    can therefore revert to an earlier one, which is why the history is kept.
+
+    Invariant: the history is never empty. Its first item is in effect at the start of the log.
+    """
 
     def __init__(self, index: int, config: Configuration, entries: Iterable[Entry]) -> None:
+        """Start with the configuration of the snapshot at ``index``, and the entries after it."""
         self._history = [(index, config)]
         self.current_index, self.current = index, config
         self.extend(entries)
 
     def at(self, index: int) -> Configuration:
+        """Return the configuration in effect at ``index``. Raises ValueError if compacted."""
         for start, config in reversed(self._history):
             if start <= index:
                 return config
-        raise ValueError(f"the configuration at {index} is compacted away")
+        raise ValueError(f"the configuration at {index} was compacted away")
 
     def extend(self, entries: Iterable[Entry]) -> None:
+        """Record the configurations among entries that were just appended to the log."""
         for entry in entries:
             if entry.kind is EntryKind.CONFIG:
                 self._history.append((entry.index, decode_configuration(entry.data)))
                 self.current_index, self.current = self._history[-1]
 
     def truncate_from(self, index: int) -> None:
-        while self._history[-1][0] >= index and len(self._history) > 1:
+        """Revert the configurations at ``index`` and later."""
+        while len(self._history) > 1 and self._history[-1][0] >= index:
             self._history.pop()
         self.current_index, self.current = self._history[-1]
 
     def compact(self, index: int) -> None:
+        """Discard the configurations that were superseded at or before ``index``."""
         while len(self._history) > 1 and self._history[1][0] <= index:
             self._history.pop(0)

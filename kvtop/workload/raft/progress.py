@@ -1,81 +1,103 @@
-"""What a leader knows of one peer, and how much it may still send to it.
-
-PROBE: one message at a time until the logs are known to match. REPLICATE: entries are sent ahead
-of the answers, within the limits. SNAPSHOT: the peer needs entries that are compacted away.
-"""
+"""The leader's view of one peer, and flow control toward it. See tracker/ in etcd-io/raft."""
 
 from __future__ import annotations
 
 from collections import deque
 from dataclasses import dataclass
 from enum import Enum
+from typing import NamedTuple
 
 from kvtop.workload.raft.types import SnapshotMeta
 
 
 class ProgressState(Enum):
+    """How the leader sends to a peer."""
+
     PROBE = "probe"
+    """The leader is searching for the last matching entry, with one message at a time."""
     REPLICATE = "replicate"
+    """The logs match, and the leader sends entries without waiting (dissertation 10.2.2)."""
     SNAPSHOT = "snapshot"
+    """The peer needs entries that were compacted away, and is receiving a snapshot instead."""
 
 
 @dataclass(slots=True)
 class SnapshotTransfer:
-    """A snapshot that is being sent: only the chunk at ``offset`` is on its way."""
+    """A snapshot of ``total`` bytes in transit. Only the chunk at ``offset`` is in flight."""
 
     meta: SnapshotMeta
     total: int
     offset: int = 0
 
 
+class _Inflight(NamedTuple):
+    last_index: int
+    size: int
+
+
 class Progress:
-    """One peer. ``match`` is what it stored for sure, ``next`` the first index to send."""
+    """The replication state of one peer. It exists for one term of one leader."""
 
     def __init__(self, next_index: int) -> None:
         self.match = 0
+        """The peer's log is durable and equal to the leader's up to here. It never decreases."""
         self.next = next_index
+        """The next index to send. Invariant: ``match < next``. In REPLICATE, the entries between
+        the two are in flight."""
         self.state = ProgressState.PROBE
         self.probe_sent = False
-        self.active = False
-        """Whether the peer has answered since the last check of the quorum."""
-        self._was_active = False
-        self.stalled = False
-        """Whether nothing has moved for a heartbeat interval."""
-        self._stall_mark = (-1, -1)
+        """In PROBE, whether the one allowed message is in flight."""
         self.transfer: SnapshotTransfer | None = None
-        self._inflight: deque[tuple[int, int]] = deque()
-        """Last index and size of each message that has no answer yet."""
+        """Invariant: set if and only if the state is SNAPSHOT."""
+        self.recent_active = False
+        """Whether the peer has replied since the leader's last quorum check."""
+        self._previously_active = False
+        self.stalled = False
+        """Whether the peer made no progress in the last heartbeat interval."""
+        self._position_at_last_check: tuple[int, int | None] | None = None
+        self._inflight: deque[_Inflight] = deque()
+        """The unacknowledged messages, oldest first. Empty unless the state is REPLICATE."""
         self.inflight_bytes = 0
 
     @property
     def inflight(self) -> int:
+        """The number of unacknowledged messages."""
         return len(self._inflight)
 
     @property
     def is_responsive(self) -> bool:
-        """Whether the peer has answered within an election timeout."""
-        return self.active or self._was_active
+        """Whether the peer has replied in the current or the previous quorum check interval."""
+        return self.recent_active or self._previously_active
 
-    def end_quorum_check(self) -> None:
-        self._was_active, self.active = self.active, False
+    def start_quorum_interval(self) -> None:
+        """Reset ``recent_active`` after a quorum check."""
+        self._previously_active, self.recent_active = self.recent_active, False
+
+    def check_for_stall(self) -> None:
+        """Update ``stalled``. The leader calls this once per heartbeat interval."""
+        position = (self.match, None if self.transfer is None else self.transfer.offset)
+        self.stalled = position == self._position_at_last_check
+        self._position_at_last_check = position
 
     def may_send(self, max_messages: int, max_bytes: int) -> bool:
+        """Return whether flow control allows another AppendEntries."""
         if self.state is ProgressState.REPLICATE:
             return len(self._inflight) < max_messages and self.inflight_bytes < max_bytes
         return self.state is ProgressState.PROBE and not self.probe_sent
 
-    def sent(self, last_index: int, size: int) -> None:
+    def record_sent(self, last_index: int, size: int) -> None:
+        """Record an AppendEntries with ``size`` bytes of entries that end at ``last_index``."""
         if self.state is ProgressState.REPLICATE:
             self.next = last_index + 1
-            self._inflight.append((last_index, size))
+            self._inflight.append(_Inflight(last_index, size))
             self.inflight_bytes += size
         else:
             self.probe_sent = True
 
-    def accepted(self, index: int) -> bool:
-        """Take note that the peer has stored all up to ``index``; return True if that is new."""
-        while self._inflight and self._inflight[0][0] <= index:
-            self.inflight_bytes -= self._inflight.popleft()[1]
+    def record_ack(self, index: int) -> bool:
+        """Record that the peer has stored the log up to ``index``. Return whether that is new."""
+        while self._inflight and self._inflight[0].last_index <= index:
+            self.inflight_bytes -= self._inflight.popleft().size
         self.next = max(self.next, index + 1)
         if index <= self.match:
             return False
@@ -84,32 +106,27 @@ class Progress:
         return True
 
     def is_stale_rejection(self, prev_index: int) -> bool:
-        """Whether a rejection of ``prev_index`` answers a message that no longer matters."""
+        """Return whether a rejection of ``prev_index`` is the reply to an outdated message."""
         if prev_index <= self.match or self.state is ProgressState.SNAPSHOT:
             return True
         return self.state is ProgressState.PROBE and prev_index != self.next - 1
 
     def become_probe(self, next_index: int) -> None:
-        """Find the match again, from ``next_index`` down (never below what is known)."""
-        self._reset(ProgressState.PROBE)
+        """Search for the last matching entry again, starting at ``next_index``."""
+        self._enter_state(ProgressState.PROBE)
         self.next = max(next_index, self.match + 1)
 
     def become_replicate(self) -> None:
-        """The logs match up to ``match``: send ahead."""
-        self._reset(ProgressState.REPLICATE)
+        """Start pipelining the entries after ``match``."""
+        self._enter_state(ProgressState.REPLICATE)
         self.next = self.match + 1
 
     def become_snapshot(self, transfer: SnapshotTransfer) -> None:
-        self._reset(ProgressState.SNAPSHOT)
+        """Stop sending entries until the peer has received a snapshot."""
+        self._enter_state(ProgressState.SNAPSHOT)
         self.transfer = transfer
 
-    def mark_interval(self) -> None:
-        """Look once per heartbeat interval whether anything has moved in it."""
-        mark = (self.match, self.transfer.offset if self.transfer is not None else -1)
-        self.stalled = mark == self._stall_mark
-        self._stall_mark = mark
-
-    def _reset(self, state: ProgressState) -> None:
+    def _enter_state(self, state: ProgressState) -> None:
         self.state = state
         self.probe_sent = False
         self.transfer = None

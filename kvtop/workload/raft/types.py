@@ -1,7 +1,7 @@
-"""Data that crosses the border of the Raft core; nothing here acts.
+"""The values that go into and come out of the Raft core: settings, entries, messages, `Ready`.
 
-Figures and sections are those of the Raft paper (raft.github.io); the dissertation is Ongaro's.
-Node ids are small non-negative ints. Indexes start at 1; index 0 with term 0 is the empty log.
+Node IDs are small non-negative integers. Log indexes start at 1, and index 0 with term 0 stands
+for the empty log.
 """
 
 from __future__ import annotations
@@ -13,24 +13,30 @@ from typing import NamedTuple
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """The limits and timeouts of a node. Sizes are bytes of entry data."""
+    """The timeouts and limits of a node. Sizes count the bytes of entry data."""
 
     id: int
     election_ticks: int = 10
-    """An election timeout is a random number of ticks, from this one to twice as many."""
+    """The minimum election timeout. Each actual timeout is random, up to twice this value."""
     heartbeat_ticks: int = 2
     pre_vote: bool = True
+    """Poll the other voters before incrementing the term, so that a node that was partitioned
+    does not disrupt the cluster when it returns (dissertation 9.6)."""
     check_quorum: bool = True
+    """A leader steps down if no quorum replies within an election timeout (dissertation 6.2), and
+    followers ignore candidates while their leader is alive (dissertation 4.2.3)."""
     max_message_entries: int = 1024
     max_message_bytes: int = 1 << 20
+    """A single entry that is larger is still sent, alone."""
     max_inflight_messages: int = 32
+    """Unacknowledged AppendEntries messages per follower."""
     max_inflight_bytes: int = 8 << 20
     snapshot_chunk_bytes: int = 256 << 10
     max_committed_per_ready: int = 4096
     keep_entries: int = 1024
-    """So many entries stay in memory after a snapshot, for peers that are a little late."""
+    """Entries that compaction leaves in memory, so a slightly slow follower needs no snapshot."""
     keep_bytes: int = 8 << 20
-    """These entries have no more bytes than this."""
+    """The size limit of those entries."""
 
     def __post_init__(self) -> None:
         if not 0 < self.heartbeat_ticks < self.election_ticks:
@@ -38,27 +44,27 @@ class Settings:
 
 
 class EntryKind(IntEnum):
-    """What an entry carries. Only ``NORMAL`` entries are for the state machine."""
+    """What a log entry holds. The values are stored in the WAL."""
 
     NORMAL = 0
+    """Commands for the state machine."""
     NOOP = 1
+    """The empty entry with which a leader starts its term (section 8)."""
     CONFIG = 2
+    """An encoded `Configuration`."""
 
 
 class Entry(NamedTuple):
-    """One slot of the replicated log. ``data`` is opaque unless ``kind`` is ``CONFIG``.
+    """One entry of the replicated log. It is a tuple because a node creates so many of them."""
 
-    A tuple, as a node makes tens of thousands a second.
-    """
-
-    index: int  # type: ignore[assignment]  # hides tuple.index, which nobody calls
+    index: int  # type: ignore[assignment]  # shadows tuple.index, which is never called
     term: int
     kind: EntryKind
     data: bytes
 
 
 class RaftRole(Enum):
-    """What a node is in its current term (a learner stays a follower)."""
+    """The role of a node in its current term (Figure 4). A learner is always a follower."""
 
     FOLLOWER = "follower"
     PRE_CANDIDATE = "pre-candidate"
@@ -67,7 +73,7 @@ class RaftRole(Enum):
 
 
 class HardState(NamedTuple):
-    """What must survive a crash, besides the log (Figure 2, "Persistent state")."""
+    """The state besides the log that must survive a crash (Figure 2, "Persistent state")."""
 
     term: int = 0
     vote: int | None = None
@@ -75,23 +81,23 @@ class HardState(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Configuration:
-    """Who votes and who only receives the log.
-
-    Members in ``bootstrapped`` have stored entries: one that returns with an empty log has lost
-    its data.
-    """
+    """The members of the cluster."""
 
     voters: frozenset[int]
     learners: frozenset[int] = frozenset()
+    """Members that receive the log but do not vote or count toward a quorum."""
     bootstrapped: frozenset[int] = frozenset()
+    """Members that are known to have stored entries. This is an extension to Raft: if one of them
+    comes back with an empty log, it has lost its disk, and must stop before it votes twice."""
 
     @property
     def members(self) -> frozenset[int]:
+        """All voters and learners."""
         return self.voters | self.learners
 
 
 class ChangeKind(Enum):
-    """A single-step membership change (dissertation, 4.1)."""
+    """The kinds of single-server membership change (dissertation 4.1)."""
 
     ADD_VOTER = "add-voter"
     ADD_LEARNER = "add-learner"
@@ -100,7 +106,7 @@ class ChangeKind(Enum):
 
 @dataclass(frozen=True, slots=True)
 class ConfigChange:
-    """Change one member. ``ADD_VOTER`` of a learner promotes it; the reverse demotes it."""
+    """A change to one member. ADD_VOTER promotes a learner, and ADD_LEARNER demotes a voter."""
 
     kind: ChangeKind
     node: int
@@ -108,7 +114,7 @@ class ConfigChange:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotMeta:
-    """The last entry that a snapshot covers, and the configuration as of that entry."""
+    """The last entry that a snapshot covers, and the configuration at that entry (section 7)."""
 
     index: int
     term: int
@@ -117,13 +123,15 @@ class SnapshotMeta:
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
+    """A serialized state machine. The core never interprets ``data``."""
+
     meta: SnapshotMeta
     data: bytes
 
 
 @dataclass(frozen=True, slots=True)
 class Message:
-    """What every message carries. ``term`` is the sender's, save in a pre-vote (its next one)."""
+    """The fields common to all messages. ``term`` is the sender's term, except in pre-votes."""
 
     sender: int
     receiver: int
@@ -132,10 +140,9 @@ class Message:
 
 @dataclass(frozen=True, slots=True)
 class PreVote(Message):
-    """Would you vote for me in ``term``? Changes nothing at the receiver (dissertation, 9.6).
+    """Asks whether the receiver would vote for the sender in ``term``, the sender's next term.
 
-    The receiver has stored all entries up to ``stored_index``, as far as the sender knows. If its
-    log ends before that, it has lost entries, and must not vote.
+    It changes nothing at the receiver (dissertation 9.6). The other fields are those of `Vote`.
     """
 
     last_index: int
@@ -145,32 +152,33 @@ class PreVote(Message):
 
 @dataclass(frozen=True, slots=True)
 class PreVoteReply(Message):
-    """Carries the asked term if granted, the refuser's own if not."""
+    """The reply to `PreVote`. ``term`` is the requested term if granted, else the sender's."""
 
     granted: bool
 
 
 @dataclass(frozen=True, slots=True)
 class Vote(Message):
-    """RequestVote of Figure 2. ``transfer``: the leader itself asked for this election.
-
-    ``stored_index`` as in ``PreVote``.
-    """
+    """The RequestVote RPC of Figure 2."""
 
     last_index: int
     last_term: int
     transfer: bool = False
+    """The leader asked for this election, so it may depose a live leader (dissertation 4.2.3)."""
     stored_index: int = 0
+    """An index that the receiver is known to have stored. See `Configuration.bootstrapped`."""
 
 
 @dataclass(frozen=True, slots=True)
 class VoteReply(Message):
+    """The reply to `Vote`."""
+
     granted: bool
 
 
 @dataclass(frozen=True, slots=True)
 class AppendEntries(Message):
-    """AppendEntries of Figure 2; ``entries`` may be empty (a probe)."""
+    """The AppendEntries RPC of Figure 2. Without entries, it only checks that the logs match."""
 
     prev_index: int
     prev_term: int
@@ -180,37 +188,41 @@ class AppendEntries(Message):
 
 @dataclass(frozen=True, slots=True)
 class AppendEntriesReply(Message):
-    """The answer to ``AppendEntries``, durable before it leaves if it accepts.
-
-    Accepted: ``index`` is the last index known to match the leader's log. Rejected: ``index`` is
-    the refused ``prev_index``, ``conflict_term`` the term found there (``None``: log too short)
-    and ``conflict_index`` the first index of that term, or the last index + 1 (section 5.3).
-    """
+    """The reply to `AppendEntries`. An acceptance is sent only after the entries are durable."""
 
     accepted: bool
     index: int
+    """If accepted, the last index known to match the leader's log. Else the ``prev_index``."""
     conflict_index: int = 0
+    """If rejected, the first index of ``conflict_term``, or else the last index + 1."""
     conflict_term: int | None = None
+    """If rejected, the follower's term at ``prev_index``, or None if its log is shorter. With it
+    the leader skips a whole term per rejection (end of section 5.3)."""
 
 
 @dataclass(frozen=True, slots=True)
 class Heartbeat(Message):
-    """Keeps followers quiet, carries the commit index, confirms reads of round ``context``."""
+    """Resets the follower's election timer and carries the commit index.
+
+    Unlike the paper's empty AppendEntries it has no consistency check, so ``commit`` never exceeds
+    what the follower has acknowledged.
+    """
 
     commit: int
     context: int = 0
+    """The number of the leader's latest ReadIndex round."""
 
 
 @dataclass(frozen=True, slots=True)
 class HeartbeatReply(Message):
-    """Echoes ``context``: the sender still followed this leader when it answered."""
+    """Proves that the sender still followed the leader after round ``context`` had started."""
 
     context: int = 0
 
 
 @dataclass(frozen=True, slots=True)
 class InstallSnapshot(Message):
-    """One chunk of a snapshot of ``total`` bytes, starting at ``offset`` (Figure 13)."""
+    """The chunk at ``offset`` of a snapshot of ``total`` bytes (Figure 13)."""
 
     meta: SnapshotMeta
     offset: int
@@ -220,29 +232,33 @@ class InstallSnapshot(Message):
 
 @dataclass(frozen=True, slots=True)
 class InstallSnapshotReply(Message):
-    """``offset`` bytes of the snapshot at ``index`` have come; ``done``: all, or none is needed."""
+    """Reports that the first ``offset`` bytes of the snapshot at ``index`` have arrived."""
 
     index: int
     offset: int
     done: bool
+    """The follower has durably stored everything up to ``index``, and needs no more chunks."""
 
 
 @dataclass(frozen=True, slots=True)
 class TimeoutNow(Message):
-    """Leadership transfer: start an election at once (dissertation, 3.10)."""
+    """Tells the target of a leadership transfer to start an election (dissertation 3.10)."""
 
 
 @dataclass(frozen=True, slots=True)
 class ReadState:
-    """The read with number ``context`` may be served once ``index`` is applied."""
+    """Allows the read identified by ``context`` to be served once ``index`` has been applied."""
 
     context: int
     index: int
 
 
 class SoftState(NamedTuple):
-    """Role, known leader and term. When the term or the role changes, the caller fails the
-    proposals and reads that it still waits for: the core has forgotten them."""
+    """The state that the caller watches but need not persist.
+
+    When the role or the term changes, the core drops its unconfirmed reads, and its uncommitted
+    proposals may be overwritten. The caller must fail both.
+    """
 
     role: RaftRole
     leader: int | None
@@ -251,21 +267,25 @@ class SoftState(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Ready:
-    """One round of work for the caller, in this order.
+    """A batch of work that the caller must carry out, in this order.
 
-    1. Send ``messages`` now (a leader's entries travel while its own disk works).
-    2. If ``snapshot``: store it durably, drop the whole log, load it into the state machine.
-    3. If ``truncate_from``: drop stored entries from that index on. Append ``entries``, store
-       ``hard_state``; make all durable. Readys become durable in the order of ``number``.
-    4. Once durable: call ``Raft.persisted(number)``, then send ``messages_after_sync``. These wait
-       for all earlier Readys too, even if this one has nothing to store.
-    5. Apply ``committed`` (need not wait for step 3), call ``Raft.applied(index)``.
-    6. Serve each of ``reads`` once its index is applied.
+    1. Send ``messages``. A leader's entries are sent while its own disk is still writing them
+       (dissertation 10.2.1).
+    2. If there is a ``snapshot``, store it durably, discard the whole stored log, and load it into
+       the state machine.
+    3. Delete the stored entries from ``truncate_from`` on, append ``entries``, store
+       ``hard_state``, and sync. Readys must become durable in the order of their ``number``.
+    4. After the sync, call `Raft.persisted` and send ``messages_after_sync``. These messages also
+       wait for all earlier Readys, even if this one has nothing to store.
+    5. Apply ``committed`` and call `Raft.applied`. This need not wait for step 3.
+    6. Serve each of ``reads`` once its index has been applied.
+
+    ``soft_state`` and ``hard_state`` are None if they have not changed.
     """
 
     number: int
     must_sync: bool
-    """Whether there is something to make durable."""
+    """Whether steps 2 and 3 have anything to store."""
     soft_state: SoftState | None
     hard_state: HardState | None
     snapshot: Snapshot | None
@@ -278,12 +298,13 @@ class Ready:
 
 
 class NotLeader(Exception):
-    """This node cannot take the request; ``leader`` is the node to ask, if known."""
+    """This node cannot take the request. ``leader`` is the node to ask instead, if known."""
 
     def __init__(self, leader: int | None) -> None:
-        super().__init__(f"not the leader; ask {'again later' if leader is None else leader}")
+        hint = "try again later" if leader is None else f"ask node {leader}"
+        super().__init__(f"not the leader: {hint}")
         self.leader = leader
 
 
 class ChangeRefused(Exception):
-    """A membership change or transfer that the leader may not start now; the text says why."""
+    """The leader cannot start this membership change or leadership transfer now."""

@@ -104,4 +104,4 @@ def test_a_deposed_leader_drops_its_pending_reads() -> None:
 
     assert raft.role is RaftRole.FOLLOWER
     assert not raft._reads.waiting
-    assert not raft._reads.asked
+    assert not raft._reads.in_flight
