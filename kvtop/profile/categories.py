@@ -10,7 +10,7 @@ from kvtop.profile.frames import Frame, FrameKind
 
 
 class Category(IntEnum):
-    """Whose code a frame is. SVG files store these numbers."""
+    """The color group of a frame. SVG files store these numbers."""
 
     APPLICATION = 0
     """The program's functions, in any language."""

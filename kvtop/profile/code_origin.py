@@ -1,9 +1,8 @@
-"""Whose code a function is, by its names alone: the program's, a library's, the interpreter's.
+"""Tells application code from library, runtime and system code, using only names and paths.
 
-`code_origin` says it of one function, and `representative_frames`
-finds the functions that a stack is shown as: of
-``_start, main, handle, json.loads, memmove`` it is ``handle``, the program's own. The functions
-below them say what the program had a library or its runtime do.
+`code_origin` classifies one frame. `representative_frames` picks the frames that stand for a whole
+stack: in ``_start;main;handle;json.loads;memmove`` that is ``handle``. The remaining functions name
+the library or runtime work that the application caused.
 """
 
 from __future__ import annotations
@@ -17,156 +16,168 @@ from kvtop.profile.frames import Frame, FrameKind, make_frame, strip_clone_suffi
 from kvtop.profile.labels import shorten, strip_arguments
 from kvtop.profile.runtime_frames import is_runtime_frame
 
+REGEX_PREFIX = "RegExp:"
+"""V8 names a compiled regular expression with this prefix, followed by its source."""
+MAX_NAME_LENGTH = 40
+
 
 class CodeOrigin(IntEnum):
-    """Whose code a function is; on each stack the greatest counts."""
+    """Where a function's code comes from. A higher value is more relevant to the user."""
 
     SYSTEM = 0
-    """The kernel, system libraries, code without a name."""
+    """The kernel, system libraries and unsymbolized code."""
     RUNTIME = 1
-    """The interpreter, the event loop."""
+    """The interpreter and the event loop."""
     LIBRARY = 2
-    """The language's standard library, installed packages."""
+    """The language's standard library and installed packages."""
     ENTRY_POINT = 3
-    """The program's, but without a name that says more than its caller's: module level code, main,
-    lambdas, comprehensions."""
+    """Application code without an informative name: ``main``, ``<module>``, lambdas."""
     APPLICATION = 4
 
 
-_LIBRARY_FILES = re.compile(
+OriginInfo = tuple[CodeOrigin, bool]
+"""The results of `code_origin` and `is_dispatcher` for one frame."""
+
+_LIBRARY_FILE = re.compile(
     r"/(site|dist)-packages/|/lib(64)?/python3?[\d.]*/|python\d+\.zip/|/node_modules/"
     r"|^<(?!stdin|console|\w+-input)|^java/|^node:|^(file://)?/usr/(share|lib)/node"
 )
-_EXAMPLE_CLUSTER = "/kvtop/workload/"
+_RAFT_STORE_DIRECTORY = "/kvtop/workload/"
 """The Raft store is the application even when kvtop is installed in site-packages."""
-REGEX_PREFIX = "RegExp:"
-_COMMANDS = re.compile(r"/bin/[^/.]+$")
-"""A script that pip writes to start a program, whose code is elsewhere."""
-_ENTRY = re.compile(
+_CONSOLE_SCRIPT = re.compile(r"/bin/[^/.]+$")
+"""A launcher that pip generates. The application's code is elsewhere."""
+_ENTRY_POINT = re.compile(
     r"(.*[.:])?(main|_M_run|\(anonymous\)|<(module|lambda|genexpr|listcomp|setcomp|dictcomp|locals)>)"
 )
-_INTERPRETERS = re.compile(
+_RUNTIME_OBJECT = re.compile(
     r"(lib)?(python|node|ruby|perl|php|lua|jvm|java|mono|coreclr|beam|deno|bun|bash|dash|zsh)[\w.+-]*"
 )
-# A program's own libraries have no version; extension modules do not begin with "lib". Those that
-# Python's packages bring with them have a hash in their name.
-_SHARED_OBJECT = re.compile(
+# Installed libraries have a version, or a hash if a Python wheel bundles them. Extension modules do
+# not start with "lib". An unversioned lib*.so is taken to be part of the application.
+_SYSTEM_OBJECT = re.compile(
     r"lib.*(-[0-9a-f]{8}\.so|\.so\.\d).*|lib(c|m)\.so|(?!lib).*\.(so(\.\d+)*|node)|\[(vdso|vsyscall)\]"
 )
-_LIBRARY_NAMES = re.compile(
-    # C++ and Rust; then the allocators that programs bring with them.
+_LIBRARY_FUNCTION = re.compile(
+    # The standard libraries of C++ and Rust.
     r"[<&]*(mut )?(std|core|alloc|hashbrown|__gnu_cxx|__cxxabiv1|compiler_builtins)::.*"
-    # Only Rust's own library has functions of a type without a module: `<str>::to_lowercase`.
+    # Only Rust's standard library has methods on a type without a module: `<str>::to_lowercase`.
     r"|<[&*]*(mut |const )?\[?\w+\]?( as (std|core|alloc)::.*)?>::.*"
+    # Statically linked allocators.
     r"|operator (new|delete).*|(je|mi|tc)_\w+|tcmalloc::.*|__rust_\w+|__rdl_\w+"
-    # Go and Java.
+    # The standard libraries of Go and Java.
     r"|(archive|bufio|bytes|cmp|compress|container|context|crypto|database|debug|encoding|errors"
     r"|expvar|fmt|go|hash|html|image|internal|io|iter|log|maps|math|mime|net|os|path|reflect|regexp"
     r"|slices|sort|strconv|strings|sync|syscall|text|time|unicode|unique|vendor|weak"
     r"|golang\.org/x|google\.golang\.org)(/[\w./-]+)?\.[A-Z(\[a-z].*"
     r"|L?(java|javax|jdk|sun|com/sun)[/.].*"
 )
-# Its parts in assembly language have no package in their names.
-_RUNTIME_OF_GO = re.compile(
+# The runtime's assembly routines have no package in their names.
+_GO_RUNTIME_FUNCTION = re.compile(
     r"runtime[./].*|(memeq|cmp|index|indexbyte|count|aeshash)body|gcWriteBarrier\w*|gogo"
 )
 
 
 @lru_cache(maxsize=16384)
 def code_origin(frame: Frame) -> CodeOrigin:
+    """Classify a frame by its source file if it has one, and otherwise by its object and name."""
     if frame.kind is FrameKind.INTERPRETER:
         return CodeOrigin.RUNTIME
-    if frame.kind is FrameKind.MANAGED and (is_runtime_frame(frame) or is_dispatcher(frame)):
-        return CodeOrigin.RUNTIME
-    if frame.kind not in (FrameKind.MANAGED, FrameKind.NATIVE):
-        return CodeOrigin.SYSTEM
-    if frame.file:
-        if _LIBRARY_FILES.search(frame.file) and _EXAMPLE_CLUSTER not in frame.file:
-            return CodeOrigin.LIBRARY
-        if frame.symbol == "<module>" and _COMMANDS.search(frame.file):
+    if frame.kind is FrameKind.MANAGED:
+        if is_runtime_frame(frame) or is_dispatcher(frame):
             return CodeOrigin.RUNTIME
-        return CodeOrigin.ENTRY_POINT if _ENTRY.fullmatch(frame.symbol) else CodeOrigin.APPLICATION
-    if _SHARED_OBJECT.fullmatch(frame.object) or frame.symbol.endswith("@plt"):
+    elif frame.kind is not FrameKind.NATIVE:
         return CodeOrigin.SYSTEM
-    if _INTERPRETERS.fullmatch(frame.object) or frame.symbol.startswith(REGEX_PREFIX):
+    return _origin_by_file(frame) if frame.file else _origin_by_symbol(frame)
+
+
+def _origin_by_file(frame: Frame) -> CodeOrigin:
+    if _LIBRARY_FILE.search(frame.file) and _RAFT_STORE_DIRECTORY not in frame.file:
+        return CodeOrigin.LIBRARY
+    if frame.symbol == "<module>" and _CONSOLE_SCRIPT.search(frame.file):
+        return CodeOrigin.RUNTIME
+    return _application_origin(frame.symbol)
+
+
+def _origin_by_symbol(frame: Frame) -> CodeOrigin:
+    if _SYSTEM_OBJECT.fullmatch(frame.object) or frame.symbol.endswith("@plt"):
+        return CodeOrigin.SYSTEM
+    if _RUNTIME_OBJECT.fullmatch(frame.object) or frame.symbol.startswith(REGEX_PREFIX):
         return CodeOrigin.RUNTIME
     if frame.symbol != "main" and is_runtime_frame(frame):
         return CodeOrigin.SYSTEM
     name = strip_arguments(strip_clone_suffix(frame.symbol))
-    if _RUNTIME_OF_GO.fullmatch(name):
+    if _GO_RUNTIME_FUNCTION.fullmatch(name):
         return CodeOrigin.RUNTIME
-    if _LIBRARY_NAMES.fullmatch(name) or "/" in frame.object:  # Another module of Go
+    is_go_dependency = "/" in frame.object  # Its object is a module path: [github.com/lib/pq].
+    if is_go_dependency or _LIBRARY_FUNCTION.fullmatch(name):
         return CodeOrigin.LIBRARY
     if is_dispatcher(frame):
         return CodeOrigin.RUNTIME
-    return CodeOrigin.ENTRY_POINT if _ENTRY.fullmatch(name) else CodeOrigin.APPLICATION
+    return _application_origin(name)
 
 
-OriginInfo = tuple[CodeOrigin, bool]
-"""Whose a function is, and whether it calls back, as an event loop does."""
+def _application_origin(name: str) -> CodeOrigin:
+    return CodeOrigin.ENTRY_POINT if _ENTRY_POINT.fullmatch(name) else CodeOrigin.APPLICATION
 
 
-def representative_frames(owned: Sequence[OriginInfo]) -> tuple[CodeOrigin, list[int]]:
-    """The greatest owner on a stack, and the indices of the frames that stand for the stack.
+def representative_frames(frames: Sequence[OriginInfo]) -> tuple[CodeOrigin, list[int]]:
+    """Return the most relevant origin on a stack, and the indexes of the frames that represent it.
 
-    These are all frames of a program or library, but only the last one of a runtime or system.
-    ``owned`` has the owner of each frame, the root first.
+    ``frames`` starts at the root. Application and library code is represented by all of its frames,
+    other code only by the innermost one. Frames above the last dispatcher are ignored, because
+    they only started the event loop or the thread.
     """
-    # What called an event loop, or began the thread, only started it.
-    begin = max((index for index, (_, calls_back) in enumerate(owned) if calls_back), default=0)
-    greatest = max((frame_owner for frame_owner, _ in owned[begin:]), default=CodeOrigin.SYSTEM)
-    indices = [index for index in range(begin, len(owned)) if owned[index][0] is greatest]
-    return greatest, indices if greatest in (
-        CodeOrigin.LIBRARY,
-        CodeOrigin.APPLICATION,
-    ) else indices[-1:]
+    start = max((index for index, (_, dispatches) in enumerate(frames) if dispatches), default=0)
+    best = max((origin for origin, _ in frames[start:]), default=CodeOrigin.SYSTEM)
+    indexes = [index for index in range(start, len(frames)) if frames[index][0] is best]
+    if best in (CodeOrigin.LIBRARY, CodeOrigin.APPLICATION):
+        return best, indexes
+    return best, indexes[-1:]
 
 
-_CALLS_BACK = re.compile(
+_PYTHON_DISPATCHER = re.compile(
     r"(.*\.)?(run_forever|run_until_complete|_run_once|serve_forever"
     r"|process_request_thread|_bootstrap(_inner)?|_worker)"
     r"|Runner\.run"
 )
-_NATIVE_LOOPS = re.compile(
+_NATIVE_DISPATCHER = re.compile(
     r"start_thread|uv_run|aeMain|aeProcessEvents|ev_run|event_base_(loop|dispatch)|g_main_loop_run"
     r"|ngx_(worker_process_cycle|process_events_and_timers)|ServerLoop"
     r"|runtime\.(mcall|schedule|stopm|sysmon)"
 )
+_THREAD_DISPATCHER = re.compile(
+    r"(.*\.)?(_bootstrap(_inner)?|_worker|serve_forever|process_request_thread)|start_thread"
+)
+_GREENLET_FILE = re.compile(r"/(gevent/(baseserver|pywsgi)|eventlet/greenthread)\.py$")
 
 
 @lru_cache(maxsize=16384)
 def is_dispatcher(frame: Frame) -> bool:
-    """Whether the function calls what others registered: an event loop or a thread's beginning."""
+    """Return whether a function runs callbacks: an event loop, or the entry point of a thread."""
     if frame.kind is FrameKind.MANAGED:
-        in_library = _LIBRARY_FILES.search(frame.file) is not None
-        return in_library and _CALLS_BACK.fullmatch(frame.symbol) is not None
-    return frame.kind is FrameKind.NATIVE and _NATIVE_LOOPS.fullmatch(frame.symbol) is not None
-
-
-def is_application_event_loop(frame: Frame) -> bool:
-    """Return whether a frame is an event loop in the program's executable, as redis's aeMain is."""
-    if frame.kind is not FrameKind.NATIVE or not is_dispatcher(frame):
-        return False
-    if _SHARED_OBJECT.fullmatch(frame.object) or _INTERPRETERS.fullmatch(frame.object):
-        return False
-    return not is_runtime_frame(frame) and not _RUNTIME_OF_GO.fullmatch(frame.symbol)
-
-
-_STARTS_THREAD = re.compile(
-    r"(.*\.)?(_bootstrap(_inner)?|_worker|serve_forever|process_request_thread)|start_thread"
-)
-_RUNS_GREENLETS = re.compile(r"/(gevent/(baseserver|pywsgi)|eventlet/greenthread)\.py$")
+        in_library = _LIBRARY_FILE.search(frame.file) is not None
+        return in_library and _PYTHON_DISPATCHER.fullmatch(frame.symbol) is not None
+    return frame.kind is FrameKind.NATIVE and _NATIVE_DISPATCHER.fullmatch(frame.symbol) is not None
 
 
 def is_event_loop(frame: Frame) -> bool:
-    """Whether the function runs all callbacks in one thread, so that each delays the others."""
-    if _RUNS_GREENLETS.search(frame.file):
+    """Return whether a function runs all callbacks on one thread, where each delays the others."""
+    if _GREENLET_FILE.search(frame.file):
         return True
-    return is_dispatcher(frame) and _STARTS_THREAD.fullmatch(frame.symbol) is None
+    return is_dispatcher(frame) and _THREAD_DISPATCHER.fullmatch(frame.symbol) is None
 
 
-# Functions that only lead from one language to another, or to a library that does the work.
-_PLUMBING = re.compile(
+def is_application_event_loop(frame: Frame) -> bool:
+    """Return whether a frame is an event loop in the program's executable, like Redis's aeMain."""
+    if frame.kind is not FrameKind.NATIVE or not is_dispatcher(frame):
+        return False
+    if _SYSTEM_OBJECT.fullmatch(frame.object) or _RUNTIME_OBJECT.fullmatch(frame.object):
+        return False
+    return not is_runtime_frame(frame) and not _GO_RUNTIME_FUNCTION.fullmatch(frame.symbol)
+
+
+# Functions that only bridge from one language to another, or to the library that does the work.
+_BRIDGE_FUNCTION = re.compile(
     r"main|worker|(non-virtual thunk to )?node::.*"
     r"|Builtins_(\w*(Trampoline|Entry|IC|Handler)\w*|(Call|Construct)\w*)"
     r"|v8::internal::Builtin_(?!\w*Prototype)\w+"
@@ -174,69 +185,89 @@ _PLUMBING = re.compile(
 
 
 def library_calls_at_leaf(frames: Iterable[Frame]) -> list[Frame]:
-    """The system library's functions that the program's last function called, the outer ones first.
+    """Return the native library functions at the leaf end of a stack, outermost first.
 
-    They say what it had done: `deflate`, `sqlite3VdbeExec`. ``frames`` begin with the leaf.
+    They describe the work that the application asked for: ``deflate``, ``sqlite3VdbeExec``.
+    ``frames`` starts at the leaf.
     """
     calls: list[Frame] = []
     for index, frame in enumerate(frames):
-        is_native = frame.kind is FrameKind.NATIVE
-        if _is_glue(frame) or (is_native and code_origin(frame) >= CodeOrigin.LIBRARY):
+        if _is_managed_or_interpreter(frame):
             break
-        if is_native and (is_runtime_frame(frame) or _PLUMBING.fullmatch(frame.symbol)):
-            break
-        if index and frame.kind is FrameKind.UNKNOWN and not _SHARED_OBJECT.fullmatch(frame.object):
-            break  # compiled at run time, as regular expressions are
-        if is_native:
+        if frame.kind is FrameKind.NATIVE:
+            if code_origin(frame) >= CodeOrigin.LIBRARY:
+                break
+            if is_runtime_frame(frame) or _BRIDGE_FUNCTION.fullmatch(frame.symbol):
+                break
             calls.append(frame)
+        elif index > 0 and _is_jit_code(frame):
+            break
     return calls[::-1]
 
 
+def _is_jit_code(frame: Frame) -> bool:
+    return frame.kind is FrameKind.UNKNOWN and not _SYSTEM_OBJECT.fullmatch(frame.object)
+
+
 @lru_cache(maxsize=16384)
-def _is_glue(frame: Frame) -> bool:
-    """Whether it is Python or its interpreter, which is NATIVE on stacks without Python's names."""
-    return (
-        frame.kind is FrameKind.MANAGED
-        or make_frame(frame.symbol, frame.object).kind is FrameKind.INTERPRETER
-    )
+def _is_managed_or_interpreter(frame: Frame) -> bool:
+    if frame.kind is FrameKind.MANAGED:
+        return True
+    # On a stack without managed frames, interpreter frames are stored as native. Classify it again.
+    return make_frame(frame.symbol, frame.object).kind is FrameKind.INTERPRETER
 
 
-# Functions of V8 that only enter compiled code or look a property up.
-_ENTERS = re.compile(
+# V8 functions that only enter compiled code or look up a property.
+_V8_TRANSITION = re.compile(
     r"\w*(Entry|Trampoline|Handler|Callback|Stub|(Load|Store)\w*IC)\w*"
     r"|v8::internal::.*(HandleApiCall|FunctionCallback).*|(non-virtual thunk to )?node::.*"
 )
-_BUILT_IN = re.compile(r"^(Builtin|Runtime)_")
+_V8_BUILTIN_PREFIX = re.compile(r"^(Builtin|Runtime)_")
 
 
 def runtime_callee(frames: Iterable[Frame]) -> str:
-    """What code without a name had its runtime do, such as ``StringAdd``: findings name that.
+    """Name the work on a stack whose application code is unsymbolized, or return ''.
 
-    ``frames`` begin at the root; the last one without a name counts. Where all have names, it is
-    the library function that the runtime called, such as ``BrotliEncoderCompressStream``.
+    ``frames`` starts at the root. The result is the runtime function that the innermost JIT code
+    called, such as ``StringAdd``. On a stack without JIT code, it is the library function that the
+    runtime called, such as ``BrotliEncoderCompressStream``.
     """
-    called, has_nameless, frames = "", False, list(frames)
+    frames = list(frames)
+    if any(frame.kind is FrameKind.UNKNOWN for frame in frames):
+        name = _callee_of_jit_code(frames)
+    else:
+        calls = library_calls_at_leaf(reversed(frames))
+        name = library_name(calls[0]) if calls and "Builtins_" not in calls[0].symbol else ""
+    return _V8_BUILTIN_PREFIX.sub("", name)
+
+
+def _callee_of_jit_code(frames: Iterable[Frame]) -> str:
+    callee = ""
+    below_jit_code = False
     for frame in frames:
         if frame.kind is FrameKind.UNKNOWN:
-            # Below a call of RegExp it is the compiled expression.
-            called, has_nameless = called if called.startswith("RegExp") else "", True
-        elif has_nameless and not called and _INTERPRETERS.fullmatch(frame.object):
-            called = "" if _ENTERS.fullmatch(frame.symbol) else library_name(frame)
-    if not has_nameless:
-        calls = library_calls_at_leaf(reversed(frames))
-        called = "".join(library_name(one) for one in calls[:1] if "Builtins_" not in one.symbol)
-    return _BUILT_IN.sub("", called)
+            below_jit_code = True
+            # JIT code below a RegExp builtin is the compiled expression, so the builtin is kept.
+            if not callee.startswith("RegExp"):
+                callee = ""
+        elif below_jit_code and not callee and _is_runtime_work(frame):
+            callee = library_name(frame)
+    return callee
 
 
-MAX_NAME_LENGTH = 40
-_VARIANT = re.compile(
+def _is_runtime_work(frame: Frame) -> bool:
+    in_runtime = _RUNTIME_OBJECT.fullmatch(frame.object) is not None
+    return in_runtime and _V8_TRANSITION.fullmatch(frame.symbol) is None
+
+
+_IMPLEMENTATION_AFFIX = re.compile(
     r"^(Builtins_|v8::internal::(Builtin_)?|__(GI_+)?(libc_)?)|_(sse|ssse|avx|evex|erms|unaligned|movbe)\w*$"
 )
 
 
 @lru_cache(maxsize=4096)
 def library_name(frame: Frame) -> str:
-    """``memmove`` for ``__memmove_avx_unaligned_erms``, ``write`` for ``__GI___libc_write``."""
+    """Return a library function's public name: ``memmove`` for ``__memmove_avx_unaligned_erms``."""
     if frame.symbol.startswith(REGEX_PREFIX):
         return shorten(frame.symbol, MAX_NAME_LENGTH)
-    return shorten(strip_arguments(_VARIANT.sub("", frame.symbol)), MAX_NAME_LENGTH)
+    return shorten(strip_arguments(_IMPLEMENTATION_AFFIX.sub("", frame.symbol)), MAX_NAME_LENGTH)

@@ -1,128 +1,139 @@
-"""Names of compiled Cython functions in the spelling of their source.
+"""Translates the C symbols of Cython functions back into their source names.
 
-One function becomes several in C, which perf counts apart and which so keep different names:
+Cython compiles one function into several C functions. perf counts them separately, so each gets
+its role as a suffix:
 
-====================================  ===================================  =======================
-``__pyx_pw_6uvloop_4loop_4Loop_3run``  ``uvloop.loop.Loop.run``             reads Python's arguments
-``__pyx_pf_6uvloop_4loop_4Loop_2run``  ``uvloop.loop.Loop.run [body]``      what it then calls
-``__pyx_f_6uvloop_4loop_4Loop__run``   ``uvloop.loop.Loop._run [cdef]``     what other C code calls
-``__pyx_gb_6uvloop_4loop_4Loop_5run``  ``uvloop.loop.Loop.run [generator]``  a step of a generator
-====================================  ===================================  =======================
+=====================================  ====================================  =====================
+``__pyx_pw_6uvloop_4loop_4Loop_3run``  ``uvloop.loop.Loop.run``              parses the arguments
+``__pyx_pf_6uvloop_4loop_4Loop_2run``  ``uvloop.loop.Loop.run [body]``       does the work
+``__pyx_f_6uvloop_4loop_4Loop__run``   ``uvloop.loop.Loop._run [cdef]``      is called from C
+``__pyx_gb_6uvloop_4loop_4Loop_5run``  ``uvloop.loop.Loop.run [generator]``  resumes a generator
+=====================================  ====================================  =====================
 
-Modules, classes and functions around a name stand before it, each behind its length; then comes a
-number that tells functions of one place apart. That is made in Cython's ``Compiler/Symtab.py``
-(``Scope.scope_prefix``, ``next_id``) and ``Compiler/Nodes.py``.
+A symbol lists the enclosing scopes (modules, classes, functions), each prefixed with its length.
+Then come a serial number, which is unique within the scope, and the name. See ``scope_prefix`` and
+``next_id`` in Cython's ``Compiler/Symtab.py``, and ``Compiler/Nodes.py``.
 """
 
 from __future__ import annotations
 
 import re
 
-BEGIN = "__pyx_"
+_PREFIX = "__pyx_"
+_UNICODE_PREFIX = "__pyx_U"
 _SYMBOL = re.compile(
-    r"(?P<around>\w*)__pyx_"
-    r"(?P<use>pw|pf|f|gb|getprop|setprop|(?:tp|nb|sq|mp|am|bf)_[a-z_]+)_(?P<path>[1-9]\w*)"
+    r"(?P<outer>\w*)__pyx_"
+    r"(?P<role>pw|pf|f|gb|getprop|setprop|(?:tp|nb|sq|mp|am|bf)_[a-z_]+)_(?P<path>[1-9]\w*)"
 )
-_USES = {"pw": "", "pf": "body", "f": "cdef", "gb": "generator", "getprop": "get", "setprop": "set"}
-_FUSED = re.compile(r"__pyx_fuse_(\d+(?:_\d+)*)")
+_ROLE_LABELS = {
+    "pw": "",
+    "pf": "body",
+    "f": "cdef",
+    "gb": "generator",
+    "getprop": "get",
+    "setprop": "set",
+}
+_ROLES_WITH_SERIAL_NUMBER = "pw", "pf", "gb"
+_FUSED_TYPE = re.compile(r"__pyx_fuse_(\d+(?:_\d+)*)")
 _LAMBDA = re.compile(r"__pyx_lambda_funcdef_(lambda\d*)")
-_SUFFIX = re.compile(r"(\.\w+)+$")
-_DOT = "_dot_"
-_NUMBERED = "pw", "pf", "gb"
-"""What these stand for has a number of its own, unlike C functions."""
+_COMPILER_SUFFIX = re.compile(r"(\.\w+)+$")
+_ENCODED_DOT = "_dot_"
 
 
 def source_name(symbol: str) -> str:
-    """Translate a symbol of Cython into its name in the source, with its use in brackets.
+    """Return the source name of a Cython symbol, with its role in brackets.
 
-    Other symbols are returned as they are. A special method that C calls has the name of its slot:
-    ``pkg.Thing [tp_dealloc]``.
+    Other symbols are returned unchanged. A special method that is called from C is named after its
+    type slot: ``pkg.Thing [tp_dealloc]``.
     """
-    if not symbol.startswith(BEGIN):
+    if not symbol.startswith(_PREFIX):
         return symbol
-    suffix = _SUFFIX.search(symbol)
-    base = symbol[: suffix.start()] if suffix else symbol
-    match = _SYMBOL.fullmatch(_unicode(base))
+    base = _COMPILER_SUFFIX.sub("", symbol, count=1)
+    match = _SYMBOL.fullmatch(_decode_punycode(base))
     if match is None:
         return symbol
-    around, use = match["around"], match["use"]
-    if use == "f" and (outer := re.match(r"__pyx_(p[wf])_", around)):
-        # A version for one type: `__pyx_pw_3pkg_3mod_33__pyx_fuse_1__pyx_f_3pkg_3mod_add`, whose
-        # wrapper (pw) has the symbol of the version itself in its own.
-        names = _names(match["path"], "f")
-        use = outer[1]
-    else:
-        names = _names(match["path"], use)
+    outer, role = match["outer"], match["role"]
+    names = _split_path(match["path"], role)
     if not names:
         return symbol
-    marks = [_USES.get(use, use)]
-    if "__pyx_specialmethod_" in around:
-        marks.append("special method")
-    marks += [f"type {number}" for number in _FUSED.findall(around)]
-    text = ", ".join(filter(None, marks))
-    return ".".join(names) + (f" [{text}]" if text else "") + (suffix[0] if suffix else "")
+    if role == "f" and (wrapper := re.match(r"__pyx_(p[wf])_", outer)):
+        # The wrapper of a fused function's specialization contains the specialization's symbol:
+        # `__pyx_pw_3pkg_3mod_33__pyx_fuse_1__pyx_f_3pkg_3mod_add`.
+        role = wrapper[1]
+    return ".".join(names) + _annotation(role, outer) + symbol.removeprefix(base)
 
 
-def _unicode(symbol: str) -> str:
-    """Decode a name with non-ASCII letters, which Cython writes as Punycode."""
-    if not symbol.startswith("__pyx_U"):
+def _annotation(role: str, outer: str) -> str:
+    """Return a suffix such as `` [body, type 1]``, or an empty string if none is needed."""
+    labels = [_ROLE_LABELS.get(role, role)]
+    if "__pyx_specialmethod_" in outer:
+        labels.append("special method")
+    labels += [f"type {number}" for number in _FUSED_TYPE.findall(outer)]
+    text = ", ".join(filter(None, labels))
+    return f" [{text}]" if text else ""
+
+
+def _decode_punycode(symbol: str) -> str:
+    """Decode a symbol with non-ASCII letters, which Cython writes as Punycode."""
+    if not symbol.startswith(_UNICODE_PREFIX):
         return symbol
-    head, _, tail = symbol.replace("__pyx_U", BEGIN, 1).rpartition("_")
+    head, _, tail = symbol.replace(_UNICODE_PREFIX, _PREFIX, 1).rpartition("_")
     try:
         return f"{head}-{tail}".encode().decode("punycode")
     except (UnicodeError, ValueError, OverflowError):
         return symbol
 
 
-def _names(path: str, use: str) -> list[str]:
-    """Split a path into modules, classes, functions and the name itself; empty where it is none.
+def _split_path(path: str, role: str) -> list[str]:
+    """Split a path into its scopes and the function name. Return [] if it is malformed.
 
-    In ``6uvloop_4loop_4Loop_45run`` the names of 6, 4 and 4 letters are read. No name of 45 letters
-    follows: so this is the function's own number, and ``run`` its name.
+    ``6uvloop_4loop_4Loop_45run`` starts with scopes of 6, 4 and 4 letters. No scope of 45 letters
+    follows, so 45 is the serial number and ``run`` is the name.
     """
-    names: list[str] = []
+    scopes: list[str] = []
     rest = path
     while digits := re.match(r"[1-9]\d*", rest):
-        after = rest[digits.end() :]
-        scope = _scope(after, int(digits[0]))
-        if not scope or not _is_scope_length(scope, after[len(scope) + 1 :], use):
-            if use not in _NUMBERED:
+        after_digits = rest[digits.end() :]
+        scope = _leading_scope(after_digits, int(digits[0]))
+        after_scope = after_digits[len(scope) + 1 :]
+        if not scope or not _is_plausible_scope(scope, after_scope, role):
+            if role not in _ROLES_WITH_SERIAL_NUMBER:
                 return []
-            rest = after  # The digits were the function's own number.
+            rest = after_digits  # The digits were the serial number.
             break
-        names.append(scope.replace(_DOT, "."))
-        rest = after[len(scope) + 1 :]
-    if not names or not rest.isidentifier():
+        scopes.append(scope.replace(_ENCODED_DOT, "."))
+        rest = after_scope
+    if not scopes or not rest.isidentifier():
         return []
-    return [*names, _LAMBDA.sub(r"<\1>", rest)]
+    return [*scopes, _LAMBDA.sub(r"<\1>", rest)]
 
 
-def _scope(text: str, size: int) -> str:
-    """The name of ``size`` characters that ``text`` begins with, empty if none ends there.
+def _leading_scope(text: str, length: int) -> str:
+    """Return the first ``length`` characters if an underscore follows them, else an empty string.
 
-    The size counts a dot as one character, although `_dot_` is written for it.
+    A dot counts as one character, although it is written as ``_dot_``.
     """
-    for dots in range(text.count(_DOT) + 1):
-        end = size + dots * (len(_DOT) - 1)
-        name = text[:end]
-        if name.count(_DOT) == dots and text[end : end + 1] == "_":
-            return name
+    for dots in range(text.count(_ENCODED_DOT) + 1):
+        end = length + dots * (len(_ENCODED_DOT) - 1)
+        scope = text[:end]
+        if scope.count(_ENCODED_DOT) == dots and text[end : end + 1] == "_":
+            return scope
     return ""
 
 
-def _is_scope_length(scope: str, rest: str, use: str) -> bool:
-    """Whether the number before a scope was its length and not the function's own number.
+def _is_plausible_scope(scope: str, rest: str, role: str) -> bool:
+    """Return whether the number before ``scope`` is a length rather than a serial number.
 
-    `3get_buffer` is either `get_buffer`, the third function, or `buffer` in the class `get`.
-    ``rest`` is what follows the scope and its underscore: `buffer`.
+    The encoding is ambiguous: ``3get_buffer`` is either function number 3, ``get_buffer``, or
+    ``buffer`` in the class ``get``. Here ``scope`` would be ``get``, and ``rest`` ``buffer``.
     """
     number_follows = rest[:1].isdigit() or rest.startswith("__pyx_lambda_")
-    if use in ("pw", "gb"):
-        return number_follows  # They always have a number of their own, behind all scopes.
-    if use != "pf" or number_follows:
+    if role in ("pw", "gb"):
+        return number_follows  # These always have a serial number after the last scope.
+    if role != "pf" or number_follows:
         return True
-    # A body may have no number: the first of a scope has none.
-    is_class = scope != scope.lower()
-    is_private_function = rest.startswith("_")  # `4pool__take` is rather `_take` in `pool`.
-    is_odd = len(scope) % 2 == 1  # The numbers of bodies are mostly even.
-    return is_class or is_private_function or is_odd
+    # The first body in a scope has no serial number, so only heuristics are left.
+    looks_like_class = scope != scope.lower()
+    private_name_follows = rest.startswith("_")  # `4pool__take` is probably `pool._take`.
+    length_is_odd = len(scope) % 2 == 1  # The serial numbers of bodies are usually even.
+    return looks_like_class or private_name_follows or length_is_odd

@@ -1,12 +1,10 @@
-"""What changed between two profiles, and whether the change is more than noise.
+"""Compares two profiles, and tests whether a change is larger than sampling noise.
 
-Each profile is a fold: a mapping from stack ids to how many samples had that stack.
-
-A profile counts samples, so even two runs of the same program differ. A change is called
-significant when the likelihood ratio test of two proportions, or of two rates, puts it outside the
-noise band. Its signed root is z: the change in standard errors where there are many samples, and
-unlike these right for few (McCullagh and Nelder, Generalized Linear Models, 2nd ed., 2.4.3).
-Folds must therefore count samples, not periods.
+Two runs of the same program never give the same sample counts. A change is significant if a
+likelihood-ratio test, of two proportions or of two Poisson rates, says so. The test statistic is
+the signed root of the deviance, ``z``. For large counts it equals the change in standard errors,
+and unlike the normal approximation it also holds for small ones (McCullagh and Nelder, Generalized
+Linear Models, 2nd ed., section 2.4.3). The weights must therefore be sample counts, not periods.
 """
 
 from __future__ import annotations
@@ -21,72 +19,80 @@ from kvtop.profile.stacks import StackTable
 from kvtop.profile.tree import CallTree, Groups, call_tree
 
 MIN_Z = 3.291
-"""The z outside of which a change is called significant: one function in a thousand by chance.
-
-The table and the graph show hundreds of them at once.
-"""
+"""The significance threshold, p < 0.001. It is strict because views show hundreds of functions."""
 MIN_SAMPLES = 5
-"""No change is significant where both sides have fewer samples.
+"""A change is never significant if both sides have fewer samples than this.
 
-Most functions of a program are seen once in minutes. Those that happen to be in a short time range
-would all stand out there.
+Most functions are sampled once in several minutes. Without this limit, all those that happen to
+fall into a short time range would stand out.
 """
-# `aligned_trees` adds up two weights in one number: "before" above these bits, "after" in them.
+_MEDIUM_CHANGE_RATIO = 1.25
+_LARGE_CHANGE_RATIO = 2.0
+# `aligned_trees` packs both weights of a stack into one integer, with "after" in the low bits.
 _AFTER_BITS = 64
 _AFTER_MASK = (1 << _AFTER_BITS) - 1
-Counts = Mapping[int, int]
+
 Normalise = Literal["share", "time"]
-"""``share``: each side as a part of its own whole ("which part of the CPU time").
-``time``: each side per second that it covers ("how much CPU time"), so that a program that now
-does the same in less time shows less of everything."""
+"""How two profiles are made comparable.
+
+``share`` divides each side by its total weight. ``time`` divides it by its duration, so a program
+that became faster overall shows less of everything.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Side:
-    """One side of a comparison: its fold, in samples, and the seconds that it covers."""
+    """One side of a comparison: its sample counts by stack, and the seconds that they cover."""
 
-    counts: Counts
+    counts: Mapping[int, int]
     seconds: float
 
     @property
     def weight(self) -> int:
+        """The total number of samples."""
         return sum(self.counts.values())
 
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """A figure before and after, in samples and in the unit of the normalisation.
-
-    ``before_rate`` and ``after_rate`` are shares (0..1) or samples per second. ``z`` tells how far
-    from noise the change is, 0 where nothing can be said.
-    """
+    """A value before and after, as sample counts and as normalized rates."""
 
     before: int
     after: int
     before_rate: float
+    """A share (0..1) or samples per second, depending on the normalization."""
     after_rate: float
     z: float
+    """The test statistic: positive for an increase, and 0 if there is no evidence of a change."""
 
     @property
     def delta(self) -> float:
+        """The change in the normalized rate."""
         return self.after_rate - self.before_rate
 
-    def significant(self, band: float = MIN_Z) -> bool:
-        return abs(self.z) > band and max(self.before, self.after) >= MIN_SAMPLES
+    def significant(self, min_z: float = MIN_Z) -> bool:
+        """Return whether the change is too large to be sampling noise."""
+        return abs(self.z) > min_z and max(self.before, self.after) >= MIN_SAMPLES
 
 
-def color_level(change: Change, band: float = MIN_Z) -> int:
-    """The step of colour of a changed box: 0 where it may be noise, 1 to 3 for growth.
+def color_level(change: Change, min_z: float = MIN_Z) -> int:
+    """Return the color of a frame in a differential flamegraph, from -3 to 3.
 
-    2 is a quarter more, 3 twice as much; -1 to -3 are the same for what shrank. With a ``band`` of
-    0, for weights that are no counts, every change is coloured.
+    0 means that the change may be noise. 1 is any increase, 2 an increase by a quarter or more, and
+    3 a doubling. Negative levels mirror these. Pass ``min_z=0`` for weights that are not sample
+    counts: every change is then colored.
     """
-    if not (change.significant(band) if band else change.delta):
+    has_changed = change.significant(min_z) if min_z else change.delta != 0
+    if not has_changed:
         return 0
     lower, higher = sorted((change.before_rate, change.after_rate))
-    ratio = higher / lower if lower > 0 else 2.0
-    step = 3 if ratio >= 2 else 2 if ratio >= 1.25 else 1
-    return step if change.delta > 0 else -step
+    if lower <= 0 or higher / lower >= _LARGE_CHANGE_RATIO:
+        level = 3
+    elif higher / lower >= _MEDIUM_CHANGE_RATIO:
+        level = 2
+    else:
+        level = 1
+    return level if change.delta > 0 else -level
 
 
 def aligned_trees(
@@ -97,65 +103,79 @@ def aligned_trees(
     reverse: bool = False,
     raw: bool = False,
 ) -> tuple[CallTree, CallTree]:
-    """The call trees of two sides, with the same nodes in both; see `call_tree`."""
-    joined: dict[str, dict[int, int]] = {}
+    """Return the call trees of both sides, with identical nodes and different weights.
+
+    The other arguments are those of `call_tree`.
+    """
+    combined: dict[str, dict[int, int]] = {}
     for groups, shift in ((before, _AFTER_BITS), (after, 0)):
         for name, counts in groups.items():
-            group = joined.setdefault(name, {})
+            group = combined.setdefault(name, {})
             for stack, weight in counts.items():
                 group[stack] = group.get(stack, 0) + (weight << shift)
-    tree = call_tree(joined, table, hides, reverse, raw)
-    trees = []
-    for side_of in (lambda weight: weight >> _AFTER_BITS, lambda weight: weight & _AFTER_MASK):
-        own, total = [*map(side_of, tree.self_weight)], [*map(side_of, tree.total)]
-        trees.append(replace(tree, self_weight=own, total=total))
-    return trees[0], trees[1]
+    tree = call_tree(combined, table, hides, reverse, raw)
+    before_tree = replace(
+        tree,
+        self_weight=[weight >> _AFTER_BITS for weight in tree.self_weight],
+        total=[weight >> _AFTER_BITS for weight in tree.total],
+    )
+    after_tree = replace(
+        tree,
+        self_weight=[weight & _AFTER_MASK for weight in tree.self_weight],
+        total=[weight & _AFTER_MASK for weight in tree.total],
+    )
+    return before_tree, after_tree
 
 
 class Comparator:
-    """Changes between two sides; ValueError where rates are wanted and a side has no seconds."""
+    """Computes changes between two sides.
+
+    Raises ValueError if the normalization is by time and a side has no duration.
+    """
 
     def __init__(self, before: Side, after: Side, normalise: Normalise) -> None:
-        self._weights = before.weight, after.weight
-        self._by_share = normalise == "share"
+        self._totals = before.weight, after.weight
         self._seconds = before.seconds, after.seconds
+        self._by_share = normalise == "share"
         if not self._by_share and min(self._seconds) <= 0:
-            raise ValueError("a comparison by time needs the seconds of both sides")
+            raise ValueError("a comparison by time needs the duration of both sides")
 
     def change(self, before: int, after: int) -> Change:
+        """Compare the sample counts that a function or a node has on the two sides."""
         if self._by_share:
-            weight_before, weight_after = self._weights
-            rate_before = before / weight_before if weight_before else 0.0
-            rate_after = after / weight_after if weight_after else 0.0
-            z = _two_proportions(before, weight_before, after, weight_after)
+            total_before, total_after = self._totals
+            rate_before = before / total_before if total_before else 0.0
+            rate_after = after / total_after if total_after else 0.0
+            z = _z_of_proportions(before, total_before, after, total_after)
         else:
             seconds_before, seconds_after = self._seconds
             rate_before, rate_after = before / seconds_before, after / seconds_after
-            z = _two_rates(before, seconds_before, after, seconds_after)
+            z = _z_of_rates(before, seconds_before, after, seconds_after)
         return Change(before, after, rate_before, rate_after, z)
 
 
-def _two_proportions(hits_a: int, all_a: int, hits_b: int, all_b: int) -> float:
-    """z of two shares under the hypothesis that they are one."""
-    if not all_a or not all_b or hits_a * all_b == hits_b * all_a:
+def _z_of_proportions(hits_a: int, total_a: int, hits_b: int, total_b: int) -> float:
+    """Test the hypothesis that two binomial proportions are equal."""
+    if not total_a or not total_b or hits_a * total_b == hits_b * total_a:
         return 0.0
-    share = (hits_a + hits_b) / (all_a + all_b)
-    ratio = sum(
-        _surprise(hits, share * all_hits) + _surprise(all_hits - hits, (1 - share) * all_hits)
-        for hits, all_hits in ((hits_a, all_a), (hits_b, all_b))
+    pooled = (hits_a + hits_b) / (total_a + total_b)
+    log_ratio = sum(
+        _log_ratio_term(hits, pooled * total) + _log_ratio_term(total - hits, (1 - pooled) * total)
+        for hits, total in ((hits_a, total_a), (hits_b, total_b))
     )
-    return copysign(sqrt(max(0.0, 2 * ratio)), hits_b / all_b - hits_a / all_a)
+    return copysign(sqrt(max(0.0, 2 * log_ratio)), hits_b / total_b - hits_a / total_a)
 
 
-def _two_rates(hits_a: int, seconds_a: float, hits_b: int, seconds_b: float) -> float:
-    """z of two Poisson rates under the hypothesis that they are one."""
+def _z_of_rates(hits_a: int, seconds_a: float, hits_b: int, seconds_b: float) -> float:
+    """Test the hypothesis that two Poisson rates are equal."""
     if hits_a * seconds_b == hits_b * seconds_a:
         return 0.0
-    rate = (hits_a + hits_b) / (seconds_a + seconds_b)
-    ratio = _surprise(hits_a, rate * seconds_a) + _surprise(hits_b, rate * seconds_b)
-    return copysign(sqrt(max(0.0, 2 * ratio)), hits_b / seconds_b - hits_a / seconds_a)
+    pooled = (hits_a + hits_b) / (seconds_a + seconds_b)
+    log_ratio = _log_ratio_term(hits_a, pooled * seconds_a)
+    log_ratio += _log_ratio_term(hits_b, pooled * seconds_b)
+    return copysign(sqrt(max(0.0, 2 * log_ratio)), hits_b / seconds_b - hits_a / seconds_a)
 
 
-def _surprise(seen: int, expected: float) -> float:
-    """The part of one count in the logarithm of the likelihood ratio."""
-    return seen * log(seen / expected) if seen else 0.0
+def _log_ratio_term(observed: int, expected: float) -> float:
+    """Return one count's contribution to the log-likelihood ratio."""
+    return observed * log(observed / expected) if observed else 0.0

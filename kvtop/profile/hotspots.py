@@ -1,4 +1,4 @@
-"""Weight per function: the figures of ``perf report`` (self) and ``perf report --children``."""
+"""Self and total weight per function, as in ``perf report`` and ``perf report --children``."""
 
 from __future__ import annotations
 
@@ -12,107 +12,126 @@ from kvtop.profile.frames import Frame
 from kvtop.profile.ring import SampleFilter, SampleRing
 from kvtop.profile.stacks import StackTable
 
+_RECENT_SECONDS = 60.0
+_SYSTEM_CALL = re.compile(r"(__(x64|arm64|se|do)_|k)sys_(?P<name>\w+)")
+_MIN_SYSTEM_CALL_SHARE = 0.03  # below it, a system call is not worth mentioning
+
 
 class Hotspot(NamedTuple):
-    """One function: ``self_weight`` is where it was the leaf, ``total`` where it was on the stack.
-
-    Both are in the unit of the fold. A function that is on one stack twice counts once.
-    """
+    """A function and its weights, in the unit of the stack counts."""
 
     frame_id: int
     frame: Frame
     self_weight: int
+    """The weight of the stacks in which it is the leaf."""
     total: int
+    """The weight of the stacks that contain it. A recursive stack counts once."""
 
 
 def hotspots(
     table: StackTable, counts: Mapping[int, int], skip_interpreter_frames: bool = False
 ) -> list[Hotspot]:
-    """Functions of a fold (stack id -> weight), the one with the greatest own weight first.
+    """Return every function in the stack counts, sorted by descending self weight.
 
-    With ``skip_interpreter_frames`` the interpreter's calling machinery counts for its caller.
+    With ``skip_interpreter_frames``, time in CPython's call machinery counts toward its caller.
     """
-    own: dict[int, int] = {}
-    total: dict[int, int] = {}
+    self_weights: dict[int, int] = {}
+    totals: dict[int, int] = {}
     for stack, weight in counts.items():
         frames: Sequence[int] = table.frames(stack)
         if skip_interpreter_frames:
-            frames = [f for f in frames if f not in table.interpreter_frames] or frames
+            frames = [frame for frame in frames if frame not in table.interpreter_frames] or frames
         if not frames:
             continue
-        own[frames[-1]] = own.get(frames[-1], 0) + weight
+        self_weights[frames[-1]] = self_weights.get(frames[-1], 0) + weight
         for frame in set(frames):
-            total[frame] = total.get(frame, 0) + weight
-    return sorted(
-        (Hotspot(f, table.frame(f), own.get(f, 0), weight) for f, weight in total.items()),
-        key=lambda h: (-h.self_weight, -h.total, h.frame.symbol, h.frame.object),
+            totals[frame] = totals.get(frame, 0) + weight
+    functions = (
+        Hotspot(frame, table.frame(frame), self_weights.get(frame, 0), total)
+        for frame, total in totals.items()
     )
+    return sorted(functions, key=_heaviest_first)
+
+
+def _heaviest_first(hotspot: Hotspot) -> tuple[int, int, str, str]:
+    return -hotspot.self_weight, -hotspot.total, hotspot.frame.symbol, hotspot.frame.object
 
 
 def pids_with_function(
     rings: Iterable[SampleRing], frame: Frame, start: float, end: float, label: str | None = None
 ) -> frozenset[int]:
-    """The processes that had the function on their stack in this time."""
+    """Return the processes that had a function on their stack between two monotonic times.
+
+    The last minute is searched first, because that is fast and usually enough. The rest of the
+    range is searched only if no process was found there.
+    """
     labels = None if label is None else frozenset((label,))
     rings = tuple(rings)
-    # The last minute mostly has some, and is quickly searched.
-    for since in (max(start, end - 60.0), start):
-        chosen = SampleFilter(since, end, labels)
-        pids = frozenset(pid for ring in rings for pid in _processes(ring, frame, chosen))
+    for since in (max(start, end - _RECENT_SECONDS), start):
+        selection = SampleFilter(since, end, labels)
+        pids = frozenset(pid for ring in rings for pid in _pids_in_ring(ring, frame, selection))
         if pids:
             return pids
     return frozenset()
 
 
-def _processes(ring: SampleRing, frame: Frame, chosen: SampleFilter) -> frozenset[int]:
+def _pids_in_ring(ring: SampleRing, frame: Frame, selection: SampleFilter) -> set[int]:
     table = ring.table
-    stacks_with_frame: dict[int, bool] = {}
+    function = frame.function
+    contains_function: dict[int, bool] = {}
     pids: set[int] = set()
-    for sample, _, _ in ring.iter_samples(chosen):
+    for sample, _, _ in ring.iter_samples(selection):
         if sample.pid in pids:
             continue
-        has_frame = stacks_with_frame.get(sample.stack)
-        if has_frame is None:
-            has_frame = stacks_with_frame[sample.stack] = any(
-                table.frame(f).function == frame.function for f in table.frames(sample.stack)
-            )
-        if has_frame:
+        if sample.stack not in contains_function:
+            frames = map(table.frame, table.frames(sample.stack))
+            contains_function[sample.stack] = any(other.function == function for other in frames)
+        if contains_function[sample.stack]:
             pids.add(sample.pid)
-    return frozenset(pids)
-
-
-_SYSTEM_CALL = re.compile(r"(__(x64|arm64|se|do)_|k)sys_(?P<name>\w+)")
+    return pids
 
 
 class CpuSamples:
-    """perf's samples of a program: a share of them (0..1) tells what its CPU time is for."""
+    """Answers questions about where a program spends its CPU time, from perf's stack counts."""
 
     def __init__(self, table: StackTable, counts: Mapping[int, int]) -> None:
-        self._table, self._counts = table, counts
-        self._paths = {stack: table.frames(stack) for stack in counts}
-        self._frames = {frame for path in self._paths.values() for frame in path}
+        self._table = table
+        self._counts = counts
+        self._frames_by_stack = {stack: table.frames(stack) for stack in counts}
+        self._frame_ids = {frame for frames in self._frames_by_stack.values() for frame in frames}
 
     def share(self, functions: str) -> float:
-        """Of those in which a function is on the stack whose whole name fits this regex."""
-        fits = re.compile(functions).fullmatch
-        found = {one for one in self._frames if fits(self._table.frame(one).symbol)}
-        seen = sum(n for one, n in self._counts.items() if not found.isdisjoint(self._paths[one]))
-        return seen / max(1, sum(self._counts.values()))
+        """Return the share (0..1) of samples with a function that fully matches a regex."""
+        matches = re.compile(functions).fullmatch
+        matching = {frame for frame in self._frame_ids if matches(self._table.frame(frame).symbol)}
+        samples = sum(
+            count
+            for stack, count in self._counts.items()
+            if not matching.isdisjoint(self._frames_by_stack[stack])
+        )
+        return samples / max(1, sum(self._counts.values()))
 
     def system_calls(self) -> list[str]:
-        """Those that have 3 % of the samples or more, by the alphabet."""
-        calls = (_SYSTEM_CALL.fullmatch(self._table.frame(one).symbol) for one in self._frames)
-        return sorted({call["name"] for call in calls if call and self.share(call[0]) >= 0.03})
+        """Return the sorted names of the system calls that have a notable share of the samples."""
+        names = set()
+        for frame in self._frame_ids:
+            call = _SYSTEM_CALL.fullmatch(self._table.frame(frame).symbol)
+            if call is not None and self.share(call[0]) >= _MIN_SYSTEM_CALL_SHARE:
+                names.add(call["name"])
+        return sorted(names)
 
     @cached_property
     def objects(self) -> frozenset[str]:
-        return frozenset(
-            self._table.display_frame(self._table.frame(one)).object for one in self._frames
-        )
+        """The display names of all executables and libraries on the stacks."""
+        return frozenset(self._display_frame(frame).object for frame in self._frame_ids)
 
     def leaves(self) -> Counter[Frame]:
-        counts = Counter[Frame]()
-        for stack, path in self._paths.items():
-            for leaf in path[-1:]:
-                counts[self._table.display_frame(self._table.frame(leaf))] += self._counts[stack]
-        return counts
+        """Return the number of samples per leaf function."""
+        leaves = Counter[Frame]()
+        for stack, frames in self._frames_by_stack.items():
+            if frames:
+                leaves[self._display_frame(frames[-1])] += self._counts[stack]
+        return leaves
+
+    def _display_frame(self, frame_id: int) -> Frame:
+        return self._table.display_frame(self._table.frame(frame_id))

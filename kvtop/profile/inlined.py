@@ -1,8 +1,8 @@
-"""Functions that the compiler put into others: perf's samples name the outer one alone.
+"""Adds inlined functions to stacks. perf's samples name only the function that contains them.
 
-For some samples of an outer function, `collectors/perf/annotate/source_lines.py` finds the inlined
-functions that they were in. Here all samples of it are divided in the same proportions. If 30 of 40
-were in ``tax``, 6 of 8 samples with the stack ``main, serve`` get the stack ``main, serve, tax``.
+`kvtop.collectors.perf.annotate.source_lines` resolves a subset of a function's samples to their
+inlined functions. This module splits all of its samples in the same proportions. If 30 of 40
+resolved samples were in ``tax``, then 6 of 8 samples of ``main;serve`` become ``main;serve;tax``.
 """
 
 from __future__ import annotations
@@ -15,86 +15,97 @@ from kvtop.events import InlinedPath
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.stacks import StackTable
 
-K = TypeVar("K", bound=Hashable)
-_PathTotals = defaultdict[tuple[int, str], Counter[InlinedPath]]
-"""(function, what it called) -> the weight that each path has got so far."""
+_Key = TypeVar("_Key", bound=Hashable)
+_AssignedWeights = defaultdict[tuple[int, str], Counter[InlinedPath]]
+"""The weight that each inlined path has received so far, by (outer frame, name of its callee)."""
 
 
-def with_inlined(table: StackTable, folds: Mapping[K, dict[int, int]]) -> dict[K, dict[int, int]]:
-    """Put inlined functions on the stacks of folds, below the function that contains them."""
-    paths_of = {table.intern(function): paths for function, paths in table.inlined.items()}
-    if not paths_of:
-        return dict(folds)
-    totals: _PathTotals = defaultdict(Counter)
-    named: dict[K, dict[int, int]] = {}
-    for key, counts in folds.items():
-        fold = named[key] = dict[int, int]()
+def with_inlined(
+    table: StackTable, groups: Mapping[_Key, dict[int, int]]
+) -> dict[_Key, dict[int, int]]:
+    """Return each group's stack counts with inlined functions inserted. Totals are unchanged."""
+    paths_by_frame = {table.intern(function): paths for function, paths in table.inlined.items()}
+    if not paths_by_frame:
+        return dict(groups)
+    assigned: _AssignedWeights = defaultdict(Counter)
+    expanded_groups: dict[_Key, dict[int, int]] = {}
+    for key, counts in groups.items():
+        expanded = expanded_groups[key] = dict[int, int]()
         for stack, weight in counts.items():
             frames = table.frames(stack)
-            for version, part in _spread(table, frames, weight, paths_of, totals):
-                stack_id = stack if version is frames else table.stack_id(version)
-                fold[stack_id] = fold.get(stack_id, 0) + part
-    return named
+            for variant, part in _expand_stack(table, frames, weight, paths_by_frame, assigned):
+                variant_id = stack if variant is frames else table.stack_id(variant)
+                expanded[variant_id] = expanded.get(variant_id, 0) + part
+    return expanded_groups
 
 
-def _spread(
+def _expand_stack(
     table: StackTable,
     frames: Sequence[int],
     weight: int,
-    paths_of: Mapping[int, Sequence[InlinedPath]],
-    totals: _PathTotals,
+    paths_by_frame: Mapping[int, Sequence[InlinedPath]],
+    assigned: _AssignedWeights,
 ) -> list[tuple[Sequence[int], int]]:
-    """Divide a stack into versions with different inlined functions, each with its weight.
+    """Split a stack into variants with different inlined functions, each with its weight.
 
-    Where several functions on it contain others, each divides the versions further.
+    Every frame that contains inlined functions splits the variants further.
     """
-    versions = [(frames, weight)]
-    if paths_of.keys().isdisjoint(frames):
-        return versions
-    # From the leaf up, so that what is put in moves no frame that is yet to be looked at.
-    for depth in reversed([index for index, frame in enumerate(frames) if frame in paths_of]):
+    variants = [(frames, weight)]
+    if paths_by_frame.keys().isdisjoint(frames):
+        return variants
+    outer_depths = [depth for depth, frame in enumerate(frames) if frame in paths_by_frame]
+    # Start at the leaf, so that an insertion does not shift the frames that are still to be done.
+    for depth in reversed(outer_depths):
+        outer = frames[depth]
         callee = table.frame(frames[depth + 1]).symbol if depth + 1 < len(frames) else ""
-        paths = [path for path in paths_of[frames[depth]] if path.callee == callee]
-        if not paths:  # It waits there and hardly runs: functions that call all else call it, too.
-            names = zip(*(path.functions for path in paths_of[frames[depth]]), strict=False)
-            shared = tuple(same[0] for same in names if len({*same}) == 1)
-            paths = [InlinedPath(callee, shared, 1)]
-        versions = [
-            (_with_path(table, version, depth, path), part)
-            for version, amount in versions
-            for path, part in _divided(amount, paths, totals[frames[depth], callee]).items()
+        paths = _paths_to(callee, paths_by_frame[outer])
+        variants = [
+            (_insert_path(table, variant, depth, path), part)
+            for variant, variant_weight in variants
+            for path, part in _apportion(variant_weight, paths, assigned[outer, callee]).items()
         ]
-    return versions
+    return variants
 
 
-def _with_path(
+def _paths_to(callee: str, paths: Sequence[InlinedPath]) -> list[InlinedPath]:
+    """Return the inlined paths through which a function reaches a callee."""
+    sampled = [path for path in paths if path.callee == callee]
+    if sampled:
+        return sampled
+    # A callee that mostly blocks has no CPU samples. Assume that it is reached through the inlined
+    # functions that all other paths have in common.
+    names_by_depth = zip(*(path.functions for path in paths), strict=False)
+    common = tuple(names[0] for names in names_by_depth if len(set(names)) == 1)
+    return [InlinedPath(callee, common, 1)]
+
+
+def _insert_path(
     table: StackTable, frames: Sequence[int], depth: int, path: InlinedPath
 ) -> Sequence[int]:
     if not path.functions:
         return frames
     outer = table.frame(frames[depth])
-    inner = [table.intern(Frame(name, outer.object, FrameKind.NATIVE)) for name in path.functions]
-    return *frames[: depth + 1], *inner, *frames[depth + 1 :]
+    inlined = [table.intern(Frame(name, outer.object, FrameKind.NATIVE)) for name in path.functions]
+    return *frames[: depth + 1], *inlined, *frames[depth + 1 :]
 
 
-def _divided(
-    weight: int, paths: Sequence[InlinedPath], totals: Counter[InlinedPath]
+def _apportion(
+    weight: int, paths: Sequence[InlinedPath], assigned: Counter[InlinedPath]
 ) -> dict[InlinedPath, int]:
-    """Divide a weight among the paths, in whole numbers.
+    """Split a weight into integers, in proportion to the paths' samples.
 
-    ``totals`` has what the paths got of earlier weights, and is updated. So the paths get their
-    proportions over many weights, even where each weight is 1.
+    ``assigned`` holds what the paths received in earlier calls, and is updated. Rounding errors
+    carry over, so the proportions come out right even if every weight is 1.
     """
     samples = sum(path.samples for path in paths)
-    total = totals.total() + weight
-    owed = {path: total * path.samples / samples - totals[path] for path in paths}
+    total = assigned.total() + weight
+    owed = {path: total * path.samples / samples - assigned[path] for path in paths}
     parts = {path: max(0, int(amount)) for path, amount in owed.items()}
-    left = weight - sum(parts.values())
-    # Rounding down leaves less than 1 for each path. The path that is owed most gets 1 more; if too
-    # much was given, the one that got most too much gives 1 back.
-    step = 1 if left > 0 else -1
-    for _ in range(abs(left)):
-        able = [path for path in paths if parts[path] + step >= 0]
-        parts[max(able, key=lambda path: step * (owed[path] - parts[path]))] += step
-    totals.update(parts)
-    return {path: n for path, n in parts.items() if n > 0}
+    # Largest remainder method. If too much was handed out, it runs in reverse.
+    remainder = weight - sum(parts.values())
+    step = 1 if remainder > 0 else -1
+    for _ in range(abs(remainder)):
+        candidates = [path for path in paths if parts[path] + step >= 0]
+        parts[max(candidates, key=lambda path: step * (owed[path] - parts[path]))] += step
+    assigned.update(parts)
+    return {path: part for path, part in parts.items() if part > 0}

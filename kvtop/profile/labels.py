@@ -1,4 +1,7 @@
-"""Shortens names of functions to the width of their box: C, C++, Rust, Go, Python."""
+"""Shortens C, C++, Rust, Go and Python function names to fit a given width.
+
+``formats/svg/flamegraph.js`` implements the same rules for the browser.
+"""
 
 from __future__ import annotations
 
@@ -7,136 +10,158 @@ from collections.abc import Iterator
 from functools import lru_cache
 
 _RUST_HASH = re.compile(r"::h[0-9a-f]{16}$")
-# `.constprop.0` of the compiler, `@@GLIBC_2.34` of the linker, ` [cdef]` of Cython's functions.
+# The compiler's `.constprop.0`, the linker's `@@GLIBC_2.34` and Cython's ` [cdef]`.
 _SUFFIX = re.compile(
     r"((\.(cold|isra|part|constprop|lto_priv|llvm)(\.\d+)?)+|@@?[\w.]+"
     r"|\s?\[clone [^\]]*\]|\s\[[^\]]*\])+$"
 )
-_SAYS_NOTHING = re.compile(r"\(anonymous namespace\)::|\[abi:\w+\]")
+_CXX_NOISE = re.compile(r"\(anonymous namespace\)::|\[abi:\w+\]")
 _QUALIFIERS = re.compile(r"(\s(const|volatile|noexcept|&&?))+$")
-# The brackets in `operator()` and `operator<` enclose nothing: such a name is one token. Any other
-# character is a token by itself.
+# The brackets in `operator()` and `operator<` do not enclose anything, so an operator's name is one
+# token. Every other character is a token by itself.
 _TOKEN = re.compile(
     r"\boperator(?:\(\)|\[\]|\s(?:new|delete)(?:\[\])?|\s?(?:->\*?|<=>|<<=?|>>=?|[<>]=?|[^\w\s()<>\[\]{}]+))"
     r"(?:\s(?=<))?|."
 )
-# What the kernel, glibc and Cython put before names, and underscores.
+# Prefixes added by the kernel, glibc and Cython, and leading underscores.
 _PREFIX = re.compile(r"^(__(x64|ia32|arm64)_(?=sys_)|__GI_+|__Pyx_(?=Py)|_+)")
-_MIN_LENGTH_OF_CUT_NAMES = 200
-_MIN_LENGTH_TO_SHOW_BOTH_ENDS = 14
-_CLOSING = {"<": ">", "(": ")", "{": "}", "[": "]"}
-_OBJECTS = {"[kernel.kallsyms]": "[kernel]", "[guest.kernel.kallsyms]": "[guest kernel]"}
-_SONAME = re.compile(r"(\.(abi3|cpython-\w+)[\w-]*)?\.so(\.\d+)*$")
+# `{closure#0}` or Go's `func1` are meaningless without the name before them.
+_ANONYMOUS_PART = re.compile(r"[<{.:]|(func)?\d+(\W|$)")
+_SHARED_OBJECT_SUFFIX = re.compile(r"(\.(abi3|cpython-\w+)[\w-]*)?\.so(\.\d+)*$")
+_KERNEL_NAMES = {"[kernel.kallsyms]": "[kernel]", "[guest.kernel.kallsyms]": "[guest kernel]"}
+_CLOSING_BRACKETS = {"<": ">", "(": ")", "{": "}", "[": "]"}
+_CALL_BRACKETS = "("
+_CALL_AND_TEMPLATE_BRACKETS = "(<"
+
+_MIN_WIDTH = 2  # one letter and an ellipsis
+_MIN_WIDTH_FOR_BOTH_ENDS = 14
+_MIN_TOKENS_IF_TRUNCATED = 200
+"""A name this long with unbalanced brackets was probably truncated by the profiler."""
 
 
 @lru_cache(maxsize=1024)
 def object_name(raw: str) -> str:
-    """Drop versions and platforms from the file name of a shared object.
+    """Drop the version and platform from the file name of a shared object.
 
-    ``libpython3.13.so.1.0`` -> ``libpython3.13``, ``loop.cpython-313-x86_64-linux-gnu.so`` ->
-    ``loop``; other names stay as they are.
+    ``libpython3.13.so.1.0`` becomes ``libpython3.13``, and ``loop.cpython-313-x86_64-linux-gnu.so``
+    becomes ``loop``. Other names are returned unchanged.
     """
-    return _OBJECTS.get(raw) or _SONAME.sub("", raw) or raw
+    return _KERNEL_NAMES.get(raw) or _SHARED_OBJECT_SUFFIX.sub("", raw) or raw
 
 
 @lru_cache(maxsize=16384)
 def shorten(symbol: str, width: int) -> str:
-    """``symbol`` in at most ``width`` characters, empty where not even two would fit.
+    """Shorten a symbol to at most ``width`` characters. Return '' if not even two fit.
 
-    It drops, in this order: arguments of calls and suffixes of compiler and linker, arguments of
-    templates, namespaces and classes from the left, prefixes such as ``__x64_``, the middle or end
-    of the name. ``std::map<int, X>::find(int)`` -> ``std::map<int, X>::find`` ->
-    ``std::map::find`` -> ``map::find`` -> ``find``.
+    Parts are dropped in this order until the name fits:
+
+    1. call arguments, and compiler and linker suffixes: ``std::map<int, X>::find``
+    2. template arguments: ``std::map::find``
+    3. namespaces and classes, from the left: ``map::find``, ``find``
+    4. prefixes such as ``__x64_``
+    5. the middle or the end of the name
     """
     if len(symbol) <= width:
         return symbol
-    if width < 2:
+    if width < _MIN_WIDTH:
         return ""
-    shorter = symbol
-    for shorter in _shorter_names(symbol):
-        if len(shorter) <= width:
-            return shorter
-    shorter = _PREFIX.sub("", shorter) or shorter
-    if len(shorter) <= width:
-        return shorter
-    if width < _MIN_LENGTH_TO_SHOW_BOTH_ENDS:
-        return shorter[: width - 1] + "…"
-    left = width // 2
-    return f"{shorter[:left]}…{shorter[len(shorter) - (width - left - 1) :]}"
+    name = symbol
+    for name in _ever_shorter_names(symbol):
+        if len(name) <= width:
+            return name
+    name = _PREFIX.sub("", name) or name
+    if len(name) <= width:
+        return name
+    if width < _MIN_WIDTH_FOR_BOTH_ENDS:
+        return name[: width - 1] + "…"
+    head_length = width // 2
+    tail_length = width - head_length - 1
+    return f"{name[:head_length]}…{name[-tail_length:]}"
 
 
 def strip_arguments(symbol: str) -> str:
-    """A name without arguments of calls and templates, result and suffixes; never empty."""
-    return _without(symbol, "(<")
+    """Drop a symbol's call and template arguments, return type and suffixes. Never returns ''."""
+    return _simplify(symbol, _CALL_AND_TEMPLATE_BRACKETS)
 
 
-def _shorter_names(symbol: str) -> Iterator[str]:
+def _ever_shorter_names(symbol: str) -> Iterator[str]:
     if symbol.startswith("[unknown 0x"):
         address, _, near = symbol[len("[unknown ") : -1].partition(" ")
         yield f"{address} {near}".rstrip()
         yield near or address
         return
-    yield _without(symbol, "(")
-    bare = strip_arguments(symbol)
-    yield bare
-    bare = bare.replace(".<locals>", "")
-    yield bare
-    for index, token in _outside_brackets(bare):
-        if token in "./" or bare.startswith("::", index - 1):
-            tail = bare[index + 1 :]
-            # `{closure#0}` or Go's `func1` say nothing without the name before them.
-            if tail and not re.match(r"[<{.:]|(func)?\d+(\W|$)", tail):
+    yield _simplify(symbol, _CALL_BRACKETS)
+    name = strip_arguments(symbol)
+    yield name
+    name = name.replace(".<locals>", "")
+    yield name
+    for index, token in _top_level_tokens(name):
+        ends_scope = token in "./" or name.startswith("::", index - 1)
+        if ends_scope:
+            tail = name[index + 1 :]
+            if tail and not _ANONYMOUS_PART.match(tail):
                 yield tail
 
 
-def _without(symbol: str, openings: str) -> str:
-    """Drop suffixes, and arguments in brackets that open so, with what stands around them."""
-    name = _SUFFIX.sub("", _RUST_HASH.sub("", _SAYS_NOTHING.sub("", symbol)))
-    bare = _QUALIFIERS.sub("", _without_arguments(name, openings))
-    if bare != name and openings == "(<":
-        # `void f<int>(int)`: what stands before the name is the type of its result.
-        spaces = [index for index, token in _outside_brackets(bare) if token == " "]
-        bare = bare[spaces[-1] + 1 :] if spaces else bare
+def _simplify(symbol: str, brackets: str) -> str:
+    """Drop suffixes, qualifiers, and the argument lists that open with one of ``brackets``."""
+    name = _SUFFIX.sub("", _RUST_HASH.sub("", _CXX_NOISE.sub("", symbol)))
+    bare = _QUALIFIERS.sub("", _drop_argument_lists(name, brackets))
+    if bare != name and brackets == _CALL_AND_TEMPLATE_BRACKETS:
+        # A template's name starts with its return type: `void f<int>(int)`.
+        spaces = [index for index, token in _top_level_tokens(bare) if token == " "]
+        if spaces:
+            bare = bare[spaces[-1] + 1 :]
     return bare.strip() or symbol
 
 
-def _without_arguments(name: str, openings: str) -> str:
-    """Drop brackets that follow a name, with their content; in `<module>`, `.(*T)` and `<T as U>`
-    they follow none."""
+def _drop_argument_lists(name: str, brackets: str) -> str:
+    """Drop the bracketed groups that directly follow an identifier.
+
+    The groups in ``<module>``, ``.(*T)`` and ``<T as U>`` do not, so they are kept.
+    """
     tokens = [match[0].rstrip() or " " for match in _TOKEN.finditer(name)]
     kept = []
     index = 0
     while index < len(tokens):
-        before = tokens[index - 1] if index else " "
-        follows_name = len(before) > 1 or before.isalnum() or before in "_~>"
-        end = _end_of_brackets(tokens, index) if tokens[index] in openings and follows_name else 0
-        if not end:
+        end = None
+        if index > 0 and tokens[index] in brackets and _ends_identifier(tokens[index - 1]):
+            end = _end_of_group(tokens, index)
+        if end is None:
             kept.append(tokens[index])
-        index = end or index + 1
+            index += 1
+        else:
+            index = end
     return "".join(kept)
 
 
-def _end_of_brackets(tokens: list[str], start: int) -> int:
-    """Return the index after the closing bracket, 0 where there is none."""
-    opening, closing = tokens[start], _CLOSING[tokens[start]]
+def _ends_identifier(token: str) -> bool:
+    is_operator = len(token) > 1
+    return is_operator or token.isalnum() or token in "_~>"
+
+
+def _end_of_group(tokens: list[str], start: int) -> int | None:
+    """Return the index after the bracket that closes the one at ``start``, or None."""
+    opening, closing = tokens[start], _CLOSING_BRACKETS[tokens[start]]
     depth = 0
     for index in range(start, len(tokens)):
         if tokens[index] == opening:
             depth += 1
-        elif tokens[index] == closing and tokens[index - 1] != "-":  # no bracket: `->`
+        elif tokens[index] == closing and tokens[index - 1] != "-":  # `->` closes nothing.
             depth -= 1
-            if not depth:
+            if depth == 0:
                 return index + 1
-    return len(tokens) if len(tokens) >= _MIN_LENGTH_OF_CUT_NAMES else 0
+    return len(tokens) if len(tokens) >= _MIN_TOKENS_IF_TRUNCATED else None
 
 
-def _outside_brackets(name: str) -> Iterator[tuple[int, str]]:
-    """The tokens that are in no brackets, each after its index in the name."""
+def _top_level_tokens(name: str) -> Iterator[tuple[int, str]]:
+    """Yield the position and text of each token that is not inside brackets."""
     depth = 0
     for match in _TOKEN.finditer(name):
-        if match[0] in _CLOSING:
+        token = match[0]
+        if token in _CLOSING_BRACKETS:
             depth += 1
-        elif depth and match[0] in _CLOSING.values():
+        elif depth == 0:
+            yield match.start(), token
+        elif token in _CLOSING_BRACKETS.values():
             depth -= 1
-        elif not depth:
-            yield match.start(), match[0]

@@ -1,13 +1,13 @@
-"""What a stack works for: network, log I/O, consensus ... by rules on its frames.
+"""Assigns each stack to a layer, such as network, log I/O or consensus, using rules on frames.
 
-A stack is walked from the frame that ran towards the root; **the first frame with a rule
-decides**. Of the rules that match a frame the first in the file counts; one with ``under`` only
-where a frame nearer the root matches that. A rule of the layer ``transparent`` lets the walk go on,
-as does a frame without a rule. Where no frame decides the stack is ``other``, so that every sample
-is in exactly one layer.
+A stack is walked from the leaf to the root, and the first frame that matches a rule decides. If
+several rules match that frame, the first one in the file wins. A rule with ``under`` applies only
+if a caller of the frame matches that pattern. A rule of the layer ``transparent`` makes the walk
+continue with the caller. If no frame decides, the layer is ``other``, so every sample is in exactly
+one layer.
 
-Waiting is judged by the same walk, except that the rules of the layer ``scheduler`` are passed
-over: every wait ends in the kernel's scheduler, and what is asked is why it was called.
+Off-CPU stacks are classified in the same way, except that rules of the layer ``scheduler`` are
+skipped: every wait ends in the kernel's scheduler, and the question is what called it.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from __future__ import annotations
 import re
 import tomllib
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field
 from typing import Any
 
 from kvtop.profile.frames import FRAME_KINDS_BY_NAME, Frame, FrameKind
@@ -28,35 +28,50 @@ SCHEDULER = "scheduler"
 IDLE = "idle"
 TRANSPARENT = "transparent"
 BUILT_IN_LAYERS = (
-    "network", "log I/O", "consensus", "state machine", "serialisation", "interpreter", "memory",
-    SCHEDULER, "lock", IDLE,
-)  # fmt: skip
-_KINDS = {name: kind for name, kind in FRAME_KINDS_BY_NAME.items() if kind is not FrameKind.GROUP}
-_RULE_LINE = re.compile(r"^\s*\[\[\s*rule\s*\]\]")
+    "network",
+    "log I/O",
+    "consensus",
+    "state machine",
+    "serialisation",
+    "interpreter",
+    "memory",
+    SCHEDULER,
+    "lock",
+    IDLE,
+)
+
+_CONDITION_KEYS = {"symbol", "object", "file", "kind"}
+_RULE_KEYS = _CONDITION_KEYS | {"layer", "name", "under"}
+_CODE_KINDS = [kind for kind in FrameKind if kind is not FrameKind.GROUP]
+_RULE_HEADER = re.compile(r"^\s*\[\[\s*rule\s*\]\]")
+_MAX_CACHED_FRAMES = 100_000
+
+_Compile = Callable[[str], Pattern]
 
 
 class RuleError(ValueError):
-    """What is wrong with a rules file: one sentence with the rule and its line."""
+    """A rules file is invalid. The message names the rule and its line."""
 
 
 @dataclass(frozen=True, slots=True)
 class Rule:
-    """Which frames belong to a layer; every condition that is given must hold.
+    """Assigns frames to a layer. Every condition that is not None must hold.
 
-    The patterns are searched in the frame's parts as the screen shows them; ``kinds`` None is
-    any. ``name`` says what sort of work within the layer it is.
+    The patterns are searched in the frame's display names.
     """
 
     layer: str
     name: str = ""
+    """The kind of work within the layer."""
     symbol: Pattern | None = None
     object: Pattern | None = None
     file: Pattern | None = None
     kinds: frozenset[FrameKind] | None = None
     under: Pattern | None = None
+    """Must match the symbol of one of the frame's callers."""
 
     def matches(self, frame: Frame) -> bool:
-        """Whether the frame itself matches; ``under`` is not looked at."""
+        """Return whether a frame meets all conditions except ``under``."""
         return (
             (self.kinds is None or frame.kind in self.kinds)
             and (self.symbol is None or self.symbol.search(frame.symbol) is not None)
@@ -65,195 +80,200 @@ class Rule:
         )
 
 
-_OTHER_RULE = Rule(OTHER)
+_FALLBACK_RULE = Rule(OTHER)
 
 
-def parse_rules(text: str, compile: Callable[[str], Pattern] = re.compile) -> tuple[Rule, ...]:
+def parse_rules(text: str, compile: _Compile = re.compile) -> tuple[Rule, ...]:
+    """Parse the ``[[rule]]`` tables of a TOML file. Raises RuleError.
+
+    For a user's file, pass ``compile=UserPattern``, which cannot backtrack.
+    """
     try:
-        data = tomllib.loads(text)
+        document = tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
-        raise RuleError(f"is not valid TOML: {error}") from None
-    for key in data:
+        raise RuleError(f"not valid TOML: {error}") from None
+    for key in document:
         if key != "rule":
-            raise RuleError(f"has {safe_text(key, 40)!r}; there is nothing but [[rule]]")
-    tables = data.get("rule", [])
+            raise RuleError(f"unknown key {safe_text(key, 40)!r}; only [[rule]] is allowed")
+    tables = document.get("rule", [])
     if not isinstance(tables, list) or not all(isinstance(table, dict) for table in tables):
-        raise RuleError("has a rule that is no [[rule]]")
-    lines = [n for n, line in enumerate(text.splitlines(), 1) if _RULE_LINE.match(line)]
+        raise RuleError("each rule must be a [[rule]] table")
+    header_lines = [
+        number for number, line in enumerate(text.splitlines(), 1) if _RULE_HEADER.match(line)
+    ]
     rules = []
-    for number, table in enumerate(tables, 1):
-        place = f"rule {number}"
-        if len(lines) == len(tables):
-            place += f" (line {lines[number - 1]})"
+    for index, table in enumerate(tables):
         try:
-            rules.append(_rule(table, compile))
+            rules.append(_parse_rule(table, compile))
         except ValueError as error:
-            raise RuleError(f"{place}: {error}") from None
+            location = f"rule {index + 1}"
+            if len(header_lines) == len(tables):
+                location += f" (line {header_lines[index]})"
+            raise RuleError(f"{location}: {error}") from None
     return tuple(rules)
 
 
-def _rule(table: Mapping[str, Any], compile: Callable[[str], Pattern]) -> Rule:
-    keys = {"kind" if f.name == "kinds" else f.name for f in fields(Rule)}
+def _parse_rule(table: Mapping[str, Any], compile: _Compile) -> Rule:
     for key in table:
-        if key not in keys:
-            names = ", ".join(sorted(keys))
-            raise ValueError(f"there is no {safe_text(key, 40)!r}; there are {names}")
-    layer = _text(table, "layer")
+        if key not in _RULE_KEYS:
+            choices = ", ".join(sorted(_RULE_KEYS))
+            raise ValueError(f"unknown key {safe_text(key, 40)!r}; choose from {choices}")
+    layer = _parse_string(table, "layer")
     if not layer or layer == OTHER:
         raise ValueError(f"needs a layer, which cannot be {OTHER!r}")
-    if not set(table) & {"symbol", "object", "file", "kind"}:
+    if _CONDITION_KEYS.isdisjoint(table):
         raise ValueError("needs a symbol, an object, a file or a kind")
     return Rule(
         safe_text(layer, 24),
-        safe_text(_text(table, "name"), 60),
-        symbol=_pattern(table, "symbol", compile),
-        object=_pattern(table, "object", compile),
-        file=_pattern(table, "file", compile),
-        kinds=_kinds(table),
-        under=_pattern(table, "under", compile),
+        safe_text(_parse_string(table, "name"), 60),
+        symbol=_parse_pattern(table, "symbol", compile),
+        object=_parse_pattern(table, "object", compile),
+        file=_parse_pattern(table, "file", compile),
+        kinds=_parse_kinds(table),
+        under=_parse_pattern(table, "under", compile),
     )
 
 
-def _text(table: Mapping[str, Any], key: str) -> str:
+def _parse_string(table: Mapping[str, Any], key: str) -> str:
     value = table.get(key, "")
     if not isinstance(value, str):
-        raise ValueError(f"{key} must be text in quotes")
+        raise ValueError(f"{key} must be a string")
     return value
 
 
-def _pattern(
-    table: Mapping[str, Any], key: str, compile: Callable[[str], Pattern]
-) -> Pattern | None:
+def _parse_pattern(table: Mapping[str, Any], key: str, compile: _Compile) -> Pattern | None:
     if key not in table:
         return None
-    text = _text(table, key)
+    pattern = _parse_string(table, key)
     try:
-        return compile(text)
+        return compile(pattern)
     except (re.error, PatternError) as error:
-        raise ValueError(f"{key} {safe_text(text, 60)!r} is no regex: {error}") from None
+        shown = safe_text(pattern, 60)
+        raise ValueError(f"{key} {shown!r} is not a valid regex: {error}") from None
 
 
-def _kinds(table: Mapping[str, Any]) -> frozenset[FrameKind] | None:
+def _parse_kinds(table: Mapping[str, Any]) -> frozenset[FrameKind] | None:
     if "kind" not in table:
         return None
-    value = table["kind"]
-    names = value if isinstance(value, list) else [value]
-    if not names or not all(name in _KINDS for name in names if isinstance(name, str)):
-        raise ValueError(
-            "kind must be one or a list of managed, native, kernel, interpreter, unknown"
-        )
+    names = table["kind"] if isinstance(table["kind"], list) else [table["kind"]]
     if not all(isinstance(name, str) for name in names):
-        raise ValueError("kind must be text in quotes")
-    return frozenset(_KINDS[name] for name in names)
+        raise ValueError("kind must be a string or a list of strings")
+    if not names or not all(FRAME_KINDS_BY_NAME.get(name) in _CODE_KINDS for name in names):
+        choices = ", ".join(kind.name.lower() for kind in _CODE_KINDS)
+        raise ValueError(f"kind must be one or more of {choices}")
+    return frozenset(FRAME_KINDS_BY_NAME[name] for name in names)
 
 
 def layer_names(rules: Iterable[Rule]) -> tuple[str, ...]:
-    """Every layer in the order in which they are shown; ``other`` is the last."""
+    """Return the rules' layers in display order: built-in ones, the user's, then ``other``."""
     layers = dict.fromkeys(rule.layer for rule in rules if rule.layer != TRANSPARENT)
-    own = [name for name in layers if name not in BUILT_IN_LAYERS]
-    return (*(name for name in BUILT_IN_LAYERS if name in layers), *own, OTHER)
+    built_in = [name for name in BUILT_IN_LAYERS if name in layers]
+    custom = [name for name in layers if name not in BUILT_IN_LAYERS]
+    return (*built_in, *custom, OTHER)
 
 
 @dataclass(slots=True)
 class LayerWeights:
-    """A fold in layers; weights in the unit of the fold. ``total`` is the sum of ``layers``."""
+    """The weight of each layer and their sum, in the unit of the stack counts."""
 
     layers: dict[str, int] = field(default_factory=dict)
     total: int = 0
 
     def share(self, layer: str) -> float:
+        """Return a layer's share (0..1) of the total."""
         return self.layers.get(layer, 0) / self.total if self.total else 0.0
 
 
 class Layers:
-    """Finds the layer of each stack of a table, and remembers it."""
+    """Classifies the stacks of one table, and caches the results."""
 
     def __init__(self, table: StackTable, rules: Sequence[Rule]) -> None:
         self.table = table
         self.rules = tuple(rules)
         self.names = layer_names(rules)
-        self._by_kind = {
-            kind: [r for r in self.rules if r.kinds is None or kind in r.kinds]
+        self._rules_by_kind = {
+            kind: [rule for rule in self.rules if rule.kinds is None or kind in rule.kinds]
             for kind in FrameKind
         }
+        # This cache survives a compaction of the table, so a frame is matched only once.
+        self._candidates_by_frame: dict[Frame, tuple[Rule, ...]] = {}
+        # These caches are keyed by IDs, which are valid for one generation of the table.
         self._generation = table.generation
-        self._rules_by_id: dict[int, tuple[Rule, ...]] = {}
-        self._rules_by_frame: dict[Frame, tuple[Rule, ...]] = {}
-        """Kept when the table compacts: frames need not be matched again."""
-        self._rule_of_stack: dict[tuple[int, bool], Rule] = {}
-        self._known_under: dict[tuple[Pattern, int], bool] = {}
+        self._candidates_by_frame_id: dict[int, tuple[Rule, ...]] = {}
+        self._rule_by_stack: dict[tuple[int, bool], Rule] = {}
+        self._under_matches: dict[tuple[Pattern, int], bool] = {}
 
     def rule(self, stack: int, waiting: bool = False) -> Rule:
-        """The rule that decides, one of the layer ``other`` where none does.
+        """Return the rule that decides a stack's layer, or a rule of the layer ``other``.
 
-        ``waiting``: the stack of a wait. KeyError where the stack was forgotten.
+        Pass ``waiting`` for an off-CPU stack. Raises KeyError if the table has dropped the stack.
         """
         if self._generation != self.table.generation:
-            self._forget_ids()
-        rule = self._rule_of_stack.get((stack, waiting))
+            self._clear_id_caches()
+        rule = self._rule_by_stack.get((stack, waiting))
         if rule is None:
             rule = self._classify(self.table.frames(stack), waiting)
-            self._rule_of_stack[stack, waiting] = rule
+            self._rule_by_stack[stack, waiting] = rule
         return rule
 
     def layer(self, stack: int, waiting: bool = False) -> str:
+        """Return the name of a stack's layer."""
         return self.rule(stack, waiting).layer
 
     def split(self, counts: Mapping[int, int], waiting: bool = False) -> LayerWeights:
-        split = LayerWeights()
+        """Sum stack counts by layer."""
+        weights = LayerWeights()
         for stack, weight in counts.items():
             layer = self.layer(stack, waiting)
-            split.layers[layer] = split.layers.get(layer, 0) + weight
-            split.total += weight
-        return split
+            weights.layers[layer] = weights.layers.get(layer, 0) + weight
+            weights.total += weight
+        return weights
 
-    def _forget_ids(self) -> None:
-        """Drop the answers for old ids, which the table never uses again."""
+    def _clear_id_caches(self) -> None:
         self._generation = self.table.generation
-        self._rule_of_stack.clear()
-        self._rules_by_id.clear()
-        self._known_under.clear()
+        self._rule_by_stack.clear()
+        self._candidates_by_frame_id.clear()
+        self._under_matches.clear()
 
     def _classify(self, frames: Sequence[int], waiting: bool) -> Rule:
-        candidates_of = self._rules_by_id
-        for depth in range(len(frames) - 1, -1, -1):
-            candidates = candidates_of.get(frames[depth])
+        cache = self._candidates_by_frame_id
+        for depth in reversed(range(len(frames))):
+            candidates = cache.get(frames[depth])
             if candidates is None:
-                candidates = candidates_of[frames[depth]] = self._rules_of(frames[depth])
+                candidates = cache[frames[depth]] = self._candidate_rules(frames[depth])
             for rule in candidates:
                 if waiting and rule.layer == SCHEDULER:
                     continue
-                if rule.under is not None and not self._is_under(rule.under, frames, depth):
+                if rule.under is not None and not self._any_matches(rule.under, frames[:depth]):
                     continue
                 if rule.layer == TRANSPARENT:
                     break
                 return rule
-        return _OTHER_RULE
+        return _FALLBACK_RULE
 
-    def _rules_of(self, frame_id: int) -> tuple[Rule, ...]:
-        """The rules that match, up to the first that does so always."""
+    def _candidate_rules(self, frame_id: int) -> tuple[Rule, ...]:
+        """Return the rules that match a frame, up to the first that applies on every stack."""
         frame = self.table.display_frame(self.table.frame(frame_id))
-        rules = self._rules_by_frame.get(frame)
-        if rules is not None:
-            return rules
-        matching = []
-        for rule in self._by_kind[frame.kind]:
+        cached = self._candidates_by_frame.get(frame)
+        if cached is not None:
+            return cached
+        candidates = []
+        for rule in self._rules_by_kind[frame.kind]:
             if rule.matches(frame):
-                matching.append(rule)
+                candidates.append(rule)
                 if rule.under is None and rule.layer != SCHEDULER:
                     break
-        if len(self._rules_by_frame) >= 100_000:
-            self._rules_by_frame.clear()
-        self._rules_by_frame[frame] = tuple(matching)
-        return self._rules_by_frame[frame]
+        if len(self._candidates_by_frame) >= _MAX_CACHED_FRAMES:
+            self._candidates_by_frame.clear()
+        self._candidates_by_frame[frame] = tuple(candidates)
+        return self._candidates_by_frame[frame]
 
-    def _is_under(self, pattern: Pattern, frames: Sequence[int], depth: int) -> bool:
-        verdicts = self._known_under
-        for frame in reversed(frames[:depth]):
-            verdict = verdicts.get((pattern, frame))
-            if verdict is None:
-                verdict = pattern.search(self.table.frame(frame).symbol) is not None
-                verdicts[pattern, frame] = verdict
-            if verdict:
+    def _any_matches(self, pattern: Pattern, callers: Sequence[int]) -> bool:
+        for caller in reversed(callers):
+            matches = self._under_matches.get((pattern, caller))
+            if matches is None:
+                matches = pattern.search(self.table.frame(caller).symbol) is not None
+                self._under_matches[pattern, caller] = matches
+            if matches:
                 return True
         return False

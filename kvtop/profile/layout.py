@@ -1,4 +1,4 @@
-"""Boxes of a flamegraph: which node is drawn in which row, from which cell to which."""
+"""Lays out a call tree as a flamegraph, in rows of terminal cells."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from kvtop.profile.tree import ROOT, CallTree
 
 
 class Box(NamedTuple):
-    """A node as drawn: ``row`` 0 is the root's, ``x0`` and ``x1`` are cells from the left."""
+    """The position of a tree node. The root is in row 0; ``x0`` and ``x1`` are in cells."""
 
     node: int
     row: int
@@ -19,45 +19,45 @@ class Box(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Layout:
+    """The boxes of a flamegraph by row, each row from left to right."""
+
     rows: tuple[tuple[Box, ...], ...]
-    pruned: int  # nodes that were too narrow to draw
+    pruned: int
+    """The number of subtrees that were too narrow to draw."""
 
     def at(self, row: int, x: float) -> Box | None:
+        """Return the box at a position, or None if there is none."""
         if not 0 <= row < len(self.rows):
             return None
-        return next((b for b in self.rows[row] if b.x0 <= x < b.x1), None)
+        return next((box for box in self.rows[row] if box.x0 <= x < box.x1), None)
 
 
 def layout(tree: CallTree, width: float, zoom: int = ROOT, min_width: float = 0.125) -> Layout:
-    """Lay the tree out over ``width`` cells with ``zoom`` and its ancestors at full width.
+    """Lay out a tree across ``width`` cells, with ``zoom`` and its ancestors at full width.
 
-    Siblings stand in name order, so a box keeps its place between refreshes; what is narrower than
-    ``min_width`` leaves a gap where it would stand.
-    Costs O(children of the nodes that are drawn).
+    Siblings are in name order, so a box keeps its position between refreshes. A node narrower than
+    ``min_width`` leaves a gap. Only the children of drawn nodes are visited.
     """
-    ancestors = tree.path(zoom)
-    rows = [[Box(node, row, 0.0, float(width))] for row, node in enumerate(ancestors)]
-    total = tree.total
+    rows = [[Box(node, row, 0.0, float(width))] for row, node in enumerate(tree.path(zoom))]
+    totals = tree.total
+    if totals[zoom] <= 0:
+        return Layout(tuple(map(tuple, rows)), pruned=0)
+    cells_per_weight = width / totals[zoom]
+    min_weight = max(min_width / cells_per_weight, 1)
     pruned = 0
-    if total[zoom] > 0:
-        scale = width / total[zoom]
-        min_weight = max(min_width / scale, 1)
-        level = [(zoom, 0.0)]
-        row = len(ancestors)
-        while level:
-            boxes: list[Box] = []
-            for node, x in level:
-                weight_before = 0
-                for child in tree.children(node):
-                    weight = total[child]
-                    if weight >= min_weight:
-                        left = x + weight_before * scale
-                        boxes.append(Box(child, row, left, left + weight * scale))
-                    elif weight:
-                        pruned += 1
-                    weight_before += weight
-            if boxes:
-                rows.append(boxes)
-            level = [(box.node, box.x0) for box in boxes]
-            row += 1
-    return Layout(tuple(map(tuple, rows)), pruned)
+    while True:
+        row = len(rows)
+        boxes: list[Box] = []
+        for parent, _, parent_left, _ in rows[-1]:
+            weight_on_left = 0
+            for child in tree.children(parent):
+                weight = totals[child]
+                if weight >= min_weight:
+                    left = parent_left + weight_on_left * cells_per_weight
+                    boxes.append(Box(child, row, left, left + weight * cells_per_weight))
+                elif weight:
+                    pruned += 1
+                weight_on_left += weight
+        if not boxes:
+            return Layout(tuple(map(tuple, rows)), pruned)
+        rows.append(boxes)

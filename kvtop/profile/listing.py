@@ -1,4 +1,4 @@
-"""Data of the screen of one function: its source lines and instructions, with their samples."""
+"""An annotated listing of one function: its source lines and instructions, with sample counts."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from dataclasses import dataclass, field
 
 @dataclass(frozen=True, slots=True)
 class Instruction:
-    """One machine instruction: the samples that were taken in it, and the line it came from.
+    """A machine instruction and its samples.
 
-    ``file`` is '' and ``line`` 0 where the line table does not say.
+    ``file`` is empty and ``line`` is 0 if the debug info has no source location for it.
     """
 
     address: int
@@ -22,42 +22,42 @@ class Instruction:
 
 @dataclass(frozen=True, slots=True)
 class SourceFile:
-    """A source file and the samples per line (1 is the first), as far as lines are known.
-
-    ``lines`` is safe text, empty where the file cannot be read. ``first`` is the line where the
-    function begins, 0 where unknown. ``samples`` were taken in the line itself, ``totals`` in it or
-    in what it called; those are empty where they are not known.
-    """
+    """A source file with sample counts by line number. Lines are numbered from 1."""
 
     name: str
     lines: tuple[str, ...]
+    """The sanitized text; empty if the file cannot be read."""
     first: int = 0
+    """The line at which the function starts, or 0 if unknown."""
     samples: Mapping[int, int] = field(default_factory=dict)
+    """The samples taken in each line itself."""
     totals: Mapping[int, int] = field(default_factory=dict)
+    """The samples in each line including its callees; empty if unknown."""
 
     @property
     def weight(self) -> int:
+        """The number of samples in all lines of the file."""
         return sum(self.samples.values())
 
 
 @dataclass(frozen=True, slots=True)
 class Listing:
-    """A function as measured: its source and machine code with the samples in them."""
+    """A function's source and machine code, annotated with samples."""
 
     samples: int = 0
-    """Taken in the function itself, not in what it called."""
+    """The samples in the function itself, excluding its callees."""
     files: tuple[SourceFile, ...] = ()
-    """The function's own source first, then the sources of code that was inlined into it."""
+    """The function's source file, followed by those of the code that was inlined into it."""
     instructions: tuple[Instruction, ...] = ()
     remark: str = ""
-    """One sentence on what is missing and why."""
+    """A message that says what is missing and why."""
     seconds: float | None = None
-    """Length of the recording with these samples; None where there is none."""
+    """The length of the recording that the samples come from, or None if there is none."""
     sampler: str = ""
-    """Who took the samples, if not perf."""
+    """The profiler that took the samples; empty for perf."""
     total: int = 0
-    """Samples of the function and what it called; only other samplers than perf know it."""
+    """The samples including callees. It is not available from perf."""
     more: bool = False
-    """Whether a later request will find more."""
+    """Whether sampling is still in progress, so that a later request will return more."""
     line: int = 0
-    """The line of the first file to show first; 0 for the one with the most samples."""
+    """The line of the first file to scroll to; 0 for the line with the most samples."""

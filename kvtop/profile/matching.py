@@ -1,7 +1,7 @@
-"""Finds the same function in two builds, though its name has another version, path or address.
+"""Matches functions between two builds, although their versions, paths or addresses differ.
 
-Without this, a comparison would show each such function as gone and as new: ``parse`` in
-``/opt/app-1.2/codec.py`` before is ``parse`` in ``/opt/app-1.3/codec.py`` after.
+Without this, a comparison would report ``parse`` in ``/opt/app-1.2/codec.py`` as removed, and
+``parse`` in ``/opt/app-1.3/codec.py`` as new.
 """
 
 from __future__ import annotations
@@ -14,90 +14,113 @@ from functools import partial
 from kvtop.profile.frames import UNKNOWN_SYMBOL, Frame, unsymbolized_address
 from kvtop.profile.stacks import StackTable
 
-
-def match_stacks(
-    table: StackTable, before: Collection[int], after: Collection[int]
-) -> dict[int, int]:
-    """Map each stack of both sides to one with the function names of after, without lines."""
-    plain: dict[int, Frame] = {}
-    sides = []
-    for stacks in (before, after):
-        frames = {frame for stack in stacks for frame in table.frames(stack)}
-        plain |= {frame: replace(table.frame(frame), line=0) for frame in frames}
-        sides.append({plain[frame] for frame in frames})
-    same = _match_functions(*sides) | _match_nameless(*sides)
-    ids = {key: table.intern(same.get(frame, frame)) for key, frame in plain.items()}
-    return {
-        stack: table.stack_id([ids[frame] for frame in table.frames(stack)])
-        for stack in {*before, *after}
-    }
-
-
-def _match_functions(before: Set[Frame], after: Set[Frame]) -> dict[Frame, Frame]:
-    """Map functions before to the same ones after.
-
-    Two functions are the same if they have one name and path, and no other function has these. For
-    those that are left ever less of the path is compared, and in the end the name alone.
-    """
-    only_before, only_after = set(before).difference(after), set(after).difference(before)
-    matches: dict[Frame, Frame] = {}
-    for folders in (None, 3, 2, 1, 0):
-        key = partial(_name_and_path, folders=folders)
-        old, new = _by_key(only_before, key), _by_key(only_after, key)
-        for shared in old.keys() & new.keys():
-            if len(old[shared]) == len(new[shared]) == 1:
-                matches[old[shared][0]] = new[shared][0]
-                only_before.discard(old[shared][0])
-                only_after.discard(new[shared][0])
-    return matches
-
-
-def _by_key(
-    frames: Iterable[Frame], key: Callable[[Frame], Hashable]
-) -> dict[Hashable, list[Frame]]:
-    by_key: dict[Hashable, list[Frame]] = {}
-    for frame in frames:
-        by_key.setdefault(key(frame), []).append(frame)
-    return by_key
-
-
-# What compilers, linkers and virtual machines add to names, and what differs in another build.
-_BUILD = re.compile(
+# The parts of a symbol that compilers, linkers and virtual machines generate anew for each build.
+_BUILD_SPECIFIC = re.compile(
     r"::h[0-9a-f]{16}$|(\.(lto_priv|constprop|isra|part|cold|llvm)(\.\d+)*)+$|@@?[\w.]+$"
     r"|(?<=0x)[0-9a-f]+|(?<=\$\$Lambda\$)\d+|(?<=MethodAccessor)\d+"
 )
 _VERSION = re.compile(r"[-_.]?v?\d[\w.]*")
+_PATH_COMPONENTS_PER_PASS = (None, 3, 2, 1, 0)
+"""How many trailing path components each pass compares. None means the whole path."""
 
 
-def _name_and_path(frame: Frame, folders: int | None) -> Hashable:
-    """A function's name and the last parts of its path (None: all of it), without versions."""
-    path = _VERSION.sub("", frame.file or frame.object).split("/")
-    place = path if folders is None else path[-folders:] if folders else ()
-    has_name = unsymbolized_address(frame.symbol) is None
-    return frame.kind, _BUILD.sub("", frame.symbol) if has_name else frame.symbol, tuple(place)
+def match_stacks(
+    table: StackTable, before: Collection[int], after: Collection[int]
+) -> dict[int, int]:
+    """Map the stack IDs of both sides to stacks that can be compared.
 
-
-def _match_nameless(before: Set[Frame], after: Set[Frame]) -> dict[Frame, Frame]:
-    """Map all functions of an object that have an address but no name to one "[unknown]" frame.
-
-    Where both sides share an address it is the same build, and they keep their addresses.
+    The new stacks use the function names of ``after``, and have no line numbers.
     """
-
-    def by_object(frames: Set[Frame]) -> dict[Hashable, list[Frame]]:
-        nameless = (frame for frame in frames if unsymbolized_address(frame.symbol) is not None)
-        return _by_key(nameless, lambda frame: _VERSION.sub("", frame.object))
-
-    renamed: dict[Frame, Frame] = {}
-    old, new = by_object(before), by_object(after)
-    for name in old.keys() & new.keys():
-        if not {f.symbol for f in old[name]} & {f.symbol for f in new[name]}:
-            unknown = replace(new[name][0], symbol=UNKNOWN_SYMBOL)
-            renamed |= dict.fromkeys((*old[name], *new[name]), unknown)
-    return renamed
+    functions_before = _functions_by_id(table, before)
+    functions_after = _functions_by_id(table, after)
+    old, new = set(functions_before.values()), set(functions_after.values())
+    replacements = _match_functions(old, new) | _merge_unsymbolized(old, new)
+    frame_ids = {
+        frame_id: table.intern(replacements.get(function, function))
+        for frame_id, function in (functions_before | functions_after).items()
+    }
+    return {
+        stack: table.stack_id([frame_ids[frame] for frame in table.frames(stack)])
+        for stack in {*before, *after}
+    }
 
 
 def move_stacks(source: StackTable, table: StackTable, stacks: Iterable[int]) -> dict[int, int]:
-    """Copy stacks into another table; return their old ids with the new ones."""
-    chosen = set(stacks)
-    frames = {f: table.intern(source.frame(f)) for s in chosen for f in source.frames(s)}
-    return {s: table.stack_id([frames[f] for f in source.frames(s)]) for s in chosen}
+    """Copy stacks from ``source`` into ``table``. Return the new ID for each old one."""
+    frames_by_stack = {stack: source.frames(stack) for stack in set(stacks)}
+    frame_ids = {
+        frame: table.intern(source.frame(frame))
+        for frames in frames_by_stack.values()
+        for frame in frames
+    }
+    return {
+        stack: table.stack_id([frame_ids[frame] for frame in frames])
+        for stack, frames in frames_by_stack.items()
+    }
+
+
+def _functions_by_id(table: StackTable, stacks: Iterable[int]) -> dict[int, Frame]:
+    frame_ids = {frame for stack in stacks for frame in table.frames(stack)}
+    return {frame: replace(table.frame(frame), line=0) for frame in frame_ids}
+
+
+def _match_functions(before: Set[Frame], after: Set[Frame]) -> dict[Frame, Frame]:
+    """Map functions that exist only before to their counterparts that exist only after.
+
+    Two functions match if they, and no others, have the same name and path. Each further pass
+    compares less of the path, and the last one only the name.
+    """
+    only_before, only_after = set(before).difference(after), set(after).difference(before)
+    matches: dict[Frame, Frame] = {}
+    for path_components in _PATH_COMPONENTS_PER_PASS:
+        key = partial(_identity, path_components=path_components)
+        old, new = _group_by(only_before, key), _group_by(only_after, key)
+        for identity in old.keys() & new.keys():
+            if len(old[identity]) == len(new[identity]) == 1:
+                (old_function,), (new_function,) = old[identity], new[identity]
+                matches[old_function] = new_function
+                only_before.discard(old_function)
+                only_after.discard(new_function)
+    return matches
+
+
+def _identity(frame: Frame, path_components: int | None) -> Hashable:
+    """Return a function's kind, name and the end of its path, without build-specific parts."""
+    path = _VERSION.sub("", frame.file or frame.object).split("/")
+    if path_components is not None:
+        path = path[-path_components:] if path_components else []
+    symbol = frame.symbol if _is_unsymbolized(frame) else _BUILD_SPECIFIC.sub("", frame.symbol)
+    return frame.kind, symbol, tuple(path)
+
+
+def _merge_unsymbolized(before: Set[Frame], after: Set[Frame]) -> dict[Frame, Frame]:
+    """Map all unsymbolized functions of a rebuilt object to a single ``[unknown]`` frame.
+
+    Their addresses cannot be compared between builds. If the two sides have an address in common,
+    they are taken to be the same build, and the addresses are kept.
+    """
+    old, new = _unsymbolized_by_object(before), _unsymbolized_by_object(after)
+    replacements: dict[Frame, Frame] = {}
+    for name in old.keys() & new.keys():
+        old_symbols = {frame.symbol for frame in old[name]}
+        if old_symbols.isdisjoint(frame.symbol for frame in new[name]):
+            merged = replace(new[name][0], symbol=UNKNOWN_SYMBOL)
+            replacements |= dict.fromkeys((*old[name], *new[name]), merged)
+    return replacements
+
+
+def _unsymbolized_by_object(frames: Iterable[Frame]) -> dict[Hashable, list[Frame]]:
+    return _group_by(filter(_is_unsymbolized, frames), lambda frame: _VERSION.sub("", frame.object))
+
+
+def _is_unsymbolized(frame: Frame) -> bool:
+    return unsymbolized_address(frame.symbol) is not None
+
+
+def _group_by(
+    frames: Iterable[Frame], key: Callable[[Frame], Hashable]
+) -> dict[Hashable, list[Frame]]:
+    groups: dict[Hashable, list[Frame]] = {}
+    for frame in frames:
+        groups.setdefault(key(frame), []).append(frame)
+    return groups

@@ -1,7 +1,7 @@
-"""The bounded ring of samples, and the folds that every view is made of: stack id -> weight.
+"""A bounded, time-ordered buffer of stack samples, which every view aggregates from.
 
-Samples are columns of machine numbers (28 bytes each) in time order; who a sample belongs to
-(process, thread, event, label, role) is one small int that many samples share.
+Samples are stored in parallel arrays, at 28 bytes each. The attributes that many samples share
+(process, thread, event, label and role) are stored once, as an `Origin` with a small integer ID.
 """
 
 from __future__ import annotations
@@ -21,15 +21,25 @@ from kvtop.events import Role, StackSample, pid_on_host
 from kvtop.profile.stacks import StackTable
 
 Weight = Literal["samples", "period"]
-Number = TypeVar("Number", int, float)
+"""Whether a sample counts as 1, or as its period: the number of events that it stands for."""
 HOST_SEPARATOR = ": "
+"""The label of a remote target is ``HOST: TARGET``."""
+
+_Number = TypeVar("_Number", int, float)
+_MAX_EVICTED_SLOTS = 65536
+"""Evicted samples are deleted from the arrays in batches, because that moves all the others."""
+_APPENDS_PER_COMPACTION_CHECK = 256
+_NS_PER_SECOND = 1e9
 
 
 def host_of(label: str) -> str:
+    """Return the host in the label of a remote target. Other labels are returned unchanged."""
     return label.partition(HOST_SEPARATOR)[0]
 
 
 class GroupKey(StrEnum):
+    """An attribute that samples can be grouped by."""
+
     HOST = "host"
     LABEL = "label"
     ROLE = "role"
@@ -38,6 +48,8 @@ class GroupKey(StrEnum):
 
 
 class Origin(NamedTuple):
+    """The thread that a sample was taken in, its perf event, and its target's label and role."""
+
     pid: int
     tid: int
     comm: str
@@ -46,7 +58,7 @@ class Origin(NamedTuple):
     role: Role
 
     def group(self, key: GroupKey) -> str:
-        tid = pid_on_host(self.tid)
+        """Return the display name of the group that this origin belongs to."""
         match key:
             case GroupKey.HOST:
                 return host_of(self.label)
@@ -55,29 +67,35 @@ class Origin(NamedTuple):
             case GroupKey.ROLE:
                 return self.role.value
             case GroupKey.THREAD:
-                host = "" if tid == self.tid else host_of(self.label) + HOST_SEPARATOR
-                return f"{host}{self.comm} ({tid})"
+                return self._thread_name()
             case GroupKey.EVENT:
                 return self.event
 
+    def _thread_name(self) -> str:
+        tid = pid_on_host(self.tid)
+        name = f"{self.comm} ({tid})"
+        is_remote = tid != self.tid
+        return host_of(self.label) + HOST_SEPARATOR + name if is_remote else name
+
 
 def group_counts(
-    folds: Mapping[Origin, Mapping[int, int]], key: GroupKey
+    counts_by_origin: Mapping[Origin, Mapping[int, int]], key: GroupKey
 ) -> dict[str, dict[int, int]]:
+    """Merge the stack counts of all origins in the same group. Groups are sorted by name."""
     groups: dict[str, dict[int, int]] = {}
-    for origin, counts in folds.items():
+    for origin, counts in counts_by_origin.items():
         group = groups.setdefault(origin.group(key), {})
-        for stack, amount in counts.items():
-            group[stack] = group.get(stack, 0) + amount
+        for stack, weight in counts.items():
+            group[stack] = group.get(stack, 0) + weight
     return dict(sorted(groups.items()))
 
 
 @dataclass(frozen=True, slots=True)
 class SampleFilter:
-    """Which samples to fold; ``None`` means "any".
+    """Selects samples. A field that is None accepts everything.
 
-    ``start`` and ``end`` are monotonic seconds, both inclusive. A host among ``labels`` stands for
-    all its targets.
+    ``start`` and ``end`` are monotonic seconds, and both are inclusive. A host name in ``labels``
+    selects all targets on that host.
     """
 
     start: float | None = None
@@ -90,9 +108,10 @@ class SampleFilter:
     events: frozenset[str] | None = None
 
     def accepts(self, origin: Origin) -> bool:
-        names = origin.label, host_of(origin.label)
+        """Return whether samples from an origin pass the filter, regardless of their time."""
+        label_and_host = origin.label, host_of(origin.label)
         return (
-            (self.labels is None or not self.labels.isdisjoint(names))
+            (self.labels is None or not self.labels.isdisjoint(label_and_host))
             and (self.roles is None or origin.role in self.roles)
             and (self.pids is None or origin.pid in self.pids)
             and (self.tids is None or origin.tid in self.tids)
@@ -102,16 +121,12 @@ class SampleFilter:
 
 
 ALL_SAMPLES = SampleFilter()
-_MAX_DROPPED_SAMPLES_HELD = 65536
 
 
 class SampleRing:
-    """The newest ``seconds`` of samples, at most ``max_samples`` of them.
+    """Holds the samples of the last ``seconds``, up to ``max_samples`` of them.
 
-    Views ask for a fold: how many samples each stack has, of those that a `SampleFilter` accepts.
-    ``revision`` moves with every change. ``dropped`` counts samples that had to leave, or could
-    not come in, for want of room or because their stack was forgotten; those that merely grew
-    older than ``seconds`` are not counted.
+    The ring retains the stack of each sample in ``table`` until the sample is evicted.
     """
 
     def __init__(
@@ -123,18 +138,25 @@ class SampleRing:
         self.seconds = seconds
         self.max_samples = max_samples
         self.revision = 0
+        """Increases with every change, so views know when to redraw."""
         self.dropped = 0
-        # Columns with an item for each sample; those before the first index have been dropped.
+        """Samples that were lost: the ring was full, they came too late, or their stack was gone.
+
+        Samples that simply aged out are not counted.
+        """
+        # One entry per sample. The entries before `_first_index` have been evicted.
         self._first_index = 0
         self._times = array("d")
         self._stacks = array("q")
         self._periods = array("q")
         self._origin_column = array("i")
+
         self._origins: dict[int, Origin] = {}
         self._origin_ids: dict[Origin, int] = {}
-        self._origin_count: dict[int, int] = {}
+        self._samples_per_origin: dict[int, int] = {}
         self._free_origin_ids: list[int] = []
-        self._shown_until = inf
+
+        self._visible_until = inf
         self._separates_events = False
         self._event: str | None = None
 
@@ -143,52 +165,59 @@ class SampleRing:
 
     @property
     def _end_index(self) -> int:
-        """The index after the last sample that is shown."""
-        if self._shown_until == inf:
+        """The index after the last visible sample."""
+        if self._visible_until == inf:
             return len(self._times)
-        return bisect_right(self._times, self._shown_until, self._first_index)
-
-    def show_until(self, time: float) -> None:
-        """Hide all samples after this moment (monotonic seconds), as a replay does."""
-        old_end = self._end_index
-        self._shown_until = time
-        if self._end_index != old_end:  # else views would redraw at every step of a replay
-            self.revision += 1
+        return bisect_right(self._times, self._visible_until, self._first_index)
 
     @property
     def first_time(self) -> float | None:
+        """The time of the oldest sample, or None if there is none."""
         return self._times[self._first_index] if len(self) else None
 
     @property
     def last_time(self) -> float | None:
+        """The time of the newest visible sample, or None if there is none."""
         return self._times[self._end_index - 1] if len(self) else None
 
     @property
     def origins(self) -> dict[Origin, int]:
-        return {origin: self._origin_count[who] for who, origin in self._origins.items()}
+        """The number of samples from each origin."""
+        return {self._origins[key]: count for key, count in self._samples_per_origin.items()}
 
     @property
     def events(self) -> list[str]:
+        """The sorted names of the perf events that have samples."""
         return sorted({origin.event for origin in self._origins.values()})
 
     @property
     def event(self) -> str | None:
-        """The event whose samples are folded, if there are samples of several events."""
+        """The only event that is counted, or None if all events are."""
         return self._event
 
+    def show_until(self, time: float) -> None:
+        """Hide the samples after a monotonic time. A replay uses this to seek."""
+        old_end = self._end_index
+        self._visible_until = time
+        if self._end_index != old_end:
+            self.revision += 1
+
     def separate_events(self) -> None:
-        """Never add up samples of different events, such as page faults and CPU cycles: folds are
-        of the first event until `show_event` chooses another. To be called before samples come."""
+        """Never sum samples of different events, such as page faults and CPU cycles.
+
+        Only the first event is counted until `show_event` selects another. Call this before the
+        first sample is added.
+        """
         self._separates_events = True
         self.revision += 1
 
     def show_event(self, event: str) -> None:
-        """Fold the samples of this event; a filter may still name others."""
+        """Count only this event's samples, unless a filter asks for other events."""
         self._event = event
         self.revision += 1
 
     def append(self, sample: StackSample, label: str, role: Role) -> None:
-        """Take a sample. One that comes late (perf's per-CPU buffers) is sorted in."""
+        """Add a sample in time order. perf's per-CPU buffers deliver some samples late."""
         time, times = sample.time, self._times
         newest = times[-1] if len(times) > self._first_index else time
         if time < newest - self.seconds:
@@ -199,7 +228,7 @@ class SampleRing:
         except KeyError:
             self.dropped += 1
             return
-        origin_id = self._origin_id(
+        origin_id = self._retain_origin(
             Origin(sample.pid, sample.tid, sample.comm, sample.event, label, role)
         )
         if time >= newest:
@@ -216,71 +245,75 @@ class SampleRing:
             self._origin_column.insert(index, origin_id)
         self.revision += 1
         if times[self._first_index] < newest - self.seconds or len(self) > self.max_samples:
-            self._evict(newest - self.seconds)
-        if not self.revision % 256:
+            self._evict(older_than=newest - self.seconds)
+        if self.revision % _APPENDS_PER_COMPACTION_CHECK == 0:
             self.table.maybe_compact()
 
     def copy(self) -> SampleRing:
-        """Copy the samples for reading; the copy does not keep stacks from being forgotten."""
-        twin = copy.copy(self)
-        twin._times, twin._stacks = self._times[:], self._stacks[:]
-        twin._periods, twin._origin_column = self._periods[:], self._origin_column[:]
-        twin._origins, twin._origin_count = dict(self._origins), dict(self._origin_count)
-        return twin
+        """Return a read-only snapshot. It does not retain its stacks in the table."""
+        snapshot = copy.copy(self)
+        snapshot._times = self._times[:]
+        snapshot._stacks = self._stacks[:]
+        snapshot._periods = self._periods[:]
+        snapshot._origin_column = self._origin_column[:]
+        snapshot._origins = dict(self._origins)
+        snapshot._samples_per_origin = dict(self._samples_per_origin)
+        return snapshot
 
     def stack_counts(
         self, filter: SampleFilter = ALL_SAMPLES, weight: Weight = "samples"
     ) -> dict[int, int]:
-        """Stack id -> number of samples, or the sum of their periods."""
+        """Return the number of samples, or the sum of their periods, by stack ID."""
         if weight == "samples":
-            return dict(Counter(self._values(filter, self._stacks)))
+            return dict(Counter(self._select(filter, self._stacks)))
         counts: dict[int, int] = {}
-        for index, amount in self._periods_of(filter):
+        for index, period in self._select_periods(filter):
             stack = self._stacks[index]
-            counts[stack] = counts.get(stack, 0) + amount
+            counts[stack] = counts.get(stack, 0) + period
         return counts
 
     def stack_counts_by_origin(
         self, filter: SampleFilter = ALL_SAMPLES, weight: Weight = "samples"
     ) -> dict[Origin, dict[int, int]]:
-        pairs: dict[tuple[int, int], int] = {}
+        """Return separate `stack_counts` for each origin."""
+        weights: dict[tuple[int, int], int] = {}
         if weight == "samples":
-            origins = self._values(filter, self._origin_column)
-            pairs = Counter(zip(origins, self._values(filter, self._stacks), strict=True))
+            origin_ids = self._select(filter, self._origin_column)
+            weights = Counter(zip(origin_ids, self._select(filter, self._stacks), strict=True))
         else:
-            for index, amount in self._periods_of(filter):
-                pair = self._origin_column[index], self._stacks[index]
-                pairs[pair] = pairs.get(pair, 0) + amount
-        folds: dict[Origin, dict[int, int]] = {}
-        for (origin_id, stack), amount in pairs.items():
-            folds.setdefault(self._origins[origin_id], {})[stack] = amount
-        return folds
+            for index, period in self._select_periods(filter):
+                key = self._origin_column[index], self._stacks[index]
+                weights[key] = weights.get(key, 0) + period
+        counts_by_origin: dict[Origin, dict[int, int]] = {}
+        for (origin_id, stack), total in weights.items():
+            counts_by_origin.setdefault(self._origins[origin_id], {})[stack] = total
+        return counts_by_origin
 
     def time_weighted_counts(
         self, filter: SampleFilter = ALL_SAMPLES
     ) -> dict[Origin, dict[int, int]]:
         """Return counts that add up to the number of samples, in the proportions of their periods.
 
-        Use this where the sampling rate varies. With equal periods it is the the plain count.
+        Use this where the sampling rate varies. With equal periods it is the plain count.
         """
         periods = self.stack_counts_by_origin(filter, "period")
         total_period = sum(sum(stacks.values()) for stacks in periods.values())
         if total_period <= 0:
             return self.stack_counts_by_origin(filter)
         samples = len(self.times(filter))
-        folds: dict[Origin, dict[int, int]] = {}
+        counts: dict[Origin, dict[int, int]] = {}
         period_so_far = samples_so_far = 0
         for origin, stacks in periods.items():
             for stack, period in stacks.items():
                 period_so_far += period
                 if count := round(samples * period_so_far / total_period) - samples_so_far:
-                    folds.setdefault(origin, {})[stack] = count
+                    counts.setdefault(origin, {})[stack] = count
                     samples_so_far += count
-        return folds
+        return counts
 
     def time_spans(self, filter: SampleFilter = ALL_SAMPLES) -> dict[int, tuple[float, float]]:
         """Return the times of the first and the last sample of each process, by PID."""
-        origin_ids, times = list(self._values(filter, self._origin_column)), self.times(filter)
+        origin_ids, times = list(self._select(filter, self._origin_column)), self.times(filter)
         first_times = dict(zip(reversed(origin_ids), reversed(times), strict=True))
         spans: dict[int, tuple[float, float]] = {}
         for origin_id, last_time in dict(zip(origin_ids, times, strict=True)).items():
@@ -292,111 +325,125 @@ class SampleRing:
     def stack_counts_by(
         self, filter: SampleFilter, key: GroupKey, weight: Weight = "samples"
     ) -> dict[str, dict[int, int]]:
+        """Return separate `stack_counts` for each group, sorted by the group's name."""
         return group_counts(self.stack_counts_by_origin(filter, weight), key)
 
     def times(self, filter: SampleFilter = ALL_SAMPLES) -> array[float]:
-        return array("d", self._values(filter, self._times))
+        """Return the times of the selected samples, oldest first."""
+        return array("d", self._select(filter, self._times))
 
     def iter_samples(
         self, filter: SampleFilter = ALL_SAMPLES
     ) -> Iterator[tuple[StackSample, str, Role]]:
-        """The samples that pass, oldest first, with label and role; do not append meanwhile. All
-        events that the filter lets pass are included."""
+        """Yield the selected samples with their label and role, oldest first.
+
+        `show_event` has no effect here. Do not append to the ring while iterating.
+        """
         low, high = self._index_range(filter)
-        for index in self._indices(low, high, self._accepted_origins(filter)):
+        for index in self._select_indexes(low, high, filter):
             pid, tid, comm, event, label, role = self._origins[self._origin_column[index]]
             time, period, stack = self._times[index], self._periods[index], self._stacks[index]
             yield StackSample(time, pid, tid, comm, event, period, stack), label, role
 
-    def _index_range(self, filter: SampleFilter) -> tuple[int, int]:
-        low = -inf if filter.start is None else filter.start
-        high = min(inf if filter.end is None else filter.end, self._shown_until)
-        first = bisect_left(self._times, low, self._first_index)
-        return first, bisect_right(self._times, high, first)
+    # Selection. It uses slices, `map` and `compress`, so that no Python code runs per sample.
 
-    def _values(self, filter: SampleFilter, column: array[Number]) -> Iterable[Number]:
+    def _select(self, filter: SampleFilter, column: array[_Number]) -> Iterable[_Number]:
+        """Return one column of the selected samples."""
         low, high = self._index_range(filter)
-        accepted = self._accepted_of_event(filter)
-        values = column[low:high]
-        return values if accepted is None else compress(values, self._mask(low, high, accepted))
+        mask = self._origin_mask(low, high, self._for_shown_event(filter))
+        return column[low:high] if mask is None else compress(column[low:high], mask)
 
-    def _periods_of(self, filter: SampleFilter) -> Iterator[tuple[int, int]]:
-        """The indices of the samples that pass, each with the period."""
+    def _select_periods(self, filter: SampleFilter) -> Iterator[tuple[int, int]]:
+        """Return the index and the period of each selected sample."""
         low, high = self._index_range(filter)
-        indices = self._indices(low, high, self._accepted_of_event(filter))
-        return ((index, self._periods[index]) for index in indices)
+        indexes = self._select_indexes(low, high, self._for_shown_event(filter))
+        return ((index, self._periods[index]) for index in indexes)
 
-    def _accepted_of_event(self, filter: SampleFilter) -> dict[int, bool] | None:
-        """`_accepted_origins` of the event that is shown, unless the filter names events."""
-        if self._event is not None and filter.events is None:
-            filter = replace(filter, events=frozenset((self._event,)))
-        return self._accepted_origins(filter)
+    def _select_indexes(self, low: int, high: int, filter: SampleFilter) -> Iterable[int]:
+        mask = self._origin_mask(low, high, filter)
+        return range(low, high) if mask is None else compress(range(low, high), mask)
 
-    def _accepted_origins(self, filter: SampleFilter) -> dict[int, bool] | None:
-        """Origin id -> whether the filter accepts it; None where it accepts all."""
+    def _origin_mask(self, low: int, high: int, filter: SampleFilter) -> Iterator[bool] | None:
+        """Return whether each sample in a slice has an accepted origin, or None if all do."""
         accepted = {key: filter.accepts(origin) for key, origin in self._origins.items()}
-        return None if all(accepted.values()) else accepted
-
-    def _mask(self, low: int, high: int, accepted: dict[int, bool]) -> Iterator[bool]:
+        if all(accepted.values()):
+            return None
         return map(accepted.__getitem__, self._origin_column[low:high])
 
-    def _indices(self, low: int, high: int, accepted: dict[int, bool] | None) -> Iterator[int]:
-        span = range(low, high)
-        return iter(span) if accepted is None else compress(span, self._mask(low, high, accepted))
+    def _for_shown_event(self, filter: SampleFilter) -> SampleFilter:
+        if self._event is None or filter.events is not None:
+            return filter
+        return replace(filter, events=frozenset((self._event,)))
 
-    def _origin_id(self, origin: Origin) -> int:
+    def _time_range(self, filter: SampleFilter) -> tuple[float, float]:
+        start = -inf if filter.start is None else filter.start
+        end = inf if filter.end is None else filter.end
+        return start, min(end, self._visible_until)
+
+    def _index_range(self, filter: SampleFilter) -> tuple[int, int]:
+        start, end = self._time_range(filter)
+        low = bisect_left(self._times, start, self._first_index)
+        return low, bisect_right(self._times, end, low)
+
+    # Bookkeeping
+
+    def _retain_origin(self, origin: Origin) -> int:
+        """Count one more sample for an origin, and return its ID."""
         origin_id = self._origin_ids.get(origin)
         if origin_id is None:
-            first = next(iter(self._origins.values()), origin)
-            if self._separates_events and self._event is None and first.event != origin.event:
-                self._event = first.event
-            origin_id = self._free_origin_ids.pop() if self._free_origin_ids else len(self._origins)
-            self._origins[origin_id] = origin
-            self._origin_ids[origin] = origin_id
-            self._origin_count[origin_id] = 0
-        self._origin_count[origin_id] += 1
+            origin_id = self._add_origin(origin)
+        self._samples_per_origin[origin_id] += 1
         return origin_id
 
-    def _evict(self, oldest: float) -> None:
+    def _add_origin(self, origin: Origin) -> int:
+        if self._separates_events and self._event is None:
+            first_event = next(iter(self._origins.values()), origin).event
+            if origin.event != first_event:
+                self._event = first_event
+        origin_id = self._free_origin_ids.pop() if self._free_origin_ids else len(self._origins)
+        self._origins[origin_id] = origin
+        self._origin_ids[origin] = origin_id
+        self._samples_per_origin[origin_id] = 0
+        return origin_id
+
+    def _evict(self, older_than: float) -> None:
         while len(self) > self.max_samples:
-            self._drop_oldest()
+            self._evict_oldest()
             self.dropped += 1
-        while self._times[self._first_index] < oldest:
-            self._drop_oldest()
-        if self._first_index > min(_MAX_DROPPED_SAMPLES_HELD, self.max_samples):
+        while self._times[self._first_index] < older_than:
+            self._evict_oldest()
+        if self._first_index > min(_MAX_EVICTED_SLOTS, self.max_samples):
             for column in (self._times, self._stacks, self._periods, self._origin_column):
                 del column[: self._first_index]
             self._first_index = 0
 
-    def _drop_oldest(self) -> None:
+    def _evict_oldest(self) -> None:
         self.table.release(self._stacks[self._first_index])
         origin_id = self._origin_column[self._first_index]
-        self._origin_count[origin_id] -= 1
-        if not self._origin_count[origin_id]:
+        self._samples_per_origin[origin_id] -= 1
+        if self._samples_per_origin[origin_id] == 0:
             del self._origin_ids[self._origins.pop(origin_id)]
-            del self._origin_count[origin_id]
+            del self._samples_per_origin[origin_id]
             self._free_origin_ids.append(origin_id)
         self._first_index += 1
 
 
 class WaitRing(SampleRing):
-    """A ring of waits: a sample's time is when the wait ended, its period how many ns it took.
+    """Holds off-CPU samples: the time is when a wait ended, and the period is its length in ns.
 
-    Folds by period count only the part of a wait between the filter's start and end: a thread that
-    was woken after a minute did not wait a minute in the last five seconds.
+    When weighted by period, a wait counts only as far as it overlaps the filter's time range. A
+    thread that woke up after a minute did not wait for a minute in the last five seconds.
     """
 
-    def _periods_of(self, filter: SampleFilter) -> Iterator[tuple[int, int]]:
-        low, high = self._index_range(filter)
-        start = -inf if filter.start is None else filter.start
-        end = min(inf if filter.end is None else filter.end, self._shown_until)
-        if end < inf:
-            # Waits that ended after the range may have begun within it.
-            high = len(self._times)
-        for index in self._indices(low, high, self._accepted_of_event(filter)):
-            time, period = self._times[index], self._periods[index]
-            started_at = time - period / 1e9
-            if started_at >= start and time <= end:
+    def _select_periods(self, filter: SampleFilter) -> Iterator[tuple[int, int]]:
+        start, end = self._time_range(filter)
+        low, _ = self._index_range(filter)
+        # A wait that ended after the range may have started inside it.
+        high = len(self._times)
+        for index in self._select_indexes(low, high, self._for_shown_event(filter)):
+            wait_end, period = self._times[index], self._periods[index]
+            wait_start = wait_end - period / _NS_PER_SECOND
+            if wait_start >= start and wait_end <= end:
                 yield index, period
-            elif (seconds_inside := min(time, end) - max(started_at, start)) > 0:
-                yield index, round(seconds_inside * 1e9)
+            elif (overlap := min(wait_end, end) - max(wait_start, start)) > 0:
+                yield index, round(overlap * _NS_PER_SECOND)

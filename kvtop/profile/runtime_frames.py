@@ -1,4 +1,4 @@
-"""Recognises frames that are no work of the program: its start, the event loop, idle CPUs."""
+"""Recognizes frames that do no application work: startup code, event loops and idle CPUs."""
 
 from __future__ import annotations
 
@@ -8,25 +8,25 @@ from functools import lru_cache
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.stacks import StackTable
 
-_PYTHON_FILES = re.compile(
-    # Packages have folders of that name as well: redis/asyncio/.
+_MANAGED_RUNTIME_FILE = re.compile(
+    # Only the standard library's asyncio: packages have such directories too (redis/asyncio/).
     r"^(?!.*-packages/).*\basyncio/\w+\.py$|(^|/)(selectors\.py|threading\.py|concurrent/futures/\w+\.py"
     r"|(uvloop|trio|anyio|gevent|eventlet)/.*\.py|runpy\.py"
     r"|kvtop/workload/supervisor/traced\.py)$|^<frozen (runpy|importlib)"
-    # Python 3.13 calls __init__ of a class from code without a file, Java's + calls by a handle.
+    # The shim through which Python 3.13 calls __init__, and Java's method handles.
     r"|^__init__$|/(LambdaForm|DirectMethodHandle)\$"
 )
-_NATIVE = re.compile(
-    # What starts programs and threads in C and in Python.
+_NATIVE_RUNTIME_FUNCTION = re.compile(
+    # Process and thread startup in libc and CPython.
     r"_start|__libc_start_\w+|(__)?clone3?|start_thread|thread_start|thread_run|pythread_wrapper"
     r"|Py_BytesMain|Py_Main|Py_RunMain|pymain_\w+|_PyRun_\w+|pyrun_\w+|run_mod|run_eval_code_obj"
     r"|PyEval_EvalCode|builtin_exec(_impl)?|main"
-    # libuv and uvloop, the C part of asyncio.
+    # libuv, uvloop and the C part of asyncio.
     r"|uv_run|uv__(run|io_poll\w*|stream_io|read|work|run_\w+)|uvloop\.loop\..+"
     r"|task_step(_impl|_handle_result_impl)?|task_wakeup(_impl)?|TaskStepMethWrapper_call"
     r"|TaskWakeupMethWrapper_call|FutureIter_\w+|context_run|_asyncio_\w+"
-    # Threads of C++ and Rust, and how Rust calls main. _M_run and __rust_begin_short_backtrace are
-    # missing on purpose: compilers inline the thread's own code into them.
+    # Thread startup in C++ and Rust. _M_run and __rust_begin_short_backtrace are deliberately
+    # missing, because compilers inline the thread's application code into them.
     r"|(void )?std::(thread::_Invoker|__invoke).*|execute_native_thread_routine"
     r"|<?std::sys::.*::thread_start|std::rt::lang_start.*"
     r"|core::ops::function::FnOnce::call_once.*|std::panicking::(try|catch_unwind).*"
@@ -37,34 +37,37 @@ _NATIVE = re.compile(
     r"|(Thread)?JavaMain|jni_(CallStaticVoidMethod|invoke_static)|JavaCalls::\w+|thread_native_entry"
     r"|Thread::call_run|JavaThread::(run|thread_main_inner)|thread_entry"
 )
-_NODE_FILES = "node:internal/timers", "node:internal/process/", "node:internal/m"
-"""Files with timers, ticks and the loading of modules."""
+_NODEJS_RUNTIME_FILES = "node:internal/timers", "node:internal/process/", "node:internal/m"
+"""Path prefixes of the timers, the tick queue and the module loader."""
 _SUFFIX = re.compile(r"(@.*|\.(lto_priv|constprop|isra|part|cold)(\.\d+)?)+$")
 
 
 @lru_cache(maxsize=8192)
 def is_runtime_frame(frame: Frame) -> bool:
-    """Whether the frame only starts threads or turns the event loop; ``main`` in C does not."""
+    """Return whether a frame only starts a process or thread, or drives an event loop.
+
+    A C program's ``main`` is application code, except in CPython itself.
+    """
     if frame.kind is FrameKind.MANAGED:
-        return _PYTHON_FILES.search(frame.file) is not None
+        return _MANAGED_RUNTIME_FILE.search(frame.file) is not None
     if frame.kind is FrameKind.INTERPRETER:
         return True
     if frame.kind is not FrameKind.NATIVE:
         return False
-    if frame.file.startswith(_NODE_FILES):
+    if frame.file.startswith(_NODEJS_RUNTIME_FILES):
         return True
     symbol = _SUFFIX.sub("", frame.symbol)
     if symbol == "main":
         return "python" in frame.object
-    return _NATIVE.fullmatch(symbol) is not None
+    return _NATIVE_RUNTIME_FUNCTION.fullmatch(symbol) is not None
 
 
 ASLEEP_BEFORE = "[asleep since before the recording]"
-"""The stack of a wait that began before the recording."""
+"""The placeholder stack of a wait that started before the recording."""
 
-# The names that perf top leaves out by default (tools/perf/util/symbol.c, symbol__is_idle),
-# and what newer kernels call the same.
-_IDLE = frozenset((
+# The functions that perf top hides by default (tools/perf/util/symbol.c, symbol__is_idle),
+# and their names in newer kernels.
+_IDLE_FUNCTIONS = frozenset((
     "acpi_idle_do_entry", "acpi_processor_ffh_cstate_enter", "acpi_safe_halt", "arch_cpu_idle",
     "cpu_idle", "cpu_idle_poll", "cpu_startup_entry", "cpuidle_enter", "cpuidle_enter_state",
     "default_enter_idle", "default_idle", "do_idle", "idle_cpu", "intel_idle", "intel_idle_ibrs",
@@ -75,6 +78,6 @@ _IDLE = frozenset((
 
 
 def is_idle(table: StackTable, stack: int) -> bool:
-    """Whether the kernel's idle loop ran; interrupts in it are work."""
+    """Return whether a sample hit the kernel's idle loop. Interrupts during it count as work."""
     frames = table.frames(stack)
-    return bool(frames) and table.frame(frames[-1]).symbol in _IDLE
+    return bool(frames) and table.frame(frames[-1]).symbol in _IDLE_FUNCTIONS

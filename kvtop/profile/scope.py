@@ -1,4 +1,7 @@
-"""The time that the profile views show: a moving window or a fixed range, in monotonic seconds."""
+"""The time span that the profile views show: a moving window or a fixed range.
+
+All times are CLOCK_MONOTONIC seconds.
+"""
 
 from __future__ import annotations
 
@@ -8,84 +11,98 @@ from math import inf, nextafter
 
 from kvtop.profile.ring import SampleFilter, SampleRing
 
-WINDOWS = (5.0, 10.0, 30.0, 60.0, 120.0, 300.0, 600.0)  # seconds
+WINDOWS = (5.0, 10.0, 30.0, 60.0, 120.0, 300.0, 600.0)
+"""The window lengths that the user can step through, in seconds."""
+_NS_PER_MS = 1_000_000
 
 
 @dataclass(frozen=True, slots=True)
 class TimeRange:
-    """From ``start`` up to, and without, ``end``."""
+    """The half-open interval from ``start`` to ``end``. Raises ValueError if it is empty."""
 
     start: float
     end: float
 
     def __post_init__(self) -> None:
         if not self.start < self.end:
-            raise ValueError(f"a range from {self.start} to {self.end} holds no moment")
+            raise ValueError(f"the range from {self.start} to {self.end} is empty")
 
     @property
     def last(self) -> float:
-        """The last moment inside, for filters whose end counts."""
+        """The last time inside the range, for filters whose end is inclusive."""
         return nextafter(self.end, -inf)
 
 
 @dataclass(frozen=True, slots=True)
 class Scope:
-    """A fixed ``range`` if there is one, else the last ``window`` seconds."""
+    """What the views show: a fixed ``range`` if one is set, else the last ``window`` seconds."""
 
     window: float = 30.0
     range: TimeRange | None = None
     all_frames: bool = False
-    """Whether libraries, C, kernel and interpreter are shown, not the program's functions alone."""
+    """Whether to show library, kernel and interpreter frames as well as the application's."""
 
     def bounds(self, newest: float | None) -> tuple[float | None, float | None]:
-        """The first and the last moment, both included; None where it is open."""
+        """Return the inclusive start and end, given the time of the newest sample.
+
+        Both are None for a moving window while there are no samples.
+        """
         if self.range is not None:
             return self.range.start, self.range.last
         if newest is None:
             return None, None
-        return (-inf, inf) if self == WHOLE_RUN else (newest - self.window, newest)
+        if self == WHOLE_RUN:
+            return -inf, inf
+        return newest - self.window, newest
 
     def filter(self, newest: float | None, label: str | None = None) -> SampleFilter:
+        """Return a filter for the samples in scope, optionally of only one target or host."""
         start, end = self.bounds(newest)
         return SampleFilter(start, end, None if label is None else frozenset((label,)))
 
-    def limited_to(self, chosen: TimeRange | None) -> Scope:
-        """The scope with a fixed range; with None it is a moving window again."""
-        return replace(self, range=chosen)
+    def limited_to(self, time_range: TimeRange | None) -> Scope:
+        """Return this scope with a fixed range, or with a moving window again for None."""
+        return replace(self, range=time_range)
 
     def longer(self) -> Scope:
-        """Choose the next longer window; a fixed range keeps its end."""
-        return self._as_long(min((w for w in WINDOWS if w > self.window), default=self.window))
+        """Return this scope with the next longer window. A fixed range keeps its end."""
+        longer_windows = (window for window in WINDOWS if window > self.window)
+        return self._with_window(min(longer_windows, default=self.window))
 
     def shorter(self) -> Scope:
-        return self._as_long(max((w for w in WINDOWS if w < self.window), default=self.window))
+        """Return this scope with the next shorter window. A fixed range keeps its end."""
+        shorter_windows = (window for window in WINDOWS if window < self.window)
+        return self._with_window(max(shorter_windows, default=self.window))
 
-    def _as_long(self, window: float) -> Scope:
-        chosen = self.range
-        if chosen is not None:
-            chosen = TimeRange(chosen.end - window, chosen.end)
-        return replace(self, window=window, range=chosen)
+    def _with_window(self, window: float) -> Scope:
+        if self.range is None:
+            return replace(self, window=window)
+        end = self.range.end
+        return replace(self, window=window, range=TimeRange(end - window, end))
 
 
 WHOLE_RUN = Scope(window=inf)
-_NS_PER_MS = 1_000_000
 
 
 def to_milliseconds(counts: Mapping[int, int]) -> dict[int, int]:
-    """Round nanoseconds to milliseconds; what rounding takes from one stack goes to the next."""
+    """Convert stack weights from nanoseconds to whole milliseconds.
+
+    Each rounding error is carried over to the next stack, so the total stays accurate.
+    """
     rounded: dict[int, int] = {}
-    rest_ns = _NS_PER_MS // 2
+    carry_ns = _NS_PER_MS // 2
     for stack in sorted(counts):
-        ms, rest_ns = divmod(counts[stack] + rest_ns, _NS_PER_MS)
-        if ms:
-            rounded[stack] = ms
+        milliseconds, carry_ns = divmod(counts[stack] + carry_ns, _NS_PER_MS)
+        if milliseconds:
+            rounded[stack] = milliseconds
     return rounded
 
 
 def shown_event(ring: SampleRing) -> str:
+    """Return the perf event whose samples the views show, or '' if the ring is empty."""
     return ring.event or next(iter(ring.events), "")
 
 
 def is_clock_event(event: str) -> bool:
-    """Whether the event's periods are nanoseconds of CPU time."""
+    """Return whether an event's periods are nanoseconds of CPU time."""
     return event.partition(":")[0] in ("cpu-clock", "task-clock")

@@ -1,7 +1,7 @@
-"""Figures over time, in which a missing value is a gap and never 0.
+"""Time series in which a missing value is a gap, never a zero.
 
-`Series` has values at moments, `Cumulative` amounts of intervals, `spikes` finds the high values.
-Points are machine numbers: a hundred counters have 200,000 of them after an hour.
+`Series` holds values at points in time, `Cumulative` holds amounts per interval, and `spikes` finds
+peaks. Points are stored in arrays, because a hundred counters have 200,000 of them after an hour.
 """
 
 from __future__ import annotations
@@ -12,24 +12,29 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from math import inf, isnan, nan
 
-_MAX_GAP_SHARE = 0.25  # of an interval
+_DEFAULT_MAX_POINTS = 2400
+_MAX_JITTER_SHARE = 0.25
+"""Two intervals are adjacent if the gap between them is at most this share of the second one."""
+
 Points = Sequence[tuple[float, float | None]]
-"""(end of the interval, its figure), oldest first; None where nothing was measured."""
+"""Pairs of (end of the interval, value), oldest first. The value is None if it was not measured."""
 
 
 class Series:
+    """The last ``maxlen`` values of a metric, in time order."""
+
     __slots__ = ("_maxlen", "_times", "_values")
 
-    def __init__(self, maxlen: int = 2400) -> None:
+    def __init__(self, maxlen: int = _DEFAULT_MAX_POINTS) -> None:
         self._maxlen = maxlen
         self._times = array("d")
-        self._values = array("d")  # NaN where there is no value
+        self._values = array("d")  # NaN stands for a missing value.
 
     def __len__(self) -> int:
         return len(self._times)
 
     def append(self, time: float, value: float | None) -> None:
-        """Add a point; one that is older than the newest is ignored."""
+        """Add a point. A point that is older than the newest one is ignored."""
         if self._times and time < self._times[-1]:
             return
         self._times.append(time)
@@ -39,67 +44,71 @@ class Series:
 
     @property
     def last(self) -> float | None:
-        return _known(self._values[-1]) if self._values else None
+        """The newest value, or None if it is missing."""
+        return _none_if_nan(self._values[-1]) if self._values else None
 
     @property
     def last_time(self) -> float | None:
+        """The time of the newest point, or None if the series is empty."""
         return self._times[-1] if self._times else None
 
     @property
     def highest(self) -> float | None:
+        """The maximum value, or None if there are no values."""
         return max((value for value in self._values if not isnan(value)), default=None)
 
     def value_at(self, time: float) -> float | None:
         """Return the newest value at or before ``time``."""
         index = bisect_right(self._times, time)
-        return _known(self._values[index - 1]) if index else None
+        return _none_if_nan(self._values[index - 1]) if index else None
 
     def since(self, start: float) -> list[tuple[float, float | None]]:
+        """Return the (time, value) pairs at or after ``start``."""
         first = bisect_left(self._times, start)
-        return list(zip(self._times[first:], map(_known, self._values[first:]), strict=True))
+        return list(zip(self._times[first:], map(_none_if_nan, self._values[first:]), strict=True))
 
 
-def _known(value: float) -> float | None:
+def _none_if_nan(value: float) -> float | None:
     return None if isnan(value) else value
 
 
 class Cumulative:
-    """Amounts of at most ``maxlen`` intervals in time order, kept as a running total.
+    """Amounts per interval, stored as a running total with at most ``maxlen`` points.
 
-    5 operations from second 0 to 1, 3 from 1 to 2, then a gap, and 4 from 6 to 7 are::
+    5 operations from second 0 to 1, 3 from 1 to 2, a gap, and 4 from 6 to 7 are stored as::
 
         time      0  1  2  6  7
         total     0  5  8  8  12
         segment   0  0  0  1  1
 
-    What came in a gap, or before a counter was reset, is unknown and not 0: a new segment begins.
-    Within an interval the amount is spread evenly.
+    A gap or a counter reset starts a new segment: the amount between two segments is unknown, not
+    zero. Within an interval, the amount is assumed to be spread evenly.
     """
 
     __slots__ = ("_maxlen", "_segments", "_times", "_totals", "amount")
 
-    def __init__(self, maxlen: int = 2400) -> None:
+    def __init__(self, maxlen: int = _DEFAULT_MAX_POINTS) -> None:
         self._maxlen = maxlen
         self._times = array("d")
         self._totals = array("d")
         self._segments = array("i")
         self.amount = 0.0
+        """The current running total."""
 
     def add(self, start: float, end: float, amount: float) -> None:
-        """``amount`` came from ``start`` to ``end``; intervals out of order are ignored."""
-        if end <= start or (self._times and end <= self._times[-1]):
+        """Add the amount of one interval. An empty or out-of-order interval is ignored."""
+        if end <= start or self._is_out_of_order(end):
             return
-        touches = self._times and abs(start - self._times[-1]) <= _MAX_GAP_SHARE * (end - start)
-        if not touches:
-            segment = self._segments[-1] + 1 if self._segments else 0
-            first = max(start, self._times[-1]) if self._times else start
-            self._append(first, self.amount, segment)
+        if not self._times:
+            self._append(start, self.amount, segment=0)
+        elif abs(start - self._times[-1]) > _MAX_JITTER_SHARE * (end - start):
+            self._append(max(start, self._times[-1]), self.amount, self._segments[-1] + 1)
         self.amount += amount
         self._append(end, self.amount, self._segments[-1])
 
     def add_total(self, time: float, total: float) -> None:
-        """Take the reading of a counter; one that is lower than before was reset."""
-        if self._times and time <= self._times[-1]:
+        """Add a reading of a counter. A reading below the previous one means that it was reset."""
+        if self._is_out_of_order(time):
             return
         segment = self._segments[-1] if self._segments else 0
         if self._totals and total < self._totals[-1]:
@@ -108,37 +117,44 @@ class Cumulative:
         self._append(time, total, segment)
 
     def between(self, start: float, end: float) -> float | None:
-        """The amount of this time; None where part of it is unknown."""
-        first, last = self._total_at(start), self._total_at(end)
+        """Return the amount between two times, or None if any part of it is unknown."""
+        first, last = self._interpolate(start), self._interpolate(end)
         if first is None or last is None or end <= start:
             return None
         (first_total, first_segment), (last_total, last_segment) = first, last
         return last_total - first_total if first_segment == last_segment else None
 
     def known(self, start: float = -inf, end: float = inf) -> tuple[float, float]:
-        """The known amount of this time, and for how many seconds of it there is one."""
+        """Return the measured amount between two times, and the seconds that were measured."""
         amount = seconds = 0.0
-        for n in range(max(1, bisect_left(self._times, start)), len(self._times)):
-            before, after = self._times[n - 1], self._times[n]
-            if before >= end:
+        for index in range(max(1, bisect_left(self._times, start)), len(self._times)):
+            interval_start, interval_end = self._times[index - 1], self._times[index]
+            if interval_start >= end:
                 break
-            if self._segments[n - 1] == self._segments[n]:
-                overlap = min(after, end) - max(before, start)
+            if self._segments[index - 1] == self._segments[index]:
+                overlap = min(interval_end, end) - max(interval_start, start)
+                increase = self._totals[index] - self._totals[index - 1]
                 seconds += overlap
-                amount += (self._totals[n] - self._totals[n - 1]) * overlap / (after - before)
+                amount += increase * overlap / (interval_end - interval_start)
         return amount, seconds
 
     def since(self, start: float) -> float:
-        """The known amount after ``start``."""
-        if (total_at_start := self._total_at(start)) is not None:
-            return self.amount - total_at_start[0]
-        after = bisect_left(self._times, start)
-        return self.amount - (self._totals[max(0, after - 1)] if self._totals else 0.0)
+        """Return the measured amount after ``start``."""
+        if (point := self._interpolate(start)) is not None:
+            total_at_start, _ = point
+            return self.amount - total_at_start
+        if not self._totals:
+            return self.amount
+        previous = max(0, bisect_left(self._times, start) - 1)
+        return self.amount - self._totals[previous]
 
     def ends(self, start: float, end: float) -> list[float]:
-        """The first and the last time in a stretch; [] without any."""
+        """Return the times of the first and last point in a range, or [] if it has no points."""
         first, last = bisect_left(self._times, start), bisect_right(self._times, end) - 1
         return [self._times[first], self._times[last]] if first <= last else []
+
+    def _is_out_of_order(self, time: float) -> bool:
+        return bool(self._times) and time <= self._times[-1]
 
     def _append(self, time: float, total: float, segment: int) -> None:
         self._times.append(time)
@@ -147,22 +163,24 @@ class Cumulative:
         if len(self._times) > self._maxlen:
             del self._times[0], self._totals[0], self._segments[0]
 
-    def _total_at(self, time: float) -> tuple[float, int] | None:
-        after = bisect_left(self._times, time)
-        if after == len(self._times):
+    def _interpolate(self, time: float) -> tuple[float, int] | None:
+        """Return the running total and the segment at a time, or None outside of all segments."""
+        index = bisect_left(self._times, time)
+        if index == len(self._times):
             return None
-        if self._times[after] == time:
-            return self._totals[after], self._segments[after]
-        if not after or self._segments[after] != self._segments[after - 1]:
+        segment = self._segments[index]
+        if self._times[index] == time:
+            return self._totals[index], segment
+        if index == 0 or self._segments[index - 1] != segment:
             return None
-        t0, t1 = self._times[after - 1], self._times[after]
-        low, high = self._totals[after - 1], self._totals[after]
-        return low + (high - low) * (time - t0) / (t1 - t0), self._segments[after]
+        start, end = self._times[index - 1], self._times[index]
+        low, high = self._totals[index - 1], self._totals[index]
+        return low + (high - low) * (time - start) / (end - start), segment
 
 
 @dataclass(frozen=True, slots=True)
 class Spike:
-    """The time from ``start`` to ``end`` in which the figure was high, and its peak."""
+    """A time span in which a metric was high, and its peak value."""
 
     start: float
     end: float
@@ -170,33 +188,28 @@ class Spike:
 
 
 def spikes(points: Points, interval: float) -> list[Spike]:
-    """The spikes of a series, the highest first; none where all values are equal.
+    """Return the spikes of a series, highest first. A constant series has none.
 
-    A spike is a run of neighbouring intervals of which none is below the middle between the
-    series' median and the peak. Each point is the figure of the ``interval`` seconds before it.
+    A spike extends from a peak in both directions, for as long as the values stay at least halfway
+    between the median and the peak. Each point covers the ``interval`` seconds before its time.
     """
-    measured = [(index, value) for index, (_, value) in enumerate(points) if value is not None]
-    if not measured:
+    values = {index: value for index, (_, value) in enumerate(points) if value is not None}
+    if not values:
         return []
-    ordered = sorted(value for _, value in measured)
-    median = ordered[len(ordered) // 2]
-    spikes: list[Spike] = []
-    used: set[int] = set()
-    for index, peak in sorted(measured, key=lambda pair: (-pair[1], pair[0])):
-        if peak <= median or index in used:
+    median = sorted(values.values())[len(values) // 2]
+    found: list[Spike] = []
+    covered: set[int] = set()
+    for index, peak in sorted(values.items(), key=lambda item: -item[1]):
+        if peak <= median or index in covered:
             continue
         threshold = (median + peak) / 2
         first = last = index
-        while first > 0 and _reaches(points[first - 1][1], threshold):
+        while values.get(first - 1, -inf) >= threshold:
             first -= 1
-        while last + 1 < len(points) and _reaches(points[last + 1][1], threshold):
+        while values.get(last + 1, -inf) >= threshold:
             last += 1
-        if not used.isdisjoint(range(first, last + 1)):
-            continue  # a part of a higher spike
-        used.update(range(first, last + 1))
-        spikes.append(Spike(points[first][0] - interval, points[last][0], peak))
-    return spikes
-
-
-def _reaches(value: float | None, threshold: float) -> bool:
-    return value is not None and value >= threshold
+        if not covered.isdisjoint(range(first, last + 1)):
+            continue  # This is the flank of a higher spike.
+        covered.update(range(first, last + 1))
+        found.append(Spike(points[first][0] - interval, points[last][0], peak))
+    return found

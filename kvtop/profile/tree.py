@@ -1,14 +1,17 @@
-"""A profile as one call tree in columns: flamegraphs and files are made from it.
+"""Builds the call tree from which flamegraphs are drawn and exported.
 
-The stacks are sorted, so that each adds only the nodes that it does not share with the one before.
-Each is a text with a letter for each frame, because texts sort fast. With a for main, b for read
-and c for write, the stacks ``a`` (5 samples), ``ab`` (1) and ``ac`` (3) become::
+The tree is stored as parallel lists, with the nodes in depth-first order. The stacks ``main``
+(5 samples), ``main;read`` (1) and ``main;write`` (3) become::
 
     node          0    1     2     3
     frame         all  main  read  write
     depth         0    1     2     2
     self_weight   0    5     1     3
     total         9    9     1     3
+
+To build it, each stack is encoded as a string with one character per frame, because Python sorts
+and compares strings very quickly. In sorted order, each stack then adds only the nodes that it does
+not share with the previous one.
 """
 
 from __future__ import annotations
@@ -25,27 +28,30 @@ from kvtop.profile.stacks import FRAME_CODE, StackTable
 from kvtop.util.sanitize import safe_text
 
 Groups = Mapping[str, Mapping[int, int]]
-"""Group name -> fold (stack id -> weight); one group named '' where nothing is grouped."""
+"""Stack counts by group name. An ungrouped profile has a single group named ''."""
 ROOT = 0
-_LEFT_OUT = chr(0x10FFFF)
-"""Letter of frames that are hidden; no profile has so many frames that it is used."""
+
+_ROOT_FRAME = Frame("all", "", FrameKind.GROUP)
+_NAME_ORDER = attrgetter("symbol", "object", "file", "line", "kind")
+_HIDDEN = chr(0x10FFFF)
+"""The character that encodes hidden frames. No profile has enough frames to need it."""
 
 
 @dataclass(frozen=True, slots=True)
 class TreeOptions:
-    """How stacks become paths. The time of frames that are left out counts for their callers."""
+    """How stacks are turned into a tree. A hidden frame's time counts toward its caller."""
 
     inverted: bool = False
-    """The functions that ran are the root's children, and their callers are below them."""
+    """Whether the leaf functions are the root's children, with their callers below them."""
 
     def hides(self, frame: Frame) -> bool:
-        """Return whether a frame is left out, which the interpreter's call machinery always is."""
+        """Return whether a frame is hidden. Interpreter frames always are."""
         return frame.kind is FrameKind.INTERPRETER
 
 
 @dataclass(frozen=True, slots=True)
 class ViewOptions:
-    """What a flamegraph shows: its folds by group, and how stacks become paths."""
+    """What a flamegraph shows: the stack counts, and how they are turned into a tree."""
 
     groups: Groups
     options: TreeOptions
@@ -53,14 +59,15 @@ class ViewOptions:
 
 @dataclass
 class CallTree:
-    """A tree as lists with an item for each node: nodes are numbers in depth-first order.
+    """A call tree. A node is an index into ``frame``, ``depth``, ``self_weight`` and ``total``.
 
-    Node 0 is the root. Siblings are in name order. ``frame[node]`` is an index into ``frames``,
-    which are in name order as well, with the root's frame at the end.
+    Nodes are in depth-first order, starting with `ROOT`. Siblings are in name order.
     """
 
     frames: list[Frame]
+    """The distinct frames in name order, followed by the root's frame."""
     frame: list[int]
+    """For each node, an index into ``frames``."""
     depth: list[int]
     self_weight: list[int]
     total: list[int]
@@ -70,42 +77,47 @@ class CallTree:
 
     @cached_property
     def ends(self) -> list[int]:
-        """For each node the one after its last descendant."""
+        """For each node, the index after its last descendant."""
         size = len(self.depth)
         depths = [*self.depth, -1]
         ends = [size] * size
-        # Candidates for the end of a node, from the last one on: each is less deep than the one
-        # before.
-        closing = [size]
+        # A subtree ends at the next node that is not deeper. Going backwards, keep a stack of the
+        # nodes that can still be that end.
+        candidates = [size]
         for node in range(size - 1, -1, -1):
-            level = depths[node]
-            while depths[closing[-1]] > level:
-                closing.pop()
-            ends[node] = closing[-1]
-            closing.append(node)
+            depth = depths[node]
+            while depths[candidates[-1]] > depth:
+                candidates.pop()
+            ends[node] = candidates[-1]
+            candidates.append(node)
         return ends
 
     @cached_property
     def parent(self) -> list[int]:
-        """The parent of each node, -1 for the root."""
+        """For each node, its parent. The root's is -1."""
         parents = []
-        last = [-1] * (max(self.depth) + 2)
-        for node, level in enumerate(self.depth):
-            parents.append(last[level])
-            last[level + 1] = node
+        parent_at_depth = [-1] * (max(self.depth) + 2)
+        for node, depth in enumerate(self.depth):
+            parents.append(parent_at_depth[depth])
+            parent_at_depth[depth + 1] = node
         return parents
 
     def children(self, node: int) -> list[int]:
-        children, child, end, ends = [], node + 1, self.ends[node], self.ends
+        """Return a node's children in name order."""
+        ends = self.ends
+        children = []
+        child, end = node + 1, ends[node]
         while child < end:
             children.append(child)
             child = ends[child]
         return children
 
     def frame_at(self, node: int) -> Frame:
+        """Return a node's frame."""
         return self.frames[self.frame[node]]
 
     def path(self, node: int) -> list[int]:
+        """Return the nodes from the root to this node, including both."""
         nodes = []
         while node >= 0:
             nodes.append(node)
@@ -113,19 +125,23 @@ class CallTree:
         return nodes[::-1]
 
     def names(self, node: int) -> tuple[Frame, ...]:
-        """The frames from the root (left out) to the node, by which a selection is remembered."""
+        """Return the frames on a node's path below the root. They identify it across rebuilds."""
         return tuple(map(self.frame_at, self.path(node)[1:]))
 
     def find(self, names: tuple[Frame, ...]) -> int:
-        """Find the node with this path, though frames in it may have come or gone."""
+        """Return the node that best matches a path from `names`, even if the tree has changed.
+
+        A frame that is not a direct child is searched among all descendants. A frame that is not
+        found at all is skipped.
+        """
         node = ROOT
         for frame in names:
-            nodes = [child for child in self.children(node) if self.frame_at(child) == frame]
-            if not nodes and frame in self.frames:
-                wanted = self.frames.index(frame)
-                below = range(node + 1, self.ends[node])
-                nodes = [below_node for below_node in below if self.frame[below_node] == wanted]
-            node = max(nodes, key=self.total.__getitem__, default=node)
+            matches = [child for child in self.children(node) if self.frame_at(child) == frame]
+            if not matches and frame in self.frames:
+                index = self.frames.index(frame)
+                descendants = range(node + 1, self.ends[node])
+                matches = [other for other in descendants if self.frame[other] == index]
+            node = max(matches, key=self.total.__getitem__, default=node)
         return node
 
 
@@ -136,91 +152,90 @@ def call_tree(
     reverse: bool = False,
     raw: bool = False,
 ) -> CallTree:
-    """Make the tree of folds, each under a node with its name (none for ``""``).
+    """Build the call tree of grouped stack counts. Each named group gets a node below the root.
 
-    The time of frames that are left out counts for their callers. ``reverse`` puts the leaves of
-    stacks first, and their callers under them. With ``raw`` frames are as the table knows them,
-    without the names that objects have for users.
+    Frames for which ``hides`` returns True are omitted, and their time counts toward their callers.
+    ``reverse`` puts the leaf functions first, with their callers below them. ``raw`` keeps the real
+    object names instead of their aliases.
     """
-    names = {name: Frame(safe_text(name), "", FrameKind.GROUP) for name in groups if name}
-    # All stacks are joined and translated at once; then each is cut out.
-    packed = [table.packed(stack) for counts in groups.values() for stack in counts]
-    frame_ids = array(FRAME_CODE, b"".join(packed))
-    used = set(frame_ids)
-    by_id = {f: table.frame(f) if raw else table.display_frame(table.frame(f)) for f in used}
-    in_order = attrgetter("symbol", "object", "file", "line", "kind")
-    frames = sorted({*by_id.values(), *names.values()}, key=in_order)
-    index_of = {frame: index for index, frame in enumerate(frames)}
-    # A list by frame id is twice as fast as a dict, and half a million frames are looked up.
-    letter = [""] * (max(used, default=0) + 1)
-    hides_any = False
-    for frame_id, frame in by_id.items():
-        is_hidden = hides(frame)
-        hides_any = hides_any or is_hidden
-        letter[frame_id] = _LEFT_OUT if is_hidden else chr(index_of[frame])
-    letters = "".join(map(letter.__getitem__, frame_ids))
-    ends = accumulate(len(stack) // frame_ids.itemsize for stack in packed)
+    # Profiles have up to half a million frame occurrences, so all stacks are encoded in one pass
+    # and sliced apart afterwards.
+    packed_stacks = [table.packed(stack) for counts in groups.values() for stack in counts]
+    frame_ids = array(FRAME_CODE, b"".join(packed_stacks))
+    frames_by_id = {frame_id: table.frame(frame_id) for frame_id in set(frame_ids)}
+    if not raw:
+        frames_by_id = {key: table.display_frame(frame) for key, frame in frames_by_id.items()}
+    group_frames = {name: Frame(safe_text(name), "", FrameKind.GROUP) for name in groups if name}
+    frames = sorted({*frames_by_id.values(), *group_frames.values()}, key=_NAME_ORDER)
+    characters = {frame: chr(index) for index, frame in enumerate(frames)}
+
+    # Looking frame IDs up in a list is twice as fast as in a dict.
+    character_by_id = [""] * (max(frames_by_id, default=0) + 1)
+    for frame_id, frame in frames_by_id.items():
+        character_by_id[frame_id] = _HIDDEN if hides(frame) else characters[frame]
+    encoded = "".join(map(character_by_id.__getitem__, frame_ids))
+    has_hidden_frames = _HIDDEN in encoded
+
+    stack_ends = accumulate(len(stack) // frame_ids.itemsize for stack in packed_stacks)
     paths: list[tuple[str, int]] = []
     start = 0
     for name, counts in groups.items():
-        prefix = chr(index_of[names[name]]) if name else ""
-        for weight, end in zip(counts.values(), ends, strict=False):
-            path = letters[start:end]
+        prefix = characters[group_frames[name]] if name else ""
+        for weight, end in zip(counts.values(), stack_ends, strict=False):
+            path = encoded[start:end]
             start = end
-            if hides_any:
-                path = path.replace(_LEFT_OUT, "")
+            if has_hidden_frames:
+                path = path.replace(_HIDDEN, "")
             paths.append((prefix + (path[::-1] if reverse else path), weight))
     paths.sort()
-    return _build_tree([*frames, Frame("all", "", FrameKind.GROUP)], paths)
+    return _tree_from_paths([*frames, _ROOT_FRAME], paths)
 
 
-def _build_tree(frames: list[Frame], paths: list[tuple[str, int]]) -> CallTree:
-    """Make the tree of sorted texts, in which each letter is the index of a frame."""
-    new_letters: list[str] = []
-    depth, own = [0], [0]
+def _tree_from_paths(frames: list[Frame], paths: list[tuple[str, int]]) -> CallTree:
+    """Build a tree from sorted (path, weight) pairs. Each character is an index into ``frames``."""
+    new_nodes: list[str] = []
+    depths, self_weights = [0], [0]
     previous = ""
     for path, weight in paths:
         if path == previous:
-            own[-1] += weight
+            self_weights[-1] += weight
             continue
-        size = len(path)
-        if previous.startswith(callers := path[:-1]):
-            # Most stacks differ from their neighbour in the last frame only.
-            new_letters.append(path[-1])
-            depth.append(size)
+        length = len(path)
+        callers = path[:-1]
+        if previous.startswith(callers):
+            # Fast path: most stacks differ from the previous one only in the leaf.
+            new_nodes.append(path[-1])
+            depths.append(length)
         else:
-            shared = _common_length(previous, callers)
-            new_letters.append(path[shared:])
-            depth += range(shared + 1, size + 1)
-            own += repeat(0, size - shared - 1)
-        own.append(weight)
+            shared = _common_prefix_length(previous, callers)
+            new_nodes.append(path[shared:])
+            depths += range(shared + 1, length + 1)
+            self_weights += repeat(0, length - shared - 1)
+        self_weights.append(weight)
         previous = path
-    return CallTree(
-        frames, [len(frames) - 1, *map(ord, "".join(new_letters))], depth, own, _totals(depth, own)
-    )
+    frame_indexes = [len(frames) - 1, *map(ord, "".join(new_nodes))]
+    return CallTree(frames, frame_indexes, depths, self_weights, _totals(depths, self_weights))
 
 
-def _totals(depth: list[int], own: list[int]) -> list[int]:
-    total = own.copy()
-    # From the last node to the root: the weight of the children seen so far, by their depth.
-    weight_below = [0] * (max(depth) + 2)
-    for node in range(len(total) - 1, -1, -1):
-        level = depth[node]
-        if weight := weight_below[level + 1]:
-            weight_below[level + 1] = 0
-            weight += total[node]
-            total[node] = weight
-            weight_below[level] += weight
-        else:
-            weight_below[level] += total[node]
-    return total
+def _totals(depths: list[int], self_weights: list[int]) -> list[int]:
+    """Return each node's weight including its descendants."""
+    totals = self_weights.copy()
+    # Going backwards, children come before their parent. This sums the siblings seen so far.
+    weight_at_depth = [0] * (max(depths) + 2)
+    for node in range(len(totals) - 1, -1, -1):
+        depth = depths[node]
+        if children_weight := weight_at_depth[depth + 1]:
+            weight_at_depth[depth + 1] = 0
+            totals[node] += children_weight
+        weight_at_depth[depth] += totals[node]
+    return totals
 
 
-def _common_length(left: str, right: str) -> int:
-    """The length of the common prefix.
+def _common_prefix_length(left: str, right: str) -> int:
+    """Return the length of the common prefix of two strings.
 
-    Neighbours mostly differ near their end: the search begins there, in growing steps, and then
-    halves the last step.
+    Neighboring paths usually differ near their end. So this gallops backwards from the end, and
+    then bisects the last step.
     """
     low = high = min(len(left), len(right))
     step = 1
@@ -229,7 +244,7 @@ def _common_length(left: str, right: str) -> int:
         low = max(0, low - step)
         step *= 2
     while low < high:
-        middle = (low + high + 1) >> 1
+        middle = (low + high + 1) // 2
         if left[low:middle] == right[low:middle]:
             low = middle
         else:
