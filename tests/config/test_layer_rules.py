@@ -48,7 +48,7 @@ def test_the_option_replaces_the_default_file(tmp_path: Path) -> None:
     ("content", "message"),
     [
         (b"[[rule]]\nlayer='x'\n\n[[rule]]\nlayer='x'\nsymbol='('", "rule 1 (line 1): needs a"),
-        (b"[[rule]]\nlayer='x'\nsymbol='['", "rule 1 (line 1): symbol '[' is no regex"),
+        (b"[[rule]]\nlayer='x'\nsymbol='['", "rule 1 (line 1): symbol '[' is not a valid regex"),
         (b"\xff", "is not UTF-8"),
         (b"#" * ((1 << 20) + 1), "too large for a rules file"),
     ],

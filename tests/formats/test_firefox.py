@@ -20,7 +20,7 @@ from kvtop.profile.ring import SampleRing
 from kvtop.profile.stacks import StackTable
 from tests.factories.stacks import STACKS, Stacks, fold
 from tests.formats.test_elsewhere import firefox
-from tests.profile.test_ring import Row, entries, fill
+from tests.profile.test_ring import Row, fill, sample_rows
 
 TABLES = ("samples", "stackTable", "frameTable", "funcTable", "resourceTable", "markers")
 
@@ -49,7 +49,7 @@ def read(thread: Any) -> list[tuple[float, tuple[str, ...]]]:
     return found
 
 
-@given(rows=entries())
+@given(rows=sample_rows())
 def test_every_sample_is_there_at_its_time(rows: list[Row]) -> None:
     ring = SampleRing(StackTable(), seconds=100)
     kept = fill(ring, rows)

@@ -1,4 +1,4 @@
-"""Names that Cython 3.3 gave to functions of real modules, and those of everybody else."""
+"""Translation of Cython symbols. The examples are from real modules built with Cython 3.3."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from kvtop.profile.cython import source_name
 from kvtop.profile.frames import Frame, FrameKind, make_frame
 from kvtop.profile.labels import shorten
 
-NAMES = {
+SOURCE_NAMES = {
     "__pyx_pw_6uvloop_4loop_4Loop_45run_until_complete": "uvloop.loop.Loop.run_until_complete",
     "__pyx_pf_6uvloop_4loop_4Loop_44run_until_complete": (
         "uvloop.loop.Loop.run_until_complete [body]"
@@ -20,14 +20,14 @@ NAMES = {
     "__pyx_f_3pkg_3mod___pyx_unpickle_Thing__set_state": (
         "pkg.mod.__pyx_unpickle_Thing__set_state [cdef]"
     ),
-    # The number is the function's own, though a class `get` or `c` could be as long.
+    # The number is a serial number, although it could be the length of a class `get` or `c`.
     "__pyx_pw_3pkg_3mod_3get_buffer": "pkg.mod.get_buffer",
     "__pyx_pf_3pkg_3mod_4call_me": "pkg.mod.call_me [body]",
     "__pyx_pf_3pkg_3mod_get_buffer": "pkg.mod.get_buffer [body]",
     "__pyx_pw_3pkg_3mod_3f": "pkg.mod.f",
     "__pyx_pw_3pkg_3mod_25_": "pkg.mod._",
     "__pyx_pw_3pkg_3mod_2Py_5_3d": "pkg.mod.Py._3d",
-    # Functions in functions, and classes.
+    # Nested functions and classes.
     "__pyx_pw_3pkg_3mod_5outer_5inner_1innermost": "pkg.mod.outer.inner.innermost",
     "__pyx_pf_3pkg_3mod_5outer_inner": "pkg.mod.outer.inner [body]",
     "__pyx_pf_3pkg_3mod_5outer_2second_one": "pkg.mod.outer.second_one [body]",
@@ -39,7 +39,7 @@ NAMES = {
     "__pyx_pf_3pkg_3mod_5Thing___init__": "pkg.mod.Thing.__init__ [body]",
     "__pyx_gb_3pkg_3mod_11gen_it": "pkg.mod.gen_it [generator]",
     "__pyx_gb_3pkg_3mod_3run_2generator6": "pkg.mod.run.generator6 [generator]",
-    # Properties, slots, versions by type.
+    # Properties, type slots and fused types.
     "__pyx_getprop_3pkg_3mod_5Thing_value": "pkg.mod.Thing.value [get]",
     "__pyx_pf_3pkg_3mod_5Thing_5value_2__set__": "pkg.mod.Thing.value.__set__ [body]",
     "__pyx_tp_dealloc_3pkg_3mod_Thing": "pkg.mod.Thing [tp_dealloc]",
@@ -53,7 +53,7 @@ NAMES = {
     "__pyx_pf_3pkg_3mod_32__pyx_fuse_1__pyx_f_3pkg_3mod_fused_one": (
         "pkg.mod.fused_one [body, type 1]"
     ),
-    # Dots in a module's name, letters that C does not have, what the compiler adds.
+    # Dotted module names, non-ASCII letters and compiler suffixes.
     "__pyx_memoryview___pyx_pf_15View_dot_MemoryView_10memoryview_20copy": (
         "View.MemoryView.memoryview.copy [body]"
     ),
@@ -64,14 +64,14 @@ NAMES = {
 }
 
 
-@pytest.mark.parametrize("symbol", NAMES)
-def test_as_in_the_source(symbol: str) -> None:
-    assert source_name(symbol) == NAMES[symbol]
-    assert make_frame(symbol, "/lib/x.so") == Frame(NAMES[symbol], "x.so", FrameKind.NATIVE)
+@pytest.mark.parametrize("symbol", SOURCE_NAMES)
+def test_symbol_is_translated_to_its_source_name(symbol: str) -> None:
+    assert source_name(symbol) == SOURCE_NAMES[symbol]
+    assert make_frame(symbol, "/lib/x.so") == Frame(SOURCE_NAMES[symbol], "x.so", FrameKind.NATIVE)
 
 
-def test_what_perf_counts_apart_stays_apart() -> None:
-    assert len(set(NAMES.values())) == len(NAMES)
+def test_distinct_symbols_get_distinct_names() -> None:
+    assert len(set(SOURCE_NAMES.values())) == len(SOURCE_NAMES)
 
 
 @pytest.mark.parametrize(
@@ -89,14 +89,14 @@ def test_what_perf_counts_apart_stays_apart() -> None:
         "__pyx_f_3pkg_run(int)",
     ],
 )
-def test_what_has_no_source_name_stays(symbol: str) -> None:
+def test_symbol_without_a_source_name_is_unchanged(symbol: str) -> None:
     assert source_name(symbol) == symbol
 
 
 @example("U_")
 @example("Uf_1a_99999999999")
 @given(st.text(alphabet="_pwfgbU0123456789adot.ü") | st.text())
-def test_no_text_is_an_error(text: str) -> None:
+def test_arbitrary_text_never_raises(text: str) -> None:
     assert source_name(f"__pyx_{text}")
     assert source_name(f"__pyx_pw_{text}")
     assert text.startswith("__pyx_") or source_name(text) == text
@@ -106,15 +106,15 @@ IDENTIFIER = st.from_regex(r"[A-Za-z_][A-Za-z_]{0,12}", fullmatch=True)
 
 
 @given(st.lists(IDENTIFIER, min_size=1, max_size=4), IDENTIFIER)
-def test_c_functions_are_read_whole(scopes: list[str], name: str) -> None:
+def test_cdef_function_keeps_all_its_scopes(scopes: list[str], name: str) -> None:
     path = "".join(f"{len(scope)}{scope}_" for scope in scopes)
     assert source_name(f"__pyx_f_{path}{name}") == ".".join([*scopes, name]) + " [cdef]"
 
 
-def test_labels_shed_the_use_first_and_modules_then() -> None:
-    name = NAMES["__pyx_pf_6uvloop_4loop_4Loop_44run_until_complete"]
-    shown = [shorten(name, width) for width in (42, 40, 35, 27, 23, 18)]
-    assert shown == [
+def test_shortening_drops_the_role_before_the_modules() -> None:
+    name = SOURCE_NAMES["__pyx_pf_6uvloop_4loop_4Loop_44run_until_complete"]
+    labels = [shorten(name, width) for width in (42, 40, 35, 27, 23, 18)]
+    assert labels == [
         "uvloop.loop.Loop.run_until_complete [body]",
         "uvloop.loop.Loop.run_until_complete",
         "uvloop.loop.Loop.run_until_complete",

@@ -1,4 +1,4 @@
-"""Mangled names against those that binutils' c++filt prints, less crate hashes and const types."""
+"""Demangling. The expected names are c++filt's, without crate hashes and constant types."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from kvtop.profile.demangle import MANGLED_PREFIXES, _runtime, demangle
-from kvtop.profile.rust_v0 import _DIGITS
+from kvtop.profile.demangle import MANGLED_PREFIXES, _cxx_runtime, demangle
+from kvtop.profile.rust_v0 import _BASE62_DIGITS
 
-NAMES = {
+RUST_NAMES = {
     "_ZN3std2rt10lang_start28_$u7b$$u7b$closure$u7d$$u7d$17ha86af84d9cc65291E": (
         "std::rt::lang_start::{{closure}}"
     ),
@@ -35,55 +35,82 @@ NAMES = {
         "<[u8]>::copy_within::<core::ops::range::RangeInclusive<usize>>"
     ),
 }
-needs_runtime = pytest.mark.skipif(_runtime() is None, reason="needs a C++ runtime library")
+needs_cxx_runtime = pytest.mark.skipif(_cxx_runtime() is None, reason="needs a C++ runtime library")
 
 
-@pytest.mark.parametrize("mangled", NAMES)
-def test_rust(mangled: str) -> None:
-    assert demangle(mangled) == NAMES[mangled]
+@pytest.mark.parametrize("mangled", RUST_NAMES)
+def test_rust_symbol_is_demangled(mangled: str) -> None:
+    assert demangle(mangled) == RUST_NAMES[mangled]
 
 
-@needs_runtime
-def test_cxx() -> None:
-    assert demangle("_ZN2ns1WIiE4spinERKi") == "ns::W<int>::spin(int const&)"
-    assert demangle("_ZN2ns1WIiE4spinERKi.part.0") == "ns::W<int>::spin(int const&).part.0"
-    assert demangle("__ZN2ns1WIiE4spinERKi") == "ns::W<int>::spin(int const&)"
+@needs_cxx_runtime
+@pytest.mark.parametrize(
+    ("mangled", "name"),
+    [
+        ("_ZN2ns1WIiE4spinERKi", "ns::W<int>::spin(int const&)"),
+        ("_ZN2ns1WIiE4spinERKi.part.0", "ns::W<int>::spin(int const&).part.0"),
+        ("__ZN2ns1WIiE4spinERKi", "ns::W<int>::spin(int const&)"),
+    ],
+    ids=["plain", "clone", "macos"],
+)
+def test_cxx_symbol_is_demangled(mangled: str, name: str) -> None:
+    assert demangle(mangled) == name
 
 
 @pytest.mark.skipif(shutil.which("c++filt") is None, reason="needs binutils")
-@pytest.mark.parametrize("mangled", [n for n in NAMES if n.startswith("_R") and "u8g" not in n])
-def test_as_binutils_does(mangled: str) -> None:
+@pytest.mark.parametrize(
+    "mangled", [n for n in RUST_NAMES if n.startswith("_R") and "u8g" not in n]
+)
+def test_rust_v0_name_agrees_with_binutils(mangled: str) -> None:
     command = ["c++filt", mangled.partition(".")[0]]
-    theirs = subprocess.run(command, capture_output=True, text=True, check=True).stdout.strip()
-    plain = re.sub(
-        r"\[[0-9a-f]+\](?=::)|(?<=[\w']): (char|bool|[iu](8|16|32|64|size))\b", "", theirs
+    output = subprocess.run(command, capture_output=True, text=True, check=True).stdout.strip()
+    expected = re.sub(
+        r"\[[0-9a-f]+\](?=::)|(?<=[\w']): (char|bool|[iu](8|16|32|64|size))\b", "", output
     )
-    assert demangle(mangled) == plain
+    assert demangle(mangled) == expected
 
 
 @example("C0")
 @given(st.text(alphabet="_ZRNCMXYIBEKLstvDFGS0123456789abcxyz.$", max_size=80))
-def test_no_text_is_an_error(text: str) -> None:
-    for begin in MANGLED_PREFIXES:
-        assert demangle(begin + text)
+def test_arbitrary_text_never_raises(text: str) -> None:
+    for prefix in MANGLED_PREFIXES:
+        assert demangle(prefix + text)
 
 
-def test_back_references_cannot_blow_up() -> None:
-    # Each pair refers to the one before it: 2^n names. So does each constant: 760 levels.
-    text = "_RIC1aTuuE" + "".join(f"TB{n}_B{n}_E" for n in "56789abcdefghijk") + "E"
-    assert len(demangle(text)) < 1 << 20
-    constants = (f"KB{_DIGITS[n // 62]}{_DIGITS[n % 62]}_" for n in range(4, 3800, 5))
+def test_rust_backreferences_cannot_expand_exponentially() -> None:
+    # Each tuple refers to the previous one twice, which doubles the length.
+    symbol = "_RIC1aTuuE" + "".join(f"TB{n}_B{n}_E" for n in "56789abcdefghijk") + "E"
+    assert len(demangle(symbol)) < 1 << 20
+
+
+def test_a_long_chain_of_rust_backreferences_does_not_overflow_the_stack() -> None:
+    # Each of the 760 constants refers to the previous one.
+    digits = _BASE62_DIGITS
+    constants = (f"KB{digits[offset // 62]}{digits[offset % 62]}_" for offset in range(4, 3800, 5))
     assert demangle(f"_RIC1aKj01_{''.join(constants)}")
 
 
-@needs_runtime
-def test_references_in_cxx_cannot_blow_up() -> None:
+@needs_cxx_runtime
+def test_cxx_substitutions_cannot_expand_exponentially() -> None:
     parts = [f"S0_IS{n}_S{n}_E" for n in "123456789ABCDEFGHIJ"]
     assert demangle(f"_Z1f1A1BIS_S_E{''.join(parts[:9])}").startswith("f(A, B<A, A>")
     hostile = f"_Z1f1A1BIS_S_E{''.join(parts)}"
     assert demangle(hostile) == hostile
 
 
-def test_other_names_stay_as_they_are() -> None:
-    for name in ("main", "f", "_Zebra", "_Run", "_R", "_Z", "_ZN", "operator()<void>", "_Z" * 5000):
-        assert demangle(name) == name
+@pytest.mark.parametrize(
+    "name",
+    [
+        "main",
+        "f",
+        "_Zebra",
+        "_Run",
+        "_R",
+        "_Z",
+        "_ZN",
+        "operator()<void>",
+        pytest.param("_Z" * 5000, id="too long"),
+    ],
+)
+def test_a_name_that_is_not_mangled_is_unchanged(name: str) -> None:
+    assert demangle(name) == name

@@ -1,4 +1,4 @@
-"""Symbols and objects as perf prints them become safe frames of the right kind."""
+"""Parsing of perf's symbols and objects into frames."""
 
 from __future__ import annotations
 
@@ -40,29 +40,37 @@ PYTHON_SO = "/root/lib/libpython3.13.so.1.0"
         ("", "", FrameKind.UNKNOWN),
     ],
 )
-def test_kinds(symbol: str, dso: str, kind: FrameKind) -> None:
+def test_kind_follows_from_symbol_and_object(symbol: str, dso: str, kind: FrameKind) -> None:
     assert make_frame(symbol, dso).kind is kind
 
 
-def test_a_python_frame_carries_its_file_and_not_its_jitted_object() -> None:
-    one = make_frame("py::Raft.append:/srv/kv/core.py", "/tmp/jitted-11-5.so")
-    two = make_frame("py::Raft.append:/srv/kv/core.py+0x1b", "/tmp/jitted-12-9.so")
-    assert one == two == Frame("Raft.append", "core.py", FrameKind.MANAGED, "/srv/kv/core.py")
+def test_a_python_frame_is_identified_by_its_file_and_not_its_jit_object() -> None:
+    first = make_frame("py::Raft.append:/srv/kv/core.py", "/tmp/jitted-11-5.so")
+    second = make_frame("py::Raft.append:/srv/kv/core.py+0x1b", "/tmp/jitted-12-9.so")
+    assert first == second == Frame("Raft.append", "core.py", FrameKind.MANAGED, "/srv/kv/core.py")
+
+
+def test_an_init_file_is_shown_with_its_package() -> None:
     assert make_frame("py::<module>:/x/json/__init__.py", "").object == "json/__init__.py"
-    frozen = make_frame("py::_find:<frozen importlib._bootstrap>", "")
-    assert frozen.file == frozen.object == "<frozen importlib._bootstrap>"
 
 
-def test_a_function_of_javascript_is_one_however_v8_compiled_it() -> None:
-    frames = [
-        make_frame(f"JS:{mark}get total /srv/my app/shop.js:3:243", "/tmp/perf-7.map")
-        for mark in ("~", "^", "+", "*", "*'", "o+'", "")
-    ]
-    assert set(frames) == {
-        Frame("get total", "shop.js", FrameKind.NATIVE, "/srv/my app/shop.js", 3)
-    }
-    inner = make_frame("LazyCompile:~ node:internal/modules/cjs/loader:12:3", "")
-    assert (inner.symbol, inner.object) == ("(anonymous)", "loader")
+def test_a_frozen_module_keeps_its_placeholder_file_name() -> None:
+    frame = make_frame("py::_find:<frozen importlib._bootstrap>", "")
+    assert frame.file == frame.object == "<frozen importlib._bootstrap>"
+
+
+@pytest.mark.parametrize("tier", ["~", "^", "+", "*", "*'", "o+'", ""])
+def test_a_javascript_function_is_the_same_in_every_v8_tier(tier: str) -> None:
+    frame = make_frame(f"JS:{tier}get total /srv/my app/shop.js:3:243", "/tmp/perf-7.map")
+    assert frame == Frame("get total", "shop.js", FrameKind.NATIVE, "/srv/my app/shop.js", 3)
+
+
+def test_a_javascript_function_without_a_name_is_anonymous() -> None:
+    frame = make_frame("LazyCompile:~ node:internal/modules/cjs/loader:12:3", "")
+    assert (frame.symbol, frame.object) == ("(anonymous)", "loader")
+
+
+def test_a_javascript_symbol_without_a_location_is_unchanged() -> None:
     assert make_frame("JS:no place", "/tmp/perf-7.map").symbol == "JS:no place"
 
 
@@ -85,7 +93,7 @@ def test_a_function_of_javascript_is_one_however_v8_compiled_it() -> None:
         ("_[j]", "_[j]"),
     ],
 )
-def test_how_a_method_was_compiled_is_no_part_of_its_name(symbol: str, name: str) -> None:
+def test_symbol_is_demangled_and_loses_its_compilation_tier(symbol: str, name: str) -> None:
     assert make_frame(symbol, "/bin/x").symbol == name
 
 
@@ -110,15 +118,15 @@ def test_how_a_method_was_compiled_is_no_part_of_its_name(symbol: str, name: str
         ),
     ],
 )
-def test_the_parts_and_versions_of_a_function(clone: str, function: str) -> None:
+def test_clone_suffix_is_stripped(clone: str, function: str) -> None:
     assert strip_clone_suffix(clone) == function
 
 
-def test_functions_of_the_kernel_may_be_marked_in_their_name() -> None:
+def test_a_k_suffix_marks_a_kernel_function() -> None:
     assert make_frame("tcp_ack_[k]", "").kind is FrameKind.KERNEL
 
 
-def test_offsets_go_and_operators_stay() -> None:
+def test_an_offset_is_dropped_but_an_operator_is_kept() -> None:
     assert make_frame("main+0x1f", "/bin/x").symbol == "main"
     assert make_frame("operator+", "/bin/x").symbol == "operator+"
 
@@ -130,7 +138,7 @@ def test_object_is_the_short_name_that_perf_report_shows() -> None:
 
 
 @given(ANY_TEXT, ANY_TEXT)
-def test_every_text_of_a_frame_is_printable(symbol: str, dso: str) -> None:
+def test_all_strings_of_a_frame_are_printable(symbol: str, dso: str) -> None:
     for text in (symbol, "py::" + symbol):
         frame = make_frame(text, dso)
         assert frame.symbol.isprintable() and frame.object.isprintable()

@@ -1,4 +1,4 @@
-"""Self and total per function: against a plain count, and against perf report itself."""
+"""Self and total weight per function, and the search for processes that run a function."""
 
 from __future__ import annotations
 
@@ -15,16 +15,19 @@ from tests.factories.stacks import STACKS, Stacks, fold, stack
 
 
 @given(STACKS)
-def test_against_a_plain_count(stacks: Stacks) -> None:
-    table = StackTable()
-    found = {h.frame.symbol: (h.self_weight, h.total) for h in hotspots(table, fold(table, stacks))}
-    own: Counter[str] = Counter()
-    total: Counter[str] = Counter()
+def test_weights_match_a_naive_count(stacks: Stacks) -> None:
+    self_weights: Counter[str] = Counter()
+    totals: Counter[str] = Counter()
     for names, weight in stacks.items():
-        own[names[-1] if names else ""] += weight
+        self_weights[names[-1] if names else ""] += weight
         for name in set(names):
-            total[name] += weight
-    assert found == {name: (own[name], weight) for name, weight in total.items()}
+            totals[name] += weight
+    table = StackTable()
+
+    rows = hotspots(table, fold(table, stacks))
+
+    actual = {row.frame.symbol: (row.self_weight, row.total) for row in rows}
+    assert actual == {name: (self_weights[name], total) for name, total in totals.items()}
 
 
 def test_recursion_counts_once_and_objects_keep_functions_apart() -> None:
@@ -32,7 +35,7 @@ def test_recursion_counts_once_and_objects_keep_functions_apart() -> None:
     recursive = stack(table, "f", "f", "g", "f")
     other = stack(table, "f", dso="/lib/other.so")
     rows = hotspots(table, {recursive: 5, other: 2})
-    assert [(h.frame.symbol, h.frame.object, h.self_weight, h.total) for h in rows] == [
+    assert [(row.frame.symbol, row.frame.object, row.self_weight, row.total) for row in rows] == [
         ("f", "x", 5, 5),
         ("f", "other.so", 2, 2),
         ("g", "x", 0, 5),
@@ -43,20 +46,20 @@ STEP = Frame("Raft.step", "raft.py", FrameKind.MANAGED, "/srv/raft.py")
 OTHER = Frame("other", "raft.py", FrameKind.MANAGED, "/srv/raft.py")
 
 
-def ring(table: StackTable, *samples: tuple[float, int, Frame]) -> SampleRing:
-    """A ring with samples of a process, whose label is its PID, in one function below another."""
-    found = SampleRing(table)
+def make_ring(table: StackTable, *samples: tuple[float, int, Frame]) -> SampleRing:
+    """Build a ring from (time, PID, caller) triples. The leaf is `OTHER`; the label is the PID."""
+    ring = SampleRing(table)
     for time, pid, frame in samples:
         stack = table.stack_id([table.intern(frame), table.intern(OTHER)])
-        found.append(StackSample(time, pid, pid, "t", "e", 1, stack), str(pid), Role.OTHER)
-    return found
+        ring.append(StackSample(time, pid, pid, "t", "e", 1, stack), str(pid), Role.OTHER)
+    return ring
 
 
-def test_those_whose_stacks_hold_it_in_any_ring() -> None:
+def test_processes_that_run_a_function_are_found_in_all_rings() -> None:
     table = StackTable()
     rings = (
-        ring(table, (100, 1, STEP), (101, 2, OTHER), (102, 3, STEP)),
-        ring(table, (101, 4, STEP), (300, 5, STEP)),
+        make_ring(table, (100, 1, STEP), (101, 2, OTHER), (102, 3, STEP)),
+        make_ring(table, (101, 4, STEP), (300, 5, STEP)),
     )
     assert pids_with_function(rings, STEP, 90, 110) == {1, 3, 4}
     assert pids_with_function(rings, STEP, 90, 110, "3") == {3}
@@ -64,8 +67,8 @@ def test_those_whose_stacks_hold_it_in_any_ring() -> None:
     assert pids_with_function(rings, STEP, 103, 110) == frozenset()
 
 
-def test_the_last_minute_is_enough_where_it_has_an_answer() -> None:
+def test_older_samples_are_searched_only_if_the_last_minute_has_none() -> None:
     table = StackTable()
-    one = ring(table, (100, 1, STEP), (300, 2, STEP), (500, 3, OTHER))
-    assert pids_with_function([one], STEP, 0, 310) == {2}
-    assert pids_with_function([one], STEP, 0, 500) == {1, 2}
+    ring = make_ring(table, (100, 1, STEP), (300, 2, STEP), (500, 3, OTHER))
+    assert pids_with_function([ring], STEP, 0, 310) == {2}
+    assert pids_with_function([ring], STEP, 0, 500) == {1, 2}

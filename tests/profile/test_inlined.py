@@ -1,4 +1,4 @@
-"""Functions that the compiler put into others get their part of each fold."""
+"""Attribution of a function's samples to the functions that were inlined into it."""
 
 from __future__ import annotations
 
@@ -13,7 +13,11 @@ from kvtop.profile.stacks import StackTable
 SERVE = Frame("serve", "store", FrameKind.NATIVE)
 
 
-def test_a_function_is_divided_by_what_it_called() -> None:
+def symbols(table: StackTable, stack: int) -> tuple[str, ...]:
+    return tuple(table.frame(frame).symbol for frame in table.frames(stack))
+
+
+def test_samples_are_split_among_the_paths_that_lead_to_the_callee() -> None:
     table = StackTable()
     serve, free = table.frame_id("serve", "/srv/store"), table.frame_id("free", "/lib/libc.so.6")
     table.inlined[SERVE] = (
@@ -21,20 +25,26 @@ def test_a_function_is_divided_by_what_it_called() -> None:
         InlinedPath("", (), 10),
         InlinedPath("free", ("close",), 5),
     )
-    folds = {"a": {table.stack_id([serve]): 8, table.stack_id([serve, free]): 3}}
-    (found,) = with_inlined(table, folds).values()
-    assert {
-        tuple(table.frame(at).symbol for at in table.frames(s)): n for s, n in found.items()
-    } == {("serve", "tax", "round_up"): 6, ("serve",): 2, ("serve", "close", "free"): 3}
+    groups = {"a": {table.stack_id([serve]): 8, table.stack_id([serve, free]): 3}}
+
+    (counts,) = with_inlined(table, groups).values()
+
+    assert {symbols(table, stack): weight for stack, weight in counts.items()} == {
+        ("serve", "tax", "round_up"): 6,
+        ("serve",): 2,
+        ("serve", "close", "free"): 3,
+    }
 
 
-def test_a_wait_is_in_the_functions_that_call_all_else() -> None:
+def test_an_unsampled_callee_gets_the_functions_common_to_all_paths() -> None:
     table = StackTable()
     stack = table.stack_id([table.frame_id("serve", "/srv/store"), table.frame_id("recv", "libc")])
     paths = InlinedPath("", ("ask", "pack"), 9), InlinedPath("close", ("ask",), 1)
     table.inlined[SERVE] = paths
-    ((found,),) = with_inlined(table, {"": {stack: 5}}).values()
-    assert [table.frame(at).symbol for at in table.frames(found)] == ["serve", "ask", "recv"]
+
+    ((expanded,),) = with_inlined(table, {"": {stack: 5}}).values()
+
+    assert symbols(table, expanded) == ("serve", "ask", "recv")
 
 
 @example([1, 1, 1, 9, 9, 9], [15, 2])
@@ -42,19 +52,19 @@ def test_a_wait_is_in_the_functions_that_call_all_else() -> None:
     st.lists(st.integers(1, 100), min_size=1, max_size=5),
     st.lists(st.integers(1, 50), min_size=1, max_size=30),
 )
-def test_nothing_is_lost_and_many_small_folds_have_the_proportions(
+def test_small_weights_keep_their_totals_and_the_overall_proportions(
     samples: list[int], weights: list[int]
 ) -> None:
     table = StackTable()
     stack = table.stack_id([table.frame_id("serve", "/srv/store")])
-    paths = [InlinedPath("", (f"f{at}",), n) for at, n in enumerate(samples)]
+    paths = [InlinedPath("", (f"f{index}",), count) for index, count in enumerate(samples)]
     table.inlined[SERVE] = tuple(paths)
-    found = with_inlined(table, {at: {stack: n} for at, n in enumerate(weights)})
-    assert [sum(counts.values()) for counts in found.values()] == weights
+    groups = with_inlined(table, {index: {stack: count} for index, count in enumerate(weights)})
+    assert [sum(counts.values()) for counts in groups.values()] == weights
     for path in paths:
         frames = [
             table.intern(SERVE),
             table.intern(Frame(*path.functions, "store", FrameKind.NATIVE)),
         ]
-        got = sum(counts.get(table.stack_id(frames), 0) for counts in found.values())
-        assert abs(got - sum(weights) * path.samples / sum(samples)) < len(samples)
+        received = sum(counts.get(table.stack_id(frames), 0) for counts in groups.values())
+        assert abs(received - sum(weights) * path.samples / sum(samples)) < len(samples)

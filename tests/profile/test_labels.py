@@ -1,4 +1,4 @@
-"""Labels shed what says least first."""
+"""Shortening of function names: the least informative parts are dropped first."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ from kvtop.util.sanitize import safe_text
         ("(", "("),
     ],
 )
-def test_arguments_go(symbol: str, bare: str) -> None:
+def test_arguments_and_suffixes_are_stripped(symbol: str, bare: str) -> None:
     assert strip_arguments(symbol) == bare
 
 
@@ -81,7 +81,7 @@ def test_arguments_go(symbol: str, bare: str) -> None:
         ("core::ptr::drop_in_place::h0123456789abcdef", {13: "drop_in_place"}),
         ("longname.12345", {8: "longnam…"}),
         ("do_syscall_64", {9: "do_sysca…", 5: "do_s…"}),
-        # Both ends where there is room; first goes what stands before every such name.
+        # Common prefixes are dropped first. If there is room, both ends of the name are kept.
         ("find_and_load_unlocked", {16: "find_and…nlocked", 13: "find_and_loa…"}),
         ("_drain_ready", {12: "_drain_ready", 11: "drain_ready", 8: "drain_r…"}),
         ("__x64_sys_fdatasync", {18: "sys_fdatasync", 10: "sys_fdata…"}),
@@ -91,22 +91,24 @@ def test_arguments_go(symbol: str, bare: str) -> None:
         ("std::map<int>::operator[](int)", {11: "operator[]"}),
     ],
 )
-def test_the_order_of_shedding(symbol: str, widths: dict[int, str]) -> None:
+def test_parts_are_dropped_in_order_as_the_width_shrinks(
+    symbol: str, widths: dict[int, str]
+) -> None:
     assert {width: shorten(symbol, width) for width in widths} == widths
 
 
-PIECES = st.sampled_from(
+NAME_PARTS = st.sampled_from(
     ["a", "std", "::", ".", "<", ">", "(", ")", "operator", " ", "{", "-", "_1"]
 )
 
 
 @example("operator::", 2)
-@given(st.text(max_size=60).map(safe_text) | st.lists(PIECES).map("".join), st.integers(0, 70))
-def test_it_always_fits(symbol: str, width: int) -> None:
-    shown = shorten(symbol, width)
-    assert len(shown) <= width
-    assert shown.isprintable()
+@given(st.text(max_size=60).map(safe_text) | st.lists(NAME_PARTS).map("".join), st.integers(0, 70))
+def test_a_label_always_fits_its_width(symbol: str, width: int) -> None:
+    label = shorten(symbol, width)
+    assert len(label) <= width
+    assert label.isprintable()
     if len(symbol) <= width:
-        assert shown == symbol
+        assert label == symbol
     elif width >= 2:
-        assert shown
+        assert label

@@ -1,8 +1,6 @@
-"""Rules: the first frame from the leaf decides, every sample is in one layer, files are checked."""
+"""Classification of stacks into layers, and validation of rules files."""
 
 from __future__ import annotations
-
-import re
 
 import pytest
 from hypothesis import given
@@ -20,13 +18,13 @@ PYTHON = "/usr/lib/libpython3.13.so.1.0"
 LIBC = "/usr/lib/libc.so.6"
 
 
-def judge(text: str) -> tuple[StackTable, Layers]:
+def make_layers(text: str) -> tuple[StackTable, Layers]:
     table = StackTable()
     return table, Layers(table, parse_rules(text))
 
 
 def stack(table: StackTable, names: str) -> int:
-    """A stack of functions of one program, root first."""
+    """Intern a stack from space-separated function names, root first."""
     return table.stack_id([table.intern(make_frame(name, "/bin/app")) for name in names.split()])
 
 
@@ -72,31 +70,31 @@ symbol = '^(work|memcpy)'
     ],
 )
 def test_the_first_frame_from_the_leaf_with_a_rule_decides(names: str, layer: str) -> None:
-    table, judged = judge(RULES)
-    assert judged.layer(stack(table, names)) == layer
+    table, layers = make_layers(RULES)
+    assert layers.layer(stack(table, names)) == layer
 
 
 def test_an_empty_stack_is_other() -> None:
-    table, judged = judge(RULES)
-    assert judged.layer(table.stack_id([])) == "other"
+    table, layers = make_layers(RULES)
+    assert layers.layer(table.stack_id([])) == "other"
 
 
-def test_an_object_has_the_name_that_is_shown() -> None:
-    table, judged = judge("[[rule]]\nlayer = 'store'\nobject = '^redis-server$'")
+def test_an_object_is_matched_by_its_alias() -> None:
+    table, layers = make_layers("[[rule]]\nlayer = 'store'\nobject = '^redis-server$'")
     table.object_aliases["redis-check-rdb"] = "redis-server"
     frame = make_frame("processCommand", "/usr/bin/redis-check-rdb")
-    assert judged.layer(table.stack_id([table.intern(frame)])) == "store"
+    assert layers.layer(table.stack_id([table.intern(frame)])) == "store"
 
 
-def test_waits_pass_over_the_scheduler() -> None:
-    table, judged = judge(RULES)
-    waits = stack(table, "main send switch")
-    assert judged.layer(waits, waiting=True) == "network"
-    assert judged.layer(waits) == "scheduler"
-    assert judged.layer(stack(table, "main switch"), waiting=True) == "other"
+def test_off_cpu_stacks_skip_scheduler_rules() -> None:
+    table, layers = make_layers(RULES)
+    off_cpu_stack = stack(table, "main send switch")
+    assert layers.layer(off_cpu_stack, waiting=True) == "network"
+    assert layers.layer(off_cpu_stack) == "scheduler"
+    assert layers.layer(stack(table, "main switch"), waiting=True) == "other"
 
 
-def test_layers_are_shown_in_a_fixed_order_with_own_ones_before_other() -> None:
+def test_custom_layers_come_between_built_in_ones_and_other() -> None:
     assert layer_names(parse_rules(RULES)) == (
         *("network", "scheduler", "lock", "idle"),
         *("mine", "other"),
@@ -111,18 +109,18 @@ def test_layers_are_shown_in_a_fixed_order_with_own_ones_before_other() -> None:
         ("__pyx_f_6uvloop_4loop___uv_stream_on_read", "network"),
     ],
 )
-def test_the_event_loop_is_known_by_its_source_names(symbol: str, layer: str) -> None:
+def test_uvloop_is_matched_by_its_source_names(symbol: str, layer: str) -> None:
     table = StackTable()
     frames = [table.intern(make_frame(symbol, "/lib/loop.so"))]
     assert Layers(table, BUILT_IN_RULES).layer(table.stack_id(frames)) == layer
 
 
-def test_own_rules_before_the_built_in_ones_win() -> None:
-    own = parse_rules("[[rule]]\nlayer = 'payments'\nsymbol = '^tcp_sendmsg$'\n")
+def test_user_rules_take_precedence_over_built_in_ones() -> None:
+    user_rules = parse_rules("[[rule]]\nlayer = 'payments'\nsymbol = '^tcp_sendmsg$'\n")
     table = StackTable()
     frames = [table.intern(make_frame("tcp_sendmsg", KERNEL))]
     assert Layers(table, BUILT_IN_RULES).layer(table.stack_id(frames)) == "network"
-    assert Layers(table, own + BUILT_IN_RULES).layer(table.stack_id(frames)) == "payments"
+    assert Layers(table, user_rules + BUILT_IN_RULES).layer(table.stack_id(frames)) == "payments"
 
 
 NAMES = ("main", "work", "send", "wait", "worker", "switch", "memcpy", "x")
@@ -132,93 +130,101 @@ NAMES = ("main", "work", "send", "wait", "worker", "switch", "memcpy", "x")
 def test_every_sample_is_in_exactly_one_layer(
     stacks: list[tuple[list[str], int]], waiting: bool
 ) -> None:
-    table, judged = judge(RULES)
+    table, layers = make_layers(RULES)
     counts: dict[int, int] = {}
     for names, weight in stacks:
-        one = stack(table, " ".join(names))
-        counts[one] = counts.get(one, 0) + weight
-    split = judged.split(counts, waiting)
+        stack_id = stack(table, " ".join(names))
+        counts[stack_id] = counts.get(stack_id, 0) + weight
+    split = layers.split(counts, waiting)
     assert split.total == sum(counts.values())
     assert sum(split.layers.values()) == split.total
-    assert set(split.layers) <= set(judged.names)
+    assert set(split.layers) <= set(layers.names)
 
 
-def test_the_share_of_a_layer() -> None:
-    table, judged = judge(RULES)
+def test_share_is_the_layers_part_of_the_total() -> None:
+    table, layers = make_layers(RULES)
     counts = {stack(table, "main send"): 3, stack(table, "main worker wait"): 2}
-    assert judged.split(counts).share("network") == 0.6
+    assert layers.split(counts).share("network") == 0.6
 
 
-def test_each_frame_is_judged_once() -> None:
-    asked: list[str] = []
+def test_each_frame_is_matched_once_even_across_compactions() -> None:
+    searched: list[str] = []
 
-    class Counting(UserPattern):
-        def search(self, text: str) -> re.Match[str] | None:
-            asked.append(text)
+    class CountingPattern(UserPattern):
+        def search(self, text: str) -> object | None:
+            searched.append(text)
             return super().search(text)
 
     table = StackTable()
-    judged = Layers(table, parse_rules(RULES, Counting))
+    layers = Layers(table, parse_rules(RULES, CountingPattern))
     names = [f"f{n % 50}" for n in range(2000)]
     counts = {stack(table, f"main {a} {b}"): 1 for a, b in zip(names, names[7:], strict=False)}
     for _ in range(3):
-        judged.split(counts)
-        for one in counts:
-            table.retain(one)
+        layers.split(counts)
+        for stack_id in counts:
+            table.retain(stack_id)
         table.compact()
-    assert 51 <= len(asked) <= 51 * len(judged.rules), "also after the table was compacted"
+    assert 51 <= len(searched) <= 51 * len(layers.rules)
 
 
-def test_ids_that_were_forgotten_are_judged_anew() -> None:
-    table, judged = judge(RULES)
-    judged.split({stack(table, "main send"): 1})
+def test_cached_ids_are_discarded_after_a_compaction() -> None:
+    table, layers = make_layers(RULES)
+    layers.split({stack(table, "main send"): 1})
     for _ in range(3):
         table.compact()
     with pytest.raises(KeyError):
-        judged.rule(0)
-    assert judged.layer(stack(table, "main send")) == "network"
+        layers.rule(0)
+    assert layers.layer(stack(table, "main send")) == "network"
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "message"),
     [
-        ("[[rule]\n", "is not valid TOML"),
-        ("rules = 1\n", "'rules'; there is nothing but [[rule]]"),
-        ("rule = 1\n", "is no [[rule]]"),
+        ("[[rule]\n", "not valid TOML"),
+        ("rules = 1\n", "unknown key 'rules'; only [[rule]] is allowed"),
+        ("rule = 1\n", "must be a [[rule]] table"),
         ("[[rule]]\nsymbol = 'a'\n", "rule 1 (line 1): needs a layer"),
         ("[[rule]]\nlayer = 'other'\nsymbol = 'a'\n", "cannot be 'other'"),
         ("\n\n[[rule]]\nlayer = 'x'\n", "rule 1 (line 3): needs a symbol"),
         (
             "[[rule]]\nlayer='x'\nsymbol='a'\n[[rule]]\nlayer='x'\nsymbol='('\n",
-            "rule 2 (line 4): symbol '(' is no regex",
+            "rule 2 (line 4): symbol '(' is not a valid regex",
         ),
-        ("[[rule]]\nlayer='x'\nsymbols='a'\n", "there is no 'symbols'; there are file, kind"),
-        ("[[rule]]\nlayer='x'\nkind='rust'\n", "kind must be one or a list of managed, native"),
-        ("[[rule]]\nlayer='x'\nkind=[1]\n", "kind must be text in quotes"),
-        ("[[rule]]\nlayer='x'\nsymbol=1\n", "symbol must be text in quotes"),
-        ("[[rule]]\nlayer=1\nsymbol='a'\n", "layer must be text in quotes"),
+        ("[[rule]]\nlayer='x'\nsymbols='a'\n", "unknown key 'symbols'; choose from file, kind"),
+        ("[[rule]]\nlayer='x'\nkind='rust'\n", "kind must be one or more of managed, native"),
+        ("[[rule]]\nlayer='x'\nkind=[1]\n", "kind must be a string"),
+        ("[[rule]]\nlayer='x'\nsymbol=1\n", "symbol must be a string"),
+        ("[[rule]]\nlayer=1\nsymbol='a'\n", "layer must be a string"),
     ],
 )
-def test_a_bad_rule_is_named_with_its_line(text: str, said: str) -> None:
+def test_an_invalid_rule_is_reported_with_its_line(text: str, message: str) -> None:
     with pytest.raises(RuleError) as error:
         parse_rules(text)
-    assert said in str(error.value)
+    assert message in str(error.value)
 
 
 @given(st.text())
-def test_any_text_gives_rules_or_a_sentence(text: str) -> None:
+def test_arbitrary_text_gives_rules_or_a_printable_error(text: str) -> None:
     try:
         parse_rules(text)
     except RuleError as error:
         assert str(error).isprintable()
 
 
-def test_names_of_layers_are_safe_text() -> None:
+@pytest.mark.parametrize(
+    ("old_name", "kind"), [("python", FrameKind.MANAGED), ("glue", FrameKind.INTERPRETER)]
+)
+def test_old_names_of_frame_kinds_are_accepted(old_name: str, kind: FrameKind) -> None:
+    (rule,) = parse_rules(f"[[rule]]\nlayer = 'x'\nkind = '{old_name}'\n")
+    assert rule.kinds == {kind}
+
+
+def test_layer_names_are_sanitized() -> None:
     (rule,) = parse_rules('[[rule]]\nlayer = "a\\u001b[31m"\nsymbol = "x"\n')
     assert rule.layer == "a\\x1b[31m"
 
 
-# ---- the built-in rules ----------------------------------------------------------------------
+# The built-in rules
 
 MAIN = [
     ("_start", "/usr/bin/python3"),
@@ -260,7 +266,7 @@ KV = "py::{}:/srv/kvtop/workload/{}"
         ),
     ],
 )
-def test_where_the_built_in_rules_put_python(frames: list[tuple[str, str]], layer: str) -> None:
+def test_built_in_rules_classify_python_stacks(frames: list[tuple[str, str]], layer: str) -> None:
     table = StackTable()
     ids = [table.frame_id(*frame) for frame in (*MAIN, *frames)]
     assert Layers(table, BUILT_IN_RULES).layer(table.stack_id(ids)) == layer
@@ -279,14 +285,14 @@ def test_where_the_built_in_rules_put_python(frames: list[tuple[str, str]], laye
         ("main.work", "other"),
     ],
 )
-def test_where_the_built_in_rules_put_go(symbol: str, layer: str) -> None:
+def test_built_in_rules_classify_go_functions(symbol: str, layer: str) -> None:
     table = StackTable()
     ids = [
         table.intern(Frame(name, "etcd", FrameKind.NATIVE))
         for name in ("runtime.goexit.abi0", symbol)
     ]
-    found = Layers(table, BUILT_IN_RULES)
-    assert found.layer(table.stack_id(ids[1:])) == layer
+    layers = Layers(table, BUILT_IN_RULES)
+    assert layers.layer(table.stack_id(ids[1:])) == layer
 
 
 @pytest.mark.parametrize(
@@ -298,13 +304,13 @@ def test_where_the_built_in_rules_put_go(symbol: str, layer: str) -> None:
         ("dictFind", "state machine"),
     ],
 )
-def test_where_the_built_in_rules_put_redis(symbol: str, layer: str) -> None:
+def test_redis_rules_apply_only_to_the_redis_binary(symbol: str, layer: str) -> None:
     table = StackTable()
     ids = [table.intern(make_frame(symbol, "/usr/bin/redis-check-rdb"))]
     assert Layers(table, BUILT_IN_RULES).layer(table.stack_id(ids)) == layer
     ids = [table.intern(make_frame(symbol, "/usr/bin/other"))]
-    assert Layers(table, BUILT_IN_RULES).layer(table.stack_id(ids)) == "other", "names are common"
+    assert Layers(table, BUILT_IN_RULES).layer(table.stack_id(ids)) == "other"
 
 
-def test_every_layer_of_the_issue_has_rules() -> None:
+def test_every_built_in_layer_has_rules() -> None:
     assert set(BUILT_IN_LAYERS) <= set(layer_names(BUILT_IN_RULES))

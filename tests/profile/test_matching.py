@@ -1,4 +1,4 @@
-"""Functions of two builds: the same under another version, path or address, others not."""
+"""Matching of functions between two builds."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from kvtop.profile.matching import match_stacks
 from kvtop.profile.stacks import StackTable
 
 
-def native(symbol: str, place: str = "") -> Frame:
-    return Frame(symbol, place, FrameKind.NATIVE)
+def native(symbol: str, object_name: str = "") -> Frame:
+    return Frame(symbol, object_name, FrameKind.NATIVE)
 
 
 def python(symbol: str, file: str, line: int = 0) -> Frame:
@@ -18,12 +18,14 @@ def python(symbol: str, file: str, line: int = 0) -> Frame:
 
 
 def matched(before: list[Frame], after: list[Frame]) -> dict[Frame, Frame]:
-    """Each frame before -> the one that it is compared with."""
+    """Return the frame that each frame in ``before`` is compared as."""
     table = StackTable()
-    sides = [[table.stack_id([table.intern(f)]) for f in frames] for frames in (before, after)]
-    same = match_stacks(table, *sides)
+    sides = [
+        [table.stack_id([table.intern(frame)]) for frame in frames] for frames in (before, after)
+    ]
+    new_ids = match_stacks(table, *sides)
     return {
-        frame: table.frame(table.frames(same[stack])[0])
+        frame: table.frame(table.frames(new_ids[stack])[0])
         for frame, stack in zip(before, sides[0], strict=True)
     }
 
@@ -42,36 +44,44 @@ def matched(before: list[Frame], after: list[Frame]) -> dict[Frame, Frame]:
         (python("f", "/usr/lib/python3.11/json.py"), python("f", "/usr/lib/python3.12/json.py")),
     ],
 )
-def test_the_same_function_of_another_build(before: Frame, after: Frame) -> None:
+def test_a_function_is_matched_across_builds(before: Frame, after: Frame) -> None:
     assert matched([before], [after]) == {before: after}
 
 
-def test_lines_do_not_part_a_function() -> None:
-    one = [python("f", "/a.py", line) for line in (3, 4)]
-    assert set(matched(one, [python("f", "/a.py", 9)]).values()) == {python("f", "/a.py")}
+def test_line_numbers_are_ignored() -> None:
+    before = [python("f", "/a.py", line) for line in (3, 4)]
+    assert set(matched(before, [python("f", "/a.py", 9)]).values()) == {python("f", "/a.py")}
 
 
-def test_the_nearest_place_decides_and_what_is_unclear_stays() -> None:
-    one = [python("run", f"/v1/{name}/task.py") for name in ("read", "write")]
-    two = [python("run", f"/opt/v2/{name}/task.py") for name in ("read", "write")]
-    assert matched(one, two) == dict(zip(one, two, strict=True))
-    several = [native("init", name) for name in ("liba.so", "libb.so")]
-    others = [native("init", name) for name in ("libc.so", "libd.so")]
-    assert matched(several, others) == {frame: frame for frame in several}
-    # What is on both sides is no other's counterpart.
-    assert matched([native("f", "a"), native("f", "b")], [native("f", "b")]) == {
-        native("f", "a"): native("f", "a"),
-        native("f", "b"): native("f", "b"),
-    }
+def test_functions_with_one_name_are_told_apart_by_the_end_of_their_path() -> None:
+    before = [python("run", f"/v1/{name}/task.py") for name in ("read", "write")]
+    after = [python("run", f"/opt/v2/{name}/task.py") for name in ("read", "write")]
+    assert matched(before, after) == dict(zip(before, after, strict=True))
 
 
-def test_addresses_tell_functions_apart_only_within_one_build() -> None:
-    def nameless(address: int, version: str) -> Frame:
-        return Frame(f"[unknown 0x{address:x}]", f"app-{version}", FrameKind.UNKNOWN)
+def test_ambiguous_functions_are_not_matched() -> None:
+    before = [native("init", name) for name in ("liba.so", "libb.so")]
+    after = [native("init", name) for name in ("libc.so", "libd.so")]
+    assert matched(before, after) == {frame: frame for frame in before}
 
-    old, new = ([nameless(at, v) for at in range(n, n + 3)] for n, v in ((16, "1.2"), (32, "1.3")))
-    one = Frame("[unknown]", "app-1.3", FrameKind.UNKNOWN)
-    assert matched(old, new) == dict.fromkeys(old, one)
-    # The same build: what ran on one side alone is no other function.
-    rest = [nameless(64, "1.2")]
-    assert matched(old, [*old[:2], *rest]) == {frame: frame for frame in old}
+
+def test_a_function_on_both_sides_is_not_matched_to_another() -> None:
+    removed, kept = native("f", "a"), native("f", "b")
+    assert matched([removed, kept], [kept]) == {removed: removed, kept: kept}
+
+
+def unsymbolized(object_name: str, *addresses: int) -> list[Frame]:
+    return [
+        Frame(f"[unknown {address:#x}]", object_name, FrameKind.UNKNOWN) for address in addresses
+    ]
+
+
+def test_unsymbolized_functions_of_different_builds_are_merged() -> None:
+    before, after = unsymbolized("app-1.2", 16, 17, 18), unsymbolized("app-1.3", 32, 33, 34)
+    merged = Frame("[unknown]", "app-1.3", FrameKind.UNKNOWN)
+    assert matched(before, after) == dict.fromkeys(before, merged)
+
+
+def test_unsymbolized_functions_of_the_same_build_keep_their_addresses() -> None:
+    before, after = unsymbolized("app-1.2", 16, 17, 18), unsymbolized("app-1.2", 16, 17, 64)
+    assert matched(before, after) == {frame: frame for frame in before}

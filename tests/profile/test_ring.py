@@ -1,4 +1,4 @@
-"""The ring against a plain list of samples."""
+"""The sample ring, checked against a plain list of samples."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ Entry = tuple[StackSample, str, Role]
 Row = tuple[float, int, int, str, int, int, Role]
 
 
-def entries() -> st.SearchStrategy[list[Row]]:
-    """(time, pid, tid, event, period, stack number, role)."""
+def sample_rows() -> st.SearchStrategy[list[Row]]:
+    """Generate rows of (time, PID, TID, event, period, stack number, role)."""
     return st.lists(
         st.tuples(
-            st.floats(0, 30).map(lambda t: round(t, 1)),
+            st.floats(0, 30).map(lambda time: round(time, 1)),
             st.sampled_from([10, 20]),
             st.sampled_from([10, 11, 20]),
             st.sampled_from(["cpu-clock", "sched:sched_switch"]),
@@ -33,15 +33,15 @@ def entries() -> st.SearchStrategy[list[Row]]:
 
 
 def fill(ring: SampleRing, rows: list[Row]) -> list[Entry]:
-    """Append everything; the samples in time order, as an unbounded ring would hold them."""
+    """Append all rows. Return the samples in time order, as an unbounded ring would hold them."""
     table = ring.table
     stacks = [table.stack_id([table.frame_id(f"f{n}", "")]) for n in range(4)]
-    made = []
+    entries = []
     for time, pid, tid, event, period, stack, role in rows:
         sample = StackSample(time, pid, tid, f"c{tid}", event, period, stacks[stack])
         ring.append(sample, f"node{pid}", role)
-        made.append((sample, f"node{pid}", role))
-    return sorted(made, key=lambda e: e[0].time)
+        entries.append((sample, f"node{pid}", role))
+    return sorted(entries, key=lambda entry: entry[0].time)
 
 
 FILTERS = [
@@ -57,7 +57,7 @@ FILTERS = [
 ]
 
 
-def passes(table: StackTable, filter: SampleFilter, entry: Entry) -> bool:
+def passes(filter: SampleFilter, entry: Entry) -> bool:
     sample, label, role = entry
     return (
         (filter.start is None or sample.time >= filter.start)
@@ -72,28 +72,28 @@ def passes(table: StackTable, filter: SampleFilter, entry: Entry) -> bool:
 
 
 @pytest.mark.parametrize("filter", FILTERS)
-@given(rows=entries())
-def test_every_view_agrees_with_a_plain_list(filter: SampleFilter, rows: list[Row]) -> None:
+@given(rows=sample_rows())
+def test_every_query_agrees_with_a_plain_list(filter: SampleFilter, rows: list[Row]) -> None:
     ring = SampleRing(StackTable(), seconds=100)
-    kept = [e for e in fill(ring, rows) if passes(ring.table, filter, e)]
-    assert ring.stack_counts(filter) == dict(Counter(s.stack for s, _, _ in kept))
+    expected = [entry for entry in fill(ring, rows) if passes(filter, entry)]
+    assert ring.stack_counts(filter) == dict(Counter(sample.stack for sample, _, _ in expected))
     periods: Counter[int] = Counter()
-    for sample, _, _ in kept:
+    for sample, _, _ in expected:
         periods[sample.stack] += sample.period
     assert ring.stack_counts(filter, "period") == dict(periods)
-    assert list(ring.times(filter)) == [s.time for s, _, _ in kept]
-    assert Counter(ring.iter_samples(filter)) == Counter(kept)
+    assert list(ring.times(filter)) == [sample.time for sample, _, _ in expected]
+    assert Counter(ring.iter_samples(filter)) == Counter(expected)
     by_role = ring.stack_counts_by(filter, GroupKey.ROLE)
-    assert {n: sum(c.values()) for n, c in by_role.items()} == dict(
-        Counter(role.value for _, _, role in kept)
+    assert {name: sum(counts.values()) for name, counts in by_role.items()} == dict(
+        Counter(role.value for _, _, role in expected)
     )
     by_period = ring.stack_counts_by(filter, GroupKey.LABEL, "period")
-    assert sum(n for c in by_period.values() for n in c.values()) == sum(periods.values())
+    assert sum(sum(counts.values()) for counts in by_period.values()) == sum(periods.values())
     assert list(by_period) == sorted(by_period)
 
 
-@given(rows=entries(), limit=st.integers(1, 20), seconds=st.floats(0.5, 40))
-def test_bounds_hold_and_nothing_is_lost_in_silence(
+@given(rows=sample_rows(), limit=st.integers(1, 20), seconds=st.floats(0.5, 40))
+def test_limits_hold_and_every_lost_sample_is_counted(
     rows: list[Row], limit: int, seconds: float
 ) -> None:
     ring = SampleRing(StackTable(), seconds, limit)
@@ -108,44 +108,46 @@ def test_bounds_hold_and_nothing_is_lost_in_silence(
         assert times[-1] - times[0] <= seconds
         assert (ring.first_time, ring.last_time) == (times[0], times[-1])
     assert set(ring.origins) == {
-        (s.pid, s.tid, s.comm, s.event, label, role) for s, label, role in ring.iter_samples()
+        (sample.pid, sample.tid, sample.comm, sample.event, label, role)
+        for sample, label, role in ring.iter_samples()
     }
-    if rows and max(r[0] for r in rows) - min(r[0] for r in rows) <= seconds:
+    all_times = [row[0] for row in rows]
+    if rows and max(all_times) - min(all_times) <= seconds:
         assert len(ring) + ring.dropped == len(rows)
     later = StackSample(1e6, 1, 1, "c", "cpu-clock", 1, table.stack_id([]))
     ring.append(later, "n", Role.OTHER)
     assert len(ring) == len(ring.origins) == 1 and ring.first_time == 1e6
     table.compact()
     table.compact()
-    assert len(table) == 1  # every other stack was given back
+    assert len(table) == 1  # All other stacks were released.
 
 
-def sample(time: float, stack: int, comm: str = "c") -> StackSample:
+def make_sample(time: float, stack: int, comm: str = "c") -> StackSample:
     return StackSample(time, 1, 1, comm, "cpu-clock", 1, stack)
 
 
-def test_a_late_sample_takes_its_place_and_a_too_late_one_is_counted() -> None:
+def test_a_late_sample_is_sorted_in_unless_it_is_too_old() -> None:
     table = StackTable()
     ring = SampleRing(table, seconds=10)
     stack = table.stack_id([table.frame_id("f", "")])
     for time in (100.0, 101.0, 100.5, 89.0):
-        ring.append(sample(time, stack), "n", Role.OTHER)
+        ring.append(make_sample(time, stack), "n", Role.OTHER)
     assert list(ring.times()) == [100.0, 100.5, 101.0]
     assert ring.dropped == 1
 
 
-def test_a_sample_whose_stack_is_forgotten_is_dropped_and_counted() -> None:
+def test_a_sample_with_an_unknown_stack_is_dropped_and_counted() -> None:
     ring = SampleRing(StackTable())
-    ring.append(sample(1.0, 12345), "n", Role.OTHER)
+    ring.append(make_sample(1.0, 12345), "n", Role.OTHER)
     assert (len(ring), ring.dropped) == (0, 1)
 
 
-def test_memory_is_given_back_over_a_long_run() -> None:
+def test_memory_stays_bounded_over_a_long_run() -> None:
     table = StackTable()
     ring = SampleRing(table, seconds=1.0, max_samples=1000)
     for n in range(20_000):
         stack = table.stack_id([table.frame_id(f"f{n}", "")])
-        ring.append(sample(n * 0.01, stack, comm=f"short-lived-{n}"), "n", Role.OTHER)
+        ring.append(make_sample(n * 0.01, stack, comm=f"short-lived-{n}"), "n", Role.OTHER)
     assert len(ring) <= 102
     assert len(ring.origins) <= 102
     assert len(ring._times) <= 2 * 1000

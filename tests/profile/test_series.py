@@ -1,4 +1,4 @@
-"""A series is bounded, in order, and keeps its gaps."""
+"""Time series are bounded and ordered, and keep their gaps."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from hypothesis import strategies as st
 from kvtop.profile.series import Cumulative, Series
 
 POINTS = st.lists(st.tuples(st.floats(0, 100), st.none() | st.floats(-1, 1)), max_size=30).map(
-    lambda points: sorted(points, key=lambda p: p[0])
+    lambda points: sorted(points, key=lambda point: point[0])
 )
 
 
 @given(POINTS, st.integers(1, 10), st.floats(0, 100))
-def test_it_keeps_the_newest_points(
+def test_a_series_keeps_the_newest_points(
     points: list[tuple[float, float | None]], maxlen: int, start: float
 ) -> None:
     series = Series(maxlen)
@@ -22,12 +22,12 @@ def test_it_keeps_the_newest_points(
         series.append(time, value)
     kept = points[-maxlen:]
     assert len(series) == len(kept)
-    assert series.since(start) == [p for p in kept if p[0] >= start]
+    assert series.since(start) == [point for point in kept if point[0] >= start]
     assert series.last == (kept[-1][1] if kept else None)
     assert series.last_time == (kept[-1][0] if kept else None)
 
 
-def test_time_does_not_run_backwards() -> None:
+def test_a_point_older_than_the_newest_is_ignored() -> None:
     series = Series()
     series.append(2.0, 1.0)
     series.append(1.0, 1.0)
@@ -35,7 +35,7 @@ def test_time_does_not_run_backwards() -> None:
     assert series.since(0) == [(2.0, 1.0), (2.0, None)]
 
 
-def test_a_part_of_an_interval_has_its_share() -> None:
+def test_a_partial_interval_is_interpolated() -> None:
     total = Cumulative()
     total.add(0, 1, 10)
     total.add(1, 2, 20)
@@ -44,7 +44,7 @@ def test_a_part_of_an_interval_has_its_share() -> None:
     assert total.ends(0.5, 2) == [1, 2]
 
 
-def test_what_was_not_counted_is_unknown_and_never_0() -> None:
+def test_the_amount_in_a_gap_is_unknown_rather_than_zero() -> None:
     total = Cumulative()
     total.add(0, 1, 10)
     total.add(5, 6, 7)
@@ -55,7 +55,7 @@ def test_what_was_not_counted_is_unknown_and_never_0() -> None:
     assert total.amount == 17
 
 
-def test_a_counter_that_begins_anew() -> None:
+def test_the_amount_across_a_counter_reset_is_unknown() -> None:
     total = Cumulative()
     for time, value in ((0, 100), (1, 110), (2, 4), (3, 9)):
         total.add_total(time, value)
@@ -65,18 +65,18 @@ def test_a_counter_that_begins_anew() -> None:
 
 
 @given(st.lists(st.tuples(st.floats(0.5, 2), st.integers(0, 1000)), min_size=1, max_size=20))
-def test_parts_add_up(intervals: list[tuple[float, int]]) -> None:
-    total, at = Cumulative(), 0.0
+def test_adjacent_ranges_add_up_to_the_total(intervals: list[tuple[float, int]]) -> None:
+    total, time = Cumulative(), 0.0
     for length, amount in intervals:
-        total.add(at, at + length, amount)
-        at += length
-    middle = at / 3
-    one, two = total.between(0, middle), total.between(middle, at)
-    assert one is not None and two is not None
-    assert one + two == pytest.approx(sum(amount for _, amount in intervals))
+        total.add(time, time + length, amount)
+        time += length
+    middle = time / 3
+    first_part, second_part = total.between(0, middle), total.between(middle, time)
+    assert first_part is not None and second_part is not None
+    assert first_part + second_part == pytest.approx(sum(amount for _, amount in intervals))
 
 
-def test_what_came_since_leaves_out_what_is_unknown() -> None:
+def test_since_sums_only_the_measured_intervals() -> None:
     counts = Cumulative()
     assert counts.since(0) == 0
     counts.add(10, 11, 100)

@@ -1,4 +1,4 @@
-"""Spikes: the worst first, as wide as it was high."""
+"""Detection of spikes in a time series."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from kvtop.profile.series import Spike, spikes
 
 
 def series(*values: float | None) -> list[tuple[float, float | None]]:
-    """A point a second, the first at 1."""
-    return [(float(at), value) for at, value in enumerate(values, 1)]
+    """Return one point per second, starting at 1."""
+    return [(float(time), value) for time, value in enumerate(values, 1)]
 
 
-def test_the_worst_comes_first_and_spans_what_is_high_beside_it() -> None:
-    found = spikes(series(1, 1, 9, 10, 1, 1, 1, 30, 1, 1), 1.0)
-    assert found == [Spike(7.0, 8.0, 30), Spike(2.0, 4.0, 10)]
+def test_spikes_are_sorted_by_height_and_include_high_neighbors() -> None:
+    detected = spikes(series(1, 1, 9, 10, 1, 1, 1, 30, 1, 1), 1.0)
+    assert detected == [Spike(7.0, 8.0, 30), Spike(2.0, 4.0, 10)]
 
 
 def test_a_gap_ends_a_spike() -> None:
@@ -24,16 +24,22 @@ def test_a_gap_ends_a_spike() -> None:
 
 
 @pytest.mark.parametrize("values", [(), (None, None), (3, 3, 3), (5,)])
-def test_no_spike_where_nothing_stands_out(values: tuple[float | None, ...]) -> None:
+def test_a_flat_or_empty_series_has_no_spikes(values: tuple[float | None, ...]) -> None:
     assert spikes(series(*values), 1.0) == []
 
 
 @given(st.lists(st.none() | st.floats(0, 100), max_size=40))
-def test_spikes_are_apart_and_hold_their_peak(values: list[float | None]) -> None:
+def test_spikes_do_not_overlap_and_contain_their_peak(values: list[float | None]) -> None:
     points = series(*values)
-    found = spikes(points, 1.0)
-    assert [s.peak for s in found] == sorted((s.peak for s in found), reverse=True)
-    inside = [{t for t, _ in points if s.start < t <= s.end} for s in found]
-    assert sum(map(len, inside)) == len(set().union(*inside))
-    for spike, times in zip(found, inside, strict=True):
-        assert spike.peak == max(v for t, v in points if t in times and v is not None)
+    detected = spikes(points, 1.0)
+    assert [spike.peak for spike in detected] == sorted(
+        (spike.peak for spike in detected), reverse=True
+    )
+    times_per_spike = [
+        {time for time, _ in points if spike.start < time <= spike.end} for spike in detected
+    ]
+    assert sum(map(len, times_per_spike)) == len(set().union(*times_per_spike))
+    for spike, times in zip(detected, times_per_spike, strict=True):
+        assert spike.peak == max(
+            value for time, value in points if time in times and value is not None
+        )

@@ -1,4 +1,4 @@
-"""Interning, forgetting, and the verdicts on a stack."""
+"""Interning and compaction of stacks, and the detection of truncated ones."""
 
 from __future__ import annotations
 
@@ -16,27 +16,29 @@ def test_equal_stacks_have_one_id_and_read_back(stacks: list[list[int]]) -> None
     table = StackTable()
     names = [table.frame_id(f"f{n}", "/bin/x") for n in range(6)]
     ids = [table.stack_id([names[n] for n in frames]) for frames in stacks]
-    for frames, known in zip(stacks, ids, strict=True):
-        assert [table.frame(f).symbol for f in table.frames(known)] == [f"f{n}" for n in frames]
-    assert len(set(ids)) == len({tuple(f) for f in stacks}) == len(table)
+    for frames, stack_id in zip(stacks, ids, strict=True):
+        assert [table.frame(frame).symbol for frame in table.frames(stack_id)] == [
+            f"f{n}" for n in frames
+        ]
+    assert len(set(ids)) == len(set(map(tuple, stacks))) == len(table)
 
 
-def test_a_held_stack_outlives_compactions_and_others_go() -> None:
+def test_compaction_keeps_only_retained_stacks() -> None:
     table = StackTable()
-    held, loose = stack(table, "_start", "main"), stack(table, "_start", "gone")
-    table.retain(held)
-    gone = table.frames(loose)[1]
+    retained, unretained = stack(table, "_start", "main"), stack(table, "_start", "gone")
+    table.retain(retained)
+    dropped_frame = table.frames(unretained)[1]
     table.compact()
-    assert table.frames(loose)  # a batch may still be on its way
+    assert table.frames(unretained)  # It survives one compaction, for batches that are in flight.
     table.compact()
-    assert [table.frame(f).symbol for f in table.frames(held)] == ["_start", "main"]
+    assert [table.frame(frame).symbol for frame in table.frames(retained)] == ["_start", "main"]
     with pytest.raises(KeyError):
-        table.frames(loose)
+        table.frames(unretained)
     with pytest.raises(KeyError):
-        table.frame(gone)
+        table.frame(dropped_frame)
     with pytest.raises(KeyError):
-        table.retain(loose)
-    table.release(held)
+        table.retain(unretained)
+    table.release(retained)
     table.compact()
     assert len(table) == table.frame_count == 0
 
@@ -52,25 +54,25 @@ def test_an_id_is_never_used_twice() -> None:
 
 def test_interning_again_in_a_new_generation_keeps_the_id() -> None:
     table = StackTable()
-    known = stack(table, "_start", "main")
+    stack_id = stack(table, "_start", "main")
     for _ in range(5):
         table.compact()
-        assert stack(table, "_start", "main") == known
+        assert stack(table, "_start", "main") == stack_id
 
 
-def test_it_does_not_grow_with_the_run() -> None:
+def test_the_table_stays_bounded_over_a_long_run() -> None:
     table = StackTable()
     largest = 0
     for n in range(60_000):
-        known = stack(table, "_start", f"jitted_{n}")
-        table.retain(known)
-        table.release(known)
+        stack_id = stack(table, "_start", f"jitted_{n}")
+        table.retain(stack_id)
+        table.release(stack_id)
         table.maybe_compact()
         largest = max(largest, len(table), table.frame_count)
     assert largest < 25_000
 
 
-WHOLE = [
+COMPLETE = [
     ("_start", "__libc_start_main", "main"),
     ("__libc_start_call_main", "heavy"),
     ("__libc_start_main@@GLIBC_2.34", "main"),
@@ -88,7 +90,7 @@ WHOLE = [
     ("k:entry_SYSCALL_64_after_hwframe", "k:do_syscall_64", "k:__x64_sys_exit_group", "k:do_exit"),
     ("k:entry_SYSCALL_64_after_hwframe", "k:do_syscall_64", "k:do_execve", "k:load_elf_binary"),
 ]
-BROKEN = [
+TRUNCATED = [
     (),
     ("main",),
     ("[unknown]", "[unknown]", "_start"),
@@ -102,31 +104,32 @@ BROKEN = [
 ]
 
 
-@pytest.mark.parametrize("symbols", WHOLE)
-def test_whole_stacks(symbols: tuple[str, ...]) -> None:
+@pytest.mark.parametrize("symbols", COMPLETE)
+def test_a_stack_that_reaches_a_thread_entry_is_complete(symbols: tuple[str, ...]) -> None:
     table = StackTable()
     assert not table.is_truncated(stack(table, *symbols))
 
 
-@pytest.mark.parametrize("symbols", BROKEN)
-def test_broken_stacks(symbols: tuple[str, ...]) -> None:
+@pytest.mark.parametrize("symbols", TRUNCATED)
+def test_a_stack_without_a_thread_entry_is_truncated(symbols: tuple[str, ...]) -> None:
     table = StackTable()
     assert table.is_truncated(stack(table, *symbols))
 
 
-def test_unresolved_leaf() -> None:
+def test_an_unsymbolized_leaf_is_detected() -> None:
     table = StackTable()
     assert table.has_unsymbolized_leaf(stack(table, "_start", "[unknown]"))
     assert not table.has_unsymbolized_leaf(stack(table, "[unknown]", "main"))
 
 
-def test_glue_without_a_python_function_is_the_code_that_ran() -> None:
+def test_interpreter_frames_become_native_on_a_stack_without_python() -> None:
     table = StackTable()
     plain = stack(table, "_start", "PyIter_Next", "_PyEval_EvalFrameDefault")
     traced = stack(table, "_start", "py::run:/app.py", "_PyEval_EvalFrameDefault")
-    kinds = [table.frame(f).kind for s in (plain, traced) for f in table.frames(s)]
-    n, p, g = FrameKind.NATIVE, FrameKind.MANAGED, FrameKind.INTERPRETER
-    assert kinds == [n, n, n, n, p, g]
+    kinds = [
+        table.frame(frame).kind for stack_id in (plain, traced) for frame in table.frames(stack_id)
+    ]
+    assert kinds == [*[FrameKind.NATIVE] * 4, FrameKind.MANAGED, FrameKind.INTERPRETER]
     assert table.frame(table.frames(plain)[-1]).symbol == "_PyEval_EvalFrameDefault"
     table.retain(plain)
     for _ in range(2):
@@ -135,17 +138,17 @@ def test_glue_without_a_python_function_is_the_code_that_ran() -> None:
     assert again == plain
 
 
-def test_a_name_that_comes_late_is_that_of_every_stack() -> None:
+def test_late_symbols_apply_to_existing_stacks() -> None:
     table = StackTable()
-    nameless = "[unknown 0x10]", "[unknown 0x20]", "[unknown 0x30]"
-    held = stack(table, *nameless)
-    table.retain(held)
-    assert table.is_truncated(held) and table.has_unsymbolized_leaf(held)
-    first, second, third = table.frames(held)
+    unsymbolized = "[unknown 0x10]", "[unknown 0x20]", "[unknown 0x30]"
+    retained = stack(table, *unsymbolized)
+    table.retain(retained)
+    assert table.is_truncated(retained) and table.has_unsymbolized_leaf(retained)
+    first, second, third = table.frames(retained)
     table.symbolize_frames({first: "_start", second: "work", third: "work", third + 1: "gone"})
-    names = [table.frame(frame).symbol for frame in table.frames(held)]
-    # Two parts of one function cannot be told apart any more by their names: one keeps its own.
+    names = [table.frame(frame).symbol for frame in table.frames(retained)]
+    # Two frames cannot have the same name, so the second stays unsymbolized.
     assert names == ["_start", "work", "[unknown 0x30]"]
-    assert not table.is_truncated(held) and table.has_unsymbolized_leaf(held)
+    assert not table.is_truncated(retained) and table.has_unsymbolized_leaf(retained)
     assert table.frame_id("work", "/bin/x") == second
     assert table.frame_id("[unknown 0x10]", "/bin/x") != first

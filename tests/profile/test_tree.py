@@ -1,4 +1,4 @@
-"""The call tree against sums over the stacks it was made of."""
+"""The call tree, checked against naive sums over its stacks."""
 
 from __future__ import annotations
 
@@ -15,36 +15,44 @@ from tests.factories.stacks import GLUE, STACKS, Stacks, fold
 OPTIONS = st.builds(TreeOptions, st.booleans())
 
 
-def paths(stacks: Stacks, options: TreeOptions) -> Counter[tuple[str, ...]]:
-    """Weight per path, by the words of TreeOptions."""
-    found: Counter[tuple[str, ...]] = Counter()
+def expected_weights(stacks: Stacks, options: TreeOptions) -> Counter[tuple[str, ...]]:
+    """Return the weight of each path, computed directly from the stacks."""
+    weights: Counter[tuple[str, ...]] = Counter()
     for stack, weight in stacks.items():
-        path = [s for s in stack if s != GLUE]
-        found[tuple(path[::-1] if options.inverted else path)] += weight
-    return found
+        path = [symbol for symbol in stack if symbol != GLUE]
+        weights[tuple(path[::-1] if options.inverted else path)] += weight
+    return weights
 
 
-def own_weights(tree: CallTree) -> Counter[tuple[str, ...]]:
-    """Weight per path as the tree tells it."""
-    own = ((node, weight) for node, weight in enumerate(tree.self_weight) if weight)
-    return Counter({tuple(f.symbol for f in tree.names(node)): weight for node, weight in own})
+def self_weights(tree: CallTree) -> Counter[tuple[str, ...]]:
+    """Return the weight of each path according to the tree."""
+    nonzero = ((node, weight) for node, weight in enumerate(tree.self_weight) if weight)
+    return Counter(
+        {tuple(frame.symbol for frame in tree.names(node)): weight for node, weight in nonzero}
+    )
 
 
 @given(STACKS, STACKS, OPTIONS)
-def test_a_tree_holds_what_its_stacks_hold(one: Stacks, two: Stacks, options: TreeOptions) -> None:
+def test_tree_has_the_weights_of_its_stacks_and_a_consistent_structure(
+    ungrouped: Stacks, grouped: Stacks, options: TreeOptions
+) -> None:
     table = StackTable()
-    groups = {"": fold(table, one), "node\x1b1": fold(table, two)}
+    groups = {"": fold(table, ungrouped), "node\x1b1": fold(table, grouped)}
     tree = call_tree(groups, table, options.hides, options.inverted)
-    expected = paths(one, options)
-    expected.update({("node\\x1b1", *path): n for path, n in paths(two, options).items()})
-    assert own_weights(tree) == expected
+    expected = expected_weights(ungrouped, options)
+    expected.update(
+        {("node\\x1b1", *path): n for path, n in expected_weights(grouped, options).items()}
+    )
+    assert self_weights(tree) == expected
     for node in range(len(tree)):
         children = tree.children(node)
-        assert tree.total[node] == tree.self_weight[node] + sum(tree.total[c] for c in children)
-        names = [tree.frame_at(c).symbol for c in children]
+        assert tree.total[node] == tree.self_weight[node] + sum(
+            tree.total[child] for child in children
+        )
+        names = [tree.frame_at(child).symbol for child in children]
         assert names == sorted(names)
-        assert all(tree.parent[c] == node for c in children)
-        assert all(tree.depth[c] == tree.depth[node] + 1 for c in children)
+        assert all(tree.parent[child] == node for child in children)
+        assert all(tree.depth[child] == tree.depth[node] + 1 for child in children)
         assert tree.find(tree.names(node)) == node
 
 
@@ -57,13 +65,23 @@ def test_depth_has_no_limit() -> None:
     assert tree.find(tree.names(leaf)) == leaf
 
 
-def test_a_selection_is_found_again_though_frames_above_it_come_and_go() -> None:
+def test_a_selection_is_found_again_after_frames_are_hidden_or_shown() -> None:
     table = StackTable()
     counts = fold(table, {("a", GLUE, "c", "b"): 2, ("a", "b"): 1, ("b",): 5})
-    few, all_ = call_tree({"": counts}, table, TreeOptions().hides), call_tree({"": counts}, table)
-    node = next(n for n in range(len(few)) if [f.symbol for f in few.names(n)] == ["a", "c", "b"])
-    there = all_.find(few.names(node))
-    assert [f.symbol for f in all_.names(there)] == ["a", GLUE, "c", "b"]
-    assert few.find(all_.names(there)) == node
-    gone = call_tree({"": fold(table, {("x",): 1})}, table)
-    assert gone.find(few.names(node)) == ROOT and gone.frame_at(ROOT).kind is FrameKind.GROUP
+    filtered, complete = (
+        call_tree({"": counts}, table, TreeOptions().hides),
+        call_tree({"": counts}, table),
+    )
+    selected = next(
+        n
+        for n in range(len(filtered))
+        if [frame.symbol for frame in filtered.names(n)] == ["a", "c", "b"]
+    )
+    counterpart = complete.find(filtered.names(selected))
+    assert [frame.symbol for frame in complete.names(counterpart)] == ["a", GLUE, "c", "b"]
+    assert filtered.find(complete.names(counterpart)) == selected
+    unrelated = call_tree({"": fold(table, {("x",): 1})}, table)
+    assert (
+        unrelated.find(filtered.names(selected)) == ROOT
+        and unrelated.frame_at(ROOT).kind is FrameKind.GROUP
+    )

@@ -1,4 +1,4 @@
-"""Hostile text comes out as one printable line."""
+"""Untrusted text is sanitized into one printable line."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from tests.factories.stacks import ANY_TEXT
 
 
 @given(ANY_TEXT, st.integers(1, 200))
-def test_only_printable_characters_within_the_limit(raw: str, limit: int) -> None:
-    shown = safe_text(raw, limit)
-    assert shown.isprintable()
-    assert len(shown) <= limit
-    shown.encode()  # no lone surrogate is left either
+def test_result_is_printable_and_within_the_limit(raw: str, limit: int) -> None:
+    sanitized = safe_text(raw, limit)
+    assert sanitized.isprintable()
+    assert len(sanitized) <= limit
+    sanitized.encode()  # Raises if a lone surrogate is left.
 
 
 @given(st.text(st.characters(min_codepoint=0x20, max_codepoint=0x7E), max_size=50))
@@ -24,7 +24,7 @@ def test_plain_text_is_left_alone(raw: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("raw", "shown"),
+    ("raw", "sanitized"),
     [
         ("\x1b[31mred", "\\x1b[31mred"),
         ("a\nb\tc\r", "a\\nb\\tc\\r"),
@@ -36,11 +36,11 @@ def test_plain_text_is_left_alone(raw: str) -> None:
         ("naïve 函数", "naïve 函数"),
     ],
 )
-def test_what_is_not_printable_becomes_visible(raw: str, shown: str) -> None:
-    assert safe_text(raw) == shown
+def test_unprintable_characters_are_escaped(raw: str, sanitized: str) -> None:
+    assert safe_text(raw) == sanitized
 
 
-def test_the_cut_shows() -> None:
+def test_truncation_is_marked_with_an_ellipsis() -> None:
     assert safe_text("abcdef", 4) == "abc…"
     assert safe_text("abcd", 4) == "abcd"
     assert safe_text("abc", 0) == ""
