@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from kvtop.collectors.proc.process import Process
+from kvtop.collectors.proc.process import ProcessMonitor
 from kvtop.collectors.proc.sockets import Sockets
 from kvtop.linux.cgroups import CpuLimit, full_memory, most_limited_cpu_cgroup, read_cpu_limit
 from kvtop.linux.procfs import ProcStat, proc_text
@@ -62,10 +62,10 @@ def test_a_cgroup_at_its_memory_limit_is_detected(
 def test_only_refaults_are_attributed_to_the_memory_limit(tmp_path: Path) -> None:
     def reported_faults() -> Iterator[int]:
         begin = ProcStat(os.getpid(), "python", "R", 1, cpu=0, threads=1, started=0, rss=0)
-        process = Process("python", begin.pid, begin, Sockets(), lambda pid, processes: None)
+        process = ProcessMonitor("python", begin.pid, begin, Sockets(), lambda pid, processes: None)
         for faults, refaults in (50, 7), (100, 7), (150, 27), (155, 87):
             (tmp_path / "memory.stat").write_text(f"workingset_refault_file {refaults}\n")
-            yield process.compare(replace(begin, disk_faults=faults), 1.0, 1.0).memory.major_faults
+            yield process.read_activity(replace(begin, disk_faults=faults), 1.0, 1.0).memory.major_faults
 
     (tmp_path / "memory").symlink_to(".")
     for name in "memory.max", "memory.current":

@@ -1,1 +1,6 @@
-"""Collectors that poll /proc: threads, sockets, the machine and kvtop's own overhead."""
+"""Collectors that poll /proc and sock_diag. They need neither perf nor root.
+
+`collector` runs the polling loop. It keeps a `process.ProcessMonitor` for each target, which uses
+`thread_state` to classify waits and `network` to follow the target's connections. `machine`
+measures the whole host, and `overhead` measures kvtop itself.
+"""

@@ -1,28 +1,26 @@
-"""What the targets' threads do and wait for, from /proc alone (proc(5)): no perf, and no root.
+"""Polls /proc (proc(5)) to find out what the targets' threads do and wait for.
 
-`ActivityCollector` reads in three rhythms:
+`ActivityCollector` works at three rates:
 
-- 20 times a second, later twice, it looks at what the next threads do (`thread_state`).
-- Once a second it emits the CPU and memory that each process uses.
-- Once a second, less often if there are many threads, it emits all else that a process did since
-  the last time (`process_activity`).
-
-`kvtop.analysis` draws conclusions from these events.
+- It polls the state of threads and sockets 20 times a second at first, and about twice a second
+  after the start-up phase.
+- It emits the CPU and memory usage of each target once a second.
+- It emits the full `ProcessActivity` of each target once a second, or less often if there are many
+  threads.
 """
 
 from __future__ import annotations
 
 import asyncio
 import time
-from collections import Counter
 from collections.abc import Sequence
 
-from kvtop.collectors.base import StatusReporter
-from kvtop.collectors.proc.machine import Machine
+from kvtop.collectors.base import Reporting
+from kvtop.collectors.proc.machine import MachineMonitor
 from kvtop.collectors.proc.overhead import OverheadMeter
-from kvtop.collectors.proc.process import Process, Started
+from kvtop.collectors.proc.process import CountStarted, ProcessMonitor
 from kvtop.collectors.proc.sockets import Sockets
-from kvtop.collectors.proc.thread_state import doing
+from kvtop.collectors.proc.thread_state import read_wait_channel
 from kvtop.events import Emit, ProcessUsage, Role, Target
 from kvtop.linux.procfs import ProcStat, read_stat, threads_of
 from kvtop.util.async_tasks import STARTUP_SECONDS
@@ -30,120 +28,149 @@ from kvtop.util.async_tasks import STARTUP_SECONDS
 INTERVAL = 1.0
 """Seconds between two events about a process."""
 _FIRST_INTERVAL = 0.25
-_FIRST_SECONDS_BETWEEN_LOOKS, _LATER_SECONDS_BETWEEN_LOOKS = 0.05, 0.45
+"""The first intervals are shorter, because a program may exit within a second."""
+_STARTUP_POLL_PAUSE = 0.05
+_STEADY_POLL_PAUSE = 0.45
+
+# These two limits keep the collector's own CPU usage independent of the number of threads.
+_MAX_THREAD_POLLS_PER_SECOND = 400
+_MAX_SCHEDSTAT_READS_PER_SECOND = 200
 
 
-class ActivityCollector(StatusReporter):
-    """Emits ProcessUsage and ProcessActivity per target, MachineActivity and Overhead."""
+class ActivityCollector(Reporting):
+    """Emits `ProcessUsage` and `ProcessActivity` per target, `MachineActivity` and `Overhead`."""
 
     name = "activity"
 
     def __init__(
         self,
         targets: Sequence[Target] = (),
-        started: Started = lambda pid, processes: None,
+        started: CountStarted = lambda pid, processes: None,
         overhead_meter: OverheadMeter | None = None,
         sockets: Sockets | None = None,
         interval: float = INTERVAL,
     ) -> None:
         self.retarget(targets)
-        self._started = started
-        self._own_cost = OverheadMeter() if overhead_meter is None else overhead_meter
-        self._last_stats: dict[int, ProcStat] = {}
-        self._processes: dict[int, Process] = {}
-        self._threads_to_look_at: list[tuple[Process, int]] = []
+        self._count_started = started
+        self._overhead_meter = overhead_meter or OverheadMeter()
         self._sockets = sockets or Sockets()
-        self._machine = Machine()
-        self._pause = _FIRST_SECONDS_BETWEEN_LOOKS
         self._interval = interval
+        self._machine = MachineMonitor()
+        self._latest_stats: dict[int, ProcStat] = {}
+        self._processes: dict[int, ProcessMonitor] = {}
+        self._unpolled_threads: list[tuple[ProcessMonitor, int]] = []
+        """The threads that have not had their turn in the current round of polls."""
+        self._poll_pause = _STARTUP_POLL_PAUSE
 
     def retarget(self, targets: Sequence[Target]) -> None:
+        """Replace the set of processes to watch, from the next interval on."""
         self._targets = tuple(target for target in targets if target.pid)
 
     async def run(self, emit: Emit) -> None:
-        began = usage_emitted_at = activity_emitted_at = time.monotonic()
-        self._emit_usage(emit, began, 0.0)
-        self._emit_activity(emit, began, 0.0)
+        """Poll and emit events until cancelled."""
+        started_at = usage_emitted_at = activity_emitted_at = time.monotonic()
+        self._emit_usage(emit, started_at, interval=0.0)
+        self._emit_activity(emit, started_at, interval=0.0)
         while True:
-            if activity_emitted_at - began >= STARTUP_SECONDS:
-                # Something may become slow at any time: then it is looked at as at the beginning.
-                is_slow = any(process.slow_clients for process in self._processes.values())
-                self._pause = _LATER_SECONDS_BETWEEN_LOOKS
-                self._sockets.read_often(is_slow)
-            threads = sum(len(process.thread_times) for process in self._processes.values())
-            # A program may end within a second.
-            age = usage_emitted_at - began
-            due_at = usage_emitted_at + min(self._interval, max(_FIRST_INTERVAL, age))
-            while (now := time.monotonic()) < due_at and self._processes:
-                self._look(now)
-                await asyncio.sleep(self._pause)
-            if now < due_at:
-                await asyncio.sleep(due_at - now)
+            if activity_emitted_at - started_at >= STARTUP_SECONDS:
+                self._use_steady_rates()
+            thread_count = sum(process.thread_count for process in self._processes.values())
+            elapsed = usage_emitted_at - started_at
+            interval = min(self._interval, max(_FIRST_INTERVAL, elapsed))
+            await self._poll_until(usage_emitted_at + interval)
+
             now = time.monotonic()
             self._emit_usage(emit, now, now - usage_emitted_at)
             usage_emitted_at = now
-            if now >= activity_emitted_at + threads / 200:  # to read 200 threads a second
+            if now >= activity_emitted_at + thread_count / _MAX_SCHEDSTAT_READS_PER_SECOND:
                 self._emit_activity(emit, now, now - activity_emitted_at)
                 activity_emitted_at = now
             self._report(emit)
 
-    def _look(self, now: float) -> None:
-        """Look at what the next threads do, and at the sockets of servers."""
-        if not self._threads_to_look_at:
+    def _use_steady_rates(self) -> None:
+        """Poll less often, but keep reading sockets at the full rate while clients are waiting."""
+        self._poll_pause = _STEADY_POLL_PAUSE
+        has_slow_clients = any(process.network.slow_clients for process in self._processes.values())
+        self._sockets.read_often(has_slow_clients)
+
+    async def _poll_until(self, deadline: float) -> None:
+        while (now := time.monotonic()) < deadline and self._processes:
+            self._poll_threads()
             for process in self._processes.values():
-                threads = threads_of(process.pid)
-                process.seen.thread_counts.append(len(threads))
-                self._threads_to_look_at += [(process, tid) for tid in threads]
-        looks = round(400 * self._pause)  # 400 a second
-        for process, tid in self._threads_to_look_at[:looks]:
-            found = doing(process, tid)
-            if found is not None:
-                process.seen.doing.setdefault(tid, Counter())[found] += 1
-        del self._threads_to_look_at[:looks]
-        for process in self._processes.values():
-            if process.ports:
-                process.look_at_sockets(now)
+                process.network.poll(now)
+            await asyncio.sleep(self._poll_pause)
+        if now < deadline:
+            await asyncio.sleep(deadline - now)
+
+    def _poll_threads(self) -> None:
+        """Record the wait channels of the next few threads, in round-robin order."""
+        if not self._unpolled_threads:
+            for process in self._processes.values():
+                tids = threads_of(process.pid)
+                process.record_thread_count(len(tids))
+                self._unpolled_threads += [(process, tid) for tid in tids]
+        count = round(_MAX_THREAD_POLLS_PER_SECOND * self._poll_pause)
+        for process, tid in self._unpolled_threads[:count]:
+            channel = read_wait_channel(process, tid)
+            if channel is not None:
+                process.record_wait_channel(tid, channel)
+        del self._unpolled_threads[:count]
 
     def _emit_usage(self, emit: Emit, now: float, interval: float) -> None:
-        before, self._last_stats = self._last_stats, {}
+        """Emit `ProcessUsage` for each live target, and `Overhead`."""
+        previous_stats, self._latest_stats = self._latest_stats, {}
         for target in self._targets:
             stat = read_stat(target.pid)
             if stat is None:
                 continue
-            self._last_stats[target.pid] = stat
-            old, cpu = before.get(target.pid), None
-            # A PID that is used again is another process.
-            if old is not None and old.started == stat.started and interval:
-                cpu = 100 * (stat.cpu - old.cpu) / interval
-            usage = target.label, target.pid, cpu, stat.rss, stat.threads, stat.state
-            emit(ProcessUsage(now, *usage))
-        own = self._own_cost.read(now, self._last_stats)
-        if own is not None:
-            emit(own)
+            self._latest_stats[target.pid] = stat
+            cpu = _cpu_percent(previous_stats.get(target.pid), stat, interval)
+            emit(
+                ProcessUsage(now, target.label, target.pid, cpu, stat.rss, stat.threads, stat.state)
+            )
+        overhead = self._overhead_meter.read(now, self._latest_stats)
+        if overhead is not None:
+            emit(overhead)
 
     def _emit_activity(self, emit: Emit, now: float, interval: float) -> None:
-        """Emit MachineActivity, and ProcessActivity for each target but kvtop's own clients."""
-        target_pids = frozenset(target.pid for target in self._targets)
+        """Emit `MachineActivity`, and `ProcessActivity` for each target except stress clients."""
         if interval:
-            pid_in_network = next(iter(self._processes), 0)
-            machine = self._machine.read(now, interval, target_pids, pid_in_network)
-            if machine is not None:
-                emit(machine)
-        labels = {t.pid: t.label for t in self._targets if t.role is not Role.CLIENT}
+            self._emit_machine_activity(emit, now, interval)
+        labels = {
+            target.pid: target.label for target in self._targets if target.role is not Role.CLIENT
+        }
         for pid in self._processes.keys() - labels.keys():
             del self._processes[pid]
         for pid, label in labels.items():
-            stat = self._last_stats.get(pid)
-            if stat is None or not stat.rss:  # it has ended
+            stat = self._latest_stats.get(pid)
+            if stat is None or not stat.rss:  # It has exited, or is a zombie.
                 self._processes.pop(pid, None)
-                continue
-            process = self._processes.get(pid)
-            if process is None:
-                process = Process(label, pid, stat, self._sockets, self._started)
-                self._processes[pid] = process
-                # perf, which comes late as well, does not sample these.
-                process.look_for_children(pid)
-                continue
-            process.label = label
-            emit(process.compare(stat, now, interval))
-        self._threads_to_look_at.clear()
+            elif pid not in self._processes:
+                self._start_monitoring(label, pid, stat)
+            else:
+                process = self._processes[pid]
+                process.label = label
+                emit(process.read_activity(stat, now, interval))
+        self._unpolled_threads.clear()
+
+    def _emit_machine_activity(self, emit: Emit, now: float, interval: float) -> None:
+        target_pids = frozenset(target.pid for target in self._targets)
+        network_pid = next(iter(self._processes), 0)
+        activity = self._machine.read(now, interval, target_pids, network_pid)
+        if activity is not None:
+            emit(activity)
+
+    def _start_monitoring(self, label: str, pid: int, stat: ProcStat) -> None:
+        process = ProcessMonitor(label, pid, stat, self._sockets, self._count_started)
+        # perf does not follow children that existed before it attached, so find them here.
+        process.children.poll(pid)
+        self._processes[pid] = process
+
+
+def _cpu_percent(previous: ProcStat | None, current: ProcStat, interval: float) -> float | None:
+    """Return the CPU usage between two readings in percent of one core, if they are comparable."""
+    if previous is None or not interval:
+        return None
+    if previous.started != current.started:  # Another process has reused the PID.
+        return None
+    return 100 * (current.cpu - previous.cpu) / interval

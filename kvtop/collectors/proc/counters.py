@@ -1,71 +1,83 @@
-"""Reads software counters of a process from /proc, which costs it nothing.
+"""Reads a process's software counters from /proc, as a free substitute for ``perf stat``.
 
-An event that perf attaches to a process adds microseconds to each of its context switches.
+Every perf event attached to a process adds microseconds to each of its context switches.
 """
 
 from __future__ import annotations
 
 import time
 from collections.abc import Mapping
-from contextlib import suppress
 from typing import NamedTuple
 
 from kvtop.linux.procfs import proc_bytes, threads_of
 
+_FAULT_COLUMNS = slice(7, 11)
+"""minflt, cminflt, majflt and cmajflt in /proc/PID/stat, counting from the state column."""
+_CPUCLOCK_SCHED = 2
+
 
 class Counts(NamedTuple):
-    """What the kernel has counted for a process so far."""
+    """The cumulative counters of a process."""
 
     clock: float
-    """CPU time in ms."""
+    """CPU time in milliseconds."""
     faults: int
     children_faults: int
-    """Page faults of children that have ended."""
+    """Page faults of the children that it has reaped."""
     threads: Mapping[int, tuple[int, int]]
-    """Migrations and context switches of the threads that live."""
+    """The CPU migrations and context switches of each live thread."""
 
-    def since(self, before: Counts) -> dict[str, float]:
-        """The difference, by the names that perf has for the events."""
-        moved = switched = 0
+    def since(self, previous: Counts) -> dict[str, float]:
+        """Return the increase of each counter, under perf's name for the event."""
+        total_migrations = total_switches = 0
         for tid, (migrations, switches) in self.threads.items():
-            old_migrations, old_switches = before.threads.get(tid, (0, 0))
-            if switches < old_switches:  # another thread, which got this number since
+            old_migrations, old_switches = previous.threads.get(tid, (0, 0))
+            if switches < old_switches:  # A new thread has reused the ID.
                 old_migrations = old_switches = 0
-            moved += migrations - old_migrations
-            switched += switches - old_switches
-        clock = self.clock - before.clock
+            total_migrations += migrations - old_migrations
+            total_switches += switches - old_switches
+        clock = self.clock - previous.clock
         return {
             "task-clock": clock,
             "cpu-clock": clock,
-            "context-switches": switched,
-            "cpu-migrations": moved,
-            "page-faults": self.faults - before.faults,
+            "context-switches": total_switches,
+            "cpu-migrations": total_migrations,
+            "page-faults": self.faults - previous.faults,
         }
 
 
 EVENTS = frozenset(Counts(0, 0, 0, {}).since(Counts(0, 0, 0, {})))
+"""The names of the perf events that this module can replace."""
 
 
 def read_counts(pid: int) -> Counts | None:
-    """Return None if the process has ended, or the kernel does not count its switches."""
+    """Return the counters, or None if the process has exited or the kernel does not expose them."""
     threads = {}
     for tid in threads_of(pid):
         sched = proc_bytes(f"{pid}/task/{tid}/sched")
-        moved, switched = _number(sched, b"\nse.nr_migrations "), _number(sched, b"\nnr_switches ")
-        if moved is not None and switched is not None:
-            threads[tid] = moved, switched
-    fields = proc_bytes(f"{pid}/stat").rpartition(b")")[2].split()
-    if not threads or len(fields) <= 10 or fields[0] in (b"Z", b"X"):
+        migrations = _sched_value(sched, b"se.nr_migrations")
+        switches = _sched_value(sched, b"nr_switches")
+        if migrations is not None and switches is not None:
+            threads[tid] = migrations, switches
+    columns = proc_bytes(f"{pid}/stat").rpartition(b")")[2].split()
+    if not threads or len(columns) < _FAULT_COLUMNS.stop:
         return None
-    minor, children_minor, major, children_major = map(int, fields[7:11])
-    with suppress(OSError):
-        # The clock of its CPU time, as clock_getcpuclockid(3) makes it.
-        clock = time.clock_gettime(~pid << 3 | 2) * 1000
-        return Counts(clock, minor + major, children_minor + children_major, threads)
-    return None
+    if columns[0] in (b"Z", b"X"):  # zombie or dead
+        return None
+    minor, children_minor, major, children_major = map(int, columns[_FAULT_COLUMNS])
+    try:
+        clock = time.clock_gettime(_cpu_clock_id(pid)) * 1000
+    except OSError:
+        return None
+    return Counts(clock, minor + major, children_minor + children_major, threads)
 
 
-def _number(sched: bytes, name: bytes) -> int | None:
-    """Return the number in the line ``name : number``; None if there is no such line."""
-    words = sched.partition(name)[2].split(None, 2)
+def _cpu_clock_id(pid: int) -> int:
+    """Return the ID of a process's CPU-time clock, as clock_getcpuclockid(3) computes it."""
+    return ~pid << 3 | _CPUCLOCK_SCHED
+
+
+def _sched_value(sched: bytes, name: bytes) -> int | None:
+    """Return the number in the line ``name : number``, or None if there is no such line."""
+    words = sched.partition(b"\n" + name + b" ")[2].split(None, 2)
     return int(words[1]) if len(words) > 1 else None

@@ -1,121 +1,160 @@
-"""What the whole machine does and lacks, from /proc alone: CPUs, swap, lost packets."""
+"""Measures the load on the whole machine from /proc: CPUs, swap and TCP retransmits."""
 
 from __future__ import annotations
 
 import os
-from operator import sub
 from typing import NamedTuple
 
 from kvtop.events import MachineActivity
 from kvtop.linux.procfs import all_pids, proc_bytes, read_stat
 from kvtop.util.sanitize import safe_text
 
-_SECONDS_BETWEEN_SEARCHES = 8.0
+_SATURATED_SHARE = 0.9
+"""Below this CPU utilization, other programs do not slow the targets down."""
+_SCAN_INTERVAL = 8.0
+"""Seconds between two scans of all processes, which are expensive."""
+_MAX_SCAN_AGE = 3 * _SCAN_INTERVAL
+"""The difference to an older scan would be a long-term average, not the current load."""
+_CPU_COLUMNS = ("user", "nice", "system", "idle", "iowait", "irq", "softirq", "steal")
+"""The columns of the first line of /proc/stat (proc_stat(5))."""
 
 
-class _OtherPrograms:
-    """Finds the program that uses most of the CPUs and is no target."""
+class TopProgram(NamedTuple):
+    """The program that uses the most CPU. The name is "" if that is not known."""
+
+    name: str = ""
+    cores: float = 0.0
+
+
+class TopProgramFinder:
+    """Finds the busiest program other than the targets, by comparing scans of all processes."""
 
     def __init__(self) -> None:
-        self._used: dict[int, float] = {}
-        """CPU seconds by process."""
-        self._read_at = 0.0
-        self._busiest = "", 0.0
+        self._cpu_seconds_by_pid: dict[int, float] = {}
+        self._scanned_at = 0.0
+        self._top = TopProgram()
 
-    def busiest(self, now: float, targets: frozenset[int]) -> tuple[str, float]:
-        """Return its name and how many CPUs it uses; ("", 0) if that is not known yet."""
-        seconds = now - self._read_at
-        if seconds < _SECONDS_BETWEEN_SEARCHES:
-            return self._busiest
-        before, self._used, self._read_at = self._used, {}, now
-        cpu_by_program: dict[str, dict[int, float]] = {}
-        own = set(targets)
+    def find(self, now: float, target_pids: frozenset[int]) -> TopProgram:
+        """Return the busiest program between the two latest scans, and scan again if it is due."""
+        elapsed = now - self._scanned_at
+        if elapsed < _SCAN_INTERVAL:
+            return self._top
+        has_recent_scan = bool(self._cpu_seconds_by_pid) and elapsed < _MAX_SCAN_AGE
+        self._scanned_at = now
+        usage = self._scan(target_pids)
+        self._top = _top_program(usage, elapsed) if has_recent_scan and usage else TopProgram()
+        return self._top
+
+    def _scan(self, target_pids: frozenset[int]) -> dict[str, dict[int, float]]:
+        """Return the CPU seconds used since the previous scan, by program name and PID."""
+        previous, self._cpu_seconds_by_pid = self._cpu_seconds_by_pid, {}
+        excluded = set(target_pids)
+        usage: dict[str, dict[int, float]] = {}
         for pid in all_pids():
-            stat = read_stat(pid) if pid not in own else None
-            if stat is not None and stat.parent in own:
-                own.add(pid)  # a database's workers are the database
-            elif stat is not None:
-                self._used[pid] = stat.cpu
-                increase = max(0.0, stat.cpu - before.get(pid, 0.0))
-                cpu_by_program.setdefault(safe_text(stat.comm), {})[pid] = increase
-        self._busiest = "", 0.0
-        # Without a recent look before this one, it would be the average of a long time.
-        if before and seconds < 3 * _SECONDS_BETWEEN_SEARCHES:
-            name, by_pid = max(cpu_by_program.items(), key=lambda item: sum(item[1].values()))
-            cpu, pid = sum(by_pid.values()), max(by_pid, key=by_pid.__getitem__)
-            # Without the PID if no single process used most: short-lived ones may have exited.
-            self._busiest = f"{name}({pid})" if by_pid[pid] > cpu / 2 else name, cpu / seconds
-        return self._busiest
+            stat = None if pid in excluded else read_stat(pid)
+            if stat is None:
+                continue
+            if stat.parent in excluded:  # A target's workers are part of the target.
+                excluded.add(pid)
+                continue
+            self._cpu_seconds_by_pid[pid] = stat.cpu
+            used = max(0.0, stat.cpu - previous.get(pid, 0.0))
+            usage.setdefault(safe_text(stat.comm), {})[pid] = used
+        return usage
 
 
-class _CpuSums(NamedTuple):
-    """Clock ticks of all CPUs since the machine's start, and pages read back from swap."""
+def _top_program(usage: dict[str, dict[int, float]], elapsed: float) -> TopProgram:
+    name, seconds_by_pid = max(usage.items(), key=lambda item: sum(item[1].values()))
+    total = sum(seconds_by_pid.values())
+    pid = max(seconds_by_pid, key=seconds_by_pid.__getitem__)
+    # Name a PID only if it dominates. One of many short-lived workers may have exited by now.
+    if seconds_by_pid[pid] > total / 2:
+        name = f"{name}({pid})"
+    return TopProgram(name, total / elapsed)
 
-    total: int
-    used: int
-    stolen: int
-    """Kept by the host of a virtual machine."""
-    swapped_pages: int
+
+class _CpuTicks(NamedTuple):
+    """Clock ticks of all CPUs since boot."""
+
+    total: int = 0
+    busy: int = 0
+    steal: int = 0
 
 
-class _TcpSums(NamedTuple):
-    resent: int = 0
+class _TcpSegments(NamedTuple):
+    retransmitted: int = 0
     sent: int = 0
 
 
-class Machine:
-    """Compares each reading of the machine's sums with the one before."""
+class MachineMonitor:
+    """Turns successive readings of the machine's cumulative counters into `MachineActivity`."""
 
     def __init__(self) -> None:
-        self._has_swap = proc_bytes("swaps").count(b"\n") > 1
-        self._cpu = _read_cpu_sums(self._has_swap)
-        self._tcp = _TcpSums()
-        self._tcp_pid = 0
-        self._others = _OtherPrograms()
+        self._has_swap = proc_bytes("swaps").count(b"\n") > 1  # The first line is a header.
+        self._ticks = _read_cpu_ticks()
+        self._swap_ins = self._read_swap_ins()
+        self._segments = _TcpSegments()
+        self._network_pid = 0
+        self._top_program_finder = TopProgramFinder()
 
     def read(
-        self, now: float, interval: float, targets: frozenset[int], pid: int
+        self, now: float, interval: float, target_pids: frozenset[int], network_pid: int
     ) -> MachineActivity | None:
-        """``pid`` is a process in whose network packets are counted. None: no time has passed."""
-        before, self._cpu = self._cpu, _read_cpu_sums(self._has_swap)
-        ticks = self._cpu.total - before.total
+        """Return the activity since the previous reading, or None if no clock tick has passed.
+
+        TCP segments are counted in the network namespace of the process ``network_pid``.
+        """
+        previous_ticks, self._ticks = self._ticks, _read_cpu_ticks()
+        previous_swap_ins, self._swap_ins = self._swap_ins, self._read_swap_ins()
+        ticks = self._ticks.total - previous_ticks.total
         if ticks <= 0:
             return None
         cpus = os.cpu_count() or 1
-        busy = (self._cpu.used - before.used) / ticks * cpus
-        other, other_busy = "", 0.0
-        if busy > 0.9 * cpus:
-            other, other_busy = self._others.busiest(now, targets)
-        tcp = self._read_tcp(pid)
+        busy_cores = (self._ticks.busy - previous_ticks.busy) / ticks * cpus
+        top_program = TopProgram()
+        if busy_cores > _SATURATED_SHARE * cpus:
+            top_program = self._top_program_finder.find(now, target_pids)
+        segments = self._read_new_segments(network_pid)
         return MachineActivity(
             time=now,
             interval=interval,
-            busy_cores=busy,
+            busy_cores=busy_cores,
             cpus=cpus,
-            top_program=other,
-            top_program_cores=other_busy,
-            steal_cores=(self._cpu.stolen - before.stolen) / ticks * cpus,
-            swap_in_rate=(self._cpu.swapped_pages - before.swapped_pages) / interval,
-            retransmit_rate=tcp.resent / interval,
-            segment_rate=tcp.sent / interval,
+            top_program=top_program.name,
+            top_program_cores=top_program.cores,
+            steal_cores=(self._ticks.steal - previous_ticks.steal) / ticks * cpus,
+            swap_in_rate=(self._swap_ins - previous_swap_ins) / interval,
+            retransmit_rate=segments.retransmitted / interval,
+            segment_rate=segments.sent / interval,
         )
 
-    def _read_tcp(self, pid: int) -> _TcpSums:
-        """Return what was added since the last reading; 0 if ``pid`` is another or has ended."""
-        tables = proc_bytes(f"{pid}/net/snmp").partition(b"\nTcp: ")[2]
-        names, _, counts = tables.partition(b"Tcp: ")
-        sums = dict(zip(names.split(), map(int, counts.split()), strict=False))
-        now = _TcpSums(sums.get(b"RetransSegs", 0), sums.get(b"OutSegs", 0))
-        before, self._tcp = self._tcp, now
-        pid_before, self._tcp_pid = self._tcp_pid, pid
-        return _TcpSums(*map(sub, now, before)) if sums and pid == pid_before else _TcpSums()
+    def _read_swap_ins(self) -> int:
+        """Return the number of pages read back from swap since boot."""
+        if not self._has_swap:
+            return 0
+        value = proc_bytes("vmstat").partition(b"pswpin ")[2].partition(b"\n")[0]
+        return int(value or 0)
+
+    def _read_new_segments(self, pid: int) -> _TcpSegments:
+        """Return the segments since the previous reading; zeros if ``pid`` changed or exited."""
+        # The file has one line "Tcp: NAME NAME ..." followed by one line "Tcp: VALUE VALUE ...".
+        tcp_lines = proc_bytes(f"{pid}/net/snmp").partition(b"\nTcp: ")[2]
+        names, _, values = tcp_lines.partition(b"Tcp: ")
+        counters = dict(zip(names.split(), map(int, values.split()), strict=False))
+        current = _TcpSegments(counters.get(b"RetransSegs", 0), counters.get(b"OutSegs", 0))
+        previous, self._segments = self._segments, current
+        previous_pid, self._network_pid = self._network_pid, pid
+        if not counters or pid != previous_pid:
+            return _TcpSegments()
+        return _TcpSegments(
+            current.retransmitted - previous.retransmitted, current.sent - previous.sent
+        )
 
 
-def _read_cpu_sums(has_swap: bool) -> _CpuSums:
-    # user, nice, system, idle, iowait, irq, softirq, steal
-    ticks = [int(word) for word in proc_bytes("stat").split(b"\n", 1)[0].split()[1:9]]
-    if len(ticks) < 8:
-        return _CpuSums(0, 0, 0, 0)
-    _, _, swapped = proc_bytes("vmstat").partition(b"pswpin ") if has_swap else (b"", b"", b"0")
-    total, idle = sum(ticks), ticks[3] + ticks[4]
-    return _CpuSums(total, total - idle, ticks[7], int(swapped.split(b"\n", 1)[0]))
+def _read_cpu_ticks() -> _CpuTicks:
+    values = proc_bytes("stat").partition(b"\n")[0].split()[1:]
+    if len(values) < len(_CPU_COLUMNS):
+        return _CpuTicks()
+    ticks = dict(zip(_CPU_COLUMNS, map(int, values), strict=False))
+    total = sum(ticks.values())
+    return _CpuTicks(total, busy=total - ticks["idle"] - ticks["iowait"], steal=ticks["steal"])

@@ -1,69 +1,85 @@
-"""The CPU and memory that kvtop itself uses, with its helpers, for its header and reports."""
+"""Measures the CPU and memory that kvtop itself uses, including its helper processes."""
 
 from __future__ import annotations
 
 import os
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
+from typing import NamedTuple
 
 from kvtop.events import Overhead
 from kvtop.linux.procfs import ProcStat, read_stat
 
+_SAMPLER_AVERAGING_SECONDS = 60.0
+"""The Python sampler may use less than a clock tick per reading, so it needs a long average."""
+
+
+class _CpuTotals(NamedTuple):
+    """Cumulative CPU seconds at one moment."""
+
+    time: float
+    kvtop: float
+    perf: float
+    sampler: float
+
 
 class OverheadMeter:
-    """Measures kvtop and its helper processes.
-
-    ``child_pids`` returns the running helpers; those that ended are counted through the times of
-    reaped children (times(2)). ``sampler_cpu`` returns the CPU seconds of the Python sampler.
-    """
+    """Turns successive readings of kvtop's process tree into `Overhead` events."""
 
     def __init__(
         self,
-        child_pids: Callable[[], Iterable[int]] = tuple,
-        sampler_cpu: Callable[[], float] = float,
+        child_pids: Callable[[], Iterable[int]] = lambda: (),
+        sampler_cpu: Callable[[], float] = lambda: 0.0,
     ) -> None:
+        """Create a meter.
+
+        ``child_pids`` returns the running helper processes. Those that have exited are
+        counted through times(2). ``sampler_cpu`` returns the CPU seconds of the Python sampler.
+        """
         self._child_pids = child_pids
         self._sampler_cpu = sampler_cpu
-        self._before: tuple[float, float, float] | None = None
-        """Time of the last reading, and the CPU seconds of kvtop and perf at that time."""
-        self._commands: set[int] = set()
-        """Targets that kvtop started: once they end, times(2) counts them among our own."""
-        self._sampler_cpu_by_time: deque[tuple[float, float]] = deque()
+        self._previous: _CpuTotals | None = None
+        self._recent: deque[_CpuTotals] = deque()
+        self._launched_targets: set[int] = set()
 
     def read(self, now: float, targets: Mapping[int, ProcStat]) -> Overhead | None:
-        """Return the use since the last reading; None at first, and when a command has ended."""
+        """Return the usage since the previous reading, or None if there is no usable one."""
+        has_reaped_target = bool(self._launched_targets - targets.keys())
+        self._launched_targets = {
+            pid for pid, stat in targets.items() if stat.parent == os.getpid()
+        }
+        if has_reaped_target:
+            # times(2) has just added that target's whole CPU time to our children's.
+            self._previous = None
+            return None
+
+        children = [stat for stat in map(read_stat, self._child_pids()) if stat is not None]
+        current = self._read_cpu_totals(now, children)
+        self._recent.append(current)
+        while now - self._recent[0].time > _SAMPLER_AVERAGING_SECONDS:
+            self._recent.popleft()
+        previous, self._previous = self._previous, current
+        if previous is None:
+            return None
+
+        oldest = self._recent[0]
+        kvtop_percent = _cpu_percent(current.kvtop - previous.kvtop, now - previous.time)
+        perf_percent = _cpu_percent(current.perf - previous.perf, now - previous.time)
+        sampler_percent = _cpu_percent(current.sampler - oldest.sampler, now - oldest.time)
+        rss = sum(stat.rss for stat in (read_stat(os.getpid()), *children) if stat is not None)
+        total_percent = kvtop_percent + perf_percent + sampler_percent
+        return Overhead(now, total_percent, rss, perf_percent, sampler_percent)
+
+    def _read_cpu_totals(self, now: float, live_children: list[ProcStat]) -> _CpuTotals:
         times = os.times()
-        own = times.user + times.system
-        children = times.children_user + times.children_system
-        a_command_ended = bool(self._commands - targets.keys())
-        self._commands = {pid for pid, stat in targets.items() if stat.parent == os.getpid()}
-        if a_command_ended:
-            self._before = None
-            return None
-        me = read_stat(os.getpid())
-        rss = me.rss if me is not None else 0
-        for pid in self._child_pids():
-            stat = read_stat(pid)
-            if stat is not None:
-                children += stat.cpu
-                rss += stat.rss
+        reaped = times.children_user + times.children_system
+        all_children = reaped + sum(stat.cpu for stat in live_children)
         sampler = self._sampler_cpu()
-        perf = children - sampler
-        self._sampler_cpu_by_time.append((now, sampler))
-        # The sampler may use less than one clock tick per reading, so average over a minute.
-        while now - self._sampler_cpu_by_time[0][0] > 60.0:
-            self._sampler_cpu_by_time.popleft()
-        before, self._before = self._before, (now, own, perf)
-        if before is None:
-            return None
-        time_before, own_before, perf_before = before
-        own_percent = percent_of_cpu(time_before, own_before, now, own)
-        perf_percent = percent_of_cpu(time_before, perf_before, now, perf)
-        sampler_percent = percent_of_cpu(*self._sampler_cpu_by_time[0], now, sampler)
-        total = own_percent + perf_percent + sampler_percent
-        return Overhead(now, total, rss, perf_percent, sampler_percent)
+        return _CpuTotals(now, times.user + times.system, all_children - sampler, sampler)
 
 
-def percent_of_cpu(before: float, spent_before: float, now: float, spent: float) -> float:
-    # A child that ended between two readings may not be counted yet: never below nothing.
-    return max(0.0, 100 * (spent - spent_before) / (now - before)) if now > before else 0.0
+def _cpu_percent(cpu_seconds: float, elapsed: float) -> float:
+    if elapsed <= 0:
+        return 0.0
+    # The difference is negative if a child has exited but has not been reaped yet.
+    return max(0.0, 100 * cpu_seconds / elapsed)

@@ -1,7 +1,7 @@
-"""What a server process of PostgreSQL runs, and for whose transaction it waits; for `activity`.
+"""Finds the query that a PostgreSQL backend is running, and the transaction that blocks it.
 
-The query is read from the process's memory, at the address in its variable debug_query_string.
-What the other processes do is in their titles, which PostgreSQL keeps up to date.
+The query is read from the backend's memory, through its global variable ``debug_query_string``.
+The state of the other backends comes from their process titles, which PostgreSQL keeps current.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ import re
 from collections.abc import Collection
 from contextlib import suppress
 from functools import lru_cache
+from typing import NamedTuple
 
 from kvtop.linux.procfs import Memory, proc_text, process_title, read_mappings, read_stat
 from kvtop.symbols.elf import read_object
@@ -17,83 +18,105 @@ from kvtop.util import redact
 from kvtop.util.sanitize import safe_text
 
 _MAX_QUERY_LENGTH = 200
+_MAX_RAW_QUERY_BYTES = 20 * _MAX_QUERY_LENGTH
+"""Removing literals and column lists shortens a query, so read much more than is shown."""
+_MAX_BLOCKER_QUERY_LENGTH = 60
+_MAX_LISTED_BLOCKERS = 3
 _MAX_TITLE_LENGTH = 300
 """User and database names have 63 bytes at most. A longer title would only slow the regex down."""
-_COLUMNS = re.compile(r"(?i)(?<=^select ).{60,}?(?= from )")
+_LONG_COLUMN_LIST = re.compile(r"(?i)(?<=^select ).{60,}?(?= from )")
+_ACTIVE_BACKEND_TITLE = re.compile(
+    r"postgres: .* (?:\[local\]|\S+\((?P<port>\d+)\)) (?!idle\s*$)(?P<activity>.+?)\s*"
+)
+"""Matches, for example, ``postgres: 15/main: anna shop [local] idle in transaction``."""
+
+
+class _Backend(NamedTuple):
+    """A server process whose client is in a query or a transaction."""
+
+    pid: int
+    client_port: int
+    """0 for a client on a Unix socket."""
+    activity: str
+    """For example "SELECT", "UPDATE waiting" or "idle in transaction"."""
+
+    @property
+    def is_blocked(self) -> bool:
+        return self.activity.endswith(" waiting")
 
 
 def query_of(pid: int) -> str:
-    """The query in one line, without literals; '' if there is none or the memory is unreadable."""
-    program = next(read_mappings(pid), None)
-    variable_at = None if program is None else _find_variable(pid, program.file)
-    if program is None or variable_at is None:
+    """Return a backend's query on one line and without literals; "" if none can be read."""
+    executable = next(read_mappings(pid), None)
+    if executable is None:
+        return ""
+    variable = _find_query_variable(pid, executable.file)
+    if variable is None:
         return ""
     with suppress(OSError), Memory(pid) as memory:
-        query_at = memory.number(program.address_of(variable_at))
-        query = memory.at(query_at, 20 * _MAX_QUERY_LENGTH).partition(b"\0")[0]
-        words = redact.sql(query.decode(errors="replace")).split()
-        return safe_text(_COLUMNS.sub("…", " ".join(words)), _MAX_QUERY_LENGTH)
+        address = memory.number(executable.address_of(variable))
+        raw_query = memory.at(address, _MAX_RAW_QUERY_BYTES).partition(b"\0")[0]
+        query = " ".join(redact.sql(raw_query.decode(errors="replace")).split())
+        return safe_text(_LONG_COLUMN_LIST.sub("…", query), _MAX_QUERY_LENGTH)
     return ""
 
 
-_TITLE_OF_BUSY_CLIENT = re.compile(
-    r"postgres: .* (?:\[local\]|\S+\((?P<port>\d+)\)) (?!idle\s*$)(?P<state>.+?)\s*"
-)
-"""The title of a process that serves a client and is not idle, with what it does, as in
-``postgres: 15/main: anna shop [local] idle in transaction``."""
+def is_running_query(pid: int) -> bool:
+    """Return whether a backend is currently working for its client."""
+    backend = _active_backend(pid)
+    return backend is not None and not backend.activity.startswith("idle")
 
 
-def _busy_client(pid: int) -> re.Match[str] | None:
-    title = process_title(pid).decode(errors="replace")
-    return _TITLE_OF_BUSY_CLIENT.fullmatch(title[:_MAX_TITLE_LENGTH])
+def query_and_blocker(pid: int) -> tuple[str, str]:
+    """Return a backend's query, and its `transaction_holder` if it is waiting for a lock."""
+    backend = _active_backend(pid)
+    is_blocked = backend is not None and backend.is_blocked
+    return query_of(pid), transaction_holder(pid) if is_blocked else ""
 
 
-def _busy_clients(server: int) -> dict[int, re.Match[str]]:
-    """The titles of the server's processes whose clients are in a query or a transaction."""
-    children = map(int, proc_text(f"{server}/task/{server}/children").split())
-    return {child: title for child in children if (title := _busy_client(child)) is not None}
-
-
-def runs_query(pid: int) -> bool:
-    """Whether a process works for its client at the moment."""
-    title = _busy_client(pid)
-    return title is not None and not title["state"].startswith("idle")
-
-
-def query_for(server: int, ports: Collection[int]) -> tuple[str, str]:
-    """`query_and_holder` of the process that serves a client at one of these ports."""
-    clients = _busy_clients(server).items()
-    found = (query_and_holder(one) for one, title in clients if int(title["port"] or 0) in ports)
-    return next((one for one in found if one[0]), ("", ""))
-
-
-def query_and_holder(pid: int) -> tuple[str, str]:
-    """The query, and `transaction_holder` if it waits for a lock."""
-    title = _busy_client(pid)
-    waits = title is not None and title["state"].endswith(" waiting")
-    return query_of(pid), transaction_holder(pid) if waits else ""
+def query_of_client(server_pid: int, client_ports: Collection[int]) -> tuple[str, str]:
+    """Return `query_and_blocker` for a backend whose client uses one of these local ports."""
+    for backend in _active_backends(server_pid):
+        if backend.client_port in client_ports:
+            query, blocker = query_and_blocker(backend.pid)
+            if query:
+                return query, blocker
+    return "", ""
 
 
 def transaction_holder(pid: int) -> str:
-    """``PID 12 (idle in transaction)``: who is in a transaction and does not wait for another.
+    """Describe the transaction that a blocked backend is waiting for, or return "".
 
-    ``PID 12 or PID 15`` where it may be any of a few.
+    Titles do not say who holds a lock, so every active backend that is not blocked itself is a
+    candidate: ``PID 12 (idle in transaction)``, ``PID 12 or PID 15``, ``one of 4 transactions``.
     """
     stat = read_stat(pid)
-    clients = _busy_clients(0 if stat is None else stat.parent)
-    states = {child: title["state"] for child, title in clients.items()}
-    busy = {child: state for child, state in states.items() if not state.endswith(" waiting")}
-    if len(busy) == 1:
-        ((holder, state),) = busy.items()
-        return f"PID {holder} ({safe_text(query_of(holder) or redact.text(state), 60)})"
-    if not busy:
-        return "one that waits as well (deadlock)" if len(states) > 1 else ""
-    few = " or ".join(f"PID {holder}" for holder in busy)
-    return few if len(busy) <= 3 else f"one of {len(busy)} transactions"
+    backends = [] if stat is None else _active_backends(stat.parent)
+    candidates = [backend for backend in backends if not backend.is_blocked]
+    if not candidates:
+        return "another waiting transaction (deadlock)" if len(backends) > 1 else ""
+    if len(candidates) == 1:
+        holder = candidates[0]
+        detail = query_of(holder.pid) or redact.text(holder.activity)
+        return f"PID {holder.pid} ({safe_text(detail, _MAX_BLOCKER_QUERY_LENGTH)})"
+    if len(candidates) <= _MAX_LISTED_BLOCKERS:
+        return " or ".join(f"PID {candidate.pid}" for candidate in candidates)
+    return f"one of {len(candidates)} transactions"
+
+
+def _active_backend(pid: int) -> _Backend | None:
+    title = process_title(pid).decode(errors="replace")
+    match = _ACTIVE_BACKEND_TITLE.fullmatch(title[:_MAX_TITLE_LENGTH])
+    return None if match is None else _Backend(pid, int(match["port"] or 0), match["activity"])
+
+
+def _active_backends(server_pid: int) -> list[_Backend]:
+    children = map(int, proc_text(f"{server_pid}/task/{server_pid}/children").split())
+    return [backend for backend in map(_active_backend, children) if backend is not None]
 
 
 @lru_cache(maxsize=16)
-def _find_variable(pid: int, executable: str) -> int | None:
-    """The address of debug_query_string in PostgreSQL's executable."""
-    found = read_object(pid, executable, lambda elf: dict(elf.variables(b"debug_query_string")))
-    return (found or {}).get("debug_query_string")
+def _find_query_variable(pid: int, executable: str) -> int | None:
+    """Return the address of ``debug_query_string`` in PostgreSQL's executable."""
+    variables = read_object(pid, executable, lambda elf: dict(elf.variables(b"debug_query_string")))
+    return (variables or {}).get("debug_query_string")

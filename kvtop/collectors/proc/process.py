@@ -1,34 +1,30 @@
-"""What one process did between two readings of /proc: a `Process` holds the last one.
+"""Turns successive readings of one process into `ProcessActivity` events.
 
-Most figures are differences of sums that the kernel keeps: CPU time, page faults, packets. Others
-are counted by looks in between, as that requests wait at a server.
+Most values are differences between cumulative kernel counters, such as CPU time and page faults.
+The rest are tallied from the polls between two readings, such as the wait channels of threads.
 """
 
 from __future__ import annotations
 
-import os
-import random
 import resource
-import time
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass, field
 from heapq import nlargest
 from operator import sub
 from pathlib import Path
 from statistics import fmean
+from typing import NamedTuple
 
-from kvtop.collectors.proc.postgres import query_of, runs_query, transaction_holder
-from kvtop.collectors.proc.sockets import NO_UPSTREAM, PacketCounts, SlowClient, Sockets, Upstream
+from kvtop.collectors.proc.network import NetworkMonitor
+from kvtop.collectors.proc.postgres import query_of, transaction_holder
+from kvtop.collectors.proc.sockets import MAX_PROGRAM_NAME_LENGTH, Sockets
 from kvtop.collectors.thread_names import ThreadNames
 from kvtop.events import (
     ChildActivity,
     CpuActivity,
-    InboundActivity,
     IoActivity,
     MemoryActivity,
-    OutboundActivity,
     ProcessActivity,
     ThreadActivity,
     WaitChannel,
@@ -36,358 +32,286 @@ from kvtop.events import (
 from kvtop.linux import procfs
 from kvtop.linux.cgroups import full_memory, most_limited_cpu_cgroup, read_cpu_limit
 from kvtop.linux.procfs import ProcStat, ThreadTimes, private_memory, proc_bytes
-from kvtop.linux.sock_diag import Connection
 from kvtop.util.sanitize import safe_text
 
-Started = Callable[[int, bool], int | None]
-"""Counts the threads that a process has started so far, or with True its child processes, the
-short-lived ones too; None if that is unknown."""
+CountStarted = Callable[[int, bool], int | None]
+"""Given a PID, returns how many threads (False) or child processes (True) it has started so far.
+
+The count comes from perf, so it includes short-lived ones. It is None if it is unknown.
+"""
+
+_MAX_LISTED_THREADS = 24
+"""The remaining threads are aggregated, which bounds the size of an event."""
+_LIMITS_INTERVAL = 5.0
+"""Seconds between two lookups of the cgroup and the resource limits, which rarely change."""
+_MIN_CPU_SHARE_FOR_QUERY = 0.1
+"""A PostgreSQL backend that uses less CPU is mostly idle, so its query would explain nothing."""
+_NS_PER_SECOND = 1e9
 
 
-@dataclass(slots=True)
-class _Seen:
-    """What was counted of a process since its last ProcessActivity, whose fields say more."""
+class ProcessMonitor:
+    """Holds the previous reading of a process, and what polls have found since."""
 
-    doing: dict[int, Counter[WaitChannel]] = field(default_factory=dict)
-    """By thread: how often it was found in what."""
-    thread_counts: list[int] = field(default_factory=list)
-    """How many threads there were at each look."""
-    servers: Counter[str] = field(default_factory=Counter)
-    """How often a thread waited for the answer of each server."""
-    new_children: int = 0
-    had_children: list[bool] = field(default_factory=list)
-    queue_looks: int = 0
-    queue_full: int = 0
-    held_back: int = 0
-    requests: int = 0
-    questions: int = 0
-    connected: int = 0
-    dropped: int = 0
-    fetched: Counter[str] = field(default_factory=Counter)
-    """Bytes that each server sent."""
-
-
-class Process:
     def __init__(
-        self, label: str, pid: int, stat: ProcStat, sockets: Sockets, started: Started
+        self, label: str, pid: int, stat: ProcStat, sockets: Sockets, count_started: CountStarted
     ) -> None:
         self.label = label
         self.pid = pid
-        self.sockets = sockets
-        self.seen = _Seen()
-        self._names = ThreadNames()
-        self._started = started
+        self.network = NetworkMonitor(pid, sockets, lambda: self.is_postgres)
+        self.children = ChildMonitor(pid, count_started)
+        self._count_started = count_started
+        self._thread_names = ThreadNames()
 
-        # Sums at the last reading.
+        # Cumulative counters at the previous reading.
         self._stat = stat
-        self._io = _read_io(pid)
-        self.thread_times = procfs.schedstat(pid)
+        self._io = _read_io_counters(pid)
+        self._thread_times = procfs.schedstat(pid)
         self._threads_started: int | None = None
-        self._forks: int | None = None
-        self._cpu_of_children: dict[int, float] = {}
-        """CPU seconds of each child; -1 until they are read."""
-        self._seconds_limited: float | None = None
-        """For how long its group had used up its CPU quota."""
-        self._refaults: int | None = None
-        """Of its group, if that has all the memory it may."""
-        self._packets: dict[int, PacketCounts] | None = None
-        """By the inode of the connection."""
-        self._server = "", 0.0
-        """Whom it waited for, and the CPU seconds of that."""
-        self._asking: list[Connection] = []
-        self._ignored: list[Connection] = []
+        self._throttled_seconds: float | None = None
+        self._cgroup_refaults: int | None = None
 
-        # Files and limits change seldom, and are read less often.
-        self.ports: frozenset[int] = frozenset()
-        """On which it listens."""
-        self._open_files: int | None = None
-        self._socket_inodes: frozenset[int] = frozenset()
-        self._files_due_at = 0.0
-        self._max_files: int | None = None
-        self._limited_group: Path | None = None
+        # The results of polls since the previous reading.
+        self._wait_channels: dict[int, Counter[WaitChannel]] = {}
+        self._thread_counts: list[int] = []
+
+        self._max_open_files: int | None = None
+        self._cpu_cgroup: Path | None = None
         self._limits_read_at = 0.0
-
-        # Clients that wait for an answer. How long they waited is known once it has come.
-        self.slow_clients: list[SlowClient] = []
-        self._upstream = NO_UPSTREAM
-        """Whom the process waits for while ``slow_clients`` wait."""
-        self._earlier_clients: tuple[list[SlowClient], list[float], Upstream] = [], [], NO_UPSTREAM
-        """Who waited at the look before the last one, the average seconds that those waited
-        who had an answer since, and whom the process itself waited for meanwhile."""
-        self._clients_read_at = 0.0
-        self._sockets_read_at = 0.0
 
     @property
     def is_postgres(self) -> bool:
+        """Whether this is a PostgreSQL server process."""
         return self.label.startswith("postgres")
 
-    def compare(self, stat: ProcStat, now: float, interval: float) -> ProcessActivity:
-        """Return what the process did since its last reading, which the present one replaces."""
-        pid = self.pid
-        before, self._stat = self._stat, stat
-        io_before, self._io = self._io, _read_io(pid)
-        io_calls, io_bytes, disk_read = map(_increase, io_before, self._io)
-        threads = self._compare_threads(stat.cpu - before.cpu)
-        self._read_files(now)
-        cpu_limit, seconds_limited = self._compare_cpu_limit()
-        clients, waits, upstream = self._earlier_clients
-        if not self.ports:  # it has no clients, but may wait for a server itself
-            upstream = self.sockets.upstream(pid, self._socket_inodes)
-        self._count_packets()
-        seen, self.seen = self.seen, _Seen()
-        servers = *seen.servers.most_common(1), (upstream.address, 0), *seen.fetched.most_common(1)
-        server = next((address for address, _ in servers if address), "")
-        server_before, self._server = self._server, (server, self.sockets.cpu_of(server))
-        same_server = server_before[1] and server_before[0] == server
-        children_cpu = self._compare_children() + max(0.0, stat.children - before.children)
-        threads_before, self._threads_started = self._threads_started, self._started(pid, False)
-        forks_before, self._forks = self._forks, self._started(pid, True)
-        disk_faults, refaults_before = stat.disk_faults - before.disk_faults, self._refaults
-        memory_limit, self._refaults = full_memory(pid) if disk_faults else (0, None)
-        found_in = {doing for thread in threads for doing, _ in thread.wait_channels}
-        is_busy = stat.cpu - before.cpu > 0.1 * interval or WaitChannel.TRANSACTION in found_in
-        query, holder = self.sockets.query(pid, self._socket_inodes, server)
-        unanswered = self._without_answer()
+    @property
+    def thread_count(self) -> int:
+        """The number of threads at the previous reading."""
+        return len(self._thread_times)
+
+    def record_thread_count(self, count: int) -> None:
+        """Record how many threads a poll has found."""
+        self._thread_counts.append(count)
+
+    def record_wait_channel(self, tid: int, channel: WaitChannel) -> None:
+        """Record the state that a poll has found a thread in."""
+        self._wait_channels.setdefault(tid, Counter())[channel] += 1
+
+    def read_activity(self, stat: ProcStat, now: float, interval: float) -> ProcessActivity:
+        """Return what the process did since the previous reading, and start a new interval."""
+        previous, self._stat = self._stat, stat
+        cpu_seconds = stat.cpu - previous.cpu
+        threads = self._read_threads(cpu_seconds)
+        self._refresh_limits(now)
+        network = self.network.read(now)
+
+        channels = {channel for thread in threads for channel, _ in thread.wait_channels}
+        is_busy = cpu_seconds > _MIN_CPU_SHARE_FOR_QUERY * interval
+        query = network.query
+        if self.is_postgres and (is_busy or WaitChannel.TRANSACTION in channels):
+            query = query_of(self.pid)
+
         return ProcessActivity(
             time=now,
             interval=interval,
             label=self.label,
-            pid=pid,
+            pid=self.pid,
             threads=threads,
             thread_count=stat.threads,
-            threads_started=_increase(threads_before, self._threads_started),
-            cpu=CpuActivity(
-                stat.user - before.user, stat.system - before.system, cpu_limit, seconds_limited
-            ),
-            memory=MemoryActivity(
-                private_memory(pid),
-                min(disk_faults, _increase(refaults_before, self._refaults) or 0),
-                memory_limit,
-            ),
-            io=IoActivity(io_calls, io_bytes, disk_read or 0, self._open_files, self._max_files),
-            child_processes=ChildActivity(
-                max(seen.new_children, _increase(forks_before, self._forks) or 0),
-                children_cpu,
-                interval * fmean(seen.had_children or [0]),
-            ),
-            inbound=InboundActivity(
-                polls=seen.queue_looks,
-                polls_with_backlog=seen.queue_full,
-                slow_clients=len(clients),
-                slow_clients_served=len(waits),
-                slow_latency=fmean(waits) if waits else 0.0,
-                back_to_back_clients=sum(client.asked_at_once for client in clients),
-                packets_received=seen.requests,
-                dropped_connections=seen.dropped,
-            ),
-            outbound=OutboundActivity(
-                peer=self.sockets.with_program(pid, server),
-                peer_cpu_seconds=max(0.0, self._server[1] - server_before[1])
-                if same_server
-                else 0.0,
-                upstream=self.sockets.with_program(pid, upstream.address),
-                pending_calls=upstream.connections,
-                packets_sent=seen.questions,
-                bytes_received=seen.fetched.total(),
-                new_connections=seen.connected,
-                unresponsive_server=self.sockets.with_program(
-                    pid, unanswered.peer if unanswered else ""
-                ),
-                cannot_connect=unanswered is not None and unanswered.cannot_connect,
-            ),
-            nagle_delays=seen.held_back,
-            query=query_of(pid) if is_busy and self.is_postgres else query,
-            lock_holder=holder or _lock_holder(pid, found_in),
+            threads_started=self._read_threads_started(),
+            cpu=self._read_cpu(previous, stat),
+            memory=self._read_memory(stat.disk_faults - previous.disk_faults),
+            io=self._read_io(),
+            child_processes=self.children.read(interval, stat.children - previous.children),
+            inbound=network.inbound,
+            outbound=network.outbound,
+            nagle_delays=network.nagle_delays,
+            query=query,
+            lock_holder=network.lock_holder or _lock_holder(self.pid, channels),
         )
 
-    def _compare_threads(self, cpu: float) -> tuple[ThreadActivity, ...]:
-        """Return the busiest of the threads that lived all the time, and all others as one.
-
-        Of the ``cpu`` seconds of the process, the others have what the busiest leave.
-        """
-        before, self.thread_times = self.thread_times, procfs.schedstat(self.pid)
-        increases = {
-            tid: ThreadTimes(*map(sub, times, before.get(tid, ThreadTimes())))
-            for tid, times in self.thread_times.items()
+    def _read_threads(self, process_cpu_seconds: float) -> tuple[ThreadActivity, ...]:
+        """Return the busiest threads that lived throughout the interval, then one for the rest."""
+        previous, self._thread_times = self._thread_times, procfs.schedstat(self.pid)
+        wait_channels, self._wait_channels = self._wait_channels, {}
+        thread_counts, self._thread_counts = self._thread_counts, []
+        deltas = {
+            tid: ThreadTimes(*map(sub, times, previous.get(tid, ThreadTimes())))
+            for tid, times in self._thread_times.items()
         }
 
-        def busyness(tid: int) -> tuple[int, int]:
-            """Who ran or wanted to comes first, then who woke up."""
-            times = increases[tid]
+        def demand(tid: int) -> tuple[int, int]:
+            """Rank by the time that a thread ran or wanted to, and then by its wake-ups."""
+            times = deltas[tid]
             return times.ran_ns + times.queued_ns, times.runs
 
-        lived = [tid for tid in increases if tid in before]
-        doing = self.seen.doing
+        long_lived = [tid for tid in deltas if tid in previous]
         threads = []
-        for tid in nlargest(24, lived, key=busyness):
-            ran_ns, queued_ns, runs = increases.pop(tid)
-            name = self._names.name(self.pid, tid)
-            looks = tuple(doing.pop(tid, Counter()).items())
-            threads.append(ThreadActivity(tid, name, ran_ns / 1e9, queued_ns / 1e9, runs, looks))
-        # The others are what is left in ``increases`` and ``doing``.
-        alive = fmean(self.seen.thread_counts or [len(self.thread_times)]) - len(threads)
-        if alive > 0:
-            ran = max(0.0, cpu - sum(thread.cpu_seconds for thread in threads))
-            queued = sum(times.queued_ns for times in increases.values()) / 1e9
-            runs = sum(times.runs for times in increases.values())
-            looks = tuple(sum(doing.values(), Counter[WaitChannel]()).items())
-            threads.append(ThreadActivity(0, "others", ran, queued, runs, looks, alive))
+        for tid in nlargest(_MAX_LISTED_THREADS, long_lived, key=demand):
+            times = deltas.pop(tid)
+            thread = ThreadActivity(
+                tid=tid,
+                name=self._thread_names.name(self.pid, tid),
+                cpu_seconds=times.ran_ns / _NS_PER_SECOND,
+                run_queue_seconds=times.queued_ns / _NS_PER_SECOND,
+                timeslices=times.runs,
+                wait_channels=tuple(wait_channels.pop(tid, Counter()).items()),
+            )
+            threads.append(thread)
+
+        # Only the unlisted threads are left in ``deltas`` and ``wait_channels``.
+        unlisted_count = fmean(thread_counts or [self.thread_count]) - len(threads)
+        if unlisted_count > 0:
+            # Threads that have exited no longer have a schedstat, so subtract from the total.
+            listed_cpu_seconds = sum(thread.cpu_seconds for thread in threads)
+            others = ThreadActivity(
+                tid=0,
+                name="others",
+                cpu_seconds=max(0.0, process_cpu_seconds - listed_cpu_seconds),
+                run_queue_seconds=sum(rest.queued_ns for rest in deltas.values()) / _NS_PER_SECOND,
+                timeslices=sum(rest.runs for rest in deltas.values()),
+                wait_channels=tuple(sum(wait_channels.values(), Counter[WaitChannel]()).items()),
+                thread_count=unlisted_count,
+            )
+            threads.append(others)
         return tuple(threads)
 
-    def _without_answer(self) -> Connection | None:
-        """One that its server does not take, or whose question it has ignored at two readings.
+    def _read_threads_started(self) -> int | None:
+        previous = self._threads_started
+        self._threads_started = self._count_started(self.pid, False)
+        return _increase(previous, self._threads_started)
 
-        A server that has answered closes its end at once when its client does.
-        """
-        still_ignored = self.sockets.ignored(self.pid, self._ignored)
-        self._ignored = self.sockets.ignored(self.pid, self._asking)
-        self._asking = self.sockets.long_asking(self.pid, self._socket_inodes)
-        shut_out = [one for one in self._asking if one.cannot_connect]
-        found = shut_out if 2 * len(shut_out) > len(self._asking) else still_ignored
-        return next(iter(found), None)
-
-    def _compare_children(self) -> float:
-        """CPU seconds since the last reading of the children that live."""
-        increase = 0.0
-        for pid, before in list(self._cpu_of_children.items()):
-            parts = proc_bytes(f"{pid}/schedstat").split()
-            if not parts:
-                del self._cpu_of_children[pid]
-                continue
-            cpu = int(parts[0]) / 1e9
-            self._cpu_of_children[pid] = cpu
-            increase += cpu - before if before >= 0 else 0.0
-        return increase
-
-    def _compare_cpu_limit(self) -> tuple[float, float]:
-        """Return how many CPUs its group may use, and for how many seconds since the last call
-        these were used up; 0 and 0 without a limit."""
-        limit = read_cpu_limit(self._limited_group) if self._limited_group is not None else None
-        before, self._seconds_limited = self._seconds_limited, None
+    def _read_cpu(self, previous: ProcStat, stat: ProcStat) -> CpuActivity:
+        user_seconds, system_seconds = stat.user - previous.user, stat.system - previous.system
+        limit = None if self._cpu_cgroup is None else read_cpu_limit(self._cpu_cgroup)
         if limit is None:
-            return 0.0, 0.0
-        self._seconds_limited = limit.reached
-        return limit.cpus, max(0.0, limit.reached - before) if before is not None else 0.0
+            self._throttled_seconds = None
+            return CpuActivity(user_seconds, system_seconds)
+        previous_total, self._throttled_seconds = self._throttled_seconds, limit.reached
+        throttled = 0.0 if previous_total is None else max(0.0, limit.reached - previous_total)
+        return CpuActivity(user_seconds, system_seconds, limit.cpus, throttled)
 
-    def _read_files(self, now: float) -> None:
-        """List the open files, many of them less often; every few seconds read limits and ports."""
-        if now >= self._files_due_at:
-            began = time.thread_time()
-            self._open_files, self._socket_inodes = _open_files(self.pid)
-            self._files_due_at = now + (time.thread_time() - began) / self.sockets.budget
-        is_due = now - self._limits_read_at >= 5.0
-        if is_due or not self.ports:  # a server that has just begun does not listen yet
-            self.ports = self.sockets.ports_of(self.pid, self._socket_inodes)
-        if is_due:
-            self._limits_read_at = now
-            self._limited_group = most_limited_cpu_cgroup(self.pid)
-            with suppress(OSError):
-                self._max_files = resource.prlimit(self.pid, resource.RLIMIT_NOFILE)[0]
+    def _read_memory(self, major_faults: int) -> MemoryActivity:
+        previous_refaults = self._cgroup_refaults
+        reached_limit, self._cgroup_refaults = full_memory(self.pid) if major_faults else (0, None)
+        # The limit is to blame only for refaults, not for pages that are read for the first time.
+        refaults = _increase(previous_refaults, self._cgroup_refaults) or 0
+        return MemoryActivity(private_memory(self.pid), min(major_faults, refaults), reached_limit)
 
-    def look_for_children(self, tid: int) -> bool:
-        """Count the new children; return whether the thread has any."""
-        children = [*map(int, proc_bytes(f"{self.pid}/task/{tid}/children").split())]
-        for child in children:
-            if child not in self._cpu_of_children:
-                self._cpu_of_children[child] = -1.0
-                self.seen.new_children += 1
-        self.seen.had_children.append(bool(children))
+    def _read_io(self) -> IoActivity:
+        previous, self._io = self._io, _read_io_counters(self.pid)
+        return IoActivity(
+            calls=_increase(previous.calls, self._io.calls),
+            total_bytes=_increase(previous.total_bytes, self._io.total_bytes),
+            disk_read_bytes=_increase(previous.disk_read_bytes, self._io.disk_read_bytes) or 0,
+            open_files=self.network.open_files,
+            max_open_files=self._max_open_files,
+        )
+
+    def _refresh_limits(self, now: float) -> None:
+        if now - self._limits_read_at < _LIMITS_INTERVAL:
+            return
+        self._limits_read_at = now
+        self._cpu_cgroup = most_limited_cpu_cgroup(self.pid)
+        with suppress(OSError):
+            self._max_open_files = resource.prlimit(self.pid, resource.RLIMIT_NOFILE)[0]
+
+
+class ChildMonitor:
+    """Follows the child processes of one process."""
+
+    def __init__(self, pid: int, count_started: CountStarted) -> None:
+        self._pid = pid
+        self._count_started = count_started
+        self._forks: int | None = None
+        self._cpu_seconds: dict[int, float | None] = {}
+        """The CPU time of each known child at the previous reading; None if it is newer."""
+        self._discovered = 0
+        self._had_children: list[bool] = []
+        """The result of each poll in the current interval."""
+
+    def poll(self, tid: int) -> bool:
+        """Take note of a thread's children, and return whether it has any."""
+        children = proc_bytes(f"{self._pid}/task/{tid}/children").split()
+        for child in map(int, children):
+            if child not in self._cpu_seconds:
+                self._cpu_seconds[child] = None
+                self._discovered += 1
+        self._had_children.append(bool(children))
         return bool(children)
 
-    def server_waited_for(self, inode: int, writes: bool) -> str | None:
-        """Return the server that a call on a socket waits for, as `Sockets.peer` does."""
-        server = self.sockets.peer(self.pid, inode, self.ports, writes)
-        if server:
-            self.seen.servers[server] += 1
-            self.seen.held_back += self.sockets.is_delayed_by_nagle(self.pid, self.ports, inode)
-        return server
+    def read(self, interval: float, reaped_cpu_seconds: float) -> ChildActivity:
+        """Return the activity since the previous reading, and start a new interval.
 
-    def look_at_sockets(self, now: float) -> None:
-        """See whether clients of a server wait, if there is a new reading of the sockets."""
-        read_at = self.sockets.read(self.pid, now)
-        if not read_at or read_at == self._sockets_read_at:
-            return
-        self._sockets_read_at = read_at
-        self.seen.queue_looks += 1
-        self.seen.queue_full += self.sockets.has_backlog(self.pid, self._socket_inodes, self.ports)
-        self.seen.held_back += self.sockets.is_delayed_by_nagle(self.pid, self.ports)
-        # Short-lived connections are only counted if sockets and files are read together.
-        self._read_files(now)
-        self._count_packets()
-        self.sockets.follow_clients(self.pid, self._socket_inodes, self.ports)
-        # Never in step with clients that ask once a second.
-        if now >= self._clients_read_at + random.uniform(0.4, 1.0):
-            self._look_at_clients(now)
+        ``reaped_cpu_seconds`` is the CPU time of the children that were waited for meanwhile.
+        """
+        previous_forks, self._forks = self._forks, self._count_started(self._pid, True)
+        activity = ChildActivity(
+            started=max(self._discovered, _increase(previous_forks, self._forks) or 0),
+            cpu_seconds=self._read_live_cpu_seconds() + max(0.0, reaped_cpu_seconds),
+            present_seconds=interval * fmean(self._had_children or [False]),
+        )
+        self._discovered, self._had_children = 0, []
+        return activity
 
-    def _look_at_clients(self, now: float) -> None:
-        sockets, pid, inodes = self.sockets, self.pid, self._socket_inodes
-        waits = sockets.waits(pid, self.slow_clients, now - self._clients_read_at)
-        self._earlier_clients = self.slow_clients, waits, self._upstream
-        self._clients_read_at = now
-        has_query = self.is_postgres and runs_query(pid)
-        slow = self.slow_clients = sockets.slow_clients(pid, inodes, self.ports, has_query)
-        self._upstream = sockets.upstream(pid, inodes, slow) if slow else NO_UPSTREAM
-
-    def _count_packets(self) -> None:
-        """Count the packets from clients and to other servers since the last call."""
-        before = self._packets
-        self._packets = self.sockets.count_packets(self.pid, self._socket_inodes, self.ports)
-        if before is None:  # what went through the connections by then is not of now
-            return
-        for inode, packets in self._packets.items():
-            old = before.get(inode, PacketCounts())
-            self.seen.requests += max(0, packets.from_clients - old.from_clients)
-            self.seen.questions += max(0, packets.to_servers - old.to_servers)
-            self.seen.connected += bool(packets.server) and inode not in before
-            self.seen.dropped += max(0, packets.dropped - before.get(inode, packets).dropped)
-            self.seen.fetched[packets.server] += max(0, packets.received - old.received)
+    def _read_live_cpu_seconds(self) -> float:
+        total = 0.0
+        for pid, previous in list(self._cpu_seconds.items()):
+            schedstat = proc_bytes(f"{pid}/schedstat").split()
+            if not schedstat:
+                del self._cpu_seconds[pid]
+                continue
+            current = self._cpu_seconds[pid] = int(schedstat[0]) / _NS_PER_SECOND
+            if previous is not None:
+                total += current - previous
+        return total
 
 
-def _read_io(pid: int) -> tuple[int | None, int | None, int | None]:
-    """Return the calls of a process that read or wrote so far, their bytes, and those that it read
-    from disks."""
-    lines = (line.split() for line in proc_bytes(f"{pid}/io").splitlines())
-    io = {parts[0]: int(parts[1]) for parts in lines if len(parts) == 2}
+class _IoCounters(NamedTuple):
+    """The cumulative counters of /proc/PID/io (proc_pid_io(5)), or None if it is unreadable."""
+
+    calls: int | None = None
+    total_bytes: int | None = None
+    disk_read_bytes: int | None = None
+
+
+def _read_io_counters(pid: int) -> _IoCounters:
+    lines = (line.partition(b": ") for line in proc_bytes(f"{pid}/io").splitlines())
+    io = {name: int(value) for name, _, value in lines if value}
     if not io:
-        return None, None, None
-    return io[b"syscr:"] + io[b"syscw:"], io[b"rchar:"] + io[b"wchar:"], io[b"read_bytes:"]
+        return _IoCounters()
+    return _IoCounters(io[b"syscr"] + io[b"syscw"], io[b"rchar"] + io[b"wchar"], io[b"read_bytes"])
 
 
-def _increase(before: int | None, now: int | None) -> int | None:
-    """The difference; None if a number is unknown, or counting began anew."""
-    return None if before is None or now is None or now < before else now - before
+def _increase(previous: int | None, current: int | None) -> int | None:
+    """Return the growth of a counter, or None if a value is unknown or the counter was reset."""
+    if previous is None or current is None or current < previous:
+        return None
+    return current - previous
 
 
-def _open_files(pid: int) -> tuple[int | None, frozenset[int]]:
-    """How many files a process has open, None if that is not to be read; its sockets' inodes."""
-    folder = f"{pid}/fd"
-    try:
-        names = os.listdir(f"/proc/{folder}")  # noqa: PTH208
-    except OSError:
-        return None, frozenset()
-    inodes = {socket_inode(procfs.proc_link(f"{folder}/{name}")) for name in names[:2000]}
-    return len(names), frozenset(inodes - {0})
-
-
-def socket_inode(target: str) -> int:
-    """The inode of the socket that a file descriptor links to (socket:[12]); 0 for other files."""
-    return int(target[8:-1]) if target.startswith("socket:[") else 0
-
-
-def _lock_holder(pid: int, found_in: set[WaitChannel]) -> str:
-    """Who has the transaction or file that a thread of the process waits for; '' if unknown."""
-    if WaitChannel.TRANSACTION in found_in:
+def _lock_holder(pid: int, channels: set[WaitChannel]) -> str:
+    """Describe who holds the transaction or file lock that a process waits for; "" if unknown."""
+    if WaitChannel.TRANSACTION in channels:
         return transaction_holder(pid)
-    return _holder_of_file(pid) if WaitChannel.FILE_LOCK in found_in else ""
+    if WaitChannel.FILE_LOCK in channels:
+        return _file_lock_holder(pid)
+    return ""
 
 
-def _holder_of_file(pid: int) -> str:
+def _file_lock_holder(pid: int) -> str:
+    """Find the holder in /proc/locks, which lists waiters below the lock that they wait for.
+
+    ::
+
+        1: FLOCK  ADVISORY  WRITE 812 fe:00:1234 0 EOF
+        1: -> FLOCK  ADVISORY  WRITE 977 fe:00:1234 0 EOF
+    """
     holder = b"0"
-    for words in map(bytes.split, proc_bytes("locks").splitlines()):
-        # Those who wait for a lock are listed below it, with an arrow.
-        if words[1] != b"->":
-            holder = words[4]
-        elif int(words[5]) == pid:
-            name = safe_text(procfs.proc_text(f"{int(holder)}/comm").strip(), 40)
+    for columns in map(bytes.split, proc_bytes("locks").splitlines()):
+        if columns[1] != b"->":
+            holder = columns[4]
+        elif int(columns[5]) == pid:
+            comm = procfs.proc_text(f"{int(holder)}/comm").strip()
+            name = safe_text(comm, MAX_PROGRAM_NAME_LENGTH)
             return f"{name} (PID {int(holder)})" if name else ""
     return ""

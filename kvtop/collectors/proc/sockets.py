@@ -1,8 +1,12 @@
-"""The connections of processes, for `activity` and `tools.syscalls`: who waits for whose answer.
+"""Infers from the kernel's socket table which end of a connection is waiting for the other.
 
-`Sockets` reads the table of all sockets now and then, as that takes milliseconds, and answers from
-it. Its methods get a process, whose network namespace counts, the inodes of its sockets, and the
-ports at which it listens: there it is the server, elsewhere the client.
+Reading the table of a network namespace takes milliseconds, so `Sockets` caches it and refreshes it
+within a CPU budget. Most methods take the same three arguments:
+
+- ``pid``: a process, which selects the network namespace.
+- ``inodes``: the inodes of that process's sockets.
+- ``ports``: the ports that it serves. It is the server of connections on these ports, and the
+  client of all others.
 """
 
 from __future__ import annotations
@@ -12,348 +16,458 @@ import re
 import socket
 import time
 from collections import Counter
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from itertools import islice
 from math import inf
 from pathlib import Path
 from typing import NamedTuple
 
-from kvtop.collectors.proc.postgres import query_and_holder, query_for
+from kvtop.collectors.proc.postgres import query_and_blocker, query_of_client
 from kvtop.linux import sock_diag
 from kvtop.linux.procfs import all_pids, proc_link, proc_text, read_stat
 from kvtop.linux.sock_diag import CONTROL_FRAME_SECONDS, SLOW_SECONDS, Connection
 from kvtop.util.sanitize import safe_text
 
-CPU_BUDGET, _LATER_CPU_BUDGET = 0.008, 0.002
-"""Part of a core that reading all sockets may take."""
-_MAX_PROCESSES = 1000
-_UNIX = "unix "
+MAX_PROGRAM_NAME_LENGTH = 40
+
+# The share of one core that reading socket tables may take.
+_HIGH_CPU_BUDGET = 0.008
+_LOW_CPU_BUDGET = 0.002
+_MIN_REFRESH_INTERVAL = 0.2
+
+_MAX_CACHE_ENTRIES = 1000
+_MAX_INSPECTED_CLIENTS = 500
+_MAX_FOLLOWED_REQUESTS = 20
+"""Following a request costs one netlink round trip per reading."""
+_MIN_BACK_TO_BACK_STREAK = 2
+"""A single request right after a response could also be a request that got a quick response."""
+_UNIX_PREFIX = "unix "
+_LOCAL_PREFIXES = ("127.", "[::1]", _UNIX_PREFIX)
+_GENERIC_PROGRAM_NAMES = re.compile(r"python|node|java|ruby|perl|php|sh$|bash|docker-proxy")
+"""Interpreters and proxies, whose name does not tell which service they run."""
 
 
 class Upstream(NamedTuple):
-    """The server whose answer a process waits for, as ADDRESS:PORT; '' if it waits for none."""
+    """A server whose response a process is waiting for."""
 
     address: str = ""
+    """``ADDRESS:PORT``, or "" if the process waits for no server."""
     connections: int = 0
-    """How many of the process's connections wait for that server."""
+    """How many connections are waiting for that server."""
 
 
 NO_UPSTREAM = Upstream()
 
 
 class SlowClient(NamedTuple):
-    """A client that has waited for an answer for so many ``seconds``."""
+    """A client that is waiting for a response."""
 
     connection: Connection
     seconds: float
-    asked_at_once: bool = False
-    """After the answer before: load generators do that, and clients that wait for news."""
+    """For how long it has been waiting."""
+    is_back_to_back: bool = False
+    """Whether it sends each request right after a response, like load generators and long polls."""
 
 
 class PacketCounts(NamedTuple):
-    """Packets of data that a process received from its clients and sent to other servers."""
+    """The cumulative traffic of one socket. Packets without data are not counted."""
 
     from_clients: int = 0
     to_servers: int = 0
-    received: int = 0
-    """Bytes of the answers of this server:"""
+    bytes_received: int = 0
+    """Bytes from ``server``."""
     server: str = ""
+    """The address of the other end, if this is an outbound connection."""
     dropped: int = 0
-    """Connections that a listening socket had no room for."""
+    """For a listening socket: connections that did not fit into its accept queue."""
+
+
+class _Program(NamedTuple):
+    """The process behind a local server address."""
+
+    pid: int = 0
+    name: str = ""
+    """Empty if it is unknown or generic."""
 
 
 class Sockets:
-    """The connections of processes, those in containers too."""
+    """A cached view of the sockets of processes, including those in containers."""
 
-    def __init__(self, budget: float = CPU_BUDGET) -> None:
+    def __init__(self, budget: float = _HIGH_CPU_BUDGET) -> None:
         self.budget = budget
-        self._namespaces: dict[int, _Namespace] = {}
-        """By the inode of the namespace."""
-        self._by_pid: dict[int, _Namespace] = {}
-        self._programs: dict[str, tuple[int, str]] = {}
-        """PIDs and names of server programs by address; '' if the name says nothing."""
+        """The share of one core that refreshing a socket table may take."""
+        self._namespaces_by_inode: dict[int, _Namespace] = {}
+        self._namespaces_by_pid: dict[int, _Namespace] = {}
+        self._programs_by_address: dict[str, _Program] = {}
 
     def read_often(self, often: bool) -> None:
-        self.budget = CPU_BUDGET if often else _LATER_CPU_BUDGET
+        """Switch between the high and the low CPU budget."""
+        self.budget = _HIGH_CPU_BUDGET if often else _LOW_CPU_BUDGET
 
-    def with_program(self, pid: int, address: str) -> str:
-        """The address of a server with its program if known: ``postgres at 127.0.0.1:5432``."""
-        if not address.startswith(("127.", "[::1]", _UNIX)):
-            return address
-        if address not in self._programs:
-            if len(self._programs) >= _MAX_PROCESSES:
-                self._programs.clear()
-            sockets = {f"socket:[{inode}]" for inode in self._ends_at(pid, address) if inode}
-            self._programs[address] = _owner(sockets) if sockets else (0, "")
-        _, name = self._programs[address]
-        if address.startswith(_UNIX):
-            return name
-        return f"{name} at {address}" if name else address
+    def refresh(self, pid: int, now: float) -> float:
+        """Reread the socket table if the budget allows it. Return when it was last read."""
+        namespace = self._namespace(pid)
+        namespace.refresh(now, self.budget)
+        return namespace.read_at
 
-    def cpu_of(self, address: str) -> float:
-        """The CPU seconds of a server that is known to `with_program`, else 0."""
-        stat = read_stat(self._programs.get(address, (0, ""))[0])
-        return 0.0 if stat is None else stat.cpu
-
-    def _ends_at(self, pid: int, address: str) -> list[int]:
-        """The inodes of the sockets that a server has at this address."""
-        namespace, number = self._namespace(pid), int(re.split("[: ]", address)[-1])
-        if not address.startswith(_UNIX):
-            return [c.inode for c in namespace.table.values() if c.listens and c.port == number]
-        with suppress(OSError):
-            return [sock_diag.unix_peer(namespace.link, number)] if namespace.link else []
-        return []
-
-    def query(self, pid: int, inodes: Iterable[int], address: str) -> tuple[str, str]:
-        """`query_for` of a PostgreSQL of this machine that is known to `with_program`."""
-        server, name = self._programs.get(address, (0, ""))
-        if name == "postgres" and address.startswith(_UNIX):
-            return query_and_holder(server)
-        connections = map(self._namespace(pid).table.get, inodes)
-        ports = {c.port for c in connections if c is not None and c.peer == address}
-        return query_for(server, ports) if name == "postgres" else ("", "")
+    # Single sockets
 
     def name(self, pid: int, inode: int) -> str:
-        """Return `Connection.name`, or ``unix PATH``; '' if neither is known."""
-        self.read(pid, time.monotonic())
+        """Return `Connection.name` or ``unix PATH`` for a socket, or "" if it is unknown."""
+        self.refresh(pid, time.monotonic())
         namespace = self._namespace(pid)
         if (connection := namespace.table.get(inode)) is not None:
             return connection.name
-        with suppress(OSError):
-            path = None if namespace.link is None else sock_diag.unix_path(namespace.link, inode)
-            return "" if path is None else f"unix {path}".strip()
+        if namespace.netlink is not None:
+            with suppress(OSError):
+                path = sock_diag.unix_path(namespace.netlink, inode)
+                return "" if path is None else f"unix {path}".strip()
         return ""
 
-    def _namespace(self, pid: int) -> _Namespace:
-        namespace = self._by_pid.get(pid)
-        if namespace is None:
-            inode = 0
-            with suppress(OSError):
-                inode = Path(f"/proc/{pid}/ns/net").stat().st_ino
-            if inode not in self._namespaces:
-                self._namespaces[inode] = _Namespace(sock_diag.open_netlink(pid))
-            if len(self._by_pid) >= _MAX_PROCESSES:
-                self._by_pid.clear()
-            namespace = self._by_pid[pid] = self._namespaces[inode]
-        return namespace
-
-    def read(self, pid: int, now: float) -> float:
-        """Read the table of a process's sockets if it is time to; return when it was read last."""
-        namespace = self._namespace(pid)
-        namespace.read(now, self.budget)
-        return namespace.read_at
-
-    def ports_of(self, pid: int, inodes: Collection[int]) -> frozenset[int]:
-        """The ports at which these sockets serve clients, even if another process listens there."""
-        if inodes:  # the table takes milliseconds to read
-            self.read(pid, time.monotonic())
-        namespace = self._namespace(pid)
-        connections = map(namespace.table.get, inodes)
-        local_ports = {connection.port for connection in connections if connection is not None}
-        return namespace.ports & local_ports
-
-    def has_backlog(self, pid: int, inodes: Collection[int], ports: frozenset[int]) -> bool:
-        """Whether connections or requests wait to be taken by the process with these sockets."""
-        own = map(self._namespace(pid).table.get, inodes)
-        return any(c.queue and c.port in ports for c in own if c is not None)
+    def is_tcp(self, pid: int, inode: int) -> bool:
+        """Return whether a socket is TCP. Only for those does the kernel know who sent last."""
+        connection = self._namespace(pid).table.get(inode)
+        return connection is not None and connection.is_tcp
 
     def is_delayed_by_nagle(self, pid: int, ports: frozenset[int], inode: int = 0) -> bool:
-        """Return whether Nagle delays this socket, or for 0 any socket at the ports."""
+        """Return whether Nagle's algorithm delays this socket, or else any on these ports."""
         table = self._namespace(pid).table
         if inode:
             return inode in table and table[inode].is_delayed_by_nagle
-        return any(c.is_delayed_by_nagle for c in table.values() if c.port in ports)
-
-    def slow_clients(
-        self, pid: int, inodes: Collection[int], ports: frozenset[int], has_query: bool = False
-    ) -> list[SlowClient]:
-        """The clients that wait for an answer, or seem to.
-
-        Servers share a port, but each has to answer only where it has taken the connection. One of
-        PostgreSQL's processes says if it ``has_query``: where a quick one came just before, in the
-        same step of the kernel's clock, the connection does not tell.
-        """
-        namespace, slow = self._namespace(pid), []
-        for one in namespace.clients(inodes, ports):
-            since_sent, since_received, *_ = one.traffic
-            at_once = namespace.asked_at_once[one.inode] > 1 and since_sent >= since_received
-            seconds = since_received if has_query or at_once else one.client_wait_seconds
-            if seconds >= SLOW_SECONDS and one.inode not in namespace.feeds:
-                slow.append(SlowClient(one, seconds, at_once))
-        return slow
-
-    def follow_clients(self, pid: int, inodes: Collection[int], ports: frozenset[int]) -> None:
-        """Note what only two readings of the table tell together; call it after each."""
-        namespace = self._namespace(pid)
-        for one in namespace.clients(inodes, ports):
-            before = namespace.last_table.get(one.inode, one)
-            if one.traffic[2:] == before.traffic[2:]:  # No packet came or went, as with most.
-                continue
-            if one.pushed_data(before):
-                namespace.feeds.add(one.inode)
-            if one.received_back_to_back_request(before):
-                namespace.asked_at_once[one.inode] += 1
-            elif one.bytes_received > before.bytes_received and (
-                one.pure_acks_sent == before.pure_acks_sent
-                or abs(one.traffic.since_sent - one.traffic.since_received) > CONTROL_FRAME_SECONDS
-            ):
-                del namespace.asked_at_once[one.inode]
-
-    def waits(self, pid: int, slow: Iterable[SlowClient], interval: float) -> list[float]:
-        """How many seconds each client waited that was ``slow`` ``interval`` seconds ago and has
-        been answered since, or has given up."""
-        table = self._namespace(pid).table
-        waits = []
-        for before, seconds, _ in slow:
-            now = table.get(before.inode)
-            if now is None or now.traffic.packets_sent > before.traffic.packets_sent:
-                # After it was seen, it waited on for half of the interval on average.
-                waits.append(seconds + min(seconds - SLOW_SECONDS, interval / 2))
-        return waits
-
-    def upstream(
-        self, pid: int, inodes: Collection[int], clients: Collection[SlowClient] = ()
-    ) -> Upstream:
-        """The server that most of these connections wait for.
-
-        Only questions count that were asked while one of the ``clients`` waited.
-        """
-        if inodes:
-            self.read(pid, time.monotonic())
-        namespace = self._namespace(pid)
-        since = max((client.seconds for client in clients), default=inf)
-        oldest = since + CONTROL_FRAME_SECONDS
-        # `Connection.has_pending_request` says what this is for.
-        within = SLOW_SECONDS if since == inf else oldest
-
-        at_once = len(clients) or 1
-        own = namespace.asking(inodes, within, at_once)
-        asking = [c for c in own if c.traffic.since_sent <= oldest]
-        certain = [c for c in asking if c.sent_last]
-        servers = Counter(c.peer for c in certain or asking)
-        for server, _ in servers.most_common(1):
-            # The table also has short-lived connections, which are missing among the inodes.
-            to_server = (inode for inode, c in namespace.table.items() if c.peer == server)
-            return Upstream(server, len(namespace.asking(to_server, within, at_once)))
-        return NO_UPSTREAM
-
-    def long_asking(self, pid: int, inodes: Iterable[int]) -> list[Connection]:
-        """Some of these connections to servers that have asked, and not just now."""
-        asking = self._namespace(pid).asking(inodes, within=0.0)
-        return [c for c in asking if not 0 < c.traffic.since_sent < SLOW_SECONDS][:20]
-
-    def ignored(self, pid: int, earlier: Iterable[Connection]) -> list[Connection]:
-        """Those of which `Connection.is_ignored` is true now."""
-        if (link := self._namespace(pid).link) is not None:
-            with suppress(OSError):
-                again = (one.read_again(link) for one in earlier)
-                return [one for one in again if one is not None and one.is_orphaned]
-        return []
-
-    def is_tcp(self, pid: int, inode: int) -> bool:
-        """Whether it is a socket of TCP: of others the kernel does not know which end sent last."""
-        connection = self._namespace(pid).table.get(inode)
-        return connection is not None and connection.is_tcp
+        served = (connection for connection in table.values() if connection.port in ports)
+        return any(connection.is_delayed_by_nagle for connection in served)
 
     def count_packets(
         self, pid: int, inodes: Iterable[int], ports: frozenset[int]
     ) -> dict[int, PacketCounts]:
-        """Count the packets of data by inode; clients are connected to one of the ``ports``."""
-        table = self._namespace(pid).table
+        """Return the cumulative traffic of each listening or open socket, by inode."""
         counts = {}
-        for inode in inodes:
-            connection = table.get(inode)
-            if connection is not None and connection.listens:
-                counts[inode] = PacketCounts(dropped=connection.drops)
-            elif connection is not None and connection.is_open:
-                traffic = connection.traffic
-                counts[inode] = (
-                    PacketCounts(from_clients=traffic.packets_received)
-                    if connection.port in ports
-                    else PacketCounts(
-                        0, traffic.packets_sent, connection.bytes_received, connection.peer
-                    )
+        for connection in self._namespace(pid).connections(inodes):
+            if connection.listens:
+                counts[connection.inode] = PacketCounts(dropped=connection.drops)
+            elif not connection.is_open:
+                continue
+            elif connection.port in ports:
+                received = connection.traffic.packets_received
+                counts[connection.inode] = PacketCounts(from_clients=received)
+            else:
+                counts[connection.inode] = PacketCounts(
+                    to_servers=connection.traffic.packets_sent,
+                    bytes_received=connection.bytes_received,
+                    server=connection.peer,
                 )
         return counts
 
-    def peer(self, pid: int, inode: int, ports: frozenset[int], writes: bool) -> str | None:
-        """The server that a call waits for which reads or writes this socket: '' if it is unknown,
-        None if the call waits for no answer. ``unix 99`` is whom the Unix socket 99 leads to."""
-        self.read(pid, time.monotonic())
+    # The process as a server
+
+    def serving_ports(self, pid: int, inodes: Collection[int]) -> frozenset[int]:
+        """Return the ports on which these sockets serve clients.
+
+        The listening socket may belong to another process, as with forking servers.
+        """
+        if inodes:
+            self.refresh(pid, time.monotonic())
         namespace = self._namespace(pid)
-        connection = namespace.table.get(inode)
+        local_ports = {connection.port for connection in namespace.connections(inodes)}
+        return namespace.listening_ports & local_ports
+
+    def has_backlog(self, pid: int, inodes: Collection[int], ports: frozenset[int]) -> bool:
+        """Return whether these sockets have unaccepted connections or unread requests."""
+        connections = self._namespace(pid).connections(inodes)
+        return any(connection.queue and connection.port in ports for connection in connections)
+
+    def classify_clients(self, pid: int, inodes: Collection[int], ports: frozenset[int]) -> None:
+        """Detect server push and back-to-back clients. Call this after every refresh.
+
+        Both patterns show only in the difference between two consecutive tables.
+        """
+        namespace = self._namespace(pid)
+        for client in namespace.clients(inodes, ports):
+            previous = namespace.previous_table.get(client.inode, client)
+            if _packet_totals(client) == _packet_totals(previous):
+                continue
+            if client.pushed_data(previous):
+                namespace.push_connections.add(client.inode)
+            if client.received_back_to_back_request(previous):
+                namespace.back_to_back_streaks[client.inode] += 1
+            elif _received_ordinary_request(client, previous):
+                del namespace.back_to_back_streaks[client.inode]
+
+    def slow_clients(
+        self, pid: int, inodes: Collection[int], ports: frozenset[int], has_query: bool = False
+    ) -> list[SlowClient]:
+        """Return the clients that appear to have been waiting for at least `SLOW_SECONDS`.
+
+        If a request follows the previous response within one tick of the kernel's clock, the socket
+        does not show which came last. ``has_query`` settles that for a PostgreSQL backend, which
+        reports whether it is running a query.
+        """
+        namespace = self._namespace(pid)
+        slow_clients = []
+        for client in namespace.clients(inodes, ports):
+            if client.inode in namespace.push_connections:
+                continue
+            traffic = client.traffic
+            has_streak = namespace.back_to_back_streaks[client.inode] >= _MIN_BACK_TO_BACK_STREAK
+            is_back_to_back = has_streak and traffic.since_sent >= traffic.since_received
+            if has_query or is_back_to_back:
+                seconds = traffic.since_received
+            else:
+                seconds = client.client_wait_seconds
+            if seconds >= SLOW_SECONDS:
+                slow_clients.append(SlowClient(client, seconds, is_back_to_back))
+        return slow_clients
+
+    def latencies(self, pid: int, clients: Iterable[SlowClient], interval: float) -> list[float]:
+        """Estimate the total wait of those clients that have had a response or have given up.
+
+        ``clients`` is what `slow_clients` returned ``interval`` seconds ago.
+        """
+        table = self._namespace(pid).table
+        latencies = []
+        for previous, seconds, _ in clients:
+            current = table.get(previous.inode)
+            if current is None or current.traffic.packets_sent > previous.traffic.packets_sent:
+                # On average, the response came in the middle of the interval.
+                latencies.append(seconds + min(seconds - SLOW_SECONDS, interval / 2))
+        return latencies
+
+    # The process as a client
+
+    def awaited_server(
+        self, pid: int, inode: int, ports: frozenset[int], is_write: bool
+    ) -> str | None:
+        """Return the server that a blocked read or write on a socket is waiting for.
+
+        The result is ``ADDRESS:PORT``, ``unix INODE`` for the peer of a Unix socket, "" for an
+        unknown server, or None if the call does not wait for a server.
+        """
+        self.refresh(pid, time.monotonic())
+        namespace = self._namespace(pid)
+        netlink, connection = namespace.netlink, namespace.table.get(inode)
+        if netlink is None:
+            return None
         with suppress(OSError):
-            if namespace.link is None:
-                return None
             if connection is None:
-                path = sock_diag.unix_path(namespace.link, inode)
-                # None means TCP, too new for the table: where there are ``ports`` it is likely a
-                # client's.
-                if path is None:
-                    return None if ports else ""
-                return None if path else f"{_UNIX}{inode}"  # Only a server's end has a path.
-            if connection.port in namespace.ports:
+                return _awaited_server_outside_table(netlink, inode, is_server=bool(ports))
+            if connection.port in namespace.listening_ports:
                 return None
-            if writes or (connection.read_again(namespace.link) or connection).has_pending_request(
-                inf
-            ):
+            if is_write or (connection.read_again(netlink) or connection).has_pending_request(inf):
                 return connection.peer
         return None
 
+    def upstream(
+        self, pid: int, inodes: Collection[int], clients: Collection[SlowClient] = ()
+    ) -> Upstream:
+        """Return the server that most of these sockets are waiting for.
+
+        With ``clients``, only requests count that were sent while one of them was waiting.
+        """
+        if inodes:
+            self.refresh(pid, time.monotonic())
+        namespace = self._namespace(pid)
+        max_age = max((client.seconds for client in clients), default=inf) + CONTROL_FRAME_SECONDS
+        # See `Connection.has_pending_request` for why ambiguous requests need an age limit.
+        max_ambiguous_age = max_age if clients else SLOW_SECONDS
+        requests_per_response = len(clients) or 1
+
+        pending = [
+            connection
+            for connection in namespace.pending(inodes, max_ambiguous_age, requests_per_response)
+            if connection.traffic.since_sent <= max_age
+        ]
+        certain = [connection for connection in pending if connection.sent_last]
+        servers = Counter(connection.peer for connection in certain or pending)
+        if not servers:
+            return NO_UPSTREAM
+        server = servers.most_common(1)[0][0]
+        # Count in the whole table, because ``inodes`` misses short-lived connections.
+        to_server = (inode for inode, other in namespace.table.items() if other.peer == server)
+        waiting = namespace.pending(to_server, max_ambiguous_age, requests_per_response)
+        return Upstream(server, len(waiting))
+
+    def long_pending(self, pid: int, inodes: Iterable[int]) -> list[Connection]:
+        """Return a sample of the sockets that are connecting, or whose response is overdue."""
+        pending = self._namespace(pid).pending(inodes, max_ambiguous_age=0.0)
+        overdue = [
+            connection
+            for connection in pending
+            if not 0 < connection.traffic.since_sent < SLOW_SECONDS  # 0 means connecting.
+        ]
+        return overdue[:_MAX_FOLLOWED_REQUESTS]
+
+    def abandoned(self, pid: int, connections: Iterable[Connection]) -> list[Connection]:
+        """Return those of the connections that the process has closed, but the server has not."""
+        netlink = self._namespace(pid).netlink
+        if netlink is not None:
+            with suppress(OSError):
+                current = filter(None, (old.read_again(netlink) for old in connections))
+                return [connection for connection in current if connection.is_orphaned]
+        return []
+
+    # Servers on this host
+
+    def describe_server(self, pid: int, address: str) -> str:
+        """Add the program's name to a server address if known: ``postgres at 127.0.0.1:5432``."""
+        if not address.startswith(_LOCAL_PREFIXES):
+            return address
+        if address not in self._programs_by_address:
+            if len(self._programs_by_address) >= _MAX_CACHE_ENTRIES:
+                self._programs_by_address.clear()
+            self._programs_by_address[address] = _find_owner(self._server_inodes(pid, address))
+        name = self._programs_by_address[address].name
+        if address.startswith(_UNIX_PREFIX):
+            return name
+        return f"{name} at {address}" if name else address
+
+    def server_cpu_seconds(self, address: str) -> float:
+        """Return the total CPU time of a server that `describe_server` has identified, or 0."""
+        stat = read_stat(self._programs_by_address.get(address, _Program()).pid)
+        return 0.0 if stat is None else stat.cpu
+
+    def pending_query(self, pid: int, inodes: Iterable[int], address: str) -> tuple[str, str]:
+        """Return the query that a process awaits from PostgreSQL, and the transaction blocking it.
+
+        Both are "" unless `describe_server` has identified ``address`` as a PostgreSQL server.
+        """
+        server = self._programs_by_address.get(address, _Program())
+        if server.name != "postgres":
+            return "", ""
+        if address.startswith(_UNIX_PREFIX):  # The peer of a Unix socket is the backend itself.
+            return query_and_blocker(server.pid)
+        connections = self._namespace(pid).connections(inodes)
+        client_ports = {connection.port for connection in connections if connection.peer == address}
+        return query_of_client(server.pid, client_ports)
+
+    def _server_inodes(self, pid: int, address: str) -> list[int]:
+        """Return the inodes of the server's sockets at a local address."""
+        namespace = self._namespace(pid)
+        if not address.startswith(_UNIX_PREFIX):
+            port = int(address.rpartition(":")[2])
+            listeners = (listener for listener in namespace.table.values() if listener.listens)
+            return [listener.inode for listener in listeners if listener.port == port]
+        if namespace.netlink is not None:
+            with suppress(OSError):
+                client_inode = int(address.removeprefix(_UNIX_PREFIX))
+                return [sock_diag.unix_peer(namespace.netlink, client_inode)]
+        return []
+
+    def _namespace(self, pid: int) -> _Namespace:
+        namespace = self._namespaces_by_pid.get(pid)
+        if namespace is None:
+            inode = 0
+            with suppress(OSError):
+                inode = Path(f"/proc/{pid}/ns/net").stat().st_ino
+            if inode not in self._namespaces_by_inode:
+                self._namespaces_by_inode[inode] = _Namespace(sock_diag.open_netlink(pid))
+            if len(self._namespaces_by_pid) >= _MAX_CACHE_ENTRIES:
+                self._namespaces_by_pid.clear()
+            namespace = self._namespaces_by_pid[pid] = self._namespaces_by_inode[inode]
+        return namespace
+
 
 class _Namespace:
-    """The TCP sockets of a network namespace by inode, read no more often than is cheap."""
+    """The TCP and UDP sockets of one network namespace, by inode."""
 
-    def __init__(self, link: socket.socket | None) -> None:
-        self.link = link
+    def __init__(self, netlink: socket.socket | None) -> None:
+        self.netlink = netlink
+        """The sock_diag socket, or None if kvtop may not enter the namespace."""
         self.table: dict[int, Connection] = {}
-        self.last_table: dict[int, Connection] = {}
-        self.feeds = set[int]()
-        """Connections at which a server sends news unasked: what comes in there is no question."""
-        self.asked_at_once = Counter[int]()
-        """By inode, how many times in a row."""
-        self.ports = frozenset[int]()
-        """Local ports with a listener: connections at these were opened by the other end."""
-        self.read_at = self._next_read_at = 0.0
+        self.previous_table: dict[int, Connection] = {}
+        self.listening_ports = frozenset[int]()
+        """Connections on these local ports were opened by the other end."""
+        self.push_connections = set[int]()
+        """Connections on which the server sends unprompted, so that it owes no responses."""
+        self.back_to_back_streaks = Counter[int]()
+        """The number of consecutive back-to-back requests on each connection."""
+        self.read_at = 0.0
+        self._next_read_at = 0.0
 
-    def clients(self, inodes: Iterable[int], ports: frozenset[int]) -> Iterable[Connection]:
-        connections = filter(None, map(self.table.get, inodes))
-        return islice((one for one in connections if one.is_open and one.port in ports), 500)
+    def connections(self, inodes: Iterable[int]) -> Iterator[Connection]:
+        """Yield those of the sockets that are in the table."""
+        return filter(None, map(self.table.get, inodes))
 
-    def asking(self, inodes: Iterable[int], within: float, at_once: int = 1) -> list[Connection]:
-        """Those to servers of which `Connection.awaits_response` is true."""
-        connections = filter(None, map(self.table.get, inodes))
-        to_servers = (one for one in connections if one.is_open and one.port not in self.ports)
-        return [one for one in to_servers if one.awaits_response(within, at_once)]
+    def clients(self, inodes: Iterable[int], ports: frozenset[int]) -> Iterator[Connection]:
+        """Yield a bounded number of the open inbound connections."""
+        inbound = (
+            connection
+            for connection in self.connections(inodes)
+            if connection.is_open and connection.port in ports
+        )
+        return islice(inbound, _MAX_INSPECTED_CLIENTS)
 
-    def read(self, now: float, budget: float) -> None:
-        """Read the table again if it is time to; ``budget`` is the part of a core for that."""
-        if now < self._next_read_at or self.link is None:
+    def pending(
+        self, inodes: Iterable[int], max_ambiguous_age: float, requests_per_response: int = 1
+    ) -> list[Connection]:
+        """Return the outbound connections for which `Connection.awaits_response` is true."""
+        return [
+            connection
+            for connection in self.connections(inodes)
+            if connection.is_open
+            and connection.port not in self.listening_ports
+            and connection.awaits_response(max_ambiguous_age, requests_per_response)
+        ]
+
+    def refresh(self, now: float, budget: float) -> None:
+        """Reread the table, unless that would take more than ``budget`` of one core."""
+        if now < self._next_read_at or self.netlink is None:
             return
-        began = time.thread_time()
+        cpu_before = time.thread_time()
         with suppress(OSError):
-            connections = sock_diag.all_connections(self.link)
-            self.last_table = self.table
-            self.table = {connection.inode: connection for connection in connections}
-            self.feeds &= self.table.keys()
-            for inode in self.asked_at_once.keys() - self.table.keys():
-                del self.asked_at_once[inode]
-            self.ports = frozenset(c.port for c in connections if c.listens)
-        pause = max(0.2, (time.thread_time() - began) / budget)
+            self._replace_table(sock_diag.all_connections(self.netlink))
+        pause = max(_MIN_REFRESH_INTERVAL, (time.thread_time() - cpu_before) / budget)
         self.read_at, self._next_read_at = now, now + pause
 
+    def _replace_table(self, connections: list[Connection]) -> None:
+        self.previous_table = self.table
+        self.table = {connection.inode: connection for connection in connections}
+        self.listening_ports = frozenset(
+            connection.port for connection in connections if connection.listens
+        )
+        self.push_connections &= self.table.keys()
+        for inode in self.back_to_back_streaks.keys() - self.table.keys():
+            del self.back_to_back_streaks[inode]
 
-_MEANINGLESS_NAMES = re.compile(r"python|node|java|ruby|perl|php|sh$|bash|docker-proxy")
-"""Names of processes that do not say which program it is."""
+
+def _packet_totals(connection: Connection) -> tuple[int, int]:
+    traffic = connection.traffic
+    return traffic.packets_sent, traffic.packets_received
 
 
-def _owner(sockets: Collection[str]) -> tuple[int, str]:
-    """The PID and name of the program that has one of these open."""
+def _received_ordinary_request(current: Connection, previous: Connection) -> bool:
+    """Return whether a request has arrived that was certainly not back to back."""
+    if current.bytes_received <= previous.bytes_received:
+        return False
+    # Without a pure ACK, the response was quick enough to acknowledge the request itself.
+    if current.pure_acks_sent == previous.pure_acks_sent:
+        return True
+    traffic = current.traffic
+    return abs(traffic.since_sent - traffic.since_received) > CONTROL_FRAME_SECONDS
+
+
+def _awaited_server_outside_table(
+    netlink: socket.socket, inode: int, is_server: bool
+) -> str | None:
+    """Handle a Unix socket, or a TCP socket newer than the table. Raises OSError."""
+    path = sock_diag.unix_path(netlink, inode)
+    if path is None:
+        # In a server, a new TCP socket is most likely an accepted connection.
+        return None if is_server else ""
+    if path:  # Only the server's end of a Unix socket has a path.
+        return None
+    return f"{_UNIX_PREFIX}{inode}"
+
+
+def _find_owner(inodes: Iterable[int]) -> _Program:
+    """Search all processes for one that has any of these sockets open."""
+    wanted_links = {f"socket:[{inode}]" for inode in inodes if inode}
+    if not wanted_links:
+        return _Program()
     for pid in all_pids():
         with suppress(OSError):
-            links = (proc_link(f"{pid}/fd/{fd}") for fd in os.listdir(f"/proc/{pid}/fd"))  # noqa: PTH208
-            if any(link in sockets for link in links):
-                name = safe_text(proc_text(f"{pid}/comm").strip(), 40)
-                return pid, "" if _MEANINGLESS_NAMES.match(name) else name
-    return 0, ""
+            fds = os.listdir(f"/proc/{pid}/fd")  # noqa: PTH208
+            if any(proc_link(f"{pid}/fd/{fd}") in wanted_links for fd in fds):
+                name = safe_text(proc_text(f"{pid}/comm").strip(), MAX_PROGRAM_NAME_LENGTH)
+                return _Program(pid, "" if _GENERIC_PROGRAM_NAMES.match(name) else name)
+    return _Program()

@@ -1,8 +1,8 @@
-"""Finds out what a thread does at this moment: it runs, or waits in a system call.
+"""Classifies what a thread is doing right now: running, or blocked in some system call.
 
-The file /proc/PID/task/TID/syscall has the number of the call, its arguments and two registers
-(proc_pid_syscall(5)). The first argument of ``0 0x3 0x7f3c 0x400 ...``, which is read(2), is a file
-descriptor: so the thread waits for a child if that is a pipe, for a server if it is a socket.
+/proc/PID/task/TID/syscall holds the number of the current system call, its six arguments and two
+registers (proc_pid_syscall(5)). For example, ``0 0x3 0x7f3c 0x400 ...`` is read(2) on file
+descriptor 3. If that is a pipe, the thread waits for a child; if it is a socket, for a server.
 """
 
 from __future__ import annotations
@@ -10,115 +10,178 @@ from __future__ import annotations
 import re
 from contextlib import suppress
 
-from kvtop.collectors.proc.process import Process, socket_inode
+from kvtop.collectors.proc.network import socket_inode
+from kvtop.collectors.proc.process import ProcessMonitor
 from kvtop.events import WaitChannel
 from kvtop.linux import syscall_names
 from kvtop.linux.procfs import Memory, proc_bytes, proc_link, process_title
 
-_CALLS = syscall_names.names()
-_FUTEX_WAIT, _FUTEX_WAIT_BITSET, _FUTEX_CLOCK_REALTIME = 0, 9, 256
-_F_SETLKW, _F_OFD_SETLKW = 7, 38
+_SYSCALL_NAMES = syscall_names.names()
+_SYSCALL_ARGUMENTS = 6
+
+# From linux/futex.h and linux/fcntl.h.
+_FUTEX_WAIT = 0
+_FUTEX_WAIT_BITSET = 9
+_FUTEX_CLOCK_REALTIME = 256
+_FUTEX_COMMAND_MASK = 0x7F
+_F_SETLKW = 7
+_F_OFD_SETLKW = 38
+
+_GLIBC_MUTEX_CONTENDED = 2
+"""The value of a glibc mutex that is locked and has waiters."""
+_MAX_POLLED_FILES = 2
+"""A poll(2) on more files is an event loop, not a wait for one particular thing."""
+
 _READS = frozenset(("read", "readv", "recvfrom", "recvmsg", "recvmmsg"))
-_WRITES = frozenset(("write", "writev", "sendto", "sendmsg", "sendmmsg", "sendfile", "connect"))
+_WRITES = frozenset(("write", "writev", "sendto", "sendmsg", "sendmmsg", "sendfile"))
 _IDLE_CALLS = frozenset(("accept", "accept4", "pause", "rt_sigsuspend", "rt_sigtimedwait"))
-_DOING_BY_CALL = {
-    **dict.fromkeys(("fsync", "fdatasync", "msync", "sync_file_range", "syncfs"), WaitChannel.SYNC),
-    **dict.fromkeys(
-        ("epoll_wait", "epoll_pwait", "epoll_pwait2", "select", "pselect6", "io_uring_enter"),
-        WaitChannel.EVENTS,
+_CALLS_BY_CHANNEL = {
+    WaitChannel.SYNC: ("fsync", "fdatasync", "msync", "sync_file_range", "syncfs"),
+    WaitChannel.EVENTS: (
+        "epoll_wait",
+        "epoll_pwait",
+        "epoll_pwait2",
+        "select",
+        "pselect6",
+        "io_uring_enter",
     ),
-    **dict.fromkeys(("poll", "ppoll"), WaitChannel.POLL),
-    "flock": WaitChannel.FILE_LOCK,
-    **dict.fromkeys(("nanosleep", "clock_nanosleep"), WaitChannel.SLEEP),
-    **dict.fromkeys(("wait4", "waitid", "vfork", "clone", "clone3"), WaitChannel.CHILD),
+    WaitChannel.POLL: ("poll", "ppoll"),
+    WaitChannel.FILE_LOCK: ("flock",),
+    WaitChannel.SLEEP: ("nanosleep", "clock_nanosleep"),
+    WaitChannel.CHILD: ("wait4", "waitid", "vfork", "clone", "clone3"),
 }
-_KERNEL_LOCKS = re.compile(rb"rwsem|mutex|m(un)?map|mprotect|madvise|do_exit|brk|lock_mm")
-"""Parts of the names of kernel functions in which threads wait for locks, as of the memory map."""
+_CHANNEL_BY_CALL = {call: channel for channel, calls in _CALLS_BY_CHANNEL.items() for call in calls}
+_KERNEL_LOCK_FUNCTIONS = re.compile(rb"rwsem|mutex|m(un)?map|mprotect|madvise|do_exit|brk|lock_mm")
+"""Matches the kernel functions in which a thread waits for a lock, such as the mmap lock."""
 
 
-def doing(process: Process, tid: int) -> WaitChannel | None:
-    """Return what the thread does; None if it has ended."""
-    thread = f"{process.pid}/task/{tid}"
-    parts = proc_bytes(f"{thread}/syscall").split()
-    if not parts:
+def read_wait_channel(process: ProcessMonitor, tid: int) -> WaitChannel | None:
+    """Return what a thread is doing, or None if it has exited.
+
+    The servers and child processes that the thread waits for are recorded in ``process``.
+    """
+    columns = proc_bytes(f"{process.pid}/task/{tid}/syscall").split()
+    if not columns:
         return None
-    if parts[0] == b"running":
+    if columns[0] == b"running":
         return WaitChannel.RUNNING
-    if len(parts) < 7:  # in a page fault
-        return _disk_or(WaitChannel.OTHER, thread)
-    call = _CALLS.get(int(parts[0]), "")
-    arguments = [int(part, 16) for part in parts[1:7]]
+    if len(columns) <= _SYSCALL_ARGUMENTS:  # Blocked outside a system call, as in a page fault.
+        return _classify_by_state(process.pid, tid)
+    call = _SYSCALL_NAMES.get(int(columns[0]), "")
+    arguments = [int(column, 16) for column in columns[1 : 1 + _SYSCALL_ARGUMENTS]]
+    return _classify_call(process, tid, call, arguments)
+
+
+def _classify_call(
+    process: ProcessMonitor, tid: int, call: str, arguments: list[int]
+) -> WaitChannel:
     if call == "futex":
-        return _futex(operation=arguments[1], value=arguments[2], timeout=arguments[3])
+        return _classify_futex(operation=arguments[1], value=arguments[2], timeout=arguments[3])
     if call == "fcntl" and arguments[1] in (_F_SETLKW, _F_OFD_SETLKW):
         return WaitChannel.FILE_LOCK
-    if call in _READS or call in _WRITES:
-        found = _reads_or_writes(process, tid, fd=arguments[0], writes=call in _WRITES)
-        found = WaitChannel.PEER if call == "connect" else found
-    else:
-        found = _DOING_BY_CALL.get(call, WaitChannel.OTHER)
-    if found is WaitChannel.OTHER and call not in _IDLE_CALLS:
-        # Who sleeps in a write waits for a reader: of a pipe, a socket or a terminal.
-        return _disk_or(WaitChannel.PIPE if call in _WRITES else WaitChannel.OTHER, thread)
-    if found is WaitChannel.EVENTS and process.is_postgres:
-        # PostgreSQL says in the title of a process what it does.
-        title = process_title(process.pid)
-        return WaitChannel.TRANSACTION if title.rstrip().endswith(b" waiting") else found
-    if found in (WaitChannel.CHILD, WaitChannel.POLL) or (
-        found is WaitChannel.EVENTS and tid == process.pid
-    ):
-        process.look_for_children(tid)
-    if found is WaitChannel.POLL and arguments[1] <= 2:
-        return _polls(process, tid, array=arguments[0], count=arguments[1])
-    return found
+    if call in _READS:
+        return _classify_read(process, tid, fd=arguments[0])
+    if call == "connect":
+        _record_blocked_write(process, fd=arguments[0])
+        return WaitChannel.PEER
+    if call in _WRITES:
+        _record_blocked_write(process, fd=arguments[0])
+        # A write that sleeps waits for the reader of a pipe, a socket or a terminal.
+        return _classify_by_state(process.pid, tid, if_sleeping=WaitChannel.PIPE)
+    if call in _IDLE_CALLS:
+        return WaitChannel.OTHER
+
+    channel = _CHANNEL_BY_CALL.get(call)
+    if channel is None:
+        return _classify_by_state(process.pid, tid)
+    if channel is WaitChannel.EVENTS:
+        return _classify_event_wait(process, tid)
+    if channel is WaitChannel.POLL:
+        return _classify_poll(process, tid, array_address=arguments[0], count=arguments[1])
+    if channel is WaitChannel.CHILD:
+        process.children.poll(tid)
+    return channel
 
 
-def _futex(operation: int, value: int, timeout: int) -> WaitChannel:
-    """glibc waits for a mutex with the value 2, its mark of a lock that has waiters."""
-    if operation & 0x7F not in (_FUTEX_WAIT, _FUTEX_WAIT_BITSET):
+def _classify_futex(operation: int, value: int, timeout: int) -> WaitChannel:
+    if operation & _FUTEX_COMMAND_MASK not in (_FUTEX_WAIT, _FUTEX_WAIT_BITSET):
         return WaitChannel.OTHER
     if timeout:
         return WaitChannel.FUTEX_TIMED
-    is_mutex = value & 0xFFFFFFFF == 2 and not operation & _FUTEX_CLOCK_REALTIME
+    if operation & _FUTEX_CLOCK_REALTIME:  # glibc sets it for condition variables and semaphores.
+        return WaitChannel.FUTEX
+    is_mutex = value & 0xFFFFFFFF == _GLIBC_MUTEX_CONTENDED
     return WaitChannel.MUTEX if is_mutex else WaitChannel.FUTEX
 
 
-def _reads_or_writes(process: Process, tid: int, fd: int, writes: bool) -> WaitChannel:
-    """Return whom a call waits for; a server that waits for its clients is idle: OTHER."""
-    target = proc_link(f"{process.pid}/fd/{fd}")
-    if target.startswith("pipe:") and not writes and process.look_for_children(tid):
+def _classify_read(process: ProcessMonitor, tid: int, fd: int) -> WaitChannel:
+    """Classify a blocked read. A server that waits for its client's next request is idle."""
+    file = proc_link(f"{process.pid}/fd/{fd}")
+    if file.startswith("pipe:") and process.children.poll(tid):
         return WaitChannel.CHILD
-    server = process.server_waited_for(inode, writes) if (inode := socket_inode(target)) else None
-    return WaitChannel.OTHER if writes or server is None else WaitChannel.PEER
+    inode = socket_inode(file)
+    if inode and process.network.record_blocked_call(inode, is_write=False) is not None:
+        return WaitChannel.PEER
+    return _classify_by_state(process.pid, tid)
 
 
-def _polls(process: Process, tid: int, array: int, count: int) -> WaitChannel:
-    """Look at the first file that poll(2) waits for: recv polls one socket if it has a timeout,
-    and subprocess.run polls a child's output and errors."""
-    target = proc_link(f"{process.pid}/fd/{_first_polled(process.pid, array)}")
-    if target.startswith("pipe:") and process.look_for_children(tid):
-        return WaitChannel.CHILD
-    if count != 1 or not (inode := socket_inode(target)):
+def _record_blocked_write(process: ProcessMonitor, fd: int) -> None:
+    inode = socket_inode(proc_link(f"{process.pid}/fd/{fd}"))
+    if inode:
+        process.network.record_blocked_call(inode, is_write=True)
+
+
+def _classify_event_wait(process: ProcessMonitor, tid: int) -> WaitChannel:
+    if process.is_postgres:
+        # A backend that waits for a lock says so in its process title.
+        is_blocked = process_title(process.pid).rstrip().endswith(b" waiting")
+        return WaitChannel.TRANSACTION if is_blocked else WaitChannel.EVENTS
+    if tid == process.pid:
+        process.children.poll(tid)
+    return WaitChannel.EVENTS
+
+
+def _classify_poll(
+    process: ProcessMonitor, tid: int, array_address: int, count: int
+) -> WaitChannel:
+    """Classify poll(2) by its first file.
+
+    A receive with a timeout polls one socket, and ``subprocess.run`` polls a child's two pipes.
+    """
+    process.children.poll(tid)
+    if count > _MAX_POLLED_FILES:
         return WaitChannel.POLL
-    server = process.server_waited_for(inode, writes=False)
-    # Of a Unix socket it is not known who sent last: a program may wait there for news.
+    file = proc_link(f"{process.pid}/fd/{_first_polled_fd(process.pid, array_address)}")
+    if file.startswith("pipe:") and process.children.poll(tid):
+        return WaitChannel.CHILD
+    inode = socket_inode(file)
+    if count != 1 or not inode:
+        return WaitChannel.POLL
+    server = process.network.record_blocked_call(inode, is_write=False)
+    # Only a TCP or UDP address counts. A Unix socket does not show who sent last, so the program
+    # may just be subscribed to notifications.
     if server and ":" in server:
         return WaitChannel.PEER
-    is_idle = server is None and process.sockets.is_tcp(process.pid, inode)
+    is_idle = server is None and process.network.is_tcp(inode)
     return WaitChannel.OTHER if is_idle else WaitChannel.POLL
 
 
-def _first_polled(pid: int, array: int) -> int:
-    """The first file descriptor in a process's array of struct pollfd; -1 if it has gone."""
+def _first_polled_fd(pid: int, array_address: int) -> int:
+    """Read the first file descriptor from an array of ``struct pollfd``; -1 if that fails."""
     with suppress(OSError), Memory(pid) as memory:
-        return memory.number(array, 4)
+        return memory.number(array_address, 4)
     return -1
 
 
-def _disk_or(if_asleep: WaitChannel, thread: str) -> WaitChannel:
-    """Who cannot be interrupted waits for a disk, or for a lock in the kernel."""
-    state = proc_bytes(f"{thread}/stat").rpartition(b")")[2].split(maxsplit=1)[:1]
-    if state != [b"D"]:
-        return if_asleep if state == [b"S"] else WaitChannel.OTHER
-    is_lock = _KERNEL_LOCKS.search(proc_bytes(f"{thread}/wchan"))
+def _classify_by_state(
+    pid: int, tid: int, if_sleeping: WaitChannel = WaitChannel.OTHER
+) -> WaitChannel:
+    """Classify by scheduler state: uninterruptible sleep (D) means a disk or a kernel lock."""
+    thread = f"{pid}/task/{tid}"
+    state = proc_bytes(f"{thread}/stat").rpartition(b")")[2].lstrip()[:1]
+    if state == b"S":
+        return if_sleeping
+    if state != b"D":
+        return WaitChannel.OTHER
+    is_lock = _KERNEL_LOCK_FUNCTIONS.search(proc_bytes(f"{thread}/wchan"))
     return WaitChannel.MUTEX if is_lock else WaitChannel.DISK

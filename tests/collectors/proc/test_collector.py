@@ -1,4 +1,4 @@
-"""What real threads do and wait for, as /proc says it."""
+"""What the activity collector reports about real processes."""
 
 from __future__ import annotations
 
@@ -6,282 +6,123 @@ import asyncio
 import socket
 import sys
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 
 import pytest
 
 from kvtop.collectors.proc.collector import ActivityCollector
 from kvtop.collectors.proc.sockets import Sockets
-from kvtop.events import Event, MachineActivity, ProcessActivity, Role, Target, WaitChannel
+from kvtop.events import (
+    Event,
+    MachineActivity,
+    ProcessActivity,
+    Role,
+    Target,
+    ThreadActivity,
+    WaitChannel,
+)
 from tests.collectors.helpers import SPIN, answer, collect, processes
 from tests.machine import on_machine
 
-SLOW_SERVER = """
-import socket, time
-server = socket.create_server(("127.0.0.1", 0))
-client = socket.create_connection(server.getsockname())
-client.send(b"a request")
-print("ready", flush=True)
-time.sleep(60)
-"""
-CLIENT = """
-import socket, sys
-server = socket.create_server(("127.0.0.1", 0))
-client = socket.create_connection(server.getsockname())
-accepted = server.accept()[0]
-server.close()
-if sys.argv[1] == "subscribes":
-    accepted.send(b"!")
-else:
-    client.send(b"a request")
-if sys.argv[1] == "polls":
-    client.settimeout(60)
-print(client.getpeername()[1], flush=True)
-client.recv(1)
-client.recv(1)
-"""
-GIVES_UP = """
-import select, socket, sys
-address = "127.0.0.1", int(sys.argv[1])
-while True:
-    with socket.create_connection(address) as client:
-        client.send(b"a request")
-        select.select([client], [], [], 1.5)
-"""
-SHUT_OUT = """
-import socket, sys
-while True:
-    with socket.socket() as client:
-        client.settimeout(0.7)
-        client.connect_ex(("127.0.0.1", int(sys.argv[1])))
-"""
-IN_PIECES = """
-import socket, threading, time
-server = socket.create_server(("127.0.0.1", 0))
-client = socket.create_connection(server.getsockname())
-accepted = server.accept()[0]
-def answer():
-    while len(accepted.recv(9, socket.MSG_WAITALL)) == 9:
-        accepted.send(b"an answer")
-threading.Thread(target=answer, daemon=True).start()
-print("ready", flush=True)
-while True:
-    client.send(b"a re")
-    client.send(b"quest")
-    client.recv(9)
-"""
-PROXY = """
-import socket, sys
-server = socket.create_server(("127.0.0.1", 0))
-print(server.getsockname()[1], flush=True)
-accepted = server.accept()[0]
-behind = socket.create_connection(("127.0.0.1", int(sys.argv[1])))
-while True:
-    behind.send(accepted.recv(99))
-    accepted.send(behind.recv(99))
-"""
-LOCAL = """
-import socket
-ends = socket.socketpair()
-print("ready", flush=True)
-ends[0].recv(1)
-"""
-READER = """
-import os
-print("ready", flush=True)
-os.popen("sleep 60").read()
-"""
-RUNNER = """
-import subprocess
-print("ready", flush=True)
-subprocess.run(["sleep", "60"], capture_output=True)
-"""
-WRITER = """
-import os
-print("ready", flush=True)
-os.write(os.pipe()[1], bytes(1 << 20))
-"""
-SERVER = """
-import threading, time
-print("ready", flush=True)
-while True:
-    requests = [threading.Thread(target=time.sleep, args=(0.1,)) for _ in range(5)]
-    for one in requests: one.start()
-    for one in requests: one.join()
-"""
-PARENT = """
-import subprocess, sys
-works = "import os; parent = os.getppid()\\nwhile os.getppid() == parent: pass"
-child = subprocess.Popen([sys.executable, "-c", works])
-print("ready", flush=True)
-child.wait()
-"""
+
+def python(source: str, *arguments: object) -> list[str]:
+    return [sys.executable, "-uc", source, *map(str, arguments)]
 
 
-DATABASE = """
-exec -a "postgres: shop UPDATE waiting" "$0" -c "
-import select
-print('ready', flush=True)
-select.epoll().poll()"
-"""
+def target(pid: int) -> Target:
+    return Target(str(pid), pid, Role.OTHER)
 
 
-def enough(count: int) -> Callable[[list[Event]], bool]:
-    return lambda events: sum(isinstance(e, ProcessActivity) for e in events) >= count
+def activities(events: list[Event]) -> list[ProcessActivity]:
+    return [event for event in events if isinstance(event, ProcessActivity)]
+
+
+def has_activities(count: int) -> Callable[[list[Event]], bool]:
+    return lambda events: len(activities(events)) >= count
 
 
 async def watch(*pids: int, intervals: int = 2) -> list[ProcessActivity]:
-    targets = [Target(str(pid), pid, Role.OTHER) for pid in pids]
-    events = await collect(ActivityCollector(targets), enough(intervals * len(pids)))
-    machine = [e for e in events if isinstance(e, MachineActivity)]
-    assert machine and all(0 <= one.busy_cores <= one.cpus for one in machine)
-    return [e for e in events if isinstance(e, ProcessActivity)]
+    """Return the given number of intervals for each process."""
+    collector = ActivityCollector([target(pid) for pid in pids])
+    events = await collect(collector, has_activities(intervals * len(pids)))
+    machine = [event for event in events if isinstance(event, MachineActivity)]
+    assert machine and all(0 <= load.busy_cores <= load.cpus for load in machine)
+    return activities(events)
 
 
-def doing(told: list[ProcessActivity], pid: int) -> WaitChannel:
-    found: Counter[WaitChannel] = Counter()
-    for one in told:
-        if one.pid == pid:
-            for thread in one.threads:
-                found.update(dict(thread.wait_channels))
-    return found.most_common(1)[0][0]
+async def watch_until(
+    pid: int, *conditions: Callable[[ProcessActivity], object]
+) -> list[ProcessActivity]:
+    """Watch a process until each condition has held in some interval."""
+
+    def all_seen(events: list[Event]) -> bool:
+        return all(any(map(condition, activities(events))) for condition in conditions)
+
+    events = await collect(ActivityCollector([target(pid)]), all_seen)
+    assert all_seen(events)
+    return activities(events)
 
 
-async def test_computing_and_sleeping_are_told_apart() -> None:
-    with processes(SPIN, ["sleep", "60"]) as (busy, idle):
-        told = await watch(busy.pid, idle.pid)
-    assert doing(told, busy.pid) is WaitChannel.RUNNING
-    assert doing(told, idle.pid) is WaitChannel.SLEEP
-    ran = {one.pid: one.threads[0].cpu_seconds + one.threads[0].run_queue_seconds for one in told}
-    assert ran[busy.pid] > 10 * ran[idle.pid]
-    assert 1e5 < min(one.memory.rss for one in told) < 1e6 and all(
-        o.thread_count == 1 for o in told
-    )
+async def watch_program(command: list[str], intervals: int = 2) -> list[ProcessActivity]:
+    """Start a program, wait for its first line of output, and watch it."""
+    with processes(command) as (program,):
+        answer(program)
+        return await watch(program.pid, intervals=intervals)
 
 
-async def test_threads_that_live_for_a_moment_are_told_together() -> None:
-    with processes([sys.executable, "-c", SERVER]) as (server,):
-        answer(server)
-        told = await watch(server.pid, intervals=3)
-    main, *_ = told[-1].threads
-    others = [thread for one in told for thread in one.threads if thread.tid == 0]
-    assert main.tid == server.pid and len(others) == 3
-    looks = sum((Counter(dict(one.wait_channels)) for one in others), Counter[WaitChannel]())
-    assert looks.most_common(1)[0][0] is WaitChannel.SLEEP
-    assert (
-        all(one.thread_count <= 5 for one in others) and sum(one.thread_count for one in others) > 3
-    )
+def most_common_channel(threads: Iterable[ThreadActivity]) -> WaitChannel:
+    polls: Counter[WaitChannel] = Counter()
+    for thread in threads:
+        polls.update(dict(thread.wait_channels))
+    return polls.most_common(1)[0][0]
 
 
-async def test_requests_that_nobody_takes_are_seen_at_the_server() -> None:
-    with processes([sys.executable, "-c", SLOW_SERVER]) as (server,):
-        answer(server)
-        told = await watch(server.pid, intervals=3)
-    assert sum(one.inbound.polls for one in told) > 0
-    assert sum(one.inbound.polls_with_backlog for one in told) == sum(
-        one.inbound.polls for one in told
-    )
+def main_channel(intervals: Iterable[ProcessActivity]) -> WaitChannel:
+    return most_common_channel(thread for interval in intervals for thread in interval.threads)
 
 
-async def test_whom_a_client_waits_for_has_its_address() -> None:
-    commands = ([sys.executable, "-c", CLIENT, what] for what in ("asks", "polls", "subscribes"))
-    with processes(*commands) as (*clients, subscriber):
-        ports = [answer(client).decode().strip() for client in clients]
-        answer(subscriber)
-        told = await watch(*(client.pid for client in clients), subscriber.pid)
-    for client, port in zip(clients, ports, strict=True):
-        assert doing(told, client.pid) is WaitChannel.PEER
-        assert [one.outbound.peer for one in told if one.pid == client.pid][
-            -1
-        ] == f"127.0.0.1:{port}"
-    assert doing(told, subscriber.pid) is WaitChannel.OTHER, "who never asked waits for no answer"
+# Threads
 
 
-@pytest.mark.parametrize("script", [GIVES_UP, SHUT_OUT], ids=["asks", "connects"])
-async def test_questions_that_are_given_up_without_an_answer_are_counted(script: str) -> None:
-    def is_counted(events: list[Event]) -> bool:
-        told = [one for one in events if isinstance(one, ProcessActivity)]
-        fields = (
-            "unresponsive_server",
-            "cannot_connect" if script is SHUT_OUT else "new_connections",
-        )
-        return all(any(getattr(one.outbound, field) for one in told) for field in fields)
+async def test_a_running_process_is_distinguished_from_a_sleeping_one() -> None:
+    with processes(SPIN, ["sleep", "60"]) as (spinner, sleeper):
+        intervals = await watch(spinner.pid, sleeper.pid)
 
-    with socket.create_server(("127.0.0.1", 0), backlog=0 if script is SHUT_OUT else 99) as server:
-        command = [sys.executable, "-c", script, str(server.getsockname()[1])]
-        with processes(command) as (client,):
-            targets = [Target("client", client.pid, Role.OTHER)]
-            assert is_counted(await collect(ActivityCollector(targets), is_counted))
+    busy = [interval for interval in intervals if interval.pid == spinner.pid]
+    idle = [interval for interval in intervals if interval.pid == sleeper.pid]
+    assert main_channel(busy) is WaitChannel.RUNNING
+    assert main_channel(idle) is WaitChannel.SLEEP
+    busy_thread, idle_thread = busy[-1].threads[0], idle[-1].threads[0]
+    busy_demand = busy_thread.cpu_seconds + busy_thread.run_queue_seconds
+    assert busy_demand > 10 * (idle_thread.cpu_seconds + idle_thread.run_queue_seconds)
+    assert 1e5 < min(interval.memory.rss for interval in intervals) < 1e6
+    assert all(interval.thread_count == 1 for interval in intervals)
 
 
-async def test_the_server_that_is_waited_for_may_be_busy() -> None:
-    address = "import socket, sys; address = '127.0.0.1', int(sys.argv[1])"
-    serves = f"{address}; s = socket.create_server(address); print(s.getsockname()[1], flush=True)"
-    asks = f"{address}; s = socket.create_connection(address); s.send(b'a'); print(); s.recv(1)"
-    with (
-        processes([sys.executable, "-c", f"{serves}\nwhile True: pass", "0"]) as (server,),
-        processes([sys.executable, "-uc", asks, answer(server).decode()]) as (client,),
-    ):
-        answer(client)
-        told = await watch(client.pid, intervals=4)
-    assert told[-1].outbound.peer_cpu_seconds > 0
+THREAD_PER_REQUEST = """
+import threading, time
+print("ready")
+while True:
+    threads = [threading.Thread(target=time.sleep, args=(0.1,)) for _ in range(5)]
+    for thread in threads: thread.start()
+    for thread in threads: thread.join()
+"""
 
 
-async def test_open_files_are_read_no_more_often_than_is_cheap() -> None:
-    code = "import time\nkept = []\nwhile True: kept.append(open('/dev/null')); time.sleep(0.1)"
-    with processes([sys.executable, "-c", code]) as (program,):
-        target = Target("program", program.pid, Role.OTHER)
-        for budget, is_cheap in ((1e-9, False), (1.0, True)):
-            events = await collect(ActivityCollector([target], sockets=Sockets(budget)), enough(3))
-            counts = {one.io.open_files for one in events if isinstance(one, ProcessActivity)}
-            assert (len(counts) > 1) is is_cheap
+async def test_short_lived_threads_are_aggregated() -> None:
+    intervals = await watch_program(python(THREAD_PER_REQUEST), intervals=3)
 
-
-async def test_small_pieces_that_the_kernel_holds_back() -> None:
-    def is_told(events: list[Event]) -> bool:
-        return any(isinstance(one, ProcessActivity) and one.nagle_delays for one in events)
-
-    with processes([sys.executable, "-c", IN_PIECES]) as (client,):
-        answer(client)
-        await collect(ActivityCollector([Target("client", client.pid, Role.OTHER)]), is_told)
-
-
-async def test_a_proxy_whose_clients_wait_for_the_server_behind_it() -> None:
-    with (
-        socket.create_server(("127.0.0.1", 0)) as upstream,
-        processes([sys.executable, "-c", PROXY, str(upstream.getsockname()[1])]) as (proxy,),
-        socket.create_connection(("127.0.0.1", int(answer(proxy)))) as client,
-        upstream.accept()[0] as behind,
-    ):
-        address = f"127.0.0.1:{upstream.getsockname()[1]}"
-
-        async def ask_again_and_again() -> None:
-            """Waits are sampled: a single one may be missed."""
-            while True:
-                client.send(b"a request")
-                await asyncio.sleep(1.5)
-                behind.send(b"its answer")
-                await asyncio.sleep(0.3)
-
-        def is_told(events: list[Event]) -> bool:
-            return any(
-                isinstance(one, ProcessActivity) and one.inbound.slow_latency for one in events
-            )
-
-        asks = asyncio.create_task(ask_again_and_again())
-        events = await collect(ActivityCollector([Target("proxy", proxy.pid, Role.OTHER)]), is_told)
-        asks.cancel()
-    told = [one for one in events if isinstance(one, ProcessActivity) and one.inbound.slow_latency]
-    assert (
-        told[0].outbound.upstream,
-        told[0].inbound.slow_clients,
-        told[0].outbound.pending_calls,
-    ) == (address, 1, 1)
+    assert intervals[-1].threads[0].tid == intervals[-1].pid
+    others = [thread for interval in intervals for thread in interval.threads if thread.tid == 0]
+    assert len(others) == 3
+    assert most_common_channel(others) is WaitChannel.SLEEP
+    assert all(aggregate.thread_count <= 5 for aggregate in others)
+    assert sum(aggregate.thread_count for aggregate in others) > 3
 
 
 @pytest.mark.parametrize(
-    ("call", "state", "where", "expected"),
+    ("syscall", "state", "wchan", "expected"),
     [
         ("17 0x3 0 0 0 0 0 0 0", "D", "folio_wait_bit_common", WaitChannel.DISK),
         ("-1 0x7ffc 0x55b5", "D", "folio_wait_bit_common", WaitChannel.DISK),
@@ -289,92 +130,324 @@ async def test_a_proxy_whose_clients_wait_for_the_server_behind_it() -> None:
         ("17 0x3 0 0 0 0 0 0 0", "S", "0", WaitChannel.OTHER),
     ],
 )
-def test_a_slow_disk_is_waited_for(
-    tmp_path: Path, call: str, state: str, where: str, expected: WaitChannel
+def test_uninterruptible_sleep_means_a_disk_or_a_kernel_lock(
+    tmp_path: Path, syscall: str, state: str, wchan: str, expected: WaitChannel
 ) -> None:
-    """The disks of those who run tests are fast."""
-    for name, text in (("syscall", call), ("stat", f"7 (a (b) c) {state} 1 7"), ("wchan", where)):
-        (tmp_path / name).write_text(text)
+    """The thread's files are faked, because a real disk is too fast to be caught waiting."""
+    (tmp_path / "syscall").write_text(syscall)
+    (tmp_path / "stat").write_text(f"7 (a (b) c) {state} 1 7")
+    (tmp_path / "wchan").write_text(wchan)
     with processes(["sleep", "60"]) as (process,):
         thread = f"/proc/{process.pid}/task/{process.pid}"
         files = {f"{thread}/{file.name}": file for file in tmp_path.iterdir()}
-        told = on_machine(files, lambda: asyncio.run(watch(process.pid)))
-        assert doing(told, process.pid) is expected
+        intervals = on_machine(files, lambda: asyncio.run(watch(process.pid)))
+
+    assert main_channel(intervals) is expected
 
 
-async def test_waits_for_other_processes_without_tcp() -> None:
-    sends = WRITER.replace(
-        "os.pipe()[1]", "(ends := __import__('socket').socketpair())[0].fileno()"
-    )
-    texts = LOCAL, READER, RUNNER, WRITER, sends, WRITER.replace("pipe", "openpty")
-    with processes(*([sys.executable, "-c", text] for text in texts)) as started:
-        local, reader, runner, *writers = started
-        for process in started:
-            answer(process)
-        told = await watch(*(process.pid for process in started))
-    assert doing(told, local.pid) is WaitChannel.PEER
-    assert {doing(told, writer.pid) for writer in writers} == {WaitChannel.PIPE}
-    assert doing(told, reader.pid) is doing(told, runner.pid) is WaitChannel.CHILD
-    assert sum(one.child_processes.started for one in told if one.pid == reader.pid) == 1
+@pytest.mark.parametrize(
+    ("blocking_call", "expected"),
+    [
+        ("ends = socket.socketpair(); ends[0].recv(1)", WaitChannel.PEER),
+        ("os.write(os.pipe()[1], bytes(1 << 20))", WaitChannel.PIPE),
+        ("ends = socket.socketpair(); ends[0].sendall(bytes(1 << 20))", WaitChannel.PIPE),
+        ("os.write(os.openpty()[1], bytes(1 << 20))", WaitChannel.PIPE),
+        ("subprocess.run(['sleep', '60'], capture_output=True)", WaitChannel.CHILD),
+    ],
+    ids=["unix read", "full pipe", "full unix socket", "full terminal", "child's pipes"],
+)
+async def test_waits_for_local_processes_are_classified(
+    blocking_call: str, expected: WaitChannel
+) -> None:
+    source = f"import os, socket, subprocess; print('ready'); {blocking_call}"
+
+    assert main_channel(await watch_program(python(source))) is expected
 
 
-async def test_a_child_that_computes_is_seen_while_its_parent_waits() -> None:
-    with processes([sys.executable, "-c", PARENT]) as (parent,):
-        answer(parent)
-        told = await watch(parent.pid, intervals=3)
-    assert doing(told, parent.pid) is WaitChannel.CHILD
-    assert sum(one.child_processes.cpu_seconds for one in told) > 0
-    assert told[-1].child_processes.present_seconds == told[-1].interval
-
-
-async def test_kvtops_own_clients_are_not_watched() -> None:
-    with processes(["sleep", "60"]) as (idle,):
-        targets = [Target("client0", idle.pid, Role.CLIENT)]
-        events = await collect(
-            ActivityCollector(targets),
-            lambda events: any(isinstance(e, MachineActivity) for e in events),
-        )
-    assert not any(isinstance(e, ProcessActivity) for e in events)
-
-
-async def test_a_transaction_that_waits_for_another_one() -> None:
-    with processes(["bash", "-c", DATABASE, sys.executable]) as (backend,):
-        answer(backend)
-        target = Target(f"postgres({backend.pid})", backend.pid, Role.OTHER)
-        events = await collect(ActivityCollector([target]), enough(2))
-    assert doing([e for e in events if isinstance(e, ProcessActivity)], backend.pid) is (
-        WaitChannel.TRANSACTION
-    )
-
-
-ASKS_MUCH = """
-import os, socket
-behind = socket.create_server(("127.0.0.1", 0))
-if not os.fork():
-    end = behind.accept()[0]
-    while end.recv(9): end.send(b"an answer")
-    os._exit(0)
-asks = socket.create_connection(behind.getsockname())
-behind.close()
-server = socket.create_server(("127.0.0.1", 0))
-client = socket.create_connection(server.getsockname())
-accepted = server.accept()[0]
-print("ready", flush=True)
-while True:
-    client.send(b"a request"); accepted.recv(9)
-    for _ in range(50): asks.send(b"a thing"); asks.recv(9)
-    accepted.send(b"an answer"); client.recv(9)
+BLOCKED_BACKEND = """
+exec -a "postgres: shop UPDATE waiting" "$0" -c "
+import select
+print('ready', flush=True)
+select.epoll().poll()"
 """
 
 
-async def test_questions_are_counted_beside_requests() -> None:
-    with processes([sys.executable, "-c", ASKS_MUCH]) as (program,):
-        answer(program)
-        told = await watch(program.pid, intervals=4)
-    requests, questions = (
-        sum(one.inbound.packets_received for one in told),
-        sum(one.outbound.packets_sent for one in told),
-    )
-    # Its own client is one of those who ask, too.
-    assert requests > 0 and 40 < questions / requests < 60
-    assert 9 * 40 < sum(one.outbound.bytes_received for one in told) / requests < 9 * 60
+async def test_a_blocked_postgres_backend_waits_for_a_transaction() -> None:
+    with processes(["bash", "-c", BLOCKED_BACKEND, sys.executable]) as (backend,):
+        answer(backend)
+        postgres = Target(f"postgres({backend.pid})", backend.pid, Role.OTHER)
+        events = await collect(ActivityCollector([postgres]), has_activities(2))
+
+    assert main_channel(activities(events)) is WaitChannel.TRANSACTION
+
+
+# Children and files
+
+
+async def test_reading_the_output_of_a_child_is_a_wait_for_that_child() -> None:
+    source = "import os; print('ready'); os.popen('sleep 60').read()"
+
+    intervals = await watch_program(python(source))
+
+    assert main_channel(intervals) is WaitChannel.CHILD
+    assert sum(interval.child_processes.started for interval in intervals) == 1
+
+
+PARENT_OF_BUSY_CHILD = """
+import subprocess, sys
+spin_until_orphaned = "import os; parent = os.getppid()\\nwhile os.getppid() == parent: pass"
+child = subprocess.Popen([sys.executable, "-c", spin_until_orphaned])
+print("ready")
+child.wait()
+"""
+
+
+async def test_the_cpu_time_of_a_live_child_is_reported() -> None:
+    intervals = await watch_program(python(PARENT_OF_BUSY_CHILD), intervals=3)
+
+    assert main_channel(intervals) is WaitChannel.CHILD
+    assert sum(interval.child_processes.cpu_seconds for interval in intervals) > 0
+    assert intervals[-1].child_processes.present_seconds == intervals[-1].interval
+
+
+FILE_LEAK = """
+import time
+files = []
+while True:
+    files.append(open("/dev/null"))
+    time.sleep(0.1)
+"""
+
+
+@pytest.mark.parametrize(("budget", "is_recounted"), [(1e-9, False), (1.0, True)])
+async def test_open_files_are_recounted_only_within_the_cpu_budget(
+    budget: float, is_recounted: bool
+) -> None:
+    with processes(python(FILE_LEAK)) as (program,):
+        collector = ActivityCollector([target(program.pid)], sockets=Sockets(budget))
+        events = await collect(collector, has_activities(3))
+
+    counts = {interval.io.open_files for interval in activities(events)}
+    assert (len(counts) > 1) is is_recounted
+
+
+async def test_stress_clients_are_not_watched() -> None:
+    with processes(["sleep", "60"]) as (client,):
+        events = await collect(
+            ActivityCollector([Target("client0", client.pid, Role.CLIENT)]),
+            lambda events: any(isinstance(event, MachineActivity) for event in events),
+        )
+
+    assert not activities(events)
+
+
+# Sockets
+
+SERVER_THAT_NEVER_ACCEPTS = """
+import socket, time
+server = socket.create_server(("127.0.0.1", 0))
+client = socket.create_connection(server.getsockname())
+client.send(b"a request")
+print("ready")
+time.sleep(60)
+"""
+
+
+async def test_every_poll_sees_the_backlog_of_a_server_that_never_accepts() -> None:
+    intervals = await watch_program(python(SERVER_THAT_NEVER_ACCEPTS), intervals=3)
+
+    polls = sum(interval.inbound.polls for interval in intervals)
+    assert polls > 0
+    assert sum(interval.inbound.polls_with_backlog for interval in intervals) == polls
+
+
+WAITING_CLIENT = """
+import socket, sys
+server = socket.create_server(("127.0.0.1", 0))
+client = socket.create_connection(server.getsockname())
+accepted = server.accept()[0]
+server.close()
+if sys.argv[1] == "subscriber":
+    accepted.send(b"!")
+else:
+    client.send(b"a request")
+if sys.argv[1] == "with timeout":
+    client.settimeout(60)
+print(client.getpeername()[1])
+client.recv(1)
+client.recv(1)
+"""
+
+
+@pytest.mark.parametrize("mode", ["blocking", "with timeout"])
+async def test_a_waiting_client_reports_the_address_of_its_server(mode: str) -> None:
+    with processes(python(WAITING_CLIENT, mode)) as (client,):
+        port = int(answer(client))
+        intervals = await watch(client.pid)
+
+    assert main_channel(intervals) is WaitChannel.PEER
+    assert intervals[-1].outbound.peer == f"127.0.0.1:{port}"
+
+
+async def test_a_subscriber_that_sent_no_request_is_idle() -> None:
+    intervals = await watch_program(python(WAITING_CLIENT, "subscriber"))
+
+    assert main_channel(intervals) is WaitChannel.OTHER
+
+
+CLIENT_WITH_READ_TIMEOUT = """
+import select, socket, sys
+while True:
+    with socket.create_connection(("127.0.0.1", int(sys.argv[1]))) as client:
+        client.send(b"a request")
+        select.select([client], [], [], 1.5)
+"""
+
+
+async def test_a_server_that_ignores_requests_is_unresponsive() -> None:
+    with (
+        socket.create_server(("127.0.0.1", 0), backlog=99) as server,
+        processes(python(CLIENT_WITH_READ_TIMEOUT, server.getsockname()[1])) as (client,),
+    ):
+        await watch_until(
+            client.pid,
+            lambda interval: interval.outbound.unresponsive_server,
+            lambda interval: interval.outbound.new_connections,
+        )
+
+
+CLIENT_WITH_CONNECT_TIMEOUT = """
+import socket, sys
+while True:
+    with socket.socket() as client:
+        client.settimeout(0.7)
+        client.connect_ex(("127.0.0.1", int(sys.argv[1])))
+"""
+
+
+async def test_a_server_that_accepts_no_connections_is_unresponsive() -> None:
+    with (
+        socket.create_server(("127.0.0.1", 0), backlog=0) as server,
+        processes(python(CLIENT_WITH_CONNECT_TIMEOUT, server.getsockname()[1])) as (client,),
+    ):
+        await watch_until(
+            client.pid,
+            lambda interval: interval.outbound.unresponsive_server,
+            lambda interval: interval.outbound.cannot_connect,
+        )
+
+
+SPINNING_SERVER = """
+import socket
+server = socket.create_server(("127.0.0.1", 0))
+print(server.getsockname()[1])
+while True: pass
+"""
+CLIENT_WITH_ONE_REQUEST = """
+import socket, sys
+client = socket.create_connection(("127.0.0.1", int(sys.argv[1])))
+client.send(b"a request")
+print("ready")
+client.recv(1)
+"""
+
+
+async def test_the_cpu_time_of_a_local_peer_is_reported() -> None:
+    with processes(python(SPINNING_SERVER)) as (server,):
+        client = python(CLIENT_WITH_ONE_REQUEST, int(answer(server)))
+        intervals = await watch_program(client, intervals=4)
+
+    assert intervals[-1].outbound.peer_cpu_seconds > 0
+
+
+REQUEST_IN_TWO_WRITES = """
+import socket, threading
+server = socket.create_server(("127.0.0.1", 0))
+client = socket.create_connection(server.getsockname())
+accepted = server.accept()[0]
+def serve():
+    while len(accepted.recv(9, socket.MSG_WAITALL)) == 9:
+        accepted.send(b"the reply")
+threading.Thread(target=serve, daemon=True).start()
+print("ready")
+while True:
+    client.send(b"a re")
+    client.send(b"quest")
+    client.recv(9)
+"""
+
+
+async def test_nagle_delays_are_reported() -> None:
+    with processes(python(REQUEST_IN_TWO_WRITES)) as (client,):
+        answer(client)
+        await watch_until(client.pid, lambda interval: interval.nagle_delays)
+
+
+PROXY = """
+import socket, sys
+server = socket.create_server(("127.0.0.1", 0))
+print(server.getsockname()[1])
+client = server.accept()[0]
+upstream = socket.create_connection(("127.0.0.1", int(sys.argv[1])))
+while True:
+    upstream.send(client.recv(99))
+    client.send(upstream.recv(99))
+"""
+
+
+async def test_slow_clients_of_a_proxy_are_linked_to_its_upstream() -> None:
+    with (
+        socket.create_server(("127.0.0.1", 0)) as listener,
+        processes(python(PROXY, listener.getsockname()[1])) as (proxy,),
+        socket.create_connection(("127.0.0.1", int(answer(proxy)))) as client,
+        listener.accept()[0] as upstream,
+    ):
+        address = f"127.0.0.1:{listener.getsockname()[1]}"
+
+        async def repeat_slow_request() -> None:
+            # Waits are sampled, so a single one may be missed.
+            while True:
+                client.send(b"a request")
+                await asyncio.sleep(1.5)
+                upstream.send(b"its response")
+                await asyncio.sleep(0.3)
+
+        traffic = asyncio.create_task(repeat_slow_request())
+        intervals = await watch_until(proxy.pid, lambda interval: interval.inbound.slow_latency)
+        traffic.cancel()
+
+    slow = next(interval for interval in intervals if interval.inbound.slow_latency)
+    assert slow.inbound.slow_clients == 1
+    assert (slow.outbound.upstream, slow.outbound.pending_calls) == (address, 1)
+
+
+FIFTY_QUERIES_PER_REQUEST = """
+import os, socket
+listener = socket.create_server(("127.0.0.1", 0))
+if not os.fork():
+    backend = listener.accept()[0]
+    while backend.recv(9): backend.send(b"the reply")
+    os._exit(0)
+database = socket.create_connection(listener.getsockname())
+listener.close()
+server = socket.create_server(("127.0.0.1", 0))
+client = socket.create_connection(server.getsockname())
+accepted = server.accept()[0]
+print("ready")
+while True:
+    client.send(b"a request"); accepted.recv(9)
+    for _ in range(50): database.send(b"a query"); database.recv(9)
+    accepted.send(b"the reply"); client.recv(9)
+"""
+
+
+async def test_inbound_and_outbound_traffic_are_counted_separately() -> None:
+    intervals = await watch_program(python(FIFTY_QUERIES_PER_REQUEST), intervals=4)
+
+    requests = sum(interval.inbound.packets_received for interval in intervals)
+    queries = sum(interval.outbound.packets_sent for interval in intervals)
+    reply_bytes = sum(interval.outbound.bytes_received for interval in intervals)
+    assert requests > 0
+    # The program is its own client, which adds one outbound packet per request.
+    assert 40 < queries / requests < 60
+    assert 40 < reply_bytes / len(b"the reply") / requests < 60

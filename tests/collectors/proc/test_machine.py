@@ -1,63 +1,109 @@
-"""Who fills a machine, and what it lacks."""
+"""Machine-wide load, and the search for the program that causes it."""
 
 from __future__ import annotations
 
 import os
 import time
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from kvtop.collectors.proc.machine import Machine, _OtherPrograms
+from kvtop.collectors.proc.machine import MachineMonitor, TopProgram, TopProgramFinder
 from kvtop.events import MachineActivity
 from kvtop.linux.procfs import all_pids, ancestors, read_stat
 from tests.collectors.helpers import SPIN, processes
 from tests.machine import on_machine
 
+NETWORK_PID = 7
 
-def test_on_a_full_machine_the_program_that_fills_it_is_known() -> None:
-    others = _OtherPrograms()
+
+@pytest.fixture
+def busy_pid() -> Iterator[int]:
     with processes(SPIN) as (busy,):
-
-        def most(now: float) -> tuple[str, float]:
-            family = {busy.pid, *ancestors(busy.pid)}
-            return others.busiest(now, frozenset(all_pids()) - family)
-
-        assert most(100.0) == ("", 0.0), "before a second look nothing is of now"
-        while (stat := read_stat(busy.pid)) is not None and stat.cpu < 0.2:
-            time.sleep(0.05)
-        name, cpus = most(110.0)
-        assert name.endswith(f"({busy.pid})") and cpus > 0
-        name, _ = others.busiest(120.0, frozenset((os.getpid(),)))
-        assert not name.endswith(f"({busy.pid})"), "a target's children are the target"
-        assert most(200.0) == ("", 0.0)
+        yield busy.pid
 
 
-def test_what_a_machine_lacks(tmp_path: Path) -> None:
-    """Most of those that run tests have all their CPUs, no swap and a network without faults."""
+def all_except(pid: int) -> frozenset[int]:
+    """Return targets that leave one process, so that other load cannot affect the test."""
+    return frozenset(all_pids()) - {pid, *ancestors(pid)}
 
-    def write(look: int) -> None:
-        files = {
-            "swaps": "Filename Type\n/dev/sda2 partition\n",
-            "stat": f"cpu  {50 * look} 0 0 {20 * look} 0 0 0 {30 * look} 0 0\n",
-            "vmstat": f"pswpin {1000 * look}\npswpout 7\n",
-            "7/net/snmp": f"Ip: 1\nTcp: OutSegs RetransSegs\nTcp: {50 * look} {3 * look}\nUdp: 1\n",
-        }
-        for name, text in files.items():
-            (tmp_path / name).write_text("" if (name, look) == ("7/net/snmp", 4) else text)
 
-    def look() -> list[MachineActivity | None]:
-        write(1)
-        watched, told = Machine(), []
-        for number in (2, 3, 4):
-            write(number)
-            told.append(watched.read(2.0 * number, 2.0, frozenset(), pid=7))
-        return told
+def wait_until_it_has_used_cpu(pid: int) -> None:
+    while (stat := read_stat(pid)) is not None and stat.cpu < 0.2:
+        time.sleep(0.05)
 
-    (tmp_path / "7" / "net").mkdir(parents=True)
-    _, told, ended = on_machine({"/proc": tmp_path}, look)
-    assert told and ended and (ended.segment_rate, ended.retransmit_rate) == (0, 0), (
-        "process 7 has ended"
-    )
-    assert (told.busy_cores / told.cpus, told.steal_cores / told.cpus) == pytest.approx((0.8, 0.3))
-    assert (told.swap_in_rate, told.segment_rate, told.retransmit_rate) == (500, 25, 1.5)
+
+def test_the_top_program_is_unknown_after_the_first_scan(busy_pid: int) -> None:
+    assert TopProgramFinder().find(100.0, all_except(busy_pid)) == TopProgram()
+
+
+def test_the_top_program_is_found_by_the_second_scan(busy_pid: int) -> None:
+    finder = TopProgramFinder()
+    finder.find(100.0, all_except(busy_pid))
+    wait_until_it_has_used_cpu(busy_pid)
+
+    top = finder.find(110.0, all_except(busy_pid))
+
+    assert top.name.endswith(f"({busy_pid})")
+    assert top.cores > 0
+
+
+def test_a_child_of_a_target_is_not_the_top_program(busy_pid: int) -> None:
+    finder = TopProgramFinder()
+    finder.find(100.0, all_except(busy_pid))
+    wait_until_it_has_used_cpu(busy_pid)
+
+    top = finder.find(110.0, frozenset((os.getpid(),)))
+
+    assert not top.name.endswith(f"({busy_pid})")
+
+
+def test_a_stale_scan_is_not_compared_with(busy_pid: int) -> None:
+    finder = TopProgramFinder()
+    finder.find(100.0, all_except(busy_pid))
+
+    assert finder.find(200.0, all_except(busy_pid)) == TopProgram()
+
+
+def write_proc_files(proc: Path, step: int) -> None:
+    """Write the counters of a machine with CPU steal, swapping and TCP retransmits."""
+    (proc / "swaps").write_text("Filename Type\n/dev/sda2 partition\n")
+    (proc / "stat").write_text(f"cpu  {50 * step} 0 0 {20 * step} 0 0 0 {30 * step} 0 0\n")
+    (proc / "vmstat").write_text(f"pswpin {1000 * step}\npswpout 7\n")
+    snmp = proc / str(NETWORK_PID) / "net" / "snmp"
+    snmp.parent.mkdir(parents=True, exist_ok=True)
+    snmp.write_text(f"Ip: 1\nTcp: OutSegs RetransSegs\nTcp: {50 * step} {3 * step}\nUdp: 1\n")
+
+
+def second_interval(proc: Path, process_exits: bool = False) -> MachineActivity:
+    """Return the activity in the second interval of two seconds on a fake /proc."""
+
+    def measure() -> MachineActivity | None:
+        write_proc_files(proc, step=1)
+        monitor = MachineMonitor()
+        write_proc_files(proc, step=2)
+        monitor.read(2.0, 2.0, frozenset(), NETWORK_PID)
+        write_proc_files(proc, step=3)
+        if process_exits:
+            (proc / str(NETWORK_PID) / "net" / "snmp").unlink()
+        return monitor.read(4.0, 2.0, frozenset(), NETWORK_PID)
+
+    activity = on_machine({"/proc": proc}, measure)
+    assert activity is not None
+    return activity
+
+
+def test_steal_swapping_and_retransmits_are_reported_as_rates(tmp_path: Path) -> None:
+    activity = second_interval(tmp_path)
+
+    assert activity.busy_cores / activity.cpus == pytest.approx(0.8)
+    assert activity.steal_cores / activity.cpus == pytest.approx(0.3)
+    assert activity.swap_in_rate == 500
+    assert (activity.segment_rate, activity.retransmit_rate) == (25, 1.5)
+
+
+def test_tcp_rates_are_zero_once_the_process_has_exited(tmp_path: Path) -> None:
+    activity = second_interval(tmp_path, process_exits=True)
+
+    assert (activity.segment_rate, activity.retransmit_rate) == (0, 0)

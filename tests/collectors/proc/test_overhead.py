@@ -1,4 +1,4 @@
-"""What targets use and what kvtop itself takes, told once a second."""
+"""The CPU and memory usage of targets, and of kvtop itself."""
 
 from __future__ import annotations
 
@@ -10,57 +10,70 @@ from kvtop.events import Event, Overhead, ProcessUsage, Role, Target
 from kvtop.linux.procfs import read_stat
 from tests.collectors.helpers import SPIN, collect, processes
 
-
-def readings(enough: int) -> Callable[[list[Event]], bool]:
-    return lambda events: sum(isinstance(e, Overhead) for e in events) >= enough
+INTERVAL = 0.2
 
 
-async def test_a_busy_process_and_an_idle_one() -> None:
+def overheads(events: list[Event]) -> list[Overhead]:
+    return [event for event in events if isinstance(event, Overhead)]
+
+
+def has_overheads(count: int) -> Callable[[list[Event]], bool]:
+    return lambda events: len(overheads(events)) >= count
+
+
+def cpu_seconds(pid: int) -> float:
+    stat = read_stat(pid)
+    return 0.0 if stat is None else stat.cpu
+
+
+async def test_usage_distinguishes_a_busy_process_from_an_idle_one() -> None:
     with processes(SPIN, ["sleep", "60"]) as (busy, idle):
         targets = [Target("busy", busy.pid, Role.OTHER), Target("idle", idle.pid, Role.OTHER)]
-        collector = ActivityCollector(
-            targets, overhead_meter=OverheadMeter(lambda: (busy.pid,)), interval=0.2
-        )
-        events = await collect(collector, readings(4))
-    usages = [e for e in events if isinstance(e, ProcessUsage)]
-    by_label = {label: [u for u in usages if u.label == label] for label in ("busy", "idle")}
-    assert by_label["busy"][0].cpu_percent is None
-    busy_percent, idle_percent = by_label["busy"][-1].cpu_percent, by_label["idle"][-1].cpu_percent
-    assert busy_percent is not None and idle_percent is not None
-    assert busy_percent > 5 * idle_percent and idle_percent < 5
-    assert by_label["idle"][-1].threads == 1 and by_label["idle"][-1].rss > 100_000
-    own = [e for e in events if isinstance(e, Overhead)][-1]
-    # What was named as perf's process is part of the whole.
-    assert own.perf_cpu_percent > 0 and own.cpu_percent >= own.perf_cpu_percent
+        events = await collect(ActivityCollector(targets, interval=INTERVAL), has_overheads(4))
+
+    usages = [event for event in events if isinstance(event, ProcessUsage)]
+    first_busy, *_, last_busy = (usage for usage in usages if usage.label == "busy")
+    *_, last_idle = (usage for usage in usages if usage.label == "idle")
+    assert first_busy.cpu_percent is None
+    assert last_busy.cpu_percent is not None and last_idle.cpu_percent is not None
+    assert last_busy.cpu_percent > 5 * last_idle.cpu_percent
+    assert last_idle.cpu_percent < 5
+    assert last_idle.threads == 1
+    assert last_idle.rss > 100_000
 
 
-async def test_the_python_samplers_part_is_not_counted_as_perfs() -> None:
-    with processes(SPIN) as (busy,):
+async def test_the_overhead_includes_perf() -> None:
+    with processes(SPIN) as (fake_perf,):
+        meter = OverheadMeter(lambda: (fake_perf.pid,))
+        collector = ActivityCollector(overhead_meter=meter, interval=INTERVAL)
+        overhead = overheads(await collect(collector, has_overheads(4)))[-1]
 
-        def cpu() -> float:
-            stat = read_stat(busy.pid)
-            return stat.cpu
-
-        events = await collect(
-            ActivityCollector(overhead_meter=OverheadMeter(lambda: (busy.pid,), cpu), interval=0.2),
-            readings(2),
-        )
-    own = [e for e in events if isinstance(e, Overhead)][-1]
-    assert own.spy_cpu_percent > 5 * own.perf_cpu_percent
-    assert own.cpu_percent >= own.spy_cpu_percent
+    assert 0 < overhead.perf_cpu_percent <= overhead.cpu_percent
 
 
-async def test_a_command_that_ended_is_not_our_own_cpu() -> None:
-    with processes(SPIN) as (busy,):
+async def test_the_python_sampler_is_not_counted_as_perf() -> None:
+    with processes(SPIN) as (fake_sampler,):
+        meter = OverheadMeter(lambda: (fake_sampler.pid,), lambda: cpu_seconds(fake_sampler.pid))
+        collector = ActivityCollector(overhead_meter=meter, interval=INTERVAL)
+        overhead = overheads(await collect(collector, has_overheads(2)))[-1]
 
-        def ended(events: list[Event]) -> bool:
-            if (stat := read_stat(busy.pid)) is not None and stat.cpu > 1:
-                busy.kill()
-                busy.wait()
+    assert overhead.spy_cpu_percent > 5 * overhead.perf_cpu_percent
+    assert overhead.cpu_percent >= overhead.spy_cpu_percent
+
+
+async def test_a_launched_command_is_not_counted_as_overhead_when_it_exits() -> None:
+    with processes(SPIN) as (command,):
+
+        def kill_command_then_wait(events: list[Event]) -> bool:
+            if cpu_seconds(command.pid) > 1:
+                command.kill()
+                command.wait()
                 events.clear()
-            return busy.poll() is not None and readings(3)(events)
+            return command.poll() is not None and len(overheads(events)) >= 3
 
-        collector = ActivityCollector([Target("busy", busy.pid, Role.OTHER)], interval=0.2)
-        events = await collect(collector, ended)
-    # Its second of CPU within a tenth of one would be 1000 %.
-    assert all(e.cpu_percent < 500 for e in events if isinstance(e, Overhead))
+        targets = [Target("command", command.pid, Role.OTHER)]
+        collector = ActivityCollector(targets, interval=INTERVAL)
+        events = await collect(collector, kill_command_then_wait)
+
+    # One second of CPU time, charged to a single interval, would be at least 500%.
+    assert all(overhead.cpu_percent < 500 for overhead in overheads(events))

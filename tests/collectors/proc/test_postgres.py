@@ -1,74 +1,94 @@
-"""The query that PostgreSQL works at, read from a program that keeps it as PostgreSQL does."""
+"""Queries and blocking transactions, read from stand-ins for PostgreSQL's processes."""
 
 from __future__ import annotations
 
 import os
-import re
 import shutil
 import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 
-from kvtop.collectors.proc.postgres import query_for, query_of, transaction_holder
+from kvtop.collectors.proc.postgres import query_of, query_of_client, transaction_holder
 from kvtop.linux.procfs import proc_bytes
 from tests.collectors.helpers import processes, until
 
-DATABASE = """
+CLIENT_PORT = 55
+BACKEND_SOURCE = """
 #include <stdio.h>
 #include <unistd.h>
-const char *debug_query_string = "select name\\n  from rooms\\x1b[m";
+const char *debug_query_string = "QUERY";
 int main(void) { puts("ready"); fflush(stdout); sleep(60); }
 """
 
 
-@pytest.mark.parametrize("link", ["-fPIE", "-no-pie"])
-def test_the_query_of_a_database_is_read_from_its_memory(tmp_path: Path, link: str) -> None:
+@contextmanager
+def backend(directory: Path, query: str, link_option: str = "-fPIE") -> Iterator[int]:
+    """Run a program that holds a query (in C syntax) as PostgreSQL does, and yield its PID."""
     compiler = shutil.which("cc") or pytest.skip("needs a C compiler")
-    program = str(tmp_path / "postgres")
+    program = str(directory / "postgres")
     subprocess.check_output(
-        [compiler, "-rdynamic", link, "-x", "c", "-", "-o", program], input=DATABASE.encode()
+        [compiler, "-rdynamic", link_option, "-x", "c", "-", "-o", program],
+        input=BACKEND_SOURCE.replace("QUERY", query).encode(),
     )
-    named = ["bash", "-c", f'exec -a "postgres: anna shop ::1(55) SELECT" {program}']
-    with processes(named, ["sleep", "60"]) as (database, other):
-        assert database.stdout is not None and database.stdout.readline()
-        assert query_of(database.pid) == "select name from rooms\\x1b[m"
+    title = f"postgres: anna shop ::1({CLIENT_PORT}) SELECT"
+    with processes(["bash", "-c", 'exec -a "$0" "$1"', title, program]) as (process,):
+        assert process.stdout is not None and process.stdout.readline()
+        yield process.pid
+
+
+@pytest.mark.parametrize("link_option", ["-fPIE", "-no-pie"])
+def test_the_query_is_read_from_memory_and_sanitized(tmp_path: Path, link_option: str) -> None:
+    with backend(tmp_path, r"select name\n  from rooms\x1b[m", link_option) as pid:
+        assert query_of(pid) == r"select name from rooms\x1b[m"
+
+
+def test_another_program_has_no_query() -> None:
+    with processes(["sleep", "60"]) as (other,):
         assert query_of(other.pid) == ""
-        assert query_for(os.getpid(), {55}) == (query_of(database.pid), "")
-        assert query_for(os.getpid(), {5}) == ("", "")
-    assert query_of(database.pid) == "", "it has ended"
+
+
+def test_a_backend_that_has_exited_has_no_query(tmp_path: Path) -> None:
+    with backend(tmp_path, "select name from rooms") as pid:
+        assert query_of(pid)
+
+    assert query_of(pid) == ""
+
+
+def test_a_backend_is_found_by_the_port_of_its_client(tmp_path: Path) -> None:
+    with backend(tmp_path, "select name from rooms"):
+        assert query_of_client(os.getpid(), {CLIENT_PORT}) == ("select name from rooms", "")
+        assert query_of_client(os.getpid(), {5}) == ("", "")
 
 
 def test_literals_are_removed_before_the_query_is_joined_and_shortened(tmp_path: Path) -> None:
-    compiler = shutil.which("cc") or pytest.skip("needs a C compiler")
     query = f"update users -- it's\\n set pin = 1234, token = '{'secret ' * 1000}'"
-    source = re.sub(r'"select .*"', lambda match: f'"{query}"', DATABASE)
-    program = str(tmp_path / "postgres")
-    subprocess.check_output(
-        [compiler, "-rdynamic", "-x", "c", "-", "-o", program], input=source.encode()
-    )
 
-    with processes([program]) as (database,):
-        assert database.stdout is not None and database.stdout.readline()
-
-        assert query_of(database.pid) == "update users set pin = ?, token = ?"
+    with backend(tmp_path, query) as pid:
+        assert query_of(pid) == "update users set pin = ?, token = ?"
 
 
 @pytest.mark.parametrize(
     ("titles", "expected"),
     [
-        (["anna shop [local] idle in transaction", "anna shop ::1(55) idle"], "PID {0} (idle in t"),
+        (
+            ["anna shop [local] idle in transaction", "anna shop ::1(55) idle"],
+            "PID {0} (idle in transaction)",
+        ),
         (["anna shop [local] SELECT", "15/main: bo shop 10.0.0.2(5) UPDATE"], "PID {0} or PID {1}"),
         (["checkpointer ", "anna shop [local] UPDATE waiting"], ""),
-        (["anna shop [local] UPDATE waiting"] * 2, "one that waits as well (deadlock)"),
+        (["anna shop [local] UPDATE waiting"] * 2, "another waiting transaction (deadlock)"),
         (["anna shop [local] UPDATE"] * 4, "one of 4 transactions"),
     ],
 )
-async def test_whose_transaction_is_waited_for(titles: list[str], expected: str) -> None:
-    commands = [["bash", "-c", 'exec -a "$0" sleep 60', f"postgres: {one}"] for one in titles]
-    with processes(*commands, ["sleep", "60"]) as (*others, waits):
-        pids = [one.pid for one in others]
+async def test_the_blocking_transaction_is_inferred_from_process_titles(
+    titles: list[str], expected: str
+) -> None:
+    commands = [["bash", "-c", 'exec -a "$0" sleep 60', f"postgres: {title}"] for title in titles]
+    with processes(*commands, ["sleep", "60"]) as (*siblings, blocked):
+        pids = [sibling.pid for sibling in siblings]
         await until(lambda: all(proc_bytes(f"{pid}/cmdline")[:9] == b"postgres:" for pid in pids))
-        holder = transaction_holder(waits.pid)
-    assert holder.startswith(expected.format(*pids))
-    assert bool(holder) == bool(expected)
+
+        assert transaction_holder(blocked.pid) == expected.format(*pids)

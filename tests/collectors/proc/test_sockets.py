@@ -1,4 +1,4 @@
-"""Who waits for whom, by what the kernel says of connections."""
+"""Which end of a connection is waiting, as inferred from real sockets."""
 
 from __future__ import annotations
 
@@ -7,102 +7,197 @@ import socket
 import struct
 import subprocess
 import time
+from collections.abc import Iterator
 from contextlib import ExitStack
 from math import inf
 from pathlib import Path
 
 import pytest
 
-from kvtop.collectors.proc.sockets import Sockets
+from kvtop.collectors.proc.sockets import SlowClient, Sockets
 from kvtop.linux.sock_diag import Connection
 
+PID = os.getpid()
+NO_PORTS: frozenset[int] = frozenset()
+HTTP_REQUEST = b"GET / HTTP/1.1\r\nHost: 127.0.0.1:8080\r\n\r\n"
+POLL_INTERVAL = 0.25
+"""Longer than both the refresh interval and the time after which a client counts as slow."""
 
-def test_who_only_writes_waits_for_no_answer() -> None:
+
+def inode(sock: socket.socket) -> int:
+    return os.fstat(sock.fileno()).st_ino
+
+
+class Conversation:
+    """Both ends of a TCP connection, observed like a forked worker that does not listen itself."""
+
+    def __init__(self, client: socket.socket, server: socket.socket) -> None:
+        self.client = client
+        self.server = server
+        port = server.getsockname()[1]
+        self.address = f"127.0.0.1:{port}"
+        self.ports = frozenset((port,))
+        self.inodes = [inode(client), inode(server)]
+        self.sockets = Sockets(budget=1.0)
+
+    def poll(self) -> list[SlowClient]:
+        """Let time pass, reread the socket table, and return the slow clients."""
+        time.sleep(POLL_INTERVAL)
+        self.sockets.refresh(PID, time.monotonic())
+        self.sockets.classify_clients(PID, self.inodes, self.ports)
+        return self.sockets.slow_clients(PID, self.inodes, self.ports)
+
+    def upstream(self) -> str:
+        return self.sockets.upstream(PID, self.inodes).address
+
+    def complete_slow_request(self) -> list[SlowClient]:
+        """Send a request and, one poll later, its response. Return the clients seen waiting."""
+        self.client.send(b"a request")
+        slow_clients = self.poll()
+        self.server.send(b"its response")
+        self.poll()
+        return slow_clients
+
+
+@pytest.fixture
+def conversation() -> Iterator[Conversation]:
     with (
-        socket.create_server(("127.0.0.1", 0)) as server,
-        socket.create_connection(server.getsockname()) as client,
-        server.accept()[0] as accepted,
+        socket.create_server(("127.0.0.1", 0)) as listener,
+        socket.create_connection(listener.getsockname()) as client,
+        listener.accept()[0] as server,
     ):
         client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        # Of a process that was forked for a client: it has the connection, but listens nowhere.
-        inodes = [inode(client), inode(accepted)]
-        port = server.getsockname()[1]
-        ports = frozenset((port,))
-        me, sockets = os.getpid(), Sockets()
-        sockets.budget = 1.0
-
-        def look() -> tuple[int, str]:
-            time.sleep(0.25)
-            sockets.read(me, time.monotonic())
-            sockets.follow_clients(me, inodes, ports)
-            server = sockets.upstream(me, inodes).address
-            return len(sockets.slow_clients(me, inodes, ports)), server
-
-        assert look() == (0, ""), "nobody has asked"
-        assert sockets.ports_of(me, inodes[1:]) == ports, "it serves where another one listens"
-        assert not sockets.ports_of(me, inodes[:1])
-        client.send(b"a request")
-        assert look() == (1, f"127.0.0.1:{port}")
-        slow = sockets.slow_clients(me, inodes, ports)
-        assert not sockets.slow_clients(me, inodes[:1], ports), "another process has taken it"
-        assert look()[0] == 1 and not sockets.waits(me, slow, 0.25), "perhaps it never asked"
-        accepted.send(b"its answer")
-        assert look() == (0, "")
-        seconds = slow[0].seconds
-        assert seconds < sockets.waits(me, slow, 0.5)[0] <= seconds + 0.25
-        client.send(b"another")
-        accepted.send(b"an answer")
-        client.send(b"a receipt")
-        assert look()[0] == 0
-        assert sockets.slow_clients(me, inodes, ports, has_query=True), "PostgreSQL knows more"
-        accepted.send(b"answered at once, then idle")
-        assert look() == (0, "")
-        request = b"GET / HTTP/1.1\r\nHost: 127.0.0.1:8080\r\n\r\n"
-        for _ in range(3):
-            client.send(request)
-            accepted.send(b"answered at once, too")
-            assert look()[0] == 0
-        client.send(b"a question")
-        for _ in range(3):
-            look()
-            accepted.send(b"its answer")
-            client.send(request)
-        assert look()[0] == 1, "a load generator asks again within a step of the kernel's clock"
-        accepted.send(b"the last answer")
-        assert look()[0] == 0
-        client.send(b"a word to others")
-        assert look()[0] == 1
-        accepted.send(b"what another one said")
-        look()
-        accepted.send(b"and one more")
-        look()
-        client.send(b"a word to others")
-        assert look()[0] == 0, "a server that sends unasked owes no answer"
-        for _ in range(19):
-            client.send(b"a line of a log")
-        assert look() == (0, "")
-        assert sockets.upstream(me, inodes, 9 * slow).address, "one answer is for all of them"
+        yield Conversation(client, server)
 
 
-def test_whoever_reads_from_a_name_server_waits_for_it() -> None:
+def test_nobody_waits_on_an_unused_connection(conversation: Conversation) -> None:
+    assert not conversation.poll()
+    assert not conversation.upstream()
+
+
+def test_an_accepted_socket_serves_the_port_of_its_listener(conversation: Conversation) -> None:
+    sockets = conversation.sockets
+
+    assert sockets.serving_ports(PID, [inode(conversation.server)]) == conversation.ports
+    assert not sockets.serving_ports(PID, [inode(conversation.client)])
+
+
+def test_a_request_without_a_response_shows_at_both_ends(conversation: Conversation) -> None:
+    conversation.client.send(b"a request")
+
+    assert len(conversation.poll()) == 1
+    assert conversation.upstream() == conversation.address
+
+
+def test_a_client_of_another_worker_is_not_counted(conversation: Conversation) -> None:
+    conversation.client.send(b"a request")
+    conversation.poll()
+
+    without_server_end = [inode(conversation.client)]
+    assert not conversation.sockets.slow_clients(PID, without_server_end, conversation.ports)
+
+
+def test_the_latency_is_unknown_until_the_response_is_sent(conversation: Conversation) -> None:
+    conversation.client.send(b"a request")
+    slow_clients = conversation.poll()
+
+    assert len(conversation.poll()) == 1
+    assert not conversation.sockets.latencies(PID, slow_clients, POLL_INTERVAL)
+
+
+def test_a_response_ends_the_wait_and_yields_a_latency(conversation: Conversation) -> None:
+    (client,) = conversation.complete_slow_request()
+
+    assert not conversation.poll()
+    assert not conversation.upstream()
+    (latency,) = conversation.sockets.latencies(PID, [client], interval=0.5)
+    assert client.seconds < latency <= client.seconds + 0.25
+
+
+def test_a_control_frame_is_a_request_only_if_postgres_says_so(conversation: Conversation) -> None:
+    conversation.complete_slow_request()
+    conversation.client.send(b"a request")
+    conversation.server.send(b"its response")
+    conversation.client.send(b"a control frame")
+
+    assert not conversation.poll()
+    sockets = conversation.sockets
+    assert sockets.slow_clients(PID, conversation.inodes, conversation.ports, has_query=True)
+
+
+def test_immediate_responses_never_make_a_client_slow(conversation: Conversation) -> None:
+    conversation.complete_slow_request()
+    conversation.client.send(b"a request")
+    conversation.server.send(b"its response")
+    conversation.client.send(b"a control frame")
+    conversation.poll()
+    conversation.server.send(b"a final response")
+    assert not conversation.poll()
+    assert not conversation.upstream()
+
+    for _ in range(3):
+        conversation.client.send(HTTP_REQUEST)
+        conversation.server.send(b"an immediate response")
+        assert not conversation.poll()
+
+
+def test_a_back_to_back_client_is_slow_until_its_last_response(conversation: Conversation) -> None:
+    conversation.client.send(b"a request")
+    for _ in range(3):
+        conversation.poll()
+        conversation.server.send(b"its response")
+        conversation.client.send(HTTP_REQUEST)
+
+    (client,) = conversation.poll()
+    assert client.is_back_to_back
+
+    conversation.server.send(b"the last response")
+    assert not conversation.poll()
+
+
+def test_a_server_that_pushes_messages_owes_no_response(conversation: Conversation) -> None:
+    for _ in range(4):  # The first packets are never taken as a push: they may be TLS tickets.
+        assert len(conversation.complete_slow_request()) == 1
+    conversation.server.send(b"a pushed message")
+    conversation.poll()
+
+    conversation.client.send(b"a chat message")
+
+    assert not conversation.poll()
+
+
+def test_a_client_that_only_writes_waits_for_no_response(conversation: Conversation) -> None:
+    slow_clients = conversation.complete_slow_request()
+    for _ in range(9):
+        conversation.client.send(b"a log line")
+
+    assert not conversation.poll()
+    assert not conversation.upstream()
+    # With as many waiting clients, the packets could be requests that share one response.
+    assert conversation.sockets.upstream(PID, conversation.inodes, 9 * slow_clients).address
+
+
+@pytest.mark.parametrize(("port", "expected"), [(53, "127.0.0.1:53"), (54, None)])
+def test_a_udp_read_waits_for_a_server_only_if_it_is_dns(port: int, expected: str | None) -> None:
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
-        for port, expected in (53, "127.0.0.1:53"), (54, None):
-            client.connect(("127.0.0.1", port))
-            found = Sockets().peer(os.getpid(), inode(client), frozenset(), writes=False)
-            assert found == expected
+        client.connect(("127.0.0.1", port))
+
+        assert Sockets().awaited_server(PID, inode(client), NO_PORTS, is_write=False) == expected
 
 
-def test_who_is_at_the_other_end_of_a_unix_socket_has_its_name() -> None:
-    here, there = socket.socketpair()
-    with here, there, subprocess.Popen(["sleep", "60"], stdin=there) as other:
-        there.close()
-        sockets, me = Sockets(), os.getpid()
-        address = sockets.peer(me, inode(here), frozenset(), writes=False)
-        assert address and sockets.with_program(me, address) == "sleep"
-        other.kill()
+def test_the_peer_of_a_unix_socket_is_described_by_its_program_name() -> None:
+    near_end, far_end = socket.socketpair()
+    with near_end, far_end, subprocess.Popen(["sleep", "60"], stdin=far_end) as peer:
+        far_end.close()
+        sockets = Sockets()
+        address = sockets.awaited_server(PID, inode(near_end), NO_PORTS, is_write=False)
+        description = sockets.describe_server(PID, address or "")
+        peer.kill()
+
+    assert description == "sleep"
 
 
-def test_whoever_connects_to_a_server_that_takes_nobody_waits_for_it() -> None:
+def test_a_full_accept_queue_shows_at_both_ends() -> None:
     with ExitStack() as stack:
         server, *clients = [stack.enter_context(socket.socket()) for _ in range(4)]
         server.bind(("127.0.0.1", 0))
@@ -110,47 +205,53 @@ def test_whoever_connects_to_a_server_that_takes_nobody_waits_for_it() -> None:
         for client in clients:
             client.setblocking(False)
             client.connect_ex(server.getsockname())
-        sockets, last = Sockets(), inode(clients[-1])
+        sockets, connecting = Sockets(), inode(clients[-1])
         address = f"127.0.0.1:{server.getsockname()[1]}"
-        assert sockets.peer(os.getpid(), last, frozenset(), writes=False) == address
-        assert sockets.upstream(os.getpid(), [last]).address == address
-        assert sockets.count_packets(os.getpid(), [inode(server)], frozenset())[
-            inode(server)
-        ].dropped
+
+        assert sockets.awaited_server(PID, connecting, NO_PORTS, is_write=False) == address
+        assert sockets.upstream(PID, [connecting]).address == address
+        (listener,) = sockets.count_packets(PID, [inode(server)], NO_PORTS).values()
+        assert listener.dropped > 0
 
 
-def test_a_server_that_answered_at_once_is_not_waited_for_beside_one_that_has_not() -> None:
-    def connection(number: int, port: int, *times_ms: int) -> Connection:
-        head = struct.pack(">BBxxHH16x4B40x", socket.AF_INET, 1, 999, port, 10, 0, 0, 5)
-        info = struct.pack("=IHH44xI4xII92xII", number, 164, 2, *times_ms, 9, 9)
-        return Connection(head + info)
-
-    sockets, me = Sockets(), os.getpid()
-    sockets.read(me, inf)  # and never again
-    # Since when it has sent, received, and had an acknowledgement.
-    asked = [(1, 5432, 40, 40, 40), (2, 5432, 40, 40, 40), (3, 80, 30, 90, 90), (4, 81, 45, 45, 5)]
-    sockets._namespace(me).table = {one[0]: connection(*one) for one in asked}
-    assert sockets.upstream(me, [1, 2]).address == "10.0.0.5:5432"
-    assert sockets.upstream(me, [1, 2, 3]).address == "10.0.0.5:80"
-    assert sockets.upstream(me, [1, 2, 4]).address == "10.0.0.5:81"
+def fake_connection(
+    inode: int, port: int, sent_ms: int, received_ms: int, acked_ms: int
+) -> Connection:
+    """Return a connection to 10.0.0.5. The times are how long ago each thing last happened."""
+    diag_msg = struct.pack(">BBxxHH16x4B40x", socket.AF_INET, 1, 999, port, 10, 0, 0, 5)
+    tcp_info = struct.pack("=IHH44xI4xII92xII", inode, 164, 2, sent_ms, received_ms, acked_ms, 9, 9)
+    return Connection(diag_msg + tcp_info)
 
 
-def test_what_others_hold_back_is_not_of_a_connection_that_is_too_new() -> None:
-    # struct inet_diag_msg, then struct tcp_info: a full packet has 1,400 bytes, one is on its way,
-    # and 7 bytes wait.
+@pytest.mark.parametrize(
+    ("inodes", "expected"),
+    [([1, 2], "10.0.0.5:5432"), ([1, 2, 3], "10.0.0.5:80"), ([1, 2, 4], "10.0.0.5:81")],
+)
+def test_a_certain_request_outweighs_ambiguous_ones(inodes: list[int], expected: str) -> None:
+    sockets = Sockets()
+    sockets.refresh(PID, inf)  # No later refresh will replace the table.
+    sockets._namespace(PID).table = {
+        1: fake_connection(1, 5432, sent_ms=40, received_ms=40, acked_ms=40),
+        2: fake_connection(2, 5432, sent_ms=40, received_ms=40, acked_ms=40),
+        3: fake_connection(3, 80, sent_ms=30, received_ms=90, acked_ms=90),
+        4: fake_connection(4, 81, sent_ms=45, received_ms=45, acked_ms=5),
+    }
+
+    assert sockets.upstream(PID, inodes).address == expected
+
+
+def test_a_nagle_delay_is_not_attributed_to_a_socket_missing_from_the_table() -> None:
+    # struct inet_diag_msg, then struct tcp_info with snd_mss=1400, unacked=1 and notsent_bytes=7.
     message = bytes(72) + struct.pack("=HH16xI4xI116xI", 152, 2, 1400, 1, 7)
-    sockets, me = Sockets(), os.getpid()
-    sockets._namespace(me).table = {5: Connection(message)}
-    assert sockets.is_delayed_by_nagle(me, frozenset(), inode=5)
-    assert not sockets.is_delayed_by_nagle(me, frozenset(), inode=7)
+    sockets = Sockets()
+    sockets._namespace(PID).table = {5: Connection(message)}
 
-
-def inode(sock: socket.socket) -> int:
-    return os.fstat(sock.fileno()).st_ino
+    assert sockets.is_delayed_by_nagle(PID, NO_PORTS, inode=5)
+    assert not sockets.is_delayed_by_nagle(PID, NO_PORTS, inode=7)
 
 
 @pytest.mark.parametrize(("host", "shown"), [("127.0.0.1", "127.0.0.1"), ("::1", "[::1]")])
-def test_both_ends_of_a_connection(host: str, shown: str) -> None:
+def test_tcp_sockets_are_named_by_their_addresses(host: str, shown: str) -> None:
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
         server = socket.create_server((host, 0), family=family)
@@ -158,17 +259,27 @@ def test_both_ends_of_a_connection(host: str, shown: str) -> None:
         pytest.skip(f"this machine has no {host}")
     with server, socket.create_connection(server.getsockname()[:2]) as client:
         sockets = Sockets()
-        here, there = client.getsockname()[1], server.getsockname()[1]
-        assert sockets.name(os.getpid(), inode(client)) == f"tcp {shown}:{here}→{shown}:{there}"
-        assert sockets.name(os.getpid(), inode(server)) == f"tcp {shown}:{there}"
+        client_end = f"{shown}:{client.getsockname()[1]}"
+        server_end = f"{shown}:{server.getsockname()[1]}"
+
+        assert sockets.name(PID, inode(client)) == f"tcp {client_end}→{server_end}"
+        assert sockets.name(PID, inode(server)) == f"tcp {server_end}"
 
 
-def test_udp_and_unix(tmp_path: Path) -> None:
-    path = tmp_path / "with space"
-    with socket.socket(type=socket.SOCK_DGRAM) as udp, socket.socket(socket.AF_UNIX) as unix:
+def test_a_udp_socket_is_named_by_its_address() -> None:
+    with socket.socket(type=socket.SOCK_DGRAM) as udp:
         udp.bind(("127.0.0.1", 0))
+
+        assert Sockets().name(PID, inode(udp)) == f"udp 127.0.0.1:{udp.getsockname()[1]}"
+
+
+def test_a_unix_socket_is_named_by_its_path(tmp_path: Path) -> None:
+    path = tmp_path / "with space"
+    with socket.socket(socket.AF_UNIX) as unix:
         unix.bind(str(path))
-        sockets = Sockets()
-        assert sockets.name(os.getpid(), inode(udp)) == f"udp 127.0.0.1:{udp.getsockname()[1]}"
-        assert sockets.name(os.getpid(), inode(unix)) == f"unix {path}"
+
+        assert Sockets().name(PID, inode(unix)) == f"unix {path}"
+
+
+def test_a_socket_of_a_missing_process_has_no_name() -> None:
     assert Sockets().name(2**22 + 1, 1) == ""

@@ -1,0 +1,273 @@
+"""Follows the connections of one process, in its roles as a server and as a client.
+
+`Sockets` answers questions about the present. `NetworkMonitor` asks them repeatedly, and sums up
+the answers for each interval.
+"""
+
+from __future__ import annotations
+
+import os
+import random
+import time
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from statistics import fmean
+from typing import NamedTuple
+
+from kvtop.collectors.proc.postgres import is_running_query
+from kvtop.collectors.proc.sockets import NO_UPSTREAM, PacketCounts, SlowClient, Sockets, Upstream
+from kvtop.events import InboundActivity, OutboundActivity
+from kvtop.linux.procfs import proc_link
+from kvtop.linux.sock_diag import Connection
+
+_PORTS_INTERVAL = 5.0
+"""Seconds between two lookups of a server's listening ports, which rarely change."""
+_CLIENT_CHECK_INTERVAL_RANGE = 0.4, 1.0
+"""The interval is random, so that it never stays in phase with clients that send once a second."""
+_MAX_INSPECTED_FILES = 2000
+"""Each file descriptor costs a readlink(2)."""
+
+
+class NetworkReading(NamedTuple):
+    """The parts of a `ProcessActivity` that come from sockets."""
+
+    inbound: InboundActivity
+    outbound: OutboundActivity
+    nagle_delays: int
+    query: str
+    """The query that the process waits for, if its peer is a PostgreSQL server on this host."""
+    lock_holder: str
+    """The transaction that blocks that query."""
+
+
+@dataclass(slots=True)
+class _Tally:
+    """What polls have counted in the current interval."""
+
+    polls: int = 0
+    polls_with_backlog: int = 0
+    nagle_delays: int = 0
+    packets_from_clients: int = 0
+    packets_to_servers: int = 0
+    new_connections: int = 0
+    dropped_connections: int = 0
+    waits_by_server: Counter[str] = field(default_factory=Counter)
+    """How many polls found a thread waiting for each server."""
+    bytes_by_server: Counter[str] = field(default_factory=Counter)
+
+
+class _ClientWaits(NamedTuple):
+    """The slow clients that one check found, and what the next check learned about them."""
+
+    clients: list[SlowClient]
+    latencies: list[float]
+    """The seconds that each client waited, for those that have been served since."""
+    upstream: Upstream
+    """The server that the process was waiting for at the same time."""
+
+
+class NetworkMonitor:
+    """Holds the sockets of a process, and what polls have found since the previous reading."""
+
+    def __init__(self, pid: int, sockets: Sockets, is_postgres: Callable[[], bool]) -> None:
+        self._pid = pid
+        self._sockets = sockets
+        self._is_postgres = is_postgres
+        self._tally = _Tally()
+        self._table_read_at = 0.0
+
+        self.open_files: int | None = None
+        """The number of file descriptors, a by-product of searching them for sockets."""
+        self._inodes: frozenset[int] = frozenset()
+        self._files_due_at = 0.0
+        self._ports: frozenset[int] = frozenset()
+        """The ports on which the process serves clients."""
+        self._ports_read_at = 0.0
+        self._packets_by_inode: dict[int, PacketCounts] | None = None
+
+        # A slow request's latency is known only after its response, so reports lag by one check.
+        self.slow_clients: list[SlowClient] = []
+        """The clients that were waiting at the latest check."""
+        self._upstream = NO_UPSTREAM
+        self._completed_waits = _ClientWaits([], [], NO_UPSTREAM)
+        self._clients_checked_at = 0.0
+
+        self._peer = ""
+        self._peer_cpu_total = 0.0
+        self._long_pending: list[Connection] = []
+        self._abandoned: list[Connection] = []
+
+    def poll(self, now: float) -> None:
+        """Check on the clients of a server, if there is a new socket table to look at."""
+        if not self._ports:
+            return
+        pid, sockets = self._pid, self._sockets
+        read_at = sockets.refresh(pid, now)
+        if not read_at or read_at == self._table_read_at:
+            return
+        self._table_read_at = read_at
+        self._tally.polls += 1
+        if sockets.has_backlog(pid, self._inodes, self._ports):
+            self._tally.polls_with_backlog += 1
+        if sockets.is_delayed_by_nagle(pid, self._ports):
+            self._tally.nagle_delays += 1
+        # A short-lived connection is counted only if it is in both the table and the file list.
+        self._refresh_files(now)
+        self._count_packets()
+        sockets.classify_clients(pid, self._inodes, self._ports)
+        if now >= self._clients_checked_at + random.uniform(*_CLIENT_CHECK_INTERVAL_RANGE):
+            self._check_clients(now)
+
+    def record_blocked_call(self, inode: int, is_write: bool) -> str | None:
+        """Record that a thread is blocked on a socket, and return `Sockets.awaited_server`."""
+        server = self._sockets.awaited_server(self._pid, inode, self._ports, is_write)
+        if server:
+            self._tally.waits_by_server[server] += 1
+            if self._sockets.is_delayed_by_nagle(self._pid, self._ports, inode):
+                self._tally.nagle_delays += 1
+        return server
+
+    def is_tcp(self, inode: int) -> bool:
+        """Return whether one of the process's sockets is a known TCP socket."""
+        return self._sockets.is_tcp(self._pid, inode)
+
+    def read(self, now: float) -> NetworkReading:
+        """Return the activity since the previous reading, and start a new interval."""
+        self._refresh_files(now)
+        if self._ports:
+            upstream = self._completed_waits.upstream
+        else:
+            upstream = self._sockets.upstream(self._pid, self._inodes)
+        self._count_packets()
+        tally, self._tally = self._tally, _Tally()
+        peer = _main_peer(tally, upstream)
+        query, lock_holder = self._sockets.pending_query(self._pid, self._inodes, peer)
+        return NetworkReading(
+            inbound=self._inbound(tally),
+            outbound=self._read_outbound(tally, peer, upstream),
+            nagle_delays=tally.nagle_delays,
+            query=query,
+            lock_holder=lock_holder,
+        )
+
+    def _inbound(self, tally: _Tally) -> InboundActivity:
+        clients, latencies, _ = self._completed_waits
+        return InboundActivity(
+            polls=tally.polls,
+            polls_with_backlog=tally.polls_with_backlog,
+            slow_clients=len(clients),
+            slow_clients_served=len(latencies),
+            slow_latency=fmean(latencies) if latencies else 0.0,
+            back_to_back_clients=sum(1 for client in clients if client.is_back_to_back),
+            packets_received=tally.packets_from_clients,
+            dropped_connections=tally.dropped_connections,
+        )
+
+    def _read_outbound(self, tally: _Tally, peer: str, upstream: Upstream) -> OutboundActivity:
+        peer_cpu_seconds = self._read_peer_cpu_seconds(peer)
+        unresponsive = self._find_unresponsive_connection()
+        return OutboundActivity(
+            peer=self._describe(peer),
+            peer_cpu_seconds=peer_cpu_seconds,
+            upstream=self._describe(upstream.address),
+            pending_calls=upstream.connections,
+            packets_sent=tally.packets_to_servers,
+            bytes_received=tally.bytes_by_server.total(),
+            new_connections=tally.new_connections,
+            unresponsive_server="" if unresponsive is None else self._describe(unresponsive.peer),
+            cannot_connect=unresponsive is not None and unresponsive.cannot_connect,
+        )
+
+    def _describe(self, address: str) -> str:
+        return self._sockets.describe_server(self._pid, address)
+
+    def _read_peer_cpu_seconds(self, peer: str) -> float:
+        previous_peer, previous_total = self._peer, self._peer_cpu_total
+        self._peer, self._peer_cpu_total = peer, self._sockets.server_cpu_seconds(peer)
+        if peer != previous_peer or not previous_total:
+            return 0.0
+        return max(0.0, self._peer_cpu_total - previous_total)
+
+    def _find_unresponsive_connection(self) -> Connection | None:
+        """Return a connection that its server does not accept, or whose request it ignores.
+
+        A request counts as ignored if the process has closed the connection, and the server has
+        still not closed its end two readings later. A server that has responded closes at once.
+        """
+        still_abandoned = self._sockets.abandoned(self._pid, self._abandoned)
+        self._abandoned = self._sockets.abandoned(self._pid, self._long_pending)
+        self._long_pending = self._sockets.long_pending(self._pid, self._inodes)
+        connecting = [pending for pending in self._long_pending if pending.cannot_connect]
+        if len(connecting) > len(self._long_pending) / 2:
+            return connecting[0]
+        return next(iter(still_abandoned), None)
+
+    def _refresh_files(self, now: float) -> None:
+        """List the process's sockets as often as the CPU budget allows, and find its ports."""
+        if now >= self._files_due_at:
+            cpu_before = time.thread_time()
+            self.open_files, self._inodes = _list_files(self._pid)
+            self._files_due_at = now + (time.thread_time() - cpu_before) / self._sockets.budget
+        is_due = now - self._ports_read_at >= _PORTS_INTERVAL
+        if is_due:
+            self._ports_read_at = now
+        if is_due or not self._ports:  # A server that has just started may not listen yet.
+            self._ports = self._sockets.serving_ports(self._pid, self._inodes)
+
+    def _check_clients(self, now: float) -> None:
+        """Measure the waits of the previous slow clients, and find the current ones."""
+        pid, sockets = self._pid, self._sockets
+        latencies = sockets.latencies(pid, self.slow_clients, now - self._clients_checked_at)
+        self._completed_waits = _ClientWaits(self.slow_clients, latencies, self._upstream)
+        self._clients_checked_at = now
+        has_query = self._is_postgres() and is_running_query(pid)
+        self.slow_clients = sockets.slow_clients(pid, self._inodes, self._ports, has_query)
+        self._upstream = NO_UPSTREAM
+        if self.slow_clients:
+            self._upstream = sockets.upstream(pid, self._inodes, self.slow_clients)
+
+    def _count_packets(self) -> None:
+        """Add the traffic since the previous call to the tally."""
+        previous = self._packets_by_inode
+        self._packets_by_inode = self._sockets.count_packets(self._pid, self._inodes, self._ports)
+        if previous is None:  # The first totals include traffic from before kvtop attached.
+            return
+        tally = self._tally
+        for inode, new in self._packets_by_inode.items():
+            old = previous.get(inode, PacketCounts())
+            tally.packets_from_clients += max(0, new.from_clients - old.from_clients)
+            tally.packets_to_servers += max(0, new.to_servers - old.to_servers)
+            tally.bytes_by_server[new.server] += max(0, new.bytes_received - old.bytes_received)
+            if inode in previous:
+                tally.dropped_connections += max(0, new.dropped - old.dropped)
+            elif new.server:
+                tally.new_connections += 1
+
+
+def _main_peer(tally: _Tally, upstream: Upstream) -> str:
+    """Return the server that the process waited for most, or else got the most data from."""
+    if tally.waits_by_server:
+        return tally.waits_by_server.most_common(1)[0][0]
+    if upstream.address:
+        return upstream.address
+    if tally.bytes_by_server:
+        return tally.bytes_by_server.most_common(1)[0][0]
+    return ""
+
+
+def _list_files(pid: int) -> tuple[int | None, frozenset[int]]:
+    """Return the number of open files (None if unreadable) and the inodes of the sockets."""
+    try:
+        fds = os.listdir(f"/proc/{pid}/fd")  # noqa: PTH208
+    except OSError:
+        return None, frozenset()
+    inodes = {socket_inode(proc_link(f"{pid}/fd/{fd}")) for fd in fds[:_MAX_INSPECTED_FILES]}
+    return len(fds), frozenset(inodes - {0})
+
+
+def socket_inode(link_target: str) -> int:
+    """Return the inode in a link such as ``socket:[12]``, or 0 if the file is not a socket."""
+    if not link_target.startswith("socket:["):
+        return 0
+    return int(link_target.removeprefix("socket:[")[:-1])
