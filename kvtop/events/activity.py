@@ -245,5 +245,5 @@ class Overhead:
     """The total, including perf and the Python sampler."""
     rss: int
     perf_cpu_percent: float
-    spy_cpu_percent: float = 0.0
+    sampler_cpu_percent: float = 0.0
     """The Python sampler's share, averaged over the last minute."""

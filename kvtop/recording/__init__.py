@@ -1,4 +1,5 @@
-"""A run as a file: written while it goes on, read again as the events that it was made of.
+"""Writes the events of a run to a ``.kvtop`` file, and reads them back.
 
-docs/internals/recording.md describes the format. Nothing here knows of collectors or of the screen.
+`writer` and `reader` handle the file, `codec` and `samples` encode single events, and `player`
+seeks within a recording. docs/internals/recording.md specifies the format.
 """

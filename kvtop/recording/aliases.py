@@ -10,6 +10,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
+from kvtop.events import ON_CPU
+
 
 @dataclass(frozen=True, slots=True)
 class Aliases:
@@ -22,6 +24,8 @@ class Aliases:
 
     A field that has moved into a nested dataclass is written as "group.field".
     """
+    sample_events: Mapping[str, str] = field(default_factory=dict)
+    """The current value of `StackSample.event`, by its old value."""
 
     def class_name(self, stored_name: str) -> str:
         """Return the current name of a class."""
@@ -30,6 +34,10 @@ class Aliases:
     def field_name(self, class_name: str, stored_name: str) -> str:
         """Return the current name of a field, given the current name of its class."""
         return self.fields.get(class_name, {}).get(stored_name, stored_name)
+
+    def sample_event(self, stored_name: str) -> str:
+        """Return the current name of a sampled event."""
+        return self.sample_events.get(stored_name, stored_name)
 
 
 NO_ALIASES = Aliases()
@@ -45,7 +53,9 @@ _FORMAT_1 = Aliases(
         "OwnUsage": "Overhead",
         "Recording": "TraceCoverage",
     },
+    sample_events={"py-spy": ON_CPU},
     fields={
+        "Overhead": {"spy_cpu_percent": "sampler_cpu_percent"},
         "ProcessActivity": {
             "user": "cpu.user_seconds",
             "system": "cpu.system_seconds",

@@ -1,4 +1,4 @@
-"""A directory of recordings that never grows beyond its size: the oldest make room."""
+"""Manages the directory of ``kvtop watch``, deleting the oldest recordings to bound its size."""
 
 from __future__ import annotations
 
@@ -11,75 +11,93 @@ from pathlib import Path
 
 from kvtop.linux.output_files import prepare_data_directory, remove_file, unused_path
 
-_INCIDENT = "incident-"
+_INCIDENT_PREFIX = "incident-"
 _TIMESTAMPED = "[0-9][0-9][0-9][0-9]-??-??_??-??-??*.kvtop"
 """Matches only names that `RecordingFiles` generates: no other file may be deleted."""
+_FILES_PER_DIRECTORY = 20
+"""Deleting one full file frees this fraction of the directory."""
+_FILES_IN_PROGRESS = 3
+"""Room is reserved for the current segment, an incident and the incident's report."""
+_MAX_INCIDENT_SHARE = 0.5
+
+# kvtop leaves 1% of the disk free for other programs, or 1 GB if that is less.
+_RESERVED_DISK_SHARE = 0.01
+_MAX_RESERVED_BYTES = 1e9
 
 
 class RecordingFiles:
-    """The files of `kvtop watch`: the latest run in pieces, and one for each incident.
-
-    Together they have ``size`` bytes. After ``keep`` seconds a file is deleted, but no incident.
-    Incidents have half of the room at most.
-    """
+    """A continuous recording split into segments, plus one recording per incident."""
 
     def __init__(self, directory: Path, size: float, keep: float) -> None:
-        """Raises OSError if the directory cannot be made, or root must not record into it."""
+        """Adopt the recordings in a directory, creating it if necessary.
+
+        ``size`` limits the bytes of all files, and incidents may use half of that. Segments, but
+        not incidents, also expire after ``keep`` seconds.
+
+        Raises OSError if the directory cannot be created, or is not safe for root to write to.
+        """
         prepare_data_directory(directory, hand_over=True)
         self.directory = directory
-        self.max_file_size = size / 20
-        self._size = size
-        self._keep = keep
-        # Their order is kept here, as clocks may be set back.
-        self._ring = deque(_oldest_first(directory, _TIMESTAMPED))
-        self._incidents = deque(_oldest_first(directory, _INCIDENT + _TIMESTAMPED))
+        self.max_file_size = size / _FILES_PER_DIRECTORY
+        self._max_bytes = size
+        self._max_age = keep
+        # The order is tracked here, because names and times go backwards if the clock is reset.
+        self._segments = deque(_oldest_first(directory, _TIMESTAMPED))
+        self._incidents = deque(_oldest_first(directory, _INCIDENT_PREFIX + _TIMESTAMPED))
 
     def next_path(self, wall: float) -> Path:
-        """Return the path of the next file; make room for it and an incident."""
-        while self._ring and _age(self._ring[0]) > self._keep:
-            _remove(self._ring.popleft())
-        self._ring.append(self._path("", wall))
-        self._make_room()
-        return self._ring[-1]
+        """Make room for a new segment, and return a path named after the Unix time ``wall``."""
+        while self._segments and _age(self._segments[0]) > self._max_age:
+            _remove(self._segments.popleft())
+        self._segments.append(self._new_path("", wall))
+        self._enforce_size_limit()
+        return self._segments[-1]
 
     def next_incident_path(self, wall: float) -> Path:
-        self._incidents.append(self._path(_INCIDENT, wall))
-        self._make_room()
+        """Make room for a new incident, and return a path named after the Unix time ``wall``."""
+        self._incidents.append(self._new_path(_INCIDENT_PREFIX, wall))
+        self._enforce_size_limit()
         return self._incidents[-1]
 
-    def _path(self, prefix: str, wall: float) -> Path:
-        stamp = time.strftime("%Y-%m-%d_%H-%M-%S", time.localtime(wall))
-        return unused_path(self.directory / (prefix + stamp), ".kvtop")
-
-    def _make_room(self) -> None:
-        """Leave room for what is being written: the next file, an incident and its report."""
-        size = sum(map(_size, self._incidents))
-        while len(self._incidents) > 1 and size > self._size / 2 - self.max_file_size:
-            size -= _size(self._incidents[0])
-            _remove(self._incidents.popleft())
-        size += sum(map(_size, self._ring))
-        while len(self._ring) > 1 and size > self._size - 3 * self.max_file_size:
-            size -= _size(self._ring[0])
-            _remove(self._ring.popleft())
-
     def has_room(self, times: int = 1) -> bool:
-        """Delete the oldest recordings until enough is free for others; return whether it is.
+        """Delete old segments until the disk's reserve is free, and return whether it is.
 
-        Enough is 1% of the disk, but 1 GB at most, taken ``times`` times.
+        ``times`` multiplies the reserve, so that a paused recording does not resume too early.
         """
-        while not (has_room := self._is_free(times)) and len(self._ring) > 1:
-            _remove(self._ring.popleft())
-        return has_room
+        while not self._is_reserve_free(times):
+            if len(self._segments) <= 1:
+                return False
+            _remove(self._segments.popleft())
+        return True
 
-    def _is_free(self, times: int) -> bool:
+    def _is_reserve_free(self, times: int) -> bool:
         disk = os.statvfs(self.directory)
-        room_for_others = min(0.01 * disk.f_blocks * disk.f_frsize, 1e9)
-        return disk.f_bavail * disk.f_frsize > times * room_for_others
+        reserve = min(_RESERVED_DISK_SHARE * disk.f_blocks * disk.f_frsize, _MAX_RESERVED_BYTES)
+        return disk.f_bavail * disk.f_frsize > times * reserve
+
+    def _new_path(self, prefix: str, wall: float) -> Path:
+        timestamp = time.strftime("%Y-%m-%d_%H-%M-%S", time.localtime(wall))
+        return unused_path(self.directory / (prefix + timestamp), ".kvtop")
+
+    def _enforce_size_limit(self) -> None:
+        incident_limit = _MAX_INCIDENT_SHARE * self._max_bytes - self.max_file_size
+        incident_bytes = _trim(self._incidents, incident_limit)
+        total_limit = self._max_bytes - _FILES_IN_PROGRESS * self.max_file_size
+        _trim(self._segments, total_limit - incident_bytes)
 
 
 def recordings_in(directory: Path) -> list[Path]:
-    """All but those of incidents, the oldest first."""
+    """Return the segments in a directory, oldest first. Incidents are not included."""
     return _oldest_first(directory, "[0-9]*.kvtop")
+
+
+def _trim(paths: deque[Path], max_bytes: float) -> int:
+    """Delete the oldest recordings, but never the newest, to fit a limit. Return the size left."""
+    total = sum(map(_size, paths))
+    while len(paths) > 1 and total > max_bytes:
+        total -= _size(paths[0])
+        _remove(paths.popleft())
+    return total
 
 
 def _oldest_first(directory: Path, pattern: str) -> list[Path]:
@@ -93,15 +111,18 @@ def _age(path: Path) -> float:
         return inf
 
 
-def _size(path: Path) -> int:
-    """The size of a recording and of the report beside it."""
+def _with_report(recording: Path) -> tuple[Path, Path]:
+    return recording, recording.with_suffix(".html")
+
+
+def _size(recording: Path) -> int:
     size = 0
-    for file in (path, path.with_suffix(".html")):
+    for path in _with_report(recording):
         with suppress(OSError):
-            size += file.stat().st_size
+            size += path.stat().st_size
     return size
 
 
-def _remove(path: Path) -> None:
-    for file in (path, path.with_suffix(".html")):
-        remove_file(file)
+def _remove(recording: Path) -> None:
+    for path in _with_report(recording):
+        remove_file(path)

@@ -1,9 +1,11 @@
-"""The events of the last minutes, held in memory for a recording that is begun afterwards.
+"""Keeps the last few minutes of events in memory, so that a recording can start in the past.
 
-Samples are in the store's rings already, logs and markers in its lists. `EventHistory` holds the
-other events for as long, packed in pieces. Of each older piece it keeps the events that describe a
-state, such as the newest status of each node. A recording that begins in the past starts with that
-state; then come all events and samples since, in order of their time.
+The run state already holds samples, log lines, markers and source. `EventHistory` holds all other
+events for equally long, in compressed chunks.
+
+Some events stay valid until they are replaced, such as the status of a node. These are called
+sticky here, and the newest of each outlives its chunk. A recording that starts in the past begins
+with the sticky events that were valid then, followed by all later events in time order.
 """
 
 from __future__ import annotations
@@ -16,6 +18,7 @@ from dataclasses import replace
 from heapq import merge
 from itertools import chain
 from math import inf
+from operator import itemgetter
 from typing import Any, NamedTuple
 
 from kvtop.events import (
@@ -28,6 +31,7 @@ from kvtop.events import (
     Marker,
     NodeStatus,
     PipelineStats,
+    Role,
     RuntimeSampleBatch,
     SampleBatch,
     SourceExcerpt,
@@ -37,181 +41,127 @@ from kvtop.events import (
     WaitBatch,
     WaitStats,
 )
-from kvtop.events.trace import TraceReading
+from kvtop.events.trace import TraceReading, TraceView
 from kvtop.profile.ring import SampleFilter, SampleRing
 from kvtop.state.run_state import RunInfo, RunState
 
 _MAX_EVENTS = 60_000
-"""600 s of a hundred a second."""
-_EVENTS_IN_A_PIECE = 250
-"""To pack them takes some milliseconds."""
-_EVENTS_IN_STORE = Batch | LogLine | Marker | SourceExcerpt
-_Rings = list[tuple[type[Batch], SampleRing]]
+"""Ten minutes at 100 events per second."""
+_EVENTS_PER_CHUNK = 250
+"""Compressing this many blocks the event loop for a few milliseconds."""
+_MAX_SAMPLES_PER_BATCH = 2000
+_SECONDS_PER_BATCH = 1.0
+_HELD_BY_RUN_STATE = Batch | LogLine | Marker | SourceExcerpt
+
+_Rings = dict[type[Batch], SampleRing]
+_StickyEvents = dict[object, Any]
+"""The newest sticky event for each `_sticky_key`."""
 
 
-class _Piece(NamedTuple):
-    """Events in the order in which they came, in a fifth of their memory."""
+class _Chunk(NamedTuple):
+    """Consecutive events, compressed to about a fifth of their size."""
 
-    packed: bytes
-    first: float
-    last: float
-    state: dict[object, Any]
-    """The newest event of each kind that describes a state."""
+    compressed: bytes
+    first_time: float
+    last_time: float
+    sticky: _StickyEvents
+
+    @classmethod
+    def compress(cls, events: list[Any]) -> _Chunk:
+        times = [event.time for event in events]
+        compressed = zlib.compress(pickle.dumps(events), level=1)
+        return cls(compressed, min(times), max(times), _sticky_among(events))
 
     def events(self) -> list[Any]:
-        events: list[Any] = pickle.loads(zlib.decompress(self.packed))
+        events: list[Any] = pickle.loads(zlib.decompress(self.compressed))
         return events
 
 
 class EventHistory:
-    """Give it every event; ``events`` returns those of a store's past."""
+    """The events of the last ``seconds`` that the run state does not keep."""
 
     def __init__(self, seconds: float) -> None:
         self._seconds = seconds
-        self._pieces: deque[_Piece] = deque()
-        self._events: list[Any] = []
-        """The newest, which are no piece yet."""
-        self._state_before: dict[object, Any] = {}
-        """The state before the oldest piece."""
-        self._tools: dict[object, TraceReading] = {}
-        """Only the newest reading of each tool, which may have hundreds of rows."""
+        self._chunks: deque[_Chunk] = deque()
+        self._uncompressed: list[Any] = []
+        self._expired_sticky: _StickyEvents = {}
+        """The sticky events of the chunks that have been dropped."""
+        self._trace_readings: dict[TraceView, TraceReading] = {}
+        """Only the newest reading of each view is kept, because one can have hundreds of rows."""
 
     def add(self, event: Event) -> None:
-        if isinstance(event, _EVENTS_IN_STORE):
+        """Take note of an event. Call this for every event of the run."""
+        if isinstance(event, _HELD_BY_RUN_STATE):
             return
         if isinstance(event, TraceReading):
-            self._tools[event.view] = event
+            self._trace_readings[event.view] = event
             return
-        self._events.append(event)
-        if len(self._events) < _EVENTS_IN_A_PIECE:
-            return
-        pieces = self._pieces
-        pieces.append(_pack(self._events))
-        self._events = []
-        while (
-            len(pieces) * _EVENTS_IN_A_PIECE > _MAX_EVENTS
-            or pieces[0].last < event.time - self._seconds
-        ):
-            self._state_before |= pieces.popleft().state
+        self._uncompressed.append(event)
+        if len(self._uncompressed) >= _EVENTS_PER_CHUNK:
+            self._chunks.append(_Chunk.compress(self._uncompressed))
+            self._uncompressed = []
+            self._drop_chunks(before=event.time - self._seconds)
 
-    def events(self, run_state: RunState, seconds: float = inf) -> Iterator[Event]:
-        """Return the events of the newest ``seconds`` of the store's run, in order of their time.
+    def events(self, state: RunState, seconds: float = inf) -> Iterator[Event]:
+        """Return the events that reproduce the last ``seconds`` of a run.
 
-        First come those that describe the state at the beginning.
+        The result is a snapshot, so it can be consumed in a thread while the run continues.
         """
-        rings: _Rings = [
-            (SampleBatch, run_state.ring.copy()),
-            (RuntimeSampleBatch, run_state.runtime_samples.copy()),
-            (WaitBatch, run_state.waits.ring.copy()),
-        ]
-        pieces = list(self._pieces)
-        if self._events:
-            pieces.append(_pack(self._events))
-        start = self._first_moment(run_state, rings, pieces, seconds)
-        state = self._state_at(start, pieces)
-        if state and (owners := _owners(run_state.info, rings)):
-            state.insert(0, TargetsChanged(start, owners))
-        # Lists, because more markers and lines may come while these are written. A marker goes
-        # before the status that it was made of, so that it is not made again.
-        events = merge(
-            _by_time([marker for marker in run_state.markers.items if marker.time >= start]),
-            _by_time([line for line in run_state.logs.items if line.time >= start]),
-            _by_time(event for piece in pieces for event in piece.events() if event.time >= start),
-            key=lambda time_and_event: time_and_event[0],
-        )
-        return chain(state, _with_samples(events, rings, start), list(self._tools.values()))
+        rings: _Rings = {
+            SampleBatch: state.ring.copy(),
+            RuntimeSampleBatch: state.runtime_samples.copy(),
+            WaitBatch: state.waits.ring.copy(),
+        }
+        chunks = list(self._chunks)
+        if self._uncompressed:
+            chunks.append(_Chunk.compress(self._uncompressed))
+        start = self._start_time(state.info, rings, chunks, seconds)
 
-    def _first_moment(
-        self, state: RunState, rings: _Rings, pieces: list[_Piece], seconds: float
+        initial = self._sticky_at(start, chunks)
+        if initial and (targets := _sampled_targets(state.info, rings)):
+            initial.insert(0, TargetsChanged(start, targets))
+        markers = [marker for marker in state.markers.items if marker.time >= start]
+        log_lines = [line for line in state.logs.items if line.time >= start]
+        others = (event for chunk in chunks for event in chunk.events() if event.time >= start)
+        # Markers go first among equal times. Otherwise a reader would derive an election marker
+        # from the node status, and then get the recorded marker as well.
+        timeline = merge(_timed(markers), _timed(log_lines), _timed(others), key=itemgetter(0))
+        trace_readings = list(self._trace_readings.values())
+        return chain(initial, _interleave_samples(timeline, rings, start), trace_readings)
+
+    def _drop_chunks(self, before: float) -> None:
+        chunks = self._chunks
+        while len(chunks) * _EVENTS_PER_CHUNK > _MAX_EVENTS or chunks[0].last_time < before:
+            self._expired_sticky |= chunks.popleft().sticky
+
+    def _start_time(
+        self, info: RunInfo, rings: _Rings, chunks: list[_Chunk], seconds: float
     ) -> float:
-        """The time of the oldest event or sample that is held, but ``seconds`` ago at most."""
-        first_times = [ring.first_time for _, ring in rings if ring.first_time is not None]
-        if not pieces:
-            return min(first_times, default=state.info.started)
-        newest = pieces[-1].last
-        first_times.append(max(pieces[0].first, newest - self._seconds))
-        return max(min(first_times), newest - seconds)
+        """Return the time of the oldest event or sample, but no more than ``seconds`` ago."""
+        first_times = [ring.first_time for ring in rings.values() if ring.first_time is not None]
+        if not chunks:
+            return min(first_times, default=info.started)
+        now = chunks[-1].last_time
+        first_times.append(max(chunks[0].first_time, now - self._seconds))
+        return max(min(first_times), now - seconds)
 
-    def _state_at(self, start: float, pieces: list[_Piece]) -> list[Event]:
-        """The newest event of each kind before ``start``, as if it had come then."""
-        state = dict(self._state_before)
-        for piece in pieces:
-            if piece.last < start:
-                state |= piece.state
-            elif piece.first < start:
-                state |= _state_after(event for event in piece.events() if event.time < start)
-        return [replace(event, time=max(event.time, start)) for event in state.values()]
-
-
-def _pack(events: list[Any]) -> _Piece:
-    times = [event.time for event in events]
-    packed = zlib.compress(pickle.dumps(events), 1)
-    return _Piece(packed, min(times), max(times), _state_after(events))
+    def _sticky_at(self, start: float, chunks: list[_Chunk]) -> list[Event]:
+        """Return the sticky events that were valid at ``start``, redated to that time."""
+        sticky = dict(self._expired_sticky)
+        for chunk in chunks:
+            if chunk.last_time < start:
+                sticky |= chunk.sticky
+            elif chunk.first_time < start:
+                sticky |= _sticky_among(event for event in chunk.events() if event.time < start)
+        return [replace(event, time=max(event.time, start)) for event in sticky.values()]
 
 
-def _state_after(events: Iterable[Any]) -> dict[object, Any]:
-    return {key: event for event in events if (key := _state_key(event)) is not None}
+def _sticky_among(events: Iterable[Event]) -> _StickyEvents:
+    return {key: event for event in events if (key := _sticky_key(event)) is not None}
 
 
-def _owners(info: RunInfo, rings: _Rings) -> tuple[Target, ...]:
-    """The targets that the samples in the rings belong to, also ended ones."""
-    owners = {
-        origin.pid: Target(origin.label, origin.pid, origin.role)
-        for _, ring in rings
-        for origin in ring.origins
-        if origin.label != info.name_process(origin.comm, origin.pid)
-    }
-    return tuple(owners.values())
-
-
-def _with_samples(
-    events: Iterable[tuple[float, Event]], rings: _Rings, start: float
-) -> Iterator[Event]:
-    """Yield events and samples. Before an event that changes the labels of samples, and each
-    second, come all samples of the time before."""
-    sources = [_Samples(kind, ring, start) for kind, ring in rings]
-    roles: dict[str, tuple[object, object]] = {}
-    last = start
-    for time, event in events:
-        if _relabels(event, roles) or time - last >= 1.0:
-            last = time
-            yield from (batch for source in sources for batch in source.until(time))
-        yield event
-    yield from (batch for source in sources for batch in source.until(inf))
-
-
-class _Samples:
-    """Reads the samples of one ring, from ``start`` on."""
-
-    def __init__(self, kind: type[Batch], ring: SampleRing, start: float) -> None:
-        self._kind = kind
-        all_events = SampleFilter(start, events=frozenset(ring.events))
-        self._rest = (sample for sample, _, _ in ring.iter_samples(all_events))
-        self._next: StackSample | None = next(self._rest, None)
-
-    def until(self, time: float) -> Iterator[Event]:
-        """Yield the samples before a time that were not returned yet, in batches."""
-        batch = []
-        while self._next is not None and self._next.time < time:
-            batch.append(self._next)
-            self._next = next(self._rest, None)
-            if len(batch) == 2000:
-                yield self._kind(tuple(batch))
-                batch = []
-        if batch:
-            yield self._kind(tuple(batch))
-
-
-def _by_time(events: Iterable[Any]) -> Iterator[tuple[float, Any]]:
-    """Yield each event with the newest time so far, so that a late one keeps its place."""
-    newest = -inf
-    for event in events:
-        newest = max(newest, event.time)
-        yield newest, event
-
-
-def _state_key(event: Event) -> object:
-    """A key for what an event describes the state of; None if it is a figure of its moment."""
+def _sticky_key(event: Event) -> object:
+    """Return a key shared by events that replace each other, or None if the event is not sticky."""
     match event:
         case NodeStatus():
             return NodeStatus, event.name
@@ -227,9 +177,67 @@ def _state_key(event: Event) -> object:
             return None
 
 
-def _relabels(event: Event, roles: dict[str, tuple[object, object]]) -> bool:
-    """Whether samples after this event may get other labels."""
-    if isinstance(event, NodeStatus):
-        before, roles[event.name] = roles.get(event.name), (event.pid, event.role)
-        return before != roles[event.name]
-    return isinstance(event, TargetsChanged)
+def _sampled_targets(info: RunInfo, rings: _Rings) -> tuple[Target, ...]:
+    """Return the targets that have samples in the rings, including those that have exited."""
+    targets = {
+        origin.pid: Target(origin.label, origin.pid, origin.role)
+        for ring in rings.values()
+        for origin in ring.origins
+        if origin.label != info.name_process(origin.comm, origin.pid)
+    }
+    return tuple(targets.values())
+
+
+def _timed(events: Iterable[Any]) -> Iterator[tuple[float, Event]]:
+    """Pair each event with the latest time so far, so that a late event keeps its place."""
+    latest_time = -inf
+    for event in events:
+        latest_time = max(latest_time, event.time)
+        yield latest_time, event
+
+
+def _interleave_samples(
+    timeline: Iterable[tuple[float, Event]], rings: _Rings, start: float
+) -> Iterator[Event]:
+    """Yield the events of a timeline, with the samples of the rings in between.
+
+    Samples are yielded about once a second, and always before an event that would change the label
+    or role that they get on replay.
+    """
+    cursors = [_SampleCursor(batch_type, ring, start) for batch_type, ring in rings.items()]
+    roles: dict[str, tuple[int | None, Role]] = {}
+    yielded_until = start
+    for time, event in timeline:
+        changes_labels = isinstance(event, TargetsChanged)
+        if isinstance(event, NodeStatus):
+            changes_labels = roles.get(event.name) != (event.pid, event.role)
+            roles[event.name] = event.pid, event.role
+        if changes_labels or time - yielded_until >= _SECONDS_PER_BATCH:
+            yielded_until = time
+            for cursor in cursors:
+                yield from cursor.batches_before(time)
+        yield event
+    for cursor in cursors:
+        yield from cursor.batches_before(inf)
+
+
+class _SampleCursor:
+    """Walks through the samples of one ring, from ``start`` on."""
+
+    def __init__(self, batch_type: type[Batch], ring: SampleRing, start: float) -> None:
+        self._batch_type = batch_type
+        all_events = SampleFilter(start, events=frozenset(ring.events))
+        self._remaining = (sample for sample, _, _ in ring.iter_samples(all_events))
+        self._next: StackSample | None = next(self._remaining, None)
+
+    def batches_before(self, time: float) -> Iterator[Event]:
+        """Advance to a time, and yield the samples on the way."""
+        samples = []
+        while self._next is not None and self._next.time < time:
+            samples.append(self._next)
+            self._next = next(self._remaining, None)
+            if len(samples) == _MAX_SAMPLES_PER_BATCH:
+                yield self._batch_type(tuple(samples))
+                samples = []
+        if samples:
+            yield self._batch_type(tuple(samples))

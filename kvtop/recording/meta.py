@@ -1,4 +1,4 @@
-"""What the first line of a recording says of the run, and which versions can be read."""
+"""The header of a recording: the format version and a description of the run."""
 
 from __future__ import annotations
 
@@ -10,57 +10,64 @@ from kvtop.recording.codec import DecodeError, Decoder
 from kvtop.state.run_state import RunInfo
 
 MAGIC = "kvtop-recording"
+"""The first key of the header. Its value is the format version."""
 VERSION = (2, 0)
-"""A reader refuses a higher first number, and skips what a higher second one has brought."""
+"""Readers refuse a higher major version. With a higher minor version, they skip what is new."""
+_MAX_TIMESTAMP = 1e10
+"""The year 2286. Much larger values make the standard library's date functions fail."""
 
 
 class RecordingError(UsageError):
-    """A file that cannot be read as a recording, or not be written: one sentence."""
+    """A recording cannot be read or written. The message is meant for the user."""
 
 
 @dataclass(frozen=True, slots=True)
 class RecordingMeta:
-    """What ran on what. ``event``, ``frequency`` and ``call_graph`` are as they were asked for.
+    """What was profiled, on which machine and with which options.
 
-    What perf made of them is in the recorded ``PipelineStats``. ``wall`` is Unix time.
+    The sampling options are the requested ones. The recorded `PipelineStats` have those that perf
+    actually used.
     """
 
     kvtop: str
+    """The version of kvtop."""
     host: str
     kernel: str
     perf: str
-    """Version of perf, empty if there is none."""
+    """The version of perf, or "" if it is not installed."""
     cpu: str
-    """Model of the CPU, empty if the kernel does not say."""
+    """The CPU model, or "" if the kernel does not report it."""
     cpus: int
     event: str
-    """Empty where the choice was left to kvtop."""
+    """Empty if the choice was left to kvtop."""
     frequency: int
-    """Hz; 0 if ``period`` decides."""
+    """In Hz, or 0 if ``period`` applies."""
     call_graph: str
     command: tuple[str, ...]
     """kvtop's own command line."""
     targets: tuple[str, ...]
-    """The command lines that were profiled when the recording began."""
+    """The command lines of the targets when the recording started."""
     wall: float
-    """When the recording began, Unix time."""
+    """The Unix time at which the recording started."""
     run: RunInfo
     period: int = 0
     version: tuple[int, int] = VERSION
 
     def header(self) -> dict[str, Any]:
+        """Return the JSON object for the first line of a file, without the schema."""
         meta = asdict(self)
         del meta["version"]
         return {MAGIC: list(self.version), "run": meta.pop("run"), "meta": meta}
 
     @classmethod
-    def from_header(cls, head: dict[str, Any]) -> RecordingMeta:
-        raw = head.get("meta")
+    def from_header(cls, header: dict[str, Any]) -> RecordingMeta:
+        """Parse and validate the first line of a file. Raises DecodeError."""
+        raw = header.get("meta")
         if isinstance(raw, dict):
-            raw |= {"run": head.get("run"), "version": head[MAGIC]}
+            raw |= {"run": header.get("run"), "version": header[MAGIC]}
         meta: RecordingMeta = Decoder().value(cls, raw)
         started = meta.run.started
-        for wall in (started, started + meta.run.wall_offset, meta.wall):
-            if not 0 <= wall <= 1e10:  # in the year 2286
-                raise DecodeError("its start is no time")
+        for timestamp in (started, started + meta.run.wall_offset, meta.wall):
+            if not 0 <= timestamp <= _MAX_TIMESTAMP:
+                raise DecodeError("the start time is out of range")
         return meta

@@ -1,7 +1,7 @@
-"""A store that shows any moment of a recording, for ``kvtop replay``.
+"""Reconstructs the run state at any moment of a recording, for ``kvtop replay``.
 
-All samples lie in rings that end at the chosen moment. All other events up to it are applied to the
-store, from the beginning again if the moment is an earlier one.
+All samples are loaded once, into rings that hide whatever is later than the current position. The
+other events are applied up to the position; seeking backwards applies them again from the start.
 """
 
 from __future__ import annotations
@@ -22,74 +22,83 @@ from kvtop.events.trace import TraceReading, TraceView
 from kvtop.recording.reader import Recording, times_of
 from kvtop.state.run_state import RunState
 
+_LOADED_ONCE = Batch | FunctionLocation | FunctionSource | SourceExcerpt
+"""Samples, and source information, which is valid at any position."""
+_LABELING_EVENTS = NodeStatus | TargetsChanged
+"""These decide which label and role the following samples get."""
+
 
 class Player:
-    """Reads the whole recording, which takes a while; RecordingError if it cannot be read."""
+    """A position in a recording, and the `RunState` at that position."""
 
     def __init__(self, recording: Recording) -> None:
+        """Read the whole recording, which may take a while. Raises RecordingError."""
         self.recording = recording
-        whole = recording.empty_state()
-        self._times: list[float] = []
+        self._preloaded = recording.empty_state()
         self._events: list[Event] = []
-        newest = -inf
-        for event in recording.events():
-            if isinstance(event, Batch | FunctionLocation | FunctionSource | SourceExcerpt):
-                # Where functions are is true at any moment.
-                whole.apply(event)
-                continue
-            if isinstance(event, NodeStatus | TargetsChanged):
-                # They say whose a sample is.
-                whole.apply(event)
-            newest = max(newest, *times_of(event))
-            self._times.append(newest)
-            self._events.append(event)
-        self._whole = whole
-        times = whole.waits.ring.times()
-        self.wait_span = (times[0], times[-1]) if times else None
-        """The times of the first and the last wait in the recording."""
+        self._times: list[float] = []
+        """When each event is due. This never decreases, so late events keep their order."""
+        self._load()
+        wait_times = self._preloaded.waits.ring.times()
+        self.wait_span = (wait_times[0], wait_times[-1]) if wait_times else None
+        """The times of the first and last off-CPU sample, if there are any."""
         self.start, self.end = recording.span
-        self._next = 0
         self.position = self.start
-        self.state = self._empty_state()
-        """Always the same object: a widget need not know that time went back."""
+        self._applied_count = 0
+        self.state = self._initial_state()
+        """Always the same object, so widgets do not have to know about seeking."""
         self.seek(self.start)
 
     def seek(self, time: float) -> None:
-        """Show the moment ``time``, monotonic seconds; past an end that end."""
+        """Move to a monotonic time, clamped to the span of the recording."""
         time = min(max(time, self.start), self.end)
         if time < self.position:
             self._rewind()
         self.position = time
-        end = bisect_right(self._times, time)
-        for event in self._events[self._next : end]:
+        due_count = bisect_right(self._times, time)
+        for event in self._events[self._applied_count : due_count]:
             self.state.apply(event)
-        self._next = end
+        self._applied_count = due_count
         for ring in (self.state.ring, self.state.runtime_samples, self.state.waits.ring):
             ring.show_until(time)
 
-    def first_use_of(self, tool: TraceView) -> float | None:
+    def first_use_of(self, view: TraceView) -> float | None:
+        """Return the time of a trace view's first reading, or None if it was never opened."""
         for time, event in zip(self._times, self._events, strict=True):
-            if isinstance(event, TraceReading) and event.view is tool:
+            if isinstance(event, TraceReading) and event.view is view:
                 return time
         return None
 
-    def _empty_state(self) -> RunState:
+    def _load(self) -> None:
+        latest_time = -inf
+        for event in self.recording.events():
+            if isinstance(event, _LOADED_ONCE):
+                self._preloaded.apply(event)
+                continue
+            if isinstance(event, _LABELING_EVENTS):
+                self._preloaded.apply(event)
+            latest_time = max(latest_time, *times_of(event))
+            self._times.append(latest_time)
+            self._events.append(event)
+
+    def _initial_state(self) -> RunState:
         state = self.recording.empty_state()
-        whole = self._whole
-        state.ring, state.runtime_samples, state.waits.ring = (
-            whole.ring,
-            whole.runtime_samples,
-            whole.waits.ring,
-        )
-        state.locations, state.sources = whole.locations, whole.sources
+        state.ring = self._preloaded.ring
+        state.runtime_samples = self._preloaded.runtime_samples
+        state.waits.ring = self._preloaded.waits.ring
+        state.locations = self._preloaded.locations
+        state.sources = self._preloaded.sources
         return state
 
     def _rewind(self) -> None:
-        """Empty the store; its revisions go on growing, so that panes redraw."""
-        old, new = self.state, self._empty_state()
+        """Reset the state in place. Its revisions keep increasing, so that widgets redraw."""
+        old, new = self.state, self._initial_state()
         new.revision = old.revision + 1
-        for part in ("counters", "stress", "requests", "cluster", "markers", "logs"):
-            getattr(new, part).revision = getattr(old, part).revision + 1
-        for name, value in vars(new).items():
-            setattr(old, name, value)
-        self._next = 0
+        new.counters.revision = old.counters.revision + 1
+        new.stress.revision = old.stress.revision + 1
+        new.requests.revision = old.requests.revision + 1
+        new.cluster.revision = old.cluster.revision + 1
+        new.markers.revision = old.markers.revision + 1
+        new.logs.revision = old.logs.revision + 1
+        vars(old).update(vars(new))
+        self._applied_count = 0

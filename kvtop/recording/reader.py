@@ -1,7 +1,7 @@
-"""Reads a recording: yields the events that were written. A damaged file is read or refused.
+"""Reads a recording back as the events that were written to it.
 
-The file is gzip members (pieces that can be unpacked one by one) with lines of JSON. `_Unpacker`
-yields the lines, `_Reading` turns them into events, and `Recording` is what others use.
+A truncated or corrupt file is read as far as it is intact. `_LineReader` decompresses the file,
+`_EventParser` turns its lines into events, and `Recording` is the public interface to both.
 """
 
 from __future__ import annotations
@@ -14,12 +14,13 @@ from pathlib import Path
 from typing import Any, BinaryIO
 
 from kvtop.events import Batch, Event
+from kvtop.events.trace import TraceReading
 from kvtop.profile.ring import SampleRing, WaitRing
 from kvtop.profile.stacks import MAX_STACK_BYTES, StackTable
 from kvtop.recording.aliases import aliases_for
-from kvtop.recording.codec import DecodeError, Decoder, decode_int
+from kvtop.recording.codec import DecodeError, Decoder, Schema, decode_int
 from kvtop.recording.meta import MAGIC, VERSION, RecordingError, RecordingMeta
-from kvtop.recording.samples import KINDS, SampleDecoder
+from kvtop.recording.samples import SampleDecoder
 from kvtop.recording.writer import END
 from kvtop.state.run_state import RunState
 from kvtop.util import budget
@@ -33,88 +34,97 @@ from kvtop.util.bounded import (
 )
 from kvtop.util.sanitize import safe_text
 
-_ALL_SAMPLES = 1 << 62
-_MAX_FIGURES = 1 << 20
-"""Six days of two a second."""
+_UNLIMITED_SAMPLES = 1 << 62
+_MAX_POINTS = 1 << 20
+"""Six days at two readings per second."""
 _MAX_SECONDS_FROM_START = 1e8
-_MAX_MEMBER = 64 << 20
+"""Three years. An event that is further from the start of the run is corrupt."""
+_MAX_MEMBER_BYTES = 64 << 20
 _MAX_VALUES_PER_LINE = 4 << 20
 """Enough for a batch of a million samples."""
 
 
 class Recording:
-    """A file that was opened. Its events are read anew by each call of `events`."""
+    """A recording on disk. Events are not cached: each call of `events` reads the file again."""
 
     def __init__(self, path: Path, meta: RecordingMeta, max_stack_bytes: int) -> None:
         self.path = path
         self.meta = meta
         self.table = StackTable(max_stack_bytes)
-        """Has the stacks of the events that were read so far."""
+        """The stacks of the events that have been read so far."""
         self.warning = ""
-        """A sentence if the file ends in the middle; set once it was read to the end."""
+        """After a complete read: a message if the file is truncated, corrupt or still growing."""
         self.skipped = 0
-        """Events of the last reading that this version of kvtop does not understand."""
+        """After a complete read: the number of events that could not be decoded."""
         self._span: tuple[float, float] | None = None
 
     @classmethod
     def open(cls, path: Path | str, max_bytes: int = MAX_STACK_BYTES) -> Recording:
+        """Read the header of a file. ``max_bytes`` limits its stacks. Raises RecordingError."""
         path = Path(path)
         try:
             with path.open("rb") as file:
-                first = next(_Unpacker(file).lines(), None)
-                empty = first is None and not file.tell()
+                first_line = next(_LineReader(file).lines(), b"")
+                is_empty = file.tell() == 0
         except (OSError, LimitError) as error:
             raise _unreadable(path, error) from error
-        if empty:
-            raise RecordingError(f"{_name(path)} is empty.")
-        _, meta = _head(path, first or b"")
+        if is_empty:
+            raise RecordingError(f"{_display_name(path)} is empty.")
+        _, meta = _parse_header(path, first_line)
         return cls(path, meta, max_bytes)
 
     def events(self) -> Iterator[Event]:
-        """Every event in order of arrival. Once all are read, ``cut`` and ``skipped`` are known."""
+        """Yield all events in the order in which they were written. Raises RecordingError."""
         try:
             with self.path.open("rb") as file:
-                unpacker = _Unpacker(file, earns_budget=True)
-                lines = unpacker.lines()
-                decoder, self.meta = _head(self.path, next(lines, b""))
-                reading = _Reading(decoder, self.table, self.meta.run.started)
-                yield from reading.events(lines)
-                is_growing = not reading.ended and _is_locked(file)
+                line_reader = _LineReader(file, earns_budget=True)
+                lines = line_reader.lines()
+                decoder, self.meta = _parse_header(self.path, next(lines, b""))
+                parser = _EventParser(decoder, self.table, self.meta.run.started)
+                yield from parser.events(lines)
+                is_growing = not parser.saw_end and _is_locked(file)
         except (OSError, LimitError) as error:
             raise _unreadable(self.path, error) from error
         budget.credit_parsed()
-        self.skipped = reading.skipped
-        why = unpacker.cut or reading.cut or ("" if reading.ended else "it has no end")
-        self._span = reading.span or (self.meta.run.started, self.meta.run.started)
-        self.warning = f"The recording was cut off: {why}." if why else ""
+        self.skipped = parser.skipped
+        self._span = parser.span or (self.meta.run.started, self.meta.run.started)
         if is_growing:
-            self.warning = "kvtop is still recording this file: what comes later is missing."
+            self.warning = "kvtop is still recording this file, so later data is missing."
+        elif problem := line_reader.problem or parser.problem:
+            self.warning = f"The recording was cut off: {problem}."
+        elif not parser.saw_end:
+            self.warning = "The recording was cut off: its end marker is missing."
+        else:
+            self.warning = ""
 
     def load_state(self) -> RunState:
+        """Read the whole file into a new `RunState`. Raises RecordingError."""
         state = self.empty_state()
         for event in self.events():
             state.apply(event)
         return state
 
     def empty_state(self) -> RunState:
-        state = RunState(self.meta.run, SampleRing(self.table, inf, _ALL_SAMPLES), _MAX_FIGURES)
-        state.waits.ring = WaitRing(self.table, inf, _ALL_SAMPLES)
-        state.runtime_samples = SampleRing(self.table, inf, _ALL_SAMPLES)
-        state.markers.items = deque(maxlen=_MAX_FIGURES)
-        state.logs.items = deque(maxlen=_MAX_FIGURES)
+        """Return a state for this run that, unlike a live one, does not discard old data."""
+        ring = SampleRing(self.table, inf, _UNLIMITED_SAMPLES)
+        state = RunState(self.meta.run, ring, _MAX_POINTS)
+        state.waits.ring = WaitRing(self.table, inf, _UNLIMITED_SAMPLES)
+        state.runtime_samples = SampleRing(self.table, inf, _UNLIMITED_SAMPLES)
+        state.markers.items = deque(maxlen=_MAX_POINTS)
+        state.logs.items = deque(maxlen=_MAX_POINTS)
         return state
 
     @property
     def notes(self) -> list[str]:
-        """What the last reading left out: sentences without their full stop."""
+        """Messages, without final periods, about what the last complete read had to leave out."""
         notes = [self.warning.rstrip(".")] if self.warning else []
         if self.skipped:
-            notes.append(f"{self.skipped:,} of its events are of another version and left out")
+            notes.append(f"skipped {self.skipped:,} events that this version of kvtop cannot read")
         return notes
 
     @property
     def span(self) -> tuple[float, float]:
-        """Monotonic times of the first and the last event; reads the file where it was not yet."""
+        """The times of the first and last event. This reads the file, unless it has been read."""
         if self._span is None:
             for _ in self.events():
                 pass
@@ -122,21 +132,33 @@ class Recording:
         return self._span
 
 
-class _Unpacker:
-    """Yields the lines of a file; ``cut`` says afterwards why it ended early, if it did."""
+def times_of(event: Event) -> tuple[float, ...]:
+    """Return the time of an event. For a batch, return its earliest and latest time, if any."""
+    if isinstance(event, Batch):
+        times = [sample.time for sample in event.samples]
+        return (min(times), max(times)) if times else ()
+    if isinstance(event, TraceReading):
+        return (event.coverage.time,)
+    return (event.time,)
+
+
+class _LineReader:
+    """Decompresses a file into lines."""
 
     def __init__(self, file: BinaryIO, earns_budget: bool = False) -> None:
+        """With ``earns_budget``, the bytes read are credited to `kvtop.util.budget`."""
         self._file = file
         self._earns_budget = earns_budget
-        self.cut = ""
+        self.problem = ""
+        """Why the lines ended early, if they did."""
 
     def lines(self) -> Iterator[bytes]:
-        """Yield every complete line up to the first damaged member. Raises LimitError."""
+        """Yield every complete line up to the first corrupt member. Raises LimitError."""
         splitter = LineSplitter()
         for chunk in self._verified_chunks():
             yield from splitter.feed(chunk)
-        if splitter.has_partial_line and not self.cut:
-            self.cut = "it ends in the middle of a line"
+        if splitter.has_partial_line and not self.problem:
+            self.problem = "its last line is incomplete"
 
     def _verified_chunks(self) -> Iterator[bytes]:
         """Yield the text of each gzip member, but only after its checksum has been verified."""
@@ -146,17 +168,17 @@ class _Unpacker:
             for chunk in gunzip(self._read, budget.max_compression_ratio()):
                 member.append(chunk.data)
                 member_size += len(chunk.data)
-                if member_size > _MAX_MEMBER:
+                if member_size > _MAX_MEMBER_BYTES:
                     raise DamagedGzip("kvtop never writes a member of this size")
                 if chunk.ends_member:
                     yield from member
                     member, member_size = [], 0
         except TruncatedGzip:
             # This text has no checksum yet, but it contains every line that was flushed.
-            self.cut = "it ends in the middle"
+            self.problem = "the file ends unexpectedly"
             yield from member
         except DamagedGzip:
-            self.cut = "it is damaged"
+            self.problem = "the file is corrupt"
 
     def _read(self, size: int) -> bytes:
         data = self._file.read(size)
@@ -165,99 +187,93 @@ class _Unpacker:
         return data
 
 
-class _Reading:
-    """Turns the lines of one file into events."""
+class _EventParser:
+    """Turns the lines after the header into events."""
 
-    def __init__(self, decoder: Decoder, table: StackTable, started: float) -> None:
+    def __init__(self, decoder: Decoder, table: StackTable, run_started: float) -> None:
         self._decoder = decoder
-        self._samples = SampleDecoder(table)
-        self._started = started
+        self._samples = SampleDecoder(table, aliases=decoder.aliases)
+        self._run_started = run_started
         self.span: tuple[float, float] | None = None
         self.skipped = 0
-        self.ended = False
-        self.cut = ""
+        self.saw_end = False
+        self.problem = ""
+        """Why parsing stopped early, if it did."""
 
     def events(self, lines: Iterator[bytes]) -> Iterator[Event]:
-        """The events; what an unknown line holds is skipped, after a broken one nothing is read."""
-        for raw in lines:
+        """Yield the events. Skip lines that cannot be decoded, but stop at invalid JSON."""
+        for raw_line in lines:
             try:
-                line = load_json(raw, _MAX_VALUES_PER_LINE)
+                line = load_json(raw_line, _MAX_VALUES_PER_LINE)
             except LimitError:
                 raise
             except ValueError:
-                self.cut = "a line of it is damaged"
+                self.problem = "a line is not valid JSON"
                 return
-            if not isinstance(line, list) or not line or not isinstance(line[0], str):
-                self.skipped += 1
-                continue
             try:
-                event = self._event(line)
+                event = self._parse(line)
             except DecodeError:
                 self.skipped += 1
                 continue
             if event is not None:
                 yield event
 
-    def _event(self, line: list[Any]) -> Event | None:
-        name = self._decoder.aliases.class_name(line[0])
+    def _parse(self, line: Any) -> Event | None:
+        """Return the event in a line, or None if the line has another purpose."""
+        if not isinstance(line, list) or not line or not isinstance(line[0], str):
+            raise DecodeError("expected an array that starts with a type")
+        if line[0] == END:
+            self.saw_end = True
+            return None
+        if self._samples.define(line):
+            return None
         event: Event
-        if name in KINDS:
-            event = self._samples.batch([name, *line[1:]])
-        elif self._samples.define(line):
-            return None
-        elif name == END:
-            self.ended = True
-            return None
+        if self._samples.is_batch(line):
+            event = self._samples.batch(line)
         else:
             event = self._decoder.value(Event, line)
-        if times := times_of(event):
-            if max(abs(time - self._started) for time in times) > _MAX_SECONDS_FROM_START:
-                raise DecodeError("this time is not of this run")
-            first, last = self.span or times[:1] * 2
-            self.span = min(first, times[0]), max(last, times[-1])
+        self._extend_span(times_of(event))
         return event
 
-
-def times_of(event: Event) -> tuple[float, ...]:
-    if isinstance(event, Batch):
-        times = [sample.time for sample in event.samples]
-        return (min(times), max(times)) if times else ()
-    time = getattr(event, "time", None)
-    if time is None:
-        time = event.coverage.time  # type: ignore[union-attr]
-    return (time,)
+    def _extend_span(self, times: tuple[float, ...]) -> None:
+        if any(abs(time - self._run_started) > _MAX_SECONDS_FROM_START for time in times):
+            raise DecodeError("a timestamp is out of range")
+        if times:
+            all_times = *times, *(self.span or ())
+            self.span = min(all_times), max(all_times)
 
 
-def _head(path: Path, line: bytes) -> tuple[Decoder, RecordingMeta]:
-    name = _name(path)
+def _parse_header(path: Path, line: bytes) -> tuple[Decoder, RecordingMeta]:
+    """Return a decoder for the file's events, and its metadata. Raises RecordingError."""
+    name = _display_name(path)
     try:
-        head = load_json(line)
-        version = head[MAGIC]
-        major, minor = map(decode_int, version)
+        header = load_json(line)
+        major, minor = map(decode_int, header[MAGIC])
     except (ValueError, TypeError, KeyError):
         raise RecordingError(f"{name} is not a recording of kvtop.") from None
     if major > VERSION[0]:
         raise RecordingError(
-            f"{name} is of format {major}.{minor}, this kvtop reads {VERSION[0]}.x: "
+            f"{name} has format {major}.{minor}, but this kvtop reads only up to {VERSION[0]}.x: "
             "open it with the newer kvtop that wrote it."
         )
     try:
-        return Decoder(_schema(head), aliases_for(major)), RecordingMeta.from_header(head)
-    except (DecodeError, KeyError) as error:
-        raise RecordingError(f"the head of {name} is damaged: {error}.") from None
+        decoder = Decoder(_parse_schema(header.get("schema")), aliases_for(major))
+        return decoder, RecordingMeta.from_header(header)
+    except DecodeError as error:
+        raise RecordingError(f"the header of {name} is corrupt: {error}.") from None
 
 
-def _schema(head: dict[str, Any]) -> dict[str, list[str]]:
-    schema = head["schema"]
-    if not isinstance(schema, dict) or not all(
-        isinstance(names, list) and all(isinstance(name, str) for name in names)
-        for names in schema.values()
-    ):
-        raise DecodeError("its schema is none")
+def _parse_schema(schema: object) -> Schema:
+    if not isinstance(schema, dict):
+        raise DecodeError("the schema is missing")
+    for names in schema.values():
+        if not isinstance(names, list) or not all(isinstance(name, str) for name in names):
+            raise DecodeError("the schema is invalid")
     return schema
 
 
 def _is_locked(file: BinaryIO) -> bool:
+    """Return whether a `RecordingWriter` still has the file open."""
     try:
         fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
     except BlockingIOError:
@@ -268,10 +284,11 @@ def _is_locked(file: BinaryIO) -> bool:
 
 
 def _unreadable(path: Path, error: OSError | LimitError) -> RecordingError:
+    name = _display_name(path)
     if isinstance(error, LimitError):
-        return RecordingError(f"cannot read {_name(path)}: {error}, unlike any real recording.")
-    return RecordingError(f"cannot read {_name(path)}: {error.strerror or error}.")
+        return RecordingError(f"cannot read {name}: {error}, unlike any real recording.")
+    return RecordingError(f"cannot read {name}: {error.strerror or error}.")
 
 
-def _name(path: Path) -> str:
+def _display_name(path: Path) -> str:
     return safe_text(str(path))

@@ -1,21 +1,24 @@
-"""Writes and reads samples as columns; frames, stacks and origins are defined once a file.
+"""Encodes sample batches as columns. Frames, stacks and origins are defined once per file.
 
-Two samples of ``main`` calling ``work``, taken 10 ms apart, are these lines::
+Two samples of ``main`` calling ``work``, taken 10 ms apart, become these lines::
 
     ["frames", ["main", "app", "native", "app.c", 3], ["work", "app", "native", "app.c", 9]]
     ["stacks", [1, 1], [1, 2]]
     ["origins", [4211, 4211, "app", "cycles"]]
     ["SampleBatch", [8000000000, 10000000], [1, 1], [1], [2, 2]]
 
-Ids count from 1 in order of definition. The stacks are the nodes of one tree: here node 1 is frame
-1 under node 0, the empty stack, and node 2 is frame 2 under node 1. So the first column of
-``stacks`` says how far back the caller's node is, the second one the frame. The columns of a batch
-are times (ns, after the first as differences), origins, periods (one if all are equal) and nodes.
+IDs count from 1 in the order of definition. Stacks are the nodes of a prefix tree whose root, node
+0, is the empty stack. The first column of ``stacks`` is the distance back to the parent node, and
+the second is the frame. Here, node 1 is frame 1 under the root, and node 2 is frame 2 under node 1.
+
+The columns of a batch are times (in nanoseconds, delta-encoded), origins, periods (a single value
+if all are equal) and stack nodes.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass, field
 from itertools import accumulate, pairwise
 from math import inf
 from typing import Any, get_args
@@ -23,76 +26,93 @@ from typing import Any, get_args
 from kvtop.events import Batch, StackSample
 from kvtop.profile.frames import FRAME_KINDS_BY_NAME, Frame
 from kvtop.profile.stacks import StackTable
+from kvtop.recording.aliases import NO_ALIASES, Aliases
 from kvtop.recording.codec import MAX_INT, DecodeError, decode_int, decode_str
 from kvtop.util.bounded import LimitError
 
-KINDS: dict[str, type[Batch]] = {kind.__name__: kind for kind in get_args(Batch)}
-FRAMES, STACKS, ORIGINS = "frames", "stacks", "origins"
-_NS = 1_000_000_000
 Line = list[Any]
 _Origin = tuple[int, int, str, str]
-"""PID, TID, comm, event."""
+"""The PID, thread ID, comm and event name of a sample."""
+
+_FRAMES = "frames"
+_STACKS = "stacks"
+_ORIGINS = "origins"
+_BATCH_TYPES: dict[str, type[Batch]] = {cls.__name__: cls for cls in get_args(Batch)}
+_NS_PER_SECOND = 1_000_000_000
+_MAX_STACK_DEPTH = 1 << 14
+
+
+@dataclass(slots=True)
+class _Definitions:
+    """The frames, stack nodes and origins that a batch is the first to use."""
+
+    first_node: int
+    frames: list[Line] = field(default_factory=list)
+    nodes: list[tuple[int, int]] = field(default_factory=list)
+    """The parent and the frame of each node."""
+    origins: list[_Origin] = field(default_factory=list)
+
+    def lines(self) -> list[Line]:
+        lines: list[Line] = []
+        if self.frames:
+            lines.append([_FRAMES, *self.frames])
+        if self.nodes:
+            numbered = enumerate(self.nodes, self.first_node)
+            distances = [node - parent for node, (parent, _) in numbered]
+            lines.append([_STACKS, distances, [frame for _, frame in self.nodes]])
+        if self.origins:
+            lines.append([_ORIGINS, *self.origins])
+        return lines
 
 
 class SampleEncoder:
-    """Turns batches into lines. It remembers what was defined, so a file needs one of its own."""
+    """Turns batches into lines. It remembers what it has defined, so use one per file."""
 
     def __init__(self, table: StackTable) -> None:
         self._table = table
         self._generation = table.generation
-        self._node_of_stack: dict[int, int] = {}
-        """By the table's stack ids; a stack that it forgot may come back with another id."""
+        self._node_by_stack: dict[int, int] = {}
+        """A cache by the table's stack IDs, which are only valid within one generation."""
         self._frame_ids: dict[Frame, int] = {}
-        self._nodes: dict[tuple[int, int], int] = {}
-        """By the caller's node and the frame."""
+        self._node_ids: dict[tuple[int, int], int] = {}
+        """By parent node and frame ID."""
         self._origin_ids: dict[_Origin, int] = {}
 
-    def lines(self, name: str, samples: Sequence[StackSample]) -> list[Line]:
-        """The lines of a batch, the definitions of what is new in it first.
+    def lines(self, batch_type: str, samples: Sequence[StackSample]) -> list[Line]:
+        """Return the lines for a batch: any new definitions, and then the samples.
 
-        Samples whose stack the table has forgotten are left out.
+        Samples whose stack is no longer in the table are left out.
         """
         if self._generation != self._table.generation:
             self._generation = self._table.generation
-            self._node_of_stack.clear()
-        new_frames: list[Line] = []
-        new_nodes: list[tuple[int, int]] = []
-        new_origins: list[_Origin] = []
+            self._node_by_stack.clear()
+        new = _Definitions(first_node=len(self._node_ids) + 1)
         times_ns, origins, periods, nodes = [], [], [], []
         for sample in samples:
-            node = self._node_of_stack.get(sample.stack)
+            node = self._node_by_stack.get(sample.stack)
             if node is None:
                 try:
-                    node = self._define_stack(sample.stack, new_frames, new_nodes)
+                    node = self._define_stack(sample.stack, new)
                 except KeyError:
                     continue
             origin = sample.pid, sample.tid, sample.comm, sample.event
             if origin not in self._origin_ids:
                 self._origin_ids[origin] = len(self._origin_ids) + 1
-                new_origins.append(origin)
-            times_ns.append(round(sample.time * _NS))
+                new.origins.append(origin)
+            times_ns.append(round(sample.time * _NS_PER_SECOND))
             origins.append(self._origin_ids[origin])
             periods.append(sample.period)
             nodes.append(node)
-        lines: list[Line] = []
-        if new_frames:
-            lines.append([FRAMES, *new_frames])
-        if new_nodes:
-            first = len(self._nodes) - len(new_nodes) + 1
-            distances = [node - caller for node, (caller, _) in enumerate(new_nodes, first)]
-            lines.append([STACKS, distances, [frame for _, frame in new_nodes]])
-        if new_origins:
-            lines.append([ORIGINS, *new_origins])
+        lines = new.lines()
         if times_ns:
-            differences = [times_ns[0], *(b - a for a, b in pairwise(times_ns))]
-            are_equal = len(set(periods)) == 1
-            lines.append([name, differences, origins, periods[:1] if are_equal else periods, nodes])
+            deltas = [times_ns[0], *(later - earlier for earlier, later in pairwise(times_ns))]
+            if len(set(periods)) == 1:
+                periods = periods[:1]
+            lines.append([batch_type, deltas, origins, periods, nodes])
         return lines
 
-    def _define_stack(
-        self, stack: int, new_frames: list[Line], new_nodes: list[tuple[int, int]]
-    ) -> int:
-        """Return the node of a stack, and add to the lists what is not defined yet."""
+    def _define_stack(self, stack: int, new: _Definitions) -> int:
+        """Return the node of a stack, adding the frames and nodes that it needs to ``new``."""
         node = 0
         for table_id in self._table.frames(stack):
             frame = self._table.frame(table_id)
@@ -100,129 +120,143 @@ class SampleEncoder:
             if frame_id is None:
                 frame_id = self._frame_ids[frame] = len(self._frame_ids) + 1
                 kind = frame.kind.name.lower()
-                new_frames.append([frame.symbol, frame.object, kind, frame.file, frame.line])
-            caller_and_frame = node, frame_id
-            if caller_and_frame not in self._nodes:
-                self._nodes[caller_and_frame] = len(self._nodes) + 1
-                new_nodes.append(caller_and_frame)
-            node = self._nodes[caller_and_frame]
-        self._node_of_stack[stack] = node
+                new.frames.append([frame.symbol, frame.object, kind, frame.file, frame.line])
+            parent_and_frame = node, frame_id
+            if parent_and_frame not in self._node_ids:
+                self._node_ids[parent_and_frame] = len(self._node_ids) + 1
+                new.nodes.append(parent_and_frame)
+            node = self._node_ids[parent_and_frame]
+        self._node_by_stack[stack] = node
         return node
 
 
 class SampleDecoder:
-    """Lines to batches, whose stacks are interned in ``table``. Raises DecodeError, LimitError."""
+    """Turns untrusted lines into batches, interning their stacks in a table.
 
-    def __init__(self, table: StackTable, max_new_frames: float = inf) -> None:
+    A line must be a non-empty list that starts with a string.
+    """
+
+    def __init__(
+        self, table: StackTable, max_new_frames: float = inf, aliases: Aliases = NO_ALIASES
+    ) -> None:
         """``max_new_frames`` limits the total depth of the new stacks in one batch."""
-        self._max_new_frames = max_new_frames
         self._table = table
-        self._generation = table.generation
-        self._stack_of_node: dict[int, int] = {}
-        self._table_ids: dict[int, int] = {}
-        """The table's id of each frame; one that it forgot may come back with another id."""
+        self._max_new_frames = max_new_frames
+        self._aliases = aliases
         self._frames: list[Frame] = []
         self._nodes: list[tuple[int, int, int]] = [(0, 0, 0)]
-        """The caller's node, the frame and the depth of each node."""
+        """The parent, frame ID and depth of each node."""
         self._origins: list[_Origin] = []
 
+        # Caches of the table's IDs, which are only valid within one generation.
+        self._generation = table.generation
+        self._stack_by_node: dict[int, int] = {}
+        self._table_id_by_frame: dict[int, int] = {}
+
     def define(self, line: Line) -> bool:
-        """Take a line with definitions; False if it has none."""
-        name, *parts = line
-        if name == FRAMES:
-            self._frames += [_frame(part) for part in parts]
-        elif name == STACKS:
-            self._define_stacks(*_columns(parts, 2))
-        elif name == ORIGINS:
-            self._origins += [_origin(part) for part in parts]
+        """Consume a line if it holds definitions, and return whether it did. Raises DecodeError."""
+        line_type, *items = line
+        if line_type == _FRAMES:
+            self._frames += [_decode_frame(item) for item in items]
+        elif line_type == _STACKS:
+            self._define_nodes(*_decode_columns(items, count=2))
+        elif line_type == _ORIGINS:
+            self._origins += [self._decode_origin(item) for item in items]
         else:
             return False
         return True
 
+    def is_batch(self, line: Line) -> bool:
+        """Return whether a line holds a sample batch."""
+        return self._aliases.class_name(line[0]) in _BATCH_TYPES
+
     def batch(self, line: Line) -> Batch:
-        differences, origin_ids, periods, nodes = _columns(line[1:], 4)
+        """Decode a line for which `is_batch` is true. Raises DecodeError and LimitError."""
+        deltas, origin_ids, periods, nodes = _decode_columns(line[1:], count=4)
         if len(periods) == 1:
-            periods = periods * len(differences)
-        if not len(differences) == len(origin_ids) == len(periods) == len(nodes):
+            periods = periods * len(deltas)
+        if not len(deltas) == len(origin_ids) == len(periods) == len(nodes):
             raise DecodeError("the columns have different lengths")
         if self._generation != self._table.generation:
             self._generation = self._table.generation
-            self._stack_of_node.clear()
-            self._table_ids.clear()
+            self._stack_by_node.clear()
+            self._table_id_by_frame.clear()
         samples = []
         new_frames = 0
-        stacks, origins = self._stack_of_node, self._origins
-        rows = zip(accumulate(differences), origin_ids, periods, nodes, strict=True)
+        stack_by_node, origins = self._stack_by_node, self._origins
+        rows = zip(accumulate(deltas), origin_ids, periods, nodes, strict=True)
         for time_ns, origin_id, period, node in rows:
-            stack = stacks.get(node)
+            stack = stack_by_node.get(node)
             if stack is None:
-                stack = self._stack(node)
+                stack = self._intern_stack(node)
                 new_frames += self._nodes[node][2]
                 if new_frames > self._max_new_frames:
                     raise LimitError("its stacks are too many and too deep")
             if not 1 <= origin_id <= len(origins):
-                raise DecodeError("there is no such origin")
-            if not abs(time_ns) <= MAX_INT:
-                raise DecodeError("this is no time")
-            samples.append(StackSample(time_ns / _NS, *origins[origin_id - 1], period, stack))
-        return KINDS[line[0]](tuple(samples))
+                raise DecodeError("a sample refers to an undefined origin")
+            if abs(time_ns) > MAX_INT:
+                raise DecodeError("a timestamp is out of range")
+            time = time_ns / _NS_PER_SECOND
+            samples.append(StackSample(time, *origins[origin_id - 1], period, stack))
+        return _BATCH_TYPES[self._aliases.class_name(line[0])](tuple(samples))
 
-    def _define_stacks(self, distances: list[int], frames: list[int]) -> None:
-        if len(distances) != len(frames):
+    def _define_nodes(self, distances: list[int], frame_ids: list[int]) -> None:
+        if len(distances) != len(frame_ids):
             raise DecodeError("the columns have different lengths")
         nodes = self._nodes
-        for distance, frame in zip(distances, frames, strict=True):
-            caller = len(nodes) - distance
-            if not 0 <= caller < len(nodes) or not 1 <= frame <= len(self._frames):
-                raise DecodeError("this stack stands on nothing")
-            depth = nodes[caller][2] + 1
-            if depth > 1 << 14:
-                raise DecodeError("this stack is too deep")
-            nodes.append((caller, frame, depth))
+        for distance, frame_id in zip(distances, frame_ids, strict=True):
+            parent = len(nodes) - distance
+            if not 0 <= parent < len(nodes):
+                raise DecodeError("a stack refers to an undefined parent")
+            if not 1 <= frame_id <= len(self._frames):
+                raise DecodeError("a stack refers to an undefined frame")
+            depth = nodes[parent][2] + 1
+            if depth > _MAX_STACK_DEPTH:
+                raise DecodeError("a stack is too deep")
+            nodes.append((parent, frame_id, depth))
 
-    def _stack(self, node: int) -> int:
-        """The table's id of a node's stack, which is put together from the leaf up."""
-        if not 0 <= node < len(self._nodes):
-            raise DecodeError("there is no such stack")
-        walked, leaf_first = node, []
-        while walked:
-            walked, frame, _ = self._nodes[walked]
-            table_id = self._table_ids.get(frame)
+    def _intern_stack(self, leaf: int) -> int:
+        """Return the table's ID for the stack that ends in a node."""
+        if not 0 <= leaf < len(self._nodes):
+            raise DecodeError("a sample refers to an undefined stack")
+        node, leaf_first = leaf, []
+        while node:
+            node, frame_id, _ = self._nodes[node]
+            table_id = self._table_id_by_frame.get(frame_id)
             if table_id is None:
-                table_id = self._table_ids[frame] = self._table.intern(self._frames[frame - 1])
+                table_id = self._table.intern(self._frames[frame_id - 1])
+                self._table_id_by_frame[frame_id] = table_id
             leaf_first.append(table_id)
-        stack = self._stack_of_node[node] = self._table.stack_id(leaf_first[::-1])
+        stack = self._stack_by_node[leaf] = self._table.stack_id(leaf_first[::-1])
         return stack
 
+    def _decode_origin(self, raw: object) -> _Origin:
+        match raw:
+            case [pid, tid, comm, event, *_]:
+                event_name = self._aliases.sample_event(decode_str(event))
+                return decode_int(pid), decode_int(tid), decode_str(comm), event_name
+        raise DecodeError("expected an origin")
 
-def _columns(parts: list[Any], count: int) -> list[list[int]]:
-    if len(parts) != count or not all(isinstance(part, list) for part in parts):
-        raise DecodeError(f"{count} columns belong here")
-    for part in parts:
-        if not all(type(item) is int for item in part):
-            raise DecodeError("a column holds whole numbers")
-        if part and not -MAX_INT <= min(part) <= max(part) <= MAX_INT:
+
+def _decode_columns(columns: list[Any], count: int) -> list[list[int]]:
+    if len(columns) != count or not all(isinstance(column, list) for column in columns):
+        raise DecodeError(f"expected {count} columns")
+    for column in columns:
+        if not all(type(value) is int for value in column):
+            raise DecodeError("expected a column of integers")
+        if column and not -MAX_INT <= min(column) <= max(column) <= MAX_INT:
             raise DecodeError("a number is out of range")
-    return parts
+    return columns
 
 
-def _frame(part: Any) -> Frame:
-    if not isinstance(part, list) or len(part) < 5:
-        raise DecodeError("this is no frame")
-    symbol, name, kind, file, line = part[:5]
-    if not isinstance(kind, str) or kind not in FRAME_KINDS_BY_NAME:
-        raise DecodeError("there is no such kind of frame")
-    return Frame(
-        decode_str(symbol),
-        decode_str(name),
-        FRAME_KINDS_BY_NAME[kind],
-        decode_str(file),
-        decode_int(line),
-    )
-
-
-def _origin(part: Any) -> _Origin:
-    if not isinstance(part, list) or len(part) < 4:
-        raise DecodeError("this is no origin")
-    pid, tid, comm, event = part[:4]
-    return decode_int(pid), decode_int(tid), decode_str(comm), decode_str(event)
+def _decode_frame(raw: object) -> Frame:
+    match raw:
+        case [symbol, object_name, str() as kind, file, line, *_] if kind in FRAME_KINDS_BY_NAME:
+            return Frame(
+                decode_str(symbol),
+                decode_str(object_name),
+                FRAME_KINDS_BY_NAME[kind],
+                decode_str(file),
+                decode_int(line),
+            )
+    raise DecodeError("expected a frame")

@@ -1,4 +1,9 @@
-"""Writes events into a recording: each is encoded when it comes, and written a little later."""
+"""Writes events to a recording.
+
+A file is a sequence of gzip members (RFC 1952) that contain lines of JSON. Each member ends with a
+checksum, so corruption loses only the affected member and those after it. Within a member, every
+write is flushed, so a file that is truncated by a crash is readable up to its last write.
+"""
 
 from __future__ import annotations
 
@@ -21,25 +26,31 @@ from kvtop.recording.samples import SampleEncoder
 from kvtop.util.bounded import GZIP_FORMAT
 
 END = "end"
+"""The type of the last line of a complete file."""
+_COMPRESSION_LEVEL = 6
 
-
-# The file is gzip members (RFC 1952) one after the other, which hold lines of text. A member ends
-# after some seconds with the checksum of what it held: damage costs what comes after it, and that
-# much before. Meanwhile it is flushed, so that all that was written can be read, wherever it ends.
+# A member ends when it reaches either limit.
+_MEMBER_BYTES = 1 << 20
+_MEMBER_SECONDS = 10.0
 
 
 @cache
 def schema() -> dict[str, list[str]]:
-    """The names of the fields of every class that events are made of, as they are written."""
+    """Return the field names of every dataclass that occurs in events, by class name.
+
+    Sample batches are left out, because they have a format of their own.
+    """
     names_by_class: dict[str, list[str]] = {}
 
-    def visit(tp: Any) -> None:
-        if is_dataclass(tp) and isinstance(tp, type) and tp not in get_args(Batch):
-            names_by_class[tp.__name__] = field_names(tp)
-            for hint in get_type_hints(tp).values():
-                visit(hint)
-        for part in get_args(tp):
-            visit(part)
+    def visit(hint: Any) -> None:
+        if hint in get_args(Batch):
+            return
+        if isinstance(hint, type) and is_dataclass(hint):
+            names_by_class[hint.__name__] = field_names(hint)
+            for field_type in get_type_hints(hint).values():
+                visit(field_type)
+        for argument in get_args(hint):
+            visit(argument)
 
     visit(Event)
     return names_by_class
@@ -56,29 +67,33 @@ def starts_like_recording(file: BinaryIO) -> bool:
 
 
 class RecordingWriter:
-    """One new file. ``write`` encodes, ``flush`` (in any one thread) brings it to the disk.
+    """Writes one new recording.
 
-    RecordingError if the file cannot be made. ``size`` is in bytes. The file is locked until it
-    is closed, so that readers know that it goes on.
+    Encoding and I/O are separate steps, so that a slow disk cannot block the event loop. Call
+    `write` and `take` on the event loop, and pass the result of `take` to `flush` in a thread.
+
+    The file is locked until it is closed, which tells readers that it is still growing.
     """
 
     def __init__(self, path: Path, meta: RecordingMeta, table: StackTable) -> None:
+        """Create the file and write its header. Raises RecordingError, also if the file exists."""
         self.path = path
         self.size = 0
+        """The bytes written to the file so far."""
+        self._samples = SampleEncoder(table)
+        self._pending_lines: list[bytes] = []
+        self._member: zlib._Compress | None = None
+        self._member_bytes = 0
+        """The uncompressed size of the current member."""
+        self._member_started_at = 0.0
         try:
-            self._file = create_file(path)
-            with suppress(OSError):  # Not every file system has locks.
-                fcntl.flock(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            self._fd = create_file(path)
         except OSError as error:
             raise RecordingError(f"cannot write {path}: {error.strerror}") from error
-        self._member: zlib._Compress | None = None
-        self._member_size = 0
-        """Bytes of text."""
-        self._samples = SampleEncoder(table)
-        self._member_since = 0.0
-        self._lines: list[bytes] = []
+        with suppress(OSError):  # Not every file system has locks.
+            fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         try:
-            # In a member of its own, which damage to what follows does not touch.
+            # The header gets a member of its own, so that it survives corruption further on.
             self.flush(dump_line({**meta.header(), "schema": schema()}), end=True)
         except OSError as error:
             self.abandon()
@@ -86,50 +101,53 @@ class RecordingWriter:
             raise RecordingError(f"cannot write {path}: {error.strerror}") from error
 
     def write(self, event: Event) -> None:
-        """Take an event. Its stacks must be known to the table now, not later."""
+        """Encode an event and buffer it. Its stacks must still be in the stack table."""
         if isinstance(event, Batch):
-            for line in self._samples.lines(type(event).__name__, event.samples):
-                self._put(line)
+            lines = self._samples.lines(type(event).__name__, event.samples)
         else:
-            self._put(pack(event))
-
-    def _put(self, line: list[object]) -> None:
-        self._lines.append(dump_line(line))
+            lines = [pack(event)]
+        self._pending_lines += map(dump_line, lines)
 
     def take(self) -> bytes:
-        """Return the lines that are to be written next, for `flush`."""
-        lines, self._lines = self._lines, []
+        """Return the buffered lines, to be passed to `flush`, and clear the buffer."""
+        lines, self._pending_lines = self._pending_lines, []
         return b"".join(lines)
 
     def flush(self, lines: bytes, end: bool = False) -> None:
-        """Write ``lines`` so that all of them can be read; ``end`` ends the member."""
+        """Compress and write lines. ``end`` forces the end of the member. Raises OSError."""
         now = time.monotonic()
         if self._member is None:
             if not lines:
                 return
-            self._member = zlib.compressobj(6, zlib.DEFLATED, GZIP_FORMAT)
-            self._member_size, self._member_since = 0, now
-        self._member_size += len(lines)
-        end = end or self._member_size >= 1 << 20 or now - self._member_since >= 10.0
+            self._member = zlib.compressobj(_COMPRESSION_LEVEL, zlib.DEFLATED, GZIP_FORMAT)
+            self._member_bytes, self._member_started_at = 0, now
+        self._member_bytes += len(lines)
         data = self._member.compress(lines)
-        data += self._member.flush(zlib.Z_FINISH if end else zlib.Z_SYNC_FLUSH)
-        if end:
+        is_full = self._member_bytes >= _MEMBER_BYTES
+        is_old = now - self._member_started_at >= _MEMBER_SECONDS
+        if end or is_full or is_old:
+            data += self._member.flush(zlib.Z_FINISH)
             self._member = None
-        rest = memoryview(data)
-        while rest:
-            written = os.write(self._file, rest)
+        else:
+            data += self._member.flush(zlib.Z_SYNC_FLUSH)
+        self._write_all(data)
+
+    def _write_all(self, data: bytes) -> None:
+        remaining = memoryview(data)
+        while remaining:
+            written = os.write(self._fd, remaining)
             self.size += written
-            rest = rest[written:]
+            remaining = remaining[written:]
 
     def close(self, at: float) -> None:
-        """Write the rest and the mark of a whole file; ``at`` is the monotonic time of the end."""
+        """Write what is buffered, mark the file as complete at a monotonic time, and close it."""
         try:
-            self._put([END, at])
-            self.flush(self.take(), end=True)
+            self.flush(self.take() + dump_line([END, at]), end=True)
         finally:
             self.abandon()
 
     def abandon(self) -> None:
-        if self._file >= 0:
-            os.close(self._file)
-            self._file = -1
+        """Close the file without writing anything more. Readers will report it as truncated."""
+        if self._fd >= 0:
+            os.close(self._fd)
+            self._fd = -1

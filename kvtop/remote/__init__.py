@@ -1,6 +1,8 @@
-"""``--ssh``: the collectors run on other machines, the screen here.
+"""Implements ``--ssh``: the collectors run on other machines, and everything else runs locally.
 
-`session` is the side with the screen and has a `host` for each machine, where `agent` runs;
-`messages` is what those two say to each other, over the standard input and output of one ``ssh``.
-`merging` makes one run of several hosts.
+The local `session` has one `host` per machine. Each host opens a `connection`, which uses `ssh` to
+start the `agent` there and exchanges `messages` with it over standard input and output. Incoming
+events go through `translation` and, with several hosts, `merging`.
+
+A remote host is untrusted: everything that it sends is validated and bounded.
 """

@@ -1,7 +1,7 @@
-"""The program that runs on a host of ``--ssh``: collectors whose events go to standard output.
+"""The program that runs on an ``--ssh`` host: it runs collectors and streams their events back.
 
-It needs Python's standard library and perf, and writes no file. It ends with its standard input, or
-when nothing has come for `MAX_SECONDS_OF_SILENCE` seconds.
+It needs only Python's standard library and perf, and writes no files. It exits when its standard
+input is closed, or when the session has been silent for `MAX_SECONDS_OF_SILENCE`.
 """
 
 from __future__ import annotations
@@ -28,173 +28,206 @@ from kvtop.linux.subprocesses import wait_readable
 from kvtop.profile.frames import Frame
 from kvtop.recording.codec import DecodeError, Decoder, pack
 from kvtop.recording.samples import SampleEncoder
-from kvtop.remote.messages import ANEW, HELLO, MAX_SECONDS_OF_SILENCE, Lines, Outbox
+from kvtop.remote.messages import (
+    HELLO,
+    MAX_SECONDS_OF_SILENCE,
+    RESET,
+    AgentMethod,
+    ErrorKind,
+    MessageParser,
+    Outbox,
+)
 from kvtop.session.base import StartError
 from kvtop.session.local import AttachedSession, LocalSession
 from kvtop.session.recorder import cpu_model
+from kvtop.state.run_state import RunInfo
 from kvtop.util import redact
 from kvtop.util.async_tasks import cancel, first_completed
 
-MAX_BYTES_ON_THEIR_WAY = 4 << 20
-"""Beyond that samples are dropped: the connection is too slow for them."""
-_BOOT = Path("/proc/sys/kernel/random/boot_id")
-_SCREEN_CHECKS = ("terminal", "python")
-OPTIONS_OF_HOST = (
+MAX_BACKLOG_BYTES = 4 << 20
+"""With more unsent data than this, the connection is too slow and samples are dropped."""
+_READ_SIZE = 1 << 16
+_SHUTDOWN_TIMEOUT = 5.0
+_BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
+_LOCAL_CHECK_AREAS = ("terminal", "python")
+"""The checks of ``kvtop doctor`` that concern only the machine with the screen."""
+_FORWARDED_OPTIONS = (
     *("attach", "attach_name", "cgroup", "container", "unit", "all"),
     *("frequency", "event", "period", "delay", "call_graph", "python_frames", "refresh"),
     *("cluster", "readonly", "no_redact"),
 )
 
+ProcessIdentity = tuple[int, float, str]
+"""A PID, the process's start time and the boot ID. Unlike a PID alone, this is never reused."""
+
 
 def pack_options(config: Config) -> dict[str, Any]:
-    return {name: getattr(config, name) for name in OPTIONS_OF_HOST}
+    """Return the options that an agent needs, as JSON values."""
+    return {name: getattr(config, name) for name in _FORWARDED_OPTIONS}
 
 
 def _unpack_options(raw: dict[str, Any]) -> Config:
-    options = {name: raw[name] for name in OPTIONS_OF_HOST}
+    options = {name: raw[name] for name in _FORWARDED_OPTIONS}
     options["attach"] = tuple(options["attach"])
     return Config(**options)
 
 
 class SendingSession(LocalSession):
-    """A session whose events go to the other side; samples are not kept here."""
+    """A local session that forwards its events to an outbox, and keeps no samples itself."""
 
     outbox: Outbox
 
     def __init__(self, config: Config) -> None:
         super().__init__(config)
         self._encoder = SampleEncoder(self._ring.table)
-        self._dropped = 0
+        self._dropped_samples = 0
 
     def emit(self, event: Event) -> None:
+        """Send an event to the other side."""
         self.collectors.note_source_locations(event)
         if isinstance(event, Batch):
-            self._emit_samples(event)
+            self._send_samples(event)
             return
         if isinstance(event, TargetsChanged):
             self._retarget(event.targets)
         self.state.apply(event)
-        if isinstance(event, PipelineStats) and self._dropped:
-            flaw = StackIssue(
-                StackIssueKind.LOST,
-                "ssh",
-                self._dropped,
-                cause="the connection is too slow for all of them",
-                hint="sample less often (-F)",
-            )
-            event = replace(
-                event, lost=event.lost + self._dropped, stack_issues=(*event.stack_issues, flaw)
-            )
+        if isinstance(event, PipelineStats) and self._dropped_samples:
+            event = self._with_dropped_samples(event)
         self.outbox.put(pack(event))
 
-    def _emit_samples(self, event: Any) -> None:
-        if self.outbox.backlog > MAX_BYTES_ON_THEIR_WAY:
-            self._dropped += len(event.samples)
+    def _with_dropped_samples(self, stats: PipelineStats) -> PipelineStats:
+        issue = StackIssue(
+            StackIssueKind.LOST,
+            "ssh",
+            self._dropped_samples,
+            cause="the connection is too slow",
+            hint="sample less often (-F)",
+        )
+        lost = stats.lost + self._dropped_samples
+        return replace(stats, lost=lost, stack_issues=(*stats.stack_issues, issue))
+
+    def _send_samples(self, batch: Batch) -> None:
+        if self.outbox.backlog > MAX_BACKLOG_BYTES:
+            self._dropped_samples += len(batch.samples)
             return
-        table = self._ring.table
-        for line in self._encoder.lines(type(event).__name__, event.samples):
+        for line in self._encoder.lines(type(batch).__name__, batch.samples):
             self.outbox.put(line)
-        # Nobody holds stacks here: what was not seen for two generations is forgotten.
-        if table.maybe_compact():
-            self._encoder = SampleEncoder(table)
-            self.outbox.put([ANEW])
+        # When the table drops its unused stacks, both sides drop their definitions too.
+        # Otherwise these would grow for as long as the run lasts.
+        if self._ring.table.maybe_compact():
+            self._encoder = SampleEncoder(self._ring.table)
+            self.outbox.put([RESET])
 
 
 class AgentSession(AttachedSession, SendingSession):
-    """Processes of this host that were chosen as for ``kvtop --attach``."""
+    """Profiles running processes of this host, selected as for ``kvtop --attach``."""
 
 
 class Agent:
-    """Answers one session over two pipes; ``run`` returns when that is gone."""
+    """Serves one session over a pair of pipes."""
 
-    def __init__(self, source: int, sink: int) -> None:
-        self._source = source
-        self._outbox = Outbox(sink)
+    def __init__(self, read_fd: int, write_fd: int) -> None:
+        self._read_fd = read_fd
+        self._outbox = Outbox(write_fd)
         self._session: SendingSession | None = None
-        self._calls: set[asyncio.Task[None]] = set()
+        self._running_calls: set[asyncio.Task[None]] = set()
 
     async def run(self) -> None:
-        for fd in (self._source, self._outbox.fd):
+        """Serve calls until the session has gone, and then stop all collectors."""
+        for fd in (self._read_fd, self._outbox.fd):
             os.set_blocking(fd, False)
-        facts = {"cpus": os.cpu_count() or 1, "cpu": cpu_model()}
-        self._outbox.put_bytes(b"\n")
-        self._outbox.put([HELLO, facts])
+        self._outbox.put_bytes(b"\n")  # The login shell may have left a line unfinished.
+        self._outbox.put([HELLO, {"cpus": os.cpu_count() or 1, "cpu": cpu_model()}])
         try:
             with suppress(OSError, DecodeError):
                 await first_completed(self._outbox.run(), self._read())
         finally:
-            _end_by_force(5.0)
-            await cancel(*self._calls)
+            _force_exit_after(_SHUTDOWN_TIMEOUT)
+            await cancel(*self._running_calls)
             if self._session is not None:
                 await self._session.stop()
 
     async def _read(self) -> None:
-        lines = Lines()
-        while await wait_readable(self._source, MAX_SECONDS_OF_SILENCE):
-            data = os.read(self._source, 1 << 16)
+        parser = MessageParser()
+        while await wait_readable(self._read_fd, MAX_SECONDS_OF_SILENCE):
+            data = os.read(self._read_fd, _READ_SIZE)
             if not data:
                 return
-            for message in lines.feed(data):
-                if message[0] == "ping":
-                    self._outbox.put(["pong", message[1], time.monotonic()])
+            for message_type, *fields in parser.feed(data):
+                if message_type == "ping":
+                    self._outbox.put(["pong", fields[0], time.monotonic()])
                 else:
-                    task = asyncio.create_task(self._answer(*message[1:]))
-                    self._calls.add(task)
-                    task.add_done_callback(self._calls.discard)
+                    task = asyncio.create_task(self._respond(*fields))
+                    self._running_calls.add(task)
+                    task.add_done_callback(self._running_calls.discard)
 
-    async def _answer(self, number: int, method: str, *arguments: Any) -> None:
+    async def _respond(self, call_id: int, method: str, *arguments: Any) -> None:
         try:
-            answer: list[Any] = ["result", number, await self._call(method, *arguments)]
+            response: list[Any] = ["result", call_id, await self._call(method, arguments)]
+        except NoTargetError as error:
+            response = ["error", call_id, ErrorKind.NO_TARGET, str(error)]
         except UsageError as error:
-            kind = "target" if isinstance(error, NoTargetError) else "usage"
-            answer = ["error", number, kind, str(error)]
+            response = ["error", call_id, ErrorKind.USAGE, str(error)]
         except (StartError, AnnotateError, TaskListError) as error:
-            answer = ["error", number, "failed", str(error)]
+            response = ["error", call_id, ErrorKind.FAILED, str(error)]
         except OSError as error:
-            answer = ["error", number, "failed", f"{error.strerror or error}."]
-        self._outbox.put(answer)
+            response = ["error", call_id, ErrorKind.FAILED, f"{error.strerror or error}."]
+        self._outbox.put(response)
 
-    async def _call(self, method: str, *arguments: Any) -> Any:
-        if method == "doctor":
-            return [check for check in await all_checks() if check.area not in _SCREEN_CHECKS]
-        if method == "start":
-            raw, identified, nodes = arguments
-            config = _unpack_options(raw)
-            redact.set_enabled(not config.no_redact)
-            if identified:  # by the agent before this one, whose connection was lost
-                config = replace(config, attach=_still_there(identified))
-            elif config.attach:
-                identified = identities(config.attach)
-            self._session = _watch_nodes(config, nodes) if nodes else AgentSession(config)
-            self._session.outbox = self._outbox
-            await self._session.start()
-            return self._session.state.info, identified
+    async def _call(self, method: str, arguments: tuple[Any, ...]) -> Any:
+        if method == AgentMethod.DOCTOR:
+            return [check for check in await all_checks() if check.area not in _LOCAL_CHECK_AREAS]
+        if method == AgentMethod.START:
+            return await self._start(*arguments)
         assert self._session is not None
-        collectors = self._session.collectors
-        match method, arguments:
-            case "finish", ():
-                await self._session.finish()
-            case "reduce_overhead", ():
-                collectors.reduce_overhead()
-            case "boost_sampling", ():
-                collectors.boost_sampling()
-            case "follow_waits", (bool() as on,):
-                collectors.follow_waits(on)
-            case "follow_wakers", (bool() as on,):
-                collectors.follow_wakers(on)
-            case "follow_tool", (tool,):
-                collectors.follow_tool(None if tool is None else TraceView(tool))
-            case "annotate", (frame, start, end, pids):
-                span = SampleRange(start, end, None if pids is None else frozenset(pids))
-                return await collectors.annotate_processes(Decoder().value(Frame, frame), span)
-            case "list_tasks", (int() as pid,):
-                return await collectors.list_tasks(pid)
-            case _:
-                raise DecodeError(f"there is no call {method}")
-        return None
+        return await _call_collectors(self._session, method, arguments)
+
+    async def _start(
+        self, options: dict[str, Any], identities: list[Any], nodes: dict[str, Any] | None
+    ) -> tuple[RunInfo, list[ProcessIdentity]]:
+        """Start profiling, and return the run's description and the attached processes.
+
+        After a reconnect, ``identities`` is what the previous agent returned. ``nodes`` describes
+        the members of an external cluster on this host, if that is what to watch.
+        """
+        config = _unpack_options(options)
+        redact.set_enabled(not config.no_redact)
+        if identities:
+            config = replace(config, attach=_surviving_pids(identities))
+        elif config.attach:
+            identities = _identify(config.attach)
+        self._session = _nodes_session(config, nodes) if nodes else AgentSession(config)
+        self._session.outbox = self._outbox
+        await self._session.start()
+        return self._session.state.info, identities
 
 
-def _watch_nodes(config: Config, nodes: dict[str, Any]) -> SendingSession:
+async def _call_collectors(session: SendingSession, method: str, arguments: tuple[Any, ...]) -> Any:
+    collectors = session.collectors
+    match method, arguments:
+        case AgentMethod.FINISH, ():
+            await session.finish()
+        case AgentMethod.REDUCE_OVERHEAD, ():
+            collectors.reduce_overhead()
+        case AgentMethod.BOOST_SAMPLING, ():
+            collectors.boost_sampling()
+        case AgentMethod.FOLLOW_WAITS, (bool() as on,):
+            collectors.follow_waits(on)
+        case AgentMethod.FOLLOW_WAKERS, (bool() as on,):
+            collectors.follow_wakers(on)
+        case AgentMethod.FOLLOW_TOOL, (view,):
+            collectors.follow_tool(None if view is None else TraceView(view))
+        case AgentMethod.ANNOTATE, (frame, start, end, pids):
+            span = SampleRange(start, end, None if pids is None else frozenset(pids))
+            return await collectors.annotate_processes(Decoder().value(Frame, frame), span)
+        case AgentMethod.LIST_TASKS, (int() as pid,):
+            return await collectors.list_tasks(pid)
+        case _:
+            raise DecodeError(f"invalid call of {method}")
+    return None
+
+
+def _nodes_session(config: Config, nodes: dict[str, Any]) -> SendingSession:
     # Imported only here, so that --attach has data sooner.
     from kvtop.remote.nodes import NodesSession, unpack_store
 
@@ -203,34 +236,35 @@ def _watch_nodes(config: Config, nodes: dict[str, Any]) -> SendingSession:
     return session
 
 
-def identities(pids: Iterable[int]) -> list[tuple[int, float, str]]:
-    """Return (PID, start after boot in seconds, boot): no other process will ever have the same."""
-    boot = _BOOT.read_text().strip()
+def _identify(pids: Iterable[int]) -> list[ProcessIdentity]:
+    boot_id = _BOOT_ID.read_text().strip()
     stats = {pid: read_stat(pid) for pid in pids}
-    return [(pid, stat.started, boot) for pid, stat in stats.items() if stat is not None]
+    return [(pid, stat.started, boot_id) for pid, stat in stats.items() if stat is not None]
 
 
-def _still_there(identified: list[Any]) -> tuple[int, ...]:
-    """Return the PIDs that still belong to the same process."""
-    now = identities(pid for pid, *_ in identified)
-    alive = tuple(identity[0] for identity in now if list(identity) in identified)
-    if not alive:
-        raise UsageError("what was profiled has exited meanwhile.")
-    return alive
+def _surviving_pids(identities: list[Any]) -> tuple[int, ...]:
+    """Return the PIDs that still belong to the same processes. Raises UsageError if none does."""
+    expected = {tuple(identity) for identity in identities}
+    current = _identify(pid for pid, _, _ in identities)
+    pids = tuple(identity[0] for identity in current if identity in expected)
+    if not pids:
+        raise UsageError("the profiled processes have exited.")
+    return pids
 
 
-def _end_by_force(after: float) -> None:
-    """Exit after some seconds, whatever hangs; the kernel ends our children (PR_SET_PDEATHSIG)."""
-    timer = threading.Timer(after, os._exit, (1,))
+def _force_exit_after(seconds: float) -> None:
+    """Exit even if shutting down hangs. The kernel then kills our children (PR_SET_PDEATHSIG)."""
+    timer = threading.Timer(seconds, os._exit, (1,))
     timer.daemon = True
     timer.start()
 
 
 def main() -> None:
-    """Run over standard input and output; what else prints goes to standard error."""
-    sink = os.dup(1)
+    """Run the agent over standard input and output."""
+    # Redirect stray prints to standard error, where they cannot corrupt the protocol.
+    protocol_fd = os.dup(1)
     os.dup2(2, 1)
-    # perf and its children are looked for where an administrator's shell looks, too.
+    # A non-interactive shell often lacks the directories where administrators install perf.
     os.environ["PATH"] = f"{os.environ.get('PATH', '/usr/bin:/bin')}:/usr/local/bin:/usr/sbin:/sbin"
     with yielding_cpu():
-        asyncio.run(Agent(0, sink).run())
+        asyncio.run(Agent(0, protocol_fd).run())

@@ -1,7 +1,4 @@
-"""The `Collectors` of other machines: each call goes to the agent there, which has the real ones.
-
-What is recorded on demand is asked for again when a lost agent is replaced by a new one.
-"""
+"""Implementations of `Collectors` that forward each call to the agents on remote hosts."""
 
 from __future__ import annotations
 
@@ -20,22 +17,24 @@ from kvtop.linux.output_files import OutputDirectory
 from kvtop.profile.frames import Frame
 from kvtop.profile.listing import Listing
 from kvtop.profile.ring import SampleFilter, host_of
-from kvtop.recording.codec import DecodeError, Decoder
+from kvtop.recording.codec import DecodeError, Decoder, decode_str
 from kvtop.remote.connection import AgentCallFailed, AgentConnection, ConnectionFailed
 from kvtop.remote.merging import Merger
+from kvtop.remote.messages import AgentMethod
 from kvtop.session.base import Collectors
 from kvtop.session.collectors import pids_to_annotate
 from kvtop.state.run_state import RunState
 from kvtop.util.async_tasks import cancel, result_within
 
-CONNECTION = "ssh"
-NO_PERF_DATA = "perf.data can be read on its own host only and is not fetched"
-NOT_CONNECTED = "there is no connection."
-_FAILURES = (AgentCallFailed, ConnectionFailed, DecodeError)
+SSH_COLLECTOR = "ssh"
+"""The name under which the connection reports its health and writes to the log."""
+_NO_PERF_DATA = "perf.data is not fetched over ssh, because it is only usable on its own host"
+_NOT_CONNECTED = "the host is not connected."
+_CALL_ERRORS = (AgentCallFailed, ConnectionFailed, DecodeError)
 
 
 class RemoteCollectors(Collectors):
-    """The collectors of one machine; ``reword`` changes an agent's sentences for readers here."""
+    """The collectors of one host. Settings that outlast a call are restored after a reconnect."""
 
     def __init__(
         self,
@@ -45,100 +44,113 @@ class RemoteCollectors(Collectors):
         connection: AgentConnection | None,
         reword: Callable[[str], str],
     ) -> None:
+        """``reword`` adapts the agent's messages for a user on this machine."""
         self.connection = connection
+        """None while the host is disconnected."""
         self.state = state
         self._emit = emit
         self._reword = reword
-        self._recorded_on_demand: dict[str, tuple[object, ...]] = {}
-        """The arguments of calls by method, to repeat them to a new agent."""
+        self._settings: dict[AgentMethod, tuple[object, ...]] = {}
+        """The latest arguments of each call that has to be repeated to a new agent."""
         self._tasks: set[asyncio.Task[None]] = set()
 
     def reconnected(self, connection: AgentConnection) -> None:
-        """Ask a new agent for what the one before recorded on demand."""
+        """Switch to a new agent, and give it the settings of the previous one."""
         self.connection = connection
-        for method, arguments in self._recorded_on_demand.items():
+        for method, arguments in self._settings.items():
             self._send(method, *arguments)
 
-    async def finish(self, within: float) -> None:
-        with suppress(TimeoutError):
-            await result_within(self._call_and_log("finish"), within)
-
-    def reduce_overhead(self) -> None:
-        self._record("reduce_overhead")
-
-    def boost_sampling(self) -> None:
-        self._send("boost_sampling")
-
     async def stop(self) -> None:
+        """Cancel the calls that are still in flight."""
         await cancel(*self._tasks)
 
-    def _record(self, method: str, *arguments: object) -> None:
-        self._recorded_on_demand[method] = arguments
+    async def finish(self, within: float) -> None:
+        """Stop sampling, and wait up to ``within`` seconds for the last events."""
+        with suppress(TimeoutError):
+            await result_within(self._call_and_log(AgentMethod.FINISH), within)
+
+    def reduce_overhead(self) -> None:
+        """Switch the agent to its settings for long runs."""
+        self._set(AgentMethod.REDUCE_OVERHEAD)
+
+    def boost_sampling(self) -> None:
+        """Have the agent sample more often for a while."""
+        self._send(AgentMethod.BOOST_SAMPLING)
+
+    def follow_waits(self, on: bool) -> None:
+        """Start or stop off-CPU recording. Stopping it also stops the recording of wakers."""
+        if not on:
+            self._settings.pop(AgentMethod.FOLLOW_WAKERS, None)
+        self._set(AgentMethod.FOLLOW_WAITS, on)
+
+    def follow_wakers(self, on: bool) -> None:
+        """Start or stop recording which thread ends each wait."""
+        self._set(AgentMethod.FOLLOW_WAKERS, on)
+
+    def follow_tool(self, tool: TraceView | None) -> None:
+        """Replace the running trace. None only stops it."""
+        self._settings[AgentMethod.FOLLOW_TOOL] = (tool,)
+        self._run_in_background(self._switch_trace(tool))
+
+    async def annotate(self, frame: Frame, start: float, end: float, label: str | None) -> Listing:
+        """Return a function's samples by line and instruction. Raises AnnotateError."""
+        pids = pids_to_annotate(self.state, frame, start, end, label)
+        remote_pids = None if pids is None else sorted({pid_on_host(pid) for pid in pids})
+        if self.connection is None:
+            raise AnnotateError(_NOT_CONNECTED)
+        start, end = self.connection.clock.remote(start), self.connection.clock.remote(end)
+        try:
+            raw = await self._call(AgentMethod.ANNOTATE, frame, start, end, remote_pids)
+            listing: Listing = Decoder().value(Listing, raw)
+        except _CALL_ERRORS as error:
+            raise AnnotateError(self._reword(str(error))) from None
+        return replace(listing, remark=self._reword(listing.remark)) if listing.remark else listing
+
+    async def list_tasks(self, pid: int) -> str:
+        """Return where a process's tasks or goroutines wait. Raises TaskListError."""
+        try:
+            return decode_str(await self._call(AgentMethod.LIST_TASKS, pid_on_host(pid)))
+        except _CALL_ERRORS as error:
+            raise TaskListError(self._reword(str(error))) from None
+
+    async def save_perf_data(self, directory: OutputDirectory, window: float) -> None:
+        """Raise ValueError, because raw samples stay on their host."""
+        raise ValueError(_NO_PERF_DATA)
+
+    async def _switch_trace(self, view: TraceView | None) -> None:
+        await self._call_and_log(AgentMethod.FOLLOW_TOOL, view)
+        if view is not None and self.connection is not None:
+            # Clear only now, because readings of an earlier trace may have been in flight.
+            self.state.traces.clear(view)
+
+    def _set(self, method: AgentMethod, *arguments: object) -> None:
+        self._settings[method] = arguments
         self._send(method, *arguments)
 
-    def _send(self, method: str, *arguments: object) -> None:
-        self._run(self._call_and_log(method, *arguments))
+    def _send(self, method: AgentMethod, *arguments: object) -> None:
+        self._run_in_background(self._call_and_log(method, *arguments))
 
-    def _run(self, work: Coroutine[Any, Any, None]) -> None:
+    def _run_in_background(self, work: Coroutine[Any, Any, None]) -> None:
         task = asyncio.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _call_and_log(self, method: str, *arguments: object) -> None:
+    async def _call_and_log(self, method: AgentMethod, *arguments: object) -> None:
         try:
             await self._call(method, *arguments)
         except (AgentCallFailed, ConnectionFailed) as error:
-            if self.connection is not None:
-                self._emit(LogLine(time.monotonic(), CONNECTION, "error", str(error)))
+            if self.connection is not None:  # A lost connection has been reported already.
+                self._emit(LogLine(time.monotonic(), SSH_COLLECTOR, "error", str(error)))
 
-    async def _call(self, method: str, *arguments: object) -> Any:
+    async def _call(self, method: AgentMethod, *arguments: object) -> Any:
         if self.connection is None:
-            raise ConnectionFailed(NOT_CONNECTED)
+            raise ConnectionFailed(_NOT_CONNECTED)
         return await self.connection.call(method, *arguments)
 
-    def follow_waits(self, on: bool) -> None:
-        if not on:
-            self._recorded_on_demand.pop("follow_wakers", None)
-        self._record("follow_waits", on)
 
-    def follow_wakers(self, on: bool) -> None:
-        self._record("follow_wakers", on)
+class MultiHostCollectors(Collectors):
+    """The collectors of several hosts. A call goes to all of them, or to the one it concerns."""
 
-    def follow_tool(self, tool: TraceView | None) -> None:
-        self._recorded_on_demand["follow_tool"] = (tool,)
-        self._run(self._follow_tool(tool))
-
-    async def _follow_tool(self, tool: TraceView | None) -> None:
-        await self._call_and_log("follow_tool", tool)
-        if tool is not None and self.connection is not None:
-            self.state.traces.clear(tool)  # only now: old rows may have been on their way
-
-    async def annotate(self, frame: Frame, start: float, end: float, label: str | None) -> Listing:
-        pids = pids_to_annotate(self.state, frame, start, end, label)
-        remote_pids = None if pids is None else sorted({pid_on_host(pid) for pid in pids})
-        if self.connection is None:
-            raise AnnotateError(NOT_CONNECTED)
-        span = [self.connection.clock.remote(moment) for moment in (start, end)]
-        try:
-            raw = await self._call("annotate", frame, *span, remote_pids)
-            listing: Listing = Decoder().value(Listing, raw)
-        except _FAILURES as error:
-            raise AnnotateError(self._reword(str(error))) from None
-        return replace(listing, remark=listing.remark and self._reword(listing.remark))
-
-    async def list_tasks(self, pid: int) -> str:
-        try:
-            answer_json = await self._call("list_tasks", pid_on_host(pid))
-            answer: str = Decoder().value(str, answer_json)
-        except _FAILURES as error:
-            raise TaskListError(self._reword(str(error))) from None
-        return answer
-
-    async def save_perf_data(self, directory: OutputDirectory, window: float) -> None:
-        raise ValueError(NO_PERF_DATA)
-
-
-class HostsCollectors(Collectors):
     def __init__(
         self,
         collectors: Sequence[RemoteCollectors],
@@ -146,69 +158,77 @@ class HostsCollectors(Collectors):
         state: RunState,
         merger: Merger,
     ) -> None:
-        self._by_host = dict(zip(names, collectors, strict=True))
+        self._hosts = collectors
+        self._names = names
         self._state = state
         self._merger = merger
 
     async def finish(self, within: float) -> None:
-        connected = [host for host in self._by_host.values() if host.connection is not None]
+        """Stop sampling on all connected hosts, and wait for their last events."""
+        connected = [host for host in self._hosts if host.connection is not None]
         await asyncio.gather(*(host.finish(within) for host in connected))
 
     def reduce_overhead(self) -> None:
-        for collectors in self._by_host.values():
-            collectors.reduce_overhead()
+        """Switch all hosts to their settings for long runs."""
+        for host in self._hosts:
+            host.reduce_overhead()
 
     def boost_sampling(self) -> None:
-        for collectors in self._by_host.values():
-            collectors.boost_sampling()
+        """Have all hosts sample more often for a while."""
+        for host in self._hosts:
+            host.boost_sampling()
 
     def follow_waits(self, on: bool) -> None:
-        for collectors in self._by_host.values():
-            collectors.follow_waits(on)
+        """Start or stop off-CPU recording on all hosts."""
+        for host in self._hosts:
+            host.follow_waits(on)
 
     def follow_wakers(self, on: bool) -> None:
-        for collectors in self._by_host.values():
-            collectors.follow_wakers(on)
+        """Start or stop recording wakers on all hosts."""
+        for host in self._hosts:
+            host.follow_wakers(on)
 
     def follow_tool(self, tool: TraceView | None) -> None:
+        """Replace the running trace on all hosts. None only stops it."""
         if tool is TraceView.MEMORY:
-            # Its rows are shares of a host's accesses, and do not say of which process.
-            reason = f"Works with one host only: kvtop --ssh {next(iter(self._by_host))}."
-            now = time.monotonic()
-            self._state.apply(CollectorStatus(now, tool, Health.UNAVAILABLE, reason))
+            # Its rows are shares of one host's accesses, so they cannot be merged.
+            reason = f"Works with one host only: kvtop --ssh {self._names[0]}."
+            self._state.apply(CollectorStatus(time.monotonic(), tool, Health.UNAVAILABLE, reason))
             tool = None
         if tool is not None:
             self._merger.forget(tool)
-        for collectors in self._by_host.values():
-            collectors.follow_tool(tool)
+        for host in self._hosts:
+            host.follow_tool(tool)
 
     async def annotate(self, frame: Frame, start: float, end: float, label: str | None) -> Listing:
-        """Annotate on the host with most samples: others may run another version of the code."""
-        counts = {
-            name: _samples_of(
-                self._state, frame, SampleFilter(start, end, frozenset((label or name,)))
-            )
-            for name in ([host_of(label)] if label else self._by_host)
+        """Annotate on the host with the most samples. Others may run a different build."""
+        samples_by_host = {
+            name: self._count_samples(frame, SampleFilter(start, end, frozenset((label or name,))))
+            for name in ([host_of(label)] if label else self._names)
         }
-        host = max(counts, key=lambda name: counts[name])
-        listing = await self._by_host[host].annotate(frame, start, end, label or host)
-        also = [name for name, samples in counts.items() if samples and name != host]
-        remark = f"Samples of {host} alone, not of {', '.join(also)}." if also else ""
-        return replace(listing, remark=" ".join(filter(None, (remark, listing.remark))))
+        chosen = max(samples_by_host, key=lambda name: samples_by_host[name])
+        host = self._hosts[self._names.index(chosen)]
+        listing = await host.annotate(frame, start, end, label or chosen)
+        others = [name for name, samples in samples_by_host.items() if samples and name != chosen]
+        if not others:
+            return listing
+        remark = f"Showing samples from {chosen} only, not from {', '.join(others)}."
+        return replace(listing, remark=f"{remark} {listing.remark}".rstrip())
 
     async def list_tasks(self, pid: int) -> str:
-        host = [*self._by_host.values()][pid // PIDS_PER_HOST - 1]
-        return await host.list_tasks(pid)
+        """Return where a process's tasks or goroutines wait. Raises TaskListError."""
+        host_number = pid // PIDS_PER_HOST
+        return await self._hosts[host_number - 1].list_tasks(pid)
 
     async def save_perf_data(self, directory: OutputDirectory, window: float) -> None:
-        raise ValueError(NO_PERF_DATA)
+        """Raise ValueError, because raw samples stay on their host."""
+        raise ValueError(_NO_PERF_DATA)
 
-
-def _samples_of(state: RunState, frame: Frame, filter: SampleFilter) -> int:
-    table = state.table
-    return sum(
-        samples
-        for ring in (state.ring, state.runtime_samples)
-        for stack, samples in ring.stack_counts(filter).items()
-        if any(table.frame(frame_id).function == frame for frame_id in table.frames(stack))
-    )
+    def _count_samples(self, function: Frame, sample_filter: SampleFilter) -> int:
+        table = self._state.table
+        return sum(
+            samples
+            for ring in (self._state.ring, self._state.runtime_samples)
+            for stack, samples in ring.stack_counts(sample_filter).items()
+            if any(table.frame(frame_id).function == function for frame_id in table.frames(stack))
+        )

@@ -21,6 +21,8 @@ _CHECK_INTERVAL_SECONDS = 0.05
 
 
 class MemoryCeiling:
+    """A limit on the resident memory of this process, which grows with the number of hosts."""
+
     def __init__(self, hosts: int) -> None:
         self._max_bytes = BASE_BYTES + hosts * BYTES_PER_HOST
         self._next_check = 0.0

@@ -1,4 +1,4 @@
-"""Merges the events of several hosts into those of one run."""
+"""Merges the events of several hosts into the events of one run."""
 
 from __future__ import annotations
 
@@ -28,56 +28,80 @@ from kvtop.remote.translation import with_unique_ids
 
 
 class Merger:
-    """Turns the events of all hosts into events for one store.
+    """Combines events that describe a whole run, and passes all others through.
 
-    Figures of the whole run are added up once every host has sent its own, so that no rate is taken
-    between two hosts. Hosts that are not connected count only in totals.
+    Cumulative statistics are emitted in rounds, once every host has sent its own. Otherwise a rate
+    would be computed over the short gap between two hosts' reports. A disconnected host still
+    counts towards totals, but not towards current values. Hosts are numbered from 1.
     """
 
     def __init__(self, hosts: Sequence[str]) -> None:
         self._hosts = hosts
         self._connected: set[int] = set()
-        self._newest: dict[object, dict[int, Any]] = {}
-        """The newest event by its kind, then by the number of the host."""
+        self._latest: dict[object, dict[int, Any]] = {}
+        """The latest event by topic (its type, plus a name if needed) and by host number."""
         self._reported_this_round: dict[object, set[int]] = {}
         self._nodes: dict[str, NodeStatus] = {}
 
-    def take(self, number: int, event: Event) -> Event | None:
-        """Return the merged event; None while other hosts' are missing. Hosts count from 1."""
-        event = with_unique_ids(event, number, self._hosts[number - 1])
+    def merge(self, host: int, event: Event) -> Event | None:
+        """Return the event to apply to the run, or None if it has to wait for other hosts."""
+        event = with_unique_ids(event, host, self._hosts[host - 1])
         match event:
+            case HostStatus(connected=True):
+                self._connected.add(host)
             case HostStatus():
-                (self._connected.add if event.connected else self._connected.discard)(number)
-                return event
+                self._connected.discard(host)
             case NodeStatus():
                 self._nodes[event.name] = event
-                return self._with_leader(event)
+                return self._with_cluster_wide_leader(event)
             case TargetsChanged():
-                self._remember(TargetsChanged, number, event)
-                changes = self._newest[TargetsChanged].values()
+                changes = self._remember(TargetsChanged, host, event).values()
                 targets = tuple(target for change in changes for target in change.targets)
                 return replace(event, targets=targets)
             case CollectorStatus():
-                if event.collector == ClusterCollector.name and self._is_leader_elsewhere(event):
-                    event = replace(event, health=Health.OK, reason="")
-                kind = CollectorStatus, event.collector
-                return _merge_statuses(self._remember(kind, number, event))
+                return self._merge_collector_status(host, event)
             case TraceReading():
-                return _merge_readings(self._remember((TraceReading, event.view), number, event))
+                readings = self._remember((TraceReading, event.view), host, event)
+                return _merge_trace_readings(self._of_connected(readings))
             case PipelineStats():
-                self._remember(PipelineStats, number, event)
-                if self._completes_round(PipelineStats, number):
-                    return _merge_streams([*self._newest[PipelineStats].values()])
+                streams = self._remember(PipelineStats, host, event)
+                is_due = self._completes_round(PipelineStats, host)
+                return _merge_pipeline_stats(list(streams.values())) if is_due else None
             case WaitStats():
-                waits = self._remember(WaitStats, number, event)
-                if self._completes_round(WaitStats, number):
-                    return _merge_waits(waits)
+                streams = self._remember(WaitStats, host, event)
+                is_due = self._completes_round(WaitStats, host)
+                return _merge_wait_stats(self._of_connected(streams)) if is_due else None
             case Overhead():
-                costs: list[Overhead] = self._remember(Overhead, number, event)
-                return max(costs, key=lambda cost: cost.cpu_percent)
-            case _:
-                return event
-        return None
+                latest: list[Overhead] = self._of_connected(self._remember(Overhead, host, event))
+                return max(latest, key=lambda overhead: overhead.cpu_percent)
+        return event
+
+    def forget(self, view: TraceView) -> None:
+        """Drop the readings of a trace view, because its trace is being restarted."""
+        self._latest.pop((TraceReading, view), None)
+
+    def _remember(self, topic: object, host: int, event: Event) -> dict[int, Any]:
+        """Store an event, and return the latest one of each host on its topic."""
+        latest = self._latest.setdefault(topic, {})
+        latest[host] = event
+        return latest
+
+    def _of_connected(self, events_by_host: dict[int, Any]) -> list[Any]:
+        """Return the events of the connected hosts, or all of them if no host is connected."""
+        events = [event for host, event in events_by_host.items() if host in self._connected]
+        return events or list(events_by_host.values())
+
+    def _completes_round(self, topic: object, host: int) -> bool:
+        """Return whether all hosts have now reported, or this one twice because another is late."""
+        reported = self._reported_this_round.setdefault(topic, set())
+        is_repeat = host in reported
+        if is_repeat:
+            reported.clear()
+        reported.add(host)
+        is_complete = reported >= self._connected
+        if is_complete:
+            reported.clear()
+        return is_complete or is_repeat
 
     @property
     def _leader(self) -> NodeStatus | None:
@@ -85,60 +109,69 @@ class Merger:
         leaders = (node for node in up if node.role is Role.LEADER)
         return max(leaders, key=lambda node: node.term or 0, default=None)
 
-    def _with_leader(self, node: NodeStatus) -> NodeStatus:
-        """Correct role and leader: a host knows only the roles of its own nodes."""
+    def _with_cluster_wide_leader(self, node: NodeStatus) -> NodeStatus:
+        """Correct a node's role, leader and lag. Its host sees only part of the cluster."""
         leader = self._leader
         if leader is None or node.state is not NodeState.UP:
             return node
         if not {host_of(name) for name in self._nodes}.issuperset(self._hosts):
-            return replace(node, role=Role.UNKNOWN)  # another host may have a newer leader
+            # A host that has not reported yet may have a leader with a higher term.
+            return replace(node, role=Role.UNKNOWN)
         node = with_lag([node, leader])[0]
         is_outdated = node.name != leader.name and node.role in (Role.LEADER, Role.UNKNOWN)
         return replace(node, role=Role.FOLLOWER if is_outdated else node.role, leader=leader.name)
 
-    def _is_leader_elsewhere(self, status: CollectorStatus) -> bool:
-        """Whether a host misses the leader because that is, or may be, on another host."""
+    def _merge_collector_status(self, host: int, status: CollectorStatus) -> CollectorStatus:
+        if status.collector == ClusterCollector.name and self._may_have_leader_elsewhere(status):
+            status = replace(status, health=Health.OK, reason="")
+        statuses = self._remember((CollectorStatus, status.collector), host, status)
+        return _merge_statuses(self._of_connected(statuses))
+
+    def _may_have_leader_elsewhere(self, status: CollectorStatus) -> bool:
+        """Return whether a host's complaint about a missing leader should be ignored."""
         if self._leader is not None:
             return True
         return status.health is Health.DEGRADED and len(self._connected) < len(self._hosts)
 
-    def forget(self, tool: TraceView) -> None:
-        self._newest.pop((TraceReading, tool), None)
 
-    def _remember(self, kind: object, number: int, event: Event) -> list[Any]:
-        """Return the newest events of the connected hosts, or of all if none is connected."""
-        newest = self._newest.setdefault(kind, {})
-        newest[number] = event
-        return [newest[n] for n in newest if n in self._connected] or [*newest.values()]
-
-    def _completes_round(self, kind: object, number: int) -> bool:
-        """Whether all hosts have reported, or this one for the second time as another is late."""
-        reported = self._reported_this_round.setdefault(kind, set())
-        is_second = number in reported
-        if is_second:
-            reported.clear()
-        reported.add(number)
-        is_complete = reported >= self._connected
-        if is_complete:
-            reported.clear()
-        return is_complete or is_second
+def add_earlier_stream(earlier: PipelineStats | None, current: PipelineStats) -> PipelineStats:
+    """Return ``current`` with the cumulative counts of another stream added to it."""
+    if earlier is None:
+        return current
+    issues: dict[tuple[str, str], StackIssue] = {}
+    for issue in (*current.stack_issues, *earlier.stack_issues):
+        key = issue.kind, issue.object
+        known = issues.get(key)
+        issues[key] = replace(known, samples=known.samples + issue.samples) if known else issue
+    return replace(
+        current,
+        samples=earlier.samples + current.samples,
+        lost=earlier.lost + current.lost,
+        truncated=earlier.truncated + current.truncated,
+        unsymbolized=earlier.unsymbolized + current.unsymbolized,
+        copied_bytes=earlier.copied_bytes + current.copied_bytes,
+        throttled=earlier.throttled + current.throttled,
+        stack_issues=tuple(sorted(issues.values(), key=lambda issue: -issue.samples)),
+    )
 
 
 def _merge_statuses(statuses: Sequence[CollectorStatus]) -> CollectorStatus:
-    """One status for all hosts. If they differ, only hosts with a problem give a reason."""
+    """Return one status for all hosts. If they differ, only those with a problem give a reason."""
     newest = max(statuses, key=lambda status: status.time)
-    states = {status.health for status in statuses}
+    healths = {status.health for status in statuses}
     health = newest.health
-    if len(states) > 1:
-        statuses = [s for s in statuses if s.health in (Health.DEGRADED, Health.UNAVAILABLE)]
-        health = Health.DEGRADED if statuses else Health.OK
-        if not states & {Health.OK, Health.DEGRADED}:
-            health = Health.STARTING  # it works nowhere yet
+    if len(healths) > 1:
+        unhealthy = Health.DEGRADED, Health.UNAVAILABLE
+        statuses = [status for status in statuses if status.health in unhealthy]
+        if not healths & {Health.OK, Health.DEGRADED}:
+            health = Health.STARTING  # It does not work anywhere yet, but still may.
+        else:
+            health = Health.DEGRADED if statuses else Health.OK
     reasons = dict.fromkeys(status.reason for status in statuses if status.reason)
     return CollectorStatus(newest.time, newest.collector, health, " ".join(reasons))
 
 
-def _merge_streams(streams: Sequence[PipelineStats]) -> PipelineStats:
+def _merge_pipeline_stats(streams: Sequence[PipelineStats]) -> PipelineStats:
     return replace(
         reduce(add_earlier_stream, streams),
         time=max(stream.time for stream in streams),
@@ -149,39 +182,26 @@ def _merge_streams(streams: Sequence[PipelineStats]) -> PipelineStats:
     )
 
 
-def add_earlier_stream(before: PipelineStats | None, now: PipelineStats) -> PipelineStats:
-    """Add the counts of the streams ``before`` one that began anew."""
-    if before is None:
-        return now
-    flaws: dict[tuple[str, str], StackIssue] = {}
-    for flaw in (*now.stack_issues, *before.stack_issues):
-        known = flaws.get((flaw.kind, flaw.object))
-        samples = flaw.samples + (known.samples if known is not None else 0)
-        flaws[flaw.kind, flaw.object] = replace(known or flaw, samples=samples)
-    return replace(
-        now,
-        samples=before.samples + now.samples,
-        lost=before.lost + now.lost,
-        truncated=before.truncated + now.truncated,
-        unsymbolized=before.unsymbolized + now.unsymbolized,
-        copied_bytes=before.copied_bytes + now.copied_bytes,
-        throttled=before.throttled + now.throttled,
-        stack_issues=tuple(sorted(flaws.values(), key=lambda flaw: -flaw.samples)),
+def _merge_wait_stats(streams: Sequence[WaitStats]) -> WaitStats:
+    return WaitStats(
+        time=max(stream.time for stream in streams),
+        since=min(stream.since for stream in streams),
+        switch_rate=sum(stream.switch_rate for stream in streams),
+        stack_rate=sum(stream.stack_rate for stream in streams),
+        stack_every=max(stream.stack_every for stream in streams),
+        threads=sum(stream.threads for stream in streams),
+        lost=sum(stream.lost for stream in streams),
+        waits_with_stacks=sum(stream.waits_with_stacks for stream in streams),
+        stack_issues=tuple(issue for stream in streams for issue in stream.stack_issues),
     )
 
 
-def _merge_waits(hosts: Sequence[WaitStats]) -> WaitStats:
-    newest = max(hosts, key=lambda host: host.time)
-    counts = "switch_rate", "stack_rate", "threads", "lost", "waits_with_stacks"
-    sums = {name: sum(getattr(host, name) for host in hosts) for name in counts}
-    flaws = tuple(flaw for host in hosts for flaw in host.stack_issues)
-    since, every = min(host.since for host in hosts), max(host.stack_every for host in hosts)
-    return replace(newest, since=since, stack_every=every, stack_issues=flaws, **sums)
-
-
-def _merge_readings(readings: Sequence[TraceReading]) -> TraceReading:
-    recordings = [reading.coverage for reading in readings]
-    longest = max(recordings, key=lambda recording: recording.seconds)
-    events, lost = sum(r.event_rate for r in recordings), sum(r.lost for r in recordings)
+def _merge_trace_readings(readings: Sequence[TraceReading]) -> TraceReading:
+    coverages = [reading.coverage for reading in readings]
+    coverage = replace(
+        max(coverages, key=lambda coverage: coverage.seconds),
+        event_rate=sum(coverage.event_rate for coverage in coverages),
+        lost=sum(coverage.lost for coverage in coverages),
+    )
     rows = tuple(row for reading in readings for row in reading.rows)
-    return TraceReading(readings[0].view, replace(longest, event_rate=events, lost=lost), rows)
+    return TraceReading(readings[0].view, coverage, rows)

@@ -1,8 +1,11 @@
-"""ssh's command line, and its failures as sentences with the remedy.
+"""Builds the ssh command that starts the agent, and explains why it failed.
 
-Nothing is installed on the host, and no file is left there. `_COMMAND` runs in its shell, and looks
-for a Python. That reads `_BOOT` from standard input, which reads kvtop's modules from there, as a
-zip, into an anonymous file (memfd_create(2)). From that it imports and runs the agent.
+Nothing is installed on the host, and no file is left there. The agent starts in three stages:
+
+1. The login shell runs `_COMMAND`, which looks for a recent enough Python.
+2. That Python reads `_BOOT` from standard input and executes it.
+3. `_BOOT` reads a zip of kvtop's modules from standard input into an anonymous file
+   (memfd_create(2)), and imports the agent from there.
 """
 
 from __future__ import annotations
@@ -41,8 +44,10 @@ MODULES = (
     "workload/*.py",
     *(f"workload/{package}/*.py" for package in ("etcd", "external", "supervisor")),
 )
-"""Files in kvtop; what the agent imports is among them, and needs no other package."""
+"""The files to upload, as globs. Those that the agent imports may use only the standard library."""
+
 OLDEST_PYTHON = (3, 11)
+_NO_PYTHON_EXIT_CODE = 126
 _BOOT = """\
 import os, sys
 data = sys.stdin.buffer.read({size})
@@ -52,97 +57,109 @@ sys.path.insert(0, "/proc/%d/fd/%d" % (os.getpid(), file))
 from kvtop.remote.agent import main
 main()
 """
-# For any login shell: all that is special to one is between single quotes, and none of `!`, `\\`
-# or a newline is. In python3's isolated mode nothing that is installed there is in the way.
+# This has to work in any login shell. So all special characters are inside single quotes, and
+# there is no `!`, backslash or newline. Isolated mode (-I) keeps the host's packages out of the way.
 _COMMAND = (
     "sh -c 'for p in python3 python3.14 python3.13 python3.12 python3.11; do "
     'if "$p" -ISc "import sys;sys.exit(sys.version_info<{oldest})" </dev/null 2>/dev/null; then '
     'exec "$p" -ISBc "import sys;exec(sys.stdin.buffer.read({size}))"; fi; done; '
     'echo "kvtop: no Python, $(python3 --version 2>&1)" >&2; exit {code}\''
 )
-NO_PYTHON_EXIT = 126
+
+_SSH_OPTIONS = (
+    # No terminal, and no prompts, which would appear underneath kvtop's screen.
+    *("-T", "-o", "BatchMode=yes", "-o", "ConnectTimeout=10"),
+    # Notice a dead connection within 15 seconds.
+    *("-o", "ServerAliveInterval=5", "-o", "ServerAliveCountMax=3"),
+    # The host is untrusted, so give it no way back to this machine.
+    *("-o", "ClearAllForwardings=yes", "-o", "ForwardAgent=no", "-o", "ForwardX11=no"),
+)
+_NETWORK_ERRORS = "Connection refused|Connection timed out|No route to host|Network is unreachable"
 
 
 def make_bundle() -> tuple[str, bytes]:
-    """Return the command line for the host's shell, and what its standard input begins with."""
+    """Return the command for the host's shell, and the bytes to send to it first."""
     archive = io.BytesIO()
     root = Path(__file__).parent.parent
     with zipfile.ZipFile(archive, "w", zipfile.ZIP_DEFLATED, strict_timestamps=False) as file:
         for pattern in MODULES:
             for path in sorted(root.glob(pattern)):
                 file.write(path, f"kvtop/{path.relative_to(root)}")
-    data = archive.getvalue()
-    boot = _BOOT.format(size=len(data)).encode()
-    return _COMMAND.format(oldest=OLDEST_PYTHON, size=len(boot), code=NO_PYTHON_EXIT), boot + data
-
-
-CONNECT_WITHIN = 10
-SSH_OPTIONS = (
-    *("-T", "-o", "BatchMode=yes", "-o", f"ConnectTimeout={CONNECT_WITHIN}"),
-    *("-o", "ServerAliveInterval=5", "-o", "ServerAliveCountMax=3"),
-    *("-o", "ClearAllForwardings=yes", "-o", "ForwardAgent=no", "-o", "ForwardX11=no"),
-)
-"""No terminal, no questions under the screen, and a dead connection is noticed within 15 s."""
+    modules = archive.getvalue()
+    boot = _BOOT.format(size=len(modules)).encode()
+    command = _COMMAND.format(oldest=OLDEST_PYTHON, size=len(boot), code=_NO_PYTHON_EXIT_CODE)
+    return command, boot + modules
 
 
 def ssh_command(program: Sequence[str], address: Address, remote: str, sudo: bool) -> list[str]:
-    port = [] if address.port is None else ["-p", str(address.port)]
+    """Return the arguments that run the shell command ``remote`` on a host."""
     command = f"sudo -n {remote}" if sudo else remote
-    return [*program, *SSH_OPTIONS, *port, "--", str(address), command]
-
-
-def manual_command(program: Sequence[str], address: Address) -> str:
-    """Return the command with which a user connects by hand."""
-    port = [] if address.port is None else ["-p", str(address.port)]
-    return shlex.join([*redact.arguments(program), *port, str(address)])
+    return [*program, *_SSH_OPTIONS, *_port_option(address), "--", str(address), command]
 
 
 def explain_ssh(program: Sequence[str], address: Address, code: int | None, stderr: str) -> str:
-    host, typed = str(address), manual_command(program, address)
-    if code == NO_PYTHON_EXIT and (match := re.search(r"kvtop: no Python, (.*)", stderr)):
+    """Return a message that says why ssh exited and, where it is known, how to fix that."""
+    message = _explain_agent_failure(address, code, stderr)
+    message = message or _explain_login_failure(program, address, stderr)
+    if message:
+        return message
+    lines = stderr.strip().splitlines()
+    detail = safe_text(lines[-1].strip(), 120).rstrip(".") if lines else f"exit status {code}"
+    return f"ssh to {address} ended: {detail}."
+
+
+def reword(message: str, address: Address | str, sudo: bool) -> str:
+    """Adapt a collector's message for the local user, for whom running kvtop as root is no fix."""
+    hint = "log in as root" if sudo else "add --ssh-sudo, or log in as root"
+    for local_hint in ("start kvtop with sudo", "run kvtop with sudo"):
+        message = message.replace(local_hint, hint)
+    return f"On {address}: {message}"
+
+
+def _explain_agent_failure(address: Address, code: int | None, stderr: str) -> str | None:
+    """Explain failures that happen after a successful login."""
+    if code == _NO_PYTHON_EXIT_CODE and (match := re.search(r"kvtop: no Python, (.*)", stderr)):
         version = re.search(r"Python [0-9.]+", match[1])
+        found = f"python3 is {version[0]}" if version else "there is no python3"
         oldest = ".".join(map(str, OLDEST_PYTHON))
-        which = f"python3 is {version[0]}" if version else "there is no python3"
-        return f"kvtop needs Python {oldest} or newer on {host}, where {which}: install one there."
+        return f"kvtop needs Python {oldest} or newer on {address}, where {found}: install it."
     if match := re.search(r"sudo: (.*)", stderr):
         return (
-            f"sudo on {host} does not run kvtop ({safe_text(match[1], 80).rstrip('.')}): allow it "
-            "there without a password (NOPASSWD), or log in as root."
+            f"sudo on {address} refused to run kvtop ({safe_text(match[1], 80).rstrip('.')}): "
+            "allow it without a password (NOPASSWD), or log in as root."
         )
     if "memfd_create" in stderr:
-        return f"{host} is not a Linux machine, and kvtop's figures come from Linux perf."
+        return f"{address} is not a Linux machine, and kvtop requires Linux perf."
     if match := re.search(r"ModuleNotFoundError: No module named '([\w.]+)'", stderr):
         return (
-            f"Python on {host} lacks its module {match[1]}: install the whole python3 there, "
-            "not only a minimal one."
+            f"Python on {address} lacks the module {match[1]}: install the full python3 package "
+            "rather than a minimal one."
         )
+    return None
+
+
+def _explain_login_failure(program: Sequence[str], address: Address, stderr: str) -> str | None:
+    """Explain failures to reach the host or to authenticate."""
+    manual_login = shlex.join([*redact.arguments(program), *_port_option(address), str(address)])
     if "REMOTE HOST IDENTIFICATION HAS CHANGED" in stderr:
         return (
-            f"The host key of {host} is not the one that is known here: find out why, then "
-            f"correct known_hosts with ssh-keygen -R {address.host}."
+            f"The host key of {address} has changed: find out why, then remove the old key with "
+            f"ssh-keygen -R {address.host}."
         )
     if "Host key verification failed" in stderr:
-        return f"The host key of {host} is not known here: connect once by hand with {typed}."
+        return f"The host key of {address} is unknown: connect once by hand with {manual_login}."
     if match := re.search(r"Permission denied \(([^)\n]*)\)|Too many authentication", stderr):
-        how = f" ({safe_text(match[1], 60)})" if match[1] else ""
+        methods = f" ({safe_text(match[1], 60)})" if match[1] else ""
         return (
-            f"{host} does not let you in{how}, and kvtop asks for no password: install a key with "
-            f"ssh-copy-id, unlock yours with ssh-add, and try {typed}."
+            f"{address} refused the login{methods}, and kvtop cannot prompt for a password: "
+            f"install a key with ssh-copy-id, unlock it with ssh-add, and test with {manual_login}."
         )
     if "Could not resolve hostname" in stderr:
-        return f"There is no host {safe_text(address.host, 80)}: its name cannot be resolved."
-    if match := re.search(
-        r"(Connection refused|Connection timed out|No route to host|Network is unreachable)", stderr
-    ):
-        return f"{host} cannot be reached by ssh: {match[1].lower()}."
-    lines = [line for line in stderr.strip().splitlines() if line.strip()]
-    last = safe_text(lines[-1].strip(), 120).rstrip(".") if lines else f"exit status {code}"
-    return f"ssh to {host} ended: {last}."
+        return f"The host name {safe_text(address.host, 80)} cannot be resolved."
+    if match := re.search(_NETWORK_ERRORS, stderr):
+        return f"{address} cannot be reached by ssh: {match[0].lower()}."
+    return None
 
 
-def reword(sentence: str, address: Address | str, sudo: bool) -> str:
-    """Change a collector's sentence for readers on this machine: they use ssh, not sudo."""
-    remedy = "log in as root" if sudo else "add --ssh-sudo, or log in as root"
-    text = sentence.replace("start kvtop with sudo", remedy)
-    text = text.replace("run kvtop with sudo", remedy)
-    return f"On {address}: {text}"
+def _port_option(address: Address) -> list[str]:
+    return [] if address.port is None else ["-p", str(address.port)]

@@ -106,7 +106,7 @@ def _own_cost(recorded: Recorded) -> list[str]:
         return []
     kvtop = median_of_known(one.cpu_percent for one in own)
     perf = median_of_known(one.perf_cpu_percent for one in own)
-    spy = median_of_known(one.spy_cpu_percent for one in own)
+    spy = median_of_known(one.sampler_cpu_percent for one in own)
     parts = f"perf {number(perf)} %" + (f", Python sampler {number(spy)} %" if spy else "")
     return [f"Measuring took {number(kvtop)} % of one core, of which {parts} (medians)."]
 

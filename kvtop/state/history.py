@@ -1,6 +1,6 @@
-"""The parts of the store: what is known now of one subject, such as counters or requests.
+"""The parts of `RunState`: one bounded history per subject, such as counters or node statuses.
 
-All are bounded. ``revision`` grows when the data of a part changes.
+Where a part has a ``revision``, it increases whenever the part's data changes.
 """
 
 from __future__ import annotations
@@ -29,91 +29,121 @@ from kvtop.profile.stacks import StackTable
 from kvtop.state.leadership import LeaderTracker
 
 MIN_SHARE_NOT_MULTIPLEXED = 0.99
-_MAX_PROCESSES = 50
+"""A counter that ran for a smaller share of its interval was multiplexed, and is an estimate."""
 MAX_ROLE_CHANGES = 500
-"""Per node. An election makes about three."""
+"""Per node. An election causes about three."""
 _MAX_FDATASYNC_TOTALS = 40
 """Per node: 20 seconds of status polls."""
+_MAX_EXITED_PROCESSES = 50
+_MAX_PROCESSES_PER_HOST = 50
+_MAX_TIME_SPANS = 100
+_MAX_WAIT_SAMPLES = 500_000
+_MIN_RELATIVE_COVERAGE = 0.9
+"""A newer trace reading is preferred to an older one even if it covers slightly less time."""
+
 _T = TypeVar("_T")
 
 
+class EventList(Generic[_T]):
+    """The most recent events of one type, oldest first."""
+
+    def __init__(self, max_length: int) -> None:
+        self.items: deque[_T] = deque(maxlen=max_length)
+        self.revision = 0
+
+    def add(self, event: _T) -> None:
+        """Append an event, dropping the oldest if the list is full."""
+        self.items.append(event)
+        self.revision += 1
+
+
 class CounterHistory:
-    """Counter series per (label, event); ``label`` is a target's, a thread's or a core's."""
+    """Time series of perf counters, by label (a target, thread or core) and event name."""
 
     def __init__(self, points: int) -> None:
         self.revision = 0
         self.time: float | None = None
+        """The time of the newest reading."""
         self._last: dict[tuple[str, str], CounterReading] = {}
-        self._series: dict[tuple[str, str], Series] = defaultdict(partial(Series, points))
+        self._rates: dict[tuple[str, str], Series] = defaultdict(partial(Series, points))
         self._totals: dict[tuple[str, str], Cumulative] = defaultdict(partial(Cumulative, points))
         self._multiplexed: set[tuple[str, str]] = set()
 
     def add(self, reading: CounterReading) -> None:
-        """Keep a reading; the series holds the rate per second of the interval."""
+        """Add a reading, unless it is older than the previous one of the same counter."""
         key = reading.label, reading.event
-        series = self._series[key]
+        rates = self._rates[key]
+        if rates.last_time is not None and reading.time < rates.last_time:
+            return
         rate = None
-        if reading.value is not None and reading.interval > 0:
-            rate = reading.value / reading.interval
-        if series.last_time is None or reading.time >= series.last_time:
-            series.append(reading.time, rate)
-            self._last[key] = reading
-            if reading.value is not None:
-                total = self._totals[key]
-                total.add(reading.time - reading.interval, reading.time, reading.value)
-                if reading.running < MIN_SHARE_NOT_MULTIPLEXED:
-                    self._multiplexed.add(key)
-            self.time = reading.time if self.time is None else max(self.time, reading.time)
-            self.revision += 1
+        if reading.value is not None:
+            if reading.interval > 0:
+                rate = reading.value / reading.interval
+            self._totals[key].add(reading.time - reading.interval, reading.time, reading.value)
+            if reading.running < MIN_SHARE_NOT_MULTIPLEXED:
+                self._multiplexed.add(key)
+        rates.append(reading.time, rate)
+        self._last[key] = reading
+        self.time = reading.time if self.time is None else max(self.time, reading.time)
+        self.revision += 1
 
     @property
     def labels(self) -> list[str]:
+        """All labels that have readings, sorted."""
         return sorted({label for label, _ in self._last})
 
     @property
     def events(self) -> list[str]:
+        """All event names, in the order of their first reading."""
         return list(dict.fromkeys(event for _, event in self._last))
 
     @property
     def unsupported(self) -> list[str]:
-        """Events that this machine counts for nobody."""
-        counted = {one.event for one in self._last.values() if one.supported}
-        return [event for event in self.events if event not in counted]
+        """The events that cannot be counted for any label."""
+        supported = {reading.event for reading in self._last.values() if reading.supported}
+        return [event for event in self.events if event not in supported]
 
     def last(self, label: str, event: str) -> CounterReading | None:
+        """Return the newest reading of a counter, or None."""
         return self._last.get((label, event))
 
     def series(self, label: str, event: str) -> Series | None:
-        """Rate per second over time, or None if there is none yet."""
-        return self._series.get((label, event))
+        """Return a counter's rate per second over time, or None before its first reading."""
+        return self._rates.get((label, event))
 
     def total(self, label: str, event: str) -> Cumulative | None:
-        """The sum since the start, over time; None before the first reading."""
+        """Return a counter's running total over time, or None before its first value."""
         return self._totals.get((label, event))
 
     def was_multiplexed(self, label: str, event: str) -> bool:
-        """Whether the event was ever on the hardware for only a part of an interval."""
+        """Return whether a counter was ever on the hardware for only part of an interval."""
         return (label, event) in self._multiplexed
 
-    def forget_ended(self, alive: Collection[str], since: float) -> None:
-        """Keep only a few of the processes that have ended before ``since``, the newest."""
-        last = {label: reading.time for (label, _), reading in self._last.items()}
-        ended = sorted((t, label) for label, t in last.items() if label not in alive and t < since)
-        forgotten = {label for _, label in ended[: max(0, len(ended) - _MAX_PROCESSES)]}
-        for key in [key for key in self._last if key[0] in forgotten]:
+    def forget_exited(self, live_labels: Collection[str], before: float) -> None:
+        """Drop the processes that exited before a given time, except for the most recent few."""
+        last_seen = {label: reading.time for (label, _), reading in self._last.items()}
+        exited = sorted(
+            (time, label)
+            for label, time in last_seen.items()
+            if label not in live_labels and time < before
+        )
+        forgotten = {label for _, label in exited[:-_MAX_EXITED_PROCESSES]}
+        for key in [(label, event) for label, event in self._last if label in forgotten]:
             del self._last[key]
-            self._series.pop(key, None)
+            self._rates.pop(key, None)
             self._totals.pop(key, None)
             self._multiplexed.discard(key)
 
 
 class StressHistory:
+    """The throughput and latency of the stress clients over time."""
+
     def __init__(self, points: int) -> None:
         self.revision = 0
         self.last: StressStats | None = None
         self.intervals: deque[StressStats] = deque(maxlen=points)
         self.has_latencies = True
-        """Whether operations have latencies; else they are what the store says it committed."""
+        """False if the operations are not kvtop's own, but derived from the commit index."""
         self.operations = Cumulative(points)
         self.rate = Series(points)
         self.p50 = Series(points)
@@ -121,7 +151,7 @@ class StressHistory:
         self.p999 = Series(points)
 
     def add(self, stats: StressStats) -> None:
-        """Keep one interval's figures; an interval without operations is a gap in latency."""
+        """Add an interval, unless it is late. One without operations is a gap in the latencies."""
         if self.last is not None and stats.time < self.last.time:
             return
         self.last = stats
@@ -137,102 +167,113 @@ class StressHistory:
 
 
 class TimeSpans:
-    """The spans of time in which something was recorded."""
+    """The periods in which something was being recorded."""
 
     def __init__(self) -> None:
-        self._spans: deque[tuple[float, float]] = deque(maxlen=100)
+        self._spans: deque[tuple[float, float]] = deque(maxlen=_MAX_TIME_SPANS)
 
     def add(self, since: float, until: float) -> None:
-        """Add a span; one that begins within the newest extends that."""
+        """Add a period, merging it with the newest one if they overlap."""
         if since >= until:
             return
         if self._spans and since <= self._spans[-1][1]:
-            self._spans[-1] = self._spans[-1][0], max(until, self._spans[-1][1])
-        else:
-            self._spans.append((since, until))
+            newest_since, newest_until = self._spans.pop()
+            since, until = newest_since, max(until, newest_until)
+        self._spans.append((since, until))
 
     @property
     def first(self) -> float | None:
+        """The start of the oldest period."""
         return self._spans[0][0] if self._spans else None
 
     def within(self, start: float, end: float) -> float:
-        """Seconds of [start, end] that were recorded."""
-        return sum(max(0.0, min(end, b) - max(start, a)) for a, b in self._spans)
+        """Return how many seconds between ``start`` and ``end`` were recorded."""
+        return sum(max(0.0, min(end, until) - max(start, since)) for since, until in self._spans)
 
 
 class WaitHistory:
-    """Where threads wait: the ring's periods are nanoseconds off the CPU, its events WaitStates."""
+    """The off-CPU samples (see `WaitBatch`), and the periods in which they were recorded."""
 
     def __init__(self, table: StackTable) -> None:
-        self.ring: SampleRing = WaitRing(table, max_samples=500_000)
+        self.ring: SampleRing = WaitRing(table, max_samples=_MAX_WAIT_SAMPLES)
         self._recorded = TimeSpans()
 
     def add(self, stats: WaitStats) -> None:
-        # Later waits are still on their way.
-        last = self.ring.last_time
-        until = stats.time if last is None else min(stats.time, last)
+        """Extend the recorded period, but only up to the newest sample that has arrived."""
+        newest_sample = self.ring.last_time
+        until = stats.time if newest_sample is None else min(stats.time, newest_sample)
         self._recorded.add(stats.since, until)
 
     def recorded(self, start: float, end: float) -> float:
-        """Seconds of [start, end] in which waits were recorded that are still held."""
-        if (last := self.ring.last_time) is not None:
-            start = max(start, last - self.ring.seconds)
+        """Return how many seconds of a time range are covered by the samples in the ring."""
+        if self.ring.last_time is not None:
+            start = max(start, self.ring.last_time - self.ring.seconds)
         return self._recorded.within(start, end)
 
 
 class TraceReadings:
+    """The current table of each trace view."""
+
     def __init__(self) -> None:
-        self._readings: dict[TraceView, TraceReading] = {}
-        self._fullest: dict[TraceView, TraceReading] = {}
+        self._latest: dict[TraceView, TraceReading] = {}
+        self._most_complete: dict[TraceView, TraceReading] = {}
 
     def add(self, reading: TraceReading) -> None:
-        self._readings[reading.view] = reading
-        fullest = self._fullest.get(reading.view, reading)
-        if reading.rows and reading.coverage.seconds >= 0.9 * fullest.coverage.seconds:
-            self._fullest[reading.view] = reading
+        """Replace a view's latest reading."""
+        self._latest[reading.view] = reading
+        best_seconds = self._most_complete.get(reading.view, reading).coverage.seconds
+        if reading.rows and reading.coverage.seconds >= _MIN_RELATIVE_COVERAGE * best_seconds:
+            self._most_complete[reading.view] = reading
 
-    def reading(self, tool: TraceView) -> TraceReading | None:
-        return self._readings.get(tool)
+    def reading(self, view: TraceView) -> TraceReading | None:
+        """Return a view's latest reading, or None."""
+        return self._latest.get(view)
 
-    def most_complete(self, tool: TraceView) -> TraceReading | None:
-        """The newest reading among those that cover the most recorded time."""
-        return self._fullest.get(tool)
+    def most_complete(self, view: TraceView) -> TraceReading | None:
+        """Return the newest of the non-empty readings that cover the most time, or None."""
+        return self._most_complete.get(view)
 
-    def clear(self, tool: TraceView) -> None:
-        self._readings.pop(tool, None)
-        self._fullest.pop(tool, None)
+    def clear(self, view: TraceView) -> None:
+        """Drop a view's readings, as when its trace is restarted."""
+        self._latest.pop(view, None)
+        self._most_complete.pop(view, None)
 
 
 class ActivityHistory:
-    """What machines and processes did in the last ``intervals``."""
+    """The most recent intervals of machine and process activity, oldest first."""
 
     def __init__(self, hosts: int, intervals: int) -> None:
-        self._max_processes = _MAX_PROCESSES * hosts
-        self._intervals = intervals
+        self._max_processes = _MAX_PROCESSES_PER_HOST * hosts
+        self._max_intervals = intervals
         self.machine: deque[MachineActivity] = deque(maxlen=intervals * hosts)
         self.processes: dict[int, deque[ProcessActivity]] = {}
-        """By PID, the newest last."""
+        """By PID."""
 
     def add(self, activity: ProcessActivity) -> None:
-        if activity.pid not in self.processes and len(self.processes) > self._max_processes:
-            del self.processes[min(self.processes, key=lambda pid: self.processes[pid][-1].time)]
-        self.processes.setdefault(activity.pid, deque(maxlen=self._intervals)).append(activity)
+        """Add an interval. A new process may evict the one that has been silent for longest."""
+        if activity.pid not in self.processes:
+            if len(self.processes) > self._max_processes:
+                stalest = min(self.processes, key=lambda pid: self.processes[pid][-1].time)
+                del self.processes[stalest]
+            self.processes[activity.pid] = deque(maxlen=self._max_intervals)
+        self.processes[activity.pid].append(activity)
 
     def run_queue_percent(self, pid: int | None) -> float | None:
-        """Percent of the newest interval for which threads of the process waited for a CPU."""
+        """Return a process's latest run-queue delay in percent of one core, if it is known."""
         intervals = self.processes.get(pid or 0)
         return 100 * intervals[-1].run_queue_length if intervals else None
 
 
 @dataclass(slots=True)
 class UsageSeries:
-    """A process over time: percent of one core, resident bytes, threads."""
+    """A process over time: CPU in percent of one core, resident bytes and number of threads."""
 
     cpu: Series
     rss: Series
     threads: Series
 
     def add(self, usage: ProcessUsage) -> None:
+        """Append one point to each series."""
         self.cpu.append(usage.time, usage.cpu_percent)
         self.rss.append(usage.time, usage.rss)
         self.threads.append(usage.time, usage.threads)
@@ -240,7 +281,7 @@ class UsageSeries:
 
 @dataclass(frozen=True, slots=True)
 class RoleChange:
-    """What a node was from ``time`` until the next change."""
+    """The state and role of a node from ``time`` until the next change."""
 
     time: float
     state: NodeState
@@ -258,78 +299,96 @@ class FdatasyncTotal(NamedTuple):
 
 @dataclass(slots=True)
 class ClusterHistory:
-    """The nodes of a cluster, and what the targets of any run use."""
+    """The status of a cluster's nodes, and the resource usage of the targets of any run.
+
+    The dictionaries are keyed by node name, which is also the label of the node's target.
+    """
 
     points: int
     revision: int = 0
     nodes: dict[str, NodeStatus] = field(default_factory=dict)
+    """The latest status."""
     fdatasyncs: dict[str, Cumulative] = field(default_factory=dict)
-    """Calls per node over time."""
+    """The number of calls over time."""
     commits: dict[str, Series] = field(default_factory=dict)
-    """Commit index per node over time, since the node's last start."""
+    """The commit index over time, since the node last started."""
     fdatasync_p99: dict[str, Series] = field(default_factory=dict)
     role_seconds: dict[str, dict[tuple[NodeState, Role], float]] = field(default_factory=dict)
-    """Seconds that each node was in each state and role."""
+    """The total time spent in each state and role."""
     role_history: dict[str, deque[RoleChange]] = field(default_factory=dict)
     fdatasync_totals: dict[str, deque[FdatasyncTotal]] = field(default_factory=dict)
     last_connected: dict[str, NodeStatus] = field(default_factory=dict)
-    """The newest status in which each node led or knew a leader, and was not partitioned."""
+    """The newest status in which the node led or knew a leader, and was not partitioned."""
     leaderless_since: dict[str, float] = field(default_factory=dict)
     """For the nodes that report a term but no leader: since when they have done so."""
     leadership: LeaderTracker = field(default_factory=LeaderTracker)
     usage: dict[str, ProcessUsage] = field(default_factory=dict)
+    """The latest reading."""
     usage_over_time: dict[str, UsageSeries] = field(default_factory=dict)
 
     @property
     def leader(self) -> str | None:
-        """Name of the live, unpartitioned leader with the highest term, or None."""
+        """The name of the live, unpartitioned leader with the highest term, or None."""
         up = [node for node in self.nodes.values() if node.state is NodeState.UP]
         leaders = [node for node in up if node.role is Role.LEADER and not node.partitioned]
         return max(leaders, key=lambda node: node.term or 0).name if leaders else None
 
     def add_usage(self, usage: ProcessUsage) -> None:
+        """Add a reading of a target's CPU and memory usage."""
         self.usage[usage.label] = usage
         if usage.label not in self.usage_over_time:
-            series = UsageSeries(*(Series(self.points) for _ in range(3)))
-            self.usage_over_time[usage.label] = series
+            self.usage_over_time[usage.label] = UsageSeries(
+                cpu=Series(self.points), rss=Series(self.points), threads=Series(self.points)
+            )
         self.usage_over_time[usage.label].add(usage)
         self.revision += 1
 
+    def forget_exited(self, live_labels: Collection[str], before: float) -> None:
+        """Drop the usage of the processes that exited before a given time."""
+        for label, usage in list(self.usage.items()):
+            if usage.time < before and label not in live_labels:
+                del self.usage[label], self.usage_over_time[label]
+
     def add_status(self, status: NodeStatus) -> None:
-        name, before = status.name, self.nodes.get(status.name)
-        self.nodes[name] = status
-        spent = self.role_seconds.setdefault(name, {})
-        if before is not None:
-            state = before.state, before.role
-            spent[state] = spent.get(state, 0.0) + status.time - before.time
-        if status.fdatasync_p99 is not None:
-            p99 = self.fdatasync_p99.setdefault(name, Series(self.points))
-            p99.append(status.time, status.fdatasync_p99)
-        if status.fdatasyncs is not None:
-            calls = self.fdatasyncs.setdefault(name, Cumulative(self.points))
-            calls.add_total(status.time, status.fdatasyncs)
-        runs = status.state in (NodeState.UP, NodeState.SILENT)
-        if not runs or before is None or before.pid != status.pid:
-            self.commits[name] = Series(self.points)
-        if status.commit is not None:
-            self.commits[name].append(status.time, status.commit)
-        self._add_role(status)
-        self._add_fdatasync_total(status)
+        """Add a node's status, and update everything that is derived from it."""
+        previous = self.nodes.get(status.name)
+        self.nodes[status.name] = status
+        self._add_role(status, previous)
+        self._add_commit(status, previous)
+        self._add_fdatasyncs(status)
         self._add_connectivity(status)
         leader = self.leader
         if leader is None:
             self.leadership.add_no_leader()
-        elif leader == name:
+        elif leader == status.name:
             self.leadership.add_leader(status)
         self.revision += 1
 
-    def _add_role(self, status: NodeStatus) -> None:
+    def _add_role(self, status: NodeStatus, previous: NodeStatus | None) -> None:
+        seconds = self.role_seconds.setdefault(status.name, {})
+        if previous is not None:
+            key = previous.state, previous.role
+            seconds[key] = seconds.get(key, 0.0) + status.time - previous.time
         history = self.role_history.setdefault(status.name, deque(maxlen=MAX_ROLE_CHANGES))
         current = status.state, status.role, status.partitioned
         if not history or (history[-1].state, history[-1].role, history[-1].partitioned) != current:
             history.append(RoleChange(status.time, *current))
 
-    def _add_fdatasync_total(self, status: NodeStatus) -> None:
+    def _add_commit(self, status: NodeStatus, previous: NodeStatus | None) -> None:
+        is_running = status.state in (NodeState.UP, NodeState.SILENT)
+        is_same_process = previous is not None and previous.pid == status.pid
+        if not (is_running and is_same_process):
+            self.commits[status.name] = Series(self.points)
+        if status.commit is not None:
+            self.commits[status.name].append(status.time, status.commit)
+
+    def _add_fdatasyncs(self, status: NodeStatus) -> None:
+        if status.fdatasync_p99 is not None:
+            p99 = self.fdatasync_p99.setdefault(status.name, Series(self.points))
+            p99.append(status.time, status.fdatasync_p99)
+        if status.fdatasyncs is not None:
+            calls = self.fdatasyncs.setdefault(status.name, Cumulative(self.points))
+            calls.add_total(status.time, status.fdatasyncs)
         totals = self.fdatasync_totals.setdefault(status.name, deque(maxlen=_MAX_FDATASYNC_TOTALS))
         if status.fdatasyncs is None or status.fdatasync_seconds is None:
             totals.clear()  # The next totals may be another process's, or include a pause.
@@ -345,13 +404,3 @@ class ClusterHistory:
             self.leaderless_since.pop(status.name, None)
         else:
             self.leaderless_since.setdefault(status.name, status.time)
-
-
-class EventList(Generic[_T]):
-    def __init__(self, max_length: int) -> None:
-        self.items: deque[_T] = deque(maxlen=max_length)
-        self.revision = 0
-
-    def add(self, event: _T) -> None:
-        self.items.append(event)
-        self.revision += 1

@@ -57,12 +57,14 @@ class LeaderTracker:
         """When a fault stopped the leader, if one did since it was last seen."""
 
     def add_marker(self, marker: Marker) -> None:
+        """Take note of a fault, if it has stopped the current leader."""
         if self.election is None or self._lost_at is not None:
             return
         if marker.kind in LEADER_LOSS_MARKERS and marker.label == self.election.leader:
             self._lost_at = marker.time
 
     def add_no_leader(self) -> None:
+        """Take note that no node is leading."""
         self.led_since = None
 
     def add_leader(self, status: NodeStatus) -> None:

@@ -1,13 +1,13 @@
-"""What is known now: a session puts every event into the `RunState`, screens and reports read it.
+"""Everything that is known about a run.
 
-All parts are bounded. Each has a ``revision`` that grows when its data changes, so that a pane
-redraws only then. No I/O and no screen.
+A session applies each event to its `RunState`; screens, reports and the diagnosis read from it.
+All parts are bounded. Most have a ``revision`` that increases whenever their data changes, so that
+a widget can skip redrawing.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from math import inf
 
@@ -49,121 +49,134 @@ from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.ring import HOST_SEPARATOR, SampleRing
 from kvtop.profile.series import Series
 from kvtop.profile.stacks import StackTable
-from kvtop.state import history as parts
+from kvtop.state.history import (
+    ActivityHistory,
+    ClusterHistory,
+    CounterHistory,
+    EventList,
+    StressHistory,
+    TimeSpans,
+    TraceReadings,
+    WaitHistory,
+)
 from kvtop.state.leadership import Election, describe_election
 from kvtop.state.sources import SourceIndex
+
+_DEFAULT_POINTS = 2400
+"""20 minutes at two readings per second."""
+_MAX_RUNTIME_SAMPLES = 500_000
+_MAX_MARKERS = 500
+_MAX_LOG_LINES = 2000
+_MAX_COLLECTOR_STATUSES = 1000
+_MAX_STREAMS = 1000
+_MAX_LABELS = 5000
+_MAX_LOCATIONS = 5000
+_EXIT_MARKER_DELAY = 1.0
+"""A target's exit marker follows its last activity by up to this many seconds."""
 
 
 @dataclass(frozen=True, slots=True)
 class RunInfo:
+    """The facts about a run that never change. They are stored in a recording's header."""
+
     title: str
     host: str
     kernel: str
     perf_version: str
     python_frames: str
-    """"on", "off", "sampled" (apart from perf's), or one sentence on why they cannot be had."""
+    """One of "on" (in perf's stacks), "sampled" and "off", or the reason why there are none."""
     started: float
+    """The start of the run on the monotonic clock."""
     wall_offset: float
-    """Wall clock minus monotonic clock at the start, seconds."""
+    """Unix time minus monotonic time, at the start."""
     has_cluster: bool
     readonly: bool = False
     watched: bool = False
-    """Whether the cluster ran already: kvtop only looks at it."""
+    """Whether the cluster was already running, so that kvtop only observes it."""
     remote: str = ""
-    """The machines of ``--ssh`` that all figures are of; '' for this one."""
+    """The ``--ssh`` hosts, for display. Empty for a local run."""
     hosts: tuple[str, ...] = ()
-    """All machines of ``--ssh`` if there are several; the first has number 1 in PIDs."""
+    """The ``--ssh`` hosts if there are several, in the order of their numbers (from 1)."""
     cpus: int | None = None
-    """The number of CPUs of another machine; None for this one."""
+    """The number of CPUs of the remote host, or None for a local run."""
     cpu: str = ""
-    """The model of these CPUs."""
+    """The model of those CPUs."""
 
     def name_process(self, comm: str, pid: int) -> str:
-        """The label of a process that is no target."""
-        number = pid // PIDS_PER_HOST
-        host = self.hosts[number - 1] + HOST_SEPARATOR if 0 < number <= len(self.hosts) else ""
-        return f"{host}{comm}({pid_on_host(pid)})"
-
-
-_MAX_POINTS = 2400  # 20 minutes of two a second
-_MAX_LABELS = _MAX_PLACES = 5000
-
-
-_FORMER_NAME_OF_ON_CPU = "py-spy"
-
-
-def _with_current_event_names(samples: Iterable[StackSample]) -> tuple[StackSample, ...]:
-    """Translate the runtime stack samples of older recordings."""
-    return tuple(
-        sample._replace(event=ON_CPU) if sample.event == _FORMER_NAME_OF_ON_CPU else sample
-        for sample in samples
-    )
+        """Return the label for a process that is not a target: "comm(pid)", after its host."""
+        label = f"{comm}({pid_on_host(pid)})"
+        host_number = pid // PIDS_PER_HOST
+        if 0 < host_number <= len(self.hosts):
+            return f"{self.hosts[host_number - 1]}{HOST_SEPARATOR}{label}"
+        return label
 
 
 class RunState:
-    """Everything the screen shows. ``apply`` takes one event; it is called in one thread only.
+    """The accumulated events of a run. It is not thread-safe."""
 
-    ``points`` figures of each kind are kept. ``hook``, if there is one, gets each event first.
-    """
-
-    def __init__(self, info: RunInfo, ring: SampleRing, points: int = _MAX_POINTS) -> None:
+    def __init__(self, info: RunInfo, ring: SampleRing, points: int = _DEFAULT_POINTS) -> None:
+        """Create an empty state that keeps ``points`` readings of each time series."""
         self.info = info
-        self.ring = ring
-        ring.separate_events()
         self.hook: Emit | None = None
-        self.counters = parts.CounterHistory(points)
-        self.stress = parts.StressHistory(points)
-        self.requests = parts.EventList[RequestTrace](2 * points)
-        """Ten minutes of a cluster with two processes of clients."""
-        self.waits = parts.WaitHistory(ring.table)
-        self.runtime_samples = SampleRing(ring.table, max_samples=500_000)
+        """Receives each event before it is applied. The recorder uses this."""
+        self.revision = 0
+        """Covers ``collectors``, ``hosts``, ``pipeline``, ``overhead`` and ``targets``."""
+
+        self.ring = ring
+        """The on-CPU samples from perf."""
+        ring.separate_events()
+        self.runtime_samples = SampleRing(ring.table, max_samples=_MAX_RUNTIME_SAMPLES)
         """Stacks that were read from a runtime. They are never added to perf's samples."""
         self.runtime_samples.separate_events()
         self.runtime_samples.show_event(ON_CPU)
-        self.activity = parts.ActivityHistory(max(1, len(info.hosts)), points // 4)
-        self.traces = parts.TraceReadings()
-        self.cluster = parts.ClusterHistory(points)
-        self.markers = parts.EventList[Marker](500)
-        self.logs = parts.EventList[LogLine](2000)
-        self.collectors: dict[str, CollectorStatus] = {}
-        self.collector_log: deque[CollectorStatus] = deque(maxlen=1000)
-        self.hosts: dict[str, HostStatus] = {}
-        """The machines of ``--ssh``, if there are several."""
+        self.waits = WaitHistory(ring.table)
+
         self.pipeline: PipelineStats | None = None
-        self.streams: deque[PipelineStats] = deque(maxlen=1000)
-        """The last figures of each sample stream; a new stream counts from 0."""
+        """The latest statistics of perf's sample stream."""
+        self.streams: deque[PipelineStats] = deque(maxlen=_MAX_STREAMS)
+        """The latest statistics of every stream so far. Each restart of perf begins a new one."""
         self.sample_rate = Series(points)
-        self.sampled_spans = parts.TimeSpans()
+        self.sampled_spans = TimeSpans()
+        """When perf was sampling."""
+        self._last_gap_at = -inf
+
+        self.counters = CounterHistory(points)
+        self.stress = StressHistory(points)
+        self.requests = EventList[RequestTrace](2 * points)
+        """Enough for ten minutes of a cluster with two client processes."""
+        self.activity = ActivityHistory(hosts=max(1, len(info.hosts)), intervals=points // 4)
+        self.traces = TraceReadings()
+        self.cluster = ClusterHistory(points)
         self.overhead: Overhead | None = None
         self.overhead_history: deque[Overhead] = deque(maxlen=points)
+
+        self.markers = EventList[Marker](_MAX_MARKERS)
+        self.logs = EventList[LogLine](_MAX_LOG_LINES)
+        self.collectors: dict[str, CollectorStatus] = {}
+        self.collector_log: deque[CollectorStatus] = deque(maxlen=_MAX_COLLECTOR_STATUSES)
+        self.hosts: dict[str, HostStatus] = {}
+        """The ``--ssh`` hosts, if there are several."""
+
         self.locations: dict[tuple[str, str], FunctionLocation] = {}
-        """Compiled functions by name and object."""
+        """The source locations of native functions, by symbol and object."""
         self.sources = SourceIndex()
+
         self.targets: dict[str, Target] = {}
+        """The live targets, by label."""
         self.all_targets: dict[tuple[str, int], Target] = {}
-        """Also those that have ended, by label and PID."""
-        self.revision = 0
-        """Of the header's data: collectors, hosts, pipeline, own and targets."""
+        """All targets, including those that have exited, by label and PID."""
         self._labels: dict[int, tuple[str, Role]] = {}
-        self._gap_at = float("-inf")
-        """When samples were missed for the last time."""
+        """The label and role to attach to new samples, by PID."""
 
-    @property
-    def table(self) -> StackTable:
-        return self.ring.table
-
-    def apply(self, event: Event) -> None:
+    def apply(self, event: Event) -> None:  # noqa: C901, PLR0912 (one flat case per event type)
+        """Add an event to the part of the state that it belongs to."""
         if self.hook is not None:
             self.hook(event)
         match event:
             case SampleBatch():
-                self._add_samples(self.ring, event.samples)
-                if event.samples and (stats := self.pipeline) is not None:
-                    self.sampled_spans.add(
-                        stats.time - stats.sampled_seconds, event.samples[-1].time
-                    )
+                self._add_perf_samples(event.samples)
             case RuntimeSampleBatch():
-                self._add_samples(self.runtime_samples, _with_current_event_names(event.samples))
+                self._add_samples(self.runtime_samples, event.samples)
             case WaitBatch():
                 self._add_samples(self.waits.ring, event.samples)
             case WaitStats():
@@ -173,7 +186,7 @@ class RunState:
             case CounterReading():
                 self.counters.add(event)
             case NodeStatus():
-                self._add_status(event)
+                self._add_node_status(event)
             case ProcessUsage():
                 self.cluster.add_usage(event)
             case ProcessActivity():
@@ -183,11 +196,9 @@ class RunState:
             case StressStats():
                 self.stress.add(event)
             case RequestTrace():
-                self.requests.add(event)
-                while self.requests.items[0].time < event.time - self.ring.seconds:
-                    self.requests.items.popleft()
+                self._add_request_trace(event)
             case FunctionLocation():
-                self._add_place(event)
+                self._add_location(event)
             case FunctionSource():
                 self.sources.add_function(event)
             case SourceExcerpt():
@@ -197,7 +208,7 @@ class RunState:
             case LogLine():
                 self.logs.add(event)
             case PipelineStats():
-                self._add_pipeline(event)
+                self._add_pipeline_stats(event)
             case Overhead():
                 self.overhead = event
                 self.overhead_history.append(event)
@@ -210,72 +221,90 @@ class RunState:
                 self.hosts[event.host] = event
                 self.revision += 1
             case TargetsChanged():
-                self.table.object_aliases |= event.object_aliases
-                self._set_targets(event.targets, event.time)
+                self._set_targets(event)
+
+    # Queries
+
+    @property
+    def table(self) -> StackTable:
+        """The frames and stacks that all sample rings refer to."""
+        return self.ring.table
 
     def source_of(self, frame: Frame) -> str:
-        """``file:line`` of a compiled function, '' if it was not looked up yet."""
-        place = self.locations.get((frame.symbol, frame.object))
-        return "" if place is None else f"{place.file}:{place.line}"
+        """Return ``file:line`` of a native function, or "" if it has not been looked up yet."""
+        location = self.locations.get((frame.symbol, frame.object))
+        return "" if location is None else f"{location.file}:{location.line}"
 
     def sampled_as(self, frame: Frame) -> Frame:
-        """The function that samples name: that into which this one is inlined, or itself."""
-        place = self.locations.get((frame.symbol, frame.object))
-        return (
-            frame
-            if place is None or not place.inlined_into
-            else replace(frame, symbol=place.inlined_into)
-        )
+        """Return the frame that samples contain: for an inlined function, its physical caller."""
+        location = self.locations.get((frame.symbol, frame.object))
+        if location is None or not location.inlined_into:
+            return frame
+        return replace(frame, symbol=location.inlined_into)
 
     def health(self, collector: str) -> CollectorStatus:
-        """The newest status of a collector; STARTING before its first."""
+        """Return the latest status of a collector, or ``STARTING`` if it has not reported yet."""
         starting = CollectorStatus(self.info.started, collector, Health.STARTING)
         return self.collectors.get(collector, starting)
 
     @property
     def is_perf_starting(self) -> bool:
-        has_begun = self.pipeline is not None or self.ring.last_time is not None
-        return not has_begun and self.health("perf_record").health is Health.STARTING
+        """Whether perf has neither delivered anything nor failed yet."""
+        if self.pipeline is not None or self.ring.last_time is not None:
+            return False
+        return self.health("perf_record").health is Health.STARTING
 
     @property
     def ended(self) -> float | None:
-        """When the last target was seen alive; None while there is one."""
-        seen = [intervals[-1].time for intervals in self.activity.processes.values()]
-        return max(seen, default=None) if not self.targets else None
+        """When the last target was last seen alive, or None while one is running."""
+        if self.targets:
+            return None
+        return max((history[-1].time for history in self.activity.processes.values()), default=None)
 
     @property
     def newest(self) -> float:
-        """The end of what views show. Time stands still when the last target has ended."""
+        """The time that views treat as "now". It stops when the last target has exited."""
         if self.ended is not None:
-            return self.ended + 1.0  # with the marker of the end
-        latest = self.pipeline, self.stress.last, self.overhead
-        times = [self.info.started, *(event.time for event in latest if event is not None)]
-        times += [reading.time for reading in self.cluster.usage.values()]
+            return self.ended + _EXIT_MARKER_DELAY
+        latest_events = self.pipeline, self.stress.last, self.overhead
+        times = [self.info.started, *(event.time for event in latest_events if event is not None)]
+        times += [usage.time for usage in self.cluster.usage.values()]
         times += [status.time for status in self.cluster.nodes.values()]
         return max(times)
 
     @property
     def disconnected_hosts(self) -> list[str]:
-        """Hosts without a connection."""
+        """The names of the ``--ssh`` hosts that kvtop has no connection to."""
         return [status.host for status in self.hosts.values() if not status.connected]
 
     @property
     def samples_and_lost(self) -> tuple[int, int]:
-        """How many samples perf delivered and lost since the run began."""
-        return sum(one.samples for one in self.streams), sum(one.lost for one in self.streams)
+        """How many samples perf has delivered, and how many it has lost, in the whole run."""
+        samples = sum(stream.samples for stream in self.streams)
+        return samples, sum(stream.lost for stream in self.streams)
 
     def sampled_seconds(self, start: float = -inf, end: float = inf) -> float:
-        """Of the stretch, in how much perf sampled what the ring still holds."""
+        """Return how many seconds of a time range are covered by the samples in the ring."""
         ring = self.ring
         if ring.first_time is None or ring.last_time is None:
             return self.sampled_spans.within(start, end)
-        start = max(start, ring.first_time if ring.dropped else ring.last_time - ring.seconds)
-        # Old recordings do not tell.
-        held = min(end, ring.last_time) - max(start, ring.first_time)
-        return self.sampled_spans.within(start, end) or max(0.0, held)
+        oldest_kept = ring.first_time if ring.dropped else ring.last_time - ring.seconds
+        start = max(start, oldest_kept)
+        if seconds := self.sampled_spans.within(start, end):
+            return seconds
+        # Old recordings have no spans, so fall back to the range of the samples themselves.
+        return max(0.0, min(end, ring.last_time) - max(start, ring.first_time))
 
     def wall_time(self, time: float) -> float:
+        """Convert a monotonic timestamp to Unix time."""
         return time + self.info.wall_offset
+
+    # Event handlers
+
+    def _add_perf_samples(self, samples: tuple[StackSample, ...]) -> None:
+        self._add_samples(self.ring, samples)
+        if samples and (stats := self.pipeline) is not None:
+            self.sampled_spans.add(stats.time - stats.sampled_seconds, samples[-1].time)
 
     def _add_samples(self, ring: SampleRing, samples: tuple[StackSample, ...]) -> None:
         for sample in samples:
@@ -284,83 +313,89 @@ class RunState:
                 label_and_role = self.info.name_process(sample.comm, sample.pid), Role.OTHER
             ring.append(sample, *label_and_role)
 
-    def _add_place(self, place: FunctionLocation) -> None:
-        self.locations[place.symbol, place.object] = place
-        if place.inlined:
-            self.table.inlined[Frame(place.symbol, place.object, FrameKind.NATIVE)] = place.inlined
-        if len(self.locations) > _MAX_PLACES:
+    def _add_request_trace(self, trace: RequestTrace) -> None:
+        """Keep traces for as long as the samples that explain them."""
+        self.requests.add(trace)
+        while self.requests.items[0].time < trace.time - self.ring.seconds:
+            self.requests.items.popleft()
+
+    def _add_location(self, location: FunctionLocation) -> None:
+        key = location.symbol, location.object
+        self.locations[key] = location
+        if location.inlined:
+            self.table.inlined[Frame(*key, FrameKind.NATIVE)] = location.inlined
+        if len(self.locations) > _MAX_LOCATIONS:
             oldest = next(iter(self.locations))
             del self.locations[oldest]
             self.table.inlined.pop(Frame(*oldest, FrameKind.NATIVE), None)
 
     def _add_marker(self, marker: Marker) -> None:
         if marker.kind is MarkerKind.GAP and not marker.label:
-            self._gap_at = max(marker.time, self.sample_rate.last_time or marker.time)
-            self.sample_rate.append(self._gap_at, None)
+            self._last_gap_at = max(marker.time, self.sample_rate.last_time or marker.time)
+            self.sample_rate.append(self._last_gap_at, None)
         self.cluster.leadership.add_marker(marker)
         self.markers.add(marker)
 
-    def _add_status(self, status: NodeStatus) -> None:
-        before = self.cluster.nodes.get(status.name)
-        election_before = self.cluster.leadership.election
+    def _add_node_status(self, status: NodeStatus) -> None:
+        previous = self.cluster.nodes.get(status.name)
+        previous_election = self.cluster.leadership.election
         self.cluster.add_status(status)
-        if status.pid is not None and (before is None or before.role is not status.role):
-            self._labels[status.pid] = (status.name, status.role)
+        has_new_role = previous is None or previous.role is not status.role
+        if has_new_role and status.pid is not None:
+            self._labels[status.pid] = status.name, status.role
         election = self.cluster.leadership.election
-        if election is not None and election is not election_before:
+        if election is not None and election is not previous_election:
             self._mark_election(election)
 
     def _mark_election(self, election: Election) -> None:
-        key = election.time, MarkerKind.ELECTION, election.leader
-        # A recording that began later has the marker itself.
-        if not any(
-            (marker.time, marker.kind, marker.label) == key for marker in self.markers.items
-        ):
+        # A recording that was started in the middle of a run already contains the marker.
+        existing = ((marker.time, marker.kind, marker.label) for marker in self.markers.items)
+        if (election.time, MarkerKind.ELECTION, election.leader) not in existing:
             text = describe_election(election)
             self._add_marker(Marker(election.time, MarkerKind.ELECTION, text, election.leader))
 
-    def _add_pipeline(self, stats: PipelineStats) -> None:
-        """Keep the counts of a stream of samples: they grow until perf starts a new stream at 0."""
-        before = self.pipeline
-        if before is not None and stats.samples >= before.samples:
-            self.streams.pop()  # the same stream, a little earlier
-            if before.time > self._gap_at and stats.time > before.time:
-                rate = (stats.samples - before.samples) / (stats.time - before.time)
+    def _add_pipeline_stats(self, stats: PipelineStats) -> None:
+        previous = self.pipeline
+        # The counts of a stream only grow, so a smaller one means that perf has restarted.
+        if previous is not None and stats.samples >= previous.samples:
+            self.streams.pop()
+            if self._last_gap_at < previous.time < stats.time:
+                rate = (stats.samples - previous.samples) / (stats.time - previous.time)
                 self.sample_rate.append(stats.time, rate)
         self.streams.append(stats)
-        events_before = before.events if before is not None else ()
-        if stats.events and stats.events != events_before:
-            self._follow_event(events_before, stats.events)
+        previous_events = () if previous is None else previous.events
+        if stats.events and stats.events != previous_events:
+            self._choose_shown_event(previous_events, stats.events)
         self.sampled_spans.add(stats.time - stats.sampled_seconds, stats.time)
         self.pipeline = stats
         self.revision += 1
 
-    def _follow_event(self, before: tuple[str, ...], events: tuple[str, ...]) -> None:
-        """Show the first of the new events, unless the user has chosen another one of them."""
-        ring = self.ring
-        is_chosen = ring.event in events and before and ring.event != before[0]
-        if len(ring.events) > 1 and not is_chosen:
-            ring.show_event(events[0])
+    def _choose_shown_event(self, previous: tuple[str, ...], current: tuple[str, ...]) -> None:
+        """Show the first sampled event, unless the user chose another that is still sampled."""
+        if len(self.ring.events) <= 1:
+            return
+        is_users_choice = bool(previous) and self.ring.event != previous[0]
+        if is_users_choice and self.ring.event in current:
+            return
+        self.ring.show_event(current[0])
 
-    def _set_targets(self, targets: tuple[Target, ...], time: float) -> None:
-        self.targets = {t.label: t for t in targets}
-        for target in targets:
+    def _set_targets(self, change: TargetsChanged) -> None:
+        self.table.object_aliases |= change.object_aliases
+        self.targets = {target.label: target for target in change.targets}
+        for target in change.targets:
             self.all_targets[target.label, target.pid] = target
             node = self.cluster.nodes.get(target.label)
             role = node.role if node is not None and node.pid == target.pid else target.role
-            self._labels[target.pid] = (target.label, role)
-        self._forget_ended(time - self.ring.seconds)
+            self._labels[target.pid] = target.label, role
+        self._forget_exited(before=change.time - self.ring.seconds)
         self.revision += 1
 
-    def _forget_ended(self, since: float) -> None:
-        """Forget most processes that ended long ago: in days many come and go."""
-        self.counters.forget_ended(self.targets, since)
-        usages, labels = self.cluster.usage, self._labels
-        for label in [label for label, usage in usages.items() if usage.time < since]:
-            if label not in self.targets:
-                del usages[label], self.cluster.usage_over_time[label]
-        if len(labels) > _MAX_LABELS:
-            alive = {target.pid for target in self.targets.values()}
-            for pid in list(labels)[: _MAX_LABELS // 2]:
-                if pid not in alive:
-                    del labels[pid]
+    def _forget_exited(self, before: float) -> None:
+        """Drop the data of processes that exited long ago. A run of days sees many of them."""
+        self.counters.forget_exited(self.targets, before)
+        self.cluster.forget_exited(self.targets, before)
+        if len(self._labels) > _MAX_LABELS:
+            live_pids = {target.pid for target in self.targets.values()}
+            for pid in list(self._labels)[: _MAX_LABELS // 2]:
+                if pid not in live_pids:
+                    del self._labels[pid]

@@ -1,4 +1,4 @@
-"""Waiting for tasks and events, and ending what is not needed any more."""
+"""Helpers for asyncio: timeouts, cancellation, polling intervals and CPU throttling."""
 
 from __future__ import annotations
 
@@ -9,38 +9,38 @@ from typing import Any, TypeVar
 
 T = TypeVar("T")
 STARTUP_SECONDS = 30.0
-"""In this time after a start people wait for an answer, so that frequent polls are worth it."""
+"""For this long after a start, the user is waiting for a diagnosis, so collectors poll faster."""
 
 
 def aligned_delay(interval: float) -> float:
-    """Seconds to sleep until the monotonic clock is at a multiple of ``interval``.
+    """Return the seconds until the monotonic clock next reaches a multiple of ``interval``.
 
-    Loops that sleep so long wake kvtop up together: to wake up costs more than most of their work.
-    At least half an interval, so that no loop runs twice in a row.
+    Polling loops that sleep for this long wake up together, and waking up costs more than most of
+    their work. The result is at least half an interval, so that no loop runs twice in a row.
     """
-    left = interval - time.monotonic() % interval
-    return left if left >= interval / 2 else left + interval
+    remaining = interval - time.monotonic() % interval
+    return remaining if remaining >= interval / 2 else remaining + interval
 
 
 def poll_delay(began_at: float, first_interval: float, later_interval: float) -> float:
-    """Seconds to sleep as by `aligned_delay`, with the first interval for `STARTUP_SECONDS`."""
+    """Return `aligned_delay` for an interval that changes `STARTUP_SECONDS` after ``began_at``."""
     is_starting = time.monotonic() - began_at < STARTUP_SECONDS
     return aligned_delay(first_interval if is_starting else later_interval)
 
 
 async def first_completed(*work: Awaitable[T]) -> T:
-    """Run all of it until one part ends: its result or error. The others are cancelled.
+    """Return the result of the awaitable that finishes first, and cancel the others.
 
-    Of several that end at once the earliest argument counts. For a timeout add ``asyncio.sleep``;
-    a future that must outlive this goes into ``asyncio.shield``.
+    If several finish at once, the earliest argument wins. Add ``asyncio.sleep`` for a timeout, and
+    wrap a future in ``asyncio.shield`` if it must survive.
     """
-    tasks = [asyncio.ensure_future(one) for one in work]
+    tasks = [asyncio.ensure_future(awaitable) for awaitable in work]
     try:
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-        ended = next(task for task in tasks if task.done())
+        winner = next(task for task in tasks if task.done())
     finally:
         await cancel(*tasks)
-    return ended.result()
+    return winner.result()
 
 
 class CpuThrottle:
@@ -64,6 +64,7 @@ class CpuThrottle:
         self._paid_off_at = max(self._paid_off_at, self._work_began_at) + 2 * worked
 
     async def pause(self) -> None:
+        """Sleep for about as long as the recent work took, unless that was very short."""
         while (debt := self._paid_off_at - time.monotonic()) > self.BURST_SECONDS:  # noqa: ASYNC110
             await asyncio.sleep(debt)
 
@@ -94,7 +95,7 @@ async def result_within(work: Awaitable[T], seconds: float) -> T:
 
 
 async def set_within(event: asyncio.Event, seconds: float) -> bool:
-    """Whether an event was set within the time; returns when it is."""
+    """Wait up to ``seconds`` for an event to be set, and return whether it was."""
     try:
         await result_within(event.wait(), seconds)
     except TimeoutError:

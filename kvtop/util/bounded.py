@@ -36,6 +36,8 @@ class TruncatedGzip(DamagedGzip):
 
 
 class GzipChunk(NamedTuple):
+    """A piece of decompressed data."""
+
     data: bytes
     ends_member: bool
     """Whether a gzip member ends here. Its checksum has then been verified."""
@@ -90,6 +92,7 @@ class LineSplitter:
 
     @property
     def has_partial_line(self) -> bool:
+        """Whether the data so far ends in the middle of a line."""
         return bool(self._partial)
 
     def feed(self, data: bytes) -> Iterator[bytes]:

@@ -167,10 +167,12 @@ def run_trusted(function: Callable[[], T]) -> T:
 
 
 def is_trusted() -> bool:
+    """Return whether the limits on input are currently lifted."""
     return _is_trusted
 
 
 def max_compression_ratio() -> float:
+    """Return the factor by which compressed input may currently expand."""
     return inf if _is_trusted else MAX_COMPRESSION_RATIO
 
 

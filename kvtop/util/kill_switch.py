@@ -83,5 +83,6 @@ class KillSwitch:
         self._exit.set(cpu_seconds + _SECONDS_TO_PRINT)
 
     def close(self) -> None:
+        """Disarm the switch for good."""
         self._print.close()
         self._exit.close()

@@ -1,4 +1,4 @@
-"""Text from outside (symbols, thread names, file names, log lines) made safe to show."""
+"""Makes untrusted text, such as symbols, thread names and log lines, safe to display."""
 
 from __future__ import annotations
 
@@ -6,12 +6,13 @@ DEFAULT_LIMIT = 1024
 
 
 def safe_text(raw: str, limit: int = DEFAULT_LIMIT) -> str:
-    """Return ``raw`` as one line of printable text of at most ``limit`` characters.
+    r"""Return ``raw`` as one line of printable text of at most ``limit`` characters.
 
-    Every character that ``str.isprintable`` refuses (control characters and so ANSI sequences,
-    bidirectional and zero-width controls, line separators, lone surrogates, spaces other than
-    U+0020) becomes its visible escape, ``\\x1b`` or ``\\u202e``. What is cut off shows as ``…``.
-    Terminal markup and XML have their own escapes; this one knows nothing of them.
+    Every character that ``str.isprintable`` rejects is replaced by its escape, such as ``\x1b`` or
+    ``\u202e``. That covers control characters (and so ANSI sequences), bidirectional and zero-width
+    controls, line separators, lone surrogates and unusual spaces. Truncated text ends with ``…``.
+
+    This does not escape terminal markup, HTML or XML.
     """
     if limit < 1:
         return ""

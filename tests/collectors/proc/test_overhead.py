@@ -57,8 +57,8 @@ async def test_the_python_sampler_is_not_counted_as_perf() -> None:
         collector = ActivityCollector(overhead_meter=meter, interval=INTERVAL)
         overhead = overheads(await collect(collector, has_overheads(2)))[-1]
 
-    assert overhead.spy_cpu_percent > 5 * overhead.perf_cpu_percent
-    assert overhead.cpu_percent >= overhead.spy_cpu_percent
+    assert overhead.sampler_cpu_percent > 5 * overhead.perf_cpu_percent
+    assert overhead.cpu_percent >= overhead.sampler_cpu_percent
 
 
 async def test_a_launched_command_is_not_counted_as_overhead_when_it_exits() -> None:
