@@ -19,6 +19,7 @@ from kvtop.doctor.check import Area, Check, CheckState
 from kvtop.doctor.environment import all_checks
 from kvtop.recording.codec import Decoder
 from kvtop.remote.connection import AgentCallFailed, AgentConnection, ConnectionFailed
+from kvtop.remote.messages import AgentMethod
 from kvtop.session.base import StartError
 from kvtop.util.formatting import plural
 from kvtop.util.sanitize import safe_text
@@ -96,7 +97,7 @@ async def _run_remote_checks(config: Config, host: Address) -> list[Check]:
     connection = AgentConnection(host, config.ssh_command, config.ssh_sudo, lambda event: None)
     try:
         await connection.open()
-        encoded = await connection.call("doctor")
+        encoded = await connection.call(AgentMethod.DOCTOR)
         checks: tuple[Check, ...] = Decoder().value(tuple[Check, ...], encoded)
     except (ConnectionFailed, AgentCallFailed, ValueError) as error:
         raise StartError(str(error)) from None

@@ -17,7 +17,7 @@ from kvtop.session.cluster import WatchedSession
 from kvtop.workload.external.monitor import ExternalStore
 
 _WARN_AFTER_SECONDS = 20.0
-"""A host may have only followers, so it is slow to warn that it has not seen a leader."""
+"""A host may have only followers, so wait longer than usual before warning of a missing leader."""
 
 
 class NodesSession(WatchedSession, SendingSession):

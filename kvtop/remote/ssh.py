@@ -58,7 +58,7 @@ from kvtop.remote.agent import main
 main()
 """
 # This has to work in any login shell. So all special characters are inside single quotes, and
-# there is no `!`, backslash or newline. Isolated mode (-I) keeps the host's packages out of the way.
+# there is no `!`, backslash or newline. Isolated mode (-I) ignores the host's own packages.
 _COMMAND = (
     "sh -c 'for p in python3 python3.14 python3.13 python3.12 python3.11; do "
     'if "$p" -ISc "import sys;sys.exit(sys.version_info<{oldest})" </dev/null 2>/dev/null; then '

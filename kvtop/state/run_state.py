@@ -74,6 +74,18 @@ _MAX_LOCATIONS = 5000
 _EXIT_MARKER_DELAY = 1.0
 """A target's exit marker follows its last activity by up to this many seconds."""
 
+_ProfileEvent = (
+    SampleBatch
+    | RuntimeSampleBatch
+    | WaitBatch
+    | PipelineStats
+    | WaitStats
+    | FunctionLocation
+    | FunctionSource
+    | SourceExcerpt
+)
+_StatusEvent = TargetsChanged | Marker | LogLine | CollectorStatus | HostStatus
+
 
 @dataclass(frozen=True, slots=True)
 class RunInfo:
@@ -168,60 +180,16 @@ class RunState:
         self._labels: dict[int, tuple[str, Role]] = {}
         """The label and role to attach to new samples, by PID."""
 
-    def apply(self, event: Event) -> None:  # noqa: C901, PLR0912 (one flat case per event type)
+    def apply(self, event: Event) -> None:
         """Add an event to the part of the state that it belongs to."""
         if self.hook is not None:
             self.hook(event)
-        match event:
-            case SampleBatch():
-                self._add_perf_samples(event.samples)
-            case RuntimeSampleBatch():
-                self._add_samples(self.runtime_samples, event.samples)
-            case WaitBatch():
-                self._add_samples(self.waits.ring, event.samples)
-            case WaitStats():
-                self.waits.add(event)
-            case TraceReading():
-                self.traces.add(event)
-            case CounterReading():
-                self.counters.add(event)
-            case NodeStatus():
-                self._add_node_status(event)
-            case ProcessUsage():
-                self.cluster.add_usage(event)
-            case ProcessActivity():
-                self.activity.add(event)
-            case MachineActivity():
-                self.activity.machine.append(event)
-            case StressStats():
-                self.stress.add(event)
-            case RequestTrace():
-                self._add_request_trace(event)
-            case FunctionLocation():
-                self._add_location(event)
-            case FunctionSource():
-                self.sources.add_function(event)
-            case SourceExcerpt():
-                self.sources.add_excerpt(event)
-            case Marker():
-                self._add_marker(event)
-            case LogLine():
-                self.logs.add(event)
-            case PipelineStats():
-                self._add_pipeline_stats(event)
-            case Overhead():
-                self.overhead = event
-                self.overhead_history.append(event)
-                self.revision += 1
-            case CollectorStatus():
-                self.collectors[event.collector] = event
-                self.collector_log.append(event)
-                self.revision += 1
-            case HostStatus():
-                self.hosts[event.host] = event
-                self.revision += 1
-            case TargetsChanged():
-                self._set_targets(event)
+        if isinstance(event, _ProfileEvent):
+            self._apply_profile_event(event)
+        elif isinstance(event, _StatusEvent):
+            self._apply_status_event(event)
+        else:
+            self._apply_measurement(event)
 
     # Queries
 
@@ -300,6 +268,64 @@ class RunState:
         return time + self.info.wall_offset
 
     # Event handlers
+
+    def _apply_profile_event(self, event: _ProfileEvent) -> None:
+        match event:
+            case SampleBatch():
+                self._add_perf_samples(event.samples)
+            case RuntimeSampleBatch():
+                self._add_samples(self.runtime_samples, event.samples)
+            case WaitBatch():
+                self._add_samples(self.waits.ring, event.samples)
+            case PipelineStats():
+                self._add_pipeline_stats(event)
+            case WaitStats():
+                self.waits.add(event)
+            case FunctionLocation():
+                self._add_location(event)
+            case FunctionSource():
+                self.sources.add_function(event)
+            case SourceExcerpt():
+                self.sources.add_excerpt(event)
+
+    def _apply_status_event(self, event: _StatusEvent) -> None:
+        match event:
+            case TargetsChanged():
+                self._set_targets(event)
+            case Marker():
+                self._add_marker(event)
+            case LogLine():
+                self.logs.add(event)
+            case CollectorStatus():
+                self.collectors[event.collector] = event
+                self.collector_log.append(event)
+                self.revision += 1
+            case HostStatus():
+                self.hosts[event.host] = event
+                self.revision += 1
+
+    def _apply_measurement(self, event: Event) -> None:
+        match event:
+            case TraceReading():
+                self.traces.add(event)
+            case CounterReading():
+                self.counters.add(event)
+            case NodeStatus():
+                self._add_node_status(event)
+            case ProcessUsage():
+                self.cluster.add_usage(event)
+            case ProcessActivity():
+                self.activity.add(event)
+            case MachineActivity():
+                self.activity.machine.append(event)
+            case StressStats():
+                self.stress.add(event)
+            case RequestTrace():
+                self._add_request_trace(event)
+            case Overhead():
+                self.overhead = event
+                self.overhead_history.append(event)
+                self.revision += 1
 
     def _add_perf_samples(self, samples: tuple[StackSample, ...]) -> None:
         self._add_samples(self.ring, samples)

@@ -1,4 +1,4 @@
-"""Makes an instance of every event class, by the types of its fields, and short recordings."""
+"""Hypothesis strategies for every event class, and a helper that writes short recordings."""
 
 from __future__ import annotations
 
@@ -42,34 +42,32 @@ times = st.integers(0, 10**15).map(lambda ns: (1000 * 10**9 + ns) / 1e9)
 
 
 def table_of(stacks: int = 12) -> StackTable:
-    """A table of this many stacks, some of which are prefixes of others."""
+    """Return a table with this many stacks, some of which are prefixes of others."""
     table = StackTable()
-    frames = [table.frame_id(f"function_{n}", "/lib/libc.so.6") for n in range(stacks)]
-    for n in range(stacks):
-        table.stack_id(frames[n % 3 : n + 1])
+    frames = [table.frame_id(f"function_{index}", "/lib/libc.so.6") for index in range(stacks)]
+    for index in range(stacks):
+        table.stack_id(frames[index % 3 : index + 1])
     return table
 
 
-def strategy(tp: Any, table: StackTable) -> st.SearchStrategy[Any]:
-    """Any value of a type that events are made of."""
-    if get_origin(tp) in (Union, UnionType):
-        return st.one_of([strategy(a, table) for a in get_args(tp)])
-    if get_origin(tp) is tuple:
-        arguments = get_args(tp)
+def strategy(hint: Any, table: StackTable) -> st.SearchStrategy[Any]:
+    """Return a strategy for any type that occurs in events."""
+    if get_origin(hint) in (Union, UnionType):
+        return st.one_of([strategy(argument, table) for argument in get_args(hint)])
+    if get_origin(hint) is tuple:
+        arguments = get_args(hint)
         if arguments[-1] is Ellipsis:
             return st.lists(strategy(arguments[0], table), max_size=4).map(tuple)
-        return st.tuples(*(strategy(a, table) for a in arguments))
-    if tp is StackSample:
+        return st.tuples(*(strategy(argument, table) for argument in arguments))
+    if hint is StackSample:
         ids, weights = st.integers(0, 2**31), st.integers(0, 2**40)
         stacks = st.sampled_from(sorted(table._stacks))
         return st.builds(StackSample, times, ids, ids, printable, printable, weights, stacks)
-    if dataclasses.is_dataclass(tp):
-        hints = get_type_hints(tp)
-        return st.builds(
-            tp, **{name: field_strategy(name, hint, table) for name, hint in hints.items()}
-        )
-    if isinstance(tp, type) and issubclass(tp, Enum):
-        return st.sampled_from(list(tp))
+    if dataclasses.is_dataclass(hint):
+        hints = get_type_hints(hint)
+        return st.builds(hint, **{name: field_strategy(name, hints[name], table) for name in hints})
+    if isinstance(hint, type) and issubclass(hint, Enum):
+        return st.sampled_from(list(hint))
     plain: dict[Any, st.SearchStrategy[Any]] = {
         int: st.integers(-(2**62), 2**62),
         float: st.floats(-1e15, 1e15),
@@ -77,11 +75,11 @@ def strategy(tp: Any, table: StackTable) -> st.SearchStrategy[Any]:
         str: printable,
         type(None): st.none(),
     }
-    return plain[tp]
+    return plain[hint]
 
 
 def field_strategy(name: str, hint: Any, table: StackTable) -> st.SearchStrategy[Any]:
-    """What a field holds: a time near the start, buckets that exist, or anything of its type."""
+    """Return a strategy for a field, limited to the range that the reader accepts."""
     if name == "time":
         return times
     if name == "first_line":
@@ -94,7 +92,7 @@ def field_strategy(name: str, hint: Any, table: StackTable) -> st.SearchStrategy
 def write(
     path: Path, events: Sequence[Event], table: StackTable, meta: RecordingMeta = META
 ) -> Path:
-    """A whole recording of these events."""
+    """Write a complete recording of these events, and return its path."""
     writer = RecordingWriter(path, meta, table)
     for event in events:
         writer.write(event)
@@ -103,5 +101,7 @@ def write(
 
 
 def stacks_of(event: Any, table: StackTable) -> list[list[Any]]:
-    """The frames of the samples of a batch."""
-    return [[table.frame(f) for f in table.frames(s.stack)] for s in event.samples]
+    """Return the frames of each sample in a batch."""
+    return [
+        [table.frame(frame) for frame in table.frames(sample.stack)] for sample in event.samples
+    ]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import gzip
 import subprocess
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -92,7 +93,8 @@ def test_without_perf_the_py_spy_stacks_of_an_older_recording_are_the_profile(
 ) -> None:
     table = StackTable()
     stack = table.stack_id([table.frame_id(name, "a.py") for name in PYTHON])
-    path = write(tmp_path / "a", [RuntimeSampleBatch((sample(1, 10, "py-spy", stack),))], table)
+    batch = RuntimeSampleBatch((sample(1, 10, "py-spy", stack),))
+    path = write(tmp_path / "a", [batch], table, replace(META, version=(1, 2)))
     profile = open_profile(str(path))
     assert symbols(profile) == {"": {PYTHON: 1}}
     assert (profile.meta.event, profile.notes) == (ON_CPU, [])

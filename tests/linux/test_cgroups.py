@@ -65,7 +65,9 @@ def test_only_refaults_are_attributed_to_the_memory_limit(tmp_path: Path) -> Non
         process = ProcessMonitor("python", begin.pid, begin, Sockets(), lambda pid, processes: None)
         for faults, refaults in (50, 7), (100, 7), (150, 27), (155, 87):
             (tmp_path / "memory.stat").write_text(f"workingset_refault_file {refaults}\n")
-            yield process.read_activity(replace(begin, disk_faults=faults), 1.0, 1.0).memory.major_faults
+            yield process.read_activity(
+                replace(begin, disk_faults=faults), 1.0, 1.0
+            ).memory.major_faults
 
     (tmp_path / "memory").symlink_to(".")
     for name in "memory.max", "memory.current":

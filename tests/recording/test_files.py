@@ -1,4 +1,4 @@
-"""A directory of recordings: bounded by size and age, in the order in which they were made."""
+"""The directory of `kvtop watch` stays within its limits on size and age."""
 
 from __future__ import annotations
 
@@ -11,10 +11,8 @@ from kvtop.recording.files import RecordingFiles, recordings_in
 from tests.machine import leave_room, on_machine
 
 SIZE = 20_000
-
-
-WALL = count(10**9, -1).__next__
-"""A clock that is set back again and again."""
+next_wall_time = count(10**9, -1).__next__
+"""A clock that runs backwards, so that the order of file names is misleading."""
 
 
 def fill(path: Path, size: int = SIZE // 20) -> Path:
@@ -22,78 +20,80 @@ def fill(path: Path, size: int = SIZE // 20) -> Path:
     return path
 
 
-def total(directory: Path) -> int:
+def directory_size(directory: Path) -> int:
     return sum(path.stat().st_size for path in directory.iterdir())
 
 
-def test_the_oldest_make_room(tmp_path: Path) -> None:
-    """In the order in which they were made: the clock, and so the names, may go back."""
+def test_the_oldest_segments_are_deleted_first_even_if_the_clock_goes_back(tmp_path: Path) -> None:
     files = RecordingFiles(tmp_path, SIZE, 1e9)
-    made = []
+    paths = []
     for _ in range(50):
-        made.append(fill(files.next_path(WALL())))
-        assert total(tmp_path) <= SIZE
-    left = [path for path in made if path.exists()]
-    assert left == made[-len(left) :] and len(left) > 10
+        paths.append(fill(files.next_path(next_wall_time())))
+        assert directory_size(tmp_path) <= SIZE
+    remaining = [path for path in paths if path.exists()]
+    assert remaining == paths[-len(remaining) :]
+    assert len(remaining) > 10
 
 
-def test_incidents_stay_longer_but_have_half_of_the_room(tmp_path: Path) -> None:
+def test_incidents_outlive_segments_but_use_at_most_half_of_the_space(tmp_path: Path) -> None:
     files = RecordingFiles(tmp_path, SIZE, 1e9)
     incidents = []
     for number in range(60):
-        fill(files.next_path(WALL()))
+        fill(files.next_path(next_wall_time()))
         if number % 2:
-            incidents.append(fill(files.next_incident_path(WALL()), SIZE // 40))
+            incidents.append(fill(files.next_incident_path(next_wall_time()), SIZE // 40))
             fill(incidents[-1].with_suffix(".html"), SIZE // 40)
-        assert total(tmp_path) <= SIZE
-    left = [path for path in incidents if path.exists()]
-    assert left == incidents[-len(left) :]
-    assert SIZE / 4 < sum(2 * path.stat().st_size for path in left) <= SIZE / 2
-    assert sorted(tmp_path.glob("*.html")) == sorted(path.with_suffix(".html") for path in left)
+        assert directory_size(tmp_path) <= SIZE
+    remaining = [path for path in incidents if path.exists()]
+    assert remaining == incidents[-len(remaining) :]
+    assert SIZE / 4 < sum(2 * path.stat().st_size for path in remaining) <= SIZE / 2
+    assert sorted(tmp_path.glob("*.html")) == sorted(
+        path.with_suffix(".html") for path in remaining
+    )
 
 
-def test_what_is_too_old_goes_incidents_stay(tmp_path: Path) -> None:
+def test_segments_expire_but_incidents_do_not(tmp_path: Path) -> None:
     files = RecordingFiles(tmp_path, SIZE, keep=3600)
     old, incident, new = (
-        fill(files.next_path(WALL())),
+        fill(files.next_path(next_wall_time())),
         fill(files.next_incident_path(0)),
-        fill(files.next_path(WALL())),
+        fill(files.next_path(next_wall_time())),
     )
     for path in (old, incident):
         os.utime(path, (time.time() - 7200,) * 2)
     files = RecordingFiles(tmp_path, SIZE, keep=3600)
-    files.next_path(WALL())
+    files.next_path(next_wall_time())
     assert (old.exists(), incident.exists(), new.exists()) == (False, True, True)
 
 
-def test_of_one_name_there_is_another_number(tmp_path: Path) -> None:
+def test_segments_of_the_same_second_get_distinct_names(tmp_path: Path) -> None:
     files = RecordingFiles(tmp_path, SIZE, 1e9)
     assert len({fill(files.next_path(0)) for _ in range(9)}) == 9
 
 
-def test_files_of_others_are_left_alone(tmp_path: Path) -> None:
+def test_unrelated_files_are_never_deleted(tmp_path: Path) -> None:
     thesis = fill(tmp_path / "thesis.kvtop", 2 * SIZE)
     files = RecordingFiles(tmp_path, SIZE, 0)
-    fill(files.next_path(WALL()))
-    files.next_path(WALL())
+    fill(files.next_path(next_wall_time()))
+    files.next_path(next_wall_time())
     assert thesis.exists() and thesis not in recordings_in(tmp_path)
 
 
-def test_where_the_disk_gets_full_the_oldest_give_way() -> None:
+def test_old_segments_are_deleted_when_the_disk_fills_up() -> None:
     disk = Path("/mnt")
 
     def record() -> None:
         disk.chmod(0o755)  # root refuses a directory that others can write to
         files = RecordingFiles(disk, 1e9, 1e9)
-        made = [fill(files.next_path(WALL()), 80_000) for _ in range(9)]
-        assert files.has_room() and made[0].exists()
+        paths = [fill(files.next_path(next_wall_time()), 80_000) for _ in range(9)]
+        assert files.has_room() and paths[0].exists()
         leave_room(disk, 4096)
         assert files.has_room()
-        assert [path for path in made if path.exists()] == made[1:]
-        for path in made[1:-1]:
+        assert [path for path in paths if path.exists()] == paths[1:]
+        for path in paths[1:-1]:
             path.unlink()
         leave_room(disk, 4096)
         assert not files.has_room()
-        assert recordings_in(disk) == made[-1:]
+        assert recordings_in(disk) == paths[-1:]
 
     on_machine({"/mnt": None}, record)

@@ -1,4 +1,4 @@
-"""Any moment of a recording, in any order, is what a live screen showed then."""
+"""Seeking to any moment of a recording reproduces the state that the live run had then."""
 
 from __future__ import annotations
 
@@ -18,15 +18,15 @@ END = START + 40
 
 
 @pytest.fixture(scope="module")
-def file(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """40 seconds of the made-up run."""
+def recording_path(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Record 40 seconds of a synthetic cluster run."""
     state = make_state()
     events = [TargetsChanged(START, targets()), *play(state, START, END)]
     return write(tmp_path_factory.mktemp("p") / "a.kvtop", events, state.table)
 
 
-def live(time: float) -> RunState:
-    """What a live store held once all that happened up to a moment had come."""
+def live_state_at(time: float) -> RunState:
+    """Return the state of a live run that has received all events up to a moment."""
     state = make_state()
     state.apply(TargetsChanged(START, targets()))
     newest = START
@@ -41,61 +41,64 @@ def live(time: float) -> RunState:
     return state
 
 
-def named(state: RunState, counts: dict[int, int]) -> dict[tuple[str, ...], int]:
+def counts_by_symbols(state: RunState, counts: dict[int, int]) -> dict[tuple[str, ...], int]:
     table = state.table
     return {
-        tuple(table.frame(f).symbol for f in table.frames(stack)): n for stack, n in counts.items()
+        tuple(table.frame(frame).symbol for frame in table.frames(stack)): count
+        for stack, count in counts.items()
     }
 
 
-def assert_shows(player: Player, time: float) -> None:
-    shown, wanted = player.state, live(time)
-    assert len(shown.ring) == len(wanted.ring)
-    assert shown.ring.last_time == wanted.ring.last_time
-    assert shown.ring.first_time == wanted.ring.first_time
+def samples_per_label(state: RunState) -> list[tuple[str, int]]:
+    counts = state.ring.stack_counts_by(SampleFilter(), GroupKey.LABEL)
+    return [(label, sum(stacks.values())) for label, stacks in counts.items()]
+
+
+def assert_matches_live_run(player: Player, time: float) -> None:
+    replayed, expected = player.state, live_state_at(time)
+    assert len(replayed.ring) == len(expected.ring)
+    assert replayed.ring.last_time == expected.ring.last_time
+    assert replayed.ring.first_time == expected.ring.first_time
     window = SampleFilter(start=time - 10)
-    assert named(shown, shown.ring.stack_counts(window)) == named(
-        wanted, wanted.ring.stack_counts(window)
+    assert counts_by_symbols(replayed, replayed.ring.stack_counts(window)) == counts_by_symbols(
+        expected, expected.ring.stack_counts(window)
     )
-    sides = [s.ring.stack_counts_by(SampleFilter(), GroupKey.LABEL) for s in (shown, wanted)]
-    assert [(k, sum(v.values())) for k, v in sides[0].items()] == [
-        (k, sum(v.values())) for k, v in sides[1].items()
-    ]
-    assert len(list(shown.ring.iter_samples())) == len(wanted.ring)
-    assert len(shown.waits.ring) == len(wanted.waits.ring)
-    assert list(shown.markers.items) == list(wanted.markers.items)
-    assert list(shown.logs.items) == list(wanted.logs.items)
-    assert shown.cluster.nodes == wanted.cluster.nodes
-    assert shown.stress.rate.since(0) == wanted.stress.rate.since(0)
-    assert shown.pipeline == wanted.pipeline
+    assert samples_per_label(replayed) == samples_per_label(expected)
+    assert len(list(replayed.ring.iter_samples())) == len(expected.ring)
+    assert len(replayed.waits.ring) == len(expected.waits.ring)
+    assert list(replayed.markers.items) == list(expected.markers.items)
+    assert list(replayed.logs.items) == list(expected.logs.items)
+    assert replayed.cluster.nodes == expected.cluster.nodes
+    assert replayed.stress.rate.since(0) == expected.stress.rate.since(0)
+    assert replayed.pipeline == expected.pipeline
 
 
-def test_every_moment_in_any_order(file: Path) -> None:
-    player = Player(Recording.open(file))
+def test_seeking_in_any_order_reproduces_the_live_state(recording_path: Path) -> None:
+    player = Player(Recording.open(recording_path))
     state = player.state
     for offset in (0, 5, 5.25, 30, 12, 12, 3, 40, 0, 39.5):
         player.seek(player.start + offset)
-        assert_shows(player, player.position)
+        assert_matches_live_run(player, player.position)
     assert player.state is state
 
 
-def test_the_ends_hold(file: Path) -> None:
-    player = Player(Recording.open(file))
+def test_seeking_is_clamped_to_the_recording(recording_path: Path) -> None:
+    player = Player(Recording.open(recording_path))
     player.seek(player.start - 100)
     assert player.position == player.start
     player.seek(player.end + 100)
     assert player.position == player.end
-    assert_shows(player, player.end)
+    assert_matches_live_run(player, player.end)
 
 
-def test_revisions_move_when_time_goes_back(file: Path) -> None:
-    """A pane that looked before looks again, even where as much is there as was then."""
-    player = Player(Recording.open(file))
+def test_revisions_never_repeat_when_seeking_backwards(recording_path: Path) -> None:
+    """Otherwise a widget would take different data for unchanged, and not redraw."""
+    player = Player(Recording.open(recording_path))
     state = player.state
     seen = set()
     for offset in (10, 20, 10, 20, 10):
         player.seek(player.start + offset)
         parts = (state, state.counters, state.stress, state.cluster, state.markers, state.logs)
-        now = tuple(part.revision for part in parts)
-        assert now not in seen
-        seen.add(now)
+        revisions = tuple(part.revision for part in parts)
+        assert revisions not in seen
+        seen.add(revisions)

@@ -1,4 +1,4 @@
-"""What is written is read again, whatever it is, and by every version that may meet it."""
+"""Events survive being written and read, also by a different minor version."""
 
 from __future__ import annotations
 
@@ -39,33 +39,33 @@ from tests.factories.recordings import (
 )
 
 
-@pytest.mark.parametrize("cls", EVENT_CLASSES, ids=lambda cls: cls.__name__)
+@pytest.mark.parametrize("event_class", EVENT_CLASSES, ids=lambda event_class: event_class.__name__)
 @given(data=st.data())
 @settings(max_examples=25, suppress_health_check=[HealthCheck.too_slow])
-def test_every_event_comes_back(
-    cls: type, data: st.DataObject, tmp_path_factory: pytest.TempPathFactory
+def test_every_event_type_survives_a_round_trip(
+    event_class: type, data: st.DataObject, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     table = table_of()
-    event = data.draw(strategy(cls, table))
+    event = data.draw(strategy(event_class, table))
     path = write(tmp_path_factory.mktemp("r") / "a.kvtop", [event], table)
     recording = Recording.open(path)
-    found = list(recording.events())
-    if cls in BATCHES:
+    decoded = list(recording.events())
+    if event_class in BATCHES:
         if not event.samples:
-            assert not found
+            assert not decoded
             return
-        (batch,) = found
-        assert type(batch) is cls
+        (batch,) = decoded
+        assert type(batch) is event_class
         assert stacks_of(batch, recording.table) == stacks_of(event, table)
-        plain = [[s._replace(stack=0) for s in e.samples] for e in (batch, event)]
-        assert plain[0] == plain[1]
+        without_stack_ids = [sample._replace(stack=0) for sample in event.samples]
+        assert [sample._replace(stack=0) for sample in batch.samples] == without_stack_ids
     else:
-        assert found == [event]
+        assert decoded == [event]
     assert not recording.warning
     assert not recording.skipped
 
 
-def test_order_meta_and_length(tmp_path: Path) -> None:
+def test_order_metadata_and_span_are_preserved(tmp_path: Path) -> None:
     table = table_of()
     samples = tuple(StackSample(STARTED + n, 1, 2, "c", "e", 5, n) for n in range(6))
     events = [
@@ -77,12 +77,11 @@ def test_order_meta_and_length(tmp_path: Path) -> None:
     ]
     recording = Recording.open(write(tmp_path / "a.kvtop", events, table))
     assert recording.meta == META
-    assert [type(e) for e in recording.events()] == [type(e) for e in events]
+    assert list(map(type, recording.events())) == list(map(type, events))
     assert recording.span == (STARTED, STARTED + 5)
 
 
-def test_store_holds_every_sample(tmp_path: Path) -> None:
-    """Nothing leaves for its age, and what was counted is counted again."""
+def test_a_loaded_state_keeps_samples_of_any_age(tmp_path: Path) -> None:
     table = table_of()
     times = [STARTED + 700 * n for n in range(12)]
     events = [
@@ -94,8 +93,7 @@ def test_store_holds_every_sample(tmp_path: Path) -> None:
     assert list(state.ring.times()) == times
 
 
-def test_stacks_survive_compaction_of_the_writers_table(tmp_path: Path) -> None:
-    """Ids that the table has given up and frames that it made anew are the same in the file."""
+def test_a_stack_keeps_its_identity_when_the_writers_table_is_compacted(tmp_path: Path) -> None:
     table = StackTable()
 
     def stack() -> int:
@@ -115,7 +113,7 @@ def test_stacks_survive_compaction_of_the_writers_table(tmp_path: Path) -> None:
     assert recording.table.frame_count == 2
 
 
-def test_a_sample_whose_stack_is_forgotten_is_left_out(tmp_path: Path) -> None:
+def test_a_sample_whose_stack_is_unknown_is_left_out(tmp_path: Path) -> None:
     table = table_of()
     samples = (
         StackSample(STARTED, 1, 1, "c", "e", 1, 999),
@@ -126,7 +124,7 @@ def test_a_sample_whose_stack_is_forgotten_is_left_out(tmp_path: Path) -> None:
     assert len(batch.samples) == 1
 
 
-def test_nothing_unprintable_comes_back(tmp_path: Path) -> None:
+def test_control_characters_are_escaped_on_reading(tmp_path: Path) -> None:
     table = StackTable()
     hostile = "\x1b[31mred\u202e\n"
     stack = table.stack_id([table.intern(Frame(hostile, hostile, FrameKind.NATIVE, hostile))])
@@ -141,7 +139,7 @@ def test_nothing_unprintable_comes_back(tmp_path: Path) -> None:
     assert all(text.isprintable() and "red" in text for text in map(str, texts))
 
 
-def test_an_existing_file_is_not_touched(tmp_path: Path) -> None:
+def test_an_existing_file_is_not_overwritten(tmp_path: Path) -> None:
     path = tmp_path / "a.kvtop"
     path.write_text("mine")
     with pytest.raises(RecordingError, match=r"cannot write .*: File exists"):
@@ -152,22 +150,22 @@ def test_an_existing_file_is_not_touched(tmp_path: Path) -> None:
 # Other versions
 
 
-def _edited(path: Path, edit: Any) -> Path:
+def edit_lines(path: Path, edit: Any) -> Path:
     lines = [json.loads(line) for line in gzip.decompress(path.read_bytes()).splitlines()]
     edit(lines)
-    path.write_bytes(gzip.compress(b"".join(json.dumps(one).encode() + b"\n" for one in lines)))
+    path.write_bytes(gzip.compress(b"".join(json.dumps(line).encode() + b"\n" for line in lines)))
     return path
 
 
-def test_a_newer_version_says_so(tmp_path: Path) -> None:
+def test_a_newer_major_version_is_refused(tmp_path: Path) -> None:
     path = write(tmp_path / "a.kvtop", [], table_of())
-    _edited(path, lambda lines: lines[0].update({MAGIC: [VERSION[0] + 1, 0]}))
+    edit_lines(path, lambda lines: lines[0].update({MAGIC: [VERSION[0] + 1, 0]}))
     with pytest.raises(RecordingError, match=rf"format {VERSION[0] + 1}\.0, .* {VERSION[0]}\.x"):
         Recording.open(path)
 
 
-def test_what_a_newer_minor_version_brings_is_skipped(tmp_path: Path) -> None:
-    """New kinds of events, new fields and new values cost what is new, not the rest."""
+def test_additions_of_a_newer_minor_version_are_skipped(tmp_path: Path) -> None:
+    """An unknown field is ignored. An unknown enum value or event type loses only that event."""
     marker = Marker(STARTED, MarkerKind.NOTE, "x")
     path = write(tmp_path / "a.kvtop", [marker, LogLine(STARTED, "a", "info", "b")], table_of())
 
@@ -178,13 +176,13 @@ def test_what_a_newer_minor_version_brings_is_skipped(tmp_path: Path) -> None:
         lines.insert(3, ["Eclipse", STARTED])
         lines.insert(4, {"another": "line"})
 
-    recording = Recording.open(_edited(path, edit))
+    recording = Recording.open(edit_lines(path, edit))
     assert list(recording.events()) == [marker, LogLine(STARTED, "a", "info", "b")]
     assert recording.skipped == 3
     assert not recording.warning
 
 
-def test_a_field_that_an_older_version_lacks_has_its_default(tmp_path: Path) -> None:
+def test_a_field_that_an_older_version_lacks_gets_its_default(tmp_path: Path) -> None:
     path = write(tmp_path / "a.kvtop", [Marker(STARTED, MarkerKind.NOTE, "x", "node0")], table_of())
 
     def edit(lines: list[Any]) -> None:
@@ -192,6 +190,6 @@ def test_a_field_that_an_older_version_lacks_has_its_default(tmp_path: Path) -> 
         lines[1].pop()
         del lines[0]["run"]["watched"]
 
-    recording = Recording.open(_edited(path, edit))
+    recording = Recording.open(edit_lines(path, edit))
     assert list(recording.events()) == [Marker(STARTED, MarkerKind.NOTE, "x")]
     assert recording.meta.run == RUN

@@ -1,17 +1,20 @@
-"""What the agent writes: samples with what they refer to, and how many had to be left out."""
+"""What the agent sends: samples with their definitions, and the number that it had to drop."""
 
 from __future__ import annotations
 
 import json
 from typing import Any
 
+import pytest
+
 from kvtop.config.settings import Config
-from kvtop.events import PipelineStats, SampleBatch, StackSample
+from kvtop.events import PipelineStats, SampleBatch, StackIssueKind, StackSample
 from kvtop.profile.ring import SampleRing
 from kvtop.profile.stacks import StackTable
-from kvtop.recording.samples import KINDS, SampleDecoder
-from kvtop.remote.agent import MAX_BYTES_ON_THEIR_WAY, AgentSession, pack_options
-from kvtop.remote.messages import ANEW, Outbox
+from kvtop.recording.codec import Decoder
+from kvtop.recording.samples import SampleDecoder
+from kvtop.remote.agent import MAX_BACKLOG_BYTES, AgentSession, pack_options
+from kvtop.remote.messages import RESET, Outbox
 from kvtop.session.collectors import LocalCollectors
 from kvtop.state.run_state import RunInfo, RunState
 
@@ -19,65 +22,75 @@ INFO = RunInfo("", "", "", "", "off", 0.0, 0.0, False)
 STATS = PipelineStats(1.0, 5, 2, 0, 0, None, "cycles", 99, "fp")
 
 
-def agent() -> tuple[AgentSession, Outbox]:
-    outbox = Outbox(-1)
+@pytest.fixture
+def session() -> AgentSession:
+    """Return a session that has not been started, and whose outbox is never written out."""
     session = AgentSession(Config(attach=(1,)))
-    session.outbox = outbox
+    session.outbox = Outbox(-1)
     session.state = RunState(INFO, SampleRing(session._ring.table))
     session.collectors = LocalCollectors(session.config, session.state, session.emit)
-    return session, outbox
+    return session
 
 
-def written(outbox: Outbox) -> list[list[Any]]:
-    lines = [json.loads(line) for line in outbox._lines]
-    outbox._lines.clear()
-    return lines
+def take_messages(session: AgentSession) -> list[list[Any]]:
+    messages = [json.loads(line) for line in session.outbox._lines]
+    session.outbox._lines.clear()
+    return messages
 
 
-def batch(table: StackTable, first: int, size: int) -> SampleBatch:
-    """Samples in functions that nobody was in before."""
-    stacks = [table.stack_id([table.frame_id(f"f{n}", "o")]) for n in range(first, first + size)]
-    return SampleBatch(tuple(StackSample(1.0, 1, 1, "c", "e", 1, stack) for stack in stacks))
+def batch_of_new_stacks(table: StackTable, first: int, size: int) -> SampleBatch:
+    """Return one sample each in the functions f<first>, f<first + 1> and so on."""
+    frames = [table.frame_id(f"f{number}", "app") for number in range(first, first + size)]
+    stacks = [table.stack_id([frame]) for frame in frames]
+    return SampleBatch(tuple(StackSample(1.0, 1, 1, "app", "cycles", 1, stack) for stack in stacks))
 
 
-def test_stacks_are_forgotten_on_both_sides_and_never_confused() -> None:
-    session, outbox = agent()
-    there, here = session._ring.table, StackTable()
-    decoder, anew, seen = SampleDecoder(here), 0, []
-    for at in range(15):
-        session.emit(batch(there, 1000 * at, 1000))
-        for line in written(outbox):
-            if line[0] == ANEW:
-                decoder, anew = SampleDecoder(here), anew + 1
-            elif not decoder.define(line):
-                assert line[0] in KINDS
-                samples = decoder.batch(line).samples
-                seen += [here.frame(here.frames(s.stack)[0]).symbol for s in samples]
-    assert seen == [f"f{n}" for n in range(15_000)]
-    assert anew > 1 and len(there) < 13_000
+def test_both_sides_drop_old_stacks_without_mixing_up_ids(session: AgentSession) -> None:
+    remote_table, local_table = session.state.table, StackTable()
+    decoder, resets, symbols = SampleDecoder(local_table), 0, []
+
+    for first in range(0, 15_000, 1000):
+        session.emit(batch_of_new_stacks(remote_table, first, 1000))
+        for message in take_messages(session):
+            if message[0] == RESET:
+                decoder = SampleDecoder(local_table)
+                resets += 1
+            elif not decoder.define(message):
+                assert decoder.is_batch(message)
+                for sample in decoder.batch(message).samples:
+                    (frame,) = local_table.frames(sample.stack)
+                    symbols.append(local_table.frame(frame).symbol)
+
+    assert symbols == [f"f{number}" for number in range(15_000)]
+    assert resets > 1
+    assert len(remote_table) < 13_000
 
 
-def test_samples_that_the_connection_has_no_room_for_are_counted_as_lost() -> None:
-    session, outbox = agent()
+def test_statistics_are_sent_unchanged_while_nothing_is_dropped(session: AgentSession) -> None:
     session.emit(STATS)
-    assert written(outbox) == [["PipelineStats", *_fields(STATS)]]
-    outbox.backlog = MAX_BYTES_ON_THEIR_WAY + 1
-    session.emit(batch(session._ring.table, 0, 7))
-    assert not written(outbox)
+
+    (message,) = take_messages(session)
+    assert Decoder().value(PipelineStats, message) == STATS
+
+
+def test_samples_dropped_on_a_slow_connection_are_counted_as_lost(session: AgentSession) -> None:
+    session.outbox.backlog = MAX_BACKLOG_BYTES + 1
+    session.emit(batch_of_new_stacks(session.state.table, 0, 7))
+    assert not take_messages(session)
+
     session.emit(STATS)
-    (line,) = written(outbox)
-    assert line[3] == 2 + 7
-    (flaw,) = line[10]
-    assert flaw[1:4] == ["lost", "ssh", 7]
+
+    (message,) = take_messages(session)
+    stats = Decoder().value(PipelineStats, message)
+    assert stats.lost == STATS.lost + 7
+    (issue,) = stats.stack_issues
+    assert (issue.kind, issue.object, issue.samples) == (StackIssueKind.LOST, "ssh", 7)
 
 
-def _fields(stats: PipelineStats) -> list[Any]:
-    values = (getattr(stats, name) for name in PipelineStats.__dataclass_fields__)
-    return [list(value) if isinstance(value, tuple) else value for value in values]
-
-
-def test_the_options_that_concern_the_host_go_there() -> None:
+def test_only_options_that_concern_the_host_are_forwarded() -> None:
     config = Config(attach=(3, 4), frequency=49, event="cycles", call_graph="fp", delay=5)
-    packed = json.loads(json.dumps(pack_options(config)))
-    assert (packed["attach"], packed["frequency"], packed["delay"]) == ([3, 4], 49, 5)
-    assert "ssh" not in packed and "output" not in packed and "record" not in packed
+
+    options = json.loads(json.dumps(pack_options(config)))
+
+    assert (options["attach"], options["frequency"], options["delay"]) == ([3, 4], 49, 5)
+    assert not {"ssh", "output", "record"} & options.keys()

@@ -1,4 +1,4 @@
-"""Lines, times and listings on their way."""
+"""Framing and decoding of the messages between a session and its agent."""
 
 from __future__ import annotations
 
@@ -12,36 +12,38 @@ from hypothesis import strategies as st
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.listing import Instruction, Listing, SourceFile
 from kvtop.recording.codec import DecodeError, Decoder, dump_line
-from kvtop.remote.messages import Lines
+from kvtop.remote.messages import MessageParser
 
-DEEP = b"[" * 99_999 + b"\n"
-VALUES = st.recursive(
+DEEPLY_NESTED = b"[" * 99_999 + b"\n"
+JSON_VALUES = st.recursive(
     st.none() | st.booleans() | st.integers() | st.text(),
     lambda inner: st.lists(inner),
     max_leaves=9,
 )
 
 
-@given(st.lists(st.tuples(st.text(), VALUES)), st.integers(1, 9))
-def test_lines_come_whole_however_they_are_cut(messages: list[tuple[str, Any]], size: int) -> None:
+@given(st.lists(st.tuples(st.text(), JSON_VALUES)), st.integers(1, 9))
+def test_messages_are_reassembled_from_chunks_of_any_size(
+    messages: list[tuple[str, Any]], size: int
+) -> None:
     data = b"".join(dump_line(list(message)) for message in messages)
-    lines, got = Lines(), []
-    for at in range(0, len(data), size):
-        got += lines.feed(data[at : at + size])
-    assert got == [list(message) for message in messages]
+    parser, parsed = MessageParser(), []
+    for start in range(0, len(data), size):
+        parsed += parser.feed(data[start : start + size])
+    assert parsed == [list(message) for message in messages]
 
 
-@pytest.mark.parametrize("data", [b"x\n", b"{}\n", b"[]\n", b"[1]\n", b"\xff\n", DEEP])
-def test_what_is_no_message_is_refused(data: bytes) -> None:
+@pytest.mark.parametrize("data", [b"x\n", b"{}\n", b"[]\n", b"[1]\n", b"\xff\n", DEEPLY_NESTED])
+def test_a_line_that_is_not_a_message_is_rejected(data: bytes) -> None:
     with pytest.raises(DecodeError):
-        list(Lines().feed(data))
+        list(MessageParser().feed(data))
 
 
-def test_a_line_without_an_end_is_not_kept() -> None:
-    lines = Lines()
+def test_an_endless_line_is_rejected() -> None:
+    parser = MessageParser()
     with pytest.raises(DecodeError):
         for _ in range(20):
-            list(lines.feed(b"x" * (1 << 20)))
+            list(parser.feed(b"x" * (1 << 20)))
 
 
 LISTING = Listing(
@@ -56,13 +58,15 @@ LISTING = Listing(
 )
 
 
-def test_listings_and_frames_come_as_they_went() -> None:
-    for one in (LISTING, Listing(), Frame("f", "a.out", FrameKind.NATIVE, "a.c", 3)):
-        assert Decoder().value(type(one), json.loads(dump_line(one))) == one
+@pytest.mark.parametrize(
+    "value", [LISTING, Listing(), Frame("f", "a.out", FrameKind.NATIVE, "a.c", 3)]
+)
+def test_listings_and_frames_survive_a_round_trip(value: object) -> None:
+    assert Decoder().value(type(value), json.loads(dump_line(value))) == value
 
 
-@given(VALUES)
-def test_nonsense_is_no_listing_and_no_frame(raw: object) -> None:
-    for kind in (Listing, Frame):
+@given(JSON_VALUES)
+def test_arbitrary_json_is_rejected_as_a_listing_or_frame(raw: object) -> None:
+    for value_type in (Listing, Frame):
         with pytest.raises(DecodeError):
-            Decoder().value(kind, raw)
+            Decoder().value(value_type, raw)

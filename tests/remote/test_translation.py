@@ -1,4 +1,4 @@
-"""Translation of a remote host's events to the local clock."""
+"""Translation of a remote host's events to the local clock and to unique PIDs."""
 
 from __future__ import annotations
 
@@ -23,9 +23,10 @@ from kvtop.events import (
     TimedRequest,
     Timestamp,
     WaitStats,
+    pid_on_host,
 )
 from kvtop.recording.reader import times_of
-from kvtop.remote.translation import shift_timestamps
+from kvtop.remote.translation import shift_timestamps, with_unique_ids
 from tests.factories.recordings import EVENT_CLASSES, strategy, table_of
 
 OFFSET = 1024.0
@@ -88,3 +89,34 @@ def test_every_event_has_its_timestamps_shifted_and_nothing_else(
     assert leaves(shifted) == [
         (hint, value + OFFSET if hint == Timestamp else value) for hint, value in leaves(event)
     ]
+
+
+def pids_in(value: Any) -> list[int]:
+    """Find PIDs by field name, so that a field that lacks the `ProcessId` type is noticed."""
+    if isinstance(value, StackSample):
+        return [value.pid, value.tid]
+    if isinstance(value, tuple):
+        return [pid for item in value for pid in pids_in(item)]
+    pids = []
+    for field in dataclasses.fields(value) if dataclasses.is_dataclass(value) else ():
+        member = getattr(value, field.name)
+        if field.name in ("pid", "tid", "parent", "thread"):
+            pids.append(member or 0)
+        else:
+            pids += pids_in(member)
+    return pids
+
+
+@pytest.mark.parametrize("event_class", EVENT_CLASSES)
+@settings(max_examples=10)
+@given(st.data())
+def test_every_pid_becomes_unique_to_its_host(
+    event_class: type[Event], data: st.DataObject
+) -> None:
+    event = data.draw(strategy(event_class, TABLE))
+
+    first = pids_in(with_unique_ids(event, 1, "db1"))
+    second = pids_in(with_unique_ids(event, 2, "db2"))
+
+    assert all(pid != other for pid, other in zip(first, second, strict=True) if pid)
+    assert list(map(pid_on_host, first)) == list(map(pid_on_host, second))

@@ -24,7 +24,7 @@ from kvtop.workload.etcd.traces import LoggedRequest
 from kvtop.workload.supervisor import protocol
 from tests.collectors.helpers import KVTOP, kvtop, needs_perf, processes, until
 from tests.e2e.terminal import Terminal
-from tests.remote.test_agent import near, real
+from tests.remote.test_agent import fake_ssh, python_wrapper
 
 SECRET = "FAKE_0a1b2c3d4e5f"
 URL = f"postgres://app:{SECRET}@db/shop"
@@ -110,7 +110,7 @@ def test_no_redact_keeps_the_command_line(tmp_path: Path, pid: int) -> None:
 def test_ssh_agent_redacts_unless_told_not_to(
     tmp_path: Path, pid: int, options: list[str], expected: str
 ) -> None:
-    ssh = shlex.join(near(tmp_path, real(sys.executable)))
+    ssh = shlex.join(fake_ssh(tmp_path, python_wrapper(sys.executable)))
 
     outputs = record(tmp_path, "--ssh", "there", "--ssh-command", ssh, *options, str(pid))
 

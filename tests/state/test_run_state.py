@@ -1,4 +1,4 @@
-"""Each event lands in the store that shows it, and moves that store's revision only."""
+"""How `RunState` accumulates events, and how it keeps its memory bounded."""
 
 from __future__ import annotations
 
@@ -45,8 +45,8 @@ def sample(state: RunState, time: float, pid: int, comm: str = "python") -> Stac
     return StackSample(time, pid, pid, comm, "cpu-clock", 1, stack)
 
 
-def status(name: str, role: Role, term: int | None = 1, **more: object) -> NodeStatus:
-    fields: dict[str, object] = {"time": 1.0, "pid": 10, "state": NodeState.UP} | more
+def status(name: str, role: Role, term: int | None = 1, **overrides: object) -> NodeStatus:
+    fields: dict[str, object] = {"time": 1.0, "pid": 10, "state": NodeState.UP} | overrides
     return NodeStatus(name=name, role=role, term=term, **fields)  # type: ignore[arg-type]
 
 
@@ -71,7 +71,7 @@ def revisions(state: RunState) -> dict[str, int]:
 
 
 @pytest.mark.parametrize(
-    ("event", "moved"),
+    ("event", "changed_part"),
     [
         (CounterReading(1.0, 0.5, "node0", "task-clock", 400.0, "ms"), "counters"),
         (stress(1.0, 10), "stress"),
@@ -85,14 +85,16 @@ def revisions(state: RunState) -> dict[str, int]:
         (TargetsChanged(1.0, ()), "header"),
     ],
 )
-def test_an_event_moves_its_own_revision_only(state: RunState, event: Event, moved: str) -> None:
+def test_an_event_changes_only_the_revision_of_its_own_part(
+    state: RunState, event: Event, changed_part: str
+) -> None:
     before = revisions(state)
     state.apply(event)
     after = revisions(state)
-    assert {name for name in after if after[name] != before[name]} == {moved}
+    assert {name for name in after if after[name] != before[name]} == {changed_part}
 
 
-def test_counters_keep_the_rate_and_a_gap_where_nothing_was_counted(state: RunState) -> None:
+def test_counters_are_stored_as_rates_with_gaps_for_missing_values(state: RunState) -> None:
     for time, value in ((1.0, 400.0), (1.5, None), (2.0, 100.0)):
         state.apply(CounterReading(time, 0.5, "node0", "faults", value, ""))
     state.apply(CounterReading(2.0, 0.5, "client0", "cycles", None, "", supported=False))
@@ -106,7 +108,7 @@ def test_counters_keep_the_rate_and_a_gap_where_nothing_was_counted(state: RunSt
     assert state.counters.series("node0", "cycles") is None
 
 
-def test_readings_that_come_late_are_passed_over(state: RunState) -> None:
+def test_out_of_order_readings_are_ignored(state: RunState) -> None:
     state.apply(CounterReading(2.0, 0.5, "node0", "faults", 1.0, ""))
     state.apply(CounterReading(1.0, 0.5, "node0", "faults", 9.0, ""))
     last = state.counters.last("node0", "faults")
@@ -116,20 +118,20 @@ def test_readings_that_come_late_are_passed_over(state: RunState) -> None:
     assert state.stress.last is not None and state.stress.last.operations == 5
 
 
-def test_stress_history(state: RunState) -> None:
+def test_a_stress_interval_without_operations_has_no_latency(state: RunState) -> None:
     state.apply(stress(1.0, 10))
     state.apply(stress(1.5, 0, p99=None))
     assert state.stress.rate.since(0) == [(1.0, 20.0), (1.5, 0.0)]
     assert state.stress.p99.since(0) == [(1.0, 0.002), (1.5, None)]
 
 
-def test_samples_carry_label_and_role_of_their_moment(state: RunState) -> None:
+def test_samples_get_the_label_and_role_that_their_process_had_at_the_time(state: RunState) -> None:
     state.apply(TargetsChanged(0.0, (Target("node0", 10, Role.UNKNOWN),)))
     state.apply(status("node0", Role.FOLLOWER))
     state.apply(SampleBatch((sample(state, 1.0, 10),)))
     state.apply(status("node0", Role.LEADER))
     state.apply(SampleBatch((sample(state, 2.0, 10), sample(state, 3.0, 99, "zsh"))))
-    seen = [(s.time, label, role) for s, label, role in state.ring.iter_samples()]
+    seen = [(kept.time, label, role) for kept, label, role in state.ring.iter_samples()]
     assert seen == [
         (1.0, "node0", Role.FOLLOWER),
         (2.0, "node0", Role.LEADER),
@@ -137,7 +139,7 @@ def test_samples_carry_label_and_role_of_their_moment(state: RunState) -> None:
     ]
 
 
-def test_a_restarted_node_is_known_by_its_new_process(state: RunState) -> None:
+def test_a_restarted_node_is_recognized_by_its_new_pid(state: RunState) -> None:
     state.apply(status("node0", Role.LEADER, pid=10))
     state.apply(TargetsChanged(2.0, (Target("node0", 11, Role.UNKNOWN),)))
     state.apply(SampleBatch((sample(state, 2.0, 11),)))
@@ -146,7 +148,7 @@ def test_a_restarted_node_is_known_by_its_new_process(state: RunState) -> None:
     assert state.targets["node0"].pid == 11
 
 
-def test_the_leader_is_the_live_one_of_the_highest_term_and_a_change_is_marked(
+def test_the_live_leader_with_the_highest_term_leads_and_elections_are_marked(
     state: RunState,
 ) -> None:
     state.apply(status("node0", Role.LEADER, term=3, pid=10))
@@ -155,22 +157,24 @@ def test_the_leader_is_the_live_one_of_the_highest_term_and_a_change_is_marked(
     state.apply(status("node1", Role.LEADER, term=4, pid=11, time=3.0))
     assert state.cluster.leader == "node1"
     state.apply(status("node1", Role.LEADER, term=4, pid=None, state=NodeState.DOWN, time=4.0))
-    marks = [(m.time, m.kind, m.label, m.text) for m in state.markers.items]
-    assert marks == [
+    markers = [
+        (marker.time, marker.kind, marker.label, marker.text) for marker in state.markers.items
+    ]
+    assert markers == [
         (1.0, MarkerKind.ELECTION, "node0", "node0 is leader in term 3"),
         (3.0, MarkerKind.ELECTION, "node1", "node1 elected (term 4) after about 1.0 s"),
     ]
     assert state.cluster.leader == "node0"
 
 
-def test_sample_rate_comes_from_two_readings_of_the_pipe(state: RunState) -> None:
+def test_the_sample_rate_is_computed_within_one_stream_only(state: RunState) -> None:
     for time, samples in ((1.0, 100), (2.0, 280), (3.0, 50)):
         state.apply(pipeline(time, samples))
     assert state.sample_rate.since(0) == [(2.0, 180.0)]
     assert state.pipeline is not None and state.pipeline.samples == 50
 
 
-def test_health_of_a_silent_collector_is_starting(state: RunState) -> None:
+def test_a_collector_is_starting_until_it_reports(state: RunState) -> None:
     assert state.health("perf").health is Health.STARTING
     state.apply(CollectorStatus(1.0, "perf", Health.UNAVAILABLE, "perf is missing"))
     assert state.health("perf").reason == "perf is missing"
@@ -184,11 +188,11 @@ def test_logs_and_markers_are_bounded(state: RunState) -> None:
     assert len(state.markers.items) <= 500 and state.markers.items[-1].text == "2999"
 
 
-def test_wall_clock(state: RunState) -> None:
+def test_monotonic_time_converts_to_unix_time(state: RunState) -> None:
     assert state.wall_time(5.0) == 1_000_005.0
 
 
-def test_the_first_event_of_what_is_sampled_is_shown_until_another_is_chosen(
+def test_the_first_sampled_event_is_shown_unless_the_user_chose_another(
     state: RunState,
 ) -> None:
     stack = state.table.stack_id([state.table.frame_id("f", "o")])
@@ -211,24 +215,24 @@ def test_the_first_event_of_what_is_sampled_is_shown_until_another_is_chosen(
     assert state.ring.event == "d"
 
 
-def test_how_long_perf_sampled_is_known_without_the_gaps(state: RunState) -> None:
+def test_sampled_time_excludes_the_gaps_between_streams(state: RunState) -> None:
     for time, sampled in ((10, 0), (11, 1), (12, 2), (20, 0), (21, 1)):
         state.apply(replace(pipeline(time, 0), sampled_seconds=sampled))
     assert state.sampled_spans.first == 10
-    assert (
-        state.sampled_spans.within(0, 100) == 2 + 1
-        and state.sampled_spans.within(11, 20.5) == 1 + 0.5
-    )
+    assert state.sampled_spans.within(0, 100) == 2 + 1
+    assert state.sampled_spans.within(11, 20.5) == 1 + 0.5
     state.apply(SampleBatch((sample(state, 21.5, 7),)))
-    assert state.sampled_spans.within(0, 100) == 2 + 1.5, "newer than the newest statistics"
+    assert state.sampled_spans.within(0, 100) == 2 + 1.5, (
+        "samples extend the span beyond the statistics"
+    )
 
 
-def test_when_waits_were_recorded_is_known_as_long_as_they_are_held(state: RunState) -> None:
+def test_recorded_wait_time_covers_only_samples_that_are_still_held(state: RunState) -> None:
     def stats(time: float, since: float) -> WaitStats:
         return WaitStats(time, since, 1.0, 1.0, 1, 1, 0)
 
-    for told in (stats(20, 20), stats(21, 20.5), stats(30, 20.5), stats(50, 49), stats(55, 49)):
-        state.apply(told)
+    for update in (stats(20, 20), stats(21, 20.5), stats(30, 20.5), stats(50, 49), stats(55, 49)):
+        state.apply(update)
     waits = state.waits
     assert waits.recorded(0, 100) == 9.5 + 6
     assert waits.recorded(25, 50) == 5 + 1 and waits.recorded(31, 48) == 0
@@ -236,24 +240,24 @@ def test_when_waits_were_recorded_is_known_as_long_as_they_are_held(state: RunSt
     assert waits.recorded(0, 100) == 5 + 6
 
 
-def test_of_processes_that_come_and_go_for_days_few_are_remembered(state: RunState) -> None:
+def test_usage_and_labels_of_exited_processes_are_bounded(state: RunState) -> None:
     main = Target("db(1)", 1, Role.OTHER)
     for time in range(6000):
         child = Target(f"db({time + 2})", time + 2, Role.OTHER, parent=1)
         state.apply(TargetsChanged(time, (main, child)))
-        for one in (main, child):
-            state.apply(ProcessUsage(time, one.label, one.pid, 1.0, 1, 1, "running"))
+        for target in (main, child):
+            state.apply(ProcessUsage(time, target.label, target.pid, 1.0, 1, 1, "running"))
     assert len(state.cluster.usage) < 700 and len(state._labels) <= 5000
     state.apply(SampleBatch((sample(state, 6000, 1), sample(state, 6000, 6001))))
     assert set(state.ring.stack_counts_by(ALL_SAMPLES, GroupKey.LABEL)) == {"db(1)", "db(6001)"}
 
 
-def test_counters_of_processes_that_ended_long_ago_are_forgotten(state: RunState) -> None:
+def test_counters_of_processes_that_exited_long_ago_are_dropped(state: RunState) -> None:
     for n in range(300):
         state.apply(TargetsChanged(60.0 * n, (Target(f"worker({n})", n + 1, Role.OTHER),)))
         for second in range(3):
             at = 60.0 * n + second
             state.apply(CounterReading(at, 1.0, f"worker({n})", "task-clock", 5.0, "msec"))
-    # Those of the last ten minutes, and a few before them.
+    # The processes of the last ten minutes remain, plus a bounded number of older ones.
     assert 10 < len(state.counters.labels) < 100
     assert state.counters.total("worker(299)", "task-clock") is not None

@@ -1,4 +1,4 @@
-"""The first of several tasks to end ends the others."""
+"""Timeouts, cancellation and polling intervals."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 from kvtop.util.async_tasks import CpuThrottle, aligned_delay, cancel, first_completed, set_within
 
 
-async def test_the_others_have_ended_when_the_first_result_is_there() -> None:
+async def test_first_completed_waits_until_the_other_tasks_have_been_cancelled() -> None:
     ended = []
 
     async def endless() -> int:
@@ -30,7 +30,7 @@ async def test_the_others_have_ended_when_the_first_result_is_there() -> None:
     assert ended == [True]
 
 
-async def test_an_error_of_the_first_is_raised() -> None:
+async def test_first_completed_raises_the_error_of_the_first_task() -> None:
     async def fail() -> None:
         raise ValueError("no")
 
@@ -38,22 +38,21 @@ async def test_an_error_of_the_first_is_raised() -> None:
         await first_completed(asyncio.Event().wait(), fail())
 
 
-async def test_a_shielded_future_lives_on() -> None:
+async def test_first_completed_does_not_cancel_a_shielded_future() -> None:
     lost = asyncio.get_running_loop().create_future()
     assert await first_completed(asyncio.shield(lost), asyncio.sleep(0, "slept")) == "slept"
     assert not lost.done()
 
 
 @pytest.mark.parametrize("interval", [1.0, 0.5, 0.25])
-def test_what_is_done_again_and_again_wakes_kvtop_up_together(interval: float) -> None:
+def test_aligned_delay_ends_on_a_multiple_of_the_interval(interval: float) -> None:
     for _ in range(20):
         before = time.monotonic()
         pause = aligned_delay(interval)
         after = time.monotonic()
-        # What has only just been done is not done again at once.
         assert interval / 2 <= pause <= 1.5 * interval
-        due = (after + pause + 1e-6) // interval * interval
-        assert before + pause - 1e-6 <= due
+        wake_up_at = (after + pause + 1e-6) // interval * interval
+        assert before + pause - 1e-6 <= wake_up_at
         time.sleep(0.03)
 
 

@@ -15,7 +15,7 @@ import asyncio
 import time
 from collections.abc import Sequence
 
-from kvtop.collectors.base import Reporting
+from kvtop.collectors.base import StatusReporter
 from kvtop.collectors.proc.machine import MachineMonitor
 from kvtop.collectors.proc.overhead import OverheadMeter
 from kvtop.collectors.proc.process import CountStarted, ProcessMonitor
@@ -37,7 +37,7 @@ _MAX_THREAD_POLLS_PER_SECOND = 400
 _MAX_SCHEDSTAT_READS_PER_SECOND = 200
 
 
-class ActivityCollector(Reporting):
+class ActivityCollector(StatusReporter):
     """Emits `ProcessUsage` and `ProcessActivity` per target, `MachineActivity` and `Overhead`."""
 
     name = "activity"

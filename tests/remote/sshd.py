@@ -1,4 +1,4 @@
-"""A host to log in to: an sshd of our own on the loopback interface, with keys for this once."""
+"""A private sshd on the loopback interface, with throwaway keys."""
 
 from __future__ import annotations
 
@@ -39,8 +39,8 @@ StrictHostKeyChecking yes
 
 
 @dataclass(frozen=True)
-class Host:
-    """``options`` are what kvtop needs to get there."""
+class SshServer:
+    """A running sshd. ``options`` are the command-line options with which kvtop reaches it."""
 
     directory: Path
     port: int
@@ -65,22 +65,22 @@ class Host:
 
 
 @contextmanager
-def sshd(directory: Path, ip: str = "127.0.0.1") -> Iterator[Host]:
-    """Start one; skips the test, with the reason, where that cannot be done."""
+def sshd(directory: Path, ip: str = "127.0.0.1") -> Iterator[SshServer]:
+    """Run an sshd, or skip the test if that is not possible here."""
     if not Path(SSHD).exists() or shutil.which("ssh") is None:
         pytest.skip("openssh-server or openssh-client is not installed")
     for name in ("host", "user"):
         args = ["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", str(directory / name)]
         subprocess.run(args, check=True, stdin=subprocess.DEVNULL)
-    with socket.create_server((ip, 0)) as free:
-        port = free.getsockname()[1]
+    with socket.create_server((ip, 0)) as probe:
+        port = probe.getsockname()[1]
     shutil.copy(directory / "user.pub", directory / "authorized")
     key = (directory / "host.pub").read_text()
     (directory / "known").write_text(f"[{ip}]:{port} {key}")
     (directory / "config").write_text(_SSH_CONFIG.format(directory=directory))
     (directory / "sshd").write_text(_CONFIG.format(directory=directory, ip=ip, port=port))
     if os.geteuid() == 0:
-        # Where it separates its privileges; packages leave that to the start of the service.
+        # sshd needs its privilege separation directory, which normally the service creates.
         Path("/run/sshd").mkdir(mode=0o755, exist_ok=True)
     log = directory / "log"
     process = subprocess.Popen(
@@ -94,10 +94,10 @@ def sshd(directory: Path, ip: str = "127.0.0.1") -> Iterator[Host]:
                 break
             except OSError:
                 if process.poll() is not None or time.monotonic() > deadline:
-                    said = log.read_text() if log.exists() else ""
-                    pytest.skip(f"sshd does not start here: {said.strip()[-200:]}")
+                    output = log.read_text() if log.exists() else ""
+                    pytest.skip(f"sshd does not start here: {output.strip()[-200:]}")
                 time.sleep(0.05)
-        yield Host(directory, port, process.pid, ip)
+        yield SshServer(directory, port, process.pid, ip)
     finally:
         process.kill()
         process.wait()
