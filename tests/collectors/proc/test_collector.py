@@ -418,7 +418,9 @@ async def test_slow_clients_of_a_proxy_are_linked_to_its_upstream() -> None:
 
     slow = next(interval for interval in intervals if interval.inbound.slow_latency)
     assert slow.inbound.slow_clients == 1
-    assert (slow.outbound.upstream, slow.outbound.pending_calls) == (address, 1)
+    assert slow.outbound.pending_calls == 1
+    # The address may be preceded by the name of the test runner, which owns the listener.
+    assert slow.outbound.upstream.rpartition(" at ")[2] == address
 
 
 FIFTY_QUERIES_PER_REQUEST = """
