@@ -1,1 +1,1 @@
-"""Each collector is one source of figures: it emits events and never touches the screen."""
+"""Collectors: each reads one source of data and emits events. None of them touches the UI."""

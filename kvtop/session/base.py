@@ -97,7 +97,7 @@ class Collectors:
         """
         raise NotImplementedError
 
-    def code_place(self, frame: Frame) -> CodeAddress | None:
+    def code_address(self, frame: Frame) -> CodeAddress | None:
         """Return the address of a sample in a compiled function; None if it was never sampled."""
         return None
 
@@ -216,7 +216,7 @@ class Session(ABC):
             self.on_location_resolved()
 
         return NativeLines(
-            self.collectors.code_place, self.collectors.find_hottest_lines, emit_location
+            self.collectors.code_address, self.collectors.find_hottest_lines, emit_location
         )
 
     @cached_property

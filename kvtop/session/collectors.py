@@ -245,7 +245,7 @@ class LocalCollectors(Collectors):
         if isinstance(event, Batch):
             self._sources.note_samples(event.samples)
         elif isinstance(event, FunctionLocation):
-            code = self.code_place(
+            code = self.code_address(
                 Frame(event.inlined_into or event.symbol, event.object, FrameKind.NATIVE)
             )
             if code is not None:
@@ -420,9 +420,9 @@ class LocalCollectors(Collectors):
 
         return await asyncio.to_thread(describe_tasks, pid)
 
-    def code_place(self, frame: Frame) -> CodeAddress | None:
+    def code_address(self, frame: Frame) -> CodeAddress | None:
         """Return the address of a sample in a compiled function, if perf has one."""
-        return None if self.record is None else self.record.code_place(frame)
+        return None if self.record is None else self.record.code_address(frame)
 
     async def find_hottest_lines(
         self, frames: Iterable[Frame], span: SampleRange

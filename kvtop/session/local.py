@@ -208,11 +208,11 @@ class AttachedSession(LocalSession):
         # A cgroup already includes the children of its processes.
         descendants = () if criteria.is_group else children(matches.pids)
 
-        self._selection_warning = matches.remark
+        self._selection_warning = matches.warning
         room = max(0, MAX_TARGETS - len(selected))
         if len(descendants) > room:
             too_many = f"Only {room} of {len(descendants):,} child processes are profiled."
-            self._selection_warning = f"{matches.remark} {too_many}".lstrip()
+            self._selection_warning = f"{matches.warning} {too_many}".lstrip()
         return _title(selected, len(descendants)), (*selected, *descendants[:room])
 
     def _python_frames(self, targets: tuple[Target, ...]) -> str:

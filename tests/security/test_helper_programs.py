@@ -120,7 +120,7 @@ async def test_binutils_run_without_privileges(
     work = Frame("work", "busy", FrameKind.NATIVE)
 
     async with running(record, lambda event: None):
-        await until(lambda: record.code_place(work))
+        await until(lambda: record.code_address(work))
         listing = await record.annotate(work, SampleRange(0, time.monotonic()))
 
     assert listing.instructions

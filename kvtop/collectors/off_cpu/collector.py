@@ -119,7 +119,7 @@ class OffCpu(RestartingCollector):
     ) -> str:
         call_graph = choose_call_graph(pids, self._call_graph)
         threads = len(rates)
-        flaws = StackIssueCounts(self._table.object_aliases)
+        issues = StackIssueCounts(self._table.object_aliases)
 
         def emit_samples(samples: list[StackSample]) -> None:
             self._report(emit, Health.OK)
@@ -129,11 +129,11 @@ class OffCpu(RestartingCollector):
         wakers = self._wakers
         deliver = emit_samples if wakers is None else wakers.add
         self._recordings += [
-            _Recording(pids, group, call_graph, self._table, self._substitutes, deliver, flaws)
+            _Recording(pids, group, call_graph, self._table, self._substitutes, deliver, issues)
             for group in groups
         ]
         tasks = [
-            self._report_stats(groups, threads, call_graph, flaws, emit),
+            self._report_stats(groups, threads, call_graph, issues, emit),
             self._until_changed(),
         ]
         tasks += [recording.run() for recording in self._recordings]
@@ -152,7 +152,7 @@ class OffCpu(RestartingCollector):
         groups: list[SampledThreads],
         threads: int,
         call_graph: str,
-        flaws: StackIssueCounts,
+        issues: StackIssueCounts,
         emit: Emit,
     ) -> str:
         """Emit WaitStats once per second. Return the reason when recording has to stop."""
@@ -183,7 +183,7 @@ class OffCpu(RestartingCollector):
             lost = sum(r.lost for r in recordings if r.first_sample_time is not None)
             samples = sum(recording.samples for recording in recordings)
             dumps = any(recording.rewriter.dumps.pids for recording in recordings)
-            explained = flaws.explained(call_graph, dumps)
+            explained = issues.explained(call_graph, dumps)
             emit(WaitStats(now, since, rate, stack_rate, every, threads, lost, samples, explained))
 
             seconds_above_limit = seconds_above_limit + 1 if rate > self._max_switches else 0
@@ -213,7 +213,7 @@ class _Recording(Stream):
         table: StackTable,
         substitutes: SubstituteFiles,
         take: Callable[[list[StackSample]], None],
-        flaws: StackIssueCounts,
+        issues: StackIssueCounts,
     ) -> None:
         self.waits = WaitTracker()
         self._deliver_samples = take
@@ -227,7 +227,7 @@ class _Recording(Stream):
         """
         self._lost_before = self._kernel_samples = 0
         parser = ScriptParser(table, substitutes.names, symbols=ObjectSymbols())
-        parser.flaws = flaws
+        parser.issues = issues
         parser.set_call_graph(call_graph)
         command = switches_command(pids, group.tids, call_graph, group.every)
         control = Control()
@@ -277,7 +277,7 @@ class _Recording(Stream):
     def _mark_kernel_only(self, sample: StackSample) -> StackSample:
         """Mark a sample that has only a kernel stack by design, so that it is not an issue."""
         table = self._table
-        self._parser.flaws.add(find_stack_issues(table, sample.stack), -1)
+        self._parser.issues.add(find_stack_issues(table, sample.stack), -1)
         self._kernel_samples += 1
         path = [table.intern(USER_NOT_SAMPLED), *table.frames(sample.stack)]
         return sample._replace(stack=table.stack_id(path))

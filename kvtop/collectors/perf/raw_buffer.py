@@ -260,10 +260,10 @@ def write_perf_file(file: BinaryIO, metadata: Iterable[Record], samples: Iterabl
             metadata_bytes.append(data)
     file.write(bytes(_HEADER.size))
     sections = [(file.tell(), file.write(ids)) for _, ids in attrs]
-    attrs_at = file.tell()
+    attrs_offset = file.tell()
     for (attr, _), section in zip(attrs, sections, strict=True):
         file.write(attr + _SECTION.pack(*section))
-    data_at = file.tell()
+    data_offset = file.tell()
     file.writelines(metadata_bytes)
     file.writelines(samples)
     data_end = file.tell()
@@ -276,6 +276,6 @@ def write_perf_file(file: BinaryIO, metadata: Iterable[Record], samples: Iterabl
     file.writelines(features[kind] for kind in kinds)
     bits = sum(1 << kind for kind in kinds).to_bytes(_FEATURE_BITS // 8, "little")
     attr_size = len(attrs[0][0]) + _SECTION.size if attrs else 0
-    section_bounds = attrs_at, data_at - attrs_at, data_at, data_end - data_at
+    section_bounds = attrs_offset, data_offset - attrs_offset, data_offset, data_end - data_offset
     file.seek(0)
     file.write(_HEADER.pack(pipe.MAGIC, _HEADER.size, attr_size, *section_bounds, 0, 0, bits))

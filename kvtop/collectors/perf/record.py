@@ -218,20 +218,20 @@ class PerfRecord(StatusReporter):
             # Targets that exit are not a failure of perf.
             self._report(emit, Health.OK if self._parser.samples else Health.STARTING)
 
-    def code_place(self, frame: Frame) -> CodeAddress | None:
+    def code_address(self, frame: Frame) -> CodeAddress | None:
         """Return where a function was first sampled, or None if that is unknown."""
-        return self._parser.frames.code_place(frame)
+        return self._parser.frames.code_address(frame)
 
     async def find_hottest_lines(
         self, frames: Iterable[Frame], span: SampleRange
     ) -> list[FunctionLocation]:
         """Return the source line with the most samples in each of these compiled functions."""
-        codes = {frame: code for frame in frames if (code := self.code_place(frame)) is not None}
+        codes = {frame: code for frame in frames if (code := self.code_address(frame)) is not None}
         return await source_lines.find_hottest_lines(self.window, codes, span)
 
     async def annotate(self, frame: Frame, span: SampleRange) -> Listing:
         """Return samples per line and instruction of a native function. Raises AnnotateError."""
-        return await disassembly.annotate(self.window, frame, self.code_place(frame), span)
+        return await disassembly.annotate(self.window, frame, self.code_address(frame), span)
 
     async def _stream_once(self, pids: tuple[int, ...], emit: Emit) -> str:
         """Run perf until it exits, and return a message that says why it did."""
@@ -242,7 +242,7 @@ class PerfRecord(StatusReporter):
         before, call_graph = self.call_graph, self._unwinding.begin(unwound)
         if call_graph != before:
             self._parser.set_call_graph(call_graph)
-            self._parser.flaws.archive()
+            self._parser.issues.archive()
             self._restart_quality_window()
         sampling = replace(self.options, pids=pids, call_graph=call_graph)
         command = sampling.command(start_disabled=delay > 0, all_cpus=all_cpus)
@@ -305,7 +305,7 @@ class PerfRecord(StatusReporter):
         while True:
             if mappings.send_after_loss():
                 # The stacks so far were truncated by the lost records, not by the program.
-                self._parser.flaws.archive()
+                self._parser.issues.archive()
                 self._restart_quality_window()
             self._adjust_downsampling()
             self._check_coverage(emit)
@@ -347,16 +347,16 @@ class PerfRecord(StatusReporter):
         emit(self._stats.read(self.options, now, max(0.0, now - self._sampling_since)))
 
     def _restart_quality_window(self) -> None:
-        self._quality_window_start = time.monotonic(), self._parser.samples, self._parser.broken
+        self._quality_window_start = time.monotonic(), self._parser.samples, self._parser.truncated
 
     def _check_stacks(self, emit: Emit) -> None:
         """Switch the unwinding method or report a problem if many stacks are truncated."""
         now = time.monotonic()
         checked_at, samples_before, truncated_before = self._quality_window_start
         samples = self._parser.samples - samples_before
-        broken = self._parser.broken - truncated_before
-        if samples >= _MIN_SAMPLES_TO_SWITCH_UNWINDER and broken:
-            share, rate = broken / samples, samples / (now - checked_at)
+        truncated = self._parser.truncated - truncated_before
+        if samples >= _MIN_SAMPLES_TO_SWITCH_UNWINDER and truncated:
+            share, rate = truncated / samples, samples / (now - checked_at)
             if self._unwinding.should_change(
                 share, rate, self._stats.most_common_truncation().hint
             ):
@@ -366,7 +366,7 @@ class PerfRecord(StatusReporter):
         if now - checked_at < _QUALITY_WINDOW_SECONDS or samples < ENOUGH_SAMPLES:
             return
         self._restart_quality_window()
-        if broken <= _MAX_TRUNCATED_SHARE * samples:
+        if truncated <= _MAX_TRUNCATED_SHARE * samples:
             self._report_sampling(emit)
         else:
             worst = self._stats.most_common_truncation()

@@ -63,7 +63,7 @@ class ScriptParser:
         symbols: ObjectSymbols | None = None,
     ) -> None:
         self.samples = 0
-        self.flaws = StackIssueCounts(table.object_aliases)
+        self.issues = StackIssueCounts(table.object_aliases)
         self.malformed = 0
         self.frames = FrameParser(table, renamed, cache_size, symbols)
         self._table = table
@@ -85,14 +85,14 @@ class ScriptParser:
         self._forget_ids()
 
     @property
-    def broken(self) -> int:
+    def truncated(self) -> int:
         """The number of samples whose stack does not reach the start of its thread."""
-        return self.flaws.total(StackIssueKind.TRUNCATED)
+        return self.issues.total(StackIssueKind.TRUNCATED)
 
     @property
-    def unresolved(self) -> int:
+    def unsymbolized(self) -> int:
         """The number of samples whose leaf frame is unsymbolized."""
-        return self.flaws.total(StackIssueKind.UNSYMBOLIZED_LEAF)
+        return self.issues.total(StackIssueKind.UNSYMBOLIZED_LEAF)
 
     def feed(self, data: bytes, now: float = inf) -> list[StackSample]:
         """Return the samples whose text ``data`` completes.
@@ -177,7 +177,7 @@ class ScriptParser:
         stacks, issues_by_stack = self._stack_by_hash, self._issues_by_stack
         samples: list[StackSample] = []
         append, make = samples.append, tuple.__new__
-        flaws: list[tuple[IssueKey, ...]] = []
+        issues: list[tuple[IssueKey, ...]] = []
         for block in text.split("\n\n"):
             try:
                 thread_and_time, period_and_event, stack = block.split(_FIELD_END, 2)
@@ -196,10 +196,10 @@ class ScriptParser:
                 append(sample)
                 stack_id = sample.stack
             if stack_id in issues_by_stack:
-                flaws.append(issues_by_stack[stack_id])
+                issues.append(issues_by_stack[stack_id])
         self.samples += len(samples)
-        for stack_issues, count in Counter(flaws).items():
-            self.flaws.add(stack_issues, count)
+        for stack_issues, count in Counter(issues).items():
+            self.issues.add(stack_issues, count)
         return samples
 
     def _parse_event(self, text: str) -> tuple[str, int]:
@@ -251,9 +251,9 @@ class ScriptParser:
         if len(self._stack_by_hash) >= self._cache_size:
             self._forget_stacks()
         self._stack_by_hash[hash(text)] = stack_id
-        flaws = self._find_issues(stack_id, frames)
-        if flaws:
-            self._issues_by_stack[stack_id] = flaws
+        issues = self._find_issues(stack_id, frames)
+        if issues:
+            self._issues_by_stack[stack_id] = issues
         return stack_id
 
     def _drop_frames_above_entry(self, frames: list[int]) -> list[int]:
@@ -271,8 +271,8 @@ class ScriptParser:
         return frames[start:]
 
     def _find_issues(self, stack_id: int, frames: list[int]) -> tuple[IssueKey, ...]:
-        if flaws := find_stack_issues(self._table, stack_id):
-            return flaws
+        if issues := find_stack_issues(self._table, stack_id):
+            return issues
         if self.frames.without_frame_pointer and (
             object_name := self._leaf_object_without_frame_pointer(frames)
         ):

@@ -179,7 +179,7 @@ class FrameParser:
         if not is_unknown and len(self._address_by_frame) < _MAX_CODE_ADDRESSES:
             self._address_by_frame.setdefault(frame, code)
 
-    def code_place(self, frame: Frame) -> CodeAddress | None:
+    def code_address(self, frame: Frame) -> CodeAddress | None:
         """Return where a function was first sampled, or None if that is unknown."""
         # In stacks without Python frames, interpreter functions are shown as native code.
         addresses = self._address_by_frame

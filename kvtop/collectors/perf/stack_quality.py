@@ -17,7 +17,7 @@ from pathlib import Path
 from kvtop.collectors.perf.errors import permission_hint
 from kvtop.events import StackIssue, StackIssueKind
 from kvtop.linux.procfs import proc_text
-from kvtop.profile.frames import UNKNOWN_SYMBOL, FrameKind
+from kvtop.profile.frames import UNKNOWN_SYMBOL, Frame, FrameKind
 from kvtop.profile.stacks import StackTable
 from kvtop.symbols.perf_map import has_perf_map
 from kvtop.symbols.runtimes import runtime_of
@@ -55,30 +55,37 @@ _MAX_STACK = "kernel.perf_event_max_stack"
 """The sysctl that limits the stack depth. It also stands in for the responsible object."""
 MORE_FRAMES = f"quit kvtop and every other perf, run sudo sysctl {_MAX_STACK}=1024, {_THEN_RESTART}"
 """The kernel refuses to change the limit while any process is recording stacks."""
-_NO_REMEDY = "no known fix"
+_NO_FIX = "no known fix"
 
 
 def find_stack_issues(table: StackTable, stack: int) -> tuple[IssueKey, ...]:
     """Return the issues of a stack. There are none if it is complete and its leaf has a symbol."""
-    broken, unresolved = table.is_truncated(stack), table.has_unsymbolized_leaf(stack)
-    if not broken and not unresolved:
+    truncated, unsymbolized = table.is_truncated(stack), table.has_unsymbolized_leaf(stack)
+    if not truncated and not unsymbolized:
         return ()
     frames = [table.frame(f) for f in table.frames(stack)]
-    flaws: list[IssueKey] = []
-    if broken:
-        # Skip the bogus addresses that the unwinder produced after it lost track.
-        bogus_objects = (UNKNOWN_SYMBOL, KERNEL_OBJECT)
-        known = [f for f in frames if f.symbol != UNKNOWN_SYMBOL or f.object not in bogus_objects]
-        known = known or [f for f in frames if f.object == KERNEL_OBJECT]
-        culprit = known[0].object if known else _NO_STACK
-        if known and known[0].kind is FrameKind.MANAGED:
-            culprit = _PYTHON_CODE
-        flaws.append(
-            (StackIssueKind.TRUNCATED, _MAX_STACK if len(frames) >= max_stack_depth() else culprit)
+    issues: list[IssueKey] = []
+    if truncated:
+        issues.append((StackIssueKind.TRUNCATED, _truncation_culprit(frames)))
+    if unsymbolized:
+        issues.append(
+            (StackIssueKind.UNSYMBOLIZED_LEAF, frames[-1].object if frames else _NO_STACK)
         )
-    if unresolved:
-        flaws.append((StackIssueKind.UNSYMBOLIZED_LEAF, frames[-1].object if frames else _NO_STACK))
-    return tuple(flaws)
+    return tuple(issues)
+
+
+def _truncation_culprit(frames: list[Frame]) -> str:
+    """Return the object in which unwinding stopped. ``frames`` are ordered root first."""
+    if len(frames) >= max_stack_depth():
+        return _MAX_STACK
+    # Skip the bogus addresses that the unwinder produced after it lost track.
+    bogus_objects = (UNKNOWN_SYMBOL, KERNEL_OBJECT)
+    for frame in frames:
+        if frame.symbol != UNKNOWN_SYMBOL or frame.object not in bogus_objects:
+            return _PYTHON_CODE if frame.kind is FrameKind.MANAGED else frame.object
+    if any(frame.object == KERNEL_OBJECT for frame in frames):
+        return KERNEL_OBJECT
+    return _NO_STACK
 
 
 @cache
@@ -102,9 +109,9 @@ class StackIssueCounts:
             self._archived[kind] += count
         self._counts.clear()
 
-    def add(self, flaws: tuple[IssueKey, ...], samples: int) -> None:
+    def add(self, issues: tuple[IssueKey, ...], samples: int) -> None:
         """Count ``samples`` for each of these issues."""
-        for kind, culprit in flaws:
+        for kind, culprit in issues:
             known = (kind, culprit) in self._counts or len(self._counts) < _MAX_DISTINCT_ISSUES
             self._counts[kind, culprit if known else "others"] += samples
 
@@ -121,7 +128,7 @@ class StackIssueCounts:
         that did not fit into perf's buffers. ``dwarf_fails`` means that DWARF was tried and did not
         help.
         """
-        flaws = [
+        issues = [
             StackIssue(
                 kind,
                 culprit,
@@ -133,14 +140,14 @@ class StackIssueCounts:
             if samples and (culprit := self._display_names.get(object_name, object_name))
         ]
         if dwarf_fails:
-            flaws = [replace(f, hint=_REBUILD) if f.hint == TRY_DWARF else f for f in flaws]
+            issues = [replace(f, hint=_REBUILD) if f.hint == TRY_DWARF else f for f in issues]
         if lost:
             smaller = "" if call_graph.startswith("fp") else ", or --call-graph fp"
-            remedy = f"try a lower --frequency{smaller}"
-            flaws.append(
-                StackIssue(StackIssueKind.LOST, "perf", lost, "perf's buffers overflowed", remedy)
+            hint = f"try a lower --frequency{smaller}"
+            issues.append(
+                StackIssue(StackIssueKind.LOST, "perf", lost, "perf's buffers overflowed", hint)
             )
-        return tuple(sorted(flaws, key=lambda flaw: -flaw.samples))
+        return tuple(sorted(issues, key=lambda issue: -issue.samples))
 
 
 def _explain(
@@ -150,7 +157,7 @@ def _explain(
     if culprit == _NO_STACK:
         if os.geteuid():
             return "perf recorded no stack", permission_hint()
-        return "perf recorded no stack: the process was starting or exiting", _NO_REMEDY
+        return "perf recorded no stack: the process was starting or exiting", _NO_FIX
     frame_pointers = call_graph.startswith("fp")
     if kind is StackIssueKind.MISSING_CALLER:
         return f"{culprit} keeps no frame pointers, so its callers are skipped", TRY_DWARF
@@ -164,15 +171,15 @@ def _explain_unsymbolized(culprit: str, frame_pointers: bool, jit_dumps: bool) -
         return _explain_kernel()
     if culprit == UNKNOWN_SYMBOL:
         cause = "addresses outside of every mapped file"
-        return cause, TRY_DWARF if frame_pointers else _NO_REMEDY
+        return cause, TRY_DWARF if frame_pointers else _NO_FIX
     if JIT_CODE.fullmatch(culprit):
         return _explain_full_tmp() or _explain_unsymbolized_jit(culprit, jit_dumps)
     if culprit.endswith(_DELETED):
         return _explain_replaced(culprit)
-    remedy = "do not strip it, or see kvtop doctor"
+    hint = "do not strip it, or see kvtop doctor"
     if os.environ.get("DEBUGINFOD_URLS"):
-        remedy = "kvtop is querying DEBUGINFOD_URLS; if that finds none, do not strip it"
-    return f"{culprit} has no symbols", remedy
+        hint = "kvtop is querying DEBUGINFOD_URLS; if that finds none, do not strip it"
+    return f"{culprit} has no symbols", hint
 
 
 def _explain_truncated(culprit: str, frame_pointers: bool, jit_dumps: bool) -> tuple[str, str]:
@@ -182,7 +189,7 @@ def _explain_truncated(culprit: str, frame_pointers: bool, jit_dumps: bool) -> t
             return cause, MORE_FRAMES
         return "the stack is deeper than perf copies", COPY_MORE
     if culprit.startswith("[kernel"):
-        return "unwinding stopped between the kernel and the program", _NO_REMEDY
+        return "unwinding stopped between the kernel and the program", _NO_FIX
     if JIT_CODE.fullmatch(culprit):
         return _explain_full_tmp() or _explain_truncated_jit(culprit, frame_pointers, jit_dumps)
     if frame_pointers:
@@ -214,9 +221,9 @@ def _explain_dwarf_failure(culprit: str, jit_dumps: bool) -> tuple[str, str]:
 
 def _explain_replaced(culprit: str) -> tuple[str, str]:
     """Explain a deleted library, which only root can read (proc_pid_map_files(5))."""
-    remedy = "restart the process"
+    hint = "restart the process"
     cause = f"{culprit.removesuffix(_DELETED).strip()} was replaced since the process started"
-    return cause, f"{permission_hint()}, or {remedy}" if os.geteuid() else remedy
+    return cause, f"{permission_hint()}, or {hint}" if os.geteuid() else hint
 
 
 def _map_pid(culprit: str) -> int | None:
@@ -237,7 +244,7 @@ def _explain_unsymbolized_jit(culprit: str, jit_dumps: bool) -> tuple[str, str]:
         if runtime is not None and runtime.refresh_map_hint:
             cause = f"compiled by {runtime.name} since it wrote its map"
             return cause, runtime.refresh_map_hint.format(pid=pid)
-        return f"JIT code that is missing from /tmp/{culprit}", _NO_REMEDY
+        return f"JIT code that is missing from /tmp/{culprit}", _NO_FIX
     if runtime is not None:
         cause = f"compiled by {runtime.name} without a map"
         return cause, runtime.enable_map_hint.format(pid=pid)
@@ -257,7 +264,7 @@ def _explain_truncated_jit(culprit: str, frame_pointers: bool, jit_dumps: bool) 
     subject = runtime.name if runtime is not None else "code compiled by a JIT"
     keep = runtime.frame_pointer_hint if runtime is not None else ""
     if frame_pointers:
-        return f"{subject} keeps no frame pointers", keep or _NO_REMEDY
+        return f"{subject} keeps no frame pointers", keep or _NO_FIX
     also = f" and {keep}" if keep else ""
     return f"{subject} has no unwind tables", f"{TRY_FP}{also}"
 
@@ -281,7 +288,7 @@ def _explain_kernel() -> tuple[str, str]:
     value = proc_text("sys/kernel/kptr_restrict").strip() or "?"
     is_root = os.geteuid() == 0
     if value == "0":
-        return "kernel code without a symbol", _NO_REMEDY if is_root else permission_hint(1)
+        return "kernel code without a symbol", _NO_FIX if is_root else permission_hint(1)
     cause = f"kernel symbols are hidden (kernel.kptr_restrict is {value})"
     if value == "1" and not is_root:
         return cause, permission_hint()

@@ -46,15 +46,15 @@ class StreamStats:
         counts = Counter(lost=rewriter.lost, copied=rewriter.copied, throttled=rewriter.throttled)
         return self._earlier_counts + counts
 
-    def flaws(self) -> tuple[StackIssue, ...]:
+    def issues(self) -> tuple[StackIssue, ...]:
         """Return the stack issues so far, the most frequent first."""
         jit_dumps = self._rewriter is not None and self._rewriter.dumps.opened > 0
         lost, unwinding = self._counts()["lost"], self._unwinding
-        return self._parser.flaws.explained(unwinding.mode, jit_dumps, lost, unwinding.dwarf_fails)
+        return self._parser.issues.explained(unwinding.mode, jit_dumps, lost, unwinding.dwarf_fails)
 
     def most_common_truncation(self) -> StackIssue:
         """Return the main cause of truncated stacks. There must be at least one such stack."""
-        return next(flaw for flaw in self.flaws() if flaw.kind is StackIssueKind.TRUNCATED)
+        return next(issue for issue in self.issues() if issue.kind is StackIssueKind.TRUNCATED)
 
     def read(self, options: Sampling, now: float, seconds: float) -> PipelineStats:
         """Return the statistics. The current stream has been sampling for ``seconds``."""
@@ -69,13 +69,13 @@ class StreamStats:
             now,
             samples=parser.samples,
             lost=counts["lost"],
-            truncated=parser.broken,
-            unsymbolized=parser.unresolved,
+            truncated=parser.truncated,
+            unsymbolized=parser.unsymbolized,
             delay=self._lag_seconds,
             event=event,
             frequency=0 if options.period else options.frequency,
             call_graph=self._unwinding.mode,
-            stack_issues=self.flaws(),
+            stack_issues=self.issues(),
             copied_bytes=counts["copied"],
             throttled=counts["throttled"],
             events=names,

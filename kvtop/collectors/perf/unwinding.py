@@ -131,30 +131,30 @@ class Unwinding:
             self._may_change = has_room and self._pids != (EVERY_PID,)
         return self.mode
 
-    def should_change(self, truncated_share: float, rate: float, remedy: str) -> bool:
+    def should_change(self, truncated_share: float, rate: float, hint: str) -> bool:
         """Return whether to restart perf in another mode, which `begin` then returns.
 
         ``truncated_share`` is the share of truncated stacks, and ``rate`` is in samples per second.
-        ``remedy`` is the suggested fix for the most common cause of truncation.
+        ``hint`` is the suggested fix for the most common cause of truncation.
         """
         if not self._may_change or len(self._modes) == _MAX_MODES:
             return False
         if len(self._modes) == 1:
-            new_mode = self._other_mode(truncated_share, rate, remedy)
+            new_mode = self._other_mode(truncated_share, rate, hint)
         else:
             is_better = truncated_share <= self._first_truncated_share - _MIN_IMPROVEMENT
             # MORE_FRAMES means that stacks hit the kernel's depth limit, so going back is no help.
-            new_mode = "" if is_better or remedy == MORE_FRAMES else self._modes[0]
+            new_mode = "" if is_better or hint == MORE_FRAMES else self._modes[0]
         if new_mode:
             self._modes.append(new_mode)
             self._may_change = False  # ignore the remaining samples of the old stream
         return bool(new_mode)
 
-    def _other_mode(self, truncated_share: float, rate: float, remedy: str) -> str:
+    def _other_mode(self, truncated_share: float, rate: float, hint: str) -> str:
         """Return the mode to try next, or "" to keep the current one."""
         if truncated_share <= _ACCEPTABLE_TRUNCATED_SHARE:
             return ""
-        other = _MODE_BY_FIX.get(remedy, "")
+        other = _MODE_BY_FIX.get(hint, "")
         if other in ("", self.mode):
             return ""
         if other == "dwarf" and rate > _MAX_DWARF_SAMPLES_PER_SECOND:

@@ -135,7 +135,7 @@ def _executable_and_alias(pid: int) -> tuple[str, str]:
 def program_names(executable: str, started_as: str) -> tuple[str, str]:
     """Return the ``executable`` and ``started_as`` of a Target.
 
-    Both are '' if the program was started by its own name, as python3 is that of python3.13.
+    Both are "" if ``started_as`` is a prefix of the executable's name, like python3 for python3.13.
     """
     if executable.startswith(started_as):
         return "", ""

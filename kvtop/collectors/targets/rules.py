@@ -61,10 +61,10 @@ class Selection:
 
 @dataclass(frozen=True, slots=True)
 class SelectedProcesses:
-    """The processes that match a selection, and a note about any that were skipped."""
+    """The processes that match a selection, and a warning about any that were skipped."""
 
     pids: tuple[int, ...]
-    remark: str = ""
+    warning: str = ""
 
 
 def find(selection: Selection) -> SelectedProcesses:

@@ -1,6 +1,6 @@
 """Samples memory loads and stores with ``perf mem``, on CPUs that support it.
 
-perf itself is asked whether it is supported. The collector then alternates between recording for a
+perf's event list shows whether this one does. The collector then alternates between recording for a
 few seconds and running ``perf mem report``.
 """
 

@@ -84,12 +84,14 @@ async def test_a_location_is_emitted_and_cached_once_it_is_resolved(program: Pat
     code = CodeAddress(os.getpid(), str(program), address_in(program, " main"), False)
     known = asyncio.Queue[FunctionLocation]()
     lines = NativeLines({main: code}.get, no_samples, known.put_nowait)
-    assert lines.place(main) == ("", 0)
+    assert lines.location(main) == ("", 0)
     location = await asyncio.wait_for(known.get(), 30)
     assert (
-        lines.place(main) == (location.file, location.line) == (str(program.parent / "twice.cc"), 7)
+        lines.location(main)
+        == (location.file, location.line)
+        == (str(program.parent / "twice.cc"), 7)
     )
-    assert lines.place(Frame("other", "x", FrameKind.NATIVE)) == ("", 0)
+    assert lines.location(Frame("other", "x", FrameKind.NATIVE)) == ("", 0)
 
 
 def test_the_parser_remembers_where_functions_were_sampled() -> None:
@@ -106,7 +108,7 @@ def test_the_parser_remembers_where_functions_were_sampled() -> None:
     )
 
     def known(symbol: str, object: str, kind: FrameKind) -> CodeAddress | None:
-        return parser.frames.code_place(Frame(symbol, object, kind))
+        return parser.frames.code_address(Frame(symbol, object, kind))
 
     assert known("one", "app", FrameKind.NATIVE) == CodeAddress(7, "/opt/app", 0x1238, True, "one")
     assert known("do_it", "[kernel.kallsyms]", FrameKind.KERNEL) is None

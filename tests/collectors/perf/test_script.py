@@ -59,7 +59,7 @@ def test_every_field_of_a_sample_is_parsed() -> None:
     assert symbols(parser, second) == ["[unknown]", "operator()<void (*)(int)>"]
     leaf = parser._table.frame(parser._table.frames(second.stack)[-1])
     assert leaf.object == "x.so"
-    assert (parser.samples, parser.broken, parser.unresolved, parser.malformed) == (2, 1, 0, 0)
+    assert (parser.samples, parser.truncated, parser.unsymbolized, parser.malformed) == (2, 1, 0, 0)
 
 
 def test_jit_objects_of_different_processes_share_one_name() -> None:
@@ -90,7 +90,7 @@ usual 2/2  1.0:   1 cycles:\x20
     assert symbols(parser, static) == ["__libc_start_call_main", "work"]
     begin = ["__libc_start_main@@GLIBC_2.34", "__libc_start_call_main"]
     assert symbols(parser, dynamic) == [*begin, "work"]
-    assert parser.broken == 0
+    assert parser.truncated == 0
 
 
 def test_a_python_function_named_like_an_entry_point_is_not_one() -> None:
@@ -98,7 +98,7 @@ def test_a_python_function_named_like_an_entry_point_is_not_one() -> None:
 
     (truncated,), parser = parse(text)
 
-    assert (symbols(parser, truncated), parser.broken) == (["run", "start_thread"], 1)
+    assert (symbols(parser, truncated), parser.truncated) == (["run", "start_thread"], 1)
 
 
 def test_the_caches_do_not_change_the_result() -> None:
@@ -168,7 +168,7 @@ def test_a_thread_name_cannot_forge_a_header(name: str) -> None:
 def test_malformed_samples_and_empty_stacks_are_counted() -> None:
     samples, parser = parse(b"a 1/1 1.0:   5 cycles: \n\n\tnonsense\n\ngarbage\n\n")
     assert len(samples) == 1
-    assert parser.broken == parser.unresolved == 1
+    assert parser.truncated == parser.unsymbolized == 1
     assert parser.malformed == 2
     parser.feed(b"a 1/1 1.0:   5 cycles: \n\t 1 f (/x)")
     parser.reset()
@@ -209,10 +209,10 @@ def test_any_chunking_gives_the_same_samples(fragments: list[bytes], size: int) 
     whole, whole_parser = parse(text)
     split, split_parser = parse(text, size)
     assert whole == split
-    assert (whole_parser.samples, whole_parser.broken, whole_parser.unresolved) == (
+    assert (whole_parser.samples, whole_parser.truncated, whole_parser.unsymbolized) == (
         split_parser.samples,
-        split_parser.broken,
-        split_parser.unresolved,
+        split_parser.truncated,
+        split_parser.unsymbolized,
     )
     assert whole_parser._unfinished.strip(b"\n") == split_parser._unfinished.strip(b"\n")
 

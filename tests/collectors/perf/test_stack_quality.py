@@ -23,7 +23,7 @@ def issues_of(
     parser = ScriptParser(StackTable())
     lines = "".join(f"\t{frame}\n" for frame in frames)
     assert len(parser.feed(f"a 1/1 1.0:  5 cycles: \n{lines}\n".encode())) == 1
-    return list(parser.flaws.explained(call_graph, jit_dumps))
+    return list(parser.issues.explained(call_graph, jit_dumps))
 
 
 def test_a_complete_symbolized_stack_has_no_issues() -> None:
@@ -129,9 +129,9 @@ def test_a_program_with_a_jit_dump_is_not_told_to_write_a_perf_map(frames: list[
 
 
 def test_an_empty_stack_suggests_sudo_only_to_ordinary_users() -> None:
-    broken, unresolved = on_machine({}, lambda: issues_of([]), user=NOBODY)
-    assert broken.cause == unresolved.cause == "perf recorded no stack"
-    assert "sudo" in broken.hint
+    truncated, unsymbolized = on_machine({}, lambda: issues_of([]), user=NOBODY)
+    assert truncated.cause == unsymbolized.cause == "perf recorded no stack"
+    assert "sudo" in truncated.hint
     assert "sudo" not in issues_of([])[0].hint
 
 
@@ -187,8 +187,8 @@ def test_counts_add_up_and_are_bounded() -> None:
         for _ in range(2):
             text = f"a 1/1 1.0:  5 cycles: \n\t 1 [unknown] (/bin/x{number})\n\n"
             parser.feed(text.encode())
-    issues = parser.flaws.explained("fp")
-    assert parser.broken == parser.unresolved == 600
+    issues = parser.issues.explained("fp")
+    assert parser.truncated == parser.unsymbolized == 600
     assert sum(f.samples for f in issues) == 1200
     assert len(issues) < 100
 

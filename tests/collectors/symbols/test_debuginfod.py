@@ -27,7 +27,7 @@ from kvtop.symbols import debuginfod
 from kvtop.symbols.elf import ElfFile
 from kvtop.symbols.objects import ObjectSymbols
 from tests.collectors.helpers import compiled, processes, running, until
-from tests.collectors.perf.test_annotate import HOT, build
+from tests.collectors.perf.test_annotate import HOT_LINE, build
 from tests.collectors.symbols.test_objects import addresses, strip
 
 pytestmark = pytest.mark.skipif(
@@ -153,7 +153,7 @@ def test_what_was_sampled_before_its_name_came_has_it_too(server: Server, stripp
     early = sampled("leaf", 1)
     assert symbol(early).startswith("[unknown")
     assert table.has_unsymbolized_leaf(early)
-    assert parser.unresolved == 1
+    assert parser.unsymbolized == 1
     server.may_answer.set()
     debuginfod.fetch(stripped.build_id).result(60)
     # In between nothing changes: or one function would have two frames.
@@ -193,11 +193,11 @@ async def test_the_source_of_a_fetched_function(server: Server, tmp_path: Path) 
         record = PerfRecord(StackTable(), [one.pid], 199, "fp")
         async with running(record, lambda event: None):
             spin = Frame("spin", "hot_line", FrameKind.NATIVE)
-            await until(lambda: record.forwarded >= 100 and record.code_place(spin))
+            await until(lambda: record.forwarded >= 100 and record.code_address(spin))
             found = await record.annotate(spin, SampleRange(0, time.monotonic()))
-            code = record.code_place(spin)
+            code = record.code_address(spin)
             assert code is not None
             begins = await first_line(code)
     samples = found.files[0].samples
-    assert max(samples, key=samples.__getitem__) == HOT
+    assert max(samples, key=samples.__getitem__) == HOT_LINE
     assert begins == (found.files[0].name, found.files[0].first)

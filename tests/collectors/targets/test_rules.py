@@ -92,7 +92,7 @@ def test_a_name_selects_all_matching_processes(
 ) -> None:
     selected = find(Selection(name=f"{mark}$"))
     assert set(selected.pids) == {process.pid for process in sleepers}
-    assert selected.remark == ""
+    assert selected.warning == ""
     with pytest.raises(AttachError, match="no process has a name or command line that matches"):
         find(Selection(name=f"^{mark}"))
 
@@ -146,7 +146,7 @@ def test_too_many_matches_are_capped_with_a_note(tmp_path: Path) -> None:
         make_process(tmp_path, pid, 1, "worker")
     selected = on_machine({"/proc": tmp_path}, lambda: find(Selection(name="worker")))
     assert selected.pids == tuple(range(10, 10 + MAX_TARGETS))
-    assert selected.remark == "67 processes match, of which 64 are profiled."
+    assert selected.warning == "67 processes match, of which 64 are profiled."
 
 
 def test_running_children_are_found() -> None:

@@ -1,6 +1,6 @@
 """Finds the source lines of compiled functions in the background, and emits them.
 
-At first, a function is shown with the line where it begins (`NativeLines.place`). For important
+At first, a function is shown with the line where it begins (`NativeLines.location`). For important
 functions, the samples then show which line is the hottest (`NativeLines.request_hottest_line`).
 """
 
@@ -39,11 +39,11 @@ class NativeLines:
 
     def __init__(
         self,
-        code_place: Callable[[Frame], CodeAddress | None],
+        code_address: Callable[[Frame], CodeAddress | None],
         find_hottest: Callable[[Collection[Frame], SampleRange], Awaitable[list[FunctionLocation]]],
         emit: Callable[[FunctionLocation], object],
     ) -> None:
-        self._code_place = code_place
+        self._code_address = code_address
         self._find_hottest = find_hottest
         self._emit = emit
         self._first_lines: dict[Frame, SourceLocation] = {}
@@ -53,13 +53,13 @@ class NativeLines:
         """Only one addr2line runs at a time, because a large program keeps it busy for a while."""
         self._jobs: set[asyncio.Task[None]] = set()
 
-    def place(self, frame: Frame) -> SourceLocation:
+    def location(self, frame: Frame) -> SourceLocation:
         """Return where a function begins. If that is not known yet, start looking it up."""
         if frame.kind not in (FrameKind.NATIVE, FrameKind.INTERPRETER):
             return UNKNOWN_LOCATION
         known = self._first_lines.get(frame)
         if known is None:
-            code = self._code_place(frame)
+            code = self._code_address(frame)
             if code is None:
                 return UNKNOWN_LOCATION  # not cached, because it may still be sampled
             if len(self._first_lines) >= _MAX_CACHED_FUNCTIONS:
@@ -70,17 +70,19 @@ class NativeLines:
 
     def source_of(self, frame: Frame) -> str:
         """Return ``file:line``, or '' if that is unknown."""
-        file, line = self.place(frame)
+        file, line = self.location(frame)
         return f"{file}:{line}" if file else ""
 
     async def _resolve_first_line(self, frame: Frame, code: CodeAddress) -> None:
         async with self._lookup_lock:
-            place = await first_line(code)
-        if place != UNKNOWN_LOCATION:
-            self._first_lines[frame] = place
+            location = await first_line(code)
+        if location != UNKNOWN_LOCATION:
+            self._first_lines[frame] = location
             # The hottest line is more useful, so do not overwrite it.
             if frame not in self._hottest_requested_at:
-                self._emit(FunctionLocation(time.monotonic(), frame.symbol, frame.object, *place))
+                self._emit(
+                    FunctionLocation(time.monotonic(), frame.symbol, frame.object, *location)
+                )
 
     def request_hottest_line(self, frame: Frame) -> None:
         """Start looking up a function's hottest line, and the functions inlined into it."""
@@ -89,7 +91,7 @@ class NativeLines:
         now = time.monotonic()
         if now - self._hottest_requested_at.get(frame, -inf) < _REFRESH_SECONDS:
             return
-        if self._code_place(frame) is None:
+        if self._code_address(frame) is None:
             return
         self._hottest_requested_at[frame] = now
         self._hottest_pending.add(frame)
@@ -101,10 +103,10 @@ class NativeLines:
             wanted, self._hottest_pending = self._hottest_pending, set()
             # If this fails, the function is reported without a line.
             with suppress(OSError):
-                for place in await self._find_hottest(
+                for location in await self._find_hottest(
                     wanted, SampleRange(now - _SAMPLE_WINDOW_SECONDS, now)
                 ):
-                    self._emit(place)
+                    self._emit(location)
 
     async def wait_until_idle(self) -> None:
         """Wait until all pending lookups have finished."""
