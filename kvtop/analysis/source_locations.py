@@ -60,11 +60,9 @@ class SourceLocator:
         if function.file:
             return function._replace(line=function.line or call_sites.get(frame, 0))
         location = self._state.locations.get((frame.symbol, frame.object))
-        return (
-            function
-            if location is None
-            else function._replace(file=location.file, line=location.line)
-        )
+        if location is None:
+            return function
+        return function._replace(file=location.file, line=location.line)
 
     def _busiest_call_sites(self, weights: Mapping[int, int]) -> dict[Frame, int]:
         """Return the line that takes most of each function's time, where its callees tell."""
@@ -102,9 +100,8 @@ class SourceLocator:
                 self._call_lines[frame_id] = self._index_calls(frame)
             if call_lines := self._call_lines[frame_id]:
                 callees = _callee_names(map(table.frame, islice(frame_ids, depth + 1, None)))
-                sites[frame_id] = next(
-                    (call_lines[name] for name in callees if name in call_lines), 0
-                )
+                lines = (call_lines[name] for name in callees if name in call_lines)
+                sites[frame_id] = next(lines, 0)
         return sites
 
     def _index_calls(self, frame: Frame) -> dict[str, int]:

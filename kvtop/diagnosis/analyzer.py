@@ -146,7 +146,9 @@ class Analyzer:
             return None
 
         is_complete = self.is_complete(scope)
-        mature = [item for item in running if is_complete or item.seconds >= SECONDS_FOR_PROBLEMS]
+        mature = [
+            process for process in running if is_complete or process.seconds >= SECONDS_FOR_PROBLEMS
+        ]
         snapshot = take_snapshot(
             self.state, self.stacks, mature or running, host, SampleFilter(start, end)
         )
@@ -167,7 +169,9 @@ class Analyzer:
 
     def _processes(self, host: str, start: float, end: float) -> list[ProcessTotals]:
         histories = self.state.activity.processes.values()
-        on_host = (item for item in histories if not host or host_of(item[-1].label) == host)
+        on_host = (
+            history for history in histories if not host or host_of(history[-1].label) == host
+        )
         totals = (sum_intervals(history, start, end) for history in on_host)
         return [process for process in totals if process is not None]
 

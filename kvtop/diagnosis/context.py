@@ -187,7 +187,8 @@ def _describe_wait(snapshot: Snapshot, state: ThreadState, slices: Collection[Sl
         return Wait(
             state,
             most_common_name(
-                item.outbound.peer or item.outbound.upstream for item in program.intervals
+                interval.outbound.peer or interval.outbound.upstream
+                for interval in program.intervals
             ),
         )
     if state is ThreadState.FILE_LOCK:
@@ -261,7 +262,9 @@ def _holder_slices(
         # Idle time is included, because a holder that sleeps counts as idle.
         candidates = snapshot.stacks.within(function, snapshot.breakdown.slices)
     not_holding = (*LOCK_STATES, ThreadState.IDLE)
-    holding = [item for item in candidates if item.state not in not_holding or item.traits.sleeps]
+    holding = [
+        piece for piece in candidates if piece.state not in not_holding or piece.traits.sleeps
+    ]
 
     cpu_seconds = total_seconds(piece for piece in holding if piece.state is ThreadState.ON_CPU)
     # An event loop computes for all of its tasks, not just for the holder.

@@ -122,13 +122,15 @@ class Diagnoser:
     def _wait_table(self, cache: _ScopeCache, label: str | None) -> tuple[WaitFunction, ...]:
         if label not in cache.wait_tables:
             pids = self._pids(label)
-            slices = chain.from_iterable(item.slices for item in cache.analysis.breakdowns)
+            slices = chain.from_iterable(
+                breakdown.slices for breakdown in cache.analysis.breakdowns
+            )
             selected = (piece for piece in slices if piece.pid in pids)
             cache.wait_tables[label] = wait_functions(selected, self._stacks.locator)
         return cache.wait_tables[label]
 
     def _pids(self, label: str | None) -> set[int]:
-        labels = {pid: items[-1].label for pid, items in self._state.activity.processes.items()}
+        labels = {pid: history[-1].label for pid, history in self._state.activity.processes.items()}
         return {pid for pid, name in labels.items() if label in (None, name, host_of(name))}
 
     def _newest(self) -> float:

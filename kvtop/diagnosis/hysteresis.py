@@ -23,7 +23,7 @@ def stabilize(shown: Sequence[Detection], current: Iterable[Detection]) -> list[
     previous = {detection.identity: detection for detection in shown}
     positions = {identity: position for position, identity in enumerate(previous)}
     ordered: list[Detection] = []
-    for detection in sorted(current, key=lambda item: positions.get(item.identity, len(positions))):
+    for detection in sorted(current, key=lambda new: positions.get(new.identity, len(positions))):
         position = len(ordered)
         while position and detection.cost > INCUMBENT_ADVANTAGE * ordered[position - 1].cost:
             position -= 1

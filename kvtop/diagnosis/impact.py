@@ -238,9 +238,9 @@ def _broadcast_share(program: ProgramMetrics) -> float:
     An overloaded server works through its clients one by one. The share is 0 unless both occur.
     """
     crowded = [
-        item
-        for item in program.intervals
-        if item.inbound.slow_clients >= MIN_CLIENTS_TO_SEE_BROADCAST
+        interval
+        for interval in program.intervals
+        if interval.inbound.slow_clients >= MIN_CLIENTS_TO_SEE_BROADCAST
     ]
     none_served = sum(interval.inbound.slow_clients_served == 0 for interval in crowded)
     all_served = sum(

@@ -245,9 +245,9 @@ class ProgramMetrics:
     def peer_cpu_share(self) -> float:
         """The median CPU utilization of `peer`; 0 unless it runs on the same host."""
         shares = [
-            item.outbound.peer_cpu_seconds / item.interval
-            for item in self.intervals
-            if item.outbound.peer
+            interval.outbound.peer_cpu_seconds / interval.interval
+            for interval in self.intervals
+            if interval.outbound.peer
         ]
         return median(shares) if shares else 0.0
 
@@ -268,7 +268,9 @@ class ProgramMetrics:
         """
         waiting = (interval for interval in self.intervals if interval.outbound.upstream)
         relevant = tuple(
-            item for item in waiting if item.inbound.slow_clients or not item.inbound.polls
+            interval
+            for interval in waiting
+            if interval.inbound.slow_clients or not interval.inbound.polls
         )
         if len(relevant) < MIN_INTERVALS_WITH_UPSTREAM_CALLS:
             return None
@@ -352,5 +354,9 @@ class HostMetrics:
         # The collector looks for one only after it has seen the host saturated.
         known = [interval for interval in self.intervals if interval.top_program]
         name = most_common_name(interval.top_program for interval in known)
-        used = sum(item.top_program_cores / item.cpus for item in known if item.top_program == name)
+        used = sum(
+            interval.top_program_cores / interval.cpus
+            for interval in known
+            if interval.top_program == name
+        )
         return name, ratio(used, len(known))

@@ -13,7 +13,11 @@ from kvtop.diagnosis.model import Kind
 def rank(detections: Iterable[Detection]) -> list[Detection]:
     """Return the costliest detection of each kind and function, the worst first."""
     ordered = sorted(detections, key=lambda detection: detection.cost, reverse=True)
-    explained = {item.frame for item in ordered if item.frame and item.kind is not Kind.CPU}
+    explained = {
+        detection.frame
+        for detection in ordered
+        if detection.frame and detection.kind is not Kind.CPU
+    }
     groups = defaultdict[object, list[Detection]](list)
     for detection in ordered:
         if detection.kind is Kind.CPU and detection.frame in explained:

@@ -137,7 +137,9 @@ def take_snapshot(
         children = _find_children(state, stacks, on_host, pids)
     return Snapshot(
         program=program,
-        host=HostMetrics([item for item in host_intervals if start <= item.time <= end]),
+        host=HostMetrics(
+            [interval for interval in host_intervals if start <= interval.time <= end]
+        ),
         breakdown=stacks.builder.build(processes, start, end),
         profile=CpuSamples(state.table, state.ring.stack_counts(replace(span, pids=pids))),
         children=children,

@@ -84,7 +84,9 @@ def _find_sleep(snapshot: Snapshot) -> tuple[AppFunction | None, float]:
         return None, 0.0  # A server's sleeping threads are housekeeping.
     idle = (piece for piece in snapshot.breakdown.slices if piece.state is ThreadState.IDLE)
     sleeps = [
-        item for item in idle if item.traits.sleeps and item.traits.origin >= CodeOrigin.ENTRY_POINT
+        piece
+        for piece in idle
+        if piece.traits.sleeps and piece.traits.origin >= CodeOrigin.ENTRY_POINT
     ]
     frame = majority(sleeps, lambda piece: piece.traits.function)
     if frame is None:

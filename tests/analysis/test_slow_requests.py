@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
 
-from kvtop.analysis.requests.blocking_thread import explain_slow_requests, functions_during_stalls
+from kvtop.analysis.requests.blocking_thread import (
+    StallFunction,
+    explain_slow_requests,
+    functions_during_stalls,
+)
 from kvtop.analysis.requests.stages import Cause
 from kvtop.analysis.requests.tail_latency import Explanation, explain
 from kvtop.diagnosis.messages.requests import describe_explanation
@@ -65,15 +67,17 @@ class Cluster:
         ``is_reported``, the leader leaves the request out of its trace.
         """
         number = len(self.requests) + 1
-        sent = at + retried
-        taken = sent + before
-        agreed = taken + majority
-        ended = agreed + after
-        problem = "node 1 does not lead" if retried else ""
-        self.requests.append(ClientRequest(at, ended, write, PORT, number, sent, problem))
+        sent_at = at + retried
+        received_at = sent_at + before
+        quorum_at = received_at + majority
+        ended = quorum_at + after
+        retry_reason = "node 1 does not lead" if retried else ""
+        self.requests.append(ClientRequest(at, ended, write, PORT, number, sent_at, retry_reason))
         if is_reported:
-            ids = ((PORT, number, number),)
-            self.batches[leader].append(LeaderBatch(taken, agreed, agreed, voter, write, ids))
+            numbers = ((PORT, number, number),)
+            self.batches[leader].append(
+                LeaderBatch(received_at, quorum_at, quorum_at, voter, write, numbers)
+            )
 
     def stall(self, label: str, kind: StallCause, began: float, ended: float, loop: bool) -> None:
         self.stalls[label].append(Stall(kind, began, ended, loop))
@@ -90,8 +94,16 @@ class Cluster:
         return explain(traces, 0.0, 20.0, median_seconds, markers)
 
 
+def headline_of(explanation: Explanation) -> str:
+    return describe_explanation(explanation).headline
+
+
+def detail_of(explanation: Explanation) -> str:
+    return describe_explanation(explanation).detail
+
+
 def headline_and_detail(explanation: Explanation) -> tuple[str, str]:
-    return describe_explanation(explanation).headline, describe_explanation(explanation).detail
+    return headline_of(explanation), detail_of(explanation)
 
 
 def test_fast_requests_have_no_cause() -> None:
@@ -101,7 +113,7 @@ def test_fast_requests_have_no_cause() -> None:
     explanation = cluster.explain()
     assert explanation.evidence is None
     assert len(explanation.requests) == 10
-    assert describe_explanation(explanation).headline == "No slow requests; the slowest took 2 ms"
+    assert headline_of(explanation) == "No slow requests; the slowest took 2 ms"
 
 
 @pytest.mark.parametrize(
@@ -118,16 +130,14 @@ def test_without_a_known_cause_the_slowest_stage_is_named(slow: int, headline: s
         cluster.request(float(second), majority=0.001 if second >= slow else 0.8)
     explanation = cluster.explain()
     assert explanation.kind is None
-    assert describe_explanation(explanation).headline.startswith(headline)
+    assert headline_of(explanation).startswith(headline)
 
 
 def test_requests_that_are_slow_in_different_stages_have_no_common_cause() -> None:
     cluster = Cluster()
     for second in range(6):
         cluster.request(float(second), **{("before", "majority", "after")[second % 3]: 0.8})
-    assert describe_explanation(cluster.explain()).headline.startswith(
-        "6 slow requests; the slowest took"
-    )
+    assert headline_of(cluster.explain()).startswith("6 slow requests; the slowest took")
 
 
 @pytest.mark.parametrize(
@@ -159,10 +169,8 @@ def test_queued_requests_do_not_dilute_the_cause_of_their_predecessor() -> None:
         cluster.request(float(second), majority=0.2)
         cluster.stall(FOLLOWER, StallCause.FDATASYNC, second + 0.001, second + 0.2, loop=False)
         for _ in range(9):
-            is_reported = ClientRequest(
-                second + 0.01, second + 0.203, True, PORT, 99, second + 0.201
-            )
-            cluster.requests.append(is_reported)
+            queued = ClientRequest(second + 0.01, second + 0.203, True, PORT, 99, second + 0.201)
+            cluster.requests.append(queued)
     explanation = cluster.explain()
     assert headline_and_detail(explanation) == (
         "p99 spike: fdatasync on node1 stalled for 199 ms",
@@ -207,18 +215,16 @@ def test_names_both_disks_if_either_follower_completes_the_majority() -> None:
         voter = (FOLLOWER, OTHER)[second % 2]
         cluster.request(float(second), majority=0.041, voter=voter)
         cluster.stall(voter, StallCause.FDATASYNC, second + 0.001, second + 0.041, loop=False)
-    assert "fdatasync on node1 or node2" in describe_explanation(cluster.explain()).headline
+    assert "fdatasync on node1 or node2" in headline_of(cluster.explain())
 
 
 EVENT_LOOP_STALLS = (
-    *(
-        StallCause.GC,
-        StallCause.APPLY,
-        StallCause.CODE,
-        StallCause.BLOCKED,
-        StallCause.GIL,
-        StallCause.LARGE,
-    ),
+    StallCause.GC,
+    StallCause.APPLY,
+    StallCause.CODE,
+    StallCause.BLOCKED,
+    StallCause.GIL,
+    StallCause.LARGE,
 )
 
 
@@ -232,8 +238,8 @@ def test_names_the_stall_of_the_leaders_event_loop(kind: StallCause) -> None:
         cluster.stall(LEADER, StallCause.BLOCKED, second + 0.001, second + 0.041, loop=True)
     explanation = cluster.explain()
     assert (explanation.kind, explanation.process) == (kind, LEADER)
-    assert "10 of the 10 slowest reads" in describe_explanation(explanation).detail
-    assert LEADER in describe_explanation(explanation).headline
+    assert "10 of the 10 slowest reads" in detail_of(explanation)
+    assert LEADER in headline_of(explanation)
 
 
 def test_run_queue_delay_takes_precedence_over_a_simultaneous_fdatasync() -> None:
@@ -242,7 +248,7 @@ def test_run_queue_delay_takes_precedence_over_a_simultaneous_fdatasync() -> Non
         cluster.request(float(second), majority=0.041)
         for kind in (StallCause.FDATASYNC, StallCause.NO_CPU):
             cluster.stall(FOLLOWER, kind, second + 0.001, second + 0.041, loop=False)
-    assert "waited 40 ms for a CPU" in describe_explanation(cluster.explain()).headline
+    assert "waited 40 ms for a CPU" in headline_of(cluster.explain())
 
 
 @pytest.mark.parametrize("lossy_node", [LEADER, FOLLOWER])
@@ -287,7 +293,7 @@ def test_markers_name_the_fault_and_the_election(kind: MarkerKind, text: str) ->
 
     explanation = cluster.explain(MEDIAN_SECONDS, Marker(0.99, kind, text, LEADER), election)
 
-    assert describe_explanation(explanation).headline == f"Leader {text}; {election.text}"
+    assert headline_of(explanation) == f"Leader {text}; {election.text}"
 
 
 def test_an_election_is_blamed_on_the_old_leaders_stall() -> None:
@@ -313,7 +319,7 @@ def test_an_election_is_blamed_on_the_old_leaders_packet_loss() -> None:
     cluster.request(1.0, retried=0.6, leader=OTHER)
     cluster.stall(LEADER, StallCause.NETWORK, 0.9, 1.4, loop=False)
     cluster.stall(OTHER, StallCause.NO_LEADER, 1.0, 1.5, loop=False)
-    assert describe_explanation(cluster.explain()).headline == (
+    assert headline_of(cluster.explain()) == (
         "Leader node0 stalled for 400 ms (the network); a new leader was elected"
     )
 
@@ -326,7 +332,7 @@ def test_retries_before_the_first_election_are_ignored() -> None:
         cluster.request(float(second), majority=0.041)
         cluster.stall(FOLLOWER, StallCause.FDATASYNC, second + 0.001, second + 0.041, loop=False)
     explanation = cluster.explain()
-    assert describe_explanation(explanation).headline.startswith("p99 spike: fdatasync on node1")
+    assert headline_of(explanation).startswith("p99 spike: fdatasync on node1")
     assert len(explanation.requests) == 10
 
 
@@ -336,10 +342,7 @@ def test_a_retry_with_the_same_leader_is_not_an_election() -> None:
         cluster.request(float(second))
         cluster.request(second + 0.1, retried=0.6)
         cluster.stall(LEADER, StallCause.GC, second + 0.1, second + 0.7, loop=True)
-    assert (
-        describe_explanation(cluster.explain()).headline
-        == "p99 spike: garbage collection on node0 took 600 ms"
-    )
+    assert headline_of(cluster.explain()) == "p99 spike: garbage collection on node0 took 600 ms"
 
 
 def test_a_request_that_the_leader_does_not_report_was_slow_outside_it() -> None:
@@ -350,8 +353,8 @@ def test_a_request_that_the_leader_does_not_report_was_slow_outside_it() -> None
 
 
 def test_a_request_that_is_sent_late_has_a_queued_stage() -> None:
-    is_reported = ClientRequest(1.0, 1.5, True, PORT, 1, 1.4)
-    (request,) = explain([RequestTrace(2.0, CLIENT, requests=(is_reported,))], 0.0, 2.0).requests
+    queued = ClientRequest(1.0, 1.5, True, PORT, 1, 1.4)
+    (request,) = explain([RequestTrace(2.0, CLIENT, requests=(queued,))], 0.0, 2.0).requests
     assert [stage.name for stage in request.stages] == ["queued", "cluster"]
 
 
@@ -361,7 +364,7 @@ def test_uniformly_slow_writes_are_disk_bound() -> None:
         cluster.request(float(second), majority=0.038)
         cluster.stall(FOLLOWER, StallCause.FDATASYNC, second + 0.001, second + 0.033, loop=False)
     assert (
-        describe_explanation(cluster.explain(0.039)).headline
+        headline_of(cluster.explain(0.039))
         == "Writes are disk-bound: fdatasync takes 82% of their latency"
     )
 
@@ -396,8 +399,8 @@ def test_names_the_slow_step_of_requests_that_the_program_timed() -> None:
 
 def test_a_long_step_name_is_truncated_only_in_a_narrow_waterfall() -> None:
     name = "agreement among raft nodes before linearized reading"
-    is_reported = TimedRequest("range", 1.0, 1.2, (Step(name, 1.0, 1.2),))
-    (request,) = explain([RequestTrace(2.0, "node0", timed=(is_reported,))], 0.0, 2.0).requests
+    timed = TimedRequest("range", 1.0, 1.2, (Step(name, 1.0, 1.2),))
+    (request,) = explain([RequestTrace(2.0, "node0", timed=(timed,))], 0.0, 2.0).requests
     assert lines(request, 160)[1].startswith(f"{name} node0 ")
     assert lines(request, 78)[1].startswith("agreement among raft node… node0 ")
 
@@ -412,33 +415,30 @@ def test_the_step_of_unusually_slow_requests_outranks_an_always_long_step() -> N
         )
         timed.append(TimedRequest("GET /", second, steps[-1].ended, steps, median_seconds=0.05))
     explanation = explain([RequestTrace(50.0, "app", timed=tuple(timed))], 0.0, 60.0)
-    assert describe_explanation(explanation).headline.endswith('in "lock" on app')
-    assert describe_explanation(explanation).detail.startswith("7 of the 7 slowest requests")
+    assert headline_of(explanation).endswith('in "lock" on app')
+    assert detail_of(explanation).startswith("7 of the 7 slowest requests")
+
+
+def functions_during_one_stall(kind: StallCause) -> list[StallFunction]:
+    state = filled()
+    change(state, START + 60, 1.0, 2, 300)  # In this second, node1 runs mostly one function.
+    stall = Cause(StallCause.CODE, "node1", START + 60.1, START + 60.9)
+    explanation = Explanation(None, kind, "node1", causes=(stall, stall))
+    return functions_during_stalls(state, explanation, START, START + 61)
 
 
 def test_functions_during_a_stall_are_compared_with_their_usual_share() -> None:
-    state = filled()
-    # In this second node1 runs little but one function.
-    change(state, START + 60, 1.0, 2, 300)
-    stall_range = (START + 60.1, START + 60.9)
-    causes = (
-        Cause(StallCause.CODE, "node1", *stall_range),
-        Cause(StallCause.CODE, "node1", *stall_range),
-    )
-    explanation = Explanation(None, StallCause.CODE, "node1", causes=causes)
-    first, *_ = functions_during_stalls(state, explanation, START, START + 61)
+    first, *_ = functions_during_one_stall(StallCause.CODE)
     assert first.share > 0.9
     assert 0 < first.usual_share < 0.5
-    assert (
-        functions_during_stalls(
-            state, replace(explanation, kind=StallCause.FDATASYNC), START, START + 61
-        )
-        == []
-    )
+
+
+def test_no_function_is_named_for_a_stall_that_is_off_the_cpu() -> None:
+    assert functions_during_one_stall(StallCause.FDATASYNC) == []
 
 
 @pytest.mark.parametrize(
-    ("cpu_share", "run_queue_share", "p50", "is_reported"),
+    ("cpu_share", "run_queue_share", "p50", "detail"),
     [
         (0.2, 0.75, 0.8, "Its event loop runs 20% of the time, and waits for a CPU 75%."),
         (0.9, 0.05, 0.8, "Its event loop runs 90% of the time, and waits for a CPU 5%."),
@@ -447,7 +447,7 @@ def test_functions_during_a_stall_are_compared_with_their_usual_share() -> None:
     ],
 )
 def test_a_leader_is_saturated_if_it_is_busy_and_all_requests_are_slow(
-    cpu_share: float, run_queue_share: float, p50: float, is_reported: str
+    cpu_share: float, run_queue_share: float, p50: float, detail: str
 ) -> None:
     state = make_state()
     state.apply(TargetsChanged(0.0, (Target(LEADER, PID, Role.LEADER),)))
@@ -460,5 +460,5 @@ def test_a_leader_is_saturated_if_it_is_busy_and_all_requests_are_slow(
                 float(second), 1.0, LEADER, PID, user_seconds=cpu_share, threads=threads
             )
         )
-    headline = "Leader node0 is saturated: requests take 800 ms" if is_reported else ""
-    assert headline_and_detail(explain_slow_requests(state, 0.0, 20.0)) == (headline, is_reported)
+    headline = "Leader node0 is saturated: requests take 800 ms" if detail else ""
+    assert headline_and_detail(explain_slow_requests(state, 0.0, 20.0)) == (headline, detail)

@@ -44,10 +44,8 @@ class GarbageCollection(BottleneckRule):
     def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
         """Measure the collector by its threads and by its functions, and take the larger share."""
         program = bottleneck.program
-        is_lock_wait = bottleneck.state is ThreadState.LOCK
-        if is_lock_wait and not checks.passes(
-            cls.MIN_CORES_TO_EXPLAIN_LOCK_WAITS, program.cpu_cores
-        ):
+        is_lock_wait, cores = bottleneck.state is ThreadState.LOCK, program.cpu_cores
+        if is_lock_wait and not checks.passes(cls.MIN_CORES_TO_EXPLAIN_LOCK_WAITS, cores):
             return None
         share = max(
             program.cpu_share_of_threads(cls.COLLECTOR_THREADS),

@@ -83,9 +83,8 @@ class UpstreamTimeout(BottleneckRule):
         program = bottleneck.program
         if not checks.passes(cls.MIN_INTERVALS_WITH_TIMEOUTS, program.intervals_with_timeouts):
             return None
-        return cls(
-            program.peer, any(interval.outbound.cannot_connect for interval in program.intervals)
-        )
+        cannot_connect = any(interval.outbound.cannot_connect for interval in program.intervals)
+        return cls(program.peer, cannot_connect)
 
 
 @dataclass(frozen=True)

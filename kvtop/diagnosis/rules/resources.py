@@ -175,7 +175,9 @@ class GrowthRule(ProcessRule):
         return 0.2 if self.clients_wait else 0.7
 
     @classmethod
-    def _of(cls, process: ProcessTotals, current: float, growth_per_second: float) -> Self:
+    def _from_process(
+        cls, process: ProcessTotals, current: float, growth_per_second: float
+    ) -> Self:
         return cls(current, growth_per_second, process.slow_request_share >= cls.SLOW_CLIENT_SHARE)
 
 
@@ -194,7 +196,7 @@ class ThreadLeak(GrowthRule):
         growth = process.growth_rate(lambda interval: interval.thread_count)
         if not checks.passes(cls.MIN_GROWTH, growth):
             return None
-        return cls._of(process, process.intervals[-1].thread_count, growth)
+        return cls._from_process(process, process.intervals[-1].thread_count, growth)
 
 
 @dataclass(frozen=True)
@@ -215,7 +217,7 @@ class FileLeak(GrowthRule):
             return None
         if not checks.passes(cls.MIN_SECONDS, process.seconds):
             return None
-        return cls._of(process, process.intervals[-1].io.open_files or 0, growth)
+        return cls._from_process(process, process.intervals[-1].io.open_files or 0, growth)
 
 
 @dataclass(frozen=True)
@@ -226,6 +228,7 @@ class MemoryGrowth(GrowthRule):
     kind = Kind.MEMORY
     view = View.MEMORY
 
+    COST_RELATIVE_TO_OTHER_LEAKS = 1.3  # running out of memory kills the process
     URGENT_BYTES_PER_SECOND = 20e6  # about a gigabyte per minute
     MIN_GROWTH = AtLeast(1e6, Unit.BYTES_PER_SECOND, "Caches and fragmentation grow more slowly.")
     MIN_GROWTH_SHARE_OF_RSS = AtLeast(
@@ -251,9 +254,10 @@ class MemoryGrowth(GrowthRule):
             return None
         if not checks.passes(cls.MIN_SECONDS, process.seconds):
             return None
-        return cls._of(process, rss, growth)
+        return cls._from_process(process, rss, growth)
 
     @property
     def cost(self) -> float:
         """Slow growth may be results that are meant to stay. Fast growth outranks other leaks."""
-        return min(1.3 * super().cost, self.growth_per_second / self.URGENT_BYTES_PER_SECOND)
+        max_cost = self.COST_RELATIVE_TO_OTHER_LEAKS * super().cost
+        return min(max_cost, self.growth_per_second / self.URGENT_BYTES_PER_SECOND)
