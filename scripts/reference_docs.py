@@ -16,7 +16,7 @@ from kvtop.diagnosis.explain import states_explained_by
 from kvtop.diagnosis.impact import ImpactThresholds
 from kvtop.diagnosis.rules import ALL_RULES
 from kvtop.diagnosis.rules.base import BottleneckRule, Rule, thresholds_of
-from kvtop.widgets.keys import KEYS, MORE
+from kvtop.widgets.keys import KEYS, SECONDARY_KEYS
 
 _ROOT = Path(__file__).parents[1]
 PAGES = [_ROOT / "docs" / name for name in ("reference.md", "architecture.md", "rules.md")]
@@ -26,7 +26,11 @@ _PART = re.compile(r"(<!-- (\w+) -->\n).*?(<!-- /\2 -->)", re.DOTALL)
 def keys() -> str:
     """The keys that work on every screen."""
     lines = ["| key | what it does |", "|---|---|"]
-    lines += [f"| `{key.label}` | {key.text} |" for key in (*KEYS, *MORE) if key.key and key.text]
+    lines += [
+        f"| `{key.label}` | {key.text} |"
+        for key in (*KEYS, *SECONDARY_KEYS)
+        if key.key and key.text
+    ]
     return "\n".join(lines)
 
 

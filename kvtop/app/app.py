@@ -1,4 +1,4 @@
-"""KvtopApp: what the keys of all screens do, the refresh tick, and which screen is open."""
+"""The application that shows a live run: global keys, the refresh timer and the screens."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING, ClassVar, TypeVar
 
 from textual.screen import Screen
+from typing_extensions import override
 
 from kvtop.app import faults
 from kvtop.app.base import ScreenApp
@@ -20,7 +21,7 @@ from kvtop.profile.scope import Scope, TimeRange, shown_event
 from kvtop.session.base import Session
 from kvtop.state.run_state import RunState
 from kvtop.widgets.dialogs import YES_OR_NO, AskScreen, TextScreen
-from kvtop.widgets.keys import KEYS, MORE, Key
+from kvtop.widgets.keys import KEYS, SECONDARY_KEYS, Key
 from kvtop.widgets.toolkit.pane import LineWidget
 from kvtop.workload.supervisor.protocol import Fault
 
@@ -32,13 +33,15 @@ if TYPE_CHECKING:
 _FIRST_DATA_INTERVAL, _FIRST_DATA_TIMEOUT = 0.02, 10.0  # seconds
 _CLUSTER_CHECK_INTERVAL = 0.25
 """Seconds. A lost quorum must not wait for the next refresh, which may be ten seconds away."""
-_SCREEN_BY_PROOF = {"wall_clock": "all_time", "off_cpu": "waits", "slow_requests": "requests",
+_SCREEN_BY_VIEW = {"wall_clock": "all_time", "off_cpu": "waits", "slow_requests": "requests",
            "time_map": "time"}  # fmt: skip
 Opened = TypeVar("Opened", bound=Screen[None])
 
 
 class KvtopApp(ScreenApp):
-    KEYS: ClassVar[tuple[Key, ...]] = (*KEYS, *MORE)
+    """Shows a session. Screens reach it through the `RunViewer` protocol."""
+
+    KEYS: ClassVar[tuple[Key, ...]] = (*KEYS, *SECONDARY_KEYS)
 
     def __init__(self, session: Session) -> None:
         super().__init__(session.config.theme)
@@ -58,9 +61,11 @@ class KvtopApp(ScreenApp):
 
     @property
     def state(self) -> RunState:
+        """Everything known about the run."""
         return self.session.state
 
     def on_mount(self) -> None:
+        """Start the refresh timers."""
         self.set_interval(self.session.config.refresh, self._refresh_data)
         if self.state.info.has_cluster:
             self.set_interval(_CLUSTER_CHECK_INTERVAL, self._show_cluster_changes)
@@ -86,7 +91,7 @@ class KvtopApp(ScreenApp):
                 self.dashboard.refresh_cluster_state()
 
     def _leave_after(self, seconds: float) -> None:
-        """Exit so many seconds after perf began to sample."""
+        """Exit ``seconds`` after perf has started sampling."""
         if self.state.is_perf_starting:
             self.set_timer(self.session.config.refresh, partial(self._leave_after, seconds))
         else:
@@ -96,6 +101,7 @@ class KvtopApp(ScreenApp):
 
     @property
     def banner(self) -> str:
+        """The notice at the right end of the footer, such as REC or PAUSED."""
         text = self.session.banner
         if self.waits_kept:
             stopped = self.state.health("off_cpu").health is Health.UNAVAILABLE
@@ -103,6 +109,7 @@ class KvtopApp(ScreenApp):
         return f"{text} PAUSED (space resumes) " if self.paused else text
 
     def tick(self) -> None:
+        """Refresh the footer and, unless paused, the data of the top screen."""
         self.top.set_banner(self.banner)
         self.top.show_hints()
         if not self.paused:
@@ -114,6 +121,7 @@ class KvtopApp(ScreenApp):
         if not self._skips_refresh:
             self.tick()
 
+    @override
     def offers(self, action: str) -> bool:
         if action.startswith("change_load"):
             return self.session.load is not None
@@ -128,46 +136,53 @@ class KvtopApp(ScreenApp):
         faults.inject(self, fault)
 
     def opened(self, kind: type[Opened]) -> Opened | None:
+        """Return to the open screen of a class, or return None if there is none."""
         screens = [screen for screen in self.screen_stack if isinstance(screen, kind)]
         while screens and self.screen_stack[-1] is not screens[-1]:
             self.pop_screen()
         return screens[-1] if screens else None
 
     def open_screen(self, screen: Screen[None]) -> None:
+        """Open a screen, or return to the one of its class that is already open."""
         assert isinstance(screen, ProfileScreen)
         if self.opened(type(screen)) is None:
             screen.set_banner(self.banner)
             self.push_screen(screen, lambda _: self.top.refresh_data())
 
     def show_function(self, frame: Frame) -> None:
+        """Open the source and the callers of a function."""
         from kvtop.app.screens.function import FunctionScreen
 
         self.push_screen(FunctionScreen(self, frame), lambda _: self.top.refresh_data())
 
-    def show_proof(self, finding: Finding) -> None:
-        proof = self.session.available_view(finding.view)
+    def show_evidence(self, finding: Finding) -> None:
+        """Open the view on which a finding is based."""
+        view = self.session.available_view(finding.view)
         if finding.function is not None:
             self.show_function(finding.function.frame)
-        elif proof in tuple(TraceView):
-            self.action_tool(proof)
+        elif view in tuple(TraceView):
+            self.action_trace(view)
         else:
-            self.action_open(_SCREEN_BY_PROOF.get(proof, proof))
+            self.action_open(_SCREEN_BY_VIEW.get(view, view))
 
     def set_scope(self, scope: Scope) -> None:
+        """Show another time window on every screen."""
         self.scope = scope
         self.top.on_scope_changed()
 
     def set_label(self, label: str | None) -> None:
+        """Limit all views to one process, or show all processes if ``label`` is None."""
         self.label = label
         self.top.on_scope_changed()
 
-    # The keys of all screens
+    # Global keys
 
     def action_open(self, name: str) -> None:
+        """Open one of the `SCREENS`. Its module is imported now, to keep start-up fast."""
         import_module(f"kvtop.app.screens.{SCREENS[name]}").show(self, name)
 
     def action_pause(self) -> None:
-        """Hold what is shown: the time range stands still, and nothing is drawn anew."""
+        """Freeze the time window and stop redrawing, or resume. Collection continues."""
         self.paused = not self.paused
         start, end = self.scope.bounds(self.state.newest)
         chosen = None
@@ -182,13 +197,16 @@ class KvtopApp(ScreenApp):
         self.dashboard.throughput.redraw()
 
     def action_save(self) -> None:
+        """Save the flamegraph as SVG."""
         from kvtop.app import save
 
         save.save_flamegraph(self)
 
     def action_quit_at_once(self) -> None:
+        """Quit without asking."""
         self.exit(0)
 
+    @override
     async def action_quit(self) -> None:
         """Quit; ask first if that ends a program that kvtop started."""
         command = self.session.config.command
@@ -203,22 +221,26 @@ class KvtopApp(ScreenApp):
         question = f"Quit and terminate {command[0]}, which kvtop started?"
         self.push_screen(AskScreen(question, "Quit", YES_OR_NO), answered)
 
-    # Actions that ? lists
+    # Commands without a key of their own
 
     def action_window(self, step: int) -> None:
+        """Lengthen the time window if ``step`` is positive, and shorten it otherwise."""
         self.set_scope(self.scope.longer() if step > 0 else self.scope.shorter())
 
-    def action_tool(self, name: str) -> None:
-        from kvtop.app.screens.trace import ToolScreen
+    def action_trace(self, name: str) -> None:
+        """Open the `TraceView` with this name."""
+        from kvtop.app.screens.trace import TraceScreen
 
-        self.open_screen(ToolScreen(self, TraceView(name)))
+        self.open_screen(TraceScreen(self, TraceView(name)))
 
     def action_show_quality(self) -> None:
+        """Show which symbols and stacks are missing, and how to get them."""
         quality = self.dashboard.diagnosis.quality
         quality.update()
         self.push_screen(TextScreen(quality.text(), "Profile quality"))
 
     def action_next_event(self) -> None:
+        """Switch to the samples of the next event, if several are sampled."""
         ring = self.state.ring
         events = ring.events
         if len(events) < 2:
@@ -231,6 +253,7 @@ class KvtopApp(ScreenApp):
         self.top.on_scope_changed()
 
     def action_keep_waits(self) -> None:
+        """Toggle whether off-CPU time is recorded while no screen shows it."""
         if self.session.recorder is None:
             text = "Off-CPU time can only be recorded in a live run."
             self.notify(text, severity="warning")
@@ -240,6 +263,7 @@ class KvtopApp(ScreenApp):
         self.tick()
 
     def follow_waits(self, on: bool) -> None:
+        """Start or stop recording off-CPU time. It continues while anything needs it."""
         from kvtop.app.screens.flamegraph import FlamegraphScreen
 
         graphs = [graph for graph in self.screen_stack if isinstance(graph, FlamegraphScreen)]
@@ -250,6 +274,7 @@ class KvtopApp(ScreenApp):
             self.session.collectors.follow_waits(on)
 
     def source_of(self, frame: Frame) -> str:
+        """Return ``file:line`` of a compiled function, or '' if it is not resolved yet."""
         return self.state.source_of(frame) or self.session.native_lines.source_of(frame)
 
     def _on_place_found(self) -> None:

@@ -1,4 +1,4 @@
-"""What all of kvtop's applications share: their colours, and what happens when one fails."""
+"""Base classes of kvtop's applications: themes, help, error handling and the terminal driver."""
 
 from __future__ import annotations
 
@@ -19,10 +19,11 @@ from textual.binding import Binding, BindingType
 from textual.command import CommandPalette, DiscoveryHit, Hit, Hits, Provider
 from textual.driver import Driver
 from textual.drivers.linux_driver import LinuxDriver
+from typing_extensions import override
 
 from kvtop.app.screens.base import Command, ProfileScreen
 from kvtop.config.options import THEMES
-from kvtop.widgets.toolkit.pane import Keyed
+from kvtop.widgets.toolkit.pane import HasKeys
 from kvtop.widgets.toolkit.theme import DARK, LIGHT
 
 Result = TypeVar("Result")
@@ -30,7 +31,7 @@ _ESCAPE_SECONDS, _TYPING_SECONDS = 0.1, 1.0
 
 
 class BaseApp(App[Result]):
-    """An application whose errors go to whoever runs it, not onto the terminal."""
+    """An application that raises its errors to the caller instead of printing a traceback."""
 
     BINDINGS: ClassVar[list[BindingType]] = [
         Binding("ctrl+z", "suspend_process", show=False, priority=True),
@@ -50,10 +51,12 @@ class BaseApp(App[Result]):
         self.register_theme(LIGHT)
         self.theme = THEMES[theme]
 
+    @override
     def get_driver_class(self) -> type[Driver]:
         chosen = super().get_driver_class()
         return _Terminal if chosen is LinuxDriver else chosen
 
+    @override
     def _fatal_error(self) -> None:
         # Textual's own prints a traceback with local variables.
         self._close_messages_no_wait()
@@ -63,6 +66,7 @@ class BaseApp(App[Result]):
         """Draw everything, because another program wrote over the screen."""
         self.refresh(layout=True)
 
+    @override
     async def run_async(self, **options: Any) -> Result | None:
         result = await super().run_async(**options)
         if self._exception is not None:
@@ -70,8 +74,8 @@ class BaseApp(App[Result]):
         return result
 
 
-class ScreenApp(Keyed, BaseApp[int]):
-    """An application whose keys are for the screen on top, or else for the ``first`` one."""
+class ScreenApp(HasKeys, BaseApp[int]):
+    """An application with a stack of `ProfileScreen`. Global keys act on the top one."""
 
     TITLE = "kvtop"
     CSS_PATH = "kvtop.tcss"
@@ -80,31 +84,38 @@ class ScreenApp(Keyed, BaseApp[int]):
     saved_paths: list[Path]
     """The files that the user saved. They are listed on exit."""
 
+    @override
     def get_default_screen(self) -> ProfileScreen:
         return self.first
 
     @property
     def top(self) -> ProfileScreen:
-        """The upper screen; dialogs above it do not count."""
+        """The topmost screen that is not a dialog."""
         screens = (s for s in reversed(self.screen_stack) if isinstance(s, ProfileScreen))
         return next(screens, self.first)
 
     def offers(self, action: str) -> bool:
+        """Return whether a key's action leads anywhere now. If not, the key is hidden."""
         return True
 
-    def action_look_closer(self) -> None:
-        self.top.look_closer()
+    def action_open_selection(self) -> None:
+        """Open what is selected on the top screen."""
+        self.top.open_selection()
 
+    @override
     async def action_back(self) -> None:
         self.top.back()
 
     def action_search(self) -> None:
+        """Search on the top screen."""
         self.top.search()
 
     def action_help(self) -> None:
+        """Open the searchable list of commands."""
         placeholder = "Search commands; enter runs the selected one"
         self.push_screen(CommandPalette([_Commands], placeholder=placeholder))
 
+    @override
     async def action_quit(self) -> None:
         self.exit(0)
 
@@ -114,16 +125,18 @@ def _line(key: str, text: str) -> Text:
 
 
 class _Commands(Provider):
-    """What ``?`` lists: everything that can be done where one is, found by typing."""
+    """Provides the commands of the current screen to the list that ``?`` opens."""
 
     def _commands(self) -> Iterator[Command]:
         if isinstance(self.screen, ProfileScreen):
             yield from self.screen.commands()
 
+    @override
     async def discover(self) -> Hits:
         for key, text, run in self._commands():
             yield DiscoveryHit(_line(key, text), run, text)
 
+    @override
     async def search(self, query: str) -> Hits:
         matcher = self.matcher(query)
         for key, text, run in self._commands():
@@ -150,6 +163,7 @@ class _Terminal(LinuxDriver):
         super().__init__(*arguments, **options)
         self._end = os.eventfd(0)  # can be read once the thread shall end
 
+    @override
     def run_input_thread(self) -> None:
         parser, decode = (
             XTermParser(self._debug),
@@ -170,24 +184,29 @@ class _Terminal(LinuxDriver):
             for event in parser.tick():
                 self.process_message(event)
 
+    @override
     def disable_input(self) -> None:
         os.eventfd_write(self._end, 1)
         super().disable_input()
         os.eventfd_read(self._end)
 
+    @override
     def start_application_mode(self) -> None:
         super().start_application_mode()  # type: ignore[no-untyped-call]
         self._has_screen = True
 
+    @override
     def stop_application_mode(self) -> None:
         self._has_screen = False
         super().stop_application_mode()
 
+    @override
     def suspend_application_mode(self) -> None:
         if self._has_screen:
             super().suspend_application_mode()
             self._lent_screen = True
 
+    @override
     def resume_application_mode(self) -> None:
         if self._has_screen and os.isatty(self.fileno):
             # A SIGSTOP gave no chance to leave the screen.

@@ -1,9 +1,11 @@
-"""The screen over a recording: the same one, with keys that move through time."""
+"""The dashboard for a recording, with additional keys that move through time."""
 
 from __future__ import annotations
 
 import time
 from typing import ClassVar
+
+from typing_extensions import override
 
 from kvtop.app.app import KvtopApp
 from kvtop.events.trace import TraceView
@@ -12,7 +14,7 @@ from kvtop.session.replay import ReplaySession
 from kvtop.widgets.keys import Key
 
 FRAME_SECONDS = 0.1
-_MAX_SECONDS_OF_FRAME = 1.0
+_MAX_SECONDS_PER_FRAME = 1.0
 REPLAY_KEYS = (
     Key(
         "comma full_stop",
@@ -29,11 +31,13 @@ REPLAY_KEYS = (
     Key("", "edge(0)", "Go to the start"),
     Key("", "edge(1)", "Go to the end"),
 )
-_LIVE_ACTIONS = {"save.toggle_recording", "task_list.show_tasks",
+_LIVE_ONLY_ACTIONS = {"save.toggle_recording", "task_list.show_tasks",
     "keep_waits", "wakers", "again"}  # fmt: skip
 
 
 class ReplayApp(KvtopApp):
+    """Plays a recording. Commands that need a live target are hidden."""
+
     KEYS: ClassVar[tuple[Key, ...]] = (*REPLAY_KEYS, *KvtopApp.KEYS)
 
     def __init__(self, session: Session) -> None:
@@ -42,46 +46,52 @@ class ReplayApp(KvtopApp):
         self.replay = session
         self._advanced_at = 0.0
 
+    @override
     def offers(self, action: str) -> bool:
-        # "tool('locks')" has the name tool and the argument locks.
+        # "trace('locks')" has the name tool and the argument locks.
         name, _, argument = action.rstrip("')").partition("('")
-        if name == "tool":
+        if name == "trace":
             return self.replay.player.first_use_of(TraceView(argument)) is not None
         if argument == "waits":
             return self.replay.player.wait_span is not None
-        return _LIVE_ACTIONS.isdisjoint((name, argument)) and super().offers(action)
+        return _LIVE_ONLY_ACTIONS.isdisjoint((name, argument)) and super().offers(action)
 
+    @override
     def on_mount(self) -> None:
         self._advanced_at = time.monotonic()
         self.set_interval(FRAME_SECONDS, self._play)
-        if cut := self.replay.player.recording.warning:
-            self.notify(cut, severity="warning", timeout=8, markup=False)
+        if warning := self.replay.player.recording.warning:
+            self.notify(warning, severity="warning", timeout=8, markup=False)
 
     def _play(self) -> None:
         now = time.monotonic()
-        # After a delay the replay goes on from where it was, without a leap.
-        passed, self._advanced_at = min(now - self._advanced_at, _MAX_SECONDS_OF_FRAME), now
+        # After a delay the replay continues from where it was instead of jumping ahead.
+        passed, self._advanced_at = min(now - self._advanced_at, _MAX_SECONDS_PER_FRAME), now
         if self.replay.playing:
             self.replay.advance(passed)
             if not self.replay.playing:
                 self.tick()
 
+    @override
     def action_pause(self) -> None:
         self.replay.toggle()
         self.tick()
 
     def action_skip(self, seconds: int) -> None:
-        self._go(self.replay.now + seconds)
+        """Skip forward, or back if ``seconds`` is negative."""
+        self._seek(self.replay.now + seconds)
 
     def action_edge(self, end: int) -> None:
+        """Go to the end of the recording if ``end`` is 1, or to its start."""
         player = self.replay.player
-        self._go(player.end if end else player.start)
+        self._seek(player.end if end else player.start)
 
     def action_speed(self, faster: int) -> None:
+        """Play faster if ``faster`` is 1, or slower."""
         self.replay.change_speed(bool(faster))
         self.tick()
 
-    def _go(self, time: float) -> None:
+    def _seek(self, time: float) -> None:
         self.replay.seek(time)
         self.top.on_scope_changed()
         self.tick()

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import ClassVar
 
 from textual import work
+from typing_extensions import override
 
 from kvtop.app.base import ScreenApp
 from kvtop.app.screens.graph import GraphScreen
@@ -21,7 +22,7 @@ from kvtop.widgets.dialogs import TextScreen
 from kvtop.widgets.keys import KEYS, Key
 from kvtop.widgets.samples import function_in, location
 
-_FILE_ACTIONS = ("look_closer", "back", "search", "focus_next", "save", "help", "quit")
+_FILE_ACTIONS = ("open_selection", "back", "search", "focus_next", "save", "help", "quit")
 
 
 class FileScreen(GraphScreen):
@@ -34,6 +35,7 @@ class FileScreen(GraphScreen):
         self.flamegraph.unit = profile.meta.unit
         self._splits = profile.splits
 
+    @override
     def rebuild(self) -> None:
         meta = self.profile.meta
         grouping = "" if self.split is Split.NONE else f"by {self.profile.name_of(self.split)}"
@@ -41,19 +43,23 @@ class FileScreen(GraphScreen):
         self.show_groups(self.flamegraph, self.profile.positive_groups(self.split), caption)
         self.arrange_panes()
 
+    @override
     def leave(self) -> None:
         """Do nothing: this is the only screen, and q quits."""
 
-    def open_word(self, function: Frame) -> str:
+    @override
+    def open_label(self, function: Frame) -> str:
         return "callers"
 
-    def hint_words(self) -> dict[str, str]:
-        words = {"esc": ""} | super().hint_words()
+    @override
+    def footer_overrides(self) -> dict[str, str]:
+        words = {"esc": ""} | super().footer_overrides()
         if len(self._splits) == 1:
             words["g"] = ""
         return words
 
     def action_group(self) -> None:
+        """Switch to the next way of grouping that the file supports."""
         if len(self._splits) == 1:
             self.notify("This file has no processes or threads to group by.", timeout=3)
             return
@@ -81,6 +87,7 @@ class ViewApp(ScreenApp):
         self._notes = profile.notes
 
     def on_mount(self) -> None:
+        """Show the warnings from reading the file."""
         for note in self._notes:
             self.notify(f"{note[:1].upper()}{note[1:]}.", severity="warning", markup=False)
 
@@ -103,6 +110,7 @@ class ViewApp(ScreenApp):
 
     @work(exclusive=True)
     async def action_save(self) -> None:
+        """Save the flamegraph as SVG."""
         from kvtop.app.save import report_saved
         from kvtop.app.saved_files import save_view
 
@@ -111,7 +119,7 @@ class ViewApp(ScreenApp):
 
 
 def _empty_state(profile: Profile) -> RunState:
-    """Create a store without samples, in which the widgets look up frames."""
+    """Create a run state without samples, in which the widgets look up frames."""
     info = RunInfo(
         title=profile.meta.title,
         host=platform.node(),

@@ -17,7 +17,14 @@ from kvtop.util.formatting import (
     size_text,
     span_text,
 )
-from kvtop.widgets.tool_tables import FIGURES, TABLES, TEXTS, ToolLine, ToolTable, merged
+from kvtop.widgets.trace_tables import (
+    LAYOUTS,
+    METRICS,
+    TEXT_COLUMNS,
+    TraceLayout,
+    TraceLine,
+    merged,
+)
 
 _MAX_ROWS = 8
 _SHOWN: dict[str, Callable[[float | None], str]] = {
@@ -31,7 +38,7 @@ _SHOWN: dict[str, Callable[[float | None], str]] = {
 def tool_parts(recorded: Recorded) -> Iterator[tuple[str, str, tuple[Block, ...]]]:
     """Yield the ID, title and blocks of a section for each tool that recorded something."""
     labels = {pid: label for label, pid in recorded.state.all_targets}
-    for tool, about in TABLES.items():
+    for tool, about in LAYOUTS.items():
         if reading := recorded.state.traces.most_complete(tool):
             how = Text(_how(recorded, reading, about.note))
             yield str(tool).replace("_", ""), about.name, (how, _table(reading, labels, about))
@@ -48,7 +55,7 @@ def _how(recorded: Recorded, reading: TraceReading, note: str) -> str:
     return f"{text} {note[:1].upper()}{note[1:]}." if note else text
 
 
-def _table(reading: TraceReading, labels: Mapping[int, str], about: ToolTable) -> Table:
+def _table(reading: TraceReading, labels: Mapping[int, str], about: TraceLayout) -> Table:
     def who(pid: int, comm: str) -> str:
         return labels.get(pid) or f"{comm}({pid_on_host(pid)})"
 
@@ -58,19 +65,19 @@ def _table(reading: TraceReading, labels: Mapping[int, str], about: ToolTable) -
     rows = (
         (
             *(line.texts[key] for key in keys),
-            *(_figure(line, key, reading.coverage) for key in about.figures),
+            *(_figure(line, key, reading.coverage) for key in about.metrics),
         )
         for line in lines[:_MAX_ROWS]
     )
     more = len(lines) - _MAX_ROWS
     caption = f"The {_MAX_ROWS} greatest; {plural(more, 'row')} more" if more > 0 else ""
-    titles = (*(TEXTS[key].title for key in keys), *about.figures.values())
+    titles = (*(TEXT_COLUMNS[key].title for key in keys), *about.metrics.values())
     heads = tuple(f"{title[:1].upper()}{title[1:]}" for title in titles)
-    return Table(heads, "c" * len(keys) + "r" * len(about.figures), tuple(rows), caption)
+    return Table(heads, "c" * len(keys) + "r" * len(about.metrics), tuple(rows), caption)
 
 
-def _figure(line: ToolLine, key: str, recording: TraceCoverage) -> str:
+def _figure(line: TraceLine, key: str, recording: TraceCoverage) -> str:
     if key == "failed":
         return ", ".join(f"{name} {times:,}" for name, times in line.errors.most_common(3))
-    unit, value = FIGURES[key]
+    unit, value = METRICS[key]
     return _SHOWN[unit](value(line, recording))

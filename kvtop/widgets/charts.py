@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import ClassVar
 
 from textual.strip import Strip
+from typing_extensions import override
 
 from kvtop.events import Marker, MarkerKind
 from kvtop.util.formatting import count, duration_text, size_text, span_text
@@ -76,18 +77,22 @@ class Chart(Pane):
         """Return what to show while there is nothing to plot."""
         return "Waiting for data"
 
+    @override
     def data_revision(self) -> object:
         state, viewer = self.state, self.viewer
         return state.newest, state.markers.revision, viewer.label, viewer.scope
 
+    @override
     def update_data(self) -> None:
         self._now = self.state.newest
         self._seconds = shown_seconds(self.viewer)
         self._tracks = self.read_tracks(self._now - self._seconds - _READ_AHEAD_SECONDS)
 
-    def look_closer(self) -> None:
+    @override
+    def open_selection(self) -> None:
         self.app.call_later(self.app.run_action, "open('time')")
 
+    @override
     def status_labels(self) -> Sequence[Label]:
         return [self._value_label(track) for track in reversed(self._tracks) if track.has_values]
 
@@ -108,6 +113,7 @@ class Chart(Pane):
     def _plot_width(self, width: int) -> int:
         return max(1, width - self.SCALE_WIDTH - 1)
 
+    @override
     def draw(self, width: int, height: int) -> list[Strip]:
         axis = self._time_axis(width)
         columns = [values(track, axis) for track in self._tracks]
@@ -128,7 +134,7 @@ class Chart(Pane):
         for row, spans in enumerate(canvas.rows()):
             tick = self.tick_text(ticks[row]) if row in ticks else ""
             lines.append(
-                self.line_of((fit(tick, self.SCALE_WIDTH, right=True) + " ", "dim"), *spans)
+                self.line_of((fit(tick, self.SCALE_WIDTH, align_right=True) + " ", "dim"), *spans)
             )
         return lines
 
@@ -140,6 +146,7 @@ class Chart(Pane):
         columns = range(axis.column(chosen.start), axis.column(chosen.last) + 1)
         return [height if x in columns else None for x, height in enumerate(heights)]
 
+    @override
     def place_footer(self, width: int) -> list[PlacedLabel]:
         """Use the bottom of the frame as the time axis, with a marker for each event."""
         content_width = width - 2 * _PLOT_OFFSET
@@ -209,15 +216,19 @@ class ThroughputChart(Chart):
     COLLECTORS = ("stress",)
     SCALE_WIDTH = 5
 
+    @override
     def read_tracks(self, start: float) -> list[Track]:
         return [tracks.throughput(self.state, start)]
 
+    @override
     def tick_text(self, value: float) -> str:
         return count(value)
 
+    @override
     def shows_marker(self, marker: Marker) -> bool:
         return marker.kind is not MarkerKind.ELECTION or not self.state.stress.has_latencies
 
+    @override
     def status_labels(self) -> Sequence[Label]:
         labels = list(super().status_labels())
         last = self.state.stress.last
@@ -230,8 +241,9 @@ class ThroughputChart(Chart):
             labels.append(key_label("+/-", target))
         return labels
 
+    @override
     def empty_text(self) -> str:
-        return self.complaint() or "Waiting for the stress clients"
+        return self.collector_warning() or "Waiting for the stress clients"
 
 
 class LatencyChart(Chart):
@@ -241,18 +253,23 @@ class LatencyChart(Chart):
     SCALE_WIDTH = 6
     IS_FILLED = False
 
+    @override
     def read_tracks(self, start: float) -> list[Track]:
         return [tracks.median_latency(self.state, start), tracks.tail_latency(self.state, start)]
 
+    @override
     def scale_for(self, plotted: Sequence[float]) -> Scale:
         return log_scale(plotted)
 
+    @override
     def tick_text(self, value: float) -> str:
         return duration_text(value)
 
+    @override
     def shows_marker(self, marker: Marker) -> bool:
         return marker.kind is MarkerKind.ELECTION
 
+    @override
     def empty_text(self) -> str:
         return "No request has completed"
 
@@ -262,15 +279,19 @@ class CpuChart(Chart):
 
     NAME = "CPU"
 
+    @override
     def read_tracks(self, start: float) -> list[Track]:
         return [tracks.cpu(self.state, start, self.viewer.label)]
 
+    @override
     def scale_for(self, plotted: Sequence[float]) -> Scale:
         return linear_scale(plotted, min_top=1.0)
 
+    @override
     def tick_text(self, value: float) -> str:
         return tracks.cpu_text(value)
 
+    @override
     def shows_marker(self, marker: Marker) -> bool:
         return self.state.stress.last is None
 
@@ -281,12 +302,15 @@ class MemoryChart(Chart):
     NAME = "Memory"
     SCALE_WIDTH = 6
 
+    @override
     def read_tracks(self, start: float) -> list[Track]:
         return [tracks.memory(self.state, start, self.viewer.label)]
 
+    @override
     def scale_for(self, plotted: Sequence[float]) -> Scale:
         gigabyte, megabyte = 1e9, 1e6
         return linear_scale(plotted, unit=gigabyte if max(plotted) > 0.75 * gigabyte else megabyte)
 
+    @override
     def tick_text(self, value: float) -> str:
         return size_text(value) if value else "0"

@@ -7,6 +7,8 @@ from functools import partial
 from itertools import groupby
 from typing import ClassVar, NamedTuple
 
+from typing_extensions import override
+
 from kvtop.analysis.cluster_health import ClusterCondition, ClusterHealth, assess_cluster
 from kvtop.events import NodeState, NodeStatus, Role, pid_on_host
 from kvtop.state.history import RoleChange
@@ -19,7 +21,7 @@ from kvtop.widgets.toolkit.border import Label, key_label, text_label, value_lab
 from kvtop.widgets.toolkit.glyphs import bar
 from kvtop.widgets.toolkit.line import Span
 from kvtop.widgets.toolkit.plot import time_span
-from kvtop.widgets.toolkit.table import Cell, Column, Row, figure, widened
+from kvtop.widgets.toolkit.table import Cell, Column, Row, value_cell, widened
 from kvtop.widgets.viewer import RunViewer
 from kvtop.workload.supervisor.protocol import (
     Fault,
@@ -37,7 +39,7 @@ _MIN_LAG_TO_WARN = 1000
 """Entries. Nodes are polled one after the other, so a smaller lag may be only the time between."""
 
 
-class _Look(NamedTuple):
+class _Appearance(NamedTuple):
     """How a node's state is shown: in its row, and as one cell of its history."""
 
     name: str
@@ -48,26 +50,26 @@ class _Look(NamedTuple):
     """Of several states within one cell of the history, the most urgent is shown."""
 
 
-_LEADER = _Look("leader", "★", "good bold", ("━", "good"), 1)
-_FOLLOWER = _Look("follower", "●", "first", ("─", "muted"), 0)
-_CANDIDATE = _Look("candidate", "◆", "kernel bold", ("◆", "kernel"), 2)
-_PARTITIONED = _Look("cut off", "✕", "bad bold", ("╌", "bad"), 3)
-_UNKNOWN_ROLE = _Look("up", "●", "dim", ("─", "faint"), 0)
-_LOOK_BY_ROLE = {Role.LEADER: _LEADER, Role.FOLLOWER: _FOLLOWER, Role.CANDIDATE: _CANDIDATE}
-_LOOK_BY_STATE = {
-    NodeState.STARTING: _Look("starting", "○", "dim", ("·", "dim"), 0),
-    NodeState.PAUSED: _Look("paused", "‖", "warn bold", ("·", "warn"), 3),
-    NodeState.DOWN: _Look("down", "✕", "bad bold", ("·", "bad"), 3),
-    NodeState.SILENT: _Look("no reply", "?", "bad bold", ("·", "bad"), 3),
+_LEADER = _Appearance("leader", "★", "good bold", ("━", "good"), 1)
+_FOLLOWER = _Appearance("follower", "●", "first", ("─", "muted"), 0)
+_CANDIDATE = _Appearance("candidate", "◆", "kernel bold", ("◆", "kernel"), 2)
+_PARTITIONED = _Appearance("cut off", "✕", "bad bold", ("╌", "bad"), 3)
+_UNKNOWN_ROLE = _Appearance("up", "●", "dim", ("─", "faint"), 0)
+_APPEARANCE_BY_ROLE = {Role.LEADER: _LEADER, Role.FOLLOWER: _FOLLOWER, Role.CANDIDATE: _CANDIDATE}
+_APPEARANCE_BY_STATE = {
+    NodeState.STARTING: _Appearance("starting", "○", "dim", ("·", "dim"), 0),
+    NodeState.PAUSED: _Appearance("paused", "‖", "warn bold", ("·", "warn"), 3),
+    NodeState.DOWN: _Appearance("down", "✕", "bad bold", ("·", "bad"), 3),
+    NodeState.SILENT: _Appearance("no reply", "?", "bad bold", ("·", "bad"), 3),
 }
 
 
-def _look_of(status: NodeStatus | RoleChange) -> _Look:
+def _appearance_of(status: NodeStatus | RoleChange) -> _Appearance:
     if status.state is not NodeState.UP:
-        return _LOOK_BY_STATE[status.state]
+        return _APPEARANCE_BY_STATE[status.state]
     if status.partitioned:
         return _PARTITIONED
-    return _LOOK_BY_ROLE.get(status.role, _UNKNOWN_ROLE)
+    return _APPEARANCE_BY_ROLE.get(status.role, _UNKNOWN_ROLE)
 
 
 def role_history(
@@ -75,17 +77,17 @@ def role_history(
 ) -> list[Span]:
     """Draw the roles that a node had in the last ``seconds``, oldest first."""
     axis = time_span(now, seconds, width)
-    cells: list[_Look | None] = [None] * width
+    cells: list[_Appearance | None] = [None] * width
     ends = [change.time for change in changes[1:]] + [now]
     for change, end in zip(changes, ends, strict=False):
-        look = _look_of(change)
+        appearance = _appearance_of(change)
         for column in range(max(0, axis.column(change.time)), min(width, axis.column(end) + 1)):
             other = cells[column]
-            if other is None or look.urgency >= other.urgency:
-                cells[column] = look
+            if other is None or appearance.urgency >= other.urgency:
+                cells[column] = appearance
     spans = []
-    for cell_look, run in groupby(cells):
-        character, style = (" ", "") if cell_look is None else cell_look.history_cell
+    for cell, run in groupby(cells):
+        character, style = (" ", "") if cell is None else cell.history_cell
         spans.append((character * len(list(run)), style))
     return spans
 
@@ -148,9 +150,11 @@ class ClusterPane(TargetTable):
         self._pinned: str | None = None
         self._pinned_fault_was_seen = False
 
+    @override
     def data_revision(self) -> object:
         return self.state.cluster.revision, self.viewer.label, self.viewer.scope
 
+    @override
     def update_data(self) -> None:
         self._health = assess_cluster(self.state)
         self.read_cpu_usage(self.state.cluster.nodes)
@@ -159,6 +163,7 @@ class ClusterPane(TargetTable):
             self._release_recovered_node()
             self.select(self._pinned or self.state.cluster.leader or self.chosen)
 
+    @override
     def rows_needed(self) -> int:
         is_starting = not self.state.cluster.nodes and not self.state.info.watched
         return 1 + self.viewer.session.config.nodes if is_starting else super().rows_needed()
@@ -170,12 +175,14 @@ class ClusterPane(TargetTable):
         elif self._pinned_fault_was_seen:
             self._pinned, self._pinned_fault_was_seen = None, False
 
+    @override
     def move_cursor_to(self, index: int) -> None:
         self._user_moved_cursor = True
         super().move_cursor_to(index)
 
     # The frame
 
+    @override
     def status_labels(self) -> Sequence[Label]:
         health = self._health
         if health is None or health.condition is ClusterCondition.STARTING:
@@ -190,6 +197,7 @@ class ClusterPane(TargetTable):
             labels.append(value_label("commit", integer_text(health.commit)))
         return labels
 
+    @override
     def footer_labels(self) -> Sequence[Label]:
         if not self.has_focus or self.chosen is None:
             return []
@@ -215,6 +223,7 @@ class ClusterPane(TargetTable):
             if type(action.fault) in supported
         }
 
+    @override
     def offers(self, action: str) -> bool:
         if action.startswith("fault("):
             return any(action == f"fault({key!r})" for key in self._fault_keys())
@@ -230,25 +239,31 @@ class ClusterPane(TargetTable):
 
     # Rows
 
+    @override
     def columns(self) -> Sequence[Column]:
-        name = Column("name", "node", 5, right=False, middle=True)
+        name = Column("name", "node", 5, align_right=False, clip_middle=True)
         return [
-            Column("symbol", "", 1, right=False),
+            Column("symbol", "", 1, align_right=False),
             widened(name, map(safe_text, self.items)),
-            Column("role", "role", 9, right=False),
-            Column("log", "log", 10, rank=6, right=False, grow=1),
+            Column("role", "role", 9, align_right=False),
+            Column("log", "log", 10, rank=6, align_right=False, grow=1),
             Column("lag", "lag", 6, rank=1),
             Column("commit", "commit", 9, rank=8),
             Column("term", "term", 4, rank=9),
             Column("cpu", "CPU", 4, rank=1),
-            Column("trend", "", 10, rank=7, right=False, grow=1),
+            Column("trend", "", 10, rank=7, align_right=False, grow=1),
             Column("run_queue", "run queue", 9, rank=10),
             Column("fsync", "fsync p99", 9, rank=2),
             Column("rss", "RSS", 7, rank=4),
             Column("keys", "keys", 7, rank=12),
             Column("pid", "PID", 7, rank=11),
             Column(
-                "history", self._history_title(), self._history_width(), rank=3, right=False, grow=4
+                "history",
+                self._history_title(),
+                self._history_width(),
+                rank=3,
+                align_right=False,
+                grow=4,
             ),
         ]
 
@@ -258,24 +273,25 @@ class ClusterPane(TargetTable):
     def _history_width(self) -> int:
         return max(14, self.inner_width // 5)
 
+    @override
     def row(self, item: str) -> Row:
         node = self.state.cluster.nodes[item]
-        look = _look_of(node)
-        color = look.style.split()[0]
+        appearance = _appearance_of(node)
+        color = appearance.style.split()[0]
         changes = list(self.state.cluster.role_history.get(item, ()))
         history = partial(role_history, changes, self.state.newest, shown_seconds(self.viewer))
         return (
             self.usage_cells(item, color)
             | self._log_cells(node, color)
             | {
-                "symbol": Cell(look.symbol, color),
-                "role": Cell(look.name, look.style),
-                "term": figure(integer_text, node.term, "dim"),
-                "commit": figure(integer_text, node.commit, "dim"),
-                "fsync": figure(
+                "symbol": Cell(appearance.symbol, color),
+                "role": Cell(appearance.name, appearance.style),
+                "term": value_cell(integer_text, node.term, "dim"),
+                "commit": value_cell(integer_text, node.commit, "dim"),
+                "fsync": value_cell(
                     duration_text, node.fdatasync_p99, "warn bold" if node.disk_delay else ""
                 ),
-                "keys": figure(integer_text, node.keys, "dim"),
+                "keys": value_cell(integer_text, node.keys, "dim"),
                 "pid": Cell(MISSING if node.pid is None else str(pid_on_host(node.pid)), "dim"),
                 "history": Cell("", draw=history),
             }
@@ -287,8 +303,8 @@ class ClusterPane(TargetTable):
         is_behind = node.lag is not None and node.lag >= _MIN_LAG_TO_WARN
         lag = (
             Cell("")
-            if _look_of(node) is _LEADER
-            else figure(integer_text, node.lag, "warn" if is_behind else "dim")
+            if _appearance_of(node) is _LEADER
+            else value_cell(integer_text, node.lag, "warn" if is_behind else "dim")
         )
         if node.lag is None or not commit:
             return {"lag": lag, "log": Cell("", draw=partial(bar, 0.0, style=color))}

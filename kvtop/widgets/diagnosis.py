@@ -7,6 +7,7 @@ from typing import ClassVar, NamedTuple
 
 from textual import events
 from textual.strip import Strip
+from typing_extensions import override
 
 from kvtop.analysis.wall_time.slices import total_seconds
 from kvtop.analysis.wall_time.thread_state import ThreadState
@@ -62,6 +63,7 @@ class DiagnosisPane(Pane):
         self._quality_problem = ""
         self._finding_of_line: list[int | None] = []
 
+    @override
     def data_revision(self) -> object:
         session = self._viewer.session
         diagnosis = session.diagnosis(self._viewer.scope)
@@ -71,24 +73,28 @@ class DiagnosisPane(Pane):
         self._quality_problem = self.quality.problem(_unsymbolized_share(diagnosis))
         return self.findings, self._pending, self._quality_problem, self.state.sources.revision
 
+    @override
     def update_data(self) -> None:
         self._cursor = max(0, min(self._cursor, len(self.findings) - 1))
         severity = self.findings[0].severity if self.findings else Severity.INFO
         self.set_class(severity is Severity.WARNING, "warning")
         self.set_class(severity is Severity.CRITICAL, "critical")
 
+    @override
     def status_labels(self) -> Sequence[Label]:
         if len(self.findings) < 2:
             return []
         position = f"finding {self._cursor + 1} of {len(self.findings)}"
         return [key_label("↑↓", position) if self.has_focus else text_label(position)]
 
+    @override
     def footer_labels(self) -> Sequence[Label]:
         if not self.has_focus or not self.findings:
             return []
         has_function = self.findings[self._cursor].function is not None
-        return [key_label("enter", "source" if has_function else "evidence", "app.look_closer")]
+        return [key_label("enter", "source" if has_function else "evidence", "app.open_selection")]
 
+    @override
     def draw(self, width: int, height: int) -> list[Strip]:
         lines = self._all_lines(width, expand_all=True)
         if len(lines) > height:
@@ -157,18 +163,20 @@ class DiagnosisPane(Pane):
         self._cursor = max(0, min(self._cursor + step, len(self.findings) - 1))
         self.redraw()
 
-    def look_closer(self) -> None:
+    @override
+    def open_selection(self) -> None:
         if self.findings:
-            self._viewer.show_proof(self.findings[self._cursor])
+            self._viewer.show_evidence(self.findings[self._cursor])
 
     def on_click(self, event: events.Click) -> None:
+        """Select the clicked finding."""
         offset = event.get_content_offset(self)
         if offset is None or offset.y >= len(self._finding_of_line):
             return
         index = self._finding_of_line[offset.y]
         if index is not None:
             self._cursor = index
-            self.look_closer()
+            self.open_selection()
 
 
 def _shown_findings(diagnosis: Diagnosis) -> Sequence[Finding]:

@@ -1,4 +1,4 @@
-"""Boxes over a screen: questions, a line to type a regex into, and text to read."""
+"""Dialogs: a question, a search prompt and a page of text."""
 
 from __future__ import annotations
 
@@ -13,16 +13,18 @@ from textual.containers import Horizontal, Vertical, VerticalScroll
 from textual.content import Content
 from textual.screen import ModalScreen, Screen
 from textual.widgets import Button, Input, Label, Static
+from typing_extensions import override
 
 from kvtop.util.sanitize import safe_text
 from kvtop.util.user_regex import Pattern, PatternError, smart_case_pattern
 
 
 # A plain class at run time, because Textual takes the CSS of the first base that is a widget.
-class Closing(Screen[Any] if TYPE_CHECKING else object):  # type: ignore[misc]
-    """A screen whose ``dismiss`` closes it alone, and once; Textual's closes whatever is on top."""
+class DismissesOnce(Screen[Any] if TYPE_CHECKING else object):  # type: ignore[misc]
+    """A mixin for screens whose ``dismiss`` must not close another screen."""
 
     def dismiss(self, result: Any = None) -> AwaitComplete:
+        """Close this screen if it is on top. Textual would close whichever is."""
         return super().dismiss(result) if self.is_active else AwaitComplete()
 
 
@@ -31,11 +33,11 @@ def compile_pattern(text: str) -> Pattern | None:
     return smart_case_pattern(text) if text else None
 
 
-class PromptScreen(Closing, ModalScreen[str | None]):
-    """Ask for a regex; returns its text, '' to end the filter, or None after escape.
+class PromptScreen(DismissesOnce, ModalScreen[str | None]):
+    """Asks for a regular expression; returns its text, or None if the user cancels.
 
-    ``on_change`` hears of every valid state while one types, and of the first one again when
-    the prompt is left with escape.
+    ``on_change`` is called with every valid pattern during typing, and with the initial
+    pattern on cancelling.
     """
 
     BINDINGS: ClassVar[list[BindingType]] = [Binding("escape", "leave", "leave", show=False)]
@@ -61,46 +63,50 @@ class PromptScreen(Closing, ModalScreen[str | None]):
     ) -> None:
         super().__init__()
         self._title = title
-        self._first = initial
+        self._initial = initial
         self._on_change = on_change
 
+    @override
     def compose(self) -> ComposeResult:
         with Horizontal():
             yield Label(Content(f"{safe_text(self._title)}: /"))
             yield Input(
-                "" if self._first is None else self._first.pattern,
+                "" if self._initial is None else self._initial.pattern,
                 select_on_focus=True,
                 compact=True,
             )
             yield Label("", id="error")
 
     def on_input_changed(self, event: Input.Changed) -> None:
+        """Apply the pattern as it is typed."""
         event.stop()
-        self._try(event.value)
+        self._apply(event.value)
 
-    def _try(self, text: str) -> bool:
+    def _apply(self, text: str) -> bool:
         error = self.query_one("#error", Label)
         try:
             pattern = compile_pattern(text)
         except PatternError as problem:
-            error.update(Content(safe_text(f"not a regex: {problem}")))
+            error.update(Content(safe_text(f"Invalid pattern: {problem}")))
             return False
         error.update(Content(""))
         self._on_change(pattern)
         return True
 
     def on_input_submitted(self, event: Input.Submitted) -> None:
+        """Close the prompt if the pattern is valid."""
         event.stop()
-        if self._try(event.value):
+        if self._apply(event.value):
             self.dismiss(event.value)
 
     def action_leave(self) -> None:
-        self._on_change(self._first)
+        """Cancel, and restore the initial pattern."""
+        self._on_change(self._initial)
         self.dismiss(None)
 
 
-class AskScreen(Closing, ModalScreen[str]):
-    """A question with an answer for each key; returns the key, the first one for escape."""
+class AskScreen(DismissesOnce, ModalScreen[str]):
+    """Asks a question with one key per answer; returns that key. Escape gives the first."""
 
     BINDINGS: ClassVar[list[BindingType]] = [
         Binding("escape", "leave", "leave", show=False),
@@ -127,12 +133,13 @@ class AskScreen(Closing, ModalScreen[str]):
     def __init__(self, question: str, title: str, answers: Mapping[str, str]) -> None:
         super().__init__()
         self._question = safe_text(question)
-        self._head = safe_text(title)
+        self._box_title = safe_text(title)
         self._answers = answers
 
+    @override
     def compose(self) -> ComposeResult:
         with Vertical() as box:
-            box.border_title = Content(self._head)
+            box.border_title = Content(self._box_title)
             yield Label(Content(self._question))
             for index, (key, text) in enumerate(self._answers.items()):
                 button = Button(f"{text}  ({key})", id=f"key-{key}", compact=True)
@@ -140,22 +147,25 @@ class AskScreen(Closing, ModalScreen[str]):
                 yield button
 
     def on_key(self, event: events.Key) -> None:
+        """Answer by key."""
         if event.key in self._answers:
             event.stop()
             self.dismiss(event.key)
 
     def action_leave(self) -> None:
+        """Give the first answer, which is the harmless one."""
         self.dismiss(next(iter(self._answers)))
 
     def on_button_pressed(self, event: Button.Pressed) -> None:
+        """Answer by button."""
         self.dismiss((event.button.id or "").removeprefix("key-"))
 
 
 YES_OR_NO = {"n": "No", "y": "Yes"}
 
 
-class TextScreen(Closing, ModalScreen[None]):
-    """Lines to read, which must be safe to show."""
+class TextScreen(DismissesOnce, ModalScreen[None]):
+    """Shows scrollable text. The caller must have sanitized it."""
 
     BINDINGS: ClassVar[list[BindingType]] = [
         Binding("escape,q,question_mark,enter,space", "dismiss", "close", show=False)
@@ -180,13 +190,15 @@ class TextScreen(Closing, ModalScreen[None]):
     def __init__(self, text: str, title: str) -> None:
         super().__init__()
         self._text = text
-        self._head = title
+        self._box_title = title
 
+    @override
     def compose(self) -> ComposeResult:
         with VerticalScroll() as box:
-            box.border_title = Content(self._head)
-            box.border_subtitle = Content("esc closes · ↑ ↓ scroll")
+            box.border_title = Content(self._box_title)
+            box.border_subtitle = Content("esc close  ↑↓ scroll")
             yield Static(Content(self._text))
 
     def on_mount(self) -> None:
+        """Focus the text, so that the arrow keys scroll it."""
         self.query_one(VerticalScroll).focus()

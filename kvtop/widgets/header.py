@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from textual.strip import Strip
+from typing_extensions import override
 
 from kvtop.analysis.cluster_health import ClusterCondition, assess_cluster
 from kvtop.diagnosis.model import Severity
@@ -51,6 +52,7 @@ class Header(Pane, can_focus=False):
         super().__init__(viewer.state)
         self._viewer = viewer
 
+    @override
     def data_revision(self) -> object:
         return self.state.info.title, self._items()
 
@@ -82,6 +84,7 @@ class Header(Pane, can_focus=False):
             return [_Item("▲ slow", "warn bold")]
         return []
 
+    @override
     def draw(self, width: int, height: int) -> list[Strip]:
         title, items = safe_text(self.state.info.title), self._items()
         room = width - len(_BRAND) - 2

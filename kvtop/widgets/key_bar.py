@@ -1,4 +1,4 @@
-"""The line of keys at the bottom: whole hints only, the most needed stay longest; a click works."""
+"""The footer: clickable key hints, of which the least important are dropped if space is short."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from textual import events
 from textual.app import App
 from textual.strip import Strip
 from textual.widget import Widget
+from typing_extensions import override
 
 from kvtop.widgets.keys import Key
 from kvtop.widgets.toolkit.line import Piece, width_of
@@ -19,10 +20,7 @@ _HINT_GAP = 2
 
 
 class KeyHint(NamedTuple):
-    """A key as people read it, what it does, and what a click runs: one action for each key.
-
-    Where not all hints fit, those with the highest ``rank`` go first.
-    """
+    """A key's label, its description, and the actions that a click runs (one per key)."""
 
     key: str
     text: str
@@ -31,6 +29,7 @@ class KeyHint(NamedTuple):
 
     @property
     def width(self) -> int:
+        """The hint's width in cells."""
         return width_of(self.key) + 1 + width_of(self.text)
 
 
@@ -67,7 +66,7 @@ class KeyBar(LineWidget, can_focus=False):
             self.redraw()
 
     def set_banner(self, text: str) -> None:
-        """Show a loud text at the right end, '' for none; hints make room for it."""
+        """Show a notice at the right end, or none for ''. Hints make room for it."""
         if text != self.banner:
             self.banner = text
             self.redraw()
@@ -80,6 +79,7 @@ class KeyBar(LineWidget, can_focus=False):
             kept.remove(max(reversed(kept), key=lambda hint: hint.rank))
         return kept
 
+    @override
     def draw(self, width: int, height: int) -> list[Strip]:
         pieces: list[Piece] = []
         key, plain = self.style("key"), self.style("")

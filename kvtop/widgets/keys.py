@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-_SHOWN = {
+_SYMBOL_BY_NAME = {
     "up": "↑", "down": "↓", "left": "←", "right": "→", "pageup": "pgup", "pagedown": "pgdn",
     "escape": "esc", "question_mark": "?", "slash": "/",
     "left_square_bracket": "[", "right_square_bracket": "]",
@@ -20,33 +20,33 @@ class Key:
     """A key and the action that it runs, or several: "up down" runs "cursor(-1) cursor(1)"."""
 
     key: str
-    """Textual's name; commas between keys that do the same; '' where only ``?`` has the action."""
+    """Textual's key names. Commas separate aliases; '' makes a command without a key."""
     action: str
     text: str = ""
-    """What ``?`` and the documents say; they leave keys without a text out."""
+    """The description in the help and the documents. Keys without one are not listed."""
     footer: str = ""
-    """The word at the bottom of the screen."""
+    """The label in the footer; '' hides the key there."""
     rank: int = 0
     """Where the footer is too narrow, the highest ranks are dropped first."""
     shown: str = ""
-    """What users read in place of the key's name."""
+    """Overrides how the key itself is displayed."""
 
     @property
     def label(self) -> str:
-        """The key as a person reads it; other keys that do the same are left out."""
+        """The key as it is displayed, without its aliases."""
         names = [keys.partition(",")[0] for keys in self.key.split()]
-        return self.shown or " ".join(_SHOWN.get(name, name) for name in names)
+        return self.shown or " ".join(_SYMBOL_BY_NAME.get(name, name) for name in names)
 
     @property
     def actions(self) -> list[tuple[str, str]]:
-        """Each key (or several with commas between) with its action."""
+        """Each key, including its aliases, paired with its action."""
         if not self.key:
             return [("", self.action)]
         return list(zip(self.key.split(), self.action.split(), strict=True))
 
 
 KEYS = (
-    Key("enter", "look_closer", "Open the selection: source, evidence or request", "open"),
+    Key("enter", "open_selection", "Open the selection: source, evidence or request", "open"),
     Key("escape", "back", "Go back", "back"),
     Key("f", "open('flamegraph')", "Take a flamegraph snapshot of CPU time", "flamegraph"),
     Key("s", "save", "Save the flamegraph as SVG", "save SVG"),
@@ -62,7 +62,7 @@ KEYS = (
     Key("q", "quit", "Quit", "quit"),
 )  # fmt: skip
 """The keys that work on every screen, in the order of the footer."""
-MORE = (
+SECONDARY_KEYS = (
     Key("left_square_bracket right_square_bracket", "window(-1) window(1)",
         "Shorten or lengthen the time window", "time window", rank=8),
     Key("shift+tab", "focus_previous"),
@@ -72,15 +72,15 @@ MORE = (
     Key("S", "call('save.save_all')", "Save perf.data, perf.unfold, perf.folded and perf.svg"),
     Key("", "call('save.save_screenshot')", "Save a screenshot of the terminal as SVG"),
     Key("", "show_quality", "Profile quality: missing symbols and stacks, and how to fix them"),
-    Key("", "tool('syscalls')", "Trace system calls: count, errors and time"),
-    Key("", "tool('locks')", "Trace lock contention"),
-    Key("", "tool('run_queue')", "Trace run-queue delay"),
-    Key("", "tool('block_io')", "Trace disk requests and their latency"),
-    Key("", "tool('memory')", "Sample slow memory loads and stores"),
+    Key("", "trace('syscalls')", "Trace system calls: count, errors and time"),
+    Key("", "trace('locks')", "Trace lock contention"),
+    Key("", "trace('run_queue')", "Trace run-queue delay"),
+    Key("", "trace('block_io')", "Trace disk requests and their latency"),
+    Key("", "trace('memory')", "Sample slow memory loads and stores"),
     Key("", "call('task_list.show_tasks')", "List asyncio tasks or goroutines"),
     Key("", "keep_waits", "Record off-CPU time always, or only while it is shown"),
     Key("", "change_theme", "Choose a colour theme"),
     Key("", "next_event", "Show the next sampled event (--event a,b)"),
 )  # fmt: skip
 """Further commands of every screen."""
-NEXT = "Go to the next or previous match, or hot line"
+NEXT_MATCH_HELP = "Go to the next or previous match, or hot line"

@@ -6,6 +6,7 @@ import textwrap
 from collections.abc import Sequence
 
 from textual.strip import Strip
+from typing_extensions import override
 
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets.toolkit.pane import Pane
@@ -27,9 +28,11 @@ class OutputPane(Pane):
         """The command's output, unsanitized. It is empty while the command runs."""
         return self._session.output if self._session.ended else ()
 
+    @override
     def data_revision(self) -> object:
         return len(self.lines)
 
+    @override
     def draw(self, width: int, height: int) -> list[Strip]:
         texts = [safe_text(line.expandtabs()) for line in list(self.lines)[-height:]]
         wrapped = [part for text in texts for part in textwrap.wrap(text, width) or [""]]

@@ -12,6 +12,7 @@ from functools import partial
 from typing import NamedTuple
 
 from textual.strip import Strip
+from typing_extensions import override
 
 from kvtop.analysis import time_series
 from kvtop.events import ProcessActivity
@@ -133,17 +134,21 @@ class PerfStatPane(LiveTable[Track]):
         self._start = self._end = viewer.state.newest
         self._tracks_by_target: dict[str, dict[str, Track]] = {}
 
+    @override
     def data_revision(self) -> object:
         return self.state.newest, self._viewer.label, self._viewer.scope
 
+    @override
     def update_data(self) -> None:
         self._start, self._end = tracks.shown_time(self._viewer)
         self._tracks_by_target = {}
         self.update_items(list(counter_tracks(self.state, self._start, self._viewer.label)))
 
+    @override
     def status_labels(self) -> Sequence[Label]:
         return [text_label("per second" if tracks.is_live(self._viewer) else "avg per second")]
 
+    @override
     def footer_labels(self) -> Sequence[Label]:
         unsupported = self.state.counters.unsupported
         if "cycles" in unsupported:
@@ -153,18 +158,23 @@ class PerfStatPane(LiveTable[Track]):
         return []
 
     @property
+    @override
     def has_titles(self) -> bool:
         return bool(self._target_columns())
 
+    @override
     def columns(self) -> Sequence[Column]:
         return [*self._fixed_columns(), *self._target_columns(), self._trend_column(5)]
 
     def _fixed_columns(self) -> list[Column]:
         name_width = max((len(track.name) for track in self.items), default=1)
-        return [Column("name", "", name_width, right=False), Column("value", "all", _VALUE_WIDTH)]
+        return [
+            Column("name", "", name_width, align_right=False),
+            Column("value", "all", _VALUE_WIDTH),
+        ]
 
     def _trend_column(self, width: int) -> Column:
-        return Column("trend", "", width, rank=1, right=False, grow=1)
+        return Column("trend", "", width, rank=1, align_right=False, grow=1)
 
     def _target_columns(self) -> list[Column]:
         """Return a column for each process if all fit: a few of them would look like all."""
@@ -187,9 +197,11 @@ class PerfStatPane(LiveTable[Track]):
         ]
         return columns if len(fit_columns(wanted, self.inner_width)) == len(wanted) else []
 
+    @override
     def identity(self, item: Track) -> str:
         return item.name
 
+    @override
     def row(self, item: Track) -> Row:
         row = {
             "name": Cell(safe_text(item.name), "dim"),
@@ -202,9 +214,10 @@ class PerfStatPane(LiveTable[Track]):
                 row[column.key] = Cell(self._value_text(self._track_of(label, item.name), label))
         return row
 
+    @override
     def item_lines(self, item: Track, has_cursor: bool, width: int) -> list[Strip]:
         """Draw the sparkline over several lines if the pane is maximized."""
-        height = (self.size.height - self.head_height) // len(self.shown)
+        height = (self.size.height - self.header_height) // len(self.shown)
         last_column, cells = self._column_widths[-1]
         if height < 2 or last_column.key != "trend":
             return super().item_lines(item, has_cursor, width)

@@ -8,6 +8,8 @@ from enum import StrEnum
 from functools import partial
 from typing import ClassVar, NamedTuple
 
+from typing_extensions import override
+
 from kvtop.analysis.app_frames import AppFunction
 from kvtop.analysis.function_trends import FunctionTrends
 from kvtop.analysis.wall_time.thread_state import ThreadState
@@ -105,6 +107,7 @@ class PerfTopPane(LiveTable[TopRow]):
 
     # Data
 
+    @override
     def data_revision(self) -> object:
         state, viewer = self.state, self._viewer
         data = (
@@ -115,6 +118,7 @@ class PerfTopPane(LiveTable[TopRow]):
         )
         return data, viewer.scope, viewer.label, self.mode, state.sources.revision
 
+    @override
     def update_data(self) -> None:
         if not self._user_chose_mode:
             self._choose_mode()
@@ -165,6 +169,7 @@ class PerfTopPane(LiveTable[TopRow]):
             if wait.share >= _MIN_WAIT_SHARE
         ]
 
+    @override
     def set_filter(self, pattern: Pattern | None) -> None:
         self.pattern = pattern
         self.update_data()
@@ -172,6 +177,7 @@ class PerfTopPane(LiveTable[TopRow]):
 
     # The frame
 
+    @override
     def status_labels(self) -> Sequence[Label]:
         tabs = [
             text_label(mode, "first bold" if mode is self.mode else "dim", f"show_mode('{mode}')")
@@ -183,13 +189,14 @@ class PerfTopPane(LiveTable[TopRow]):
         )
         return tabs if fits else [text_label(self.mode, "first bold", "next_mode(1)")]
 
+    @override
     def footer_labels(self) -> Sequence[Label]:
         labels = []
         if self.pattern is not None:
             labels.append(text_label(safe_text(f"/{self.pattern.pattern}"), "accent"))
         if self.has_focus:
             if self.chosen is not None and self.chosen.frame is not None:
-                labels.append(key_label("enter", "source", "app.look_closer"))
+                labels.append(key_label("enter", "source", "app.open_selection"))
             labels.append(key_label("←→", "view", "next_mode(1)"))
         return [*labels, text_label(self._basis_text())]
 
@@ -204,9 +211,11 @@ class PerfTopPane(LiveTable[TopRow]):
     # Rows
 
     @property
+    @override
     def has_titles(self) -> bool:
         return self.size.height >= _MIN_HEIGHT_FOR_TITLES
 
+    @override
     def columns(self) -> Sequence[Column]:
         is_wait = self.mode is Mode.WAITS
         share_width = 6 if self._shows_counts else 5
@@ -215,31 +224,43 @@ class PerfTopPane(LiveTable[TopRow]):
         if not is_wait:
             columns.append(Column("total", "total", share_width, rank=1))
         columns += [
-            Column("bar", "", 5, rank=4, right=False, grow=1),
-            Column("name", name, 17, right=False, grow=4, descending=False),
+            Column("bar", "", 5, rank=4, align_right=False, grow=1),
+            Column("name", name, 17, align_right=False, grow=4, descending=False),
         ]
         if is_wait:
-            columns.append(Column("state", "waits for", 11, rank=1, right=False, descending=False))
+            columns.append(
+                Column("state", "waits for", 11, rank=1, align_right=False, descending=False)
+            )
         where = "object" if self.mode is Mode.SYMBOLS else "location"
         columns.append(
             Column(
-                "location", where, 16, rank=5, right=False, grow=2, middle=True, descending=False
+                "location",
+                where,
+                16,
+                rank=5,
+                align_right=False,
+                grow=2,
+                clip_middle=True,
+                descending=False,
             )
         )
         if self._has_trends:
-            columns.append(Column("trend", "trend", TREND_CELLS, rank=6, right=False))
+            columns.append(Column("trend", "trend", TREND_CELLS, rank=6, align_right=False))
         return columns
 
     @property
     def _shows_counts(self) -> bool:
         return self.mode is not Mode.WAITS and has_too_few_samples(self._samples)
 
+    @override
     def identity(self, item: TopRow) -> Hashable:
         return item.frame and item.frame.function, item.state
 
+    @override
     def filter_text(self, item: TopRow) -> str:
         return "" if item.frame is None else f"{item.frame.symbol} {item.frame.object}"
 
+    @override
     def sort_value(self, item: TopRow, key: str) -> float | str | None:
         if key == "total":
             return item.total_share
@@ -249,6 +270,7 @@ class PerfTopPane(LiveTable[TopRow]):
             return self._location(item)
         return item.state if key == "state" else item.self_share
 
+    @override
     def row(self, item: TopRow) -> Row:
         style = "dim" if item.frame is None else _STYLE_OF_CATEGORY.get(category(item.frame), "dim")
         largest = max(row.self_share for row in self.items) or 1.0
@@ -288,12 +310,13 @@ class PerfTopPane(LiveTable[TopRow]):
         ]
         return [(sparkline(counts), style)]
 
+    @override
     def empty_text(self, width: int) -> list[str]:
         if self.pattern is not None:
             return ["No matches"]
         if self.mode is Mode.WAITS:
             return wrap("No thread was blocked, other than while idle", width)
-        if self.complaint():
+        if self.collector_warning():
             return []
         return ["Starting perf" if self.state.is_perf_starting else "No CPU samples"]
 
@@ -312,7 +335,8 @@ class PerfTopPane(LiveTable[TopRow]):
         modes = list(Mode)
         self.action_show_mode(modes[(modes.index(self.mode) + step) % len(modes)])
 
-    def look_closer(self) -> None:
+    @override
+    def open_selection(self) -> None:
         if self.chosen is not None and self.chosen.frame is not None:
             self._viewer.show_function(self.chosen.frame.function)
 

@@ -1,4 +1,4 @@
-"""The list from which processes are picked: who wants most CPU first, searched by typing."""
+"""The table of ``--pick``: all processes by CPU demand, with search as you type."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import re
 from typing import ClassVar
 
 from textual.strip import Strip
+from typing_extensions import override
 
 from kvtop.events import ListedProcess
 from kvtop.state.run_state import RunState
@@ -13,24 +14,24 @@ from kvtop.util.formatting import percent_text, size_text
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets.keys import Key
 from kvtop.widgets.toolkit.pane import LineWidget
-from kvtop.widgets.toolkit.table import Cell, Column, LiveTable, Row, figure
+from kvtop.widgets.toolkit.table import Cell, Column, LiveTable, Row, value_cell
 
 _FOLDERS = re.compile(r"^/\S*/|(?<= )/\S*/(?=[^/\s]+/[^/\s]+)")
 """All before the program's name, and all but the last folder of its arguments."""
 
 
 class ProcessPicker(LiveTable[ListedProcess]):
-    """A table that one searches by typing, and in which several processes can be marked."""
+    """A table of processes in which several can be selected."""
 
     NAME = "Select processes"
     COLUMNS: ClassVar[tuple[Column, ...]] = (
-        Column("mark", "", 1, right=False),
+        Column("mark", "", 1, align_right=False),
         Column("pid", "PID", 7),
-        Column("user", "user", 8, rank=2, right=False, descending=False),
+        Column("user", "user", 8, rank=2, align_right=False, descending=False),
         Column("wants", "demand", 8),
         Column("cpu", "CPU", 7),
         Column("rss", "RSS", 7, rank=1),
-        Column("command", "command", 20, right=False, grow=1, descending=False),
+        Column("command", "command", 20, align_right=False, grow=1, descending=False),
     )
     KEYS: ClassVar[tuple[Key, ...]] = (Key("space", "mark"), Key("I,j,k", "nothing"))
 
@@ -40,26 +41,29 @@ class ProcessPicker(LiveTable[ListedProcess]):
         super().__init__(state)
         self.marked: set[int] = set()  # PIDs
 
+    @override
     def data_revision(self) -> object:
         return None
 
     def set_search(self, text: str) -> None:
+        """Show only the processes that contain this text."""
         self.set_filter(re.compile(re.escape(text), re.IGNORECASE) if text else None)
         self.action_edge(0)
 
     def set_processes(self, processes: list[ListedProcess]) -> None:
-        """Take a new reading; processes that ended lose their marks."""
+        """Show a new list. Processes that have exited are deselected."""
         self.marked &= {process.pid for process in processes}
         self.update_items(processes)
         self.update_border()
         self.redraw()
 
+    @override
     def update_border(self) -> None:
         marked = f"{len(self.marked)} selected" if self.marked else ""
         self.set_subtitle(marked, f"{len(self.shown):,} of {len(self.items):,} processes")
 
     def action_mark(self) -> None:
-        """Mark the process under the cursor, or take its mark away."""
+        """Select or deselect the process under the cursor."""
         if self.chosen is not None:
             self.marked ^= {self.chosen.pid}
         self.update_border()
@@ -67,35 +71,41 @@ class ProcessPicker(LiveTable[ListedProcess]):
         self.action_cursor(1)
 
     def picked(self) -> tuple[int, ...]:
-        """The PIDs of the marked processes, or else of the one under the cursor."""
+        """Return the selected PIDs, or else the PID under the cursor."""
         marked = tuple(process.pid for process in self.items if process.pid in self.marked)
         return marked if marked or self.chosen is None else (self.chosen.pid,)
 
     def action_nothing(self) -> None:
-        """These letters belong to the search."""
+        """Ignore the table's letter keys, because letters are search input here."""
 
+    @override
     def identity(self, item: ListedProcess) -> int:
         return item.pid
 
+    @override
     def filter_text(self, item: ListedProcess) -> str:
         return f"{item.pid} {item.user} {item.name} {item.command}"
 
+    @override
     def row(self, item: ListedProcess) -> Row:
         return {
             "mark": Cell("●" if item.pid in self.marked else "", "good"),
-            "pid": figure(str, item.pid, "bold"),
+            "pid": value_cell(str, item.pid, "bold"),
             "user": Cell(safe_text(item.user, 40)),
-            "wants": figure(percent_text, (item.cpu_percent + item.run_queue_percent) / 100),
-            "cpu": figure(percent_text, item.cpu_percent / 100),
-            "rss": figure(size_text, item.rss),
+            "wants": value_cell(percent_text, (item.cpu_percent + item.run_queue_percent) / 100),
+            "cpu": value_cell(percent_text, item.cpu_percent / 100),
+            "rss": value_cell(size_text, item.rss),
             "command": Cell(_FOLDERS.sub("", safe_text(item.command))),
         }
 
+    @override
     def empty_text(self, width: int) -> list[str]:
         return ["no process matches" if self.pattern else "reading /proc"]
 
 
 class SearchLine(LineWidget, can_focus=False):
+    """Shows the text that has been typed into the search."""
+
     DEFAULT_CSS = """
     SearchLine {
         border: none;
@@ -111,9 +121,11 @@ class SearchLine(LineWidget, can_focus=False):
         self.text = ""
 
     def set_text(self, text: str) -> None:
+        """Show this search text."""
         self.text = text
         self.redraw()
 
+    @override
     def draw(self, width: int, height: int) -> list[Strip]:
         shown = safe_text(self.text)
         if not shown:

@@ -7,6 +7,8 @@ from functools import partial
 from itertools import chain
 from typing import ClassVar
 
+from typing_extensions import override
+
 from kvtop.analysis import time_series
 from kvtop.events import ProcessUsage
 from kvtop.profile.ring import host_of
@@ -16,7 +18,7 @@ from kvtop.util.sanitize import safe_text
 from kvtop.widgets import tracks
 from kvtop.widgets.toolkit.border import Label, key_label, text_label
 from kvtop.widgets.toolkit.plot import Track, trend
-from kvtop.widgets.toolkit.table import Cell, Column, LiveTable, Row, figure, widened
+from kvtop.widgets.toolkit.table import Cell, Column, LiveTable, Row, value_cell, widened
 from kvtop.widgets.viewer import RunViewer
 
 _MIN_TREND_TOP_CORES = 0.25
@@ -36,12 +38,13 @@ class TargetTable(LiveTable[str]):
         self._trend_top = _MIN_TREND_TOP_CORES
         """All sparklines share one scale, so that rows can be compared."""
 
+    @override
     def identity(self, item: str) -> str:
         return item
 
     def rows_needed(self) -> int:
         """Return the lines for all rows and the column titles."""
-        return 1 + max(1, len(self.items)) + len(self.complaint_lines())
+        return 1 + max(1, len(self.items)) + len(self.warning_lines())
 
     def usage(self, label: str) -> ProcessUsage | None:
         """Return the newest reading of /proc, unless it is of an earlier process of this name."""
@@ -74,22 +77,23 @@ class TargetTable(LiveTable[str]):
         wait_percent = None if usage is None else self.state.activity.run_queue_percent(usage.pid)
         return {
             "name": Cell(safe_text(label), "accent bold" if label == self.viewer.label else "bold"),
-            "cpu": figure(tracks.cpu_text, self.cpu_cores(label)),
+            "cpu": value_cell(tracks.cpu_text, self.cpu_cores(label)),
             "trend": Cell(
                 "", draw=partial(trend, points, start, end, trend_style, min_top=self._trend_top)
             ),
-            "run_queue": figure(
+            "run_queue": value_cell(
                 tracks.cpu_text, None if wait_percent is None else wait_percent / 100
             ),
-            "rss": figure(size_text, None if usage is None else usage.rss),
+            "rss": value_cell(size_text, None if usage is None else usage.rss),
         }
 
     def filter_label(self) -> Label:
         """Return the hint for the enter key."""
         is_limited = self.chosen is not None and self.chosen == self.viewer.label
-        return key_label("enter", "show all" if is_limited else "only this", "app.look_closer")
+        return key_label("enter", "show all" if is_limited else "only this", "app.open_selection")
 
-    def look_closer(self) -> None:
+    @override
+    def open_selection(self) -> None:
         """Show the samples of the selected process alone, or of all again."""
         self.viewer.set_label(None if self.chosen == self.viewer.label else self.chosen)
 
@@ -100,24 +104,26 @@ class ProcessesPane(TargetTable):
     NAME = "Processes"
     COLLECTORS = ("activity",)
     COLUMNS: ClassVar[tuple[Column, ...]] = (
-        Column("name", "process", 12, right=False, descending=False, middle=True),
-        Column("state", "state", 10, rank=1, right=False, descending=False),
+        Column("name", "process", 12, align_right=False, descending=False, clip_middle=True),
+        Column("state", "state", 10, rank=1, align_right=False, descending=False),
         Column("cpu", "CPU", 5),
-        Column("trend", "", 8, rank=3, right=False, grow=1),
+        Column("trend", "", 8, rank=3, align_right=False, grow=1),
         Column("run_queue", "run queue", 9, rank=4),
         Column("rss", "RSS", 7, rank=2),
         Column("threads", "threads", 7, rank=5),
-        Column("command", "command", 24, rank=6, right=False, grow=4, descending=False),
+        Column("command", "command", 24, rank=6, align_right=False, grow=4, descending=False),
     )
 
     def __init__(self, viewer: RunViewer) -> None:
         super().__init__(viewer)
         self._root_commands: dict[str, str] = {}
 
+    @override
     def data_revision(self) -> object:
         viewer = self.viewer
         return self.state.newest, tuple(self.state.targets), viewer.label, viewer.scope
 
+    @override
     def update_data(self) -> None:
         targets = self.state.targets
         self._root_commands |= {
@@ -126,29 +132,33 @@ class ProcessesPane(TargetTable):
         labels = [*targets, *(label for label in self._root_commands if label not in targets)]
         self.read_cpu_usage(labels)
         # Rows that all fit keep their places. Of more, the busiest must be in sight.
-        if self.sort_key is None and 0 < self.size.height - self.head_height < len(labels):
+        if self.sort_key is None and 0 < self.size.height - self.header_height < len(labels):
             labels.sort(key=lambda label: -(self.cpu_cores(label) or 0.0))
         self.update_items(labels)
 
+    @override
     def columns(self) -> Sequence[Column]:
         name, *others = self.COLUMNS
         return [widened(name, map(safe_text, self.items)), *others]
 
+    @override
     def status_labels(self) -> Sequence[Label]:
         if len(self.state.targets) < 2:
             return []
         return [text_label(plural(len(self.state.targets), "process", "processes"))]
 
+    @override
     def footer_labels(self) -> Sequence[Label]:
         return [self.filter_label()] if self.has_focus and len(self.items) > 1 else []
 
+    @override
     def row(self, item: str) -> Row:
         usage, target = self.usage(item), self.state.targets.get(item)
         state = self._state(item, usage)
         command = self._root_commands.get(item, "") if target is None else target.command
         return self.usage_cells(item, "first") | {
             "state": Cell(state, "bad" if state in _ALARMING_STATES else "dim"),
-            "threads": figure(integer_text, None if usage is None else usage.threads),
+            "threads": value_cell(integer_text, None if usage is None else usage.threads),
             "command": Cell(safe_text(command), "dim"),
         }
 

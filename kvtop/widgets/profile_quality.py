@@ -1,4 +1,4 @@
-"""Says what is wrong with the samples, why, and how to fix it: one line, or all of it."""
+"""Describes missing symbols, truncated stacks and lost samples, and how to fix them."""
 
 from __future__ import annotations
 
@@ -17,22 +17,23 @@ from kvtop.state.run_state import RunState
 from kvtop.util.formatting import count, percent_text, size_text
 from kvtop.util.sanitize import safe_text
 
-_SERIOUS_PERCENT = 5.0
-_MIN_SHARE_NAMELESS = 0.2
-_GROUPS = {
+_RECENT_SECONDS = 30.0
+_SERIOUS_PERCENT = 5.0  # of the samples; less would not change the order of the hot functions
+_MIN_UNSYMBOLIZED_SHARE = 0.2
+_TITLE_BY_KIND = {
     StackIssueKind.LOST: "Lost samples",
-    StackIssueKind.TRUNCATED: "Cut stacks: they do not reach their thread's start",
-    StackIssueKind.MISSING_CALLER: "Callers that frame pointers skip",
-    StackIssueKind.UNSYMBOLIZED_LEAF: "No name: of the function that ran",
-    StackIssueKind.UNSYMBOLIZED_CALLER: "Callers without a name",
+    StackIssueKind.TRUNCATED: "Truncated stacks",
+    StackIssueKind.MISSING_CALLER: "Callers skipped by frame-pointer unwinding",
+    StackIssueKind.UNSYMBOLIZED_LEAF: "Unsymbolized functions",
+    StackIssueKind.UNSYMBOLIZED_CALLER: "Unsymbolized callers",
 }
 
 
 class ProfileQuality:
-    """Follows the flaws of the samples; call ``update`` now and then.
+    """Tracks the stack quality issues of recent samples. Call `update` periodically.
 
-    `PipelineStats` count from the start of the sampling. Those of the last 30 seconds are kept: the
-    newest less the oldest are the flaws of now.
+    `PipelineStats` are cumulative, so the recent issues are the difference between the newest
+    reading and the oldest one that is kept.
     """
 
     def __init__(self, state: RunState) -> None:
@@ -40,48 +41,50 @@ class ProfileQuality:
         self._recent: deque[PipelineStats] = deque(maxlen=256)
 
     def update(self) -> None:
+        """Take in the newest statistics, and drop those that are no longer needed."""
         stats, recent = self._state.pipeline, self._recent
         if stats is None or (recent and recent[-1] is stats):
             return
         if recent and (
             stats.samples < recent[-1].samples or stats.call_graph != recent[-1].call_graph
         ):
-            # Stacks are unwound in another way now: the old flaws no longer count.
+            # perf was restarted or unwinds differently, so the old issues no longer apply.
             recent.clear()
         recent.append(stats)
         while (
-            stats.time - recent[0].time > 30.0
+            stats.time - recent[0].time > _RECENT_SECONDS
             and stats.samples - recent[1].samples >= ENOUGH_SAMPLES
         ):
             recent.popleft()
 
     def _increase_of(self, field: str) -> int:
-        """How much a count has grown lately; all of it if there is one reading only."""
+        """Return how much a counter grew recently, or its value if it was read only once."""
         if not self._recent:
             return 0
         newest = int(getattr(self._recent[-1], field))
         return newest - getattr(self._recent[0], field) if len(self._recent) > 1 else newest
 
-    def flaws(self) -> list[tuple[float, StackIssue]]:
-        """The flaws of the samples, each with its percentage, the most frequent first."""
+    def issues(self) -> list[tuple[float, StackIssue]]:
+        """Return each issue with its percentage of the samples, most frequent first."""
         samples = self._increase_of("samples")
         if samples < ENOUGH_SAMPLES:
             return []
-        earlier_flaws = self._recent[0].stack_issues if len(self._recent) > 1 else ()
-        before = {(flaw.kind, flaw.object): flaw.samples for flaw in earlier_flaws}
+        earlier_issues = self._recent[0].stack_issues if len(self._recent) > 1 else ()
+        before = {(issue.kind, issue.object): issue.samples for issue in earlier_issues}
         shares = []
-        for flaw in self._recent[-1].stack_issues:
-            flawed = flaw.samples - before.get((flaw.kind, flaw.object), 0)
+        for issue in self._recent[-1].stack_issues:
+            affected = issue.samples - before.get((issue.kind, issue.object), 0)
             # Lost samples are not among those that arrived.
-            all_samples = samples + flawed if flaw.kind is StackIssueKind.LOST else samples
-            if flawed > 0:
-                shares.append((100 * flawed / all_samples, flaw))
-        return sorted(shares, key=lambda share_and_flaw: -share_and_flaw[0])
+            all_samples = samples + affected if issue.kind is StackIssueKind.LOST else samples
+            if affected > 0:
+                shares.append((100 * affected / all_samples, issue))
+        return sorted(shares, key=lambda pair: -pair[0])
 
-    def problem(self, nameless: float = 1.0) -> str:
-        """One sentence with the remedy where something serious is missing, else ''.
+    def problem(self, unsymbolized_share: float = 1.0) -> str:
+        """Return a message about the most serious problem and its fix, or ''.
 
-        ``nameless`` is the part (0..1) of the time that was spent in functions without a name.
+        Args:
+            unsymbolized_share: The share (0..1) of the time spent in unsymbolized functions.
         """
         state = self._state
         for host in state.hosts.values():
@@ -98,28 +101,30 @@ class ProfileQuality:
         for runtime in ("java", "node", PYTHON_SAMPLER):
             if state.health(runtime).health is Health.UNAVAILABLE:
                 return safe_text(state.health(runtime).reason, 300)
-        for share, flaw in self.flaws():
-            lacks_name = flaw.kind in (
+        for share, issue in self.issues():
+            lacks_name = issue.kind in (
                 StackIssueKind.UNSYMBOLIZED_LEAF,
                 StackIssueKind.UNSYMBOLIZED_CALLER,
             )
-            if share > _SERIOUS_PERCENT and not (lacks_name and nameless < _MIN_SHARE_NAMELESS):
-                text = f"{share:.0f}% {flaw.kind.label}: {flaw.cause}; {flaw.hint}"
+            if share > _SERIOUS_PERCENT and not (
+                lacks_name and unsymbolized_share < _MIN_UNSYMBOLIZED_SHARE
+            ):
+                text = f"{share:.0f}% {issue.kind.label}: {issue.cause}; {issue.hint}"
                 return safe_text(text, 300)
         return ""
 
     def text(self) -> str:
-        """Everything known about the quality of the profile, as lines."""
+        """Return a full report on the quality and the cost of the profile."""
         state, stats = self._state, self._state.pipeline
         if stats is None:
             return self.problem() or "There are no samples yet."
         lines = [
-            f"{safe_text(stats.event)} @ {stats.rate_text}, stacks by {stats.call_graph}",
-            f"{count(state.sample_rate.last)} samples a second, {count(stats.lost)} lost",
+            f"{safe_text(stats.event)} @ {stats.rate_text}, call graph: {stats.call_graph}",
+            f"{count(state.sample_rate.last)} samples/s, {count(stats.lost)} lost",
         ]
         if stats.event.endswith(":u"):
             lines.append(
-                "The kernel's part is not sampled: start kvtop with sudo, or run "
+                "Kernel code is not sampled: start kvtop with sudo, or run "
                 "sudo sysctl kernel.perf_event_paranoid=1"
             )
         if (frames := state.info.python_frames) not in ("on", "off"):
@@ -127,12 +132,12 @@ class ProfileQuality:
         if reason := state.health(PYTHON_SAMPLER).reason:
             lines.append(safe_text(reason, 300))
         lines += self._cost_lines()
-        for kind, title in _GROUPS.items():
-            flaws = [(share, flaw) for share, flaw in self.flaws() if flaw.kind is kind]
-            lines += ["", title] if flaws else []
+        for kind, title in _TITLE_BY_KIND.items():
+            issues = [(share, issue) for share, issue in self.issues() if issue.kind is kind]
+            lines += ["", title] if issues else []
             lines += [
-                safe_text(f"{percent_text(share / 100):>7}  {flaw.cause}: {flaw.hint}", 400)
-                for share, flaw in flaws
+                safe_text(f"{percent_text(share / 100):>7}  {issue.cause}: {issue.hint}", 400)
+                for share, issue in issues
             ]
         return "\n".join(lines)
 
@@ -147,9 +152,9 @@ class ProfileQuality:
         if len(self._recent) > 1:
             seconds = self._recent[-1].time - self._recent[0].time
             rate = self._increase_of("copied_bytes") / seconds if seconds > 0 else 0
-            lines.append(f"The kernel copies {size_text(rate)}/s of stacks and registers for it")
+            lines.append(f"The kernel copies {size_text(rate)}/s of stacks and registers")
             if times := self._increase_of("throttled"):
-                lines.append(f"The kernel slowed the sampling down {count(times)} times")
+                lines.append(f"The kernel throttled sampling {count(times)} times")
             if (step := self._recent[-1].unwind_every) > 1:
-                lines.append(f"CPU time is short: 1 in {step} samples is used, and counts for all")
+                lines.append(f"kvtop is short of CPU time, so it processes 1 in {step} samples")
         return lines

@@ -8,6 +8,7 @@ from typing import ClassVar
 
 from textual.geometry import Size
 from textual.strip import Strip
+from typing_extensions import override
 
 from kvtop.analysis.requests.stages import Request
 from kvtop.formats.waterfall import Bar, bars, render_rows, title
@@ -15,26 +16,26 @@ from kvtop.util.formatting import duration_text
 from kvtop.widgets.time_labels import clock_text
 from kvtop.widgets.toolkit.line import wrap
 from kvtop.widgets.toolkit.pane import Pane
-from kvtop.widgets.toolkit.table import Cell, Column, LiveTable, Row, figure
+from kvtop.widgets.toolkit.table import Cell, Column, LiveTable, Row, value_cell
 from kvtop.widgets.viewer import RunViewer
 
 _NO_REQUESTS = (
-    "Single requests are known where the service sends OpenTelemetry spans (--otlp), and of etcd. "
-    "w shows what all threads wait for."
+    "No requests were traced. kvtop traces its own cluster, etcd, and services that send "
+    "OpenTelemetry spans (--otlp). Press w to see what threads wait for."
 )
 
 
 class RequestTable(LiveTable[Request]):
-    """The request under the cursor is shown in the waterfall."""
+    """Lists the slowest requests, and shows the selected one in the waterfall."""
 
     NAME = "Slowest requests"
     COLUMNS: ClassVar[tuple[Column, ...]] = (
-        Column("total", "total", 6),
+        Column("total", "total", 7),
         Column("part", "longest", 7, rank=1),
-        Column("longest", "stage", 20, right=False, grow=1, descending=False),
-        Column("kind", "", 11, rank=2, right=False, grow=1, descending=False),
-        Column("client", "client", 8, rank=3, right=False, grow=1, descending=False),
-        Column("time", "at", 11, rank=4, right=False),
+        Column("longest", "stage", 20, align_right=False, grow=1, descending=False),
+        Column("kind", "request", 11, rank=2, align_right=False, grow=1, descending=False),
+        Column("client", "client", 8, rank=3, align_right=False, grow=1, descending=False),
+        Column("time", "at", 11, rank=4, align_right=False),
     )
 
     sort_key = "total"
@@ -46,46 +47,55 @@ class RequestTable(LiveTable[Request]):
         self._time_text = ""
 
     def show(self, requests: list[Request], time_text: str) -> None:
+        """Replace the requests. ``time_text`` names their time window."""
         self._time_text = time_text
         self.update_items(requests)
         self.refresh_data()
         self._waterfall.show(self.chosen)
 
+    @override
     def data_revision(self) -> object:
         return self.items, self._time_text
 
+    @override
     def update_border(self) -> None:
         self.set_subtitle(self._time_text)
 
+    @override
     def move_cursor_to(self, index: int) -> None:
         super().move_cursor_to(index)
         self._waterfall.show(self.chosen)
 
-    def look_closer(self) -> None:
-        self.app.call_later(self.app.run_action, "look_closer")
+    @override
+    def open_selection(self) -> None:
+        self.app.call_later(self.app.run_action, "open_selection")
 
+    @override
     def identity(self, item: Request) -> tuple[str, float, float]:
         return item.client, item.began, item.ended
 
+    @override
     def filter_text(self, item: Request) -> str:
         return " ".join(cell.text for cell in self.row(item).values())
 
+    @override
     def row(self, item: Request) -> Row:
         return {
-            "total": figure(duration_text, item.seconds),
+            "total": value_cell(duration_text, item.seconds),
             "longest": Cell(item.longest_stage_title),
-            "part": figure(duration_text, item.longest_stage.seconds),
+            "part": value_cell(duration_text, item.longest_stage.seconds),
             "kind": Cell(item.kind, "dim"),
             "client": Cell(item.client, "dim"),
             "time": Cell(clock_text(self.state.wall_time(item.began)), "dim", value=item.began),
         }
 
+    @override
     def empty_text(self, width: int) -> list[str]:
         return super().empty_text(width) if self.pattern else wrap(_NO_REQUESTS, width)
 
 
 class Waterfall(Pane):
-    """One request: each bar begins where the stage before ended."""
+    """Shows the stages of one request as bars on a common time axis."""
 
     NAME = "Waterfall"
 
@@ -93,17 +103,21 @@ class Waterfall(Pane):
     _bars: Sequence[Bar] = ()
 
     def show(self, request: Request | None) -> None:
+        """Show a request, or nothing."""
         self._request = request
         self._bars = [] if request is None else bars(request)
         self.set_content_size(Size(self.size.width, len(self._bars) + 1))
         self.refresh_data()
 
+    @override
     def data_revision(self) -> object:
         return self._request
 
+    @override
     def update_border(self) -> None:
         self.set_subtitle("" if self._request is None else title(self._request))
 
+    @override
     def draw(self, width: int, height: int) -> list[Strip]:
         request = self._request
         if request is None:

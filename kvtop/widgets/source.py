@@ -10,10 +10,11 @@ from rich.style import Style
 from textual import events, work
 from textual.geometry import Size
 from textual.strip import Strip
+from typing_extensions import override
 
 from kvtop.profile.listing import Instruction, Listing, SourceFile
 from kvtop.util.formatting import plural
-from kvtop.widgets.keys import NEXT, Key
+from kvtop.widgets.keys import NEXT_MATCH_HELP, Key
 from kvtop.widgets.samples import has_too_few_samples, share_text
 from kvtop.widgets.toolkit.line import Piece, clip_middle, fit, strip_of, wrap
 from kvtop.widgets.toolkit.pane import LineWidget
@@ -37,7 +38,7 @@ class SourceView(LineWidget):
         Key("up,k down,j", "cursor(-1) cursor(1)"),
         Key("pageup pagedown", "page(-1) page(1)"),
         Key("home end", "edge(0) edge(1)"),
-        Key("N n", "hot(-1) hot(1)", NEXT, "next hot line", 1, "n N"),
+        Key("N n", "hot(-1) hot(1)", NEXT_MATCH_HELP, "next hot line", 1, "n N"),
         Key("i", "instructions", "Switch between source and disassembly", "disassembly", 1),
         Key("", "file(1)", "Show the next file that code was inlined from"),
     )  # fmt: skip
@@ -97,6 +98,7 @@ class SourceView(LineWidget):
 
     @property
     def file(self) -> SourceFile | None:
+        """The file that is shown, or None if the function has no source."""
         files = self.listing.files
         return files[self._file_index % len(files)] if files else None
 
@@ -134,6 +136,7 @@ class SourceView(LineWidget):
         self.call_after_refresh(self._scroll_to_cursor, 0.5 if any(weights) else 0.15)
         self._ensure_highlighted()
 
+    @override
     def restyle(self) -> None:
         super().restyle()
         if self.app.theme != self._highlighted_theme:
@@ -164,9 +167,11 @@ class SourceView(LineWidget):
             Size(self.size.width, len(self.weights()) + len(self._header_lines()))
         )
 
+    @override
     def on_resize(self, event: events.Resize) -> None:
         self._fit_height()
 
+    @override
     def update_border(self) -> None:
         files = self.listing.files
         file = self.file
@@ -194,6 +199,7 @@ class SourceView(LineWidget):
         lines = [line for text in self.notes for line in wrap(text, width)[:3]]
         return [*lines, _COLUMN_HEADINGS] if self._total else lines
 
+    @override
     def draw(self, width: int, height: int) -> list[Strip]:
         head = self._header_lines()
         lines = [self.line([(f" {text}", self.style("dim"))]) for text in head]
@@ -277,6 +283,7 @@ class SourceView(LineWidget):
         self.cursor = max(0, min(row, len(self.weights()) - 1))
         self._scroll_to_cursor(share_above)
 
+    @override
     def offers(self, action: str) -> bool:
         if action.startswith("hot"):
             return any(weight and row != self.cursor for row, weight in enumerate(self.weights()))
@@ -287,15 +294,19 @@ class SourceView(LineWidget):
         return True
 
     def action_cursor(self, step: int) -> None:
+        """Move the cursor by lines."""
         self._move_to(self.cursor + step)
 
     def action_page(self, step: int) -> None:
+        """Move the cursor by pages."""
         self._move_to(self.cursor + step * max(1, self.size.height - len(self._header_lines()) - 1))
 
     def action_edge(self, last: int) -> None:
+        """Move the cursor to the last line if ``last`` is 1, or to the first."""
         self._move_to(len(self.weights()) - 1 if last else 0)
 
     def action_hot(self, step: int) -> None:
+        """Move to the next or the previous line in order of samples."""
         weights = self.weights()
         rows = sorted((r for r, n in enumerate(weights) if n), key=lambda r: -weights[r])
         if rows:
@@ -303,16 +314,19 @@ class SourceView(LineWidget):
             self._move_to(rows[index % len(rows)], share_above=0.5)
 
     def action_instructions(self) -> None:
+        """Switch between source lines and machine instructions."""
         if self.listing.instructions and self.listing.files:
             self.by_instruction = not self.by_instruction
             self._reset_cursor()
 
     def action_file(self, step: int) -> None:
+        """Show the next or the previous file that contributes to the function."""
         if len(self.listing.files) > 1 and not self.by_instruction:
             self._file_index = (self._file_index + step) % len(self.listing.files)
             self._reset_cursor()
 
     def on_click(self, event: events.Click) -> None:
+        """Move the cursor to the clicked line."""
         offset = event.get_content_offset(self)
         if offset is not None and offset.y >= len(self._header_lines()):
             row = self.scroll_offset.y + offset.y - len(self._header_lines())

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from textual.strip import Strip
+from typing_extensions import override
 
 from kvtop.analysis.wall_time.slices import microseconds_by_stack
 from kvtop.profile.frames import Frame, FrameKind
@@ -57,11 +58,13 @@ class SourcePreview(Pane):
         self._function: Function | None = None
         self._source: _Source | None = None
 
+    @override
     def data_revision(self) -> object:
         state, row = self.state, self._perf_top.chosen
         self._frame = None if row is None else row.frame
         return self._frame, int(state.newest), self._viewer.scope, state.sources.revision
 
+    @override
     def update_data(self) -> None:
         frame, viewer = self._frame, self._viewer
         self._function = self._source = None
@@ -78,20 +81,24 @@ class SourcePreview(Pane):
         self._function = function_in(self.state.table, counts, frame)
         self._source = _Source(self.state.sources, frame, viewer.source_of(frame))
 
+    @override
     def status_labels(self) -> Sequence[Label]:
         if self._frame is None:
             return []
         symbol = self.state.table.display_frame(self._frame).symbol
         return [text_label(symbol, "bold"), text_label(location(self._viewer, self._frame))]
 
+    @override
     def footer_labels(self) -> Sequence[Label]:
         if self.has_focus and self._frame is not None:
-            return [key_label("enter", "open", "app.look_closer")]
+            return [key_label("enter", "open", "app.open_selection")]
         return []
 
-    def look_closer(self) -> None:
-        self._perf_top.look_closer()
+    @override
+    def open_selection(self) -> None:
+        self._perf_top.open_selection()
 
+    @override
     def draw(self, width: int, height: int) -> list[Strip]:
         function, source = self._function, self._source
         if function is None or source is None:

@@ -8,16 +8,18 @@ from kvtop.util.formatting import clock, span_text
 
 
 def clock_text(unix_seconds: float) -> str:
+    """Format a time of day, with hundredths of a second unless they are zero."""
     seconds, hundredths = divmod(round(unix_seconds * 100), 100)
     return clock(seconds) + (f".{hundredths:02d}" if hundredths else "")
 
 
 def range_text(range: TimeRange, wall_offset: float) -> str:
+    """Format a range of monotonic time as two times of day."""
     return f"{clock_text(range.start + wall_offset)}–{clock_text(range.end + wall_offset)}"
 
 
 def time_text(state: RunState, scope: Scope) -> str:
-    """Return "last 30s", less while the run is younger, or a chosen time as start and end."""
+    """Return "last 30 s" for a live window, or the start and end of a fixed one."""
     if scope.range is not None:
         return range_text(scope.range, state.info.wall_offset)
     age = max(1, round(state.newest - state.info.started))

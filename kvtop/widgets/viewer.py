@@ -1,4 +1,4 @@
-"""What a screen may ask of the application that it is opened in."""
+"""The interfaces through which screens and panes use their application."""
 
 from __future__ import annotations
 
@@ -20,30 +20,33 @@ Opened = TypeVar("Opened", bound="Screen[None]")
 
 
 class Viewer(Protocol):
-    """An application over a store."""
+    """An application that shows a profile, live or from a file."""
 
     KEYS: ClassVar[tuple[Key, ...]]
-    """The keys of all screens."""
+    """The global keys."""
 
     @property
-    def state(self) -> RunState: ...
+    def state(self) -> RunState:
+        """Everything known about the run."""
 
     scope: Scope
-    """The time that every screen shows."""
+    """The time window that every screen shows."""
     label: str | None
     """The one target whose samples are shown, None for all."""
 
     def offers(self, action: str) -> bool:
-        """Whether the action of a key can show anything here."""
+        """Return whether a key's action leads anywhere now."""
 
     def show_function(self, frame: Frame) -> None:
-        """Open the lines and the callers of a function."""
+        """Open the source and the callers of a function."""
 
     def source_of(self, frame: Frame) -> str:
-        """``file:line`` where a compiled function begins, '' where that is unknown (yet)."""
+        """Return ``file:line`` of a compiled function, or '' if it is not resolved yet."""
 
 
 class RunViewer(Viewer, Protocol):
+    """An application that shows a session, live or replayed."""
+
     session: Session
     baseline: Baseline | None
     paused: bool
@@ -61,10 +64,10 @@ class RunViewer(Viewer, Protocol):
         """Put a screen over the others; there is only one of each kind."""
 
     def opened(self, kind: type[Opened]) -> Opened | None:
-        """Return to the open screen of this kind, or None where there is none."""
+        """Return to the open screen of a class, or return None if there is none."""
 
-    def show_proof(self, finding: Finding) -> None:
-        """Open the screen that shows what a finding is based on."""
+    def show_evidence(self, finding: Finding) -> None:
+        """Open the view on which a finding is based."""
 
     def follow_waits(self, on: bool) -> None:
-        """Record waits while they are shown, or always if the user asked for that."""
+        """Start or stop recording off-CPU time. It continues while anything needs it."""

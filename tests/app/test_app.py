@@ -22,8 +22,8 @@ from kvtop.app.screens.dashboard import DashboardScreen
 from kvtop.app.screens.flamegraph import Clock, FlamegraphScreen
 from kvtop.app.screens.function import FunctionScreen
 from kvtop.app.screens.requests import RequestsScreen
-from kvtop.app.screens.timeline import TimeScreen
-from kvtop.app.screens.trace import ToolScreen
+from kvtop.app.screens.timeline import TimelineScreen
+from kvtop.app.screens.trace import TraceScreen
 from kvtop.diagnosis.model import Diagnosis, Finding, Severity
 from kvtop.diagnosis.model import Kind as FindingKind
 from kvtop.events import (
@@ -50,7 +50,7 @@ from kvtop.recording.reader import Recording
 from kvtop.state.run_state import RunState
 from kvtop.symbols.source_text import SourceText
 from kvtop.widgets.keys import KEYS
-from kvtop.widgets.toolkit.pane import Keyed
+from kvtop.widgets.toolkit.pane import HasKeys
 from tests.app.run import Run
 from tests.collectors.helpers import processes
 from tests.factories.run import START, filled, make_state
@@ -190,7 +190,7 @@ async def test_what_is_said_of_requests_is_the_same_as_on_the_first_screen(tmp_p
     run.session.diagnosis = lambda scope: diagnosis  # type: ignore[method-assign]
     async with run.app.run_test(size=(120, 40)) as run.pilot:
         text = await run.press("r")
-        assert late.headline in text and "w shows what all" in text
+        assert late.headline in text and "Press w to see" in text
 
 
 async def test_what_happened_a_while_ago_is_shown_on_every_screen(run: Run) -> None:
@@ -198,11 +198,11 @@ async def test_what_happened_a_while_ago_is_shown_on_every_screen(run: Run) -> N
     state.apply(replace(state.markers.items[-1], time=state.newest - 0.7))  # it ends after the run
     async with run.app.run_test(size=SIZE) as run.pilot:
         text = await run.press("t")
-        assert isinstance(run.app.screen, TimeScreen)
+        assert isinstance(run.app.screen, TimelineScreen)
         assert "ops/s" in text and "p99" in text and "node1 is leader" in text
         # Down to the election, and everything else is of that time.
         timeline = run.app.screen.timeline
-        elected = max(one.time for one in timeline.happenings() if "is leader" in one.text)
+        elected = max(one.time for one in timeline.entries() if "is leader" in one.text)
         await run.press("down")
         while (timeline.end or 0.0) - 1 > elected + 0.1:
             await run.press("down")
@@ -249,8 +249,8 @@ async def test_a_picture_is_saved_of_what_is_shown(run: Run, keys: list[str], wo
 
 
 async def test_a_key_opens_its_screen_from_every_other_and_escape_goes_back(run: Run) -> None:
-    kinds = {"f": FlamegraphScreen, "w": FlamegraphScreen, "t": TimeScreen, "r": RequestsScreen,
-             "o": FlamegraphScreen, "T": TimeScreen, "W": RequestsScreen}  # fmt: skip
+    kinds = {"f": FlamegraphScreen, "w": FlamegraphScreen, "t": TimelineScreen, "r": RequestsScreen,
+             "o": FlamegraphScreen, "T": TimelineScreen, "W": RequestsScreen}  # fmt: skip
     async with run.app.run_test(size=SIZE) as run.pilot:
         for first in "fwtr":
             for second, kind in kinds.items():
@@ -261,10 +261,10 @@ async def test_a_key_opens_its_screen_from_every_other_and_escape_goes_back(run:
         assert not run.session.faults and run.app.return_code is None
 
 
-def keyed() -> Iterator[type[Keyed]]:
+def keyed() -> Iterator[type[HasKeys]]:
     """All widgets, screens and applications with keys; the last ones of a family have them all."""
     assert kvtop.app.picker and kvtop.app.replay_app and kvtop.app.view_app, "they are loaded"
-    pending = [Keyed]
+    pending = [HasKeys]
     while pending:
         kind = pending.pop()
         pending += kind.__subclasses__()
@@ -296,7 +296,7 @@ async def test_everything_that_can_be_done_is_found_by_typing(run: Run) -> None:
         await run.press(*"lock contention")
         await run.pilot.pause(0.3)
         text = await run.press("enter")
-        assert isinstance(run.app.screen, ToolScreen) and "Locks" in text
+        assert isinstance(run.app.screen, TraceScreen) and "Locks" in text
         assert run.session.collectors.tools == [TraceView.LOCKS]
         await run.press("escape")
         assert run.session.collectors.tools == [TraceView.LOCKS, None]

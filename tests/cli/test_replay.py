@@ -12,7 +12,7 @@ from textual.pilot import Pilot
 from kvtop.app.replay_app import REPLAY_KEYS, ReplayApp
 from kvtop.app.screens.flamegraph import FlamegraphScreen
 from kvtop.app.screens.requests import RequestsScreen
-from kvtop.app.screens.timeline import TimeScreen
+from kvtop.app.screens.timeline import TimelineScreen
 from kvtop.cli.main import main
 from kvtop.cli.replay import _find
 from kvtop.config.settings import UsageError
@@ -122,7 +122,7 @@ async def test_every_view_works_on_it(file: Path, tmp_path: Path) -> None:
     async with app.run_test(size=SIZE) as pilot:
         for key, screen in (
             ("f", FlamegraphScreen),
-            ("t", TimeScreen),
+            ("t", TimelineScreen),
             ("r", RequestsScreen),
             ("w", FlamegraphScreen),
         ):

@@ -40,7 +40,7 @@ async def test_a_defect_stays_in_its_pane(
     pane = Broken(make_state())
     pane.part = part
     async with WidgetApp(pane).run_test(size=(100, 12)) as pilot:
-        assert "a defect: ValueError: [no] such figure." in widget_text(pane)
+        assert "Internal error in this pane: ValueError: [no] such figure." in widget_text(pane)
         assert "ValueError" in (tmp_path / "kvtop" / "crash.log").read_text()
         pane.part = "none"
         pane.refresh_data()

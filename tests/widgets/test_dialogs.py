@@ -100,7 +100,7 @@ async def test_the_prompt_is_live_and_can_be_left() -> None:
         assert heard[-1] == "ab"
         await pilot.press("(")
         await pilot.pause()
-        assert "not a regex" in screen_text(app) and heard[-1] == "ab"
+        assert "Invalid pattern" in screen_text(app) and heard[-1] == "ab"
         await pilot.press("enter")
         assert results == []
         await pilot.press("escape")

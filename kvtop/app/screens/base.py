@@ -1,4 +1,4 @@
-"""The base of all screens: their keys, the line at the bottom, the time they show."""
+"""Base classes of all screens: the footer, the list of commands and the global keys' hooks."""
 
 from __future__ import annotations
 
@@ -8,12 +8,13 @@ from typing import Any, ClassVar
 
 from textual.app import ComposeResult
 from textual.screen import Screen
+from typing_extensions import override
 
 from kvtop.state.run_state import RunState
-from kvtop.widgets.dialogs import Closing, PromptScreen
+from kvtop.widgets.dialogs import DismissesOnce, PromptScreen
 from kvtop.widgets.key_bar import KeyBar, KeyHint, hint_of
 from kvtop.widgets.keys import Key
-from kvtop.widgets.toolkit.pane import Keyed, LineWidget, Pane
+from kvtop.widgets.toolkit.pane import HasKeys, LineWidget, Pane
 from kvtop.widgets.viewer import Viewer
 
 SCREENS = {
@@ -27,12 +28,12 @@ SCREENS = {
 Command = tuple[str, str, Callable[[], object]]  # key, text, and what it runs
 
 
-class ProfileScreen(Closing, Keyed, Screen[None]):
-    """A screen over the run; the application refreshes it and gives it the keys of all screens."""
+class ProfileScreen(DismissesOnce, HasKeys, Screen[None]):
+    """A view of the run. The application refreshes it and forwards the global keys to it."""
 
     BLANK = True
-    WORDS: ClassVar[Mapping[str, str]] = {}
-    """Key -> its word on this screen, where it differs from the usual one; '' hides the key."""
+    FOOTER_LABELS: ClassVar[Mapping[str, str]] = {}
+    """Footer labels of global keys that differ on this screen; '' hides the key."""
 
     def __init__(self, viewer: Viewer) -> None:
         super().__init__()
@@ -41,23 +42,27 @@ class ProfileScreen(Closing, Keyed, Screen[None]):
 
     @property
     def state(self) -> RunState:
+        """Everything known about the run."""
         return self.viewer.state
 
-    # The line at the bottom, and what ? lists
+    # The footer and the list of commands
 
     def on_mount(self) -> None:
         """Textual calls this after the ``on_mount`` of a subclass, which must not call it again."""
         self.show_hints()
 
     def on_descendant_focus(self) -> None:
+        """Show the keys of the pane that now has the focus."""
         self.show_hints()
 
     def show_hints(self) -> None:
+        """Update the footer."""
         for bar in self.query(KeyBar):
             bar.set_hints(self.hints())
             bar.set_banner(self._banner)
 
     def set_banner(self, text: str) -> None:
+        """Set the notice at the right end of the footer."""
         self._banner = text
         for bar in self.query(KeyBar):
             bar.set_banner(text)
@@ -68,9 +73,9 @@ class ProfileScreen(Closing, Keyed, Screen[None]):
         focused = self.focused
         return [focused, self] if isinstance(focused, LineWidget) else [self]
 
-    def footer_word(self, key: Key) -> str:
+    def footer_label(self, key: Key) -> str:
         """Return the word for a key of all screens in this screen's footer; '' hides the key."""
-        return self.WORDS.get(key.label, key.footer)
+        return self.FOOTER_LABELS.get(key.label, key.footer)
 
     def _offers(self, node: object, key: Key) -> bool:
         if isinstance(node, LineWidget) and not node.offers(key.action):
@@ -86,52 +91,57 @@ class ProfileScreen(Closing, Keyed, Screen[None]):
             if key.footer and self._offers(node, key)
         ]
         for key in self.viewer.KEYS:
-            word = self.footer_word(key)
+            word = self.footer_label(key)
             if word and self.viewer.offers(key.action):
                 position = 0 if key.key == "enter" else len(hints)
                 hints.insert(position, hint_of(key, self.app)._replace(text=word))
         return hints
 
     def commands(self) -> Iterator[Command]:
-        """Everything that can be done here; commands of the focused widget come first."""
+        """Yield every available command, starting with those of the focused pane."""
         nodes: list[Any] = [*self._nodes_with_keys, self.app]
         for node in nodes:
             for key in node.KEYS:
-                if key.text and self.WORDS.get(key.label) != "" and self._offers(node, key):
+                if key.text and self.FOOTER_LABELS.get(key.label) != "" and self._offers(node, key):
                     _, action = key.actions[-1]
                     yield key.label, key.text, partial(node.run_action, action)
 
-    # What the keys of all screens do
+    # Hooks for the global keys
 
-    def look_closer(self) -> None:
-        """Enter: look closer at what is under the cursor."""
+    def open_selection(self) -> None:
+        """Handle enter: open what is under the cursor."""
 
     def back(self) -> None:
+        """Handle escape: undo the last step, which by default closes the screen."""
         self.dismiss()
 
     def search(self) -> None:
+        """Handle the search key."""
         self.notify("There is nothing to search here.", timeout=2)
 
     def refresh_data(self) -> None:
-        """Show what is new; called on every tick while no other screen hides this one."""
+        """Show new data. Runs on every tick while this is the top screen."""
 
     def on_scope_changed(self) -> None:
-        """Called after another time, target or event was chosen."""
+        """Show the time window, process or event that the user has selected."""
         self.refresh_data()
 
 
 class PaneScreen(ProfileScreen):
-    """A screen with one pane that is searched, perhaps beside others."""
+    """A screen with one main pane, to which searches apply."""
 
     pane: Pane
     SEARCH: ClassVar[str] = "Search"
 
+    @override
     def compose(self) -> ComposeResult:
         yield self.pane
         yield KeyBar()
 
+    @override
     def refresh_data(self) -> None:
         self.pane.refresh_data()
 
+    @override
     def search(self) -> None:
         self.app.push_screen(PromptScreen(self.SEARCH, self.pane.pattern, self.pane.set_filter))

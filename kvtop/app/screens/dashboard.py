@@ -8,6 +8,7 @@ from typing import ClassVar
 from textual import events
 from textual.app import ComposeResult
 from textual.geometry import Region
+from typing_extensions import override
 
 from kvtop.app.dashboard_layout import Slot, dashboard_layout
 from kvtop.app.screens.base import ProfileScreen
@@ -36,6 +37,7 @@ _HEADER_LINES = _FOOTER_LINES = 1
 class FlamegraphPane(LiveFlamegraph):
     """The live flamegraph, with the dashboard's keys in its frame."""
 
+    @override
     def status_labels(self) -> Sequence[Label]:
         return (
             [text_label("live", "good")]
@@ -43,13 +45,16 @@ class FlamegraphPane(LiveFlamegraph):
             else []
         )
 
+    @override
     def footer_labels(self) -> Sequence[Label]:
         labels = [
             key_label("f", "snapshot", "app.open('flamegraph')"),
             key_label("s", "save SVG", "app.save"),
         ]
         return (
-            [key_label("enter", "zoom", "app.look_closer"), *labels] if self.has_focus else labels
+            [key_label("enter", "zoom", "app.open_selection"), *labels]
+            if self.has_focus
+            else labels
         )
 
 
@@ -57,7 +62,7 @@ class DashboardScreen(ProfileScreen):
     """Places its panes by `dashboard_layout`, and refreshes those that are visible."""
 
     AUTO_FOCUS = None
-    WORDS: ClassVar[dict[str, str]] = {"enter": "", "esc": ""}
+    FOOTER_LABELS: ClassVar[dict[str, str]] = {"enter": "", "esc": ""}
     KEYS: ClassVar[tuple[Key, ...]] = (
         Key(
             " ".join(str(slot.value) for slot in Slot),
@@ -93,6 +98,7 @@ class DashboardScreen(ProfileScreen):
         yield from (self.throughput, self.cpu, self.latency, self.memory)
         yield from (self.perf_top, self.source, self.perf_stat, self.flamegraph)
 
+    @override
     def compose(self) -> ComposeResult:
         yield self.header
         for pane in self._all_panes():
@@ -101,11 +107,13 @@ class DashboardScreen(ProfileScreen):
             yield pane
         yield KeyBar()
 
+    @override
     def on_mount(self) -> None:
         self.refresh_data()
         (self.targets if self.state.info.has_cluster else self.diagnosis).focus()
 
     def on_resize(self, event: events.Resize) -> None:
+        """Lay the panes out for the new size."""
         self.refresh_data()
 
     # Layout
@@ -157,6 +165,7 @@ class DashboardScreen(ProfileScreen):
         if self.focused is not None and self.focused not in regions:
             self.set_focus(next(iter(regions)))
 
+    @override
     def refresh_data(self) -> None:
         if not self.header.is_mounted:
             return
@@ -184,19 +193,23 @@ class DashboardScreen(ProfileScreen):
         self.refresh_data()
         self.show_hints()
 
-    def footer_word(self, key: Key) -> str:
+    @override
+    def footer_label(self, key: Key) -> str:
         if self.maximized_slot is None:
-            return super().footer_word(key)
-        return {"esc": "restore", "tab": ""}.get(key.label, super().footer_word(key))
+            return super().footer_label(key)
+        return {"esc": "restore", "tab": ""}.get(key.label, super().footer_label(key))
 
-    def look_closer(self) -> None:
+    @override
+    def open_selection(self) -> None:
         if isinstance(self.focused, DashboardPane):
-            self.focused.look_closer()
+            self.focused.open_selection()
 
     def on_live_table_cursor_moved(self) -> None:
+        """Keep the source preview on the selected function."""
         if self.source.display:
             self.source.refresh_data()
 
+    @override
     def back(self) -> None:
         """Undo the newest of these: search, zoom, maximizing, one target, a chosen time."""
         viewer = self.viewer
@@ -214,6 +227,7 @@ class DashboardScreen(ProfileScreen):
         elif viewer.scope.range is not None and not viewer.paused:
             viewer.set_scope(viewer.scope.limited_to(None))
 
+    @override
     def search(self) -> None:
         """Search the flamegraph or the processes if they have the focus, else perf top."""
         if self.focused is self.flamegraph:

@@ -11,6 +11,8 @@ from enum import StrEnum
 from functools import partial
 from typing import ClassVar
 
+from typing_extensions import override
+
 from kvtop.analysis.wall_time.breakdown import BreakdownBuilder
 from kvtop.app.screens.function import FunctionScreen
 from kvtop.app.screens.graph import GraphScreen
@@ -48,6 +50,7 @@ class Clock(StrEnum):
 
     @property
     def next(self) -> Clock:
+        """The clock that the key switches to from this one."""
         clocks = list(Clock)
         return clocks[(clocks.index(self) + 1) % len(clocks)]
 
@@ -74,6 +77,7 @@ class NativeGraph(Flamegraph):
     NAME = "Native and kernel frames of the same threads"
 
     @property
+    @override
     def footer_height(self) -> int:
         return 1
 
@@ -116,6 +120,7 @@ class FlamegraphScreen(GraphScreen):
         self._seen_revision: object = None
         self._seen_renames = self.state.table.rename_count
 
+    @override
     def on_mount(self) -> None:
         self._set_default_order()
 
@@ -124,16 +129,19 @@ class FlamegraphScreen(GraphScreen):
         self.functions.order_by("total" if self.clock is Clock.OFF_CPU else "self")
 
     def on_unmount(self) -> None:
+        """Release the snapshot and stop what was recorded only for this screen."""
         self.snapshot.release()
         if self._records_wakers:
             self.viewer.session.collectors.follow_wakers(False)
         self.viewer.follow_waits(False)
 
     @property
+    @override
     def graphs(self) -> list[Flamegraph]:
         return [self.diff, self.flamegraph, self.native]
 
     @property
+    @override
     def has_tables(self) -> bool:
         return self.comparison is None and super().has_tables
 
@@ -146,12 +154,14 @@ class FlamegraphScreen(GraphScreen):
         self.viewer.follow_waits(clock is not Clock.CPU)
         self.on_scope_changed()
 
+    @override
     def open_function(self, function: Frame) -> None:
         snapshot = None if self.is_live or self.comparison else self.snapshot
         self.app.push_screen(FunctionScreen(self.viewer, function, snapshot))
 
     # Data
 
+    @override
     def on_scope_changed(self) -> None:
         self._take_snapshot()
         self.rebuild()
@@ -160,6 +170,7 @@ class FlamegraphScreen(GraphScreen):
         self.snapshot.release()
         self.snapshot = Snapshot(self.viewer)
 
+    @override
     def refresh_data(self) -> None:
         state = self.state
         if not self.snapshot.matches(self.viewer):  # The user changed it on another screen.
@@ -186,6 +197,7 @@ class FlamegraphScreen(GraphScreen):
         self._update_graphs()
         self.arrange_panes(may_shrink=False)
 
+    @override
     def rebuild(self) -> None:
         self._update_graphs()
         self.arrange_panes()
@@ -292,8 +304,9 @@ class FlamegraphScreen(GraphScreen):
             return ""
         return "All waits were idle. To include them, press ? and type idle."
 
-    def hint_words(self) -> dict[str, str]:
-        words = super().hint_words()
+    @override
+    def footer_overrides(self) -> dict[str, str]:
+        words = super().footer_overrides()
         words |= {"l": "snapshot" if self.is_live else "live", "v": self.clock.next.value}
         words |= {"f": "new snapshot" if self.clock is Clock.CPU else "CPU snapshot", "w": ""}
         if not self.is_live:
@@ -302,6 +315,7 @@ class FlamegraphScreen(GraphScreen):
             words["d"] = "next comparison" if len(self._comparisons()) > 1 else ""
         return words
 
+    @override
     def _offers(self, node: object, key: Key) -> bool:
         if node is self and not self._is_applicable(key.action):
             return False
@@ -324,14 +338,17 @@ class FlamegraphScreen(GraphScreen):
     # Keys
 
     def action_toggle_live(self) -> None:
+        """Switch between following live data and a still snapshot."""
         if self._is_applicable("toggle_live"):
             self.is_live = not self.is_live
             self.on_scope_changed()
 
     def action_next_clock(self) -> None:
+        """Switch between CPU time, wall-clock time and off-CPU time."""
         self.set_clock(self.clock.next)
 
     def action_group(self) -> None:
+        """Switch to the next way of grouping the stacks."""
         groupings = list(_GROUPING_NAMES)
         if not self.state.info.hosts:
             groupings.remove(GroupKey.HOST)
@@ -342,15 +359,18 @@ class FlamegraphScreen(GraphScreen):
         self.rebuild()
 
     def action_toggle_layers(self) -> None:
+        """Colour frames by layer or by kind of code."""
         by_layer = not self.flamegraph.color_by_layer
         self.flamegraph.color_by_layer = self.native.color_by_layer = by_layer
         self.rebuild()
 
     def action_idle(self) -> None:
+        """Include or exclude the time in which threads were idle."""
         self._includes_idle = not self._includes_idle
         self.rebuild()
 
     def action_wakers(self) -> None:
+        """Start or stop recording which threads end the waits."""
         self._records_wakers = not self._records_wakers
         self.viewer.session.collectors.follow_wakers(self._records_wakers)
         if self._records_wakers:
@@ -366,6 +386,7 @@ class FlamegraphScreen(GraphScreen):
         return available_comparisons(self.state, has_baseline, viewer.scope, viewer.label)
 
     def action_set_baseline(self) -> None:
+        """Keep the current samples to compare later ones with."""
         if self.clock is not Clock.CPU:
             self.notify("Only CPU samples can be compared.", severity="warning")
             return
@@ -410,6 +431,7 @@ class FlamegraphScreen(GraphScreen):
         self.activate(self.flamegraph)
         self.flamegraph.focus()
 
+    @override
     def leave(self) -> None:
         if self.comparison is None:
             self.dismiss()

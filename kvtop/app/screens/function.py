@@ -9,6 +9,7 @@ from typing import ClassVar
 
 from textual import work
 from textual.app import ComposeResult
+from typing_extensions import override
 
 from kvtop.analysis.trim_stacks import trimmer_for
 from kvtop.analysis.wall_time.breakdown import BreakdownBuilder
@@ -41,9 +42,9 @@ class Callers(LiveTable[Caller]):
     NAME = "Callers"
     COLUMNS: ClassVar[tuple[Column, ...]] = (
         Column("share", "share", 6),
-        Column("caller", "caller", 20, right=False, grow=1),
-        Column("location", "location", 14, rank=1, right=False, grow=1, middle=True),
-        Column("path", "called from", 20, rank=2, right=False, grow=2),
+        Column("caller", "caller", 20, align_right=False, grow=1),
+        Column("location", "location", 14, rank=1, align_right=False, grow=1, clip_middle=True),
+        Column("path", "called from", 20, rank=2, align_right=False, grow=2),
     )
     sort_key = "share"
 
@@ -59,15 +60,18 @@ class Callers(LiveTable[Caller]):
 
     @property
     def scope(self) -> Scope:
+        """The time window of the snapshot, if there is one, or else the live one."""
         return self._viewer.scope if self.snapshot is None else self.snapshot.scope
 
     @property
     def _unit(self) -> str:
         return "ns" if self.wait_seconds else "samples"
 
+    @override
     def data_revision(self) -> object:
         return self.state.ring.revision, self.scope, self._viewer.label
 
+    @override
     def update_data(self) -> None:
         window = self.scope.filter(self.state.newest, self._viewer.label)
         seconds_by_state = self._breakdown_builder.seconds_by_state(self._frame.function, window)
@@ -98,6 +102,7 @@ class Callers(LiveTable[Caller]):
         in_named = function_in(self.state.table, cpu.counts, self._frame).total
         return native_counts if in_native > in_named else cpu.counts
 
+    @override
     def update_border(self) -> None:
         self.set_title(self._frame.symbol)
         window = time_text(self.state, self.scope) if self.snapshot is None else self.snapshot.title
@@ -113,12 +118,15 @@ class Callers(LiveTable[Caller]):
         count = plural(function.total, "sample")
         self.set_subtitle(f"total {total}, self {self_share}", count, window)
 
+    @override
     def identity(self, item: Caller) -> object:
         return item.frame.function
 
+    @override
     def sort_value(self, item: Caller, key: str) -> float | str | None:
         return item.weight if key == "share" else super().sort_value(item, key)
 
+    @override
     def row(self, item: Caller) -> Row:
         return {
             "share": Cell(share_text(item.weight, self.function.total, self._unit), "bold"),
@@ -127,6 +135,7 @@ class Callers(LiveTable[Caller]):
             "path": Cell(" ← ".join(frame.symbol for frame in item.callers), "dim"),
         }
 
+    @override
     def empty_text(self, width: int) -> list[str]:
         if self.items:
             return ["No caller matches"]
@@ -152,34 +161,40 @@ class FunctionScreen(PaneScreen):
         self.pane = self.callers = Callers(viewer, frame, snapshot)
         self.source = SourceView(id="source")
 
+    @override
     def compose(self) -> ComposeResult:
         yield self.callers
         yield self.source
         yield KeyBar()
 
+    @override
     def on_mount(self) -> None:
         self.refresh_data()
         self.action_again()
 
+    @override
     def refresh_data(self) -> None:
         self.callers.refresh_data()
         rows = max(1, min(len(self.callers.items), _MAX_CALLER_ROWS))
         self.callers.styles.height = _BORDER_AND_HEADER_LINES + rows
         self.show_hints()
 
+    @override
     def on_scope_changed(self) -> None:
         self.callers.snapshot = None
         self.refresh_data()
         self.action_again()
 
-    def footer_word(self, key: Key) -> str:
+    @override
+    def footer_label(self, key: Key) -> str:
         if key.key == "enter":
             return "" if self.callers.chosen is None else "open caller"
         if key.key == "slash":
             return "search callers" if len(self.callers.items) > 1 else ""
-        return super().footer_word(key)
+        return super().footer_label(key)
 
-    def look_closer(self) -> None:
+    @override
+    def open_selection(self) -> None:
         caller = self.callers.chosen
         if caller is not None:
             self.app.push_screen(FunctionScreen(self.viewer, caller.frame, self.callers.snapshot))

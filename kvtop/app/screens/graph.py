@@ -13,6 +13,7 @@ from typing import ClassVar
 from textual import events
 from textual.app import ComposeResult
 from textual.containers import Container, Horizontal
+from typing_extensions import override
 
 from kvtop.analysis.trim_stacks import trimmer_for
 from kvtop.app.screens.base import ProfileScreen
@@ -84,25 +85,30 @@ class GraphScreen(ProfileScreen):
 
     @property
     def has_tables(self) -> bool:
+        """Whether the terminal is tall enough for tables below the graph."""
         return self.app.size.height >= _MIN_HEIGHT_FOR_TABLES
 
     def leave(self) -> None:
+        """Close the screen."""
         self.dismiss()
 
     def open_function(self, function: Frame) -> None:
+        """Open the source and the callers of a function."""
         self.viewer.show_function(function)
 
-    def open_word(self, function: Frame) -> str:
+    def open_label(self, function: Frame) -> str:
         """Return the footer's word for `open_function`."""
         return "source" if function.kind in (FrameKind.MANAGED, FrameKind.NATIVE) else "callers"
 
     # Layout
 
+    @override
     def compose(self) -> ComposeResult:
         yield self.flamegraph
         yield self._tables
         yield KeyBar()
 
+    @override
     def on_mount(self) -> None:
         self.rebuild()
 
@@ -113,6 +119,7 @@ class GraphScreen(ProfileScreen):
             self.mount(graph, before=self._tables)
 
     def on_resize(self, event: events.Resize) -> None:
+        """Lay the panes out for the new size."""
         self.arrange_panes()
 
     def arrange_panes(self, may_shrink: bool = True) -> None:
@@ -157,6 +164,7 @@ class GraphScreen(ProfileScreen):
         """Return the stacks in the active graph, for saving."""
         return ViewOptions(self.graph.state.groups, self.graph.state.options)
 
+    @override
     def on_scope_changed(self) -> None:
         self.rebuild()
 
@@ -170,6 +178,7 @@ class GraphScreen(ProfileScreen):
         self.functions.set_filter(graph.state.pattern)
         self._update_tables()
 
+    @override
     def on_descendant_focus(self) -> None:
         focused = self.focused
         if isinstance(focused, Flamegraph) and focused is not self.graph:
@@ -187,9 +196,11 @@ class GraphScreen(ProfileScreen):
             self._follow_graph()
 
     def on_flamegraph_selection_changed(self) -> None:
+        """Select the frame's function in the tables."""
         self._follow_graph()
 
     def on_top_functions_cursor_moved(self) -> None:
+        """Select the table's function in the graph."""
         self._follow_table()
 
     def _follow_graph(self) -> None:
@@ -218,9 +229,11 @@ class GraphScreen(ProfileScreen):
         self.show_hints()
 
     def on_flamegraph_source_requested(self, event: Flamegraph.SourceRequested) -> None:
+        """Open the function of the selected frame."""
         self.open_function(event.frame)
 
     def on_function_table_chosen(self, event: FunctionTable.Chosen) -> None:
+        """Open a top function, or move to a caller or callee."""
         if event.table is self.functions:
             self.open_function(event.function)
         else:
@@ -229,10 +242,12 @@ class GraphScreen(ProfileScreen):
 
     # Keys
 
-    def look_closer(self) -> None:
+    @override
+    def open_selection(self) -> None:
         focused = self.focused
-        (focused if isinstance(focused, FunctionTable) else self.graph).look_closer()
+        (focused if isinstance(focused, FunctionTable) else self.graph).open_selection()
 
+    @override
     def back(self) -> None:
         """End the search, or else zoom out, or else leave."""
         if self.graph.state.pattern is not None:
@@ -240,6 +255,7 @@ class GraphScreen(ProfileScreen):
         elif not self.graph.zoom_out():
             self.leave()
 
+    @override
     def search(self) -> None:
         def go_to_first_match(text: str | None) -> None:
             if text:
@@ -254,12 +270,13 @@ class GraphScreen(ProfileScreen):
         self._follow_graph()
 
     def action_toggle_all_frames(self) -> None:
+        """Show or hide the frames of interpreters and runtimes."""
         self.viewer.scope = replace(self.viewer.scope, all_frames=not self.viewer.scope.all_frames)
         self.rebuild()
 
     # Footer
 
-    def hint_words(self) -> dict[str, str]:
+    def footer_overrides(self) -> dict[str, str]:
         """Return the footer's words that depend on the state, by key. '' hides a key."""
         state = self.graph.state
         words = {"enter": self._enter_word(), "tab": self._tab_word()}
@@ -278,11 +295,11 @@ class GraphScreen(ProfileScreen):
         if isinstance(focused, FunctionTable):
             if focused.chosen is None:
                 return ""
-            return self.open_word(focused.chosen.frame) if focused is self.functions else "select"
+            return self.open_label(focused.chosen.frame) if focused is self.functions else "select"
         if self.graph.state.selected != self.graph.state.zoom:
             return "zoom"
         function = self.graph.selected_function
-        return "" if function is None else self.open_word(function)
+        return "" if function is None else self.open_label(function)
 
     def _tab_word(self) -> str:
         if not self.has_tables:
@@ -291,8 +308,9 @@ class GraphScreen(ProfileScreen):
         displayed = [graph for graph in self.graphs if graph.display]
         return "functions" if self.focused in displayed[-1:] else "next pane"
 
+    @override
     def hints(self) -> list[KeyHint]:
-        words = self.hint_words()
+        words = self.footer_overrides()
         hints = []
         for hint in super().hints():
             rank = _LAST_RANK if hint.key in _RARELY_NEEDED_KEYS else hint.rank

@@ -1,4 +1,4 @@
-"""Why were requests slow? The sentence, the slowest ones, and one of them as a waterfall."""
+"""The requests screen: why requests were slow, the slowest ones, and a waterfall of one."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from typing import ClassVar
 
 from textual.app import ComposeResult
 from textual.widgets import Static
+from typing_extensions import override
 
 from kvtop.analysis.requests.blocking_thread import functions_during_stalls
 from kvtop.analysis.requests.tail_latency import Explanation
@@ -21,7 +22,9 @@ _ZOOMED = "zoomed"
 
 
 class RequestsScreen(PaneScreen):
-    WORDS: ClassVar[dict[str, str]] = {"enter": "waterfall", "r": ""}
+    """Shows the slowest requests of the time window under their explanation."""
+
+    FOOTER_LABELS: ClassVar[dict[str, str]] = {"enter": "waterfall", "r": ""}
     DEFAULT_CSS = """
     RequestsScreen {
         & > Static { height: auto; max-height: 4; padding: 0 1; text-style: bold; }
@@ -36,16 +39,18 @@ class RequestsScreen(PaneScreen):
     def __init__(self, viewer: RunViewer) -> None:
         super().__init__(viewer)
         self.explanation = Explanation()
-        self._sentence = Static(markup=False)
+        self._summary = Static(markup=False)
         self.waterfall = Waterfall(self.state, id="waterfall")
         self.pane = self.table = RequestTable(viewer, self.waterfall)
 
+    @override
     def compose(self) -> ComposeResult:
-        yield self._sentence
+        yield self._summary
         yield self.table
         yield self.waterfall
         yield KeyBar()
 
+    @override
     def on_mount(self) -> None:
         self._show()
 
@@ -53,13 +58,14 @@ class RequestsScreen(PaneScreen):
     def _diagnosis(self) -> Diagnosis:
         return self.viewer.session.diagnosis(self.viewer.scope)
 
+    @override
     def refresh_data(self) -> None:
         if self._diagnosis.requests is not self.explanation:
             self._show()
 
     def _show(self) -> None:
         self.explanation = self._diagnosis.requests
-        self._sentence.update(self._text())
+        self._summary.update(self._text())
         self.table.show(list(self.explanation.requests), time_text(self.state, self.viewer.scope))
         self.waterfall.display = bool(self.explanation.requests)
 
@@ -71,27 +77,29 @@ class RequestsScreen(PaneScreen):
         headline = describe_explanation(self.explanation).headline
         if self.explanation.evidence is None or start is None or end is None:
             return headline
-        # The text of the first screen, which changes only with the cause.
+        # Prefer the dashboard's wording, which changes only when the cause does.
         findings = self._diagnosis.findings
         texts = (finding.detail for finding in findings if finding.kind is Kind.REQUESTS)
         text = next(texts, headline)
         ran = functions_during_stalls(self.state, self.explanation, start, end)
         functions = ", ".join(
-            f"{f.function.symbol} {100 * f.share:.0f} % (usually {100 * f.usual_share:.0f} %)"
-            for f in ran[:2]
+            f"{item.function.symbol} {item.share:.0%} (usually {item.usual_share:.0%})"
+            for item in ran[:2]
         )
         return f"{text}\n{self.explanation.process} ran {functions}" if ran else text
 
-    def look_closer(self) -> None:
+    @override
+    def open_selection(self) -> None:
         """Show the waterfall alone, or the table again."""
         if not self.waterfall.display:
             return
         self.toggle_class(_ZOOMED)
         (self.waterfall if self.has_class(_ZOOMED) else self.table).focus()
 
+    @override
     def back(self) -> None:
         if self.has_class(_ZOOMED):
-            self.look_closer()
+            self.open_selection()
         elif self.table.pattern is not None:
             self.table.set_filter(None)
         else:
@@ -99,4 +107,5 @@ class RequestsScreen(PaneScreen):
 
 
 def show(viewer: RunViewer, name: str) -> None:
+    """Open the requests screen."""
     viewer.open_screen(RequestsScreen(viewer))

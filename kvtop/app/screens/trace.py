@@ -1,7 +1,6 @@
-"""The screen with the table of another perf tool: system calls, locks, run queue, disks, memory.
+"""The trace screens: system calls, locks, run queue, block I/O and memory accesses.
 
-`tool_tables` says what each tool's table has. Rows that have the same texts in the columns of the
-``grouping``, as ("who", "call"), are merged into one; the other columns are its figures.
+`trace_tables` defines the columns of each view.
 """
 
 from __future__ import annotations
@@ -10,17 +9,20 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import ClassVar
 
+from typing_extensions import override
+
 from kvtop.app.screens.base import PaneScreen
 from kvtop.events import Health
 from kvtop.events.trace import TraceCoverage, TraceView
 from kvtop.util.formatting import count, duration_text, percent_text, size_text, span_text
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets.keys import Key
-from kvtop.widgets.tool_tables import FIGURES, TABLES, TEXTS, ToolLine, merged
-from kvtop.widgets.toolkit.table import Cell, Column, LiveTable, Row, figure, widened
+from kvtop.widgets.toolkit.table import Cell, Column, LiveTable, Row, value_cell, widened
+from kvtop.widgets.trace_tables import LAYOUTS, METRICS, TEXT_COLUMNS, TraceLine, merged
 from kvtop.widgets.viewer import RunViewer
 
-_SHOWN: dict[str, Callable[[float | None], str]] = {
+_FULL_COVERAGE = 0.995  # would be shown as 100%
+_FORMAT_BY_UNIT: dict[str, Callable[[float | None], str]] = {
     "count": count,
     "bytes": size_text,
     "share": percent_text,
@@ -28,102 +30,118 @@ _SHOWN: dict[str, Callable[[float | None], str]] = {
 }
 
 
-class ToolRows(LiveTable[ToolLine]):
+class TraceTable(LiveTable[TraceLine]):
+    """The rows of one trace view, added up by the current grouping."""
+
     def __init__(self, viewer: RunViewer, tool: TraceView) -> None:
         super().__init__(viewer.state)
         self.tool = tool
-        self.about = TABLES[tool]
-        self.grouping = self.about.groupings[0]
+        self.columns_spec = LAYOUTS[tool]
+        self.grouping = self.columns_spec.groupings[0]
         self.sort_key = "weight" if tool is TraceView.MEMORY else "total"
-        self.set_title(self.about.name)
-        self._recording: TraceCoverage | None = None
+        self.set_title(self.columns_spec.name)
+        self._coverage: TraceCoverage | None = None
 
+    @override
     def data_revision(self) -> object:
         health = self.state.health(self.tool)
         return id(self.state.traces.reading(self.tool)), self.grouping, health
 
+    @override
     def update_data(self) -> None:
         reading = self.state.traces.reading(self.tool)
         labels = {target.pid: target.label for target in self.state.targets.values()}
 
-        def who(pid: int, comm: str) -> str:
+        def name_process(pid: int, comm: str) -> str:
             return safe_text(labels.get(pid) or self.state.info.name_process(comm, pid), 60)
 
-        self._recording = None if reading is None else reading.coverage
-        self.update_items(merged(() if reading is None else reading.rows, self.grouping, who))
+        self._coverage = None if reading is None else reading.coverage
+        self.update_items(
+            merged(() if reading is None else reading.rows, self.grouping, name_process)
+        )
 
-    def complaint(self) -> str:
+    @override
+    def collector_warning(self) -> str:
         status = self.state.health(self.tool)
         return safe_text(status.reason) if status.health is Health.UNAVAILABLE else ""
 
+    @override
     def update_border(self) -> None:
-        parts, recording = [], self._recording
-        if recording is not None:
-            parts.append(f"{span_text(round(recording.seconds, 1))} recorded")
-            if recording.share < 0.995:
-                parts.append(f"{percent_text(recording.share, 0)} of the time")
-            if recording.lost:
-                parts.append(f"LOST {recording.lost:,}")
-        self.set_subtitle(*parts, self.about.note)
+        parts, coverage = [], self._coverage
+        if coverage is not None:
+            parts.append(f"{span_text(round(coverage.seconds, 1))} recorded")
+            if coverage.share < _FULL_COVERAGE:
+                parts.append(f"{percent_text(coverage.share, 0)} of the time")
+            if coverage.lost:
+                parts.append(f"LOST {coverage.lost:,}")
+        self.set_subtitle(*parts, self.columns_spec.note)
 
+    @override
     def columns(self) -> Sequence[Column]:
         columns = []
         for key in self.grouping:
-            title, width, grow = TEXTS[key]
-            column = Column(key, title, width, rank=grow, right=False, descending=False)
-            column = replace(column, grow=grow, middle=grow > 0)
+            title, width, grow = TEXT_COLUMNS[key]
+            column = Column(key, title, width, rank=grow, align_right=False, descending=False)
+            column = replace(column, grow=grow, clip_middle=grow > 0)
             if key in ("who", "device"):
                 column = widened(column, (item.texts[key] for item in self.items))
             columns.append(column)
-        figures = enumerate(self.about.figures.items())
-        return *columns, *(Column(key, title, 7, rank=place) for place, (key, title) in figures)
+        metrics = enumerate(self.columns_spec.metrics.items())
+        return *columns, *(Column(key, title, 7, rank=rank) for rank, (key, title) in metrics)
 
-    def identity(self, item: ToolLine) -> tuple[str, ...]:
+    @override
+    def identity(self, item: TraceLine) -> tuple[str, ...]:
         return tuple(item.texts[key] for key in self.grouping)
 
-    def sort_value(self, item: ToolLine, key: str) -> float | str | None:
-        return item.texts[key] if key in item.texts else self._figure(item, key).value
+    @override
+    def sort_value(self, item: TraceLine, key: str) -> float | str | None:
+        return item.texts[key] if key in item.texts else self._metric_cell(item, key).value
 
-    def row(self, item: ToolLine) -> Row:
+    @override
+    def row(self, item: TraceLine) -> Row:
         texts = {key: Cell(text) for key, text in item.texts.items()}
-        return texts | {key: self._figure(item, key) for key in self.about.figures}
+        return texts | {key: self._metric_cell(item, key) for key in self.columns_spec.metrics}
 
-    def _figure(self, line: ToolLine, key: str) -> Cell:
-        assert self._recording is not None
-        unit, value = FIGURES[key]
-        cell = figure(_SHOWN[unit], value(line, self._recording))
+    def _metric_cell(self, line: TraceLine, key: str) -> Cell:
+        assert self._coverage is not None
+        unit, value = METRICS[key]
+        cell = value_cell(_FORMAT_BY_UNIT[unit], value(line, self._coverage))
         if key == "failed":
             texts = (f"{name} {count(times)}" for name, times in line.errors.most_common(1))
             return cell._replace(text=next(texts, ""))
         return cell
 
+    @override
     def empty_text(self, width: int) -> list[str]:
         if self.pattern is not None:
-            return ["nothing matches the search"]
+            return ["No matches"]
         if self.state.health(self.tool).health is Health.UNAVAILABLE:
             return []
-        return ["recording: what has ended is shown …"]
+        return ["Tracing; events appear when they complete"]
 
 
-class ToolScreen(PaneScreen):
-    """The tool records only while this screen is open."""
+class TraceScreen(PaneScreen):
+    """Shows one trace view, which is recorded only while this screen is open."""
 
-    WORDS: ClassVar[dict[str, str]] = {"enter": ""}
-    KEYS: ClassVar[tuple[Key, ...]] = (Key("g", "group", "group the rows otherwise", "group"),)
-    DEFAULT_CSS = "ToolScreen > ToolRows { height: 1fr; }"
+    FOOTER_LABELS: ClassVar[dict[str, str]] = {"enter": ""}
+    KEYS: ClassVar[tuple[Key, ...]] = (Key("g", "group", "Change how rows are grouped", "group"),)
+    DEFAULT_CSS = "TraceScreen > TraceTable { height: 1fr; }"
     viewer: RunViewer
 
     def __init__(self, viewer: RunViewer, tool: TraceView) -> None:
         super().__init__(viewer)
-        self.pane = self.table = ToolRows(viewer, tool)
+        self.pane = self.table = TraceTable(viewer, tool)
 
+    @override
     def on_mount(self) -> None:
         self.viewer.session.collectors.follow_tool(self.table.tool)
 
     def on_unmount(self) -> None:
+        """Stop tracing."""
         self.viewer.session.collectors.follow_tool(None)
 
     def action_group(self) -> None:
-        groupings = self.table.about.groupings
+        """Switch to the next way of grouping the rows."""
+        groupings = self.table.columns_spec.groupings
         self.table.grouping = groupings[(groupings.index(self.table.grouping) + 1) % len(groupings)]
         self.refresh_data()

@@ -37,6 +37,7 @@ class Baseline:
         self._held = PinnedStacks(state.table, counts)
 
     def release(self) -> None:
+        """Allow the baseline's stacks to be freed."""
         self._held.release()
 
 
@@ -52,6 +53,8 @@ class Selector:
 
 @dataclass(frozen=True, slots=True)
 class Comparison:
+    """A pair of profiles that the differential flamegraph can show."""
+
     before: Selector
     after: Selector
 

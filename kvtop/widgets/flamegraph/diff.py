@@ -10,6 +10,7 @@ from typing import ClassVar
 
 from rich.style import Style
 from textual.strip import Strip
+from typing_extensions import override
 
 from kvtop.profile.diff import MIN_Z, Change, Side, color_level
 from kvtop.profile.stacks import StackTable
@@ -56,14 +57,17 @@ class DiffGraph(Flamegraph):
         self._step_styles: dict[tuple[int, bool], FrameStyle] = {}
 
     def set_sides(self, before: Side, after: Side, caption: str) -> None:
+        """Show how the samples changed from ``before`` to ``after``."""
         self.state.set_sides(before, after)
         self._set_caption(caption)
         self._lay_out()
 
+    @override
     def restyle(self) -> None:
         super().restyle()
         self._step_styles.clear()
 
+    @override
     def _unselected_style(self, node: int, emphasis: Emphasis) -> FrameStyle:
         if emphasis is Emphasis.HOVERED:
             return self._component_style("flame--selected")
@@ -87,6 +91,7 @@ class DiffGraph(Flamegraph):
         color = neutral.blend(color, _INTENSITY_BY_STEP[abs(step)])
         return filled(self.background_colors[1].blend(color, FADED_OPACITY) if faded else color)
 
+    @override
     def _label(self, node: int, width: int) -> str:
         change = self.state.change(node)
         if change.significant(MIN_Z):
@@ -97,14 +102,17 @@ class DiffGraph(Flamegraph):
         return super()._label(node, width)
 
     @property
+    @override
     def footer_height(self) -> int:
         return super().footer_height + 1
 
+    @override
     def _footer_lines(self, width: int) -> list[Strip]:
         details, legend = super()._footer_lines(width)
         self_change = self.state.self_change(self._described_node)
         return [details, self.line(self._change_pieces("self", self_change)), legend]
 
+    @override
     def _weight_pieces(self, node: int) -> list[Piece]:
         return self._change_pieces("total", self.state.change(node))
 
@@ -125,6 +133,7 @@ class DiffGraph(Flamegraph):
             return self.style("dim")
         return self.style("bad" if step > 0 else "first")
 
+    @override
     def _legend_pieces(self) -> list[Piece]:
         pieces: list[Piece] = []
         for name, step in (("▲ more", _MAX_STEP), ("▼ less", -_MAX_STEP), ("within noise", 0)):

@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import partial
 
 from textual import events
+from typing_extensions import override
 
 from kvtop.analysis.compact_stacks import Compacted, compact
 from kvtop.analysis.trim_stacks import trimmer_for
@@ -42,9 +43,11 @@ class LiveFlamegraph(Flamegraph):
         self._built_revision: object = None
         self._built_until = 0.0
 
+    @override
     def on_mount(self) -> None:
         self.refresh_data()
 
+    @override
     def on_resize(self, event: events.Resize) -> None:
         self.refresh_data()
 
@@ -68,10 +71,10 @@ class LiveFlamegraph(Flamegraph):
         self._built_for, self._built_revision = view, revision
         self._built_until = state.newest
         try:
-            self._defect = ""
+            self._update_error = ""
             self._rebuild()
         except Exception as error:
-            self._defect = report_crash(error)
+            self._update_error = report_crash(error)
             self.redraw()
 
     def _has_too_little_new_data(self) -> bool:
@@ -94,15 +97,19 @@ class LiveFlamegraph(Flamegraph):
         self.set_groups({"": self._compacted.counts})
 
     @property
+    @override
     def footer_height(self) -> int:
         return 1 if self.size.height >= _MIN_HEIGHT_FOR_DETAILS else 0
 
+    @override
     def update_border(self) -> None:
         """Leave the border to the dashboard."""
 
+    @override
     def open_source(self, frame: Frame) -> None:
         self._viewer.show_function(frame)
 
+    @override
     def _root_label(self, width: int) -> str:
         """Append the collapsed frames, dropping the outermost ones that do not fit.
 

@@ -58,6 +58,8 @@ class FrameStyle(NamedTuple):
 
 
 class Emphasis(Enum):
+    """How much a frame stands out, for example as a search match."""
+
     NORMAL = auto()
     FADED = auto()
     HOVERED = auto()
@@ -88,6 +90,7 @@ class Palette:
     def category_style(
         self, frame_category: Category, shade: int = 0, emphasis: Emphasis = Emphasis.NORMAL
     ) -> FrameStyle:
+        """Return the style of a frame. Neighbours differ by their ``shade``."""
         key = frame_category, shade, emphasis
         if key not in self._frame_styles:
             self._frame_styles[key] = self._make_style(frame_category, shade, emphasis)

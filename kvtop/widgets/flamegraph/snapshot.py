@@ -45,6 +45,7 @@ class Snapshot:
         return _selection(viewer) == self._selection
 
     def release(self) -> None:
+        """Allow the snapshot's stacks to be freed."""
         self._held.release()
 
 

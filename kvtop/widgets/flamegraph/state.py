@@ -5,6 +5,8 @@ Zoom and selection are stored as paths of frames, so they survive when the tree 
 
 from __future__ import annotations
 
+from typing_extensions import override
+
 from kvtop.profile.diff import Change, Comparator, Side, aligned_trees
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.layout import Box, Layout, layout
@@ -65,9 +67,11 @@ class FlameState:
         return True
 
     def release_stacks(self) -> None:
+        """Allow the stacks that are shown to be freed."""
         self._held.release()
 
     def set_options(self, options: TreeOptions) -> None:
+        """Rebuild the tree. Inverting it resets the zoom and the selection."""
         if options.inverted is not self.options.inverted:
             self._zoom_path = self._selected_path = ()
             self._zoom_history.clear()
@@ -95,11 +99,13 @@ class FlameState:
             self.layout = snap_to_cells(layout(self.tree, width, self.zoom, _MIN_FRAME_CELLS))
 
     def boxes_in(self, row: int) -> tuple[Box, ...]:
+        """Return the frames that are drawn in a row; row 0 is the root."""
         return self.layout.rows[row] if 0 <= row < len(self.layout.rows) else ()
 
     # Search
 
     def search(self, pattern: Pattern | None) -> None:
+        """Highlight the frames that match a pattern, or none."""
         self.pattern = pattern
         self._match_cache.clear()
         self._matched_weight = None
@@ -158,15 +164,18 @@ class FlameState:
     # Selection
 
     def select(self, node: int) -> None:
+        """Select a node. It is remembered by its path, which survives new data."""
         self.selected = node
         self._selected_path = self.tree.names(node)
 
     @property
     def selected_row(self) -> int:
+        """The depth of the selected node."""
         return self.tree.depth[self.selected]
 
     @property
     def is_selection_drawn(self) -> bool:
+        """Whether the selected node is wide enough to be drawn."""
         return any(box.node == self.selected for box in self.boxes_in(self.selected_row))
 
     def is_selected_function(self, node: int) -> bool:
@@ -189,6 +198,7 @@ class FlameState:
             self.zoom_out()
 
     def select_parent(self) -> None:
+        """Move the selection one level towards the root."""
         if self.selected != ROOT:
             self.select(self.tree.parent[self.selected])
 
@@ -211,6 +221,7 @@ class FlameState:
     # Zoom
 
     def zoom_to(self, node: int) -> None:
+        """Give a node the full width, and remember the previous zoom."""
         if node == self.zoom:
             return
         self._zoom_history.append(self._zoom_path)
@@ -235,10 +246,12 @@ class DiffState(FlameState):
     _sides = Side({}, 1.0), Side({}, 1.0)
 
     def set_sides(self, before: Side, after: Side) -> None:
+        """Rebuild the tree for two profiles."""
         self._sides = before, after
         self._held.pin({*before.counts, *after.counts})
         self._build()
 
+    @override
     def _build(self) -> None:
         options, (before, after) = self.options, self._sides
         self._before, self.tree = aligned_trees(

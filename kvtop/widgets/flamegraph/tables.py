@@ -8,6 +8,7 @@ from typing import ClassVar
 
 from textual import events
 from textual.message import Message
+from typing_extensions import override
 
 from kvtop.profile.categories import Category, category
 from kvtop.profile.frames import Frame, FrameKind
@@ -43,15 +44,19 @@ class FunctionTable(LiveTable[Hotspot]):
         self._total = 0
         self._unit = "samples"
 
+    @override
     def data_revision(self) -> object:
         return None
 
+    @override
     def identity(self, item: Hotspot) -> Frame:
         return item.frame
 
+    @override
     def filter_text(self, item: Hotspot) -> str:
         return item.frame.symbol
 
+    @override
     def sort_value(self, item: Hotspot, key: str) -> float | str | None:
         if key == "total":
             return item.total
@@ -61,6 +66,7 @@ class FunctionTable(LiveTable[Hotspot]):
             return item.frame.object
         return item.self_weight
 
+    @override
     def row(self, item: Hotspot) -> Row:
         style = _STYLE_OF_CATEGORY.get(category(item.frame), "dim")
         return {
@@ -70,7 +76,8 @@ class FunctionTable(LiveTable[Hotspot]):
             "location": Cell(location(self._viewer, item.frame), "dim"),
         }
 
-    def look_closer(self) -> None:
+    @override
+    def open_selection(self) -> None:
         if self.chosen is not None:
             self.post_message(self.Chosen(self, self.chosen.frame))
 
@@ -82,9 +89,18 @@ class TopFunctions(FunctionTable):
     COLUMNS: ClassVar[tuple[Column, ...]] = (
         Column("self", "self", 6),
         Column("total", "total", 6),
-        Column("bar", "", _BAR_CELLS, rank=2, right=False),
-        Column("function", "function", 24, right=False, grow=3, descending=False),
-        Column("location", "location", 18, 1, right=False, grow=1, middle=True, descending=False),
+        Column("bar", "", _BAR_CELLS, rank=2, align_right=False),
+        Column("function", "function", 24, align_right=False, grow=3, descending=False),
+        Column(
+            "location",
+            "location",
+            18,
+            1,
+            align_right=False,
+            grow=1,
+            clip_middle=True,
+            descending=False,
+        ),
     )
     KEYS: ClassVar[tuple[Key, ...]] = (
         *FunctionTable.KEYS,
@@ -100,6 +116,7 @@ class TopFunctions(FunctionTable):
         self.counts: Mapping[int, int] = {}
         self._max_weights = {"self": 1, "total": 1}
 
+    @override
     def on_mount(self) -> None:
         self.order_by(self.sort_key or "self")
 
@@ -108,6 +125,7 @@ class TopFunctions(FunctionTable):
         self.sort_key = None
         self.sort_by(column)
 
+    @override
     def on_resize(self, event: events.Resize) -> None:
         if self.chosen is not None and self.chosen is not self.shown[0]:
             self.reveal(self.chosen.frame)
@@ -127,10 +145,12 @@ class TopFunctions(FunctionTable):
         self.update_border()
         self.redraw()
 
+    @override
     def update_border(self) -> None:
         count = plural(len(self.shown), "function")
         self.set_subtitle(count if self.pattern is None else f"{count} of {len(self.items):,}")
 
+    @override
     def row(self, item: Hotspot) -> Row:
         row = super().row(item)
         if self.sort_key == "total":
@@ -139,6 +159,7 @@ class TopFunctions(FunctionTable):
             share = item.self_weight / self._max_weights["self"]
         return row | {"bar": Cell("━" * ceil(share * _BAR_CELLS), row["function"].style)}
 
+    @override
     def empty_text(self, width: int) -> list[str]:
         return ["No function matches" if self.items else "No samples"]
 
@@ -149,11 +170,13 @@ class TopFunctions(FunctionTable):
                 super().move_cursor_to(index)
                 return
 
+    @override
     def move_cursor_to(self, index: int) -> None:
         super().move_cursor_to(index)
         self.post_message(self.CursorMoved())
 
     def action_toggle_order(self) -> None:
+        """Sort by self time or by total time."""
         self.order_by("total" if self.sort_key == "self" else "self")
         self.move_cursor_to(0)
 
@@ -163,8 +186,8 @@ class NeighborTable(FunctionTable):
 
     COLUMNS: ClassVar[tuple[Column, ...]] = (
         Column("total", "total", 6),
-        Column("function", "function", 18, right=False, grow=3),
-        Column("location", "location", 14, rank=1, right=False, grow=1, middle=True),
+        Column("function", "function", 18, align_right=False, grow=3),
+        Column("location", "location", 14, rank=1, align_right=False, grow=1, clip_middle=True),
     )
     SORTABLE = False
     DEFAULT_CSS = "NeighborTable:blur > .pane--cursor { background: $background; }"
@@ -184,5 +207,6 @@ class NeighborTable(FunctionTable):
         self.set_title(f"{self._relation} of {function}" if function else self._relation)
         self.redraw()
 
+    @override
     def empty_text(self, width: int) -> list[str]:
         return [f"No {self._relation.lower()} in this view"]

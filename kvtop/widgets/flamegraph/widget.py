@@ -16,6 +16,7 @@ from textual import events
 from textual.geometry import Offset, Size
 from textual.message import Message
 from textual.strip import Strip
+from typing_extensions import override
 
 from kvtop.profile.categories import LEGEND, category
 from kvtop.profile.frames import Frame, FrameKind
@@ -27,7 +28,7 @@ from kvtop.util.user_regex import Pattern
 from kvtop.widgets.flamegraph.palette import COMPONENT_OF_CATEGORY, Emphasis, FrameStyle, Palette
 from kvtop.widgets.flamegraph.rows import draw_row
 from kvtop.widgets.flamegraph.state import FlameState
-from kvtop.widgets.keys import NEXT, Key
+from kvtop.widgets.keys import NEXT_MATCH_HELP, Key
 from kvtop.widgets.samples import has_too_few_samples, share_text
 from kvtop.widgets.toolkit.line import Piece, clip, clip_middle, shorten, width_of, wrap
 from kvtop.widgets.toolkit.pane import LineWidget
@@ -48,7 +49,7 @@ class Flamegraph(LineWidget):
         Key("left right", "sibling(-1) sibling(1)"),
         Key("pageup pagedown", "page(-1) page(1)"),
         Key("home end", "edge(0) edge(1)"),
-        Key("N n", "match(-1) match(1)", NEXT, "next match", rank=1, shown="n N"),
+        Key("N n", "match(-1) match(1)", NEXT_MATCH_HELP, "next match", rank=1, shown="n N"),
         Key("", "invert", "Flip the flamegraph: root at the top or at the bottom"),
         Key("", "reverse", "Reverse the stacks: leaf functions first, then their callers"),
         Key("", "copy_name", "Send the function name to the terminal's clipboard"),
@@ -140,12 +141,14 @@ class Flamegraph(LineWidget):
             self.redraw()
 
     def on_unmount(self) -> None:
+        """Release the stacks."""
         self.state.release_stacks()
 
     def _set_caption(self, caption: str) -> None:
         self.caption = caption
         self.update_border()
 
+    @override
     def update_border(self) -> None:
         self.set_subtitle(*self.caption.split(" · "))
 
@@ -155,11 +158,13 @@ class Flamegraph(LineWidget):
             self.set_content_size(Size(self.size.width, self._row_count + self.footer_height))
         self.redraw()
 
+    @override
     def on_resize(self, event: events.Resize) -> None:
         self._lay_out()
         if self.root_at_bottom:
             self._scroll_to_root()
 
+    @override
     def restyle(self) -> None:
         super().restyle()
         self._palette = None
@@ -169,6 +174,7 @@ class Flamegraph(LineWidget):
 
     @property
     def footer_height(self) -> int:
+        """The lines below the frames: details and, if there is room, the legend."""
         return 2 if self.app.size.height >= _MIN_TERMINAL_HEIGHT_FOR_LEGEND else 1
 
     @property
@@ -181,6 +187,7 @@ class Flamegraph(LineWidget):
 
     @property
     def visible_rows(self) -> int:
+        """The number of stack levels that fit."""
         return max(1, self.size.height - self.footer_height)
 
     @property
@@ -204,6 +211,7 @@ class Flamegraph(LineWidget):
 
     # Frames
 
+    @override
     def draw(self, width: int, height: int) -> list[Strip]:
         self.state.lay_out(width)
         if not self.state.tree.total[ROOT]:
@@ -233,6 +241,7 @@ class Flamegraph(LineWidget):
 
     @property
     def palette(self) -> Palette:
+        """The frame colours for the current theme."""
         if self._palette is None:
             colors = {
                 frame_category: self.get_component_styles(component).background
@@ -400,7 +409,7 @@ class Flamegraph(LineWidget):
         self._reveal_selection()
         self.post_message(self.SelectionChanged())
 
-    def look_closer(self) -> None:
+    def open_selection(self) -> None:
         """Zoom to the selected frame, or open its source if it is zoomed already."""
         if self.state.selected != self.state.zoom:
             self.state.zoom_to(self.state.selected)
@@ -409,6 +418,7 @@ class Flamegraph(LineWidget):
             self.open_source(self.selected_function)
 
     def open_source(self, frame: Frame) -> None:
+        """Ask the screen to show a function's source."""
         self.post_message(self.SourceRequested(frame))
 
     def zoom_out(self) -> bool:
@@ -441,6 +451,7 @@ class Flamegraph(LineWidget):
 
     # Keys
 
+    @override
     def offers(self, action: str) -> bool:
         if action.startswith("match"):
             return self.state.pattern is not None
@@ -449,6 +460,7 @@ class Flamegraph(LineWidget):
         return bool(self.state.tree.total[ROOT])
 
     def action_climb(self, up: bool) -> None:
+        """Move the selection up or down on the screen."""
         if up == self.root_at_bottom:
             self.state.select_child()
         else:
@@ -456,13 +468,16 @@ class Flamegraph(LineWidget):
         self._selection_changed()
 
     def action_sibling(self, step: int) -> None:
+        """Move the selection left or right."""
         self.state.select_neighbor(step)
         self._selection_changed()
 
     def action_page(self, step: int) -> None:
+        """Scroll by a page."""
         self.scroll_to(y=self.scroll_offset.y + step * (self.visible_rows - 1), animate=False)
 
     def action_edge(self, last: int) -> None:
+        """Scroll to the bottom if ``last`` is 1, or to the top."""
         self.scroll_to(y=self.max_scroll_y if last else 0, animate=False)
 
     def action_match(self, step: int) -> None:
@@ -477,11 +492,13 @@ class Flamegraph(LineWidget):
             self.notify("No frame matches.", timeout=3)
 
     def action_invert(self) -> None:
+        """Switch between a flamegraph and an icicle graph."""
         self.root_at_bottom = not self.root_at_bottom
         self._lay_out()
         self._scroll_to_root()
 
     def action_reverse(self) -> None:
+        """Merge the stacks from the leaves instead of the root, or back."""
         options = self.state.options
         self.state.set_options(replace(options, inverted=not options.inverted))
         self._lay_out()
@@ -496,11 +513,13 @@ class Flamegraph(LineWidget):
     # Mouse
 
     def on_mouse_move(self, event: events.MouseMove) -> None:
+        """Show the details of the frame under the pointer."""
         self._mouse = event.get_content_offset(self)
         if self._node_at(self._mouse) != self._hovered:
             self.redraw()
 
     def on_leave(self, event: events.Leave) -> None:
+        """Show the details of the selected frame again."""
         self._mouse = None
         self.redraw()
 

@@ -27,6 +27,7 @@ class Label(NamedTuple):
 
     @property
     def width(self) -> int:
+        """The label's width in cells."""
         return sum(width_of(text) for text, _ in self.spans)
 
 
@@ -38,6 +39,7 @@ class PlacedLabel(NamedTuple):
 
     @property
     def end(self) -> int:
+        """The first column after the label."""
         return self.column + self.label.width
 
 

@@ -1,4 +1,4 @@
-"""Legible colours: text has a contrast of at least 4.5 to what it stands on (WCAG 2, AA)."""
+"""Keeps text legible: its contrast ratio to the background is at least 4.5 (WCAG 2, level AA)."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ BLACK, WHITE = Color(0, 0, 0), Color(255, 255, 255)
 
 
 def luminance(colour: Color) -> float:
+    """Return the relative luminance (0..1) of an sRGB colour, as WCAG 2 defines it."""
     parts = (
         channel / 12.92 if channel <= 0.04045 else ((channel + 0.055) / 1.055) ** 2.4
         for channel in colour.normalized
@@ -17,6 +18,7 @@ def luminance(colour: Color) -> float:
 
 
 def contrast(colour: Color, other: Color) -> float:
+    """Return the contrast ratio (1..21) of two colours, as WCAG 2 defines it."""
     low, high = sorted((luminance(colour), luminance(other)))
     return (high + 0.05) / (low + 0.05)
 

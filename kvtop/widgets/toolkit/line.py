@@ -1,4 +1,4 @@
-"""A line of styled pieces on its way to a Strip: clipping, padding, alignment in cells."""
+"""Clips, pads and wraps text by terminal cells, and assembles styled pieces into a line."""
 
 from __future__ import annotations
 
@@ -20,11 +20,12 @@ MIN_LABEL_WIDTH = 3
 
 
 def width_of(text: str) -> int:
+    """Return the number of terminal cells that a text occupies."""
     return len(text) if text.isascii() else cell_len(text)
 
 
 def clip(text: str, width: int) -> str:
-    """The text in at most ``width`` cells, an ellipsis in place of what is cut."""
+    """Truncate a text to ``width`` cells, ending it with an ellipsis if anything was cut."""
     if width_of(text) <= width:
         return text
     if width <= 1:
@@ -33,7 +34,7 @@ def clip(text: str, width: int) -> str:
 
 
 def clip_middle(text: str, width: int) -> str:
-    """Cut the middle out, because both ends of a path or a name say the most."""
+    """Truncate a text in its middle, because the ends of a path or a name say the most."""
     if width_of(text) <= width or width < 5:
         return clip(text, width)
     tail = (width - 1) // 2
@@ -46,10 +47,11 @@ def clip_middle(text: str, width: int) -> str:
     return set_cell_size(text, head) + "…" + text[end:]
 
 
-def fit(text: str, width: int, right: bool = False) -> str:
+def fit(text: str, width: int, align_right: bool = False) -> str:
+    """Truncate or pad a text to exactly ``width`` cells."""
     text = clip(text, width)
     pad = " " * (width - width_of(text))
-    return pad + text if right else text + pad
+    return pad + text if align_right else text + pad
 
 
 def strip_of(pieces: Iterable[Piece], width: int, base: Style) -> Strip:
@@ -75,7 +77,7 @@ def strip_of(pieces: Iterable[Piece], width: int, base: Style) -> Strip:
 
 
 def wrap(text: str, width: int, max_lines: int | None = None) -> list[str]:
-    """Break a text into lines; what is too much for ``max_lines`` is cut at the end."""
+    """Break a text into lines, truncating the last one if there are more than ``max_lines``."""
     words = " ".join(text.split())
     lines = textwrap.wrap(words, max(1, width), break_long_words=False, break_on_hyphens=False)
     if max_lines is not None and len(lines) > max_lines:
@@ -85,7 +87,7 @@ def wrap(text: str, width: int, max_lines: int | None = None) -> list[str]:
 
 @lru_cache(maxsize=16384)
 def shorten(symbol: str, width: int) -> str:
-    """The symbol in at most ``width`` cells, '' where nothing legible fits."""
+    """Abbreviate a symbol to ``width`` cells, or return '' if nothing legible fits."""
     if width_of(symbol) <= width:
         return symbol
     if width < MIN_LABEL_WIDTH:

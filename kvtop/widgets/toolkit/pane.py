@@ -15,6 +15,7 @@ from textual.binding import Binding, BindingType
 from textual.geometry import Offset, Region, Size
 from textual.strip import Strip
 from textual.widget import Widget
+from typing_extensions import override
 
 from kvtop.config.crash_log import report_crash
 from kvtop.events import Health
@@ -30,8 +31,8 @@ _FRAME_CHARACTERS = {"round": ("╭─╮", "╰─╯"), "heavy": ("┏━┓",
 """The top and bottom line for each of Textual's border types that panes use."""
 
 
-class Keyed:
-    """A widget, screen or application whose table ``KEYS`` becomes Textual's bindings."""
+class HasKeys:
+    """A mixin that turns the class attribute ``KEYS`` into Textual's bindings."""
 
     KEYS: ClassVar[tuple[Key, ...]] = ()
     BINDINGS: ClassVar[list[BindingType]]
@@ -47,9 +48,12 @@ class Keyed:
         super().__init_subclass__(**options)
 
 
-class LineWidget(Keyed, StyledWidget, can_focus=True):
-    """A widget that draws itself in ``draw``, which runs again only where lines may differ: after
-    ``redraw``, or when size, scroll position, focus or theme changed."""
+class LineWidget(HasKeys, StyledWidget, can_focus=True):
+    """A framed widget that draws its own lines and caches them.
+
+    `draw` runs again only after `redraw`, or when the size, scroll position, focus or theme has
+    changed. Only the lines that differ are sent to the terminal.
+    """
 
     NAME: ClassVar[str] = ""
 
@@ -69,13 +73,13 @@ class LineWidget(Keyed, StyledWidget, can_focus=True):
         self._drawn_geometry: object = None
         self._line_width: int | None = None
         """`inner_width` while lines are drawn: Textual computes it at each request."""
-        self._defect = ""
-        """The error of the last update of the data, '' where there was none."""
+        self._update_error = ""
+        """The error that the last update of the data raised, or ''."""
 
-    # What subclasses write
+    # Hooks for subclasses
 
     def draw(self, width: int, height: int) -> list[Strip]:
-        """The visible lines, top to bottom; missing ones at the end are blank."""
+        """Return the visible lines from top to bottom. Missing lines are left blank."""
         raise NotImplementedError
 
     def update_border(self) -> None:
@@ -107,7 +111,7 @@ class LineWidget(Keyed, StyledWidget, can_focus=True):
     # Drawing
 
     def redraw(self) -> None:
-        """Draw anew, and have Textual fetch the lines that differ."""
+        """Draw again, and refresh the lines that changed."""
         self._is_stale = True
         is_in_place = self._lines and self._geometry == self._drawn_geometry
         if not is_in_place or not self.is_mounted or not self.is_on_screen:
@@ -124,6 +128,7 @@ class LineWidget(Keyed, StyledWidget, can_focus=True):
         if changed:
             self.refresh(*changed)
 
+    @override
     def render_lines(self, crop: Region) -> list[Strip]:
         """Return lines to Textual, with our own top and bottom line in place of its border's."""
         self._update_lines()
@@ -133,6 +138,7 @@ class LineWidget(Keyed, StyledWidget, can_focus=True):
                 strips[y - crop.y] = line.crop(crop.x, crop.right)
         return strips
 
+    @override
     def render_line(self, y: int) -> Strip:
         return self._lines[y] if y < len(self._lines) else self.blank()
 
@@ -181,33 +187,36 @@ class LineWidget(Keyed, StyledWidget, can_focus=True):
                 return
 
     def _draw_or_explain(self, width: int, height: int) -> list[Strip]:
-        """Draw the pane; one with a defect says so, and all others go on."""
-        defect = self._defect
-        if not defect:
+        """Draw the pane, or its error, so that one failing pane does not end the run."""
+        error_text = self._update_error
+        if not error_text:
             try:
                 return self.draw(width, height)
             except Exception as error:
-                defect = report_crash(error)
+                error_text = report_crash(error)
         style = self.style("bad")
         return [
             self.line([(part, style)])
-            for part in wrap(f"Internal error in this pane: {defect}", width)
+            for part in wrap(f"Internal error in this pane: {error_text}", width)
         ]
 
     @property
     def _geometry(self) -> tuple[Size, int, Offset]:
-        """Where lines stand depends on this."""
+        """Everything that the position of the lines depends on."""
         return self.size, self.scrollbar_size_vertical, self.scroll_offset
 
+    @override
     def watch_has_focus(self, has_focus: bool) -> None:
         super().watch_has_focus(has_focus)
         self._is_stale = True
 
+    @override
     def restyle(self) -> None:
         super().restyle()
         self._is_stale = True
 
     def on_resize(self, event: events.Resize) -> None:
+        """Redraw the frame and the lines for the new size."""
         self.update_border()
         self.refresh()
 
@@ -221,6 +230,7 @@ class LineWidget(Keyed, StyledWidget, can_focus=True):
         return max(0, self.size.width - self.scrollbar_size_vertical)
 
     def line(self, pieces: list[Piece]) -> Strip:
+        """Return a line of styled pieces, clipped or padded to the pane's width."""
         return strip_of(pieces, self.inner_width, self.plain)
 
     def styled(self, spans: Iterable[Span]) -> list[Piece]:
@@ -236,10 +246,11 @@ class LineWidget(Keyed, StyledWidget, can_focus=True):
         return [self.line_of((line, style)) for line in wrap(text, self.inner_width)]
 
     def blank(self) -> Strip:
+        """Return an empty line."""
         return Strip.blank(self.inner_width, self.plain)
 
     def scroll_into_view(self, line: int, height: int) -> None:
-        """Scroll no further than needed for a line to be among the ``height`` that are seen."""
+        """Scroll as little as possible to make a line one of the ``height`` visible ones."""
         top = self.scroll_offset.y
         if line < top:
             self.scroll_to(y=line, animate=False)
@@ -247,6 +258,7 @@ class LineWidget(Keyed, StyledWidget, can_focus=True):
             self.scroll_to(y=line - height + 1, animate=False)
 
     def set_content_size(self, size: Size) -> None:
+        """Set the size of the scrollable content."""
         if size != self.virtual_size:
             # An assignment would lay out the whole screen, but only the scrollbar changes.
             self.set_reactive(Widget.virtual_size, size)
@@ -283,14 +295,14 @@ class LineWidget(Keyed, StyledWidget, can_focus=True):
 
 
 class Pane(LineWidget):
-    """A widget over one part of the store.
+    """A widget that shows one part of the run state.
 
-    The application calls ``refresh_data`` at every tick. Only if ``data_revision``, which must be
-    cheap, differs from the last time, ``update_data`` derives what ``draw`` needs.
+    The application calls `refresh_data` on every tick. That compares `data_revision`, which must be
+    cheap, with its last value, and calls `update_data` only if it has changed.
     """
 
     COLLECTORS: ClassVar[tuple[str, ...]] = ()
-    """Collectors that the pane needs; where one does not work, the pane shows why."""
+    """The collectors that feed the pane. If one does not work, the pane shows why."""
 
     def __init__(
         self, state: RunState, *, id: str | None = None, classes: str | None = None
@@ -301,46 +313,50 @@ class Pane(LineWidget):
         self._seen_revision: object = None
 
     def data_revision(self) -> object:
-        """A value that differs from the last one exactly when there is something new to draw."""
+        """Return a value that changes exactly when there is something new to draw."""
         raise NotImplementedError
 
     def update_data(self) -> None:
-        """Derive what ``draw`` needs from the store."""
+        """Compute what `draw` needs from the run state."""
 
-    def look_closer(self) -> None:
-        """Look closer at what is under the cursor."""
+    def open_selection(self) -> None:
+        """Handle enter: open what is under the cursor."""
 
     def refresh_data(self) -> None:
+        """Update and redraw the pane if its data changed. An error is shown in the pane."""
         try:
             revision = self.data_revision(), tuple(self.state.health(c) for c in self.COLLECTORS)
             if revision == self._seen_revision:
                 return
-            self._seen_revision, self._defect = revision, ""
+            self._seen_revision, self._update_error = revision, ""
             self.update_data()
             self.update_border()
         except Exception as error:
-            self._defect = report_crash(error)
+            self._update_error = report_crash(error)
         self.redraw()
 
+    @override
     def on_mount(self) -> None:
         self.refresh_data()
 
     def set_filter(self, pattern: Pattern | None) -> None:
+        """Show only what matches a pattern, or everything for None."""
         self.pattern = pattern
         self.redraw()
 
     def matches_filter(self, text: str) -> bool:
+        """Return whether a text passes the current filter."""
         return self.pattern is None or self.pattern.search(text) is not None
 
-    def complaint(self) -> str:
-        """The sentence of the first collector that does not work fully, or ''."""
+    def collector_warning(self) -> str:
+        """Return why the first of `COLLECTORS` does not work fully, or ''."""
         for name in self.COLLECTORS:
             status = self.state.health(name)
             if status.health in (Health.UNAVAILABLE, Health.DEGRADED) and status.reason:
                 return safe_text(status.reason)
         return ""
 
-    def complaint_lines(self) -> list[str]:
-        """The complaint as up to four lines, the first of which begins with "!"."""
-        lines = wrap(self.complaint(), max(8, self.inner_width - 2), max_lines=4)
+    def warning_lines(self) -> list[str]:
+        """Return the collector warning wrapped to at most four lines."""
+        lines = wrap(self.collector_warning(), max(8, self.inner_width - 2), max_lines=4)
         return [("  " if number else "! ") + text for number, text in enumerate(lines)]

@@ -27,7 +27,7 @@ _MAX_READING_DELAY = 2.5  # seconds
 _GAP_SECONDS = 5.0
 _MAX_MARK_SHIFT = 2
 _SPANS = (60.0, 180.0, 600.0)
-NAME_CELLS, FIGURE_CELLS = 11, 9
+NAME_CELLS, VALUE_CELLS = 11, 9
 MARK = "▾"
 _SHORT_MARKER_TEXTS = {
     MarkerKind.ELECTION: "leader",
@@ -63,7 +63,10 @@ MARKER_STYLES = {
 
 @dataclass(frozen=True, slots=True)
 class Track:
-    """A figure over time; of several values in one column the highest counts where ``peaks``."""
+    """A metric over time.
+
+    If several values fall into one column, it shows their maximum if ``peaks``, else their mean.
+    """
 
     name: str
     show: Callable[[float | None], str]
@@ -77,7 +80,7 @@ class Track:
         return any(value is not None for _, value in self.points)
 
     def value_between(self, start: float, end: float) -> float | None:
-        """The highest value between two moments if ``peaks``, else the mean; None without any."""
+        """Return the maximum or the mean between two times, or None without values."""
         values = [v for time, v in self.points if v is not None and start <= time <= end]
         return (max if self.peaks else fmean)(values) if values else None
 
@@ -92,15 +95,19 @@ class TimeSpan:
 
     @property
     def step(self) -> float:
+        """The seconds that one column covers."""
         return (self.end - self.start) / self.cells
 
     def column(self, time: float) -> int:
+        """Return the column of a time. It may lie outside the chart."""
         return math.floor((time - self.start) / self.step)
 
 
 def time_span(newest: float, seconds: float, cells: int) -> TimeSpan:
-    """The last ``seconds`` before ``newest``. Its edges are on whole columns, so that columns keep
-    their figures while they move to the left."""
+    """Return the axis for the last ``seconds`` before ``newest``.
+
+    It advances by whole columns, so that a column keeps its value as it moves to the left.
+    """
     cells = max(1, cells)
     step = seconds / cells
     end = (math.floor(newest / step) + 1) * step
@@ -108,27 +115,27 @@ def time_span(newest: float, seconds: float, cells: int) -> TimeSpan:
 
 
 def run_span(state: RunState, cells: int) -> TimeSpan:
-    """The whole run, or the last minutes of a long one."""
+    """Return an axis for the whole run, or for the last minutes of a long one."""
     newest = state.newest
     age = newest - state.info.started
-    return time_span(newest, next((span_ for span_ in _SPANS if span_ >= age), _SPANS[-1]), cells)
+    return time_span(newest, next((axis for axis in _SPANS if axis >= age), _SPANS[-1]), cells)
 
 
-def values(track: Track, span_: TimeSpan) -> list[float | None]:
-    """One value a column, None where nothing was measured.
+def values(track: Track, axis: TimeSpan) -> list[float | None]:
+    """Return one value per column, or None where nothing was measured.
 
-    A figure counts for the time since the one before it, so it may fill several narrow columns.
-    After a gap it fills its own alone.
+    A reading covers the time since the previous one, so it may fill several columns. After a gap it
+    fills only its own.
     """
-    by_column: list[list[float]] = [[] for _ in range(span_.cells)]
+    by_column: list[list[float]] = [[] for _ in range(axis.cells)]
     measured_at: float | None = None
     for time, value in track.points:
-        first = last = span_.column(time)
+        first = last = axis.column(time)
         if measured_at is not None and time - measured_at < _GAP_SECONDS:
-            first = min(span_.column(measured_at) + 1, last)
+            first = min(axis.column(measured_at) + 1, last)
         measured_at = None if value is None else time
         if value is not None:
-            for column in range(max(first, 0), min(last + 1, span_.cells)):
+            for column in range(max(first, 0), min(last + 1, axis.cells)):
                 by_column[column].append(value)
     pick = max if track.peaks else fmean
     return [pick(numbers) if numbers else None for numbers in by_column]
@@ -153,7 +160,7 @@ def trend(
 def curve(
     track: Track, rows: int, axis: TimeSpan, chosen: TimeRange | None, style_of: StyleOf
 ) -> list[list[Piece]]:
-    """Draw a figure over time with its name and value; only the chosen time is bright."""
+    """Draw a metric with its name and value, highlighting the selected time window."""
     numbers = values(track, axis)
     style, dim = style_of(track.style), style_of("dim")
     first, end = 0, axis.cells
@@ -168,23 +175,23 @@ def curve(
             (text[:first], dim),
             (text[first:end], style),
             (text[end:], dim),
-            (" " * FIGURE_CELLS, dim),
+            (" " * VALUE_CELLS, dim),
         ]
         for text in block_columns(numbers, rows, ceiling)
     ]
     lines[-1][0] = fit(track.name, NAME_CELLS), dim
     lines[-1][-1] = (
-        fit(track.show(value), FIGURE_CELLS, right=True),
+        fit(track.show(value), VALUE_CELLS, align_right=True),
         dim if chosen is None else style,
     )
     return lines
 
 
-def time_axis(span_: TimeSpan, wall_offset: float) -> str:
-    """The line under a chart: the clock at its right end, the length of time at its left."""
-    left, right = f"-{span_text(span_.end - span_.start)}", clock(span_.end + wall_offset)
-    free = span_.cells - len(left) - len(right)
-    return left + " " * free + right if free > 0 else fit(left, span_.cells)
+def time_axis(axis: TimeSpan, wall_offset: float) -> str:
+    """Return the line under a chart: its length at the left, the time of day at the right."""
+    left, right = f"-{span_text(axis.end - axis.start)}", clock(axis.end + wall_offset)
+    free = axis.cells - len(left) - len(right)
+    return left + " " * free + right if free > 0 else fit(left, axis.cells)
 
 
 def marker_texts(marker: Marker) -> list[str]:
@@ -194,15 +201,15 @@ def marker_texts(marker: Marker) -> list[str]:
     return [text for text in texts if text]
 
 
-def marker_row(markers: Sequence[Marker], span_: TimeSpan, style_of: StyleOf) -> list[Piece]:
-    """One line of marker glyphs; text, or at least a label, where it fits before the next one."""
-    placed = _placed(markers, span_)
+def marker_row(markers: Sequence[Marker], axis: TimeSpan, style_of: StyleOf) -> list[Piece]:
+    """Return a line of event markers, each with as much text as fits before the next."""
+    placed = _placed(markers, axis)
     pieces: list[Piece] = []
     next_column = 0
     for number, (column, marker) in enumerate(placed):
         if column < next_column:
             continue
-        end = placed[number + 1][0] if number + 1 < len(placed) else span_.cells
+        end = placed[number + 1][0] if number + 1 < len(placed) else axis.cells
         free_cells = end - column - 1
         texts = map(safe_text, marker_texts(marker))
         text = next((text for text in texts if width_of(text) + 2 <= free_cells), "")
@@ -213,16 +220,16 @@ def marker_row(markers: Sequence[Marker], span_: TimeSpan, style_of: StyleOf) ->
     return pieces
 
 
-def _placed(markers: Sequence[Marker], span_: TimeSpan) -> list[tuple[int, Marker]]:
-    """The column of each marker. Three in one cell stand side by side; of more the newest stay."""
+def _placed(markers: Sequence[Marker], axis: TimeSpan) -> list[tuple[int, Marker]]:
+    """Assign columns to markers. Up to three simultaneous ones are placed side by side."""
     placed: list[tuple[int, Marker]] = []
     for marker in markers:
-        column = span_.column(marker.time)
-        if not 0 <= column < span_.cells:
+        column = axis.column(marker.time)
+        if not 0 <= column < axis.cells:
             continue
         if placed and placed[-1][0] >= column:
             last_column, _ = placed[-1]
-            if last_column - column < _MAX_MARK_SHIFT and last_column + 1 < span_.cells:
+            if last_column - column < _MAX_MARK_SHIFT and last_column + 1 < axis.cells:
                 column = last_column + 1
             else:
                 column, _ = placed.pop()

@@ -1,7 +1,6 @@
-"""The live table that the panes build on.
+"""A table for data that keeps changing. Sort order, filter and cursor survive each update.
 
-New data come to ``update_items``. Filtered and sorted, the items are ``shown``; ``draw`` makes rows
-of those that are on the screen. Sort order, filter and cursor survive new data.
+`LiveTable.update_items` takes the new items. Only the rows on the screen are formatted.
 """
 
 from __future__ import annotations
@@ -15,6 +14,7 @@ from textual import events
 from textual.geometry import Size
 from textual.message import Message
 from textual.strip import Strip
+from typing_extensions import override
 
 from kvtop.state.run_state import RunState
 from kvtop.util.user_regex import Pattern
@@ -32,32 +32,43 @@ from kvtop.widgets.toolkit.line import (
 from kvtop.widgets.toolkit.pane import Pane
 
 _COLUMN_GAP = 2
+_MAX_NAME_WIDTH = 24
 
 
 @dataclass(frozen=True, slots=True)
 class Column:
-    """A column; the one with the highest ``rank`` number leaves first when room is short.
+    """The layout of a table column.
 
-    ``grow`` columns share what room is left; ``middle`` cuts long text in its middle.
-    ``descending`` is the order that the first sort by this column uses.
+    Attributes:
+        key: The name of the column's cell in each `Row`.
+        title: The text in the header.
+        width: The minimum width in cells.
+        rank: If not all columns fit, those with the highest rank are dropped first.
+        align_right: Whether text is right-aligned, as numbers are.
+        grow: The column's share of the spare width.
+        clip_middle: Whether long text is truncated in its middle instead of at its end.
+        descending: The direction in which the column is sorted first.
     """
 
     key: str
     title: str
     width: int
     rank: int = 0
-    right: bool = True
+    align_right: bool = True
     grow: int = 0
-    middle: bool = False
+    clip_middle: bool = False
     descending: bool = True
 
 
 class Cell(NamedTuple):
-    """Text (safe already) and the name of its style.
+    """The content of a table cell.
 
-    ``function`` is a function's name that follows the text, and is shortened as names are.
-    ``value`` is what the column sorts by, None last; '' stands for the text. ``draw`` replaces the
-    text in a graphical cell: it gets the width of the column and must fill exactly that.
+    Attributes:
+        text: Sanitized text.
+        style: The name of its style.
+        function: A symbol to show after the text, abbreviated as symbols are.
+        value: The sort key. None sorts last, and '' means the text.
+        draw: For a graphical cell, a function that fills exactly the width that it is given.
     """
 
     text: str
@@ -67,7 +78,8 @@ class Cell(NamedTuple):
     draw: Callable[[int], Sequence[Span]] | None = None
 
 
-def figure(show: Callable[[Any], str], value: float | None, style: str = "") -> Cell:
+def value_cell(show: Callable[[Any], str], value: float | None, style: str = "") -> Cell:
+    """Return a cell that shows a formatted number and sorts by the number itself."""
     return Cell(show(value), style, value=value)
 
 
@@ -83,14 +95,15 @@ def _cell_spans(cell: Cell, column: Column, width: int) -> Sequence[Span]:
         return cell.draw(width)
     if cell.function:
         text = cell.text + shorten(cell.function, width - width_of(cell.text))
-    elif column.middle:
+    elif column.clip_middle:
         text = clip_middle(cell.text, width)
     else:
         text = cell.text
-    return [(fit(text, width, column.right), cell.style)]
+    return [(fit(text, width, column.align_right), cell.style)]
 
 
 def fit_columns(columns: Sequence[Column], width: int) -> list[tuple[Column, int]]:
+    """Return the columns that fit into ``width`` cells, each with its actual width."""
     kept = list(columns)
     while len(kept) > 1 and sum(c.width for c in kept) + _COLUMN_GAP * (len(kept) - 1) > width:
         kept.remove(max(reversed(kept), key=lambda c: c.rank))
@@ -106,14 +119,16 @@ def fit_columns(columns: Sequence[Column], width: int) -> list[tuple[Column, int
 
 
 def widened(column: Column, names: Iterable[str]) -> Column:
-    """The column with room for each of the names, if they are not very long."""
+    """Return the column made wide enough for these names, up to a limit."""
     longest = max(map(width_of, names), default=0)
-    return replace(column, width=max(column.width, min(longest, 24)))
+    return replace(column, width=max(column.width, min(longest, _MAX_NAME_WIDTH)))
 
 
 class LiveTable(Pane, Generic[Item]):
-    """A pane with a row for each item. A subclass says how an item is named (``identity``),
-    searched (``filter_text``) and shown (``row``)."""
+    """A pane with one row per item.
+
+    Subclasses implement `identity` and `row`, and may override `filter_text` and `sort_value`.
+    """
 
     COLUMNS: ClassVar[tuple[Column, ...]] = ()
     SORTABLE: ClassVar[bool] = True
@@ -140,32 +155,37 @@ class LiveTable(Pane, Generic[Item]):
         self._order_was_chosen = False
         """Whether the user chose the sort column, which is then marked with an arrow."""
 
-    # What a subclass says of its items
+    # Hooks for subclasses
 
     def columns(self) -> Sequence[Column]:
+        """Return the columns. Override this if they depend on the data."""
         return self.COLUMNS
 
     def identity(self, item: Item) -> Hashable:
-        """What stays the same when the item's figures change."""
+        """Return a key that stays the same while the item's values change."""
         raise NotImplementedError
 
     def sort_value(self, item: Item, key: str) -> float | str | None:
-        """What the column sorts by; None sorts last. Override it where there are many rows."""
+        """Return an item's sort key. Override this if formatting every row is too slow."""
         cell = self.row(item)[key]
         return cell.text if cell.value == "" else cell.value
 
     def filter_text(self, item: Item) -> str:
+        """Return the text that a search is matched against."""
         return str(self.identity(item))
 
     def row(self, item: Item) -> Row:
+        """Return an item's cells by column key."""
         raise NotImplementedError
 
     # Items
 
     def update_items(self, items: list[Item]) -> None:
+        """Replace the items, keeping the cursor on the same one."""
         self.items = items
         self._arrange()
 
+    @override
     def set_filter(self, pattern: Pattern | None) -> None:
         self.pattern = pattern
         self._arrange()
@@ -174,6 +194,7 @@ class LiveTable(Pane, Generic[Item]):
 
     @property
     def chosen(self) -> Item | None:
+        """The item under the cursor, or None if no item is shown."""
         return self.shown[self._cursor] if self.shown else None
 
     def select(self, identity: Hashable | None) -> None:
@@ -189,7 +210,7 @@ class LiveTable(Pane, Generic[Item]):
             items = self._sorted(items, self.sort_key)
         self.shown = items
         self._find_cursor()
-        self.set_content_size(Size(self.size.width, len(self.shown) + self.head_height))
+        self.set_content_size(Size(self.size.width, len(self.shown) + self.header_height))
 
     def _sorted(self, items: list[Item], key: str) -> list[Item]:
         valued = [(self.sort_value(item, key), item) for item in items]
@@ -211,6 +232,7 @@ class LiveTable(Pane, Generic[Item]):
     # Drawing
 
     def fitting_columns(self) -> list[tuple[Column, int]]:
+        """Return the columns that fit into the pane, each with its width."""
         return fit_columns(self.columns(), self.inner_width)
 
     @property
@@ -219,12 +241,14 @@ class LiveTable(Pane, Generic[Item]):
         return True
 
     @property
-    def head_height(self) -> int:
-        return len(self.complaint_lines()) + (1 if self.has_titles else 0)
+    def header_height(self) -> int:
+        """The number of lines above the first row."""
+        return len(self.warning_lines()) + (1 if self.has_titles else 0)
 
+    @override
     def draw(self, width: int, height: int) -> list[Strip]:
         self._column_widths = self.fitting_columns()
-        lines = [self.line([(text, self.style("warn"))]) for text in self.complaint_lines()]
+        lines = [self.line([(text, self.style("warn"))]) for text in self.warning_lines()]
         if self.has_titles:
             lines.append(self._title_strip())
         first = self.scroll_offset.y
@@ -246,19 +270,20 @@ class LiveTable(Pane, Generic[Item]):
         return self.has_focus or self.number is None
 
     def empty_text(self, width: int) -> list[str]:
+        """Return the lines to show instead of rows if there are none."""
         return ["No matches" if self.pattern else "Waiting for data"]
 
     def _title_strip(self) -> Strip:
         pieces: list[Piece] = []
-        head, sorted_ = self.style("head"), self.style("sorted")
+        head, sorted_style = self.style("head"), self.style("sorted")
         for column, cells in self._column_widths:
             if column.key == self.sort_key:
                 mark = "" if not self._order_was_chosen else "▼" if self.descending else "▲"
                 title = clip(column.title, max(1, cells - len(mark)))
-                text = mark + title if column.right else title + mark
-                pieces.append((fit(text, cells, column.right), sorted_))
+                text = mark + title if column.align_right else title + mark
+                pieces.append((fit(text, cells, column.align_right), sorted_style))
             else:
-                pieces.append((fit(column.title, cells, column.right), head))
+                pieces.append((fit(column.title, cells, column.align_right), head))
             pieces.append((" " * _COLUMN_GAP, Style.null()))
         return self.line(pieces[:-1])
 
@@ -280,21 +305,25 @@ class LiveTable(Pane, Generic[Item]):
             return
         self._cursor = max(0, min(index, len(self.shown) - 1))
         self._cursor_identity = self.identity(self.shown[self._cursor])
-        height = max(1, self.size.height - self.head_height)
+        height = max(1, self.size.height - self.header_height)
         self.scroll_into_view(self._cursor, height)
         self.redraw()
         self.post_message(self.CursorMoved())
 
     def action_cursor(self, step: int) -> None:
+        """Move the cursor by rows."""
         self.move_cursor_to(self._cursor + step)
 
     def action_page(self, step: int) -> None:
-        self.move_cursor_to(self._cursor + step * max(1, self.size.height - self.head_height))
+        """Move the cursor by pages."""
+        self.move_cursor_to(self._cursor + step * max(1, self.size.height - self.header_height))
 
     def action_edge(self, last: int) -> None:
+        """Move the cursor to the last row if ``last`` is 1, or to the first."""
         self.move_cursor_to(len(self.shown) - 1 if last else 0)
 
     def action_sort_by(self, step: int) -> None:
+        """Sort by the next or the previous visible column."""
         keys = [c.key for c, _ in self.fitting_columns()]
         if not self.SORTABLE or not keys:
             return
@@ -302,6 +331,7 @@ class LiveTable(Pane, Generic[Item]):
         self.sort_by(keys[(index + step) % len(keys)])
 
     def sort_by(self, key: str) -> None:
+        """Sort by a column, or reverse the order if the table is sorted by it already."""
         if key == self.sort_key:
             self.descending = not self.descending
         else:
@@ -313,9 +343,10 @@ class LiveTable(Pane, Generic[Item]):
         self.redraw()
 
     def on_click(self, event: events.Click) -> None:
+        """Sort by a clicked title, or select a clicked row. A double click opens it."""
         if (offset := event.get_content_offset(self)) is None:
             return
-        (x, y), head = offset, self.head_height
+        (x, y), head = offset, self.header_height
         if self.has_titles and y == head - 1:
             left = 0
             for column, cells in self._column_widths:
@@ -326,4 +357,4 @@ class LiveTable(Pane, Generic[Item]):
         elif y >= head and (row := self.scroll_offset.y + y - head) < len(self.shown):
             self.move_cursor_to(row)
             if event.chain > 1:
-                self.look_closer()
+                self.open_selection()

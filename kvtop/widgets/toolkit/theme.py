@@ -16,6 +16,7 @@ from textual.dom import DOMNode
 from textual.filter import ANSIToTruecolor, LineFilter
 from textual.scroll_view import ScrollView
 from textual.theme import Theme
+from typing_extensions import override
 
 from kvtop.widgets.toolkit.contrast import legible
 
@@ -210,6 +211,7 @@ class StyledWidget(ScrollView):
 
     # What Textual calls
 
+    @override
     def notify_style_update(self) -> None:
         """Restyle only on a change: Textual calls this whenever a screen comes back."""
         super().notify_style_update()
@@ -219,10 +221,12 @@ class StyledWidget(ScrollView):
             self.restyle()
 
     @classmethod
+    @override
     def _get_component_classes(cls) -> frozenset[str]:  # type: ignore[override]
         """Have Textual compute no style in advance."""
         return frozenset()
 
+    @override
     def get_component_styles(self, *names: str) -> RenderStyles:
         """Compute the CSS of a component when it is first asked for."""
         declared = super()._get_component_classes()
@@ -233,6 +237,7 @@ class StyledWidget(ScrollView):
             self._component_styles[name] = node.styles
         return super().get_component_styles(*names)
 
+    @override
     def get_line_filters(self) -> Sequence[LineFilter]:
         """Drop the filter that looks for numbered colours in every line at every refresh."""
         filters = super().get_line_filters()

@@ -30,7 +30,7 @@ async def test_a_hundred_thousand_stacks() -> None:
         assert "narrow frames hidden" in text
         await pilot.press("down", "down", "right")
         for _ in range(5):
-            graph.look_closer()
+            graph.open_selection()
             await pilot.press("down")
         assert "total 0.0%, self 0.0% (1 sample)" in widget_text(graph)
         while graph.zoom_out():
@@ -65,7 +65,7 @@ async def test_stacks_of_two_thousand_frames() -> None:
         graph.search(re.compile("other49"))
         await pilot.press("n")
         assert "other49  total" in widget_text(graph)
-        graph.look_closer()
+        graph.open_selection()
         await pilot.pause()
         assert "total 30.0%, self 30.0% (3 samples)" in widget_text(graph)
         graph.zoom_out()

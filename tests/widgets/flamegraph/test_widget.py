@@ -79,11 +79,11 @@ async def test_arrows_walk_parents_children_and_siblings() -> None:
 async def test_zoom_by_key_and_back() -> None:
     async with ready() as (bench, pilot):
         await pilot.press("down", "down", "right")
-        bench.graph.look_closer()
+        bench.graph.open_selection()
         assert bench.zoomed == "beta"
         assert bench.row(2).index("beta") == 2 and "alpha" not in bench.row(2)
         await pilot.press("down")
-        bench.graph.look_closer()
+        bench.graph.open_selection()
         assert bench.zoomed == "leaf"
         assert bench.graph.zoom_out() and bench.zoomed == "beta"
         assert bench.graph.zoom_out() and not bench.graph.zoom_out()
@@ -121,7 +121,7 @@ async def test_the_mouse_rests_while_boxes_move_and_are_built_again() -> None:
 async def test_selection_and_zoom_follow_the_path_when_data_moves() -> None:
     async with ready() as (bench, pilot):
         await pilot.press("down", "down", "right")
-        bench.graph.look_closer()
+        bench.graph.open_selection()
         await pilot.press("down")
         new = bench.table.stack_id(
             [bench.table.frame_id("main", "/bin/x"), bench.table.frame_id("aaa", "/bin/x")]

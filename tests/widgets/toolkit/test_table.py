@@ -8,14 +8,17 @@ from collections.abc import Hashable
 import pytest
 
 from kvtop.state.run_state import RunState
-from kvtop.widgets.toolkit.table import Cell, Column, LiveTable, Row, figure, fit_columns
+from kvtop.widgets.toolkit.table import Cell, Column, LiveTable, Row, fit_columns, value_cell
 from tests.factories.run import make_state
 from tests.widgets.app import WidgetApp
 from tests.widgets.render import widget_text
 
 
 class Table(LiveTable[tuple[str, float]]):
-    COLUMNS = (Column("name", "name", 6, 0, right=False, descending=False), Column("n", "n", 6, 1))
+    COLUMNS = (
+        Column("name", "name", 6, 0, align_right=False, descending=False),
+        Column("n", "n", 6, 1),
+    )
     sort_key = "n"
 
     def __init__(self, state: RunState) -> None:
@@ -29,7 +32,7 @@ class Table(LiveTable[tuple[str, float]]):
         return item[0]
 
     def row(self, item: tuple[str, float]) -> Row:
-        return {"name": Cell(item[0]), "n": figure(str, item[1])}
+        return {"name": Cell(item[0]), "n": value_cell(str, item[1])}
 
     def show(self, **values: float) -> str:
         self.update_items(sorted(values.items(), key=lambda item: -item[1]))

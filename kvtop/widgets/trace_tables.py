@@ -1,7 +1,4 @@
-"""The tables of perf's other tools, for the screen and for reports: lines and columns. No widget.
-
-Rows that agree in the texts of the chosen columns are added up to one line.
-"""
+"""The columns of the trace views, and the merging of their rows. Screens and reports share them."""
 
 from __future__ import annotations
 
@@ -24,13 +21,16 @@ from kvtop.events.trace import (
 )
 from kvtop.profile.labels import object_name
 
-Who = Callable[[int, str], str]
-"""What a process is called, by its PID and name."""
+ProcessNamer = Callable[[int, str], str]
+"""Returns the label of a process, given its PID and command name."""
 
 
 @dataclass(slots=True)
-class ToolLine:
-    """``texts`` are those of its first row; ``total`` of memory accesses is percent."""
+class TraceLine:
+    """The sum of the rows that have the same texts in the grouping columns.
+
+    Times are in seconds, except for memory accesses, owner ``total`` is a percentage.
+    """
 
     texts: dict[str, str]
     count: int = 0
@@ -45,9 +45,11 @@ class ToolLine:
 
     @property
     def average(self) -> float | None:
+        """The mean duration of the timed events, or None if there were none."""
         return self.total / self.timed if self.timed else None
 
     def add(self, row: Row) -> None:
+        """Add a row's counts and times to this line."""
         match row:
             case SyscallRow():
                 self._add(row.calls)
@@ -66,37 +68,41 @@ class ToolLine:
             case MemoryRow():
                 self._add(Latency(row.samples, row.samples, row.share, None))
 
-    def _add(self, one: Latency) -> None:
-        self.count += one.count
-        self.timed += one.timed
-        self.total += one.total
-        if one.longest is not None:
-            self.longest = max(self.longest or 0.0, one.longest)
+    def _add(self, latency: Latency) -> None:
+        self.count += latency.count
+        self.timed += latency.timed
+        self.total += latency.total
+        if latency.longest is not None:
+            self.longest = max(self.longest or 0.0, latency.longest)
 
 
-def merged(rows: Iterable[Row], keys: Iterable[str], who: Who) -> list[ToolLine]:
+def merged(rows: Iterable[Row], keys: Iterable[str], name_process: ProcessNamer) -> list[TraceLine]:
+    """Add up the rows that agree in the text columns named by ``keys``."""
     keys = tuple(keys)
-    lines: dict[tuple[str, ...], ToolLine] = {}
+    lines: dict[tuple[str, ...], TraceLine] = {}
     for row in rows:
-        texts = _texts(row, who)
+        texts = _texts(row, name_process)
         identity = tuple(texts[key] for key in keys)
         if identity not in lines:
-            lines[identity] = ToolLine(texts)
+            lines[identity] = TraceLine(texts)
         lines[identity].add(row)
     return list(lines.values())
 
 
-def _texts(row: Row, who: Who) -> dict[str, str]:
+def _texts(row: Row, name_process: ProcessNamer) -> dict[str, str]:
     match row:
         case SyscallRow():
             thread = f"{row.comm} {pid_on_host(row.tid)}" if row.tid else row.comm
-            whose = {"who": who(row.pid, row.comm), "thread": thread}
-            return {**whose, "call": row.call, "file": row.file}
+            owner = {"who": name_process(row.pid, row.comm), "thread": thread}
+            return {**owner, "call": row.call, "file": row.file}
         case LockRow():
             where = {"caller": row.caller, "object": object_name(row.object)}
-            return {"who": who(row.pid, row.comm), "kind": row.kind, **where}
+            return {"who": name_process(row.pid, row.comm), "kind": row.kind, **where}
         case QueueRow():
-            return {"who": who(row.pid, row.comm), "thread": f"{row.comm} {pid_on_host(row.tid)}"}
+            return {
+                "who": name_process(row.pid, row.comm),
+                "thread": f"{row.comm} {pid_on_host(row.tid)}",
+            }
         case BlockRow():
             return {"device": row.device, "operation": row.operation, "comm": row.comm}
         case MemoryRow():
@@ -105,12 +111,14 @@ def _texts(row: Row, who: Who) -> dict[str, str]:
 
 
 class TextColumn(NamedTuple):
+    """The title, minimum width and share of the spare width of a text column."""
+
     title: str
     width: int
     grow: int = 0
 
 
-TEXTS = {
+TEXT_COLUMNS = {
     "access": TextColumn("served by", 22),
     "call": TextColumn("call", 15),
     "caller": TextColumn("caller", 24, grow=2),
@@ -124,58 +132,62 @@ TEXTS = {
     "thread": TextColumn("thread", 20, grow=1),
     "who": TextColumn("process", 12),
 }
-Figure = tuple[str, Callable[[ToolLine, TraceCoverage], float | None]]
-FIGURES: dict[str, Figure] = {
-    "rate": ("count", lambda line, recording: recording.per_second(line.count)),
-    "size": ("bytes", lambda line, recording: recording.per_second(line.size)),
-    "ran": ("share", lambda line, recording: recording.per_second(line.ran)),
-    "queued": ("share", lambda line, recording: recording.per_second(line.total)),
-    "total": ("seconds", lambda line, recording: line.total if line.timed else None),
-    "average": ("seconds", lambda line, recording: line.average),
-    "longest": ("seconds", lambda line, recording: line.longest),
-    "weight": ("share", lambda line, recording: line.total / 100),  # of percent
-    "samples": ("count", lambda line, recording: line.count),
-    "failed": ("count", lambda line, recording: line.errors.total()),
+Metric = tuple[str, Callable[[TraceLine, TraceCoverage], float | None]]
+METRICS: dict[str, Metric] = {
+    "rate": ("count", lambda line, coverage: coverage.per_second(line.count)),
+    "size": ("bytes", lambda line, coverage: coverage.per_second(line.size)),
+    "ran": ("share", lambda line, coverage: coverage.per_second(line.ran)),
+    "queued": ("share", lambda line, coverage: coverage.per_second(line.total)),
+    "total": ("seconds", lambda line, coverage: line.total if line.timed else None),
+    "average": ("seconds", lambda line, coverage: line.average),
+    "longest": ("seconds", lambda line, coverage: line.longest),
+    "weight": ("share", lambda line, coverage: line.total / 100),  # from percent
+    "samples": ("count", lambda line, coverage: line.count),
+    "failed": ("count", lambda line, coverage: line.errors.total()),
 }
-"""Key of a figure -> its unit, and the function that computes it."""
-_TIMES = {"total": "total", "average": "mean", "longest": "longest"}
+"""The unit of each numeric column, and the function that computes its value."""
+_TIMES = {"total": "total", "average": "mean", "longest": "max"}
 
 
 @dataclass(frozen=True, slots=True)
-class ToolTable:
-    """``groupings`` are ways to merge rows, ``figures`` have their titles."""
+class TraceLayout:
+    """The layout of one trace view.
+
+    ``groupings`` are the sets of text columns to merge rows by, and ``metrics`` maps keys of
+    `METRICS` to column titles.
+    """
 
     name: str
     groupings: tuple[tuple[str, ...], ...]
-    figures: dict[str, str]
+    metrics: dict[str, str]
     note: str = ""
 
 
-TABLES = {
-    TraceView.SYSCALLS: ToolTable(
+LAYOUTS = {
+    TraceView.SYSCALLS: TraceLayout(
         "System calls",
         (("call",), ("who", "call", "file"), ("who", "thread"), ("who", "thread", "call")),
         {"rate": "calls/s", "failed": "errors"} | _TIMES,
     ),
-    TraceView.LOCKS: ToolTable(
+    TraceView.LOCKS: TraceLayout(
         "Locks",
         (("kind", "caller", "object"), ("who", "kind", "caller", "object"), ("kind",)),
         {"rate": "waits/s"} | _TIMES,
-        "futex: a lock of the program; others are locks in the kernel",
+        "futex: user-space lock; the others are kernel locks",
     ),
-    TraceView.RUN_QUEUE: ToolTable(
+    TraceView.RUN_QUEUE: TraceLayout(
         "Run queue",
         (("who", "thread"), ("who",)),
         {"rate": "runs/s", "ran": "ran", "queued": "waited"} | _TIMES,
-        "waited: could run, but had no CPU",
+        "waited: runnable, but not on a CPU",
     ),
-    TraceView.BLOCK_IO: ToolTable(
+    TraceView.BLOCK_IO: TraceLayout(
         "Disks of this machine",
         (("device", "operation"), ("device", "operation", "comm"), ("device",)),
         {"rate": "reqs/s", "size": "bytes/s", "failed": "errors"} | _TIMES,
-        "of every process of the machine",
+        "all processes on this host",
     ),
-    TraceView.MEMORY: ToolTable(
+    TraceView.MEMORY: TraceLayout(
         "Memory",
         (("access",), ("symbol", "object", "access")),
         {"weight": "weight", "samples": "samples"},
