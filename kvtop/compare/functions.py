@@ -29,6 +29,8 @@ from kvtop.profile.hotspots import Hotspot, hotspots
 
 _MIN_SAMPLES_PER_BLOCK = 5
 """The usual minimum expected count for a chi-square statistic."""
+_START_UP_DISPERSION_RATIO = 2.0
+"""If the first blocks alone raise the dispersion this much, they are start-up and not noise."""
 
 
 class Basis(StrEnum):
@@ -249,12 +251,12 @@ class Normalizer:
         after_share = after.total / self.after.samples
         p, dispersion = None, 1.0
         if self.has_counts and all(sum(side.exposures) for side in self.sides):
-            is_managed = self._is_managed(frame_ids)
+            is_managed, first = self._is_managed(frame_ids), self._first_steady_block
             p, dispersion = compare_counts(
-                self._observations(self.before, before, is_managed),
-                self._observations(self.after, after, is_managed),
+                self._observations(self.before, before, is_managed, first),
+                self._observations(self.after, after, is_managed, first),
                 binomial=self.basis is Basis.SHARE,
-                min_dispersion=self._typical_dispersion,
+                min_dispersion=self._steady_dispersion,
             )
         return SampleChange(
             before.total,
@@ -295,12 +297,11 @@ class Normalizer:
         return any(frame.kind is FrameKind.MANAGED for frame in frames)
 
     def _observations(
-        self, side: _Side, samples: SampleCounts, is_managed: bool
+        self, side: _Side, samples: SampleCounts, is_managed: bool, first_block: int
     ) -> list[Observation]:
         observations = []
-        for block, exposure, count in zip(
-            side.blocks, side.exposures, samples.per_block, strict=True
-        ):
+        blocks = list(zip(side.blocks, side.exposures, samples.per_block, strict=True))
+        for block, exposure, count in blocks[first_block:]:
             # The precision of a managed function depends on the runtime sampler, not on perf.
             scale = block.runtime_sample_ratio if is_managed else 1.0
             if exposure > 0:
@@ -310,9 +311,24 @@ class Normalizer:
         return observations
 
     @cached_property
-    def _typical_dispersion(self) -> float:
+    def _first_steady_block(self) -> int:
+        """1 if the tests should ignore the first block of each side as start-up, otherwise 0.
+
+        Wrapper scripts and imports make that block unlike the rest. Counted as noise, it would hide
+        even a function that doubles.
+        """
+        if self.pair.independent or min(len(side.blocks) for side in self.sides) <= MIN_BLOCKS:
+            return 0
+        with_first, without_first = self._typical_dispersion(0), self._typical_dispersion(1)
+        return 1 if with_first > _START_UP_DISPERSION_RATIO * without_first else 0
+
+    @cached_property
+    def _steady_dispersion(self) -> float:
+        return self._typical_dispersion(self._first_steady_block)
+
+    def _typical_dispersion(self, first_block: int) -> float:
         functions = [
-            self._observations(side, samples, self._is_managed([frame_id]))
+            self._observations(side, samples, self._is_managed([frame_id]), first_block)
             for side in self.sides
             for frame_id, samples in side.by_function(Attribution.SELF).items()
             if sum(samples.per_block) >= _MIN_SAMPLES_PER_BLOCK * len(side.blocks)

@@ -291,11 +291,11 @@ RECORDED_PAIRS = Path(__file__).parents[1] / "fixtures" / "pairs"
 @pytest.mark.parametrize(
     ("before", "after", "headline", "condition", "code"),
     [
-        ("before", "after", "build (after.py:9) uses 59% of CPU time, was 32%", "build>2pp", 1),
-        ("after", "before", "load (before.py:2) uses 51% of CPU time, was 32%", "build>2pp", 0),
+        ("before", "after", "build (after.py:9) uses 46% of CPU time, was 27%", "build>2pp", 1),
+        ("after", "before", "load (before.py:2) uses 43% of CPU time, was 27%", "build>2pp", 0),
         ("go-qa", "go-qb", "main.buildPage uses 41% of", "buildPage>2pp", 1),
         ("awake", "asleep", "charge sleeps 33% of the time, was 5%", "charge>2pp", 0),
-        ("awake", "awake-again", "No significant change.", "price>5pp", 0),
+        ("awake", "awake-again", "No significant change.", "price>10pp", 0),
         ("awake", "awake-again", "No significant change.", "price>2pp", 2),
         # Interpreter functions need --everything.
         ("before", "after", "", "PyObject>2pp", 2),

@@ -12,7 +12,7 @@ from kvtop.compare.metrics import metric_changes
 from kvtop.compare.model import MEMORY, RUN_TIME, Block, Pair, Run, Selection
 from kvtop.compare.text import assessment
 from kvtop.profile.frames import Frame, FrameKind
-from kvtop.profile.stacks import StackTable
+from kvtop.profile.stacks import StackTable, merge_counts
 
 
 def run_with_rss(*sizes: float) -> Run:
@@ -96,3 +96,22 @@ def test_samples_without_a_stack_are_unsymbolized(tmp_path: Path) -> None:
         "app 1 1.0: 1 cycles:\n\tff f+0x1 (/bin/app)\n\napp 1 1.1: 1 cycles:\n\n"
     )
     assert open_pair([str(path)], [str(path)], Selection()).unsymbolized == (0.5, 0.5)
+
+
+def test_start_up_is_not_mistaken_for_noise() -> None:
+    table = StackTable()
+    stacks = [
+        table.stack_id([table.frame_id(name, "/bin/x")]) for name in ("init", "load", "build")
+    ]
+
+    def run_with_steady_counts(load: int, build: int) -> Run:
+        start_up = Block(2.0, {stacks[0]: 100})
+        blocks = [start_up, *(Block(2.0, {stacks[1]: load, stacks[2]: build}) for _ in range(5))]
+        whole = Block(12.0, merge_counts(block.counts for block in blocks))
+        return Run("run", whole, blocks, blocks)
+
+    pair = Pair([run_with_steady_counts(70, 30)], [run_with_steady_counts(45, 55)], table)
+    changes = {
+        change.frame.symbol: change for change in function_changes(Normalizer(pair, Basis.SHARE))
+    }
+    assert changes["build"].self_time.significant(0.01)
