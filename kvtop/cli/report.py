@@ -1,42 +1,55 @@
-"""``kvtop report``: a recording, or a profile, as a report."""
+"""``kvtop report``: writes an HTML or Markdown report of a recording or profile."""
 
 from __future__ import annotations
 
 import argparse
 import sys
+from collections.abc import Callable
 from pathlib import Path
+from typing import NamedTuple
 
 from kvtop.cli.input_limits import add_limit_argument, with_input_limits
-from kvtop.cli.streams import write_output
+from kvtop.cli.streams import STDOUT, write_output
 from kvtop.config.layer_rules import load_rules
 from kvtop.config.settings import UsageError
+from kvtop.formats.read import STDIN
 from kvtop.linux.output_files import unused_path
+from kvtop.report.blocks import Report
 from kvtop.report.compose import compose
 from kvtop.report.html import write_html
 from kvtop.report.markdown import write_markdown
-from kvtop.report.source import open_material
+from kvtop.report.source import open_input
 from kvtop.util.sanitize import safe_text
 
 _DESCRIPTION = """\
-Write a report: one HTML page that needs nothing else, or Markdown for a pull request.
-FILE is a recording (kvtop run --record FILE), or any profile that kvtop flame reads, of which
-there is less to tell.
+Write a report: a self-contained HTML page, or Markdown for a pull request.
+FILE is a recording (kvtop run --record FILE) or, with less detail, any profile that kvtop flame
+reads.
 
   kvtop report out.kvtop                  writes out.html, or out_2.html if that exists
   kvtop report out.kvtop -o out.md
   kvtop report perf.data -o - > perf.html
 """
-FORMATS = ("html", "markdown")
-_ENDS = {".html": "html", ".htm": "html", ".md": "markdown", ".markdown": "markdown"}
-_STDOUT = "-"
+
+
+class _Format(NamedTuple):
+    suffixes: tuple[str, ...]
+    write: Callable[[Report], str]
+    has_flamegraphs: bool
+
+
+_HTML = _Format((".html", ".htm"), write_html, has_flamegraphs=True)
+_MARKDOWN = _Format((".md", ".markdown"), write_markdown, has_flamegraphs=False)
+_FORMATS = {"html": _HTML, "markdown": _MARKDOWN}
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
+    """Declare the command's arguments."""
     parser.description = _DESCRIPTION
     add = parser.add_argument
     add("file", metavar="FILE", help="the recording or profile")
-    add("-o", "--output", metavar="FILE", help="output, - for standard output (named after FILE)")
-    add("--format", choices=FORMATS, help="output format (by name, or html)")
+    add("-o", "--output", metavar="FILE", help="output file, or - (default: named after the input)")
+    add("--format", choices=list(_FORMATS), help="output format (default: from -o, or html)")
     add("--title", help="title of the report")
     add("--layers", type=Path, metavar="FILE", help="layer rules for your code")
     add_limit_argument(parser)
@@ -44,32 +57,34 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 @with_input_limits
 def run(arguments: argparse.Namespace) -> int:
-    output, form = _target(arguments)
-    material = open_material(arguments.file, load_rules(arguments.layers))
-    for note in material.notes:
+    """Write the report. Raises UsageError for bad input."""
+    report_format = _FORMATS.get(arguments.format) or _format_from_suffix(arguments.output)
+    output = arguments.output or _default_output(arguments.file, report_format)
+    source = open_input(arguments.file, load_rules(arguments.layers))
+    for note in source.notes:
         print(f"kvtop: {note}.", file=sys.stderr)
-    html = form == "html"
-    report = compose(material, arguments.title or "", flames=html)
-    text = write_html(report) if html else write_markdown(report)
-    if not write_output(output, text.encode(), may_replace=arguments.output is not None):
+    report = compose(source, arguments.title or "", report_format.has_flamegraphs)
+    content = report_format.write(report).encode()
+    if not write_output(output, content, may_replace=bool(arguments.output)):
         return 1
-    if output != _STDOUT and sys.stderr.isatty():
+    if output != STDOUT and sys.stderr.isatty():
         print(f"kvtop: wrote {safe_text(output)}.", file=sys.stderr)
     return 0
 
 
-def _target(arguments: argparse.Namespace) -> tuple[str, str]:
-    output, form = arguments.output, arguments.format
-    if output is None:
-        form = form or "html"
-        if arguments.file == _STDOUT:
-            return _STDOUT, form
-        stem = arguments.file.removesuffix(Path(arguments.file).suffix)
-        suffix = ".html" if form == "html" else ".md"
-        if stem + suffix == arguments.file:
-            raise UsageError("name the report with -o FILE: its name would be that of the input.")
-        return str(unused_path(Path(stem), suffix)), form
-    form = form or ("html" if output == _STDOUT else _ENDS.get(Path(output).suffix.lower()))
-    if form is None:
-        raise UsageError(f"{output!r} must end in .html or .md, or add --format.")
-    return output, form
+def _format_from_suffix(output: str | None) -> _Format:
+    if output is None or output == STDOUT:
+        return _HTML
+    for report_format in _FORMATS.values():
+        if Path(output).suffix.lower() in report_format.suffixes:
+            return report_format
+    raise UsageError(f"{output!r} must end in .html or .md, or add --format.")
+
+
+def _default_output(input_path: str, report_format: _Format) -> str:
+    if input_path == STDIN:
+        return STDOUT
+    stem, suffix = input_path.removesuffix(Path(input_path).suffix), report_format.suffixes[0]
+    if stem + suffix == input_path:
+        raise UsageError("the report would have the same name as the input; use -o FILE.")
+    return str(unused_path(Path(stem), suffix))

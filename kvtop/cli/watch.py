@@ -354,9 +354,9 @@ def write_report(recording: Path, title: str, diagnosis: Diagnosis) -> Path:
     # Loaded when there is an incident: it takes some MB.
     from kvtop.report.compose import compose
     from kvtop.report.html import write_html
-    from kvtop.report.source import open_material
+    from kvtop.report.source import open_input
 
     path = recording.with_suffix(".html")
-    material = open_material(str(recording), load_rules(None))
-    write_new_file(path, write_html(compose(material, title, diagnosis=diagnosis)).encode())
+    source = open_input(str(recording), load_rules(None))
+    write_new_file(path, write_html(compose(source, title, diagnosis=diagnosis)).encode())
     return path

@@ -1,1 +1,5 @@
-"""A recorded run, or a profile, as a report: one HTML page that needs nothing else, or Markdown."""
+"""Builds the HTML and Markdown reports of ``kvtop report``.
+
+`source` opens the input, and `compose` assembles the `sections` into the format-neutral types of
+`blocks`. `html` and `markdown` render those.
+"""

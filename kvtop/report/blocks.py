@@ -1,109 +1,154 @@
-"""What a report consists of, whatever it is written as. All texts are raw: writers escape them."""
+"""The content of a report, independent of its format. Strings are raw: the writers escape them."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from enum import StrEnum
+from statistics import median
+from typing import NamedTuple
 
 from kvtop.diagnosis.model import Diagnosis
 
 Points = tuple[tuple[float, float | None], ...]
-"""(seconds since the report's beginning, figure), in time order; None is a gap."""
+"""Pairs of seconds since the start and a value, in time order. None is a gap."""
 
 
 @dataclass(frozen=True, slots=True)
 class Text:
+    """A paragraph. A muted one is a side note."""
+
     text: str
-    quiet: bool = False
+    muted: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class Code:
-    lines: tuple[str, ...]
+    """Preformatted lines."""
+
+    lines: Sequence[str]
+
+
+class CellStyle(StrEnum):
+    """How a column is set. The values are CSS classes."""
+
+    TEXT = "text"
+    NUMBER = "number"
+    CODE = "code"
+
+
+class Column(NamedTuple):
+    """A column of a table."""
+
+    heading: str
+    style: CellStyle
+
+
+def text_columns(*headings: str) -> list[Column]:
+    """Return left-aligned columns."""
+    return [Column(heading, CellStyle.TEXT) for heading in headings]
+
+
+def number_columns(*headings: str) -> list[Column]:
+    """Return right-aligned columns."""
+    return [Column(heading, CellStyle.NUMBER) for heading in headings]
+
+
+def code_columns(*headings: str) -> list[Column]:
+    """Return left-aligned, monospaced columns."""
+    return [Column(heading, CellStyle.CODE) for heading in headings]
 
 
 @dataclass(frozen=True, slots=True)
 class Table:
-    """Rows of text; ``align`` has a letter per column: l, r, or c for code, on the left."""
+    """Rows of formatted cells, one for each column."""
 
-    head: tuple[str, ...]
-    align: str
-    rows: tuple[tuple[str, ...], ...]
+    columns: Sequence[Column]
+    rows: Sequence[Sequence[str]]
     caption: str = ""
 
 
 @dataclass(frozen=True, slots=True)
 class Line:
+    """One series of a chart."""
+
     name: str
     points: Points
+
+    @property
+    def values(self) -> list[float]:
+        """The values, without gaps."""
+        return [value for _, value in self.points if value is not None]
+
+    @property
+    def summary(self) -> tuple[float, float, float] | None:
+        """The minimum, median and maximum, or None if there are no values."""
+        values = self.values
+        return (min(values), median(values), max(values)) if values else None
 
 
 @dataclass(frozen=True, slots=True)
 class Mark:
-    """A moment that every chart marks, with a letter."""
+    """An event, such as an election, that every chart marks with a letter."""
 
     time: float
     letter: str
-    text: str
+    description: str
+    kind: str = ""
+    """What the letter stands for in the legend."""
 
 
 @dataclass(frozen=True, slots=True)
 class Chart:
-    """Lines over time, from ``start`` to ``end`` seconds; ``show`` writes a figure with its unit.
-
-    ``quantity`` says what the axis has; ``log`` gives it a logarithmic scale.
-    """
+    """A line chart over time, from ``start`` to ``end`` seconds."""
 
     title: str
-    quantity: str
-    show: Callable[[float], str]
-    lines: tuple[Line, ...]
+    axis_label: str
+    format: Callable[[float], str]
+    """Formats a value with its unit."""
+    lines: Sequence[Line]
     start: float
     end: float
-    marks: tuple[Mark, ...] = ()
-    log: bool = False
+    marks: Sequence[Mark] = ()
+    log_scale: bool = False
     note: str = ""
 
 
 @dataclass(frozen=True, slots=True)
-class Flame:
+class Flamegraph:
+    """An interactive flamegraph. ``svg`` is a complete document that is already escaped."""
+
     title: str
-    text: str
+    caption: str
     svg: str
 
 
-Block = Text | Code | Table | Chart | Flame
+Block = Text | Code | Table | Chart | Flamegraph
 
 
 @dataclass(frozen=True, slots=True)
 class Section:
-    """A heading and what stands under it; ``id`` is its anchor, letters only."""
+    """A heading and its content. ``id`` is the HTML anchor."""
 
     id: str
     title: str
-    blocks: tuple[Block, ...]
-    closed: bool = True
-    """Whether it is folded: a reader opens it."""
+    blocks: Sequence[Block]
+    collapsed: bool = True
+
+    @property
+    def mark_legend(self) -> dict[str, str]:
+        """The meaning of each letter on the section's charts."""
+        charts = (block for block in self.blocks if isinstance(block, Chart))
+        return {mark.letter: mark.kind for chart in charts for mark in chart.marks}
 
 
 @dataclass(frozen=True, slots=True)
 class Tile:
+    """A key metric at the top of the report."""
+
     name: str
     value: str
     note: str
-
-
-@dataclass(frozen=True, slots=True)
-class Report:
-    title: str
-    subtitle: str
-    diagnosis: Diagnosis
-    tiles: tuple[Tile, ...]
-    sections: tuple[Section, ...]
-    made: str
-    """The last line of the page: the version of kvtop and the file."""
-    left_out: tuple[str, ...] = ()
-    """One sentence for each part of a report that this file has no data for."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,28 +156,43 @@ class Recommendation:
     """An action to take, as a sentence, and the headlines of the findings that call for it."""
 
     action: str
-    reasons: tuple[str, ...]
+    reasons: Sequence[str]
 
 
-def recommendations(diagnosis: Diagnosis) -> list[Recommendation]:
-    """Return the recommendations of all findings, most important first and without duplicates."""
-    reasons: dict[str, list[str]] = {}
-    for finding in diagnosis.findings:
-        if advice := finding.recommendation:
-            reasons.setdefault(f"{advice[0].upper()}{advice[1:]}.", []).append(finding.headline)
-    return [Recommendation(action, tuple(headlines)) for action, headlines in reasons.items()]
+@dataclass(frozen=True, slots=True)
+class Report:
+    """A whole report."""
 
+    title: str
+    subtitle: str
+    diagnosis: Diagnosis
+    tiles: Sequence[Tile]
+    sections: Sequence[Section]
+    footer: str
+    caveats: Sequence[str] = ()
+    """One sentence for each problem with the input, such as data that it lacks."""
 
-def no_recommendation_text(diagnosis: Diagnosis) -> str:
-    """Explain why a report has no recommendations."""
-    if diagnosis.findings:
-        return "No specific fix is known. Start with the first finding above."
-    if diagnosis.summary is not None:
-        return "None: the diagnosis found no problem."
-    return f"None. {no_finding_text(diagnosis)}"
+    @property
+    def no_findings_text(self) -> str:
+        """Where the time goes in a healthy program, or why that is unknown."""
+        summary = self.diagnosis.summary
+        text = summary.text if summary else self.diagnosis.pending
+        return f"{text.removesuffix('.')}."
 
+    @property
+    def recommendations(self) -> list[Recommendation]:
+        """The recommendations of all findings, most important first and without duplicates."""
+        reasons: dict[str, list[str]] = {}
+        for finding in self.diagnosis.findings:
+            if advice := finding.recommendation:
+                reasons.setdefault(f"{advice[0].upper()}{advice[1:]}.", []).append(finding.headline)
+        return [Recommendation(action, headlines) for action, headlines in reasons.items()]
 
-def no_finding_text(diagnosis: Diagnosis) -> str:
-    """Return where the time goes in a healthy program, or why that is unknown."""
-    text = diagnosis.summary.text if diagnosis.summary else diagnosis.pending
-    return f"{text.removesuffix('.')}."
+    @property
+    def no_recommendations_text(self) -> str:
+        """Why there are no recommendations."""
+        if self.diagnosis.findings:
+            return "No specific fix is known. Start with the first finding above."
+        if self.diagnosis.summary is not None:
+            return "None: the diagnosis found no problem."
+        return f"None. {self.no_findings_text}"

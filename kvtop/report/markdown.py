@@ -1,4 +1,4 @@
-"""A report as Markdown (GitHub's): tables, lists and closed details, for a pull request."""
+"""Writes a report as GitHub-flavoured Markdown, for a pull request or an issue."""
 
 from __future__ import annotations
 
@@ -8,110 +8,135 @@ from html import escape
 
 from kvtop.report.blocks import (
     Block,
+    CellStyle,
     Chart,
     Code,
+    Flamegraph,
     Report,
+    Section,
     Table,
     Text,
-    no_finding_text,
-    no_recommendation_text,
-    recommendations,
+    number_columns,
+    text_columns,
 )
-from kvtop.report.plots import figures
 from kvtop.util.sanitize import safe_text
 
-_MAX_LENGTH = 300
+_MAX_CELL_LENGTH = 300
+_MAX_PARAGRAPH_LENGTH = 1000
+_MAX_CODE_LINE_LENGTH = 3000
 _SPECIAL = re.compile(r"([\\`*_\[\]<>|#~&!])")
 
 
 def write_markdown(report: Report) -> str:
-    return "\n".join(_lines(report)).rstrip() + "\n"
+    """Return the Markdown document. It has no flamegraphs, and tables instead of charts."""
+    return "\n\n".join(filter(None, _paragraphs(report))) + "\n"
 
 
-def _lines(report: Report) -> Iterator[str]:
-    yield from (f"# {text(report.title)}", "", f"{text(report.subtitle)}", "")
-    yield from ("## Why it is slow", "")
-    for number, finding in enumerate(report.diagnosis.findings, 1):
-        yield f"{number}. **{text(finding.headline)}.** {text(finding.detail)}".rstrip()
-    if not report.diagnosis.findings:
-        yield text(no_finding_text(report.diagnosis))
-    yield ""
-    for sentence in report.left_out:
-        yield from (f"*{text(sentence)}*", "")
-    tiles = [(tile.name, tile.value, tile.note) for tile in report.tiles]
-    yield from _table(("Figure", "Value", ""), "lrl", tuple(tiles))
-    yield ""
-    for part in report.sections:
-        if part.closed:
-            yield from (f"<details><summary>{escape(safe_text(part.title))}</summary>", "")
-        else:
-            yield from (f"## {text(part.title)}", "")
-        for block in part.blocks:
-            lines = list(_block(block))
-            if lines:
-                yield from (*lines, "")
-        if part.closed:
-            yield from ("</details>", "")
-    yield from _recommendations(report)
-    yield f"*{text(report.made)}*"
+def _paragraphs(report: Report) -> Iterator[str]:
+    yield f"# {_text(report.title)}"
+    yield _text(report.subtitle)
+
+    yield "## Diagnosis"
+    findings = [(f"{finding.headline}.", finding.detail) for finding in report.diagnosis.findings]
+    yield _numbered_list(findings) or _text(report.no_findings_text)
+    for caveat in report.caveats:
+        yield f"*{_text(caveat)}*"
+    columns = text_columns("Metric") + number_columns("Value") + text_columns("")
+    yield _table(Table(columns, [(tile.name, tile.value, tile.note) for tile in report.tiles]))
+
+    for section in report.sections:
+        yield from _section(section)
+
+    yield "## Recommendations"
+    actions = [
+        (recommendation.action, f"Addresses: {'; '.join(recommendation.reasons)}.")
+        for recommendation in report.recommendations
+    ]
+    yield _numbered_list(actions) or _text(report.no_recommendations_text)
+    yield f"*{_text(report.footer)}*"
 
 
-def _recommendations(report: Report) -> Iterator[str]:
-    yield from ("## Recommendations", "")
-    items = recommendations(report.diagnosis)
-    for number, item in enumerate(items, 1):
-        yield f"{number}. **{text(item.action)}** Addresses: {text('; '.join(item.reasons))}."
-    if not items:
-        yield text(no_recommendation_text(report.diagnosis))
-    yield ""
+def _numbered_list(items: list[tuple[str, str]]) -> str:
+    return "\n".join(
+        f"{number}. **{_text(lead)}** {_text(detail, _MAX_PARAGRAPH_LENGTH)}".rstrip()
+        for number, (lead, detail) in enumerate(items, 1)
+    )
 
 
-def text(raw: str, limit: int = _MAX_LENGTH) -> str:
-    """Printable text in which nothing is markup."""
-    return _SPECIAL.sub(r"\\\1", safe_text(raw, limit))
-
-
-def code(raw: str) -> str:
-    """A code span; a bar ends a table's cell even inside one, unless it is escaped."""
-    shown = safe_text(raw, _MAX_LENGTH)
-    if not shown or "\\|" in shown:
-        # Viewers differ in how they read a backslash before an escaped bar.
-        return text(raw)
-    fence = "`" * (max((len(run) for run in re.findall("`+", shown)), default=0) + 1)
-    pad = " " if shown.startswith("`") or shown.endswith("`") else ""
-    return f"{fence}{pad}{shown}{pad}{fence}".replace("|", "\\|")
-
-
-def _table(head: tuple[str, ...], align: str, rows: tuple[tuple[str, ...], ...]) -> Iterator[str]:
-    yield f"| {' | '.join(map(text, head))} |"
-    yield f"| {' | '.join('---:' if kind == 'r' else ':---' for kind in align)} |"
-    for row in rows:
-        cells = [
-            code(cell) if kind == "c" else text(cell) for cell, kind in zip(row, align, strict=True)
-        ]
-        yield f"| {' | '.join(cells)} |"
+def _section(section: Section) -> Iterator[str]:
+    if section.collapsed:
+        yield f"<details><summary>{escape(safe_text(section.title))}</summary>"
+    else:
+        yield f"## {_text(section.title)}"
+    for block in section.blocks:
+        yield from _block(block)
+    if section.collapsed:
+        yield "</details>"
 
 
 def _block(block: Block) -> Iterator[str]:
-    """The lines of a block; a flamegraph has none, as it is drawn in the HTML report only."""
     match block:
         case Text():
-            yield f"*{text(block.text, 1000)}*" if block.quiet else text(block.text, 1000)
+            text = _text(block.text, _MAX_PARAGRAPH_LENGTH)
+            yield f"*{text}*" if block.muted else text
         case Code():
-            lines = [safe_text(line, 10 * _MAX_LENGTH) for line in block.lines]
-            longest = max((len(run) for line in lines for run in re.findall("`+", line)), default=0)
-            fence = "`" * max(3, longest + 1)
-            yield from (f"{fence}sh", *lines, fence)
+            code = "\n".join(safe_text(line, _MAX_CODE_LINE_LENGTH) for line in block.lines)
+            fence = _fence(code, min_length=3)
+            yield f"{fence}sh\n{code}\n{fence}"
         case Table():
             if block.caption:
-                yield from (f"**{text(block.caption)}**", "")
-            if block.rows:
-                yield from _table(block.head, block.align, block.rows)
+                yield f"**{_text(block.caption)}**"
+            yield _table(block)
         case Chart():
-            rows = []
-            for line in block.lines:
-                values = figures(line)
-                if values is not None:
-                    rows.append((line.name, *map(block.show, values)))
-            yield from (f"**{text(block.title)}** ({text(block.quantity)})", "")
-            yield from _table(("", "Least", "Median", "Most"), "lrrr", tuple(rows))
+            yield f"**{_text(block.title)}** ({_text(block.axis_label)})"
+            yield _table(_summarize(block))
+        case Flamegraph():
+            return
+
+
+def _summarize(chart: Chart) -> Table:
+    rows = [
+        (line.name, *map(chart.format, summary))
+        for line in chart.lines
+        if (summary := line.summary)
+    ]
+    return Table(text_columns("") + number_columns("Min", "Median", "Max"), rows)
+
+
+def _table(table: Table) -> str:
+    if not table.rows:
+        return ""
+    rows = [
+        [_text(column.heading) for column in table.columns],
+        ["---:" if column.style is CellStyle.NUMBER else ":---" for column in table.columns],
+    ]
+    for row in table.rows:
+        cells = zip(row, table.columns, strict=True)
+        rows.append([_cell(cell, column.style) for cell, column in cells])
+    return "\n".join(f"| {' | '.join(row)} |" for row in rows)
+
+
+def _cell(raw: str, style: CellStyle) -> str:
+    return _code_span(raw) if style is CellStyle.CODE else _text(raw)
+
+
+def _text(raw: str, max_length: int = _MAX_CELL_LENGTH) -> str:
+    """Return printable text with all markup escaped."""
+    return _SPECIAL.sub(r"\\\1", safe_text(raw, max_length))
+
+
+def _code_span(raw: str) -> str:
+    """Return a code span for a table cell, in which a pipe must be escaped even inside code."""
+    code = safe_text(raw, _MAX_CELL_LENGTH)
+    if not code or "\\|" in code:
+        # Renderers disagree about a backslash before an escaped pipe.
+        return _text(raw)
+    fence = _fence(code, min_length=1)
+    padding = " " if code.startswith("`") or code.endswith("`") else ""
+    return f"{fence}{padding}{code}{padding}{fence}".replace("|", "\\|")
+
+
+def _fence(code: str, min_length: int) -> str:
+    """Return a run of backticks that is longer than any in the code."""
+    longest = max(map(len, re.findall("`+", code)), default=0)
+    return "`" * max(min_length, longest + 1)

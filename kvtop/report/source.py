@@ -1,4 +1,4 @@
-"""Opens the file that a report is made of: a recording, or a profile of another program."""
+"""Opens the input of a report: a recording, or a profile from another tool."""
 
 from __future__ import annotations
 
@@ -6,10 +6,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from kvtop.analysis.merge_stacks import merged_stacks
 from kvtop.formats.model import Profile, Split
 from kvtop.formats.read import open_run
 from kvtop.profile.layers import Rule
-from kvtop.profile.ring import ALL_SAMPLES, GroupKey
+from kvtop.profile.ring import ALL_SAMPLES, GroupKey, group_counts
 from kvtop.profile.stacks import StackTable, merge_counts
 from kvtop.profile.tree import Groups
 from kvtop.recording.meta import RecordingMeta
@@ -17,8 +18,8 @@ from kvtop.state.run_state import RunState
 
 
 @dataclass(slots=True)
-class Recorded:
-    """What only a run of kvtop has; ``start`` and ``end`` are monotonic times of its events."""
+class RecordedRun:
+    """The data that only a recording has. ``start`` and ``end`` are monotonic times."""
 
     meta: RecordingMeta
     state: RunState
@@ -27,63 +28,74 @@ class Recorded:
 
     @property
     def seconds(self) -> float:
+        """The length of the recording."""
         return self.end - self.start
 
     @property
-    def wall(self) -> float:
-        """Unix time of ``start``: a recording may begin with what was held from before it."""
+    def unix_start(self) -> float:
+        """The Unix time of ``start``. With buffered history, it precedes the file's creation."""
         return self.state.wall_time(self.start)
 
 
 @dataclass(slots=True)
 class ReportInput:
-    """Everything that a report is made of.
-
-    ``groups`` are folds (stack id -> weight in ``unit``) of what ran, by target or command.
-    """
+    """The input of a report."""
 
     path: str
     name: str
     profile: Profile
     rules: Sequence[Rule]
+    """The rules that assign frames to layers."""
     groups: Groups
-    recorded: Recorded | None = None
+    """The on-CPU stack counts of each target or command."""
+    recorded: RecordedRun | None = None
 
     @property
     def table(self) -> StackTable:
+        """The table that resolves stack IDs."""
         return self.profile.table
 
     @property
     def unit(self) -> str:
+        """The unit of the stack counts."""
         return self.profile.meta.unit
 
     @property
     def seconds(self) -> float:
-        """The time that the groups cover; 0 where unknown."""
+        """The time that the samples cover, or 0 if it is unknown."""
         return self.profile.duration
 
     @property
     def notes(self) -> list[str]:
-        """Sentences without their stop."""
+        """Warnings from reading the file, as sentences without a final period."""
         recording = self.profile.recording
         return self.profile.notes if recording is None else recording.notes
 
     @property
     def counts(self) -> dict[int, int]:
+        """The stack counts of all groups together."""
         return merge_counts(self.groups.values())
 
+    def merged_groups(self) -> Groups:
+        """Return `groups` with the runtime sampler's function names, where perf has none."""
+        if self.recorded is None:
+            return self.groups
+        state = self.recorded.state
+        stacks = merged_stacks(state.ring, state.runtime_samples)
+        return group_counts(stacks.threads, GroupKey.LABEL)
 
-def open_material(path: str, rules: Sequence[Rule]) -> ReportInput:
-    """Read the file; ProfileError says in a sentence why not."""
+
+def open_input(path: str, rules: Sequence[Rule]) -> ReportInput:
+    """Read the file. Raises ProfileError if it is not a usable profile."""
     profile = open_run(path)
-    material = ReportInput(
+    source = ReportInput(
         path, Path(path).name, profile, rules, profile.positive_groups(Split.COMMAND)
     )
     state, recording = profile.state, profile.recording
     if state is not None and recording is not None:
-        # Layers and findings are also of targets that ended before the recording did.
+        # Include the targets that exited before the recording ended.
         all_targets = {target.label: target for target in state.all_targets.values()}
         state.targets = all_targets | state.targets
-        material.groups = state.ring.stack_counts_by(ALL_SAMPLES, GroupKey.LABEL)
-        material.recorded = Recorded(recording.meta, state, *recording.span)
-    return material
+        source.groups = state.ring.stack_counts_by(ALL_SAMPLES, GroupKey.LABEL)
+        source.recorded = RecordedRun(recording.meta, state, *recording.span)
+    return source

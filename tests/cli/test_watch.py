@@ -21,7 +21,7 @@ from kvtop.cli.watch import INDEX, Watch
 from kvtop.recording.files import RecordingFiles, recordings_in
 from kvtop.recording.meta import RecordingError
 from kvtop.recording.reader import Recording
-from kvtop.report.structure import date
+from kvtop.report.sections.environment import utc_text
 from kvtop.session.incidents import parse_condition
 from tests.collectors.helpers import answer, processes
 from tests.docs.pages import ROOT
@@ -80,7 +80,7 @@ def test_an_incident_is_kept_with_its_cause(
     assert "Node.step (node.py) uses" in report
     # The line and its report are of one judgement.
     assert f"<p>{line.partition('; meanwhile: ')[2].rpartition('  ')[0]}</p>" in report
-    assert f" from {date(minute.meta.run.wall_offset + minute.span[0])}" in report
+    assert f" from {utc_text(minute.meta.run.wall_offset + minute.span[0])}" in report
     assert main(["watch", "--list", "--output", str(tmp_path)]) == 0
     assert capsys.readouterr().out.endswith(f" {line}\n")
     assert all(path.stat().st_mode & 0o077 == 0 for path in tmp_path.iterdir())

@@ -1,4 +1,4 @@
-"""The page in a real browser: its policy, its flamegraphs, light and dark, a phone, and paper."""
+"""The HTML report in a real browser: CSP, flamegraphs, colour schemes, phones and printing."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from playwright.sync_api import Browser, FrameLocator, Page
 from kvtop.config.layer_rules import load_rules
 from kvtop.report.compose import compose
 from kvtop.report.html import write_html
-from kvtop.report.source import open_material
+from kvtop.report.source import open_input
 from tests.browser import browser as browser
 from tests.browser import needs_chromium
-from tests.factories import report as made
+from tests.factories import report as factory
 
 pytestmark = [pytest.mark.e2e, needs_chromium]
 
@@ -23,58 +23,58 @@ pytestmark = [pytest.mark.e2e, needs_chromium]
 @pytest.fixture(scope="module")
 def file(tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("report")
-    path = made.record(folder / "made.kvtop")
+    path = factory.record(folder / "run.kvtop")
     page = folder / "report.html"
-    page.write_text(write_html(compose(open_material(str(path), load_rules(None, {})))), "utf-8")
+    page.write_text(write_html(compose(open_input(str(path), load_rules(None, {})))), "utf-8")
     return page
 
 
 @pytest.fixture
 def page(browser: Browser, file: Path) -> Iterator[Page]:
-    """The report; anything on the console, and any request but for the file, fails the test."""
+    """Open the report. Any console output or network request fails the test."""
     opened = browser.new_page(viewport={"width": 1280, "height": 900})
-    said: list[str] = []
+    console_output: list[str] = []
     requests: list[str] = []
-    opened.on("pageerror", lambda error: said.append(str(error)))
-    opened.on("console", lambda message: said.append(message.text))
+    opened.on("pageerror", lambda error: console_output.append(str(error)))
+    opened.on("console", lambda message: console_output.append(message.text))
     opened.on("request", lambda request: requests.append(request.url))
     opened.goto(file.as_uri())
-    for part in opened.locator("summary").all():
-        part.click()
+    for summary in opened.locator("summary").all():
+        summary.click()
     yield opened
     opened.close()
-    assert said == []
+    assert console_output == []
     assert requests == [file.as_uri()]
 
 
-def graph(page: Page, number: int) -> FrameLocator:
+def flamegraph(page: Page, number: int) -> FrameLocator:
     return page.frame_locator(f"iframe >> nth={number}")
 
 
 def test_every_flamegraph_zooms_and_searches(page: Page) -> None:
     assert page.locator("iframe").count() == 3
     for number, symbol in enumerate(("KVServer", "json_encode", "do_futex")):
-        one = graph(page, number)
-        boxes = one.locator("g.box")
+        frame = flamegraph(page, number)
+        boxes = frame.locator("g.box")
         boxes.first.wait_for()
         before = boxes.count()
-        one.locator("#search").fill(symbol[:6])
-        one.locator("g.box.hit").first.wait_for()
-        assert "matched" in (one.locator("#matched").text_content() or "")
-        box = one.locator("g.box.hit").first
+        frame.locator("#search").fill(symbol[:6])
+        frame.locator("g.box.hit").first.wait_for()
+        assert "matched" in (frame.locator("#matched").text_content() or "")
+        box = frame.locator("g.box.hit").first
         box.click()
         assert box.locator("rect").evaluate("e => e.getBBox().width") > 800
-        one.locator("#reset").click()
+        frame.locator("#reset").click()
         assert boxes.count() == before
-    # Keys of one are not those of another.
-    assert graph(page, 0).locator("#search").input_value() == ""
+    # The flamegraphs do not share their search.
+    assert flamegraph(page, 0).locator("#search").input_value() == ""
 
 
 def test_frames_are_as_tall_as_their_graphs_and_fit_the_page(page: Page) -> None:
     for width in (1280, 390, 360):
         page.set_viewport_size({"width": width, "height": 800})
         for number in range(3):
-            svg = graph(page, number).locator("svg.kvtop")
+            svg = flamegraph(page, number).locator("svg.kvtop")
             page.wait_for_function(
                 """n => { const frame = document.querySelectorAll("iframe")[n];
                   const svg = frame.contentDocument.querySelector("svg.kvtop");
@@ -83,7 +83,7 @@ def test_frames_are_as_tall_as_their_graphs_and_fit_the_page(page: Page) -> None
                 arg=number,
             )
             assert svg.count() == 1
-            # Nothing of the toolbar is cut off, or lies over something else of it.
+            # No toolbar control is clipped or overlaps another.
             tools = svg.locator("#tools .button, #search")
             boxes = tools.evaluate_all(
                 "all => all.map(e => e.getBoundingClientRect()).map(b => [b.left, b.top, b.right])"
@@ -94,17 +94,17 @@ def test_frames_are_as_tall_as_their_graphs_and_fit_the_page(page: Page) -> None
         assert page.evaluate("document.documentElement.scrollWidth") <= width
 
 
-def test_light_dark_and_narrow(page: Page) -> None:
-    def shade(where: str, what: str) -> int:
-        style = f"e => getComputedStyle(e).{what}.match(/[0-9.]+/g).slice(0, 3).map(Number)"
-        return int(sum(page.locator(where).first.evaluate(style)))
+def test_the_page_adapts_to_colour_scheme_and_width(page: Page) -> None:
+    def brightness(selector: str, css_property: str) -> int:
+        style = f"e => getComputedStyle(e).{css_property}.match(/[0-9.]+/g).slice(0, 3).map(Number)"
+        return int(sum(page.locator(selector).first.evaluate(style)))
 
     page.emulate_media(color_scheme="light")
-    assert shade("body", "backgroundColor") > 700 > 200 > shade("body", "color")
+    assert brightness("body", "backgroundColor") > 700 > 200 > brightness("body", "color")
     page.emulate_media(color_scheme="dark")
-    assert shade("body", "backgroundColor") < 120 and shade("body", "color") > 600
-    assert shade(".tick", "fill") > 400
-    back = graph(page, 0).locator(".back").first
+    assert brightness("body", "backgroundColor") < 120 and brightness("body", "color") > 600
+    assert brightness(".tick", "fill") > 400
+    back = flamegraph(page, 0).locator(".back").first
     assert "23, 24, 28" in back.evaluate("e => getComputedStyle(e).fill")
     assert page.locator(".on-wide").first.is_visible()
     page.set_viewport_size({"width": 390, "height": 800})
@@ -112,7 +112,9 @@ def test_light_dark_and_narrow(page: Page) -> None:
     assert not page.locator(".on-wide").first.is_visible()
 
 
-def test_the_policy_keeps_foreign_scripts_out(browser: Browser, file: Path, tmp_path: Path) -> None:
+def test_the_csp_blocks_injected_scripts_and_images(
+    browser: Browser, file: Path, tmp_path: Path
+) -> None:
     page = browser.new_page()
     broken = tmp_path / "broken.html"
     bad = "<script>window.pwned = 1</script><img src='https://example.invalid/x.png'>"
@@ -125,11 +127,11 @@ def test_the_policy_keeps_foreign_scripts_out(browser: Browser, file: Path, tmp_
     page.close()
 
 
-def test_on_paper_all_is_there(page: Page) -> None:
+def test_printing_expands_every_section(page: Page) -> None:
     page.emulate_media(media="print")
     page.evaluate("document.querySelectorAll('details').forEach(part => { part.open = false; })")
     page.evaluate("dispatchEvent(new Event('beforeprint'))")
     assert page.locator("details:not([open])").count() == 0
     for number in range(3):
-        graph(page, number).locator("g.box").first.wait_for()
+        flamegraph(page, number).locator("g.box").first.wait_for()
     assert len(page.pdf(format="A4")) > 20_000

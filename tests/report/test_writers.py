@@ -1,4 +1,4 @@
-"""The page and the Markdown: valid, complete, and unmoved by hostile names."""
+"""The HTML and Markdown writers: valid, complete, and safe against hostile names."""
 
 from __future__ import annotations
 
@@ -14,13 +14,25 @@ from markdown_it import MarkdownIt
 
 from kvtop.config.layer_rules import load_rules
 from kvtop.diagnosis.model import Diagnosis, Finding, Kind, Severity
-from kvtop.report.blocks import Chart, Code, Line, Report, Section, Table, Text, Tile
+from kvtop.report.blocks import (
+    Chart,
+    Code,
+    Line,
+    Mark,
+    Report,
+    Section,
+    Table,
+    Text,
+    Tile,
+    code_columns,
+    text_columns,
+)
 from kvtop.report.compose import compose
 from kvtop.report.html import write_html
 from kvtop.report.markdown import write_markdown
-from kvtop.report.source import open_material
+from kvtop.report.source import open_input
 from kvtop.util.formatting import number
-from tests.factories import report as made
+from tests.factories import report as factory
 from tests.formats.test_svg import HOSTILE
 
 CELL = re.compile(r"(?:\\[!-/:-@\[-`{-~]|[^|\\]|\\(?![!-/:-@\[-`{-~]))*\|")
@@ -34,7 +46,7 @@ ALLOWED = {
 
 
 class Page(HTMLParser):
-    """Elements, attributes and texts of a page, and of the documents inside it."""
+    """Collects the elements, attributes and text of a page, and the source of its iframes."""
 
     def __init__(self, text: str) -> None:
         super().__init__(convert_charrefs=True)
@@ -42,7 +54,7 @@ class Page(HTMLParser):
         self.attributes: list[tuple[str, str, str]] = []
         self.inline: dict[str, list[str]] = {"style": [], "script": []}
         self.frames: list[str] = []
-        self.words = ""
+        self.text_content = ""
         self._open = ""
         self.feed(text)
 
@@ -63,22 +75,22 @@ class Page(HTMLParser):
         if self._open in self.inline:
             self.inline[self._open][-1] += data
         else:
-            self.words += data
+            self.text_content += data
 
 
 @pytest.fixture(scope="module")
 def report(tmp_path_factory: pytest.TempPathFactory) -> Report:
-    path = made.record(tmp_path_factory.mktemp("report") / "made.kvtop")
-    return compose(open_material(str(path), load_rules(None, {})))
+    path = factory.record(tmp_path_factory.mktemp("report") / "run.kvtop")
+    return compose(open_input(str(path), load_rules(None, {})))
 
 
 def hostile_report() -> Report:
     nasty = " ".join(HOSTILE) + " ``` | \\| *x* _y_ [a](javascript:x) <!-- @all &amp; ~~z~~"
     blocks = (
         Text(nasty),
-        Text(nasty, quiet=True),
+        Text(nasty, muted=True),
         Code((nasty, nasty)),
-        Table((nasty, nasty), "lc", ((nasty, nasty), ("|", "`|`")), nasty),
+        Table(text_columns(nasty) + code_columns(nasty), ((nasty, nasty), ("|", "`|`")), nasty),
         Chart(nasty, nasty, number, (Line(nasty, ((0.0, 1.0), (1.0, 2.0))),), 0.0, 1.0),
     )  # fmt: skip
     tile = Tile(nasty, nasty, nasty)
@@ -90,8 +102,8 @@ def hostile_report() -> Report:
         ),
         tiles=(tile,),
         sections=(Section("x", nasty, blocks),),
-        made=nasty,
-        left_out=(nasty,),
+        footer=nasty,
+        caveats=(nasty,),
     )
 
 
@@ -104,15 +116,30 @@ def check_page(text: str) -> Page:
     return page
 
 
-def test_hostile_texts_are_texts(report: Report) -> None:
-    for one in (report, hostile_report()):
-        page = check_page(write_html(one))
-        assert "onerror" in page.words
-    page = check_page(write_html(hostile_report()))
-    assert "\x1b" not in page.words and "\u202e" not in page.words
+@pytest.fixture(params=["hostile symbols", "hostile everything"])
+def attacked(request: pytest.FixtureRequest, report: Report) -> Report:
+    return report if request.param == "hostile symbols" else hostile_report()
 
 
-def test_the_policy_names_exactly_what_is_in_the_page(report: Report) -> None:
+def test_hostile_names_appear_as_plain_text(attacked: Report) -> None:
+    page = check_page(write_html(attacked))
+    assert "onerror" in page.text_content
+    assert "\x1b" not in page.text_content and "\u202e" not in page.text_content
+
+
+def test_code_blocks_keep_their_line_breaks() -> None:
+    sections = [Section("x", "X", [Code(["a <b>", "c"])])]
+    assert "a <b>\nc" in page_text(Report("title", "", Diagnosis(), (), sections, ""))
+
+
+def test_the_chart_legend_explains_every_letter_in_use() -> None:
+    marks = [Mark(0.5, "I", "node1 is cut off", "partition")]
+    chart = Chart("t", "x", number, [Line("a", ((0.0, 1.0), (1.0, 2.0)))], 0.0, 1.0, marks)
+    report = Report("title", "", Diagnosis(), (), [Section("x", "X", [chart])], "")
+    assert "I partition" in page_text(report)
+
+
+def test_the_csp_lists_exactly_the_inline_styles_and_scripts(report: Report) -> None:
     text = write_html(report)
     page = check_page(text)
     policy = next(v for tag, name, v in page.attributes if tag == "meta" and "default-src" in v)
@@ -125,44 +152,47 @@ def test_the_policy_names_exactly_what_is_in_the_page(report: Report) -> None:
         for kind, inside in re.findall(r"<(style|script)>(.*?)</\1>", frame, re.DOTALL):
             needed[kind].append(inside.removeprefix("<![CDATA[").removesuffix("]]>"))
     hashes = {
-        b64encode(sha256(one.encode()).digest()).decode()
+        b64encode(sha256(source.encode()).digest()).decode()
         for texts in needed.values()
-        for one in texts
+        for source in texts
     }
     assert hashes == listed
 
 
-def test_markdown_has_no_markup_but_its_own(report: Report) -> None:
-    for one in (report, hostile_report()):
-        text = write_markdown(one)
-        tokens = MarkdownIt("commonmark").enable("table").parse(text)
-        inside = [child for token in tokens for child in token.children or ()]
-        kinds = {token.type for token in (*tokens, *inside)}
-        assert not kinds & {"html_inline", "image", "link_open"}
-        details = [token.content for token in tokens if token.type == "html_block"]
-        own = r"</details>\n?|<details><summary>[^<>]*</summary>\n?"
-        assert details and all(re.fullmatch(own, block) for block in details)
-        tables = [token.map for token in tokens if token.type == "table_open"]
-        assert len(tables) == len(re.findall(r"^\| :?---", text, re.MULTILINE)) > 0
-        lines = text.splitlines()
-        for where in tables:
-            assert where is not None
-            # As cmark-gfm reads it: an escaped character, or anything but a bar.
-            cells = {len(CELL.findall(line)) for line in lines[slice(*where)]}
-            assert len(cells) == 1
+def test_markdown_has_no_markup_but_its_own(attacked: Report) -> None:
+    text = write_markdown(attacked)
+    tokens = MarkdownIt("commonmark").enable("table").parse(text)
+    inside = [child for token in tokens for child in token.children or ()]
+    kinds = {token.type for token in (*tokens, *inside)}
+    assert not kinds & {"html_inline", "image", "link_open"}
+    details = [token.content for token in tokens if token.type == "html_block"]
+    our_markup = r"</details>\n?|<details><summary>[^<>]*</summary>\n?"
+    assert details and all(re.fullmatch(our_markup, block) for block in details)
+    tables = [token.map for token in tokens if token.type == "table_open"]
+    assert len(tables) == len(re.findall(r"^\| :?---", text, re.MULTILINE)) > 0
+    lines = text.splitlines()
+    for line_range in tables:
+        assert line_range is not None
+        # As cmark-gfm reads it: an escaped character, or anything but a bar.
+        cells = {len(CELL.findall(line)) for line in lines[slice(*line_range)]}
+        assert len(cells) == 1
+
+
+def test_markdown_keeps_hostile_names_readable() -> None:
+    tokens = MarkdownIt("commonmark").enable("table").parse(write_markdown(hostile_report()))
     names = [child.content for token in tokens for child in token.children or ()]
     assert any("<script>window.pwned=1</script>" in name for name in names)
 
 
-def test_empty_profile_texts_do_not_break_the_page(tmp_path: Path) -> None:
+def test_empty_frame_names_do_not_break_the_page(tmp_path: Path) -> None:
     file = tmp_path / "a.folded"
     file.write_text("main;;work 300\nmain 5\n")
-    report = compose(open_material(str(file), load_rules(None, {})))
+    report = compose(open_input(str(file), load_rules(None, {})))
     check_page(write_html(report))
 
 
 def page_text(report: Report) -> str:
-    return Page(write_html(report)).words
+    return Page(write_html(report)).text_content
 
 
 def text_after_last_section(write: Callable[[Report], str], diagnosis: Diagnosis) -> str:

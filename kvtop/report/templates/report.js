@@ -1,5 +1,5 @@
 "use strict";
-// Gives each flamegraph's frame the height of what is drawn in it, now and when that is redrawn.
+// Keeps each flamegraph's iframe as tall as its SVG, which changes on zoom.
 (() => {
   for (const frame of document.querySelectorAll("iframe")) {
     const fit = () => {
@@ -12,8 +12,8 @@
     if (frame.contentDocument?.readyState === "complete") fit();
     frame.addEventListener("load", fit);
   }
-  // Paper has nothing to click on.
+  // Expand all sections for printing.
   addEventListener("beforeprint", () => {
-    for (const part of document.querySelectorAll("details")) part.open = true;
+    for (const section of document.querySelectorAll("details")) section.open = true;
   });
 })();

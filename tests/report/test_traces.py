@@ -1,4 +1,4 @@
-"""What the tools told, in a report: which reading is shown, and its figures."""
+"""The trace sections of a report: which reading is shown, and its values."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ from kvtop.events.trace import MemoryRow, QueueRow, TraceCoverage, TraceReading,
 from kvtop.profile.stacks import StackTable
 from kvtop.report.blocks import Report, Table, Text
 from kvtop.report.compose import compose
-from kvtop.report.source import open_material
-from tests.factories import report as made
+from kvtop.report.source import open_input
+from tests.factories import report as factory
 from tests.factories.recordings import STARTED, write
 
 
 @pytest.fixture(scope="module")
 def report(tmp_path_factory: pytest.TempPathFactory) -> Report:
-    path = made.record(tmp_path_factory.mktemp("report") / "made.kvtop")
-    return compose(open_material(str(path), load_rules(None, {})), flames=False)
+    path = factory.record(tmp_path_factory.mktemp("report") / "run.kvtop")
+    return compose(open_input(str(path), load_rules(None, {})), with_flamegraphs=False)
 
 
 def plain(text: str) -> str:
@@ -28,25 +28,30 @@ def plain(text: str) -> str:
 
 
 def section(report: Report, name: str) -> tuple[str, Table]:
-    """How a tool's figures came about, and their table."""
-    how, table = next(part.blocks for part in report.sections if part.id == name)
-    assert isinstance(how, Text) and isinstance(table, Table)
-    return f"{plain(how.text).partition('. ')[0].rstrip('.')}.", table
+    """Return the first sentence of a trace section, and its table."""
+    description, table = next(
+        candidate.blocks for candidate in report.sections if candidate.id == name
+    )
+    assert isinstance(description, Text) and isinstance(table, Table)
+    return f"{plain(description.text).partition('. ')[0].rstrip('.')}.", table
 
 
 def rows(table: Table) -> list[list[str]]:
     return [[plain(cell) for cell in row] for row in table.rows]
 
 
-def test_the_fullest_reading_is_shown_and_said(report: Report) -> None:
-    for name in ("syscalls", "locks", "runqueue", "blockio"):
-        how, _ = section(report, name)
-        assert how == (
-            "The figures are of 10 s recorded up to +0:20, 25% of that "
-            "time, at 1,234 events/s; 12 events lost."
-        )
-    # Memory was looked at, and there was nothing.
-    assert "memory" not in {part.id for part in report.sections}
+@pytest.mark.parametrize("name", ["syscalls", "locks", "runqueue", "blockio"])
+def test_the_fullest_reading_is_shown_with_its_coverage(report: Report, name: str) -> None:
+    description, _ = section(report, name)
+    assert description == (
+        "Covers the 10 s up to +0:20 (traced for 25% of that time), at 1,234 events/s; "
+        "12 events lost."
+    )
+
+
+def test_an_empty_reading_gets_no_section(report: Report) -> None:
+    # The memory view was traced, but found nothing.
+    assert "memory" not in {candidate.id for candidate in report.sections}
 
 
 def test_system_calls_by_process(report: Report) -> None:
@@ -55,8 +60,8 @@ def test_system_calls_by_process(report: Report) -> None:
         ["node1", "fdatasync", "/data/0001.wal", "10", "", "495 ms", "5 ms", "20 ms"],
         ["node1", "read", "/data/0001.wal", "4", "EAGAIN 2", "200 ms", "5 ms", "30 ms"],
     ]
-    assert len(table.rows) == 8 and table.caption == "The 8 greatest; 5 rows more"
-    # What was not timed has no times, and is behind what was.
+    assert len(table.rows) == 8 and table.caption == "Top 8 of 13"
+    # Calls without timings sort last.
     assert not any("futex" in row for row in table.rows)
 
 
@@ -90,21 +95,21 @@ def test_memory_accesses_of_one_reading(tmp_path: Path) -> None:
         TraceView.RUN_QUEUE, TraceCoverage(STARTED + 6, 0.0, 1.0, 0.0, 0), (untimed,)
     )
     path = write(tmp_path / "a.kvtop", [target, reading, other], StackTable())
-    found = compose(open_material(str(path), load_rules(None, {})))
-    how, table = section(found, "memory")
-    assert how == "The figures are of 2 s recorded up to +0:05, at 134 events/s."
+    report = compose(open_input(str(path), load_rules(None, {})))
+    description, table = section(report, "memory")
+    assert description == "Covers the 2 s up to +0:05, at 134 events/s."
     assert rows(table) == [
         ["f", "x", "L3 hit", "44.2%", "267"],
         ["find", "kvd", "L1 hit", "20.0%", "30"],
     ]
-    # No time to divide by is no figure.
-    assert rows(section(found, "runqueue")[1])[0][2:5] == ["–", "–", "–"]
+    # Rates over zero seconds are shown as missing.
+    assert rows(section(report, "runqueue")[1])[0][2:5] == ["–", "–", "–"]
 
 
 def test_without_readings_there_is_no_section(tmp_path: Path) -> None:
     target = TargetsChanged(STARTED, (Target("a", 7, Role.OTHER),))
     path = write(tmp_path / "a.kvtop", [target], StackTable())
-    found = compose(open_material(str(path), load_rules(None, {})))
+    report = compose(open_input(str(path), load_rules(None, {})))
     assert not {"syscalls", "locks", "runqueue", "blockio", "memory"} & {
-        part.id for part in found.sections
+        candidate.id for candidate in report.sections
     }

@@ -12,7 +12,7 @@ from tests.formats.test_elsewhere import CASES, DIFFERENCES
 
 
 @pytest.mark.parametrize(
-    ("data", "words"),
+    ("data", "expected"),
     [
         (
             CASES["empty stacks"][0],
@@ -23,37 +23,37 @@ from tests.formats.test_elsewhere import CASES, DIFFERENCES
     ],
 )
 def test_weights_have_their_unit_and_their_total(
-    data: bytes, words: list[str], tmp_path: Path
+    data: bytes, expected: list[str], tmp_path: Path
 ) -> None:
     (tmp_path / "in").write_bytes(data)
     assert main(["report", str(tmp_path / "in"), "-o", str(tmp_path / "out.md")]) == 0
     text = (tmp_path / "out.md").read_text()
-    for part in words:
+    for part in expected:
         assert part in text
-    assert ("error of sampling" in text) == ("samples" in words[0])
-    assert ("Shares of the CPU" in text) == ("samples" in words[0])
+    assert ("sampling error" in text) == ("samples" in expected[0])
+    assert ("Share of CPU time" in text) == ("samples" in expected[0])
 
 
 @pytest.mark.parametrize(
-    ("data", "is_perfs"),
+    ("data", "is_from_perf"),
     [
         (b"main;parse 600\nmain;send 400\n", False),
         (999 * b"app 7/7 1.5: 1 cycles: \n\t 4005 parse (/bin/x)\n\t 4004 main (/bin/x)\n\n", True),
     ],
 )
-def test_only_stacks_of_perf_must_reach_the_start_of_a_thread(
-    data: bytes, is_perfs: bool, tmp_path: Path
+def test_truncation_is_only_reported_for_perf_stacks(
+    data: bytes, is_from_perf: bool, tmp_path: Path
 ) -> None:
     (tmp_path / "in").write_bytes(data)
     assert main(["report", str(tmp_path / "in"), "-o", str(tmp_path / "out.md")]) == 0
     text = (tmp_path / "out.md").read_text()
-    assert ("reach their thread's start" in text) == is_perfs
-    assert "Shares of the CPU" in text
+    assert ("have a truncated stack" in text) == is_from_perf
+    assert "Share of CPU time" in text
 
 
 @pytest.mark.parametrize("command", [["diff"], ["report", "-o", "-"]])
 def test_a_pipe_is_read_once(command: list[str], capsys: pytest.CaptureFixture[str]) -> None:
-    # As the shell's <(zcat out.folded.gz).
+    # Like the shell's <(zcat out.folded.gz).
     names = []
     for _ in range(2 if command == ["diff"] else 1):
         read, write = os.pipe()

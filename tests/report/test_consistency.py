@@ -1,6 +1,7 @@
-"""Whatever two outputs of one run both show is the same figure: all of them, found by reading them.
+"""Any value that two outputs show for the same run must agree.
 
-The runs are real ones of eleven kinds of programs, a few seconds each (fixtures/runs).
+The values are found by parsing the outputs. The runs are real, short recordings of eleven kinds of
+programs (fixtures/runs).
 """
 
 from __future__ import annotations
@@ -22,14 +23,14 @@ from kvtop.session.replay import ReplaySession
 from tests.factories.session import config
 
 RUNS = sorted((Path(__file__).parents[1] / "fixtures" / "runs").glob("*.kvtop"))
-NOISE = {"percent", "share", "before", "mean", "of", "all", "s"}
-"""Words of headings and keys that say how a figure is written, not which it is."""
+FILLER_WORDS = {"percent", "share", "before", "mean", "of", "all", "s"}
+"""Words in headings and keys that describe the format of a value, not its meaning."""
 NUMBER = re.compile(r"[-+]?[\d,]+(\.\d+)?(?:\s?(ms|µs|MB))?")
 UNITS = {"ms": 1e-3, "µs": 1e-6, "MB": 1e6}
 
 
-class Figure(NamedTuple):
-    """``error`` is what rounding may have taken from it."""
+class Reading(NamedTuple):
+    """A value as one output shows it. ``error`` bounds its rounding error."""
 
     output: str
     value: float
@@ -37,16 +38,16 @@ class Figure(NamedTuple):
 
 
 Key = tuple[str, frozenset[str]]
-"""What a figure is of, and its name in words."""
+"""The subject of a value, such as a function, and the words of its name."""
 
 
 def words(*texts: str) -> frozenset[str]:
-    found = re.findall(r"[a-z0-9.-]+", " ".join(texts).lower().replace("_", " "))
-    return frozenset(found) - NOISE
+    result = re.findall(r"[a-z0-9.-]+", " ".join(texts).lower().replace("_", " "))
+    return frozenset(result) - FILLER_WORDS
 
 
-def read(text: str) -> tuple[float, float] | None:
-    """A figure as it is printed: 43.5 %, 1,234."""
+def parse_cell(text: str) -> tuple[float, float] | None:
+    """Parse a printed value such as 43.5% or 1,234 into the value and its rounding error."""
     match = NUMBER.match(text.strip())
     if match is None:
         return None
@@ -55,30 +56,32 @@ def read(text: str) -> tuple[float, float] | None:
     return unit * value, unit * (0.5 * 10.0**-digits + 1e-9)
 
 
-def in_json(data: Any, path: tuple[str, ...] = (), of: str = "") -> Iterator[tuple[Key, float]]:
-    """Every number, by the name of the thing that it is told of and the keys above it."""
+def in_json(
+    data: Any, path: tuple[str, ...] = (), subject: str = ""
+) -> Iterator[tuple[Key, float]]:
+    """Yield every number, keyed by its subject and the JSON keys above it."""
     if isinstance(data, dict):
         name = str(data.get("symbol") or data.get("name") or "")
         if name:
             # C, the kernel and the interpreter have tables of their own.
             table = "everything " if "hot_symbols" in path else ""
-            path, of = (), table + name
+            path, subject = (), table + name
         for key, value in data.items():
-            yield from in_json(value, (*path, key), of)
+            yield from in_json(value, (*path, key), subject)
     elif isinstance(data, list):
         for value in data:
-            yield from in_json(value, path, of)
+            yield from in_json(value, path, subject)
     elif isinstance(data, int | float) and not isinstance(data, bool):
         scale = 100 if path[-1].endswith("share") else 1
-        yield (of.removesuffix("/s"), words(*path)), scale * data
+        yield (subject.removesuffix("/s"), words(*path)), scale * data
 
 
 def in_markdown(text: str) -> Iterator[tuple[Key, str]]:
-    """Every cell of every table, by its row's name and its column's heading."""
+    """Yield every table cell, keyed by its row's name and its column's heading."""
     table, head = "", list[str]()
     for line in text.splitlines():
         if line.startswith("**"):
-            # Of one target or role, or of everybody.
+            # The table covers one target, one role, or all.
             name, _, whole = line.strip("*").rpartition(": ")
             name = name.partition(":")[0] if whole.endswith("samples") else ""
             table = "" if name in ("", "all") else f"{name} "
@@ -89,13 +92,13 @@ def in_markdown(text: str) -> Iterator[tuple[Key, str]]:
         if not head:
             head = cells
         elif not cells[0].startswith((":--", "--")):
-            at = head.index("Function") if "Function" in head else 0
+            name_column = head.index("Function") if "Function" in head else 0
             for name, cell in zip(head, cells, strict=False):
-                yield (table + cells[at], words(name)), cell
+                yield (table + cells[name_column], words(name)), cell
 
 
 def in_text(text: str) -> Iterator[tuple[Key, str]]:
-    """The tables of functions of ``--once``."""
+    """Yield the cells of the function tables of ``--once``."""
     head = ""
     for line in text.splitlines():
         if line.split()[:3] == ["SELF", "TOTAL", "SAMPLES"]:
@@ -106,55 +109,58 @@ def in_text(text: str) -> Iterator[tuple[Key, str]]:
 
 
 async def outputs(path: Path, capsys: pytest.CaptureFixture[str]) -> dict[str, Any]:
-    """What each output says of the whole run, as data or text."""
+    """Render the whole run in every output format."""
     session = ReplaySession(config(), Recording.open(path), inf)
     await session.start()
-    told = make_report(session, inf)
-    found: dict[str, Any] = {"--json": told, "--once": format_report(told)}
+    report = make_report(session, inf)
+    result: dict[str, Any] = {"--json": report, "--once": format_report(report)}
     for name, argv in {
         "report": ["report", str(path), "-o", "-", "--format", "markdown"],
         "diff": ["diff", str(path), str(path), "--format", "json"],
         "diff --everything": ["diff", str(path), str(path), "--format", "json", "--everything"],
     }.items():
         assert main(argv) == 0
-        found[name] = capsys.readouterr().out
-    return found
+        result[name] = capsys.readouterr().out
+    return result
 
 
-def figures(said: dict[str, Any]) -> dict[Key, list[Figure]]:
-    found: defaultdict[Key, list[Figure]] = defaultdict(list)
+def all_readings(rendered: dict[str, Any]) -> dict[Key, list[Reading]]:
+    result: defaultdict[Key, list[Reading]] = defaultdict(list)
     for output in ("--json", "diff", "diff --everything"):
-        data = json.loads(said[output]) if isinstance(said[output], str) else said[output]
-        for (of, name), value in in_json(data):
-            of = f"everything {of}" if "--everything" in output else of
-            found[of, name].append(Figure(output, value, 1e-6 * abs(value)))
+        data = (
+            json.loads(rendered[output]) if isinstance(rendered[output], str) else rendered[output]
+        )
+        for (subject, name), value in in_json(data):
+            subject = f"everything {subject}" if "--everything" in output else subject
+            result[subject, name].append(Reading(output, value, 1e-6 * abs(value)))
     for output, cells in (
-        ("report", in_markdown(said["report"])),
-        ("--once", in_text(said["--once"])),
+        ("report", in_markdown(rendered["report"])),
+        ("--once", in_text(rendered["--once"])),
     ):
         for key, cell in cells:
-            if (number := read(cell)) is not None:
-                found[key].append(Figure(output, *number))
-    return found
+            if (number := parse_cell(cell)) is not None:
+                result[key].append(Reading(output, *number))
+    return result
 
 
 @pytest.mark.parametrize("path", RUNS, ids=lambda path: path.stem)
-async def test_what_two_outputs_show_is_the_same(
-    path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    said = await outputs(path, capsys)
+async def test_all_outputs_agree(path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    rendered = await outputs(path, capsys)
     shared = 0
-    for key, told in figures(said).items():
-        by_output = {one.output: one for one in told}
-        # Where an output has several of a name, as in the tables of roles, it is another thing.
-        if len(by_output) < 2 or len(by_output) < len(set(told)) or not key[0]:
+    for key, readings in all_readings(rendered).items():
+        by_output = {reading.output: reading for reading in readings}
+        # A name that occurs twice in one output, as in per-role tables, is ambiguous.
+        if len(by_output) < 2 or len(by_output) < len(set(readings)) or not key[0]:
             continue
         shared += 1
-        for one in by_output.values():
+        for reading in by_output.values():
             for other in by_output.values():
-                assert abs(one.value - other.value) <= one.error + other.error, (key, told)
+                assert abs(reading.value - other.value) <= reading.error + other.error, (
+                    key,
+                    readings,
+                )
     assert shared >= 12
-    found = [one["text"] for one in said["--json"]["findings"]]
-    findings_section = said["report"].partition("## Recommendations")[0]
+    result = [finding["text"] for finding in rendered["--json"]["findings"]]
+    findings_section = rendered["report"].partition("## Recommendations")[0]
     listed = re.findall(r"^\d+\. (.*)$", re.sub(r"\\|\*\*", "", findings_section), re.MULTILINE)
-    assert [text.removesuffix(".") + "." for text in found] == listed
+    assert [text.removesuffix(".") + "." for text in result] == listed

@@ -1,0 +1,1 @@
+"""The sections of a report. Each returns no blocks if the input lacks its data."""

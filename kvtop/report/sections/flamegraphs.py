@@ -1,0 +1,61 @@
+"""The flamegraphs of a report: application frames, all frames, and off-CPU time."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from math import inf
+
+from kvtop.analysis.app_frames import AppStacks
+from kvtop.formats.svg.write import SvgMeta, SvgView, write_svg
+from kvtop.profile.ring import ALL_SAMPLES, GroupKey
+from kvtop.profile.scope import to_milliseconds
+from kvtop.profile.tree import Groups
+from kvtop.report.blocks import Block, Flamegraph
+from kvtop.report.source import ReportInput
+from kvtop.util.formatting import span_text
+
+_VIEW = SvgView(inverted=True, show_runtime=False)
+"""The root is at the top, because a page is read downwards."""
+_ON_CPU_CAPTION = "A frame's width is its share. Click to zoom, / to search, Esc to go back."
+_OFF_CPU_CAPTION = "Where threads were blocked, weighted by time. The leaf frames are the kernel's."
+
+
+def application(source: ReportInput) -> list[Block]:
+    """Return the on-CPU flamegraph, reduced to application frames."""
+    if not source.counts:
+        return []
+    app_stacks = AppStacks(source.table)
+    groups = {name: app_stacks.reduce(counts) for name, counts in source.merged_groups().items()}
+    return [_on_cpu(source, "On-CPU: application frames", groups)]
+
+
+def others(source: ReportInput) -> list[Block]:
+    """Return the on-CPU flamegraph with all frames, and the off-CPU flamegraph."""
+    all_frames = [_on_cpu(source, "On-CPU: all frames", source.groups)] if source.counts else []
+    return [*all_frames, *_off_cpu(source)]
+
+
+def _on_cpu(source: ReportInput, title: str, groups: Groups) -> Flamegraph:
+    if len(groups) == 1:  # A single process needs no frame of its own.
+        groups = {"": next(iter(groups.values()))}
+    svg = write_svg(groups, source.table, _meta(source, title), _VIEW)
+    return Flamegraph(title, _ON_CPU_CAPTION, svg)
+
+
+def _off_cpu(source: ReportInput) -> list[Block]:
+    if source.recorded is None:
+        return []
+    waits = source.recorded.state.waits
+    nanoseconds = waits.ring.stack_counts_by(ALL_SAMPLES, GroupKey.LABEL, "period")
+    milliseconds = {name: to_milliseconds(counts) for name, counts in nanoseconds.items()}
+    groups = {name: counts for name, counts in milliseconds.items() if counts}
+    if not groups:
+        return []
+    title, window = "Off-CPU", span_text(waits.recorded(-inf, inf))
+    meta = replace(_meta(source, title), unit="ms", event="waiting", frequency="", window=window)
+    return [Flamegraph(title, _OFF_CPU_CAPTION, write_svg(groups, source.table, meta, _VIEW))]
+
+
+def _meta(source: ReportInput, title: str) -> SvgMeta:
+    subject = source.profile.meta.title if source.recorded is not None else source.name
+    return replace(source.profile.meta, title=f"{title} ({subject})")

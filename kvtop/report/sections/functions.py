@@ -1,0 +1,131 @@
+"""The sections on where CPU time goes: by function, and by layer."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from math import sqrt
+
+from kvtop.analysis.app_frames import AppStacks
+from kvtop.analysis.merge_stacks import merged_stacks
+from kvtop.events import Role
+from kvtop.formats.units import SAMPLES_UNIT
+from kvtop.profile.frames import Frame
+from kvtop.profile.hotspots import Hotspot, hotspots
+from kvtop.profile.layers import Layers
+from kvtop.profile.ring import SampleFilter
+from kvtop.profile.stacks import merge_counts
+from kvtop.profile.tree import Groups
+from kvtop.report.blocks import Block, Table, Text, code_columns, number_columns, text_columns
+from kvtop.report.source import ReportInput
+from kvtop.state.run_state import RunState
+from kvtop.util.formatting import amount, integer_text, percent_text
+
+_MAX_FUNCTIONS = 15
+_MIN_FUNCTION_SHARE = 0.005
+_MIN_PROCESS_SHARE = 0.05
+"""Smaller processes get no table of their own."""
+_MAX_PROCESS_TABLES = 8
+_Z_95 = 1.96
+_ROLE_GROUPS = {
+    "nodes": frozenset((Role.LEADER, Role.FOLLOWER, Role.CANDIDATE, Role.UNKNOWN)),
+    "leader": frozenset((Role.LEADER,)),
+    "followers": frozenset((Role.FOLLOWER,)),
+    "clients": frozenset((Role.CLIENT,)),
+}
+
+
+def hot_functions(source: ReportInput) -> list[Block]:
+    """Return tables of application functions by self time, then one that has all frames."""
+    note = (
+        "Self time includes the libraries, interpreter and kernel code that a function calls "
+        "directly. Total time includes all its callees."
+    )
+    if source.unit == SAMPLES_UNIT:
+        note += " ± is the sampling error of self time, at 95% confidence."
+    blocks: list[Block] = [Text(note, muted=True)]
+    app_stacks = AppStacks(source.table)
+    for name, counts in _groups_to_show(source).items():
+        total = sum(counts.values())
+        blocks.append(_function_table(source, name, app_stacks.hotspots(counts), total))
+    counts = source.counts
+    name = "everything: libraries, kernel and interpreter included"
+    blocks.append(
+        _function_table(source, name, hotspots(source.table, counts), sum(counts.values()))
+    )
+    return blocks
+
+
+def layer_breakdown(source: ReportInput) -> list[Block]:
+    """Return the share of each layer, such as network or serialisation."""
+    layers = Layers(source.table, source.rules)
+    groups = _groups_to_show(source)
+    splits = {name: layers.split(counts) for name, counts in groups.items() if counts}
+    if not splits:
+        return []
+    first_split = next(iter(splits.values()))
+    rows = []
+    for layer in sorted(layers.names, key=first_split.share, reverse=True):
+        shares = [split.share(layer) for split in splits.values()]
+        if any(shares):
+            rows.append([layer, *map(percent_text, shares)])
+    rows.append([f"total {source.unit}", *(f"{split.total:,}" for split in splits.values())])
+    caption = "Share of CPU time" if source.unit == SAMPLES_UNIT else f"Share of {source.unit}"
+    note = (
+        "Each stack counts for one layer: that of the frame nearest the leaf that a rule matches."
+    )
+    columns = text_columns("Layer") + number_columns(*splits)
+    return [Text(note, muted=True), Table(columns, rows, caption)]
+
+
+def _groups_to_show(source: ReportInput) -> Groups:
+    """Return stack counts by role for a cluster; otherwise in total and by large process."""
+    if source.recorded is not None:
+        by_role = _counts_by_role(source.recorded.state)
+        if "leader" in by_role or "followers" in by_role:
+            return by_role
+    by_process = source.merged_groups()
+    total = merge_counts(by_process.values())
+    min_weight = _MIN_PROCESS_SHARE * sum(total.values())
+    large = {
+        name: counts for name, counts in by_process.items() if sum(counts.values()) >= min_weight
+    }
+    if 1 < len(large) <= _MAX_PROCESS_TABLES:
+        return {"all": total, **large}
+    return {"all": total}
+
+
+def _counts_by_role(state: RunState) -> Groups:
+    by_role = {}
+    for name, roles in _ROLE_GROUPS.items():
+        stacks = merged_stacks(state.ring, state.runtime_samples, SampleFilter(roles=roles))
+        if stacks.counts:
+            by_role[name] = stacks.counts
+    return by_role
+
+
+def _function_table(source: ReportInput, name: str, spots: Sequence[Hotspot], total: int) -> Table:
+    """Return the top functions. ``total`` includes weight without a function, such as idle time."""
+    has_samples = source.unit == SAMPLES_UNIT
+    rows = []
+    for spot in spots[:_MAX_FUNCTIONS]:
+        if spot.self_weight < _MIN_FUNCTION_SHARE * total:
+            break
+        self_share, total_share = spot.self_weight / total, spot.total / total
+        if has_samples:
+            margin = _Z_95 * sqrt(self_share * (1 - self_share) / total)
+            values = [
+                f"±{100 * margin:.1f}",
+                percent_text(total_share),
+                integer_text(spot.self_weight),
+            ]
+        else:
+            values = [percent_text(total_share), amount(spot.self_weight, source.unit)]
+        frame = source.table.display_frame(spot.frame)
+        rows.append([percent_text(self_share), *values, frame.symbol, _location(frame)])
+    headings = ("Self", "±", "Total", "Samples") if has_samples else ("Self", "Total", "Weight")
+    columns = number_columns(*headings) + code_columns("Function", "Location")
+    return Table(columns, rows, f"{name}: {amount(total, source.unit)}")
+
+
+def _location(frame: Frame) -> str:
+    return f"{frame.object}:{frame.line}" if frame.file and frame.line else frame.object

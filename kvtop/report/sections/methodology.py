@@ -1,0 +1,170 @@
+"""The section on how the data was collected, how reliable it is, and what is missing."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from kvtop.analysis.run_metrics import median_of_known
+from kvtop.events import CollectorStatus, Health, PipelineStats, StackIssueKind
+from kvtop.report.blocks import Block, Table, Text, code_columns, number_columns, text_columns
+from kvtop.report.source import RecordedRun, ReportInput
+from kvtop.state.run_state import RunState
+from kvtop.util.formatting import (
+    amount,
+    listing,
+    moment,
+    number,
+    percent_text,
+    plural,
+    span_text,
+)
+
+_MAX_STACK_ISSUES = 8
+_ISSUE_NAMES = {
+    StackIssueKind.TRUNCATED: "truncated stack",
+    StackIssueKind.MISSING_CALLER: "missing caller",
+    StackIssueKind.UNSYMBOLIZED_LEAF: "unsymbolized leaf",
+    StackIssueKind.UNSYMBOLIZED_CALLER: "unsymbolized caller",
+    StackIssueKind.LOST: "lost",
+}
+
+
+def methodology_blocks(source: ReportInput) -> list[Block]:
+    """Describe the sampling, the quality of the stacks, the overhead and the missing data."""
+    recorded = source.recorded
+    if recorded is None:
+        return [Text(sentence) for sentence in _describe_profile(source)]
+    state = recorded.state
+    blocks: list[Block] = [Text(sentence) for sentence in _describe_sampling(source, state)]
+    if state.pipeline is not None and state.pipeline.stack_issues:
+        blocks.append(_stack_issue_table(state.pipeline))
+    if state.overhead_history:
+        blocks.append(Text(_describe_overhead(state)))
+    if missing := list(_missing_data(recorded)):
+        blocks.append(Table(text_columns("Not measured", "Reason"), missing, "Missing data"))
+    return blocks
+
+
+def _describe_profile(source: ReportInput) -> Iterator[str]:
+    counts, meta = source.counts, source.profile.meta
+    description = amount(sum(counts.values()), source.unit)
+    if sampling := " at ".join(filter(None, (meta.event, meta.frequency))):
+        description += f" of {sampling}"
+    if source.seconds:
+        description += f" over {span_text(source.seconds)}"
+    yield f"{description}, in {plural(len(counts), 'distinct stack')}."
+    # Tools that omit thread IDs also omit entry points, so all stacks would look truncated.
+    if any(thread.tid for thread in source.profile.counts_by_thread):
+        yield from _describe_stack_quality(source)
+
+
+def _describe_sampling(source: ReportInput, state: RunState) -> Iterator[str]:
+    stats = state.pipeline
+    if stats is None:
+        yield "perf took no samples; see the missing data below."
+        return
+    processes = plural(len({origin.pid for origin in state.ring.origins}), "process", "processes")
+    yield (
+        f"perf record sampled {stats.event} at {stats.rate_text} with {stats.call_graph} call "
+        f"graphs: {sum(source.counts.values()):,} samples from {processes} over "
+        f"{span_text(source.seconds)}. Only time on a CPU is sampled."
+    )
+    if state.ring.event is not None:
+        yield f"Several events were sampled; this report shows only {state.ring.event}."
+    yield from _describe_stack_quality(source)
+    if throttled := sum(stream.throttled for stream in state.streams):
+        yield f"The kernel throttled sampling {plural(throttled, 'time')}."
+    if intervals := state.stress.intervals:
+        clients = max(interval.clients for interval in intervals)
+        length = median_of_known(interval.interval for interval in intervals)
+        yield (
+            f"Throughput and latency were measured by {plural(clients, 'client')}, in intervals of "
+            f"{number(length)} s. Percentiles cannot be merged, so the p99 of the run is the "
+            "median of the intervals' p99."
+        )
+
+
+def _describe_stack_quality(source: ReportInput) -> Iterator[str]:
+    counts, table = source.counts, source.table
+    total = sum(counts.values())
+    if not total:
+        return
+    truncated = sum(weight for stack, weight in counts.items() if table.is_truncated(stack))
+    unsymbolized = sum(
+        weight for stack, weight in counts.items() if table.has_unsymbolized_leaf(stack)
+    )
+    text = (
+        f"{percent_text(truncated / total)} of {amount(total, source.unit)} have a truncated "
+        f"stack, and {percent_text(unsymbolized / total)} have an unsymbolized leaf"
+    )
+    if source.recorded is not None:
+        samples, lost = source.recorded.state.samples_and_lost
+        share = percent_text(lost / (samples + lost or 1), 2)
+        text += f"; perf lost {lost:,} more ({share})" if lost else "; perf lost none"
+    yield f"{text}."
+
+
+def _stack_issue_table(stats: PipelineStats) -> Table:
+    rows = []
+    for issue in stats.stack_issues[:_MAX_STACK_ISSUES]:
+        total = stats.samples
+        if issue.kind is StackIssueKind.LOST:
+            total += issue.samples  # `stats.samples` counts only those that arrived.
+        share = percent_text(issue.samples / (total or 1))
+        rows.append((share, _ISSUE_NAMES[issue.kind], issue.object, issue.cause, issue.hint))
+    columns = [
+        *number_columns("Samples"),
+        *text_columns("Issue"),
+        *code_columns("Object"),
+        *text_columns("Cause", "Fix"),
+    ]
+    return Table(columns, rows, "Stack quality")
+
+
+def _describe_overhead(state: RunState) -> str:
+    history = state.overhead_history
+    total = median_of_known(reading.cpu_percent for reading in history)
+    perf = median_of_known(reading.perf_cpu_percent for reading in history)
+    sampler = median_of_known(reading.sampler_cpu_percent for reading in history)
+    parts = f"{number(perf)}% for perf"
+    if sampler:
+        parts += f" and {number(sampler)}% for the Python sampler"
+    return f"The median overhead was {number(total)}% of one core, including {parts}."
+
+
+def _missing_data(recorded: RecordedRun) -> Iterator[tuple[str, str]]:
+    state = recorded.state
+    if state.counters.unsupported:
+        yield listing(state.counters.unsupported), "not supported by this machine"
+    yield from collector_problems(state, recorded.start, recorded.end)
+    if not state.stress.intervals:
+        yield "throughput and latency", "kvtop's stress clients did not run"
+    if not len(state.waits.ring):
+        yield "off-CPU time", "it was not recorded"
+
+
+def collector_problems(state: RunState, start: float, end: float) -> Iterator[tuple[str, str]]:
+    """Yield the name of each collector that failed between ``start`` and ``end``, and the reason.
+
+    The reason includes a time range, unless the collector never worked and never recovered.
+    """
+    for name in sorted(state.collectors):
+        history = [status for status in state.collector_log if status.collector == name]
+        ever_worked = any(status.health is Health.OK for status in history)
+        for reason, (since, until) in _problem_periods(history).items():
+            text = reason.rstrip(".")
+            if ever_worked or until is not None:
+                until = end if until is None else until
+                text += f" ({moment(since - start)} to {moment(until - start)})"
+            yield name.replace("_", " "), text
+
+
+def _problem_periods(history: Sequence[CollectorStatus]) -> dict[str, tuple[float, float | None]]:
+    """Return when each problem first appeared and last ended; None if it never ended."""
+    periods: dict[str, tuple[float, float | None]] = {}
+    next_times = [*(status.time for status in history[1:]), None]
+    for status, next_time in zip(history, next_times, strict=False):
+        if status.reason and status.health in (Health.DEGRADED, Health.UNAVAILABLE):
+            since, _ = periods.get(status.reason, (status.time, None))
+            periods[status.reason] = since, next_time
+    return periods

@@ -1,0 +1,308 @@
+"""The metrics of a report: throughput, latency, CPU, memory, fdatasync and perf counters."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from math import inf
+
+from kvtop.analysis.run_metrics import (
+    ClientLoad,
+    client_totals,
+    cpu_cores,
+    event_rate,
+    fdatasync_p99,
+    median_of_known,
+)
+from kvtop.events import Role
+from kvtop.formats.units import SAMPLES_UNIT
+from kvtop.report.blocks import (
+    Block,
+    Chart,
+    Line,
+    Table,
+    Text,
+    Tile,
+    code_columns,
+    number_columns,
+    text_columns,
+)
+from kvtop.report.sections.target import chart_marks
+from kvtop.report.source import RecordedRun, ReportInput
+from kvtop.state.run_state import RunState
+from kvtop.util.formatting import (
+    MISSING,
+    amount,
+    duration_text,
+    integer_text,
+    moment,
+    number,
+    percent_text,
+    size_text,
+    span_text,
+)
+
+_CHARTED_EVENTS = ("context-switches", "page-faults", "cycles")
+_MAX_SERIES = 8
+"""The style sheet has this many colours."""
+_MAX_LINEAR_LATENCY_RANGE = 12.0
+"""With a wider range, a linear axis would flatten p50 onto the zero line."""
+_MIN_CHART_SECONDS = 1e-3
+
+
+def metric_blocks(recorded: RecordedRun) -> list[Block]:
+    """Return the tables and charts of everything that the recording measured."""
+    return [*_clients(recorded), *_cpu_and_memory(recorded), *_disk(recorded), *_counters(recorded)]
+
+
+def tiles(source: ReportInput) -> list[Tile]:
+    """Return the key metrics for the top of the report."""
+    if source.recorded is None:
+        return [_samples_tile(source)]
+    state = source.recorded.state
+    load_tiles = _client_tiles(state) or _cpu_tiles(state)
+    return [*load_tiles, *_fdatasync_tiles(state), _samples_tile(source)]
+
+
+def _server_labels(state: RunState) -> list[str]:
+    """Return the labels of all targets except the stress clients."""
+    targets = state.all_targets.values()
+    labels = {target.label for target in targets if target.role is not Role.CLIENT}
+    return sorted(labels | set(state.cluster.nodes))
+
+
+def _cpu_seconds_per_operation(state: RunState, clients: ClientLoad) -> float | None:
+    cores = cpu_cores(state, _server_labels(state))
+    return cores / clients.rate if cores is not None and clients.rate else None
+
+
+def _client_tiles(state: RunState) -> list[Tile]:
+    clients = client_totals(state)
+    if clients is None:
+        return []
+    throughput = f"{integer_text(clients.rate)}/s"
+    result = [Tile("Throughput", throughput, f"{clients.operations:,} operations")]
+    if clients.p99 is not None:
+        worst = f"worst {duration_text(clients.worst_p99)}"
+        result.append(Tile("p99", duration_text(clients.p99), worst))
+    if (cost := _cpu_seconds_per_operation(state, clients)) is not None:
+        result.append(Tile("CPU per operation", duration_text(cost), "all nodes together"))
+    return result
+
+
+def _cpu_tiles(state: RunState) -> list[Tile]:
+    cores = cpu_cores(state, _server_labels(state))
+    return [] if cores is None else [Tile("CPU", number(cores), "cores on average")]
+
+
+def _fdatasync_tiles(state: RunState) -> list[Tile]:
+    nodes = state.cluster.nodes
+    p99 = fdatasync_p99(state, nodes)
+    if p99 is None:
+        return []
+    note = "median" if len(nodes) == 1 else f"median, mean of {len(nodes)} nodes"
+    return [Tile("fdatasync p99", duration_text(p99), note)]
+
+
+def _samples_tile(source: ReportInput) -> Tile:
+    note = f"over {span_text(source.seconds)}" if source.seconds else "in this file"
+    if source.recorded is not None:
+        samples, lost = source.recorded.state.samples_and_lost
+        if lost:
+            note = f"{percent_text(lost / (samples + lost), 2)} lost"
+        elif samples:
+            note = "none lost"
+    weight, _, unit = amount(sum(source.counts.values()), source.unit).partition(" ")
+    return Tile("Samples" if unit == SAMPLES_UNIT else unit, weight, note)
+
+
+def _line(recorded: RecordedRun, name: str, points: Iterable[tuple[float, float | None]]) -> Line:
+    return Line(name, tuple((time - recorded.start, value) for time, value in points))
+
+
+def _chart(
+    recorded: RecordedRun,
+    title: str,
+    axis_label: str,
+    format_value: Callable[[float], str],
+    lines: Iterable[Line],
+    log_scale: bool = False,
+) -> list[Block]:
+    """Return a chart of the lines that have values, or nothing if none has."""
+    drawable = [line for line in lines if line.values]
+    if not drawable:
+        return []
+    omitted = len(drawable) - _MAX_SERIES
+    chart = Chart(
+        title,
+        axis_label,
+        format_value,
+        drawable[:_MAX_SERIES],
+        start=0.0,
+        end=max(recorded.seconds, _MIN_CHART_SECONDS),
+        marks=chart_marks(recorded),
+        log_scale=log_scale,
+        note=f"Further series not shown: {omitted}." if omitted > 0 else "",
+    )
+    return [chart]
+
+
+def _clients(recorded: RecordedRun) -> list[Block]:
+    intervals = recorded.state.stress.intervals
+    times = [interval.time for interval in intervals]
+
+    def line(name: str, values: Iterable[float | None]) -> Line:
+        return _line(recorded, name, zip(times, values, strict=True))
+
+    throughput = line("throughput", (interval.rate for interval in intervals))
+    percentiles = [
+        line("p50", (interval.p50 for interval in intervals)),
+        line("p99", (interval.p99 for interval in intervals)),
+        line("p99.9", (interval.p999 for interval in intervals)),
+    ]
+    latencies = [value for percentile in percentiles for value in percentile.values if value]
+    log_scale = bool(latencies) and max(latencies) > _MAX_LINEAR_LATENCY_RANGE * min(latencies)
+    axis_label = "latency, log scale" if log_scale else "latency"
+    clients = client_totals(recorded.state)
+    return [
+        *([_client_table(recorded, clients)] if clients is not None else []),
+        *_chart(recorded, "Throughput", "operations/s", number, [throughput]),
+        *_chart(recorded, "Client latency", axis_label, duration_text, percentiles, log_scale),
+    ]
+
+
+def _client_table(recorded: RecordedRun, clients: ClientLoad) -> Table:
+    worst_at = MISSING if clients.worst_at is None else moment(clients.worst_at - recorded.start)
+    worst_p99 = f"median; worst {duration_text(clients.worst_p99)} at {worst_at}"
+    requests = clients.operations + clients.errors
+    error_rate = f"{percent_text(clients.errors / requests, 2)} of requests" if requests else ""
+    rate_range = f"{integer_text(clients.min_rate)} to {integer_text(clients.max_rate)}"
+    reads_and_writes = f"{clients.reads:,} reads, {clients.writes:,} writes"
+    rows = [
+        ("Operations", f"{clients.operations:,}", reads_and_writes),
+        ("Throughput", f"{integer_text(clients.rate)}/s", f"intervals range from {rate_range}"),
+        ("Errors", f"{clients.errors:,}", error_rate),
+        ("p50", duration_text(clients.p50), "median of the intervals"),
+        ("p99", duration_text(clients.p99), worst_p99),
+        ("p99.9", duration_text(clients.p999), "median of the intervals"),
+    ]
+    if (cost := _cpu_seconds_per_operation(recorded.state, clients)) is not None:
+        rows.append(("CPU per operation", duration_text(cost), "all nodes together, from /proc"))
+    return Table(text_columns("Clients") + number_columns("Value") + text_columns(""), rows)
+
+
+def _cpu_and_memory(recorded: RecordedRun) -> list[Block]:
+    state = recorded.state
+    history, servers = state.cluster.usage_over_time, _server_labels(state)
+    if not history:
+        return []
+    rows, cpu_lines, memory_lines = [], [], []
+    for label in sorted(history, key=lambda label: (label not in servers, label)):
+        usage = history[label]
+        cores = ((time, _to_cores(percent)) for time, percent in usage.cpu.since(-inf))
+        cpu_lines.append(_line(recorded, label, cores))
+        memory_lines.append(_line(recorded, label, usage.rss.since(-inf)))
+        rows.append(
+            (
+                label,
+                percent_text(cpu_cores(state, [label])),
+                percent_text(_to_cores(usage.cpu.highest)),
+                size_text(usage.rss.highest),
+                integer_text(usage.threads.highest),
+            )
+        )
+    columns = text_columns("Process")
+    columns += number_columns("Mean CPU", "Peak CPU", "Peak RSS", "Peak threads")
+    return [
+        *_chart(recorded, "CPU", "share of one core", percent_text, cpu_lines),
+        *_chart(recorded, "Memory", "RSS", size_text, memory_lines),
+        Table(columns, rows, "CPU (100% is one core) and memory"),
+    ]
+
+
+def _to_cores(cpu_percent: float | None) -> float | None:
+    return None if cpu_percent is None else cpu_percent / 100
+
+
+def _disk(recorded: RecordedRun) -> list[Block]:
+    nodes = sorted(recorded.state.cluster.fdatasync_p99.items())
+    if not nodes:
+        return []
+    lines, rows = [], []
+    for name, series in nodes:
+        line = _line(recorded, name, series.since(-inf))
+        lines.append(line)
+        rows.append(
+            (name, duration_text(median_of_known(line.values)), duration_text(series.highest))
+        )
+    return [
+        *_chart(recorded, "fdatasync latency", "p99", duration_text, lines),
+        Table(text_columns("Node") + number_columns("Median p99", "Worst p99"), rows, "fdatasync"),
+    ]
+
+
+def _counters(recorded: RecordedRun) -> list[Block]:
+    state, counters = recorded.state, recorded.state.counters
+    events = [event for event in counters.events if event not in counters.unsupported]
+    counted = [
+        label
+        for label in counters.labels
+        if any(event_rate(state, [label], event) is not None for event in events)
+    ]
+    if not counted:
+        return []
+    servers = _server_labels(state)
+    labels = [label for label in counted if label in servers] or counted
+
+    blocks: list[Block] = []
+    for event in _CHARTED_EVENTS:
+        if event in events:
+            lines = [
+                _line(recorded, label, series.since(-inf))
+                for label in labels
+                if (series := counters.series(label, event)) is not None
+            ]
+            blocks += _chart(recorded, event, "per second", number, lines)
+    return [*blocks, *_counter_table(state, events, labels)]
+
+
+def _counter_table(state: RunState, events: Sequence[str], labels: Sequence[str]) -> list[Block]:
+    shown = labels[:_MAX_SERIES]
+    columns = code_columns("Counter") + number_columns(*shown)
+    rows = [[event, *(_rate_text(state, label, event) for label in shown)] for event in events]
+    if "cycles" in events and "instructions" in events:
+        rows.append(["instructions per cycle", *(number(_ipc(state, label)) for label in shown)])
+    note = "Mean rates per second while each process ran. Clocks are in CPU seconds per second."
+
+    clients = client_totals(state)
+    if clients is not None and clients.rate:
+        columns += number_columns("per operation")
+        costs = {
+            event: _per_operation_text(state, labels, event, clients.operations) for event in events
+        }
+        for row in rows:
+            row.append(costs.get(row[0], MISSING))
+        note += " The values per operation include all servers, even those not shown."
+    return [Table(columns, rows, "Counters"), Text(note, muted=True)]
+
+
+def _counts_milliseconds(event: str) -> bool:
+    return event.endswith("-clock")
+
+
+def _rate_text(state: RunState, label: str, event: str) -> str:
+    rate = event_rate(state, [label], event)
+    if rate is not None and _counts_milliseconds(event):
+        rate /= 1e3
+    return number(rate)
+
+
+def _per_operation_text(state: RunState, labels: Sequence[str], event: str, operations: int) -> str:
+    totals = (state.counters.total(label, event) for label in labels)
+    cost = sum(total.amount for total in totals if total is not None) / operations
+    return duration_text(cost / 1e3) if _counts_milliseconds(event) else number(cost)
+
+
+def _ipc(state: RunState, label: str) -> float | None:
+    cycles = event_rate(state, [label], "cycles")
+    instructions = event_rate(state, [label], "instructions")
+    return instructions / cycles if cycles and instructions is not None else None

@@ -1,0 +1,91 @@
+"""The sections for the trace views: system calls, locks, run queue, block I/O and memory."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+
+from kvtop.events import pid_on_host
+from kvtop.events.trace import TraceCoverage, TraceReading
+from kvtop.report.blocks import Section, Table, Text, code_columns, number_columns
+from kvtop.report.source import RecordedRun
+from kvtop.util.formatting import (
+    duration_text,
+    moment,
+    number,
+    percent_text,
+    plural,
+    size_text,
+    span_text,
+)
+from kvtop.widgets.trace_tables import (
+    LAYOUTS,
+    METRICS,
+    TEXT_COLUMNS,
+    TraceLayout,
+    TraceLine,
+    merged,
+)
+
+_MAX_ROWS = 8
+_FULL_COVERAGE = 0.995
+"""Anything above this would be printed as 100%."""
+_FORMATTERS: dict[str, Callable[[float | None], str]] = {
+    "count": number,
+    "bytes": size_text,
+    "share": percent_text,
+    "seconds": duration_text,
+}
+
+
+def trace_sections(recorded: RecordedRun) -> Iterator[Section]:
+    """Yield a section for each trace view that recorded something, from its fullest reading."""
+    labels = {pid: label for label, pid in recorded.state.all_targets}
+    for view, layout in LAYOUTS.items():
+        if reading := recorded.state.traces.most_complete(view):
+            description = _describe_coverage(reading.coverage, recorded.start)
+            if layout.note:
+                description += f" {_capitalize(layout.note)}."
+            blocks = Text(description), _table(reading, labels, layout)
+            yield Section(str(view).replace("_", ""), layout.name, blocks)
+
+
+def _describe_coverage(coverage: TraceCoverage, start: float) -> str:
+    text = (
+        f"Covers the {span_text(round(coverage.seconds, 1))} up to {moment(coverage.time - start)}"
+    )
+    if coverage.share < _FULL_COVERAGE:
+        text += f" (traced for {percent_text(coverage.share, 0)} of that time)"
+    text += f", at {number(coverage.event_rate)} events/s"
+    if coverage.lost:
+        text += f"; {plural(coverage.lost, 'event')} lost"
+    return f"{text}."
+
+
+def _table(reading: TraceReading, labels: Mapping[int, str], layout: TraceLayout) -> Table:
+    def process_name(pid: int, comm: str) -> str:
+        return labels.get(pid) or f"{comm}({pid_on_host(pid)})"
+
+    keys = max(layout.groupings, key=len)  # the most detailed grouping
+    lines = merged(reading.rows, keys, process_name)
+    lines.sort(key=lambda line: (-line.total, -line.count, *(line.texts[key] for key in keys)))
+    rows = [
+        [line.texts[key] for key in keys]
+        + [_format_metric(line, metric, reading.coverage) for metric in layout.metrics]
+        for line in lines[:_MAX_ROWS]
+    ]
+    columns = code_columns(*(_capitalize(TEXT_COLUMNS[key].title) for key in keys))
+    columns += number_columns(*map(_capitalize, layout.metrics.values()))
+    caption = f"Top {_MAX_ROWS} of {len(lines):,}" if len(lines) > _MAX_ROWS else ""
+    return Table(columns, rows, caption)
+
+
+def _format_metric(line: TraceLine, metric: str, coverage: TraceCoverage) -> str:
+    if metric == "failed":
+        return ", ".join(f"{error} {count:,}" for error, count in line.errors.most_common(3))
+    unit, compute = METRICS[metric]
+    return _FORMATTERS[unit](compute(line, coverage))
+
+
+def _capitalize(text: str) -> str:
+    """Unlike `str.capitalize`, leave acronyms alone."""
+    return text[:1].upper() + text[1:]
