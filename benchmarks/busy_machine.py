@@ -1,10 +1,12 @@
-"""What kvtop records on a full machine, beside plain ``perf record`` of the same program, by turns.
+"""Check how many events kvtop captures on a saturated host, compared with plain ``perf record``.
 
-``python -m benchmarks.busy_machine [--loops 8] [--rounds 2] [--seconds 5] [WAY ...]``: ``--loops``
-programs do nothing but compute meanwhile. A line for each way: kvtop's events in percent of perf's,
-and the seconds until each had its first one. Samples are counted for each second of CPU time that
-the program had, other events for each time that it left a CPU, as the kernel counts both. A program
-called perf that comes first in PATH is what both start.
+    python -m benchmarks.busy_machine [--loops 8] [--rounds 2] [--seconds 5] [MODE ...]
+
+``--loops`` busy loops run in the background. For each mode, a line shows kvtop's events as a
+percentage of perf's, and the time to the first event of each. CPU samples are normalized by the
+program's CPU time, and other events by its context switches.
+
+Both use the first ``perf`` in PATH, so a wrapper script can simulate a slow one.
 """
 
 from __future__ import annotations
@@ -53,52 +55,49 @@ with tempfile.TemporaryFile(dir="/var/tmp") as file:
     print(flush=True)
     work(file)
 """
-SAMPLED = "attach", "command", "cluster"
+SAMPLING_MODES = "attach", "command", "cluster"
 TOOLS = {TraceView.SYSCALLS: Syscalls, TraceView.RUN_QUEUE: SchedLatency}
-WAYS = *SAMPLED, "waits", TraceView.LOCKS, *TOOLS, TraceView.BLOCK_IO
-TOO_LONG = 60.0
-SETTLED = 10.0
-"""Seconds until a plain perf records for certain; nothing tells."""
+MODES = *SAMPLING_MODES, "waits", TraceView.LOCKS, *TOOLS, TraceView.BLOCK_IO
+TIMEOUT_SECONDS = 60.0
+PERF_STARTUP_SECONDS = 10.0
+"""Plain perf gives no sign that it has started, so it gets a generous time."""
 
 
-class Measured(NamedTuple):
-    """Events for what the program did, and seconds until the first."""
+class Measurement(NamedTuple):
+    events_per_unit: float
+    """Events per second of CPU time, or per context switch."""
+    startup_seconds: float
 
-    share: float
-    first: float
 
+class EventCounter:
+    """Collects the events of one mode from kvtop's session."""
 
-class Count:
-    """Events as kvtop's session tells them."""
-
-    def __init__(self, way: str) -> None:
-        self._way = way
-        self.first = 0.0
+    def __init__(self, mode: str) -> None:
+        self._mode = mode
+        self.first_event_at = 0.0
         self.times: list[float] = []
         self.rates: list[float] = []
 
-    def take(self, event: Event) -> None:
-        """Every event of the session."""
-        before = len(self.times) + len(self.rates)
-        if isinstance(event, SampleBatch) and self._way in SAMPLED:
+    def add(self, event: Event) -> None:
+        if isinstance(event, SampleBatch) and self._mode in SAMPLING_MODES:
             self.times += [sample.time for sample in event.samples]
-        elif isinstance(event, WaitStats) and self._way == "waits" and event.waits_with_stacks:
+        elif isinstance(event, WaitStats) and self._mode == "waits" and event.waits_with_stacks:
             self.rates.append(event.switch_rate)
-        elif isinstance(event, TraceReading) and event.view == self._way and event.rows:
+        elif isinstance(event, TraceReading) and event.view == self._mode and event.rows:
             rate = event.coverage.event_rate
             if event.view == TraceView.BLOCK_IO:
-                # The others are the rest of the machine's.
+                # This view is system-wide, so count only the requests of our program.
                 rows = [row for row in event.rows if isinstance(row, BlockRow)]
                 own = sum(row.requests.count for row in rows if row.comm == "paced")
                 rate = own / event.coverage.seconds
             self.rates.append(rate)
-        if not before and (self.times or self.rates):
-            self.first = time.monotonic()
+        if not self.first_event_at and (self.times or self.rates):
+            self.first_event_at = time.monotonic()
 
 
 @contextmanager
 def running(*codes: str) -> Iterator[list[int]]:
-    """Python programs that have said that they begin, by PID."""
+    """Run Python programs, and yield their PIDs once each has printed a line."""
     commands = [[sys.executable, "-c", code] for code in codes]
     options: dict[str, Any] = {"stdout": subprocess.PIPE, "preexec_fn": restore_priority}
     children = [subprocess.Popen(command, **options) for command in commands]
@@ -113,135 +112,139 @@ def running(*codes: str) -> Iterator[list[int]]:
             child.communicate()
 
 
-def done(way: str, pids: list[int]) -> float:
-    """What these processes have done so far that should show."""
-    if way in SAMPLED:
+def work_done(mode: str, pids: list[int]) -> float:
+    """Return the CPU seconds or the context switches of these processes so far."""
+    if mode in SAMPLING_MODES:
         return sum(sum(psutil.Process(pid).cpu_times()[:2]) for pid in pids)
     return sum(count_switches(pids).values())
 
 
-def pids_of(session: LocalSession) -> list[int]:
-    """The processes that are profiled now."""
+def profiled_pids(session: LocalSession) -> list[int]:
     return [target.pid for target in session.state.targets.values()]
 
 
-async def by_kvtop(way: str, seconds: float) -> Measured:
-    """A run of kvtop without a screen."""
-    with running(*([] if way in ("command", "cluster") else [code_of(way)])) as pids:
+async def measure_kvtop(mode: str, seconds: float) -> Measurement:
+    """Measure with a headless kvtop session."""
+    with running(*([] if mode in ("command", "cluster") else [program_source(mode)])) as pids:
         config = load(build_parser().parse_args(["--attach", str(pids[0])] if pids else []))
-        if way == "command":
+        if mode == "command":
             config = replace(config, command=(sys.executable, "-c", SPIN))
         session = make_session(config)
-        count = Count(way)
+        count = EventCounter(mode)
         emit = session.emit
 
         def listen(event: Event) -> None:
-            count.take(event)
+            count.add(event)
             emit(event)
 
         session.emit = listen  # type: ignore[method-assign]
         began = time.monotonic()
         try:
             await session.start()
-            if way == "waits":
+            if mode == "waits":
                 session.collectors.follow_waits(True)
-            elif way not in SAMPLED:
-                session.collectors.follow_tool(TraceView(way))
+            elif mode not in SAMPLING_MODES:
+                session.collectors.follow_tool(TraceView(mode))
             while not count.times and len(count.rates) < 2:
-                if time.monotonic() > began + TOO_LONG:
-                    return Measured(0.0, TOO_LONG)
+                if time.monotonic() > began + TIMEOUT_SECONDS:
+                    return Measurement(0.0, TIMEOUT_SECONDS)
                 await asyncio.sleep(0.05)
-            first, before = time.monotonic(), done(way, pids_of(session))
+            start, before = time.monotonic(), work_done(mode, profiled_pids(session))
             await asyncio.sleep(seconds)
-            # With the clients of a cluster: they come after its first samples.
-            end, did = time.monotonic(), done(way, pids_of(session)) - before
-            limit = end + TOO_LONG
-            # They come late at first: perf script reads symbols.
-            while way in SAMPLED and count.times[-1] < end < time.monotonic() < limit:  # noqa: ASYNC110
+            # Get the PIDs again, because a cluster's clients start after its first samples.
+            end, work = time.monotonic(), work_done(mode, profiled_pids(session)) - before
+            limit = end + TIMEOUT_SECONDS
+            # Samples arrive late at first, while perf script loads symbols.
+            while mode in SAMPLING_MODES and count.times[-1] < end and time.monotonic() < limit:  # noqa: ASYNC110
                 await asyncio.sleep(0.05)
         finally:
             await session.stop()
         if count.rates:
-            # The first are of seconds in which it began.
-            shown = statistics.mean(count.rates[2:]) * (end - first)
+            # The first two readings cover the start of the collector.
+            captured = statistics.mean(count.rates[2:]) * (end - start)
         else:
-            shown = sum(first < at <= end for at in count.times)
-        return Measured(shown / did, count.first - began)
+            captured = sum(start < timestamp <= end for timestamp in count.times)
+        return Measurement(captured / work, count.first_event_at - began)
 
 
-def by_perf(way: str, seconds: float) -> Measured:
-    """The same by ``perf record``."""
-    with tempfile.TemporaryDirectory() as directory, program(way) as pids:
+def measure_perf(mode: str, seconds: float) -> Measurement:
+    """Measure with plain ``perf record``."""
+    with tempfile.TemporaryDirectory() as directory, workload(mode) as pids:
         data = Path(directory) / "perf.data"
         command = ["perf", "record", "-q", "-k", "CLOCK_MONOTONIC", "-o", str(data)]
-        command += events_of(way, pids)
+        command += perf_event_options(mode, pids)
         began = time.monotonic()
         record = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
-        time.sleep(SETTLED)
-        first, before = time.monotonic(), done(way, pids)
+        time.sleep(PERF_STARTUP_SECONDS)
+        start, before = time.monotonic(), work_done(mode, pids)
         time.sleep(seconds)
-        end, did = time.monotonic(), done(way, pids) - before
+        end, work = time.monotonic(), work_done(mode, pids) - before
         record.terminate()
         record.wait()
         script = ["perf", "script", "-i", str(data), "-F", "time"]
         text = subprocess.run(script, capture_output=True, text=True, check=True).stdout
     times = [float(line.strip().rstrip(":")) for line in text.splitlines()]
-    return Measured(sum(first < at <= end for at in times) / did, min(times, default=end) - began)
+    return Measurement(
+        sum(start < timestamp <= end for timestamp in times) / work, min(times, default=end) - began
+    )
 
 
 @contextmanager
-def program(way: str) -> Iterator[list[int]]:
-    """What ``perf record`` looks at."""
-    if way != "cluster":
-        with running(code_of(way)) as pids:
+def workload(mode: str) -> Iterator[list[int]]:
+    """Start the workload of a mode, and yield its PIDs."""
+    if mode != "cluster":
+        with running(program_source(mode)) as pids:
             yield pids
         return
     with TemporaryCluster(Start()):
-        everyone = psutil.Process().children(recursive=True)
-        yield [one.pid for one in everyone if "kvtop.workload" in " ".join(one.cmdline())]
+        children = psutil.Process().children(recursive=True)
+        yield [child.pid for child in children if "kvtop.workload" in " ".join(child.cmdline())]
 
 
-def code_of(way: str) -> str:
-    """The program to look at."""
-    return SPIN if way in SAMPLED else PACED
+def program_source(mode: str) -> str:
+    return SPIN if mode in SAMPLING_MODES else PACED
 
 
-def events_of(way: str, pids: list[int]) -> list[str]:
-    """What kvtop records for it, as options of ``perf record``."""
+def perf_event_options(mode: str, pids: list[int]) -> list[str]:
+    """Return the options of ``perf record`` that select the same events as kvtop does."""
     target = ["-p", ",".join(map(str, pids))]
-    if way in SAMPLED:
+    if mode in SAMPLING_MODES:
         return ["-F", "99", *target]
-    if way == "waits":
+    if mode == "waits":
         return ["-e", "context-switches", "-c", "1", *target]
-    if way == TraceView.LOCKS:
+    if mode == TraceView.LOCKS:
         return ["-e", "syscalls:sys_enter_futex", "--filter", "op != 1 && op != 129", *target]
-    if way == TraceView.BLOCK_IO:
+    if mode == TraceView.BLOCK_IO:
         return ["-a", "-e", "block:block_rq_issue", "--filter", 'comm == "paced"']
-    command = TOOLS[TraceView(way)](pids).command(tuple(pids))
+    command = TOOLS[TraceView(mode)](pids).command(tuple(pids))
     output = command.index("-o")
     return command[command.index("-e") : output] + command[output + 2 :]
 
 
+def average(measurements: list[Measurement]) -> Measurement:
+    return Measurement(*map(statistics.mean, zip(*measurements, strict=True)))
+
+
 def main() -> None:
-    """Measure, and print a line for each way."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--loops", type=int, default=8)
     parser.add_argument("--rounds", type=int, default=2)
     parser.add_argument("--seconds", type=float, default=5.0)
-    parser.add_argument("ways", nargs="*", default=WAYS)
+    parser.add_argument("modes", nargs="*", default=MODES)
     options = parser.parse_args()
     with running(*[SPIN] * options.loops):
-        for way in options.ways:
-            mine, plain = [], []
+        for mode in options.modes:
+            kvtop_results, perf_results = [], []
             for _ in range(options.rounds):
                 with yielding_cpu():  # as kvtop's command does
-                    mine.append(asyncio.run(by_kvtop(way, options.seconds)))
-                plain.append(by_perf(way, options.seconds))
-            shares = [statistics.mean(one.share for one in some) for some in (mine, plain)]
-            firsts = [statistics.mean(one.first for one in some) for some in (mine, plain)]
+                    kvtop_results.append(asyncio.run(measure_kvtop(mode, options.seconds)))
+                perf_results.append(measure_perf(mode, options.seconds))
+            kvtop, perf = average(kvtop_results), average(perf_results)
+            ratio = kvtop.events_per_unit / perf.events_per_unit if perf.events_per_unit else 0
             print(
-                f"{way:10} {shares[0] / shares[1] if shares[1] else 0:5.0%} of {shares[1]:.2f}, "
-                f"the first after {firsts[0]:.1f} s (perf: {firsts[1]:.1f} s)",
+                f"{mode:10} {ratio:5.0%} of {perf.events_per_unit:.2f}, "
+                f"first event after {kvtop.startup_seconds:.1f} s "
+                f"(perf: {perf.startup_seconds:.1f} s)",
                 flush=True,
             )
 

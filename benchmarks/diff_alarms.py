@@ -1,16 +1,18 @@
-"""How often `kvtop diff` raises a false alarm, and whether it finds what was planted.
+"""Measure the false alarm rate of ``kvtop diff`` and its power to find planted regressions.
 
     python benchmarks/diff_alarms.py record DIR --same 26 --planted 6 --seconds 20
-    python benchmarks/diff_alarms.py judge DIR --pairs 50
+    python benchmarks/diff_alarms.py evaluate DIR --pairs 50
     python benchmarks/diff_alarms.py simulate --pairs 400
     python benchmarks/diff_alarms.py drift --pairs 1000
 
-``record`` runs the built-in cluster again and again, the planted runs spread among the others: in
-those `StateMachine.apply_batch` counts to LOOPS before it begins (an import hook adds the line; no
-file of kvtop is touched). ``judge`` compares pairs of runs of the same build, neighbours in time
-first, and each planted run with the same one before it. ``simulate`` draws the samples of made-up
-programs whose functions have known shares. ``drift`` does the same for a metric with
-autocorrelated noise.
+``record`` records the built-in cluster many times. In some runs, hooks/slow_apply adds an empty
+loop to `StateMachine.apply_batch`.
+
+``evaluate`` compares pairs of unmodified runs, those closest in time first, and each planted run
+with the unmodified run before it.
+
+``simulate`` compares synthetic profiles whose functions have known shares, and ``drift`` compares
+a synthetic metric with autocorrelated noise.
 """
 
 from __future__ import annotations
@@ -21,8 +23,9 @@ import os
 import random
 import subprocess
 import sys
-import tempfile
 from collections import Counter
+from collections.abc import Callable
+from itertools import chain, islice
 from pathlib import Path
 
 from kvtop.compare.comparison import Comparison, compare
@@ -35,58 +38,22 @@ from kvtop.compare.statistics import Estimate, Observation, difference, estimate
 from kvtop.profile.stacks import StackTable, merge_counts
 
 CONDITIONS = ("cpu/op>5%", "ops/s<-5%", "p50>5%", "p99>10%", "p99.9>10%", "context-switches/op>5%")
-HOOK = """\
-import importlib.machinery
-import os
-import sys
-
-NAME = "kvtop.workload.node.state_machine"
-WHERE = "            commands = kv.Batch.FromString(data)"
-LOOP = "            for _ in range({loops}):\\n                pass\\n"
-
-
-class Loader(importlib.machinery.SourceFileLoader):
-    def path_stats(self, path):
-        raise OSError("no cached code")
-
-    def set_data(self, path, data, **options):
-        pass
-
-    def get_data(self, path):
-        text = super().get_data(path).decode()
-        assert WHERE in text
-        loop = LOOP.format(loops=os.environ["KVTOP_PLANTED_LOOPS"])
-        return text.replace(WHERE, loop + WHERE, 1).encode()
-
-
-class Finder:
-    @staticmethod
-    def find_spec(name, path=None, target=None):
-        if name != NAME:
-            return None
-        spec = importlib.machinery.PathFinder.find_spec(name, path)
-        spec.loader = Loader(name, spec.origin)
-        return spec
-
-
-sys.meta_path.insert(0, Finder)
-"""
+HOOK_DIRECTORY = Path(__file__).resolve().parent / "hooks" / "slow_apply"
 
 
 def record(directory: Path, same: int, planted: int, seconds: int, loops: int) -> None:
-    """Write same-NN.kvtop and planted-NN.kvtop; a planted one follows every few of the same."""
+    """Write same-NN.kvtop and, spread evenly among them, planted-NN.kvtop."""
     directory.mkdir(parents=True, exist_ok=True)
-    every = max(same // max(planted, 1), 1)
-    with tempfile.TemporaryDirectory() as hook:
-        (Path(hook) / "sitecustomize.py").write_text(HOOK)
-        slow = {**os.environ, "PYTHONPATH": hook, "KVTOP_PLANTED_LOOPS": str(loops)}
-        for number in range(same):
-            _run(directory / f"same-{number:02}.kvtop", seconds, dict(os.environ))
-            if number % every == every - 1 and number // every < planted:
-                _run(directory / f"planted-{number:02}.kvtop", seconds, slow)
+    stride = max(same // max(planted, 1), 1)
+    planted_numbers = range(stride - 1, same, stride)[:planted]
+    hooked = {**os.environ, "PYTHONPATH": str(HOOK_DIRECTORY), "KVTOP_PLANTED_LOOPS": str(loops)}
+    for number in range(same):
+        _record_run(directory / f"same-{number:02}.kvtop", seconds, dict(os.environ))
+        if number in planted_numbers:
+            _record_run(directory / f"planted-{number:02}.kvtop", seconds, hooked)
 
 
-def _run(path: Path, seconds: int, environment: dict[str, str]) -> None:
+def _record_run(path: Path, seconds: int, environment: dict[str, str]) -> None:
     path.unlink(missing_ok=True)
     command = [sys.executable, "-m", "kvtop", "--batch", "--once", "--duration", str(seconds)]
     subprocess.run(
@@ -99,46 +66,43 @@ def _run(path: Path, seconds: int, environment: dict[str, str]) -> None:
     print(path.name, flush=True)
 
 
-def judge(directory: Path, pairs: int, skip: float) -> None:
-    """Print how many pairs of the same build fail, and what is found of the planted runs."""
+def evaluate(directory: Path, pairs: int, skip: float) -> None:
+    """Print how many pairs of unmodified runs fail, and the findings for the planted runs."""
     same = sorted(directory.glob("same-*.kvtop"))
     opened = open_pair([*map(str, same)], [], Selection(skip=skip))
     runs = opened.before
-    chosen = [
-        (first, runs[at + step])
-        for step in range(1, len(runs))
-        for at, first in enumerate(runs)
-        if at + step < len(runs)
-    ][:pairs]
+    by_distance = (zip(runs, runs[step:], strict=False) for step in range(1, len(runs)))
+    chosen = list(islice(chain.from_iterable(by_distance), pairs))
     alarms: Counter[str] = Counter()
-    any_alarm = inconclusive = functions = 0
+    failed_pairs = inconclusive = with_changed_function = 0
     for first, second in chosen:
         result = compare_with_conditions(Pair([first], [second], opened.table))
         failed = [
             verdict.condition.text for verdict in result.verdicts if verdict.status is Status.FAIL
         ]
         alarms.update(failed)
-        any_alarm += bool(failed)
         if result.status is Status.INCONCLUSIVE:
             inconclusive += 1
         if failed:
+            failed_pairs += 1
             print(f"  {first.name} and {second.name}: {failed}", flush=True)
-        functions += any(f.self_time.significant(result.alpha) for f in result.functions)
+        if any(function.self_time.significant(result.alpha) for function in result.functions):
+            with_changed_function += 1
     print(f"{len(chosen)} pairs of the same build, {len(CONDITIONS)} conditions together:")
-    print(f"  {any_alarm} pairs fail; by condition: {dict(alarms) or 'none'}")
+    print(f"  {failed_pairs} pairs fail; by condition: {dict(alarms) or 'none'}")
     print(f"  {inconclusive} pairs are inconclusive: past a limit, but not significantly")
-    print(f"  {functions} pairs in which a function is called changed")
+    print(f"  {with_changed_function} pairs report a changed function")
     for path in sorted(directory.glob("planted-*.kvtop")):
         before = directory / path.name.replace("planted", "same")
         print_planted(f"{before.stem} and {path.stem}", compare_files([before], [path], skip))
     planted = sorted(directory.glob("planted-*.kvtop"))
     if len(planted) > 1:
         befores = [directory / path.name.replace("planted", "same") for path in planted]
-        print_planted(f"{len(planted)} runs a side", compare_files(befores, planted, skip))
+        print_planted(f"{len(planted)} runs per side", compare_files(befores, planted, skip))
 
 
 def simulate(pairs: int) -> None:
-    """Print how often equal runs raise an alarm, and 10 points more of a function are found."""
+    """Print the false alarm rate, and the detection rate for a rise by 10 percentage points."""
     rng = random.Random(5)
     print("samples  program  alarms  named, from 5%, 15%, 30%")
     for samples in (500, 1000, 2000):
@@ -189,14 +153,17 @@ def noisy_run(
 
 
 def detected_function(
-    rng: random.Random, samples: int, bursts: float, start: float, more: float
+    rng: random.Random, samples: int, bursts: float, start: float, increase: float
 ) -> str:
-    """The function that `kvtop diff` names where f0 gains so much; f1 may work in bursts."""
+    """Return the function that is blamed when the share of f0 rises by ``increase``.
+
+    ``bursts`` is the relative standard deviation of f1's share between blocks.
+    """
     table = StackTable()
     stacks = [table.stack_id([table.frame_id(f"f{n}", "/bin/shop")]) for n in range(10)]
     weights = [rng.uniform(0.1, 1.0) for _ in stacks[1:]]
     runs = []
-    for share in (start, start + more):
+    for share in (start, start + increase):
         blocks = []
         for _ in range(6):
             shares = [share, *((1 - share) * weight / sum(weights) for weight in weights)]
@@ -210,19 +177,19 @@ def detected_function(
 
 
 def compare_files(before: list[Path], after: list[Path], skip: float) -> Comparison:
-    """The comparison with the conditions above."""
+    """Compare recordings under `CONDITIONS`."""
     return compare_with_conditions(
         open_pair([*map(str, before)], [*map(str, after)], Selection(skip=skip))
     )
 
 
 def compare_with_conditions(pair: Pair) -> Comparison:
-    """Every condition, at the confidence that is kvtop's own."""
+    """Compare under `CONDITIONS`, at the default confidence level."""
     return compare(pair, [parse_condition(text) for text in CONDITIONS])
 
 
 def print_planted(title: str, result: Comparison) -> None:
-    """One planted comparison in three lines."""
+    """Summarize the comparison with a planted run."""
     cpu = next(m for m in result.metrics if m.metric.name == "cpu/op").change
     assert cpu.relative is not None and cpu.p is not None
     print(f"{title}: cpu/op {100 * cpu.relative:+.1f}% (p = {cpu.p:.2g})")
@@ -237,25 +204,28 @@ def print_planted(title: str, result: Comparison) -> None:
 
 
 def main() -> None:
-    """Read the command line."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("do", choices=("record", "judge", "simulate", "drift"))
-    parser.add_argument("directory", type=Path, nargs="?", default=Path())
-    parser.add_argument("--same", type=int, default=26)
-    parser.add_argument("--planted", type=int, default=6)
-    parser.add_argument("--seconds", type=int, default=20)
-    parser.add_argument("--loops", type=int, default=2500)
-    parser.add_argument("--pairs", type=int, default=50)
-    parser.add_argument("--skip", type=float, default=2.0)
-    chosen = parser.parse_args()
-    if chosen.do == "record":
-        record(chosen.directory, chosen.same, chosen.planted, chosen.seconds, chosen.loops)
-    elif chosen.do == "simulate":
-        simulate(chosen.pairs)
-    elif chosen.do == "drift":
-        drift(chosen.pairs)
-    else:
-        judge(chosen.directory, chosen.pairs, chosen.skip)
+    commands = parser.add_subparsers(required=True)
+
+    def add_command(function: Callable[..., None]) -> argparse.ArgumentParser:
+        command = commands.add_parser(function.__name__, help=function.__doc__)
+        command.set_defaults(function=function)
+        return command
+
+    command = add_command(record)
+    command.add_argument("directory", type=Path)
+    command.add_argument("--same", type=int, default=26, help="number of unmodified runs")
+    command.add_argument("--planted", type=int, default=6, help="number of slower runs")
+    command.add_argument("--seconds", type=int, default=20)
+    command.add_argument("--loops", type=int, default=2500, help="iterations of the planted loop")
+    command = add_command(evaluate)
+    command.add_argument("directory", type=Path)
+    command.add_argument("--pairs", type=int, default=50)
+    command.add_argument("--skip", type=float, default=2.0, help="seconds of warm-up to ignore")
+    for function in (simulate, drift):
+        add_command(function).add_argument("--pairs", type=int, default=50)
+    options = vars(parser.parse_args())
+    options.pop("function")(**options)
 
 
 if __name__ == "__main__":

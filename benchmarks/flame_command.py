@@ -1,9 +1,9 @@
-"""CPU time of ``kvtop flame`` as a whole process, beside flamegraph.pl and inferno where installed.
+"""Measure the CPU time of ``kvtop flame``, and of flamegraph.pl and inferno if they are installed.
 
-python benchmarks/flame_command.py
+    python -m benchmarks.flame_command [--rounds 5] [--stacks 20000 100000]
 
-Best of some runs each, user + system, loading of the interpreter included. The profile is made up
-(``benchmarks.micro.profile``): stacks of some 25 frames, and perf's text of 100,000 of them.
+Each result is the best of several runs, in user plus system time, including interpreter startup.
+The profiles are synthetic (``benchmarks.micro.profile``), with about 25 frames per stack.
 """
 
 from __future__ import annotations
@@ -23,11 +23,9 @@ from kvtop.formats.folded import write_folded
 from kvtop.formats.svg.write import SvgMeta, write_svg
 from kvtop.profile.stacks import StackTable
 
-SAMPLES = 100_000
 
-
-def perf_text(table: StackTable, counts: dict[int, int]) -> str:
-    """What ``perf script`` would print of ``SAMPLES`` samples."""
+def perf_text(table: StackTable, counts: dict[int, int], samples: int) -> str:
+    """Draw random samples from a profile, and format them as ``perf script`` does."""
     texts = {}
     for stack in counts:
         lines = []
@@ -35,15 +33,15 @@ def perf_text(table: StackTable, counts: dict[int, int]) -> str:
             frame = table.frame(frame_id)
             lines.append(f"\t{4096 + 16 * frame_id:16x} {frame.symbol}+0x4 (/lib/{frame.object})")
         texts[stack] = "\n".join(lines)
-    chosen = random.Random(1).choices(list(counts), list(counts.values()), k=SAMPLES)
+    chosen = random.Random(1).choices(list(counts), list(counts.values()), k=samples)
     return "".join(
         f"server  4211 [000] {100 + n / 1000:.6f}:   10101010 cpu-clock:pppH: \n{texts[stack]}\n\n"
         for n, stack in enumerate(chosen)
     )
 
 
-def cpu_of(command: list[str], source: Path, rounds: int) -> float:
-    """Seconds of the process, its children included; its output is thrown away."""
+def best_cpu_seconds(command: list[str], source: Path, rounds: int) -> float:
+    """Return the lowest CPU time of a command and its children, with ``source`` as input."""
     best = float("inf")
     for _ in range(rounds):
         before = resource.getrusage(resource.RUSAGE_CHILDREN)
@@ -55,34 +53,38 @@ def cpu_of(command: list[str], source: Path, rounds: int) -> float:
     return best
 
 
+def svg_writer_seconds(table: StackTable, counts: dict[int, int]) -> float:
+    started_at = time.process_time()
+    write_svg({"": counts}, table, SvgMeta("benchmark"))
+    return time.process_time() - started_at
+
+
 def main() -> None:
-    """Print one line a figure."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=5)
-    rounds = parser.parse_args().rounds
+    parser.add_argument("--stacks", type=int, nargs="+", default=[20_000, 100_000])
+    parser.add_argument("--samples", type=int, default=100_000, help="in the perf script text")
+    options = parser.parse_args()
     kvtop = [sys.executable, "-m", "kvtop", "flame"]
-    others = [name for name in ("flamegraph.pl", "inferno-flamegraph") if shutil.which(name)]
-    with tempfile.TemporaryDirectory(prefix="kvtop-") as folder:
-        for stacks in (20_000, 100_000):
+    tools = {"kvtop flame": kvtop}
+    tools |= {
+        name: [name] for name in ("flamegraph.pl", "inferno-flamegraph") if shutil.which(name)
+    }
+    with tempfile.TemporaryDirectory(prefix="kvtop-") as directory:
+        source = Path(directory, "input")
+        for stacks in options.stacks:
             table = StackTable()
             counts = make_fold(table, stacks)
-            if stacks == 20_000:
-                best = float("inf")
-                for _ in range(2 * rounds):
-                    start = time.process_time()
-                    write_svg({"": counts}, table, SvgMeta("benchmark"))
-                    best = min(best, time.process_time() - start)
+            if stacks == options.stacks[0]:
+                best = min(svg_writer_seconds(table, counts) for _ in range(2 * options.rounds))
                 print(f"write_svg alone, {stacks:,} stacks: {best:.3f} s")
-                text = Path(folder, "text")
-                text.write_text(perf_text(table, counts))
-                spent = cpu_of(kvtop, text, rounds)
-                print(f"perf script's text, {SAMPLES:,} samples -> SVG: {spent:.2f} s")
-            source = Path(folder, "folded")
+                source.write_text(perf_text(table, counts, options.samples))
+                seconds = best_cpu_seconds(kvtop, source, options.rounds)
+                print(f"perf script text, {options.samples:,} samples -> SVG: {seconds:.2f} s")
             source.write_text(write_folded(counts, table))
-            for command in (kvtop, *([name] for name in others)):
-                spent = cpu_of(command, source, rounds)
-                name = "kvtop flame" if command is kvtop else command[0]
-                print(f"{name}, {stacks:,} folded stacks -> SVG: {spent:.2f} s")
+            for name, command in tools.items():
+                seconds = best_cpu_seconds(command, source, options.rounds)
+                print(f"{name}, {stacks:,} folded stacks -> SVG: {seconds:.2f} s")
 
 
 if __name__ == "__main__":

@@ -1,10 +1,13 @@
-"""What an hour of the default cluster adds to kvtop's memory, in two minutes.
+"""Estimate, in two minutes, how much kvtop's memory grows in an hour with the default cluster.
 
-``python benchmarks/profile_memory.py [--minutes 60] [RECORDING]`` records the cluster for a minute,
-or takes a recording. It is then played again and again, each time as if it went on, into all that
-the main screen reads from, with ``--rate`` samples a second. Of the stacks a part (``--new``) was
-never seen before: in a run of ten minutes it is a third. The ring holds ten minutes, so memory must
-stop to grow soon after.
+    python -m benchmarks.profile_memory [--minutes 60] [RECORDING]
+
+The cluster is recorded for a minute, unless a recording is given. The recording is then replayed
+in a loop, with shifted timestamps, into everything that the main screen reads.
+
+``--rate`` is the number of samples per second. ``--new`` is the share of stacks that were never
+seen before, which is a third in a real run of ten minutes. The sample ring holds ten minutes, so
+memory must stop growing soon after that.
 """
 
 from __future__ import annotations
@@ -30,75 +33,79 @@ from kvtop.profile.stacks import StackTable
 from kvtop.recording.reader import Recording
 from kvtop.state.run_state import RunState
 
-WINDOW = 30.0
+WINDOW_SECONDS = 30.0
 
 
-def record(path: Path) -> None:
-    """Record a minute of the default cluster."""
-    command = [sys.executable, "-m", "kvtop", "run", "--duration", "60", "--record", str(path)]
+def record(path: Path, seconds: int) -> None:
+    """Record the default cluster."""
+    command = [sys.executable, "-m", "kvtop", "run", "--record", str(path)]
+    command += ["--duration", str(seconds)]
     subprocess.run(command, stdout=subprocess.DEVNULL, check=True)
 
 
 class Replay:
-    """A recording that goes on and on, into a store of a live run's size."""
+    """Replays a recording in a loop into a run state with the limits of a live run."""
 
-    def __init__(self, recording: Recording, rate: float, new: float) -> None:
+    def __init__(self, recording: Recording, rate: float, new_share: float) -> None:
         self._table = recording.table
         self._events = list(recording.events())
         self._seconds = recording.span[1] - recording.span[0]
-        held = sum(len(one.samples) for one in self._events if isinstance(one, SampleBatch))
-        self._times = max(1, round(rate * self._seconds / max(1, held)))
-        """How often each sample counts: on a busy machine perf takes fewer."""
-        self._new = new
-        self._chance = random.Random(1)
+        batches = [event for event in self._events if isinstance(event, SampleBatch)]
+        held = sum(len(batch.samples) for batch in batches)
+        self._repetitions = max(1, round(rate * self._seconds / max(1, held)))
+        """How often each sample is repeated to reach the rate, which a busy host falls short of."""
+        self._new_share = new_share
+        self._rng = random.Random(1)
         self.state = RunState(recording.meta.run, SampleRing(StackTable()))
-        self._own = app_stacks(self.state.table)
-        self._diagnoser = Diagnoser(self.state, stacks=self._own)
-        self._looked = 0.0
+        self._app_stacks = app_stacks(self.state.table)
+        self._diagnoser = Diagnoser(self.state, stacks=self._app_stacks)
+        self._analyzed_at = 0.0
 
     def play(self, number: int) -> None:
-        """The whole recording once, as what follows ``number`` others."""
+        """Play the recording once, as if ``number`` repetitions had preceded it."""
         for event in self._events:
-            self.state.apply(self._later(event, number * self._seconds))
+            self.state.apply(self._shifted(event, number * self._seconds))
             now = self.state.ring.last_time or 0.0
-            if now - self._looked >= WINDOW:
-                self._looked = now
-                self._own.hotspots(self.state.ring.stack_counts(SampleFilter(start=now - WINDOW)))
-                self._diagnoser.diagnosis(Scope(WINDOW))
+            if now - self._analyzed_at >= WINDOW_SECONDS:
+                self._analyzed_at = now
+                self._app_stacks.hotspots(
+                    self.state.ring.stack_counts(SampleFilter(start=now - WINDOW_SECONDS))
+                )
+                self._diagnoser.diagnosis(Scope(WINDOW_SECONDS))
 
-    def _later(self, event: Event, seconds: float) -> Event:
+    def _shifted(self, event: Event, seconds: float) -> Event:
         if isinstance(event, SampleBatch | RuntimeSampleBatch):
             samples = (
-                one._replace(time=one.time + seconds, stack=self._stack(one.stack))
-                for one in event.samples
-                for _ in range(self._times)
+                sample._replace(time=sample.time + seconds, stack=self._copy_stack(sample.stack))
+                for sample in event.samples
+                for _ in range(self._repetitions)
             )
             return replace(event, samples=tuple(samples))
         timed: Any = event
         return replace(timed, time=timed.time + seconds) if hasattr(event, "time") else event
 
-    def _stack(self, stack: int) -> int:
+    def _copy_stack(self, stack: int) -> int:
         table = self.state.table
         frames = [table.intern(self._table.frame(frame)) for frame in self._table.frames(stack)]
-        if frames and self._chance.random() < self._new:
-            frames += self._chance.choices(frames, k=4)
+        if frames and self._rng.random() < self._new_share:
+            frames += self._rng.choices(frames, k=4)
         return table.stack_id(frames)
 
 
 def main() -> None:
-    """Run and print."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--minutes", type=int, default=60)
     parser.add_argument("--rate", type=float, default=120)
     parser.add_argument("--new", type=float, default=1 / 3)
+    parser.add_argument("--record-seconds", type=int, default=60, help="lower it for a smoke test")
     parser.add_argument("recording", type=Path, nargs="?")
     options = parser.parse_args()
-    with tempfile.TemporaryDirectory() as folder:
-        path = options.recording or Path(folder) / "minute.kvtop"
+    with tempfile.TemporaryDirectory() as directory:
+        path = options.recording or Path(directory) / "minute.kvtop"
         if options.recording is None:
-            record(path)
+            record(path, options.record_seconds)
         replay = Replay(Recording.open(path), options.rate, options.new)
-    # As kvtop does while it runs.
+    # The same garbage collector settings as in a live run.
     gc.freeze()
     gc.set_threshold(50_000, 50, 100)
     ring, process = replay.state.ring, psutil.Process()

@@ -1,17 +1,19 @@
-"""What a profiler takes from a cluster that runs flat out, in stretches of one run.
+"""Measure how much different profilers slow down a cluster that runs at full load.
 
-``python -m benchmarks.sampling_cost [--rounds 8] [--settled 5] [WAY ...]``: a stretch with the
-profiler and the two without it on either side, 4 s each, so that the disk's moods mostly cancel
-out; the ways take turns. ``dwarf`` and ``fp`` are ``perf record -p`` of every process, ``machine``
-is ``perf record -a`` (each at 99 Hz into /dev/null), ``stat`` counts what kvtop counts, ``kvtop``
-is all of kvtop without a screen, attached to them.
+    python -m benchmarks.sampling_cost [--rounds 8] [--settled 5] [PROFILER ...]
 
-The first figure is operations a second, of those without. The second is the CPU time that the
-cluster itself takes for an operation, of that without: it tells what perf adds in the kernel, and
-is hardly moved by other programs on the machine.
+Each period with a profiler is compared with the periods without it just before and after, which
+cancels most drift in the speed of the disk. The profilers are:
 
-To compare with: ``nothing`` shows how exact all this is, ``other`` is a program that has nothing
-to do with the cluster and computes for 1 ms in every 10.
+    dwarf, fp   perf record -p of every process, at 99 Hz into /dev/null
+    machine     the same with -a
+    stat        perf stat with kvtop's counters
+    kvtop       all of a headless kvtop, attached to every process
+    nothing     a control that shows the precision of the method
+    other       a control: an unrelated program that uses 10% of a core
+
+Two ratios are printed. One is throughput. The other is the cluster's own CPU time per operation,
+which shows the work that perf adds in the kernel and barely depends on other load.
 """
 
 from __future__ import annotations
@@ -33,12 +35,12 @@ from kvtop.collectors.perf.stat import EVENTS
 from kvtop.workload.supervisor.protocol import Start, Stress
 from kvtop.workload.supervisor.temporary_cluster import TemporaryCluster
 
-STRETCH = 4.0
-WARM_UP = 4.0
-SETTLED = 5.0
-"""Seconds until a profiler has started up: perf script reads every program's symbols first. kvtop
-looks less often after 30 s, and needs some to see that the machine is full."""
-OTHER = """
+PERIOD_SECONDS = 4.0
+WARM_UP_SECONDS = 4.0
+SETTLE_SECONDS = 5.0
+"""The default time for a profiler to start, since perf script loads all symbols first. kvtop needs
+longer to reach its steady state: it polls less often after 30 s."""
+UNRELATED_PROGRAM = """
 import time
 while True:
     end = time.thread_time() + 0.001
@@ -48,12 +50,11 @@ while True:
 """
 
 
-def command(way: str, pids: str) -> list[str]:
-    """The command line of a way."""
+def profiler_command(profiler: str, pids: str) -> list[str]:
     record = ["perf", "record", "-q", "-F", "99", "-o", "/dev/null"]
     return {
         "nothing": ["sleep", "1000"],
-        "other": [sys.executable, "-c", OTHER],
+        "other": [sys.executable, "-c", UNRELATED_PROGRAM],
         "dwarf": [*record, "--call-graph", DWARF, "-p", pids],
         "fp": [*record, "-g", "-p", pids],
         "stat": [
@@ -70,22 +71,22 @@ def command(way: str, pids: str) -> list[str]:
         ],
         "machine": [*record, "--call-graph", DWARF, "-a"],
         "kvtop": [sys.executable, "-m", "kvtop", "--json", "--refresh", "1", "--attach", pids],
-    }[way]
+    }[profiler]
 
 
 class Run:
-    """A cluster with clients."""
+    """Measures a running cluster with its clients."""
 
     def __init__(self, cluster: TemporaryCluster) -> None:
         self._cluster = cluster
-        everyone = psutil.Process().children(recursive=True)
+        children = psutil.Process().children(recursive=True)
         self._processes = [
-            p for p in everyone if "kvtop.workload.supervisor.main" not in p.cmdline()
+            p for p in children if "kvtop.workload.supervisor.main" not in p.cmdline()
         ]
         self.pids = ",".join(str(p.pid) for p in self._processes)
 
     def until(self, moment: float) -> Stress:
-        """The first figures at or after a moment."""
+        """Wait for the first load statistics at or after ``moment``."""
         while True:
             event = self._cluster.wait_for(Stress)
             assert isinstance(event, Stress)
@@ -93,74 +94,78 @@ class Run:
                 return event
 
     def measure(self) -> tuple[float, float]:
-        """Operations a second in the next stretch, and CPU seconds for each."""
+        """Return the throughput and the CPU seconds per operation in the next period."""
         first, before = self.until(time.monotonic()), self._cpu()
-        last = self.until(first.time + STRETCH)
-        done = last.total_operations - first.total_operations
-        return done / (last.time - first.time), (self._cpu() - before) / done
+        last = self.until(first.time + PERIOD_SECONDS)
+        operations = last.total_operations - first.total_operations
+        return operations / (last.time - first.time), (self._cpu() - before) / operations
 
     def _cpu(self) -> float:
         return sum(sum(p.cpu_times()[:2]) for p in self._processes)
 
     def switches(self) -> float:
-        """Context switches in a second of CPU time."""
-        before, cpu = self._switched(), self._cpu()
-        self.until(time.monotonic() + STRETCH)
-        return (self._switched() - before) / (self._cpu() - cpu)
+        """Return the context switches per second of CPU time."""
+        before, cpu = self._switch_count(), self._cpu()
+        self.until(time.monotonic() + PERIOD_SECONDS)
+        return (self._switch_count() - before) / (self._cpu() - cpu)
 
-    def _switched(self) -> int:
+    def _switch_count(self) -> int:
         tasks = (task for p in self._processes for task in Path(f"/proc/{p.pid}/task").iterdir())
         texts = ((task / "status").read_text() for task in tasks)
         return sum(int(n) for text in texts for n in re.findall(r"ctxt_switches:\s+(\d+)", text))
 
-    def measure_beside(self, way: str, settled: float) -> tuple[float, float]:
-        """The same, while a profiler runs."""
+    def measure_with(self, profiler: str, settled: float) -> tuple[float, float]:
+        """Measure one period while a profiler runs."""
         with subprocess.Popen(
-            command(way, self.pids), stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
-        ) as profiler:
+            profiler_command(profiler, self.pids),
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+        ) as process:
             self.until(time.monotonic() + settled)
-            found = self.measure()
-            if profiler.poll() is not None:
-                raise SystemExit(f"{way} ended with {profiler.returncode}")
-            profiler.send_signal(signal.SIGINT)
+            result = self.measure()
+            if process.poll() is not None:
+                raise SystemExit(f"{profiler} exited with {process.returncode}")
+            process.send_signal(signal.SIGINT)
         self.until(time.monotonic() + 1.0)
-        return found
+        return result
 
 
-def measure(ways: list[str], rounds: int, settled: float) -> dict[str, list[tuple[float, float]]]:
-    """For each way operations a second and CPU for each with the profiler, of those without."""
-    ratios: dict[str, list[tuple[float, float]]] = {way: [] for way in ways}
+def measure(
+    profilers: list[str], rounds: int, settled: float
+) -> dict[str, list[tuple[float, float]]]:
+    """Return the throughput ratio and the CPU ratio of each round, by profiler."""
+    ratios: dict[str, list[tuple[float, float]]] = {profiler: [] for profiler in profilers}
     with TemporaryCluster(Start()) as cluster:
         run = Run(cluster)
-        run.until(time.monotonic() + WARM_UP)
-        print(f"{run.switches():,.0f} context switches in a second of the cluster's CPU time")
+        run.until(time.monotonic() + WARM_UP_SECONDS)
+        print(f"{run.switches():,.0f} context switches per second of the cluster's CPU time")
         before = run.measure()
         for number in range(rounds):
-            at = number % len(ways)
-            for way in ways[at:] + ways[:at]:
-                during, after = run.measure_beside(way, settled), run.measure()
-                rate, cpu = (2 * d / (b + a) for d, b, a in zip(during, before, after, strict=True))
-                ratios[way].append((rate, cpu))
+            first = number % len(profilers)  # Rotate the order.
+            for profiler in profilers[first:] + profilers[:first]:
+                during, after = run.measure_with(profiler, settled), run.measure()
+                baseline = map(statistics.mean, zip(before, after, strict=True))
+                rate, cpu = (value / base for value, base in zip(during, baseline, strict=True))
+                ratios[profiler].append((rate, cpu))
                 before = after
     return ratios
 
 
-def _mean(values: Sequence[float]) -> str:
+def _format_mean(values: Sequence[float]) -> str:
     error = statistics.stdev(values) / len(values) ** 0.5
     return f"{statistics.mean(values):.3f} +- {error:.3f}"
 
 
 def main() -> None:
-    """Measure, and print a line for each way."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=8)
-    parser.add_argument("--settled", type=float, default=SETTLED)
-    parser.add_argument("ways", nargs="*", default=["nothing", "other", "dwarf", "kvtop"])
+    parser.add_argument("--settled", type=float, default=SETTLE_SECONDS)
+    parser.add_argument("profilers", nargs="*", default=["nothing", "other", "dwarf", "kvtop"])
     options = parser.parse_args()
-    print("beside     operations/s       CPU an operation")
-    for way, ratios in measure(options.ways, options.rounds, options.settled).items():
+    print("profiler   throughput         CPU per operation")
+    for profiler, ratios in measure(options.profilers, options.rounds, options.settled).items():
         rates, cpus = zip(*ratios, strict=True)
-        print(f"{way:8}  {_mean(rates)}    {_mean(cpus)}")
+        print(f"{profiler:8}  {_format_mean(rates)}    {_format_mean(cpus)}")
 
 
 if __name__ == "__main__":

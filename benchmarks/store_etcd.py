@@ -1,9 +1,11 @@
-"""A three-node etcd on loopback, and the worker that loads it as ``stress_worker`` loads ours.
+"""A local etcd cluster and a load generator for it, used by ``benchmarks.store_vs_etcd``.
 
-As a program it is that worker: ``python -m benchmarks.store_etcd JSON``; see ``stress_worker``.
-Its clients do the same work in the same loop, with as many connections to the leader. Where clients
-and servers share the CPUs, theirs must cost no more than ours: grpcio's take eight times the CPU,
-so these speak just enough HTTP/2 for unary calls.
+``python -m benchmarks.store_etcd JSON`` runs the load generator, with the same interface, load loop
+and number of connections as our own ``stress_worker``.
+
+Clients and servers share the CPUs, so the comparison is fair only if etcd's client is as cheap as
+ours. grpcio needs eight times the CPU, so this module implements just enough of HTTP/2 (RFC 9113)
+for unary gRPC calls.
 """
 
 from __future__ import annotations
@@ -30,7 +32,7 @@ from kvtop.workload.supervisor.protocol import Start
 
 
 class EtcdCluster:
-    """``with EtcdCluster() as etcd``: ``etcd.leader`` is "host:port" of the leader."""
+    """A context manager that runs etcd. Inside it, ``leader`` is the leader's host:port."""
 
     def __init__(self, nodes: int = 3) -> None:
         self._nodes = nodes
@@ -50,17 +52,17 @@ class EtcdCluster:
         self._close()
 
     def _start(self) -> None:
-        book = load_ports(self._directory, Start(cluster="etcd", nodes=self._nodes))
+        ports = load_ports(self._directory, Start(cluster="etcd", nodes=self._nodes))
         for node in range(self._nodes):
             self._processes.append(
                 subprocess.Popen(
-                    member_command(book, node, self._directory),
+                    member_command(ports, node, self._directory),
                     stdout=subprocess.DEVNULL,
                     stderr=subprocess.DEVNULL,
                     process_group=0,
                 )
             )
-        self.leader = asyncio.run(self._find_leader(book.clients))
+        self.leader = asyncio.run(self._find_leader(ports.clients))
 
     def _close(self) -> None:
         for process in self._processes:
@@ -84,7 +86,7 @@ class EtcdCluster:
 
 
 def _field(number: int, value: bytes) -> bytes:
-    """A length-delimited protobuf field."""
+    """Encode a length-delimited protobuf field of less than 16 KiB."""
     length = len(value)
     size = bytes([length]) if length < 128 else bytes([length & 127 | 128, length >> 7])
     return bytes([number << 3 | 2]) + size + value
@@ -94,20 +96,29 @@ _DATA, _HEADERS, _SETTINGS, _PING, _WINDOW_UPDATE = 0, 1, 4, 6, 8
 _END_STREAM = _ACK = 1
 _END_HEADERS = 4
 _HEADER = struct.Struct(">HBBBI")
-"""Length (16 and 8 bits), kind, flags, stream."""
+"""An HTTP/2 frame header: the length (split into 16 and 8 bits), type, flags and stream."""
 
 
-def _frame(kind: int, payload: bytes = b"", flags: int = 0, stream: int = 0) -> bytes:
+def _frame(frame_type: int, payload: bytes = b"", flags: int = 0, stream: int = 0) -> bytes:
     size = len(payload)
-    return _HEADER.pack(size >> 8, size & 255, kind, flags, stream) + payload
+    return _HEADER.pack(size >> 8, size & 255, frame_type, flags, stream) + payload
 
 
 def _headers(path: str, authority: str) -> bytes:
-    """As HPACK literals, so that they are the same bytes each time."""
-    texts = path.encode(), authority.encode(), b"application/grpc", b"te", b"trailers"
-    names = b"\x83\x86\x04", b"\x01", b"\x0f\x10", b"\0", b""
+    """Encode the request headers with HPACK (RFC 7541), without using its dynamic table."""
+
+    def literal(text: str) -> bytes:
+        return bytes([len(text)]) + text.encode()
+
     return b"".join(
-        name + bytes([len(text)]) + text for name, text in zip(names, texts, strict=True)
+        (
+            b"\x83",  # :method POST
+            b"\x86",  # :scheme http
+            b"\x04" + literal(path),  # :path
+            b"\x01" + literal(authority),  # :authority
+            b"\x0f\x10" + literal("application/grpc"),  # content-type
+            b"\x00" + literal("te") + literal("trailers"),
+        )
     )
 
 
@@ -116,7 +127,7 @@ class _Connection(asyncio.Protocol):
         self._headers = {
             method: _headers(f"/etcdserverpb.KV/{method}", authority) for method in ("Put", "Range")
         }
-        self._answers: dict[int, asyncio.Future[None]] = {}
+        self._responses: dict[int, asyncio.Future[None]] = {}
         self._stream = 1
         self._received = b""
         self._outgoing: list[bytes] = []
@@ -125,12 +136,12 @@ class _Connection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.WriteTransport, transport)
         window = struct.pack(">I", (1 << 31) - (1 << 16))
-        greeting = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
-        self._transport.write(greeting + _frame(_SETTINGS) + _frame(_WINDOW_UPDATE, window))
+        preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
+        self._transport.write(preface + _frame(_SETTINGS) + _frame(_WINDOW_UPDATE, window))
 
     def connection_lost(self, exc: Exception | None) -> None:
-        for answer in self._answers.values():
-            answer.set_exception(ClerkError("etcd closed the connection"))
+        for response in self._responses.values():
+            response.set_exception(ClerkError("etcd closed the connection"))
 
     def call(self, method: str, message: bytes) -> asyncio.Future[None]:
         stream = self._stream
@@ -140,8 +151,8 @@ class _Connection(asyncio.Protocol):
         data = b"\0" + len(message).to_bytes(4, "big") + message
         self._outgoing.append(_frame(_HEADERS, self._headers[method], _END_HEADERS, stream))
         self._outgoing.append(_frame(_DATA, data, _END_STREAM, stream))
-        answer = self._answers[stream] = self._loop.create_future()
-        return answer
+        response = self._responses[stream] = self._loop.create_future()
+        return response
 
     def _flush(self) -> None:
         self._transport.write(b"".join(self._outgoing))
@@ -149,22 +160,22 @@ class _Connection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         data = self._received + data
-        at, end = 0, len(data)
-        while at + _HEADER.size <= end:
-            high, low, kind, flags, stream = _HEADER.unpack_from(data, at)
-            following = at + _HEADER.size + (high << 8 | low)
-            if following > end:
+        offset, end = 0, len(data)
+        while offset + _HEADER.size <= end:
+            high, low, frame_type, flags, stream = _HEADER.unpack_from(data, offset)
+            frame_end = offset + _HEADER.size + (high << 8 | low)
+            if frame_end > end:
                 break
-            if kind == _DATA:
-                self._answers.pop(stream).set_result(None)
-            elif kind == _HEADERS and flags & _END_STREAM and stream in self._answers:
-                # The end of a call that brought no message.
-                self._answers.pop(stream).set_exception(ClerkError("etcd refused a request"))
-            elif kind in (_SETTINGS, _PING) and not flags & _ACK:
-                payload = data[at + _HEADER.size : following] if kind == _PING else b""
-                self._transport.write(_frame(kind, payload, _ACK))
-            at = following
-        self._received = data[at:]
+            if frame_type == _DATA:
+                self._responses.pop(stream).set_result(None)
+            elif frame_type == _HEADERS and flags & _END_STREAM and stream in self._responses:
+                # Trailers without a preceding message mean that the call failed.
+                self._responses.pop(stream).set_exception(ClerkError("etcd refused a request"))
+            elif frame_type in (_SETTINGS, _PING) and not flags & _ACK:
+                payload = data[offset + _HEADER.size : frame_end] if frame_type == _PING else b""
+                self._transport.write(_frame(frame_type, payload, _ACK))
+            offset = frame_end
+        self._received = data[offset:]
 
 
 class _Client:

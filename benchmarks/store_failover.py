@@ -1,8 +1,9 @@
-"""How long the cluster is without service after a SIGKILL of its leader.
+"""Measure how long the cluster is unavailable after its leader is killed with SIGKILL.
 
-``python -m benchmarks.store_failover [--kills 50]``: one client writes without pause; the time
-from the kill to the next acknowledged write is taken; a Markdown table shows median, 90th
-percentile and worst.
+    python -m benchmarks.store_failover [--kills 50]
+
+It prints the median, the 90th percentile and the maximum of the time from the kill to the next
+acknowledged write.
 """
 
 from __future__ import annotations
@@ -20,12 +21,11 @@ from kvtop.workload.supervisor.temporary_cluster import TemporaryCluster
 
 
 def main() -> int:
-    """Entry point."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--kills", type=int, default=50)
     parser.add_argument("--json", action="store_true")
     arguments = parser.parse_args()
-    gaps = []
+    outages = []
     with (
         TemporaryCluster(Start(no_stress=True)) as cluster,
         SyncClerk(cluster.addresses, deadline=30.0) as clerk,
@@ -33,20 +33,20 @@ def main() -> int:
         for number in range(arguments.kills):
             for _ in range(20):
                 clerk.put(b"key", b"%d" % number)
-            dead = cluster.leader
-            began = time.monotonic()
-            cluster.send(Kill(dead))
+            old_leader = cluster.leader
+            killed_at = time.monotonic()
+            cluster.send(Kill(old_leader))
             clerk.put(b"key", b"after %d" % number)
-            gaps.append(time.monotonic() - began)
-            while cluster.leader == dead:
+            outages.append(time.monotonic() - killed_at)
+            while cluster.leader == old_leader:
                 cluster.wait_for(Serving)
-            cluster.send(Restart(dead))
-            time.sleep(0.5)  # the restarted node catches up, so that the next kill has a quorum
+            cluster.send(Restart(old_leader))
+            time.sleep(0.5)  # Let it catch up, so that a quorum survives the next kill.
     result: Line = {
-        "kills_of_the_leader": len(gaps),
-        "median_ms": statistics.median(gaps) * 1e3,
-        "p90_ms": sorted(gaps)[math.ceil(0.9 * len(gaps)) - 1] * 1e3,
-        "worst_ms": max(gaps) * 1e3,
+        "kills_of_the_leader": len(outages),
+        "median_ms": statistics.median(outages) * 1e3,
+        "p90_ms": sorted(outages)[math.ceil(0.9 * len(outages)) - 1] * 1e3,
+        "worst_ms": max(outages) * 1e3,
     }
     show("to the next acknowledged write", [result], arguments.json)
     return 0

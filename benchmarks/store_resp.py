@@ -1,8 +1,9 @@
-"""What redis-benchmark says of the RESP server of a three-node cluster.
+"""Run redis-benchmark (Debian: redis-tools) against the RESP port of a three-node cluster.
 
-``python -m benchmarks.store_resp [--seconds 3] [--json]``: a Markdown table; 256-byte values,
-every write on a majority with fdatasync, every read linearizable. A run that a change of the leader
-ended is repeated. Debian's package redis-tools has redis-benchmark.
+    python -m benchmarks.store_resp [--seconds 3] [--json]
+
+Values have 256 bytes. Every write is synced on a majority, and every read is linearizable. A run
+that is interrupted by a leader change is repeated.
 """
 
 from __future__ import annotations
@@ -25,19 +26,19 @@ from kvtop.workload.supervisor.plan import free_ports
 NODES = 3
 COMMANDS = "set,get,incr,mset"
 LOADS = ((1, 1), (8, 1), (64, 1), (64, 16))
-"""Connections, and commands that each sends before it waits."""
+"""The number of connections and the pipeline depth."""
 _ATTEMPTS = 3
-_PROBE = 400
-"""Operations of a first run, which tells how many a run of the wanted length takes."""
+_CALIBRATION_OPERATIONS = 400
+"""Operations per connection in a calibration run, which sets the length of the real one."""
 
 
-class Failed(Exception):
-    """The cluster did not come up, or redis-benchmark did not run to its end."""
+class BenchmarkError(Exception):
+    """The cluster did not start, or redis-benchmark did not finish."""
 
 
 @contextmanager
 def cluster() -> Iterator[range]:
-    """Three nodes by ``kvtop server``; their RESP ports."""
+    """Run three nodes with ``kvtop server``, and yield their RESP ports."""
     ports = free_ports(NODES)
     (base,) = free_ports(1)
     with tempfile.TemporaryDirectory(prefix="kvtop-bench-") as name:
@@ -59,26 +60,26 @@ def cluster() -> Iterator[range]:
             process.wait()
 
 
-def _leader(ports: range) -> int:
+def _leader_port(ports: range) -> int:
     for _ in range(200):
         for port in ports:
             if b"role:master" in _info(port):
                 return port
         time.sleep(0.1)
-    raise Failed("no node leads after 20 s")
+    raise BenchmarkError("no leader after 20 s")
 
 
 def _info(port: int) -> bytes:
-    told = subprocess.run(["redis-cli", "-p", str(port), "INFO"], capture_output=True, check=False)
-    return told.stdout
+    command = ["redis-cli", "-p", str(port), "INFO"]
+    return subprocess.run(command, capture_output=True, check=False).stdout
 
 
 def measure(ports: range, connections: int, pipeline: int, operations: int) -> list[Line]:
-    """One run of redis-benchmark; a line for each command."""
+    """Run redis-benchmark once, and return a row for each command."""
     for _ in range(_ATTEMPTS):
-        done = subprocess.run(
+        process = subprocess.run(
             [
-                *("redis-benchmark", "-p", str(_leader(ports)), "-t", COMMANDS, "--csv"),
+                *("redis-benchmark", "-p", str(_leader_port(ports)), "-t", COMMANDS, "--csv"),
                 *("-c", str(connections), "-P", str(pipeline), "-n", str(operations)),
                 *("-d", "256", "-r", "10000"),
             ],
@@ -86,10 +87,12 @@ def measure(ports: range, connections: int, pipeline: int, operations: int) -> l
             text=True,
             check=False,
         )
-        if done.returncode == 0:
+        if process.returncode == 0:
             break
     else:
-        raise Failed(f"redis-benchmark: {(done.stderr or done.stdout).strip()[-300:]}")
+        raise BenchmarkError(
+            f"redis-benchmark: {(process.stderr or process.stdout).strip()[-300:]}"
+        )
     return [
         {
             "command": row["test"],
@@ -100,28 +103,29 @@ def measure(ports: range, connections: int, pipeline: int, operations: int) -> l
             "p99_ms": float(row["p99_latency_ms"]),
             "worst_ms": float(row["max_latency_ms"]),
         }
-        for row in csv.DictReader(io.StringIO(done.stdout))
+        for row in csv.DictReader(io.StringIO(process.stdout))
     ]
 
 
 def measure_all(seconds: float) -> Iterator[Line]:
-    """All loads, each for about this long a command."""
+    """Measure every load, for about ``seconds`` per command."""
     with cluster() as ports:
         for connections, pipeline in LOADS:
             slowest = min(
                 float(str(line["operations_per_second"]))
-                for line in measure(ports, connections, pipeline, _PROBE * connections)
+                for line in measure(
+                    ports, connections, pipeline, _CALIBRATION_OPERATIONS * connections
+                )
             )
             yield from measure(ports, connections, pipeline, max(100, int(slowest * seconds)))
 
 
 def main() -> int:
-    """Entry point."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--seconds", type=float, default=3.0, help="of a command, about")
+    parser.add_argument("--seconds", type=float, default=3.0, help="approximate time per command")
     parser.add_argument("--json", action="store_true")
     arguments = parser.parse_args()
-    # The nodes must not outlive a run that is ended from outside.
+    # Turn SIGTERM into an exception, so that the nodes are stopped too.
     signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))
     show("redis-benchmark", measure_all(arguments.seconds), arguments.json)
     return 0

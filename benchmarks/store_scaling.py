@@ -1,8 +1,9 @@
-"""Throughput as values, keys and the number of nodes grow; recovery time; memory per key.
+"""Measure how the store scales with value size, keys and nodes, and its recovery time and memory.
 
-``python -m benchmarks.store_scaling [values] [keys] [nodes] [recovery] [memory] [--quick]
-[--json]`` prints a Markdown table each. ``--quick`` does a tenth or less of the work, to see that
-it runs.
+    python -m benchmarks.store_scaling [values] [keys] [nodes] [recovery] [memory] [--quick]
+
+Each measurement prints a Markdown table. ``--quick`` does at most a tenth of the work, as a smoke
+test.
 """
 
 from __future__ import annotations
@@ -35,12 +36,13 @@ from kvtop.workload.supervisor.protocol import Start
 from kvtop.workload.supervisor.temporary_cluster import TemporaryCluster
 
 KEYS = 100_000
-_ENTRIES = 1000
-"""In one batch of a log that is made here."""
+_ENTRIES_PER_BATCH = 1000
 
 
-def _load(operations: int, nodes: int = 3, value_size: int = 256, keys: int = 10_000) -> Line:
-    """64 clients that write; as a user of ``kvtop stress`` sees it."""
+def _measure_writes(
+    operations: int, nodes: int = 3, value_size: int = 256, keys: int = 10_000
+) -> Line:
+    """Measure 64 writing clients, as ``kvtop stress`` would."""
     mix = Mix(64, 0, 100, value_size=value_size, keys=keys, operations=operations)
     with TemporaryCluster(Start(nodes=nodes, no_stress=True)) as cluster:
         result = run_load(cluster.addresses, mix)
@@ -54,31 +56,33 @@ def _load(operations: int, nodes: int = 3, value_size: int = 256, keys: int = 10
 
 
 def measure_values(quick: bool) -> Iterator[Line]:
-    """16 B to 64 KiB."""
+    """Vary the value size from 16 B to 64 KiB."""
     for size in (16, 256, 1024, 4096, 16384, 65536):
         operations = (1000 if size < 4096 else 200) // (10 if quick else 1)
-        yield {"value_bytes": size} | dict(_load(operations, value_size=size))
+        yield {"value_bytes": size} | dict(_measure_writes(operations, value_size=size))
 
 
 def measure_keys(quick: bool) -> Iterator[Line]:
-    """1 k to 1 M different keys asked for."""
+    """Vary the key space from a thousand to a million keys."""
     for keys in (1_000, 10_000, 100_000, 1_000_000):
-        yield {"keys": keys} | dict(_load(100 if quick else 2000, keys=keys))
+        yield {"keys": keys} | dict(_measure_writes(100 if quick else 2000, keys=keys))
 
 
 def measure_nodes(quick: bool) -> Iterator[Line]:
-    """1 to 7 nodes on one machine, which share its processors and its disk."""
+    """Vary the number of nodes. They all share this machine's CPUs and disk."""
     for nodes in (1, 3, 5, 7):
-        yield {"nodes": nodes} | dict(_load(50 if quick else 500, nodes))
+        yield {"nodes": nodes} | dict(_measure_writes(50 if quick else 500, nodes))
 
 
 def measure_recovery(quick: bool) -> Iterator[Line]:
-    """A node with a snapshot and 1 GiB of log behind it: from its start until it serves."""
-    total = 32 << 20 if quick else 1 << 30
+    """Time the startup of a node that has a snapshot followed by 1 GiB of log."""
+    log_bytes = 32 << 20 if quick else 1 << 30
     for size in (256, 4096):
         with tempfile.TemporaryDirectory(prefix="kvtop-bench-") as name:
-            entries, written = _make_data(Path(name), KEYS // (10 if quick else 1), size, total)
-            started = _start_alone(Path(name))
+            entries, written = _write_data_directory(
+                Path(name), KEYS // (10 if quick else 1), size, log_bytes
+            )
+            started = _measure_startup(Path(name))
         yield {
             "value_bytes": size,
             "keys_in_snapshot": KEYS // (10 if quick else 1),
@@ -91,35 +95,38 @@ def measure_recovery(quick: bool) -> Iterator[Line]:
 
 
 def measure_memory(quick: bool) -> Iterator[Line]:
-    """16-byte keys, 256-byte values: resident memory of a node, and the ordered map's overhead."""
+    """Measure a node's RSS and the skip list's overhead, with 16 B keys and 256 B values."""
     with tempfile.TemporaryDirectory(prefix="kvtop-bench-") as name:
-        _make_data(Path(name), 1, 256, 0)
-        empty = _start_alone(Path(name))["resident"]
+        _write_data_directory(Path(name), 1, 256, 0)
+        empty = _measure_startup(Path(name))["resident"]
     for keys in (10_000,) if quick else (10_000, 100_000, 1_000_000):
         with tempfile.TemporaryDirectory(prefix="kvtop-bench-") as name:
-            _make_data(Path(name), keys, 256, 0)
-            resident = _start_alone(Path(name))["resident"]
+            _write_data_directory(Path(name), keys, 256, 0)
+            resident = _measure_startup(Path(name))["resident"]
         yield {
             "keys": keys,
             "resident_MiB": resident / (1 << 20),
             "resident_bytes_per_key": (resident - empty) / keys,
-            "of_them_key_and_value": 16 + 256,
+            "key_and_value_bytes": 16 + 256,
             "map_overhead_per_key": _map_overhead(keys),
         }
 
 
 def _map_overhead(keys: int) -> float:
-    """Bytes of the ordered map beyond the objects of its keys and values."""
+    """Return the skip list's bytes per key, excluding the key and value objects."""
     pairs = [(b"key%013d" % number, b"v%0255d" % number) for number in range(keys)]
     tracemalloc.start()
-    kept = SkipList(pairs)
+    skip_list = SkipList(pairs)
     used, _ = tracemalloc.get_traced_memory()
     tracemalloc.stop()
-    return used / len(kept)
+    return used / len(skip_list)
 
 
-def _make_data(directory: Path, keys: int, size: int, total: int) -> tuple[int, int]:
-    """A node's data: a snapshot with ``keys`` keys, then ``total`` bytes of log; its entries."""
+def _write_data_directory(directory: Path, keys: int, size: int, log_bytes: int) -> tuple[int, int]:
+    """Write a snapshot of ``keys`` keys, followed by ``log_bytes`` bytes of log.
+
+    Returns the number of entries and of bytes after the snapshot.
+    """
     persister = Persister(directory)
     persister.recover()
     reports: list[PersisterEvent] = []
@@ -129,8 +136,8 @@ def _make_data(directory: Path, keys: int, size: int, total: int) -> tuple[int, 
         machine.apply_batch(_put(index, keys, size))
     persister.write(LogWrite(1, hard_state_record(HardState(1, 0)), 0, HardState(1, 0), None))
     first, written, number = 1, 0, 1
-    while written < total or first <= keys:
-        count = _ENTRIES
+    while written < log_bytes or first <= keys:
+        count = _ENTRIES_PER_BATCH
         entries = [
             Entry(index, 1, EntryKind.NORMAL, _put(index, keys, size))
             for index in range(first, first + count)
@@ -157,10 +164,10 @@ def _put(index: int, keys: int, size: int) -> bytes:
     return Batch(commands=(command,)).SerializeToString()
 
 
-def _start_alone(directory: Path) -> dict[str, float]:
-    """Start a node on this data until it serves: seconds, and its resident bytes then."""
+def _measure_startup(directory: Path) -> dict[str, float]:
+    """Start a single node on this data. Return its startup times and its RSS once it serves."""
     (port,) = free_ports(1)
-    began = time.monotonic()
+    started_at = time.monotonic()
     process = subprocess.Popen(
         [
             *(sys.executable, "-m", "kvtop.workload.node.main", "--id", "0"),
@@ -179,8 +186,8 @@ def _start_alone(directory: Path) -> dict[str, float]:
             if json.loads(line)["event"] == "serving":
                 break
         else:
-            raise RuntimeError(f"the node ended: {process.stderr.read()}")
-        serves = time.monotonic() - began
+            raise RuntimeError(f"the node exited: {process.stderr.read()}")
+        serves = time.monotonic() - started_at
         status = Path(f"/proc/{process.pid}/status").read_text()
     finally:
         process.kill()
@@ -195,7 +202,7 @@ def _start_alone(directory: Path) -> dict[str, float]:
     }
 
 
-MEASURES: dict[str, Callable[[bool], Iterator[Line]]] = {
+MEASUREMENTS: dict[str, Callable[[bool], Iterator[Line]]] = {
     "values": measure_values,
     "keys": measure_keys,
     "nodes": measure_nodes,
@@ -205,14 +212,13 @@ MEASURES: dict[str, Callable[[bool], Iterator[Line]]] = {
 
 
 def main() -> int:
-    """Entry point."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("what", nargs="*", choices=[*MEASURES, []], default=[])
+    parser.add_argument("measurements", nargs="*", choices=[*MEASUREMENTS, []], default=[])
     parser.add_argument("--quick", action="store_true", help="much less work")
     parser.add_argument("--json", action="store_true")
     arguments = parser.parse_args()
-    for name in arguments.what or MEASURES:
-        show(name, MEASURES[name](arguments.quick), arguments.json)
+    for name in arguments.measurements or MEASUREMENTS:
+        show(name, MEASUREMENTS[name](arguments.quick), arguments.json)
     return 0
 
 

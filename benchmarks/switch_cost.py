@@ -1,11 +1,13 @@
-"""What a context switch costs while perf looks: ``python benchmarks/switch_cost.py``.
+"""Measure the CPU time that perf adds to each context switch of the profiled program.
 
-Two processes on one CPU hand a byte to and fro, which is hardly more than switching. In turn they
-do so without perf, with perf attached to both (as with ``--attach``), started under perf (as what
-kvtop starts: its cluster and ``kvtop -- COMMAND``), and with perf on the whole machine. A line
-each: the CPU time of one switch, the median of some rounds, and what perf adds to it. Other
-programs on the machine hardly change it. The kernel takes it from the program, on top of what kvtop
-itself uses.
+    python -m benchmarks.switch_cost [--rounds 5]
+
+Two processes on one CPU pass a byte back and forth, which is little more than switching. They run
+without perf, with perf attached (as with ``--attach``), launched by perf (as kvtop's cluster and
+``kvtop -- COMMAND`` are), and with a system-wide perf.
+
+Each line shows the median CPU time of a switch and how much of it perf added. The kernel charges
+this time to the program, on top of kvtop's own overhead. Other load barely affects it.
 """
 
 from __future__ import annotations
@@ -16,95 +18,104 @@ import statistics
 import subprocess
 import sys
 import time
-from collections.abc import Sequence
+from subprocess import DEVNULL, PIPE
+from typing import NamedTuple
 
-SWITCHES, SETTLE = 80_000, 0.6
-COUNTED = "task-clock,context-switches,cpu-migrations,page-faults,minor-faults,major-faults"
+from benchmarks.cpu_clock import cpu_seconds
+
+SWITCHES = 80_000
+PERF_STARTUP_SECONDS = 0.6
+COUNTERS = "task-clock,context-switches,cpu-migrations,page-faults,minor-faults,major-faults"
 RECORD = ("record", "-F", "99", "-o", "/dev/null")
-FP, DWARF = ("-g",), ("--call-graph", "dwarf,8192")
-STAT = ("stat", "-o", "/dev/null", "-e", COUNTED)
-WAYS = {
-    "recorded, attached, fp": ("attach", (*RECORD, *FP)),
-    "recorded, attached, dwarf": ("attach", (*RECORD, *DWARF)),
-    "counted, attached": ("attach", STAT),
-    "recorded, started, fp": ("start", (*RECORD, *FP)),
-    "recorded, started, dwarf": ("start", (*RECORD, *DWARF)),
-    "counted, started": ("start", STAT),
-    "recorded, started, and counted, attached": ("both", STAT),
-    "recorded, machine, dwarf": ("machine", (*RECORD, *DWARF)),
+RECORD_FP = (*RECORD, "-g")
+RECORD_DWARF = (*RECORD, "--call-graph", "dwarf,8192")
+STAT = ("stat", "-o", "/dev/null", "-e", COUNTERS)
+
+
+class Setup(NamedTuple):
+    """The arguments of the perf that launches the workload, and of the one that starts later."""
+
+    launcher: tuple[str, ...] = ()
+    observer: tuple[str, ...] = ()
+    system_wide: bool = False
+
+
+BASELINE = "without perf"
+SETUPS = {
+    BASELINE: Setup(),
+    "recorded, attached, fp": Setup(observer=RECORD_FP),
+    "recorded, attached, dwarf": Setup(observer=RECORD_DWARF),
+    "counted, attached": Setup(observer=STAT),
+    "recorded, started, fp": Setup(launcher=RECORD_FP),
+    "recorded, started, dwarf": Setup(launcher=RECORD_DWARF),
+    "counted, started": Setup(launcher=STAT),
+    "recorded, started, and counted, attached": Setup(launcher=RECORD_DWARF, observer=STAT),
+    "recorded, machine, dwarf": Setup(observer=RECORD_DWARF, system_wide=True),
 }
 
 
-def play() -> None:
-    """Hand a byte to and fro; prints the microseconds of CPU time that a switch took."""
+def ping_pong() -> None:
+    """Print both PIDs, wait for a line of input, then print the CPU microseconds per switch."""
     os.sched_setaffinity(0, {max(os.sched_getaffinity(0))})
-    (here, answer), (there, ask) = os.pipe(), os.pipe()
-    other = os.fork()
-    if other == 0:
-        # Ends when the asking end is closed.
-        os.close(ask)
-        while os.read(there, 1):
-            os.write(answer, b"x")
+    ping_read, ping_write = os.pipe()
+    pong_read, pong_write = os.pipe()
+    child = os.fork()
+    if child == 0:
+        os.close(ping_write)
+        while os.read(ping_read, 1):  # until the parent closes the pipe
+            os.write(pong_write, b"x")
         os._exit(0)
-    print("ready", os.getpid(), other, flush=True)
+    pids = (os.getpid(), child)
+    print(",".join(map(str, pids)), flush=True)
     sys.stdin.readline()
-    start = cpu_of(os.getpid()) + cpu_of(other)
+    cpu_before = sum(map(cpu_seconds, pids))
     for _ in range(SWITCHES // 2):
-        os.write(ask, b"x")
-        os.read(here, 1)
-    took = cpu_of(os.getpid()) + cpu_of(other) - start
-    os.close(ask)
-    os.waitpid(other, 0)
-    print(1e6 * took / SWITCHES, flush=True)
+        os.write(ping_write, b"x")
+        os.read(pong_read, 1)
+    cpu_used = sum(map(cpu_seconds, pids)) - cpu_before
+    os.close(ping_write)
+    os.waitpid(child, 0)
+    print(1e6 * cpu_used / SWITCHES, flush=True)
 
 
-def cpu_of(pid: int) -> float:
-    """CPU seconds of a process so far (clock_getcpuclockid(3))."""
-    return time.clock_gettime(~pid << 3 | 2)
-
-
-def measure(how: str, perf: Sequence[str]) -> float:
-    """Microseconds of CPU time for a switch."""
-    command = [sys.executable, __file__, "--play"]
-    if how in ("start", "both"):
-        command = ["perf", *(perf if how == "start" else (*RECORD, *DWARF)), "--", *command]
-    quiet = subprocess.DEVNULL
-    pipe = subprocess.PIPE
-    with subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=quiet, text=True) as player:
-        assert player.stdin is not None and player.stdout is not None
-        _, one, other = player.stdout.readline().split()
-        attached = ["-p", f"{one},{other}"]
-        target = {"attach": attached, "both": attached, "machine": ["-a"]}.get(how)
-        looking = None
-        if target is not None:
-            looking = subprocess.Popen(["perf", *perf, *target], stdout=quiet, stderr=quiet)
-        time.sleep(SETTLE)
-        print(file=player.stdin, flush=True)
-        took = float(player.stdout.readline().split()[-1])
-        if looking is not None:
-            looking.terminate()
-            looking.wait()
-    return took
+def measure(setup: Setup) -> float:
+    """Return the CPU microseconds per context switch."""
+    command = [sys.executable, "-m", "benchmarks.switch_cost", "--ping-pong"]
+    if setup.launcher:
+        command = ["perf", *setup.launcher, "--", *command]
+    with subprocess.Popen(command, stdin=PIPE, stdout=PIPE, stderr=DEVNULL, text=True) as workload:
+        assert workload.stdin is not None and workload.stdout is not None
+        pids = workload.stdout.readline().strip()
+        observer = None
+        if setup.observer:
+            target = ["-a"] if setup.system_wide else ["-p", pids]
+            perf = ["perf", *setup.observer, *target]
+            observer = subprocess.Popen(perf, stdout=DEVNULL, stderr=DEVNULL)
+        time.sleep(PERF_STARTUP_SECONDS)
+        print(file=workload.stdin, flush=True)
+        microseconds = float(workload.stdout.readline().split()[-1])
+        if observer is not None:
+            observer.terminate()
+            observer.wait()
+    return microseconds
 
 
 def main() -> None:
-    """Measure and print."""
-    parser = argparse.ArgumentParser()
+    parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--play", action="store_true", help=argparse.SUPPRESS)
+    parser.add_argument("--ping-pong", action="store_true", help=argparse.SUPPRESS)
     options = parser.parse_args()
-    if options.play:
-        play()
+    if options.ping_pong:
+        ping_pong()
         return
-    times: dict[str, list[float]] = {name: [] for name in ("without perf", *WAYS)}
+    results: dict[str, list[float]] = {name: [] for name in SETUPS}
     for _ in range(options.rounds):
-        times["without perf"].append(measure("alone", ()))
-        for name, (how, perf) in WAYS.items():
-            times[name].append(measure(how, perf))
-    alone = statistics.median(times["without perf"])
-    for name, found in times.items():
-        took = statistics.median(found)
-        print(f"{name:<42}{took:6.2f} us a switch{took - alone:+8.2f} us")
+        for name, setup in SETUPS.items():
+            results[name].append(measure(setup))
+    baseline = statistics.median(results[BASELINE])
+    for name, microseconds in results.items():
+        median = statistics.median(microseconds)
+        print(f"{name:<42}{median:6.2f} µs per switch{median - baseline:+8.2f} µs")
 
 
 if __name__ == "__main__":

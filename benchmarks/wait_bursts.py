@@ -1,9 +1,12 @@
-"""What a look at the waits costs: ``python benchmarks/wait_bursts.py``; needs Redis.
+"""Measure the cost of kvtop's periodic bursts of off-CPU sampling. Requires Redis.
 
-While kvtop watches compiled programs it records for two seconds in 242 where their threads wait.
-Here that is done to a Redis whose only client waits for each answer, which is hardly more than
-switching. A line a round: the switches a second, the CPU time of kvtop and its perfs for one such
-look and as a share of all the time, and the requests a second, compared with the seconds before.
+    python -m benchmarks.wait_bursts [--rounds 5]
+
+kvtop records where the threads of a compiled program wait for 2 out of every 242 seconds. The
+target here is a worst case: a Redis with one closed-loop client, which does little but switch.
+
+Each round prints the context switch rate, the CPU time of kvtop and perf for one burst and as a
+long-term share, and the request rate relative to the seconds before the burst.
 """
 
 from __future__ import annotations
@@ -22,13 +25,14 @@ from kvtop.events import Event, WaitBatch
 from kvtop.profile.stacks import StackTable
 from kvtop.session.collectors import SECONDS_BETWEEN_WAIT_BURSTS, WAIT_BURST_SECONDS
 from kvtop.util.async_tasks import cancel
+from kvtop.workload.supervisor.plan import free_ports
 
-PORT = "16399"
+PORT = str(free_ports(1)[0])
 
 
 @contextmanager
 def running(*command: str) -> Iterator[subprocess.Popen[bytes]]:
-    """A program until the end of the block."""
+    """Run a program for the duration of the block."""
     with subprocess.Popen(command, stdout=subprocess.DEVNULL) as program:
         try:
             yield program
@@ -36,53 +40,52 @@ def running(*command: str) -> Iterator[subprocess.Popen[bytes]]:
             program.terminate()
 
 
-def requests() -> int:
-    """How many Redis has answered."""
+def request_count() -> int:
+    """Return the number of commands that Redis has processed."""
     command = ["redis-cli", "-p", PORT, "info", "stats"]
     text = subprocess.run(command, capture_output=True, text=True, check=True).stdout
     return int(text.partition("total_commands_processed:")[2].split()[0])
 
 
 def own_cpu() -> float:
-    """CPU seconds of this process and its children that have ended."""
+    """Return the CPU seconds of this process and of its exited children."""
     return sum(os.times()[:4])
 
 
-async def requests_a_second() -> float:
-    """During the length of a look."""
-    before, began = requests(), time.monotonic()
+async def request_rate() -> float:
+    """Measure the request rate for the length of one burst."""
+    before, started_at = request_count(), time.monotonic()
     await asyncio.sleep(WAIT_BURST_SECONDS)
-    return (requests() - before) / (time.monotonic() - began)
+    return (request_count() - before) / (time.monotonic() - started_at)
 
 
 async def measure(pid: int) -> None:
-    """One round."""
+    """Measure one burst and print a line."""
     (switches,) = [rate for rate in (await switch_rates([pid])).values() if rate > 1]
-    alone = await requests_a_second()
-    came, waits = asyncio.Event(), 0
+    rate_before = await request_rate()
+    has_samples, waits = asyncio.Event(), 0
 
     def emit(event: Event) -> None:
         nonlocal waits
         if isinstance(event, WaitBatch):
             waits += len(event.samples)
-            came.set()
+            has_samples.set()
 
     before = own_cpu()
-    look = asyncio.create_task(OffCpu(StackTable(), [pid], SubstituteFiles()).run(emit))
-    await came.wait()
-    beside = await requests_a_second()
-    await cancel(look)
-    took = own_cpu() - before
-    share = took / (WAIT_BURST_SECONDS + SECONDS_BETWEEN_WAIT_BURSTS)
+    burst = asyncio.create_task(OffCpu(StackTable(), [pid], SubstituteFiles()).run(emit))
+    await has_samples.wait()
+    rate_during = await request_rate()
+    await cancel(burst)
+    cpu_used = own_cpu() - before
+    share = cpu_used / (WAIT_BURST_SECONDS + SECONDS_BETWEEN_WAIT_BURSTS)
     print(
-        f"{switches:7,.0f} switches/s   {took:5.2f} s of CPU, {share:.2%} of a core   "
-        f"requests {beside / alone:.2f} of {alone:,.0f}/s   {waits} waits"
+        f"{switches:7,.0f} switches/s   {cpu_used:5.2f} s of CPU, {share:.2%} of a core   "
+        f"requests {rate_during / rate_before:.2f} of {rate_before:,.0f}/s   {waits} waits"
     )
 
 
 async def main() -> None:
-    """Measure and print."""
-    parser = argparse.ArgumentParser()
+    parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=5)
     rounds = parser.parse_args().rounds
     server = ("redis-server", "--port", PORT, "--bind", "127.0.0.1", "--save", "")

@@ -1,9 +1,9 @@
-"""How many of the cluster's stacks reach their thread's start, with faults under way.
+"""Measure the share of the cluster's stacks that are complete, while leaders are being killed.
 
-python benchmarks/whole_stacks.py [--seconds 600] [--rate 1000] [--every 30]
+    python -m benchmarks.whole_stacks [--seconds 600] [--rate 1000] [--every 30]
 
-Runs kvtop's session without a screen. Every so many seconds the leader is killed and started
-anew; each restart brings a new process, whose functions are compiled and told again.
+It runs a headless kvtop session and periodically kills and restarts the leader. Each restart
+creates a new process, whose JIT symbols perf has to learn again.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import time
+from collections import Counter
 from contextlib import suppress
 
 from kvtop.config.settings import Config
@@ -21,8 +22,8 @@ from kvtop.session.local import LocalSession
 from kvtop.workload.supervisor.protocol import Kill, Restart
 
 
-async def watch(session: LocalSession, seconds: float, every: float) -> int:
-    """Kill and restart leaders until the time is over; how often that was done."""
+async def restart_leaders(session: LocalSession, seconds: float, every: float) -> int:
+    """Kill and restart the leader periodically, and return the number of restarts."""
     end, restarts = time.monotonic() + seconds, 0
     while (left := end - time.monotonic()) > 0:
         await asyncio.sleep(min(every, left))
@@ -37,12 +38,12 @@ async def watch(session: LocalSession, seconds: float, every: float) -> int:
 
 
 async def measure(seconds: float, rate: int, every: float) -> None:
-    """Run, and print the shares."""
+    """Run the session and print the quality of its stacks."""
     session = make_session(Config(rate=rate))
     try:
         await session.start()
-        begun = time.monotonic()
-        restarts = await watch(session, seconds, every)
+        started_at = time.monotonic()
+        restarts = await restart_leaders(session, seconds, every)
         await asyncio.sleep(2)
     finally:
         await session.stop()
@@ -50,23 +51,24 @@ async def measure(seconds: float, rate: int, every: float) -> None:
     stats = session.state.pipeline
     assert stats is not None
     print(
-        f"{stats.samples:,} samples in {time.monotonic() - begun:.0f} s, {restarts} restarts, "
-        f"lost {stats.lost}; whole {100 * (1 - stats.truncated / stats.samples):.2f} %, "
-        f"leaf named {100 * (1 - stats.unsymbolized / stats.samples):.2f} %"
+        f"{stats.samples:,} samples in {time.monotonic() - started_at:.0f} s, {restarts} restarts, "
+        f"lost {stats.lost}; complete {100 * (1 - stats.truncated / stats.samples):.2f}%, "
+        f"leaf symbolized {100 * (1 - stats.unsymbolized / stats.samples):.2f}%"
     )
-    for flaw in stats.stack_issues[:6]:
-        print(f"  {flaw.samples:6,} {flaw.kind}: {flaw.cause}; {flaw.hint}")
-    by_label: dict[str, tuple[int, int]] = {}
+    for issue in stats.stack_issues[:6]:
+        print(f"  {issue.samples:6,} {issue.kind}: {issue.cause}; {issue.hint}")
+    samples: Counter[str] = Counter()
+    truncated: Counter[str] = Counter()
     for sample, label, _ in ring.iter_samples(SampleFilter()):
-        count, broken = by_label.get(label, (0, 0))
-        by_label[label] = count + 1, broken + table.is_truncated(sample.stack)
-    for label, (count, broken) in sorted(by_label.items()):
-        print(f"  {label:<24} {count:7,} samples, whole {100 * (1 - broken / count):.2f} %")
+        samples[label] += 1
+        if table.is_truncated(sample.stack):
+            truncated[label] += 1
+    for label, count in sorted(samples.items()):
+        print(f"  {label:<24} {count:7,} samples, complete {1 - truncated[label] / count:.2%}")
 
 
 def main() -> None:
-    """Read the command line and run."""
-    arguments = argparse.ArgumentParser()
+    arguments = argparse.ArgumentParser(description=__doc__)
     arguments.add_argument("--seconds", type=float, default=600)
     arguments.add_argument("--rate", type=int, default=0)
     arguments.add_argument("--every", type=float, default=30)

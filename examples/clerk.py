@@ -1,4 +1,4 @@
-"""A program that uses the store: three nodes start, a clerk writes and reads, the nodes end.
+"""Use the store from Python: start three nodes, then write and read through a `Clerk`.
 
 python examples/clerk.py
 """
@@ -11,7 +11,7 @@ from kvtop.workload.supervisor.temporary_cluster import TemporaryCluster
 
 
 def main() -> list[tuple[bytes, bytes]]:
-    """What a scan finds after a few writes."""
+    """Do a few writes and return all key-value pairs."""
     with (
         TemporaryCluster(Start(no_stress=True)) as cluster,
         SyncClerk(cluster.addresses) as clerk,

@@ -1,9 +1,10 @@
-"""Three Raft cores in one process, without sockets, disks or clocks: elect, replicate, read.
+"""Drive three Raft cores by hand, without sockets, disks or clocks: elect, replicate and read.
 
     python examples/raft_core.py
 
-The core takes ticks, messages and proposals, and hands out a ``Ready`` at a time. Here the network
-is a list and the disk is a no-op; ``kvtop/workload/node/kvserver.py`` is the real thing.
+A core takes ticks, messages and proposals, and returns the resulting work as ``Ready`` objects.
+Here messages are delivered instantly and nothing is stored. ``kvtop/workload/node/kvserver.py``
+does the same with a real network and disk.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from kvtop.workload.raft.types import EntryKind, HardState, Message, RaftRole, R
 
 
 class Network:
-    """Delivers messages between cores, and collects what each applies."""
+    """Delivers messages between the cores and records the commands that each one applies."""
 
     def __init__(self, nodes: int, seed: int = 1) -> None:
         members = bootstrap(range(nodes))
@@ -27,27 +28,27 @@ class Network:
         self.reads: list[int] = []
 
     def tick(self) -> None:
-        """Let one unit of time pass everywhere, and deliver all that follows from it."""
+        """Advance every core by one tick, and deliver the resulting messages."""
         for core in self.cores.values():
             core.tick()
         self.settle()
 
     def settle(self) -> None:
-        """Deliver messages until nobody has anything to say."""
+        """Handle the output of all cores until there is none left."""
         busy = True
         while busy:
             busy = False
             for node, core in self.cores.items():
                 while (ready := core.ready()) is not None:
                     busy = True
-                    self._deliver(self._carry_out(node, core, ready))
+                    self._deliver(self._handle_ready(node, core, ready))
 
     def leader(self) -> Raft | None:
-        """The core that leads, if one does."""
+        """Return the leader, if there is one."""
         leaders = [core for core in self.cores.values() if core.role is RaftRole.LEADER]
         return max(leaders, key=lambda core: core.term) if leaders else None
 
-    def _carry_out(self, node: int, core: Raft, ready: Ready) -> tuple[Message, ...]:
+    def _handle_ready(self, node: int, core: Raft, ready: Ready) -> tuple[Message, ...]:
         if ready.must_sync:
             core.persisted(ready.number)  # a real node writes and syncs here
         for entry in ready.committed:
@@ -69,13 +70,13 @@ def main() -> None:
     while (leader := network.leader()) is None:
         network.tick()
         ticks += 1
-    print(f"after {ticks} ticks node {leader.id} leads in term {leader.term}")
+    print(f"after {ticks} ticks, node {leader.id} is the leader in term {leader.term}")
     leader.propose([b"x = 1", b"y = 2", b"x = 3"])
     leader.read_index(42)
     network.settle()
     network.tick()
     for _ in range(leader.settings.heartbeat_ticks):
-        network.tick()  # followers learn with a heartbeat what is committed
+        network.tick()  # The next heartbeat tells the followers the commit index.
     for node, commands in network.applied.items():
         print(f"node {node} applied {[command.decode() for command in commands]}")
     print(f"reads served: {network.reads}")

@@ -1,4 +1,4 @@
-"""A service and its caller: many calls under way on one connection, answered in any order.
+"""An RPC server and its client: concurrent calls share a connection and finish in any order.
 
 python examples/rpc_echo.py
 """
@@ -12,45 +12,45 @@ from kvtop.workload.rpc.provider import Call, Provider
 
 
 class EchoService:
-    """Answers at once, late, or never."""
+    """Replies immediately, after a delay, or never."""
 
     def register(self, provider: Provider) -> None:
-        """Offer the methods."""
+        """Register the methods with a server."""
         provider.register("echo", lambda call: call.reply(call.body))
         provider.register("echo later", self._echo_later)
         provider.register("never", lambda call: None)
 
     def _echo_later(self, call: Call) -> None:
-        # The shorter the text, the sooner the answer: replies overtake each other.
+        # Shorter requests get their reply sooner, so replies can overtake each other.
         delay = len(call.body) / 1000
         asyncio.get_running_loop().call_later(delay, call.reply, call.body)
 
 
 async def main() -> list[str]:
-    """Call every method; what happened, in order."""
-    told: list[str] = []
+    """Call every method and return the outcomes in order of completion."""
+    outcomes: list[str] = []
     provider = Provider()
     EchoService().register(provider)
     await provider.start("127.0.0.1", 0)
     channel = Channel("127.0.0.1", provider.port)
     await channel.wait_connected(5.0)
 
-    told.append((await channel.call("echo", b"hello", 5.0)).decode())
+    outcomes.append((await channel.call("echo", b"hello", 5.0)).decode())
 
     async def later(text: bytes) -> None:
-        told.append((await channel.call("echo later", text, 5.0)).decode())
+        outcomes.append((await channel.call("echo later", text, 5.0)).decode())
 
     await asyncio.gather(later(b"long" * 25), later(b"short"))
     for method in ("never", "unknown"):
         try:
             await channel.call(method, b"", 0.1)
         except DeadlineExceeded:
-            told.append("no answer within 0.1 s")
+            outcomes.append("no reply within 0.1 s")
         except CallFailed as error:
-            told.append(f"failed: {error}")
+            outcomes.append(f"failed: {error}")
     channel.close()
     await provider.stop()
-    return told
+    return outcomes
 
 
 if __name__ == "__main__":

@@ -1,10 +1,10 @@
-"""How a thousand requests become a few disk writes: coroutines, one turn of the loop, one thread.
+"""Group commit with asyncio: how a thousand requests become a few disk writes.
 
     python examples/scheduling.py
 
-Each request is a coroutine that waits for its record to be durable. Records that arrive in one
-turn of the loop, or while the disk is busy, share one write and one fdatasync (group commit), as
-in ``kvtop/workload/storage/persister.py``; the loop goes on meanwhile.
+Each request is a coroutine that waits until its record is durable. Records that arrive in the same
+event-loop iteration, or while the disk is busy, share one write and one fdatasync. A thread does
+the I/O, so the loop keeps running. ``kvtop/workload/storage/persister.py`` works the same way.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ class GroupCommit:
         self.syncs = 0
 
     async def append(self, record: bytes) -> None:
-        """Write one record."""
+        """Write one record and wait until it is durable."""
         done = asyncio.get_running_loop().create_future()
         self._waiting.append((record, done))
         if self._writer is None:
@@ -37,7 +37,8 @@ class GroupCommit:
         loop = asyncio.get_running_loop()
         while self._waiting:
             group, self._waiting = self._waiting, []
-            await loop.run_in_executor(self._thread, self._write, [r for r, _ in group])
+            records = [record for record, _ in group]
+            await loop.run_in_executor(self._thread, self._write, records)
             for _, done in group:
                 done.set_result(None)
         self._writer = None
@@ -49,7 +50,7 @@ class GroupCommit:
 
 
 async def main(clients: int = 50, requests: int = 20) -> tuple[int, int]:
-    """(records written, calls of fdatasync)."""
+    """Return the number of records written and the number of fdatasync calls."""
     with tempfile.TemporaryFile() as file:
         log = GroupCommit(file.fileno())
 
@@ -64,4 +65,4 @@ async def main(clients: int = 50, requests: int = 20) -> tuple[int, int]:
 
 if __name__ == "__main__":
     written, syncs = asyncio.run(main())
-    print(f"{written} records became durable with {syncs} calls of fdatasync")
+    print(f"{written} records became durable with {syncs} fdatasync calls")

@@ -1,10 +1,13 @@
 #!/usr/bin/env bash
-# Follows the README on fresh Debians, each with its Python and perf, and this machine's kernel: as a
-# user with sudo and as one without. Then it runs the commands of all documents, once for each system,
-# and as root the tests of perf's reasons and of whole stacks. For some systems only:
-# scripts/distros.sh sid:3.15 trixie:3.13
+# Tests the installation on fresh Debian chroots, each with its own Python and perf.
 #
-# Needs root and debootstrap. The systems stay in DISTROS for the next time, 1 GB each.
+# In each chroot it follows the README as a user with sudo and as one without. It then runs the
+# commands in the documentation, and the tests of perf's error messages and of complete stacks.
+#
+#   scripts/distros.sh                        all supported releases
+#   scripts/distros.sh sid:3.15 trixie:3.13   only these RELEASE:PYTHON pairs
+#
+# Requires root and debootstrap. The chroots (1 GB each) are kept in $DISTROS for the next run.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 DISTROS=${DISTROS:-/var/tmp/kvtop-distros}
@@ -15,18 +18,22 @@ if [ "$(id -u)" != 0 ] || ! command -v debootstrap >/dev/null; then
     exit 2
 fi
 
-inside() { # inside ROOT COMMAND...; the mounts end with the command
+# Usage: in_chroot ROOT COMMAND...
+# The mounts are private and disappear when the command exits.
+in_chroot() {
     unshare --mount bash -c '
-        for at in proc sys dev; do mount --rbind "/$at" "$1/$at"; done
+        for dir in proc sys dev; do mount --rbind "/$dir" "$1/$dir"; done
         exec chroot "$1" env -i HOME=/root LANG=C.UTF-8 TERM=xterm-256color \
             PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin \
-            SSL_CERT_FILE=/etc/ssl/certs/ca-certificates.crt "${@:2}"' inside "$@"
+            SSL_CERT_FILE=/etc/ssl/certs/ca-certificates.crt "${@:2}"' in_chroot "$@"
 }
 
-try_out() { # try_out PYTHON; inside a system, with a checkout in /srv/kvtop
+# Usage: test_installation PYTHON
+# Runs inside a chroot that has a checkout in /srv/kvtop.
+test_installation() {
     set -euo pipefail
     export DEBIAN_FRONTEND=noninteractive
-    # A mirror may be behind by more than apt allows.
+    # A mirror's index can be older than apt accepts by default.
     printf '%s\n' 'APT::Get::Assume-Yes "true";' 'Acquire::Check-Valid-Until "false";' \
         >/etc/apt/apt.conf.d/kvtop
     apt-get -qq update
@@ -40,7 +47,7 @@ try_out() { # try_out PYTHON; inside a system, with a checkout in /srv/kvtop
     done
     echo 'admin ALL=(ALL) NOPASSWD: ALL' >/etc/sudoers.d/admin
 
-    echo "-- a user with sudo, by the first commands of the README"
+    echo "-- a user with sudo, following the first commands in the README"
     cd /home/admin/kvtop
     awk '/^```sh/ { on = 1; next } /^```/ && on { exit } on' README.md >install.sh
     KVTOP_DURATION=5 runuser -u admin -- script -qec 'bash -ex install.sh' install.log >/dev/null ||
@@ -54,16 +61,16 @@ try_out() { # try_out PYTHON; inside a system, with a checkout in /srv/kvtop
     runuser -u guest make uninstall </dev/null
 
     cd /home/admin/kvtop
-    local own=/usr/local/lib/kvtop/bin/python
-    $own -m pip install -q --disable-pip-version-check \
+    local kvtop_python=/usr/local/lib/kvtop/bin/python
+    $kvtop_python -m pip install -q --disable-pip-version-check \
         pytest pytest-asyncio pytest-timeout hypothesis textual-serve
-    # A fresh system had no python3 before the README's first line.
+    # Run these once per release, with its default Python, which the README's commands installed.
     if [ "$(readlink /usr/bin/python3)" = "$1" ]; then
-        echo "-- the commands of all documents"
-        runuser -u admin -- $own -m pytest -m "" tests/docs/test_execution.py
+        echo "-- the commands in the documentation"
+        runuser -u admin -- $kvtop_python -m pytest -m "" tests/docs/test_execution.py
     fi
-    echo "-- reasons and whole stacks"
-    $own -m pytest -m "" tests/e2e/test_systems.py tests/collectors/perf/test_errors.py
+    echo "-- perf's error messages and complete stacks"
+    $kvtop_python -m pytest -m "" tests/e2e/test_systems.py tests/collectors/perf/test_errors.py
 }
 
 failed=""
@@ -81,6 +88,6 @@ for system in "$@"; do
     rm -rf "$root/srv/kvtop"
     mkdir "$root/srv/kvtop"
     git ls-files -z | tar c --null -T - | tar x -C "$root/srv/kvtop"
-    inside "$root" bash -c "$(declare -f try_out); try_out $python" || failed="$failed $system"
+    in_chroot "$root" bash -c "$(declare -f test_installation); test_installation $python" || failed="$failed $system"
 done
 [ -z "$failed" ] || { echo "Failed on:$failed." >&2; exit 1; }

@@ -1,7 +1,8 @@
 #!/bin/sh
-# Installs kvtop, its man page and shell completions, and the commands of the Raft store. They go to
-# $PREFIX if it is set, else to /usr/local, where sudo finds them too, or without root to ~/.local.
-# With the argument "remove", uninstalls them.
+# Installs kvtop, its man page, its shell completions and the commands of the Raft store.
+#
+# The prefix is $PREFIX if that is set. Otherwise it is /usr/local, so that sudo finds kvtop too, or
+# ~/.local for a user who cannot become root. With the argument "remove", it uninstalls everything.
 set -eu
 cd "$(dirname "$0")/.."
 umask 022
@@ -11,49 +12,51 @@ prefix=/usr/local
 if [ -n "${PREFIX:-}" ]; then
     prefix=$(realpath -m "$PREFIX")
 elif [ "$(id -u)" != 0 ]; then
-    # The password is asked for on the terminal; on stderr stands only who may not use sudo.
-    if command -v sudo >/dev/null && sudo -v -p "Password of %p, for /usr/local: " 2>/dev/null; then
+    # sudo prompts on the terminal, so hiding stderr only hides its "not in sudoers" message.
+    if command -v sudo >/dev/null && sudo -v -p "Password for %p, to install in /usr/local: " 2>/dev/null; then
         exec sudo -H PYTHON="${PYTHON:-}" "$0" "$@"
     fi
     prefix=$HOME/.local
 fi
-home=$prefix/lib/kvtop bin=$prefix/bin share=$prefix/share
+venv=$prefix/lib/kvtop
+bin=$prefix/bin
+share=$prefix/share
 man=$share/man/man1/kvtop.1
 bash=$share/bash-completion/completions/kvtop
 zsh=$share/zsh/site-functions/_kvtop
 fish=$share/fish/vendor_completions.d/kvtop.fish
 
 if [ "${1:-}" = remove ]; then
-    [ "$(readlink /usr/bin/kvtop)" != "$home/bin/kvtop" ] || rm /usr/bin/kvtop
+    [ "$(readlink /usr/bin/kvtop)" != "$venv/bin/kvtop" ] || rm /usr/bin/kvtop
     for name in $store_commands; do
-        [ "$(readlink "$bin/$name")" != "$home/bin/$name" ] || rm "$bin/$name"
+        [ "$(readlink "$bin/$name")" != "$venv/bin/$name" ] || rm "$bin/$name"
     done
-    rm -rf "$home" "$bin/kvtop" "$man" "$bash" "$zsh" "$fish"
+    rm -rf "$venv" "$bin/kvtop" "$man" "$bash" "$zsh" "$fish"
     echo "Removed kvtop from $prefix."
     exit
 fi
 scripts/system-packages.sh run
-"${PYTHON:-$(scripts/find-python.sh)}" -I -m venv --clear "$home"
-interpreter=$(readlink -f "$home/bin/python")
+"${PYTHON:-$(scripts/find-python.sh)}" -I -m venv --clear "$venv"
+interpreter=$(readlink -f "$venv/bin/python")
 if [ "$(id -u)" = 0 ] && [ "$(stat -c %u "$interpreter")" != 0 ]; then
     echo "Warning: $interpreter belongs to $(stat -c %U "$interpreter"), who can make sudo kvtop run anything." >&2
     echo "To use the system's Python instead: PYTHON=/usr/bin/python3 make install" >&2
 fi
-"$home/bin/python" -I -m pip install --disable-pip-version-check .
+"$venv/bin/python" -I -m pip install --disable-pip-version-check .
 mkdir -p "$bin" "${man%/*}" "${bash%/*}" "${zsh%/*}" "${fish%/*}"
-ln -sf "$home/bin/kvtop" "$bin/kvtop"
+ln -sf "$venv/bin/kvtop" "$bin/kvtop"
 for name in $store_commands; do
     # The C++ project that the store is modelled on has programs with the same names.
-    if [ -e "$bin/$name" ] && [ "$(readlink "$bin/$name")" != "$home/bin/$name" ]; then
-        echo "Warning: $bin/$name is another program, and was kept. Ours is $home/bin/$name." >&2
+    if [ -e "$bin/$name" ] && [ "$(readlink "$bin/$name")" != "$venv/bin/$name" ]; then
+        echo "Warning: $bin/$name is another program, and was kept. Ours is $venv/bin/$name." >&2
     else
-        ln -sf "$home/bin/$name" "$bin/$name"
+        ln -sf "$venv/bin/$name" "$bin/$name"
     fi
 done
 if [ -z "${PREFIX:-}" ] && [ "$(id -u)" = 0 ] && command -v sudo >/dev/null &&
     ! sudo -n sh -c "command -v kvtop" >/dev/null; then
-    # On Debian sid and others sudo looks only where packages install.
-    ln -sf "$home/bin/kvtop" /usr/bin/kvtop
+    # On Debian sid and some other systems, sudo's secure_path lacks /usr/local/bin.
+    ln -sf "$venv/bin/kvtop" /usr/bin/kvtop
 fi
 "$bin/kvtop" man >"$man"
 "$bin/kvtop" completion bash >"$bash"
@@ -64,5 +67,5 @@ echo "Installed in $bin: kvtop $store_commands"
 echo "To remove them: make uninstall${PREFIX:+ PREFIX='$prefix'}"
 case "$bin:$PATH:" in
 /usr/local/bin:* | *":$bin:"*) ;;
-*) echo "Your shell does not look there yet. Type: export PATH=\"$bin:\$PATH\"" ;;
+*) echo "That directory is not in your PATH yet. Run: export PATH=\"$bin:\$PATH\"" ;;
 esac

@@ -1,6 +1,7 @@
 #!/bin/sh
-# Regenerates *_pb2.py and *_pb2.pyi. grpcio-tools 1.74 generates for protobuf 6.31, which the
-# runtimes 6.31 to 7 load; a newer one would raise the floor in pyproject.toml.
+# Regenerates *_pb2.py and *_pb2.pyi from the .proto files. grpcio-tools 1.74 generates code for
+# protobuf 6.31 to 7. A newer release would raise the minimum version in pyproject.toml.
+#
 #   python -m venv /tmp/generate && /tmp/generate/bin/pip install grpcio-tools==1.74.0
 #   PYTHON=/tmp/generate/bin/python scripts/regenerate-protobuf.sh
 set -eu

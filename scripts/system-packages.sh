@@ -1,10 +1,16 @@
 #!/bin/sh
-# Installs what pip cannot bring: perf (and venv) to run; tmux, compilers and Chromium to test.
-# Does nothing where nothing is missing; without root or sudo it says what to install and goes on.
+# Installs the missing system packages that pip cannot provide.
+#
+#   scripts/system-packages.sh run    perf and Python's venv module
+#   scripts/system-packages.sh test   also tmux, compilers, Chromium and other tools for the tests
+#
+# Without root or sudo, it prints what to install and still succeeds.
 set -u
 mode=${1:-run}
 missing=""
-want() { # want COMMAND APT DNF PACMAN
+
+# Usage: want COMMAND APT_PACKAGE DNF_PACKAGE PACMAN_PACKAGE
+want() {
     command -v "$1" >/dev/null 2>&1 && return
     case $manager in
     apt-get) missing="$missing $2" ;;
@@ -38,7 +44,7 @@ if [ "$mode" = test ]; then
     want etcd etcd-server etcd etcd
     want zsh zsh zsh zsh
     want fish fish fish fish
-    # Their packages start a server wherever systemd runs: there the tests that need one do without.
+    # Under systemd these packages would start a server, so their tests are skipped there instead.
     PATH="$PATH:/usr/sbin"
     if ! [ -d /run/systemd/system ]; then
         want sshd openssh-server openssh-server openssh
@@ -55,15 +61,15 @@ pacman) install="pacman -S --noconfirm" ;;
 esac
 if [ "$(id -u)" = 0 ]; then
     sudo=""
-elif command -v sudo >/dev/null 2>&1 && sudo -v -p "Password of %p, to install$missing: " 2>/dev/null; then
+elif command -v sudo >/dev/null 2>&1 && sudo -v -p "Password for %p, to install$missing: " 2>/dev/null; then
     sudo="sudo"
 else
-    echo "To see all of kvtop, install:$missing (for example: sudo ${install:-install}$missing)." >&2
+    echo "To use all features of kvtop, install:$missing (for example: sudo ${install:-install}$missing)." >&2
     exit 0
 fi
-[ -z "$install" ] && { echo "To see all of kvtop, install:$missing." >&2; exit 0; }
+[ -z "$install" ] && { echo "To use all features of kvtop, install:$missing." >&2; exit 0; }
 echo "Installing:$missing" >&2
 [ "$manager" = apt-get ] && $sudo apt-get update -qq
 # shellcheck disable=SC2086 # a list of packages
 DEBIAN_FRONTEND=noninteractive $sudo $install $missing >/dev/null ||
-    echo "Could not install:$missing. kvtop still runs; what needs them says so." >&2
+    echo "Could not install:$missing. kvtop still runs, and reports which features are unavailable." >&2

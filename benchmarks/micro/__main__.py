@@ -1,7 +1,7 @@
-"""kvtop's own code, operation by operation: ``python -m benchmarks.micro --list``.
+"""Microbenchmarks of kvtop's own code: ``python -m benchmarks.micro --list``.
 
-The options are those of ``kvtop bench``. pyperf runs this once more for every process that
-calibrates, warms up and measures.
+It takes the same options as ``kvtop bench``. pyperf runs this module again, with ``--worker``, for
+each of its worker processes.
 """
 
 from __future__ import annotations
@@ -20,17 +20,19 @@ BENCHMARKS = {benchmark.name: benchmark for benchmark in (*STORE, *profile_bench
 measure = partial(bench.measure, module="benchmarks.micro", benchmarks=BENCHMARKS)
 
 
-def main(words: list[str]) -> int:
-    if "--worker" in words:
+def main(argv: list[str]) -> int:
+    if "--worker" in argv:
         try:
-            measure(words)
+            measure(argv)
         except OSError as error:
             sys.exit(f"ERROR: {error}")
         return 0
-    at = words.index("--") if "--" in words else len(words)
+    separator = argv.index("--") if "--" in argv else len(argv)
     parser = argparse.ArgumentParser()
     add_arguments(parser)
-    arguments = parser.parse_args(words[:at], argparse.Namespace(command=words[at + 1 :]))
+    arguments = parser.parse_args(
+        argv[:separator], argparse.Namespace(command=argv[separator + 1 :])
+    )
     try:
         return run(arguments, "benchmarks.micro")
     except UsageError as error:

@@ -1,4 +1,4 @@
-"""Micro benchmarks of the profile engine on made-up profiles."""
+"""Microbenchmarks of the profile engine, and generators of synthetic profiles."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ MAX_DEPTH = 60
 
 
 def make_fold(table: StackTable, stacks: int, seed: int = 1) -> dict[int, int]:
-    """``stacks`` unique stacks, some 25 frames deep, that share prefixes as call graphs do.
+    """Return sample counts for ``stacks`` unique stacks of about 25 frames each.
 
-    A new stack leaves a known one near its leaf and goes on for a few frames, so that most of
-    a stack is shared, as in a recorded profile, and not a random walk from the root.
+    Each new stack branches off an existing one near its leaf and continues for a few frames, so
+    stacks share long prefixes as they do in a real profile.
     """
     rng = random.Random(seed)
     names = [
@@ -52,6 +52,7 @@ def make_fold(table: StackTable, stacks: int, seed: int = 1) -> dict[int, int]:
 
 
 def make_ring(samples: int, unique: int) -> SampleRing:
+    """Return ten minutes of samples from five processes, with ``unique`` different stacks."""
     table = StackTable()
     stacks = list(make_fold(table, unique))
     ring = SampleRing(table, 600, samples)
@@ -59,35 +60,36 @@ def make_ring(samples: int, unique: int) -> SampleRing:
     roles = [Role.LEADER, Role.FOLLOWER, Role.FOLLOWER, Role.CLIENT, Role.CLIENT]
     owners = rng.choices(range(5), k=samples)
     chosen = rng.choices(stacks, k=samples)
-    for n, (who, stack) in enumerate(zip(owners, chosen, strict=True)):
-        pid = 100 + who
+    for n, (owner, stack) in enumerate(zip(owners, chosen, strict=True)):
+        pid = 100 + owner
         sample = StackSample(n * 600 / samples, pid, pid, "python", "cpu-clock", 10_101_010, stack)
-        ring.append(sample, f"node{who}", roles[who])
+        ring.append(sample, f"node{owner}", roles[owner])
     return ring
 
 
 def make_text(samples: int, unique: int) -> bytes:
-    table, chance = StackTable(), random.Random(3)
+    """Return synthetic ``perf script`` output with ``unique`` different stacks."""
+    table, rng = StackTable(), random.Random(3)
     blocks = []
     for stack, weight in make_fold(table, unique).items():
         lines = []
         for frame_id in reversed(table.frames(stack)):
             frame = table.frame(frame_id)
-            address = _address(frame.symbol) + chance.randrange(8) * 4
+            address = _address(frame.symbol) + rng.randrange(8) * 4
             lines.append(f"\t{address:>16x} {frame.symbol} (/usr/lib/{frame.object})\n")
         blocks.append((weight, "".join(lines)))
     weights = [weight for weight, _ in blocks]
-    # Every stack once at least, then by weight: most of a profile is what it has shown before.
-    chosen = blocks + chance.choices(blocks, weights, k=samples - unique)
-    chance.shuffle(chosen)
-    blocks_of_text = []
+    # Every stack appears once, and the rest are repetitions, as in a real profile.
+    chosen = blocks + rng.choices(blocks, weights, k=samples - unique)
+    rng.shuffle(chosen)
+    sample_texts = []
     for number, (_, frames) in enumerate(chosen):
-        pid = 4100 + chance.randrange(5)
+        pid = 4100 + rng.randrange(5)
         now = f"{1000 + number // 500}.{number % 500 * 2_000_000:09d}"
-        blocks_of_text.append(
+        sample_texts.append(
             f"python3.13 {pid}/{pid}  {now}:   10101010 cpu-clock:pppH: \n{frames}\n"
         )
-    return "".join(blocks_of_text).encode()
+    return "".join(sample_texts).encode()
 
 
 def _address(name: str) -> int:
@@ -97,8 +99,8 @@ def _address(name: str) -> int:
 
 READ_SIZE = 1 << 16
 _META = SvgMeta("benchmark")
-_HALF_MINUTE = SampleFilter(start=570)
-_NODE = SampleFilter(labels=frozenset({"node1"}))
+_LAST_30_SECONDS = SampleFilter(start=570)
+_ONE_NODE = SampleFilter(labels=frozenset({"node1"}))
 Profile = tuple[StackTable, dict[int, int]]
 Data = TypeVar("Data")
 
@@ -112,23 +114,23 @@ def _build(table: StackTable, counts: dict[int, int]) -> CallTree:
     return call_tree({"": counts}, table)
 
 
-def _on(data: Callable[[], Data], action: Callable[[Data], object]) -> Callable[[], Timer]:
-    """``prepare`` of a benchmark that does something with data."""
+def _with_data(data: Callable[[], Data], action: Callable[[Data], object]) -> Callable[[], Timer]:
+    """Return a ``prepare`` function that creates the data once and times only ``action``."""
 
     def prepare() -> Timer:
-        made = data()
-        return repeat(lambda: action(made))
+        value = data()
+        return repeat(lambda: action(value))
 
     return prepare
 
 
 def _parse(parser: ScriptParser, text: bytes) -> None:
-    for at in range(0, len(text), READ_SIZE):
-        parser.feed(text[at : at + READ_SIZE])
+    for offset in range(0, len(text), READ_SIZE):
+        parser.feed(text[offset : offset + READ_SIZE])
 
 
 def profile_benchmarks(scale: float = 1.0) -> tuple[Benchmark, ...]:
-    """Those of the profile engine, on a part of the usual data."""
+    """Return the benchmarks. A ``scale`` below 1 shrinks their data, for tests."""
     samples, stacks, lines = (round(scale * size) for size in (100_000, 20_000, 10_000))
 
     def text() -> bytes:
@@ -147,7 +149,7 @@ def profile_benchmarks(scale: float = 1.0) -> tuple[Benchmark, ...]:
         return _profile(stacks)
 
     def layout_of(times: int) -> Callable[[], Timer]:
-        return _on(lambda: _build(*_profile(times * stacks)), lambda tree: layout(tree, 200))
+        return _with_data(lambda: _build(*_profile(times * stacks)), lambda tree: layout(tree, 200))
 
     def svg() -> str:
         table, counts = profile()
@@ -157,44 +159,54 @@ def profile_benchmarks(scale: float = 1.0) -> tuple[Benchmark, ...]:
         table, counts = profile()
         return write_folded(counts, table).splitlines()
 
-    parse_new = _on(text, lambda data: _parse(ScriptParser(StackTable()), data))
+    parse_new = _with_data(text, lambda data: _parse(ScriptParser(StackTable()), data))
     return (
-        Benchmark("parse.new", "a sample of perf script's text, stacks new", parse_new, lines),
-        Benchmark("parse.known", "the same, stacks seen before", parse_known, lines),
-        Benchmark("fold.all", "fold 100,000 samples", _on(ring, lambda r: r.stack_counts())),
+        Benchmark("parse.new", "parse a sample of perf script, cold cache", parse_new, lines),
+        Benchmark("parse.known", "the same with a warm cache", parse_known, lines),
+        Benchmark("fold.all", "fold 100,000 samples", _with_data(ring, lambda r: r.stack_counts())),
         Benchmark(
             "fold.30s",
             "fold the last 30 s of them",
-            _on(ring, lambda r: r.stack_counts(_HALF_MINUTE)),
+            _with_data(ring, lambda r: r.stack_counts(_LAST_30_SECONDS)),
         ),
-        Benchmark("fold.node", "fold one node of them", _on(ring, lambda r: r.stack_counts(_NODE))),
+        Benchmark(
+            "fold.node",
+            "fold one node of them",
+            _with_data(ring, lambda r: r.stack_counts(_ONE_NODE)),
+        ),
         Benchmark(
             "fold.by_node",
             "fold the last 30 s by node",
-            _on(ring, lambda r: r.stack_counts_by(_HALF_MINUTE, GroupKey.LABEL)),
+            _with_data(ring, lambda r: r.stack_counts_by(_LAST_30_SECONDS, GroupKey.LABEL)),
         ),
-        Benchmark("tree.build", "call tree of 20,000 stacks", _on(profile, lambda p: _build(*p))),
-        Benchmark("layout.20k", "flamegraph of 20,000 stacks at 200x50", layout_of(1)),
-        Benchmark("layout.100k", "flamegraph of 100,000 stacks at 200x50", layout_of(5)),
         Benchmark(
-            "hotspots.20k", "hot symbols of 20,000 stacks", _on(profile, lambda p: hotspots(*p))
+            "tree.build", "call tree of 20,000 stacks", _with_data(profile, lambda p: _build(*p))
+        ),
+        Benchmark("layout.20k", "flamegraph of 20,000 stacks offset 200x50", layout_of(1)),
+        Benchmark("layout.100k", "flamegraph of 100,000 stacks offset 200x50", layout_of(5)),
+        Benchmark(
+            "hotspots.20k",
+            "hot symbols of 20,000 stacks",
+            _with_data(profile, lambda p: hotspots(*p)),
         ),
         Benchmark(
             "svg.write",
             "SVG of 20,000 stacks",
-            _on(profile, lambda p: write_svg({"": p[1]}, p[0], _META)),
+            _with_data(profile, lambda p: write_svg({"": p[1]}, p[0], _META)),
         ),
         Benchmark(
-            "svg.read", "open that SVG again", _on(svg, lambda text: read_svg(text, StackTable()))
+            "svg.read",
+            "open that SVG again",
+            _with_data(svg, lambda text: read_svg(text, StackTable())),
         ),
         Benchmark(
             "folded.write",
             "folded text of 20,000 stacks",
-            _on(profile, lambda p: write_folded(p[1], p[0])),
+            _with_data(profile, lambda p: write_folded(p[1], p[0])),
         ),
         Benchmark(
             "folded.read",
             "read that text again",
-            _on(folded, lambda lines: read_folded(lines, StackTable())),
+            _with_data(folded, lambda lines: read_folded(lines, StackTable())),
         ),
     )

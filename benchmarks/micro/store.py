@@ -1,4 +1,4 @@
-"""Micro benchmarks of the store: ordered map, codecs, write-ahead log, state machine, Raft core."""
+"""Microbenchmarks of the store: skip list, codecs, WAL, state machine and Raft core."""
 
 from __future__ import annotations
 
@@ -22,10 +22,9 @@ from kvtop.workload.storage.wal import Scan, encode_batch, read_batches
 from kvtop.workload.storage.wal_records import Replay, entries_record
 
 KEYS = 20_000
-SCANNED = 1000
+KEYS_PER_ROUND = 1000
 BATCH = 64  # entries of 256 bytes
-REPLAYED = 100
-"""Batches of the log that is read back."""
+REPLAYED_BATCHES = 100
 
 
 def shuffled_keys() -> list[bytes]:
@@ -38,39 +37,39 @@ def _insert() -> Timer:
     keys = shuffled_keys()
 
     def insert() -> None:
-        made = SkipList()
+        skip_list = SkipList()
         for key in keys:
-            made.set(key, key)
+            skip_list.set(key, key)
 
     return repeat(insert)
 
 
 def _update() -> Timer:
     keys = shuffled_keys()
-    known, some = SkipList((key, key) for key in keys), keys[:SCANNED]
+    skip_list, sample = SkipList((key, key) for key in keys), keys[:KEYS_PER_ROUND]
 
     def update() -> None:
-        for key in some:
-            known.set(key, key)
+        for key in sample:
+            skip_list.set(key, key)
 
     return repeat(update)
 
 
 def _get() -> Timer:
     keys = shuffled_keys()
-    known, some = SkipList((key, key) for key in keys), keys[:SCANNED]
+    skip_list, sample = SkipList((key, key) for key in keys), keys[:KEYS_PER_ROUND]
 
     def get() -> None:
-        for key in some:
-            known.get(key)
+        for key in sample:
+            skip_list.get(key)
 
     return repeat(get)
 
 
 def _scan() -> Timer:
-    known = SkipList((key, key) for key in shuffled_keys())
-    first, last = b"key%08d" % (KEYS // 2), b"key%08d" % (KEYS // 2 + SCANNED)
-    return repeat(lambda: sum(1 for _ in known.scan(first, last)))
+    skip_list = SkipList((key, key) for key in shuffled_keys())
+    first, last = b"key%08d" % (KEYS // 2), b"key%08d" % (KEYS // 2 + KEYS_PER_ROUND)
+    return repeat(lambda: sum(1 for _ in skip_list.scan(first, last)))
 
 
 def _put(number: int) -> bytes:
@@ -87,11 +86,11 @@ def _entries(first: int = 1) -> tuple[Entry, ...]:
 def _frames() -> Timer:
     stream = b"".join(pack_frame(number, _put(number)) for number in range(BATCH))
 
-    def both_ways() -> None:
+    def round_trip() -> None:
         for number, payload in FrameReader().feed(stream):
             pack_frame(number, payload)
 
-    return repeat(both_ways)
+    return repeat(round_trip)
 
 
 def _pack() -> Timer:
@@ -100,15 +99,15 @@ def _pack() -> Timer:
 
 
 def _append() -> Timer:
-    # Two runs in turn, or the codec's memory of the last one would answer.
+    # Alternate between two messages, because the codec caches the last one.
     messages = [AppendEntries(0, 1, 1, n * BATCH, 1, _entries(n * BATCH + 1), 0) for n in (0, 1)]
     sender, receiver = MessageCodec(1, EntryCodec()), MessageCodec(1, EntryCodec())
 
-    def both_ways() -> None:
+    def round_trip() -> None:
         for message in messages:
             receiver.decode(sender.encode(message))
 
-    return repeat(both_ways)
+    return repeat(round_trip)
 
 
 def _encode() -> Timer:
@@ -116,7 +115,7 @@ def _encode() -> Timer:
     return repeat(lambda: encode_batch(1, 1, entries_record(1, BATCH, pack_entries(entries))))
 
 
-def _log(directory: Path) -> Persister:
+def _open_log(directory: Path) -> Persister:
     persister = Persister(directory, 4 << 20)
     persister.recover()
     return persister
@@ -129,20 +128,21 @@ def _batch(number: int, packed: bytes) -> LogWrite:
 
 def _sync() -> Timer:
     directory = tempfile.TemporaryDirectory(prefix="kvtop-bench-")
-    persister, done = _log(Path(directory.name)), SimpleQueue[PersisterEvent]()
-    persister.start(done.put)
+    persister, events = _open_log(Path(directory.name)), SimpleQueue[PersisterEvent]()
+    persister.start(events.put)
     packed, number = pack_entries(_entries()), 0
 
     def write() -> None:
         nonlocal number
         number += 1
         persister.write(_batch(number, packed))
-        report = done.get()
+        report = events.get()
         if not isinstance(report, Durable):
             raise OSError(f"the log could not be written: {report}")
 
     timer = repeat(write)
 
+    # The default argument keeps the directory from being garbage-collected and removed.
     def with_directory(rounds: int, keep: object = directory) -> float:
         return timer(rounds)
 
@@ -151,10 +151,10 @@ def _sync() -> Timer:
 
 def _replay() -> Timer:
     directory = tempfile.TemporaryDirectory(prefix="kvtop-bench-")
-    persister, done = _log(Path(directory.name)), SimpleQueue[PersisterEvent]()
-    persister.start(done.put)
+    persister, events = _open_log(Path(directory.name)), SimpleQueue[PersisterEvent]()
+    persister.start(events.put)
     packed = pack_entries(_entries())
-    for number in range(1, REPLAYED + 1):
+    for number in range(1, REPLAYED_BATCHES + 1):
         persister.write(_batch(number, packed))
     persister.stop()
 
@@ -162,7 +162,7 @@ def _replay() -> Timer:
         state = Replay()
         for batch in read_batches(Path(directory.name) / "log", Scan()):
             state.apply(batch.payload)
-        if state.last_index != REPLAYED * BATCH:
+        if state.last_index != REPLAYED_BATCHES * BATCH:
             raise ValueError("not all of the log was read back")
 
     return repeat(replay)
@@ -173,8 +173,8 @@ def _apply() -> Timer:
     return repeat(lambda: machine.apply_batch(batch))
 
 
-class Trio:
-    """Three cores that hand each other their messages at once; node 0 leads."""
+class ThreeCores:
+    """Three Raft cores with an instant network and disk. Node 0 is the leader."""
 
     def __init__(self) -> None:
         empty = bootstrap((0, 1, 2))
@@ -204,7 +204,7 @@ class Trio:
             waiting.clear()
 
     def commit(self, batch: list[bytes]) -> None:
-        """Propose a batch, and see it replicated and committed; logs stay short by snapshots."""
+        """Propose a batch and run until it is committed. Compaction keeps the logs short."""
         self.nodes[0].propose(batch)
         self.settle()
         for node in self.nodes:
@@ -213,21 +213,21 @@ class Trio:
 
 
 def _core() -> Timer:
-    trio, batch = Trio(), [_put(number) for number in range(BATCH)]
-    return repeat(lambda: trio.commit(batch))
+    cores, batch = ThreeCores(), [_put(number) for number in range(BATCH)]
+    return repeat(lambda: cores.commit(batch))
 
 
 STORE = (
-    Benchmark("skiplist.insert", "a new key into up to 20,000", _insert, KEYS),
-    Benchmark("skiplist.update", "a known key of 20,000", _update, SCANNED),
-    Benchmark("skiplist.get", "read a key of 20,000", _get, SCANNED),
-    Benchmark("skiplist.scan", "a key of a scan over 1,000", _scan, SCANNED),
-    Benchmark("codec.frame", "an RPC frame, cut and packed", _frames, BATCH),
+    Benchmark("skiplist.insert", "insert a key, up to 20,000", _insert, KEYS),
+    Benchmark("skiplist.update", "overwrite one of 20,000 keys", _update, KEYS_PER_ROUND),
+    Benchmark("skiplist.get", "read one of 20,000 keys", _get, KEYS_PER_ROUND),
+    Benchmark("skiplist.scan", "one key of a scan over 1,000", _scan, KEYS_PER_ROUND),
+    Benchmark("codec.frame", "parse and pack an RPC frame", _frames, BATCH),
     Benchmark("codec.entry", "a log entry of 256 bytes, packed and unpacked", _pack, BATCH),
-    Benchmark("codec.append", "an entry of AppendEntries, both ways", _append, 2 * BATCH),
+    Benchmark("codec.append", "encode and decode an entry in AppendEntries", _append, 2 * BATCH),
     Benchmark("wal.encode", "an entry of a batch of 64, with its checksum", _encode, BATCH),
-    Benchmark("wal.sync", "a batch of 64 entries made durable (fdatasync in $TMPDIR)", _sync),
-    Benchmark("wal.replay", "an entry read back at the start", _replay, REPLAYED * BATCH),
+    Benchmark("wal.sync", "a batch of 64 entries skip_list durable (fdatasync in $TMPDIR)", _sync),
+    Benchmark("wal.replay", "replay an entry during recovery", _replay, REPLAYED_BATCHES * BATCH),
     Benchmark("statemachine.put", "apply a committed Put", _apply, BATCH),
     Benchmark("raft.commit", "an entry proposed, copied to three cores, committed", _core, BATCH),
 )

@@ -1,4 +1,4 @@
-"""The timer of most benchmarks here."""
+"""The timer that most microbenchmarks use."""
 
 from __future__ import annotations
 
@@ -9,6 +9,8 @@ from kvtop.bench.benchmark import Timer
 
 
 def repeat(action: Callable[[], object]) -> Timer:
+    """Return a timer that calls ``action`` once per round."""
+
     def timer(rounds: int) -> float:
         start = perf_counter()
         for _ in range(rounds):

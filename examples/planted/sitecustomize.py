@@ -1,10 +1,10 @@
-"""A mistake to find: every applied write is summed up byte by byte, in Python.
+"""A planted performance bug: every applied value is checksummed byte by byte, in Python.
 
-Python imports a module of this name at its start, from a directory on ``PYTHONPATH``:
+Python imports a module with this name at startup if its directory is on ``PYTHONPATH``:
 
     PYTHONPATH=examples/planted kvtop --value-size 2048
 
-Only the nodes of kvtop's cluster are touched. docs/guide.md looks for it.
+It affects only the nodes of kvtop's cluster. docs/guide.md shows how to find it.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ if "kvtop.workload.node.main" in sys.orig_argv:
     _apply = state_machine.StateMachine.apply_command
 
     def audit_checksum(value: bytes) -> int:
-        """What nobody asked for."""
+        """Compute a checksum that nothing uses."""
         total = 0
         for byte in value:
             total = (total * 31 + byte) & 0xFFFFFFFF
         return total
 
     def audited_apply(self: state_machine.StateMachine, command: Any) -> bytes:
-        """Apply a command, and audit it."""
+        """Checksum a command's value, then apply the command."""
         audit_checksum(command.value)
         return _apply(self, command)
 

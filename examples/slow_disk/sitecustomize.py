@@ -1,8 +1,8 @@
-"""A disk that is slow now and then: one fdatasync in thirty takes 80 ms longer.
+"""Simulates a disk with latency spikes: one fdatasync in thirty takes 80 ms longer.
 
     PYTHONPATH=examples/slow_disk kvtop --rate 100
 
-Only the nodes of kvtop's cluster are touched. docs/slow-put.md looks at the requests that wait.
+It affects only the nodes of kvtop's cluster. docs/slow-put.md examines the delayed requests.
 """
 
 from __future__ import annotations

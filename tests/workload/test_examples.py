@@ -1,4 +1,4 @@
-"""The examples do what they say."""
+"""The programs in examples/ run and produce what they describe."""
 
 from __future__ import annotations
 
@@ -18,18 +18,18 @@ def _load(name: str) -> SimpleNamespace:
 def test_the_core_elects_replicates_and_reads(capsys: pytest.CaptureFixture[str]) -> None:
     _load("raft_core.py").main()
     output = capsys.readouterr().out
-    assert "leads in term 1" in output
+    assert "is the leader in term 1" in output
     for node in range(3):
         assert f"node {node} applied ['x = 1', 'y = 2', 'x = 3']" in output
     assert "reads served: [42]" in output
 
 
-async def test_rpc_answers_overtake_each_other() -> None:
+async def test_rpc_replies_overtake_each_other() -> None:
     assert await _load("rpc_echo.py").main() == [
         "hello",
         "short",
         "long" * 25,
-        "no answer within 0.1 s",
+        "no reply within 0.1 s",
         "failed: no method 'unknown'",
     ]
 
@@ -49,7 +49,7 @@ def test_the_clerk_writes_and_reads() -> None:
     ]
 
 
-def test_the_slow_program_does_its_work() -> None:
+def test_the_slow_program_builds_its_csv() -> None:
     slow = _load("slow.py")
     assert slow.build_csv(slow.load_orders(2)) == "0,customer 0\n1,customer 1\n"
 

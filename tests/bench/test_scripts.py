@@ -1,0 +1,105 @@
+"""Every script in benchmarks/ still runs, with its smallest settings. No result is checked."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import subprocess
+import sys
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+ROOT = Path(__file__).parents[2]
+TIMEOUT_SECONDS = 500
+LIBRARY_MODULES = {"cpu_clock", "tables", "store_etcd"}
+PERF = ("perf",)
+REDIS = ("redis-server", "redis-cli", "redis-benchmark")
+
+
+class Invocation(NamedTuple):
+    script: str
+    arguments: str
+    needs: tuple[str, ...] = ()
+    exit_codes: tuple[int, ...] = (0,)
+
+
+INVOCATIONS = [
+    Invocation("busy_machine", "--loops 0 --rounds 1 --seconds 2 attach", PERF),
+    Invocation("causes", "--seconds 3 newsletter.py", PERF),
+    Invocation("diff_alarms", "simulate --pairs 1"),
+    Invocation("diff_alarms", "drift --pairs 1"),
+    Invocation("first_data", ". --rounds 1", PERF),
+    Invocation("first_paint", "--stacks 100 --rounds 1"),
+    Invocation("flame_command", "--rounds 1 --stacks 100 --samples 100"),
+    Invocation("micro", "--list"),
+    Invocation("observer_effect", "--rounds 1 --seconds 2", PERF + REDIS),
+    Invocation("parse_script", "--rounds 1 --samples 500"),
+    Invocation("profile_memory", "--minutes 1 --record-seconds 5", PERF),
+    Invocation("profiling_cost", "--rounds 1 --seconds 2 --warm-up 2 profiled", PERF),
+    Invocation("recording", "--seconds 3 --containers", ("zstd",)),
+    Invocation("sampling_cost", "--rounds 2 --settled 0 stat", PERF),
+    Invocation("screen_cost", "--seconds 1", PERF),
+    Invocation("screen_latency", "--presses 2 --settle 1", PERF),
+    # It exits with 1 if kvtop names the wrong cause, which can happen on a busy machine.
+    Invocation("slow_requests", "--runs 1 --rate 50 apply", exit_codes=(0, 1)),
+    Invocation("slow_requests", "--cost 1 --seconds 4"),
+    Invocation("store_failover", "--kills 1"),
+    Invocation("store_resp", "--seconds 0.01", ("redis-cli", "redis-benchmark")),
+    Invocation("store_scaling", "--quick nodes recovery memory"),
+    Invocation("store_vs_etcd", "--rounds 1 --seconds 0.1 --connections shared", ("etcd",)),
+    Invocation("switch_cost", "--rounds 1", PERF),
+    Invocation("two_versions", ". --seconds 1", PERF),
+    Invocation("wait_bursts", "--rounds 1", PERF + REDIS),
+    Invocation("whole_stacks", "--seconds 6 --every 4 --rate 100", PERF),
+]
+
+
+def run(invocation: Invocation, *extra_arguments: str) -> str:
+    """Run a script and return its output. Whatever it leaves in its process group is killed."""
+    missing = [program for program in invocation.needs if not shutil.which(program)]
+    if missing:
+        pytest.skip(f"not installed: {', '.join(missing)}")
+    module = f"benchmarks.{invocation.script}"
+    command = [sys.executable, "-m", module, *invocation.arguments.split(), *extra_arguments]
+    pipe = subprocess.PIPE
+    with subprocess.Popen(
+        command, cwd=ROOT, stdout=pipe, stderr=pipe, text=True, process_group=0
+    ) as process:
+        try:
+            output, errors = process.communicate(timeout=TIMEOUT_SECONDS)
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+    assert "Traceback" not in errors, errors
+    assert process.returncode in invocation.exit_codes, errors
+    return output
+
+
+def test_every_script_has_an_invocation() -> None:
+    directory = ROOT / "benchmarks"
+    modules = {path.stem for path in directory.glob("*.py")}
+    packages = {path.parent.name for path in directory.glob("*/__main__.py")}
+    tested = {invocation.script for invocation in INVOCATIONS}
+
+    assert (modules | packages) - LIBRARY_MODULES == tested
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(TIMEOUT_SECONDS + 10)
+@pytest.mark.parametrize("invocation", INVOCATIONS, ids=lambda invocation: invocation.script)
+def test_script_runs_and_prints_a_result(invocation: Invocation) -> None:
+    assert run(invocation).strip()
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(TIMEOUT_SECONDS + 10)
+def test_diff_alarms_evaluates_its_own_recordings(tmp_path: Path) -> None:
+    run(Invocation("diff_alarms", "record --same 2 --planted 1 --seconds 10", PERF), str(tmp_path))
+
+    output = run(Invocation("diff_alarms", "evaluate"), str(tmp_path))
+
+    assert "StateMachine.apply_batch is number" in output
