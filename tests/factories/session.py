@@ -12,6 +12,8 @@ from kvtop.collectors.runtimes.async_tasks import TaskListError
 from kvtop.config.settings import Config, load
 from kvtop.events.trace import TraceView
 from kvtop.linux.output_files import OutputDirectory
+from kvtop.profile.frames import Frame
+from kvtop.profile.listing import Listing
 from kvtop.profile.ring import SampleFilter
 from kvtop.session.base import Session
 from kvtop.session.cluster import next_load
@@ -54,6 +56,10 @@ class FakeCollectors(LocalCollectors):
         )
         async with running(self._sources, self._state.apply):
             await self._sources.wait_until_idle(within=60)
+
+    async def annotate(self, frame: Frame, start: float, end: float, label: str | None) -> Listing:
+        """Return a final listing, because no further samples will arrive."""
+        return replace(await super().annotate(frame, start, end, label), more=False)
 
     async def list_tasks(self, pid: int) -> str:
         if self.refusal:
