@@ -20,32 +20,28 @@ from kvtop.collectors.perf.annotate.source_lines import AnnotateError, SampleRan
 from kvtop.collectors.runtimes.async_tasks import TaskListError
 from kvtop.config.settings import Config, NoTargetError, UsageError
 from kvtop.doctor.environment import all_checks
-from kvtop.events import Batch, Event, PipelineStats, StackIssue, StackIssueKind, TargetsChanged
 from kvtop.events.trace import TraceView
 from kvtop.linux.procfs import read_stat
 from kvtop.linux.scheduling import yielding_cpu
 from kvtop.linux.subprocesses import wait_readable
 from kvtop.profile.frames import Frame
-from kvtop.recording.codec import DecodeError, Decoder, pack
-from kvtop.recording.samples import SampleEncoder
+from kvtop.recording.codec import DecodeError, Decoder
 from kvtop.remote.messages import (
     HELLO,
     MAX_SECONDS_OF_SILENCE,
-    RESET,
     AgentMethod,
     ErrorKind,
     MessageParser,
     Outbox,
 )
+from kvtop.remote.sending import SendingSession
 from kvtop.session.base import StartError
-from kvtop.session.local import AttachedSession, LocalSession
+from kvtop.session.local import AttachedSession
 from kvtop.session.recorder import cpu_model
 from kvtop.state.run_state import RunInfo
 from kvtop.util import redact
 from kvtop.util.async_tasks import cancel, first_completed
 
-MAX_BACKLOG_BYTES = 4 << 20
-"""With more unsent data than this, the connection is too slow and samples are dropped."""
 _READ_SIZE = 1 << 16
 _SHUTDOWN_TIMEOUT = 5.0
 _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
@@ -70,53 +66,6 @@ def _unpack_options(raw: dict[str, Any]) -> Config:
     options = {name: raw[name] for name in _FORWARDED_OPTIONS}
     options["attach"] = tuple(options["attach"])
     return Config(**options)
-
-
-class SendingSession(LocalSession):
-    """A local session that forwards its events to an outbox, and keeps no samples itself."""
-
-    outbox: Outbox
-
-    def __init__(self, config: Config) -> None:
-        super().__init__(config)
-        self._encoder = SampleEncoder(self._ring.table)
-        self._dropped_samples = 0
-
-    def emit(self, event: Event) -> None:
-        """Send an event to the other side."""
-        self.collectors.note_source_locations(event)
-        if isinstance(event, Batch):
-            self._send_samples(event)
-            return
-        if isinstance(event, TargetsChanged):
-            self._retarget(event.targets)
-        self.state.apply(event)
-        if isinstance(event, PipelineStats) and self._dropped_samples:
-            event = self._with_dropped_samples(event)
-        self.outbox.put(pack(event))
-
-    def _with_dropped_samples(self, stats: PipelineStats) -> PipelineStats:
-        issue = StackIssue(
-            StackIssueKind.LOST,
-            "ssh",
-            self._dropped_samples,
-            cause="the connection is too slow",
-            hint="sample less often (-F)",
-        )
-        lost = stats.lost + self._dropped_samples
-        return replace(stats, lost=lost, stack_issues=(*stats.stack_issues, issue))
-
-    def _send_samples(self, batch: Batch) -> None:
-        if self.outbox.backlog > MAX_BACKLOG_BYTES:
-            self._dropped_samples += len(batch.samples)
-            return
-        for line in self._encoder.lines(type(batch).__name__, batch.samples):
-            self.outbox.put(line)
-        # When the table drops its unused stacks, both sides drop their definitions too.
-        # Otherwise these would grow for as long as the run lasts.
-        if self._ring.table.maybe_compact():
-            self._encoder = SampleEncoder(self._ring.table)
-            self.outbox.put([RESET])
 
 
 class AgentSession(AttachedSession, SendingSession):

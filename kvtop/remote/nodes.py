@@ -12,7 +12,7 @@ from typing import Any
 
 from kvtop.collectors.cluster.external import ExternalClusterCollector
 from kvtop.config.values import Address
-from kvtop.remote.agent import SendingSession
+from kvtop.remote.sending import SendingSession
 from kvtop.session.cluster import WatchedSession
 from kvtop.workload.external.monitor import ExternalStore
 

@@ -13,8 +13,9 @@ from kvtop.profile.ring import SampleRing
 from kvtop.profile.stacks import StackTable
 from kvtop.recording.codec import Decoder
 from kvtop.recording.samples import SampleDecoder
-from kvtop.remote.agent import MAX_BACKLOG_BYTES, AgentSession, pack_options
+from kvtop.remote.agent import AgentSession, pack_options
 from kvtop.remote.messages import RESET, Outbox
+from kvtop.remote.sending import MAX_BACKLOG_BYTES
 from kvtop.session.collectors import LocalCollectors
 from kvtop.state.run_state import RunInfo, RunState
 
