@@ -31,6 +31,7 @@ _CHECK_INTERVAL = 0.5
 _SCHED_SETATTR = {"x86_64": 314, "aarch64": 274}.get(os.uname().machine, -1)
 _SCHED_ATTR = struct.Struct("=IIQiIQQQ")
 """size, policy, flags, nice, priority, runtime, deadline, period"""
+_PR_SET_TIMERSLACK = 29
 _SHORT_SLICE_NS = 100_000  # the shortest that the kernel allows
 
 _helper_pids: set[int] = set()
@@ -123,8 +124,10 @@ def request_prompt_wakeups() -> None:
     """Ask for a short time slice, so that this thread preempts others when it wakes up.
 
     That needs no privilege, and does not raise the thread's share of the CPU. Kernels before 6.12
-    ignore the request. See sched_setattr(2).
+    ignore the request. See sched_setattr(2). The thread also gives up its timer slack, which would
+    make it wake up together with other threads' timers.
     """
+    ctypes.CDLL(None).prctl(_PR_SET_TIMERSLACK, ctypes.c_ulong(1))
     nice = os.getpriority(os.PRIO_PROCESS, 0)
     policy = os.sched_getscheduler(0)
     if policy == os.SCHED_OTHER:

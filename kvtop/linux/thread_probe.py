@@ -6,7 +6,8 @@ time to ``sleep``. Two tests find the threads that really were running:
 
 - A thread is on a CPU if it has been switched in once more than it has been switched out.
 - The caller's own wake-up may have preempted a thread. Then that thread stopped running at the
-  moment when the caller began to.
+  moment when the caller began to. But if the caller had to wait for the CPU, the thread may
+  instead have given it up for a short sleep.
 
 Sources: proc_pid_status(5), Documentation/scheduler/sched-stats.rst and kernel/sched/debug.c.
 """
@@ -18,12 +19,14 @@ import re
 from contextlib import suppress
 from enum import Enum, auto
 from io import FileIO
+from typing import NamedTuple
 
 _SCHEDSTAT_BYTES = 128
 _STATUS_BYTES = 16 << 10
 _SCHED_HEADER_BYTES = 512
 _EXEC_START = re.compile(rb"^se\.exec_start +: +(\d+\.\d+)$", re.MULTILINE)
-_MAX_MS_OF_CONTEXT_SWITCH = 0.05
+_MAX_MS_OF_CONTEXT_SWITCH = 0.02
+_MAX_NS_OF_PROMPT_WAKEUP = 20_000
 
 
 class SchedulerState(Enum):
@@ -37,17 +40,37 @@ class SchedulerState(Enum):
     BLOCKED = auto()
 
 
+class Wakeup(NamedTuple):
+    """When the calling thread was last given a CPU."""
+
+    time_ms: float
+    """On that CPU's scheduler clock."""
+    is_prompt: bool
+    """Whether it got the CPU at once."""
+
+
 class WakeupClock:
-    """Reads when the calling thread was last given a CPU, by that CPU's scheduler clock."""
+    """Reads the wake-ups of the thread that created it."""
 
     def __init__(self) -> None:
-        self._sched: FileIO | None = None
-        with suppress(OSError):  # Before Linux 6.15, it needs CONFIG_SCHED_DEBUG.
-            self._sched = FileIO("/proc/thread-self/sched")
+        self._files: tuple[FileIO, FileIO] | None = None
+        self._run_queue_ns = 0
+        with suppress(OSError):  # Before Linux 6.15, the first file needs CONFIG_SCHED_DEBUG.
+            self._files = FileIO("/proc/thread-self/sched"), FileIO("/proc/thread-self/schedstat")
 
-    def read(self) -> float | None:
-        """Return milliseconds, or None if the kernel does not say. Call it right after waking."""
-        return None if self._sched is None else _last_ran_ms(self._sched)
+    def before_sleep(self) -> None:
+        """Note the thread's run-queue delay so far."""
+        if self._files is not None:
+            self._run_queue_ns = _run_queue_ns(self._files[1])
+
+    def after_sleep(self) -> Wakeup | None:
+        """Return the wake-up that has just happened, or None if the kernel does not say."""
+        if self._files is None:
+            return None
+        sched, schedstat = self._files
+        time_ms = _last_ran_ms(sched)
+        delay_ns = _run_queue_ns(schedstat) - self._run_queue_ns
+        return None if time_ms is None else Wakeup(time_ms, delay_ns < _MAX_NS_OF_PROMPT_WAKEUP)
 
 
 class ThreadProbe:
@@ -76,10 +99,10 @@ class ThreadProbe:
         """Return a value that changes whenever the thread gets or leaves a CPU. This is cheap."""
         return os.pread(self._schedstat.fileno(), _SCHEDSTAT_BYTES, 0)
 
-    def state_since(self, counters: bytes, woke_at_ms: float | None) -> SchedulerState | None:
+    def state_since(self, counters: bytes, wakeup: Wakeup | None) -> SchedulerState | None:
         """Return the thread's state since `counters` returned this value, or None if it changed.
 
-        ``woke_at_ms`` is from the caller's `WakeupClock`. Without it, every thread that was
+        ``wakeup`` is from the caller's `WakeupClock`. Without it, every thread that was
         preempted and has not blocked since the last call counts as displaced.
         """
         status = self._read_status()
@@ -98,10 +121,12 @@ class ThreadProbe:
             return SchedulerState.BLOCKED
         if switched_in > voluntary + involuntary:
             return SchedulerState.ON_CPU
-        is_displaced = (
-            not may_have_been_woken if woke_at_ms is None else self._ran_until(woke_at_ms)
-        )
-        return SchedulerState.DISPLACED if is_displaced else SchedulerState.QUEUED
+        is_prompt = wakeup is not None and wakeup.is_prompt
+        if may_have_been_woken and not is_prompt:
+            return SchedulerState.QUEUED
+        if wakeup is None or self._ran_until(wakeup.time_ms):
+            return SchedulerState.DISPLACED
+        return SchedulerState.QUEUED
 
     def _ran_until(self, time_ms: float) -> bool:
         with FileIO(f"{self._directory}/sched") as sched:
@@ -110,6 +135,10 @@ class ThreadProbe:
 
     def _read_status(self) -> bytes:
         return os.pread(self._status.fileno(), _STATUS_BYTES, 0)
+
+
+def _run_queue_ns(schedstat: FileIO) -> int:
+    return int(os.pread(schedstat.fileno(), _SCHEDSTAT_BYTES, 0).split()[1])
 
 
 def _last_ran_ms(sched: FileIO) -> float | None:

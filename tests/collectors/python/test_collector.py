@@ -169,6 +169,23 @@ for _ in range(4): threading.Thread(target=work).start()
     assert samples.in_function(WALL_CLOCK, "rest")
 
 
+@pytest.mark.alone
+async def test_a_very_short_sleep_gets_no_extra_cpu_time() -> None:
+    """On a busy machine, the sampler often gets the CPU just because its target goes to sleep."""
+    code = """
+import time
+def nap(): time.sleep(1e-5)
+while True:
+    for number in range(40_000): pass
+    nap()
+"""
+    program = python_program(code)
+    async with sampling(*[program] * 2 * len(os.sched_getaffinity(0))) as samples:
+        await until(lambda: len(samples.of(ON_CPU)) > 300)
+
+    assert samples.share(ON_CPU, "nap") < 0.15
+
+
 @pytest.mark.skipif(not Path("/proc/self/sched").exists(), reason="needs CONFIG_SCHED_DEBUG")
 @pytest.mark.alone
 async def test_a_system_call_at_which_threads_are_preempted_gets_no_extra_cpu_time() -> None:

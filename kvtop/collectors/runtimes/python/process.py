@@ -10,7 +10,7 @@ from kvtop.collectors.runtimes.python.code_objects import InconsistentReadError,
 from kvtop.collectors.runtimes.python.interpreter import Interpreter
 from kvtop.collectors.runtimes.python.stack_reader import RawFrame, Stack, StackReader
 from kvtop.linux.procfs import Memory
-from kvtop.linux.thread_probe import SchedulerState, ThreadProbe
+from kvtop.linux.thread_probe import SchedulerState, ThreadProbe, Wakeup
 
 MAX_THREADS = 2000
 MAX_SECONDS_PER_IDLE_SAMPLE = 0.5
@@ -39,8 +39,7 @@ class Tick(NamedTuple):
     time: float
     seconds: float
     """How much time its samples stand for."""
-    woke_at_ms: float | None
-    """The sampler's `WakeupClock`."""
+    wakeup: Wakeup | None
 
 
 class _Thread:
@@ -151,7 +150,7 @@ class PythonProcess:
 
     def _read(self, thread: _Thread, counters: bytes, tick: Tick) -> tuple[SchedulerState, Stack]:
         frames = self._capture(thread, tick.time)
-        state = thread.probe.state_since(counters, tick.woke_at_ms)
+        state = thread.probe.state_since(counters, tick.wakeup)
         if state is None:
             raise InconsistentReadError
         if state is SchedulerState.QUEUED:

@@ -29,7 +29,7 @@ from kvtop.collectors.runtimes.python.stack_reader import Stack
 from kvtop.linux.credentials import Credentials, drop_privileges
 from kvtop.linux.procfs import proc_bytes
 from kvtop.linux.scheduling import request_prompt_wakeups
-from kvtop.linux.thread_probe import WakeupClock
+from kvtop.linux.thread_probe import Wakeup, WakeupClock
 from kvtop.workload.process import die_with_parent
 
 STEADY_INTERVAL_SECONDS = 0.01
@@ -74,13 +74,13 @@ class Sampler:
         select.select([self._control], [], [])  # The first report must follow the first command.
         due_at, cpu_before = time.monotonic(), time.thread_time()
         while self._serve_commands_until(due_at):
-            woke_at_ms, now = self._wakeup_clock.read(), time.monotonic()
+            wakeup, now = self._wakeup_clock.after_sleep(), time.monotonic()
             if self._is_awaiting_exec():
                 self._report()
                 self._started_at = self._sampled_at = now
                 due_at, cpu_before = now + MIN_INTERVAL_SECONDS, time.thread_time()
                 continue
-            self._sample(now, woke_at_ms)
+            self._sample(now, wakeup)
             if now >= self._discovery_due_at:
                 cpu_before += self._discover(now)
             if now >= self._report_due_at or self._tree.open_requests:
@@ -102,6 +102,7 @@ class Sampler:
 
     def _serve_commands_until(self, due_at: float) -> bool:
         """Return False if the sampler has to stop."""
+        self._wakeup_clock.before_sleep()
         while select.select([self._control], [], [], max(0.0, due_at - time.monotonic()))[0]:
             message, descriptors, _, _ = socket.recv_fds(self._control, MAX_COMMAND_BYTES, 1)
             command: list[Any] = json.loads(message) if message else [Command.FINISH]
@@ -137,13 +138,13 @@ class Sampler:
         self._discovery_due_at = now + max(interval, self._discovery_budget.min_interval)
         return cost
 
-    def _sample(self, now: float, woke_at_ms: float | None) -> None:
+    def _sample(self, now: float, wakeup: Wakeup | None) -> None:
         seconds = min(now - self._sampled_at, _MAX_INTERVALS_PER_SAMPLE * self._interval)
         self._sampled_at = now
         processes = list(self._tree.pythons.values())
         random.shuffle(processes)  # The last ones lose samples if the sampler is preempted.
         for process in processes:
-            process.sample(Tick(time.monotonic(), seconds, woke_at_ms), self._samples)
+            process.sample(Tick(time.monotonic(), seconds, wakeup), self._samples)
             self._reads += process.reads
             self._discarded += process.discarded
             process.reads = process.discarded = 0
