@@ -22,7 +22,7 @@ class CpuLimit:
 
     cpus: float
     """The number of CPUs that the cgroup's processes may use together."""
-    reached: float
+    throttled_seconds: float
     """Total seconds of the scheduling periods in which the quota ran out."""
 
 
@@ -87,12 +87,12 @@ def read_cpu_limit(directory: Path) -> CpuLimit | None:
         if quota == "max" or int(quota) < 0:
             return None
         counts = dict(line.split() for line in (directory / "cpu.stat").read_text().splitlines())
-        reached = int(counts["nr_throttled"]) * int(period) / 1e6
-        return CpuLimit(int(quota) / int(period), reached)
+        throttled_seconds = int(counts["nr_throttled"]) * int(period) / 1e6
+        return CpuLimit(int(quota) / int(period), throttled_seconds)
     return None
 
 
-def full_memory(pid: int) -> tuple[int, int | None]:
+def read_memory_pressure(pid: int) -> tuple[int, int | None]:
     """Return the memory limit in bytes and the refault count of a cgroup that is at its limit.
 
     The result is ``(0, None)`` if no cgroup of the process is. A refault is a page that was evicted

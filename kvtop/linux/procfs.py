@@ -59,7 +59,7 @@ class ProcStat:
     system: float = 0.0
     children: float = 0.0
     """CPU seconds of the children that have been reaped."""
-    disk_faults: int = 0
+    major_faults: int = 0
 
     @property
     def ended(self) -> bool:
@@ -123,7 +123,7 @@ def read_stat(pid: int) -> ProcStat | None:
         user=user,
         system=system,
         children=(int(fields[13]) + int(fields[14])) * _SECONDS_PER_TICK,
-        disk_faults=int(fields[9]),
+        major_faults=int(fields[9]),
     )
 
 

@@ -185,7 +185,7 @@ class Connection:
         return f"{protocol} {local}"
 
     @property
-    def listens(self) -> bool:
+    def is_listening(self) -> bool:
         """Whether this is a listening socket."""
         return self._message[_STATE] == _TCP_LISTEN
 

@@ -11,7 +11,12 @@ import pytest
 
 from kvtop.collectors.proc.process import ProcessMonitor
 from kvtop.collectors.proc.sockets import Sockets
-from kvtop.linux.cgroups import CpuLimit, full_memory, most_limited_cpu_cgroup, read_cpu_limit
+from kvtop.linux.cgroups import (
+    CpuLimit,
+    most_limited_cpu_cgroup,
+    read_cpu_limit,
+    read_memory_pressure,
+)
 from kvtop.linux.procfs import ProcStat, proc_text
 from tests.collectors.helpers import SPIN, processes
 from tests.machine import on_machine
@@ -55,7 +60,7 @@ def test_a_cgroup_at_its_memory_limit_is_detected(
     stat += "total_workingset_refault_anon 30\ntotal_workingset_refault_file 50"
     for name, text in {"memory.stat": stat, **files}.items():
         (tmp_path / name).write_text(f"{text}\n")
-    result = on_machine({"/sys/fs/cgroup": tmp_path}, lambda: full_memory(os.getpid()))
+    result = on_machine({"/sys/fs/cgroup": tmp_path}, lambda: read_memory_pressure(os.getpid()))
     assert result == expected
 
 
@@ -66,7 +71,7 @@ def test_only_refaults_are_attributed_to_the_memory_limit(tmp_path: Path) -> Non
         for faults, refaults in (50, 7), (100, 7), (150, 27), (155, 87):
             (tmp_path / "memory.stat").write_text(f"workingset_refault_file {refaults}\n")
             yield process.read_activity(
-                replace(begin, disk_faults=faults), 1.0, 1.0
+                replace(begin, major_faults=faults), 1.0, 1.0
             ).memory.major_faults
 
     (tmp_path / "memory").symlink_to(".")
@@ -101,7 +106,7 @@ def test_the_limit_of_a_parent_cgroup_applies() -> None:
             assert most_limited_cpu_cgroup(busy.pid) == group
             while (limit := read_cpu_limit(group)) == CpuLimit(0.1, 0.0):
                 assert proc_text(f"{busy.pid}/stat")
-            assert limit is not None and limit.reached > 0
+            assert limit is not None and limit.throttled_seconds > 0
             # A cgroup can be removed only when it is empty.
             (group.parent / "cgroup.procs").write_text(str(busy.pid))
     finally:

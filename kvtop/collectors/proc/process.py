@@ -30,7 +30,7 @@ from kvtop.events import (
     WaitChannel,
 )
 from kvtop.linux import procfs
-from kvtop.linux.cgroups import full_memory, most_limited_cpu_cgroup, read_cpu_limit
+from kvtop.linux.cgroups import most_limited_cpu_cgroup, read_cpu_limit, read_memory_pressure
 from kvtop.linux.procfs import ProcStat, ThreadTimes, private_memory, proc_bytes
 from kvtop.util.sanitize import safe_text
 
@@ -119,7 +119,7 @@ class ProcessMonitor:
             thread_count=stat.threads,
             threads_started=self._read_threads_started(),
             cpu=self._read_cpu(previous, stat),
-            memory=self._read_memory(stat.disk_faults - previous.disk_faults),
+            memory=self._read_memory(stat.major_faults - previous.major_faults),
             io=self._read_io(),
             child_processes=self.children.read(interval, stat.children - previous.children),
             inbound=network.inbound,
@@ -186,13 +186,17 @@ class ProcessMonitor:
         if limit is None:
             self._throttled_seconds = None
             return CpuActivity(user_seconds, system_seconds)
-        previous_total, self._throttled_seconds = self._throttled_seconds, limit.reached
-        throttled = 0.0 if previous_total is None else max(0.0, limit.reached - previous_total)
+        previous_total, self._throttled_seconds = self._throttled_seconds, limit.throttled_seconds
+        throttled = (
+            0.0 if previous_total is None else max(0.0, limit.throttled_seconds - previous_total)
+        )
         return CpuActivity(user_seconds, system_seconds, limit.cpus, throttled)
 
     def _read_memory(self, major_faults: int) -> MemoryActivity:
         previous_refaults = self._cgroup_refaults
-        reached_limit, self._cgroup_refaults = full_memory(self.pid) if major_faults else (0, None)
+        reached_limit, self._cgroup_refaults = (
+            read_memory_pressure(self.pid) if major_faults else (0, None)
+        )
         # The limit is to blame only for refaults, not for pages that are read for the first time.
         refaults = _increase(previous_refaults, self._cgroup_refaults) or 0
         return MemoryActivity(private_memory(self.pid), min(major_faults, refaults), reached_limit)

@@ -144,7 +144,7 @@ class Sockets:
         """Return the cumulative traffic of each listening or open socket, by inode."""
         counts = {}
         for connection in self._namespace(pid).connections(inodes):
-            if connection.listens:
+            if connection.is_listening:
                 counts[connection.inode] = PacketCounts(dropped=connection.drops)
             elif not connection.is_open:
                 continue
@@ -345,7 +345,7 @@ class Sockets:
         namespace = self._namespace(pid)
         if not address.startswith(_UNIX_PREFIX):
             port = int(address.rpartition(":")[2])
-            listeners = (listener for listener in namespace.table.values() if listener.listens)
+            listeners = (listener for listener in namespace.table.values() if listener.is_listening)
             return [listener.inode for listener in listeners if listener.port == port]
         if namespace.netlink is not None:
             with suppress(OSError):
@@ -423,7 +423,7 @@ class _Namespace:
         self.previous_table = self.table
         self.table = {connection.inode: connection for connection in connections}
         self.listening_ports = frozenset(
-            connection.port for connection in connections if connection.listens
+            connection.port for connection in connections if connection.is_listening
         )
         self.push_connections &= self.table.keys()
         for inode in self.back_to_back_streaks.keys() - self.table.keys():
