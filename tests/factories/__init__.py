@@ -1,1 +1,1 @@
-"""All made-up data of the tests: runs, sessions, stacks, recordings, comparisons."""
+"""Synthetic test data and fakes: runs, sessions, stacks, recordings and comparisons."""

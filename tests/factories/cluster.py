@@ -1,4 +1,4 @@
-"""A cluster without processes: it feeds a store with the statuses that a real one would report."""
+"""A cluster without processes: it applies the statuses that a real one would report."""
 
 from __future__ import annotations
 

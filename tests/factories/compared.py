@@ -1,4 +1,4 @@
-"""Recordings with a known truth: rates, costs and functions that were chosen beforehand."""
+"""Synthetic recordings whose true rates, costs and functions are known."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ class Made:
 
 
 def _poisson(rng: random.Random, mean: float) -> int:
-    """Arrivals in one unit of time."""
+    """Draw the number of arrivals in one unit of time."""
     count, at = 0, rng.expovariate(1.0)
     while at < mean:
         count += 1
@@ -102,6 +102,6 @@ def _poisson(rng: random.Random, mean: float) -> int:
 
 
 def slower(costs: Mapping[str, float], name: str, by: float) -> dict[str, float]:
-    """The same costs, one of them greater by a share."""
+    """Return the same costs, with one of them increased by a share."""
     assert any(path.endswith(name) for path in costs)
     return {p: us * (1 + by if p.endswith(name) else 1) for p, us in costs.items()}

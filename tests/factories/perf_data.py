@@ -1,4 +1,4 @@
-"""A small file as ``perf record -g`` writes it."""
+"""A minimal perf.data file, in the layout that ``perf record -g`` writes."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ def record(kind: int, body: bytes, misc: int = 2) -> bytes:
 
 
 def perf_data(*more: bytes) -> bytes:
-    """A program, its one mapping, three samples, and ``more`` records."""
+    """Return a file with one program, one mapping, three samples, and ``more`` records."""
     fields = 1 | 2 | 4 | 32 | 256  # address, thread, time, callers, period
     attr = struct.pack("=IIQQQQQ", 1, 112, 0, 250_000, fields, 0, 1 << 18).ljust(128, b"\0")
     who = struct.pack("=IIQ", 7, 8, 0)

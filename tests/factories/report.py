@@ -1,4 +1,4 @@
-"""A recording with known figures: a cluster of three, a kill, an election, 40 s at one load."""
+"""A synthetic recording: three nodes under constant load for 40 s, with a kill and an election."""
 
 from __future__ import annotations
 
@@ -66,12 +66,12 @@ META_OF_RUN: RecordingMeta = dataclasses.replace(
 
 
 def rate(second: int) -> int:
-    """Operations in a second: none while nobody leads."""
+    """Return the operations in a second. There are none without a leader."""
     return 0 if second == KILLED else 1000 + 10 * (second % 5)
 
 
 def p99(second: int) -> float | None:
-    """Of that second."""
+    """Return the 99th percentile of the latency in a second."""
     if second == KILLED:
         return None
     return 0.250 if second == KILLED + 1 else 0.010 + 0.001 * (second % 3)
@@ -95,12 +95,12 @@ def cpu(name: str, second: int) -> float:
 
 
 def lives(name: str, second: int) -> bool:
-    """Whether the process was there in this second; node0 dies and stays away."""
+    """Return whether a process was running in this second. node0 is never restarted."""
     return name != "node0" or second < KILLED
 
 
 class Stacks:
-    """The stacks of the samples, and how many of each a process has in a second."""
+    """The sampled stacks, and how many of each a process produces per second."""
 
     def __init__(self, table: StackTable) -> None:
         self.table = table
@@ -136,7 +136,7 @@ class Stacks:
 
 
 def events(stacks: Stacks) -> Iterator[Event]:
-    """Everything, in the order of time."""
+    """Produce all events in time order."""
     targets = tuple(
         Target(name, pid, role(name, 0), COMMAND if name == "client0" else "python -m node", True)
         for name, pid in PIDS.items()
@@ -207,7 +207,7 @@ def events(stacks: Stacks) -> Iterator[Event]:
 
 
 def tool_rows() -> dict[TraceView, tuple[Row, ...]]:
-    """What the tools told of ten seconds."""
+    """Produce trace readings that cover ten seconds."""
     log, socket = "/data/0001.wal", "tcp 127.0.0.1:1→127.0.0.1:2"
     return {
         TraceView.SYSCALLS: (
@@ -237,7 +237,7 @@ def tool_rows() -> dict[TraceView, tuple[Row, ...]]:
 
 
 def tool_readings() -> Iterator[TraceReading]:
-    """Readings at 10 and 20 s; one of nothing; and a last one, of too little, to be left out."""
+    """Produce readings at 10 and 20 s, an empty one, and one that covers too little to count."""
     for tool, rows in tool_rows().items():
         yield TraceReading(tool, TraceCoverage(STARTED + 10, 9.0, 1.0, 500.0, 0), rows[:1])
         whole = TraceCoverage(STARTED + 20, 10.0, 0.25, 1234.0, 12)

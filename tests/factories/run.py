@@ -1,4 +1,4 @@
-"""A store filled through ``RunState.apply`` with a made-up run, the same at every call."""
+"""A deterministic synthetic cluster run, and run states filled with it."""
 
 from __future__ import annotations
 
@@ -113,14 +113,14 @@ def make_state(has_cluster: bool = True, readonly: bool = False) -> RunState:
 
 
 def fill(state: RunState, seconds: float = 60.0) -> RunState:
-    """Play ``seconds`` of a run into the store."""
+    """Apply ``seconds`` of the run to a state."""
     for event in play(state, START, START + seconds):
         state.apply(event)
     return state
 
 
 def filled(seconds: float = 60.0, has_cluster: bool = True, readonly: bool = False) -> RunState:
-    """A store of its own after ``seconds`` of a run, which is played once for all tests."""
+    """Return a private copy of the state after ``seconds``. The run is simulated only once."""
     state: RunState = pickle.loads(_filled(seconds, has_cluster, readonly))
     return state
 
@@ -131,7 +131,7 @@ def _filled(seconds: float, has_cluster: bool, readonly: bool) -> bytes:
 
 
 def targets() -> tuple[Target, ...]:
-    """Three nodes and two clients."""
+    """Return three nodes and two clients."""
     nodes = [
         Target(f"node{n}", 4101 + n, Role.LEADER if n == 1 else Role.FOLLOWER, "kvserver", True)
         for n in range(3)
@@ -141,7 +141,7 @@ def targets() -> tuple[Target, ...]:
 
 
 def play(state: RunState, start: float, end: float) -> Iterator[Event]:
-    """The events of [start, end) in steps of half a second."""
+    """Yield the events of [start, end) in steps of half a second."""
     chance = random.Random(round(start))
     step = round((start - START) * 2)
     if step == 0:
@@ -256,7 +256,7 @@ def _tick(state: RunState, chance: random.Random, time: float, step: int) -> Ite
 
 
 def _traces(time: float, step: int) -> Iterator[Event]:
-    """In each half second a write of 4.2 ms, most of them node2's disk, and a read of 2 ms."""
+    """Yield a write of 4.2 ms that mostly waits for node2's disk, and a read of 2 ms."""
     began, agreed, ended = time - 0.05, time - 0.0462, time - 0.0458
     write = ClientRequest(began, ended, True, 4000, 2 * step, began)
     read = ClientRequest(began, began + 0.002, False, 4000, 2 * step + 1, began)
@@ -269,7 +269,7 @@ def _traces(time: float, step: int) -> Iterator[Event]:
 
 
 def change(state: RunState, start: float, seconds: float, leaf: int, per_second: int = 60) -> None:
-    """More samples of one function (an index of the made-up leaves) on node1."""
+    """Add samples of one function, given as an index into `_LEAVES`, on node1."""
     frames = [state.table.frame_id(*frame) for frame in _BASE + _LEAVES[leaf]]
     stack = state.table.stack_id(frames)
     every = 1 / per_second

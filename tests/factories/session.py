@@ -1,4 +1,4 @@
-"""A session without processes: a made-up store, faults that are written down."""
+"""A fake session without processes. It has a synthetic state, and logs injected faults."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def config(*argv: str, output: Path = Path()) -> Config:
 
 
 class FakeCollectors(LocalCollectors):
-    """Writes down what it was asked to record; what is made up stays."""
+    """Logs the calls that it receives, and leaves the synthetic data unchanged."""
 
     oldest_raw_sample_time: float | None = None
     is_cpu_contended = False
@@ -40,17 +40,17 @@ class FakeCollectors(LocalCollectors):
         self.followed: list[bool] = []
         self.tools: list[TraceView | None] = []
         self.refusal = ""
-        """Why no Python program does what it is asked for."""
+        """The error message for calls that need a Python target."""
 
     async def save_perf_data(self, directory: OutputDirectory, window: float) -> None:
-        """Write files that say how far back they were asked to go."""
+        """Write placeholder files that contain the requested window."""
         with directory.new_file("perf.data") as file:
             file.write(f"{window:.0f}".encode())
         with directory.new_file("perf.unfold") as file:
             file.write(str(time.time()).encode())
 
     async def read_sources(self) -> None:
-        """Read the source of all samples in the store, as a running session does."""
+        """Read the source of all samples in the state, as a running session does."""
         self._sources.note_samples(
             item[0] for item in self._state.ring.iter_samples(SampleFilter())
         )
@@ -77,7 +77,7 @@ class FakeCollectors(LocalCollectors):
 
 
 class FakeSession(Session):
-    """Reads like a running session; ``faults`` holds what it was asked to do to nodes."""
+    """Behaves like a running session. ``faults`` logs the faults that were injected."""
 
     def __init__(self, config: Config, state: RunState | None = None) -> None:
         super().__init__(config)
@@ -89,14 +89,14 @@ class FakeSession(Session):
         self._load = 1000 if has_cluster and not config.readonly else None
 
     async def start(self) -> None:
-        """It runs."""
+        """Do nothing, because there are no processes to start."""
 
     async def stop(self) -> None:
-        """Nothing does."""
+        """Do nothing, because there are no processes to stop."""
 
     @property
     def measured_until(self) -> float:
-        """The newest sample: the made-up run lies in the past."""
+        """The time of the newest sample, because the synthetic run lies in the past."""
         return self.state.ring.last_time or 0.0
 
     @property

@@ -1,4 +1,4 @@
-"""Stacks by the names of their functions."""
+"""Builds stacks from function names."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ PYTHON = "c"
 
 
 def with_python(names: list[str]) -> tuple[str, ...]:
-    """Glue is between Python functions."""
+    """Add a Python frame if there are interpreter frames, which never occur without one."""
     return (PYTHON, *names) if GLUE in names and PYTHON not in names else tuple(names)
 
 
@@ -33,7 +33,7 @@ def fold(table: StackTable, stacks: Stacks) -> dict[int, int]:
 
 
 def stack(table: StackTable, *symbols: str, dso: str = "/bin/x") -> int:
-    """Intern a stack of native symbols, root first; ``k:`` is the kernel's, ``m:`` musl's."""
+    """Intern a stack of native symbols, root first; ``k:`` marks the kernel, ``m:`` musl."""
     objects = {"k:": "[kernel.kallsyms]", "m:": "/lib/ld-musl-x86_64.so.1"}
     return table.stack_id(
         [
