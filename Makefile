@@ -1,19 +1,20 @@
-# make run    create the environment and start kvtop     (make run ARGS="--clients 16")
-# make install    install the commands, for sudo too (PREFIX=DIR: elsewhere; make uninstall)
-# make test   create the environment and pass the tests (make test-all: each of them)
-# make explore, make sim, make torture    look for what no test has met yet: minutes, by chance
-# make distros    follow the README on fresh Debians, with their Pythons and perfs (root, debootstrap)
+# make run        Set up the environment and start kvtop (make run ARGS="--clients 16").
+# make install    Put kvtop on the PATH, also for sudo. make uninstall removes it.
+# make test       Set up the environment, then run the linters and the tests that gate a change.
+# make test-all   Run every test, including the slow ones, and report coverage.
+# make explore, make sim, make torture    Search for new bugs with random inputs; takes minutes.
+# make distros    Follow the README on fresh Debian releases; needs root and debootstrap.
 .DEFAULT_GOAL := run
 SHELL := /bin/bash
 PYTHON ?= $(shell scripts/find-python.sh)
 BIN := .venv/bin
-# Tests at a time (0: one after the other, in one process); a file's own never run beside each other.
+PYTEST := $(BIN)/python -m pytest
+# The number of test processes; 0 runs all tests in one. The tests of one file never overlap.
 WORKERS ?= 3
-# Of the tests that ARGS names one of the two kinds may be missing: pytest ends with 5 then.
-NONE = $(if $(ARGS),|| test $$? = 5)
-# Of the tests with real processes one in three, others at each commit; all of those that ARGS names.
-CHECK = $(BIN)/python -m pytest $(if $(ARGS),,--sample)
-BESIDE := -n $(WORKERS) --dist loadfile --no-loadscope-reorder
+PARALLEL := -n $(WORKERS) --dist loadfile --no-loadscope-reorder
+# pytest exits with 5 if it selected no test, which is fine for one pass over the files in ARGS.
+ALLOW_EMPTY = $(if $(ARGS),|| test $$? = 5)
+COVERAGE := --cov --cov-append --cov-report=
 
 .PHONY: run install uninstall test test-all lint check explore sim torture distros clean
 
@@ -34,21 +35,21 @@ lint: .venv/test.stamp
 	$(BIN)/mypy
 	$(BIN)/lint-imports
 
-# First all that may run beside others (more of it waits than computes), then what measures alone.
-# What fails beside others runs once more by itself: that run is its verdict, so that a test is not
-# blamed for the company it had.
+# Tests marked "alone" measure what other tests would disturb, so they get a pass of their own.
 check: .venv/test.stamp
-	@$(BIN)/python -m compileall -q kvtop  # or each process of a test would compile what changed
-	$(CHECK) --cache-clear -m 'not slow and not alone' $(BESIDE) $(ARGS) || case $$? in \
-	1) $(BIN)/python -m pytest -m 'not slow and not alone' --last-failed --exitfirst $(ARGS) ;; \
-	5) $(if $(ARGS),true,false) ;; *) false ;; esac
-	$(CHECK) -m 'not slow and alone' $(ARGS) $(NONE)
+	@$(BIN)/python -m compileall -q kvtop  # or every child process would compile what changed
+	$(PYTEST) -m 'not slow and not alone' $(PARALLEL) $(ARGS) $(ALLOW_EMPTY)
+	$(PYTEST) -m 'not slow and alone' $(ARGS) $(ALLOW_EMPTY)
 
 test-all: lint
-	$(BIN)/python -m pytest -m "" $(ARGS)
+	@$(BIN)/python -m compileall -q kvtop
+	@$(BIN)/coverage erase
+	$(PYTEST) -m 'not alone' $(PARALLEL) $(COVERAGE) $(ARGS) $(ALLOW_EMPTY)
+	$(PYTEST) -m alone $(COVERAGE) $(ARGS) $(ALLOW_EMPTY)
+	$(BIN)/coverage report
 
 explore: .venv/test.stamp
-	$(BIN)/python -m pytest -m 'hypothesis and not slow' --hypothesis-profile explore $(BESIDE) $(ARGS)
+	$(PYTEST) -m 'hypothesis and not slow' --hypothesis-profile explore $(PARALLEL) $(ARGS)
 
 sim: .venv/test.stamp
 	$(BIN)/python -m tests.sim --seeds 10000

@@ -1,28 +1,27 @@
-"""For all tests: no deadlines for hypothesis, what runs alone, and what belongs in the log."""
+"""Settings for all tests: hypothesis profiles, the environment, markers and the summary."""
 
 from __future__ import annotations
 
 import gc
 import os
-import subprocess
 from pathlib import Path
 
 import pytest
 from hypothesis import settings
 
-# How long an example takes is no reason to fail on a busy machine. The same tree gets the same
-# examples, so that a change is blamed for what it did alone; new ones are for `make explore`.
+# A busy machine must not fail a test, so there are no deadlines. Examples are the same on every
+# run, so that a failure is caused by the change under test. `make explore` tries new ones.
 settings.register_profile("kvtop", deadline=None, derandomize=True)
 settings.register_profile("explore", deadline=None, max_examples=1000, print_blob=True)
 settings.load_profile("kvtop")
 
-# Some distributions set it for everybody: names would come from the internet.
+# Some distributions set this for all users, and symbols would then come from the internet.
 os.environ.pop("DEBUGINFOD_URLS", None)
-# After `sudo make test`, kvtop would give its output files to the invoking user.
+# Under `sudo make test`, kvtop would give its output files to the invoking user.
 os.environ.pop("SUDO_UID", None)
 
 TESTS = Path(__file__).parent
-ALONE = {
+FILES_THAT_RUN_ALONE = {
     "collectors/off_cpu/test_collector.py",
     "collectors/off_cpu/test_wakers.py",
     "collectors/perf/test_known_split.py",
@@ -31,49 +30,33 @@ ALONE = {
     "collectors/trace/test_run_queue.py",
     "collectors/trace/test_syscalls.py",
 }
-"""Where e2e tests compare shares of time, or trace the whole machine."""
+"""The end-to-end tests in these files compare shares of time or trace the whole machine."""
+RETRIES_OF_FLAKY_TESTS = 2
 
 
-SAMPLE = 3
-"""One in so many e2e tests runs with ``--sample``; the next commit runs others."""
-
-
-def pytest_addoption(parser: pytest.Parser) -> None:
-    about = f"run one in {SAMPLE} of the e2e tests, others at each commit"
-    parser.addoption("--sample", action="store_true", help=about)
-
-
-@pytest.hookimpl(tryfirst=True)  # before -m is looked at
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Mark what ``make test`` runs when nothing else does, and choose its sample."""
-    marks = (
-        (item, item.get_closest_marker("e2e"), item.get_closest_marker("slow")) for item in items
-    )
-    e2e = [item for item, real, slow in marks if real and not slow]
-    for item in e2e:
-        if str(item.path.relative_to(TESTS)) in ALONE:
+@pytest.hookimpl(tryfirst=True)  # before -m selects tests
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Add the ``alone`` marker, and allow retries for flaky tests that give a reason."""
+    for item in items:
+        is_e2e = item.get_closest_marker("e2e") is not None
+        if is_e2e and str(item.path.relative_to(TESTS)) in FILES_THAT_RUN_ALONE:
             item.add_marker("alone")
-    if config.getoption("sample"):
-        first = _commits() % SAMPLE
-        left_out = set(e2e) - set(e2e[first::SAMPLE])
-        config.hook.pytest_deselected(items=list(left_out))
-        items[:] = [item for item in items if item not in left_out]
-
-
-def _commits() -> int:
-    git = ["git", "-C", str(TESTS), "rev-list", "--count", "HEAD"]
-    counted = subprocess.run(git, capture_output=True, text=True)
-    return int(counted.stdout or 0)  # a copy without history has its sample, too
+        flaky = item.get_closest_marker("flaky")
+        if flaky is None:
+            continue
+        if not flaky.kwargs.get("reason"):
+            raise pytest.UsageError(f"{item.nodeid}: say why it is flaky with reason=")
+        item.add_marker(pytest.mark.flaky(reruns=RETRIES_OF_FLAKY_TESTS), append=False)
 
 
 def pytest_collection_finish() -> None:
-    """What is imported by now stays: the garbage collector need not look at it again and again."""
+    """Exempt everything imported so far from garbage collection, which speeds up the run."""
     gc.collect()
     gc.freeze()
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """Print what tests gave ``record_property("measured", ...)``, from whichever worker."""
+    """Print the values that tests reported with ``record_property("measured", ...)``."""
     lines = [
         str(text)
         for report in terminalreporter.getreports("passed")
@@ -83,11 +66,11 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     ]
     if lines:
         terminalreporter.section("measured")
-        for line in sorted(lines, key=_numbered):
+        for line in sorted(lines, key=_natural_order):
             terminalreporter.line(line)
 
 
-def _numbered(line: str) -> list[tuple[int, str]]:
-    """An order in which 25 comes before 100."""
+def _natural_order(line: str) -> list[tuple[int, str]]:
+    """Return a sort key that puts 25 before 100."""
     words = line.replace(":", " ").replace(".", " ").split()
     return [(int(word), "") if word.isdigit() else (-1, word) for word in words]

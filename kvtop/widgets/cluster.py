@@ -65,7 +65,7 @@ _APPEARANCE_BY_STATE = {
 
 
 def _appearance_of(status: NodeStatus | RoleChange) -> _Appearance:
-    if status.state is not NodeState.UP:
+    if status.state in _APPEARANCE_BY_STATE:
         return _APPEARANCE_BY_STATE[status.state]
     if status.partitioned:
         return _PARTITIONED

@@ -282,7 +282,7 @@ class PerfTopPane(LiveTable[TopRow]):
             "location": Cell(self._location(item), "dim"),
         }
         if item.state is not None:
-            row["state"] = Cell(_WAIT_NAMES[item.state])
+            row["state"] = Cell(_WAIT_NAMES.get(item.state, item.state.value))
         if item.frame is not None:
             row["name"] = Cell("", function=self.state.table.display_frame(item.frame).symbol)
             row["trend"] = Cell("", draw=partial(self._trend, item.frame.function, style))
