@@ -1,1 +1,4 @@
-"""Files of other tools: one format a file, its reader beside its writer."""
+"""Readers and writers for profile file formats, with one module per format.
+
+`kvtop.formats.read` opens a file of any format, and `kvtop.formats.write` renders one.
+"""

@@ -1,4 +1,4 @@
-"""Profiles that are the difference of two: what fell has weights below 0, what rose above."""
+"""Helpers for delta profiles, whose weights are the signed difference between two profiles."""
 
 from __future__ import annotations
 
@@ -7,26 +7,31 @@ from typing import TypeVar
 
 from kvtop.profile.tree import Groups
 
-_Key = TypeVar("_Key")  # of a fold: the name of its group, or its thread
-_Folds = Mapping[_Key, Mapping[int, int]]
+_Key = TypeVar("_Key")  # a group name or a thread
 
 
-def is_difference(folds: _Folds[_Key]) -> bool:
-    return any(weight < 0 for fold in folds.values() for weight in fold.values())
+def is_difference(groups: Mapping[_Key, Mapping[int, int]]) -> bool:
+    """Return whether any stack has a negative weight."""
+    return any(weight < 0 for counts in groups.values() for weight in counts.values())
 
 
-def fallen_and_risen(
-    folds: _Folds[_Key],
+def decreases_and_increases(
+    groups: Mapping[_Key, Mapping[int, int]],
 ) -> tuple[dict[_Key, dict[int, int]], dict[_Key, dict[int, int]]]:
-    """Split a difference into two profiles, both with weights above 0."""
-    fell = {key: {stack: -w for stack, w in fold.items() if w < 0} for key, fold in folds.items()}
-    rose = {key: {stack: w for stack, w in fold.items() if w > 0} for key, fold in folds.items()}
-    return fell, rose
+    """Split a delta profile by sign into two profiles, both with positive weights."""
+    decreases, increases = {}, {}
+    for key, counts in groups.items():
+        decreases[key] = {stack: -weight for stack, weight in counts.items() if weight < 0}
+        increases[key] = {stack: weight for stack, weight in counts.items() if weight > 0}
+    return decreases, increases
 
 
 def split_by_sign(groups: Groups) -> Groups:
-    """Split the group ``api`` into ``api less`` and ``api more``, for formats that know no weights
-    below 0."""
-    fell, rose = fallen_and_risen(groups)
-    less = {f"{name} less".lstrip(): fold for name, fold in fell.items() if fold}
-    return less | {f"{name} more".lstrip(): fold for name, fold in rose.items() if fold}
+    """Split each group, such as ``api``, into ``api less`` and ``api more``.
+
+    This is for formats and views that cannot represent negative weights.
+    """
+    decreases, increases = decreases_and_increases(groups)
+    less = {f"{name} less".lstrip(): counts for name, counts in decreases.items() if counts}
+    more = {f"{name} more".lstrip(): counts for name, counts in increases.items() if counts}
+    return less | more

@@ -1,7 +1,7 @@
-"""Reads and writes folded stacks, ``a;b;c 12``, the text that flamegraph.pl and inferno draw.
+"""Reads and writes folded stacks, the ``a;b;c 12`` lines that flamegraph.pl and inferno draw.
 
-Python frames are written as perf names them (``py::name:/path``), kernel frames with the ``_[k]``
-suffix that stackcollapse-perf.pl uses, so that a file that is read again keeps its kinds.
+To preserve the kinds of frames, Python functions are written as perf names them
+(``py::name:/path``), and kernel functions get the ``_[k]`` suffix of stackcollapse-perf.pl.
 """
 
 from __future__ import annotations
@@ -10,7 +10,8 @@ import re
 from collections.abc import Iterable, Mapping
 from math import isfinite
 
-from kvtop.formats.detect import FULL, WEIGHT
+from kvtop.formats.detect import AUSTIN_FULL_METRICS, FOLDED_WEIGHT
+from kvtop.formats.units import SAMPLES_UNIT
 from kvtop.profile.frames import (
     NO_STACK,
     PYTHON_FILE,
@@ -20,69 +21,67 @@ from kvtop.profile.frames import (
     strip_clone_suffix,
 )
 from kvtop.profile.stacks import StackTable
+from kvtop.profile.tree import Groups
 from kvtop.util.sanitize import safe_text
 
 _KERNEL_SUFFIX = "_[k]"
-_NUMBER = re.compile(WEIGHT)
-_AUSTIN_FULL = re.compile(f"{FULL}$")
-_PY_SPY = re.compile(rf"(?P<name>.+) \((?P<file>{PYTHON_FILE})(:(?P<line>\d+))?\)")
-# Austin and Python's own sampling profiler write frames in this way.
-_FILE_FIRST = re.compile(rf"(?P<file>{PYTHON_FILE}):(?P<name>[^:]+):(?P<line>\d+)")
+_WEIGHT = re.compile(FOLDED_WEIGHT)
+_PY_SPY_FRAME = re.compile(rf"(?P<name>.+) \((?P<file>{PYTHON_FILE})(:(?P<line>\d+))?\)")
+# Python's built-in sampling profiler uses austin's notation too.
+_AUSTIN_FRAME = re.compile(rf"(?P<file>{PYTHON_FILE}):(?P<name>[^:]+):(?P<line>\d+)")
+_AUSTIN_FULL_SUFFIX = re.compile(f"{AUSTIN_FULL_METRICS}$")
 _AUSTIN_MODE = re.compile(r"# austin.*?\n# mode: (\w+)\n", re.DOTALL)
 _AUSTIN_UNITS = {"wall": "us", "cpu": "us", "full": "us", "memory": "bytes"}
-# A line like this shows that the file's commas are decimal commas, not thousands separators.
-_DECIMAL_COMMA = re.compile(r"^.+[ \t](0,\d+|\d+,(?!\d{3}$)\d+|\d{4,},\d+)$", re.MULTILINE)
-_COMMA = re.compile(r"(?<=[ \t])(\d+),(\d+)$", re.MULTILINE)
-_TWO_WEIGHTS = re.compile(r"(?P<stack>.+)(?P<before> \d+(\.\d+)?)(?P<after> \d+(\.\d+)?)\s*")
+# A weight whose comma cannot be a thousands separator.
+_DECIMAL_COMMA_LINE = re.compile(r"^.+[ \t](0,\d+|\d+,(?!\d{3}$)\d+|\d{4,},\d+)$", re.MULTILINE)
+_WEIGHT_WITH_COMMA = re.compile(r"(?<=[ \t])(\d+),(\d+)$", re.MULTILINE)
+_DIFF_LINE = re.compile(r"(?P<stack>.+)(?P<before> \d+(\.\d+)?)(?P<after> \d+(\.\d+)?)\s*")
 
 
 def write_folded(
     counts: Mapping[int, int], table: StackTable, root: str = "", divisor: int = 1
 ) -> str:
-    """Write one line per stack, sorted; ``root`` (a process or node) is put before each.
+    """Return one line per stack, in sorted order.
 
-    Weights are divided by ``divisor``.
+    ``root``, such as the name of a process, becomes the first frame of every stack. Weights are
+    divided by ``divisor``.
     """
     names: dict[int, str] = {}
-    merged: dict[str, int] = {}
+    weights: dict[str, int] = {}
     prefix = [_escape(safe_text(root))] if root else []
     for stack, weight in counts.items():
         parts = prefix.copy()
         for frame_id in table.frames(stack):
             name = names.get(frame_id)
             if name is None:
-                name = names[frame_id] = folded_name(table.frame(frame_id))
+                name = names[frame_id] = _format_frame(table.frame(frame_id))
             parts.append(name)
-        line = ";".join(parts)
-        merged[line] = merged.get(line, 0) + weight
+        path = ";".join(parts)
+        weights[path] = weights.get(path, 0) + weight
     return "".join(
-        f"{line or NO_STACK} {merged[line] if divisor == 1 else merged[line] / divisor}\n"
-        for line in sorted(merged)
+        f"{path or NO_STACK} {weights[path] if divisor == 1 else weights[path] / divisor}\n"
+        for path in sorted(weights)
     )
 
 
-def write_folded_diff(
-    before: Mapping[str, Mapping[int, int]],
-    after: Mapping[str, Mapping[int, int]],
-    table: StackTable,
-    divisor: int = 1,
-) -> str:
-    """Write lines ``stack before after``, as difffolded.pl does and flamegraph.pl draws.
-
-    Both sides are folds by group, '' where there is none; weights are divided by ``divisor``.
-    """
-    sides: list[dict[str, str]] = []
-    for groups in (before, after):
-        lines = "".join(write_folded(fold, table, name, divisor) for name, fold in groups.items())
-        stacks_and_weights = (line.rpartition(" ") for line in lines.splitlines())
-        sides.append({stack: weight for stack, _, weight in stacks_and_weights})
-    old, new = sides
-    stacks = sorted(old.keys() | new.keys())
-    return "".join(f"{stack} {old.get(stack, 0)} {new.get(stack, 0)}\n" for stack in stacks)
+def write_folded_groups(groups: Groups, table: StackTable, divisor: int = 1) -> str:
+    """Return the lines of all groups, each with its group's name as the first frame."""
+    return "".join(write_folded(counts, table, name, divisor) for name, counts in groups.items())
 
 
-def folded_name(frame: Frame) -> str:
-    """A frame as one field of a folded line; ``;`` becomes ``:`` as in stackcollapse-perf.pl."""
+def write_folded_diff(before: Groups, after: Groups, table: StackTable, divisor: int = 1) -> str:
+    """Return lines of the form ``stack before after``, as difffolded.pl writes them."""
+
+    def weights_by_path(groups: Groups) -> dict[str, str]:
+        lines = write_folded_groups(groups, table, divisor).splitlines()
+        return {path: weight for path, _, weight in (line.rpartition(" ") for line in lines)}
+
+    old, new = weights_by_path(before), weights_by_path(after)
+    paths = sorted(old.keys() | new.keys())
+    return "".join(f"{path} {old.get(path, 0)} {new.get(path, 0)}\n" for path in paths)
+
+
+def _format_frame(frame: Frame) -> str:
     if frame.kind is FrameKind.MANAGED:
         if frame.line:
             return _escape(f"{frame.symbol} ({frame.file}:{frame.line})")
@@ -92,98 +91,115 @@ def folded_name(frame: Frame) -> str:
     return _escape(frame.symbol)
 
 
-def read_folded(
-    lines: Iterable[str], table: StackTable, faults: list[str] | None = None
-) -> dict[int, float]:
-    """Read folded lines of any tool into a fold (stack id -> weight).
+def _escape(name: str) -> str:
+    """Replace the frame separator, as stackcollapse-perf.pl does."""
+    return name.replace(";", ":")
 
-    Blank lines and ``#`` comments are skipped. Any other line without a weight at its end raises
-    ValueError; with ``faults`` its description is added there instead.
+
+def read_folded(
+    lines: Iterable[str], table: StackTable, errors: list[str] | None = None
+) -> dict[int, float]:
+    """Parse folded lines into weights by stack ID.
+
+    Blank lines and comments are skipped. Any other line without a weight raises ValueError, unless
+    ``errors`` is given: then the message is appended to it, and the line is skipped.
     """
     counts: dict[int, float] = {}
-    ids: dict[str, int] = {}
-    # Some profilers write one line per sample, so most lines have been seen before.
+    frame_ids: dict[str, int] = {}
+    # Some profilers write one line per sample, so most lines are repeats.
     parsed_lines: dict[str, tuple[int, float]] = {}
-    for number, line in enumerate(lines, 1):
-        if (parsed := parsed_lines.get(line)) is not None:
+    for number, raw_line in enumerate(lines, 1):
+        if (parsed := parsed_lines.get(raw_line)) is not None:
             counts[parsed[0]] += parsed[1]
             continue
-        text = line.rstrip("\r\n")
-        if _is_blank_or_comment(text):
+        line = raw_line.rstrip("\r\n")
+        if _is_blank_or_comment(line):
             continue
-        stack_text, _, last = text.rstrip().rpartition(" ")
-        weight = _weight(last)
-        if weight is None and "\t" in last:
-            stack_text, _, last = text.rstrip().rpartition("\t")
-            weight = _weight(last)
+        path, weight = _split_weight(line)
         if weight is None:
-            if text.startswith("#"):
-                continue
-            fault = f"line {number}: no weight at the end: {safe_text(text, 80)}"
-            if faults is None:
-                raise ValueError(fault)
-            faults.append(fault)
+            if not line.startswith("#"):
+                _report(f"line {number} does not end in a weight: {safe_text(line, 80)}", errors)
             continue
-        names = stack_text.split(";")
+        names = path.split(";")
         try:
-            stack = table.stack_id([ids[name] for name in names])
+            frames = [frame_ids[name] for name in names]
         except KeyError:
-            ids.update((name, frame_of(name, table)) for name in names if name not in ids)
-            stack = table.stack_id([ids[name] for name in names])
+            for name in names:
+                if name not in frame_ids:
+                    frame_ids[name] = parse_frame(name, table)
+            frames = [frame_ids[name] for name in names]
+        stack = table.stack_id(frames)
         counts[stack] = counts.get(stack, 0) + weight
-        parsed_lines[line] = stack, weight
+        parsed_lines[raw_line] = stack, weight
     return counts
 
 
-def with_decimal_points(text: str) -> str:
-    """Replace decimal commas, which some countries' programs write, by points."""
-    return _COMMA.sub(r"\1.\2", text) if _DECIMAL_COMMA.search(text) else text
+def parse_frame(name: str, table: StackTable) -> int:
+    """Return the frame ID for one name in a folded stack."""
+    python = _PY_SPY_FRAME.fullmatch(name) or _AUSTIN_FRAME.fullmatch(name)
+    if python is None:
+        return table.frame_id(strip_clone_suffix(name), "")
+    return table.intern(managed_frame(python["name"], python["file"], int(python["line"] or 0)))
 
 
 def split_difference(lines: list[str]) -> tuple[list[str], list[str]] | None:
-    """Split the lines of a difference (``stack before after``) into those of each side."""
+    """Split ``stack before after`` lines into the folded lines of each side.
+
+    Return None unless every line has that form.
+    """
     matches = []
     for line in lines:
         if _is_blank_or_comment(line):
             continue
-        match = _TWO_WEIGHTS.fullmatch(line)
+        match = _DIFF_LINE.fullmatch(line)
         if match is None:
             return None
         matches.append(match)
-    # "CPU 0 12" alone is a thread's name and a weight.
+    # Without any real stack, "CPU 0 12" is more likely a thread name and one weight.
     if not any(";" in match["stack"] for match in matches):
         return None
-    before, after = ([m["stack"] + m[side] for m in matches] for side in ("before", "after"))
+    before = [match["stack"] + match["before"] for match in matches]
+    after = [match["stack"] + match["after"] for match in matches]
     return before, after
 
 
-def _is_blank_or_comment(line: str) -> bool:
-    # A private method of JavaScript begins with a # as well.
-    return not line.strip() or (line.startswith("# ") and ";" not in line)
+def with_decimal_points(text: str) -> str:
+    """Replace decimal commas in weights, which tools write in some locales."""
+    if _DECIMAL_COMMA_LINE.search(text) is None:
+        return text
+    return _WEIGHT_WITH_COMMA.sub(r"\1.\2", text)
 
 
 def unit_of(text: str) -> str:
+    """Return the unit of a file's weights: samples, unless austin's header says otherwise."""
     mode = _AUSTIN_MODE.match(text)
-    return _AUSTIN_UNITS.get(mode[1], "samples") if mode else "samples"
+    return _AUSTIN_UNITS.get(mode[1], SAMPLES_UNIT) if mode else SAMPLES_UNIT
 
 
-def _weight(text: str) -> float | None:
-    if _NUMBER.fullmatch(text) is None:
+def _is_blank_or_comment(line: str) -> bool:
+    # A # alone does not make a comment: JavaScript's private methods start with one.
+    return not line.strip() or (line.startswith("# ") and ";" not in line)
+
+
+def _split_weight(line: str) -> tuple[str, float | None]:
+    """Split a line at its last space or tab. The weight is None if it is not a finite number."""
+    path, _, last_word = line.rstrip().rpartition(" ")
+    if "\t" in last_word:
+        path, _, last_word = line.rstrip().rpartition("\t")
+    return path, _parse_weight(last_word)
+
+
+def _parse_weight(text: str) -> float | None:
+    if _WEIGHT.fullmatch(text) is None:
         return None
-    text = _AUSTIN_FULL.sub("", text).replace(",", "")
+    text = _AUSTIN_FULL_SUFFIX.sub("", text).replace(",", "")
     number = float(text)
     if not isfinite(number):
         return None
     return int(text) if text.lstrip("+-").isdecimal() else number
 
 
-def frame_of(name: str, table: StackTable) -> int:
-    match = _PY_SPY.fullmatch(name) or _FILE_FIRST.fullmatch(name)
-    if match is not None:
-        line = int(match["line"] or 0)
-        return table.intern(managed_frame(match["name"], match["file"], line))
-    return table.frame_id(strip_clone_suffix(name), "")
-
-
-def _escape(name: str) -> str:
-    return name.replace(";", ":")
+def _report(message: str, errors: list[str] | None) -> None:
+    if errors is None:
+        raise ValueError(message)
+    errors.append(message)

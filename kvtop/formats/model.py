@@ -1,8 +1,4 @@
-"""What all formats share: a reader makes a `Profile` of its file, a writer is given a `ExportData`.
-
-Both consist of folds. A fold has the weight of each stack, such as how many samples were taken in
-it: stack id -> weight. The stacks themselves are in a `StackTable`.
-"""
+"""The types that all formats share. Readers return a `Profile`; writers take `ExportData`."""
 
 from __future__ import annotations
 
@@ -16,7 +12,7 @@ from kvtop.config.settings import UsageError
 from kvtop.events import StackSample, pid_on_host
 from kvtop.formats.detect import Format
 from kvtop.formats.differences import is_difference, split_by_sign
-from kvtop.formats.svg.write import PLAIN, SvgMeta, SvgView
+from kvtop.formats.svg.write import DEFAULT_VIEW, SvgMeta, SvgView
 from kvtop.profile.ring import HOST_SEPARATOR, SampleRing, host_of
 from kvtop.profile.stacks import MAX_STACK_BYTES, StackTable
 from kvtop.profile.tree import Groups
@@ -26,14 +22,16 @@ if TYPE_CHECKING:
     from kvtop.state.run_state import RunState
 
 SampleSink = Callable[[list[StackSample]], None]
-"""Called with the samples that have a time, in the order of the file, as they are read."""
+"""Receives batches of timestamped samples, in file order, while a file is being read."""
 
 
 class ProfileError(UsageError):
-    """A profile cannot be opened: one sentence with the remedy."""
+    """A profile cannot be opened. The message says why, and what to do."""
 
 
 class Split(StrEnum):
+    """What the stacks of a profile are grouped by."""
+
     COMMAND = "command"
     PROCESS = "process"
     THREAD = "thread"
@@ -42,27 +40,27 @@ class Split(StrEnum):
 
 
 class Thread(NamedTuple):
-    """The thread of some stacks; for formats that only know groups, ``comm`` is the group.
-
-    ``target`` is the label of a recording's target, which stands for the name of its program.
-    """
+    """The thread that stacks belong to. If a format has only groups, ``comm`` is the group."""
 
     comm: str
     pid: int = 0
     tid: int = 0
     target: str = ""
+    """The target's label in a recording. It is shown instead of the program's name."""
 
     def group(self, split: Split) -> str:
+        """Return the display name of the group that this thread belongs to."""
         pid, tid = pid_on_host(self.pid), pid_on_host(self.tid)
-        host = host_of(self.target) if pid != self.pid else ""
+        is_remote = pid != self.pid
+        host = host_of(self.target) if is_remote else ""
+        program = self.target or self.comm
         match split:
             case Split.HOST:
                 return host
             case Split.COMMAND:
-                return self.target or self.comm
+                return program
             case Split.PROCESS:
-                name = self.target or self.comm
-                return f"{name} ({pid})" if pid else name
+                return f"{program} ({pid})" if pid else program
             case Split.THREAD:
                 name = f"{host}{HOST_SEPARATOR}{self.comm}" if host else self.comm
                 return f"{name} ({tid})" if tid else name
@@ -70,48 +68,52 @@ class Thread(NamedTuple):
                 return ""
 
 
-CountsByThread = dict[Thread, dict[int, int]]  # stack id -> weight, by thread
+CountsByThread = dict[Thread, dict[int, int]]
+"""For each thread, the weight of each stack ID."""
 
 
 @dataclass(slots=True)
 class Profile:
-    """A fold for each thread, with weights in ``meta.unit``; `groups` adds them up.
-
-    ``notes`` are sentences, without their full stop, on what is left out or doubtful. ``start``
-    is the Unix time of the first sample and ``duration`` the span of all, s; 0 where unknown.
-    ``period`` is the mean event count of a sample (ns of cpu-clock), 0 where unknown. ``recording``
-    and ``state`` are there where it is a run of kvtop.
-    """
+    """A profile that was read from a file. Its weights are in ``meta.unit``."""
 
     table: StackTable
     meta: SvgMeta
     counts_by_thread: CountsByThread
     notes: list[str] = field(default_factory=list)
+    """Warnings about omitted or doubtful data, each without a final period."""
     start: float = 0.0
+    """The Unix time of the first sample, or 0 if unknown."""
     duration: float = 0.0
+    """The seconds that the samples cover, or 0 if unknown."""
     period: float = 0.0
+    """The mean number of events per sample (nanoseconds for cpu-clock), or 0 if unknown."""
     recording: Recording | None = None
+    """Set, together with ``state``, if the file is a kvtop recording."""
     state: RunState | None = None
 
     @property
     def process_names(self) -> dict[int, str]:
-        """PID -> the name of the main thread, or else of the thread with the most weight."""
-        threads = sorted(
-            self.counts_by_thread,
-            key=lambda t: (t.pid == t.tid, sum(self.counts_by_thread[t].values())),
-        )
-        return {thread.pid: thread.comm for thread in threads}
+        """For each PID, the name of its main thread, or else that of its heaviest thread."""
 
-    def _group_names(self, split: Split) -> dict[Thread, str]:
-        if split is not Split.PROCESS:
-            return {thread: thread.group(split) for thread in self.counts_by_thread}
-        names = self.process_names
-        return {
-            t: t._replace(comm=names[t.pid] if t.pid else t.comm).group(split)
-            for t in self.counts_by_thread
-        }
+        def rank(thread: Thread) -> tuple[bool, int]:
+            return thread.pid == thread.tid, sum(self.counts_by_thread[thread].values())
+
+        # The best thread of a process comes last, and overwrites the others.
+        return {thread.pid: thread.comm for thread in sorted(self.counts_by_thread, key=rank)}
+
+    @property
+    def is_difference(self) -> bool:
+        """Whether this is a delta profile, which has negative weights."""
+        return is_difference(self.counts_by_thread)
+
+    @property
+    def splits(self) -> list[Split]:
+        """`Split.NONE`, followed by every split that gives more than one group."""
+        useful = [split for split in Split if len(set(self._group_names(split).values())) > 1]
+        return [Split.NONE, *useful]
 
     def groups(self, split: Split) -> dict[str, dict[int, int]]:
+        """Return the stack counts of each group, sorted by the group's name."""
         groups: dict[str, dict[int, int]] = {}
         names = self._group_names(split)
         for thread, counts in self.counts_by_thread.items():
@@ -120,37 +122,37 @@ class Profile:
                 group[stack] = group.get(stack, 0) + weight
         return dict(sorted(groups.items()))
 
-    @property
-    def is_difference(self) -> bool:
-        return is_difference(self.counts_by_thread)
-
     def positive_groups(self, split: Split) -> Groups:
-        """Groups whose weights are all above 0: a difference is split into less and more."""
+        """Return `groups` without negative weights. A delta profile is split by sign."""
         return split_by_sign(self.groups(split)) if self.is_difference else self.groups(split)
 
     def name_of(self, split: Split) -> str:
-        targets = split is Split.COMMAND and any(thread.target for thread in self.counts_by_thread)
-        return "target" if targets else split.value
+        """Return the word for a split. In a recording, commands are called targets."""
+        if split is Split.COMMAND and any(thread.target for thread in self.counts_by_thread):
+            return "target"
+        return split.value
 
-    @property
-    def splits(self) -> list[Split]:
-        useful = [split for split in Split if len(set(self._group_names(split).values())) > 1]
-        return [Split.NONE, *useful]
+    def _group_names(self, split: Split) -> dict[Thread, str]:
+        if split is not Split.PROCESS:
+            return {thread: thread.group(split) for thread in self.counts_by_thread}
+        process_names = self.process_names
+        names = {}
+        for thread in self.counts_by_thread:
+            comm = process_names[thread.pid] if thread.pid else thread.comm
+            names[thread] = thread._replace(comm=comm).group(split)
+        return names
 
 
 @dataclass(frozen=True, slots=True)
 class ExportData:
-    """What a file is written from: folds by group, and ``ring`` where times are known.
-
-    ``start`` is the Unix time of the first sample and ``duration`` their span, s; ``period`` is the
-    mean event count of a sample; 0 where unknown.
-    """
+    """What a writer needs. ``start``, ``duration`` and ``period`` are as in `Profile`."""
 
     groups: Groups
     table: StackTable
     meta: SvgMeta
-    view: SvgView = PLAIN
+    view: SvgView = DEFAULT_VIEW
     ring: SampleRing | None = None
+    """The individual samples, for formats that can store their times."""
     start: float = 0.0
     duration: float = 0.0
     period: float = 0.0
@@ -158,19 +160,21 @@ class ExportData:
 
 @dataclass(frozen=True, slots=True)
 class ReadOptions:
-    """How to read: ``format`` None looks at the content; ``event`` None lets `choose_event` decide.
-
-    ``weight_by_period`` counts events (ns of cpu-clock, cycles) and not samples. What is
-    read is from ``start`` up to, and without, ``end``, seconds from the beginning.
-    """
+    """Selects what is read from a profile."""
 
     format: Format | None = None
+    """None detects the format from the content."""
     event: str | None = None
+    """The perf event or pprof sample type. None selects the profile's main one."""
     weight_by_period: bool = False
+    """Whether to count events, such as cycles or nanoseconds, instead of samples."""
     start: float = 0.0
+    """The start of the time range, in seconds from the beginning of the profile."""
     end: float = inf
+    """The exclusive end of the time range."""
     max_stack_bytes: int = MAX_STACK_BYTES
 
     @property
     def has_range(self) -> bool:
+        """Whether only a part of the profile's time is selected."""
         return self.start > 0 or self.end < inf

@@ -42,6 +42,8 @@ _NOGROUP = 65534
 
 
 class PerfUser(NamedTuple):
+    """The account that perf runs as."""
+
     uid: int
     gid: int
     home: str
@@ -49,6 +51,7 @@ class PerfUser(NamedTuple):
 
     @classmethod
     def of(cls, uid: int) -> PerfUser:
+        """Look up a user. One without a passwd entry gets no group and no home."""
         try:
             entry = pwd.getpwuid(uid)
         except KeyError:

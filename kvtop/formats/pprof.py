@@ -11,11 +11,11 @@ from typing import NamedTuple
 from google.protobuf.message import DecodeError
 
 from kvtop.formats import pprof_pb2
-from kvtop.formats.detect import GZIP
+from kvtop.formats.detect import GZIP_MAGIC
 from kvtop.formats.model import ExportData, Profile, Thread
+from kvtop.formats.streams import gunzipped
 from kvtop.formats.svg.write import SvgMeta
 from kvtop.formats.units import SAMPLES_UNIT, integer_weights
-from kvtop.formats.unpacked import unpacked
 from kvtop.profile.demangle import demangle
 from kvtop.profile.frames import UNKNOWN_SYMBOL, frame_from_source
 from kvtop.profile.scope import is_clock_event
@@ -158,10 +158,10 @@ def read_pprof(data: bytes, table: StackTable, event: str | None = None) -> Prof
 
 
 def _decompress(data: bytes) -> bytes:
-    if not data.startswith(GZIP):
+    if not data.startswith(GZIP_MAGIC):
         return data
     try:
-        return unpacked(data, io.BytesIO()).read()
+        return gunzipped(data, io.BytesIO()).read()
     except ValueError as error:
         raise InvalidPprofError(str(error)) from error
 

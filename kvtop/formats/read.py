@@ -1,240 +1,270 @@
-"""Opens a profile of any program: detects its format, and calls the reader of that format."""
+"""Opens a profile of any supported format: detects the format, and calls its reader."""
 
 from __future__ import annotations
 
 import os
+import shutil
 import sys
-from collections.abc import Callable
-from contextlib import nullcontext
-from dataclasses import replace
-from functools import partial
+import tempfile
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import IO
 
 from kvtop import __version__
-from kvtop.formats.detect import GZIP, HEAD_SIZE, Format, UnknownFormat, detect, is_recording
-from kvtop.formats.differences import fallen_and_risen
+from kvtop.formats.detect import (
+    GZIP_MAGIC,
+    HEAD_SIZE,
+    Format,
+    UnknownFormatError,
+    detect,
+    is_recording,
+)
+from kvtop.formats.differences import decreases_and_increases
 from kvtop.formats.firefox import read_firefox
 from kvtop.formats.folded import read_folded, split_difference, unit_of, with_decimal_points
 from kvtop.formats.model import Profile, ProfileError, ReadOptions, SampleSink, Thread
 from kvtop.formats.pprof import read_pprof
 from kvtop.formats.speedscope import read_speedscope
+from kvtop.formats.streams import as_utf8, gunzipped, metered
 from kvtop.formats.svg.read import read_flamegraph_svg
 from kvtop.formats.svg.write import SvgMeta, read_svg
 from kvtop.formats.units import integer_weights
-from kvtop.formats.unpacked import in_utf8, metered, unpacked
 from kvtop.profile.stacks import StackTable
 from kvtop.util import budget
 from kvtop.util.formatting import amount
 from kvtop.util.sanitize import safe_text
 
 STDIN = "-"
+_COPY_CHUNK_BYTES = 1 << 20
+_MAX_INVALID_LINE_SHARE = 0.5
+"""With this share of invalid lines, a file is not folded stacks with a few messages mixed in."""
 
 
 def open_profile(
     name: str, options: ReadOptions | None = None, sink: SampleSink | None = None
 ) -> Profile:
-    """Read a file, or standard input where the name is "-"; ProfileError says why not."""
+    """Read a profile from a file, or from standard input if the name is "-".
+
+    Raises ProfileError if it cannot be read or has no samples.
+    """
     profile = open_run(name, options, sink)
-    _check_samples(profile, name, options or ReadOptions())
+    _require_samples(profile, name, options or ReadOptions())
     return profile
 
 
 def open_run(
     name: str, options: ReadOptions | None = None, sink: SampleSink | None = None
 ) -> Profile:
-    """Read a profile, which may be a run without samples: that has other figures.
+    """Like `open_profile`, but accept a recording without samples, which still has other metrics.
 
-    ``sink`` is given the samples of other files: a run has them in its store.
+    ``sink`` receives the samples of perf's formats. A recording keeps them in its state instead.
     """
     options = options or ReadOptions()
-    safe_name = _safe_name(name)
+    display_name = _display_name(name)
     try:
         with nullcontext(sys.stdin.buffer) if name == STDIN else Path(name).open("rb") as file:
-            profile = _read(file, name, safe_name, options, sink)
+            profile = _read(_prepare_input(name, file, options.format), options, sink)
     except OSError as error:
-        raise ProfileError(f"cannot read {safe_name}: {error.strerror or error}.") from error
-    except UnknownFormat as error:
-        raise ProfileError(f"{safe_name} is not a profile that can be read: {error}.") from error
+        raise ProfileError(f"cannot read {display_name}: {error.strerror or error}.") from error
+    except UnknownFormatError as error:
+        raise ProfileError(f"{display_name} is not a profile kvtop can read: {error}.") from error
     except ValueError as error:
-        raise ProfileError(f"cannot read {safe_name}: {error}.") from error
+        raise ProfileError(f"cannot read {display_name}: {error}.") from error
     budget.credit_parsed()
     if profile.state is None:
-        _check_samples(profile, name, options)
+        _require_samples(profile, name, options)
     if profile.is_difference:
-        fell, rose = fallen_and_risen(profile.counts_by_thread)
-        risen, fallen = (sum(sum(fold.values()) for fold in side.values()) for side in (rose, fell))
-        unit = profile.meta.unit
-        profile.notes.append(
-            f"its weights are differences: {amount(risen, unit)} more, {amount(fallen, unit)} less"
-        )
+        profile.notes.append(_difference_note(profile))
+    title = profile.meta.title or ("" if name == STDIN else Path(name).name)
+    profile.meta = replace(profile.meta, title=title, version=profile.meta.version or __version__)
     return profile
 
 
-def _safe_name(name: str) -> str:
+def _display_name(name: str) -> str:
     return "standard input" if name == STDIN else safe_text(name, 200)
 
 
-def _check_samples(profile: Profile, name: str, options: ReadOptions) -> None:
+def _require_samples(profile: Profile, name: str, options: ReadOptions) -> None:
     if any(any(counts.values()) for counts in profile.counts_by_thread.values()):
         return
     if options.has_range:
-        raise ProfileError(f"{_safe_name(name)} holds no samples in that time: choose another.")
-    raise ProfileError(f"{_safe_name(name)} holds no samples: record for longer, or another event.")
-
-
-def _read(
-    file: IO[bytes], name: str, safe_name: str, options: ReadOptions, sink: SampleSink | None
-) -> Profile:
-    head = file.read(HEAD_SIZE)
-    # perf must open its files itself, and cannot open packed ones or pipes: those are copied first.
-    source = name if Path(name).is_file() else STDIN
-    is_packed = head.startswith(GZIP) and not is_recording(head)
-    original = file
-    if not is_recording(head):  # a recording meters itself
-        file = metered(head, file, compressed=is_packed)
-    if is_packed:
-        file = unpacked(head, file)
-        head = file.read(HEAD_SIZE)
-        source = STDIN
-    if not head.strip():
-        hint = "what should have written it failed or found nothing"
-        raise ProfileError(f"{safe_name} is empty: {hint}.")
-    head, file = in_utf8(head, file)
-    form = options.format or detect(head, unpacked=is_packed)
-    table = StackTable(options.max_stack_bytes)
-    if form is Format.PERF_SCRIPT:
-        profile = _read_perf_text(head, file, options, sink)
-    elif form is Format.PERF_DATA:
-        owner = os.fstat(original.fileno()).st_uid
-        profile = _read_perf_data(head, file, source, owner, options, sink)
-    elif form is Format.RECORDING:
-        profile = _read_recorded(head, file, source, options)
-    elif options.has_range:
-        raise ProfileError(
-            f"{safe_name} is {form}, which has no times: leave --start and --end out."
-        )
-    elif options.weight_by_period:
-        raise ProfileError(f"{safe_name} is {form}, which has no periods: leave --weight out.")
-    elif form is Format.PPROF:
-        profile = read_pprof(head + file.read(), table, options.event)
+        problem = "has no samples in that time range: change --start or --end"
     else:
-        read = partial(_read_firefox, name=name) if form is Format.FIREFOX else _READERS[form]
-        profile = read(head + file.read(), table)
-        if options.event not in (None, profile.meta.event):
-            raise ProfileError(f"{safe_name} is {form}, which holds one event: leave --event out.")
-    meta = replace(
-        profile.meta,
-        title=profile.meta.title or ("" if name == STDIN else Path(name).name),
-        version=profile.meta.version or __version__,
+        problem = "has no samples: record for longer, or use another event"
+    raise ProfileError(f"{_display_name(name)} {problem}.")
+
+
+def _difference_note(profile: Profile) -> str:
+    less, more = (
+        amount(sum(sum(counts.values()) for counts in side.values()), profile.meta.unit)
+        for side in decreases_and_increases(profile.counts_by_thread)
     )
-    return replace(profile, meta=meta)
+    return f"its weights are differences: {more} more, {less} less"
 
 
-def _read_perf_text(
-    head: bytes, file: IO[bytes], options: ReadOptions, sink: SampleSink | None
-) -> Profile:
-    # Loaded here, because its modules take longer to load than most profiles to read.
-    from kvtop.formats.perf import read as perf
+@dataclass(frozen=True, slots=True)
+class _Input:
+    """An open profile, decompressed and decoded, whose first bytes have been read."""
 
-    return perf.read_perf_text(head, file, options, sink)
+    name: str
+    format: Format
+    head: bytes
+    rest: IO[bytes]
+    original: IO[bytes]
+    can_reopen: bool
+    """Whether opening ``name`` again gives the same bytes. It does not for pipes and gzip files."""
+
+    def read_bytes(self) -> bytes:
+        return self.head + self.rest.read()
+
+    def read_text(self) -> str:
+        return self.read_bytes().decode(errors="replace")
+
+    @contextmanager
+    def temporary_copy(self, suffix: str) -> Iterator[str]:
+        """Copy the contents to a temporary file, for readers that need a path, and yield it."""
+        with tempfile.NamedTemporaryFile(prefix="kvtop-", suffix=suffix) as copy:
+            copy.write(self.head)
+            shutil.copyfileobj(self.rest, copy, _COPY_CHUNK_BYTES)
+            copy.flush()
+            yield copy.name
 
 
-def _read_perf_data(
-    head: bytes,
-    file: IO[bytes],
-    name: str,
-    owner: int,
-    options: ReadOptions,
-    sink: SampleSink | None,
-) -> Profile:
-    from kvtop.formats.perf import read as perf
+def _prepare_input(name: str, file: IO[bytes], forced_format: Format | None) -> _Input:
+    head, rest = file.read(HEAD_SIZE), file
+    is_gzipped = False
+    if not is_recording(head):  # A recording's reader decompresses and meters it.
+        is_gzipped = head.startswith(GZIP_MAGIC)
+        rest = metered(head, rest, compressed=is_gzipped)
+    if is_gzipped:
+        rest = gunzipped(head, rest)
+        head = rest.read(HEAD_SIZE)
+    if not head.strip():
+        raise ProfileError(
+            f"{_display_name(name)} is empty: the program that wrote it failed or found nothing."
+        )
+    head, rest = as_utf8(head, rest)
+    can_reopen = name != STDIN and Path(name).is_file() and not is_gzipped
+    return _Input(name, forced_format or detect(head, is_gzipped), head, rest, file, can_reopen)
 
-    if name != STDIN:
-        return perf.read_perf_data(name, options, sink)
-    # perf cannot read them from a pipe.
-    with perf.copied(head, file, ".perf.data") as path:
-        return perf.read_perf_data(path, options, sink, copied_from_uid=owner)
+
+def _read(source: _Input, options: ReadOptions, sink: SampleSink | None) -> Profile:
+    if source.format in (Format.PERF_SCRIPT, Format.PERF_DATA):
+        return _read_perf(source, options, sink)
+    if source.format is Format.RECORDING:
+        return _read_recording(source, options)
+    subject = f"{_display_name(source.name)} is in the {source.format} format"
+    if options.has_range:
+        raise ProfileError(f"{subject}, which has no timestamps: omit --start and --end.")
+    if options.weight_by_period:
+        raise ProfileError(f"{subject}, which has no sample periods: omit --weight.")
+    table = StackTable(options.max_stack_bytes)
+    if source.format is Format.PPROF:
+        return read_pprof(source.read_bytes(), table, options.event)
+    profile = _SINGLE_EVENT_READERS[source.format](source, table)
+    if options.event not in (None, profile.meta.event):
+        raise ProfileError(f"{subject}, which has only one event: omit --event.")
+    return profile
 
 
-def _read_recorded(head: bytes, file: IO[bytes], name: str, options: ReadOptions) -> Profile:
-    from kvtop.formats.perf.read import copied
+def _read_perf(source: _Input, options: ReadOptions, sink: SampleSink | None) -> Profile:
+    # Importing the perf pipeline takes longer than reading most other profiles.
+    from kvtop.formats.perf.read import read_perf_data, read_perf_text
+
+    if source.format is Format.PERF_SCRIPT:
+        return read_perf_text(source.head, source.rest, options, sink)
+    if source.can_reopen:
+        return read_perf_data(source.name, options, sink)
+    owner = os.fstat(source.original.fileno()).st_uid
+    with source.temporary_copy(".perf.data") as path:
+        return read_perf_data(path, options, sink, copied_from_uid=owner)
+
+
+def _read_recording(source: _Input, options: ReadOptions) -> Profile:
+    # Importing the run state takes longer than reading most other profiles.
     from kvtop.formats.run import read_run
 
-    if name != STDIN:
-        return read_run(name, options)
-    with copied(head, file, ".kvtop") as path:
+    if source.can_reopen:
+        return read_run(source.name, options)
+    with source.temporary_copy(".kvtop") as path:
         try:
             return read_run(path, options)
         except ProfileError as error:
             raise ProfileError(str(error).replace(path, "standard input")) from error
 
 
-# Formats that are read whole
-
-
-def _text(data: bytes) -> str:
-    return data.decode(errors="replace")
-
-
-def _read_folded(data: bytes, table: StackTable) -> Profile:
-    text = _text(data)
+def _read_folded(source: _Input, table: StackTable) -> Profile:
+    text = source.read_text()
     lines = with_decimal_points(text.replace("\r\n", "\n").rstrip()).split("\n")
     notes = []
-    faults: list[str] = []
+    errors: list[str] = []
     if (sides := split_difference(lines)) is not None:
-        before, counts = (read_folded(side, table) for side in sides)
-        for stack, weight in before.items():
-            counts[stack] -= weight
-        if not any(counts.values()):
-            raise ValueError("the two weights of each line are the same, so nothing differs")
-        notes.append("of the two weights of each line the difference is shown")
+        counts = _read_folded_difference(*sides, table)
+        notes.append("each line has two weights, so their difference is shown")
     else:
-        counts = read_folded(lines, table, faults)
+        counts = read_folded(lines, table, errors)
     groups, unit = integer_weights({"": counts}, unit_of(text))
-    if 2 * len(faults) >= len(lines):
-        raise ValueError(faults[0])
-    if faults:
-        # Mostly messages of the program that wrote the file; flamegraph.pl ignores them too.
-        notes.append(f"{len(faults):,} of {len(lines):,} lines are left out: {faults[0]}")
+    if len(errors) >= _MAX_INVALID_LINE_SHARE * len(lines):
+        raise ValueError(errors[0])
+    if errors:
+        # These are usually messages from the profiler. flamegraph.pl ignores them too.
+        notes.append(f"{len(errors):,} of {len(lines):,} lines were skipped: {errors[0]}")
     return Profile(table, SvgMeta("", unit=unit), {Thread(""): groups[""]}, notes)
 
 
-def _read_svg(data: bytes, table: StackTable) -> Profile:
-    counts, meta = read_svg(_text(data), table)
+def _read_folded_difference(
+    lines_before: list[str], lines_after: list[str], table: StackTable
+) -> dict[int, float]:
+    before, after = read_folded(lines_before, table), read_folded(lines_after, table)
+    deltas = {stack: weight - before[stack] for stack, weight in after.items()}
+    if not any(deltas.values()):
+        raise ValueError("both weights are equal on every line, so nothing differs")
+    return deltas
+
+
+def _read_kvtop_svg(source: _Input, table: StackTable) -> Profile:
+    counts, meta = read_svg(source.read_text(), table)
     return Profile(table, meta, {Thread(""): counts})
 
 
-def _read_flamegraph(data: bytes, table: StackTable) -> Profile:
-    counts, name, title = read_flamegraph_svg(_text(data), table)
-    groups, unit = integer_weights({"": counts}, name)
-    notes = ["boxes too narrow for that picture are not in it, and count for their callers"]
+def _read_other_svg(source: _Input, table: StackTable) -> Profile:
+    counts, unit, title = read_flamegraph_svg(source.read_text(), table)
+    groups, unit = integer_weights({"": counts}, unit)
+    notes = ["frames that were too narrow to draw are missing, and count toward their callers"]
     return Profile(table, SvgMeta(title, unit=unit), {Thread(""): groups[""]}, notes)
 
 
-def _read_speedscope(data: bytes, table: StackTable) -> Profile:
-    groups, unit, notes = read_speedscope(_text(data), table)
+def _read_speedscope(source: _Input, table: StackTable) -> Profile:
+    groups, unit, notes = read_speedscope(source.read_text(), table)
     if len(groups) == 1:
-        # The name of a single profile becomes the title.
+        # The name of the only profile is more useful as the title than as a group.
         ((title, counts),) = groups.items()
         return Profile(table, SvgMeta(title, unit=unit), {Thread(""): counts}, notes)
-    folds = {Thread(name): counts for name, counts in groups.items()}
-    return Profile(table, SvgMeta("", unit=unit), folds, notes)
+    counts_by_thread = {Thread(name): counts for name, counts in groups.items()}
+    return Profile(table, SvgMeta("", unit=unit), counts_by_thread, notes)
 
 
-def _read_firefox(data: bytes, table: StackTable, name: str) -> Profile:
-    beside = [Path(name).with_suffix(".syms.json"), Path(f"{name}.syms.json")]
-    names = ""
-    if names_path := next((path for path in beside if path.is_file()), None):
-        with names_path.open("rb") as file:
-            names = _text(metered(b"", file, compressed=False).read())
-    folds, unit, notes = read_firefox(_text(data), table, names)
-    return Profile(table, SvgMeta("", unit=unit), folds, notes)
+def _read_firefox(source: _Input, table: StackTable) -> Profile:
+    text = source.read_text()
+    counts_by_thread, unit, notes = read_firefox(text, table, _read_samply_symbols(source.name))
+    return Profile(table, SvgMeta("", unit=unit), counts_by_thread, notes)
 
 
-_READERS: dict[Format, Callable[[bytes, StackTable], Profile]] = {
+def _read_samply_symbols(profile_name: str) -> str:
+    """Return the symbol file that samply writes next to a profile, or '' if there is none."""
+    for path in Path(profile_name).with_suffix(".syms.json"), Path(f"{profile_name}.syms.json"):
+        if path.is_file():
+            with path.open("rb") as file:
+                return metered(b"", file, compressed=False).read().decode(errors="replace")
+    return ""
+
+
+_SINGLE_EVENT_READERS: dict[Format, Callable[[_Input, StackTable], Profile]] = {
     Format.FOLDED: _read_folded,
-    Format.SVG: _read_svg,
-    Format.FLAMEGRAPH: _read_flamegraph,
+    Format.SVG: _read_kvtop_svg,
+    Format.FLAMEGRAPH: _read_other_svg,
     Format.SPEEDSCOPE: _read_speedscope,
+    Format.FIREFOX: _read_firefox,
 }

@@ -1,8 +1,8 @@
-"""Reads a recording of kvtop as a profile, for ``kvtop flame`` and comparisons.
+"""Reads a kvtop recording as a profile, for ``kvtop flame`` and for comparisons.
 
-A recording has two rings of samples: perf's, in which Python's functions may have no names, and
-the runtime's, which has only these. Usually the latter replace perf's where Python ran; if the
-user chose an event, the samples are those of the ring that has it.
+A recording has two sets of samples: perf's, which may lack the names of Python functions, and the
+runtime sampler's, which have nothing else. By default, the runtime's stacks replace perf's wherever
+managed code ran. If the user selects an event, only that event's samples are used.
 """
 
 from __future__ import annotations
@@ -15,103 +15,114 @@ from math import inf, nextafter
 from kvtop.analysis.merge_stacks import merged_stacks
 from kvtop.events import TASKS, WALL_CLOCK, StackSample
 from kvtop.formats.model import Profile, ProfileError, ReadOptions, Thread
-from kvtop.formats.perf.samples import no_event, unit_of_event
+from kvtop.formats.perf.samples import other_events_note, unit_of_event, unknown_event_error
 from kvtop.formats.svg.write import SvgMeta
 from kvtop.profile.ring import ALL_SAMPLES, Origin, SampleFilter, Weight
 from kvtop.profile.scope import shown_event
 from kvtop.recording.meta import RecordingError
 from kvtop.recording.reader import Recording
 from kvtop.state.run_state import RunState
-from kvtop.util.sanitize import safe_text
 
 
 def read_run(path: str, options: ReadOptions) -> Profile:
+    """Read a recording. Raises ProfileError if it is invalid or lacks the requested event."""
     try:
         recording = Recording.open(path, options.max_stack_bytes)
         state = recording.load_state()
     except RecordingError as error:
         raise ProfileError(str(error)) from error
-    ring, spied, meta = state.ring, state.runtime_samples, recording.meta
-    weight: Weight = "period" if options.weight_by_period else "samples"
-    chosen = _time_range(recording, options)
-    events = [*ring.events, *spied.events]
-    event = _chosen_event(options.event, events) or shown_event(ring) or shown_event(spied)
-    source = ring if event in ring.events else spied
-    if source is spied and weight == "samples":
-        folds, replaced = spied.time_weighted_counts(replace(chosen, events=frozenset((event,)))), 0
-    elif source is spied or options.event is not None:
-        folds, replaced = (
-            source.stack_counts_by_origin(replace(chosen, events=frozenset((event,))), weight),
-            0,
-        )
-    else:
-        named = merged_stacks(ring, spied, chosen, weight)
-        folds, replaced = named.threads, named.replaced
-    notes = _notes(event, events, spied.events if replaced else ())
-    times = source.times(chosen)
-    seconds = state.sampled_seconds(chosen.start or -inf, chosen.end or inf)
-    period = sum(source.stack_counts(chosen, "period").values()) / len(times) if times else 0.0
-    stats = state.pipeline if source is ring else None
+    selection = _time_filter(recording, options)
+    event = _select_event(state, options.event)
+    counts_by_origin, runtime_events = _stack_counts(state, event, selection, options)
+
+    is_from_perf = event in state.ring.events
+    ring = state.ring if is_from_perf else state.runtime_samples
+    times = ring.times(selection)
+    total_period = sum(ring.stack_counts(selection, "period").values())
+    seconds = state.sampled_seconds(selection.start or -inf, selection.end or inf)
+    pipeline = state.pipeline if is_from_perf else None
+    meta = SvgMeta(
+        title=recording.meta.run.title,
+        command=shlex.join(recording.meta.command),
+        host=recording.meta.host,
+        kernel=recording.meta.kernel,
+        event=event,
+        frequency="" if pipeline is None else pipeline.rate_text,
+        window=f"{seconds:.3g} s" if seconds else "",
+        version=recording.meta.kvtop,
+        unit=unit_of_event(event, options.weight_by_period),
+    )
     return Profile(
         state.table,
-        SvgMeta(
-            title=meta.run.title,
-            command=shlex.join(meta.command),
-            host=meta.host,
-            kernel=meta.kernel,
-            event=event,
-            frequency=stats.rate_text if stats is not None else "",
-            window=f"{seconds:.3g} s" if seconds else "",
-            version=meta.kvtop,
-            unit=unit_of_event(event, options.weight_by_period),
-        ),
-        {_thread(state, origin): counts for origin, counts in folds.items()},
-        [*notes, *recording.notes],
+        meta,
+        {_thread(state, origin): counts for origin, counts in counts_by_origin.items()},
+        notes=[*_event_notes(state, event, runtime_events), *recording.notes],
         start=state.wall_time(times[0]) if times else 0.0,
         duration=seconds,
-        period=period,
+        period=total_period / len(times) if times else 0.0,
         recording=recording,
         state=state,
     )
 
 
-def _notes(event: str, events: list[str], spied_events: Sequence[str]) -> list[str]:
-    """``spied_events`` are the runtime sampler's, if it named the functions."""
+def recorded_samples(profile: Profile, options: ReadOptions) -> list[StackSample]:
+    """Return perf's samples of all events in the selected time range of a recording."""
+    assert profile.state is not None and profile.recording is not None
+    ring = profile.state.ring
+    selection = replace(_time_filter(profile.recording, options), events=frozenset(ring.events))
+    return [sample for sample, _, _ in ring.iter_samples(selection)]
+
+
+def _time_filter(recording: Recording, options: ReadOptions) -> SampleFilter:
+    if not options.has_range:
+        return ALL_SAMPLES
+    # As in kvtop replay, time 0 is the first event of any kind, not the first sample.
+    origin, _ = recording.span
+    return SampleFilter(origin + options.start, nextafter(origin + options.end, -inf))
+
+
+def _all_events(state: RunState) -> list[str]:
+    return [*state.ring.events, *state.runtime_samples.events]
+
+
+def _select_event(state: RunState, wanted: str | None) -> str:
+    if wanted is None:
+        return shown_event(state.ring) or shown_event(state.runtime_samples)
+    for event in _all_events(state):
+        if wanted in (event, event.partition(":")[0]):
+            return event
+    raise unknown_event_error(wanted, _all_events(state))
+
+
+def _stack_counts(
+    state: RunState, event: str, selection: SampleFilter, options: ReadOptions
+) -> tuple[dict[Origin, dict[int, int]], Sequence[str]]:
+    """Return an event's stack counts, and the runtime events whose stacks replaced perf's."""
+    runtime = state.runtime_samples
+    weight: Weight = "period" if options.weight_by_period else "samples"
+    only_this_event = replace(selection, events=frozenset((event,)))
+    if event not in state.ring.events:
+        if options.weight_by_period:
+            return runtime.stack_counts_by_origin(only_this_event, weight), ()
+        return runtime.time_weighted_counts(only_this_event), ()
+    if options.event is not None:
+        return state.ring.stack_counts_by_origin(only_this_event, weight), ()
+    merged = merged_stacks(state.ring, runtime, selection, weight)
+    return merged.threads, runtime.events if merged.replaced else ()
+
+
+def _event_notes(state: RunState, event: str, runtime_events: Sequence[str]) -> list[str]:
     notes = []
-    shown = {event, WALL_CLOCK, TASKS, *spied_events}
-    if others := safe_text(", ".join(name for name in events if name not in shown), 400):
-        notes.append(f"only the event {event} is shown; --event chooses another ({others})")
-    if spied_events:
+    not_offered = {event, WALL_CLOCK, TASKS, *runtime_events}
+    if others := [name for name in _all_events(state) if name not in not_offered]:
+        notes.append(other_events_note(event, others))
+    if runtime_events:
         notes.append(
             f"functions are from the runtime's stacks; --event {event} has C and the kernel"
         )
     return notes
 
 
-def _time_range(recording: Recording, options: ReadOptions) -> SampleFilter:
-    if not options.has_range:
-        return ALL_SAMPLES
-    # The range counts from the first event of any kind, as in kvtop replay.
-    begin = recording.span[0]
-    return SampleFilter(begin + options.start, nextafter(begin + options.end, -inf))
-
-
-def recorded_samples(profile: Profile, options: ReadOptions) -> list[StackSample]:
-    assert profile.state is not None and profile.recording is not None
-    ring = profile.state.ring
-    chosen = replace(_time_range(profile.recording, options), events=frozenset(ring.events))
-    return [sample for sample, _, _ in ring.iter_samples(chosen)]
-
-
-def _chosen_event(wanted: str | None, events: list[str]) -> str:
-    if wanted is None:
-        return ""
-    for event in events:
-        if wanted in (event, event.partition(":")[0]):
-            return event
-    raise no_event(wanted, events)
-
-
 def _thread(state: RunState, origin: Origin) -> Thread:
-    has_own_label = origin.label != state.info.name_process(origin.comm, origin.pid)
-    return Thread(origin.comm, origin.pid, origin.tid, origin.label if has_own_label else "")
+    has_default_label = origin.label == state.info.name_process(origin.comm, origin.pid)
+    return Thread(origin.comm, origin.pid, origin.tid, "" if has_default_label else origin.label)

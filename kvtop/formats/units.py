@@ -1,9 +1,8 @@
-"""Units of weights: one name for each of them, and whole numbers in place of fractions.
+"""Normalizes the units of weights, and converts fractional weights to integers.
 
-``parse_unit`` makes ``ms`` of the names that programs have for it, such as "msecs". A weight with a
-fraction becomes a whole number of a smaller unit: 1.5 ms are 1,500,000 ``ns``, and 2.5 samples are
-2,500 of the unit ``samples/1000``. Weights without fractions keep their unit, however large they
-are: two runs of one program have the same.
+A fractional weight is expressed in a smaller unit: 1.5 ``ms`` become 1,500,000 ``ns``, and 2.5
+``samples`` become 2,500 ``samples/1000``. Integer weights keep their unit however large they are,
+so that two runs of the same program can be compared.
 """
 
 from __future__ import annotations
@@ -13,89 +12,112 @@ from collections.abc import Collection, Mapping
 from fractions import Fraction
 from typing import TypeVar
 
-TIMES = {"ns": 1, "us": 1_000, "ms": 1_000_000, "s": 1_000_000_000}
-"""How many nanoseconds each unit is."""
+NANOSECONDS_PER_UNIT = {"ns": 1, "us": 1_000, "ms": 1_000_000, "s": 1_000_000_000}
 SAMPLES_UNIT = "samples"
-"""Only of weights in this unit it is known what is noise: see ``compare`` and ``svg_diff``."""
-_NAMES_OF_COUNTS = ("", "none", "count", "counts", "sample", "samples")
-_TIME = re.compile(r"(n|nano|u|μ|micro|m|milli|)(?:s|secs?|seconds?)")
-_TIME_OF_PREFIX = {
-    "n": "ns", "nano": "ns", "u": "us", "μ": "us", "micro": "us", "m": "ms", "milli": "ms", "": "s",
-}  # fmt: skip
-_LONG_TIME = re.compile(r"mins?|minutes?|h|hrs?|hours?|days?")
-_SECONDS = {"m": 60, "h": 3600, "d": 86400}
-_SIZE = re.compile(r"([kmgtp]i?|kilo|mega|giga|tera|peta|kibi|mebi|gibi|tebi|pebi|)(?:b|bytes?)")
-_MAX_WEIGHT_IN_PPROF = 1 << 62
+"""The only unit for which sampling noise can be estimated; see `kvtop.profile.diff`."""
+
+_NAMES_FOR_SAMPLES = ("", "none", "count", "counts", "sample", "samples")
+_SECONDS = re.compile(r"(n|nano|u|μ|micro|m|milli|)(?:s|secs?|seconds?)")
+_TIME_UNIT_BY_PREFIX = {
+    "n": "ns",
+    "nano": "ns",
+    "u": "us",
+    "μ": "us",
+    "micro": "us",
+    "m": "ms",
+    "milli": "ms",
+    "": "s",
+}
+_LONGER_TIME = re.compile(r"mins?|minutes?|h|hrs?|hours?|days?")
+_SECONDS_BY_INITIAL = {"m": 60, "h": 3600, "d": 86400}
+_BYTES = re.compile(r"([kmgtp]i?|kilo|mega|giga|tera|peta|kibi|mebi|gibi|tebi|pebi|)(?:b|bytes?)")
+_BYTES_BY_INITIAL = {"": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30, "t": 1 << 40, "p": 1 << 50}
+_MAX_TOTAL_WEIGHT = 1 << 62  # pprof stores weights as int64
+_MAX_ROUNDING_ERROR = 1e-3  # as a share of the total weight
+_MAX_DIVISOR = 10**18
+
 _Key = TypeVar("_Key")
 
 
 def parse_unit(text: str) -> tuple[str, int]:
-    """Return the usual name of a unit, and how many of it one is: ("s", 60) for "minutes"."""
-    # casefold makes one letter of the two signs for micro.
-    name = text.strip().casefold()
-    if name in _NAMES_OF_COUNTS:
+    """Return a unit's canonical name and the factor to convert to it: ("s", 60) for "minutes".
+
+    An unknown unit is returned unchanged, with the factor 1.
+    """
+    name = text.strip().casefold()  # This also maps the micro sign to the Greek mu.
+    if name in _NAMES_FOR_SAMPLES:
         return SAMPLES_UNIT, 1
-    if time := _TIME.fullmatch(name):
-        return _TIME_OF_PREFIX[time[1]], 1
-    if _LONG_TIME.fullmatch(name):
-        return "s", _SECONDS[name[0]]
-    if size := _SIZE.fullmatch(name):
-        return "bytes", 1024 ** (" kmgtp".index(size[1][0]) if size[1] else 0)
+    if seconds := _SECONDS.fullmatch(name):
+        return _TIME_UNIT_BY_PREFIX[seconds[1]], 1
+    if _LONGER_TIME.fullmatch(name):
+        return "s", _SECONDS_BY_INITIAL[name[0]]
+    if size := _BYTES.fullmatch(name):
+        return "bytes", _BYTES_BY_INITIAL[size[1][:1]]
     return text.strip(), 1
 
 
 def integer_weights(
-    groups: Mapping[_Key, Mapping[int, float]], text: str
+    groups: Mapping[_Key, Mapping[int, float]], unit: str
 ) -> tuple[dict[_Key, dict[int, int]], str]:
-    """Round the weights of folds, given in the unit ``text``; return them with their new unit.
+    """Convert stack weights to integers. Return them, and the unit that they are now in.
 
-    Stacks without weight are left out.
+    Stacks whose weight rounds to 0 are dropped. Raises ValueError if the weights are too large.
     """
-    unit, factor = parse_unit(text)
-    weights = [weight for fold in groups.values() for weight in fold.values()]
-    if unit in TIMES and any(isinstance(w, float) and not w.is_integer() for w in weights):
-        unit, factor = "ns", factor * TIMES[unit]
-    if sum(map(abs, weights)) * factor > _MAX_WEIGHT_IN_PPROF:
+    unit, factor = parse_unit(unit)
+    weights = [weight for counts in groups.values() for weight in counts.values()]
+    if unit in NANOSECONDS_PER_UNIT and any(map(_is_fractional, weights)):
+        unit, factor = "ns", factor * NANOSECONDS_PER_UNIT[unit]
+    if sum(map(abs, weights)) * factor > _MAX_TOTAL_WEIGHT:
         raise ValueError("its weights are too large")
-    divisor = _divisor([weight * factor for weight in weights])
-    folds = {
-        name: {stack: n for stack, w in fold.items() if (n := round(w * factor * divisor))}
-        for name, fold in groups.items()
+    divisor = _divisor_for([weight * factor for weight in weights])
+    rounded_groups = {
+        key: {
+            stack: rounded
+            for stack, weight in counts.items()
+            if (rounded := round(weight * factor * divisor))
+        }
+        for key, counts in groups.items()
     }
-    return folds, unit if divisor == 1 else f"{unit}/{divisor}"
+    return rounded_groups, unit if divisor == 1 else f"{unit}/{divisor}"
 
 
-def _divisor(weights: list[float]) -> int:
-    """Into how many parts to divide a unit (1, 1000, 1000000 ...), so that rounding to whole parts
-    changes the weights by less than a thousandth."""
+def _is_fractional(weight: float) -> bool:
+    return isinstance(weight, float) and not weight.is_integer()
+
+
+def _divisor_for(weights: list[float]) -> int:
+    """Return the smallest power of 1,000 that scales the weights so that rounding is negligible."""
+    max_error = _MAX_ROUNDING_ERROR * sum(map(abs, weights))
     divisor = 1
-    while divisor < 10**18:
-        lost = sum(abs(w * divisor - round(w * divisor)) for w in weights) / divisor
-        if lost <= 1e-3 * sum(map(abs, weights)):
+    while divisor < _MAX_DIVISOR:
+        error = sum(abs(weight * divisor - round(weight * divisor)) for weight in weights) / divisor
+        if error <= max_error:
             break
         divisor *= 1000
     return divisor
 
 
 def split_unit(unit: str) -> tuple[str, int]:
-    """Split ``samples/1000`` into its name and the number that makes one."""
+    """Split a unit such as ``samples/1000`` into its name and divisor. The default divisor is 1."""
     name, _, divisor = unit.rpartition("/")
-    return (name, int(divisor)) if name and divisor.isdecimal() and int(divisor) else (unit, 1)
+    if name and divisor.isdecimal() and int(divisor) > 0:
+        return name, int(divisor)
+    return unit, 1
 
 
 def common_unit(units: Collection[str]) -> tuple[str, dict[str, int]] | None:
-    """The finest of some units, and how many of it each of them is; None where they count
-    different things.
+    """Return the finest of several units, and the factor that converts each of them to it.
 
-    Of ms and ns it is ns, with ``{"ms": 1000000, "ns": 1}``.
+    For ms and ns that is ``("ns", {"ms": 1000000, "ns": 1})``. Return None if the units measure
+    different quantities.
     """
     sizes: dict[str, Fraction] = {}
-    things = set()
+    quantities = set()
     for unit in units:
         name, divisor = split_unit(unit)
-        things.add("time" if name in TIMES else name)
-        sizes[unit] = Fraction(TIMES.get(name, 1), divisor)
-    if len(things) > 1:
+        quantities.add("time" if name in NANOSECONDS_PER_UNIT else name)
+        sizes[unit] = Fraction(NANOSECONDS_PER_UNIT.get(name, 1), divisor)
+    if len(quantities) > 1:
         return None
     finest = min(sizes, key=sizes.__getitem__)
     return finest, {unit: int(size / sizes[finest]) for unit, size in sizes.items()}

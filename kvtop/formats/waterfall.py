@@ -1,4 +1,4 @@
-"""One request as bars on a time axis: its stages, and under each what held it up."""
+"""Draws one request as a waterfall: a bar per stage, followed by the stalls that delayed it."""
 
 from __future__ import annotations
 
@@ -9,69 +9,94 @@ from typing import NamedTuple
 from kvtop.analysis.requests.stages import Request, Stage
 from kvtop.util.formatting import duration_text
 
+# Both are shares of the request's latency.
+_MIN_CAUSE_SHARE = 0.02  # A shorter bar would be about one cell wide.
+_MIN_UNEXPLAINED_SHARE = 0.2
+
+_MIN_NAME_WIDTH = 20
+_MIN_LABEL_WIDTH = 8
+_DURATION_WIDTH = 6
+_COLUMN_GAPS = 3
+
 
 class Bar(NamedTuple):
-    """``parts`` are (began, ended) in seconds since the request began."""
+    """One row of the waterfall: a stage, or a cause of delay within the stage above it."""
 
     name: str
     label: str
-    """The process that it was in."""
+    """The process in which the time was spent."""
     seconds: float
     parts: tuple[tuple[float, float], ...]
+    """The (start, end) of each segment, in seconds since the start of the request."""
     is_cause: bool = False
 
 
 def bars(request: Request) -> list[Bar]:
-    all_bars = []
-    for stage in request.stages:
-        part = stage.began - request.began, stage.ended - request.began
-        all_bars.append(Bar(stage.name, stage.process, stage.seconds, (part,)))
-        all_bars += _cause_bars(request, stage)
-    return all_bars
-
-
-def _cause_bars(request: Request, stage: Stage) -> list[Bar]:
-    parts: defaultdict[tuple[str, str], list[tuple[float, float]]] = defaultdict(list)
-    for cause in stage.causes:
-        part = cause.began - request.began, cause.ended - request.began
-        parts[cause.kind.value, cause.process].append(part)
-    all_bars = [
-        Bar(kind, label, sum(ended - began for began, ended in ranges), tuple(ranges), True)
-        for (kind, label), ranges in parts.items()
-    ]
-    rest = stage.seconds - sum(bar.seconds for bar in all_bars)
-    kept = [
-        bar for bar in all_bars if bar.seconds >= 0.02 * request.seconds and bar.name != stage.name
-    ]
-    kept.sort(key=lambda bar: bar.parts[0])
-    if rest >= 0.2 * request.seconds and stage.process and not request.name:
-        kept.append(Bar("not explained", "", rest, (), True))
-    return kept
-
-
-def render_rows(shown: Sequence[Bar], seconds: float, width: int) -> list[tuple[str, str, str]]:
-    """The name before each bar, the bar itself and its duration; the axis has ``seconds``."""
-    names = [f"  {bar.name}" if bar.is_cause else bar.name for bar in shown]
-    name_width = max(20, min(width // 3, max(map(len, names), default=0)))
-    label_width = max(8, min(width // 5, max((len(bar.label) for bar in shown), default=0)))
-    bar_width = max(1, width - name_width - label_width - 9)
+    """Return the rows of a request's waterfall, from top to bottom."""
     rows = []
-    for name, bar in zip(names, shown, strict=True):
-        cells = [" "] * bar_width
-        for began, ended in bar.parts:
-            first = min(bar_width - 1, int(began / seconds * bar_width))
-            last = max(first + 1, min(bar_width, round(ended / seconds * bar_width)))
-            cells[first:last] = ("▒" if bar.is_cause else "█") * (last - first)
-        short = name if len(name) <= name_width else f"{name[: name_width - 1]}…"
-        head = f"{short:{name_width}} {bar.label[:label_width]:{label_width}} "
-        rows.append((head, "".join(cells), f" {duration_text(bar.seconds):>6}"))
+    for stage in request.stages:
+        span = stage.began - request.began, stage.ended - request.began
+        rows.append(Bar(stage.name, stage.process, stage.seconds, (span,)))
+        rows += _cause_bars(request, stage)
     return rows
 
 
+def _cause_bars(request: Request, stage: Stage) -> list[Bar]:
+    spans_by_cause: defaultdict[tuple[str, str], list[tuple[float, float]]] = defaultdict(list)
+    for cause in stage.causes:
+        span = cause.began - request.began, cause.ended - request.began
+        spans_by_cause[cause.kind.value, cause.process].append(span)
+    causes = [
+        Bar(kind, label, sum(end - start for start, end in spans), tuple(spans), is_cause=True)
+        for (kind, label), spans in spans_by_cause.items()
+    ]
+    min_seconds = _MIN_CAUSE_SHARE * request.seconds
+    rows = [bar for bar in causes if bar.seconds >= min_seconds and bar.name != stage.name]
+    rows.sort(key=lambda bar: bar.parts[0])
+    unexplained = stage.seconds - sum(bar.seconds for bar in causes)
+    # The steps of a request that the program named itself need no further explanation.
+    expects_causes = bool(stage.process) and not request.name
+    if expects_causes and unexplained >= _MIN_UNEXPLAINED_SHARE * request.seconds:
+        rows.append(Bar("not explained", "", unexplained, (), is_cause=True))
+    return rows
+
+
+def render_rows(rows: Sequence[Bar], seconds: float, width: int) -> list[tuple[str, str, str]]:
+    """Return the caption, the bar and the duration of each row, together ``width`` cells wide.
+
+    ``seconds`` is the length of the time axis.
+    """
+    names = [f"  {bar.name}" if bar.is_cause else bar.name for bar in rows]
+    longest_name = max(map(len, names), default=0)
+    longest_label = max((len(bar.label) for bar in rows), default=0)
+    name_width = max(_MIN_NAME_WIDTH, min(width // 3, longest_name))
+    label_width = max(_MIN_LABEL_WIDTH, min(width // 5, longest_label))
+    bar_width = max(1, width - name_width - label_width - _DURATION_WIDTH - _COLUMN_GAPS)
+    rendered = []
+    for name, bar in zip(names, rows, strict=True):
+        short_name = name if len(name) <= name_width else f"{name[: name_width - 1]}…"
+        caption = f"{short_name:{name_width}} {bar.label[:label_width]:{label_width}} "
+        duration = f" {duration_text(bar.seconds):>{_DURATION_WIDTH}}"
+        rendered.append((caption, _draw_bar(bar, seconds, bar_width), duration))
+    return rendered
+
+
+def _draw_bar(bar: Bar, seconds: float, width: int) -> str:
+    """Draw a bar's segments. Each is at least one cell wide."""
+    cells = [" "] * width
+    fill = "▒" if bar.is_cause else "█"
+    for start, end in bar.parts:
+        first = min(width - 1, int(start / seconds * width))
+        last = max(first + 1, min(width, round(end / seconds * width)))
+        cells[first:last] = fill * (last - first)
+    return "".join(cells)
+
+
 def title(request: Request) -> str:
+    """Return the heading of a request's waterfall."""
     return f"{duration_text(request.seconds)}: {request.kind} of {request.client}"
 
 
 def lines(request: Request, width: int = 78) -> list[str]:
-    """The waterfall as plain text."""
+    """Return the waterfall as lines of plain text, starting with its title."""
     return [title(request), *map("".join, render_rows(bars(request), request.seconds, width))]

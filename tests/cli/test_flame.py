@@ -55,7 +55,7 @@ def titles(svg: bytes) -> list[str]:
 def test_perf_script_through_a_pipe_becomes_an_svg() -> None:
     done = flame(stdin=HEADS["default"] + FRAMES)
     assert done.returncode == 0, done.stderr
-    assert any(title.startswith("leaf (1 sample, 100.00 %)") for title in titles(done.stdout))
+    assert any(title.startswith("leaf (1 sample, 100.00%)") for title in titles(done.stdout))
     # The command is at the root, as stackcollapse-perf.pl puts it.
     folded = flame("--to", "folded", stdin=HEADS["default"] + FRAMES)
     assert folded.stdout == b"my prog;main;leaf 1\n"
@@ -102,8 +102,8 @@ def test_options_of_the_picture(tmp_path: Path) -> None:
     assert data["meta"]["title"] == "a <title>"
     turned = {"inverted": True, "callers": True, "show_interpreter": False, "show_runtime": False}
     assert data["view"] == turned
-    assert "main (40 ms, 88.89 %)" not in titles(done.stdout)
-    assert "malloc (30 ms, 66.67 %)" in titles(done.stdout)
+    assert "main (40 ms, 88.89%)" not in titles(done.stdout)
+    assert "malloc (30 ms, 66.67%)" in titles(done.stdout)
 
 
 @pytest.mark.parametrize(
@@ -132,7 +132,7 @@ def test_the_unit_of_folded_stacks_is_said(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     for case, said in (
-        ("the name of a thread", "kvtop: the folded stacks count ns.\n"),
+        ("a thread name label", "kvtop: the folded stacks count ns.\n"),
         ("weights below 1", ""),
     ):
         (tmp_path / "in").write_bytes(CASES[case][0])
@@ -194,7 +194,7 @@ def test_perf_data_as_a_file_and_through_a_pipe(tmp_path: Path) -> None:
     damaged.write_bytes(data.read_bytes()[:200])
     done = flame(damaged)
     assert done.returncode == 2 and done.stderr.count(b"\n") == 1
-    assert b"damaged or was cut short" in done.stderr
+    assert b"damaged or truncated" in done.stderr
 
 
 def sampled_at(hertz: int, program: str) -> bytes:

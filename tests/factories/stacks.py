@@ -41,3 +41,8 @@ def stack(table: StackTable, *symbols: str, dso: str = "/bin/x") -> int:
             for s in symbols
         ]
     )
+
+
+def symbols_of(table: StackTable, stack_id: int) -> tuple[str, ...]:
+    """Return the function names of a stack, root first."""
+    return tuple(table.frame(frame).symbol for frame in table.frames(stack_id))

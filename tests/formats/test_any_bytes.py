@@ -1,4 +1,4 @@
-"""Whatever a file holds, it is a profile or refused in one sentence, and costs little."""
+"""Fuzzing: any file is either read or rejected with a one-line error, at little cost."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import gzip
 import os
 import re
 import struct
+from collections.abc import Callable
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -29,37 +30,41 @@ from tests.formats.test_elsewhere import CASES, evented, speedscope
 from tests.formats.test_svg_read import PICTURE, drawn
 
 SEEDS = [data for data, _, _ in CASES.values()] + [drawn(PICTURE).encode()]
-PIECES = [
+SPECIAL_BYTES = [
     b"\0", b"\n", b"\n\n", b"\t", b" ", b";", b":", b"1", b"9" * 30, b"-",
     b"(", b")", b"[", b"{", b'"',
 ]  # fmt: skip
 
 
-def recorded() -> bytes:
+def recording_text() -> bytes:
     table = StackTable()
-    ran = [StackSample(STARTED + n, 7, 8, "app", "cycles", 9, stack(table, "a")) for n in range(3)]
+    samples = [
+        StackSample(STARTED + n, 7, 8, "app", "cycles", 9, stack(table, "a")) for n in range(3)
+    ]
     with TemporaryDirectory() as folder:
-        path = write(Path(folder) / "a", [SampleBatch(tuple(ran)), *events(table)], table)
+        path = write(Path(folder) / "a", [SampleBatch(tuple(samples)), *events(table)], table)
         return gzip.decompress(path.read_bytes())
 
 
-def with_data_of(size: int) -> bytes:
+def perf_data_with_size(size: int) -> bytes:
     return perf_data()[:48] + struct.pack("=Q", size % (1 << 64)) + perf_data()[56:]
 
 
 @st.composite
 def damaged(draw: st.DrawFn, *seeds: bytes) -> bytes:
-    """A profile of some format with a few places cut out, doubled or overwritten."""
+    """Generate one of the seeds with a few parts deleted, duplicated or overwritten."""
     data = draw(st.sampled_from(seeds))
     for _ in range(draw(st.integers(0, 4))):
         start, size = draw(st.integers(0, len(data))), draw(st.integers(0, 12))
-        put = draw(st.sampled_from(PIECES) | st.binary(max_size=3) | st.just(data[start:][:40]))
-        data = data[:start] + put + data[start + size :]
+        replacement = draw(
+            st.sampled_from(SPECIAL_BYTES) | st.binary(max_size=3) | st.just(data[start:][:40])
+        )
+        data = data[:start] + replacement + data[start + size :]
     return data
 
 
-def opened(data: bytes) -> Profile | None:
-    """The profile in a file; None where it is refused."""
+def try_open(data: bytes) -> Profile | None:
+    """Open a file with this content. Return None if it is rejected with a well-formed error."""
     file = os.memfd_create("profile")
     try:
         os.write(file, data)
@@ -73,14 +78,16 @@ def opened(data: bytes) -> Profile | None:
 
 
 @given(damaged(*SEEDS), st.integers(0, 4))
-def test_a_damaged_profile(data: bytes, number: int) -> None:
-    check(data if number else gzip.compress(data, 1))
+def test_a_damaged_profile_is_read_or_rejected(data: bytes, number: int) -> None:
+    assert_read_or_rejected(data if number else gzip.compress(data, 1))
 
 
-@given(damaged(recorded()))
-def test_a_damaged_recording(tmp_path_factory: pytest.TempPathFactory, text: bytes) -> None:
+@given(damaged(recording_text()))
+def test_a_damaged_recording_is_read_or_rejected(
+    tmp_path_factory: pytest.TempPathFactory, text: bytes
+) -> None:
     data = gzip.compress(text, 1)
-    check(data)
+    assert_read_or_rejected(data)
     path = tmp_path_factory.getbasetemp() / "damaged.kvtop"
     path.write_bytes(data)
     try:
@@ -91,27 +98,27 @@ def test_a_damaged_recording(tmp_path_factory: pytest.TempPathFactory, text: byt
     write_chrome_trace(recording)
 
 
-# Each starts perf; make explore has ten times as many.
+# Each example starts perf, so there are fewer of them.
 @settings(max_examples=settings().max_examples // 10)
 @given(damaged(perf_data()))
 @example(perf_data())
-@example(with_data_of(-1))  # perf would read these two for ever
-@example(with_data_of(0x16C))
-def test_a_damaged_file_of_perf(data: bytes) -> None:
-    check(data)
+@example(perf_data_with_size(-1))  # perf would loop forever on these two.
+@example(perf_data_with_size(0x16C))
+def test_a_damaged_perf_data_is_read_or_rejected(data: bytes) -> None:
+    assert_read_or_rejected(data)
 
 
-def check(data: bytes) -> None:
-    profile = opened(data)
+def assert_read_or_rejected(data: bytes) -> None:
+    profile = try_open(data)
     if profile is None:
         return
-    content = ExportData(profile.groups(Split.COMMAND), profile.table, profile.meta)
-    for form in OutputFormat:
-        assert render(form, content)
+    export = ExportData(profile.groups(Split.COMMAND), profile.table, profile.meta)
+    for output_format in OutputFormat:
+        assert render(output_format, export)
 
 
 @pytest.mark.parametrize(
-    ("begin", "filling"),
+    ("prefix", "filling"),
     [
         (b"a;b 1\n", b"a;b 1\n"),
         (b'{"shared":{"frames":[]},"profiles":[', b"[],"),
@@ -119,25 +126,34 @@ def check(data: bytes) -> None:
         (b"# ========\n", b" "),
     ],
 )
-def test_a_small_file_that_unpacks_to_a_huge_one(
-    begin: bytes, filling: bytes, tmp_path: Path
-) -> None:
-    # Members of a gzip file may follow each other: this one holds 2 GB.
+def test_a_gzip_bomb_is_rejected(prefix: bytes, filling: bytes, tmp_path: Path) -> None:
+    # A gzip file can have many members. This one expands to 2 GB.
     member = gzip.compress(filling * ((1 << 20) // len(filling)), 9)
     path = tmp_path / "bomb"
-    path.write_bytes(gzip.compress(begin) + member * 2000)
+    path.write_bytes(gzip.compress(prefix) + member * 2000)
     with pytest.raises(ProfileError, match="unpacks to more than 100 times its size"):
         open_profile(str(path))
 
 
-def test_a_small_file_whose_stacks_are_huge(tmp_path: Path) -> None:
-    """Each event opens one more function, so that the stacks grow with the square of the file."""
+def staircase_speedscope(path: Path) -> None:
+    path.write_bytes(speedscope("none", evented(" ".join(f"+0@{time}" for time in range(100)))))
+
+
+def staircase_recording(path: Path) -> None:
     table = StackTable()
-    names = [f"f{n}" for n in range(100)]
-    deeper = [stack(table, *names[:n]) for n in range(100)]
-    samples = tuple(StackSample(STARTED, 7, 8, "a", "cycles", 1, one) for one in deeper)
-    paths = tmp_path / "a.speedscope.json", write(tmp_path / "b", [SampleBatch(samples)], table)
-    paths[0].write_bytes(speedscope("none", evented(" ".join(f"+0@{n}" for n in range(100)))))
-    for path in paths:
-        with pytest.raises(ProfileError, match="too many and too deep"):
-            open_profile(str(path), ReadOptions(max_stack_bytes=10_000))
+    names = [f"f{index}" for index in range(100)]
+    stacks = [stack(table, *names[:depth]) for depth in range(100)]
+    samples = tuple(StackSample(STARTED, 7, 8, "a", "cycles", 1, stack_id) for stack_id in stacks)
+    write(path, [SampleBatch(samples)], table)
+
+
+@pytest.mark.parametrize("write_file", [staircase_speedscope, staircase_recording])
+def test_stacks_that_grow_quadratically_with_the_file_are_rejected(
+    write_file: Callable[[Path], None], tmp_path: Path
+) -> None:
+    """Each event adds one frame to the previous stack."""
+    path = tmp_path / "staircase"
+    write_file(path)
+
+    with pytest.raises(ProfileError, match="too many and too deep"):
+        open_profile(str(path), ReadOptions(max_stack_bytes=10_000))

@@ -1,11 +1,11 @@
-"""Formats are told by their content."""
+"""Detection of a profile's format from its content."""
 
 from __future__ import annotations
 
 import pytest
 from hypothesis import given
 
-from kvtop.formats.detect import Format, UnknownFormat, detect
+from kvtop.formats.detect import Format, UnknownFormatError, detect
 from kvtop.formats.folded import write_folded
 from kvtop.formats.model import ExportData
 from kvtop.formats.pprof import write_pprof
@@ -16,7 +16,7 @@ from tests.factories.stacks import STACKS, Stacks, fold
 
 
 @given(STACKS.filter(bool))
-def test_what_kvtop_writes_is_known_again(stacks: Stacks) -> None:
+def test_every_format_that_kvtop_writes_is_detected(stacks: Stacks) -> None:
     table = StackTable()
     counts = fold(table, stacks)
     assert detect(write_svg({"": counts}, table, SvgMeta("t")).encode()) is Format.SVG
@@ -27,7 +27,7 @@ def test_what_kvtop_writes_is_known_again(stacks: Stacks) -> None:
 
 
 @pytest.mark.parametrize(
-    ("head", "form"),
+    ("head", "expected"),
     [
         (b"PERFILE2\x10\0\0\0\0\0\0\0", Format.PERF_DATA),
         (b"\n\n# py-spy\nmain (a.py:3);f (b.py) 12\n", Format.FOLDED),
@@ -46,12 +46,12 @@ def test_what_kvtop_writes_is_known_again(stacks: Stacks) -> None:
         (b'{"meta":{"preprocessedProfileVersion":47}}', Format.FIREFOX),
     ],
 )
-def test_files_of_other_programs(head: bytes, form: Format) -> None:
-    assert detect(head) is form
+def test_formats_of_other_programs_are_detected(head: bytes, expected: Format) -> None:
+    assert detect(head) is expected
 
 
 @pytest.mark.parametrize(
-    ("head", "words"),
+    ("head", "message"),
     [
         (b"<!DOCTYPE html><html><title>a report</title></html>", "another program"),
         (b"Attaching 1 probe...\n@[\n    main+2\n]: 12\n", "bpftrace"),
@@ -60,7 +60,7 @@ def test_files_of_other_programs(head: bytes, form: Format) -> None:
         (b"goroutine profile: total 5\n3 @ 0x43a1 0x45b2\n", "kvtop reads"),
         (b"Period: 100\nSamples:\ncpu/nanoseconds\n    1   100: 1 2 3 \n", "kvtop reads"),
         (b"         5 function calls in 0.001 seconds\n", "kvtop reads"),
-        (b"\n        12      context-switches      #    9.720 /sec\n", "kvtop reads"),
+        (b"\n        12      context-switches      #    9.720/sec\n", "kvtop reads"),
         (b"MOJ\x03\x01austin\x003.7.0\0", "mojo2austin"),
         (b"\x7fELF\x02\x01\x01\0\0\0", "binary"),
         (b'{"traceEvents":[]}', "Chrome"),
@@ -72,6 +72,6 @@ def test_files_of_other_programs(head: bytes, form: Format) -> None:
         ),
     ],
 )
-def test_anything_else_is_named_where_it_can_be(head: bytes, words: str) -> None:
-    with pytest.raises(UnknownFormat, match=words):
+def test_an_unsupported_file_is_identified_in_the_error(head: bytes, message: str) -> None:
+    with pytest.raises(UnknownFormatError, match=message):
         detect(head)

@@ -1,4 +1,4 @@
-"""Profiles as other programs write them: small inputs by kind, and the stacks that are right."""
+"""Small profiles as other programs write them, each with the stacks that kvtop should read."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 
 from kvtop.formats.model import ExportData, Profile, Split
 from kvtop.formats.read import open_profile
-from kvtop.formats.units import TIMES
+from kvtop.formats.units import NANOSECONDS_PER_UNIT
 from kvtop.formats.write import OutputFormat, render
 from tests.formats.test_pprof import PROFILE
 from tests.formats.test_svg_diff import boxes
@@ -28,10 +28,10 @@ def pprof(
     keep: str = "",
     labels: Mapping[str, str] | None = None,
 ) -> bytes:
-    """A pprof file; functions that `+` joins were inlined into one location."""
+    """Build a pprof file. Functions joined by ``+`` are inlined into one location."""
     profile = PROFILE()
     strings = {"": 0}
-    places: dict[str, int] = {}
+    location_ids: dict[str, int] = {}
 
     def text(value: str) -> int:
         return strings.setdefault(value, len(strings))
@@ -42,14 +42,14 @@ def pprof(
         sample = profile.sample.add(value=values)
         for key, value in (labels or {}).items():
             sample.label.add(key=text(key), str=text(value))
-        for place in reversed(stack.split(";") if stack else []):
-            if place not in places:
-                places[place] = len(places) + 1
-                location = profile.location.add(id=places[place])
-                for name in reversed(place.split("+")):
+        for functions_text in reversed(stack.split(";") if stack else []):
+            if functions_text not in location_ids:
+                location_ids[functions_text] = len(location_ids) + 1
+                location = profile.location.add(id=location_ids[functions_text])
+                for name in reversed(functions_text.split("+")):
                     function = profile.function.add(id=len(profile.function) + 1, name=text(name))
                     location.line.add(function_id=function.id)
-            sample.location_id.append(places[place])
+            sample.location_id.append(location_ids[functions_text])
     profile.default_sample_type = text(default)
     profile.drop_frames, profile.keep_frames = text(drop), text(keep)
     profile.string_table.extend(strings)
@@ -58,19 +58,22 @@ def pprof(
 
 
 def speedscope(unit: str, *profiles: Mapping[str, object]) -> bytes:
-    """Frames are named a, b, c."""
+    """Build a speedscope file whose frames are named a, b and c."""
     frames = [{"name": name} for name in "abc"]
-    first = {"type": "sampled", "name": "t", "unit": unit, "startValue": 0, "endValue": 0}
-    data = {"shared": {"frames": frames}, "profiles": [first | dict(p) for p in profiles]}
+    defaults = {"type": "sampled", "name": "t", "unit": unit, "startValue": 0, "endValue": 0}
+    data = {
+        "shared": {"frames": frames},
+        "profiles": [defaults | dict(profile) for profile in profiles],
+    }
     return json.dumps(data).encode()
 
 
 def sampled(*stacks: tuple[Sequence[int], float]) -> dict[str, object]:
-    return {"samples": [s for s, _ in stacks], "weights": [w for _, w in stacks]}
+    return {"samples": [path for path, _ in stacks], "weights": [weight for _, weight in stacks]}
 
 
 def evented(text: str, end: float = 0) -> dict[str, object]:
-    """``+0@5 -0@7``: frame 0 begins at 5 and ends at 7."""
+    """Build an evented profile. ``+0@5 -0@7`` opens frame 0 at time 5 and closes it at 7."""
     events = [
         {"type": "O" if word[0] == "+" else "C", "frame": int(word[1]), "at": float(word[3:])}
         for word in text.split()
@@ -79,7 +82,10 @@ def evented(text: str, end: float = 0) -> dict[str, object]:
 
 
 def firefox(samples: Mapping[str, object], *, shared: bool) -> bytes:
-    """Stacks 0: a, 1: a;b, 2: a;c.py's f at line 7; with the tables of a new or an old version."""
+    """Build a Firefox profile with the stacks ``a``, ``a;b`` and ``a;f (c.py:7)``.
+
+    With ``shared`` the threads share their tables, as in newer versions of the format.
+    """
     strings = ["a", "b", "f", "/x/c.py", "libx.so"]
     functions = {"name": [0, 1, 2], "resource": [0, -1, -1]}
     tables: dict[str, object] = {
@@ -101,12 +107,12 @@ def firefox(samples: Mapping[str, object], *, shared: bool) -> bytes:
 
 
 def perf(*samples: str) -> bytes:
-    """``comm pid/tid event;root;leaf`` each, as ``perf script`` prints them."""
+    """Build ``perf script`` output from samples of the form ``comm pid/tid event;root;leaf``."""
     text = ""
     for number, sample in enumerate(samples):
         head, *stack = sample.split(";")
-        who, _, event = head.rpartition(" ")
-        text += f"{who}   234.{number:06}:     250000 {event}: \n"
+        thread, _, event = head.rpartition(" ")
+        text += f"{thread}   234.{number:06}:     250000 {event}: \n"
         frames = [f"\t          401000 {name}+0x3 (/bin/x)\n" for name in reversed(stack)]
         text += "".join([*frames, "\n"])
     return text.encode()
@@ -116,7 +122,7 @@ NS = {"cpu": "nanoseconds"}
 INUSE = {"inuse_space": "bytes"}
 CASES: dict[str, tuple[bytes, list[Stack], str]] = {
     # perf script.
-    "threads with numbers": (
+    "thread names that end in a number": (
         perf("conn 1 7/8 cycles;a", "conn 2 7/9 cycles;a"),
         [("conn 1;a", 1), ("conn 2;a", 1)],
         "samples",
@@ -126,13 +132,13 @@ CASES: dict[str, tuple[bytes, list[Stack], str]] = {
         [("app", 3)],
         "samples",
     ),
-    "tracepoints without stacks beside samples with them": (
+    "tracepoints without stacks mixed with samples that have stacks": (
         b"app  9 [001] 1.25: sched:sched_wakeup: comm=x pid=7 prio=120\n\n" * 3
         + perf("x 7/7 cycles;a", "x 7/7 cycles;b"),
         [("x;a", 1), ("x;b", 1)],
         "samples",
     ),
-    "names that end in a number, without the number of a thread": (
+    "thread names that end in a number, without TIDs": (
         perf("worker 1 7/8 cycles;a", "worker 1 7/8 cycles;a", "x 7/7 cycles;a")
         .replace(b" 7/", b"")
         .replace(b"18   ", b"1 ")
@@ -147,43 +153,43 @@ CASES: dict[str, tuple[bytes, list[Stack], str]] = {
         [("x;a;b", 2)],
         "samples",
     ),
-    "methods that Java inlined": (
+    "inlined Java methods": (
         perf("x 7/7 cycles;main;f").replace(b"f+0x3", b"La;::f->Lb;::g->Lb;::h+0x3"),
         [("x;main;a::f;b::g;b::h", 1)],
         "samples",
     ),
-    "the cores of a hybrid processor, and modifiers within the event": (
+    "hybrid CPU with modifiers inside the event name": (
         perf("x 7/7 cpu_core/cycles:Pu/;a", "x 7/7 cpu_atom/cycles:Pu/;a"),
         [("x;a", 2)],
         "samples",
     ),
-    "the units of an ARM processor": (
+    "ARM big.LITTLE PMUs": (
         perf("x 7/7 armv8_cortex_a53/cycles/u;a", "x 7/7 armv8_cortex_a72/cycles/u;a"),
         [("x;a", 2)],
         "samples",
     ),
-    "parts of one function": (
+    "compiler clones of one function": (
         perf(*(f"x 7/7 cycles;a;b{part}" for part in ("", ".isra.0", ".cold", " [clone .cold]"))),
         [("x;a;b", 4)],
         "samples",
     ),
-    "time off the CPU, a sample for all of a stack": (
+    "off-CPU time with one sample per stack": (
         perf("x 7/7 offcpu-time;a", "x 7/7 offcpu-time;b").replace(b"250000", b"900000", 1),
         [("x;a", 900_000), ("x;b", 250_000)],
         "ns",
     ),
-    "text of Windows": (
+    "UTF-16": (
         "\ufeff".encode("utf-16-le") + perf("x 7/7 cycles;a").decode().encode("utf-16-le"),
         [("x;a", 1)],
         "samples",
     ),
-    # How folded stacks are known.
+    # Variants of folded stacks.
     "weights with exponents": (
         b"a;b 1e-10\na;c 3E-10\n",
         [("a;b", 1e-10), ("a;c", 3e-10)],
         "samples/1000000000000",
     ),
-    "weights with thousands": (b"a;b 12,345\na;c +5 \n", [("a;b", 12345), ("a;c", 5)], "samples"),
+    "thousands separators": (b"a;b 12,345\na;c +5 \n", [("a;b", 12345), ("a;c", 5)], "samples"),
     "weights below 1": (b"a;b .5\na;c 1.5\n", [("a;b", 0.5), ("a;c", 1.5)], "samples/1000"),
     "decimal commas": (b"a;b 1,5\na;c 12,375\n", [("a;b", 1.5), ("a;c", 12.375)], "samples/1000"),
     "names like markup": (
@@ -191,40 +197,40 @@ CASES: dict[str, tuple[bytes, list[Stack], str]] = {
         [("<svg::Canvas as Draw>::draw;b", 3), ("{{closure}};b", 1)],
         "samples",
     ),
-    "line ends of the old Macintosh": (b"a;b 3\ra;c 1\r", [("a;b", 3), ("a;c", 1)], "samples"),
-    "names with zero bytes": (
+    "classic Mac OS line endings": (b"a;b 3\ra;c 1\r", [("a;b", 3), ("a;c", 1)], "samples"),
+    "names with NUL bytes": (
         b"main;class@anonymous\0/srv/a.php:3$0::run 3\nmain;x 1\n",
         [("main;class@anonymous\\x00/srv/a.php:3$0::run", 3), ("main;x", 1)],
         "samples",
     ),
-    "names with other line ends": (
+    "names with Unicode line separators": (
         "a\x85b;c\u2028d 3\n".encode(),
         [("a\\x85b;c\\u2028d", 3)],
         "samples",
     ),
     "a byte order mark": (b"\xef\xbb\xbfa;b 3\r\n", [("a;b", 3)], "samples"),
-    # Names, whatever wrote them.
-    "methods that a JIT compiled": (b"A.b_[0] 3\nA.b_[1] 3\nA.b_[j] 4\n", [("A.b", 10)], "samples"),
-    "functions that V8 compiled": (
+    # Symbols are normalized in every format.
+    "JIT tier suffixes": (b"A.b_[0] 3\nA.b_[1] 3\nA.b_[j] 4\n", [("A.b", 10)], "samples"),
+    "V8 tier markers": (
         speedscope("none", sampled(([0], 1), ([1], 2)))
         .replace(b'"a"', b'"*run /srv/a.js:3:7"')
         .replace(b'"b"', b'"LazyCompile:~run /srv/a.js:3:7"'),
         [("run", 3)],
         "samples",
     ),
-    "names that Rust mangled": (
+    "mangled Rust names": (
         b"_RNvC4acme5parse;_ZN4acme4read17h0123456789abcdefE 3\n",
         [("acme::parse;acme::read", 3)],
         "samples",
     ),
-    # Units are those of the file, whatever the weights are.
+    # The unit comes from the file, not from the size of the weights.
     "two units of time": (
         speedscope("ms", sampled(([0], 2)), sampled(([1], 500)) | {"unit": "microseconds"}),
         [("a", 2000), ("b", 500)],
         "us",
     ),
     "Greek letter mu": (speedscope("\u03bcs", sampled(([0], 7))), [("a", 7)], "us"),
-    "of their own": (pprof([("a", [7])], {"energy": "joules"}), [("a", 7)], "joules"),
+    "a custom unit": (pprof([("a", [7])], {"energy": "joules"}), [("a", 7)], "joules"),
     # Time without a stack stays in the total.
     "empty stacks": (
         speedscope("none", sampled(([], 10), ([0, 1], 5), ([], 85))),
@@ -236,22 +242,22 @@ CASES: dict[str, tuple[bytes, list[Stack], str]] = {
         [("[no stack]", 17), ("a", 2), ("b", 1)],
         "ms",
     ),
-    "times that go back by a rounding": (
+    "timestamps that go back because of rounding": (
         speedscope("ms", evented("+0@0 +1@5 -1@4 -0@8", end=8)),
         [("a", 8)],
         "ms",
     ),
-    "samples of Firefox without a stack": (
+    "Firefox samples without a stack": (
         firefox({"stack": [1, None, 2, 1], "weight": None}, shared=False),
         [("t", 1), ("t;a;b", 2), ("t;a;f (/x/c.py:7)", 1)],
         "samples",
     ),
-    "times of Firefox in tables that threads share": (
+    "Firefox times with shared tables": (
         firefox({"stack": [0, 1], "weight": [1.5, 3], "weightType": "tracing-ms"}, shared=True),
         [("t;a", 1_500_000), ("t;a;b", 3_000_000)],
         "ns",
     ),
-    # What the profile itself says should not be shown.
+    # pprof's drop_frames, keep_frames and labels.
     "dropped functions": (
         pprof([("a;malloc;b", [4]), ("a;c", [1])], INUSE, drop="malloc|free"),
         [("a", 4), ("a;c", 1)],
@@ -262,17 +268,17 @@ CASES: dict[str, tuple[bytes, list[Stack], str]] = {
         [("a;b", 4)],
         "bytes",
     ),
-    "dropped functions but one": (
+    "dropped functions with an exception": (
         pprof([("a;tc_new;b", [4]), ("a;tc_old;b", [1])], INUSE, drop="tc_.*", keep="tc_new"),
         [("a", 1), ("a;tc_new;b", 4)],
         "bytes",
     ),
-    "a program that is dropped from its root on": (
+    "a dropped function at the root": (
         pprof([("malloc;a;malloc", [4])], INUSE, drop="malloc"),
         [("malloc;a", 4)],
         "bytes",
     ),
-    "the name of a thread": (
+    "a thread name label": (
         pprof([("a", [1])], NS, labels={"thread name": "worker", "span": "7"}),
         [("worker;a", 1)],
         "ns",
@@ -280,76 +286,92 @@ CASES: dict[str, tuple[bytes, list[Stack], str]] = {
 }
 
 
-def opened(data: bytes, tmp_path: Path) -> Profile:
+def open_bytes(data: bytes, tmp_path: Path) -> Profile:
     path = tmp_path / "profile"
     path.write_bytes(data)
     return open_profile(str(path))
 
 
-def written(profile: Profile, form: OutputFormat) -> bytes:
-    return render(form, ExportData(profile.groups(Split.COMMAND), profile.table, profile.meta))
+def export(profile: Profile, output_format: OutputFormat) -> bytes:
+    return render(
+        output_format, ExportData(profile.groups(Split.COMMAND), profile.table, profile.meta)
+    )
 
 
 def stacks_of(profile: Profile) -> list[Stack]:
-    lines = written(profile, OutputFormat.FOLDED).decode().splitlines()
-    return [(stack, float(n)) for stack, _, n in (line.rpartition(" ") for line in lines)]
+    lines = export(profile, OutputFormat.FOLDED).decode().splitlines()
+    return [(stack, float(weight)) for stack, _, weight in (line.rpartition(" ") for line in lines)]
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_it_is_read_right(case: str, tmp_path: Path) -> None:
+def test_stacks_and_unit_are_read_correctly(case: str, tmp_path: Path) -> None:
     data, stacks, unit = CASES[case]
-    profile = opened(data, tmp_path)
+    profile = open_bytes(data, tmp_path)
     assert (stacks_of(profile), profile.meta.unit) == (stacks, unit)
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_every_format_has_the_total_of_the_input(case: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    "output_format",
+    [OutputFormat.SVG, OutputFormat.PPROF, OutputFormat.SPEEDSCOPE, OutputFormat.FIREFOX],
+)
+def test_every_output_format_keeps_the_total_weight(
+    case: str, output_format: OutputFormat, tmp_path: Path
+) -> None:
     data, stacks, unit = CASES[case]
-    profile = opened(data, tmp_path)
     total = sum(weight for _, weight in stacks)
-    assert sum(weight for _, weight in stacks_of(profile)) == total
-    for form in (
-        OutputFormat.SVG,
-        OutputFormat.SPEEDSCOPE,
-        OutputFormat.PPROF,
-        OutputFormat.FIREFOX,
-    ):
-        again = opened(written(profile, form), tmp_path)
-        scale = TIMES[unit] / TIMES[again.meta.unit] if unit in TIMES else 1
-        assert sum(weight for _, weight in stacks_of(again)) == pytest.approx(total * scale), form
-        # The others know times and bytes alone.
-        assert again.meta.unit == unit or form in (OutputFormat.SPEEDSCOPE, OutputFormat.FIREFOX), (
-            form
-        )
-    # Firefox leaves samples without a stack out of its totals.
-    threads = json.loads(written(profile, OutputFormat.FIREFOX))["threads"]
+
+    read_back = open_bytes(export(open_bytes(data, tmp_path), output_format), tmp_path)
+
+    if unit in NANOSECONDS_PER_UNIT:
+        total *= NANOSECONDS_PER_UNIT[unit] / NANOSECONDS_PER_UNIT[read_back.meta.unit]
+    assert sum(weight for _, weight in stacks_of(read_back)) == pytest.approx(total)
+
+
+# speedscope and Firefox support only times and bytes.
+@pytest.mark.parametrize("case", CASES)
+@pytest.mark.parametrize("output_format", [OutputFormat.SVG, OutputFormat.PPROF])
+def test_svg_and_pprof_keep_the_unit(
+    case: str, output_format: OutputFormat, tmp_path: Path
+) -> None:
+    data, _, unit = CASES[case]
+    assert open_bytes(export(open_bytes(data, tmp_path), output_format), tmp_path).meta.unit == unit
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_every_firefox_sample_has_a_stack(case: str, tmp_path: Path) -> None:
+    """The viewer would leave a sample without one out of its totals."""
+    data, _, _ = CASES[case]
+    threads = json.loads(export(open_bytes(data, tmp_path), OutputFormat.FIREFOX))["threads"]
     assert not any(None in thread["samples"]["stack"] for thread in threads)
 
 
 DIFFERENCES = {
-    "of two folded profiles": (b"a;b 7 2\na;c 1 3\n", "-3 samples"),
-    "falls": (pprof([("a;b", [-8192]), ("a;c", [4096])], INUSE), "-4,096 bytes"),
-    "rises": (pprof([("a;b", [-3]), ("a;c", [4])], NS), "+1 ns"),
-    "as much less as more": (pprof([("a;b", [-5]), ("a;c", [5])], INUSE), "0 bytes"),
+    "two weights per folded line": (b"a;b 7 2\na;c 1 3\n", "-3 samples"),
+    "net decrease": (pprof([("a;b", [-8192]), ("a;c", [4096])], INUSE), "-4,096 bytes"),
+    "net increase": (pprof([("a;b", [-3]), ("a;c", [4])], NS), "+1 ns"),
+    "no net change": (pprof([("a;b", [-5]), ("a;c", [5])], INUSE), "0 bytes"),
     "in a speedscope file": (speedscope("ms", sampled(([0, 1], -7), ([0, 2], 2))), "-5 ms"),
 }
 
 
 @pytest.mark.parametrize("case", DIFFERENCES)
-def test_weights_below_0_are_a_difference(case: str, tmp_path: Path) -> None:
+def test_negative_weights_make_a_delta_profile(case: str, tmp_path: Path) -> None:
     data, net = DIFFERENCES[case]
-    profile = opened(data, tmp_path)
-    fell, rose = sorted(profile.groups(Split.NONE)[""].values())
+    profile = open_bytes(data, tmp_path)
+    decrease, increase = sorted(profile.groups(Split.NONE)[""].values())
     assert "differences" in profile.notes[-1]
-    svg = written(profile, OutputFormat.SVG)
+    svg = export(profile, OutputFormat.SVG)
     drawn = boxes(svg.decode())
     assert drawn["a"][1] == drawn["all"][1] == net
     assert drawn["b"][0].startswith("less") and drawn["c"][0].startswith("more")
-    for form in (OutputFormat.SVG, OutputFormat.PPROF):
-        again = opened(written(profile, form), tmp_path)
-        assert sorted(again.groups(Split.NONE)[""].values()) == [fell, rose], form
-    # As difffolded.pl writes it: before and after.
-    assert written(profile, OutputFormat.FOLDED).decode() == f"a;b {-fell} 0\na;c 0 {rose}\n"
-    # Where weights below 0 have no place, each side stands for itself.
-    again = opened(written(profile, OutputFormat.SPEEDSCOPE), tmp_path)
-    assert stacks_of(again) == [("less;a;b", -fell), ("more;a;c", rose)]
+    for output_format in (OutputFormat.SVG, OutputFormat.PPROF):
+        read_back = open_bytes(export(profile, output_format), tmp_path)
+        assert sorted(read_back.groups(Split.NONE)[""].values()) == [decrease, increase], (
+            output_format
+        )
+    # Folded stacks get two weights, as from difffolded.pl.
+    assert export(profile, OutputFormat.FOLDED).decode() == f"a;b {-decrease} 0\na;c 0 {increase}\n"
+    # speedscope has no negative weights, so each sign gets its own profile.
+    read_back = open_bytes(export(profile, OutputFormat.SPEEDSCOPE), tmp_path)
+    assert stacks_of(read_back) == [("less;a;b", -decrease), ("more;a;c", increase)]

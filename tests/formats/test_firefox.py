@@ -1,4 +1,4 @@
-"""The Firefox profile: tables that fit together, and the samples with their real times."""
+"""The Firefox Profiler format: consistent tables, and samples with their real times."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from typing import Any
 from hypothesis import given
 
 from kvtop.events import Role, StackSample
-from kvtop.formats.firefox import write_firefox, write_firefox_fold
+from kvtop.formats.firefox import write_firefox, write_firefox_counts
 from kvtop.formats.model import ExportData, Split
 from kvtop.formats.read import open_profile
 from kvtop.formats.write import OutputFormat, render
 from kvtop.profile.frames import NO_STACK
 from kvtop.profile.ring import SampleRing
 from kvtop.profile.stacks import StackTable
-from tests.factories.stacks import STACKS, Stacks, fold
+from tests.factories.stacks import STACKS, Stacks, fold, symbols_of
 from tests.formats.test_elsewhere import firefox
 from tests.profile.test_ring import Row, fill, sample_rows
 
@@ -30,42 +30,44 @@ def write(ring: SampleRing) -> Any:
 
 
 def read(thread: Any) -> list[tuple[float, tuple[str, ...]]]:
-    """(time, root first symbols) of every sample."""
+    """Check a thread's tables, and return the time and root-first symbols of each sample."""
     for name in TABLES:
         table = thread[name]
         columns = [column for column in table.values() if isinstance(column, list)]
         assert {len(column) for column in columns} <= {table["length"]}, name
-    stacks, frames, functions = (thread[n] for n in ("stackTable", "frameTable", "funcTable"))
-    found = []
-    for time, end in zip(thread["samples"]["time"], thread["samples"]["stack"], strict=True):
+    stacks, frames, functions = (thread[name] for name in ("stackTable", "frameTable", "funcTable"))
+    result = []
+    for time, row in zip(thread["samples"]["time"], thread["samples"]["stack"], strict=True):
         names = []
-        while end is not None:
-            function = frames["func"][stacks["frame"][end]]
+        while row is not None:
+            function = frames["func"][stacks["frame"][row]]
             names.append(thread["stringArray"][functions["name"][function]])
-            before = stacks["prefix"][end]
-            assert before is None or before < end  # the format asks for this order
-            end = before
-        found.append((time, () if names == [NO_STACK] else tuple(names[::-1])))
-    return found
+            caller_row = stacks["prefix"][row]
+            assert caller_row is None or caller_row < row  # The format requires this order.
+            row = caller_row
+        result.append((time, () if names == [NO_STACK] else tuple(names[::-1])))
+    return result
 
 
 @given(rows=sample_rows())
-def test_every_sample_is_there_at_its_time(rows: list[Row]) -> None:
+def test_every_sample_is_written_with_its_time(rows: list[Row]) -> None:
     ring = SampleRing(StackTable(), seconds=100)
-    kept = fill(ring, rows)
+    samples = fill(ring, rows)
     data = write(ring)
     expected: dict[tuple[str, str, int], Counter[tuple[float, tuple[str, ...]]]] = {}
-    for sample, label, _ in kept:
-        names = tuple(ring.table.frame(f).symbol for f in ring.table.frames(sample.stack))
+    for sample, label, _ in samples:
+        names = symbols_of(ring.table, sample.stack)
         key = f"{label} {sample.comm}", str(sample.pid), sample.tid
-        time = round((sample.time - kept[0][0].time) * 1000, 6)
+        time = round((sample.time - samples[0][0].time) * 1000, 6)
         expected.setdefault(key, Counter())[time, names] += 1
     assert {
-        (t["name"], t["pid"], t["tid"]): Counter((round(at, 6), names) for at, names in read(t))
-        for t in data["threads"]
+        (thread["name"], thread["pid"], thread["tid"]): Counter(
+            (round(time, 6), names) for time, names in read(thread)
+        )
+        for thread in data["threads"]
     } == expected
-    if kept:
-        assert data["meta"]["startTime"] == (kept[0][0].time + 1000.0) * 1000
+    if samples:
+        assert data["meta"]["startTime"] == (samples[0][0].time + 1000.0) * 1000
     assert data["meta"]["preprocessedProfileVersion"] == 47
 
 
@@ -76,30 +78,37 @@ def test_kinds_are_categories_and_objects_are_resources() -> None:
     ring.append(StackSample(5.0, 1, 1, "c", "e", 1, table.stack_id(frames)), "n", Role.OTHER)
     data = write(ring)
     (thread,) = data["threads"]
-    names = [data["meta"]["categories"][c]["name"] for c in thread["stackTable"]["category"]]
+    names = [
+        data["meta"]["categories"][index]["name"] for index in thread["stackTable"]["category"]
+    ]
     assert names == ["Python", "native"]
     strings = thread["stringArray"]
-    assert [strings[at] for at in thread["resourceTable"]["name"]] == ["core.py", "libc.so.6"]
+    assert [strings[index] for index in thread["resourceTable"]["name"]] == ["core.py", "libc.so.6"]
     assert strings[thread["funcTable"]["fileName"][0]] == "/srv/core.py"
 
 
 @given(STACKS, STACKS)
-def test_a_fold_has_its_weights_and_says_that_it_knows_no_times(one: Stacks, two: Stacks) -> None:
+def test_stack_counts_keep_their_weights_and_are_marked_as_untimed(
+    named: Stacks, unnamed: Stacks
+) -> None:
     table = StackTable()
-    groups = {"node0": fold(table, one), "": fold(table, two)}
-    data = json.loads(write_firefox_fold(groups, table, "title", "ms"))
-    assert [t["name"] for t in data["threads"]] == ["node0 (no times)", "title (no times)"]
-    for thread, stacks in zip(data["threads"], (one, two), strict=True):
+    groups = {"node0": fold(table, named), "": fold(table, unnamed)}
+    data = json.loads(write_firefox_counts(groups, table, "title", "ms"))
+    assert [thread["name"] for thread in data["threads"]] == [
+        "node0 (no times)",
+        "title (no times)",
+    ]
+    for thread, stacks in zip(data["threads"], (named, unnamed), strict=True):
         weights = thread["samples"]["weight"] or []
-        found: Counter[tuple[str, ...]] = Counter()
+        result: Counter[tuple[str, ...]] = Counter()
         for (_, names), weight in zip(read(thread), weights, strict=True):
-            found[names] += weight
-        assert found == Counter(stacks)
+            result[names] += weight
+        assert result == Counter(stacks)
         assert thread["samples"]["weightType"] == "tracing-ms"
 
 
-def test_names_that_samply_wrote_beside_the_addresses(tmp_path: Path) -> None:
-    """Two functions of one library, the second with another inlined at its address."""
+def test_samply_symbol_file_symbolizes_the_addresses(tmp_path: Path) -> None:
+    """The library has two functions. A third is inlined into the second."""
     data = json.loads(firefox({"stack": [1, 2, 1], "weight": None}, shared=True))
     data["meta"]["symbolicated"] = False
     data["libs"] = [{"breakpadId": "DFB8E43AF2423D73A453AEB6A777EF750"}]
@@ -108,7 +117,7 @@ def test_names_that_samply_wrote_beside_the_addresses(tmp_path: Path) -> None:
     data["shared"]["frameTable"]["address"] = [16, 32, -1]
     path = tmp_path / "profile.json.gz"
     path.write_bytes(gzip.compress(json.dumps(data).encode()))
-    assert "have no names" in open_profile(str(path)).notes[0]
+    assert "is unsymbolized" in open_profile(str(path)).notes[0]
     inlined = [{"function": 2, "file": 3, "line": 4}, {"function": None, "file": 3, "line": 9}]
     names = {
         "string_table": ["main", "_ZN4acme4readEv", "copy", "/src/a.cc"],
@@ -125,14 +134,14 @@ def test_names_that_samply_wrote_beside_the_addresses(tmp_path: Path) -> None:
             }
         ],
     }
-    beside = tmp_path / "profile.json.syms.json"
-    beside.write_text(json.dumps(names))
+    symbols_file = tmp_path / "profile.json.syms.json"
+    symbols_file.write_text(json.dumps(names))
     profile = open_profile(str(path))
-    content = ExportData(profile.groups(Split.NONE), profile.table, profile.meta)
-    assert render(OutputFormat.FOLDED, content).decode().splitlines() == [
+    export = ExportData(profile.groups(Split.NONE), profile.table, profile.meta)
+    assert render(OutputFormat.FOLDED, export).decode().splitlines() == [
         "main;acme::read();copy 2",
         "main;f (/x/c.py:7) 1",
     ]
     assert profile.notes == []
-    beside.write_text('{"string_table": 3}')
-    assert "have no names" in open_profile(str(path)).notes[0]
+    symbols_file.write_text('{"string_table": 3}')
+    assert "is unsymbolized" in open_profile(str(path)).notes[0]

@@ -1,4 +1,4 @@
-"""Folded text that other tools read, and that comes back as it went."""
+"""Reading and writing of folded stacks."""
 
 from __future__ import annotations
 
@@ -10,19 +10,19 @@ from kvtop.formats.detect import Format, detect
 from kvtop.formats.folded import read_folded, split_difference, unit_of, write_folded
 from kvtop.profile.frames import Frame, FrameKind, strip_clone_suffix
 from kvtop.profile.stacks import StackTable
-from tests.factories.stacks import ANY_TEXT, stack
+from tests.factories.stacks import ANY_TEXT, stack, symbols_of
 
 
 def symbols(table: StackTable, counts: dict[int, int]) -> dict[tuple[str, ...], int]:
-    return {tuple(table.frame(f).symbol for f in table.frames(s)): n for s, n in counts.items()}
+    return {symbols_of(table, stack): weight for stack, weight in counts.items()}
 
 
 def kinds(table: StackTable, counts: dict[int, int]) -> set[tuple[str, FrameKind, str, int]]:
-    found = {table.frame(f) for s in counts for f in table.frames(s)}
-    return {(f.symbol, f.kind, f.file, f.line) for f in found}
+    frames = {table.frame(frame_id) for stack in counts for frame_id in table.frames(stack)}
+    return {(frame.symbol, frame.kind, frame.file, frame.line) for frame in frames}
 
 
-def test_the_text() -> None:
+def test_python_and_kernel_frames_are_marked_in_the_text() -> None:
     table = StackTable()
     python = table.frame_id("py::Raft.run:/srv/core.py", "/tmp/jitted-1-2.so")
     main = table.frame_id("main", "/bin/x")
@@ -43,29 +43,31 @@ def test_the_text() -> None:
         max_size=6,
     )
 )
-def test_what_is_written_reads_back(stacks: dict[tuple[tuple[str, str], ...], int]) -> None:
+def test_folded_text_round_trips(stacks: dict[tuple[tuple[str, str], ...], int]) -> None:
     table = StackTable()
     counts: dict[int, int] = {}
     for frames, weight in stacks.items():
-        known = table.stack_id([table.frame_id(strip_clone_suffix(f), o) for f, o in frames])
-        counts[known] = counts.get(known, 0) + weight
+        stack_id = table.stack_id(
+            [table.frame_id(strip_clone_suffix(name), dso) for name, dso in frames]
+        )
+        counts[stack_id] = counts.get(stack_id, 0) + weight
     text = write_folded(counts, table)
     assert all(line.isprintable() for line in text.splitlines())
-    other = StackTable()
-    again = read_folded(text.splitlines(), other)
-    assert sum(again.values()) == sum(counts.values())
-    assert write_folded(again, other) == text
+    other_table = StackTable()
+    read_back = read_folded(text.splitlines(), other_table)
+    assert sum(read_back.values()) == sum(counts.values())
+    assert write_folded(read_back, other_table) == text
 
 
-def test_kinds_survive() -> None:
+def test_frame_kinds_round_trip() -> None:
     table = StackTable()
     native = stack(table, "_start", "_PyEval_EvalFrameDefault", "[unknown]", "k:ksys_read")
     with_line = table.intern(Frame("run", "core.py", FrameKind.MANAGED, "/srv/core.py", 7))
     python = table.stack_id([table.frame_id("py::go:/a/b.py", ""), with_line])
     counts = {native: 1, python: 2}
-    other = StackTable()
-    again = read_folded(write_folded(counts, table).splitlines(), other)
-    assert kinds(other, again) == kinds(table, counts)
+    other_table = StackTable()
+    read_back = read_folded(write_folded(counts, table).splitlines(), other_table)
+    assert kinds(other_table, read_back) == kinds(table, counts)
 
 
 @pytest.mark.parametrize(
@@ -79,7 +81,7 @@ def test_kinds_survive() -> None:
         ("a 3.0", {("a",): 3}),
     ],
 )
-def test_lines_of_other_tools(line: str, expected: dict[tuple[str, ...], int]) -> None:
+def test_lines_from_other_tools_are_parsed(line: str, expected: dict[tuple[str, ...], int]) -> None:
     table = StackTable()
     assert symbols(table, read_folded([line], table)) == expected
 
@@ -93,10 +95,10 @@ def test_py_spy_frames_carry_file_and_line() -> None:
     }
 
 
-def test_a_line_without_weight_is_an_error_with_its_number() -> None:
-    for bad in ("main;run", "main nan", "main inf"):
-        with pytest.raises(ValueError, match="line 2"):
-            read_folded(["a 1", bad], StackTable())
+@pytest.mark.parametrize("line", ["main;run", "main nan", "main inf"])
+def test_a_line_without_a_weight_is_reported_with_its_number(line: str) -> None:
+    with pytest.raises(ValueError, match="line 2"):
+        read_folded(["a 1", line], StackTable())
 
 
 def test_fractions_are_kept() -> None:
@@ -106,19 +108,19 @@ def test_fractions_are_kept() -> None:
 
 
 @pytest.mark.parametrize("weight", ["nan", "inf", "1e999", "9" * 5000, "1,2", "x"])
-def test_what_is_no_weight_is_refused(weight: str) -> None:
+def test_an_invalid_weight_is_rejected(weight: str) -> None:
     with pytest.raises(ValueError, match="line 1"):
         read_folded([f"a {weight}"], StackTable())
 
 
-def test_the_two_sides_of_a_difference() -> None:
+def test_only_lines_with_two_weights_are_split_into_sides() -> None:
     lines = ["# 30 s → 30 s", "a;b 10 20", "", "a;c 1.5 0"]
     assert split_difference(lines) == (["a;b 10", "a;c 1.5"], ["a;b 20", "a;c 0"])
     assert split_difference([*lines, "a;d 3"]) is None
     assert split_difference(["CPU 0 12"]) is None
 
 
-def test_a_tab_stands_before_a_weight_as_well() -> None:
+def test_a_tab_can_separate_the_weight() -> None:
     table = StackTable()
     assert symbols(table, read_folded(["a b;c\t4", "d 1"], table)) == {("a b", "c"): 4, ("d",): 1}
 
@@ -134,19 +136,21 @@ P11;T0:12;/srv/work.py:<module>:16;<frozen abc>:Worker.run.<locals>.<lambda>:13 
 """
 
 
-def test_austins_frames_have_file_and_line_and_its_comments_are_no_stacks() -> None:
+def test_austin_frames_have_a_location_and_comments_are_skipped() -> None:
     table = StackTable()
     counts = read_folded(AUSTIN.splitlines(), table)
-    ((stack, weight), (_, private)) = counts.items()
-    assert (weight, private) == (36847, 5)
-    python = [f for f in map(table.frame, table.frames(stack)) if f.kind is FrameKind.MANAGED]
-    assert [(f.symbol, f.file, f.line) for f in python] == [
+    ((stack, weight), (_, private_method_weight)) = counts.items()
+    assert (weight, private_method_weight) == (36847, 5)
+    python = [
+        frame for frame in map(table.frame, table.frames(stack)) if frame.kind is FrameKind.MANAGED
+    ]
+    assert [(frame.symbol, frame.file, frame.line) for frame in python] == [
         ("<module>", "/srv/work.py", 16),
         ("Worker.run.<locals>.<lambda>", "<frozen abc>", 13),
     ]
 
 
-def test_of_austins_full_metrics_the_time_is_read() -> None:
+def test_only_the_time_is_read_from_austin_full_metrics() -> None:
     table = StackTable()
     lines = ["P1;T2;f 1000,1,-20", "P1;T2;f 50,0,0", "P1;T2;f 7,0,4096"]
     assert [detect(line.encode()) for line in lines] == [Format.FOLDED] * 3
@@ -156,6 +160,6 @@ def test_of_austins_full_metrics_the_time_is_read() -> None:
 @pytest.mark.parametrize(
     ("mode", "unit"), [("cpu", "us"), ("full", "us"), ("memory", "bytes"), ("x", "samples")]
 )
-def test_what_austin_counts(mode: str, unit: str) -> None:
+def test_the_unit_follows_from_austins_mode(mode: str, unit: str) -> None:
     assert unit_of(AUSTIN.format(mode=mode)) == unit
     assert unit_of("a;b 3\n# austin\n# mode: cpu\n") == "samples"

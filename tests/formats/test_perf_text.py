@@ -1,4 +1,4 @@
-"""Text of perf script in all its usual forms, and in pieces."""
+"""Conversion of perf script output with different fields, whitespace and chunk sizes."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from kvtop.collectors.perf.script import ScriptParser
 from kvtop.formats.detect import Format, detect
 from kvtop.formats.perf.text import PerfText
 from kvtop.profile.stacks import StackTable
+from tests.factories.stacks import symbols_of
 
 HEADER = b"""\
 # ========
@@ -37,44 +38,48 @@ Row = tuple[str, int, float, str, list[str]]
 
 
 def read(text: bytes, size: int = 1 << 20) -> tuple[list[Row], PerfText, int]:
-    """Name, thread, time, event and root-first symbols of every sample."""
+    """Convert and parse text in chunks of ``size`` bytes.
+
+    Return a row of (comm, TID, time, event, root-first symbols) for each sample, the converter, and
+    the number of malformed samples.
+    """
     table = StackTable()
     parser, converter = ScriptParser(table), PerfText()
     samples = []
-    for at in range(0, len(text), size):
-        samples += parser.feed(converter.feed(text[at : at + size]))
+    for start in range(0, len(text), size):
+        samples += parser.feed(converter.feed(text[start : start + size]))
     samples += parser.feed(converter.end())
     rows = [
-        (s.comm, s.tid, s.time, s.event, [table.frame(f).symbol for f in table.frames(s.stack)])
-        for s in samples
+        (sample.comm, sample.tid, sample.time, sample.event, list(symbols_of(table, sample.stack)))
+        for sample in samples
     ]
     return rows, converter, parser.malformed
 
 
 @pytest.mark.parametrize("head", HEADS)
-@pytest.mark.parametrize("preface", [b"", HEADER])
-def test_every_form_of_a_sample(head: str, preface: bytes) -> None:
+@pytest.mark.parametrize("preamble", [b"", HEADER])
+def test_every_header_layout_is_parsed(head: str, preamble: bytes) -> None:
     event = "sched:sched_switch" if head == "tracepoint" else "cycles"
-    rows, text, malformed = read(preface + 2 * (HEADS[head] + FRAMES))
+    rows, converter, malformed = read(preamble + 2 * (HEADS[head] + FRAMES))
     assert malformed == 0
     assert len(rows) == 2
-    for comm, tid, time, found, names in rows:
-        assert (comm, tid, found, names) == ("my prog", 12, event, ["main", "leaf"])
+    for comm, tid, time, actual, names in rows:
+        assert (comm, tid, actual, names) == ("my prog", 12, event, ["main", "leaf"])
         assert time == pytest.approx(5.25)
-    assert text.periods is (head not in ("no period", "tracepoint"))
+    assert converter.has_periods is (head not in ("no period", "tracepoint"))
 
 
-def test_the_header_becomes_facts() -> None:
-    _, text, _ = read(HEADER + HEADS["default"] + FRAMES)
-    assert text.facts["hostname"] == "box"
-    assert text.facts["os release"] == "6.1.0"
-    assert text.facts["cmdline"].endswith("python -c \\nfor n in range(3):\\n    print(n)")
-    assert text.frequency == "999 Hz"
+def test_the_file_header_becomes_metadata() -> None:
+    _, converter, _ = read(HEADER + HEADS["default"] + FRAMES)
+    assert converter.metadata["hostname"] == "box"
+    assert converter.metadata["os release"] == "6.1.0"
+    assert converter.metadata["cmdline"].endswith("python -c \\nfor n in range(3):\\n    print(n)")
+    assert converter.frequency == "999 Hz"
 
 
 @given(st.sampled_from(sorted(HEADS)), st.integers(1, 80), st.booleans())
-def test_the_size_of_pieces_does_not_matter(head: str, size: int, preface: bool) -> None:
-    text = (HEADER if preface else b"") + (HEADS[head] + FRAMES) * 3
+def test_the_chunk_size_does_not_matter(head: str, size: int, preamble: bool) -> None:
+    text = (HEADER if preamble else b"") + (HEADS[head] + FRAMES) * 3
     assert read(text, size)[0] == read(text)[0] != []
 
 
@@ -95,7 +100,7 @@ ls    12     5.100000: PERF_RECORD_FORK(12:12):(11:11)
 
 
 @pytest.mark.parametrize("head", HEADS)
-def test_mappings_threads_and_source_lines_are_no_samples(head: str) -> None:
+def test_side_band_records_and_source_lines_are_ignored(head: str) -> None:
     sample = HEADS[head] + FRAMES.replace(b")\n", b")\n  clock_gettime.c:38\n", 1)
     sample = sample.replace(b")\n\n", b")\n  libc.so.6[2724a]\n\n")
     assert sample.count(b"\n  ") == 2
@@ -120,8 +125,8 @@ SAMPLE = b"app  7497/7498   234.100000:     250000 cycles:u: \n" + FRAMES
     ],
 )
 def test_a_thread_may_have_any_name(head: bytes, thread: tuple[str, int]) -> None:
-    rows, text, _ = read(3 * (head + b"\n" + FRAMES))
-    assert [(comm, tid) for comm, tid, *_ in rows] == [thread] * 3 and not text.skipped
+    rows, converter, _ = read(3 * (head + b"\n" + FRAMES))
+    assert [(comm, tid) for comm, tid, *_ in rows] == [thread] * 3 and not converter.skipped
 
 
 @pytest.mark.parametrize(
@@ -139,13 +144,13 @@ def test_a_thread_may_have_any_name(head: bytes, thread: tuple[str, int]) -> Non
     ],
 )
 @pytest.mark.parametrize("fields", ["ip,sym,dso", "ip,sym"])
-def test_any_fields_before_the_stack_are_enough(
+def test_any_subset_of_header_fields_is_accepted(
     head: bytes, expected: tuple[str, int, str], fields: str
 ) -> None:
     frames = FRAMES if fields == "ip,sym,dso" else FRAMES.replace(b" (/bin/x)", b"")
-    rows, text, _ = read(3 * (head + b"\n" + frames))
-    found = [(comm, tid, event, names) for comm, tid, _, event, names in rows]
-    assert found == [(*expected, ["main", "leaf"])] * 3 and not text.skipped
+    rows, converter, _ = read(3 * (head + b"\n" + frames))
+    actual = [(comm, tid, event, names) for comm, tid, _, event, names in rows]
+    assert actual == [(*expected, ["main", "leaf"])] * 3 and not converter.skipped
 
 
 MESSAGES = [
@@ -159,25 +164,40 @@ MESSAGES = [
 
 @pytest.mark.parametrize("message", MESSAGES)
 @pytest.mark.parametrize("head", ["default", "process and thread", "tracepoint"])
-def test_what_perf_says_among_samples_is_left_out_and_counted(message: bytes, head: str) -> None:
+@pytest.mark.parametrize(("position", "samples"), [("before", 1), ("between", 2), ("inside", 1)])
+def test_warnings_from_perf_are_skipped_and_counted(
+    message: bytes, head: str, position: str, samples: int
+) -> None:
     sample = HEADS[head] + FRAMES
-    inside = sample.replace(b"\n", b"\n" + message, 2)
-    whole = [["main", "leaf"]]
-    for text, samples in ((message + sample, 1), (sample + message + sample, 2), (inside, 1)):
-        rows, converter, malformed = read(text)
-        assert [names for *_, names in rows] == whole * samples and malformed == 0
-        assert converter.skipped and converter.first_skipped in message.decode()
+    texts = {
+        "before": message + sample,
+        "between": sample + message + sample,
+        "inside": sample.replace(b"\n", b"\n" + message, 2),
+    }
+
+    rows, converter, malformed = read(texts[position])
+
+    assert [names for *_, names in rows] == [["main", "leaf"]] * samples
+    assert malformed == 0
+    assert converter.skipped
+    assert converter.first_skipped in message.decode()
 
 
-def test_a_second_header_and_a_torn_end_are_no_samples() -> None:
+def test_a_repeated_file_header_is_ignored() -> None:
     sample = HEADS["default"] + FRAMES
-    rows, text, _ = read(HEADER.replace(b"\nfor n in range(3):\n    print(n)", b"") * 2 + sample)
-    assert len(rows) == 1 and not text.skipped
-    rows, text, _ = read(sample + HEADER.partition(b"# cmdline")[0] + 2 * sample + sample[:9])
-    assert len(rows) == 3 and text.skipped == 1
+    rows, converter, _ = read(
+        HEADER.replace(b"\nfor n in range(3):\n    print(n)", b"") * 2 + sample
+    )
+    assert len(rows) == 1 and not converter.skipped
 
 
-def test_a_damaged_first_line_costs_its_own_sample_alone() -> None:
+def test_a_header_between_samples_is_ignored_and_a_cut_off_line_is_skipped() -> None:
+    sample = HEADS["default"] + FRAMES
+    rows, converter, _ = read(sample + HEADER.partition(b"# cmdline")[0] + 2 * sample + sample[:9])
+    assert len(rows) == 3 and converter.skipped == 1
+
+
+def test_a_damaged_header_loses_only_its_own_sample() -> None:
     sample = HEADS["default"] + FRAMES
     rows, _, malformed = read(sample + b"my prog 1\xff\xfe\n" + FRAMES + sample)
     assert [names for *_, names in rows] == [["main", "leaf"]] * 2 and malformed == 1
@@ -195,7 +215,7 @@ def test_a_damaged_first_line_costs_its_own_sample_alone() -> None:
     ],
 )
 @pytest.mark.parametrize("line_end", ["\n", "\r\n", " \n"])
-def test_white_space_may_have_become_other_white_space(tab: str, space: str, line_end: str) -> None:
+def test_changed_whitespace_is_tolerated(tab: str, space: str, line_end: str) -> None:
     text = 2 * SAMPLE.decode()
     text = text.replace(" ", space).replace("\t", tab).replace("\n", line_end)
     rows, converter, malformed = read(text.encode())
@@ -203,10 +223,10 @@ def test_white_space_may_have_become_other_white_space(tab: str, space: str, lin
     assert (converter.skipped, malformed) == (0, 0)
 
 
-def test_an_indented_text_is_read() -> None:
-    for indent in (b"\t", b"    "):
-        text = b"".join(indent + line for line in (2 * SAMPLE).splitlines(keepends=True))
-        assert read(text)[0] == read(2 * SAMPLE)[0]
+@pytest.mark.parametrize("indent", [b"\t", b"    "])
+def test_indented_text_is_read(indent: bytes) -> None:
+    text = b"".join(indent + line for line in (2 * SAMPLE).splitlines(keepends=True))
+    assert read(text)[0] == read(2 * SAMPLE)[0]
 
 
 _PAGES = b"               0 N/A 2M\n"
@@ -227,7 +247,7 @@ _PAGES = b"               0 N/A 2M\n"
         (b"               0\n", b"\n"),
     ],
 )
-def test_addresses_of_data_and_other_numbers_are_no_functions(before: bytes, after: bytes) -> None:
+def test_data_addresses_and_other_numbers_are_not_frames(before: bytes, after: bytes) -> None:
     rows, _, malformed = read(3 * (before + FRAMES[:-1] + after))
     assert [names for *_, names in rows] == [["main", "leaf"]] * 3 and malformed == 0
 
@@ -245,7 +265,7 @@ def test_addresses_of_data_and_other_numbers_are_no_functions(before: bytes, aft
         b"               0 ",
     ],
 )
-def test_the_only_function_stands_behind_all_numbers(head: bytes, end: bytes) -> None:
+def test_a_frame_in_the_header_is_found_after_numeric_fields(head: bytes, end: bytes) -> None:
     text = head + b"ffffffff8158c3f5 add" + end + head + b"    55600106bbd4 f1" + end
     assert detect(text) is Format.PERF_SCRIPT
     assert [names for *_, names in read(text)[0]] == [["add"], ["f1"]]
@@ -258,16 +278,20 @@ def test_the_only_function_stands_behind_all_numbers(head: bytes, end: bytes) ->
         b"  my prog 12 5.25: kmem:x: page=0x1 order=0 ffffffff8167b82c leaf ([kernel.kallsyms])\n",
     ],
 )
-def test_other_fields_beside_the_only_function_are_no_part_of_its_name(line: bytes) -> None:
+def test_fields_around_a_frame_in_the_header_are_not_part_of_its_name(line: bytes) -> None:
     assert [names for *_, names in read(2 * line)[0]] == [["leaf"]] * 2
 
 
-def test_a_file_that_ends_within_a_frame_costs_its_last_sample_alone() -> None:
+def test_a_file_cut_inside_a_frame_loses_at_most_its_last_sample() -> None:
     sample = HEADS["default"] + FRAMES
     for size in range(sample.index(b"\t") + 1, len(sample) - 3):
-        rows, text, malformed = read(2 * sample + sample[:size])
+        rows, converter, malformed = read(2 * sample + sample[:size])
         assert {tuple(names) for *_, names in rows} <= {("main", "leaf"), ("leaf",)}, size
-        assert malformed == 0 and len(rows) in (2, 3) and text.skipped <= 1
+        assert malformed == 0 and len(rows) in (2, 3) and converter.skipped <= 1
+
+
+def test_the_last_sample_needs_no_final_newline() -> None:
+    sample = HEADS["default"] + FRAMES
     without_end = sample.rstrip(b"\n")
     assert len(read(sample + without_end)[0]) == 2
     assert len(read(without_end.replace(b" (/bin/x)", b""))[0]) == 1

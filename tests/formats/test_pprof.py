@@ -1,4 +1,7 @@
-"""The pprof file, read by protobuf itself with the messages of profile.proto."""
+"""Writing of pprof files.
+
+They are decoded with a separate, complete copy of pprof's schema, not with kvtop's own.
+"""
 
 from __future__ import annotations
 
@@ -38,20 +41,20 @@ MESSAGES = {
 
 
 def schema() -> Any:
-    """The class of the Profile message."""
+    """Build the class of the Profile message from `MESSAGES`."""
     file = descriptor_pb2.FileDescriptorProto(name="p.proto", package="perftools", syntax="proto3")
     kinds = descriptor_pb2.FieldDescriptorProto
     for name, fields in MESSAGES.items():
         message = file.message_type.add(name=name)
         for field in fields.split(", "):
             label, number, kind = field.split()
-            made = message.field.add(name=label, number=int(number))
-            made.label = kinds.LABEL_REPEATED if kind[0] == "*" else kinds.LABEL_OPTIONAL
+            descriptor = message.field.add(name=label, number=int(number))
+            descriptor.label = kinds.LABEL_REPEATED if kind[0] == "*" else kinds.LABEL_OPTIONAL
             kind = kind.removeprefix("*")
             if kind in MESSAGES:
-                made.type, made.type_name = kinds.TYPE_MESSAGE, f".perftools.{kind}"
+                descriptor.type, descriptor.type_name = kinds.TYPE_MESSAGE, f".perftools.{kind}"
             else:
-                made.type = getattr(kinds, f"TYPE_{kind.upper()}")
+                descriptor.type = getattr(kinds, f"TYPE_{kind.upper()}")
     pool = descriptor_pool.DescriptorPool()
     pool.Add(file)
     return message_factory.GetMessageClass(pool.FindMessageTypeByName("perftools.Profile"))
@@ -67,12 +70,12 @@ def read(data: bytes) -> Any:
 
 
 def paths(profile: Any) -> Counter[tuple[str, ...]]:
-    """Weight per (group, root, ..., leaf); every reference must lead somewhere."""
+    """Return the weight of each (group, root, ..., leaf). Fails on a dangling reference."""
     strings = profile.string_table
-    functions = {f.id: f for f in profile.function}
-    locations = {at.id: at for at in profile.location}
-    mappings = {m.id for m in profile.mapping}
-    found: Counter[tuple[str, ...]] = Counter()
+    functions = {function.id: function for function in profile.function}
+    locations = {location.id: location for location in profile.location}
+    mappings = {mapping.id for mapping in profile.mapping}
+    weights: Counter[tuple[str, ...]] = Counter()
     for sample in profile.sample:
         group = [strings[label.str] for label in sample.label if strings[label.key] == "group"]
         names = []
@@ -81,40 +84,51 @@ def paths(profile: Any) -> Counter[tuple[str, ...]]:
             assert location.mapping_id in mappings or not location.mapping_id
             names.append(strings[functions[location.line[0].function_id].name])
         (value,) = sample.value
-        found[(*group, *reversed(names))] += value
-    return found
+        weights[(*group, *reversed(names))] += value
+    return weights
 
 
 @given(STACKS, STACKS, st.integers(0, 2**62))
-def test_it_holds_the_fold(one: Stacks, two: Stacks, big: int) -> None:
+def test_all_stacks_are_written_with_their_weight_and_group(
+    ungrouped: Stacks, grouped: Stacks, large_weight: int
+) -> None:
     table = StackTable()
-    one = one | {("a", "a", "big"): big}
+    ungrouped = ungrouped | {("a", "a", "big"): large_weight}
     profile = read(
         write_pprof(
-            ExportData({"": fold(table, one), "node1": fold(table, two)}, table, SvgMeta(""))
+            ExportData(
+                {"": fold(table, ungrouped), "node1": fold(table, grouped)}, table, SvgMeta("")
+            )
         )
     )
     assert profile.string_table[0] == ""
-    expected = Counter(one) + Counter({("node1", *names): n for names, n in two.items()})
+    expected = Counter(ungrouped) + Counter(
+        {("node1", *names): weight for names, weight in grouped.items()}
+    )
     assert +paths(profile) == +expected
     assert len(unknown_fields.UnknownFieldSet(profile)) == 0
 
 
-def test_the_header_says_what_was_measured() -> None:
+def test_metadata_describes_the_measurement() -> None:
     table = StackTable()
     counts = {table.stack_id([table.frame_id("main", "/bin/x")]): 5}
     meta = SvgMeta("kvtop 0.1.0", event="cpu-clock")
-    measured = ExportData(
+    export = ExportData(
         {"": counts}, table, meta, start=1_700_000_000.5, duration=30.0, period=10_101_010
     )
-    profile = read(write_pprof(measured))
+    profile = read(write_pprof(export))
     strings = profile.string_table
     (kind,) = profile.sample_type
     assert (strings[kind.type], strings[kind.unit]) == ("samples", "count")
     assert profile.time_nanos == 1_700_000_000_500_000_000
     assert profile.duration_nanos == 30_000_000_000
     assert strings[profile.period_type.type] == "cpu-clock" and profile.period == 10_101_010
-    assert [strings[at] for at in profile.comment] == ["kvtop 0.1.0"]
+    assert [strings[index] for index in profile.comment] == ["kvtop 0.1.0"]
+
+
+def test_weights_that_are_not_samples_have_their_event_and_unit() -> None:
+    table = StackTable()
+    counts = {table.stack_id([table.frame_id("main", "/bin/x")]): 5}
     off_cpu = read(
         write_pprof(ExportData({"": counts}, table, SvgMeta("", event="off-cpu", unit="ms")))
     )
@@ -122,7 +136,7 @@ def test_the_header_says_what_was_measured() -> None:
     assert (off_cpu.string_table[kind.type], off_cpu.string_table[kind.unit]) == ("off-cpu", "ms")
 
 
-def test_places() -> None:
+def test_frames_keep_their_file_line_and_object() -> None:
     table = StackTable()
     native = table.frame_id("read", "/lib/libc.so.6")
     python = table.intern(Frame("run", "core.py", FrameKind.MANAGED, "/srv/core.py", 7))
@@ -130,15 +144,13 @@ def test_places() -> None:
         write_pprof(ExportData({"": {table.stack_id([python, native]): 1}}, table, SvgMeta("")))
     )
     strings = profile.string_table
-    files = {strings[f.name]: strings[f.filename] for f in profile.function}
+    files = {strings[function.name]: strings[function.filename] for function in profile.function}
     assert files == {"read": "", "run": "/srv/core.py"}
-    assert {strings[m.filename] for m in profile.mapping} == {"libc.so.6", "core.py"}
-    assert sorted(at.line[0].line for at in profile.location) == [0, 7]
+    assert {strings[mapping.filename] for mapping in profile.mapping} == {"libc.so.6", "core.py"}
+    assert sorted(location.line[0].line for location in profile.location) == [0, 7]
 
 
 def test_the_same_profile_gives_the_same_bytes() -> None:
     table = StackTable()
-    content = ExportData(
-        {"": {table.stack_id([table.frame_id("main", "")]): 1}}, table, SvgMeta("")
-    )
-    assert write_pprof(content) == write_pprof(content)
+    export = ExportData({"": {table.stack_id([table.frame_id("main", "")]): 1}}, table, SvgMeta(""))
+    assert write_pprof(export) == write_pprof(export)

@@ -1,4 +1,4 @@
-"""Functions that only the object tells, of a perf.data: where it is still what was recorded."""
+"""A perf.data is symbolized from local objects only if they are the ones that were recorded."""
 
 from __future__ import annotations
 
@@ -22,36 +22,50 @@ def program(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return compiled(tmp_path_factory.mktemp("program"), "spin.c")
 
 
-def leaf(program: Path, address: int, host: str, recorded: float, version: str = "6.1.187") -> str:
-    """Name of the one frame of a recording."""
+def leaf_symbol(
+    program: Path, address: int, host: str, recorded: float, version: str = "6.1.187"
+) -> str:
+    """Return the symbol of the only frame in a recording from this host and time."""
     stamp = time.strftime("%a %b %d %H:%M:%S %Y", time.localtime(recorded))
     text = (
         f"# ========\n# captured on    : {stamp}\n# hostname : {host}\n# perf version : {version}\n"
         f"# ========\n#\ngo 7/8 1.5: 1 cycles: \n\t          {address:x} [unknown] ({program})\n\n"
     )
     with PerfData.open(__file__) as any_file:
-        names = perf._RecordedNames(replace(any_file, user=None))
-        profile = perf.read_perf_text(b"", io.BytesIO(text.encode()), ReadOptions(), None, names)
+        symbols = perf.RecordedSymbols(replace(any_file, user=None))
+        profile = perf.read_perf_text(b"", io.BytesIO(text.encode()), ReadOptions(), None, symbols)
     ((stack,),) = (counts for counts in profile.counts_by_thread.values())
     assert abs(profile.start - recorded) < 1.5
     return profile.table.frame(profile.table.frames(stack)[0]).symbol
 
 
-def test_the_name_is_that_of_the_object_that_was_recorded(program: Path) -> None:
-    begin = addresses(program)["by_three"]
-    address, name = begin + 9, f"[unknown 0x{begin:x}]"
-    here, later = os.uname().nodename, time.time() + 100
-    assert leaf(program, address, here, later) == name
-    assert leaf(program, address, "elsewhere", later) == "[unknown]"
-    assert leaf(program, address, here, later - 1000) == "[unknown]"
-    assert leaf(program.with_name("gone"), address, here, later) == "[unknown]"
+def test_an_unchanged_local_object_is_used(program: Path) -> None:
+    start = addresses(program)["by_three"]
+    name = leaf_symbol(program, start + 9, os.uname().nodename, time.time() + 100)
+    assert name == f"[unknown 0x{start:x}]"
+
+
+def test_objects_are_not_used_for_a_recording_from_another_host(program: Path) -> None:
+    address = addresses(program)["by_three"] + 9
+    assert leaf_symbol(program, address, "elsewhere", time.time() + 100) == "[unknown]"
+
+
+def test_an_object_that_is_newer_than_the_recording_is_not_used(program: Path) -> None:
+    address = addresses(program)["by_three"] + 9
+    assert leaf_symbol(program, address, os.uname().nodename, time.time() - 900) == "[unknown]"
+
+
+def test_a_missing_object_leaves_the_frame_unsymbolized(program: Path) -> None:
+    address = addresses(program)["by_three"] + 9
+    missing = program.with_name("missing")
+    assert leaf_symbol(missing, address, os.uname().nodename, time.time() + 100) == "[unknown]"
 
 
 @pytest.mark.parametrize("file", ["fe:00 5376255 4000096976", "<2bfc653bee053dc2>"])
-def test_addresses_in_memory_are_found_in_the_file(
+def test_virtual_addresses_are_converted_to_file_offsets(
     file: str, program: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """perf prints them from 6.4 on, and only the recording tells what was mapped where."""
+    """perf 6.4 and newer print virtual addresses, which the mmap records translate."""
     mapped = f"[{{}}(0x200000) @ 0x1000 {file}]: r-xp {program}"
     perf_command = tmp_path / "perf"
     perf_command.write_text(
@@ -61,7 +75,7 @@ def test_addresses_in_memory_are_found_in_the_file(
     )
     perf_command.chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
-    begin = addresses(program)["by_three"]
-    address, later = begin + 9 - 0x1000 + 0x6A0000, time.time() + 100
-    name = leaf(program, address, os.uname().nodename, later, "6.12.117")
-    assert name == f"[unknown 0x{begin:x}]"
+    start = addresses(program)["by_three"]
+    address, later = start + 9 - 0x1000 + 0x6A0000, time.time() + 100
+    name = leaf_symbol(program, address, os.uname().nodename, later, "6.12.117")
+    assert name == f"[unknown 0x{start:x}]"

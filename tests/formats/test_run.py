@@ -1,4 +1,4 @@
-"""Recordings opened as profiles: the whole time or a part, by target, and damaged ones."""
+"""Reading of kvtop recordings as profiles."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from kvtop.events import (
     Target,
     TargetsChanged,
 )
-from kvtop.formats.detect import Format, UnknownFormat, detect
+from kvtop.formats.detect import Format, UnknownFormatError, detect
 from kvtop.formats.model import ProfileError, ReadOptions, Split
 from kvtop.formats.read import open_profile
 from kvtop.formats.run import recorded_samples
@@ -34,13 +34,13 @@ from tests.formats.test_read import symbols
 APPLY, SEND, PYTHON = ("main", "apply"), ("main", "send"), ("<module>", "loop")
 
 
-def sample(at: float, pid: int, event: str, stack: int) -> StackSample:
-    return StackSample(STARTED + at, pid, pid + 1, f"thread{pid}", event, 250, stack)
+def make_sample(seconds: float, pid: int, event: str, stack: int) -> StackSample:
+    return StackSample(STARTED + seconds, pid, pid + 1, f"thread{pid}", event, 250, stack)
 
 
 @pytest.fixture
 def file(tmp_path: Path) -> Path:
-    """Ten seconds: node0 applies in the first half, node1 sends in the second."""
+    """Record ten seconds: node0 runs ``apply`` in the first half, and node1 ``send`` after it."""
     table = StackTable()
 
     def stack(names: tuple[str, ...]) -> int:
@@ -52,17 +52,17 @@ def file(tmp_path: Path) -> Path:
     node = NodeStatus(STARTED + 5, "node1", 20, NodeState.UP, Role.FOLLOWER, 1, "node0")
     events: list[Event] = [
         TargetsChanged(STARTED, (target,)),
-        RuntimeSampleBatch((sample(0.5, 10, ON_CPU, spied),)),
-        SampleBatch(tuple(sample(1 + n, 10, "cycles", apply) for n in range(4))),
+        RuntimeSampleBatch((make_sample(0.5, 10, ON_CPU, spied),)),
+        SampleBatch(tuple(make_sample(1 + second, 10, "cycles", apply) for second in range(4))),
         PipelineStats(STARTED + 5, 4, 0, 0, 0, 0.1, "cycles", 99, "fp", sampled_seconds=4),
         node,
-        SampleBatch(tuple(sample(6 + n, 20, "cycles", send) for n in range(3))),
-        SampleBatch((sample(9, 30, "faults", send),)),
+        SampleBatch(tuple(make_sample(6 + second, 20, "cycles", send) for second in range(3))),
+        SampleBatch((make_sample(9, 30, "faults", send),)),
     ]
     return write(tmp_path / "misleading.svg", events, table)
 
 
-def test_the_whole_time_is_shown_by_target(file: Path) -> None:
+def test_a_recording_is_grouped_by_target_and_has_its_metadata(file: Path) -> None:
     profile = open_profile(str(file))
     assert symbols(profile) == {"": {APPLY: 4, SEND: 3}}
     assert symbols(profile, Split.COMMAND) == {"node0": {APPLY: 4}, "node1": {SEND: 3}}
@@ -73,11 +73,11 @@ def test_the_whole_time_is_shown_by_target(file: Path) -> None:
     meta = profile.meta
     assert (meta.title, meta.host, meta.event) == (RUN.title, META.host, "cycles")
     assert (meta.frequency, meta.command) == ("99 Hz", "kvtop --attach 1")
-    # In which perf sampled, to the page fault, which is not shown.
+    # The duration is the time in which perf sampled any event, including the page fault.
     assert (profile.duration, profile.start) == (8, RUN.wall_offset + STARTED + 1)
 
 
-def test_another_event_and_runtime_stacks_are_shown_where_asked_for(file: Path) -> None:
+def test_other_events_and_weights_can_be_selected(file: Path) -> None:
     (note,) = open_profile(str(file)).notes
     assert "--event" in note and "faults, on-cpu" in note
     other = open_profile(str(file), ReadOptions(event="faults"))
@@ -88,40 +88,45 @@ def test_another_event_and_runtime_stacks_are_shown_where_asked_for(file: Path) 
     assert by_period.meta.unit == "cycles"
 
 
-def test_without_perf_the_py_spy_stacks_of_an_older_recording_are_the_profile(
+def test_without_perf_the_runtime_samples_are_the_profile(
     tmp_path: Path,
 ) -> None:
     table = StackTable()
     stack = table.stack_id([table.frame_id(name, "a.py") for name in PYTHON])
-    batch = RuntimeSampleBatch((sample(1, 10, "py-spy", stack),))
+    batch = RuntimeSampleBatch((make_sample(1, 10, "py-spy", stack),))
     path = write(tmp_path / "a", [batch], table, replace(META, version=(1, 2)))
     profile = open_profile(str(path))
     assert symbols(profile) == {"": {PYTHON: 1}}
     assert (profile.meta.event, profile.notes) == (ON_CPU, [])
 
 
-def test_a_part_of_the_time(file: Path) -> None:
-    # Seconds count from the first event, as the replay's do, which is before the first sample.
+def test_a_time_range_selects_samples(file: Path) -> None:
+    # As in a replay, time 0 is the first event, which comes before the first sample.
     assert symbols(open_profile(str(file), ReadOptions(end=2))) == {"": {APPLY: 1}}
     assert symbols(open_profile(str(file), ReadOptions(start=4, end=7))) == {
         "": {APPLY: 1, SEND: 1}
     }
     late = ReadOptions(start=7.5)
-    seen = recorded_samples(open_profile(str(file), late), late)
-    assert [one.time - STARTED for one in seen] == [8, 9]
+    samples = recorded_samples(open_profile(str(file), late), late)
+    assert [sample.time - STARTED for sample in samples] == [8, 9]
     with pytest.raises(ProfileError, match="no samples in that time"):
         open_profile(str(file), ReadOptions(start=60))
 
 
-def test_it_comes_through_a_pipe(file: Path) -> None:
+def test_a_recording_can_be_read_from_a_pipe(file: Path) -> None:
     command = [sys.executable, "-m", "kvtop", "flame", "-", "--to", "folded", "-o", "-"]
-    done = subprocess.run(command, input=file.read_bytes(), capture_output=True, check=True)
-    assert sorted(done.stdout.decode().splitlines()) == ["node0;main;apply 4", "node1;main;send 3"]
-    done = subprocess.run(command, input=file.read_bytes()[:300], capture_output=True, check=False)
-    assert done.returncode == 2 and b"standard input is not a recording" in done.stderr
+    result = subprocess.run(command, input=file.read_bytes(), capture_output=True, check=True)
+    assert sorted(result.stdout.decode().splitlines()) == [
+        "node0;main;apply 4",
+        "node1;main;send 3",
+    ]
+    result = subprocess.run(
+        command, input=file.read_bytes()[:300], capture_output=True, check=False
+    )
+    assert result.returncode == 2 and b"standard input is not a recording" in result.stderr
 
 
-def test_what_was_cut_off_is_shown_as_far_as_it_goes(file: Path) -> None:
+def test_a_truncated_recording_is_read_as_far_as_it_goes(file: Path) -> None:
     data = file.read_bytes()
     file.write_bytes(data[:-12])
     profile = open_profile(str(file))
@@ -130,17 +135,17 @@ def test_what_was_cut_off_is_shown_as_far_as_it_goes(file: Path) -> None:
     assert not any(note.endswith(".") for note in profile.notes)
 
 
-def test_it_is_told_by_its_content(file: Path) -> None:
+def test_a_recording_is_detected_by_its_content(file: Path) -> None:
     data = file.read_bytes()
     assert detect(data) is Format.RECORDING
-    # pprof's is gzip, too.
+    # pprof files are gzipped too.
     assert detect(gzip.compress(b"\x0a\x04\x08\x01\x10\x02")) is Format.PPROF
-    with pytest.raises(UnknownFormat, match="unpacked"):
+    with pytest.raises(UnknownFormatError, match="decompressed"):
         detect(gzip.decompress(data))
 
 
-def test_a_part_of_what_has_no_times_is_refused(tmp_path: Path) -> None:
+def test_a_time_range_is_rejected_for_a_format_without_times(tmp_path: Path) -> None:
     path = tmp_path / "a.folded"
     path.write_text("main;work 3\n")
-    with pytest.raises(ProfileError, match="is folded, which has no times"):
+    with pytest.raises(ProfileError, match="folded format, which has no timestamps"):
         open_profile(str(path), ReadOptions(start=1))

@@ -1,4 +1,4 @@
-"""The speedscope file against its schema's rules, and against the fold it was made of."""
+"""Reading and writing of speedscope files."""
 
 from __future__ import annotations
 
@@ -11,27 +11,27 @@ from hypothesis import given
 from kvtop.formats.speedscope import SCHEMA, read_speedscope, write_speedscope
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.stacks import StackTable
-from tests.factories.stacks import STACKS, Stacks, fold
+from tests.factories.stacks import STACKS, Stacks, fold, symbols_of
 
 
 @given(STACKS, STACKS)
-def test_each_group_is_a_sampled_profile(one: Stacks, two: Stacks) -> None:
+def test_each_group_is_a_sampled_profile(first: Stacks, second: Stacks) -> None:
     table = StackTable()
-    groups = {"node0": fold(table, one), "node1": fold(table, two)}
+    groups = {"node0": fold(table, first), "node1": fold(table, second)}
     data = json.loads(write_speedscope(groups, table, "title"))
     assert data["$schema"] == SCHEMA and data["name"] == "title"
     names = [frame["name"] for frame in data["shared"]["frames"]]
-    assert [p["name"] for p in data["profiles"]] == ["node0", "node1"]
-    for profile, stacks in zip(data["profiles"], (one, two), strict=True):
+    assert [profile["name"] for profile in data["profiles"]] == ["node0", "node1"]
+    for profile, stacks in zip(data["profiles"], (first, second), strict=True):
         assert profile["type"] == "sampled" and profile["unit"] == "none"
         assert profile["endValue"] == sum(profile["weights"]) == sum(stacks.values())
-        found: Counter[tuple[str, ...]] = Counter()
+        weights: Counter[tuple[str, ...]] = Counter()
         for path, weight in zip(profile["samples"], profile["weights"], strict=True):
-            found[tuple(names[at] for at in path)] += weight
-        assert found == Counter(stacks)
+            weights[tuple(names[index] for index in path)] += weight
+        assert weights == Counter(stacks)
 
 
-def test_frames_carry_their_place_and_weights_their_unit() -> None:
+def test_frames_have_their_location_and_profiles_their_unit() -> None:
     table = StackTable()
     frames = [
         table.frame_id("read", "/lib/libc.so.6"),
@@ -48,16 +48,16 @@ def test_frames_carry_their_place_and_weights_their_unit() -> None:
 
 
 @given(STACKS, STACKS)
-def test_what_is_written_reads_back(one: Stacks, two: Stacks) -> None:
-    table, other = StackTable(), StackTable()
-    groups = {"node0": fold(table, one), "node1": fold(table, two)}
-    again, unit, notes = read_speedscope(write_speedscope(groups, table, "t"), other)
+def test_speedscope_round_trips(first: Stacks, second: Stacks) -> None:
+    table, other_table = StackTable(), StackTable()
+    groups = {"node0": fold(table, first), "node1": fold(table, second)}
+    read_back, unit, notes = read_speedscope(write_speedscope(groups, table, "t"), other_table)
     assert unit == "samples" and not notes
-    for name, stacks in (("node0", one), ("node1", two)):
-        found = {
-            tuple(other.frame(f).symbol for f in other.frames(s)): n for s, n in again[name].items()
+    for name, stacks in (("node0", first), ("node1", second)):
+        weights = {
+            symbols_of(other_table, stack): weight for stack, weight in read_back[name].items()
         }
-        assert found == stacks
+        assert weights == stacks
 
 
 def evented(*events: tuple[str, int, float]) -> str:
@@ -67,7 +67,7 @@ def evented(*events: tuple[str, int, float]) -> str:
     return json.dumps({"shared": {"frames": frames}, "profiles": [profile | {"events": rows}]})
 
 
-def test_an_evented_profile_is_folded_by_time() -> None:
+def test_an_evented_profile_is_weighted_by_elapsed_time() -> None:
     table = StackTable()
     text = evented(("O", 0, 0), ("O", 1, 2), ("C", 1, 7), ("C", 0, 8), ("O", 0, 20), ("C", 0, 21))
     groups, unit, _ = read_speedscope(text, table)
@@ -78,7 +78,7 @@ def test_an_evented_profile_is_folded_by_time() -> None:
     assert groups == {"p": {table.stack_id([a]): 4, table.stack_id([a, b]): 5, idle: 12}}
 
 
-def test_py_spys_hundredths_of_seconds() -> None:
+def test_fractional_seconds_from_py_spy_become_nanoseconds() -> None:
     file = "<frozen importlib._bootstrap>"
     frames = [{"name": "_load", "file": file, "line": 946, "col": None}]
     samples = [[0]] * 7
@@ -91,15 +91,15 @@ def test_py_spys_hundredths_of_seconds() -> None:
     assert unit == "ns"
 
 
-def test_profiles_of_another_unit_are_left_out_and_said() -> None:
-    one = {"type": "sampled", "name": "cpu", "unit": "none", "samples": [[0]], "weights": [3]}
-    two = one | {"name": "memory", "unit": "bytes"}
-    text = json.dumps({"shared": {"frames": [{"name": "a"}]}, "profiles": [one, two]})
+def test_profiles_with_another_unit_are_skipped_with_a_note() -> None:
+    first = {"type": "sampled", "name": "cpu", "unit": "none", "samples": [[0]], "weights": [3]}
+    second = first | {"name": "memory", "unit": "bytes"}
+    text = json.dumps({"shared": {"frames": [{"name": "a"}]}, "profiles": [first, second]})
     groups, unit, notes = read_speedscope(text, StackTable())
     assert (list(groups), unit) == (["cpu"], "samples")
     assert len(notes) == 1 and "1 of its profiles" in notes[0]
 
 
-def test_events_in_disorder_are_told() -> None:
-    with pytest.raises(ValueError, match="close frames in another order"):
+def test_unbalanced_events_are_rejected() -> None:
+    with pytest.raises(ValueError, match="close frames in the wrong order"):
         read_speedscope(evented(("O", 0, 0), ("O", 1, 1), ("C", 0, 2)), StackTable())

@@ -1,6 +1,6 @@
-"""The speedscope file in speedscope itself: its published schema, and its page in a browser.
+"""Opens an exported file in the real speedscope application, in a browser.
 
-Both come out of speedscope's npm package; where that cannot be had, these tests are left out and
+The application comes from its npm package. If that cannot be fetched, the test is skipped, and
 `test_speedscope` still checks the file's structure.
 """
 
@@ -26,21 +26,21 @@ pytestmark = pytest.mark.e2e
 
 @pytest.fixture(scope="module")
 def release(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The folder of speedscope's page and schema."""
+    """Download speedscope, and return the directory of its web page."""
     if shutil.which("npm") is None:
         pytest.skip("needs npm")
-    folder = tmp_path_factory.mktemp("speedscope")
+    directory = tmp_path_factory.mktemp("speedscope")
     pack = ["npm", "pack", "--silent", "--ignore-scripts", PACKAGE]
     try:
-        subprocess.run(pack, cwd=folder, check=True, capture_output=True, timeout=60)
+        subprocess.run(pack, cwd=directory, check=True, capture_output=True, timeout=60)
     except (subprocess.CalledProcessError, subprocess.TimeoutExpired):
         pytest.skip("npm cannot fetch speedscope here")
-    (archive,) = folder.glob("*.tgz")
+    (archive,) = directory.glob("*.tgz")
     # tarfile cannot extract safely before Python 3.11.4.
     subprocess.run(
-        ["tar", "--extract", "--no-same-owner", "--file", archive], cwd=folder, check=True
+        ["tar", "--extract", "--no-same-owner", "--file", archive], cwd=directory, check=True
     )
-    return folder / "package" / "dist" / "release"
+    return directory / "package" / "dist" / "release"
 
 
 def example(table: StackTable) -> Groups:
@@ -54,9 +54,7 @@ def example(table: StackTable) -> Groups:
 
 
 @needs_chromium
-def test_speedscope_opens_it_and_counts_as_we_do(
-    browser: Browser, release: Path, tmp_path: Path
-) -> None:
+def test_speedscope_shows_the_same_weights(browser: Browser, release: Path, tmp_path: Path) -> None:
     table = StackTable()
     file = tmp_path / "a.speedscope.json"
     file.write_text(write_speedscope(example(table), table, "two nodes"))
@@ -67,8 +65,8 @@ def test_speedscope_opens_it_and_counts_as_we_do(
     page.locator("tr", has_text="heavy").wait_for()
     rows = [text.split() for text in page.locator("tr").all_inner_texts()[1:]]
     title = page.locator("body").inner_text()
-    found = {row[4]: (row[0], row[2]) for row in rows if len(row) == 5}
-    assert found == {
+    total_and_self = {row[4]: (row[0], row[2]) for row in rows if len(row) == 5}
+    assert total_and_self == {
         "heavy": ("70", "70"),
         "ksys_read": ("30", "30"),
         "main": ("100", "0"),

@@ -1,4 +1,4 @@
-"""The SVG on a phone, on paper, in other fonts and scripts, and without a clipboard."""
+"""The SVG on a phone, in print, with other fonts and scripts, and without a clipboard."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ from tests.formats.test_svg_browser import (
 __all__ = ["browser", "example_shown", "page", "pytestmark"]
 
 
-def right(element: Locator) -> float:
-    place = element.bounding_box()
-    assert place is not None
-    return place["x"] + place["width"]
+def right_edge(element: Locator) -> float:
+    bounds = element.bounding_box()
+    assert bounds is not None
+    return bounds["x"] + bounds["width"]
 
 
-def test_a_phone_shows_it_in_its_own_width(browser: Browser, tmp_path: Path) -> None:
+def test_a_phone_lays_it_out_at_its_own_width(browser: Browser, tmp_path: Path) -> None:
     phone = browser.new_context(
         viewport={"width": 390, "height": 800}, is_mobile=True, has_touch=True
     )
@@ -44,7 +44,7 @@ def test_a_phone_shows_it_in_its_own_width(browser: Browser, tmp_path: Path) -> 
     phone.close()
 
 
-def test_paper_is_light_and_has_no_buttons(browser: Browser, tmp_path: Path) -> None:
+def test_a_printed_page_is_light_and_has_no_toolbar(browser: Browser, tmp_path: Path) -> None:
     page, table = browser.new_page(color_scheme="dark"), StackTable()
     show(page, tmp_path, {stack(table, *"abcdefghij" * 20): 1}, table)
     page.keyboard.press("t")
@@ -55,24 +55,24 @@ def test_paper_is_light_and_has_no_buttons(browser: Browser, tmp_path: Path) -> 
     page.emulate_media(media="print", color_scheme="dark")
     assert page.locator(".back").first.evaluate(fill) != dark
     assert not page.locator("#tools").is_visible()
-    # The title stands on top, however far the page was scrolled, and all is on one sheet.
-    whole, title = (page.locator(name).bounding_box() for name in ("svg", "#title"))
-    assert whole is not None and title is not None
-    assert whole["height"] <= page.evaluate("innerHeight") + 1
-    assert title["y"] - whole["y"] < 20
+    # The title is at the top although the page was scrolled, and everything fits on one sheet.
+    graph, title = (page.locator(name).bounding_box() for name in ("svg", "#title"))
+    assert graph is not None and title is not None
+    assert graph["height"] <= page.evaluate("innerHeight") + 1
+    assert title["y"] - graph["y"] < 20
     page.close()
 
 
-def test_n_goes_from_match_to_match(page: Page, example_shown: None) -> None:
+def test_n_steps_through_the_matches(page: Page, example_shown: None) -> None:
     page.keyboard.press("/")
     page.keyboard.type("heavy|medium|light")
     page.keyboard.press("Enter")
-    seen = []
+    visited = []
     for key in ("n", "n", "n", "N"):
-        seen.append(page.locator("#details tspan").text_content())
+        visited.append(page.locator("#details tspan").text_content())
         page.keyboard.press(key)
-    assert len(set(seen[:3])) == 3
-    assert page.locator("#details tspan").text_content() == seen[2]
+    assert len(set(visited[:3])) == 3
+    assert page.locator("#details tspan").text_content() == visited[2]
     assert page.locator("g.box.selected.hit").count() == 1
 
 
@@ -85,47 +85,47 @@ def test_labels_stay_in_their_boxes_in_a_wider_font(page: Page, tmp_path: Path) 
     visit(page, tmp_path / "wider.svg", wider)
     labels = page.locator("g.box:has(text)")
     assert labels.count() == 11
-    for at in range(labels.count()):
-        label = labels.nth(at)
-        assert right(label.locator("text")) <= right(label.locator("rect")) + 1
+    for index in range(labels.count()):
+        label = labels.nth(index)
+        assert right_edge(label.locator("text")) <= right_edge(label.locator("rect")) + 1
     field = page.locator("#search").bounding_box()
-    assert field is not None and right(page.locator("#title")) < field["x"]
+    assert field is not None and right_edge(page.locator("#title")) < field["x"]
 
 
-def test_a_name_from_right_to_left_leaves_the_figures_in_their_place(
-    page: Page, tmp_path: Path
-) -> None:
+def test_a_right_to_left_name_does_not_reorder_the_numbers(page: Page, tmp_path: Path) -> None:
     table = StackTable()
     show(page, tmp_path, {stack(table, "main", "שלום"): 30}, table)
     page.locator("g.box").last.hover()
-    assert page.locator("#details").text_content() == "שלום · 30 samples · 100.00 % of all"
-    places = page.locator("#details").evaluate(
+    assert page.locator("#details").text_content() == "שלום · 30 samples · 100.00% of all"
+    character_xs = page.locator("#details").evaluate(
         "text => [...text.textContent].map((_, at) => text.getExtentOfChar(at).x)"
     )
-    assert max(places[:4]) < places[7] < places[8]
+    assert max(character_xs[:4]) < character_xs[7] < character_xs[8]
 
 
-def test_no_half_of_a_character_is_shown(page: Page, tmp_path: Path) -> None:
+def test_truncation_does_not_split_surrogate_pairs(page: Page, tmp_path: Path) -> None:
     table = StackTable()
     counts = {stack(table, "main", f"{n % 10}" * n + "🔥" * 60): 1 for n in range(1, 12)}
     show(page, tmp_path, counts, table)
     labels = page.locator("g.box text").all_text_contents()
     assert sum("🔥" in label for label in labels) > 9
     assert page.evaluate("labels => labels.every((label) => !/\\p{Cs}/u.test(label))", labels)
-    halves = "[...document.querySelectorAll('text')].some((t) => /\\p{Cs}/u.test(t.textContent))"
-    assert page.evaluate(halves) is False
+    has_lone_surrogates = (
+        "[...document.querySelectorAll('text')].some((t) => /\\p{Cs}/u.test(t.textContent))"
+    )
+    assert page.evaluate(has_lone_surrogates) is False
 
 
-def test_what_cannot_be_copied_is_said(page: Page, example_shown: None) -> None:
+def test_a_failure_to_copy_is_reported(page: Page, example_shown: None) -> None:
     page.evaluate("Object.defineProperty(navigator, 'clipboard', { value: undefined })")
     page.locator(box(page, "medium")).hover()
     page.keyboard.press("c")
     page.wait_for_function("/^not copied/.test(document.querySelector('#details').textContent)")
 
 
-def test_buttons_are_called_by_what_stands_on_them(page: Page, example_shown: None) -> None:
+def test_buttons_are_accessible_by_their_labels(page: Page, example_shown: None) -> None:
     page.get_by_role("searchbox", name="search").fill("medium")
-    for name in ("show all", "upside down", "by function", "interpreter", "dark page"):
+    for name in ("reset", "icicle", "reverse", "interpreter", "light theme"):
         page.get_by_role("button", name=name).press("Enter")
     assert page.locator("#search").evaluate("element => element.value") == ""
     assert page.locator("[aria-pressed=true]").count() == 3

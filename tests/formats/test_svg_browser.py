@@ -1,4 +1,4 @@
-"""The SVG in a real browser: pointer, keys, search, hostile names, and no network."""
+"""The SVG in a real browser: mouse, keyboard, search, hostile names, and no network access."""
 
 from __future__ import annotations
 
@@ -44,14 +44,14 @@ pytestmark = [pytest.mark.e2e, needs_chromium]
 
 @pytest.fixture
 def page(browser: Browser) -> Iterator[Page]:
-    """A page whose errors and requests fail the test."""
-    opened = browser.new_page(viewport={"width": 1280, "height": 720})
+    """Open a page. A script error or a network request fails the test."""
+    new_page = browser.new_page(viewport={"width": 1280, "height": 720})
     errors: list[str] = []
     requests: list[str] = []
-    opened.on("pageerror", lambda error: errors.append(str(error)))
-    opened.on("request", lambda request: requests.append(request.url))
-    yield opened
-    opened.close()
+    new_page.on("pageerror", lambda error: errors.append(str(error)))
+    new_page.on("request", lambda request: requests.append(request.url))
+    yield new_page
+    new_page.close()
     assert errors == []
     assert [url for url in requests if not url.startswith("file:")] == []
 
@@ -61,8 +61,8 @@ def visit(page: Page, file: Path, text: str) -> None:
     page.goto(file.as_uri())
 
 
-def show(page: Page, folder: Path, counts: dict[int, int], table: StackTable) -> None:
-    visit(page, folder / "profile.svg", write_svg({"": counts}, table, META))
+def show(page: Page, directory: Path, counts: dict[int, int], table: StackTable) -> None:
+    visit(page, directory / "profile.svg", write_svg({"": counts}, table, META))
 
 
 @pytest.fixture
@@ -73,18 +73,20 @@ def example_shown(page: Page, tmp_path: Path) -> None:
 
 def example(table: StackTable) -> dict[int, int]:
     path = ("_start", "main", "_PyEval_EvalFrameDefault", "medium")
-    # Glue as it is, though no Python function is near.
-    with_glue = table.packed_id(pack([table.frame_id(name, "/bin/x") for name in path]))
+    # packed_id keeps the interpreter frame as such, although the stack has no Python frame.
+    with_interpreter_frame = table.packed_id(
+        pack([table.frame_id(name, "/bin/x") for name in path])
+    )
     return {
         stack(table, "_start", "main", "heavy", "k:ksys_read"): 50,
         stack(table, "_start", "main", "heavy"): 20,
-        with_glue: 20,
+        with_interpreter_frame: 20,
         stack(table, "_start", "light", "heavy"): 10,
     }
 
 
 def names(page: Page) -> list[str]:
-    """Labels of the boxes that are drawn."""
+    """Return the labels of the drawn boxes."""
     return [text.strip() for text in page.locator("g.box > text").all_text_contents()]
 
 
@@ -93,18 +95,20 @@ def box(page: Page, name: str) -> str:
 
 
 def share(page: Page, selector: str) -> float:
-    """Width of a box as a share of the root's."""
+    """Return the width of a box as a share of the root's."""
     width = "element => element.querySelector('rect').getBBox().width"
-    whole = page.locator(box(page, "all")).evaluate(width)
-    return float(page.locator(selector).first.evaluate(width)) / float(whole)
+    root_width = page.locator(box(page, "all")).evaluate(width)
+    return float(page.locator(selector).first.evaluate(width)) / float(root_width)
 
 
-def test_widths_and_figures_under_the_pointer(page: Page, example_shown: None) -> None:
+def test_boxes_have_their_share_of_the_width_and_show_weights_on_hover(
+    page: Page, example_shown: None
+) -> None:
     assert share(page, box(page, "main")) == pytest.approx(0.9, abs=0.01)
     assert share(page, box(page, "ksys_read")) == pytest.approx(0.5, abs=0.01)
     page.locator(box(page, "main")).hover()
     details = page.locator("#details").text_content() or ""
-    assert "main" in details and "90 samples" in details and "90.00 % of all" in details
+    assert "main" in details and "90 samples" in details and "90.00% of all" in details
     tip = page.locator("#tip")
     assert tip.get_attribute("visibility") == "visible"
     assert "self 0 samples" in (tip.text_content() or "")
@@ -112,24 +116,26 @@ def test_widths_and_figures_under_the_pointer(page: Page, example_shown: None) -
     assert tip.get_attribute("visibility") == "hidden"
 
 
-def test_click_zooms_and_escape_reset_and_root_lead_back(page: Page, example_shown: None) -> None:
-    everything = names(page)
+def test_click_zooms_in_and_escape_reset_and_the_root_zoom_out(
+    page: Page, example_shown: None
+) -> None:
+    all_names = names(page)
     page.locator(box(page, "medium")).click()
     assert names(page) == ["all", "_start", "main", "medium"]
     assert share(page, box(page, "medium")) == pytest.approx(1, abs=0.01)
     page.keyboard.press("Escape")
     assert "heavy" in names(page) and "light" not in names(page)
     page.locator("#reset").click()
-    assert names(page) == everything
+    assert names(page) == all_names
     page.locator(box(page, "medium")).click()
     page.locator(box(page, "all")).click()
-    assert names(page) == everything
+    assert names(page) == all_names
 
 
 def test_search_marks_boxes_and_counts_nested_matches_once(page: Page, example_shown: None) -> None:
     page.keyboard.press("/")
     page.keyboard.type("^heavy$|read")
-    assert page.locator("#matched").text_content() == "matched 80.00 %"
+    assert page.locator("#matched").text_content() == "matched 80.00%"
     assert page.locator("g.box.hit").count() == 3
     assert page.locator("g.box.miss").count() == page.locator("g.box").count() - 3
     page.keyboard.press("Escape")
@@ -138,51 +144,57 @@ def test_search_marks_boxes_and_counts_nested_matches_once(page: Page, example_s
     page.locator("#search").fill("(")
     assert "regular expression" in (page.locator("#matched").text_content() or "")
     page.locator("#search").fill("HEAVY")
-    assert page.locator("#matched").text_content() == "matched 0.00 %"
+    assert page.locator("#matched").text_content() == "matched 0.00%"
     page.locator("#search").fill("ksys")
     page.locator("#search").press("Enter")
     page.keyboard.press("i")
     assert page.locator("g.box.hit").count() == 1
 
 
-def test_glue_callers_and_invert(page: Page, example_shown: None) -> None:
+def test_interpreter_frames_can_be_toggled(page: Page, example_shown: None) -> None:
     assert "_PyEval_EvalFrameDefault" not in names(page)
-    page.locator("#glue").click()
-    assert page.locator("#glue").get_attribute("aria-pressed") == "true"
+    page.locator("#interpreter").click()
+    assert page.locator("#interpreter").get_attribute("aria-pressed") == "true"
     assert any(name.startswith("_PyEval") for name in names(page))
     page.keyboard.press("g")
-    page.locator("#callers").click()
+    assert not any(name.startswith("_PyEval") for name in names(page))
+
+
+def test_reversing_puts_the_leaf_functions_first(page: Page, example_shown: None) -> None:
+    page.locator("#reverse").click()
     heavy = box(page, "heavy")
     # heavy was the leaf 30 times, called by main and by light; ksys_read 50 times.
     assert share(page, box(page, "ksys_read")) == pytest.approx(0.5, abs=0.01)
     assert max(
         share(page, f":nth-match({heavy}, {n + 1})") for n in range(page.locator(heavy).count())
     ) == pytest.approx(0.5, abs=0.01)
+
+
+def test_icicle_puts_the_root_at_the_top(page: Page, example_shown: None) -> None:
     top = "element => element.querySelector('rect').getBBox().y"
     root = box(page, "all")
     medium = box(page, "medium")
     assert page.locator(root).evaluate(top) > page.locator(medium).evaluate(top)
-    page.locator("#invert").click()
+    page.locator("#icicle").click()
     assert page.locator(root).evaluate(top) < page.locator(medium).evaluate(top)
 
 
-def test_the_program_alone(page: Page, tmp_path: Path) -> None:
+@pytest.mark.parametrize("show_runtime", [True, False])
+def test_startup_frames_can_be_toggled(page: Page, tmp_path: Path, show_runtime: bool) -> None:
     table = StackTable()
-    file = tmp_path / "profile.svg"
-    for plumbing in (True, False):
-        view = SvgView(show_runtime=plumbing)
-        file.write_text(write_svg({"": example(table)}, table, META, view), "utf-8")
-        page.goto("about:blank")
-        page.goto(file.as_uri())
-        assert ("_start" in names(page)) is plumbing
-        page.keyboard.press("a")
-        assert ("_start" in names(page)) is not plumbing
-        assert share(page, box(page, "main")) == pytest.approx(0.9, abs=0.01)
+    view = SvgView(show_runtime=show_runtime)
+    visit(page, tmp_path / "profile.svg", write_svg({"": example(table)}, table, META, view))
+    assert ("_start" in names(page)) is show_runtime
+
+    page.keyboard.press("a")
+
+    assert ("_start" in names(page)) is not show_runtime
+    assert share(page, box(page, "main")) == pytest.approx(0.9, abs=0.01)
     page.reload()
-    assert "_start" in names(page)
+    assert ("_start" in names(page)) is not show_runtime
 
 
-def test_keys_walk_the_graph(page: Page, example_shown: None) -> None:
+def test_arrow_keys_move_the_selection_and_enter_zooms(page: Page, example_shown: None) -> None:
     for key in ("ArrowUp", "ArrowUp", "ArrowUp"):
         page.keyboard.press(key)
     assert "heavy" in (page.locator("#details").text_content() or "")
@@ -194,7 +206,7 @@ def test_keys_walk_the_graph(page: Page, example_shown: None) -> None:
     assert share(page, box(page, "main")) == pytest.approx(1, abs=0.01)
 
 
-def test_it_fits_the_window(page: Page, example_shown: None) -> None:
+def test_the_graph_follows_the_window_width(page: Page, example_shown: None) -> None:
     for width in (1600, 480):
         page.set_viewport_size({"width": width, "height": 700})
         page.wait_for_function(f"document.documentElement.getAttribute('width') == {width}")
@@ -204,26 +216,26 @@ def test_it_fits_the_window(page: Page, example_shown: None) -> None:
         assert page.evaluate(edge) <= width + 1
 
 
-def test_hostile_names_do_nothing(page: Page, tmp_path: Path) -> None:
+def test_hostile_names_cannot_run_code(page: Page, tmp_path: Path) -> None:
     table = StackTable()
     counts = {}
-    for at, name in enumerate(HOSTILE):
+    for index, name in enumerate(HOSTILE):
         raw = table.intern(Frame(name, name, FrameKind.MANAGED, name))
-        counts[table.stack_id([table.frame_id(name, name), raw])] = 10 + at
+        counts[table.stack_id([table.frame_id(name, name), raw])] = 10 + index
     text = write_svg({"": counts}, table, SvgMeta(*[HOSTILE[0]] * 9))
     visit(page, tmp_path / "hostile.svg", text)
     count = page.locator("g.box").count()
     assert count > 2 * len(HOSTILE)
-    for at in range(0, count, 4):
-        page.locator("g.box").nth(at).hover(force=True)
+    for index in range(0, count, 4):
+        page.locator("g.box").nth(index).hover(force=True)
     page.locator("#search").fill("script")
-    page.locator("#callers").click()
+    page.locator("#reverse").click()
     assert page.evaluate("window.pwned") is None
     assert page.locator("script").count() == 1
     assert page.locator("image, img, a").count() == 0
 
 
-def test_the_address_keeps_zoom_search_and_view(page: Page, example_shown: None) -> None:
+def test_the_url_keeps_zoom_search_and_view(page: Page, example_shown: None) -> None:
     page.locator(box(page, "medium")).click()
     page.keyboard.press("/")
     page.keyboard.type("me.*um")
@@ -237,21 +249,21 @@ def test_the_address_keeps_zoom_search_and_view(page: Page, example_shown: None)
     assert names(page) == ["all", "_start", "main", "medium"]
     assert page.locator("#search").evaluate("element => element.value") == "me.*um"
     assert page.locator("g.box.hit").count() == 1
-    assert page.locator("#invert").get_attribute("aria-pressed") == "true"
+    assert page.locator("#icicle").get_attribute("aria-pressed") == "true"
 
 
 def test_the_back_button_zooms_out(page: Page, example_shown: None) -> None:
-    everything = names(page)
+    all_names = names(page)
     page.locator(box(page, "main")).click()
     page.locator(box(page, "medium")).click()
     page.go_back()
     assert "medium" in names(page) and "light" not in names(page)
     page.go_back()
-    assert names(page) == everything
+    assert names(page) == all_names
 
 
 @pytest.mark.parametrize("hash", ["zoom=99999", "zoom=x", "search=(", "view=what", "theme=red&a=%"])
-def test_any_address_opens(page: Page, tmp_path: Path, hash: str) -> None:
+def test_an_invalid_url_state_is_ignored(page: Page, tmp_path: Path, hash: str) -> None:
     table = StackTable()
     show(page, tmp_path, example(table), table)
     page.goto("about:blank")
@@ -259,56 +271,66 @@ def test_any_address_opens(page: Page, tmp_path: Path, hash: str) -> None:
     assert {"all", "main", "light"} <= set(names(page))
 
 
-def test_the_theme_is_a_switch(page: Page, example_shown: None) -> None:
+def test_the_theme_can_be_switched_and_survives_a_reload(page: Page, example_shown: None) -> None:
     fill = "element => getComputedStyle(element).fill"
-    light = [page.locator(which).first.evaluate(fill) for which in (".back", "g.box > rect")]
+    light = [page.locator(selector).first.evaluate(fill) for selector in (".back", "g.box > rect")]
     page.locator("#theme").click()
-    dark = [page.locator(which).first.evaluate(fill) for which in (".back", "g.box > rect")]
+    dark = [page.locator(selector).first.evaluate(fill) for selector in (".back", "g.box > rect")]
     assert light[0] != dark[0] and light[1] != dark[1]
-    assert page.locator("#theme text").text_content() == "light page"
+    assert page.locator("#theme text").text_content() == "light theme"
     page.emulate_media(color_scheme="dark")
     page.keyboard.press("t")
-    assert [page.locator(w).first.evaluate(fill) for w in (".back", "g.box > rect")] == light
+    assert [
+        page.locator(selector).first.evaluate(fill) for selector in (".back", "g.box > rect")
+    ] == light
     page.reload()
     assert page.locator(".back").first.evaluate(fill) == light[0]
 
 
-def test_it_opens_the_way_it_was_asked_for(page: Page, tmp_path: Path) -> None:
+def test_it_opens_in_the_requested_view(page: Page, tmp_path: Path) -> None:
     table = StackTable()
     groups = {"node0": example(table)}
     view = SvgView(inverted=True, callers=True, show_interpreter=True)
     visit(page, tmp_path / "profile.svg", write_svg(groups, table, META, view))
-    for button in ("invert", "callers", "glue"):
+    for button in ("icicle", "reverse", "interpreter"):
         assert page.locator(f"#{button}").get_attribute("aria-pressed") == "true"
-    # What it is grouped by stays at the root, where callers are turned round.
+    # The group stays at the root although the stacks are reversed.
     assert names(page)[:2] == ["all", "node0"]
     top = "element => element.querySelector('rect').getBBox().y"
     root, group = (page.locator(box(page, name)) for name in ("all", "node0"))
     assert root.evaluate(top) < group.evaluate(top)
 
 
-def test_the_script_draws_what_the_file_shows_without_it(page: Page, tmp_path: Path) -> None:
-    table = StackTable()
-    for view in (
+@pytest.mark.parametrize(
+    "view",
+    [
         SvgView(),
         SvgView(callers=True),
         SvgView(inverted=True, show_interpreter=True),
         SvgView(show_runtime=False),
         SvgView(callers=True, show_runtime=False),
-    ):
-        text = write_svg({"": example(table)}, table, META, view)
-        page.set_viewport_size({"width": WIDTH, "height": 720})
-        visit(page, tmp_path / "profile.svg", text)
-        rects = """elements => elements.map(e => {
-            const r = e.querySelector("rect").getBBox();
-            return [Math.round(r.x), Math.round(r.width)];
-        })"""
-        drawn = page.locator("g.box").evaluate_all(rects)
-        visit(page, tmp_path / "plain.svg", re.sub(r"(?s)<script>.*</script>", "", text))
-        assert sorted(drawn) == sorted(page.locator("g.box").evaluate_all(rects))
+    ],
+)
+def test_the_script_draws_the_same_boxes_as_the_static_svg(
+    page: Page, tmp_path: Path, view: SvgView
+) -> None:
+    table = StackTable()
+    text = write_svg({"": example(table)}, table, META, view)
+    page.set_viewport_size({"width": WIDTH, "height": 720})
+    x_and_width = """boxes => boxes.map((box) => {
+        const bounds = box.querySelector("rect").getBBox();
+        return [Math.round(bounds.x), Math.round(bounds.width)];
+    })"""
+
+    visit(page, tmp_path / "profile.svg", text)
+    scripted = page.locator("g.box").evaluate_all(x_and_width)
+    visit(page, tmp_path / "static.svg", re.sub(r"(?s)<script>.*</script>", "", text))
+    static = page.locator("g.box").evaluate_all(x_and_width)
+
+    assert sorted(scripted) == sorted(static)
 
 
-def test_copying_a_name(browser: Browser, tmp_path: Path) -> None:
+def test_c_copies_the_hovered_name(browser: Browser, tmp_path: Path) -> None:
     table = StackTable()
     page = browser.new_page(permissions=["clipboard-read", "clipboard-write"])
     show(page, tmp_path, example(table), table)
@@ -319,7 +341,7 @@ def test_copying_a_name(browser: Browser, tmp_path: Path) -> None:
     page.close()
 
 
-def test_inside_a_page_it_draws_as_well(page: Page, tmp_path: Path) -> None:
+def test_it_works_when_inlined_in_an_html_page(page: Page, tmp_path: Path) -> None:
     table = StackTable()
     text = write_svg({"": example(table)}, table, META).partition("?>")[2]
     visit(page, tmp_path / "page.html", f"<!doctype html><meta charset=utf-8><p>report</p>{text}")
@@ -327,7 +349,7 @@ def test_inside_a_page_it_draws_as_well(page: Page, tmp_path: Path) -> None:
     assert names(page) == ["all", "_start", "main", "medium"]
 
 
-def test_a_very_deep_stack(page: Page, tmp_path: Path) -> None:
+def test_a_very_deep_stack_opens_at_its_root(page: Page, tmp_path: Path) -> None:
     table = StackTable()
     deep = stack(table, *(f"f{n % 10}" for n in range(2000)))
     show(page, tmp_path, {deep: 1}, table)
@@ -338,16 +360,19 @@ def test_a_very_deep_stack(page: Page, tmp_path: Path) -> None:
     assert page.evaluate(f"0 < {root}.top && {root}.bottom < innerHeight")
 
 
-def test_names_are_shortened_as_the_terminal_does(page: Page) -> None:
+def test_the_script_shortens_names_like_the_python_code(page: Page) -> None:
     script = Path(svg.__file__).with_name("flamegraph.js").read_text()
-    begin, end = script.index("  // Names are shortened"), script.index("  // ---- drawing")
+    start, end = (
+        script.index("  // ---- Shortening names"),
+        script.index("  // ---- Building the page"),
+    )
     cases = [(name, width) for name in LONG_NAMES for width in range(1, len(name) + 1)]
-    found = page.evaluate(
+    labels = page.evaluate(
         "([code, cases]) => { const shorten = new Function(code + '; return shorten;')();"
         " return cases.map(([name, room]) => shorten(name, room)); }",
-        [script[begin:end], cases],
+        [script[start:end], cases],
     )
-    assert dict(zip(cases, found, strict=True)) == {case: shorten(*case) for case in cases}
+    assert dict(zip(cases, labels, strict=True)) == {case: shorten(*case) for case in cases}
 
 
 def test_a_label_of_wide_characters_stays_in_its_box(page: Page, tmp_path: Path) -> None:
@@ -356,7 +381,7 @@ def test_a_label_of_wide_characters_stays_in_its_box(page: Page, tmp_path: Path)
     show(page, tmp_path, counts, table)
     labels = page.locator("g.box:has(text)")
     assert labels.count() > 9
-    for at in range(labels.count()):
-        rect, text = (labels.nth(at).locator(kind).bounding_box() for kind in ("rect", "text"))
+    for index in range(labels.count()):
+        rect, text = (labels.nth(index).locator(kind).bounding_box() for kind in ("rect", "text"))
         assert rect is not None and text is not None
         assert text["x"] + text["width"] <= rect["x"] + rect["width"] + 1

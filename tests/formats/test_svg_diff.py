@@ -1,5 +1,4 @@
-"""The differential SVG as a file: both weights of every box, colours that mean something, names
-that stay text, and the difference to be read again."""
+"""The differential SVG as a file: weights, colors, footer, and reading it back."""
 
 from __future__ import annotations
 
@@ -10,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 
 from kvtop.formats.svg.diff import DiffMeta, write_svg_diff
-from kvtop.formats.svg.write import NotOurSvg, SvgMeta, read_svg
+from kvtop.formats.svg.write import InvalidSvgError, SvgMeta, read_svg
 from kvtop.profile.diff import Side, color_level
 from kvtop.profile.stacks import StackTable
 from kvtop.profile.tree import TreeOptions
@@ -22,7 +21,11 @@ TIMED = DiffMeta("calm", "busy", (10.0, 20.0))
 
 
 def example(table: StackTable) -> tuple[dict[int, int], dict[int, int]]:
-    """grows: 20 % to 60 %; shrinks: 60 % to 22 %; gone: 18 % to none; steady: 2 % to 18 %."""
+    """Return stack counts before and after.
+
+    ``grows`` goes from 20% to 60%, ``shrinks`` from 40% to 19.5%, ``gone`` from 20% to 0, and
+    ``steady`` from 20% to 20.5%.
+    """
     stacks = {name: stack(table, "main", name) for name in ("grows", "shrinks", "gone", "steady")}
     before = {"grows": 200, "shrinks": 400, "gone": 200, "steady": 200}
     after = {"grows": 1200, "shrinks": 390, "steady": 410}
@@ -33,85 +36,100 @@ def example(table: StackTable) -> tuple[dict[int, int], dict[int, int]]:
 
 
 def boxes(text: str) -> dict[str, tuple[str, str]]:
-    """Name of every static box -> its class and the figures in its title."""
-    found = {}
+    """Return the CSS class and the tooltip of each static box, by name."""
+    styles = {}
     for group in ET.fromstring(text).iter(f"{SVG}g"):
         title = group.find(f"{SVG}title")
         if title is not None and title.text:
-            name, _, figures = title.text.partition(" (")
-            found[name] = group.get("class", "").removeprefix("box "), figures.rstrip(")")
-    return found
+            name, _, tooltip = title.text.partition(" (")
+            styles[name] = group.get("class", "").removeprefix("box "), tooltip.rstrip(")")
+    return styles
 
 
-def profile(text: str) -> dict[str, object]:
+def embedded_profile(text: str) -> dict[str, object]:
     body = ET.fromstring(text).find(f"{SVG}metadata")
     assert body is not None and body.text
     data: dict[str, object] = json.loads(body.text)
     return data
 
 
-def test_boxes_have_the_colour_of_their_change_and_both_figures() -> None:
+def test_boxes_have_the_color_of_their_change_and_both_weights() -> None:
     table = StackTable()
     before, after = example(table)
-    found = boxes(write_svg_diff({"": before}, {"": after}, table, META, TIMED))
-    assert found["grows"] == ("more3", "200 → 1,200, 20.00 % → 60.00 %")
-    assert found["shrinks"] == ("less3", "400 → 390, 40.00 % → 19.50 %")
-    assert found["steady"] == ("same", "200 → 410, 20.00 % → 20.50 %, may be noise")
-    assert found["main"][0] == "same"
-    # As wide as after: what is gone has no width.
-    assert "gone" not in found
+    styles = boxes(write_svg_diff({"": before}, {"": after}, table, META, TIMED))
+    assert styles["grows"] == ("more3", "200 → 1,200, 20.00% → 60.00%")
+    assert styles["shrinks"] == ("less3", "400 → 390, 40.00% → 19.50%")
+    assert styles["steady"] == ("same", "200 → 410, 20.00% → 20.50%, may be noise")
+    assert styles["main"][0] == "same"
+    # Widths are those of the second profile, so a removed function has no box.
+    assert "gone" not in styles
+
+
+def test_rates_can_be_compared_instead_of_shares() -> None:
+    table = StackTable()
+    before, after = example(table)
     rates = DiffMeta("calm", "busy", (10.0, 20.0), "time")
-    found = boxes(write_svg_diff({"": before}, {"": after}, table, META, rates))
-    assert found["grows"] == ("more3", "200 → 1,200, 20.00 /s → 60.00 /s")
-    assert found["shrinks"] == ("less3", "400 → 390, 40.00 /s → 19.50 /s")
+    styles = boxes(write_svg_diff({"": before}, {"": after}, table, META, rates))
+    assert styles["grows"] == ("more3", "200 → 1,200, 20.00/s → 60.00/s")
+    assert styles["shrinks"] == ("less3", "400 → 390, 40.00/s → 19.50/s")
 
 
-def test_without_counts_there_is_no_noise_band() -> None:
+def test_weights_that_are_not_samples_have_no_noise_threshold() -> None:
     table = StackTable()
     one = stack(table, "main", "one")
     two = stack(table, "main", "two")
     meta = SvgMeta("waits", unit="ms")
     text = write_svg_diff({"": {one: 10, two: 10}}, {"": {one: 11, two: 10}}, table, meta, TIMED)
     assert boxes(text)["one"][0] == "more1" and boxes(text)["two"][0] == "less1"
-    assert "what is noise is not known" in text and "may be noise" not in boxes(text)["main"][1]
+    assert "the noise is unknown" in text and "may be noise" not in boxes(text)["main"][1]
 
 
-def test_the_footer_says_what_is_compared_and_what_the_colours_mean() -> None:
+def test_the_footer_names_both_sides_and_explains_the_colors() -> None:
     table = StackTable()
     before, after = example(table)
     text = write_svg_diff({"": before}, {"": after}, table, META, TIMED)
-    said = " ".join(e.text or "" for e in ET.fromstring(text).iter(f"{SVG}text"))
-    assert "calm (1,000 samples of 10 s) → busy (2,000 samples of 20 s)" in said
+    page_text = " ".join(element.text or "" for element in ET.fromstring(text).iter(f"{SVG}text"))
+    assert "calm (1,000 samples in 10 s) → busy (2,000 samples in 20 s)" in page_text
     for word in ("red: more", "blue: less", "within the noise", "twice or more", "may be noise"):
-        assert word in said
-    assert {"kvtop --nodes 3", "0.1.0"} <= {str(v) for v in dict(profile(text)["meta"]).values()}  # type: ignore[call-overload]
+        assert word in page_text
+    assert {"kvtop --nodes 3", "0.1.0"} <= {
+        str(value) for value in dict(embedded_profile(text)["meta"]).values()
+    }  # type: ignore[call-overload]
 
 
 @settings(max_examples=60)
 @given(STACKS, STACKS)
-def test_every_node_has_the_weights_and_the_colour_of_the_screen(one: Stacks, two: Stacks) -> None:
+def test_weights_and_colors_match_the_terminal_and_read_back_as_deltas(
+    stacks_before: Stacks, stacks_after: Stacks
+) -> None:
     table = StackTable()
-    before, after = fold(table, one), fold(table, two)
+    before, after = fold(table, stacks_before), fold(table, stacks_after)
     sides = Side(before, 5.0), Side(after, 7.0)
     text = write_svg_diff({"": before}, {"": after}, table, META, TIMED)
     state = DiffState(table, TreeOptions())
     state.set_sides(*sides)
     expected = {
-        f"{state.tree.frame_at(node).symbol} {c.before:,} → {c.after:,}": color_level(c)
+        f"{state.tree.frame_at(node).symbol} {change.before:,} → {change.after:,}": color_level(
+            change
+        )
         for node in range(1, len(state.tree))
-        if (c := state.change(node)).after
+        if (change := state.change(node)).after
     }
     drawn = boxes(text)
-    steps = {"same": 0} | {f"more{n}": n for n in (1, 2, 3)} | {f"less{n}": -n for n in (1, 2, 3)}
-    for name, (fill, figures) in drawn.items():
+    levels = {"same": 0} | {f"more{n}": n for n in (1, 2, 3)} | {f"less{n}": -n for n in (1, 2, 3)}
+    for name, (css_class, tooltip) in drawn.items():
         if name != "all":
-            assert expected[f"{name} {figures.partition(', ')[0]}"] == steps[fill]
-    data = profile(text)
+            assert expected[f"{name} {tooltip.partition(', ')[0]}"] == levels[css_class]
+    data = embedded_profile(text)
     assert sum(data["before"]) == sum(before.values())  # type: ignore[call-overload]
     if before == after and sum(after.values()):
-        with pytest.raises(NotOurSvg, match="nothing differs"):
+        with pytest.raises(InvalidSvgError, match="nothing differs"):
             read_svg(text, table)
         return
-    again, _ = read_svg(text, table)
-    changed = {s: after.get(s, 0) - before.get(s, 0) for s in after | before}
-    assert frames_of(table, again) == frames_of(table, {s: n for s, n in changed.items() if n})
+    read_back, _ = read_svg(text, table)
+    deltas = {
+        stack_id: after.get(stack_id, 0) - before.get(stack_id, 0) for stack_id in after | before
+    }
+    assert frames_of(table, read_back) == frames_of(
+        table, {stack_id: n for stack_id, n in deltas.items() if n}
+    )

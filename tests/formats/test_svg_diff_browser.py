@@ -1,4 +1,4 @@
-"""The differential SVG in a real browser: figures of both sides, colours, widths, rates, search."""
+"""The differential SVG in a real browser: tooltips, colors, widths and rates."""
 
 from __future__ import annotations
 
@@ -19,34 +19,32 @@ from tests.formats.test_svg_diff import TIMED, boxes, example
 __all__ = ["pytestmark"]
 
 
-def show(page: Page, folder: Path, diff: DiffMeta = TIMED) -> str:
+def show(page: Page, directory: Path, diff: DiffMeta = TIMED) -> str:
     table = StackTable()
     before, after = example(table)
     text = write_svg_diff({"": before}, {"": after}, table, META, diff)
-    visit(page, folder / "diff.svg", text)
+    visit(page, directory / "diff.svg", text)
     return text
 
 
-def fill(page: Page, name: str) -> str:
+def color_class(page: Page, name: str) -> str:
     classes = page.locator(box(page, name)).first.get_attribute("class") or ""
-    return next(c for c in classes.split() if c not in ("box", "selected", "hover"))
+    return next(name for name in classes.split() if name not in ("box", "selected", "hover"))
 
 
-def test_the_script_colours_as_the_file_does_and_says_both_sides(
-    page: Page, tmp_path: Path
-) -> None:
+def test_the_script_uses_the_static_colors_and_shows_both_sides(page: Page, tmp_path: Path) -> None:
     drawn = boxes(show(page, tmp_path))
     for name in ("grows", "shrinks", "steady", "main"):
-        assert fill(page, name) == drawn[name][0]
+        assert color_class(page, name) == drawn[name][0]
     page.locator(box(page, "grows")).hover()
     tip = page.locator("#tip").text_content() or ""
-    for part in ("20.00 % → 60.00 %", "+40.00 points", "×3.00", "200 → 1,200 samples", "z +"):
+    for part in ("20.00% → 60.00%", "+40.00 points", "×3.00", "200 → 1,200 samples", "z +"):
         assert part in tip
     page.locator(box(page, "steady")).hover()
     assert "may be noise" in (page.locator("#tip").text_content() or "")
     legend = page.locator("#foot").text_content() or ""
-    for words in ("red: more", "blue: less", "twice or more", "half or less", "within the noise"):
-        assert words in legend
+    for entry in ("red: more", "blue: less", "twice or more", "half or less", "within the noise"):
+        assert entry in legend
     red, blue, pale = (
         page.locator(box(page, name)).evaluate(
             "e => getComputedStyle(e.querySelector('rect')).fill.match(/\\d+/g).map(Number)"
@@ -56,42 +54,48 @@ def test_the_script_colours_as_the_file_does_and_says_both_sides(
     assert red[0] > red[2] + 80 and blue[2] > blue[0] + 80 and max(pale) - min(pale) < 20
 
 
-def test_widths_of_before_show_what_is_gone(page: Page, tmp_path: Path) -> None:
+def test_the_widths_of_before_reveal_removed_functions(page: Page, tmp_path: Path) -> None:
     show(page, tmp_path)
     assert "gone" not in names(page)
     assert share(page, box(page, "grows")) == pytest.approx(0.6, abs=0.01)
-    page.locator("#old").click()
-    assert page.locator("#old").get_attribute("aria-pressed") == "true"
+    page.locator("#widthBefore").click()
+    assert page.locator("#widthBefore").get_attribute("aria-pressed") == "true"
     assert share(page, box(page, "gone")) == pytest.approx(0.2, abs=0.01)
     assert share(page, box(page, "grows")) == pytest.approx(0.2, abs=0.01)
-    assert fill(page, "gone") == "less3"
+    assert color_class(page, "gone") == "less3"
     page.keyboard.press("w")
     assert "gone" not in names(page)
 
 
-def test_shares_or_rates(page: Page, tmp_path: Path) -> None:
+def test_rates_can_be_shown_instead_of_shares(page: Page, tmp_path: Path) -> None:
     show(page, tmp_path)
     page.locator("#rates").click()
     page.locator(box(page, "grows")).hover()
-    assert "20.0 /s → 60.0 /s" in (page.locator("#tip").text_content() or "")
+    assert "20.0/s → 60.0/s" in (page.locator("#tip").text_content() or "")
     link = page.evaluate("location.href")
     assert "rates" in link
+
+
+def test_it_can_open_with_rates(page: Page, tmp_path: Path) -> None:
     show(page, tmp_path, DiffMeta("calm", "busy", (10.0, 20.0), "time"))
     assert page.locator("#rates").get_attribute("aria-pressed") == "true"
     page.keyboard.press("p")
     assert page.locator("#rates").get_attribute("aria-pressed") == "false"
+
+
+def test_rates_are_not_offered_without_durations(page: Page, tmp_path: Path) -> None:
     show(page, tmp_path, DiffMeta())
-    assert page.locator("#rates").count() == 0 and page.locator("#old").count() == 1
+    assert page.locator("#rates").count() == 0 and page.locator("#widthBefore").count() == 1
 
 
-def test_a_difference_shows_both_of_its_sides(page: Page, tmp_path: Path) -> None:
+def test_a_delta_profile_shows_decreases_and_increases(page: Page, tmp_path: Path) -> None:
     table = StackTable()
-    fold = {stack(table, "main", "fell"): -300, stack(table, "main", "rose"): 100}
-    visit(page, tmp_path / "net.svg", text := write_svg_delta({"": fold}, table, META))
+    deltas = {stack(table, "main", "fell"): -300, stack(table, "main", "rose"): 100}
+    visit(page, tmp_path / "net.svg", text := write_svg_delta({"": deltas}, table, META))
     drawn = boxes(text)
-    for name, wide, said in (("fell", 0.75, "-300 samples"), ("rose", 0.25, "+100 samples")):
-        assert share(page, box(page, name)) == pytest.approx(wide, abs=0.01)
-        assert fill(page, name) == drawn[name][0]
+    for name, width, tooltip in (("fell", 0.75, "-300 samples"), ("rose", 0.25, "+100 samples")):
+        assert share(page, box(page, name)) == pytest.approx(width, abs=0.01)
+        assert color_class(page, name) == drawn[name][0]
         page.locator(box(page, name)).hover()
-        assert said in (page.locator("#tip").text_content() or "") and drawn[name][1] == said
-    assert page.locator("#old").count() == page.locator("#rates").count() == 0
+        assert tooltip in (page.locator("#tip").text_content() or "") and drawn[name][1] == tooltip
+    assert page.locator("#widthBefore").count() == page.locator("#rates").count() == 0

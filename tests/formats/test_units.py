@@ -1,4 +1,4 @@
-"""Weights keep the unit of their file, whatever it was called there."""
+"""Normalization of units, and conversion of fractional weights to integers."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ SECONDS = {"s": 1.0, "ms": 1e-3, "us": 1e-6, "ns": 1e-9}
 
 
 @pytest.mark.parametrize(
-    ("written", "unit"),
+    ("spellings", "unit"),
     [
         (("ns", "nanoseconds", "nsec", "Nanos"), ("ns", 1)),
         (("us", "\u00b5s", "\u03bcs", "usec", "microseconds", "micros"), ("us", 1)),
@@ -28,19 +28,21 @@ SECONDS = {"s": 1.0, "ms": 1e-3, "us": 1e-6, "ns": 1e-9}
         ((" cycles ", "cycles"), ("cycles", 1)),
     ],
 )
-def test_units_as_people_write_them(written: tuple[str, ...], unit: tuple[str, int]) -> None:
-    assert {name: parse_unit(name) for name in written} == dict.fromkeys(written, unit)
+def test_common_spellings_of_a_unit_are_recognized(
+    spellings: tuple[str, ...], unit: tuple[str, int]
+) -> None:
+    assert {name: parse_unit(name) for name in spellings} == dict.fromkeys(spellings, unit)
 
 
 @pytest.mark.parametrize(
-    ("weights", "unit", "expected", "shown"),
+    ("weights", "unit", "expected", "expected_unit"),
     [
         ([3, 1], "samples", [3, 1], "samples"),
         ([3.0, 1.0], "samples", [3, 1], "samples"),
         ([0.5, 0.25], "samples", [500, 250], "samples/1000"),
-        # Little enough to be rounded away.
+        # These fractions are small enough to be rounded away.
         ([1000.25, 2000.5], "samples", [1000, 2000], "samples"),
-        # Whole millions of nanoseconds are no milliseconds: the next run has others.
+        # Round numbers stay in nanoseconds, because the next run's may not be round.
         ([10_000_000, 30_000_000], "nanoseconds", [10_000_000, 30_000_000], "ns"),
         ([0.87, 0.13], "seconds", [870_000_000, 130_000_000], "ns"),
         ([0.5, 1.0], "ms", [500_000, 1_000_000], "ns"),
@@ -49,26 +51,26 @@ def test_units_as_people_write_them(written: tuple[str, ...], unit: tuple[str, i
         ([-3, 4], "bytes", [-3, 4], "bytes"),
     ],
 )
-def test_the_unit_does_not_go_by_the_weights(
-    weights: list[float], unit: str, expected: list[int], shown: str
+def test_the_unit_changes_only_to_represent_fractions(
+    weights: list[float], unit: str, expected: list[int], expected_unit: str
 ) -> None:
-    found, named = integer_weights({"": dict(enumerate(weights))}, unit)
-    assert (list(found[""].values()), named) == (expected, shown)
+    groups, new_unit = integer_weights({"": dict(enumerate(weights))}, unit)
+    assert (list(groups[""].values()), new_unit) == (expected, expected_unit)
 
 
 @given(
     st.lists(st.floats(1e-6, 1e6) | st.integers(1, 10**9), min_size=1, max_size=20),
     st.sampled_from(sorted(SECONDS)),
 )
-def test_a_time_stays_what_it_was(weights: list[float], unit: str) -> None:
-    found, named = integer_weights({"": dict(enumerate(weights))}, unit)
-    name, _, parts = named.partition("/")
-    size = SECONDS[name] / float(parts or 1)
+def test_conversion_preserves_the_total_time(weights: list[float], unit: str) -> None:
+    groups, new_unit = integer_weights({"": dict(enumerate(weights))}, unit)
+    name, _, divisor = new_unit.partition("/")
+    size = SECONDS[name] / float(divisor or 1)
     total = sum(weights) * SECONDS[unit]
-    assert sum(found[""].values()) * size == pytest.approx(total, rel=2e-3)
+    assert sum(groups[""].values()) * size == pytest.approx(total, rel=2e-3)
 
 
-def test_what_has_no_weight_is_left_out() -> None:
+def test_stacks_without_weight_are_dropped() -> None:
     assert integer_weights({"a": {1: 0, 2: 5}, "b": {}}, "samples") == (
         {"a": {2: 5}, "b": {}},
         "samples",
@@ -76,7 +78,7 @@ def test_what_has_no_weight_is_left_out() -> None:
     assert integer_weights({}, "ns") == ({}, "ns")
 
 
-def test_the_finest_unit_is_common_to_all_that_count_one_thing() -> None:
+def test_the_common_unit_is_the_finest_of_one_quantity() -> None:
     assert common_unit(["ms", "ns", "ms"]) == ("ns", {"ms": 10**6, "ns": 1})
     assert common_unit(["samples", "samples/1000"]) == (
         "samples/1000",
@@ -87,6 +89,6 @@ def test_the_finest_unit_is_common_to_all_that_count_one_thing() -> None:
     assert common_unit(["ms", "samples"]) is None
 
 
-def test_what_no_file_has_room_for_is_refused() -> None:
+def test_weights_beyond_int64_are_rejected() -> None:
     with pytest.raises(ValueError, match="too large"):
         integer_weights({"": {1: 10**30}}, "bytes")

@@ -8,7 +8,7 @@ from kvtop.formats.write import OutputFormat, format_for_filename
 
 
 @pytest.mark.parametrize(
-    ("name", "form"),
+    ("name", "expected"),
     [
         ("a.svg", OutputFormat.SVG),
         ("A.SVG", OutputFormat.SVG),
@@ -20,5 +20,5 @@ from kvtop.formats.write import OutputFormat, format_for_filename
         ("svg", None),
     ],
 )
-def test_the_name_says_what_it_holds(name: str, form: OutputFormat | None) -> None:
-    assert format_for_filename(name) is form
+def test_the_suffix_selects_the_format(name: str, expected: OutputFormat | None) -> None:
+    assert format_for_filename(name) is expected

@@ -19,7 +19,7 @@ from tests.formats.test_elsewhere import CASES, DIFFERENCES
             [": 100 samples**", "No function stands out.", "| 5.0% | ±4.3 | 5.0% | 5 | `b` |"],
         ),
         (CASES["Greek letter mu"][0], [": 7 us**", "| 100.0% | 100.0% | 7 us | `a` |"]),
-        (DIFFERENCES["falls"][0], ["**less: 8,192 bytes**", "**more: 4,096 bytes**"]),
+        (DIFFERENCES["net decrease"][0], ["**less: 8,192 bytes**", "**more: 4,096 bytes**"]),
     ],
 )
 def test_weights_have_their_unit_and_their_total(

@@ -1,12 +1,12 @@
-"""Recognises the lines of ``perf script``, whatever fields were chosen with its option ``-F``.
+"""Parses single lines of ``perf script`` output, whichever fields were selected with ``-F``.
 
-The first line of a sample has up to five parts, each of which may be missing::
+A sample starts with a header line of up to five parts, each of which may be missing::
 
     redis-server 4211/4212 [001]  12.345678:  250000  cycles:  81a2f0 do_idle ([kernel])
     thread                        time        period  event    rest
 
-Below it stand the frames of its stack, such as ``81a2f0 do_idle ([kernel])``. Only a sample that
-was recorded without callers has its one frame in the rest of the first line.
+The frames of its stack follow, one per line. If the sample was recorded without a call graph, its
+only frame is in the rest of the header instead.
 """
 
 from __future__ import annotations
@@ -16,178 +16,228 @@ from typing import NamedTuple
 
 from kvtop.events import EVENT_MODIFIERS
 
+_MAX_THREAD_BYTES = 256  # On longer text the regexes would backtrack for too long.
+# perf right-aligns numbers. These are the column widths, including the space before them.
+_PERIOD_COLUMN_WIDTH = 11
+_TID_COLUMN_WIDTH = 6
 
-class FirstLine(NamedTuple):
-    """The parts of a sample's first line; None for those that it does not have."""
+
+class SampleHeader(NamedTuple):
+    """The parts of a sample's first line. A missing part is None."""
 
     thread: bytes
-    """Always in the form ``redis-server 4211/4212``: name, process and thread."""
+    """Normalized to ``comm pid/tid``."""
     time: bytes
     period: bytes | None
     event: bytes | None
     rest: bytes
 
 
-_MAX_BYTES_OF_THREAD = 256  # the regexes would take too long for longer ones
-_TIMED = re.compile(rb"(?P<thread>(?:.*?\s)?)(?P<time>\d{1,12}\.\d{1,12}):(?P<others>(?: .*)?)")
-_OTHERS = re.compile(
+# Headers with a time
+
+_TIMED_HEADER = re.compile(
+    rb"(?P<thread>(?:.*?\s)?)(?P<time>\d{1,12}\.\d{1,12}):(?P<others>(?: .*)?)"
+)
+_AFTER_TIME = re.compile(
     rb"\s*(?:(?P<period>\d{1,20})(?: +|$))?(?:(?P<event>[^\s:].*?):(?= |$))?(?P<rest>.*)"
 )
-_PERIOD_AND_ADDRESS = re.compile(rb"\s*(\d{1,20})( {2,}[0-9a-f]{1,16} \S.*)")
+_PERIOD_AND_FRAME = re.compile(rb"\s*(\d{1,20})( {2,}[0-9a-f]{1,16} \S.*)")
 
 
-def parse_timed(line: bytes, has_threads: bool) -> FirstLine | None:
-    """Split a first line that has a time; None for any other line.
+def has_time(line: bytes) -> bool:
+    """Return whether a line contains a sample's timestamp."""
+    return _TIMED_HEADER.fullmatch(line) is not None
 
-    ``has_threads`` says whether a number before the time is the thread's, see `have_threads`.
+
+def parse_timed_header(line: bytes, has_tids: bool) -> SampleHeader | None:
+    """Parse a header that has a time. Return None for any other line.
+
+    ``has_tids`` says whether a number before the time is a thread ID; see `headers_have_tids`.
     """
-    parts = _TIMED.fullmatch(line)
-    others = parts and _OTHERS.fullmatch(parts["others"])
-    if not parts or not others or len(parts["thread"].strip()) > _MAX_BYTES_OF_THREAD:
+    header = _TIMED_HEADER.fullmatch(line)
+    if header is None:
         return None
-    name = parts["thread"].strip()
-    thread = _thread(name) if has_threads else _thread_without_number(name)
+    thread_text = header["thread"].strip()
+    after_time = _AFTER_TIME.fullmatch(header["others"])
+    if after_time is None or len(thread_text) > _MAX_THREAD_BYTES:
+        return None
+    thread = _parse_thread(thread_text) if has_tids else _parse_comm(thread_text)
     if thread is None:
         return None
-    period, event, rest = others.groups()
+    period, event, rest = after_time.groups()
     if event is None and rest:
-        # The first number may be the address of the frame, and no period.
-        numbers = _PERIOD_AND_ADDRESS.fullmatch(parts["others"])
-        period, rest = numbers.groups() if numbers else (None, parts["others"])
-    return FirstLine(thread, parts["time"], period, event, rest)
+        # Without an event after it, the first number may be the frame's address, not a period.
+        fields = _PERIOD_AND_FRAME.fullmatch(header["others"])
+        period, rest = fields.groups() if fields else (None, header["others"])
+    return SampleHeader(thread, header["time"], period, event, rest)
 
+
+def headers_have_tids(timed_lines: list[bytes], text: bytes) -> bool:
+    """Return whether a number before the time is a thread ID, or part of a name like ``worker 1``.
+
+    ``text`` is the output that the lines come from.
+    """
+    headers = filter(None, map(_TIMED_HEADER.fullmatch, timed_lines))
+    names = [header["thread"].strip() for header in headers]
+    numbered = [thread for thread in map(_THREAD.fullmatch, names) if thread]
+    if len(numbered) == len(names):
+        return bool(names)
+    has_columns = b"  " in text or b"\t" in text
+    if not has_columns:
+        return False
+    # Only some names end in a number. Count those whose number is laid out like a thread ID.
+    with_tid = [thread for thread in numbered if thread["pid"] or _is_in_tid_column(thread)]
+    return len(with_tid) > len(names) / 2
+
+
+def _is_in_tid_column(thread: re.Match[bytes]) -> bool:
+    return thread.end("tid") - thread.end("comm") >= _TID_COLUMN_WIDTH
+
+
+# Headers without a time
 
 _ENDS_IN_EVENT = re.compile(rb"(?P<front>.*?)(?<!\S)(?P<event>[a-z]\S*):(?P<rest>|\s.*)")
 _ENDS_IN_FRAME = re.compile(
     rb"(?P<front>.*?\S)(?P<rest>(?:\s{3,}[0-9a-f]{4,15}|\s{2,}[0-9a-f]{16}"
-    # The same after white space was lost.
+    # The same with collapsed whitespace.
     rb"|\s(?=\d+[a-f]|[a-f]+\d)[0-9a-f]{8,16}) \S.*)"
 )
-_NUMBER_ALONE = re.compile(rb"\n\n *[0-9a-f]{1,16} *")
+_LONE_NUMBER = re.compile(rb"\n\n *[0-9a-f]{1,16} *")
 _ENDS_IN_NUMBER = re.compile(rb"(?P<front>.*?)(?P<number>(?:^| +)\d{1,20})")
-_ENDS_IN_THREAD = re.compile(rb".*(?:\d/-?\d+|\[\d+\])")
-_PERIOD_WIDTH = 11  # perf pads a period to it, with a space before; a thread is narrower
+_ENDS_IN_TID_OR_CPU = re.compile(rb".*(?:\d/-?\d+|\[\d+\])")
 
 
-def parse_untimed(match: re.Match[bytes]) -> FirstLine | None:
-    """Split a first line without a time; None for any other line.
+def parse_untimed_header(line: re.Match[bytes]) -> SampleHeader | None:
+    """Parse a header that has no time. Return None for any other line.
 
-    Such a line is known by its event or frame, or else by the lines around it. So ``match`` is the
-    line where it stands in the text, with the line breaks before it.
+    Such a header can often be recognized only by its neighbors. So ``line`` is a match within the
+    whole text, and includes the line breaks before it.
     """
-    line = match[0].strip()
-    has_frame_below = frame_follows(match)
-    event = None
-    if parts := _ENDS_IN_EVENT.fullmatch(line):  # redis-server 4211 250000 cycles:
+    parts = _split_untimed_header(line)
+    if parts is None:
+        return None
+    front, event, rest = parts
+    front = front.rstrip()
+    if len(front) > _MAX_THREAD_BYTES:
+        return None
+    thread_text, period = _split_period(front)
+    thread = _parse_thread(thread_text.strip()) or _parse_comm(thread_text.strip())
+    return None if thread is None else SampleHeader(thread, b"0.0", period, event, rest)
+
+
+def _split_untimed_header(line: re.Match[bytes]) -> tuple[bytes, bytes | None, bytes] | None:
+    """Split a header into the thread with the period, the event, and the rest."""
+    text = line[0].strip()
+    if parts := _ENDS_IN_EVENT.fullmatch(text):  # redis-server 4211 250000 cycles:
         front, event, rest = parts.groups()
-        # `addr2line: could not read a record` is a message.
-        if not (has_frame_below or _TRACEPOINT.fullmatch(event) or only_frame(rest, False)):
-            return None
-    elif _NUMBER_ALONE.fullmatch(match[0]) and match.string.startswith(b"\n\t", match.end()):
-        front, rest = (line if line.isdigit() else b""), b""  # thread 4211, or address 7ffd12ab
-    elif is_frame(match[0]):
+        # A message looks the same: `addr2line: could not read first record`.
+        is_sample = frame_follows(line) or _TRACEPOINT.fullmatch(event) or inline_frame(rest, False)
+        return (front, event, rest) if is_sample else None
+    if _LONE_NUMBER.fullmatch(line[0]) and line.string.startswith(b"\n\t", line.end()):
+        # Either the thread ID 4211, or the data address 7ffd12ab.
+        return (text if text.isdigit() else b""), None, b""
+    if is_frame(line[0]):
         return None
-    elif parts := _ENDS_IN_FRAME.fullmatch(line):  # redis-server 4211     81a2f0 do_idle
-        front, rest = parts.groups()
-    elif has_frame_below and match[0].startswith(b"\n\n"):  # redis-server 4211
-        front, rest = line, b""
-    else:
-        return None
-    front, period = front.rstrip(), None
-    if len(front) > _MAX_BYTES_OF_THREAD:
-        return None
-    last = _ENDS_IN_NUMBER.fullmatch(front)
-    if last and (len(last["number"]) >= _PERIOD_WIDTH or _ENDS_IN_THREAD.fullmatch(last["front"])):
-        front, period = last["front"], last["number"].strip()
-    thread = _thread(front.strip()) or _thread_without_number(front.strip())
-    return None if thread is None else FirstLine(thread, b"0.0", period, event, rest)
+    if parts := _ENDS_IN_FRAME.fullmatch(text):  # redis-server 4211     81a2f0 do_idle
+        return parts["front"], None, parts["rest"]
+    if line[0].startswith(b"\n\n") and frame_follows(line):  # redis-server 4211
+        return text, None, b""
+    return None
 
 
-# The letters of -F +misc, such as K for the kernel.
-_MISC = rb"(?: +(?:[KUHGgMESp]{1,4}|[.a-zA-Z][.a-zA-Z\d]{3,5}))?"
+def _split_period(text: bytes) -> tuple[bytes, bytes | None]:
+    """Split off a trailing number if it is a period rather than a thread ID."""
+    parts = _ENDS_IN_NUMBER.fullmatch(text)
+    if parts is None:
+        return text, None
+    is_in_period_column = len(parts["number"]) >= _PERIOD_COLUMN_WIDTH
+    if is_in_period_column or _ENDS_IN_TID_OR_CPU.fullmatch(parts["front"]):
+        return parts["front"], parts["number"].strip()
+    return text, None
+
+
+# Threads
+
+# The flags of -F +misc, such as K for kernel, or a tracepoint's IRQ flags.
+_FLAGS = rb"(?: +(?:[KUHGgMESp]{1,4}|[.a-zA-Z][.a-zA-Z\d]{3,5}))?"
 _THREAD = re.compile(
-    rb"(?:(?P<comm>.*?) +)?(?:(?P<pid>-?\d{1,10})/)?(?P<tid>-?\d{1,10})(?: +\[\d+\])?" + _MISC
+    rb"(?:(?P<comm>.*?) +)?(?:(?P<pid>-?\d{1,10})/)?(?P<tid>-?\d{1,10})(?: +\[\d+\])?" + _FLAGS
 )
-_NO_NUMBER = re.compile(rb"(?P<comm>.*?)(?: *\[\d+\]" + _MISC + rb")?")
-_THREAD_WIDTH = 6  # perf pads the number of a thread to it
+_COMM = re.compile(rb"(?P<comm>.*?)(?: *\[\d+\]" + _FLAGS + rb")?")
 
 
-def _thread(text: bytes) -> bytes | None:
+def _parse_thread(text: bytes) -> bytes | None:
     match = _THREAD.fullmatch(text)
     if match is None:
         return None
-    # Where only the thread is printed, its process is not known.
+    # If only the TID is printed, the thread is treated as a process of its own.
     return b"%b %b/%b" % (match["comm"] or b"", match["pid"] or match["tid"], match["tid"])
 
 
-def _thread_without_number(text: bytes) -> bytes | None:
-    match = _NO_NUMBER.fullmatch(text)
+def _parse_comm(text: bytes) -> bytes | None:
+    match = _COMM.fullmatch(text)
     return None if match is None else b"%b 0/0" % match["comm"]
 
 
-def has_time(line: bytes) -> bool:
-    return _TIMED.fullmatch(line) is not None
-
-
-def have_threads(timed_lines: list[bytes], text: bytes) -> bool:
-    """Whether a number before the time is the thread's, and not part of a name like `worker 1`."""
-    names = [parts["thread"].strip() for line in timed_lines if (parts := _TIMED.fullmatch(line))]
-    threads = [match for name in names if (match := _THREAD.fullmatch(name))]
-    if b"  " not in text and b"\t" not in text:
-        # White space was lost, and with it the columns.
-        return len(threads) == len(names)
-    if len(threads) < len(names):
-        threads = [m for m in threads if m["pid"] or m.end("tid") - m.end("comm") >= _THREAD_WIDTH]
-    return 2 * len(threads) > len(names)
-
+# Tracepoints
 
 _TRACEPOINT = re.compile(rb"[\w-]+(?!%b):[\w-]+" % EVENT_MODIFIERS.pattern.encode())
-# The data of a tracepoint, for events whose name lacks the subsystem.
-_TRACED_DATA = re.compile(rb"\s*(?:[\w-]+[=:]|NR \d|\d+,\d+ )")
+# Identifies a tracepoint whose name lacks the subsystem.
+_TRACEPOINT_PAYLOAD = re.compile(rb"\s*(?:[\w-]+[=:]|NR \d|\d+,\d+ )")
 
 
-def is_tracepoint(line: FirstLine) -> bool:
-    return bool(_TRACEPOINT.fullmatch(line.event or b"") or _TRACED_DATA.match(line.rest))
+def is_tracepoint(header: SampleHeader) -> bool:
+    """Return whether a sample is from a tracepoint, so that its header ends in a payload."""
+    if _TRACEPOINT.fullmatch(header.event or b""):
+        return True
+    return _TRACEPOINT_PAYLOAD.match(header.rest) is not None
 
+
+# Frames
 
 _FRAME = re.compile(rb"\s+[0-9a-f]{1,16}(?: .*)?|(?=[a-f]*\d)[0-9a-f]{4,16} \S.*|0 \[unknown\].*")
-_FRAME_FOLLOWS = re.compile(rb"\n[ \t]*[0-9a-f]{1,16}[ \n]")
-_NUMBERS = re.compile(rb"\s*[0-9a-f]{1,16}(?:\s{2,}[0-9a-f]{1,16}| [0-9a-f]{16})*\s*")
-_BEFORE_FRAME = re.compile(
+_NEXT_LINE_IS_FRAME = re.compile(rb"\n[ \t]*[0-9a-f]{1,16}[ \n]")
+_ONLY_NUMBERS = re.compile(rb"\s*[0-9a-f]{1,16}(?:\s{2,}[0-9a-f]{1,16}| [0-9a-f]{16})*\s*")
+# The whitespace and numeric fields before a frame's address: the `0` in `0 4005d0 add (/bin/x)`.
+# The word before ` (` is always the symbol, although `add` is a hexadecimal number too.
+_BEFORE_ADDRESS = re.compile(
     rb"\s*(?:(?:[0-9a-f]{1,16} +)+(?=[0-9a-f]{1,16} [^\s(])|(?=[0-9a-f]{1,16} ))"
 )
-"""White space and the numbers of other fields before a frame's address: ``0`` in the text
-``0 4005d0 add (/bin/x)``. What stands before `` (`` is a name, though ``add`` could be a number."""
-_BEFORE_TRACED_FRAME = re.compile(rb"\s(?=[0-9a-f]{8,16} \S)")
-# What -F +addr,+weight,+data_src and `perf mem` print before the address of the instruction.
+_BEFORE_ADDRESS_IN_PAYLOAD = re.compile(rb"\s(?=[0-9a-f]{8,16} \S)")
+# What `perf mem` and -F +data_src print before the instruction's address.
 _DATA_SOURCE = re.compile(rb"\|OP .{,200}\|(?:LCK|BLK)(?: +[A-Z][\w/]*)+")
-# What -F +phys_addr,+data_page_size,+code_page_size print below a frame, or behind the only one.
-PAGE = re.compile(rb"(?:^|(?<=\)))(?: *\d[0-9a-f]*)?(?: (?:N/A|\d+[KMG]))*$")
+PAGE_FIELDS = re.compile(rb"(?:^|(?<=\)))(?: *\d[0-9a-f]*)?(?: (?:N/A|\d+[KMG]))*$")
+"""What ``-F +phys_addr,+data_page_size,+code_page_size`` prints after the last frame."""
 
 
 def is_frame(line: bytes) -> bool:
+    """Return whether a line is a frame of a call graph."""
     return _FRAME.fullmatch(line.strip(b"\n")) is not None
 
 
-def frame_follows(match: re.Match[bytes]) -> bool:
-    return _FRAME_FOLLOWS.match(match.string, match.end()) is not None
+def frame_follows(line: re.Match[bytes]) -> bool:
+    """Return whether the line after this one starts with an address."""
+    return _NEXT_LINE_IS_FRAME.match(line.string, line.end()) is not None
 
 
-def from_address(line: bytes) -> bytes:
-    """The line of a frame without the numbers that stand before its address."""
-    before = _BEFORE_FRAME.match(line)
-    return line[before.end() if before else 0 :].strip()
+def strip_leading_fields(frame_line: bytes) -> bytes:
+    """Remove the numeric fields that come before a frame's address."""
+    prefix = _BEFORE_ADDRESS.match(frame_line)
+    return frame_line[prefix.end() if prefix else 0 :].strip()
 
 
-def only_frame(rest: bytes, tracepoint: bool) -> bytes:
-    """The frame in the rest of a first line; empty where there is none."""
+def inline_frame(rest: bytes, in_tracepoint: bool) -> bytes:
+    """Return the frame in the rest of a header, or empty bytes if there is none."""
     rest = _DATA_SOURCE.sub(b"", rest)
-    if _NUMBERS.fullmatch(rest):
+    if _ONLY_NUMBERS.fullmatch(rest):
         return b""
-    before = _BEFORE_FRAME.match(rest) or (tracepoint and _BEFORE_TRACED_FRAME.search(rest))
-    if not before:
+    prefix = _BEFORE_ADDRESS.match(rest)
+    if prefix is None and in_tracepoint:
+        prefix = _BEFORE_ADDRESS_IN_PAYLOAD.search(rest)
+    if prefix is None:
         return b""
-    frame = PAGE.sub(b"", rest[before.end() :].partition(b" => ")[0].rstrip())
-    # The data of a tracepoint may look like a frame, but no object follows them.
+    frame, _, _branch_target = rest[prefix.end() :].partition(b" => ")
+    frame = PAGE_FIELDS.sub(b"", frame.rstrip())
+    # A payload can look like a frame, but only a real frame ends in an object.
     has_object = frame.endswith(b")") and (b"(/" in frame or b"([" in frame)
-    return frame if has_object or not tracepoint else b""
+    return frame if has_object or not in_tracepoint else b""

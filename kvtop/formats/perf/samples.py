@@ -1,7 +1,7 @@
-"""Adds up the samples that perf recorded, by event, and chooses the event that is shown.
+"""Aggregates perf's samples by event, and selects the event to show.
 
-An event is what made perf take a sample, such as ``cycles:u``: a number of CPU cycles in user
-space. The period of a sample is how many of them it stands for.
+An event is what makes perf take a sample, such as ``cycles:u`` (CPU cycles in user space). A
+sample's period is the number of those events that it stands for.
 """
 
 from __future__ import annotations
@@ -19,167 +19,205 @@ from kvtop.formats.units import SAMPLES_UNIT
 from kvtop.profile.scope import is_clock_event
 from kvtop.util.sanitize import safe_text
 
+_MIN_PERIOD_EVENNESS = 0.5
+"""Below this, counting samples gives a clearly different picture than counting events."""
+_PMU_EVENT = re.compile(r"[\w.-]+/(?![\w-]+=)([^/:]+)(?::(\w+))?/:?(\w*)")
+"""An event of a specific PMU, such as ``cpu_core/cycles/P``.
+
+Hybrid CPUs have one performance monitoring unit per kind of core, and record each event on both.
+"""
+
 
 @dataclass(slots=True)
 class EventTotals:
-    """The samples of one event, added up."""
+    """The aggregated samples of one event."""
 
     counts_by_thread: CountsByThread = field(default_factory=dict)
     samples: int = 0
-    periods: int = 0
-    squared_periods: int = 0
+    period_sum: int = 0
+    period_square_sum: int = 0
 
     @property
     def mean_period(self) -> float:
-        return self.periods / self.samples if self.samples else 0.0
+        """The mean number of events per sample."""
+        return self.period_sum / self.samples if self.samples else 0.0
 
     @property
-    def evenness(self) -> float:
-        """1 where all samples have the same period, nearly 0 where a few have almost all of it."""
-        return self.periods**2 / (self.samples * self.squared_periods or 1)
+    def period_evenness(self) -> float:
+        """Jain's fairness index: 1 if all periods are equal, near 0 if a few samples dominate."""
+        return self.period_sum**2 / (self.samples * self.period_square_sum or 1)
 
 
 class PerfSamples:
-    """Adds up samples in the time range of ``options``, and passes them on to ``sink``."""
+    """Aggregates the samples in the time range of ``options``, and forwards them to ``sink``."""
 
     def __init__(self, options: ReadOptions, sink: SampleSink | None) -> None:
         self.events: dict[str, EventTotals] = {}
         self._options = options
         self._sink = sink
-        self._start: float | None = None
-        """The time of the first sample, from which the range counts."""
-        self._first, self._last = inf, -inf
-        self._common_names: dict[str, str] = {}
-        """``cpu_core/cycles/P`` -> ``cycles``: one name for the event, whichever PMU counts it."""
+        self._time_origin: float | None = None
+        """The time of the first sample in the file, which the range is relative to."""
+        self._first_time, self._last_time = inf, -inf
+        self._merged_names: dict[str, str] = {}
+        """The name that each event is counted under: ``cycles`` for ``cpu_core/cycles/P``."""
+
+    @property
+    def seconds(self) -> float:
+        """The time from the first selected sample to the last."""
+        return max(self._last_time - self._first_time, 0.0)
 
     def add(self, samples: Sequence[StackSample]) -> None:
+        """Add the next batch of samples from the file."""
         if not samples:
             return
-        if self._start is None:
-            self._start = samples[0].time
-        samples = self._with_common_names(samples)
+        if self._time_origin is None:
+            self._time_origin = samples[0].time
+        samples = self._merge_pmus(samples)
         if self._options.has_range:
-            low, high = self._start + self._options.start, self._start + self._options.end
-            samples = [sample for sample in samples if low <= sample.time < high]
+            start = self._time_origin + self._options.start
+            end = self._time_origin + self._options.end
+            samples = [sample for sample in samples if start <= sample.time < end]
             if not samples:
                 return
         times = [sample.time for sample in samples]
-        self._first, self._last = min(self._first, *times), max(self._last, *times)
-        if self._sink is not None and max(times) > 0:  # else they have no times
+        self._first_time = min(self._first_time, *times)
+        self._last_time = max(self._last_time, *times)
+        has_timestamps = max(times) > 0
+        if self._sink is not None and has_timestamps:
             self._sink(list(samples))
         for event in dict.fromkeys(sample.event for sample in samples):
-            self._add_up(event, [sample for sample in samples if sample.event == event])
+            self._aggregate(event, [sample for sample in samples if sample.event == event])
 
-    def _add_up(self, event: str, samples: Sequence[StackSample]) -> None:
+    def choose_event(self, recorded_first: str = "") -> tuple[str, EventTotals]:
+        """Return the event to show, and its totals.
+
+        That is the event that the user asked for, else ``recorded_first`` (the first one in perf's
+        header), else the most informative one. Raises ProfileError if the user's event is missing.
+        """
+        if not self.events:
+            return "", EventTotals()
+        wanted = self._options.event
+        if wanted is None:
+            event = self._find_event(_without_pmu(recorded_first))
+            event = event or max(self.events, key=self._informativeness)
+        else:
+            event = self._find_event(wanted)
+            if event is None:
+                raise unknown_event_error(wanted, self.events)
+        return event, self.events[event]
+
+    def unit(self, event: str) -> str:
+        """Return the unit of an event's weights."""
+        return unit_of_event(event, self._weighs_by_period(event))
+
+    def notes(self, event: str) -> list[str]:
+        """Return what the user should know about the event that is shown."""
+        notes = []
+        if others := [name for name in self.events if name != event]:
+            notes.append(other_events_note(event, others))
+        if event and self._has_uneven_periods(event):
+            notes.append(
+                f"its samples stand for very different numbers of {event}: use --weight period to "
+                "count those, as perf report does"
+            )
+        pmu_events = [
+            original
+            for original, merged in self._merged_names.items()
+            if merged == event and original != event
+        ]
+        if len(pmu_events) > 1:
+            notes.append(f"{event} is the sum of {' and '.join(pmu_events)}; --event selects one")
+        return notes
+
+    def _aggregate(self, event: str, samples: Sequence[StackSample]) -> None:
         totals = self.events.setdefault(event, EventTotals())
         periods = [sample.period for sample in samples]
         totals.samples += len(samples)
-        totals.periods += sum(periods)
-        totals.squared_periods += sum(period * period for period in periods)
+        totals.period_sum += sum(periods)
+        totals.period_square_sum += sum(period * period for period in periods)
         keys = map(attrgetter("comm", "pid", "tid", "stack"), samples)
         weights = Counter[tuple[str, int, int, int]]()
-        if self._by_period(event):
+        if self._weighs_by_period(event):
             for key, period in zip(keys, periods, strict=True):
                 weights[key] += period
         else:
             weights.update(keys)
         for (comm, pid, tid, stack), weight in weights.items():
-            fold = totals.counts_by_thread.setdefault(Thread(comm, pid, tid), {})
-            fold[stack] = fold.get(stack, 0) + weight
+            counts = totals.counts_by_thread.setdefault(Thread(comm, pid, tid), {})
+            counts[stack] = counts.get(stack, 0) + weight
 
-    def _with_common_names(self, samples: Sequence[StackSample]) -> Sequence[StackSample]:
-        """Give an event that several PMUs count one name, unless the user chose one of them."""
-        for event in sorted(set(map(attrgetter("event"), samples)).difference(self._common_names)):
-            is_wanted = _is_of_pmu(event, self._options.event or "")
-            self._common_names[event] = event if is_wanted else _without_pmu(event)
-        if all(event == name for event, name in self._common_names.items()):
+    def _merge_pmus(self, samples: Sequence[StackSample]) -> Sequence[StackSample]:
+        """Give an event the same name on all PMUs, unless the user asked for a specific one."""
+        new_events = set(map(attrgetter("event"), samples)).difference(self._merged_names)
+        for event in sorted(new_events):
+            is_wanted = _matches_pmu(event, self._options.event or "")
+            self._merged_names[event] = event if is_wanted else _without_pmu(event)
+        if all(original == merged for original, merged in self._merged_names.items()):
             return samples
-        return [sample._replace(event=self._common_names[sample.event]) for sample in samples]
+        return [sample._replace(event=self._merged_names[sample.event]) for sample in samples]
 
-    @property
-    def seconds(self) -> float:
-        """The time from the first sample to the last."""
-        return max(self._last - self._first, 0.0)
-
-    def choose_event(self, recorded_first: str = "") -> tuple[str, EventTotals]:
-        """Return the event that is wanted, else the one that was recorded first, if that is known,
-        else the one with the most samples. Raises ProfileError if the wanted one is not there."""
-        wanted = self._options.event
-        if not self.events:
-            return "", EventTotals()
-        event = self._event_named(_without_pmu(recorded_first) if wanted is None else wanted)
-        if event is None and wanted is not None:
-            raise no_event(wanted, self.events)
-        event = event or max(self.events, key=self._rank)
-        return event, self.events[event]
-
-    def _rank(self, event: str) -> tuple[bool, int]:
-        """Events with several stacks come first, then those with the most samples."""
-        totals = self.events[event]
-        return len(
-            {stack for fold in totals.counts_by_thread.values() for stack in fold}
-        ) > 1, totals.samples
-
-    def _event_named(self, name: str) -> str | None:
+    def _find_event(self, name: str) -> str | None:
+        """Find an event by name. Modifiers such as ``:u`` may be missing on either side."""
         for event in self.events:
-            if name in (event, event.partition(":")[0]) or name.partition(":")[0] == event:
+            if name == _without_modifiers(event) or _without_modifiers(name) == event:
                 return event
-            if _is_of_pmu(event, name):
+            if _matches_pmu(event, name):
                 return event
         return None
 
-    def _by_period(self, event: str) -> bool:
-        return self._options.weight_by_period or _is_wait(event)
+    def _informativeness(self, event: str) -> tuple[bool, int]:
+        """Rank events that have several different stacks first, then by their number of samples."""
+        totals = self.events[event]
+        stacks = {stack for counts in totals.counts_by_thread.values() for stack in counts}
+        return len(stacks) > 1, totals.samples
 
-    def unit(self, event: str) -> str:
-        return unit_of_event(event, self._by_period(event))
+    def _weighs_by_period(self, event: str) -> bool:
+        return self._options.weight_by_period or _is_off_cpu(event)
 
-    def notes(self, event: str) -> list[str]:
-        notes = []
-        others = safe_text(", ".join(name for name in self.events if name != event), 400)
-        if others:
-            notes.append(f"only the event {event} is shown; --event chooses another ({others})")
-        if event and not self._by_period(event) and 0 < self.events[event].evenness < 0.5:
-            notes.append(
-                f"its samples stand for very different numbers of {event}: --weight period counts "
-                "those, as perf report does"
-            )
-        parts = [part for part, name in self._common_names.items() if name == event != part]
-        if len(parts) > 1:
-            notes.append(f"{event} is the sum of {' and '.join(parts)}; --event chooses one")
-        return notes
+    def _has_uneven_periods(self, event: str) -> bool:
+        if self._weighs_by_period(event):
+            return False
+        return 0 < self.events[event].period_evenness < _MIN_PERIOD_EVENNESS
 
 
-def no_event(wanted: str, events: Iterable[str]) -> ProfileError:
-    events_text = safe_text(", ".join(events), 400)
-    return ProfileError(f"There is no event {safe_text(wanted, 80)!r} in it; it has {events_text}.")
+def unknown_event_error(wanted: str, events: Iterable[str]) -> ProfileError:
+    """Return the error for an ``--event`` that a profile does not have."""
+    choices = safe_text(", ".join(events), 400)
+    return ProfileError(f"the profile has no event {safe_text(wanted, 80)!r}; it has {choices}.")
+
+
+def other_events_note(shown: str, others: Iterable[str]) -> str:
+    """Return the note that lists the events that are not shown."""
+    choices = safe_text(", ".join(others), 400)
+    return f"only the event {shown} is shown; --event selects another ({choices})"
 
 
 def unit_of_event(event: str, by_period: bool) -> str:
+    """Return the unit of an event's weights, when counting samples or periods."""
     if not by_period:
         return SAMPLES_UNIT
-    return "ns" if is_clock_event(event) or _is_wait(event) else event
+    return "ns" if is_clock_event(event) or _is_off_cpu(event) else event
 
 
-def _is_wait(event: str) -> bool:
-    """Whether perf record --off-cpu made the event: one sample for all the time of a stack."""
-    return event.partition(":")[0] == "offcpu-time"
+def _without_modifiers(event: str) -> str:
+    return event.partition(":")[0]
 
 
-def _is_of_pmu(event: str, name: str) -> bool:
-    """Whether ``name`` is ``cpu_core``, ``cpu_core/cycles/`` or the whole of such an event."""
+def _is_off_cpu(event: str) -> bool:
+    """Return whether an event is from ``perf record --off-cpu``, which has one sample per stack."""
+    return _without_modifiers(event) == "offcpu-time"
+
+
+def _matches_pmu(event: str, name: str) -> bool:
+    """Return whether ``name`` is the event, or a prefix of it such as ``cpu_core``."""
     return event == name or (name != "" and event.startswith(name.rstrip("/") + "/"))
 
 
-_EVENT_OF_PMU = re.compile(r"[\w.-]+/(?![\w-]+=)([^/:]+)(?::(\w+))?/:?(\w*)")
-"""An event of one PMU, such as ``cpu_core/cycles/P``: hybrid processors have two kinds of cores,
-each with counters (a performance monitoring unit) of its own."""
-
-
 def _without_pmu(event: str) -> str:
-    """Return ``cycles`` for ``cpu_core/cycles/P``, but keep the scope of ``cycles:u``."""
-    match = _EVENT_OF_PMU.fullmatch(event)
+    """Return ``cycles`` for ``cpu_core/cycles/P``. A restriction to ``:u`` or ``:k`` is kept."""
+    match = _PMU_EVENT.fullmatch(event)
     if match is None:
         return event
-    scope = {"u", "k"} & {*(match[2] or ""), *match[3]}
-    return f"{match[1]}:{scope.pop()}" if len(scope) == 1 else match[1]
+    name, inner_modifiers, outer_modifiers = match.groups(default="")
+    privilege_levels = {"u", "k"}.intersection(inner_modifiers + outer_modifiers)
+    return f"{name}:{privilege_levels.pop()}" if len(privilege_levels) == 1 else name

@@ -1,4 +1,4 @@
-"""The boxes of an SVG flamegraph: which are wide enough to be drawn, where, in which colour."""
+"""Lays out and colors the boxes of an SVG flamegraph."""
 
 from __future__ import annotations
 
@@ -11,109 +11,153 @@ from zlib import crc32
 
 from kvtop.profile.categories import Category, category
 from kvtop.profile.frames import Frame
-from kvtop.profile.tree import CallTree
+from kvtop.profile.tree import ROOT, CallTree
 
-SHADES = 8
-_Range = tuple[int, int]
-_Page = tuple[int, int, int]
-# Hues in degrees, then (saturation, lightness from, lightness to) in % for light and dark pages.
-_HUES: dict[Category, tuple[_Range, _Page, _Page]] = {
-    Category.APPLICATION: ((30, 46), (86, 66, 77), (62, 25, 34)),
-    Category.LIBRARY: ((204, 220), (64, 70, 81), (46, 27, 37)),
-    Category.KERNEL: ((268, 284), (60, 73, 83), (40, 35, 45)),
-    Category.INTERPRETER: ((146, 172), (26, 74, 82), (20, 32, 39)),
-    Category.UNSYMBOLIZED: ((220, 230), (8, 72, 79), (7, 33, 39)),
-    Category.GROUP: ((220, 220), (10, 84, 88), (8, 24, 28)),
+_SHADES = 8
+"""The number of colors per category."""
+
+
+class _Tone(NamedTuple):
+    """HSL values in percent."""
+
+    saturation: int
+    min_lightness: int
+    max_lightness: int
+
+
+class _Palette(NamedTuple):
+    hues: tuple[int, int]
+    """The first and the last hue, in degrees."""
+    light: _Tone
+    dark: _Tone
+
+
+_PALETTES = {
+    Category.APPLICATION: _Palette((30, 46), light=_Tone(86, 66, 77), dark=_Tone(62, 25, 34)),
+    Category.LIBRARY: _Palette((204, 220), light=_Tone(64, 70, 81), dark=_Tone(46, 27, 37)),
+    Category.KERNEL: _Palette((268, 284), light=_Tone(60, 73, 83), dark=_Tone(40, 35, 45)),
+    Category.INTERPRETER: _Palette((146, 172), light=_Tone(26, 74, 82), dark=_Tone(20, 32, 39)),
+    Category.UNSYMBOLIZED: _Palette((220, 230), light=_Tone(8, 72, 79), dark=_Tone(7, 33, 39)),
+    Category.GROUP: _Palette((220, 220), light=_Tone(10, 84, 88), dark=_Tone(8, 24, 28)),
 }
 
 
 class SvgBox(NamedTuple):
-    """``frame`` is an index into the profile's frames."""
+    """The position and width of a box, in units of weight."""
 
     frame: int
+    """An index into the call tree's ``frames``."""
     depth: int
     weight_on_left: int
     weight: int
 
 
-def boxes_of(profile: CallTree, min_weight: float) -> list[SvgBox]:
-    """Lay out every node that weighs at least ``min_weight``, parents before children."""
-    total, own, depth, frame = profile.total, profile.self_weight, profile.depth, profile.frame
-    # A box begins after the own weight of all nodes before it. The own weight of its ancestors is
-    # on their right side, so that it is subtracted: if main has 5 samples of its own, read 1 and
-    # write 3, both called by main, then write begins at 5 + 1 - 5 = 1.
-    before = list(accumulate(own, initial=0))
-    above = [0] * (max(depth) + 2)
-    """Depth -> the own weight of the ancestors of the next box there."""
+def layout_boxes(tree: CallTree, min_weight: float) -> list[SvgBox]:
+    """Return a box for every node with at least ``min_weight``, in depth-first order."""
+    totals, self_weights, depths, frames = tree.total, tree.self_weight, tree.depth, tree.frame
+    # A box starts after the self weight of all earlier nodes, except its ancestors, whose self
+    # weight is drawn to the right of their children. If main has a self weight of 5 and calls read
+    # (1) and write (3), then write starts at 5 + 1 - 5 = 1.
+    weight_before = list(accumulate(self_weights, initial=0))
+    ancestor_weight_at_depth = [0] * (max(depths) + 2)
     boxes = []
-    for node in [node for node, weight in enumerate(total) if weight >= min_weight]:
-        level = depth[node]
-        boxes.append(SvgBox(frame[node], level, before[node] - above[level], total[node]))
-        above[level + 1] = above[level] + own[node]
+    for node in [node for node, total in enumerate(totals) if total >= min_weight]:
+        depth = depths[node]
+        ancestor_weight = ancestor_weight_at_depth[depth]
+        boxes.append(
+            SvgBox(frames[node], depth, weight_before[node] - ancestor_weight, totals[node])
+        )
+        ancestor_weight_at_depth[depth + 1] = ancestor_weight + self_weights[node]
     return boxes
 
 
-def boxes_without(left_out: Sequence[bool], profile: CallTree, min_weight: float) -> list[SvgBox]:
-    """Lay out a profile without some frames, whose time counts for their callers.
+def layout_visible_boxes(
+    tree: CallTree, is_hidden: Sequence[bool], min_weight: float
+) -> list[SvgBox]:
+    """Like `layout_boxes`, but merge hidden frames into their callers.
 
-    ``left_out`` says for each frame whether it is one of them. Narrow boxes are skipped with all
-    above them: that takes a fraction of the time of a second tree.
+    ``is_hidden`` has an entry for each of the tree's ``frames``. Narrow subtrees are never visited,
+    so this is much faster than building a second tree.
     """
-    total, frame = profile.total, profile.frame
-    ends = profile.ends
+    totals = tree.total
+    if totals[ROOT] < min_weight:
+        return []
     boxes = []
-    pending = [(SvgBox(frame[0], 0, 0, total[0]), [0])] if total[0] >= min_weight else []
+    # A box can stand for several nodes, which differ only in the hidden frames on their paths.
+    pending = [(SvgBox(tree.frame[ROOT], 0, 0, totals[ROOT]), [ROOT])]
     while pending:
         box, nodes = pending.pop()
         boxes.append(box)
-        children: dict[int, list[int]] = {}
-        # Grows in the loop: what a frame that is left out called, counts as called by its caller.
-        for node in nodes:
-            child, end = node + 1, ends[node]
-            while child < end:
-                index = frame[child]
-                if left_out[index]:
-                    nodes.append(child)
-                else:
-                    children.setdefault(index, []).append(child)
-                child = ends[child]
+        children = _visible_children(tree, nodes, is_hidden)
         weight_on_left = box.weight_on_left
-        for index in sorted(children):
-            members = children[index]
-            weight = sum([total[node] for node in members])
+        for frame in sorted(children):
+            weight = sum([totals[node] for node in children[frame]])
             if weight >= min_weight:
-                pending.append((SvgBox(index, box.depth + 1, weight_on_left, weight), members))
+                child_box = SvgBox(frame, box.depth + 1, weight_on_left, weight)
+                pending.append((child_box, children[frame]))
             weight_on_left += weight
     return boxes
 
 
+def _visible_children(
+    tree: CallTree, nodes: list[int], is_hidden: Sequence[bool]
+) -> dict[int, list[int]]:
+    """Return the nearest visible descendants of some nodes, by frame index."""
+    children: dict[int, list[int]] = {}
+    parents = nodes.copy()
+    while parents:
+        for child in tree.children(parents.pop()):
+            frame = tree.frame[child]
+            if is_hidden[frame]:
+                parents.append(child)
+            else:
+                children.setdefault(frame, []).append(child)
+    return children
+
+
 def shade(frame: Frame) -> int:
-    return crc32(frame.symbol.encode("utf-8", "replace")) % SHADES
+    """Return a frame's shade within its category. A name has the same shade in every file."""
+    return crc32(frame.symbol.encode("utf-8", "replace")) % _SHADES
 
 
 def fill_class(frame: Frame) -> str:
-    return f"k{category(frame):d}s{shade(frame)}"
+    """Return the CSS class that gives a frame its color."""
+    return _class_name(category(frame), shade(frame))
+
+
+def legend_class(frame_category: Category) -> str:
+    """Return the CSS class of a category's swatch in the legend."""
+    return _class_name(frame_category, 3)
 
 
 @cache
 def stylesheet() -> str:
-    light = "\n".join(_rules({kind: (hues, page) for kind, (hues, page, _) in _HUES.items()}))
-    dark = "\n".join(_rules({kind: (hues, page) for kind, (hues, _, page) in _HUES.items()}))
-    return f"{light}\n@media screen and (prefers-color-scheme: dark){{\n{dark}\n}}\n"
+    """Return the CSS rules of all fill classes, for the light and the dark theme."""
+    light, dark = [], []
+    for frame_category, palette in _PALETTES.items():
+        light += _css_rules(frame_category, palette.hues, palette.light)
+        dark += _css_rules(frame_category, palette.hues, palette.dark)
+    return "\n".join([*light, "@media screen and (prefers-color-scheme: dark){", *dark, "}\n"])
 
 
-def _rules(pages: dict[Category, tuple[_Range, _Page]]) -> list[str]:
-    return [
-        f".k{kind:d}s{shade},.k{kind:d}s{shade}>rect{{fill:{_colour(hues, page, shade)}}}"
-        for kind, (hues, page) in pages.items()
-        for shade in range(SHADES)
-    ]
+def _class_name(frame_category: Category, shade: int) -> str:
+    return f"k{frame_category:d}s{shade}"
 
 
-def _colour(hues: _Range, page: _Page, shade: int) -> str:
-    (first, last), (saturation, low, high) = hues, page
-    hue = first + (last - first) * shade / (SHADES - 1)
-    # Neighbouring hues get distant lightness, so that siblings stand apart.
-    lightness = low + (high - low) * (shade * 3 % SHADES) / (SHADES - 1)
-    rgb = colorsys.hls_to_rgb(hue / 360, lightness / 100, saturation / 100)
-    return "#" + "".join(f"{round(255 * part):02x}" for part in rgb)
+def _css_rules(frame_category: Category, hues: tuple[int, int], tone: _Tone) -> list[str]:
+    rules = []
+    for shade in range(_SHADES):
+        name = _class_name(frame_category, shade)
+        rules.append(f".{name},.{name}>rect{{fill:{_color(hues, tone, shade)}}}")
+    return rules
+
+
+def _color(hues: tuple[int, int], tone: _Tone, shade: int) -> str:
+    first_hue, last_hue = hues
+    hue = first_hue + (last_hue - first_hue) * shade / (_SHADES - 1)
+    # Shuffle the lightness, so that shades with similar hues are still easy to tell apart.
+    lightness_step = shade * 3 % _SHADES
+    lightness_range = tone.max_lightness - tone.min_lightness
+    lightness = tone.min_lightness + lightness_range * lightness_step / (_SHADES - 1)
+    rgb = colorsys.hls_to_rgb(hue / 360, lightness / 100, tone.saturation / 100)
+    return "#" + "".join(f"{round(255 * channel):02x}" for channel in rgb)

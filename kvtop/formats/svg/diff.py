@@ -1,28 +1,30 @@
-"""The differential flamegraph as one offline SVG file: red where there is more, blue where less.
+"""Writes a differential flamegraph as SVG: increases are red, and decreases are blue.
 
-The page is that of `kvtop.formats.svg.write` with a second weight in every node; opened
-again, it is the
-difference of the two. Two kinds are drawn: two profiles, where changes within the band of noise
-stay pale, and a "net" profile, whose weights are differences already and so have no noise that is
-known.
+The file is like that of `kvtop.formats.svg.write`, with a second weight for every node. There are
+two variants:
+
+- `write_svg_diff` compares two profiles. Changes that may be sampling noise stay pale.
+- `write_svg_delta` draws a profile whose weights are already differences. Its noise is unknown.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
+from operator import add
 
-from kvtop.formats.differences import fallen_and_risen
-from kvtop.formats.svg.boxes import boxes_of
+from kvtop.formats.differences import decreases_and_increases
+from kvtop.formats.svg.boxes import layout_boxes
 from kvtop.formats.svg.static import Page, min_drawn_weight
 from kvtop.formats.svg.write import (
-    PLAIN,
+    DEFAULT_VIEW,
+    NOTE_SEPARATOR,
     SvgMeta,
     SvgView,
-    document,
-    notes_of,
-    profile_json,
-    safe_frames,
-    safe_meta,
+    embedded_profile,
+    footer_notes,
+    render_document,
+    sanitize_meta,
+    sanitize_tree,
 )
 from kvtop.formats.units import SAMPLES_UNIT
 from kvtop.profile.diff import (
@@ -36,12 +38,13 @@ from kvtop.profile.diff import (
     color_level,
 )
 from kvtop.profile.stacks import StackTable
-from kvtop.profile.tree import CallTree, Groups
+from kvtop.profile.tree import ROOT, CallTree, Groups
 from kvtop.util.formatting import amount
 from kvtop.util.sanitize import safe_text
 
-_MIN_RATIO_OF_RATES_TO_MENTION = 1.05
-_WORDS_OF_STEPS = {
+_NOTABLE_SAMPLING_RATIO = 1.05
+"""The footer mentions it if one side was sampled at least this much faster than the other."""
+_LEGEND_BY_LEVEL = {
     -3: "half or less",
     -2: "a fifth less",
     -1: "less",
@@ -54,42 +57,43 @@ _WORDS_OF_STEPS = {
 
 @dataclass(frozen=True, slots=True)
 class DiffMeta:
-    """What is compared: names of both sides, the seconds that each covers (0: unknown).
-
-    With seconds on both sides the page can compare rates as well as shares; ``normalise`` says
-    which it begins with. With 99 samples a second before and 49.5 after, ``sampling`` is 2: then 10
-    seconds after count as 5. ``net`` is one profile of differences, see `write_svg_delta`.
-    """
+    """Describes the two sides of a comparison."""
 
     before: str = "before"
     after: str = "after"
     seconds: tuple[float, float] = (0.0, 0.0)
+    """The duration of each side, or 0 if unknown. Comparing rates needs both."""
     normalise: Normalise = "share"
+    """The normalization that the flamegraph opens with."""
     sampling: float = 1.0
-    net: bool = False
+    """The sampling frequency before, divided by the frequency after."""
+    is_delta: bool = False
+    """Whether the sides are the decreases and increases of one delta profile."""
 
     @property
     def safe_names(self) -> tuple[str, str]:
+        """The sanitized names of both sides."""
         return safe_text(self.before, 200), safe_text(self.after, 200)
 
     @property
-    def exposures(self) -> tuple[float, float]:
-        """The seconds of both sides, as if sampled alike."""
-        return self.seconds[0], self.seconds[1] / self.sampling
-
-    @property
-    def timed(self) -> bool:
+    def has_durations(self) -> bool:
         """Whether rates can be compared."""
         return min(self.seconds) > 0
 
+    @property
+    def effective_seconds(self) -> tuple[float, float]:
+        """The durations at equal sampling frequencies: 10 s at half the frequency count as 5 s."""
+        return self.seconds[0], self.seconds[1] / self.sampling
 
-def write_svg_delta(groups: Groups, table: StackTable, meta: SvgMeta, view: SvgView = PLAIN) -> str:
-    """Write a profile whose weights are differences: what fell is blue, what rose is red, and boxes
-    are as wide as both together."""
-    fell, rose = fallen_and_risen(groups)
-    # With a second on each side amounts are compared, and not shares.
-    diff = DiffMeta("fell", "rose", (1.0, 1.0), "time", net=True)
-    return write_svg_diff(fell, rose, table, meta, diff, view)
+
+def write_svg_delta(
+    groups: Groups, table: StackTable, meta: SvgMeta, view: SvgView = DEFAULT_VIEW
+) -> str:
+    """Return the SVG file of a delta profile. A box's width is its decreases plus its increases."""
+    decreases, increases = decreases_and_increases(groups)
+    # Normalizing by equal durations compares the absolute amounts instead of shares.
+    diff = DiffMeta("decreases", "increases", (1.0, 1.0), "time", is_delta=True)
+    return write_svg_diff(decreases, increases, table, meta, diff, view)
 
 
 def write_svg_diff(
@@ -98,110 +102,123 @@ def write_svg_diff(
     table: StackTable,
     meta: SvgMeta,
     diff: DiffMeta,
-    view: SvgView = PLAIN,
+    view: SvgView = DEFAULT_VIEW,
 ) -> str:
-    """Write a difference as an SVG file; both sides are folds by group, weighed in
-    ``meta.unit``."""
-    safe = safe_meta(meta)
-    # Changes within the band, in standard errors, may be noise; 0 where noise is not known.
-    band = MIN_Z if safe.unit == SAMPLES_UNIT and not diff.net else 0.0
-    # The whole profile, which the file keeps; what is drawn leaves frames out, by the view.
-    old_tree, new_tree = map(safe_frames, aligned_trees(before, after, table))
-    seconds = diff.exposures
-    sides = Side({0: old_tree.total[0]}, seconds[0]), Side({0: new_tree.total[0]}, seconds[1])
-    normalise: Normalise = diff.normalise if diff.timed else "share"
-    notes = _net_notes(safe, sides) if diff.net else _notes(safe, sides, diff, band)
+    """Return the SVG file that compares two profiles, both in ``meta.unit``.
+
+    The boxes are as wide as they are in ``after``.
+    """
+    meta = sanitize_meta(meta)
+    has_known_noise = meta.unit == SAMPLES_UNIT and not diff.is_delta
+    min_z = MIN_Z if has_known_noise else 0.0
+    normalise: Normalise = diff.normalise if diff.has_durations else "share"
+
+    # The file embeds the complete trees. The static page shows them as the view asks for.
+    before_tree, after_tree = map(sanitize_tree, aligned_trees(before, after, table))
+    totals = before_tree.total[ROOT], after_tree.total[ROOT]
+    notes = _delta_notes(meta, *totals) if diff.is_delta else _diff_notes(meta, totals, diff, min_z)
     drawn_trees = aligned_trees(before, after, table, view.hides, view.callers)
-    old_drawn, new_drawn = map(safe_frames, drawn_trees)
-    drawn = _sum(old_drawn, new_drawn) if diff.net else new_drawn
-    min_weight = min_drawn_weight(drawn.total[0])
-    scale = Comparator(*sides, normalise)
-    changes = [
-        scale.change(old, new)
-        for old, new, weight in zip(old_drawn.total, new_drawn.total, drawn.total, strict=True)
-        if weight >= min_weight
-    ]
+    drawn_before, drawn_after = map(sanitize_tree, drawn_trees)
+    widths = _sum_of_trees(drawn_before, drawn_after) if diff.is_delta else drawn_after
+    min_weight = min_drawn_weight(widths.total[ROOT])
+
+    seconds = diff.effective_seconds
+    sides = Side({ROOT: totals[0]}, seconds[0]), Side({ROOT: totals[1]}, seconds[1])
+    comparator = Comparator(*sides, normalise)
+    box_styles = []
+    for node, width in enumerate(widths.total):
+        if width >= min_weight:
+            change = comparator.change(drawn_before.total[node], drawn_after.total[node])
+            if diff.is_delta:
+                tooltip = _delta_tooltip(change, meta.unit)
+            else:
+                tooltip = _diff_tooltip(change, normalise, min_z)
+            box_styles.append((_css_class(color_level(change, min_z)), tooltip))
+
     page = Page(
-        drawn.frames,
-        boxes_of(drawn, min_weight),
-        drawn.total[0],
-        title=safe.title,
-        unit=safe.unit,
+        widths.frames,
+        layout_boxes(widths, min_weight),
+        widths.total[ROOT],
+        title=meta.title,
+        unit=meta.unit,
         notes=notes,
         inverted=view.inverted,
-        paint=[  # One for each box, in their order.
-            (
-                step_class(color_level(change, band)),
-                _net_text(change, safe.unit) if diff.net else _figures(change, normalise, band),
-            )
-            for change in changes
-        ],
-        legend=legend(band),
+        box_styles=box_styles,
+        legend=_legend(min_z),
     )
-    data = profile_json(new_tree, safe, notes, view)
-    data["before"] = old_tree.self_weight
-    data["diff"] = _diff_json(diff, normalise, band)
-    return document(page, data)
+    profile = embedded_profile(after_tree, meta, notes, view)
+    profile["before"] = before_tree.self_weight
+    profile["diff"] = _diff_settings(diff, normalise, min_z)
+    return render_document(page, profile)
 
 
-def _diff_json(diff: DiffMeta, normalise: Normalise, band: float) -> dict[str, object]:
+def _diff_settings(diff: DiffMeta, normalise: Normalise, min_z: float) -> dict[str, object]:
+    """Return what flamegraph.js needs to compute the changes itself."""
     return {
         "names": diff.safe_names,
-        "seconds": diff.exposures if diff.timed else None,
+        "seconds": diff.effective_seconds if diff.has_durations else None,
         "scale": 1 / diff.sampling,
         "rates": normalise == "time",
-        "band": band,
-        "fewest": MIN_SAMPLES,
-        "legend": legend(band),
-        "net": diff.net,
+        "minZ": min_z,
+        "minSamples": MIN_SAMPLES,
+        "legend": _legend(min_z),
+        "isDelta": diff.is_delta,
     }
 
 
-def step_class(step: int) -> str:
-    return f"less{-step}" if step < 0 else f"more{step}" if step else "same"
+def _css_class(level: int) -> str:
+    if level == 0:
+        return "same"
+    return f"more{level}" if level > 0 else f"less{-level}"
 
 
-def legend(band: float) -> list[tuple[str, str]]:
-    words = _WORDS_OF_STEPS if band else _WORDS_OF_STEPS | {0: "the same"}
-    return [(step_class(step), text) for step, text in words.items()]
+def _legend(min_z: float) -> list[tuple[str, str]]:
+    texts = _LEGEND_BY_LEVEL if min_z else _LEGEND_BY_LEVEL | {0: "unchanged"}
+    return [(_css_class(level), text) for level, text in texts.items()]
 
 
-def _sum(before: CallTree, after: CallTree) -> CallTree:
-    own = [a + b for a, b in zip(before.self_weight, after.self_weight, strict=True)]
-    total = [a + b for a, b in zip(before.total, after.total, strict=True)]
-    return replace(before, self_weight=own, total=total)
+def _sum_of_trees(first: CallTree, second: CallTree) -> CallTree:
+    """Add the weights of two aligned trees."""
+    self_weights = list(map(add, first.self_weight, second.self_weight))
+    return replace(first, self_weight=self_weights, total=list(map(add, first.total, second.total)))
 
 
-def _net_text(change: Change, unit: str) -> str:
+def _delta_tooltip(change: Change, unit: str) -> str:
     delta = change.after - change.before
-    return f"{'+' if delta > 0 else ''}{amount(delta, unit)}"
+    return f"+{amount(delta, unit)}" if delta > 0 else amount(delta, unit)
 
 
-def _net_notes(meta: SvgMeta, sides: tuple[Side, Side]) -> list[str]:
-    fell, rose = (amount(side.weight, meta.unit) for side in sides)
-    net = amount(sides[1].weight - sides[0].weight, meta.unit)
-    first, *others = notes_of(meta, f"{net}: {rose} more, {fell} less")
-    return [first, "red: more  ·  blue: less  ·  as wide as both together", *others]
-
-
-def _figures(change: Change, normalise: Normalise, band: float) -> str:
-    unit, times = ("%", 100) if normalise == "share" else ("/s", 1)
-    rates = [f"{times * rate:.2f} {unit}" for rate in (change.before_rate, change.after_rate)]
-    text = f"{change.before:,} → {change.after:,}, {rates[0]} → {rates[1]}"
-    return text if not band or change.significant(band) else f"{text}, may be noise"
-
-
-def _notes(meta: SvgMeta, sides: tuple[Side, Side], diff: DiffMeta, band: float) -> list[str]:
-    weights = [
-        f"{name} ({amount(side.weight, meta.unit)}" + (f" of {seconds:.3g} s)" if seconds else ")")
-        for name, side, seconds in zip(diff.safe_names, sides, diff.seconds, strict=True)
-    ]
-    meaning = "red: more after than before  ·  blue: less"
-    if not 1 / _MIN_RATIO_OF_RATES_TO_MENTION < diff.sampling < _MIN_RATIO_OF_RATES_TO_MENTION:
-        meaning += f"  ·  allowed for: after was sampled {1 / diff.sampling:.3g} times as often"
-    if band:
-        meaning += f"  ·  pale: within the noise, |z| ≤ {band:.2f} (99.9 %)"
+def _diff_tooltip(change: Change, normalise: Normalise, min_z: float) -> str:
+    if normalise == "share":
+        rates = f"{change.before_rate:.2%} → {change.after_rate:.2%}"
     else:
-        meaning += f"  ·  {meta.unit} are no counts: what is noise is not known"
-    first, *others = notes_of(meta, " → ".join(weights))
-    return [first, meaning, *others]
+        rates = f"{change.before_rate:.2f}/s → {change.after_rate:.2f}/s"
+    text = f"{change.before:,} → {change.after:,}, {rates}"
+    if min_z and not change.significant(min_z):
+        return f"{text}, may be noise"
+    return text
+
+
+def _delta_notes(meta: SvgMeta, decrease: int, increase: int) -> list[str]:
+    net, more, less = (
+        amount(total, meta.unit) for total in (increase - decrease, increase, decrease)
+    )
+    summary, *other_notes = footer_notes(meta, f"{net}: {more} more, {less} less")
+    explanation = NOTE_SEPARATOR.join(("red: more", "blue: less", "width: the sum of both"))
+    return [summary, explanation, *other_notes]
+
+
+def _diff_notes(meta: SvgMeta, totals: tuple[int, int], diff: DiffMeta, min_z: float) -> list[str]:
+    sides = []
+    for name, total, seconds in zip(diff.safe_names, totals, diff.seconds, strict=True):
+        duration = f" in {seconds:.3g} s" if seconds else ""
+        sides.append(f"{name} ({amount(total, meta.unit)}{duration})")
+    explanation = ["red: more than before", "blue: less"]
+    if not 1 / _NOTABLE_SAMPLING_RATIO < diff.sampling < _NOTABLE_SAMPLING_RATIO:
+        explanation.append(f"adjusted: after was sampled {1 / diff.sampling:.3g} times as often")
+    if min_z:
+        explanation.append(f"pale: within the noise, |z| ≤ {min_z:.2f} (99.9%)")
+    else:
+        explanation.append(f"the noise is unknown, because the weights are {meta.unit}")
+    summary, *other_notes = footer_notes(meta, " → ".join(sides))
+    return [summary, NOTE_SEPARATOR.join(explanation), *other_notes]

@@ -1,100 +1,154 @@
 "use strict";
-// Draws the flamegraph from the profile in <metadata>: zoom, search, callers, light and dark.
-// All text goes in as text nodes; nothing is fetched.
+// Draws an interactive flamegraph from the profile that write.py embeds in <metadata>.
+// Names in the profile are untrusted, so they are only ever inserted as text nodes.
+// Nothing is loaded from the network.
 (() => {
-  const NS = "http://www.w3.org/2000/svg", HTML = "http://www.w3.org/1999/xhtml";
-  const ROW = 18, PAD = 12, MIN_WIDTH = 0.4, BUTTON = 24;
-  const KEYS = "keys: / search  ·  n N next and previous match  ·  arrows, enter, esc: walk, zoom, back  ·  "
-    + "0 reset  ·  c copy name  ·  i upside down  ·  r by function  ·  a hide start-up  ·  t theme";
-  const DIFF_KEYS = "  ·  w widths of before or after  ·  p shares or rates";
-  const VIEWS = ["icicle", "callers", "glue", "program", "old", "rates"];
-  const KINDS = ["Python", "native", "kernel", "interpreter glue", "unknown", ""];
-  const CATEGORIES = ["application", "library", "kernel", "interpreter", "unsymbolized", ""];
-  const GLUE = 3, GROUP = 5;
-  const svg = document.documentElement.localName === "svg"
-    ? document.documentElement : document.querySelector("svg.kvtop");
-  const whole = svg === document.documentElement;
+  const SVG_NAMESPACE = "http://www.w3.org/2000/svg";
+  const HTML_NAMESPACE = "http://www.w3.org/1999/xhtml";
+
+  // Sizes in pixels. static.py uses the same ones.
+  const MARGIN = 12;
+  const ROW_HEIGHT = 18;
+  const BUTTON_HEIGHT = 24;
+  const BUTTON_GAP = 6;
+  const MIN_BOX_WIDTH = 0.4;
+
+  const KEY_HELP = "keys: / search  ·  n N next, previous match  ·  arrows select  ·  enter zoom  ·  "
+    + "esc back  ·  0 reset  ·  c copy name  ·  i icicle  ·  r reverse  ·  a hide startup  ·  t theme";
+  const DIFF_KEY_HELP = "  ·  w widths of before or after  ·  p shares or rates";
+
+  // Indexed by FrameKind (profile/frames.py) and Category (profile/categories.py).
+  const KIND_NAMES = ["managed", "native", "kernel", "interpreter", "unsymbolized", ""];
+  const CATEGORY_NAMES = ["application", "library", "kernel", "interpreter", "unsymbolized", ""];
+  const KIND_INTERPRETER = 3;
+  const KIND_GROUP = 5;
+  const CATEGORY_INTERPRETER = 3;
+
+  const NO_NODE = -1;
+
+  // ---- The profile ----
+
+  // The SVG is either a document of its own or inlined in an HTML report.
+  const isStandalone = document.documentElement.localName === "svg";
+  const svg = isStandalone ? document.documentElement : document.querySelector("svg.kvtop");
   const profile = JSON.parse(svg.querySelector("metadata").textContent);
   const meta = profile.meta;
-  const view = profile.view ?? {};
   const diff = profile.diff ?? null;
-  const opened = { icicle: !!view.inverted, callers: !!view.callers, glue: !!view.show_interpreter,
-    program: view.show_runtime === false, old: false, rates: !!diff?.rates };
-  const state = {
-    ...opened, theme: "", zoom: 0, selected: -1, pattern: "", hover: -1,
-  };
+  const comparesTwoProfiles = diff !== null && !diff.isDelta;
 
-  // ---- the profile ----
+  // Frames are sorted by name. The last one is the root's.
+  const frames = profile.frames.map(([symbol, object, kind, file, line, shade, isRuntime, category]) =>
+    ({ symbol, object, kind, file, line, shade, isRuntime, category }));
+  const ROOT_FRAME = frames.length - 1;
   const stacks = readStacks(profile);
-  const hasGlue = profile.frames.some((f) => f[2] === GLUE);
-  const hasPlumbing = profile.frames.some((f) => f[6] && f[2] !== GLUE);
-  let tree = [];
-  let search = { hits: null, weight: 0, bad: false };
+  const hasInterpreterFrames = frames.some((frame) => frame.kind === KIND_INTERPRETER);
+  const hasStartupFrames = frames.some((frame) => frame.isRuntime && frame.kind !== KIND_INTERPRETER);
 
+  // The options that can be toggled. Their names are also button IDs, and appear in the URL.
+  const initialOptions = {
+    icicle: profile.view.inverted,
+    reverse: profile.view.callers,
+    interpreter: profile.view.show_interpreter,
+    hideStartup: !profile.view.show_runtime,
+    widthBefore: false,
+    rates: diff?.rates ?? false,
+  };
+  const OPTION_NAMES = Object.keys(initialOptions);
+
+  // `zoomed`, `selected` and `hovered` are indexes into `nodes`.
+  const state = {
+    ...initialOptions, theme: "", pattern: "", zoomed: 0, selected: NO_NODE, hovered: NO_NODE,
+  };
+  let nodes = [];
+  let search = { matches: null, weight: 0, isInvalid: false };
+
+  // Converts the depth-first columns of profile/tree.py back into stacks.
   function readStacks({ depth, frame, self, before = [] }) {
-    const found = [], path = [];
-    for (let i = 0; i < depth.length; i++) {
-      path.length = depth[i];
-      if (depth[i]) path[depth[i] - 1] = frame[i];
-      if (self[i] || before[i]) found.push([path.slice(), self[i], before[i] ?? 0]);
+    const result = [];
+    const path = [];
+    for (let node = 0; node < depth.length; node++) {
+      path.length = depth[node];
+      if (depth[node] > 0) path[depth[node] - 1] = frame[node];
+      if (self[node] || before[node]) {
+        result.push({ path: path.slice(), weight: self[node], weightBefore: before[node] ?? 0 });
+      }
     }
-    return found;
+    return result;
   }
 
-  // Frames are numbered in name order, so sorting siblings by number sorts them by name.
+  // Returns the nodes of the call tree for the current options. The root is first, and every node
+  // comes after its parent.
   function buildTree() {
-    const root = { frame: profile.frames.length - 1, parent: null, depth: 0, self: 0, total: 0,
-      selfWas: 0, was: 0, below: null, children: [] };
-    const nodes = [root];
-    const shown = profile.frames.map((f) => (f[2] === GLUE ? state.glue : !(state.program && f[6])));
-    for (const [stack, weight, before] of stacks) {
-      let path = stack.filter((f) => shown[f]);
-      if (state.callers) {
-        // What stacks are grouped by stays at the root.
-        const groups = path.findIndex((f) => profile.frames[f][2] !== GROUP);
-        const cut = groups < 0 ? path.length : groups;
-        path = [...path.slice(0, cut), ...path.slice(cut).reverse()];
-      }
+    const tree = [];
+    function addNode(frame, parent) {
+      const node = {
+        id: tree.length, frame, parent, depth: parent ? parent.depth + 1 : 0,
+        self: 0, total: 0, selfBefore: 0, totalBefore: 0, childByFrame: null, children: [],
+      };
+      tree.push(node);
+      return node;
+    }
+
+    const root = addNode(ROOT_FRAME, null);
+    const isVisible = frames.map(isFrameVisible);
+    for (const { path, weight, weightBefore } of stacks) {
+      const visiblePath = path.filter((frame) => isVisible[frame]);
       let node = root;
       node.total += weight;
-      node.was += before;
-      for (const f of path) {
-        node.below ??= new Map();
-        let child = node.below.get(f);
+      node.totalBefore += weightBefore;
+      for (const frame of state.reverse ? reverseBelowGroups(visiblePath) : visiblePath) {
+        node.childByFrame ??= new Map();
+        let child = node.childByFrame.get(frame);
         if (!child) {
-          child = { frame: f, parent: node, depth: node.depth + 1, self: 0, total: 0,
-            selfWas: 0, was: 0, below: null, children: [] };
-          node.below.set(f, child);
-          nodes.push(child);
+          child = addNode(frame, node);
+          node.childByFrame.set(frame, child);
         }
         node = child;
         node.total += weight;
-        node.was += before;
+        node.totalBefore += weightBefore;
       }
       node.self += weight;
-      node.selfWas += before;
+      node.selfBefore += weightBefore;
     }
-    nodes.forEach((node, id) => {
-      node.id = id;
-      if (node.below) node.children = [...node.below.values()].sort((a, b) => a.frame - b.frame);
-      node.below = null;
-    });
-    return nodes;
+    for (const node of tree) {
+      if (node.childByFrame) {
+        // Sorting by frame index is sorting by name.
+        node.children = [...node.childByFrame.values()].sort((a, b) => a.frame - b.frame);
+        node.childByFrame = null;
+      }
+    }
+    return tree;
   }
 
-  // What boxes are as wide as: in a diff the weights after, or those before, of differences both.
-  const size = (node) => (diff?.net ? node.was + node.total : state.old ? node.was : node.total);
+  function isFrameVisible(frame) {
+    if (frame.kind === KIND_INTERPRETER) return state.interpreter;
+    return !(state.hideStartup && frame.isRuntime);
+  }
 
-  function pathOf(node) {
+  // Reverses a stack, but keeps the process or thread that it is grouped under at the root.
+  function reverseBelowGroups(path) {
+    const firstFunction = path.findIndex((frame) => frames[frame].kind !== KIND_GROUP);
+    if (firstFunction < 0) return path;
+    return [...path.slice(0, firstFunction), ...path.slice(firstFunction).reverse()];
+  }
+
+  // Returns the weight that determines the width of a node's box.
+  function drawnWeight(node) {
+    if (diff?.isDelta) return node.totalBefore + node.total;
+    return state.widthBefore ? node.totalBefore : node.total;
+  }
+
+  function pathTo(node) {
     const path = [];
-    for (; node; node = node.parent) path.unshift(node);
+    for (let ancestor = node; ancestor; ancestor = ancestor.parent) path.unshift(ancestor);
     return path;
   }
 
-  function find(frames) {
-    let node = tree[0];
-    for (const f of frames) {
-      const child = node.children.find((c) => c.frame === f);
+  // Follows a path of frames from the root for as long as it exists.
+  function findNode(path) {
+    let node = nodes[0];
+    for (const frame of path) {
+      const child = node.children.find((candidate) => candidate.frame === frame);
       if (!child) break;
       node = child;
     }
@@ -102,735 +156,875 @@
   }
 
   function runSearch() {
-    search = { hits: null, weight: 0, bad: false };
+    search = { matches: null, weight: 0, isInvalid: false };
     if (!state.pattern) return;
-    let pattern;
+    let regex;
     try {
-      pattern = new RegExp(state.pattern, /[A-Z]/.test(state.pattern) ? "" : "i");
+      // The search ignores case unless the pattern contains a capital letter.
+      regex = new RegExp(state.pattern, /[A-Z]/.test(state.pattern) ? "" : "i");
     } catch {
-      search.bad = true;
+      search.isInvalid = true;
       return;
     }
-    const match = profile.frames.map((f) => pattern.test(f[0]));
-    match[profile.frames.length - 1] = false;
-    const inside = new Uint8Array(tree.length);
-    search.hits = new Uint8Array(tree.length);
-    for (const node of tree) {
-      const within = node.parent ? inside[node.parent.id] : 0;
-      const hit = match[node.frame];
-      if (hit) {
-        search.hits[node.id] = 1;
-        if (!within) search.weight += size(node);
+    const frameMatches = frames.map((frame) => regex.test(frame.symbol));
+    frameMatches[ROOT_FRAME] = false;
+    search.matches = new Uint8Array(nodes.length);
+    // A match inside another match must not add its weight a second time.
+    const isCounted = new Uint8Array(nodes.length);
+    for (const node of nodes) {
+      if (node.parent) isCounted[node.id] = isCounted[node.parent.id];
+      if (frameMatches[node.frame]) {
+        search.matches[node.id] = 1;
+        if (!isCounted[node.id]) search.weight += drawnWeight(node);
+        isCounted[node.id] = 1;
       }
-      inside[node.id] = within || hit ? 1 : 0;
     }
   }
 
-  // ---- figures and names ----
-  const number = (n) => n.toLocaleString("en-US");
-  const percent = (part, all) => (all ? (100 * part / all).toFixed(2) : "0.00") + " %";
-  // kvtop/formatting.py has the same in Python.
-  const COARSER = { ns: ["us", 1000], us: ["ms", 1000], ms: ["s", 1000],
-    bytes: ["KiB", 1024], KiB: ["MiB", 1024], MiB: ["GiB", 1024] };
-  function weight(n) {
-    let unit = meta.unit;
-    const [, whole, parts] = /^(.+)\/(\d+)$/.exec(unit) ?? [];
-    if (parts) return `${(n / parts).toLocaleString("en-US", { maximumSignificantDigits: 12 })} ${whole}`;
-    for (let step; Math.abs(n) >= 100000 && COARSER[unit]; n = Math.floor((n + step / 2) / step))
-      [unit, step] = COARSER[unit];
-    return `${number(n)} ${n === 1 && unit === "samples" ? "sample" : unit}`;
-  }
+  // ---- Formatting ----
 
-  // ---- what changed (kvtop/profile/diff.py has the same in Python) ----
-  function change(before, after) {
-    const { was, total } = tree[0];
-    const [oneSize, twoSize] = state.rates ? diff.seconds : [was, total];
-    const one = oneSize ? before / oneSize : 0, two = twoSize ? after / twoSize : 0;
-    let z = 0;
-    if (oneSize && twoSize) {
-      const pooled = (before + after) / (oneSize + twoSize);
-      const surprise = (seen, expected) => (seen ? seen * Math.log(seen / expected) : 0);
-      let ratio = surprise(before, pooled * oneSize) + surprise(after, pooled * twoSize);
-      if (!state.rates)
-        ratio += surprise(was - before, (1 - pooled) * was)
-          + surprise(total - after, (1 - pooled) * total);
-      z = Math.sign(two - one) * Math.sqrt(Math.max(0, 2 * ratio));
-    }
-    return { before, after, one, two, z };
-  }
+  const formatNumber = (value) => value.toLocaleString("en-US");
+  const formatPercent = (part, total) => `${(total ? 100 * part / total : 0).toFixed(2)}%`;
+  const joinParts = (parts) => parts.filter(Boolean).join(" · ");
 
-  const isChange = ({ before, after, one, two, z }) => (diff.band
-    ? Math.abs(z) > diff.band && Math.max(before, after) >= diff.fewest : one !== two);
-
-  function stepClass(node) {
-    const c = change(node.was, node.total);
-    if (!isChange(c)) return "same";
-    const small = Math.min(c.one, c.two), great = Math.max(c.one, c.two);
-    const ratio = small > 0 ? great / small : 2;
-    return (c.two > c.one ? "more" : "less") + (ratio >= 2 ? 3 : ratio >= 1.25 ? 2 : 1);
-  }
-
-  function changeText(before, after) {
-    if (diff.net)
-      return [(after > before ? "+" : "") + weight(after - before),
-        `${weight(after)} more, ${weight(before)} less`];
-    const c = change(before, after);
-    const rate = (r) => (state.rates ? r.toPrecision(3) + " /s" : (100 * r).toFixed(2) + " %");
-    const delta = c.two - c.one;
-    const size = state.rates ? Math.abs(delta).toPrecision(3) + " /s"
-      : (100 * Math.abs(delta)).toFixed(2) + " points";
-    const parts = [`${rate(c.one)} → ${rate(c.two)}`, (delta < 0 ? "−" : "+") + size];
-    if (c.one > 0) parts.push("×" + (c.two / c.one).toPrecision(3));
-    else if (c.two > 0) parts.push("new");
-    if (diff.band)
-      parts.push(isChange(c) ? `z ${c.z < 0 ? "−" : "+"}${Math.abs(c.z).toFixed(1)}` : "may be noise");
-    return [parts.join(" · "), `${number(before)} → ${weight(after)}`];
-  }
-
-  function place(f) {
-    const [, object, , file, line] = profile.frames[f];
-    if (file) return line ? `${file}:${line}` : file;
-    return object;
-  }
-
-  // Names are shortened as kvtop/profile/labels.py does it, which tells the order.
-  const OPERATOR = new RegExp(String.raw`\boperator(\(\)|\[\]|\s(new|delete)(\[\])?`
-    + String.raw`|\s?(->\*?|<=>|<<=?|>>=?|[<>]=?|[^\w\s()<>\[\]{}]+))(\s(?=<))?`, "g");
-  const SUFFIX = new RegExp(String.raw`((\.(cold|isra|part|constprop|lto_priv|llvm)(\.\d+)?)+|@@?[\w.]+`
-    + String.raw`|\s?\[clone [^\]]*\]|\s\[[^\]]*\])+$`);
-  const BEFORE = /^(__(x64|ia32|arm64)_(?=sys_)|__GI_+|__Pyx_(?=Py)|_+)/, ENDS = 14;
-  const CLOSING = { "<": ">", "(": ")", "{": "}", "[": "]" }, ASIDE = "()<>[] ", END = "\uE007";
-  const aside = (name) => name.replace(OPERATOR, (text) => [...text.trimEnd()].map((c) =>
-    ASIDE.includes(c) ? String.fromCharCode(0xE000 + ASIDE.indexOf(c)) : c).join("") + END);
-  const restored = (name) => name.replace(/[\uE000-\uE007]/g, (c) => ASIDE[c.charCodeAt(0) - 0xE000] ?? "");
-
-  function topLevel(name) {
-    const places = [];
-    for (let at = 0, depth = 0; at < name.length; at++)
-      if (name[at] in CLOSING) depth++;
-      else if (depth && ">)}]".includes(name[at])) depth--;
-      else if (!depth) places.push(at);
-    return places;
-  }
-
-  function endOfGroup(name, start) {
-    for (let at = start, depth = 0; at < name.length; at++)
-      if (name[at] === name[start]) depth++;
-      else if (name[at] === CLOSING[name[start]] && name[at - 1] !== "-" && !--depth) return at + 1;
-    return 0;
-  }
-
-  function withoutGroups(name, openings) {
-    let kept = "";
-    for (let at = 0; at < name.length; at++) {
-      const end = at && openings.includes(name[at]) && /[\p{L}\p{N}_~>\uE007]/u.test(name[at - 1])
-        && endOfGroup(name, at);
-      if (end) at = end - 1;
-      else kept += name[at];
-    }
-    return kept;
-  }
-
-  function bareName(symbol, openings) {
-    const name = aside(symbol).replace(/\(anonymous namespace\)::|\[abi:\w+\]/g, "")
-      .replace(/::h[0-9a-f]{16}$/, "").replace(SUFFIX, "");
-    let bare = withoutGroups(name, openings).replace(/(\s(const|volatile|noexcept|&&?))+$/, "");
-    if (bare !== name && openings === "(<")
-      bare = bare.slice(Math.max(...topLevel(" " + bare).filter((at) => !at || bare[at - 1] === " ")));
-    return bare.trim() || symbol;
-  }
-
-  function tails(bare) {
-    return topLevel(bare).filter((at) => /[./]/.test(bare[at]) || (at && bare.startsWith("::", at - 1)))
-      .map((at) => bare.slice(at + 1))
-      .filter((tail) => tail && !/^([<{.:]|(func)?\d+(\W|$))/.test(tail));
-  }
-
-  // No half of a character that JavaScript counts as two.
-  const shorten = (symbol, room) => shortened(symbol, room).replace(/\p{Cs}/gu, "");
-
-  function shortened(symbol, room) {
-    if (symbol.length <= room) return symbol;
-    if (room < 2) return "";
-    const bare = bareName(symbol, "(<"), plain = bare.replaceAll(".<locals>", "");
-    const ever = [bareName(symbol, "("), bare, plain, ...tails(plain)].map(restored).filter(Boolean);
-    const shorter = ever.find((name) => name.length <= room)
-      ?? (ever[ever.length - 1].replace(BEFORE, "") || ever[ever.length - 1]);
-    if (shorter.length <= room) return shorter;
-    if (room < ENDS) return shorter.slice(0, room - 1) + "…";
-    const left = room >> 1;
-    return shorter.slice(0, left) + "…" + shorter.slice(shorter.length - (room - left - 1));
-  }
-
-  // Letters of a label of so many columns: some scripts take two of them each.
-  const WIDE = /[\u1100-\u115F\u2E80-\uA4CF\uAC00-\uD7A3\uF900-\uFAFF\uFE30-\uFE6F\uFF00-\uFF60]/g;
-  const lettersOf = (symbol, columns) => {
-    const wide = symbol.match(WIDE)?.length ?? 0;
-    return wide ? Math.floor(columns * symbol.length / (symbol.length + wide)) : columns;
+  // The same as `amount` in util/formatting.py.
+  const MAX_AMOUNT_PER_UNIT = 100000;
+  const COARSER_UNIT = {
+    ns: ["us", 1000], us: ["ms", 1000], ms: ["s", 1000],
+    bytes: ["KiB", 1024], KiB: ["MiB", 1024], MiB: ["GiB", 1024],
   };
-
-  // ---- drawing ----
-  function make(name, attributes, parent, text) {
-    const element = document.createElementNS(NS, name);
-    for (const key in attributes) element.setAttribute(key, attributes[key]);
-    if (text !== undefined) element.textContent = text;
-    if (parent) parent.appendChild(element);
-    return element;
-  }
-
-  // The advance of a letter, as the font is another on every system; 0 where nothing is shown yet.
-  function measure() {
-    const probe = make("text", {}, svg, "0".repeat(100));
-    const advance = Math.ceil(probe.getComputedTextLength()) / 100;
-    probe.remove();
-    return advance || 7.23;
-  }
-
-  if (whole) {
-    document.title = meta.title;
-    // Or a phone lays the page out as wide as a desk's, and shows it small.
-    const phone = document.createElementNS(HTML, "meta");
-    phone.name = "viewport";
-    phone.content = "width=device-width";
-    svg.append(phone);
-  }
-  for (const old of svg.querySelectorAll(".static")) old.remove();
-  const CHAR = measure(), NOTE = 0.92 * CHAR;
-  const back = make("rect", { class: "back", width: "100%", height: "100%" }, svg);
-  const graph = make("g", { id: "graph" }, svg);
-  const foot = make("g", { id: "foot" }, svg);
-  const head = make("g", { id: "head" }, svg);
-  const headBack = make("rect", { class: "back", x: 0, y: 0 }, head);
-  const title = make("text", { id: "title", class: "title", x: PAD, y: 25 }, head, meta.title);
-  const said = { "aria-live": "polite" };
-  const details = make("text", { id: "details", class: "details", x: PAD, ...said }, head);
-  const matched = make("text", { id: "matched", class: "matched", ...said }, head);
-  const tools = make("g", { id: "tools" }, head);
-  const tip = make("g", { id: "tip", visibility: "hidden" }, svg);
-  const tipBack = make("rect", { rx: 5 }, tip);
-  const tipText = make("text", {}, tip);
-
-  const holder = make("foreignObject", { x: 0, y: 0, height: BUTTON }, tools);
-  const input = document.createElementNS(HTML, "input");
-  input.id = "search";
-  input.type = "search";
-  input.placeholder = "search (regex)  /";
-  input.setAttribute("aria-label", "search frames by regular expression");
-  input.spellcheck = false;
-  holder.appendChild(input);
-  const buttons = [
-    button("reset", "show all", "end zoom and search (0)", reset),
-    button("invert", "upside down", "root at the other end (i)", () => toggle("icicle")),
-    button("callers", "by function", "functions that ran first, their callers on them (r)",
-      () => toggle("callers")),
-  ];
-  if (hasGlue) {
-    buttons.push(button("glue", "interpreter", "show the interpreter's own frames (g)",
-      () => toggle("glue")));
-  }
-  if (hasPlumbing) {
-    buttons.push(button("program", "hide start-up", "without start-up and event loop (a)",
-      () => toggle("program")));
-  }
-  if (diff && !diff.net) {
-    buttons.push(button("old", "width: before", "boxes as wide as they were before (w)",
-      () => toggle("old")));
-    if (diff.seconds) {
-      buttons.push(button("rates", "per second", "weights a second instead of shares (p)",
-        () => toggle("rates")));
+  function formatWeight(weight) {
+    let unit = meta.unit;
+    const [, baseUnit, divisor] = /^(.+)\/(\d+)$/.exec(unit) ?? [];
+    if (divisor) {
+      const value = (weight / divisor).toLocaleString("en-US", { maximumSignificantDigits: 12 });
+      return `${value} ${baseUnit}`;
     }
-  }
-  buttons.push(button("theme", "light page", "light or dark page (t)", switchTheme));
-
-  function button(id, label, hint, act) {
-    const name = `${label}: ${hint}`;
-    const group = make("g", { id, class: "button", tabindex: 0, role: "button", "aria-label": name },
-      tools);
-    const width = Math.ceil(label.length * CHAR) + 18;
-    make("title", {}, group, hint);
-    make("rect", { width, height: BUTTON, rx: 4 }, group);
-    make("text", { x: width / 2, y: 16, "text-anchor": "middle" }, group, label);
-    group.addEventListener("click", act);
-    group.addEventListener("keydown", (event) => {
-      if (event.key === "Enter" || event.key === " ") {
-        event.preventDefault();
-        event.stopPropagation();
-        act();
-      }
-    });
-    return { group, width };
-  }
-
-  const buttonsWidth = buttons.reduce((sum, { width: wide }) => sum + wide + 6, 0);
-  let width = 0, height = 0, top = 0, boxes = new Map();
-
-  function plan() {
-    // Rows of [node, x0, x1]; ancestors of the zoomed node span everything.
-    const zoomed = tree[state.zoom];
-    const span = width - 2 * PAD;
-    const rows = pathOf(zoomed).map((node) => [[node, 0, span]]);
-    let level = rows[rows.length - 1];
-    const scale = size(zoomed) ? span / size(zoomed) : 0;
-    while (level.length) {
-      const next = [];
-      for (const [node, left] of level) {
-        let x = left;
-        for (const child of node.children) {
-          const end = x + size(child) * scale;
-          if (end - x >= MIN_WIDTH) next.push([child, x, end]);
-          x = end;
-        }
-      }
-      if (next.length) rows.push(next);
-      level = next;
+    while (Math.abs(weight) >= MAX_AMOUNT_PER_UNIT && COARSER_UNIT[unit]) {
+      const [coarserUnit, step] = COARSER_UNIT[unit];
+      weight = Math.floor((weight + step / 2) / step);
+      unit = coarserUnit;
     }
-    return rows;
+    return weight === 1 && unit === "samples" ? "1 sample" : `${formatNumber(weight)} ${unit}`;
   }
 
-  function draw() {
-    const frame = (whole ? document.documentElement : svg.parentElement).clientWidth || innerWidth;
-    width = Math.max(320, frame);
-    // The title needs room as well.
-    const narrow = width < 760 || width < buttonsWidth + 400;
-    const rows = plan();
-    const room = rows.length * ROW;
-    const { wide: toolsWidth, high: toolsHeight } = layTools();
-    tools.setAttribute("transform",
-      narrow ? `translate(${PAD} 38)` : `translate(${width - PAD - toolsWidth} 9)`);
-    const detailsY = narrow ? 58 + toolsHeight : 50;
-    details.setAttribute("y", detailsY);
-    matched.setAttribute("x", width - PAD);
-    matched.setAttribute("y", narrow ? 25 : detailsY);
-    fit(title, meta.title, narrow ? width - 2 * PAD : width - toolsWidth - 4 * PAD);
-    top = detailsY + 14;
-    headBack.setAttribute("width", width);
-    headBack.setAttribute("height", top - 4);
-    const footHeight = drawFoot(top + room + 12);
-    height = top + room + 12 + footHeight;
-    const full = whole ? Math.max(height, innerHeight) : height;
-    svg.setAttribute("width", width);
-    svg.setAttribute("height", full);
-    svg.setAttribute("viewBox", `0 0 ${width} ${full}`);
-    drawBoxes(rows, room);
-    hover(-1);
-    follow();
+  function formatLocation({ object, file, line }) {
+    if (!file) return object;
+    return line ? `${file}:${line}` : file;
   }
 
-  function fit(element, text, room) {
-    element.textContent = text;
-    let letters = Math.floor(text.length * room / element.getComputedTextLength());
-    while (letters > 0 && letters < text.length && element.getComputedTextLength() > room)
-      element.textContent = text.slice(0, --letters) + "…";
-  }
-
-  function layTools() {
-    const room = width - 2 * PAD;
-    // Where there is no room for all in one row, as on a phone, the field has the first.
-    const wraps = buttonsWidth + 150 > room;
-    const field = wraps ? room : Math.min(190, room - buttonsWidth);
-    holder.setAttribute("width", field);
-    let x = field + 6, y = 0;
-    for (const { group, width: wide } of buttons) {
-      if (x + wide > room) {
-        x = 0;
-        y += BUTTON + 6;
-      }
-      group.setAttribute("transform", `translate(${x} ${y})`);
-      x += wide + 6;
-    }
-    for (const [id, on] of [["invert", state.icicle], ["callers", state.callers],
-      ["glue", state.glue], ["program", state.program], ["old", state.old], ["rates", state.rates]]) {
-      const group = tools.querySelector("#" + id);
-      if (!group) continue;
-      group.classList.toggle("on", on);
-      group.setAttribute("aria-pressed", on);
-    }
-    tools.querySelector("#reset").classList.toggle("off", !state.zoom && !state.pattern);
-    tools.querySelector("#theme text").textContent = isDark() ? "light page" : "dark page";
-    return { wide: x - 6, high: y + BUTTON };
-  }
-
-  function drawBoxes(rows, room) {
-    const fresh = document.createDocumentFragment();
-    boxes = new Map();
-    const faded = tree[state.zoom].depth;
-    rows.forEach((row, at) => {
-      const y = top + (state.icicle ? at * ROW : room - (at + 1) * ROW);
-      for (const [node, x0, x1] of row) {
-        const [symbol, object, kind, file, line, shade, , category] = profile.frames[node.frame];
-        const wide = Math.max(x1 - x0 - (x1 - x0 > 3 ? 0.8 : 0), 0.3);
-        const classes = ["box", diff ? stepClass(node) : "k" + category + "s" + shade];
-        if (at < faded) classes.push("above");
-        if (node.id === state.selected) classes.push("selected");
-        const group = make("g", { class: classes.join(" ") }, fresh);
-        group.node = node.id;
-        make("rect", { x: (PAD + x0).toFixed(2), y, width: wide.toFixed(2), height: ROW - 1,
-          rx: wide > 6 ? 2 : 0 }, group);
-        const letters = lettersOf(symbol, Math.floor((wide - 6) / CHAR));
-        const label = letters < 3 ? "" : shorten(symbol, letters);
-        if (label) {
-          const text = make("text", { x: (PAD + x0 + 4).toFixed(2), y: y + 12.5 }, group, label);
-          const where = line ? `${object}:${line}` : object;
-          if (label === symbol && file && letters >= symbol.length + 2 + where.length)
-            make("tspan", { class: "where", dx: 10 }, text, where);
-        }
-        boxes.set(node.id, group);
-      }
-    });
-    graph.replaceChildren(fresh);
-    markHits();
-  }
-
-  function markHits() {
-    const { hits } = search;
-    for (const [id, { classList }] of boxes) {
-      classList.toggle("hit", !!hits && !!hits[id]);
-      classList.toggle("miss", !!hits && !hits[id]);
-    }
-    matched.textContent = search.bad ? "not a regular expression"
-      : search.hits ? `matched ${percent(search.weight, size(tree[0]))}` : "";
-    matched.classList.toggle("bad", search.bad);
-    input.classList.toggle("bad", search.bad);
-  }
-
-  function drawFoot(y) {
-    foot.replaceChildren();
-    const kinds = [...new Set(profile.frames.map((f) => f[7]))].filter((k) => CATEGORIES[k]).sort();
-    const colours = diff ? diff.legend
-      : kinds.filter((k) => k !== GLUE || state.glue).map((k) => [`k${k}s3`, CATEGORIES[k]]);
-    let x = PAD, row = y;
-    for (const [fill, words] of colours) {
-      const wide = 16 + words.length * NOTE + 18;
-      if (x > PAD && x + wide > width) {
-        x = PAD;
-        row += 17;
-      }
-      make("rect", { class: fill, x, y: row + 2, width: 11, height: 11, rx: 2 }, foot);
-      make("text", { x: x + 16, y: row + 12, class: "note" }, foot, words);
-      x += wide;
-    }
-    let line = row + 32;
-    const letters = Math.max(20, Math.floor((width - 2 * PAD) / NOTE));
-    for (const text of [...profile.notes, KEYS + (diff && !diff.net ? DIFF_KEYS : "")]) {
-      const style = text.startsWith(KEYS) ? "note keys" : "note";
-      for (const part of wrap(text, letters)) {
-        make("text", { x: PAD, y: line, class: style }, foot, part);
-        line += 15;
-      }
-    }
-    return line - y;
-  }
-
-  // Lines of at most so many letters; they end between two parts or words where they can.
-  function wrap(text, most) {
+  // Breaks text into lines of at most `maxLength` characters, preferably at a separator or space.
+  function wrap(text, maxLength) {
     const lines = [];
-    while (text.length > most) {
-      const cut = [text.lastIndexOf("·", most), text.lastIndexOf(" ", most), most]
-        .find((at) => at > most / 3);
-      lines.push(text.slice(0, cut).trimEnd());
-      text = text.slice(cut).replace(/^[\s·]+/, "");
+    while (text.length > maxLength) {
+      const candidates = [text.lastIndexOf("·", maxLength), text.lastIndexOf(" ", maxLength), maxLength];
+      const end = candidates.find((index) => index > maxLength / 3);
+      lines.push(text.slice(0, end).trimEnd());
+      text = text.slice(end).replace(/^[\s·]+/, "");
     }
     return [...lines, text];
   }
 
-  // The head stays in sight while a tall graph scrolls.
-  function follow() {
-    if (whole) head.setAttribute("transform", `translate(0 ${Math.max(0, scrollY)})`);
+  // ---- Differences. profile/diff.py explains the statistics. ----
+
+  function computeChange(before, after) {
+    const root = nodes[0];
+    // Each side is normalized by its duration or by its total weight.
+    const [sizeBefore, sizeAfter] = state.rates ? diff.seconds : [root.totalBefore, root.total];
+    const rateBefore = sizeBefore ? before / sizeBefore : 0;
+    const rateAfter = sizeAfter ? after / sizeAfter : 0;
+    let z = 0;
+    if (sizeBefore && sizeAfter) {
+      const pooled = (before + after) / (sizeBefore + sizeAfter);
+      const term = (observed, expected) => (observed ? observed * Math.log(observed / expected) : 0);
+      let logRatio = term(before, pooled * sizeBefore) + term(after, pooled * sizeAfter);
+      if (!state.rates) {
+        logRatio += term(sizeBefore - before, (1 - pooled) * sizeBefore)
+          + term(sizeAfter - after, (1 - pooled) * sizeAfter);
+      }
+      z = Math.sign(rateAfter - rateBefore) * Math.sqrt(Math.max(0, 2 * logRatio));
+    }
+    return { before, after, rateBefore, rateAfter, z };
   }
 
-  // ---- what the pointer and the keys do ----
-  function describe(node) {
-    const zoomed = tree[state.zoom];
-    const all = tree[0].total;
-    const name = profile.frames[node.frame][0];
-    if (diff) {
-      const [now, counts] = changeText(node.was, node.total);
-      const [own, ownCounts] = changeText(node.selfWas, node.self);
-      const self = node.self || node.selfWas ? [`self ${own}`, `self ${ownCounts}`] : ["self 0"];
-      return [name, now, counts, ...self,
-        [KINDS[profile.frames[node.frame][2]], place(node.frame)].filter(Boolean).join(" · ")];
-    }
-    const total = [weight(node.total), `${percent(node.total, all)} of all`];
-    if (state.zoom && node.depth > zoomed.depth) {
-      const above = shorten(profile.frames[zoomed.frame][0], 32);
-      total.push(`${percent(node.total, zoomed.total)} of ${above}`);
-    }
-    const self = [`self ${weight(node.self)}`, `${percent(node.self, all)} of all`];
-    if (node.parent && node.parent.parent)
-      self.push(`total is ${percent(node.total, node.parent.total)} of its parent's`);
-    const code = [KINDS[profile.frames[node.frame][2]], place(node.frame)];
-    return [name, ...[total, self, code].map((parts) => parts.filter(Boolean).join(" · "))];
+  // If the noise is unknown, every change counts.
+  function isSignificant({ before, after, rateBefore, rateAfter, z }) {
+    if (!diff.minZ) return rateBefore !== rateAfter;
+    return Math.abs(z) > diff.minZ && Math.max(before, after) >= diff.minSamples;
   }
 
-  function hover(id, event) {
-    if (state.hover >= 0) boxes.get(state.hover)?.classList.remove("hover");
-    state.hover = id;
-    details.textContent = "";
-    const shown = id >= 0 ? id : state.selected >= 0 && boxes.has(state.selected)
-      ? state.selected : state.zoom;
-    const node = tree[shown];
-    if (!shown) {
-      // The foot has all of it.
-      const note = profile.notes[0], room = Math.floor((width - 2 * PAD) / CHAR);
-      details.textContent = note.length > room ? note.slice(0, room - 1) + "…" : note;
-      tip.setAttribute("visibility", "hidden");
-      return;
-    }
-    const [name, total] = describe(node);
-    const letters = Math.floor((width - 2 * PAD) / CHAR) - (matched.textContent.length + 2);
-    const figures = " · " + total;
-    // A name that is read from right to left does not turn the figures round.
-    make("tspan", { class: "subject" }, details, shorten(name, Math.max(8, letters - figures.length)));
-    details.append(figures);
-    if (id < 0 || !event) {
-      tip.setAttribute("visibility", "hidden");
-      if (id >= 0) boxes.get(id)?.classList.add("hover");
-      return;
-    }
-    boxes.get(id)?.classList.add("hover");
-    showTip(node, event);
+  // The same as `color_level` in profile/diff.py.
+  function changeClass(node) {
+    const change = computeChange(node.totalBefore, node.total);
+    if (!isSignificant(change)) return "same";
+    const direction = change.rateAfter > change.rateBefore ? "more" : "less";
+    const ratio = Math.max(change.rateBefore, change.rateAfter)
+      / Math.min(change.rateBefore, change.rateAfter);
+    if (ratio >= 2) return `${direction}3`;
+    return ratio >= 1.25 ? `${direction}2` : `${direction}1`;
   }
 
-  function showTip(node, event) {
-    const most = Math.max(20, Math.min(92, Math.floor((width - 40) / CHAR)));
-    const [name, ...figures] = describe(node);
-    const lines = [];
-    for (let at = 0; at < name.length && lines.length < 6; at += most)
-      lines.push([name.slice(at, at + most), "name"]);
-    for (const text of figures)
-      for (const part of wrap(text, most)) lines.push([part, ""]);
-    tipText.replaceChildren();
-    lines.forEach(([text, style], at) => {
-      make("tspan", { x: 10, y: 19 + at * 17, class: style }, tipText, text);
+  // Returns two lines: the change, and the weights that it is computed from.
+  function describeChange(before, after) {
+    if (diff.isDelta) {
+      const net = (after > before ? "+" : "") + formatWeight(after - before);
+      return [net, `${formatWeight(after)} more, ${formatWeight(before)} less`];
+    }
+    const change = computeChange(before, after);
+    const { rateBefore, rateAfter, z } = change;
+    const sign = (value) => (value < 0 ? "−" : "+");
+    const formatRate = (rate, shareUnit = "%") =>
+      (state.rates ? `${rate.toPrecision(3)}/s` : (100 * rate).toFixed(2) + shareUnit);
+    const delta = rateAfter - rateBefore;
+    const parts = [
+      `${formatRate(rateBefore)} → ${formatRate(rateAfter)}`,
+      sign(delta) + formatRate(Math.abs(delta), " points"),
+    ];
+    if (rateBefore > 0) parts.push(`×${(rateAfter / rateBefore).toPrecision(3)}`);
+    else if (rateAfter > 0) parts.push("new");
+    if (diff.minZ) {
+      parts.push(isSignificant(change) ? `z ${sign(z)}${Math.abs(z).toFixed(1)}` : "may be noise");
+    }
+    return [joinParts(parts), `${formatNumber(before)} → ${formatWeight(after)}`];
+  }
+
+  // ---- Shortening names. profile/labels.py explains the rules; a test compares the two. ----
+
+  const OPERATOR = new RegExp(String.raw`\boperator(\(\)|\[\]|\s(new|delete)(\[\])?`
+    + String.raw`|\s?(->\*?|<=>|<<=?|>>=?|[<>]=?|[^\w\s()<>\[\]{}]+))(\s(?=<))?`, "g");
+  const SUFFIX = new RegExp(String.raw`((\.(cold|isra|part|constprop|lto_priv|llvm)(\.\d+)?)+|@@?[\w.]+`
+    + String.raw`|\s?\[clone [^\]]*\]|\s\[[^\]]*\])+$`);
+  const PREFIX = /^(__(x64|ia32|arm64)_(?=sys_)|__GI_+|__Pyx_(?=Py)|_+)/;
+  const CXX_NOISE = /\(anonymous namespace\)::|\[abi:\w+\]/g;
+  const RUST_HASH = /::h[0-9a-f]{16}$/;
+  const QUALIFIERS = /(\s(const|volatile|noexcept|&&?))+$/;
+  const ANONYMOUS_PART = /^([<{.:]|(func)?\d+(\W|$))/;
+  const END_OF_IDENTIFIER = /[\p{L}\p{N}_~>\uE007]/u;
+  const CLOSING_BRACKETS = { "<": ">", "(": ")", "{": "}", "[": "]" };
+  const MIN_WIDTH_FOR_BOTH_ENDS = 14;
+
+  // The brackets in `operator()` or `operator<` do not enclose anything. While a name is processed,
+  // they are replaced with private-use characters, and one more marks the end of the operator.
+  const MASKED_CHARACTERS = "()<>[] ";
+  const FIRST_MASK = 0xE000;
+  const END_OF_OPERATOR = "\uE007";
+
+  function maskOperators(name) {
+    function mask(character) {
+      const index = MASKED_CHARACTERS.indexOf(character);
+      return index < 0 ? character : String.fromCharCode(FIRST_MASK + index);
+    }
+    return name.replace(OPERATOR, (operator) =>
+      [...operator.trimEnd()].map(mask).join("") + END_OF_OPERATOR);
+  }
+
+  function unmaskOperators(name) {
+    return name.replace(/[\uE000-\uE007]/g, (mask) =>
+      MASKED_CHARACTERS[mask.charCodeAt(0) - FIRST_MASK] ?? "");
+  }
+
+  // Returns the indexes of the characters that are not inside brackets.
+  function topLevelIndexes(name) {
+    const indexes = [];
+    let depth = 0;
+    for (let index = 0; index < name.length; index++) {
+      if (name[index] in CLOSING_BRACKETS) depth++;
+      else if (depth === 0) indexes.push(index);
+      else if (">)}]".includes(name[index])) depth--;
+    }
+    return indexes;
+  }
+
+  // Returns the index after the bracket that closes the one at `start`, or null.
+  function endOfGroup(name, start) {
+    const opening = name[start];
+    let depth = 0;
+    for (let index = start; index < name.length; index++) {
+      if (name[index] === opening) {
+        depth++;
+      } else if (name[index] === CLOSING_BRACKETS[opening] && name[index - 1] !== "-") {
+        depth--;
+        if (depth === 0) return index + 1;
+      }
+    }
+    return null;
+  }
+
+  function dropArgumentLists(name, brackets) {
+    let kept = "";
+    let index = 0;
+    while (index < name.length) {
+      const opensArguments = index > 0 && brackets.includes(name[index])
+        && END_OF_IDENTIFIER.test(name[index - 1]);
+      const end = opensArguments ? endOfGroup(name, index) : null;
+      if (end === null) kept += name[index];
+      index = end ?? index + 1;
+    }
+    return kept;
+  }
+
+  function simplify(symbol, brackets) {
+    const name = maskOperators(symbol).replace(CXX_NOISE, "").replace(RUST_HASH, "").replace(SUFFIX, "");
+    let bare = dropArgumentLists(name, brackets).replace(QUALIFIERS, "");
+    if (bare !== name && brackets === "(<") {
+      // A template's name starts with its return type.
+      const spaces = topLevelIndexes(bare).filter((index) => bare[index] === " ");
+      if (spaces.length > 0) bare = bare.slice(spaces[spaces.length - 1] + 1);
+    }
+    return bare.trim() || symbol;
+  }
+
+  // Returns the name with one more namespace or class removed each time.
+  function withoutScopes(name) {
+    const endsScope = (index) => /[./]/.test(name[index]) || (index > 0 && name.startsWith("::", index - 1));
+    return topLevelIndexes(name)
+      .filter(endsScope)
+      .map((index) => name.slice(index + 1))
+      .filter((tail) => tail && !ANONYMOUS_PART.test(tail));
+  }
+
+  function shortenCodeUnits(symbol, width) {
+    if (symbol.length <= width) return symbol;
+    if (width < 2) return "";
+    const bare = simplify(symbol, "(<");
+    const withoutLocals = bare.replaceAll(".<locals>", "");
+    const candidates = [simplify(symbol, "("), bare, withoutLocals, ...withoutScopes(withoutLocals)]
+      .map(unmaskOperators)
+      .filter(Boolean);
+    const shortest = candidates[candidates.length - 1];
+    const name = candidates.find((candidate) => candidate.length <= width)
+      ?? (shortest.replace(PREFIX, "") || shortest);
+    if (name.length <= width) return name;
+    if (width < MIN_WIDTH_FOR_BOTH_ENDS) return `${name.slice(0, width - 1)}…`;
+    const headLength = Math.floor(width / 2);
+    const tailLength = width - headLength - 1;
+    return `${name.slice(0, headLength)}…${name.slice(-tailLength)}`;
+  }
+
+  // Cutting a string can split a surrogate pair, so lone surrogates are removed.
+  const shorten = (symbol, width) => shortenCodeUnits(symbol, width).replace(/\p{Cs}/gu, "");
+
+  // Returns how many characters of a name fit in `columns`. East Asian characters take two each.
+  const WIDE_CHARACTER = /[\u1100-\u115F\u2E80-\uA4CF\uAC00-\uD7A3\uF900-\uFAFF\uFE30-\uFE6F\uFF00-\uFF60]/g;
+  function charactersThatFit(symbol, columns) {
+    const wideCharacters = symbol.match(WIDE_CHARACTER)?.length ?? 0;
+    if (wideCharacters === 0) return columns;
+    return Math.floor(columns * symbol.length / (symbol.length + wideCharacters));
+  }
+
+  // ---- Building the page ----
+
+  function addElement(parent, tag, attributes, text) {
+    const element = document.createElementNS(SVG_NAMESPACE, tag);
+    for (const name in attributes) element.setAttribute(name, attributes[name]);
+    if (text !== undefined) element.textContent = text;
+    parent.appendChild(element);
+    return element;
+  }
+
+  // The monospace font differs between systems. A hidden page measures 0, and gets the default.
+  function measureCharacterWidth() {
+    const probe = addElement(svg, "text", {}, "0".repeat(100));
+    const characterWidth = Math.ceil(probe.getComputedTextLength()) / 100;
+    probe.remove();
+    return characterWidth || 7.23;
+  }
+
+  if (isStandalone) {
+    document.title = meta.title;
+    // Without this, a phone lays the page out at desktop width and scales it down.
+    const viewport = document.createElementNS(HTML_NAMESPACE, "meta");
+    viewport.name = "viewport";
+    viewport.content = "width=device-width";
+    svg.append(viewport);
+  }
+  for (const element of svg.querySelectorAll(".static")) element.remove();
+
+  const CHARACTER_WIDTH = measureCharacterWidth();
+  const NOTE_CHARACTER_WIDTH = 0.92 * CHARACTER_WIDTH;
+
+  // Elements are painted in this order, so the header covers the graph when the page scrolls.
+  addElement(svg, "rect", { class: "back", width: "100%", height: "100%" });
+  const graph = addElement(svg, "g", { id: "graph" });
+  const footer = addElement(svg, "g", { id: "foot" });
+  const header = addElement(svg, "g", { id: "head" });
+  const headerBackground = addElement(header, "rect", { class: "back", x: 0, y: 0 });
+  const title = addElement(header, "text", { id: "title", class: "title", x: MARGIN, y: 25 }, meta.title);
+  const details = addElement(header, "text",
+    { id: "details", class: "details", x: MARGIN, "aria-live": "polite" });
+  const searchResult = addElement(header, "text", { id: "matched", class: "matched", "aria-live": "polite" });
+  const toolbar = addElement(header, "g", { id: "tools" });
+  const tooltip = addElement(svg, "g", { id: "tip", visibility: "hidden" });
+  const tooltipBackground = addElement(tooltip, "rect", { rx: 5 });
+  const tooltipText = addElement(tooltip, "text", {});
+
+  const searchContainer = addElement(toolbar, "foreignObject", { x: 0, y: 0, height: BUTTON_HEIGHT });
+  const searchInput = document.createElementNS(HTML_NAMESPACE, "input");
+  searchInput.id = "search";
+  searchInput.type = "search";
+  searchInput.placeholder = "search (regex)  /";
+  searchInput.setAttribute("aria-label", "search frames by regular expression");
+  searchInput.spellcheck = false;
+  searchContainer.appendChild(searchInput);
+
+  const buttons = [];
+
+  function addButton(id, label, hint, action) {
+    const element = addElement(toolbar, "g",
+      { id, class: "button", tabindex: 0, role: "button", "aria-label": `${label}: ${hint}` });
+    const width = Math.ceil(label.length * CHARACTER_WIDTH) + 18;
+    addElement(element, "title", {}, hint);
+    addElement(element, "rect", { width, height: BUTTON_HEIGHT, rx: 4 });
+    addElement(element, "text", { x: width / 2, y: 16, "text-anchor": "middle" }, label);
+    element.addEventListener("click", action);
+    element.addEventListener("keydown", (event) => {
+      if (event.key === "Enter" || event.key === " ") {
+        event.preventDefault();
+        event.stopPropagation();
+        action();
+      }
     });
-    const wide = Math.max(...lines.map(([text]) => text.length)) * CHAR + 22;
-    const tall = lines.length * 17 + 12;
-    tipBack.setAttribute("width", wide);
-    tipBack.setAttribute("height", tall);
-    const frame = svg.getBoundingClientRect();
-    const px = event.clientX - frame.left, py = event.clientY - frame.top;
-    let x = Math.min(px + 14, width - wide - 6);
-    let y = py + 18;
-    const bottom = whole ? scrollY + innerHeight : height;
-    if (y + tall > bottom - 4) y = py - tall - 10;
-    tip.setAttribute("transform", `translate(${Math.max(4, x)} ${Math.max(4, y)})`);
-    tip.setAttribute("visibility", "visible");
+    buttons.push({ element, width });
   }
 
-  function zoomTo(node) {
-    state.zoom = node.id;
-    state.selected = node.id || -1;
-    draw();
-    reveal(node);
-    remember(true);
+  const addToggle = (option, label, hint) => addButton(option, label, hint, () => toggle(option));
+
+  addButton("reset", "reset", "clear the zoom and the search (0)", reset);
+  addToggle("icicle", "icicle", "draw the root at the top (i)");
+  addToggle("reverse", "reverse", "start at the leaf functions and show their callers (r)");
+  if (hasInterpreterFrames) addToggle("interpreter", "interpreter", "show CPython's call machinery (g)");
+  if (hasStartupFrames) addToggle("hideStartup", "hide startup", "hide startup and event loop frames (a)");
+  if (comparesTwoProfiles) {
+    addToggle("widthBefore", "width: before", "size the boxes by their weight before (w)");
+    if (diff.seconds) addToggle("rates", "per second", "compare rates instead of shares (p)");
+  }
+  addButton("theme", "light theme", "switch between light and dark (t)", switchTheme);
+
+  const buttonsWidth = buttons.reduce((sum, button) => sum + button.width + BUTTON_GAP, 0);
+
+  // ---- Drawing ----
+
+  let pageWidth = 0;
+  let pageHeight = 0;
+  let graphTop = 0;
+  let boxByNodeId = new Map();
+
+  const contentWidth = () => pageWidth - 2 * MARGIN;
+
+  function draw() {
+    const container = isStandalone ? document.documentElement : svg.parentElement;
+    pageWidth = Math.max(320, container.clientWidth || innerWidth);
+    graphTop = drawHeader();
+    const rows = layoutRows();
+    const footerTop = graphTop + rows.length * ROW_HEIGHT + MARGIN;
+    pageHeight = drawFooter(footerTop);
+    const svgHeight = isStandalone ? Math.max(pageHeight, innerHeight) : pageHeight;
+    svg.setAttribute("width", pageWidth);
+    svg.setAttribute("height", svgHeight);
+    svg.setAttribute("viewBox", `0 0 ${pageWidth} ${svgHeight}`);
+    drawBoxes(rows);
+    hover(NO_NODE);
+    keepHeaderInView();
   }
 
-  function reset() {
-    state.pattern = input.value = "";
-    runSearch();
-    zoomTo(tree[0]);
+  // Returns the y coordinate at which the graph starts.
+  function drawHeader() {
+    // If the title and the toolbar do not fit side by side, the toolbar goes below the title.
+    const isNarrow = pageWidth < Math.max(760, buttonsWidth + 400);
+    const toolbarSize = drawToolbar();
+    toolbar.setAttribute("transform",
+      isNarrow ? `translate(${MARGIN} 38)` : `translate(${pageWidth - MARGIN - toolbarSize.width} 9)`);
+    const detailsY = isNarrow ? 58 + toolbarSize.height : 50;
+    details.setAttribute("y", detailsY);
+    searchResult.setAttribute("x", pageWidth - MARGIN);
+    searchResult.setAttribute("y", isNarrow ? 25 : detailsY);
+    fitText(title, meta.title, isNarrow ? contentWidth() : contentWidth() - toolbarSize.width - 2 * MARGIN);
+    headerBackground.setAttribute("width", pageWidth);
+    headerBackground.setAttribute("height", detailsY + 10);
+    return detailsY + 14;
   }
 
-  // ---- light and dark ----
+  function keepHeaderInView() {
+    if (isStandalone) header.setAttribute("transform", `translate(0 ${Math.max(0, scrollY)})`);
+  }
+
+  // Sets the text of an element in a proportional font, truncated to `maxWidth` pixels.
+  function fitText(element, text, maxWidth) {
+    element.textContent = text;
+    let length = Math.floor(text.length * maxWidth / element.getComputedTextLength());
+    while (length > 0 && length < text.length && element.getComputedTextLength() > maxWidth) {
+      length--;
+      element.textContent = `${text.slice(0, length)}…`;
+    }
+  }
+
+  // Positions the search field and the buttons, shows their state, and returns their size.
+  function drawToolbar() {
+    // If they do not fit in one row, as on a phone, the search field gets the first row to itself.
+    const spareWidth = contentWidth() - buttonsWidth;
+    const searchWidth = spareWidth < 150 ? contentWidth() : Math.min(190, spareWidth);
+    searchContainer.setAttribute("width", searchWidth);
+    let x = searchWidth + BUTTON_GAP;
+    let y = 0;
+    for (const { element, width } of buttons) {
+      if (x + width > contentWidth()) {
+        x = 0;
+        y += BUTTON_HEIGHT + BUTTON_GAP;
+      }
+      element.setAttribute("transform", `translate(${x} ${y})`);
+      x += width + BUTTON_GAP;
+      if (OPTION_NAMES.includes(element.id)) {
+        element.classList.toggle("on", state[element.id]);
+        element.setAttribute("aria-pressed", state[element.id]);
+      }
+    }
+    toolbar.querySelector("#reset").classList.toggle("off", !state.zoomed && !state.pattern);
+    toolbar.querySelector("#theme text").textContent = isDark() ? "light theme" : "dark theme";
+    return { width: x - BUTTON_GAP, height: y + BUTTON_HEIGHT };
+  }
+
+  // Returns rows of { node, left, right }. The zoomed node and its ancestors get the full width.
+  function layoutRows() {
+    const zoomed = nodes[state.zoomed];
+    const pixelsPerWeight = drawnWeight(zoomed) ? contentWidth() / drawnWeight(zoomed) : 0;
+    const rows = pathTo(zoomed).map((node) => [{ node, left: 0, right: contentWidth() }]);
+    for (;;) {
+      const row = [];
+      for (const parent of rows[rows.length - 1]) {
+        let left = parent.left;
+        for (const node of parent.node.children) {
+          const right = left + drawnWeight(node) * pixelsPerWeight;
+          if (right - left >= MIN_BOX_WIDTH) row.push({ node, left, right });
+          left = right;
+        }
+      }
+      if (row.length === 0) return rows;
+      rows.push(row);
+    }
+  }
+
+  function drawBoxes(rows) {
+    const fragment = document.createDocumentFragment();
+    boxByNodeId = new Map();
+    rows.forEach((row, depth) => {
+      const y = graphTop + (state.icicle ? depth : rows.length - 1 - depth) * ROW_HEIGHT;
+      for (const { node, left, right } of row) {
+        boxByNodeId.set(node.id, drawBox(fragment, node, MARGIN + left, y, right - left));
+      }
+    });
+    graph.replaceChildren(fragment);
+    showSearchResult();
+  }
+
+  function drawBox(parent, node, x, y, fullWidth) {
+    const frame = frames[node.frame];
+    const classes = ["box", diff ? changeClass(node) : `k${frame.category}s${frame.shade}`];
+    if (node.depth < nodes[state.zoomed].depth) classes.push("ancestor");
+    if (node.id === state.selected) classes.push("selected");
+    const box = addElement(parent, "g", { class: classes.join(" ") });
+    box.nodeId = node.id;
+
+    const gap = fullWidth > 3 ? 0.8 : 0;
+    const width = Math.max(fullWidth - gap, 0.3);
+    addElement(box, "rect",
+      { x: x.toFixed(2), y, width: width.toFixed(2), height: ROW_HEIGHT - 1, rx: width > 6 ? 2 : 0 });
+
+    const maxLength = charactersThatFit(frame.symbol, Math.floor((width - 6) / CHARACTER_WIDTH));
+    const label = maxLength < 3 ? "" : shorten(frame.symbol, maxLength);
+    if (label) {
+      const text = addElement(box, "text", { x: (x + 4).toFixed(2), y: y + 12.5 }, label);
+      const source = frame.line ? `${frame.object}:${frame.line}` : frame.object;
+      const hasRoomForSource = label === frame.symbol && label.length + 2 + source.length <= maxLength;
+      if (frame.file && hasRoomForSource) addElement(text, "tspan", { class: "source", dx: 10 }, source);
+    }
+    return box;
+  }
+
+  function showSearchResult() {
+    const { matches, weight, isInvalid } = search;
+    for (const [id, box] of boxByNodeId) {
+      box.classList.toggle("hit", matches !== null && matches[id] === 1);
+      box.classList.toggle("miss", matches !== null && matches[id] === 0);
+    }
+    if (isInvalid) searchResult.textContent = "invalid regular expression";
+    else if (matches) searchResult.textContent = `matched ${formatPercent(weight, drawnWeight(nodes[0]))}`;
+    else searchResult.textContent = "";
+    searchResult.classList.toggle("invalid", isInvalid);
+    searchInput.classList.toggle("invalid", isInvalid);
+  }
+
+  // Returns [CSS class, text] pairs.
+  function legendEntries() {
+    if (diff) return diff.legend;
+    return [...new Set(frames.map((frame) => frame.category))]
+      .filter((category) => CATEGORY_NAMES[category])
+      .filter((category) => category !== CATEGORY_INTERPRETER || state.interpreter)
+      .sort()
+      .map((category) => [`k${category}s3`, CATEGORY_NAMES[category]]);
+  }
+
+  // Draws the legend, the notes and the key help. Returns the y coordinate at which they end.
+  function drawFooter(top) {
+    footer.replaceChildren();
+    let x = MARGIN;
+    let y = top;
+    for (const [cssClass, text] of legendEntries()) {
+      const width = 34 + text.length * NOTE_CHARACTER_WIDTH;
+      if (x > MARGIN && x + width > pageWidth) {
+        x = MARGIN;
+        y += 17;
+      }
+      addElement(footer, "rect", { class: cssClass, x, y: y + 2, width: 11, height: 11, rx: 2 });
+      addElement(footer, "text", { class: "note", x: x + 16, y: y + 12 }, text);
+      x += width;
+    }
+    y += 32;
+    const maxLength = Math.max(20, Math.floor(contentWidth() / NOTE_CHARACTER_WIDTH));
+    const keyHelp = comparesTwoProfiles ? KEY_HELP + DIFF_KEY_HELP : KEY_HELP;
+    const paragraphs = [...profile.notes.map((note) => [note, "note"]), [keyHelp, "note keys"]];
+    for (const [text, cssClass] of paragraphs) {
+      for (const line of wrap(text, maxLength)) {
+        addElement(footer, "text", { class: cssClass, x: MARGIN, y }, line);
+        y += 15;
+      }
+    }
+    return y;
+  }
+
+  // ---- Details and tooltip ----
+
+  // Returns the lines that describe a node. The first one summarizes its total weight.
+  function describe(node) {
+    const frame = frames[node.frame];
+    const source = joinParts([KIND_NAMES[frame.kind], formatLocation(frame)]);
+    return [...(diff ? describeChanges(node) : describeWeights(node)), source];
+  }
+
+  function describeChanges(node) {
+    const hasSelfWeight = node.self || node.selfBefore;
+    const selfLines = hasSelfWeight ? describeChange(node.selfBefore, node.self) : ["0"];
+    return [...describeChange(node.totalBefore, node.total), ...selfLines.map((line) => `self ${line}`)];
+  }
+
+  function describeWeights(node) {
+    const rootTotal = nodes[0].total;
+    const zoomed = nodes[state.zoomed];
+    const total = [formatWeight(node.total), `${formatPercent(node.total, rootTotal)} of all`];
+    if (state.zoomed && node.depth > zoomed.depth) {
+      const zoomedName = shorten(frames[zoomed.frame].symbol, 32);
+      total.push(`${formatPercent(node.total, zoomed.total)} of ${zoomedName}`);
+    }
+    const self = [`self ${formatWeight(node.self)}`, `${formatPercent(node.self, rootTotal)} of all`];
+    if (node.depth > 1) self.push(`total is ${formatPercent(node.total, node.parent.total)} of its parent`);
+    return [joinParts(total), joinParts(self)];
+  }
+
+  // Highlights the node under the pointer. With NO_NODE, the details line falls back to the
+  // selected or zoomed node.
+  function hover(id, event) {
+    boxByNodeId.get(state.hovered)?.classList.remove("hover");
+    state.hovered = id;
+    const fallback = boxByNodeId.has(state.selected) ? state.selected : state.zoomed;
+    showDetails(nodes[id === NO_NODE ? fallback : id]);
+    if (id === NO_NODE || nodes[id].parent === null) {
+      tooltip.setAttribute("visibility", "hidden");
+    } else {
+      boxByNodeId.get(id)?.classList.add("hover");
+      showTooltip(nodes[id], event);
+    }
+  }
+
+  function showDetails(node) {
+    const maxLength = Math.floor(contentWidth() / CHARACTER_WIDTH);
+    if (node.parent === null) {
+      const summary = profile.notes[0]; // The footer shows it in full.
+      details.textContent = summary.length > maxLength ? `${summary.slice(0, maxLength - 1)}…` : summary;
+      return;
+    }
+    const weights = ` · ${describe(node)[0]}`;
+    const nameLength = Math.max(8, maxLength - searchResult.textContent.length - 2 - weights.length);
+    details.textContent = "";
+    // The name has its own element, so that a right-to-left name does not reorder the numbers.
+    addElement(details, "tspan", { class: "subject" }, shorten(frames[node.frame].symbol, nameLength));
+    details.append(weights);
+  }
+
+  const TOOLTIP_LINE_HEIGHT = 17;
+  const MAX_TOOLTIP_NAME_LINES = 6;
+
+  function showTooltip(node, event) {
+    const maxLength = Math.max(20, Math.min(92, Math.floor((pageWidth - 40) / CHARACTER_WIDTH)));
+    const name = frames[node.frame].symbol.slice(0, MAX_TOOLTIP_NAME_LINES * maxLength);
+    const lines = [];
+    for (let start = 0; start < name.length; start += maxLength) {
+      lines.push({ text: name.slice(start, start + maxLength), cssClass: "name" });
+    }
+    for (const text of describe(node).flatMap((line) => wrap(line, maxLength))) {
+      lines.push({ text, cssClass: "" });
+    }
+    tooltipText.replaceChildren();
+    lines.forEach(({ text, cssClass }, index) => {
+      addElement(tooltipText, "tspan", { x: 10, y: 19 + index * TOOLTIP_LINE_HEIGHT, class: cssClass }, text);
+    });
+    const width = Math.max(...lines.map((line) => line.text.length)) * CHARACTER_WIDTH + 22;
+    const height = lines.length * TOOLTIP_LINE_HEIGHT + 12;
+    tooltipBackground.setAttribute("width", width);
+    tooltipBackground.setAttribute("height", height);
+
+    // Place it below and to the right of the pointer, unless it would leave the visible area.
+    const bounds = svg.getBoundingClientRect();
+    const pointerX = event.clientX - bounds.left;
+    const pointerY = event.clientY - bounds.top;
+    const visibleBottom = isStandalone ? scrollY + innerHeight : pageHeight;
+    const fitsBelow = pointerY + 18 + height <= visibleBottom - 4;
+    const x = Math.min(pointerX + 14, pageWidth - width - 6);
+    const y = fitsBelow ? pointerY + 18 : pointerY - height - 10;
+    tooltip.setAttribute("transform", `translate(${Math.max(4, x)} ${Math.max(4, y)})`);
+    tooltip.setAttribute("visibility", "visible");
+  }
+
+  // ---- Themes ----
+
   const systemDark = matchMedia("(prefers-color-scheme: dark)");
-  const isDark = () => (state.theme ? state.theme === "dark" : systemDark.matches);
-
   const darkRules = [...svg.querySelector("style").sheet.cssRules]
     .filter((rule) => rule.media?.mediaText.includes("dark"));
 
-  // Paper is always light.
+  function isDark() {
+    return state.theme ? state.theme === "dark" : systemDark.matches;
+  }
+
+  // Sets the theme to "dark", "light", or "" to follow the system. Printing is always light.
   function setTheme(theme) {
     state.theme = theme;
-    const media = { dark: "screen", light: "not all" }[theme] ?? `screen and ${systemDark.media}`;
-    for (const rule of darkRules) rule.media.mediaText = media;
+    const mediaQuery = { dark: "screen", light: "not all" }[theme] ?? `screen and ${systemDark.media}`;
+    for (const rule of darkRules) rule.media.mediaText = mediaQuery;
   }
 
   function switchTheme() {
     setTheme(isDark() ? "light" : "dark");
     draw();
-    remember(false);
+    saveToUrl();
   }
 
-  // ---- the address: what is zoomed, searched and turned, for links and the back button ----
-  function address() {
-    const parts = new URLSearchParams();
-    if (state.zoom) parts.set("zoom", state.zoom);
-    if (state.pattern) parts.set("search", state.pattern);
-    const turned = VIEWS.filter((what) => state[what]).join(",");
-    if (VIEWS.some((what) => state[what] !== opened[what])) parts.set("view", turned || "plain");
-    if (state.theme) parts.set("theme", state.theme);
-    return parts.toString();
+  // ---- The URL holds the state, for links and the back button ----
+
+  function encodeState() {
+    const parameters = new URLSearchParams();
+    if (state.zoomed) parameters.set("zoom", state.zoomed);
+    if (state.pattern) parameters.set("search", state.pattern);
+    if (OPTION_NAMES.some((option) => state[option] !== initialOptions[option])) {
+      parameters.set("view", OPTION_NAMES.filter((option) => state[option]).join(",") || "plain");
+    }
+    if (state.theme) parameters.set("theme", state.theme);
+    return parameters.toString();
   }
 
-  function remember(step) {
-    const now = address();
-    if (!whole || now === location.hash.slice(1)) return;
-    const url = now ? "#" + now : location.pathname + location.search;
+  function saveToUrl({ addHistoryEntry = false } = {}) {
+    const hash = encodeState();
+    if (!isStandalone || hash === location.hash.slice(1)) return;
+    const url = hash ? `#${hash}` : location.pathname + location.search;
     try {
-      history[step ? "pushState" : "replaceState"](null, "", url);
-    } catch { /* some viewers have no history */ }
+      if (addHistoryEntry) history.pushState(null, "", url);
+      else history.replaceState(null, "", url);
+    } catch {
+      // Some viewers have no history.
+    }
   }
 
-  function restore() {
-    const parts = new URLSearchParams(whole ? location.hash.slice(1) : "");
-    const turned = parts.get("view")?.split(",");
-    for (const what of VIEWS) state[what] = turned ? turned.includes(what) : opened[what];
+  function restoreFromUrl() {
+    const parameters = new URLSearchParams(isStandalone ? location.hash.slice(1) : "");
+    const enabled = parameters.get("view")?.split(",");
+    for (const option of OPTION_NAMES) {
+      state[option] = enabled ? enabled.includes(option) : initialOptions[option];
+    }
     if (!diff?.seconds) state.rates = false;
-    if (!diff) state.old = false;
-    const theme = parts.get("theme");
+    if (!diff) state.widthBefore = false;
+    const theme = parameters.get("theme");
     setTheme(theme === "dark" || theme === "light" ? theme : "");
-    state.pattern = input.value = parts.get("search") ?? "";
-    tree = buildTree();
-    const zoom = Number(parts.get("zoom"));
-    state.zoom = tree[zoom] ? zoom : 0;
-    state.selected = state.zoom || -1;
+    state.pattern = searchInput.value = parameters.get("search") ?? "";
+    nodes = buildTree();
+    const zoomed = Number(parameters.get("zoom"));
+    state.zoomed = nodes[zoomed] ? zoomed : 0;
+    state.selected = state.zoomed || NO_NODE;
     runSearch();
     draw();
-    reveal(tree[state.zoom]);
+    scrollIntoView(nodes[state.zoomed]);
   }
 
-  function toggle(what) {
-    const frames = pathOf(tree[state.zoom]).slice(1).map((n) => n.frame);
-    state[what] = !state[what];
-    if (["callers", "glue", "program"].includes(what)) {
-      tree = buildTree();
-      // Callers turn every path round: what was zoomed has no counterpart there.
-      state.zoom = what === "callers" ? 0 : find(frames).id;
-      state.selected = -1;
+  // ---- Actions ----
+
+  function zoomTo(node) {
+    state.zoomed = node.id;
+    state.selected = node.parent ? node.id : NO_NODE;
+    draw();
+    scrollIntoView(node);
+    saveToUrl({ addHistoryEntry: true });
+  }
+
+  function reset() {
+    state.pattern = searchInput.value = "";
+    runSearch();
+    zoomTo(nodes[0]);
+  }
+
+  const OPTIONS_THAT_CHANGE_THE_TREE = ["reverse", "interpreter", "hideStartup"];
+
+  function toggle(option) {
+    state[option] = !state[option];
+    if (OPTIONS_THAT_CHANGE_THE_TREE.includes(option)) {
+      const zoomedPath = pathTo(nodes[state.zoomed]).slice(1).map((node) => node.frame);
+      nodes = buildTree();
+      // A path has no counterpart in the reversed tree.
+      state.zoomed = option === "reverse" ? 0 : findNode(zoomedPath).id;
+      state.selected = NO_NODE;
     }
     runSearch();
     draw();
-    reveal(tree[state.zoom]);
-    remember(false);
+    scrollIntoView(nodes[state.zoomed]);
+    saveToUrl();
   }
 
-  function reveal(node) {
-    if (!whole || !boxes.has(node.id)) return;
-    const y = Number(boxes.get(node.id).firstChild.getAttribute("y"));
-    if (y < scrollY + top || y + ROW > scrollY + innerHeight)
-      scrollTo(0, Math.max(0, state.icicle ? y - top : y + 4 * ROW - innerHeight));
+  function scrollIntoView(node) {
+    if (!isStandalone || !boxByNodeId.has(node.id)) return;
+    const y = Number(boxByNodeId.get(node.id).firstChild.getAttribute("y"));
+    const isVisible = y >= scrollY + graphTop && y + ROW_HEIGHT <= scrollY + innerHeight;
+    if (isVisible) return;
+    scrollTo(0, Math.max(0, state.icicle ? y - graphTop : y + 4 * ROW_HEIGHT - innerHeight));
   }
 
   function select(node) {
     if (!node) return;
-    boxes.get(state.selected)?.classList.remove("selected");
+    boxByNodeId.get(state.selected)?.classList.remove("selected");
     state.selected = node.id;
-    boxes.get(node.id)?.classList.add("selected");
-    hover(-1);
-    reveal(node);
+    boxByNodeId.get(node.id)?.classList.add("selected");
+    hover(NO_NODE);
+    scrollIntoView(node);
   }
 
-  function move(key) {
-    const node = tree[state.selected >= 0 ? state.selected : state.zoom];
-    const up = state.icicle ? "ArrowDown" : "ArrowUp";
-    const visible = (n) => boxes.has(n.id);
-    if (key === up) {
-      select(node.children.filter(visible).sort((a, b) => size(b) - size(a))[0]);
-    } else if (key === "ArrowUp" || key === "ArrowDown") {
-      select(node.parent);
-    } else if (node.parent) {
-      const row = node.parent.children.filter(visible);
-      select(row[row.indexOf(node) + (key === "ArrowRight" ? 1 : -1)]);
-    }
+  const currentNode = () => nodes[state.selected === NO_NODE ? state.zoomed : state.selected];
+  const drawnChildren = (node) => node.children.filter((child) => boxByNodeId.has(child.id));
+  const widestOf = (candidates) => [...candidates].sort((a, b) => drawnWeight(b) - drawnWeight(a))[0];
+  const selectParent = () => select(currentNode().parent);
+  const selectWidestChild = () => select(widestOf(drawnChildren(currentNode())));
+
+  function selectSibling(step) {
+    const node = currentNode();
+    if (!node.parent) return;
+    const siblings = drawnChildren(node.parent);
+    select(siblings[siblings.indexOf(node) + step]);
   }
 
-  // The widest match that is drawn, then the next ones in the order of the rows.
-  function nextMatch(step) {
-    const found = search.hits ? [...boxes.keys()].filter((id) => search.hits[id]) : [];
-    const at = found.indexOf(state.selected);
-    const widest = () => found.reduce((a, b) => (size(tree[b]) > size(tree[a]) ? b : a));
-    if (found.length)
-      select(tree[at < 0 ? widest() : found[(at + step + found.length) % found.length]]);
+  // Selects the widest match first, and then steps through the matches row by row.
+  function selectNextMatch(step) {
+    if (!search.matches) return;
+    const matches = [...boxByNodeId.keys()].filter((id) => search.matches[id]).map((id) => nodes[id]);
+    const index = matches.indexOf(nodes[state.selected]);
+    select(index < 0 ? widestOf(matches) : matches[(index + step + matches.length) % matches.length]);
   }
 
   async function copyName() {
-    const id = state.hover >= 0 ? state.hover : state.selected;
-    if (id < 0) return;
-    const name = profile.frames[tree[id].frame][0];
+    const id = state.hovered === NO_NODE ? state.selected : state.hovered;
+    if (id === NO_NODE) return;
+    const name = frames[nodes[id].frame].symbol;
     try {
       await navigator.clipboard.writeText(name);
-      details.textContent = "copied: " + shorten(name, 80);
+      details.textContent = `copied: ${shorten(name, 80)}`;
     } catch {
-      details.textContent = "not copied: browsers allow it for files and https only";
+      details.textContent = "not copied: browsers allow copying only on file: and https: pages";
     }
   }
 
-  function setSearch(text) {
-    state.pattern = text;
+  function setSearch(pattern) {
+    state.pattern = pattern;
     runSearch();
-    markHits();
-    layTools();
-    hover(-1);
-    remember(false);
+    showSearchResult();
+    drawToolbar();
+    hover(NO_NODE);
+    saveToUrl();
   }
 
-  const boxOf = (event) => event.target.closest?.("g.box")?.node ?? -1;
-  graph.addEventListener("mousemove", (event) => hover(boxOf(event), event));
-  graph.addEventListener("mouseleave", () => hover(-1));
-  graph.addEventListener("click", (event) => {
-    const id = boxOf(event);
-    if (id >= 0) zoomTo(tree[id]);
+  function clearSearch() {
+    searchInput.value = "";
+    setSearch("");
+  }
+
+  function goBack() {
+    if (state.pattern) clearSearch();
+    else if (state.zoomed) zoomTo(nodes[state.zoomed].parent);
+  }
+
+  // ---- Event handlers ----
+
+  function toggleIfAvailable(option) {
+    if (toolbar.querySelector(`#${option}`)) toggle(option);
+  }
+
+  const KEY_ACTIONS = {
+    "/": () => searchInput.focus(),
+    n: () => selectNextMatch(1),
+    N: () => selectNextMatch(-1),
+    0: reset,
+    t: switchTheme,
+    c: copyName,
+    i: () => toggle("icicle"),
+    r: () => toggle("reverse"),
+    g: () => toggleIfAvailable("interpreter"),
+    a: () => toggleIfAvailable("hideStartup"),
+    w: () => toggleIfAvailable("widthBefore"),
+    p: () => toggleIfAvailable("rates"),
+    ArrowUp: () => (state.icicle ? selectParent() : selectWidestChild()),
+    ArrowDown: () => (state.icicle ? selectWidestChild() : selectParent()),
+    ArrowLeft: () => selectSibling(-1),
+    ArrowRight: () => selectSibling(1),
+    Enter: () => {
+      if (state.selected !== NO_NODE) zoomTo(nodes[state.selected]);
+    },
+    Escape: goBack,
+  };
+
+  function actionFor(event) {
+    if (event.ctrlKey || event.metaKey) return event.key === "f" ? KEY_ACTIONS["/"] : undefined;
+    return event.altKey ? undefined : KEY_ACTIONS[event.key];
+  }
+
+  document.addEventListener("keydown", (event) => {
+    const action = actionFor(event);
+    if (action) {
+      event.preventDefault();
+      action();
+    }
   });
-  input.addEventListener("input", () => setSearch(input.value));
-  input.addEventListener("keydown", (event) => {
+
+  searchInput.addEventListener("input", () => setSearch(searchInput.value));
+  searchInput.addEventListener("keydown", (event) => {
     event.stopPropagation();
     if (event.key === "Escape") {
-      input.value = "";
-      setSearch("");
-      input.blur();
+      clearSearch();
+      searchInput.blur();
     } else if (event.key === "Enter") {
-      input.blur();
-      nextMatch(1);
+      searchInput.blur();
+      selectNextMatch(1);
     }
   });
-  document.addEventListener("keydown", (event) => {
-    if (event.ctrlKey || event.metaKey || event.altKey) {
-      if (event.key === "f" && (event.ctrlKey || event.metaKey)) {
-        event.preventDefault();
-        input.focus();
-      }
-      return;
-    }
-    const acts = {
-      "/": () => input.focus(),
-      n: () => nextMatch(1),
-      N: () => nextMatch(-1),
-      0: reset,
-      t: switchTheme,
-      i: () => toggle("icicle"),
-      r: () => toggle("callers"),
-      g: () => hasGlue && toggle("glue"),
-      a: () => hasPlumbing && toggle("program"),
-      w: () => diff && !diff.net && toggle("old"),
-      p: () => diff?.seconds && !diff.net && toggle("rates"),
-      c: copyName,
-      Enter: () => state.selected >= 0 && zoomTo(tree[state.selected]),
-      Escape: () => {
-        if (state.pattern) {
-          input.value = "";
-          setSearch("");
-        } else if (state.zoom) {
-          zoomTo(tree[state.zoom].parent);
-        }
-      },
-    };
-    for (const arrow of ["ArrowUp", "ArrowDown", "ArrowLeft", "ArrowRight"])
-      acts[arrow] = () => move(arrow);
-    if (acts[event.key]) {
-      event.preventDefault();
-      acts[event.key]();
-    }
-  });
-  let pending = 0;
-  addEventListener("resize", () => {
-    cancelAnimationFrame(pending);
-    pending = requestAnimationFrame(draw);
-  });
-  addEventListener("scroll", follow, { passive: true });
-  systemDark.addEventListener("change", draw);
-  addEventListener("popstate", restore);
 
-  restore();
-  // The root is at the bottom: begin there, as the graph is read from there.
-  if (whole && !state.zoom && !state.icicle && height > innerHeight) scrollTo(0, height);
+  const nodeIdAt = (event) => event.target.closest?.("g.box")?.nodeId ?? NO_NODE;
+  graph.addEventListener("mousemove", (event) => hover(nodeIdAt(event), event));
+  graph.addEventListener("mouseleave", () => hover(NO_NODE));
+  graph.addEventListener("click", (event) => {
+    const id = nodeIdAt(event);
+    if (id !== NO_NODE) zoomTo(nodes[id]);
+  });
+
+  let pendingRedraw = 0;
+  addEventListener("resize", () => {
+    cancelAnimationFrame(pendingRedraw);
+    pendingRedraw = requestAnimationFrame(draw);
+  });
+  addEventListener("scroll", keepHeaderInView, { passive: true });
+  addEventListener("popstate", restoreFromUrl);
+  systemDark.addEventListener("change", draw);
+
+  restoreFromUrl();
+  // A flamegraph is read from its root, so a tall one opens at the bottom.
+  if (isStandalone && !state.zoomed && !state.icicle && pageHeight > innerHeight) scrollTo(0, pageHeight);
 })();

@@ -1,8 +1,12 @@
-"""The flamegraph as one offline SVG file that can be looked at, searched, and opened again.
+"""Writes a flamegraph as a self-contained interactive SVG file, and reads it back.
 
-The file holds three things: the profile as JSON in ``<metadata>``, a script that draws it to the
-size of the window and answers mouse and keys, and the boxes as plain SVG for viewers that run no
-scripts (the script removes those). Nothing in it refers to anything outside.
+The file has three parts:
+
+- the whole profile as JSON, in ``<metadata>``;
+- flamegraph.js, which draws it at the size of the window and handles the mouse and keyboard;
+- the boxes as plain SVG, for viewers that do not run scripts.
+
+It loads nothing from the network.
 """
 
 from __future__ import annotations
@@ -12,30 +16,32 @@ from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass, fields, replace
 from functools import cache
 from importlib.resources import files
+from typing import Any
 
 from kvtop.formats.detect import MALFORMED_DATA_ERRORS
-from kvtop.formats.svg.boxes import boxes_of, boxes_without, shade, stylesheet
-from kvtop.formats.svg.static import WIDTH, Page, min_drawn_weight, static_parts
+from kvtop.formats.svg.boxes import layout_boxes, layout_visible_boxes, shade, stylesheet
+from kvtop.formats.svg.static import WIDTH, Page, min_drawn_weight, render_static
 from kvtop.profile.categories import category
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.runtime_frames import is_runtime_frame
 from kvtop.profile.stacks import StackTable
-from kvtop.profile.tree import CallTree, Groups, call_tree
+from kvtop.profile.tree import ROOT, CallTree, Groups, call_tree
 from kvtop.util.bounded import LimitError
 from kvtop.util.formatting import amount
 from kvtop.util.sanitize import safe_text
 
-FORMAT = 1
-_OPEN = '<metadata id="kvtop-profile">'
-_CLOSE = "</metadata>"
+NOTE_SEPARATOR = "  ·  "
+_FORMAT_VERSION = 1
+_METADATA_START = '<metadata id="kvtop-profile">'
+_METADATA_END = "</metadata>"
+_MAX_META_LENGTH = 400
 
 
 @dataclass(frozen=True, slots=True)
 class SvgMeta:
-    """What the title and the footer say; texts may be hostile, empty ones are left out.
+    """Describes a profile, for the title and footer. Empty fields are omitted.
 
-    ``frequency`` and ``window`` are texts with their units ("99 Hz", "last 30 s"); ``unit`` is
-    the plural of what weights count ("samples", "ms").
+    The strings may be untrusted; writers sanitize them.
     """
 
     title: str
@@ -44,187 +50,201 @@ class SvgMeta:
     kernel: str = ""
     event: str = ""
     frequency: str = ""
+    """With its unit: "99 Hz"."""
     window: str = ""
+    """The time that the profile covers: "last 30 s"."""
     version: str = ""
+    """The version of kvtop."""
     unit: str = "samples"
+    """The unit of the weights, in the plural: "samples", "ms"."""
 
 
 @dataclass(frozen=True, slots=True)
 class SvgView:
-    """How the page looks when it is opened.
-
-    ``plumbing`` is what starts programs and threads and turns the event loop.
-    """
+    """The state that the flamegraph opens in."""
 
     inverted: bool = False
+    """Whether the root is at the top, as in an icicle graph."""
     callers: bool = False
+    """Whether stacks are reversed, so that they start with the leaf function."""
     show_interpreter: bool = False
     show_runtime: bool = True
+    """Whether to show the frames that start processes and threads or drive an event loop."""
 
     def hides(self, frame: Frame) -> bool:
-        """Whether a frame is left out: its time counts for its caller."""
+        """Return whether a frame is hidden. Its time then counts toward its caller."""
         if frame.kind is FrameKind.INTERPRETER:
             return not self.show_interpreter
         return not self.show_runtime and is_runtime_frame(frame)
 
 
-PLAIN = SvgView()
+DEFAULT_VIEW = SvgView()
 
 
-class NotOurSvg(ValueError):
-    """The file holds no profile of kvtop, or a damaged one."""
+class InvalidSvgError(ValueError):
+    """An SVG file has no embedded kvtop profile, or a damaged one."""
 
 
-def write_svg(groups: Groups, table: StackTable, meta: SvgMeta, view: SvgView = PLAIN) -> str:
-    """Write folds as an SVG file, each under a box with the group's name (none for "")."""
-    safe = safe_meta(meta)
-    profile = safe_frames(call_tree(groups, table))
-    notes = notes_of(safe, amount(profile.total[0], safe.unit))
-    min_weight = min_drawn_weight(profile.total[0])
-    drawn = safe_frames(call_tree(groups, table, reverse=True)) if view.callers else profile
-    left_out = [view.hides(frame) for frame in drawn.frames]
-    page = Page(
-        drawn.frames,
-        boxes_without(left_out, drawn, min_weight)
-        if any(left_out)
-        else boxes_of(drawn, min_weight),
-        drawn.total[0],
-        title=safe.title,
-        unit=safe.unit,
-        notes=notes,
-        inverted=view.inverted,
-    )
-    return document(page, profile_json(profile, safe, notes, view))
+def write_svg(
+    groups: Groups, table: StackTable, meta: SvgMeta, view: SvgView = DEFAULT_VIEW
+) -> str:
+    """Return the SVG file of a flamegraph. Each named group gets a box above the root."""
+    meta = sanitize_meta(meta)
+    tree = sanitize_tree(call_tree(groups, table))
+    total = tree.total[ROOT]
+    notes = footer_notes(meta, amount(total, meta.unit))
+    drawn_tree = sanitize_tree(call_tree(groups, table, reverse=True)) if view.callers else tree
+    is_hidden = [view.hides(frame) for frame in drawn_tree.frames]
+    if any(is_hidden):
+        boxes = layout_visible_boxes(drawn_tree, is_hidden, min_drawn_weight(total))
+    else:
+        boxes = layout_boxes(drawn_tree, min_drawn_weight(total))
+    page = Page(drawn_tree.frames, boxes, total, meta.title, meta.unit, notes, view.inverted)
+    return render_document(page, embedded_profile(tree, meta, notes, view))
 
 
-def document(page: Page, profile: Mapping[str, object]) -> str:
-    size = f"{WIDTH} {page.height}"
+def render_document(page: Page, profile: Mapping[str, object]) -> str:
+    """Assemble the file from the static page and the result of `embedded_profile`."""
+    height = page.height
     return "".join(
         (
             '<?xml version="1.0" encoding="UTF-8"?>\n'
             '<svg xmlns="http://www.w3.org/2000/svg" class="kvtop" version="1.1" '
-            f'width="{WIDTH}" height="{page.height}" viewBox="0 0 {size}">\n',
+            f'width="{WIDTH}" height="{height}" viewBox="0 0 {WIDTH} {height}">\n',
             f"<style>\n{_resource('flamegraph.css')}{stylesheet()}</style>\n",
-            _OPEN,
-            _embed(profile),
-            _CLOSE,
-            "\n",
-            *static_parts(page),
+            f"{_METADATA_START}{_markup_safe_json(profile)}{_METADATA_END}\n",
+            *render_static(page),
             f"<script><![CDATA[\n{_resource('flamegraph.js')}]]></script>\n</svg>\n",
         )
     )
 
 
-def read_svg(text: str, table: StackTable) -> tuple[dict[int, int], SvgMeta]:
-    """Read the fold and meta of a file that `write_svg` made; `NotOurSvg` says what is wrong.
-
-    Groups come back as frames at the root of their stacks.
-    """
-    _, opened, rest = text.partition(_OPEN)
-    body, closed, _ = rest.partition(_CLOSE)
-    if not opened or not closed:
-        raise NotOurSvg("not a flamegraph of kvtop: it holds no profile")
-    try:
-        data = json.loads(body)
-        if data["version"] != FORMAT:
-            raise NotOurSvg(f"made by another version of kvtop (format {data['version']!r})")
-        frames = [_read_frame(row, table) for row in data["frames"]]
-        meta = SvgMeta(**{f.name: safe_text(str(data["meta"][f.name])) for f in fields(SvgMeta)})
-        counts: dict[int, int] = {}
-        weights = data["self"]
-        if diff := data.get("diff"):
-            before = (round(n * diff.get("scale", 1)) for n in data["before"])
-            weights = [now - was for now, was in zip(weights, before, strict=True)]
-            if not any(weights) and any(data["self"]):
-                raise NotOurSvg("its two sides are the same, so nothing differs")
-        for path, weight in _paths(data["depth"], data["frame"], weights):
-            stack = table.stack_id([frames[index] for index in path])
-            counts[stack] = counts.get(stack, 0) + weight
-    except (NotOurSvg, LimitError):
-        raise
-    except MALFORMED_DATA_ERRORS as error:
-        raise NotOurSvg("the profile in this file is damaged") from error
-    return counts, meta
-
-
-def _read_frame(row: list[object], table: StackTable) -> int:
-    symbol, source, kind, file, line = row[:5]
-    if not isinstance(kind, int) or not isinstance(line, int):
-        raise TypeError("kind and line are numbers")
-    texts = [safe_text(str(text)) for text in (symbol, source, file)]
-    return table.intern(Frame(texts[0], texts[1], FrameKind(kind), texts[2], line))
-
-
-def _paths(
-    depths: list[int], frames: list[int], weights: list[int]
-) -> Iterator[tuple[list[int], int]]:
-    """The path below the root and the own weight of every node that has one."""
-    spine: list[int] = []
-    for depth, frame, weight in zip(depths, frames, weights, strict=False):
-        if not 0 <= depth <= len(spine) + 1 or not isinstance(weight, int):
-            raise TypeError("not in depth-first order")
-        if depth:
-            spine[depth - 1 :] = [frame]
-        else:
-            spine.clear()
-        if weight:
-            yield spine, weight
-
-
-def safe_meta(meta: SvgMeta) -> SvgMeta:
-    return SvgMeta(*(safe_text(str(getattr(meta, f.name)), 400) for f in fields(SvgMeta)))
-
-
-def safe_frames(profile: CallTree) -> CallTree:
-    return replace(profile, frames=[_safe_frame(frame) for frame in profile.frames])
-
-
-def _safe_frame(frame: Frame) -> Frame:
-    texts = frame.symbol, frame.object, frame.file
-    symbol, source, file = map(safe_text, texts)
-    if (symbol, source, file) == texts:
-        return frame
-    return Frame(symbol, source, frame.kind, file, frame.line)
-
-
-def profile_json(
-    profile: CallTree, meta: SvgMeta, notes: list[str], view: SvgView
+def embedded_profile(
+    tree: CallTree, meta: SvgMeta, notes: list[str], view: SvgView
 ) -> dict[str, object]:
-    """The data that the script in the page draws, and `read_svg` reads again."""
+    """Return the JSON data that flamegraph.js draws and `read_svg` reads."""
     return {
-        "version": FORMAT,
+        "version": _FORMAT_VERSION,
         "meta": asdict(meta),
         "notes": notes,
         "view": asdict(view),
-        "frames": [_frame_row(frame) for frame in profile.frames],
-        "depth": profile.depth,
-        "frame": profile.frame,
-        "self": profile.self_weight,
+        "frames": [_frame_to_row(frame) for frame in tree.frames],
+        "depth": tree.depth,
+        "frame": tree.frame,
+        "self": tree.self_weight,
     }
 
 
-def _frame_row(frame: Frame) -> list[object]:
-    identity = frame.symbol, frame.object, int(frame.kind), frame.file, frame.line
-    return [*identity, shade(frame), int(is_runtime_frame(frame)), int(category(frame))]
-
-
-def _embed(data: Mapping[str, object]) -> str:
-    text = json.dumps(data, separators=(",", ":"))
-    # Escaped inside JSON, so that neither an XML nor an HTML parser can end the element early.
-    return text.replace("&", "\\u0026").replace("<", "\\u003c").replace(">", "\\u003e")
-
-
-def notes_of(meta: SvgMeta, weight: str) -> list[str]:
-    measured = [weight, meta.event, meta.frequency, meta.window]
-    origin = [
+def footer_notes(meta: SvgMeta, total_text: str) -> list[str]:
+    """Return the lines of the footer: what was measured, the command, and the machine."""
+    measurement = [total_text, meta.event, meta.frequency, meta.window]
+    command = [f"command: {meta.command}" if meta.command else ""]
+    environment = [
         f"host {meta.host}" if meta.host else "",
         f"Linux {meta.kernel}" if meta.kernel else "",
         f"kvtop {meta.version}" if meta.version else "",
     ]
-    lines = [measured, [f"command: {meta.command}"] if meta.command else [], origin]
-    return [line for parts in lines if (line := "  ·  ".join(filter(None, parts)))]
+    lines = (measurement, command, environment)
+    return [NOTE_SEPARATOR.join(filter(None, parts)) for parts in lines if any(parts)]
+
+
+def sanitize_meta(meta: SvgMeta) -> SvgMeta:
+    """Return a copy whose strings are printable and of limited length."""
+    values = asdict(meta).values()
+    return SvgMeta(*(safe_text(str(value), _MAX_META_LENGTH) for value in values))
+
+
+def sanitize_tree(tree: CallTree) -> CallTree:
+    """Return a copy whose frames contain only printable characters."""
+    return replace(tree, frames=[_sanitize_frame(frame) for frame in tree.frames])
+
+
+def _sanitize_frame(frame: Frame) -> Frame:
+    strings = frame.symbol, frame.object, frame.file
+    symbol, object_name, file = map(safe_text, strings)
+    if (symbol, object_name, file) == strings:
+        return frame
+    return Frame(symbol, object_name, frame.kind, file, frame.line)
+
+
+def _frame_to_row(frame: Frame) -> list[object]:
+    """Return a frame's fields, followed by the derived ones that only the script needs."""
+    own_fields = frame.symbol, frame.object, int(frame.kind), frame.file, frame.line
+    return [*own_fields, shade(frame), int(is_runtime_frame(frame)), int(category(frame))]
+
+
+def _markup_safe_json(data: Mapping[str, object]) -> str:
+    """Encode JSON so that neither an XML nor an HTML parser can find markup in it."""
+    text = json.dumps(data, separators=(",", ":"))
+    return text.replace("&", "\\u0026").replace("<", "\\u003c").replace(">", "\\u003e")
 
 
 @cache
 def _resource(name: str) -> str:
     return files("kvtop.formats.svg").joinpath(name).read_text("utf-8")
+
+
+def read_svg(text: str, table: StackTable) -> tuple[dict[int, int], SvgMeta]:
+    """Read the stack counts and metadata of kvtop's own SVG. Raises InvalidSvgError.
+
+    Groups become the first frame of their stacks. A differential flamegraph gives a delta profile.
+    """
+    _, start_tag, rest = text.partition(_METADATA_START)
+    body, end_tag, _ = rest.partition(_METADATA_END)
+    if not start_tag or not end_tag:
+        raise InvalidSvgError("it is not a kvtop flamegraph: it has no embedded profile")
+    try:
+        return _parse_embedded_profile(json.loads(body), table)
+    except (InvalidSvgError, LimitError):
+        raise
+    except MALFORMED_DATA_ERRORS as error:
+        raise InvalidSvgError("its embedded profile is damaged") from error
+
+
+def _parse_embedded_profile(
+    profile: dict[str, Any], table: StackTable
+) -> tuple[dict[int, int], SvgMeta]:
+    if profile["version"] != _FORMAT_VERSION:
+        raise InvalidSvgError(f"it is from another kvtop version (format {profile['version']!r})")
+    frame_ids = [table.intern(_frame_from_row(row)) for row in profile["frames"]]
+    meta = SvgMeta(*(safe_text(str(profile["meta"][field.name])) for field in fields(SvgMeta)))
+    weights = _self_weight_deltas(profile) if profile.get("diff") else profile["self"]
+    counts: dict[int, int] = {}
+    for path, weight in _weighted_paths(profile["depth"], profile["frame"], weights):
+        stack = table.stack_id([frame_ids[index] for index in path])
+        counts[stack] = counts.get(stack, 0) + weight
+    return counts, meta
+
+
+def _self_weight_deltas(profile: dict[str, Any]) -> list[int]:
+    scale = profile["diff"].get("scale", 1)
+    sides = zip(profile["before"], profile["self"], strict=True)
+    deltas = [after - round(before * scale) for before, after in sides]
+    if not any(deltas) and any(profile["self"]):
+        raise InvalidSvgError("its two sides are equal, so nothing differs")
+    return deltas
+
+
+def _frame_from_row(row: list[object]) -> Frame:
+    symbol, object_name, kind, file, line, *_ = row
+    if not isinstance(kind, int) or not isinstance(line, int):
+        raise TypeError("a frame's kind and line must be integers")
+    return _sanitize_frame(Frame(str(symbol), str(object_name), FrameKind(kind), str(file), line))
+
+
+def _weighted_paths(
+    depths: list[int], frames: list[int], weights: list[int]
+) -> Iterator[tuple[list[int], int]]:
+    """Yield the path and self weight of each node that has one. A path is valid until the next."""
+    path: list[int] = []
+    for depth, frame, weight in zip(depths, frames, weights, strict=False):
+        if not 0 <= depth <= len(path) + 1:
+            raise ValueError("the nodes are not in depth-first order")
+        if not isinstance(weight, int):
+            raise TypeError("a weight must be an integer")
+        if depth == 0:
+            path.clear()
+        else:
+            path[depth - 1 :] = [frame]
+        if weight:
+            yield path, weight
