@@ -1,1 +1,1 @@
-"""Reads what a program's files say about its functions."""
+"""Resolves addresses to function names, and reads source text, from a target's files."""

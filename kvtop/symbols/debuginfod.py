@@ -1,6 +1,6 @@
-"""Fetches names of functions in stripped files from the servers in ``DEBUGINFOD_URLS``.
+"""Downloads the symbols of stripped objects from the servers in ``DEBUGINFOD_URLS``.
 
-elfutils' ``debuginfod-find`` fetches them, into the cache that gdb and perf use too.
+elfutils' ``debuginfod-find`` does the downloading, into the cache that gdb and perf also use.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from kvtop.util.sanitize import safe_text
 from kvtop.workload.process import die_with_parent
 
 _log = logging.getLogger("kvtop.debuginfod")
-_one_at_a_time = threading.Lock()
+_download_lock = threading.Lock()
 _MAX_FETCHES = 500
 """Per run. A target can load any number of libraries, each with a new build ID."""
 _DEFAULT_LIMITS = {"DEBUGINFOD_MAXSIZE": str(1 << 30), "DEBUGINFOD_MAXTIME": "300"}
@@ -30,12 +30,17 @@ _DEFAULT_LIMITS = {"DEBUGINFOD_MAXSIZE": str(1 << 30), "DEBUGINFOD_MAXTIME": "30
 
 
 class DebugFile(NamedTuple):
+    """A downloaded debug file and the functions in it."""
+
     path: Path
     names: SymbolTable
 
 
 def fetch_names(elf: ElfFile) -> Future[DebugFile | None] | None:
-    """Ask for the names of a stripped file; None if it has them, or has no build id."""
+    """Start downloading the debug file of a stripped object.
+
+    Return None if the object has symbols or no build ID, or if the download limit is reached.
+    """
     build_id = elf.build_id()
     if not build_id or elf.section(".symtab", ".gnu_debugdata") is not None:
         return None
@@ -45,25 +50,27 @@ def fetch_names(elf: ElfFile) -> Future[DebugFile | None] | None:
 
 
 def fetched_file(elf: ElfFile) -> Path | None:
-    """The debug file of a stripped one, where it was fetched."""
-    fetching = fetch_names(elf)
-    debug_file = fetching.result() if fetching is not None and fetching.done() else None
+    """Return the debug file of a stripped object, if its download has finished."""
+    download = fetch_names(elf)
+    if download is None or not download.done():
+        return None
+    debug_file = download.result()
     return None if debug_file is None else debug_file.path
 
 
 @cache
 def fetch(build_id: str) -> Future[DebugFile | None]:
-    """Fetch a debug file in the background; its result is None if no server has it."""
+    """Download a debug file in the background, once. The result is None if that fails."""
     future: Future[DebugFile | None] = Future()
-    threading.Thread(target=_fetch, args=(build_id, future), daemon=True).start()
+    threading.Thread(target=_download, args=(build_id, future), daemon=True).start()
     return future
 
 
-def _fetch(build_id: str, future: Future[DebugFile | None]) -> None:
+def _download(build_id: str, future: Future[DebugFile | None]) -> None:
     debug_file = None
     try:
-        with _one_at_a_time, suppress(ElfError):
-            path = Path(_run_debuginfod_find(build_id))
+        with _download_lock, suppress(ElfError):
+            path = _run_debuginfod_find(build_id)
             names = symbol_table(path)
             debug_file = None if names is None else DebugFile(path, names)
     except OSError as error:
@@ -73,13 +80,14 @@ def _fetch(build_id: str, future: Future[DebugFile | None]) -> None:
 
 
 @cache
-def _warn_once(why: str) -> None:
-    if not why.endswith(os.strerror(ENOENT)):
-        _log.warning("names of functions are missing: %s", why)
+def _warn_once(reason: str) -> None:
+    # It is normal that no server has the file.
+    if not reason.endswith(os.strerror(ENOENT)):
+        _log.warning("cannot download debug symbols: %s", reason)
 
 
-def _run_debuginfod_find(build_id: str) -> str:
-    """The path of the file; OSError if no server has it, or debuginfod-find is missing."""
+def _run_debuginfod_find(build_id: str) -> Path:
+    """Return the cached file. Raises OSError if no server has it, or debuginfod-find is missing."""
     result = subprocess.run(
         ["debuginfod-find", "debuginfo", build_id],
         capture_output=True,
@@ -90,4 +98,4 @@ def _run_debuginfod_find(build_id: str) -> str:
     )
     if result.returncode:
         raise OSError(result.stderr.strip())
-    return result.stdout.strip()
+    return Path(result.stdout.strip())

@@ -1,7 +1,8 @@
-"""Reads what symbol lookup needs of an ELF file: segments, named sections, relocations.
+"""Reads the parts of an ELF file that symbolization needs: segments, sections and symbols.
 
-Layout: elf(5), 64-bit and little-endian only, which every machine is that perf unwinds on here.
-Parts are read when they are wanted. The file is not mapped: one that shrinks would end kvtop.
+Only 64-bit little-endian files are supported; see elf(5) for the structures. The files are
+untrusted, so every size is limited. They are read with pread instead of mmap, because a mapped file
+that shrinks would kill kvtop with SIGBUS.
 """
 
 from __future__ import annotations
@@ -18,23 +19,31 @@ from contextlib import closing, suppress
 from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 from kvtop.linux import gateway
 
-_Answer = TypeVar("_Answer")
 MAGIC = b"\x7fELF"
-_HEADER = struct.Struct("<16sHHIQQQIHHHHHH")
-_SEGMENT = struct.Struct("<IIQQQQQQ")
-_SECTION = struct.Struct("<IIQQQQIIQQ")
-_RELA = struct.Struct("<QQq")
-_SYMBOL = struct.Struct("<IBBHQQ")
+_IDENTIFICATION = MAGIC + b"\x02\x01"  # ELFCLASS64, ELFDATA2LSB
+
+# The padding skips the members that are not used.
+_FILE_HEADER = struct.Struct("<32xQQ8xH2xHH")  # e_phoff, e_shoff, e_phnum, e_shnum, e_shstrndx
+_PROGRAM_HEADER = struct.Struct("<IIQQ8xQ16x")  # p_type, p_flags, p_offset, p_vaddr, p_filesz
+_SECTION_HEADER = struct.Struct("<II8xQQQ24x")  # sh_name, sh_type, sh_addr, sh_offset, sh_size
+_SYMBOL = struct.Struct("<IB3xQQ")  # st_name, st_info, st_value, st_size
+_RELOCATION = struct.Struct("<Q8xq")  # r_offset, r_addend
+
+_PT_LOAD = 1
+_PF_X = 1
+_SHT_RELA = 4
+_SHT_NOBITS = 8
+_SYMBOL_TYPE_MASK = 0xF
+_STT_OBJECT = 1
+_STT_FUNC = 2
+STT_GNU_IFUNC = 10
+"""A resolver, which the dynamic linker calls to choose a function's variant for this CPU."""
 _BUILD_ID_NOTE = struct.pack("<I4s", 3, b"GNU")
-"""NT_GNU_BUILD_ID and its owner, behind the sizes of owner and content."""
-_STT_OBJECT, _STT_FUNC, STT_GNU_IFUNC = 1, 2, 10
-"""The loader calls the second kind, and it says which variant of a function suits the CPU."""
-_LOAD, _EXECUTE = 1, 1
-_NOBITS, _RELA_TYPE = 8, 4
+"""The type NT_GNU_BUILD_ID and the note's name. In a note they follow two 4-byte sizes."""
 
 MAX_FILE_BYTES = 512 << 20
 """The largest object that is copied from a network file system."""
@@ -44,16 +53,26 @@ MAX_SYMBOLS = 1 << 20
 """Chromium, one of the largest programs, has about a million symbols."""
 MAX_DECODED_NAMES = 10_000
 """For one search. Names may overlap, so a small string table can hold gigabytes of them."""
+_MAX_HEADERS = 4096
+_MAX_SECTION_NAMES_BYTES = 1 << 16
+_MAX_BUILD_ID_NOTE_BYTES = 80
 _MAX_FILE_NAME_BYTES = 255  # NAME_MAX
+_MAX_SYMBOL_BYTES = 4096
+_MAX_NEIGHBOR_DISTANCE = 16 << 10
+"""Functions this close to each other probably come from the same source file."""
+
 _OWN_DESCRIPTOR = re.compile(r"/proc/(\d+)(?:/task/\1)?/fd/\d{1,9}")
+_Result = TypeVar("_Result")
 
 
 class ElfError(Exception):
-    """Not an ELF file of the kind that is read here."""
+    """A file is not a supported ELF file, or is damaged."""
 
 
 @dataclass(frozen=True, slots=True)
 class ElfSection:
+    """A section header."""
+
     name: str
     type: int
     address: int
@@ -61,11 +80,20 @@ class ElfSection:
     size: int
 
 
+class _CodeSegment(NamedTuple):
+    offset: int
+    address: int
+    size: int
+
+
 class ElfFile:
-    """An open ELF file; `close` it. Reading gives nothing behind its end."""
+    """An open ELF file. Call `close` when done.
+
+    All addresses are link-time addresses, without the load bias of a running process.
+    """
 
     def __init__(self, file: Path | int) -> None:
-        """Open a file of kvtop's own, or take over a descriptor from `open_object`.
+        """Open one of kvtop's own files, or take over a descriptor from `open_object`.
 
         Raises OSError if the file cannot be read, and ElfError if it is not a supported ELF file.
         """
@@ -73,7 +101,7 @@ class ElfFile:
         self.bytes_read = 0
         try:
             if not stat.S_ISREG(os.fstat(self._fd).st_mode):
-                raise ElfError("no regular file")
+                raise ElfError("not a regular file")
             self._read_headers()
         except (struct.error, ElfError) as error:
             self.close()
@@ -83,78 +111,56 @@ class ElfFile:
             raise
 
     def close(self) -> None:
+        """Close the file. The headers remain available."""
         os.close(self._fd)
 
-    def read(self, section: ElfSection) -> bytes:
-        """A section's content; ElfError if it is not wholly there or larger than any is."""
-        if section.type == _NOBITS:
-            raise ElfError("no such content")
-        if self.bytes_read + section.size > MAX_BYTES_READ:
-            raise ElfError("too large")
-        self.bytes_read += section.size
-        data = self._at(section.offset, section.size)
-        if len(data) < section.size:
-            raise ElfError("cut off")
-        return data
-
-    def _at(self, offset: int, size: int) -> bytes:
-        try:
-            return os.pread(self._fd, size, offset)
-        except OverflowError:
-            return b""
-
-    def _read_headers(self) -> None:
-        head = self._at(0, _HEADER.size)
-        if head[:6] != MAGIC + b"\x02\x01":
-            raise ElfError("not a 64-bit little-endian ELF file")
-        fields = _HEADER.unpack(head)
-        segments_at, sections_at = fields[5:7]
-        segments, _, sections, names_index = fields[10:14]
-        if max(segments, sections) > 4096:
-            raise ElfError("too many headers")
-        table = self._at(segments_at, segments * _SEGMENT.size)
-        self._code: list[tuple[int, int, int]] = [
-            (offset, address, size)
-            for kind, flags, offset, address, _, size, *_ in _SEGMENT.iter_unpack(table)
-            if kind == _LOAD and flags & _EXECUTE
-        ]
-        headers = [*_SECTION.iter_unpack(self._at(sections_at, sections * _SECTION.size))]
-        names = b""
-        if names_index < len(headers):
-            names = self._at(headers[names_index][4], min(headers[names_index][5], 1 << 16))
-        self.sections = [
-            ElfSection(string_at(names, h[0]), h[1], h[3], h[4], h[5]) for h in headers
-        ]
-
     def section(self, *names: str) -> ElfSection | None:
+        """Return the first section that has one of these names."""
         return next((section for section in self.sections if section.name in names), None)
 
+    def read(self, section: ElfSection) -> bytes:
+        """Return a section's contents. Raises ElfError if they are missing, cut or too large."""
+        if section.type == _SHT_NOBITS:
+            raise ElfError("the section has no contents")
+        if self.bytes_read + section.size > MAX_BYTES_READ:
+            raise ElfError("the section is too large")
+        self.bytes_read += section.size
+        data = self._read_at(section.offset, section.size)
+        if len(data) < section.size:
+            raise ElfError("the section is truncated")
+        return data
+
     def functions(
-        self, table: str, kinds: Collection[int] = (_STT_FUNC, STT_GNU_IFUNC)
+        self, table: str, types: Collection[int] = (_STT_FUNC, STT_GNU_IFUNC)
     ) -> Iterator[tuple[int, int, int]]:
-        """Address, size and place of the name of the functions in a symbol table."""
+        """Yield the address, size and name offset of the symbols in ``.symtab`` or ``.dynsym``."""
         section = self.section(table)
         data = b"" if section is None else self.read(section)
-        whole = memoryview(data)[: min(len(data) // _SYMBOL.size, 2 * MAX_SYMBOLS) * _SYMBOL.size]
-        for name, info, _, _, address, size in _SYMBOL.iter_unpack(whole):
-            if size and info & 0xF in kinds:
-                yield address, size, name
+        # Twice the limit, because a table also has symbols of other types.
+        count = min(len(data) // _SYMBOL.size, 2 * MAX_SYMBOLS)
+        entries = memoryview(data)[: count * _SYMBOL.size]
+        for name_offset, info, address, size in _SYMBOL.iter_unpack(entries):
+            if size and info & _SYMBOL_TYPE_MASK in types:
+                yield address, size, name_offset
 
     def variables(self, prefix: bytes) -> Iterator[tuple[str, int]]:
-        """Name and address of the exported variables whose names begin so."""
+        """Yield the name and address of each exported variable whose name has this prefix."""
         section = self.section(".dynstr")
-        names = b"" if section is None else self.read(section)
-        symbols = self.functions(".dynsym", (_STT_OBJECT,))
-        matching = ((at, address) for address, _, at in symbols if names.startswith(prefix, at))
-        for name_at, address in islice(matching, MAX_DECODED_NAMES):
-            yield string_at(names, name_at), address
+        strings = b"" if section is None else self.read(section)
+        matching = (
+            (name_offset, address)
+            for address, _, name_offset in self.functions(".dynsym", (_STT_OBJECT,))
+            if strings.startswith(prefix, name_offset)
+        )
+        for name_offset, address in islice(matching, MAX_DECODED_NAMES):
+            yield string_at(strings, name_offset), address
 
     def build_id(self) -> str:
-        """The linker's hash of the file, which its debug file has as well; empty without one."""
+        """Return the build ID in hexadecimal, or '' if there is none."""
         section = self.section(".note.gnu.build-id")
-        if section is None or section.size > 80:
+        if section is None or section.size > _MAX_BUILD_ID_NOTE_BYTES:
             return ""
-        note = self._at(section.offset, section.size)
+        note = self._read_at(section.offset, section.size)
         return note[16:].hex() if note[8:16] == _BUILD_ID_NOTE else ""
 
     def debug_link(self) -> str:
@@ -162,39 +168,79 @@ class ElfFile:
         section = self.section(".gnu_debuglink")
         if section is None:
             return ""
-        name = string_at(self._at(section.offset, _MAX_FILE_NAME_BYTES), 0)
+        name = string_at(self._read_at(section.offset, _MAX_FILE_NAME_BYTES), 0)
         return "" if "/" in name else name
 
     def address(self, offset: int) -> int | None:
-        """Address of the code at a file offset, as linked; None if there is no code."""
-        for begin, address, size in self._code:
-            if begin <= offset < begin + size:
-                return offset - begin + address
+        """Convert a file offset to an address. Return None if it is not in a code segment."""
+        for segment in self._code_segments:
+            if segment.offset <= offset < segment.offset + segment.size:
+                return offset - segment.offset + segment.address
         return None
 
     def has_code(self, address: int) -> bool:
-        return any(begin <= address < begin + size for _, begin, size in self._code)
+        """Return whether an address is in a code segment."""
+        return any(start <= address < start + size for _, start, size in self._code_segments)
 
     def relocated(self, address: int) -> int | None:
-        """What the loader writes to an address of a position-independent file, less its base."""
+        """Return the pointer that a relocation stores at an address, or None if there is none."""
         for section in self.sections:
-            if section.type == _RELA_TYPE:
+            if section.type == _SHT_RELA:
                 data = self.read(section)
-                whole = data[: len(data) - len(data) % _RELA.size]
-                for where, _, addend in _RELA.iter_unpack(whole):
-                    if where == address:
+                entries = data[: len(data) - len(data) % _RELOCATION.size]
+                for target, addend in _RELOCATION.iter_unpack(entries):
+                    if target == address:
                         return int(addend)
         return None
+
+    def _read_at(self, offset: int, size: int) -> bytes:
+        """Return up to ``size`` bytes. An offset beyond the end of the file gives none."""
+        try:
+            return os.pread(self._fd, size, offset)
+        except OverflowError:
+            return b""
+
+    def _read_headers(self) -> None:
+        header = self._read_at(0, _FILE_HEADER.size)
+        if not header.startswith(_IDENTIFICATION):
+            raise ElfError("not a 64-bit little-endian ELF file")
+        segments_offset, sections_offset, segment_count, section_count, names_index = (
+            _FILE_HEADER.unpack(header)
+        )
+        if max(segment_count, section_count) > _MAX_HEADERS:
+            raise ElfError("too many headers")
+        self._code_segments = self._read_code_segments(segments_offset, segment_count)
+        self.sections = self._read_sections(sections_offset, section_count, names_index)
+
+    def _read_code_segments(self, table_offset: int, count: int) -> list[_CodeSegment]:
+        table = self._read_at(table_offset, count * _PROGRAM_HEADER.size)
+        return [
+            _CodeSegment(offset, address, size)
+            for segment_type, flags, offset, address, size in _PROGRAM_HEADER.iter_unpack(table)
+            if segment_type == _PT_LOAD and flags & _PF_X
+        ]
+
+    def _read_sections(self, table_offset: int, count: int, names_index: int) -> list[ElfSection]:
+        table = self._read_at(table_offset, count * _SECTION_HEADER.size)
+        headers = list(_SECTION_HEADER.iter_unpack(table))
+        names = b""
+        if names_index < len(headers):
+            *_, names_offset, names_size = headers[names_index]
+            names = self._read_at(names_offset, min(names_size, _MAX_SECTION_NAMES_BYTES))
+        return [
+            ElfSection(string_at(names, name_offset), section_type, address, offset, size)
+            for name_offset, section_type, address, offset, size in headers
+        ]
 
 
 def is_held_by_kvtop(path: str) -> bool:
     """Return whether a path stands for one of kvtop's own descriptors."""
-    own = _OWN_DESCRIPTOR.fullmatch(path)
-    return own is not None and int(own[1]) == os.getpid()
+    match = _OWN_DESCRIPTOR.fullmatch(path)
+    return match is not None and int(match[1]) == os.getpid()
 
 
 def open_object(pid: int, path: str) -> int:
-    """Open an object that a process maps, with that process's permissions; raises OSError.
+    """Open an object that a process maps, with that process's permissions. Raises OSError.
 
     ``path`` may also be a file that kvtop holds open for perf, as ``/proc/KVTOP/fd/N``.
     """
@@ -209,7 +255,7 @@ def open_object(pid: int, path: str) -> int:
 
 
 def open_debug_info(pid: int, path: str) -> int:
-    """Like `open_object`, but prefer the file beside it that ``.gnu_debuglink`` names.
+    """Like `open_object`, but prefer the file next to it that ``.gnu_debuglink`` names.
 
     binutils gets a descriptor, so it finds separate debug files only under /usr/lib/debug.
     """
@@ -223,15 +269,15 @@ def open_debug_info(pid: int, path: str) -> int:
     return open_object(pid, path)
 
 
-def read_object(pid: int, path: str, read: Callable[[ElfFile], _Answer | None]) -> _Answer | None:
-    """Return what ``read`` finds in an object that a process maps; None if it cannot be opened."""
+def read_object(pid: int, path: str, read: Callable[[ElfFile], _Result | None]) -> _Result | None:
+    """Call ``read`` on an object that a process maps. Return None if it cannot be read."""
     with suppress(OSError, ElfError), closing(ElfFile(open_object(pid, path))) as elf:
         return read(elf)
     return None
 
 
 def string_at(data: bytes, offset: int, max_length: int = 1000) -> str:
-    """The NUL-terminated text at an offset; empty outside of ``data``."""
+    """Return the NUL-terminated string at an offset, or '' if the offset is out of range."""
     if not 0 <= offset < len(data):
         return ""
     limit = offset + max_length
@@ -241,35 +287,37 @@ def string_at(data: bytes, offset: int, max_length: int = 1000) -> str:
 
 @dataclass(frozen=True, slots=True)
 class SymbolTable:
-    """Functions in order of their addresses: where they begin, their sizes, where names begin."""
+    """The functions of an object as parallel arrays, sorted by address. It is never empty."""
 
     starts: array[int]
     sizes: array[int]
-    names_at: array[int]
-    names: bytes
-
-    @property
-    def size(self) -> int:
-        return len(self.names) + len(self.starts) * (2 * self.starts.itemsize + 4)
+    name_offsets: array[int]
+    strings: bytes
 
     def name(self, address: int) -> str | None:
+        """Return the function that contains an address, or None."""
         index = bisect_right(self.starts, address) - 1
         if index < 0 or address - self.starts[index] >= self.sizes[index]:
             return None
-        return string_at(self.names, self.names_at[index], 4096) or None
+        return self._name_at(index) or None
 
     def nearest(self, address: int) -> str:
-        """The function that begins closest to an address; '' if none is in the neighbourhood."""
-        after = bisect_left(self.starts, address)
-        neighbours = range(max(0, after - 1), min(after + 1, len(self.starts)))
-        nearest = min(neighbours, key=lambda index: abs(self.starts[index] - address))
-        # So close, functions are likely of one source file.
-        is_near = abs(self.starts[nearest] - address) < 16 << 10
-        return string_at(self.names, self.names_at[nearest], 4096) if is_near else ""
+        """Return the function that starts closest to an address, or '' if none is nearby."""
+
+        def distance(index: int) -> int:
+            return abs(self.starts[index] - address)
+
+        following = bisect_left(self.starts, address)
+        neighbors = range(max(0, following - 1), min(following + 1, len(self.starts)))
+        nearest = min(neighbors, key=distance)
+        return self._name_at(nearest) if distance(nearest) < _MAX_NEIGHBOR_DISTANCE else ""
+
+    def _name_at(self, index: int) -> str:
+        return string_at(self.strings, self.name_offsets[index], _MAX_SYMBOL_BYTES)
 
 
 def symbol_table(path: Path) -> SymbolTable | None:
-    """The functions that an ELF file names; None if it names none. OSError, ElfError."""
+    """Like `named_functions`, for one of kvtop's own files. Raises OSError or ElfError."""
     with closing(ElfFile(path)) as elf:
         return named_functions(elf)
 
@@ -277,9 +325,12 @@ def symbol_table(path: Path) -> SymbolTable | None:
 def named_functions(
     elf: ElfFile, table: str = ".symtab", strings: str = ".strtab"
 ) -> SymbolTable | None:
+    """Load the functions of a symbol table. Return None if it is missing or has none."""
     functions = sorted(islice(elf.functions(table), MAX_SYMBOLS))
-    names = elf.section(strings)
-    if not functions or names is None:
+    string_section = elf.section(strings)
+    if not functions or string_section is None:
         return None
-    starts, sizes, names_at = zip(*functions, strict=True)
-    return SymbolTable(array("Q", starts), array("Q", sizes), array("I", names_at), elf.read(names))
+    starts, sizes, name_offsets = zip(*functions, strict=True)
+    return SymbolTable(
+        array("Q", starts), array("Q", sizes), array("I", name_offsets), elf.read(string_section)
+    )

@@ -1,4 +1,7 @@
-"""Finds names of functions that perf does not know; `perf.script` asks for them."""
+"""Symbolizes the addresses that ``perf script`` prints as ``[unknown]``.
+
+`ObjectSymbols` combines the sources in this package, and caches their tables per object.
+"""
 
 from __future__ import annotations
 
@@ -21,52 +24,57 @@ from kvtop.symbols.stripped import function_starts, mini_debug_table
 if TYPE_CHECKING:
     from kvtop.symbols.debuginfod import DebugFile
 
-_MAX_TABLES, _MAX_START_TABLES = 8, 64
-"""Tables that are kept in memory. Those without names are small."""
+_MAX_LARGE_TABLES = 8
+_MAX_SMALL_TABLES = 64
 _MAX_BYTES_PER_CACHE = 256 << 20
-_MAX_MAPS = 64
+_MAX_PATHS_WITHOUT_TABLE = 512
+_MAX_PERF_MAPS = 64
+# perf script prints file offsets in this range of versions, and virtual addresses in all others.
+_FIRST_PERF_WITH_OFFSETS = 5, 13
+_LAST_PERF_WITH_OFFSETS = 6, 3
 _CYTHON_GENERATOR = re.compile(r"__pyx_gb_(\w*_)(\d+)generator\d*")
 
 
 class CodeAddress(NamedTuple):
-    """An address as perf script printed it; ``raw``: as in memory, else the offset in the file.
-
-    ``symbol`` is the function as perf names it, or would if it had the object's debug file.
-    """
+    """An address in one of a process's objects, as ``perf script`` printed it."""
 
     pid: int
     path: str
     address: int
     raw: bool
+    """Whether ``address`` is a virtual address rather than a file offset."""
     symbol: str = ""
+    """The name that perf gives the function, or would give it with the object's debug file."""
 
 
 class ObjectSymbols:
-    """Maps (process, object, address) to a function, by the first table that knows it.
+    """Maps a process, an object and an address to a function name.
 
-    First comes what a run-time compiler wrote, then what the file has, then what a server sends.
-    The last table has no names: it makes one of the function's address.
+    JIT code is looked up in the process's perf map. For a file, these sources are tried in order:
 
-    Where its name has to be fetched (debuginfod), ``timeout`` is the time to wait for it, seconds.
+    1. Go's function table, or MiniDebugInfo
+    2. the ordinary symbol table, if the file is in a container that perf may not have entered
+    3. a debuginfod server, for which a lookup waits at most ``timeout`` seconds
+    4. the unwind table, which gives only the address at which the function starts
     """
 
     def __init__(self, timeout: float = 0.0) -> None:
         self.raw = False
-        """Whether perf script prints addresses as in memory instead of offsets in the file."""
-        self._named = _TableCache(lambda elf: go_table(elf) or mini_debug_table(elf), _MAX_TABLES)
-        self._unreadable_for_perf = _TableCache(named_functions, _MAX_TABLES)
-        """Tables of objects that perf cannot read, as it may not enter their containers."""
-        self._fetched = _TableCache(self._fetch, _MAX_START_TABLES)
-        self._nameless = _TableCache(function_starts, _MAX_START_TABLES)
+        """Whether ``perf script`` prints virtual addresses rather than file offsets."""
         self._timeout = timeout
-        self._being_fetched: list[_FetchedTable] = []
-        self._maps: OrderedDict[int, PerfMap] = OrderedDict()
+        self._embedded_tables = _TableCache(_embedded_table, _MAX_LARGE_TABLES)
+        self._container_tables = _TableCache(named_functions, _MAX_LARGE_TABLES)
+        self._downloaded_tables = _TableCache(self._start_download, _MAX_SMALL_TABLES)
+        self._unwind_tables = _TableCache(function_starts, _MAX_SMALL_TABLES)
+        self._pending_downloads: list[_DownloadedTable] = []
+        self._perf_maps: OrderedDict[int, PerfMap] = OrderedDict()
 
     def set_perf_version(self, version: str) -> None:
-        """perf 5.13 to 6.3 print the offset in the file, older and newer ones the address."""
+        """Set `raw` from the version of the perf that prints the addresses."""
         numbers = re.match(r"(\d+)\.(\d+)", version)
         if numbers is not None:
-            self.raw = not (5, 13) <= (int(numbers[1]), int(numbers[2])) < (6, 4)
+            major_minor = int(numbers[1]), int(numbers[2])
+            self.raw = not _FIRST_PERF_WITH_OFFSETS <= major_minor <= _LAST_PERF_WITH_OFFSETS
 
     def reader_pid(self, pid: int) -> int:
         """Return the process with whose permissions the files of a sampled process are opened."""
@@ -78,18 +86,18 @@ class ObjectSymbols:
         return True
 
     def name(self, pid: int, path: str, address: int) -> str | None:
-        """Return the function at an address that perf script printed, or None.
+        """Return the function at an address that ``perf script`` printed, or None.
 
-        A function without a name is named after its address.
+        A function without a symbol gets a placeholder name with its start address.
         """
-        compiled_by = map_pid(path)
-        if compiled_by is not None:
-            return self._map(compiled_by).name(address)
+        jit_pid = map_pid(path)
+        if jit_pid is not None:
+            return self._perf_map(jit_pid).name(address)
         code = CodeAddress(pid, path, address, self.raw)
-        name = self._named.name(code)
+        name = self._embedded_tables.name(code)
         if name is None and not shares_mount_namespace(pid):
-            name = self._unreadable_for_perf.name(code)
-        name = name or self._fetched.name(code) or self._nameless.name(code)
+            name = self._container_tables.name(code)
+        name = name or self._downloaded_tables.name(code) or self._unwind_tables.name(code)
         if name is None or is_held_by_kvtop(path):
             return name
         # Tables are shared by path, so this one may be from another user's file. A name such as
@@ -98,113 +106,134 @@ class ObjectSymbols:
 
     @property
     def is_waiting(self) -> bool:
-        return bool(self._being_fetched)
+        """Whether there are downloads whose symbols are not in use yet."""
+        return bool(self._pending_downloads)
 
     @property
     def has_finished_download(self) -> bool:
-        """Whether a debug file has arrived that `has_new_names` has not taken yet."""
-        return any(fetched.file.done() for fetched in self._being_fetched.copy())
+        """Whether a download has finished that `has_new_names` has not picked up yet."""
+        # Iterate over a copy, because another thread may be adding to the list.
+        return any(table.download.done() for table in self._pending_downloads.copy())
 
-    def fetched_name(self, path: str, begin: int | None) -> str | None:
-        """Return the fetched name of the function that begins at a linked address."""
-        return None if begin is None else self._fetched.linked_name(path, begin)
+    def fetched_name(self, path: str, start: int | None) -> str | None:
+        """Return the downloaded name of the function that starts at a link-time address."""
+        return None if start is None else self._downloaded_tables.cached_name(path, start)
 
     def has_new_names(self) -> bool:
-        """Whether `name` would answer otherwise for an address that it was asked for before."""
-        # Ask every map: each says only once that it has new names.
-        answers = [perf_map.has_new_names() for perf_map in self._maps.values()]
-        for fetched in [fetched for fetched in self._being_fetched if fetched.file.done()]:
-            self._being_fetched.remove(fetched)
-            answers.append(fetched.take())
-        return any(answers)
+        """Pick up new symbols, and return whether an earlier lookup would now give another name."""
+        # Do not stop at the first change: each source reports its changes only once.
+        changes = [perf_map.has_new_names() for perf_map in self._perf_maps.values()]
+        for table in [table for table in self._pending_downloads if table.download.done()]:
+            self._pending_downloads.remove(table)
+            changes.append(table.activate())
+        return any(changes)
 
-    def _fetch(self, elf: ElfFile) -> _FetchedTable | None:
+    def _start_download(self, elf: ElfFile) -> _DownloadedTable | None:
         if not os.environ.get("DEBUGINFOD_URLS"):
             return None
+        # Few users have set that variable, and the others should not wait for this import.
         from kvtop.symbols.debuginfod import fetch_names
 
-        file = fetch_names(elf)
-        if file is None:
+        download = fetch_names(elf)
+        if download is None:
             return None
-        fetched = _FetchedTable(file)
+        table = _DownloadedTable(download)
         try:
-            file.result(self._timeout)
-            fetched.take()
+            download.result(self._timeout)
         except TimeoutError:
-            self._being_fetched.append(fetched)
-        return fetched
+            self._pending_downloads.append(table)
+        else:
+            table.activate()
+        return table
 
-    def _map(self, pid: int) -> PerfMap:
-        known = self._maps.get(pid)
-        if known is None:
-            while (
-                len(self._maps) >= _MAX_MAPS or sum(map(len, self._maps.values())) > MAX_FUNCTIONS
-            ):
-                self._maps.popitem(last=False)
-            known = self._maps[pid] = PerfMap(pid)
-        self._maps.move_to_end(pid)
-        return known
+    def _perf_map(self, pid: int) -> PerfMap:
+        if pid not in self._perf_maps:
+            while self._perf_maps_are_full():
+                self._perf_maps.popitem(last=False)
+            self._perf_maps[pid] = PerfMap(pid)
+        self._perf_maps.move_to_end(pid)
+        return self._perf_maps[pid]
+
+    def _perf_maps_are_full(self) -> bool:
+        if len(self._perf_maps) >= _MAX_PERF_MAPS:
+            return True
+        return sum(map(len, self._perf_maps.values())) > MAX_FUNCTIONS
 
 
 class _Table(Protocol):
-    def name(self, address: int) -> str | None: ...
+    def name(self, address: int) -> str | None:
+        """Return the function at a link-time address, or None."""
+
+
+def _embedded_table(elf: ElfFile) -> _Table | None:
+    return go_table(elf) or mini_debug_table(elf)
+
+
+class _CachedTable(NamedTuple):
+    elf: ElfFile
+    """Closed. It is kept for its segment headers."""
+    table: _Table
 
 
 class _TableCache:
-    """Function tables of the ``limit`` objects that were used last, by path.
+    """An LRU cache of the function tables of up to ``max_tables`` objects, by path.
 
-    Objects are read through the gateway, so also in containers. Where two files have one path,
-    the second has another one in the stream (`SubstituteFiles`).
+    Objects are read through the gateway, which also reaches into containers. If two different files
+    have the same path, `SubstituteFiles` has already given the second one another path.
     """
 
-    def __init__(self, read: Callable[[ElfFile], _Table | None], limit: int) -> None:
-        self._read = read
-        self._limit = limit
-        self._known: OrderedDict[str, tuple[ElfFile, _Table]] = OrderedDict()
+    def __init__(self, load: Callable[[ElfFile], _Table | None], max_tables: int) -> None:
+        self._load_table = load
+        self._max_tables = max_tables
+        self._tables: OrderedDict[str, _CachedTable] = OrderedDict()
         self._paths_without_table: set[str] = set()
 
     def name(self, code: CodeAddress) -> str | None:
+        """Look up an address, loading the object's table if necessary."""
         if code.path in self._paths_without_table:
             return None
-        known = self._known.get(code.path) or self._open(code)
-        if known is None:
-            if len(self._paths_without_table) >= 512:
+        cached = self._tables.get(code.path) or self._load(code)
+        if cached is None:
+            return None
+        self._tables.move_to_end(code.path)
+        address = linked_address(cached.elf, code)
+        return None if address is None else cached.table.name(address)
+
+    def cached_name(self, path: str, address: int) -> str | None:
+        """Look up a link-time address, but only if the object's table is loaded."""
+        cached = self._tables.get(path)
+        return None if cached is None else cached.table.name(address)
+
+    def _load(self, code: CodeAddress) -> _CachedTable | None:
+        def load(elf: ElfFile) -> _CachedTable | None:
+            table = self._load_table(elf)
+            return None if table is None else _CachedTable(elf, table)
+
+        cached = read_object(code.pid, code.path, load)
+        if cached is None:
+            if len(self._paths_without_table) >= _MAX_PATHS_WITHOUT_TABLE:
                 self._paths_without_table.clear()
             self._paths_without_table.add(code.path)
             return None
-        if code.path not in self._known:
-            self._known[code.path] = known
-            while len(self._known) > self._limit or self._bytes_held() > _MAX_BYTES_PER_CACHE:
-                self._known.popitem(last=False)
-        self._known.move_to_end(code.path)
-        elf, table = known
-        linked = linked_address(elf, code)
-        return None if linked is None else table.name(linked)
+        self._tables[code.path] = cached
+        while len(self._tables) > self._max_tables or self._total_bytes() > _MAX_BYTES_PER_CACHE:
+            self._tables.popitem(last=False)
+        return cached
 
-    def _bytes_held(self) -> int:
-        return sum(elf.bytes_read for elf, _ in self._known.values())
-
-    def linked_name(self, path: str, address: int) -> str | None:
-        known = self._known.get(path)
-        return None if known is None else known[1].name(address)
-
-    def _open(self, code: CodeAddress) -> tuple[ElfFile, _Table] | None:
-        def look(elf: ElfFile) -> tuple[ElfFile, _Table] | None:
-            table = self._read(elf)
-            return None if table is None else (elf, table)
-
-        return read_object(code.pid, code.path, look)
+    def _total_bytes(self) -> int:
+        return sum(cached.elf.bytes_read for cached in self._tables.values())
 
 
-class _FetchedTable:
-    """A table that is being fetched; it has names once `take` was called."""
+class _DownloadedTable:
+    """A table from debuginfod. It stays empty until `activate`, so names never change unnoticed."""
 
-    def __init__(self, file: Future[DebugFile | None]) -> None:
-        self.file = file
+    def __init__(self, download: Future[DebugFile | None]) -> None:
+        self.download = download
         self._table: _Table | None = None
 
-    def take(self) -> bool:
-        debug_file = self.file.result()
+    def activate(self) -> bool:
+        """Start using the finished download. Return whether it has symbols."""
+        debug_file = self.download.result()
         self._table = None if debug_file is None else debug_file.names
         return debug_file is not None
 
@@ -213,26 +242,26 @@ class _FetchedTable:
 
 
 def linked_address(elf: ElfFile, code: CodeAddress) -> int | None:
-    """The address as it was linked, None if the object has no code there."""
+    """Convert an address to a link-time address. Return None if the object has no code there."""
     if not code.raw:
-        linked = elf.address(code.address)
-        if linked is not None:
-            return linked
+        address = elf.address(code.address)
+        if address is not None:
+            return address
     if elf.has_code(code.address):
-        return code.address
-    offset = offset_in_file(code.pid, code.path, code.address)
+        return code.address  # The object is not position-independent.
+    offset = _file_offset(code)
     return None if offset is None else elf.address(offset)
 
 
-def offset_in_file(pid: int, path: str, address: int) -> int | None:
-    for part in read_mappings(pid):
-        if part.file == path and part.start <= address < part.end:
-            return address - part.start + part.offset
+def _file_offset(code: CodeAddress) -> int | None:
+    for mapping in read_mappings(code.pid):
+        if mapping.file == code.path and mapping.start <= code.address < mapping.end:
+            return code.address - mapping.start + mapping.offset
     return None
 
 
 def debug_file(code: CodeAddress) -> Path | None:
-    """Where debuginfod put the symbols and lines of the object; None if it has none."""
+    """Return the debug file that debuginfod has downloaded for an object, or None."""
     if not os.environ.get("DEBUGINFOD_URLS"):
         return None
     from kvtop.symbols.debuginfod import fetched_file
@@ -240,20 +269,22 @@ def debug_file(code: CodeAddress) -> Path | None:
     return read_object(code.pid, code.path, fetched_file)
 
 
-# Cython calls the function that runs a generator or coroutine ``generator12``, and gives it the
-# number after that of the function that Python calls to make one (``DefNode`` and
-# ``GeneratorBodyDefNode`` in its ``Compiler/Nodes.py``).
 def resolve_cython_generator(pid: int, path: str, symbol: str) -> str:
-    """Replace ``generator12`` in Cython's symbols by the function's own name, if that is found."""
+    """Replace ``generator12`` in a Cython symbol with the generator's real name, if it is found.
+
+    Cython gives the body of a generator or coroutine a generic name. But its serial number follows
+    that of the wrapper that creates the generator, and the wrapper has the real name. See
+    ``DefNode`` and ``GeneratorBodyDefNode`` in Cython's ``Compiler/Nodes.py``.
+    """
     match = _CYTHON_GENERATOR.fullmatch(symbol)
     if match is None:
         return symbol
     scope, number = match[1], int(match[2])
-    maker = re.compile(rb"\0__pyx_pw_%b%d([A-Za-z_]\w*)\0" % (scope.encode(), number - 1))
+    wrapper = re.compile(rb"\0__pyx_pw_%b%d([A-Za-z_]\w*)\0" % (scope.encode(), number - 1))
 
-    def look(elf: ElfFile) -> str | None:
-        names = elf.section(".strtab")
-        name = None if names is None else maker.search(elf.read(names))
+    def find_name(elf: ElfFile) -> str | None:
+        strings = elf.section(".strtab")
+        name = None if strings is None else wrapper.search(elf.read(strings))
         return None if name is None else f"__pyx_gb_{scope}{number}{name[1].decode()}"
 
-    return read_object(pid, path, look) or symbol
+    return read_object(pid, path, find_name) or symbol

@@ -1,9 +1,9 @@
-"""Reads ``/tmp/perf-PID.map``, in which a JIT compiler names its functions, as the file grows.
+"""Follows ``/tmp/perf-PID.map``, the file in which a JIT compiler names the code it generates.
 
-A line is ``START SIZE NAME``, with the numbers in hexadecimal (jit-interface.txt in perf's
-sources). kvtop keeps ``perf script`` away from these files, for two reasons. perf reads a map only
-once, so it misses new functions and shows stale names where V8 reuses memory. And perf 6.1 trusts
-any file of that name, although every user can write to /tmp.
+Each line is ``START SIZE NAME``, with hexadecimal numbers (jit-interface.txt in perf's sources).
+kvtop keeps ``perf script`` away from these files, for two reasons. perf reads a map only once, so
+it misses new functions and shows stale names where V8 reuses memory. And perf 6.1 trusts any file
+of that name, although every user can write to /tmp.
 """
 
 from __future__ import annotations
@@ -20,19 +20,28 @@ from kvtop.linux import gateway
 from kvtop.linux.procfs import namespace_pid
 
 UNREADABLE_DIRECTORY = "/dev/null"
-"""Takes the place of /tmp in the names that perf sees: no file can exist below it."""
-_NAME = re.compile(rf"(?:/tmp|{UNREADABLE_DIRECTORY})/perf-(\d{{1,10}})\.map")
+"""Replaces /tmp in the names that perf sees. No file can exist below it."""
+MAX_FUNCTIONS = 500_000
+"""About 100 MB of memory. A large JVM has 100,000 compiled methods."""
+
+_MAP_PATH = re.compile(rf"(?:/tmp|{UNREADABLE_DIRECTORY})/perf-(\d{{1,10}})\.map")
 _MAX_BYTES = 64 << 20
 _MAX_BYTES_PER_READ = 1 << 20
 _MAX_NAME_BYTES = 4096
-MAX_FUNCTIONS = 500_000
-"""About 100 MB of memory. A large JVM has 100,000 compiled methods."""
+_MAX_REMEMBERED_LOOKUPS = 20_000
+_MAX_STALE_ENTRIES = 100
+"""How many stale entries can start between an address and the start of its current function."""
+_MIN_ENTRIES_TO_RESORT = 64  # Fewer are inserted one by one.
+_FINGERPRINT_BYTES = 256
 _REOPEN_SECONDS = 1.0
+
+_Entry = tuple[int, int, bytes]
+"""A sequence number that increases from line to line, the end address, and the name."""
 
 
 def map_pid(path: str) -> int | None:
     """Return the PID in the name of a perf map, or None if the path is another kind of object."""
-    match = _NAME.fullmatch(path)
+    match = _MAP_PATH.fullmatch(path)
     return None if match is None else int(match[1])
 
 
@@ -56,78 +65,83 @@ def _open_map(pid: int) -> FileIO | None:
 
 
 class PerfMap:
-    """The functions in the map of one process."""
+    """The functions in one process's map. New lines are read before each lookup."""
 
     def __init__(self, pid: int) -> None:
         self._pid = pid
         self._file: FileIO | None = None
         self._opened_at = -inf
-        self._links_when_opened = 0
-        self._forget()
-        self._answers: dict[int, str | None] = {}
-        self._has_grown = False
+        self._is_original_file = False
+        """False for a copy that the gateway made, which does not grow and has no links."""
+        self._past_lookups: dict[int, str | None] = {}
+        self._has_new_lines = False
+        self._clear()
 
     def __len__(self) -> int:
-        return len(self._functions)
+        return len(self._entries)
 
     def __del__(self) -> None:
         if self._file is not None:
             self._file.close()
 
     def name(self, address: int) -> str | None:
+        """Return the function that contains an address, or None."""
         self._read_new_lines()
         name = self._find(address)
-        if len(self._answers) < 20_000:
-            self._answers[address] = name
+        if len(self._past_lookups) < _MAX_REMEMBERED_LOOKUPS:
+            self._past_lookups[address] = name
         return name
 
     def has_new_names(self) -> bool:
-        """Whether `name` would now return another name for an address that it was asked for."""
+        """Return whether an earlier call of `name` would now give a different result.
+
+        Each change is reported once.
+        """
         self._read_new_lines()
-        if not self._has_grown:
+        if not self._has_new_lines:
             return False
-        self._has_grown = False
-        old = [address for address, name in self._answers.items() if self._find(address) != name]
-        for address in old:
-            del self._answers[address]
-        return bool(old)
+        self._has_new_lines = False
+        changed = [
+            address for address, name in self._past_lookups.items() if self._find(address) != name
+        ]
+        for address in changed:
+            del self._past_lookups[address]
+        return bool(changed)
 
     def _find(self, address: int) -> str | None:
         index = bisect_right(self._starts, address)
-        # Old functions may begin between an address and the start of its own function.
-        starts = self._starts[max(0, index - 100) : index]
-        containing = [start for start in starts if address < self._functions[start][1]]
+        starts = self._starts[max(0, index - _MAX_STALE_ENTRIES) : index]
+        entries = map(self._entries.__getitem__, starts)
+        containing = [(sequence, name) for sequence, end, name in entries if address < end]
         if not containing:
             return None
-        # Where ranges overlap, the last line counts.
-        start = max(containing, key=lambda start: self._functions[start])
-        return self._functions[start][2].decode(errors="replace")
+        _, name = max(containing)  # Where ranges overlap, the newest line wins.
+        return name.decode(errors="replace")
 
-    def _forget(self) -> None:
-        self._tail = b""
-        """The last bytes that were read: if they have changed, the file was written anew."""
+    def _clear(self) -> None:
         self._bytes_read = 0
+        self._fingerprint = b""
+        """The last bytes that were read. If they change, the file has been rewritten."""
         self._starts: list[int] = []
-        self._functions: dict[int, tuple[int, int, bytes]] = {}
-        """By start: a number that rises from line to line of the map, the end, the name."""
+        self._entries: dict[int, _Entry] = {}
 
     def _current_file(self) -> FileIO | None:
-        """Return the open map. It is opened again if it was replaced, or is only a copy."""
-        links = 0 if self._file is None else os.fstat(self._file.fileno()).st_nlink
-        if links:
+        """Return the open map. Reopen it at once if it was replaced, and regularly if missing."""
+        if self._link_count() > 0:
             return self._file
-        was_replaced = self._links_when_opened > 0
+        was_replaced = self._is_original_file
         if not was_replaced and time.monotonic() - self._opened_at < _REOPEN_SECONDS:
             return self._file
         if self._file is not None:
             self._file.close()
         self._file, self._opened_at = _open_map(self._pid), time.monotonic()
-        self._links_when_opened = 0
-        if self._file is not None:
-            self._links_when_opened = os.fstat(self._file.fileno()).st_nlink
-            if was_replaced:
-                self._forget()
+        self._is_original_file = self._link_count() > 0
+        if was_replaced and self._file is not None:
+            self._clear()
         return self._file
+
+    def _link_count(self) -> int:
+        return 0 if self._file is None else os.fstat(self._file.fileno()).st_nlink
 
     def _read_new_lines(self) -> None:
         with suppress(OSError):
@@ -137,36 +151,38 @@ class PerfMap:
 
     def _read_chunk(self, descriptor: int) -> bool:
         """Read the next complete lines, and return whether there were any."""
-        if os.pread(descriptor, len(self._tail), self._bytes_read - len(self._tail)) != self._tail:
-            self._forget()
-        if len(self._functions) >= MAX_FUNCTIONS:
+        fingerprint_offset = self._bytes_read - len(self._fingerprint)
+        if os.pread(descriptor, len(self._fingerprint), fingerprint_offset) != self._fingerprint:
+            self._clear()
+        if len(self._entries) >= MAX_FUNCTIONS:
             return False
         unread = min(os.fstat(descriptor).st_size, _MAX_BYTES) - self._bytes_read
-        new = os.pread(descriptor, max(0, min(unread, _MAX_BYTES_PER_READ)), self._bytes_read)
-        complete_lines = new[: new.rfind(b"\n") + 1]
-        if complete_lines:
-            self._bytes_read += len(complete_lines)
-            self._tail = (self._tail + complete_lines)[-256:]
-            self._add_functions(complete_lines)
-            self._has_grown = True
-        return bool(complete_lines)
+        chunk = os.pread(descriptor, max(0, min(unread, _MAX_BYTES_PER_READ)), self._bytes_read)
+        complete_lines = chunk[: chunk.rfind(b"\n") + 1]
+        if not complete_lines:
+            return False
+        # The offset of a chunk is larger than the sequence number of any earlier line.
+        self._add_entries(complete_lines, first_sequence_number=self._bytes_read)
+        self._bytes_read += len(complete_lines)
+        self._fingerprint = (self._fingerprint + complete_lines)[-_FINGERPRINT_BYTES:]
+        self._has_new_lines = True
+        return True
 
-    def _add_functions(self, text: bytes) -> None:
+    def _add_entries(self, lines: bytes, first_sequence_number: int) -> None:
         new_starts: list[int] = []
-        for number, line in enumerate(text.splitlines(), self._bytes_read - len(text)):
-            if len(self._functions) >= MAX_FUNCTIONS:
+        for sequence_number, line in enumerate(lines.splitlines(), first_sequence_number):
+            if len(self._entries) >= MAX_FUNCTIONS:
                 break
-            parts = line.split(None, 2)
             try:
-                start, size = int(parts[0], 16), int(parts[1], 16)
-                name = parts[2][:_MAX_NAME_BYTES]
-            except (IndexError, ValueError):
+                start_text, size_text, name = line.split(None, 2)
+                start, size = int(start_text, 16), int(size_text, 16)
+            except ValueError:
                 continue
-            if start not in self._functions:
+            if start not in self._entries:
                 new_starts.append(start)
-            self._functions[start] = number, start + size, name
-        if len(new_starts) < 64:
+            self._entries[start] = sequence_number, start + size, name[:_MAX_NAME_BYTES]
+        if len(new_starts) >= _MIN_ENTRIES_TO_RESORT:
+            self._starts = sorted([*self._starts, *new_starts])
+        else:
             for start in new_starts:
                 insort(self._starts, start)
-        else:
-            self._starts = sorted({*self._starts, *new_starts})

@@ -1,4 +1,4 @@
-"""Run-time compilers (Java, Node.js, ...): which process has one, and how perf gets its names."""
+"""Detects JIT runtimes such as Java and Node.js, and knows how to make them visible to perf."""
 
 from __future__ import annotations
 
@@ -11,49 +11,55 @@ from kvtop.linux.procfs import proc_text
 
 @dataclass(frozen=True, slots=True)
 class Runtime:
-    """A run-time compiler and its remedies, in which ``{pid}`` stands for the process."""
+    """A JIT runtime, with hints for the user. ``{pid}`` in a hint stands for the process."""
 
     name: str
     enable_map_hint: str
-    """What makes it write the names of its functions to ``/tmp/perf-PID.map``."""
+    """How to make it write its symbols to ``/tmp/perf-PID.map``."""
     refresh_map_hint: str = ""
-    """The same if the map does not grow by itself; '' if it does."""
+    """How to update the map; '' if the runtime keeps it up to date."""
     frame_pointer_hint: str = ""
-    """What makes compiled code keep frame pointers; '' if it always does."""
+    """How to make generated code keep frame pointers; '' if it always does."""
 
 
-# The key is the file that only such processes map. Sources: jcmd(1) and java(1) of JDK 17, node
+# By the name of a file that only this runtime maps. Sources: jcmd(1) and java(1) of JDK 17, node
 # --v8-options, .NET's "Runtime configuration options for debugging and profiling", erts' "BeamAsm".
 RUNTIMES = {
     "libjvm.so": Runtime(
         "Java",
-        "run jcmd {pid} Compiler.perfmap (JDK 17 and newer)",
-        "run jcmd {pid} Compiler.perfmap again",
-        "use java -XX:+PreserveFramePointer",
+        enable_map_hint="run jcmd {pid} Compiler.perfmap (JDK 17 and newer)",
+        refresh_map_hint="run jcmd {pid} Compiler.perfmap again",
+        frame_pointer_hint="use java -XX:+PreserveFramePointer",
     ),
     "node": Runtime("Node.js", "restart it with node --perf-basic-prof"),
     "libcoreclr.so": Runtime(".NET", "restart it with DOTNET_PerfMapEnabled=1"),
     "beam.smp": Runtime("Erlang", "restart it with erl +JPperf true"),
 }
-_MAPPED = re.compile(rf"/({'|'.join(map(re.escape, RUNTIMES))})(?: \(deleted\))?$", re.MULTILINE)
+_EXECUTABLES = frozenset(("beam.smp", "dotnet", "java", "node"))
+_RUNTIME_MAPPING = re.compile(
+    rf"/({'|'.join(map(re.escape, RUNTIMES))})(?: \(deleted\))?$", re.MULTILINE
+)
+_MAX_REMEMBERED_PROCESSES = 1000
 
-_seen: dict[int, Runtime] = {}
-"""By process: why a stack was cut is also explained when the process has ended."""
+_last_seen: dict[int, Runtime] = {}
+"""By PID. A hint is often needed only after the process has exited."""
 
 
 def is_runtime(program: Path) -> bool:
-    return program.resolve().name in {"beam.smp", "dotnet", "java", "node"}
+    """Return whether an executable is a known JIT runtime."""
+    return program.resolve().name in _EXECUTABLES
 
 
 def runtime_of(pid: int) -> Runtime | None:
+    """Return the JIT runtime that a process uses, or used before it exited."""
     maps = proc_text(f"{pid}/maps")
     if not maps:
-        return _seen.get(pid)
-    mapped = _MAPPED.search(maps)
-    if mapped is None:
-        _seen.pop(pid, None)
+        return _last_seen.get(pid)
+    mapping = _RUNTIME_MAPPING.search(maps)
+    if mapping is None:
+        _last_seen.pop(pid, None)
         return None
-    if len(_seen) >= 1000:
-        _seen.clear()
-    runtime = _seen[pid] = RUNTIMES[mapped[1]]
+    if len(_last_seen) >= _MAX_REMEMBERED_PROCESSES:
+        _last_seen.clear()
+    runtime = _last_seen[pid] = RUNTIMES[mapping[1]]
     return runtime

@@ -88,7 +88,7 @@ def read_source(pid: int, path: str) -> SourceText:
     """
     shown = safe_text(path, 120)
     if not path.startswith("/"):
-        raise SourceError(f"{shown or 'It'} is not a file that can be found.")
+        raise SourceError(f"{shown or 'The file name'} is not an absolute path.")
     try:
         with FileIO(gateway.open_file(pid, path, MAX_BYTES)) as file:
             if os.fstat(file.fileno()).st_size > MAX_BYTES:

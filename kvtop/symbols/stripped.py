@@ -1,9 +1,9 @@
-"""Names functions of files from which the symbol table was stripped.
+"""Recovers what can be known about the functions of a stripped ELF file.
 
-The table by which exceptions find their handlers, ``.eh_frame_hdr`` (Linux Standard Base), has the
-address of every function, and no tool removes it. So a function without a name has at least its
-address. In a stripped glibc, two kinds of functions get their names back: those with which threads
-begin, or every stack would seem cut off, and those that take most time, such as memcpy.
+``.eh_frame_hdr``, the index for exception handling (see the Linux Standard Base), lists the start
+of every function, and stripping never removes it. So functions can at least be told apart by their
+address. In a stripped glibc, two groups of functions also get their names back: thread entry
+points, without which every stack would look truncated, and hot routines such as memcpy.
 """
 
 from __future__ import annotations
@@ -35,34 +35,41 @@ from kvtop.symbols.elf import (
     symbol_table,
 )
 
-_EH_FRAME_HDR = struct.Struct("<4BiI")
-_VERSION, _COUNT_32, _TABLE_32 = 1, 0x03, 0x3B
-"""The encodings that linkers write: a count of 32 bits, and pairs of them relative to the table."""
-_NO_CALLER = re.compile(rb"\0\x07[\x10\x1e]")
-"""The first rule of a function in ``.eh_frame``: no return address (x86-64, AArch64)."""
-_BYTES_FROM_ADDRESS_TO_RULE = 8
-_FUNCTION_BEFORE = {"__libc_start_main": "__libc_start_call_main", "pthread_create": "start_thread"}
-"""Exported functions of glibc, and the function that stands before each in its code: the callers of
-``main`` and of what a thread runs."""
-_MAX_THREAD_STARTS = 1000  # glibc has three
+# version, eh_frame_ptr_enc (skipped), fde_count_enc, table_enc, eh_frame_ptr (skipped), fde_count
+_EH_FRAME_HDR = struct.Struct("<BxBB4xI")
+_SUPPORTED_ENCODING = 1, 0x03, 0x3B
+"""What all linkers write: version 1, DW_EH_PE_udata4, and DW_EH_PE_datarel | DW_EH_PE_sdata4."""
+_TABLE_ENTRY_BYTES = 8  # the function's address and the address of its FDE
+
+_UNDEFINED_RETURN_ADDRESS = re.compile(rb"\0\x07[\x10\x1e]")
+"""An FDE's empty augmentation, then DW_CFA_undefined for rip (x86-64) or x30 (AArch64)."""
+_FDE_PC_BEGIN_DISTANCE = 8
+"""How far before the augmentation the FDE stores its function's address."""
+_MAX_THREAD_ENTRIES = 1000  # glibc has three
+_PRECEDING_FUNCTIONS = {
+    "__libc_start_main": "__libc_start_call_main",
+    "pthread_create": "start_thread",
+}
+"""Exported glibc functions, each with the static function that comes right before it."""
+
 _MAX_MINI_DEBUG_BYTES = 64 << 20
 _FLOAT_N_SUFFIX = re.compile(r"f\d+x?$")
-"""The end of the names of <math.h>'s functions for _Float32, _Float64x and so on."""
+"""The suffix of <math.h>'s functions for _Float32, _Float64x and so on."""
 
 
 @dataclass(frozen=True, slots=True)
 class FunctionStarts:
-    """Where the functions of a stripped file begin, and the few names that are known."""
+    """The start addresses of a stripped file's functions, and the few names that are known."""
 
     base: int
     starts: array[int]
-    """Addresses less ``base``, in order."""
+    """Sorted, and relative to ``base``."""
     names: Mapping[int, str]
-    """By address."""
+    """By link-time address."""
     exported: SymbolTable | None = None
 
     def name(self, address: int) -> str | None:
-        """The name of the function at an address as linked; made of its address if it has none."""
+        """Return the name of the function at a link-time address, or a placeholder for it."""
         index = bisect_right(self.starts, address - self.base) - 1
         if index < 0:
             return None
@@ -73,6 +80,7 @@ class FunctionStarts:
 
 
 def function_starts(elf: ElfFile) -> FunctionStarts | None:
+    """Load the functions in ``.eh_frame_hdr``. Return None if it is missing or unsupported."""
     section = elf.section(".eh_frame_hdr")
     if section is None or section.size < _EH_FRAME_HDR.size:
         return None
@@ -80,91 +88,99 @@ def function_starts(elf: ElfFile) -> FunctionStarts | None:
         data = elf.read(section)
     except ElfError:
         return None
-    version, _, count_as, table_as, _, count = _EH_FRAME_HDR.unpack_from(data)
-    end = _EH_FRAME_HDR.size + 8 * count
-    if (version, count_as, table_as) != (_VERSION, _COUNT_32, _TABLE_32) or end > len(data):
+    *encoding, count = _EH_FRAME_HDR.unpack_from(data)
+    table_end = _EH_FRAME_HDR.size + _TABLE_ENTRY_BYTES * count
+    if tuple(encoding) != _SUPPORTED_ENCODING or table_end > len(data):
         return None
-    pairs = array("i", data[_EH_FRAME_HDR.size : end])
+    table = array("i", data[_EH_FRAME_HDR.size : table_end])
     if sys.byteorder == "big":
-        pairs.byteswap()
-    starts = pairs[::2]
+        table.byteswap()
+    starts = table[::2]
     try:
-        names = _thread_starts(elf, section.address, starts) | _cpu_variants(elf)
+        names = _thread_entry_names(elf, section.address, starts) | _ifunc_variant_names(elf)
         exported = named_functions(elf, ".dynsym", ".dynstr")
     except ElfError:
         names, exported = {}, None
     return FunctionStarts(section.address, starts, names, exported)
 
 
-def _thread_starts(elf: ElfFile, base: int, starts: array[int]) -> dict[int, str]:
-    """Names of the functions with which threads begin, by address; ElfError."""
-    section, strings = elf.section(".eh_frame"), elf.section(".dynstr")
-    if section is None:
+def _thread_entry_names(elf: ElfFile, base: int, starts: array[int]) -> dict[int, str]:
+    """Return names for the functions in which threads start, by address. Raises ElfError.
+
+    The outermost function of a thread declares that it has no return address.
+    """
+    eh_frame, dynstr = elf.section(".eh_frame"), elf.section(".dynstr")
+    if eh_frame is None:
         return {}
-    data = elf.read(section)
+    data = elf.read(eh_frame)
     names = {}
-    for rule in islice(_NO_CALLER.finditer(data, _BYTES_FROM_ADDRESS_TO_RULE), _MAX_THREAD_STARTS):
-        # The function's address is relative to the place where it stands.
-        place = rule.start() - _BYTES_FROM_ADDRESS_TO_RULE
-        distance = int.from_bytes(data[place : place + 4], "little", signed=True)
-        names[section.address + place + distance] = "thread_start"
-    if names and strings is not None:
-        text = elf.read(strings)
-        for address, _, name_at in elf.functions(".dynsym"):
-            name_before = _FUNCTION_BEFORE.get(string_at(text, name_at))
-            if name_before is not None and (index := bisect_left(starts, address - base)):
-                names[starts[index - 1] + base] = name_before
+    rules = _UNDEFINED_RETURN_ADDRESS.finditer(data, _FDE_PC_BEGIN_DISTANCE)
+    for rule in islice(rules, _MAX_THREAD_ENTRIES):
+        # pc_begin is relative to its own position.
+        position = rule.start() - _FDE_PC_BEGIN_DISTANCE
+        pc_begin = int.from_bytes(data[position : position + 4], "little", signed=True)
+        names[eh_frame.address + position + pc_begin] = "thread_start"
+    if not names or dynstr is None:
+        return names
+    strings = elf.read(dynstr)
+    for address, _, name_offset in elf.functions(".dynsym"):
+        preceding_name = _PRECEDING_FUNCTIONS.get(string_at(strings, name_offset))
+        if preceding_name is not None and (index := bisect_left(starts, address - base)) > 0:
+            names[starts[index - 1] + base] = preceding_name
     return names
 
 
-def _cpu_variants(elf: ElfFile) -> dict[int, str]:
-    """Names of the functions that were chosen for this CPU, by address; ElfError.
+def _ifunc_variant_names(elf: ElfFile) -> dict[int, str]:
+    """Return names for the function variants that this CPU uses, by address. Raises ElfError.
 
-    glibc has memcpy, strlen and the like once for each kind of CPU. A stripped one does not name
-    these variants, and a program that copies a lot spends most of its time in one. The loader has
-    chosen the same for kvtop, if it is the same library.
+    glibc has a variant of memcpy, strlen and similar functions for each kind of CPU, and exports
+    none of them. If kvtop has loaded the same library, the dynamic linker has chosen the same
+    variants for kvtop, so their addresses can be looked up here.
     """
-    strings = elf.section(".dynstr")
-    variants = islice(elf.functions(".dynsym", (STT_GNU_IFUNC,)), MAX_DECODED_NAMES)
-    names_at = {name_at for _, _, name_at in variants}
-    if not names_at or strings is None:
+    dynstr = elf.section(".dynstr")
+    ifuncs = islice(elf.functions(".dynsym", (STT_GNU_IFUNC,)), MAX_DECODED_NAMES)
+    name_offsets = {name_offset for _, _, name_offset in ifuncs}
+    if not name_offsets or dynstr is None:
         return {}
-    text = elf.read(strings)
-    # Of several names for one the last stays: memmove, not memcpy, as in glibc's debug symbols.
-    names = sorted({string_at(text, name_at) for name_at in names_at}, key=_plainness)
-    own_libraries = ctypes.CDLL(None)
+    strings = elf.read(dynstr)
+    # If a variant has several names, the last one wins.
+    names = sorted({string_at(strings, offset) for offset in name_offsets}, key=_name_preference)
+    loaded_libraries = ctypes.CDLL(None)
     addresses = {}
     for name in names:
-        with suppress(AttributeError):  # Not with getattr: the file may name __class__.
-            addresses[name] = ctypes.cast(own_libraries[name], ctypes.c_void_p).value or 0
-    base = _load_address(elf.build_id(), addresses.values())
-    if not base:
+        with suppress(AttributeError):  # Not with getattr, because the file may name __class__.
+            addresses[name] = ctypes.cast(loaded_libraries[name], ctypes.c_void_p).value or 0
+    load_address = _own_load_address(elf.build_id(), addresses.values())
+    if load_address is None:
         return {}
-    return {a - base: name for name, a in addresses.items() if elf.has_code(a - base)}
+    linked = {address - load_address: name for name, address in addresses.items()}
+    return {address: name for address, name in linked.items() if elf.has_code(address)}
 
 
-def _plainness(name: str) -> tuple[bool, bool, int]:
-    """A sort key for several names of one function: memmove above memcpy, fma above fmaf64."""
-    return name[:1] != "_", _FLOAT_N_SUFFIX.search(name) is None, len(name)
+def _name_preference(name: str) -> tuple[bool, bool, int]:
+    """Rank aliases as glibc's debug symbols do: memmove over memcpy, and fma over fmaf64."""
+    return not name.startswith("_"), _FLOAT_N_SUFFIX.search(name) is None, len(name)
 
 
-def _load_address(build_id: str, addresses: Collection[int]) -> int:
-    """Where kvtop itself has loaded the file that has this id and one of the addresses; or 0."""
-    first: dict[str, int] = {}
-    for part in read_mappings(os.getpid()):
-        base = first.setdefault(part.file, part.start)
-        if build_id and part.file and any(part.start <= a < part.end for a in addresses):
-            with suppress(OSError, ElfError), closing(ElfFile(Path(part.file))) as elf:
+def _own_load_address(build_id: str, addresses: Collection[int]) -> int | None:
+    """Return where kvtop has loaded the file that has this build ID and one of these addresses."""
+    if not build_id:
+        return None
+    load_addresses: dict[str, int] = {}
+    for mapping in read_mappings(os.getpid()):
+        load_address = load_addresses.setdefault(mapping.file, mapping.start)
+        if mapping.file and any(mapping.start <= address < mapping.end for address in addresses):
+            with suppress(OSError, ElfError), closing(ElfFile(Path(mapping.file))) as elf:
                 if elf.build_id() == build_id:
-                    return base
-    return 0
+                    return load_address
+    return None
 
 
 def mini_debug_table(elf: ElfFile) -> SymbolTable | None:
-    """The functions in a program's MiniDebugInfo (gdb's manual); None if it has none.
+    """Load the functions in a file's MiniDebugInfo (see gdb's manual), or return None.
 
-    Section ``.gnu_debugdata`` is an ELF file compressed with xz; its symbol table has the functions
-    that the dynamic one lacks. perf 6.1 does not read it.
+    The section ``.gnu_debugdata`` is an xz-compressed ELF file, whose symbol table has the
+    functions that are not exported. perf 6.1 does not read it.
     """
     section = elf.section(".gnu_debugdata")
     if section is None:
@@ -172,11 +188,11 @@ def mini_debug_table(elf: ElfFile) -> SymbolTable | None:
     decompressor = lzma.LZMADecompressor(memlimit=2 * _MAX_MINI_DEBUG_BYTES)
     try:
         data = decompressor.decompress(elf.read(section), _MAX_MINI_DEBUG_BYTES)
-        fd = os.memfd_create("kvtop-debug", os.MFD_CLOEXEC)
+        descriptor = os.memfd_create("kvtop-debug", os.MFD_CLOEXEC)
         try:
-            os.write(fd, data)
-            return symbol_table(Path(f"/proc/self/fd/{fd}"))
+            os.write(descriptor, data)
+            return symbol_table(Path(f"/proc/self/fd/{descriptor}"))
         finally:
-            os.close(fd)
+            os.close(descriptor)
     except (OSError, EOFError, lzma.LZMAError, ElfError):
         return None

@@ -119,9 +119,9 @@ def test_lines_are_safe_to_print(tmp_path: Path) -> None:
         ("{directory}/large", "larger than 4 MiB"),
         ("{directory}/binary", "not a text file"),
         ("{directory}/gone", "No such file"),
-        ("<frozen importlib._bootstrap>", "not a file that can be found"),
-        ("relative.py", "not a file that can be found"),
-        ("", "not a file that can be found"),
+        ("<frozen importlib._bootstrap>", "not an absolute path"),
+        ("relative.py", "not an absolute path"),
+        ("", "not an absolute path"),
         ("/a\0b", "cannot be read"),
     ],
 )

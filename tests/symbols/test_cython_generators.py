@@ -1,4 +1,4 @@
-"""Steps of generators in compiled Cython code are named after their functions."""
+"""The bodies of Cython generators are named after the functions that create them."""
 
 from __future__ import annotations
 
@@ -28,20 +28,26 @@ def module(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return path
 
 
-def test_a_generator_is_named_after_who_makes_it(module: Path) -> None:
+def test_a_generator_is_named_after_its_wrapper(module: Path) -> None:
     pid, symbol = os.getpid(), "__pyx_gb_3pkg_3mod_11generator1"
     text = f"a {pid}/{pid} 1.0:  5 cycles: \n\t{1:16x} {symbol} ({module})\n\n"
     table = StackTable()
     (sample,) = ScriptParser(table, symbols=ObjectSymbols()).feed(text.encode())
-    assert [table.frame(f).symbol for f in table.frames(sample.stack)] == [
+    assert [table.frame(frame).symbol for frame in table.frames(sample.stack)] == [
         "pkg.mod.gen_it [generator]"
     ]
 
 
-def test_what_nobody_makes_by_name_stays(module: Path) -> None:
-    for path, symbol in (
-        (module, "__pyx_gb_3pkg_3mod_3run_2generator6"),
-        (module, "__pyx_gb_3pkg_3mod_named"),
-        (module.with_name("none.so"), "__pyx_gb_3pkg_3mod_11generator1"),
-    ):
-        assert resolve_cython_generator(os.getpid(), str(path), symbol) == symbol
+@pytest.mark.parametrize(
+    ("file_name", "symbol"),
+    [
+        pytest.param("mod.so", "__pyx_gb_3pkg_3mod_3run_2generator6", id="no wrapper"),
+        pytest.param("mod.so", "__pyx_gb_3pkg_3mod_named", id="already named"),
+        pytest.param("missing.so", "__pyx_gb_3pkg_3mod_11generator1", id="missing file"),
+    ],
+)
+def test_a_symbol_that_cannot_be_resolved_is_unchanged(
+    module: Path, file_name: str, symbol: str
+) -> None:
+    path = str(module.with_name(file_name))
+    assert resolve_cython_generator(os.getpid(), path, symbol) == symbol

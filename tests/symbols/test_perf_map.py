@@ -1,4 +1,4 @@
-"""Names that a run-time compiler tells: as the file grows, is written anew, or makes no sense."""
+"""Following a JIT compiler's perf map as it grows, is rewritten, or contains garbage."""
 
 from __future__ import annotations
 
@@ -19,65 +19,67 @@ from kvtop.symbols.objects import ObjectSymbols
 from kvtop.symbols.perf_map import PerfMap, has_perf_map, map_pid
 from tests.collectors.helpers import FIXTURES, Heard, answer, needs_perf, processes, running, until
 
-ME = os.getpid()
+OWN_PID = os.getpid()
 
 
 @pytest.fixture
 def own_map() -> Iterator[Path]:
-    """Where this process would write its map."""
+    """Return the path of this process's perf map, and delete the file afterwards."""
     path = Path(f"/tmp/perf-{os.getpid()}.map")
     assert not path.exists()
     yield path
     path.unlink(missing_ok=True)
 
 
-def test_functions_that_are_told_later_are_found(own_map: Path) -> None:
+def test_appended_lines_are_read_once_they_are_complete(own_map: Path) -> None:
     own_map.write_text("1000 20 JS:*first /app.js:3:1\n")
-    names = PerfMap(ME)
-    assert names.name(0x101F) == "JS:*first /app.js:3:1"
-    assert names.name(0xFFF) is None and names.name(0x1020) is None
+    perf_map = PerfMap(OWN_PID)
+    assert perf_map.name(0x101F) == "JS:*first /app.js:3:1"
+    assert perf_map.name(0xFFF) is None and perf_map.name(0x1020) is None
     with own_map.open("a") as file:
         file.write("1020 20 second\n1040 20 cut o")
-    assert names.name(0x1020) == "second"
-    assert names.name(0x1040) is None
+    assert perf_map.name(0x1020) == "second"
+    assert perf_map.name(0x1040) is None
     with own_map.open("a") as file:
         file.write("ff\n")
-    assert names.name(0x1040) == "cut off"
+    assert perf_map.name(0x1040) == "cut off"
 
 
-def test_what_was_compiled_last_to_a_place_runs_there(own_map: Path) -> None:
+def test_the_newest_entry_wins_where_ranges_overlap(own_map: Path) -> None:
     own_map.write_text("1000 100 old\n1000 40 new\n1040 40 other\n")
-    names = PerfMap(ME)
-    assert names.name(0x1000) == "new" and names.name(0x1050) == "other"
+    perf_map = PerfMap(OWN_PID)
+    assert perf_map.name(0x1000) == "new" and perf_map.name(0x1050) == "other"
     with own_map.open("a") as file:
         file.write("f00 180 larger\n")
-    assert names.name(0x1050) == "larger"
+    assert perf_map.name(0x1050) == "larger"
 
 
-def test_a_map_that_is_written_anew_is_read_anew(own_map: Path) -> None:
+def test_a_rewritten_or_replaced_map_is_read_again(own_map: Path) -> None:
     own_map.write_text("1000 20 f\n")
-    names = PerfMap(ME)
-    assert names.name(0x1000) == "f"
-    # As Java's Compiler.perfmap does: the same file, from its beginning.
+    perf_map = PerfMap(OWN_PID)
+    assert perf_map.name(0x1000) == "f"
+    # Java's Compiler.perfmap overwrites the same file like this.
     own_map.write_text("1000 20 g\n2000 20 longer than before\n")
-    assert names.name(0x1000) == "g" and names.name(0x2000) == "longer than before"
+    assert perf_map.name(0x1000) == "g" and perf_map.name(0x2000) == "longer than before"
     other = own_map.with_suffix(".new")
     other.write_text("1000 20 h\n2000 20 longer than before\n")
     other.rename(own_map)
-    assert names.name(0x1000) == "h"
+    assert perf_map.name(0x1000) == "h"
 
 
 def test_many_functions_are_found_whatever_their_order(own_map: Path) -> None:
     own_map.write_text("".join(f"{n * 16:x} 10 f{n}\n" for n in reversed(range(1, 5000))))
-    names = PerfMap(ME)
-    assert all(names.name(n * 16 + 15) == f"f{n}" for n in range(1, 5000))
+    perf_map = PerfMap(OWN_PID)
+    assert all(perf_map.name(n * 16 + 15) == f"f{n}" for n in range(1, 5000))
 
 
-def test_it_learns_only_what_was_asked_for_before(own_map: Path) -> None:
+def test_only_changes_to_earlier_lookups_count_as_new_names(own_map: Path) -> None:
     own_map.write_text("1000 20 f\n")
     symbols = ObjectSymbols()
     path = str(own_map)
-    assert symbols.name(ME, path, 0x1000) == "f" and symbols.name(ME, path, 0x3000) is None
+    assert (
+        symbols.name(OWN_PID, path, 0x1000) == "f" and symbols.name(OWN_PID, path, 0x3000) is None
+    )
     assert not symbols.has_new_names()
     with own_map.open("a") as file:
         file.write("2000 20 g\n")
@@ -86,37 +88,44 @@ def test_it_learns_only_what_was_asked_for_before(own_map: Path) -> None:
         file.write("3000 20 h\n")
     assert symbols.has_new_names()
     assert not symbols.has_new_names()
-    assert symbols.name(ME, path, 0x3000) == "h"
+    assert symbols.name(OWN_PID, path, 0x3000) == "h"
     with own_map.open("a") as file:
         file.write("2ff0 20 compiled later to the same place\n")
     assert symbols.has_new_names()
 
 
-def test_a_map_knows_more_than_perf_which_reads_it_once(own_map: Path) -> None:
+def test_the_current_map_overrides_the_stale_names_from_perf(own_map: Path) -> None:
     own_map.write_text("1000 100 at_first\n1000 40 later\n")
     parser = ScriptParser(StackTable(), symbols=ObjectSymbols())
     frame = f"\t            %x at_first ({own_map})\n"
-    text = f"node {ME}/{ME}  1.0:   1 cycles: \n" + frame % 0x1010 + frame % 0x1050 + "\n\n"
+    text = (
+        f"node {OWN_PID}/{OWN_PID}  1.0:   1 cycles: \n" + frame % 0x1010 + frame % 0x1050 + "\n\n"
+    )
     (sample,) = parser.feed(text.encode())
     table = parser._table
-    assert [table.frame(f).symbol for f in table.frames(sample.stack)] == ["at_first", "later"]
+    assert [table.frame(frame_id).symbol for frame_id in table.frames(sample.stack)] == [
+        "at_first",
+        "later",
+    ]
 
 
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(st.binary(max_size=200))
-def test_any_file_is_read_without_an_error(own_map: Path, content: bytes) -> None:
+def test_garbage_lines_are_skipped(own_map: Path, content: bytes) -> None:
     own_map.write_bytes(content + b"\n1000 20 f\n")
-    names = PerfMap(ME)
-    assert names.name(0x1010) is not None
-    names.name(0)
+    perf_map = PerfMap(OWN_PID)
+    assert perf_map.name(0x1010) is not None
+    perf_map.name(0)
 
 
-def test_only_a_map_is_one() -> None:
+def test_only_perf_map_paths_have_a_pid() -> None:
     assert map_pid("/tmp/perf-77.map") == 77
     assert map_pid("/tmp/perf-x.map") is None and map_pid("/usr/bin/node") is None
 
 
-def test_a_map_of_this_process_and_nothing_else_in_its_place(own_map: Path, tmp_path: Path) -> None:
+def test_only_a_regular_file_with_the_right_owner_counts_as_its_map(
+    own_map: Path, tmp_path: Path
+) -> None:
     assert not has_perf_map(os.getpid())
     (tmp_path / "other").write_text("1000 20 f\n")
     own_map.symlink_to(tmp_path / "other")
@@ -128,18 +137,18 @@ def test_a_map_of_this_process_and_nothing_else_in_its_place(own_map: Path, tmp_
     own_map.write_text("1000 20 f\n")
     assert has_perf_map(os.getpid())
     if os.geteuid() == 0:
-        # Anybody may write to /tmp.
+        # Any user can create a file with this name in /tmp.
         os.chown(own_map, 65534, 65534)
         assert not has_perf_map(os.getpid())
 
 
-def tell(pid: int, line: str) -> None:
+def write_map(pid: int, line: str) -> None:
     Path(f"/tmp/perf-{pid}.map").write_text(line)
 
 
 @pytest.mark.e2e
 @needs_perf
-async def test_code_that_was_sampled_before_its_name_was_told() -> None:
+async def test_code_is_symbolized_once_its_map_entry_appears() -> None:
     heard = Heard()
     command = [sys.executable, str(FIXTURES / "run_time_code.py")]
     with processes(command) as (program,):
@@ -152,5 +161,5 @@ async def test_code_that_was_sampled_before_its_name_was_told() -> None:
         record = PerfRecord(heard.table, [program.pid], frequency=199, call_graph="fp")
         async with running(record, heard.events.append):
             await until(lambda: "[unknown]" in leaves())
-            tell(program.pid, f"{address:x} 10 told_late\n")
-            await until(lambda: "told_late" in leaves())
+            write_map(program.pid, f"{address:x} 10 named_late\n")
+            await until(lambda: "named_late" in leaves())
