@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from kvtop.util.http_client import HttpError
 from kvtop.workload.etcd.api import EtcdRefused, MemberStatus, fetch_status, put
@@ -65,3 +69,16 @@ async def test_put_encodes_key_and_value_as_base64() -> None:
         await put(connection, b"k\0", b"\xff", TIMEOUT)
 
     assert server.requests[0].endswith(b'{"key":"awA=","value":"/w=="}')
+
+
+status_fields = st.sampled_from(("header", "member_id", "leader", "raftIndex", "version"))
+json_documents = st.recursive(
+    st.none() | st.integers() | st.text(),
+    lambda children: st.lists(children) | st.dictionaries(status_fields, children),
+)
+
+
+@given(json_documents)
+def test_arbitrary_json_is_a_status_or_raises_value_error(document: object) -> None:
+    with suppress(ValueError):
+        MemberStatus.from_json(document)

@@ -1,0 +1,132 @@
+"""The perf collectors when their target, their own process or their files disappear."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import psutil
+import pytest
+
+from kvtop.collectors.base import ALL_EXITED
+from kvtop.collectors.perf.record import PerfRecord
+from kvtop.collectors.perf.stat import PerfStat
+from kvtop.events import CollectorStatus, Health, Marker, Role, Target
+from kvtop.linux.procfs import arguments
+from tests.collectors.helpers import (
+    SPIN,
+    Heard,
+    answer,
+    collect,
+    compiled,
+    needs_perf,
+    of_kind,
+    processes,
+    running,
+    until,
+)
+
+pytestmark = [pytest.mark.e2e, needs_perf]
+
+PRINT_PERF_PIDS = """
+import asyncio, sys
+from kvtop.collectors.perf.record import PerfRecord
+from kvtop.profile.stacks import StackTable
+
+async def main():
+    record = PerfRecord(StackTable(), [int(sys.argv[1])], frequency=99)
+    task = asyncio.create_task(record.run(lambda event: None))
+    await record.attached.wait()
+    print(*record.child_pids, flush=True)
+    await task
+
+asyncio.run(main())
+"""
+
+
+def is_running(pid: int) -> bool:
+    try:
+        return psutil.Process(pid).status() != psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return False
+
+
+async def share_of_samples_in(function: str, pid: int) -> float:
+    output = Heard()
+    record = PerfRecord(output.table, [pid], frequency=499, call_graph="fp")
+    async with running(record, output.events.append):
+        await until(lambda: len(output.samples) >= 100)
+    samples = output.samples
+    return sum(function in output.symbols(sample) for sample in samples) / len(samples)
+
+
+async def test_exit_of_the_last_target_is_reported_without_a_restart() -> None:
+    output = Heard()
+    with processes(SPIN) as (program,):
+        record = PerfRecord(output.table, [program.pid], frequency=199)
+        async with running(record, output.events.append):
+            await until(lambda: output.samples)
+
+            program.kill()
+            program.wait()
+
+            await until(lambda: output.statuses[-1].health is Health.UNAVAILABLE)
+            assert output.statuses[-1].reason == ALL_EXITED
+            assert record.child_pids == ()
+            assert of_kind(output.events, Marker) == []
+
+
+async def test_perf_exits_when_kvtop_is_killed() -> None:
+    """SIGKILL leaves no time to clean up, so the kernel has to end the children."""
+    with (
+        processes(SPIN) as (program,),
+        processes([sys.executable, "-c", PRINT_PERF_PIDS, str(program.pid)]) as (profiler,),
+    ):
+        perf_pids = [int(pid) for pid in answer(profiler).split()]
+        assert len(perf_pids) == 2
+
+        profiler.kill()
+
+        await until(lambda: not any(map(is_running, perf_pids)))
+
+
+async def test_unknown_counter_is_named_in_the_status() -> None:
+    stat = PerfStat([Target("self", os.getpid(), Role.OTHER)], events=["nosuchevent"])
+
+    events = await collect(stat, lambda events: bool(of_kind(events, CollectorStatus)))
+
+    status = of_kind(events, CollectorStatus)[0]
+    assert status.health is Health.UNAVAILABLE
+    assert "nosuchevent" in status.reason
+
+
+async def test_deleted_program_has_symbols(tmp_path: Path) -> None:
+    program = compiled(tmp_path, "spin.c")
+    with processes([str(program)]) as (process,):
+        await until(lambda: arguments(process.pid))
+        program.unlink()
+
+        assert await share_of_samples_in("leaf", process.pid) > 0.9
+
+
+async def test_program_that_exists_only_in_its_mount_namespace_has_symbols(tmp_path: Path) -> None:
+    unshare = ["unshare", "--mount"]
+    if not shutil.which("unshare") or subprocess.run([*unshare, "true"]).returncode:  # noqa: ASYNC221
+        pytest.skip("needs permission to create a mount namespace")
+    mount_point = tmp_path / "private"
+    mount_point.mkdir()
+    hidden = str(mount_point / "spin")
+    steps = (
+        ["mount", "-t", "tmpfs", "none", str(mount_point)],
+        ["cp", str(compiled(tmp_path, "spin.c")), hidden],
+        ["exec", hidden],
+    )
+    with processes([*unshare, "sh", "-c", " && ".join(map(shlex.join, steps))]) as (process,):
+        await until(lambda: list(arguments(process.pid)) == [hidden])
+        assert not os.path.exists(hidden)  # noqa: ASYNC240, PTH110
+
+        assert await share_of_samples_in("leaf", process.pid) > 0.9

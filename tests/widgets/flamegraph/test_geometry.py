@@ -1,0 +1,59 @@
+"""Where the flamegraph widget draws its boxes, and how it scrolls through deep stacks."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+import pytest
+from textual.pilot import Pilot
+
+from kvtop.profile.stacks import StackTable
+from kvtop.widgets.flamegraph.widget import Flamegraph
+from tests.widgets.app import WidgetApp
+from tests.widgets.render import widget_text
+
+GRAPH_WIDTH = 100
+BORDER_WIDTH = 2
+
+
+@asynccontextmanager
+async def showing(
+    stacks: dict[tuple[str, ...], int],
+) -> AsyncIterator[tuple[Flamegraph, Pilot[object]]]:
+    table = StackTable()
+    counts = {
+        table.stack_id([table.frame_id(name, "/bin/x") for name in names]): weight
+        for names, weight in stacks.items()
+    }
+    graph = Flamegraph(table)
+    async with WidgetApp(graph).run_test(size=(GRAPH_WIDTH + BORDER_WIDTH, 24)) as pilot:
+        graph.set_groups({"": counts}, "test")
+        graph.focus()
+        await pilot.pause()
+        yield graph, pilot
+
+
+@pytest.mark.parametrize("weights", [(60, 30, 10), (10, 30, 60)])
+async def test_siblings_are_in_name_order_and_as_wide_as_their_share(
+    weights: tuple[int, int, int],
+) -> None:
+    names = ("alpha", "beta", "gamma")
+    stacks = {("main", name): weight for name, weight in zip(names, weights, strict=True)}
+
+    async with showing(stacks) as (graph, _):
+        row = next(line for line in widget_text(graph).splitlines() if "alpha" in line)
+
+    alpha, beta, gamma = map(row.index, names)
+    assert (beta - alpha, gamma - beta) == weights[:2]
+
+
+async def test_view_scrolls_to_follow_the_selection_down_a_deep_stack() -> None:
+    deep_stack = tuple(f"level{depth}" for depth in range(200))
+
+    async with showing({deep_stack: 7}) as (graph, pilot):
+        await pilot.press(*["down"] * 40)
+        text = widget_text(graph)
+
+    assert "level39 " in text
+    assert "level5 " not in text
