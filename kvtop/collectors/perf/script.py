@@ -74,7 +74,7 @@ class ScriptParser:
         self._event_by_text: dict[str, str] = {}
         self._event_and_period_by_text: dict[str, tuple[str, int]] = {}
         self._stack_by_hash: dict[int, int] = {}
-        """HasKeys by the 64-bit hash of the text, because a deep stack has 10,000 characters."""
+        """Keyed by the 64-bit hash of the text, because a deep stack has 10,000 characters."""
         self._issues_by_stack: dict[int, tuple[IssueKey, ...]] = {}
         self._generation = table.generation
         """When the table's generation changes, the cached IDs become invalid."""

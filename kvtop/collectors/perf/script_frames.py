@@ -67,7 +67,7 @@ class FrameParser:
         self._symbols = symbols
         self._cache_size = cache_size
         self._frames: dict[str, int] = {}
-        """HasKeys by the line, without its address if perf knows the function's name."""
+        """Keyed by the line, without its address if perf knows the function's name."""
         self._address_by_frame: dict[Frame, CodeAddress] = {}
         self._awaiting_name: dict[int, tuple[Frame, str]] = {}
         """Frames whose symbols are being downloaded, with the path of their file."""

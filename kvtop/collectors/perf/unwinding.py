@@ -28,7 +28,7 @@ _SWITCH_NOTES = {
     ("fp", 2): "switched to frame pointers: DWARF stacks are truncated",
     ("fp", 3): "switched back to frame pointers: DWARF was no better",
 }
-"""HasKeys by the new mode and the number of modes used so far."""
+"""Keyed by the new mode and the number of modes used so far."""
 _MAX_MODES = 3
 """The first mode, the other one, and the first one again."""
 _MAX_CPUS_FOR_DWARF = 10

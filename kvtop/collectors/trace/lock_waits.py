@@ -72,7 +72,7 @@ class LockWaits:
         self.lost = 0
         self._points = dict(points)
         self._events: dict[int, tuple[LockPoint, EventAttr]] = {}
-        """HasKeys by the event ID in each sample."""
+        """Keyed by the event ID in each sample."""
         self._queue: ReorderBuffer[tuple[int, tuple[int, int], _Begin | None]] = ReorderBuffer()
         """The time (ns), the thread and lock, and the sample if this is the start of a wait."""
         self._pending: dict[tuple[int, int], tuple[int, _Begin]] = {}
