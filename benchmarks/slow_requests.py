@@ -220,6 +220,8 @@ def measure_cost(rounds: int, seconds: float) -> Iterator[dict[str, object]]:
 
 
 def _standard_error(values: list[float]) -> float:
+    if len(values) < 2:
+        return math.nan
     return statistics.stdev(values) / math.sqrt(len(values))
 
 

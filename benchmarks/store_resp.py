@@ -107,10 +107,12 @@ def measure(ports: range, connections: int, pipeline: int, operations: int) -> l
     ]
 
 
-def measure_all(seconds: float) -> Iterator[Line]:
+def measure_all(seconds: float, max_connections: int) -> Iterator[Line]:
     """Measure every load, for about ``seconds`` per command."""
     with cluster() as ports:
         for connections, pipeline in LOADS:
+            if connections > max_connections:
+                continue
             slowest = min(
                 float(str(line["operations_per_second"]))
                 for line in measure(
@@ -123,11 +125,14 @@ def measure_all(seconds: float) -> Iterator[Line]:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seconds", type=float, default=3.0, help="approximate time per command")
+    parser.add_argument("--max-connections", type=int, default=64, help="skip heavier loads")
     parser.add_argument("--json", action="store_true")
     arguments = parser.parse_args()
     # Turn SIGTERM into an exception, so that the nodes are stopped too.
     signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))
-    show("redis-benchmark", measure_all(arguments.seconds), arguments.json)
+    show(
+        "redis-benchmark", measure_all(arguments.seconds, arguments.max_connections), arguments.json
+    )
     return 0
 
 

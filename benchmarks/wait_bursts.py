@@ -61,7 +61,7 @@ async def request_rate() -> float:
 
 async def measure(pid: int) -> None:
     """Measure one burst and print a line."""
-    (switches,) = [rate for rate in (await switch_rates([pid])).values() if rate > 1]
+    switches = sum((await switch_rates([pid])).values())
     rate_before = await request_rate()
     has_samples, waits = asyncio.Event(), 0
 

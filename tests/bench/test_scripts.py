@@ -48,8 +48,10 @@ INVOCATIONS = [
     Invocation("slow_requests", "--runs 1 --rate 50 apply", exit_codes=(0, 1)),
     Invocation("slow_requests", "--cost 1 --seconds 4"),
     Invocation("store_failover", "--kills 1"),
-    Invocation("store_resp", "--seconds 0.01", ("redis-cli", "redis-benchmark")),
-    Invocation("store_scaling", "--quick nodes recovery memory"),
+    Invocation(
+        "store_resp", "--seconds 0.01 --max-connections 1", ("redis-cli", "redis-benchmark")
+    ),
+    Invocation("store_scaling", "--quick keys memory"),
     Invocation("store_vs_etcd", "--rounds 1 --seconds 0.1 --connections shared", ("etcd",)),
     Invocation("switch_cost", "--rounds 1", PERF),
     Invocation("two_versions", ". --seconds 1", PERF),

@@ -5,6 +5,8 @@ from __future__ import annotations
 import struct
 from contextlib import closing
 
+import pytest
+
 from kvtop.collectors.perf.pipe import COMM, MISC_EXEC, EventAttr, Record
 from kvtop.collectors.perf.rewriter import _MAX_TRACKED_EXECS, Rewriter
 from kvtop.collectors.perf.script import ScriptParser
@@ -24,7 +26,8 @@ def container_sizes(owner: object) -> dict[str, int]:
     }
 
 
-def test_script_parser_caches_are_bounded() -> None:
+def test_script_parser_caches_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvtop.collectors.perf.script_frames._MAX_CODE_ADDRESSES", CACHE_SIZE)
     parser = ScriptParser(StackTable(), cache_size=CACHE_SIZE)
 
     for n in range(10 * CACHE_SIZE):

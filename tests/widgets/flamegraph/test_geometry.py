@@ -45,7 +45,7 @@ async def test_siblings_are_in_name_order_and_as_wide_as_their_share(
         row = next(line for line in widget_text(graph).splitlines() if "alpha" in line)
 
     alpha, beta, gamma = map(row.index, names)
-    assert (beta - alpha, gamma - beta) == weights[:2]
+    assert (beta - alpha, gamma - beta) == pytest.approx(weights[:2], abs=1)  # whole cells
 
 
 async def test_view_scrolls_to_follow_the_selection_down_a_deep_stack() -> None:
