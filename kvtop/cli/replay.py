@@ -1,16 +1,16 @@
-"""``kvtop replay``: the screen over a recording, without perf, root or the target."""
+"""``kvtop replay``: replays a recording in the UI."""
 
 from __future__ import annotations
 
 import argparse
 import asyncio
-import os
 import sys
 from dataclasses import replace
 from math import inf
 from pathlib import Path
 
 from kvtop.cli.input_limits import add_limit_argument, with_input_limits
+from kvtop.cli.streams import is_dumb_terminal
 from kvtop.config.settings import UsageError, add_options, load
 from kvtop.config.values import TimeOfDay, time_of_day, time_offset
 from kvtop.recording.files import recordings_in
@@ -18,20 +18,23 @@ from kvtop.recording.meta import RecordingError
 from kvtop.recording.reader import Recording
 from kvtop.util.sanitize import safe_text
 
-SCREEN_OPTIONS = ("theme", "no_mouse", "refresh", "window", "layers", "output")
+_UI_OPTIONS = ("theme", "no_mouse", "refresh", "window", "layers", "output")
+_SLOW_FILE_BYTES = 1_000_000
+"""Reading a larger recording takes long enough to deserve a message."""
 _DESCRIPTION = """\
-Show a recording (kvtop --record FILE, key R) on the same screen, without perf, root or the target.
+Replay a recording (from --record FILE or the R key) in the UI. It needs no perf, root or target.
 
   kvtop replay out.kvtop
   kvtop replay out.kvtop --start 1:30
   kvtop replay out.kvtop --to-end
-  kvtop replay /var/lib/kvtop --at 03:12         of kvtop watch
+  kvtop replay /var/lib/kvtop --at 03:12         a directory of kvtop watch
 
-space stands still and plays on, , and . go 5 s; ? has a minute, the speed, beginning and end.
+Space pauses and resumes, and the , and . keys seek by 5 s. Press ? for the other keys.
 """
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
+    """Declare the command's arguments."""
     parser.description = _DESCRIPTION
     parser.add_argument("file", metavar="FILE", help="the recording, or a directory of kvtop watch")
     parser.add_argument(
@@ -39,53 +42,55 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         type=time_offset,
         default=0.0,
         metavar="TIME",
-        help="start at: seconds, M:SS or H:MM:SS (0)",
+        help="start at this offset: seconds, M:SS or H:MM:SS",
     )
     parser.add_argument(
-        "--at", type=time_of_day, metavar="TIME", help="start at a time of day, the last 03:12"
+        "--at", type=time_of_day, metavar="TIME", help="start at this time of day, such as 03:12"
     )
     parser.add_argument("--to-end", action="store_true", help="show the whole recording at once")
     add_limit_argument(parser)
-    add_options(parser, SCREEN_OPTIONS)
+    add_options(parser, _UI_OPTIONS)
 
 
 @with_input_limits
 def run(arguments: argparse.Namespace) -> int:
-    chosen = {name: getattr(arguments, name) for name in SCREEN_OPTIONS}
-    # A replay puts no load on anything and records nothing.
-    config = replace(load(argparse.Namespace(**chosen)), no_stress=True, record=None)
+    """Open the recording and run the UI on it."""
+    ui_flags = {name: getattr(arguments, name) for name in _UI_OPTIONS}
+    # A replay generates no load and records nothing.
+    config = replace(load(argparse.Namespace(**ui_flags)), no_stress=True, record=None)
     path, at = Path(arguments.file), arguments.at
     if path.is_dir():
-        path, at = _find(path, at)
+        path, at = choose_recording(path, at)
     recording = Recording.open(path)
-    if not (sys.stdin.isatty() and sys.stderr.isatty()) or (
-        os.environ.get("TERM", "dumb") == "dumb"
-    ):
-        raise UsageError("kvtop replay needs a terminal; kvtop report writes a page of it.")
+    has_terminal = sys.stdin.isatty() and sys.stderr.isatty()
+    if not has_terminal or is_dumb_terminal():
+        raise UsageError("kvtop replay needs a terminal; use kvtop report without one.")
+    # Bad input is reported before these slow imports.
     from kvtop.app.replay_app import ReplayApp
     from kvtop.cli.start import show
     from kvtop.session.replay import ReplaySession
 
     start = inf if arguments.to_end else arguments.start
     session = ReplaySession(config, recording, start, at)
-    if recording.path.stat().st_size > 1_000_000:
+    if recording.path.stat().st_size > _SLOW_FILE_BYTES:
         print(f"kvtop: reading {safe_text(arguments.file)} …", file=sys.stderr)
     return asyncio.run(show(session, ReplayApp))
 
 
-def _find(directory: Path, at: TimeOfDay | None) -> tuple[Path, TimeOfDay | None]:
-    """Choose the recording of kvtop watch that has this time, or else the last.
+def choose_recording(directory: Path, at: TimeOfDay | None) -> tuple[Path, TimeOfDay | None]:
+    """Return the recording in a ``kvtop watch`` directory that covers a time, or else the newest.
 
-    A time of day such as 03:12 is the last one before the end of the newest recording.
+    A time of day such as 03:12 means its last occurrence before the newest recording ends. The
+    second result is that time, fixed to its date.
     """
     files = recordings_in(directory)
     if not files:
-        raise UsageError(f"{safe_text(str(directory))} has no recordings of kvtop watch.")
+        raise UsageError(f"{safe_text(str(directory))} contains no recordings from kvtop watch.")
     if at is None:
         return files[-1], None
-    wall = at(files[-1].stat().st_mtime)
-    earlier = (file for file in reversed(files) if _started_at(file) <= wall)
-    return next(earlier, files[0]), lambda newest: wall
+    unix_time = at(files[-1].stat().st_mtime)
+    earlier = (file for file in reversed(files) if _started_at(file) <= unix_time)
+    return next(earlier, files[0]), lambda recording_end: unix_time
 
 
 def _started_at(path: Path) -> float:

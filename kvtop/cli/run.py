@@ -1,4 +1,4 @@
-"""``kvtop run``: a run without a screen, for scripts and CI jobs, with a summary at its end."""
+"""``kvtop run``: profiles without the UI and prints a summary, for scripts and CI jobs."""
 
 from __future__ import annotations
 
@@ -11,14 +11,13 @@ import time
 from typing import Any
 
 from kvtop import __version__
-from kvtop.analysis import run_metrics as figures
+from kvtop.analysis.run_metrics import client_totals
+from kvtop.cli import start
 from kvtop.cli.global_options import apply_global_options
-from kvtop.cli.print_report import (
-    format_report,
-    make_report,
-    report_missing_samples,
-    sample_for,
-)
+from kvtop.cli.headless.data import make_report
+from kvtop.cli.headless.loop import sample_for
+from kvtop.cli.headless.missing_samples import report_missing_samples
+from kvtop.cli.headless.text import format_report
 from kvtop.config.settings import Config, UsageError, add_options, load
 from kvtop.diagnosis.model import Diagnosis
 from kvtop.profile.scope import WHOLE_RUN
@@ -28,13 +27,14 @@ from kvtop.state.run_state import RunState
 from kvtop.util.formatting import plural, size_text
 from kvtop.util.sanitize import safe_text
 
-TAKES_COMMAND = True  # the command line may end in -- COMMAND
-_UNUSED_OPTIONS = (
+TAKES_COMMAND = True  # The command line may end in -- COMMAND.
+_UNSUPPORTED_OPTIONS = (
     "pick", "theme", "no_mouse", "layers", "output", "batch", "once", "count",
 )  # fmt: skip
+_FLUSH_SECONDS_AFTER_SIGNAL = 1.0
 _DESCRIPTION = """\
-Run without a screen until --duration is over, the targets have ended, or SIGINT or SIGTERM comes;
-then print a summary on standard output: text, or with --json one JSON object.
+Profile without the UI until --duration is over, the targets exit, or SIGINT or SIGTERM arrives.
+Then print a summary on standard output: as text, or as one JSON object with --json.
 
   kvtop run --duration 30 --record out.kvtop
   kvtop run --duration 30 --json --attach 4211
@@ -43,24 +43,23 @@ then print a summary on standard output: text, or with --json one JSON object.
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
+    """Declare the command's arguments."""
     parser.description = _DESCRIPTION
     parser.usage = "kvtop run [options] [-- COMMAND ARGS]"
-    add_options(parser, without=_UNUSED_OPTIONS)
+    add_options(parser, without=_UNSUPPORTED_OPTIONS)
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Run to the end; return 1 where the run or its recording failed."""
-    from kvtop.cli.start import run as run_config
-
+    """Run the session. Returns 1 if it or its recording failed."""
     config = load(arguments)
     apply_global_options(config)
     if config.pick:
-        raise UsageError("kvtop run has no list to pick from: name the processes with --attach.")
-    return run_config(config, _go)
+        raise UsageError("kvtop run does not support --pick; use --attach PID.")
+    return start.run(config, sample_and_summarize)
 
 
-async def _go(session: Session, config: Config) -> int:
-    """Wait for the end, also by a signal, and print the summary."""
+async def sample_and_summarize(session: Session, config: Config) -> int:
+    """Sample until the run ends, and print the summary, even if a signal interrupts it."""
     started_at = time.monotonic()
     progress = _Progress(session, config)
     interrupted, diagnosis = False, None
@@ -71,14 +70,14 @@ async def _go(session: Session, config: Config) -> int:
     except asyncio.CancelledError:
         interrupted = True
         seconds = time.monotonic() - started_at
-        await session.finish(1.0)
+        await session.finish(_FLUSH_SECONDS_AFTER_SIGNAL)
     progress.clear()
     recorder = session.recorder
     # The recording ends right after this, so that both hold the same samples.
-    report = summary(session, config, seconds, interrupted, diagnosis)
+    report = summary(session, seconds, interrupted, diagnosis)
     recorded = await recorder.stop() if recorder is not None else None
     problem = recorder.problem if recorder is not None else ""
-    report["run"] |= recording_facts(recorded, problem)
+    report["run"] |= recording_fields(recorded, problem)
     if config.json:
         print(json.dumps(report), flush=True)
     else:
@@ -87,11 +86,13 @@ async def _go(session: Session, config: Config) -> int:
         print(f"kvtop: {problem}", file=sys.stderr)
     if interrupted:
         raise asyncio.CancelledError
-    return report_missing_samples(session) or int(bool(problem) or session.incomplete)
+    if report_missing_samples(session):
+        return 1
+    return 1 if problem or session.incomplete else 0
 
 
 class _Progress:
-    """One line on standard error, where that is a terminal."""
+    """A progress line on standard error, if that is a terminal."""
 
     def __init__(self, session: Session, config: Config) -> None:
         self._session = session
@@ -100,7 +101,7 @@ class _Progress:
         self._is_terminal = sys.stderr.isatty()
 
     def show(self, seconds: float) -> None:
-        """Show the progress; the same text is not printed again."""
+        """Redraw the line if its text has changed."""
         if not self._is_terminal:
             return
         state = self._session.state
@@ -126,15 +127,14 @@ class _Progress:
 
 def summary(
     session: Session,
-    config: Config,
     seconds: float,
     interrupted: bool,
     diagnosis: Diagnosis | None = None,
 ) -> dict[str, Any]:
-    """A report of ``kvtop --json`` over the whole run, with ``run``, ``load`` and ``totals``.
+    """Return the ``--json`` report of the whole run, plus ``run``, ``load`` and ``totals``.
 
-    The profile covers the last ten minutes, which the ring still holds. `recording_facts` are
-    added to ``run`` later.
+    The profile covers only the last ten minutes, which the sample ring still holds. The caller adds
+    `recording_fields` to ``run`` after stopping the recording.
     """
     state = session.state
     report = make_report(session, WHOLE_RUN.window, diagnosis)
@@ -148,13 +148,13 @@ def summary(
             "interrupted": interrupted,
         },
         **report,
-        "load": _load_facts(state),
+        "load": _load_summary(state),
         "totals": [
             {
                 "label": label,
                 "event": event,
                 "value": total.amount,
-                "shared": state.counters.was_multiplexed(label, event),
+                "multiplexed": state.counters.was_multiplexed(label, event),
             }
             for label in state.counters.labels
             for event in state.counters.events
@@ -163,17 +163,17 @@ def summary(
     }
 
 
-def recording_facts(recorded: SavedRecording | None, problem: str) -> dict[str, Any]:
-    """The part of ``run`` about the recording; its file is None where nothing was recorded."""
+def recording_fields(recorded: SavedRecording | None, problem: str) -> dict[str, Any]:
+    """Return the keys of ``run`` that describe the recording, if there is one."""
     return {
-        "recording": recorded and {"file": str(recorded.path), "bytes": recorded.size},
-        "recording_problem": problem,
+        "recording": {"file": str(recorded.path), "bytes": recorded.size} if recorded else None,
+        "recording_error": problem or None,
     }
 
 
-def _load_facts(state: RunState) -> dict[str, Any] | None:
-    """Throughput and latency of the clients over the run; None without clients."""
-    clients, last = figures.client_totals(state), state.stress.last
+def _load_summary(state: RunState) -> dict[str, Any] | None:
+    """Return the stress clients' throughput and latency, or None if none ran."""
+    clients, last = client_totals(state), state.stress.last
     if clients is None or last is None:
         return None
     latencies = {
@@ -194,12 +194,13 @@ def _load_facts(state: RunState) -> dict[str, Any] | None:
 
 
 def summary_lines(report: dict[str, Any]) -> list[str]:
+    """Format the keys that `summary` adds."""
     run, load = report["run"], report["load"]
-    ended = "was ended by a signal after" if run["interrupted"] else "ran for"
+    ended = "interrupted after" if run["interrupted"] else "ran for"
     lines = [f"{ended} {run['seconds']:.1f} s on {run['host']}, Linux {run['kernel']}"]
     if load is not None and load["rate"] is not None:
         lines.append(
-            f"load: {load['operations']:,} operations, {load['rate']:,.0f} a second, "
+            f"load: {load['operations']:,} operations, {load['rate']:,.0f} ops/s, "
             f"{load['errors']:,} errors"
         )
     if recording := run["recording"]:

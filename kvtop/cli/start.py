@@ -1,9 +1,9 @@
-"""Starts a session, then the screen or the batch output over it, and always ends both.
+"""Starts a session, runs the UI or the headless output on it, and always cleans up.
 
-Three things run at once in the beginning. The session starts its collectors, which may take
-seconds; the modules of the screen are loaded; and a line on standard error says what takes long.
-The screen appears as soon as the session has opened, and is closed again if the rest of the start
-fails. A signal cancels whatever runs at that moment, and `Ending` has the exit code.
+Three things happen concurrently at first: the session starts its collectors, which can take
+seconds; the UI's modules are imported; and a line on stderr names any slow step. The UI appears as
+soon as the session has opened, and closes again if the rest of the start fails. A signal cancels
+the current step, and `Shutdown` provides the exit code.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from collections.abc import Callable, Coroutine
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from kvtop.cli.ending import Ending, print_saved_paths, run_event_loop
+from kvtop.cli.shutdown import Shutdown, print_saved_paths, run_event_loop
 from kvtop.config.settings import Config
 from kvtop.session import load_external_store, make_session
 from kvtop.session.base import Session, StartError
@@ -29,63 +29,63 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger("kvtop.run")
 _SWITCH_INTERVAL = 0.0005
-"""Seconds until a computing thread must let another one run; Python waits ten times as long."""
-Reports = Callable[[Session, Config], Coroutine[None, None, int]]
-"""Runs without a screen; returns the exit code."""
+"""How long a thread may hold the GIL while another waits, in seconds. The default is 0.005."""
+Reporter = Callable[[Session, Config], Coroutine[None, None, int]]
+"""Produces the output of a headless run, and returns the exit code."""
 
 
-def run(config: Config, reports: Reports | None = None, reconnect: bool = False) -> int:
-    """Run a session to its end, with the screen or else ``reports``; returns the exit code.
+def run(config: Config, reporter: Reporter | None = None, reconnect: bool = False) -> int:
+    """Run a session to its end, with ``reporter`` or as configured. Returns the exit code.
 
-    Without a screen, broken connections to other machines are restored only with ``reconnect``.
+    A headless run restores a broken ssh connection only if ``reconnect`` is set.
     """
-    return run_event_loop(_run(config, reports, reconnect))
+    return run_event_loop(_run(config, reporter, reconnect))
 
 
 async def show(session: Session, make_app: Callable[[Session], KvtopApp]) -> int:
-    """Show a session that has no processes, such as a replay."""
-    ending = Ending()
+    """Run the UI on a session without collectors, such as a replay. Returns the exit code."""
+    shutdown = Shutdown()
     try:
         start = asyncio.create_task(session.start())
-        ending.cancel_on_signal(start)
+        shutdown.cancel_on_signal(start)
         await start
-        return await _show_screen(session, ending, make_app)
+        return await _run_ui(session, shutdown, make_app)
     except asyncio.CancelledError:
-        if ending.code:
-            return ending.code
+        if shutdown.exit_code:
+            return shutdown.exit_code
         raise
     finally:
-        ending.ignore_signals()
+        shutdown.ignore_signals()
         await session.stop()
         print_saved_paths(session.saved_paths)
 
 
-async def _run(config: Config, reports: Reports | None, reconnect: bool) -> int:
-    ending = Ending()
+async def _run(config: Config, reporter: Reporter | None, reconnect: bool) -> int:
+    shutdown = Shutdown()
     if config.pick:
-        picked = await _pick(config, ending)
-        if not picked:
-            return ending.code
-        config = replace(config, pick=False, attach=picked)
-    if reports is None and config.headless:
-        reports = _reports
-    session = _make_session(config, reconnect=reconnect or reports is None)
+        pids = await _pick(config, shutdown)
+        if not pids:
+            return shutdown.exit_code
+        config = replace(config, pick=False, attach=pids)
+    if reporter is None and config.headless:
+        reporter = report_headless
+    session = _make_session(config, reconnect=reconnect or reporter is None)
     try:
         start = asyncio.create_task(session.start())
-        ending.cancel_on_signal(start)
-        progress = asyncio.create_task(_print_what_starts(session))
+        shutdown.cancel_on_signal(start)
+        progress = asyncio.create_task(_print_slow_start(session))
         start.add_done_callback(lambda _: progress.cancel())
-        if reports is None:
-            await _load_screen(session, start)
+        if reporter is None:
+            await _import_ui(session, start)
             progress.cancel()
-            return await _show_screen(session, ending, start=start) or await end_recording(session)
+            return await _run_ui(session, shutdown, start=start) or await _stop_recording(session)
         await start
-        main = asyncio.create_task(reports(session, config))
-        ending.cancel_on_signal(main)
+        main = asyncio.create_task(reporter(session, config))
+        shutdown.cancel_on_signal(main)
         return await main
     except asyncio.CancelledError:
-        if ending.code:
-            return ending.code
+        if shutdown.exit_code:
+            return shutdown.exit_code
         raise
     except StartError as error:
         _log.error("%s", error)
@@ -95,24 +95,29 @@ async def _run(config: Config, reports: Reports | None, reconnect: bool) -> int:
         _log.exception("kvtop failed")
         raise
     finally:
-        ending.ignore_signals()
+        shutdown.ignore_signals()
         await session.stop()
-        for line in session.output:
-            print(safe_text(line.expandtabs()), file=sys.stderr)
-        if session.epilogue:
-            print(f"kvtop: {session.epilogue}.", file=sys.stderr)
-        print_saved_paths(session.saved_paths)
+        _print_epilogue(session)
         _log.info("ended")
 
 
-async def _load_screen(session: Session, start: asyncio.Task[None]) -> None:
-    """Return once there is something to show; errors of `start` are raised."""
-    # Otherwise each step of the start would wait 5 ms for the thread that loads modules.
+def _print_epilogue(session: Session) -> None:
+    """Print the target's last output, how it ended, and the saved files."""
+    for line in session.output:
+        print(safe_text(line.expandtabs()), file=sys.stderr)
+    if session.epilogue:
+        print(f"kvtop: {session.epilogue}.", file=sys.stderr)
+    print_saved_paths(session.saved_paths)
+
+
+async def _import_ui(session: Session, start: asyncio.Task[None]) -> None:
+    """Import the UI, and wait until there is something to show. Raises if ``start`` fails."""
+    # Otherwise each step of the start would wait 5 ms for the importing thread.
     sys.setswitchinterval(_SWITCH_INTERVAL)
-    # The collector would need 15 ms to find that modules are no garbage.
+    # The garbage collector would spend 15 ms scanning the new modules in vain.
     gc.disable()
     if not session.config.ssh:
-        # To load the screen takes 0.3 s. Meanwhile perf can attach, if it was started before.
+        # The import takes 0.3 s. Start perf first, so that it can attach meanwhile.
         await _wait_until_opened(session, start)
     await asyncio.to_thread(importlib.import_module, "kvtop.app.app")
     await _wait_until_opened(session, start)
@@ -122,7 +127,7 @@ async def _wait_until_opened(session: Session, start: asyncio.Task[None]) -> Non
     await first_completed(session.opened.wait(), asyncio.shield(start))
 
 
-async def _print_what_starts(session: Session) -> None:
+async def _print_slow_start(session: Session) -> None:
     while not session.waiting_for:  # noqa: ASYNC110
         await asyncio.sleep(1.0)
     if sys.stderr.isatty():
@@ -130,59 +135,64 @@ async def _print_what_starts(session: Session) -> None:
 
 
 def _make_session(config: Config, reconnect: bool) -> Session:
-    own = load_external_store(config)
-    if not config.ssh and (own is None or not own.hosts):
+    external = load_external_store(config)
+    if not config.ssh and (external is None or not external.hosts):
         return make_session(config)
-    from kvtop.remote.session import RemoteSession
+    from kvtop.remote.session import RemoteSession  # slow to import
 
-    # A script gets an error when a connection breaks, and no figures with a gap.
-    return RemoteSession(config, reconnect=reconnect, own=own)
+    # By default, a script gets an error if a connection breaks, rather than data with a gap.
+    return RemoteSession(config, reconnect=reconnect, own=external)
 
 
-async def _pick(config: Config, ending: Ending) -> tuple[int, ...]:
+async def _pick(config: Config, shutdown: Shutdown) -> tuple[int, ...]:
     from kvtop.app.picker import PickerApp, pick
 
     app = PickerApp(config.theme)
-    ending.on_signal(lambda code: app.exit(()))
+    shutdown.on_signal(lambda code: app.exit(()))
     return await pick(app, config)
 
 
-async def _reports(session: Session, config: Config) -> int:
-    from kvtop.cli.print_report import print_reports
+async def report_headless(session: Session, config: Config) -> int:
+    """Print the reports of ``--once``, ``--batch`` or ``--json``, and return the exit code."""
+    from kvtop.cli.headless.loop import print_reports  # The UI does not need it.
 
-    code = await print_reports(session, config)
-    return code or await end_recording(session) or int(session.incomplete)
+    if exit_code := await print_reports(session, config) or await _stop_recording(session):
+        return exit_code
+    return 1 if session.incomplete else 0
 
 
-async def end_recording(session: Session) -> int:
-    """End the recording; return 1, and print why, where it holds less than the run."""
+async def _stop_recording(session: Session) -> int:
+    """Stop the recording. If it is incomplete, print why and return 1."""
     recorder = session.recorder
     if recorder is None:
         return 0
     await recorder.stop()
-    if recorder.problem:
-        print(f"kvtop: {recorder.problem}", file=sys.stderr)
-    return int(bool(recorder.problem))
+    if not recorder.problem:
+        return 0
+    print(f"kvtop: {recorder.problem}", file=sys.stderr)
+    return 1
 
 
-async def _show_screen(
+async def _run_ui(
     session: Session,
-    ending: Ending,
+    shutdown: Shutdown,
     make_app: Callable[[Session], KvtopApp] | None = None,
     start: asyncio.Task[None] | None = None,
 ) -> int:
-    """Show a session to the end. If `start` fails, the screen ends and the error is raised."""
-    app: KvtopApp = (make_app or importlib.import_module("kvtop.app.app").KvtopApp)(session)
+    """Run the UI until it exits. If ``start`` fails meanwhile, close the UI and raise its error."""
+    if make_app is None:
+        make_app = importlib.import_module("kvtop.app.app").KvtopApp  # loaded by _import_ui
+    app = make_app(session)
     gc.freeze()
     gc.enable()
     # Textual reads keys and writes the screen in threads, too.
     sys.setswitchinterval(_SWITCH_INTERVAL)
     if start is None:
-        return await ending.run(app, mouse=not session.config.no_mouse)
+        return await shutdown.run_app(app, mouse=not session.config.no_mouse)
     start.add_done_callback(
         lambda ended: app.exit(1) if ended.cancelled() or ended.exception() else None
     )
-    code = await ending.run(app, mouse=not session.config.no_mouse)
+    code = await shutdown.run_app(app, mouse=not session.config.no_mouse)
     if start.done():
         await start
     else:

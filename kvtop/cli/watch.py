@@ -1,8 +1,8 @@
-"""``kvtop watch``: a flight recorder that keeps the minute of each incident, with its cause.
+"""``kvtop watch``: a flight recorder that saves the minute around each incident.
 
-A session ends with the service that it records: `_run` starts another one when the service is back.
-Within a session, `Watch.run` looks once a second whether a condition is met. That begins an
-incident, which is followed for half a minute and then kept as a recording and a report.
+`Watch.run` checks the conditions once per second. When one is met, it follows the incident for half
+a minute and then saves a recording and a report. A session ends when its service exits, and
+`_watch_service` starts a new one when the service is back.
 """
 
 from __future__ import annotations
@@ -57,72 +57,77 @@ from kvtop.session.incidents import (
 from kvtop.util.formatting import clock, span_text
 from kvtop.util.sanitize import safe_text
 
-TAKES_COMMAND = True  # the command line may end in -- COMMAND
-_UNUSED_OPTIONS = (
+TAKES_COMMAND = True  # The command line may end in -- COMMAND.
+_UNSUPPORTED_OPTIONS = (
     "pick", "theme", "no_mouse", "layers", "output", "window", "refresh",
     "batch", "json", "once", "explain", "count", "record",
 )  # fmt: skip
 DEFAULT_CONDITIONS = ("election", "exit", "errors>1", "cpu-wait>50%")
 _DESCRIPTION = f"""\
-Record a service for days, without a screen. The oldest recordings make room for new ones. Where a
-condition is met, the minute around it is kept with a report, and its cause is printed in one line.
+Record a service continuously, without the UI. The oldest recordings make room for new ones. When a
+condition is met, save the minute around it with a report, and print its cause on one line.
 
   kvtop watch --attach-name redis --on 'cpu-wait>30%' --on 'memory>2GB'
-  kvtop watch --list                             what happened?
-  kvtop replay DIR --at 03:12                    show any moment on the screen
+  kvtop watch --list                             list the incidents so far
+  kvtop replay DIR --at 03:12                    replay any time in the UI
 
-Figures: {", ".join(METRICS)}; events: {", ".join(EVENTS)}.
-A service that ends is watched again when it comes back, if it was named by a rule.
+Metrics: {", ".join(METRICS)}. Events: {", ".join(EVENTS)}.
+A service that is selected by name, cgroup, container or unit is watched again after it restarts.
 """
 INDEX = "incidents.txt"
 _MAX_INCIDENTS_IN_INDEX = 1000
-_SECONDS_KEPT_BEFORE, _SECONDS_JUDGED_BEFORE = 30.0, 10.0
-_MAX_HOURLY = 10  # incidents kept: reports take CPU and room
-_MAX_SECONDS_BETWEEN_STARTS = 60.0
+_SECONDS_SAVED_BEFORE, _SECONDS_DIAGNOSED_BEFORE = 30.0, 10.0
+_MAX_SAVES_PER_HOUR = 10
+"""Each report costs CPU time and disk space."""
+_SECONDS_PER_HOUR = 3600
+_POLL_SECONDS = 1.0
+_TARGET_POLL_SECONDS = 5.0
+_MAX_BACKOFF_SECONDS = 60.0
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
+    """Declare the command's arguments."""
     parser.description = _DESCRIPTION
     parser.usage = "kvtop watch [options] [PID ... | -- COMMAND ARGS]"
     add = parser.add_argument
+    default_conditions = ", ".join(DEFAULT_CONDITIONS).replace("%", "%%")
     add(
         "--on",
         action="append",
         metavar="CONDITION",
-        help=f"keep an incident: 'p99>50ms'; repeatable ({', '.join(DEFAULT_CONDITIONS)})".replace(
-            "%", "%%"
-        ),
+        help=f"trigger, such as 'p99>50ms'; repeatable (default: {default_conditions})",
     )
     add(
         "--keep",
         type=duration,
         default="7d",
         metavar="TIME",
-        help="how long to keep recordings (7d)",
+        help="how long to keep recordings (default: %(default)s)",
     )
     add(
         "--max-size",
         type=storage_size,
         default="5GB",
         metavar="SIZE",
-        help="room for recordings and incidents together (5GB)",
+        help="disk space for recordings and incidents together (default: %(default)s)",
     )
     add(
         "--output",
         dest="directory",
         type=Path,
         metavar="DIR",
-        help="their directory (/var/lib/kvtop, or ~/.local/state/kvtop/watch)",
+        help="data directory (default: /var/lib/kvtop for root, else ~/.local/state/kvtop/watch)",
     )
     add("--list", action="store_true", help="print the incidents so far")
-    add_options(parser, without=_UNUSED_OPTIONS)
+    add_options(parser, without=_UNSUPPORTED_OPTIONS)
 
 
 def run(arguments: argparse.Namespace) -> int:
-    directory = arguments.directory or default_directory()
+    """List the incidents, or watch until interrupted."""
+    directory = arguments.directory or _default_directory()
     name = safe_text(str(directory))
     if arguments.list:
-        return _list(directory)
+        return _list_incidents(directory)
     try:
         conditions = [parse_condition(text) for text in arguments.on or DEFAULT_CONDITIONS]
     except ValueError as error:
@@ -131,54 +136,50 @@ def run(arguments: argparse.Namespace) -> int:
     config = load(arguments)
     apply_global_options(config)
     if arguments.on:
-        _check_measured(conditions, config)
+        _reject_unmeasurable(conditions, config)
     try:
         files = RecordingFiles(directory, arguments.max_size, arguments.keep)
         _lock(directory)
     except BlockingIOError:
-        raise UsageError(f"another kvtop watch records into {name}: use --output.") from None
+        raise UsageError(f"another kvtop watch is recording into {name}; use --output.") from None
     except OSError as error:
         raise UsageError(f"--output {name}: {error.strerror}.") from None
-    return _run(config, Watch(files, conditions))
+    return _watch_service(config, Watch(files, conditions))
 
 
-def _check_measured(conditions: Iterable[Condition], config: Config) -> None:
+def _reject_unmeasurable(conditions: Iterable[Condition], config: Config) -> None:
     """Raise UsageError for conditions that could never be met."""
+    has_stress_clients = not (config.attaches or config.endpoints or config.no_stress)
     for condition in conditions:
-        reason = ""
-        if condition.name in STRESS_CLIENT_METRICS and (
-            config.attaches or config.endpoints or config.no_stress
-        ):
-            reason = (
-                "kvtop measures this of its own clients only; of your program's requests it knows "
-                "the slowest ones, with --otlp: --on 'request>50ms'"
+        if condition.name in STRESS_CLIENT_METRICS and not has_stress_clients:
+            raise UsageError(
+                f"--on {condition.text!r}: kvtop measures this only for its own stress clients; "
+                "for your program's requests, use --otlp with --on 'request>50ms'."
             )
-        elif condition.text == "election" and config.attaches and not config.endpoints:
-            reason = "elections are seen with --endpoints or --cluster only"
-        if reason:
-            raise UsageError(f"--on {condition.text!r}: {reason}.")
+        if condition.text == "election" and config.attaches:
+            raise UsageError("--on 'election' needs --endpoints or --cluster.")
 
 
-def default_directory() -> Path:
+def _default_directory() -> Path:
     if os.geteuid() == 0:
         return ROOT_STATE_DIRECTORY
     return log_path(os.environ).with_name("watch")
 
 
 def _lock(directory: Path) -> int:
-    """Lock the directory while the descriptor is open; BlockingIOError where it is locked."""
+    """Lock the directory until the returned descriptor is closed. Raises BlockingIOError."""
     descriptor = os.open(directory, os.O_RDONLY | os.O_CLOEXEC)
     fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
     return descriptor
 
 
 def _read_index(directory: Path) -> list[str]:
-    """Return the lines of the index. Raises OSError, also if it leads to another user's file."""
+    """Return the index's lines. Raises OSError, also for a link to another user's file."""
     with open_own_file(directory / INDEX) as file:
         return file.read().decode(errors="replace").splitlines()
 
 
-def _list(directory: Path) -> int:
+def _list_incidents(directory: Path) -> int:
     name = safe_text(str(directory))
     try:
         for line in _read_index(directory):
@@ -188,160 +189,173 @@ def _list(directory: Path) -> int:
     except FileNotFoundError:
         print(f"No incidents in {name}.")
         if ROOT_STATE_DIRECTORY.is_dir() and directory != ROOT_STATE_DIRECTORY:
-            print("For those that root recorded: sudo kvtop watch --list")
+            print("For those recorded by root: sudo kvtop watch --list")
     except OSError as error:
         raise UsageError(f"cannot read {name}/{INDEX}: {error.strerror}.") from None
     else:
         if sys.stdout.isatty():
-            print(f"\nThe files are in {name}. Any other moment:\n  kvtop replay {name} --at 03:12")
+            print(f"\nThe files are in {name}. For other times:\n  kvtop replay {name} --at 03:12")
     return 0
 
 
-def _run(config: Config, watch: Watch) -> int:
-    """Watch the service until it ends; if a rule names it, wait for it and watch it again."""
+def _watch_service(config: Config, watch: Watch) -> int:
+    """Watch the service until it exits. If a rule selects it, wait for its restart and go on."""
+    # --list does not need these slow imports.
     from kvtop.cli.start import run as run_config
     from kvtop.session.local import selection
 
-    chosen = selection(config)
-    pause, code, last_problem = 0.0, None, ""
+    targets = selection(config)
+    backoff, exit_code, last_error = 0.0, None, ""
     while True:
-        time.sleep(pause)
-        if chosen.is_rule and not config.ssh:
-            _wait_for(chosen)
+        time.sleep(backoff)
+        if targets.is_rule and not config.ssh:
+            _wait_for_targets(targets)
         started_at = time.monotonic()
         try:
-            code = run_config(config, watch.run, reconnect=True)
+            exit_code = run_config(config, watch.run, reconnect=True)
         except UsageError as error:
-            if not chosen.is_rule or (code is None and not isinstance(error, NoTargetError)):
+            is_bad_usage = exit_code is None and not isinstance(error, NoTargetError)
+            if is_bad_usage or not targets.is_rule:
                 raise
-            # The service ended before perf had attached, or does not run yet on the other machine.
-            if str(error) != last_problem:
-                last_problem = str(error)
-                say(f"{last_problem} Waiting for it.")
+            # The service exited before perf attached, or is not running yet on the remote host.
+            if str(error) != last_error:
+                last_error = str(error)
+                _say(f"{last_error} Waiting for it.")
         else:
-            last_problem = ""
-        if code or watch.over or not chosen.is_rule:
-            return code or 0
-        for number in (signal.SIGTERM, signal.SIGHUP):
-            signal.signal(number, signal.SIG_DFL)
-        signal.signal(signal.SIGINT, signal.default_int_handler)
-        # To attach costs a second of CPU, which is too much for a service that always ends at once.
-        ended_soon = time.monotonic() - started_at < _MAX_SECONDS_BETWEEN_STARTS
-        pause = min(2 * pause + 1, _MAX_SECONDS_BETWEEN_STARTS) if ended_soon else 0.0
+            last_error = ""
+        if exit_code or watch.is_finished or not targets.is_rule:
+            return exit_code or 0
+        _restore_signal_handlers()
+        # Attaching costs a second of CPU time, so back off from a service in a crash loop.
+        ended_soon = time.monotonic() - started_at < _MAX_BACKOFF_SECONDS
+        backoff = min(2 * backoff + 1, _MAX_BACKOFF_SECONDS) if ended_soon else 0.0
 
 
-def _wait_for(chosen: Selection) -> None:
-    last_problem = ""
+def _restore_signal_handlers() -> None:
+    """Undo the finished session's handlers, so that signals work while we wait."""
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    signal.signal(signal.SIGHUP, signal.SIG_DFL)
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+def _wait_for_targets(targets: Selection) -> None:
+    last_error = ""
     while True:
         try:
-            find(chosen)
+            find(targets)
             return
         except AttachError as error:
-            if str(error) != last_problem:
-                last_problem = str(error)
-                say(f"{last_problem}. Waiting for it.")
-            time.sleep(5.0)
+            if str(error) != last_error:
+                last_error = str(error)
+                _say(f"{last_error}. Waiting for it.")
+            time.sleep(_TARGET_POLL_SECONDS)
 
 
-def say(text: str) -> None:
-    """Print a line for the journal; a full disk is ignored."""
+def _say(text: str) -> None:
+    """Print a line for the journal. A full disk must not stop the recording."""
     with suppress(OutputError):
-        print(plain(text), flush=True)
-
-
-def plain(text: str) -> str:
-    """Make text safe for terminals, with plain spaces, so that one can search for "3 ms"."""
-    return safe_text(text)
+        print(safe_text(text), flush=True)
 
 
 @dataclass(slots=True)
 class Watch:
-    """Watches one session after the other, and keeps their incidents."""
+    """Watches successive sessions and saves their incidents."""
 
     files: RecordingFiles
     conditions: Sequence[Condition]
-    over: bool = False
-    """Whether the time of `--duration` is over."""
-    kept: deque[float] = field(default_factory=lambda: deque(maxlen=_MAX_HOURLY))
-    """The times of the last incidents that were kept."""
+    is_finished: bool = False
+    """Whether ``--duration`` has elapsed."""
+    recent_saves: deque[float] = field(default_factory=lambda: deque(maxlen=_MAX_SAVES_PER_HOUR))
+    """The times of the latest saved incidents, for rate limiting."""
     sleep: Callable[[float], Awaitable[object]] = asyncio.sleep
 
     async def run(self, session: Session, config: Config) -> int:
-        collectors = session.collectors
+        """Record one session and save its incidents. Returns the exit code."""
         assert session.recorder is not None
-        collectors.reduce_overhead()
-        flight = FlightRecorder(session.state, session.recorder, self.files, say)
+        session.collectors.reduce_overhead()
+        flight_recorder = FlightRecorder(session.state, session.recorder, self.files, _say)
         incidents = IncidentTracker(session.state, self.conditions, session.now)
         end = session.now + (config.duration or float("inf"))
-        say(f"Watching {session.state.info.title}. Recordings are in {self.files.directory}.")
+        _say(f"Watching {session.state.info.title}. Recordings are in {self.files.directory}.")
         problem = ""
         try:
-            while not (session.ended or session.failed or self.over):
-                await flight.poll(session.now)
+            while not (session.ended or session.failed or self.is_finished):
+                await flight_recorder.poll(session.now)
                 perf = session.state.health(PerfRecord.name)
                 if perf.health is Health.UNAVAILABLE and perf.reason not in (problem, ALL_EXITED):
                     problem = perf.reason
-                    say(f"Recording goes on without a profile: {problem}")
-                await self.sleep(1.0)
-                self.over = session.now >= end
-                for condition, start, last in incidents.long_conditions(session.now):
-                    text = f"{condition.text} is over after {span_text(last - start)}"
-                    self._log(session.state.wall_time(last), text)
-                was_calm = incidents.current is None
-                if (incident := incidents.poll(session.now)) is not None:
-                    await self._keep(session, incident)
-                elif was_calm and incidents.current is not None:
-                    collectors.boost_sampling()
+                    _say(f"Recording continues without a profile: {problem}")
+                await self.sleep(_POLL_SECONDS)
+                self.is_finished = session.now >= end
+                await self._check_conditions(session, incidents)
             await session.finish()
             if (incident := incidents.poll(session.now) or incidents.end()) is not None:
-                await self._keep(session, incident)
+                await self._save_incident(session, incident)
         except asyncio.CancelledError:
             if (incident := incidents.end()) is not None:
-                await self._keep(session, incident, report=False)
+                await self._save_incident(session, incident, report=False)
             raise
         return 0
 
-    async def _keep(self, session: Session, incident: Incident, report: bool = True) -> None:
+    async def _check_conditions(self, session: Session, incidents: IncidentTracker) -> None:
+        for condition, start, last in incidents.long_conditions(session.now):
+            text = f"{condition.text} cleared after {span_text(last - start)}"
+            self._log(session.state.wall_time(last), text)
+        had_no_incident = incidents.current is None
+        if (incident := incidents.poll(session.now)) is not None:
+            await self._save_incident(session, incident)
+        elif had_no_incident and incidents.current is not None:
+            session.collectors.boost_sampling()
+
+    async def _save_incident(
+        self, session: Session, incident: Incident, report: bool = True
+    ) -> None:
         """Save the minute around an incident, and report it."""
-        now, wall = session.now, session.state.wall_time(incident.time)
-        if len(self.kept) == _MAX_HOURLY and now - self.kept[0] < 3600:
-            self._log(wall, f"{incident.text} (not kept: over {_MAX_HOURLY} incidents in an hour)")
+        now, unix_time = session.now, session.state.wall_time(incident.time)
+        if (
+            len(self.recent_saves) == _MAX_SAVES_PER_HOUR
+            and now - self.recent_saves[0] < _SECONDS_PER_HOUR
+        ):
+            self._log(
+                unix_time,
+                f"{incident.text} (not saved: over {_MAX_SAVES_PER_HOUR} incidents in an hour)",
+            )
             return
-        self.kept.append(now)
-        scope = Scope(range=TimeRange(incident.time - _SECONDS_JUDGED_BEFORE, now))
+        self.recent_saves.append(now)
+        scope = Scope(range=TimeRange(incident.time - _SECONDS_DIAGNOSED_BEFORE, now))
         diagnosis = await session.final_diagnosis(scope)
         summary = (diagnosis.summary,) if diagnosis.summary is not None else ()
-        text = incident.text + cause(incident, diagnosis.findings or summary)
+        text = incident.text + _describe_cause(incident, diagnosis.findings or summary)
         assert session.recorder is not None
         try:
-            path = self.files.next_incident_path(wall)
-            await session.recorder.save(path, now - incident.time + _SECONDS_KEPT_BEFORE)
+            path = self.files.next_incident_path(unix_time)
+            await session.recorder.save(path, now - incident.time + _SECONDS_SAVED_BEFORE)
         except (OSError, RecordingError) as error:
-            self._log(wall, f"{text} (not kept: {error})")
+            self._log(unix_time, f"{text} (not saved: {error})")
             return
         try:
             if report:
                 path = await asyncio.to_thread(
-                    write_report, path, f"{clock(wall)} {text}", diagnosis
+                    _write_report, path, f"{clock(unix_time)} {text}", diagnosis
                 )
         except OSError as error:
             text += f" (no report: {error.strerror})"
         finally:
-            self._log(wall, f"{text}  {path.name}")
+            self._log(unix_time, f"{text}  {path.name}")
 
-    def _log(self, wall: float, text: str) -> None:
+    def _log(self, unix_time: float, text: str) -> None:
         """Print a line, and add it to the index."""
-        say(f"{clock(wall)} {text}")
+        _say(f"{clock(unix_time)} {text}")
         index = self.files.directory / INDEX
-        date = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(wall))
+        date = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(unix_time))
         with suppress(OSError):
             before = _read_index(index.parent) if index.exists() else []
-            lines = [*before[1 - _MAX_INCIDENTS_IN_INDEX :], plain(f"{date} {text}")]
+            lines = [*before[1 - _MAX_INCIDENTS_IN_INDEX :], safe_text(f"{date} {text}")]
             write_file(index, "".join(f"{line}\n" for line in lines).encode())
 
 
-def cause(incident: Incident, findings: Sequence[Finding]) -> str:
-    """Name the finding that explains the incident, else the one that costs most."""
+def _describe_cause(incident: Incident, findings: Sequence[Finding]) -> str:
+    """Return a suffix with the finding that explains the incident, or else the top finding."""
     wanted = {kind for condition in incident.worst for kind in condition.causes}
     for finding in findings:
         if finding.kind in wanted:
@@ -349,9 +363,9 @@ def cause(incident: Incident, findings: Sequence[Finding]) -> str:
     return f"; meanwhile: {findings[0].text}" if findings else "; nothing else stands out"
 
 
-def write_report(recording: Path, title: str, diagnosis: Diagnosis) -> Path:
-    """Write a page with the findings around the incident."""
-    # Loaded when there is an incident: it takes some MB.
+def _write_report(recording: Path, title: str, diagnosis: Diagnosis) -> Path:
+    """Write the incident's HTML report next to its recording."""
+    # These take several MB, so they are imported only after an incident.
     from kvtop.report.compose import compose
     from kvtop.report.html import write_html
     from kvtop.report.source import open_input

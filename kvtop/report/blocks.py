@@ -171,6 +171,8 @@ class Report:
     footer: str
     caveats: Sequence[str] = ()
     """One sentence for each problem with the input, such as data that it lacks."""
+    hotspot: str = ""
+    """A statement about the hottest function, if one stands out in a healthy program."""
 
     @property
     def no_findings_text(self) -> str:
@@ -193,6 +195,8 @@ class Report:
         """Why there are no recommendations."""
         if self.diagnosis.findings:
             return "No specific fix is known. Start with the first finding above."
+        if self.hotspot:
+            return f"The diagnosis found no problem. To save CPU time, start here: {self.hotspot}."
         if self.diagnosis.summary is not None:
             return "None: the diagnosis found no problem."
         return f"None. {self.no_findings_text}"

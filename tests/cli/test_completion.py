@@ -109,7 +109,7 @@ def test_a_shell_completes_commands_options_values_and_files(shell: str, tmp_pat
     assert {"--nodes", "--no-mouse", "--no-stress"} <= set(complete("kvtop --no", tmp_path))
     assert set(THEMES) <= set(complete("kvtop --readonly --theme ", tmp_path))
     assert {"samples", "period"} <= set(complete("kvtop flame --weight ", tmp_path))
-    files = " ".join(complete("kvtop flame --glue ./a", tmp_path))
+    files = " ".join(complete("kvtop flame --inverted ./a", tmp_path))
     assert "a.data" in files and "a.svg" in files
     assert {"get", "put", "scan"} <= set(complete("kvtop kv ", tmp_path))
     assert {"--deadline", "--limit"} <= set(complete("kvtop kv scan --", tmp_path))

@@ -1,4 +1,4 @@
-"""``kvtop flame`` as a process: pipes, several outputs, options, and what it says to bad input."""
+"""``kvtop flame`` as a process: pipes, multiple outputs, options and bad input."""
 
 from __future__ import annotations
 
@@ -18,7 +18,6 @@ import pytest
 from kvtop.cli.main import main
 from kvtop.linux.permissions import call_graph_options
 from tests.collectors.helpers import kvtop
-from tests.formats.test_elsewhere import CASES
 from tests.formats.test_perf_text import FRAMES, HEADS
 
 FOLDED = "_start;main;work;malloc 30\n_start;main;rest 10\nkthread;idle_[k] 5\n"
@@ -33,19 +32,24 @@ def flame(*argv: str | Path, stdin: bytes | str = b"") -> subprocess.CompletedPr
     )
 
 
-def weights(done: subprocess.CompletedProcess[bytes]) -> Counter[str]:
-    """Weight by stack, without the place of nameless functions: perf's text does not tell it."""
-    found: Counter[str] = Counter()
-    for line in done.stdout.decode().splitlines():
+def weights(result: subprocess.CompletedProcess[bytes]) -> Counter[str]:
+    """Return the weight of each stack, without addresses, which perf's text omits."""
+    by_stack: Counter[str] = Counter()
+    for line in result.stdout.decode().splitlines():
         stack, _, weight = line.rpartition(" ")
-        found[re.sub(r"(?<=\[unknown) 0x[0-9a-f]+", "", stack)] += int(weight)
-    return found
+        by_stack[re.sub(r"(?<=\[unknown) 0x[0-9a-f]+", "", stack)] += int(weight)
+    return by_stack
 
 
-def written(tmp_path: Path, text: str = FOLDED) -> Path:
+def write_input(tmp_path: Path, text: str = FOLDED) -> Path:
     path = tmp_path / "in.folded"
     path.write_text(text)
     return path
+
+
+def speedscope(unit: str, weight: float) -> str:
+    profile = {"type": "sampled", "name": "p", "unit": unit, "samples": [[0]], "weights": [weight]}
+    return json.dumps({"shared": {"frames": [{"name": "main"}]}, "profiles": [profile]})
 
 
 def titles(svg: bytes) -> list[str]:
@@ -53,28 +57,28 @@ def titles(svg: bytes) -> list[str]:
 
 
 def test_perf_script_through_a_pipe_becomes_an_svg() -> None:
-    done = flame(stdin=HEADS["default"] + FRAMES)
-    assert done.returncode == 0, done.stderr
-    assert any(title.startswith("leaf (1 sample, 100.00%)") for title in titles(done.stdout))
+    result = flame(stdin=HEADS["default"] + FRAMES)
+    assert result.returncode == 0, result.stderr
+    assert any(title.startswith("leaf (1 sample, 100.00%)") for title in titles(result.stdout))
     # The command is at the root, as stackcollapse-perf.pl puts it.
     folded = flame("--to", "folded", stdin=HEADS["default"] + FRAMES)
     assert folded.stdout == b"my prog;main;leaf 1\n"
 
 
-def test_several_outputs_of_one_reading(tmp_path: Path) -> None:
+def test_one_input_gives_several_outputs(tmp_path: Path) -> None:
     names = ["a.svg", "a.folded", "a.speedscope.json", "a.pb.gz", "a.firefox.json"]
     outputs = [part for name in names for part in ("-o", tmp_path / name)]
-    done = flame(written(tmp_path), *outputs)
-    assert (done.returncode, done.stdout, done.stderr) == (0, b"", b"")
+    result = flame(write_input(tmp_path), *outputs)
+    assert (result.returncode, result.stdout, result.stderr) == (0, b"", b"")
     assert {p.name for p in tmp_path.iterdir()} == {*names, "in.folded"}
     for name in ("a.svg", "a.speedscope.json", "a.pb.gz"):
-        again = flame(tmp_path / name, "--to", "folded")
-        assert again.stdout.decode().splitlines() == sorted(FOLDED.splitlines()), name
+        round_trip = flame(tmp_path / name, "--to", "folded")
+        assert round_trip.stdout.decode().splitlines() == sorted(FOLDED.splitlines()), name
     firefox = json.loads((tmp_path / "a.firefox.json").read_text())
     assert sum(firefox["threads"][0]["samples"]["weight"]) == 45
 
 
-def test_firefox_weighs_as_the_other_formats_do(tmp_path: Path) -> None:
+def test_firefox_output_honours_the_weight_option(tmp_path: Path) -> None:
     text = b"".join(b"p 7/8 %d.5: 2000000 cpu-clock: \n" % n + FRAMES for n in (100, 101))
     path = tmp_path / "in.txt"
     path.write_bytes(text)
@@ -85,29 +89,29 @@ def test_firefox_weighs_as_the_other_formats_do(tmp_path: Path) -> None:
 
 
 def test_only_and_exclude_choose_stacks(tmp_path: Path) -> None:
-    path = written(tmp_path)
+    path = write_input(tmp_path)
     assert flame(path, "--to", "folded", "--only", "MALLOC|idle").stdout == b"kthread;idle_[k] 5\n"
     assert flame(path, "--to", "folded", "--only", "malloc").stdout.endswith(b"malloc 30\n")
     kept = flame(path, "--to", "folded", "--exclude", "main").stdout
     assert kept == b"kthread;idle_[k] 5\n"
 
 
-def test_options_of_the_picture(tmp_path: Path) -> None:
-    done = flame(
-        *(written(tmp_path), "--title", "a <title>", "--countname", "ms"),
+def test_svg_options_are_applied(tmp_path: Path) -> None:
+    result = flame(
+        *(write_input(tmp_path), "--title", "a <title>", "--countname", "ms"),
         *("--inverted", "--reverse"),
     )
-    root = ET.fromstring(done.stdout)
+    root = ET.fromstring(result.stdout)
     data = json.loads(root.find("{http://www.w3.org/2000/svg}metadata").text or "")  # type: ignore[union-attr]
     assert data["meta"]["title"] == "a <title>"
-    turned = {"inverted": True, "callers": True, "show_interpreter": False, "show_runtime": False}
-    assert data["view"] == turned
-    assert "main (40 ms, 88.89%)" not in titles(done.stdout)
-    assert "malloc (30 ms, 66.67%)" in titles(done.stdout)
+    view = {"inverted": True, "callers": True, "show_interpreter": False, "show_runtime": False}
+    assert data["view"] == view
+    assert "main (40 ms, 88.89%)" not in titles(result.stdout)
+    assert "malloc (30 ms, 66.67%)" in titles(result.stdout)
 
 
 @pytest.mark.parametrize(
-    ("argv", "stdin", "words"),
+    ("argv", "stdin", "message"),
     [
         ([], "", "standard input is empty"),
         ([], "no profile\n", "not a profile"),
@@ -120,24 +124,28 @@ def test_options_of_the_picture(tmp_path: Path) -> None:
         (["--start", "3", "--end", "2"], FOLDED, "before --end"),
     ],
 )
-def test_bad_input_is_one_sentence_and_exit_code_2(argv: list[str], stdin: str, words: str) -> None:
-    done = flame(*argv, stdin=stdin)
-    assert done.returncode == 2
-    assert words in done.stderr.decode()
-    assert done.stderr.count(b"\n") == 1
-    assert done.stdout == b""
+def test_bad_input_gets_one_line_and_exit_code_2(argv: list[str], stdin: str, message: str) -> None:
+    result = flame(*argv, stdin=stdin)
+    assert result.returncode == 2
+    assert message in result.stderr.decode()
+    assert result.stderr.count(b"\n") == 1
+    assert result.stdout == b""
 
 
-def test_the_unit_of_folded_stacks_is_said(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+@pytest.mark.parametrize(
+    ("profile", "message"),
+    [
+        (speedscope("milliseconds", 1.5), "kvtop: the folded stacks count ns.\n"),
+        (speedscope("none", 0.5), ""),
+    ],
+    ids=["time", "fractional samples"],
+)
+def test_folded_output_names_its_unit_unless_it_is_samples(
+    profile: str, message: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    for case, said in (
-        ("a thread name label", "kvtop: the folded stacks count ns.\n"),
-        ("weights below 1", ""),
-    ):
-        (tmp_path / "in").write_bytes(CASES[case][0])
-        assert main(["flame", str(tmp_path / "in"), "-o", str(tmp_path / "out.folded")]) == 0
-        assert capsys.readouterr().err == said
+    (tmp_path / "in").write_text(profile)
+    assert main(["flame", str(tmp_path / "in"), "-o", str(tmp_path / "out.folded")]) == 0
+    assert capsys.readouterr().err == message
 
 
 def test_nothing_is_overwritten_by_bad_input(tmp_path: Path) -> None:
@@ -148,21 +156,23 @@ def test_nothing_is_overwritten_by_bad_input(tmp_path: Path) -> None:
     assert [p.name for p in tmp_path.iterdir()] == ["out.svg"]
 
 
-def test_a_place_that_cannot_be_written_is_exit_code_1(tmp_path: Path) -> None:
-    done = flame("-o", tmp_path / "none" / "out.svg", stdin=FOLDED)
-    assert done.returncode == 1
-    assert b"cannot write" in done.stderr and done.stderr.count(b"\n") == 1
+def test_an_unwritable_output_exits_with_1(tmp_path: Path) -> None:
+    result = flame("-o", tmp_path / "none" / "out.svg", stdin=FOLDED)
+    assert result.returncode == 1
+    assert b"cannot write" in result.stderr and result.stderr.count(b"\n") == 1
 
 
 def test_an_svg_does_not_go_to_a_terminal(tmp_path: Path) -> None:
     master, slave = pty.openpty()
     try:
-        done = kvtop("flame", written(tmp_path), capture_output=False, stdout=slave, stderr=PIPE)
+        result = kvtop(
+            "flame", write_input(tmp_path), capture_output=False, stdout=slave, stderr=PIPE
+        )
     finally:
         os.close(slave)
         os.close(master)
-    assert done.returncode == 2
-    assert "-o out.svg" in done.stderr
+    assert result.returncode == 2
+    assert "-o out.svg" in result.stderr
 
 
 @pytest.mark.e2e
@@ -185,20 +195,23 @@ def test_perf_data_as_a_file_and_through_a_pipe(tmp_path: Path) -> None:
     script = subprocess.run(["perf", "script", "-i", data], capture_output=True, timeout=60)
     samples = script.stdout.count(b"\n\n")
     assert samples > 10
-    for way in (flame(data, "--to", "folded"), flame("--to", "folded", stdin=data.read_bytes())):
-        assert way.returncode == 0, way.stderr
-        assert weights(way).total() == samples
-        assert all(stack.startswith("python") for stack in weights(way))
-    assert weights(flame("--to", "folded", stdin=script.stdout)) == weights(way)
+    for conversion in (
+        flame(data, "--to", "folded"),
+        flame("--to", "folded", stdin=data.read_bytes()),
+    ):
+        assert conversion.returncode == 0, conversion.stderr
+        assert weights(conversion).total() == samples
+        assert all(stack.startswith("python") for stack in weights(conversion))
+    assert weights(flame("--to", "folded", stdin=script.stdout)) == weights(conversion)
     damaged = tmp_path / "damaged"
     damaged.write_bytes(data.read_bytes()[:200])
-    done = flame(damaged)
-    assert done.returncode == 2 and done.stderr.count(b"\n") == 1
-    assert b"damaged or truncated" in done.stderr
+    result = flame(damaged)
+    assert result.returncode == 2 and result.stderr.count(b"\n") == 1
+    assert b"damaged or truncated" in result.stderr
 
 
 def sampled_at(hertz: int, program: str) -> bytes:
-    """Perf's text of a second in which the program ran all the time."""
+    """Return perf script's output for one second in which the program was always on a CPU."""
     period = 10**9 // hertz
     frames = FRAMES.replace(b"/bin/x", f"/opt/{program}/bin/{program}".encode())
     return b"".join(
@@ -208,9 +221,9 @@ def sampled_at(hertz: int, program: str) -> bytes:
 
 
 def test_samples_of_a_clock_are_compared_with_times(tmp_path: Path) -> None:
-    one, two = tmp_path / "one.txt", tmp_path / "two.folded"
-    one.write_bytes(sampled_at(100, "app"))
-    two.write_text("main;leaf 1000\n")
+    sampled, timed = tmp_path / "one.txt", tmp_path / "two.folded"
+    sampled.write_bytes(sampled_at(100, "app"))
+    timed.write_text("main;leaf 1000\n")
     out = str(tmp_path / "two.pb.gz")
-    assert main(["flame", str(two), "--count-name", "ms", "-o", out]) == 0
-    assert main(["diff", str(one), out]) == 0
+    assert main(["flame", str(timed), "--count-name", "ms", "-o", out]) == 0
+    assert main(["diff", str(sampled), out]) == 0

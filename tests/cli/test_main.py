@@ -48,7 +48,7 @@ def test_without_a_terminal_it_suggests_batch_mode() -> None:
         (["frobnicate"], "unknown command 'frobnicate'"),
         (["report", "x.kvtop", "-o", "x.pdf"], "must end in .html or .md"),
         (["diff", "a.kvtop", "b.kvtop", "-o", "x.sgv"], "must end in .json, .md, .svg, .txt"),
-        (["flame", "x.kvtop", "-o", "x.sgv"], "end it in .svg"),
+        (["flame", "x.kvtop", "-o", "x.sgv"], "must end in .svg"),
         (["reprot", "x.kvtop"], "did you mean report?"),
         (["python3", "a b.py"], "kvtop -- python3 'a b.py'"),
         (["stress", "--threads", "0"], "--threads: must be from 1 to"),
@@ -115,7 +115,7 @@ def test_closed_standard_descriptors_are_not_reused(tmp_path: Path) -> None:
 
 
 def test_headless_commands_do_not_import_textual() -> None:
-    code = "import sys, kvtop.cli.main, kvtop.cli.print_report; print('textual' in sys.modules)"
+    code = "import sys, kvtop.cli.main, kvtop.cli.headless.loop; print('textual' in sys.modules)"
     result = subprocess.run(
         [sys.executable, "-c", code], capture_output=True, text=True, timeout=60
     )

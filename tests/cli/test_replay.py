@@ -1,4 +1,4 @@
-"""The screen over a recording: every view, time forth and back, and what needs a target."""
+"""``kvtop replay``: seeking, every view, and the features that need a live target."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from kvtop.app.screens.flamegraph import FlamegraphScreen
 from kvtop.app.screens.requests import RequestsScreen
 from kvtop.app.screens.timeline import TimelineScreen
 from kvtop.cli.main import main
-from kvtop.cli.replay import _find
+from kvtop.cli.replay import choose_recording
 from kvtop.config.settings import UsageError
 from kvtop.config.values import time_of_day
 from kvtop.events import HostStatus, LogLine, TargetsChanged
@@ -34,7 +34,7 @@ SIZE = (140, 45)
 
 @pytest.fixture(scope="module")
 def file(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Two minutes of the made-up run."""
+    """Two minutes of the synthetic run."""
     state = make_state()
     events = [TargetsChanged(START, targets()), *play(state, START, START + 120)]
     events.append(LogLine(START + 120, "kvtop", "info", "the end"))
@@ -42,7 +42,7 @@ def file(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 async def opened(file: Path, tmp_path: Path, start: float = 60) -> ReplayApp:
-    """The screen at one minute, standing still."""
+    """Return the app, paused at one minute."""
     session = ReplaySession(config(output=tmp_path), Recording.open(file), start)
     await session.start()
     session.playing = False
@@ -50,7 +50,7 @@ async def opened(file: Path, tmp_path: Path, start: float = 60) -> ReplayApp:
 
 
 async def shown(pilot: Pilot[int], *keys: str) -> str:
-    """The screen after these keys."""
+    """Press the keys and return the text on the screen."""
     await pilot.press(*keys)
     await pilot.pause()
     await pilot.pause()
@@ -70,7 +70,7 @@ def toasts(app: ReplayApp) -> str:
     return "\n".join(n.message for n in app._notifications)
 
 
-async def test_time_goes_forth_and_back(file: Path, tmp_path: Path) -> None:
+async def test_seeking_moves_forwards_and_backwards(file: Path, tmp_path: Path) -> None:
     app = await opened(file, tmp_path)
     state = app.session.state
     async with app.run_test(size=SIZE) as pilot:
@@ -95,7 +95,7 @@ async def test_time_goes_forth_and_back(file: Path, tmp_path: Path) -> None:
         assert "2:00/2:00" in await shown(pilot)
 
 
-async def test_it_plays_and_stands_still(file: Path, tmp_path: Path) -> None:
+async def test_playback_pauses_and_resumes(file: Path, tmp_path: Path) -> None:
     app = await opened(file, tmp_path, start=30)
     session = app.replay
     async with app.run_test(size=SIZE) as pilot:
@@ -117,7 +117,7 @@ async def test_it_plays_and_stands_still(file: Path, tmp_path: Path) -> None:
 
 
 async def test_every_view_works_on_it(file: Path, tmp_path: Path) -> None:
-    """Each opens, follows when time moves under it, and closes again."""
+    """Each view opens, follows a seek, and closes again."""
     app = await opened(file, tmp_path)
     async with app.run_test(size=SIZE) as pilot:
         for key, screen in (
@@ -139,7 +139,7 @@ async def test_every_view_works_on_it(file: Path, tmp_path: Path) -> None:
         assert "baseline" in await shown(pilot, "d")
 
 
-async def test_the_flamegraph_is_of_that_moment(file: Path, tmp_path: Path) -> None:
+async def test_the_flamegraph_follows_the_playback_position(file: Path, tmp_path: Path) -> None:
     app = await opened(file, tmp_path, start=2)
     async with app.run_test(size=SIZE) as pilot:
         await shown(pilot, "f")
@@ -155,7 +155,7 @@ async def test_the_flamegraph_is_of_that_moment(file: Path, tmp_path: Path) -> N
         assert sum(screen.counts().values()) == few < many
 
 
-async def test_nodes_of_a_recording_cannot_be_disturbed(file: Path, tmp_path: Path) -> None:
+async def test_faults_cannot_be_injected_into_a_replay(file: Path, tmp_path: Path) -> None:
     app = await opened(file, tmp_path)
     async with app.run_test(size=SIZE) as pilot:
         app.dashboard.targets.focus()
@@ -164,7 +164,7 @@ async def test_nodes_of_a_recording_cannot_be_disturbed(file: Path, tmp_path: Pa
         assert app.screen is app.dashboard
 
 
-async def test_there_is_nothing_to_record(file: Path, tmp_path: Path) -> None:
+async def test_a_replay_cannot_be_recorded(file: Path, tmp_path: Path) -> None:
     app = await opened(file, tmp_path)
     async with app.run_test(size=SIZE) as pilot:
         await shown(pilot, "R")
@@ -172,7 +172,7 @@ async def test_there_is_nothing_to_record(file: Path, tmp_path: Path) -> None:
         assert not files(tmp_path)
 
 
-async def test_a_cut_recording_says_so(file: Path, tmp_path: Path) -> None:
+async def test_a_truncated_recording_is_reported(file: Path, tmp_path: Path) -> None:
     app = await opened(shortened(file, tmp_path / "part.kvtop"), tmp_path)
     async with app.run_test(size=SIZE) as pilot:
         await shown(pilot)
@@ -188,7 +188,7 @@ async def test_help_lists_the_keys(file: Path, tmp_path: Path) -> None:
 
 
 async def test_it_starts_at_a_time_of_day(file: Path, tmp_path: Path) -> None:
-    """The made-up run began at 22:30 UTC."""
+    """The synthetic run began at 22:30 UTC."""
 
     async def opened_at(text: str) -> str:
         at = time_of_day(text)
@@ -203,7 +203,7 @@ async def test_it_starts_at_a_time_of_day(file: Path, tmp_path: Path) -> None:
         await opened_at("23:00")
 
 
-async def test_a_host_that_was_missing_is_named_while_it_was(tmp_path: Path) -> None:
+async def test_a_disconnected_host_is_shown_during_its_outage(tmp_path: Path) -> None:
     events = [
         HostStatus(START + at, "db2", connected, 0.0)
         for at, connected in ((0, True), (10, False), (20, True))
@@ -218,7 +218,7 @@ async def test_a_host_that_was_missing_is_named_while_it_was(tmp_path: Path) -> 
     assert shown == [False, True, False]
 
 
-def test_of_a_directory_it_opens_the_file_of_that_time(tmp_path: Path) -> None:
+def test_a_directory_opens_the_recording_that_covers_the_time(tmp_path: Path) -> None:
     made = []
     for hour in range(3):
         meta = replace(META, wall=1_700_000_000.0 + 3600 * hour)
@@ -226,12 +226,16 @@ def test_of_a_directory_it_opens_the_file_of_that_time(tmp_path: Path) -> None:
         os.utime(made[-1], (meta.wall + 3500,) * 2)
     (tmp_path / "3.kvtop").touch()
     for text, number in (("22:14", 0), ("23:13", 0), ("23:14", 1), ("00:30", 2), ("22:00", 0)):
-        path, at = _find(tmp_path, time_of_day(f"2023-11-{15 if text < '1' else 14} {text}"))
+        path, at = choose_recording(
+            tmp_path, time_of_day(f"2023-11-{15 if text < '1' else 14} {text}")
+        )
         assert path == made[number] and at is not None and clock(at(0)) == f"{text}:00"
 
 
 @pytest.mark.parametrize("size", [(80, 24), (120, 40)])
-async def test_what_it_looks_like(size: tuple[int, int], file: Path, tmp_path: Path) -> None:
+async def test_the_screen_matches_its_snapshot(
+    size: tuple[int, int], file: Path, tmp_path: Path
+) -> None:
     app = await opened(file, tmp_path)
     async with app.run_test(size=size) as pilot:
         golden.check(f"replay-{size[0]}x{size[1]}.txt", await shown(pilot))
@@ -240,23 +244,27 @@ async def test_what_it_looks_like(size: tuple[int, int], file: Path, tmp_path: P
 
 
 @pytest.mark.parametrize(
-    ("arguments", "said"),
+    ("arguments", "message"),
     [
         (["replay", "nothing.kvtop"], "cannot read nothing.kvtop: No such file or directory."),
         (["replay", __file__], "is not a recording of kvtop."),
         (["replay", __file__, "--start", "x"], "must be seconds, M:SS or H:MM:SS"),
         (["replay", __file__, "--at", "noon"], "must be HH:MM, or YYYY-MM-DD HH:MM"),
-        (["replay", str(Path(__file__).parent)], "has no recordings of kvtop watch"),
+        (["replay", str(Path(__file__).parent)], "contains no recordings from kvtop watch"),
         (["replay"], "FILE"),
     ],
 )
-def test_bad_usage(arguments: list[str], said: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_bad_usage_exits_with_2(
+    arguments: list[str], message: str, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert main(arguments) == 2
     error = capsys.readouterr().err
-    assert said in error
+    assert message in error
     assert len(error.splitlines()) == 1
 
 
-def test_without_a_terminal(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_it_refuses_to_run_without_a_terminal(
+    file: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert main(["replay", str(file)]) == 2
     assert "needs a terminal" in capsys.readouterr().err

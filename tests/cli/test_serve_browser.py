@@ -1,4 +1,4 @@
-"""The screen in a real browser: the same text, keys that work, nothing left when it is closed."""
+"""``kvtop serve`` in a real browser: rendering, keys, access control and clean-up."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from kvtop.workload.supervisor.plan import free_ports
 from tests.browser import CHROMIUM, FLAGS, needs_chromium
 
 MAIN = r"self %\s+total %\s+symbol"
-"""On the main screen, where no dialog hides it."""
+"""Text of the dashboard that is visible unless a dialog covers it."""
 pytestmark = pytest.mark.e2e
 
 
@@ -38,12 +38,12 @@ class Served:
     target: int
 
     def screens(self) -> list[psutil.Process]:
-        """Every kvtop that it runs for a window."""
+        """Return the kvtop process of each window."""
         return psutil.Process(self.process.pid).children()
 
 
 def _wait_until_it_listens(port: int) -> None:
-    """The link is told just before."""
+    """The link is printed just before the server listens."""
     for _ in range(200):
         with socket.socket() as caller:
             if not caller.connect_ex(("127.0.0.1", port)):
@@ -77,7 +77,7 @@ def served(tmp_path: Path) -> Iterator[Served]:
 
 
 class Window:
-    """A page, and the terminal screen that its socket was sent."""
+    """A browser page, and the terminal screen rebuilt from its websocket."""
 
     def __init__(self, page: Page) -> None:
         self.page = page
@@ -99,7 +99,7 @@ class Window:
             self.elsewhere.append(url)
 
     def wait_for(self, pattern: str) -> None:
-        """Wait until the screen shows it."""
+        """Wait until the screen shows the text."""
         end = time.monotonic() + 30
         while not re.search(pattern, text := "\n".join(self.screen.display)):
             assert time.monotonic() < end, re.sub(r"\s*\n\s*", "\n", text)
@@ -107,7 +107,7 @@ class Window:
 
 
 @needs_chromium
-def test_the_screen_in_a_browser(served: Served) -> None:
+def test_the_ui_works_in_a_browser(served: Served) -> None:
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=CHROMIUM, args=FLAGS)
         page = browser.new_page(viewport={"width": 1200, "height": 760})
@@ -135,7 +135,7 @@ def test_the_screen_in_a_browser(served: Served) -> None:
 
 
 @needs_chromium
-def test_a_closed_window_and_an_ended_server_leave_nothing(served: Served) -> None:
+def test_closing_a_window_or_the_server_leaves_no_process(served: Served) -> None:
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=CHROMIUM, args=FLAGS)
         families = []
@@ -193,7 +193,7 @@ def test_the_number_of_windows_is_limited(served: Served) -> None:
     assert [status for status, _ in windows] == [101] * MAX_WINDOWS + [503]
 
 
-def test_nobody_enters_without_the_link(served: Served) -> None:
+def test_every_path_requires_the_token(served: Served) -> None:
     page = served.link.partition("?")[0]
     for path in ("", "?token=wrong", "ws", "static/js/textual.js", "download/x"):
         with pytest.raises(urllib.error.HTTPError) as caught:

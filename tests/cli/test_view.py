@@ -1,4 +1,4 @@
-"""``kvtop view``: the flamegraph screen over a file, in a made-up and in a real terminal."""
+"""``kvtop view``: the flamegraph UI on a file, in a simulated and a real terminal."""
 
 from __future__ import annotations
 
@@ -36,13 +36,13 @@ def view(tmp_path: Path, data: bytes | str = FOLDED) -> ViewApp:
 
 
 def perf_text() -> bytes:
-    """Three samples of two commands and two threads."""
-    heads = (
+    """Return three samples from two commands and two threads."""
+    headers = (
         b"web 1/1 1.0: 5 cycles: \n",
         b"web 1/2 1.5: 5 cycles: \n",
         b"db 3/3 2.0: 5 cycles: \n",
     )
-    return HEADER + b"".join(head + FRAMES for head in heads)
+    return HEADER + b"".join(head + FRAMES for head in headers)
 
 
 def only_svg(folder: Path) -> str:
@@ -50,7 +50,7 @@ def only_svg(folder: Path) -> str:
     return saved.read_text()
 
 
-async def test_it_shows_the_file_and_says_what_it_is(tmp_path: Path) -> None:
+async def test_it_shows_the_flamegraph_and_the_file_name(tmp_path: Path) -> None:
     app = view(tmp_path)
     async with app.run_test(size=(100, 24)) as pilot:
         await pilot.pause()
@@ -58,7 +58,7 @@ async def test_it_shows_the_file_and_says_what_it_is(tmp_path: Path) -> None:
     assert "all · 100 samples" in text
     assert "malloc" in text and "rest" in text
     assert "in.folded" in text
-    # Nothing here moves: no window, nothing to freeze, and no sentence of a live run.
+    # A file is static, so the controls of a live run are absent.
     assert "pause" not in text and "time span" not in text and "waits" not in text
 
 
@@ -87,11 +87,11 @@ def test_saved_files_are_listed_on_exit(tmp_path: Path) -> None:
         assert f"kvtop: saved {saved}" in terminal.text()
 
 
-async def test_grouping_by_what_the_file_tells(tmp_path: Path) -> None:
+async def test_grouping_cycles_through_command_process_and_thread(tmp_path: Path) -> None:
     app = view(tmp_path, perf_text())
     async with app.run_test(size=(100, 24)) as pilot:
         await pilot.pause()
-        assert "cycles · 999 Hz" in screen_text(app)
+        assert "cycles  999 Hz" in screen_text(app)
         seen = []
         for _ in range(4):
             await pilot.press("g")
@@ -109,7 +109,7 @@ async def test_grouping_by_what_the_file_tells(tmp_path: Path) -> None:
     ]
 
 
-async def test_nothing_to_group_by_is_said(tmp_path: Path) -> None:
+async def test_a_file_without_threads_cannot_be_grouped(tmp_path: Path) -> None:
     app = view(tmp_path)
     async with app.run_test(size=(100, 24), notifications=True) as pilot:
         await pilot.press("g")
@@ -144,12 +144,12 @@ async def test_callers_and_help_open_over_it(tmp_path: Path) -> None:
         await pilot.press("escape", "question_mark")
         await pilot.pause(0.2)
         text = screen_text(app)
-        assert "search by name" in text and "pause" not in text
+        assert "Search by name" in text and "pause" not in text.lower()
         await pilot.press("escape", "q")
     assert app.return_code == 0
 
 
-async def test_doubts_are_said_on_the_screen(tmp_path: Path) -> None:
+async def test_warnings_about_the_file_become_notifications(tmp_path: Path) -> None:
     app = view(tmp_path, perf_text())
     async with app.run_test(size=(100, 24), notifications=True) as pilot:
         await pilot.pause()
@@ -157,16 +157,18 @@ async def test_doubts_are_said_on_the_screen(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("argv", [[], ["/nonexistent"]])
-def test_without_a_terminal_it_says_what_to_use(argv: list[str]) -> None:
-    done = kvtop("view", *argv)
-    assert done.returncode == 2
-    assert "needs a terminal" in done.stderr and "kvtop flame" in done.stderr
-    assert done.stderr.count("\n") == 1
+def test_without_a_terminal_it_suggests_kvtop_flame(argv: list[str]) -> None:
+    result = kvtop("view", *argv)
+    assert result.returncode == 2
+    assert "needs a terminal" in result.stderr and "kvtop flame" in result.stderr
+    assert result.stderr.count("\n") == 1
 
 
 @pytest.mark.e2e
-@pytest.mark.parametrize("way", ["q", "SIGTERM"])
-def test_a_profile_through_a_pipe_and_keys_from_the_terminal(tmp_path: Path, way: str) -> None:
+@pytest.mark.parametrize("exit_method", ["q", "SIGTERM"])
+def test_a_profile_through_a_pipe_and_keys_from_the_terminal(
+    tmp_path: Path, exit_method: str
+) -> None:
     (tmp_path / "in.folded").write_text(FOLDED)
     line = f"cat in.folded | {PYTHON_IN_SHELL} -m kvtop view -"
     with Terminal(["sh", "-c", line], 100, 30, tmp_path) as terminal:
@@ -175,7 +177,7 @@ def test_a_profile_through_a_pipe_and_keys_from_the_terminal(tmp_path: Path, way
         terminal.wait_for("Search")
         terminal.keys("malloc", "Enter")
         terminal.wait_for(r"malloc  total 60\.0%")
-        if way == "q":
+        if exit_method == "q":
             terminal.keys("q")
             assert terminal.wait_exit() == 0
         else:
@@ -188,20 +190,18 @@ def test_a_profile_through_a_pipe_and_keys_from_the_terminal(tmp_path: Path, way
 
 @pytest.mark.e2e
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
-def test_a_terminal_that_is_lost_does_not_keep_it_alive(
-    tmp_path: Path, number: signal.Signals
-) -> None:
-    """It takes no more text, or is gone; no signal tells it, as it is not the controlling one."""
+def test_it_exits_when_its_terminal_is_lost(tmp_path: Path, number: signal.Signals) -> None:
+    """The terminal blocks or closes. It is not the controlling one, so no SIGHUP is sent."""
     (tmp_path / "in.folded").write_text(FOLDED)
-    ours, its = pty.openpty()
-    termios.tcsetwinsize(its, (40, 120))
+    master, slave = pty.openpty()
+    termios.tcsetwinsize(slave, (40, 120))
     argv = [sys.executable, "-m", "kvtop", "view", str(tmp_path / "in.folded")]
-    with subprocess.Popen(argv, stdin=its, stdout=its, stderr=its, cwd=tmp_path) as process:
-        os.close(its)
+    with subprocess.Popen(argv, stdin=slave, stdout=slave, stderr=slave, cwd=tmp_path) as process:
+        os.close(slave)
         shown = b""
         while b"100 samples" not in shown:
-            shown += os.read(ours, 65536)
-        os.write(ours, b"?q" * 100)
+            shown += os.read(master, 65536)
+        os.write(master, b"?q" * 100)
         used = -1.0
         while used < (now := sum(psutil.Process(process.pid).cpu_times()[:2])):
             used = now
@@ -209,7 +209,7 @@ def test_a_terminal_that_is_lost_does_not_keep_it_alive(
         if number == signal.SIGTERM:
             process.terminate()
         else:
-            os.close(ours)
+            os.close(master)
         try:
             assert process.wait(60) == 128 + number
         finally:

@@ -1,4 +1,4 @@
-"""kvtop watch: incidents with their cause, the service that comes back, a real run."""
+"""``kvtop watch``: incidents and their causes, service restarts, and bad usage."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from tests.factories.session import FakeSession, config
 
 
 class PlayedSession(FakeSession):
-    """Goes on by a second whenever somebody waits for that."""
+    """A session whose clock advances only when the code under test sleeps."""
 
     time = START
 
@@ -39,7 +39,7 @@ class PlayedSession(FakeSession):
         return self.time
 
     async def finish(self, within: float = 0) -> None:
-        """The last figures take a second."""
+        """Advance by the second that the last readings take."""
         await self.play(1)
 
     async def play(self, seconds: float) -> None:
@@ -49,25 +49,25 @@ class PlayedSession(FakeSession):
         await asyncio.sleep(0)
 
 
-def watched(
-    directory: Path, *conditions: str, seconds: int = 60, kept: Sequence[float] = ()
+def run_watch(
+    directory: Path, *conditions: str, seconds: int = 60, recent_saves: Sequence[float] = ()
 ) -> None:
     async def go() -> None:
-        await one.run(session, session.config)
+        await watcher.run(session, session.config)
         await session.recorder.stop()
 
     session = PlayedSession(config("--duration", str(seconds)), make_state())
-    found = [parse_condition(text) for text in conditions]
+    parsed = [parse_condition(text) for text in conditions]
     files = RecordingFiles(directory, 1e9, 1e9)
-    one = Watch(files, found, kept=deque(kept, 10), sleep=session.play)
+    watcher = Watch(files, parsed, recent_saves=deque(recent_saves, 10), sleep=session.play)
     asyncio.run(go())
 
 
-def test_an_incident_is_kept_with_its_cause(
+def test_an_incident_is_saved_with_its_cause(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """The made-up run has a p99 of 27 ms every 18 seconds."""
-    watched(tmp_path, "p99>20ms", "p99>1s", seconds=30)
+    """The synthetic run has a p99 of 27 ms every 18 seconds."""
+    run_watch(tmp_path, "p99>20ms", "p99>1s", seconds=30)
     _, line, *more = capsys.readouterr().out.splitlines()
     assert not more
     match = re.fullmatch(r"[0-9:]{8} p99 27 ms; meanwhile: Busy .+ Node.step.+  (.*)\.html", line)
@@ -76,9 +76,9 @@ def test_an_incident_is_kept_with_its_cause(
     assert 30 < minute.span[1] - minute.span[0] < 35
     report = (tmp_path / f"{match[1]}.html").read_text()
     assert "Node.step (node.py) uses" in report
-    # The line and its report are of one judgement.
+    # The line and its report show the same diagnosis.
     assert f"<p>{line.partition('; meanwhile: ')[2].rpartition('  ')[0]}</p>" in report
-    assert f" from {utc_text(minute.meta.run.wall_offset + minute.span[0])}" in report
+    assert f", from {utc_text(minute.meta.run.wall_offset + minute.span[0])}" in report
     assert main(["watch", "--list", "--output", str(tmp_path)]) == 0
     assert capsys.readouterr().out.endswith(f" {line}\n")
     assert all(path.stat().st_mode & 0o077 == 0 for path in tmp_path.iterdir())
@@ -88,18 +88,18 @@ def test_an_incident_is_kept_with_its_cause(
     assert len(recordings_in(tmp_path)) == 1
 
 
-def test_too_many_incidents_are_only_told(
+def test_incidents_over_the_hourly_limit_are_logged_but_not_saved(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    watched(tmp_path, "p99>20ms", seconds=40, kept=[START] * 10)
+    run_watch(tmp_path, "p99>20ms", seconds=40, recent_saves=[START] * 10)
     (line,) = capsys.readouterr().out.splitlines()[1:]
-    assert line.endswith("(not kept: over 10 incidents in an hour)")
+    assert line.endswith("(not saved: over 10 incidents in an hour)")
     assert not list(tmp_path.glob("incident-*"))
 
 
 @pytest.mark.e2e
-def test_on_another_machine_it_waits_for_the_service_there(tmp_path: Path) -> None:
-    """ssh gets a command line for the other machine: here it is run on this one."""
+def test_it_waits_for_a_service_on_a_remote_host(tmp_path: Path) -> None:
+    """A fake ssh runs the remote command line locally."""
     ssh = tmp_path / "ssh"
     ssh.write_text('#!/bin/sh\nfor command; do :; done\nexec sh -c "$command"\n')
     ssh.chmod(0o755)
@@ -131,16 +131,16 @@ def test_debug_starts_a_log(tmp_path: Path) -> None:
     ("arguments", "reason"),
     [
         (("--on", "p99"), "write it as 'p99>50ms'"),
-        (("--on", "p99>1s", "--attach", "1"), "measures this of its own clients only"),
-        (("--on", "election", "--unit", "x"), "with --endpoints or --cluster only"),
+        (("--on", "p99>1s", "--attach", "1"), "only for its own stress clients"),
+        (("--on", "election", "--unit", "x"), "needs --endpoints or --cluster"),
         (("--keep", "7"), "must be a number with its unit, as in 12h or 7d"),
         (("--max-size", "5 elephants"), "as in 500MB or 5GB"),
         (("--max-size", "400KB"), "must be at least 10MB"),
         (("--output", "/dev/null"), "Not a directory"),
-        (("--attach", "1", "--output", "."), "another kvtop watch records into"),
+        (("--attach", "1", "--output", "."), "another kvtop watch is recording into"),
     ],
 )
-def test_bad_usage(
+def test_bad_usage_exits_with_2(
     arguments: tuple[str, ...],
     reason: str,
     tmp_path: Path,
@@ -156,7 +156,7 @@ def test_bad_usage(
 
 
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="needs systemd")
-def test_the_unit_of_the_documents(tmp_path: Path) -> None:
+def test_the_documented_systemd_unit_is_valid(tmp_path: Path) -> None:
     text = (ROOT / "docs" / "recording.md").read_text()
     (unit,) = re.findall(r"```ini\n(.*?)```", text, re.DOTALL)
     command = re.search(r"ExecStart=(\S+) watch (.*)", unit)
@@ -164,15 +164,15 @@ def test_the_unit_of_the_documents(tmp_path: Path) -> None:
     file = tmp_path / "kvtop-watch.service"
     file.write_text(unit.replace(command[1], f'"{sys.executable}"'))
     verify = ["systemd-analyze", "verify", str(file)]
-    told = subprocess.run(verify, capture_output=True, text=True, check=False)
-    assert (told.returncode, told.stderr) == (0, "")
+    result = subprocess.run(verify, capture_output=True, text=True, check=False)
+    assert (result.returncode, result.stderr) == (0, "")
     arguments = command_parser("watch").parse_args(command[2].replace("%%", "%").split())
     assert all(map(parse_condition, arguments.on))
 
 
 @pytest.mark.e2e
-def test_a_real_service(tmp_path: Path) -> None:
-    """It is found by name, ends, and comes back; and kvtop itself is killed."""
+def test_a_real_service_is_watched_across_a_restart(tmp_path: Path) -> None:
+    """The service is found by name, exits and restarts; then kvtop itself is killed."""
     name = f"service-{os.getpid()}"
     program = [
         sys.executable,
@@ -187,7 +187,7 @@ def test_a_real_service(tmp_path: Path) -> None:
         assert kvtop.stdout is not None
         try:
             assert kvtop.stdout.readline().startswith("Watching python")
-            until(lambda: has_samples(tmp_path))
+            wait_until(lambda: has_samples(tmp_path))
             first = service.pid
             service.kill()
             service.wait()
@@ -195,7 +195,7 @@ def test_a_real_service(tmp_path: Path) -> None:
             service = subprocess.Popen(program)
             while not (line := kvtop.stdout.readline()).startswith("Watching python"):
                 assert line.endswith("Waiting for it.\n")
-            until(lambda: len(recordings_in(tmp_path)) == 2 and has_samples(tmp_path))
+            wait_until(lambda: len(recordings_in(tmp_path)) == 2 and has_samples(tmp_path))
         finally:
             kvtop.kill()
             service.kill()
@@ -204,7 +204,7 @@ def test_a_real_service(tmp_path: Path) -> None:
     assert f"({first}) exited" in (tmp_path / INDEX).read_text()
 
 
-def until(reached: Callable[[], bool]) -> None:
+def wait_until(reached: Callable[[], bool]) -> None:
     end = time.monotonic() + 60
     while not reached():
         assert time.monotonic() < end
@@ -212,8 +212,8 @@ def until(reached: Callable[[], bool]) -> None:
 
 
 def has_samples(directory: Path) -> bool:
-    """The newest file, as far as it goes."""
+    """Return whether the newest recording, which is still open, has samples."""
     try:
         return len(Recording.open(recordings_in(directory)[-1]).load_state().ring) > 5
     except (IndexError, RecordingError):
-        return False  # just begun
+        return False  # The file has only just been created.

@@ -130,7 +130,7 @@ def test_work_in_the_kernel_is_not_said_to_be_missed() -> None:
         start("--once", "--json", "--duration", "1", "-e", "cpu-clock:u", "--", *in_kernel)
     )
     assert code == 1
-    assert "ran in the kernel only, which cpu-clock:u leaves out: " in error
+    assert "ran only in the kernel, which cpu-clock:u excludes: " in error
     assert report["profile"]["no_samples"] in error
 
 

@@ -89,4 +89,4 @@ def test_every_pane_has_a_real_source() -> None:
     assert all(one["p50"] <= one["p99"] <= one["p999"] for one in served(every))
     clock = {c["label"]: c for c in last["counters"] if c["event"] == "task-clock"}
     assert all(clock[node]["value"] > 0 for node in ("node0", "node1", "node2"))
-    assert last["own"]["cpu_percent"] > 0
+    assert last["overhead"]["cpu_percent"] > 0

@@ -16,8 +16,9 @@ from typing import Any, NamedTuple
 
 import pytest
 
+from kvtop.cli.headless.data import make_report
+from kvtop.cli.headless.text import format_report
 from kvtop.cli.main import main
-from kvtop.cli.print_report import format_report, make_report
 from kvtop.recording.reader import Recording
 from kvtop.session.replay import ReplaySession
 from tests.factories.session import config
@@ -102,7 +103,7 @@ def in_text(text: str) -> Iterator[tuple[Key, str]]:
     head = ""
     for line in text.splitlines():
         if line.split()[:3] == ["SELF", "TOTAL", "SAMPLES"]:
-            head = "everything " if "EVERYTHING" in line else ""
+            head = "everything " if "SYMBOL" in line else ""
         elif match := re.match(r" *([\d.]+)% *([\d.]+)% +([\d,]+)  (.+?)  \[", line):
             for name, cell in zip(("self", "total", "samples"), match.groups(), strict=False):
                 yield (head + match[4], words(name)), cell

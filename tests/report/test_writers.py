@@ -220,3 +220,11 @@ def test_a_report_ends_with_each_recommendation_once(write: Callable[[Report], s
 def test_a_healthy_program_gets_no_recommendation(write: Callable[[Report], str]) -> None:
     summary = Finding("idle", Kind.SUMMARY, Severity.INFO, "Mostly idle")
     assert "found no problem" in text_after_last_section(write, Diagnosis(summary=summary))
+
+
+def test_a_healthy_program_is_pointed_to_its_hottest_function(tmp_path: Path) -> None:
+    file = tmp_path / "a.folded"
+    file.write_text("main;checksum 300\nmain;parse 50\n")
+    healthy = Diagnosis(summary=Finding("busy", Kind.SUMMARY, Severity.INFO, "Busy"))
+    report = compose(open_input(str(file), ()), diagnosis=healthy)
+    assert "start here: checksum uses" in write_markdown(report).partition("## Recommendations")[2]

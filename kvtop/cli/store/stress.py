@@ -1,4 +1,4 @@
-"""``kvtop stress``: a fixed number of operations against a cluster, and how long they took."""
+"""``kvtop stress``: runs a fixed number of operations against a cluster and times them."""
 
 from __future__ import annotations
 
@@ -10,8 +10,9 @@ from typing import Any
 
 from kvtop.cli.store.endpoints import add_target_arguments, fail, find_cluster, read_config
 from kvtop.cli.store.running_servers import running_configs
-from kvtop.config.settings import UsageError
-from kvtop.config.values import integer, mix
+from kvtop.config.settings import OPTIONS, Config, UsageError
+from kvtop.config.values import integer
+from kvtop.util.formatting import duration_text
 from kvtop.util.sanitize import safe_text
 from kvtop.workload.clerk.clerk import ClerkError
 from kvtop.workload.clerk.load import Mix
@@ -20,8 +21,12 @@ from kvtop.workload.rpc.peers import NodeAddress
 from kvtop.workload.supervisor.protocol import Start
 from kvtop.workload.supervisor.temporary_cluster import ClusterError, TemporaryCluster
 
+_SHARED_OPTIONS = ("mix", "value_size", "keys")
+"""These have the same meaning and default as for the stress clients of the UI."""
+
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
+    """Declare the command's arguments."""
     parser.description = (
         "Run a fixed number of reads and writes and print throughput and latencies.\n"
         "Without a target, use the cluster that kvtop server is running for this user.\n"
@@ -30,53 +35,49 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add_target_arguments(parser)
     add = parser.add_argument
     add("--temporary", action="store_true", help="start a temporary cluster even if one is running")
-    count = integer(1, 1_000_000_000)
-    add("--threads", type=integer(1, 1024), default=8, metavar="N", help="concurrent clients (8)")
+    defaults = Config()
+    add(
+        "--threads",
+        type=integer(1, 1024),
+        default=defaults.clients,
+        metavar="N",
+        help="concurrent clients (default: %(default)s)",
+    )
     add(
         "--operations",
-        type=count,
+        type=integer(1, 1_000_000_000),
         default=10_000,
         metavar="N",
-        help="operations per client (10000)",
+        help="operations per client (default: %(default)s)",
     )
-    add(
-        "--mix",
-        type=mix,
-        default=(50, 50),
-        metavar="READ:WRITE",
-        help="shares of reads and writes (50:50)",
-    )
-    add(
-        "--value-size",
-        type=integer(1, 1 << 20),
-        default=256,
-        metavar="BYTES",
-        help="size of a value (256)",
-    )
-    add(
-        "--keys",
-        type=integer(1, 100_000_000),
-        default=10_000,
-        metavar="N",
-        help="number of different keys (10000)",
-    )
+    for option in OPTIONS:
+        if option.name in _SHARED_OPTIONS:
+            default = getattr(defaults, option.name)
+            add(
+                option.flag,
+                type=option.parse,
+                default=default,
+                metavar=option.metavar,
+                help=option.help,
+            )
     add(
         "--distribution",
         choices=("uniform", "zipf"),
         default="uniform",
-        help="distribution of the keys (uniform)",
+        help="key distribution (default: %(default)s)",
     )
     add(
         "--pipeline",
         type=integer(1, 1024),
         default=1,
         metavar="N",
-        help="operations in flight per client (1)",
+        help="operations in flight per client (default: %(default)s)",
     )
     add("--json", action="store_true", help="print JSON")
 
 
 def run(arguments: argparse.Namespace) -> int:
+    """Run the load and print the result. Returns 1 if any operation failed."""
     reads, writes = arguments.mix
     load = Mix(
         clients=arguments.threads * arguments.pipeline,
@@ -105,7 +106,7 @@ def _choose_cluster(arguments: argparse.Namespace) -> dict[int, NodeAddress] | N
     """Say which cluster gets the load, and return its nodes, or None for a temporary cluster."""
     if arguments.temporary:
         if arguments.config or arguments.target:
-            raise UsageError("--temporary starts its own cluster: leave out --config and --target.")
+            raise UsageError("--temporary starts its own cluster; remove --config and --target.")
         print("Using a temporary cluster.", file=sys.stderr)
         return None
     addresses = find_cluster(arguments)
@@ -127,13 +128,13 @@ def _choose_cluster(arguments: argparse.Namespace) -> dict[int, NodeAddress] | N
 
 def _as_text(result: dict[str, Any]) -> str:
     quantiles = "  ".join(
-        f"{name} {value * 1e3:.2f} ms"
+        f"{name} {duration_text(value)}"
         for name, value in result["latency_seconds"].items()
         if value is not None
     )
     return (
         f"{result['operations']:,} operations ({result['reads']:,} reads, "
-        f"{result['writes']:,} writes) of {result['threads']} clients in "
+        f"{result['writes']:,} writes) by {result['threads']} clients in "
         f"{result['seconds']:.2f} s: {result['operations_per_second']:,.0f}/s, "
         f"{result['errors']:,} errors\n{quantiles}"
     )

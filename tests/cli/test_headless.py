@@ -1,4 +1,4 @@
-"""Reports without a screen: valid JSON, tables that fit, and text that cannot hurt a terminal."""
+"""Headless output: valid JSON, tables that fit, and text that cannot harm a terminal."""
 
 from __future__ import annotations
 
@@ -7,8 +7,10 @@ import json
 
 import pytest
 
-from kvtop.cli.print_report import format_report, make_report, print_reports, sample_for
-from kvtop.cli.start import _reports
+from kvtop.cli.headless.data import make_report
+from kvtop.cli.headless.loop import print_reports, sample_for
+from kvtop.cli.headless.text import format_report
+from kvtop.cli.start import report_headless
 from kvtop.events import (
     CollectorStatus,
     Health,
@@ -41,30 +43,30 @@ def session(*argv: str, state: RunState | None = None) -> FakeSession:
 
 
 def hostile_state() -> RunState:
-    """A store in which every text that comes from outside is hostile."""
+    """Return a run state in which every string from outside is hostile."""
     state = make_state(has_cluster=True)
     table = state.table
     frames = [table.frame_id(f"main{HOSTILE}", f"/lib/{HOSTILE}"), table.frame_id(HOSTILE, HOSTILE)]
     stack = table.stack_id(frames)
-    at = state.info.started
+    now = state.info.started
     for event in (
-        TargetsChanged(at, (Target(HOSTILE, 1, Role.OTHER, HOSTILE),)),
-        SampleBatch((StackSample(at, 1, 1, HOSTILE, "cpu-clock", 1, stack),)),
-        NodeStatus(at, HOSTILE, 1, NodeState.UP, Role.LEADER, 1),
-        CollectorStatus(at, "perf_record", Health.DEGRADED, f"perf said {HOSTILE}"),
-        Marker(at, MarkerKind.NOTE, HOSTILE),
+        TargetsChanged(now, (Target(HOSTILE, 1, Role.OTHER, HOSTILE),)),
+        SampleBatch((StackSample(now, 1, 1, HOSTILE, "cpu-clock", 1, stack),)),
+        NodeStatus(now, HOSTILE, 1, NodeState.UP, Role.LEADER, 1),
+        CollectorStatus(now, "perf_record", Health.DEGRADED, f"perf said {HOSTILE}"),
+        Marker(now, MarkerKind.NOTE, HOSTILE),
     ):
         state.apply(event)
     return state
 
 
-def report_text(made: FakeSession) -> str:
-    return format_report(make_report(made, made.config.window))
+def report_text(fake: FakeSession) -> str:
+    return format_report(make_report(fake, fake.config.window))
 
 
 async def test_json_lines_are_one_object_each(capsys: pytest.CaptureFixture[str]) -> None:
-    made = session("--json", "-n", "3")
-    assert await print_reports(made, made.config) == 0
+    fake = session("--json", "-n", "3")
+    assert await print_reports(fake, fake.config) == 0
     lines = capsys.readouterr().out.splitlines()
     reports = [json.loads(line) for line in lines]
     assert len(reports) == 3
@@ -74,18 +76,18 @@ async def test_json_lines_are_one_object_each(capsys: pytest.CaptureFixture[str]
         assert report["profile"]["hot_symbols"][0]["self_percent"] > 0
         shares = [spot["self_percent"] for spot in report["profile"]["hot_symbols"]]
         assert sum(shares) == pytest.approx(100, abs=0.1)
-        not_there = [r for r in report["counters"] if r["event"] == "cycles"]
-        assert not_there and all(r["value"] is None and not r["supported"] for r in not_there)
+        unsupported = [r for r in report["counters"] if r["event"] == "cycles"]
+        assert unsupported and all(r["value"] is None and not r["supported"] for r in unsupported)
 
 
-async def test_json_of_a_run_that_has_nothing_yet(capsys: pytest.CaptureFixture[str]) -> None:
-    made = session("--json", "-n", "1", state=make_state())
-    made.ended = True
-    await print_reports(made, made.config)
+async def test_json_of_an_empty_run_has_nulls(capsys: pytest.CaptureFixture[str]) -> None:
+    fake = session("--json", "-n", "1", state=make_state())
+    fake.ended = True
+    await print_reports(fake, fake.config)
     report = json.loads(capsys.readouterr().out)
     assert report["stress"] is None and report["leader"] is None
     assert report["profile"]["samples"] == 0 and report["profile"]["hot_symbols"] == []
-    assert report["own"] is None
+    assert report["overhead"] is None
 
 
 def test_tables_fit_100_columns() -> None:
@@ -105,33 +107,33 @@ def test_tables_fit_100_columns() -> None:
     assert "candidate" in text and "node1" in text and "SkipList._find" in text
 
 
-def test_of_a_program_that_waits_the_table_is_the_account_of_time() -> None:
+def test_a_waiting_program_gets_the_wall_time_table() -> None:
     text = report_text(session(state=blocked(WaitChannel.MUTEX, threads=3).state))
     assert "95%       3  sell waits for a lock  [shop.py:4]" in text and "FUNCTION" not in text
 
 
 def test_a_finding_is_printed_as_headline_evidence_and_recommendation() -> None:
-    made = session(state=blocked(WaitChannel.SYNC).state)
-    [finding] = make_report(made, made.config.window)["findings"]
-    headline, detail, *rest = report_text(made).splitlines()[1:]
+    fake = session(state=blocked(WaitChannel.SYNC).state)
+    [finding] = make_report(fake, fake.config.window)["findings"]
+    headline, detail, *rest = report_text(fake).splitlines()[1:]
     assert headline == f"1. {finding['headline']}"
     assert detail.strip() and finding["detail"].startswith(detail.strip())
     assert f"   Try: {finding['recommendation']}" in rest
 
 
 def test_json_has_the_rule_the_source_line_and_the_whole_text_of_a_finding() -> None:
-    made = session(state=blocked(WaitChannel.SYNC).state)
-    [finding] = make_report(made, made.config.window)["findings"]
+    fake = session(state=blocked(WaitChannel.SYNC).state)
+    [finding] = make_report(fake, fake.config.window)["findings"]
     assert (finding["rule"], finding["kind"], finding["severity"]) == ("fsync", "disk", "warning")
     assert (finding["function"], finding["file"], finding["line"]) == ("sell", "/srv/shop.py", 4)
     assert finding["text"] == f"{finding['headline']}. {finding['detail']}"
 
 
 async def test_explain_prints_one_report_with_the_rules(capsys: pytest.CaptureFixture[str]) -> None:
-    made = FakeSession(config("--explain", "--duration", "0.1"), blocked(WaitChannel.SYNC).state)
-    made.ended = True
-    assert made.config.once
-    await print_reports(made, made.config)
+    fake = FakeSession(config("--explain", "--duration", "0.1"), blocked(WaitChannel.SYNC).state)
+    fake.ended = True
+    assert fake.config.once
+    await print_reports(fake, fake.config)
     assert "fsync [sell]: REPORTED" in capsys.readouterr().out.splitlines()
 
 
@@ -142,14 +144,16 @@ def test_a_table_says_which_collector_does_not_work() -> None:
     assert reason in report_text(session(state=state))
 
 
-def test_a_table_says_why_stacks_are_not_whole() -> None:
+def test_common_stack_issues_are_explained() -> None:
     state = make_state()
-    cut = StackIssue(StackIssueKind.TRUNCATED, "x", 60, "x is odd", "mend x")
-    seldom = StackIssue(StackIssueKind.TRUNCATED, "y", 4, "y is odd", "mend y")
-    stats = PipelineStats(state.info.started, 100, 0, 64, 0, 0.0, "cycles", 99, "fp", (cut, seldom))
+    common = StackIssue(StackIssueKind.TRUNCATED, "x", 60, "x is odd", "fix x")
+    rare = StackIssue(StackIssueKind.TRUNCATED, "y", 4, "y is odd", "fix y")
+    stats = PipelineStats(
+        state.info.started, 100, 0, 64, 0, 0.0, "cycles", 99, "fp", (common, rare)
+    )
     state.apply(stats)
     text = report_text(session(state=state))
-    assert "60 samples broken: x is odd; mend x" in text and "y is odd" not in text
+    assert "truncated (60 samples): x is odd; fix x" in text and "y is odd" not in text
 
 
 def test_hostile_names_are_harmless_in_tables() -> None:
@@ -160,9 +164,9 @@ def test_hostile_names_are_harmless_in_tables() -> None:
 
 
 async def test_hostile_names_are_harmless_in_json(capsys: pytest.CaptureFixture[str]) -> None:
-    made = session("--json", "-n", "1", state=hostile_state())
-    made.ended = True
-    await print_reports(made, made.config)
+    fake = session("--json", "-n", "1", state=hostile_state())
+    fake.ended = True
+    await print_reports(fake, fake.config)
     text = capsys.readouterr().out
     assert text.count("\n") == 1
     assert all(character.isprintable() for character in text.rstrip("\n"))
@@ -170,29 +174,29 @@ async def test_hostile_names_are_harmless_in_json(capsys: pytest.CaptureFixture[
     assert spot["symbol"] == safe_text(HOSTILE)
 
 
-async def test_a_duration_counts_from_the_first_answers_to_clients_on() -> None:
-    whole = filled()
+async def test_the_duration_starts_with_the_first_client_data() -> None:
+    complete = filled()
     state = make_state(has_cluster=True)
-    made = session(state=state)
-    running = asyncio.create_task(sample_for(made, 0.0))
-    assert whole.pipeline is not None and whole.stress.last is not None
-    state.apply(whole.pipeline)
+    fake = session(state=state)
+    running = asyncio.create_task(sample_for(fake, 0.0))
+    assert complete.pipeline is not None and complete.stress.last is not None
+    state.apply(complete.pipeline)
     await asyncio.sleep(0.3)
     assert not running.done()
-    state.apply(whole.stress.last)
+    state.apply(complete.stress.last)
     await running
 
 
 async def test_it_ends_with_its_targets(capsys: pytest.CaptureFixture[str]) -> None:
-    made = session("--json", "--attach", "4242")
-    made.ended = True
-    await print_reports(made, made.config)
+    fake = session("--json", "--attach", "4242")
+    fake.ended = True
+    await print_reports(fake, fake.config)
     assert len(capsys.readouterr().out.splitlines()) == 1
 
 
 async def test_it_ends_after_its_duration(capsys: pytest.CaptureFixture[str]) -> None:
-    made = session("--json", "--duration", "0.1")
-    await print_reports(made, made.config)
+    fake = session("--json", "--duration", "0.1")
+    await print_reports(fake, fake.config)
     assert len(capsys.readouterr().out.splitlines()) == 1
 
 
@@ -200,31 +204,31 @@ async def test_it_ends_after_its_duration(capsys: pytest.CaptureFixture[str]) ->
 async def test_once_is_one_report_over_the_time_measured(
     capsys: pytest.CaptureFixture[str], flag: str
 ) -> None:
-    made = FakeSession(config("--once", flag, "--duration", "0.2", "-n", "7"))
-    assert await print_reports(made, made.config) == 0
+    fake = FakeSession(config("--once", flag, "--duration", "0.2", "-n", "7"))
+    assert await print_reports(fake, fake.config) == 0
     out = capsys.readouterr().out
-    # What came before the first data is a part of it, as in the recording.
+    # As in a recording, samples from before the first data are included.
     if flag == "--json":
-        assert json.loads(out)["profile"]["samples"] == len(made.state.ring)
+        assert json.loads(out)["profile"]["samples"] == len(fake.state.ring)
     else:
         assert out.count("samples of") == 1
-        assert f"{len(made.state.ring)} samples of" in out.replace(",", "")
+        assert f"{len(fake.state.ring)} samples of" in out.replace(",", "")
 
 
 async def test_once_does_not_wait_for_targets_that_have_exited(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    made = FakeSession(config("--once", "--duration", "1e6"))
-    made.ended = True
-    assert await print_reports(made, made.config) == 0
+    fake = FakeSession(config("--once", "--duration", "1e6"))
+    fake.ended = True
+    assert await print_reports(fake, fake.config) == 0
     assert "samples of" in capsys.readouterr().out
 
 
-async def test_a_recording_that_fails_is_told_and_exit_code_1(
+async def test_a_failed_recording_is_reported_with_exit_code_1(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     running = session("-n", "1")
-    assert await _reports(running, running.config) == 0
+    assert await report_headless(running, running.config) == 0
     running.recorder.problem = "The recording into x ended early: No space left on device."
-    assert await _reports(running, running.config) == 1
+    assert await report_headless(running, running.config) == 1
     assert capsys.readouterr().err == f"kvtop: {running.recorder.problem}\n"

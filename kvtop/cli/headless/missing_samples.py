@@ -1,0 +1,93 @@
+"""Explains a profile without samples: either the targets were idle, or something failed."""
+
+from __future__ import annotations
+
+import os
+import sys
+
+from kvtop.events import (
+    EVENT_MODIFIERS,
+    TASK_CLOCK,
+    PipelineStats,
+    StackIssueKind,
+    is_cpu_time,
+)
+from kvtop.session.base import Session
+from kvtop.state.run_state import RunState
+from kvtop.util.formatting import duration_text
+
+START_TIMEOUT_SECONDS = 60.0
+_MIN_SECONDS_TO_BE_IDLE = 2.0
+"""A program that exits sooner without samples was too short, rather than idle."""
+_MAX_MISSED_SAMPLES = 5
+"""A thread gets its first sample only after a full period, and may run before perf attaches."""
+
+
+def report_missing_samples(session: Session) -> int:
+    """If samples are missing although the targets ran, print why and return 1; otherwise 0."""
+    state = session.state
+    exited_early = session.ended and state.sampled_seconds() < _MIN_SECONDS_TO_BE_IDLE
+    is_nearly_empty = len(state.ring) < _MAX_MISSED_SAMPLES and not len(state.runtime_samples)
+    if exited_early and is_nearly_empty:
+        print("kvtop: no samples: the program ended too soon.", file=sys.stderr)
+        return 1
+    has_samples = state.ring.last_time is not None or state.runtime_samples.last_time is not None
+    if has_samples or _idle_reason(state):
+        return 0
+    print(f"kvtop: no samples: {_failure_reason(state)}", file=sys.stderr)
+    return 1
+
+
+def reason_for_no_samples(state: RunState) -> str:
+    """Explain why a time window has no perf samples."""
+    if state.ring.last_time is not None:
+        return "none in this time window"
+    return _idle_reason(state) or _failure_reason(state)
+
+
+def _idle_reason(state: RunState) -> str:
+    """Say how little the targets did, if perf stat confirms that no sample was due; else ''."""
+    stats, since = state.pipeline, state.sampled_spans.first
+    if stats is None or since is None:
+        return ""
+    event = EVENT_MODIFIERS.sub("", (stats.events or (stats.event,))[0])
+    counter = TASK_CLOCK if is_cpu_time(event) else event
+    if counter not in state.counters.events:
+        return ""
+    totals = (state.counters.total(label, counter) for label in state.counters.labels)
+    counted = sum(total.since(since) for total in totals if total is not None)
+    if not is_cpu_time(event):
+        return f"no {event} occurred" if counted <= stats.period else ""
+
+    cpu_seconds = counted / 1e3
+    threads = max(1, sum(usage.threads for usage in state.cluster.usage.values()))
+    seconds_per_sample = stats.period / 1e9 if stats.period else 1 / stats.frequency
+    if cpu_seconds > _MAX_MISSED_SAMPLES * threads * seconds_per_sample:
+        return ""
+    if not cpu_seconds:
+        return "idle, no CPU was used"
+    return f"idle, {duration_text(cpu_seconds)} of CPU time was used"
+
+
+def _failure_reason(state: RunState) -> str:
+    # While perf restarts, its status has no reason, so look for the last one that has.
+    for status in reversed(state.collector_log):
+        if status.collector == "perf_record" and status.reason:
+            return status.reason
+    if state.pipeline is not None:
+        return _reason_while_sampling(state, state.pipeline)
+    if not state.targets:
+        return "all targets exited before perf started sampling."
+    return f"perf did not start sampling within {START_TIMEOUT_SECONDS:g} s."
+
+
+def _reason_while_sampling(state: RunState, stats: PipelineStats) -> str:
+    for issue in stats.stack_issues:
+        if issue.kind is StackIssueKind.LOST:
+            return f"{issue.cause}: {issue.hint}."
+    if not state.targets:
+        return "all targets exited before perf took a sample."
+    if is_cpu_time(stats.event) and stats.event.endswith(":u"):
+        fix = "run kvtop with sudo" if os.geteuid() else f"try -e {stats.event.removesuffix(':u')}"
+        return f"the targets ran only in the kernel, which {stats.event} excludes: {fix}."
+    return "perf delivered none, although the targets ran: see kvtop doctor."

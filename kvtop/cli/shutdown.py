@@ -1,0 +1,118 @@
+"""Shuts a run down cleanly, even after a signal or the loss of its terminal."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import sys
+import threading
+import time
+from collections.abc import Callable, Coroutine, Iterable
+from contextlib import suppress
+from pathlib import Path
+from types import FrameType
+from typing import TYPE_CHECKING
+
+from kvtop.util import budget
+from kvtop.util.sanitize import safe_text
+
+if TYPE_CHECKING:
+    from textual.app import App
+
+_SIGNAL_GRACE_SECONDS = 3.0
+_THREAD_JOIN_SECONDS = 4.0
+_TERMINAL_POLL_SECONDS = 1.0
+_MAX_PATH_LENGTH = 4096
+
+
+class Shutdown:
+    """Turns SIGTERM, SIGHUP and SIGINT into a clean exit with code 128 + signal.
+
+    It installs plain signal handlers, because the event loop's would not run while a write to a
+    dead terminal blocks the main thread. If clean-up has not begun after a grace period, the
+    process exits at once; the supervisor and PR_SET_PDEATHSIG then stop its children.
+    """
+
+    def __init__(self) -> None:
+        self.exit_code = 0
+        """0 until a signal arrives."""
+        self._callback: Callable[[int], object] = lambda exit_code: None
+        self._forced_exit: threading.Timer | None = None
+        self._loop = asyncio.get_running_loop()
+        for number in (signal.SIGTERM, signal.SIGHUP, signal.SIGINT):
+            signal.signal(number, self._handle_signal)
+
+    def on_signal(self, callback: Callable[[int], object]) -> None:
+        """Set the one callback, which gets the exit code. It runs now if a signal has arrived."""
+        self._callback = callback
+        if self.exit_code:
+            callback(self.exit_code)
+
+    def cancel_on_signal(self, task: asyncio.Task[object]) -> None:
+        """Make a signal cancel this task."""
+        self.on_signal(lambda exit_code: task.cancel())
+
+    def ignore_signals(self) -> None:
+        """Ignore further signals, because clean-up has begun."""
+        self._callback = lambda exit_code: None
+        if self._forced_exit is not None:
+            self._forced_exit.cancel()
+
+    async def run_app(self, app: App[int], mouse: bool) -> int:
+        """Run a Textual application until it exits or a signal arrives. Returns the exit code."""
+        self.on_signal(lambda exit_code: app.exit(return_code=exit_code))
+        if os.isatty(0):
+            threading.Thread(target=self._watch_terminal, daemon=True).start()
+        renewal = asyncio.create_task(budget.renew_while_responsive())
+        try:
+            await app.run_async(mouse=mouse)
+        finally:
+            renewal.cancel()
+        return self.exit_code or app.return_code or 0
+
+    def _handle_signal(self, number: int, frame: FrameType | None) -> None:
+        self.exit_code = 128 + number
+        if self._forced_exit is None:
+            self._forced_exit = threading.Timer(_SIGNAL_GRACE_SECONDS, os._exit, (self.exit_code,))
+            self._forced_exit.daemon = True
+            self._forced_exit.start()
+        self._loop.call_soon_threadsafe(self._callback, self.exit_code)
+
+    def _watch_terminal(self) -> None:
+        """Exit when the terminal closes. Only a controlling terminal would send SIGHUP."""
+        while os.isatty(0):
+            time.sleep(_TERMINAL_POLL_SECONDS)
+        self._handle_signal(signal.SIGHUP, None)
+
+
+def print_saved_paths(paths: Iterable[Path]) -> None:
+    """List the files that were saved from the UI, whose notifications have gone with it."""
+    with suppress(OSError):  # The terminal may be gone.
+        for path in paths:
+            print(f"kvtop: saved {safe_text(str(path), _MAX_PATH_LENGTH)}", file=sys.stderr)
+
+
+def run_event_loop(main: Coroutine[None, None, int]) -> int:
+    """Run like `asyncio.run`, but exit the process if a thread is stuck when ``main`` is over.
+
+    A read of the target's memory can block forever, for example on a page of a dead FUSE mount.
+    """
+    exit_code = 1
+
+    def exit_now() -> None:
+        with suppress(OSError, ValueError):
+            sys.stdout.flush()
+        os._exit(exit_code)
+
+    watchdog = threading.Timer(_THREAD_JOIN_SECONDS, exit_now)
+    watchdog.daemon = True
+    try:
+        with asyncio.Runner() as runner:
+            try:
+                exit_code = runner.run(main)
+            finally:
+                watchdog.start()
+    finally:
+        watchdog.cancel()
+    return exit_code
