@@ -15,7 +15,7 @@ import pytest
 from textual.pilot import Pilot
 
 from kvtop.app.picker import PickerApp
-from tests.collectors.helpers import answer, processes, until
+from tests.collectors.helpers import processes, read_line, until
 from tests.e2e.terminal import Terminal
 from tests.widgets.render import screen_text
 
@@ -32,7 +32,7 @@ def two(word: str) -> Iterator[list[int]]:
     code = "import time; print(1, flush=True); time.sleep(60)"
     names = (f"{word}-j-plain", f"{word}-j-\x1b[31m[bold]evil[/]\n")
     with processes(*([sys.executable, "-c", code, name] for name in names)) as some:
-        assert all(map(answer, some))
+        assert all(map(read_line, some))
         yield [one.pid for one in some]
 
 
@@ -81,7 +81,7 @@ async def test_who_wants_most_is_first_whether_it_gets_it_or_not() -> None:
     )
     app = PickerApp()
     with processes(*([sys.executable, "-c", spin % nice] for nice in (0, 19))) as both:
-        assert all(map(answer, both))
+        assert all(map(read_line, both))
         async with app.run_test(size=(120, 24)) as pilot, asyncio.timeout(60):
             # The kernel counts a wait for a CPU once it is over.
             while not any(

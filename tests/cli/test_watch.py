@@ -23,7 +23,7 @@ from kvtop.recording.meta import RecordingError
 from kvtop.recording.reader import Recording
 from kvtop.report.sections.environment import utc_text
 from kvtop.session.incidents import parse_condition
-from tests.collectors.helpers import answer, processes
+from tests.collectors.helpers import processes, read_line
 from tests.docs.pages import ROOT
 from tests.factories.run import START, make_state, play
 from tests.factories.session import FakeSession, config
@@ -107,11 +107,11 @@ def test_it_waits_for_a_service_on_a_remote_host(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "kvtop", "watch", "--ssh", "db1", "--ssh-command", str(ssh)]
     command += ["--attach-name", f"^{name}$", "--output", str(tmp_path / "kept")]
     with processes(command) as (kvtop,):
-        line = answer(kvtop)
+        line = read_line(kvtop)
         assert line.startswith(b"On db1: no process has") and line.endswith(b" Waiting for it.\n")
         program = shutil.copy(shutil.which("sleep") or "", tmp_path / name)
         with processes([program, "60"]):
-            assert answer(kvtop).startswith(b"Watching db1: ")
+            assert read_line(kvtop).startswith(b"Watching db1: ")
             kvtop.terminate()
             assert kvtop.wait() == 143
 
@@ -122,7 +122,7 @@ def test_debug_starts_a_log(tmp_path: Path) -> None:
     command += ["--output", str(tmp_path / "kept"), "--debug", str(log)]
 
     with processes(command) as (kvtop,):
-        assert answer(kvtop).endswith(b" Waiting for it.\n")
+        assert read_line(kvtop).endswith(b" Waiting for it.\n")
 
         assert f"PID {kvtop.pid}" in log.read_text()
 

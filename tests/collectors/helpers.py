@@ -65,14 +65,14 @@ def sampled_name(event: str) -> str:
     return event if may_sample_kernel() else f"{event}:u"
 
 
-def order(process: subprocess.Popen[bytes], line: bytes) -> None:
+def send_line(process: subprocess.Popen[bytes], line: bytes) -> None:
     """Write a line to the standard input of one of `processes`."""
     assert process.stdin is not None
     process.stdin.write(line + b"\n")
     process.stdin.flush()
 
 
-def answer(process: subprocess.Popen[bytes]) -> bytes:
+def read_line(process: subprocess.Popen[bytes]) -> bytes:
     """Read the next line from the standard output of one of `processes`."""
     assert process.stdout is not None
     return process.stdout.readline()
@@ -120,7 +120,7 @@ def of_kind(events: Iterable[object], kind: type[T]) -> list[T]:
     return [event for event in events if isinstance(event, kind)]
 
 
-class Heard:
+class CollectedEvents:
     """The events that a stack collector has emitted so far. ``table`` has their frames."""
 
     def __init__(self) -> None:

@@ -11,7 +11,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from tests.collectors.helpers import KVTOP, answer, processes
+from tests.collectors.helpers import KVTOP, processes, read_line
 from tests.e2e.leftovers import Footprint
 from tests.e2e.terminal import Terminal
 
@@ -82,7 +82,7 @@ def test_a_program_without_work_has_no_shares_of_nothing(tmp_path: Path) -> None
 def test_another_users_process_is_refused_with_a_sentence(user: int, why: str) -> None:
     code = f"import os, time; os.setuid({user}); print(flush=True); time.sleep(30)"
     with processes([sys.executable, "-c", code]) as (victim,):
-        assert answer(victim)
+        assert read_line(victim)
         # The interpreter may lie in a home that others cannot read, so only the identity changes.
         code = (
             "import os, shutil, sys, kvtop.config.layer_rules, kvtop.cli.start;"

@@ -8,7 +8,7 @@ import pytest
 
 from kvtop.app.app import KvtopApp
 from kvtop.events import Health
-from tests.collectors.helpers import answer, needs_perf, order, processes, until
+from tests.collectors.helpers import needs_perf, processes, read_line, send_line, until
 from tests.faults.helpers import attached, samples_of
 from tests.widgets.render import screen_text
 
@@ -35,14 +35,14 @@ while True: sum(range(1000))
 @pytest.mark.parametrize("name", NAMES)
 async def test_a_hostile_name_is_sanitized_everywhere(name: bytes) -> None:
     with processes([sys.executable, "-c", NAMED.format(name=name)]) as (program,):
-        assert answer(program)
+        assert read_line(program)
         async with attached(program.pid) as session:
             state = session.state
             (label,) = state.targets
             assert label.isprintable() and label.endswith(f"({program.pid})")
             await until(lambda: session.state.health("perf_record").health is Health.OK)
-            order(program, b"go on")
-            child = int(answer(program))
+            send_line(program, b"go on")
+            child = int(read_line(program))
             await until(lambda: {program.pid, child} <= {o.pid for o in state.ring.origins})
             await until(lambda: samples_of(session) > 20)
             await until(lambda: label in state.cluster.usage)

@@ -15,12 +15,12 @@ from kvtop.app.app import KvtopApp
 from kvtop.events import Health
 from tests.collectors.helpers import (
     SPIN,
-    answer,
     compiled,
     needs_perf,
     needs_perf_jit,
-    order,
     processes,
+    read_line,
+    send_line,
     until,
 )
 from tests.faults.helpers import attached, samples_of, symbols_of
@@ -42,7 +42,7 @@ async def test_sampling_continues_across_an_exec(tmp_path: Path) -> None:
         async with attached(program.pid) as session:
             await until(lambda: samples_of(session) > 20)
             assert "by_three" not in symbols_of(session)
-            order(program, b"another")
+            send_line(program, b"another")
             await until(lambda: {"by_three", "by_one"} <= symbols_of(session))
             assert not session.ended
             assert session.state.health("perf_record").health is Health.OK
@@ -90,7 +90,7 @@ sys.stdin.readline()
 
 async def test_a_target_with_two_thousand_threads_is_profiled() -> None:
     with processes([sys.executable, "-c", THREADS]) as (program,):
-        assert answer(program)
+        assert read_line(program)
         assert len(psutil.Process(program.pid).threads()) == 2001
         async with attached(program.pid) as session:
             state = session.state
@@ -123,7 +123,7 @@ async def test_kvtop_keeps_up_with_ten_thousand_new_jit_functions_per_second(
     script = tmp_path / "churn.py"
     script.write_text(COMPILES_FOREVER)
     with processes([sys.executable, "-X", "perf_jit", str(script)]) as (program,):
-        answer(program)
+        read_line(program)
         async with attached(program.pid) as session:
 
             def churned() -> set[str]:

@@ -8,7 +8,7 @@ import pytest
 
 from kvtop.collectors.runtimes.python.collector import PythonStacks
 from kvtop.events import ON_CPU
-from tests.collectors.helpers import SPIN, answer, processes, running, until
+from tests.collectors.helpers import SPIN, processes, read_line, running, until
 from tests.collectors.runtimes.samples import RuntimeSamples
 
 pytestmark = pytest.mark.e2e
@@ -52,7 +52,7 @@ async def test_other_processes_are_still_sampled(forgery: str) -> None:
     forger = sys.executable, "-c", FORGES_ITS_STATE.format(forgery=FORGERIES[forgery])
 
     with processes(forger, SPIN) as (hostile, honest):
-        assert answer(hostile) == b"forged\n"
+        assert read_line(hostile) == b"forged\n"
         sampler = PythonStacks(samples.table, [hostile.pid, honest.pid])
         async with running(sampler, samples.emit):
             await until(lambda: sum(s.pid == honest.pid for s in samples.of(ON_CPU)) >= 50)

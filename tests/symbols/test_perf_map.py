@@ -17,7 +17,15 @@ from kvtop.events import SampleBatch
 from kvtop.profile.stacks import StackTable
 from kvtop.symbols.objects import ObjectSymbols
 from kvtop.symbols.perf_map import PerfMap, has_perf_map, map_pid
-from tests.collectors.helpers import FIXTURES, Heard, answer, needs_perf, processes, running, until
+from tests.collectors.helpers import (
+    FIXTURES,
+    CollectedEvents,
+    needs_perf,
+    processes,
+    read_line,
+    running,
+    until,
+)
 
 OWN_PID = os.getpid()
 
@@ -149,17 +157,17 @@ def write_map(pid: int, line: str) -> None:
 @pytest.mark.e2e
 @needs_perf
 async def test_code_is_symbolized_once_its_map_entry_appears() -> None:
-    heard = Heard()
+    collected = CollectedEvents()
     command = [sys.executable, str(FIXTURES / "run_time_code.py")]
     with processes(command) as (program,):
-        address = int(answer(program), 16)
+        address = int(read_line(program), 16)
 
         def leaves() -> set[str]:
-            batches = [e for e in heard.events if isinstance(e, SampleBatch)]
-            return {heard.symbols(s)[-1] for s in batches[-1].samples} if batches else set()
+            batches = [e for e in collected.events if isinstance(e, SampleBatch)]
+            return {collected.symbols(s)[-1] for s in batches[-1].samples} if batches else set()
 
-        record = PerfRecord(heard.table, [program.pid], frequency=199, call_graph="fp")
-        async with running(record, heard.events.append):
+        record = PerfRecord(collected.table, [program.pid], frequency=199, call_graph="fp")
+        async with running(record, collected.events.append):
             await until(lambda: "[unknown]" in leaves())
             write_map(program.pid, f"{address:x} 10 named_late\n")
             await until(lambda: "named_late" in leaves())

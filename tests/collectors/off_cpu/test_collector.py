@@ -19,15 +19,15 @@ from kvtop.collectors.perf.substitute_files import SubstituteFiles
 from kvtop.events import Health, StackSample, WaitBatch, WaitState, WaitStats
 from tests.collectors.helpers import (
     FIXTURES,
-    Heard,
-    answer,
+    CollectedEvents,
     compiled,
     needs_perf,
     needs_perf_jit,
     of_kind,
-    order,
     processes,
+    read_line,
     running,
+    send_line,
     until,
 )
 
@@ -38,7 +38,7 @@ needs_kernel_stacks = pytest.mark.skipif(
 )
 
 
-class Live(Heard):
+class Live(CollectedEvents):
     """An off-CPU collector and the events that it has emitted."""
 
     def __init__(self, pids: list[int], call_graph: str = "auto", **limits: int) -> None:
@@ -172,14 +172,14 @@ async def test_an_ongoing_wait_is_reported_before_it_ends() -> None:
     with processes([sys.executable, "-c", SLEEP_UNTIL_INPUT.format(0.02, "time.sleep(100)")]) as (
         program,
     ):
-        answer(program)
+        read_line(program)
         async with live(program.pid) as run:
 
             def naps() -> list[StackSample]:
                 return [s for s in run.waits if s.tid == program.pid]
 
             await until(naps)
-            order(program, b"sleep on")
+            send_line(program, b"sleep on")
             await until(lambda: max(s.period for s in naps()) > 0.9e9)
             long = max(naps(), key=lambda s: s.period)
             assert "clock_nanosleep" in " ".join(run.symbols(long))
@@ -220,7 +220,7 @@ async def test_too_many_context_switches_are_refused_with_a_message() -> None:
     code = "import time\nprint(flush=True)\nwhile True: time.sleep(0.002)"
     with processes([sys.executable, "-c", code]) as (program,):
         # It hardly switches while it starts.
-        answer(program)
+        read_line(program)
         async with live(program.pid, max_switches=20) as run:
             await until(lambda: bool(run.statuses))
             assert run.statuses[-1].health is Health.UNAVAILABLE
@@ -232,10 +232,10 @@ async def test_too_many_context_switches_are_refused_with_a_message() -> None:
 async def test_recording_stops_when_the_switch_rate_exceeds_the_limit() -> None:
     code = SLEEP_UNTIL_INPUT.format(0.1, "while True: time.sleep(0.002)")
     with processes([sys.executable, "-c", code]) as (program,):
-        answer(program)
+        read_line(program)
         async with live(program.pid, max_switches=100) as run:
             await until(lambda: run.waits)
-            order(program, b"faster")
+            send_line(program, b"faster")
             await until(lambda: bool(run.statuses) and "limit" in run.statuses[-1].reason)
             assert [s.health for s in run.statuses] == [Health.OK, Health.UNAVAILABLE]
             assert not run.collector.child_pids
@@ -245,12 +245,12 @@ async def test_recording_stops_when_the_switch_rate_exceeds_the_limit() -> None:
 async def test_busy_threads_are_sampled_and_quiet_ones_fully_recorded() -> None:
     code = SLEEP_UNTIL_INPUT.format(0.001, "while True: time.sleep(0.3)")
     with processes([sys.executable, "-c", code]) as (program,):
-        answer(program)
+        read_line(program)
         async with live(program.pid, max_stacks=20) as run:
             await until(lambda: any(s.stack_rate and s.since < s.time for s in run.stats))
             first = run.stats[-1]
             assert first.stack_every >= 3 and first.stack_rate < first.switch_rate / 2
-            order(program, b"rest")
+            send_line(program, b"rest")
             await until(lambda: run.stats[-1].stack_every == 1)
             assert run.stats[-1].since > first.since, "the recording was restarted"
 

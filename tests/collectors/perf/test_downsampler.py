@@ -10,7 +10,15 @@ import pytest
 from kvtop.collectors.perf.record import PerfRecord
 from kvtop.collectors.perf.rewriter import Downsampler
 from kvtop.events import PipelineStats, StackSample
-from tests.collectors.helpers import SPIN, Heard, needs_perf, of_kind, processes, running, until
+from tests.collectors.helpers import (
+    SPIN,
+    CollectedEvents,
+    needs_perf,
+    of_kind,
+    processes,
+    running,
+    until,
+)
 
 
 def sample(time_ns: int) -> StackSample:
@@ -36,7 +44,7 @@ def test_weighted_samples_preserve_totals_and_shares() -> None:
 @pytest.mark.e2e
 @needs_perf
 async def test_downsampled_samples_add_up_to_the_cpu_time() -> None:
-    rate, output = 1999, Heard()
+    rate, output = 1999, CollectedEvents()
     with processes(SPIN) as (program,):
         clock = ~program.pid << 3 | 2  # clock_getcpuclockid(3)
         record = PerfRecord(
@@ -59,5 +67,5 @@ async def test_downsampled_samples_add_up_to_the_cpu_time() -> None:
     assert last.samples < len(output.samples)
 
 
-def samples_after(output: Heard, since: float) -> list[StackSample]:
+def samples_after(output: CollectedEvents, since: float) -> list[StackSample]:
     return [s for s in output.samples if s.time > since]

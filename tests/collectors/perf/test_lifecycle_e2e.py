@@ -19,13 +19,13 @@ from kvtop.events import CollectorStatus, Health, Marker, Role, Target
 from kvtop.linux.procfs import arguments
 from tests.collectors.helpers import (
     SPIN,
-    Heard,
-    answer,
+    CollectedEvents,
     collect,
     compiled,
     needs_perf,
     of_kind,
     processes,
+    read_line,
     running,
     until,
 )
@@ -56,7 +56,7 @@ def is_running(pid: int) -> bool:
 
 
 async def share_of_samples_in(function: str, pid: int) -> float:
-    output = Heard()
+    output = CollectedEvents()
     record = PerfRecord(output.table, [pid], frequency=499, call_graph="fp")
     async with running(record, output.events.append):
         await until(lambda: len(output.samples) >= 100)
@@ -65,7 +65,7 @@ async def share_of_samples_in(function: str, pid: int) -> float:
 
 
 async def test_exit_of_the_last_target_is_reported_without_a_restart() -> None:
-    output = Heard()
+    output = CollectedEvents()
     with processes(SPIN) as (program,):
         record = PerfRecord(output.table, [program.pid], frequency=199)
         async with running(record, output.events.append):
@@ -86,7 +86,7 @@ async def test_perf_exits_when_kvtop_is_killed() -> None:
         processes(SPIN) as (program,),
         processes([sys.executable, "-c", PRINT_PERF_PIDS, str(program.pid)]) as (profiler,),
     ):
-        perf_pids = [int(pid) for pid in answer(profiler).split()]
+        perf_pids = [int(pid) for pid in read_line(profiler).split()]
         assert len(perf_pids) == 2
 
         profiler.kill()

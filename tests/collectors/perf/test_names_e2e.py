@@ -22,13 +22,13 @@ from kvtop.linux.procfs import descendants
 from kvtop.util.async_tasks import cancel
 from kvtop.workload.supervisor.plan import free_ports
 from tests.collectors.helpers import (
-    Heard,
-    answer,
+    CollectedEvents,
     collect,
     compiled,
     needs_perf,
     needs_perf_jit,
     processes,
+    read_line,
     until,
 )
 
@@ -57,7 +57,7 @@ while True: busy()
 """
 
 
-class Profile(Heard):
+class Profile(CollectedEvents):
     """Runs a collector, and keeps its samples and symbols."""
 
     def __init__(self, pid: int, call_graph: str = "fp") -> None:
@@ -93,8 +93,8 @@ async def put_forever(url: str) -> None:
 
 
 def _post(url: str, body: bytes) -> None:
-    with urllib.request.urlopen(urllib.request.Request(url, body), timeout=5) as answer:
-        answer.read()
+    with urllib.request.urlopen(urllib.request.Request(url, body), timeout=5) as read_line:
+        read_line.read()
 
 
 @pytest.mark.skipif(not Path("/usr/bin/etcd").exists(), reason="needs Debian's etcd-server")
@@ -137,7 +137,7 @@ async def test_jit_functions_need_a_perf_map_and_kvtop_says_so(named: bool, tmp_
     # Node.js writes a log file into its working directory.
     with processes(["node", *options, "-e", NODE_SOURCE], cwd=tmp_path) as (node,):
         # perf misses memory that is mapped while it attaches, so let V8 finish starting.
-        assert answer(node) == b"compiled\n"
+        assert read_line(node) == b"compiled\n"
         profile = Profile(node.pid)
         await profile.run(600)
     hot = profile.share(lambda names: any("hotNumbers" in name for name in names))

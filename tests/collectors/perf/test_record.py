@@ -26,14 +26,14 @@ from kvtop.linux.permissions import call_graph_options, read_paranoid
 from kvtop.linux.subprocesses import output_of
 from tests.collectors.helpers import (
     FIXTURES,
-    Heard,
-    answer,
+    CollectedEvents,
     compiled,
     needs_perf,
     needs_perf_jit,
-    order,
     processes,
+    read_line,
     running,
+    send_line,
     until,
 )
 from tests.faults.helpers import put_before_perf
@@ -47,7 +47,7 @@ def remove_dump(pid: int) -> None:
     Path(f"/tmp/jit-{pid}.dump").unlink()
 
 
-class Live(Heard):
+class Live(CollectedEvents):
     """A sampling collector and the events that it has emitted."""
 
     def __init__(self, pids: list[int], call_graph: str = "auto") -> None:
@@ -103,7 +103,7 @@ async def test_stacks_recover_after_mapping_records_are_lost(
     put_before_perf(tmp_path, lossy_perf, monkeypatch)
     with processes(["sh", "-c", f"read _; exec {spin_program}"]) as (program,):
         async with live([program.pid], graph) as run:
-            order(program, b"")
+            send_line(program, b"")
             await run.next_samples(20, lambda s: "main" in run.symbols(s))
 
 
@@ -125,13 +125,13 @@ async def test_perf_does_not_spin_after_a_target_exits(spin_program: str) -> Non
 async def test_python_functions_have_symbols_after_late_calls_and_a_restart() -> None:
     family = [sys.executable, str(FIXTURES / "python_family.py")]
     with processes(family) as (parent,):
-        answer(parent)
+        read_line(parent)
         dumps = []
         async with live([parent.pid], "dwarf") as run:
             pids = []
             for commands in (b"start", b"kill\nstart"):
-                order(parent, commands)
-                pids.append(int(answer(parent)))
+                send_line(parent, commands)
+                pids.append(int(read_line(parent)))
                 dumps.append(Path(f"/tmp/jit-{pids[-1]}.dump"))
                 pid = pids[-1]
                 # Stacks are truncated until the function's symbol has been flushed and read.
@@ -144,7 +144,7 @@ async def test_python_functions_have_symbols_after_late_calls_and_a_restart() ->
                 symbols = {name for s in complete for name in run.symbols(s)}
                 assert {"hot_outer", "hot_inner", "called_late", "_start"} <= symbols
             assert pids[0] != pids[1]
-            order(parent, b"quit")
+            send_line(parent, b"quit")
             await until(lambda: bool(run.statuses) and "exited" in run.statuses[-1].reason)
         for dump in dumps:
             dump.unlink()
@@ -163,14 +163,14 @@ async def test_python_functions_have_symbols_after_records_were_lost_at_startup(
     lossy_perf = LOSSY_PERF.format(condition='b"/jit-" in data', instead=lost)
     put_before_perf(tmp_path, lossy_perf, monkeypatch)
     with processes([sys.executable, str(FIXTURES / "python_family.py")]) as (parent,):
-        answer(parent)
+        read_line(parent)
         async with live([parent.pid], "dwarf") as run:
             # Wait until the search for dumps at startup is over.
             await asyncio.sleep(2.0)
-            order(parent, b"start")
-            pid = int(answer(parent))
+            send_line(parent, b"start")
+            pid = int(read_line(parent))
             await run.next_samples(50, lambda s: s.pid == pid and "hot_outer" in run.symbols(s))
-            order(parent, b"quit")
+            send_line(parent, b"quit")
     remove_dump(pid)
 
 
@@ -213,15 +213,15 @@ async def test_a_saved_profile_includes_a_replaced_program(
 async def test_a_restarted_perf_follows_existing_children() -> None:
     family = [sys.executable, str(FIXTURES / "python_family.py")]
     with processes(family) as (parent,):
-        answer(parent)
+        read_line(parent)
         async with live([parent.pid], "dwarf") as run:
-            order(parent, b"start")
-            child = int(answer(parent))
+            send_line(parent, b"start")
+            child = int(read_line(parent))
             await run.next_samples(20, lambda s: s.pid == child)
             os.kill(run.record.child_pids[0], signal.SIGKILL)
             await until(lambda: any(isinstance(e, Marker) for e in run.events))
             await run.next_samples(1, lambda s: s.pid == child and "hot_inner" in run.symbols(s))
-            order(parent, b"quit")
+            send_line(parent, b"quit")
             await until(lambda: "exited" in run.statuses[-1].reason)
         remove_dump(child)
 
@@ -279,7 +279,7 @@ async def test_short_lived_threads_have_complete_stacks_and_symbols() -> None:
     )
     with processes([sys.executable, "-X", "perf_jit", "-c", code]) as (program,):
         # perf misses mappings that are created while it attaches, so wait for the dump.
-        assert answer(program)
+        assert read_line(program)
         async with live([program.pid], "dwarf") as run:
             await run.next_samples(20, lambda s: True)
             samples = await run.next_samples(300, lambda s: s.tid != s.pid)
@@ -307,7 +307,7 @@ async def test_a_single_sample_does_not_wait_for_the_next() -> None:
     code = "input()\nfor _ in range(20_000_000): pass\ninput()"
     with processes([sys.executable, "-c", code]) as (program,):
         async with live([program.pid], "fp") as run:
-            order(program, b"")
+            send_line(program, b"")
             await until(lambda: run.record.forwarded > 0 and idle(program.pid))
             await until(lambda: len(run.samples) == run.record.forwarded)
 

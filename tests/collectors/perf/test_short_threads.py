@@ -15,7 +15,15 @@ from kvtop.collectors.perf.short_threads import Coverage, ProcessTreeFilter
 from kvtop.collectors.perf.synthetic_records import ROUND
 from kvtop.events import Health
 from kvtop.linux.permissions import has_unlimited_mlock, may_sample_machine
-from tests.collectors.helpers import SPIN, Heard, compiled, needs_perf, processes, running, until
+from tests.collectors.helpers import (
+    SPIN,
+    CollectedEvents,
+    compiled,
+    needs_perf,
+    processes,
+    running,
+    until,
+)
 from tests.collectors.perf.test_jit import ATTR, event
 from tests.faults.helpers import put_before_perf
 
@@ -70,7 +78,7 @@ def test_records_of_other_processes_are_dropped() -> None:
 @needs_all_cpus
 async def test_short_lived_threads_switch_perf_to_all_cpus(tmp_path: Path) -> None:
     """Each thread runs for less than one sampling period, in two functions in turn."""
-    output = Heard()
+    output = CollectedEvents()
 
     with processes([str(compiled(tmp_path, "short_threads.c", "-pthread"))]) as (program,):
         record = PerfRecord(output.table, [program.pid], 299, call_graph="fp")
@@ -104,7 +112,7 @@ async def test_a_refusal_to_sample_all_cpus_falls_back_to_threads(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     put_before_perf(tmp_path, PERF_THAT_REFUSES_ALL_CPUS, monkeypatch)
-    output = Heard()
+    output = CollectedEvents()
     with processes(SPIN) as (program,):
         record = PerfRecord(output.table, [program.pid], 99, call_graph="fp", all_cpus=True)
         async with running(record, output.events.append):

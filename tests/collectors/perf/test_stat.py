@@ -17,12 +17,12 @@ from kvtop.events import CollectorStatus, CounterReading, Event, Health, Role, T
 from tests.collectors.helpers import (
     FIXTURES,
     SPIN,
-    answer,
     collect,
     of_kind,
-    order,
     processes,
+    read_line,
     running,
+    send_line,
     until,
 )
 from tests.faults.helpers import put_before_perf
@@ -170,7 +170,7 @@ for line in sys.stdin:
 async def test_perf_stat_starts_only_when_proc_is_no_longer_accurate(short_lived: bytes) -> None:
     """An attached perf event slows down every context switch of the target."""
     with processes((sys.executable, "-c", FAMILY)) as (program,):
-        answer(program)
+        read_line(program)
         stat = PerfStat([Target("node0", program.pid, Role.OTHER)], interval=0.1)
         stat.uses_proc = True
         events: list[Event] = []
@@ -181,17 +181,17 @@ async def test_perf_stat_starts_only_when_proc_is_no_longer_accurate(short_lived
 
         async with running(stat, events.append):
             await until(readings)
-            order(program, b"turn")
+            send_line(program, b"turn")
             await until(lambda: count("context-switches") >= 500)
             assert not stat.child_pids
             assert 0 < count("task-clock") < 1000 * sum(reading.interval for reading in readings())
             assert {"cycles", "instructions"} <= {r.event for r in readings() if not r.supported}
-            order(program, short_lived)
+            send_line(program, short_lived)
             await until(lambda: stat.child_pids)
             # Starting an interpreter causes about a thousand page faults. Nothing else here does.
             before = count("page-faults")
             while short_lived == b"child" and count("page-faults") < before + 500:
-                order(program, b"child")
+                send_line(program, b"child")
                 await asyncio.sleep(0.1)
 
 
@@ -202,13 +202,13 @@ async def test_a_child_that_has_just_exited_does_not_stop_the_counting(
     """perf fails if any of the listed processes is gone."""
     put_before_perf(tmp_path, LATE_PERF, monkeypatch)
     with processes((sys.executable, "-c", FAMILY)) as (program,):
-        answer(program)
+        read_line(program)
         stat = PerfStat([Target("node0", program.pid, Role.OTHER)], interval=0.1)
         stat.uses_proc = True
         events: list[Event] = []
         async with running(stat, events.append):
             await until(lambda: events)
-            order(program, b"sleep\nchild")
+            send_line(program, b"sleep\nchild")
             await until((tmp_path / "ended").exists)
             await until(lambda: stat.child_pids)
             before = len(events)

@@ -18,7 +18,7 @@ from kvtop.collectors.targets.attach import comm_of
 from kvtop.events import Marker, PipelineStats, StackIssue, StackIssueKind
 from kvtop.linux.procfs import EVERY_PID, started_since
 from tests.collectors.helpers import (
-    Heard,
+    CollectedEvents,
     compiled,
     needs_perf,
     needs_perf_jit,
@@ -95,7 +95,7 @@ def test_the_mode_is_kept_if_another_fix_applies() -> None:
 @needs_perf
 async def test_a_program_without_frame_pointers_gets_complete_stacks(tmp_path: Path) -> None:
     program = compiled(tmp_path, "recursive.cc", "-O1", "-fomit-frame-pointer", "-DFOREVER")
-    output = Heard()
+    output = CollectedEvents()
     with processes([str(program)]) as (process,):
         record = PerfRecord(output.table, [process.pid], frequency=499, first_graph="fp")
 
@@ -113,7 +113,7 @@ async def test_a_program_without_frame_pointers_gets_complete_stacks(tmp_path: P
 @needs_perf
 async def test_callers_of_libc_are_in_the_stacks(tmp_path: Path) -> None:
     program = compiled(tmp_path, "library_calls.c", "-O2")
-    output = Heard()
+    output = CollectedEvents()
     with processes([str(program)]) as (process,):
         record = PerfRecord(output.table, [process.pid], frequency=499)
 
@@ -128,7 +128,7 @@ async def test_callers_of_libc_are_in_the_stacks(tmp_path: Path) -> None:
 @needs_perf
 async def test_the_kernel_depth_limit_is_reported_for_deep_stacks(tmp_path: Path) -> None:
     program = compiled(tmp_path, "deep.c")
-    output = Heard()
+    output = CollectedEvents()
     with processes([str(program)]) as (process,):
         record = PerfRecord(output.table, [process.pid], frequency=499)
 
@@ -148,7 +148,7 @@ async def test_the_kernel_depth_limit_is_reported_for_deep_stacks(tmp_path: Path
 @needs_perf_jit
 @pytest.mark.skipif(sys.version_info >= (3, 14), reason="its stacks end before the trampolines")
 async def test_unflushed_jit_symbols_are_reported_in_the_final_stats() -> None:
-    output = Heard()
+    output = CollectedEvents()
     work = "def work():\n while True: sum(range(999))\nwork()"
     with processes([sys.executable, "-X", "perf_jit", "-c", work]) as (process,):
         record = PerfRecord(output.table, [process.pid], frequency=499)
@@ -168,7 +168,7 @@ async def test_callers_skipped_by_frame_pointers_are_reported(tmp_path: Path) ->
     plain = 'void plain(int n) { while (n--) __asm__ volatile(""); }'
     build("-fomit-frame-pointer", "-shared", "-fPIC", text=plain, to=library)
     build("-fno-omit-frame-pointer", str(library), text=source, to=program)
-    output = Heard()
+    output = CollectedEvents()
     with processes([str(program)]) as (process,):
         record = PerfRecord(output.table, [process.pid], frequency=499, call_graph="fp")
 

@@ -22,7 +22,7 @@ from kvtop.events import (
     ThreadActivity,
     WaitChannel,
 )
-from tests.collectors.helpers import SPIN, answer, collect, processes
+from tests.collectors.helpers import SPIN, collect, processes, read_line
 from tests.machine import on_machine
 
 
@@ -67,7 +67,7 @@ async def watch_until(
 async def watch_program(command: list[str], intervals: int = 2) -> list[ProcessActivity]:
     """Start a program, wait for its first line of output, and watch it."""
     with processes(command) as (program,):
-        answer(program)
+        read_line(program)
         return await watch(program.pid, intervals=intervals)
 
 
@@ -174,7 +174,7 @@ select.epoll().poll()"
 
 async def test_a_blocked_postgres_backend_waits_for_a_transaction() -> None:
     with processes(["bash", "-c", BLOCKED_BACKEND, sys.executable]) as (backend,):
-        answer(backend)
+        read_line(backend)
         postgres = Target(f"postgres({backend.pid})", backend.pid, Role.OTHER)
         events = await collect(ActivityCollector([postgres]), has_activities(2))
 
@@ -282,7 +282,7 @@ client.recv(1)
 @pytest.mark.parametrize("mode", ["blocking", "with timeout"])
 async def test_a_waiting_client_reports_the_address_of_its_server(mode: str) -> None:
     with processes(python(WAITING_CLIENT, mode)) as (client,):
-        port = int(answer(client))
+        port = int(read_line(client))
         intervals = await watch(client.pid)
 
     assert main_channel(intervals) is WaitChannel.PEER
@@ -354,7 +354,7 @@ client.recv(1)
 
 async def test_the_cpu_time_of_a_local_peer_is_reported() -> None:
     with processes(python(SPINNING_SERVER)) as (server,):
-        client = python(CLIENT_WITH_ONE_REQUEST, int(answer(server)))
+        client = python(CLIENT_WITH_ONE_REQUEST, int(read_line(server)))
         intervals = await watch_program(client, intervals=4)
 
     assert intervals[-1].outbound.peer_cpu_seconds > 0
@@ -379,7 +379,7 @@ while True:
 
 async def test_nagle_delays_are_reported() -> None:
     with processes(python(REQUEST_IN_TWO_WRITES)) as (client,):
-        answer(client)
+        read_line(client)
         await watch_until(client.pid, lambda interval: interval.nagle_delays)
 
 
@@ -399,7 +399,7 @@ async def test_slow_clients_of_a_proxy_are_linked_to_its_upstream() -> None:
     with (
         socket.create_server(("127.0.0.1", 0)) as listener,
         processes(python(PROXY, listener.getsockname()[1])) as (proxy,),
-        socket.create_connection(("127.0.0.1", int(answer(proxy)))) as client,
+        socket.create_connection(("127.0.0.1", int(read_line(proxy)))) as client,
         listener.accept()[0] as upstream,
     ):
         address = f"127.0.0.1:{listener.getsockname()[1]}"

@@ -18,7 +18,7 @@ from kvtop.collectors.runtimes.python.stack_reader import MAX_DEPTH, TRUNCATED
 from kvtop.collectors.targets.command import Command
 from kvtop.events import ON_CPU, WALL_CLOCK, Health
 from kvtop.linux.procfs import threads_of
-from tests.collectors.helpers import SPIN, answer, order, processes, running, until
+from tests.collectors.helpers import SPIN, processes, read_line, running, send_line, until
 from tests.collectors.python.interpreters import with_every_python
 from tests.collectors.runtimes.samples import RuntimeSamples
 from tests.programs import PYTHON_IN_SHELL
@@ -213,7 +213,7 @@ async def test_a_script_that_execs_python_is_sampled() -> None:
         sampler = PythonStacks(samples.table, [shell.pid, other.pid])
         async with running(sampler, samples.emit):
             await until(lambda: sampler.sampled_pids == {other.pid})
-            order(shell, b"go")
+            send_line(shell, b"go")
             await until(lambda: shell.pid in sampler.sampled_pids)
 
 
@@ -273,7 +273,7 @@ input()
         return {sample.tid for sample in samples.of(WALL_CLOCK) if sample.period >= 0.5e9}
 
     with processes(python_program(code)) as (process,):
-        assert answer(process)
+        assert read_line(process)
         async with running(PythonStacks(samples.table, [process.pid]), samples.emit):
             await until(lambda: threads_with_long_samples() == set(threads_of(process.pid)))
 

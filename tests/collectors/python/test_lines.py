@@ -26,7 +26,7 @@ from kvtop.session import python_sampling
 from kvtop.session.jobs import Collector
 from kvtop.session.python_sampling import PythonSampling
 from kvtop.util.async_tasks import cancel
-from tests.collectors.helpers import answer, processes, until
+from tests.collectors.helpers import processes, read_line, until
 
 FILE = "/srv/app.py"
 Calls = Sequence[tuple[str, int]]
@@ -219,7 +219,7 @@ def program(tmp_path: Path) -> Iterator[tuple[Frame, int]]:
     file = tmp_path / "known split.py"
     file.write_text(PROGRAM)
     with processes([sys.executable, str(file)]) as (process,):
-        assert answer(process)
+        assert read_line(process)
         yield managed_frame("serve", str(file)), process.pid
 
 

@@ -19,7 +19,7 @@ from kvtop.collectors.runtimes.async_tasks import (
     read_task_stacks,
     task_reader,
 )
-from tests.collectors.helpers import answer, processes, until
+from tests.collectors.helpers import processes, read_line, until
 from tests.collectors.python.interpreters import installed_pythons, is_free_threaded, version_of
 
 PYTHON_PROGRAM = """import asyncio, contextlib, sys
@@ -58,7 +58,7 @@ EXPECTED_LINES = [LINE_OF_LOCK] * (TASKS - 1) + [LINE_OF_SLEEP]
 def started(*command: str) -> Iterator[int]:
     """Provide the PID of a program that has created its tasks."""
     with processes(command) as (process,):
-        assert answer(process)
+        assert read_line(process)
         yield process.pid
 
 

@@ -15,7 +15,7 @@ from kvtop.collectors.perf.unwinding import choose_call_graph
 from kvtop.collectors.targets.attach import AttachError, python_support, resolve
 from kvtop.events import Role
 from kvtop.linux.procfs import arguments
-from tests.collectors.helpers import answer, needs_perf_jit, processes, until
+from tests.collectors.helpers import needs_perf_jit, processes, read_line, until
 
 
 async def test_an_ordinary_process_becomes_a_target() -> None:
@@ -84,6 +84,6 @@ def test_python_is_detected_by_its_mappings() -> None:
 def test_perf_jit_is_detected_by_its_dump() -> None:
     command = [sys.executable, "-X", "perf_jit", "-c", "print(1, flush=True); input()"]
     with processes(command) as (process,):
-        assert answer(process) == b"1\n"
+        assert read_line(process) == b"1\n"
         assert resolve([process.pid])[0].python_frames
         assert choose_call_graph([process.pid]) == "dwarf"

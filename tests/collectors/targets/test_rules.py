@@ -15,7 +15,7 @@ import pytest
 from kvtop.collectors.targets.attach import AttachError, children
 from kvtop.collectors.targets.rules import MAX_TARGETS, Selection, find
 from kvtop.linux.procfs import descendants
-from tests.collectors.helpers import answer, processes
+from tests.collectors.helpers import processes, read_line
 from tests.machine import make_process, on_machine
 
 MOUNTS = ("/sys/fs/cgroup", "/sys/fs/cgroup/unified", "/sys/fs/cgroup/systemd")
@@ -33,7 +33,7 @@ def sleepers(mark: str) -> Iterator[list[subprocess.Popen[bytes]]]:
     """Start three processes with the mark in their command lines."""
     code = "import time; print(1, flush=True); time.sleep(60)"
     with processes(*[[sys.executable, "-c", code, mark]] * 3) as started:
-        assert all(map(answer, started))
+        assert all(map(read_line, started))
         yield started
 
 
@@ -136,7 +136,7 @@ def test_a_name_skips_kvtop_and_tools_that_only_mention_the_program(tmp_path: Pa
 
 def test_a_pattern_that_takes_too_long_is_refused() -> None:
     with processes(["sh", "-c", "echo; read _", "a" * 26 + "!"]) as (slow,):
-        answer(slow)  # Until then, it may have no command line.
+        read_line(slow)  # Until then, it may have no command line.
         with pytest.raises(AttachError, match=r"takes too long: simplify"):
             find(Selection(name="(a+)+$"))
 

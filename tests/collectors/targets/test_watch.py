@@ -23,7 +23,7 @@ from kvtop.collectors.targets.rules import Selection
 from kvtop.collectors.targets.watch import MAX_LISTED, TargetWatch
 from kvtop.events import Event, LogLine, Marker, StackSample, Target, TargetsChanged
 from kvtop.session.local import MachineWatch
-from tests.collectors.helpers import SPIN, answer, of_kind, order, processes, running, until
+from tests.collectors.helpers import SPIN, of_kind, processes, read_line, running, send_line, until
 from tests.machine import make_process, on_machine
 
 Process = subprocess.Popen[bytes]
@@ -52,8 +52,8 @@ def parent() -> Iterator[Process]:
 
 
 def start_child(parent: Process) -> int:
-    order(parent, b"start")
-    return int(answer(parent))
+    send_line(parent, b"start")
+    return int(read_line(parent))
 
 
 class Watched:
@@ -84,7 +84,7 @@ async def test_children_are_added_and_removed_under_their_parent(parent: Process
         child = start_child(parent)
         await until(lambda: {t.pid for t in watched.targets} == {pid, child})
         assert {t.pid: t.parent for t in watched.targets} == {pid: None, child: pid}
-        order(parent, b"end")
+        send_line(parent, b"end")
         await until(lambda: {t.pid for t in watched.targets} == {pid})
         lines = of_kind(watched.events, LogLine)
         assert any(line.text.startswith("started") for line in lines)
@@ -148,7 +148,7 @@ async def test_a_child_is_renamed_after_exec(parent: Process) -> None:
         with processes([sys.executable, "-c", code]) as (child,):
             watched.watch.add_sampled([StackSample(1.0, child.pid, child.pid, "x", "e", 1, 0)])
             await until(lambda: child.pid in {t.pid for t in watched.targets})
-            order(child, b"")
+            send_line(child, b"")
             await until(lambda: f"sleep({child.pid})" in {t.label for t in watched.targets})
 
 
@@ -157,7 +157,7 @@ async def test_an_orphaned_child_becomes_a_top_level_target(parent: Process) -> 
     async with watched.running():
         child = start_child(parent)
         await until(lambda: len(watched.targets) == 2)
-        order(parent, b"leave")
+        send_line(parent, b"leave")
         parent.wait()
         await until(lambda: [t.pid for t in watched.targets] == [child])
         assert watched.targets[0].parent is None

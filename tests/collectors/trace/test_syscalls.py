@@ -21,7 +21,7 @@ from kvtop.collectors.trace.tracepoints import Field, TracepointFormat
 from kvtop.events import Event
 from kvtop.events.trace import SyscallRow, TraceReading
 from kvtop.linux.syscall_names import names
-from tests.collectors.helpers import order, processes, running, until
+from tests.collectors.helpers import processes, running, send_line, until
 
 ENTER, EXIT = 443, 442
 MS = 1_000_000
@@ -168,7 +168,7 @@ async def test_every_call_of_a_known_program_is_counted(tmp_path: Path) -> None:
             await until(
                 lambda: collector._stream is not None and collector._stream.timer.recorded > 1.5
             )
-            order(program, b"")
+            send_line(program, b"")
             await until(
                 lambda: ("fsync", "") in latest_rows() and ("write", str(path)) in latest_rows()
             )

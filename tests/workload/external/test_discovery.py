@@ -12,7 +12,7 @@ from kvtop.collectors.cluster.external import ExternalClusterCollector
 from kvtop.collectors.targets.attach import AttachError
 from kvtop.events import Event, NodeStatus, Role
 from kvtop.linux.procfs import arguments
-from tests.collectors.helpers import answer, order, processes, until
+from tests.collectors.helpers import processes, read_line, send_line, until
 from tests.workload.external.store_files import load
 
 TIMEOUT = 30
@@ -118,11 +118,11 @@ async def test_identical_command_lines_are_ambiguous_if_a_node_is_missing(tmp_pa
 async def test_forked_child_is_not_mistaken_for_its_node(tmp_path: Path, find: str) -> None:
     collector = make_collector(tmp_path, f"nodes = 1\nfind = '{find}'\n" + UNREACHABLE_STATUS_PAGE)
     with processes((sys.executable, "-c", FORK_ON_REQUEST, "4211740")) as (process,):
-        answer(process)
+        read_line(process)
         assert await discover(collector) == {"node0": process.pid}
 
-        order(process, b"")
-        assert answer(process)  # from the parent
-        assert answer(process)  # from the child
+        send_line(process, b"")
+        assert read_line(process)  # from the parent
+        assert read_line(process)  # from the child
 
         assert await discover(collector) == {"node0": process.pid}
