@@ -325,9 +325,9 @@ class SupervisorProcess:
         self._emit_targets(event.time)
 
     def _on_trace(self, event: protocol.Trace) -> None:
-        turns = (
+        batches = (
             LeaderBatch(taken, agreed, answered, by, write, tuple(map(tuple, requests)))
-            for taken, agreed, answered, by, write, requests in event.turns
+            for taken, agreed, answered, by, write, requests in event.batches
         )
         if event.timed:
             self._emit(to_trace(event.name, *(LoggedRequest(*row) for row in event.timed)))
@@ -337,8 +337,8 @@ class SupervisorProcess:
                 time=event.time,
                 label=event.name,
                 requests=tuple(ClientRequest(*row) for row in event.requests),
-                batches=tuple(turns),
-                stalls=tuple(Stall(StallCause(row[0]), *row[1:]) for row in event.holds),
+                batches=tuple(batches),
+                stalls=tuple(Stall(StallCause(row[0]), *row[1:]) for row in event.stalls),
             )
         )
 

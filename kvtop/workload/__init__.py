@@ -1,1 +1,1 @@
-"""A Raft key-value store that stands alone, and the load that stresses it."""
+"""A self-contained Raft key-value store, and the clients that put load on it."""

@@ -1,7 +1,7 @@
 """A mergeable histogram of durations with logarithmic buckets.
 
-Bucket ``b`` covers [GROWTH**b, GROWTH**(b+1)) nanoseconds and stands for its geometric middle,
-so a reported value is off by at most 1.5 % (the idea of DDSketch, Masson et al., 2019).
+Bucket ``b`` covers [GROWTH**b, GROWTH**(b+1)) nanoseconds and is represented by its geometric mean,
+so a quantile is off by at most 1.5%. This is the idea of DDSketch (Masson et al., 2019).
 """
 
 from __future__ import annotations
@@ -14,30 +14,38 @@ from typing import Any
 
 GROWTH = 1.03
 _LOG_GROWTH = log(GROWTH)
-_MIDDLE_SECONDS = sqrt(GROWTH) * 1e-9
-"""The value of bucket 0."""
+_NANOSECOND = 1e-9
+_BUCKET_ZERO_SECONDS = sqrt(GROWTH) * _NANOSECOND
+
+
+def _bucket_seconds(bucket: int) -> float:
+    return _BUCKET_ZERO_SECONDS * exp(bucket * _LOG_GROWTH)
 
 
 class Histogram:
+    """Counts durations in seconds. Its size grows only with the logarithm of their range."""
+
     def __init__(self) -> None:
         self.buckets = Counter[int]()
         self.count = 0
         self.maximum = 0.0
 
     def add(self, seconds: float) -> None:
-        bucket = int(log(seconds * 1e9) / _LOG_GROWTH) if seconds > 1e-9 else 0
+        """Count one duration."""
+        bucket = int(log(seconds * 1e9) / _LOG_GROWTH) if seconds > _NANOSECOND else 0
         self.buckets[bucket] += 1
         self.count += 1
         if seconds > self.maximum:
             self.maximum = seconds
 
     def merge(self, other: Histogram) -> None:
+        """Add all durations of another histogram."""
         self.buckets.update(other.buckets)
         self.count += other.count
         self.maximum = max(self.maximum, other.maximum)
 
     def quantile(self, share: float) -> float | None:
-        """The smallest bucket value that ``share`` (0..1) of the durations do not exceed."""
+        """Return the nearest-rank quantile for ``share`` (0..1), or None if there is no data."""
         if not self.count:
             return None
         rank = max(1, ceil(share * self.count))
@@ -45,22 +53,24 @@ class Histogram:
         for bucket in sorted(self.buckets):
             seen += self.buckets[bucket]
             if seen >= rank:
-                return min(_MIDDLE_SECONDS * exp(bucket * _LOG_GROWTH), self.maximum)
+                return min(_bucket_seconds(bucket), self.maximum)
         return self.maximum
 
     def log2_buckets(self) -> dict[int, int]:
-        """Return how many durations were 2**N to 2**(N+1) microseconds, by N; 0 also for less."""
-        powers = Counter[int]()
+        """Return coarser counts: key N covers 2**N to 2**(N+1) microseconds, and 0 also less."""
+        counts = Counter[int]()
         for bucket, count in self.buckets.items():
-            power = max(0, int(_MIDDLE_SECONDS * 1e6 * exp(bucket * _LOG_GROWTH)).bit_length() - 1)
-            powers[power] += count
-        return powers
+            microseconds = int(_bucket_seconds(bucket) * 1e6)
+            counts[max(0, microseconds.bit_length() - 1)] += count
+        return counts
 
     def to_json(self) -> dict[str, object]:
+        """Return a value that `from_json` accepts after a round trip through JSON."""
         return {"buckets": self.buckets, "maximum": self.maximum}
 
     @classmethod
     def from_json(cls, data: Mapping[str, Any]) -> Histogram:
+        """Rebuild a histogram from the output of `to_json`."""
         result = cls()
         result.buckets.update({int(bucket): count for bucket, count in data["buckets"].items()})
         result.count = result.buckets.total()
@@ -69,7 +79,7 @@ class Histogram:
 
 
 class RollingHistogram:
-    """Durations of the last 5 to 10 seconds, in two histograms that take turns."""
+    """The durations of the current and the previous period of ``seconds``."""
 
     def __init__(self, seconds: float = 5.0) -> None:
         self._seconds = seconds
@@ -78,18 +88,19 @@ class RollingHistogram:
         self._current_began = time.monotonic()
 
     def add(self, seconds: float) -> None:
-        if time.monotonic() - self._current_began >= self._seconds:
-            self._turn()
+        """Count one duration."""
+        self._rotate_if_due()
         self._current.add(seconds)
 
     def merged(self) -> Histogram:
-        self._turn()
+        """Return one histogram of both periods."""
+        self._rotate_if_due()
         result = Histogram()
         result.merge(self._previous)
         result.merge(self._current)
         return result
 
-    def _turn(self) -> None:
+    def _rotate_if_due(self) -> None:
         now = time.monotonic()
         age = now - self._current_began
         if age >= self._seconds:

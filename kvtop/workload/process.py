@@ -1,6 +1,6 @@
-"""Lets child processes end with their parent; names of threads and signals. Light to import.
+"""Helpers for child processes and threads. This module is cheap to import.
 
-``python -m kvtop.workload.process PID COMMAND ...`` runs a command that ends with the process PID.
+``python -m kvtop.workload.process PID COMMAND...`` runs a command that dies with its parent, PID.
 """
 
 from __future__ import annotations
@@ -17,8 +17,9 @@ from pathlib import Path
 
 _PR_SET_PDEATHSIG = 1  # prctl(2)
 _PR_SET_CHILD_SUBREAPER = 36
+_COMMAND_NOT_FOUND = 127  # the exit code that a shell uses
 _libc = ctypes.CDLL(None)
-"""Loaded here: after a fork it may be too late."""
+"""Loaded at import time, because dlopen is not safe between fork and exec."""
 
 
 def module_command(module: str, *python_options: str) -> list[str]:
@@ -31,31 +32,32 @@ def module_command(module: str, *python_options: str) -> list[str]:
 
 
 def die_with_parent(parent: int, by: signal.Signals = signal.SIGKILL) -> None:
-    """Ask the kernel for a signal when ``parent`` dies; exit if it is dead. Good as ``preexec_fn``.
+    """Have the kernel send the signal ``by`` when the parent dies, or exit if it already has.
 
-    ``parent`` 0 means that nobody started this process to end with it.
+    Does nothing if ``parent`` is 0. It is safe to use as a ``preexec_fn``.
     """
     if not parent:
         return
     _libc.prctl(_PR_SET_PDEATHSIG, by, 0, 0, 0)
     if os.getppid() != parent:
-        os._exit(1)  # it died between the fork and the prctl
+        os._exit(1)  # The parent died between the fork and the prctl.
 
 
 def signal_name(number: int) -> str:
+    """Return a name such as "SIGKILL", or "signal 40" for a real-time signal."""
     try:
         return signal.Signals(number).name
-    except ValueError:  # a real-time one
+    except ValueError:
         return f"signal {number}"
 
 
 def adopt_orphans() -> None:
-    """Become the parent of what a child has started, when that child ends."""
+    """Become a subreaper: orphaned descendants are reparented to this process, not to init."""
     _libc.prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
 
 
 def raise_open_file_limit(wanted: int) -> int:
-    """Allow this process ``wanted`` open files if possible; return how many it may have."""
+    """Raise RLIMIT_NOFILE toward ``wanted``, and return how many of those files are allowed."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if hard != resource.RLIM_INFINITY:
         wanted = min(wanted, hard)
@@ -66,7 +68,7 @@ def raise_open_file_limit(wanted: int) -> int:
 
 
 def start_thread(name: str, run: Callable[..., object], *arguments: object) -> threading.Thread:
-    """Run a function in a daemon thread, whose name perf and ps show, too."""
+    """Start a daemon thread, and give the kernel its name so that perf and ps show it."""
     thread = threading.Thread(target=run, args=arguments, name=name, daemon=True)
     thread.start()
     with suppress(OSError):
@@ -75,16 +77,16 @@ def start_thread(name: str, run: Callable[..., object], *arguments: object) -> t
 
 
 def main() -> int:
-    """Become the command: PR_SET_PDEATHSIG survives execve(2)."""
+    """Replace this process with the command. PR_SET_PDEATHSIG survives execve(2)."""
     die_with_parent(int(sys.argv[1]))
     for number in (signal.SIGPIPE, signal.SIGXFSZ):
-        signal.signal(number, signal.SIG_DFL)  # Python ignores them, and so would the command
+        signal.signal(number, signal.SIG_DFL)  # The command would inherit Python's SIG_IGN.
     command = sys.argv[2:]
     try:
         os.execvp(command[0], command)
     except OSError as error:
         print(f"ERROR: {command[0]} cannot be run: {error.strerror}", file=sys.stderr)
-        return 127
+        return _COMMAND_NOT_FOUND
 
 
 if __name__ == "__main__":

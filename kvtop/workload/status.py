@@ -1,12 +1,13 @@
-"""The report of a node about itself, and how to fetch it. Light to import: collectors do.
+"""A node's status report, and how to fetch it. Collectors import this, so it must stay light.
 
-Times are seconds, sizes bytes; a figure that does not exist yet is None.
+Times are in seconds and sizes in bytes. A metric that has no value yet is None.
 """
 
 from __future__ import annotations
 
 from dataclasses import asdict, dataclass, is_dataclass
 from functools import cache
+from http import HTTPStatus
 from types import UnionType
 from typing import Any, get_args, get_origin, get_type_hints
 
@@ -14,12 +15,13 @@ from kvtop.util.http_client import HttpConnection, HttpError
 
 
 def node_name(node: int) -> str:
+    """Return the display name for a node ID."""
     return f"node{node}"
 
 
 @dataclass(frozen=True, slots=True)
 class PeerProgress:
-    """What the leader knows of one peer; ``state`` is probe, replicate or snapshot."""
+    """The leader's `Progress` for one peer. ``state`` is probe, replicate or snapshot."""
 
     name: str
     id: int
@@ -33,10 +35,9 @@ class PeerProgress:
 
 @dataclass(frozen=True, slots=True)
 class NodeReport:
-    """One node at one moment. Counts are since the process started.
+    """The state of one node at ``time`` (CLOCK_MONOTONIC). The field names are a JSON interface.
 
-    ``time`` is CLOCK_MONOTONIC; the fdatasync quantiles are of the last 5 to 10 seconds.
-    ``failure`` is a sentence when the node does not serve any more, else "".
+    Counters start when the process does. The fdatasync quantiles cover the last 5 to 10 seconds.
     """
 
     time: float
@@ -76,31 +77,33 @@ class NodeReport:
     snapshot_running: bool
     uptime: float
     failure: str
+    """Why the node has failed or cannot write, or "" if it is healthy."""
     fdatasync_buckets: tuple[tuple[int, int], ...] = ()
-    """How long fdatasync took: bucket N counts durations of 2**N to 2**(N+1) microseconds."""
+    """Pairs of N and the number of fdatasync calls that took 2**N to 2**(N+1) microseconds."""
     cluster: int = 0
     fdatasync_seconds: float | None = None
-    """The time that all ``fdatasyncs`` took together."""
+    """The total duration of all ``fdatasyncs``."""
     leader_seconds: float | None = None
-    """For how long this node has been the leader."""
+    """The time since this node became leader. None if it is not the leader."""
 
     @property
     def problem(self) -> str:
-        """Why this node cannot do its part, or ""."""
+        """Why this node fails its health check, or "" if it passes."""
         return self.failure or ("" if self.leader else "knows no leader")
 
     def to_json(self) -> dict[str, Any]:
+        """Return the report as plain data for `json.dumps`."""
         return asdict(self)
 
     @classmethod
     def from_json(cls, data: Any) -> NodeReport:
-        """Check the type and range of every field. Raises ValueError."""
+        """Build a report from untrusted JSON, checking every type and range. Raises ValueError."""
         try:
             report: NodeReport = _checked(cls, data)
             if any(exponent > _MAX_BUCKET_EXPONENT for exponent, _ in report.fdatasync_buckets):
                 raise TypeError("a histogram bucket is out of range")
         except (KeyError, TypeError) as error:
-            raise ValueError(f"this is no report of a node: {error!r}") from None
+            raise ValueError(f"invalid node status: {error!r}") from None
         return report
 
 
@@ -138,7 +141,7 @@ async def fetch_status(host: str, port: int, timeout: float = 1.0) -> NodeReport
     connection = HttpConnection(host, port, host_header="localhost")
     try:
         response = await connection.get("/status", timeout)
-        if response.status != 200:
+        if response.status != HTTPStatus.OK:
             raise ValueError(f"HTTP status {response.status}")
         return NodeReport.from_json(response.json())
     except ValueError as error:

@@ -1,13 +1,12 @@
-"""Records slow requests, and what held up this process meanwhile, for
-`analysis/requests/tail_latency.py`.
+"""Records the slowest requests of a process, and the stalls that may explain them (``--trace``).
 
-Clients, leader and followers call it from their hot paths, where it costs a clock and a comparison.
-Code that may hold up the event loop says so itself (`Tracer.hold`). Anything else is noticed by a
-timer that comes too late (`Tracer.tick`), and its cause follows from the CPU time used meanwhile.
+Clients and nodes call this from their hot paths, where it costs one clock read and one comparison.
+Code that is known to block, such as fdatasync, reports itself with `Tracer.record_stall`. Any other
+stall shows up as a late timer, and `Tracer.tick` infers its cause from the CPU time used meanwhile.
 
-Every two seconds the rows are reported and forgotten. They are tuples of plain values: the fields
-of ``ClientRequest``, ``LeaderTurn`` and ``Hold`` in ``kvtop/events.py``, in their order. Times are
-CLOCK_MONOTONIC seconds.
+Every two seconds the records are reported as rows and discarded. A row is a tuple of the fields of
+`ClientRequest`, `LeaderBatch` or `Stall` in kvtop/events/requests.py. Times are CLOCK_MONOTONIC
+seconds.
 """
 
 from __future__ import annotations
@@ -24,6 +23,7 @@ import threading
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from enum import StrEnum
 from heapq import heappush, heappushpop
 from pathlib import Path
 from typing import Any
@@ -32,47 +32,79 @@ from kvtop.workload.rpc.frames import FrameReader
 
 REPORT_SECONDS = 2.0
 SLOW_SECONDS = 0.01
-"""A request that takes this or more is reported even if several others took longer."""
-_MAX_THRESHOLD_SECONDS = 0.03
-"""What takes longer is recorded in any case, however slow the requests before it were."""
+"""A request that takes this long is reported even if it is not among the slowest few."""
 MIN_STALL_SECONDS = 0.002
-"""What held up a thread for less is not reported."""
-_MAX_HOLDS_OF_REPORT = 20
+"""Shorter stalls are not reported."""
+
+_ALWAYS_RECORDED_SECONDS = 0.03
+"""The recording threshold restarts at or below this, however slow the last interval was."""
+_THRESHOLD_DECAY = 0.9
+_MAX_STALLS_PER_REPORT = 20
+_RUN_QUEUE_SAMPLE_SECONDS = 0.5
+_STARVED_SHARE = 0.2
+"""A thread that spends more of its time in the run queue is on a saturated host."""
 _LARGE_VALUE_SECONDS = 0.25
-"""For so long after its arrival, a large value is sent on, written and applied."""
-_SLOW_FOR_LARGE_VALUES = "apply", "fdatasync", "other code", "a blocking call", "no CPU"
-"""What takes long because a value is large: all nodes of a machine handle it at once."""
+"""For this long after it arrives, a large value is still being replicated, written and applied."""
+
+_TCP_INFO = struct.Struct("100xI112xI")
+"""tcpi_total_retrans at offset 100 and tcpi_dsack_dups at 216 of struct tcp_info (linux/tcp.h)."""
+_SCHEDSTAT_BYTES = 80
 
 Row = tuple[Any, ...]
 
 
+class Cause(StrEnum):
+    """Why a thread stalled. The store imports nothing above it, so this mirrors `StallCause`."""
+
+    FDATASYNC = "fdatasync"
+    GC = "garbage collection"
+    APPLY = "apply"
+    SNAPSHOT = "snapshot"
+    NO_CPU = "no CPU"
+    NO_LEADER = "no leader"
+    PAUSED = "paused"
+    CODE = "other code"
+    BLOCKED = "a blocking call"
+    GIL = "the GIL"
+    NETWORK = "the network"
+    LARGE_VALUE = "a large value"
+
+
+_LARGE_VALUE_SYMPTOMS = {Cause.APPLY, Cause.FDATASYNC, Cause.CODE, Cause.BLOCKED, Cause.NO_CPU}
+"""Stalls that a large value causes. NO_CPU is one because all nodes of a host handle it at once."""
+
+
 class SlowestRows:
-    """The slowest rows since the last `take`; only what exceeds ``threshold`` need be added."""
+    """Keeps the rows with the longest durations since the last `take`."""
 
     def __init__(self, max_rows: int) -> None:
         self.threshold = 0.0
+        """Callers skip `add`, and the cost of building a row, for durations up to this."""
         self._max_rows = max_rows
-        self._rows: list[tuple[float, Row]] = []
+        self._heap: list[tuple[float, Row]] = []
 
     def add(self, seconds: float, row: Row) -> None:
-        if len(self._rows) < self._max_rows:
-            heappush(self._rows, (seconds, row))
+        """Add a row, and drop the fastest one if there are too many."""
+        if len(self._heap) < self._max_rows:
+            heappush(self._heap, (seconds, row))
         else:
-            heappushpop(self._rows, (seconds, row))
-            self.threshold = self._rows[0][0]
+            heappushpop(self._heap, (seconds, row))
+            self.threshold = self._heap[0][0]
 
     def take(self, min_rows: int) -> list[Row]:
-        """Return the slowest ``min_rows``, then all others that took `SLOW_SECONDS` or more."""
-        rows, self._rows = self._rows, []
-        # Starting from 0 would make many rows only to throw them away, if all requests are slow.
-        self.threshold = min(0.9 * self.threshold, _MAX_THRESHOLD_SECONDS)
-        rows.sort(reverse=True)
+        """Remove and return the slowest ``min_rows`` rows and all other slow ones, in order."""
+        rows, self._heap = sorted(self._heap, reverse=True), []
+        # Restarting from 0 would build many rows only to drop them again.
+        self.threshold = min(_THRESHOLD_DECAY * self.threshold, _ALWAYS_RECORDED_SECONDS)
         other_slow_rows = [row for seconds, row in rows[min_rows:] if seconds >= SLOW_SECONDS]
         return [row for _, row in rows[:min_rows]] + other_slow_rows
 
 
 class Tracer:
-    """Call ``tick`` from a timer of the event loop, in the main thread."""
+    """Collects the slow requests and the stalls of one process.
+
+    Create it in the main thread, and call `tick` from a periodic timer of the event loop.
+    """
 
     def __init__(
         self,
@@ -80,194 +112,183 @@ class Tracer:
         max_rows: int = 10,
         min_rows: int = 3,
     ) -> None:
-        """Report the ``min_rows`` slowest requests of each interval, and more if they are slow."""
+        """Report each interval's ``min_rows`` slowest requests, or up to ``max_rows`` slow ones."""
         self.slowest = SlowestRows(max_rows)
-        self._min_rows = min_rows
-        self.held_since = self.held_until = 0.0
-        """When the event loop was held up last."""
-        self._explained_seconds = 0.0
-        """For so long since the last tick, the loop was held up for a known reason."""
+        self.stall_began = self.stall_ended = 0.0
+        """The latest stall of the event loop. Overlapping stalls are merged."""
         self._report = report
-        self._holds = SlowestRows(_MAX_HOLDS_OF_REPORT)
-        self._report_due_at = 0.0
-        self._collection_began = 0.0
+        self._min_rows = min_rows
+        self._stalls = SlowestRows(_MAX_STALLS_PER_REPORT)
+        self._explained_seconds = 0.0
+        """Time since the last tick during which the loop was stalled for a known cause."""
+        self._gc_began = 0.0
         self._last_tick = self._last_report = time.monotonic()
-        self._thread_cpu, self._process_cpu = time.thread_time(), time.process_time()
-        """CPU seconds used until the last tick."""
-        self._resent_packets = _count_resent_packets()
-        self._measure_waits_at = 0.0
-        self._cpu_waits = {"loop": _CpuWaits(os.getpid())}
-        """Of the event loop's thread, and of the one that writes to the disk."""
-        gc.callbacks.append(self._collected)
-        signal.signal(signal.SIGCONT, self._continued)
+        self._next_report = self._next_run_queue_sample = 0.0
+        self._thread_cpu_at_tick = time.thread_time()
+        self._process_cpu_at_tick = time.process_time()
+        self._retransmits = _count_retransmits()
+        self._loop_delay = _RunQueueDelay(os.getpid())
+        self._disk_delay: _RunQueueDelay | None = None
+        gc.callbacks.append(self._on_gc)
+        signal.signal(signal.SIGCONT, self._on_sigcont)
 
-    def follow_disk_thread(self, thread: threading.Thread) -> None:
+    def watch_disk_thread(self, thread: threading.Thread) -> None:
+        """Track the run-queue delay of the thread that writes the WAL."""
         assert thread.native_id is not None
-        self._cpu_waits["disk"] = _CpuWaits(thread.native_id)
+        self._disk_delay = _RunQueueDelay(thread.native_id)
 
-    def record_stall(self, kind: str, began: float, ended: float, loop: bool = True) -> None:
-        """Record what held up a thread (``loop``: the event loop's), unless that was short."""
+    def record_stall(self, cause: Cause, began: float, ended: float, loop: bool = True) -> None:
+        """Record a stall unless it was short. ``loop`` says whether it blocked the event loop."""
         seconds = ended - began
         if seconds < MIN_STALL_SECONDS:
             return
         if loop:
-            # Two holds may overlap, as a garbage collection while entries are applied.
-            overlap = max(0.0, self.held_until - max(began, self.held_since))
+            # Stalls can overlap, such as a garbage collection while entries are applied.
+            overlap = max(0.0, self.stall_ended - max(began, self.stall_began))
             self._explained_seconds += seconds - overlap
-            is_new = began > self.held_until
-            self.held_since = began if is_new else min(began, self.held_since)
-            self.held_until = ended
-        if (
-            kind in _SLOW_FOR_LARGE_VALUES
-            and began - FrameReader.last_large_frame_at < _LARGE_VALUE_SECONDS
-        ):
-            kind = "a large value"
-        if seconds > self._holds.threshold:
-            self._holds.add(seconds, (kind, began, ended, loop))
+            is_separate = began > self.stall_ended
+            self.stall_began = began if is_separate else min(began, self.stall_began)
+            self.stall_ended = ended
+        follows_large_value = began - FrameReader.last_large_frame_at < _LARGE_VALUE_SECONDS
+        if follows_large_value and cause in _LARGE_VALUE_SYMPTOMS:
+            cause = Cause.LARGE_VALUE
+        if seconds > self._stalls.threshold:
+            self._stalls.add(seconds, (cause, began, ended, loop))
 
-    def slow_sync(self, began: float, ended: float) -> None:
-        """Record an fdatasync of `MIN_STALL_SECONDS` or more. Any thread may call this."""
+    def record_slow_sync(self, began: float, ended: float) -> None:
+        """Record a slow fdatasync, or blame the CPU if the thread was mostly runnable."""
         in_loop = threading.current_thread() is threading.main_thread()
-        waits = self._cpu_waits["loop" if in_loop else "disk"]
+        delay = self._loop_delay if in_loop else self._disk_delay
+        assert delay is not None
         seconds = ended - began
-        starved = seconds >= SLOW_SECONDS and waits.seconds_since(began) > seconds / 2
-        self.record_stall("no CPU" if starved else "fdatasync", began, ended, in_loop)
+        was_starved = seconds >= SLOW_SECONDS and delay.seconds_since(began) > seconds / 2
+        self.record_stall(Cause.NO_CPU if was_starved else Cause.FDATASYNC, began, ended, in_loop)
 
     def tick(self, due: float, now: float) -> None:
-        """Look why the loop is late, if it is: the timer that calls this was due at ``due``."""
+        """Explain why the timer that was due at ``due`` is late, if it is, and send due reports."""
         if now - due - self._explained_seconds >= SLOW_SECONDS:
-            self._find_cause(due, now)
+            self._explain_late_timer(due, now)
         self._explained_seconds = 0.0
         self._last_tick = now
-        self._thread_cpu, self._process_cpu = time.thread_time(), time.process_time()
-        if now >= self._measure_waits_at:
-            self._measure_waits_at = now + 0.5
-            for waits in self._cpu_waits.values():
-                waits.measure()
-            if now >= self._report_due_at:
-                self._report_due_at = now + REPORT_SECONDS - now % REPORT_SECONDS
-                self._report_rows(now)
-
-    def _find_cause(self, due: float, now: float) -> None:
-        """Record what held up the loop: a call that slept, code that ran, or other programs.
-
-        Causes that were recorded for a part of that time count before this one.
-        """
-        late = now - due
-        waits = self._cpu_waits["loop"]
-        if late < self._holds.threshold or (late < _MAX_THRESHOLD_SECONDS and waits.starves):
-            # On a full machine this is so often that measuring would cost too much.
-            self.record_stall("no CPU", due, now)
+        self._thread_cpu_at_tick = time.thread_time()
+        self._process_cpu_at_tick = time.process_time()
+        if now < self._next_run_queue_sample:
             return
-        own_cpu = time.thread_time() - self._thread_cpu
-        cpu_of_other_threads = time.process_time() - self._process_cpu - own_cpu
-        waited = waits.seconds_since(due)
-        if own_cpu < late / 2 and cpu_of_other_threads > (now - self._last_tick) / 4:
-            # Checked first: a thread that waits for the GIL wakes up often, and waits for a CPU.
-            self.record_stall("the GIL", due, now)
-        elif own_cpu + waited < late / 2:
-            self.record_stall("a blocking call", due, now)
-        elif own_cpu - (due - self._last_tick) >= SLOW_SECONDS:
-            # Checked before "no CPU": code that runs for long also waits on a full machine.
-            self.record_stall("other code", due, now)
-        else:
-            self.record_stall("no CPU", max(due, now - waited), now)
+        self._next_run_queue_sample = now + _RUN_QUEUE_SAMPLE_SECONDS
+        self._loop_delay.sample()
+        if self._disk_delay is not None:
+            self._disk_delay.sample()
+        if now >= self._next_report:
+            # Aligned to the clock, so that all processes report the same intervals.
+            self._next_report = now + REPORT_SECONDS - now % REPORT_SECONDS
+            self._report_rows(now)
 
-    def _continued(self, number: int, frame: object) -> None:
-        self.record_stall("paused", self._last_tick, time.monotonic())
+    def _explain_late_timer(self, due: float, now: float) -> None:
+        """Record a stall from ``due`` to ``now``, classified by where the time went."""
+        late = now - due
+        is_routine = late < _ALWAYS_RECORDED_SECONDS and self._loop_delay.is_starved
+        if is_routine or late < self._stalls.threshold:
+            # On a saturated host this happens so often that measuring it would cost too much.
+            self.record_stall(Cause.NO_CPU, due, now)
+            return
+        loop_cpu = time.thread_time() - self._thread_cpu_at_tick
+        other_threads_cpu = time.process_time() - self._process_cpu_at_tick - loop_cpu
+        run_queue_delay = self._loop_delay.seconds_since(due)
+        # The order matters. A thread that waits for the GIL wakes up often and so collects
+        # run-queue delay, and so does long-running code on a busy host.
+        if loop_cpu < late / 2 and other_threads_cpu > (now - self._last_tick) / 4:
+            self.record_stall(Cause.GIL, due, now)
+        elif loop_cpu + run_queue_delay < late / 2:
+            self.record_stall(Cause.BLOCKED, due, now)
+        elif loop_cpu - (due - self._last_tick) >= SLOW_SECONDS:
+            self.record_stall(Cause.CODE, due, now)
+        else:
+            self.record_stall(Cause.NO_CPU, max(due, now - run_queue_delay), now)
 
     def _report_rows(self, now: float) -> None:
-        before, self._resent_packets = self._resent_packets, _count_resent_packets()
-        if any(count > before.get(file, 0) for file, count in self._resent_packets.items()):
-            self.record_stall("the network", self._last_report, now, loop=False)
+        before, self._retransmits = self._retransmits, _count_retransmits()
+        if any(count > before.get(fd, 0) for fd, count in self._retransmits.items()):
+            self.record_stall(Cause.NETWORK, self._last_report, now, loop=False)
         self._last_report = now
-        rows = {
-            "rows": self.slowest.take(self._min_rows),
-            "holds": self._holds.take(_MAX_HOLDS_OF_REPORT),
-        }
-        if any(rows.values()):
-            self._report(rows)
+        rows = self.slowest.take(self._min_rows)
+        stalls = self._stalls.take(_MAX_STALLS_PER_REPORT)
+        if rows or stalls:
+            self._report({"rows": rows, "stalls": stalls})
 
-    def _collected(self, phase: str, info: Mapping[str, int]) -> None:
+    def _on_sigcont(self, number: int, frame: object) -> None:
+        self.record_stall(Cause.PAUSED, self._last_tick, time.monotonic())
+
+    def _on_gc(self, phase: str, info: Mapping[str, int]) -> None:
         now = time.monotonic()
         if phase == "start":
-            self._collection_began = now
+            self._gc_began = now
         else:
-            self.record_stall("garbage collection", self._collection_began, now)
+            self.record_stall(Cause.GC, self._gc_began, now)
 
 
-def _count_resent_packets() -> dict[int, int]:
-    """Count by TCP socket of this process, without packets that had arrived the first time."""
+def _count_retransmits() -> dict[int, int]:
+    """Return this process's TCP retransmits by file descriptor, without the spurious ones."""
     counts = {}
-    for file in (int(path.name) for path in Path("/proc/self/fd").iterdir()):
+    for descriptor in (int(path.name) for path in Path("/proc/self/fd").iterdir()):
         try:
-            connection = socket.socket(socket.AF_INET, socket.SOCK_STREAM, fileno=file)
+            connection = socket.socket(socket.AF_INET, socket.SOCK_STREAM, fileno=descriptor)
         except OSError:
-            continue  # no socket
-        with suppress(OSError, struct.error):  # not of TCP, or an old kernel
+            continue  # not a socket
+        with suppress(OSError, struct.error):  # not TCP, or the kernel is too old
             info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
-            resent, duplicates = _TCP_INFO.unpack(info)
-            counts[file] = resent - duplicates
+            total_retrans, dsack_dups = _TCP_INFO.unpack(info)
+            counts[descriptor] = total_retrans - dsack_dups
         connection.detach()
     return counts
 
 
-_TCP_INFO = struct.Struct("100xI112xI")
-"""total_retrans and dsack_dups of struct tcp_info in linux/tcp.h."""
-
-
-class _CpuWaits:
-    """How long a thread was ready to run but had no CPU: the second field of its schedstat."""
+class _RunQueueDelay:
+    """The time that a thread was runnable but had no CPU: the second field of its schedstat."""
 
     def __init__(self, tid: int) -> None:
         try:
-            self._file = os.open(f"/proc/self/task/{tid}/schedstat", os.O_RDONLY)
+            self._descriptor = os.open(f"/proc/self/task/{tid}/schedstat", os.O_RDONLY)
         except OSError:
-            self._file = -1  # a kernel without it
-        self._measured_at, self._waited = self._read()
+            self._descriptor = -1  # The kernel lacks CONFIG_SCHED_INFO.
+        self._sampled_at, self._total_delay = time.monotonic(), self._read()
         self._usual_share = 0.0
-        """Of the thread's time."""
+        """The delay between the last two samples, as a share of wall time."""
 
     @property
-    def starves(self) -> bool:
-        """Whether the thread waits for a CPU for more than a fifth of its time."""
-        return self._usual_share > 0.2
+    def is_starved(self) -> bool:
+        return self._usual_share > _STARVED_SHARE
 
-    def measure(self) -> None:
-        """Learn how much the thread usually waits; call it now and then."""
-        measured_at, waited = self._measured_at, self._waited
-        self._measured_at, self._waited = self._read()
-        if self._measured_at > measured_at:
-            self._usual_share = (self._waited - waited) / (self._measured_at - measured_at)
+    def sample(self) -> None:
+        """Update the usual share. Call this periodically."""
+        now, total_delay = time.monotonic(), self._read()
+        if now > self._sampled_at:
+            self._usual_share = (total_delay - self._total_delay) / (now - self._sampled_at)
+        self._sampled_at, self._total_delay = now, total_delay
 
     def seconds_since(self, began: float) -> float:
-        """Estimate the wait since ``began``: until then the thread waited as much as usual."""
-        _, waited = self._read()
-        waited_before = max(0.0, began - self._measured_at) * self._usual_share
-        return waited - self._waited - waited_before
+        """Estimate the delay since ``began``, assuming the usual share until that time."""
+        delay_before = max(0.0, began - self._sampled_at) * self._usual_share
+        return self._read() - self._total_delay - delay_before
 
-    def _read(self) -> tuple[float, float]:
-        """Return the time now, and how long the thread has waited in its life."""
-        now = time.monotonic()
+    def _read(self) -> float:
         try:
-            return now, int(os.pread(self._file, 80, 0).split()[1]) / 1e9
+            return int(os.pread(self._descriptor, _SCHEDSTAT_BYTES, 0).split()[1]) / 1e9
         except OSError:
-            return now, 0.0  # the thread has ended, or there is no such file
+            return 0.0  # The thread has exited, or the file does not exist.
 
 
-_encode = json.JSONEncoder(separators=(",", ":")).encode
+_to_json = json.JSONEncoder(separators=(",", ":")).encode
 
 
-def write_trace(rows_by_kind: Mapping[str, list[Row]]) -> None:
-    """Write rows as JSON to standard output, unless its reader is behind: this must not block.
+def write_trace(report: Mapping[str, list[Row]]) -> None:
+    """Write a report as one JSON line to standard output, or drop it if that would block.
 
-    A pipe that is ready takes PIPE_BUF bytes at once, so the fastest rows of more are left out.
+    A writable pipe is only guaranteed to take PIPE_BUF bytes, so the fastest rows are dropped
+    until the line fits.
     """
-    while True:
-        line = _encode({"event": "trace", **rows_by_kind}) + "\n"
-        if len(line) <= select.PIPE_BUF:
-            break
-        rows_by_kind = {kind: rows[: len(rows) * 3 // 4] for kind, rows in rows_by_kind.items()}
-    if select.select([], [sys.stdout], [], 0)[1]:
+    while len(line := _to_json({"event": "trace", **report}) + "\n") > select.PIPE_BUF:
+        report = {name: rows[: len(rows) * 3 // 4] for name, rows in report.items()}
+    _, writable, _ = select.select([], [sys.stdout], [], 0)
+    if writable:
         sys.stdout.write(line)
         sys.stdout.flush()

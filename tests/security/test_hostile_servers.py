@@ -165,7 +165,7 @@ async def report(tmp_path: Path) -> AsyncIterator[dict[str, Any]]:
 async def test_a_node_report_with_a_bad_field_is_refused(
     report: dict[str, Any], change: dict[str, Any]
 ) -> None:
-    with pytest.raises(ValueError, match="no report of a node"):
+    with pytest.raises(ValueError, match="invalid node status"):
         NodeReport.from_json(report | change)
 
 

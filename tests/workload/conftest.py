@@ -1,4 +1,4 @@
-"""A real one-node cluster inside the test's process."""
+"""Fixtures that run real nodes inside the test's address process."""
 
 from __future__ import annotations
 
@@ -15,40 +15,42 @@ from kvtop.workload.rpc.peers import NodeAddress
 from kvtop.workload.supervisor.plan import free_ports
 from tests.collectors.helpers import until
 
-ANY = NodeAddress("127.0.0.1", 0)
+ANY_PORT = NodeAddress("127.0.0.1", 0)
 
 
 async def started(options: Options, resp: dict[int, NodeAddress] | None = None) -> Node:
-    """A node that listens where its peers expect it."""
+    """Start a node on the address that its peers expect."""
     node = Node(options, options.peers[options.id], 0, resp or {})
     await node.start()
     return node
 
 
 async def start_node(directory: Path) -> Node:
-    """A node that leads alone and serves."""
-    own = NodeAddress("127.0.0.1", free_ports(1)[0])
-    options = Options(id=0, peers={0: own}, voters=(0,), directory=directory, election_ticks=5)
-    return await leader_of([await started(options, {0: ANY})])
+    """Start a one-node cluster and wait until it serves requests."""
+    address = NodeAddress("127.0.0.1", free_ports(1)[0])
+    options = Options(id=0, peers={0: address}, voters=(0,), directory=directory, election_ticks=5)
+    return await leader_of([await started(options, {0: ANY_PORT})])
 
 
 async def restarted(node: Node) -> Node:
-    """With a snapshot of all it had."""
+    """Take a snapshot, stop the node, and return a new one on the same directory."""
     node.server.take_snapshot()
     await until(lambda: not node.server.disk.saving_snapshot)
     await node.stop()
-    return await leader_of([await started(node.server.options, {0: ANY})])
+    return await leader_of([await started(node.server.options, {0: ANY_PORT})])
 
 
 @pytest.fixture
 async def nodes(tmp_path: Path) -> AsyncIterator[list[Node]]:
-    """Three nodes, one of which serves. A test may stop some of them."""
+    """A three-node cluster with a leader. A test may stop some of the nodes."""
     ports = free_ports(6)
-    book = {node: NodeAddress("127.0.0.1", ports[node]) for node in range(3)}
+    addresses = {node: NodeAddress("127.0.0.1", ports[node]) for node in range(3)}
     resp = {node: NodeAddress("127.0.0.1", ports[3 + node]) for node in range(3)}
     nodes = []
-    for number in book:
-        options = Options(id=number, peers=book, voters=(0, 1, 2), directory=tmp_path / f"{number}")
+    for number in addresses:
+        options = Options(
+            id=number, peers=addresses, voters=(0, 1, 2), directory=tmp_path / f"{number}"
+        )
         nodes.append(await started(options, resp))
     await leader_of(nodes)
     yield nodes
@@ -57,7 +59,7 @@ async def nodes(tmp_path: Path) -> AsyncIterator[list[Node]]:
 
 
 async def leader_of(nodes: list[Node]) -> Node:
-    """The node that serves, once there is one."""
+    """Wait until one of the nodes serves requests, and return it."""
     return await until(lambda: next((node for node in nodes if node.server.serving), None))
 
 
@@ -70,7 +72,7 @@ async def node(tmp_path: Path) -> AsyncIterator[Node]:
 
 @pytest.fixture
 async def cluster(node: Node) -> AsyncIterator[Cluster]:
-    """Connections to it."""
+    """A client's connections to the ``node`` fixture."""
     cluster = Cluster({0: NodeAddress("127.0.0.1", node.provider.port)})
     yield cluster
     await cluster.close()

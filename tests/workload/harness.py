@@ -1,4 +1,4 @@
-"""A supervisor with a real cluster under it, driven from a test."""
+"""Drives a real supervisor process and its cluster from a test."""
 
 from __future__ import annotations
 
@@ -29,11 +29,11 @@ from tests.collectors.helpers import of_kind, until
 
 E = TypeVar("E", bound=Event)
 PATIENCE = 40.0
-"""Seconds for anything that has to come: a machine may be busy."""
+"""The timeout for anything that must eventually happen. It is long because CI hosts are busy."""
 
 
 class SupervisedCluster:
-    """``async with SupervisedCluster(Start(...)) as cluster``: serves when the block begins."""
+    """An async context manager. If it has a `Start` command, entering waits for a leader."""
 
     def __init__(self, start: Start | None) -> None:
         self.start = start
@@ -72,12 +72,12 @@ class SupervisedCluster:
     async def wait_for(
         self, kind: type[E], accept: Callable[[E], bool] = lambda event: True, since: int = 0
     ) -> E:
-        """The first event of a kind that is accepted, at or after position ``since``."""
+        """Wait for the first matching event at or after position ``since``, and return it."""
 
-        def found() -> E | None:
+        def first_match() -> E | None:
             return next(filter(accept, of_kind(self.events[since:], kind)), None)
 
-        return await until(found, PATIENCE)
+        return await until(first_match, PATIENCE)
 
     def all(self, kind: type[E]) -> list[E]:
         return of_kind(self.events, kind)
@@ -94,35 +94,35 @@ class SupervisedCluster:
         nodes = {e.name: e.port for e in self.all(Started) if e.port is not None}
         return Cluster({int(n[4:]): NodeAddress("127.0.0.1", port) for n, port in nodes.items()})
 
-    async def ask(self, name: str) -> NodeReport:
-        """A node's status now; HttpError where it does not answer."""
+    async def _fetch_report(self, name: str) -> NodeReport:
+        """Fetch a node's status once. Raises HttpError if the node does not respond."""
         port = self.started(name).status_port
         assert port is not None
         return await fetch_status("127.0.0.1", port, 2.0)
 
     async def report(self, name: str) -> NodeReport:
-        """A node's status, once it answers: others may serve before it has begun to listen."""
+        """Wait until a node responds, and return its status. It may start after the others."""
         return await self.wait_report(name, lambda report: True)
 
     async def leader(self, other_than: str = "") -> NodeReport:
-        """The report of the node that leads, with the newest term, once one does."""
+        """Wait until there is a leader, and return the status of the one with the highest term."""
         async with asyncio.timeout(PATIENCE):
             while True:
-                found = []
+                reports = []
                 for name in {e.name for e in self.all(Started) if e.kind == "node"}:
                     with contextlib.suppress(HttpError):
-                        found.append(await self.ask(name))
-                leaders = [r for r in found if r.role == "leader" and r.name != other_than]
+                        reports.append(await self._fetch_report(name))
+                leaders = [r for r in reports if r.role == "leader" and r.name != other_than]
                 if leaders:
                     return max(leaders, key=lambda report: report.term)
                 await asyncio.sleep(0.05)
 
     async def wait_report(self, name: str, accept: Callable[[NodeReport], bool]) -> NodeReport:
-        """A node's status, once it is accepted."""
+        """Poll a node until its status satisfies ``accept``, and return that status."""
         async with asyncio.timeout(PATIENCE):
             while True:
                 with contextlib.suppress(HttpError):
-                    if accept(report := await self.ask(name)):
+                    if accept(report := await self._fetch_report(name)):
                         return report
                 await asyncio.sleep(0.05)
 
@@ -133,7 +133,7 @@ class SupervisedCluster:
 
 
 def perf_files(pids: list[int]) -> list[Path]:
-    """What perf support of these processes left in /tmp."""
+    """Return the perf map and jitdump files of these processes that still exist."""
     return [
         path
         for pid in pids
@@ -143,5 +143,5 @@ def perf_files(pids: list[int]) -> list[Path]:
 
 
 async def wait_all_gone(pids: list[int]) -> None:
-    """Until none of the processes runs."""
+    """Wait until none of the processes exists."""
     await until(lambda: not any(map(process_exists, pids)), PATIENCE)

@@ -1,4 +1,4 @@
-"""Backup, restore and health, as an operator asks for them."""
+"""Backup, restore and health checks, through the commands that an operator uses."""
 
 from __future__ import annotations
 
@@ -25,18 +25,20 @@ from tests.workload.conftest import leader_of
 from tests.workload.node.exchange import exchange
 
 
-async def _kv(nodes: list[Node], *words: str) -> int:
+async def _kv(nodes: list[Node], *arguments: str) -> int:
     target = f"127.0.0.1:{nodes[0].provider.port}"
-    return await asyncio.to_thread(main, ["kv", *words, "--target", target])
+    return await asyncio.to_thread(main, ["kv", *arguments, "--target", target])
 
 
-async def test_a_backup_shows_one_moment(clerk: Clerk, client: redis.asyncio.Redis) -> None:
+async def test_a_backup_is_consistent_despite_concurrent_writes(
+    clerk: Clerk, client: redis.asyncio.Redis
+) -> None:
     for number in range(50):
         await client.set(f"key{number}", "x" * (CHUNK_BYTES // 20))
     await client.mset({"a": 1, "z": 1})
     data = b""
-    async for piece in clerk.stream_backup():
-        data += piece
+    async for chunk in clerk.stream_backup():
+        data += chunk
         await client.mset({"a": len(data), "z": len(data)})
     state = StateMachine.from_snapshot(data).map
     assert len(state) == 52
@@ -58,11 +60,11 @@ async def test_a_new_cluster_starts_from_a_backup(
     config = tmp_path / "new.conf"
     config.write_text(f"node0ip=127.0.0.1\nnode0port={port}\n")
     data = tmp_path / "kvtop-data" / "node0"
-    restore(open_snapshot(backup), data, Identity(0, 7, (0, 1)))  # by a restore that failed later
+    restore(open_snapshot(backup), data, Identity(0, 7, (0, 1)))  # left by an interrupted restore
     assert data.stat().st_mode & 0o77 == 0
-    words = ["--config", str(config), "--restore", str(backup)]
+    arguments = ["--config", str(config), "--restore", str(backup)]
     process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-m", "kvtop", "server", *words),
+        *(sys.executable, "-m", "kvtop", "server", *arguments),
         stderr=asyncio.subprocess.DEVNULL,
         process_group=0,
     )
@@ -71,7 +73,7 @@ async def test_a_new_cluster_starts_from_a_backup(
     await cluster.close()
     process.terminate()
     await process.wait()
-    assert main(["server", *words]) == 1
+    assert main(["server", *arguments]) == 1
     assert "Start without --restore" in capsys.readouterr().err
 
 
@@ -87,29 +89,33 @@ def test_a_damaged_backup_is_refused(tmp_path: Path, capsys: pytest.CaptureFixtu
     assert "does not match its checksum" in capsys.readouterr().err
 
 
-async def test_health(nodes: list[Node], capsys: pytest.CaptureFixture[str]) -> None:
+async def test_kv_health_reflects_lost_and_removed_nodes(
+    nodes: list[Node], capsys: pytest.CaptureFixture[str]
+) -> None:
     leader = await leader_of(nodes)
     assert await _kv([leader], "health") == 0
     assert "healthy: node" in capsys.readouterr().out
-    gone = next(node for node in nodes if node is not leader)
-    await gone.stop()
+    stopped = next(node for node in nodes if node is not leader)
+    await stopped.stop()
     assert await _kv([leader], "health") == 1
     assert "degraded" in capsys.readouterr().out
-    assert await _kv([leader], "member", "remove", str(gone.server.options.id)) == 0
+    assert await _kv([leader], "member", "remove", str(stopped.server.options.id)) == 0
     assert await _kv([leader], "health") == 0
-    await next(node for node in nodes if node not in (leader, gone)).stop()
+    await next(node for node in nodes if node not in (leader, stopped)).stop()
     capsys.readouterr()
     assert await _kv([leader], "health", "--deadline", "1") == 1
-    assert "leads" not in capsys.readouterr().out, "it does not serve"
+    assert "leads" not in capsys.readouterr().out, "a leader without a quorum does not serve"
 
 
-async def test_a_failed_node_says_so_to_probes(node: Node) -> None:
-    ask = partial(exchange, node, b"GET /health HTTP/1.0\r\n\r\n", port=node.status.port)
+async def test_a_failed_node_fails_http_and_ping_probes(node: Node) -> None:
+    probe = partial(exchange, node, b"GET /health HTTP/1.0\r\n\r\n", port=node.status.port)
 
-    silent = [await asyncio.open_connection("127.0.0.1", node.status.port) for _ in range(70)]
-    assert b" 200 OK" in await ask()
-    for _, writer in silent:
+    idle_connections = [
+        await asyncio.open_connection("127.0.0.1", node.status.port) for _ in range(70)
+    ]
+    assert b" 200 OK" in await probe()
+    for _, writer in idle_connections:
         writer.close()
     node.server._fail("the disk is full")
-    assert b" 503 " in await ask()
+    assert b" 503 " in await probe()
     assert await exchange(node, b"PING\r\n", b"\r\n") == b"-UNAVAILABLE the disk is full\r\n"

@@ -1,4 +1,4 @@
-"""A real cluster under a real supervisor: faults, recovery, and nothing left behind."""
+"""A real cluster under a real supervisor: faults, recovery and cleanup."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ pytestmark = pytest.mark.e2e
 QUIET = Start(no_stress=True)
 
 
-async def test_a_leader_that_is_paused_or_killed_is_replaced_and_comes_back() -> None:
+async def test_a_paused_or_killed_leader_is_replaced_and_rejoins() -> None:
     async with SupervisedCluster(QUIET) as cluster:
         clerk = Clerk(cluster.connections)
         first = (await cluster.leader()).name
@@ -61,16 +61,16 @@ async def test_a_leader_that_is_paused_or_killed_is_replaced_and_comes_back() ->
         assert await clerk.get(b"key") == b"during"
 
 
-async def test_stress_runs_and_adds_up_over_its_processes() -> None:
+async def test_stress_results_are_summed_over_the_client_processes() -> None:
     start = Start(clients=5, mix=(80, 20), keys=100)
     async with SupervisedCluster(start) as cluster:
         # The two processes do not start at the same moment.
         stress = await cluster.wait_for(
             Stress, lambda e: e.clients == 5 and e.total_operations > 500
         )
-        seconds = cluster.all(Stress)
-        assert sum(e.reads for e in seconds) > sum(e.writes for e in seconds) > 0
-        assert all(e.reads + e.writes == e.operations for e in seconds)
+        intervals = cluster.all(Stress)
+        assert sum(e.reads for e in intervals) > sum(e.writes for e in intervals) > 0
+        assert all(e.reads + e.writes == e.operations for e in intervals)
         assert stress.p50 is not None
         assert stress.p99 is not None
         assert 0 < stress.p50 <= stress.p99
@@ -87,17 +87,19 @@ async def test_stress_runs_and_adds_up_over_its_processes() -> None:
             assert report.keys <= 100
 
 
-async def test_a_rate_is_kept() -> None:
+async def test_the_target_rate_is_not_exceeded() -> None:
     async with SupervisedCluster(Start(clients=4, rate=200.0)) as cluster:
         last = await cluster.wait_for(Stress, lambda e: e.total_operations >= 400)
-        # Operations that a stall held up are made up for, so only the whole has a bound.
+        # Clients catch up after a stall, so only the total is bounded, not each interval.
         began = cluster.started("client0").time
         assert last.total_operations <= 200.0 * (last.time - began) + 4
 
 
-@pytest.mark.parametrize("way", ["stop", "end of input", "SIGTERM", "SIGINT", "SIGHUP", "SIGKILL"])
-async def test_nothing_is_left_behind(tmp_path: Path, way: str) -> None:
-    frames = "jit" if sys.version_info >= (3, 13) and way == "stop" else "off"
+@pytest.mark.parametrize(
+    "stopped_by", ["stop", "end of input", "SIGTERM", "SIGINT", "SIGHUP", "SIGKILL"]
+)
+async def test_no_process_or_file_outlives_the_supervisor(tmp_path: Path, stopped_by: str) -> None:
+    frames = "jit" if sys.version_info >= (3, 13) and stopped_by == "stop" else "off"
     start = Start(clients=2, python_frames=frames, dir=str(tmp_path / "data"), is_temporary=True)
     async with SupervisedCluster(start) as cluster:
         await cluster.wait_for(Stress, lambda e: e.operations > 0)
@@ -108,17 +110,17 @@ async def test_nothing_is_left_behind(tmp_path: Path, way: str) -> None:
         await cluster.wait_for(Paused)
         if frames == "jit":
             assert perf_files(cluster.pids)
-        if way == "stop":
+        if stopped_by == "stop":
             cluster.send(Stop())
-        elif way == "end of input":
+        elif stopped_by == "end of input":
             cluster.process.stdin.close()
         else:
-            os.kill(cluster.process.pid, signal.Signals[way])
-        assert await cluster.process.wait() == (-9 if way == "SIGKILL" else 0)
+            os.kill(cluster.process.pid, signal.Signals[stopped_by])
+        assert await cluster.process.wait() == (-9 if stopped_by == "SIGKILL" else 0)
         await wait_all_gone(cluster.pids)
         assert not perf_files(cluster.pids)
-        if way == "SIGKILL":
-            # Nobody is left to remove the data; the processes are what counts.
+        if stopped_by == "SIGKILL":
+            # A killed supervisor cannot delete the data directory.
             for path in set(data):
                 shutil.rmtree(path)
             return
@@ -129,13 +131,15 @@ async def test_nothing_is_left_behind(tmp_path: Path, way: str) -> None:
 def _data_directories(cluster: SupervisedCluster) -> list[str]:
     pids = [e.pid for e in cluster.all(Started) if e.kind == "node"]
     lines = map(arguments, pids)
-    return [str(Path(words[words.index("--dir") + 1]).parent) for words in lines]
+    return [
+        str(Path(command_line[command_line.index("--dir") + 1]).parent) for command_line in lines
+    ]
 
 
-async def test_commands_that_cannot_be_carried_out_are_answered() -> None:
+async def test_a_failed_command_produces_an_error_event() -> None:
     async with SupervisedCluster(None) as cluster:
         cluster.send(Kill("node0"))
-        assert "node0 does not run" in (await cluster.wait_for(Error)).message
+        assert "node0 is not running" in (await cluster.wait_for(Error)).message
         cluster.send(Restart("node9"))
         assert await cluster.wait_for(Error, lambda e: "node9" in e.message)
         cluster.process.stdin.write(b'{"cmd":"start","nodes":3,"colour":1}\nnonsense\n')
@@ -144,7 +148,7 @@ async def test_commands_that_cannot_be_carried_out_are_answered() -> None:
         assert not cluster.pids
 
 
-async def test_a_start_that_fails_ends_the_supervisor(tmp_path: Path) -> None:
+async def test_a_failed_start_stops_the_supervisor(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     async with SupervisedCluster(None) as cluster:
         cluster.send(replace(QUIET, dir=str(tmp_path / "file" / "data")))
@@ -153,7 +157,7 @@ async def test_a_start_that_fails_ends_the_supervisor(tmp_path: Path) -> None:
         assert not cluster.pids
 
 
-async def test_a_node_whose_port_is_taken_says_so(tmp_path: Path) -> None:
+async def test_a_node_whose_port_is_in_use_exits_with_an_error(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
         node = await asyncio.create_subprocess_exec(

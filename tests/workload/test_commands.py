@@ -1,4 +1,4 @@
-"""The commands as a user runs them, against real nodes."""
+"""The store's commands, run as a user would run them, against real nodes."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ Serve = Callable[..., Awaitable[asyncio.subprocess.Process]]
 
 @pytest.fixture
 async def serve() -> AsyncIterator[Serve]:
-    """Starts ``kvtop server``; what still runs after the test is ended."""
+    """A function that starts ``kvtop server``. Servers that are left running are killed."""
     started = []
 
     async def start(*words: str) -> asyncio.subprocess.Process:
@@ -60,7 +60,7 @@ async def serve() -> AsyncIterator[Serve]:
 
 
 @pytest.mark.parametrize("name", ["kvtop", "raft_server", "kv_stress_test", "simple_stress_test"])
-def test_the_installed_names_reach_their_commands(name: str) -> None:
+def test_each_installed_script_runs_its_subcommand(name: str) -> None:
     project = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text())["project"]
     module, _, function = project["scripts"][name].partition(":")
     installed = f"import sys, {module}; sys.argv[0] = {name!r}; {module}.{function}()"
@@ -95,7 +95,7 @@ async def test_kv_reads_and_writes(node: Node) -> None:
         "--target H:1 get a --deadline 3",
     ],
 )
-def test_kv_takes_its_options_on_both_sides_of_the_verb(words: str) -> None:
+def test_kv_accepts_options_before_and_after_the_subcommand(words: str) -> None:
     arguments = command_parser("kv").parse_args(words.split())
     assert arguments.target == (NodeAddress("H", 1),)
     assert arguments.deadline == 3
@@ -126,12 +126,14 @@ def test_kv_refuses_two_clusters(capsys: pytest.CaptureFixture[str]) -> None:
         "server --config test.conf --resp-port 99999",
     ],
 )
-def test_numbers_that_cannot_be_are_refused(words: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_out_of_range_numbers_are_usage_errors(
+    words: str, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert main(words.split()) == 2
     assert "must be" in capsys.readouterr().err
 
 
-def test_a_bad_target_is_bad_usage(
+def test_an_invalid_target_is_a_usage_error(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (tmp_path / "bad.conf").write_text("node0ip=127.0.0.1\nnode0port=x\n")
@@ -142,9 +144,7 @@ def test_a_bad_target_is_bad_usage(
     assert "$KVTOP_TARGET: 'nowhere'" in capsys.readouterr().err
 
 
-async def test_one_target_that_answers_is_enough(
-    node: Node, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_one_reachable_target_is_enough(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     down, running = free_ports(1)[0], node.provider.port
     targets = f"127.0.0.1:{down},127.0.0.1:{running}"
     parser = command_parser("kv")
@@ -172,7 +172,7 @@ async def test_kv_without_a_cluster_says_what_to_do(monkeypatch: pytest.MonkeyPa
 
 @pytest.mark.e2e
 @pytest.mark.parametrize("ending", [signal.SIGINT, signal.SIGTERM])
-async def test_server_runs_a_classic_file(
+async def test_server_runs_the_nodes_of_a_classic_config_file(
     serve: Serve, tmp_path: Path, ending: signal.Signals
 ) -> None:
     path = tmp_path / "test.conf"
@@ -182,7 +182,7 @@ async def test_server_runs_a_classic_file(
     assert (await _run("kv", "--deadline", "30", "--config", str(path), "put", "a", "1"))[0] == 0
     children = [child.pid for child in psutil.Process(process.pid).children()]
     assert len(children) == 3
-    async with asyncio.timeout(PATIENCE):  # the third may begin later than two serve
+    async with asyncio.timeout(PATIENCE):  # the third node may still be starting
         while True:
             code, out, _ = await _run("kv", "--config", str(path), "status")
             assert code == 0
@@ -190,9 +190,9 @@ async def test_server_runs_a_classic_file(
                 break
     code, _, err = await _run("server", "--config", str(path))
     assert code == 2
-    assert "node0 is in use: this node runs already" in err
+    assert "node0 is in use: this node is already running" in err
     assert err.count("\n") == 1
-    os.kill(children[2], signal.SIGKILL)  # a majority is left, and serves
+    os.kill(children[2], signal.SIGKILL)  # the remaining majority keeps serving
     assert process.stderr is not None
     async with asyncio.timeout(PATIENCE):
         while (
@@ -208,7 +208,7 @@ async def test_server_runs_a_classic_file(
 
 
 @pytest.mark.e2e
-async def test_a_node_joins_by_the_commands(serve: Serve, tmp_path: Path) -> None:
+async def test_a_node_can_join_be_promoted_and_continue_alone(serve: Serve, tmp_path: Path) -> None:
     ports = free_ports(2)
     lines = [f"node{n}ip=127.0.0.1\nnode{n}port={port}\n" for n, port in enumerate(ports)]
     old, new = tmp_path / "old.conf", tmp_path / "new.conf"
@@ -232,7 +232,7 @@ async def test_a_node_joins_by_the_commands(serve: Serve, tmp_path: Path) -> Non
     for process in (first, second):
         process.send_signal(signal.SIGTERM)
         await process.wait()
-    # The first one is lost for good.
+    # Pretend that the first node is lost for good.
     alone = await serve(str(new), "--node", "1", "--force-new-cluster")
     assert (await _run("kv", "--deadline", "30", "get", "a", "--config", str(new)))[:2] == (0, "1")
     alone.send_signal(signal.SIGTERM)

@@ -1,4 +1,4 @@
-"""A node whose file system is really full: a small tmpfs under its data directory."""
+"""Nodes on a file system that is really full: a small tmpfs under their data directory."""
 
 from __future__ import annotations
 
@@ -20,19 +20,19 @@ from tests.workload.harness import PATIENCE, SupervisedCluster
 
 pytestmark = [
     pytest.mark.e2e,
-    pytest.mark.skipif(os.geteuid() != 0, reason="mounting a tmpfs takes root"),
+    pytest.mark.skipif(os.geteuid() != 0, reason="needs root to mount a tmpfs"),
 ]
 SMALL, LARGE = "40m", "200m"
-"""Of the file system: two segments of the log, without the room for a third; and then enough."""
+"""File system sizes. SMALL has room for two WAL segments, but not for a third."""
 
 
 @contextmanager
 def _small_file_system(path: Path, size: str = SMALL) -> Iterator[None]:
     path.mkdir(parents=True)
     mounting = ["mount", "-t", "tmpfs", "-o", f"size={size}", "kvtop-test", str(path)]
-    done = subprocess.run(mounting, capture_output=True, text=True, check=False)
-    if done.returncode:
-        pytest.skip(f"no tmpfs can be mounted here: {done.stderr.strip()}")
+    result = subprocess.run(mounting, capture_output=True, text=True, check=False)
+    if result.returncode:
+        pytest.skip(f"cannot mount a tmpfs: {result.stderr.strip()}")
     try:
         yield
     finally:
@@ -44,7 +44,7 @@ def _make_space(path: Path) -> None:
 
 
 class _Filler:
-    """Writes large values under ever new keys, and knows which were acknowledged."""
+    """Writes large values to new keys, and records the writes that were acknowledged."""
 
     def __init__(self, connections: Cluster) -> None:
         self._connections = connections
@@ -72,30 +72,30 @@ async def _filled_by(connections: Cluster) -> AsyncIterator[_Filler]:
     assert all(isinstance(result, asyncio.CancelledError) for result in results), results
 
 
-async def test_a_leader_with_a_full_disk_hands_over_and_goes_on_when_there_is_space(
+async def test_a_leader_with_a_full_disk_steps_down_and_recovers_once_there_is_space(
     tmp_path: Path,
 ) -> None:
     start = Start(no_stress=True, dir=str(tmp_path))
     with _small_file_system(tmp_path / "node1"):
         async with SupervisedCluster(start) as cluster:
-            await _lead(cluster, 1)
+            await _make_leader(cluster, 1)
             async with _filled_by(cluster.connections) as filler:
                 failed = await cluster.wait_for(Error, lambda e: e.message.startswith("node1"))
                 before = len(filler.acknowledged)
-                # The other two go on.
+                # The other two nodes keep committing.
                 await until(lambda: len(filler.acknowledged) >= before + 50, PATIENCE)
             assert "No space left on device" in failed.message
             assert "\n" not in failed.message
             assert (await cluster.report("node1")).failure in failed.message
-            said = [log.text for log in cluster.all(Log) if log.level == "error"]
-            assert said == [failed.message]
+            errors = [log.text for log in cluster.all(Log) if log.level == "error"]
+            assert errors == [failed.message]
 
             _make_space(tmp_path / "node1")
             commit = max([(await cluster.report(name)).commit for name in ("node0", "node2")])
             await cluster.wait_report("node1", lambda r: r.applied >= commit and not r.failure)
 
             since = len(cluster.events)
-            cluster.send(Kill("node2"))  # now node1 is needed for every answer
+            cluster.send(Kill("node2"))  # from now on, every quorum needs node1
             await cluster.wait_for(Exited, lambda e: e.name == "node2", since)
             reader = Clerk(cluster.connections, deadline=PATIENCE)
             for key, value in filler.acknowledged.items():
@@ -104,7 +104,7 @@ async def test_a_leader_with_a_full_disk_hands_over_and_goes_on_when_there_is_sp
             assert not any("Traceback" in log.text for log in cluster.all(Log))
 
 
-async def test_reads_are_answered_while_no_disk_has_space(tmp_path: Path) -> None:
+async def test_reads_are_served_while_the_only_disk_is_full(tmp_path: Path) -> None:
     with _small_file_system(tmp_path / "all"):
         start = Start(no_stress=True, dir=str(tmp_path / "all"), nodes=1)
         async with SupervisedCluster(start) as cluster:
@@ -120,10 +120,10 @@ async def test_reads_are_answered_while_no_disk_has_space(tmp_path: Path) -> Non
             assert await clerk.get(b"a") == b"3"
 
 
-async def test_reads_are_answered_while_two_of_three_disks_are_full(tmp_path: Path) -> None:
+async def test_reads_are_served_while_two_of_three_disks_are_full(tmp_path: Path) -> None:
     with _small_file_system(tmp_path / "node1"), _small_file_system(tmp_path / "node2"):
         async with SupervisedCluster(Start(no_stress=True, dir=str(tmp_path))) as cluster:
-            await _lead(cluster, 1)
+            await _make_leader(cluster, 1)
             async with _filled_by(cluster.connections) as filler:
                 for name in ("node1", "node2"):
                     await cluster.wait_for(Error, lambda e, name=name: e.message.startswith(name))
@@ -134,7 +134,7 @@ async def test_reads_are_answered_while_two_of_three_disks_are_full(tmp_path: Pa
                 await Clerk(cluster.connections, deadline=PATIENCE).put(b"after", b"all")
 
 
-async def test_nodes_that_share_a_full_disk_do_not_stand_for_election(tmp_path: Path) -> None:
+async def test_nodes_with_a_full_disk_do_not_campaign(tmp_path: Path) -> None:
     with _small_file_system(tmp_path / "all", "80m"):
         start = Start(no_stress=True, dir=str(tmp_path / "all"))
         async with SupervisedCluster(start) as cluster:
@@ -147,8 +147,8 @@ async def test_nodes_that_share_a_full_disk_do_not_stand_for_election(tmp_path: 
             assert (await cluster.leader()).term < 8
 
 
-async def _lead(cluster: SupervisedCluster, node: int) -> None:
-    """Until this node leads."""
+async def _make_leader(cluster: SupervisedCluster, node: int) -> None:
+    """Transfer leadership to a node, retrying until it is the leader."""
     async with asyncio.timeout(PATIENCE):
         while (await cluster.report(f"node{node}")).role != "leader":
             with contextlib.suppress(OutcomeUnknown, Refused):

@@ -14,7 +14,7 @@ from kvtop.workload.histogram import Histogram
 durations = st.lists(st.floats(min_value=2e-9, max_value=1e4), min_size=1, max_size=200)
 
 
-def _of(values: list[float]) -> Histogram:
+def _histogram_of(values: list[float]) -> Histogram:
     histogram = Histogram()
     for value in values:
         histogram.add(value)
@@ -24,21 +24,21 @@ def _of(values: list[float]) -> Histogram:
 @given(durations, st.sampled_from([0.0, 0.5, 0.99, 0.999, 1.0]))
 def test_quantiles_are_within_two_percent(values: list[float], share: float) -> None:
     exact = sorted(values)[max(1, ceil(share * len(values))) - 1]
-    assert _of(values).quantile(share) == pytest.approx(exact, rel=0.02)
+    assert _histogram_of(values).quantile(share) == pytest.approx(exact, rel=0.02)
 
 
 @given(durations, durations)
 def test_merging_equals_counting_together(left: list[float], right: list[float]) -> None:
-    merged = _of(left)
-    merged.merge(_of(right))
-    together = _of(left + right)
+    merged = _histogram_of(left)
+    merged.merge(_histogram_of(right))
+    together = _histogram_of(left + right)
     assert merged.buckets == together.buckets
     assert (merged.count, merged.maximum) == (together.count, together.maximum)
 
 
 @given(durations)
-def test_survives_json(values: list[float]) -> None:
-    before = _of(values)
+def test_a_histogram_round_trips_through_json(values: list[float]) -> None:
+    before = _histogram_of(values)
     after = Histogram.from_json(json.loads(json.dumps(before.to_json())))
     assert after.buckets == before.buckets
     assert (after.count, after.maximum) == (before.count, before.maximum)

@@ -1,4 +1,4 @@
-"""Too few open files, too little memory, or a log that nobody reads: the node goes on."""
+"""A node survives a shortage of file descriptors or memory, and a log that nobody reads."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ SEGMENT = 1 << 20
 
 @asynccontextmanager
 async def _node(directory: Path, log: int | None = None) -> AsyncIterator[tuple[int, int, int]]:
-    """A node that may open few files; its port, its RESP port and its process."""
+    """Run a node with a low RLIMIT_NOFILE. Yield its RPC port, its RESP port and its PID."""
     port, resp = free_ports(2)
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", "kvtop.workload.node.main", "--id", "0", "--dir", str(directory)),
@@ -54,7 +54,9 @@ def _segments(directory: Path) -> int:
 
 
 @pytest.mark.e2e
-async def test_idle_clients_leave_files_for_the_log(tmp_path: Path) -> None:
+async def test_idle_connections_cannot_exhaust_the_descriptors_that_the_wal_needs(
+    tmp_path: Path,
+) -> None:
     raise_open_file_limit(4 * OPEN_FILES)
     async with _node(tmp_path) as (port, resp, _):
         early, late = (Cluster({0: NodeAddress("127.0.0.1", port)}) for _ in range(2))
@@ -70,10 +72,10 @@ async def test_idle_clients_leave_files_for_the_log(tmp_path: Path) -> None:
         with pytest.raises(Refused, match="reached its limit of"):
             await Clerk(late).get(b"a")
         assert b"max number of clients" in await idle[-1][0].read()
-        node = Channel("127.0.0.1", port)  # another node is heard all the same
+        node = Channel("127.0.0.1", port)  # peers are exempt from the connection limit
         assert await node.wait_connected(PATIENCE)
-        said = members(0, {1: NodeAddress("127.0.0.1", 1)})
-        node.send(ANNOUNCE, said.SerializeToString())
+        announcement = members(0, {1: NodeAddress("127.0.0.1", 1)})
+        node.send(ANNOUNCE, announcement.SerializeToString())
         assert await node.call("members", b"", PATIENCE)
         for _, writer in idle:
             writer.close()
@@ -83,7 +85,7 @@ async def test_idle_clients_leave_files_for_the_log(tmp_path: Path) -> None:
 
 
 @pytest.mark.e2e
-async def test_a_log_that_nobody_reads_stops_no_node(tmp_path: Path) -> None:
+async def test_a_blocked_log_pipe_does_not_stall_the_node(tmp_path: Path) -> None:
     reading, writing = os.pipe()
     os.write(writing, bytes(fcntl.fcntl(writing, fcntl.F_GETPIPE_SZ)))  # it is full now
     async with _node(tmp_path, writing):
@@ -92,7 +94,7 @@ async def test_a_log_that_nobody_reads_stops_no_node(tmp_path: Path) -> None:
 
 
 @pytest.mark.e2e
-async def test_a_node_that_lacked_memory_goes_on(tmp_path: Path) -> None:
+async def test_a_node_recovers_from_running_out_of_memory(tmp_path: Path) -> None:
     async with _node(tmp_path) as (port, resp, pid):
         pages = int(Path(f"/proc/{pid}/statm").read_text().split()[0])  # noqa: ASYNC240
         limit = pages * resource.getpagesize() + (8 << 20)

@@ -15,8 +15,8 @@ from kvtop.workload.supervisor.protocol import Start
 from tests.programs import PYTHON_IN_SHELL
 from tests.workload.harness import SupervisedCluster
 
-# Packets as on a real network: on loopback one would be longer than what the filter lets through.
-SLOW = (
+# The MTU is lowered because a 64 KiB loopback packet would exceed the token bucket's burst.
+SLOW_LINK = (
     "ip link set lo mtu 1500 && ip link set lo up"
     " && tc qdisc add dev lo root tbf rate 40mbit burst 64k latency 400ms"
 )
@@ -31,12 +31,12 @@ async def _write_large_value() -> None:
 @pytest.mark.e2e
 @pytest.mark.skipif(os.geteuid() != 0 or not shutil.which("tc"), reason="needs root and tc")
 def test_a_large_value_does_not_depose_the_leader() -> None:
-    """Heartbeats would come too late behind 8 MB: then nobody leads long enough for one write."""
-    command = f"{{ {SLOW}; }} || exit {NO_NAMESPACE}; exec {PYTHON_IN_SHELL} -m {__name__}"
-    done = subprocess.run(["unshare", "-n", "sh", "-c", command], capture_output=True, text=True)
-    if done.returncode == NO_NAMESPACE:
-        pytest.skip(f"no slow link can be made here: {done.stderr.strip()}")
-    assert done.returncode == 0, done.stderr
+    """If heartbeats queued behind the 8 MiB value, no leader would live to commit it."""
+    command = f"{{ {SLOW_LINK}; }} || exit {NO_NAMESPACE}; exec {PYTHON_IN_SHELL} -m {__name__}"
+    result = subprocess.run(["unshare", "-n", "sh", "-c", command], capture_output=True, text=True)
+    if result.returncode == NO_NAMESPACE:
+        pytest.skip(f"cannot set up a slow link: {result.stderr.strip()}")
+    assert result.returncode == 0, result.stderr
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The status port of a real node, and what becomes of bad requests and bad answers."""
+"""The status port of a real node, and the handling of invalid requests and responses."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from kvtop.workload.status import NodeReport, fetch_status
 from tests.workload.node.exchange import exchange
 
 
-async def test_reports_what_happened(node: Node, clerk: Clerk) -> None:
+async def test_the_status_reflects_recent_writes(node: Node, clerk: Clerk) -> None:
     before = await fetch_status("127.0.0.1", node.status.port)
     for number in range(5):
         await clerk.put(b"%d" % number, b"v")
@@ -37,7 +37,7 @@ async def test_reports_what_happened(node: Node, clerk: Clerk) -> None:
     assert report.failure == ""
 
 
-async def test_a_report_survives_json(node: Node) -> None:
+async def test_a_report_round_trips_through_json(node: Node) -> None:
     report = node.report()
     assert NodeReport.from_json(json.loads(json.dumps(report.to_json()))) == report
 
@@ -52,7 +52,7 @@ async def test_a_report_of_an_older_node_is_accepted(node: Node) -> None:
 
 
 @pytest.mark.parametrize("data", [None, [], {}, {"name": "node0"}])
-def test_what_is_no_report_is_refused(data: object) -> None:
+def test_json_that_is_not_a_report_is_rejected(data: object) -> None:
     with pytest.raises(ValueError):
         NodeReport.from_json(data)
 
@@ -82,23 +82,23 @@ async def test_idle_connections_do_not_pile_up(node: Node) -> None:
 
 
 @pytest.fixture
-async def odd_server() -> AsyncIterator[tuple[asyncio.Server, list[bytes]]]:
-    answers: list[bytes] = []
+async def scripted_server() -> AsyncIterator[tuple[asyncio.Server, list[bytes]]]:
+    responses: list[bytes] = []
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")
-        if not answers:
+        if not responses:
             await asyncio.sleep(60)
-        writer.write(answers[0])
+        writer.write(responses[0])
         writer.close()
 
     server = await asyncio.start_server(serve, "127.0.0.1", 0)
-    yield server, answers
+    yield server, responses
     server.close()
 
 
 @pytest.mark.parametrize(
-    "answer",
+    "response",
     [
         b"",
         b"nonsense\r\n\r\n",
@@ -108,15 +108,17 @@ async def odd_server() -> AsyncIterator[tuple[asyncio.Server, list[bytes]]]:
         b"HTTP/1.0 200 OK\r\n\r\n" + b"9" * (2 << 20),
     ],
 )
-async def test_odd_answers_are_a_status_error(
-    odd_server: tuple[asyncio.Server, list[bytes]], answer: bytes
+async def test_an_invalid_response_raises_http_error(
+    scripted_server: tuple[asyncio.Server, list[bytes]], response: bytes
 ) -> None:
-    server, answers = odd_server
-    answers.append(answer)
+    server, responses = scripted_server
+    responses.append(response)
     with pytest.raises(HttpError):
         await fetch_status("127.0.0.1", server.sockets[0].getsockname()[1], 5.0)
 
 
-async def test_silence_is_a_status_error(odd_server: tuple[asyncio.Server, list[bytes]]) -> None:
+async def test_a_server_that_never_responds_raises_http_error(
+    scripted_server: tuple[asyncio.Server, list[bytes]],
+) -> None:
     with pytest.raises(HttpError, match=r"within 0\.1 s"):
-        await fetch_status("127.0.0.1", odd_server[0].sockets[0].getsockname()[1], 0.1)
+        await fetch_status("127.0.0.1", scripted_server[0].sockets[0].getsockname()[1], 0.1)

@@ -1,4 +1,4 @@
-"""What processes keep of slow requests."""
+"""Tracing of slow requests, and the classification of stalls."""
 
 from __future__ import annotations
 
@@ -8,34 +8,43 @@ import os
 import socket
 import struct
 import time
+from types import SimpleNamespace
 
 import pytest
 
+from kvtop.events.requests import StallCause
 from kvtop.workload import tracing
 from kvtop.workload.clerk.load import Load, Mix
 from kvtop.workload.node.batch_tracer import BatchTracer
+from kvtop.workload.node.pending import Proposal
 from kvtop.workload.rpc.frames import FrameReader, pack_frame
-from kvtop.workload.tracing import SlowestRows, Tracer
+from kvtop.workload.tracing import Cause, SlowestRows, Tracer
 
 SO_ATTACH_FILTER = 26
 
 
-@pytest.mark.parametrize("held", [(-0.05, 0.0), (0.03, 0.04)], ids=["before", "meanwhile"])
-def test_a_turn_counts_from_its_begin_or_from_when_the_loop_was_held(
-    held: tuple[float, float],
+def test_every_cause_is_known_to_the_analysis() -> None:
+    assert set(Cause) <= set(StallCause)
+
+
+@pytest.mark.parametrize("stall", [(-0.05, 0.0), (0.03, 0.04)], ids=["before", "during"])
+def test_a_batch_is_timed_from_its_start_or_from_an_earlier_stall(
+    stall: tuple[float, float],
 ) -> None:
-    tracer = Tracer(lambda told: None)
+    tracer = Tracer(lambda report: None)
     tracer.slowest.threshold = 0.045
-    turns = BatchTracer(tracer)
+    writes = BatchTracer(tracer).writes
     now = time.monotonic()
-    turns.take(True, 1, [(None,)])
-    tracer.record_stall("garbage collection", now + held[0], now + held[1])
-    turns.answered(True, 1, agreed=now + 0.05, now=now + 0.05, by=2)
+
+    writes.start(1, [Proposal(b"", (), True, print)])
+    tracer.record_stall(Cause.GC, now + stall[0], now + stall[1])
+    writes.finish(1, quorum_at=now + 0.05, now=now + 0.05, last_node=2)
+
     assert tracer.slowest.take(1)
 
 
 @pytest.mark.parametrize(
-    ("ran", "waited", "others", "kind"),
+    ("loop_cpu", "run_queue", "other_cpu", "cause"),
     [
         (0.04, 0.0, 0.0, "other code"),
         (0.021, 0.019, 0.0, "other code"),
@@ -45,88 +54,90 @@ def test_a_turn_counts_from_its_begin_or_from_when_the_loop_was_held(
         (0.002, 0.038, 0.0, "no CPU"),
     ],
 )
-def test_a_late_loop_computed_slept_or_had_no_cpu_or_no_gil(
-    monkeypatch: pytest.MonkeyPatch, ran: float, waited: float, others: float, kind: str
+def test_a_late_timer_is_classified_by_cpu_time_and_run_queue_delay(
+    monkeypatch: pytest.MonkeyPatch, loop_cpu: float, run_queue: float, other_cpu: float, cause: str
 ) -> None:
-    """Whatever the thread did as a rule: before it was busy, and then idle.
-
-    Which machine is how full at which moment is for the clocks to say.
-    """
+    """With fake clocks, the loop is busy for a second, then idle, and then stalls for 40 ms."""
     start = time.monotonic() + 1
-    seen, computed = [start, 0.0, 0.0], [0.0]
-    monkeypatch.setattr(time, "monotonic", lambda: seen[0])
-    monkeypatch.setattr(time, "thread_time", lambda: seen[1])
-    monkeypatch.setattr(time, "process_time", lambda: seen[1] + computed[0])
-    monkeypatch.setattr(os, "pread", lambda *_: b"0 %d 0" % (seen[2] * 1e9))
-    told: list[tuple[str, float]] = []
-    tracer = Tracer(lambda rows: told.extend((row[0], row[1]) for row in rows["holds"]))
+    clocks = SimpleNamespace(now=start, loop_cpu=0.0, other_cpu=0.0, run_queue=0.0)
+    monkeypatch.setattr(time, "monotonic", lambda: clocks.now)
+    monkeypatch.setattr(time, "thread_time", lambda: clocks.loop_cpu)
+    monkeypatch.setattr(time, "process_time", lambda: clocks.loop_cpu + clocks.other_cpu)
+    monkeypatch.setattr(os, "pread", lambda *_: b"0 %d 0" % (clocks.run_queue * 1e9))
+    stalls: list[tracing.Row] = []
+    tracer = Tracer(lambda report: stalls.extend(report["stalls"]))
+
     for tick in range(1, 400):
-        seen[0] = now = start + tick / 100
-        seen[1] += 0.01 if tick <= 105 else 0.0
+        clocks.now = now = start + tick / 100
+        if tick <= 105:
+            clocks.loop_cpu += 0.01
         tracer.tick(now, now)
         if tick == 140:
-            seen[:] = now + 0.05, seen[1] + ran, seen[2] + waited
-            computed[0] += others
+            clocks.now += 0.05
+            clocks.loop_cpu += loop_cpu
+            clocks.run_queue += run_queue
+            clocks.other_cpu += other_cpu
             tracer.tick(now + 0.01, now + 0.05)
     monkeypatch.undo()
-    assert [one for one, began in told if began < start + 4] == [kind]
+
+    assert [reported for reported, began, *_ in stalls if began < start + 4] == [cause]
 
 
-def test_code_that_handles_a_large_value_is_told_as_that() -> None:
-    time.sleep(0.3)  # another test may have had one
-    told: list[str] = []
-    tracer = Tracer(lambda rows: told.extend(row[0] for row in rows["holds"]))
+def test_a_stall_right_after_a_large_value_is_blamed_on_that_value() -> None:
+    time.sleep(0.3)  # an earlier test may have received a large value
+    causes: list[str] = []
+    tracer = Tracer(lambda rows: causes.extend(row[0] for row in rows["stalls"]))
     now = time.monotonic()
     for size in (1 << 20, 2 << 20):
         frame = pack_frame(1, bytes(size))
         reader = FrameReader()
         reader.feed(frame[:100])
         reader.feed(frame[100:])
-        tracer.record_stall("other code", now, now + size / 1e8)
+        tracer.record_stall(Cause.CODE, now, now + size / 1e8)
     tracer.tick(now, now)
-    assert told == ["a large value", "other code"]
+    assert causes == ["a large value", "other code"]
 
 
-def test_packets_that_are_sent_again_are_told_as_the_network() -> None:
+def test_tcp_retransmits_are_reported_as_a_network_stall() -> None:
     drop_all = ctypes.create_string_buffer(struct.pack("HBBI", 6, 0, 0, 0))
     program = struct.pack("HL", 1, ctypes.addressof(drop_all))
-    told: list[str] = []
+    causes: list[str] = []
     with (
         socket.create_server(("127.0.0.1", 0)) as server,
-        socket.create_connection(server.getsockname()) as one,
-        server.accept()[0] as two,
+        socket.create_connection(server.getsockname()) as sender,
+        server.accept()[0] as receiver,
     ):
-        tracer = Tracer(lambda rows: told.extend(row[0] for row in rows["holds"]))
-        one.send(b"arrives")
-        two.recv(100)
+        tracer = Tracer(lambda rows: causes.extend(row[0] for row in rows["stalls"]))
+        sender.send(b"arrives")
+        receiver.recv(100)
         tracer.tick(now := time.monotonic(), now)
-        assert told == []
+        assert causes == []
         try:
-            two.setsockopt(socket.SOL_SOCKET, SO_ATTACH_FILTER, program)
+            receiver.setsockopt(socket.SOL_SOCKET, SO_ATTACH_FILTER, program)
         except PermissionError:
             pytest.skip("this kernel requires CAP_NET_ADMIN for a filter on a TCP socket")
-        one.send(b"lost")
-        while not told:
+        sender.send(b"lost")
+        while not causes:
             time.sleep(0.05)
             now += tracing.REPORT_SECONDS
             tracer.tick(now, now)
-    assert told == ["the network"]
+    assert causes == ["the network"]
 
 
-def test_fewer_rows_are_made_where_all_is_slow() -> None:
-    slowest, made = SlowestRows(10), []
+def test_the_threshold_carries_over_so_that_fewer_rows_are_built() -> None:
+    slowest, built = SlowestRows(10), []
     for _ in range(5):
-        made.append(0)
+        built.append(0)
         for number in range(1000):
             seconds = number * 377 % 1000 / 50_000
             if seconds > slowest.threshold:
                 slowest.add(seconds, (number,))
-                made[-1] += 1
+                built[-1] += 1
         assert len(slowest.take(10)) == 10
-    assert made[-1] < made[0]
+    assert built[-1] < built[0]
 
 
-def test_after_slow_rows_those_that_matter_are_kept_at_once() -> None:
+def test_the_threshold_drops_back_after_an_interval_of_very_slow_requests() -> None:
     slowest = SlowestRows(2)
     for _ in range(3):
         slowest.add(5.0, ())
@@ -134,22 +145,22 @@ def test_after_slow_rows_those_that_matter_are_kept_at_once() -> None:
     assert slowest.threshold < 0.04
 
 
-async def test_an_operation_that_is_due_before_the_last_one_has_ended_is_sent_later() -> None:
+async def test_an_operation_delayed_by_the_previous_one_records_when_it_was_sent() -> None:
     class Client:
         port, request_number, retried_at, retry_reason = 1, 2, 0.0, ""
 
         async def get(self, key: bytes) -> None:
-            asked.append(time.monotonic())
+            sent_at.append(time.monotonic())
             await asyncio.sleep(0.02)
 
         async def put(self, key: bytes, value: bytes) -> None:
             """No client here writes."""
 
-    asked: list[float] = []
+    sent_at: list[float] = []
     mix = Mix(clients=1, reads=1, writes=0, value_size=1, keys=1, rate=1000, operations=3)
     load = Load(mix, lambda number: Client(), lambda error: None)
     load.slowest = SlowestRows(10)
     await load.run()
     rows = sorted(load.slowest.take(10))
-    for at, (began, *_, sent, _) in list(zip(asked, rows, strict=True))[1:]:
+    for at, (began, *_, sent, _) in list(zip(sent_at, rows, strict=True))[1:]:
         assert began < sent <= at

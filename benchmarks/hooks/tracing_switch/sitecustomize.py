@@ -13,7 +13,7 @@ from functools import cache
 
 DISABLE = signal.SIGRTMIN
 ENABLE = signal.SIGRTMIN + 1
-TRACING_ATTRIBUTES = {"KvServer": "_turns", "Persister": "_tracer", "Load": "slowest"}
+TRACING_ATTRIBUTES = {"KvServer": "_batch_tracer", "Persister": "_tracer", "Load": "slowest"}
 """The attribute of each class that is None when tracing is disabled."""
 
 

@@ -1,1 +1,1 @@
-"""The store's client, and load from many of them."""
+"""The client of the store (`clerk.Clerk`), and load generators built on it."""

@@ -1,17 +1,19 @@
-"""The client of the store: finds the leader, retries with back-off, and writes exactly once.
+"""The client of the store. It finds the leader, retries with back-off, and writes exactly once.
 
-A clerk is one session: its writes carry a number, and a retry repeats it, so that a write whose
-answer was lost is not carried out twice. One clerk has one write under way at a time; for more,
-use several clerks on one ``Cluster`` (its connections and its idea of the leader are shared).
+Each `Clerk` has a session (Ongaro's dissertation, section 6.3). Its writes carry a sequence number
+that a retry repeats, so a write whose response was lost is not applied twice. A clerk has one write
+in flight at a time. For more, use several clerks on one `Cluster`, whose connections they share.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 import random
 import threading
 import time
 from collections.abc import AsyncIterator, Coroutine, Iterable, Mapping
+from dataclasses import dataclass
 from typing import Any, TypeVar
 
 from google.protobuf.message import DecodeError
@@ -22,45 +24,76 @@ from kvtop.workload.rpc.channel import CallFailed, Channel, DeadlineExceeded, No
 from kvtop.workload.rpc.peers import NodeAddress, read_addresses
 
 ATTEMPT_SECONDS = 1.0
-"""For so long a clerk waits for one node's answer before it asks another. It doubles after each
-timeout, because a long answer may be on its way over a slow link."""
+"""The timeout of one attempt. It doubles after each timeout, since the response may be large."""
 _MIN_BYTES_PER_SECOND = 1 << 20
-"""A slower link may not carry a large request in time."""
-_MIN_PAUSE_SECONDS, _MAX_PAUSE_SECONDS = 0.01, 0.3
+"""The slowest link that is allowed for. A large request gets a longer timeout."""
+_CONNECT_SECONDS = 0.1
+_MIN_BACKOFF_SECONDS = 0.01
+_MAX_BACKOFF_SECONDS = 0.3
+_SERVED_STATUSES = (kv.OK, kv.NO_KEY, kv.MISMATCH)
+"""The statuses of a request that the leader has executed."""
 _OPEN_SESSION = kv.Batch(commands=(kv.Command(operation=kv.OPEN_SESSION),)).SerializeToString()
 
 T = TypeVar("T")
 
 
 class ClerkError(Exception):
-    """An operation that brought no result."""
+    """An operation failed."""
 
 
 class DeadlinePassed(ClerkError):
-    """No node answered in time. A write may have been carried out, or may yet be."""
+    """No node responded in time. A write may have been applied, or may still be."""
 
 
 class OutcomeUnknown(ClerkError):
-    """What must not be asked twice lost its answer: it may have been carried out."""
+    """The response to a request that cannot be retried was lost. It may have been applied."""
 
 
 class SessionExpired(ClerkError):
-    """The cluster forgot this session while a write had no answer: it may have been carried out."""
-
-
-class _NewSessionNeeded(Exception):
-    """The session is unknown, and the write was not carried out: repeat it in a new session."""
+    """The session expired while a write's outcome was unknown. It may have been applied."""
 
 
 class Refused(ClerkError):
-    """The operation is not possible; the text says why."""
+    """The cluster rejected the operation, and a retry would not help."""
+
+
+class _NewSessionNeeded(Exception):
+    """The session has expired, and the write was certainly not applied."""
+
+
+class Backoff:
+    """Exponential back-off with jitter."""
+
+    def __init__(self) -> None:
+        self.seconds = _MIN_BACKOFF_SECONDS
+        """The longest that the next `sleep` takes."""
+
+    async def sleep(self, limit: float = math.inf) -> None:
+        """Sleep for at most ``limit`` seconds, and double the next delay."""
+        await asyncio.sleep(min(self.seconds * random.uniform(0.5, 1.0), limit))
+        self.seconds = min(2 * self.seconds, _MAX_BACKOFF_SECONDS)
+
+
+@dataclass(slots=True)
+class _Request:
+    """One request, and what its attempts so far have shown."""
+
+    method: str
+    body: bytes
+    is_retryable: bool
+    """Whether sending it twice is harmless."""
+    timeout: float
+    last_error: str = ""
+    may_be_applied: bool = False
+    was_redirected: bool = False
+    """Whether the last attempt was answered with the leader's identity."""
 
 
 class Cluster:
-    """The connections to all nodes, and the node that is believed to lead."""
+    """The connections to all nodes, and the last known leader."""
 
     def __init__(self, addresses: Mapping[int, NodeAddress]) -> None:
-        """Call it in the loop that will use it."""
+        """Must be called in the event loop that will use it. Connections are opened on demand."""
         self.nodes = tuple(sorted(addresses))
         self.leader: int | None = None
         self._channels = {
@@ -69,26 +102,27 @@ class Cluster:
         self._last_choice = random.randrange(len(self.nodes))
 
     def channel(self, node: int) -> Channel:
+        """Return the channel to a node, and start connecting it if necessary."""
         channel = self._channels[node]
         channel.start()
         return channel
 
     def choose_node(self) -> int:
-        """Return the leader if it is known, else the nodes in turn."""
+        """Return the leader if it is known, and otherwise the next node in round-robin order."""
         if self.leader is not None:
             return self.leader
         self._last_choice = (self._last_choice + 1) % len(self.nodes)
         return self.nodes[self._last_choice]
 
     def mark_not_leader(self, node: int, hint: int | None = None) -> None:
-        """Take note that ``node`` does not lead; ``hint`` is the node that it names as leader."""
+        """Record that ``node`` is not the leader. ``hint`` is the leader that it has named."""
         if hint is not None and hint in self._channels and hint != node:
             self.leader = hint
         elif self.leader == node:
             self.leader = None
 
     async def learn_address(self, new_node: int, known_node: int) -> None:
-        """Ask ``known_node`` for the address of a node that has joined the cluster since."""
+        """Ask ``known_node`` for the address of a node that has joined the cluster."""
         body = await self.channel(known_node).call("members", b"", ATTEMPT_SECONDS)
         address = read_addresses(kv.Members.FromString(body)).get(new_node)
         if address is not None and new_node not in self._channels:
@@ -96,56 +130,62 @@ class Cluster:
             self.nodes = tuple(sorted(self._channels))
 
     async def close(self) -> None:
+        """Close all connections."""
         for channel in self._channels.values():
             channel.close()
 
 
 async def discover(targets: Iterable[NodeAddress], deadline: float = 5.0) -> kv.Members:
-    """Ask all for the nodes of their cluster; return the first answer. Raises DeadlinePassed."""
-    tasks = [asyncio.create_task(_ask_members(target, deadline)) for target in targets]
-    problems = []
+    """Ask all targets for their cluster's members, and return the first response.
+
+    Raises DeadlinePassed, with one line per target, if none responds.
+    """
+    tasks = [asyncio.create_task(_fetch_members(target, deadline)) for target in targets]
+    errors = []
     try:
-        for answer in asyncio.as_completed(tasks):
+        for response in asyncio.as_completed(tasks):
             try:
-                return await answer
+                return await response
             except DeadlinePassed as error:
-                problems.append(str(error))
-        raise DeadlinePassed("\n".join(problems))
+                errors.append(str(error))
+        raise DeadlinePassed("\n".join(errors))
     finally:
         await cancel(*tasks)
 
 
-async def _ask_members(target: NodeAddress, deadline: float) -> kv.Members:
+async def _fetch_members(target: NodeAddress, deadline: float) -> kv.Members:
     channel = Channel(target.host, target.port)
     try:
         if not await channel.wait_connected(deadline):
             raise DeadlinePassed(f"{target} {channel.problem}")
         return kv.Members.FromString(await channel.call("members", b"", deadline))
     except (RpcError, DecodeError) as error:
-        raise DeadlinePassed(f"{target} does not say who its cluster is: {error}") from None
+        raise DeadlinePassed(f"{target} did not list its cluster's members: {error}") from None
     finally:
         channel.close()
 
 
 class Clerk:
-    """One client. ``deadline`` is the most seconds that an operation may take, retries included."""
+    """An asyncio client. All operations are linearizable, and raise `ClerkError` on failure."""
 
     def __init__(self, cluster: Cluster, *, deadline: float = 10.0) -> None:
+        """``deadline`` limits the seconds of each request, including its retries."""
         self._cluster = cluster
         self._deadline = deadline
-        self.client_id = 0
-        """Number of this clerk's session, 0 for none."""
-        self._sequence = 0
-        """Number of the last write in the session."""
-        self.request_number = 0
-        """Number of the last request on its connection."""
-        self.retried_at = 0.0
-        """When a request was last sent again (CLOCK_MONOTONIC)."""
-        self.retry_reason = ""
-        """Why it was sent again."""
-        self._last_channel: Channel | None = None
-        self._writing = asyncio.Lock()
         self._loop = asyncio.get_running_loop()
+        self.client_id = 0
+        """The ID of this clerk's session, or 0 before the first write."""
+        self._sequence = 0
+        """The sequence number of the session's latest write."""
+        self._write_lock = asyncio.Lock()
+
+        # For tracing
+        self.request_number = 0
+        """The number of the last request on its connection."""
+        self.retried_at = 0.0
+        """When the last retry was sent (CLOCK_MONOTONIC)."""
+        self.retry_reason = ""
+        self._last_channel: Channel | None = None
 
     @property
     def port(self) -> int:
@@ -153,161 +193,170 @@ class Clerk:
         return 0 if self._last_channel is None else self._last_channel.local_port
 
     async def get(self, key: bytes) -> bytes | None:
-        result = await self._ask("get", kv.Get(key=key).SerializeToString(), repeatable=True)
+        """Return the value of a key, or None if it does not exist."""
+        result = await self._call("get", kv.Get(key=key).SerializeToString(), retryable=True)
         return result.value if result.present else None
 
     async def scan(
         self, start: bytes = b"", end: bytes | None = None, limit: int = 0
     ) -> list[tuple[bytes, bytes]]:
-        """Return pairs with ``start`` <= key < ``end`` in order; ``limit`` 0 means all of them.
+        """Return the pairs with ``start`` <= key < ``end`` in order. A ``limit`` of 0 means all.
 
-        Up to 10,000 pairs come from one moment; a longer range is several reads.
+        A range of more than 10,000 pairs takes several reads, so it is not one consistent view.
         """
         pairs: list[tuple[bytes, bytes]] = []
         while True:
-            left = limit - len(pairs) if limit else 0
-            request = kv.Scan(start=start, end=end, limit=left)
-            result = await self._ask("scan", request.SerializeToString(), repeatable=True)
+            remaining = limit - len(pairs) if limit else 0
+            request = kv.Scan(start=start, end=end, limit=remaining)
+            result = await self._call("scan", request.SerializeToString(), retryable=True)
             pairs += [(pair.key, pair.value) for pair in result.pairs]
             if not result.more or (limit and len(pairs) >= limit):
                 return pairs
             start = result.value
 
     async def put(self, key: bytes, value: bytes) -> None:
+        """Set the value of a key."""
         await self._write(kv.PUT, key=key, value=value)
 
     async def append(self, key: bytes, value: bytes) -> int:
-        """Add to the end of a value (absent: empty), and return its new length."""
+        """Append to a value, and return its new length. A missing key counts as empty."""
         return (await self._write(kv.APPEND, key=key, value=value)).number
 
     async def delete(self, key: bytes) -> bool:
+        """Delete a key, and return whether it existed."""
         return (await self._write(kv.DELETE, key=key)).number > 0
 
     async def increment(self, key: bytes, delta: int = 1) -> int:
-        """Add to a decimal integer (absent: 0), and return its new value."""
+        """Add to a decimal integer, and return its new value. A missing key counts as 0."""
         return (await self._write(kv.INCREMENT, key=key, delta=delta)).number
 
     async def compare_and_set(self, key: bytes, expected: bytes | None, value: bytes) -> bool:
-        """Set ``value`` if the present one is ``expected`` (None: no such key); True if it was."""
+        """Set a key if its value is ``expected`` (None: missing). Return whether it was set."""
         condition = kv.IF_ABSENT if expected is None else kv.ALWAYS
-        fields = {"key": key, "value": value, "expected": expected, "condition": condition}
-        result = await self._write(kv.SET, **fields)
+        result = await self._write(
+            kv.SET, key=key, value=value, expected=expected, condition=condition
+        )
         return result.status != kv.MISMATCH
 
     async def change(self, kind: kv.Change.Kind, node: int = 0) -> None:
-        """Ask the leader for a change of members or of the leadership. Raises Refused."""
+        """Request a membership change or a leadership transfer."""
         request = kv.Change(kind=kind, node=node)
-        await self._ask("change", request.SerializeToString(), repeatable=False)
+        await self._call("change", request.SerializeToString(), retryable=False)
 
     async def stream_backup(self) -> AsyncIterator[bytes]:
-        """Yield the data of one moment in pieces, with all writes acknowledged before."""
-        result = await self._ask("backup", b"", repeatable=True)
+        """Yield the chunks of a consistent backup that has every write acknowledged so far."""
+        result = await self._call("backup", b"", retryable=True)
         yield result.value
         while result.more:
-            # The key of the node's copy, which hands out each piece once.
-            result = await self._ask("backup", result.pairs[0].key, repeatable=False)
+            token = result.pairs[0].key
+            # A retry would skip a chunk, because the node sends each only once.
+            result = await self._call("backup", token, retryable=False)
             yield result.value
 
     async def _write(self, operation: kv.Operation, **fields: Any) -> kv.Result:
         batch = kv.Batch()
         command = batch.commands.add(operation=operation, **fields)
-        async with self._writing:
+        async with self._write_lock:
             while True:
                 if not self.client_id:
-                    opened = await self._ask("write", _OPEN_SESSION, repeatable=True)
+                    opened = await self._call("write", _OPEN_SESSION, retryable=True)
                     self.client_id, self._sequence = opened.client, 0
                 self._sequence += 1
                 command.client, command.sequence = self.client_id, self._sequence
                 try:
-                    return await self._ask("write", batch.SerializeToString(), repeatable=True)
+                    return await self._call("write", batch.SerializeToString(), retryable=True)
                 except _NewSessionNeeded:
                     continue
 
-    async def _ask(self, method: str, body: bytes, repeatable: bool) -> kv.Result:
-        """Ask one node after the other until there is a result, with longer and longer pauses.
-
-        ``repeatable``: asking twice does no harm. If not, a lost answer is an error.
-        """
-        cluster = self._cluster
-        end = self._loop.time() + self._deadline
-        pause = _MIN_PAUSE_SECONDS
+    async def _call(self, method: str, body: bytes, retryable: bool) -> kv.Result:
+        """Send a request to one node after another until the leader has executed it."""
         timeout = ATTEMPT_SECONDS + len(body) / _MIN_BYTES_PER_SECOND
-        problem = ""
-        may_be_carried_out = False
-        while (left := end - self._loop.time()) > 0:
-            node = cluster.choose_node()
-            try:
-                result = await self._ask_node(node, method, body, timeout, left, problem)
-            except NotConnected as error:  # nothing was sent
-                problem = str(error)
-                cluster.mark_not_leader(node)
-            except CallFailed as error:  # no node would do it
-                raise Refused(str(error)) from None
-            except (RpcError, DecodeError) as error:  # there is no answer, but it may be done
-                cluster.mark_not_leader(node)
-                if not repeatable:
-                    raise OutcomeUnknown(str(error)) from None
-                may_be_carried_out = True
-                problem = str(error)
-                if isinstance(error, DeadlineExceeded):
-                    timeout *= 2
+        request = _Request(method, body, retryable, timeout)
+        deadline = self._loop.time() + self._deadline
+        backoff = Backoff()
+        while (seconds_left := deadline - self._loop.time()) > 0:
+            result = await self._attempt(request, seconds_left)
+            if result is not None:
+                return result
+            if request.was_redirected:
+                backoff = Backoff()
             else:
-                if result.status <= kv.MISMATCH:  # OK, NO_KEY or MISMATCH: the node leads
-                    cluster.leader = node
-                    return result
-                if result.status == kv.SESSION_EXPIRED:
-                    self.client_id = 0
-                    if may_be_carried_out:
-                        raise SessionExpired("the session is unknown to the cluster")
-                    raise _NewSessionNeeded
-                may_be_carried_out |= result.status == kv.UNKNOWN_OUTCOME
-                problem = self._why_ask_again(result, node, repeatable)
-                if result.status == kv.NOT_LEADER and cluster.leader is not None:
-                    pause = _MIN_PAUSE_SECONDS
-                    continue  # it has named the leader
-            await asyncio.sleep(min(pause * random.uniform(0.5, 1.0), left))
-            pause = min(pause * 2, _MAX_PAUSE_SECONDS)
-        problem = problem or "no node is connected"
-        raise DeadlinePassed(f"no result within {self._deadline:g} s: {problem}")
+                await backoff.sleep(seconds_left)
+        reason = request.last_error or "no node is connected"
+        raise DeadlinePassed(f"no result within {self._deadline:g} s: {reason}")
 
-    async def _ask_node(
-        self, node: int, method: str, body: bytes, timeout: float, left: float, problem: str
-    ) -> kv.Result:
-        """Ask one node, again if the last attempt had a ``problem``. ``left``: seconds for all."""
+    async def _attempt(self, request: _Request, seconds_left: float) -> kv.Result | None:
+        """Try the most promising node. Return None if the request should be retried."""
+        node = self._cluster.choose_node()
+        request.was_redirected = False
+        try:
+            result = await self._send(node, request, seconds_left)
+        except NotConnected as error:  # Nothing was sent.
+            self._cluster.mark_not_leader(node)
+            request.last_error = str(error)
+            return None
+        except CallFailed as error:  # The request itself is invalid.
+            raise Refused(str(error)) from None
+        except (RpcError, DecodeError) as error:  # It was sent, but the response is lost.
+            self._cluster.mark_not_leader(node)
+            if not request.is_retryable:
+                raise OutcomeUnknown(str(error)) from None
+            request.may_be_applied = True
+            request.last_error = str(error)
+            if isinstance(error, DeadlineExceeded):
+                request.timeout *= 2
+            return None
+        if result.status in _SERVED_STATUSES:
+            self._cluster.leader = node
+            return result
+        self._handle_error_status(node, request, result)
+        return None
+
+    async def _send(self, node: int, request: _Request, seconds_left: float) -> kv.Result:
         channel = self._cluster.channel(node)
-        if not channel.connected and not await channel.wait_connected(min(left, 0.1)):
+        connect_timeout = min(seconds_left, _CONNECT_SECONDS)
+        if not channel.connected and not await channel.wait_connected(connect_timeout):
             raise NotConnected(f"node {node} {channel.problem}")
-        if problem:
-            self.retried_at, self.retry_reason = time.monotonic(), problem
-        answer = channel.call(method, body, min(timeout, left))
+        if request.last_error:
+            self.retried_at, self.retry_reason = time.monotonic(), request.last_error
+        response = channel.call(request.method, request.body, min(request.timeout, seconds_left))
         self._last_channel, self.request_number = channel, channel.last_number
-        result = kv.Result.FromString(await answer)
+        result = kv.Result.FromString(await response)
         if result.HasField("leader") and result.leader not in self._cluster.nodes:
             await self._cluster.learn_address(result.leader, node)
         return result
 
-    def _why_ask_again(self, result: kv.Result, node: int, repeatable: bool) -> str:
-        """Return why ``node`` gave no result; raise an error if asking again is of no use."""
-        status = result.status
-        if status == kv.NOT_LEADER:
-            self._cluster.mark_not_leader(
-                node, result.leader if result.HasField("leader") else None
-            )
-            return f"node {node} does not lead"
-        if status == kv.OVERLOADED:
-            return f"node {node} is overloaded"
-        if status == kv.INVALID:
-            raise Refused(result.message)
-        self._cluster.mark_not_leader(node)
-        if status == kv.UNKNOWN_OUTCOME and not repeatable:
-            raise OutcomeUnknown(result.message)
-        if status in (kv.UNAVAILABLE, kv.UNKNOWN_OUTCOME):
-            return f"node {node}: {result.message}"
-        raise Refused(f"node {node} answered with unknown status {status}")
+    def _handle_error_status(self, node: int, request: _Request, result: kv.Result) -> None:
+        """Prepare the request for a retry, or raise an error if there must not be one."""
+        match result.status:
+            case kv.NOT_LEADER:
+                hint = result.leader if result.HasField("leader") else None
+                self._cluster.mark_not_leader(node, hint)
+                request.was_redirected = self._cluster.leader is not None
+                request.last_error = f"node {node} is not the leader"
+            case kv.OVERLOADED:
+                request.last_error = f"node {node} is overloaded"
+            case kv.UNAVAILABLE | kv.UNKNOWN_OUTCOME:
+                self._cluster.mark_not_leader(node)
+                request.last_error = f"node {node}: {result.message}"
+                if result.status == kv.UNKNOWN_OUTCOME:
+                    if not request.is_retryable:
+                        raise OutcomeUnknown(result.message)
+                    request.may_be_applied = True
+            case kv.SESSION_EXPIRED:
+                self.client_id = 0
+                if request.may_be_applied:
+                    raise SessionExpired("the session expired before the write was acknowledged")
+                raise _NewSessionNeeded
+            case kv.INVALID:
+                raise Refused(result.message)
+            case _:
+                self._cluster.mark_not_leader(node)
+                raise Refused(f"node {node} responded with unknown status {result.status}")
 
 
 class SyncClerk:
-    """A clerk for code without asyncio: it runs an event loop in a thread of its own."""
+    """A blocking `Clerk` for code without asyncio. It runs an event loop in its own thread."""
 
     def __init__(self, addresses: Mapping[int, NodeAddress], *, deadline: float = 10.0) -> None:
         self._loop = asyncio.new_event_loop()
@@ -322,29 +371,37 @@ class SyncClerk:
         self.close()
 
     def get(self, key: bytes) -> bytes | None:
+        """Return the value of a key. See `Clerk.get`."""
         return self._run(self._clerk.get(key))
 
     def scan(
         self, start: bytes = b"", end: bytes | None = None, limit: int = 0
     ) -> list[tuple[bytes, bytes]]:
+        """Return a range of pairs. See `Clerk.scan`."""
         return self._run(self._clerk.scan(start, end, limit))
 
     def put(self, key: bytes, value: bytes) -> None:
+        """Set the value of a key. See `Clerk.put`."""
         self._run(self._clerk.put(key, value))
 
     def append(self, key: bytes, value: bytes) -> int:
+        """Append to a value. See `Clerk.append`."""
         return self._run(self._clerk.append(key, value))
 
     def delete(self, key: bytes) -> bool:
+        """Delete a key. See `Clerk.delete`."""
         return self._run(self._clerk.delete(key))
 
     def increment(self, key: bytes, delta: int = 1) -> int:
+        """Add to an integer. See `Clerk.increment`."""
         return self._run(self._clerk.increment(key, delta))
 
     def compare_and_set(self, key: bytes, expected: bytes | None, value: bytes) -> bool:
+        """Set a key conditionally. See `Clerk.compare_and_set`."""
         return self._run(self._clerk.compare_and_set(key, expected, value))
 
     def close(self) -> None:
+        """Close the connections and stop the thread."""
         if self._thread.is_alive():
             self._run(self._cluster.close())
             self._loop.call_soon_threadsafe(self._loop.stop)

@@ -1,7 +1,6 @@
-"""Concurrent clients that read and write, and count what they do.
+"""A load generator: concurrent clients that read and write, and measure their latencies.
 
-The processes that run them are `stress.py` (until stopped) and `stress_worker.py` (a fixed number
-of operations).
+`stress` runs it until it is stopped, and `stress_worker` for a fixed number of operations.
 """
 
 from __future__ import annotations
@@ -23,6 +22,9 @@ from kvtop.workload.histogram import Histogram
 from kvtop.workload.tracing import MIN_STALL_SECONDS, Row, SlowestRows
 
 _DIFFERENT_VALUES = 64
+_ERROR_DELAY_SECONDS = 0.05
+"""Keeps the clients from spinning while the cluster rejects everything."""
+_KEY_FORMAT = b"key%010d"
 _MAX_SLEEP_SECONDS = 0.25
 """At a low rate, a waiting client still notices a new rate within this time."""
 ZIPF_EXPONENT = 0.99  # as YCSB's default (Cooper et al., 2010)
@@ -30,7 +32,7 @@ ZIPF_EXPONENT = 0.99  # as YCSB's default (Cooper et al., 2010)
 
 @dataclass(frozen=True, slots=True)
 class Mix:
-    """What the clients do. ``rate`` is operations a second of all of them; 0 is flat out."""
+    """A workload. ``reads`` and ``writes`` are relative weights."""
 
     clients: int
     reads: int
@@ -38,14 +40,17 @@ class Mix:
     value_size: int
     keys: int
     rate: float = 0.0
+    """The target of all clients together, in operations per second. 0 means unlimited."""
     operations: int | None = None
-    """Of each client; None: until cancelled."""
+    """The number of operations per client. None means until cancelled."""
     zipf: bool = False
-    """Whether some keys are asked for much more often than others."""
+    """Whether keys follow a Zipf distribution instead of a uniform one."""
 
 
 @dataclass(slots=True)
 class OperationCounts:
+    """The results of one interval. Failed operations count only as ``errors``."""
+
     reads: int = 0
     writes: int = 0
     errors: int = 0
@@ -53,10 +58,13 @@ class OperationCounts:
 
     @property
     def operations(self) -> int:
+        """The number of successful operations."""
         return self.reads + self.writes
 
 
 class Client(Protocol):
+    """What `Load` needs from a client. Failures are raised as `ClerkError`."""
+
     async def get(self, key: bytes) -> Any:
         """Read a key."""
 
@@ -83,10 +91,10 @@ class Schedule:
 
 
 class Load:
-    """Runs the clients of a mix until cancelled.
+    """Runs the clients of a `Mix`.
 
-    Flat out, a latency counts from the moment the operation began. With a rate it counts from the
-    moment it was due, so that a stalled cluster is not flattered by operations that never began.
+    With a target rate, latency is measured from when an operation was due, not from when it was
+    sent. Otherwise a stall would hide the operations that it delayed (coordinated omission).
     """
 
     def __init__(
@@ -96,7 +104,7 @@ class Load:
         on_error: Callable[[ClerkError], None],
         max_backlog: float = math.inf,
     ) -> None:
-        """``connect`` makes the client with this number, in the loop that runs it.
+        """``connect`` gets a client's number and creates it, inside the running event loop.
 
         After a stall, a client makes up for at most ``max_backlog`` seconds of missed operations.
         """
@@ -105,7 +113,7 @@ class Load:
         self._max_backlog = max_backlog
         self._schedules: dict[int, Schedule] = {}
         self.slowest: SlowestRows | None = None
-        """Gets the slowest operations, if the clients are clerks."""
+        """Set this to trace the slowest operations. It requires clients that are `Clerk`s."""
         self.counts = OperationCounts()
         self._connect = connect
         self._on_error = on_error
@@ -117,17 +125,19 @@ class Load:
         self._schedules.clear()
 
     def take_counts(self) -> OperationCounts:
+        """Return the results since the last call, and start a new interval."""
         counts, self.counts = self.counts, OperationCounts()
         return counts
 
     async def run(self) -> None:
+        """Run all clients until they have finished or are cancelled."""
         async with asyncio.TaskGroup() as group:
             for number in range(self.mix.clients):
                 group.create_task(self._run_client(number))
 
     async def _run_client(self, number: int) -> None:
         client = self._connect(number)
-        # Not the loop's time: uvloop's stands still for a millisecond.
+        # uvloop's own clock has a resolution of only one millisecond.
         mix, now = self.mix, time.monotonic
         draw = random.Random().random  # randrange costs five times as much
         read_share = mix.reads / (mix.reads + mix.writes)
@@ -148,15 +158,14 @@ class Load:
             except ClerkError as error:
                 self.counts.errors += 1
                 self._on_error(error)
-                # A cluster that refuses everything is not helped by a busy loop.
-                await asyncio.sleep(0.05)
+                await asyncio.sleep(_ERROR_DELAY_SECONDS)
                 continue
             counts = self.counts
             ended = now()
             latency = ended - due
             counts.latency.add(latency)
             if self.slowest is not None and latency > self.slowest.threshold:
-                self.slowest.add(latency, _row(client, due, started, ended, not is_read))
+                self.slowest.add(latency, _trace_row(client, due, started, ended, not is_read))
             if is_read:
                 counts.reads += 1
             else:
@@ -187,25 +196,26 @@ def split_evenly(clients: int, max_processes: int) -> list[int]:
     return [len(range(first, clients, processes)) for first in range(processes)]
 
 
-def _row(clerk: Any, due: float, started: float, ended: float, write: bool) -> Row:
-    """Make the record of a slow operation: the fields of ``ClientRequest``."""
-    sent, problem = due, ""
-    if clerk.retried_at > due:  # this operation, or the one before, for which it had to wait
-        sent, problem = clerk.retried_at, clerk.retry_reason
+def _trace_row(clerk: Any, due: float, started: float, ended: float, is_write: bool) -> Row:
+    """Return the fields of a `ClientRequest` for a slow operation."""
+    sent, retry_reason = due, ""
+    if clerk.retried_at > due:  # This operation was retried, or the one that delayed it was.
+        sent, retry_reason = clerk.retried_at, clerk.retry_reason
     elif started - due > MIN_STALL_SECONDS:
         sent = started
-    return due, ended, write, clerk.port, clerk.request_number, sent, problem
+    return due, ended, is_write, clerk.port, clerk.request_number, sent, retry_reason
 
 
 def key_chooser(keys: int, zipf: bool) -> Callable[[], bytes]:
+    """Return a function that draws one of ``keys`` different keys at random."""
     draw = random.Random().random  # randrange costs five times as much
     if not zipf:
-        return lambda: b"key%010d" % int(draw() * keys)
-    shares = _cumulated(keys)
-    total = shares[-1]
-    return lambda: b"key%010d" % bisect_right(shares, draw() * total)
+        return lambda: _KEY_FORMAT % int(draw() * keys)
+    weights = _cumulative_zipf_weights(keys)
+    total = weights[-1]
+    return lambda: _KEY_FORMAT % bisect_right(weights, draw() * total)
 
 
 @lru_cache(maxsize=1)
-def _cumulated(keys: int) -> list[float]:
+def _cumulative_zipf_weights(keys: int) -> list[float]:
     return list(accumulate(1.0 / rank**ZIPF_EXPONENT for rank in range(1, keys + 1)))

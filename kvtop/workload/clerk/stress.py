@@ -1,18 +1,14 @@
-"""The process of stress clients: ``python -m kvtop.workload.clerk.stress JSON``.
+"""A process of stress clients that runs until it is stopped: ``python -m ...clerk.stress TASK``.
 
-The supervisor starts it, and `supervisor/plan.py` writes the JSON: addresses and the load.
-
-Every interval it prints one JSON object: ``{"event": "interval", "time", "interval",
-"operations", "errors", "reads", "writes", "clients", "target_rate", "latency": histogram}``.
-Intervals end at multiples of their length on CLOCK_MONOTONIC, so that several processes can be
-added up. The supervisor changes the target rate through standard input.
+The supervisor starts it with the JSON task from `plan.client_commands`, and changes its target rate
+through standard input. After each interval it prints one JSON object (see `_report`). Intervals end
+at multiples of their length on CLOCK_MONOTONIC, so the results of several processes can be summed.
 """
 
 from __future__ import annotations
 
 import asyncio
 import json
-import random
 import signal
 import sys
 import time
@@ -25,6 +21,7 @@ from kvtop.util.async_tasks import cancel
 from kvtop.util.http_client import HttpConnection, HttpError
 from kvtop.workload.clerk.clerk import (
     ATTEMPT_SECONDS,
+    Backoff,
     Clerk,
     ClerkError,
     Cluster,
@@ -39,18 +36,22 @@ from kvtop.workload.supervisor.control import listen_for_commands
 from kvtop.workload.supervisor.protocol import Command, SetLoad
 from kvtop.workload.tracing import Tracer, write_trace
 
-_MIN_PAUSE_SECONDS, _MAX_PAUSE_SECONDS = 0.01, 0.3
-_TICK_SECONDS, _DEADLINE_SECONDS = 0.1, 5.0
+_TRACER_TICK_SECONDS = 0.1
+_DEADLINE_SECONDS = 5.0
+_ERROR_LOG_SECONDS = 1.0
+"""At most one error is logged in this time, because a broken cluster causes thousands."""
+_TIMER_SLACK_SECONDS = 0.001
+"""The event loop's timers can fire this much too early."""
 MAX_BACKLOG_SECONDS = 0.1
 """Short stalls are made up for, so that the target rate is met. After an outage, the burst adds at
 most a fifth to one half-second interval."""
 
 
 class EtcdClient:
-    """A client of etcd that asks one member until that fails, then the next.
+    """An etcd client that uses one member until a request fails, and then the next.
 
-    Client N begins at member N, so the members share the clients; followers pass writes on to the
-    leader. A write that got no answer is sent again, which makes no difference to a ``put``.
+    Client N starts at member N, which spreads the clients. Followers forward writes to the leader.
+    A request without a response is retried, which is harmless because puts are idempotent here.
     """
 
     def __init__(self, members: Sequence[NodeAddress], number: int) -> None:
@@ -59,9 +60,11 @@ class EtcdClient:
         self._connection = self._connect()
 
     async def get(self, key: bytes) -> None:
+        """Read a key."""
         await self._retry(lambda connection: api.get(connection, key, ATTEMPT_SECONDS))
 
     async def put(self, key: bytes, value: bytes) -> None:
+        """Write a key."""
         await self._retry(lambda connection: api.put(connection, key, value, ATTEMPT_SECONDS))
 
     def _connect(self) -> HttpConnection:
@@ -70,8 +73,8 @@ class EtcdClient:
 
     async def _retry(self, send: Callable[[HttpConnection], Awaitable[None]]) -> None:
         loop = asyncio.get_running_loop()
-        end = loop.time() + _DEADLINE_SECONDS
-        pause = _MIN_PAUSE_SECONDS
+        deadline = loop.time() + _DEADLINE_SECONDS
+        backoff = Backoff()
         while True:
             try:
                 await send(self._connection)
@@ -82,11 +85,10 @@ class EtcdClient:
                 self._connection.close()
                 self._member = (self._member + 1) % len(self._members)
                 self._connection = self._connect()
-                if loop.time() + pause >= end:
-                    text = f"no result within {_DEADLINE_SECONDS:g} s: {error}"
-                    raise DeadlinePassed(text) from None
-            await asyncio.sleep(pause * random.uniform(0.5, 1.0))
-            pause = min(2 * pause, _MAX_PAUSE_SECONDS)
+                if loop.time() + backoff.seconds >= deadline:
+                    message = f"no result within {_DEADLINE_SECONDS:g} s: {error}"
+                    raise DeadlinePassed(message) from None
+            await backoff.sleep()
 
 
 class TargetRate:
@@ -98,6 +100,7 @@ class TargetRate:
         self._share = load.mix.clients / total_clients
 
     def apply(self, command: Command) -> None:
+        """Change the rate if the supervisor's command asks for that."""
         if isinstance(command, SetLoad):
             self.total = command.rate
             self._load.set_rate(command.rate * self._share)
@@ -115,7 +118,7 @@ async def _run(task: dict[str, Any]) -> None:
             return EtcdClient(members, number)
         return Clerk(cluster, deadline=_DEADLINE_SECONDS)
 
-    load = Load(Mix(**task["mix"]), connect, _log_error, MAX_BACKLOG_SECONDS)
+    load = Load(Mix(**task["mix"]), connect, _ErrorLog().write, MAX_BACKLOG_SECONDS)
     target = TargetRate(load, task["total_clients"])
     target.apply(SetLoad(task["total_rate"]))
     listen_for_commands(target.apply)
@@ -133,7 +136,8 @@ async def _run(task: dict[str, Any]) -> None:
 def _tick(tracer: Tracer, due: float) -> None:
     now = time.monotonic()
     tracer.tick(due, now)
-    asyncio.get_running_loop().call_later(_TICK_SECONDS, _tick, tracer, now + _TICK_SECONDS)
+    next_due = now + _TRACER_TICK_SECONDS
+    asyncio.get_running_loop().call_later(_TRACER_TICK_SECONDS, _tick, tracer, next_due)
 
 
 def next_interval_end(last_end: float, now: float, interval: float) -> float:
@@ -146,14 +150,13 @@ async def _report(load: Load, target: TargetRate, interval: float) -> None:
     due = ended - ended % interval
     while True:
         due = next_interval_end(due, time.monotonic(), interval)
-        # The loop's timers may fire up to a millisecond early.
-        await asyncio.sleep(max(0.0, due - time.monotonic()) + 0.001)
-        before, ended = ended, time.monotonic()
+        await asyncio.sleep(max(0.0, due - time.monotonic()) + _TIMER_SLACK_SECONDS)
+        began, ended = ended, time.monotonic()
         counts = load.take_counts()
         line = {
             "event": "interval",
             "time": ended,
-            "interval": ended - before,
+            "interval": ended - began,
             "operations": counts.operations,
             "errors": counts.errors,
             "reads": counts.reads,
@@ -166,19 +169,21 @@ async def _report(load: Load, target: TargetRate, interval: float) -> None:
         sys.stdout.flush()
 
 
-_last_error = 0.0
+class _ErrorLog:
+    """Logs failed operations at a limited rate."""
 
+    def __init__(self) -> None:
+        self._last_written = 0.0
 
-def _log_error(error: ClerkError) -> None:
-    """At most one line a second: a broken cluster fails thousands of operations."""
-    global _last_error
-    now = time.monotonic()
-    if now - _last_error >= 1.0:
-        _last_error = now
-        print(f"WARNING: {error}", file=sys.stderr, flush=True)
+    def write(self, error: ClerkError) -> None:
+        now = time.monotonic()
+        if now - self._last_written >= _ERROR_LOG_SECONDS:
+            self._last_written = now
+            print(f"WARNING: {error}", file=sys.stderr, flush=True)
 
 
 def main() -> int:
+    """Run the clients until SIGTERM or SIGINT, and return the exit code."""
     task = json.loads(sys.argv[1])
     die_with_parent(task["parent"])
     uvloop.run(_run(task))

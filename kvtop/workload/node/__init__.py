@@ -1,1 +1,1 @@
-"""The process of one node: state machine, clients' requests, RESP."""
+"""The process of one node: it connects Raft, storage and the state machine to the network."""

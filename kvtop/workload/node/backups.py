@@ -1,4 +1,4 @@
-"""Serves backups: copies of the state, which clients fetch piece by piece."""
+"""Serves backups: a consistent copy of the state machine, which a client fetches in chunks."""
 
 from __future__ import annotations
 
@@ -8,70 +8,79 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from kvtop.workload.node.kvserver import KvServer
-from kvtop.workload.rpc.kv_pb2 import INVALID, OK, Result
+from kvtop.workload.node.pending import error_result
+from kvtop.workload.rpc import kv_pb2 as kv
 from kvtop.workload.rpc.provider import Call
 
 CHUNK_BYTES = 1 << 20
 MAX_OPEN_BACKUPS = 4
 MAX_IDLE_SECONDS = 60.0
-"""Then a copy that nobody fetches is forgotten: it keeps old values in memory."""
+"""An abandoned backup is dropped after this time, because it keeps old values in memory."""
+_TOKEN_BYTES = 8
 
 
 @dataclass(slots=True)
-class _Copy:
-    pieces: Iterator[bytes]
-    timer: asyncio.TimerHandle
-    rest: memoryview
-    """The part of the last piece that is not fetched yet."""
+class _OpenBackup:
+    source: Iterator[bytes]
+    expiry_timer: asyncio.TimerHandle
+    unread: memoryview
+    """What is left of the last item from ``source``."""
 
-    def take(self, size: int) -> bytes:
-        """Return the next bytes; fewer at the end."""
+    def read(self, size: int) -> bytes:
+        """Return the next ``size`` bytes, or fewer at the end."""
         parts: list[memoryview] = []
         while size:
-            if not self.rest:
-                piece = next(self.pieces, None)
-                if piece is None:
+            if not self.unread:
+                data = next(self.source, None)
+                if data is None:
                     break
-                self.rest = memoryview(piece)
-            parts.append(self.rest[:size])
-            self.rest = self.rest[size:]
-            size -= len(parts[-1])
+                self.unread = memoryview(data)
+            part, self.unread = self.unread[:size], self.unread[size:]
+            parts.append(part)
+            size -= len(part)
         return b"".join(parts)
 
 
 class Backups:
+    """The handler of the "backup" RPC.
+
+    An empty request starts a backup. Each response holds a chunk in ``value`` and a token in
+    ``pairs[0].key``. While ``more`` is set, a request with that token fetches the next chunk.
+    """
+
     def __init__(self, server: KvServer) -> None:
         self._server = server
-        self._copies: dict[bytes, _Copy] = {}
+        self._open: dict[bytes, _OpenBackup] = {}
+        """By token, least recently used first."""
 
     def serve(self, call: Call) -> None:
-        """Answer a call: an empty body begins a backup, the key of its answer fetches the next."""
+        """Start a backup or continue one."""
         if call.body:
-            call.reply(self._next_piece(call.body))
+            call.reply(self._next_chunk(call.body))
         else:
-            self._server.read(self._begin, call.connection, call.reply, call.reply)
+            # A linearizable read, so that the backup has every acknowledged write.
+            self._server.read(self._start, call.connection, call.reply, call.reply)
 
-    def _begin(self, max_bytes: int) -> bytes:
-        key = os.urandom(8)
-        if len(self._copies) >= MAX_OPEN_BACKUPS:
-            self._copies.pop(next(iter(self._copies))).timer.cancel()
-        pieces = self._server.machine.snapshot_chunks()
-        self._copies[key] = _Copy(pieces, self._forget_later(key), memoryview(b""))
-        return self._next_piece(key)
+    def _start(self, max_bytes: int) -> bytes:
+        if len(self._open) >= MAX_OPEN_BACKUPS:
+            self._open.pop(next(iter(self._open))).expiry_timer.cancel()
+        token = os.urandom(_TOKEN_BYTES)
+        source = self._server.machine.snapshot_chunks()
+        self._open[token] = _OpenBackup(source, self._expire_later(token), memoryview(b""))
+        return self._next_chunk(token)
 
-    def _forget_later(self, key: bytes) -> asyncio.TimerHandle:
-        return asyncio.get_running_loop().call_later(MAX_IDLE_SECONDS, self._copies.pop, key, None)
+    def _expire_later(self, token: bytes) -> asyncio.TimerHandle:
+        return asyncio.get_running_loop().call_later(MAX_IDLE_SECONDS, self._open.pop, token, None)
 
-    def _next_piece(self, key: bytes) -> bytes:
-        copy = self._copies.pop(key, None)
-        if copy is None:
-            return Result(status=INVALID, message="begin the backup again").SerializeToString()
-        copy.timer.cancel()
-        value = copy.take(CHUNK_BYTES)
-        more = len(value) == CHUNK_BYTES
-        if more:
-            copy.timer = self._forget_later(key)
-            self._copies[key] = copy
-        result = Result(status=OK, value=value, more=more)
-        result.pairs.add(key=key)
+    def _next_chunk(self, token: bytes) -> bytes:
+        backup = self._open.pop(token, None)
+        if backup is None:
+            return error_result(kv.INVALID, "this backup has expired: start it again")
+        backup.expiry_timer.cancel()
+        chunk = backup.read(CHUNK_BYTES)
+        has_more = len(chunk) == CHUNK_BYTES
+        if has_more:
+            backup.expiry_timer = self._expire_later(token)
+            self._open[token] = backup
+        result = kv.Result(status=kv.OK, value=chunk, more=has_more, pairs=[kv.Pair(key=token)])
         return result.SerializeToString()

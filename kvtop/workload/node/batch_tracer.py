@@ -1,60 +1,84 @@
-"""Measures how long the leader takes for the requests of one turn of its loop (``--trace``)."""
+"""Times the leader's batches of requests, from their proposal to their responses (``--trace``)."""
 
 from __future__ import annotations
 
 import time
 from collections import deque
 from collections.abc import Sequence
-from typing import Any
+from typing import NamedTuple
 
+from kvtop.workload.node.pending import PendingRead, Proposal
 from kvtop.workload.rpc.provider import Call
 from kvtop.workload.status import node_name
 from kvtop.workload.tracing import SLOW_SECONDS, Tracer
 
-Requests = Sequence[tuple[Any, ...]]
-"""Proposals or pending reads; the last item of each is the function that answers it."""
+Requests = Sequence[Proposal] | Sequence[PendingRead]
+
+
+class _Batch(NamedTuple):
+    number: int
+    started_at: float
+    requests: Requests
+
+
+class OpenBatches:
+    """The batches of one kind, writes or reads, that are waiting for a quorum.
+
+    A batch of writes is numbered by its last log index, and a batch of reads by its round.
+    """
+
+    def __init__(self, tracer: Tracer, is_write: bool) -> None:
+        self._tracer = tracer
+        self._is_write = is_write
+        self._batches: deque[_Batch] = deque()
+
+    def start(self, number: int, requests: Requests) -> None:
+        """Record that a batch was just passed to the Raft core."""
+        self._batches.append(_Batch(number, time.monotonic(), requests))
+
+    def finish(self, number: int, quorum_at: float, now: float, last_node: int) -> None:
+        """Finish the batches up to ``number``, whose quorum ``last_node`` completed."""
+        tracer = self._tracer
+        while self._batches and self._batches[0].number <= number:
+            _, started_at, requests = self._batches.popleft()
+            arrived_at = started_at
+            if started_at - tracer.stall_ended < SLOW_SECONDS:
+                # The requests may have been waiting in their sockets for the whole stall.
+                arrived_at = min(started_at, tracer.stall_began)
+            if now - arrived_at > tracer.slowest.threshold:
+                calls = _call_ranges(requests)
+                row = (started_at, quorum_at, now, node_name(last_node), self._is_write, calls)
+                tracer.slowest.add(now - arrived_at, row)
+
+    def clear(self) -> None:
+        """Discard all open batches."""
+        self._batches.clear()
 
 
 class BatchTracer:
-    """The turns that wait for a majority, with the time when the leader took their requests.
-
-    Writes have a number, the index of their last log entry, and reads the number of their round.
-    """
+    """Reports the slowest batches of writes and reads to a `Tracer`."""
 
     def __init__(self, tracer: Tracer) -> None:
         self.tracer = tracer
-        self._writes: deque[tuple[int, float, Requests]] = deque()
-        self._reads: deque[tuple[int, float, Requests]] = deque()
+        self.writes = OpenBatches(tracer, is_write=True)
+        self.reads = OpenBatches(tracer, is_write=False)
 
-    def take(self, write: bool, number: int, requests: Requests) -> None:
-        (self._writes if write else self._reads).append((number, time.monotonic(), requests))
-
-    def answered(self, write: bool, number: int, agreed: float, now: float, by: int) -> None:
-        """Record the turns up to ``number``: node ``by`` completed their majority at ``agreed``."""
-        tracer = self.tracer
-        waiting = self._writes if write else self._reads
-        while waiting and waiting[0][0] <= number:
-            _, taken, requests = waiting.popleft()
-            began = taken
-            if taken - tracer.held_until < SLOW_SECONDS:
-                # What arrived while the loop was held has waited since then.
-                began = min(taken, tracer.held_since)
-            if now - began > tracer.slowest.threshold:
-                row = (taken, agreed, now, node_name(by), write, _numbers(requests))
-                tracer.slowest.add(now - began, row)
-
-    def forget(self) -> None:
-        """Forget all turns, because this node does not lead any more."""
-        self._writes.clear()
-        self._reads.clear()
+    def clear(self) -> None:
+        """Discard all open batches, because this node is no longer the leader."""
+        self.writes.clear()
+        self.reads.clear()
 
 
-def _numbers(requests: Requests) -> tuple[tuple[int, int, int], ...]:
-    """Return each client's port with the numbers of its first and last call."""
-    numbers_by_port: dict[int, tuple[int, int]] = {}
+def _call_ranges(requests: Requests) -> tuple[tuple[int, int, int], ...]:
+    """Return (client port, first call number, last call number) for each connection.
+
+    With these, the analysis joins a batch to the slow requests that the clients recorded.
+    """
+    ranges: dict[int, tuple[int, int]] = {}
     for request in requests:
-        call = getattr(request[-1], "__self__", None)  # the last item of most is ``Call.reply``
+        # For an RPC request, respond is the bound method Call.reply. RESP requests have no number.
+        call = getattr(request.respond, "__self__", None)
         if isinstance(call, Call):
-            first, _ = numbers_by_port.get(call.port, (call.number, 0))
-            numbers_by_port[call.port] = first, call.number + len(call.bodies) - 1
-    return tuple((port, *numbers) for port, numbers in numbers_by_port.items())
+            first, _ = ranges.get(call.port, (call.number, 0))
+            ranges[call.port] = first, call.number + len(call.bodies) - 1
+    return tuple((port, first, last) for port, (first, last) in ranges.items())

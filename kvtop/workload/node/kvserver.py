@@ -1,11 +1,16 @@
-"""One replica: connects the Raft core with its disk, the other nodes and the state machine.
+"""One replica: connects the Raft core to the disk, the peers and the state machine.
 
-`main.Node` makes it; clients reach it through `service.py` and `resp_commands.py`.
+Clients reach it through `service.KvService` and `resp.commands.RespCommands`.
 
-Writes wait for the end of this turn of the event loop. Then all are proposed together, as few
-entries of the log, which go to the other nodes and to the disk. Once a majority has an entry on
-disk, it is committed: each node applies it, and the leader answers its clients. A read makes no
-entry: it waits until a majority has confirmed that this node still leads.
+Requests are queued until the end of the current event-loop iteration, and then processed as one
+batch (`KvServer._process_batch`):
+
+- Writes are proposed together, in as few log entries as possible. Once an entry is committed, every
+  node applies it, and the leader responds to its clients.
+- Reads share one ReadIndex round, and are served once a quorum has confirmed the leadership.
+
+The event loop also sends heartbeats, so no step may block it for long. Most limits in this module
+exist for that reason.
 """
 
 from __future__ import annotations
@@ -19,7 +24,6 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from itertools import accumulate
 from pathlib import Path
 
 from kvtop.workload.node.batch_tracer import BatchTracer
@@ -32,13 +36,17 @@ from kvtop.workload.node.limits import (
     rejection_reason,
 )
 from kvtop.workload.node.pending import (
+    OK,
     PendingRead,
     PendingReads,
     PendingWrites,
     Proposal,
+    ProposalQueue,
     Read,
     Respond,
     ResponseBufferFull,
+    error_result,
+    group_into_entries,
     not_leader,
 )
 from kvtop.workload.node.state_machine import StateMachine
@@ -68,132 +76,134 @@ from kvtop.workload.storage.directory import REPLACE_NODE_HINT, Identity, load_o
 from kvtop.workload.storage.disk import Disk, DiskCallbacks, StorageFailed
 from kvtop.workload.storage.persister import Persister, Recovered
 from kvtop.workload.storage.wal import SEGMENT_SIZE
-from kvtop.workload.tracing import MIN_STALL_SECONDS, Tracer
+from kvtop.workload.tracing import Cause, Tracer
 
 MAX_PENDING = 50_000
-"""So many writes may wait, and so many reads; more are refused as OVERLOADED."""
+"""Pending writes, and separately pending reads. Further requests get OVERLOADED."""
 MAX_PENDING_WRITE_BYTES = 128 << 20
-MAX_BYTES_PROPOSED_AT_ONCE = 1 << 20
-"""The write that exceeds this is the last of its turn."""
-MAX_COMMANDS_OF_ENTRY = 2_000
-"""An entry has to be applied in one turn of the loop."""
-TURN_SECONDS = 0.02
-"""After this time of applying entries and answering reads, the loop does other things first."""
-_SECONDS_DEAF_AFTER_LATE_MESSAGE = 1.0
+BATCH_SECONDS = 0.02
+"""After applying entries and serving reads for this long, a batch yields to the event loop."""
+
+_MAX_KEPT_ENTRIES = 10_000
+_STALE_MESSAGE_GRACE_SECONDS = 1.0
+_CLUSTER_ID_BYTES = 7  # fits a signed 64-bit integer
+_OVERLOADED = error_result(kv.OVERLOADED)
 
 
 @dataclass(frozen=True, slots=True)
 class Options:
+    """The configuration of one replica."""
+
     id: int
     peers: dict[int, NodeAddress]
+    """The addresses of all known nodes, including this one."""
     voters: tuple[int, ...]
-    """Of a new cluster; empty for a node that joins one."""
+    """The initial voters of a new cluster. Empty for a node that joins a running one."""
     directory: Path
     cluster: int = 0
     tick: float = 0.01
-    """Seconds."""
+    """Seconds per Raft tick."""
     election_ticks: int = 25
     heartbeat_ticks: int = 4
     snapshot_entries: int = 100_000
-    """Entries between two snapshots."""
+    """A snapshot is due after this many entries, or after ``snapshot_bytes`` of log."""
     segment_size: int = SEGMENT_SIZE
     snapshot_bytes: int = 64 << 20
-    """Log bytes between two snapshots."""
     force_new_cluster: bool = False
+    """Continue as the only member. See `Raft.forget_other_members`."""
     skip_entry: int = 0
-    """Index of an entry that cannot be applied."""
+    """The index of an entry that must not be applied, or 0. See `ApplyFailed`."""
 
 
 class ApplyFailed(Exception):
-    """A committed entry cannot be applied; the text says which one, and how to go on."""
+    """Applying a committed entry raised an exception. All replicas will probably fail alike."""
 
     def __init__(self, index: int, data: bytes, error: Exception) -> None:
         super().__init__(
-            f"entry {index} of the log ({len(data):,} bytes) cannot be applied: {error!r}. Start it"
-            f" again. If all nodes fail so, add --skip-entry {index}: only this command is lost."
+            f"log entry {index} ({len(data):,} bytes) cannot be applied: {error!r}. Restart this "
+            f"node. If all nodes fail here, add --skip-entry {index}: only that entry is lost."
         )
 
 
 class KvServer:
-    """One replica. All methods are called in its loop's thread."""
+    """One replica. Create and use it only in the thread of its event loop."""
 
     def __init__(self, options: Options, on_change: Callable[[], None]) -> None:
-        """``on_change`` is called after role, term, leader, readiness or failure changed.
+        """Recover the data directory.
 
-        Raises DirectoryInUse, DamagedLog, DamagedSnapshot, OSError, ValueError.
+        ``on_change`` is called after the role, term, leader, ``serving`` or an error state has
+        changed. Raises DirectoryInUse, DamagedLog, DamagedSnapshot, OSError, ValueError.
         """
-        self.machine = StateMachine()
-        self.persister = Persister(options.directory, options.segment_size)
-        identity = Identity(options.id, options.cluster, options.voters)
-        saved = load_or_save_identity(options.directory, identity)
-        self.recovered = self._recover()
-        if saved != identity and saved.voters and self.recovered.is_empty:
-            # It never took part in the cluster that it was first started for.
-            saved = load_or_save_identity(options.directory, identity, replace=True)
-        self.options = replace(options, cluster=saved.cluster, voters=saved.voters)
-        self.raft = self._build_raft()
-        if options.force_new_cluster and self.raft.configuration.members != {options.id}:
-            # The others may come back. With another number, nobody takes them for members.
-            number = int.from_bytes(os.urandom(7), "big")
-            saved = replace(saved, cluster=number, replaces=saved.cluster)
-            load_or_save_identity(options.directory, saved, replace=True)
-            self.options = replace(self.options, cluster=number)
-        options = self.options
         self.on_change = on_change
         self.failure = ""
+        """Why this node has stopped serving for good, or "". Only a restart clears it."""
         self.serving = False
-        """Whether this node leads and has committed an entry of its term."""
+        """Whether this node is the leader and has applied an entry of its own term."""
+        self._loop = asyncio.get_running_loop()
+
+        self.machine = StateMachine()
+        self.persister = Persister(options.directory, options.segment_size)
+        identity = self._recover(options)
+        self.raft = self._create_raft(options, identity.voters)
+        if options.force_new_cluster and self.raft.configuration.members != {options.id}:
+            identity = _start_new_cluster_identity(options.directory, identity)
+        self.options = replace(options, cluster=identity.cluster, voters=identity.voters)
+
+        codec = EntryCodec()
+        self.messages = MessageCodec(identity.cluster, codec)
+        announcement = members(identity.cluster, {options.id: options.peers[options.id]})
+        announcement.replaces = identity.replaces
+        self.peers = Peers(options.id, options.peers, announcement, self.messages)
+        callbacks = DiskCallbacks(
+            on_durable=self._on_durable,
+            send=self._send_all,
+            on_snapshot_saved=self.raft.compact,
+            on_failure=self._fail,
+            on_full_changed=self._on_disk_full_changed,
+        )
+        self.disk = Disk(self.persister, codec, callbacks)
+
+        # A write moves from _proposals to writes, and is answered when its entry is applied.
+        self._proposals = ProposalQueue()
+        self.writes = PendingWrites()
+        self.reads = PendingReads(self._schedule_batch)
+        self._entries_to_apply: deque[Entry] = deque()
+        self._is_batch_scheduled = False
+        self._batch_deadline = 0.0
+        self._tick_timer: asyncio.TimerHandle | None = None
+        self._next_tick_at = 0.0
+        self._ignore_messages_until = 0.0
+        self._soft_state = SoftState(RaftRole.FOLLOWER, None, self.raft.term)
+
+        # Statistics
+        self.requests = 0
         self.elections = 0
         self.leader_changes = 0
         self.elected_at: float | None = None
-        """When this node became leader; None while it is not."""
-        self.requests = 0
-        self._loop = asyncio.get_running_loop()
-        self._codec = EntryCodec()
-        self.messages = MessageCodec(options.cluster, self._codec)
-        introduction = members(options.cluster, {options.id: options.peers[options.id]})
-        introduction.replaces = saved.replaces
-        self.peers = Peers(options.id, options.peers, introduction, self.messages)
-        # Requests on their way.
-        self.writes = PendingWrites()
-        self.reads = PendingReads(self._schedule_turn)
-        self._turns: BatchTracer | None = None
-        self._proposals: list[Proposal] = []
-        """Writes that wait for the end of this turn."""
-        self._proposed_bytes = 0
-        self._committed: deque[Entry] = deque()
-        """Entries that are yet to be applied."""
-        self._turn_ends_at = 0.0
-        self._turn_scheduled = False
-        self._tick_timer: asyncio.TimerHandle | None = None
-        self._next_tick_at = 0.0
-        self._deaf_until = 0.0
-        """A node that joins ignores messages for the lost node whose place it takes."""
+        """When this node became leader, or None if it is not the leader."""
         self._leaderless_since = time.monotonic()
-        outcomes = DiskCallbacks(
-            self._durable, self._send_all, self.raft.compact, self._fail, self._troubled
-        )
-        self.disk = Disk(self.persister, self._codec, outcomes)
-        self._soft_state = SoftState(RaftRole.FOLLOWER, None, self.raft.term)
+        self._batch_tracer: BatchTracer | None = None
 
     def start(self) -> None:
+        """Connect to the peers and start the Raft clock."""
         self.disk.start()
         self.peers.start()
         if self.options.force_new_cluster:
             self.raft.forget_other_members()
         self._next_tick_at = self._loop.time()
         if self.raft.term == 0:
-            # The cluster never ran, so there is no leader to wait for: half a timeout is enough.
+            # A new cluster has no leader to wait for, so skip half of the first timeout.
             for _ in range(self.options.election_ticks // 2):
                 self.raft.tick()
         self._tick()
 
     def trace(self, tracer: Tracer) -> None:
-        """Keep what slows requests down; call it after ``start``."""
-        self._turns = BatchTracer(tracer)
+        """Report slow batches and stalls to ``tracer`` from now on. Call this after `start`."""
+        self._batch_tracer = BatchTracer(tracer)
         self.persister.trace(tracer)
 
     async def stop(self) -> None:
+        """Fail all pending requests, finish the disk writes and disconnect."""
         if self._tick_timer is not None:
             self._tick_timer.cancel()
         self.on_change = lambda: None
@@ -201,396 +211,452 @@ class KvServer:
         self.disk.stop()
         self.peers.close()
 
-    # --- requests ------------------------------------------------------------------------------
+    # --- requests from clients -----------------------------------------------------------------
 
     def write(
         self, data: bytes, commands: Sequence[kv.Command], respond: Callable[..., None]
     ) -> None:
-        """Replicate one command, or several that may share an entry.
+        """Replicate one command, or several for which `may_share_entry` holds.
 
-        ``data`` has them as a serialised ``Batch``. Once they are applied, ``respond`` is called
-        with a serialised ``Result`` for each.
+        ``data`` is the commands as a serialized ``kv.Batch``. ``respond`` is called exactly once,
+        with one serialized ``kv.Result`` per command.
         """
         self.requests += len(commands)
-        is_full = (
-            self.writes.count + len(self._proposals) >= MAX_PENDING
-            or self.writes.size + self._proposed_bytes >= MAX_PENDING_WRITE_BYTES
-        )
-        is_short = len(data) <= MAX_SHARED_WRITE_BYTES
-        shares_entry = len(commands) > 1 or (is_short and may_share_entry(commands[0]))
+        is_small = len(data) <= MAX_SHARED_WRITE_BYTES
+        shares_entry = len(commands) > 1 or (is_small and may_share_entry(commands[0]))
         proposal = Proposal(data, commands, shares_entry, respond)
-        if is_full or self.failure or self.disk.full_reason:
-            self._refuse(is_full, proposal.answer, self.disk.full_reason)
-            return
-        if not shares_entry and (reason := rejection_reason(commands[0], len(data))):
-            respond(kv.Result(status=kv.INVALID, message=reason).SerializeToString())
-            return
-        self._proposals.append(proposal)
-        self._proposed_bytes += len(data)
-        self._schedule_turn()
+        if problem := self.failure or self.disk.full_reason:
+            proposal.respond_to_all(error_result(kv.UNAVAILABLE, problem))
+        elif self._has_too_many_writes():
+            proposal.respond_to_all(_OVERLOADED)
+        elif not shares_entry and (reason := rejection_reason(commands[0], len(data))):
+            respond(error_result(kv.INVALID, reason))
+        else:
+            self._proposals.append(proposal)
+            self._schedule_batch()
 
     def read(self, read: Read, client: FlowControlled, respond: Respond, fail: Respond) -> None:
-        """Call ``respond`` with the result of ``read`` once that sees every acknowledged write.
+        """Run ``read`` once the state machine reflects every acknowledged write.
 
-        If this node cannot say, ``fail`` is called with a serialised ``Result`` instead.
+        ``respond`` gets what ``read`` returns. If this node cannot serve the read, ``fail`` gets a
+        serialized ``kv.Result`` instead.
         """
         self.requests += 1
-        if self._refuse(self.reads.count >= MAX_PENDING, fail):
-            return
-        if self.raft.role is not RaftRole.LEADER:
+        if self.failure:
+            fail(error_result(kv.UNAVAILABLE, self.failure))
+        elif self.reads.count >= MAX_PENDING:
+            fail(_OVERLOADED)
+        elif self.raft.role is not RaftRole.LEADER:
             fail(not_leader(self.raft.leader))
-            return
-        self.reads.gather(PendingRead(read, client, respond, fail))
-        self._schedule_turn()
+        else:
+            self.reads.add(PendingRead(read, client, respond, fail))
+            self._schedule_batch()
 
     def get_values(self, keys: Iterable[bytes], max_bytes: int) -> list[bytes | None]:
-        """Return the present values.
+        """Return the current value of each key. Call this from a `Read` function.
 
-        Raises ValueError or ResponseBufferFull if they exceed ``max_bytes``.
+        If the values exceed ``max_bytes``, raises ResponseBufferFull, or ValueError if a retry
+        cannot help because they also exceed MAX_READ_BYTES.
         """
         machine = self.machine
         now = unix_ms() if machine.expiries.times else 0
         values = [machine.get(key, now) for key in keys]
         size = sum([len(value) for value in values if value is not None])
-        if size > max_bytes:
-            raise ResponseBufferFull if size <= MAX_READ_BYTES else ValueError(READ_TOO_LARGE)
-        return values
+        if size <= max_bytes:
+            return values
+        if size > MAX_READ_BYTES:
+            raise ValueError(READ_TOO_LARGE)
+        raise ResponseBufferFull
 
     def change_membership(self, change: ConfigChange, respond: Respond) -> None:
-        """Change one member; answered when committed. Raises NotLeader, ChangeRefused."""
+        """Propose a membership change, and respond when it is applied.
+
+        Raises NotLeader, ChangeRefused.
+        """
         index = self.raft.propose_config(change)
         self.writes.add(index, self.raft.term, [Proposal(b"", (kv.Command(),), False, respond)])
-        self._schedule_turn()
+        self._schedule_batch()
 
     def transfer_leadership(self, to: int) -> None:
-        """Begin to hand over. Raises NotLeader, ChangeRefused."""
+        """Start a leadership transfer. Raises NotLeader, ChangeRefused."""
         self.raft.transfer_leadership(to)
-        self._schedule_turn()
+        self._schedule_batch()
+
+    def _has_too_many_writes(self) -> bool:
+        if self.writes.count + len(self._proposals) >= MAX_PENDING:
+            return True
+        return self.writes.size + self._proposals.size >= MAX_PENDING_WRITE_BYTES
+
+    # --- messages from peers -------------------------------------------------------------------
 
     def step(self, message: Message) -> None:
-        """Handle a Raft message from another node."""
-        if self.failure or (self._deaf_until and self._loop.time() < self._deaf_until):
+        """Handle a Raft message from a peer."""
+        if self.failure:
+            return
+        if self._ignore_messages_until and self._loop.time() < self._ignore_messages_until:
             return
         if self.disk.full_reason and isinstance(message, (PreVote, Vote, TimeoutNow)):
-            return  # its vote would not be durable
+            return  # It could not persist a vote.
         try:
             self.raft.step(message)
         except EntriesLost as error:
-            if self.options.voters or self._deaf_until:
-                self._fail(f"{error}. {REPLACE_NODE_HINT}")
-            else:
-                self._deaf_until = self._loop.time() + _SECONDS_DEAF_AFTER_LATE_MESSAGE
+            self._on_entries_lost(error)
         except LogCorrupted as error:
             self._fail(f"{error}. {REPLACE_NODE_HINT}")
         else:
-            self._schedule_turn()
+            self._schedule_batch()
 
-    def on_announcement(self, node: kv.Members) -> None:
-        """Take note of a node that introduces itself. ValueError if its cluster is another."""
-        if node.replaces and node.replaces == self.options.cluster:
-            self.peers.cluster = node.cluster  # nodes that join ask any node which cluster it is
+    def on_announcement(self, announcement: kv.Members) -> None:
+        """Learn a peer's address. Raises ValueError if the peer belongs to another cluster."""
+        if announcement.replaces and announcement.replaces == self.options.cluster:
+            # A joining node may ask this one for the cluster ID, and needs the new one.
+            self.peers.cluster = announcement.cluster
             self._fail(
-                "a new cluster has taken the place of this one (--force-new-cluster). Empty this "
-                "node's directory, and start it with --join."
+                "a new cluster has replaced this one (--force-new-cluster). Empty this node's "
+                "directory, and start it with --join."
             )
-        # A learner may be in the configuration before its address is known.
-        self.peers.learn_addresses(node, self.raft.configuration.voters)
+        # Only voters are passed, because a learner can be added before its address is known.
+        self.peers.learn_addresses(announcement, self.raft.configuration.voters)
 
-    def take_snapshot(self) -> None:
-        """Save the state machine, unless that is under way already or nothing is new."""
-        saved_index = self.persister.snapshot.meta.index if self.persister.snapshot else 0
-        applied = self.raft.applied_index
-        if self.disk.saving_snapshot or self.failure or applied <= saved_index:
-            return
-        meta = self.raft.snapshot_meta(applied)
-        began = time.monotonic()
-        self.disk.save_snapshot(meta, self.machine.snapshot_chunks())
-        if self._turns is not None:
-            self._turns.tracer.record_stall("snapshot", began, time.monotonic())
-
-    def yield_leadership(self) -> None:
-        """Let the node with the longest log lead: this one lacks space, memory or a fast disk."""
-        voters, log = self.raft.configuration.voters, self.raft.log
-        # Who has not stored what this node could not store may have a full disk, too, and then it
-        # cannot vote. Without a majority of others, this node leads on, so that it can be read.
-        needed = log.last_index if self.disk.full_reason else min(log.last_index, log.persisted + 1)
-        others = [
-            (progress.match, node)
-            for node, progress in self.raft.peers.items()
-            if progress.is_responsive and node in voters and progress.match >= needed
-        ]
-        if len(others) >= majority(voters):
-            with suppress(NotLeader):  # it hands over already
-                self.transfer_leadership(max(others)[1])
-
-    def _refuse(self, full: bool, respond: Respond, trouble: str = "") -> bool:
-        """Answer a request that this node cannot take now; return False if it can."""
-        if self.failure or trouble:
-            text = self.failure or trouble
-            respond(kv.Result(status=kv.UNAVAILABLE, message=text).SerializeToString())
-        elif full:
-            respond(kv.Result(status=kv.OVERLOADED).SerializeToString())
+    def _on_entries_lost(self, error: EntriesLost) -> None:
+        """Fail, unless the message may have been meant for a removed node with the same ID."""
+        has_joined_later = not self.options.voters
+        if has_joined_later and not self._ignore_messages_until:
+            self._ignore_messages_until = self._loop.time() + _STALE_MESSAGE_GRACE_SECONDS
         else:
-            return False
-        return True
-
-    # --- time ----------------------------------------------------------------------------------
-
-    def _tick(self) -> None:
-        if self.failure:
-            return
-        now = self._loop.time()
-        if self._turns is not None:
-            self._turns.tracer.tick(self._next_tick_at, now)
-        tick = self.options.tick
-        missed = max(0, int((now - self._next_tick_at) / tick))
-        # Time in which this process did not run does not count: a leader's message may have come
-        # meanwhile, and must be read before an election begins.
-        self._next_tick_at = max(self._next_tick_at + tick, now + tick / 2)
-        self._tick_timer = self._loop.call_at(self._next_tick_at, self._tick)
-        if self.raft.role is RaftRole.LEADER and self.disk.full_reason:
-            self.yield_leadership()
-        if self.raft.role is RaftRole.LEADER or not self.disk.full_reason:
-            self.raft.tick(missed)
-        self.machine.free_cleared_keys()
-        if not self._turn_scheduled:
-            self._do_turn()
-
-    # --- a turn of the loop --------------------------------------------------------------------
-
-    def _schedule_turn(self) -> None:
-        if not self._turn_scheduled:
-            self._loop.call_soon(self._do_turn)
-            self._turn_scheduled = True
-
-    def _do_turn(self) -> None:
-        """Do what has come up since the last turn: propose, send and store, apply, answer."""
-        self._turn_scheduled = False
-        if self.failure:
-            return
-        self._turn_ends_at = time.monotonic() + TURN_SECONDS
-        try:
-            if self.machine.expiries.times or (self._proposals and not self.serving):
-                self._propose_time()
-            if self._proposals:
-                self._propose_gathered()
-            if self.reads.gathered:
-                self._start_read_round()
-            ready = self.raft.ready()
-            if ready is not None:
-                self._send_and_store(ready)
-            if self._committed:
-                self._apply_committed()
-            if self.reads.confirmed or self.reads.due:
-                self._answer_reads()
-            if ready is not None and ready.soft_state is not None:
-                self._role_changed(ready.soft_state)
-                self._schedule_turn()
-            if self._committed or self.reads.due or self.raft.has_more_committed:
-                self._schedule_turn()
-        except (ApplyFailed, StorageFailed) as error:
-            self._fail(str(error))
-        except Exception as error:
-            self._fail(f"internal error: {error!r}. Start this node again.")
-            raise
-
-    def _propose_time(self) -> None:
-        """Write to the log that keys have expired, before any write that comes after that."""
-        if self.disk.full_reason or (self.writes.count and not self._proposals):
-            return  # a write that is under way may have the time already
-        now = unix_ms()
-        # Until this node serves, entries that are yet to be applied may have keys that expire.
-        may_have_expired = (
-            self.machine.expiries.any_expired(now) if self.serving else self._proposals
-        )
-        if may_have_expired:
-            batch = kv.Batch()
-            batch.commands.add(operation=kv.REMOVE_EXPIRED, expires=now)
-            data = batch.SerializeToString()
-            self._proposals.insert(0, Proposal(data, batch.commands, False, lambda result: None))
-
-    def _propose_gathered(self) -> None:
-        """Propose all writes of this turn of the loop together."""
-        proposals, self._proposals = self._proposals, []
-        if self._proposed_bytes > MAX_BYTES_PROPOSED_AT_ONCE:
-            # Twenty large values in one turn would hold the loop for longer than an election takes.
-            sizes = accumulate(len(proposal.data) for proposal in proposals)
-            count = 1 + sum(1 for total in sizes if total <= MAX_BYTES_PROPOSED_AT_ONCE)
-            proposals, self._proposals = proposals[:count], proposals[count:]
-            self._schedule_turn()
-        self._proposed_bytes = sum([len(proposal.data) for proposal in self._proposals])
-        groups = _group_by_entry(proposals)
-        entries = [b"".join([proposal.data for proposal in group]) for group in groups]
-        try:
-            first_index = self.raft.propose(entries)
-        except NotLeader as error:
-            answer = not_leader(error.leader)
-            for proposal in proposals:
-                proposal.answer(answer)
-            return
-        for index, group in enumerate(groups, first_index):
-            self.writes.add(index, self.raft.term, group)
-        if self._turns is not None:
-            self._turns.take(True, index, proposals)
-
-    def _start_read_round(self) -> None:
-        context = self.reads.next_round()
-        try:
-            self.raft.read_index(context)
-        except NotLeader as error:
-            self.reads.fail_unconfirmed(not_leader(error.leader))
-            return
-        if self._turns is not None:
-            self._turns.take(False, context, self.reads.asked(context))
-
-    def _send_and_store(self, ready: Ready) -> None:
-        if ready.messages:
-            self._send_all(ready.messages)
-        if ready.snapshot is not None:
-            self._committed.clear()
-            self.machine = StateMachine.from_snapshot(ready.snapshot.data)
-            self.raft.applied(ready.snapshot.meta.index)
-        if ready.must_sync:
-            self.disk.store(ready)
-            if self.disk.bytes_unsynced > MAX_PENDING_WRITE_BYTES:
-                self.yield_leadership()  # the followers commit without this disk, even if it hangs
-        elif ready.messages_after_sync:
-            self.disk.send_after(ready.messages_after_sync)
-        self._committed += ready.committed
-        for state in ready.reads:
-            self.reads.confirm(state)
-
-    def _apply_committed(self) -> None:
-        """Apply at least one committed entry, and more until this turn of the loop ends."""
-        take_proposals = self.writes.take
-        began = now = time.monotonic()
-        skipped = False
-        while True:
-            index, term, kind, data = self._committed.popleft()
-            proposals = take_proposals(index, term)
-            if index == self.options.skip_entry:
-                skipped = True
-            elif kind is EntryKind.NORMAL:
-                self._apply_entry(index, data, proposals)
-            else:
-                for change in proposals:
-                    change.answer(_OK)
-                if term == self.raft.term and self.raft.role is RaftRole.LEADER:
-                    self._now_serving()
-            now = time.monotonic()
-            if not self._committed or now > self._turn_ends_at:
-                break
-        self.raft.applied(index)
-        if self._turns is not None:
-            if now - began >= MIN_STALL_SECONDS:
-                self._turns.tracer.record_stall("apply", began, now)
-            if self.serving:
-                self._turns.answered(True, index, began, now, self.raft.committed_by)
-        if skipped or self._is_snapshot_due():
-            self.take_snapshot()  # later starts need not skip it again
-
-    def _answer_reads(self) -> None:
-        began = time.monotonic()
-        self.reads.serve(self.raft.applied_index, self._turn_ends_at)
-        if self._turns is not None:
-            round_, now = self.reads.last_confirmed, time.monotonic()
-            self._turns.answered(False, round_, began, now, self.raft.confirmed_by)
-
-    def _apply_entry(self, index: int, data: bytes, proposals: Sequence[Proposal]) -> None:
-        """Apply an entry, and answer the clients that proposed it. Raises ApplyFailed."""
-        apply = self.machine.apply_command
-        try:
-            if not proposals:
-                self.machine.apply_batch(data)
-                return
-            results = [[apply(command) for command in proposal.commands] for proposal in proposals]
-        except MemoryError:
-            raise
-        except Exception as error:
-            raise ApplyFailed(index, data, error) from error
-        for proposal, answers in zip(proposals, results, strict=True):
-            try:
-                proposal.respond(*answers)
-            except Exception as error:
-                # What is wrong with one answer must not end the node.
-                context = {"message": "an answer failed", "exception": error}
-                self._loop.call_exception_handler(context)
-
-    def _is_snapshot_due(self) -> bool:
-        snapshot = self.persister.snapshot
-        written = self.disk.bytes_since_snapshot
-        if snapshot is not None and written < snapshot.size:
-            # A snapshot never costs more than the log that led to it.
-            return False
-        behind = self.raft.applied_index - (snapshot.meta.index if snapshot else 0)
-        return behind >= self.options.snapshot_entries or written >= self.options.snapshot_bytes
+            self._fail(f"{error}. {REPLACE_NODE_HINT}")
 
     def _send_all(self, messages: tuple[Message, ...]) -> None:
         for message in messages:
             if not self.peers.send(message):
                 self.raft.report_unreachable(message.receiver)
 
-    def _role_changed(self, state: SoftState) -> None:
-        before, self._soft_state = self._soft_state, state
-        leading = state.role is RaftRole.LEADER
-        self.writes.fail_other_terms(state.term if leading else None, "the leader changed")
-        if leading and self.elected_at is None:
-            self.elected_at = time.monotonic()
-        if not leading:
+    # --- time and leadership -------------------------------------------------------------------
+
+    def yield_leadership(self) -> None:
+        """Transfer leadership to the voter with the longest log, if the others can do without us.
+
+        A leader does this when it is short of disk space or memory, or its disk is too slow.
+        """
+        voters, log = self.raft.configuration.voters, self.raft.log
+        # A peer that lacks what this node could not store may have a full disk too, and then it
+        # cannot vote. Without a majority of healthy peers, staying leader keeps reads working.
+        needed = log.last_index if self.disk.full_reason else min(log.last_index, log.persisted + 1)
+        healthy_peers = [
+            (progress.match, node)
+            for node, progress in self.raft.peers.items()
+            if node in voters and progress.is_responsive and progress.match >= needed
+        ]
+        if len(healthy_peers) >= majority(voters):
+            _, successor = max(healthy_peers)
+            with suppress(NotLeader):  # A transfer is already in progress.
+                self.transfer_leadership(successor)
+
+    def _tick(self) -> None:
+        if self.failure:
+            return
+        now = self._loop.time()
+        if self._batch_tracer is not None:
+            self._batch_tracer.tracer.tick(self._next_tick_at, now)
+        interval = self.options.tick
+        missed = max(0, int((now - self._next_tick_at) / interval))
+        # Missed ticks are not made up for. The leader's messages may be waiting in a socket, and
+        # must be read before an election timeout expires.
+        self._next_tick_at = max(self._next_tick_at + interval, now + interval / 2)
+        self._tick_timer = self._loop.call_at(self._next_tick_at, self._tick)
+
+        is_leader = self.raft.role is RaftRole.LEADER
+        if is_leader and self.disk.full_reason:
+            self.yield_leadership()
+        if is_leader or not self.disk.full_reason:  # A node with a full disk must not campaign.
+            self.raft.tick(missed)
+        self.machine.free_cleared_keys()
+        if not self._is_batch_scheduled:
+            self._process_batch()
+
+    def _on_soft_state(self, state: SoftState) -> None:
+        previous, self._soft_state = self._soft_state, state
+        if state.role is RaftRole.LEADER:
+            self.writes.fail_all("the leader changed", except_term=state.term)
+            if self.elected_at is None:
+                self.elected_at = time.monotonic()
+        else:
+            self.writes.fail_all("the leader changed")
+            self.reads.fail_unconfirmed(not_leader(state.leader))
             self.elected_at = None
             self.serving = False
-            self.reads.fail_unconfirmed(not_leader(state.leader))
-            if self._turns is not None:
-                self._turns.forget()
-        if state.role is RaftRole.CANDIDATE and before.role is not RaftRole.CANDIDATE:
+            if self._batch_tracer is not None:
+                self._batch_tracer.clear()
+        if state.role is RaftRole.CANDIDATE and previous.role is not RaftRole.CANDIDATE:
             self.elections += 1
-        if state.leader is not None and state.leader != before.leader:
+        if state.leader is not None and state.leader != previous.leader:
             self.leader_changes += 1
-        if state.leader is None and before.leader is not None:
+        if state.leader is None and previous.leader is not None:
+            # The loss is noticed at least one election timeout after the leader was last heard.
             timeout = self.options.election_ticks * self.options.tick
             self._leaderless_since = time.monotonic() - timeout
         self.on_change()
 
-    def _now_serving(self) -> None:
-        if not self.serving:
-            self.serving = True
-            if self._turns is not None:
-                since, now = self._leaderless_since, time.monotonic()
-                self._turns.tracer.record_stall("no leader", since, now, loop=False)
-            self.on_change()
-
-    # --- the disk ------------------------------------------------------------------------------
-
-    def _durable(self, number: int) -> None:
-        self.raft.persisted(number)
-        if self.raft.has_more_committed:
-            self._schedule_turn()
-
-    def _troubled(self) -> None:
-        if self.disk.full_reason:
-            self.writes.fail_other_terms(None, self.disk.full_reason)
+    def _start_serving(self) -> None:
+        if self.serving:
+            return
+        self.serving = True
+        self._record_stall(Cause.NO_LEADER, self._leaderless_since, loop=False)
         self.on_change()
 
-    def _fail(self, text: str) -> None:
-        """Stop serving for good, and tell everybody who waits."""
+    def _record_stall(self, cause: Cause, began: float, loop: bool = True) -> None:
+        if self._batch_tracer is not None:
+            self._batch_tracer.tracer.record_stall(cause, began, time.monotonic(), loop)
+
+    # --- one batch -----------------------------------------------------------------------------
+
+    def _schedule_batch(self) -> None:
+        if not self._is_batch_scheduled:
+            self._loop.call_soon(self._process_batch)
+            self._is_batch_scheduled = True
+
+    def _process_batch(self) -> None:
+        """Process everything that has happened since the last batch."""
+        self._is_batch_scheduled = False
         if self.failure:
             return
-        self.failure = text
+        self._batch_deadline = time.monotonic() + BATCH_SECONDS
+        try:
+            self._submit_requests()
+            self._advance()
+        except (ApplyFailed, StorageFailed) as error:
+            self._fail(str(error))
+        except Exception as error:
+            self._fail(f"internal error: {error!r}. Restart this node.")
+            raise
+
+    def _submit_requests(self) -> None:
+        """Pass the queued writes and reads to the Raft core."""
+        if self._must_propose_time():
+            self._propose_time()
+        if self._proposals:
+            self._propose_queued()
+        if self.reads.queued:
+            self._start_read_round()
+
+    def _advance(self) -> None:
+        """Carry out one Ready, then apply entries and serve reads until the batch's deadline."""
+        ready = self.raft.ready()
+        if ready is not None:
+            self._send_and_store(ready)
+        if self._entries_to_apply:
+            self._apply_committed()
+        if self.reads.confirmed or self.reads.due:
+            self._serve_reads()
+        # This comes last, so that writes that a deposed leader has just applied still succeed.
+        if ready is not None and ready.soft_state is not None:
+            self._on_soft_state(ready.soft_state)
+            self._schedule_batch()
+        if self._entries_to_apply or self.reads.due or self.raft.has_more_committed:
+            self._schedule_batch()
+
+    def _must_propose_time(self) -> bool:
+        """Return whether the log needs the current time, because keys may have expired."""
+        if self.disk.full_reason:
+            return False
+        if not self.serving:
+            # Entries that are not applied yet may hold expiry times, so assume that they do.
+            return bool(self._proposals)
+        if not self.machine.expiries.times:
+            return False
+        if self.writes.count and not self._proposals:
+            return False  # No new write needs it, and one in flight may already carry it.
+        return self.machine.expiries.any_expired(unix_ms())
+
+    def _propose_time(self) -> None:
+        """Queue the current time ahead of all writes. See `expiries`."""
+        batch = kv.Batch()
+        batch.commands.add(operation=kv.REMOVE_EXPIRED, expires=unix_ms())
+        self._proposals.prepend(
+            Proposal(batch.SerializeToString(), batch.commands, False, lambda result: None)
+        )
+
+    def _propose_queued(self) -> None:
+        proposals = self._proposals.take_batch()
+        if self._proposals:
+            self._schedule_batch()
+        groups = group_into_entries(proposals)
+        # Concatenated kv.Batch messages parse as one batch with all their commands.
+        entries = [b"".join([proposal.data for proposal in group]) for group in groups]
+        try:
+            first_index = self.raft.propose(entries)
+        except NotLeader as error:
+            result = not_leader(error.leader)
+            for proposal in proposals:
+                proposal.respond_to_all(result)
+            return
+        for index, group in enumerate(groups, first_index):
+            self.writes.add(index, self.raft.term, group)
+        if self._batch_tracer is not None:
+            self._batch_tracer.writes.start(self.raft.log.last_index, proposals)
+
+    def _start_read_round(self) -> None:
+        context, reads = self.reads.start_round()
+        try:
+            self.raft.read_index(context)
+        except NotLeader as error:
+            self.reads.fail_unconfirmed(not_leader(error.leader))
+            return
+        if self._batch_tracer is not None:
+            self._batch_tracer.reads.start(context, reads)
+
+    def _send_and_store(self, ready: Ready) -> None:
+        """Carry out steps 1 to 4 of a `Ready`, and queue the work of steps 5 and 6."""
+        self._send_all(ready.messages)
+        if ready.snapshot is not None:
+            self._entries_to_apply.clear()
+            self.machine = StateMachine.from_snapshot(ready.snapshot.data)
+            self.raft.applied(ready.snapshot.meta.index)
+        if ready.must_sync:
+            self.disk.store(ready)
+            if self.disk.bytes_unsynced > MAX_PENDING_WRITE_BYTES:
+                # The followers keep committing without this disk, so the backlog has no bound.
+                self.yield_leadership()
+        elif ready.messages_after_sync:
+            self.disk.send_after_sync(ready.messages_after_sync)
+        self._entries_to_apply += ready.committed
+        for state in ready.reads:
+            self.reads.confirm(state)
+
+    def _apply_committed(self) -> None:
+        """Apply entries until the batch's deadline, but at least one."""
+        began = time.monotonic()
+        has_skipped = False
+        while True:
+            entry = self._entries_to_apply.popleft()
+            proposals = self.writes.take(entry.index, entry.term)
+            if entry.index == self.options.skip_entry:
+                has_skipped = True
+            elif entry.kind is EntryKind.NORMAL:
+                self._apply_commands(entry, proposals)
+            else:
+                self._apply_raft_entry(entry, proposals)
+            now = time.monotonic()
+            if not self._entries_to_apply or now > self._batch_deadline:
+                break
+        self.raft.applied(entry.index)
+        if self._batch_tracer is not None:
+            self._batch_tracer.tracer.record_stall(Cause.APPLY, began, now)
+            if self.serving:
+                self._batch_tracer.writes.finish(entry.index, began, now, self.raft.committed_by)
+        # A snapshot past a skipped entry means that later starts need no --skip-entry.
+        if has_skipped or self._is_snapshot_due():
+            self.take_snapshot()
+
+    def _apply_commands(self, entry: Entry, proposals: Sequence[Proposal]) -> None:
+        """Apply an entry, and respond to the clients that proposed it. Raises ApplyFailed."""
+        apply = self.machine.apply_command
+        try:
+            if not proposals:
+                self.machine.apply_batch(entry.data)
+                return
+            # The leader has already parsed these commands.
+            results = [[apply(command) for command in proposal.commands] for proposal in proposals]
+        except MemoryError:
+            raise
+        except Exception as error:
+            raise ApplyFailed(entry.index, entry.data, error) from error
+        for proposal, proposal_results in zip(proposals, results, strict=True):
+            try:
+                proposal.respond(*proposal_results)
+            except Exception as error:
+                # One failed response must not stop the node.
+                context = {"message": "sending a response failed", "exception": error}
+                self._loop.call_exception_handler(context)
+
+    def _apply_raft_entry(self, entry: Entry, proposals: Sequence[Proposal]) -> None:
+        """Handle a committed no-op or configuration entry. Neither changes the state machine."""
+        for proposal in proposals:
+            proposal.respond_to_all(OK)
+        if entry.term == self.raft.term and self.raft.role is RaftRole.LEADER:
+            self._start_serving()
+
+    def _serve_reads(self) -> None:
+        began = time.monotonic()
+        self.reads.serve(self.raft.applied_index, self._batch_deadline)
+        if self._batch_tracer is not None:
+            context, now = self.reads.last_confirmed, time.monotonic()
+            self._batch_tracer.reads.finish(context, began, now, self.raft.confirmed_by)
+
+    # --- snapshots -----------------------------------------------------------------------------
+
+    def take_snapshot(self) -> None:
+        """Start saving the state machine, unless a save is in progress or nothing has changed."""
+        if self.failure or self.disk.saving_snapshot or self._entries_since_snapshot() <= 0:
+            return
+        meta = self.raft.snapshot_meta(self.raft.applied_index)
+        began = time.monotonic()
+        self.disk.save_snapshot(meta, self.machine.snapshot_chunks())
+        self._record_stall(Cause.SNAPSHOT, began)
+
+    def _entries_since_snapshot(self) -> int:
+        snapshot = self.persister.snapshot
+        return self.raft.applied_index - (snapshot.meta.index if snapshot else 0)
+
+    def _is_snapshot_due(self) -> bool:
+        snapshot = self.persister.snapshot
+        log_bytes = self.disk.bytes_since_snapshot
+        if snapshot is not None and log_bytes < snapshot.size:
+            return False  # This bounds the write amplification (dissertation, section 5.1.2).
+        if log_bytes >= self.options.snapshot_bytes:
+            return True
+        return self._entries_since_snapshot() >= self.options.snapshot_entries
+
+    def _read_snapshot(self, meta: SnapshotMeta, offset: int, size: int) -> bytes | None:
+        file = self.persister.snapshot
+        if file is None or file.meta != meta:
+            return None
+        try:
+            return file.read(offset, size)
+        except OSError:
+            return None  # A newer snapshot has just replaced it.
+
+    # --- the disk, and failure -----------------------------------------------------------------
+
+    def _on_durable(self, number: int) -> None:
+        self.raft.persisted(number)
+        if self.raft.has_more_committed:
+            self._schedule_batch()
+
+    def _on_disk_full_changed(self) -> None:
+        if self.disk.full_reason:
+            self.writes.fail_all(self.disk.full_reason)
+        self.on_change()
+
+    def _fail(self, reason: str) -> None:
+        """Stop serving for good, and fail all pending requests."""
+        if self.failure:
+            return
+        self.failure = reason
         self.serving = False
         self.disk.node_failed = True
-        unavailable = kv.Result(status=kv.UNAVAILABLE, message=text).SerializeToString()
-        for proposal in self._proposals:
-            proposal.answer(unavailable)
-        self._proposals.clear()
-        self.writes.fail_other_terms(None, text)
+        unavailable = error_result(kv.UNAVAILABLE, reason)
+        for proposal in self._proposals.take_all():
+            proposal.respond_to_all(unavailable)
+        self.writes.fail_all(reason)
         self.reads.fail_unconfirmed(unavailable)
         self.on_change()
 
     # --- recovery ------------------------------------------------------------------------------
 
-    def _recover(self) -> Recovered:
-        # Recovery makes millions of objects, none of them garbage. To look through them again and
-        # again would take a third of the time.
+    def _recover(self, options: Options) -> Identity:
+        """Load the data directory. Return its identity, which overrides the options."""
+        requested = Identity(options.id, options.cluster, options.voters)
+        saved = load_or_save_identity(options.directory, requested)
+        self.recovered = self._load_log_and_snapshot()
+        if saved != requested and saved.voters and self.recovered.is_empty:
+            # The node never took part in the cluster that it was first started for.
+            return load_or_save_identity(options.directory, requested, replace=True)
+        return saved
+
+    def _load_log_and_snapshot(self) -> Recovered:
+        # Recovery creates millions of objects and no garbage. Repeated collections would take a
+        # third of its time.
         was_enabled = gc.isenabled()
         gc.disable()
         try:
@@ -603,44 +669,27 @@ class KvServer:
                 gc.enable()
         return recovered
 
-    def _build_raft(self) -> Raft:
-        options, recovered = self.options, self.recovered
-        snapshot = recovered.snapshot
+    def _create_raft(self, options: Options, initial_voters: Sequence[int]) -> Raft:
+        snapshot = self.recovered.snapshot
+        settings = Settings(
+            options.id,
+            election_ticks=options.election_ticks,
+            heartbeat_ticks=options.heartbeat_ticks,
+            keep_entries=min(_MAX_KEPT_ENTRIES, options.snapshot_entries),
+        )
         return Raft(
-            Settings(
-                options.id,
-                election_ticks=options.election_ticks,
-                heartbeat_ticks=options.heartbeat_ticks,
-                keep_entries=min(10_000, options.snapshot_entries),
-            ),
+            settings,
             random.Random(),
-            recovered.hard_state,
-            snapshot.meta if snapshot is not None else bootstrap(options.voters),
-            recovered.entries,
-            snapshot.size if snapshot is not None else 0,
-            self._read_snapshot,
+            self.recovered.hard_state,
+            snapshot=snapshot.meta if snapshot else bootstrap(initial_voters),
+            entries=self.recovered.entries,
+            snapshot_size=snapshot.size if snapshot else 0,
+            read_snapshot=self._read_snapshot,
         )
 
-    def _read_snapshot(self, meta: SnapshotMeta, offset: int, size: int) -> bytes | None:
-        file = self.persister.snapshot
-        with suppress(OSError):
-            if file is not None and file.meta == meta:
-                return file.read(offset, size)
-        return None
 
-
-_OK = kv.Result(status=kv.OK).SerializeToString()
-
-
-def _group_by_entry(proposals: Sequence[Proposal]) -> list[list[Proposal]]:
-    """Decide which proposals share a log entry; their order stays."""
-    groups: list[list[Proposal]] = []
-    room = 0
-    """Commands that the last group can still take."""
-    for proposal in proposals:
-        if not proposal.shares_entry or room < len(proposal.commands):
-            groups.append([])
-            room = MAX_COMMANDS_OF_ENTRY if proposal.shares_entry else 0
-        room -= len(proposal.commands)
-        groups[-1].append(proposal)
-    return groups
+def _start_new_cluster_identity(directory: Path, old: Identity) -> Identity:
+    """Save a new cluster ID, so that the old members are rejected if they come back."""
+    cluster = int.from_bytes(os.urandom(_CLUSTER_ID_BYTES))
+    new = replace(old, cluster=cluster, replaces=old.cluster)
+    return load_or_save_identity(directory, new, replace=True)

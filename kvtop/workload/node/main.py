@@ -1,7 +1,7 @@
 """The process of one node: ``python -m kvtop.workload.node.main --id 0 --peers 0=HOST:PORT ...``.
 
-It writes JSON events, ``serving`` and ``failure``, to standard output, and log lines "LEVEL: text"
-to standard error. The supervisor reads both.
+It writes the JSON events "serving", "failure" and "trace" to standard output, and log lines of the
+form "LEVEL: message" to standard error. The supervisor reads both.
 """
 
 from __future__ import annotations
@@ -41,15 +41,22 @@ from kvtop.workload.supervisor.control import listen_for_commands
 from kvtop.workload.tracing import Tracer, write_trace
 
 PASSWORD_VARIABLE = "KVTOP_RESP_PASSWORD"
-"""Environment variable with the password of the RESP server: ps shows command lines to everyone."""
+"""Holds the RESP password. It is not an option, because any user can read a command line."""
 
 RESERVED_FILES = 200
-"""Open files that connections leave to the log, snapshots, other nodes and the status port."""
+"""File descriptors that are kept free for the WAL, snapshots, peers and the status port."""
+_MAX_BACKLOG = 1024
+_MIN_CONNECTIONS = 8
+_GIL_SWITCH_SECONDS = 0.0005
+"""With the default of 5 ms, a busy snapshot thread would delay the loop after each system call."""
+_RESTART_DELAY_SECONDS = 1.0
+"""Time for the log thread to finish, and for other programs to free memory."""
 
 logger = logging.getLogger("node")
 
 
 def build_parser() -> argparse.ArgumentParser:
+    """Return the parser of the command line, which the supervisor and ``kvtop server`` build."""
     parser = argparse.ArgumentParser(prog="kvtop.workload.node.main", description=__doc__)
     parser.add_argument("--id", type=int, required=True)
     parser.add_argument("--peers", type=parse_peers, required=True, metavar="ID=HOST:PORT,...")
@@ -57,21 +64,22 @@ def build_parser() -> argparse.ArgumentParser:
     parser.add_argument("--voters", metavar="ID,...", help="voters of a new cluster (all peers)")
     parser.add_argument("--join", action="store_true", help="join a running cluster")
     parser.add_argument("--force-new-cluster", action="store_true", help="forget all other members")
-    parser.add_argument("--skip-entry", type=int, default=0, help="index of one that fails")
+    parser.add_argument("--skip-entry", type=int, default=0, help="log index not to apply")
     parser.add_argument("--dir", type=Path, required=True)
     parser.add_argument("--status-port", type=int, default=0)
     parser.add_argument("--resp", type=parse_peers, metavar="ID=HOST:PORT,...", help="RESP ports")
-    parser.add_argument("--cluster", type=int, default=0, help="id that all nodes share")
+    parser.add_argument("--cluster", type=int, default=0, help="ID that all nodes share")
     parser.add_argument("--snapshot-entries", type=int, default=100_000)
     parser.add_argument("--segment-size", type=int, default=SEGMENT_SIZE, metavar="BYTES")
-    parser.add_argument("--trace", action="store_true", help="tell what slows requests down")
-    parser.add_argument("--parent", type=int, default=0, help="process to die with")
+    parser.add_argument("--trace", action="store_true", help="report slow requests and stalls")
+    parser.add_argument("--parent", type=int, default=0, help="exit when this PID does")
     parser.add_argument("--server-config", help="unused here; kvtop stress looks for it in /proc")
     parser.add_argument("--control", action="store_true", help="read faults from standard input")
     return parser
 
 
 def options_from(arguments: argparse.Namespace) -> Options:
+    """Convert the parsed command line to the options of a `KvServer`. Raises ValueError."""
     peers: dict[int, NodeAddress] = arguments.peers
     if arguments.id not in peers:
         raise ValueError(f"--peers does not name node {arguments.id}")
@@ -92,10 +100,12 @@ def options_from(arguments: argparse.Namespace) -> Options:
 
 
 class Node:
+    """A `KvServer` with its three listeners: RPC, HTTP status and, optionally, RESP."""
+
     def __init__(
         self, options: Options, listen: NodeAddress, status_port: int, resp: dict[int, NodeAddress]
     ) -> None:
-        """``resp``: where each node serves RESP; none does if it is empty."""
+        """``resp`` holds the RESP address of each node that has one."""
         self._started = time.monotonic()
         self._resp = resp.get(options.id)
         self._listen = listen
@@ -113,17 +123,23 @@ class Node:
         self.resp_server = RespServer(commands.table(), commands.execute, password)
 
     def limit_connections(self, open_files: int) -> None:
-        """Clients must not take the files that the log needs, also not while they are refused."""
-        backlog = min(1024, open_files // 8)
-        for port in (self.provider, self.resp_server):
-            port.backlog = backlog
-            available = (open_files - RESERVED_FILES) // 2 - backlog
-            port.max_connections = max(8, min(MAX_CONNECTIONS, available))
+        """Limit both client ports, so that the WAL never runs out of file descriptors.
+
+        The backlog counts too, because a connection briefly needs a descriptor to be refused.
+        """
+        backlog = min(_MAX_BACKLOG, open_files // 8)
+        listeners = (self.provider, self.resp_server)
+        available = (open_files - RESERVED_FILES) // len(listeners) - backlog
+        for listener in listeners:
+            listener.backlog = backlog
+            listener.max_connections = max(_MIN_CONNECTIONS, min(MAX_CONNECTIONS, available))
 
     def report(self) -> NodeReport:
+        """Return the node's current status."""
         return build_report(self.server, self.provider, self._started)
 
     async def start(self) -> None:
+        """Open the ports and start the replica. Raises OSError, ValueError."""
         unset_variable = "" if self.provider.secret else SECRET_VARIABLE
         await self.provider.start(self._listen.host, self._listen.port, unset_variable)
         await self.status.start(self._listen.host, self._status_port)
@@ -133,13 +149,14 @@ class Node:
         self.server.start()
         recovered = self.server.recovered
         if recovered.torn_bytes:
-            logger.warning("cut %d bytes of a torn last batch off the log", recovered.torn_bytes)
+            logger.warning("discarded a torn write of %d bytes from the log", recovered.torn_bytes)
         if recovered.entries or recovered.snapshot:
             index = recovered.snapshot.meta.index if recovered.snapshot else 0
-            text = "recovered %d entries behind index %d in %.2f s"
-            logger.info(text, len(recovered.entries), index, recovered.seconds)
+            template = "recovered %d entries after index %d in %.2f s"
+            logger.info(template, len(recovered.entries), index, recovered.seconds)
 
     async def stop(self) -> None:
+        """Close the ports and stop the replica."""
         await self.provider.stop()
         await self.resp_server.stop()
         await self.status.stop()
@@ -171,7 +188,7 @@ class Node:
                 _write_event(event="failure", text=problem)
                 logger.error("%s: %s", name, problem)
             else:
-                logger.info("%s has space again", name)
+                logger.info("%s has disk space again", name)
 
     def _log_role(self, raft: Raft) -> None:
         leader = None if raft.leader is None else node_name(raft.leader)
@@ -185,26 +202,29 @@ class Node:
         elif leader is not None:
             logger.info("%s follows %s in term %d", own_name, leader, raft.term)
         elif raft.role is RaftRole.CANDIDATE:
-            logger.info("%s stands for election in term %d", own_name, raft.term)
+            logger.info("%s is a candidate in term %d", own_name, raft.term)
 
     def on_exception(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-        if isinstance(context.get("exception"), MemoryError):
-            logger.error("%s has not enough memory", node_name(self.server.options.id))
-            if self.server.failure:
-                _start_again()
-            self.server.yield_leadership()
-        else:
+        """Handle an exception that reached the event loop."""
+        if not isinstance(context.get("exception"), MemoryError):
             loop.default_exception_handler(context)
+            return
+        logger.error("%s is out of memory", node_name(self.server.options.id))
+        if self.server.failure:
+            _restart_process()
+        self.server.yield_leadership()
 
 
-def _start_again() -> NoReturn:
-    """Become a new process: after a MemoryError, only what is on disk can be trusted."""
-    time.sleep(1)  # until the log is written, and others may have freed memory
-    os.execv(sys.executable, [word for word in sys.orig_argv if word != "--force-new-cluster"])
+def _restart_process() -> NoReturn:
+    """Re-execute this process. After a MemoryError, only the state on disk can be trusted."""
+    time.sleep(_RESTART_DELAY_SECONDS)
+    # --force-new-cluster must take effect only once.
+    command = [argument for argument in sys.orig_argv if argument != "--force-new-cluster"]
+    os.execv(sys.executable, command)
 
 
 def _write_event(**event: object) -> None:
-    with suppress(BrokenPipeError):  # nobody listens any more; the store works on
+    with suppress(BrokenPipeError):  # The store keeps working without a reader.
         sys.stdout.write(json.dumps(event) + "\n")
         sys.stdout.flush()
 
@@ -234,22 +254,21 @@ async def _run(arguments: argparse.Namespace) -> int:
 
 
 def main() -> int:
+    """Run a node until SIGTERM or SIGINT, and return the exit code."""
     arguments = build_parser().parse_args()
     die_with_parent(arguments.parent)
     os.umask(0o077)  # other users must not read the data
-    # A thread writes the log: after Ctrl-S a terminal takes nothing, and the node has to go on.
+    # Log from a thread, because a write to a terminal blocks after Ctrl-S.
     log = logging.handlers.QueueListener(queue.SimpleQueue(), logging.StreamHandler())
     handlers = [logging.handlers.QueueHandler(log.queue)]
     logging.basicConfig(handlers=handlers, level="INFO", format="%(levelname)s: %(message)s")
     log.start()
-    # The loop must not wait 5 ms for the interpreter whenever another thread, such as one that
-    # writes a snapshot, is busy.
-    sys.setswitchinterval(0.0005)
+    sys.setswitchinterval(_GIL_SWITCH_SECONDS)
     try:
         return uvloop.run(_run(arguments))
     except MemoryError:
-        logger.error("there is not enough memory to start: trying again")
-        _start_again()
+        logger.error("out of memory during start-up: restarting")
+        _restart_process()
     except KeyboardInterrupt:
         return 128 + signal.SIGINT
     finally:
@@ -259,5 +278,5 @@ def main() -> int:
 if __name__ == "__main__":
     code = main()
     sys.stdout.flush()
-    # Without waiting for threads: what they still have in memory is on the disk, too.
+    # Skip the interpreter's shutdown. Everything that was acknowledged is already on disk.
     os._exit(code)

@@ -1,4 +1,4 @@
-"""Writes and reads that the leader has taken and not answered yet. `KvServer` owns both."""
+"""The writes and reads that a `KvServer` has accepted and not yet responded to."""
 
 from __future__ import annotations
 
@@ -14,169 +14,258 @@ from kvtop.workload.raft.types import ReadState
 from kvtop.workload.rpc import kv_pb2 as kv
 from kvtop.workload.rpc.flow import FlowControlled
 
+MAX_PROPOSED_BYTES_PER_BATCH = 1 << 20
+"""Proposing twenty large values at once would block the loop for a whole election timeout."""
+MAX_READ_BYTES_PER_BATCH = 1 << 20
+MAX_COMMANDS_PER_ENTRY = 2_000
+"""An entry is applied without yielding to the event loop."""
+
+OK = kv.Result(status=kv.OK).SerializeToString()
+
 Respond = Callable[[bytes], None]
-"""Takes a serialised ``Result``."""
+"""Sends a serialized response to a client."""
 Read = Callable[[int], bytes]
-"""Reads at most the given number of bytes from the state machine. Raises ResponseBufferFull."""
-MAX_BYTES_ANSWERED_AT_ONCE = 1 << 20
+"""Builds a response from the state machine, with at most the given number of bytes of values.
+Raises ResponseBufferFull if it needs more."""
 
 
 class ResponseBufferFull(Exception):
-    """The answer has to wait until clients have read others."""
+    """A read must be retried after clients have received earlier responses."""
+
+
+def error_result(status: kv.Status, message: str = "") -> bytes:
+    """Return a serialized ``kv.Result`` for an error."""
+    return kv.Result(status=status, message=message).SerializeToString()
 
 
 def not_leader(leader: int | None) -> bytes:
+    """Return a serialized ``kv.Result`` that redirects a client to ``leader``, if known."""
     return kv.Result(status=kv.NOT_LEADER, leader=leader).SerializeToString()
 
 
-class PendingRead(NamedTuple):
-    read: Read
-    client: FlowControlled
-    respond: Respond
-    """Takes what ``read`` returns."""
-    fail: Respond
+# --- writes ------------------------------------------------------------------------------------
 
 
 class Proposal(NamedTuple):
-    """What came in one request: a batch of commands, or a change of members."""
+    """The commands of one write request. A membership change has one empty placeholder."""
 
     data: bytes
+    """The commands as a serialized ``kv.Batch``."""
     commands: Sequence[kv.Command]
     shares_entry: bool
+    """Whether the commands are cheap enough to share a log entry with other proposals."""
     respond: Callable[..., None]
-    """Takes a serialised ``Result`` for each command."""
+    """Takes one serialized ``kv.Result`` per command."""
 
-    def answer(self, result: bytes) -> None:
+    def respond_to_all(self, result: bytes) -> None:
+        """Respond with the same result for every command."""
         self.respond(*[result] * len(self.commands))
 
 
-class PendingWrites:
-    """Proposals by the index and term of the entry that they share; each is answered once."""
+class ProposalQueue:
+    """The proposals that have not been passed to the Raft core yet, in order."""
 
     def __init__(self) -> None:
-        self._waiting: dict[int, tuple[int, Sequence[Proposal]]] = {}
-        self.count = 0
-        """Commands that wait."""
+        self._proposals: list[Proposal] = []
         self.size = 0
-        """Bytes of these commands."""
+        """The total bytes of their data."""
+
+    def __len__(self) -> int:
+        return len(self._proposals)
+
+    def append(self, proposal: Proposal) -> None:
+        """Queue a proposal behind all others."""
+        self._proposals.append(proposal)
+        self.size += len(proposal.data)
+
+    def prepend(self, proposal: Proposal) -> None:
+        """Queue a proposal ahead of all others."""
+        self._proposals.insert(0, proposal)
+        self.size += len(proposal.data)
+
+    def take_all(self) -> list[Proposal]:
+        """Remove and return all proposals."""
+        proposals, self._proposals, self.size = self._proposals, [], 0
+        return proposals
+
+    def take_batch(self) -> list[Proposal]:
+        """Remove and return proposals up to the first that exceeds the byte limit of a batch."""
+        if self.size <= MAX_PROPOSED_BYTES_PER_BATCH:
+            return self.take_all()
+        count = size = 0
+        while size <= MAX_PROPOSED_BYTES_PER_BATCH:
+            size += len(self._proposals[count].data)
+            count += 1
+        batch, self._proposals = self._proposals[:count], self._proposals[count:]
+        self.size -= size
+        return batch
+
+
+def group_into_entries(proposals: Sequence[Proposal]) -> list[list[Proposal]]:
+    """Split proposals into groups that each become one log entry, keeping their order."""
+    groups: list[list[Proposal]] = []
+    room = 0  # the number of commands that the last group can still take
+    for proposal in proposals:
+        if not proposal.shares_entry or room < len(proposal.commands):
+            groups.append([])
+            room = MAX_COMMANDS_PER_ENTRY if proposal.shares_entry else 0
+        room -= len(proposal.commands)
+        groups[-1].append(proposal)
+    return groups
+
+
+class PendingWrites:
+    """The proposals that are in the log but not applied yet.
+
+    Invariant: each is either returned by `take` or failed, exactly once. A failed write has the
+    status UNKNOWN_OUTCOME, because another leader may still commit its entry.
+    """
+
+    def __init__(self) -> None:
+        self._by_index: dict[int, tuple[int, Sequence[Proposal]]] = {}
+        """The term and the proposals of each entry."""
+        self.count = 0
+        """The number of pending commands."""
+        self.size = 0
+        """Their total bytes."""
 
     def add(self, index: int, term: int, proposals: Sequence[Proposal]) -> None:
-        self._waiting[index] = term, proposals
-        self._count(proposals, 1)
+        """Record the proposals of a new entry."""
+        self._by_index[index] = term, proposals
+        for proposal in proposals:
+            self.count += len(proposal.commands)
+            self.size += len(proposal.data)
 
     def take(self, index: int, term: int) -> Sequence[Proposal]:
-        """Return the proposals of the committed entry at ``index``; none if it was not ours."""
-        if index not in self._waiting:
+        """Remove and return the proposals of a committed entry, if this node proposed it."""
+        if index not in self._by_index:
             return ()
-        proposed_in, proposals = self._waiting[index]
-        if proposed_in == term:
-            del self._waiting[index]
-            self._count(proposals, -1)
-            return proposals
-        self._fail(index, "another leader's entry took its place")
-        return ()
+        proposed_term, _ = self._by_index[index]
+        if proposed_term != term:
+            self._fail(index, "another leader has overwritten the entry")
+            return ()
+        return self._remove(index)
 
-    def fail_other_terms(self, term: int | None, why: str) -> None:
-        """Fail all writes but those of ``term`` (None: all): their outcome is not known."""
-        for index, (proposed_in, _) in list(self._waiting.items()):
-            if proposed_in != term:
-                self._fail(index, why)
+    def fail_all(self, reason: str, except_term: int | None = None) -> None:
+        """Fail all writes, except those that were proposed in ``except_term``."""
+        for index, (term, _) in list(self._by_index.items()):
+            if term != except_term:
+                self._fail(index, reason)
 
-    def _fail(self, index: int, why: str) -> None:
-        _, proposals = self._waiting.pop(index)
-        self._count(proposals, -1)
-        result = kv.Result(status=kv.UNKNOWN_OUTCOME, message=why).SerializeToString()
+    def _fail(self, index: int, reason: str) -> None:
+        result = error_result(kv.UNKNOWN_OUTCOME, reason)
+        for proposal in self._remove(index):
+            proposal.respond_to_all(result)
+
+    def _remove(self, index: int) -> Sequence[Proposal]:
+        _, proposals = self._by_index.pop(index)
         for proposal in proposals:
-            proposal.answer(result)
+            self.count -= len(proposal.commands)
+            self.size -= len(proposal.data)
+        return proposals
 
-    def _count(self, proposals: Sequence[Proposal], sign: int) -> None:
-        for proposal in proposals:
-            self.count += sign * len(proposal.commands)
-            self.size += sign * len(proposal.data)
+
+# --- reads -------------------------------------------------------------------------------------
+
+
+class PendingRead(NamedTuple):
+    """The arguments of one call of `KvServer.read`."""
+
+    read: Read
+    client: FlowControlled
+    respond: Respond
+    fail: Respond
 
 
 class PendingReads:
-    """The reads of one turn of the loop share a round: a majority confirms that this node leads.
+    """Reads on their way through ReadIndex (dissertation, section 6.4).
 
-    They are due once this node has applied all that was committed when the round began.
+    A read moves through four stages:
+
+    1. ``queued``: it arrived during the current batch.
+    2. In a round: a quorum has yet to confirm that this node is the leader.
+    3. ``confirmed``: the state machine has yet to reach the round's commit index.
+    4. ``due``: it can be served. It leaves this stage while its client is congested.
     """
 
     def __init__(self, wake: Callable[[], None]) -> None:
         """``wake`` is called when a read that waited for its client is due again."""
         self._wake = wake
-        self.gathered: list[PendingRead] = []
+        self.queued: list[PendingRead] = []
         self._rounds: dict[int, list[PendingRead]] = {}
-        """By number: those that are not confirmed yet."""
         self.confirmed: deque[tuple[int, list[PendingRead]]] = deque()
-        """With the index that has to be applied first."""
+        """The reads of each confirmed round, with the index that must be applied first."""
         self.due: deque[PendingRead] = deque()
         self._last_round = 0
         self.last_confirmed = 0
-        """The newest round that a quorum has confirmed."""
+        """The number of the latest confirmed round."""
         self.count = 0
-        """Reads, without those that wait for their client."""
+        """The reads in all stages, without those that wait for a congested client."""
 
-    def gather(self, read: PendingRead) -> None:
-        self.gathered.append(read)
+    def add(self, read: PendingRead) -> None:
+        """Queue a read for the next round."""
+        self.queued.append(read)
         self.count += 1
 
-    def next_round(self) -> int:
+    def start_round(self) -> tuple[int, list[PendingRead]]:
+        """Move the queued reads to a new round. Return its number and its reads."""
+        reads, self.queued = self.queued, []
         self._last_round += 1
-        self._rounds[self._last_round] = self.gathered
-        self.gathered = []
-        return self._last_round
-
-    def asked(self, context: int) -> list[PendingRead]:
-        return self._rounds[context]
+        self._rounds[self._last_round] = reads
+        return self._last_round, reads
 
     def confirm(self, state: ReadState) -> None:
+        """Record that a quorum has confirmed the round ``state.context``."""
         reads = self._rounds.pop(state.context, None)
         if reads is not None:
             self.confirmed.append((state.index, reads))
             self.last_confirmed = state.context
 
-    def serve(self, applied: int, until: float) -> None:
-        """Answer reads, one at least, until CLOCK_MONOTONIC is ``until``; the rest stays due."""
-        while self.confirmed and self.confirmed[0][0] <= applied:
-            self.due += self.confirmed.popleft()[1]
+    def serve(self, applied_index: int, deadline: float) -> None:
+        """Serve due reads until ``deadline`` (CLOCK_MONOTONIC), but at least one."""
+        while self.confirmed and self.confirmed[0][0] <= applied_index:
+            _, reads = self.confirmed.popleft()
+            self.due += reads
         size = 0
         while self.due:
-            size += self._answer(self.due.popleft())
-            if size > MAX_BYTES_ANSWERED_AT_ONCE or time.monotonic() > until:
+            size += self._serve_one(self.due.popleft())
+            if size > MAX_READ_BYTES_PER_BATCH or time.monotonic() > deadline:
                 break
 
-    def _answer(self, pending: PendingRead) -> int:
-        read, client, respond, fail = pending
+    def fail_unconfirmed(self, result: bytes) -> None:
+        """Fail the reads in stages 1 and 2. A confirmed read stays valid under any leader."""
+        failed = [read for reads in self._rounds.values() for read in reads] + self.queued
+        self._rounds.clear()
+        self.queued = []
+        self.count -= len(failed)
+        for read in failed:
+            read.fail(result)
+
+    def _serve_one(self, pending: PendingRead) -> int:
+        """Serve a read, or postpone it until its client can take it. Return the bytes sent."""
+        client = pending.client
         self.count -= 1
         if client.congested:
             client.call_when_writable(partial(self._resume, pending))
             return 0
         if client.transport is None:
-            return 0
+            return 0  # The client has disconnected.
         try:
-            answer = read(client.max_response_size(MAX_READ_BYTES))
+            response = pending.read(client.max_response_size(MAX_READ_BYTES))
         except ResponseBufferFull:
             client.call_when_writable(partial(self._resume, pending))
             return 0
         except Exception as error:
-            # One read that fails must not end the node.
-            text = f"internal error: {type(error).__name__}: {error}"
-            answer, respond = kv.Result(status=kv.INVALID, message=text).SerializeToString(), fail
-            problem = {"message": "a read failed", "exception": error}
-            asyncio.get_running_loop().call_exception_handler(problem)
-        respond(answer)
-        return len(answer)
+            # One failed read must not stop the node.
+            context = {"message": "a read failed", "exception": error}
+            asyncio.get_running_loop().call_exception_handler(context)
+            message = f"internal error: {type(error).__name__}: {error}"
+            pending.fail(error_result(kv.INVALID, message))
+            return 0
+        pending.respond(response)
+        return len(response)
 
     def _resume(self, read: PendingRead) -> None:
         self.due.append(read)
         self.count += 1
         self._wake()
-
-    def fail_unconfirmed(self, result: bytes) -> None:
-        """Answer what no quorum has confirmed with ``result``; a confirmed read stays good."""
-        lost = [read for reads in self._rounds.values() for read in reads] + self.gathered
-        self._rounds.clear()
-        self.gathered = []
-        self.count -= len(lost)
-        for read in lost:
-            read.fail(result)

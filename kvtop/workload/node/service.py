@@ -1,4 +1,4 @@
-"""The methods that a node offers to clerks and to other nodes, as calls of its `KvServer`."""
+"""The RPC methods of a node: parses requests from clerks and peers, and calls the `KvServer`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from kvtop.workload.node.backups import Backups
 from kvtop.workload.node.expiries import unix_ms
 from kvtop.workload.node.kvserver import KvServer
 from kvtop.workload.node.limits import MAX_SHARED_WRITE_BYTES, may_share_entry
-from kvtop.workload.node.pending import Read, ResponseBufferFull, not_leader
+from kvtop.workload.node.pending import OK, Read, ResponseBufferFull, error_result, not_leader
 from kvtop.workload.raft.core import Raft
 from kvtop.workload.raft.membership import apply_change, has_quorum
 from kvtop.workload.raft.types import ChangeKind, ChangeRefused, ConfigChange, NotLeader, RaftRole
@@ -20,12 +20,12 @@ from kvtop.workload.rpc import kv_pb2 as kv
 from kvtop.workload.rpc.parsing import BadRequest, parse
 from kvtop.workload.rpc.peers import ANNOUNCE, RAFT_MESSAGE
 from kvtop.workload.rpc.provider import Call, Provider
-from kvtop.workload.status import NodeReport
+from kvtop.workload.status import NodeReport, node_name
 
 MAX_SCAN_PAIRS = 10_000
 MAX_SCAN_BYTES = 8 << 20
 MAX_MISSING_ENTRIES = 1000
-"""A learner that lacks more cannot become a voter: commits would wait for it."""
+"""A learner that lags further is not promoted: commits could wait for it (dissertation, 4.2.1)."""
 
 _NO_KEY = kv.Result(status=kv.NO_KEY).SerializeToString()
 _CHANGES = {
@@ -36,12 +36,15 @@ _CHANGES = {
 
 
 class KvService:
+    """The handlers of all RPC methods. Their messages are defined in rpc/kv.proto."""
+
     def __init__(self, server: KvServer, report: Callable[[], NodeReport]) -> None:
         self._server = server
         self._report = report
         self._backups = Backups(server)
 
     def register(self, provider: Provider) -> None:
+        """Add the handlers to an RPC server."""
         provider.one_way |= {RAFT_MESSAGE: self._raft_message, ANNOUNCE: self._announce}
         provider.register("write", self._write, batched=True)
         provider.register("get", self._get)
@@ -57,25 +60,26 @@ class KvService:
         try:
             message = self._server.messages.decode(body)
         except ValueError:
-            return  # of another cluster or version
+            return  # The sender belongs to another cluster, or runs another version.
         self._server.step(message)
 
     def _announce(self, body: bytes) -> None:
-        with suppress(ValueError):  # of another cluster
+        with suppress(ValueError):  # The sender belongs to another cluster.
             self._server.on_announcement(parse(kv.Members, body))
 
     def _write(self, call: Call) -> None:
-        # Batches that are laid end to end are one batch with all commands.
+        """Handle one or more writes that a client process sent together."""
+        # Concatenated kv.Batch messages parse as one batch with all their commands.
         data = b"".join(call.bodies)
         commands = parse(kv.Batch, data).commands
         if len(commands) != len(call.bodies):
-            raise BadRequest("a write is a batch of one command")
-        is_short = len(data) <= MAX_SHARED_WRITE_BYTES
-        if len(commands) > 1 and not (is_short and all(map(may_share_entry, commands))):
+            raise BadRequest("each write must be a batch of exactly one command")
+        is_small = len(data) <= MAX_SHARED_WRITE_BYTES
+        if len(commands) == 1 or (is_small and all(map(may_share_entry, commands))):
+            self._server.write(data, commands, call.reply)
+        else:
             for single_call in call.split():
                 self._write(single_call)
-        else:
-            self._server.write(data, commands, call.reply)
 
     def _get(self, call: Call) -> None:
         key = parse(kv.Get, call.body).key
@@ -89,7 +93,7 @@ class KvService:
         deadline = time.monotonic() + (call.timeout or math.inf)
 
         def read_in_time(max_bytes: int) -> bytes:
-            # After its timeout the client has asked again: only the newer call needs an answer.
+            # After its timeout the client has retried, and will ignore this response.
             return read(max_bytes) if time.monotonic() < deadline else b""
 
         self._server.read(read_in_time, call.connection, respond=call.reply, fail=call.reply)
@@ -99,7 +103,7 @@ class KvService:
         try:
             if request.kind == kv.Change.TRANSFER:
                 self._server.transfer_leadership(request.node)
-                call.reply(kv.Result(status=kv.OK).SerializeToString())
+                call.reply(OK)
             else:
                 change = ConfigChange(_CHANGES[request.kind], request.node)
                 check_change(change, self._server.raft, self._server.peers.addresses)
@@ -107,7 +111,7 @@ class KvService:
         except NotLeader as error:
             call.reply(not_leader(error.leader))
         except ChangeRefused as error:
-            call.reply(kv.Result(status=kv.INVALID, message=str(error)).SerializeToString())
+            call.reply(error_result(kv.INVALID, str(error)))
 
     def _members(self, call: Call) -> None:
         call.reply(self._server.peers.members().SerializeToString())
@@ -116,60 +120,61 @@ class KvService:
         call.reply(json.dumps(self._report().to_json()).encode())
 
     def read_key(self, key: bytes, max_bytes: int) -> bytes:
+        """Return the serialized result of a get. Raises ResponseBufferFull."""
         [value] = self._server.get_values((key,), max_bytes)
         if value is None:
             return _NO_KEY
         return kv.Result(status=kv.OK, value=value, present=True).SerializeToString()
 
     def scan(self, request: kv.Scan, max_bytes: int) -> bytes:
+        """Return the serialized result of a scan. Raises ResponseBufferFull.
+
+        If the range does not fit, ``more`` is set and ``value`` is the key to continue from.
+        """
         end = request.end if request.HasField("end") else None
         max_pairs = min(request.limit or MAX_SCAN_PAIRS, MAX_SCAN_PAIRS)
         result = kv.Result(status=kv.OK)
         size = 0
         pairs = self._server.machine.scan(request.start, end, unix_ms())
-        for seen, (key, value) in enumerate(pairs):
-            size += 0 if value is None else len(key) + len(value)
+        for visited, (key, value) in enumerate(pairs):
+            if value is not None:
+                size += len(key) + len(value)
             is_full = len(result.pairs) >= max_pairs or size > min(max_bytes, MAX_SCAN_BYTES)
-            if (is_full and result.pairs) or seen == MAX_SCAN_PAIRS:
+            # Expired keys add nothing to the result, so the work needs a limit of its own.
+            if (is_full and result.pairs) or visited == MAX_SCAN_PAIRS:
                 result.more, result.value = True, key
                 break
             if size > max_bytes:
-                raise ResponseBufferFull  # It is tried again when the client has read more.
+                raise ResponseBufferFull
             if value is not None:
                 result.pairs.add(key=key, value=value)
         return result.SerializeToString()
 
 
 def check_change(change: ConfigChange, raft: Raft, known_nodes: Collection[int]) -> None:
-    """Raise ChangeRefused if the cluster might not work after the change.
+    """Raise ChangeRefused if the change could make the cluster unavailable.
 
-    After it a majority of the voters must answer; to add a voter, all others must. etcd calls this
-    strict reconfiguration. Only the leader knows who answers, so other nodes check nothing.
+    A majority of the new voters must be responsive, and all of them if a voter is added. etcd calls
+    this a strict reconfiguration check. Only the leader knows who responds, so only it checks.
     """
     if raft.role is not RaftRole.LEADER:
         return
     if change.kind is ChangeKind.ADD_LEARNER and change.node in raft.configuration.voters:
-        raise ChangeRefused(f"node {change.node} has a vote already")
+        raise ChangeRefused(f"node {change.node} is already a voter")
     if change.kind is not ChangeKind.REMOVE and change.node not in known_nodes:
         raise ChangeRefused(f"node {change.node} is not known here; start it with --join first")
     voters = apply_change(raft.configuration, change).voters
-    answering = {
-        raft.id,
-        *(node for node, progress in raft.peers.items() if progress.is_responsive),
-    }
-    silent = ", ".join(f"node{node}" for node in sorted(voters - answering))
+    responsive = {raft.id, *(node for node, peer in raft.peers.items() if peer.is_responsive)}
+    unresponsive = ", ".join(map(node_name, sorted(voters - responsive)))
+    hint = f"no response from {unresponsive}; start or remove it first"
     if change.kind is ChangeKind.ADD_VOTER:
         progress = raft.peers.get(change.node)
         if progress is None:
-            raise ChangeRefused(f"node {change.node} is no member yet: add it first")
-        if silent:
-            raise ChangeRefused(f"no answer from {silent}: start or remove it first")
+            raise ChangeRefused(f"node {change.node} is not a member yet: add it first")
+        if unresponsive:
+            raise ChangeRefused(hint)
         missing = raft.log.committed - progress.match
         if missing > MAX_MISSING_ENTRIES or not progress.match:
-            raise ChangeRefused(
-                f"node {change.node} has yet to catch up: it lacks {missing} entries"
-            )
-    elif not has_quorum(voters, answering):
-        raise ChangeRefused(
-            f"no majority would be left: no answer from {silent}; start or remove it first"
-        )
+            raise ChangeRefused(f"node {change.node} must catch up: it lacks {missing} entries")
+    elif not has_quorum(voters, responsive):
+        raise ChangeRefused(f"no majority would be left: {hint}")

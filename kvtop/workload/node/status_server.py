@@ -1,4 +1,4 @@
-"""The HTTP port of a node, for programs on this machine: GET /status (JSON) and /health."""
+"""A node's HTTP status port. GET /status returns a `NodeReport`, and GET /health 200 or 503."""
 
 from __future__ import annotations
 
@@ -22,18 +22,19 @@ from kvtop.workload.status import NodeReport, PeerProgress, node_name
 
 
 def build_report(server: KvServer, provider: Provider, started: float) -> NodeReport:
+    """Return the node's current status. ``started`` is when its process started."""
     raft, options, persister = server.raft, server.options, server.persister
-    times = server.disk.sync_latency.merged()
+    sync_latency = server.disk.sync_latency.merged()
     snapshot = persister.snapshot
     config = raft.configuration
-    learner = options.id in config.learners and raft.role is RaftRole.FOLLOWER
+    is_learner = options.id in config.learners and raft.role is RaftRole.FOLLOWER
     now = time.monotonic()
     return NodeReport(
         time=now,
         name=node_name(options.id),
         id=options.id,
         pid=os.getpid(),
-        role="learner" if learner else raft.role.value,
+        role="learner" if is_learner else raft.role.value,
         term=raft.term,
         vote=raft.vote,
         leader=None if raft.leader is None else node_name(raft.leader),
@@ -49,9 +50,9 @@ def build_report(server: KvServer, provider: Provider, started: float) -> NodeRe
         elections=server.elections,
         leader_changes=server.leader_changes,
         fdatasyncs=server.disk.syncs,
-        fdatasync_p50=times.quantile(0.5),
-        fdatasync_p99=times.quantile(0.99),
-        fdatasync_max=times.maximum if times.count else None,
+        fdatasync_p50=sync_latency.quantile(0.5),
+        fdatasync_p99=sync_latency.quantile(0.99),
+        fdatasync_max=sync_latency.maximum if sync_latency.count else None,
         wal_bytes=server.disk.bytes_written,
         wal_segments=persister.segment_count,
         queued_writes=server.writes.count,
@@ -63,7 +64,7 @@ def build_report(server: KvServer, provider: Provider, started: float) -> NodeRe
         snapshot_size=snapshot.size if snapshot else None,
         snapshot_running=server.disk.saving_snapshot,
         uptime=now - started,
-        fdatasync_buckets=tuple(sorted(times.log2_buckets().items())),
+        fdatasync_buckets=tuple(sorted(sync_latency.log2_buckets().items())),
         failure=server.failure or server.disk.full_reason,
         cluster=options.cluster,
         fdatasync_seconds=server.disk.sync_seconds,
@@ -92,6 +93,8 @@ MAX_CONNECTIONS = 64
 
 
 class _Request(FlowControlled):
+    """One connection, which is closed after one request."""
+
     def __init__(self, server: StatusServer) -> None:
         super().__init__()
         self._server = server
@@ -103,7 +106,7 @@ class _Request(FlowControlled):
         connections = self._server.connections
         connections[self] = None
         if len(connections) > MAX_CONNECTIONS:
-            # The oldest goes: clients that send nothing must not keep out others.
+            # Drop the oldest, so that idle connections cannot lock out other clients.
             oldest = next(iter(connections))
             del connections[oldest]
             oldest.abort()
@@ -134,6 +137,8 @@ class _Request(FlowControlled):
 
 
 class StatusServer(Listener):
+    """The HTTP server. It checks Host and Origin, so that web pages cannot query it."""
+
     def __init__(self, report: Callable[[], NodeReport], names: Collection[str] = ()) -> None:
         """``names`` are DNS names by which clients may address this node."""
         super().__init__(lambda: _Request(self))

@@ -1,1 +1,1 @@
-"""What a node keeps on its disk: write-ahead log, snapshots, identity."""
+"""Storage for one node: the write-ahead log (WAL), snapshots, and the in-memory skip list."""

@@ -1,4 +1,4 @@
-"""A backup is a snapshot file, whose data counts as entry 1 of a new cluster's log."""
+"""Backup files. A backup is a snapshot file, and a restored cluster starts with it at index 1."""
 
 from __future__ import annotations
 
@@ -10,23 +10,24 @@ from kvtop.workload.raft.types import Configuration, SnapshotMeta
 from kvtop.workload.storage.directory import Identity, load_or_save_identity, make_directory
 from kvtop.workload.storage.snapshots import SnapshotFile, encode_snapshot, save_snapshot
 
-_PIECE = 1 << 20
+_CHUNK_BYTES = 1 << 20
 
 
-def write_backup(file: BinaryIO, pieces: Iterable[bytes]) -> int:
+def write_backup(file: BinaryIO, chunks: Iterable[bytes]) -> int:
     """Write a backup to an open regular file, and return the size of its data. Raises OSError."""
-    _, size, _ = encode_snapshot(file, _meta(()), pieces)
+    _, size, _ = encode_snapshot(file, _meta(()), chunks)
     return size
 
 
 def restore(backup: SnapshotFile, directory: Path, identity: Identity) -> None:
-    """Make the data directory of one node of a new cluster. Raises OSError, ValueError."""
-    if (directory / "log").exists():  # without one, a restore may have failed half-way
+    """Create the data directory of one node of a new cluster. Raises OSError, ValueError."""
+    # A directory without a log may be left from an interrupted restore, which can be repeated.
+    if (directory / "log").exists():
         raise ValueError(f"{directory} holds data. Start without --restore, or empty it first.")
     snapshots = directory / "snapshots"
     make_directory(snapshots)
-    pieces = (backup.read(offset, _PIECE) for offset in range(0, backup.size, _PIECE))
-    save_snapshot(snapshots, _meta(identity.voters), pieces)
+    chunks = (backup.read(offset, _CHUNK_BYTES) for offset in range(0, backup.size, _CHUNK_BYTES))
+    save_snapshot(snapshots, _meta(identity.voters), chunks)
     load_or_save_identity(directory, identity, replace=True)
 
 

@@ -1,4 +1,4 @@
-"""The data directory of a node: its lock, and whose data it holds."""
+"""A node's data directory: its lock, its identity file, and durable directory operations."""
 
 from __future__ import annotations
 
@@ -11,20 +11,20 @@ from typing import IO
 
 REPLACE_NODE_HINT = (
     "Remove this node from the cluster (kvtop kv member remove), then let it join again with an "
-    "empty data directory (kvtop server --join): a voter that forgot its vote could vote twice."
+    "empty data directory (kvtop server --join): a node that forgot its vote could vote twice."
 )
-"""What to do with a node whose data cannot be trusted."""
+"""Ends every error message about data that cannot be trusted."""
 _IDENTITY_FILE = "identity.json"
 _VERSION = 2
-"""Of all that is in the directory."""
+"""The format version of the directory as a whole."""
 
 
 class DirectoryInUse(OSError):
-    """Another process works in the data directory."""
+    """Another process has locked the data directory."""
 
 
 def lock_directory(directory: Path) -> IO[bytes]:
-    """Create and lock a directory until the file is closed. Raises DirectoryInUse, OSError."""
+    """Create and lock a directory until the result is closed. Raises DirectoryInUse, OSError."""
     make_directory(directory)
     file = (directory / "lock").open("ab")
     try:
@@ -32,25 +32,26 @@ def lock_directory(directory: Path) -> IO[bytes]:
     except BlockingIOError:
         file.close()
         raise DirectoryInUse(
-            f"{directory} is in use: this node runs already. End it first, or choose another --dir."
+            f"{directory} is in use: this node is already running. Stop it, or use another --dir."
         ) from None
     return file
 
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """Whose data a directory holds."""
+    """The node and the cluster that a data directory belongs to."""
 
     node: int
     cluster: int
-    """The id that all nodes of the cluster share."""
+    """The ID that all nodes of the cluster share. Messages with another one are dropped."""
     voters: tuple[int, ...]
-    """The first voters of the cluster; empty for a node that joined later."""
+    """The initial voters of the cluster. Empty for a node that joined later."""
     replaces: int = 0
-    """The cluster that this one replaces, after ``--force-new-cluster``."""
+    """After ``--force-new-cluster``, the ID of the previous cluster."""
 
 
 def read_identity(directory: Path) -> Identity | None:
+    """Return the saved identity, or None for a new directory. Raises OSError, ValueError."""
     path = directory / _IDENTITY_FILE
     try:
         fields = json.loads(path.read_text())
@@ -62,15 +63,17 @@ def read_identity(directory: Path) -> Identity | None:
     except (ValueError, KeyError, TypeError) as error:
         raise ValueError(f"{path} is damaged: {error}. {REPLACE_NODE_HINT}") from None
     if version != _VERSION:
-        text = f"{directory} holds data of another version of kvtop. Start that one"
-        raise ValueError(f"{text}, or choose another --dir.")
+        raise ValueError(
+            f"{directory} holds data of another version of kvtop. Run that version, or use "
+            "another --dir."
+        )
     return identity
 
 
 def load_or_save_identity(directory: Path, identity: Identity, replace: bool = False) -> Identity:
-    """Return the saved identity; if there is none, or to ``replace`` it, save this one.
+    """Return the saved identity. If there is none, or with ``replace``, save ``identity`` first.
 
-    Raises OSError; ValueError if the directory is another node's.
+    Raises OSError, or ValueError if the directory belongs to another node.
     """
     saved = read_identity(directory)
     if saved is None or replace:
@@ -93,7 +96,7 @@ def _save(directory: Path, identity: Identity) -> None:
 
 
 def make_directory(path: Path) -> None:
-    """Create a directory and its parents so that a power loss does not remove them again."""
+    """Create a directory and its parents durably, so that they survive a power loss."""
     if not path.is_dir():
         make_directory(path.parent)
         path.mkdir(0o700, exist_ok=True)
@@ -101,6 +104,7 @@ def make_directory(path: Path) -> None:
 
 
 def sync_directory(path: Path) -> None:
+    """Make the creation, renaming and deletion of the directory's entries durable."""
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(descriptor)

@@ -1,7 +1,7 @@
-"""Makes durable what Raft hands over in a `Ready`, then sends the messages that waited for it.
+"""The event loop's side of the `Persister`: stores each Ready, then releases its messages.
 
-`KvServer` calls it in its event loop. A small write on an idle disk is written and synced in the
-loop itself, any other one by the persister's thread.
+A small write to an idle, fast disk is synced inline, because two thread switches would cost more
+than the sync. All other writes go to the Persister's thread.
 """
 
 from __future__ import annotations
@@ -29,43 +29,43 @@ from kvtop.workload.storage.persister import (
     make_log_write,
 )
 
-MAX_BYTES_WRITTEN_IN_LOOP = 64 << 10
-"""The loop itself writes and syncs up to this size: a change of threads would cost more."""
-MAX_SECONDS_OF_QUICK_SYNC = 0.01
-"""After a slower sync the thread writes, until one was quick."""
-MAX_SECONDS_OF_LEADERS_QUICK_SYNC = 0.0007
-"""Followers' disks may be quicker than the leader's: its loop has to hear of that, not to wait."""
-SECONDS_AFTER_FAILED_SNAPSHOT = 5.0
+MAX_INLINE_BYTES = 64 << 10
+MAX_INLINE_SYNC_SECONDS = 0.01
+"""After a slower sync, writes go to the thread until one of them is this fast again."""
+MAX_LEADER_INLINE_SYNC_SECONDS = 0.0007
+"""Stricter for a leader, whose followers can commit without it if it reads their replies."""
+SNAPSHOT_RETRY_SECONDS = 5.0
+
 logger = logging.getLogger("node")
 
 Messages = tuple[Message, ...]
 
 
 class StorageFailed(Exception):
-    """Nothing can become durable any more; the text is a sentence."""
+    """The WAL cannot be written any more. The message tells the operator what to do."""
 
 
 @dataclass(frozen=True, slots=True)
 class DiskCallbacks:
-    """Functions that the disk calls in the loop's thread."""
+    """How `Disk` notifies its owner. All of them are called in the event loop's thread."""
 
-    durable: Callable[[int], None]
-    """Called when all Readies up to this number are durable."""
+    on_durable: Callable[[int], None]
+    """Gets the number up to which all Readys are durable."""
     send: Callable[[Messages], None]
-    """Called with the messages that had to wait for that."""
-    snapshot_saved: Callable[[SnapshotMeta, int], object]
-    failed: Callable[[str], None]
-    """Called with a sentence when nothing can become durable any more."""
-    troubled: Callable[[], None]
-    """Called when ``Disk.full_reason`` has changed."""
+    """Gets the messages that were waiting for those Readys."""
+    on_snapshot_saved: Callable[[SnapshotMeta, int], object]
+    """Gets the metadata and the size of a snapshot that is now durable."""
+    on_failure: Callable[[str], None]
+    """Gets an error message when nothing can become durable any more."""
+    on_full_changed: Callable[[], None]
+    """Called after `Disk.full_reason` has changed."""
 
 
 class Disk:
-    """All methods are called in the loop's thread."""
+    """Carries out steps 2 to 4 of each `Ready`. Use it only from the event loop's thread."""
 
-    def __init__(self, persister: Persister, codec: EntryCodec, outcomes: DiskCallbacks) -> None:
+    def __init__(self, persister: Persister, codec: EntryCodec, callbacks: DiskCallbacks) -> None:
         self.sync_latency = RollingHistogram()
-        """Seconds that fdatasync took."""
         self.syncs = 0
         self.sync_seconds = 0.0
         self.bytes_written = 0
@@ -73,90 +73,99 @@ class Disk:
         self.bytes_since_snapshot = 0
         self.saving_snapshot = False
         self.full_reason = ""
-        """Why no write can be durable at the moment: a sentence."""
+        """An error message while writes wait for disk space, and otherwise empty."""
+        self.node_failed = False
+        """Set by the owner when it stops serving. Later syncs are counted but not reported."""
         self._persister = persister
         self._codec = codec
-        self._outcomes = outcomes
+        self._callbacks = callbacks
         self._loop = asyncio.get_running_loop()
         self._unsynced: deque[tuple[int, Messages]] = deque()
-        """Numbers of Readys that are not durable, and the messages that wait for each."""
+        """Ready numbers that are not durable yet, in order, with the messages waiting for each."""
         self._last_sync_seconds = 0.0
-        self.node_failed = False
-        """Whether the node has stopped serving: then syncs are counted but not reported."""
 
     def start(self) -> None:
-        self._persister.start(self._report_from_thread)
+        """Start the Persister's thread."""
+        self._persister.start(self._forward_to_loop)
 
     def stop(self) -> None:
+        """Block until the queued writes are finished, and release the data directory."""
         self._persister.stop()
 
     def store(self, ready: Ready) -> None:
         """Make a Ready durable, then send its ``messages_after_sync``. Raises StorageFailed."""
         write = make_log_write(ready, self._codec)
-        size = len(write.records)
-        leads = bool(ready.entries and ready.messages)  # only a leader sends what it stores
-        limit = MAX_SECONDS_OF_LEADERS_QUICK_SYNC if leads else MAX_SECONDS_OF_QUICK_SYNC
-        is_quick = self._last_sync_seconds <= limit and size <= MAX_BYTES_WRITTEN_IN_LOOP
         durable = None
-        if is_quick and not self._unsynced and ready.snapshot is None:
+        if self._may_write_inline(ready, len(write.records)):
             try:
                 durable = self._persister.write_now(write)
             except Exception as error:
                 raise StorageFailed(describe_write_error(error)) from error
         self._unsynced.append((ready.number, ready.messages_after_sync))
-        self.bytes_unsynced += size
+        self.bytes_unsynced += len(write.records)
         if durable is None:
             self._persister.write(write)
         else:
-            self._synced(durable)
+            self._on_durable(durable)
 
-    def send_after(self, messages: Messages) -> None:
-        """Send messages when all that was stored so far is durable."""
+    def send_after_sync(self, messages: Messages) -> None:
+        """Send the messages once everything stored so far is durable."""
         if self._unsynced:
-            self._unsynced.append((self._unsynced[-1][0], messages))
+            last_number, _ = self._unsynced[-1]
+            self._unsynced.append((last_number, messages))
         else:
-            self._outcomes.send(messages)
+            self._callbacks.send(messages)
 
-    def save_snapshot(self, meta: SnapshotMeta, pieces: Iterable[bytes]) -> None:
+    def save_snapshot(self, meta: SnapshotMeta, chunks: Iterable[bytes]) -> None:
+        """Start saving a snapshot in the background."""
         self.saving_snapshot = True
         self.bytes_since_snapshot = 0
-        self._persister.save_snapshot(meta, pieces)
+        self._persister.save_snapshot(meta, chunks)
 
-    def _report_from_thread(self, report: PersisterEvent) -> None:
-        with suppress(RuntimeError):  # the loop has ended, and nobody waits for this any more
-            self._loop.call_soon_threadsafe(self._reported, report)
+    def _may_write_inline(self, ready: Ready, size: int) -> bool:
+        if self._unsynced or ready.snapshot is not None or size > MAX_INLINE_BYTES:
+            return False
+        # Only a leader sends messages about entries before it has stored them.
+        is_leader = bool(ready.entries and ready.messages)
+        limit = MAX_LEADER_INLINE_SYNC_SECONDS if is_leader else MAX_INLINE_SYNC_SECONDS
+        return self._last_sync_seconds <= limit
 
-    def _reported(self, report: PersisterEvent) -> None:
-        if isinstance(report, Durable):
-            self._synced(report)
-        elif isinstance(report, SnapshotSaved):
-            self.saving_snapshot = False
-            self._outcomes.snapshot_saved(report.file.meta, report.file.size)
-        elif isinstance(report, SnapshotFailed):
-            logger.warning("%s", report.text)
-            self._loop.call_later(SECONDS_AFTER_FAILED_SNAPSHOT, self._allow_snapshot)
-        elif isinstance(report, DiskFull):
-            self.full_reason = report.text
-            self._outcomes.troubled()
-        elif isinstance(report, DiskFailed):
-            self._outcomes.failed(report.text)
+    def _forward_to_loop(self, event: PersisterEvent) -> None:
+        with suppress(RuntimeError):  # The loop is closed, so nobody is waiting.
+            self._loop.call_soon_threadsafe(self._on_event, event)
 
-    def _allow_snapshot(self) -> None:
+    def _on_event(self, event: PersisterEvent) -> None:
+        match event:
+            case Durable():
+                self._on_durable(event)
+            case SnapshotSaved(file):
+                self.saving_snapshot = False
+                self._callbacks.on_snapshot_saved(file.meta, file.size)
+            case SnapshotFailed(message):
+                logger.warning("%s", message)
+                self._loop.call_later(SNAPSHOT_RETRY_SECONDS, self._allow_snapshot_retry)
+            case DiskFull(message):
+                self.full_reason = message
+                self._callbacks.on_full_changed()
+            case DiskFailed(message):
+                self._callbacks.on_failure(message)
+
+    def _allow_snapshot_retry(self) -> None:
         self.saving_snapshot = False
-        self.bytes_since_snapshot = sys.maxsize // 2  # it is due at once
+        self.bytes_since_snapshot = sys.maxsize // 2  # makes the next snapshot due at once
 
-    def _synced(self, report: Durable) -> None:
-        self._last_sync_seconds = report.seconds
+    def _on_durable(self, durable: Durable) -> None:
+        self._last_sync_seconds = durable.seconds
         if not self.node_failed:
-            self._outcomes.durable(report.number)
-            while self._unsynced and self._unsynced[0][0] <= report.number:
+            self._callbacks.on_durable(durable.number)
+            while self._unsynced and self._unsynced[0][0] <= durable.number:
                 _, messages = self._unsynced.popleft()
                 if messages:
-                    self._outcomes.send(messages)
-        # After the messages: others wait for those.
-        self.sync_latency.add(report.seconds)
+                    self._callbacks.send(messages)
+        # Statistics come last, because other nodes are waiting for the messages.
+        self.sync_latency.add(durable.seconds)
         self.syncs += 1
-        self.sync_seconds += report.seconds
-        self.bytes_written += report.size
-        self.bytes_unsynced -= report.size
-        self.bytes_since_snapshot += report.size
+        self.sync_seconds += durable.seconds
+        self.bytes_written += durable.size
+        self.bytes_unsynced -= durable.size
+        self.bytes_since_snapshot += durable.size

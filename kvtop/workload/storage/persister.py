@@ -1,8 +1,9 @@
-"""The data directory of one node: recovery at the start, then a thread that writes and syncs.
+"""Owns the data directory of one node: recovers it at start-up, then writes the WAL and snapshots.
 
-`disk.Disk` hands over what each Ready stores. The thread joins all that waits into one write and
-one fdatasync (group commit), and reports back. On a full disk it waits for space. After any other
-error nothing is written any more: the kernel no longer says what is on disk.
+A writer thread combines all queued writes into one batch with one fdatasync (group commit). If the
+disk is full, it waits for space. After any other error it never writes again, because a failed
+fdatasync leaves the file's contents unknown (Rebello et al., "Can Applications Recover from fsync
+Failures?", 2020).
 """
 
 from __future__ import annotations
@@ -45,27 +46,37 @@ from kvtop.workload.storage.wal_records import (
 )
 from kvtop.workload.tracing import MIN_STALL_SECONDS, Tracer
 
+_OUT_OF_SPACE_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.ENOMEM)
+_FULL_DISK_RETRY_SECONDS = 0.5
+_SEGMENT_HEADROOM_BYTES = 4096
+"""Room for the segment header, when a segment is sized for one oversized batch."""
+_SPARE_SEGMENT = "spare.tmp"
+
+T = TypeVar("T")
+
 
 @dataclass(frozen=True, slots=True)
 class Recovered:
-    """What is durable when the node starts, without an unfinished last batch of ``torn_bytes``."""
+    """The durable state that a node found at start-up."""
 
     hard_state: HardState
     snapshot: SnapshotFile | None
     entries: list[Entry]
+    """The entries after the snapshot."""
     torn_bytes: int
+    """The size of the partly written last batch that was discarded, or 0."""
     seconds: float
     wal_bytes: int
 
     @property
     def is_empty(self) -> bool:
-        """Whether this node never voted and never stored anything."""
+        """Whether this node has never voted or stored anything."""
         return self.hard_state == HardState() and self.snapshot is None and not self.entries
 
 
 @dataclass(frozen=True, slots=True)
 class Durable:
-    """All writes up to ``number`` are durable: fdatasync took ``seconds`` for ``size`` bytes."""
+    """All writes up to ``number`` are durable. The fdatasync of ``size`` bytes took ``seconds``."""
 
     number: int
     seconds: float
@@ -74,144 +85,161 @@ class Durable:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotSaved:
+    """A snapshot is durable."""
+
     file: SnapshotFile
 
 
 @dataclass(frozen=True, slots=True)
 class DiskFailed:
-    """Nothing is durable from here on; ``text`` is a sentence."""
+    """A write failed for good. Nothing will become durable any more."""
 
-    text: str
+    message: str
 
 
 @dataclass(frozen=True, slots=True)
 class DiskFull:
-    """The log waits for space; ``text`` is a sentence, or "" when it goes on."""
+    """Writes are waiting for disk space. An empty message means that they have resumed."""
 
-    text: str
+    message: str
 
 
 @dataclass(frozen=True, slots=True)
 class SnapshotFailed:
-    """The state could not be saved: the log grows until it can."""
+    """A snapshot could not be saved. The node keeps working, but its log keeps growing."""
 
-    text: str
+    message: str
 
 
 PersisterEvent = Durable | SnapshotSaved | DiskFailed | DiskFull | SnapshotFailed
-T = TypeVar("T")
-
-_SHORTAGES = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.ENOMEM)
 
 
 class LogWrite(NamedTuple):
-    """What Ready ``number`` stores: first a received ``snapshot``, then ``records``.
-
-    ``last_index`` is the highest index in the records.
-    """
+    """What the Ready with this number stores: first the received ``snapshot``, then ``records``."""
 
     number: int
     records: bytes
     last_index: int
+    """The highest entry index in the records, or 0."""
     hard_state: HardState | None = None
     snapshot: Snapshot | None = None
 
 
+class _DeleteSegments(NamedTuple):
+    """Asks the writer thread to delete the segments that a snapshot covers."""
+
+    snapshot_index: int
+
+
+class _Stopped(Exception):
+    """Aborts a snapshot because the node is stopping."""
+
+
 def make_log_write(ready: Ready, codec: EntryCodec) -> LogWrite:
+    """Encode everything that a Ready needs to store."""
     records = []
-    last = 0
+    last_index = 0
     if ready.hard_state is not None:
         records.append(hard_state_record(ready.hard_state))
     if ready.truncate_from is not None:
         records.append(truncate_record(ready.truncate_from))
     if ready.entries:
-        first, last = ready.entries[0].index, ready.entries[-1].index
-        packed = codec.pack(ready.entries)
-        records.append(entries_record(first, len(ready.entries), packed))
-    return LogWrite(ready.number, b"".join(records), last, ready.hard_state, ready.snapshot)
-
-
-def _is_shortage(error: Exception) -> bool:
-    """Whether the same write can succeed later: what it lacked is space or memory."""
-    return isinstance(error, MemoryError) or getattr(error, "errno", 0) in _SHORTAGES
+        first_index, last_index = ready.entries[0].index, ready.entries[-1].index
+        records.append(entries_record(first_index, len(ready.entries), codec.pack(ready.entries)))
+    return LogWrite(ready.number, b"".join(records), last_index, ready.hard_state, ready.snapshot)
 
 
 def describe_write_error(error: Exception) -> str:
-    if _is_shortage(error):
-        return f"no more writes: {str(error) or 'no memory'}. Make space, and this node goes on."
-    return f"writing the log failed: {error}. Look after the disk, then start it again."
+    """Return a message for the operator that says what failed and what to do."""
+    if _is_out_of_space(error):
+        reason = str(error) or "out of memory"
+        return f"writes are paused: {reason}. They resume as soon as you free some space."
+    return f"writing the log failed: {error}. Check the disk, then restart this node."
 
 
-class _Stopped(Exception):
-    """The node stops: nobody waits for the snapshot that is being written."""
+def _is_out_of_space(error: Exception) -> bool:
+    return isinstance(error, MemoryError) or getattr(error, "errno", 0) in _OUT_OF_SPACE_ERRNOS
 
 
 class Persister:
-    """Owns a directory.
+    """The durable state of one node. Call `recover`, then `start`.
 
-    The event loop writes to the log itself if that is quick (`write_now`). For the rest there is
-    the log's thread (`_write_log`), and one for each snapshot (`_save_snapshot`): these call
-    ``report``.
+    The event loop can write small batches itself, with `write_now`. Everything else runs in
+    background threads, which report their results as `PersisterEvent`s:
+
+    - "wal" writes the batches that `write` queues;
+    - "wal-spare" preallocates the next segment;
+    - "snapshot" saves one snapshot.
+
+    Invariant: nothing is reported as durable before this process has seen its sync succeed.
     """
 
     def __init__(self, directory: Path, segment_size: int = wal.SEGMENT_SIZE) -> None:
-        """Raises DirectoryInUse, OSError."""
-        self._lock = lock_directory(directory)
+        """Create and lock the directory. Raises DirectoryInUse, OSError."""
+        self._directory_lock = lock_directory(directory)
         self._log_directory = directory / "log"
         self._snapshot_directory = directory / "snapshots"
         for path in (self._log_directory, self._snapshot_directory):
             make_directory(path)
         sync_directory(directory)
-        # The log, to be changed by who holds its lock. Writes go to the last segment.
-        self._log_lock = threading.Lock()
         self._segment_size = segment_size
+        self._tracer: Tracer | None = None
+        self.sync_delay = 0.0
+        """Seconds added to the fdatasync of each batch, to inject a slow disk."""
+
+        self._log_lock = threading.Lock()
+        """Guards the fields of this block. Take it before ``_snapshot_lock``."""
         self._segments: list[wal.Segment] = []
+        """Oldest first. Batches are appended to the last one."""
         self._descriptor = -1
         self._position = 0
-        self._last_batch = 0
-        """Number of the last batch."""
+        self._last_batch_number = 0
         self._hard_state = HardState()
         self._last_index = 0
         self._failed = False
-        """Whether a write or sync was begun and did not succeed: nothing may be written then."""
-        self._waits_for_space = False
-        self._tracer: Tracer | None = None
-        self.sync_delay = 0.0
-        """An injected fault: seconds that are added to the fdatasync of each batch."""
-        # The threads.
-        self._queue: queue.SimpleQueue[LogWrite | int | None] = queue.SimpleQueue()
-        """Writes; the index of a snapshot, which replaces older segments; None to stop."""
-        self._report: Callable[[PersisterEvent], None] = lambda report: None
-        self._thread: threading.Thread | None = None
+        """Set before each write or sync, and cleared only when the file's state is known again."""
+        self._is_waiting_for_space = False
         self._spare_thread: threading.Thread | None = None
-        """Fills the next segment with zeros."""
-        self._stopping = threading.Event()
-        self._snapshot_threads: list[threading.Thread] = []
+
         self._snapshot_lock = threading.Lock()
+        """Serializes snapshot writes."""
         self.snapshot: SnapshotFile | None = None
+        """The newest durable snapshot. Its index never decreases."""
+
+        self._queue: queue.SimpleQueue[LogWrite | _DeleteSegments | None] = queue.SimpleQueue()
+        """Work for the writer thread. None stops it."""
+        self._report: Callable[[PersisterEvent], None] = lambda event: None
+        self._writer_thread: threading.Thread | None = None
+        self._snapshot_threads: list[threading.Thread] = []
+        self._stopping = threading.Event()
+
+    @property
+    def segment_count(self) -> int:
+        """The number of WAL segments on disk."""
+        return len(self._segments)
+
+    @property
+    def queue_length(self) -> int:
+        """The number of jobs that the writer thread has not started yet."""
+        return self._queue.qsize()
 
     def recover(self) -> Recovered:
+        """Read the snapshot and the WAL. Raises DamagedLog, DamagedSnapshot, OSError."""
         started = time.monotonic()
         for leftover in self._log_directory.glob("*.tmp"):
             leftover.unlink(missing_ok=True)
         self.snapshot = open_newest_snapshot(self._snapshot_directory)
         meta = self.snapshot.meta if self.snapshot else bootstrap(())
+
         scan, replay, wal_bytes = wal.Scan(), Replay(), 0
         for batch in wal.read_batches(self._log_directory, scan):
             last_index = replay.apply(batch.payload)
             batch.segment.last_index = max(batch.segment.last_index, last_index)
             wal_bytes += len(batch.payload)
-        if replay.restarted_at is not None and replay.restarted_at > meta.index:
-            raise wal.DamagedLog(
-                f"{self._snapshot_directory} lacks the snapshot at {replay.restarted_at} that "
-                f"the log goes on from. {REPLACE_NODE_HINT}"
-            )
-        try:
-            entries = list(entries_after(meta, replay.entries))
-        except ValueError as error:
-            raise wal.DamagedLog(f"{error}. {REPLACE_NODE_HINT}") from None
+        entries = self._entries_after_snapshot(meta, replay)
+
         self._segments = scan.segments
-        self._last_batch = scan.number
+        self._last_batch_number = scan.last_batch_number
         self._hard_state = replay.hard_state
         self._last_index = entries[-1].index if entries else meta.index
         if self._segments:
@@ -220,60 +248,77 @@ class Persister:
         else:
             self._begin_segment(0)
         if not entries and not replay.ends_at(meta.index, meta.term):
-            # The log ends elsewhere than the snapshot: new entries must not look like a gap.
+            # The snapshot replaces the stored log. Without this record, the next entry would look
+            # like a gap or a continuation of the old entries.
             self._write_batch(restart_record(meta.index))
         seconds = time.monotonic() - started
         return Recovered(
             replay.hard_state, self.snapshot, entries, scan.torn_bytes, seconds, wal_bytes
         )
 
+    def _entries_after_snapshot(self, meta: SnapshotMeta, replay: Replay) -> list[Entry]:
+        if replay.restarted_at is not None and replay.restarted_at > meta.index:
+            raise wal.DamagedLog(
+                f"the log starts after a snapshot at {replay.restarted_at}, which is missing from "
+                f"{self._snapshot_directory}. {REPLACE_NODE_HINT}"
+            )
+        try:
+            return list(entries_after(meta, replay.entries))
+        except ValueError as error:
+            raise wal.DamagedLog(f"{error}. {REPLACE_NODE_HINT}") from None
+
     def start(self, report: Callable[[PersisterEvent], None]) -> None:
+        """Start the writer thread. ``report`` is called from background threads."""
         self._report = report
-        self._thread = start_thread("wal", self._write_log)
+        self._writer_thread = start_thread("wal", self._write_log)
 
     def trace(self, tracer: Tracer) -> None:
-        """PersisterEvent slow syncs; call it after ``start``."""
-        assert self._thread is not None
-        tracer.follow_disk_thread(self._thread)
+        """Report slow syncs to ``tracer`` from now on. Call this after `start`."""
+        assert self._writer_thread is not None
+        tracer.watch_disk_thread(self._writer_thread)
         self._tracer = tracer
 
     def write(self, write: LogWrite) -> None:
+        """Queue a write. A `Durable` event with its number or a later one follows."""
         self._queue.put(write)
 
     def write_now(self, write: LogWrite) -> Durable | None:
-        """Store a write without a snapshot in the caller's thread.
+        """Store a write without a snapshot in the calling thread.
 
-        Return None, and do nothing, if that would take more than one sync: then use ``write``.
-        Raises OSError; after that nothing may be written any more.
+        Returns None, having written nothing, if that would block for longer than one sync. Use
+        `write` then. Raises OSError, after which the Persister is unusable.
         """
         if not self._log_lock.acquire(blocking=False):
             return None
         try:
-            end = self._position + wal.batch_size(len(write.records))
-            if not self._queue.empty() or end > self._segments[-1].size:
+            if not self._queue.empty():
+                return None  # Writes must stay in order.
+            if self._position + wal.batch_size(len(write.records)) > self._segments[-1].size:
                 return None
             return self._commit([write])
         except Exception as error:
-            if self._failed or not _is_shortage(error):
+            if not self._can_retry(error):
                 raise
             return None
         finally:
             self._log_lock.release()
 
-    def save_snapshot(self, meta: SnapshotMeta, pieces: Iterable[bytes]) -> None:
-        """Save a snapshot in a thread of its own, then remove the segments that it replaces."""
-        living = [thread for thread in self._snapshot_threads if thread.is_alive()]
+    def save_snapshot(self, meta: SnapshotMeta, chunks: Iterable[bytes]) -> None:
+        """Save a snapshot in a new thread, then delete the segments that it covers."""
+        self._snapshot_threads = [thread for thread in self._snapshot_threads if thread.is_alive()]
         try:
-            living.append(start_thread("snapshot", self._save_snapshot, meta, pieces))
-        except RuntimeError as error:  # there are too many threads
+            thread = start_thread("snapshot", self._save_snapshot, meta, chunks)
+        except RuntimeError as error:  # the thread limit is reached
             self._report(SnapshotFailed(f"writing a snapshot failed: {error}"))
-        self._snapshot_threads = living
+        else:
+            self._snapshot_threads.append(thread)
 
     def stop(self) -> None:
+        """Finish the queued writes, abort any snapshot in progress, and unlock the directory."""
         self._stopping.set()
-        if self._thread is not None:
+        if self._writer_thread is not None:
             self._queue.put(None)
-            self._thread.join()
+            self._writer_thread.join()
         for thread in self._snapshot_threads:
             thread.join()
         if self._spare_thread is not None:
@@ -281,61 +326,97 @@ class Persister:
         if self._descriptor >= 0:
             os.close(self._descriptor)
             self._descriptor = -1
-        self._lock.close()
+        self._directory_lock.close()
 
-    @property
-    def segment_count(self) -> int:
-        return len(self._segments)
-
-    @property
-    def queue_length(self) -> int:
-        return self._queue.qsize()
-
-    # --- the writer's thread -------------------------------------------------------------------
+    # --- the writer thread ---------------------------------------------------------------------
 
     def _write_log(self) -> None:
         try:
-            while True:
-                writes, must_stop = self._take_waiting()
+            must_stop = False
+            while not must_stop:
+                writes, must_stop = self._take_group()
                 if writes:
                     with self._log_lock:
                         durable = self._commit_group(writes)
                     self._report(durable)
-                if must_stop:
-                    return
         except Exception as error:
             self._report(DiskFailed(describe_write_error(error)))
 
-    def _take_waiting(self) -> tuple[list[LogWrite], bool]:
-        """Return all writes that wait, and whether the thread must stop after them."""
+    def _take_group(self) -> tuple[list[LogWrite], bool]:
+        """Wait for work, and return the queued writes and whether to stop after them.
+
+        A write with a snapshot ends its group.
+        """
         writes: list[LogWrite] = []
-        item = self._queue.get()
-        while True:
-            if item is None:
-                return writes, True
-            if isinstance(item, int):
+        job = self._queue.get()
+        while job is not None:
+            if isinstance(job, _DeleteSegments):
                 with self._log_lock:
-                    self._remove_segments(item)
+                    self._delete_segments(job.snapshot_index)
             else:
-                writes.append(item)
-                if item.snapshot is not None:
+                writes.append(job)
+                if job.snapshot is not None:
                     return writes, False
             try:
-                item = self._queue.get_nowait()
+                job = self._queue.get_nowait()
             except queue.Empty:
                 return writes, False
+        return writes, True
 
     def _commit_group(self, writes: list[LogWrite]) -> Durable:
-        """Store writes together; only the last one can have a snapshot."""
-        snapshot = writes[-1].snapshot
-        if snapshot is not None:
-            if len(writes) > 1:
-                self._report(self._with_space(self._commit, writes[:-1]))
-            self._install(snapshot)
-            writes = writes[-1:]
-        return self._with_space(self._commit, writes)
+        *earlier, last = writes
+        if last.snapshot is None:
+            return self._retry_while_full(self._commit, writes)
+        if earlier:
+            self._report(self._retry_while_full(self._commit, earlier))
+        self._install_snapshot(last.snapshot)
+        return self._retry_while_full(self._commit, [last])
+
+    def _install_snapshot(self, snapshot: Snapshot) -> None:
+        """Store a snapshot from the leader and discard the log.
+
+        The snapshot is durable before the restart record that refers to it, and that record is
+        durable before anything is deleted. A crash between any two steps is recoverable.
+        """
+        index = snapshot.meta.index
+        with self._snapshot_lock:
+            if self.snapshot is None or self.snapshot.meta.index < index:
+                self.snapshot = self._retry_while_full(
+                    save_snapshot, self._snapshot_directory, snapshot.meta, [snapshot.data]
+                )
+            self._retry_while_full(self._write_batch, restart_record(index))
+            remove_other_snapshots(self._snapshot_directory, self.snapshot)
+        self._delete_segments(index)
+
+    def _retry_while_full(self, write: Callable[..., T], *arguments: object) -> T:
+        """Call ``write`` until the disk has space. Report when the wait starts and ends."""
+        while True:
+            try:
+                result = write(*arguments)
+            except Exception as error:
+                if not self._can_retry(error):
+                    raise
+                if not self._is_waiting_for_space:
+                    self._is_waiting_for_space = True
+                    self._report(DiskFull(describe_write_error(error)))
+                if self._stopping.wait(_FULL_DISK_RETRY_SECONDS):
+                    raise
+                if self.snapshot is not None:
+                    # A deletion may be queued behind this write, and would free some space.
+                    self._delete_segments(self.snapshot.meta.index)
+            else:
+                if self._is_waiting_for_space:
+                    self._is_waiting_for_space = False
+                    self._report(DiskFull(""))
+                return result
+
+    def _can_retry(self, error: Exception) -> bool:
+        return not self._failed and _is_out_of_space(error)
+
+    # --- writing batches, with _log_lock held --------------------------------------------------
 
     def _commit(self, writes: list[LogWrite]) -> Durable:
+        """Store the records of several writes as one batch."""
         for write in writes:
             self._last_index = max(self._last_index, write.last_index)
             if write.hard_state is not None:
@@ -344,99 +425,73 @@ class Persister:
         seconds = self._write_batch(records) if records else 0.0
         return Durable(writes[-1].number, seconds, len(records))
 
-    def _install(self, snapshot: Snapshot) -> None:
-        index = snapshot.meta.index
-        with self._snapshot_lock:
-            if self.snapshot is None or self.snapshot.meta.index < index:
-                self.snapshot = self._with_space(
-                    save_snapshot, self._snapshot_directory, snapshot.meta, [snapshot.data]
-                )
-            self._with_space(self._write_batch, restart_record(index))
-            remove_other_snapshots(self._snapshot_directory, self.snapshot)
-        self._remove_segments(index)
-
-    def _with_space(self, write: Callable[..., T], *arguments: object) -> T:
-        """Call ``write`` in the writer's thread, which waits for space while the disk is full."""
-        while True:
-            try:
-                result = write(*arguments)
-            except Exception as error:
-                if self._failed or not _is_shortage(error):
-                    raise
-                if not self._waits_for_space:
-                    self._waits_for_space = True
-                    self._report(DiskFull(describe_write_error(error)))
-                if self._stopping.wait(0.5):
-                    raise
-                if self.snapshot is not None:
-                    self._remove_segments(self.snapshot.meta.index)
-            else:
-                if self._waits_for_space:
-                    self._waits_for_space = False
-                    self._report(DiskFull(""))
-                return result
-
     def _write_batch(self, payload: bytes) -> float:
-        """Write and sync one batch; return the seconds that fdatasync took. Raises OSError."""
+        """Write and sync one batch. Return the seconds that the sync took. Raises OSError."""
         if self._failed:
             raise OSError(errno.EIO, "an earlier write to the log failed")
-        end = self._write(payload)
+        size = wal.batch_size(len(payload))
+        if self._position + size > self._segments[-1].size:
+            self._begin_segment(size)
+        segment = self._segments[-1]
+        self._append_bytes(wal.encode_batch(segment.salt, self._last_batch_number + 1, payload))
+        seconds = self._sync()
+
+        self._last_batch_number += 1
+        self._position += size
+        segment.last_index = max(segment.last_index, self._last_index)
+        if self._position > segment.size // 2 and self._spare_thread is None:
+            with suppress(RuntimeError):  # Without a thread, _begin_segment allocates it.
+                self._spare_thread = start_thread("wal-spare", self._prepare_spare)
+        return seconds
+
+    def _append_bytes(self, data: bytes) -> None:
+        """Write at ``_position``. After an OSError, the file is as it was before."""
+        remaining = memoryview(data)
+        written = 0
+        self._failed = True
+        try:
+            while written < len(data):
+                written += os.pwrite(
+                    self._descriptor, remaining[written:], self._position + written
+                )
+        except OSError:
+            if written:
+                # Once there is a later segment, a partial batch would look like corruption.
+                os.pwrite(self._descriptor, bytes(written), self._position)
+            self._failed = False
+            raise
+        self._failed = False
+
+    def _sync(self) -> float:
         started = time.monotonic()
         self._failed = True
         if self.sync_delay:
             time.sleep(self.sync_delay)
         os.fdatasync(self._descriptor)
         self._failed = False
-        seconds = time.monotonic() - started
-        if seconds >= MIN_STALL_SECONDS and self._tracer is not None:
-            self._tracer.slow_sync(started, started + seconds)
-        segment = self._segments[-1]
-        self._last_batch += 1
-        self._position = end
-        segment.last_index = max(segment.last_index, self._last_index)
-        if end > segment.size // 2 and self._spare_thread is None:
-            with suppress(RuntimeError):  # without a thread the segment is filled once it is needed
-                self._spare_thread = start_thread("wal-spare", self._prepare_spare)
-        return seconds
+        ended = time.monotonic()
+        if ended - started >= MIN_STALL_SECONDS and self._tracer is not None:
+            self._tracer.record_slow_sync(started, ended)
+        return ended - started
 
-    def _write(self, payload: bytes) -> int:
-        """Write a batch, and return the position behind it. After an OSError nothing is written."""
-        segment = self._segments[-1]
-        batch = memoryview(wal.encode_batch(segment.salt, self._last_batch + 1, payload))
-        if self._position + len(batch) > segment.size:
-            self._begin_segment(len(batch))
-            return self._write(payload)
-        position = self._position
-        self._failed = True
-        try:
-            while batch:
-                written = os.pwrite(self._descriptor, batch, position)
-                batch = batch[written:]
-                position += written
-        except OSError:
-            if position > self._position:
-                # Half a batch would look like damage once there is a next segment.
-                os.pwrite(self._descriptor, bytes(position - self._position), self._position)
-            self._failed = False
-            raise
-        self._failed = False
-        return position
+    def _begin_segment(self, batch_bytes: int) -> None:
+        """Switch to a new segment that has room for a batch of ``batch_bytes``.
 
-    def _begin_segment(self, needed: int) -> None:
-        """Go on in a new segment with room for ``needed`` bytes.
-
-        It starts with the hard state, so older segments can be removed.
+        Invariant: every segment starts with the hard state, so older ones can be deleted.
         """
         if self._spare_thread is not None:
             self._spare_thread.join()
             self._spare_thread = None
         hard_state = hard_state_record(self._hard_state)
-        needed += wal.batch_size(len(hard_state)) + 4096
-        spare = self._log_directory / "spare.tmp"
-        fits = needed <= self._segment_size and spare.exists()
-        size = max(self._segment_size, needed)
-        sequence = self._segments[-1].sequence + 1 if self._segments else 1
-        segment = wal.create_segment(self._log_directory, sequence, spare if fits else None, size)
+        needed = batch_bytes + wal.batch_size(len(hard_state)) + _SEGMENT_HEADROOM_BYTES
+        spare = self._log_directory / _SPARE_SEGMENT
+        can_use_spare = needed <= self._segment_size and spare.exists()
+        segment = wal.create_segment(
+            self._log_directory,
+            sequence=self._segments[-1].sequence + 1 if self._segments else 1,
+            spare=spare if can_use_spare else None,
+            size=max(self._segment_size, needed),
+        )
         if self._descriptor >= 0:
             os.close(self._descriptor)
         self._descriptor = os.open(segment.path, os.O_WRONLY)
@@ -444,36 +499,37 @@ class Persister:
         self._position = wal.FIRST_BATCH
         self._write_batch(hard_state)
 
-    def _prepare_spare(self) -> None:
-        path = self._log_directory / "preparing.tmp"
-        with suppress(OSError):  # if the disk is full, the writer says so once it needs the space
-            wal.fill_with_zeros(path, self._segment_size)
-            path.rename(self._log_directory / "spare.tmp")
-
-    def _remove_segments(self, index: int) -> None:
-        while len(self._segments) > 1 and self._segments[0].last_index <= index:
+    def _delete_segments(self, snapshot_index: int) -> None:
+        """Delete the oldest segments whose entries are all in the snapshot, except the last."""
+        while len(self._segments) > 1 and self._segments[0].last_index <= snapshot_index:
             self._segments.pop(0).path.unlink()
 
-    # --- the snapshot's thread -----------------------------------------------------------------
+    # --- the other threads ---------------------------------------------------------------------
 
-    def _save_snapshot(self, meta: SnapshotMeta, pieces: Iterable[bytes]) -> None:
+    def _prepare_spare(self) -> None:
+        path = self._log_directory / "preparing.tmp"
+        with suppress(OSError):  # The writer reports a full disk when it needs the segment.
+            wal.fill_with_zeros(path, self._segment_size)
+            path.rename(self._log_directory / _SPARE_SEGMENT)
+
+    def _save_snapshot(self, meta: SnapshotMeta, chunks: Iterable[bytes]) -> None:
         try:
             with self._snapshot_lock:
                 file = self.snapshot
                 if file is None or file.meta.index < meta.index:
-                    pieces = self._until_stopped(pieces)
-                    file = self.snapshot = save_snapshot(self._snapshot_directory, meta, pieces)
+                    chunks = self._until_stopped(chunks)
+                    file = self.snapshot = save_snapshot(self._snapshot_directory, meta, chunks)
                     remove_other_snapshots(self._snapshot_directory, file)
         except _Stopped:
             return
         except Exception as error:
             self._report(SnapshotFailed(f"writing a snapshot failed: {error}"))
             return
-        self._queue.put(file.meta.index)
+        self._queue.put(_DeleteSegments(file.meta.index))
         self._report(SnapshotSaved(file))
 
-    def _until_stopped(self, pieces: Iterable[bytes]) -> Iterator[bytes]:
-        for piece in pieces:
+    def _until_stopped(self, chunks: Iterable[bytes]) -> Iterator[bytes]:
+        for chunk in chunks:
             if self._stopping.is_set():
                 raise _Stopped
-            yield piece
+            yield chunk

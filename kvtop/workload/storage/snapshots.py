@@ -1,7 +1,11 @@
-"""Snapshot files: the whole state at one index of the log. Only the newest is kept.
+"""Snapshot files, which hold the whole state machine at one log index (Raft paper, section 7).
 
-A file is written under another name, synced and renamed. It has a header {magic, version, meta
-length, crc of the meta}, the meta as JSON, the data, and a CRC-32 of the data.
+    header     magic, version, metadata length, CRC-32 of the metadata
+    metadata   JSON: index, term and members
+    data
+    trailer    CRC-32 of the data
+
+A file is written under a temporary name, synced, and then renamed, so it is complete or absent.
 """
 
 from __future__ import annotations
@@ -24,16 +28,16 @@ _VERSION = 2
 _CRC = struct.Struct("<I")
 _BUFFER_BYTES = 1 << 20
 _MAX_UNSYNCED_BYTES = 8 << 20
-"""More at once would hold up the fdatasync of the log."""
+"""Syncing more at once would delay the fdatasync of the WAL on the same disk."""
 
 
 class DamagedSnapshot(Exception):
-    """The newest snapshot cannot be read; the text says which and what to do."""
+    """A snapshot file is corrupt, or has another format."""
 
 
 @dataclass(frozen=True, slots=True)
 class SnapshotFile:
-    """A durable snapshot: its data is ``size`` bytes from ``offset`` on."""
+    """A durable snapshot. Its data is the ``size`` bytes at ``offset`` in the file."""
 
     path: Path
     meta: SnapshotMeta
@@ -43,22 +47,19 @@ class SnapshotFile:
     """CRC-32 of the data."""
 
     def read(self, offset: int, size: int) -> bytes:
-        with self.path.open("rb") as file:  # not ``os.pread``, which returns 2 GiB at most
+        """Return up to ``size`` bytes at ``offset`` within the data. Raises OSError."""
+        with self.path.open("rb") as file:  # os.pread would return at most 2 GiB
             file.seek(self.offset + offset)
             return file.read(min(size, self.size - offset))
 
 
-def save_snapshot(directory: Path, meta: SnapshotMeta, pieces: Iterable[bytes]) -> SnapshotFile:
-    path = directory / f"{meta.index:016x}-{meta.term:016x}.snapshot"
-    return write_snapshot(path, meta, pieces)
-
-
-def write_snapshot(path: Path, meta: SnapshotMeta, pieces: Iterable[bytes]) -> SnapshotFile:
-    """Write a durable snapshot, whose data comes in ``pieces``. After an error there is no file."""
+def save_snapshot(directory: Path, meta: SnapshotMeta, chunks: Iterable[bytes]) -> SnapshotFile:
+    """Write a durable snapshot. Raises OSError, and then leaves no temporary file."""
+    path = directory / f"{meta.index:016x}-{meta.term:016x}.snapshot"  # sorts by index
     temporary = path.with_name(f"{path.name}.tmp")
     try:
         with temporary.open("wb", buffering=_BUFFER_BYTES) as file:
-            offset, size, crc = encode_snapshot(file, meta, pieces)
+            offset, size, crc = encode_snapshot(file, meta, chunks)
             file.flush()
             os.fsync(file.fileno())
         temporary.rename(path)
@@ -70,9 +71,9 @@ def write_snapshot(path: Path, meta: SnapshotMeta, pieces: Iterable[bytes]) -> S
 
 
 def encode_snapshot(
-    file: BinaryIO, meta: SnapshotMeta, pieces: Iterable[bytes]
+    file: BinaryIO, meta: SnapshotMeta, chunks: Iterable[bytes]
 ) -> tuple[int, int, int]:
-    """Write a snapshot to an open regular file; return the offset, size and CRC of its data."""
+    """Write a snapshot to an open regular file. Return the offset, size and CRC of its data."""
     meta_json = json.dumps(
         {
             "index": meta.index,
@@ -82,27 +83,27 @@ def encode_snapshot(
             "bootstrapped": sorted(meta.config.bootstrapped),
         }
     ).encode()
-    head = _HEADER.pack(_MAGIC, _VERSION, len(meta_json), zlib.crc32(meta_json)) + meta_json
+    header = _HEADER.pack(_MAGIC, _VERSION, len(meta_json), zlib.crc32(meta_json)) + meta_json
     size = crc = unsynced = 0
-    file.write(head)
-    for piece in pieces:
-        crc = zlib.crc32(piece, crc)
-        size += len(piece)
-        unsynced += file.write(piece)
+    file.write(header)
+    for chunk in chunks:
+        crc = zlib.crc32(chunk, crc)
+        size += len(chunk)
+        unsynced += file.write(chunk)
         if unsynced >= _MAX_UNSYNCED_BYTES:
             file.flush()
             os.fdatasync(file.fileno())
             unsynced = 0
     file.write(_CRC.pack(crc))
-    return len(head), size, crc
+    return len(header), size, crc
 
 
 def open_newest_snapshot(directory: Path) -> SnapshotFile | None:
-    """Open the newest snapshot, and verify its checksums; remove half-written ones.
+    """Verify and return the newest snapshot, if any, and delete unfinished ones.
 
-    Raises DamagedSnapshot: older ones do not help, because the log behind them is gone.
+    Raises DamagedSnapshot. An older snapshot is no fallback, because the log after it is gone.
     """
-    sync_directory(directory)  # the rename of a writer that was killed may not be on disk
+    sync_directory(directory)  # The previous process may have been killed right after a rename.
     for leftover in directory.glob("*.tmp"):
         leftover.unlink(missing_ok=True)
     paths = sorted(directory.glob("*.snapshot"))
@@ -113,31 +114,45 @@ def open_newest_snapshot(directory: Path) -> SnapshotFile | None:
 
 
 def remove_other_snapshots(directory: Path, kept: SnapshotFile) -> None:
+    """Delete all snapshots but ``kept``."""
     for path in directory.glob("*.snapshot"):
         if path != kept.path:
             path.unlink()
 
 
 def open_snapshot(path: Path) -> SnapshotFile:
-    """Open a snapshot, and verify its checksums. Raises DamagedSnapshot, OSError."""
+    """Read a snapshot's metadata and verify its checksums. Raises DamagedSnapshot, OSError."""
     with path.open("rb") as file:
         try:
-            magic, version, length, meta_crc = _HEADER.unpack(
-                file.read(_HEADER.size).ljust(_HEADER.size, b"\0")
-            )
-            text = file.read(length)
-            if magic != _MAGIC or version != _VERSION or zlib.crc32(text) != meta_crc:
-                raise ValueError("is no snapshot of this version of kvtop")
-            fields = json.loads(text)
-            offset = _HEADER.size + length
+            meta = _read_metadata(file)
+            offset = file.tell()
             size = path.stat().st_size - offset - _CRC.size
-            checksum = 0
-            for start in range(0, size, _BUFFER_BYTES):
-                checksum = zlib.crc32(file.read(min(_BUFFER_BYTES, size - start)), checksum)
-            if size < 0 or (checksum,) != _CRC.unpack(file.read()):
-                raise ValueError("does not match its checksum")
+            checksum = _verify_data(file, size)
         except (ValueError, struct.error) as error:
             raise DamagedSnapshot(f"{path} {error}") from None
-    members = [frozenset(fields.get(kind, ())) for kind in ("voters", "learners", "bootstrapped")]
-    meta = SnapshotMeta(fields["index"], fields["term"], Configuration(*members))
     return SnapshotFile(path, meta, offset, size, checksum)
+
+
+def _read_metadata(file: BinaryIO) -> SnapshotMeta:
+    header = file.read(_HEADER.size).ljust(_HEADER.size, b"\0")
+    magic, version, length, crc = _HEADER.unpack(header)
+    meta_json = file.read(length)
+    if (magic, version, crc) != (_MAGIC, _VERSION, zlib.crc32(meta_json)):
+        raise ValueError("is not a snapshot that this version of kvtop can read")
+    fields = json.loads(meta_json)
+    config = Configuration(
+        voters=frozenset(fields.get("voters", ())),
+        learners=frozenset(fields.get("learners", ())),
+        bootstrapped=frozenset(fields.get("bootstrapped", ())),
+    )
+    return SnapshotMeta(fields["index"], fields["term"], config)
+
+
+def _verify_data(file: BinaryIO, size: int) -> int:
+    """Read ``size`` bytes of data and the trailer, and return the CRC. Raises ValueError."""
+    checksum = 0
+    for start in range(0, size, _BUFFER_BYTES):
+        checksum = zlib.crc32(file.read(min(_BUFFER_BYTES, size - start)), checksum)
+    if size < 0 or file.read() != _CRC.pack(checksum):
+        raise ValueError("does not match its checksum")
+    return checksum

@@ -1,110 +1,128 @@
-"""The records in the batches of the write-ahead log, and the Raft state that they add up to.
+"""The records inside WAL batches, and how replaying them rebuilds the Raft state.
 
-A payload is a run of records {u8 kind, u32 length, data}: a hard state, entries, a truncation,
-or a restart of the log behind a snapshot that another node sent.
+A batch's payload is a sequence of records. Each is a u8 kind and a u32 length, then its data.
+Stored data is never modified: a truncation of the Raft log is one more record.
 """
 
 from __future__ import annotations
 
 import struct
 from collections.abc import Iterator
+from enum import IntEnum
 
 from kvtop.workload.raft.entries import unpack_entries
 from kvtop.workload.raft.types import Entry, HardState
 from kvtop.workload.storage.wal import DamagedLog
 
-_RECORD = struct.Struct("<BI")
-_HARD_STATE = struct.Struct("<Qq")
-_ENTRIES = struct.Struct("<QI")
+_RECORD_HEADER = struct.Struct("<BI")
+_TERM_AND_VOTE = struct.Struct("<Qq")
+_FIRST_INDEX_AND_COUNT = struct.Struct("<QI")
 _INDEX = struct.Struct("<Q")
+_NO_VOTE = -1
 
-_HARD_STATE_KIND, _ENTRIES_KIND, _TRUNCATE_KIND, _RESTART_KIND = 1, 2, 3, 4
+
+class _Kind(IntEnum):
+    HARD_STATE = 1
+    ENTRIES = 2
+    TRUNCATE = 3
+    RESTART = 4
 
 
 def hard_state_record(state: HardState) -> bytes:
-    vote = -1 if state.vote is None else state.vote
-    return _RECORD.pack(_HARD_STATE_KIND, _HARD_STATE.size) + _HARD_STATE.pack(state.term, vote)
+    """Return a record that sets the term and the vote."""
+    vote = _NO_VOTE if state.vote is None else state.vote
+    return _record(_Kind.HARD_STATE, _TERM_AND_VOTE.pack(state.term, vote))
 
 
 def entries_record(first: int, count: int, packed: bytes) -> bytes:
-    size = _ENTRIES.size + len(packed)
-    return b"".join((_RECORD.pack(_ENTRIES_KIND, size), _ENTRIES.pack(first, count), packed))
+    """Return a record of packed entries, which replace any entries from index ``first`` on."""
+    header = _RECORD_HEADER.pack(_Kind.ENTRIES, _FIRST_INDEX_AND_COUNT.size + len(packed))
+    return b"".join((header, _FIRST_INDEX_AND_COUNT.pack(first, count), packed))
 
 
 def truncate_record(first: int) -> bytes:
-    return _RECORD.pack(_TRUNCATE_KIND, _INDEX.size) + _INDEX.pack(first)
+    """Return a record that deletes the entries from index ``first`` on."""
+    return _record(_Kind.TRUNCATE, _INDEX.pack(first))
 
 
-def restart_record(index: int) -> bytes:
-    """Make the record that drops all entries: the log goes on behind the snapshot at ``index``."""
-    return _RECORD.pack(_RESTART_KIND, _INDEX.size) + _INDEX.pack(index)
+def restart_record(snapshot_index: int) -> bytes:
+    """Return a record that deletes all entries. The log continues after ``snapshot_index``."""
+    return _record(_Kind.RESTART, _INDEX.pack(snapshot_index))
+
+
+def _record(kind: _Kind, data: bytes) -> bytes:
+    return _RECORD_HEADER.pack(kind, len(data)) + data
 
 
 class Replay:
-    """The Raft state that the records so far add up to."""
+    """The Raft state that results from the records applied so far."""
 
     def __init__(self) -> None:
         self.hard_state = HardState()
         self.entries: list[Entry] = []
+        """Contiguous. They start at any index, because old segments are deleted."""
         self.restarted_at: int | None = None
-        """Index of the snapshot that the log last restarted behind."""
+        """The snapshot index of the latest restart record."""
 
     @property
     def last_index(self) -> int | None:
-        """None while the log has neither an entry nor a restart."""
+        """The index that the next entry must follow, or None if any index is possible."""
         return self.entries[-1].index if self.entries else self.restarted_at
 
     def apply(self, payload: bytes) -> int:
-        """Apply one batch; return the highest index that it writes, or 0. Raises DamagedLog."""
+        """Apply one batch. Return its highest entry index, or 0. Raises DamagedLog."""
         highest_index = 0
         try:
-            for kind, data in _records(payload):
+            for kind, data in _split_records(payload):
                 highest_index = max(highest_index, self._apply_record(kind, data))
         except (struct.error, ValueError) as error:
-            raise DamagedLog(f"a batch of the log has a valid checksum but is {error}") from None
+            raise DamagedLog(f"a log batch has a valid checksum but bad data: {error}") from None
         return highest_index
 
     def ends_at(self, index: int, term: int) -> bool:
-        """Whether the next entry behind (``index``, ``term``) continues this log."""
+        """Return whether the log ends exactly at the entry with this index and term."""
         if self.entries:
-            return self.entries[-1][:2] == (index, term)
+            last = self.entries[-1]
+            return (last.index, last.term) == (index, term)
         return (self.restarted_at or 0) == index
 
     def _apply_record(self, kind: int, data: bytes) -> int:
-        if kind == _HARD_STATE_KIND:
-            term, vote = _HARD_STATE.unpack(data)
-            self.hard_state = HardState(term, None if vote == -1 else vote)
-        elif kind == _ENTRIES_KIND:
-            first, count = _ENTRIES.unpack_from(data)
-            self._append(first, unpack_entries(first, count, data[_ENTRIES.size :]))
-            return int(first + count - 1)
-        elif kind == _TRUNCATE_KIND:
-            self._truncate(_INDEX.unpack(data)[0])
-        elif kind == _RESTART_KIND:
-            self.entries.clear()
-            self.restarted_at = _INDEX.unpack(data)[0]
-        else:
-            raise ValueError(f"of unknown kind {kind}")
+        match kind:
+            case _Kind.ENTRIES:
+                return self._append(data)
+            case _Kind.HARD_STATE:
+                term, vote = _TERM_AND_VOTE.unpack(data)
+                self.hard_state = HardState(term, None if vote == _NO_VOTE else vote)
+            case _Kind.TRUNCATE:
+                self._truncate_from(*_INDEX.unpack(data))
+            case _Kind.RESTART:
+                self.entries.clear()
+                (self.restarted_at,) = _INDEX.unpack(data)
+            case _:
+                raise ValueError(f"unknown record kind {kind}")
         return 0
 
-    def _append(self, first: int, entries: tuple[Entry, ...]) -> None:
+    def _append(self, data: bytes) -> int:
+        first, count = _FIRST_INDEX_AND_COUNT.unpack_from(data)
+        entries = unpack_entries(first, count, data[_FIRST_INDEX_AND_COUNT.size :])
         last = self.last_index
         if last is not None and first > last + 1:
-            raise ValueError(f"without entries {last + 1} to {first - 1}")
-        self._truncate(first)
+            raise ValueError(f"entries {last + 1} to {first - 1} are missing")
+        self._truncate_from(first)
         self.entries.extend(entries)
+        return int(first + count - 1)
 
-    def _truncate(self, first: int) -> None:
-        if self.entries and first <= self.entries[-1].index:
-            del self.entries[max(0, first - self.entries[0].index) :]
+    def _truncate_from(self, index: int) -> None:
+        if self.entries:
+            del self.entries[max(0, index - self.entries[0].index) :]
 
 
-def _records(payload: bytes) -> Iterator[tuple[int, bytes]]:
+def _split_records(payload: bytes) -> Iterator[tuple[int, bytes]]:
     position = 0
     while position < len(payload):
-        kind, length = _RECORD.unpack_from(payload, position)
-        position += _RECORD.size
+        kind, length = _RECORD_HEADER.unpack_from(payload, position)
+        position += _RECORD_HEADER.size
         if position + length > len(payload):
-            raise ValueError("too short")
+            raise ValueError("a record is truncated")
         yield kind, payload[position : position + length]
         position += length

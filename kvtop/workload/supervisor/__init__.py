@@ -1,1 +1,1 @@
-"""The process that starts and ends a cluster's children."""
+"""The process that starts, watches and stops the nodes and clients of a cluster."""

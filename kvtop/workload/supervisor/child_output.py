@@ -1,109 +1,139 @@
-"""Turns what kvtop's own store, its stress clients and etcd write into the supervisor's events."""
+"""Converts the output of the built-in store, its stress clients and etcd to supervisor events."""
 
 from __future__ import annotations
 
 import json
 import time
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, Protocol
 
 from kvtop.workload.etcd.traces import parse_log_line, parse_trace
 from kvtop.workload.histogram import Histogram
 from kvtop.workload.supervisor.protocol import Error, Event, Log, Serving, Stress, Trace
 
 INTERVAL = 0.5
-"""Seconds between two stress events."""
+"""Seconds between two `Stress` events."""
+_MAX_LATENESS_SECONDS = 0.2 * INTERVAL
+"""A client process whose report is later than this is left out of the interval."""
+_TIMER_SLACK_SECONDS = 0.01
+"""A report can carry a time slightly before the end of its interval."""
 _LEVELS = {"DEBUG": "debug", "INFO": "info", "WARNING": "warning", "ERROR": "error"}
+_SUMMED_FIELDS = ("operations", "errors", "reads", "writes", "clients")
+
+
+class OutputParser(Protocol):
+    """What the supervisor needs to interpret the output of one kind of store."""
+
+    def started(self, name: str, kind: str) -> None:
+        """Record that a child was started."""
+
+    def ended(self, name: str) -> str:
+        """Record that a child has exited. Return its last line, unless an event already has it."""
+
+    def poll(self, now: float) -> None:
+        """Emit the events that depend on time. This is called several times per second."""
+
+    def output(self, name: str, line: bytes) -> None:
+        """Handle a line of a child's standard output."""
+
+    def log(self, name: str, line: bytes) -> None:
+        """Handle a line of a child's standard error."""
 
 
 class ChildOutputParser:
-    """Of kvtop's store and of etcd; `ExternalStoreLines` has the same methods for other stores."""
+    """The `OutputParser` for the built-in store and for etcd."""
 
     def __init__(self, emit: Callable[[Event], None]) -> None:
         self._emit = emit
-        self._clients: set[str] = set()
-        """The processes of clients that run."""
-        self._parts: list[Mapping[str, Any]] = []
-        """What they have reported for the present interval."""
-        self._present = self._told = 0
-        """The numbers of the present interval and of the last one that was emitted."""
+        self._running_clients: set[str] = set()
+        self._reports: list[Mapping[str, Any]] = []
+        """What the client processes have reported for the current interval."""
+        self._current_interval = 0
+        self._last_emitted_interval = 0
         self._total_operations = 0
         self._total_errors = 0
 
     def started(self, name: str, kind: str) -> None:
+        """Expect reports from a new client process."""
         if kind == "client":
-            self._clients.add(name)
+            self._running_clients.add(name)
 
     def ended(self, name: str) -> str:
-        """Return the child's last words if no event has them: here one always has."""
-        self._clients.discard(name)
+        """Stop expecting reports. Returns "", because each line was already emitted as a `Log`."""
+        self._running_clients.discard(name)
         return ""
 
     def poll(self, now: float) -> None:
-        """Go on without the clients that are late; call it several times a second."""
-        if self._parts and now >= self._parts[0]["time"] + 0.2 * INTERVAL:
-            self._emit_sums()
+        """Emit the current interval without the client processes that are late."""
+        if self._reports and now >= self._reports[0]["time"] + _MAX_LATENESS_SECONDS:
+            self._emit_interval()
 
     def output(self, name: str, line: bytes) -> None:
+        """Handle a JSON event from a node or a client process."""
         now = time.monotonic()
         try:
             data = json.loads(line)
-            event = data["event"]
-            if event == "interval":
-                self._add_part(data)
-            elif event == "trace":
-                rows: dict[str, Any] = {
-                    "requests" if name.startswith("client") else "turns": tuple(data["rows"])
-                }
-                self._emit(Trace(now, name, holds=tuple(data["holds"]), **rows))
-            elif event == "serving":
-                self._emit(Serving(now, name, int(data["term"])))
-            elif event == "failure":
-                self._emit(Error(now, f"{name}: {data['text']}"))
+            match data["event"]:
+                case "interval":
+                    self._add_report(data)
+                case "trace":
+                    rows, stalls = tuple(data["rows"]), tuple(data["stalls"])
+                    if name.startswith("client"):
+                        self._emit(Trace(now, name, requests=rows, stalls=stalls))
+                    else:
+                        self._emit(Trace(now, name, batches=rows, stalls=stalls))
+                case "serving":
+                    self._emit(Serving(now, name, int(data["term"])))
+                case "failure":
+                    self._emit(Error(now, f"{name}: {data['text']}"))
         except (ValueError, KeyError, TypeError) as error:
             self._emit(Error(now, f"{name} wrote a bad line: {error}"))
 
     def log(self, name: str, line: bytes) -> None:
+        """Handle a line in etcd's log format or in ours. Any other line counts as an error."""
         now = time.monotonic()
         text = line.decode("utf-8", "replace").rstrip()
-        level, colon, rest = text.partition(": ")
-        logged = parse_log_line(text) if text.startswith("{") else None
-        if (request := parse_trace(text)) is not None:
-            self._emit(Trace(now, name, timed=(request,)))
-        elif logged is not None:
-            if logged[0] != "info":
-                self._emit(Log(now, name, *logged))
-        elif colon and level in _LEVELS:
-            self._emit(Log(now, name, _LEVELS[level], rest))
+        if (slow_request := parse_trace(text)) is not None:
+            self._emit(Trace(now, name, timed=(slow_request,)))
+            return
+        if text.startswith("{") and (etcd_line := parse_log_line(text)) is not None:
+            level, message = etcd_line
+            if level != "info":  # etcd logs far too much at this level
+                self._emit(Log(now, name, level, message))
+            return
+        prefix, separator, message = text.partition(": ")
+        if separator and prefix in _LEVELS:
+            self._emit(Log(now, name, _LEVELS[prefix], message))
         elif text:
             self._emit(Log(now, name, "error", text))
 
-    def _add_part(self, part: Mapping[str, Any]) -> None:
-        Histogram.from_json(part["latency"])  # a bad one is refused here
-        number = int((float(part["time"]) + 0.01) / INTERVAL)  # timers may be early
-        if number > self._told:  # else the interval was emitted without this process
-            self._present = number
-            self._parts.append(part)
-            if len(self._parts) >= len(self._clients):
-                self._emit_sums()
+    def _add_report(self, report: Mapping[str, Any]) -> None:
+        Histogram.from_json(report["latency"])  # Validate now, while the sender is known.
+        interval = int((float(report["time"]) + _TIMER_SLACK_SECONDS) / INTERVAL)
+        if interval <= self._last_emitted_interval:
+            return
+        self._current_interval = interval
+        self._reports.append(report)
+        if len(self._reports) >= len(self._running_clients):
+            self._emit_interval()
 
-    def _emit_sums(self) -> None:
-        parts, self._parts, self._told = self._parts, [], self._present
+    def _emit_interval(self) -> None:
+        reports, self._reports = self._reports, []
+        self._last_emitted_interval = self._current_interval
         latency = Histogram()
-        for part in parts:
-            latency.merge(Histogram.from_json(part["latency"]))
-        names = "operations", "errors", "reads", "writes", "clients"
-        sums = {name: sum(int(part[name]) for part in parts) for name in names}
+        for report in reports:
+            latency.merge(Histogram.from_json(report["latency"]))
+        sums = {name: sum(int(report[name]) for report in reports) for name in _SUMMED_FIELDS}
         self._total_operations += sums["operations"]
         self._total_errors += sums["errors"]
         self._emit(
             Stress(
-                time=max(float(part["time"]) for part in parts),
-                interval=max(float(part["interval"]) for part in parts),
+                time=max(float(report["time"]) for report in reports),
+                interval=max(float(report["interval"]) for report in reports),
                 p50=latency.quantile(0.5),
                 p99=latency.quantile(0.99),
                 p999=latency.quantile(0.999),
-                target_rate=parts[-1].get("target_rate"),
+                target_rate=reports[-1].get("target_rate"),
                 total_operations=self._total_operations,
                 total_errors=self._total_errors,
                 **sums,

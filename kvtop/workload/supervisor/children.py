@@ -1,4 +1,4 @@
-"""The child processes of the supervisor: to start and end them, read their lines, remove files."""
+"""Starts, signals and reaps the supervisor's children, reads their output and cleans up."""
 
 from __future__ import annotations
 
@@ -10,20 +10,21 @@ import subprocess
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from pathlib import Path
-from typing import IO
+from typing import IO, NamedTuple
 
 from kvtop.workload.supervisor.plan import PYTHON_WITH_JIT, PYTHON_WITHOUT_JIT
 from kvtop.workload.supervisor.protocol import Command, to_json
 
-MAX_LINE = 1 << 20
+MAX_LINE_BYTES = 1 << 20
 MAX_DEAD_WITH_FILES = 20
-"""So many dead processes keep their perf files: perf may still look for names in them."""
+"""The most recent dead children keep their perf files, because perf may still need the symbols."""
 UNKNOWN_EXIT_CODE = 256
-"""For a process whose exit code another process has taken."""
+"""The exit code of a process that its own parent reaped before we could read the real one."""
+_READ_BYTES = 1 << 16
 
 
 def _start(arguments: list[str], directory: Path | None, stdin: int) -> subprocess.Popen[bytes]:
-    """Start a child. One that cannot have a jitdump file of its own runs without one."""
+    """Start a child. If it cannot safely create its jitdump file, run it without -X perf_jit."""
     if arguments[: len(PYTHON_WITH_JIT)] != PYTHON_WITH_JIT:
         return _spawn(arguments, directory, stdin)
     try:
@@ -62,6 +63,8 @@ def claim_jit_dump() -> None:
 
 
 class SupervisedChild:
+    """A child of this process, in its own process group."""
+
     def __init__(
         self,
         name: str,
@@ -88,25 +91,27 @@ class SupervisedChild:
 
     @property
     def pipes(self) -> tuple[IO[bytes], ...]:
+        """The child's standard output and standard error."""
         return tuple(pipe for pipe in (self.process.stdout, self.process.stderr) if pipe)
 
     def poll(self) -> int | None:
-        """Return the exit code, minus the number of the signal that killed it, or None."""
+        """Return the exit code, which is negative for a signal, or None while the child runs."""
         return self.process.poll()
 
     def signal(self, number: int) -> None:
+        """Signal the child's process group, because the child may be a wrapper script."""
         if self.poll() is None:
-            # To the whole group: the program may be a script that runs the real one.
             with suppress(ProcessLookupError):
                 os.killpg(self.pid, number)
 
     def kill(self) -> None:
+        """Kill the child and wait for it."""
         self.signal(signal.SIGKILL)
         self.process.wait()
 
 
 class ForkedNode:
-    """A node that the user's launcher started. Only that can wait for it: /proc tells its end."""
+    """A node that a launcher started. It is not our child, so it is watched through /proc."""
 
     kind = "node"
     pipes: tuple[IO[bytes], ...] = ()
@@ -114,44 +119,58 @@ class ForkedNode:
     def __init__(self, name: str, pid: int) -> None:
         self.name = name
         self.pid = pid
-        _, self._started_at, _ = _read_stat(pid)
-        self._killed = False
+        stat = _read_stat(pid)
+        self._start_time = None if stat is None else stat.start_time
+        self._was_killed = False
 
     def poll(self) -> int | None:
-        state, started_at, status = _read_stat(self.pid)
-        if started_at != self._started_at:  # it is gone, and its PID may be another's
-            return -signal.SIGKILL if self._killed else UNKNOWN_EXIT_CODE
-        return os.waitstatus_to_exitcode(status) if state in "ZX" else None
+        """Return the exit code like `SupervisedChild.poll`, or UNKNOWN_EXIT_CODE."""
+        stat = _read_stat(self.pid)
+        if stat is None or stat.start_time != self._start_time:  # reaped; the PID may be reused
+            return -signal.SIGKILL if self._was_killed else UNKNOWN_EXIT_CODE
+        return None if stat.is_alive else os.waitstatus_to_exitcode(stat.wait_status)
 
     def signal(self, number: int) -> None:
+        """Signal the node if it is still running."""
         if self.poll() is None:
-            self._killed = number == signal.SIGKILL
+            self._was_killed = number == signal.SIGKILL
             with suppress(ProcessLookupError):
                 os.kill(self.pid, number)
 
     def kill(self) -> None:
+        """Kill the node, without waiting for it."""
         self.signal(signal.SIGKILL)
 
 
+Child = SupervisedChild | ForkedNode
+
+
+class _Stat(NamedTuple):
+    is_alive: bool
+    start_time: int
+    wait_status: int
+
+
+def _read_stat(pid: int) -> _Stat | None:
+    """Read fields 3, 22 and 52 of proc_pid_stat(5). Return None if the process is gone."""
+    try:
+        after_name = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2]
+    except OSError:
+        return None
+    fields = dict(enumerate(after_name.split(), 3))
+    return _Stat(fields[3] not in ("Z", "X"), int(fields[22]), int(fields[52]))
+
+
 def kill_group(pid: int) -> None:
-    """Kill a process, and its group if it leads one."""
+    """Kill a process, and its process group if it leads one."""
     for kill in (os.killpg, os.kill):
         with suppress(ProcessLookupError, PermissionError):
             kill(pid, signal.SIGKILL)
 
 
-def _read_stat(pid: int) -> tuple[str, str, int]:
-    """Return state, start and exit status of a process (proc_pid_stat(5)); '' if it is gone."""
-    try:
-        fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    except OSError:
-        return "", "", 0
-    return fields[0], fields[19], int(fields[49])
-
-
 def living_children(pid: int) -> list[int]:
-    """Return the living children of a process, the oldest first."""
-    return [child for child in _children_of(pid) if _read_stat(child)[0] not in ("", "Z", "X")]
+    """Return the children of a process that are not zombies, oldest first."""
+    return [child for child in _children_of(pid) if (stat := _read_stat(child)) and stat.is_alive]
 
 
 def _children_of(pid: int) -> list[int]:
@@ -163,7 +182,7 @@ def _children_of(pid: int) -> list[int]:
 
 
 def reap_orphans(known: Collection[int]) -> None:
-    """Take the exit codes of children that have ended, but not of ``known`` ones."""
+    """Reap the adopted children that have exited. The ``known`` PIDs are reaped elsewhere."""
     for pid in _children_of(os.getpid()):
         if pid not in known:
             with suppress(ChildProcessError):
@@ -171,67 +190,73 @@ def reap_orphans(known: Collection[int]) -> None:
 
 
 def kill_orphans() -> None:
-    """Kill what dead children have started (`adopt_orphans`). Processes of other users run on."""
-    foreign: set[int] = set()
-    while pids := set(_children_of(os.getpid())) - foreign:
+    """Kill and reap all remaining descendants, except those that now run as another user.
+
+    Each round can orphan more processes, which this process adopts (`process.adopt_orphans`).
+    """
+    not_permitted: set[int] = set()
+    while pids := set(_children_of(os.getpid())) - not_permitted:
         for pid in pids:
             try:
                 os.kill(pid, signal.SIGKILL)
             except PermissionError:
-                foreign.add(pid)
-        for pid in pids - foreign:
+                not_permitted.add(pid)
+        for pid in pids - not_permitted:
             os.waitpid(pid, 0)
 
 
 class LineReader:
-    """Reads lines from a pipe without blocking; one of more than `MAX_LINE` bytes is dropped."""
+    """Reads lines from a pipe without blocking. Lines over MAX_LINE_BYTES are dropped."""
 
     def __init__(self, descriptor: int, on_line: Callable[[bytes], None]) -> None:
         os.set_blocking(descriptor, False)
         self.descriptor = descriptor
         self._on_line = on_line
-        self._rest = b""
+        self._partial_line = b""
 
     def read(self) -> bool:
-        """Read what is there. Return False at the end of the pipe."""
+        """Read once, and pass on each complete line. Return False at the end of the pipe."""
         try:
-            data = os.read(self.descriptor, 1 << 16)
+            data = os.read(self.descriptor, _READ_BYTES)
         except BlockingIOError:
             return True
         except OSError:
             return False
-        *lines, rest = (self._rest + data).split(b"\n")
+        *lines, partial_line = (self._partial_line + data).split(b"\n")
         for line in lines:
-            if len(line) <= MAX_LINE:
+            if len(line) <= MAX_LINE_BYTES:
                 self._on_line(line)
-        self._rest = rest[: MAX_LINE + 1]  # enough to know that it is too long
+        self._partial_line = partial_line[: MAX_LINE_BYTES + 1]  # enough to see it is too long
         return bool(data)
 
     def drain(self) -> None:
+        """Read everything that is available now."""
         while select.select([self.descriptor], [], [], 0)[0] and self.read():
             pass
 
 
 class TemporaryFiles:
-    """Files to remove: what perf support writes for each PID, and what the user names."""
+    """The files to delete at the end of a run: given paths, and dead processes' perf files."""
 
     def __init__(self) -> None:
-        self._dead: list[int] = []
+        self._dead_pids: list[int] = []
         self._paths: list[Path] = []
 
     def add_path(self, path: Path) -> None:
+        """Register a file or a directory tree."""
         self._paths.append(path)
 
     def add_dead(self, pid: int) -> None:
-        """Remove the perf files of this process later: at the end, or when many have piled up."""
-        self._dead.append(pid)
-        while len(self._dead) > MAX_DEAD_WITH_FILES:
-            remove_perf_files(self._dead.pop(0))
+        """Register the perf files of a dead process. If many pile up, the oldest are deleted."""
+        self._dead_pids.append(pid)
+        while len(self._dead_pids) > MAX_DEAD_WITH_FILES:
+            remove_perf_files(self._dead_pids.pop(0))
 
     def remove_all(self) -> None:
-        for pid in self._dead:
+        """Delete everything that was registered."""
+        for pid in self._dead_pids:
             remove_perf_files(pid)
-        self._dead.clear()
+        self._dead_pids.clear()
         for path in self._paths:
             if path.is_dir() and not path.is_symlink():
                 shutil.rmtree(path, ignore_errors=True)

@@ -1,8 +1,10 @@
-"""Reads the file that names a cluster's nodes, in two formats. Commands read it with `load_config`.
+"""Reads the config file that lists a cluster's nodes. There are two formats.
 
-The classic one has ``nodeNip=HOST`` and ``nodeNport=PORT`` for N = 0, 1, ... and ``#`` comments.
-A file named ``*.toml`` has ``[[node]]`` tables with ``host``, ``port`` and optionally ``id``
-(their order), ``resp_port`` and ``status_port``; and at the top, optionally, ``dir``.
+The classic format, that of KVstorageBaseRaft-cpp, has ``nodeNip=HOST`` and ``nodeNport=PORT`` lines
+for N = 0, 1, ... and ``#`` comments.
+
+A ``*.toml`` file has one ``[[node]]`` table per node, with ``host``, ``port`` and optionally ``id``
+(by default its position), ``resp_port`` and ``status_port``. A top-level ``dir`` is optional.
 """
 
 from __future__ import annotations
@@ -15,14 +17,19 @@ from typing import Any
 
 from kvtop.workload.rpc.peers import NodeAddress
 
+MAX_NODE_ID = 9999
+_MAX_PORT = 65535
+_CLASSIC_LINE = re.compile(r"node(\d{1,4})(ip|port)\s*=\s*(\S+)", re.ASCII)
+_PORT_KEYS = ("port", "resp_port", "status_port")
+
 
 class ConfigError(ValueError):
-    """A file that cannot be used; the text names the file and the line."""
+    """A config file is unreadable or invalid. The message starts with the file and the line."""
 
 
 @dataclass(frozen=True, slots=True)
 class NodeConfig:
-    """One node; port 0 for ``resp_port`` means no RESP, for ``status_port`` any free port."""
+    """One node. A ``resp_port`` of 0 means no RESP server, a ``status_port`` of 0 any free port."""
 
     id: int
     address: NodeAddress
@@ -32,48 +39,48 @@ class NodeConfig:
 
 @dataclass(frozen=True, slots=True)
 class ClusterConfig:
-    """All nodes by id, and where their data goes (None: the caller decides)."""
+    """All nodes by ID, and their data directory if the file names one."""
 
     nodes: dict[int, NodeConfig]
     directory: Path | None = None
 
     @property
     def addresses(self) -> dict[int, NodeAddress]:
+        """The RPC address of each node."""
         return {node: config.address for node, config in self.nodes.items()}
 
 
 def load_config(path: Path) -> ClusterConfig:
+    """Read a config file in the format that its suffix indicates. Raises ConfigError."""
     try:
         text = path.read_text()
     except OSError as error:
         raise ConfigError(f"cannot read {path}: {error.strerror}") from None
     except UnicodeDecodeError:
-        raise ConfigError(f"{path} is no text: it needs nodeNip=HOST and nodeNport=PORT") from None
+        raise ConfigError(f"{path} is not a text file") from None
     return parse_toml(text, path) if path.suffix == ".toml" else parse_classic(text, path)
 
 
-_CLASSIC = re.compile(r"node(\d{1,4})(ip|port)\s*=\s*(\S+)", re.ASCII)
-
-
 def parse_classic(text: str, path: Path) -> ClusterConfig:
-    hosts: dict[int, tuple[str, int]] = {}  # with the numbers of their lines
+    """Parse the classic format. ``path`` is for error messages. Raises ConfigError."""
+    hosts: dict[int, tuple[str, int]] = {}  # value and line number, by node
     ports: dict[int, tuple[int, int]] = {}
-    for number, line in enumerate(text.splitlines(), 1):
+    for line_number, line in enumerate(text.splitlines(), 1):
         stripped = line.partition("#")[0].strip()
         if not stripped:
             continue
-        match = _CLASSIC.fullmatch(stripped)
+        match = _CLASSIC_LINE.fullmatch(stripped)
         if match is None:
-            raise config_error(path, number, "expected nodeNip=HOST or nodeNport=PORT")
+            raise config_error(path, line_number, "expected nodeNip=HOST or nodeNport=PORT")
         node, key, value = int(match[1]), match[2], match[3]
         if node in (hosts if key == "ip" else ports):
-            raise config_error(path, number, f"node{node}{key} is given twice")
+            raise config_error(path, line_number, f"node{node}{key} is given twice")
         if key == "ip":
-            hosts[node] = value, number
+            hosts[node] = value, line_number
         else:
-            ports[node] = _port(value, path, number), number
+            ports[node] = _parse_port(value, path, line_number), line_number
     if not hosts and not ports:
-        raise config_error(path, 1, "names no node")
+        raise config_error(path, 1, "no nodes are listed")
     if incomplete := hosts.keys() ^ ports.keys():
         node = min(incomplete)
         line_number = (hosts.get(node) or ports[node])[1]
@@ -88,6 +95,7 @@ def parse_classic(text: str, path: Path) -> ClusterConfig:
 
 
 def read_toml(text: str, path: Path) -> dict[str, Any]:
+    """Parse any TOML text. Raises ConfigError with the line of a syntax error."""
     try:
         return tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
@@ -96,24 +104,27 @@ def read_toml(text: str, path: Path) -> dict[str, Any]:
 
 
 def parse_toml(text: str, path: Path) -> ClusterConfig:
+    """Parse the TOML format. ``path`` is for error messages. Raises ConfigError."""
     data = read_toml(text, path)
-    lines = [n for n, line in enumerate(text.splitlines(), 1) if re.match(r"\s*\[\[node]]", line)]
-    unknown = data.keys() - {"node", "dir"}
-    if unknown:
-        raise config_error(
-            path, find_key_line(text, sorted(unknown)[0]), f"unknown key {sorted(unknown)[0]}"
-        )
+    if unknown := data.keys() - {"node", "dir"}:
+        raise config_error(path, find_key_line(text, min(unknown)), f"unknown key {min(unknown)}")
+    # tomllib reports no positions, so the tables are matched with their headers by order.
+    lines = [
+        line_number
+        for line_number, line in enumerate(text.splitlines(), 1)
+        if re.match(r"\s*\[\[node]]", line)
+    ]
     tables = data.get("node")
     if not isinstance(tables, list) or not tables or len(lines) != len(tables):
         raise config_error(path, 1, "needs a [[node]] table for each node")
     nodes: dict[int, NodeConfig] = {}
     line_by_node: dict[int, int] = {}
-    for position, (table, number) in enumerate(zip(tables, lines, strict=True)):
-        config = _toml_node(table, position, path, text, number)
+    for position, (table, line_number) in enumerate(zip(tables, lines, strict=True)):
+        config = _parse_toml_node(table, position, path, text, line_number)
         if config.id in nodes:
-            raise config_error(path, number, f"node {config.id} is given twice")
+            raise config_error(path, line_number, f"node {config.id} is given twice")
         nodes[config.id] = config
-        line_by_node[config.id] = number
+        line_by_node[config.id] = line_number
     _check_unique(nodes, path, line_by_node)
     directory = data.get("dir")
     if directory is not None and not isinstance(directory, str):
@@ -121,23 +132,26 @@ def parse_toml(text: str, path: Path) -> ClusterConfig:
     return ClusterConfig(nodes, Path(directory) if directory else None)
 
 
-def _toml_node(table: Any, position: int, path: Path, text: str, number: int) -> NodeConfig:
-    unknown = table.keys() - {"id", "host", "port", "resp_port", "status_port"}
-    if unknown:
-        name = sorted(unknown)[0]
+def _parse_toml_node(
+    table: Any, position: int, path: Path, text: str, line_number: int
+) -> NodeConfig:
+    if unknown := table.keys() - {"id", "host", *_PORT_KEYS}:
+        name = min(unknown)
         raise config_error(
-            path, find_key_line(text, name, number), f"unknown key {name} in this table"
+            path, find_key_line(text, name, line_number), f"unknown key {name} in this table"
         )
     if not isinstance(table.get("host"), str) or "port" not in table:
-        raise config_error(path, number, "this table needs a host (a string) and a port")
+        raise config_error(path, line_number, "this table needs a host (a string) and a port")
     node = table.get("id", position)
-    if type(node) is not int or not 0 <= node <= 9999:
+    if type(node) is not int or not 0 <= node <= MAX_NODE_ID:
         raise config_error(
-            path, find_key_line(text, "id", number), "id must be an integer from 0 to 9999"
+            path,
+            find_key_line(text, "id", line_number),
+            f"id must be an integer from 0 to {MAX_NODE_ID}",
         )
     ports = {
-        name: _port(str(table[name]), path, find_key_line(text, name, number))
-        for name in ("port", "resp_port", "status_port")
+        name: _parse_port(str(table[name]), path, find_key_line(text, name, line_number))
+        for name in _PORT_KEYS
         if name in table
     }
     return NodeConfig(node, NodeAddress(table["host"], ports.pop("port")), **ports)
@@ -149,24 +163,25 @@ def _check_unique(nodes: dict[int, NodeConfig], path: Path, lines: dict[int, int
         for port in (config.address.port, config.resp_port, config.status_port):
             address = NodeAddress(config.address.host, port)
             if port and address in taken:
-                text = f"node {node} uses {address}, as node {taken[address]} does"
-                raise config_error(path, lines[node], text)
+                message = f"node {node} and node {taken[address]} both use {address}"
+                raise config_error(path, lines[node], message)
             taken[address] = node
 
 
-def _port(text: str, path: Path, number: int) -> int:
-    if not (text.isascii() and text.isdigit() and 1 <= int(text) <= 65535):
-        raise config_error(path, number, f"{text!r} is not a port from 1 to 65535")
+def _parse_port(text: str, path: Path, line_number: int) -> int:
+    if not (text.isascii() and text.isdigit() and 1 <= int(text) <= _MAX_PORT):
+        raise config_error(path, line_number, f"{text!r} is not a port from 1 to {_MAX_PORT}")
     return int(text)
 
 
 def find_key_line(text: str, key: str, first: int = 1) -> int:
-    """Return the number of the line, from ``first`` on, that sets ``key``; ``first`` if none."""
-    for number, line in enumerate(text.splitlines()[first - 1 :], first):
+    """Return the first line from ``first`` on that sets ``key``, or ``first`` if there is none."""
+    for line_number, line in enumerate(text.splitlines()[first - 1 :], first):
         if re.match(rf"\s*\[*{re.escape(key)}\b", line):
-            return number
+            return line_number
     return first
 
 
-def config_error(path: Path, number: int, text: str) -> ConfigError:
-    return ConfigError(f"{path}:{number}: {text}")
+def config_error(path: Path, line_number: int, message: str) -> ConfigError:
+    """Return an error that points to a line of a config file."""
+    return ConfigError(f"{path}:{line_number}: {message}")

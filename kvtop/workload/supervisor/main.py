@@ -1,34 +1,31 @@
-"""The process that owns a cluster and its load: ``python -m kvtop.workload.supervisor.main``.
+"""The process that owns a cluster and its clients: ``python -m kvtop.workload.supervisor.main``.
 
-It reads commands from standard input and writes events to standard output, one JSON object a line;
-``protocol.py`` has them all. It starts nothing before the command ``start``. All children are
-forked from its main thread, so ``perf record -p`` of that thread follows them.
+It reads commands from standard input and writes events to standard output (see `protocol`). Nothing
+starts before the `Start` command. All children are forked from its main thread, so ``perf record
+-p`` on that thread follows them.
 
-It ends everything, removes the temporary data and perf's files of its children, and exits 0 on
-``stop``, on the end of its standard input (its user has died), SIGTERM, SIGINT and SIGHUP. If it
-is killed itself, the kernel kills its children (PR_SET_PDEATHSIG). Start it in a session of its
-own, so that the terminal's Ctrl-C does not reach it.
+On `Stop`, at the end of standard input, or on SIGTERM, SIGINT or SIGHUP, it kills its children,
+deletes the temporary files and exits with 0. If it is killed itself, the kernel kills its children
+(PR_SET_PDEATHSIG). Start it in its own process group, so that Ctrl-C does not reach it.
 """
 
 from __future__ import annotations
 
 import os
-import select
 import selectors
 import signal
-import stat
 import sys
 import tempfile
 import time
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from kvtop.workload.process import adopt_orphans
-from kvtop.workload.supervisor.child_output import INTERVAL, ChildOutputParser
+from kvtop.workload.supervisor.child_output import INTERVAL, ChildOutputParser, OutputParser
 from kvtop.workload.supervisor.children import (
     UNKNOWN_EXIT_CODE,
+    Child,
     ForkedNode,
     LineReader,
     SupervisedChild,
@@ -38,6 +35,7 @@ from kvtop.workload.supervisor.children import (
     reap_orphans,
     remove_perf_files,
 )
+from kvtop.workload.supervisor.event_writer import EventWriter
 from kvtop.workload.supervisor.plan import LAUNCHER, Plan, make_plan
 from kvtop.workload.supervisor.protocol import (
     SLOW_DISK_DELAY,
@@ -46,6 +44,7 @@ from kvtop.workload.supervisor.protocol import (
     Error,
     Event,
     Exited,
+    Fault,
     Heal,
     InternalFault,
     Kill,
@@ -54,7 +53,6 @@ from kvtop.workload.supervisor.protocol import (
     PartitionChanged,
     Pause,
     Paused,
-    ProtocolError,
     Restart,
     RestoreDisk,
     Resume,
@@ -71,67 +69,66 @@ from kvtop.workload.supervisor.protocol import (
     to_json,
 )
 
-if TYPE_CHECKING:
-    from kvtop.workload.external.log_parser import ExternalStoreLines
-
-_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
-_PAUSE_SECONDS = 0.01
-"""Between two turns: if nodes write much, many of their lines are then read at once."""
+_STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
+_BATCHING_DELAY_SECONDS = 0.01
+"""A pause before each poll, so that a chatty node's lines are read in large blocks."""
 _CHECK_SECONDS = 0.25
-_MIN_NODE_SECONDS = 0.7
-"""A child of the launcher that lives so long is a node: scripts run other things first."""
-MAX_BUFFERED_BYTES = 4 << 20
-"""Bytes kept for a slow reader; further lines are dropped."""
+_MIN_NODE_AGE_SECONDS = 0.7
+"""A launcher's child counts as a node at this age. Scripts run short-lived commands first."""
+_FINAL_FLUSH_SECONDS = 1.0
 
 
 class Supervisor:
-    """One cluster. Everything happens in the main thread.
+    """Runs one cluster, in a single thread.
 
-    A node is a `SupervisedChild` of this process. Only somebody's own store may have one program
-    that starts all nodes, the launcher: then `_find_forked` looks for them among the launcher's
-    children. If the launcher has ended, the kernel has made them children of this process, the
-    orphans.
+    Normally each node is a `SupervisedChild`. An external store may instead have a launcher, one
+    program that starts all nodes. Its nodes are found among its children, or, once it has exited,
+    among the orphans that this process has adopted.
     """
 
     def __init__(self) -> None:
         self._selector = selectors.DefaultSelector()
         self._writer = EventWriter(sys.stdout.fileno())
-        self._leftovers = TemporaryFiles()
-        self._children: dict[str, SupervisedChild | ForkedNode] = {}
+        self._temporary_files = TemporaryFiles()
+        self._children: dict[str, Child] = {}
+        """The children that are running, by name."""
         self._plan = Plan({}, {})
-        self._lines: ChildOutputParser | ExternalStoreLines = ChildOutputParser(self._emit)
+        self._parser: OutputParser = ChildOutputParser(self._emit)
         self._next_check = 0.0
-        self._serves = False
+        self._is_serving = False
+        """Whether a leader has been elected. Clients are started only after that."""
         self._failed_clients: set[str] = set()
-        """Clients that ended with an error since the last election: they are not started again."""
+        """Clients that exited with an error. They are not restarted until the next election."""
         self._orphans: list[int] = []
-        """PIDs that run on after the launcher."""
+        """The PIDs that outlived the launcher."""
         self._first_seen: dict[int, float] = {}
-        """By PID of a launcher's child that is no node yet: when it was first seen."""
-        self._changed_load: SetLoad | None = None
-        """The newest load change, for clients that start after it."""
+        """When each child of the launcher that is not a node yet was first seen."""
+        self._latest_load: SetLoad | None = None
+        """The latest load change, for clients that start after it."""
         self._stopping = False
 
     def run(self) -> int:
+        """Handle commands and children until told to stop, and return the exit code."""
         adopt_orphans()
+        # Any signal with a handler writes to this pipe, and so interrupts the selector.
         wake_read, wake_write = os.pipe()
         os.set_blocking(wake_write, False)
         signal.set_wakeup_fd(wake_write, warn_on_full_buffer=False)
-        for number in _SIGNALS:
-            signal.signal(number, lambda number, frame: self._carry_out(Stop()))
+        for number in _STOP_SIGNALS:
+            signal.signal(number, lambda number, frame: self._execute(Stop()))
         signal.signal(signal.SIGCHLD, lambda number, frame: None)
         signal.signal(signal.SIGPIPE, signal.SIG_IGN)
         self._listen(wake_read, lambda line: None)
         self._listen(sys.stdin.fileno(), self._on_command)
         try:
             while not self._stopping:
-                self._turn()
+                self._poll()
         finally:
-            self._end_everything()
+            self._shut_down()
         return 0
 
-    def _turn(self) -> None:
-        time.sleep(_PAUSE_SECONDS)
+    def _poll(self) -> None:
+        time.sleep(_BATCHING_DELAY_SECONDS)
         for key, _ in self._selector.select(_CHECK_SECONDS):
             reader: LineReader = key.data
             if not reader.read():
@@ -142,9 +139,9 @@ class Supervisor:
         now = time.monotonic()
         if now >= self._next_check:
             self._next_check = now + _CHECK_SECONDS
-            self._find_forked(now)
-            self._lines.poll(now)
-            if self._serves:
+            self._find_forked_nodes(now)
+            self._parser.poll(now)
+            if self._is_serving:
                 self._launch_clients()
         self._writer.flush()
 
@@ -154,22 +151,30 @@ class Supervisor:
         if not line.strip() or self._stopping:
             return
         try:
-            self._carry_out(command_from_json(line))
+            self._execute(command_from_json(line))
         except PermissionError:
-            text = "That process has become another user's: run kvtop with sudo to end or pause it."
-            self._emit(Error(time.monotonic(), text))
-        except (ProtocolError, LookupError, OSError, ValueError) as error:
-            text = error.args[0] if isinstance(error, LookupError) else str(error)
-            self._emit(Error(time.monotonic(), str(text)))
+            message = "That process now runs as another user. Run kvtop with sudo to signal it."
+            self._emit(Error(time.monotonic(), message))
+        except (LookupError, OSError, ValueError) as error:  # ProtocolError is a ValueError
+            self._emit(Error(time.monotonic(), str(error)))
 
-    def _carry_out(self, command: Command) -> None:
+    def _execute(self, command: Command) -> None:
         match command:
             case Start():
                 try:
                     self._start_cluster(command)
                 except OSError:
-                    self._stopping = True  # nothing runs, so nobody need wait for a leader
+                    self._stopping = True  # Otherwise the caller would wait for a leader forever.
                     raise
+            case SetLoad():
+                self._set_load(command)
+            case Stop():
+                self._stopping = True
+            case _:
+                self._inject(command)
+
+    def _inject(self, command: Fault) -> None:
+        match command:
             case Kill(name):
                 self._node(name).signal(signal.SIGKILL)
             case Pause(name):
@@ -188,10 +193,6 @@ class Supervisor:
                 self._send_to_node(command)
                 delay = SLOW_DISK_DELAY if isinstance(command, SlowDisk) else 0.0
                 self._emit(DiskDelayChanged(time.monotonic(), name, delay))
-            case SetLoad():
-                self._set_load(command)
-            case Stop():
-                self._stopping = True
 
     def _send_to_node(self, fault: InternalFault) -> None:
         node = self._node(fault.name)
@@ -204,28 +205,27 @@ class Supervisor:
         clients = self._plan.controlled - self._plan.ports.keys()
         if not clients:
             raise ValueError("the load cannot be changed: kvtop runs no stress clients here")
-        self._changed_load = command
+        self._latest_load = command
         for name in clients:
             self._send_load(name)
         self._emit(LoadChanged(time.monotonic(), command.rate))
 
     def _send_load(self, name: str) -> None:
         client = self._children.get(name)
-        if isinstance(client, SupervisedChild) and self._changed_load is not None:
-            with suppress(
-                BrokenPipeError
-            ):  # It has just ended, and gets the load when it restarts.
-                client.send(self._changed_load)
+        if isinstance(client, SupervisedChild) and self._latest_load is not None:
+            # A client that has just exited gets the load when it is restarted.
+            with suppress(BrokenPipeError):
+                client.send(self._latest_load)
 
-    def _node(self, name: str) -> SupervisedChild | ForkedNode:
+    def _node(self, name: str) -> Child:
         child = self._children.get(name)
         if child is None or child.kind != "node":
             nodes = ", ".join(sorted(self._plan.ports))
-            raise LookupError(f"{name} does not run (nodes: {nodes or 'none'})")
+            raise LookupError(f"{name} is not running (nodes: {nodes or 'none'})")
         return child
 
     def _restart(self, name: str) -> None:
-        """Restart a node; all of them if a launcher starts them together."""
+        """Restart a node. If a launcher starts the nodes together, restart all of them."""
         if name not in self._plan.ports:
             raise LookupError(f"there is no node {name}")
         if LAUNCHER in self._plan.commands:
@@ -233,7 +233,7 @@ class Supervisor:
                 child.kill()
             kill_orphans()
             self._reap()
-            self._serves = False
+            self._is_serving = False
             self._launch_nodes()
             return
         if name in self._children:
@@ -245,12 +245,12 @@ class Supervisor:
 
     def _start_cluster(self, options: Start) -> None:
         if self._plan.commands:
-            raise ValueError("the cluster was started already")
+            raise ValueError("the cluster is already running")
         directory = Path(options.dir or tempfile.mkdtemp(prefix="kvtop-")).absolute()
         if options.dir is None or options.is_temporary:
-            self._leftovers.add_path(directory)
+            self._temporary_files.add_path(directory)
         directory.mkdir(parents=True, exist_ok=True)
-        # Modules for other stores are imported only here, so that kvtop's own starts sooner.
+        # The local imports keep the start-up of the built-in store fast.
         if options.cluster == "raft":
             self._plan = make_plan(options, directory, INTERVAL)
         elif options.cluster == "etcd":
@@ -264,7 +264,7 @@ class Supervisor:
             from kvtop.workload.external.log_parser import ExternalStoreLines
 
             store = load_store(Path(options.cluster), directory)
-            self._lines = ExternalStoreLines(store, directory, self._emit)
+            self._parser = ExternalStoreLines(store, directory, self._emit)
             self._plan = make_external_plan(store, options.no_stress, directory)
         self._launch_nodes()
 
@@ -276,7 +276,7 @@ class Supervisor:
             self._launch(name, "node")
 
     def _launch_clients(self) -> None:
-        """Start the clients that do not run; one that has finished its load starts again."""
+        """Start the clients that are not running, including those that have finished their load."""
         for name in self._plan.commands.keys() - self._plan.ports.keys() - self._children.keys():
             if name not in (LAUNCHER, *self._failed_clients):
                 self._launch(name, "client")
@@ -288,20 +288,20 @@ class Supervisor:
             name, kind, plan.commands[name], plan.directory, takes_commands=name in plan.controlled
         )
         output, errors = child.pipes
-        # The lambdas keep the child, and so its pipes: a launcher's nodes write to them after it.
-        self._listen(output.fileno(), lambda line: self._lines.output(child.name, line))
-        self._listen(errors.fileno(), lambda line: self._lines.log(child.name, line))
+        # The lambdas keep the child's pipes open. A launcher's nodes use them after it has exited.
+        self._listen(output.fileno(), lambda line: self._parser.output(child.name, line))
+        self._listen(errors.fileno(), lambda line: self._parser.log(child.name, line))
         self._add_child(child)
 
-    def _add_child(self, child: SupervisedChild | ForkedNode) -> None:
+    def _add_child(self, child: Child) -> None:
         self._children[child.name] = child
         if child.kind != LAUNCHER:
-            self._lines.started(child.name, child.kind)
+            self._parser.started(child.name, child.kind)
             ports = self._plan.ports.get(child.name, (None, None))
             self._emit(Started(time.monotonic(), child.name, child.kind, child.pid, *ports))
 
-    def _find_forked(self, now: float) -> None:
-        """Find the nodes that the launcher started: its children that live for a while."""
+    def _find_forked_nodes(self, now: float) -> None:
+        """Assign the missing node names to the launcher's long-lived children, oldest first."""
         known_pids = {child.pid for child in self._children.values()}
         reap_orphans(known_pids)
         missing = [name for name in self._plan.ports if name not in self._children]
@@ -314,7 +314,7 @@ class Supervisor:
             pids = [pid for pid in living_children(os.getpid()) if pid in self._orphans]
         new_pids = [pid for pid in pids if pid not in known_pids]
         self._first_seen = {pid: self._first_seen.get(pid, now) for pid in new_pids}
-        nodes = [pid for pid, seen in self._first_seen.items() if now - seen >= _MIN_NODE_SECONDS]
+        nodes = [pid for pid in new_pids if now - self._first_seen[pid] >= _MIN_NODE_AGE_SECONDS]
         for name, pid in zip(missing, nodes, strict=False):
             self._add_child(ForkedNode(name, pid))
 
@@ -322,7 +322,7 @@ class Supervisor:
         reader = LineReader(descriptor, on_line)
         self._selector.register(descriptor, selectors.EVENT_READ, reader)
 
-    # --- endings -------------------------------------------------------------------------------
+    # --- exits ---------------------------------------------------------------------------------
 
     def _reap(self) -> None:
         for name, child in list(self._children.items()):
@@ -331,47 +331,60 @@ class Supervisor:
                 continue
             self._close_pipes(child)
             del self._children[name]
-            self._leftovers.add_dead(child.pid)
-            self._report_end(child, code)
+            self._temporary_files.add_dead(child.pid)
+            self._report_exit(child, code)
 
-    def _report_end(self, child: SupervisedChild | ForkedNode, code: int) -> None:
-        now = time.monotonic()
-        last = self._lines.ended(child.name)
+    def _report_exit(self, child: Child, code: int) -> None:
+        last_line = self._parser.ended(child.name)
         if child.kind == LAUNCHER:
-            self._orphans = living_children(os.getpid())
-            has_failed = code != 0 or not self._orphans  # a script may leave nodes and end with 0
-            if has_failed and code != -signal.SIGKILL:  # that was this process
-                how = f"exited with code {code}" if code >= 0 else f"was ended by signal {-code}"
-                text = f"The program of start {how}: {last or 'it wrote nothing'}"
-                self._emit(Error(now, text))
-                self._stopping = self._stopping or not self._orphans
+            self._on_launcher_exit(code, last_line)
             return
         if child.kind == "client":
             if code == 0:
-                return  # it begins anew
+                return  # It has finished its load, and will be restarted.
             self._failed_clients.add(child.name)
-        returncode = None if code < 0 or code == UNKNOWN_EXIT_CODE else code
-        killer = -code if code < 0 else None
-        reason = "" if code in (0, UNKNOWN_EXIT_CODE, -signal.SIGKILL) else last
-        self._emit(Exited(now, child.name, child.kind, child.pid, returncode, killer, reason))
+        has_failed = code not in (0, UNKNOWN_EXIT_CODE, -signal.SIGKILL)
+        self._emit(
+            Exited(
+                time.monotonic(),
+                child.name,
+                child.kind,
+                child.pid,
+                returncode=None if code < 0 or code == UNKNOWN_EXIT_CODE else code,
+                signal=-code if code < 0 else None,
+                reason=last_line if has_failed else "",
+            )
+        )
 
-    def _close_pipes(self, child: SupervisedChild | ForkedNode) -> None:
+    def _on_launcher_exit(self, code: int, last_line: str) -> None:
+        self._orphans = living_children(os.getpid())
+        if code == -signal.SIGKILL:
+            return  # This process killed it, for a restart or a shutdown.
+        if code == 0 and self._orphans:
+            return  # A script that has left the nodes running in the background.
+        outcome = f"exited with code {code}" if code >= 0 else f"was killed by signal {-code}"
+        message = f"The start command {outcome}: {last_line or 'it printed nothing'}"
+        self._emit(Error(time.monotonic(), message))
+        if not self._orphans:
+            self._stopping = True
+
+    def _close_pipes(self, child: Child) -> None:
         for pipe in child.pipes:
             if pipe.fileno() in self._selector.get_map():
                 reader: LineReader = self._selector.get_key(pipe.fileno()).data
                 reader.drain()
                 if child.kind == LAUNCHER:
-                    continue  # nodes that run on write to it
+                    continue  # Its nodes may still write to this pipe.
                 self._selector.unregister(pipe.fileno())
             pipe.close()
         if isinstance(child, SupervisedChild) and child.process.stdin is not None:
             child.process.stdin.close()
 
-    def _end_everything(self) -> None:
-        for number in _SIGNALS:
+    def _shut_down(self) -> None:
+        for number in _STOP_SIGNALS:
             signal.signal(number, signal.SIG_IGN)
         for child in self._children.values():
-            with suppress(PermissionError):  # it has become another user's
+            with suppress(PermissionError):  # It now runs as another user.
                 child.signal(signal.SIGKILL)
         for child in self._children.values():
             with suppress(PermissionError):
@@ -381,53 +394,15 @@ class Supervisor:
         self._reap()
         for pid in pids:
             remove_perf_files(pid)
-        self._leftovers.remove_all()
+        self._temporary_files.remove_all()
         self._emit(Stopped(time.monotonic()))
-        self._writer.finish(1.0)
+        self._writer.finish(_FINAL_FLUSH_SECONDS)
 
     def _emit(self, event: Event) -> None:
         if isinstance(event, Serving):
-            self._serves = True
+            self._is_serving = True
             self._failed_clients.clear()
         self._writer.write(to_json(event).encode() + b"\n")
-
-
-class EventWriter:
-    """Writes whole lines to a descriptor; only a pipe or socket is made non-blocking."""
-
-    def __init__(self, descriptor: int) -> None:
-        self._descriptor = descriptor
-        self._waiting = bytearray()
-        self.dropped = 0
-        mode = os.fstat(descriptor).st_mode
-        if stat.S_ISFIFO(mode) or stat.S_ISSOCK(mode):
-            # A terminal's flag would be shared with the shell that owns it.
-            os.set_blocking(descriptor, False)
-
-    def write(self, line: bytes) -> None:
-        """Send a line now or later, never half of it."""
-        if len(self._waiting) + len(line) > MAX_BUFFERED_BYTES:
-            self.dropped += 1
-            return
-        self._waiting += line
-        self.flush()
-
-    def flush(self) -> bool:
-        """Send what waits as far as the reader takes it; True if nothing waits any more."""
-        while self._waiting:
-            try:
-                del self._waiting[: os.write(self._descriptor, self._waiting)]
-            except BlockingIOError:
-                return False
-            except OSError:
-                self._waiting.clear()  # the reader has gone
-        return True
-
-    def finish(self, seconds: float) -> None:
-        """Give the reader this long to take the rest."""
-        while not self.flush():
-            if not select.select([], [self._descriptor], [], seconds)[1]:
-                return
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""What the supervisor starts: the command line of every node and of every process of clients."""
+"""Builds the command lines of the nodes and client processes that the supervisor starts."""
 
 from __future__ import annotations
 
@@ -14,24 +14,32 @@ from kvtop.workload.process import module_command
 from kvtop.workload.supervisor.protocol import Start
 
 LAUNCHER = "start"
-"""The name of the program that starts all nodes of somebody's own store, if one does."""
+"""The child name of a launcher: one program that starts all nodes of an external store."""
 PYTHON_WITH_JIT = module_command("kvtop.workload.supervisor.traced", "-X", "perf_jit")
 PYTHON_WITHOUT_JIT = module_command("kvtop.workload.supervisor.traced")
+
+_MAX_CLIENT_PROCESSES = 2
+_CLUSTER_ID_BITS = 63
+_PORT_RANGE = range(15_000, 32_000)
+"""Below the kernel's ephemeral ports, which start at 32,768."""
+_MAX_PORT_ATTEMPTS = 2000
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
+    """The children of one cluster, by name."""
+
     ports: dict[str, tuple[int, int]]
-    """The port and the status port by the name of the node."""
+    """The client port and the status port of each node. Only nodes are listed here."""
     commands: dict[str, list[str]]
     directory: Path | None = None
-    """Where they run; None for the supervisor's own."""
+    """The children's working directory. None means that of the supervisor."""
     controlled: frozenset[str] = frozenset()
     """The children that read commands from their standard input (`control.py`)."""
 
 
 def make_plan(options: Start, directory: Path, interval: float) -> Plan:
-    """Plan kvtop's own store; clients report every ``interval`` seconds. Raises OSError."""
+    """Plan the built-in store, whose clients report every ``interval`` seconds. Raises OSError."""
     node_ports = free_ports(options.nodes)
     status_ports = free_ports(options.nodes, node_ports)
     peers = ",".join(f"{node}=127.0.0.1:{port}" for node, port in enumerate(node_ports))
@@ -54,12 +62,14 @@ def make_plan(options: Start, directory: Path, interval: float) -> Plan:
 
 
 def _python_with_frames(options: Start) -> list[str]:
-    """Return the command that runs a module; perf sees its Python functions if they are wanted."""
+    """Return the start of a command line that runs a module, with or without -X perf_jit."""
     return PYTHON_WITH_JIT if options.python_frames == "jit" else PYTHON_WITHOUT_JIT
 
 
 def client_commands(options: Start, targets: str, interval: float) -> dict[str, list[str]]:
-    processes = min(2, options.clients)
+    """Return the command line of each stress client process. ``targets`` is ID=HOST:PORT,..."""
+    processes = min(_MAX_CLIENT_PROCESSES, options.clients)
+    reads, writes = options.mix
     task = {
         "parent": os.getpid(),
         "targets": targets,
@@ -71,11 +81,10 @@ def client_commands(options: Start, targets: str, interval: float) -> dict[str, 
     }
     commands = {}
     for number in range(processes):
-        clients = (options.clients + processes - 1 - number) // processes
         mix = {
-            "clients": clients,
-            "reads": options.mix[0],
-            "writes": options.mix[1],
+            "clients": len(range(number, options.clients, processes)),
+            "reads": reads,
+            "writes": writes,
             "value_size": options.value_size,
             "keys": options.keys,
         }
@@ -85,24 +94,23 @@ def client_commands(options: Start, targets: str, interval: float) -> dict[str, 
 
 
 def cluster_id(directory: Path) -> int:
-    """Return the id of the cluster whose data is in ``directory``; make it at the first start."""
+    """Return the ID of the cluster in ``directory``, creating it on the first start."""
     path = directory / "cluster-id"
     try:
         return int(path.read_text())
     except FileNotFoundError:
-        new_id = random.getrandbits(63)
+        new_id = random.getrandbits(_CLUSTER_ID_BITS)
         path.write_text(f"{new_id}\n")
         return new_id
 
 
 def free_ports(count: int, taken: Sequence[int] = ()) -> list[int]:
-    """Return ports of 127.0.0.1 that nobody listens on. Raises OSError if there are too few.
+    """Return unused loopback ports that are not in ``taken``. Raises OSError if there are too few.
 
-    Another process may take one before its node does. Then the node says so and exits.
+    The ports are not reserved. If another process takes one first, its node exits with an error.
     """
     free: list[int] = []
-    # The kernel itself hands out ports from 32,768 on.
-    for port in random.sample(range(15_000, 32_000), 2000):
+    for port in random.sample(_PORT_RANGE, _MAX_PORT_ATTEMPTS):
         if len(free) == count:
             break
         if port in taken:

@@ -1,7 +1,7 @@
-"""Commands to the supervisor and its events: one JSON object a line, typed. Light to import.
+"""The supervisor's commands and events. This module is cheap to import.
 
-Commands go to its standard input, events come from its standard output. ``time`` is
-CLOCK_MONOTONIC seconds, latencies are seconds.
+Commands go to its standard input and events come from its standard output, one JSON object per
+line. Every ``time`` is CLOCK_MONOTONIC seconds, and every ``name`` is a child such as "node0".
 """
 
 from __future__ import annotations
@@ -13,52 +13,58 @@ from typing import Any, get_args
 
 
 class ProtocolError(ValueError):
-    """A line that is no command or no event; the text says why."""
+    """A line is not a valid command or event."""
 
 
 @dataclass(frozen=True, slots=True)
 class Start:
-    """Start the cluster, and the stress clients unless ``no_stress``.
-
-    ``mix`` is shares of reads and writes; ``rate`` operations a second of all clients, 0 flat
-    out. ``python_frames`` is "jit" (run the children under -X perf_jit) or "off". ``dir`` is
-    removed at the end if ``is_temporary``; None is a new directory that is removed. ``cluster``
-    is "raft", our own store, "etcd", or the file of somebody's own store.
-    """
+    """Start the nodes and, unless ``no_stress`` is set, the stress clients."""
 
     nodes: int = 3
     clients: int = 8
     mix: tuple[int, int] = (50, 50)
+    """The relative weights of reads and writes."""
     value_size: int = 256
     keys: int = 10_000
     rate: float = 0.0
+    """The target of all clients together, in operations per second. 0 means unlimited."""
     dir: str | None = None
+    """The data directory. None means a new temporary one."""
     is_temporary: bool = False
+    """Whether to delete ``dir`` at the end."""
     python_frames: str = "off"
+    """With "jit", the children run under -X perf_jit so that perf sees Python functions."""
     no_stress: bool = False
     cluster: str = "raft"
+    """Either "raft" (the built-in store), "etcd", or the path of an external store's TOML file."""
     trace: bool = False
-    """Whether children tell what slows requests down."""
+    """Whether the children report slow requests and stalls."""
 
 
 @dataclass(frozen=True, slots=True)
 class Kill:
+    """Send SIGKILL to a node."""
+
     name: str
 
 
 @dataclass(frozen=True, slots=True)
 class Pause:
+    """Send SIGSTOP to a node."""
+
     name: str
 
 
 @dataclass(frozen=True, slots=True)
 class Resume:
+    """Send SIGCONT to a node."""
+
     name: str
 
 
 @dataclass(frozen=True, slots=True)
 class Restart:
-    """Start a node that is dead; kill it first if it is not."""
+    """Start a node again, killing it first if it is still running."""
 
     name: str
 
@@ -104,7 +110,7 @@ class SetLoad:
 
 @dataclass(frozen=True, slots=True)
 class Stop:
-    """End everything and exit."""
+    """Kill all children, delete the temporary files and exit."""
 
 
 SignalFault = Kill | Pause | Resume | Restart
@@ -117,7 +123,7 @@ Command = Start | Fault | SetLoad | Stop
 
 @dataclass(frozen=True, slots=True)
 class Started:
-    """A child runs; ``kind`` is "node" or "client". Ports are None for clients."""
+    """A child was started. ``kind`` is "node" or "client", and only nodes have ports."""
 
     time: float
     name: str
@@ -129,7 +135,7 @@ class Started:
 
 @dataclass(frozen=True, slots=True)
 class Exited:
-    """A child ended by ``signal``, or with ``returncode``; both are None if nobody knows it."""
+    """A child exited with ``returncode`` or was killed by ``signal``. Both are None if unknown."""
 
     time: float
     name: str
@@ -138,23 +144,29 @@ class Exited:
     returncode: int | None = None
     signal: int | None = None
     reason: str = ""
-    """What it wrote last, if it failed."""
+    """Its last line of output, if it failed and no other event has that line."""
 
 
 @dataclass(frozen=True, slots=True)
 class Paused:
+    """A `Pause` command was carried out."""
+
     time: float
     name: str
 
 
 @dataclass(frozen=True, slots=True)
 class Resumed:
+    """A `Resume` command was carried out."""
+
     time: float
     name: str
 
 
 @dataclass(frozen=True, slots=True)
 class PartitionChanged:
+    """A `Partition` or `Heal` command was sent to the node."""
+
     time: float
     name: str
     partitioned: bool
@@ -162,6 +174,8 @@ class PartitionChanged:
 
 @dataclass(frozen=True, slots=True)
 class DiskDelayChanged:
+    """A `SlowDisk` or `RestoreDisk` command was sent to the node. ``delay`` is in seconds."""
+
     time: float
     name: str
     delay: float
@@ -169,13 +183,15 @@ class DiskDelayChanged:
 
 @dataclass(frozen=True, slots=True)
 class LoadChanged:
+    """A `SetLoad` command was sent to the clients."""
+
     time: float
     rate: float
 
 
 @dataclass(frozen=True, slots=True)
 class Serving:
-    """``leader`` has committed an entry of its term: the cluster takes reads and writes."""
+    """``leader`` has committed an entry of its term: the cluster now serves requests."""
 
     time: float
     leader: str
@@ -184,7 +200,7 @@ class Serving:
 
 @dataclass(frozen=True, slots=True)
 class Status:
-    """A node's state as read from its log; what the log does not tell is None."""
+    """The state of an external store's node, parsed from its log. Unknown fields are None."""
 
     time: float
     name: str
@@ -197,7 +213,7 @@ class Status:
 
 @dataclass(frozen=True, slots=True)
 class Stress:
-    """All stress clients together over one interval; latencies of acknowledged operations."""
+    """The results of all stress clients in one interval. Latencies, in seconds, exclude errors."""
 
     time: float
     interval: float
@@ -216,20 +232,22 @@ class Stress:
 
 @dataclass(frozen=True, slots=True)
 class Trace:
-    """What one child tells of slow requests; rows are those of ``workload/tracing.py``, and
-    ``timed`` those of ``workload/etcd/traces.py``."""
+    """One child's slow requests and stalls, as the rows that `tracing` describes."""
 
     time: float
     name: str
     requests: tuple[list[Any], ...] = ()
-    turns: tuple[list[Any], ...] = ()
-    holds: tuple[list[Any], ...] = ()
+    """From a client."""
+    batches: tuple[list[Any], ...] = ()
+    """From the leader."""
+    stalls: tuple[list[Any], ...] = ()
     timed: tuple[Sequence[Any], ...] = ()
+    """From etcd's log. See `etcd.traces`."""
 
 
 @dataclass(frozen=True, slots=True)
 class Log:
-    """A line that a child wrote; ``level`` is debug, info, warning or error."""
+    """A line of a child's log. ``level`` is debug, info, warning or error."""
 
     time: float
     source: str
@@ -239,7 +257,7 @@ class Log:
 
 @dataclass(frozen=True, slots=True)
 class Error:
-    """A command that could not be carried out, or a child that could not start."""
+    """A command failed, or a child reported a failure."""
 
     time: float
     message: str
@@ -247,7 +265,7 @@ class Error:
 
 @dataclass(frozen=True, slots=True)
 class Stopped:
-    """All children are dead and all files are removed; nothing follows."""
+    """All children are dead and the temporary files are deleted. This is the last event."""
 
     time: float
 
@@ -275,18 +293,21 @@ _EVENTS: dict[str, type[Event]] = {kind.__name__.lower(): kind for kind in get_a
 
 
 def command_from_json(line: str | bytes) -> Command:
+    """Parse one command. Raises ProtocolError."""
     command: Command = _from_json(line, "cmd", _COMMANDS)
     return command
 
 
 def event_from_json(line: str | bytes) -> Event:
+    """Parse one event. Raises ProtocolError."""
     event: Event = _from_json(line, "event", _EVENTS)
     return event
 
 
 def to_json(message: Command | Event) -> str:
+    """Serialize a command or an event, without the newline."""
     tag = "cmd" if isinstance(message, Command) else "event"
-    # Without the copies of every row that ``asdict`` makes.
+    # asdict would make a deep copy of every trace row.
     values = {field.name: getattr(message, field.name) for field in fields(message)}
     return json.dumps({tag: type(message).__name__.lower(), **values}, separators=(",", ":"))
 

@@ -22,10 +22,12 @@ from kvtop.workload.supervisor.protocol import (
 
 
 class ClusterError(Exception):
-    """The cluster did not start; the text says why."""
+    """The cluster did not start, or its supervisor reported an error."""
 
 
 class TemporaryCluster:
+    """A supervisor and its cluster. Entering the block waits until the cluster serves requests."""
+
     _supervisor: subprocess.Popen[bytes]
     _commands: IO[bytes]
     _events: IO[bytes]
@@ -41,8 +43,8 @@ class TemporaryCluster:
             module_command("kvtop.workload.supervisor.main"),
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
-            # Ctrl-C is not for it. It has no session of its own: the kernel shares the CPUs among
-            # sessions, and of two systems that are compared, both must be in the same one.
+            # A new process group keeps Ctrl-C away. A new session would skew benchmarks, because
+            # the kernel's autogroup feature divides CPU time between sessions.
             process_group=0,
         )
         assert self._supervisor.stdin is not None and self._supervisor.stdout is not None
@@ -59,10 +61,12 @@ class TemporaryCluster:
         self.close()
 
     def send(self, command: Command) -> None:
+        """Send a command to the supervisor."""
         self._commands.write(to_json(command).encode() + b"\n")
         self._commands.flush()
 
     def wait_for(self, kind: type[Event]) -> Event:
+        """Read events until one of this type arrives, and return it. Raises ClusterError."""
         for line in self._events:
             event = event_from_json(line)
             if isinstance(event, Started):
@@ -77,10 +81,11 @@ class TemporaryCluster:
             if isinstance(event, Error):
                 raise ClusterError(event.message)
             if isinstance(event, Exited) and not self.leader:
-                raise ClusterError(f"{event.name} ended before the cluster served")
-        raise ClusterError("the supervisor ended")
+                raise ClusterError(f"{event.name} exited before the cluster was ready")
+        raise ClusterError("the supervisor exited")
 
     def close(self) -> None:
+        """Stop the cluster, and wait until its processes and files are gone."""
         with suppress(BrokenPipeError):
             self._commands.close()
         self._events.read()

@@ -1,9 +1,9 @@
-"""Runs the ``main`` of a module of the workload, and lets perf see its Python functions at once.
+"""Runs the ``main`` function of a module so that perf can name its Python functions from the start.
 
 ``python -X perf_jit -m kvtop.workload.supervisor.traced kvtop.workload.node.main ARGS...``
 
-With -X perf or -X perf_jit, CPython writes the names of functions to a file, through a buffer of
-64 KiB. So a thread flushes it from before the first large import to the end.
+Under -X perf or -X perf_jit, CPython writes function names to a file through a 64 KiB buffer. perf
+cannot resolve a name that is still in the buffer, so a thread keeps flushing it.
 """
 
 from __future__ import annotations
@@ -21,22 +21,28 @@ _IMPORTED_FIRST = (
     *("google.protobuf.internal.decoder", "google.protobuf.descriptor_pool"),
     "google.protobuf.internal.builder",
 )
-"""Modules that import many others. An import within an import takes 4 KiB of stack, and perf copies
-only 32 KiB: so these are imported one by one, each after those that it needs."""
+"""Modules with deep import chains, each listed after its dependencies. A nested import takes 4 KiB
+of stack and perf copies only 32 KiB, so importing them one by one avoids truncated stacks."""
+
+_START_UP_SECONDS = 5.0
+"""Most functions get their first call, and so their entry in the file, within this time."""
+_START_UP_FLUSH_SECONDS = 0.05
+_FLUSH_SECONDS = 0.5
 
 
-def _flush_always() -> None:
-    flush = ctypes.CDLL(None).fflush
+def _flush_forever() -> None:
+    fflush = ctypes.CDLL(None).fflush
     started = time.monotonic()
     while True:
-        flush(None)
-        # Python compiles most functions in the first seconds.
-        time.sleep(0.05 if time.monotonic() - started < 5.0 else 0.5)
+        fflush(None)  # flushes all stdio streams
+        is_starting = time.monotonic() - started < _START_UP_SECONDS
+        time.sleep(_START_UP_FLUSH_SECONDS if is_starting else _FLUSH_SECONDS)
 
 
 def main() -> int:
-    if not {"perf", "perf_jit"}.isdisjoint(sys._xoptions):
-        start_thread("perf-map", _flush_always)
+    """Run the module named by the first argument, and return its exit code."""
+    if "perf" in sys._xoptions or "perf_jit" in sys._xoptions:
+        start_thread("perf-map", _flush_forever)
         for name in _IMPORTED_FIRST:
             with suppress(ImportError):
                 importlib.import_module(name)

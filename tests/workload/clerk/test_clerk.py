@@ -28,7 +28,7 @@ from kvtop.workload.rpc.provider import Call, Provider
 from tests.workload.conftest import start_node
 
 
-async def test_all_operations(clerk: Clerk) -> None:
+async def test_each_operation_returns_the_expected_result(clerk: Clerk) -> None:
     assert await clerk.get(b"a") is None
     await clerk.put(b"a", b"1")
     assert await clerk.get(b"a") == b"1"
@@ -45,7 +45,7 @@ async def test_all_operations(clerk: Clerk) -> None:
     assert await clerk.get(b"empty") == b""
 
 
-async def test_scan_in_order_and_over_the_limit_of_one_answer(
+async def test_a_scan_longer_than_one_response_returns_all_pairs_in_order(
     clerk: Clerk, client: redis.asyncio.Redis
 ) -> None:
     count = MAX_SCAN_PAIRS + 30
@@ -64,7 +64,7 @@ async def test_oversized_keys_and_values_are_refused(clerk: Clerk) -> None:
     await clerk.put(b"k", bytes(MAX_VALUE_BYTES))
 
 
-async def test_a_failed_disk_stops_the_node_with_a_sentence(
+async def test_a_disk_error_stops_the_node_and_reaches_the_client(
     node: Node, clerk: Clerk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def broken(*arguments: object) -> int:
@@ -79,7 +79,7 @@ async def test_a_failed_disk_stops_the_node_with_a_sentence(
     assert "Input/output error" in node.report().failure
 
 
-def test_the_sync_face(tmp_path: Path) -> None:
+def test_the_sync_clerk_supports_all_operations(tmp_path: Path) -> None:
     async def serve() -> None:
         node = await start_node(tmp_path)
         address = {0: NodeAddress("127.0.0.1", node.provider.port)}
@@ -101,14 +101,14 @@ def _use_sync_clerk(addresses: dict[int, NodeAddress]) -> None:
 
 
 class _FakeNode:
-    """A node whose answers to writes and reads a test decides."""
+    """A node whose responses the test controls through ``on_write``."""
 
     sessions: ClassVar[int] = 0
 
     def __init__(self) -> None:
-        self.seen: list[kv.Command] = []
+        self.received: list[kv.Command] = []
         self.provider = Provider()
-        self.on_write: Callable[[Call], None] = lambda call: self.answer(call, kv.OK)
+        self.on_write: Callable[[Call], None] = lambda call: self.respond(call, kv.OK)
         self.provider.register("write", self._write)
         self.provider.register("get", lambda call: self.on_write(call))
 
@@ -116,13 +116,13 @@ class _FakeNode:
         [command] = kv.Batch.FromString(call.body).commands
         if command.operation == kv.OPEN_SESSION:
             _FakeNode.sessions += 1
-            self.answer(call, kv.OK, client=_FakeNode.sessions)
+            self.respond(call, kv.OK, client=_FakeNode.sessions)
             return
-        self.seen.append(command)
+        self.received.append(command)
         self.on_write(call)
 
     @staticmethod
-    def answer(call: Call, status: kv.Status, **fields: object) -> None:
+    def respond(call: Call, status: kv.Status, **fields: object) -> None:
         call.reply(kv.Result(status=status, **fields).SerializeToString())  # type: ignore[arg-type]
 
 
@@ -137,38 +137,44 @@ async def fakes() -> AsyncIterator[list[_FakeNode]]:
 
 
 @pytest.fixture
-async def pair(fakes: list[_FakeNode]) -> AsyncIterator[Cluster]:
-    pair = Cluster({n: NodeAddress("127.0.0.1", f.provider.port) for n, f in enumerate(fakes)})
-    yield pair
-    await pair.close()
+async def fake_cluster(fakes: list[_FakeNode]) -> AsyncIterator[Cluster]:
+    fake_cluster = Cluster(
+        {n: NodeAddress("127.0.0.1", f.provider.port) for n, f in enumerate(fakes)}
+    )
+    yield fake_cluster
+    await fake_cluster.close()
 
 
-async def test_follows_the_hint_to_the_leader(fakes: list[_FakeNode], pair: Cluster) -> None:
-    fakes[0].on_write = lambda call: _FakeNode.answer(call, kv.NOT_LEADER, leader=1)
-    pair.leader = 0
-    clerk = Clerk(pair)
+async def test_a_clerk_follows_the_leader_hint(
+    fakes: list[_FakeNode], fake_cluster: Cluster
+) -> None:
+    fakes[0].on_write = lambda call: _FakeNode.respond(call, kv.NOT_LEADER, leader=1)
+    fake_cluster.leader = 0
+    clerk = Clerk(fake_cluster)
     await clerk.put(b"a", b"1")
-    assert pair.leader == 1
+    assert fake_cluster.leader == 1
     await clerk.put(b"a", b"2")
-    assert len(fakes[0].seen) == 1
-    assert len(fakes[1].seen) == 2
+    assert len(fakes[0].received) == 1
+    assert len(fakes[1].received) == 2
 
 
-async def test_a_retry_repeats_its_number(fakes: list[_FakeNode], pair: Cluster) -> None:
-    answers = [kv.UNKNOWN_OUTCOME, kv.OVERLOADED, kv.UNAVAILABLE, kv.OK]
+async def test_a_retry_keeps_its_sequence_number(
+    fakes: list[_FakeNode], fake_cluster: Cluster
+) -> None:
+    statuses = [kv.UNKNOWN_OUTCOME, kv.OVERLOADED, kv.UNAVAILABLE, kv.OK]
     for fake in fakes:
-        fake.on_write = lambda call: _FakeNode.answer(call, answers.pop(0))
-    clerk = Clerk(pair)
+        fake.on_write = lambda call: _FakeNode.respond(call, statuses.pop(0))
+    clerk = Clerk(fake_cluster)
     await clerk.put(b"a", b"1")
-    await_all = [command.sequence for fake in fakes for command in fake.seen]
-    assert await_all == [1, 1, 1, 1]
+    sequence_numbers = [command.sequence for fake in fakes for command in fake.received]
+    assert sequence_numbers == [1, 1, 1, 1]
     for fake in fakes:
-        fake.on_write = lambda call: _FakeNode.answer(call, kv.OK)
+        fake.on_write = lambda call: _FakeNode.respond(call, kv.OK)
     await clerk.put(b"a", b"2")
-    assert max(command.sequence for fake in fakes for command in fake.seen) == 2
+    assert max(command.sequence for fake in fakes for command in fake.received) == 2
 
 
-async def test_writes_of_one_turn_share_an_entry_and_keep_their_own_results(
+async def test_concurrent_writes_share_an_entry_and_get_their_own_results(
     node: Node, cluster: Cluster
 ) -> None:
     clerks = [Clerk(cluster) for _ in range(20)]
@@ -178,45 +184,47 @@ async def test_writes_of_one_turn_share_an_entry_and_keep_their_own_results(
     assert sorted(counts) == list(range(1, 21))
     assert len({clerk.request_number for clerk in clerks}) == 20
     assert node.server.raft.log.committed == before + 1
-    large = clerks[0].append(b"a", b"2")  # it copies a value of any size
-    *counts, answer = await asyncio.gather(*(c.increment(b"n") for c in clerks[1:]), large)
+    large = clerks[0].append(b"a", b"2")  # gets its own entry, because it copies the value
+    *counts, length = await asyncio.gather(*(c.increment(b"n") for c in clerks[1:]), large)
     assert sorted(counts) == list(range(21, 40))
-    assert answer == 2
+    assert length == 2
     assert node.server.raft.log.committed == before + 3
 
 
-async def test_an_idle_client_whose_session_was_forgotten_writes_once(
+async def test_a_write_after_the_session_expired_is_applied_once_in_a_new_session(
     clerk: Clerk, node: Node
 ) -> None:
     assert await clerk.increment(b"a") == 1
     opened = kv.Batch(commands=[kv.Command(operation=kv.OPEN_SESSION)] * MAX_SESSIONS)
-    node.server.write(opened.SerializeToString(), opened.commands, lambda *answers: None)
+    node.server.write(opened.SerializeToString(), opened.commands, lambda *statuses: None)
     assert await clerk.increment(b"a") == 2
     assert node.server.machine.session_count == MAX_SESSIONS
 
 
-async def test_a_write_in_doubt_is_not_repeated_in_a_new_session(
-    fakes: list[_FakeNode], pair: Cluster
+async def test_a_write_with_an_unknown_outcome_is_not_retried_in_a_new_session(
+    fakes: list[_FakeNode], fake_cluster: Cluster
 ) -> None:
-    clerk = Clerk(pair)
+    clerk = Clerk(fake_cluster)
     await clerk.put(b"a", b"1")
     first = clerk.client_id
-    answers = iter((kv.UNKNOWN_OUTCOME, kv.SESSION_EXPIRED))
+    statuses = iter((kv.UNKNOWN_OUTCOME, kv.SESSION_EXPIRED))
     for fake in fakes:
-        fake.on_write = lambda call: _FakeNode.answer(call, next(answers))
+        fake.on_write = lambda call: _FakeNode.respond(call, next(statuses))
     with pytest.raises(SessionExpired):
         await clerk.put(b"a", b"1")
     assert clerk.client_id != first
 
 
-async def test_gives_up_at_the_deadline(fakes: list[_FakeNode], pair: Cluster) -> None:
+async def test_a_clerk_gives_up_at_its_deadline(
+    fakes: list[_FakeNode], fake_cluster: Cluster
+) -> None:
     for fake in fakes:
         fake.on_write = lambda call: None
     with pytest.raises(DeadlinePassed, match=r"0\.2 s"):
-        await Clerk(pair, deadline=0.2).get(b"a")
+        await Clerk(fake_cluster, deadline=0.2).get(b"a")
 
 
-async def test_a_scan_over_large_values_comes_in_parts(clerk: Clerk) -> None:
+async def test_a_scan_over_large_values_is_paginated(clerk: Clerk) -> None:
     pairs = [(key, key * (MAX_VALUE_BYTES - 2)) for key in (b"a", b"b", b"c")]
     for key, value in pairs:
         await clerk.put(key, value)

@@ -1,4 +1,4 @@
-"""Raw bytes to the RESP server of a node or another of its ports, and what it answers."""
+"""Sends raw bytes to one of a node's ports, by default its RESP port."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from kvtop.workload.node.main import Node
 
 
 async def exchange(node: Node, data: bytes, end: bytes = b"", port: int = 0) -> bytes:
-    """The answer up to ``end``; without one, all until the node closes the connection."""
+    """Send ``data``. Return the response up to ``end``, or else until the connection closes."""
     reader, writer = await asyncio.open_connection("127.0.0.1", port or node.resp_server.port)
     writer.write(data)
     try:

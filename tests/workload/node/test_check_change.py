@@ -1,4 +1,4 @@
-"""Which changes of members a leader refuses, though Raft allows them."""
+"""Membership changes that Raft allows, but that a leader refuses to protect availability."""
 
 from __future__ import annotations
 
@@ -7,71 +7,103 @@ import pytest
 from kvtop.workload.node.service import MAX_MISSING_ENTRIES, check_change
 from kvtop.workload.raft.core import Raft
 from kvtop.workload.raft.types import (
-    AppendEntriesReply,
     ChangeKind,
     ChangeRefused,
     ConfigChange,
     HeartbeatReply,
 )
-from tests.workload.raft.harness import deliver, drain, make_leader
+from tests.workload.raft.harness import acks, deliver, drain, make_leader
 
-KNOWN = range(5)
+KNOWN_NODES = range(5)
 
 
-def _leader(*answering: int, learner: int | None = None) -> Raft:
-    """Node 0 leads 0, 1 and 2; of the others only these still answer."""
-    raft = make_leader(voters=range(3))
-    deliver(raft, *(AppendEntriesReply(n, 0, raft.term, True, raft.log.last_index) for n in (1, 2)))
+def leader_with_responsive(*peers: int, learner: int | None = None) -> Raft:
+    """Return node 0 as the leader of voters 0 to 2, after only ``peers`` have kept responding."""
+    raft = make_leader(commit=True)
     if learner is not None:
         raft.propose_config(ConfigChange(ChangeKind.ADD_LEARNER, learner))
         drain(raft)
-        index = raft.log.last_index
-        deliver(raft, *(AppendEntriesReply(n, 0, raft.term, True, index) for n in (1, 2)))
+        deliver(raft, *acks(raft, raft.log.last_index, 1, 2))
     for _ in range(3 * raft.settings.election_ticks):
-        deliver(raft, *(HeartbeatReply(n, 0, raft.term) for n in answering))
+        deliver(raft, *(HeartbeatReply(peer, 0, raft.term) for peer in peers))
         raft.tick()
     drain(raft)
     return raft
 
 
-def _refusal(raft: Raft, kind: ChangeKind, node: int) -> str:
+def leader_with_caught_up_learner() -> Raft:
+    """Return a leader whose peers all respond, and whose learner 3 has the whole log."""
+    raft = leader_with_responsive(1, 2, 3, learner=3)
+    for _ in range(2):  # The first acknowledgement makes the leader append one more entry.
+        deliver(raft, *acks(raft, raft.log.last_index, 3))
+    return raft
+
+
+def refusal(raft: Raft, kind: ChangeKind, node: int) -> str:
+    """Return why the change is refused, or "" if it is allowed."""
     try:
-        check_change(ConfigChange(kind, node), raft, KNOWN)
-    except ChangeRefused as refused:
-        return str(refused)
+        check_change(ConfigChange(kind, node), raft, KNOWN_NODES)
+    except ChangeRefused as error:
+        return str(error)
     return ""
 
 
-def test_a_majority_of_those_that_stay_must_answer() -> None:
-    raft = _leader(1)
-    refusal = _refusal(raft, ChangeKind.REMOVE, 1)
-    assert refusal == ("no majority would be left: no answer from node2; start or remove it first")
-    assert "no majority" in _refusal(raft, ChangeKind.REMOVE, 0)
-    assert not _refusal(raft, ChangeKind.REMOVE, 2)
-    assert not _refusal(raft, ChangeKind.ADD_LEARNER, 3)
-    assert "has a vote already" in _refusal(raft, ChangeKind.ADD_LEARNER, 1)
-    assert not _refusal(_leader(1, 2), ChangeKind.REMOVE, 1)
+@pytest.mark.parametrize("node", [0, 1])
+def test_a_removal_that_leaves_no_responsive_majority_is_refused(node: int) -> None:
+    assert refusal(leader_with_responsive(1), ChangeKind.REMOVE, node) == (
+        "no majority would be left: no response from node2; start or remove it first"
+    )
 
 
-def test_a_voter_is_added_only_while_all_answer_and_with_its_data() -> None:
-    raft = _leader(1, learner=3)
-    assert _refusal(raft, ChangeKind.ADD_VOTER, 3) == (
-        "no answer from node2, node3: start or remove it first"
+def test_an_unresponsive_node_can_be_removed() -> None:
+    assert not refusal(leader_with_responsive(1), ChangeKind.REMOVE, 2)
+
+
+def test_a_node_of_a_healthy_cluster_can_be_removed() -> None:
+    assert not refusal(leader_with_responsive(1, 2), ChangeKind.REMOVE, 1)
+
+
+def test_a_learner_can_be_added_while_a_voter_is_unresponsive() -> None:
+    assert not refusal(leader_with_responsive(1), ChangeKind.ADD_LEARNER, 3)
+
+
+def test_a_voter_cannot_be_added_as_a_learner() -> None:
+    assert "already a voter" in refusal(leader_with_responsive(1), ChangeKind.ADD_LEARNER, 1)
+
+
+def test_a_promotion_needs_all_voters_to_be_responsive() -> None:
+    assert refusal(leader_with_responsive(1, learner=3), ChangeKind.ADD_VOTER, 3) == (
+        "no response from node2, node3; start or remove it first"
     )
-    raft = _leader(1, 2, 3, learner=3)
-    assert _refusal(raft, ChangeKind.ADD_VOTER, 3) == (
-        f"node 3 has yet to catch up: it lacks {raft.log.committed} entries"
+
+
+def test_a_learner_with_an_empty_log_is_not_promoted() -> None:
+    raft = leader_with_responsive(1, 2, 3, learner=3)
+
+    assert refusal(raft, ChangeKind.ADD_VOTER, 3) == (
+        f"node 3 must catch up: it lacks {raft.log.committed} entries"
     )
-    for _ in range(2):  # the first answer brings an entry that says so
-        deliver(raft, AppendEntriesReply(3, 0, raft.term, True, raft.log.last_index))
-    assert not _refusal(raft, ChangeKind.ADD_VOTER, 3)
+
+
+def test_a_learner_that_has_caught_up_can_be_promoted() -> None:
+    assert not refusal(leader_with_caught_up_learner(), ChangeKind.ADD_VOTER, 3)
+
+
+def test_a_learner_that_has_fallen_behind_is_not_promoted() -> None:
+    raft = leader_with_caught_up_learner()
     raft.propose([b""] * (MAX_MISSING_ENTRIES + 1))
     drain(raft)
-    deliver(raft, *(AppendEntriesReply(n, 0, raft.term, True, raft.log.last_index) for n in (1, 2)))
-    assert "lacks 1001 entries" in _refusal(raft, ChangeKind.ADD_VOTER, 3)
-    assert _refusal(raft, ChangeKind.ADD_VOTER, 4) == "node 4 is no member yet: add it first"
+    deliver(raft, *acks(raft, raft.log.last_index, 1, 2))
+
+    assert f"lacks {MAX_MISSING_ENTRIES + 1} entries" in refusal(raft, ChangeKind.ADD_VOTER, 3)
+
+
+def test_a_node_must_be_a_learner_before_it_becomes_a_voter() -> None:
+    raft = leader_with_responsive(1, 2)
+
+    assert refusal(raft, ChangeKind.ADD_VOTER, 4) == "node 4 is not a member yet: add it first"
 
 
 @pytest.mark.parametrize("kind", [ChangeKind.ADD_LEARNER, ChangeKind.ADD_VOTER])
-def test_only_known_nodes_are_added(kind: ChangeKind) -> None:
-    assert "node 9 is not known here" in _refusal(_leader(1, 2), kind, 9)
+def test_a_node_with_an_unknown_address_is_not_added(kind: ChangeKind) -> None:
+    assert "node 9 is not known here" in refusal(leader_with_responsive(1, 2), kind, 9)

@@ -1,9 +1,8 @@
-"""Keys that end, conditions, and the locks that clients build on them."""
+"""Key expiry, and the locks that Redis clients build on it."""
 
 from __future__ import annotations
 
 import asyncio
-from pathlib import Path
 
 import pytest
 import redis
@@ -13,28 +12,24 @@ from kvtop.workload.node.expiries import MAX_REMOVALS_PER_ENTRY, Expiries
 from kvtop.workload.node.main import Node
 from kvtop.workload.node.state_machine import StateMachine
 from kvtop.workload.rpc import kv_pb2 as kv
-from tests.collectors.helpers import until
-from tests.workload.conftest import start_node
+from tests.workload.conftest import restarted
 
 
-async def test_keys_end_after_a_restart_too(tmp_path: Path) -> None:
-    for round_ in range(2):
-        node = await start_node(tmp_path)
-        async with redis.asyncio.Redis(port=node.resp_server.port, protocol=2) as client:
-            if round_ == 0:
-                await client.set("later", "1", ex=1000)
-                await client.set("soon", "1", px=300)
-                node.server.take_snapshot()
-                await until(lambda: node.server.persister.snapshot)  # noqa: B023
-            else:
-                async with asyncio.timeout(20):
-                    while await client.exists("soon"):  # noqa: ASYNC110
-                        await asyncio.sleep(0.01)
-                assert 900 < await client.ttl("later") <= 1000
-        await node.stop()
+async def test_expiry_times_survive_a_restart(node: Node, client: redis.asyncio.Redis) -> None:
+    await client.set("later", "1", ex=1000)
+    await client.set("soon", "1", px=300)
+
+    new_node = await restarted(node)
+
+    async with redis.asyncio.Redis(port=new_node.resp_server.port, protocol=2) as new_client:
+        async with asyncio.timeout(20):
+            while await new_client.exists("soon"):  # noqa: ASYNC110
+                await asyncio.sleep(0.01)
+        assert 900 < await new_client.ttl("later") <= 1000
+    await new_node.stop()
 
 
-def test_only_an_entry_removes_keys_and_the_first_come_first() -> None:
+def test_expired_keys_are_removed_in_batches_oldest_first() -> None:
     machine = StateMachine()
     for number in (*range(MAX_REMOVALS_PER_ENTRY + 2, 1, -1), 9999):
         key = b"%04d" % number
@@ -44,20 +39,20 @@ def test_only_an_entry_removes_keys_and_the_first_come_first() -> None:
     machine.apply_command(removal)
     last = b"%04d" % (MAX_REMOVALS_PER_ENTRY + 2)
     assert [key for key, _ in machine.map.scan()] == [last, b"9999"]
-    assert machine.get(last) is None  # nobody can see it any more
+    assert machine.get(last) is None  # expired, although it is not freed yet
     machine.apply_command(removal)
     assert [key for key, _ in machine.map.scan()] == [b"9999"]
 
 
-def test_a_changed_time_counts_alone() -> None:
-    times = Expiries()
-    for when in range(100_000):
-        times.set(b"a", when)
-    assert not times.any_expired(99_998)
-    assert times.advance(99_999) == [b"a"]
+def test_only_the_latest_expiry_time_of_a_key_counts() -> None:
+    expiries = Expiries()
+    for expires_at in range(100_000):
+        expiries.set(b"a", expires_at)
+    assert not expiries.any_expired(99_998)
+    assert expiries.advance(99_999) == [b"a"]
 
 
-async def test_the_lock_of_redis_py(node: Node) -> None:
+async def test_redis_py_locks_work(node: Node) -> None:
     await asyncio.to_thread(_use_locks, node.resp_server.port)
 
 
@@ -73,7 +68,7 @@ def _use_locks(port: int) -> None:
         assert 50 < client.ttl("lock") <= 100
         first.release()
         assert second.acquire()
-        assert first.acquire(blocking_timeout=20)  # the second one's time has run out
+        assert first.acquire(blocking_timeout=20)  # succeeds once the second lock expires
         with pytest.raises(redis.exceptions.LockError):
             second.release()
         first.release()

@@ -1,4 +1,4 @@
-"""What a node takes on before it refuses more."""
+"""Back-pressure: the limits on pending writes."""
 
 from __future__ import annotations
 
@@ -11,18 +11,18 @@ from kvtop.workload.rpc.peers import NodeAddress
 from tests.workload.conftest import leader_of
 
 
-async def test_writes_that_wait_are_bounded_in_bytes(node: Node) -> None:
+async def test_pending_writes_are_limited_in_bytes(node: Node) -> None:
     command = Command(operation=SET, key=b"a", value=bytes(MAX_VALUE_BYTES))
     data = command.SerializeToString()
-    answers: list[bytes] = []
+    results: list[bytes] = []
     for _ in range(MAX_PENDING_WRITE_BYTES // MAX_VALUE_BYTES):
-        node.server.write(data, (command,), answers.append)
-    assert not answers
-    node.server.write(data, (command,), answers.append)
-    assert [Result.FromString(answer).status for answer in answers] == [OVERLOADED]
+        node.server.write(data, (command,), results.append)
+    assert not results
+    node.server.write(data, (command,), results.append)
+    assert [Result.FromString(result).status for result in results] == [OVERLOADED]
 
 
-async def test_a_leader_whose_disk_hangs_hands_over(nodes: list[Node]) -> None:
+async def test_a_leader_with_a_hung_disk_transfers_leadership(nodes: list[Node]) -> None:
     leader = await leader_of(nodes)
     addresses = {n.server.options.id: NodeAddress("127.0.0.1", n.provider.port) for n in nodes}
     cluster = Cluster(addresses)

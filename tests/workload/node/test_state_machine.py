@@ -16,28 +16,28 @@ from kvtop.workload.rpc import kv_pb2 as kv
 KEY = b"key"
 
 
-def _do(machine: StateMachine, **fields: object) -> kv.Result:
+def _apply(machine: StateMachine, **fields: object) -> kv.Result:
     command = kv.Command(**fields)  # type: ignore[arg-type]
     return kv.Result.FromString(machine.apply_command(command))
 
 
-def _open(machine: StateMachine) -> int:
-    return _do(machine, operation=kv.OPEN_SESSION).client
+def _open_session(machine: StateMachine) -> int:
+    return _apply(machine, operation=kv.OPEN_SESSION).client
 
 
 def test_put_many_and_delete_many() -> None:
     machine = StateMachine()
-    _do(machine, operation=kv.PUT_MANY, keys=[b"b", b"a"], values=[b"2", b"1"])
+    _apply(machine, operation=kv.PUT_MANY, keys=[b"b", b"a"], values=[b"2", b"1"])
     assert list(machine.map.scan()) == [(b"a", b"1"), (b"b", b"2")]
-    assert _do(machine, operation=kv.DELETE_MANY, keys=[b"a", b"b", b"c"]).number == 2
+    assert _apply(machine, operation=kv.DELETE_MANY, keys=[b"a", b"b", b"c"]).number == 2
 
 
 def test_a_read_beyond_the_size_limit_is_rejected() -> None:
     machine = StateMachine()
-    _do(machine, operation=kv.SET, key=KEY, value=bytes(limits.MAX_READ_BYTES // 2 - len(KEY)))
+    _apply(machine, operation=kv.SET, key=KEY, value=bytes(limits.MAX_READ_BYTES // 2 - len(KEY)))
 
-    assert _do(machine, operation=kv.READ_MANY, keys=[KEY] * 2).status == kv.OK
-    assert _do(machine, operation=kv.READ_MANY, keys=[KEY] * 3).status == kv.INVALID
+    assert _apply(machine, operation=kv.READ_MANY, keys=[KEY] * 2).status == kv.OK
+    assert _apply(machine, operation=kv.READ_MANY, keys=[KEY] * 3).status == kv.INVALID
 
 
 @pytest.mark.parametrize(
@@ -67,13 +67,15 @@ def test_a_step_that_exceeds_a_size_limit_rolls_back_the_whole_transaction(
 ) -> None:
     machine = StateMachine()
     filler = [b"%d" % number for number in range(KEYS_FREED_PER_TICK)]
-    _do(machine, operation=kv.PUT_MANY, keys=filler, values=filler)
-    _do(machine, operation=kv.PUT, key=b"plain", value=b"1")
-    _do(machine, operation=kv.SET, key=b"expiring", value=b"1", expires=1000)
+    _apply(machine, operation=kv.PUT_MANY, keys=filler, values=filler)
+    _apply(machine, operation=kv.PUT, key=b"plain", value=b"1")
+    _apply(machine, operation=kv.SET, key=b"expiring", value=b"1", expires=1000)
     before = list(machine.map.scan()), dict(machine.expiries.times)
     put_large = kv.Command(operation=kv.PUT, key=b"large", value=bytes(MAX_VALUE_BYTES))
 
-    result = _do(machine, operation=kv.TRANSACTION, steps=[earlier_step, put_large, oversized_step])
+    result = _apply(
+        machine, operation=kv.TRANSACTION, steps=[earlier_step, put_large, oversized_step]
+    )
     machine.free_cleared_keys()
 
     assert result.status == kv.INVALID
@@ -81,52 +83,54 @@ def test_a_step_that_exceeds_a_size_limit_rolls_back_the_whole_transaction(
     assert (list(machine.map.scan()), machine.expiries.times) == before
 
 
-def test_a_repeated_command_is_answered_and_not_repeated() -> None:
+def test_a_retried_command_returns_the_cached_result_without_running_again() -> None:
     machine = StateMachine()
-    append = {"operation": kv.APPEND, "key": KEY, "value": b"x", "client": _open(machine)}
-    assert _do(machine, **append, sequence=1).number == 1
-    assert _do(machine, **append, sequence=1).number == 1
-    assert _do(machine, **append, sequence=2).number == 2
-    assert _do(machine, **append, sequence=1).status == kv.INVALID
+    append = {"operation": kv.APPEND, "key": KEY, "value": b"x", "client": _open_session(machine)}
+    assert _apply(machine, **append, sequence=1).number == 1
+    assert _apply(machine, **append, sequence=1).number == 1
+    assert _apply(machine, **append, sequence=2).number == 2
+    assert _apply(machine, **append, sequence=1).status == kv.INVALID
     assert machine.map.get(KEY) == b"xx"
 
 
-def test_a_command_of_an_unknown_session_is_not_carried_out() -> None:
+def test_a_command_of_an_unknown_session_is_not_applied() -> None:
     machine = StateMachine()
-    result = _do(machine, operation=kv.SET, key=KEY, value=b"x", client=9, sequence=1)
+    result = _apply(machine, operation=kv.SET, key=KEY, value=b"x", client=9, sequence=1)
     assert result.status == kv.SESSION_EXPIRED
     assert machine.map.get(KEY) is None
 
 
-def test_the_longest_unused_session_expires() -> None:
+def test_the_least_recently_used_session_expires() -> None:
     machine = StateMachine()
-    first, second, *others = (_open(machine) for _ in range(MAX_SESSIONS))
+    first, second, *others = (_open_session(machine) for _ in range(MAX_SESSIONS))
     put = {"operation": kv.SET, "key": KEY, "value": b"x"}
-    _do(machine, **put, client=first, sequence=1)
-    others.append(_open(machine))
-    assert _do(machine, **put, client=second, sequence=1).status == kv.SESSION_EXPIRED
-    assert _do(machine, **put, client=first, sequence=2).status == kv.OK
-    # A number never comes back, however late its opening or a retry arrives.
+    _apply(machine, **put, client=first, sequence=1)
+    others.append(_open_session(machine))
+    assert _apply(machine, **put, client=second, sequence=1).status == kv.SESSION_EXPIRED
+    assert _apply(machine, **put, client=first, sequence=2).status == kv.OK
+    # Client IDs are never reused, not even after a restart.
     machine = StateMachine.from_snapshot(b"".join(machine.snapshot_chunks()))
-    others += [_open(machine) for _ in range(MAX_SESSIONS)]
+    others += [_open_session(machine) for _ in range(MAX_SESSIONS)]
     assert len({first, second, *others}) == 2 * MAX_SESSIONS + 1
-    assert _do(machine, **put, client=first, sequence=2).status == kv.SESSION_EXPIRED
+    assert _apply(machine, **put, client=first, sequence=2).status == kv.SESSION_EXPIRED
 
 
-def test_opening_a_session_does_not_look_through_all_others() -> None:
+def test_opening_a_session_does_not_iterate_over_all_sessions() -> None:
     class Sessions(OrderedDict[int, tuple[int, bytes]]):
         def __iter__(self) -> Iterator[int]:
-            raise AssertionError("thousands of clients that come at once would take minutes")
+            raise AssertionError("opening thousands of sessions would take minutes")
 
     machine = StateMachine()
     machine._sessions = Sessions()
-    assert [_open(machine) for _ in range(3)] == [1, 2, 3]
+    assert [_open_session(machine) for _ in range(3)] == [1, 2, 3]
 
 
 def test_a_value_cannot_grow_without_bound() -> None:
     machine = StateMachine()
-    assert _do(machine, operation=kv.APPEND, key=KEY, value=bytes(MAX_VALUE_BYTES)).status == kv.OK
-    assert _do(machine, operation=kv.APPEND, key=KEY, value=b"5").status == kv.INVALID
+    assert (
+        _apply(machine, operation=kv.APPEND, key=KEY, value=bytes(MAX_VALUE_BYTES)).status == kv.OK
+    )
+    assert _apply(machine, operation=kv.APPEND, key=KEY, value=b"5").status == kv.INVALID
     assert machine.map.get(KEY) == bytes(MAX_VALUE_BYTES)
 
 
@@ -135,8 +139,8 @@ DATA = b"", b"a", b"b", b"1", b"%d" % (2**63 - 1), b"%d" % -(2**63), b"x" * 300
 OPERATIONS = *kv.Operation.values(), 99
 
 
-def _any_command(chance: random.Random, depth: int = 0) -> kv.Command:
-    pick = chance.choice
+def _random_command(rng: random.Random, depth: int = 0) -> kv.Command:
+    pick = rng.choice
     command = kv.Command(operation=pick(OPERATIONS), key=pick(DATA), value=pick(DATA))  # type: ignore[arg-type]
     if pick((True, False)):
         command.client, command.sequence = pick(U64), pick((*U64, *range(1, 9)))
@@ -145,28 +149,28 @@ def _any_command(chance: random.Random, depth: int = 0) -> kv.Command:
     command.delta, command.expires = pick(S64), pick(U64)
     command.condition = pick((0, 0, 1, 2, 99))
     command.keep_expiry, command.return_old = pick((True, False)), pick((True, False))
-    command.keys.extend(chance.choices(DATA, k=pick((0, 3))))
-    command.values.extend(chance.choices(DATA, k=pick((0, 3))))
+    command.keys.extend(rng.choices(DATA, k=pick((0, 3))))
+    command.values.extend(rng.choices(DATA, k=pick((0, 3))))
     if depth < 90 and pick((True, False)):
         steps = 1 if depth > 2 else 3
-        command.steps.extend(_any_command(chance, depth + 1) for _ in range(steps))
+        command.steps.extend(_random_command(rng, depth + 1) for _ in range(steps))
     return command
 
 
-def test_any_commands_leave_a_state_that_can_be_saved() -> None:
-    some = [_any_command(random.Random(seed)) for seed in range(1500)]
+def test_random_commands_give_the_same_results_with_and_without_a_restart() -> None:
+    all_commands = [_random_command(random.Random(seed)) for seed in range(1500)]
     for seed in range(300):
-        chance = random.Random(seed)
+        rng = random.Random(seed)
         machine, restarted = StateMachine(), StateMachine()
         for _ in range(15):
-            commands = chance.choices(some, k=chance.randint(1, 3))
+            commands = rng.choices(all_commands, k=rng.randint(1, 3))
             assert isinstance(limits.rejection_reason(commands[0], commands[0].ByteSize()), str)
             results = machine.apply_batch(kv.Batch(commands=commands).SerializeToString())
             assert len(b"".join(map(_checked, results))) < 30_000, seed
             assert [restarted.apply_command(command) for command in commands] == results, seed
             assert _saved(restarted) == _saved(machine), seed
-            if chance.random() < 0.3:
-                restarted = StateMachine.from_snapshot(_state(restarted))
+            if rng.random() < 0.3:
+                restarted = StateMachine.from_snapshot(_snapshot(restarted))
 
 
 def _checked(result: bytes) -> bytes:
@@ -175,18 +179,18 @@ def _checked(result: bytes) -> bytes:
 
 
 def _saved(machine: StateMachine) -> tuple[object, ...]:
-    """Independent of the order in which keys came: one that has ended may still have its place."""
-    saved = StateMachine.from_snapshot(_state(machine))
+    """Return the state after a snapshot round trip, which drops keys that have expired."""
+    saved = StateMachine.from_snapshot(_snapshot(machine))
     return dict(saved.map.scan()), saved._sessions, saved.expiries.times, saved.expiries.log_time
 
 
-def _state(machine: StateMachine) -> bytes:
+def _snapshot(machine: StateMachine) -> bytes:
     return b"".join(machine.snapshot_chunks())
 
 
-def test_a_snapshot_is_of_the_moment_it_was_asked_for() -> None:
+def test_a_snapshot_is_unaffected_by_later_writes() -> None:
     machine = StateMachine()
-    _do(machine, operation=kv.SET, key=KEY, value=b"old")
-    pieces = machine.snapshot_chunks()
-    _do(machine, operation=kv.SET, key=KEY, value=b"new")
-    assert StateMachine.from_snapshot(b"".join(pieces)).map.get(KEY) == b"old"
+    _apply(machine, operation=kv.SET, key=KEY, value=b"old")
+    chunks = machine.snapshot_chunks()
+    _apply(machine, operation=kv.SET, key=KEY, value=b"new")
+    assert StateMachine.from_snapshot(b"".join(chunks)).map.get(KEY) == b"old"

@@ -44,7 +44,7 @@ SEGMENT = 64 << 10
 
 def test_a_second_persister_cannot_open_the_directory(tmp_path: Path) -> None:
     first = Persister(tmp_path)
-    with pytest.raises(DirectoryInUse, match="runs already"):
+    with pytest.raises(DirectoryInUse, match="already running"):
         Persister(tmp_path)
     first.stop()
     Persister(tmp_path).stop()
@@ -498,10 +498,10 @@ def test_writing_resumes_when_a_full_disk_has_space_again(
         assert log.persister.write_now(write) is None
         patch.setattr("os.fsync", full)
         report = log.snapshot(0, b"state")
-        assert isinstance(report, SnapshotFailed) and "No space left" in report.text
+        assert isinstance(report, SnapshotFailed) and "No space left" in report.message
         log.persister.write(write)
         full = log.reports.get(timeout=20)
-        assert isinstance(full, DiskFull) and "Make space, and this node goes on" in full.text
+        assert isinstance(full, DiskFull) and "writes are paused" in full.message
     assert log.reports.get(timeout=20) == DiskFull("")
     assert isinstance(log.reports.get(timeout=20), Durable)
     log.append(2, [bytes(SEGMENT)])  # starts a new segment; a leftover would now be damage

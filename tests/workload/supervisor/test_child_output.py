@@ -1,4 +1,4 @@
-"""What several stress processes write becomes one event for each interval."""
+"""The reports of several client processes are combined into one event per interval."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from kvtop.workload.supervisor.child_output import ChildOutputParser
 from kvtop.workload.supervisor.protocol import Error, Event, Stress
 
 
-def part(time: float, latencies: list[float], errors: int = 0, **other: Any) -> bytes:
+def report(time: float, latencies: list[float], errors: int = 0, **other: Any) -> bytes:
     histogram = Histogram()
     for latency in latencies:
         histogram.add(latency)
@@ -37,19 +37,19 @@ def events() -> list[Any]:
 
 
 @pytest.fixture
-def lines(events: list[Event]) -> ChildOutputParser:
-    lines = ChildOutputParser(events.append)
-    lines.started("client0", "client")
-    lines.started("client1", "client")
-    return lines
+def parser(events: list[Event]) -> ChildOutputParser:
+    parser = ChildOutputParser(events.append)
+    parser.started("client0", "client")
+    parser.started("client1", "client")
+    return parser
 
 
-def test_waits_for_all_processes_of_an_interval(
-    lines: ChildOutputParser, events: list[Stress]
+def test_an_interval_is_emitted_once_all_processes_have_reported(
+    parser: ChildOutputParser, events: list[Stress]
 ) -> None:
-    lines.output("client0", part(1.5, [0.001] * 90))
+    parser.output("client0", report(1.5, [0.001] * 90))
     assert not events
-    lines.output("client1", part(1.5, [0.1] * 10, errors=3))
+    parser.output("client1", report(1.5, [0.1] * 10, errors=3))
     (stress,) = events
     assert (stress.operations, stress.errors, stress.clients) == (100, 3, 8)
     assert (stress.reads, stress.writes) == (2, 98)
@@ -57,47 +57,51 @@ def test_waits_for_all_processes_of_an_interval(
     assert stress.p99 == pytest.approx(0.1, rel=0.02)
 
 
-def test_totals_grow_and_intervals_do_not(lines: ChildOutputParser, events: list[Stress]) -> None:
-    lines.ended("client1")
+def test_totals_accumulate_across_intervals(
+    parser: ChildOutputParser, events: list[Stress]
+) -> None:
+    parser.ended("client1")
     for number in range(1, 4):
-        lines.output("client0", part(number * 0.5, [0.001] * 10, errors=1))
+        parser.output("client0", report(number * 0.5, [0.001] * 10, errors=1))
     assert [s.operations for s in events] == [10, 10, 10]
     assert [s.total_operations for s in events] == [10, 20, 30]
     assert events[-1].total_errors == 3
 
 
 def test_an_interval_without_operations_has_no_latency(
-    lines: ChildOutputParser, events: list[Stress]
+    parser: ChildOutputParser, events: list[Stress]
 ) -> None:
-    lines.output("client0", part(1.0, []))
-    lines.output("client1", part(1.0, []))
+    parser.output("client0", report(1.0, []))
+    parser.output("client1", report(1.0, []))
     assert (events[0].p50, events[0].p999) == (None, None)
 
 
-def test_a_bad_part_is_refused(lines: ChildOutputParser, events: list[Error]) -> None:
-    lines.output("client0", part(1.0, [0.1], latency={}))
+def test_an_invalid_report_becomes_an_error_event(
+    parser: ChildOutputParser, events: list[Error]
+) -> None:
+    parser.output("client0", report(1.0, [0.1], latency={}))
     assert events[0].message.startswith("client0 wrote a bad line: ")
 
 
-@pytest.mark.parametrize("halted", [0.0, 0.3, 0.5, 1.3, 7.0])
-def test_a_process_that_was_halted_comes_back_to_the_common_intervals(halted: float) -> None:
-    """Else its figures are never added to those of the others again."""
-    end = next_interval_end(10.0, 10.001 + halted, 0.5)
-    assert end % 0.5 == 0 and 10.001 + halted < end <= 10.501 + halted
+@pytest.mark.parametrize("pause", [0.0, 0.3, 0.5, 1.3, 7.0])
+def test_a_paused_process_realigns_with_the_common_intervals(pause: float) -> None:
+    """Otherwise its reports would never be combined with those of the others again."""
+    end = next_interval_end(10.0, 10.001 + pause, 0.5)
+    assert end % 0.5 == 0 and 10.001 + pause < end <= 10.501 + pause
     assert next_interval_end(end, end - 0.0005, 0.5) == end + 0.5, "a timer that fires early"
 
 
-def test_a_late_process_is_left_out_of_an_interval_that_was_told(
-    lines: ChildOutputParser, events: list[Stress]
+def test_a_late_report_is_left_out_of_an_interval_that_was_already_emitted(
+    parser: ChildOutputParser, events: list[Stress]
 ) -> None:
-    lines.output("client0", part(1.5, [0.001]))
-    lines.poll(1.55)
+    parser.output("client0", report(1.5, [0.001]))
+    parser.poll(1.55)
     assert not events
-    lines.poll(1.65)
+    parser.poll(1.65)
     assert [s.clients for s in events] == [4]
-    lines.output("client1", part(1.5, [0.001]))
+    parser.output("client1", report(1.5, [0.001]))
     assert len(events) == 1
-    lines.output("client0", part(2.0, [0.001]))
-    lines.output("client1", part(1.8, [0.001] * 5))
-    lines.output("client1", part(2.0, [0.001]))
+    parser.output("client0", report(2.0, [0.001]))
+    parser.output("client1", report(1.8, [0.001] * 5))
+    parser.output("client1", report(2.0, [0.001]))
     assert len(events) == 2 and events[1].operations == 2

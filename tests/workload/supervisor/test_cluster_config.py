@@ -1,4 +1,4 @@
-"""Both formats of the file that names the nodes, and what is said of bad ones."""
+"""Both formats of the cluster config file, and their error messages."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ def test_reads_toml(tmp_path: Path) -> None:
         ("toml", "", 1, "[[node]]"),
     ],
 )
-def test_a_bad_file_names_the_line(
+def test_an_error_names_the_file_and_the_line(
     tmp_path: Path, suffix: str, text: str, line: int, reason: str
 ) -> None:
     path = _write(tmp_path, f"bad.{suffix}", text)
@@ -87,15 +87,15 @@ def test_a_bad_file_names_the_line(
     assert reason in str(caught.value)
 
 
-def test_a_missing_file_is_a_sentence(tmp_path: Path) -> None:
+def test_an_unreadable_file_gives_a_clear_error(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"^cannot read .*none.conf: No such file or directory$"):
         load_config(tmp_path / "none.conf")
     with pytest.raises(ConfigError, match=r"Is a directory$"):
         load_config(tmp_path)
 
 
-def test_a_binary_file_is_a_sentence(tmp_path: Path) -> None:
+def test_a_binary_file_gives_a_clear_error(tmp_path: Path) -> None:
     path = tmp_path / "bad.conf"
     path.write_bytes(b"node0ip=\xff\xfe")
-    with pytest.raises(ConfigError, match="is no text"):
+    with pytest.raises(ConfigError, match="is not a text file"):
         load_config(path)

@@ -1,4 +1,4 @@
-"""Lines to readers that are slow, stopped or dead; and lines from children."""
+"""The supervisor's pipes: writing to slow or dead readers, and reading overlong lines."""
 
 from __future__ import annotations
 
@@ -6,12 +6,12 @@ import os
 import threading
 
 from kvtop.workload.supervisor.children import LineReader
-from kvtop.workload.supervisor.main import MAX_BUFFERED_BYTES, EventWriter
+from kvtop.workload.supervisor.event_writer import MAX_BUFFERED_BYTES, EventWriter
 
 LINE = b"x" * 999 + b"\n"
 
 
-def test_a_reader_that_does_not_read_is_not_waited_for() -> None:
+def test_whole_lines_are_dropped_instead_of_blocking_on_a_stalled_reader() -> None:
     source, sink = os.pipe()
     writer = EventWriter(sink)
     for _ in range(2 * MAX_BUFFERED_BYTES // len(LINE)):
@@ -33,7 +33,7 @@ def test_a_reader_that_does_not_read_is_not_waited_for() -> None:
     assert set(bytes(received).split(b"\n")[:-1]) == {LINE[:-1]}
 
 
-def test_a_dead_reader_is_no_error() -> None:
+def test_a_closed_pipe_is_not_an_error() -> None:
     source, sink = os.pipe()
     writer = EventWriter(sink)
     os.close(source)
@@ -43,7 +43,7 @@ def test_a_dead_reader_is_no_error() -> None:
     os.close(sink)
 
 
-def test_nothing_of_a_line_that_is_too_long_arrives() -> None:
+def test_an_overlong_line_is_dropped_completely() -> None:
     source, sink = os.pipe()
     lines: list[bytes] = []
     reader = LineReader(source, lines.append)

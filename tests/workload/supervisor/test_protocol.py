@@ -1,4 +1,4 @@
-"""Commands and events as lines, both ways."""
+"""Serialization of the supervisor's commands and events."""
 
 from __future__ import annotations
 
@@ -56,6 +56,6 @@ def test_bad_lines_are_refused(line: str) -> None:
 
 
 @given(st.binary(max_size=60))
-def test_any_bytes_are_a_command_or_refused(line: bytes) -> None:
+def test_arbitrary_bytes_parse_or_raise_protocol_error(line: bytes) -> None:
     with suppress(protocol.ProtocolError):
         protocol.command_from_json(line)

@@ -1,4 +1,4 @@
-"""Ordinary commands, and many of them, that once ended a node or deposed its leader."""
+"""Regression tests for valid commands that once crashed a node or deposed its leader."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from tests.collectors.helpers import until
 from tests.workload.conftest import leader_of, restarted, started
 
 
-async def test_a_lock_that_ends_after_the_last_moment(
+async def test_an_overflowing_expiry_time_is_rejected_and_snapshots_still_work(
     node: Node, client: redis.asyncio.Redis, clerk: Clerk
 ) -> None:
     lock = client.lock("lock", timeout=10)
@@ -35,13 +35,13 @@ async def test_a_lock_that_ends_after_the_last_moment(
     for _ in range(3):
         with pytest.raises(redis.ResponseError, match="invalid expire time"):
             await lock.extend(9e15)
-    assert [piece async for piece in clerk.stream_backup()]
-    again = await restarted(node)
-    assert again.server.machine.get(b"lock") is not None
-    await again.stop()
+    assert [chunk async for chunk in clerk.stream_backup()]
+    restarted_node = await restarted(node)
+    assert restarted_node.server.machine.get(b"lock") is not None
+    await restarted_node.stop()
 
 
-async def test_a_transaction_that_returns_a_large_value_many_times(
+async def test_a_transaction_that_returns_a_large_value_many_times_is_aborted(
     node: Node, client: redis.asyncio.Redis
 ) -> None:
     await client.set("big", b"x" * (MAX_VALUE_BYTES - 1000))
@@ -53,7 +53,9 @@ async def test_a_transaction_that_returns_a_large_value_many_times(
     assert await client.get("n") is None
 
 
-async def test_more_keys_than_a_command_may_have(node: Node, client: redis.asyncio.Redis) -> None:
+async def test_a_command_with_too_many_keys_is_rejected(
+    node: Node, client: redis.asyncio.Redis
+) -> None:
     assert await client.mset({f"{number}": "" for number in range(MAX_KEYS)})
     for command in (
         client.mset({f"{number:09}": "" for number in range(MAX_KEYS + 1)}),
@@ -64,7 +66,7 @@ async def test_more_keys_than_a_command_may_have(node: Node, client: redis.async
     assert await client.dbsize() == MAX_KEYS
 
 
-async def test_large_values_for_many_readers_come_one_after_the_other(
+async def test_responses_to_many_readers_of_a_large_value_are_not_all_buffered(
     node: Node, cluster: Cluster
 ) -> None:
     clerk = Clerk(cluster, deadline=60)
@@ -76,7 +78,9 @@ async def test_large_values_for_many_readers_come_one_after_the_other(
     assert {len(task.result() or b"") for task in reading} == {1 << 20}
 
 
-async def test_keys_that_have_ended_are_gone_at_once(client: redis.asyncio.Redis) -> None:
+async def test_expired_keys_are_invisible_before_they_are_freed(
+    client: redis.asyncio.Redis,
+) -> None:
     pipe = client.pipeline(transaction=False)
     for number in range(3000):
         pipe.set(f"k{number:04}", 5, px=1500)
@@ -87,41 +91,42 @@ async def test_keys_that_have_ended_are_gone_at_once(client: redis.asyncio.Redis
     assert [key async for key in client.scan_iter()] == [b"k2998"]
 
 
-async def test_a_scan_over_keys_that_have_ended_comes_in_parts(
+async def test_a_scan_over_many_expired_keys_is_paginated(
     node: Node, clerk: Clerk, client: redis.asyncio.Redis
 ) -> None:
     await client.set("z", 1)
     for number in range(5 * MAX_SCAN_PAIRS):
         command = kv.Command(operation=kv.SET, key=b"%05d" % number, expires=2)
         node.server.machine.apply_command(command)
-    cursor, found = await client.scan()
-    assert cursor and not found
+    cursor, keys = await client.scan()
+    assert cursor
+    assert not keys
     assert await clerk.scan() == [(b"z", b"1")]
 
 
-async def test_commands_that_are_for_nodes_or_sessions_only(node: Node, clerk: Clerk) -> None:
-    answers: list[kv.Result] = []
+async def test_internal_and_malformed_commands_are_rejected(node: Node, clerk: Clerk) -> None:
+    results: list[kv.Result] = []
 
-    def ask(**fields: object) -> None:
+    def write(**fields: object) -> None:
         batch = kv.Batch(commands=(kv.Command(**fields),))  # type: ignore[arg-type]
         data = batch.SerializeToString()
-        node.server.write(data, batch.commands, lambda a: answers.append(kv.Result.FromString(a)))
+        node.server.write(data, batch.commands, lambda a: results.append(kv.Result.FromString(a)))
 
     await clerk.put(b"a", b"1")
-    ask(operation=kv.REMOVE_EXPIRED, expires=2**64 - 1)
-    ask(operation=99)
-    ask(operation=kv.SET, client=clerk.client_id, sequence=0)
-    ask(operation=kv.READ_MANY, client=clerk.client_id, sequence=9)
-    ask(operation=kv.OPEN_SESSION, client=7)
-    assert [answer.status for answer in answers] == [kv.INVALID] * 5
+    write(operation=kv.REMOVE_EXPIRED, expires=2**64 - 1)
+    write(operation=99)
+    write(operation=kv.SET, client=clerk.client_id, sequence=0)
+    write(operation=kv.READ_MANY, client=clerk.client_id, sequence=9)
+    write(operation=kv.OPEN_SESSION, client=7)
+    assert [result.status for result in results] == [kv.INVALID] * 5
 
 
 async def test_an_entry_that_cannot_be_applied_is_named_and_can_be_skipped(tmp_path: Path) -> None:
-    """Transactions inside of each other, as no client can send them, need a larger stack."""
-    own = NodeAddress("127.0.0.1", free_ports(1)[0])
+    """The poison entry nests transactions, which no client can do, until the stack overflows."""
+    address = NodeAddress("127.0.0.1", free_ports(1)[0])
 
     async def start(skipped: int = 0) -> Node:
-        options = Options(0, {0: own}, (0,), tmp_path, election_ticks=5, skip_entry=skipped)
+        options = Options(0, {0: address}, (0,), tmp_path, election_ticks=5, skip_entry=skipped)
         return await started(options)
 
     deep = kv.Command(operation=kv.SET)
@@ -129,17 +134,17 @@ async def test_an_entry_that_cannot_be_applied_is_named_and_can_be_skipped(tmp_p
         deep = kv.Command(operation=kv.TRANSACTION, steps=[deep])
     poison = kv.Batch(commands=[deep, deep])
     node = await leader_of([await start()])
-    connections = Cluster({0: own})
+    connections = Cluster({0: address})
     clerk = Clerk(connections, deadline=20)
     await clerk.put(b"a", b"1")
-    usual = sys.getrecursionlimit()
+    recursion_limit = sys.getrecursionlimit()
     sys.setrecursionlimit(len(inspect.stack(0)) + 90)
     try:
-        node.server.write(poison.SerializeToString(), poison.commands, lambda *answers: None)
+        node.server.write(poison.SerializeToString(), poison.commands, lambda *results: None)
         for _ in range(2):
             assert "RecursionError" in await until(lambda: node.server.failure)  # noqa: B023
-            found = re.match(r"entry (\d+) of the log", node.server.failure)
-            index = int(found[1]) if found else 0
+            match = re.match(r"log entry (\d+)", node.server.failure)
+            index = int(match[1]) if match else 0
             assert f"--skip-entry {index}" in node.server.failure
             await node.stop()
             node = await start()
@@ -151,12 +156,12 @@ async def test_an_entry_that_cannot_be_applied_is_named_and_can_be_skipped(tmp_p
         node = await leader_of([await start()])
         assert await clerk.get(b"a") == b"12"
     finally:
-        sys.setrecursionlimit(usual)
+        sys.setrecursionlimit(recursion_limit)
     await connections.close()
     await node.stop()
 
 
-async def test_one_read_or_answer_that_fails_ends_nothing(
+async def test_a_failing_read_or_response_does_not_stop_the_node(
     client: redis.asyncio.Redis, node: Node
 ) -> None:
     def fail(*arguments: object) -> bytes:
@@ -171,7 +176,7 @@ async def test_one_read_or_answer_that_fails_ends_nothing(
     assert not node.server.failure
 
 
-async def test_a_lock_that_is_extended_by_nothing_still_ends(client: redis.asyncio.Redis) -> None:
+async def test_a_lock_extended_by_zero_or_less_still_expires(client: redis.asyncio.Redis) -> None:
     for arguments in ((0,), (0, True), (-5, True)):
         lock = client.lock("lock", timeout=1000)
         assert await lock.acquire()
@@ -180,27 +185,29 @@ async def test_a_lock_that_is_extended_by_nothing_still_ends(client: redis.async
         await lock.release()
 
 
-async def test_old_values_for_silent_clients_wait_until_others_have_read(
+async def test_large_responses_to_clients_that_do_not_read_are_limited(
     node: Node, client: redis.asyncio.Redis
 ) -> None:
     size = MAX_VALUE_BYTES - 1000
     await client.set("big", b"x" * size)
     assert await client.exists("big", "big") == 2
     port = node.resp_server.port
-    silent = [await asyncio.open_connection("127.0.0.1", port, limit=1 << 10) for _ in range(20)]
-    for _, writer in silent:
+    stalled = [await asyncio.open_connection("127.0.0.1", port, limit=1 << 10) for _ in range(20)]
+    for _, writer in stalled:
         writer.write(b"MULTI\r\nSET big x NX GET\r\nEXEC\r\n")
     await until(lambda: len(FlowControlled._memory_users) == MAX_LARGE_RESPONSES)
     assert await client.getset("small", b"x" * 100_000) is None
     assert len(await client.get("small")) == 100_000
     assert len(FlowControlled._memory_users) == MAX_LARGE_RESPONSES
-    for reader, writer in silent:
+    for reader, writer in stalled:
         async with asyncio.timeout(60):
             await reader.readexactly(size)
         writer.close()
 
 
-async def test_of_many_half_requests_the_oldest_go(node: Node, client: redis.asyncio.Redis) -> None:
+async def test_the_oldest_incomplete_requests_are_dropped_when_memory_runs_short(
+    node: Node, client: redis.asyncio.Redis
+) -> None:
     size, clients = 15 << 20, []
     for _ in range(MAX_PARTIAL_REQUEST_BYTES // size + 2):
         reader, writer = await asyncio.open_connection("127.0.0.1", node.resp_server.port)
@@ -213,7 +220,9 @@ async def test_of_many_half_requests_the_oldest_go(node: Node, client: redis.asy
         writer.close()
 
 
-async def test_a_transaction_with_long_answers_is_refused(client: redis.asyncio.Redis) -> None:
+async def test_a_transaction_with_too_large_a_response_is_rejected(
+    client: redis.asyncio.Redis,
+) -> None:
     pipe = client.pipeline()
     for _ in range(5000):
         pipe.execute_command("COMMAND")
@@ -221,32 +230,34 @@ async def test_a_transaction_with_long_answers_is_refused(client: redis.asyncio.
         await pipe.execute()
 
 
-async def test_backups_that_nobody_goes_on_with_are_forgotten(clerk: Clerk) -> None:
+async def test_the_oldest_open_backup_is_dropped_when_there_are_too_many(clerk: Clerk) -> None:
     for number in range(3):
         await clerk.put(b"%d" % number, bytes(MAX_VALUE_BYTES // 2))
     first, *others = [clerk.stream_backup() for _ in range(MAX_OPEN_BACKUPS + 1)]
-    for copy in (first, *others):
-        await anext(copy)
-    with pytest.raises(Refused, match="begin the backup again"):
+    for backup in (first, *others):
+        await anext(backup)
+    with pytest.raises(Refused, match="this backup has expired"):
         await anext(first)
-    for copy in others:
-        assert sum([len(piece) async for piece in copy]) > MAX_VALUE_BYTES
+    for backup in others:
+        assert sum([len(chunk) async for chunk in backup]) > MAX_VALUE_BYTES
 
 
-async def test_a_cursor_of_before_a_restart_is_refused(
+async def test_a_scan_cursor_from_before_a_restart_is_rejected(
     node: Node, client: redis.asyncio.Redis
 ) -> None:
     await client.mset({f"{number}": "" for number in range(20)})
     old, _ = await client.scan()
-    again = await restarted(node)
-    async with redis.asyncio.Redis(port=again.resp_server.port, protocol=2) as other:
+    restarted_node = await restarted(node)
+    async with redis.asyncio.Redis(port=restarted_node.resp_server.port, protocol=2) as other:
         await other.scan()
         with pytest.raises(redis.ResponseError, match="invalid cursor"):
             await other.scan(old)
-    await again.stop()
+    await restarted_node.stop()
 
 
-async def test_patterns_that_would_take_seconds_are_refused(client: redis.asyncio.Redis) -> None:
+async def test_patterns_that_would_take_seconds_to_match_are_rejected(
+    client: redis.asyncio.Redis,
+) -> None:
     await client.mset({"a" * 60_000 + f"{number}": "" for number in range(10)})
     for pattern in ("*" + "?" * 1000 + "b", "a" * 2000):
         with pytest.raises(redis.ResponseError, match=r"use SCAN|1024 bytes"):
