@@ -194,3 +194,14 @@ async def test_the_clock_error_is_logged_and_bounds_the_offset(tmp_path: Path) -
             assert connection is not None
             # Both sides use the same clock here, so the true offset is 0.
             assert abs(connection.clock.offset) <= connection.clock.error
+
+
+@pytest.mark.e2e
+async def test_python_functions_are_named_on_a_host_with_nothing_installed(tmp_path: Path) -> None:
+    ssh = fake_ssh(tmp_path, python_wrapper(sys.executable))
+    with processes(SPIN) as (spin,):
+        async with session(ssh, spin.pid) as remote:
+            stacks = await until(remote.state.runtime_samples.stack_counts)
+
+    table = remote.state.table
+    assert "<module>" in {table.frame(table.frames(stack)[-1]).symbol for stack in stacks}

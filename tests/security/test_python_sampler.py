@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import os
 import sys
 
 import pytest
@@ -58,3 +60,23 @@ async def test_other_processes_are_still_sampled(forgery: str) -> None:
             await until(lambda: sum(s.pid == honest.pid for s in samples.of(ON_CPU)) >= 50)
 
             assert sampler.sampled_pids == {hostile.pid, honest.pid}
+
+
+async def test_a_process_that_may_not_be_read_is_reported_with_the_fix() -> None:
+    not_dumpable = "import ctypes; ctypes.CDLL(None).prctl(4, 0); print(flush=True); input()"
+    without_capabilities = f"""
+import asyncio, sys
+from kvtop.collectors.runtimes.python.collector import PythonStacks
+from kvtop.linux.credentials import Credentials, drop_privileges
+from kvtop.profile.stacks import StackTable
+drop_privileges(Credentials({os.geteuid()}, {os.getegid()}))
+def emit(status):
+    if status.reason: print(status.reason, flush=True)
+asyncio.run(PythonStacks(StackTable(), [int(sys.argv[1])]).run(emit))
+"""
+    with processes((sys.executable, "-c", not_dumpable)) as (target,):
+        assert answer(target)
+        with processes((sys.executable, "-c", without_capabilities, str(target.pid))) as (kvtop,):
+            message = await asyncio.to_thread(answer, kvtop)
+
+    assert b"may not read the program's memory" in message

@@ -116,7 +116,7 @@ class PythonStacks(StatusReporter):
 
     async def run(self, emit: Emit) -> None:
         """Sample until cancelled or finished. Raises SamplerError and OSError."""
-        while not self._is_command:
+        while not self._is_command and not self._is_finishing:
             if await asyncio.to_thread(self._has_python_target):
                 break
             await asyncio.sleep(_SECONDS_BETWEEN_CHECKS_FOR_PYTHON)
@@ -135,7 +135,12 @@ class PythonStacks(StatusReporter):
             self._has_exited.set()
 
     def _has_python_target(self) -> bool:
-        return any(may_be_python(proc_bytes(f"{pid}/maps")) for pid in self._pids)
+        # The name counts too: if the memory map may not be read, the sampler reports that.
+        return any(
+            proc_bytes(f"{pid}/comm").startswith(b"python")
+            or may_be_python(proc_bytes(f"{pid}/maps"))
+            for pid in self._pids
+        )
 
     async def _run_sampler(self, emit: Emit) -> None:
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
