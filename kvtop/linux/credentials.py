@@ -14,6 +14,8 @@ from typing import NamedTuple
 # Capabilities, as bits of a capability set (linux/capability.h).
 CAP_DAC_OVERRIDE = 1 << 1
 CAP_DAC_READ_SEARCH = 1 << 2
+CAP_SETGID = 1 << 6
+CAP_SETUID = 1 << 7
 CAP_SYS_PTRACE = 1 << 19
 
 # Entries of the auxiliary vector (getauxval(3)).
@@ -101,6 +103,15 @@ def _parse_auxv(auxv: bytes) -> dict[int, int]:
         if _AT_SECURE in entries:
             return entries
     return {}
+
+
+def has_capabilities(wanted: int) -> bool:
+    """Return whether this process has all of these ``CAP_*`` bits in its effective set."""
+    header = ctypes.create_string_buffer(struct.pack("=Ii", _LINUX_CAPABILITY_VERSION_3, 0))
+    sets = (ctypes.c_uint32 * 6)()
+    check_libc_result(_libc.capget(header, sets))
+    effective: int = sets[0]
+    return effective & wanted == wanted
 
 
 def drop_privileges(credentials: Credentials) -> None:

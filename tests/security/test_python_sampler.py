@@ -69,14 +69,14 @@ import asyncio, sys
 from kvtop.collectors.runtimes.python.collector import PythonStacks
 from kvtop.linux.credentials import Credentials, drop_privileges
 from kvtop.profile.stacks import StackTable
-drop_privileges(Credentials({os.geteuid()}, {os.getegid()}))
+drop_privileges(Credentials({os.geteuid()}, {os.getegid()}, {tuple(os.getgroups())}))
 def emit(status):
     if status.reason: print(status.reason, flush=True)
 asyncio.run(PythonStacks(StackTable(), [int(sys.argv[1])]).run(emit))
 """
     with processes((sys.executable, "-c", not_dumpable)) as (target,):
-        assert answer(target)
+        assert read_line(target)
         with processes((sys.executable, "-c", without_capabilities, str(target.pid))) as (kvtop,):
-            message = await asyncio.to_thread(answer, kvtop)
+            message = await asyncio.to_thread(read_line, kvtop)
 
     assert b"may not read the program's memory" in message

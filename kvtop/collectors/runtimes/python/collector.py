@@ -26,7 +26,14 @@ from kvtop.collectors.runtimes.python.sampler import CPU_SHARE, STEADY_INTERVAL_
 from kvtop.collectors.thread_names import ThreadNames
 from kvtop.events import PYTHON_SAMPLER, Emit, Health, RuntimeSampleBatch, StackSample
 from kvtop.linux import gateway
-from kvtop.linux.credentials import CAP_SYS_PTRACE, NOBODY, Credentials
+from kvtop.linux.credentials import (
+    CAP_SETGID,
+    CAP_SETUID,
+    CAP_SYS_PTRACE,
+    NOBODY,
+    Credentials,
+    has_capabilities,
+)
 from kvtop.linux.permissions import read_permissions
 from kvtop.linux.procfs import ancestors, proc_bytes, read_stat
 from kvtop.linux.subprocesses import PIPE_SIZE, Child, big_pipe, wait_readable
@@ -172,9 +179,7 @@ class PythonStacks(StatusReporter):
 
         That takes milliseconds, so for a command it keeps the user, who is also the command's.
         """
-        if (
-            self._is_command or read_permissions().in_user_namespace
-        ):  # which may lack the user nobody
+        if self._is_command or not _may_become_nobody():
             return Credentials(os.geteuid(), os.getegid(), tuple(os.getgroups()), CAP_SYS_PTRACE)
         # With the mount option hidepid, even the list of a process's threads needs this capability.
         hides_processes = b"hidepid=" in proc_bytes("self/mounts")
@@ -239,6 +244,13 @@ class PythonStacks(StatusReporter):
                 "read, and were discarded."
             )
         return " ".join(caveats)
+
+
+def _may_become_nobody() -> bool:
+    if read_permissions().in_user_namespace:
+        return False  # It may lack that user.
+    # An ordinary user keeps its ID anyway, but root in a locked-down container would fail.
+    return os.geteuid() != 0 or has_capabilities(CAP_SETUID | CAP_SETGID)
 
 
 def _problem(report: Report) -> str:
