@@ -1,4 +1,4 @@
-"""Records the README's animation from a real run: ``python scripts/demo_animation.py``.
+"""Record the README's animation from a real run: ``python scripts/demo_animation.py``.
 
 kvtop starts its cluster, the script presses the keys in `SCRIPT`, and each frame is the screen as
 it was. Run it on an otherwise idle machine. Needs the ``test`` extra and DejaVu Sans Mono.
@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from PIL import Image
-from screenshots import IMAGES, png_of
+from screenshots import IMAGES, render_png
 
 from kvtop.app.app import KvtopApp
 from kvtop.config.settings import Config
@@ -68,7 +68,7 @@ async def film(output: Path) -> list[tuple[str, float]]:
 
 def write_gif(screens: list[tuple[str, float]], path: Path) -> None:
     """Render the screens with one palette, so that the GIF stores only what changes."""
-    images = [Image.open(io.BytesIO(png_of(svg, ZOOM))).convert("RGB") for svg, _ in screens]
+    images = [Image.open(io.BytesIO(render_png(svg, ZOOM))).convert("RGB") for svg, _ in screens]
     width, height = images[0].size
     all_images = Image.new("RGB", (width, height * len(images)))
     for number, image in enumerate(images):

@@ -1,7 +1,7 @@
-"""Writes the generated parts of documents: options, keys, diagnosis rules and the list of files.
+"""Update the generated sections of the documentation: options, keys and diagnosis rules.
 
-``python scripts/reference_docs.py`` rewrites the pages; ``tests/docs`` fails where one is old.
-A part stands between ``<!-- NAME -->`` and ``<!-- /NAME -->``.
+Run ``python scripts/reference_docs.py`` after changing any of them; ``tests/docs`` fails while a
+page is out of date. A generated section lies between ``<!-- NAME -->`` and ``<!-- /NAME -->``.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 import sys
 from collections import defaultdict
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
 from kvtop.config.settings import GROUPS
@@ -18,101 +19,106 @@ from kvtop.diagnosis.rules import ALL_RULES
 from kvtop.diagnosis.rules.base import BottleneckRule, Rule, thresholds_of
 from kvtop.widgets.keys import KEYS, SECONDARY_KEYS
 
-_ROOT = Path(__file__).parents[1]
-PAGES = [_ROOT / "docs" / name for name in ("reference.md", "architecture.md", "rules.md")]
-_PART = re.compile(r"(<!-- (\w+) -->\n).*?(<!-- /\2 -->)", re.DOTALL)
+DOCS = Path(__file__).parents[1] / "docs"
+PAGES = [DOCS / "reference.md", DOCS / "rules.md"]
+_GENERATED_SECTION = re.compile(r"<!-- (?P<name>\w+) -->\n.*?<!-- /(?P=name) -->", re.DOTALL)
 
 
-def keys() -> str:
-    """The keys that work on every screen."""
-    lines = ["| key | what it does |", "|---|---|"]
-    lines += [
-        f"| `{key.label}` | {key.text} |"
-        for key in (*KEYS, *SECONDARY_KEYS)
-        if key.key and key.text
-    ]
-    return "\n".join(lines)
+def keys_section() -> str:
+    """Return a table of the keys that work on every screen."""
+    listed_keys = [key for key in (*KEYS, *SECONDARY_KEYS) if key.key and key.text]
+    return _table(("key", "what it does"), [(f"`{key.label}`", key.text) for key in listed_keys])
 
 
-def options() -> str:
-    """Every option of ``kvtop``."""
-    lines: list[str] = []
-    for group, members in GROUPS.items():
-        lines += [f"**{group}**", "", "| option | what it does |", "|---|---|"]
-        for option in members:
-            flags = ", ".join(
-                f"`{flag} {option.metavar}`".replace(" `", "`") for flag in option.flags
-            )
-            lines.append(f"| {_cell(flags)} | {_cell(option.help)} |")
-        lines.append("")
-    return "\n".join(lines[:-1])
+def options_section() -> str:
+    """Return a table for each group of kvtop's options."""
+    paragraphs = []
+    for group, options in GROUPS.items():
+        rows = []
+        for option in options:
+            usages = [f"{flag} {option.metavar}".rstrip() for flag in option.flags]
+            flags = ", ".join(f"`{usage}`" for usage in usages)
+            rows.append((_escape(flags), _escape(option.help)))
+        paragraphs += [f"**{group}**", _table(("option", "what it does"), rows)]
+    return "\n\n".join(paragraphs)
 
 
-def files() -> str:
-    """The modules of each folder."""
-    lines = ["| folder | files |", "|---|---|"]
-    for folder in sorted(path.parent for path in (_ROOT / "kvtop").rglob("__init__.py")):
-        names = [path.stem for path in folder.glob("*.py")]
-        names = [name for name in names if not name.startswith("_") and not name.endswith("_pb2")]
-        lines.append(f"| `{folder.relative_to(_ROOT / 'kvtop')}/` | {', '.join(sorted(names))} |")
-    return "\n".join(lines)
+def impact_section() -> str:
+    """Return a table of the thresholds that decide whether a bottleneck is a problem."""
+    return _threshold_table(ImpactThresholds)
 
 
-def rules() -> str:
+def rules_section() -> str:
     """Return every diagnosis rule with its thresholds, grouped by module."""
-    by_module = defaultdict[str, list[type[Rule]]](list)
+    rules_by_module = defaultdict[str, list[type[Rule]]](list)
     for rule in ALL_RULES:
-        by_module[rule.__module__].append(rule)
-    lines: list[str] = []
-    for module, members in sorted(by_module.items()):
-        lines += [f"### {module.rpartition('.')[2]}.py", "", _first_line(sys.modules[module]), ""]
-        for rule in members:
-            lines += [_rule_description(rule), ""]
+        rules_by_module[rule.__module__].append(rule)
+    paragraphs = []
+    for module, rules in sorted(rules_by_module.items()):
+        paragraphs += [f"### {module.rpartition('.')[2]}.py", _summary_line(sys.modules[module])]
+        for rule in rules:
+            paragraphs.append(_rule_description(rule))
             if thresholds_of(rule):
-                lines += [*_threshold_table(rule), ""]
-    return "\n".join(lines[:-1])
+                paragraphs.append(_threshold_table(rule))
+    return "\n\n".join(paragraphs)
+
+
+SECTIONS: dict[str, Callable[[], str]] = {
+    "keys": keys_section,
+    "options": options_section,
+    "impact": impact_section,
+    "rules": rules_section,
+}
+
+
+def regenerate(page_text: str) -> str:
+    """Return the text of a page with its generated sections brought up to date."""
+
+    def current_section(match: re.Match[str]) -> str:
+        name = match["name"]
+        return f"<!-- {name} -->\n\n{SECTIONS[name]()}\n\n<!-- /{name} -->"
+
+    return _GENERATED_SECTION.sub(current_section, page_text)
 
 
 def _rule_description(rule: type[Rule]) -> str:
-    text = f"**`{rule.id}`**: {_first_line(rule)}"
+    text = f"**`{rule.id}`**: {_summary_line(rule)}"
     if issubclass(rule, BottleneckRule):
         text += f" Explains: {', '.join(states_explained_by(rule))}."
     return text
 
 
-def _threshold_table(owner: type) -> list[str]:
+def _threshold_table(owner: type) -> str:
     rows = [
-        f"| `{item.name}` | {_cell(str(item))} | {item.reason} |" for item in thresholds_of(owner)
+        (f"`{threshold.name}`", _escape(str(threshold)), threshold.reason)
+        for threshold in thresholds_of(owner)
     ]
-    return ["| threshold | value | reason |", "|---|---|---|", *rows]
+    return _table(("threshold", "value", "reason"), rows)
 
 
-def _first_line(documented: object) -> str:
+def _summary_line(documented: object) -> str:
+    """Return the first line of a docstring."""
     return (documented.__doc__ or "").partition("\n")[0]
 
 
-def generated() -> dict[str, str]:
-    """Part -> text."""
-    return {
-        "keys": keys(),
-        "options": options(),
-        "files": files(),
-        "impact": "\n".join(_threshold_table(ImpactThresholds)),
-        "rules": rules(),
-    }
+def _table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    """Return a Markdown table."""
+    lines = [f"| {' | '.join(cells)} |" for cells in (header, *rows)]
+    lines.insert(1, "|---" * len(header) + "|")
+    return "\n".join(lines)
 
 
-def rewritten(text: str) -> str:
-    """The page with its parts made anew."""
-    parts = generated()
-    return _PART.sub(lambda m: f"{m[1]}\n{parts[m[2]]}\n\n{m[3]}", text)
-
-
-def _cell(text: str) -> str:
+def _escape(text: str) -> str:
+    """Escape text for a Markdown table cell, and undo argparse's doubling of percent signs."""
     text = text.replace("%%", "%").replace("|", "\\|")
-    return text if "`" in text else text.replace("<", "&lt;")
+    has_code_span = "`" in text  # in which an HTML entity would be shown literally
+    return text if has_code_span else text.replace("<", "&lt;")
+
+
+def main() -> None:
+    for page in PAGES:
+        page.write_text(regenerate(page.read_text()))
 
 
 if __name__ == "__main__":
-    for page in PAGES:
-        page.write_text(rewritten(page.read_text()))
+    main()

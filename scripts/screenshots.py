@@ -1,17 +1,20 @@
-"""Makes the pictures of the documents: ``python scripts/screenshots.py [SECONDS [NAME]]``.
+"""Take the documentation's screenshots: ``python scripts/screenshots.py [SECONDS [NAME ...]]``.
 
-kvtop runs without a terminal, and its screen is rendered to docs/images/NAME.png after SECONDS
-(60); without a NAME all are. Needs the ``test`` extra and the font DejaVu Sans Mono.
+For each picture, kvtop runs headless for SECONDS (default: 60), and its screen is then rendered to
+docs/images/NAME.png. Without a NAME, all of `PICTURES` are taken. Run it from the root of the
+checkout on an otherwise idle machine. It needs the ``test`` extra and DejaVu Sans Mono.
 """
 
 from __future__ import annotations
 
+import argparse
 import asyncio
 import os
 import re
-import sys
 from html import escape, unescape
 from pathlib import Path
+from typing import NamedTuple
+from unittest.mock import patch
 
 import resvg_py
 from rich.cells import cell_len
@@ -20,92 +23,127 @@ from kvtop.app.app import KvtopApp
 from kvtop.config.settings import Config
 from kvtop.session import make_session
 
-IMAGES = Path(__file__).parent.parent / "docs" / "images"
-SIZE = (100, 26)
-CELL, LINE = 12.2, 24.4
-"""Width and height of a character in Rich's SVG, px."""
+IMAGES = Path(__file__).parents[1] / "docs" / "images"
+FONT = "DejaVu Sans Mono"
+
+# The geometry of a character cell in Rich's SVG export, in pixels.
+CELL_WIDTH = 12.2
+CELL_HEIGHT = 24.4
 BASELINE = 18.5
-_RUN = re.compile(r'<text class="([\w-]+-r\d+)" x="([\d.]+)" y="([\d.]+)"[^>]*>([^<]*)</text>')
+ROW_OVERLAP = 0.25  # hides the seams between the rectangles of adjacent rows
+
+_TEXT_ELEMENT = re.compile(
+    r'<text class="(?P<style>[\w-]+-r\d+)" x="(?P<x>[\d.]+)" y="(?P<y>[\d.]+)"[^>]*>'
+    r"(?P<text>[^<]*)</text>"
+)
 
 
-def png_of(svg: str, zoom: float = 1.0) -> bytes:
-    """Render one of Textual's screenshots."""
-    svg = re.sub(r"@font-face\s*{[^}]*}", "", svg)
-    svg = re.sub("Fira Code|arial", "DejaVu Sans Mono", svg)
-    svg = _RUN.sub(_with_blocks, svg)
-    return bytes(resvg_py.svg_to_bytes(svg_string=svg, zoom=zoom, font_family="DejaVu Sans Mono"))
+class Picture(NamedTuple):
+    """What to run for a screenshot, and which keys to press before it is taken."""
 
-
-def save(app: KvtopApp, name: str) -> None:
-    """Render the screen as it is now."""
-    IMAGES.mkdir(parents=True, exist_ok=True)
-    (IMAGES / name).write_bytes(png_of(app.export_screenshot(title="")))
-    print(IMAGES / name)
-
-
-def _with_blocks(run: re.Match[str]) -> str:
-    """Text with its block elements as rectangles: a terminal draws them to the edges of their
-    cells, which the glyphs of a font do not reach."""
-    style, text = run[1], unescape(run[4])
-    x, top = float(run[2]), float(run[3]) - BASELINE
-    rectangles = []
-    for character in text:
-        if (part := _part(character)) is not None:
-            left, up, right, down = part
-            rectangles.append(
-                f'<rect class="{style}" x="{x + left * CELL:.2f}" y="{top + up * LINE:.2f}" '
-                f'width="{(right - left) * CELL:.2f}" height="{(down - up) * LINE + 0.25:.2f}" '
-                'shape-rendering="crispEdges"/>'
-            )
-        x += CELL * cell_len(character)
-    if not rectangles:
-        return run[0]
-    rest = "".join("\u00a0" if _part(character) else character for character in text)
-    return "".join(rectangles) + run[0].replace(run[4], escape(rest))
-
-
-def _part(character: str) -> tuple[float, float, float, float] | None:
-    """Left, upper, right and lower edge of a block element in its cell of 1 by 1."""
-    match ord(character):
-        case 0x2580:
-            return 0, 0, 1, 0.5
-        case code if 0x2581 <= code <= 0x2588:
-            return 0, 1 - (code - 0x2580) / 8, 1, 1
-        case code if 0x2589 <= code <= 0x258F:
-            return 0, 0, (0x2590 - code) / 8, 1
-        case 0x2590:
-            return 0.5, 0, 1, 1
-        case 0x2594:
-            return 0, 0, 1, 1 / 8
-        case 0x2595:
-            return 7 / 8, 0, 1, 1
-    return None
+    config: Config
+    size: tuple[int, int] = (120, 40)
+    """Columns and lines of the terminal."""
+    keys: tuple[str, ...] = ()
+    seconds_after_keys: float = 1.0
+    python_path: str = ""
+    """A directory in examples/ whose sitecustomize.py plants a problem in the nodes."""
 
 
 PICTURES = {
-    "slow-program": (Config(command=("python3", "examples/slow.py")), (120, 40), ()),
-    "slow-put": (Config(), SIZE, ("r",)),
+    "cluster": Picture(Config()),
+    # Kill the first node and pause the second, whichever of them leads.
+    "no-quorum": Picture(Config(), keys=("home", "x", "down", "p"), seconds_after_keys=5.0),
+    "flamegraph": Picture(Config(), keys=("f",), seconds_after_keys=2.0),
+    "slow-program": Picture(Config(command=("python3", "examples/slow.py"))),
+    "slow-put": Picture(Config(), size=(100, 26), keys=("r",), python_path="examples/slow_disk"),
 }
-"""What is run, the size of the screen, and the keys that are pressed before the picture."""
 
 
-async def main(seconds: float, name: str) -> None:
-    config, size, keys = PICTURES[name]
-    session = make_session(config)
+class Rectangle(NamedTuple):
+    """The filled part of a character cell, in fractions of the cell."""
+
+    left: float = 0.0
+    top: float = 0.0
+    right: float = 1.0
+    bottom: float = 1.0
+
+
+BLOCK_ELEMENTS = {
+    "▀": Rectangle(bottom=1 / 2),
+    "▔": Rectangle(bottom=1 / 8),
+    "▐": Rectangle(left=1 / 2),
+    "▕": Rectangle(left=7 / 8),
+    **{block: Rectangle(top=1 - eighths / 8) for eighths, block in enumerate("▁▂▃▄▅▆▇█", 1)},
+    **{block: Rectangle(right=eighths / 8) for eighths, block in enumerate("▏▎▍▌▋▊▉", 1)},
+}
+
+
+def render_png(svg: str, zoom: float = 1.0) -> bytes:
+    """Render one of Textual's SVG screenshots as PNG, with a local font instead of a web font."""
+    svg = re.sub(r"@font-face\s*{[^}]*}", "", svg)
+    svg = re.sub("Fira Code|arial", FONT, svg)
+    svg = _TEXT_ELEMENT.sub(_draw_blocks_as_rectangles, svg)
+    return bytes(resvg_py.svg_to_bytes(svg_string=svg, zoom=zoom, font_family=FONT))
+
+
+def _draw_blocks_as_rectangles(element: re.Match[str]) -> str:
+    """Return an SVG text element with its Unicode block elements replaced by rectangles.
+
+    A terminal draws these characters to the edges of their cells. A font's glyphs leave gaps.
+    """
+    text = unescape(element["text"])
+    x, y = float(element["x"]), float(element["y"]) - BASELINE
+    rectangles = []
+    for character in text:
+        if character in BLOCK_ELEMENTS:
+            rectangles.append(_svg_rectangle(BLOCK_ELEMENTS[character], x, y, element["style"]))
+        x += CELL_WIDTH * cell_len(character)
+    if not rectangles:
+        return element[0]
+    without_blocks = text.translate(dict.fromkeys(map(ord, BLOCK_ELEMENTS), "\N{NO-BREAK SPACE}"))
+    return "".join(rectangles) + element[0].replace(element["text"], escape(without_blocks))
+
+
+def _svg_rectangle(filled: Rectangle, cell_x: float, cell_y: float, style: str) -> str:
+    x = cell_x + filled.left * CELL_WIDTH
+    y = cell_y + filled.top * CELL_HEIGHT
+    width = (filled.right - filled.left) * CELL_WIDTH
+    height = (filled.bottom - filled.top) * CELL_HEIGHT + ROW_OVERLAP
+    return (
+        f'<rect class="{style}" x="{x:.2f}" y="{y:.2f}" width="{width:.2f}" height="{height:.2f}" '
+        'shape-rendering="crispEdges"/>'
+    )
+
+
+async def take_screenshot(picture: Picture, seconds: float) -> str:
+    """Run kvtop for some seconds, press the picture's keys, and return the screen as SVG."""
+    session = make_session(picture.config)
     try:
         await session.start()
         app = KvtopApp(session)
-        async with app.run_test(size=size) as pilot:
+        async with app.run_test(size=picture.size) as pilot:
             await pilot.pause(seconds)
-            await pilot.press(*keys)
-            await pilot.pause()
-            save(app, f"{name}.png")
+            await pilot.press(*picture.keys)
+            await pilot.pause(picture.seconds_after_keys)
+            return app.export_screenshot(title="")
     finally:
         await session.stop()
 
 
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("seconds", nargs="?", type=float, default=60.0)
+    parser.add_argument("names", nargs="*", metavar="NAME", help=", ".join(PICTURES))
+    arguments = parser.parse_args()
+    for name in arguments.names or PICTURES:
+        picture = PICTURES[name]
+        with patch.dict(os.environ, PYTHONPATH=picture.python_path):
+            svg = asyncio.run(take_screenshot(picture, arguments.seconds))
+        path = IMAGES / f"{name}.png"
+        path.write_bytes(render_png(svg))
+        print(path)
+
+
 if __name__ == "__main__":
-    os.environ["PYTHONPATH"] = "examples/slow_disk"
-    seconds = float(sys.argv[1]) if len(sys.argv) > 1 else 60
-    for name in sys.argv[2:] or PICTURES:
-        asyncio.run(main(seconds, name))
+    main()

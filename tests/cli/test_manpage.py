@@ -57,7 +57,7 @@ def test_groff_renders_every_option_command_and_key_without_warnings(source: str
 
 def test_the_page_lists_the_documented_variables_and_files(source: str) -> None:
     reference = (Path(__file__).parents[2] / "docs" / "reference.md").read_text()
-    paragraph = reference.partition("Other variables: ")[2].partition("\n\n")[0]
+    paragraph = reference.partition("## Environment variables\n\n")[2].partition("\n\n")[0]
     files = re.findall(r"^\| `(~/[^`]+)`", reference, re.MULTILINE)
     variables = re.findall(r"`([A-Z_]{5,})`", paragraph)
     assert len(variables) >= 4 and len(files) >= 3

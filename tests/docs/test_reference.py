@@ -1,39 +1,47 @@
-"""docs/reference.md says what kvtop's tables say."""
+"""Checks that the reference pages match the options, keys and rules declared in the code."""
 
 from __future__ import annotations
 
-import importlib.util
-from types import ModuleType
+import runpy
+from pathlib import Path
 
+import pytest
+
+from kvtop.cli.main import COMMANDS
 from kvtop.config.settings import OPTIONS
 from kvtop.widgets.keys import KEYS
-from tests.docs.pages import ROOT
+from tests.docs.pages import ROOT, page_id
+
+GENERATOR = runpy.run_path(str(ROOT / "scripts" / "reference_docs.py"))
+"""The globals of the script, which is not part of a package."""
+REFERENCE = ROOT / "docs" / "reference.md"
+TABLE_HEADER_LINES = 2
 
 
-def _generator() -> ModuleType:
-    path = ROOT / "scripts" / "reference_docs.py"
-    spec = importlib.util.spec_from_file_location("reference_docs", path)
-    assert spec is not None and spec.loader is not None
-    module = importlib.util.module_from_spec(spec)
-    spec.loader.exec_module(module)
-    return module
+@pytest.mark.parametrize("page", GENERATOR["PAGES"], ids=page_id)
+def test_generated_sections_are_up_to_date(page: Path) -> None:
+    text = page.read_text()
+
+    assert GENERATOR["regenerate"](text) == text, "run: python scripts/reference_docs.py"
 
 
-def test_reference_is_up_to_date() -> None:
-    module = _generator()
-    for page in module.PAGES:
-        text = page.read_text()
-        assert module.rewritten(text) == text, "run: python scripts/reference_docs.py"
-
-
-def test_variables_and_settings_are_called_as_the_options() -> None:
-    """The page gives the rule instead of a list."""
+def test_every_setting_is_named_after_its_option() -> None:
+    """The reference states this rule instead of listing the settings and variables."""
     for option in OPTIONS:
         assert f"--{option.name.replace('_', '-')}" in option.flags
 
 
-def test_reference_and_readme_list_the_keys() -> None:
-    table = _generator().keys()
-    assert table in (ROOT / "docs" / "reference.md").read_text()
-    readme = (ROOT / "README.md").read_text()
-    assert "\n".join(table.splitlines()[: len(KEYS) + 2]) in readme
+def test_the_reference_lists_every_command() -> None:
+    text = REFERENCE.read_text()
+
+    assert [name for name in COMMANDS if f"`kvtop {name}`" not in text] == []
+
+
+def test_the_reference_lists_all_global_keys() -> None:
+    assert GENERATOR["keys_section"]() in REFERENCE.read_text()
+
+
+def test_the_readme_lists_the_main_keys() -> None:
+    main_rows = GENERATOR["keys_section"]().splitlines()[: TABLE_HEADER_LINES + len(KEYS)]
+
+    assert "\n".join(main_rows) in (ROOT / "README.md").read_text()
