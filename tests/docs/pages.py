@@ -1,8 +1,12 @@
-"""The documents as data: headings, fenced blocks, and the commands in them.
+"""Parses the documentation: pages, headings, fenced code blocks and the commands in them.
 
-A block's info string says what it is: ``sh`` is executed, ``sh background`` is started and runs on
-until the page is through, ``sh no-run: REASON`` is not executed.
-A block without a language is a command block if a line begins with a program that kvtop brings.
+The info string of a shell block tells the tests what to do with it:
+
+- ``sh`` is executed.
+- ``sh background`` is started, and keeps running until the end of the page.
+- ``sh no-run: REASON`` is not executed.
+
+A block without a language counts as shell if one of its lines starts with one of kvtop's programs.
 """
 
 from __future__ import annotations
@@ -11,142 +15,179 @@ import re
 import shlex
 from collections.abc import Iterator
 from dataclasses import dataclass
+from itertools import dropwhile, groupby
 from pathlib import Path
+from typing import NamedTuple
 
 ROOT = Path(__file__).parents[2]
-SHELL = ("sh", "bash", "console")
+SHELL_LANGUAGES = ("sh", "bash", "console")
 PROGRAMS = ("kvtop", "raft_server", "kv_stress_test", "simple_stress_test")
-_FENCE = re.compile(r"^ *(`{3,})([^`]*)$")
-_HEADING = re.compile(r"^(#{1,6}) (.+)$")
-_INLINE = re.compile(r"(?<!`)`(kvtop [^`]+)`(?!`)")
+EXAMPLE_PID = "4211"
+
+_FENCE = re.compile(r"^ *(?P<backticks>`{3,})(?P<info>[^`]*)$")
+_HEADING = re.compile(r"^(?P<hashes>#{1,6}) (?P<text>.+)$", re.MULTILINE)
+_INLINE_COMMAND = re.compile(r"(?<!`)`(kvtop [^`]+)`(?!`)")
 _ASSIGNMENT = re.compile(r"[A-Z_][A-Z0-9_]*=.*", re.DOTALL)
 _SUBSTITUTION = re.compile(r'"?\$\([^()]*\)"?|"?\$[A-Za-z_]\w*"?')
 _REDIRECTION = re.compile(r"[0-9&]?>[>&]?[0-9]?|<")
+_PROMPTS = ("$ ", "# ")
+
+
+class Heading(NamedTuple):
+    """A Markdown heading."""
+
+    level: int
+    text: str
 
 
 @dataclass(frozen=True, slots=True)
 class Block:
-    """A fenced block; ``line`` is that of its first fence, from 1 on."""
+    """A fenced code block."""
 
     page: Path
     line: int
+    """The line number of the opening fence, counted from 1."""
     info: str
+    """The text after the opening fence, such as "sh background"."""
     text: str
 
     @property
     def language(self) -> str:
-        """The first word of the info string; ``sh`` where the text shows it."""
-        first = self.info.split()[0] if self.info else ""
-        if first:
-            return first
-        commands = (line.strip().split(" ")[0] for line in self.text.splitlines())
-        return "sh" if any(word in PROGRAMS for word in commands) else ""
+        """The declared language, or "sh" for an unlabelled block that runs kvtop."""
+        if self.info:
+            return self.info.split()[0]
+        first_words = (line.strip().split(" ")[0] for line in self.text.splitlines())
+        return "sh" if any(word in PROGRAMS for word in first_words) else ""
 
     @property
     def is_shell(self) -> bool:
-        """Whether a reader types it."""
-        return self.language in SHELL
+        """Whether the block contains commands for the reader to type."""
+        return self.language in SHELL_LANGUAGES
 
     @property
-    def tag(self) -> str:
-        """What the info string says behind the language."""
+    def directive(self) -> str:
+        """The part of the info string after the language."""
         return self.info.partition(" ")[2].strip()
 
     @property
-    def reason(self) -> str:
-        """Why it is not executed; "" where it is."""
-        return self.tag.removeprefix("no-run:").strip() if self.tag.startswith("no-run") else ""
+    def is_background(self) -> bool:
+        """Whether the block keeps running while the rest of the page is executed."""
+        return self.directive == "background"
 
     @property
-    def where(self) -> str:
-        """For messages and test ids."""
+    def skip_reason(self) -> str:
+        """The reason why the block is not executed, or "" if it is."""
+        if not self.directive.startswith("no-run:"):
+            return ""
+        return self.directive.removeprefix("no-run:").strip()
+
+    @property
+    def location(self) -> str:
+        """The file and line, for failure messages and test IDs."""
         return f"{self.page.relative_to(ROOT)}:{self.line}"
 
 
-def pages() -> list[Path]:
-    """README and docs, without the Chinese ones, which repeat the commands of the English ones."""
-    found = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
-    return [page for page in found if not page.name.endswith(".zh-CN.md")]
+def english_pages() -> list[Path]:
+    """Return the README and the pages in docs/, without translations."""
+    pages = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
+    return [page for page in pages if not page.name.endswith(".zh-CN.md")]
 
 
 def translations() -> list[tuple[Path, Path]]:
-    """(English, Chinese) pages."""
+    """Return each translated page as a pair of the English and the Chinese file."""
     chinese = [*ROOT.glob("*.zh-CN.md"), *(ROOT / "docs").glob("*.zh-CN.md")]
     return [(page.with_name(page.name.replace(".zh-CN", "")), page) for page in sorted(chinese)]
 
 
+def page_id(page: Path) -> str:
+    """Return a test ID for a page. File names alone are not unique."""
+    return str(page.relative_to(ROOT))
+
+
 def blocks(page: Path) -> list[Block]:
-    found: list[Block] = []
-    begun: tuple[int, str, str] | None = None
-    lines: list[str] = []
-    for number, line in enumerate(page.read_text().splitlines(), 1):
+    """Return the fenced code blocks of a page, in order."""
+    page_blocks = []
+    lines = enumerate(page.read_text().splitlines(), 1)
+    for number, line in lines:
         fence = _FENCE.match(line)
-        if begun is None and fence:
-            begun, lines = (number, fence[1], fence[2].strip()), []
-        elif begun is not None and line.strip() == begun[1]:
-            found.append(Block(page, begun[0], begun[2], "\n".join(lines) + "\n"))
-            begun = None
-        elif begun is not None:
-            lines.append(line)
-    assert begun is None, f"{page}: the block of line {begun[0]} does not end"
-    return found
+        if fence is None:
+            continue
+        body = []
+        for _, body_line in lines:
+            if body_line.strip() == fence["backticks"]:
+                break
+            body.append(body_line)
+        else:
+            raise AssertionError(f"{page}:{number}: the code block is never closed")
+        page_blocks.append(Block(page, number, fence["info"].strip(), "\n".join(body) + "\n"))
+    return page_blocks
 
 
 def prose(page: Path) -> str:
-    """The page without its fenced blocks."""
-    kept, inside = [], False
+    """Return the text of a page without its fenced code blocks."""
+    lines = []
+    is_in_block = False
     for line in page.read_text().splitlines():
         if _FENCE.match(line):
-            inside = not inside
-        elif not inside:
-            kept.append(line)
-    return "\n".join(kept)
+            is_in_block = not is_in_block
+        elif not is_in_block:
+            lines.append(line)
+    return "\n".join(lines)
 
 
-def headings(page: Path) -> list[tuple[int, str]]:
-    """(level, text) of each."""
-    found = map(_HEADING.match, prose(page).splitlines())
-    return [(len(match[1]), match[2]) for match in found if match]
+def headings(page: Path) -> list[Heading]:
+    """Return the headings of a page, in order."""
+    return [
+        Heading(len(match["hashes"]), match["text"]) for match in _HEADING.finditer(prose(page))
+    ]
 
 
 def inline_commands(page: Path) -> list[str]:
-    """Code in running text that begins with ``kvtop``."""
-    return _INLINE.findall(prose(page))
+    """Return the inline code spans that start with ``kvtop``."""
+    return _INLINE_COMMAND.findall(prose(page))
 
 
 def simple_commands(block: Block) -> Iterator[list[str]]:
-    """The words of every simple command; redirections, assignments, ``sudo`` are left out.
+    """Yield the arguments of each command in a block, with pipelines and lists split up.
 
-    What the shell would put in (``$(pidof x)``, ``$PID``) stands there as ``4211``.
+    Redirections, variable assignments and ``sudo`` are dropped. Shell substitutions such as
+    ``$(pidof x)`` and ``$PID`` are replaced by `EXAMPLE_PID`.
     """
-    text = block.text.replace("\\\n", " ")
-    for raw in text.splitlines():
-        line = raw.strip()
-        if block.language == "console":
-            if not line.startswith(("$ ", "# ")):
-                continue  # what a command printed
-            line = line[2:]
-        words = shlex.shlex(_SUBSTITUTION.sub("4211", line), posix=True, punctuation_chars="|&;<>")
-        words.whitespace_split = True
-        words.commenters = "#"
-        yield from _split(list(words))
-
-
-def _split(words: list[str]) -> Iterator[list[str]]:
-    command: list[str] = []
-    skip = False
-    for word in [*words, ";"]:
-        if skip:
-            skip = False
-        elif _REDIRECTION.fullmatch(word):
-            if command and command[-1].isdigit() and word.startswith(">"):
-                command.pop()  # the 2 of 2>
-            skip = not word.endswith(("&1", "&2"))
-        elif set(word) <= set("|&;"):
-            while command and (_ASSIGNMENT.fullmatch(command[0]) or command[0] in ("sudo", "-E")):
-                del command[0]
-            if command:
+    for line in _command_lines(block):
+        line_with_pids = _SUBSTITUTION.sub(EXAMPLE_PID, line)
+        lexer = shlex.shlex(line_with_pids, posix=True, punctuation_chars="|&;<>")
+        lexer.whitespace_split = True
+        for is_separator, words in groupby(_without_redirections(lexer), _is_separator):
+            command = list(dropwhile(_is_command_prefix, words))
+            if command and not is_separator:
                 yield command
-            command = []
-        else:
-            command.append(word)
+
+
+def _command_lines(block: Block) -> list[str]:
+    """Return the lines that the reader types, with continuation lines joined."""
+    lines = [line.strip() for line in block.text.replace("\\\n", " ").splitlines()]
+    if block.language != "console":
+        return lines
+    # In a transcript, lines without a prompt are output.
+    return [line.partition(" ")[2] for line in lines if line.startswith(_PROMPTS)]
+
+
+def _without_redirections(words: Iterator[str]) -> list[str]:
+    kept: list[str] = []
+    for word in words:
+        if not _REDIRECTION.fullmatch(word):
+            kept.append(word)
+            continue
+        if word.startswith(">") and kept and kept[-1].isdigit():
+            kept.pop()  # The lexer splits "2>" into a file descriptor and an operator.
+        if not word.endswith(("&1", "&2")):
+            next(words, None)  # the file name
+    return kept
+
+
+def _is_separator(word: str) -> bool:
+    return set(word) <= set("|&;")
+
+
+def _is_command_prefix(word: str) -> bool:
+    return word in ("sudo", "-E") or _ASSIGNMENT.fullmatch(word) is not None

@@ -1,8 +1,8 @@
-"""Where the commands of a page run: a directory, a home, a terminal and programs to profile.
+"""A sandbox in which the commands of a documentation page can run as written.
 
-A command finds what its page takes for granted: recordings and profiles by any name, processes with
-the numbers and names that the page uses, a configuration directory. Long runs are cut short. All
-else is as the reader types it.
+It provides what a page assumes that the reader has: a terminal, a home directory, the recordings
+and profiles that the page mentions, and running processes for its example PIDs and names. Long
+runs are shortened, and example PIDs and ports are replaced by real ones. Nothing else is changed.
 """
 
 from __future__ import annotations
@@ -27,52 +27,74 @@ from pathlib import Path
 
 from tests.docs.pages import ROOT
 
-SECONDS_OF_ENDLESS_RUNS = "2"
-_BUSY = """import os, time
+DEFAULT_DURATION_SECONDS = 2
+"""How long kvtop runs if a command would otherwise run until the reader quits."""
+TIMEOUT_EXIT_CODE = 124  # as in timeout(1)
+
+_TERMINAL_LINES, _TERMINAL_COLUMNS = 40, 120
+_POLL_SECONDS = 0.2
+_START_TIMEOUT_SECONDS = 60.0
+_STOP_TIMEOUT_SECONDS = 10.0
+_SECONDS_FOR_NODES_TO_CONNECT = 2.0
+_SECONDS_BEFORE_QUITTING = 2.0
+_ENTER_ALTERNATE_SCREEN = b"\x1b[?1049h"
+_LEAVE_ALTERNATE_SCREEN = b"\x1b[?1049l"
+
+_BUSY_PROGRAM = """import os, time
 parent = os.getppid()
 while os.getppid() == parent:
     sum(range(20000))
     time.sleep(0.002)
 """
-_NAMED = ("my-server", "nginx", "redis-server")
-_SHORTER = (
+_DEFAULT_SERVER = "my-server"
+_OPTIONAL_SERVERS = ("nginx", "redis-server")
+"""Process names that are started only for the pages that mention them."""
+_HOME_DIRECTORIES = (
+    ".config/kvtop",
+    ".config/fish/completions",
+    ".local/share/bash-completion/completions",
+    ".local/share/man/man1",
+    ".zfunc",
+)
+_SHORTER_RUNS = (
     (re.compile(r"--duration[ =]\d+"), "--duration 4"),
     (re.compile(r"--operations[ =]\d+"), "--operations 200"),
     (re.compile(r"--skip[ =]\d+"), "--skip 1"),
     (re.compile(r"-n 10\b"), "-n 2"),
     (re.compile(r"\bsleep \d+"), "sleep 1"),
 )
-_GATE = re.compile(
+_GATE_COMMAND = re.compile(
     r"^(kvtop [^#|\n]*--fail-on (?:'[^']*'|[^#|\s])+[^#|\n]*?)(?=\s*(?:#|$))", re.MULTILINE
 )
-"""Between runs of some seconds a condition may fail (1), or not be judged (2): answers as well."""
-_OPENED, _CLOSED = b"\x1b[?1049h", b"\x1b[?1049l"
 
 
 @dataclass
 class Sandbox:
-    """``run`` and ``start`` take the text of a block."""
+    """Runs the shell blocks of one page, and stops whatever they leave running."""
 
     directory: Path
     environment: dict[str, str]
-    pids: list[int]
-    base: str
+    port_prefix: str
+    """Three digits that replace the "700" in the example ports 7000 to 7009."""
+    pids: dict[str, int] = field(default_factory=dict)
+    """The real PID for each example PID."""
     children: list[subprocess.Popen[bytes]] = field(default_factory=list)
 
-    def prepared(self, text: str) -> str:
-        """The text with this machine's processes and ports, and short runs."""
-        for pattern, short in _SHORTER:
-            text = pattern.sub(short, text)
-        text = _GATE.sub(r"\1 || test $? -le 2", text)
-        text = re.sub(r"\b421([12])\b", lambda m: str(self.pids[int(m[1]) - 1]), text)
-        return re.sub(r"\b700(\d)\b", rf"{self.base}\1", text)
+    def adapt(self, script: str) -> str:
+        """Return a script with real PIDs, free ports and short runs."""
+        for pattern, shorter in _SHORTER_RUNS:
+            script = pattern.sub(shorter, script)
+        # On runs this short, a gate may well fail (1) or be inconclusive (2).
+        script = _GATE_COMMAND.sub(r"\1 || test $? -le 2", script)
+        script = re.sub(r"\b421[12]\b", lambda match: str(self.pids[match[0]]), script)
+        return re.sub(r"\b700(\d)\b", rf"{self.port_prefix}\1", script)
 
-    def start(self, text: str) -> None:
-        """Start what runs on in the background; wait until it says something, as a reader would."""
-        path = self.directory / f"background{len(self.children)}.log"
-        with path.open("wb") as log:
+    def start(self, script: str) -> None:
+        """Start a script in the background, and wait for its first output as a reader would."""
+        log_path = self.directory / f"background{len(self.children)}.log"
+        with log_path.open("wb") as log:
             child = subprocess.Popen(
-                ["bash", "-e", "-c", self.prepared(text)],
+                ["bash", "-e", "-c", self.adapt(script)],
                 cwd=self.directory,
                 env=self.environment,
                 stdin=subprocess.DEVNULL,
@@ -81,134 +103,168 @@ class Sandbox:
                 start_new_session=True,
             )
         self.children.append(child)
-        until = time.monotonic() + 60.0
-        while not path.stat().st_size and child.poll() is None and time.monotonic() < until:
-            time.sleep(0.2)
-        time.sleep(2.0)  # the nodes greet each other
+        deadline = time.monotonic() + _START_TIMEOUT_SECONDS
+        while child.poll() is None and time.monotonic() < deadline:
+            if log_path.stat().st_size:
+                break
+            time.sleep(_POLL_SECONDS)
+        time.sleep(_SECONDS_FOR_NODES_TO_CONNECT)
 
-    def run(self, text: str, limit: float = 90.0) -> tuple[int, str]:
-        """Run a block on a terminal; (exit code, all that it printed). Screens are left with q."""
-        main, side = pty.openpty()
-        fcntl.ioctl(side, termios.TIOCSWINSZ, struct.pack("HHHH", 40, 120, 0, 0))
+    def run(self, script: str, timeout: float = 90.0) -> tuple[int, str]:
+        """Run a script in a terminal, and return its exit code and output."""
+        terminal, child_end = pty.openpty()
+        size = struct.pack("HHHH", _TERMINAL_LINES, _TERMINAL_COLUMNS, 0, 0)
+        fcntl.ioctl(child_end, termios.TIOCSWINSZ, size)
         child = subprocess.Popen(
-            ["bash", "-e", "-o", "pipefail", "-c", self.prepared(text)],
+            ["bash", "-e", "-o", "pipefail", "-c", self.adapt(script)],
             cwd=self.directory,
             env=self.environment,
-            stdin=side,
-            stdout=side,
-            stderr=side,
+            stdin=child_end,
+            stdout=child_end,
+            stderr=child_end,
             start_new_session=True,
-            preexec_fn=_own_terminal,
+            preexec_fn=_make_stdin_the_controlling_terminal,
         )
-        os.close(side)
+        os.close(child_end)
         self.children.append(child)
-        printed = bytearray()
-        until, asked = time.monotonic() + limit, 0.0
+        deadline = time.monotonic() + timeout
         try:
-            while time.monotonic() < until:
-                if select.select([main], [], [], 0.2)[0]:
-                    try:
-                        data = os.read(main, 1 << 16)
-                    except OSError:  # nobody has the terminal open any more
-                        data = b""
-                    if not data:
-                        break
-                    printed += data
-                opened = printed.rfind(_OPENED) > printed.rfind(_CLOSED)
-                if opened and time.monotonic() > asked + 2.0:
-                    if asked:
-                        os.write(main, b"q")
-                    asked = time.monotonic()
-                elif not opened:
-                    asked = 0.0
+            output = _read_until_closed(terminal, deadline)
             with suppress(subprocess.TimeoutExpired):
-                child.wait(max(1.0, until - time.monotonic()))
+                child.wait(max(1.0, deadline - time.monotonic()))
         finally:
-            os.close(main)
-        code = child.poll()
-        return (124 if code is None else code), printed.decode(errors="replace")
+            os.close(terminal)
+        exit_code = child.poll()
+        return TIMEOUT_EXIT_CODE if exit_code is None else exit_code, output
+
+    def start_server(self, executable: Path) -> int:
+        """Start a busy process with the name of ``executable``, and return its PID."""
+        if not executable.exists():
+            shutil.copy(sys.executable, executable)
+        prefix = sys.base_prefix
+        child = subprocess.Popen(
+            [executable.name, "-c", _BUSY_PROGRAM],
+            executable=executable,
+            env={**self.environment, "PYTHONHOME": prefix, "LD_LIBRARY_PATH": f"{prefix}/lib"},
+            stdin=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+            start_new_session=True,
+        )
+        self.children.append(child)
+        return child.pid
 
     def close(self) -> None:
-        """End all that still runs."""
-        for number in (signal.SIGINT, signal.SIGKILL):
+        """Interrupt every child that is still running, and kill those that do not exit."""
+        for signal_number in (signal.SIGINT, signal.SIGKILL):
             for child in self.children:
-                if child.poll() is None:
-                    with suppress(ProcessLookupError):
-                        os.killpg(child.pid, number)
-                    with suppress(subprocess.TimeoutExpired):
-                        child.wait(10.0)
-
-
-def _own_terminal() -> None:
-    fcntl.ioctl(0, termios.TIOCSCTTY, 0)
+                if child.poll() is not None:
+                    continue
+                with suppress(ProcessLookupError):
+                    os.killpg(child.pid, signal_number)
+                with suppress(subprocess.TimeoutExpired):
+                    child.wait(_STOP_TIMEOUT_SECONDS)
 
 
 @contextmanager
-def sandbox(directory: Path, text: str, made: Callable[[str], Path]) -> Iterator[Sandbox]:
-    """A sandbox for a page whose blocks are ``text``.
+def open_sandbox(
+    directory: Path, script: str, get_fixture: Callable[[str], Path]
+) -> Iterator[Sandbox]:
+    """Set up a sandbox for one page, and stop its processes afterwards.
 
-    Files that it names are there, copied from ``made("recording")`` and ``made("perf_data")``;
-    what the page records itself is not.
+    Args:
+        directory: An empty directory.
+        script: All shell blocks of the page, which determine the files and processes it needs.
+        get_fixture: Returns the sample file "recording" or "perf_data". Both are slow to create,
+            so they are requested only if the page needs them.
     """
-    home = directory / "home"
-    work = directory / "work"
-    programs = directory / "bin"
-    for path in (
-        *(home / ".config" / "kvtop", home / ".zfunc", home / ".config/fish/completions"),
-        *(home / ".local/share/bash-completion/completions", home / ".local/share/man/man1"),
-        *(work, programs),
-    ):
+    home, work, programs = directory / "home", directory / "work", directory / "bin"
+    for path in (work, programs, *(home / name for name in _HOME_DIRECTORIES)):
         path.mkdir(parents=True)
+    _create_input_files(work, script, get_fixture)
+    sandbox = Sandbox(work, _environment(home, programs), _free_port_prefix())
+    try:
+        for example_pid in ("4211", "4212"):
+            sandbox.pids[example_pid] = sandbox.start_server(programs / _DEFAULT_SERVER)
+        for name in _OPTIONAL_SERVERS:
+            if name in script:
+                sandbox.start_server(programs / name)
+        yield sandbox
+    finally:
+        sandbox.close()
+
+
+def _create_input_files(work: Path, script: str, get_fixture: Callable[[str], Path]) -> None:
+    """Create the files that a script reads but does not create itself."""
     (work / "examples").symlink_to(ROOT / "examples")
     (work / "Makefile").write_text("all:\n\t@seq 300000 | sort -R > /dev/null\n")
     (work / "app.py").write_text("print(sum(i * i for i in range(3_000_000)))\n")
-    recorded = re.findall(r"--record ([\w-]+\.kvtop)\b", text)
-    for name in set(re.findall(r"[\w-]+\.kvtop\b", text)).difference(recorded):
-        shutil.copy(made("recording"), work / name)
-    profiles = {"perf.data"} if "perf script" in text else set()
-    for name in profiles.union(re.findall(r"[\w-]+\.data\b", text)):
-        shutil.copy(made("perf_data"), work / name)
-    for name in _NAMED:
-        shutil.copy(sys.executable, programs / name)
-    environment = {
-        **{k: v for k, v in os.environ.items() if not k.startswith(("KVTOP_", "XDG_", "PYTHON"))},
+    mentioned_recordings = set(re.findall(r"[\w-]+\.kvtop\b", script))
+    created_recordings = set(re.findall(r"--record ([\w-]+\.kvtop)\b", script))
+    for name in mentioned_recordings - created_recordings:
+        shutil.copy(get_fixture("recording"), work / name)
+    profiles = set(re.findall(r"[\w-]+\.data\b", script))
+    if "perf script" in script:
+        profiles.add("perf.data")
+    for name in profiles:
+        shutil.copy(get_fixture("perf_data"), work / name)
+
+
+def _environment(home: Path, programs: Path) -> dict[str, str]:
+    inherited = {
+        name: value
+        for name, value in os.environ.items()
+        if not name.startswith(("KVTOP_", "XDG_", "PYTHON"))
+    }
+    return inherited | {
         "HOME": str(home),
         "TERM": "xterm-256color",
         "PATH": f"{Path(sys.executable).parent}:{programs}:{os.environ['PATH']}",
-        "KVTOP_DURATION": SECONDS_OF_ENDLESS_RUNS,
+        "KVTOP_DURATION": str(DEFAULT_DURATION_SECONDS),
         "PYTHONUNBUFFERED": "1",
     }
-    place = Sandbox(work, environment, [], _free_base())
-    try:
-        for name in _NAMED:
-            if name == "my-server" or name in text or not place.pids:
-                place.children.append(_busy(name, place))
-        place.children.append(_busy("my-server", place))
-        place.pids += [child.pid for child in place.children[:1] + place.children[-1:]]
-        yield place
-    finally:
-        place.close()
 
 
-def _busy(name: str, place: Sandbox) -> subprocess.Popen[bytes]:
-    home = str(Path(sys.base_prefix))
-    return subprocess.Popen(
-        [name, "-c", _BUSY],
-        executable=str(place.directory.parent / "bin" / name),
-        env={**place.environment, "PYTHONHOME": home, "LD_LIBRARY_PATH": f"{home}/lib"},
-        stdin=subprocess.DEVNULL,
-        stderr=subprocess.DEVNULL,
-        start_new_session=True,
-    )
+def _make_stdin_the_controlling_terminal() -> None:
+    fcntl.ioctl(0, termios.TIOCSCTTY, 0)
 
 
-def _free_base() -> str:
-    """Three digits such that they and one more are free ports."""
-    for base in range(710, 990, 7):
-        with suppress(OSError):
-            for last in range(10):
-                with socket.socket() as probe:
-                    probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-                    probe.bind(("127.0.0.1", base * 10 + last))
-            return str(base)
-    raise OSError("no ten free ports in a row")
+def _read_until_closed(terminal: int, deadline: float) -> str:
+    """Return a terminal's output, and press q whenever a full-screen UI has been open a while."""
+    output = bytearray()
+    quit_at = None
+    while time.monotonic() < deadline:
+        if select.select([terminal], [], [], _POLL_SECONDS)[0]:
+            try:
+                data = os.read(terminal, 1 << 16)
+            except OSError:  # EIO: the last process has closed the terminal.
+                break
+            if not data:
+                break
+            output += data
+        is_ui_open = output.rfind(_ENTER_ALTERNATE_SCREEN) > output.rfind(_LEAVE_ALTERNATE_SCREEN)
+        if not is_ui_open:
+            quit_at = None
+        elif quit_at is None:
+            quit_at = time.monotonic() + _SECONDS_BEFORE_QUITTING
+        elif time.monotonic() > quit_at:
+            os.write(terminal, b"q")
+            quit_at = None
+    return output.decode(errors="replace")
+
+
+def _free_port_prefix() -> str:
+    """Return three digits that form a free port with any fourth digit."""
+    for prefix in range(710, 990, 7):
+        if all(_is_free(port) for port in range(10 * prefix, 10 * prefix + 10)):
+            return str(prefix)
+    raise OSError("cannot find ten consecutive free ports")
+
+
+def _is_free(port: int) -> bool:
+    with socket.socket() as probe:
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        try:
+            probe.bind(("127.0.0.1", port))
+        except OSError:
+            return False
+    return True

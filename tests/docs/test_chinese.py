@@ -1,44 +1,52 @@
-"""The Chinese pages have the headings, the commands and the links of the English ones."""
+"""Checks that each Chinese page has the same structure and commands as its English original."""
 
 from __future__ import annotations
 
 import re
-from collections import Counter
 from pathlib import Path
 
 import pytest
 
-from tests.docs.pages import Block, blocks, headings, prose, translations
+from tests.docs.pages import blocks, headings, page_id, prose, translations
 
-PAIRS = translations()
-_CODE = re.compile(r"(?<!`)`([^`]+)`(?!`)")
-_ROW = re.compile(r"^\|.*\|$", re.MULTILINE)
+_CODE_SPAN = re.compile(r"(?<!`)`([^`]+)`(?!`)")
+_TABLE_ROW = re.compile(r"^\|.*\|$", re.MULTILINE)
+_SHELL_COMMENT = re.compile(r"(^|\s+)# .*$", re.MULTILINE)
 
-
-def test_both_pages_exist() -> None:
-    assert {english.name for english, _ in PAIRS} == {"README.md", "guide.md"}
+for_each_translation = pytest.mark.parametrize(("english", "chinese"), translations(), ids=page_id)
 
 
-@pytest.mark.parametrize(("english", "chinese"), PAIRS, ids=lambda page: page.name)
-def test_same_headings(english: Path, chinese: Path) -> None:
-    assert [level for level, _ in headings(english)] == [level for level, _ in headings(chinese)]
+def untranslated_parts_of_blocks(page: Path) -> list[tuple[str, str]]:
+    """Return each block's info string and commands. Comments and diagrams may be translated."""
+    return [
+        (block.info, _SHELL_COMMENT.sub("", block.text) if block.is_shell else "")
+        for block in blocks(page)
+    ]
 
 
-def _without_comments(block: Block) -> tuple[str, str]:
-    text = re.sub(r"(^|\s+)# .*$", "", block.text, flags=re.MULTILINE)
-    return block.info, text if block.is_shell else ""
+def heading_levels(page: Path) -> list[int]:
+    return [heading.level for heading in headings(page)]
 
 
-@pytest.mark.parametrize(("english", "chinese"), PAIRS, ids=lambda page: page.name)
-def test_same_commands(english: Path, chinese: Path) -> None:
-    """Comments and drawings are translated; what is typed is the same."""
-    before = [_without_comments(block) for block in blocks(english)]
-    assert before == [_without_comments(block) for block in blocks(chinese)]
+def test_the_readme_and_the_tutorial_are_translated() -> None:
+    assert {english.name for english, _ in translations()} == {"README.md", "guide.md"}
 
 
-@pytest.mark.parametrize(("english", "chinese"), PAIRS, ids=lambda page: page.name)
-def test_same_keys_options_and_names(english: Path, chinese: Path) -> None:
-    """Code in running text: keys to press, options, functions, files. Tables row by row."""
-    before, after = (Counter(_CODE.findall(prose(page))) for page in (english, chinese))
-    assert set(before) == set(after)
-    assert len(_ROW.findall(prose(english))) == len(_ROW.findall(prose(chinese)))
+@for_each_translation
+def test_translation_has_the_same_headings(english: Path, chinese: Path) -> None:
+    assert heading_levels(chinese) == heading_levels(english)
+
+
+@for_each_translation
+def test_translation_has_the_same_commands(english: Path, chinese: Path) -> None:
+    assert untranslated_parts_of_blocks(chinese) == untranslated_parts_of_blocks(english)
+
+
+@for_each_translation
+def test_translation_has_the_same_keys_options_and_names(english: Path, chinese: Path) -> None:
+    assert set(_CODE_SPAN.findall(prose(chinese))) == set(_CODE_SPAN.findall(prose(english)))
+
+
+@for_each_translation
+def test_translation_has_as_many_table_rows(english: Path, chinese: Path) -> None:
+    assert len(_TABLE_ROW.findall(prose(chinese))) == len(_TABLE_ROW.findall(prose(english)))

@@ -1,4 +1,4 @@
-"""The commands of every page are executed, on a terminal, in the order of the page."""
+"""Runs the commands of every documentation page, in order and in a real terminal."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from tests.collectors.helpers import kvtop, needs_perf
-from tests.docs.pages import Block, blocks, pages
-from tests.docs.sandbox import sandbox
+from tests.docs.pages import ROOT, Block, blocks, english_pages, page_id
+from tests.docs.sandbox import open_sandbox
 
 pytestmark = [
     pytest.mark.e2e,
@@ -21,7 +21,7 @@ pytestmark = [
 
 @pytest.fixture(scope="session")
 def recording(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A short run of the cluster: what pages take for granted by many names."""
+    """Record a short run of the cluster, to stand in for any recording that a page mentions."""
     path = tmp_path_factory.mktemp("docs") / "out.kvtop"
     kvtop("run", "--duration", "4", "--record", path, check=True)
     return path
@@ -29,12 +29,12 @@ def recording(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="session")
 def perf_data(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A profile of a second, with the C library's malloc in it."""
+    """Record a profile of about one second that includes the C library's malloc."""
     path = tmp_path_factory.mktemp("docs") / "perf.data"
     subprocess.run(
         [
             *("perf", "record", "-q", "-g", "-F", "999", "-e", "cpu-clock", "-o", path),
-            "--user-callchains",  # Linux 7.3 has no others for an ordinary user.
+            "--user-callchains",  # On Linux 7.3, an ordinary user gets no stacks without it.
             *("--", sys.executable, "-c", "x = b'ab'\nfor i in range(6_000_000): x * 400"),
         ],
         check=True,
@@ -43,30 +43,30 @@ def perf_data(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return path
 
 
-def _shell(page: Path) -> list[Block]:
+def shell_blocks(page: Path) -> list[Block]:
     return [block for block in blocks(page) if block.is_shell]
 
 
-PAGES_OF_EVERY_RUN = ("README.md", "guide.md")
-PAGES = [
-    pytest.param(
-        page, id=page.name, marks=() if page.name in PAGES_OF_EVERY_RUN else pytest.mark.slow
-    )
-    for page in pages()
-    if any(not block.reason for block in _shell(page))
+ALWAYS_TESTED = (ROOT / "README.md", ROOT / "docs" / "guide.md")
+"""All other pages are marked as slow."""
+PAGES_WITH_COMMANDS = [
+    pytest.param(page, id=page_id(page), marks=() if page in ALWAYS_TESTED else pytest.mark.slow)
+    for page in english_pages()
+    if any(not block.skip_reason for block in shell_blocks(page))
 ]
 
 
-@pytest.mark.parametrize("page", PAGES)
-def test_commands_of_the_page(page: Path, tmp_path: Path, request: pytest.FixtureRequest) -> None:
-    shell = _shell(page)
-    text = "".join(block.text for block in shell)
-    with sandbox(tmp_path, text, request.getfixturevalue) as place:
-        for block in shell:
-            if block.reason:
+@pytest.mark.parametrize("page", PAGES_WITH_COMMANDS)
+def test_documented_commands_succeed(
+    page: Path, tmp_path: Path, request: pytest.FixtureRequest
+) -> None:
+    script = "".join(block.text for block in shell_blocks(page))
+    with open_sandbox(tmp_path, script, request.getfixturevalue) as sandbox:
+        for block in shell_blocks(page):
+            if block.skip_reason:
                 continue
-            if block.tag == "background":
-                place.start(block.text)
+            if block.is_background:
+                sandbox.start(block.text)
                 continue
-            code, printed = place.run(block.text)
-            assert code == 0, f"{block.where} ended with {code}:\n{block.text}\n{printed[-3000:]}"
+            exit_code, output = sandbox.run(block.text)
+            assert exit_code == 0, f"{block.location} failed:\n{block.text}\n{output[-3000:]}"

@@ -1,61 +1,88 @@
-"""Links between the pages lead somewhere, and no page tells of this machine."""
+"""Checks the links and source paths in the documentation."""
 
 from __future__ import annotations
 
 import re
 from pathlib import Path
+from typing import NamedTuple
 
 import pytest
 
-from tests.docs.pages import ROOT, headings, pages, prose, translations
+from tests.docs.pages import ROOT, english_pages, headings, page_id, prose, translations
 
-ALL = [*pages(), *(chinese for _, chinese in translations())]
+ALL_PAGES = [*english_pages(), *(chinese for _, chinese in translations())]
+INDEX = ROOT / "docs" / "README.md"
 _LINK = re.compile(r"\]\(([^)\s]+)\)")
-_MODULE = re.compile(r"`((?:\w+/)+(?:\w+\.py)?)`")
+_SOURCE_PATH = re.compile(r"`((?:\w+/)+(?:\w+\.py)?)`")
+
+for_each_page = pytest.mark.parametrize("page", ALL_PAGES, ids=page_id)
 
 
-def anchor(heading: str) -> str:
-    """What GitHub makes of a heading."""
-    text = re.sub(r"[^\w\- ]", "", heading.replace("`", "").lower())
-    return text.strip().replace(" ", "-")
+class Link(NamedTuple):
+    """A link to a file in the repository."""
+
+    target: Path
+    fragment: str
 
 
-@pytest.mark.parametrize("page", ALL, ids=lambda page: page.name)
-def test_links_lead_somewhere(page: Path) -> None:
-    for link in _LINK.findall(prose(page)):
-        if link.startswith(("http://", "https://")):
+def local_links(page: Path) -> list[Link]:
+    links = []
+    for url in _LINK.findall(prose(page)):
+        if url.startswith(("http://", "https://")):
             continue
-        path, _, fragment = link.partition("#")
-        target = (page.parent / path).resolve() if path else page
-        assert target.exists(), f"{page.name}: {link}"
-        if fragment and target.suffix == ".md":
-            assert fragment in {anchor(text) for _, text in headings(target)}, (
-                f"{page.name}: {link}"
-            )
+        path, _, fragment = url.partition("#")
+        links.append(Link((page.parent / path).resolve() if path else page, fragment))
+    return links
 
 
-@pytest.mark.parametrize("page", ALL, ids=lambda page: page.name)
-def test_named_modules_exist(page: Path) -> None:
-    for path in _MODULE.findall(prose(page)):
-        assert (ROOT / path).exists() or (ROOT / "kvtop" / path).exists(), (
-            f"{page.name}: {path} is neither here nor in kvtop/"
-        )
+def github_anchor(heading: str) -> str:
+    """Return the URL fragment that GitHub generates for a heading."""
+    return re.sub(r"[^\w\- ]", "", heading.lower()).strip().replace(" ", "-")
 
 
-@pytest.mark.parametrize("page", ALL, ids=lambda page: page.name)
-def test_nothing_of_this_machine(page: Path) -> None:
-    text = page.read_text()
-    assert str(ROOT) not in text
-    assert not re.search(r"pip install (--upgrade )?kvtop\b", text)
+@for_each_page
+def test_linked_files_exist(page: Path) -> None:
+    assert [link.target for link in local_links(page) if not link.target.exists()] == []
 
 
-def test_every_page_is_reachable() -> None:
-    seen, todo = set(), [ROOT / "README.md"]
-    while todo:
-        page = todo.pop()
-        if page in seen or page.suffix != ".md":
+@for_each_page
+def test_linked_headings_exist(page: Path) -> None:
+    for link in local_links(page):
+        if link.fragment and link.target.suffix == ".md":
+            anchors = {github_anchor(heading.text) for heading in headings(link.target)}
+            assert link.fragment in anchors, link
+
+
+@for_each_page
+def test_mentioned_source_paths_exist(page: Path) -> None:
+    for path in _SOURCE_PATH.findall(prose(page)):
+        assert (ROOT / path).exists() or (ROOT / "kvtop" / path).exists(), path
+
+
+@for_each_page
+def test_page_does_not_contain_the_path_of_this_checkout(page: Path) -> None:
+    assert str(ROOT) not in page.read_text()
+
+
+@for_each_page
+def test_page_does_not_install_the_unrelated_kvtop_from_pypi(page: Path) -> None:
+    assert not re.search(r"pip install (--upgrade )?kvtop\b", page.read_text())
+
+
+def test_every_page_is_reachable_from_the_readme() -> None:
+    visited = set()
+    to_visit = [ROOT / "README.md"]
+    while to_visit:
+        page = to_visit.pop()
+        if page in visited or page.suffix != ".md":
             continue
-        seen.add(page)
-        links = (link.partition("#")[0] for link in _LINK.findall(prose(page)))
-        todo += [(page.parent / link).resolve() for link in links if link and "://" not in link]
-    assert set(ALL) <= seen
+        visited.add(page)
+        to_visit += [link.target for link in local_links(page)]
+
+    assert set(ALL_PAGES) <= visited
+
+
+def test_the_index_lists_every_page() -> None:
+    listed = {link.target for link in local_links(INDEX)}
+
+    assert set(INDEX.parent.rglob("*.md")) - listed <= {INDEX}

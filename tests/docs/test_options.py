@@ -1,10 +1,11 @@
-"""Every command line of every page is read by kvtop's own parsers."""
+"""Checks the documentation's command lines and TOML examples with kvtop's own parsers."""
 
 from __future__ import annotations
 
 import re
 import shlex
 import tomllib
+from itertools import takewhile
 from pathlib import Path
 
 import pytest
@@ -12,99 +13,129 @@ import pytest
 from kvtop.cli.main import COMMANDS, build_parser, command_parser, split_command
 from kvtop.config.settings import OPTIONS, load
 from tests.cli.test_completion import every_parser
-from tests.docs.pages import ROOT, Block, blocks, inline_commands, pages, simple_commands
+from tests.docs.pages import (
+    EXAMPLE_PID,
+    ROOT,
+    Block,
+    blocks,
+    english_pages,
+    inline_commands,
+    page_id,
+    simple_commands,
+)
 
-BLOCKS = [block for page in pages() for block in blocks(page)]
-SCRIPTS = {
+BLOCKS = [block for page in english_pages() for block in blocks(page)]
+SHELL_BLOCKS = [block for block in BLOCKS if block.is_shell]
+TOML_BLOCKS = [block for block in BLOCKS if block.language == "toml"]
+SUBCOMMAND_BY_PROGRAM = {
     "raft_server": "server",
     "kv_stress_test": "stress",
     "simple_stress_test": "simple-stress",
 }
 
 
-def check(words: list[str]) -> None:
-    """Raise what kvtop would say of this command line, if it is one of kvtop's."""
-    program = Path(words[0]).name
-    if program in SCRIPTS:
-        words = ["kvtop", SCRIPTS[program], *words[1:]]
+def block_id(block: Block) -> str:
+    return block.location
+
+
+def before_double_dash(words: list[str]) -> list[str]:
+    return list(takewhile(lambda word: word != "--", words))
+
+
+def parse_command_line(words: list[str]) -> None:
+    """Parse a command line as kvtop would, and raise if it is invalid. Ignore other programs."""
+    program, arguments = Path(words[0]).name, words[1:]
+    if program in SUBCOMMAND_BY_PROGRAM:
+        parse_subcommand(SUBCOMMAND_BY_PROGRAM[program], arguments)
     elif program != "kvtop":
         return
-    rest = words[1:]
-    if rest and not rest[0].startswith("-") and not rest[0].isdigit():
-        assert rest[0] in COMMANDS, f"there is no command {rest[0]}"
-        own = rest[1:]
-        if rest[0] in ("run", "serve") and "--" in own:
-            own = own[: own.index("--")]
-        try:
-            command_parser(rest[0]).parse_args(own)
-        except SystemExit as done:
-            assert not done.code  # --help
-        return
-    options, command = split_command(rest)
+    elif not arguments or arguments[0].startswith("-") or arguments[0].isdigit():
+        parse_dashboard_options(arguments)
+    else:
+        parse_subcommand(arguments[0], arguments[1:])
+
+
+def parse_subcommand(name: str, arguments: list[str]) -> None:
+    assert name in COMMANDS, f"there is no command {name}"
+    if name in ("run", "serve"):
+        arguments = before_double_dash(arguments)
+    try:
+        command_parser(name).parse_args(arguments)
+    except SystemExit as exit_request:
+        assert not exit_request.code  # --help exits with 0.
+
+
+def parse_dashboard_options(arguments: list[str]) -> None:
+    options, command = split_command(arguments)
     if {"--help", "--version"} & set(options):
         return
-    arguments = build_parser().parse_args(options)
-    arguments.command = command
-    load(arguments, environ={})
+    parsed = build_parser().parse_args(options)
+    parsed.command = command
+    load(parsed, environ={})
 
 
-@pytest.mark.parametrize("block", [b for b in BLOCKS if b.is_shell], ids=lambda b: b.where)
-def test_parsers_take_every_command(block: Block) -> None:
+@pytest.mark.parametrize("block", SHELL_BLOCKS, ids=block_id)
+def test_commands_in_code_blocks_are_valid(block: Block) -> None:
     for words in simple_commands(block):
-        check(words)
+        parse_command_line(words)
 
 
-def test_commands_are_found() -> None:
-    block = Block(
-        ROOT / "README.md",
-        1,
-        "sh",
+def test_commands_are_extracted_from_pipelines_and_lists() -> None:
+    script = (
         "A=1 kvtop --json 2> /dev/null | head -3 && sudo kvtop \\\n  --once > out  # why\n"
-        "kvtop --attach $(pidof redis-server)\n",
+        "kvtop --attach $(pidof redis-server)\n"
     )
-    assert list(simple_commands(block)) == [
+
+    commands = simple_commands(Block(ROOT / "README.md", 1, "sh", script))
+
+    assert list(commands) == [
         ["kvtop", "--json"],
         ["head", "-3"],
         ["kvtop", "--once"],
-        ["kvtop", "--attach", "4211"],
+        ["kvtop", "--attach", EXAMPLE_PID],
     ]
 
 
-@pytest.mark.parametrize("words", ["kvtop --no-such", "kvtop fly", "kvtop --nodes 2"])
-def test_wrong_commands_are_noticed(words: str) -> None:
-    with pytest.raises(Exception, match=r"no-such|fly|odd"):
-        check(words.split())
+@pytest.mark.parametrize(
+    ("command", "error"),
+    [("kvtop --no-such", "no-such"), ("kvtop fly", "fly"), ("kvtop --nodes 2", "odd")],
+)
+def test_invalid_commands_are_detected(command: str, error: str) -> None:
+    with pytest.raises(Exception, match=error):
+        parse_command_line(command.split())
 
 
-@pytest.mark.parametrize("page", pages(), ids=lambda page: page.name)
-def test_options_in_running_text_exist(page: Path) -> None:
-    known = {flag for parser in every_parser() for flag in parser._option_string_actions}
+@pytest.mark.parametrize("page", english_pages(), ids=page_id)
+def test_inline_commands_use_existing_subcommands_and_options(page: Path) -> None:
+    known_flags = {flag for parser in every_parser() for flag in parser._option_string_actions}
     for command in inline_commands(page):
-        words = shlex.split(command.replace("…", ""), comments=True)
-        words = words[: words.index("--")] if "--" in words else words
-        if len(words) > 1 and re.fullmatch("[a-z][a-z-]*", words[1]):
-            assert words[1] in COMMANDS, command
-        for word in words[1:]:
-            if word.startswith("-") and len(word) > 1:
-                assert word.split("=")[0] in known, command
+        arguments = before_double_dash(shlex.split(command.replace("…", ""), comments=True))[1:]
+        if arguments and re.fullmatch("[a-z][a-z-]*", arguments[0]):
+            assert arguments[0] in COMMANDS, command
+        flags = {word.partition("=")[0] for word in arguments if re.match("-.", word)}
+        assert flags <= known_flags, command
+
+
+@pytest.mark.parametrize("block", TOML_BLOCKS, ids=block_id)
+def test_toml_examples_are_well_formed(block: Block) -> None:
+    assert tomllib.loads(block.text)
 
 
 @pytest.mark.parametrize(
-    "block", [b for b in BLOCKS if b.language == "toml"], ids=lambda b: b.where
+    "block", [block for block in TOML_BLOCKS if "config.toml" in block.text], ids=block_id
 )
-def test_toml_is_what_kvtop_reads(block: Block, tmp_path: Path) -> None:
-    table = tomllib.loads(block.text)
-    if "config.toml" in block.text:
-        home = tmp_path / "kvtop"
-        home.mkdir()
-        (home / "config.toml").write_text(block.text)
-        arguments = build_parser().parse_args([])
-        arguments.command = ()
-        load(arguments, environ={"XDG_CONFIG_HOME": str(tmp_path)})
-        assert set(table) <= {option.name for option in OPTIONS}
+def test_example_configuration_loads(block: Block, tmp_path: Path) -> None:
+    (tmp_path / "kvtop").mkdir()
+    (tmp_path / "kvtop" / "config.toml").write_text(block.text)
+    arguments = build_parser().parse_args([])
+    arguments.command = ()
+
+    load(arguments, environ={"XDG_CONFIG_HOME": str(tmp_path)})
+
+    assert set(tomllib.loads(block.text)) <= {option.name for option in OPTIONS}
 
 
-def test_nothing_is_left_out_without_a_reason() -> None:
-    for block in BLOCKS:
-        if block.is_shell and block.tag:
-            assert block.tag == "background" or block.reason, block.where
+def test_every_skipped_block_gives_a_reason() -> None:
+    for block in SHELL_BLOCKS:
+        if block.directive:
+            assert block.is_background or block.skip_reason, block.location
