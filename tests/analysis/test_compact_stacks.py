@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from kvtop.analysis.compact_stacks import Compacted, compact
 from kvtop.profile.stacks import StackTable
-from tests.factories.stacks import STACKS, Stacks, fold, stack
+from tests.factories.stacks import STACKS, Stacks, stack, stack_counts
 
 
 def counts_of(table: StackTable, stacks: dict[str, int]) -> dict[int, int]:
@@ -60,7 +60,7 @@ def test_a_trunk_stays_collapsed_when_its_share_dips() -> None:
 @given(STACKS, st.integers(0, 4))
 def test_the_weight_of_each_leaf_is_preserved(stacks: Stacks, rows: int) -> None:
     table = StackTable()
-    counts = fold(table, stacks)
+    counts = stack_counts(table, stacks)
 
     def leaves(counts: dict[int, int]) -> list[tuple[int, ...]]:
         return sorted(table.frames(s)[-1:] for s, weight in counts.items() for _ in range(weight))

@@ -9,7 +9,7 @@ from kvtop.analysis.trim_stacks import StackTrimmer
 from kvtop.profile.categories import Category, category
 from kvtop.profile.frames import KERNEL_OBJECT, Frame, make_frame, managed_frame
 from kvtop.profile.stacks import StackTable
-from tests.factories.stacks import STACKS, Stacks, fold
+from tests.factories.stacks import STACKS, Stacks, stack_counts
 
 OBJECTS = {
     "c": "libc.so.6",
@@ -96,7 +96,7 @@ def test_all_frames_keeps_the_start_up_frames() -> None:
 @given(STACKS)
 def test_no_weight_is_lost(stacks: Stacks) -> None:
     table = StackTable()
-    counts = fold(table, stacks)
+    counts = stack_counts(table, stacks)
 
     assert sum(StackTrimmer(table).trim(counts).values()) == sum(counts.values())
 

@@ -8,27 +8,35 @@ from kvtop.profile.stacks import StackTable
 
 ANY_TEXT = st.text(st.characters(exclude_categories=()))
 Stacks = dict[tuple[str, ...], int]
-GLUE = "_PyEval_EvalFrameDefault"
+INTERPRETER_FUNCTION = "_PyEval_EvalFrameDefault"
 PYTHON = "c"
 
 
 def with_python(names: list[str]) -> tuple[str, ...]:
     """Add a Python frame if there are interpreter frames, which never occur without one."""
-    return (PYTHON, *names) if GLUE in names and PYTHON not in names else tuple(names)
+    return (
+        (PYTHON, *names) if INTERPRETER_FUNCTION in names and PYTHON not in names else tuple(names)
+    )
 
 
 STACKS = st.dictionaries(
-    st.lists(st.sampled_from(["a", "b", PYTHON, GLUE]), max_size=6).map(with_python),
+    st.lists(st.sampled_from(["a", "b", PYTHON, INTERPRETER_FUNCTION]), max_size=6).map(
+        with_python
+    ),
     st.integers(1, 9),
     max_size=12,
 )
 
 
-def fold(table: StackTable, stacks: Stacks) -> dict[int, int]:
-    names = {PYTHON: f"py::{PYTHON}:x"}
+def stack_counts(table: StackTable, stacks: Stacks) -> dict[int, int]:
+    """Intern stacks of function names, and return their weights by ID. `PYTHON` is managed."""
+
+    def frame_id(name: str) -> int:
+        return table.frame_id(f"py::{name}:x" if name == PYTHON else name, "x")
+
     return {
-        table.stack_id([table.frame_id(names.get(n, n), "x") for n in s]): w
-        for s, w in stacks.items()
+        table.stack_id([frame_id(name) for name in names]): weight
+        for names, weight in stacks.items()
     }
 
 

@@ -26,7 +26,7 @@ from tests.factories.perf_data import perf_data
 from tests.factories.recordings import STARTED, write
 from tests.factories.stacks import stack
 from tests.formats.test_chrome_trace import events
-from tests.formats.test_elsewhere import CASES, evented, speedscope
+from tests.formats.test_foreign_profiles import CASES, evented, speedscope
 from tests.formats.test_svg_read import PICTURE, drawn
 
 SEEDS = [data for data, _, _ in CASES.values()] + [drawn(PICTURE).encode()]

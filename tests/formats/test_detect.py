@@ -12,13 +12,13 @@ from kvtop.formats.pprof import write_pprof
 from kvtop.formats.speedscope import write_speedscope
 from kvtop.formats.svg.write import SvgMeta, write_svg
 from kvtop.profile.stacks import StackTable
-from tests.factories.stacks import STACKS, Stacks, fold
+from tests.factories.stacks import STACKS, Stacks, stack_counts
 
 
 @given(STACKS.filter(bool))
 def test_every_format_that_kvtop_writes_is_detected(stacks: Stacks) -> None:
     table = StackTable()
-    counts = fold(table, stacks)
+    counts = stack_counts(table, stacks)
     assert detect(write_svg({"": counts}, table, SvgMeta("t")).encode()) is Format.SVG
     assert detect(write_speedscope({"": counts}, table, "t").encode()) is Format.SPEEDSCOPE
     assert detect(write_pprof(ExportData({"": counts}, table, SvgMeta("")))) is Format.PPROF

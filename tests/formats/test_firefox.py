@@ -18,8 +18,8 @@ from kvtop.formats.write import OutputFormat, render
 from kvtop.profile.frames import NO_STACK
 from kvtop.profile.ring import SampleRing
 from kvtop.profile.stacks import StackTable
-from tests.factories.stacks import STACKS, Stacks, fold, symbols_of
-from tests.formats.test_elsewhere import firefox
+from tests.factories.stacks import STACKS, Stacks, stack_counts, symbols_of
+from tests.formats.test_foreign_profiles import firefox
 from tests.profile.test_ring import Row, fill, sample_rows
 
 TABLES = ("samples", "stackTable", "frameTable", "funcTable", "resourceTable", "markers")
@@ -92,7 +92,7 @@ def test_stack_counts_keep_their_weights_and_are_marked_as_untimed(
     named: Stacks, unnamed: Stacks
 ) -> None:
     table = StackTable()
-    groups = {"node0": fold(table, named), "": fold(table, unnamed)}
+    groups = {"node0": stack_counts(table, named), "": stack_counts(table, unnamed)}
     data = json.loads(write_firefox_counts(groups, table, "title", "ms"))
     assert [thread["name"] for thread in data["threads"]] == [
         "node0 (no times)",

@@ -18,7 +18,7 @@ from kvtop.formats.pprof import write_pprof
 from kvtop.formats.svg.write import SvgMeta
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.stacks import StackTable
-from tests.factories.stacks import STACKS, Stacks, fold
+from tests.factories.stacks import STACKS, Stacks, stack_counts
 
 # github.com/google/pprof/proto/profile.proto: name, number, type ("*" is repeated).
 MESSAGES = {
@@ -97,7 +97,9 @@ def test_all_stacks_are_written_with_their_weight_and_group(
     profile = read(
         write_pprof(
             ExportData(
-                {"": fold(table, ungrouped), "node1": fold(table, grouped)}, table, SvgMeta("")
+                {"": stack_counts(table, ungrouped), "node1": stack_counts(table, grouped)},
+                table,
+                SvgMeta(""),
             )
         )
     )

@@ -12,7 +12,7 @@ from kvtop.formats.pprof import InvalidPprofError, read_pprof, write_pprof
 from kvtop.formats.svg.write import SvgMeta
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.stacks import StackTable
-from tests.factories.stacks import STACKS, Stacks, fold, stack, symbols_of
+from tests.factories.stacks import STACKS, Stacks, stack, stack_counts, symbols_of
 from tests.formats.test_pprof import PROFILE
 
 
@@ -28,7 +28,9 @@ def read(data: bytes, event: str | None = None) -> Profile:
 @given(STACKS)
 def test_pprof_round_trips(stacks: Stacks) -> None:
     table = StackTable()
-    data = write_pprof(ExportData({"": fold(table, stacks)}, table, SvgMeta("", event="cpu-clock")))
+    data = write_pprof(
+        ExportData({"": stack_counts(table, stacks)}, table, SvgMeta("", event="cpu-clock"))
+    )
     profile = read(data)
     assert symbols(profile) == stacks and profile.meta.unit == "samples"
     assert read(gzip.decompress(data)).meta.unit == "samples"

@@ -15,7 +15,7 @@ from kvtop.formats.read import open_profile
 from kvtop.formats.write import OutputFormat, render
 from tests.factories.perf_data import perf_data, record
 from tests.factories.stacks import symbols_of
-from tests.formats.test_elsewhere import perf, pprof
+from tests.formats.test_foreign_profiles import perf, pprof
 from tests.formats.test_perf_text import FRAMES, HEADER, HEADS
 from tests.formats.test_pprof import PROFILE
 from tests.formats.test_svg_read import PICTURE, drawn

@@ -11,13 +11,13 @@ from hypothesis import given
 from kvtop.formats.speedscope import SCHEMA, read_speedscope, write_speedscope
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.stacks import StackTable
-from tests.factories.stacks import STACKS, Stacks, fold, symbols_of
+from tests.factories.stacks import STACKS, Stacks, stack_counts, symbols_of
 
 
 @given(STACKS, STACKS)
 def test_each_group_is_a_sampled_profile(first: Stacks, second: Stacks) -> None:
     table = StackTable()
-    groups = {"node0": fold(table, first), "node1": fold(table, second)}
+    groups = {"node0": stack_counts(table, first), "node1": stack_counts(table, second)}
     data = json.loads(write_speedscope(groups, table, "title"))
     assert data["$schema"] == SCHEMA and data["name"] == "title"
     names = [frame["name"] for frame in data["shared"]["frames"]]
@@ -50,7 +50,7 @@ def test_frames_have_their_location_and_profiles_their_unit() -> None:
 @given(STACKS, STACKS)
 def test_speedscope_round_trips(first: Stacks, second: Stacks) -> None:
     table, other_table = StackTable(), StackTable()
-    groups = {"node0": fold(table, first), "node1": fold(table, second)}
+    groups = {"node0": stack_counts(table, first), "node1": stack_counts(table, second)}
     read_back, unit, notes = read_speedscope(write_speedscope(groups, table, "t"), other_table)
     assert unit == "samples" and not notes
     for name, stacks in (("node0", first), ("node1", second)):

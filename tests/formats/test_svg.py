@@ -11,7 +11,7 @@ from hypothesis import given
 from kvtop.formats.svg.write import InvalidSvgError, SvgMeta, read_svg, write_svg
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.stacks import StackTable
-from tests.factories.stacks import STACKS, Stacks, fold, stack
+from tests.factories.stacks import STACKS, Stacks, stack, stack_counts
 
 META = SvgMeta(
     title="node0, on-CPU",
@@ -59,7 +59,7 @@ def boxes(text: str) -> dict[str, float]:
 @given(STACKS)
 def test_svg_round_trips(stacks: Stacks) -> None:
     table, other_table = StackTable(), StackTable()
-    counts = fold(table, stacks)
+    counts = stack_counts(table, stacks)
     read_back, meta = read_svg(write_svg({"": counts}, table, META), other_table)
     assert frames_of(other_table, read_back) == frames_of(table, counts)
     assert meta == META

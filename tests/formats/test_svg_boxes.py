@@ -11,7 +11,7 @@ from kvtop.formats.svg.boxes import SvgBox, layout_boxes, layout_visible_boxes
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.stacks import StackTable
 from kvtop.profile.tree import CallTree, TreeOptions, call_tree
-from tests.factories.stacks import STACKS, Stacks, fold
+from tests.factories.stacks import STACKS, Stacks, stack_counts
 
 
 def with_frames(tree: CallTree, boxes: list[SvgBox]) -> set[tuple[Frame, int, int, int]]:
@@ -23,7 +23,7 @@ def test_hiding_frames_during_layout_equals_hiding_them_in_the_tree(
     stacks: Stacks, min_weight: float, reverse: bool
 ) -> None:
     table = StackTable()
-    groups = {"": fold(table, stacks)}
+    groups = {"": stack_counts(table, stacks)}
     complete = call_tree(groups, table, reverse=reverse)
     filtered = call_tree(groups, table, TreeOptions().hides, reverse)
     is_hidden = [frame.kind is FrameKind.INTERPRETER for frame in complete.frames]
@@ -34,7 +34,7 @@ def test_hiding_frames_during_layout_equals_hiding_them_in_the_tree(
 @given(STACKS)
 def test_boxes_do_not_overlap_and_lie_within_their_parent(stacks: Stacks) -> None:
     table = StackTable()
-    tree = call_tree({"": fold(table, stacks)}, table)
+    tree = call_tree({"": stack_counts(table, stacks)}, table)
     boxes = layout_boxes(tree, 1)
     for row in range(1, max((box.depth for box in boxes), default=0) + 1):
         level = sorted(box for box in boxes if box.depth == row)

@@ -287,7 +287,7 @@ def test_the_theme_can_be_switched_and_survives_a_reload(page: Page, example_sho
     assert page.locator(".back").first.evaluate(fill) == light[0]
 
 
-def test_it_opens_in_the_requested_view(page: Page, tmp_path: Path) -> None:
+def test_the_svg_opens_in_the_requested_view(page: Page, tmp_path: Path) -> None:
     table = StackTable()
     groups = {"node0": example(table)}
     view = SvgView(inverted=True, callers=True, show_interpreter=True)
@@ -341,7 +341,7 @@ def test_c_copies_the_hovered_name(browser: Browser, tmp_path: Path) -> None:
     page.close()
 
 
-def test_it_works_when_inlined_in_an_html_page(page: Page, tmp_path: Path) -> None:
+def test_the_svg_works_when_inlined_in_an_html_page(page: Page, tmp_path: Path) -> None:
     table = StackTable()
     text = write_svg({"": example(table)}, table, META).partition("?>")[2]
     visit(page, tmp_path / "page.html", f"<!doctype html><meta charset=utf-8><p>report</p>{text}")

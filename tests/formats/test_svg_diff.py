@@ -14,7 +14,7 @@ from kvtop.profile.diff import Side, color_level
 from kvtop.profile.stacks import StackTable
 from kvtop.profile.tree import TreeOptions
 from kvtop.widgets.flamegraph.state import DiffState
-from tests.factories.stacks import STACKS, Stacks, fold, stack
+from tests.factories.stacks import STACKS, Stacks, stack, stack_counts
 from tests.formats.test_svg import META, SVG, frames_of
 
 TIMED = DiffMeta("calm", "busy", (10.0, 20.0))
@@ -103,7 +103,7 @@ def test_weights_and_colors_match_the_terminal_and_read_back_as_deltas(
     stacks_before: Stacks, stacks_after: Stacks
 ) -> None:
     table = StackTable()
-    before, after = fold(table, stacks_before), fold(table, stacks_after)
+    before, after = stack_counts(table, stacks_before), stack_counts(table, stacks_after)
     sides = Side(before, 5.0), Side(after, 7.0)
     text = write_svg_diff({"": before}, {"": after}, table, META, TIMED)
     state = DiffState(table, TreeOptions())

@@ -76,7 +76,7 @@ def test_rates_can_be_shown_instead_of_shares(page: Page, tmp_path: Path) -> Non
     assert "rates" in link
 
 
-def test_it_can_open_with_rates(page: Page, tmp_path: Path) -> None:
+def test_the_svg_can_open_with_rates(page: Page, tmp_path: Path) -> None:
     show(page, tmp_path, DiffMeta("calm", "busy", (10.0, 20.0), "time"))
     assert page.locator("#rates").get_attribute("aria-pressed") == "true"
     page.keyboard.press("p")

@@ -11,7 +11,7 @@ from hypothesis import given
 from kvtop.profile.diff import Comparator, Side, aligned_trees
 from kvtop.profile.stacks import StackTable
 from kvtop.profile.tree import call_tree
-from tests.factories.stacks import STACKS, Stacks, fold
+from tests.factories.stacks import STACKS, Stacks, stack_counts
 
 # Function 0 drops from 500 samples to 100, while function 1 stays at 500.
 BEFORE = Side({0: 500, 1: 500}, seconds=10.0)
@@ -109,7 +109,7 @@ def test_a_new_hot_function_is_detected_in_a_short_sample() -> None:
 @given(STACKS, STACKS)
 def test_aligned_trees_keep_the_weights_of_each_side(before: Stacks, after: Stacks) -> None:
     table = StackTable()
-    sides = {"": fold(table, before)}, {"": fold(table, after)}
+    sides = {"": stack_counts(table, before)}, {"": stack_counts(table, after)}
 
     for aligned, side in zip(aligned_trees(*sides, table), sides, strict=True):
         separate = call_tree(side, table)

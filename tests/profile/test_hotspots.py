@@ -11,7 +11,7 @@ from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.hotspots import hotspots, pids_with_function
 from kvtop.profile.ring import SampleRing
 from kvtop.profile.stacks import StackTable
-from tests.factories.stacks import STACKS, Stacks, fold, stack
+from tests.factories.stacks import STACKS, Stacks, stack, stack_counts
 
 
 @given(STACKS)
@@ -24,7 +24,7 @@ def test_weights_match_a_naive_count(stacks: Stacks) -> None:
             totals[name] += weight
     table = StackTable()
 
-    rows = hotspots(table, fold(table, stacks))
+    rows = hotspots(table, stack_counts(table, stacks))
 
     actual = {row.frame.symbol: (row.self_weight, row.total) for row in rows}
     assert actual == {name: (self_weights[name], total) for name, total in totals.items()}

@@ -10,12 +10,12 @@ from hypothesis import given
 from kvtop.profile.layout import layout
 from kvtop.profile.stacks import StackTable
 from kvtop.profile.tree import ROOT, CallTree, call_tree
-from tests.factories.stacks import STACKS, Stacks, fold
+from tests.factories.stacks import STACKS, Stacks, stack_counts
 
 
 def build_tree(stacks: Stacks) -> CallTree:
     table = StackTable()
-    return call_tree({"": fold(table, stacks)}, table)
+    return call_tree({"": stack_counts(table, stacks)}, table)
 
 
 @given(STACKS)

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from kvtop.profile.frames import FrameKind
 from kvtop.profile.stacks import StackTable
 from kvtop.profile.tree import ROOT, CallTree, TreeOptions, call_tree
-from tests.factories.stacks import GLUE, STACKS, Stacks, fold
+from tests.factories.stacks import INTERPRETER_FUNCTION, STACKS, Stacks, stack_counts
 
 OPTIONS = st.builds(TreeOptions, st.booleans())
 
@@ -19,7 +19,7 @@ def expected_weights(stacks: Stacks, options: TreeOptions) -> Counter[tuple[str,
     """Return the weight of each path, computed directly from the stacks."""
     weights: Counter[tuple[str, ...]] = Counter()
     for stack, weight in stacks.items():
-        path = [symbol for symbol in stack if symbol != GLUE]
+        path = [symbol for symbol in stack if symbol != INTERPRETER_FUNCTION]
         weights[tuple(path[::-1] if options.inverted else path)] += weight
     return weights
 
@@ -37,7 +37,7 @@ def test_tree_has_the_weights_of_its_stacks_and_a_consistent_structure(
     ungrouped: Stacks, grouped: Stacks, options: TreeOptions
 ) -> None:
     table = StackTable()
-    groups = {"": fold(table, ungrouped), "node\x1b1": fold(table, grouped)}
+    groups = {"": stack_counts(table, ungrouped), "node\x1b1": stack_counts(table, grouped)}
     tree = call_tree(groups, table, options.hides, options.inverted)
     expected = expected_weights(ungrouped, options)
     expected.update(
@@ -67,7 +67,9 @@ def test_depth_has_no_limit() -> None:
 
 def test_a_selection_is_found_again_after_frames_are_hidden_or_shown() -> None:
     table = StackTable()
-    counts = fold(table, {("a", GLUE, "c", "b"): 2, ("a", "b"): 1, ("b",): 5})
+    counts = stack_counts(
+        table, {("a", INTERPRETER_FUNCTION, "c", "b"): 2, ("a", "b"): 1, ("b",): 5}
+    )
     filtered, complete = (
         call_tree({"": counts}, table, TreeOptions().hides),
         call_tree({"": counts}, table),
@@ -78,9 +80,14 @@ def test_a_selection_is_found_again_after_frames_are_hidden_or_shown() -> None:
         if [frame.symbol for frame in filtered.names(n)] == ["a", "c", "b"]
     )
     counterpart = complete.find(filtered.names(selected))
-    assert [frame.symbol for frame in complete.names(counterpart)] == ["a", GLUE, "c", "b"]
+    assert [frame.symbol for frame in complete.names(counterpart)] == [
+        "a",
+        INTERPRETER_FUNCTION,
+        "c",
+        "b",
+    ]
     assert filtered.find(complete.names(counterpart)) == selected
-    unrelated = call_tree({"": fold(table, {("x",): 1})}, table)
+    unrelated = call_tree({"": stack_counts(table, {("x",): 1})}, table)
     assert (
         unrelated.find(filtered.names(selected)) == ROOT
         and unrelated.frame_at(ROOT).kind is FrameKind.GROUP

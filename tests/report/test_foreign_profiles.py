@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from kvtop.cli.main import main
-from tests.formats.test_elsewhere import CASES, DIFFERENCES
+from tests.formats.test_foreign_profiles import CASES, DIFFERENCES
 
 
 @pytest.mark.parametrize(
