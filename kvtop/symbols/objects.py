@@ -249,14 +249,15 @@ def linked_address(elf: ElfFile, code: CodeAddress) -> int | None:
             return address
     if elf.has_code(code.address):
         return code.address  # The object is not position-independent.
-    offset = _file_offset(code)
+    offset = offset_in_file(code.pid, code.path, code.address)
     return None if offset is None else elf.address(offset)
 
 
-def _file_offset(code: CodeAddress) -> int | None:
-    for mapping in read_mappings(code.pid):
-        if mapping.file == code.path and mapping.start <= code.address < mapping.end:
-            return code.address - mapping.start + mapping.offset
+def offset_in_file(pid: int, path: str, address: int) -> int | None:
+    """Convert a virtual address to a file offset. Return None if that file is not mapped there."""
+    for mapping in read_mappings(pid):
+        if mapping.file == path and mapping.start <= address < mapping.end:
+            return address - mapping.start + mapping.offset
     return None
 
 

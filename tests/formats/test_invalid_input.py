@@ -9,12 +9,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvtop.formats.detect import UnknownFormat, detect
+from kvtop.formats.detect import UnknownFormatError, detect
 from kvtop.formats.model import ExportData
 from kvtop.formats.pprof import InvalidPprofError, read_pprof, write_pprof
 from kvtop.formats.speedscope import read_speedscope
 from kvtop.formats.svg.read import read_flamegraph_svg
-from kvtop.formats.svg.write import NotOurSvg, SvgMeta, read_svg
+from kvtop.formats.svg.write import InvalidSvgError, SvgMeta, read_svg
 from kvtop.profile.stacks import StackTable
 
 SPEEDSCOPE = '{"shared":{"frames":%s},"profiles":[%s]}'
@@ -25,7 +25,7 @@ SVG_METADATA = '<metadata id="kvtop-profile">%s</metadata>'
 def test_arbitrary_bytes_are_detected_or_rejected_with_a_message(head: bytes) -> None:
     try:
         detect(head)
-    except UnknownFormat as error:
+    except UnknownFormatError as error:
         assert str(error)
         assert str(error).isprintable()
 
@@ -64,13 +64,13 @@ def test_invalid_speedscope_file_is_rejected(text: str) -> None:
     ],
 )
 def test_svg_without_a_valid_embedded_profile_is_rejected(text: str) -> None:
-    with pytest.raises(NotOurSvg):
+    with pytest.raises(InvalidSvgError):
         read_svg(text, StackTable())
 
 
 @given(st.text(max_size=200))
 def test_svg_without_frames_is_not_a_flamegraph(text: str) -> None:
-    with pytest.raises(ValueError, match=r"no (boxes|frames)"):
+    with pytest.raises(ValueError, match="not a flamegraph"):
         read_flamegraph_svg(f"<svg>{text}", StackTable())
 
 
