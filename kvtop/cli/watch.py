@@ -312,14 +312,9 @@ class Watch:
     ) -> None:
         """Save the minute around an incident, and report it."""
         now, unix_time = session.now, session.state.wall_time(incident.time)
-        if (
-            len(self.recent_saves) == _MAX_SAVES_PER_HOUR
-            and now - self.recent_saves[0] < _SECONDS_PER_HOUR
-        ):
-            self._log(
-                unix_time,
-                f"{incident.text} (not saved: over {_MAX_SAVES_PER_HOUR} incidents in an hour)",
-            )
+        if self._is_rate_limited(now):
+            reason = f"over {_MAX_SAVES_PER_HOUR} incidents in an hour"
+            self._log(unix_time, f"{incident.text} (not saved: {reason})")
             return
         self.recent_saves.append(now)
         scope = Scope(range=TimeRange(incident.time - _SECONDS_DIAGNOSED_BEFORE, now))
@@ -342,6 +337,11 @@ class Watch:
             text += f" (no report: {error.strerror})"
         finally:
             self._log(unix_time, f"{text}  {path.name}")
+
+    def _is_rate_limited(self, now: float) -> bool:
+        if len(self.recent_saves) < _MAX_SAVES_PER_HOUR:
+            return False
+        return now - self.recent_saves[0] < _SECONDS_PER_HOUR
 
     def _log(self, unix_time: float, text: str) -> None:
         """Print a line, and add it to the index."""
