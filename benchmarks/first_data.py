@@ -1,8 +1,9 @@
-"""How long two versions of kvtop take to show their first samples, by turns.
+"""Compare how soon two versions of kvtop show their first samples.
 
-``python -m benchmarks.first_data CHECKOUT [--rounds 5]`` compares another checkout with this one:
-attached to a program that uses a whole core, to one that uses a quarter, and with the cluster. CPU
-is that of kvtop alone until then.
+    python -m benchmarks.first_data CHECKOUT [--rounds 5]
+
+Another checkout and this one take turns on three targets: a program that uses a whole core, one
+that uses a quarter of a core, and the built-in cluster. CPU time is that of the kvtop process.
 """
 
 from __future__ import annotations
@@ -13,10 +14,9 @@ import statistics
 import subprocess
 import sys
 from pathlib import Path
+from typing import NamedTuple
 
-import psutil
-
-from benchmarks.screen_cost import SAMPLES, Run, seconds_of
+from benchmarks.terminal import FIRST_SAMPLES, KvtopTerminal, total_cpu_seconds
 
 PROGRAM = """
 import sys, time
@@ -24,47 +24,49 @@ while True:
     sum(range(40_000))
     time.sleep(float(sys.argv[1]))
 """
+SLEEP_SECONDS_BY_TARGET = {"a whole core": 0.0, "a quarter": 0.003}
 
 
-def first_data(options: list[str], checkout: str) -> tuple[float, float]:
-    """Seconds until there are samples on the screen, and the CPU seconds in them."""
-    run = Run(options, checkout)
-    try:
-        return run.wait_for(SAMPLES, 60), seconds_of([psutil.Process(run.pid)])
-    finally:
-        run.stop()
+class Startup(NamedTuple):
+    wall_seconds: float
+    cpu_seconds: float
+
+
+def measure_startup(options: list[str], checkout: str) -> Startup:
+    with KvtopTerminal(options, checkout) as terminal:
+        return Startup(terminal.wait_for(FIRST_SAMPLES), total_cpu_seconds([terminal.process]))
+
+
+def compare(target: str, options: list[str], checkouts: dict[str, str], rounds: int) -> None:
+    """Start each version once per round, and print a line for each."""
+    results: dict[str, list[Startup]] = {version: [] for version in checkouts}
+    for _ in range(rounds):
+        for version, checkout in checkouts.items():
+            results[version].append(measure_startup(options, checkout))
+    for version, startups in results.items():
+        wall = [startup.wall_seconds for startup in startups]
+        cpu = statistics.median(startup.cpu_seconds for startup in startups)
+        print(
+            f"{target:12} {version:6} {statistics.median(wall):5.2f} s "
+            f"({min(wall):.2f}-{max(wall):.2f})   CPU {cpu:5.2f} s"
+        )
 
 
 def main() -> None:
-    """Run and print."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("checkout")
     parser.add_argument("--rounds", type=int, default=5)
     arguments = parser.parse_args()
-    versions = {"other": arguments.checkout, "this": "."}
-    for checkout in versions.values():
+    checkouts = {"other": arguments.checkout, "this": "."}
+    for checkout in checkouts.values():
         compileall.compile_dir(Path(checkout) / "kvtop", quiet=1)
-    for what, pause in (("a whole core", 0.0), ("a quarter", 0.003)):
-        with subprocess.Popen([sys.executable, "-c", PROGRAM, str(pause)]) as program:
+    for target, sleep_seconds in SLEEP_SECONDS_BY_TARGET.items():
+        with subprocess.Popen([sys.executable, "-c", PROGRAM, str(sleep_seconds)]) as program:
             try:
-                compare(what, ["--attach", str(program.pid)], versions, arguments.rounds)
+                compare(target, ["--attach", str(program.pid)], checkouts, arguments.rounds)
             finally:
                 program.kill()
-    compare("the cluster", [], versions, arguments.rounds)
-
-
-def compare(what: str, options: list[str], versions: dict[str, str], rounds: int) -> None:
-    """Start each version so often, and print a line for it."""
-    found: dict[str, list[tuple[float, float]]] = {version: [] for version in versions}
-    for _ in range(rounds):
-        for version, checkout in versions.items():
-            found[version].append(first_data(options, checkout))
-    for version, values in found.items():
-        wall, cpu = (sorted(column) for column in zip(*values, strict=True))
-        print(
-            f"{what:12} {version:6} {statistics.median(wall):5.2f} s ({wall[0]:.2f}-{wall[-1]:.2f})"
-            f"   CPU {statistics.median(cpu):5.2f} s"
-        )
+    compare("the cluster", [], checkouts, arguments.rounds)
 
 
 if __name__ == "__main__":

@@ -1,12 +1,12 @@
-"""How soon a flamegraph of many stacks stands, and what following it costs.
+"""Measure how long the flamegraph widget takes to draw and update a large profile.
 
-``python benchmarks/first_paint.py [--stacks 100000] [--rounds 7]``: wall-clock milliseconds, median
-and worst, of the same made-up stacks as in ``benchmarks.micro.profile`` at 200x50:
+    python -m benchmarks.first_paint [--stacks 100000] [--rounds 7]
 
-- the first paint: from a fold to the last of the rows that Textual would send, tree and layout
-  included;
-- the same with callers first;
-- the tree with 1,000 stacks never seen before, and its layout.
+It prints the median and the worst wall-clock time, for a synthetic profile at 200x50, of:
+
+- the first paint: from stack counts to the last row that Textual would send;
+- switching to the inverted (callers first) view;
+- merging 1,000 new stacks into the tree, and the layout after that.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ from kvtop.profile.tree import TreeOptions
 from kvtop.widgets.flamegraph.widget import Flamegraph
 
 WIDTH, HEIGHT = 200, 50
-MERGED = 1000
+MERGED_STACKS = 1000
 
 
-class Screen(App[None]):
-    """One flamegraph."""
+class FlamegraphApp(App[None]):
+    """An application that shows only a flamegraph."""
 
     def __init__(self, table: StackTable) -> None:
         super().__init__()
@@ -41,7 +41,7 @@ class Screen(App[None]):
 
 
 def timed(action: Callable[..., object], *arguments: object) -> float:
-    """Milliseconds."""
+    """Return the milliseconds that a call takes."""
     gc.collect()
     start = time.perf_counter()
     action(*arguments)
@@ -49,27 +49,27 @@ def timed(action: Callable[..., object], *arguments: object) -> float:
 
 
 async def measure(stacks: int, rounds: int) -> dict[str, list[float]]:
-    """Milliseconds of every round, by what was done."""
-    made = StackTable()
-    # Some more, of which the first paint knows nothing.
-    every = list(make_fold(made, stacks + MERGED).items())
-    paths = [made.frames(stack) for stack, _ in every]
-    frames = [made.frame(frame) for frame in range(made.frame_count)]
-    weights = [weight for _, weight in every]
-    del made
-    found: dict[str, list[float]] = {}
+    """Return the milliseconds of all_counts round, by step."""
+    source_table = StackTable()
+    # The extra stacks are held back for the merge.
+    all_counts = list(make_fold(source_table, stacks + MERGED_STACKS).items())
+    paths = [source_table.frames(stack) for stack, _ in all_counts]
+    frames = [source_table.frame(frame) for frame in range(source_table.frame_count)]
+    weights = [weight for _, weight in all_counts]
+    del source_table
+    results: dict[str, list[float]] = {}
     for _ in range(rounds):
         table = StackTable()
         for frame in frames:
             table.intern(frame)
-        fold = {table.stack_id(p): w for p, w in zip(paths[:stacks], weights, strict=False)}
-        app = Screen(table)
+        counts = {table.stack_id(paths[index]): weights[index] for index in range(stacks)}
+        app = FlamegraphApp(table)
         async with app.run_test(size=(WIDTH, HEIGHT)) as pilot:
             await pilot.pause()
             gc.freeze()
 
             graph = app.flamegraph
-            times = {"first paint": timed(graph.set_groups, {"": fold})}
+            times = {"first paint": timed(graph.set_groups, {"": counts})}
             times["first paint"] += timed(graph.draw, WIDTH, HEIGHT)
             state = graph.state
             times["callers first"] = timed(state.set_options, TreeOptions(inverted=True))
@@ -77,23 +77,23 @@ async def measure(stacks: int, rounds: int) -> dict[str, list[float]]:
             state.set_options(TreeOptions())
             state.lay_out(WIDTH)
             new = {table.stack_id(path): 1 for path in paths[stacks:]}
-            times["merging"] = timed(state.set_groups, {"": fold | new})
+            times["merging"] = timed(state.set_groups, {"": counts | new})
             times["re-layout"] = timed(state.lay_out, WIDTH)
             assert state.tree.total[0] == sum(weights[:stacks]) + len(new)
-        for what, took in times.items():
-            found.setdefault(what, []).append(took)
-    return found
+        for step, milliseconds in times.items():
+            results.setdefault(step, []).append(milliseconds)
+    return results
 
 
 def main() -> None:
-    """Measure, and print a line for each step."""
-    arguments = argparse.ArgumentParser()
+    arguments = argparse.ArgumentParser(description=__doc__)
     arguments.add_argument("--stacks", type=int, default=100_000)
     arguments.add_argument("--rounds", type=int, default=7)
     options = arguments.parse_args()
     print(f"{options.stacks:,} unique stacks, {WIDTH}x{HEIGHT}, {options.rounds} rounds")
-    for what, took in asyncio.run(measure(options.stacks, options.rounds)).items():
-        print(f"{what:14} median {statistics.median(took):6.1f} ms, worst {max(took):6.1f} ms")
+    for step, milliseconds in asyncio.run(measure(options.stacks, options.rounds)).items():
+        median, worst = statistics.median(milliseconds), max(milliseconds)
+        print(f"{step:14} median {median:6.1f} ms, worst {worst:6.1f} ms")
 
 
 if __name__ == "__main__":

@@ -74,7 +74,7 @@ def profiler_command(profiler: str, pids: str) -> list[str]:
     }[profiler]
 
 
-class Run:
+class ClusterMeter:
     """Measures a running cluster with its clients."""
 
     def __init__(self, cluster: TemporaryCluster) -> None:
@@ -136,7 +136,7 @@ def measure(
     """Return the throughput ratio and the CPU ratio of each round, by profiler."""
     ratios: dict[str, list[tuple[float, float]]] = {profiler: [] for profiler in profilers}
     with TemporaryCluster(Start()) as cluster:
-        run = Run(cluster)
+        run = ClusterMeter(cluster)
         run.until(time.monotonic() + WARM_UP_SECONDS)
         print(f"{run.switches():,.0f} context switches per second of the cluster's CPU time")
         before = run.measure()

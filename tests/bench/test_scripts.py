@@ -15,7 +15,7 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 TIMEOUT_SECONDS = 500
-LIBRARY_MODULES = {"cpu_clock", "tables", "store_etcd"}
+LIBRARY_MODULES = {"cpu_clock", "store_etcd", "tables", "terminal"}
 PERF = ("perf",)
 REDIS = ("redis-server", "redis-cli", "redis-benchmark")
 
@@ -36,14 +36,14 @@ INVOCATIONS = [
     Invocation("first_paint", "--stacks 100 --rounds 1"),
     Invocation("flame_command", "--rounds 1 --stacks 100 --samples 100"),
     Invocation("micro", "--list"),
-    Invocation("observer_effect", "--rounds 1 --seconds 2", PERF + REDIS),
+    Invocation("observer_effect", "--rounds 1 --seconds 5", PERF + REDIS),
     Invocation("parse_script", "--rounds 1 --samples 500"),
     Invocation("profile_memory", "--minutes 1 --record-seconds 5", PERF),
     Invocation("profiling_cost", "--rounds 1 --seconds 2 --warm-up 2 profiled", PERF),
     Invocation("recording", "--seconds 3 --containers", ("zstd",)),
     Invocation("sampling_cost", "--rounds 2 --settled 0 stat", PERF),
     Invocation("screen_cost", "--seconds 1", PERF),
-    Invocation("screen_latency", "--presses 2 --settle 1", PERF),
+    Invocation("screen_latency", "--presses 1 --settle 1", PERF),
     # It exits with 1 if kvtop names the wrong cause, which can happen on a busy machine.
     Invocation("slow_requests", "--runs 1 --rate 50 apply", exit_codes=(0, 1)),
     Invocation("slow_requests", "--cost 1 --seconds 4"),
@@ -54,7 +54,7 @@ INVOCATIONS = [
     Invocation("store_scaling", "--quick keys memory"),
     Invocation("store_vs_etcd", "--rounds 1 --seconds 0.1 --connections shared", ("etcd",)),
     Invocation("switch_cost", "--rounds 1", PERF),
-    Invocation("two_versions", ". --seconds 1", PERF),
+    Invocation("two_versions", ". --settle 0 --seconds 1", PERF),
     Invocation("wait_bursts", "--rounds 1", PERF + REDIS),
     Invocation("whole_stacks", "--seconds 6 --every 4 --rate 100", PERF),
 ]

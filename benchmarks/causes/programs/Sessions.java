@@ -1,4 +1,4 @@
-// Keeps the sessions of visitors; the oldest go first.
+// Stores visitors' sessions and evicts the oldest first.
 import java.lang.management.ManagementFactory;
 import java.util.ArrayDeque;
 

@@ -1,4 +1,4 @@
-"""Counts the paths of an access log; some lines were cut off."""
+"""Counts the paths in an access log that has some truncated lines."""
 
 import random
 import re

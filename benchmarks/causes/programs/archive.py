@@ -1,4 +1,4 @@
-"""Reads documents and works out an index card of each."""
+"""Reads documents and builds an index entry for each."""
 
 import csv
 import hashlib

@@ -1,4 +1,4 @@
-"""Stores attachments of mails, and knows their sizes."""
+"""Stores email attachments and tracks their sizes."""
 
 import os
 import time

@@ -1,4 +1,4 @@
-"""Visitors come and go; each has a thread that sends what is new."""
+"""A chat server with one thread per visitor, which sends new messages."""
 
 import queue
 import threading

@@ -1,4 +1,4 @@
-// A program's own clocks: how long it runs, and what its parts took.
+// Timers for the test programs: how long to run, and how long each part took.
 #pragma once
 #include <time.h>
 

@@ -1,4 +1,4 @@
-"""A program's own clocks: how long it runs, and what its parts took."""
+"""Timers for the test programs: how long to run, and how long each part took."""
 
 import sys
 import time
@@ -13,13 +13,13 @@ cpu: Counter[str] = Counter()
 
 
 def running() -> bool:
-    """Whether the seconds of the command line are not over."""
+    """Return whether the duration given on the command line has not passed yet."""
     return time.monotonic() < END
 
 
 @contextmanager
 def part(name: str) -> Iterator[None]:
-    """Add what the block takes to a part; parts of several threads add up."""
+    """Add the time of the block to a named part. Times from several threads are summed."""
     began, computed = time.monotonic(), time.thread_time()
     try:
         yield
@@ -29,7 +29,7 @@ def part(name: str) -> Iterator[None]:
 
 
 def report(*more: str) -> None:
-    """Print seconds of each part, and of the process."""
+    """Print the seconds of each part and of the whole process."""
     told = [f"{name} {wall[name]:.1f} s (CPU {cpu[name]:.1f})" for name in wall]
     took = f"of {time.monotonic() - START:.1f} s (CPU {time.process_time():.1f})"
     print(", ".join([*told, *more]), took, flush=True)

@@ -1,4 +1,4 @@
-"""Answers small questions in one thread while others work out statistics."""
+"""Serves small requests in one thread while others compute statistics."""
 
 import socket
 import threading

@@ -1,4 +1,4 @@
-"""Handles messages of a queue; logs them where debugging is on."""
+"""Handles queued messages, and logs them if debugging is enabled."""
 
 import logging
 import random

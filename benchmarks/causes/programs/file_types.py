@@ -1,4 +1,4 @@
-"""Finds out the types of uploaded files."""
+"""Detects the types of uploaded files."""
 
 import subprocess
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Passes requests on to the server that can answer them: a line each."""
+"""Forwards one-line requests to an upstream server."""
 
 import asyncio
 import sys

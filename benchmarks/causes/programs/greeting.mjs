@@ -1,4 +1,4 @@
-// A web server that greets.
+// A web server that returns a greeting.
 import http from "node:http";
 
 const [seconds, port] = process.argv.slice(2).map(Number);

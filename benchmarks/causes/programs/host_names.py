@@ -1,4 +1,4 @@
-"""Finds the names of hosts that visited a page."""
+"""Resolves the host names of a page's visitors."""
 
 import random
 import socket

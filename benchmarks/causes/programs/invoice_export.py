@@ -1,4 +1,4 @@
-"""Exports invoices as CSV, again and again."""
+"""Exports invoices as CSV in a loop."""
 
 import random
 

@@ -1,4 +1,4 @@
-"""Keeps a service running: starts it, and starts it again when it ends."""
+"""Starts a service and restarts it whenever it exits."""
 
 import subprocess
 import sys

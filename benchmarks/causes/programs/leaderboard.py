@@ -1,4 +1,4 @@
-"""Keeps the players of a game in the order of their points."""
+"""Keeps the players of a game sorted by score."""
 
 import random
 

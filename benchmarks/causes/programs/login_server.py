@@ -1,4 +1,4 @@
-"""Logs users in: a line with a token, a line with the answer."""
+"""Logs users in. Reads a line with a token and replies with the result."""
 
 import asyncio
 import socket

@@ -1,4 +1,4 @@
-"""Sends a mail now and then with a pool of workers."""
+"""Sends an occasional email from a pool of workers."""
 
 import time
 from concurrent.futures import ThreadPoolExecutor

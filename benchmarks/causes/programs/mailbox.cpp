@@ -1,4 +1,4 @@
-// One thread fetches mail, now and then some; another one sorts it.
+// One thread occasionally fetches mail, and another sorts it.
 #include <atomic>
 #include <chrono>
 #include <thread>

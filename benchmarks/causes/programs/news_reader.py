@@ -1,4 +1,4 @@
-"""Reads the news as they come."""
+"""Reads updates as the server pushes them."""
 
 import socket
 import sys

@@ -1,4 +1,4 @@
-"""Merges lists of subscribers into one without doubles."""
+"""Merges lists of subscribers into one without duplicates."""
 
 import random
 

@@ -1,4 +1,4 @@
-"""Looks once a second whether it is time for the nightly job."""
+"""Checks once per second whether it is time for the nightly job."""
 
 import time
 from datetime import datetime

@@ -1,4 +1,4 @@
-"""Keeps notes: a line is stored, and answered with how many there are."""
+"""Stores each line as a note and replies with the number of notes."""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""Tells what happens to orders; another program collects these lines."""
+"""Prints order events, which another program collects."""
 
 import json
 import random

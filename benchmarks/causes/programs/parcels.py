@@ -1,4 +1,4 @@
-"""Works out parcel labels, one after the other."""
+"""Generates parcel labels, one at a time."""
 
 import hashlib
 

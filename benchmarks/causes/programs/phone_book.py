@@ -1,4 +1,4 @@
-"""Looks numbers up: writes the command and the name of each question one after the other."""
+"""Looks up phone numbers. Sends the command and the name of each request in two writes."""
 
 import socket
 import sys

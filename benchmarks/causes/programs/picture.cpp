@@ -1,4 +1,4 @@
-// Works out the brightness of the columns of a picture.
+// Computes the brightness of each column of an image.
 #include <cstdint>
 #include <vector>
 

@@ -1,4 +1,4 @@
-"""Prices of carts; the price list is a JSON document."""
+"""Prices shopping carts from a JSON price list."""
 
 import json
 import random

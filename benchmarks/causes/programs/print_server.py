@@ -1,4 +1,4 @@
-"""Hands texts to a printer, and says when each is done."""
+"""Sends documents to a printer and replies when each is done."""
 
 import socketserver
 import sys

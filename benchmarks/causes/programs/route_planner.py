@@ -17,7 +17,7 @@ def plan(start):
 
 
 def clean_up():
-    # Tours are large: give their memory back at once.
+    # Tours are large: free their memory immediately.
     gc.collect()
 
 

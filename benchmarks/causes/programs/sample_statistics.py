@@ -1,4 +1,4 @@
-"""Works out many figures of samples."""
+"""Computes many statistics of random samples."""
 
 import random
 from itertools import pairwise

@@ -1,4 +1,4 @@
-"""Searches a product list: a line with words, a line with the best match."""
+"""Searches a product list. Reads a line of words and replies with the best match."""
 
 import asyncio
 import difflib

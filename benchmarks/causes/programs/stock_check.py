@@ -1,4 +1,4 @@
-"""Checks orders: the warehouse knows what is in stock."""
+"""Checks orders by asking the warehouse server what is in stock."""
 
 import json
 import random

@@ -1,4 +1,4 @@
-"""Reads records of a binary file: a length, then a text."""
+"""Reads length-prefixed strings from a binary file."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-// Decodes frames of a film, each into a new buffer.
+// Decodes video frames, each into a new buffer.
 #include <cstdint>
 #include <vector>
 

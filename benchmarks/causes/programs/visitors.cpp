@@ -1,4 +1,4 @@
-// Counts visitors of pages, a thread for each site.
+// Counts page visitors, with one thread per site.
 #include <atomic>
 #include <thread>
 #include <vector>

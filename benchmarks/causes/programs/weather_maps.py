@@ -1,4 +1,4 @@
-"""Draws weather maps for places and keeps them, as many are asked for twice."""
+"""Draws weather maps and caches them, because many are requested twice."""
 
 import random
 import resource

@@ -1,4 +1,4 @@
-"""Sends news to all who listen, ten a second. SECONDS PORT"""
+"""Pushes ten updates per second to every client. Arguments: SECONDS PORT"""
 
 import socketserver
 import sys

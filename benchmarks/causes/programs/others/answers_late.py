@@ -1,4 +1,4 @@
-"""A server that answers each line after a while. SECONDS PORT DELAY"""
+"""A server that replies to each line after a delay. Arguments: SECONDS PORT DELAY"""
 
 import socketserver
 import sys

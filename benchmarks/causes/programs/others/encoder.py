@@ -1,4 +1,4 @@
-"""Computes as much as it can. SECONDS"""
+"""Uses as much CPU as it can get. Arguments: SECONDS"""
 
 import sys
 import time

@@ -1,4 +1,4 @@
-"""Clients: each sends a request, waits for its answer, pauses.
+"""Closed-loop clients: each sends a request, waits for the response, and pauses.
 
 SECONDS PORT CLIENTS PAUSE REQUEST...
 """

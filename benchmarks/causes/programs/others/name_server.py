@@ -1,4 +1,4 @@
-"""Answers questions over UDP, but overhears each first one. SECONDS PORT"""
+"""Answers UDP queries, but drops the first attempt of each. Arguments: SECONDS PORT"""
 
 import socket
 import sys
