@@ -137,4 +137,4 @@ def test_an_unexpected_error_while_reading_exits_with_2() -> None:
     result = run_kvtop("flame", setup=broken_reader)
 
     assert result.code == 2
-    assert "the input is damaged, or kvtop has a bug: ZeroDivisionError" in result.stderr
+    assert "the input is corrupt, or kvtop has a bug: ZeroDivisionError" in result.stderr
