@@ -17,7 +17,7 @@ from contextlib import suppress
 from kvtop.config.settings import Config
 from kvtop.profile.ring import SampleFilter
 from kvtop.session import make_session
-from kvtop.session.base import FaultError
+from kvtop.session.errors import FaultError
 from kvtop.session.local import LocalSession
 from kvtop.workload.supervisor.protocol import Kill, Restart
 

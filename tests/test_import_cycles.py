@@ -7,10 +7,10 @@ from graphlib import CycleError, TopologicalSorter
 import pytest
 
 
-def test_no_modules_import_each_other_at_run_time() -> None:
-    """Imports inside functions count; those under ``TYPE_CHECKING`` do not."""
+def test_no_modules_import_each_other() -> None:
+    """Imports inside functions and under ``TYPE_CHECKING`` count too."""
     grimp = pytest.importorskip("grimp", reason="needs import-linter")
-    graph = grimp.build_graph("kvtop", exclude_type_checking_imports=True, cache_dir=None)
+    graph = grimp.build_graph("kvtop", cache_dir=None)
     imports = {module: graph.find_modules_directly_imported_by(module) for module in graph.modules}
 
     try:

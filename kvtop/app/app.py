@@ -11,15 +11,14 @@ from textual.screen import Screen
 from typing_extensions import override
 
 from kvtop.app import faults
-from kvtop.app.base import ScreenApp
 from kvtop.app.screens.base import SCREENS, ProfileScreen
 from kvtop.app.screens.dashboard import DashboardScreen
+from kvtop.app.session_app import SessionApp
 from kvtop.events import Health
 from kvtop.events.trace import TraceView
 from kvtop.profile.frames import Frame
 from kvtop.profile.scope import Scope, TimeRange, shown_event
 from kvtop.session.base import Session
-from kvtop.state.run_state import RunState
 from kvtop.widgets.dialogs import YES_OR_NO, AskScreen, TextScreen
 from kvtop.widgets.keys import KEYS, SECONDARY_KEYS, Key
 from kvtop.widgets.toolkit.pane import LineWidget
@@ -28,41 +27,33 @@ from kvtop.workload.supervisor.protocol import Fault
 if TYPE_CHECKING:
     # Loaded at run time only when needed, because they take long to load.
     from kvtop.diagnosis.model import Finding
-    from kvtop.widgets.flamegraph.comparisons import Baseline
+    from kvtop.widgets.flamegraph.baseline import Baseline
 
 _FIRST_DATA_INTERVAL, _FIRST_DATA_TIMEOUT = 0.02, 10.0  # seconds
 _CLUSTER_CHECK_INTERVAL = 0.25
 """Seconds. A lost quorum must not wait for the next refresh, which may be ten seconds away."""
-_SCREEN_BY_VIEW = {"wall_clock": "all_time", "off_cpu": "waits", "slow_requests": "requests",
-           "time_map": "time"}  # fmt: skip
+_SCREEN_BY_VIEW = {
+    "wall_clock": "all_time",
+    "off_cpu": "waits",
+    "slow_requests": "requests",
+    "time_map": "time",
+}
 Opened = TypeVar("Opened", bound=Screen[None])
 
 
-class KvtopApp(ScreenApp):
+class KvtopApp(SessionApp):
     """Shows a session. Screens reach it through the `RunViewer` protocol."""
 
     KEYS: ClassVar[tuple[Key, ...]] = (*KEYS, *SECONDARY_KEYS)
 
     def __init__(self, session: Session) -> None:
-        super().__init__(session.config.theme)
-        self.session = session
-        self.saved_paths = session.saved_paths
-        session.on_location_resolved = self._on_place_found
-        self.scope = Scope(session.config.window)
-        self.label: str | None = None
+        super().__init__(session)
+        session.on_location_resolved = self._on_location_resolved
         self.baseline: Baseline | None = None
-        self.paused = False
-        self.waits_kept = False
-        """Whether off-CPU time is recorded even while no screen shows it."""
         self.first = self.dashboard = DashboardScreen(self)
         self._cluster_state: object = None
         self._waits_followed = False
         self._skips_refresh = False
-
-    @property
-    def state(self) -> RunState:
-        """Everything known about the run."""
-        return self.session.state
 
     def on_mount(self) -> None:
         """Start the refresh timers."""
@@ -71,7 +62,7 @@ class KvtopApp(ScreenApp):
             self.set_interval(_CLUSTER_CHECK_INTERVAL, self._show_cluster_changes)
         self._await_data(time.monotonic() + _FIRST_DATA_TIMEOUT)
         if self.session.config.duration is not None:
-            self._leave_after(self.session.config.duration)
+            self._exit_after(self.session.config.duration)
 
     def _await_data(self, until: float) -> None:
         """Do not wait for the next refresh to show the first samples."""
@@ -90,30 +81,12 @@ class KvtopApp(ScreenApp):
             if self.top is self.dashboard:
                 self.dashboard.refresh_cluster_state()
 
-    def _leave_after(self, seconds: float) -> None:
+    def _exit_after(self, seconds: float) -> None:
         """Exit ``seconds`` after perf has started sampling."""
         if self.state.is_perf_starting:
-            self.set_timer(self.session.config.refresh, partial(self._leave_after, seconds))
+            self.set_timer(self.session.config.refresh, partial(self._exit_after, seconds))
         else:
             self.set_timer(seconds, partial(self.exit, 0))
-
-    # Screens
-
-    @property
-    def banner(self) -> str:
-        """The notice at the right end of the footer, such as REC or PAUSED."""
-        text = self.session.banner
-        if self.waits_kept:
-            stopped = self.state.health("off_cpu").health is Health.UNAVAILABLE
-            text += "WAITS STOPPED" if stopped else " ● WAITS "
-        return f"{text} PAUSED (space resumes) " if self.paused else text
-
-    def tick(self) -> None:
-        """Refresh the footer and, unless paused, the data of the top screen."""
-        self.top.set_banner(self.banner)
-        self.top.show_hints()
-        if not self.paused:
-            self.top.refresh_data()
 
     def _refresh_data(self) -> None:
         """Refresh, but only every second time if drawing takes CPU time from the targets."""
@@ -130,6 +103,8 @@ class KvtopApp(ScreenApp):
         if action == "next_event":
             return len(self.state.ring.events) > 1
         return True
+
+    # The `RunViewer` protocol
 
     def inject(self, fault: Fault) -> None:
         """Inject a fault into the cluster, after a confirmation if its data is the user's."""
@@ -154,6 +129,10 @@ class KvtopApp(ScreenApp):
         from kvtop.app.screens.function import FunctionScreen
 
         self.push_screen(FunctionScreen(self, frame), lambda _: self.top.refresh_data())
+
+    def source_of(self, frame: Frame) -> str:
+        """Return ``file:line`` of a compiled function, or '' if it is not resolved yet."""
+        return self.state.source_of(frame) or self.session.native_lines.source_of(frame)
 
     def show_evidence(self, finding: Finding) -> None:
         """Open the view on which a finding is based."""
@@ -196,12 +175,6 @@ class KvtopApp(ScreenApp):
         self.session.change_load(faster)
         self.dashboard.throughput.redraw()
 
-    def action_save(self) -> None:
-        """Save the flamegraph as SVG."""
-        from kvtop.app import save
-
-        save.save_flamegraph(self)
-
     def action_quit_at_once(self) -> None:
         """Quit without asking."""
         self.exit(0)
@@ -214,14 +187,46 @@ class KvtopApp(ScreenApp):
             self.exit(0)
             return
 
-        def answered(answer: str | None) -> None:
+        def exit_if_confirmed(answer: str | None) -> None:
             if answer == "y":
                 self.exit(0)
 
         question = f"Quit and terminate {command[0]}, which kvtop started?"
-        self.push_screen(AskScreen(question, "Quit", YES_OR_NO), answered)
+        self.push_screen(AskScreen(question, "Quit", YES_OR_NO), exit_if_confirmed)
 
-    # Commands without a key of their own
+    # Saving files. `save` is imported on first use, to keep start-up fast.
+
+    def action_save(self) -> None:
+        """Save the flamegraph as SVG."""
+        from kvtop.app import save
+
+        save.save_flamegraph(self)
+
+    def action_save_all(self) -> None:
+        """Save perf.data, perf.unfold, perf.folded and perf.svg."""
+        from kvtop.app import save
+
+        save.save_all(self)
+
+    def action_save_screenshot(self) -> None:
+        """Save the terminal's contents as SVG."""
+        from kvtop.app import save
+
+        save.save_screenshot(self)
+
+    def action_toggle_recording(self) -> None:
+        """Start or stop a recording."""
+        from kvtop.app import save
+
+        save.toggle_recording(self)
+
+    # Secondary commands
+
+    def action_show_tasks(self) -> None:
+        """List the target's asyncio tasks or goroutines."""
+        from kvtop.app import task_list
+
+        task_list.show_tasks(self)
 
     def action_window(self, step: int) -> None:
         """Lengthen the time window if ``step`` is positive, and shorten it otherwise."""
@@ -273,15 +278,6 @@ class KvtopApp(ScreenApp):
             self._waits_followed = on
             self.session.collectors.follow_waits(on)
 
-    def source_of(self, frame: Frame) -> str:
-        """Return ``file:line`` of a compiled function, or '' if it is not resolved yet."""
-        return self.state.source_of(frame) or self.session.native_lines.source_of(frame)
-
-    def _on_place_found(self) -> None:
+    def _on_location_resolved(self) -> None:
         for pane in self.top.query(LineWidget):
             pane.redraw()
-
-    def action_call(self, function: str) -> None:
-        """Call a function of ``kvtop/app/``, as "save.save_all"; its module is loaded only now."""
-        module, _, name = function.partition(".")
-        getattr(import_module(f"kvtop.app.{module}"), name)(self)

@@ -27,7 +27,10 @@ from kvtop.widgets.toolkit.pane import HasKeys
 from kvtop.widgets.toolkit.theme import DARK, LIGHT
 
 Result = TypeVar("Result")
-_ESCAPE_SECONDS, _TYPING_SECONDS = 0.1, 1.0
+_ESCAPE_POLL_SECONDS = 0.1
+"""How often the key parser is asked whether a pending ESC byte was the Escape key."""
+_POLL_AFTER_INPUT_SECONDS = 1.0
+"""This long after the last input nothing can be pending, so polling stops."""
 
 
 class BaseApp(App[Result]):
@@ -39,13 +42,13 @@ class BaseApp(App[Result]):
     ]
 
     def __init__(self, theme: str) -> None:
-        # NO_COLOR counts where no theme was asked for (no-color.org: a user's choice overrides it).
-        # It is looked at before the ``App`` is made, which takes it away.
+        # NO_COLOR applies only if the user chose no theme (see no-color.org). It has to be read
+        # before `App.__init__`, which removes it from the environment.
         if theme == "mono" or (theme == "auto" and os.environ.get("NO_COLOR")):
             theme, os.environ["NO_COLOR"] = "mono", "1"
         else:
-            os.environ.pop("NO_COLOR", None)  # Textual would obey even an empty one
-        # Textual chooses its filter from this argument; a theme alone would be black on black.
+            os.environ.pop("NO_COLOR", None)  # Textual would honour even an empty value.
+        # Textual picks its colour filter from ansi_color. Without it, mono is black on black.
         super().__init__(ansi_color=True if theme == "mono" else None)
         self.register_theme(DARK)
         self.register_theme(LIGHT)
@@ -53,17 +56,17 @@ class BaseApp(App[Result]):
 
     @override
     def get_driver_class(self) -> type[Driver]:
-        chosen = super().get_driver_class()
-        return _Terminal if chosen is LinuxDriver else chosen
+        driver = super().get_driver_class()
+        return _TerminalDriver if driver is LinuxDriver else driver
 
     @override
     def _fatal_error(self) -> None:
-        # Textual's own prints a traceback with local variables.
+        # Textual's implementation prints a traceback with local variables.
         self._close_messages_no_wait()
 
     @on(Driver.SignalResume)
     def action_redraw(self) -> None:
-        """Draw everything, because another program wrote over the screen."""
+        """Redraw everything, for example after another program wrote to the terminal."""
         self.refresh(layout=True)
 
     @override
@@ -91,11 +94,13 @@ class ScreenApp(HasKeys, BaseApp[int]):
     @property
     def top(self) -> ProfileScreen:
         """The topmost screen that is not a dialog."""
-        screens = (s for s in reversed(self.screen_stack) if isinstance(s, ProfileScreen))
+        screens = (
+            screen for screen in reversed(self.screen_stack) if isinstance(screen, ProfileScreen)
+        )
         return next(screens, self.first)
 
     def offers(self, action: str) -> bool:
-        """Return whether a key's action leads anywhere now. If not, the key is hidden."""
+        """Return whether a key's action is currently available. If not, the key is hidden."""
         return True
 
     def action_open_selection(self) -> None:
@@ -113,18 +118,18 @@ class ScreenApp(HasKeys, BaseApp[int]):
     def action_help(self) -> None:
         """Open the searchable list of commands."""
         placeholder = "Search commands; enter runs the selected one"
-        self.push_screen(CommandPalette([_Commands], placeholder=placeholder))
+        self.push_screen(CommandPalette([_CommandProvider], placeholder=placeholder))
 
     @override
     async def action_quit(self) -> None:
         self.exit(0)
 
 
-def _line(key: str, text: str) -> Text:
+def _palette_row(key: str, text: str) -> Text:
     return Text.assemble((f"{key:>6}", "bold"), f"  {text}", no_wrap=True, overflow="ellipsis")
 
 
-class _Commands(Provider):
+class _CommandProvider(Provider):
     """Provides the commands of the current screen to the list that ``?`` opens."""
 
     def _commands(self) -> Iterator[Command]:
@@ -134,7 +139,7 @@ class _Commands(Provider):
     @override
     async def discover(self) -> Hits:
         for key, text, run in self._commands():
-            yield DiscoveryHit(_line(key, text), run, text)
+            yield DiscoveryHit(_palette_row(key, text), run, text)
 
     @override
     async def search(self, query: str) -> Hits:
@@ -142,38 +147,39 @@ class _Commands(Provider):
         for key, text, run in self._commands():
             score = 1.0 if query == key else matcher.match(text)
             if score > 0:
-                yield Hit(score, _line(key, text), run, text)
+                yield Hit(score, _palette_row(key, text), run, text)
 
 
-class _Terminal(LinuxDriver):
+class _TerminalDriver(LinuxDriver):
     """Textual's driver with two changes.
 
-    The thread that reads keys sleeps until one comes, while Textual's wakes up ten times a second.
+    The input thread blocks until there is input, whereas Textual's wakes up ten times a second.
 
-    After ctrl+z, ``fg`` in the shell sends a SIGCONT, and the screen is taken back. The kernel also
-    sends one to a process that loses its terminal, at any time: those are ignored. Textual starts
-    its thread anew at each, and one that came after the end kept the process alive.
+    SIGCONT resumes the application after Ctrl-Z and ``fg``. But the kernel also sends it, at any
+    time, to a process that loses its terminal, and those signals are ignored. Textual restarts its
+    input thread on each one, so a signal during shutdown would keep the process alive.
     """
 
     _has_screen = False
-    _lent_screen = False
-    """Whether the shell has the screen until ``fg``."""
+    _is_suspended = False
+    """Whether the shell has the terminal until ``fg``."""
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
-        self._end = os.eventfd(0)  # can be read once the thread shall end
+        self._stop_fd = os.eventfd(0)
+        """Becomes readable when the input thread should exit."""
 
     @override
     def run_input_thread(self) -> None:
-        parser, decode = (
-            XTermParser(self._debug),
-            getincrementaldecoder(locale.getpreferredencoding())("replace").decode,
-        )
+        parser = XTermParser(self._debug)
+        decode = getincrementaldecoder(locale.getpreferredencoding())("replace").decode
         typed_at = 0.0
         while not self.exit_event.is_set():
-            # Escape is a key of its own once nothing has followed it for a moment.
-            timeout = _ESCAPE_SECONDS if monotonic() - typed_at < _TYPING_SECONDS else None
-            if self.fileno in select((self.fileno, self._end), (), (), timeout)[0]:
+            # An ESC byte is the Escape key only if no escape sequence follows it shortly.
+            is_typing = monotonic() - typed_at < _POLL_AFTER_INPUT_SECONDS
+            timeout = _ESCAPE_POLL_SECONDS if is_typing else None
+            readable, _, _ = select((self.fileno, self._stop_fd), (), (), timeout)
+            if self.fileno in readable:
                 data = os.read(self.fileno, 4096)
                 if not data:
                     return
@@ -186,9 +192,9 @@ class _Terminal(LinuxDriver):
 
     @override
     def disable_input(self) -> None:
-        os.eventfd_write(self._end, 1)
+        os.eventfd_write(self._stop_fd, 1)
         super().disable_input()
-        os.eventfd_read(self._end)
+        os.eventfd_read(self._stop_fd)
 
     @override
     def start_application_mode(self) -> None:
@@ -204,14 +210,14 @@ class _Terminal(LinuxDriver):
     def suspend_application_mode(self) -> None:
         if self._has_screen:
             super().suspend_application_mode()
-            self._lent_screen = True
+            self._is_suspended = True
 
     @override
     def resume_application_mode(self) -> None:
         if self._has_screen and os.isatty(self.fileno):
-            # A SIGSTOP gave no chance to leave the screen.
+            # SIGSTOP cannot be caught, so application mode was never left.
             self.suspend_application_mode()
             self.send_message(self.SignalResume())
-        if self._lent_screen:
-            self._lent_screen = False
+        if self._is_suspended:
+            self._is_suspended = False
             super().resume_application_mode()

@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
+from kvtop.app.session_app import SessionApp
 from kvtop.config.settings import Config
-from kvtop.session.base import FaultError
+from kvtop.session.errors import FaultError
 from kvtop.widgets.dialogs import YES_OR_NO, AskScreen
 from kvtop.workload.supervisor.protocol import Fault, Kill, Partition, Pause, Restart, SlowDisk
-
-if TYPE_CHECKING:
-    from kvtop.app.app import KvtopApp
 
 _QUESTIONS: dict[type, str] = {
     Kill: "Kill {name} with SIGKILL?",
@@ -22,7 +18,7 @@ _QUESTIONS: dict[type, str] = {
 """Faults that disrupt the cluster. Undoing one never needs a confirmation."""
 
 
-def inject(app: KvtopApp, fault: Fault) -> None:
+def inject(app: SessionApp, fault: Fault) -> None:
     """Inject a fault, or show why that is not possible."""
     session = app.session
     needs_confirmation = type(fault) in _QUESTIONS and not _is_throwaway(session.config)
@@ -45,7 +41,7 @@ def _is_throwaway(config: Config) -> bool:
     return config.cluster in ("raft", "etcd") and config.dir is None
 
 
-def _inject_now(app: KvtopApp, fault: Fault) -> None:
+def _inject_now(app: SessionApp, fault: Fault) -> None:
     try:
         if app.session.why_no_faults:
             raise FaultError(app.session.why_no_faults)

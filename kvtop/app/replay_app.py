@@ -31,8 +31,7 @@ REPLAY_KEYS = (
     Key("", "edge(0)", "Go to the start"),
     Key("", "edge(1)", "Go to the end"),
 )
-_LIVE_ONLY_ACTIONS = {"save.toggle_recording", "task_list.show_tasks",
-    "keep_waits", "wakers", "again"}  # fmt: skip
+_LIVE_ONLY_ACTIONS = {"toggle_recording", "show_tasks", "keep_waits", "wakers", "again"}
 
 
 class ReplayApp(KvtopApp):
@@ -48,7 +47,7 @@ class ReplayApp(KvtopApp):
 
     @override
     def offers(self, action: str) -> bool:
-        # "trace('locks')" has the name tool and the argument locks.
+        # "trace('locks')" has the name trace and the argument locks.
         name, _, argument = action.rstrip("')").partition("('")
         if name == "trace":
             return self.replay.player.first_use_of(TraceView(argument)) is not None

@@ -6,9 +6,9 @@ import re
 from collections.abc import Awaitable, Coroutine
 from math import inf
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from kvtop.analysis.trim_stacks import trimmer_for
+from kvtop.app.base import ScreenApp
 from kvtop.app.saved_files import (
     SaveError,
     SaveRequest,
@@ -20,18 +20,15 @@ from kvtop.app.saved_files import (
     timestamped_path,
 )
 from kvtop.app.screens.flamegraph import FlamegraphScreen
+from kvtop.app.session_app import SessionApp
 from kvtop.profile.scope import shown_event
 from kvtop.profile.tree import TreeOptions, ViewOptions
 from kvtop.recording.meta import RecordingError
 from kvtop.session.recorder import Recorder
 from kvtop.widgets.samples import samples
 
-if TYPE_CHECKING:
-    from kvtop.app.app import KvtopApp
-    from kvtop.app.base import ScreenApp
 
-
-def save_flamegraph(app: KvtopApp) -> None:
+def save_flamegraph(app: SessionApp) -> None:
     """Save the flamegraph on the screen as SVG; on other screens, that of the current CPU time."""
     screen = app.top
     if isinstance(screen, FlamegraphScreen) and screen.difference is not None:
@@ -40,32 +37,32 @@ def save_flamegraph(app: KvtopApp) -> None:
         _run_in_background(app, report_saved(app, save_svg_file(app.session, request)))
 
 
-def save_screenshot(app: KvtopApp) -> None:
+def save_screenshot(app: SessionApp) -> None:
     """Save the terminal's contents as SVG."""
     _run_in_background(app, report_saved(app, _write_screenshot(app)))
 
 
-async def _write_screenshot(app: KvtopApp) -> Path:
+async def _write_screenshot(app: SessionApp) -> Path:
     svg = app.export_screenshot(title=app.state.info.title)
     offline_svg = re.sub(r"@font-face\s*{[^}]*}", "", svg)  # Textual links to web fonts.
     return save_text(app.session.config.output, ".screenshot.svg", offline_svg)
 
 
-def save_all(app: KvtopApp) -> None:
+def save_all(app: SessionApp) -> None:
     """Save perf.data, perf.unfold, perf.folded and perf.svg."""
     request = _request_or_warn(app)
     if request is not None:
         _run_in_background(app, _save_all(app, request))
 
 
-async def _save_all(app: KvtopApp, request: SaveRequest) -> None:
+async def _save_all(app: SessionApp, request: SaveRequest) -> None:
     warning = perf_data_warning(app.session, request)
     is_saved = await report_saved(app, save_all_files(app.session, request))
     if is_saved and warning:
         app.notify(warning, severity="warning", timeout=8, markup=False)
 
 
-def _run_in_background(app: KvtopApp, saving: Coroutine[None, None, object]) -> None:
+def _run_in_background(app: SessionApp, saving: Coroutine[None, None, object]) -> None:
     app.run_worker(saving, group="save")
 
 
@@ -81,7 +78,7 @@ async def report_saved(app: ScreenApp, saving: Awaitable[Path]) -> bool:
     return True
 
 
-def _request_or_warn(app: KvtopApp) -> SaveRequest | None:
+def _request_or_warn(app: SessionApp) -> SaveRequest | None:
     """Return what to save, or show a warning and return None if there are no samples."""
     request = _request(app)
     if request.counts:
@@ -94,7 +91,7 @@ def _request_or_warn(app: KvtopApp) -> SaveRequest | None:
     return None
 
 
-def _request(app: KvtopApp) -> SaveRequest:
+def _request(app: SessionApp) -> SaveRequest:
     state, screen = app.state, app.top
     trimmer = trimmer_for(state.table)
     if isinstance(screen, FlamegraphScreen) and screen.difference is None:
@@ -102,7 +99,7 @@ def _request(app: KvtopApp) -> SaveRequest:
         counts, shown = screen.counts(), screen.shown()
     else:
         scope, unit = app.scope, "samples"
-        counts = samples(app).counts
+        counts = samples(screen.viewer).counts
         shown = ViewOptions({"": trimmer.trim(counts, scope.all_frames)}, TreeOptions())
     start, end = scope.bounds(state.newest)
     window = scope.window
@@ -119,7 +116,7 @@ def _request(app: KvtopApp) -> SaveRequest:
     )
 
 
-def toggle_recording(app: KvtopApp) -> None:
+def toggle_recording(app: SessionApp) -> None:
     """Start a recording that includes the retained past, or stop the running one."""
     recorder = app.session.recorder
     if recorder is None:
@@ -131,7 +128,7 @@ def toggle_recording(app: KvtopApp) -> None:
     app.tick()
 
 
-def _start_recording(app: KvtopApp, recorder: Recorder) -> None:
+def _start_recording(app: SessionApp, recorder: Recorder) -> None:
     path = timestamped_path(app.session.config.output, ".kvtop").absolute()
     try:
         recorder.start(path, past_seconds=inf)
@@ -143,7 +140,7 @@ def _start_recording(app: KvtopApp, recorder: Recorder) -> None:
     app.notify(text, title="Recording", timeout=5, markup=False)
 
 
-async def _stop_recording(app: KvtopApp, recorder: Recorder) -> None:
+async def _stop_recording(app: SessionApp, recorder: Recorder) -> None:
     recorded = await recorder.stop()
     if recorded is not None and not recorder.problem:
         text = f"{recorded.path.name}, {recorded.size_text}\nOpen it with kvtop replay."

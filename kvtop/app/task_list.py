@@ -2,22 +2,18 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
+from kvtop.app.session_app import SessionApp
 from kvtop.collectors.runtimes.async_tasks import TaskListError
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets.dialogs import TextScreen
 
-if TYPE_CHECKING:
-    from kvtop.app.app import KvtopApp
 
-
-def show_tasks(app: KvtopApp) -> None:
+def show_tasks(app: SessionApp) -> None:
     """Open a dialog with the tasks of the selected target, or of all targets."""
     app.run_worker(_show_tasks(app), group="tasks", exclusive=True)
 
 
-async def _show_tasks(app: KvtopApp) -> None:
+async def _show_tasks(app: SessionApp) -> None:
     targets = app.state.targets
     selected = [targets[app.label]] if app.label in targets else list(targets.values())
     sections = []

@@ -20,7 +20,7 @@ from kvtop.doctor.environment import all_checks
 from kvtop.recording.codec import Decoder
 from kvtop.remote.connection import AgentCallFailed, AgentConnection, ConnectionFailed
 from kvtop.remote.messages import AgentMethod
-from kvtop.session.base import StartError
+from kvtop.session.errors import StartError
 from kvtop.util.formatting import plural
 from kvtop.util.sanitize import safe_text
 

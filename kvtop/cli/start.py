@@ -20,7 +20,8 @@ from typing import TYPE_CHECKING
 from kvtop.cli.shutdown import Shutdown, print_saved_paths, run_event_loop
 from kvtop.config.settings import Config
 from kvtop.session import load_external_store, make_session
-from kvtop.session.base import Session, StartError
+from kvtop.session.base import Session
+from kvtop.session.errors import StartError
 from kvtop.util.async_tasks import cancel, first_completed
 from kvtop.util.sanitize import safe_text
 

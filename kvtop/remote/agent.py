@@ -35,7 +35,7 @@ from kvtop.remote.messages import (
     Outbox,
 )
 from kvtop.remote.sending import SendingSession
-from kvtop.session.base import StartError
+from kvtop.session.errors import StartError
 from kvtop.session.local import AttachedSession
 from kvtop.session.recorder import cpu_model
 from kvtop.state.run_state import RunInfo

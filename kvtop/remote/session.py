@@ -18,7 +18,8 @@ from kvtop.remote.connection import AgentCallFailed, ConnectionFailed
 from kvtop.remote.host import Host
 from kvtop.remote.merging import Merger
 from kvtop.remote.messages import ErrorKind
-from kvtop.session.base import Session, StartError
+from kvtop.session.base import Session
+from kvtop.session.errors import StartError
 from kvtop.session.recorder import open_recorder
 from kvtop.state.run_state import RunInfo, RunState
 from kvtop.util.async_tasks import cancel

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 from kvtop.linux.output_files import OutputDirectory
 from kvtop.profile.ring import SampleFilter
 from kvtop.session import debug_log
+from kvtop.session.errors import FaultError
 
 if TYPE_CHECKING:
     from kvtop.analysis.function_tables import CpuFunctions, WaitFunction
@@ -30,14 +31,6 @@ if TYPE_CHECKING:
     from kvtop.state.run_state import RunState
     from kvtop.symbols.objects import CodeAddress
     from kvtop.workload.supervisor.protocol import Fault
-
-
-class StartError(Exception):
-    """The run could not start. The message gives the reason, and kvtop exits with 1."""
-
-
-class FaultError(Exception):
-    """A fault cannot be injected now. The message gives the reason."""
 
 
 class Collectors:

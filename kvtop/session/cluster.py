@@ -22,8 +22,8 @@ from kvtop.events import (
     Target,
 )
 from kvtop.linux.procfs import process_exists
-from kvtop.session.base import FaultError, StartError
 from kvtop.session.cluster_kinds import choose_kind
+from kvtop.session.errors import FaultError, StartError
 from kvtop.session.jobs import check_options
 from kvtop.session.local import LocalSession
 from kvtop.session.supervisor import Member, SupervisorProcess

@@ -26,7 +26,7 @@ from kvtop.profile.frames import Frame, FrameKind
 from kvtop.recording.history import EventHistory
 from kvtop.recording.meta import RecordingError, RecordingMeta
 from kvtop.recording.writer import RecordingWriter, starts_like_recording
-from kvtop.session.base import StartError
+from kvtop.session.errors import StartError
 from kvtop.state.run_state import RunState
 from kvtop.util import redact
 from kvtop.util.async_tasks import set_within

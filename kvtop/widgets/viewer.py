@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from kvtop.profile.scope import Scope
     from kvtop.session.base import Session
     from kvtop.state.run_state import RunState
-    from kvtop.widgets.flamegraph.comparisons import Baseline
+    from kvtop.widgets.flamegraph.baseline import Baseline
     from kvtop.widgets.keys import Key
     from kvtop.workload.supervisor.protocol import Fault
 
@@ -32,10 +32,10 @@ class Viewer(Protocol):
     scope: Scope
     """The time window that every screen shows."""
     label: str | None
-    """The one target whose samples are shown, None for all."""
+    """The label of the target whose samples are shown, or None for all targets."""
 
     def offers(self, action: str) -> bool:
-        """Return whether a key's action leads anywhere now."""
+        """Return whether a key's action is currently available."""
 
     def show_function(self, frame: Frame) -> None:
         """Open the source and the callers of a function."""
@@ -55,13 +55,13 @@ class RunViewer(Viewer, Protocol):
         """Inject a fault into the cluster, or tell the user why that is not possible."""
 
     def set_scope(self, scope: Scope) -> None:
-        """Show another time on every screen."""
+        """Show another time window on every screen."""
 
     def set_label(self, label: str | None) -> None:
-        """Show the samples of one target alone, or of all."""
+        """Limit all views to one target, or show all targets if ``label`` is None."""
 
     def open_screen(self, screen: Screen[None]) -> None:
-        """Put a screen over the others; there is only one of each kind."""
+        """Open a screen, or return to the one of its class that is already open."""
 
     def opened(self, kind: type[Opened]) -> Opened | None:
         """Return to the open screen of a class, or return None if there is none."""

@@ -19,7 +19,7 @@ from kvtop.events.trace import TraceView
 from kvtop.linux.permissions import may_sample_kernel
 from kvtop.linux.procfs import arguments, descendants
 from kvtop.remote.session import RemoteSession
-from kvtop.session.base import StartError
+from kvtop.session.errors import StartError
 from tests.collectors.helpers import SPIN, needs_perf, processes, until
 from tests.faults.helpers import started
 

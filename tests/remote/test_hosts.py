@@ -49,7 +49,7 @@ from kvtop.remote.connection import AgentConnection, ConnectionFailed
 from kvtop.remote.host import Host
 from kvtop.remote.merging import Merger
 from kvtop.remote.session import RemoteSession
-from kvtop.session.base import StartError
+from kvtop.session.errors import StartError
 from kvtop.state.run_state import RunInfo
 from kvtop.workload.external.monitor import ExternalStore
 from tests.collectors.helpers import until

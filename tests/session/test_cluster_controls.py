@@ -10,8 +10,8 @@ import pytest
 from kvtop.config.settings import DEFAULT_RATE, DEFAULT_RATE_ON_ONE_CPU
 from kvtop.events import NodeState
 from kvtop.session import make_session
-from kvtop.session.base import FaultError
 from kvtop.session.cluster import LOAD_STEPS, UNLIMITED, ClusterSession, next_load
+from kvtop.session.errors import FaultError
 from kvtop.session.supervisor import Member, SupervisorProcess
 from kvtop.workload.supervisor.protocol import (
     Fault,

@@ -30,9 +30,9 @@ from kvtop.events import (
 from kvtop.linux.procfs import process_exists
 from kvtop.profile.ring import SampleFilter
 from kvtop.session import make_session
-from kvtop.session.base import FaultError
 from kvtop.session.cluster import ClusterSession
 from kvtop.session.collectors import LocalCollectors
+from kvtop.session.errors import FaultError
 from kvtop.session.local import AttachedSession
 from kvtop.session.supervisor import SupervisorProcess
 from kvtop.workload.supervisor.protocol import Kill, Pause, Restart, Resume

@@ -26,8 +26,8 @@ from kvtop.profile.stacks import merge_counts
 from kvtop.profile.tree import ROOT, Groups
 from kvtop.util.formatting import plural
 from kvtop.util.sanitize import safe_text
+from kvtop.widgets.flamegraph.baseline import Baseline
 from kvtop.widgets.flamegraph.comparisons import (
-    Baseline,
     Comparison,
     Difference,
     available_comparisons,

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from itertools import combinations
 
@@ -12,33 +11,15 @@ from kvtop.events import Role
 from kvtop.profile.diff import Normalise, Side
 from kvtop.profile.ring import GroupKey, SampleFilter, SampleRing
 from kvtop.profile.scope import Scope
-from kvtop.profile.stacks import PinnedStacks
 from kvtop.profile.tree import TreeOptions
 from kvtop.state.run_state import RunState
-from kvtop.util.formatting import clock
 from kvtop.util.sanitize import safe_text
+from kvtop.widgets.flamegraph.baseline import sampled_seconds
 from kvtop.widgets.time_labels import time_text
 from kvtop.widgets.viewer import RunViewer
 
 _MAX_COMPARED_TARGETS = 8
 """Eight targets make 28 pairs, and one key steps through all of them."""
-
-
-class Baseline:
-    """Stack counts that are kept for later comparisons, until `release` is called."""
-
-    def __init__(
-        self, state: RunState, counts: Mapping[int, int], scope: Scope, label: str | None
-    ) -> None:
-        self.side = Side(counts, _sampled_seconds(state.ring, scope, state.newest))
-        end = scope.bounds(state.newest)[1] or state.newest
-        target = "" if label is None else f" of {safe_text(label)}"
-        self.description = clock(state.wall_time(end)) + target
-        self._held = PinnedStacks(state.table, counts)
-
-    def release(self) -> None:
-        """Allow the baseline's stacks to be freed."""
-        self._held.release()
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,7 +48,7 @@ def available_comparisons(
     with_baseline, by_time, by_role = [], [], []
     if has_baseline:
         with_baseline = [Comparison(Selector(baseline=True), current)]
-    if _sampled_seconds(ring, scope, ring.last_time) < _retained_seconds(ring, ring.last_time):
+    if sampled_seconds(ring, scope, ring.last_time) < _retained_seconds(ring, ring.last_time):
         by_time = [Comparison(replace(current, outside_window=True), current)]
     if {Role.LEADER, Role.FOLLOWER} <= {origin.role for origin in ring.origins}:
         by_role = [Comparison(Selector(role=Role.FOLLOWER), Selector(role=Role.LEADER))]
@@ -122,7 +103,7 @@ def _select(viewer: RunViewer, selector: Selector) -> NamedSide:
     if selector.baseline and viewer.baseline is not None:
         return NamedSide(viewer.baseline.side, f"baseline {viewer.baseline.description}")
     window = scope.filter(state.newest, selector.label)
-    seconds = _sampled_seconds(state.ring, scope, state.newest)
+    seconds = sampled_seconds(state.ring, scope, state.newest)
     if selector.outside_window:
         return _outside_window(state, window, seconds, scope.range is not None)
     if selector.role is Role.FOLLOWER:
@@ -142,15 +123,6 @@ def _counts(state: RunState, window: SampleFilter) -> dict[int, int]:
 
 def _retained_seconds(ring: SampleRing, until: float | None) -> float:
     return 0.0 if ring.first_time is None or until is None else until - ring.first_time
-
-
-def _sampled_seconds(ring: SampleRing, scope: Scope, until: float | None) -> float:
-    """Return how many seconds of a scope lie between the ring's oldest and newest sample."""
-    start, end = scope.bounds(until)
-    first, last = ring.first_time, ring.last_time
-    if start is None or end is None or first is None or last is None:
-        return 0.0
-    return max(0.0, min(end, last) - max(start, first))
 
 
 def _followers(state: RunState, window: SampleFilter, seconds: float) -> NamedSide:

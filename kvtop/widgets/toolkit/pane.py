@@ -1,8 +1,8 @@
 """The base of every pane: a bordered widget that draws itself line by line.
 
-A subclass makes its lines in ``draw``. They are kept until ``redraw`` has them made again, and only
-those that differ then reach the terminal. A `Pane` calls ``redraw`` by itself when its part of the
-store has changed.
+A subclass builds its lines in ``draw``. They are cached until ``redraw`` is called, and only the
+lines that changed are then sent to the terminal. A `Pane` redraws itself when the part of the run
+state that it shows has changed.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
 """The colours of all panes: a style for each meaning, such as "dim", "bad" or "cursor".
 
-Each is a CSS component class (``pane--dim``), so that themes decide. Textual computes those of a
-widget all at once, a third of the CPU time of opening a screen. Here a style is computed when it is
-first drawn with, and kept until the theme, the focus or the background changes.
+Each style is a CSS component class (``pane--dim``), so the theme decides its colour. Textual
+computes all of a widget's component styles in advance, which is a third of the CPU time of opening
+a screen. Here a style is computed on first use, and cached until the theme, the focus or the
+background changes.
 """
 
 from __future__ import annotations
@@ -154,34 +155,34 @@ class StyledWidget(ScrollView):
 
     def __init__(self, *, id: str | None = None, classes: str | None = None) -> None:
         super().__init__(id=id, classes=classes)
-        self._known_styles: dict[str, Style] = {}
+        self._style_cache: dict[str, Style] = {}
         self._plain: Style | None = None
-        self._styled_for: object = None
-        """Theme, classes and background when the styles were last forgotten."""
+        self._cache_key: object = None
+        """The theme, classes and background for which the cached styles are valid."""
 
     def style(self, name: str) -> Style:
         """Return a style by its name, or several combined (``"good bold"``); '' is no style."""
-        style = self._known_styles.get(name)
+        style = self._style_cache.get(name)
         if style is None:
             parts = (self._style_of_component(f"pane--{part}") for part in name.split())
-            style = self._known_styles[name] = sum(parts, Style.null())
+            style = self._style_cache[name] = sum(parts, Style.null())
         return style
 
     @property
     def plain(self) -> Style:
-        """The pane's own style, kept because Textual looks through all ancestors each time."""
+        """The pane's own style, cached because Textual walks all ancestors to compute it."""
         if self._plain is None:
             self._plain = self.rich_style
         return self._plain
 
     def _style_of_component(self, component: str) -> Style:
-        style = self._known_styles.get(component)
+        style = self._style_cache.get(component)
         if style is None:
-            style = self._known_styles[component] = self._compute_style(component)
+            style = self._style_cache[component] = self._compute_style(component)
         return style
 
     def _compute_style(self, component: str) -> Style:
-        """Mix translucent colours with what they stand on: Textual's partial styles do not."""
+        """Blend translucent colours with their background; Textual's partial styles do not."""
         style = self.get_component_rich_style(component, partial=True)
         styles = self.get_component_styles(component)
         if not styles.has_rule("color"):
@@ -203,32 +204,32 @@ class StyledWidget(ScrollView):
         return style + Style(color=shown.rich_color)
 
     def restyle(self) -> None:
-        """Forget all styles and draw anew."""
-        self._known_styles.clear()
+        """Discard the cached styles and redraw."""
+        self._style_cache.clear()
         self._plain = None
         self._component_styles.clear()
         self.refresh()
 
-    # What Textual calls
+    # Overrides of Textual's methods
 
     @override
     def notify_style_update(self) -> None:
-        """Restyle only on a change: Textual calls this whenever a screen comes back."""
+        """Restyle only on a change: Textual calls this whenever a screen is resumed."""
         super().notify_style_update()
-        styled_for = self.app.theme, self.pseudo_classes, self.classes, self.background_colors
-        if styled_for != self._styled_for:
-            self._styled_for = styled_for
+        cache_key = self.app.theme, self.pseudo_classes, self.classes, self.background_colors
+        if cache_key != self._cache_key:
+            self._cache_key = cache_key
             self.restyle()
 
     @classmethod
     @override
     def _get_component_classes(cls) -> frozenset[str]:  # type: ignore[override]
-        """Have Textual compute no style in advance."""
+        """Keep Textual from computing any style in advance."""
         return frozenset()
 
     @override
     def get_component_styles(self, *names: str) -> RenderStyles:
-        """Compute the CSS of a component when it is first asked for."""
+        """Compute the CSS of a component on first use."""
         declared = super()._get_component_classes()
         for name in declared.intersection(names).difference(self._component_styles):
             node = DOMNode(classes=name)
@@ -239,7 +240,7 @@ class StyledWidget(ScrollView):
 
     @override
     def get_line_filters(self) -> Sequence[LineFilter]:
-        """Drop the filter that looks for numbered colours in every line at every refresh."""
+        """Drop the filter that scans every line for ANSI colours on every refresh."""
         filters = super().get_line_filters()
         return [
             line_filter for line_filter in filters if not isinstance(line_filter, ANSIToTruecolor)

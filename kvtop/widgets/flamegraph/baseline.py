@@ -1,0 +1,39 @@
+"""A profile that the user keeps in order to compare later ones with it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from kvtop.profile.diff import Side
+from kvtop.profile.ring import SampleRing
+from kvtop.profile.scope import Scope
+from kvtop.profile.stacks import PinnedStacks
+from kvtop.state.run_state import RunState
+from kvtop.util.formatting import clock
+from kvtop.util.sanitize import safe_text
+
+
+class Baseline:
+    """Stack counts that are kept for later comparisons, until `release` is called."""
+
+    def __init__(
+        self, state: RunState, counts: Mapping[int, int], scope: Scope, label: str | None
+    ) -> None:
+        self.side = Side(counts, sampled_seconds(state.ring, scope, state.newest))
+        end = scope.bounds(state.newest)[1] or state.newest
+        target = "" if label is None else f" of {safe_text(label)}"
+        self.description = clock(state.wall_time(end)) + target
+        self._held = PinnedStacks(state.table, counts)
+
+    def release(self) -> None:
+        """Allow the baseline's stacks to be freed."""
+        self._held.release()
+
+
+def sampled_seconds(ring: SampleRing, scope: Scope, until: float | None) -> float:
+    """Return how many seconds of a scope lie between the ring's oldest and newest sample."""
+    start, end = scope.bounds(until)
+    first, last = ring.first_time, ring.last_time
+    if start is None or end is None or first is None or last is None:
+        return 0.0
+    return max(0.0, min(end, last) - max(start, first))
