@@ -20,7 +20,7 @@ class Footprint:
 
     @classmethod
     def of(cls, pid: int) -> Footprint:
-        """The tree under ``pid``, itself included."""
+        """Return the footprint of a process and all its descendants."""
         root = psutil.Process(pid)
         processes = (root, *root.children(recursive=True))
         directories = set()
@@ -34,32 +34,33 @@ class Footprint:
         return cls(processes, frozenset(directories))
 
     def alive(self) -> list[str]:
-        """Processes of the run that still run (a zombie has ended)."""
-        found = []
+        """Return the processes that are still running. Zombies do not count."""
+        remaining = []
         for process in self.processes:
             try:
                 if process.is_running() and process.status() != psutil.STATUS_ZOMBIE:
-                    found.append(f"{process.pid} {' '.join(process.cmdline())[:120]}")
+                    remaining.append(f"{process.pid} {' '.join(process.cmdline())[:120]}")
             except psutil.NoSuchProcess:
                 continue
-        return found
+        return remaining
 
     def files(self) -> list[str]:
-        """The run's data directories, and temporary files with one of its PIDs in the name."""
-        began = {str(process.pid): process.create_time() for process in self.processes}
-        found = [str(path) for path in self.directories if path.exists()]
+        """Return the remaining data directories, and temporary files named after a PID."""
+        start_times = {str(process.pid): process.create_time() for process in self.processes}
+        remaining = [str(path) for path in self.directories if path.exists()]
         for path in Path(tempfile.gettempdir()).iterdir():
             if not path.name.startswith(("jit-", "jitted-", "perf-", "kvtop-")):
                 continue
-            since = [began[p] for p in path.name.replace(".", "-").split("-") if p in began]
+            name_parts = path.name.replace(".", "-").split("-")
+            owner_starts = [start_times[part] for part in name_parts if part in start_times]
             with suppress(FileNotFoundError):
-                # An older file is of another process that had this number.
-                if since and path.stat().st_mtime >= min(since) - 1:
-                    found.append(str(path))
-        return found
+                # An older file belongs to an earlier process with the same PID.
+                if owner_starts and path.stat().st_mtime >= min(owner_starts) - 1:
+                    remaining.append(str(path))
+        return remaining
 
     def assert_gone(self, seconds: float = 30) -> None:
-        """Fail unless processes and files go away within ``seconds``."""
+        """Fail unless processes and files disappear within ``seconds``."""
         deadline = time.monotonic() + seconds
         while (left := self.alive() + self.files()) and time.monotonic() < deadline:
             time.sleep(0.1)

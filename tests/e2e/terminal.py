@@ -12,7 +12,7 @@ from pathlib import Path
 
 
 class Terminal:
-    """One tmux session of a given size; ends its server, and so its program, on exit."""
+    """Runs a command in a tmux session of a given size. Leaving the ``with`` block ends both."""
 
     def __init__(self, command: Sequence[str], columns: int, rows: int, cwd: Path) -> None:
         self._socket = f"kvtop-test-{os.getpid()}-{time.monotonic_ns()}"
@@ -35,12 +35,12 @@ class Terminal:
         self.close()
 
     def _tmux(self, *args: str) -> str:
-        done = subprocess.run(
+        result = subprocess.run(
             ["tmux", "-L", self._socket, *args], capture_output=True, text=True, timeout=20
         )
-        if done.returncode:
-            raise RuntimeError(f"tmux {args[0]}: {done.stderr.strip()}")
-        return done.stdout
+        if result.returncode:
+            raise RuntimeError(f"tmux {args[0]}: {result.stderr.strip()}")
+        return result.stdout
 
     @property
     def shell_pid(self) -> int:
@@ -58,7 +58,7 @@ class Terminal:
         return self._tmux("display-message", "-p", "-t", "t", "#{mouse_any_flag}").strip() == "1"
 
     def close(self) -> None:
-        """End the terminal as a closed window does (the program gets SIGHUP)."""
+        """Close the terminal like a window, which sends SIGHUP to the program."""
         subprocess.run(["tmux", "-L", self._socket, "kill-server"], capture_output=True)
 
     def keys(self, *names: str) -> None:
@@ -66,14 +66,14 @@ class Terminal:
         self._tmux("send-keys", "-t", "t", *names)
 
     def mouse(self, column: int, row: int, button: int = 0) -> None:
-        """Press and release a button (0 left; 35 only moves) at a cell, 0 being the first.
+        """Press and release a button (0 left; 35 only moves) at a zero-based cell.
 
         The bytes are those of a terminal's SGR mouse mode (xterm's ctlseqs, "SGR (1006)").
         """
         ends = ("M", "m") if button < 32 else ("M",)
         for end in ends:
             sequence = f"\x1b[<{button};{column + 1};{row + 1}{end}"
-            self._tmux("send-keys", "-t", "t", "-H", *(f"{ord(c):x}" for c in sequence))
+            self._tmux("send-keys", "-t", "t", "-H", *(f"{ord(char):x}" for char in sequence))
 
     def text(self, with_styles: bool = False) -> str:
         """Return what the screen shows now, optionally with the escape codes of its styles."""
@@ -93,7 +93,7 @@ class Terminal:
             time.sleep(0.1)
 
     def wait_exit(self, seconds: float = 60) -> int:
-        """The program's exit code, once it has ended."""
+        """Wait for the program to exit, and return its exit code."""
         deadline = time.monotonic() + seconds
         while not (self.exit_file.exists() and self.exit_file.read_text().strip()):
             if time.monotonic() > deadline:

@@ -1,4 +1,4 @@
-"""``--attach``: C++ and Python targets, one that exits meanwhile, and ones that cannot be had."""
+"""``--attach``: targets that exit, that are idle, or that belong to another user."""
 
 from __future__ import annotations
 
@@ -45,12 +45,14 @@ def cpp_program(tmp_path_factory: pytest.TempPathFactory) -> Path:
     source = directory / "store.cpp"
     source.write_text(CPP)
     program = directory / "store"
-    # perf names ``serve`` alone: the other one is inlined there.
+    # With -O2, hash_keys is inlined into serve, so only the debug info has its name.
     subprocess.run([compiler, "-O2", "-g", "-o", program, source], check=True)
     return program
 
 
-def test_a_target_that_exits_is_said_and_its_past_stays(cpp_program: Path, tmp_path: Path) -> None:
+def test_the_profile_stays_on_screen_after_the_target_exits(
+    cpp_program: Path, tmp_path: Path
+) -> None:
     process = subprocess.Popen([cpp_program, "120"])
     with Terminal([*KVTOP, "--attach", str(process.pid)], 120, 40, tmp_path) as terminal:
         terminal.wait_for("hash_keys")
@@ -64,7 +66,7 @@ def test_a_target_that_exits_is_said_and_its_past_stays(cpp_program: Path, tmp_p
         Footprint(tuple(children)).assert_gone()
 
 
-def test_a_program_without_work_has_no_shares_of_nothing(tmp_path: Path) -> None:
+def test_an_idle_program_shows_no_percentages(tmp_path: Path) -> None:
     code = "import socket; socket.create_server(('127.0.0.1', 0)).accept()"
     with (
         processes([sys.executable, "-c", code]) as (program,),
@@ -77,20 +79,20 @@ def test_a_program_without_work_has_no_shares_of_nothing(tmp_path: Path) -> None
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")
 @pytest.mark.parametrize(
-    ("user", "why"), [(0, "belongs to user root"), (65534, "changed its user")]
+    ("user", "reason"), [(0, "belongs to user root"), (65534, "changed its user")]
 )
-def test_another_users_process_is_refused_with_a_sentence(user: int, why: str) -> None:
+def test_another_users_process_is_refused_in_one_line(user: int, reason: str) -> None:
     code = f"import os, time; os.setuid({user}); print(flush=True); time.sleep(30)"
     with processes([sys.executable, "-c", code]) as (victim,):
         assert read_line(victim)
-        # The interpreter may lie in a home that others cannot read, so only the identity changes.
+        # Python may be installed where others cannot read it, so import first, then drop root.
         code = (
             "import os, shutil, sys, kvtop.config.layer_rules, kvtop.cli.start;"
             "import kvtop.session.local;"
             "from kvtop.cli.main import main;"
             "os.setgid(65534); os.setuid(65534); sys.exit(main(sys.argv[1:]))"
         )
-        done = subprocess.run(
+        result = subprocess.run(
             [sys.executable, "-c", code, "--batch", "--attach", str(victim.pid)],
             capture_output=True,
             text=True,
@@ -98,7 +100,7 @@ def test_another_users_process_is_refused_with_a_sentence(user: int, why: str) -
             env=os.environ | {"HOME": "/nonexistent"},
             cwd=Path(__file__).parent.parent.parent,
         )
-    assert done.returncode == 2, done.stderr
-    assert why in done.stderr
-    assert "sudo" in done.stderr
-    assert done.stderr.count("\n") == 1
+    assert result.returncode == 2, result.stderr
+    assert reason in result.stderr
+    assert "sudo" in result.stderr
+    assert result.stderr.count("\n") == 1

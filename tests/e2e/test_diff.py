@@ -1,4 +1,4 @@
-"""Real profiles of a program with planted work: the slower function is found, noise is not."""
+"""``kvtop diff`` on real profiles reports a planted regression, and ignores noise."""
 
 from __future__ import annotations
 
@@ -13,33 +13,36 @@ from kvtop.linux.permissions import call_graph_options
 from tests.collectors.helpers import compiled, kvtop
 
 pytestmark = pytest.mark.e2e
-ROUNDS = 15_000  # over a thousand samples on a fast machine too, or chance would decide
+ROUNDS = 15_000
+"""Enough for over 1,000 samples even on a fast machine, so that chance does not decide."""
 
 
 @pytest.fixture(scope="module")
 def profiles(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
-    """perf.data of the same work twice, and of two thirds more in encode."""
+    """Record the program twice unchanged, and once with 66% more work in ``encode``."""
     directory = tmp_path_factory.mktemp("planted")
     program = compiled(directory, "planted.c")
-    result = {}
-    for name, percent in (("one", 0), ("two", 0), ("slow", 66)):
-        result[name] = directory / f"{name}.data"
-        perf = ["perf", "record", "-qB", "-e", "cpu-clock:u", "-F", "999", "-o", result[name]]
+    paths = {}
+    for name, percent in (("baseline", 0), ("repeat", 0), ("regressed", 66)):
+        paths[name] = directory / f"{name}.data"
+        perf = ["perf", "record", "-qB", "-e", "cpu-clock:u", "-F", "999", "-o", paths[name]]
         perf += call_graph_options("fp")
         subprocess.run([*perf, program, str(ROUNDS), str(percent)], check=True, timeout=60)
-    return result
+    return paths
 
 
 def diff(*argv: str | Path) -> tuple[int, dict[str, Any]]:
+    """Run ``kvtop diff``, and return its exit code and its JSON output."""
     done = kvtop("diff", *argv, "--format", "json")
     assert done.stdout, done.stderr
     return done.returncode, json.loads(done.stdout)
 
 
-def test_planted_work_is_named(profiles: dict[str, Path]) -> None:
-    code, result = diff(profiles["one"], profiles["slow"], "--fail-on", "self:encode>2pp")
+def test_a_regression_fails_the_gate_and_its_function_is_named(profiles: dict[str, Path]) -> None:
+    code, result = diff(profiles["baseline"], profiles["regressed"], "--fail-on", "self:encode>2pp")
+
     assert code == 1
-    # 49.8 of 119.8 instead of 30 of 100.
+    # encode does 30 of 100 units of work in the baseline, and 49.8 of 119.8 afterwards.
     assert result["conditions"][0]["change"] == pytest.approx(49.8 / 119.8 - 0.3, abs=0.05)
     assert result["headline"].startswith("encode uses ")
     grown = [
@@ -51,7 +54,9 @@ def test_planted_work_is_named(profiles: dict[str, Path]) -> None:
     assert grown == ["encode"]
 
 
-def test_the_same_work_holds(profiles: dict[str, Path]) -> None:
-    argv = [part for f in ("apply", "encode", "insert") for part in ("--fail-on", f"self:{f}>6pp")]
-    code, _ = diff(profiles["one"], profiles["two"], *argv)
+def test_an_unchanged_program_passes_the_gate(profiles: dict[str, Path]) -> None:
+    conditions = [f"--fail-on=self:{name}>6pp" for name in ("apply", "encode", "insert")]
+
+    code, _ = diff(profiles["baseline"], profiles["repeat"], *conditions)
+
     assert code == 0

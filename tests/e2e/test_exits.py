@@ -1,4 +1,4 @@
-"""Whatever way kvtop ends, no process, socket or temporary file of it is left."""
+"""However kvtop exits, it leaves no process, socket or temporary file behind."""
 
 from __future__ import annotations
 
@@ -22,6 +22,7 @@ pytestmark = pytest.mark.e2e
 
 @pytest.fixture
 def terminal(tmp_path: Path) -> Iterator[Terminal]:
+    """Provide a terminal in which kvtop shows a cluster that has elected a leader."""
     with Terminal([*KVTOP, "--clients", "2", "--rate", "500"], 120, 40, tmp_path) as terminal:
         terminal.wait_for(r"node. +leader")
         yield terminal
@@ -32,35 +33,39 @@ def kvtop_pid(terminal: Terminal) -> int:
     return next(child.pid for child in children if "kvtop" in command_line(child))
 
 
-def complete(pid: int) -> Footprint:
-    """All that a run consists of, once all of it is there."""
+def wait_until_started(pid: int) -> Footprint:
+    """Wait until all three nodes and perf are running, and return the run's footprint."""
     deadline = time.monotonic() + 30
     while True:
         footprint = Footprint.of(pid)
-        names = [name for p in footprint.processes if (name := command_line(p))]
-        nodes = sum("kvtop.workload.node.main" in name for name in names)
-        if nodes == 3 and any(name.startswith("perf record") for name in names):
+        commands = [command_line(process) for process in footprint.processes]
+        nodes = sum("kvtop.workload.node.main" in command for command in commands)
+        if nodes == 3 and any(command.startswith("perf record") for command in commands):
             return footprint
-        assert time.monotonic() < deadline, names
+        assert time.monotonic() < deadline, commands
         time.sleep(0.1)
 
 
 def command_line(process: psutil.Process) -> str:
-    """Empty for one that has ended."""
+    """Return a process's command line, or '' if it has exited."""
     return " ".join(arguments(process.pid))
 
 
-def listening(footprint: Footprint) -> list[int]:
+def listening_ports(footprint: Footprint) -> list[int]:
     ports = []
     for process in footprint.processes:
         try:
-            ports += [c.laddr.port for c in process.net_connections() if c.status == "LISTEN"]
+            ports += [
+                socket.laddr.port
+                for socket in process.net_connections()
+                if socket.status == "LISTEN"
+            ]
         except psutil.Error:
             continue
     return ports
 
 
-WAYS: dict[str, tuple[Callable[[Terminal, int], None], int | None]] = {
+WAYS_TO_EXIT: dict[str, tuple[Callable[[Terminal, int], None], int | None]] = {
     "q": (lambda terminal, pid: terminal.keys("q"), 0),
     "ctrl-c": (lambda terminal, pid: terminal.keys("C-c"), 0),
     "SIGINT": (lambda terminal, pid: os.kill(pid, signal.SIGINT), 128 + signal.SIGINT),
@@ -69,26 +74,29 @@ WAYS: dict[str, tuple[Callable[[Terminal, int], None], int | None]] = {
     "SIGKILL": (lambda terminal, pid: os.kill(pid, signal.SIGKILL), 128 + signal.SIGKILL),
     "closed terminal": (lambda terminal, pid: terminal.close(), None),
 }
+"""The action that ends kvtop, and the expected exit code if it can be observed."""
 
 
-@pytest.mark.parametrize("way", WAYS)
-def test_nothing_is_left(terminal: Terminal, way: str) -> None:
+@pytest.mark.parametrize("way", WAYS_TO_EXIT)
+def test_exiting_leaves_nothing_behind(terminal: Terminal, way: str) -> None:
     pid = kvtop_pid(terminal)
-    footprint = complete(pid)
-    ports = listening(footprint)
+    footprint = wait_until_started(pid)
+    ports = listening_ports(footprint)
     assert len(ports) >= 3
 
-    end, code = WAYS[way]
-    end(terminal, pid)
+    stop, exit_code = WAYS_TO_EXIT[way]
+    stop(terminal, pid)
 
-    if code is not None:
-        assert terminal.wait_exit() == code
+    if exit_code is not None:
+        assert terminal.wait_exit() == exit_code
     footprint.assert_gone()
-    open_ports = {c.laddr.port for c in psutil.net_connections() if c.status == "LISTEN"}
+    open_ports = {
+        socket.laddr.port for socket in psutil.net_connections() if socket.status == "LISTEN"
+    }
     assert not open_ports & set(ports)
 
 
-def test_leaving_while_the_cluster_starts(tmp_path: Path) -> None:
+def test_quitting_while_the_cluster_starts_leaves_nothing_behind(tmp_path: Path) -> None:
     with Terminal([*KVTOP, "--clients", "1"], 120, 40, tmp_path) as terminal:
         terminal.wait_for("q quit")
         footprint = Footprint.of(kvtop_pid(terminal))
@@ -97,42 +105,49 @@ def test_leaving_while_the_cluster_starts(tmp_path: Path) -> None:
         footprint.assert_gone()
 
 
-def test_a_cluster_that_cannot_start_ends_the_screen(tmp_path: Path) -> None:
+def test_kvtop_exits_with_the_reason_if_the_cluster_cannot_start(tmp_path: Path) -> None:
     (tmp_path / "data" / "cluster-id").mkdir(parents=True)
     with Terminal([*KVTOP, "--dir", "data"], 120, 40, tmp_path) as terminal:
         assert terminal.wait_exit() == 1
         terminal.wait_for("the cluster did not start: .*Is a directory")
 
 
-def test_a_data_directory_that_cannot_be_created_is_bad_usage(tmp_path: Path) -> None:
+def test_a_data_directory_that_cannot_be_created_is_a_usage_error(tmp_path: Path) -> None:
     with Terminal([*KVTOP, "--dir", "/proc/nowhere"], 120, 40, tmp_path) as terminal:
         assert terminal.wait_exit() == 2
         terminal.wait_for("--dir /proc/nowhere: ")
 
 
-def test_a_crash_of_the_screen_leaves_nothing(tmp_path: Path) -> None:
-    """The tick is made to raise: kvtop reports it and ends its children all the same."""
+CRASH_ON_FIFTH_REFRESH = """
+import sys
+from kvtop.app.app import KvtopApp
+from kvtop.cli.main import main
+
+ticks = 0
+
+def tick(self):
+    global ticks
+    ticks += 1
+    if ticks > 4:
+        raise RuntimeError("planted")
+
+KvtopApp.tick = tick
+sys.exit(main(["--clients", "1", "--rate", "100"]))
+"""
+
+
+def test_a_crash_of_the_user_interface_leaves_nothing_behind(tmp_path: Path) -> None:
     script = tmp_path / "crash.py"
-    script.write_text(
-        "import sys\n"
-        "from kvtop.app import app; from kvtop.cli import main as cli\n"
-        "ticks = 0\n"
-        "def tick(self):\n"
-        "    global ticks\n"
-        "    ticks += 1\n"
-        "    if ticks > 4:\n"
-        "        raise RuntimeError('planted')\n"
-        "app.KvtopApp.tick = tick\n"
-        "sys.exit(cli.main(['--clients', '1', '--rate', '100']))\n"
-    )
+    script.write_text(CRASH_ON_FIFTH_REFRESH)
     with Terminal([sys.executable, str(script)], 120, 40, tmp_path) as terminal:
         deadline = time.monotonic() + 60
         footprint = Footprint.of(terminal.shell_pid)
         while not terminal.exit_file.exists() and time.monotonic() < deadline:
-            seen = Footprint.of(terminal.shell_pid)
-            if len(seen.processes) > len(footprint.processes):
-                footprint = seen
+            current = Footprint.of(terminal.shell_pid)
+            if len(current.processes) > len(footprint.processes):
+                footprint = current
             time.sleep(0.02)
         assert terminal.wait_exit() == 1
         assert len(footprint.processes) > 4
-        Footprint(footprint.processes[1:], footprint.directories).assert_gone()
+        without_shell = footprint.processes[1:]
+        Footprint(without_shell, footprint.directories).assert_gone()

@@ -1,4 +1,4 @@
-"""The program's own functions come first, with their lines, as its user sees them."""
+"""The diagnosis names the application's own functions and lines, not library code."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ export()
 """
 
 
-def test_the_function_that_copies_strings_stands_above_memmove(tmp_path: Path) -> None:
+def test_time_in_memmove_is_attributed_to_the_python_caller(tmp_path: Path) -> None:
     script = tmp_path / "reports.py"
     script.write_text(REPORTS)
     command = [sys.executable, "-m", "kvtop", "--", sys.executable, str(script)]
@@ -75,28 +75,30 @@ asyncio.run(main())
 """
 
 
-def buy(port: int, ended: threading.Event) -> None:
-    """Send requests, each as soon as the last is answered."""
-    while not ended.is_set():
+def buy(port: int, stop: threading.Event) -> None:
+    """Send requests back to back until ``stop`` is set."""
+    while not stop.is_set():
         with suppress(OSError), socket.create_connection(("127.0.0.1", port), 5) as shop:
-            while not ended.is_set():
+            while not stop.is_set():
                 shop.sendall(b"book\n")
                 if not shop.recv(100):
                     break
 
 
-def test_who_blocks_the_event_loop_is_named_and_proven(tmp_path: Path) -> None:
+def test_the_function_that_blocks_the_event_loop_is_named_and_enter_opens_it(
+    tmp_path: Path,
+) -> None:
     script = tmp_path / "shop.py"
     script.write_text(SHOP)
     (port,) = free_ports(1)
-    ended = threading.Event()
+    stop = threading.Event()
     command = [sys.executable, "-m", "kvtop", "--", sys.executable, str(script), str(port)]
     with ExitStack() as stack:
         terminal = stack.enter_context(Terminal(command, 100, 30, tmp_path))
         clients = stack.enter_context(ThreadPoolExecutor(3))
-        stack.callback(ended.set)
+        stack.callback(stop.set)
         for _ in range(3):
-            clients.submit(buy, port, ended)
+            clients.submit(buy, port, stop)
         terminal.wait_for(r"event loop is blocked[\s\S]*charge_card \(shop\.py:6\) sleeps")
         terminal.keys("Enter")
         terminal.wait_for(r"serve[\s\S]*def charge_card")
@@ -119,12 +121,12 @@ for (let order = 1; ; order++) priceOf(order);
 
 
 @pytest.mark.skipif(shutil.which("node") is None, reason="needs Node.js")
-def test_functions_of_node_have_names_and_lines(tmp_path: Path) -> None:
+def test_nodejs_functions_have_names_and_lines(tmp_path: Path) -> None:
     script = tmp_path / "basket.mjs"
     script.write_text(BASKET)
-    done = kvtop("run", "--duration", "6", "--json", "--", "node", script, cwd=tmp_path)
-    told = json.loads(done.stdout)
-    finding = next(one for one in told["findings"] if one["kind"] == "cpu")
+    result = kvtop("run", "--duration", "6", "--json", "--", "node", script, cwd=tmp_path)
+    report = json.loads(result.stdout)
+    finding = next(finding for finding in report["findings"] if finding["kind"] == "cpu")
     assert finding["text"].startswith("priceOf (basket.mjs:1) uses ")
-    assert not list(Path("/tmp").glob(f"perf-{told['usage'][0]['pid']}.map"))
+    assert not list(Path("/tmp").glob(f"perf-{report['usage'][0]['pid']}.map"))
     assert list(tmp_path.iterdir()) == [script]

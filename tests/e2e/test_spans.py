@@ -1,15 +1,14 @@
-"""A service that sends OpenTelemetry spans: kvtop names the span in which requests are slow."""
+"""``--otlp``: kvtop receives a service's OpenTelemetry spans and names the slow one."""
 
 from __future__ import annotations
 
 import sys
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from kvtop.workload.supervisor.plan import free_ports
-from tests.e2e.test_profile_truth import reports_until
+from tests.e2e.reports import Report, reports_until
 
 SERVICE = """
 import time
@@ -26,15 +25,18 @@ while True:
 """
 
 
+def names_the_render_span(reports: list[Report]) -> bool:
+    return any('"render": ' in finding["text"] for finding in reports[-1]["findings"])
+
+
 @pytest.mark.e2e
-def test_names_the_span_of_slow_requests(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_finding_names_the_span_that_makes_requests_slow(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     service = tmp_path / "service.py"
     service.write_text(SERVICE)
     (port,) = free_ports(1)
     monkeypatch.setenv("OTEL_EXPORTER_OTLP_ENDPOINT", f"http://127.0.0.1:{port}")
     options = ["--otlp", str(port), "--python-frames", "off"]
-    reports_until(is_explained, *options, "--", sys.executable, str(service))
 
-
-def is_explained(reports: list[dict[str, Any]]) -> bool:
-    return any('"render": ' in finding["text"] for finding in reports[-1]["findings"])
+    reports_until(names_the_render_span, *options, "--", sys.executable, str(service))

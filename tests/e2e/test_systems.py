@@ -1,4 +1,4 @@
-"""Whole stacks and Python's functions, whatever Python and perf there are: see ``make distros``."""
+"""Stacks are complete and have Python frames with any Python and perf (``make distros``)."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from kvtop.doctor.environment import has_perf_jit
 from kvtop.events import RuntimeSampleBatch, SampleBatch, StackSample
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.recording.reader import Recording
-from tests.collectors.helpers import compiled, kvtop
+from tests.collectors.helpers import compiled, kvtop, needs_perf_jit, of_kind
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
@@ -25,75 +25,98 @@ def hash_keys(n):
 def serve():
     while True:
         hash_keys(20000)
-        # The names of functions are in a buffer of the interpreter until then.
+        # The interpreter buffers its jitdump file, which has the functions' names.
         ctypes.CDLL(None).fflush(None)
 serve()
 """
 
 
 class Profile:
-    """What a run of kvtop recorded in the first ten seconds with samples."""
+    """Runs kvtop, and holds the first ten seconds of samples from its recording."""
 
     def __init__(self, directory: Path, *argv: str) -> None:
         file = directory / "run.kvtop"
-        done = kvtop("--once", "--json", "--duration", "12", "--record", file, *argv)
-        assert done.returncode == 0, done.stderr
-        self.header = json.loads(done.stdout)
-        run = Recording.open(file)
-        events = list(run.events())
-        self.table = run.table
-        self.samples = self._first([e for e in events if isinstance(e, SampleBatch)])
-        self.spied = self._first([e for e in events if isinstance(e, RuntimeSampleBatch)])
-
-    @staticmethod
-    def _first(batches: list[SampleBatch] | list[RuntimeSampleBatch]) -> list[StackSample]:
-        samples = [sample for batch in batches for sample in batch.samples]
-        begin = min((sample.time for sample in samples), default=0)
-        return [sample for sample in samples if sample.time <= begin + 10]
+        result = kvtop("--once", "--json", "--duration", "12", "--record", file, *argv)
+        assert result.returncode == 0, result.stderr
+        self.report = json.loads(result.stdout)
+        recording = Recording.open(file)
+        events = list(recording.events())
+        self.table = recording.table
+        self.perf_samples = first_ten_seconds(of_kind(events, SampleBatch))
+        self.runtime_samples = first_ten_seconds(of_kind(events, RuntimeSampleBatch))
 
     @property
-    def whole(self) -> float:
-        """Share of the samples whose stacks reach their thread's start."""
-        broken = sum(self.table.is_truncated(sample.stack) for sample in self.samples)
-        return 1 - broken / len(self.samples)
+    def complete_share(self) -> float:
+        """The share (0..1) of perf's stacks that reach their thread's entry point."""
+        truncated = sum(self.table.is_truncated(sample.stack) for sample in self.perf_samples)
+        return 1 - truncated / len(self.perf_samples)
 
-    def functions(self, samples: list[StackSample], wanted: Callable[[Frame], bool]) -> set[str]:
-        frames = {frame for sample in samples for frame in self.table.frames(sample.stack)}
-        return {f.symbol for f in map(self.table.frame, frames) if wanted(f)}
+    def frames(self, samples: list[StackSample]) -> list[Frame]:
+        """Return the distinct frames of some samples."""
+        ids = {frame for sample in samples for frame in self.table.frames(sample.stack)}
+        return [self.table.frame(frame) for frame in ids]
+
+    def symbols(self, samples: list[StackSample]) -> set[str]:
+        """Return the function names in some samples."""
+        return {frame.symbol for frame in self.frames(samples)}
 
 
-def is_store(frame: Frame) -> bool:
+def first_ten_seconds(batches: list[SampleBatch] | list[RuntimeSampleBatch]) -> list[StackSample]:
+    samples = [sample for batch in batches for sample in batch.samples]
+    start = min((sample.time for sample in samples), default=0)
+    return [sample for sample in samples if sample.time <= start + 10]
+
+
+def is_store_code(frame: Frame) -> bool:
     return frame.kind is FrameKind.MANAGED and "/kvtop/workload/" in frame.file
 
 
-def test_the_cluster(tmp_path: Path, record_property: Callable[[str, str], None]) -> None:
+def profile_python_service(directory: Path, *python_options: str) -> Profile:
+    script = directory / "service.py"
+    script.write_text(SERVICE)
+    profile = Profile(directory, "--", sys.executable, *python_options, str(script))
+    for pid in {sample.pid for sample in profile.perf_samples}:
+        Path(f"/tmp/jit-{pid}.dump").unlink(missing_ok=True)
+    return profile
+
+
+def test_the_cluster_has_complete_stacks_with_its_python_functions(
+    tmp_path: Path, record_property: Callable[[str, str], None]
+) -> None:
     profile = Profile(tmp_path)
-    own = profile.functions(profile.samples if has_perf_jit() else profile.spied, is_store)
-    whose = "perf" if has_perf_jit() else "the Python sampler"
+
+    if has_perf_jit():
+        source, samples = "perf", profile.perf_samples
+    else:
+        source, samples = "the Python sampler", profile.runtime_samples
+    functions = {frame.symbol for frame in profile.frames(samples) if is_store_code(frame)}
     record_property(
         "measured",
-        f"Python {platform.python_version()}: {profile.whole:.1%} of {len(profile.samples)} stacks "
-        f"whole, {len(own)} functions of the store by {whose}",
+        f"Python {platform.python_version()}: {profile.complete_share:.1%} of "
+        f"{len(profile.perf_samples)} stacks complete, "
+        f"{len(functions)} functions of the store from {source}",
     )
-    assert profile.whole >= 0.95
-    assert len(own) > 3
+    assert profile.complete_share >= 0.95
+    assert len(functions) > 3
 
 
-def test_a_program_with_frame_pointers(tmp_path: Path) -> None:
+def test_a_c_program_with_frame_pointers_has_complete_stacks(tmp_path: Path) -> None:
     profile = Profile(tmp_path, "--", str(compiled(tmp_path, "spin.c")))
-    assert profile.whole > 0.95
-    assert profile.functions(profile.samples, lambda f: f.symbol == "by_three")
+
+    assert profile.complete_share > 0.95
+    assert "by_three" in profile.symbols(profile.perf_samples)
 
 
-@pytest.mark.parametrize("options", [[], ["-X", "perf_jit"]], ids=["plain", "perf_jit"])
-def test_a_python_program(tmp_path: Path, options: list[str]) -> None:
-    if options and not has_perf_jit():
-        pytest.skip("-X perf_jit came with Python 3.13")
-    script = tmp_path / "service.py"
-    script.write_text(SERVICE)
-    profile = Profile(tmp_path, "--", sys.executable, *options, str(script))
-    for pid in {sample.pid for sample in profile.samples}:
-        Path(f"/tmp/jit-{pid}.dump").unlink(missing_ok=True)
-    assert profile.whole >= 0.95
-    samples = profile.samples if options else profile.spied
-    assert profile.functions(samples, lambda f: f.symbol == "hash_keys")
+def test_python_functions_come_from_the_python_sampler_by_default(tmp_path: Path) -> None:
+    profile = profile_python_service(tmp_path)
+
+    assert profile.complete_share >= 0.95
+    assert "hash_keys" in profile.symbols(profile.runtime_samples)
+
+
+@needs_perf_jit
+def test_python_functions_come_from_perf_with_perf_jit(tmp_path: Path) -> None:
+    profile = profile_python_service(tmp_path, "-X", "perf_jit")
+
+    assert profile.complete_share >= 0.95
+    assert "hash_keys" in profile.symbols(profile.perf_samples)

@@ -1,4 +1,4 @@
-"""Targets of every kind on the command line: a command, the machine, and bad ones."""
+"""Targets on the command line: a command to start, the whole machine, and invalid ones."""
 
 from __future__ import annotations
 
@@ -21,40 +21,45 @@ pytestmark = pytest.mark.e2e
 
 @pytest.fixture(scope="module")
 def spin(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A C program that keeps a CPU busy."""
+    """Compile a C program that keeps a CPU busy."""
     return compiled(tmp_path_factory.mktemp("c"), "spin.c", "-g", "-pthread", name="spinner")
 
 
-def test_a_command_is_profiled_from_its_start_and_ended(spin: Path, tmp_path: Path) -> None:
+def test_a_command_is_profiled_with_its_children_and_terminated_on_quit(
+    spin: Path, tmp_path: Path
+) -> None:
     command = ["sh", "-c", f"echo hello; {spin}; exit 3"]
     with Terminal([*KVTOP, "--", *command], 120, 40, tmp_path) as terminal:
         terminal.wait_for("leaf")
-        # The child of the shell has a row of its own, and what it prints is told under time.
+        # The shell's child has a row of its own, and the output appears on the timeline.
         terminal.wait_for(r"spinner\([0-9]+\)")
         terminal.keys("t")
         terminal.wait_for(r"sh.*: hello")
         children = psutil.Process(terminal.shell_pid).children(recursive=True)
         terminal.keys("q")
-        terminal.wait_for("quit, and end it as well")
+        terminal.wait_for("Quit and terminate sh")
         terminal.keys("y")
         assert terminal.wait_exit() == 0
         terminal.wait_for(r"kvtop: sh\([0-9]+\) was stopped when kvtop exited\.")
         Footprint(tuple(children)).assert_gone()
 
 
-def test_the_code_of_a_command_is_told() -> None:
-    done = kvtop("--json", "--refresh", "0.5", "--", "sh", "-c", "echo un''seen; exit 7")
-    assert done.returncode == 1, "it ended before there were data"
-    assert "exited with code 7." in done.stderr
-    assert "unseen" not in done.stdout and "unseen\n" in done.stderr
+def test_the_exit_code_and_output_of_a_command_go_to_stderr() -> None:
+    # The quotes keep the word out of the command line, which the report repeats.
+    result = kvtop("--json", "--refresh", "0.5", "--", "sh", "-c", "echo un''seen; exit 7")
+
+    assert result.returncode == 1, "the command exited before the first sample"
+    assert "exited with code 7." in result.stderr
+    assert "unseen" not in result.stdout
+    assert "unseen\n" in result.stderr
 
 
-def test_the_last_words_of_a_command_are_on_the_first_screen_and_in_the_terminal(
+def test_the_last_output_of_a_command_is_shown_on_the_dashboard_and_after_quitting(
     tmp_path: Path,
 ) -> None:
     crash = "echo before; echo the disk is full; exit 1"
     with Terminal([*KVTOP, "--", "sh", "-c", crash], 80, 24, tmp_path) as terminal:
-        terminal.wait_for(r"(exited with code 1[\s\S]*){2}before *\n *the disk is full")
+        terminal.wait_for(r"exited with code 1[\s\S]*Output.*\n│ before +│\n│ the disk is full")
         terminal.keys("q")
         assert terminal.wait_exit() == 0
         terminal.wait_for(r"before\nthe disk is full\nkvtop: .* exited with code 1\.")
@@ -68,38 +73,40 @@ def test_a_command_does_not_inherit_the_priority_of_kvtop(tmp_path: Path) -> Non
             print(os.getpriority(os.PRIO_PROCESS, pid), os.sched_getscheduler(pid))"""
     command = [*KVTOP, "--once", "--duration", "0.2", "--command-log", str(log)]
     subprocess.run([*command, "--", sys.executable, "-c", code], stdout=subprocess.PIPE, timeout=60)
+
     nice, policy, _, kvtop_policy = map(int, log.read_text().split())
     assert (nice, policy) == (os.getpriority(os.PRIO_PROCESS, 0), os.SCHED_OTHER)
     assert kvtop_policy == os.SCHED_BATCH
 
 
 @needs_all_cpus
-def test_the_whole_machine(spin: Path) -> None:
+def test_all_profiles_the_whole_machine(spin: Path) -> None:
     with processes([spin]) as (process,):
-        done = kvtop("--json", "-a", "-n", "8", "--refresh", "1", check=True)
-    report = json.loads(done.stdout.splitlines()[-1])
+        result = kvtop("--json", "-a", "-n", "8", "--refresh", "1", check=True)
+
+    report = json.loads(result.stdout.splitlines()[-1])
     assert {reading["label"] for reading in report["counters"]} == {"machine"}
     assert process.pid in {usage["pid"] for usage in report["usage"]}
-    assert "leaf" in " ".join(spot["symbol"] for spot in report["profile"]["hot_symbols"])
+    assert "leaf" in " ".join(row["symbol"] for row in report["profile"]["hot_symbols"])
 
 
 @pytest.mark.parametrize(
-    ("argv", "sentence"),
+    ("argv", "message"),
     [
         (["--attach-name", "kvtop-no-such-program-[0-9]$"], "no process has a name"),
         (["--attach-name", "("], "must be a regular expression"),
         (["-a", "--attach", "1"], "--all and --attach are mutually exclusive"),
         (["--command-log", "x"], "--command-log needs a command"),
-        (["--"], "after -- comes the command"),
+        (["--"], "expected a command after --"),
         (["--", "kvtop-no-such-program"], "there is no such command in PATH"),
         (["--attach", "1", "--", "true"], "-- COMMAND and --attach are mutually exclusive"),
     ],
 )
-def test_a_bad_target_is_one_sentence(
-    argv: list[str], sentence: str, capfd: pytest.CaptureFixture[str]
+def test_an_invalid_target_is_reported_in_one_line(
+    argv: list[str], message: str, capfd: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["--batch", *argv]) == 2
     out, error = capfd.readouterr()
-    assert sentence in error
+    assert message in error
     assert error.count("\n") == 1
     assert out == ""

@@ -93,8 +93,8 @@ async def put_forever(url: str) -> None:
 
 
 def _post(url: str, body: bytes) -> None:
-    with urllib.request.urlopen(urllib.request.Request(url, body), timeout=5) as read_line:
-        read_line.read()
+    with urllib.request.urlopen(urllib.request.Request(url, body), timeout=5) as response:
+        response.read()
 
 
 @pytest.mark.skipif(not Path("/usr/bin/etcd").exists(), reason="needs Debian's etcd-server")

@@ -43,17 +43,19 @@ def process(tmp_path: Path) -> Iterator[subprocess.Popen[bytes]]:
         yield process
 
 
-def test_mouse_callers_and_source(process: subprocess.Popen[bytes], tmp_path: Path) -> None:
+def test_a_user_drills_down_from_the_flamegraph_to_the_hot_instruction(
+    process: subprocess.Popen[bytes], tmp_path: Path
+) -> None:
     kvtop = [sys.executable, "-m", "kvtop", "--attach", str(process.pid)]
     with Terminal(kvtop, 120, 40, tmp_path) as terminal:
         terminal.wait_for(r"\d% .*divide")
         terminal.keys("f", "l")
         terminal.wait_for(r"\A[^\n]*Flamegraph · CPU[\s\S]*left +\S* ?right")
 
-        # A click zooms into a box, one on the same box goes back; the details follow the mouse.
+        # Hovering shows a frame's details. A click zooms in, and a second click zooms out.
         lines = terminal.text().splitlines()
         row = next(n for n, line in enumerate(lines) if re.search(r"left .*right", line))
-        column = lines[row].index("right") + 10  # the box moves a little with every sample
+        column = lines[row].index("right") + 10  # The frame shifts with every sample.
         terminal.mouse(column, row, button=35)
         terminal.wait_for(r"right  total \d")
         terminal.mouse(column, row)
@@ -62,7 +64,7 @@ def test_mouse_callers_and_source(process: subprocess.Popen[bytes], tmp_path: Pa
         terminal.mouse(60, row)
         terminal.wait_for(r"left +\S* ?right")
 
-        # Who calls it, and the samples per line; then on to the function that it calls.
+        # Open a function's callers, then the annotated source and disassembly of its callee.
         terminal.keys("Escape", "Down", "Enter", "Enter")
         terminal.wait_for(r"100\.0%  main")
         terminal.keys("Escape", "Escape", "/", "divide", "Enter", "Enter", "Enter")

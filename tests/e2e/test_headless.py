@@ -1,0 +1,186 @@
+"""Headless runs: durations start at the first sample, and a run without samples fails."""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.collectors.helpers import kvtop, needs_perf, processes
+from tests.e2e.reports import Report
+from tests.faults.helpers import put_before_perf
+
+pytestmark = [pytest.mark.e2e, needs_perf]
+
+PERF_THAT_STARTS_LATE = """
+import os, sys, time
+if sys.argv[1] == "record":
+    time.sleep(3)
+os.execv(REAL, ["perf", *sys.argv[1:]])
+"""
+
+PERF_RECORD_FAILS = """
+import os, sys
+if sys.argv[1] == "record":
+    sys.exit("Error: the moon is in the wrong phase")
+os.execv(REAL, ["perf", *sys.argv[1:]])
+"""
+
+PERF_SCRIPT_FAILS = """
+import os, sys
+if sys.argv[1] == "script":
+    sys.exit("Error: the moon has no symbols")
+os.execv(REAL, ["perf", *sys.argv[1:]])
+"""
+
+PERF_WITHOUT_SAMPLES = """
+import os, sys
+if sys.argv[1] == "record":
+    others = [arg for arg in sys.argv[2:] if arg not in ("-e", "cpu-clock:I")]
+    sys.argv[2:] = ["-e", "dummy:u", *others]
+os.execv(REAL, ["perf", *sys.argv[1:]])
+"""
+
+in_every_headless_mode = pytest.mark.parametrize(
+    "mode",
+    [
+        pytest.param(("--once", "--duration", "1", "--json"), id="once"),
+        pytest.param(("--json", "-n", "1", "--refresh", "1"), id="batch"),
+        pytest.param(("run", "--duration", "1", "--json"), id="run"),
+    ],
+)
+
+
+@pytest.fixture
+def busy_pid() -> Iterator[str]:
+    """Provide a busy shell. A Python program would still get samples from the Python sampler."""
+    with processes(("sh", "-c", "while :; do :; done")) as (program,):
+        yield str(program.pid)
+
+
+@pytest.fixture
+def idle_pid() -> Iterator[str]:
+    with processes(("sleep", "1000")) as (program,):
+        yield str(program.pid)
+
+
+def run_kvtop(*arguments: str) -> tuple[int, Report, str]:
+    """Run kvtop, and return its exit code, its JSON report and its standard error."""
+    result = kvtop(*arguments)
+    return result.returncode, json.loads(result.stdout), result.stderr
+
+
+@in_every_headless_mode
+def test_the_duration_starts_at_the_first_sample(
+    busy_pid: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mode: tuple[str, ...]
+) -> None:
+    put_before_perf(tmp_path, PERF_THAT_STARTS_LATE, monkeypatch)
+
+    code, report, error = run_kvtop(*mode, "--attach", busy_pid)
+
+    assert (code, error) == (0, "")
+    assert report["profile"]["samples"] > 0
+    assert report["profile"]["no_samples"] is None
+    assert report["profile"]["seconds"] >= 1
+    assert report["collectors"]["perf_record"]["health"] == "ok"
+
+
+@in_every_headless_mode
+@pytest.mark.parametrize(
+    ("perf", "reason"),
+    [
+        pytest.param(PERF_RECORD_FAILS, "the moon is in the wrong phase", id="record fails"),
+        pytest.param(PERF_SCRIPT_FAILS, "the moon has no symbols", id="script fails"),
+        pytest.param(PERF_WITHOUT_SAMPLES, "although the targets ran", id="no samples"),
+    ],
+)
+def test_a_run_without_samples_fails_and_gives_the_reason(
+    busy_pid: str,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    mode: tuple[str, ...],
+    perf: str,
+    reason: str,
+) -> None:
+    put_before_perf(tmp_path, perf, monkeypatch)
+
+    code, report, error = run_kvtop(*mode, "--attach", busy_pid)
+
+    assert code == 1
+    assert error.startswith("kvtop: no samples: ")
+    assert reason in error
+    assert error.count("\n") == 1
+    assert report["profile"]["samples"] == 0
+    assert reason in report["profile"]["no_samples"]
+    assert report["collectors"]["perf_record"]["health"] != "ok"
+
+
+@in_every_headless_mode
+def test_a_sleeping_program_is_reported_as_idle(idle_pid: str, mode: tuple[str, ...]) -> None:
+    code, report, error = run_kvtop(*mode, "--attach", idle_pid)
+
+    assert (code, error) == (0, "")
+    assert report["profile"]["no_samples"] == "idle, no CPU was used"
+    assert report["profile"]["seconds"] >= 1
+    assert "exited" not in json.dumps(report["collectors"])
+    assert report["collectors"]["perf_record"]["health"] == "starting", "no sample has arrived"
+
+
+def test_the_text_report_says_idle_instead_of_zero_samples(idle_pid: str) -> None:
+    result = kvtop("--once", "--duration", "1", "--attach", idle_pid)
+
+    assert (result.returncode, result.stderr) == (0, "")
+    assert "s: idle, no CPU was used" in result.stdout
+    assert "0 samples" not in result.stdout
+
+
+def test_a_user_space_event_is_blamed_if_the_program_runs_only_in_the_kernel() -> None:
+    """For an unprivileged user, perf adds ``:u`` by itself."""
+    kernel_work = "dd", "if=/dev/zero", "of=/dev/null", "bs=256M"
+
+    code, report, error = run_kvtop(
+        "--once", "--json", "--duration", "1", "-e", "cpu-clock:u", "--", *kernel_work
+    )
+
+    assert code == 1
+    assert "ran in the kernel only, which cpu-clock:u leaves out: " in error
+    assert report["profile"]["no_samples"] in error
+
+
+def test_the_totals_include_the_last_partial_interval_of_perf_stat() -> None:
+    burn_500_ms = "from time import process_time as t\nstart = t()\nwhile t() - start < 0.5: pass\n"
+
+    code, report, _ = run_kvtop("run", "--json", "--", sys.executable, "-c", burn_500_ms)
+
+    assert code == 0
+    assert report["collectors"]["perf_record"] == {"health": "ok", "reason": ""}
+    (task_clock,) = [total for total in report["totals"] if total["event"] == "task-clock"]
+    assert task_clock["value"] >= 500
+
+
+def test_a_program_that_exits_immediately_fails_the_run() -> None:
+    code, _, error = run_kvtop("--once", "--json", "--", "false")
+
+    assert code == 1
+    assert "the program ended too soon" in error
+    assert "exited with code 1" in error
+
+
+def test_the_python_sampler_finds_the_hot_function_if_perf_fails(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    put_before_perf(tmp_path, PERF_RECORD_FAILS, monkeypatch)
+    program = "def hash_keys(): return sum(range(9999))\nwhile True: hash_keys()"
+
+    with processes((sys.executable, "-c", program)) as (python,):
+        code, report, error = run_kvtop(
+            "--attach", str(python.pid), "--once", "--json", "--duration", "6"
+        )
+
+    assert (code, error) == (0, "")
+    assert "wrong phase" in report["profile"]["no_samples"]
+    assert "hash_keys" in {function["symbol"] for function in report["profile"]["functions"]}
+    assert any("hash_keys" in finding["text"] for finding in report["findings"])
