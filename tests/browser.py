@@ -1,4 +1,4 @@
-"""Chromium for the tests of pages."""
+"""A headless Chromium for the tests of HTML and SVG output."""
 
 from __future__ import annotations
 
@@ -23,6 +23,6 @@ needs_chromium = pytest.mark.skipif(CHROMIUM is None, reason="needs chromium")
 @pytest.fixture(scope="module")
 def browser() -> Iterator[Browser]:
     with sync_playwright() as playwright:
-        opened = playwright.chromium.launch(executable_path=CHROMIUM, args=FLAGS)
-        yield opened
-        opened.close()
+        chromium = playwright.chromium.launch(executable_path=CHROMIUM, args=FLAGS)
+        yield chromium
+        chromium.close()

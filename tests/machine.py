@@ -1,4 +1,4 @@
-"""Another machine: a process that finds other files in some places, and may be another user."""
+"""Simulates other machines: different files in /proc or /sys, a full disk, or another user."""
 
 from __future__ import annotations
 
@@ -13,21 +13,23 @@ from typing import TypeVar
 import pytest
 
 T = TypeVar("T")
-_NEW_MOUNTS = 0x20000
-_BIND, _ALL_PRIVATE = 0x1000, 0x44000
+_CLONE_NEWNS = 0x20000  # <sched.h>
+_MS_BIND, _MS_REC, _MS_PRIVATE = 0x1000, 0x4000, 0x40000  # <sys/mount.h>
 NOBODY = 65534
 
 
-def on_machine(files: Mapping[str, Path | None], look: Callable[[], T], user: int = 0) -> T:
-    """What ``look`` returns in a process with these files and directories mounted.
+def on_machine(files: Mapping[str, Path | None], function: Callable[[], T], user: int = 0) -> T:
+    """Call a function in a forked child with its own mounts, and return its result.
 
-    None is an empty disk of 1 MB.
+    ``files`` maps each mount point to the file or directory to bind there, or to None for an empty
+    tmpfs of 1 MB. A non-zero ``user`` is the child's UID and GID. Both need root; without it the
+    test is skipped.
     """
     if (files or user) and os.geteuid() != 0:
         pytest.skip("only root can mount files, and become another user")
     mounts = Path("/proc/self/mountinfo").read_text().splitlines()
     if files and all(mount.split()[4] != "/" for mount in mounts):
-        pytest.skip("in a chroot, mounts would be seen outside")
+        pytest.skip("in a chroot, mounts would be visible outside")
     fork = get_context("fork")
     source, sink = fork.Pipe(duplex=False)
 
@@ -38,45 +40,50 @@ def on_machine(files: Mapping[str, Path | None], look: Callable[[], T], user: in
             os.setgroups([])
             os.setresgid(user, user, user)
             os.setresuid(user, user, user)
-        sink.send(look())
+        sink.send(function())
 
     child = fork.Process(target=run)
-    with warnings.catch_warnings():  # other threads only wait for pytest's next order
+    with warnings.catch_warnings():
+        # Forking with threads is safe here, because pytest's other threads are idle.
         warnings.simplefilter("ignore", DeprecationWarning)
         child.start()
     sink.close()
     try:
-        found: T = source.recv()
+        result: T = source.recv()
     finally:
         child.join()
-    return found
+    return result
 
 
 def _mount(files: Mapping[str, Path | None]) -> None:
     libc = ctypes.CDLL(None, use_errno=True)
-    done = [libc.unshare(_NEW_MOUNTS), libc.mount(b"none", b"/", None, _ALL_PRIVATE, None)]
-    for place, file in files.items():
-        what = (
-            (b"none", b"tmpfs", 0, b"size=1m") if file is None else (bytes(file), None, _BIND, None)
-        )
-        done.append(libc.mount(what[0], place.encode(), *what[1:]))
-    assert not any(done), os.strerror(ctypes.get_errno())
+
+    def check(return_value: int) -> None:
+        assert return_value == 0, os.strerror(ctypes.get_errno())
+
+    check(libc.unshare(_CLONE_NEWNS))
+    check(libc.mount(b"none", b"/", None, _MS_REC | _MS_PRIVATE, None))
+    for mount_point, source in files.items():
+        if source is None:
+            check(libc.mount(b"none", mount_point.encode(), b"tmpfs", 0, b"size=1m"))
+        else:
+            check(libc.mount(bytes(source), mount_point.encode(), None, _MS_BIND, None))
 
 
 def leave_room(disk: Path, room: int) -> None:
-    """Let others have all but these bytes of a disk."""
-    others = disk / "others"
-    others.unlink(missing_ok=True)
+    """Fill a file system until only ``room`` bytes are free."""
+    filler = disk / "others"
+    filler.unlink(missing_ok=True)
     status = os.statvfs(disk)
-    others.write_bytes(bytes(max(0, status.f_bavail * status.f_frsize - room)))
+    filler.write_bytes(bytes(max(0, status.f_bavail * status.f_frsize - room)))
 
 
 def make_process(proc: Path, pid: int, parent: int, command: str) -> None:
-    """Put one into a folder that stands for /proc; its name is that of the program or script."""
-    folder = proc / f"{pid}"
-    folder.mkdir(exist_ok=True)
+    """Add a process to a fake /proc. It is named after its program, or its bash script."""
+    directory = proc / f"{pid}"
+    directory.mkdir(exist_ok=True)
     name = Path(command.removeprefix("bash ").split()[0]).name[:15]
-    (folder / "stat").write_text(f"{pid} ({name}) S {parent}{' 0' * 48}\n")
-    (folder / "cmdline").write_text(command.replace(" ", "\0") + "\0")
+    (directory / "stat").write_text(f"{pid} ({name}) S {parent}{' 0' * 48}\n")
+    (directory / "cmdline").write_text(command.replace(" ", "\0") + "\0")
     for file in ("status", "maps"):
-        (folder / file).touch()
+        (directory / file).touch()

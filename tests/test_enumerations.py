@@ -1,19 +1,20 @@
-"""A table over an enumeration that is looked up with [...] has an entry for every member."""
+"""A dict that is keyed by an enum and indexed with ``[...]`` has an entry for every member."""
 
 from __future__ import annotations
 
 import ast
+from collections.abc import Iterator
 from enum import Enum
 from importlib import import_module
 from pathlib import Path
 
 import kvtop
 
-PARTIAL = {
-    "_READERS",  # the other formats need options
-    "GROUP_NAMES",  # of those that can be chosen
+INTENTIONALLY_PARTIAL = {
+    "_READERS",  # The other formats need options.
+    "GROUP_NAMES",  # It has only the groupings that the user can choose.
 }
-"""Tables whose users look up nothing else, without a check."""
+"""Tables that are never indexed with a missing member, although no ``in`` check shows that."""
 PACKAGE = Path(kvtop.__file__).parent
 SOURCES = {
     ".".join(path.relative_to(PACKAGE.parent).with_suffix("").parts): ast.parse(path.read_text())
@@ -21,45 +22,57 @@ SOURCES = {
 }
 
 
-def looked_up(module: str) -> set[tuple[str, str]]:
-    """The tables that this module looks any key up in, each with the module that it is in."""
-    nodes = list(ast.walk(SOURCES[module]))
-    imports = [one for one in nodes if isinstance(one, ast.ImportFrom)]
-    origins = {name.name: one.module or "" for one in imports for name in one.names}
-    lookups = (one for one in nodes if isinstance(one, ast.Subscript))
-    tables = {ast.unparse(one.value) for one in lookups if not is_member(one.slice)}
-    compared = (one for one in nodes if isinstance(one, ast.Compare))
-    checked = {
-        ast.unparse(one.comparators[0]) for one in compared if isinstance(one.ops[0], ast.In)
-    }
-    return {(origins.get(name, module), name) for name in tables - checked}
+def unchecked_lookups(module: str) -> set[tuple[str, str]]:
+    """Return the tables that a module indexes with a variable key and never tests with ``in``.
+
+    Each is a pair of the defining module and the table's name.
+    """
+    origins: dict[str, str] = {}
+    indexed, checked = set(), set()
+    for node in ast.walk(SOURCES[module]):
+        if isinstance(node, ast.ImportFrom):
+            origins |= {alias.name: node.module or "" for alias in node.names}
+        elif isinstance(node, ast.Subscript) and not is_enum_member(node.slice):
+            indexed.add(ast.unparse(node.value))
+        elif isinstance(node, ast.Compare) and isinstance(node.ops[0], ast.In):
+            checked.add(ast.unparse(node.comparators[0]))
+    return {(origins.get(name, module), name) for name in indexed - checked}
 
 
-def is_member(key: ast.expr) -> bool:
-    """``State.GIL``"""
+def is_enum_member(key: ast.expr) -> bool:
+    """Return whether an expression looks like ``State.GIL``."""
     return isinstance(key, ast.Attribute) and key.attr.isupper()
 
 
-def missing(module: str, table: ast.Dict) -> set[str]:
-    """Members of the enumeration that its keys are of."""
+def dict_literals(module: str) -> Iterator[tuple[str, ast.Dict]]:
+    """Yield the name and the value of each assignment of a dict literal."""
+    for node in ast.walk(SOURCES[module]):
+        if isinstance(node, ast.Assign | ast.AnnAssign) and isinstance(node.value, ast.Dict):
+            target = node.targets[0] if isinstance(node, ast.Assign) else node.target
+            yield ast.unparse(target), node.value
+
+
+def missing_members(module: str, table: ast.Dict) -> set[str]:
+    """Return the enum members that a dict lacks. The set is empty if its keys are not an enum's."""
     keys = [key for key in table.keys if isinstance(key, ast.Attribute)]
     if not keys or len(keys) < len(table.keys):
         return set()
-    kind = getattr(import_module(module), ast.unparse(keys[0].value), None)
-    if not isinstance(kind, type) or not issubclass(kind, Enum):
+    enum = getattr(import_module(module), ast.unparse(keys[0].value), None)
+    if not isinstance(enum, type) or not issubclass(enum, Enum):
         return set()
-    return set(kind.__members__) - {key.attr for key in keys}
+    return set(enum.__members__) - {key.attr for key in keys}
 
 
-def test_tables_over_an_enumeration_know_all_its_members() -> None:
-    used = set[tuple[str, str]]().union(*map(looked_up, SOURCES))
-    lacking = {}
-    for module, tree in SOURCES.items():
-        for node in ast.walk(tree):
-            if isinstance(node, ast.Assign | ast.AnnAssign) and isinstance(node.value, ast.Dict):
-                target = node.targets[0] if isinstance(node, ast.Assign) else node.target
-                name = ast.unparse(target)
-                if (module, name) in used and name not in PARTIAL:
-                    lacking[module, name] = missing(module, node.value)
-    assert not {table: members for table, members in lacking.items() if members}
-    assert lacking["kvtop.diagnosis.messages.requests", "RECOMMENDATIONS"] == set()
+def test_tables_keyed_by_an_enum_cover_all_its_members() -> None:
+    lookups = {table for module in SOURCES for table in unchecked_lookups(module)}
+
+    missing = {
+        (module, name): missing_members(module, table)
+        for module in SOURCES
+        for name, table in dict_literals(module)
+        if (module, name) in lookups and name not in INTENTIONALLY_PARTIAL
+    }
+
+    assert not {table: members for table, members in missing.items() if members}
+    # A known table proves that the search finds anything at all.
+    assert missing["kvtop.diagnosis.messages.requests", "RECOMMENDATIONS"] == set()

@@ -1,1 +1,1 @@
-"""What the keys do: the Textual applications, saving, faults on a key."""
+"""The Textual applications, their screens, and the commands behind their keys."""

@@ -37,7 +37,7 @@ _FRAME_LINES = 2
 
 
 class _Band(NamedTuple):
-    """A row of panes: its least height, and its share of the lines that are left over."""
+    """A row of panes: its minimum height, and its share of the lines that are left over."""
 
     slots: dict[Slot, int]
     """The panes from left to right, with their relative widths."""
@@ -100,7 +100,7 @@ def _bands_that_fit(width: int, height: int, target_rows: int) -> list[_Band]:
 
 
 def _diagnosis_lines(height: int) -> int:
-    """Return the lines of text in the diagnosis pane. They depend on nothing else, so none jump."""
+    """Return the lines of text in the diagnosis pane. It is fixed, to keep the layout steady."""
     if height >= 44:
         return 4
     return 3 if height >= 26 else 2

@@ -62,7 +62,7 @@ class PickerApp(HasKeys, BaseApp[tuple[int, ...]]):
 
     @work
     async def _keep_reading(self) -> None:
-        # CPU shares need two readings: the second one comes soon.
+        # CPU use is the difference of two readings, so take the second one early.
         pause_seconds = 0.3
         while True:
             self.picker.set_processes(await asyncio.to_thread(self._list.read))
@@ -75,7 +75,7 @@ class PickerApp(HasKeys, BaseApp[tuple[int, ...]]):
         if event.key == "backspace":
             self._search_for(text[:-1])
         elif event.key in ("less_than_sign", "greater_than_sign"):
-            return  # They sort.
+            return  # These keys choose the sort column.
         elif event.key == "slash" and not text:
             return  # "/" begins a search on other screens; here every letter does.
         elif event.character and event.character.isprintable() and event.key != "space":

@@ -1,1 +1,1 @@
-"""One widget a file. Widgets read stores and draw; they never collect."""
+"""The panes and dialogs. Widgets read the run state and draw it; they never collect data."""

@@ -36,7 +36,7 @@ from kvtop.workload.supervisor.protocol import (
 )
 
 _MIN_LAG_TO_WARN = 1000
-"""Entries. Nodes are polled one after the other, so a smaller lag may be only the time between."""
+"""In log entries. Nodes are polled in turn, so a smaller lag may be a polling artifact."""
 
 
 class _Appearance(NamedTuple):

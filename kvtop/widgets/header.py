@@ -28,7 +28,7 @@ _CLUSTER_BADGES = {
 
 
 class _Item(NamedTuple):
-    """A text at the right of the header. If they do not all fit, the highest rank goes first."""
+    """A text at the right of the header. If they do not all fit, the highest rank is dropped."""
 
     text: str
     style: str = "dim"

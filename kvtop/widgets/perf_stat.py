@@ -177,7 +177,7 @@ class PerfStatPane(LiveTable[Track]):
         return Column("trend", "", width, rank=1, align_right=False, grow=1)
 
     def _target_columns(self) -> list[Column]:
-        """Return a column for each process if all fit: a few of them would look like all."""
+        """Return a column per process, but only if all fit; a subset would be misleading."""
         state = self.state
         labels = time_series.shown_labels(state, state.counters.labels, self._viewer.label)
         labels = [label for label in labels if label in state.targets]

@@ -17,7 +17,7 @@ from kvtop.widgets.toolkit.pane import LineWidget
 from kvtop.widgets.toolkit.table import Cell, Column, LiveTable, Row, value_cell
 
 _FOLDERS = re.compile(r"^/\S*/|(?<= )/\S*/(?=[^/\s]+/[^/\s]+)")
-"""All before the program's name, and all but the last folder of its arguments."""
+"""Matches the program's directory, and all but the last directory of each argument."""
 
 
 class ProcessPicker(LiveTable[ListedProcess]):

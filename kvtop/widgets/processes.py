@@ -22,7 +22,7 @@ from kvtop.widgets.toolkit.table import Cell, Column, LiveTable, Row, value_cell
 from kvtop.widgets.viewer import RunViewer
 
 _MIN_TREND_TOP_CORES = 0.25
-"""An idle process must not look busy because nothing else is."""
+"""A minimum for the sparklines' scale, so that idle processes do not look busy."""
 _ALARMING_STATES = frozenset(("stopped", "zombie", "dead", "tracing-stop", "exited", "no host"))
 
 
@@ -131,7 +131,7 @@ class ProcessesPane(TargetTable):
         }
         labels = [*targets, *(label for label in self._root_commands if label not in targets)]
         self.read_cpu_usage(labels)
-        # Rows that all fit keep their places. Of more, the busiest must be in sight.
+        # Keep the order stable if all rows fit. Otherwise, put the busiest first.
         if self.sort_key is None and 0 < self.size.height - self.header_height < len(labels):
             labels.sort(key=lambda label: -(self.cpu_cores(label) or 0.0))
         self.update_items(labels)

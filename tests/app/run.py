@@ -1,4 +1,4 @@
-"""The real application over a session without processes."""
+"""Drives the real application on top of a fake session."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.widgets.render import screen_text
 
 
 class Run:
-    """Use it as ``async with run.app.run_test(size=...) as run.pilot``."""
+    """An application under test. Start it with ``async with run.app.run_test() as run.pilot``."""
 
     pilot: Pilot[int]
 
@@ -23,12 +23,12 @@ class Run:
         self.app = KvtopApp(self.session)
 
     async def press(self, *keys: str) -> str:
-        """Press keys; the screen afterwards."""
+        """Press keys, and return the resulting screen as text."""
         await self.pilot.press(*keys)
         return await self.text()
 
     async def text(self) -> str:
-        """The screen once it has settled."""
+        """Wait for pending work, refresh the screen and return it as text."""
         await self.pilot.pause()
         await self.app.workers.wait_for_complete()
         self.app.tick()
@@ -36,9 +36,10 @@ class Run:
         return screen_text(self.app)
 
     def toasts(self) -> str:
-        """What is being told in the corner."""
-        return "\n".join(n.message for n in self.app._notifications)
+        """Return the messages of all notifications, one per line."""
+        return "\n".join(toast.message for toast in self.app._notifications)
 
-    def go_on(self, start: float = 60, end: float = 63) -> None:
+    def advance(self, start: float = 60, end: float = 63) -> None:
+        """Apply the events of the synthetic run between two times, in seconds from its start."""
         for event in play(self.session.state, START + start, START + end):
             self.session.state.apply(event)

@@ -1,4 +1,4 @@
-"""What a user does: the five tasks, each key on each screen, and what must never happen."""
+"""The whole application on a fake session: common tasks, global keys, quitting and screens."""
 
 from __future__ import annotations
 
@@ -34,11 +34,9 @@ from kvtop.events import (
     PipelineStats,
     ProcessActivity,
     ProcessUsage,
-    Role,
     RuntimeSampleBatch,
     SampleBatch,
     StackSample,
-    Target,
     TargetsChanged,
     ThreadActivity,
     WaitChannel,
@@ -47,51 +45,16 @@ from kvtop.events.trace import TraceView
 from kvtop.profile.frames import Frame, FrameKind, make_frame
 from kvtop.profile.ring import SampleFilter
 from kvtop.recording.reader import Recording
-from kvtop.state.run_state import RunState
-from kvtop.symbols.source_text import SourceText
 from kvtop.widgets.keys import KEYS
 from kvtop.widgets.toolkit.pane import HasKeys
+from tests.app.python_program import python_program
 from tests.app.run import Run
-from tests.collectors.helpers import processes
 from tests.factories.run import START, filled, make_state
 from tests.widgets import golden
 from tests.widgets.conftest import _utc as _utc
 
 SIZE = (120, 40)
 SIZES = [(80, 24), (120, 40), (200, 50)]
-SOURCE = (
-    "import json\n\n\ndef main():\n    build()\n\n\ndef build():\n    text = ''\n    text += 'x'\n"
-)
-
-
-@pytest.fixture
-def pid() -> Iterator[int]:
-    """Provide a real process, because source files are read with the target's permissions."""
-    with processes(["sleep", "infinity"]) as (process,):
-        yield process.pid
-
-
-def program(file: Path, pid: int) -> RunState:
-    """A run of a Python program: build is called by main, nearly always in line 10."""
-    file.write_text(SOURCE)
-    state = make_state(has_cluster=False)
-    state.sources.add_file(str(file), SourceText(SOURCE))
-    state.apply(TargetsChanged(START, (Target("python3(7)", pid, Role.OTHER),)))
-    table = state.table
-
-    def stack(line: int) -> int:
-        main = Frame("main", file.name, FrameKind.MANAGED, str(file), 5)
-        build = Frame("build", file.name, FrameKind.MANAGED, str(file), line)
-        return table.stack_id([table.intern(main), table.intern(build)])
-
-    for second in range(40):
-        lines = [10] * 9 + [9]
-        samples = (
-            StackSample(START + second + n / 10, pid, pid, "python3", "cpu-clock", 1, stack(line))
-            for n, line in enumerate(lines)
-        )
-        state.apply(SampleBatch(tuple(samples)))
-    return state
 
 
 @pytest.fixture
@@ -99,21 +62,23 @@ def run(tmp_path: Path) -> Run:
     return Run(tmp_path)
 
 
-# The tasks of somebody who has read the line of keys only
+# Common tasks, using only the keys that the footer shows
 
 
-async def test_the_slow_line_and_who_calls_it_are_one_key_away(tmp_path: Path, pid: int) -> None:
+async def test_enter_leads_from_the_diagnosis_to_the_hot_line_and_its_callers(
+    tmp_path: Path, pid: int
+) -> None:
     file = tmp_path / "slow.py"
-    run = Run(tmp_path, "--attach", "1", state=program(file, pid))
+    run = Run(tmp_path, "--attach", "1", state=python_program(file, pid))
     run.session.state.apply(ProcessUsage(START + 40, "python3(7)", pid, 10.0, 1, 1, "running"))
     await run.session.collectors.read_sources()
     frame = Frame("build", "slow.py", FrameKind.MANAGED, str(file))
     headline, detail = "build uses 100% of CPU time", "Some detail. " * 25 + "the last one"
     function = AppFunction(frame, str(file), 10)
-    found = Finding(
+    finding = Finding(
         "cpu-hotspot", FindingKind.CPU, Severity.WARNING, headline, detail, "", function
     )
-    diagnosis = Diagnosis((found,))
+    diagnosis = Diagnosis((finding,))
     run.session.diagnosis = lambda scope: diagnosis  # type: ignore[method-assign]
     async with run.app.run_test(size=(80, 24)) as run.pilot:
         text = await run.text()
@@ -123,8 +88,8 @@ async def test_the_slow_line_and_who_calls_it_are_one_key_away(tmp_path: Path, p
         text = await run.press("enter")
         assert isinstance(run.app.screen, FunctionScreen)
         assert re.search(r"100.0%.* main", text)
-        assert "slow.py:5" in text, "who calls it"
-        assert "10     text += 'x'" in text, "and its lines"
+        assert "slow.py:5" in text, "the caller is listed"
+        assert "10     text += 'x'" in text, "the source is shown"
         text = await run.press("enter")
         assert "def main():" in text and "No callers outside the runtime" in text
         await run.press("escape", "escape")
@@ -132,25 +97,28 @@ async def test_the_slow_line_and_who_calls_it_are_one_key_away(tmp_path: Path, p
 
 
 @pytest.mark.parametrize(
-    ("doing", "size"), [(WaitChannel.MUTEX, (80, 24)), (WaitChannel.SYNC, (200, 50))]
+    ("channel", "size"), [(WaitChannel.MUTEX, (80, 24)), (WaitChannel.SYNC, (200, 50))]
 )
-async def test_the_lines_of_a_function_that_waits_are_those_of_the_account(
-    tmp_path: Path, pid: int, doing: WaitChannel, size: tuple[int, int]
+async def test_the_source_of_a_blocked_function_shows_wall_time_per_line(
+    tmp_path: Path, pid: int, channel: WaitChannel, size: tuple[int, int]
 ) -> None:
     file = tmp_path / "slow.py"
-    state, frame = program(file, pid), Frame("build", "slow.py", FrameKind.MANAGED, str(file))
+    state = python_program(file, pid)
+    frame = Frame("build", "slow.py", FrameKind.MANAGED, str(file))
     waits = state.table.stack_id([state.table.intern(replace(frame, line=9))])
     state.apply(
         RuntimeSampleBatch((StackSample(START, pid, pid, "python3", WALL_CLOCK, 1, waits),))
     )
-    thread = ThreadActivity(pid, "python3", 1.0, 0.0, 9, ((doing, 9),))
+    thread = ThreadActivity(pid, "python3", 1.0, 0.0, 9, ((channel, 9),))
     state.apply(ProcessActivity(START, 10.0, "python3(7)", pid, (thread,), cpu=CpuActivity(1.0)))
     state.apply(MachineActivity(START, 10.0, 1.0, 2))
     run = Run(tmp_path, "--attach", "1", state=state)
     await run.session.collectors.read_sources()
     async with run.app.run_test(size=size) as run.pilot:
         if size == (200, 50):
-            assert re.search(r"90% +9 +text = ''", await run.text()), "beside the bars"
+            assert re.search(r"90% +9 +text = ''", await run.text()), (
+                "a wide dashboard has a source pane"
+            )
         run.app.show_function(frame)
         text = await run.text()
         assert re.search(r"▶ +90.0% +9000 +9 +text = ''", text)
@@ -160,7 +128,7 @@ async def test_private_source_is_shown_after_the_function_stops_running(
     tmp_path: Path, pid: int
 ) -> None:
     file = tmp_path / "slow.py"
-    collectors = Run(tmp_path, "--attach", "1", state=program(file, pid)).session.collectors
+    collectors = Run(tmp_path, "--attach", "1", state=python_program(file, pid)).session.collectors
     file.chmod(0o600)
     await collectors.read_sources()
     frame = Frame("build", "slow.py", FrameKind.MANAGED, str(file))
@@ -170,7 +138,7 @@ async def test_private_source_is_shown_after_the_function_stops_running(
     assert "def build():" in listing.files[0].lines
 
 
-async def test_what_a_request_waited_for_is_one_key_away(run: Run) -> None:
+async def test_r_shows_what_the_slowest_requests_waited_for(run: Run) -> None:
     async with run.app.run_test(size=SIZE) as run.pilot:
         text = await run.press("r")
         assert isinstance(run.app.screen, RequestsScreen)
@@ -181,101 +149,112 @@ async def test_what_a_request_waited_for_is_one_key_away(run: Run) -> None:
         assert "Slowest requests" in await run.press("escape")
 
 
-async def test_what_is_said_of_requests_is_the_same_as_on_the_first_screen(tmp_path: Path) -> None:
+async def test_the_requests_screen_repeats_the_diagnosis_of_the_dashboard(tmp_path: Path) -> None:
     run = Run(tmp_path, "--attach", "1", state=filled(has_cluster=False))
-    late = Finding(
+    finding = Finding(
         "upstream-wait", FindingKind.NETWORK, Severity.WARNING, "load waits for a server"
     )
-    diagnosis = Diagnosis((late,))
+    diagnosis = Diagnosis((finding,))
     run.session.diagnosis = lambda scope: diagnosis  # type: ignore[method-assign]
     async with run.app.run_test(size=(120, 40)) as run.pilot:
         text = await run.press("r")
-        assert late.headline in text and "Press w to see" in text
+        assert finding.headline in text and "Press w to see" in text
 
 
-async def test_what_happened_a_while_ago_is_shown_on_every_screen(run: Run) -> None:
+async def test_a_time_selected_on_the_timeline_applies_to_every_screen(run: Run) -> None:
     state = run.session.state
-    state.apply(replace(state.markers.items[-1], time=state.newest - 0.7))  # it ends after the run
+    # The window around this marker ends after the newest sample.
+    state.apply(replace(state.markers.items[-1], time=state.newest - 0.7))
     async with run.app.run_test(size=SIZE) as run.pilot:
         text = await run.press("t")
         assert isinstance(run.app.screen, TimelineScreen)
         assert "ops/s" in text and "p99" in text and "node1 is leader" in text
-        # Down to the election, and everything else is of that time.
+        # Move down to the election and select it.
         timeline = run.app.screen.timeline
-        elected = max(one.time for one in timeline.entries() if "is leader" in one.text)
+        elected = max(entry.time for entry in timeline.entries() if "is leader" in entry.text)
         await run.press("down")
         while (timeline.end or 0.0) - 1 > elected + 0.1:
             await run.press("down")
         text = await run.press("enter")
-        chosen = run.app.scope.range
-        assert chosen is not None and chosen.start < elected < chosen.end
+        selected = run.app.scope.range
+        assert selected is not None and selected.start < elected < selected.end
         assert run.app.screen is run.app.dashboard and "esc: now" in text
         await run.press("f")
         graph = run.app.screen
         assert isinstance(graph, FlamegraphScreen)
-        held = state.ring.times(SampleFilter(chosen.start, chosen.last))
-        assert sum(graph.counts().values()) == len(held)
+        selected_samples = state.ring.times(SampleFilter(selected.start, selected.last))
+        assert sum(graph.counts().values()) == len(selected_samples)
         await run.press("escape", "escape")
         assert run.app.scope.range is None
 
 
-async def test_three_minutes_ago_is_three_keys_away(tmp_path: Path) -> None:
+async def test_a_digit_on_the_timeline_jumps_back_that_many_minutes(tmp_path: Path) -> None:
     run = Run(tmp_path, state=filled(300))
     async with run.app.run_test(size=(80, 24)) as run.pilot:
         text = await run.press("t")
         assert "1-9 minutes ago" in text.splitlines()[-1]
         await run.press("3", "enter")
-        chosen = run.app.scope.range
-        assert chosen is not None
+        selected = run.app.scope.range
+        assert selected is not None
         ago = run.session.state.newest - 180
-        assert chosen.start < ago < chosen.end and chosen.end - chosen.start == run.app.scope.window
+        assert (
+            selected.start < ago < selected.end
+            and selected.end - selected.start == run.app.scope.window
+        )
 
 
 @pytest.mark.parametrize(
-    ("keys", "words"),
+    ("keys", "expected"),
     [(["s"], "Connection.receive"), (["f", "s"], "SkipList.insert"), (["f", "d", "s"], "leader")],
 )  # fmt: skip
-async def test_a_picture_is_saved_of_what_is_shown(run: Run, keys: list[str], words: str) -> None:
+async def test_s_saves_the_displayed_flamegraph_as_svg(
+    run: Run, keys: list[str], expected: str
+) -> None:
     async with run.app.run_test(size=SIZE) as run.pilot:
         await run.press(*keys)
         (file,) = run.session.config.output.iterdir()
         text = file.read_text()
-        assert file.suffix == ".svg" and words in text
-        assert "@font-face" not in text, "it would be loaded from outside"
+        assert file.suffix == ".svg" and expected in text
+        assert "@font-face" not in text, "fonts would be loaded from the web"
         assert file.name in run.toasts() and str(file.parent) in run.toasts()
 
 
 # Keys
 
 
-async def test_a_key_opens_its_screen_from_every_other_and_escape_goes_back(run: Run) -> None:
-    kinds = {"f": FlamegraphScreen, "w": FlamegraphScreen, "t": TimelineScreen, "r": RequestsScreen,
+async def test_a_key_opens_its_screen_from_any_other_screen(run: Run) -> None:
+    screens = {"f": FlamegraphScreen, "w": FlamegraphScreen, "t": TimelineScreen, "r": RequestsScreen,
              "o": FlamegraphScreen, "T": TimelineScreen, "W": RequestsScreen}  # fmt: skip
+    # One application serves all 28 pairs, because starting one takes far longer than a key.
     async with run.app.run_test(size=SIZE) as run.pilot:
         for first in "fwtr":
-            for second, kind in kinds.items():
+            for second, cls in screens.items():
                 await run.press(first, second)
-                assert type(run.app.screen) is kind
+                assert type(run.app.screen) is cls, (first, second)
                 while run.app.screen is not run.app.dashboard:
                     await run.press("escape")
         assert not run.session.faults and run.app.return_code is None
 
 
-def keyed() -> Iterator[type[HasKeys]]:
-    """All widgets, screens and applications with keys; the last ones of a family have them all."""
-    assert kvtop.app.picker and kvtop.app.replay_app and kvtop.app.view_app, "they are loaded"
+def classes_with_keys() -> Iterator[type[HasKeys]]:
+    """Yield every widget, screen and application class that can declare keys."""
+    assert kvtop.app.picker and kvtop.app.replay_app and kvtop.app.view_app, (
+        "needed for their subclasses"
+    )
     pending = [HasKeys]
     while pending:
-        kind = pending.pop()
-        pending += kind.__subclasses__()
-        if kind.__module__.startswith("kvtop."):
-            yield kind
+        cls = pending.pop()
+        pending += cls.__subclasses__()
+        if cls.__module__.startswith("kvtop."):
+            yield cls
 
 
 def test_a_letter_means_the_same_everywhere() -> None:
     meanings: dict[str, set[str]] = {}
-    for kind in keyed():
-        for key in kind.KEYS if "picker" not in kind.__module__ else ():
+    for cls in classes_with_keys():
+        if "picker" in cls.__module__:  # There, letters are typed into the search.
+            continue
+        for key in cls.KEYS:
             for names, _ in key.actions:
                 for name in filter(None, names.split(",")):
                     if key.text and len(name) == 1 and name.isalpha():
@@ -289,7 +268,7 @@ def test_every_global_key_has_a_footer_label_and_a_help_text() -> None:
     assert all(key.footer and key.text for key in KEYS)
 
 
-async def test_everything_that_can_be_done_is_found_by_typing(run: Run) -> None:
+async def test_the_command_list_finds_and_runs_a_command(run: Run) -> None:
     async with run.app.run_test(size=SIZE) as run.pilot:
         text = await run.press("question_mark")
         assert all(key.text in text for key in KEYS if key.key not in ("enter", "escape"))
@@ -302,17 +281,17 @@ async def test_everything_that_can_be_done_is_found_by_typing(run: Run) -> None:
         assert run.session.collectors.tools == [TraceView.LOCKS, None]
 
 
-def test_each_key_has_its_action() -> None:
-    """Textual ignores an action that it does not find, and no type checker reads these texts."""
-    for kind in keyed():
-        for _, action in [pair for key in kind.KEYS for pair in key.actions]:
+def test_every_key_is_bound_to_an_existing_action() -> None:
+    """Textual silently ignores an unknown action, and no type checker reads action strings."""
+    for cls in classes_with_keys():
+        for _, action in [pair for key in cls.KEYS for pair in key.actions]:
             owner, name, _ = parse(action)
-            if not kind.__subclasses__():
-                assert callable(getattr(KvtopApp if owner else kind, f"action_{name}")), action
+            if not cls.__subclasses__():  # A base class may leave an action to its subclasses.
+                assert callable(getattr(KvtopApp if owner else cls, f"action_{name}")), action
 
 
-async def test_every_action_of_all_screens_does_something(run: Run) -> None:
-    run.session.collectors.refusal = "not this one"
+async def test_every_global_action_has_a_visible_effect(run: Run) -> None:
+    run.session.collectors.refusal = "This target has no tasks."
     async with run.app.run_test(size=SIZE) as run.pilot:
         for _, action in [pair for key in run.app.KEYS for pair in key.actions]:
             if action not in ("back", "quit", "quit_at_once"):
@@ -324,33 +303,33 @@ async def test_every_action_of_all_screens_does_something(run: Run) -> None:
                     await run.press("escape")
 
 
-async def test_it_stands_still_while_it_is_paused(run: Run) -> None:
+async def test_screens_ignore_new_data_while_paused(run: Run) -> None:
     async with run.app.run_test(size=SIZE) as run.pilot:
         before = (await run.press("space")).replace("PAUSED", "")
         assert "space resumes" in before
-        run.go_on()
+        run.advance()
         assert (await run.text()).replace("PAUSED", "") == before
         await run.press("f")
         graph = run.app.screen
         assert isinstance(graph, FlamegraphScreen)
         weight = sum(graph.counts().values())
-        run.go_on(63, 80)
+        run.advance(63, 80)
         assert sum(graph.counts().values()) == weight
         await run.press("space")
         assert run.app.scope.range is None and "PAUSED" not in await run.text()
 
 
-async def test_a_recording_has_what_was_before_it(run: Run) -> None:
+async def test_a_recording_includes_the_samples_from_before_it_started(run: Run) -> None:
     async with run.app.run_test(size=SIZE) as run.pilot:
         assert "REC" in await run.press("R")
         (file,) = run.session.config.output.iterdir()
-        run.go_on()
+        run.advance()
         assert "REC" not in await run.press("R")
         recording = Recording.open(file)
         assert recording.load_state().ring.stack_counts() == run.session.state.ring.stack_counts()
 
 
-async def test_perfs_own_files_are_saved_as_well(run: Run) -> None:
+async def test_capital_s_saves_perf_data_and_the_files_derived_from_it(run: Run) -> None:
     async with run.app.run_test(size=SIZE) as run.pilot:
         await run.press("S")
         (directory,) = run.session.config.output.iterdir()
@@ -358,10 +337,10 @@ async def test_perfs_own_files_are_saved_as_well(run: Run) -> None:
         assert names == {"perf.data", "perf.unfold", "perf.folded", "perf.svg"}
 
 
-# What destroys asks first
+# Quitting
 
 
-async def test_quitting_asks_where_it_ends_a_program_of_the_user(run: Run) -> None:
+async def test_quitting_needs_confirmation_if_it_terminates_a_command(run: Run) -> None:
     run.session.config = replace(run.session.config, command=("python3", "app.py"))
     async with run.app.run_test(size=SIZE) as run.pilot:
         text = await run.press("q")
@@ -373,7 +352,7 @@ async def test_quitting_asks_where_it_ends_a_program_of_the_user(run: Run) -> No
         assert run.app.return_code == 0
 
 
-async def test_quitting_asks_nothing_where_nothing_is_lost(run: Run) -> None:
+async def test_quitting_needs_no_confirmation_without_a_command(run: Run) -> None:
     async with run.app.run_test(size=SIZE) as run.pilot:
         await run.pilot.press("f", "q")
         await run.pilot.pause()
@@ -383,7 +362,7 @@ async def test_quitting_asks_nothing_where_nothing_is_lost(run: Run) -> None:
 # Screens
 
 
-async def test_one_node_alone_and_all_again(run: Run) -> None:
+async def test_selecting_a_node_filters_all_screens_until_escape(run: Run) -> None:
     app = run.app
     async with app.run_test(size=SIZE) as run.pilot:
         app.dashboard.targets.focus()
@@ -392,18 +371,15 @@ async def test_one_node_alone_and_all_again(run: Run) -> None:
         await run.press("f")
         graph = app.screen
         assert isinstance(graph, FlamegraphScreen)
-        assert (
-            0
-            < sum(graph.counts().values())
-            < sum(run.session.state.ring.stack_counts().values()) / 3
-        )
+        all_samples = sum(run.session.state.ring.stack_counts().values())
+        assert 0 < sum(graph.counts().values()) < all_samples / 3
         await run.press("escape", "escape")
         assert app.label is None
 
 
-async def test_the_flamegraph_of_cpu_all_time_and_waits(run: Run) -> None:
+async def test_waits_are_recorded_only_while_a_flamegraph_shows_them(run: Run) -> None:
     state = run.session.state
-    frame = Frame("spied_on", "app.py", FrameKind.MANAGED, "/srv/app.py")
+    frame = Frame("handle_request", "app.py", FrameKind.MANAGED, "/srv/app.py")
     stack = state.table.stack_id([state.table.intern(frame)])
     sample = StackSample(START + 59, 1, 1, "MainThread", "wall-clock", 20_000_000, stack)
     state.apply(RuntimeSampleBatch((sample._replace(time=START + 31), sample)))
@@ -413,14 +389,14 @@ async def test_the_flamegraph_of_cpu_all_time_and_waits(run: Run) -> None:
         await run.press("v")
         screen = run.app.screen
         assert isinstance(screen, FlamegraphScreen) and screen.clock == Clock.WALL
-        assert run.session.collectors.followed == [True], "waits are recorded while one looks"
+        assert run.session.collectors.followed == [True], "waits are recorded while shown"
         await run.press("v", "v")
         assert screen.clock == "CPU" and run.session.collectors.followed == [True, False]
         await run.press("w", "escape")
         assert run.session.collectors.followed == [True, False, True, False]
 
 
-async def test_the_flamegraph_by_kind_of_work_by_process_and_with_all_code(run: Run) -> None:
+async def test_the_flamegraph_can_be_grouped_by_process_and_by_layer(run: Run) -> None:
     async with run.app.run_test(size=(200, 50)) as run.pilot:
         assert "ext4_sync_file" in await run.press("f")
         text = await run.press("g")
@@ -430,7 +406,7 @@ async def test_the_flamegraph_by_kind_of_work_by_process_and_with_all_code(run: 
         assert "by process" in await run.press("c")
 
 
-async def test_the_difference_is_a_switch_of_the_flamegraph(run: Run) -> None:
+async def test_d_steps_through_comparisons_and_escape_ends_them(run: Run) -> None:
     async with run.app.run_test(size=SIZE) as run.pilot:
         await run.press("f", "b")
         text = await run.press("d")
@@ -440,23 +416,21 @@ async def test_the_difference_is_a_switch_of_the_flamegraph(run: Run) -> None:
         assert "Flamegraph · CPU" in text and isinstance(run.app.screen, FlamegraphScreen)
 
 
-async def test_a_baseline_has_the_runtime_names_as_what_it_is_compared_with(run: Run) -> None:
+async def test_a_baseline_includes_the_stacks_of_the_runtime_sampler(run: Run) -> None:
     state = run.session.state
-    frames = (
-        make_frame("_PyEval_EvalFrameDefault", "python3"),
-        Frame("sell", "", FrameKind.MANAGED, "a.py"),
-    )
-    sources = (SampleBatch, "cpu-clock"), (RuntimeSampleBatch, ON_CPU)
-    for (batch, event), frame in zip(sources, frames, strict=True):
-        stack = state.table.stack_id([state.table.intern(frame)])
-        state.apply(batch((StackSample(START + 60, 9, 9, "app", event, 1, stack),)))
+    table = state.table
+    native = table.stack_id([table.intern(make_frame("_PyEval_EvalFrameDefault", "python3"))])
+    python = table.stack_id([table.intern(Frame("sell", "", FrameKind.MANAGED, "a.py"))])
+    state.apply(SampleBatch((StackSample(START + 60, 9, 9, "app", "cpu-clock", 1, native),)))
+    state.apply(RuntimeSampleBatch((StackSample(START + 60, 9, 9, "app", ON_CPU, 1, python),)))
     state.apply(ProcessUsage(START + 61, "app", 9, 1.0, 1, 1, "running"))
     async with run.app.run_test(size=SIZE) as run.pilot:
         await run.press("f", "b")
-        assert run.app.baseline and stack in run.app.baseline.side.counts
+        assert run.app.baseline is not None
+        assert python in run.app.baseline.side.counts
 
 
-async def test_search_and_zoom_are_left_one_by_one(run: Run) -> None:
+async def test_escape_clears_the_search_then_the_zoom_then_closes_the_screen(run: Run) -> None:
     async with run.app.run_test(size=SIZE) as run.pilot:
         assert "/Skip" in await run.press("slash", *"Skip", "enter")
         await run.press("f")
@@ -475,7 +449,7 @@ async def test_search_and_zoom_are_left_one_by_one(run: Run) -> None:
         assert run.app.screen is run.app.dashboard
 
 
-async def test_two_events_are_shown_one_after_the_other(run: Run) -> None:
+async def test_next_event_switches_events_only_if_several_were_sampled(run: Run) -> None:
     state = run.session.state
     async with run.app.run_test(size=SIZE) as run.pilot:
         run.app.action_next_event()
@@ -487,18 +461,20 @@ async def test_two_events_are_shown_one_after_the_other(run: Run) -> None:
         assert "1 sample of page-faults" in await run.text()
 
 
-@pytest.mark.parametrize("size", SIZES, ids=lambda s: f"{s[0]}x{s[1]}")
-@pytest.mark.parametrize("key", ["f", "t", "r"])
-async def test_pictures(tmp_path: Path, size: tuple[int, int], key: str) -> None:
+@pytest.mark.parametrize("size", SIZES, ids=lambda size: f"{size[0]}x{size[1]}")
+@pytest.mark.parametrize(("key", "name"), [("f", "flamegraph"), ("t", "time"), ("r", "requests")])
+async def test_snapshot_of_a_screen(
+    tmp_path: Path, size: tuple[int, int], key: str, name: str
+) -> None:
     run = Run(tmp_path)
     async with run.app.run_test(size=size) as run.pilot:
-        text = await run.press(*key)
-        name = {"f": "flamegraph", "t": "time", "r": "requests"}[key]
+        text = await run.press(key)
+
         golden.check(f"{name}-{size[0]}x{size[1]}.txt", text)
         assert text.splitlines()[-1].endswith("q quit") or size[0] == 200
 
 
-async def test_a_small_terminal_says_why_and_where(run: Run) -> None:
+async def test_a_tiny_terminal_shows_the_essentials_and_survives_resizing(run: Run) -> None:
     async with run.app.run_test(size=(40, 10)) as run.pilot:
         text = await run.text()
         assert "Healthy" in text and "append_entries" in text
@@ -509,7 +485,7 @@ async def test_a_small_terminal_says_why_and_where(run: Run) -> None:
             assert "append_entries" in await run.text()
 
 
-async def test_the_last_figures_of_a_program_that_has_ended_stay(tmp_path: Path) -> None:
+async def test_the_last_metrics_stay_on_screen_after_the_target_exits(tmp_path: Path) -> None:
     state = filled(has_cluster=False)
     run = Run(tmp_path, "--attach", "1", state=state)
     async with run.app.run_test(size=(120, 40)) as run.pilot:
@@ -523,11 +499,11 @@ async def test_the_last_figures_of_a_program_that_has_ended_stay(tmp_path: Path)
             assert "append_entries" in text
 
 
-async def test_a_duration_ends_the_run(tmp_path: Path) -> None:
+async def test_the_application_exits_after_the_duration(tmp_path: Path) -> None:
     run = Run(tmp_path, "--duration", "0.1", state=make_state())
     async with run.app.run_test(size=SIZE) as run.pilot:
         await run.pilot.pause(0.2)
-        assert run.app.return_code is None, "it counts from the first data"
+        assert run.app.return_code is None, "the duration starts with the first data"
         stats = PipelineStats(START, 0, 0, 0, 0, None, "cpu-clock", 99, "fp")
         run.session.state.apply(stats)
         while run.app.return_code is None:
@@ -535,18 +511,22 @@ async def test_a_duration_ends_the_run(tmp_path: Path) -> None:
     assert run.app.return_code == 0
 
 
-def test_a_screen_is_loaded_when_it_is_opened() -> None:
+def test_only_the_dashboard_is_imported_at_start_up() -> None:
     code = "import sys, kvtop.app.app; print(*sys.modules)"
-    made = subprocess.run([sys.executable, "-c", code], capture_output=True, check=True, text=True)
-    loaded = made.stdout.split()
+    result = subprocess.run(
+        [sys.executable, "-c", code], capture_output=True, check=True, text=True
+    )
+    loaded = result.stdout.split()
     assert DashboardScreen.__module__ in loaded
     assert not {f"kvtop.app.screens.{name}" for name in SCREENS.values()} & set(loaded)
 
 
-async def test_a_store_without_anything_says_what_it_waits_for(tmp_path: Path) -> None:
+async def test_every_screen_opens_before_there_is_any_data(tmp_path: Path) -> None:
     state = make_state(has_cluster=False)
     state.apply(MachineActivity(START, 1.0, 0.1, 2))
     run = Run(tmp_path, "--attach", "1", state=state)
     async with run.app.run_test(size=(80, 24)) as run.pilot:
-        for key in ("", "f", "escape", "t", "escape", "r", "escape", "w", "escape"):
-            assert await run.press(*([key] if key else []))
+        assert await run.text()
+        for key in "ftrw":
+            assert await run.press(key)
+            assert await run.press("escape")

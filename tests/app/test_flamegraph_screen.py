@@ -19,7 +19,7 @@ from kvtop.profile.tree import ROOT
 from kvtop.state.run_state import RunState
 from tests.app.run import Run
 from tests.factories.run import START, make_state
-from tests.factories.stacks import stack
+from tests.factories.stacks import stack, symbols_of
 from tests.widgets.conftest import _utc as _utc
 from tests.widgets.render import widget_text
 
@@ -94,7 +94,7 @@ def footer(text: str) -> str:
 def saved_stacks(path: Path) -> dict[str, int]:
     table = StackTable()
     counts, _ = read_svg(path.read_text(), table)
-    return {" ".join(table.frame(f).symbol for f in table.frames(s)): n for s, n in counts.items()}
+    return {" ".join(symbols_of(table, stack_id)): count for stack_id, count in counts.items()}
 
 
 # Snapshots
@@ -197,7 +197,11 @@ async def test_the_table_cursor_selects_the_widest_frame_of_its_function(tmp_pat
         await run.press("tab", "down", "up")
 
         state = screen.flamegraph.state
-        assert [f.symbol for f in state.tree.names(state.selected)] == ["main", "parse", "hash"]
+        assert [frame.symbol for frame in state.tree.names(state.selected)] == [
+            "main",
+            "parse",
+            "hash",
+        ]
 
 
 async def test_selecting_a_function_outside_the_zoom_zooms_out(tmp_path: Path) -> None:
@@ -287,7 +291,8 @@ async def test_s_saves_the_displayed_flamegraph_from_any_screen(tmp_path: Path, 
 
         (path,) = run.session.saved_paths
         assert saved_stacks(path) == {
-            names.removeprefix("_start ").replace("k:", ""): n for names, n in PROFILE.items()
+            names.removeprefix("_start ").replace("k:", ""): count
+            for names, count in PROFILE.items()
         }
 
 

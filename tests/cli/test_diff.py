@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from kvtop.cli.main import main
-from tests.factories.compared import Made, slower
+from tests.factories.compared import SyntheticRun, slower
 
 BEFORE = "_start;main;serve;encode 4000\n_start;main;serve;decode 3000\n_start;main;wait 3000\n"
 AFTER = (
@@ -34,9 +34,9 @@ def recordings(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
     directory = tmp_path_factory.mktemp("recordings")
     result = {}
     for name, seed in (("a", 1), ("a2", 2), ("a3", 3), ("b", 4), ("b2", 5)):
-        made = Made(seed)
+        made = SyntheticRun(seed)
         if name.startswith("b"):
-            made = Made(seed, costs=slower(made.costs, "encode", 0.5))
+            made = SyntheticRun(seed, costs=slower(made.costs, "encode", 0.5))
         result[name] = str(made.write(directory / f"{name}.kvtop"))
     return result
 
@@ -169,8 +169,10 @@ def test_two_runs_of_the_same_build_pass_realistic_limits(recordings: dict[str, 
 
 def noisy_pair(directory: Path, seconds: int) -> list[str]:
     """Record a 25% drop in throughput under 25% of noise."""
-    before = Made(1, seconds=seconds, ops=100.0, noise=0.25).write(directory / "before.kvtop")
-    after = Made(2, seconds=seconds, ops=75.0, noise=0.25).write(directory / "after.kvtop")
+    before = SyntheticRun(1, seconds=seconds, ops=100.0, noise=0.25).write(
+        directory / "before.kvtop"
+    )
+    after = SyntheticRun(2, seconds=seconds, ops=75.0, noise=0.25).write(directory / "after.kvtop")
     return [str(before), str(after)]
 
 
@@ -244,7 +246,7 @@ def test_skip_ignores_the_start(
 def test_metrics_of_short_recordings_cannot_be_gated(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    first, second = (str(Made(s, seconds=5).write(tmp_path / f"{s}.kvtop")) for s in (1, 2))
+    first, second = (str(SyntheticRun(s, seconds=5).write(tmp_path / f"{s}.kvtop")) for s in (1, 2))
     assert main(["diff", first, second]) == 0
     assert main(["diff", first, second, "--fail-on", "ops/s<-5%"]) == 2
     assert re.search(

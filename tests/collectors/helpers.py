@@ -133,10 +133,10 @@ class CollectedEvents:
 
     @property
     def samples(self) -> list[StackSample]:
-        return [s for e in self.events if isinstance(e, SampleBatch) for s in e.samples]
+        return [sample for batch in of_kind(self.events, SampleBatch) for sample in batch.samples]
 
     def symbols(self, sample: StackSample) -> list[str]:
-        return [self.table.frame(f).symbol for f in self.table.frames(sample.stack)]
+        return [self.table.frame(frame).symbol for frame in self.table.frames(sample.stack)]
 
 
 @asynccontextmanager

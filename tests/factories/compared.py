@@ -25,11 +25,11 @@ HERTZ = 500
 
 
 @dataclass
-class Made:
+class SyntheticRun:
     """A run of ``seconds`` at about ``ops`` operations a second.
 
-    ``costs`` are microseconds of CPU by operation and path (names joined by ";"); ``noise`` is
-    the standard deviation of a second's operations and costs, relative.
+    ``costs`` are the microseconds of CPU per operation for each stack (names joined by ";").
+    ``noise`` is the relative standard deviation of each second's throughput and costs.
     """
 
     seed: int
@@ -54,16 +54,20 @@ class Made:
     def _events(self, table: StackTable) -> list[Event]:
         rng = random.Random(self.seed)
         stacks = {
-            name: table.stack_id([table.frame_id(f, "/bin/store") for f in name.split(";")])
+            name: table.stack_id(
+                [table.frame_id(symbol, "/bin/store") for symbol in name.split(";")]
+            )
             for name in self.costs
         }
-        targets = tuple(Target(n, 100 + i, Role.OTHER) for i, n in enumerate(self.labels))
+        targets = tuple(
+            Target(label, pid, Role.OTHER) for pid, label in enumerate(self.labels, 100)
+        )
         events: list[Event] = [TargetsChanged(STARTED, targets)]
         total = 0
         for second in range(self.seconds):
             begin, end = STARTED + second, STARTED + second + 1.0
             operations = round(self.ops * (1 + rng.gauss(0, self.noise)))
-            cpu = {n: us * operations / 1e6 for n, us in self.costs.items()}
+            cpu = {name: cost_us * operations / 1e6 for name, cost_us in self.costs.items()}
             batch = []
             for name, seconds in cpu.items():
                 for _ in range(_poisson(rng, seconds * HERTZ)):
@@ -73,14 +77,18 @@ class Made:
             events.append(
                 SampleBatch(
                     tuple(
-                        StackSample(t, pid, pid, "store", "cpu-clock", 2_000_000, stack)
-                        for t, pid, stack in sorted(batch)
+                        StackSample(time, pid, pid, "store", "cpu-clock", 2_000_000, stack)
+                        for time, pid, stack in sorted(batch)
                     )
                 )
             )
-            each = sum(cpu.values()) * 1e3 / len(targets) * (1 + rng.gauss(0, self.noise / 3))
+            task_clock_ms = (
+                sum(cpu.values()) * 1e3 / len(targets) * (1 + rng.gauss(0, self.noise / 3))
+            )
             for target in targets:
-                events.append(CounterReading(end, 1.0, target.label, "task-clock", each, "msec"))
+                events.append(
+                    CounterReading(end, 1.0, target.label, "task-clock", task_clock_ms, "msec")
+                )
                 events.append(
                     CounterReading(end, 1.0, target.label, "context-switches", 2.0 * operations, "")
                 )
@@ -104,4 +112,4 @@ def _poisson(rng: random.Random, mean: float) -> int:
 def slower(costs: Mapping[str, float], name: str, by: float) -> dict[str, float]:
     """Return the same costs, with one of them increased by a share."""
     assert any(path.endswith(name) for path in costs)
-    return {p: us * (1 + by if p.endswith(name) else 1) for p, us in costs.items()}
+    return {path: cost * (1 + by if path.endswith(name) else 1) for path, cost in costs.items()}

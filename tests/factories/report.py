@@ -88,13 +88,13 @@ def role(name: str, second: int) -> Role:
 
 
 def cpu(name: str, second: int) -> float:
-    """Percent of one core."""
+    """Return the CPU use of a process in percent of one core."""
     if name == "client0":
         return 30.0
     return 80.0 if role(name, second) is Role.LEADER else 25.0
 
 
-def lives(name: str, second: int) -> bool:
+def is_running(name: str, second: int) -> bool:
     """Return whether a process was running in this second. node0 is never restarted."""
     return name != "node0" or second < KILLED
 
@@ -117,11 +117,12 @@ class Stacks:
         self.encode = intern(serve, ("json_encode", "/usr/lib/_json.so"))
         self.send = intern(serve, ("tcp_sendmsg", "[kernel.kallsyms]"))
         self.hostile = intern(serve, (HOSTILE, "/usr/lib/libx.so"))
-        self.nameless = intern(("[unknown]", "/usr/lib/libx.so"))
-        self.broken = table.stack_id([table.frame_id("lost_caller", "/usr/lib/libx.so")])
+        self.unsymbolized = intern(("[unknown]", "/usr/lib/libx.so"))
+        self.truncated = table.stack_id([table.frame_id("lost_caller", "/usr/lib/libx.so")])
         self.wait = intern(serve, ("do_futex", "[kernel.kallsyms]"))
 
-    def of(self, name: str, second: int) -> dict[int, int]:
+    def counts(self, name: str, second: int) -> dict[int, int]:
+        """Return the samples of a process in one second, by stack ID."""
         if name == "client0":
             return {self.send: 30}
         if role(name, second) is Role.LEADER:
@@ -129,8 +130,8 @@ class Stacks:
                 self.encode: 40,
                 self.send: 30,
                 self.hostile: 6,
-                self.nameless: 3,
-                self.broken: 1,
+                self.unsymbolized: 3,
+                self.truncated: 1,
             }
         return {self.encode: 5, self.send: 20}
 
@@ -143,13 +144,13 @@ def events(stacks: Stacks) -> Iterator[Event]:
     )
     yield TargetsChanged(STARTED, targets)
     yield CollectorStatus(STARTED, "python", Health.UNAVAILABLE, "Python 3.2 is not supported.")
-    samples = broken = unresolved = 0
+    samples = truncated = unresolved = 0
     for second in range(SECONDS):
         end = STARTED + second + 1
         for name in ("node0", "node1", "node2"):
-            state = NodeState.UP if lives(name, second) else NodeState.DOWN
-            pid = PIDS[name] if lives(name, second) else None
-            kind = role(name, second) if lives(name, second) else Role.UNKNOWN
+            state = NodeState.UP if is_running(name, second) else NodeState.DOWN
+            pid = PIDS[name] if is_running(name, second) else None
+            kind = role(name, second) if is_running(name, second) else Role.UNKNOWN
             term = 1 if second <= KILLED else 2
             sync = 0.004 if name == "node1" else 0.002
             yield NodeStatus(
@@ -157,10 +158,10 @@ def events(stacks: Stacks) -> Iterator[Event]:
             )
         batch = []
         for name, pid in PIDS.items():
-            if lives(name, second):
-                for stack, count in stacks.of(name, second).items():
+            if is_running(name, second):
+                for stack, count in stacks.counts(name, second).items():
                     samples += count
-                    broken += count * stacks.table.is_truncated(stack)
+                    truncated += count * stacks.table.is_truncated(stack)
                     unresolved += count * stacks.table.has_unsymbolized_leaf(stack)
                     batch += [(pid, stack)] * count
         if second == KILLED:
@@ -173,7 +174,7 @@ def events(stacks: Stacks) -> Iterator[Event]:
             )
         )
         lost = LOST_PER_SECOND * (second + 1)
-        flaw = StackIssue(
+        issue = StackIssue(
             StackIssueKind.UNSYMBOLIZED_LEAF,
             "libx.so",
             unresolved,
@@ -181,19 +182,26 @@ def events(stacks: Stacks) -> Iterator[Event]:
             "install symbols",
         )
         yield PipelineStats(
-            end, samples, lost, broken, unresolved, 0.1, "cpu-clock", FREQUENCY, "fp", (flaw,)
+            end, samples, lost, truncated, unresolved, 0.1, "cpu-clock", FREQUENCY, "fp", (issue,)
         )
         for name, pid in PIDS.items():
-            if lives(name, second):
+            if is_running(name, second):
                 first = second == 0
                 usage = None if first else cpu(name, second)
                 yield ProcessUsage(end, name, pid, usage, (50 + second) << 20, 4, "S")
                 yield CounterReading(end, 1.0, name, "context-switches", 500.0, "")
                 yield CounterReading(end, 1.0, name, "cycles", None, "", supported=False)
-        done, slow = rate(second), p99(second)
+        operations, latency = rate(second), p99(second)
         yield StressStats(
-            *(end, 1.0, done, 2 if second == KILLED else 0, done // 2, done - done // 2),
-            *(slow and slow / 4, slow, slow and slow * 2),
+            *(
+                end,
+                1.0,
+                operations,
+                2 if second == KILLED else 0,
+                operations // 2,
+                operations - operations // 2,
+            ),
+            *(latency and latency / 4, latency, latency and latency * 2),
             *(CLIENTS, 0, 0),
         )
         yield Overhead(end, 12.0, 80 << 20, 5.0)

@@ -142,7 +142,7 @@ def targets() -> tuple[Target, ...]:
 
 def play(state: RunState, start: float, end: float) -> Iterator[Event]:
     """Yield the events of [start, end) in steps of half a second."""
-    chance = random.Random(round(start))
+    rng = random.Random(round(start))
     step = round((start - START) * 2)
     if step == 0:
         yield TargetsChanged(start, targets())
@@ -150,12 +150,12 @@ def play(state: RunState, start: float, end: float) -> Iterator[Event]:
             yield CollectorStatus(start, name, Health.OK)
     time = start
     while time < end:
-        yield from _tick(state, chance, time, step)
+        yield from _tick(state, rng, time, step)
         step += 1
         time = START + step / 2
 
 
-def _tick(state: RunState, chance: random.Random, time: float, step: int) -> Iterator[Event]:
+def _tick(state: RunState, rng: random.Random, time: float, step: int) -> Iterator[Event]:
     wave = 1 + 0.15 * math.sin(step / 9)
     index = 20_000 + step * 1750
     if state.info.has_cluster:
@@ -211,10 +211,10 @@ def _tick(state: RunState, chance: random.Random, time: float, step: int) -> Ite
             yield CounterReading(time, 0.5, target.label, event, value, "msec", supported)
     batch = []
     for at in range(100):
-        target = chance.choice(targets())
-        leaf = chance.choices(_LEAVES, _WEIGHTS)[0]
+        target = rng.choice(targets())
+        leaf = rng.choices(_LEAVES, _WEIGHTS)[0]
         frames = [state.table.frame_id(*frame) for frame in _BASE + leaf]
-        if chance.random() < 0.02:
+        if rng.random() < 0.02:
             frames = frames[4:]
         stack = state.table.stack_id(frames)
         batch.append(
@@ -257,26 +257,28 @@ def _tick(state: RunState, chance: random.Random, time: float, step: int) -> Ite
 
 def _traces(time: float, step: int) -> Iterator[Event]:
     """Yield a write of 4.2 ms that mostly waits for node2's disk, and a read of 2 ms."""
-    began, agreed, ended = time - 0.05, time - 0.0462, time - 0.0458
+    began, committed, ended = time - 0.05, time - 0.0462, time - 0.0458
     write = ClientRequest(began, ended, True, 4000, 2 * step, began)
     read = ClientRequest(began, began + 0.002, False, 4000, 2 * step + 1, began)
     yield RequestTrace(time, "client0", requests=(write, read))
     numbers = ((4000, 2 * step, 2 * step),)
-    turn = LeaderBatch(began + 0.0002, agreed, agreed + 0.0001, "node2", True, numbers)
-    yield RequestTrace(time, "node1", batches=(turn,))
-    hold = Stall(StallCause.FDATASYNC, began + 0.0004, agreed - 0.0001, False)
-    yield RequestTrace(time, "node2", stalls=(hold,))
+    batch = LeaderBatch(began + 0.0002, committed, committed + 0.0001, "node2", True, numbers)
+    yield RequestTrace(time, "node1", batches=(batch,))
+    stall = Stall(StallCause.FDATASYNC, began + 0.0004, committed - 0.0001, False)
+    yield RequestTrace(time, "node2", stalls=(stall,))
 
 
 def change(state: RunState, start: float, seconds: float, leaf: int, per_second: int = 60) -> None:
     """Add samples of one function, given as an index into `_LEAVES`, on node1."""
     frames = [state.table.frame_id(*frame) for frame in _BASE + _LEAVES[leaf]]
     stack = state.table.stack_id(frames)
-    every = 1 / per_second
+    interval = 1 / per_second
     state.apply(
         SampleBatch(
             tuple(
-                StackSample(start + n * every, 4102, 4102, "python3", "cpu-clock", 10101010, stack)
+                StackSample(
+                    start + n * interval, 4102, 4102, "python3", "cpu-clock", 10101010, stack
+                )
                 for n in range(round(seconds * per_second))
             )
         )

@@ -62,19 +62,19 @@ def row(table: Table, first_cell: str) -> list[str]:
 
 def cpu_seconds(name: str) -> float:
     """Sum the CPU time in /proc, except for the first second, which has no earlier reading."""
-    return sum(factory.cpu(name, s) / 100 for s in SECONDS if s > 0 and factory.lives(name, s))
+    return sum(factory.cpu(name, s) / 100 for s in SECONDS if s > 0 and factory.is_running(name, s))
 
 
 def samples_of(*names: str, role: Role | None = None) -> dict[str, int]:
     """Count the samples of these processes by their name in `factory.Stacks`."""
     stacks = factory.Stacks(StackTable())
     words = {getattr(stacks, word): word for word in ("encode", "send", "hostile", "nameless")}
-    words[stacks.broken] = "broken"
+    words[stacks.truncated] = "broken"
     result: dict[str, int] = {}
     for name in names:
         for second in SECONDS:
-            if factory.lives(name, second) and role in (None, factory.role(name, second)):
-                for stack, count in stacks.of(name, second).items():
+            if factory.is_running(name, second) and role in (None, factory.role(name, second)):
+                for stack, count in stacks.counts(name, second).items():
                     result[words[stack]] = result.get(words[stack], 0) + count
     return result
 
@@ -101,9 +101,9 @@ def test_cpu_and_memory_come_from_proc(report: Report) -> None:
     usage = table(report, "metrics", "CPU")
     for name in (*NODES, "client0"):
         assert row(usage, name)[1] == f"{100 * cpu_seconds(name) / span:.1f}%"
-        peak = max(factory.cpu(name, s) for s in SECONDS if s > 0 and factory.lives(name, s))
+        peak = max(factory.cpu(name, s) for s in SECONDS if s > 0 and factory.is_running(name, s))
         assert row(usage, name)[2] == f"{peak:.1f}%"
-        last = max(s for s in SECONDS if factory.lives(name, s))
+        last = max(s for s in SECONDS if factory.is_running(name, s))
         # In the unit of the chart above it.
         assert row(usage, name)[3] == f"{(50 + last) * 1.048576:.0f} MB"
     cores = sum(cpu_seconds(name) for name in NODES) / span
@@ -115,7 +115,7 @@ def test_cpu_and_memory_come_from_proc(report: Report) -> None:
 
 def test_counters_are_shown_per_second_and_per_operation(report: Report) -> None:
     counters = table(report, "metrics", "Counters")
-    switches = 500 * sum(factory.lives(name, s) for name in NODES for s in SECONDS)
+    switches = 500 * sum(factory.is_running(name, s) for name in NODES for s in SECONDS)
     per_operation = switches / sum(factory.rate(s) for s in SECONDS)
     assert row(counters, "context-switches") == [
         "context-switches", "500", "500", "500", f"{per_operation:.2f}",

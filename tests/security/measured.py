@@ -47,7 +47,7 @@ def run_kvtop(*arguments: str | Path, stdin: bytes = b"", setup: str = "") -> Re
     with tempfile.TemporaryDirectory() as directory:
         peak_file = Path(directory, "peak")
         kvtop = [sys.executable, "-P", "-c", _MAIN.format(setup=setup), *arguments]
-        done = subprocess.run(
+        process = subprocess.run(
             [sys.executable, "-I", "-c", _LAUNCHER, peak_file, *kvtop],
             input=stdin,
             capture_output=True,
@@ -55,4 +55,4 @@ def run_kvtop(*arguments: str | Path, stdin: bytes = b"", setup: str = "") -> Re
             preexec_fn=_limit_child,
         )
         peak_bytes = int(peak_file.read_text()) * 1024
-    return Result(done.returncode, done.stdout.decode(), done.stderr.decode(), peak_bytes)
+    return Result(process.returncode, process.stdout.decode(), process.stderr.decode(), peak_bytes)

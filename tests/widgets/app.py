@@ -1,4 +1,4 @@
-"""A small application around the widgets under test."""
+"""A minimal application that hosts the widgets under test."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from textual.widget import Widget
 class WidgetApp(App[object]):
     """Shows the given widgets, one above the other."""
 
-    def __init__(self, *shown: Widget) -> None:
+    def __init__(self, *widgets: Widget) -> None:
         super().__init__()
-        self._shown = shown
+        self._widgets = widgets
 
     def compose(self) -> ComposeResult:
-        yield from self._shown
+        yield from self._widgets

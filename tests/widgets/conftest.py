@@ -1,4 +1,4 @@
-"""The same clock and no animation for every test of the screen."""
+"""Makes screens reproducible: times are in UTC, colours are on, and animations are off."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Screens as text (or SVG) compared with files beside the tests.
+"""Compares text with the golden files in ``goldens/``.
 
-Set ``KVTOP_UPDATE_GOLDENS=1`` to write them anew, then read the diff.
+Set ``KVTOP_UPDATE_GOLDENS=1`` to regenerate them, and then review the diff.
 """
 
 from __future__ import annotations
@@ -8,12 +8,12 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-_HERE = Path(__file__).parent / "goldens"
+_DIRECTORY = Path(__file__).parent / "goldens"
 
 
 def check(name: str, text: str) -> None:
-    """Fail with a readable diff where the text is not what the file holds."""
-    path = _HERE / name
+    """Assert that a text equals the golden file of this name, line by line."""
+    path = _DIRECTORY / name
     if os.environ.get("KVTOP_UPDATE_GOLDENS"):
         path.parent.mkdir(exist_ok=True)
         path.write_text(text.rstrip("\n") + "\n", encoding="utf-8")

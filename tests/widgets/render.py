@@ -1,4 +1,4 @@
-"""What is on the screen, as text: the one place that reads Textual's private compositor."""
+"""Reads the screen as plain text, through Textual's private compositor."""
 
 from __future__ import annotations
 
@@ -9,17 +9,18 @@ from textual.widget import Widget
 
 
 def screen_lines(app: App[Any]) -> list[str]:
-    """The screen's lines as plain text, right-hand blanks stripped."""
+    """Return the screen's lines without trailing spaces."""
     strips = app.screen._compositor.render_strips()
     return ["".join(segment.text for segment in strip).rstrip() for strip in strips]
 
 
 def screen_text(app: App[Any]) -> str:
+    """Return the text of the whole screen."""
     return "\n".join(screen_lines(app))
 
 
 def widget_text(widget: Widget) -> str:
-    """The lines of one widget, its border included."""
+    """Return the text of one widget, including its border."""
     region = widget.region
     lines = screen_lines(widget.app)[region.y : region.bottom]
     return "\n".join(line[region.x : region.right].rstrip() for line in lines)

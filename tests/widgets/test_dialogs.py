@@ -1,4 +1,4 @@
-"""Confirmation, help, prompt and key bar, by key and by mouse."""
+"""Dialogs and the key bar, operated by keyboard and mouse."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from tests.widgets.render import screen_text, widget_text
         (["q"], None),
     ],
 )
-async def test_nothing_is_killed_by_accident(keys: list[str], answer: str | None) -> None:
+async def test_a_confirmation_defaults_to_no(keys: list[str], answer: str | None) -> None:
     app = WidgetApp()
     async with app.run_test(size=(80, 24)) as pilot:
         answers: list[str | None] = []
@@ -44,8 +44,8 @@ async def test_nothing_is_killed_by_accident(keys: list[str], answer: str | None
         assert answers == ([answer] if answer else [])
 
 
-async def test_a_screen_closes_itself_alone_and_once() -> None:
-    """On a busy machine a key may come twice before the first one has done its work."""
+async def test_dismissing_affects_only_the_top_dialog_and_only_once() -> None:
+    """On a busy machine, a second key may arrive before the first has closed the dialog."""
     app = WidgetApp()
     async with app.run_test() as pilot:
         answers: list[str | None] = []
@@ -76,40 +76,53 @@ async def test_an_answer_can_be_clicked() -> None:
         assert answers == ["y"]
 
 
-def test_patterns_mind_the_case_when_a_capital_is_typed() -> None:
-    small, large = compile_pattern("send"), compile_pattern("Send")
-    assert small is not None and small.search("SEND")
-    assert large is not None and not large.search("send") and large.search("Send")
-    escaped = compile_pattern(r"\Send")
-    assert escaped is not None and escaped.search("XEND")
+@pytest.mark.parametrize(
+    ("typed", "text", "matches"),
+    [
+        ("send", "SEND", True),
+        ("Send", "send", False),
+        ("Send", "Send", True),
+        pytest.param(r"\Send", "XEND", True, id="an escape is not a capital"),
+    ],
+)
+def test_a_pattern_is_case_sensitive_only_with_a_capital(
+    typed: str, text: str, matches: bool
+) -> None:
+    pattern = compile_pattern(typed)
+
+    assert pattern is not None
+    assert bool(pattern.search(text)) is matches
+
+
+def test_empty_input_is_no_pattern() -> None:
     assert compile_pattern("") is None
 
 
-async def test_the_prompt_is_live_and_can_be_left() -> None:
+async def test_the_prompt_previews_valid_patterns_and_escape_restores_the_old_one() -> None:
     app = WidgetApp()
     async with app.run_test(size=(80, 24)) as pilot:
-        heard: list[str | None] = []
+        previews: list[str | None] = []
         results: list[str | None] = []
 
-        def change(pattern: Pattern | None) -> None:
-            heard.append(pattern.pattern if pattern is not None else None)
+        def preview(pattern: Pattern | None) -> None:
+            previews.append(pattern.pattern if pattern is not None else None)
 
-        await app.push_screen(PromptScreen("Filter", re.compile("first"), change), results.append)
+        await app.push_screen(PromptScreen("Filter", re.compile("first"), preview), results.append)
         await pilot.press("a", "b")
         await pilot.pause()
-        assert heard[-1] == "ab"
+        assert previews[-1] == "ab"
         await pilot.press("(")
         await pilot.pause()
-        assert "Invalid pattern" in screen_text(app) and heard[-1] == "ab"
+        assert "Invalid pattern" in screen_text(app) and previews[-1] == "ab"
         await pilot.press("enter")
         assert results == []
         await pilot.press("escape")
         await pilot.pause()
-        assert results == [None] and heard[-1] == "first"
+        assert results == [None] and previews[-1] == "first"
 
 
-class Clicks(WidgetApp):
-    """Remembers what a key bar runs."""
+class KeyBarApp(WidgetApp):
+    """Records the actions that clicks on its key bar run."""
 
     KEYS = (
         Key("k", "go(0)", footer="kill the leader"),
@@ -125,18 +138,32 @@ class Clicks(WidgetApp):
         self.steps.append(step)
 
 
-async def test_key_hints_are_whole_and_clickable() -> None:
-    app = Clicks()
+async def test_a_click_on_a_hint_runs_its_action() -> None:
+    app = KeyBarApp()
     async with app.run_test(size=(40, 5)) as pilot:
         await pilot.pause()
-        bar = app.bar
-        assert widget_text(bar) == " k kill the leader  ↑ ↓ go"
-        for x in (10, 20, 22, 25):
-            await pilot.click(bar, offset=(x, 0))
+        assert widget_text(app.bar) == " k kill the leader  ↑ ↓ go"
+
+        for column in (10, 20, 22, 25):
+            await pilot.click(app.bar, offset=(column, 0))
+
         assert app.steps == [0, -1, 1, 1]
-        bar.set_banner(" REC ")
-        assert widget_text(bar).rstrip() == " k kill the leader  ↑ ↓ go".ljust(34) + " REC"
-        bar.set_banner("")
+
+
+async def test_the_banner_is_at_the_right_end() -> None:
+    app = KeyBarApp()
+    async with app.run_test(size=(40, 5)) as pilot:
+        await pilot.pause()
+
+        app.bar.set_banner(" REC ")
+
+        assert widget_text(app.bar).rstrip() == " k kill the leader  ↑ ↓ go".ljust(34) + " REC"
+
+
+async def test_a_hint_that_no_longer_fits_is_dropped_whole() -> None:
+    app = KeyBarApp()
+    async with app.run_test(size=(40, 5)) as pilot:
         await pilot.resize_terminal(20, 5)
         await pilot.pause()
-        assert widget_text(bar) == " k kill the leader"
+
+        assert widget_text(app.bar) == " k kill the leader"

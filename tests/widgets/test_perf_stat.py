@@ -1,4 +1,4 @@
-"""The rows of the perf stat pane: rates, ratios, and what is not known."""
+"""The rows of the perf stat pane: rates, ratios, and missing values."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.factories.run import START, make_state
 from tests.widgets.render import widget_text
 
 
-def store_of(*labels: str, has_cluster: bool = False) -> RunState:
+def state_with_targets(*labels: str, has_cluster: bool = False) -> RunState:
     state = make_state(has_cluster)
     targets = tuple(Target(label, pid, Role.OTHER) for pid, label in enumerate(labels, 1))
     state.apply(TargetsChanged(START, targets))
@@ -49,7 +49,7 @@ async def test_a_ratio_follows_its_events(
     tmp_path: Path, counts: dict[str, int], ratio: str
 ) -> None:
     """The readings are constructed, because virtual machines have no hardware counters."""
-    state = store_of("a")
+    state = state_with_targets("a")
     for event, value in counts.items():
         count(state, "a", event, value)
 
@@ -57,7 +57,7 @@ async def test_a_ratio_follows_its_events(
 
 
 async def test_a_multiplexed_counter_is_marked_as_an_estimate(tmp_path: Path) -> None:
-    state = store_of("a", "b")
+    state = state_with_targets("a", "b")
     count(state, "a", "task-clock", 500)
     count(state, "b", "task-clock", 250, running=0.5)
 
@@ -65,7 +65,7 @@ async def test_a_multiplexed_counter_is_marked_as_an_estimate(tmp_path: Path) ->
 
 
 async def test_an_old_reading_is_neither_shown_nor_added(tmp_path: Path) -> None:
-    state = store_of("a", "b")
+    state = state_with_targets("a", "b")
     count(state, "a", "page-faults", 1430, second=1)
     count(state, "b", "page-faults", 7, second=9)
 
@@ -76,7 +76,7 @@ async def test_an_old_reading_is_neither_shown_nor_added(tmp_path: Path) -> None
 async def test_a_cluster_that_is_down_counts_nothing(
     tmp_path: Path, is_down: bool, expected: str
 ) -> None:
-    state = store_of("node0", has_cluster=True)
+    state = state_with_targets("node0", has_cluster=True)
     count(state, "node0", "page-faults", 143)
     if is_down:
         state.apply(TargetsChanged(START + 1, ()))

@@ -1,4 +1,4 @@
-"""The source screen: the hottest line is pointed at, instructions, waiting, what is missing."""
+"""The source view: samples per line, disassembly, live updates and missing files."""
 
 from __future__ import annotations
 
@@ -29,8 +29,8 @@ INSTRUCTIONS = (
 LISTING = Listing(101, (MAIN, HEADER), INSTRUCTIONS, seconds=29.9)
 
 
-class Bench:
-    """The view over a listing."""
+class Harness:
+    """A running source view and its pilot."""
 
     def __init__(self, view: SourceView, pilot: Pilot[object]) -> None:
         self.view, self.pilot = view, pilot
@@ -40,13 +40,13 @@ class Bench:
         return screen_text(self.pilot.app)
 
     @property
-    def pointed(self) -> int:
-        """Line number under the cursor."""
+    def cursor_line(self) -> int:
+        """The one-based number of the row under the cursor."""
         return self.view.cursor + 1
 
 
 @asynccontextmanager
-async def opened(listing: Listing, height: int = 20) -> AsyncIterator[Bench]:
+async def showing(listing: Listing, height: int = 20) -> AsyncIterator[Harness]:
     view = SourceView()
     async with WidgetApp(view).run_test(size=(100, height)) as pilot:
         view.focus()
@@ -55,35 +55,39 @@ async def opened(listing: Listing, height: int = 20) -> AsyncIterator[Bench]:
         await pilot.pause()
         await pilot.app.workers.wait_for_complete()
         await pilot.pause()
-        yield Bench(view, pilot)
+        yield Harness(view, pilot)
 
 
-async def test_the_hottest_line_is_pointed_at_and_in_sight() -> None:
-    async with opened(LISTING) as bench:
-        (line,) = (line for line in bench.text.splitlines() if "▶" in line)
+async def test_the_hottest_line_is_marked_and_scrolled_into_view() -> None:
+    async with showing(LISTING) as harness:
+        (line,) = (line for line in harness.text.splitlines() if "▶" in line)
         assert "▶  89.1%     90     60     total += table[60]" in line
-        assert bench.pointed == 60
-        assert "101 samples in 30 s, 1 without a line number." in bench.text
-        walk = []
+        assert harness.cursor_line == 60
+        assert "101 samples in 30 s, 1 without a line number." in harness.text
+
+
+async def test_n_visits_the_lines_with_samples_and_arrows_visit_all() -> None:
+    async with showing(LISTING) as harness:
+        visited = []
         for key in ("n", "n", "n", "N", "up", "home", "end"):
-            await bench.pilot.press(key)
-            walk.append(bench.pointed)
-        assert walk == [43, 44, 60, 44, 43, 1, 80]
+            await harness.pilot.press(key)
+            visited.append(harness.cursor_line)
+        assert visited == [43, 44, 60, 44, 43, 1, 80]
 
 
-async def test_instructions_and_inlined_files() -> None:
-    async with opened(LISTING) as bench:
-        bench.view.action_file(1)
-        await bench.pilot.pause()
-        assert "/src/inline.h · file 2 of 2" in bench.text
-        assert "▶   3.0%      3      2     return 2 * x;" in bench.text
-        await bench.pilot.press("i")
-        assert "▶  89.1%     90    114c  div    %rsi" in bench.text
-        assert "hot.c:60" in bench.text
-        await bench.pilot.press("i")
-        bench.view.action_file(-1)
-        await bench.pilot.pause()
-        assert "/src/hot.c · file 1 of 2" in bench.text
+async def test_the_view_switches_between_inlined_files_and_disassembly() -> None:
+    async with showing(LISTING) as harness:
+        harness.view.action_file(1)
+        await harness.pilot.pause()
+        assert "/src/inline.h · file 2 of 2" in harness.text
+        assert "▶   3.0%      3      2     return 2 * x;" in harness.text
+        await harness.pilot.press("i")
+        assert "▶  89.1%     90    114c  div    %rsi" in harness.text
+        assert "hot.c:60" in harness.text
+        await harness.pilot.press("i")
+        harness.view.action_file(-1)
+        await harness.pilot.pause()
+        assert "/src/hot.c · file 1 of 2" in harness.text
 
 
 SERVE = (
@@ -91,10 +95,10 @@ SERVE = (
     "    while True:",
     "        request = queue.get()",
     "        answer = apply(request)",
-    "        # it was read, see",
+    "        # reply to the client",
     "        send(answer)",
 )
-WAITING = Listing(
+NO_SAMPLES_YET = Listing(
     files=(SourceFile("/srv/app.py", SERVE, 1),),
     remark="Collecting samples…",
     sampler="stack sampler",
@@ -102,13 +106,13 @@ WAITING = Listing(
 )
 
 
-def spied(*lines: tuple[int, int, int]) -> Listing:
-    """The sampler's counts: line, self, total."""
-    own = {line: count for line, count, _ in lines if count}
+def sampled_listing(*lines: tuple[int, int, int]) -> Listing:
+    """Return a listing of the Python sampler, from tuples of (line, self, total)."""
+    self_counts = {line: count for line, count, _ in lines if count}
     totals = {line: count for line, _, count in lines}
-    file = SourceFile("/srv/app.py", SERVE, 1, own, totals)
+    file = SourceFile("/srv/app.py", SERVE, 1, self_counts, totals)
     return Listing(
-        sum(own.values()),
+        sum(self_counts.values()),
         (file,),
         seconds=4.0,
         sampler="stack sampler",
@@ -117,74 +121,76 @@ def spied(*lines: tuple[int, int, int]) -> Listing:
     )
 
 
-async def test_lines_of_python_fill_in_by_themselves() -> None:
-    async with opened(WAITING) as bench:
+async def test_python_lines_fill_in_as_samples_arrive() -> None:
+    async with showing(NO_SAMPLES_YET) as harness:
 
         async def update(*lines: tuple[int, int, int]) -> None:
-            bench.view.update(listing := spied(*lines), *describe_listing(listing))
-            await bench.pilot.pause()
+            harness.view.update(listing := sampled_listing(*lines), *describe_listing(listing))
+            await harness.pilot.pause()
 
-        assert "Collecting samples…" in bench.text
-        assert bench.pointed == 1 and "%" not in bench.text.partition("recording")[2]
+        assert "Collecting samples…" in harness.text
+        assert harness.cursor_line == 1 and "%" not in harness.text.partition("recording")[2]
         await update((4, 0, 140), (6, 60, 60))
-        assert "200 samples in 4 s (stack sampler)." in bench.text
-        assert "▶  70.0%            140      4         answer = apply(request)" in bench.text
-        assert "   30.0%   30.0%     60      6         send(answer)" in bench.text
-        assert bench.pointed == 4
-        # From now on the cursor is the reader's.
+        assert "200 samples in 4 s (stack sampler)." in harness.text
+        assert "▶  70.0%            140      4         answer = apply(request)" in harness.text
+        assert "   30.0%   30.0%     60      6         send(answer)" in harness.text
+        assert harness.cursor_line == 4
+        # Later updates move the marker, but not the cursor.
         await update((4, 0, 140), (6, 160, 260))
-        assert "▶  65.0%   40.0%    260      6         send(answer)" in bench.text
-        assert bench.pointed == 4
-        await bench.pilot.press("n")
-        assert bench.pointed == 6
+        assert "▶  65.0%   40.0%    260      6         send(answer)" in harness.text
+        assert harness.cursor_line == 4
+        await harness.pilot.press("n")
+        assert harness.cursor_line == 6
 
 
-async def test_a_function_without_lines_begins_where_it_stands() -> None:
+async def test_without_line_samples_the_cursor_is_on_the_definition() -> None:
     python = SourceFile("/srv/raft.py", ("import os", *["x = 1"] * 60, "def step(self):"), 62)
-    async with opened(Listing(0, (python,), (), "perf knows no lines of Python.")) as bench:
-        assert "perf knows no lines of Python." in bench.text
-        assert bench.pointed == 62 and "62 def step(self):" in bench.text
-        assert "%" not in bench.text.partition("perf knows")[2].partition("?")[0]
+    async with showing(Listing(0, (python,), (), "perf knows no lines of Python.")) as harness:
+        assert "perf knows no lines of Python." in harness.text
+        assert harness.cursor_line == 62 and "62 def step(self):" in harness.text
+        assert "%" not in harness.text.partition("perf knows")[2].partition("?")[0]
 
 
-async def test_what_cannot_be_had_is_a_sentence() -> None:
-    async with opened(Listing(remark="objdump is missing: install the package binutils.")) as bench:
-        assert "objdump is missing: install the package binutils." in bench.text
+async def test_an_empty_listing_shows_its_remark_and_tolerates_keys() -> None:
+    async with showing(
+        Listing(remark="objdump is missing: install the package binutils.")
+    ) as harness:
+        assert "objdump is missing: install the package binutils." in harness.text
         for key in ("n", "i", "down", "up", "pagedown", "end"):
-            await bench.pilot.press(key)
+            await harness.pilot.press(key)
 
 
-async def test_lines_without_a_file_have_their_numbers() -> None:
-    async with opened(
+async def test_an_unreadable_file_is_shown_as_line_numbers() -> None:
+    async with showing(
         Listing(10, (SourceFile("/gone/x.c", (), 3, {7: 9, 5: 1}),), INSTRUCTIONS)
-    ) as bench:
-        assert "Cannot read /gone/x.c" in bench.text
-        assert "▶  90.0%      9      7" in bench.text
-        # The cursor stays on its line when others come before it.
+    ) as harness:
+        assert "Cannot read /gone/x.c" in harness.text
+        assert "▶  90.0%      9      7" in harness.text
+        # The cursor stays on its line when rows are inserted above it.
         for cursor, samples in (1, {7: 9, 5: 1}), (2, {7: 9, 5: 1, 2: 3}):
             file = SourceFile("/gone/x.c", (), 3, samples)
-            bench.view.update(Listing(10, (file,), INSTRUCTIONS, line=5))
-            assert bench.view.cursor == cursor
-        bench.view.show(bench.view.listing)
-        assert bench.view.cursor == 1
+            harness.view.update(Listing(10, (file,), INSTRUCTIONS, line=5))
+            assert harness.view.cursor == cursor
+        harness.view.show(harness.view.listing)
+        assert harness.view.cursor == 1
 
 
-@pytest.mark.parametrize(("listing", "is_offered"), [(LISTING, True), (WAITING, False)])
+@pytest.mark.parametrize(("listing", "is_offered"), [(LISTING, True), (NO_SAMPLES_YET, False)])
 async def test_disassembly_is_offered_only_if_there_is_one(
     listing: Listing, is_offered: bool
 ) -> None:
-    async with opened(listing) as bench:
-        assert bench.view.offers("instructions") is is_offered
+    async with showing(listing) as harness:
+        assert harness.view.offers("instructions") is is_offered
 
 
 async def test_a_stray_sample_is_not_shown_as_a_percentage() -> None:
-    async with opened(spied((4, 1, 1))) as bench:
-        assert "Only 1 sample" in bench.text and "%" not in bench.text
+    async with showing(sampled_listing((4, 1, 1))) as harness:
+        assert "Only 1 sample" in harness.text and "%" not in harness.text
 
 
 async def test_keywords_are_drawn_in_color() -> None:
-    async with opened(WAITING) as bench:
-        segments = [segment for y in range(10) for segment in bench.view.render_line(y)]
+    async with showing(NO_SAMPLES_YET) as harness:
+        segments = [segment for y in range(10) for segment in harness.view.render_line(y)]
 
         (keyword,) = (segment for segment in segments if segment.text == "while")
         assert keyword.style is not None and keyword.style.color is not None

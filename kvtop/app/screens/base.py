@@ -69,7 +69,7 @@ class ProfileScreen(DismissesOnce, HasKeys, Screen[None]):
 
     @property
     def _nodes_with_keys(self) -> list[LineWidget | ProfileScreen]:
-        """The focused widget and this screen: their keys work beside those of all screens."""
+        """The focused widget and this screen, whose keys add to the global ones."""
         focused = self.focused
         return [focused, self] if isinstance(focused, LineWidget) else [self]
 

@@ -1,1 +1,1 @@
-"""The flamegraph, on CPU, off CPU and of Python."""
+"""The flamegraph widgets: live, snapshot and differential."""

@@ -69,10 +69,10 @@ class LineWidget(HasKeys, StyledWidget, can_focus=True):
         self._lines: list[Strip] = []
         """What was drawn last."""
         self._is_stale = True
-        """Whether `_lines` have to be drawn anew even if the geometry is the same."""
+        """Whether `_lines` have to be redrawn even if the geometry is the same."""
         self._drawn_geometry: object = None
         self._line_width: int | None = None
-        """`inner_width` while lines are drawn: Textual computes it at each request."""
+        """`inner_width`, cached while drawing because Textual recomputes it on each access."""
         self._update_error = ""
         """The error that the last update of the data raised, or ''."""
 
@@ -115,7 +115,7 @@ class LineWidget(HasKeys, StyledWidget, can_focus=True):
         self._is_stale = True
         is_in_place = self._lines and self._geometry == self._drawn_geometry
         if not is_in_place or not self.is_mounted or not self.is_on_screen:
-            self.refresh()  # Textual fetches all lines, once they are seen.
+            self.refresh()  # Textual requests all lines when they become visible.
             return
         lines_before, frame_before = self._lines, self._frame_lines
         self._update_lines()

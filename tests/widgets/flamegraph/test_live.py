@@ -72,7 +72,7 @@ async def test_a_few_new_samples_do_not_rebuild_the_graph(tmp_path: Path) -> Non
     run = Run(tmp_path)
     async with shown(run, height=8) as (graph, _):
         revision = graph.state.revision
-        run.go_on(60, 61)
+        run.advance(60, 61)
 
         graph.refresh_data()
 
@@ -83,7 +83,7 @@ async def test_the_graph_follows_new_samples(tmp_path: Path) -> None:
     run = Run(tmp_path)
     async with shown(run, height=8) as (graph, _):
         revision = graph.state.revision
-        run.go_on(60, 65)
+        run.advance(60, 65)
 
         graph.refresh_data()
 

@@ -1,4 +1,4 @@
-"""Profiles of a size that programs rarely have: still drawn, walked, searched and filtered."""
+"""Very wide and very deep profiles can still be drawn, navigated and searched."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from kvtop.widgets.flamegraph.widget import Flamegraph
 from tests.widgets.app import WidgetApp
 from tests.widgets.render import widget_text
 
-DEEP = 2000
+DEPTH = 2000
 
 
-async def test_a_hundred_thousand_stacks() -> None:
+async def test_a_hundred_thousand_stacks_can_be_zoomed_and_searched() -> None:
     table = StackTable()
     main = table.frame_id("main", "/bin/x")
     digits = [[table.frame_id(f"f{level}_{n}", "/bin/x") for n in range(10)] for level in range(5)]
@@ -43,10 +43,10 @@ async def test_a_hundred_thousand_stacks() -> None:
         assert "f4_7  total" in widget_text(graph)
 
 
-async def test_stacks_of_two_thousand_frames() -> None:
+async def test_stacks_of_two_thousand_frames_can_be_scrolled_and_searched() -> None:
     table = StackTable()
-    frames = [table.frame_id(f"level{n}", "/bin/x") for n in range(DEEP)]
-    other = [*frames[: DEEP // 2], *(table.frame_id(f"other{n}", "/bin/x") for n in range(50))]
+    frames = [table.frame_id(f"level{n}", "/bin/x") for n in range(DEPTH)]
+    other = [*frames[: DEPTH // 2], *(table.frame_id(f"other{n}", "/bin/x") for n in range(50))]
     counts = {table.stack_id(frames): 7, table.stack_id(other): 3}
     graph = Flamegraph(table)
     async with WidgetApp(graph).run_test(size=(80, 24)) as pilot:
@@ -54,12 +54,12 @@ async def test_stacks_of_two_thousand_frames() -> None:
         graph.focus()
         await pilot.pause()
         await pilot.press("end")
-        assert f"level{DEEP - 1}" in widget_text(graph)
+        assert f"level{DEPTH - 1}" in widget_text(graph)
         graph.action_invert()
         await pilot.pause()
-        assert "all · 10 samples" in widget_text(graph), "root at the bottom, where one looks"
+        assert "all · 10 samples" in widget_text(graph), "the view follows the root down"
         await pilot.press("home")
-        assert f"level{DEEP - 1}" in widget_text(graph)
+        assert f"level{DEPTH - 1}" in widget_text(graph)
         graph.action_invert()
         await pilot.press("home")
         graph.search(re.compile("other49"))
@@ -72,4 +72,4 @@ async def test_stacks_of_two_thousand_frames() -> None:
         graph.action_reverse()
         await pilot.press("home")
         text = widget_text(graph)
-        assert text.index(f"level{DEEP - 1}") < text.index(f"level{DEEP - 2}")
+        assert text.index(f"level{DEPTH - 1}") < text.index(f"level{DEPTH - 2}")

@@ -33,7 +33,7 @@ def test_fitted_text_fills_its_width(text: str, width: int, right: bool) -> None
     assert width_of(fit(text, width, right)) == width
 
 
-def test_the_middle_goes_first() -> None:
+def test_an_ellipsis_replaces_the_middle_or_the_end() -> None:
     assert clip_middle("abcdefghijkl", 7) == "abc…jkl"
     assert clip("abcdefghijkl", 7) == "abcdef…"
 

@@ -1,4 +1,4 @@
-"""Charts: gaps that stay gaps, peaks that stay peaks, markers, and a steady time axis."""
+"""Plotting metrics over time: heights, gaps, peaks, markers and the time axis."""
 
 from __future__ import annotations
 
@@ -24,31 +24,39 @@ def drawn(points: Points, peaks: bool = False) -> str:
     return block_columns(values(Track("x", count, points, peaks=peaks), SPAN), 1, 10.0)[0]
 
 
-def test_a_value_is_as_high_as_it_is_great() -> None:
+def test_the_height_is_proportional_to_the_value() -> None:
     assert drawn([(t + 0.5, 10.0 if t < 10 else 5.0) for t in range(20)]) == "█" * 10 + "▄" * 10
-    assert drawn([(t + 0.5, 0.0) for t in range(20)]) == "▁" * 20, "it was measured"
-    tall = block_columns([10.0, 5.0, None], 2, 10.0)
-    assert tall == ["█  ", "██ "]
 
 
-def test_a_missing_value_and_a_silence_are_gaps_and_no_zero() -> None:
+def test_zero_is_a_thin_line() -> None:
+    assert drawn([(t + 0.5, 0.0) for t in range(20)]) == "▁" * 20
+
+
+def test_a_tall_column_spans_several_rows() -> None:
+    assert block_columns([10.0, 5.0, None], 2, 10.0) == ["█  ", "██ "]
+
+
+def test_a_missing_value_is_a_gap() -> None:
     points: list[tuple[float, float | None]] = [(t + 0.5, 10.0) for t in range(20)]
     points[8:12] = [(t + 0.5, None) for t in range(8, 12)]
     assert drawn(points) == "█" * 8 + "    " + "█" * 8
+
+
+def test_a_time_without_readings_is_a_gap() -> None:
     assert drawn([(0.5, 9.0), (1.5, 9.0), (15.5, 9.0)]) == "▇▇" + " " * 13 + "▇    "
 
 
-def test_a_peak_stays_where_several_figures_share_a_column() -> None:
+def test_a_peak_track_shows_the_maximum_of_each_column() -> None:
     points = [(3 + n / 10, 10.0 if n == 4 else 0.0) for n in range(10)]
     assert drawn(points, peaks=True)[3] == "█" and drawn(points)[3] == "▁"
 
 
-def test_columns_keep_their_figures_while_time_goes_on() -> None:
+def test_the_time_span_advances_in_whole_columns() -> None:
     first, same, later = (time_span(t, 60.0, 30) for t in (100.1, 101.9, 102.1))
     assert first == same and later.end - first.end == 2.0
 
 
-def test_marker_words_are_whole_or_missing() -> None:
+def test_marker_labels_are_shortened_to_whole_words() -> None:
     markers = [
         Marker(2.0, MarkerKind.KILL, "node2 killed", "node2"),
         Marker(11.0, MarkerKind.ELECTION, "node1 is leader in term 7", "node1"),
@@ -58,6 +66,6 @@ def test_marker_words_are_whole_or_missing() -> None:
     assert line == "  ▾ killed ▾ leader"
 
 
-def test_the_axis_names_its_ends() -> None:
+def test_the_axis_labels_its_start_and_end() -> None:
     axis = time_axis(TimeSpan(0.0, 120.0, 40), 0.0)
     assert axis.split() == ["-2", "min", "00:02:00"] and len(axis) == 40

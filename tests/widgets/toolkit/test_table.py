@@ -35,16 +35,21 @@ class Table(LiveTable[tuple[str, float]]):
         return {"name": Cell(item[0]), "n": value_cell(str, item[1])}
 
     def show(self, **values: float) -> str:
+        """Replace the items, and return the names of the displayed rows in order."""
         self.update_items(sorted(values.items(), key=lambda item: -item[1]))
         return "".join(name for name, _ in self.shown)
 
 
-def test_columns_leave_whole_and_by_priority() -> None:
+@pytest.mark.parametrize(
+    ("width", "expected"),
+    [(30, [("a", 16), ("b", 5), ("c", 5)]), (16, [("a", 9), ("c", 5)]), (3, [("a", 5)])],
+)
+def test_columns_that_do_not_fit_are_dropped_by_priority(
+    width: int, expected: list[tuple[str, int]]
+) -> None:
     columns = [Column("a", "a", 5, 0, grow=1), Column("b", "b", 5, 2), Column("c", "c", 5, 1)]
-    shown = {width: [(c.key, w) for c, w in fit_columns(columns, width)] for width in (30, 16, 3)}
-    assert shown[30] == [("a", 16), ("b", 5), ("c", 5)]
-    assert shown[16] == [("a", 9), ("c", 5)]
-    assert shown[3] == [("a", 5)]
+
+    assert [(column.key, cells) for column, cells in fit_columns(columns, width)] == expected
 
 
 async def test_a_sorted_column_is_in_order_even_after_a_small_change() -> None:
@@ -62,7 +67,7 @@ async def test_the_cursor_follows_the_row_that_the_user_selected() -> None:
         assert table.chosen == ("c", 300)
 
 
-async def test_sorting_by_a_click_on_the_title_and_choosing_by_one_on_a_row() -> None:
+async def test_clicking_a_header_sorts_and_clicking_a_row_selects() -> None:
     table = Table(make_state())
     async with WidgetApp(table).run_test(size=(40, 12)) as pilot:
         await pilot.pause()
@@ -74,7 +79,7 @@ async def test_sorting_by_a_click_on_the_title_and_choosing_by_one_on_a_row() ->
         assert table.chosen[0] == "c"
 
 
-async def test_a_search_stays_when_data_comes() -> None:
+async def test_a_filter_survives_new_data() -> None:
     table = Table(make_state())
     async with WidgetApp(table).run_test(size=(40, 12)) as pilot:
         table.set_filter(re.compile("[bc]"))
@@ -84,12 +89,12 @@ async def test_a_search_stays_when_data_comes() -> None:
         assert "No matches" in widget_text(table)
 
 
-@pytest.mark.parametrize("number", [3, 30])
-async def test_a_table_that_is_longer_than_its_room_scrolls(number: int) -> None:
+@pytest.mark.parametrize("row_count", [3, 30])
+async def test_the_table_scrolls_only_if_its_rows_do_not_fit(row_count: int) -> None:
     table = Table(make_state())
     async with WidgetApp(table).run_test(size=(40, 8)) as pilot:
         table.focus()
-        table.show(**{f"row{n}": float(1000 - 10 * n) for n in range(number)})
+        table.show(**{f"row{n}": float(1000 - 10 * n) for n in range(row_count)})
         await pilot.press("end")
-        assert f"row{number - 1}" in widget_text(table)
-        assert ("row0 " in widget_text(table)) is (number == 3)
+        assert f"row{row_count - 1}" in widget_text(table)
+        assert ("row0 " in widget_text(table)) is (row_count == 3)

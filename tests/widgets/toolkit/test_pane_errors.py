@@ -1,4 +1,4 @@
-"""A pane with a defect says so in its place, and everything else goes on."""
+"""A pane that raises an exception shows the error, and the application keeps running."""
 
 from __future__ import annotations
 
@@ -13,16 +13,18 @@ from tests.widgets.app import WidgetApp
 from tests.widgets.render import widget_text
 
 
-class Broken(Pane):
-    part = "draw"
+class FailingPane(Pane):
+    """Raises ValueError in the hook that ``failing_hook`` names."""
 
-    def _fail(self, part: str) -> None:
-        if part == self.part:
-            raise ValueError("[no] such figure")
+    failing_hook = "draw"
+
+    def _fail(self, hook: str) -> None:
+        if hook == self.failing_hook:
+            raise ValueError("[no] such metric")
 
     def data_revision(self) -> object:
         self._fail("revision")
-        return self.part
+        return self.failing_hook
 
     def update_data(self) -> None:
         self._fail("data")
@@ -32,25 +34,25 @@ class Broken(Pane):
         return [self.line([("all is well", self.plain)])]
 
 
-@pytest.mark.parametrize("part", ["revision", "data", "draw"])
-async def test_a_defect_stays_in_its_pane(
-    part: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("failing_hook", ["revision", "data", "draw"])
+async def test_an_error_is_shown_and_logged_until_the_pane_recovers(
+    failing_hook: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
-    pane = Broken(make_state())
-    pane.part = part
+    pane = FailingPane(make_state())
+    pane.failing_hook = failing_hook
     async with WidgetApp(pane).run_test(size=(100, 12)) as pilot:
-        assert "Internal error in this pane: ValueError: [no] such figure." in widget_text(pane)
+        assert "Internal error in this pane: ValueError: [no] such metric." in widget_text(pane)
         assert "ValueError" in (tmp_path / "kvtop" / "crash.log").read_text()
-        pane.part = "none"
+        pane.failing_hook = "none"
         pane.refresh_data()
         await pilot.pause()
         assert "all is well" in widget_text(pane)
 
 
-async def test_a_pane_without_a_line_is_not_drawn(
+async def test_a_pane_without_room_for_content_is_not_drawn(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
-    async with WidgetApp(Broken(make_state())).run_test(size=(100, 2)):
+    async with WidgetApp(FailingPane(make_state())).run_test(size=(100, 2)):
         assert not (tmp_path / "kvtop").exists()
