@@ -175,6 +175,8 @@ class RunState:
 
         self.targets: dict[str, Target] = {}
         """The live targets, by label."""
+        self.targets_exited_at = inf
+        """The time at which the last target exited; infinity while any is alive."""
         self.all_targets: dict[tuple[str, int], Target] = {}
         """All targets, including those that have exited, by label and PID."""
         self._labels: dict[int, tuple[str, Role]] = {}
@@ -408,6 +410,7 @@ class RunState:
     def _set_targets(self, change: TargetsChanged) -> None:
         self.table.object_aliases |= change.object_aliases
         self.targets = {target.label: target for target in change.targets}
+        self.targets_exited_at = inf if change.targets else min(self.targets_exited_at, change.time)
         for target in change.targets:
             self.all_targets[target.label, target.pid] = target
             node = self.cluster.nodes.get(target.label)

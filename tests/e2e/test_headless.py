@@ -169,6 +169,13 @@ def test_a_program_that_exits_immediately_fails_the_run() -> None:
     assert "exited with code 1" in error
 
 
+def test_a_program_that_exits_immediately_is_not_called_idle_by_a_late_report() -> None:
+    code, _, error = run_kvtop("--json", "--refresh", "4", "--", "false")
+
+    assert code == 1
+    assert "the program ended too soon" in error
+
+
 def test_the_python_sampler_finds_the_hot_function_if_perf_fails(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
