@@ -223,8 +223,15 @@ async def test_s_saves_the_displayed_flamegraph_as_svg(
 
 
 async def test_a_key_opens_its_screen_from_any_other_screen(run: Run) -> None:
-    screens = {"f": FlamegraphScreen, "w": FlamegraphScreen, "t": TimelineScreen, "r": RequestsScreen,
-             "o": FlamegraphScreen, "T": TimelineScreen, "W": RequestsScreen}  # fmt: skip
+    screens = {
+        "f": FlamegraphScreen,
+        "w": FlamegraphScreen,
+        "t": TimelineScreen,
+        "r": RequestsScreen,
+        "o": FlamegraphScreen,
+        "T": TimelineScreen,
+        "W": RequestsScreen,
+    }
     # One application serves all 28 pairs, because starting one takes far longer than a key.
     async with run.app.run_test(size=SIZE) as run.pilot:
         for first in "fwtr":
