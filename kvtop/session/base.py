@@ -7,6 +7,7 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
 from functools import cached_property
+from math import inf
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -121,6 +122,8 @@ class Session(ABC):
     """What `start` is currently waiting for, to be shown to the user."""
     ended = False
     """Whether every target has exited."""
+    command_started_at = -inf
+    """When the command began to run, which is after perf began to sample; -inf without one."""
     nodes_share_launcher = False
     """Whether one program starts all nodes, so that none can be restarted alone."""
     failed = False

@@ -175,6 +175,7 @@ class AttachedSession(LocalSession):
                 await command.start_program()
             except AttachError as error:
                 raise UsageError(f"{error}.") from None
+            self.command_started_at = time.monotonic()
             self.collectors.launch(command)
         if self._watch is not None:
             self.collectors.launch(self._watch)

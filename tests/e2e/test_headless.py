@@ -146,7 +146,7 @@ def test_a_user_space_event_is_blamed_if_the_program_runs_only_in_the_kernel() -
     )
 
     assert code == 1
-    assert "ran in the kernel only, which cpu-clock:u leaves out: " in error
+    assert "ran only in the kernel, which cpu-clock:u excludes: " in error
     assert report["profile"]["no_samples"] in error
 
 

@@ -26,8 +26,8 @@ _MAX_MISSED_SAMPLES = 5
 def report_missing_samples(session: Session) -> int:
     """If samples are missing although the targets ran, print why and return 1; otherwise 0."""
     state = session.state
-    # perf keeps running after the targets have exited, and that time says nothing about them.
-    sampled_seconds = state.sampled_seconds(end=state.targets_exited_at)
+    # perf starts before a command and keeps running after it. Only the time between counts.
+    sampled_seconds = state.sampled_seconds(session.command_started_at, state.targets_exited_at)
     exited_early = session.ended and sampled_seconds < _MIN_SECONDS_TO_BE_IDLE
     is_nearly_empty = len(state.ring) < _MAX_MISSED_SAMPLES and not len(state.runtime_samples)
     if exited_early and is_nearly_empty:
