@@ -26,7 +26,7 @@ while True:
 
 
 def names_the_render_span(reports: list[Report]) -> bool:
-    return any('"render": ' in finding["text"] for finding in reports[-1]["findings"])
+    return any('in "render" on ' in finding["headline"] for finding in reports[-1]["findings"])
 
 
 @pytest.mark.e2e

@@ -79,7 +79,7 @@ async def test_the_view_switches_between_inlined_files_and_disassembly() -> None
     async with showing(LISTING) as harness:
         harness.view.action_file(1)
         await harness.pilot.pause()
-        assert "/src/inline.h · file 2 of 2" in harness.text
+        assert "/src/inline.h  file 2 of 2" in harness.text
         assert "▶   3.0%      3      2     return 2 * x;" in harness.text
         await harness.pilot.press("i")
         assert "▶  89.1%     90    114c  div    %rsi" in harness.text
@@ -87,7 +87,7 @@ async def test_the_view_switches_between_inlined_files_and_disassembly() -> None
         await harness.pilot.press("i")
         harness.view.action_file(-1)
         await harness.pilot.pause()
-        assert "/src/hot.c · file 1 of 2" in harness.text
+        assert "/src/hot.c  file 1 of 2" in harness.text
 
 
 SERVE = (
