@@ -11,7 +11,7 @@ from pathlib import Path
 import kvtop
 
 INTENTIONALLY_PARTIAL = {
-    "_READERS",  # The other formats need options.
+    "_SINGLE_EVENT_READERS",  # The other formats need options.
     "GROUP_NAMES",  # It has only the groupings that the user can choose.
 }
 """Tables that are never indexed with a missing member, although no ``in`` check shows that."""

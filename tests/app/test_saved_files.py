@@ -140,7 +140,7 @@ async def test_a_saved_diff_has_both_profiles_and_their_captions(tmp_path: Path)
     assert path.name.endswith(".diff.svg")
     for expected in (
         *("append_entries", "_find", "baseline &lt;1&gt; → now", "the leader changed meanwhile"),
-        *("last 30 s", "10 samples of 1 s", "red: more after than before", '"rates":true'),
+        *("last 30 s", "10 samples in 1 s", "red: more than before", '"rates":true'),
     ):
         assert expected in text
     assert '"callers":true' in text
