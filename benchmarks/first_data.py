@@ -1,22 +1,19 @@
-"""Compare how soon two versions of kvtop show their first samples.
+"""Compares how long two versions of kvtop take to show their first data, in alternating runs.
 
     python -m benchmarks.first_data CHECKOUT [--rounds 5]
 
-Another checkout and this one take turns on three targets: a program that uses a whole core, one
-that uses a quarter of a core, and the built-in cluster. CPU time is that of the kvtop process.
+The targets are a program that uses a whole core, one that uses a quarter, and the cluster.
 """
 
 from __future__ import annotations
 
 import argparse
-import compileall
 import statistics
 import subprocess
 import sys
-from pathlib import Path
-from typing import NamedTuple
+from collections import defaultdict
 
-from benchmarks.terminal import FIRST_SAMPLES, KvtopTerminal, total_cpu_seconds
+from benchmarks.terminal_run import SAMPLES_SHOWN, TerminalRun
 
 PROGRAM = """
 import sys, time
@@ -24,49 +21,45 @@ while True:
     sum(range(40_000))
     time.sleep(float(sys.argv[1]))
 """
-SLEEP_SECONDS_BY_TARGET = {"a whole core": 0.0, "a quarter": 0.003}
+PAUSE_SECONDS = {"a whole core": 0.0, "a quarter": 0.003}
+IN_EVERY_PANE = (SAMPLES_SHOWN, r"task-clock +~?\d", "all( ›|  )")
+DIAGNOSIS = r"[●▲] (Healthy|Busy|Slow|Overloaded|Host CPUs|[^│]* uses \d+% of CPU)"
 
 
-class Startup(NamedTuple):
-    wall_seconds: float
-    cpu_seconds: float
+def measure_dashboard(run: TerminalRun, has_cluster: bool) -> dict[str, float]:
+    """Return the seconds until each milestone that only the dashboard has."""
+    charts = (r"[1-9][\d,]* ops/s", r"p99 \d") if has_cluster else (r"CPU \d", r"RSS \d")
+    every_pane = max(run.wait_for(pattern) for pattern in (*IN_EVERY_PANE, *charts))
+    return {"every pane": every_pane, "diagnosis": run.wait_for(DIAGNOSIS)}
 
 
-def measure_startup(options: list[str], checkout: str) -> Startup:
-    with KvtopTerminal(options, checkout) as terminal:
-        return Startup(terminal.wait_for(FIRST_SAMPLES), total_cpu_seconds([terminal.process]))
-
-
-def compare(target: str, options: list[str], checkouts: dict[str, str], rounds: int) -> None:
-    """Start each version once per round, and print a line for each."""
-    results: dict[str, list[Startup]] = {version: [] for version in checkouts}
+def compare(target: str, options: list[str], checkout: str, rounds: int) -> None:
+    """Start each version ``rounds`` times, and print the median and range of each milestone."""
+    seconds: dict[str, list[float]] = defaultdict(list)
     for _ in range(rounds):
-        for version, checkout in checkouts.items():
-            results[version].append(measure_startup(options, checkout))
-    for version, startups in results.items():
-        wall = [startup.wall_seconds for startup in startups]
-        cpu = statistics.median(startup.cpu_seconds for startup in startups)
-        print(
-            f"{target:12} {version:6} {statistics.median(wall):5.2f} s "
-            f"({min(wall):.2f}-{max(wall):.2f})   CPU {cpu:5.2f} s"
-        )
+        with TerminalRun(options, checkout) as run:
+            seconds["other, first samples"].append(run.wait_for(SAMPLES_SHOWN))
+        with TerminalRun(options) as run:
+            seconds["this, first samples"].append(run.wait_for(SAMPLES_SHOWN))
+            for milestone, age in measure_dashboard(run, "--attach" not in options).items():
+                seconds[f"this, {milestone}"].append(age)
+    for milestone, ages in seconds.items():
+        median = statistics.median(ages)
+        print(f"{target:13}{milestone:21}{median:5.2f} s ({min(ages):.2f}-{max(ages):.2f})")
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("checkout")
     parser.add_argument("--rounds", type=int, default=5)
-    arguments = parser.parse_args()
-    checkouts = {"other": arguments.checkout, "this": "."}
-    for checkout in checkouts.values():
-        compileall.compile_dir(Path(checkout) / "kvtop", quiet=1)
-    for target, sleep_seconds in SLEEP_SECONDS_BY_TARGET.items():
-        with subprocess.Popen([sys.executable, "-c", PROGRAM, str(sleep_seconds)]) as program:
+    options = parser.parse_args()
+    for target, pause in PAUSE_SECONDS.items():
+        with subprocess.Popen([sys.executable, "-c", PROGRAM, str(pause)]) as program:
             try:
-                compare(target, ["--attach", str(program.pid)], checkouts, arguments.rounds)
+                compare(target, ["--attach", str(program.pid)], options.checkout, options.rounds)
             finally:
                 program.kill()
-    compare("the cluster", [], checkouts, arguments.rounds)
+    compare("the cluster", ["--rate", "1000"], options.checkout, options.rounds)
 
 
 if __name__ == "__main__":

@@ -1,12 +1,8 @@
-"""Measure how long the flamegraph widget takes to draw and update a large profile.
+"""Measures how long the flamegraph widget takes to lay out and draw many distinct stacks.
 
     python -m benchmarks.first_paint [--stacks 100000] [--rounds 7]
 
-It prints the median and the worst wall-clock time, for a synthetic profile at 200x50, of:
-
-- the first paint: from stack counts to the last row that Textual would send;
-- switching to the inverted (callers first) view;
-- merging 1,000 new stacks into the tree, and the layout after that.
+At 200x50 it times the first paint, merging from the leaves, and adding 1,000 new stacks.
 """
 
 from __future__ import annotations
@@ -26,7 +22,7 @@ from kvtop.profile.tree import TreeOptions
 from kvtop.widgets.flamegraph.widget import Flamegraph
 
 WIDTH, HEIGHT = 200, 50
-MERGED_STACKS = 1000
+ADDED_STACKS = 1000
 
 
 class FlamegraphApp(App[None]):
@@ -49,14 +45,14 @@ def timed(action: Callable[..., object], *arguments: object) -> float:
 
 
 async def measure(stacks: int, rounds: int) -> dict[str, list[float]]:
-    """Return the milliseconds of all_counts round, by step."""
-    source_table = StackTable()
-    # The extra stacks are held back for the merge.
-    all_counts = list(make_fold(source_table, stacks + MERGED_STACKS).items())
-    paths = [source_table.frames(stack) for stack, _ in all_counts]
-    frames = [source_table.frame(frame) for frame in range(source_table.frame_count)]
-    weights = [weight for _, weight in all_counts]
-    del source_table
+    """Return the milliseconds of every round, by step."""
+    source = StackTable()
+    # The additional stacks are added after the first paint.
+    all_stacks = list(make_fold(source, stacks + ADDED_STACKS).items())
+    paths = [source.frames(stack) for stack, _ in all_stacks]
+    frames = [source.frame(frame) for frame in range(source.frame_count)]
+    weights = [weight for _, weight in all_stacks]
+    del source
     results: dict[str, list[float]] = {}
     for _ in range(rounds):
         table = StackTable()

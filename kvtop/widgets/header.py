@@ -9,6 +9,7 @@ from typing_extensions import override
 
 from kvtop.analysis.cluster_health import ClusterCondition, assess_cluster
 from kvtop.diagnosis.model import Severity
+from kvtop.diagnosis.rules.cluster import Overloaded
 from kvtop.util.formatting import moment
 from kvtop.util.sanitize import safe_text
 from kvtop.widgets.time_labels import time_text
@@ -75,11 +76,14 @@ class Header(Pane, can_focus=False):
         """Return the badge for the present state. Nothing is called healthy on a guess."""
         session = self._viewer.session
         health = assess_cluster(self.state)
+        findings = session.diagnosis(self._viewer.scope).findings
         if health is not None:
+            is_overloaded = any(finding.rule_id == Overloaded.id for finding in findings)
+            if is_overloaded and health.condition is ClusterCondition.HEALTHY:
+                return [_Item("▲ overloaded", "warn bold")]
             return [_Item(*_CLUSTER_BADGES[health.condition])]
         if session.ended:
             return [_Item(f" {safe_text(session.epilogue) or 'exited'} ", "loud")]
-        findings = session.diagnosis(self._viewer.scope).findings
         if any(finding.severity is not Severity.INFO for finding in findings):
             return [_Item("▲ slow", "warn bold")]
         return []

@@ -15,7 +15,7 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 TIMEOUT_SECONDS = 500
-LIBRARY_MODULES = {"cpu_clock", "store_etcd", "tables", "terminal"}
+LIBRARY_MODULES = {"cpu_clock", "tables", "store_etcd", "terminal_run"}
 PERF = ("perf",)
 REDIS = ("redis-server", "redis-cli", "redis-benchmark")
 

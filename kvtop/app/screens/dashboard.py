@@ -69,7 +69,7 @@ class DashboardScreen(ProfileScreen):
             " ".join(f"maximize_pane({slot.value})" for slot in Slot),
             "Maximize the pane with this number, or restore it",
             "maximize",
-            shown="0-6",
+            shown="0-7",
         ),
     )
     DEFAULT_CSS = "DashboardScreen { overflow: hidden; & > .placed { position: absolute; } }"
