@@ -89,4 +89,4 @@ def test_the_report_has_data_from_every_collector() -> None:
         if counter["event"] == "task-clock"
     }
     assert all(task_clock[node] > 0 for node in NODES)
-    assert last["own"]["cpu_percent"] > 0
+    assert last["overhead"]["cpu_percent"] > 0

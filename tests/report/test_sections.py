@@ -68,8 +68,8 @@ def cpu_seconds(name: str) -> float:
 def samples_of(*names: str, role: Role | None = None) -> dict[str, int]:
     """Count the samples of these processes by their name in `factory.Stacks`."""
     stacks = factory.Stacks(StackTable())
-    words = {getattr(stacks, word): word for word in ("encode", "send", "hostile", "nameless")}
-    words[stacks.truncated] = "broken"
+    words = {getattr(stacks, word): word for word in ("encode", "send", "hostile", "unsymbolized")}
+    words[stacks.truncated] = "truncated"
     result: dict[str, int] = {}
     for name in names:
         for second in SECONDS:
@@ -128,7 +128,7 @@ def test_counters_are_shown_per_second_and_per_operation(report: Report) -> None
 
 def test_each_role_has_a_table_of_hot_functions(report: Report) -> None:
     all_samples = samples_of(*NODES, "client0")
-    leaves = {"tcp_sendmsg": "send", "json_encode": "encode", "[unknown]": "nameless"}
+    leaves = {"tcp_sendmsg": "send", "json_encode": "encode", "[unknown]": "unsymbolized"}
     # Time in the kernel and in libraries is self time of the application function.
     program = ("encode", "send")
     expected = [("everything", all_samples, {s: all_samples[name] for s, name in leaves.items()})]
@@ -193,13 +193,14 @@ def test_methodology_reports_stack_quality_and_lost_samples(report: Report) -> N
     text = " ".join(b.text for b in blocks(report, "methodology") if isinstance(b, Text))
     text = text
     assert (
-        f"{100 * counts['broken'] / total:.1f}% of {total:,} samples have a truncated stack" in text
+        f"{100 * counts['truncated'] / total:.1f}% of {total:,} samples have a truncated stack"
+        in text
     )
-    assert f"{100 * counts['nameless'] / total:.1f}% have an unsymbolized leaf" in text
+    assert f"{100 * counts['unsymbolized'] / total:.1f}% have an unsymbolized leaf" in text
     lost = factory.LOST_PER_SECOND * factory.SECONDS
     assert f"perf lost {lost:,} more ({100 * lost / (total + lost):.2f}%)" in text
     issues = table(report, "methodology", "Stack quality")
-    assert issues.rows[0][0] == f"{100 * counts['nameless'] / total:.1f}%"
+    assert issues.rows[0][0] == f"{100 * counts['unsymbolized'] / total:.1f}%"
     assert issues.rows[0][1:3] == ("unsymbolized leaf", "libx.so")
 
 
