@@ -25,14 +25,14 @@ def read_all(runs: Iterable[TerminalRun], seconds: float) -> None:
         list(pool.map(lambda run: run.read(seconds), runs))
 
 
-def compare(checkout: str, pids: str, seconds: float) -> None:
+def compare(checkout: str, pids: str, settle: float, seconds: float) -> None:
     """Attach both versions to the processes, and print the CPU usage of each."""
     options = ["--attach", pids]
     with TerminalRun(options, checkout) as other, TerminalRun(options) as this:
         runs = {"other": other, "this": this}
         for run in runs.values():
             run.wait_for(SAMPLES_SHOWN)
-        read_all(runs.values(), WARM_UP_SECONDS)
+        read_all(runs.values(), settle)
         before = {name: run.cpu_seconds() for name, run in runs.items()}
         read_all(runs.values(), seconds)
         for name, run in runs.items():
@@ -43,13 +43,14 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("checkout")
     parser.add_argument("--seconds", type=float, default=60)
+    parser.add_argument("--settle", type=float, default=WARM_UP_SECONDS)
     parser.add_argument("--pid", help="watch this process instead of a new cluster")
     options = parser.parse_args()
     if options.pid:
-        compare(options.checkout, options.pid, options.seconds)
+        compare(options.checkout, options.pid, options.settle, options.seconds)
         return
     with TemporaryCluster(Start(python_frames="jit", rate=1000)) as cluster:
-        compare(options.checkout, Cluster(cluster).pids, options.seconds)
+        compare(options.checkout, Cluster(cluster).pids, options.settle, options.seconds)
 
 
 if __name__ == "__main__":
