@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import shutil
 import subprocess
 import sys
@@ -18,6 +19,10 @@ from kvtop.collectors.runtimes.async_tasks import (
     describe_tasks,
     read_task_stacks,
     task_reader,
+)
+from kvtop.collectors.runtimes.python.coroutines import (
+    MAX_LINE_TABLE_BYTES_PER_READ,
+    MAX_SCANNED_ADDRESS_SPACE_BYTES,
 )
 from tests.collectors.helpers import processes, read_line, until
 from tests.collectors.python.interpreters import installed_pythons, is_free_threaded, version_of
@@ -142,3 +147,57 @@ async def test_a_goroutine_has_its_own_line_where_a_lock_is_inlined(
 def test_a_program_in_another_language_has_no_task_list() -> None:
     with processes(["sleep", "60"]) as (process,), pytest.raises(TaskListError, match="no waiting"):
         describe_tasks(process.pid)
+
+
+def test_huge_line_tables_are_decoded_a_few_at_a_time() -> None:
+    table_bytes = 128 << 10
+    tables_per_read = MAX_LINE_TABLE_BYTES_PER_READ // table_bytes
+    program = f"""import types
+@types.coroutine
+def pause(): yield
+async def wait(): await pause()
+tasks = []
+for _ in range({3 * tables_per_read}):
+    wait.__code__ = wait.__code__.replace(co_linetable=bytes({table_bytes}))
+    tasks.append(wait())
+    tasks[-1].send(None)
+print(flush=True)
+import time; time.sleep(99)
+"""
+    with started(sys.executable, "-c", program) as pid:
+        reader = task_reader(pid)
+        assert reader is not None
+        first, second = read_task_stacks(pid, reader), read_task_stacks(pid, reader)
+
+    assert 0 < len(first) <= tables_per_read
+    assert len(second) > len(first)
+
+
+def test_reserved_address_space_is_scanned_only_up_to_a_limit(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    mapping_bytes = 8 << 30
+    program = f"""import mmap, time
+# Mappings with different protections are not merged.
+reserved = [
+    mmap.mmap(-1, {mapping_bytes}, mmap.MAP_PRIVATE, prot=mmap.PROT_READ * (number % 2))
+    for number in range({2 * MAX_SCANNED_ADDRESS_SPACE_BYTES // mapping_bytes})
+]
+print(flush=True)
+time.sleep(99)
+"""
+    pagemap_bytes = 8 * mapping_bytes // os.sysconf("SC_PAGE_SIZE")
+    sizes: list[int] = []
+    pread = os.pread
+
+    def recording_pread(descriptor: int, size: int, offset: int) -> bytes:
+        sizes.append(size)
+        return pread(descriptor, size, offset)
+
+    with started(sys.executable, "-c", program) as pid:
+        reader = task_reader(pid)
+        assert reader is not None
+        monkeypatch.setattr(os, "pread", recording_pread)
+        read_task_stacks(pid, reader)
+
+    assert 0 < sizes.count(pagemap_bytes) <= MAX_SCANNED_ADDRESS_SPACE_BYTES // mapping_bytes

@@ -34,6 +34,10 @@ _MAX_DEPTH = 64
 _BLOCK_BYTES = 64 << 10
 _MAX_BLOCKS = 1 << 15  # 2 GB
 _MAX_MAPPING_BYTES = 16 << 30  # Larger mappings are reserved address space, not heap.
+MAX_SCANNED_ADDRESS_SPACE_BYTES = 256 << 30
+"""Reserving address space costs a target nothing, but its page map has to be read: 2 MB per GB."""
+MAX_LINE_TABLE_BYTES_PER_READ = 4 << 20
+"""About 0.4 s of decoding. Lines are cached, so the next read continues where this one stopped."""
 
 _WORD_BYTES = 8
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
@@ -97,6 +101,8 @@ class CoroutineReader:
         self._scan_due_at = 0.0
         self._frames: dict[tuple[int, int], Frame] = {}
         """By code object and instruction, for one call of `waiting_stacks`."""
+        self._line_table_limit = 0
+        """The value of `line_table_bytes_scanned` at which that call stops looking up lines."""
 
     @classmethod
     def for_process(cls, pid: int) -> CoroutineReader | None:
@@ -115,6 +121,8 @@ class CoroutineReader:
         if time.monotonic() >= self._scan_due_at:
             self._scan_heap(memory)
         self._frames.clear()
+        scanned_before = self._code_objects.line_table_bytes_scanned
+        self._line_table_limit = scanned_before + MAX_LINE_TABLE_BYTES_PER_READ
         suspensions: dict[int, _Suspension | None] = {}
         chains = {
             coroutine: self._chain(memory, coroutine, suspensions)
@@ -156,11 +164,15 @@ class CoroutineReader:
 
     def _resident_heap_blocks(self) -> Iterator[int]:
         """Yield the addresses of heap blocks in RAM. Reading the others would swap them in."""
+        remaining_bytes = MAX_SCANNED_ADDRESS_SPACE_BYTES
         with Path(f"/proc/{self._pid}/pagemap").open("rb", buffering=0) as pagemap:
             for start, end, *_, file in read_mappings(self._pid):
                 is_anonymous = file in ("", "[heap]") or file.startswith("[anon:")
                 if not is_anonymous or end - start >= _MAX_MAPPING_BYTES:
                     continue
+                if end - start > remaining_bytes:
+                    continue
+                remaining_bytes -= end - start
                 size = (end - start) // _PAGE_BYTES * _PAGEMAP_ENTRY_BYTES
                 offset = start // _PAGE_BYTES * _PAGEMAP_ENTRY_BYTES
                 entries = os.pread(pagemap.fileno(), size, offset)
@@ -179,6 +191,8 @@ class CoroutineReader:
             return None
         position = header[self._frame_code_index] & ~POINTER_TAG_BITS, header[_FRAME_INSTRUCTION]
         if position not in self._frames:
+            if self._code_objects.line_table_bytes_scanned >= self._line_table_limit:
+                return None
             try:
                 location = self._code_objects.location(memory, *position)
             except InconsistentReadError:
