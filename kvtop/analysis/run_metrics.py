@@ -87,12 +87,17 @@ def cpu_cores(
     milliseconds_per_second = event_rate(state, labels, TASK_CLOCK, start, end)
     if milliseconds_per_second is not None:
         return milliseconds_per_second / 1000
-    return _cpu_cores_from_proc(state, labels, start)
+    return _cpu_cores_from_proc(state, labels, start, end)
 
 
-def _cpu_cores_from_proc(state: RunState, labels: Collection[str], start: float) -> float | None:
+def _cpu_cores_from_proc(
+    state: RunState, labels: Collection[str], start: float, end: float
+) -> float | None:
     histories = state.cluster.usage_over_time
-    readings = {label: history.cpu.since(start) for label, history in histories.items()}
+    readings = {
+        label: [(time, percent) for time, percent in history.cpu.since(start) if time <= end]
+        for label, history in histories.items()
+    }
     cpu_seconds = [
         (percent or 0.0) / 100 * (time - previous_time)
         for label in labels
