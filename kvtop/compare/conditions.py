@@ -50,6 +50,8 @@ def parse_condition(text: str) -> Condition:
         raise ConditionError(
             f"{text!r} would fail without any change; use >N for a rise or <-N for a drop"
         )
+    if not above and percent <= -100:
+        raise ConditionError(f"{text!r} could never fail, because nothing drops by more than 100%")
     text, limit, in_points = text.strip(), percent / 100, unit == "pp"
 
     prefix, colon, regex = subject.partition(":")

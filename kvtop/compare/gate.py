@@ -127,6 +127,8 @@ class Gate:
             raise _CannotEvaluate(self.pair.sample_shortage)
         if condition.in_points:
             return change.delta, change.p
+        if not change.samples:  # Such as the self time of a function that only calls others.
+            return 0.0, change.p
         return (inf if change.relative is None else change.relative), change.p
 
     def _matching_functions(self, pattern: Pattern) -> list[FunctionChange]:

@@ -79,12 +79,17 @@ def test_the_exit_code_depends_on_the_limit(
     assert main(["diff", *folded, "--fail-on", condition]) == code
 
 
+def test_a_function_without_self_time_on_either_side_passes(folded: tuple[str, str]) -> None:
+    assert main(["diff", *folded, "--fail-on", "self:serve>5%"]) == 0
+
+
 @pytest.mark.parametrize(
     "argv",
     [
         ["--fail-on", "cpu/op>5%"],
         ["--fail-on", "self:nothing>5%"],
         ["--fail-on", "nonsense"],
+        ["--fail-on", "self:encode<-100%"],
         ["--fail-on", "self:(>5%"],
         ["--confidence", "100"],
         ["--by", "operation"],
