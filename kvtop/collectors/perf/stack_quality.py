@@ -45,7 +45,7 @@ _MAX_DISTINCT_ISSUES = 64
 _THEN_RESTART = "then restart kvtop"
 _UNFLUSHED_SYMBOLS = (
     "the program has not flushed its Python symbols yet",
-    "make it call ctypes.CDLL(None).fflush(None) once a second",
+    "wait, or in your own program call ctypes.CDLL(None).fflush(None) once a second",
 )
 _DWARF_GRAPH = "--call-graph dwarf"
 TRY_DWARF = f"try {_DWARF_GRAPH}"
