@@ -6,7 +6,7 @@ From the top down::
     targets (Raft nodes, processes or the command's output)
     left chart   | right chart
     perf top     | source (from 160 columns) | perf stat
-    flamegraph (from 38 lines)
+    flamegraph (from 36 lines, if the targets leave room)
 """
 
 from __future__ import annotations
