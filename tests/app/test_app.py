@@ -149,6 +149,20 @@ async def test_r_shows_what_the_slowest_requests_waited_for(run: Run) -> None:
         assert "Slowest requests" in await run.press("escape")
 
 
+async def test_the_waterfall_gives_way_to_the_table_when_no_request_is_left(run: Run) -> None:
+    async with run.app.run_test(size=SIZE) as run.pilot:
+        await run.press("r", "enter")
+        without_requests = Diagnosis(())
+        run.session.diagnosis = lambda scope: without_requests  # type: ignore[method-assign]
+        run.app.tick()
+
+        text = await run.text()
+        assert "Slowest requests" in text
+        assert "enter waterfall" not in text
+        await run.press("escape")
+        assert run.app.screen is run.app.dashboard
+
+
 async def test_the_requests_screen_repeats_the_diagnosis_of_the_dashboard(tmp_path: Path) -> None:
     run = Run(tmp_path, "--attach", "1", state=filled(has_cluster=False))
     finding = Finding(

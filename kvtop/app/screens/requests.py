@@ -14,6 +14,7 @@ from kvtop.app.screens.base import PaneScreen
 from kvtop.diagnosis.messages.requests import describe_explanation
 from kvtop.diagnosis.model import Diagnosis, Kind
 from kvtop.widgets.key_bar import KeyBar
+from kvtop.widgets.keys import Key
 from kvtop.widgets.requests import RequestTable, Waterfall
 from kvtop.widgets.time_labels import time_text
 from kvtop.widgets.viewer import RunViewer
@@ -67,7 +68,16 @@ class RequestsScreen(PaneScreen):
         self.explanation = self._diagnosis.requests
         self._summary.update(self._text())
         self.table.show(list(self.explanation.requests), time_text(self.state, self.viewer.scope))
+        if self.has_class(_ZOOMED) and not self.explanation.requests:
+            self.open_selection()  # Back to the table, because the waterfall is about to go.
         self.waterfall.display = bool(self.explanation.requests)
+        self.show_hints()
+
+    @override
+    def footer_label(self, key: Key) -> str:
+        if key.key == "enter" and not self.explanation.requests:
+            return ""
+        return super().footer_label(key)
 
     def _text(self) -> str:
         if not self.explanation.requests:
