@@ -100,7 +100,7 @@ class DiagnosisPane(Pane):
         if len(lines) > height:
             lines = self._all_lines(width, expand_all=False)
         while len(lines) > height:
-            del lines[max(range(len(lines)), key=lambda index: (lines[index].rank, index))]
+            _drop_least_important(lines)
         self._finding_of_line = [line.finding for line in lines]
         return [self.line(line.pieces) for line in lines]
 
@@ -190,3 +190,12 @@ def _unsymbolized_share(diagnosis: Diagnosis) -> float:
     on_cpu = [piece for piece in diagnosis.breakdown.active if piece.state is ThreadState.ON_CPU]
     unnamed = [piece for piece in on_cpu if piece.traits.function is None]
     return total_seconds(unnamed) / (total_seconds(on_cpu) or 1.0)
+
+
+def _drop_least_important(lines: list[_Line]) -> None:
+    """Remove one line. If it continued a sentence, the line before it gets an ellipsis."""
+    index = max(range(len(lines)), key=lambda number: (lines[number].rank, number))
+    if lines.pop(index).rank == _CONTINUATION:
+        pieces = lines[index - 1].pieces
+        text, style = pieces[-1]
+        pieces[-1] = f"{text} …", style

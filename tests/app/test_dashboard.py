@@ -166,6 +166,16 @@ async def test_enter_opens_the_source_of_the_hottest_function(cluster: Run) -> N
         assert cluster.app.screen.frame == hottest.frame
 
 
+async def test_the_function_screen_shows_the_self_time_of_perf_top(cluster: Run) -> None:
+    async with cluster.app.run_test(size=SIZE) as cluster.pilot:
+        await cluster.text()
+        functions = cluster.session.cpu_functions(cluster.app.scope).functions
+        flush = next(row for row in functions if row.symbol == "Persister.flush")
+        cluster.app.show_function(flush.frame)
+
+        assert f"self {flush.self_share:.1%}" in await cluster.text()
+
+
 async def test_one_stray_sample_is_not_shown_as_100_percent(tmp_path: Path) -> None:
     state = make_state(has_cluster=False)
     stack = state.table.stack_id([state.table.intern(managed_frame("tick", "/srv/app.py"))])

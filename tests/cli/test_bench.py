@@ -52,7 +52,7 @@ def test_a_real_run_writes_a_result_that_serves_as_a_baseline(tmp_path: Path) ->
     assert result.returncode == 0, result.stderr
     assert "codec.frame: Mean" in result.stdout
     metadata = pyperf.Benchmark.load(str(first)).get_metadata()
-    assert metadata["description"] == "an RPC frame, cut and packed"
+    assert metadata["description"] == "parse and pack an RPC frame"
     assert metadata["kvtop_version"]
     result = bench("codec.frame", "--baseline", first, *QUICK)
     assert result.returncode == 0, result.stderr

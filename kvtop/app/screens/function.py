@@ -85,12 +85,23 @@ class Callers(LiveTable[Caller]):
             )
             counts = folds.get("", {})
         self.function = function_in(self.state.table, counts, self._frame)
-        if self._frame.kind is FrameKind.MANAGED:
-            # Count the interpreter's work as self time, as the flamegraph does.
-            trimmed = trimmer_for(self.state.table).trim(counts)
-            self_weight = function_in(self.state.table, trimmed, self._frame).self_weight
-            self.function = self.function._replace(self_weight=self_weight)
+        self.function = self.function._replace(self_weight=self._self_weight(counts))
         self.update_items(self.function.callers)
+
+    def _self_weight(self, counts: Mapping[int, int]) -> int:
+        """Return the self time as the view that opened this screen counts it."""
+        if self.snapshot is None and not self.wait_seconds:
+            # perf top adds the time in libraries and the kernel to the application's function.
+            table = self._viewer.session.cpu_functions(self.scope, self._viewer.label)
+            for row in table.functions:
+                if row.frame.function == self._frame.function:
+                    weight = round(row.self_share * self.function.profile_total)
+                    return min(weight, self.function.total)
+        if self._frame.kind is FrameKind.MANAGED:
+            # The flamegraph counts the interpreter's work as self time.
+            trimmed = trimmer_for(self.state.table).trim(counts)
+            return function_in(self.state.table, trimmed, self._frame).self_weight
+        return self.function.self_weight
 
     def _cpu_counts(self) -> Mapping[int, int]:
         """Return the stacks to search: perf's own if the function is only in those."""

@@ -95,6 +95,9 @@ def run(arguments: argparse.Namespace) -> int:
             if addresses is None:
                 start = Start(no_stress=True)
                 addresses = stack.enter_context(TemporaryCluster(start)).addresses
+            total = arguments.threads * arguments.operations
+            per_client = f"{arguments.operations:,} per client"
+            print(f"Running {total:,} operations ({per_client}).", file=sys.stderr)
             result |= run_load(addresses, load)
     except (ClerkError, ClusterError, StressFailed) as error:
         return fail(error)
