@@ -284,11 +284,11 @@ class PerfTopPane(LiveTable[TopRow]):
         if item.state is not None:
             row["state"] = Cell(_WAIT_NAMES.get(item.state, item.state.value))
         if item.frame is not None:
-            row["name"] = Cell("", function=self._name(item.frame))
+            row["name"] = Cell("", function=self._function_name(item.frame))
             row["trend"] = Cell("", draw=partial(self._trend, item.frame.function, style))
         return row
 
-    def _name(self, frame: Frame) -> str:
+    def _function_name(self, frame: Frame) -> str:
         """Return a function's name. Module-level code is named after its file."""
         frame = self.state.table.display_frame(frame)
         return object_name(frame.object) if frame.symbol == "<module>" else frame.symbol

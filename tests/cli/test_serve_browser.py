@@ -24,7 +24,7 @@ from kvtop.cli.web_server import MAX_WINDOWS
 from kvtop.workload.supervisor.plan import free_ports
 from tests.browser import CHROMIUM, FLAGS, needs_chromium
 
-MAIN = r"self %\s+total %\s+symbol"
+MAIN = r"4 perf top"
 """Text of the dashboard that is visible unless a dialog covers it."""
 pytestmark = pytest.mark.e2e
 
@@ -116,7 +116,7 @@ def test_the_ui_works_in_a_browser(served: Served) -> None:
         window.wait_for(MAIN)
         page.wait_for_selector("body.-first-byte")
         page.keyboard.press("?")
-        window.wait_for("Search what can be done here")
+        window.wait_for("Search commands")
         page.keyboard.press("Escape")
         window.wait_for(MAIN)
         page.keyboard.press("f")

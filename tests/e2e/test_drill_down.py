@@ -64,11 +64,14 @@ def test_a_user_drills_down_from_the_flamegraph_to_the_hot_instruction(
         terminal.mouse(60, row)
         terminal.wait_for(r"left +\S* ?right")
 
-        # Open a function's callers, then the annotated source and disassembly of its callee.
-        terminal.keys("Escape", "Down", "Enter", "Enter")
+        # Open the hottest function, its main caller, and then its annotated source.
+        terminal.keys("Escape")
+        terminal.wait_for("4 perf top")
+        terminal.keys("4", "Enter")
+        terminal.wait_for(r"\d%  right[\s\S]*\d%  left")
+        terminal.keys("Enter")
         terminal.wait_for(r"100\.0%  main")
-        terminal.keys("Escape", "Escape", "/", "divide", "Enter", "Enter", "Enter")
-        terminal.wait_for(r"\d+%  right[\s\S]*\d+%  left")
+        terminal.keys("Escape")
         match = terminal.wait_for(r"▶ +\d+\.\d% +(\d+\.\d)% +\d+ +7  .*i \| 11")
         assert float(match[1]) >= 90
         terminal.keys("i")

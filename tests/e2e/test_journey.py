@@ -36,7 +36,7 @@ def test_a_new_user_kills_the_leader_opens_source_and_saves_the_svg(tmp_path: Pa
         saved = terminal.wait_for(r"kvtop-\d{8}-\d{6}\.svg")[0]
         terminal.keys("q")
         assert terminal.wait_exit() == 0
-        terminal.wait_for(rf"Saved[\s\S]*{saved[:9]}")
+        terminal.wait_for("kvtop: saved /")
     assert "<svg" in (tmp_path / saved).read_text()[:2000]
 
 

@@ -28,7 +28,7 @@ from kvtop.widgets.samples import Caller, Function, function_in, location, sampl
 from kvtop.widgets.source import SourceView, describe_listing
 from kvtop.widgets.time_labels import time_text
 from kvtop.widgets.toolkit.table import Cell, Column, LiveTable, Row
-from kvtop.widgets.viewer import RunViewer, Viewer
+from kvtop.widgets.viewer import RunViewer
 
 _MAX_CALLER_ROWS = 6
 _BORDER_AND_HEADER_LINES = 3
@@ -48,7 +48,7 @@ class Callers(LiveTable[Caller]):
     )
     sort_key = "share"
 
-    def __init__(self, viewer: Viewer, frame: Frame, snapshot: Snapshot | None) -> None:
+    def __init__(self, viewer: RunViewer, frame: Frame, snapshot: Snapshot | None) -> None:
         super().__init__(viewer.state)
         self._viewer = viewer
         self._frame = frame
