@@ -150,9 +150,9 @@ def test_picker_redacts(pid: int) -> None:
 async def test_list_of_the_whole_machine_redacts(pid: int) -> None:
     watch = MachineWatch()
 
-    await until(lambda: any(target.pid == pid for target in watch._busiest_targets()))
+    await until(lambda: any(target.pid == pid for target in watch._poll()))
 
-    (target,) = (target for target in watch._busiest_targets() if target.pid == pid)
+    (target,) = (target for target in watch._poll() if target.pid == pid)
     assert target.command.endswith(SHOWN)
 
 
@@ -164,7 +164,7 @@ async def test_list_of_the_whole_machine_redacts(pid: int) -> None:
     ],
 )
 def test_span_name_is_redacted(name: str, expected: str) -> None:
-    assert TraceSpan.of(Span(name=name)).name == expected
+    assert TraceSpan.from_proto(Span(name=name)).name == expected
 
 
 def test_etcd_trace_is_redacted() -> None:

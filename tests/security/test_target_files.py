@@ -80,7 +80,7 @@ def test_source_view_explains_why_a_root_only_file_is_not_shown(sandbox: Sandbox
     target = sandbox.start_python(forge_file_name(sandbox.write_secret_file()))
 
     with Terminal([*KVTOP, str(target.pid)], 200, 50, sandbox.root_only) as terminal:
-        terminal.wait_for(r"secret:2")
+        terminal.wait_for(r"secret:2[\s\S]*enter source")
         assert sandbox.secret not in terminal.text()
         terminal.keys("Enter")
         terminal.wait_for("the program may not read it")

@@ -176,7 +176,7 @@ async def test_an_oversized_message_is_dropped_and_later_ones_arrive() -> None:
         await run.stop()
     first, other = (event.text for event in events if isinstance(event, LogLine))
     assert first.startswith("Dropped a message")
-    assert other.startswith("short does not run")
+    assert other.startswith("short is not running")
 
 
 class Flaky:

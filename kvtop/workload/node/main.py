@@ -219,8 +219,7 @@ def _restart_process() -> NoReturn:
     """Re-execute this process. After a MemoryError, only the state on disk can be trusted."""
     time.sleep(_RESTART_DELAY_SECONDS)
     # --force-new-cluster must take effect only once.
-    command = [argument for argument in sys.orig_argv if argument != "--force-new-cluster"]
-    os.execv(sys.executable, command)
+    os.execv(sys.executable, [word for word in sys.orig_argv if word != "--force-new-cluster"])
 
 
 def _write_event(**event: object) -> None:
