@@ -22,7 +22,7 @@ while True:
     time.sleep(float(sys.argv[1]))
 """
 PAUSE_SECONDS = {"a whole core": 0.0, "a quarter": 0.003}
-IN_EVERY_PANE = (SAMPLES_SHOWN, r"task-clock +~?\d", "all( ›|  )")
+IN_EVERY_PANE = (SAMPLES_SHOWN, r"task-clock +~?\d", "all( ›| ·|  )")
 DIAGNOSIS = r"[●▲] (Healthy|Busy|Slow|Overloaded|Host CPUs|[^│]* uses \d+% of CPU)"
 
 

@@ -11,7 +11,7 @@ import argparse
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 
-from benchmarks.sampling_cost import Run as Cluster
+from benchmarks.sampling_cost import ClusterMeter
 from benchmarks.terminal_run import SAMPLES_SHOWN, TerminalRun, cpu_usage_text
 from kvtop.workload.supervisor.protocol import Start
 from kvtop.workload.supervisor.temporary_cluster import TemporaryCluster
@@ -50,7 +50,7 @@ def main() -> None:
         compare(options.checkout, options.pid, options.settle, options.seconds)
         return
     with TemporaryCluster(Start(python_frames="jit", rate=1000)) as cluster:
-        compare(options.checkout, Cluster(cluster).pids, options.settle, options.seconds)
+        compare(options.checkout, ClusterMeter(cluster).pids, options.settle, options.seconds)
 
 
 if __name__ == "__main__":

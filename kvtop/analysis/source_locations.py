@@ -22,6 +22,7 @@ MIN_SHARE_OF_CALL_SITE = 0.5
 MAX_NATIVE_CALLEES = 3
 """A Python call to C passes through a wrapper or two: ``os_fdatasync``, then ``fdatasync``."""
 _MAX_CACHED_STACKS = 50_000
+_MAX_CACHED_FUNCTIONS = 20_000
 _CALLED_NAME = re.compile(r"(\w+)\(")
 _DEFINITION = re.compile(r"\s*(async\s+)?def\s")
 
@@ -36,8 +37,8 @@ class SourceLocator:
         self._state = state
         self._resolve = resolve
         self._version: object = None
-        self._call_lines: dict[int, dict[str, int]] = {}
-        """By frame ID: the line that calls each name, or 0 if several lines do."""
+        self._call_lines: dict[Frame, dict[str, int]] = {}
+        """By function: the line that calls each name, or 0 if several lines do."""
         self._call_sites: dict[int, dict[int, int]] = {}
         """By stack: the line that each Python frame without one is in, or 0."""
 
@@ -85,7 +86,9 @@ class SourceLocator:
         version = table.generation, table.rename_count, self._state.sources.revision
         if version != self._version or len(self._call_sites) > _MAX_CACHED_STACKS:
             self._version = version
-            self._call_lines.clear()
+            # Indexing source is expensive, so retry only the functions that had none.
+            indexed = self._call_lines if len(self._call_lines) <= _MAX_CACHED_FUNCTIONS else {}
+            self._call_lines = {frame: lines for frame, lines in indexed.items() if lines}
             self._call_sites.clear()
 
     def _find_call_sites(self, stack: int) -> dict[int, int]:
@@ -96,9 +99,9 @@ class SourceLocator:
             frame = table.frame(frame_id)
             if frame.kind is not FrameKind.MANAGED or frame.line:
                 continue
-            if frame_id not in self._call_lines:
-                self._call_lines[frame_id] = self._index_calls(frame)
-            if call_lines := self._call_lines[frame_id]:
+            if frame not in self._call_lines:
+                self._call_lines[frame] = self._index_calls(frame)
+            if call_lines := self._call_lines[frame]:
                 callees = _callee_names(map(table.frame, islice(frame_ids, depth + 1, None)))
                 lines = (call_lines[name] for name in callees if name in call_lines)
                 sites[frame_id] = next(lines, 0)

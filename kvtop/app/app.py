@@ -122,13 +122,17 @@ class KvtopApp(SessionApp):
         assert isinstance(screen, ProfileScreen)
         if self.opened(type(screen)) is None:
             screen.set_banner(self.banner)
-            self.push_screen(screen, lambda _: self.top.refresh_data())
+            self.push_screen(screen, self._refresh_after_repaint)
+
+    def _refresh_after_repaint(self, _result: None) -> None:
+        """Show the uncovered screen as it was, and only then spend time on its new data."""
+        self.call_later(lambda: self.top.call_after_refresh(self.top.refresh_data))
 
     def show_function(self, frame: Frame) -> None:
         """Open the source and the callers of a function."""
         from kvtop.app.screens.function import FunctionScreen
 
-        self.push_screen(FunctionScreen(self, frame), lambda _: self.top.refresh_data())
+        self.push_screen(FunctionScreen(self, frame), self._refresh_after_repaint)
 
     def source_of(self, frame: Frame) -> str:
         """Return ``file:line`` of a compiled function, or '' if it is not resolved yet."""
@@ -167,8 +171,9 @@ class KvtopApp(SessionApp):
         chosen = None
         if self.paused and start is not None and end is not None:
             chosen = self.scope.range or TimeRange(start, end + 1e-6)
-        self.set_scope(self.scope.limited_to(chosen))
-        self.tick()
+        self.scope = self.scope.limited_to(chosen)
+        self.top.set_banner(self.banner)
+        self.top.call_after_refresh(self.top.on_scope_changed)
 
     def action_change_load(self, faster: bool) -> None:
         """Raise or lower the rate of the stress clients by one step."""

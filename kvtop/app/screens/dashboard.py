@@ -190,7 +190,8 @@ class DashboardScreen(ProfileScreen):
 
     def _set_maximized(self, slot: Slot | None) -> None:
         self.maximized_slot = slot
-        self.refresh_data()
+        self._place_panes()
+        self.call_after_refresh(self.refresh_data)  # The key must not wait for new data.
         self.show_hints()
 
     @override
