@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import islice
 
 from kvtop.analysis.app_frames import AppFunction
+from kvtop.analysis.stack_cache import StackCache
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.state.run_state import RunState
 
@@ -21,8 +22,6 @@ MIN_SHARE_OF_CALL_SITE = 0.5
 """A line with more than this share of its function's time is certainly the busiest one."""
 MAX_NATIVE_CALLEES = 3
 """A Python call to C passes through a wrapper or two: ``os_fdatasync``, then ``fdatasync``."""
-_MAX_CACHED_STACKS = 50_000
-_MAX_CACHED_FUNCTIONS = 20_000
 _CALLED_NAME = re.compile(r"(\w+)\(")
 _DEFINITION = re.compile(r"\s*(async\s+)?def\s")
 
@@ -36,11 +35,7 @@ class SourceLocator:
         """Create a locator. ``resolve`` starts a search for a compiled function's busiest line."""
         self._state = state
         self._resolve = resolve
-        self._version: object = None
-        self._call_lines: dict[Frame, dict[str, int]] = {}
-        """By function: the line that calls each name, or 0 if several lines do."""
-        self._call_sites: dict[int, dict[int, int]] = {}
-        """By stack: the line that each Python frame without one is in, or 0."""
+        self._call_sites = StackCache(state, self._index_calls, _find_call_sites)
 
     def request(self, frame: Frame) -> None:
         """Ask for the busiest line of a function, if it is compiled. It arrives later."""
@@ -67,47 +62,22 @@ class SourceLocator:
 
     def _busiest_call_sites(self, weights: Mapping[int, int]) -> dict[Frame, int]:
         """Return the line that takes most of each function's time, where its callees tell."""
-        self._drop_stale_caches()
         by_function = defaultdict[int, Counter[int]](Counter)
+        table = self._state.table
         for stack, weight in weights.items():
-            if stack not in self._call_sites:
-                self._call_sites[stack] = self._find_call_sites(stack)
-            for frame_id, line in self._call_sites[stack].items():
+            frame_ids = table.frames(stack)
+            sites = {frame_ids[depth]: line for depth, line in self._call_sites.get(stack)}
+            for frame_id, line in sites.items():
                 by_function[frame_id][line] += weight
         busiest = {}
         for frame_id, by_line in by_function.items():
             [(line, weight)] = by_line.most_common(1)
             if weight > MIN_SHARE_OF_CALL_SITE * by_line.total():
-                busiest[self._state.table.frame(frame_id)] = line
+                busiest[table.frame(frame_id)] = line
         return busiest
 
-    def _drop_stale_caches(self) -> None:
-        table = self._state.table
-        version = table.generation, table.rename_count, self._state.sources.revision
-        if version != self._version or len(self._call_sites) > _MAX_CACHED_STACKS:
-            self._version = version
-            # Indexing source is expensive, so retry only the functions that had none.
-            indexed = self._call_lines if len(self._call_lines) <= _MAX_CACHED_FUNCTIONS else {}
-            self._call_lines = {frame: lines for frame, lines in indexed.items() if lines}
-            self._call_sites.clear()
-
-    def _find_call_sites(self, stack: int) -> dict[int, int]:
-        table = self._state.table
-        frame_ids = table.frames(stack)
-        sites = {}
-        for depth, frame_id in enumerate(frame_ids):
-            frame = table.frame(frame_id)
-            if frame.kind is not FrameKind.MANAGED or frame.line:
-                continue
-            if frame not in self._call_lines:
-                self._call_lines[frame] = self._index_calls(frame)
-            if call_lines := self._call_lines[frame]:
-                callees = _callee_names(map(table.frame, islice(frame_ids, depth + 1, None)))
-                lines = (call_lines[name] for name in callees if name in call_lines)
-                sites[frame_id] = next(lines, 0)
-        return sites
-
     def _index_calls(self, frame: Frame) -> dict[str, int]:
+        """Return the line of a function that calls each name, or 0 if several lines do."""
         lines: dict[str, int] = {}
         for number, text in self._state.sources.function_lines(frame.file, frame.symbol):
             if _DEFINITION.match(text):
@@ -115,6 +85,21 @@ class SourceLocator:
             for name in set(_CALLED_NAME.findall(text)):
                 lines[name] = 0 if name in lines else number
         return lines
+
+
+def _find_call_sites(
+    frames: list[Frame], calls_in: Callable[[Frame], dict[str, int]]
+) -> list[tuple[int, int]]:
+    """Return the depth of each Python frame without a line, and the line it is in or 0."""
+    sites = []
+    for depth, frame in enumerate(frames):
+        if frame.kind is not FrameKind.MANAGED or frame.line:
+            continue
+        if call_lines := calls_in(frame):
+            callees = _callee_names(islice(frames, depth + 1, None))
+            lines = (call_lines[name] for name in callees if name in call_lines)
+            sites.append((depth, next(lines, 0)))
+    return sites
 
 
 def _callee_names(callees: Iterable[Frame]) -> list[str]:

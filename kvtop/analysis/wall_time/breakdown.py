@@ -14,6 +14,7 @@ from kvtop.analysis.merge_stacks import (
     merged_stacks,
     runtime_threads,
 )
+from kvtop.analysis.stack_cache import StackCache
 from kvtop.analysis.wall_time.hidden_waits import reveal_hidden_waits
 from kvtop.analysis.wall_time.process_totals import OTHER_THREADS, ProcessTotals, sum_intervals
 from kvtop.analysis.wall_time.slices import Slice, seconds_by, total_seconds
@@ -52,8 +53,7 @@ class BreakdownBuilder:
     def __init__(self, state: RunState) -> None:
         self._state = state
         self._table = state.table
-        self._traits: dict[int, StackTraits] = {}
-        self._traits_version: object = None
+        self._traits = StackCache(state, self._source_line, inspect_stack)
 
     def build(
         self, processes: Sequence[ProcessTotals], start: float, end: float, native: bool = False
@@ -84,14 +84,7 @@ class BreakdownBuilder:
         """Return the traits of a stack, or the defaults for None."""
         if stack is None:
             return StackTraits()
-        version = self._table.generation, self._table.rename_count, self._state.sources.revision
-        if version != self._traits_version:
-            self._traits_version = version
-            self._traits.clear()
-        if stack not in self._traits:
-            frames = [self._table.frame(frame_id) for frame_id in self._table.frames(stack)]
-            self._traits[stack] = inspect_stack(frames, self._source_line)
-        return self._traits[stack]
+        return self._traits.get(stack)
 
     def slices_within(self, function: Frame, slices: Collection[Slice]) -> list[Slice]:
         """Return the slices that have a function anywhere on their stack, at any line."""

@@ -1,0 +1,77 @@
+"""A cache for values that are computed from a stack and from the source code of its frames."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable
+from typing import Generic, TypeVar
+
+from kvtop.profile.frames import Frame
+from kvtop.state.run_state import RunState
+
+Value = TypeVar("Value")
+Source = TypeVar("Source")
+
+MAX_STACKS = 50_000
+"""Several minutes of a program whose stacks rarely repeat."""
+
+
+class StackCache(Generic[Value, Source]):
+    """Caches one value per stack ID.
+
+    Source code arrives function by function for as long as a large program runs. Clearing the whole
+    cache each time would make it useless, so only the stacks that lacked it are dropped.
+
+    Args:
+        state: The run whose stacks are cached. Its table never reuses a stack ID.
+        read_source: Returns what is needed of a frame's source; a false value if it is missing.
+        compute: Computes the value from a stack's frames, outermost first, and a cached
+            ``read_source``.
+    """
+
+    def __init__(
+        self,
+        state: RunState,
+        read_source: Callable[[Frame], Source],
+        compute: Callable[[list[Frame], Callable[[Frame], Source]], Value],
+    ) -> None:
+        self._state = state
+        self._read_source = read_source
+        self._compute = compute
+        self._values: dict[int, Value] = {}
+        self._sources: dict[Frame, Source] = {}
+        self._stacks_by_frame: dict[Frame, set[int]] = defaultdict(set)
+        self._rename_count = state.table.rename_count
+        self._sources_revision = state.sources.revision
+
+    def get(self, stack: int) -> Value:
+        """Return the value for a stack, computing it if necessary."""
+        self._drop_stale_values()
+        if stack not in self._values:
+
+            def source_of(frame: Frame) -> Source:
+                self._stacks_by_frame[frame].add(stack)
+                if frame not in self._sources:
+                    self._sources[frame] = self._read_source(frame)
+                return self._sources[frame]
+
+            table = self._state.table
+            frames = [table.frame(frame_id) for frame_id in table.frames(stack)]
+            self._values[stack] = self._compute(frames, source_of)
+        return self._values[stack]
+
+    def _drop_stale_values(self) -> None:
+        state = self._state
+        if state.table.rename_count != self._rename_count or len(self._values) > MAX_STACKS:
+            self._rename_count = state.table.rename_count
+            self._values.clear()
+            self._sources.clear()
+            self._stacks_by_frame.clear()
+        if state.sources.revision == self._sources_revision:
+            return
+        self._sources_revision = state.sources.revision
+        for frame in [frame for frame, source in self._sources.items() if not source]:
+            source = self._sources[frame] = self._read_source(frame)
+            if source:
+                for stack in self._stacks_by_frame.pop(frame, ()):
+                    self._values.pop(stack, None)

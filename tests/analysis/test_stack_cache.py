@@ -1,0 +1,31 @@
+"""Which stacks are computed again when source code arrives."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from kvtop.analysis.stack_cache import StackCache
+from kvtop.profile.frames import Frame, managed_frame
+from kvtop.symbols.source_text import SourceText
+from tests.factories.run import make_state
+
+
+def test_new_source_recomputes_only_the_stacks_that_lacked_it() -> None:
+    state = make_state()
+    table = state.table
+    first, second = (
+        table.stack_id([table.intern(managed_frame("f", path, 1))]) for path in ("/a.py", "/b.py")
+    )
+    computed: list[str] = []
+
+    def first_line(frames: list[Frame], source_of: Callable[[Frame], str | None]) -> str | None:
+        computed.append(frames[0].file)
+        return source_of(frames[0])
+
+    cache = StackCache(state, lambda frame: state.sources.line(frame.file, 1, "f"), first_line)
+    assert not cache.get(first) and not cache.get(second)
+
+    state.sources.add_file("/b.py", SourceText("def f(): pass\n"))
+
+    assert not cache.get(first) and cache.get(second) == "def f(): pass"
+    assert computed == ["/a.py", "/b.py", "/b.py"]
