@@ -40,7 +40,6 @@ SCRIPT = (
     Scene((), frames=4),
     Scene(("x",), frames=4),  # start it again
     Scene(("f",), frames=1, shown_seconds_per_frame=2.0),  # take a snapshot
-    Scene(("down", "down"), frames=1, shown_seconds_per_frame=1.5),
     Scene(("s",), frames=1, shown_seconds_per_frame=3.0),  # save it as SVG
 )
 
