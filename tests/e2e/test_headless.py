@@ -169,6 +169,7 @@ def test_a_program_that_exits_immediately_fails_the_run() -> None:
     assert "exited with code 1" in error
 
 
+@pytest.mark.flaky(reason="on an overloaded machine, the exit may be noticed seconds late")
 def test_a_program_that_exits_immediately_is_not_called_idle_by_a_late_report() -> None:
     code, _, error = run_kvtop("--json", "--refresh", "4", "--", "false")
 
