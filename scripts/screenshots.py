@@ -39,7 +39,7 @@ _TEXT_ELEMENT = re.compile(
 
 
 class Picture(NamedTuple):
-    """What to run for a screenshot, and which keys to press before it is taken."""
+    """The configuration of a screenshot, and the keys to press before taking it."""
 
     config: Config
     size: tuple[int, int] = (120, 40)

@@ -51,7 +51,7 @@ class ClusterCondition(StrEnum):
 
 
 class ProblemKind(StrEnum):
-    """What is wrong with a node, the most severe first."""
+    """The problems that a node can have, from the most to the least severe."""
 
     DOWN = "down"
     PAUSED = "paused"

@@ -58,7 +58,7 @@ class WaitFunction:
     """The innermost application function; None if there is none, or if no stack was recorded."""
     state: ThreadState
     share: float
-    """Of the active time of all threads: on a CPU or blocked, but neither idle nor runnable."""
+    """The share of all threads' active time, which excludes idle and runnable time."""
     seconds: float
     threads: int
 

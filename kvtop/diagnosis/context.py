@@ -37,7 +37,7 @@ MIN_OVERLAP_OF_BLOCKER = 0.7
 
 
 class Waiter(StrEnum):
-    """What it is that waits."""
+    """The kind of thing that is waiting."""
 
     THREAD = "thread"
     TASK = "task"
@@ -65,7 +65,7 @@ class Calls:
 
 @dataclass(frozen=True)
 class Blocker:
-    """What the thread that others wait for is doing."""
+    """The activity of the thread that blocks the others."""
 
     wait: Wait
     function: AppFunction | None
@@ -76,7 +76,7 @@ class Blocker:
 
 @dataclass(frozen=True)
 class Context:
-    """What a finding says about its bottleneck."""
+    """The details that a finding's message gives about its bottleneck."""
 
     wait: Wait
     function: AppFunction | None = None

@@ -23,7 +23,7 @@ class RecordingError(UsageError):
 
 @dataclass(frozen=True, slots=True)
 class RecordingMeta:
-    """What was profiled, on which machine and with which options.
+    """The target, the host and the options of a recording.
 
     The sampling options are the requested ones. The recorded `PipelineStats` have those that perf
     actually used.

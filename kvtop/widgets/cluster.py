@@ -47,7 +47,7 @@ class _Appearance(NamedTuple):
     style: str
     history_cell: Span
     urgency: int
-    """Of several states within one cell of the history, the most urgent is shown."""
+    """If one cell of the history covers several states, it shows the most urgent."""
 
 
 _LEADER = _Appearance("leader", "★", "good bold", ("━", "good"), 1)

@@ -315,7 +315,7 @@ def count_switches(pids: Iterable[int]) -> dict[int, int]:
 
 @dataclass(frozen=True, slots=True)
 class SampledThreads:
-    """A group of threads with a stack for one in ``every`` switches. No ``tids`` means all."""
+    """Threads whose stacks are sampled once per ``every`` switches. Empty ``tids`` means all."""
 
     tids: tuple[int, ...]
     every: int

@@ -285,7 +285,7 @@ class SlowRequests(StandaloneRule):
     cause: StallCause
     details: Evidence
     explained_share: float = field(compare=False)
-    """Of the slow requests' latency."""
+    """The share of the slow requests' latency."""
 
     @classmethod
     def detect(cls, explanation: Explanation, checks: Evaluation) -> Self | None:

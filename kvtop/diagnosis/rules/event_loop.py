@@ -47,7 +47,7 @@ class EventLoopBlocked(BottleneckRule):
     is_symptom = True
 
     blocked_share: float
-    """Of the loop's wall time."""
+    """The share of the loop's wall time."""
 
     @classmethod
     def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:

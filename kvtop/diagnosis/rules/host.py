@@ -26,7 +26,7 @@ class HostCpuSaturated(HostRule):
     view = View.RUN_QUEUE
 
     run_queue_share: float
-    """Of the wall time of the thread that waits most."""
+    """The share of the wall time of the thread that waits most."""
     neighbor: str
     """The busiest other program; empty if none stands out."""
     neighbor_share: float

@@ -66,7 +66,7 @@ class GilContention(BottleneckRule):
 
     threads: int
     wait_share: float
-    """Of the waiting threads' wall time."""
+    """The share of the waiting threads' wall time."""
 
     MIN_THREADS = AtLeast(2, Unit.COUNT, "A single waiter is often just a timer or logging thread.")
     MIN_WAIT_SHARE = AtLeast(

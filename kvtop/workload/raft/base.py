@@ -237,7 +237,7 @@ class IncomingSnapshot:
 
 @dataclass(slots=True)
 class _Write:
-    """What will be durable once the Ready with this number is."""
+    """The state that becomes durable when the Ready with this number has been stored."""
 
     number: int
     last_index: int

@@ -18,7 +18,7 @@ TARGET_FILES = "maps", "mem"
 
 
 class Command(StrEnum):
-    """What kvtop asks of the sampler."""
+    """A command from kvtop to the sampler process."""
 
     START = "start"
     """The first command. Its arguments are the `Credentials` under which the sampler runs."""
