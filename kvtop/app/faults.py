@@ -5,6 +5,7 @@ from __future__ import annotations
 from kvtop.app.session_app import SessionApp
 from kvtop.config.settings import Config
 from kvtop.session.errors import FaultError
+from kvtop.util.formatting import as_sentence
 from kvtop.widgets.dialogs import YES_OR_NO, AskScreen
 from kvtop.workload.supervisor.protocol import Fault, Kill, Partition, Pause, Restart, SlowDisk
 
@@ -47,6 +48,5 @@ def _inject_now(app: SessionApp, fault: Fault) -> None:
             raise FaultError(app.session.why_no_faults)
         app.session.inject(fault)
     except FaultError as error:
-        reason = str(error)
-        message = f"{reason[:1].upper()}{reason[1:]}."
+        message = as_sentence(str(error))
         app.notify(message, title="No fault injected", severity="warning", markup=False)

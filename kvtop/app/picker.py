@@ -22,6 +22,7 @@ from kvtop.profile.ring import SampleRing
 from kvtop.profile.stacks import StackTable
 from kvtop.state.run_state import RunInfo, RunState
 from kvtop.util import redact
+from kvtop.util.formatting import as_sentence
 from kvtop.widgets.key_bar import KeyBar, hint_of
 from kvtop.widgets.keys import Key
 from kvtop.widgets.process_picker import ProcessPicker, SearchLine
@@ -92,8 +93,7 @@ class PickerApp(HasKeys, BaseApp[tuple[int, ...]]):
         try:
             resolve(pids)
         except AttachError as error:
-            text = str(error)
-            self.notify(f"{text[:1].upper()}{text[1:]}.", severity="warning", markup=False)
+            self.notify(as_sentence(str(error)), severity="warning", markup=False)
             return
         self.exit(pids)
 

@@ -17,7 +17,7 @@ from kvtop.profile.ring import SampleRing
 from kvtop.profile.scope import Scope
 from kvtop.profile.stacks import merge_counts
 from kvtop.state.run_state import RunInfo, RunState
-from kvtop.util.formatting import amount
+from kvtop.util.formatting import amount, as_sentence
 from kvtop.widgets.dialogs import TextScreen
 from kvtop.widgets.keys import KEYS, Key
 from kvtop.widgets.samples import function_in, location
@@ -89,7 +89,7 @@ class ViewApp(ScreenApp):
     def on_mount(self) -> None:
         """Show the warnings from reading the file."""
         for note in self._notes:
-            self.notify(f"{note[:1].upper()}{note[1:]}.", severity="warning", markup=False)
+            self.notify(as_sentence(note), severity="warning", markup=False)
 
     def source_of(self, frame: Frame) -> str:
         """Return no source line: the binaries of a foreign profile are never opened."""

@@ -140,6 +140,11 @@ def plural(count: int, singular: str, plural_form: str = "") -> str:
     return f"{count:,} {noun}" if count else f"no {noun}"
 
 
+def as_sentence(message: str) -> str:
+    """Capitalize an error message and end it with a full stop."""
+    return f"{message[:1].upper()}{message[1:]}."
+
+
 def listing(parts: Sequence[str]) -> str:
     """Join words as a sentence does: a, b and c."""
     if len(parts) < 2:
