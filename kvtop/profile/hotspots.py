@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from functools import cached_property
-from typing import NamedTuple
+from typing import Generic, NamedTuple, TypeVar
 
 from kvtop.profile.frames import Frame
 from kvtop.profile.ring import SampleFilter, SampleRing
@@ -15,6 +16,8 @@ from kvtop.profile.stacks import StackTable
 _RECENT_SECONDS = 60.0
 _SYSTEM_CALL = re.compile(r"(__(x64|arm64|se|do)_|k)sys_(?P<name>\w+)")
 _MIN_SYSTEM_CALL_SHARE = 0.03  # below it, a system call is not worth mentioning
+
+Tag = TypeVar("Tag")
 
 
 class Hotspot(NamedTuple):
@@ -91,6 +94,15 @@ def _pids_in_ring(ring: SampleRing, frame: Frame, selection: SampleFilter) -> se
     return pids
 
 
+@dataclass(frozen=True)
+class StackTags(Generic[Tag]):
+    """The tags of all frames of a stack."""
+
+    tags: frozenset[Tag]
+    is_truncated: bool
+    """Whether the stack ends before the function in which its thread started."""
+
+
 class CpuSamples:
     """Answers questions about where a program spends its CPU time, from perf's stack counts."""
 
@@ -110,6 +122,19 @@ class CpuSamples:
             if not matching.isdisjoint(self._frames_by_stack[stack])
         )
         return samples / max(1, sum(self._counts.values()))
+
+    def count_by_tags(self, tags_of: Callable[[Frame], frozenset[Tag]]) -> Counter[StackTags[Tag]]:
+        """Tag every frame, and return the number of samples for each combination of tags."""
+        table = self._table
+        tags = {frame: tags_of(table.frame(frame)) for frame in self._frame_ids}
+        tagged = {frame for frame in self._frame_ids if tags[frame]}
+        samples = Counter[StackTags[Tag]]()
+        for stack, frames in self._frames_by_stack.items():
+            combined = frozenset(
+                tag for frame in tagged.intersection(frames) for tag in tags[frame]
+            )
+            samples[StackTags(combined, table.is_truncated(stack))] += self._counts[stack]
+        return samples
 
     def system_calls(self) -> list[str]:
         """Return the sorted names of the system calls that have a notable share of the samples."""

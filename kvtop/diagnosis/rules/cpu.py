@@ -6,6 +6,7 @@ import re
 from dataclasses import dataclass
 from typing import ClassVar, Self
 
+from kvtop.analysis.native_work import REGEX_MATCHING, share_of
 from kvtop.analysis.wall_time.slices import seconds_by
 from kvtop.analysis.wall_time.thread_state import MIN_BUSY_SHARE
 from kvtop.diagnosis.bottleneck import Bottleneck
@@ -15,6 +16,7 @@ from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.thresholds import AtLeast, AtMost, Below, Evaluation
 from kvtop.diagnosis.units import Unit
 from kvtop.diagnosis.unnamed_code import identify_unnamed_code
+from kvtop.profile.hotspots import CpuSamples
 from kvtop.symbols.runtimes import Runtime
 
 
@@ -163,11 +165,15 @@ class DominantWorkRule(BottleneckRule):
 
     @classmethod
     def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
-        """Measure the samples that have one of `FUNCTIONS` on their stack."""
-        share = snapshot.profile.share(cls.FUNCTIONS)
+        """Measure the samples in that kind of work."""
+        share = cls._share(snapshot.profile)
         if not checks.passes(cls.MIN_CPU_SHARE, share):
             return None
         return cls(share)
+
+    @classmethod
+    def _share(cls, profile: CpuSamples) -> float:
+        return profile.share(cls.FUNCTIONS)
 
 
 @dataclass(frozen=True)
@@ -183,7 +189,10 @@ class RegexMatching(DominantWorkRule):
     """A regular expression engine uses most of the CPU time."""
 
     id = "regex"
-    FUNCTIONS = r"v8::.*RegExp.*|sre_ucs.*|pcre2?_.*"
+
+    @classmethod
+    def _share(cls, profile: CpuSamples) -> float:
+        return share_of(profile, REGEX_MATCHING)
 
 
 @dataclass(frozen=True)

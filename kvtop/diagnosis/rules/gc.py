@@ -6,6 +6,7 @@ import re
 from dataclasses import dataclass
 from typing import Self
 
+from kvtop.analysis.native_work import GARBAGE_COLLECTION, share_of
 from kvtop.analysis.wall_time.thread_state import MIN_BUSY_SHARE, ThreadState
 from kvtop.diagnosis.bottleneck import Bottleneck
 from kvtop.diagnosis.model import Kind
@@ -27,11 +28,6 @@ class GarbageCollection(BottleneckRule):
 
     cpu_share: float
 
-    COLLECTOR_FUNCTIONS = (
-        r"(gc_\w|visit_(decref|reachable|move)|deduce_unreachable|\w+_traverse).*"
-        r"|(v8::internal::)?(Scaveng|MarkCompact|MarkingVisitor|Sweeper).*"
-        r"|runtime\.(gcBgMark|scanobj).*"
-    )
     COLLECTOR_THREADS = re.compile(r"GC |G1 |VM Thread|ZGC|ZWorker|Shenandoah|\.NET GC")
     MIN_CPU_SHARE = AtLeast(
         0.3, Unit.SHARE, "Healthy programs that allocate a lot spend up to a quarter on it."
@@ -49,7 +45,7 @@ class GarbageCollection(BottleneckRule):
             return None
         share = max(
             program.cpu_share_of_threads(cls.COLLECTOR_THREADS),
-            snapshot.profile.share(cls.COLLECTOR_FUNCTIONS),
+            share_of(snapshot.profile, GARBAGE_COLLECTION),
         )
         if not checks.passes(cls.MIN_CPU_SHARE, share):
             return None

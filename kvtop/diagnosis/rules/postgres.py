@@ -8,6 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Self
 
+from kvtop.analysis.native_work import SORTING_ROWS, TABLE_SCAN, TEMPORARY_FILES, share_of
 from kvtop.diagnosis.bottleneck import Bottleneck
 from kvtop.diagnosis.model import Kind
 from kvtop.diagnosis.rules.base import BottleneckRule, FallbackRule
@@ -15,7 +16,6 @@ from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.thresholds import Above, AtLeast, Below, Evaluation, ratio
 from kvtop.diagnosis.units import Unit
 
-_SEQUENTIAL_SCAN = r"(ExecSeqScan|heap_getnextslot|heapgettup(_pagemode)?|SeqNext)(@.*)?"
 _EXECUTES_QUERY = "the program is a database that executes a query"
 
 
@@ -47,7 +47,7 @@ class CorrelatedSubquery(BottleneckRule):
         subplan_share = profile.share(cls.SUBPLAN)
         if not checks.passes(cls.MIN_SUBPLAN_SHARE, subplan_share):
             return None
-        scan_share = profile.share(_SEQUENTIAL_SCAN)
+        scan_share = share_of(profile, TABLE_SCAN)
         if not checks.passes(cls.MIN_SUBPLAN_TO_SCAN_RATIO, ratio(subplan_share, scan_share)):
             return None
         if not checks.passes(cls.MAX_HASH_LOOKUP_SHARE, profile.share(cls.HASH_LOOKUP)):
@@ -64,7 +64,6 @@ class QuerySort(BottleneckRule):
 
     query: str
 
-    SORT = r"tuplesort_\w+"
     MIN_SORT_SHARE = Above(0.5, Unit.SHARE, "Sorting then costs more than the rest.")
 
     @classmethod
@@ -73,7 +72,7 @@ class QuerySort(BottleneckRule):
         query = bottleneck.program.executing_query
         if not checks.holds(_EXECUTES_QUERY, bool(query)):
             return None
-        if not checks.passes(cls.MIN_SORT_SHARE, snapshot.profile.share(cls.SORT)):
+        if not checks.passes(cls.MIN_SORT_SHARE, share_of(snapshot.profile, SORTING_ROWS)):
             return None
         return cls(query)
 
@@ -87,7 +86,6 @@ class QueryTempFiles(BottleneckRule):
 
     query: str
 
-    TEMP_FILE_IO = r"BufFile\w+"
     MIN_TEMP_FILE_SHARE = AtLeast(
         0.1, Unit.SHARE, "The I/O itself is only a small part of what spilling costs."
     )
@@ -98,7 +96,7 @@ class QueryTempFiles(BottleneckRule):
         query = bottleneck.program.executing_query
         if not checks.holds(_EXECUTES_QUERY, bool(query)):
             return None
-        if not checks.passes(cls.MIN_TEMP_FILE_SHARE, snapshot.profile.share(cls.TEMP_FILE_IO)):
+        if not checks.passes(cls.MIN_TEMP_FILE_SHARE, share_of(snapshot.profile, TEMPORARY_FILES)):
             return None
         return cls(query)
 
@@ -127,7 +125,7 @@ class SequentialScan(BottleneckRule):
         query, profile = bottleneck.program.executing_query, snapshot.profile
         if not checks.holds(_EXECUTES_QUERY, bool(query)):
             return None
-        if not checks.passes(cls.MIN_SCAN_SHARE, profile.share(_SEQUENTIAL_SCAN)):
+        if not checks.passes(cls.MIN_SCAN_SHARE, share_of(profile, TABLE_SCAN)):
             return None
         trigger_share = profile.share(cls.FOREIGN_KEY_TRIGGER)
         return cls(query, checks.passes(cls.MIN_FOREIGN_KEY_SHARE, trigger_share))

@@ -1,0 +1,340 @@
+"""Says what compiled code is doing, from well-known function and library names on its stacks.
+
+A stack that contains ``filesort`` is sorting rows, whichever InnoDB function is at its top.
+Distributions strip their builds, so every activity lists exported functions or whole libraries.
+Stacks are often truncated, so it lists the functions that do the work as well as the entry points.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter, defaultdict
+from collections.abc import Mapping
+from dataclasses import dataclass
+from functools import cached_property, lru_cache
+
+from kvtop.profile.frames import Frame, FrameKind, strip_clone_suffix
+from kvtop.profile.hotspots import CpuSamples, StackTags
+
+MIN_SHARE = 0.2
+"""An activity with fewer of the samples does not describe what a program is doing."""
+
+_MAX_NAME_LENGTH = 200
+"""The target chooses its names, and some patterns take quadratic time."""
+_VERSION_OR_PARAMETERS = re.compile(r"(?<=\w)[@(].*")
+"""What follows the name in ``deflate@plt``, ``crypt_r@@XCRYPT_2.0`` and ``filesort(THD*)``."""
+
+
+@dataclass(frozen=True)
+class NativeWork:
+    """The activity that takes the most CPU samples."""
+
+    description: str
+    """A phrase that reads well after "it is", such as "sorting rows"."""
+    share: float
+    """Of all samples, from 0 to 1."""
+    recommendation: str
+    """An imperative in lower case."""
+
+
+@dataclass(frozen=True, eq=False)
+class Activity:
+    """A kind of work, and the names that show it."""
+
+    description: str
+    recommendation: str
+    functions: tuple[str, ...] = ()
+    """Regexes, one for each code base, that match a function's whole name."""
+    libraries: tuple[str, ...] = ()
+    """Regexes that match a shared library's name up to ``.so``."""
+
+    def matches(self, function: str, library: str) -> bool:
+        """Return whether a function, or the library that contains it, shows this activity."""
+        if self.functions and self._function_pattern.fullmatch(function):
+            return True
+        return any(re.fullmatch(pattern, library) for pattern in self.libraries if library)
+
+    @cached_property
+    def _function_pattern(self) -> re.Pattern[str]:
+        return re.compile("|".join(self.functions))
+
+
+# The activities that diagnosis rules measure have names.
+
+SORTING_ROWS = Activity(
+    "sorting rows",
+    "create an index in the order of the query, or sort fewer rows",
+    functions=(
+        r"filesort|create_sort_index|merge_(buffers|many_buff)|Filesort_buffer::.*",  # MySQL
+        r"tuplesort_\w+",  # PostgreSQL
+        r"(sqlite3V|v)dbeSorter\w+",
+    ),
+)
+TEMPORARY_FILES = Activity(
+    "spilling rows to temporary files", "raise work_mem", functions=(r"BufFile\w+",)
+)
+TABLE_SCAN = Activity(
+    "scanning a whole table",
+    "create an index on the filtered columns, and confirm with EXPLAIN",
+    functions=(
+        r"rr_sequential|handler::ha_rnd_next|ha_\w+::rnd_next|TableScanIterator::Read",  # MySQL
+        r"ExecSeqScan|SeqNext|heap_getnextslot|heapgettup(_pagemode)?",  # PostgreSQL
+    ),
+)
+COMPILING_PHP = Activity(
+    "compiling PHP files",
+    "enable OPcache (opcache.enable=1), and make it large enough for all files",
+    functions=(r"(dtrace_|phar_)?compile_file|zend_compile(_\w+)?|zendparse|lex_scan|pass_two",),
+)
+REGEX_MATCHING = Activity(
+    "matching regular expressions",
+    "check the pattern for catastrophic backtracking",
+    functions=(
+        r"pcre2?_.*|php_pcre_(match|replace|split|grep)\w*",
+        r"onig_(search|match)\w*|rb_reg_search\w*",  # Ruby
+        r"sre_ucs.*",  # CPython
+        r"v8::.*RegExp.*",
+        r"regexp\.\(\*(Regexp|machine)\)\..*",  # Go
+    ),
+    libraries=(r"libpcre[\w-]*|libonig|libre2",),
+)
+GARBAGE_COLLECTION = Activity(
+    "collecting garbage",
+    "allocate or retain fewer objects, or collect less often",
+    functions=(
+        r"gc_\w+",  # the static functions of CPython, Ruby and PHP
+        r"_?PyGC_Collect\w*|visit_(decref|reachable|move)|deduce_unreachable|\w+_traverse",
+        r"zend_gc_collect_cycles",
+        r"rb_gc(_start|_mark\w*)?|garbage_collect\w*",
+        r"(v8::internal::)?(Scaveng|MarkCompact|MarkingVisitor|Sweeper|Heap::CollectGarbage).*",
+        r"runtime\.(gcBgMark|gcDrain|gcAssistAlloc|scanobj|bgsweep).*",  # Go
+        # HotSpot
+        r"(G1(?!BarrierSet|Alloc|CollectedHeap)\w+|PS(Scavenge|Promotion|ParallelCompact)\w*)::.*",
+        r"(ConcurrentGCThread|GenMarkSweep|DefNewGeneration|VM_G1\w+|VM_\w*(GC|Collect)\w*)::.*",
+    ),
+)
+
+ACTIVITIES = (
+    # Work that a whole request or background job consists of.
+    Activity(
+        "saving a snapshot",
+        "save less often (save, auto-aof-rewrite-percentage), or save on a replica",
+        functions=(r"rdbSave(Rio|Db|KeyValuePair)?|rewriteAppendOnlyFile(Rio)?",),
+    ),
+    Activity(
+        "running a Lua script",
+        "shorten the script: redis serves nobody else while it runs",
+        functions=(r"evalGenericCommand|fcallCommandGeneric",),
+    ),
+    Activity("listing all keys", "use SCAN instead of KEYS", functions=(r"keysCommand",)),
+    Activity(
+        "expiring keys",
+        "add jitter to the expiry times, so that fewer keys expire at once",
+        functions=(r"activeExpireCycle",),
+    ),
+    Activity(
+        "evicting keys",
+        "raise maxmemory, or store less",
+        functions=(r"performEvictions|freeMemoryIfNeeded",),
+    ),
+    Activity(
+        "vacuuming a table",
+        "throttle it with vacuum_cost_delay, or run it at a quiet time",
+        functions=(r"heap_vacuum_rel",),
+    ),
+    Activity(
+        "hashing passwords",
+        "verify a password once per session or connection, not for every request",
+        functions=(
+            r"x?crypt(_r[an]?)?|php_crypt\w*|_?crypt_blowfish\w*|BF_crypt|apr_password_validate",
+            r"PKCS5_PBKDF2_HMAC\w*|EVP_PBE_scrypt|argon2\w*_(hash\w*|verify|ctx)",
+            r"scram_SaltedPassword",  # PostgreSQL
+            r"golang\.org/x/crypto/(bcrypt|blowfish|scrypt|argon2|pbkdf2)\..*",
+        ),
+        libraries=(r"libcrypt|libargon2|_?bcrypt.*",),
+    ),
+    Activity(
+        "in TLS handshakes",
+        "keep connections open, enable session resumption, or use an ECDSA certificate",
+        functions=(
+            r"SSL_(do_handshake|accept|connect)|ossl_statem_\w+",
+            r"crypto/tls\.\(\*Conn\)\.(server|client)Handshake",
+        ),
+    ),
+    # Databases. PostgreSQL compiles an expression when a scan or a sort first evaluates it.
+    Activity(
+        "JIT-compiling a query",
+        "set jit = off, or raise jit_above_cost",
+        functions=(r"jit_compile_expr|llvm_compile_(expr|module)",),
+        libraries=(r"llvmjit",),
+    ),
+    SORTING_ROWS,
+    Activity(
+        "joining tables without an index",
+        "create an index on the join columns",
+        functions=(r"JOIN_CACHE::join_(matching_)?records",),
+    ),
+    Activity(
+        "filling a temporary table",
+        "create an index that gives the order of GROUP BY or ORDER BY",
+        functions=(r"end_(write|update|unique_update)(_group)?|handler::ha_write_tmp_row",),
+    ),
+    TEMPORARY_FILES,
+    TABLE_SCAN,
+    Activity(
+        "parsing and planning queries",
+        "use prepared statements, or send fewer queries",
+        functions=(r"MYSQLparse|raw_parser|base_yyparse|standard_planner|sqlite3RunParser",),
+    ),
+    # Compilers
+    COMPILING_PHP,
+    Activity(
+        "compiling Ruby code",
+        "load code and templates once: turn off reloading, and cache templates",
+        functions=(r"rb_parser_compile_\w+|ruby_yyparse|rb_iseq_(compile_node|new_with_opt)",),
+    ),
+    Activity(
+        "compiling Python code",
+        "compile code and templates once, and let Python write its .pyc files",
+        functions=(r"Py_CompileString\w*|_PyAST_Compile|_PyPegen_\w+",),
+    ),
+    Activity(
+        "JIT-compiling code",
+        "let the process warm up before it gets its full load",
+        functions=(
+            r"(CompileBroker|C2Compiler|Compile|Compilation|PhaseChaitin|PhaseIdealLoop)::.*",
+            r"v8::internal::(compiler|maglev)::.*",
+        ),
+    ),
+    # Data formats. Where a library does two things, the one with function names comes first.
+    Activity("generating YAML", "cache the output, or use JSON", functions=(r"yaml_emitter_\w+",)),
+    Activity(
+        "parsing YAML",
+        "parse the file once and keep the result",
+        functions=(r"yaml_parser_\w+",),
+        libraries=(r"libyaml(-\w+)?|psych|_?yaml(\..*)?",),
+    ),
+    Activity(
+        "generating JSON",
+        "send less data, or cache the encoded result",
+        functions=(
+            r"php_json_encode\w*|generate_json\w*|encoder_listencode_\w+",
+            r"v8::internal::JsonStringif.*|encoding/json\.(Marshal|\(\*encodeState\)\..*)",
+        ),
+    ),
+    Activity(
+        "parsing JSON",
+        "parse less data, or keep the parsed result",
+        functions=(
+            r"php_json_(decode_ex|parse|yyparse|scan)|JSON_parse_\w+|scan_once_unicode",
+            r"pg_parse_json|cJSON_Parse\w*|json_tokener_parse\w*|yajl_parse",
+            r"v8::internal::JsonParser.*|encoding/json\.(Unmarshal|\(\*decodeState\)\..*)",
+        ),
+    ),
+    Activity(
+        "parsing XML",
+        "parse less data, or keep the parsed result",
+        functions=(r"(xml|html)Parse[A-Z]\w+|(PyExpat_)?XML_Parse(Buffer)?",),
+        libraries=(r"libexpat",),
+    ),
+    Activity(
+        "decompressing data",
+        "keep the decompressed data, or use a faster format such as LZ4",
+        functions=(
+            r"inflate(_fast)?|BrotliDecoder\w+|BZ2_bzDecompress",
+            r"(ZSTD|LZ4F?|pglz|lzf)_decompress\w*|compress/flate\.\(\*decompressor\)\..*",
+        ),
+        libraries=(r"libbrotlidec",),
+    ),
+    Activity(
+        "compressing data",
+        "lower the compression level, or compress once and cache the result",
+        functions=(
+            r"deflate(_slow|_fast)?|longest_match|BrotliEncoder\w+|BZ2_bzCompress",
+            r"(ZSTD|LZ4F?|pglz|lzf)_compress\w*|compress/flate\.\(\*compressor\)\..*",
+        ),
+        libraries=(r"libbrotlienc",),
+    ),
+    # What any of the above may do along the way.
+    Activity(
+        "forking",
+        "fork less often: its cost grows with the memory of the process",
+        functions=(r"_*(libc_)?[fF]ork|redisFork|dup_mmap?|copy_page_range",),
+    ),
+    REGEX_MATCHING,
+    GARBAGE_COLLECTION,
+    # These libraries work in both directions, and a truncated stack does not show in which.
+    Activity(
+        "compressing or decompressing data",
+        "lower the compression level, or cache the result",
+        libraries=(r"libz|libz-ng|libzstd|liblz4|liblzma|libbz2",),
+    ),
+    Activity(
+        "in cryptographic code",
+        "keep TLS connections open, and hash or encrypt less data",
+        libraries=(r"libcrypto|libssl|libgnutls|libnettle|libhogweed|libsodium",),
+    ),
+)
+"""In order of precedence: a stack that shows several counts for the first, which says why the
+others happen. A sort that scans a table is sorting rows."""
+
+
+def recognize(profile: CpuSamples) -> NativeWork | None:
+    """Return the activity with the most samples, or None if none has `MIN_SHARE` of them."""
+    stacks = profile.count_by_tags(_activities_of)
+    contexts = _usual_contexts(stacks)
+    samples = Counter[Activity]()
+    for stack, count in stacks.items():
+        if not stack.tags:
+            continue
+        activity = _most_telling(stack)
+        if stack.is_truncated:
+            activity = contexts.get(activity, activity)
+        samples[activity] += count
+    if not samples:
+        return None
+    # Ties go to the first in the table, so that the result does not depend on the samples' order.
+    activity = max(ACTIVITIES, key=samples.__getitem__)
+    share = samples[activity] / stacks.total()
+    if share < MIN_SHARE:
+        return None
+    return NativeWork(activity.description, share, activity.recommendation)
+
+
+def share_of(profile: CpuSamples, activity: Activity) -> float:
+    """Return the share (0..1) of samples that show an activity, also as a part of another."""
+    stacks = profile.count_by_tags(_activities_of)
+    samples = sum(count for stack, count in stacks.items() if activity in stack.tags)
+    return samples / max(1, stacks.total())
+
+
+def _most_telling(stack: StackTags[Activity]) -> Activity:
+    return min(stack.tags, key=ACTIVITIES.index)
+
+
+def _usual_contexts(stacks: Mapping[StackTags[Activity], int]) -> dict[Activity, Activity]:
+    """Return what each activity is mostly a part of, which may be itself.
+
+    If the scans whose callers are known belong to a sort, so do those with truncated stacks.
+    """
+    contexts = defaultdict[Activity, Counter[Activity]](Counter)
+    for stack, count in stacks.items():
+        for activity in stack.tags:
+            context = _most_telling(stack)
+            is_context_known = context is not activity or not stack.is_truncated
+            if is_context_known:
+                contexts[activity][context] += count
+    return {
+        activity: max(ACTIVITIES, key=counts.__getitem__) for activity, counts in contexts.items()
+    }
+
+
+@lru_cache(maxsize=20_000)
+def _activities_of(frame: Frame) -> frozenset[Activity]:
+    if frame.kind is FrameKind.MANAGED:
+        return frozenset()  # The application chose this name.
+    symbol = strip_clone_suffix(frame.symbol[:_MAX_NAME_LENGTH])
+    function = _VERSION_OR_PARAMETERS.sub("", symbol)
+    name, is_library, _ = frame.object.partition(".so")
+    library = name if is_library else ""
+    return frozenset(activity for activity in ACTIVITIES if activity.matches(function, library))
