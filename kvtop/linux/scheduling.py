@@ -35,6 +35,12 @@ _PR_SET_TIMERSLACK = 29
 _SHORT_SLICE_NS = 100_000  # the shortest that the kernel allows
 
 _helper_pids: set[int] = set()
+_helper_nice: dict[int, int] = {}
+"""The nice value that each helper and its session are known to have."""
+_priority_lock = threading.Lock()
+"""Held while helpers are updated, so that an old nice value never overwrites a newer one."""
+_is_yielding = threading.Event()
+"""Set while a `PriorityLadder` with several levels decides the priority."""
 
 
 class PriorityLadder:
@@ -92,10 +98,12 @@ def yielding_cpu() -> Iterator[None]:
     stop = threading.Event()
     watcher = threading.Thread(target=_watch, args=(ladder, stop), name="priority", daemon=True)
     if len(set(levels)) > 1:
+        _is_yielding.set()
         watcher.start()
     try:
         yield
     finally:
+        _is_yielding.clear()
         stop.set()
         if watcher.is_alive():
             watcher.join()
@@ -104,15 +112,18 @@ def yielding_cpu() -> Iterator[None]:
 
 def add_helper(pid: int) -> None:
     """Let a child in a session of its own follow kvtop's priority, until `remove_helper`."""
-    _helper_pids.add(pid)
-    nice = os.getpriority(os.PRIO_PROCESS, 0)
-    if nice != _USUAL_NICE:
-        _set_session_priority(pid, nice)
+    with _priority_lock:
+        _helper_pids.add(pid)
+        if _is_yielding.is_set():
+            # The child inherited the priority at its fork, and that may have changed since.
+            _update_helper(pid, os.getpriority(os.PRIO_PROCESS, os.getpid()))
 
 
 def remove_helper(pid: int) -> None:
     """Forget a child that has exited, before its PID can be reused."""
-    _helper_pids.discard(pid)
+    with _priority_lock:
+        _helper_pids.discard(pid)
+        _helper_nice.pop(pid, None)
 
 
 def restore_priority() -> None:
@@ -152,16 +163,31 @@ def _watch(ladder: PriorityLadder, stop: threading.Event) -> None:
         nice_before = ladder.nice
         ladder.update(now - checked_at, threads)
         checked_at, before = now, after
-        if ladder.nice != nice_before:
-            _set_process_priority(os.getpid(), os.SCHED_BATCH, ladder.nice)
-            for pid in _running_helpers():
-                _set_process_priority(pid, os.SCHED_BATCH, ladder.nice)
-                _set_session_priority(pid, ladder.nice)
+        with _priority_lock:
+            if ladder.nice != nice_before:
+                _set_process_priority(os.getpid(), os.SCHED_BATCH, ladder.nice)
+            for pid in _helper_pids:
+                _update_helper(pid, ladder.nice)
 
 
-def _running_helpers() -> list[int]:
-    stats = (read_stat(pid) for pid in _helper_pids.copy())
-    return [stat.pid for stat in stats if stat is not None and stat.parent == os.getpid()]
+def _update_helper(pid: int, nice: int) -> None:
+    """Give a helper and its session this nice value, unless they have it already."""
+    if _helper_nice.get(pid) == nice:
+        return
+    _helper_nice.pop(pid, None)
+    stat = read_stat(pid)
+    if stat is None or stat.parent != os.getpid():
+        return
+    _set_process_priority(pid, os.SCHED_BATCH, nice)
+    try:
+        _set_session_priority(pid, nice)
+    except BlockingIOError:
+        # Without CAP_SYS_ADMIN, the kernel accepts ten changes a second from the whole machine
+        # (kernel/sched/autogroup.c). The next check tries again.
+        return
+    except OSError:
+        pass  # The helper has exited, or the kernel has no autogroups.
+    _helper_nice[pid] = nice
 
 
 def _thread_times() -> dict[int, ThreadTimes]:
@@ -185,5 +211,4 @@ def _set_thread_priority(tid: int, policy: int, nice: int) -> None:
 
 def _set_session_priority(pid: int, nice: int) -> None:
     """With autogroups, a nice value counts only within a session, which has its own."""
-    with suppress(OSError):
-        Path(f"/proc/{pid}/autogroup").write_text(str(nice))
+    Path(f"/proc/{pid}/autogroup").write_text(str(nice))
