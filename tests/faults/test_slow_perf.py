@@ -1,4 +1,4 @@
-"""Tests a perf record that is slow to start, as on an overloaded machine."""
+"""Tests a perf that is slow to start, as on an overloaded machine."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from kvtop.collectors.perf import errors
 from kvtop.events import Health
 from kvtop.events.trace import TraceView
 from kvtop.session import make_session
@@ -28,7 +29,33 @@ if sys.argv[1] == "record":
     open(os.path.dirname(__file__) + "/begins", "a").close()
 os.execv(REAL, ["perf", *sys.argv[1:]])
 """
+PERF_THAT_ANSWERS_LATE = """
+import os, sys, time
+time.sleep(5.5)  # longer than the default timeout for short commands
+os.execv(REAL, ["perf", *sys.argv[1:]])
+"""
 PROGRAM = "import os\nwhile True: os.getppid(), sum(range(20_000))"
+
+
+async def test_a_perf_that_answers_late_is_still_used(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    put_before_perf(tmp_path, PERF_THAT_ANSWERS_LATE, monkeypatch)
+
+    support = await errors.probe()
+
+    assert support.problem == ""
+
+
+async def test_a_perf_that_does_not_answer_in_time_is_reported(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    put_before_perf(tmp_path, PERF_THAT_ANSWERS_LATE, monkeypatch)
+    monkeypatch.setattr(errors, "PROBE_SECONDS", 0.1)
+
+    support = await errors.probe()
+
+    assert support.problem.startswith("perf did not answer within 0.1 s: ")
 
 
 async def test_a_command_waits_for_a_slow_perf(

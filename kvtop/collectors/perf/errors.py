@@ -21,6 +21,9 @@ from kvtop.linux.subprocesses import output_of
 from kvtop.util.sanitize import safe_text
 
 OLDEST_PERF = (5, 12)  # the first version that supports "ping" on its control pipe
+PROBE_SECONDS = 60.0
+"""How long perf may take to answer. A failed probe disables perf for the whole run, and a
+low-priority process on a saturated machine can need many seconds just to start."""
 CONTAINER_OPTIONS = "--cap-add PERFMON --cap-add SYS_PTRACE --security-opt seccomp=unconfined"
 ON_HOST = "run kvtop on the host"
 _CONTAINER_HINT = f"start the container with {CONTAINER_OPTIONS}, or {ON_HOST}"
@@ -264,7 +267,7 @@ def _explain_silent_exit(code: int | None) -> str:
     )
 
 
-async def count_once(events: str, within: float = 5.0) -> tuple[str, list[str]]:
+async def count_once(events: str, within: float = PROBE_SECONDS) -> tuple[str, list[str]]:
     """Run ``perf stat`` once, and return its error output and the unsupported events.
 
     The error output is empty if perf succeeded.
@@ -281,9 +284,15 @@ async def probe() -> PerfSupport:
         return PerfSupport("", perf_missing())
     try:
         (_, version_text, version_error), (stat_error, unsupported) = await asyncio.gather(
-            output_of(["perf", "--version"]), count_once("task-clock:u,cycles:u")
+            output_of(["perf", "--version"], PROBE_SECONDS),
+            count_once("task-clock:u,cycles:u", PROBE_SECONDS),
         )
-    except (OSError, TimeoutError) as error:
+    except TimeoutError:
+        problem = (
+            f"perf did not answer within {PROBE_SECONDS:g} s: check that perf stat true works."
+        )
+        return PerfSupport("", problem)
+    except OSError as error:
         return PerfSupport("", f"Cannot run perf: {safe_text(str(error), 120)}.")
     match = re.search(r"((\d+)\.(\d+)[\w.-]*)", version_text)
     version = match[1] if match else ""
