@@ -7,6 +7,7 @@ import os
 import random
 import socket
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -23,6 +24,8 @@ _CLUSTER_ID_BITS = 63
 _PORT_RANGE = range(15_000, 32_000)
 """Below the kernel's ephemeral ports, which start at 32,768."""
 _MAX_PORT_ATTEMPTS = 2000
+_RESERVE_SECONDS = 1.0
+"""A loopback connection is immediate, unless a firewall drops it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,7 +110,8 @@ def cluster_id(directory: Path) -> int:
 def free_ports(count: int, taken: Sequence[int] = ()) -> list[int]:
     """Return unused loopback ports that are not in ``taken``. Raises OSError if there are too few.
 
-    The ports are not reserved. If another process takes one first, its node exits with an error.
+    For a minute, no other call returns the same ports, in any process. That covers the time until
+    their servers listen, which must set SO_REUSEADDR, as asyncio and Go do.
     """
     free: list[int] = []
     for port in random.sample(_PORT_RANGE, _MAX_PORT_ATTEMPTS):
@@ -115,12 +119,30 @@ def free_ports(count: int, taken: Sequence[int] = ()) -> list[int]:
             break
         if port in taken:
             continue
-        with socket.socket() as probe:
-            try:
-                probe.bind(("127.0.0.1", port))
-            except OSError:
-                continue
+        try:
+            _reserve(port)
+        except OSError:
+            continue
         free.append(port)
     if len(free) < count:
         raise OSError("there are no free loopback ports")
     return free
+
+
+def _reserve(port: int) -> None:
+    """Leave a connection in TIME_WAIT on a loopback port. Raises OSError if the port is in use.
+
+    While that state lasts, only sockets with SO_REUSEADDR can bind to the port. See socket(7).
+    """
+    address = "127.0.0.1", port
+    with socket.socket() as listener, socket.socket() as client:
+        # Bind before setting the option, so that this fails on a port that is reserved already.
+        listener.bind(address)
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        listener.listen()
+        listener.settimeout(_RESERVE_SECONDS)
+        client.settimeout(_RESERVE_SECONDS)
+        with suppress(OSError):  # The port is free even if it cannot be reserved.
+            client.connect(address)
+            accepted, _ = listener.accept()
+            accepted.close()  # The end that closes first is the one that enters TIME_WAIT.
