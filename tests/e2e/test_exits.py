@@ -33,7 +33,7 @@ def kvtop_pid(terminal: Terminal) -> int:
     return next(child.pid for child in children if "kvtop" in command_line(child))
 
 
-def wait_until_started(pid: int) -> Footprint:
+def wait_until_started(terminal: Terminal, pid: int) -> Footprint:
     """Wait until all three nodes and perf are running, and return the run's footprint."""
     deadline = time.monotonic() + 30
     while True:
@@ -42,7 +42,13 @@ def wait_until_started(pid: int) -> Footprint:
         nodes = sum("kvtop.workload.node.main" in command for command in commands)
         if nodes == 3 and any(command.startswith("perf record") for command in commands):
             return footprint
-        assert time.monotonic() < deadline, commands
+        if time.monotonic() > deadline:
+            # Unlike an assertion's message, this one is never shortened.
+            listing = "\n".join(map(repr, commands))
+            pytest.fail(
+                f"expected 3 nodes (found {nodes}) and perf record among:\n{listing}\n"
+                f"The screen was:\n{terminal.text()}"
+            )
         time.sleep(0.1)
 
 
@@ -77,10 +83,16 @@ WAYS_TO_EXIT: dict[str, tuple[Callable[[Terminal, int], None], int | None]] = {
 """The action that ends kvtop, and the expected exit code if it can be observed."""
 
 
-@pytest.mark.parametrize("way", WAYS_TO_EXIT)
+@pytest.mark.parametrize(
+    "way",
+    [
+        pytest.param(way, marks=() if way in ("q", "SIGTERM", "SIGKILL") else pytest.mark.slow)
+        for way in WAYS_TO_EXIT
+    ],
+)
 def test_exiting_leaves_nothing_behind(terminal: Terminal, way: str) -> None:
     pid = kvtop_pid(terminal)
-    footprint = wait_until_started(pid)
+    footprint = wait_until_started(terminal, pid)
     ports = listening_ports(footprint)
     assert len(ports) >= 3
 
