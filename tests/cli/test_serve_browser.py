@@ -135,6 +135,7 @@ def test_the_ui_works_in_a_browser(served: Served) -> None:
 
 
 @needs_chromium
+@pytest.mark.slow
 def test_closing_a_window_or_the_server_leaves_no_process(served: Served) -> None:
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=CHROMIUM, args=FLAGS)

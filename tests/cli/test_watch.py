@@ -99,6 +99,7 @@ def test_incidents_over_the_hourly_limit_are_logged_but_not_saved(
 
 @pytest.mark.e2e
 @pytest.mark.flaky(reason="kvtop exited once on an overloaded machine; the cause is unknown")
+@pytest.mark.slow
 def test_it_waits_for_a_service_on_a_remote_host(tmp_path: Path) -> None:
     """A fake ssh runs the remote command line locally."""
     ssh = tmp_path / "ssh"

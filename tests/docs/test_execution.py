@@ -47,7 +47,7 @@ def shell_blocks(page: Path) -> list[Block]:
     return [block for block in blocks(page) if block.is_shell]
 
 
-ALWAYS_TESTED = (ROOT / "README.md", ROOT / "docs" / "guide.md")
+ALWAYS_TESTED = (ROOT / "README.md",)
 """All other pages are marked as slow."""
 PAGES_WITH_COMMANDS = [
     pytest.param(page, id=page_id(page), marks=() if page in ALWAYS_TESTED else pytest.mark.slow)

@@ -48,8 +48,8 @@ in_every_headless_mode = pytest.mark.parametrize(
     "mode",
     [
         pytest.param(("--once", "--duration", "1", "--json"), id="once"),
-        pytest.param(("--json", "-n", "1", "--refresh", "1"), id="batch"),
-        pytest.param(("run", "--duration", "1", "--json"), id="run"),
+        pytest.param(("--json", "-n", "1", "--refresh", "1"), id="batch", marks=pytest.mark.slow),
+        pytest.param(("run", "--duration", "1", "--json"), id="run", marks=pytest.mark.slow),
     ],
 )
 
@@ -137,6 +137,7 @@ def test_the_text_report_says_idle_instead_of_zero_samples(idle_pid: str) -> Non
     assert "0 samples" not in result.stdout
 
 
+@pytest.mark.slow
 def test_a_user_space_event_is_blamed_if_the_program_runs_only_in_the_kernel() -> None:
     """For an unprivileged user, perf adds ``:u`` by itself."""
     kernel_work = "dd", "if=/dev/zero", "of=/dev/null", "bs=256M"
@@ -170,6 +171,7 @@ def test_a_program_that_exits_immediately_fails_the_run() -> None:
 
 
 @pytest.mark.flaky(reason="on an overloaded machine, the exit may be noticed seconds late")
+@pytest.mark.slow
 def test_a_program_that_exits_immediately_is_not_called_idle_by_a_late_report() -> None:
     code, _, error = run_kvtop("--json", "--refresh", "4", "--", "false")
 

@@ -40,6 +40,7 @@ def test_a_new_user_kills_the_leader_opens_source_and_saves_the_svg(tmp_path: Pa
     assert "<svg" in (tmp_path / saved).read_text()[:2000]
 
 
+@pytest.mark.slow
 def test_a_lost_quorum_is_shown_until_it_is_restored(tmp_path: Path) -> None:
     with Terminal([*KVTOP, "--rate", "200"], 80, 24, tmp_path) as terminal:
         terminal.wait_for(LEADER)

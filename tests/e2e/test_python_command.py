@@ -28,6 +28,7 @@ else:
 """
 
 
+@pytest.mark.alone
 def test_both_halves_of_a_one_second_child_get_their_share(tmp_path: Path) -> None:
     (tmp_path / "job.py").write_text(TWO_PHASES_IN_A_CHILD)
 

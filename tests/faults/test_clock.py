@@ -15,7 +15,7 @@ from tests.widgets.render import screen_text
 pytestmark = [pytest.mark.e2e, needs_perf]
 
 
-@pytest.mark.parametrize("jump", [-7200.0, 7200.0])
+@pytest.mark.parametrize("jump", [-7200.0, pytest.param(7200.0, marks=pytest.mark.slow)])
 async def test_a_jump_of_the_wall_clock_changes_nothing(
     jump: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -43,6 +43,7 @@ def kvtop_without_space(*argv: str) -> subprocess.CompletedProcess[str]:
 
 
 @needs_perf
+@pytest.mark.alone
 def test_a_process_can_still_be_profiled() -> None:
     with processes(SPIN) as (program,):
         argv = ("--attach", str(program.pid), "--json", "-n", "4", "--refresh", "1")
@@ -52,6 +53,7 @@ def test_a_process_can_still_be_profiled() -> None:
     assert last["profile"]["samples"] > 0 and last["profile"]["hot_symbols"]
 
 
+@pytest.mark.alone
 def test_a_cluster_uses_another_directory_and_cleans_it_up() -> None:
     before = fallback_directories()
     result = kvtop_without_space("--json", "-n", "6", "--clients", "1")

@@ -82,6 +82,7 @@ async def test_samples_counters_and_source_arrive_over_ssh(host: SshServer, tmp_
     await until(lambda: not remote_pids(host))
 
 
+@pytest.mark.slow
 async def test_remote_nodes_of_an_external_store_are_found_with_their_roles(
     host: SshServer, tmp_path: Path
 ) -> None:
@@ -125,6 +126,7 @@ async def test_a_lost_connection_is_reported_and_fails_a_batch_run(host: SshServ
     await until(lambda: not remote_pids(host))
 
 
+@pytest.mark.slow
 async def test_a_reconnect_keeps_the_options_and_counts_until_the_target_exits(
     host: SshServer,
 ) -> None:

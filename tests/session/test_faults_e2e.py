@@ -113,7 +113,7 @@ async def cluster() -> AsyncIterator[Observer]:
 
 ROLES = pytest.mark.parametrize(
     ("role", "consequence"),
-    [("Leader", ELECTED), ("Follower", QUORUM_HOLDS)],
+    [("Leader", ELECTED), pytest.param("Follower", QUORUM_HOLDS, marks=pytest.mark.slow)],
     ids=["leader", "follower"],
 )
 
@@ -164,7 +164,7 @@ async def test_partition_and_heal(cluster: Observer, role: str, consequence: str
     assert cluster.marker_texts(MarkerKind.HEAL) == [f"{node} reconnected"]
 
 
-@pytest.mark.parametrize("role", ["Leader", "Follower"])
+@pytest.mark.parametrize("role", ["Leader", pytest.param("Follower", marks=pytest.mark.slow)])
 async def test_slow_disk_and_restore(cluster: Observer, role: str) -> None:
     node = cluster.pick(role)
 

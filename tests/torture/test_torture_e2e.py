@@ -29,9 +29,9 @@ async def run_torture(*arguments: str) -> tuple[int, str]:
     "faults",
     [
         "kill leader,partition",
-        "pause leader,slow link",
-        "full disk,lost disk",
-        "torn log,abusive clients",
+        pytest.param("pause leader,slow link", marks=pytest.mark.slow),
+        pytest.param("full disk,lost disk", marks=pytest.mark.slow),
+        pytest.param("torn log,abusive clients", marks=pytest.mark.slow),
     ],
 )
 @pytest.mark.flaky(reason="on an overloaded machine, nodes may start too late for any fault")

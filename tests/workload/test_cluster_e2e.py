@@ -176,6 +176,8 @@ async def _write(cluster: SupervisedCluster, leader: NodeReport, command: bytes)
     return kv.Result.FromString(await channel.call("write", command, PATIENCE))
 
 
+@pytest.mark.slow
+@pytest.mark.alone
 async def test_400_000_keys_cause_no_election() -> None:
     """With one skip list node per key, garbage collection paused the leader for 759 ms."""
     key_count, keys_per_write = 400_000, 1000
@@ -197,6 +199,7 @@ async def test_400_000_keys_cause_no_election() -> None:
         assert {report.term for report in reports} == {leader.term}
 
 
+@pytest.mark.alone
 async def test_a_transaction_of_two_million_empty_transactions_causes_no_election() -> None:
     empty = kv.Command(operation=kv.TRANSACTION)
     batch = kv.Batch(commands=[kv.Command(operation=kv.TRANSACTION, steps=[empty] * 2_000_000)])

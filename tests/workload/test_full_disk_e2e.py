@@ -120,6 +120,7 @@ async def test_reads_are_served_while_the_only_disk_is_full(tmp_path: Path) -> N
             assert await clerk.get(b"a") == b"3"
 
 
+@pytest.mark.slow
 async def test_reads_are_served_while_two_of_three_disks_are_full(tmp_path: Path) -> None:
     with _small_file_system(tmp_path / "node1"), _small_file_system(tmp_path / "node2"):
         async with SupervisedCluster(Start(no_stress=True, dir=str(tmp_path))) as cluster:
@@ -134,6 +135,7 @@ async def test_reads_are_served_while_two_of_three_disks_are_full(tmp_path: Path
                 await Clerk(cluster.connections, deadline=PATIENCE).put(b"after", b"all")
 
 
+@pytest.mark.slow
 async def test_nodes_with_a_full_disk_do_not_campaign(tmp_path: Path) -> None:
     with _small_file_system(tmp_path / "all", "80m"):
         start = Start(no_stress=True, dir=str(tmp_path / "all"))

@@ -61,9 +61,9 @@ def read_report(data: Path, *options: str) -> dict[Name, list[float]]:
     [
         ("recursive with frame pointers", "fp"),
         ("recursive without frame pointers", "dwarf,32768"),
-        ("recursive without frame pointers", "fp"),
-        ("python", "fp"),
-        ("python", "dwarf,32768"),
+        pytest.param("recursive without frame pointers", "fp", marks=pytest.mark.slow),
+        pytest.param("python", "fp", marks=pytest.mark.slow),
+        pytest.param("python", "dwarf,32768", marks=pytest.mark.slow),
     ],
 )
 def test_self_and_total_times_match_perf_report(tmp_path: Path, workload: str, graph: str) -> None:

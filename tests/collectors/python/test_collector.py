@@ -92,6 +92,7 @@ async def test_running_and_blocked_threads_have_functions_and_lines(python: str)
     assert samples.statuses[-1].health is Health.OK
 
 
+@pytest.mark.alone
 async def test_a_command_is_sampled_from_its_first_instant() -> None:
     code = BURN + "def first(): burn(0.1)\ndef second(): burn(0.1)\nfirst(); second()"
 
@@ -102,6 +103,7 @@ async def test_a_command_is_sampled_from_its_first_instant() -> None:
 
 
 @pytest.mark.parametrize("start_child", ["subprocess", "fork", "shell"])
+@pytest.mark.alone
 async def test_a_short_lived_child_is_sampled(start_child: str) -> None:
     child = BURN + "def child(): burn(0.2)\n"
     commands = {
@@ -135,6 +137,7 @@ async def test_shares_agree_with_the_cpu_time_used() -> None:
     assert samples.share(ON_CPU, "short") == pytest.approx(0.3, abs=0.1)
 
 
+@pytest.mark.alone
 async def test_a_stalled_sampler_does_not_make_up_for_the_time_it_missed() -> None:
     samples = RuntimeSamples()
     with processes(SPIN) as (process,):
