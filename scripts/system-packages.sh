@@ -1,7 +1,7 @@
 #!/bin/sh
 # Installs the missing system packages that pip cannot provide.
 #
-#   scripts/system-packages.sh run    perf and Python's venv module
+#   scripts/system-packages.sh run    perf, libbpf and Python's venv module
 #   scripts/system-packages.sh test   also tmux, compilers, Chromium and other tools for the tests
 #
 # Without root or sudo, it prints what to install and still succeeds.
@@ -28,6 +28,9 @@ perf_apt=linux-perf
 . /etc/os-release 2>/dev/null && [ "${ID:-}" = ubuntu ] && perf_apt="linux-tools-generic linux-tools-$(uname -r)"
 
 want perf "$perf_apt" perf perf
+if ! PATH="$PATH:/sbin:/usr/sbin" ldconfig -p 2>/dev/null | grep -q 'libbpf\.so\.[01]'; then
+    want libbpf libbpf1 libbpf libbpf
+fi
 if [ "$manager" = apt-get ] && ! python3 -I -c 'import ensurepip' 2>/dev/null; then
     missing="$missing python3-venv"
 fi

@@ -167,6 +167,13 @@ class Config:
         Group.PROFILE, "run the cluster with -X perf_jit: auto, jit or off (default: {default})",
         "MODE", values.choice(*_PYTHON_FRAME_MODES), choices=_PYTHON_FRAME_MODES,
     )] = "auto"
+    no_requests: Annotated[bool, Option(
+        Group.PROFILE, "do not measure a server's requests (by default, root does so with BPF)",
+    )] = False
+    hops: Annotated[int, Option(
+        Group.PROFILE, "follow slow requests through N local servers (default: {default})",
+        "N", values.integer(0, 3),
+    )] = 3
     readonly: Annotated[bool, Option(
         Group.PROFILE, "never signal or pause a target: no Java thread dumps, no fault injection",
     )] = False

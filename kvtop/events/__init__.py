@@ -37,9 +37,15 @@ from kvtop.events.field_types import (
     pid_on_host,
 )
 from kvtop.events.requests import (
+    OTHER_ROUTES,
+    REQUEST_TRACER,
+    Activity,
     ClientRequest,
+    Hop,
     LeaderBatch,
     RequestTrace,
+    RouteStats,
+    ServedRequests,
     Stall,
     StallCause,
     Step,
@@ -61,6 +67,7 @@ from kvtop.events.samples import (
     StackIssue,
     StackIssueKind,
     StackSample,
+    UpstreamBatch,
     WaitBatch,
     WaitState,
     WaitStats,
@@ -75,11 +82,14 @@ __all__ = [
     "ENOUGH_SAMPLES",
     "EVENT_MODIFIERS",
     "ON_CPU",
+    "OTHER_ROUTES",
     "PIDS_PER_HOST",
     "PYTHON_SAMPLER",
+    "REQUEST_TRACER",
     "TASKS",
     "TASK_CLOCK",
     "WALL_CLOCK",
+    "Activity",
     "Batch",
     "ChildActivity",
     "ClientRequest",
@@ -91,6 +101,7 @@ __all__ = [
     "FunctionLocation",
     "FunctionSource",
     "Health",
+    "Hop",
     "HostName",
     "HostStatus",
     "InboundActivity",
@@ -114,8 +125,10 @@ __all__ = [
     "ProcessUsage",
     "RequestTrace",
     "Role",
+    "RouteStats",
     "RuntimeSampleBatch",
     "SampleBatch",
+    "ServedRequests",
     "SourceExcerpt",
     "StackIssue",
     "StackIssueKind",
@@ -129,6 +142,7 @@ __all__ = [
     "ThreadActivity",
     "TimedRequest",
     "Timestamp",
+    "UpstreamBatch",
     "WaitBatch",
     "WaitChannel",
     "WaitState",
@@ -154,6 +168,7 @@ Event = (
     | Overhead
     | StressStats
     | RequestTrace
+    | ServedRequests
     | Marker
     | LogLine
     | CollectorStatus

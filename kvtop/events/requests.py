@@ -1,4 +1,4 @@
-"""Traces of individual requests, and the stalls that may explain why they were slow."""
+"""Statistics and traces of requests, and the stalls that may explain why they were slow."""
 
 from __future__ import annotations
 
@@ -6,6 +6,33 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 from kvtop.events.field_types import Label, ProcessId, Timestamp
+
+REQUEST_TRACER = "requests"
+"""The name of the collector that measures requests in the kernel."""
+OTHER_ROUTES = "other routes"
+"""The name under which the least important of too many routes are counted."""
+_MIN_TRACED_SECONDS = 0.001
+
+
+class Activity(StrEnum):
+    """What the thread that a request depended on was doing."""
+
+    ON_CPU = "on CPU"
+    RUNNABLE = "waiting for a CPU"
+    DISK = "waiting for the disk"
+    KERNEL = "blocked in the kernel"
+    LOCK = "waiting for a lock"
+    SLEEP = "sleeping"
+    READ = "blocked reading"
+    WRITE = "blocked writing"
+    CHILD = "waiting for a child process"
+    STOPPED = "stopped by a signal"
+    PARKED = "not being worked on"
+    """The thread was idle: the request waited for a timer or an event."""
+    UPSTREAM = "waiting for a response"
+    """The time of a call that is not explained by the other server's own request."""
+    CONNECTION = "queued for a connection"
+    UNKNOWN = "not traced"
 
 
 class StallCause(StrEnum):
@@ -85,19 +112,48 @@ class LeaderBatch:
 
 
 @dataclass(frozen=True, slots=True)
+class Hop:
+    """A server that was called on behalf of a request."""
+
+    server: str
+    """The name of its process, or its address if the process is unknown."""
+    pid: ProcessId
+    """0 if it is on another machine, or was not followed."""
+    request: str = ""
+    """The route, command or query of the call; empty if the protocol is unknown."""
+
+
+@dataclass(frozen=True, slots=True)
 class Step:
-    """A part of a request that the program timed and named."""
+    """A part of a request. The program has named it, or else the kernel has measured it."""
 
     name: str
     began: Timestamp
     ended: Timestamp
     thread: ProcessId = 0
     """The kernel's ID of the thread that executed it, or 0 if unknown."""
+    activity: Activity | None = None
+    """This and the following fields are set only for steps that the kernel measured."""
+    hops: tuple[Hop, ...] = ()
+    """The chain of servers that leads to the thread; empty for the target's own threads."""
+    queued_at: str = ""
+    """The server that had not read the request yet, if any."""
+    behind: str = ""
+    """The other request that the thread served. For `Activity.CONNECTION`: the server to call."""
+    other_thread: str = ""
+    """The thread's name, if the request's own thread was waiting for this one."""
+    connection_limit: int = 0
+    """For `Activity.CONNECTION`: how many calls were in flight."""
+
+    @property
+    def seconds(self) -> float:
+        """The duration."""
+        return self.ended - self.began
 
 
 @dataclass(frozen=True, slots=True)
 class TimedRequest:
-    """A request that the program timed itself. Its steps do not overlap."""
+    """A request that the program or the kernel timed. Its steps do not overlap."""
 
     name: str
     began: Timestamp
@@ -105,6 +161,8 @@ class TimedRequest:
     steps: tuple[Step, ...] = ()
     median_seconds: float = 0.0
     """The median duration of requests with this name, or 0 if unknown."""
+    is_unanswered: bool = False
+    """Whether it was still waiting at ``ended``. It is then reported again later."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,3 +175,43 @@ class RequestTrace:
     batches: tuple[LeaderBatch, ...] = ()
     stalls: tuple[Stall, ...] = ()
     timed: tuple[TimedRequest, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class RouteStats:
+    """The requests with one route, command or query in one interval."""
+
+    name: str
+    latencies: tuple[tuple[int, int], ...]
+    """The buckets and counts of a `kvtop.workload.histogram.Histogram`."""
+    max_seconds: float
+    abandoned: int = 0
+    """How many of these ended because the connection was closed."""
+    unanswered_seconds: tuple[float, ...] = ()
+    """The ages of the requests that have been waiting for long."""
+    is_long_poll: bool = False
+
+    @property
+    def count(self) -> int:
+        """The number of requests that ended."""
+        return sum(count for _, count in self.latencies)
+
+
+@dataclass(frozen=True, slots=True)
+class ServedRequests:
+    """The requests that the targets served in one interval, as measured in the kernel."""
+
+    time: Timestamp
+    interval: float
+    traced_seconds: float
+    """The part of the interval that the counts cover. It is shorter on a busy machine."""
+    routes: tuple[RouteStats, ...] = ()
+    multiplexed: tuple[str, ...] = ()
+    """The ports whose requests cannot be measured, such as "port 8080 (HTTP/2)"."""
+    lost_records: int = 0
+
+    @property
+    def scale(self) -> float:
+        """The factor that converts a count to an estimate for the whole interval."""
+        is_partial = _MIN_TRACED_SECONDS < self.traced_seconds < self.interval
+        return self.interval / self.traced_seconds if is_partial else 1.0

@@ -91,7 +91,14 @@ class WaitBatch:
     samples: tuple[StackSample, ...]
 
 
-Batch = SampleBatch | RuntimeSampleBatch | WaitBatch
+@dataclass(frozen=True, slots=True)
+class UpstreamBatch:
+    """Samples of the servers that the targets wait for, from perf and from runtimes."""
+
+    samples: tuple[StackSample, ...]
+
+
+Batch = SampleBatch | RuntimeSampleBatch | WaitBatch | UpstreamBatch
 
 
 class StackIssueKind(StrEnum):

@@ -22,7 +22,14 @@ from kvtop.linux.procfs import proc_text
 PREFERRED_BUFFER_BYTES = 4 << 20
 _DEFAULT_BUFFER_BYTES = 512 << 10
 _PROFILING_CAPABILITIES = frozenset({"PERFMON", "SYS_ADMIN"})
-_CAPABILITIES = {"PERFMON": 38, "SYS_ADMIN": 21, "SYS_PTRACE": 19, "IPC_LOCK": 14, "SYS_NICE": 23}
+_CAPABILITIES = {
+    "BPF": 39,
+    "PERFMON": 38,
+    "SYS_ADMIN": 21,
+    "SYS_PTRACE": 19,
+    "IPC_LOCK": 14,
+    "SYS_NICE": 23,
+}
 _PERF_EVENT_OPEN = {"x86_64": 298, "aarch64": 241}.get(platform.machine())
 _PERF_FLAG_FD_CLOEXEC = 1 << 3
 _ATTR_BYTES = 112
@@ -145,6 +152,13 @@ def may_sample_kernel() -> bool:
 def may_sample_machine() -> bool:
     """Return whether this user may profile all processes at once (perf_event_open(2))."""
     return read_permissions().perfmon or (read_paranoid() or 0) <= 0
+
+
+def may_load_bpf(capabilities: frozenset[str] | None = None) -> bool:
+    """Return whether these capabilities, or else ours, allow tracing with BPF (bpf(2))."""
+    if capabilities is None:
+        capabilities = read_permissions().capabilities
+    return "SYS_ADMIN" in capabilities or capabilities >= {"BPF", "PERFMON"}
 
 
 def may_profile(pid: int) -> bool:

@@ -33,6 +33,8 @@ _MAX_FLOAT = 1e18
 _MAX_STRING_LENGTH = 16_384
 _MAX_BUCKET_EXPONENT = 64
 """Readers of a histogram compute ``2 ** exponent``."""
+_MAX_LATENCY_BUCKET = 1400
+"""About 30 years, in a `kvtop.workload.histogram.Histogram`."""
 
 _field_types = cache(get_type_hints)
 
@@ -250,6 +252,11 @@ def _check_histogram(buckets: tuple[tuple[int, int], ...]) -> None:
         raise DecodeError("a histogram bucket is out of range")
 
 
+def _check_latencies(buckets: tuple[tuple[int, int], ...]) -> None:
+    if any(not 0 <= bucket <= _MAX_LATENCY_BUCKET or count < 0 for bucket, count in buckets):
+        raise DecodeError("a histogram bucket is out of range")
+
+
 def _check_line_number(number: int) -> None:
     if not 0 <= number <= MAX_LINE_NUMBER:
         raise DecodeError("the line number is out of range")
@@ -264,6 +271,7 @@ _SCALAR_DECODERS: dict[Any, Decode] = {
 _RANGE_CHECKS: dict[str, Callable[[Any], None]] = {
     "buckets": _check_histogram,
     "fdatasync_buckets": _check_histogram,
+    "latencies": _check_latencies,
     "first": _check_line_number,
     "first_line": _check_line_number,
 }

@@ -38,6 +38,7 @@ from kvtop.events import (
     StackSample,
     Target,
     TargetsChanged,
+    UpstreamBatch,
     WaitBatch,
     WaitStats,
 )
@@ -111,6 +112,7 @@ class EventHistory:
             SampleBatch: state.ring.copy(),
             RuntimeSampleBatch: state.runtime_samples.copy(),
             WaitBatch: state.waits.ring.copy(),
+            UpstreamBatch: state.upstream_samples.copy(),
         }
         chunks = list(self._chunks)
         if self._uncompressed:

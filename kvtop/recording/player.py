@@ -86,6 +86,7 @@ class Player:
         state.ring = self._preloaded.ring
         state.runtime_samples = self._preloaded.runtime_samples
         state.waits.ring = self._preloaded.waits.ring
+        state.upstream_samples = self._preloaded.upstream_samples
         state.locations = self._preloaded.locations
         state.sources = self._preloaded.sources
         return state
@@ -97,6 +98,7 @@ class Player:
         new.counters.revision = old.counters.revision + 1
         new.stress.revision = old.stress.revision + 1
         new.requests.revision = old.requests.revision + 1
+        new.served.revision = old.served.revision + 1
         new.cluster.revision = old.cluster.revision + 1
         new.markers.revision = old.markers.revision + 1
         new.logs.revision = old.logs.revision + 1

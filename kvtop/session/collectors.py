@@ -1,10 +1,11 @@
 """Starts, controls and stops the collectors of a run on this machine.
 
-A session launches three groups of collectors, which then run until it stops:
+A session launches four groups of collectors, which then run until it stops:
 
 - `LocalCollectors.launch_perf` samples stacks and counts events.
 - `LocalCollectors.launch_process_monitors` reads /proc, logs and source files.
 - `LocalCollectors.launch_runtime_samplers` supplies the function names that perf cannot see.
+- `LocalCollectors.launch_request_tracer` measures the requests of a server, with BPF.
 
 Off-CPU stacks and trace views cost more, so they are recorded only while they are on the screen.
 The exception is a short burst of off-CPU stacks every few minutes, for the diagnosis.
@@ -57,11 +58,13 @@ if TYPE_CHECKING:
     from kvtop.collectors.off_cpu.collector import OffCpu
     from kvtop.collectors.otlp import SpanListener
     from kvtop.collectors.perf.annotate.source_lines import SampleRange
+    from kvtop.collectors.requests.collector import RequestCollector
     from kvtop.collectors.runtimes.python.collector import PythonStacks
     from kvtop.collectors.trace.base import TraceCollector
     from kvtop.collectors.trace.memory import MemoryAccesses
     from kvtop.profile.listing import Listing
     from kvtop.session.python_sampling import PythonSampling
+    from kvtop.session.upstreams import UpstreamProfiler
     from kvtop.symbols.objects import CodeAddress
 
 
@@ -97,6 +100,8 @@ class LocalCollectors(Collectors):
         self._etcd_logs = EtcdLogs()
         self._spans: SpanListener | None = None
         self._sources = SourceCollector(state.table, state.sources)
+        self._requests: RequestCollector | None = None
+        self._upstreams: UpstreamProfiler | None = None
         # Python
         self._python: PythonSampling | None = None
         # Collectors that run only while their view is open
@@ -164,6 +169,23 @@ class LocalCollectors(Collectors):
             self._spans = SpanListener(self._config.otlp, tuple(self._state.targets.values()))
             self.launch(self._spans)
 
+    def launch_request_tracer(self) -> None:
+        """Start measuring the targets' requests, and profiling the servers that they wait for."""
+        # Imported only now, so that perf starts sooner.
+        from kvtop.collectors.requests.collector import RequestCollector
+        from kvtop.session.upstreams import UpstreamProfiler
+
+        config, targets = self._config, tuple(self._state.targets.values())
+        if config.no_requests:
+            reason = "Requests are not measured: --no-requests is set."
+            self._emit(
+                CollectorStatus(time.monotonic(), RequestCollector.name, Health.UNAVAILABLE, reason)
+            )
+            return
+        self._upstreams = UpstreamProfiler(self._state, config, self.launch, self._emit)
+        self._requests = RequestCollector(targets, config.hops, self._upstreams.add)
+        self.launch(self._requests)
+
     def _python_sampling(self) -> PythonSampling:
         # Imported only now, so that perf starts sooner.
         from kvtop.session.python_sampling import PythonSampling
@@ -226,6 +248,7 @@ class LocalCollectors(Collectors):
             self.waits,
             self._wait_bursts,
             self._trace,
+            self._upstreams,
             self._python_sampler,
         )
         pids = tuple(pid for owner in owners if owner is not None for pid in owner.child_pids)
@@ -267,7 +290,7 @@ class LocalCollectors(Collectors):
         """Follow these targets from now on. Those in ``counted`` get their own perf stat."""
         self._stat.retarget(counted, {target.parent for target in targets})
         proc = self._activity, self._etcd_logs
-        for collector in (*proc, self.waits, self._trace, self._spans):
+        for collector in (*proc, self.waits, self._trace, self._spans, self._requests):
             if collector is not None:
                 collector.retarget(targets)
         if self._python is not None:

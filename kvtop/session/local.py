@@ -179,6 +179,7 @@ class AttachedSession(LocalSession):
             self.collectors.launch(command)
         if self._watch is not None:
             self.collectors.launch(self._watch)
+            self.collectors.launch_request_tracer()
         else:
             self.collectors.launch(MachineWatch())
         if samples_runtimes and command is not None:

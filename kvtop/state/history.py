@@ -19,6 +19,7 @@ from kvtop.events import (
     ProcessActivity,
     ProcessUsage,
     Role,
+    ServedRequests,
     StressStats,
     WaitStats,
 )
@@ -27,6 +28,7 @@ from kvtop.profile.ring import SampleRing, WaitRing
 from kvtop.profile.series import Cumulative, Series
 from kvtop.profile.stacks import StackTable
 from kvtop.state.leadership import LeaderTracker
+from kvtop.workload.histogram import Histogram
 
 MIN_SHARE_NOT_MULTIPLEXED = 0.99
 """A counter that ran for a smaller share of its interval was multiplexed, and is an estimate."""
@@ -136,7 +138,7 @@ class CounterHistory:
 
 
 class StressHistory:
-    """The throughput and latency of the stress clients over time."""
+    """The throughput and latency of the stress clients, or of measured requests, over time."""
 
     def __init__(self, points: int) -> None:
         self.revision = 0
@@ -164,6 +166,38 @@ class StressHistory:
         self.p99.append(stats.time, stats.p99)
         self.p999.append(stats.time, stats.p999)
         self.revision += 1
+
+    def add_served(self, served: ServedRequests) -> None:
+        """Add the totals of an interval's requests, without long polls.
+
+        The series begin with the first request, so a program that serves none has no empty charts.
+        """
+        routes = [route for route in served.routes if not route.is_long_poll]
+        if not routes and (self.last is None or served.multiplexed):
+            return
+        histogram = Histogram()
+        for route in routes:
+            histogram.merge(Histogram.from_buckets(route.latencies, route.max_seconds))
+        responses = round(histogram.count * served.scale)
+        abandoned = sum(route.abandoned for route in routes)
+        for route in routes:
+            for age in route.unanswered_seconds:
+                histogram.add(age)
+        stats = StressStats(
+            served.time,
+            served.interval,
+            operations=responses,
+            errors=abandoned,
+            reads=0,
+            writes=0,
+            p50=histogram.quantile(0.5),
+            p99=histogram.quantile(0.99),
+            p999=histogram.quantile(0.999),
+            clients=0,
+            total_operations=responses + (self.last.total_operations if self.last else 0),
+            total_errors=abandoned + (self.last.total_errors if self.last else 0),
+        )
+        self.add(stats)
 
 
 class TimeSpans:

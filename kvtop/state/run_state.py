@@ -35,11 +35,13 @@ from kvtop.events import (
     Role,
     RuntimeSampleBatch,
     SampleBatch,
+    ServedRequests,
     SourceExcerpt,
     StackSample,
     StressStats,
     Target,
     TargetsChanged,
+    UpstreamBatch,
     WaitBatch,
     WaitStats,
     pid_on_host,
@@ -78,6 +80,7 @@ _ProfileEvent = (
     SampleBatch
     | RuntimeSampleBatch
     | WaitBatch
+    | UpstreamBatch
     | PipelineStats
     | WaitStats
     | FunctionLocation
@@ -142,6 +145,8 @@ class RunState:
         self.runtime_samples.separate_events()
         self.runtime_samples.show_event(ON_CPU)
         self.waits = WaitHistory(ring.table)
+        self.upstream_samples = SampleRing(ring.table, max_samples=_MAX_RUNTIME_SAMPLES)
+        """The stacks of the servers that slow requests wait for. Always select an event."""
 
         self.pipeline: PipelineStats | None = None
         """The latest statistics of perf's sample stream."""
@@ -154,6 +159,9 @@ class RunState:
 
         self.counters = CounterHistory(points)
         self.stress = StressHistory(points)
+        """The stress clients' load. Without a cluster, the totals of `served`."""
+        self.served = EventList[ServedRequests](points // 4)
+        """The requests that the kernel measured, for ten minutes."""
         self.requests = EventList[RequestTrace](2 * points)
         """Enough for ten minutes of a cluster with two client processes."""
         self.activity = ActivityHistory(hosts=max(1, len(info.hosts)), intervals=points // 4)
@@ -279,6 +287,8 @@ class RunState:
                 self._add_samples(self.runtime_samples, event.samples)
             case WaitBatch():
                 self._add_samples(self.waits.ring, event.samples)
+            case UpstreamBatch():
+                self._add_samples(self.upstream_samples, event.samples)
             case PipelineStats():
                 self._add_pipeline_stats(event)
             case WaitStats():
@@ -322,6 +332,9 @@ class RunState:
                 self.activity.machine.append(event)
             case StressStats():
                 self.stress.add(event)
+            case ServedRequests():
+                self.served.add(event)
+                self.stress.add_served(event)
             case RequestTrace():
                 self._add_request_trace(event)
             case Overhead():

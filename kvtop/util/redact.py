@@ -486,12 +486,15 @@ _MYSQL_STRING = re.compile(
 
 
 def sql(query: str) -> str:
+    """Return `sql_without_literals`, unless redaction is switched off."""
+    return sql_without_literals(query) if _enabled else query
+
+
+def sql_without_literals(query: str) -> str:
     """Return a PostgreSQL query with `SQL_PLACEHOLDER` for each literal, and without comments.
 
     A literal or comment that does not end, because the query was cut off, is hidden to the end.
     """
-    if not _enabled:
-        return query
     parts: list[str] = []
     position = 0
     while token := _SQL_TOKEN.search(query, position):

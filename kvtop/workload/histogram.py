@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from math import ceil, exp, log, sqrt
 from typing import Any
 
@@ -30,11 +30,11 @@ class Histogram:
         self.count = 0
         self.maximum = 0.0
 
-    def add(self, seconds: float) -> None:
-        """Count one duration."""
+    def add(self, seconds: float, count: int = 1) -> None:
+        """Count a duration, ``count`` times."""
         bucket = int(log(seconds * 1e9) / _LOG_GROWTH) if seconds > _NANOSECOND else 0
-        self.buckets[bucket] += 1
-        self.count += 1
+        self.buckets[bucket] += count
+        self.count += count
         if seconds > self.maximum:
             self.maximum = seconds
 
@@ -56,6 +56,15 @@ class Histogram:
                 return min(_bucket_seconds(bucket), self.maximum)
         return self.maximum
 
+    def count_from(self, seconds: float) -> int:
+        """Return the number of durations that are at least this long."""
+        return sum(n for bucket, n in self.buckets.items() if _bucket_seconds(bucket) >= seconds)
+
+    def total_seconds(self, min_seconds: float = 0.0) -> float:
+        """Return the sum of the durations that are at least this long."""
+        durations = ((_bucket_seconds(bucket), count) for bucket, count in self.buckets.items())
+        return sum(seconds * count for seconds, count in durations if seconds >= min_seconds)
+
     def log2_buckets(self) -> dict[int, int]:
         """Return coarser counts: key N covers 2**N to 2**(N+1) microseconds, and 0 also less."""
         counts = Counter[int]()
@@ -71,10 +80,16 @@ class Histogram:
     @classmethod
     def from_json(cls, data: Mapping[str, Any]) -> Histogram:
         """Rebuild a histogram from the output of `to_json`."""
+        buckets = ((int(bucket), count) for bucket, count in data["buckets"].items())
+        return cls.from_buckets(buckets, data["maximum"])
+
+    @classmethod
+    def from_buckets(cls, buckets: Iterable[tuple[int, int]], maximum: float) -> Histogram:
+        """Rebuild a histogram from the items of its ``buckets``, and its longest duration."""
         result = cls()
-        result.buckets.update({int(bucket): count for bucket, count in data["buckets"].items()})
+        result.buckets.update(dict(buckets))
         result.count = result.buckets.total()
-        result.maximum = data["maximum"]
+        result.maximum = maximum
         return result
 
 

@@ -1,0 +1,65 @@
+"""Keeps the cost of tracing within a budget: for the machine, and for kvtop itself."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from kvtop.collectors.requests.records import Exchange
+from kvtop.collectors.requests.tracer import Reading, Settings
+
+SECONDS_PER_HOOK_CALL = 0.3e-6
+"""The mean cost, including the tracepoint (python -m benchmarks.request_tracing)."""
+MAX_CPU_SHARE_OF_HOOKS = 0.01
+"""Of the busiest CPU. Every process on the machine pays for the hooks, watched or not."""
+MIN_TRACED_SHARE = 0.1
+EXCHANGES_PER_SECOND = 600
+"""Of each kind. Over a few seconds, that gives a p50 to within 3%; the slow ones are all kept."""
+SLICES_PER_SECOND = 3000
+MIN_SLICE_SECONDS, MAX_SLICE_SECONDS = 0.001, 0.064
+_MIN_KEEP_SECONDS, _MAX_KEEP_SECONDS = 20e-6, 2.0
+_KEEP_STEP = 1.5
+
+
+def traced_share(hook_calls_per_second: float) -> float:
+    """Return the share of the time (0..1) in which the hooks may be attached."""
+    cost = hook_calls_per_second * SECONDS_PER_HOOK_CALL
+    if cost <= MAX_CPU_SHARE_OF_HOOKS:
+        return 1.0
+    return max(MIN_TRACED_SHARE, MAX_CPU_SHARE_OF_HOOKS / cost)
+
+
+def adjust_sampling(settings: Settings, reading: Reading, scale: float) -> None:
+    """Choose the settings for the next interval.
+
+    ``scale`` converts the counts of ``reading`` to those that are expected per second from now on.
+    """
+    front = [exchange for exchange in reading.exchanges if is_front_request(exchange)]
+    others = [exchange for exchange in reading.exchanges if not is_front_request(exchange)]
+    settings.keep_requests = _keep_seconds(front, scale)
+    settings.keep_others = _keep_seconds(others, scale)
+    slices_per_second = len(reading.slices) * scale
+    if slices_per_second > SLICES_PER_SECOND:
+        settings.min_slice = min(MAX_SLICE_SECONDS, 2 * settings.min_slice)
+    elif slices_per_second < SLICES_PER_SECOND / 4:
+        settings.min_slice = max(MIN_SLICE_SECONDS, settings.min_slice / 2)
+
+
+def is_front_request(exchange: Exchange) -> bool:
+    """Return whether an exchange is a request to one of the user's targets."""
+    return not exchange.is_call and exchange.hop == 0
+
+
+def _keep_seconds(exchanges: Sequence[Exchange], scale: float) -> float:
+    """Return the smallest threshold at which the kernel reports few enough exchanges."""
+    limit = EXCHANGES_PER_SECOND / scale
+    if sum(exchange.weight for exchange in exchanges) <= limit:
+        return 0.0
+    weighted = [(exchange.weight, exchange.seconds) for exchange in exchanges]
+    # No threshold above this one is needed: it treats every exchange as a sampled one.
+    keep = min(_MAX_KEEP_SECONDS, sum(weight * seconds for weight, seconds in weighted) / limit)
+    while keep > _MIN_KEEP_SECONDS:
+        lower = keep / _KEEP_STEP
+        if sum(weight * min(1.0, seconds / lower) for weight, seconds in weighted) > limit:
+            break
+        keep = lower
+    return keep

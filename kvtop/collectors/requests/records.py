@@ -1,0 +1,166 @@
+"""Decodes the structs of ``requests.bpf.c``. Times become seconds on CLOCK_MONOTONIC.
+
+A "kernel TID" is a thread's ID in the initial PID namespace, and only links records to each other.
+A request's first bytes are replaced by its label here, and go no further.
+"""
+
+from __future__ import annotations
+
+import socket
+import struct
+from typing import NamedTuple
+
+from kvtop.collectors.requests.labels import RequestLabel, label_of
+from kvtop.events import Activity
+
+NS = 1e-9
+RECORD_CALL, RECORD_SLICE = 1, 2
+_OUT_OF_TURN, _ABANDONED = 1, 2
+_HEAD_CAPACITY = 64 + 512
+WAITS = (
+    Activity.RUNNABLE,
+    Activity.DISK,
+    Activity.KERNEL,
+    Activity.LOCK,
+    Activity.SLEEP,
+    Activity.READ,
+    Activity.WRITE,
+    Activity.CHILD,
+    Activity.STOPPED,
+    Activity.PARKED,
+)
+"""In the order of ``enum wait``."""
+
+_EXCHANGE = struct.Struct("=4I6Q2I2H2BH16s")
+_SLICE = struct.Struct(f"=6I4Q{len(WAITS)}I")
+_SLICE_KEY = struct.Struct("=4xI40xQ")
+EXCHANGE_SIZE = _EXCHANGE.size + _HEAD_CAPACITY
+SLICE_SIZE = _SLICE.size
+SETTINGS = struct.Struct("=4Q2I")
+COUNTERS = struct.Struct("=3Q")
+
+
+class Exchange(NamedTuple):
+    """A request that a process served, or a call that it made to another server."""
+
+    is_call: bool
+    pid: int
+    hop: int
+    """0 for the user's targets, 1 for the servers that they call, and so on."""
+    first_thread: int
+    """The kernel TID of the thread that read the request, or sent the call."""
+    last_thread: int
+    """The kernel TID of the thread that sent or read the response."""
+    message_id: int
+    """Equal for a call and for the request that it is at the other end."""
+    began: float
+    """When the request reached the socket, or when the call was sent."""
+    read: float
+    """When the process read the request, or the response to its call."""
+    ended: float
+    """When the first byte of the response was sent, or arrived."""
+    weight: float
+    """How many exchanges it stands for. Short ones are sampled."""
+    endpoint: str
+    """For a request "port 80", for a call "10.0.0.5:80", and for either "Unix socket"."""
+    label: RequestLabel
+    is_out_of_turn: bool = False
+    is_abandoned: bool = False
+    is_unanswered: bool = False
+    """Whether it is still in progress. Then ``ended`` is the time at which it was seen."""
+
+    @property
+    def seconds(self) -> float:
+        """The latency."""
+        return self.ended - self.began
+
+    @property
+    def name(self) -> str:
+        """The route, command or query, or else the port."""
+        return self.label.name or f"{self.endpoint}{self.label.suffix}"
+
+
+class OpenExchange(NamedTuple):
+    """An exchange in progress, and what is needed to check that its socket is still open."""
+
+    exchange: Exchange
+    fd: int
+    inode: int
+
+
+class Slice(NamedTuple):
+    """A thread ran from ``began``, waited from ``slept``, and was runnable from ``woken``."""
+
+    pid: int
+    tid: int
+    began: float
+    slept: float
+    woken: float
+    ended: float
+    wait: Activity
+    waker: int
+    """The kernel TID of the thread that ended the wait, or 0 for a timer, device or request."""
+    short_waits: tuple[tuple[Activity, float], ...]
+    """The seconds between ``began`` and ``slept`` in which the thread did not run after all."""
+
+
+def decode_exchange(data: bytes) -> Exchange:
+    """Decode a completed ``struct exchange``."""
+    return decode_open_exchange(data, now=0.0).exchange
+
+
+def decode_open_exchange(data: bytes, now: float) -> OpenExchange:
+    """Decode a ``struct exchange``. If it has not ended yet, it is taken to end ``now``."""
+    fields = _EXCHANGE.unpack_from(data)
+    record_type, pid, first_thread, last_thread, message_id = fields[:5]
+    began_ns, read_ns, ended_ns, keep_ns, inode, fd = fields[5:11]
+    family, port, hop, flags, head_bytes, address = fields[12:]
+    is_call, is_unanswered = record_type == RECORD_CALL, not ended_ns
+    exchange = Exchange(
+        is_call,
+        pid,
+        hop,
+        first_thread,
+        last_thread,
+        message_id,
+        began_ns * NS,
+        now if is_call and is_unanswered else read_ns * NS,
+        now if is_unanswered else ended_ns * NS,
+        1.0 if is_unanswered else max(1.0, keep_ns / max(1, ended_ns - began_ns)),
+        _endpoint(family, port, address if is_call else None),
+        label_of(data[_EXCHANGE.size : _EXCHANGE.size + head_bytes]),
+        bool(flags & _OUT_OF_TURN),
+        bool(flags & _ABANDONED),
+        is_unanswered,
+    )
+    return OpenExchange(exchange, fd, inode)
+
+
+def _endpoint(family: int, port: int, address: bytes | None) -> str:
+    if family == socket.AF_UNIX:
+        return "Unix socket"
+    if address is None:
+        return f"port {port}"
+    if family == socket.AF_INET:
+        return f"{socket.inet_ntop(socket.AF_INET, address[:4])}:{port}"
+    host = socket.inet_ntop(socket.AF_INET6, address)
+    # Java connects to IPv4 addresses through IPv6 sockets.
+    return f"{host.removeprefix('::ffff:')}:{port}" if "." in host else f"[{host}]:{port}"
+
+
+def slice_key(data: bytes) -> tuple[int, float]:
+    """Return the kernel TID and the end of a ``struct slice``. Most are never decoded further."""
+    thread, ended_ns = _SLICE_KEY.unpack_from(data)
+    return thread, ended_ns * NS
+
+
+def decode_slice(data: bytes, now: float = 0.0) -> Slice:
+    """Decode a ``struct slice``. In one that is in progress, the missing times become ``now``."""
+    _, _, pid, tid, wait, waker, *rest = _SLICE.unpack_from(data)
+    began, slept, woken, ended = (time_ns * NS or now for time_ns in rest[:4])
+    short_waits = tuple(
+        (activity, wait_ns * NS)
+        for activity, wait_ns in zip(WAITS, rest[4:], strict=True)
+        if wait_ns
+    )
+    return Slice(pid, tid, began, slept, woken, ended, WAITS[wait], waker, short_waits)

@@ -1,0 +1,64 @@
+"""Counts the requests of one interval by route."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+
+from kvtop.collectors.requests.records import Exchange
+from kvtop.events import OTHER_ROUTES, RouteStats
+from kvtop.workload.histogram import Histogram
+
+MAX_ROUTES = 30
+"""A scanner or an unrecognized ID can make any number of routes."""
+MIN_UNANSWERED_SECONDS = 0.5
+"""Any busy server has younger requests in progress."""
+
+
+def calibrate_weights(requests: Sequence[Exchange], responses: int) -> list[Exchange]:
+    """Scale the weights of sampled requests so that all add up to the kernel's exact count."""
+    answered = [request for request in requests if not request.is_abandoned]
+    sampled = sum(request.weight for request in answered if request.weight > 1)
+    if not sampled:
+        return list(requests)
+    factor = max(0.0, responses - sum(request.weight == 1 for request in answered)) / sampled
+    return [
+        request._replace(weight=request.weight * factor) if request.weight > 1 else request
+        for request in requests
+    ]
+
+
+def count_routes(
+    requests: Sequence[Exchange], is_long_poll: Callable[[Exchange], bool]
+) -> tuple[RouteStats, ...]:
+    """Return the statistics of the routes that took the most time, and one entry for the rest."""
+    routes = defaultdict[tuple[str, bool], list[Exchange]](list)
+    for request in requests:
+        if not request.is_unanswered or request.seconds >= MIN_UNANSWERED_SECONDS:
+            routes[request.name, is_long_poll(request)].append(request)
+
+    def total_seconds(key: tuple[str, bool]) -> float:
+        return sum(request.weight * request.seconds for request in routes[key])
+
+    if len(routes) > MAX_ROUTES:
+        for name, waits in sorted(routes, key=total_seconds, reverse=True)[MAX_ROUTES:]:
+            routes[OTHER_ROUTES, waits] += routes.pop((name, waits))
+    return tuple(_route_stats(name, waits, group) for (name, waits), group in routes.items())
+
+
+def _route_stats(name: str, is_long_poll: bool, requests: Sequence[Exchange]) -> RouteStats:
+    histogram, total_weight = Histogram(), 0.0
+    # Rounding the running total loses nothing, and leaves the slowest requests exact.
+    for request in sorted(requests, key=lambda request: request.seconds, reverse=True):
+        if not request.is_unanswered:
+            total_weight += request.weight
+            if count := round(total_weight) - histogram.count:
+                histogram.add(request.seconds, count)
+    return RouteStats(
+        name,
+        latencies=tuple(sorted(histogram.buckets.items())),
+        max_seconds=histogram.maximum,
+        abandoned=sum(request.is_abandoned for request in requests),
+        unanswered_seconds=tuple(request.seconds for request in requests if request.is_unanswered),
+        is_long_poll=is_long_poll,
+    )

@@ -1,0 +1,173 @@
+"""Loads a compiled BPF object through the system's libbpf, and gives access to its maps.
+
+Nothing is pinned. The kernel removes the programs and maps when their descriptors are closed, and
+so also if kvtop is killed. See https://libbpf.readthedocs.io/en/latest/api.html.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import errno
+import os
+from collections.abc import Callable, Collection, Iterator
+from ctypes import c_bool, c_char_p, c_int, c_long, c_size_t, c_uint64, c_void_p
+from functools import cache
+from pathlib import Path
+
+LIBRARY_NAMES = ("libbpf.so.1", "libbpf.so.0")
+_BPF_ANY = 0
+_RING_CALLBACK = ctypes.CFUNCTYPE(c_int, c_void_p, c_void_p, c_size_t)
+_PROTOTYPES = {
+    "libbpf_set_print": (c_void_p, c_void_p),
+    "libbpf_get_error": (c_long, c_void_p),
+    "libbpf_num_possible_cpus": (c_int,),
+    "bpf_object__open_file": (c_void_p, c_char_p, c_void_p),
+    "bpf_object__load": (c_int, c_void_p),
+    "bpf_object__close": (None, c_void_p),
+    "bpf_object__find_program_by_name": (c_void_p, c_void_p, c_char_p),
+    "bpf_object__find_map_fd_by_name": (c_int, c_void_p, c_char_p),
+    "bpf_program__set_autoload": (c_int, c_void_p, c_bool),
+    "bpf_program__attach": (c_void_p, c_void_p),
+    "bpf_link__destroy": (c_int, c_void_p),
+    "bpf_map_lookup_elem": (c_int, c_int, c_char_p, c_void_p),
+    "bpf_map_update_elem": (c_int, c_int, c_char_p, c_char_p, c_uint64),
+    "bpf_map_delete_elem": (c_int, c_int, c_char_p),
+    "bpf_map_get_next_key": (c_int, c_int, c_char_p, c_void_p),
+    "ring_buffer__new": (c_void_p, c_int, _RING_CALLBACK, c_void_p, c_void_p),
+    "ring_buffer__consume": (c_int, c_void_p),
+    "ring_buffer__free": (None, c_void_p),
+}
+"""The result type and the argument types of each function."""
+
+
+@cache
+def load_library() -> ctypes.CDLL | None:
+    """Return libbpf, or None if it is not installed."""
+    for name in LIBRARY_NAMES:
+        try:
+            library = ctypes.CDLL(name, use_errno=True)
+        except OSError:
+            continue
+        for function_name, (result, *arguments) in _PROTOTYPES.items():
+            function = getattr(library, function_name)
+            function.restype, function.argtypes = result, arguments
+        library.libbpf_set_print(None)  # It would write into the middle of the screen.
+        return library
+    return None
+
+
+def _os_error(code: int, action: str) -> OSError:
+    return OSError(code, f"cannot {action}: {os.strerror(code)}")
+
+
+class BpfMap:
+    """A map whose keys and values are bytes."""
+
+    def __init__(self, library: ctypes.CDLL, fd: int, key_size: int, value_size: int) -> None:
+        self._library = library
+        self._fd = fd
+        self._key_buffer = ctypes.create_string_buffer(key_size)
+        self._value_buffer = ctypes.create_string_buffer(value_size)
+
+    def get(self, key: bytes) -> bytes | None:
+        """Return a value, or None if the key is missing."""
+        if self._library.bpf_map_lookup_elem(self._fd, key, self._value_buffer):
+            return None
+        return self._value_buffer.raw
+
+    def set(self, key: bytes, value: bytes) -> bool:
+        """Store a value. Return False if the map is full."""
+        return not self._library.bpf_map_update_elem(self._fd, key, value, _BPF_ANY)
+
+    def delete(self, key: bytes) -> None:
+        """Remove a key if it is present."""
+        self._library.bpf_map_delete_elem(self._fd, key)
+
+    def keys(self, max_steps: int) -> Iterator[bytes]:
+        """Yield the keys. The kernel starts over when the current key is deleted meanwhile."""
+        seen: dict[bytes, None] = {}
+        key = None
+        for _ in range(max_steps):
+            if self._library.bpf_map_get_next_key(self._fd, key, self._key_buffer):
+                break
+            key = self._key_buffer.raw
+            seen[key] = None
+        return iter(seen)
+
+
+class BpfObject:
+    """The programs and maps of one object file. It is not thread-safe. Methods raise OSError."""
+
+    def __init__(self, path: Path, without: Collection[str] = ()) -> None:
+        """Load the object into the kernel, except for the programs named in ``without``."""
+        library = load_library()
+        if library is None:
+            raise _os_error(errno.ENOENT, "find libbpf")
+        self._library = library
+        self._links: dict[str, int] = {}
+        self._ring: int | None = None
+        self._ring_callback: object = None
+        self._object = self._checked(library.bpf_object__open_file(bytes(path), None), "open BPF")
+        for name in without:
+            library.bpf_program__set_autoload(self._program(name), False)
+        if code := library.bpf_object__load(self._object):
+            self.close()
+            raise _os_error(-code, "load the BPF program")
+
+    @property
+    def possible_cpus(self) -> int:
+        """The number of values that each entry of a per-CPU map has."""
+        return int(self._library.libbpf_num_possible_cpus())
+
+    def map(self, name: str, key_size: int, value_size: int) -> BpfMap:
+        """Return a map. The sizes must be those in the program, times the CPUs if it is per CPU."""
+        return BpfMap(self._library, self._map_fd(name), key_size, value_size)
+
+    def attach(self, name: str) -> None:
+        """Attach a program to the hook that its section names, unless it is attached already."""
+        if name not in self._links:
+            link = self._library.bpf_program__attach(self._program(name))
+            self._links[name] = self._checked(link, f"attach the BPF program {name}")
+
+    def detach(self, name: str) -> None:
+        """Detach a program if it is attached. Its maps keep their content."""
+        if name in self._links:
+            self._library.bpf_link__destroy(self._links.pop(name))
+
+    def open_ring(self, name: str, receive: Callable[[bytes], None]) -> None:
+        """Let `consume_ring` pass each record of a ring buffer to ``receive``."""
+
+        def callback(context: int, address: int, size: int) -> int:
+            receive(ctypes.string_at(address, size))
+            return 0
+
+        self._ring_callback = _RING_CALLBACK(callback)  # libbpf holds no reference to it.
+        ring = self._library.ring_buffer__new(self._map_fd(name), self._ring_callback, None, None)
+        self._ring = self._checked(ring, "map the BPF ring buffer")
+
+    def consume_ring(self) -> None:
+        """Read the records that are in the ring buffer, without waiting for more."""
+        self._library.ring_buffer__consume(self._ring)
+
+    def close(self) -> None:
+        """Detach and unload everything."""
+        for name in list(self._links):
+            self.detach(name)
+        if self._ring is not None:
+            self._library.ring_buffer__free(self._ring)
+            self._ring = None
+        self._library.bpf_object__close(self._object)
+
+    def _program(self, name: str) -> int:
+        program = self._library.bpf_object__find_program_by_name(self._object, name.encode())
+        return self._checked(program, f"find the BPF program {name}")
+
+    def _map_fd(self, name: str) -> int:
+        return int(self._library.bpf_object__find_map_fd_by_name(self._object, name.encode()))
+
+    def _checked(self, pointer: int | None, action: str) -> int:
+        """Return a pointer unless it is an error: NULL in libbpf 1, a negated errno before that."""
+        code = -self._library.libbpf_get_error(pointer) if pointer else ctypes.get_errno()
+        if not pointer or code:
+            raise _os_error(code, action)
+        return pointer

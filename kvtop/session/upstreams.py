@@ -1,0 +1,101 @@
+"""Profiles the servers on this machine that the targets' slow requests wait for.
+
+Their samples only explain those requests. They are kept apart, so that the flamegraph and the
+function tables stay about the processes that the user chose.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+
+from kvtop.collectors.perf.record import PerfRecord
+from kvtop.collectors.runtimes.nodejs import NodeStacks
+from kvtop.collectors.runtimes.python.collector import PythonStacks
+from kvtop.collectors.targets.attach import attachable, comm_of
+from kvtop.config.settings import Config
+from kvtop.events import Batch, Emit, Event, LogLine, UpstreamBatch
+from kvtop.linux.procfs import ancestors, descendants, proc_link, process_exists
+from kvtop.session.jobs import Collector
+from kvtop.state.run_state import RunState
+
+MAX_SERVERS = 4
+MAX_PROCESSES_PER_SERVER = 64
+
+
+class UpstreamProfiler:
+    """Runs perf and the runtime samplers that only read. A JVM is never paused unasked."""
+
+    def __init__(
+        self,
+        state: RunState,
+        config: Config,
+        launch: Callable[[Collector, Emit], asyncio.Task[None]],
+        emit: Emit,
+    ) -> None:
+        """``launch`` runs a collector with the given handler for its events."""
+        self._state = state
+        self._config = config
+        self._launch = launch
+        self._emit = emit
+        self._servers: list[int] = []
+        self._pids: tuple[int, ...] = ()
+        self._record: PerfRecord | None = None
+        self._python: PythonStacks | None = None
+
+    @property
+    def child_pids(self) -> tuple[int, ...]:
+        """The PIDs of the helper processes, whose cost counts as kvtop's overhead."""
+        owners = (owner for owner in (self._record, self._python) if owner is not None)
+        return tuple(pid for owner in owners for pid in owner.child_pids)
+
+    def add(self, pids: Sequence[int]) -> None:
+        """Profile the servers that these processes belong to, with all of their workers."""
+        self._servers = list(filter(process_exists, self._servers))
+        known = len(self._servers)
+        for server in dict.fromkeys(map(_main_process, pids)):
+            if server in self._servers or len(self._servers) >= MAX_SERVERS:
+                continue
+            if attachable(server):
+                self._servers.append(server)
+                text = f"slow requests wait for {comm_of(server)} (PID {server}): profiling it too"
+                self._emit(LogLine(time.monotonic(), "requests", "info", text))
+        if len(self._servers) > known:
+            families = (
+                (pid, *descendants(pid))[:MAX_PROCESSES_PER_SERVER] for pid in self._servers
+            )
+            self._pids = tuple(dict.fromkeys(pid for family in families for pid in family))
+            self._sample()
+
+    def _sample(self) -> None:
+        if self._record is not None:
+            self._record.reconfigure(replace(self._record.options, pids=self._pids))
+            if self._python is not None:
+                self._python.follow(self._pids)
+            return
+        table = self._state.table
+        self._record = PerfRecord(table, self._pids, self._config.frequency)
+        self._record.window.seconds = 0.0  # Nothing annotates these samples.
+        self._launch(self._record, self._forward)
+        if self._config.python_frames != "off":
+            self._python = PythonStacks(table, self._pids)
+            self._launch(self._python, self._forward)
+            self._launch(NodeStacks(table, lambda: self._pids), self._forward)
+
+    def _forward(self, event: Event) -> None:
+        """Pass on samples only: statuses and statistics would be taken for the targets'."""
+        if isinstance(event, Batch):
+            self._emit(UpstreamBatch(event.samples))
+
+
+def _main_process(pid: int) -> int:
+    """Return the topmost ancestor that runs the same program, such as PostgreSQL's postmaster."""
+    program = proc_link(f"{pid}/exe")
+    for ancestor in ancestors(pid):
+        # The name too, because a supervisor may be written in the same language as its service.
+        if proc_link(f"{ancestor}/exe") != program or comm_of(ancestor) != comm_of(pid):
+            break
+        pid = ancestor
+    return pid
