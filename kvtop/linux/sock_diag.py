@@ -57,7 +57,7 @@ _FAMILY, _STATE, _RETRANS = 0, 1, 3
 _SOCKET_ID = slice(4, 52)
 _SOURCE_PORT, _DESTINATION_PORT = slice(4, 6), slice(6, 8)
 _SOURCE_ADDRESS, _DESTINATION_ADDRESS = slice(8, 24), slice(24, 40)
-_EXPIRES, _RQUEUE, _INODE = 52, 56, 68
+_EXPIRES, _RQUEUE, _WQUEUE, _INODE = 52, 56, 60, 68
 _INET_DIAG_MSG_BYTES = 72
 _IPV4_MAPPED_PREFIX = bytes(10) + b"\xff\xff"
 
@@ -216,8 +216,16 @@ class Connection:
         return self._u32(_RQUEUE)
 
     @property
+    def is_accept_queue_full(self) -> bool:
+        """For a listener, whether it has more unaccepted connections than its backlog allows."""
+        return self.queue > self._u32(_WQUEUE)
+
+    @property
     def drops(self) -> int:
-        """For a listener, the connections dropped so far because the accept queue was full."""
+        """For a listener, the packets dropped so far, whether or not the accept queue was full.
+
+        With TCP_DEFER_ACCEPT, which Apache sets, the last ACK of every handshake is among them.
+        """
         offset = self._attribute_offset(_INET_DIAG_SKMEMINFO)
         return self._u32(offset + _SK_MEMINFO_DROPS_OFFSET) if offset else 0
 

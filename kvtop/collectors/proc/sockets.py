@@ -108,7 +108,7 @@ class Sockets:
     def refresh(self, pid: int, now: float) -> float:
         """Reread the socket table if the budget allows it. Return when it was last read."""
         namespace = self._namespace(pid)
-        namespace.refresh(now, self.budget)
+        namespace.refresh(pid, now, self.budget)
         return namespace.read_at
 
     # Single sockets
@@ -143,9 +143,11 @@ class Sockets:
     ) -> dict[int, PacketCounts]:
         """Return the cumulative traffic of each listening or open socket, by inode."""
         counts = {}
-        for connection in self._namespace(pid).connections(inodes):
+        namespace = self._namespace(pid)
+        for connection in namespace.connections(inodes):
             if connection.is_listening:
-                counts[connection.inode] = PacketCounts(dropped=connection.drops)
+                dropped = namespace.overflows_by_listener[connection.inode]
+                counts[connection.inode] = PacketCounts(dropped=dropped)
             elif not connection.is_open:
                 continue
             elif connection.port in ports:
@@ -381,6 +383,9 @@ class _Namespace:
         """Connections on which the server sends unprompted, so that it owes no responses."""
         self.back_to_back_streaks = Counter[int]()
         """The number of consecutive back-to-back requests on each connection."""
+        self.overflows_by_listener = Counter[int]()
+        """The connections that did not fit into each accept queue since the first reading."""
+        self._total_overflows: int | None = None
         self.read_at = 0.0
         self._next_read_at = 0.0
 
@@ -409,13 +414,17 @@ class _Namespace:
             and connection.awaits_response(max_ambiguous_age, requests_per_response)
         ]
 
-    def refresh(self, now: float, budget: float) -> None:
-        """Reread the table, unless that would take more than ``budget`` of one core."""
+    def refresh(self, pid: int, now: float, budget: float) -> None:
+        """Reread the table, unless that would take more than ``budget`` of one core.
+
+        ``pid`` is any process in the namespace.
+        """
         if now < self._next_read_at or self.netlink is None:
             return
         cpu_before = time.thread_time()
         with suppress(OSError):
             self._replace_table(sock_diag.all_connections(self.netlink))
+            self._count_overflows(_read_listen_overflows(pid))
         pause = max(_MIN_REFRESH_INTERVAL, (time.thread_time() - cpu_before) / budget)
         self.read_at, self._next_read_at = now, now + pause
 
@@ -428,6 +437,42 @@ class _Namespace:
         self.push_connections &= self.table.keys()
         for inode in self.back_to_back_streaks.keys() - self.table.keys():
             del self.back_to_back_streaks[inode]
+        for inode in self.overflows_by_listener.keys() - self.table.keys():
+            del self.overflows_by_listener[inode]
+
+    def _count_overflows(self, total: int | None) -> None:
+        """Attribute the namespace's new accept queue overflows to listeners that dropped packets.
+
+        Neither counter is enough by itself: a listener's includes harmless drops, and the
+        namespace's does not say which listener it was.
+        """
+        previous_total, self._total_overflows = self._total_overflows, total
+        if total is None or previous_total is None:
+            return
+        unexplained = total - previous_total
+        if unexplained <= 0:
+            return
+        not_full = {}
+        for inode, listener in self.table.items():
+            if not listener.is_listening:
+                continue
+            new_drops = max(0, listener.drops - self.previous_table.get(inode, listener).drops)
+            if listener.is_accept_queue_full:
+                self.overflows_by_listener[inode] += new_drops
+                unexplained -= new_drops
+            else:
+                not_full[inode] = new_drops
+        # A queue may have overflowed and drained again between two readings.
+        for inode, new_drops in not_full.items():
+            self.overflows_by_listener[inode] += min(new_drops, max(0, unexplained))
+
+
+def _read_listen_overflows(pid: int) -> int | None:
+    """Return how often any accept queue in a process's namespace was full, or None if it exited."""
+    # The file starts with a line "TcpExt: NAME NAME ..." and a line "TcpExt: VALUE VALUE ...".
+    names, _, values = proc_text(f"{pid}/net/netstat").partition("\n")
+    overflows = dict(zip(names.split(), values.split(), strict=False)).get("ListenOverflows")
+    return None if overflows is None else int(overflows)
 
 
 def _packet_totals(connection: Connection) -> tuple[int, int]:

@@ -9,6 +9,7 @@ import subprocess
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack
+from itertools import count
 from math import inf
 from pathlib import Path
 
@@ -197,7 +198,7 @@ def test_the_peer_of_a_unix_socket_is_described_by_its_program_name() -> None:
     assert description == "sleep"
 
 
-def test_a_full_accept_queue_shows_at_both_ends() -> None:
+def test_a_full_accept_queue_shows_at_the_client() -> None:
     with ExitStack() as stack:
         server, *clients = [stack.enter_context(socket.socket()) for _ in range(4)]
         server.bind(("127.0.0.1", 0))
@@ -210,8 +211,73 @@ def test_a_full_accept_queue_shows_at_both_ends() -> None:
 
         assert sockets.awaited_server(PID, connecting, NO_PORTS, is_write=False) == address
         assert sockets.upstream(PID, [connecting]).address == address
-        (listener,) = sockets.count_packets(PID, [inode(server)], NO_PORTS).values()
-        assert listener.dropped > 0
+
+
+class Listeners:
+    """Listening sockets, and the drops that `Sockets` reports for them."""
+
+    def __init__(self, stack: ExitStack) -> None:
+        self._stack = stack
+        self._sockets = Sockets()
+        self._hours = count(1)
+
+    def listen(self, backlog: int, defers_accept: bool = False) -> socket.socket:
+        server = self._stack.enter_context(socket.create_server(("127.0.0.1", 0), backlog=backlog))
+        if defers_accept:
+            server.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, 30)
+        self.refresh()
+        return server
+
+    def connect(self, server: socket.socket, clients: int) -> None:
+        for _ in range(clients):
+            client = self._stack.enter_context(socket.socket())
+            client.setblocking(False)
+            client.connect_ex(server.getsockname())
+
+    def refresh(self) -> None:
+        """Reread the socket table, at a time that no CPU budget forbids."""
+        self._sockets.refresh(PID, 3600.0 * next(self._hours))
+
+    def dropped(self, server: socket.socket) -> int:
+        self.refresh()
+        (counts,) = self._sockets.count_packets(PID, [inode(server)], NO_PORTS).values()
+        return counts.dropped
+
+
+@pytest.fixture
+def listeners() -> Iterator[Listeners]:
+    with ExitStack() as stack:
+        yield Listeners(stack)
+
+
+def test_connections_that_do_not_fit_into_the_accept_queue_are_drops(listeners: Listeners) -> None:
+    server = listeners.listen(backlog=0)
+    listeners.connect(server, clients=3)
+
+    assert listeners.dropped(server) > 0
+
+
+def test_an_overflow_counts_after_the_accept_queue_has_drained(listeners: Listeners) -> None:
+    server = listeners.listen(backlog=0)
+    listeners.connect(server, clients=30)
+    server.accept()[0].close()
+
+    assert listeners.dropped(server) > 0
+
+
+def test_deferred_accepts_are_not_drops(listeners: Listeners) -> None:
+    server = listeners.listen(backlog=99, defers_accept=True)
+    listeners.connect(server, clients=5)
+
+    assert listeners.dropped(server) == 0
+
+
+def test_deferred_accepts_are_not_drops_while_another_queue_is_full(listeners: Listeners) -> None:
+    healthy, full = listeners.listen(backlog=99, defers_accept=True), listeners.listen(backlog=0)
+    listeners.connect(healthy, clients=5)
+    listeners.connect(full, clients=5)
+
+    assert listeners.dropped(healthy) == 0
 
 
 def fake_connection(
