@@ -30,6 +30,10 @@ def java(name: str) -> Frame:
     )
 
 
+def java_native(name: str) -> Frame:
+    return Frame(name, "Java", FrameKind.MANAGED, "java/java.base@17/Native Method")
+
+
 EVENT_LOOP = (
     app("<module>", 40),
     stdlib("run", "asyncio/runners.py", 10),
@@ -46,8 +50,5 @@ REDIS_GET = package("Redis.get", "redis/asyncio/a.py")
 CELERY_WORKER = package("Consumer.start", "celery/worker/consumer.py")
 FLASK = package("Flask.dispatch", "flask/app.py")
 AIOHTTP = package("handle", "aiohttp/web.py")
-JAVA_PARK = (
-    java("LockSupport.park"),
-    Frame("Unsafe.park", "Java", FrameKind.MANAGED, "java/java.base@17/Native Method"),
-)
+JAVA_PARK = java("LockSupport.park"), java_native("Unsafe.park")
 NATIVE_READ = ("main shop", "read libc.so.6")

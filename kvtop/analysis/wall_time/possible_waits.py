@@ -51,14 +51,23 @@ _BY_STDLIB_FILE: dict[str, Channels] = {
     "subprocess.py": (WaitChannel.CHILD, WaitChannel.POLL, WaitChannel.OTHER),
     "connection.py": (WaitChannel.POLL, WaitChannel.OTHER, WaitChannel.PIPE),
 }
-_BY_JAVA_NATIVE_METHOD: dict[str, Channels] = {
-    "Thread.sleep": (WaitChannel.SLEEP,),
-    "EPoll.wait": (WaitChannel.EVENTS,),
-    "FileDispatcherImpl.write0": (WaitChannel.PIPE,),
-    "FileOutputStream.writeBytes": (WaitChannel.PIPE,),
-    "SocketDispatcher.read0": SOCKET_WAITS,
-    "Net.poll": SOCKET_WAITS,
-    "Net.connect0": SOCKET_WAITS,
+# The native methods that block, under their names in JDK 11 to 25.
+_BY_JAVA_NATIVE_METHOD: dict[re.Pattern[str], Channels] = {
+    re.compile(r"synchronized|Unsafe\.park|Object\.wait0?|Runtime\.gc"): LOCK_WAITS,
+    re.compile(r"Reference\.waitForReferencePendingList"): CONDITION_WAITS,
+    re.compile(r"Thread\.sleep(Nanos)?0?"): (WaitChannel.SLEEP,),
+    re.compile(r"EPoll\.wait|Native\.epollWait0?"): (WaitChannel.EVENTS,),
+    re.compile(r"(PollSelectorImpl|LinuxWatchService)\.poll"): (WaitChannel.POLL,),
+    re.compile(r"\w+\.(accept0?|socketAccept)"): (WaitChannel.OTHER, WaitChannel.POLL),
+    re.compile(r"\w+Dispatcher(Impl)?\.writev?0|\w+Stream\.(writeBytes|socketWrite0)"): (
+        WaitChannel.PIPE,
+    ),
+    re.compile(r"SocketDispatcher\.readv?0|SocketInputStream\.socketRead0"): SOCKET_WAITS,
+    re.compile(r"Net\.(poll|connect0)|PlainSocketImpl\.socketConnect"): SOCKET_WAITS,
+    re.compile(r"Inet[46]AddressImpl\.(lookupAllHostAddr|getHostByAddr)"): SERVER_CALL_WAITS,
+    re.compile(r"\w+DispatcherImpl\.force0|FileDescriptor\.sync0?"): _FILE_SYNC_WAITS,
+    re.compile(r"\w+DispatcherImpl\.lock0"): (WaitChannel.FILE_LOCK,),
+    re.compile(r"ProcessHandleImpl\.waitForProcessExit0"): (WaitChannel.CHILD,),
 }
 # In the next two tables, the first pattern that matches wins.
 _BY_SOURCE_LINE: dict[str, Channels] = {
@@ -104,7 +113,7 @@ def predict_waits(frames: Sequence[Frame], source_line: SourceLine) -> Channels:
     if leaf.kind is not FrameKind.MANAGED:
         return _predict_for_native_code(frames)
     if leaf.file.endswith("/Native Method"):
-        return _BY_JAVA_NATIVE_METHOD.get(leaf.symbol, LOCK_WAITS)
+        return _predict_for_java_native_method(leaf.symbol)
     if leaf.file.startswith("java/") or leaf.file.endswith(".java"):
         return (WaitChannel.OTHER,)  # Only the garbage collector stops a thread in bytecode.
     return _predict_for_python(leaf, source_line)
@@ -128,6 +137,13 @@ def _predict_for_native_code(frames: Sequence[Frame]) -> Channels:
         if any(map(pattern.fullmatch, symbols)):
             may_be_gil = is_managed and channels in (LOCK_WAITS, CONDITION_WAITS)
             return () if may_be_gil else channels
+    return ()
+
+
+def _predict_for_java_native_method(method: str) -> Channels:
+    for pattern, channels in _BY_JAVA_NATIVE_METHOD.items():
+        if pattern.fullmatch(method):
+            return channels
     return ()
 
 

@@ -154,6 +154,10 @@ class ThreadSlicer:
         # A mutex fits any stack, because the GIL contains one.
         if wait.channel is WaitChannel.MUTEX or traits.function is None:
             return wait
+        if _is_java_library_thread(traits):
+            # Thread dumps are rare. One that catches a pool thread in a brief write or lock must
+            # not turn seconds in which the kernel saw it idle into such a wait.
+            return wait
         return wait._replace(channel=traits.possible_waits[0])
 
     def _likeliest_stack(self, wait: StackWait) -> int | None:
@@ -173,6 +177,11 @@ class ThreadSlicer:
     def _cpu_demand_of_other_threads(self) -> float:
         others = (thread for thread in self.process.threads.values() if thread is not self.thread)
         return sum(thread.cpu_demand_seconds for thread in others)
+
+
+def _is_java_library_thread(traits: StackTraits) -> bool:
+    """Return whether a stack is that of a Java thread which runs no job of the application."""
+    return traits.awaits_work and traits.is_managed and not traits.has_gil
 
 
 def _is_runtime_mutex(channel: WaitChannel, traits: StackTraits) -> bool:
