@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, TypeVar
 
+from kvtop.analysis.native_work import COMPILING_PHP
 from kvtop.diagnosis.messages import cluster as cluster_messages
 from kvtop.diagnosis.messages import requests as request_messages
 from kvtop.diagnosis.messages.base import Message
@@ -171,6 +172,15 @@ def _symbols_missing(evidence: cpu.SymbolsMissing) -> Message:
     return Message(
         detail="The file has no symbols, so the hot function is unknown.",
         recommendation=f"{fix}, or set DEBUGINFOD_URLS",
+    )
+
+
+@template(cpu.PhpRecompiling)
+def _php_recompiling(evidence: cpu.PhpRecompiling) -> Message:
+    return Message(
+        f"Compiling PHP files uses {percent(evidence.cpu_share)} of CPU time",
+        "With OPcache, PHP compiles each file once instead of for every request.",
+        COMPILING_PHP.recommendation,
     )
 
 

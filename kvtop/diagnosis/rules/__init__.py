@@ -110,6 +110,7 @@ BOTTLENECK_RULES: Mapping[ThreadState, tuple[type[BottleneckRule], ...]] = {
 The last one is the state's `FallbackRule`."""
 
 PROCESS_RULES: tuple[type[ProcessRule], ...] = (
+    cpu.PhpRecompiling,
     resources.CpuThrottled,
     resources.NagleOnResponses,
     resources.ListenBacklogFull,

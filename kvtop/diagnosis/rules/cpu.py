@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import ClassVar, Self
 
-from kvtop.analysis.native_work import REGEX_MATCHING, share_of
-from kvtop.analysis.wall_time.slices import seconds_by
-from kvtop.analysis.wall_time.thread_state import MIN_BUSY_SHARE
+from kvtop.analysis.native_work import COMPILING_PHP, REGEX_MATCHING, share_of
+from kvtop.analysis.wall_time.process_totals import ProcessTotals
+from kvtop.analysis.wall_time.slices import seconds_by, total_seconds
+from kvtop.analysis.wall_time.thread_state import MIN_BUSY_SHARE, ThreadState
 from kvtop.diagnosis.bottleneck import Bottleneck
-from kvtop.diagnosis.model import Kind
-from kvtop.diagnosis.rules.base import BottleneckRule, FallbackRule
+from kvtop.diagnosis.metrics import command_name
+from kvtop.diagnosis.model import Kind, View
+from kvtop.diagnosis.rules.base import BottleneckRule, FallbackRule, ProcessRule
 from kvtop.diagnosis.snapshot import Snapshot
-from kvtop.diagnosis.thresholds import AtLeast, AtMost, Below, Evaluation
+from kvtop.diagnosis.thresholds import AtLeast, AtMost, Below, Evaluation, ratio
 from kvtop.diagnosis.units import Unit
 from kvtop.diagnosis.unnamed_code import identify_unnamed_code
 from kvtop.profile.hotspots import CpuSamples
@@ -284,3 +286,52 @@ class SymbolsMissing(BottleneckRule):
         if not checks.holds("the hottest file has no symbols", code.is_stripped):
             return None
         return cls(".so" in code.name)
+
+
+@dataclass(frozen=True)
+class PhpRecompiling(ProcessRule):
+    """PHP compiles its source files again and again, because OPcache is off or full.
+
+    Every request pays for this, so it is reported even if the server has capacity left.
+    """
+
+    id = "php-recompiling"
+    kind = Kind.CPU
+    view = View.FLAMEGRAPH
+
+    cpu_share: float
+    work_share: float = field(default=1.0, compare=False)
+    """The share of the workers' active time, which includes their waits for a database."""
+
+    MIN_CORES = AtLeast(
+        0.05, Unit.CORES, "A server that hardly runs may be compiling each file for the first time."
+    )
+    MIN_CPU_SHARE = AtLeast(0.3, Unit.SHARE, "With a warm OPcache, PHP compiles next to nothing.")
+
+    @classmethod
+    def detect(cls, snapshot: Snapshot, process: ProcessTotals, checks: Evaluation) -> Self | None:
+        """Measure the samples of all workers in PHP's compiler, and match only their parent."""
+        is_first = process is cls._first_process_of_busiest_command(snapshot)
+        if not checks.holds("the process stands for all workers", is_first):
+            return None
+        if not checks.passes(cls.MIN_CORES, snapshot.program.cpu_cores):
+            return None
+        share = share_of(snapshot.profile, COMPILING_PHP)
+        if not checks.passes(cls.MIN_CPU_SHARE, share):
+            return None
+        # The parent's wait for its workers is the same time once more.
+        work = [piece for piece in snapshot.work if piece.state is not ThreadState.CHILD]
+        on_cpu = (piece for piece in work if piece.state is ThreadState.ON_CPU)
+        return cls(share, share * ratio(total_seconds(on_cpu), total_seconds(work)))
+
+    @staticmethod
+    def _first_process_of_busiest_command(snapshot: Snapshot) -> ProcessTotals:
+        processes = snapshot.program.processes
+        command = command_name(max(processes, key=lambda process: process.cpu_cores).label)
+        family = (process for process in processes if command_name(process.label) == command)
+        return min(family, key=lambda process: process.pid)
+
+    @property
+    def cost(self) -> float:
+        """From a third of the time on, it outranks the finding that the interpreter is busy."""
+        return 3 * self.work_share

@@ -11,6 +11,7 @@ from kvtop.diagnosis.rules.cpu import (
     DominantWorkRule,
     JitSymbolsMissing,
     MemoryCopying,
+    PhpRecompiling,
     RegexMatching,
     SmallIo,
     SymbolsMissing,
@@ -26,9 +27,11 @@ from kvtop.events import (
 )
 from kvtop.symbols.runtimes import RUNTIMES
 from tests.diagnosis.scenario import (
+    IN_EPOLL,
     PARKED,
     PID,
     RUNNING,
+    SERVER,
     Scenario,
     cpu_bound,
     with_share,
@@ -202,3 +205,31 @@ def test_a_runtimes_own_named_code_needs_no_symbols() -> None:
     scenario = cpu_bound().cpu_samples(900, "worker node", "sha512_block_data_order_avx2 node")
     assert scenario.first.evidence == CpuHotspot()
     assert scenario.context.code == "sha512_block_data_order"
+
+
+def php_server(compile_share: float, cpu_per_worker: float) -> Scenario:
+    """Return php-fpm with an idle parent and two workers."""
+    scenario = Scenario().process(IN_EPOLL, label=f"php-fpm({PID})", **SERVER)
+    compiling = round(100 * compile_share)
+    for pid in (PID + 1, PID + 2):
+        scenario.process(IN_EPOLL, cpu=cpu_per_worker, pid=pid, label=f"php-fpm({pid})", **SERVER)
+        scenario.cpu_samples(compiling, "execute_ex php-fpm8.2", "zendparse php-fpm8.2", pid=pid)
+        scenario.cpu_samples(100 - compiling, "execute_ex php-fpm8.2", pid=pid)
+    return scenario
+
+
+@pytest.mark.parametrize("cpu_per_worker", [0.1, 0.95], ids=["capacity left", "saturated"])
+def test_php_that_keeps_compiling_gets_one_finding_for_all_workers(cpu_per_worker: float) -> None:
+    (finding,) = php_server(0.8, cpu_per_worker).diagnose().findings
+    assert finding.evidence == PhpRecompiling(0.8)
+    assert finding.headline.startswith(f"php-fpm({PID}): ")
+
+
+@pytest.mark.parametrize(("share", "expected"), [(0.31, True), (0.29, False)])
+def test_compiling_php_needs_a_minimum_share(share: float, expected: bool) -> None:
+    assert php_server(share, 0.1).matches(PhpRecompiling) is expected
+
+
+@pytest.mark.parametrize(("cpu_per_worker", "expected"), [(0.03, True), (0.02, False)])
+def test_compiling_php_needs_a_minimum_of_cpu_use(cpu_per_worker: float, expected: bool) -> None:
+    assert php_server(0.8, cpu_per_worker).matches(PhpRecompiling) is expected
