@@ -167,7 +167,7 @@ def _describe_unnamed_code(snapshot: Snapshot, bottleneck: Bottleneck) -> Contex
     return Context(
         Wait(ThreadState.ON_CPU),
         code=code,
-        code_is_part=bool(unnamed.name) and unnamed.runtime is None,
+        code_is_part=bool(unnamed.name) and not unnamed.is_language,
         code_cpu_share=total_seconds(bottleneck.slices) / total_seconds(on_cpu),
         calls=Calls((call,)) if call and call != code else Calls(),
     )

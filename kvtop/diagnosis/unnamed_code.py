@@ -2,19 +2,41 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from dataclasses import dataclass
+from functools import lru_cache
 
+from kvtop.analysis.native_work import recognize
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.events import pid_on_host
 from kvtop.profile.code_origin import library_name
-from kvtop.profile.frames import FrameKind
+from kvtop.profile.frames import Frame, FrameKind
+from kvtop.profile.hotspots import CpuSamples
 from kvtop.symbols.runtimes import RUNTIMES, Runtime
 
 JIT_FRAMES = r"\[unknown.*|Builtins_.*|v8::internal::.*|Interpreter"
 """The frames of a runtime that executes application code, as opposed to its own libraries."""
 MIN_JIT_SHARE = 0.5
 """Below this, the runtime's libraries take most of the time, and they have symbols."""
+MIN_INTERPRETER_SHARE = 0.3
+"""Stacks that are truncated in a library never reach the interpreter, so a minority is enough."""
+
+
+@dataclass(frozen=True)
+class Interpreter:
+    """An interpreter whose functions kvtop cannot name. Debug symbols would name only its own."""
+
+    language: str
+    objects: str
+    """A regex for the names of its executables and libraries."""
+    profiler: str
+    """A tool that can name the functions."""
+
+
+PHP = Interpreter("PHP", r"(lib)?php(-fpm|-cgi)?[\d.]*(\.so[\d.]*)?", "phpspy or Excimer")
+RUBY = Interpreter("Ruby", r"(lib)?ruby[\d.-]*(\.so[\d.]*)?", "rbspy")
+_INTERPRETERS = PHP, RUBY
 
 
 @dataclass(frozen=True)
@@ -29,6 +51,13 @@ class UnnamedCode:
     """Set if the code was compiled by a JIT that wrote no perf map."""
     is_stripped: bool = False
     """Whether `name` is a file without symbols."""
+    interpreter: Interpreter | None = None
+    """Set if the code is an interpreter that runs the application."""
+
+    @property
+    def is_language(self) -> bool:
+        """Whether `name` stands for all of the application's code, and not for a part of it."""
+        return self.runtime is not None or self.interpreter is not None
 
 
 def identify_unnamed_code(snapshot: Snapshot) -> UnnamedCode:
@@ -39,6 +68,17 @@ def identify_unnamed_code(snapshot: Snapshot) -> UnnamedCode:
     if runtime is not None and profile.share(JIT_FRAMES) >= MIN_JIT_SHARE:
         return UnnamedCode(runtime.name, pid, runtime=runtime)
 
+    code = _hottest_native_code(profile, pid)
+    interpreter = _find_interpreter(profile)
+    if interpreter is None:
+        return code
+    is_stripped_library = code.is_stripped and not _interpreters_in(code.name)
+    if is_stripped_library and recognize(profile) is None:
+        return code  # Only its symbols can say what it does.
+    return UnnamedCode(interpreter.language, pid, interpreter=interpreter)
+
+
+def _hottest_native_code(profile: CpuSamples, pid: int) -> UnnamedCode:
     leaves = profile.leaves()
     if not leaves:
         return UnnamedCode("", pid)
@@ -51,6 +91,26 @@ def identify_unnamed_code(snapshot: Snapshot) -> UnnamedCode:
         samples_by_file[frame.object.rpartition("/")[2].strip("[]")] += count
     [(file, _)] = samples_by_file.most_common(1)
     return UnnamedCode(file, pid, is_stripped=True)
+
+
+def _find_interpreter(profile: CpuSamples) -> Interpreter | None:
+    stacks = profile.count_by_tags(_interpreters_of)
+    for interpreter in _INTERPRETERS:
+        samples = sum(count for stack, count in stacks.items() if interpreter in stack.tags)
+        if samples > MIN_INTERPRETER_SHARE * stacks.total():
+            return interpreter
+    return None
+
+
+def _interpreters_of(frame: Frame) -> frozenset[Interpreter]:
+    return _interpreters_in(frame.object)
+
+
+@lru_cache(maxsize=1000)
+def _interpreters_in(file: str) -> frozenset[Interpreter]:
+    return frozenset(
+        interpreter for interpreter in _INTERPRETERS if re.fullmatch(interpreter.objects, file)
+    )
 
 
 def _find_runtime(snapshot: Snapshot, pid: int) -> Runtime | None:

@@ -21,6 +21,7 @@ from kvtop.analysis.cluster_health import (
     ProblemKind,
 )
 from kvtop.analysis.function_tables import CpuFunctions, WaitFunction
+from kvtop.analysis.native_work import NativeWork
 from kvtop.analysis.requests.evidence import Affected, CommonStall
 from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis import units
@@ -46,6 +47,7 @@ from kvtop.diagnosis.rules.cluster import (
 from kvtop.diagnosis.rules.cpu import (
     BusyPolling,
     CpuHotspot,
+    InterpretedCode,
     JitSymbolsMissing,
     MemoryCopying,
     PhpRecompiling,
@@ -120,6 +122,7 @@ from kvtop.diagnosis.rules.subprocess import (
 )
 from kvtop.diagnosis.rules.summary import Busy, ClusterHealthy, Idle, LongPolling, Sleeping
 from kvtop.diagnosis.statement import Tables
+from kvtop.diagnosis.unnamed_code import RUBY
 from kvtop.events import (
     StallCause,
 )
@@ -278,12 +281,15 @@ def lock_wait(blocker: Blocker, **fields: Any) -> Detection:
 
 
 STRIPPED = Context(ON_CPU, code="liblzma.so.5", code_is_part=True, code_cpu_share=0.9)
+IN_RUBY = Context(ON_CPU, code="Ruby", code_cpu_share=1.0)
 DETECTIONS = [
     *map(in_usual_context, EXAMPLES),
     about(
         JitSymbolsMissing(RUNTIMES["libjvm.so"], "7"),
         Context(ON_CPU, code="Java", code_cpu_share=1.0),
     ),
+    about(InterpretedCode(RUBY, None), IN_RUBY),
+    about(InterpretedCode(RUBY, NativeWork("parsing YAML", 0.6, "parse the file once")), IN_RUBY),
     about(SymbolsMissing(is_shared_library=True), STRIPPED),
     about(SymbolsMissing(is_shared_library=False), replace(STRIPPED, code="orders")),
     about(CpuHotspot(), Context(ON_CPU, NATIVE, calls=Calls(("deflate", "open64")))),

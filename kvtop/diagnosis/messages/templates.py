@@ -165,6 +165,18 @@ def _jit_symbols_missing(evidence: cpu.JitSymbolsMissing) -> Message:
     )
 
 
+@template(cpu.InterpretedCode)
+def _interpreted_code(evidence: cpu.InterpretedCode) -> Message:
+    interpreter, work = evidence.interpreter, evidence.work
+    limitation = f"kvtop cannot name {interpreter.language} functions."
+    if work is None:
+        return Message(detail=limitation, recommendation=f"profile it with {interpreter.profiler}")
+    return Message(
+        detail=f"It is {work.description} in {percent(work.share)} of all samples. {limitation}",
+        recommendation=work.recommendation,
+    )
+
+
 @template(cpu.SymbolsMissing)
 def _symbols_missing(evidence: cpu.SymbolsMissing) -> Message:
     # Users can rebuild their own program, but libraries mostly come from the distribution.

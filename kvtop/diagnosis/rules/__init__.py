@@ -46,6 +46,7 @@ BOTTLENECK_RULES: Mapping[ThreadState, tuple[type[BottleneckRule], ...]] = {
         cpu.UnevenLoad,
         locks.GilContention,
         cpu.JitSymbolsMissing,
+        cpu.InterpretedCode,
         cpu.SymbolsMissing,
         cpu.CpuHotspot,
     ),

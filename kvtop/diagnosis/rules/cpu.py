@@ -6,7 +6,13 @@ import re
 from dataclasses import dataclass, field
 from typing import ClassVar, Self
 
-from kvtop.analysis.native_work import COMPILING_PHP, REGEX_MATCHING, share_of
+from kvtop.analysis.native_work import (
+    COMPILING_PHP,
+    REGEX_MATCHING,
+    NativeWork,
+    recognize,
+    share_of,
+)
 from kvtop.analysis.wall_time.process_totals import ProcessTotals
 from kvtop.analysis.wall_time.slices import seconds_by, total_seconds
 from kvtop.analysis.wall_time.thread_state import MIN_BUSY_SHARE, ThreadState
@@ -17,7 +23,7 @@ from kvtop.diagnosis.rules.base import BottleneckRule, FallbackRule, ProcessRule
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.thresholds import AtLeast, AtMost, Below, Evaluation, ratio
 from kvtop.diagnosis.units import Unit
-from kvtop.diagnosis.unnamed_code import identify_unnamed_code
+from kvtop.diagnosis.unnamed_code import Interpreter, identify_unnamed_code
 from kvtop.profile.hotspots import CpuSamples
 from kvtop.symbols.runtimes import Runtime
 
@@ -265,6 +271,29 @@ class JitSymbolsMissing(BottleneckRule):
         if not checks.exists(code.runtime, "the code is JIT-compiled"):
             return None
         return cls(code.runtime, str(code.pid))
+
+
+@dataclass(frozen=True)
+class InterpretedCode(BottleneckRule):
+    """The hot code is PHP or Ruby, whose functions kvtop cannot name."""
+
+    id = "interpreted-code"
+    kind = Kind.CPU
+    has_own_headline = False
+
+    interpreter: Interpreter
+    work: NativeWork | None
+    """What the interpreter is doing, if its own functions show that."""
+
+    @classmethod
+    def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
+        """Check whether the samples are in a known interpreter."""
+        if not checks.holds("no function stands out", bottleneck.function is None):
+            return None
+        interpreter = identify_unnamed_code(snapshot).interpreter
+        if not checks.exists(interpreter, "the code is PHP or Ruby"):
+            return None
+        return cls(interpreter, recognize(snapshot.profile))
 
 
 @dataclass(frozen=True)

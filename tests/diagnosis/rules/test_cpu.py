@@ -9,6 +9,7 @@ from kvtop.diagnosis.rules.cpu import (
     BusyPolling,
     CpuHotspot,
     DominantWorkRule,
+    InterpretedCode,
     JitSymbolsMissing,
     MemoryCopying,
     PhpRecompiling,
@@ -20,6 +21,7 @@ from kvtop.diagnosis.rules.cpu import (
     UnevenLoad,
     UnoptimizedBuild,
 )
+from kvtop.diagnosis.unnamed_code import PHP, RUBY, Interpreter
 from kvtop.events import (
     PipelineStats,
     StackIssue,
@@ -233,3 +235,33 @@ def test_compiling_php_needs_a_minimum_share(share: float, expected: bool) -> No
 @pytest.mark.parametrize(("cpu_per_worker", "expected"), [(0.03, True), (0.02, False)])
 def test_compiling_php_needs_a_minimum_of_cpu_use(cpu_per_worker: float, expected: bool) -> None:
     assert php_server(0.8, cpu_per_worker).matches(PhpRecompiling) is expected
+
+
+RUBY_VM = "rb_vm_exec libruby-3.1.so.3.1.2"
+
+
+@pytest.mark.parametrize(
+    ("file", "interpreter"),
+    [("libruby-3.1.so.3.1.2", RUBY), ("ruby", RUBY), ("php-fpm8.2", PHP), ("libphp8.2.so", PHP)],
+)
+def test_an_interpreter_is_named_instead_of_its_missing_symbols(
+    file: str, interpreter: Interpreter
+) -> None:
+    scenario = cpu_bound().cpu_samples(900, f"[unknown 0x15ae0] {file}")
+    assert scenario.first.evidence == InterpretedCode(interpreter, None)
+    assert scenario.first.headline.startswith(interpreter.language)
+
+
+def test_what_an_interpreter_does_is_named() -> None:
+    scenario = cpu_bound().cpu_samples(900, RUBY_VM, "[unknown 0x15ae0] libyaml-0.so.2.0.9")
+    assert scenario.first.rule_id == InterpretedCode.id
+    assert "parsing YAML" in scenario.first.detail
+
+
+def test_an_unknown_library_below_an_interpreter_still_needs_symbols() -> None:
+    scenario = cpu_bound().cpu_samples(900, RUBY_VM, "[unknown 0x15ae0] libvips.so.42")
+    assert scenario.first.evidence == SymbolsMissing(is_shared_library=True)
+
+
+def test_the_summary_of_a_healthy_server_says_that_its_functions_have_no_names() -> None:
+    assert "cannot name PHP functions" in php_server(0.0, 0.3).summary.detail
