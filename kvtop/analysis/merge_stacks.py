@@ -4,7 +4,8 @@ Without ``-X perf``, perf sees only the interpreter: ``_PyEval_EvalFrameDefault`
 sampler sees the Python functions of the same threads, but not their CPU time. Each thread's perf
 weight is therefore distributed in the proportions of its runtime samples: 90 perf samples, and
 runtime samples in ``parse`` and ``load`` at two to one, become 60 in ``parse`` and 30 in ``load``.
-Java and Node.js are treated in the same way.
+Java and Node.js are treated in the same way, except for the JVM's own threads: they run no Java
+code, so each gets a single frame such as ``[JIT compiler]``.
 
 The two samplers fire at different moments, so a Python stack is never joined with a native one.
 """
@@ -20,9 +21,10 @@ from functools import cached_property
 from itertools import accumulate, pairwise
 from typing import NamedTuple
 
+from kvtop.analysis import jvm_threads
 from kvtop.analysis.runtime_coverage import uncovered_samples
 from kvtop.events import ON_CPU, is_cpu_time
-from kvtop.profile.frames import NO_PYTHON_FRAME
+from kvtop.profile.frames import NO_PYTHON_FRAME, Frame
 from kvtop.profile.inlined import with_inlined
 from kvtop.profile.ring import ALL_SAMPLES, Origin, SampleFilter, SampleRing, Weight
 from kvtop.profile.scope import shown_event
@@ -51,7 +53,7 @@ class MergedStacks:
     effective_samples: int = 0
     """Kish's effective size of that sample. Few samples of a busy thread make it small."""
     native_threads: _StacksByOrigin = field(default_factory=dict)
-    """perf's original stacks for the replaced weight."""
+    """perf's original stacks for the replaced weight, and for the JVM's own threads."""
     runtime_samples: int = 0
     """The number of runtime samples that the replaced weight is based on."""
 
@@ -124,6 +126,9 @@ def _name_stacks(
     nanoseconds = runtime_threads(runtime_samples, samples, ON_CPU)
     counts = runtime_threads(runtime_samples, samples, ON_CPU, "samples")
     sample_counts = {thread: stacks.total() for thread, stacks in counts.items()}
+    jvm_frames = _find_jvm_threads(table, candidates)
+    _label_jvm_threads(merged, table, jvm_frames, nanoseconds)
+    candidates = {origin: candidates[origin] for origin in candidates if origin not in jvm_frames}
     variance = 0.0
     for native, sources in _find_replacements(table, candidates, sample_counts):
         named = sum((nanoseconds[thread] for thread in sources), Counter[int]())
@@ -134,6 +139,56 @@ def _name_stacks(
         merged.runtime_samples += sample_count
         variance += _total_weight(native) ** 2 / sample_count
     merged.effective_samples = round(merged.replaced**2 / variance) if variance else 0
+
+
+def _find_jvm_threads(table: StackTable, threads: _StacksByOrigin) -> dict[Origin, Frame]:
+    """Return the frame that stands for each of a JVM's own threads."""
+    frames = {}
+    for origin, counts in threads.items():
+        frame = jvm_threads.jvm_thread_frame(origin.comm)
+        if frame is None:
+            continue
+        # Any program can give its threads such names.
+        if any(_is_in_jvm(table, stack) for stack in counts):
+            frames[origin] = frame
+    return frames
+
+
+def _label_jvm_threads(
+    merged: MergedStacks,
+    table: StackTable,
+    frames: Mapping[Origin, Frame],
+    runtime_stacks: StacksByThread,
+) -> None:
+    """Replace the stacks of a JVM's own threads by one frame each.
+
+    If the application calls ``System.gc()``, the collector's frame is put below those calls.
+    """
+    pids = {origin.pid for origin in frames}
+    gc_calls = {pid: _explicit_collections(table, runtime_stacks, pid) for pid in pids}
+    for origin, frame in frames.items():
+        label = table.intern(frame)
+        stacks = {table.stack_id([label]): 1}
+        if frame is jvm_threads.GARBAGE_COLLECTOR and gc_calls[origin.pid]:
+            calls = gc_calls[origin.pid].items()
+            stacks = {table.stack_id([*table.frames(call), label]): time for call, time in calls}
+        native = merged.native_threads[origin] = merged.threads[origin]
+        [merged.threads[origin]] = _distribute(table, stacks, [sum(native.values())])
+
+
+def _explicit_collections(table: StackTable, threads: StacksByThread, pid: int) -> dict[int, int]:
+    """Return the weights of a process's stacks that end in ``System.gc()``."""
+    stacks = merge_counts(counts for (owner, _), counts in threads.items() if owner == pid)
+    return {
+        stack: weight
+        for stack, weight in stacks.items()
+        if _leaf_symbol(table, stack) == jvm_threads.EXPLICIT_COLLECTION
+    }
+
+
+def _leaf_symbol(table: StackTable, stack: int) -> str:
+    frames = table.frames(stack)
+    return table.frame(frames[-1]).symbol if frames else ""
 
 
 def _replace_stacks(
@@ -236,6 +291,11 @@ def _total_weight(threads: _StacksByOrigin) -> int:
 def _is_interpreted(table: StackTable, stack: int) -> bool:
     frames = map(table.frame, table.frames(stack))
     return any(_INTERPRETER_OBJECT.search(frame.object) for frame in frames)
+
+
+def _is_in_jvm(table: StackTable, stack: int) -> bool:
+    frames = map(table.frame, table.frames(stack))
+    return any(frame.object == jvm_threads.JVM_LIBRARY for frame in frames)
 
 
 def _is_in_bytecode_loop(table: StackTable, stack: int) -> bool:

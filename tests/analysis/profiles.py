@@ -28,14 +28,19 @@ class Profile:
         self.runtime = SampleRing(self.table)
 
     def add_perf(
-        self, count: int, *stack: Frame | str, tid: int = 1, event: str = "cpu-clock"
+        self,
+        count: int,
+        *stack: Frame | str,
+        tid: int = 1,
+        event: str = "cpu-clock",
+        comm: str = "app",
     ) -> None:
         """Add perf's samples. A string is a native frame, written as ``"symbol object"``."""
         frames = [
             make_frame(*frame.rsplit(" ", 1)) if isinstance(frame, str) else frame
             for frame in stack
         ]
-        self._add(self.perf, count, frames, tid, event)
+        self._add(self.perf, count, frames, tid, event, comm)
 
     def add_runtime(self, count: int, *stack: Frame, tid: int = 1) -> None:
         """Add the runtime's samples of a running thread."""
@@ -58,8 +63,14 @@ class Profile:
         }
 
     def _add(
-        self, ring: SampleRing, count: int, frames: Sequence[Frame], tid: int, event: str
+        self,
+        ring: SampleRing,
+        count: int,
+        frames: Sequence[Frame],
+        tid: int,
+        event: str,
+        comm: str = "app",
     ) -> None:
         stack = self.table.stack_id([self.table.intern(frame) for frame in frames])
         for _ in range(count):
-            ring.append(StackSample(SAMPLE_TIME, 1, tid, "app", event, 1, stack), "app", Role.OTHER)
+            ring.append(StackSample(SAMPLE_TIME, 1, tid, comm, event, 1, stack), "app", Role.OTHER)

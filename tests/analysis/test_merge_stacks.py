@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvtop.analysis.merge_stacks import merged_stacks
+from kvtop.profile.frames import managed_frame
 from kvtop.profile.ring import SampleFilter
 from tests.analysis.profiles import SAMPLE_TIME, Profile, python
 
@@ -98,3 +99,53 @@ def test_samples_before_the_time_range_are_left_out() -> None:
 
     later = SampleFilter(start=SAMPLE_TIME + 1)
     assert not merged_stacks(profile.perf, profile.runtime, later).counts
+
+
+JAVA_CODE = "[unknown] perf-1.map"
+JVM_THREAD = "Thread::call_run libjvm.so"
+SELL = managed_frame("Shop.sell", "Shop.java")
+
+
+def java_profile(other_thread: str) -> Profile:
+    """Return a JVM in which a Java thread has 40% of the CPU time, and another thread the rest."""
+    profile = Profile()
+    profile.add_perf(40, JAVA_CODE)
+    profile.add_runtime(5, SELL)
+    profile.add_perf(60, JVM_THREAD, tid=2, comm=other_thread)
+    return profile
+
+
+@pytest.mark.parametrize(
+    ("thread", "label"),
+    [
+        ("C2 CompilerThre", "[JIT compiler]"),
+        ("GC Thread#0", "[garbage collector]"),
+        ("G1 Conc#0", "[garbage collector]"),
+        ("VM Thread", "[JVM operations]"),
+    ],
+)
+def test_the_jvms_own_threads_are_not_credited_to_java_methods(thread: str, label: str) -> None:
+    profile = java_profile(thread)
+
+    assert profile.shares == {label: (60, 60), "Shop.sell": (40, 40)}
+    assert profile.merged.replaced_share == 0.4
+
+
+def test_a_java_thread_that_the_dumps_missed_gets_the_stacks_of_another() -> None:
+    assert java_profile("worker-7").shares == {"Shop.sell": (100, 100)}
+
+
+def test_the_collectors_time_counts_for_the_caller_of_system_gc() -> None:
+    profile = java_profile("GC Thread#0")
+    collect = managed_frame("Runtime.gc", "java/java.base/Native Method")
+    profile.add_runtime(1, managed_frame("Shop.tidy", "Shop.java"), collect, tid=3)
+
+    assert profile.shares == {"Shop.tidy": (60, 60), "Shop.sell": (40, 40)}
+
+
+def test_a_thread_with_such_a_name_outside_a_jvm_keeps_its_functions() -> None:
+    profile = Profile()
+    profile.add_perf(9, EVAL_LOOP, comm="GC Thread")
+    profile.add_runtime(9, python("sweep"))
+
+    assert profile.shares == {"sweep": (100, 100)}

@@ -255,6 +255,19 @@ def test_symlink_cannot_lead_to_a_root_only_socket(
             private.accept()
 
 
+def test_a_dump_has_the_time_of_its_answer(sandbox: Sandbox, cleaned_up: list[Process]) -> None:
+    script = f"""{MAP_DUMMY_LIBJVM}
+server = socket.socket(socket.AF_UNIX); server.bind(socket_path); server.listen(); print("ready")
+connection, _ = server.accept()
+connection.recv(100)
+connection.send(str(time.monotonic()).encode())"""
+    cleaned_up.append(sandbox.start_python(script))
+
+    dump = request_thread_dump(cleaned_up[0].pid)
+
+    assert dump.answered_at >= float(dump.text)
+
+
 def test_endless_thread_dump_is_cut_off(sandbox: Sandbox, cleaned_up: list[Process]) -> None:
     script = f"""{MAP_DUMMY_LIBJVM}
 server = socket.socket(socket.AF_UNIX); server.bind(socket_path); server.listen(); print("ready")

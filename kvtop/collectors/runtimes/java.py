@@ -188,7 +188,6 @@ class JavaStacks(RuntimeStacks):
         host_tids = tids_by_namespace_tid(pid)
         previous_cpu_ms: dict[int, float] | None = None
         while True:
-            sampled_at = time.monotonic()
             try:
                 dump = await asyncio.to_thread(_dump_threads, pid, clock)
                 has_collected = await asyncio.to_thread(collections.has_collected)
@@ -196,7 +195,7 @@ class JavaStacks(RuntimeStacks):
                 if previous_cpu_ms is None:
                     raise
                 return
-            threads, pause_seconds, cpu_seconds = dump
+            threads, sampled_at, pause_seconds, cpu_seconds = dump
             if any(thread.tid not in host_tids for thread in threads):
                 host_tids = tids_by_namespace_tid(pid)
             interval = budget.interval_after(pause_seconds, has_collected)
@@ -213,8 +212,17 @@ class JavaStacks(RuntimeStacks):
             await asyncio.sleep(interval)
 
 
-def _dump_threads(pid: int, clock: SafepointClock) -> tuple[list[JavaThread], float, float]:
-    """Return a JVM's threads, how long it was paused, and our own CPU time, both in seconds."""
+class _ParsedDump(NamedTuple):
+    threads: list[JavaThread]
+    sampled_at: float
+    pause_seconds: float
+    """For how long the JVM stood still."""
+    cpu_seconds: float
+    """kvtop's own CPU time."""
+
+
+def _dump_threads(pid: int, clock: SafepointClock) -> _ParsedDump:
+    """Request a thread dump and parse it. Blocks; raises OSError."""
     cpu_before, paused_before = time.thread_time(), clock.seconds()
     dump = request_thread_dump(pid)
     pause_seconds, paused_after = dump.pause_seconds, clock.seconds()
@@ -222,4 +230,4 @@ def _dump_threads(pid: int, clock: SafepointClock) -> tuple[list[JavaThread], fl
         # The response time also includes the waits of kvtop and of the JVM for a CPU.
         pause_seconds = min(pause_seconds, paused_after - paused_before)
     threads = list(parse_dump(dump.text))
-    return threads, pause_seconds, time.thread_time() - cpu_before
+    return _ParsedDump(threads, dump.answered_at, pause_seconds, time.thread_time() - cpu_before)

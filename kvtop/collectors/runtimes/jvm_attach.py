@@ -33,6 +33,9 @@ class ThreadDump(NamedTuple):
 
     text: str
     pause_seconds: float
+    answered_at: float
+    """The monotonic time of the first byte. The JVM took the stacks just before it, which may be
+    long after the request if a garbage collection came first."""
 
 
 def request_thread_dump(pid: int) -> ThreadDump:
@@ -43,12 +46,12 @@ def request_thread_dump(pid: int) -> ThreadDump:
         connection.sendall(_THREAD_DUMP_REQUEST)
         # The JVM answers once its threads run again.
         data = bytearray(connection.recv(1 << 16))
-        pause_seconds = time.monotonic() - started_at
+        answered_at = time.monotonic()
         while len(data) < MAX_DUMP_BYTES and (chunk := connection.recv(1 << 16)):
             data += chunk
             if time.monotonic() - started_at > _DUMP_TIMEOUT_SECONDS:
                 raise TimeoutError("the thread dump takes too long")
-    return ThreadDump(data.decode(errors="replace"), pause_seconds)
+    return ThreadDump(data.decode(errors="replace"), answered_at - started_at, answered_at)
 
 
 def open_attach_socket(pid: int) -> None:
