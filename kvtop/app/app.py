@@ -99,7 +99,10 @@ class KvtopApp(SessionApp):
         if action.startswith("change_load"):
             return self.session.load is not None
         if action == "open('requests')":
-            return bool(self.state.requests.items) or self.session.load is not None
+            has_requests = bool(self.state.requests.items) or self.state.serves_requests
+            return has_requests or self.session.load is not None
+        if action == "toggle_processes":
+            return self.state.serves_requests
         if action == "next_event":
             return len(self.state.ring.events) > 1
         return True

@@ -3,7 +3,7 @@
 From the top down::
 
     diagnosis
-    targets (Raft nodes, processes or the command's output)
+    targets (Raft nodes, a server's requests, processes or the command's output)
     left chart   | right chart
     perf top     | source (from 160 columns) | perf stat
     flamegraph (from 36 lines, if the targets leave room)

@@ -162,6 +162,8 @@ class RunState:
         """The stress clients' load. Without a cluster, the totals of `served`."""
         self.served = EventList[ServedRequests](points // 4)
         """The requests that the kernel measured, for ten minutes."""
+        self.serves_requests = False
+        """Whether the kernel has seen a request yet, even one that cannot be measured."""
         self.requests = EventList[RequestTrace](2 * points)
         """Enough for ten minutes of a cluster with two client processes."""
         self.activity = ActivityHistory(hosts=max(1, len(info.hosts)), intervals=points // 4)
@@ -333,8 +335,7 @@ class RunState:
             case StressStats():
                 self.stress.add(event)
             case ServedRequests():
-                self.served.add(event)
-                self.stress.add_served(event)
+                self._add_served_requests(event)
             case RequestTrace():
                 self._add_request_trace(event)
             case Overhead():
@@ -353,6 +354,12 @@ class RunState:
             if label_and_role is None:
                 label_and_role = self.info.name_process(sample.comm, sample.pid), Role.OTHER
             ring.append(sample, *label_and_role)
+
+    def _add_served_requests(self, served: ServedRequests) -> None:
+        self.served.add(served)
+        self.stress.add_served(served)
+        if served.routes or served.multiplexed:
+            self.serves_requests = True
 
     def _add_request_trace(self, trace: RequestTrace) -> None:
         """Keep traces for as long as the samples that explain them."""

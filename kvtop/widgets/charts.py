@@ -210,7 +210,7 @@ def _is_free(label: PlacedLabel, placed: Iterable[PlacedLabel], width: int) -> b
 
 
 class ThroughputChart(Chart):
-    """Operations per second, as the stress clients count them."""
+    """The stress clients' operations per second, or a server's responses per second."""
 
     NAME = "Throughput"
     COLLECTORS = ("stress",)
@@ -234,7 +234,8 @@ class ThroughputChart(Chart):
         last = self.state.stress.last
         if last is not None and last.errors and tracks.is_live(self.viewer):
             errors = count(round(last.errors / (last.interval or 1)))
-            labels.append(text_label(f"{errors} errors/s", "bad bold"))
+            noun = "abandoned" if self.state.serves_requests else "errors"
+            labels.append(text_label(f"{errors} {noun}/s", "bad bold"))
         load = self.viewer.session.load
         if load is not None:
             target = f"load {load:,}/s" if load else "load unlimited"
@@ -243,6 +244,8 @@ class ThroughputChart(Chart):
 
     @override
     def empty_text(self) -> str:
+        if self.state.serves_requests:
+            return "Requests were not measured in this time"
         return self.collector_warning() or "Waiting for the stress clients"
 
 

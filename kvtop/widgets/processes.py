@@ -143,9 +143,12 @@ class ProcessesPane(TargetTable):
 
     @override
     def status_labels(self) -> Sequence[Label]:
-        if len(self.state.targets) < 2:
-            return []
-        return [text_label(plural(len(self.state.targets), "process", "processes"))]
+        labels = []
+        if len(self.state.targets) > 1:
+            labels.append(text_label(plural(len(self.state.targets), "process", "processes")))
+        if self.state.serves_requests:
+            labels.append(key_label("P", "requests", "screen.toggle_processes"))
+        return labels
 
     @override
     def footer_labels(self) -> Sequence[Label]:

@@ -13,6 +13,7 @@ from typing_extensions import override
 from kvtop.analysis.requests.stages import Request
 from kvtop.formats.waterfall import Bar, bars, render_rows, title
 from kvtop.util.formatting import duration_text
+from kvtop.util.sanitize import safe_text
 from kvtop.widgets.time_labels import clock_text
 from kvtop.widgets.toolkit.line import wrap
 from kvtop.widgets.toolkit.pane import Pane
@@ -20,9 +21,19 @@ from kvtop.widgets.toolkit.table import Cell, Column, LiveTable, Row, value_cell
 from kvtop.widgets.viewer import RunViewer
 
 _NO_REQUESTS = (
-    "No requests were traced. kvtop traces its own cluster, etcd, and services that send "
-    "OpenTelemetry spans (--otlp). Press w to see what threads wait for."
+    "No requests were traced. kvtop traces servers (as root), its own cluster, etcd, and services "
+    "that send OpenTelemetry spans (--otlp). Press w to see what threads wait for."
 )
+_NO_SLOW_REQUESTS = "No slow request was traced in this time window."
+_SERVER_COLUMNS = (
+    Column("total", "total", 7),
+    Column("kind", "request", 20, align_right=False, grow=2, descending=False),
+    Column("part", "longest", 7, rank=1),
+    Column("longest", "stage", 24, rank=1, align_right=False, grow=3, descending=False),
+    Column("client", "process", 14, rank=4, align_right=False, descending=False),
+    Column("time", "at", 11, rank=3, align_right=False),
+)
+"""A server's requests differ by their route, and it is the server that measured them."""
 
 
 class RequestTable(LiveTable[Request]):
@@ -54,6 +65,10 @@ class RequestTable(LiveTable[Request]):
         self._waterfall.show(self.chosen)
 
     @override
+    def columns(self) -> Sequence[Column]:
+        return _SERVER_COLUMNS if self.state.serves_requests else self.COLUMNS
+
+    @override
     def data_revision(self) -> object:
         return self.items, self._time_text
 
@@ -82,16 +97,18 @@ class RequestTable(LiveTable[Request]):
     def row(self, item: Request) -> Row:
         return {
             "total": value_cell(duration_text, item.seconds),
-            "longest": Cell(item.longest_stage_title),
+            "longest": Cell(safe_text(item.longest_stage_title)),
             "part": value_cell(duration_text, item.longest_stage.seconds),
-            "kind": Cell(item.kind, "dim"),
-            "client": Cell(item.client, "dim"),
+            "kind": Cell(safe_text(item.kind), "" if self.state.serves_requests else "dim"),
+            "client": Cell(safe_text(item.client), "dim"),
             "time": Cell(clock_text(self.state.wall_time(item.began)), "dim", value=item.began),
         }
 
     @override
     def empty_text(self, width: int) -> list[str]:
-        return super().empty_text(width) if self.pattern else wrap(_NO_REQUESTS, width)
+        if self.pattern:
+            return super().empty_text(width)
+        return wrap(_NO_SLOW_REQUESTS if self.state.serves_requests else _NO_REQUESTS, width)
 
 
 class Waterfall(Pane):

@@ -15,18 +15,20 @@ def cpu_text(cores: float | None) -> str:
 
 
 def throughput(state: RunState, start: float) -> Track:
-    """Return the operations per second of a cluster."""
+    """Return the operations per second of a cluster, or the responses per second of a server."""
     name = "ops/s" if state.stress.has_latencies else "commits/s"
+    if state.serves_requests:
+        name = "req/s"
     return Track(name, integer_text, state.stress.rate.since(start), "first")
 
 
 def median_latency(state: RunState, start: float) -> Track:
-    """Return the p50 latency that the clients measured."""
+    """Return the p50 latency that the clients or the kernel measured."""
     return Track("p50", duration_text, state.stress.p50.since(start), "third")
 
 
 def tail_latency(state: RunState, start: float) -> Track:
-    """Return the p99 latency that the clients measured."""
+    """Return the p99 latency that the clients or the kernel measured."""
     return Track("p99", duration_text, state.stress.p99.since(start), "second", peaks=True)
 
 

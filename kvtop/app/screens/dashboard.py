@@ -24,6 +24,7 @@ from kvtop.widgets.output import OutputPane
 from kvtop.widgets.perf_stat import PerfStatPane
 from kvtop.widgets.perf_top import PerfTopPane
 from kvtop.widgets.processes import ProcessesPane
+from kvtop.widgets.routes import RoutesPane
 from kvtop.widgets.source_preview import SourcePreview
 from kvtop.widgets.toolkit.border import Label, key_label, text_label
 from kvtop.widgets.toolkit.pane import Pane
@@ -71,6 +72,7 @@ class DashboardScreen(ProfileScreen):
             "maximize",
             shown="0-7",
         ),
+        Key("P", "toggle_processes", "Switch between a server's requests and its processes"),
     )
     DEFAULT_CSS = "DashboardScreen { overflow: hidden; & > .placed { position: absolute; } }"
     viewer: RunViewer
@@ -80,6 +82,7 @@ class DashboardScreen(ProfileScreen):
         self.header = Header(viewer)
         self.diagnosis = DiagnosisPane(viewer)
         self.targets = ClusterPane(viewer) if self.state.info.has_cluster else ProcessesPane(viewer)
+        self.routes = RoutesPane(viewer)
         self.output = OutputPane(viewer)
         self.throughput, self.latency = ThroughputChart(viewer), LatencyChart(viewer)
         self.cpu, self.memory = CpuChart(viewer), MemoryChart(viewer)
@@ -89,12 +92,14 @@ class DashboardScreen(ProfileScreen):
         self.flamegraph = FlamegraphPane(viewer)
         self.maximized_slot: Slot | None = None
         self._regions: dict[DashboardPane, Region] = {}
+        self._prefers_processes = False
+        """Whether the user chose to see a server's processes in place of its requests."""
         self._target_rows = 1
         """The most rows that the targets pane has needed. It never shrinks, so nothing jumps."""
 
     def _all_panes(self) -> Iterator[DashboardPane]:
         """Yield the panes in the order in which tab visits them."""
-        yield from (self.diagnosis, self.targets, self.output)
+        yield from (self.diagnosis, self.routes, self.targets, self.output)
         yield from (self.throughput, self.cpu, self.latency, self.memory)
         yield from (self.perf_top, self.source, self.perf_stat, self.flamegraph)
 
@@ -125,7 +130,7 @@ class DashboardScreen(ProfileScreen):
         second_choice = self.cpu if has_requests else self.memory
         panes: dict[Slot, DashboardPane] = {
             Slot.DIAGNOSIS: self.diagnosis,
-            Slot.TARGETS: self.output if self.output.lines else self.targets,
+            Slot.TARGETS: self._targets_pane(),
             Slot.LEFT_CHART: self.throughput if has_requests else self.cpu,
             Slot.RIGHT_CHART: self.latency if has_latencies else second_choice,
             Slot.PERF_TOP: self.perf_top,
@@ -134,6 +139,13 @@ class DashboardScreen(ProfileScreen):
             Slot.SOURCE: self.source,
         }
         return panes[slot]
+
+    def _targets_pane(self) -> DashboardPane:
+        if self.output.lines:
+            return self.output
+        if self.state.serves_requests and not self._prefers_processes:
+            return self.routes
+        return self.targets
 
     def _has_requests(self) -> bool:
         """Return whether requests are measured, or are about to be."""
@@ -145,6 +157,8 @@ class DashboardScreen(ProfileScreen):
         if self.maximized_slot is not None:
             return {self.maximized_slot: Region(0, 0, width, height)}
         rows = len(self.output.lines) or self.targets.rows_needed()
+        if self.state.serves_requests:
+            rows = max(rows, self.routes.rows_needed())
         self._target_rows = max(self._target_rows, rows)
         return dashboard_layout(width, height, self._target_rows)
 
@@ -156,6 +170,7 @@ class DashboardScreen(ProfileScreen):
             regions[pane] = region
         if regions == self._regions:
             return
+        focused_slot = self.focused.number if isinstance(self.focused, DashboardPane) else None
         self._regions = regions
         for pane in self._all_panes():
             pane.display = pane in regions
@@ -163,7 +178,9 @@ class DashboardScreen(ProfileScreen):
                 x, y, pane.styles.width, pane.styles.height = regions[pane]
                 pane.styles.offset = x, _HEADER_LINES + y
         if self.focused is not None and self.focused not in regions:
-            self.set_focus(next(iter(regions)))
+            successors = (pane for pane in regions if pane.number == focused_slot)
+            self.set_focus(next(successors, next(iter(regions))))
+        self.show_hints()  # A server's first request makes more keys available.
 
     @override
     def refresh_data(self) -> None:
@@ -187,6 +204,14 @@ class DashboardScreen(ProfileScreen):
         slot = Slot(number)
         self._set_maximized(None if slot is self.maximized_slot else slot)
         self.set_focus(self.pane_in(slot))  # At once, because the next key may be waiting.
+
+    def action_toggle_processes(self) -> None:
+        """Show a server's processes in place of its requests, or the requests again."""
+        if not self.state.serves_requests:
+            return
+        self._prefers_processes = not self._prefers_processes
+        self._set_maximized(None if self.maximized_slot is None else Slot.TARGETS)
+        self.set_focus(self.pane_in(Slot.TARGETS))
 
     def _set_maximized(self, slot: Slot | None) -> None:
         self.maximized_slot = slot
@@ -214,9 +239,10 @@ class DashboardScreen(ProfileScreen):
     def back(self) -> None:
         """Undo the newest of these: search, zoom, maximizing, one target, a chosen time."""
         viewer = self.viewer
-        if self.perf_top.pattern is not None or self.targets.pattern is not None:
-            self.perf_top.set_filter(None)
-            self.targets.set_filter(None)
+        tables = self.perf_top, self.targets, self.routes
+        if any(table.pattern is not None for table in tables):
+            for table in tables:
+                table.set_filter(None)
         elif self.flamegraph.state.pattern is not None:
             self.flamegraph.search(None)
         elif self.flamegraph.zoom_out():
@@ -230,11 +256,11 @@ class DashboardScreen(ProfileScreen):
 
     @override
     def search(self) -> None:
-        """Search the flamegraph or the processes if they have the focus, else perf top."""
+        """Search the flamegraph, processes or requests if they have the focus, else perf top."""
         if self.focused is self.flamegraph:
             prompt = PromptScreen("Search", self.flamegraph.state.pattern, self.flamegraph.search)
-        elif isinstance(self.focused, ProcessesPane):
-            prompt = PromptScreen("Search", self.targets.pattern, self.targets.set_filter)
+        elif isinstance(self.focused, ProcessesPane | RoutesPane):
+            prompt = PromptScreen("Search", self.focused.pattern, self.focused.set_filter)
         else:
             if self.maximized_slot is not None:
                 self._set_maximized(Slot.PERF_TOP)

@@ -30,6 +30,18 @@ def bar(share: float, width: int, style: str) -> list[Span]:
     return [(filled, style), ("─" * (width - len(filled)), "faint")]
 
 
+def stacked_bar(parts: Sequence[tuple[float, str]], width: int) -> list[Span]:
+    """Divide a bar among shares (0..1) with their styles. What they leave is a faint track."""
+    spans = []
+    total, filled = 0.0, 0
+    for share, style in parts:
+        total += share
+        end = min(width, round(total * width))
+        spans.append(("━" * (end - filled), style))
+        filled = end
+    return [*spans, ("─" * (width - filled), "faint")]
+
+
 def sparkline(values: Sequence[float | None], top: float | None = None) -> str:
     """Draw one cell per value, on a scale from zero to ``top`` (by default the largest value)."""
     if top is None:

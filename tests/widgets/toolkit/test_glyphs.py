@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvtop.widgets.toolkit.glyphs import BrailleCanvas, bar, sparkline
+from kvtop.widgets.toolkit.glyphs import BrailleCanvas, bar, sparkline, stacked_bar
 
 
 def text_of(canvas: BrailleCanvas) -> list[str]:
@@ -16,6 +16,12 @@ def text_of(canvas: BrailleCanvas) -> list[str]:
 )
 def test_a_bar_is_as_long_as_its_share(share: float, expected: str) -> None:
     assert "".join(text for text, _ in bar(share, 4, "app")) == expected
+
+
+def test_a_stacked_bar_fills_its_width_despite_rounding() -> None:
+    spans = stacked_bar([(1 / 3, "first"), (1 / 3, "second"), (1 / 3, "third")], 10)
+
+    assert [len(text) for text, _ in spans] == [3, 4, 3, 0]
 
 
 def test_a_sparkline_tells_a_zero_from_a_missing_value() -> None:

@@ -1,0 +1,179 @@
+"""The requests pane of a server: its endpoints, their latency, and where their time goes."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import replace
+from functools import partial
+from typing import ClassVar
+
+from typing_extensions import override
+
+from kvtop.analysis.requests.routes import CPU, DISK, QUEUED, WAITING, Traffic, measure_traffic
+from kvtop.events import REQUEST_TRACER
+from kvtop.formats.routes import RouteRow, method_text, shares_text, traffic_rows
+from kvtop.util.formatting import MISSING, duration_text, rounded_number
+from kvtop.util.sanitize import safe_text
+from kvtop.widgets import tracks
+from kvtop.widgets.toolkit.border import Label, key_label, text_label
+from kvtop.widgets.toolkit.glyphs import stacked_bar
+from kvtop.widgets.toolkit.line import Span, fit, width_of
+from kvtop.widgets.toolkit.table import Cell, Column, LiveTable, Row, value_cell
+from kvtop.widgets.viewer import RunViewer
+
+_CATEGORY_STYLES = {CPU: "second", QUEUED: "bad", DISK: "kernel", WAITING: "dim"}
+_UPSTREAM_STYLES = ("first", "third", "counter")
+_MAX_CATEGORY_LENGTH = 20
+_CAPTION_WIDTH = 17
+"""Cells beside the bar that name its largest part, enough for "100% redis-server"."""
+_MIN_BAR_WIDTH = 6
+_MAX_NAME_SHARE = 0.35
+"""Queries are long, but the bars need room too."""
+
+
+class RoutesPane(LiveTable[RouteRow]):
+    """Lists the routes of the time window. A bar's length is the route's p99."""
+
+    NAME = "Requests"
+    COLLECTORS = (REQUEST_TRACER,)
+    DEFAULT_CSS = "RoutesPane { padding: 0 1; }"
+    COLUMNS: ClassVar[tuple[Column, ...]] = (
+        Column("name", "endpoint", 18, align_right=False, descending=False),
+        Column("rate", "req/s", 7, rank=1),
+        Column("p50", "p50", 6, rank=2),
+        Column("p99", "p99", 6),
+        Column("max", "max", 6, rank=4),
+        Column("time", "where its time goes", 27, rank=3, align_right=False, grow=1),
+    )
+
+    def __init__(self, viewer: RunViewer) -> None:
+        super().__init__(viewer.state)
+        self._viewer = viewer
+        self._traffic: Traffic | None = None
+        self._highest_p99 = 0.0
+        self._name_width = 0
+        """The longest name so far. It never shrinks, so that the columns stay in place."""
+        self._upstream_styles: dict[str, str] = {}
+        """A server keeps its colour for as long as it is shown."""
+
+    def rows_needed(self) -> int:
+        """Return the lines for all rows and the column titles."""
+        return self.header_height + max(1, len(self.items))
+
+    @override
+    def data_revision(self) -> object:
+        state, viewer = self.state, self._viewer
+        revisions = state.served.revision, state.requests.revision
+        return revisions, self._is_outdated, viewer.scope, viewer.label
+
+    @property
+    def _is_outdated(self) -> bool:
+        """Whether the time window has moved past the last measurement."""
+        served = self.state.served.items
+        return not served or served[-1].time < tracks.shown_time(self._viewer)[0]
+
+    @override
+    def update_data(self) -> None:
+        self._traffic = measure_traffic(self.state, *tracks.shown_time(self._viewer))
+        rows = [] if self._traffic is None else traffic_rows(self._traffic)
+        self._highest_p99 = max((row.p99 or 0.0 for row in rows), default=0.0)
+        self._name_width = max([self._name_width, *(width_of(safe_text(row.name)) for row in rows)])
+        self.update_items(rows)
+        self._assign_upstream_styles()
+
+    def _categories(self) -> list[str]:
+        """Return the categories of all bars, starting with the one that covers the most."""
+        seconds = Counter[str]()
+        for row in self.items:
+            seconds.update({name: share * (row.p99 or 0.0) for name, share in row.time_shares})
+        return [category for category, _ in seconds.most_common()]
+
+    def _assign_upstream_styles(self) -> None:
+        servers = [name for name in self._categories() if name not in _CATEGORY_STYLES]
+        styles = {name: style for name, style in self._upstream_styles.items() if name in servers}
+        for server in servers:
+            if server not in styles:
+                styles[server] = min(_UPSTREAM_STYLES, key=list(styles.values()).count)
+        self._upstream_styles = styles
+
+    def _style_of(self, category: str) -> str:
+        return _CATEGORY_STYLES.get(category) or self._upstream_styles[category]
+
+    @override
+    def columns(self) -> Sequence[Column]:
+        name, *others = self.COLUMNS
+        width = min(self._name_width, int(_MAX_NAME_SHARE * self.inner_width))
+        return [replace(name, width=max(name.width, width)), *others]
+
+    @override
+    def identity(self, item: RouteRow) -> tuple[str, bool]:
+        return item.name, item.is_long_poll
+
+    @override
+    def filter_text(self, item: RouteRow) -> str:
+        return item.name
+
+    @override
+    def row(self, item: RouteRow) -> Row:
+        is_measured = item.rate is not None and not item.is_long_poll
+        rate = MISSING if item.rate is None else rounded_number(item.rate)
+        is_slowest = len(self.items) > 1 and item.p99 == self._highest_p99
+        return {
+            "name": Cell(safe_text(item.name), "bold" if is_measured else "dim"),
+            "rate": Cell(rate, value=item.rate),
+            "p50": value_cell(duration_text, item.p50),
+            "p99": value_cell(duration_text, item.p99, "second bold" if is_slowest else ""),
+            "max": value_cell(duration_text, item.max, "dim"),
+            "time": Cell("", value=item.p99, draw=partial(self._time_spans, item)),
+        }
+
+    def _time_spans(self, row: RouteRow, width: int) -> list[Span]:
+        """Draw a route's bar and name its largest part. A remark takes the place of that name."""
+        caption, style = safe_text(shares_text(row.time_shares[:1])), "dim"
+        if row.remark:
+            caption = row.remark
+            style = "bad" if row.unanswered or row.abandoned else "dim"
+        if not row.p99:
+            return [(fit(caption, width), style)]
+        bar_width = max(_MIN_BAR_WIDTH, width - _CAPTION_WIDTH - 1)
+        cells = max(1, round(bar_width * row.p99 / self._highest_p99))
+        if row.remark:
+            cells = max(1, min(cells, width - width_of(caption) - 1))
+        parts = [(share, self._style_of(category)) for category, share in row.time_shares]
+        return [*stacked_bar(parts, cells), (fit(f" {caption}", width - cells), style)]
+
+    @override
+    def status_labels(self) -> Sequence[Label]:
+        """Repeat the warnings of the rows, because not all rows may be visible."""
+        traffic = self._traffic
+        labels = []
+        if traffic is not None:
+            if unanswered := traffic.total.unanswered:
+                labels.append(text_label(f"{unanswered:,} unanswered", "bad bold"))
+            if traffic.multiplexed and traffic.routes:
+                labels.append(text_label("partly not measurable", "warn"))
+            labels.append(text_label(method_text(traffic.traced_share)))
+        if self._viewer.label is not None:
+            labels.append(text_label("all processes"))
+        return [*labels, key_label("P", "processes", "screen.toggle_processes")]
+
+    @override
+    def footer_labels(self) -> Sequence[Label]:
+        """Return the legend of the bars."""
+        return [
+            Label((("━ ", self._style_of(name)), (safe_text(name, _MAX_CATEGORY_LENGTH), "dim")))
+            for name in self._categories()
+        ]
+
+    @override
+    def empty_text(self, width: int) -> list[str]:
+        if self.pattern is not None:
+            return super().empty_text(width)
+        if self._traffic is None:
+            return ["Requests were not measured in this time window"]
+        return ["No requests in this time window"]
+
+    @override
+    def open_selection(self) -> None:
+        self.app.call_later(self.app.run_action, "open('requests')")

@@ -1,0 +1,120 @@
+"""The dashboard of a server whose requests are measured in the kernel."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+
+from kvtop.events import ServedRequests
+from kvtop.state.run_state import RunState
+from tests.app.run import Run
+from tests.factories.run import filled
+from tests.factories.server import (
+    HTTP2_PORT,
+    ITEMS,
+    LONG_POLL,
+    ORDERS,
+    STUCK,
+    route,
+    served,
+    server_state,
+)
+from tests.widgets.render import widget_text
+
+SIZE = (120, 40)
+
+
+def attached(directory: Path, state: RunState) -> Run:
+    return Run(directory, "--attach", "1", state=state)
+
+
+async def screen(directory: Path, state: RunState, *keys: str) -> str:
+    run = attached(directory, state)
+    async with run.app.run_test(size=SIZE) as run.pilot:
+        return await run.press(*keys)
+
+
+@pytest.mark.parametrize("size", [(80, 24), (120, 40), (200, 50)], ids=str)
+async def test_a_route_has_its_rate_latency_and_main_cost(
+    tmp_path: Path, size: tuple[int, int]
+) -> None:
+    run = attached(tmp_path, server_state())
+    async with run.app.run_test(size=size) as run.pilot:
+        await run.text()
+        text = widget_text(run.app.dashboard.routes)
+
+    assert re.search(r"1 Requests.*measured in the kernel", text)
+    assert re.search(r"GET /orders +4 +(\d+ ms +){2,3}━+ 90% postgres", text)
+    assert re.search(r"━ postgres +━ CPU", text)
+
+
+async def test_the_charts_show_requests_per_second_and_latency(tmp_path: Path) -> None:
+    assert re.search(r"2 Throughput.* 400 req/s.*3 Latency", await screen(tmp_path, server_state()))
+
+
+async def test_partial_tracing_is_disclosed(tmp_path: Path) -> None:
+    assert "traced 20% of the time" in await screen(tmp_path, server_state(traced_share=0.2))
+
+
+async def test_a_long_poll_has_no_latency(tmp_path: Path) -> None:
+    text = await screen(tmp_path, server_state([ITEMS, LONG_POLL]))
+
+    assert re.search(r"GET /events +1 +– +– +– +long poll", text)
+
+
+async def test_unanswered_requests_are_counted_and_have_no_latency(tmp_path: Path) -> None:
+    text = await screen(tmp_path, server_state([ITEMS, STUCK]))
+
+    assert re.search(r"POST /pay +0 +– +– +– +2 unanswered for up to 11 s", text)
+
+
+async def test_a_multiplexed_port_has_no_numbers_and_no_charts(tmp_path: Path) -> None:
+    text = await screen(tmp_path, server_state([], (HTTP2_PORT,)))
+
+    assert re.search(rf"{re.escape(HTTP2_PORT)}( +–){{4}} +not measurable", text)
+    assert re.search(r"2 CPU.*3 Memory", text)
+
+
+async def test_control_characters_in_a_route_are_escaped(tmp_path: Path) -> None:
+    assert r"GET /\x1b[2J" in await screen(tmp_path, server_state([route("GET /\x1b[2J", 1, 0.1)]))
+
+
+async def test_shift_p_shows_the_processes(tmp_path: Path) -> None:
+    assert re.search(r"1 Processes.*P requests", await screen(tmp_path, server_state(), "P"))
+
+
+async def test_shift_p_twice_returns_to_the_requests(tmp_path: Path) -> None:
+    assert "1 Requests" in await screen(tmp_path, server_state(), "P", "P")
+
+
+async def test_r_shows_the_waterfall_of_a_slow_request(tmp_path: Path) -> None:
+    text = await screen(tmp_path, server_state(), "r")
+
+    assert "Waterfall" in text and ORDERS.name in text
+
+
+async def test_the_requests_pane_appears_with_the_first_request(tmp_path: Path) -> None:
+    run = attached(tmp_path, filled(has_cluster=False))
+    state = run.session.state
+    state.apply(ServedRequests(state.newest, 1.0, 1.0))
+    async with run.app.run_test(size=SIZE) as run.pilot:
+        assert "1 Processes" in await run.text()
+        for event in served(start=state.newest):
+            state.apply(event)
+
+        assert "1 Requests" in await run.text()
+
+
+async def test_the_layout_stays_when_the_requests_stop(tmp_path: Path) -> None:
+    run = attached(tmp_path, server_state())
+    state, dashboard = run.session.state, run.app.dashboard
+    async with run.app.run_test(size=SIZE) as run.pilot:
+        await run.text()
+        before = dashboard.routes.region, dashboard.latency.region
+        for event in served([], start=state.newest):
+            state.apply(event)
+
+        assert "No requests in this time window" in await run.text()
+        assert (dashboard.routes.region, dashboard.latency.region) == before

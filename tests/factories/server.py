@@ -1,0 +1,70 @@
+"""A synthetic server whose requests were measured in the kernel."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+
+from kvtop.events import (
+    Activity,
+    Event,
+    Hop,
+    RequestTrace,
+    RouteStats,
+    ServedRequests,
+    Step,
+    TimedRequest,
+)
+from kvtop.state.run_state import RunState
+from kvtop.workload.histogram import Histogram
+from tests.factories.recordings import META, RUN
+from tests.factories.run import START, filled
+
+SECONDS = 60
+HTTP2_PORT = "port 8443 (HTTP/2)"
+META_OF_SERVER = replace(META, run=replace(RUN, has_cluster=False))
+
+
+def route(name: str, count: int, seconds: float) -> RouteStats:
+    """Return one interval of a route whose requests all took equally long."""
+    histogram = Histogram()
+    histogram.add(seconds, count)
+    return RouteStats(name, tuple(histogram.buckets.items()), seconds)
+
+
+ORDERS = route("GET /orders", 4, 0.3)
+ITEMS = route("GET /items/{id}", 396, 0.002)
+LONG_POLL = replace(route("GET /events", 1, 25.0), is_long_poll=True)
+STUCK = RouteStats("POST /pay", (), 0.0, unanswered_seconds=(11.0, 3.0))
+
+
+def served(
+    routes: Sequence[RouteStats] = (ORDERS, ITEMS),
+    multiplexed: tuple[str, ...] = (),
+    traced_share: float = 1.0,
+    start: float = START,
+) -> Iterator[Event]:
+    """Yield `SECONDS` equal intervals. `ORDERS` spends 10% on a CPU, and the rest in postgres."""
+    for second in range(SECONDS):
+        end = start + second + 1
+        yield ServedRequests(end, 1.0, traced_share, tuple(routes), multiplexed)
+        if ORDERS in routes:
+            began = end - ORDERS.max_seconds
+            called = began + ORDERS.max_seconds / 10
+            steps = (
+                Step("on CPU", began, called, activity=Activity.ON_CPU),
+                Step("query", called, end, activity=Activity.ON_CPU, hops=(Hop("postgres", 880),)),
+            )
+            yield RequestTrace(end, "node0", timed=(TimedRequest(ORDERS.name, began, end, steps),))
+
+
+def server_state(
+    routes: Sequence[RouteStats] = (ORDERS, ITEMS),
+    multiplexed: tuple[str, ...] = (),
+    traced_share: float = 1.0,
+) -> RunState:
+    """Return the state of a profiled program that served these requests in every second."""
+    state = filled(SECONDS, has_cluster=False)
+    for event in served(routes, multiplexed, traced_share):
+        state.apply(event)
+    return state
