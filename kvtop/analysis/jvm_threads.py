@@ -26,6 +26,7 @@ _FRAMES_BY_THREAD_NAME = {
     re.compile(r"VM Thread"): VM_OPERATIONS,
     re.compile(r"VM Periodic|Service Thread|Monitor Deflati|Attach Listener"): HOUSEKEEPING,
 }
+FRAMES = frozenset(_FRAMES_BY_THREAD_NAME.values())
 
 
 def jvm_thread_frame(thread_name: str) -> Frame | None:

@@ -21,7 +21,7 @@ from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis.bottleneck import Bottleneck
 from kvtop.diagnosis.metrics import command_name
 from kvtop.diagnosis.snapshot import Snapshot
-from kvtop.diagnosis.unnamed_code import identify_unnamed_code
+from kvtop.diagnosis.unnamed_code import busiest_jvm_threads, identify_unnamed_code
 from kvtop.profile.code_origin import CodeOrigin, code_origin
 
 LOCK_STATES = (ThreadState.LOCK, ThreadState.CONNECTION, ThreadState.GIL)
@@ -160,15 +160,18 @@ def _describe_function(
 
 
 def _describe_unnamed_code(snapshot: Snapshot, bottleneck: Bottleneck) -> Context:
+    on_cpu = (piece for piece in snapshot.breakdown.active if piece.state is ThreadState.ON_CPU)
+    cpu_share = total_seconds(bottleneck.slices) / total_seconds(on_cpu)
+    if busiest_jvm_threads(snapshot, bottleneck.slices) is not None:
+        return Context(Wait(ThreadState.ON_CPU), code="The JVM itself", code_cpu_share=cpu_share)
     unnamed = identify_unnamed_code(snapshot)
     code = unnamed.name or _generic_name(bottleneck.slices)
     call = majority(bottleneck.slices, lambda piece: "".join(piece.traits.calls))
-    on_cpu = (piece for piece in snapshot.breakdown.active if piece.state is ThreadState.ON_CPU)
     return Context(
         Wait(ThreadState.ON_CPU),
         code=code,
         code_is_part=bool(unnamed.name) and not unnamed.is_language,
-        code_cpu_share=total_seconds(bottleneck.slices) / total_seconds(on_cpu),
+        code_cpu_share=cpu_share,
         calls=Calls((call,)) if call and call != code else Calls(),
     )
 

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import re
 from collections import Counter
+from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import lru_cache
 
+from kvtop.analysis import jvm_threads
 from kvtop.analysis.native_work import recognize
+from kvtop.analysis.wall_time.slices import Slice
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.events import pid_on_host
 from kvtop.profile.code_origin import library_name
@@ -76,6 +79,15 @@ def identify_unnamed_code(snapshot: Snapshot) -> UnnamedCode:
     if is_stripped_library and recognize(profile) is None:
         return code  # Only its symbols can say what it does.
     return UnnamedCode(interpreter.language, pid, interpreter=interpreter)
+
+
+def busiest_jvm_threads(snapshot: Snapshot, slices: Iterable[Slice]) -> Frame | None:
+    """Return the busiest kind of the JVM's own threads, if those take most of these slices."""
+    functions = snapshot.stacks.functions(slices)
+    own = [function for function in functions if function.frame in jvm_threads.FRAMES]
+    if sum(function.self_share for function in own) <= 1 / 2:
+        return None
+    return own[0].frame
 
 
 def _hottest_native_code(profile: CpuSamples, pid: int) -> UnnamedCode:

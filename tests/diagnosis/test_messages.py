@@ -21,6 +21,7 @@ from kvtop.analysis.cluster_health import (
     ProblemKind,
 )
 from kvtop.analysis.function_tables import CpuFunctions, WaitFunction
+from kvtop.analysis.jvm_threads import JIT_COMPILER
 from kvtop.analysis.native_work import NativeWork
 from kvtop.analysis.requests.evidence import Affected, CommonStall
 from kvtop.analysis.wall_time.thread_state import ThreadState
@@ -49,6 +50,7 @@ from kvtop.diagnosis.rules.cpu import (
     CpuHotspot,
     InterpretedCode,
     JitSymbolsMissing,
+    JvmOverhead,
     MemoryCopying,
     PhpRecompiling,
     RegexMatching,
@@ -288,6 +290,7 @@ DETECTIONS = [
         JitSymbolsMissing(RUNTIMES["libjvm.so"], "7"),
         Context(ON_CPU, code="Java", code_cpu_share=1.0),
     ),
+    about(JvmOverhead(JIT_COMPILER), Context(ON_CPU, code="The JVM itself", code_cpu_share=0.6)),
     about(InterpretedCode(RUBY, None), IN_RUBY),
     about(InterpretedCode(RUBY, NativeWork("parsing YAML", 0.6, "parse the file once")), IN_RUBY),
     about(SymbolsMissing(is_shared_library=True), STRIPPED),

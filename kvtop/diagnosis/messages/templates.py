@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, TypeVar
 
+from kvtop.analysis import jvm_threads
 from kvtop.analysis.native_work import COMPILING_PHP
 from kvtop.diagnosis.messages import cluster as cluster_messages
 from kvtop.diagnosis.messages import requests as request_messages
@@ -155,6 +156,18 @@ def _uneven_load(evidence: cpu.UnevenLoad) -> Message:
         f"Uneven load: one of {evidence.processes} processes does {share} of the work",
         recommendation="hand each task to a free worker instead of partitioning by key",
     )
+
+
+_JVM_RECOMMENDATIONS = {
+    jvm_threads.JIT_COMPILER: "let the JVM warm up, then measure again",
+    jvm_threads.GARBAGE_COLLECTOR: "allocate or retain fewer objects, or enlarge the heap",
+}
+
+
+@template(cpu.JvmOverhead)
+def _jvm_overhead(evidence: cpu.JvmOverhead) -> Message:
+    fix = _JVM_RECOMMENDATIONS.get(evidence.busiest, "log what it does with -Xlog:safepoint")
+    return Message(detail=f"The largest part is {evidence.busiest.symbol}.", recommendation=fix)
 
 
 @template(cpu.JitSymbolsMissing)

@@ -45,6 +45,7 @@ BOTTLENECK_RULES: Mapping[ThreadState, tuple[type[BottleneckRule], ...]] = {
         network.ConnectionChurn,
         cpu.UnevenLoad,
         locks.GilContention,
+        cpu.JvmOverhead,
         cpu.JitSymbolsMissing,
         cpu.InterpretedCode,
         cpu.SymbolsMissing,

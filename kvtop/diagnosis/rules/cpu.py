@@ -23,7 +23,8 @@ from kvtop.diagnosis.rules.base import BottleneckRule, FallbackRule, ProcessRule
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.thresholds import AtLeast, AtMost, Below, Evaluation, ratio
 from kvtop.diagnosis.units import Unit
-from kvtop.diagnosis.unnamed_code import Interpreter, identify_unnamed_code
+from kvtop.diagnosis.unnamed_code import Interpreter, busiest_jvm_threads, identify_unnamed_code
+from kvtop.profile.frames import Frame
 from kvtop.profile.hotspots import CpuSamples
 from kvtop.symbols.runtimes import Runtime
 
@@ -248,6 +249,28 @@ class UnevenLoad(BottleneckRule):
         if not checks.passes(cls.MIN_BUSIEST_SHARE, busiest_share):
             return None
         return cls(len(workers), busiest_share)
+
+
+@dataclass(frozen=True)
+class JvmOverhead(BottleneckRule):
+    """The JVM's own threads, such as its compilers, use more CPU time than Java code does."""
+
+    id = "jvm-overhead"
+    kind = Kind.CPU
+    has_own_headline = False
+
+    busiest: Frame
+    """The frame that stands for the busiest kind of these threads."""
+
+    @classmethod
+    def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
+        """Check whether the time outside of the application is that of the JVM's threads."""
+        if not checks.holds("the time has no function names", bottleneck.is_outside_application):
+            return None
+        busiest = busiest_jvm_threads(snapshot, bottleneck.slices)
+        if not checks.exists(busiest, "most of it is in the JVM's own threads"):
+            return None
+        return cls(busiest)
 
 
 @dataclass(frozen=True)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from kvtop.analysis.jvm_threads import JIT_COMPILER
 from kvtop.diagnosis.context import Calls
 from kvtop.diagnosis.rules.cpu import (
     BusyPolling,
@@ -11,6 +12,7 @@ from kvtop.diagnosis.rules.cpu import (
     DominantWorkRule,
     InterpretedCode,
     JitSymbolsMissing,
+    JvmOverhead,
     MemoryCopying,
     PhpRecompiling,
     RegexMatching,
@@ -265,3 +267,10 @@ def test_an_unknown_library_below_an_interpreter_still_needs_symbols() -> None:
 
 def test_the_summary_of_a_healthy_server_says_that_its_functions_have_no_names() -> None:
     assert "cannot name PHP functions" in php_server(0.0, 0.3).summary.detail
+
+
+def test_a_busy_jit_compiler_is_not_mistaken_for_code_without_symbols() -> None:
+    scenario = cpu_bound().wall_samples(30, app("sell"), tid=PID + 1)
+    scenario.cpu_samples(900, "[unknown 0x15ae0] libjvm.so", comm="C2 CompilerThre")
+    assert scenario.first.evidence == JvmOverhead(JIT_COMPILER)
+    assert scenario.context.code == "The JVM itself"
