@@ -9,6 +9,8 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 
 from kvtop.analysis.requests.blocking_thread import explain_slow_requests
+from kvtop.analysis.requests.evidence import MeasuredCause
+from kvtop.analysis.requests.routes import Traffic, measure_traffic
 from kvtop.analysis.requests.tail_latency import Explanation
 from kvtop.analysis.wall_time.breakdown import Breakdown
 from kvtop.analysis.wall_time.process_totals import ProcessTotals, sum_intervals
@@ -16,10 +18,12 @@ from kvtop.diagnosis.cluster_state import ClientImpact, ClusterMonitor
 from kvtop.diagnosis.detection import Detection, standalone_detection
 from kvtop.diagnosis.engine import diagnose
 from kvtop.diagnosis.hysteresis import stabilize
+from kvtop.diagnosis.measured_requests import add_measured_finding
 from kvtop.diagnosis.model import Kind
 from kvtop.diagnosis.ranking import rank
 from kvtop.diagnosis.rules.base import BottleneckRule, HostRule, Rule
 from kvtop.diagnosis.rules.cluster import SlowRequests
+from kvtop.diagnosis.rules.requests import SlowEndpoint
 from kvtop.diagnosis.snapshot import StackQueries, take_snapshot
 from kvtop.diagnosis.thresholds import Evaluation
 from kvtop.events import PYTHON_SAMPLER, WALL_CLOCK, Health, ProcessUsage, StallCause
@@ -55,6 +59,7 @@ class Analysis:
     breakdowns: list[Breakdown] = field(default_factory=list)
     """One for each host."""
     requests: Explanation = field(default_factory=Explanation)
+    traffic: Traffic | None = None
     evaluations: list[Evaluation] = field(default_factory=list)
     seconds: float = 0.0
     """How long the program was measured within the range."""
@@ -92,6 +97,7 @@ class Analyzer:
         if not state.activity.machine:
             return analysis
         start, end = self._time_range(scope)
+        analysis.traffic = measure_traffic(state, start, self._requests_end(scope, end))
         summaries: list[tuple[float, Detection]] = []
         for host in state.info.hosts or ("",):
             shown = [detection for detection in previous.shown if detection.host == host]
@@ -99,7 +105,9 @@ class Analyzer:
             if summary is not None:
                 summaries.append((analysis.breakdowns[-1].seconds, summary))
 
-        analysis.requests = explain_slow_requests(state, start, end)
+        analysis.requests = explain_slow_requests(
+            state, start, self._requests_end(scope, end), analysis.traffic
+        )
         # A live diagnosis leaves out what led up to the last fault, which may have been undone.
         recent = start if self.is_complete(scope) else max(start, self.cluster.settled_at())
         if summaries:
@@ -117,6 +125,11 @@ class Analyzer:
             _drop_during_cluster_start(analysis, scope)
         analysis.problems = stabilize(previous.problems, rank(analysis.problems))
         return analysis
+
+    def _requests_end(self, scope: Scope, end: float) -> float:
+        """Include the newest measured requests, which may be later than the last poll of /proc."""
+        served = self.state.served.items
+        return max(end, served[-1].time) if served and scope.range is None else end
 
     def _time_range(self, scope: Scope) -> tuple[float, float]:
         state = self.state
@@ -150,7 +163,12 @@ class Analyzer:
             process for process in running if is_complete or process.seconds >= SECONDS_FOR_PROBLEMS
         ]
         snapshot = take_snapshot(
-            self.state, self.stacks, mature or running, host, SampleFilter(start, end)
+            self.state,
+            self.stacks,
+            mature or running,
+            host,
+            SampleFilter(start, end),
+            analysis.traffic,
         )
         analysis.breakdowns.append(snapshot.breakdown)
         if not is_complete and not self._has_enough_data(snapshot.program.seconds):
@@ -211,6 +229,11 @@ def _headline_of(shown: Sequence[Detection]) -> Detection | None:
 
 
 def _add_slow_requests(analysis: Analysis, requests: Explanation) -> None:
+    if isinstance(requests.evidence, MeasuredCause):
+        checks = Evaluation(SlowEndpoint.id)
+        analysis.evaluations.append(checks)
+        analysis.problems = add_measured_finding(analysis.problems, requests.evidence, checks)
+        return
     checks = Evaluation(SlowRequests.id)
     analysis.evaluations.append(checks)
     checks.evidence = evidence = SlowRequests.detect(requests, checks)

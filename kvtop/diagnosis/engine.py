@@ -125,7 +125,8 @@ def diagnose(
     bottlenecks = select_bottlenecks(snapshot, hot_functions, slow_clients is not None)
     if impact is not Impact.NONE and not long_polling:
         problems += [runner.explain(bottleneck) for bottleneck in bottlenecks]
-        problems[:1] = [replace(first, slow_clients=slow_clients) for first in problems[:1]]
+        if not snapshot.has_measured_requests:
+            problems[:1] = [replace(first, slow_clients=slow_clients) for first in problems[:1]]
     elif exhaustive:
         reason = "clients use long polling" if long_polling else impact.value
         _dry_run(runner, bottlenecks, reason)

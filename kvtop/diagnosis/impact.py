@@ -10,6 +10,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from enum import Enum
 
+from kvtop.analysis.requests.measured import SLOW_SECONDS
 from kvtop.analysis.wall_time.process_totals import ProcessTotals
 from kvtop.analysis.wall_time.slices import Slice, main_state, seconds_by
 from kvtop.analysis.wall_time.thread_state import MIN_BUSY_SHARE, ThreadState
@@ -70,7 +71,7 @@ def assess_impact(
 ) -> Impact:
     """Return who waits for the program. ``was_problem`` lowers the thresholds."""
     factor = RELEASE_FACTOR if was_problem else 1.0
-    if _clients_wait(snapshot.program, factor, checks):
+    if _clients_wait(snapshot, factor, checks):
         return Impact.CLIENTS_WAIT
     if _job_is_busy(snapshot, factor, checks):
         return Impact.BATCH_JOB_BUSY
@@ -87,7 +88,9 @@ def is_long_polling(snapshot: Snapshot, checks: Evaluation) -> bool:
     for a timer or a future that no rule explains.
     """
     program = snapshot.program
-    if main_state(snapshot.work) is not ThreadState.TASK or program.is_nginx:
+    if snapshot.has_measured_requests:
+        return False  # The tracer would have recognized them.
+    if main_state(snapshot.work) is not ThreadState.TASK:
         return False
     if checks.passes(ImpactThresholds.MIN_BROADCAST_SHARE, _broadcast_share(program)):
         return True
@@ -108,7 +111,21 @@ def busiest_thread_share(program: ProgramMetrics, slices: Iterable[Slice]) -> fl
     return max(shares.values(), default=0.0)
 
 
-def _clients_wait(program: ProgramMetrics, factor: float, checks: Evaluation) -> bool:
+def _clients_wait(snapshot: Snapshot, factor: float, checks: Evaluation) -> bool:
+    threshold = ImpactThresholds.MIN_SLOW_CLIENT_SHARE.scaled(factor)
+    traffic = snapshot.traffic
+    if traffic is not None and traffic.total.max is not None:
+        slow_seconds = traffic.total.histogram.total_seconds(SLOW_SECONDS)
+        if checks.passes(threshold, ratio(slow_seconds, traffic.traced_seconds)):
+            return True
+    if snapshot.has_measured_requests:
+        # The tracer learns of a request only when the server reads it.
+        return checks.passes(threshold, snapshot.program.unread_request_share)
+    return _clients_seem_to_wait(snapshot.program, factor, checks)
+
+
+def _clients_seem_to_wait(program: ProgramMetrics, factor: float, checks: Evaluation) -> bool:
+    """Estimate from polls of the sockets."""
     # Shares are added up, because each of a server's processes may see only a few clients.
     share = sum(process.slow_request_share for process in program.processes)
     if not checks.passes(ImpactThresholds.MIN_SLOW_CLIENT_SHARE.scaled(factor), share):

@@ -179,11 +179,6 @@ class ProgramMetrics:
         """Whether any process listens on a socket."""
         return any(process.is_server for process in self.processes)
 
-    @property
-    def is_nginx(self) -> bool:
-        """Whether the first process is called nginx."""
-        return self.processes[0].label.startswith("nginx")
-
     @cached_property
     def requests(self) -> float:
         """The number of requests from clients."""

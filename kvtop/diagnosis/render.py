@@ -10,6 +10,7 @@ from kvtop.diagnosis.messages.base import MAX_HEADLINE_LENGTH, Message
 from kvtop.diagnosis.messages.phrases import context_sentences, function_name
 from kvtop.diagnosis.messages.templates import message_for
 from kvtop.diagnosis.model import Finding, Kind
+from kvtop.diagnosis.rules.summary import Summary
 from kvtop.diagnosis.statement import Statement, Tables, make_statement
 from kvtop.util.formatting import duration_text, listing, significant
 from kvtop.util.sanitize import safe_text
@@ -51,12 +52,12 @@ def _render_alone(detection: Detection, tables: Tables) -> Finding:
 
 
 def _combine(first: Finding, second: Finding) -> Finding:
-    """Return one finding for host CPU saturation and the program's own bottleneck, in any order."""
+    """Return one finding for two that describe the same problem."""
     own = second if first.kind is Kind.CPU_WAIT else first
     return replace(
         first,
         detail=_join([first.detail, f"{second.headline}.", second.detail]),
-        function=own.function,
+        function=own.function or second.function,
         view=own.view,
     )
 
@@ -73,6 +74,8 @@ def _lead_with_own_headline(
     sentences = [f"{statement.full}."] if statement else []
     if not _fits(headline):
         return headline, [f"{headline}.", *sentences]
+    if isinstance(detection.evidence, Summary):
+        return headline, sentences  # The hottest function is not the cause of anything.
     if detection.function and statement and statement.is_about(detection.function):
         with_name = f"{headline} (in {function_name(detection.function)})"
         return with_name if _fits(with_name) else headline, sentences
@@ -126,7 +129,7 @@ def _evidence_sentences(
 
 def _slow_clients_sentence(slow_clients: SlowClients) -> str:
     if slow_clients.latency_seconds is None:
-        return "Requests are waiting."
+        return "Requests are waiting (an estimate from socket polls)."
     # Latencies come from polling, so a third digit would be false precision.
     rounded = significant(slow_clients.latency_seconds, 2)
-    return f"Slow requests take about {duration_text(rounded)}."
+    return f"Slow requests take about {duration_text(rounded)} (an estimate from socket polls)."

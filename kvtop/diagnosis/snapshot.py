@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 
 from kvtop.analysis.app_frames import AppFunction, AppStacks, dominant_function
+from kvtop.analysis.requests.routes import Traffic
 from kvtop.analysis.source_locations import SourceLocator
 from kvtop.analysis.wall_time.breakdown import Breakdown, BreakdownBuilder
 from kvtop.analysis.wall_time.process_totals import ProcessTotals
@@ -19,7 +20,7 @@ from kvtop.analysis.wall_time.slices import (
 )
 from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis.metrics import HostMetrics, ProgramMetrics
-from kvtop.events import WALL_CLOCK, StackIssue
+from kvtop.events import REQUEST_TRACER, WALL_CLOCK, Health, StackIssue
 from kvtop.profile.code_origin import CodeOrigin, code_origin
 from kvtop.profile.hotspots import CpuSamples
 from kvtop.profile.ring import SampleFilter
@@ -85,6 +86,18 @@ class Snapshot:
     children: ShortLivedChildren
     stack_issues: Sequence[StackIssue]
     stacks: StackQueries
+    traffic: Traffic | None = None
+    """The measured requests; None if they were not traced."""
+    why_untraced: str = ""
+    """The request tracer's message, if it cannot run."""
+
+    @property
+    def has_measured_requests(self) -> bool:
+        """Whether the latencies of all requests are known, so that no estimate is needed."""
+        traffic = self.traffic
+        if traffic is None or traffic.total.max is None:
+            return False
+        return not traffic.multiplexed and not traffic.has_long_polls
 
     @property
     def min_relevant_seconds(self) -> float:
@@ -121,6 +134,7 @@ def take_snapshot(
     processes: Sequence[ProcessTotals],
     host: str,
     span: SampleFilter,
+    traffic: Traffic | None = None,
 ) -> Snapshot:
     """Collect the measurements of some processes of one host.
 
@@ -135,6 +149,7 @@ def take_snapshot(
     if program.processes_started_per_second:
         on_host = replace(span, labels=frozenset([host]) if host else None)
         children = _find_children(state, stacks, on_host, pids)
+    tracer = state.health(REQUEST_TRACER)
     return Snapshot(
         program=program,
         host=HostMetrics(
@@ -145,6 +160,8 @@ def take_snapshot(
         children=children,
         stack_issues=state.pipeline.stack_issues if state.pipeline else (),
         stacks=stacks,
+        traffic=traffic,
+        why_untraced=tracer.reason if tracer.health is Health.UNAVAILABLE else "",
     )
 
 

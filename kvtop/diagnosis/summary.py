@@ -13,7 +13,15 @@ from kvtop.diagnosis.context import Context, describe
 from kvtop.diagnosis.detection import Detection, SlowClients
 from kvtop.diagnosis.impact import busiest_thread_share
 from kvtop.diagnosis.model import Kind, View
-from kvtop.diagnosis.rules.summary import Busy, Idle, LongPolling, Sleeping, Summary
+from kvtop.diagnosis.rules.summary import (
+    Busy,
+    Idle,
+    LongPolling,
+    RequestsUnknown,
+    Serving,
+    Sleeping,
+    Summary,
+)
 from kvtop.diagnosis.snapshot import MIN_RELEVANT_SHARE, Snapshot
 from kvtop.profile.code_origin import CodeOrigin, code_origin
 
@@ -51,16 +59,41 @@ def summarize(
             context = describe(snapshot, hottest)
         return detection(Sleeping(sleep_share, sleeper), View.WALL_CLOCK, sleeper, context)
 
+    if (unknown := _unknown_requests(snapshot, busy_share)) is not None:
+        return detection(unknown, View.WALL_CLOCK, None, None)
+
+    notable = _notable_function(hot_functions, busy_share)
+    total = None if snapshot.traffic is None else snapshot.traffic.total
+    if total is not None and total.p50 is not None and total.p99 is not None:
+        serving = Serving(total.rate, total.p50, total.p99, busy_share)
+        if notable is None:
+            return detection(serving, View.SLOW_REQUESTS, None, None)
+        return detection(serving, View.FLAMEGRAPH, notable.function, describe(snapshot, notable))
+
     if busy_share < MAX_IDLE_SHARE:
         return detection(Idle(), View.FLAMEGRAPH, None, None)
 
     busy = Busy(busy_share, main_state(active) is ThreadState.RUNNABLE)
-    notable = _notable_function(hot_functions, busy_share)
     if notable is None:
         if busy_share >= MAX_MOSTLY_IDLE_SHARE and snapshot.profile.objects:
             busy = replace(busy, is_spread_out=True)
         return detection(busy, View.FLAMEGRAPH, None, None)
     return detection(busy, View.FLAMEGRAPH, notable.function, describe(snapshot, notable))
+
+
+def _unknown_requests(snapshot: Snapshot, busy_share: float) -> RequestsUnknown | None:
+    """Keep a server that seems idle from being called so, unless its requests were measured."""
+    traffic = snapshot.traffic
+    if not snapshot.program.is_server or busy_share >= MAX_MOSTLY_IDLE_SHARE:
+        return None
+    if traffic is None:
+        if busy_share >= MAX_IDLE_SHARE and not snapshot.why_untraced:
+            return None
+        reason = snapshot.why_untraced or "Requests were not traced in this run."
+        return RequestsUnknown(busy_share, reason)
+    if traffic.multiplexed and traffic.total.max is None:
+        return RequestsUnknown(busy_share, multiplexed=traffic.multiplexed)
+    return None
 
 
 def _is_in(bottleneck: Bottleneck, function: AppFunction) -> bool:

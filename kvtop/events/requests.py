@@ -175,6 +175,8 @@ class RequestTrace:
     batches: tuple[LeaderBatch, ...] = ()
     stalls: tuple[Stall, ...] = ()
     timed: tuple[TimedRequest, ...] = ()
+    is_measured: bool = False
+    """Whether it comes from the kernel, and not from the program."""
 
 
 @dataclass(frozen=True, slots=True)

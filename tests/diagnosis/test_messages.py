@@ -23,7 +23,13 @@ from kvtop.analysis.cluster_health import (
 from kvtop.analysis.function_tables import CpuFunctions, WaitFunction
 from kvtop.analysis.jvm_threads import JIT_COMPILER
 from kvtop.analysis.native_work import NativeWork
-from kvtop.analysis.requests.evidence import Affected, CommonStall
+from kvtop.analysis.requests.evidence import (
+    Affected,
+    CommonStall,
+    Latency,
+    MeasuredCause,
+    Statistic,
+)
 from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis import units
 from kvtop.diagnosis.context import Blocker, Calls, Context, Wait, Waiter
@@ -64,7 +70,6 @@ from kvtop.diagnosis.rules.cpu import (
 from kvtop.diagnosis.rules.disk import DiskReads, DiskWait, FsyncWait, OutputBlocked
 from kvtop.diagnosis.rules.event_loop import (
     EventLoopBlocked,
-    NginxDelay,
     SleepWait,
     SlowClientBlocksServer,
     TaskWait,
@@ -105,6 +110,7 @@ from kvtop.diagnosis.rules.postgres import (
     SlowQuery,
     TransactionLockWait,
 )
+from kvtop.diagnosis.rules.requests import SlowEndpoint
 from kvtop.diagnosis.rules.resources import (
     CpuThrottled,
     FileLeak,
@@ -122,10 +128,20 @@ from kvtop.diagnosis.rules.subprocess import (
     SlowImports,
     ThreadChurn,
 )
-from kvtop.diagnosis.rules.summary import Busy, ClusterHealthy, Idle, LongPolling, Sleeping
+from kvtop.diagnosis.rules.summary import (
+    Busy,
+    ClusterHealthy,
+    Idle,
+    LongPolling,
+    RequestsUnknown,
+    Serving,
+    Sleeping,
+)
 from kvtop.diagnosis.statement import Tables
 from kvtop.diagnosis.unnamed_code import RUBY
 from kvtop.events import (
+    Activity,
+    Hop,
     StallCause,
 )
 from kvtop.profile.frames import Frame, FrameKind, make_frame
@@ -238,7 +254,6 @@ EXAMPLES: list[Rule] = [
     EventLoopBlocked(0.47),
     WorkersBusy(1, 0),
     WorkersBusy(3, 11),
-    NginxDelay(),
     PhpRecompiling(0.85),
     CpuThrottled(0.8, 0.2),
     NagleOnResponses(),
@@ -282,6 +297,14 @@ def lock_wait(blocker: Blocker, **fields: Any) -> Detection:
     return about(LockContention(), Context(Wait(ThreadState.LOCK), SELL, blocker=blocker, **fields))
 
 
+def slow_endpoint(activity: Activity, statistic: Statistic, **fields: Any) -> Detection:
+    latency = Latency(statistic, 0.25, unanswered=7 if statistic is Statistic.UNANSWERED else 0)
+    cause = MeasuredCause("GET /orders", latency, activity, 0.9, 0.002, server_share=0.96, **fields)
+    return about(SlowEndpoint(cause), None)
+
+
+TO_DATABASE = Hop("php-fpm", 41, "GET /orders"), Hop("mariadbd", 88, "SELECT * FROM t ORDER BY x")
+SORTING = NativeWork("sorting rows", 0.8, "create an index in that order")
 STRIPPED = Context(ON_CPU, code="liblzma.so.5", code_is_part=True, code_cpu_share=0.9)
 IN_RUBY = Context(ON_CPU, code="Ruby", code_cpu_share=1.0)
 DETECTIONS = [
@@ -318,6 +341,18 @@ DETECTIONS = [
         waiter=Waiter.TASK,
         calls=Calls(("asyncio.Semaphore.acquire",)),
     ),
+    slow_endpoint(Activity.ON_CPU, Statistic.P50, hops=TO_DATABASE, is_one_call=True, work=SORTING),
+    slow_endpoint(Activity.DISK, Statistic.UNANSWERED, hops=TO_DATABASE, queued_at="php-fpm"),
+    slow_endpoint(Activity.UPSTREAM, Statistic.P50, hops=(Hop("10.0.0.5:5432", 0),)),
+    slow_endpoint(Activity.ON_CPU, Statistic.P99, function=SELL, queued_at="node", behind="GET /x"),
+    slow_endpoint(Activity.SLEEP, Statistic.MAX, function=SELL, other_thread="worker"),
+    slow_endpoint(Activity.ON_CPU, Statistic.P99, is_garbage_collection=True),
+    slow_endpoint(Activity.ON_CPU, Statistic.P99, unnamed_runtime="Ruby"),
+    slow_endpoint(Activity.CONNECTION, Statistic.P50, behind="nginx", connection_limit=4),
+    slow_endpoint(Activity.PARKED, Statistic.P50),
+    about(Serving(428, 0.002, 0.0084, 0.1), Context(ON_CPU, SELL)),
+    about(RequestsUnknown(0, "Requests are not measured: it needs root; run it with sudo."), None),
+    about(RequestsUnknown(0.05, multiplexed=("port 8080 (HTTP/2)",)), None),
     about(Busy(0.67), Context(ON_CPU, SELL)),
     about(Busy(0.1), Context(Wait(ThreadState.DISK), SELL)),
 ]
@@ -355,7 +390,8 @@ def test_a_headline_fits_and_every_ongoing_problem_has_a_recommendation(
     assert 0 < len(finding.headline) <= MAX_HEADLINE_LENGTH
     assert "…" not in finding.headline
     is_over = isinstance(finding.evidence, NewLeader | NodeRestarted)
-    assert bool(finding.recommendation) is (finding.severity is not Severity.INFO and not is_over)
+    is_problem = finding.severity is not Severity.INFO and not is_over
+    assert bool(finding.recommendation) is (is_problem or finding.rule_id == RequestsUnknown.id)
 
 
 @given(name=st.text(min_size=1), file=st.text(max_size=200), peer=st.text(max_size=200))

@@ -22,6 +22,7 @@ from tests.diagnosis.scenario import (
     SLEEPING,
     Scenario,
 )
+from tests.diagnosis.served import serve
 from tests.diagnosis.stacks import (
     AIOHTTP,
     EVENT_LOOP,
@@ -77,7 +78,7 @@ def test_a_request_handlers_wait_is_summarized_even_if_no_client_is_seen_to_wait
 
 @pytest.mark.parametrize(("cpu", "expected"), [(0.004, True), (0.006, False)])
 def test_a_program_is_idle_below_half_a_percent(cpu: float, expected: bool) -> None:
-    assert light_server(cpu).summary.rule_id == (Idle.id if expected else Busy.id)
+    assert serve(light_server(cpu)).summary.rule_id == (Idle.id if expected else Busy.id)
 
 
 @pytest.mark.parametrize(("cpu", "expected"), [(0.16, True), (0.14, False)])

@@ -11,7 +11,14 @@ from typing import Any, Union, get_args, get_origin, get_type_hints
 
 from hypothesis import strategies as st
 
-from kvtop.events import Event, RuntimeSampleBatch, SampleBatch, StackSample, WaitBatch
+from kvtop.events import (
+    Event,
+    RuntimeSampleBatch,
+    SampleBatch,
+    StackSample,
+    UpstreamBatch,
+    WaitBatch,
+)
 from kvtop.profile.stacks import StackTable
 from kvtop.recording.codec import MAX_LINE_NUMBER
 from kvtop.recording.meta import RecordingMeta
@@ -36,7 +43,7 @@ META = RecordingMeta(
     run=RUN,
 )
 EVENT_CLASSES: tuple[type, ...] = get_args(Event)
-BATCHES = (SampleBatch, RuntimeSampleBatch, WaitBatch)
+BATCHES = (SampleBatch, RuntimeSampleBatch, WaitBatch, UpstreamBatch)
 printable = st.text(st.characters(codec="utf-8", categories=("L", "N", "P", "S")), max_size=20)
 times = st.integers(0, 10**15).map(lambda ns: (1000 * 10**9 + ns) / 1e9)
 
@@ -84,7 +91,7 @@ def field_strategy(name: str, hint: Any, table: StackTable) -> st.SearchStrategy
         return times
     if name == "first_line":
         return st.integers(0, MAX_LINE_NUMBER)
-    if name.endswith("buckets"):
+    if name.endswith(("buckets", "latencies")):
         return st.lists(st.tuples(st.integers(0, 40), st.integers(0, 10**9)), max_size=3).map(tuple)
     return strategy(hint, table)
 

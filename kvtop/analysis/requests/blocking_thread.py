@@ -6,8 +6,9 @@ of the run's state knows: whether the leader is saturated, and which functions r
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from heapq import nlargest
 from math import inf
@@ -15,14 +16,18 @@ from statistics import median
 from typing import NamedTuple
 
 from kvtop.analysis.app_frames import AppFunction, AppStacks, dominant_function
-from kvtop.analysis.requests.evidence import SaturatedLeader
+from kvtop.analysis.native_work import recognize
+from kvtop.analysis.requests.evidence import MeasuredCause, SaturatedLeader
+from kvtop.analysis.requests.measured import explain_measured
+from kvtop.analysis.requests.routes import Traffic
 from kvtop.analysis.requests.stages import Cause
-from kvtop.analysis.requests.tail_latency import Explanation, explain
+from kvtop.analysis.requests.tail_latency import Explanation, explain, find_slowest
 from kvtop.analysis.run_metrics import median_of_known
 from kvtop.analysis.wall_time.process_totals import ThreadTotals, sum_intervals
-from kvtop.events import StallCause
-from kvtop.profile.code_origin import is_event_loop
-from kvtop.profile.ring import SampleFilter
+from kvtop.events import ON_CPU, WALL_CLOCK, Activity, StallCause, is_cpu_time
+from kvtop.profile.code_origin import CodeOrigin, code_origin, is_event_loop
+from kvtop.profile.hotspots import CpuSamples
+from kvtop.profile.ring import SampleFilter, SampleRing
 from kvtop.profile.stacks import merge_counts
 from kvtop.state.run_state import RunState
 
@@ -38,7 +43,19 @@ MIN_SAMPLES = 10
 """A stall of 40 ms has about four samples, which say nothing. Several stalls must add up."""
 MIN_SHARE_INCREASE = 0.1
 """A function is unusual if its share during the stalls exceeds its normal share by this much."""
+MIN_SHARE_OF_NATIVE_WORK = 0.3
+"""With less of the samples, a recognized activity is not what makes the requests slow."""
 
+_UNNAMED_RUNTIMES = {"PHP": re.compile(r"(lib)?php"), "Ruby": re.compile(r"(lib)?ruby")}
+_WITHOUT_FUNCTION = (
+    Activity.RUNNABLE,
+    Activity.PARKED,
+    Activity.UPSTREAM,
+    Activity.CONNECTION,
+    Activity.STOPPED,
+    Activity.UNKNOWN,
+)
+"""The stack that a thread has during these says nothing about the cause."""
 _SYMPTOMS_OF_OVERLOAD = None, StallCause.NO_CPU, StallCause.FDATASYNC
 """The causes that an overloaded leader also produces. Any other one is a stall in its own right."""
 _ON_CPU_CAUSES = (
@@ -66,11 +83,38 @@ class StallFunction(NamedTuple):
         return self.share - self.usual_share
 
 
-def explain_slow_requests(state: RunState, start: float, end: float) -> Explanation:
-    """Explain the slowest of a run's requests that ended between two times."""
+def explain_slow_requests(
+    state: RunState, start: float, end: float, traffic: Traffic | None = None
+) -> Explanation:
+    """Explain the slowest of a run's requests that ended between two times.
+
+    With the ``traffic`` of that range, the requests that the kernel measured are explained, unless
+    the program's own spans have a cause: those have better names.
+    """
+    explanation = _explain_traced(state, start, end)
+    if traffic is None or traffic.total.max is None or explanation.evidence is not None:
+        return explanation
+    requests = tuple(find_slowest(state.requests.items, start, end))
+    measured = explain_measured(requests, traffic)
+    if measured is None:
+        return Explanation(requests=requests)
+    evidence = _with_functions(state, measured.evidence, measured.causes, SampleFilter(start, end))
+    return Explanation(
+        evidence,
+        StallCause.STEP,
+        measured.causes[0].process,
+        evidence.share,
+        measured.causes,
+        requests,
+        evidence.slow_requests,
+    )
+
+
+def _explain_traced(state: RunState, start: float, end: float) -> Explanation:
+    traces = [trace for trace in state.requests.items if not trace.is_measured]
     latest = min(end, state.stress.p50.last_time or end)
     baseline = median_of_known(p50 for _, p50 in state.stress.p50.since(latest - BASELINE_SECONDS))
-    explanation = explain(state.requests.items, start, end, baseline or 0.0, state.markers.items)
+    explanation = explain(traces, start, end, baseline or 0.0, state.markers.items)
     if explanation.kind not in _SYMPTOMS_OF_OVERLOAD:
         return explanation
     saturated = _find_saturated_leader(state, start, end)
@@ -114,19 +158,87 @@ def functions_during_stalls(
     If none did, the result is the dominant function. It is empty if the stalls were not spent on
     a CPU, or have too few samples.
     """
+    if isinstance(explanation.evidence, MeasuredCause):
+        return []  # The evidence has the function already.
     if explanation.kind not in _ON_CPU_CAUSES:
         return []
     stalls = _stalls_by_thread(state, explanation, SampleFilter(start, end))
-    stall_ranges = [
-        time_range for tid, causes in stalls.items() for time_range in _merge_ranges(tid, causes)
-    ]
     # Prefer the runtime sampler, which has names where perf sees only the interpreter.
-    for ring in (state.runtime_samples, state.ring):
-        stall_counts = merge_counts(map(ring.stack_counts, stall_ranges))
+    sources = [_Source(state.runtime_samples), _Source(state.ring)]
+    return _functions_during(state, sources, stalls, SampleFilter(start, end))
+
+
+class _Source(NamedTuple):
+    """Samples of one kind."""
+
+    ring: SampleRing
+    events: frozenset[str] | None = None
+    """None stands for the event that the ring shows."""
+
+    def during(self, stalls: Mapping[int, Sequence[Cause]]) -> Mapping[int, int]:
+        """Return the stack counts of some threads, each during its own stalls."""
+        ranges = (span for tid, causes in stalls.items() for span in _merge_ranges(tid, causes))
+        return merge_counts(
+            self.ring.stack_counts(replace(span, events=self.events)) for span in ranges
+        )
+
+
+def _functions_during(
+    state: RunState,
+    sources: Iterable[_Source],
+    stalls: Mapping[int, Sequence[Cause]],
+    time_range: SampleFilter,
+) -> list[StallFunction]:
+    """Compare the stalls with the whole range, in the first source that has enough samples."""
+    for source in sources:
+        stall_counts = source.during(stalls)
         if sum(stall_counts.values()) >= MIN_SAMPLES:
-            usual_counts = ring.stack_counts(SampleFilter(start, end, tids=frozenset(stalls)))
+            usual = replace(time_range, tids=frozenset(stalls), events=source.events)
+            usual_counts = source.ring.stack_counts(usual)
             return _compare_profiles(AppStacks(state.table), stall_counts, usual_counts)
     return []
+
+
+def _with_functions(
+    state: RunState, evidence: MeasuredCause, causes: Sequence[Cause], time_range: SampleFilter
+) -> MeasuredCause:
+    """Add what the stack samples say about the periods of a measured cause."""
+    if evidence.activity in _WITHOUT_FUNCTION or evidence.is_garbage_collection:
+        return evidence
+    stalls = defaultdict[int, list[Cause]](list)
+    for cause in nlargest(MAX_STALLS_EXAMINED, causes, key=lambda cause: cause.seconds):
+        stalls[cause.thread].append(cause)
+    runtime_ring = state.upstream_samples if evidence.hops else state.runtime_samples
+    sources = [_Source(runtime_ring, frozenset([WALL_CLOCK]))]
+    if evidence.activity is Activity.ON_CPU:
+        perf_ring = state.upstream_samples if evidence.hops else state.ring
+        perf = _Source(perf_ring, frozenset(filter(is_cpu_time, perf_ring.events)))
+        sources = [_Source(runtime_ring, frozenset([ON_CPU])), *sources, perf]
+        evidence = _with_native_work(state, evidence, perf.during(stalls))
+    if evidence.unnamed_runtime:
+        return evidence
+    rows = _functions_during(state, sources, stalls, time_range)
+    function = dominant_function([row.function for row in rows])
+    if function is None or code_origin(function.frame) < CodeOrigin.LIBRARY:
+        return evidence
+    return replace(evidence, function=function)
+
+
+def _with_native_work(
+    state: RunState, evidence: MeasuredCause, counts: Mapping[int, int]
+) -> MeasuredCause:
+    if sum(counts.values()) < MIN_SAMPLES:
+        return evidence
+    profile = CpuSamples(state.table, counts)
+    work = recognize(profile)
+    if work is not None and work.share < MIN_SHARE_OF_NATIVE_WORK:
+        work = None
+    languages = (
+        language
+        for language, interpreter in _UNNAMED_RUNTIMES.items()
+        if any(map(interpreter.match, profile.objects))
+    )
+    return replace(evidence, work=work, unnamed_runtime=next(languages, ""))
 
 
 def _compare_profiles(

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from kvtop.events import StallCause, TimedRequest
+from kvtop.events import Activity, StallCause, Step, TimedRequest
 
 QUEUED = "queued"
 """The name of the stage in which a request waits for the same client's previous request."""
@@ -53,6 +53,8 @@ class Stage:
     """They are in order and do not overlap. The time between them is unexplained."""
     thread: int = 0
     """The TID, if the program reported one."""
+    step: Step | None = None
+    """Set if the kernel measured it."""
 
     @property
     def seconds(self) -> float:
@@ -72,6 +74,7 @@ class Request:
     """The program's name for it, if it comes from the program's own spans or log."""
     usual_seconds: float = 0.0
     """The median latency of requests with this name; 0 if unknown."""
+    is_unanswered: bool = False
 
     @property
     def began(self) -> float:
@@ -118,7 +121,7 @@ def total_duration(periods: Iterable[Cause | Stage | Request]) -> float:
 
 
 def from_timed_request(process: str, timed: TimedRequest) -> Request:
-    """Convert a request that the program timed itself, such as an OpenTelemetry trace.
+    """Convert a request that the kernel or the program timed, such as an OpenTelemetry trace.
 
     Steps are clipped so that they do not overlap. Gaps between them get the request's own name.
     """
@@ -130,8 +133,23 @@ def from_timed_request(process: str, timed: TimedRequest) -> Request:
         if began > position:
             stages.append(Stage(timed.name, process, position, began))
         if ended > began:
-            stages.append(Stage(step.name, process, began, ended, thread=step.thread))
+            stages.append(_stage_of(step, process, began, ended))
         position = ended
     if timed.ended > position:
         stages.append(Stage(timed.name, process, position, timed.ended))
-    return Request(process, False, tuple(stages), timed.name, timed.median_seconds)
+    usual_seconds = timed.median_seconds
+    return Request(process, False, tuple(stages), timed.name, usual_seconds, timed.is_unanswered)
+
+
+def _stage_of(step: Step, process: str, began: float, ended: float) -> Stage:
+    if step.activity is None:
+        return Stage(step.name, process, began, ended, thread=step.thread)
+    name = step.name
+    if step.activity is Activity.UPSTREAM and step.hops and step.hops[-1].request:
+        name = step.hops[-1].request
+    if step.other_thread:
+        name = f"{step.other_thread} thread {name}"
+    if step.queued_at:
+        name = f"queued behind {step.behind}: {name}" if step.behind else f"queued: {name}"
+    server = step.hops[-1].server if step.hops else process
+    return Stage(name, server, began, ended, thread=step.thread, step=step)

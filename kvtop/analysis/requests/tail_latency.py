@@ -87,7 +87,7 @@ def explain(
 
     ``median_seconds`` is the usual latency. ``markers`` supply the faults and elections.
     """
-    requests = _find_slowest(traces, start, end)
+    requests = find_slowest(traces, start, end)
     # A queued request waited for its predecessor, whose own trace has the cause.
     unqueued = map(_without_queue_time, requests)
     slow = [request for request in unqueued if _is_slow(request, median_seconds)]
@@ -107,7 +107,8 @@ def explain(
     return replace(explanation, requests=tuple(requests), slow_count=len(slow))
 
 
-def _find_slowest(traces: Iterable[RequestTrace], start: float, end: float) -> list[Request]:
+def find_slowest(traces: Iterable[RequestTrace], start: float, end: float) -> list[Request]:
+    """Return the slowest of the requests that ended between two times, the slowest first."""
     earliest, latest = start - MAX_REPORT_DELAY_SECONDS, end + MAX_REPORT_DELAY_SECONDS
     nearby = [trace for trace in traces if earliest <= trace.time <= latest]
     index = TraceIndex(nearby)
@@ -121,11 +122,14 @@ def _find_slowest(traces: Iterable[RequestTrace], start: float, end: float) -> l
     # Joining is expensive, so select first.
     selected = nlargest(MAX_REQUESTS, from_clients, key=lambda pair: pair[1].seconds)
     requests = [index.join(client, request) for client, request in selected]
+    # An unanswered request is reported every second, and once more when it ends.
+    newest = max((trace.time for trace in nearby if trace.time <= end), default=end)
     requests += [
         from_timed_request(trace.label, request)
         for trace in nearby
         for request in trace.timed
         if start <= request.ended <= end and request.began < request.ended
+        if trace.time == newest or not request.is_unanswered
     ]
     return nlargest(MAX_REQUESTS, requests, key=lambda request: request.seconds)
 

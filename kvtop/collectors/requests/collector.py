@@ -20,8 +20,6 @@ from kvtop.linux.procfs import proc_link
 INTERVAL_SECONDS = 1.0
 FIRST_INTERVAL_SECONDS = 0.05
 """Until the rates are known, the kernel reports every exchange."""
-MAX_LATENCY_PER_TRACED_TIME = 0.1
-"""A pause loses the requests in progress, so it waits for those that are slow by comparison."""
 _SECONDS_BETWEEN_SOCKET_CHECKS = 0.5
 _MAX_DESCRIPTORS_CHECKED = 200
 _LAST_STANDARD_STREAM = 2
@@ -149,18 +147,19 @@ class _TracingSession:
         reading = tracer.read()
         unanswered = tracer.open_exchanges(now, _MIN_AGE_TO_VERIFY_SECONDS)
         began, traced_seconds = self._began, now - self._began
-        self._traced_share = pacing.traced_share(reading.hook_calls / traced_seconds)
-        requests = filter(pacing.is_front_request, (*reading.exchanges, *unanswered))
-        latencies = [request.seconds for request in requests if self._analyzer.counts(request)]
-        max_latency = MAX_LATENCY_PER_TRACED_TIME * self._traced_share * INTERVAL_SECONDS
-        if max(latencies, default=0.0) > max_latency:
-            self._traced_share = min(1.0, self._traced_share * max(latencies) / max_latency)
+        exchanges = filter(pacing.is_front_request, (*reading.exchanges, *unanswered))
+        requests = list(filter(self._analyzer.counts, exchanges))
+        hook_calls_per_second = reading.hook_calls / traced_seconds
+        self._traced_share = max(
+            pacing.traced_share(hook_calls_per_second),
+            min(1.0, pacing.min_traced_seconds(requests) / INTERVAL_SECONDS),
+        )
 
         self._began = self._next_begins = now
         if self._traced_share < 1 and not self._is_first:
             tracer.pause()
             self._next_begins = now + (1 - self._traced_share) * INTERVAL_SECONDS
-        if reading.responses or latencies:
+        if reading.responses or requests:
             # A program that serves no requests has no calls that are worth following.
             tracer.settings.max_hops = self._max_hops
         pacing.adjust_sampling(tracer.settings, reading, self._traced_share / traced_seconds)

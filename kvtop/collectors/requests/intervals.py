@@ -149,7 +149,7 @@ class IntervalAnalyzer:
         )
         slowest, _ = explained[0]
         server = self._attributor.process_name(slowest.pid)
-        return RequestTrace(period.traced_until, server, timed=timed)
+        return RequestTrace(period.traced_until, server, timed=timed, is_measured=True)
 
 
 def _upstream_pids(explained: Sequence[tuple[Exchange, Sequence[Step]]]) -> tuple[int, ...]:

@@ -12,6 +12,9 @@ SECONDS_PER_HOOK_CALL = 0.3e-6
 MAX_CPU_SHARE_OF_HOOKS = 0.01
 """Of the busiest CPU. Every process on the machine pays for the hooks, watched or not."""
 MIN_TRACED_SHARE = 0.1
+MIN_TRACED_TIME_PER_LATENCY = 10
+"""A pause loses the requests in progress. Those must be a small part of the slow ones."""
+_SHARE_ABOVE_P99 = 0.01
 EXCHANGES_PER_SECOND = 600
 """Of each kind. Over a few seconds, that gives a p50 to within 3%; the slow ones are all kept."""
 SLICES_PER_SECOND = 3000
@@ -26,6 +29,18 @@ def traced_share(hook_calls_per_second: float) -> float:
     if cost <= MAX_CPU_SHARE_OF_HOOKS:
         return 1.0
     return max(MIN_TRACED_SHARE, MAX_CPU_SHARE_OF_HOOKS / cost)
+
+
+def min_traced_seconds(requests: Sequence[Exchange]) -> float:
+    """Return how long tracing must stay on at a time, so that requests like these are not lost."""
+    latency = max((request.seconds for request in requests if request.is_unanswered), default=0.0)
+    slower = _SHARE_ABOVE_P99 * sum(request.weight for request in requests)
+    for request in sorted(requests, key=lambda request: request.seconds, reverse=True):
+        slower -= request.weight
+        if slower < 0:
+            latency = max(latency, request.seconds)
+            break
+    return MIN_TRACED_TIME_PER_LATENCY * latency
 
 
 def adjust_sampling(settings: Settings, reading: Reading, scale: float) -> None:

@@ -8,11 +8,13 @@ from kvtop.analysis.requests.evidence import (
     DiskBoundWrites,
     Evidence,
     LeaderChange,
+    MeasuredCause,
     SaturatedLeader,
     SlowStage,
 )
 from kvtop.analysis.requests.stages import Request
 from kvtop.analysis.requests.tail_latency import Explanation
+from kvtop.diagnosis.messages import endpoints
 from kvtop.diagnosis.messages.base import Message, first_that_fits
 from kvtop.events import StallCause
 from kvtop.util.formatting import duration_text, plural
@@ -76,6 +78,8 @@ def describe(evidence: Evidence) -> Message:
             return _disk_bound_writes(evidence)
         case SaturatedLeader():
             return _saturated_leader(evidence)
+        case MeasuredCause():
+            return endpoints.describe(evidence)
 
 
 def _unexplained(slowest: Request, slow_requests: int) -> str:

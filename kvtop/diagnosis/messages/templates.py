@@ -26,6 +26,7 @@ from kvtop.diagnosis.rules import (
     locks,
     network,
     postgres,
+    requests,
     resources,
     subprocess,
     summary,
@@ -522,14 +523,6 @@ fixed(
     event_loop.SlowClientBlocksServer,
     Message(recommendation="serve clients concurrently, or close idle connections"),
 )
-fixed(
-    event_loop.NginxDelay,
-    Message(
-        "Requests are delayed inside nginx",
-        "Possible causes are limit_req, limit_rate and proxy_cache_lock.",
-        "check these directives; limit_req delays requests unless nodelay is set",
-    ),
-)
 
 
 @template(event_loop.EventLoopBlocked)
@@ -710,6 +703,11 @@ def _slow_requests(evidence: cluster.SlowRequests) -> Message:
     return request_messages.describe(evidence.details)
 
 
+@template(requests.SlowEndpoint)
+def _slow_endpoint(evidence: requests.SlowEndpoint) -> Message:
+    return request_messages.describe(evidence.cause)
+
+
 # Summaries
 
 fixed(summary.Idle, Message("Idle: all threads are waiting for work"))
@@ -718,6 +716,26 @@ fixed(summary.Idle, Message("Idle: all threads are waiting for work"))
 @template(summary.ClusterHealthy)
 def _cluster_healthy(evidence: summary.ClusterHealthy) -> Message:
     return cluster_messages.healthy(evidence.health, evidence.load)
+
+
+@template(summary.Serving)
+def _serving(evidence: summary.Serving) -> Message:
+    latencies = f"p50 {duration_text(evidence.p50)}, p99 {duration_text(evidence.p99)}"
+    headline = f"Serving {rounded_number(evidence.rate)} req/s: {latencies}"
+    return Message(headline, f"The busiest thread is busy {percent(evidence.busy_share)}.")
+
+
+@template(summary.RequestsUnknown)
+def _requests_unknown(evidence: summary.RequestsUnknown) -> Message:
+    if evidence.multiplexed:
+        return Message(
+            f"Busy {percent(evidence.busy_share)}; request latency is not measurable",
+            f"Requests on {listing(evidence.multiplexed)} are multiplexed.",
+            "send the server's OpenTelemetry spans to kvtop --otlp",
+        )
+    reason, _, fix = evidence.reason.removesuffix(".").partition("; ")
+    headline = f"Busy {percent(evidence.busy_share)}; requests are not measured"
+    return Message(headline, f"{reason}.", fix)
 
 
 @template(summary.LongPolling)

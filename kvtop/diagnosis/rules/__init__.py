@@ -16,6 +16,7 @@ from kvtop.diagnosis.rules import (
     locks,
     network,
     postgres,
+    requests,
     resources,
     subprocess,
     summary,
@@ -96,7 +97,7 @@ BOTTLENECK_RULES: Mapping[ThreadState, tuple[type[BottleneckRule], ...]] = {
         network.ConnectionChurn,
         locks.LockContention,
     ),
-    ThreadState.TASK: (event_loop.NginxDelay, network.ConnectionChurn, event_loop.TaskWait),
+    ThreadState.TASK: (network.ConnectionChurn, event_loop.TaskWait),
     ThreadState.OUTPUT: (event_loop.EventLoopBlocked, disk.OutputBlocked),
     ThreadState.GIL: (locks.GilWait,),
     ThreadState.CONNECTION: (locks.PoolExhausted,),
@@ -149,6 +150,8 @@ CLUSTER_RULES: tuple[type[cluster.ClusterRule], ...] = (
 
 SUMMARIES: tuple[type[summary.Summary], ...] = (
     summary.ClusterHealthy,
+    summary.Serving,
+    summary.RequestsUnknown,
     summary.LongPolling,
     summary.Sleeping,
     summary.Idle,
@@ -159,6 +162,7 @@ ALL_RULES: tuple[type[Rule], ...] = (
     *dict.fromkeys(chain.from_iterable(BOTTLENECK_RULES.values())),
     *PROCESS_RULES,
     *HOST_RULES,
+    requests.SlowEndpoint,
     cluster.SlowRequests,
     *CLUSTER_RULES,
     *SUMMARIES,

@@ -119,21 +119,3 @@ def _concurrent_demand(snapshot: Snapshot) -> float:
     callers = (piece for piece in snapshot.breakdown.slices if piece.traits.awaits_thread)
     waiting_callers = sum(piece.task_count or piece.seconds / seconds for piece in callers)
     return max(snapshot.program.waiting_clients, waiting_callers)
-
-
-@dataclass(frozen=True)
-class NginxDelay(BottleneckRule):
-    """Requests wait inside nginx, although it waits for no upstream server.
-
-    kvtop does not read nginx's configuration, so the directives that it lists are only candidates.
-    """
-
-    id = "nginx-delay"
-    kind = Kind.SLEEP
-
-    @classmethod
-    def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
-        """Check the name of the process."""
-        if not checks.holds("the program is nginx", bottleneck.program.is_nginx):
-            return None
-        return cls()

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import re
 from dataclasses import dataclass
 from typing import Self
 
-from kvtop.analysis.native_work import GARBAGE_COLLECTION, share_of
+from kvtop.analysis.native_work import COLLECTOR_THREADS, GARBAGE_COLLECTION, share_of
 from kvtop.analysis.wall_time.thread_state import MIN_BUSY_SHARE, ThreadState
 from kvtop.diagnosis.bottleneck import Bottleneck
 from kvtop.diagnosis.model import Kind
@@ -28,7 +27,6 @@ class GarbageCollection(BottleneckRule):
 
     cpu_share: float
 
-    COLLECTOR_THREADS = re.compile(r"GC |G1 |VM Thread|ZGC|ZWorker|Shenandoah|\.NET GC")
     MIN_CPU_SHARE = AtLeast(
         0.3, Unit.SHARE, "Healthy programs that allocate a lot spend up to a quarter on it."
     )
@@ -44,7 +42,7 @@ class GarbageCollection(BottleneckRule):
         if is_lock_wait and not checks.passes(cls.MIN_CORES_TO_EXPLAIN_LOCK_WAITS, cores):
             return None
         share = max(
-            program.cpu_share_of_threads(cls.COLLECTOR_THREADS),
+            program.cpu_share_of_threads(COLLECTOR_THREADS),
             share_of(snapshot.profile, GARBAGE_COLLECTION),
         )
         if not checks.passes(cls.MIN_CPU_SHARE, share):

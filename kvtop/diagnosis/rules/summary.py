@@ -35,6 +35,32 @@ class ClusterHealthy(Summary):
 
 
 @dataclass(frozen=True)
+class Serving(Summary):
+    """A server's requests were measured, and are not slow."""
+
+    id = "serving"
+    has_own_headline = True
+
+    rate: float
+    p50: float
+    p99: float
+    busy_share: float
+
+
+@dataclass(frozen=True)
+class RequestsUnknown(Summary):
+    """A server uses little time, but its requests cannot be seen, so they may still be slow."""
+
+    id = "requests-unknown"
+    has_own_headline = True
+
+    busy_share: float
+    reason: str = ""
+    """The request tracer's status message, if it cannot run."""
+    multiplexed: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True)
 class LongPolling(Summary):
     """Clients wait by design, for events or for a timer."""
 

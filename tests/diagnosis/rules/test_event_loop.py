@@ -11,7 +11,6 @@ from kvtop.diagnosis.context import Wait
 from kvtop.diagnosis.rules.disk import FsyncWait
 from kvtop.diagnosis.rules.event_loop import (
     EventLoopBlocked,
-    NginxDelay,
     SleepWait,
     SlowClientBlocksServer,
     TaskWait,
@@ -65,11 +64,11 @@ def test_a_server_that_reads_from_one_client_while_others_queue() -> None:
     assert scenario.rule_ids == [SlowClientBlocksServer.id]
 
 
-def test_delays_in_nginx_are_not_mistaken_for_long_polling() -> None:
+def test_the_name_of_a_process_does_not_explain_a_wait() -> None:
     scenario = Scenario().process(
         IN_EPOLL, packets_received=5, **SLOW_CLIENTS, back_to_back_clients=14, label="nginx"
     )
-    assert scenario.rule_ids == [NginxDelay.id]
+    assert scenario.rule_ids == []
 
 
 @pytest.mark.parametrize("fields", [SLOW_CLIENTS, SERVER], ids=["clients wait", "nobody waits yet"])

@@ -1,0 +1,84 @@
+"""Combines the finding about measured requests with those from the wall-time breakdown.
+
+Both can describe one problem. The requests say who waits and for how long, and see rare stalls and
+other servers. The breakdown's rules recognize patterns, such as N+1 queries or an exhausted pool.
+The one that says more leads, and the other becomes its evidence.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from kvtop.analysis.requests.evidence import MeasuredCause
+from kvtop.diagnosis.detection import Detection, standalone_detection
+from kvtop.diagnosis.model import Kind
+from kvtop.diagnosis.rules.base import BottleneckRule, FallbackRule
+from kvtop.diagnosis.rules.network import BusyUpstream, TooFewConnections
+from kvtop.diagnosis.rules.requests import SlowEndpoint
+from kvtop.diagnosis.thresholds import Evaluation
+from kvtop.events import Activity
+
+_SUPERSEDED_BY_MEASUREMENT = BusyUpstream, TooFewConnections
+"""These estimate from polls what the requests show directly."""
+_CAUSES_OF_RUN_QUEUE_DELAY = Kind.CPU_LIMIT, Kind.CPU_WAIT, Kind.STEAL
+_CAUSES_OF_ANY_DELAY = Kind.NAGLE, Kind.MEMORY_LIMIT, Kind.SWAP
+
+
+def add_measured_finding(
+    problems: Sequence[Detection], cause: MeasuredCause, checks: Evaluation
+) -> list[Detection]:
+    """Return the problems of a program, with its slow requests if they are a problem."""
+    checks.evidence = evidence = SlowEndpoint.detect(cause, checks)
+    if evidence is None:
+        return list(problems)
+    measured = replace(standalone_detection(evidence, checks), function=cause.function)
+    problems = [problem for problem in problems if not _is_refuted(problem, cause)]
+    related = (problem for problem in problems if _is_related(problem, evidence))
+    other = max(related, key=lambda problem: problem.cost, default=None)
+    rest = [problem for problem in problems if problem is not other]
+    if other is None:
+        return [measured, *rest]
+    cost = max(measured.cost, other.cost)
+    if _says_more(other, evidence):
+        return [replace(other, companion=measured, cost=cost), *rest]
+    if other.function is None:
+        other.evaluation.reject(f"superseded by {evidence.id}")
+        return [measured, *rest]
+    return [replace(measured, companion=other, cost=cost), *rest]
+
+
+def _is_refuted(problem: Detection, cause: MeasuredCause) -> bool:
+    """Return whether a problem is the hottest function of a server whose requests wait instead."""
+    if problem.kind is not Kind.CPU or problem.evidence.has_own_headline:
+        return False
+    needs_cpu = cause.activity in (Activity.ON_CPU, Activity.RUNNABLE)
+    if needs_cpu and not cause.hops and not cause.is_garbage_collection:
+        return False
+    problem.evaluation.reject("the slow requests spend their time elsewhere")
+    return True
+
+
+def _is_related(problem: Detection, measured: SlowEndpoint) -> bool:
+    cause = measured.cause
+    if problem.kind in _CAUSES_OF_RUN_QUEUE_DELAY:
+        return cause.activity is Activity.RUNNABLE
+    if not isinstance(problem.evidence, BottleneckRule):
+        return problem.kind in _CAUSES_OF_ANY_DELAY
+    if not measured.is_tail:
+        return True
+    # What takes most of the time on average need not be what makes a few requests slow.
+    if cause.function is not None and problem.frame == cause.function.frame:
+        return True
+    return problem.kind is not Kind.CPU and not isinstance(problem.evidence, FallbackRule)
+
+
+def _says_more(problem: Detection, measured: SlowEndpoint) -> bool:
+    rule = problem.evidence
+    if isinstance(rule, _SUPERSEDED_BY_MEASUREMENT):
+        return False
+    if rule.has_own_headline:
+        return True
+    # The breakdown has more samples of the program's own functions, and knows more kinds of waits.
+    is_in_program = not measured.cause.hops and measured.cause.activity is not Activity.CONNECTION
+    return is_in_program and not measured.is_tail and problem.function is not None

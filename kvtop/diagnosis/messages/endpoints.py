@@ -1,0 +1,147 @@
+"""The wording for requests that were measured in the kernel."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from kvtop.analysis.requests.evidence import Latency, MeasuredCause, Statistic
+from kvtop.diagnosis.messages.base import Message, first_that_fits
+from kvtop.diagnosis.messages.phrases import function_location, function_name
+from kvtop.diagnosis.units import percent
+from kvtop.events import Activity, Hop
+from kvtop.util.formatting import duration_text, plural
+
+_MAX_ROUTE_IN_HEADLINE = 28
+_RECOMMENDATIONS = {
+    Activity.ON_CPU: "do that work less often, cache its result, or move it out of the request",
+    Activity.RUNNABLE: "stop or move the other workloads, or give the server more CPUs",
+    Activity.DISK: "flush less often, cache frequent reads, or use a faster disk",
+    Activity.KERNEL: "press w to see the kernel function that it waits in",
+    Activity.LOCK: "hold the lock for less time",
+    Activity.SLEEP: "wait for the event itself, or shorten the delay",
+    Activity.READ: "find out what it reads from: a name server, a pipe or a slow client",
+    Activity.WRITE: "speed up the reader, or write less",
+    Activity.CHILD: "speed up that process, or do the work in-process",
+    Activity.STOPPED: "find out what sent it SIGSTOP",
+    Activity.PARKED: "check the server's rate limits, queues and timers",
+    Activity.UPSTREAM: "make fewer calls, or profile that server",
+    Activity.CONNECTION: "raise the connection limit or pool size, or speed up that server",
+    Activity.UNKNOWN: "keep kvtop running: these requests began before it could trace them",
+}
+
+
+def describe(cause: MeasuredCause) -> Message:
+    """Say which requests are slow, where their time goes, and what to do about it."""
+    subject = _subject(cause.route, cause.latency)
+    short_subject = _subject(_shorten(cause.route), cause.latency)
+    predicates = list(_predicates(cause))
+    with_route = (f"{start}: {end}" for end in predicates for start in (subject, short_subject))
+    without_route = (f"{_subject('', cause.latency)}: {end}" for end in predicates)
+    headline = first_that_fits(*with_route, *without_route)
+    return Message(headline, " ".join(_sentences(cause, headline)), _recommendation(cause))
+
+
+def _shorten(route: str) -> str:
+    if len(route) <= _MAX_ROUTE_IN_HEADLINE:
+        return route
+    return route[: _MAX_ROUTE_IN_HEADLINE - 1] + "…"
+
+
+def _subject(route: str, latency: Latency) -> str:
+    duration = duration_text(latency.seconds)
+    if latency.statistic is Statistic.UNANSWERED:
+        return f"{route or 'Requests'} unanswered for {duration}"
+    takes = f"{route} takes" if route else "Requests take"
+    if latency.statistic is Statistic.MAX:
+        return f"{takes} up to {duration}"
+    return f"{takes} {duration}" + (" (p99)" if latency.statistic is Statistic.P99 else "")
+
+
+def _predicates(cause: MeasuredCause) -> Iterator[str]:
+    """Yield the second half of the headline, from the most detailed to the shortest."""
+    work = (_work(cause, with_location=True), _work(cause, with_location=False))
+    if not cause.hops:
+        yield from (f"{percent(cause.share)} {text}" for text in work)
+        return
+    place = f"{percent(cause.server_share)} in {cause.hops[-1].server}"
+    if cause.activity is Activity.UPSTREAM:
+        yield f"{percent(cause.server_share)} waiting for {cause.hops[-1].server}"
+        return
+    yield from (f"{place}, {text}" for text in work)
+    yield place
+
+
+def _work(cause: MeasuredCause, with_location: bool) -> str:
+    """Return a phrase such as "sorting rows" or "sleeping in retry (mail.py:12)"."""
+    if cause.is_garbage_collection:
+        return "in garbage collection"
+    if cause.activity is Activity.CONNECTION:
+        return f"queued for a connection to {cause.behind or 'another server'}"
+    doing = cause.work.description if cause.work else cause.activity.value
+    if cause.function is None or (cause.work is not None and not cause.function.file):
+        return doing
+    name = function_location(cause.function) if with_location else function_name(cause.function)
+    return f"in {name}" if doing == Activity.ON_CPU.value else f"{doing} in {name}"
+
+
+def _sentences(cause: MeasuredCause, headline: str) -> Iterator[str]:
+    if cause.route and cause.route not in headline:
+        yield f'The slow requests are "{cause.route}".'
+    if cause.hops:
+        yield _chain_sentence(cause)
+    work = _work(cause, with_location=True)
+    if work not in headline and cause.activity is not Activity.UPSTREAM:
+        yield f"{percent(cause.share)} of their time is spent {work}."
+    if cause.activity is Activity.CONNECTION:
+        yield f"Only {plural(cause.connection_limit, 'call')} at a time are passed on."
+    elif cause.activity is Activity.PARKED:
+        yield "No thread runs for them meanwhile: they are delayed by a timer, a limit or an event."
+    else:
+        yield from _waiting_sentences(cause)
+    if cause.unnamed_runtime:
+        yield f"kvtop cannot name {cause.unnamed_runtime} functions."
+    if cause.latency.unanswered:
+        yield f"Still unanswered: {plural(cause.latency.unanswered, 'request')}."
+    if cause.latency.statistic in (Statistic.P99, Statistic.MAX):
+        yield f"The median of all requests is {duration_text(cause.median_seconds)}."
+
+
+def _chain_sentence(cause: MeasuredCause) -> str:
+    *via, last = cause.hops
+    route = f" via {' and '.join(hop.server for hop in via)}" if via else ""
+    call = f' for "{last.request}"' if cause.is_one_call and last.request else ""
+    return f"They wait for {_server(last)}{route}{call}."
+
+
+def _server(hop: Hop) -> str:
+    return f"{hop.server} (PID {hop.pid})" if hop.pid else hop.server
+
+
+def _waiting_sentences(cause: MeasuredCause) -> Iterator[str]:
+    behind = f' behind "{cause.behind}"' if cause.behind else ""
+    if cause.queued_at:
+        yield f"Meanwhile they queue in {cause.queued_at}{behind}."
+    elif cause.other_thread and not cause.is_garbage_collection:
+        serving = f' while it serves "{cause.behind}"' if cause.behind else ""
+        yield f"That is another thread, which they wait for{serving} (a lock or a pool)."
+
+
+def _recommendation(cause: MeasuredCause) -> str:
+    if cause.is_garbage_collection:
+        return "allocate or retain fewer objects, and remove explicit calls of the collector"
+    if cause.work is not None:
+        return cause.work.recommendation
+    if cause.hops and cause.function is None:
+        last = cause.hops[-1]
+        if last.pid and cause.activity in (Activity.ON_CPU, Activity.UPSTREAM):
+            return f"profile that server: kvtop --attach {last.pid}"
+        if not last.pid and ":" in last.server:
+            return _remote_command(last.server)
+    return _RECOMMENDATIONS[cause.activity]
+
+
+def _remote_command(address: str) -> str:
+    host, _, port = address.rpartition(":")
+    if host.startswith("127.") or host == "[::1]":
+        return f"find that server with ss -ltnp 'sport = :{port}', and attach to it"
+    return f"run kvtop --ssh {host} --ssh-sudo --attach-name NAME, for the server on port {port}"

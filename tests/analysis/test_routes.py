@@ -1,0 +1,53 @@
+"""Measured requests are added up by route."""
+
+from __future__ import annotations
+
+import pytest
+
+from kvtop.analysis.requests.routes import CPU, QUEUED, Traffic, measure_traffic
+from kvtop.events import Activity, Hop, RouteStats, ServedRequests
+from tests.diagnosis.scenario import Scenario
+from tests.diagnosis.served import part, route, serve
+
+
+def traffic_of(scenario: Scenario) -> Traffic:
+    traffic = measure_traffic(scenario.state, 0.0, 100.0)
+    assert traffic is not None
+    return traffic
+
+
+def test_a_run_that_was_not_traced_has_no_traffic() -> None:
+    assert measure_traffic(Scenario().state, 0.0, 100.0) is None
+
+
+def test_the_rate_of_a_partly_traced_interval_is_extrapolated() -> None:
+    scenario = Scenario().event(ServedRequests(1.0, 1.0, 0.25, (route("GET", 0.001, 100),)))
+
+    traffic = traffic_of(scenario)
+
+    assert (traffic.total.rate, traffic.total.count, traffic.traced_share) == (400, 100, 0.25)
+    assert scenario.state.stress.last is not None and scenario.state.stress.last.rate == 400
+
+
+def test_an_unanswered_request_counts_once_with_its_latest_age() -> None:
+    scenario = Scenario()
+    for second in (1.0, 2.0, 3.0):
+        waiting = RouteStats("GET /", (), 0.0, unanswered_seconds=(second,))
+        scenario.event(ServedRequests(second, 1.0, 1.0, (waiting,)))
+
+    total = traffic_of(scenario).total
+
+    assert (total.unanswered, total.count, total.max) == (1, 0, 3.0)
+
+
+def test_the_time_of_a_route_is_divided_among_servers_cpu_and_queues() -> None:
+    scenario = serve(
+        Scenario(),
+        part(Activity.ON_CPU, 0.01, queued_at="shop"),
+        part(Activity.ON_CPU, 0.03),
+        part(Activity.DISK, 0.06, hops=(Hop("postgres", 9),)),
+    )
+
+    [orders] = traffic_of(scenario).routes
+
+    assert dict(orders.time_shares) == pytest.approx({"postgres": 0.6, CPU: 0.3, QUEUED: 0.1})

@@ -1,0 +1,60 @@
+"""Adds measured requests to a `Scenario`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
+from typing import Any
+
+from kvtop.events import Activity, RequestTrace, RouteStats, ServedRequests, Step, TimedRequest
+from kvtop.workload.histogram import Histogram
+from tests.diagnosis.scenario import IN_EPOLL, PID, SERVER, Scenario
+
+SLOW_ROUTE = "GET /orders"
+
+
+def light_server(**fields: Any) -> Scenario:
+    return Scenario().process(IN_EPOLL, cpu=0.05, **{**SERVER, **fields})
+
+
+def part(activity: Activity, seconds: float, **fields: Any) -> Step:
+    """Return a step that starts at 0. `serve` moves it into place."""
+    return Step(activity.value, 0.0, seconds, PID, activity, **fields)
+
+
+def route(name: str, seconds: float, count: int, **fields: Any) -> RouteStats:
+    histogram = Histogram()
+    histogram.add(seconds, count)
+    return RouteStats(name, tuple(histogram.buckets.items()), seconds, **fields)
+
+
+def timed(name: str, parts: Sequence[Step], began: float, **fields: Any) -> TimedRequest:
+    steps, position = [], began
+    for step in parts:
+        steps.append(replace(step, began=position, ended=position + step.seconds))
+        position += step.seconds
+    return TimedRequest(name, began, position, tuple(steps), **fields)
+
+
+def serve(
+    scenario: Scenario,
+    *parts: Step,
+    fast: int = 0,
+    fast_seconds: float = 0.002,
+    slow_in: Iterable[int] | None = None,
+    slow_per_second: int = 1,
+) -> Scenario:
+    """Serve ``fast`` requests every second, and slow ones with these parts in some seconds.
+
+    A slow request starts at the beginning of its second.
+    """
+    seconds = range(1, scenario.seconds + 1)
+    slow_seconds = set(seconds if slow_in is None else slow_in) if parts else set()
+    for second in seconds:
+        routes = [route("GET /", fast_seconds, fast)] if fast else []
+        if second in slow_seconds:
+            request = timed(SLOW_ROUTE, parts, second - 1.0)
+            routes.append(route(SLOW_ROUTE, request.ended - request.began, slow_per_second))
+            scenario.event(RequestTrace(second, "shop", timed=(request,), is_measured=True))
+        scenario.event(ServedRequests(second, 1.0, 1.0, tuple(routes)))
+    return scenario
