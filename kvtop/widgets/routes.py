@@ -30,6 +30,8 @@ _CAPTION_WIDTH = 17
 _MIN_BAR_WIDTH = 6
 _MAX_NAME_SHARE = 0.35
 """Queries are long, but the bars need room too."""
+_RESERVED_WIDTH = 54
+"""Cells that a long name must leave for req/s, p50, p99 and the bar, with their gaps."""
 
 
 class RoutesPane(LiveTable[RouteRow]):
@@ -103,7 +105,8 @@ class RoutesPane(LiveTable[RouteRow]):
     @override
     def columns(self) -> Sequence[Column]:
         name, *others = self.COLUMNS
-        width = min(self._name_width, int(_MAX_NAME_SHARE * self.inner_width))
+        room = min(int(_MAX_NAME_SHARE * self.inner_width), self.inner_width - _RESERVED_WIDTH)
+        width = min(self._name_width, room)
         return [replace(name, width=max(name.width, width)), *others]
 
     @override
@@ -156,7 +159,8 @@ class RoutesPane(LiveTable[RouteRow]):
             labels.append(text_label(method_text(traffic.traced_share)))
         if self._viewer.label is not None:
             labels.append(text_label("all processes"))
-        return [*labels, key_label("P", "processes", "screen.toggle_processes")]
+        labels.append(key_label("P", "processes", "screen.toggle_processes"))
+        return [*labels, key_label("r", "slowest", "app.open('requests')")]
 
     @override
     def footer_labels(self) -> Sequence[Label]:

@@ -50,6 +50,12 @@ async def test_a_route_has_its_rate_latency_and_main_cost(
     assert re.search(r"━ postgres +━ CPU", text)
 
 
+async def test_a_long_name_leaves_room_for_the_bars(tmp_path: Path) -> None:
+    run = attached(tmp_path, server_state([ORDERS, route("SELECT " + "column, " * 20, 1, 0.01)]))
+    async with run.app.run_test(size=(80, 24)) as run.pilot:
+        assert "90% postgres" in await run.text()
+
+
 async def test_the_charts_show_requests_per_second_and_latency(tmp_path: Path) -> None:
     assert re.search(r"2 Throughput.* 400 req/s.*3 Latency", await screen(tmp_path, server_state()))
 
