@@ -25,8 +25,8 @@ from kvtop.util.formatting import plural
 from kvtop.util.sanitize import safe_text
 
 _DESCRIPTION = """\
-Check everything that kvtop needs: perf, permissions, limits, events, stack unwinding, symbols,
-Python and the terminal. For each problem, print its impact and the command that fixes it.
+Check everything that kvtop needs: perf, permissions, limits, events, BPF, stack unwinding,
+symbols, Python and the terminal. For each problem, print its impact and the command that fixes it.
 Nothing is changed. The exit code is 1 if kvtop cannot profile on this system.
 
   kvtop doctor

@@ -16,6 +16,7 @@ from pathlib import Path
 
 from kvtop.doctor.check import Area, Check, ok
 from kvtop.doctor.perf import adapt_fix, perf_checks
+from kvtop.doctor.requests import check_request_tracer
 from kvtop.linux.permissions import read_permissions
 from kvtop.linux.procfs import read_mappings
 from kvtop.linux.subprocesses import output_of
@@ -50,6 +51,7 @@ async def _environment_checks() -> list[Check]:
     size = shutil.get_terminal_size((0, 0)) if is_terminal else None
     return [
         check_python_frames(sys.version_info[:2], has_perf_jit()),
+        await asyncio.to_thread(check_request_tracer),
         await _check_libc_symbols(),
         *check_tools({name: shutil.which(name) is not None for name in _TOOLS}),
         check_temporary_files(),

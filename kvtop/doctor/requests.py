@@ -1,0 +1,28 @@
+"""The check of the BPF program that measures requests."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from kvtop.collectors.requests.tracer import Tracer, why_unavailable
+from kvtop.doctor.check import Area, Check, ok
+
+_NOT_MEASURED = "the rate and latency of a server's requests are not measured"
+_FIX_FOR_REFUSAL = "check that neither kernel lockdown, seccomp nor a security module blocks bpf(2)"
+
+
+def check_request_tracer(
+    find_obstacle: Callable[[], tuple[str, str] | None] = why_unavailable,
+    load: Callable[[], Tracer] = Tracer,
+) -> Check:
+    """Check that the kernel accepts the BPF program. It is unloaded again, and traces nothing."""
+    check = ok(Area.EVENTS, "requests", "measured in the kernel, with BPF")
+    if (obstacle := find_obstacle()) is not None:
+        reason, fix = obstacle
+        return check.degraded(reason, _NOT_MEASURED, fix)
+    try:
+        load().close()
+    except OSError as error:
+        fix = _FIX_FOR_REFUSAL if isinstance(error, PermissionError) else ""
+        return check.degraded(f"kvtop {error.strerror or error}", _NOT_MEASURED, fix)
+    return check
