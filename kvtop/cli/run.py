@@ -112,7 +112,8 @@ class _Progress:
         else:
             parts.append(plural(state.pipeline.samples, "sample"))
         if state.stress.last is not None:
-            parts.append(f"{state.stress.last.rate:,.0f} ops/s")
+            unit = "req/s" if state.serves_requests else "ops/s"
+            parts.append(f"{state.stress.last.rate:,.0f} {unit}")
         if self._session.recorder is not None and (recorded := self._session.recorder.current):
             parts.append(f"{recorded.size_text} recorded")
         text = f"kvtop: {'  '.join(parts)}"[: shutil.get_terminal_size().columns - 1]
@@ -174,7 +175,7 @@ def recording_fields(recorded: SavedRecording | None, problem: str) -> dict[str,
 def _load_summary(state: RunState) -> dict[str, Any] | None:
     """Return the stress clients' throughput and latency, or None if none ran."""
     clients, last = client_totals(state), state.stress.last
-    if clients is None or last is None:
+    if clients is None or last is None or state.serves_requests:
         return None
     latencies = {
         "p50": (clients.p50, state.stress.p50),

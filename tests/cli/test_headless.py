@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
+from typing import Any
 
 import pytest
 
 from kvtop.cli.headless.data import make_report
 from kvtop.cli.headless.loop import print_reports, sample_for
 from kvtop.cli.headless.text import format_report
+from kvtop.cli.run import summary
 from kvtop.cli.start import report_headless
 from kvtop.events import (
+    REQUEST_TRACER,
     CollectorStatus,
     Health,
     Marker,
@@ -33,6 +37,7 @@ from kvtop.state.run_state import RunState
 from kvtop.util.sanitize import safe_text
 from tests.diagnosis.scenario import blocked
 from tests.factories.run import filled, make_state
+from tests.factories.server import HTTP2_PORT, ITEMS, LONG_POLL, ORDERS, STUCK, server_state
 from tests.factories.session import FakeSession, config
 
 HOSTILE = "evil\x1b]0;owned\x07\x1b[2J\u202e\n\r\t[red]name"
@@ -232,3 +237,60 @@ async def test_a_failed_recording_is_reported_with_exit_code_1(
     running.recorder.problem = "The recording into x ended early: No space left on device."
     assert await report_headless(running, running.config) == 1
     assert capsys.readouterr().err == f"kvtop: {running.recorder.problem}\n"
+
+
+# The requests of a server
+
+
+def server_report(state: RunState) -> dict[str, Any]:
+    fake = session("--attach", "1", state=state)
+    report: dict[str, Any] = json.loads(json.dumps(make_report(fake, fake.config.window)))
+    return report
+
+
+def test_json_has_the_requests_of_a_server() -> None:
+    requests = server_report(server_state())["requests"]
+
+    slowest = requests["routes"][0]
+    assert requests["total"]["rate"] == ORDERS.count + ITEMS.count
+    assert (slowest["name"], slowest["max"]) == (ORDERS.name, ORDERS.max_seconds)
+    assert slowest["time_shares"] == pytest.approx({"postgres": 0.9, "CPU": 0.1})
+
+
+def test_a_server_has_no_stress_clients() -> None:
+    report = summary(session("--attach", "1", state=server_state()), 60.0, interrupted=False)
+
+    assert (report["stress"], report["load"]) == (None, None)
+
+
+def test_a_cluster_has_no_requests_object() -> None:
+    assert make_report(session(), 30.0)["requests"] is None
+
+
+def test_a_multiplexed_port_has_no_rate() -> None:
+    requests = server_report(server_state([], (HTTP2_PORT,)))["requests"]
+
+    assert (requests["total"]["rate"], requests["not_measurable"]) == (None, [HTTP2_PORT])
+
+
+def test_json_says_why_requests_are_not_measured() -> None:
+    state = filled(has_cluster=False)
+    state.apply(CollectorStatus(state.newest, REQUEST_TRACER, Health.UNAVAILABLE, "Needs root."))
+
+    assert server_report(state)["requests"]["not_measured"] == "Needs root."
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        r"requests: 400 req/s  p50 2 ms .*\(measured in the kernel\)",
+        r" +4( +\d+ ms){3}  GET /orders  \[90% postgres, 10% CPU\]",
+        r" +1( +–){3}  GET /events  \[long poll.*",
+        r" +0( +–){3}  POST /pay  \[2 unanswered for up to 11 s\]",
+        r"requests on port 8443 \(HTTP/2\) are not measurable.*",
+    ],
+)
+def test_text_lists_the_requests_of_a_server(line: str) -> None:
+    state = server_state([ORDERS, ITEMS, LONG_POLL, STUCK], (HTTP2_PORT,))
+
+    assert re.search(f"^{line}$", format_report(server_report(state)), re.MULTILINE)

@@ -5,14 +5,17 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, replace
+from math import inf
 from typing import Any, TypeVar
 
 from kvtop.analysis.app_frames import AppFunction
+from kvtop.analysis.requests.routes import measure_traffic
 from kvtop.analysis.wall_time.rows import BreakdownRow, breakdown_rows
 from kvtop.cli.headless.missing_samples import reason_for_no_samples
 from kvtop.diagnosis.explain import explain
 from kvtop.diagnosis.model import Diagnosis, Finding
-from kvtop.events import PipelineStats, pid_on_host
+from kvtop.events import REQUEST_TRACER, Health, PipelineStats, pid_on_host
+from kvtop.formats.routes import RouteRow, route_row, total_row
 from kvtop.profile.frames import Frame
 from kvtop.profile.hotspots import Hotspot, hotspots
 from kvtop.profile.ring import GroupKey, SampleFilter
@@ -47,7 +50,8 @@ def make_report(
             asdict(usage) | {"pid": pid_on_host(usage.pid)}
             for usage in state.cluster.usage.values()
         ],
-        "stress": asdict(state.stress.last) if state.stress.last else None,
+        "stress": _stress(state),
+        "requests": _requests(state, start=session.measured_until - window),
         "counters": [
             asdict(reading)
             for label in state.counters.labels
@@ -66,6 +70,39 @@ def make_report(
             for name, status in state.collectors.items()
         },
     }
+
+
+def _stress(state: RunState) -> dict[str, Any] | None:
+    if state.stress.last is None or state.serves_requests:
+        return None
+    return asdict(state.stress.last)
+
+
+def _requests(state: RunState, start: float) -> dict[str, Any] | None:
+    """Return a server's requests since a time, or why they are unknown; None without a server."""
+    traffic = measure_traffic(state, start, inf) if state.serves_requests else None
+    if traffic is not None:
+        return {
+            "total": _route(total_row(traffic)),
+            "routes": [_route(route_row(route)) for route in traffic.routes],
+            "not_measurable": list(traffic.multiplexed),
+            "traced_share": traffic.traced_share,
+            "not_measured": None,
+        }
+    status = state.health(REQUEST_TRACER)
+    if status.health is not Health.UNAVAILABLE:
+        return None
+    return {
+        "total": None,
+        "routes": [],
+        "not_measurable": [],
+        "traced_share": None,
+        "not_measured": status.reason,
+    }
+
+
+def _route(row: RouteRow) -> dict[str, Any]:
+    return asdict(row) | {"time_shares": dict(row.time_shares)}
 
 
 def _profile(session: Session, window: float) -> dict[str, Any]:

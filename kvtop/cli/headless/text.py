@@ -11,13 +11,25 @@ from kvtop.analysis.wall_time.thread_state import ThreadState
 from kvtop.diagnosis.model import MAX_FINDINGS_SHOWN
 from kvtop.diagnosis.snapshot import MIN_RELEVANT_SHARE
 from kvtop.events import Health
+from kvtop.formats.routes import NOT_MEASURABLE, method_text, shares_text
 from kvtop.profile.labels import shorten
-from kvtop.util.formatting import MISSING, clock, duration_text, integer_text, plural
+from kvtop.util.formatting import (
+    MISSING,
+    clock,
+    duration_text,
+    integer_text,
+    plural,
+    rounded_number,
+)
 from kvtop.util.sanitize import safe_text
 
 _COLUMNS = 100
 _MAX_FUNCTION_ROWS = 20
 _MAX_SYMBOL_ROWS = 8
+_MAX_ROUTE_ROWS = 10
+_MAX_ROUTE_LENGTH = 64
+_MAX_SHARES_PER_ROUTE = 2
+_ROUTE_ROW = "{:>7}{:>8}{:>8}{:>8}  {}"
 _MIN_ROW_SHARE = 0.005
 """Smaller rows of the wall-time table would be printed as 0%."""
 _MAX_HIDDEN_WAIT_SHARE = 0.2
@@ -35,6 +47,7 @@ def format_report(report: _Json) -> str:
         *map(_host_line, report["hosts"]),
         *_node_table(report["nodes"]),
         *_stress_lines(report["stress"]),
+        *_request_lines(report["requests"]),
         *_profile_lines(report),
         *_collector_problems(report),
     ]
@@ -93,6 +106,37 @@ def _stress_lines(stress: _Json | None) -> Iterator[str]:
     p50, p99, p999 = (duration_text(stress[key]) for key in ("p50", "p99", "p999"))
     errors = stress["total_errors"]
     yield f"stress: {rate:,.0f} ops/s  p50 {p50}  p99 {p99}  p99.9 {p999}  errors {errors:,}"
+
+
+def _request_lines(requests: _Json | None) -> Iterator[str]:
+    """Yield a server's totals and routes. `_collector_problems` says why there are none."""
+    if requests is None or requests["total"] is None:
+        return
+    total, routes = requests["total"], requests["routes"]
+    if total["rate"] is not None:
+        latencies = (f"{key} {duration_text(total[key])}" for key in ("p50", "p99", "max"))
+        parts = f"{rounded_number(total['rate'])} req/s", *latencies, total["remark"]
+        method = method_text(requests["traced_share"])
+        yield f"requests: {'  '.join(filter(None, parts))}  ({method})"
+    for port in requests["not_measurable"]:
+        yield f"requests on {port} are {NOT_MEASURABLE}"
+    if routes:
+        yield _ROUTE_ROW.format(
+            "REQ/S", "P50", "P99", "MAX", "ENDPOINT [where slow requests spend time]"
+        )
+    yield from map(_route_line, routes[:_MAX_ROUTE_ROWS])
+    if omitted := routes[_MAX_ROUTE_ROWS:]:
+        yield _ROUTE_ROW.format("", "", "", "", f"and {len(omitted):,} more")
+
+
+def _route_line(route: _Json) -> str:
+    latencies = (duration_text(route[key]) for key in ("p50", "p99", "max"))
+    text = safe_text(route["name"], _MAX_ROUTE_LENGTH)
+    largest_shares = list(route["time_shares"].items())[:_MAX_SHARES_PER_ROUTE]
+    notes = route["remark"], shares_text(largest_shares)
+    if any(notes):
+        text += f"  [{'; '.join(filter(None, notes))}]"
+    return _ROUTE_ROW.format(rounded_number(route["rate"]), *latencies, text)
 
 
 def _profile_lines(report: _Json) -> Iterator[str]:
