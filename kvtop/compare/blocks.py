@@ -9,6 +9,7 @@ from itertools import pairwise
 from math import inf, nextafter
 
 from kvtop.analysis.merge_stacks import MergedStacks, merged_stacks, runtime_threads
+from kvtop.analysis.requests.routes import measure_traffic
 from kvtop.analysis.run_metrics import (
     client_totals,
     combined_rate,
@@ -31,7 +32,7 @@ from kvtop.compare.model import (
     Block,
     Selection,
 )
-from kvtop.events import ON_CPU
+from kvtop.events import ON_CPU, StressStats
 from kvtop.profile.code_origin import MAX_NAME_LENGTH
 from kvtop.profile.ring import SampleFilter
 from kvtop.profile.scope import is_clock_event
@@ -45,6 +46,27 @@ _MAX_BLOCKS = 20
 """More blocks would only be more correlated; 10 to 30 are enough (Schmeiser, 1982)."""
 _MIN_PROCESS_COVERAGE = 0.8
 """The share of processes that must have runtime stack samples in each block of stacks."""
+_MIN_SHARE_WITH_RESPONSES = 0.5
+"""Requests in fewer intervals, such as health checks, are not what the program spends time on."""
+_QUANTILES = 0.5, 0.99, 0.999
+"""Those of `LATENCIES`."""
+
+
+def why_requests_are_ignored(state: RunState) -> str:
+    """Return why a server's requests are no measure of its work; '' if they are, or it has none."""
+    if not state.serves_requests:
+        return ""
+    if any(served.multiplexed for served in state.served.items):
+        return "some are multiplexed and cannot be counted"
+    with_responses = sum(interval.operations > 0 for interval in state.stress.intervals)
+    if with_responses < _MIN_SHARE_WITH_RESPONSES * len(state.served.items):
+        return "most seconds have no response"
+    return ""
+
+
+def _load_intervals(state: RunState) -> Sequence[StressStats]:
+    """Return the intervals of the stress clients, or of a server under steady load."""
+    return () if why_requests_are_ignored(state) else state.stress.intervals
 
 
 def block_boundaries(start: float, end: float) -> list[float]:
@@ -57,7 +79,7 @@ def block_boundaries(start: float, end: float) -> list[float]:
 def measured_span(state: RunState) -> tuple[float, float]:
     """Return the time range covered by all that were measured of clients, samples and CPU time."""
     spans = []
-    intervals = state.stress.intervals
+    intervals = _load_intervals(state)
     if first_busy := next((interval for interval in intervals if interval.operations), None):
         spans.append((first_busy.time - first_busy.interval, intervals[-1].time))
     first_sample, last_sample = state.ring.first_time, state.ring.last_time
@@ -83,6 +105,8 @@ class BlockReader:
     def __init__(self, state: RunState, selection: Selection, event: str) -> None:
         self._state = state
         self._globs = selection.targets
+        self._load_intervals = _load_intervals(state)
+        self.counts_requests = state.serves_requests and bool(self._load_intervals)
         self._breakdown_builder = BreakdownBuilder(state)
         self._wait_seconds: defaultdict[tuple[str, str], float] = defaultdict(float)
         """By thread state and function name."""
@@ -102,7 +126,10 @@ class BlockReader:
             name: combined_rate(counters, start, end) for name, counters in self._counters.items()
         }
         rates[CPU] = cpu_cores(self._state, self._counter_labels, start, end)
-        if (clients := client_totals(self._state, start, end)) is not None:
+        if self.counts_requests:
+            rates |= self._request_rates(start, end)
+            self._add_latencies(block, start, end)
+        elif self._load_intervals and (clients := client_totals(self._state, start, end)):
             rates |= {OPS: clients.rate, ERRORS: clients.errors / clients.seconds}
             latencies = zip(LATENCIES, (clients.p50, clients.p99, clients.p999), strict=True)
             block.gauges = {name: (value, 1.0) for name, value in latencies if value is not None}
@@ -158,9 +185,9 @@ class BlockReader:
             counters[event] = [counter for counter in per_target if counter]
         if nodes := self._selected(state.cluster.fdatasyncs):
             counters[FDATASYNC] = [state.cluster.fdatasyncs[node] for node in nodes]
-        if state.stress.intervals:
-            errors = Cumulative(len(state.stress.intervals) + 1)
-            for interval in state.stress.intervals:
+        if self._load_intervals:
+            errors = Cumulative(len(self._load_intervals) + 1)
+            for interval in self._load_intervals:
                 errors.add(interval.time - interval.interval, interval.time, interval.errors)
             counters |= {OPS: [state.stress.operations], ERRORS: [errors]}
         return counters
@@ -178,9 +205,32 @@ class BlockReader:
         samples = SampleFilter(start, end, self._label_filter)
         return {pid for pid, _ in runtime_threads(self._state.runtime_samples, samples, ON_CPU)}
 
+    def _request_rates(self, start: float, end: float) -> dict[str, float]:
+        traffic = measure_traffic(self._state, start, end)
+        if traffic is None or not traffic.total.count:
+            return {}
+        total = traffic.total
+        return {OPS: total.rate, ERRORS: total.rate * total.abandoned / total.count}
+
     def _add_latencies(self, block: Block, start: float, end: float) -> None:
+        if self.counts_requests:
+            self._add_server_latencies(block, start, end)
+        else:
+            self._add_client_latencies(block, start, end)
+
+    def _add_server_latencies(self, block: Block, start: float, end: float) -> None:
+        """Add the percentiles of all requests. Unlike the clients, the kernel gives histograms."""
+        traffic = measure_traffic(self._state, start, end)
+        if traffic is None:
+            return
+        histogram = traffic.total.histogram
+        for name, share in zip(LATENCIES, _QUANTILES, strict=True):
+            if latency := histogram.quantile(share):
+                block.gauges[name] = latency * histogram.count, histogram.count
+
+    def _add_client_latencies(self, block: Block, start: float, end: float) -> None:
         """Add the mean of each percentile over the clients' intervals, weighted by operations."""
-        for interval in self._state.stress.intervals:
+        for interval in self._load_intervals:
             midpoint = interval.time - interval.interval / 2
             if not (start <= midpoint < end and interval.operations):
                 continue

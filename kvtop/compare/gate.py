@@ -80,7 +80,7 @@ class Gate:
     def _evaluate(self, condition: Condition, alpha: float) -> Verdict:
         if condition.pattern is None:
             suspects = self.functions
-            change, p = self._metric_change(condition.subject)
+            change, p = self._metric_change(self.pair.term_for(condition.subject))
         else:
             suspects = self._matching_functions(condition.pattern)
             change, p = self._function_change(condition, suspects, alpha)

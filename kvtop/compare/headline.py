@@ -116,8 +116,9 @@ def _profiled_quantity(run: Run) -> str:
 
 def _describe_speed(comparison: Comparison) -> str:
     alpha = comparison.alpha / len(_SPEED_METRICS)  # Bonferroni correction
+    names = [comparison.pair.term_for(name) for name in _SPEED_METRICS]
     for row in comparison.metrics:
-        if row.metric.name in _SPEED_METRICS and row.significant(alpha):
+        if row.metric.name in names and row.significant(alpha):
             verb = "rose" if row.change.delta > 0 else "fell"
             size = abs(row.change.relative or 0.0)
             return f"{row.metric.name} {verb} by {size:.0%}; no function changed significantly"

@@ -14,7 +14,12 @@ from pathlib import Path
 
 from kvtop.analysis.app_frames import AppStacks
 from kvtop.analysis.requests.blocking_thread import explain_slow_requests
-from kvtop.compare.blocks import BlockReader, block_boundaries, measured_span
+from kvtop.compare.blocks import (
+    BlockReader,
+    block_boundaries,
+    measured_span,
+    why_requests_are_ignored,
+)
 from kvtop.compare.model import Block, Pair, Run, Selection, total_counts
 from kvtop.config.settings import UsageError
 from kvtop.diagnosis.messages import requests as request_messages
@@ -183,6 +188,8 @@ def _run_with_blocks(path: str, profile: Profile, state: RunState, selection: Se
     notes = list(profile.notes if recording is None else recording.notes)
     if evidence := explain_slow_requests(state, start, end).evidence:
         notes.append(request_messages.describe(evidence).headline)
+    if reason := why_requests_are_ignored(state):
+        notes.append(f"requests are not compared, because {reason}")
     if dropped := len(ranges) - len(blocks):
         notes.append(f"{dropped} of {len(ranges)} blocks have gaps in their samples")
     whole = reader.whole(run_start, run_end)
@@ -195,6 +202,7 @@ def _run_with_blocks(path: str, profile: Profile, state: RunState, selection: Se
         top_waiters=reader.top_waiters(),
         locations=state.locations,
         sources=state.sources,
+        counts_requests=reader.counts_requests,
     )
 
 

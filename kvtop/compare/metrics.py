@@ -76,8 +76,15 @@ def metric_changes(pair: Pair, confidence: float) -> list[MetricChange]:
             continue
         if before.value or after.value or metric.show_if_zero:
             change = difference(before, after, confidence, pair.independent)
-            changes.append(MetricChange(metric, change))
+            changes.append(MetricChange(_adapted(metric, pair), change))
     return changes
+
+
+def _adapted(metric: Metric, pair: Pair) -> Metric:
+    """Name a metric for the kind of run. A server's clients set its rate, so none is better."""
+    if pair.counts_requests and metric is _THROUGHPUT:
+        metric = replace(metric, better=None)
+    return replace(metric, name=pair.term_for(metric.name))
 
 
 def _estimate(metric: Metric, side: Sequence[Run], independent: bool) -> Estimate | None:
@@ -118,8 +125,9 @@ def _wait_share(state: str) -> Observer:
     return lambda block: None if block.waits is None else Observation(block.waits.get(state, 0), 1)
 
 
+_THROUGHPUT = Metric("ops/s", _per_second(OPS), better="higher")
 _STANDARD_METRICS = (
-    Metric("ops/s", _per_second(OPS), better="higher"),
+    _THROUGHPUT,
     *(Metric(name, _gauge(name), format=duration_text) for name in LATENCIES),
     Metric("errors/op", _ratio(ERRORS, OPS), show_if_zero=True),
     Metric("cpu/op", _ratio(CPU, OPS), format=duration_text),

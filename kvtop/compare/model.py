@@ -31,6 +31,8 @@ FDATASYNC_P99 = "fdatasync p99"
 RUN_TIME = "run time"
 """Only a program that exited during the recording has a run time."""
 
+_SERVER_TERMS = {"ops/s": "req/s", "errors/op": "abandoned/req"}
+
 _MAX_UNSYMBOLIZED_GAP = 0.25
 """If one side has this much more unsymbolized code, missing symbols would look like a change."""
 _REFERENCE_SHARE = 0.25
@@ -102,6 +104,8 @@ class Run:
     sources: SourceIndex = field(default_factory=SourceIndex)
     hidden_managed: set[str] = field(default_factory=set)
     """The Python functions that ``--everything`` replaces with the interpreter's."""
+    counts_requests: bool = False
+    """Whether its operations are the requests that a server answered."""
 
     @property
     def seconds(self) -> float:
@@ -166,6 +170,19 @@ class Pair:
     def independent(self) -> bool:
         """Whether a side has several runs. Runs, and not blocks, are then the observations."""
         return max(len(self.before), len(self.after)) > 1
+
+    @property
+    def counts_requests(self) -> bool:
+        """Whether all runs are of a server, so that operations are called requests."""
+        return all(run.counts_requests for run in self.runs)
+
+    def term_for(self, name: str) -> str:
+        """Return what a metric or unit is called here: for servers, ``cpu/op`` is ``cpu/req``."""
+        if not self.counts_requests:
+            return name
+        if name in _SERVER_TERMS:
+            return _SERVER_TERMS[name]
+        return f"{name.removesuffix('/op')}/req" if name.endswith("/op") else name
 
     def stack_observations(self, side: Sequence[Run]) -> list[Block]:
         """Return the repeated observations of one side's functions."""

@@ -206,7 +206,8 @@ def _function_name(function: FunctionChange, max_length: int = 120) -> str:
 
 def _rate_unit(comparison: Comparison) -> _RateUnit:
     units = _CPU_UNITS if comparison.in_cpu_seconds else _SAMPLE_UNITS
-    return units.get(comparison.basis, _SHARE_UNIT)
+    unit, pair = units.get(comparison.basis, _SHARE_UNIT), comparison.pair
+    return _RateUnit(pair.term_for(unit.heading), pair.term_for(unit.suffix), unit.scale)
 
 
 def _relative_text(change: float | None) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 import xml.etree.ElementTree as ET
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -332,3 +333,53 @@ def test_python_and_the_interpreter_are_not_mixed_up(capsys: pytest.CaptureFixtu
     capsys.readouterr()
     assert main([*everything, "self:build>2pp"]) == 2
     assert "build is a Python function" in capsys.readouterr().err
+
+
+# Servers
+
+
+@pytest.fixture(scope="module")
+def servers(tmp_path_factory: pytest.TempPathFactory) -> list[str]:
+    """Record a server, and then the same with twice the latency and CPU time per request."""
+    directory = tmp_path_factory.mktemp("servers")
+    before = SyntheticRun(1, seconds=20, seconds_between_requests=1)
+    costs = {stack: 2 * cost for stack, cost in before.costs.items()}
+    after = replace(before, seed=2, p99=2 * before.p99, costs=costs)
+    return [str(run.write(directory / f"{run.seed}.kvtop")) for run in (before, after)]
+
+
+def test_servers_are_compared_per_request(
+    servers: list[str], capsys: pytest.CaptureFixture[str]
+) -> None:
+    _, result = diff_as_json(capsys, *servers)
+
+    changes = {metric["name"]: metric["relative"] for metric in result["metrics"]}
+    assert changes["req/s"] == pytest.approx(0, abs=0.05)
+    assert changes["p99"] == pytest.approx(1, abs=0.2)
+    assert changes["cpu/req"] == pytest.approx(1, abs=0.1)
+
+
+def test_the_text_for_servers_does_not_mention_operations(
+    servers: list[str], capsys: pytest.CaptureFixture[str]
+) -> None:
+    main(["diff", *servers])
+
+    text = capsys.readouterr().out
+    assert "CPU µs/req" in text and not re.search(r"\bops?\b", text)
+
+
+@pytest.mark.parametrize("condition", ["cpu/req>5%", "cpu/op>5%", "p99>10%"])
+def test_a_slower_server_fails_the_gate(servers: list[str], condition: str) -> None:
+    assert main(["diff", *servers, "--fail-on", condition]) == 1
+
+
+def test_occasional_requests_are_not_the_unit_of_work(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    run = SyntheticRun(1, seconds=20, seconds_between_requests=5)
+    path = str(run.write(tmp_path / "job.kvtop"))
+
+    _, result = diff_as_json(capsys, path, path)
+
+    assert result["function_basis"] == "share"
+    assert any("requests are not compared" in note for note in result["notes"])

@@ -13,13 +13,15 @@ from kvtop.events import (
     PipelineStats,
     Role,
     SampleBatch,
+    ServedRequests,
     StackSample,
     StressStats,
     Target,
     TargetsChanged,
 )
 from kvtop.profile.stacks import StackTable
-from tests.factories.recordings import STARTED, write
+from tests.factories.recordings import META, STARTED, write
+from tests.factories.server import META_OF_SERVER, route
 
 HERTZ = 500
 
@@ -46,10 +48,25 @@ class SyntheticRun:
     )
     noise: float = 0.03
     labels: tuple[str, ...] = ("node0", "client0")
+    seconds_between_requests: int | None = None
+    """If set, the run is of a server, and only every Nth second has measured requests."""
 
     def write(self, path: Path) -> Path:
         table = StackTable()
-        return write(path, list(self._events(table)), table)
+        meta = META if self.seconds_between_requests is None else META_OF_SERVER
+        return write(path, list(self._events(table)), table, meta)
+
+    def _load(self, second: int, operations: int, p99: float) -> Event:
+        end = STARTED + second + 1.0
+        if self.seconds_between_requests is None:
+            return StressStats(
+                end, 1.0, operations, 0, operations, 0, p99 / 4, p99, p99 * 2, 4, 0, 0
+            )
+        if second % self.seconds_between_requests:
+            return ServedRequests(end, 1.0, 1.0)
+        slow = operations // 10
+        routes = route("GET /slow", slow, p99), route("GET /", operations - slow, p99 / 4)
+        return ServedRequests(end, 1.0, 1.0, routes)
 
     def _events(self, table: StackTable) -> list[Event]:
         rng = random.Random(self.seed)
@@ -93,9 +110,7 @@ class SyntheticRun:
                     CounterReading(end, 1.0, target.label, "context-switches", 2.0 * operations, "")
                 )
             p99 = self.p99 * (1 + rng.gauss(0, self.noise))
-            events.append(
-                StressStats(end, 1.0, operations, 0, operations, 0, p99 / 4, p99, p99 * 2, 4, 0, 0)
-            )
+            events.append(self._load(second, operations, p99))
             events.append(PipelineStats(end, total, 0, 0, 0, 0.1, "cpu-clock", HERTZ, "fp"))
         return events
 
