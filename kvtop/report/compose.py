@@ -49,6 +49,8 @@ def compose(
 
 def _sections(source: ReportInput, with_flamegraphs: bool) -> Iterator[Section]:
     recorded = source.recorded
+    if recorded is not None:
+        yield Section("endpoints", "Endpoints", requests.endpoints(recorded), collapsed=False)
     if with_flamegraphs:
         yield Section("flamegraph", "Flamegraph", flamegraphs.application(source), collapsed=False)
     if recorded is not None:

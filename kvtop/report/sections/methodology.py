@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+from kvtop.analysis.requests.routes import Traffic
 from kvtop.analysis.run_metrics import median_of_known
 from kvtop.events import CollectorStatus, Health, PipelineStats, StackIssueKind
 from kvtop.report.blocks import Block, Table, Text, code_columns, number_columns, text_columns
+from kvtop.report.sections.requests import served_traffic
 from kvtop.report.source import RecordedRun, ReportInput
 from kvtop.state.run_state import RunState
 from kvtop.util.formatting import (
@@ -36,6 +38,8 @@ def methodology_blocks(source: ReportInput) -> list[Block]:
         return [Text(sentence) for sentence in _describe_profile(source)]
     state = recorded.state
     blocks: list[Block] = [Text(sentence) for sentence in _describe_sampling(source, state)]
+    if (traffic := served_traffic(state)) is not None:
+        blocks.append(Text(_describe_request_tracing(traffic)))
     if state.pipeline is not None and state.pipeline.stack_issues:
         blocks.append(_stack_issue_table(state.pipeline))
     if state.overhead_history:
@@ -74,7 +78,8 @@ def _describe_sampling(source: ReportInput, state: RunState) -> Iterator[str]:
     yield from _describe_stack_quality(source)
     if throttled := sum(stream.throttled for stream in state.streams):
         yield f"The kernel throttled sampling {plural(throttled, 'time')}."
-    if intervals := state.stress.intervals:
+    intervals = state.stress.intervals
+    if intervals and not state.serves_requests:
         clients = max(interval.clients for interval in intervals)
         length = median_of_known(interval.interval for interval in intervals)
         yield (
@@ -82,6 +87,14 @@ def _describe_sampling(source: ReportInput, state: RunState) -> Iterator[str]:
             f"{number(length)} s. Percentiles cannot be merged, so the p99 of the run is the "
             "median of the intervals' p99."
         )
+
+
+def _describe_request_tracing(traffic: Traffic) -> str:
+    return (
+        f"Requests were traced in the kernel for {percent_text(traffic.traced_share, 0)} of the "
+        "time. Latency runs from a request's arrival at the socket to the first byte of the "
+        "response. An unanswered request counts with its age, and long polls are left out."
+    )
 
 
 def _describe_stack_quality(source: ReportInput) -> Iterator[str]:
@@ -138,7 +151,9 @@ def _missing_data(recorded: RecordedRun) -> Iterator[tuple[str, str]]:
         yield listing(state.counters.unsupported), "not supported by this machine"
     yield from collector_problems(state, recorded.start, recorded.end)
     if not state.stress.intervals:
-        yield "throughput and latency", "kvtop's stress clients did not run"
+        has_cluster = state.info.has_cluster
+        reason = "kvtop's stress clients did not run" if has_cluster else "no request was measured"
+        yield "throughput and latency", reason
     if not len(state.waits.ring):
         yield "off-CPU time", "it was not recorded"
 

@@ -14,6 +14,7 @@ from kvtop.analysis.run_metrics import (
     median_of_known,
 )
 from kvtop.events import Role
+from kvtop.formats.routes import total_row
 from kvtop.formats.units import SAMPLES_UNIT
 from kvtop.report.blocks import (
     Block,
@@ -26,6 +27,7 @@ from kvtop.report.blocks import (
     number_columns,
     text_columns,
 )
+from kvtop.report.sections.requests import served_traffic
 from kvtop.report.sections.target import chart_marks
 from kvtop.report.source import RecordedRun, ReportInput
 from kvtop.state.run_state import RunState
@@ -37,6 +39,8 @@ from kvtop.util.formatting import (
     moment,
     number,
     percent_text,
+    plural,
+    rounded_number,
     size_text,
     span_text,
 )
@@ -51,7 +55,7 @@ _MIN_CHART_SECONDS = 1e-3
 
 def metric_blocks(recorded: RecordedRun) -> list[Block]:
     """Return the tables and charts of everything that the recording measured."""
-    return [*_clients(recorded), *_cpu_and_memory(recorded), *_disk(recorded), *_counters(recorded)]
+    return [*_load(recorded), *_cpu_and_memory(recorded), *_disk(recorded), *_counters(recorded)]
 
 
 def tiles(source: ReportInput) -> list[Tile]:
@@ -59,8 +63,8 @@ def tiles(source: ReportInput) -> list[Tile]:
     if source.recorded is None:
         return [_samples_tile(source)]
     state = source.recorded.state
-    load_tiles = _client_tiles(state) or _cpu_tiles(state)
-    return [*load_tiles, *_fdatasync_tiles(state), _samples_tile(source)]
+    load_tiles = _request_tiles(state) if state.serves_requests else _client_tiles(state)
+    return [*(load_tiles or _cpu_tiles(state)), *_fdatasync_tiles(state), _samples_tile(source)]
 
 
 def _server_labels(state: RunState) -> list[str]:
@@ -86,6 +90,26 @@ def _client_tiles(state: RunState) -> list[Tile]:
         result.append(Tile("p99", duration_text(clients.p99), worst))
     if (cost := _cpu_seconds_per_operation(state, clients)) is not None:
         result.append(Tile("CPU per operation", duration_text(cost), "all nodes together"))
+    return result
+
+
+def _request_tiles(state: RunState) -> list[Tile]:
+    traffic = served_traffic(state)
+    if traffic is None:
+        return []
+    total = total_row(traffic)
+    if not total.count or not total.rate:
+        return []
+    measured = f"{plural(total.count, 'request')} measured"
+    latencies = f"p50 {duration_text(total.p50)}, max {duration_text(total.max)}"
+    result = [
+        Tile("Throughput", f"{rounded_number(total.rate)} req/s", measured),
+        Tile("p99", duration_text(total.p99), latencies),
+    ]
+    cores = cpu_cores(state, _server_labels(state))
+    if cores is not None and not traffic.multiplexed:  # Uncounted requests use CPU time too.
+        cost = duration_text(cores / total.rate)
+        result.append(Tile("CPU per request", cost, f"{number(cores)} cores on average"))
     return result
 
 
@@ -146,7 +170,7 @@ def _chart(
     return [chart]
 
 
-def _clients(recorded: RecordedRun) -> list[Block]:
+def _load(recorded: RecordedRun) -> list[Block]:
     intervals = recorded.state.stress.intervals
     times = [interval.time for interval in intervals]
 
@@ -162,6 +186,11 @@ def _clients(recorded: RecordedRun) -> list[Block]:
     latencies = [value for percentile in percentiles for value in percentile.values if value]
     log_scale = bool(latencies) and max(latencies) > _MAX_LINEAR_LATENCY_RANGE * min(latencies)
     axis_label = "latency, log scale" if log_scale else "latency"
+    if recorded.state.serves_requests:
+        return [
+            *_chart(recorded, "Throughput", "requests/s", number, [throughput]),
+            *_chart(recorded, "Latency", axis_label, duration_text, percentiles, log_scale),
+        ]
     clients = client_totals(recorded.state)
     return [
         *([_client_table(recorded, clients)] if clients is not None else []),
@@ -274,14 +303,16 @@ def _counter_table(state: RunState, events: Sequence[str], labels: Sequence[str]
     note = "Mean rates per second while each process ran. Clocks are in CPU seconds per second."
 
     clients = client_totals(state)
-    if clients is not None and clients.rate:
-        columns += number_columns("per operation")
+    has_uncounted_requests = any(served.multiplexed for served in state.served.items)
+    if clients is not None and clients.rate and not has_uncounted_requests:
+        unit = "request" if state.serves_requests else "operation"
+        columns += number_columns(f"per {unit}")
         costs = {
             event: _per_operation_text(state, labels, event, clients.operations) for event in events
         }
         for row in rows:
             row.append(costs.get(row[0], MISSING))
-        note += " The values per operation include all servers, even those not shown."
+        note += f" The values per {unit} include all servers, even those not shown."
     return [Table(columns, rows, "Counters"), Text(note, muted=True)]
 
 

@@ -1,0 +1,73 @@
+"""The report of a server whose requests were measured in the kernel."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+
+from kvtop.cli.main import main
+from kvtop.config.layer_rules import load_rules
+from kvtop.profile.stacks import StackTable
+from kvtop.report.blocks import Report, Table
+from kvtop.report.compose import compose
+from kvtop.report.source import open_input
+from kvtop.util.formatting import MISSING, duration_text
+from tests.factories.compared import SyntheticRun
+from tests.factories.recordings import STARTED, write
+from tests.factories.server import HTTP2_PORT, ITEMS, LONG_POLL, META_OF_SERVER, ORDERS, served
+
+RUN = SyntheticRun(1, seconds=10, noise=0.0, labels=("shop",), seconds_between_requests=1)
+
+
+def report_of(path: Path) -> Report:
+    return compose(open_input(str(path), load_rules(None, {})), with_flamegraphs=False)
+
+
+@pytest.fixture(scope="module")
+def recording(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return RUN.write(tmp_path_factory.mktemp("server") / "run.kvtop")
+
+
+@pytest.fixture(scope="module")
+def endpoints(tmp_path_factory: pytest.TempPathFactory) -> dict[str, list[str]]:
+    events = list(served([ORDERS, ITEMS, LONG_POLL], (HTTP2_PORT,), start=STARTED))
+    path = tmp_path_factory.mktemp("routes") / "run.kvtop"
+    (table,) = report_of(write(path, events, StackTable(), META_OF_SERVER)).sections[0].blocks
+    assert isinstance(table, Table)
+    return {name: cells for name, *cells in table.rows}
+
+
+def test_an_endpoint_has_its_rate_latency_and_breakdown(endpoints: dict[str, list[str]]) -> None:
+    rate, _, _, longest, breakdown = endpoints[ORDERS.name]
+
+    assert (rate, longest) == (str(ORDERS.count), duration_text(ORDERS.max_seconds))
+    assert breakdown == "90% postgres, 10% CPU"
+
+
+@pytest.mark.parametrize("name", [LONG_POLL.name, HTTP2_PORT])
+def test_no_latency_is_given_where_it_would_mislead(
+    endpoints: dict[str, list[str]], name: str
+) -> None:
+    assert endpoints[name][1:4] == [MISSING] * 3
+
+
+def test_the_tiles_give_the_cost_of_a_request(recording: Path) -> None:
+    tiles = {tile.name: tile.value for tile in report_of(recording).tiles}
+
+    assert tiles["Throughput"] == f"{RUN.ops:,.0f} req/s"
+    assert tiles["CPU per request"] == duration_text(sum(RUN.costs.values()) / 1e6)
+
+
+@pytest.mark.parametrize("suffix", [".md", ".html"])
+def test_the_report_has_no_words_of_the_stress_clients(
+    recording: Path, tmp_path: Path, suffix: str
+) -> None:
+    path = tmp_path / f"report{suffix}"
+
+    assert main(["report", str(recording), "-o", str(path)]) == 0
+
+    text = path.read_text()
+    assert "GET /slow" in text
+    assert not re.findall(r"stress|\b[Cc]lients?\b|\d (?:reads|writes)|[Oo]perations?\b", text)
