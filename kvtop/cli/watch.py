@@ -24,6 +24,7 @@ from kvtop.cli.global_options import apply_global_options
 from kvtop.cli.streams import OutputError
 from kvtop.collectors.base import ALL_EXITED
 from kvtop.collectors.perf.record import PerfRecord
+from kvtop.collectors.requests.tracer import why_unavailable
 from kvtop.collectors.targets.attach import AttachError
 from kvtop.collectors.targets.rules import Selection, find
 from kvtop.config.layer_rules import load_rules
@@ -38,7 +39,7 @@ from kvtop.config.settings import (
 )
 from kvtop.config.values import duration, storage_size
 from kvtop.diagnosis.model import Diagnosis, Finding
-from kvtop.events import Health
+from kvtop.events import REQUEST_TRACER, Health
 from kvtop.linux.output_files import ROOT_STATE_DIRECTORY, open_own_file, write_file, write_new_file
 from kvtop.profile.scope import Scope, TimeRange
 from kvtop.recording.files import RecordingFiles
@@ -48,7 +49,7 @@ from kvtop.session.flight_recorder import FlightRecorder
 from kvtop.session.incidents import (
     EVENTS,
     METRICS,
-    STRESS_CLIENT_METRICS,
+    TRAFFIC_METRICS,
     Condition,
     Incident,
     IncidentTracker,
@@ -68,12 +69,14 @@ Record a service continuously, without the UI. The oldest recordings make room f
 condition is met, save the minute around it with a report, and print its cause on one line.
 
   kvtop watch --attach-name redis --on 'cpu-wait>30%' --on 'memory>2GB'
+  kvtop watch --attach-name nginx --on 'p99>200ms'
   kvtop watch --list                             list the incidents so far
   kvtop replay DIR --at 03:12                    replay any time in the UI
 
 Metrics: {", ".join(METRICS)}. Events: {", ".join(EVENTS)}.
 A service that is selected by name, cgroup, container or unit is watched again after it restarts.
 """
+_USE_SPANS = "use --otlp with --on 'request>50ms'"
 INDEX = "incidents.txt"
 _MAX_INCIDENTS_IN_INDEX = 1000
 _SECONDS_SAVED_BEFORE, _SECONDS_DIAGNOSED_BEFORE = 30.0, 10.0
@@ -149,15 +152,28 @@ def run(arguments: argparse.Namespace) -> int:
 
 def _reject_unmeasurable(conditions: Iterable[Condition], config: Config) -> None:
     """Raise UsageError for conditions that could never be met."""
-    has_stress_clients = not (config.attaches or config.endpoints or config.no_stress)
     for condition in conditions:
-        if condition.name in STRESS_CLIENT_METRICS and not has_stress_clients:
-            raise UsageError(
-                f"--on {condition.text!r}: kvtop measures this only for its own stress clients; "
-                "for your program's requests, use --otlp with --on 'request>50ms'."
-            )
+        if condition.name in TRAFFIC_METRICS and (reason := _why_traffic_is_unknown(config)):
+            raise UsageError(f"--on {condition.text!r}: {reason}.")
         if condition.text == "election" and config.attaches:
             raise UsageError("--on 'election' needs --endpoints or --cluster.")
+
+
+def _why_traffic_is_unknown(config: Config) -> str:
+    """Return why neither stress clients nor the kernel would measure requests, and the fix."""
+    if not config.attaches:
+        if config.endpoints or config.no_stress:
+            return "for a cluster, this needs kvtop's stress clients; use --on 'request>50ms'"
+        return ""
+    if config.all:
+        return "requests are not measured with --all; choose a server, as with --attach PID"
+    if config.no_requests:
+        return "requests are not measured with --no-requests; remove that option"
+    obstacle = None if config.ssh else why_unavailable()
+    if obstacle is None:
+        return ""
+    reason, fix = obstacle
+    return f"{reason}; {fix or _USE_SPANS}"
 
 
 def _default_directory() -> Path:
@@ -277,7 +293,7 @@ class Watch:
         incidents = IncidentTracker(session.state, self.conditions, session.now)
         end = session.now + (config.duration or float("inf"))
         _say(f"Watching {session.state.info.title}. Recordings are in {self.files.directory}.")
-        problem = ""
+        problem = tracer_problem = ""
         try:
             while not (session.ended or session.failed or self.is_finished):
                 await flight_recorder.poll(session.now)
@@ -285,6 +301,10 @@ class Watch:
                 if perf.health is Health.UNAVAILABLE and perf.reason not in (problem, ALL_EXITED):
                     problem = perf.reason
                     _say(f"Recording continues without a profile: {problem}")
+                tracer = session.state.health(REQUEST_TRACER)
+                if tracer.health is Health.UNAVAILABLE and tracer.reason != tracer_problem:
+                    tracer_problem = tracer.reason
+                    self._warn_of_unmeasured_conditions(tracer_problem)
                 await self.sleep(_POLL_SECONDS)
                 self.is_finished = session.now >= end
                 await self._check_conditions(session, incidents)
@@ -296,6 +316,12 @@ class Watch:
                 await self._save_incident(session, incident, report=False)
             raise
         return 0
+
+    def _warn_of_unmeasured_conditions(self, reason: str) -> None:
+        """Name the latency conditions that a request tracer's failure has disabled."""
+        for condition in self.conditions:
+            if condition.name in TRAFFIC_METRICS and condition.text not in DEFAULT_CONDITIONS:
+                _say(f"{condition.text} cannot be checked. {reason}")
 
     async def _check_conditions(self, session: Session, incidents: IncidentTracker) -> None:
         for condition, start, last in incidents.long_conditions(session.now):

@@ -69,7 +69,8 @@ def _error_rate(state: RunState, since: float) -> Reading | None:
     if last is None or last.time < since or not last.interval:
         return None
     rate = last.errors / last.interval
-    return Reading(rate, f"{number(rate)} per second")
+    kind = " (requests closed without a response)" if state.serves_requests else ""
+    return Reading(rate, f"{number(rate)} per second{kind}")
 
 
 def _processes(state: RunState, since: float) -> list[ProcessTotals]:
@@ -138,8 +139,8 @@ METRICS = {
     "memory": Metric(UNIT_BYTES, _memory, ("memory",)),
 }
 
-STRESS_CLIENT_METRICS = "p50", "p99", "p99.9", "errors"
-"""The metrics that exist only if kvtop runs its own stress clients."""
+TRAFFIC_METRICS = "p50", "p99", "p99.9", "errors"
+"""The metrics that need kvtop's stress clients, or a server's requests measured in the kernel."""
 
 
 def _elections(state: RunState, since: float) -> Reading | None:

@@ -18,6 +18,7 @@ import pytest
 from kvtop.cli import watch
 from kvtop.cli.main import command_parser, main
 from kvtop.cli.watch import INDEX, Watch
+from kvtop.config.settings import Config
 from kvtop.recording.files import RecordingFiles, recordings_in
 from kvtop.recording.meta import RecordingError
 from kvtop.recording.reader import Recording
@@ -133,7 +134,9 @@ def test_debug_starts_a_log(tmp_path: Path) -> None:
     ("arguments", "reason"),
     [
         (("--on", "p99"), "write it as 'p99>50ms'"),
-        (("--on", "p99>1s", "--attach", "1"), "only for its own stress clients"),
+        (("--on", "p99>1s", "--attach", "1", "--no-requests"), "remove that option"),
+        (("--on", "p99>1s", "--all"), "choose a server"),
+        (("--on", "p99>1s", "--no-stress"), "needs kvtop's stress clients"),
         (("--on", "election", "--unit", "x"), "needs --endpoints or --cluster"),
         (("--keep", "7"), "must be a number with its unit, as in 12h or 7d"),
         (("--max-size", "5 elephants"), "as in 500MB or 5GB"),
@@ -155,6 +158,21 @@ def test_bad_usage_exits_with_2(
     os.close(lock)
     error = capsys.readouterr().err
     assert reason in error and error.count("\n") == 1
+
+
+def test_a_latency_condition_is_accepted_for_a_server(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(watch, "why_unavailable", lambda: None)
+
+    assert watch._why_traffic_is_unknown(Config(attach=(1,))) == ""
+
+
+def test_a_latency_condition_without_bpf_is_rejected_with_the_fix(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(watch, "why_unavailable", lambda: ("it needs root", "use sudo"))
+
+    assert main(["watch", "--on", "p99>1s", "--attach", "1"]) == 2
+    assert "it needs root; use sudo." in capsys.readouterr().err
 
 
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="needs systemd")

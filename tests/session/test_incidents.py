@@ -16,6 +16,7 @@ from kvtop.session.incidents import (
 )
 from kvtop.state.run_state import RunState
 from tests.factories.run import START, fill, make_state
+from tests.factories.server import ITEMS, LONG_POLL, STUCK, route, server_state
 
 
 def alert_text(condition: str, state: RunState, since: float = START + 50) -> str | None:
@@ -132,3 +133,15 @@ def test_a_lasting_condition_that_gets_much_worse_is_a_new_incident() -> None:
     watch.run(70, p99=0.2)
 
     assert watch.incidents == [(0, "p99 30 ms"), (80, "p99 200 ms")]
+
+
+def test_a_slow_server_meets_a_latency_condition() -> None:
+    assert alert_text("p99>1s", server_state([route("GET /", 5, 2.0)])) == "p99 2 s"
+
+
+def test_a_server_that_stops_answering_meets_a_latency_condition() -> None:
+    assert alert_text("p99>1s", server_state([STUCK])) == "p99 11 s"
+
+
+def test_long_polls_do_not_meet_a_latency_condition() -> None:
+    assert alert_text("p99.9>1s", server_state([ITEMS, LONG_POLL])) is None
