@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import re
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass
-from functools import lru_cache
 
 from kvtop.analysis import jvm_threads
+from kvtop.analysis.interpreters import Interpreter, find_interpreter, interpreters_in
 from kvtop.analysis.native_work import recognize
 from kvtop.analysis.wall_time.slices import Slice
 from kvtop.diagnosis.snapshot import Snapshot
@@ -22,24 +21,6 @@ JIT_FRAMES = r"\[unknown.*|Builtins_.*|v8::internal::.*|Interpreter"
 """The frames of a runtime that executes application code, as opposed to its own libraries."""
 MIN_JIT_SHARE = 0.5
 """Below this, the runtime's libraries take most of the time, and they have symbols."""
-MIN_INTERPRETER_SHARE = 0.3
-"""Stacks that are truncated in a library never reach the interpreter, so a minority is enough."""
-
-
-@dataclass(frozen=True)
-class Interpreter:
-    """An interpreter whose functions kvtop cannot name. Debug symbols would name only its own."""
-
-    language: str
-    objects: str
-    """A regex for the names of its executables and libraries."""
-    profiler: str
-    """A tool that can name the functions."""
-
-
-PHP = Interpreter("PHP", r"(lib)?php(-fpm|-cgi)?[\d.]*(\.so[\d.]*)?", "phpspy or Excimer")
-RUBY = Interpreter("Ruby", r"(lib)?ruby[\d.-]*(\.so[\d.]*)?", "rbspy")
-_INTERPRETERS = PHP, RUBY
 
 
 @dataclass(frozen=True)
@@ -72,10 +53,10 @@ def identify_unnamed_code(snapshot: Snapshot) -> UnnamedCode:
         return UnnamedCode(runtime.name, pid, runtime=runtime)
 
     code = _hottest_native_code(profile, pid)
-    interpreter = _find_interpreter(profile)
+    interpreter = find_interpreter(profile)
     if interpreter is None:
         return code
-    is_stripped_library = code.is_stripped and not _interpreters_in(code.name)
+    is_stripped_library = code.is_stripped and not interpreters_in(code.name)
     if is_stripped_library and recognize(profile) is None:
         return code  # Only its symbols can say what it does.
     return UnnamedCode(interpreter.language, pid, interpreter=interpreter)
@@ -103,26 +84,6 @@ def _hottest_native_code(profile: CpuSamples, pid: int) -> UnnamedCode:
         samples_by_file[frame.object.rpartition("/")[2].strip("[]")] += count
     [(file, _)] = samples_by_file.most_common(1)
     return UnnamedCode(file, pid, is_stripped=True)
-
-
-def _find_interpreter(profile: CpuSamples) -> Interpreter | None:
-    stacks = profile.count_by_tags(_interpreters_of)
-    for interpreter in _INTERPRETERS:
-        samples = sum(count for stack, count in stacks.items() if interpreter in stack.tags)
-        if samples > MIN_INTERPRETER_SHARE * stacks.total():
-            return interpreter
-    return None
-
-
-def _interpreters_of(frame: Frame) -> frozenset[Interpreter]:
-    return _interpreters_in(frame.object)
-
-
-@lru_cache(maxsize=1000)
-def _interpreters_in(file: str) -> frozenset[Interpreter]:
-    return frozenset(
-        interpreter for interpreter in _INTERPRETERS if re.fullmatch(interpreter.objects, file)
-    )
 
 
 def _find_runtime(snapshot: Snapshot, pid: int) -> Runtime | None:

@@ -21,6 +21,7 @@ from kvtop.analysis.cluster_health import (
     ProblemKind,
 )
 from kvtop.analysis.function_tables import CpuFunctions, WaitFunction
+from kvtop.analysis.interpreters import RUBY
 from kvtop.analysis.jvm_threads import JIT_COMPILER
 from kvtop.analysis.native_work import NativeWork
 from kvtop.analysis.requests.evidence import (
@@ -138,7 +139,6 @@ from kvtop.diagnosis.rules.summary import (
     Sleeping,
 )
 from kvtop.diagnosis.statement import Tables
-from kvtop.diagnosis.unnamed_code import RUBY
 from kvtop.events import (
     Activity,
     Hop,

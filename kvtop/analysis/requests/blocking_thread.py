@@ -6,7 +6,6 @@ of the run's state knows: whether the leader is saturated, and which functions r
 
 from __future__ import annotations
 
-import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -16,6 +15,7 @@ from statistics import median
 from typing import NamedTuple
 
 from kvtop.analysis.app_frames import AppFunction, AppStacks, dominant_function
+from kvtop.analysis.interpreters import find_interpreter
 from kvtop.analysis.native_work import recognize
 from kvtop.analysis.requests.evidence import MeasuredCause, SaturatedLeader
 from kvtop.analysis.requests.measured import explain_measured
@@ -46,7 +46,6 @@ MIN_SHARE_INCREASE = 0.1
 MIN_SHARE_OF_NATIVE_WORK = 0.3
 """With less of the samples, a recognized activity is not what makes the requests slow."""
 
-_UNNAMED_RUNTIMES = {"PHP": re.compile(r"(lib)?php"), "Ruby": re.compile(r"(lib)?ruby")}
 _WITHOUT_FUNCTION = (
     Activity.RUNNABLE,
     Activity.PARKED,
@@ -233,12 +232,8 @@ def _with_native_work(
     work = recognize(profile)
     if work is not None and work.share < MIN_SHARE_OF_NATIVE_WORK:
         work = None
-    languages = (
-        language
-        for language, interpreter in _UNNAMED_RUNTIMES.items()
-        if any(map(interpreter.match, profile.objects))
-    )
-    return replace(evidence, work=work, unnamed_runtime=next(languages, ""))
+    interpreter = find_interpreter(profile)
+    return replace(evidence, work=work, unnamed_runtime=interpreter.language if interpreter else "")
 
 
 def _compare_profiles(

@@ -6,6 +6,7 @@ import re
 from dataclasses import dataclass, field
 from typing import ClassVar, Self
 
+from kvtop.analysis.interpreters import Interpreter
 from kvtop.analysis.native_work import (
     COMPILING_PHP,
     REGEX_MATCHING,
@@ -23,7 +24,7 @@ from kvtop.diagnosis.rules.base import BottleneckRule, FallbackRule, ProcessRule
 from kvtop.diagnosis.snapshot import Snapshot
 from kvtop.diagnosis.thresholds import AtLeast, AtMost, Below, Evaluation, ratio
 from kvtop.diagnosis.units import Unit
-from kvtop.diagnosis.unnamed_code import Interpreter, busiest_jvm_threads, identify_unnamed_code
+from kvtop.diagnosis.unnamed_code import busiest_jvm_threads, identify_unnamed_code
 from kvtop.profile.frames import Frame
 from kvtop.profile.hotspots import CpuSamples
 from kvtop.symbols.runtimes import Runtime

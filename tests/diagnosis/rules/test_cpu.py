@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from kvtop.analysis.interpreters import PHP, RUBY, Interpreter
 from kvtop.analysis.jvm_threads import JIT_COMPILER
 from kvtop.diagnosis.context import Calls
 from kvtop.diagnosis.rules.cpu import (
@@ -23,7 +24,6 @@ from kvtop.diagnosis.rules.cpu import (
     UnevenLoad,
     UnoptimizedBuild,
 )
-from kvtop.diagnosis.unnamed_code import PHP, RUBY, Interpreter
 from kvtop.events import (
     PipelineStats,
     StackIssue,
