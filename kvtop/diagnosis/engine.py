@@ -23,6 +23,8 @@ from kvtop.diagnosis.thresholds import Evaluation
 
 IMPACT_ID = "impact"
 """The ID under which ``--explain`` lists the checks of `kvtop.diagnosis.impact`."""
+MIN_CORES_TO_DELAY_CLIENTS = 0.1
+"""Clients count as waiting from 0.2 s per second on. Less CPU time explains not even half."""
 MIN_INTERVALS_TO_STATE_LATENCY = 10
 """The mean of fewer intervals with slow requests is too uncertain to print."""
 MIN_INTERVALS_TO_KEEP_LATENCY = 3
@@ -123,6 +125,8 @@ def diagnose(
 
     problems: list[Detection] = []
     bottlenecks = select_bottlenecks(snapshot, hot_functions, slow_clients is not None)
+    if impact is Impact.CLIENTS_WAIT and _is_light_server(snapshot):
+        bottlenecks = [other for other in bottlenecks if other.state is not ThreadState.ON_CPU]
     if impact is not Impact.NONE and not long_polling:
         problems += [runner.explain(bottleneck) for bottleneck in bottlenecks]
         if not snapshot.has_measured_requests:
@@ -158,6 +162,12 @@ def diagnose_cluster(cluster: ClusterState) -> Result:
         view = View.TIMELINE if cluster.load is None else View.SLOW_REQUESTS
         summary = Detection(ClusterHealthy(cluster.health, cluster.load), Kind.SUMMARY, view, 0.0)
     return Result(tuple(problems), summary, tuple(evaluations))
+
+
+def _is_light_server(snapshot: Snapshot) -> bool:
+    """Return whether a traced server uses too little CPU time to make its clients wait for it."""
+    has_requests = snapshot.traffic is not None and bool(snapshot.traffic.routes)
+    return has_requests and snapshot.program.cpu_cores < MIN_CORES_TO_DELAY_CLIENTS
 
 
 def _dry_run(runner: _RuleRunner, bottlenecks: Sequence[Bottleneck], reason: str) -> None:

@@ -42,7 +42,8 @@ def add_measured_finding(
     cost = max(measured.cost, other.cost)
     if _says_more(other, evidence):
         return [replace(other, companion=measured, cost=cost), *rest]
-    if other.function is None:
+    # The line that makes a call is worth showing, but not a proxy's own plumbing.
+    if other.function is None or not other.function.file:
         other.evaluation.reject(f"superseded by {evidence.id}")
         return [measured, *rest]
     return [replace(measured, companion=other, cost=cost), *rest]

@@ -22,6 +22,7 @@ class Activity(StrEnum):
     DISK = "waiting for the disk"
     KERNEL = "blocked in the kernel"
     LOCK = "waiting for a lock"
+    FILE_LOCK = "waiting for a file lock"
     SLEEP = "sleeping"
     READ = "blocked reading"
     WRITE = "blocked writing"

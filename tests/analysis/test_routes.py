@@ -51,3 +51,12 @@ def test_the_time_of_a_route_is_divided_among_servers_cpu_and_queues() -> None:
     [orders] = traffic_of(scenario).routes
 
     assert dict(orders.time_shares) == pytest.approx({"postgres": 0.6, CPU: 0.3, QUEUED: 0.1})
+
+
+def test_a_route_stays_a_long_poll_if_one_interval_disagrees() -> None:
+    scenario = Scenario()
+    for second, verdict in enumerate((True, True, False), 1):
+        polls = route("GET /poll", 3.0, 5, is_long_poll=verdict)
+        scenario.event(ServedRequests(second, 1.0, 1.0, (polls,)))
+
+    assert traffic_of(scenario).total.count == 0

@@ -350,6 +350,8 @@ DETECTIONS = [
     slow_endpoint(Activity.ON_CPU, Statistic.P99, unnamed_runtime="Ruby"),
     slow_endpoint(Activity.CONNECTION, Statistic.P50, behind="nginx", connection_limit=4),
     slow_endpoint(Activity.PARKED, Statistic.P50),
+    slow_endpoint(Activity.PARKED, Statistic.P50, hops=TO_DATABASE, other_thread="mariadbd"),
+    slow_endpoint(Activity.SLEEP, Statistic.P50, function=SELL, delays_others=True),
     about(Serving(428, 0.002, 0.0084, 0.1), Context(ON_CPU, SELL)),
     about(RequestsUnknown(0, "Requests are not measured: it needs root; run it with sudo."), None),
     about(RequestsUnknown(0.05, multiplexed=("port 8080 (HTTP/2)",)), None),

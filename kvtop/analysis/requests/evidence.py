@@ -124,6 +124,8 @@ class MeasuredCause:
     queued_at: str = ""
     behind: str = ""
     connection_limit: int = 0
+    delays_others: bool = False
+    """Whether requests of other routes queue behind this route's."""
     function: AppFunction | None = None
     """This and the following come from the stack samples of exactly those periods."""
     work: NativeWork | None = None

@@ -59,7 +59,7 @@ def explain_measured(requests: Iterable[Request], traffic: Traffic) -> MeasuredE
         for request in requests
         if request.seconds >= threshold and traffic.route(request.name) is not None
     ]
-    slow = _without_victims(slow)
+    with_victims, slow = slow, _without_victims(slow)
     steps = [step for request in slow for step in _steps_of(request)]
     if not steps:
         return None
@@ -85,6 +85,7 @@ def explain_measured(requests: Iterable[Request], traffic: Traffic) -> MeasuredE
         queued_at=_mostly(in_server, lambda step: step.queued_at),
         behind=_mostly(main, lambda step: step.behind),
         connection_limit=_largest(main, lambda step: step.connection_limit)[0],
+        delays_others=len(slow) < len(with_victims),
     )
     process = slow[0].client
     causes = (Cause(StallCause.STEP, process, step.began, step.ended, step.thread) for step in main)

@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
-from kvtop.events import Activity, RouteStats, ServedRequests, Step, TimedRequest
+from kvtop.events import OTHER_ROUTES, Activity, RouteStats, ServedRequests, Step, TimedRequest
 from kvtop.state.run_state import RunState
 from kvtop.workload.histogram import Histogram
 
@@ -71,9 +71,13 @@ def measure_traffic(state: RunState, start: float, end: float) -> Traffic | None
     if not intervals:
         return None
     grouped = defaultdict[tuple[str, bool], list[tuple[ServedRequests, RouteStats]]](list)
+    long_polls = _long_poll_routes(intervals)
     for interval in intervals:
         for stats in interval.routes:
-            grouped[stats.name, stats.is_long_poll].append((interval, stats))
+            is_long_poll = (
+                stats.is_long_poll if stats.name == OTHER_ROUTES else stats.name in long_polls
+            )
+            grouped[stats.name, is_long_poll].append((interval, stats))
     explained = defaultdict[str, list[TimedRequest]](list)
     for trace in state.requests.items:
         if start <= trace.time <= end:
@@ -96,6 +100,15 @@ def measure_traffic(state: RunState, start: float, end: float) -> Traffic | None
         traced_seconds,
         traced_share=min(1.0, traced_seconds / seconds) if seconds > 0 else 0.0,
     )
+
+
+def _long_poll_routes(intervals: Iterable[ServedRequests]) -> set[str]:
+    """Return the routes that most intervals took for long polls. One interval may be mistaken."""
+    verdicts = defaultdict[str, list[bool]](list)
+    for interval in intervals:
+        for stats in interval.routes:
+            verdicts[stats.name].append(stats.is_long_poll)
+    return {name for name, votes in verdicts.items() if votes.count(True) >= votes.count(False)}
 
 
 def _add_up(

@@ -12,12 +12,15 @@ from kvtop.events import Activity, Hop
 from kvtop.util.formatting import duration_text, plural
 
 _MAX_ROUTE_IN_HEADLINE = 28
+_BLOCKING_CALLS = Activity.SLEEP, Activity.READ, Activity.CHILD
+_USE_ASYNC = "move the call out of the thread that serves other requests, or add workers"
 _RECOMMENDATIONS = {
     Activity.ON_CPU: "do that work less often, cache its result, or move it out of the request",
     Activity.RUNNABLE: "stop or move the other workloads, or give the server more CPUs",
     Activity.DISK: "flush less often, cache frequent reads, or use a faster disk",
     Activity.KERNEL: "press w to see the kernel function that it waits in",
     Activity.LOCK: "hold the lock for less time",
+    Activity.FILE_LOCK: "release the lock sooner; lslocks shows the file and its holder",
     Activity.SLEEP: "wait for the event itself, or shorten the delay",
     Activity.READ: "find out what it reads from: a name server, a pipe or a slow client",
     Activity.WRITE: "speed up the reader, or write less",
@@ -63,12 +66,23 @@ def _predicates(cause: MeasuredCause) -> Iterator[str]:
     if not cause.hops:
         yield from (f"{percent(cause.share)} {text}" for text in work)
         return
-    place = f"{percent(cause.server_share)} in {cause.hops[-1].server}"
+    server, share = cause.hops[-1].server, percent(cause.server_share)
+    if _queues_before_server(cause):
+        # The server is not slow for these requests, but for those ahead of them.
+        yield f"queued in {cause.queued_at}, whose workers wait for {server}"
+        yield f"queued in {cause.queued_at}, for {server}"
+        yield f"queued in {cause.queued_at}"
+        return
+    place = f"{share} in {server}"
     if cause.activity is Activity.UPSTREAM:
-        yield f"{percent(cause.server_share)} waiting for {cause.hops[-1].server}"
+        yield f"{share} waiting for {server}"
         return
     yield from (f"{place}, {text}" for text in work)
     yield place
+
+
+def _queues_before_server(cause: MeasuredCause) -> bool:
+    return bool(cause.hops) and cause.queued_at not in ("", cause.hops[-1].server)
 
 
 def _work(cause: MeasuredCause, with_location: bool) -> str:
@@ -77,6 +91,12 @@ def _work(cause: MeasuredCause, with_location: bool) -> str:
         return "in garbage collection"
     if cause.activity is Activity.CONNECTION:
         return f"queued for a connection to {cause.behind or 'another server'}"
+    if cause.activity is Activity.PARKED:
+        return (
+            "waiting for a lock's idle holder"
+            if cause.other_thread
+            else "waiting for a timer or event"
+        )
     doing = cause.work.description if cause.work else cause.activity.value
     if cause.function is None or (cause.work is not None and not cause.function.file):
         return doing
@@ -87,17 +107,9 @@ def _work(cause: MeasuredCause, with_location: bool) -> str:
 def _sentences(cause: MeasuredCause, headline: str) -> Iterator[str]:
     if cause.route and cause.route not in headline:
         yield f'The slow requests are "{cause.route}".'
-    if cause.hops:
-        yield _chain_sentence(cause)
-    work = _work(cause, with_location=True)
-    if work not in headline and cause.activity is not Activity.UPSTREAM:
-        yield f"{percent(cause.share)} of their time is spent {work}."
-    if cause.activity is Activity.CONNECTION:
-        yield f"Only {plural(cause.connection_limit, 'call')} at a time are passed on."
-    elif cause.activity is Activity.PARKED:
-        yield "No thread runs for them meanwhile: they are delayed by a timer, a limit or an event."
-    else:
-        yield from _waiting_sentences(cause)
+    yield from _cause_sentences(cause, headline)
+    if cause.delays_others:
+        yield "Other requests queue behind them."
     if cause.unnamed_runtime:
         yield f"kvtop cannot name {cause.unnamed_runtime} functions."
     if cause.latency.unanswered:
@@ -106,11 +118,33 @@ def _sentences(cause: MeasuredCause, headline: str) -> Iterator[str]:
         yield f"The median of all requests is {duration_text(cause.median_seconds)}."
 
 
-def _chain_sentence(cause: MeasuredCause) -> str:
+def _cause_sentences(cause: MeasuredCause, headline: str) -> Iterator[str]:
+    work = _work(cause, with_location=True)
+    is_explained = cause.activity is not Activity.UPSTREAM
+    if _queues_before_server(cause):
+        yield f"The requests ahead of them {_chain(cause)}."
+        if is_explained:
+            yield f"That server is {work}."
+        return
+    if cause.hops:
+        yield f"They {_chain(cause)}."
+    if is_explained and work not in headline:
+        yield f"{percent(cause.share)} of their time is spent {work}."
+    if cause.activity is Activity.CONNECTION:
+        yield f"Only {plural(cause.connection_limit, 'call')} at a time are passed on."
+    elif cause.activity is not Activity.PARKED:
+        yield from _waiting_sentences(cause)
+    elif cause.other_thread:
+        yield "Another thread or process ends their wait, but is itself idle for most of it."
+    else:
+        yield "No thread works on them meanwhile: a rate limit, a delay or a queue holds them back."
+
+
+def _chain(cause: MeasuredCause) -> str:
     *via, last = cause.hops
     route = f" via {' and '.join(hop.server for hop in via)}" if via else ""
     call = f' for "{last.request}"' if cause.is_one_call and last.request else ""
-    return f"They wait for {_server(last)}{route}{call}."
+    return f"wait for {_server(last)}{route}{call}"
 
 
 def _server(hop: Hop) -> str:
@@ -129,8 +163,15 @@ def _waiting_sentences(cause: MeasuredCause) -> Iterator[str]:
 def _recommendation(cause: MeasuredCause) -> str:
     if cause.is_garbage_collection:
         return "allocate or retain fewer objects, and remove explicit calls of the collector"
+    blocks_others = cause.delays_others or (cause.queued_at and cause.behind)
+    if blocks_others and cause.activity in _BLOCKING_CALLS:
+        return _USE_ASYNC
     if cause.work is not None:
         return cause.work.recommendation
+    if _queues_before_server(cause):
+        return f"give {cause.queued_at} more workers, or speed up {cause.hops[-1].server}"
+    if cause.activity is Activity.PARKED and cause.other_thread:
+        return "release the lock, or commit the transaction, before waiting for anything else"
     if cause.hops and cause.function is None:
         last = cause.hops[-1]
         if last.pid and cause.activity in (Activity.ON_CPU, Activity.UPSTREAM):

@@ -211,3 +211,13 @@ def test_a_server_with_multiplexed_requests_is_not_called_idle() -> None:
 
 def test_a_server_is_idle_if_it_was_traced_and_got_no_requests() -> None:
     assert serve(Scenario().process(IN_EPOLL, **SERVER)).summary.rule_id == Idle.id
+
+
+@pytest.mark.parametrize(("cpu", "expected"), [(0.11, True), (0.09, False)])
+def test_the_cpu_time_of_a_light_server_does_not_explain_waits(cpu: float, expected: bool) -> None:
+    scenario = Scenario().process(RUNNING, cpu=cpu, **SERVER).cpu_samples(900, "parse shop")
+    serve(scenario, part(Activity.RUNNABLE, 0.4))
+
+    rule_ids = {evaluation.rule_id for evaluation in scenario.diagnose().evaluations}
+
+    assert (CpuHotspot.id in rule_ids) is expected
