@@ -7,6 +7,7 @@ no query string, ID, key, literal or header value, even with ``--no-redact``.
 from __future__ import annotations
 
 import re
+import time
 from collections.abc import Callable
 from enum import Enum, auto
 from functools import lru_cache
@@ -17,6 +18,8 @@ from kvtop.util import redact
 MAX_LABEL_LENGTH = 120
 _MAX_PATH_SEGMENTS = 4
 _ID = "{id}"
+BYTES_WHEN_OVER_BUDGET = 32
+"""Enough to tell the protocols apart."""
 
 
 class Traffic(Enum):
@@ -61,10 +64,16 @@ def _request(name: str) -> RequestLabel:
 
 _HTTP_REQUEST = re.compile(
     rb"(GET|HEAD|POST|PUT|PATCH|DELETE|OPTIONS|CONNECT|TRACE|PROPFIND|PURGE) "
-    rb"(?:https?://[^/ ]*)?([^ ?#;\r\n]*)"
+    rb"(?:https?://[^/ ?#\r\n]*)?([^ ?#;\r\n]*)"
 )
+_END_OF_PATH = re.compile(rb"[?#;]")
 _WORD_SEGMENT = re.compile(rb"v\d{1,2}|[A-Za-z_.-]{0,24}")
-_RANDOM_CASE = re.compile(rb"(?:[a-z]+[A-Z]){3}|^[a-f]{8,}$")
+_RANDOM_LETTERS = re.compile(
+    rb"(?:[a-z]++[A-Z]++){3}"  # many changes of case
+    rb"|^[a-f]{8,}$"  # hexadecimal
+    rb"|[A-Z]{10}"  # base 32
+    rb"|(?i:[b-df-hj-np-tv-xz]{7})"  # more consonants in a row than in "xmlrpc"
+)
 _FILE_EXTENSION = re.compile(rb"\.[a-z]{2,5}$")
 _FASTCGI_BEGIN = re.compile(rb"\x01\x01..\x00\x08", re.DOTALL)
 _FASTCGI_METHOD = re.compile(rb"\x0e([\x03-\x08])REQUEST_METHOD([A-Z]{3,8})")
@@ -83,7 +92,7 @@ def _fastcgi(head: bytes) -> RequestLabel | None:
     if method is None or uri is None:
         return _request("FastCGI request")
     length = int.from_bytes(uri[1][-2:], "big")
-    path = head[uri.end() : uri.end() + length].partition(b"?")[0]
+    path = _END_OF_PATH.split(head[uri.end() : uri.end() + length], maxsplit=1)[0]
     return _route(method[2][: method[1][0]], path)
 
 
@@ -98,7 +107,7 @@ def _route(method: bytes, path: bytes) -> RequestLabel:
 
 def _segment_name(segment: bytes) -> str:
     """Keep plain words. Anything else may be an ID, a token or an address."""
-    if _WORD_SEGMENT.fullmatch(segment) and not _RANDOM_CASE.search(segment):
+    if _WORD_SEGMENT.fullmatch(segment) and not _RANDOM_LETTERS.search(segment):
         return segment.decode()
     extension = None if b"@" in segment or b"%" in segment else _FILE_EXTENSION.search(segment)
     return _ID + (extension[0].decode() if extension else "")
@@ -138,19 +147,43 @@ _POSTGRES_BIND = re.compile(rb"B\0...[^\0]*\0([\w.-]{0,63})\0", re.DOTALL)
 _POSTGRES_STARTUP = re.compile(rb"\0\0..(?:\0\x03\0.|\x04\xd2\x16.)|p\0\0..", re.DOTALL)
 _POSTGRES_CONTROL = re.compile(rb"X\0\0\0\x04|[dcf]\0...", re.DOTALL)
 # A command has the sequence number 0. MySQL 8 puts two bytes of query attributes before the text.
-_MYSQL_QUERY = re.compile(rb"(...)\0[\x03\x16](?:\0\x01)?(?=[\s(/]*[A-Za-z*])", re.DOTALL)
+_MYSQL_QUERY = re.compile(
+    rb"(...)\0[\x03\x16](?:\0\x01)?(?=[\s(]*+(?:[A-Za-z#]|/\*|--))", re.DOTALL
+)
+# A PostgreSQL message of length 0x16 starts like COM_STMT_PREPARE, but its text ends with NUL.
+_POSTGRES_LIKE_PREPARE = re.compile(rb"[A-Za-z]\0\0\0\x16.{0,17}\0", re.DOTALL)
 _MYSQL_EXECUTE = re.compile(rb"...\0\x17....[\0-\x08]\x01\0\0\0", re.DOTALL)
 _MYSQL_LOGIN = re.compile(rb"..\0\x01.{9}\0{19}", re.DOTALL)
 _MYSQL_CONTROL = re.compile(rb"\x01\0\0\0\x01|\x05\0\0\0\x19")  # COM_QUIT, COM_STMT_CLOSE
-_DOUBLE_QUOTED = re.compile(r'"(?:[^"\\]|\\.)*(?:"|\\?$)', re.DOTALL)
+_MYSQL_TOKEN = re.compile(
+    # Whether a backslash escapes a quote depends on the SQL mode, so all that follows is hidden.
+    r"""
+      (?P<string> '(?:[^'\\]|''|\\[^'])*+(?:'|.*) | "(?:[^"\\]|""|\\[^"])*+(?:"|.*) )
+    | (?P<comment> (?:\#|--(?![^\0-\ ]))[^\n]*+ | /\*(?:.*?\*/|.*) )
+    | `[^`]*+`?
+    """,
+    re.VERBOSE | re.DOTALL,
+)
+_SQL_STATEMENT = re.compile(
+    r"""[ (]*+(?:
+      abort|alter|analyze|begin|call|check|checkpoint|checksum|close|cluster|comment|commit|copy
+    | create|deallocate|declare|delete|desc|describe|discard|do|drop|end|execute|explain|fetch|flush
+    | grant|handler|insert|kill|listen|load|lock|merge|move|notify|optimize|prepare|purge|refresh
+    | reindex|release|rename|repair|replace|reset|revoke|rollback|savepoint|select|set|show|start
+    | table|truncate|unlisten|unlock|update|use|vacuum|values|with|xa
+    )\b""",
+    re.VERBOSE | re.IGNORECASE,
+)
+"""A few bytes of a header also occur in other protocols, whose payload must not become a label."""
 _VALUE_LIST = re.compile(r"\?(?: ?, ?\?)+")
 _UNPRINTABLE = re.compile(r"[^ -~]")
 _CONNECT = _request("connect")
+_UNNAMED_QUERY = _request("query")
 
 
 def _postgres(head: bytes) -> RequestLabel | None:
     if match := _POSTGRES_QUERY.match(head):
-        return _query(match[1].decode(errors="replace"))
+        return _query(match[1].decode(errors="replace")) or _UNNAMED_QUERY
     if match := _POSTGRES_BIND.match(head):
         return _request(f"prepared statement {match[1].decode()}".rstrip())
     if _POSTGRES_STARTUP.match(head):
@@ -158,23 +191,39 @@ def _postgres(head: bytes) -> RequestLabel | None:
     return _CONTROL if _POSTGRES_CONTROL.match(head) else None
 
 
-def _mysql(head: bytes) -> RequestLabel | None:
-    if match := _MYSQL_QUERY.match(head):
-        end = len(match[1]) + 1 + int.from_bytes(match[1], "little")
-        text = head[match.end() : end].decode(errors="replace")
-        # Double quotes enclose strings here, and not names as in PostgreSQL.
-        return _query(_DOUBLE_QUOTED.sub("0", text))
+def _mysql_command(head: bytes) -> RequestLabel | None:
     if _MYSQL_EXECUTE.match(head):
         return _request("prepared statement")
+    match = _MYSQL_QUERY.match(head)
+    if match is None or _POSTGRES_LIKE_PREPARE.match(head):
+        return None
+    end = len(match[1]) + 1 + int.from_bytes(match[1], "little")
+    text = head[match.end() : end].decode(errors="replace")
+    # MySQL's strings and comments differ from PostgreSQL's, which `_query` knows.
+    return _query(_MYSQL_TOKEN.sub(_hide_mysql_token, text))
+
+
+def _hide_mysql_token(token: re.Match[str]) -> str:
+    if token["string"]:
+        return redact.SQL_PLACEHOLDER
+    if token["comment"]:
+        return " "
+    return token[0].replace("'", "").replace('"', "")  # In a name, they start no string.
+
+
+def _mysql_session(head: bytes) -> RequestLabel | None:
     if _MYSQL_LOGIN.match(head):
         return _CONNECT
     return _CONTROL if _MYSQL_CONTROL.match(head) else None
 
 
-def _query(text: str) -> RequestLabel:
+def _query(text: str) -> RequestLabel | None:
+    """Return the label of a query, or None if the text is not SQL."""
     words = redact.sql_without_literals(text).split()
     normalized = _VALUE_LIST.sub("?", _UNPRINTABLE.sub("", " ".join(words))).rstrip("; ")
-    return _request(normalized or "empty query")
+    if not normalized:
+        return _UNNAMED_QUERY  # It is empty, or a comment fills all the bytes that were captured.
+    return _request(normalized) if _SQL_STATEMENT.match(normalized) else None
 
 
 # TLS (RFC 8446), HTTP/2 (RFC 9113) and WebSocket (RFC 6455)
@@ -225,9 +274,11 @@ _PROTOCOLS: tuple[Callable[[bytes], RequestLabel | None], ...] = (
     _redis,
     _tls,
     _fastcgi,
+    # MySQL starts with a length, which may equal the first byte of either of the next two.
+    _mysql_command,
     _postgres,
     _http2,
-    _mysql,
+    _mysql_session,
     _websocket,
 )
 
@@ -239,3 +290,19 @@ def label_of(head: bytes) -> RequestLabel:
         if label is not None:
             return label
     return _UNKNOWN
+
+
+Labeler = Callable[[bytes], RequestLabel]
+
+
+def labeler_within(cpu_seconds: float) -> Labeler:
+    """Return a `label_of` that examines only a few bytes once this thread has used some CPU time.
+
+    Any client can send queries that take almost a millisecond each to normalize.
+    """
+    deadline = time.thread_time() + cpu_seconds
+
+    def label(head: bytes) -> RequestLabel:
+        return label_of(head if time.thread_time() < deadline else head[:BYTES_WHEN_OVER_BUDGET])
+
+    return label
