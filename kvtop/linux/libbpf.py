@@ -9,7 +9,7 @@ from __future__ import annotations
 import ctypes
 import errno
 import os
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Collection, Iterator
 from ctypes import c_bool, c_char_p, c_int, c_long, c_size_t, c_uint64, c_void_p
 from functools import cache
 from pathlib import Path
@@ -106,7 +106,10 @@ class BpfObject:
         self._library = library
         self._links: dict[str, int] = {}
         self._ring: int | None = None
-        self._ring_callback: object = None
+        self._ring_callback = _RING_CALLBACK(self._receive)  # libbpf holds no reference to it.
+        self._records: list[bytes] = []
+        self._max_records = 0
+        self._is_closed = False
         self._object = self._checked(library.bpf_object__open_file(bytes(path), None), "open BPF")
         for name in without:
             library.bpf_program__set_autoload(self._program(name), False)
@@ -134,23 +137,30 @@ class BpfObject:
         if name in self._links:
             self._library.bpf_link__destroy(self._links.pop(name))
 
-    def open_ring(self, name: str, receive: Callable[[bytes], None]) -> None:
-        """Let `consume_ring` pass each record of a ring buffer to ``receive``."""
-
-        def callback(context: int, address: int, size: int) -> int:
-            receive(ctypes.string_at(address, size))
-            return 0
-
-        self._ring_callback = _RING_CALLBACK(callback)  # libbpf holds no reference to it.
+    def open_ring(self, name: str) -> None:
+        """Map the ring buffer that `consume_ring` reads."""
         ring = self._library.ring_buffer__new(self._map_fd(name), self._ring_callback, None, None)
         self._ring = self._checked(ring, "map the BPF ring buffer")
 
-    def consume_ring(self) -> None:
-        """Read the records that are in the ring buffer, without waiting for more."""
+    def consume_ring(self, max_records: int) -> list[bytes]:
+        """Return the records that are in the ring buffer, without waiting for more.
+
+        Without a limit, libbpf would not return for as long as the kernel writes faster.
+        """
+        self._max_records = max_records
         self._library.ring_buffer__consume(self._ring)
+        records, self._records = self._records, []
+        return records
+
+    def _receive(self, context: int, address: int, size: int) -> int:
+        self._records.append(ctypes.string_at(address, size))
+        return 0 if len(self._records) < self._max_records else -errno.EAGAIN
 
     def close(self) -> None:
-        """Detach and unload everything."""
+        """Detach and unload everything, unless that has been done."""
+        if self._is_closed:
+            return
+        self._is_closed = True
         for name in list(self._links):
             self.detach(name)
         if self._ring is not None:

@@ -7,7 +7,9 @@ import os
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from itertools import islice
+from pathlib import Path
 from typing import TypeVar
 
 from kvtop.collectors.base import StatusReporter
@@ -15,7 +17,6 @@ from kvtop.collectors.requests import pacing
 from kvtop.collectors.requests.intervals import IntervalAnalyzer, IntervalResult, Period
 from kvtop.collectors.requests.tracer import Tracer, why_unavailable
 from kvtop.events import REQUEST_TRACER, Emit, Health, Target
-from kvtop.linux.procfs import proc_link
 
 INTERVAL_SECONDS = 1.0
 FIRST_INTERVAL_SECONDS = 0.05
@@ -56,7 +57,7 @@ class RequestCollector(StatusReporter):
 
     async def run(self, emit: Emit) -> None:
         """Measure until cancelled. Nothing is loaded before a target has a socket."""
-        while not any(map(_has_socket, self._pids)):  # noqa: ASYNC110 (there is no event for it)
+        while not any(map(_may_have_socket, self._pids)):  # noqa: ASYNC110 (there is no event for it)
             await asyncio.sleep(_SECONDS_BETWEEN_SOCKET_CHECKS)
         if (unavailable := why_unavailable()) is not None:
             self._report_unavailable(emit, *unavailable)
@@ -171,12 +172,20 @@ class _TracingSession:
         return None if was_first else result
 
 
-def _has_socket(pid: int) -> bool:
-    """Return whether a process has a socket other than its standard streams."""
+def _may_have_socket(pid: int) -> bool:
+    """Return whether a process has a socket other than its standard streams, or hides that."""
     try:
         with os.scandir(f"/proc/{pid}/fd") as entries:
-            names = [entry.name for entry in islice(entries, _MAX_DESCRIPTORS_CHECKED)]
+            return any(map(_is_own_socket, islice(entries, _MAX_DESCRIPTORS_CHECKED)))
+    except PermissionError:
+        return True
     except OSError:
         return False
-    descriptors = (name for name in names if int(name) > _LAST_STANDARD_STREAM)
-    return any(proc_link(f"{pid}/fd/{name}").startswith("socket:") for name in descriptors)
+
+
+def _is_own_socket(descriptor: os.DirEntry[str]) -> bool:
+    if int(descriptor.name) <= _LAST_STANDARD_STREAM:
+        return False
+    with suppress(FileNotFoundError):  # It has just been closed.
+        return Path(descriptor).readlink().name.startswith("socket:")
+    return False

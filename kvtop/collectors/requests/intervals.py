@@ -84,9 +84,7 @@ class IntervalAnalyzer:
             interval=period.seconds,
             traced_seconds=period.traced_until - period.began,
             routes=count_routes(requests, self._is_long_poll),
-            multiplexed=self._multiplexing.describe(
-                exchange.endpoint for exchange in everything if is_front_request(exchange)
-            ),
+            multiplexed=self._multiplexing.describe(filter(is_front_request, everything)),
             lost_records=reading.lost_records,
         )
         reported = [pair for pair in explained if not self._is_long_poll(pair[0])]
@@ -99,7 +97,7 @@ class IntervalAnalyzer:
     def _is_long_poll(self, request: Exchange) -> bool:
         if request.label.traffic is Traffic.LONG_POLL:
             return True
-        return self._long_polls.is_long_poll(request.name)
+        return self._long_polls.is_long_poll(request)
 
     def _explain(self, requests: Sequence[Exchange]) -> Iterator[tuple[Exchange, tuple[Step, ...]]]:
         deadline = time.thread_time() + MAX_CPU_SECONDS_TO_EXPLAIN

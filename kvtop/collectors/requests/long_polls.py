@@ -40,9 +40,14 @@ class LongPollDetector:
     def __init__(self) -> None:
         self._verdicts: dict[str, deque[bool]] = {}
 
-    def is_long_poll(self, route: str) -> bool:
-        """Return whether most of a route's slow requests were long polls."""
-        verdicts = self._verdicts.get(route)
+    def is_long_poll(self, request: Exchange) -> bool:
+        """Return whether a request is slow, and most slow ones of its route were long polls.
+
+        Fast requests always count. Otherwise one idle client would hide a route, or a TLS port.
+        """
+        if request.seconds < MIN_SECONDS:
+            return False
+        verdicts = self._verdicts.get(request.name)
         return bool(verdicts) and fmean(verdicts or ()) >= 1 / 2
 
     def observe(
@@ -58,7 +63,7 @@ class LongPollDetector:
         ends = sorted((_Moment(other.ended, other) for other in answered), key=_time)
         reads = sorted((_Moment(other.read, other) for other in requests), key=_time)
         for request, steps in slow:
-            verdict = _is_idle(request, steps) and _waited_by_design(request, requests, ends, reads)
+            verdict = _is_idle(steps) and _waited_by_design(request, requests, ends, reads)
             verdicts = self._verdicts.setdefault(request.name, deque(maxlen=_VERDICTS_PER_ROUTE))
             verdicts.append(verdict)
 
@@ -67,7 +72,7 @@ def _time(moment: _Moment) -> float:
     return moment.time
 
 
-def _is_idle(request: Exchange, steps: Sequence[Step]) -> bool:
+def _is_idle(steps: Sequence[Step]) -> bool:
     def is_idle(step: Step) -> bool:
         if step.queued_at:
             return False
@@ -75,7 +80,10 @@ def _is_idle(request: Exchange, steps: Sequence[Step]) -> bool:
             return step.activity in _IDLE_OTHER_THREAD and not step.behind
         return step.activity is Activity.PARKED
 
-    return sum(step.seconds for step in steps if is_idle(step)) >= MIN_IDLE_SHARE * request.seconds
+    # A long poll outlasts the history of its thread, so its beginning may be unknown.
+    known = [step for step in steps if step.activity is not Activity.UNKNOWN]
+    idle_seconds = sum(step.seconds for step in known if is_idle(step))
+    return idle_seconds >= MIN_IDLE_SHARE * max(MIN_SECONDS, sum(step.seconds for step in known))
 
 
 def _waited_by_design(

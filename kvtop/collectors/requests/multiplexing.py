@@ -12,6 +12,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from kvtop.collectors.requests.labels import Traffic
+from kvtop.collectors.requests.pacing import is_front_request
 from kvtop.collectors.requests.records import Exchange
 
 MIN_SUSPECT_SHARE = 0.01
@@ -34,20 +35,20 @@ class MultiplexingDetector:
     """Judges each endpoint by its recent encrypted or unknown messages."""
 
     def __init__(self) -> None:
-        self._endpoints = defaultdict[str, _Evidence](_Evidence)
+        self._endpoints = defaultdict[tuple[str, bool], _Evidence](_Evidence)
 
     def observe(self, exchanges: Iterable[Exchange]) -> None:
         """Account for the exchanges of one interval."""
-        for endpoint, evidence in list(self._endpoints.items()):
+        for key, evidence in list(self._endpoints.items()):
             evidence.messages *= RETAINED_PER_INTERVAL
             evidence.suspect *= RETAINED_PER_INTERVAL
             if evidence.messages < _MIN_MESSAGES_TO_REMEMBER:
-                del self._endpoints[endpoint]
+                del self._endpoints[key]
         for exchange in exchanges:
             label = exchange.label
             if label.traffic not in (Traffic.OPAQUE, Traffic.MULTIPLEXED):
                 continue
-            evidence = self._endpoints[exchange.endpoint]
+            evidence = self._endpoints[_key(exchange)]
             evidence.messages += exchange.weight
             evidence.protocol = label.suffix or evidence.protocol
             is_http2 = label.traffic is Traffic.MULTIPLEXED
@@ -59,17 +60,23 @@ class MultiplexingDetector:
         traffic = exchange.label.traffic
         if traffic is not Traffic.OPAQUE:
             return traffic in (Traffic.REQUEST, Traffic.LONG_POLL)
-        evidence = self._endpoints.get(exchange.endpoint)
+        evidence = self._endpoints.get(_key(exchange))
         return not exchange.is_out_of_turn and not (evidence and _is_multiplexed(evidence))
 
-    def describe(self, endpoints: Iterable[str]) -> tuple[str, ...]:
-        """Return those of these endpoints that are multiplexed: "port 443 (TLS)"."""
-        known = ((endpoint, self._endpoints.get(endpoint)) for endpoint in sorted(set(endpoints)))
+    def describe(self, exchanges: Iterable[Exchange]) -> tuple[str, ...]:
+        """Return the multiplexed endpoints of these exchanges: "port 443 (TLS)"."""
+        keys = sorted(set(map(_key, exchanges)))
+        known = ((key[0], self._endpoints.get(key)) for key in keys)
         return tuple(
             endpoint + evidence.protocol
             for endpoint, evidence in known
             if evidence is not None and _is_multiplexed(evidence)
         )
+
+
+def _key(exchange: Exchange) -> tuple[str, bool]:
+    """Keep the targets' own endpoints apart: all Unix sockets have the same name."""
+    return exchange.endpoint, is_front_request(exchange)
 
 
 def _is_multiplexed(evidence: _Evidence) -> bool:

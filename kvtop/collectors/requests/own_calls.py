@@ -60,13 +60,16 @@ class CallMatcher:
 
     def _unanswered_call(self, request: Exchange) -> OwnCalls:
         """Return the call that was sent right after the request was read, if it is still open."""
-        for call in self._index.in_flight(request.pid, request.ended, is_call=True):
-            if call.began >= request.read and self._reacts(request.first_thread, request, call):
-                return OwnCalls((call,))
-        return OwnCalls()
-
-    def _reacts(self, thread: int, request: Exchange, call: Exchange) -> bool:
-        return call.first_thread == thread and self._is_busy(thread, request.read, call.began)
+        thread = request.first_thread
+        in_flight = self._index.in_flight(request.pid, request.ended, is_call=True)
+        later = (
+            call for call in in_flight if call.first_thread == thread and call.began >= request.read
+        )
+        # If the thread idled before the first of them, it did so before all the others.
+        first = min(later, key=lambda call: call.began, default=None)
+        if first is None or not self._is_busy(thread, request.read, first.began):
+            return OwnCalls()
+        return OwnCalls((first,))
 
     def _call_that_led_to(self, request: Exchange, action_at: float) -> Exchange | None:
         """Return the call whose response the server read just before it acted for the request."""

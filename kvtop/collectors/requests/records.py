@@ -6,14 +6,17 @@ A request's first bytes are replaced by its label here, and go no further.
 
 from __future__ import annotations
 
+import math
 import socket
 import struct
+from collections.abc import Sequence
 from typing import NamedTuple
 
-from kvtop.collectors.requests.labels import RequestLabel, label_of
+from kvtop.collectors.requests.labels import Labeler, RequestLabel, label_of
 from kvtop.events import Activity
 
 NS = 1e-9
+UNIX_ENDPOINT = "Unix socket"
 RECORD_CALL, RECORD_SLICE = 1, 2
 _OUT_OF_TURN, _ABANDONED = 1, 2
 _HEAD_CAPACITY = 64 + 512
@@ -33,6 +36,7 @@ WAITS = (
 
 _EXCHANGE = struct.Struct("=4I6Q2I2H2BH16s")
 _SLICE = struct.Struct(f"=6I4Q{len(WAITS)}I")
+_EXCHANGE_TIMES = struct.Struct("=24xQ8xQ")
 _SLICE_KEY = struct.Struct("=4xI40xQ")
 EXCHANGE_SIZE = _EXCHANGE.size + _HEAD_CAPACITY
 SLICE_SIZE = _SLICE.size
@@ -104,12 +108,36 @@ class Slice(NamedTuple):
     """The seconds between ``began`` and ``slept`` in which the thread did not run after all."""
 
 
-def decode_exchange(data: bytes) -> Exchange:
+def decode_exchange(data: bytes, labeler: Labeler = label_of) -> Exchange:
     """Decode a completed ``struct exchange``."""
-    return decode_open_exchange(data, now=0.0).exchange
+    return decode_open_exchange(data, 0.0, labeler).exchange
 
 
-def decode_open_exchange(data: bytes, now: float) -> OpenExchange:
+def decode_exchanges(
+    completed: Sequence[bytes], limit: int, labeler: Labeler = label_of
+) -> list[Exchange]:
+    """Decode at most ``limit`` exchanges: the slowest, and a weighted sample of the others.
+
+    The kernel's sampling adapts only once per interval, so a burst arrives in full.
+    """
+    if len(completed) <= limit:
+        return [decode_exchange(data, labeler) for data in completed]
+    ordered = sorted(completed, key=_duration_ns, reverse=True)
+    slowest, others = ordered[: limit // 2], ordered[limit // 2 :]
+    stride = math.ceil(len(others) / (limit - len(slowest)))
+    exact = [decode_exchange(data, labeler) for data in slowest]
+    sample = [decode_exchange(data, labeler) for data in others[stride // 2 :: stride]]
+    factor = len(others) / len(sample)
+    weighted = (exchange._replace(weight=exchange.weight * factor) for exchange in sample)
+    return [*exact, *weighted]
+
+
+def _duration_ns(data: bytes) -> int:
+    began_ns, ended_ns = _EXCHANGE_TIMES.unpack_from(data)
+    return int(ended_ns - began_ns)
+
+
+def decode_open_exchange(data: bytes, now: float, labeler: Labeler) -> OpenExchange:
     """Decode a ``struct exchange``. If it has not ended yet, it is taken to end ``now``."""
     fields = _EXCHANGE.unpack_from(data)
     record_type, pid, first_thread, last_thread, message_id = fields[:5]
@@ -128,7 +156,7 @@ def decode_open_exchange(data: bytes, now: float) -> OpenExchange:
         now if is_unanswered else ended_ns * NS,
         1.0 if is_unanswered else max(1.0, keep_ns / max(1, ended_ns - began_ns)),
         _endpoint(family, port, address if is_call else None),
-        label_of(data[_EXCHANGE.size : _EXCHANGE.size + head_bytes]),
+        labeler(data[_EXCHANGE.size : _EXCHANGE.size + head_bytes]),
         bool(flags & _OUT_OF_TURN),
         bool(flags & _ABANDONED),
         is_unanswered,
@@ -138,7 +166,7 @@ def decode_open_exchange(data: bytes, now: float) -> OpenExchange:
 
 def _endpoint(family: int, port: int, address: bytes | None) -> str:
     if family == socket.AF_UNIX:
-        return "Unix socket"
+        return UNIX_ENDPOINT
     if address is None:
         return f"port {port}"
     if family == socket.AF_INET:

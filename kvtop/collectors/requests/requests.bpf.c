@@ -491,7 +491,8 @@ static __always_inline u64 take_arrival(struct transfer *transfer, struct connec
 	connection->arrived = 0;
 	if (arrived < config->since || arrived > transfer->now)
 		return transfer->now;
-	if (transfer->family != AF_UNIX && connection->arrived_seq != message_id(transfer))
+	// A read that reaches a FIN advances the sequence number by one more than its bytes.
+	if (transfer->family != AF_UNIX && (u32)message_id(transfer) - connection->arrived_seq > 1)
 		return transfer->now;
 	return arrived;
 }
@@ -724,7 +725,7 @@ int state_changed(struct bpf_raw_tracepoint_args *context)
 		return 0;
 	exchange->ended = bpf_ktime_get_ns();
 	exchange->flags |= ABANDONED;
-	if (exchange->read >= config->since && exchange->ended - exchange->read >= MIN_ABANDONED_NS)
+	if (exchange->read >= config->since && exchange->ended - exchange->began >= MIN_ABANDONED_NS)
 		report_exchange(exchange, config);
 	bpf_map_delete_elem(&pending, &sk);
 	return 0;
@@ -804,6 +805,8 @@ static __always_inline struct slice *get_slice(struct task_struct *task, bool is
 	struct slice *slice = bpf_map_lookup_elem(&threads, &kernel_tid);
 	if (slice && slice->began >= config->since)
 		return slice;
+	if (config->since > bpf_ktime_get_ns())
+		return 0;  // Tracing is still resuming. The slice would begin in the future.
 	struct slice first = {
 		.type = RECORD_SLICE,
 		.kernel_tid = kernel_tid,

@@ -11,6 +11,9 @@ from typing import NamedTuple
 from kvtop.collectors.requests.records import Slice, decode_slice, slice_key
 from kvtop.events import Activity
 
+MAX_SLICES_PER_RANGE = 3000
+"""Bounds the cost of one long request. A thread reports at most 1,000 slices a second."""
+
 
 class Span(NamedTuple):
     """A period in which a thread was in one state."""
@@ -53,9 +56,12 @@ class Timelines:
         self._now = now
 
     def spans(self, thread: int, began: float, ended: float) -> list[Span]:
-        """Return consecutive spans that cover a time range. Gaps are `Activity.UNKNOWN`."""
+        """Return consecutive spans that cover a time range.
+
+        Gaps are `Activity.UNKNOWN`, and so is the beginning of a range with too many slices.
+        """
         spans, position = [], began
-        for record in self._slices_from(thread, began):
+        for record in self._slices_from(thread, began, ended):
             if record.began >= ended:
                 break
             for span in _spans_of(record):
@@ -72,9 +78,10 @@ class Timelines:
             spans.append(Span(position, ended, Activity.UNKNOWN))
         return spans
 
-    def _slices_from(self, thread: int, time: float) -> Iterator[Slice]:
+    def _slices_from(self, thread: int, began: float, ended: float) -> Iterator[Slice]:
         history = self._slices.get(thread, [])
-        for index in range(bisect_right(history, time, key=itemgetter(0)), len(history)):
+        first, last = (bisect_right(history, time, key=itemgetter(0)) for time in (began, ended))
+        for index in range(max(first, last - MAX_SLICES_PER_RANGE), len(history)):
             yield decode_slice(history[index][1])
         if thread not in self._in_progress:
             data = self._slice_in_progress(thread)

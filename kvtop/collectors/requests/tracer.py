@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import platform
 import re
 import struct
@@ -10,10 +11,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from kvtop.collectors.requests import records
-from kvtop.collectors.requests.records import NS, Exchange
+from kvtop.collectors.requests.labels import labeler_within
+from kvtop.collectors.requests.records import NS, Exchange, OpenExchange
 from kvtop.linux.libbpf import BpfObject, load_library
 from kvtop.linux.permissions import may_load_bpf, read_permissions
-from kvtop.linux.procfs import proc_link
 
 OBJECT_PATH = Path(__file__).with_name("requests.bpf.o")
 KERNEL_TYPES_PATH = Path("/sys/kernel/btf/vmlinux")
@@ -25,7 +26,13 @@ SYSCALL_HOOKS = ("tcp_segment", "syscall_exit")
 _COMMON_HOOKS = ("state_changed", "switched", "waking")
 _PERMANENT_HOOKS = ("forked", "exited")
 _INITIAL_PID_NAMESPACE = 0xEFFFFFFC  # PROC_PID_INIT_INO in linux/proc_ns.h
+MAX_EXCHANGES_PER_READING = 4000
+MAX_SLICES_PER_READING = 20_000
+"""Both are several times what `pacing` aims for. They bound kvtop's CPU and memory in a burst."""
+_MAX_RECORDS_PER_READING = 100_000  # more than the ring buffer holds
 _MAX_OPEN_EXCHANGES = 2048
+_MAX_CPU_SECONDS_TO_LABEL = 0.1  # per reading; enough for a thousand ordinary queries
+_ROUNDING_SECONDS = 1e-6  # of a time that went to the kernel and back
 _U32, _U64 = struct.Struct("=I"), struct.Struct("=Q")
 _ONLY_KEY = _U32.pack(0)
 
@@ -97,7 +104,6 @@ class Tracer:
         self._hooks = (*used, *_COMMON_HOOKS)
         namespace = Path("/proc/self/ns/pid").stat().st_ino
         self._pid_namespace = 0 if namespace == _INITIAL_PID_NAMESPACE else namespace
-        self._reading = Reading()
         self._previous_counters: list[tuple[int, ...]] = []
 
         self._object = bpf = BpfObject(OBJECT_PATH, without=unused)
@@ -107,7 +113,7 @@ class Tracer:
         self._pending = bpf.map("pending", _U64.size, records.EXCHANGE_SIZE)
         self._threads = bpf.map("threads", _U32.size, records.SLICE_SIZE)
         try:
-            bpf.open_ring("records", self._receive)
+            bpf.open_ring("records")
             self.apply_settings()
             for hook in _PERMANENT_HOOKS:
                 bpf.attach(hook)
@@ -152,8 +158,14 @@ class Tracer:
     def read(self) -> Reading:
         """Return the new records, and the increase of the counters."""
         counters = list(records.COUNTERS.iter_unpack(self._counters.get(_ONLY_KEY) or b""))
-        self._object.consume_ring()
-        reading, self._reading = self._reading, Reading()
+        received = self._object.consume_ring(_MAX_RECORDS_PER_READING)
+        exchanges = [data for data in received if data[0] != records.RECORD_SLICE]
+        slices = [data for data in received if data[0] == records.RECORD_SLICE]
+        labeler = labeler_within(_MAX_CPU_SECONDS_TO_LABEL)
+        reading = Reading(
+            records.decode_exchanges(exchanges, MAX_EXCHANGES_PER_READING, labeler),
+            slices[-MAX_SLICES_PER_READING:],
+        )
         before = self._previous_counters or [(0, 0, 0)] * len(counters)
         for new, old in zip(counters, before, strict=True):
             hook_calls, responses, lost = (a - b for a, b in zip(new, old, strict=True))
@@ -169,16 +181,23 @@ class Tracer:
         No hook sees a Unix socket being closed, so the descriptors of old exchanges are checked.
         """
         exchanges = []
+        labeler = labeler_within(_MAX_CPU_SECONDS_TO_LABEL)
         for key in self._pending.keys(_MAX_OPEN_EXCHANGES):
             data = self._pending.get(key)
             if data is None:
                 continue
-            exchange, fd, inode = records.decode_open_exchange(data, now)
+            opened = records.decode_open_exchange(data, now, labeler)
+            exchange = opened.exchange
             if not exchange.is_unanswered or exchange.seconds <= 0:
                 continue
             is_stale = exchange.began < self.since
             if not is_stale and exchange.seconds >= min_age_to_verify:
-                is_stale = proc_link(f"{exchange.pid}/fd/{fd}") != f"socket:[{inode}]"
+                try:
+                    is_stale = _is_closed(opened)
+                except PermissionError:
+                    # It stays, so that its response counts. A hook removes closed TCP sockets.
+                    if exchange.endpoint == records.UNIX_ENDPOINT:
+                        continue
             if is_stale:
                 self._pending.delete(key)
             else:
@@ -187,10 +206,18 @@ class Tracer:
 
     def slice_in_progress(self, thread: int) -> bytes | None:
         """Return a thread's unfinished ``struct slice``, by its kernel TID."""
-        return self._threads.get(_U32.pack(thread))
+        data = self._threads.get(_U32.pack(thread))
+        if data is None or records.decode_slice(data).began < self.since - _ROUNDING_SECONDS:
+            return None  # The thread may have done anything while tracing was paused.
+        return data
 
-    def _receive(self, data: bytes) -> None:
-        if data[0] == records.RECORD_SLICE:
-            self._reading.slices.append(data)
-        else:
-            self._reading.exchanges.append(records.decode_exchange(data))
+
+def _is_closed(opened: OpenExchange) -> bool:
+    """Return whether an exchange's socket is gone. Raises PermissionError if that is unknown."""
+    try:
+        link = os.readlink(f"/proc/{opened.exchange.pid}/fd/{opened.fd}")  # noqa: PTH115 (faster)
+    except PermissionError:
+        raise
+    except OSError:
+        return True
+    return link != f"socket:[{opened.inode}]"
