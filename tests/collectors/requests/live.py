@@ -1,0 +1,116 @@
+"""Starts `server`, sends requests to it, and traces it with the real BPF program."""
+
+from __future__ import annotations
+
+import ast
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+
+import pytest
+
+from kvtop.collectors.requests.intervals import IntervalAnalyzer, IntervalResult, Period
+from kvtop.collectors.requests.tracer import (
+    MIN_KERNEL_FOR_SOCKET_HOOKS,
+    Tracer,
+    kernel_version,
+    why_unavailable,
+)
+from tests.collectors.helpers import processes, read_line, send_line
+from tests.collectors.requests.server import RESPONSE
+
+_UNAVAILABLE = why_unavailable()
+needs_bpf = pytest.mark.skipif(_UNAVAILABLE is not None, reason="; ".join(_UNAVAILABLE or ()))
+needs_socket_hooks = pytest.mark.skipif(
+    kernel_version() < MIN_KERNEL_FOR_SOCKET_HOOKS, reason="needs Linux 6.3"
+)
+
+
+class Server:
+    """A running `server`."""
+
+    def __init__(self, process: subprocess.Popen[bytes], family: socket.AddressFamily) -> None:
+        self.process = process
+        self.pid = process.pid
+        self.family = family
+        self.address = ast.literal_eval(read_line(process).decode())
+
+    def proceed(self) -> None:
+        """Let it accept a connection, or answer the request on which it hangs."""
+        send_line(self.process, b"")
+
+    def connect(self, is_accepted: bool = True) -> socket.socket:
+        """Return a new connection."""
+        client = socket.socket(self.family)
+        client.connect(self.address)
+        if is_accepted:
+            self.proceed()
+        return client
+
+    def exchange(self, *messages: bytes) -> None:
+        """Send messages on one connection, each after the response to the previous one."""
+        with self.connect() as client:
+            for message in messages:
+                client.sendall(message)
+                assert client.recv(len(RESPONSE), socket.MSG_WAITALL) == RESPONSE
+            finish(client)
+
+
+def get(path: str) -> bytes:
+    """Return an HTTP request."""
+    return f"GET {path} HTTP/1.1\r\n\r\n".encode()
+
+
+def finish(client: socket.socket) -> None:
+    """Wait until the server closes the connection. By then its hooks have run."""
+    client.shutdown(socket.SHUT_WR)
+    while client.recv(4096):
+        pass
+
+
+@contextmanager
+def serving(
+    family: socket.AddressFamily = socket.AF_INET, upstream: Server | None = None
+) -> Iterator[Server]:
+    """Run a server within the block."""
+    command = [sys.executable, "-IS", str(Path(__file__).with_name("server.py")), family.name]
+    if upstream is not None:
+        command.append(repr(upstream.address))
+    with processes(command) as (process,):
+        yield Server(process, family)
+
+
+@contextmanager
+def tracing(
+    server: Server, use_socket_hooks: bool | None = None, max_hops: int = 0
+) -> Iterator[Tracer]:
+    """Trace a server within the block, without sampling."""
+    with closing(Tracer(use_socket_hooks)) as tracer:
+        tracer.settings.max_hops = max_hops
+        tracer.watch(server.pid)
+        tracer.resume()
+        yield tracer
+
+
+def analyze(tracer: Tracer) -> IntervalResult:
+    """Return the events for all that has not been read yet."""
+    now = time.monotonic()
+    period = Period(tracer.since, now, now - tracer.since)
+    analyzer = IntervalAnalyzer(tracer.slice_in_progress)
+    return analyzer.analyze(tracer.read(), tracer.open_exchanges(now, 0.0), period)
+
+
+def counts(result: IntervalResult) -> dict[str, int]:
+    """Return the number of requests by route."""
+    return {route.name: route.count for route in result.stats.routes}
+
+
+def count_requests_to_new_server(requests: int) -> dict[str, int]:
+    """Start a server, send it requests for "/", and return what was counted."""
+    with serving() as server, tracing(server) as tracer:
+        server.exchange(*[get("/")] * requests)
+        return counts(analyze(tracer))

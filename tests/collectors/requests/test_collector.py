@@ -1,0 +1,80 @@
+"""The collector emits what it measures, or says how to enable measuring."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import re
+import socket
+from unittest.mock import Mock
+
+import pytest
+
+from kvtop.collectors.requests.collector import RequestCollector
+from kvtop.collectors.requests.tracer import why_unavailable
+from kvtop.events import (
+    CollectorStatus,
+    Event,
+    Health,
+    RequestTrace,
+    Role,
+    ServedRequests,
+    Target,
+)
+from tests.collectors.helpers import collect, of_kind, running, until
+from tests.collectors.requests.live import get, needs_bpf, serving
+from tests.machine import NOBODY, on_machine
+
+
+def targets(pid: int) -> list[Target]:
+    return [Target("server", pid, Role.OTHER)]
+
+
+@pytest.mark.e2e
+@needs_bpf
+async def test_requests_are_emitted_with_their_traces() -> None:
+    events: list[Event] = []
+    with serving() as server:
+
+        def send_and_check() -> list[RequestTrace]:
+            server.exchange(get("/users/7"))
+            return of_kind(events, RequestTrace)
+
+        async with running(RequestCollector(targets(server.pid), max_hops=0), events.append):
+            traces = await until(send_and_check)
+
+    routes = [route for stats in of_kind(events, ServedRequests) for route in stats.routes]
+    assert {route.name for route in routes} == {"GET /users/{id}"}
+    assert {request.name for request in traces[0].timed} == {"GET /users/{id}"}
+    assert of_kind(events, CollectorStatus)[-1].health is Health.OK
+
+
+@needs_bpf
+async def test_a_program_that_the_kernel_rejects_is_reported() -> None:
+    load = Mock(side_effect=OSError(errno.EINVAL, "cannot load the BPF program"))
+    with serving() as server:
+        events = await collect(RequestCollector(targets(server.pid), 0, load=load), bool)
+
+    [status] = of_kind(events, CollectorStatus)
+    assert status.health is Health.UNAVAILABLE
+    assert status.reason.endswith("kvtop cannot load the BPF program; run kvtop doctor.")
+
+
+def test_an_ordinary_user_is_told_how_to_enable_measuring() -> None:
+    """Under root, the target is a process whose descriptors that user may not see."""
+    user = NOBODY if os.geteuid() == 0 else 0
+    unavailable = on_machine({}, why_unavailable, user)
+    if unavailable is None:
+        pytest.skip("this user may load BPF programs")
+    reason, fix = unavailable
+    if not fix:
+        pytest.skip(reason)
+    collector = RequestCollector(targets(os.getpid()), max_hops=0)
+
+    with socket.socket():
+        events = on_machine({}, lambda: asyncio.run(collect(collector, bool)), user)
+
+    [status] = of_kind(events, CollectorStatus)
+    assert status.health is Health.UNAVAILABLE
+    assert re.match("Requests are not measured: .*(with sudo|--cap-add BPF)", status.reason)

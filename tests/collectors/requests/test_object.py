@@ -1,0 +1,49 @@
+"""The compiled BPF object is the one that its source gives."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from kvtop.collectors.requests.tracer import OBJECT_PATH
+
+REPOSITORY = Path(__file__).parents[3]
+SOURCE_PATH = OBJECT_PATH.with_suffix(".c")
+
+
+def origin() -> tuple[str, str]:
+    """Return the two lines of the section .kvtop.origin: the source's hash and the compiler."""
+    pattern = rb"([0-9a-f]{64})  requests\.bpf\.c\n(.*clang version.*)\n"
+    [(digest, compiler)] = re.findall(pattern, OBJECT_PATH.read_bytes())
+    return digest.decode(), compiler.decode()
+
+
+def test_the_object_was_built_from_the_current_source() -> None:
+    digest, _ = origin()
+
+    assert digest == hashlib.sha256(SOURCE_PATH.read_bytes()).hexdigest(), "run make bpf"
+
+
+def test_the_same_compiler_reproduces_the_object(tmp_path: Path) -> None:
+    if not shutil.which("clang") or not shutil.which("llvm-objcopy"):
+        pytest.skip("needs clang and llvm")
+    if not Path("/usr/include/bpf/bpf_helpers.h").exists():
+        pytest.skip("needs libbpf-dev")
+    _, compiler = origin()
+    if subprocess.check_output(["clang", "--version"], text=True).splitlines()[0] != compiler:
+        pytest.skip(f"needs {compiler}")
+
+    subprocess.run([REPOSITORY / "scripts/build-bpf.sh", tmp_path / "an object"], check=True)
+
+    assert (tmp_path / "an object").read_bytes() == OBJECT_PATH.read_bytes()
+
+
+def test_the_object_has_no_path_of_the_machine_that_built_it() -> None:
+    paths = re.findall(rb"(?<![\w.])(?:/[a-z][\w.-]+){2,}", OBJECT_PATH.read_bytes())
+
+    assert paths == []

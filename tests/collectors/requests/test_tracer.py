@@ -1,0 +1,323 @@
+"""The BPF program measures real servers."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import socket
+import subprocess
+import sys
+import time
+from pathlib import Path
+from unittest.mock import Mock
+
+import psutil
+import pytest
+
+from kvtop.collectors.requests import tracer as tracer_module
+from kvtop.collectors.requests.intervals import IntervalResult
+from kvtop.collectors.requests.records import decode_slice
+from kvtop.collectors.requests.tracer import Tracer
+from kvtop.events import Activity, Hop, Step
+from kvtop.linux.libbpf import load_library
+from kvtop.linux.permissions import read_permissions
+from kvtop.linux.procfs import proc_text
+from tests.collectors.helpers import processes, read_line, send_line, until
+from tests.collectors.requests.live import (
+    Server,
+    analyze,
+    counts,
+    finish,
+    get,
+    needs_bpf,
+    needs_socket_hooks,
+    serving,
+    tracing,
+)
+from tests.collectors.requests.server import SLEEP_SECONDS
+
+pytestmark = [pytest.mark.e2e, needs_bpf]
+needs_sys_admin = pytest.mark.skipif(
+    "SYS_ADMIN" not in read_permissions().capabilities, reason="needs CAP_SYS_ADMIN"
+)
+SECONDS_UNTIL_ABANDONED = 0.2
+"""More than MIN_ABANDONED_NS in the BPF program."""
+TCP = pytest.param(socket.AF_INET, id="TCP")
+UNIX = pytest.param(socket.AF_UNIX, id="Unix")
+SOCKET_HOOKS = pytest.param(True, id="socket hooks", marks=needs_socket_hooks)
+SYSCALL_HOOKS = pytest.param(False, id="syscall hooks")
+
+
+def steps_of(result: IntervalResult) -> tuple[Step, ...]:
+    assert result.trace is not None
+    [request] = result.trace.timed
+    return request.steps
+
+
+def unanswered(tracer: Tracer) -> list[str]:
+    return [exchange.name for exchange in tracer.open_exchanges(time.monotonic(), 0.0)]
+
+
+def hang(server: Server) -> socket.socket:
+    """Return a connection whose request the server has read, and does not answer yet."""
+    client = server.connect()
+    client.sendall(get("/hang"))
+    read_line(server.process)
+    return client
+
+
+async def until_asleep(server: Server) -> None:
+    """Wait until the server has left its CPU in read() or recvfrom()."""
+    await until(lambda: proc_text(f"{server.pid}/syscall").startswith(("0 ", "45 ")))
+
+
+@pytest.mark.parametrize("use_socket_hooks", [SOCKET_HOOKS, SYSCALL_HOOKS])
+@pytest.mark.parametrize("family", [TCP, UNIX])
+def test_the_targets_requests_are_counted_exactly(
+    family: socket.AddressFamily, use_socket_hooks: bool
+) -> None:
+    with (
+        serving(family) as server,
+        serving(family) as unwatched,
+        tracing(server, use_socket_hooks) as tracer,
+    ):
+        server.exchange(*(get(f"/users/{number}") for number in range(40)))
+        server.exchange(*[get("/")] * 7)
+        unwatched.exchange(get("/"))
+
+        assert counts(analyze(tracer)) == {"GET /users/{id}": 40, "GET /": 7}
+
+
+def test_a_burst_is_counted_exactly_from_a_bounded_number_of_records(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(tracer_module, "MAX_EXCHANGES_PER_READING", 10)
+    with serving() as server, tracing(server) as tracer:
+        server.exchange(*[get("/")] * 100)
+
+        exchanges = tracer.read().exchanges
+
+    assert len(exchanges) <= 10
+    assert sum(exchange.weight for exchange in exchanges) == pytest.approx(100)
+
+
+def test_reading_the_ring_stops_at_a_limit_and_loses_nothing(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    with serving() as server, tracing(server) as tracer:
+        server.exchange(*[get("/")] * 30)
+
+        with monkeypatch.context() as patch:
+            patch.setattr(tracer_module, "_MAX_RECORDS_PER_READING", 10)
+            first = tracer.read()
+        second = tracer.read()
+
+    assert len(first.exchanges) + len(first.slices) == 10
+    assert len(first.exchanges) + len(second.exchanges) == 30
+
+
+def test_a_sleep_in_the_handler_is_measured_and_named() -> None:
+    with serving() as server, tracing(server) as tracer:
+        server.exchange(get("/sleep"))
+        result = analyze(tracer)
+
+    assert result.stats.routes[0].max_seconds >= SLEEP_SECONDS
+    assert server.pid in [
+        step.thread for step in steps_of(result) if step.activity is Activity.SLEEP
+    ]
+
+
+@pytest.mark.parametrize(
+    ("family", "use_socket_hooks"),
+    [
+        pytest.param(socket.AF_INET, True, id="TCP, socket hooks", marks=needs_socket_hooks),
+        pytest.param(socket.AF_UNIX, True, id="Unix, socket hooks", marks=needs_socket_hooks),
+        pytest.param(socket.AF_INET, False, id="TCP, syscall hooks"),
+    ],
+)
+def test_time_in_the_accept_queue_counts(
+    family: socket.AddressFamily, use_socket_hooks: bool
+) -> None:
+    with serving(family) as server, tracing(server, use_socket_hooks) as tracer:
+        with server.connect(is_accepted=False) as client:
+            client.sendall(get("/"))
+            time.sleep(SLEEP_SECONDS)
+            accepted_after = time.monotonic()
+            server.proceed()
+            finish(client)
+
+        [request] = tracer.read().exchanges
+
+    assert request.began < accepted_after < request.read
+
+
+@pytest.mark.parametrize("use_socket_hooks", [SOCKET_HOOKS, SYSCALL_HOOKS])
+def test_time_in_the_queue_counts_if_the_client_has_given_up(use_socket_hooks: bool) -> None:
+    with serving() as server, tracing(server, use_socket_hooks) as tracer:
+        with server.connect(is_accepted=False) as client:
+            client.sendall(get("/"))
+        time.sleep(SECONDS_UNTIL_ABANDONED)
+        accepted_after = time.monotonic()
+        server.proceed()
+        server.exchange()
+
+        [request] = tracer.read().exchanges
+
+    assert request.began < accepted_after < request.read
+
+
+@pytest.mark.parametrize("family", [TCP, UNIX])
+def test_a_request_is_unanswered_until_its_connection_is_closed(
+    family: socket.AddressFamily,
+) -> None:
+    with serving(family) as server, tracing(server) as tracer, hang(server) as client:
+        assert unanswered(tracer) == ["GET /hang"]
+
+        send_line(server.process, b"close")
+        assert client.recv(1) == b""
+
+        assert unanswered(tracer) == []
+
+
+def test_a_slow_request_counts_if_the_servers_descriptors_are_hidden(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    with serving() as server, tracing(server) as tracer, hang(server) as client:
+        with monkeypatch.context() as patch:
+            patch.setattr(os, "readlink", Mock(side_effect=PermissionError))
+            assert unanswered(tracer) == ["GET /hang"]
+        server.proceed()
+        finish(client)
+
+        assert counts(analyze(tracer)) == {"GET /hang": 1}
+
+
+def test_only_requests_that_began_after_a_pause_are_reported() -> None:
+    with serving() as server, tracing(server) as tracer, hang(server) as client:
+        tracer.pause()
+        tracer.resume()
+        server.proceed()
+        finish(client)
+        server.exchange(get("/"))
+
+        assert counts(analyze(tracer)) == {"GET /": 1}
+
+
+async def test_what_a_thread_did_before_a_pause_is_not_taken_for_its_state() -> None:
+    with serving() as server, tracing(server) as tracer, hang(server):
+        await until_asleep(server)
+        [request] = tracer.open_exchanges(time.monotonic(), 0.0)
+        await until(lambda: tracer.slice_in_progress(request.first_thread))
+
+        tracer.pause()
+        tracer.resume()
+
+        assert tracer.slice_in_progress(request.first_thread) is None
+
+
+def test_no_slice_begins_in_the_future_while_tracing_resumes() -> None:
+    with serving() as server, tracing(server) as tracer:
+        tracer.since = time.monotonic() + 1000  # as while `resume` attaches the hooks
+        tracer.apply_settings()
+        server.exchange(get("/sleep"))
+        tracer.since = time.monotonic()
+        tracer.apply_settings()
+        server.exchange(get("/sleep"))
+
+        slices = tracer.read().slices
+
+    assert max(decode_slice(data).began for data in slices) < time.monotonic()
+
+
+async def trace_call(front: Server, upstream: Server, max_hops: int) -> IntervalResult:
+    with tracing(front, max_hops=max_hops) as tracer, front.connect() as client:
+        client.sendall(get("/call"))
+        read_line(front.process)
+        await until_asleep(front)
+        upstream.proceed()
+        finish(client)
+        return analyze(tracer)
+
+
+@pytest.mark.parametrize("family", [TCP, UNIX])
+async def test_a_call_to_a_local_server_is_followed(family: socket.AddressFamily) -> None:
+    with serving(family) as upstream, serving(family, upstream) as front:
+        result = await trace_call(front, upstream, max_hops=1)
+        hop = Hop(psutil.Process(upstream.pid).name(), upstream.pid, "GET /sleep")
+
+    assert {step.hops for step in steps_of(result) if step.activity is Activity.SLEEP} == {(hop,)}
+    assert result.upstream_pids == (upstream.pid,)
+    assert counts(result) == {"GET /call": 1}
+
+
+async def test_a_call_is_not_followed_without_hops() -> None:
+    with serving() as upstream, serving(upstream=upstream) as front:
+        result = await trace_call(front, upstream, max_hops=0)
+
+    hops = {hop for step in steps_of(result) for hop in step.hops}
+    assert hops == {Hop(f"127.0.0.1:{upstream.address[1]}", 0, "GET /sleep")}
+    assert result.upstream_pids == ()
+
+
+def test_plain_http2_is_reported_as_multiplexed() -> None:
+    preface, headers = (
+        b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n",
+        b"\0\0\x03\x01\x05\0\0\0\x01\x82\x86\x84",
+    )
+    with serving() as server, tracing(server) as tracer:
+        server.exchange(preface, headers)
+        stats = analyze(tracer).stats
+
+    assert stats.multiplexed == (f"port {server.address[1]} (HTTP/2)",)
+    assert stats.routes == ()
+
+
+@needs_sys_admin
+@pytest.mark.skipif(not shutil.which("unshare"), reason="needs unshare")
+def test_a_target_is_seen_from_inside_a_pid_namespace() -> None:
+    unshare = "unshare", "--pid", "--fork", "--kill-child", "--mount-proc"
+    if subprocess.run([*unshare, "true"], capture_output=True).returncode:
+        pytest.skip("cannot create a PID namespace")
+    code = "from tests.collectors.requests import live; print(live.count_requests_to_new_server(5))"
+
+    output = subprocess.check_output(
+        [*unshare, sys.executable, "-c", code],
+        cwd=Path(__file__).parents[3],
+        text=True,
+        timeout=100,
+    )
+
+    assert output == "{'GET /': 5}\n"
+
+
+def programs_of(pid: int) -> set[int]:
+    details = "".join(map(Path.read_text, Path(f"/proc/{pid}/fdinfo").iterdir()))
+    return set(map(int, re.findall(r"prog_id:\s*(\d+)", details)))
+
+
+def is_loaded(program_id: int) -> bool:
+    library = load_library()
+    assert library is not None
+    fd = library.bpf_prog_get_fd_by_id(program_id)
+    if fd < 0:
+        return False
+    os.close(fd)
+    return True
+
+
+@needs_sys_admin
+async def test_nothing_stays_loaded_after_sigkill() -> None:
+    code = (
+        "from kvtop.collectors.requests.tracer import Tracer\n"
+        "tracer = Tracer(); tracer.resume(); print(flush=True); input()"
+    )
+    with processes([sys.executable, "-c", code]) as (process,):
+        read_line(process)
+        programs = programs_of(process.pid)
+        assert programs
+        assert all(map(is_loaded, programs))
+
+        process.kill()
+
+        await until(lambda: not any(map(is_loaded, programs)))
