@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from kvtop.analysis.requests.stages import Request, Stage
@@ -33,6 +33,8 @@ class Bar(NamedTuple):
 
 def bars(request: Request) -> list[Bar]:
     """Return the rows of a request's waterfall, from top to bottom."""
+    if any(stage.step is not None for stage in request.stages):
+        return _measured_bars(request)
     rows = []
     for stage in request.stages:
         span = stage.began - request.began, stage.ended - request.began
@@ -41,15 +43,35 @@ def bars(request: Request) -> list[Bar]:
     return rows
 
 
+def _measured_bars(request: Request) -> list[Bar]:
+    """Return one row for each kind of step. The kernel reports many that are tiny or recur."""
+    spans_by_step: defaultdict[tuple[str, str], list[tuple[float, float]]] = defaultdict(list)
+    for stage in request.stages:
+        span = stage.began - request.began, stage.ended - request.began
+        spans_by_step[stage.name, stage.process].append(span)
+    rows = _bars_of(spans_by_step, is_cause=False)
+    min_seconds = _MIN_CAUSE_SHARE * request.seconds
+    long = [bar for bar in rows if bar.seconds >= min_seconds]
+    if short := [bar for bar in rows if bar.seconds < min_seconds]:
+        long.append(Bar("shorter steps", "", sum(bar.seconds for bar in short), (), is_cause=True))
+    return long
+
+
+def _bars_of(
+    spans_by_name: Mapping[tuple[str, str], Sequence[tuple[float, float]]], is_cause: bool
+) -> list[Bar]:
+    return [
+        Bar(name, label, sum(end - start for start, end in spans), tuple(spans), is_cause)
+        for (name, label), spans in spans_by_name.items()
+    ]
+
+
 def _cause_bars(request: Request, stage: Stage) -> list[Bar]:
     spans_by_cause: defaultdict[tuple[str, str], list[tuple[float, float]]] = defaultdict(list)
     for cause in stage.causes:
         span = cause.began - request.began, cause.ended - request.began
         spans_by_cause[cause.kind.value, cause.process].append(span)
-    causes = [
-        Bar(kind, label, sum(end - start for start, end in spans), tuple(spans), is_cause=True)
-        for (kind, label), spans in spans_by_cause.items()
-    ]
+    causes = _bars_of(spans_by_cause, is_cause=True)
     min_seconds = _MIN_CAUSE_SHARE * request.seconds
     rows = [bar for bar in causes if bar.seconds >= min_seconds and bar.name != stage.name]
     rows.sort(key=lambda bar: bar.parts[0])

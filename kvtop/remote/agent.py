@@ -71,6 +71,9 @@ def _unpack_options(raw: dict[str, Any]) -> Config:
 class AgentSession(AttachedSession, SendingSession):
     """Profiles running processes of this host, selected as for ``kvtop --attach``."""
 
+    TRACES_REQUESTS = False
+    """The BPF object is not uploaded, and the requests of several hosts are not merged."""
+
 
 class Agent:
     """Serves one session over a pair of pipes."""

@@ -132,6 +132,8 @@ class AttachedSession(LocalSession):
     attached, so that perf sees the program from its first instruction.
     """
 
+    TRACES_REQUESTS = True
+
     def __init__(self, config: Config) -> None:
         super().__init__(config)
         self._command: Command | None = None
@@ -177,13 +179,17 @@ class AttachedSession(LocalSession):
                 raise UsageError(f"{error}.") from None
             self.command_started_at = time.monotonic()
             self.collectors.launch(command)
-        if self._watch is not None:
-            self.collectors.launch(self._watch)
-            self.collectors.launch_request_tracer()
-        else:
-            self.collectors.launch(MachineWatch())
+        self._follow_targets()
         if samples_runtimes and command is not None:
             self.collectors.launch_runtime_samplers()
+
+    def _follow_targets(self) -> None:
+        if self._watch is None:
+            self.collectors.launch(MachineWatch())
+            return
+        self.collectors.launch(self._watch)
+        if self.TRACES_REQUESTS:
+            self.collectors.launch_request_tracer()
 
     async def _find_targets(self) -> tuple[str, tuple[Target, ...]]:
         """Return the title of the run and its initial targets."""

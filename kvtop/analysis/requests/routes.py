@@ -13,6 +13,8 @@ from kvtop.workload.histogram import Histogram
 ALL_ROUTES = "all requests"
 CPU, QUEUED, DISK, WAITING = "CPU", "queued", "disk", "waiting"
 """The categories of `Route.time_shares`. Any other category is the name of an upstream server."""
+_MIN_LONG_POLL_SECONDS = 0.1
+"""The collector counts faster requests as ordinary ones, whatever their route."""
 
 
 @dataclass(frozen=True)
@@ -74,9 +76,7 @@ def measure_traffic(state: RunState, start: float, end: float) -> Traffic | None
     long_polls = _long_poll_routes(intervals)
     for interval in intervals:
         for stats in interval.routes:
-            is_long_poll = (
-                stats.is_long_poll if stats.name == OTHER_ROUTES else stats.name in long_polls
-            )
+            is_long_poll = stats.is_long_poll or (stats.name in long_polls and _has_waits(stats))
             grouped[stats.name, is_long_poll].append((interval, stats))
     explained = defaultdict[str, list[TimedRequest]](list)
     for trace in state.requests.items:
@@ -107,8 +107,13 @@ def _long_poll_routes(intervals: Iterable[ServedRequests]) -> set[str]:
     verdicts = defaultdict[str, list[bool]](list)
     for interval in intervals:
         for stats in interval.routes:
-            verdicts[stats.name].append(stats.is_long_poll)
+            if stats.name != OTHER_ROUTES and _has_waits(stats):
+                verdicts[stats.name].append(stats.is_long_poll)
     return {name for name, votes in verdicts.items() if votes.count(True) >= votes.count(False)}
+
+
+def _has_waits(stats: RouteStats) -> bool:
+    return stats.max_seconds >= _MIN_LONG_POLL_SECONDS or bool(stats.unanswered_seconds)
 
 
 def _add_up(
