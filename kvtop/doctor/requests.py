@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 from kvtop.collectors.requests.tracer import Tracer, why_unavailable
 from kvtop.doctor.check import Area, Check, ok
+from kvtop.events import REQUEST_TRACER
 
 _NOT_MEASURED = "the rate and latency of a server's requests are not measured"
 _FIX_FOR_REFUSAL = "check that neither kernel lockdown, seccomp nor a security module blocks bpf(2)"
@@ -16,7 +17,7 @@ def check_request_tracer(
     load: Callable[[], Tracer] = Tracer,
 ) -> Check:
     """Check that the kernel accepts the BPF program. It is unloaded again, and traces nothing."""
-    check = ok(Area.EVENTS, "requests", "measured in the kernel, with BPF")
+    check = ok(Area.EVENTS, REQUEST_TRACER, "measured in the kernel, with BPF")
     if (obstacle := find_obstacle()) is not None:
         reason, fix = obstacle
         return check.degraded(reason, _NOT_MEASURED, fix)

@@ -38,7 +38,9 @@ from kvtop.events.field_types import (
 )
 from kvtop.events.requests import (
     OTHER_ROUTES,
+    PORT_PREFIX,
     REQUEST_TRACER,
+    UNIX_SOCKET,
     Activity,
     ClientRequest,
     Hop,
@@ -84,10 +86,12 @@ __all__ = [
     "ON_CPU",
     "OTHER_ROUTES",
     "PIDS_PER_HOST",
+    "PORT_PREFIX",
     "PYTHON_SAMPLER",
     "REQUEST_TRACER",
     "TASKS",
     "TASK_CLOCK",
+    "UNIX_SOCKET",
     "WALL_CLOCK",
     "Activity",
     "Batch",

@@ -11,6 +11,8 @@ REQUEST_TRACER = "requests"
 """The name of the collector that measures requests in the kernel."""
 OTHER_ROUTES = "other routes"
 """The name under which the least important of too many routes are counted."""
+PORT_PREFIX, UNIX_SOCKET = "port ", "Unix socket"
+"""The names of routes start with one of these if the protocol is encrypted or unknown."""
 _MIN_TRACED_SECONDS = 0.001
 
 

@@ -20,6 +20,7 @@ from kvtop.collectors.perf.annotate.source_lines import AnnotateError, SampleRan
 from kvtop.collectors.runtimes.async_tasks import TaskListError
 from kvtop.config.settings import Config, NoTargetError, UsageError
 from kvtop.doctor.environment import all_checks
+from kvtop.events import REQUEST_TRACER
 from kvtop.events.trace import TraceView
 from kvtop.linux.procfs import read_stat
 from kvtop.linux.scheduling import yielding_cpu
@@ -128,7 +129,8 @@ class Agent:
 
     async def _call(self, method: str, arguments: tuple[Any, ...]) -> Any:
         if method == AgentMethod.DOCTOR:
-            return [check for check in await all_checks() if check.area not in _LOCAL_CHECK_AREAS]
+            checks = [check for check in await all_checks() if check.name != REQUEST_TRACER]
+            return [check for check in checks if check.area not in _LOCAL_CHECK_AREAS]
         if method == AgentMethod.START:
             return await self._start(*arguments)
         assert self._session is not None

@@ -15,7 +15,7 @@ from kvtop.analysis.native_work import COLLECTOR_THREADS
 from kvtop.analysis.requests.evidence import Latency, MeasuredCause, Statistic
 from kvtop.analysis.requests.routes import Route, Traffic
 from kvtop.analysis.requests.stages import Cause, Request, total_duration
-from kvtop.events import Activity, StallCause, Step
+from kvtop.events import PORT_PREFIX, UNIX_SOCKET, Activity, StallCause, Step
 
 SLOW_SECONDS = 0.05
 """A request that takes this long is slow, even if all of them do."""
@@ -69,7 +69,7 @@ def explain_measured(requests: Iterable[Request], traffic: Traffic) -> MeasuredE
     example = max(with_hops, key=lambda step: step.seconds)
     route = _slow_route(slow, traffic)
     evidence = MeasuredCause(
-        route="" if route is traffic.total else route.name,
+        route=route.name if _is_worth_naming(route, traffic) else "",
         latency=_latency(route, threshold),
         slow_requests=traffic.total.histogram.count_from(threshold),
         all_requests=traffic.total.histogram.count,
@@ -83,7 +83,7 @@ def explain_measured(requests: Iterable[Request], traffic: Traffic) -> MeasuredE
         is_garbage_collection=is_collector,
         other_thread=_mostly(main, lambda step: step.other_thread, any_value=True),
         queued_at=_mostly(in_server, lambda step: step.queued_at),
-        behind=_mostly(main, lambda step: step.behind),
+        behind=_mostly(main, lambda step: "" if step.behind == route.name else step.behind),
         connection_limit=_largest(main, lambda step: step.connection_limit)[0],
         delays_others=len(slow) < len(with_victims),
     )
@@ -157,6 +157,12 @@ def _slow_route(slow: Sequence[Request], traffic: Traffic) -> Route:
     if seconds[name] < MIN_SHARE_OF_ONE_ROUTE * total_duration(slow):
         return traffic.total
     return traffic.route(name) or traffic.total
+
+
+def _is_worth_naming(route: Route, traffic: Traffic) -> bool:
+    """Return False for the total, and for a server's only port: its name distinguishes nothing."""
+    is_only_port = len(traffic.routes) == 1 and route.name.startswith((PORT_PREFIX, UNIX_SOCKET))
+    return route is not traffic.total and not is_only_port
 
 
 def _latency(route: Route, threshold: float) -> Latency:

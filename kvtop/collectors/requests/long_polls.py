@@ -64,6 +64,7 @@ class LongPollDetector:
         reads = sorted((_Moment(other.read, other) for other in requests), key=_time)
         for request, steps in slow:
             verdict = _is_idle(steps) and _waited_by_design(request, requests, ends, reads)
+            verdict = verdict and not _is_stall(request, answered)
             verdicts = self._verdicts.setdefault(request.name, deque(maxlen=_VERDICTS_PER_ROUTE))
             verdicts.append(verdict)
 
@@ -84,6 +85,15 @@ def _is_idle(steps: Sequence[Step]) -> bool:
     known = [step for step in steps if step.activity is not Activity.UNKNOWN]
     idle_seconds = sum(step.seconds for step in known if is_idle(step))
     return idle_seconds >= MIN_IDLE_SHARE * max(MIN_SECONDS, sum(step.seconds for step in known))
+
+
+def _is_stall(request: Exchange, answered: Sequence[Exchange]) -> bool:
+    """Return whether a route is usually fast. A lock also releases its waiters all at once."""
+    if not request.label.name or request.seconds >= SECONDS_OF_TIMEOUT:
+        return False  # A port carries all kinds of routes.
+    same_route = [other for other in answered if other.name == request.name]
+    fast = sum(other.weight for other in same_route if other.seconds < MIN_SECONDS)
+    return fast > sum(other.weight for other in same_route) / 2
 
 
 def _waited_by_design(

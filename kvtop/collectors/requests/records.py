@@ -25,6 +25,7 @@ WAITS = (
     Activity.DISK,
     Activity.KERNEL,
     Activity.LOCK,
+    Activity.FILE_LOCK,
     Activity.SLEEP,
     Activity.READ,
     Activity.WRITE,
@@ -39,7 +40,7 @@ _SLICE = struct.Struct(f"=6I4Q{len(WAITS)}I")
 _EXCHANGE_TIMES = struct.Struct("=24xQ8xQ")
 _SLICE_KEY = struct.Struct("=4xI40xQ")
 EXCHANGE_SIZE = _EXCHANGE.size + _HEAD_CAPACITY
-SLICE_SIZE = _SLICE.size
+SLICE_SIZE = struct.calcsize(f"6I4Q{len(WAITS)}I0Q")  # with the padding at its end
 SETTINGS = struct.Struct("=4Q2I")
 COUNTERS = struct.Struct("=3Q")
 

@@ -134,6 +134,7 @@ enum wait {
 	WAIT_DISK,
 	WAIT_KERNEL,
 	WAIT_LOCK,
+	WAIT_FILE_LOCK,
 	WAIT_SLEEP,
 	WAIT_READ,
 	WAIT_WRITE,
@@ -740,11 +741,12 @@ static __always_inline enum wait wait_in_syscall(struct task_struct *task)
 
 	switch (BPF_CORE_READ(registers, orig_ax)) {
 	case __NR_futex:
-	case __NR_flock:
-	case __NR_fcntl:
 	case __NR_semop:
 	case __NR_semtimedop:
 		return WAIT_LOCK;
+	case __NR_flock:
+	case __NR_fcntl:
+		return WAIT_FILE_LOCK;
 	case __NR_nanosleep:
 	case __NR_clock_nanosleep:
 		return WAIT_SLEEP;
@@ -871,8 +873,6 @@ static __always_inline bool wakes_on_purpose(struct task_struct *waker, struct t
 
 	switch (BPF_CORE_READ(registers, orig_ax)) {
 	case __NR_futex:
-	case __NR_flock:
-	case __NR_fcntl:
 	case __NR_semop:
 	case __NR_semtimedop:
 	case __NR_kill:

@@ -85,3 +85,9 @@ def test_a_route_stops_being_a_long_poll_when_its_requests_do_work() -> None:
     detector.observe([(TIMED_OUT, [step(Activity.ON_CPU, 10, 40)])] * 2, [TIMED_OUT])
 
     assert not detector.is_long_poll(TIMED_OUT)
+
+
+def test_requests_that_end_together_on_a_usually_fast_route_are_a_stall() -> None:
+    fast = [request(9 + index / 10, 9.001 + index / 10, "GET /poll") for index in range(5)]
+
+    assert not after_idle(POLL, request(10.1, 10.301, "GET /poll"), *fast).is_long_poll(POLL)
