@@ -1,11 +1,12 @@
 """Measures how accurate the request tracer is, and what it costs. It needs root.
 
     python -m benchmarks.request_tracing accuracy [--seconds 5]
-    python -m benchmarks.request_tracing cost [--rounds 8]
+    python -m benchmarks.request_tracing cost [--rounds 80]
 
 ``accuracy`` sends 200 requests/s to each installed server, and compares the client's own numbers
-with the tracer's. ``cost`` alternates traced and untraced turns of a saturating load, and reports
-the median ratio of their throughputs.
+with the tracer's. ``cost`` alternates short turns of a saturating load with and without the hooks,
+and multiplies the median loss by the share of the time in which the collector keeps them attached.
+It leaves out kvtop's own CPU time, which a server loses too if no CPU is free.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ import argparse
 import asyncio
 import multiprocessing
 import os
+import re
 import shlex
 import shutil
 import signal
@@ -23,14 +25,15 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
 from benchmarks.tables import Line, show
 from kvtop.analysis.requests.routes import measure_traffic
 from kvtop.collectors.requests.collector import RequestCollector
+from kvtop.collectors.requests.tracer import Settings, Tracer
 from kvtop.events import Role, Target
 from kvtop.linux.procfs import descendants
 from kvtop.linux.scheduling import yielding_cpu
@@ -40,7 +43,15 @@ from kvtop.state.run_state import RunInfo, RunState
 
 REQUESTS_PER_SECOND = 200
 WARM_UP_SECONDS = 1.5
-TURN_SECONDS = 2.0
+TURN_SECONDS = 0.08
+"""A virtual machine's speed drifts by tens of percent within seconds."""
+COLLECTOR_SECONDS = 5.0
+CLOSED_LOOP_CLIENT = """
+import socket, sys
+connection = socket.create_connection(("127.0.0.1", int(sys.argv[1])))
+while connection.send(b"work") and connection.recv(99):
+    pass
+"""
 HTTP_REQUEST = b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n"
 FILES = {
     "nginx.conf": "daemon off; pid pid; events {} http { access_log off; keepalive_requests 99999;"
@@ -53,9 +64,18 @@ FILES = {
     "shop.go": 'package main\nimport ("net/http"; "time")\nfunc main() {'
     ' http.ListenAndServe("127.0.0.1:PORT", http.HandlerFunc(func(w http.ResponseWriter,'
     " _ *http.Request) { time.Sleep(2 * time.Millisecond) })) }",
-    "work.py": "import socket\nlistener = socket.create_server(('127.0.0.1', PORT))\n"
-    "while True:\n    client = listener.accept()[0]\n    while client.recv(999):\n"
-    "        sum(range(60_000))\n        client.send(b'ok')\n",
+    "work.py": """
+import socket, threading
+listener, count = socket.create_server(("127.0.0.1", PORT)), 0
+def serve(client):
+    global count
+    while request := client.recv(999):
+        if not request.startswith(b"INFO"):
+            count += sum(range(25_000)) > 0
+        client.send(b"total_commands_processed:%d" % count)
+while True:
+    threading.Thread(target=serve, args=(listener.accept()[0],)).start()
+""",
 }
 
 
@@ -184,43 +204,74 @@ def measure_accuracy(name: str, server: Server, seconds: float) -> Line:
     }
 
 
-def saturate(server: Server, port: int) -> float:
-    """Return the requests per second that a server manages after the tracer has started."""
-    time.sleep(0.6)
-    if server is not REDIS:
-        return len(send_load(server, port, TURN_SECONDS, rate=1e9)) / TURN_SECONDS
-    command = ["redis-benchmark", "-p", str(port), "-t", "get", "-n", "100000", "--csv"]
-    output = subprocess.run(command, capture_output=True, text=True, check=True).stdout
-    return float(output.splitlines()[-1].split(",")[1].strip('"'))
+@contextmanager
+def saturated(server: Server, port: int) -> Iterator[Callable[[], int]]:
+    """Keep a server as busy as possible, and yield a function that returns its response count."""
+    if server is REDIS:
+        command = ["redis-benchmark", "-p", str(port), "-t", "get", "-n", "2000000000"]
+    else:
+        command = [sys.executable, "-c", CLOSED_LOOP_CLIENT, str(port)]
+    with subprocess.Popen(command, stdout=subprocess.DEVNULL) as client:
+        os.sched_setaffinity(client.pid, {max(os.sched_getaffinity(0))})
+        time.sleep(0.5)
+
+        def responses() -> int:
+            with socket.create_connection(("127.0.0.1", port)) as connection:
+                connection.sendall(b"INFO stats\r\n")
+                match = re.search(rb"total_commands_processed:(\d+)", connection.recv(1 << 16))
+                assert match is not None
+                return int(match[1])
+
+        try:
+            yield responses
+        finally:
+            client.kill()
+
+
+def measure_hooks(pid: int, responses: Callable[[], int], rounds: int) -> list[float]:
+    """Return the throughput with the hooks attached, relative to the turns before and after."""
+
+    def turn() -> float:
+        before, started_at = responses(), time.monotonic()
+        time.sleep(TURN_SECONDS)
+        return (responses() - before) / (time.monotonic() - started_at)
+
+    with closing(Tracer()) as tracer:
+        tracer.settings = Settings(keep_requests=0.1, keep_others=0.1, max_hops=3)
+        for member in (pid, *descendants(pid)):
+            tracer.watch(member)
+        ratios, previous = [], turn()
+        for _ in range(rounds):
+            tracer.resume()
+            traced = turn()
+            tracer.pause()
+            tracer.read()
+            following = turn()
+            ratios.append(2 * traced / (previous + following))
+            previous = following
+    return ratios
 
 
 def measure_cost(name: str, server: Server, is_watched: bool, rounds: int) -> Line:
-    """Return the throughput while the tracer runs, relative to the turn before it."""
-    untraced, ratios = [], []
-    with (
-        multiprocessing.Pool(1) as pool,
-        running(server) as (pid, port),
-        running(REDIS) as (bystander, _),
-    ):
-        for _ in range(rounds):
-            started_at = time.monotonic()
-            untraced.append(saturate(server, port))
-            seconds = 1.1 * (time.monotonic() - started_at)
-            tracing = pool.apply_async(trace_quietly, (pid if is_watched else bystander, seconds))
-            ratios.append(saturate(server, port) / untraced[-1])
-            tracing.get()
+    """Return what the hooks cost while attached, and for how much of the time they are."""
+    with running(server) as (pid, port), running(REDIS) as (bystander, _):
+        for member in (pid, *descendants(pid)):
+            os.sched_setaffinity(member, {min(os.sched_getaffinity(0))})
+        with saturated(server, port) as responses:
+            watched = pid if is_watched else bystander
+            before, started_at = responses(), time.monotonic()
+            loss = 1 - statistics.median(measure_hooks(watched, responses, rounds))
+            rate = (responses() - before) / (time.monotonic() - started_at)
+            intervals = list(trace(watched, COLLECTOR_SECONDS).served.items)[1:]
+    traced_share = sum(part.traced_seconds for part in intervals)
+    traced_share /= sum(part.interval for part in intervals)
     return {
         "server": name,
-        "untraced_(req/s)": statistics.median(untraced),
-        "traced_/_untraced": statistics.median(ratios),
-        "lowest": min(ratios),
-        "highest": max(ratios),
+        "req/s": rate,
+        "loss_while_traced_(%)": 100 * loss,
+        "time_traced_(%)": 100 * traced_share,
+        "loss_overall_(%)": 100 * loss * traced_share,
     }
-
-
-def trace_quietly(pid: int, seconds: float) -> None:
-    """Run `trace` in a worker, which cannot send back its result."""
-    trace(pid, seconds)
 
 
 def main() -> None:
@@ -228,7 +279,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("what", choices=("accuracy", "cost"))
     parser.add_argument("--seconds", type=float, default=5.0)
-    parser.add_argument("--rounds", type=int, default=8)
+    parser.add_argument("--rounds", type=int, default=80)
     options = parser.parse_args()
     if options.what == "accuracy":
         installed = {name: it for name, it in SERVERS.items() if shutil.which(it.program)}
@@ -236,7 +287,7 @@ def main() -> None:
         show("Requests as the client and kvtop see them", rows, as_json=False)
         return
     cases = (
-        ("Python, 1 ms per request", ONE_MILLISECOND, True),
+        ("Python", ONE_MILLISECOND, True),
         ("redis", REDIS, True),
         ("redis, while another process is watched", REDIS, False),
     )

@@ -13,10 +13,9 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from kvtop.collectors.requests.labels import Labeler, RequestLabel, label_of
-from kvtop.events import Activity
+from kvtop.events import PORT_PREFIX, UNIX_SOCKET, Activity
 
 NS = 1e-9
-UNIX_ENDPOINT = "Unix socket"
 RECORD_CALL, RECORD_SLICE = 1, 2
 _OUT_OF_TURN, _ABANDONED = 1, 2
 _HEAD_CAPACITY = 64 + 512
@@ -167,9 +166,9 @@ def decode_open_exchange(data: bytes, now: float, labeler: Labeler) -> OpenExcha
 
 def _endpoint(family: int, port: int, address: bytes | None) -> str:
     if family == socket.AF_UNIX:
-        return UNIX_ENDPOINT
+        return UNIX_SOCKET
     if address is None:
-        return f"port {port}"
+        return f"{PORT_PREFIX}{port}"
     if family == socket.AF_INET:
         return f"{socket.inet_ntop(socket.AF_INET, address[:4])}:{port}"
     host = socket.inet_ntop(socket.AF_INET6, address)

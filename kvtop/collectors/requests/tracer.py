@@ -13,6 +13,7 @@ from pathlib import Path
 from kvtop.collectors.requests import records
 from kvtop.collectors.requests.labels import labeler_within
 from kvtop.collectors.requests.records import NS, Exchange, OpenExchange
+from kvtop.events import UNIX_SOCKET
 from kvtop.linux.libbpf import BpfObject, load_library
 from kvtop.linux.permissions import may_load_bpf, read_permissions
 
@@ -196,7 +197,7 @@ class Tracer:
                     is_stale = _is_closed(opened)
                 except PermissionError:
                     # It stays, so that its response counts. A hook removes closed TCP sockets.
-                    if exchange.endpoint == records.UNIX_ENDPOINT:
+                    if exchange.endpoint == UNIX_SOCKET:
                         continue
             if is_stale:
                 self._pending.delete(key)

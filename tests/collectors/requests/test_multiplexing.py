@@ -6,7 +6,8 @@ import pytest
 
 from kvtop.collectors.requests.labels import RequestLabel, Traffic
 from kvtop.collectors.requests.multiplexing import MultiplexingDetector
-from kvtop.collectors.requests.records import UNIX_ENDPOINT, Exchange
+from kvtop.collectors.requests.records import Exchange
+from kvtop.events import UNIX_SOCKET
 from tests.collectors.requests.synthetic import request
 
 TLS = request(1, 2, label=RequestLabel(Traffic.OPAQUE, suffix=" (TLS)"))
@@ -53,8 +54,8 @@ def test_other_ports_stay_measurable() -> None:
 
 
 def test_multiplexed_calls_do_not_affect_the_targets_own_unix_socket() -> None:
-    grpc_call = HTTP2._replace(is_call=True, endpoint=UNIX_ENDPOINT)
-    own = TLS._replace(endpoint=UNIX_ENDPOINT)
+    grpc_call = HTTP2._replace(is_call=True, endpoint=UNIX_SOCKET)
+    own = TLS._replace(endpoint=UNIX_SOCKET)
 
     detector = after(grpc_call, grpc_call, own)
 
