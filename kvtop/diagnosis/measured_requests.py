@@ -66,12 +66,18 @@ def _is_related(problem: Detection, measured: SlowEndpoint) -> bool:
         return cause.activity is Activity.RUNNABLE
     if not isinstance(problem.evidence, BottleneckRule):
         return problem.kind in _CAUSES_OF_ANY_DELAY
-    if not measured.is_tail:
+    if not measured.is_tail or _is_about_parked_wait(problem, cause):
         return True
     # What takes most of the time on average need not be what makes a few requests slow.
     if cause.function is not None and problem.frame == cause.function.frame:
         return True
     return problem.kind is not Kind.CPU and not isinstance(problem.evidence, FallbackRule)
+
+
+def _is_about_parked_wait(problem: Detection, cause: MeasuredCause) -> bool:
+    """Return whether a problem is about waiting goroutines or tasks, which the kernel misses."""
+    is_parked = cause.activity is Activity.PARKED and not cause.hops
+    return is_parked and problem.kind is not Kind.CPU
 
 
 def _says_more(problem: Detection, measured: SlowEndpoint) -> bool:
@@ -80,6 +86,8 @@ def _says_more(problem: Detection, measured: SlowEndpoint) -> bool:
         return False
     if rule.has_own_headline:
         return True
+    if _is_about_parked_wait(problem, measured.cause):
+        return problem.function is not None
     # The breakdown has more samples of the program's own functions, and knows more kinds of waits.
     is_in_program = not measured.cause.hops and measured.cause.activity is not Activity.CONNECTION
     return is_in_program and not measured.is_tail and problem.function is not None

@@ -269,6 +269,11 @@ def _websocket(head: bytes) -> RequestLabel | None:
     return _CONTROL if _WEBSOCKET_FRAME.match(head) else None
 
 
+def _jvm_attach(head: bytes) -> RequestLabel | None:
+    """Recognize kvtop's own requests for thread dumps."""
+    return _CONTROL if head.startswith(b"1\0threaddump\0") else None
+
+
 _PROTOCOLS: tuple[Callable[[bytes], RequestLabel | None], ...] = (
     _http,
     _redis,
@@ -280,6 +285,7 @@ _PROTOCOLS: tuple[Callable[[bytes], RequestLabel | None], ...] = (
     _http2,
     _mysql_session,
     _websocket,
+    _jvm_attach,
 )
 
 

@@ -25,9 +25,17 @@ from kvtop.events import (
     WaitChannel,
 )
 from kvtop.profile.frames import Frame, make_frame
-from tests.diagnosis.scenario import IN_EPOLL, PID, RUNNING, SERVER, SLOW_CLIENTS, Scenario
+from tests.diagnosis.scenario import (
+    IN_EPOLL,
+    PID,
+    RUNNING,
+    SERVER,
+    SLOW_CLIENTS,
+    Scenario,
+    async_server,
+)
 from tests.diagnosis.served import SLOW_ROUTE, light_server, part, route, serve, timed
-from tests.diagnosis.stacks import EVENT_LOOP, SELECT, app
+from tests.diagnosis.stacks import AIOHTTP, EVENT_LOOP, SELECT, app, asyncio_call
 
 COMPUTING = part(Activity.ON_CPU, 0.06)
 TO_DATABASE = Hop("php-fpm", 41, SLOW_ROUTE), Hop("mariadbd", 88, "SELECT ?")
@@ -221,3 +229,11 @@ def test_the_cpu_time_of_a_light_server_does_not_explain_waits(cpu: float, expec
     rule_ids = {evaluation.rule_id for evaluation in scenario.diagnose().evaluations}
 
     assert (CpuHotspot.id in rule_ids) is expected
+
+
+def test_the_stacks_of_tasks_explain_a_tail_in_which_no_thread_works() -> None:
+    scenario = async_server().tasks(14, AIOHTTP, app("handle", 8), asyncio_call("sleep"))
+    serve(scenario, part(Activity.PARKED, 0.3), fast=99)
+
+    assert scenario.first.function is not None and scenario.first.function.symbol == "handle"
+    assert SLOW_ROUTE in scenario.first.detail
