@@ -19,7 +19,9 @@ from typing import Any
 from kvtop.collectors.perf.annotate.source_lines import AnnotateError, SampleRange
 from kvtop.collectors.runtimes.async_tasks import TaskListError
 from kvtop.config.settings import Config, NoTargetError, UsageError
+from kvtop.doctor.check import Check
 from kvtop.doctor.environment import all_checks
+from kvtop.doctor.requests import check_request_tracer
 from kvtop.events import REQUEST_TRACER
 from kvtop.events.trace import TraceView
 from kvtop.linux.procfs import read_stat
@@ -129,8 +131,7 @@ class Agent:
 
     async def _call(self, method: str, arguments: tuple[Any, ...]) -> Any:
         if method == AgentMethod.DOCTOR:
-            checks = [check for check in await all_checks() if check.name != REQUEST_TRACER]
-            return [check for check in checks if check.area not in _LOCAL_CHECK_AREAS]
+            return await _check_host()
         if method == AgentMethod.START:
             return await self._start(*arguments)
         assert self._session is not None
@@ -154,6 +155,16 @@ class Agent:
         self._session.outbox = self._outbox
         await self._session.start()
         return self._session.state.info, identities
+
+
+async def _check_host() -> list[Check]:
+    """Run the checks of ``kvtop doctor`` that concern this host."""
+    obstacle = "requests are not traced over --ssh", "install kvtop on that host, and run it there"
+    return [
+        check_request_tracer(lambda: obstacle) if check.name == REQUEST_TRACER else check
+        for check in await all_checks()
+        if check.area not in _LOCAL_CHECK_AREAS
+    ]
 
 
 async def _call_collectors(session: SendingSession, method: str, arguments: tuple[Any, ...]) -> Any:

@@ -13,6 +13,8 @@ from typing import NamedTuple
 
 import pytest
 
+from kvtop.collectors.requests.tracer import why_unavailable
+
 ROOT = Path(__file__).parents[2]
 TIMEOUT_SECONDS = 500
 LIBRARY_MODULES = {"cpu_clock", "tables", "store_etcd", "terminal_run"}
@@ -25,6 +27,7 @@ class Invocation(NamedTuple):
     arguments: str
     needs: tuple[str, ...] = ()
     exit_codes: tuple[int, ...] = (0,)
+    traces_requests: bool = False
 
 
 INVOCATIONS = [
@@ -41,6 +44,8 @@ INVOCATIONS = [
     Invocation("profile_memory", "--minutes 1 --record-seconds 5", PERF),
     Invocation("profiling_cost", "--rounds 1 --seconds 2 --warm-up 2 profiled", PERF),
     Invocation("recording", "--seconds 3 --containers", ("zstd",)),
+    Invocation("request_tracing", "accuracy --seconds 3", traces_requests=True),
+    Invocation("request_tracing", "cost --rounds 2", REDIS, traces_requests=True),
     Invocation("sampling_cost", "--rounds 2 --settled 0 stat", PERF),
     Invocation("screen_cost", "--seconds 1", PERF),
     Invocation("screen_latency", "--presses 1 --settle 1", PERF),
@@ -65,6 +70,8 @@ def run(invocation: Invocation, *extra_arguments: str) -> str:
     missing = [program for program in invocation.needs if not shutil.which(program)]
     if missing:
         pytest.skip(f"not installed: {', '.join(missing)}")
+    if invocation.traces_requests and (obstacle := why_unavailable()):
+        pytest.skip(obstacle[0])
     module = f"benchmarks.{invocation.script}"
     command = [sys.executable, "-m", module, *invocation.arguments.split(), *extra_arguments]
     pipe = subprocess.PIPE
