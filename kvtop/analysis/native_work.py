@@ -24,7 +24,7 @@ COLLECTOR_THREADS = re.compile(r"GC |G1 |VM Thread|ZGC|ZWorker|Shenandoah|\.NET 
 _MAX_NAME_LENGTH = 200
 """The target chooses its names, and some patterns take quadratic time."""
 _VERSION_OR_PARAMETERS = re.compile(r"(?<=\w)[@(].*")
-"""What follows the name in ``deflate@plt``, ``crypt_r@@XCRYPT_2.0`` and ``filesort(THD*)``."""
+"""Matches the suffix of ``deflate@plt``, ``crypt_r@@XCRYPT_2.0`` and ``filesort(THD*)``."""
 
 
 @dataclass(frozen=True)
@@ -34,7 +34,7 @@ class NativeWork:
     description: str
     """A phrase that reads well after "it is", such as "sorting rows"."""
     share: float
-    """Of all samples, from 0 to 1."""
+    """The share of all samples, from 0 to 1."""
     recommendation: str
     """An imperative in lower case."""
 

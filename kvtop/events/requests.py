@@ -17,7 +17,7 @@ _MIN_TRACED_SECONDS = 0.001
 
 
 class Activity(StrEnum):
-    """What the thread that a request depended on was doing."""
+    """The state of the thread that a request depended on."""
 
     ON_CPU = "on CPU"
     RUNNABLE = "waiting for a CPU"

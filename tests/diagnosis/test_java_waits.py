@@ -1,4 +1,4 @@
-"""What Java threads wait for, from their native methods and the kernel's wait channels."""
+"""Java waits are classified by their native methods and the kernel's wait channels."""
 
 from __future__ import annotations
 

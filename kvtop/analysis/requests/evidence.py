@@ -109,7 +109,7 @@ class MeasuredCause:
     share: float
     """The share of that activity, in the last server of ``hops``."""
     median_seconds: float
-    """Of all requests."""
+    """The median latency of all requests, slow or not."""
     slow_requests: int = field(default=0, compare=False)
     all_requests: int = field(default=0, compare=False)
     episodes: int = field(default=0, compare=False)

@@ -37,13 +37,13 @@ class Traffic(Enum):
 
 
 class RequestLabel(NamedTuple):
-    """What the first bytes of a message say about it."""
+    """The kind and name of a message, derived from its first bytes."""
 
     traffic: Traffic
     name: str = ""
     """Empty if the request can be named only by its port."""
     suffix: str = ""
-    """What to append to the port then."""
+    """The protocol to show after the port, such as " (TLS)", if there is no name."""
     looks_multiplexed: bool = False
     """Whether it is a TLS record too short for HTTP/1, as HTTP/2's frames are."""
 

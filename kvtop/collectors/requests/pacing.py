@@ -10,13 +10,13 @@ from kvtop.collectors.requests.tracer import Reading, Settings
 SECONDS_PER_HOOK_CALL = 0.3e-6
 """The mean cost, including the tracepoint (python -m benchmarks.request_tracing)."""
 MAX_CPU_SHARE_OF_HOOKS = 0.01
-"""Of the busiest CPU. Every process on the machine pays for the hooks, watched or not."""
+"""This applies to the busiest CPU. Every process pays for the hooks, watched or not."""
 MIN_TRACED_SHARE = 0.1
 MIN_TRACED_TIME_PER_LATENCY = 10
 """A pause loses the requests in progress. Those must be a small part of the slow ones."""
 _SHARE_ABOVE_P99 = 0.01
 EXCHANGES_PER_SECOND = 600
-"""Of each kind. Over a few seconds, that gives a p50 to within 3%; the slow ones are all kept."""
+"""The limit for each kind. Over a few seconds it gives a p50 to within 3%, and all slow ones."""
 SLICES_PER_SECOND = 3000
 MIN_SLICE_SECONDS, MAX_SLICE_SECONDS = 0.001, 0.064
 _MIN_KEEP_SECONDS, _MAX_KEEP_SECONDS = 20e-6, 2.0

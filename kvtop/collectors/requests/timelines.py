@@ -1,4 +1,4 @@
-"""What each watched thread did during the last seconds: run, or wait for what."""
+"""Keeps the recent running and waiting periods of each watched thread."""
 
 from __future__ import annotations
 

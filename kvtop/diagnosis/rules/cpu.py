@@ -307,7 +307,7 @@ class InterpretedCode(BottleneckRule):
 
     interpreter: Interpreter
     work: NativeWork | None
-    """What the interpreter is doing, if its own functions show that."""
+    """The interpreter's activity, if its own functions reveal it."""
 
     @classmethod
     def detect(cls, snapshot: Snapshot, bottleneck: Bottleneck, checks: Evaluation) -> Self | None:
