@@ -113,7 +113,10 @@ class _TracingSession:
         self._watched: frozenset[int] = frozenset()
         self._traced_share = 1.0
         self._began = self._next_begins = self._previous_end = 0.0
-        self._is_first = True
+
+    @property
+    def _is_first(self) -> bool:
+        return not self._previous_end
 
     def open(self) -> None:
         self._tracer = self._load()
@@ -166,9 +169,9 @@ class _TracingSession:
         pacing.adjust_sampling(tracer.settings, reading, self._traced_share / traced_seconds)
         tracer.apply_settings()
 
+        was_first = self._is_first
         seconds, self._previous_end = now - (self._previous_end or began), now
         result = self._analyzer.analyze(reading, unanswered, Period(began, now, seconds))
-        was_first, self._is_first = self._is_first, False
         return None if was_first else result
 
 
