@@ -57,7 +57,7 @@ test_installation() {
     echo "-- a user without sudo"
     cd /home/guest/kvtop
     setsid --wait runuser -u guest make install </dev/null | tail -n 2
-    runuser -l guest -c 'kvtop --once --duration 3 -- python3 kvtop/examples/slow.py' | grep build_csv
+    runuser -l guest -c 'kvtop --once --duration 3 -- python3 kvtop/examples/slow.py' 2>&1 | grep build_csv
     runuser -u guest make uninstall </dev/null
 
     cd /home/admin/kvtop

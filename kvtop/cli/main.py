@@ -71,6 +71,7 @@ _DESCRIPTION = """\
 examples:
   kvtop 4211                  profile a running process
   kvtop -- python3 app.py     start a program and profile it from its first instruction
+  kvtop --once -- make test   run a command to its end, like time, and then print a report
   kvtop --pick                choose processes from a list
   kvtop --once 4211           print one report instead of starting the UI
   kvtop                       profile the demo: a Raft key-value store under load
@@ -82,6 +83,7 @@ _EPILOG = """\
 Every option can also be set in the environment (KVTOP_CLIENTS=16) or in
 ~/.config/kvtop/config.toml (clients = 16). The command line takes precedence.
 Exit codes: 0 success, 1 failure at run time, 2 bad usage or target, 128+N signal N.
+Without the UI, a command's exit status is passed on unless it is 0.
 """
 _GC_THRESHOLDS = (50_000, 50, 100)
 """Modules, stacks and frames are many and long-lived. With the defaults, GC took 5% of our CPU."""

@@ -8,6 +8,7 @@ import json
 import shutil
 import sys
 import time
+from dataclasses import replace
 from typing import Any
 
 from kvtop import __version__
@@ -15,7 +16,7 @@ from kvtop.analysis.run_metrics import client_totals
 from kvtop.cli import start
 from kvtop.cli.global_options import apply_global_options
 from kvtop.cli.headless.data import make_report
-from kvtop.cli.headless.loop import sample_for
+from kvtop.cli.headless.loop import FLUSH_SECONDS_AFTER_SIGNAL, sample_for
 from kvtop.cli.headless.missing_samples import report_missing_samples
 from kvtop.cli.headless.text import format_report
 from kvtop.config.settings import Config, UsageError, add_options, load
@@ -31,10 +32,11 @@ TAKES_COMMAND = True  # The command line may end in -- COMMAND.
 _UNSUPPORTED_OPTIONS = (
     "pick", "theme", "no_mouse", "layers", "output", "batch", "once", "count",
 )  # fmt: skip
-_FLUSH_SECONDS_AFTER_SIGNAL = 1.0
 _DESCRIPTION = """\
 Profile without the UI until --duration is over, the targets exit, or SIGINT or SIGTERM arrives.
 Then print a summary on standard output: as text, or as one JSON object with --json.
+A command keeps its standard streams, so the text goes to standard error. kvtop exits with
+the command's status.
 
   kvtop run --duration 30 --record out.kvtop
   kvtop run --duration 30 --json --attach 4211
@@ -51,7 +53,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> int:
     """Run the session. Returns 1 if it or its recording failed."""
-    config = load(arguments)
+    config = replace(load(arguments), once=True)
     apply_global_options(config)
     if config.pick:
         raise UsageError("kvtop run does not support --pick; use --attach PID.")
@@ -70,7 +72,7 @@ async def sample_and_summarize(session: Session, config: Config) -> int:
     except asyncio.CancelledError:
         interrupted = True
         seconds = time.monotonic() - started_at
-        await session.finish(_FLUSH_SECONDS_AFTER_SIGNAL)
+        await session.finish(FLUSH_SECONDS_AFTER_SIGNAL)
     progress.clear()
     recorder = session.recorder
     # The recording ends right after this, so that both hold the same samples.
@@ -98,11 +100,12 @@ class _Progress:
         self._session = session
         self._duration = config.duration
         self._shown_text = ""
-        self._is_terminal = sys.stderr.isatty()
+        # Redrawing would erase what a command prints.
+        self._is_enabled = sys.stderr.isatty() and not config.command
 
     def show(self, seconds: float) -> None:
         """Redraw the line if its text has changed."""
-        if not self._is_terminal:
+        if not self._is_enabled:
             return
         state = self._session.state
         duration = "" if self._duration is None else f"/{self._duration:g}"
@@ -134,8 +137,8 @@ def summary(
 ) -> dict[str, Any]:
     """Return the ``--json`` report of the whole run, plus ``run``, ``load`` and ``totals``.
 
-    The profile covers only the last ten minutes, which the sample ring still holds. The caller adds
-    `recording_fields` to ``run`` after stopping the recording.
+    The profile covers only what the sample ring still holds: ten minutes, or an hour of a command.
+    The caller adds `recording_fields` to ``run`` after stopping the recording.
     """
     state = session.state
     report = make_report(session, WHOLE_RUN.window, diagnosis)
@@ -198,7 +201,9 @@ def summary_lines(report: dict[str, Any]) -> list[str]:
     """Format the keys that `summary` adds."""
     run, load = report["run"], report["load"]
     ended = "interrupted after" if run["interrupted"] else "ran for"
-    lines = [f"{ended} {run['seconds']:.1f} s on {run['host']}, Linux {run['kernel']}"]
+    # The report has the exact run time of a command that has exited.
+    duration = "measured" if report["command"] else f"{ended} {run['seconds']:.1f} s"
+    lines = [f"{duration} on {run['host']}, Linux {run['kernel']}"]
     if load is not None and load["rate"] is not None:
         lines.append(
             f"load: {load['operations']:,} operations, {load['rate']:,.0f} ops/s, "

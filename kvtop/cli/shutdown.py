@@ -14,6 +14,7 @@ from pathlib import Path
 from types import FrameType
 from typing import TYPE_CHECKING
 
+from kvtop.linux.terminal import is_in_foreground
 from kvtop.util import budget
 from kvtop.util.sanitize import safe_text
 
@@ -39,6 +40,7 @@ class Shutdown:
         """0 until a signal arrives."""
         self._callback: Callable[[int], object] = lambda exit_code: None
         self._forced_exit: threading.Timer | None = None
+        self._is_command_running: Callable[[], bool] = lambda: False
         self._loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGHUP, signal.SIGINT):
             signal.signal(number, self._handle_signal)
@@ -52,6 +54,19 @@ class Shutdown:
     def cancel_on_signal(self, task: asyncio.Task[object]) -> None:
         """Make a signal cancel this task."""
         self.on_signal(lambda exit_code: task.cancel())
+
+    def leave_keys_to_command(self, is_running: Callable[[], bool]) -> None:
+        """Let a running command decide what Ctrl-C and the quit key mean, as time(1) does.
+
+        The terminal sends their signals to both of us. The run ends when the command does.
+        """
+        self._is_command_running = is_running
+        signal.signal(signal.SIGQUIT, self._handle_signal)
+
+    def _is_for_command(self, number: int) -> bool:
+        if number not in (signal.SIGINT, signal.SIGQUIT):
+            return False
+        return self._is_command_running() and is_in_foreground()
 
     def ignore_signals(self) -> None:
         """Ignore further signals, because clean-up has begun."""
@@ -72,6 +87,8 @@ class Shutdown:
         return self.exit_code or app.return_code or 0
 
     def _handle_signal(self, number: int, frame: FrameType | None) -> None:
+        if self._is_for_command(number):
+            return
         self.exit_code = 128 + number
         if self._forced_exit is None:
             self._forced_exit = threading.Timer(_SIGNAL_GRACE_SECONDS, os._exit, (self.exit_code,))

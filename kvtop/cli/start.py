@@ -13,12 +13,14 @@ import gc
 import importlib
 import logging
 import sys
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import contextmanager, redirect_stdout
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from kvtop.cli.shutdown import Shutdown, print_saved_paths, run_event_loop
-from kvtop.config.settings import Config
+from kvtop.cli.streams import open_stdout_substitute
+from kvtop.config.settings import Config, UsageError
 from kvtop.session import load_external_store, make_session
 from kvtop.session.base import Session
 from kvtop.session.errors import StartError
@@ -40,7 +42,25 @@ def run(config: Config, reporter: Reporter | None = None, reconnect: bool = Fals
 
     A headless run restores a broken ssh connection only if ``reconnect`` is set.
     """
-    return run_event_loop(_run(config, reporter, reconnect))
+    with _printing_reports(config):
+        return run_event_loop(_run(config, reporter, reconnect))
+
+
+@contextmanager
+def _printing_reports(config: Config) -> Iterator[None]:
+    """Point ``sys.stdout`` to where reports belong. A command's descriptors are not affected."""
+    if config.report is not None:
+        try:
+            file = open_stdout_substitute(config.report)
+        except OSError as error:
+            raise UsageError(f"--report {config.report}: {error.strerror}.") from None
+        with file, redirect_stdout(file):
+            yield
+    elif config.runs_foreground_command and not config.json:
+        with redirect_stdout(sys.stderr):
+            yield
+    else:
+        yield
 
 
 async def show(session: Session, make_app: Callable[[Session], KvtopApp]) -> int:
@@ -83,7 +103,10 @@ async def _run(config: Config, reporter: Reporter | None, reconnect: bool) -> in
         await start
         main = asyncio.create_task(reporter(session, config))
         shutdown.cancel_on_signal(main)
-        return await main
+        if config.runs_foreground_command:
+            shutdown.leave_keys_to_command(lambda: not session.ended)
+        exit_code = await main
+        return _command_status(session) or exit_code
     except asyncio.CancelledError:
         if shutdown.exit_code:
             return shutdown.exit_code
@@ -100,6 +123,14 @@ async def _run(config: Config, reporter: Reporter | None, reconnect: bool) -> in
         await session.stop()
         _print_epilogue(session)
         _log.info("ended")
+
+
+def _command_status(session: Session) -> int:
+    """Return the exit status of a foreground command; 0 without one, or if it is still running."""
+    ending = session.state.command_exit
+    if ending is None or not session.config.runs_foreground_command:
+        return 0
+    return ending.exit_status
 
 
 def _print_epilogue(session: Session) -> None:

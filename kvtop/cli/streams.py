@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from kvtop.linux.output_files import UnsafePathError, write_file, write_new_file
+from kvtop.linux.output_files import UnsafePathError, open_replacement, write_file, write_new_file
 from kvtop.util import ascii_fallback
 from kvtop.util.sanitize import safe_text
 
@@ -21,26 +21,27 @@ STDOUT = "-"
 
 
 class OutputError(Exception):
-    """Writing to standard output failed. The message is empty for a broken pipe.
+    """Writing to standard output, or to its substitute, failed.
 
-    It is not an OSError, because argparse ignores those when it prints help.
+    The message is empty for a broken pipe. It is not an OSError, because argparse ignores those
+    when it prints help.
     """
 
-    def __init__(self, error: OSError) -> None:
+    def __init__(self, error: OSError, destination: str) -> None:
         is_broken_pipe = error.errno == errno.EPIPE
-        super().__init__(
-            "" if is_broken_pipe else f"cannot write standard output: {error.strerror}."
-        )
+        super().__init__("" if is_broken_pipe else f"cannot write {destination}: {error.strerror}.")
 
 
 class _RawStdout(io.FileIO):
     """The raw file behind ``sys.stdout``. Its errors are distinct from those of other files."""
 
+    destination = "standard output"
+
     def write(self, data: ReadableBuffer) -> int:
         try:
             return super().write(data)
         except OSError as error:
-            raise OutputError(error) from None
+            raise OutputError(error, self.destination) from None
 
 
 class _RawStderr(io.FileIO):
@@ -85,6 +86,13 @@ def _wrap(
         errors="backslashreplace",
         line_buffering=line_buffering,
     )
+
+
+def open_stdout_substitute(path: Path) -> io.TextIOWrapper:
+    """Replace a file, and return a stream to it that fails like ``sys.stdout``. Raises OSError."""
+    raw = _RawStdout(open_replacement(path), "w")
+    raw.destination = safe_text(str(path))
+    return _wrap(raw, None, line_buffering=False)
 
 
 def write_output(name: str, data: bytes, *, may_replace: bool = True) -> bool:

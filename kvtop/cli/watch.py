@@ -17,7 +17,7 @@ import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from kvtop.cli.global_options import apply_global_options
@@ -61,7 +61,7 @@ from kvtop.util.sanitize import safe_text
 TAKES_COMMAND = True  # The command line may end in -- COMMAND.
 _UNSUPPORTED_OPTIONS = (
     "pick", "theme", "no_mouse", "layers", "output", "window", "refresh",
-    "batch", "json", "once", "explain", "count", "record",
+    "batch", "json", "once", "explain", "count", "record", "report",
 )  # fmt: skip
 DEFAULT_CONDITIONS = ("election", "exit", "errors>1", "cpu-wait>50%")
 _DESCRIPTION = f"""\
@@ -136,7 +136,8 @@ def run(arguments: argparse.Namespace) -> int:
     except ValueError as error:
         raise UsageError(f"--on: {error}.") from None
     arguments.frequency = arguments.frequency or str(DEFAULT_WATCH_FREQUENCY)
-    config = load(arguments)
+    # The environment and the config file may set these for other commands.
+    config = replace(load(arguments), batch=False, json=False, once=False, report=None)
     apply_global_options(config)
     if arguments.on:
         _reject_unmeasurable(conditions, config)

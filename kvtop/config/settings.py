@@ -211,8 +211,12 @@ class Config:
     )] = False
     once: Annotated[bool, Option(
         Group.OUTPUT,
-        f"print one report after --duration (default: {DEFAULT_ONCE_SECONDS:g} s) and exit",
+        "print one report when -- COMMAND exits, "
+        f"or after --duration (default without a command: {DEFAULT_ONCE_SECONDS:g} s)",
     )] = False
+    report: Annotated[Path | None, Option(
+        Group.OUTPUT, "write the text or JSON report to this file (no UI)", "FILE", Path,
+    )] = None
     explain: Annotated[bool, Option(
         Group.OUTPUT, "also print each diagnosis rule's measurements and thresholds (no UI)",
     )] = False
@@ -237,6 +241,11 @@ class Config:
     def headless(self) -> bool:
         """Whether the run prints reports instead of starting the UI."""
         return self.batch or self.json or self.once
+
+    @property
+    def runs_foreground_command(self) -> bool:
+        """Whether a command gets kvtop's standard streams and decides its exit code."""
+        return bool(self.command) and self.headless
 
     @property
     def attaches(self) -> bool:
@@ -285,7 +294,8 @@ def load(flags: Namespace, environ: Mapping[str, str] = os.environ) -> Config:
     settings = read_options(flags, _FLAGS, environ, _TARGET_OPTIONS if has_target else ())
     if settings.get("debug") == Path(_DEFAULT_LOG):
         settings["debug"] = log_path(environ)
-    if settings.get("explain") and not (settings.get("batch") or settings.get("json")):
+    needs_report = settings.get("explain") or settings.get("report")
+    if needs_report and not (settings.get("batch") or settings.get("json")):
         settings["once"] = True
 
     config = Config(**settings, command=command)

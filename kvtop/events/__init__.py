@@ -77,7 +77,7 @@ from kvtop.events.samples import (
 )
 from kvtop.events.source import FunctionLocation, FunctionSource, InlinedPath, SourceExcerpt
 from kvtop.events.status import CollectorStatus, Health, HostStatus, LogLine, Marker, MarkerKind
-from kvtop.events.targets import ListedProcess, Role, Target, TargetsChanged
+from kvtop.events.targets import CommandExit, ListedProcess, Role, Target, TargetsChanged
 from kvtop.events.trace import TraceReading
 
 __all__ = [
@@ -98,6 +98,7 @@ __all__ = [
     "ChildActivity",
     "ClientRequest",
     "CollectorStatus",
+    "CommandExit",
     "CounterReading",
     "CpuActivity",
     "Emit",
@@ -165,6 +166,7 @@ Event = (
     | FunctionSource
     | SourceExcerpt
     | TargetsChanged
+    | CommandExit
     | NodeStatus
     | ProcessUsage
     | ProcessActivity

@@ -52,6 +52,30 @@ class TargetsChanged:
 
 
 @dataclass(frozen=True, slots=True)
+class CommandExit:
+    """The end of the command that kvtop started. There is none if kvtop stopped the command.
+
+    The CPU times are those that time(1) reports: of the command, and of all descendants that were
+    waited for (wait4(2)).
+    """
+
+    time: Timestamp
+    started_at: Timestamp
+    """When execve(2) was called, which is after kvtop's own start-up."""
+    exit_status: int
+    """As a shell reports it: the exit code, or 128 plus the number of the fatal signal."""
+    user_seconds: float
+    system_seconds: float
+    signal: str = ""
+    """The name of the signal that killed the command, or "" if it exited by itself."""
+
+    @property
+    def wall_seconds(self) -> float:
+        """The time from execve(2) to the exit."""
+        return self.time - self.started_at
+
+
+@dataclass(frozen=True, slots=True)
 class ListedProcess:
     """A row of the process picker. Strings are not sanitized; percentages are of one core."""
 

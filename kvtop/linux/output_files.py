@@ -95,6 +95,15 @@ def replace_durably(path: Path) -> Iterator[BinaryIO]:
             os.fsync(directory)
 
 
+def open_replacement(path: Path) -> int:
+    """Replace a file as `write_file` does, with an empty one, and return its descriptor."""
+    with _resolve(path) as location:
+        if location.is_stream:
+            return _open_stream(location)
+        with _replacement(location) as file:
+            return os.dup(file.fileno())
+
+
 def open_for_append(path: Path, *, make_parents: bool = False) -> int:
     """Return a descriptor that appends to a log, which is created if it does not exist."""
     with _resolve(path, make_parents=make_parents) as location:

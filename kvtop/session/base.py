@@ -121,7 +121,7 @@ class Session(ABC):
     waiting_for = ""
     """What `start` is currently waiting for, to be shown to the user."""
     ended = False
-    """Whether every target has exited."""
+    """Whether every target has exited, or a command that runs without the UI has."""
     command_started_at = -inf
     """When the command began to run, which is after perf began to sample; -inf without one."""
     nodes_share_launcher = False

@@ -15,7 +15,16 @@ from kvtop.collectors.targets.attach import AttachError, children, python_suppor
 from kvtop.collectors.targets.rules import MAX_TARGETS, Selection, find
 from kvtop.collectors.targets.watch import TargetWatch
 from kvtop.config.settings import Config, NoTargetError, UsageError
-from kvtop.events import Emit, Event, LogLine, Role, SampleBatch, Target, TargetsChanged
+from kvtop.events import (
+    CommandExit,
+    Emit,
+    Event,
+    LogLine,
+    Role,
+    SampleBatch,
+    Target,
+    TargetsChanged,
+)
 from kvtop.linux.permissions import may_sample_machine
 from kvtop.linux.procfs import EVERY_PID, all_pids, arguments, read_stat
 from kvtop.profile.ring import SampleRing
@@ -24,7 +33,7 @@ from kvtop.session.base import Session
 from kvtop.session.collectors import LocalCollectors
 from kvtop.session.jobs import check_options
 from kvtop.session.recorder import open_recorder
-from kvtop.state.run_state import RunInfo, RunState
+from kvtop.state.run_state import DEFAULT_POINTS, RunInfo, RunState
 from kvtop.util import redact
 from kvtop.util.async_tasks import first_completed
 from kvtop.util.formatting import plural
@@ -38,6 +47,10 @@ if TYPE_CHECKING:
 ATTACH_SECONDS = 60.0
 """How long a new target is held back until perf is ready. perf is slow on a busy machine."""
 WHOLE_MACHINE = Target("machine", EVERY_PID, Role.OTHER, "every process")
+_SECONDS_KEPT = 600.0
+"""The longest time window of the UI."""
+_SECONDS_KEPT_OF_COMMAND = 3600.0
+"""A command's one report is about its whole run, even if that is a build or a test suite."""
 _MAX_LABELS_IN_TITLE = 3
 _MAX_TITLE_LENGTH = 60
 
@@ -49,7 +62,9 @@ class LocalSession(Session):
 
     def __init__(self, config: Config) -> None:
         super().__init__(config)
-        self._ring = SampleRing(StackTable(MAX_STACK_BYTES, MAX_LIVE_FRAMES))
+        reports_whole_command = config.once and bool(config.command)
+        seconds = _SECONDS_KEPT_OF_COMMAND if reports_whole_command else _SECONDS_KEPT
+        self._ring = SampleRing(StackTable(MAX_STACK_BYTES, MAX_LIVE_FRAMES), seconds)
         self._owned: SupervisorProcess | Command | None = None
         """The command or cluster that kvtop started, and must therefore stop."""
 
@@ -97,7 +112,8 @@ class LocalSession(Session):
             watched=watched,
             readonly=self.config.readonly,
         )
-        self.state = RunState(info, self._ring)
+        points = round(DEFAULT_POINTS * self._ring.seconds / _SECONDS_KEPT)
+        self.state = RunState(info, self._ring, points)
         self.collectors = LocalCollectors(self.config, self.state, self.emit)
         self.recorder = open_recorder(self.state, self.config)
 
@@ -204,7 +220,14 @@ class AttachedSession(LocalSession):
     async def _prepare_command(self) -> tuple[str, tuple[Target, ...]]:
         from kvtop.collectors.targets.command import Command
 
-        self._command = self._owned = Command(self.config.command, self.config.command_log)
+        config = self.config
+        self._command = self._owned = Command(
+            config.command,
+            config.command_log,
+            foreground=config.runs_foreground_command,
+            # Scripts parse standard output, so the JSON must be alone there.
+            stdout_to_stderr=config.json and config.report is None,
+        )
         await self._command.prepare()
         title = safe_text(redact.command_line(self.config.command), _MAX_TITLE_LENGTH)
         return title, (self._command.target,)
@@ -249,12 +272,23 @@ class AttachedSession(LocalSession):
         if isinstance(event, SampleBatch) and self._watch is not None:
             self._watch.add_sampled(event.samples)
         super().emit(event)
+        if isinstance(event, CommandExit) and self._watch is not None:
+            self._watch.report_exits(self.emit)
+            self.ended = self.ended or self._has_foreground_command_exited
+
+    @property
+    def _has_foreground_command_exited(self) -> bool:
+        """Whether the run is over, even though the command's children may still be running."""
+        return self.config.runs_foreground_command and self.state.command_exit is not None
 
     def _retarget(self, targets: tuple[Target, ...]) -> None:
         if self.config.all:
             self.collectors.retarget(targets, (WHOLE_MACHINE,))
             return
-        self.ended = not targets
+        if self.config.runs_foreground_command:
+            self.ended = self._has_foreground_command_exited
+        else:
+            self.ended = not targets
         if (record := self.collectors.record) is not None:
             # Used if perf has to be started again.
             pids = tuple(target.pid for target in targets)

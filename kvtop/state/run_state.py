@@ -15,6 +15,7 @@ from kvtop.events import (
     ON_CPU,
     PIDS_PER_HOST,
     CollectorStatus,
+    CommandExit,
     CounterReading,
     Emit,
     Event,
@@ -64,9 +65,9 @@ from kvtop.state.history import (
 from kvtop.state.leadership import Election, describe_election
 from kvtop.state.sources import SourceIndex
 
-_DEFAULT_POINTS = 2400
+DEFAULT_POINTS = 2400
 """20 minutes at two readings per second."""
-_MAX_RUNTIME_SAMPLES = 500_000
+_MAX_UPSTREAM_SAMPLES = 500_000
 _MAX_MARKERS = 500
 _MAX_LOG_LINES = 2000
 _MAX_COLLECTOR_STATUSES = 1000
@@ -87,7 +88,7 @@ _ProfileEvent = (
     | FunctionSource
     | SourceExcerpt
 )
-_StatusEvent = TargetsChanged | Marker | LogLine | CollectorStatus | HostStatus
+_StatusEvent = TargetsChanged | CommandExit | Marker | LogLine | CollectorStatus | HostStatus
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,7 +130,7 @@ class RunInfo:
 class RunState:
     """The accumulated events of a run. It is not thread-safe."""
 
-    def __init__(self, info: RunInfo, ring: SampleRing, points: int = _DEFAULT_POINTS) -> None:
+    def __init__(self, info: RunInfo, ring: SampleRing, points: int = DEFAULT_POINTS) -> None:
         """Create an empty state that keeps ``points`` readings of each time series."""
         self.info = info
         self.hook: Emit | None = None
@@ -140,12 +141,12 @@ class RunState:
         self.ring = ring
         """The on-CPU samples from perf."""
         ring.separate_events()
-        self.runtime_samples = SampleRing(ring.table, max_samples=_MAX_RUNTIME_SAMPLES)
+        self.runtime_samples = SampleRing(ring.table, ring.seconds, ring.max_samples)
         """Stacks that were read from a runtime. They are never added to perf's samples."""
         self.runtime_samples.separate_events()
         self.runtime_samples.show_event(ON_CPU)
         self.waits = WaitHistory(ring.table)
-        self.upstream_samples = SampleRing(ring.table, max_samples=_MAX_RUNTIME_SAMPLES)
+        self.upstream_samples = SampleRing(ring.table, max_samples=_MAX_UPSTREAM_SAMPLES)
         """The stacks of the servers that slow requests wait for. Always select an event."""
 
         self.pipeline: PipelineStats | None = None
@@ -187,6 +188,8 @@ class RunState:
         """The live targets, by label."""
         self.targets_exited_at = inf
         """The time at which the last target exited; infinity while any is alive."""
+        self.command_exit: CommandExit | None = None
+        """How the command ended and how long it ran; None without one, or while it is running."""
         self.all_targets: dict[tuple[str, int], Target] = {}
         """All targets, including those that have exited, by label and PID."""
         self._labels: dict[int, tuple[str, Role]] = {}
@@ -306,6 +309,8 @@ class RunState:
         match event:
             case TargetsChanged():
                 self._set_targets(event)
+            case CommandExit():
+                self.command_exit = event
             case Marker():
                 self._add_marker(event)
             case LogLine():

@@ -162,12 +162,12 @@ def test_the_totals_include_the_last_partial_interval_of_perf_stat() -> None:
     assert task_clock["value"] >= 500
 
 
-def test_a_program_that_exits_immediately_fails_the_run() -> None:
-    code, _, error = run_kvtop("--once", "--json", "--", "false")
+def test_a_command_that_is_too_short_to_be_sampled_is_not_a_failure() -> None:
+    code, _, error = run_kvtop("--once", "--json", "--", "true")
 
-    assert code == 1
+    assert code == 0
     assert "the program ended too soon" in error
-    assert "exited with code 1" in error
+    assert "exited with code 0" in error
 
 
 @pytest.mark.flaky(reason="on an overloaded machine, the exit may be noticed seconds late")

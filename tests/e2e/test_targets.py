@@ -48,7 +48,7 @@ def test_the_exit_code_and_output_of_a_command_go_to_stderr() -> None:
     # The quotes keep the word out of the command line, which the report repeats.
     result = kvtop("--json", "--refresh", "0.5", "--", "sh", "-c", "echo un''seen; exit 7")
 
-    assert result.returncode == 1, "the command exited before the first sample"
+    assert result.returncode == 7
     assert "exited with code 7." in result.stderr
     assert "unseen" not in result.stdout
     assert "unseen\n" in result.stderr

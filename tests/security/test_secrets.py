@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gzip
+import re
 import shlex
 import subprocess
 import sys
@@ -87,13 +88,29 @@ def test_command_line_of_an_attached_process_is_redacted(tmp_path: Path, pid: in
 
 @pytest.mark.e2e
 @needs_perf
-def test_arguments_and_output_of_a_started_command_are_redacted(
-    tmp_path: Path, command: list[str]
-) -> None:
-    outputs = record(tmp_path, "--", *command)
+def test_arguments_of_a_started_command_are_redacted(tmp_path: Path, command: list[str]) -> None:
+    # Without the UI, the command would print its secrets straight to kvtop's standard error.
+    outputs = record(tmp_path, "--command-log", "/dev/null", "--", *command)
 
     assert leaks(outputs) == []
-    assert "connecting to postgres://app:***@db/shop with ***" in outputs["recording"]
+    assert "--password=***" in outputs["recording"]
+
+
+@pytest.mark.e2e
+@needs_perf
+def test_captured_output_of_a_command_is_redacted(tmp_path: Path, command: list[str]) -> None:
+    redacted = "connecting to postgres://app:***@db/shop with ***"
+    with Terminal([*KVTOP, "-o", "run.kvtop", "--", *command], 200, 40, tmp_path) as terminal:
+        terminal.wait_for(re.escape(redacted))
+        terminal.keys("q")
+        terminal.wait_for("Quit and terminate")
+        terminal.keys("y")
+        terminal.wait_exit()
+        screen = terminal.text()
+    recording = gzip.decompress((tmp_path / "run.kvtop").read_bytes()).decode()
+
+    assert leaks({"screen": screen, "recording": recording}) == []
+    assert redacted in recording
 
 
 @pytest.mark.e2e

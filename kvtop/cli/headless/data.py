@@ -14,7 +14,7 @@ from kvtop.analysis.wall_time.rows import BreakdownRow, breakdown_rows
 from kvtop.cli.headless.missing_samples import reason_for_no_samples
 from kvtop.diagnosis.explain import explain
 from kvtop.diagnosis.model import Diagnosis, Finding
-from kvtop.events import REQUEST_TRACER, Health, PipelineStats, pid_on_host
+from kvtop.events import REQUEST_TRACER, CommandExit, Health, PipelineStats, pid_on_host
 from kvtop.formats.routes import RouteRow, route_row, total_row
 from kvtop.profile.frames import Frame
 from kvtop.profile.hotspots import Hotspot, hotspots
@@ -40,6 +40,7 @@ def make_report(
     return {
         "time": state.wall_time(time.monotonic()),
         "target": state.info.title,
+        "command": _command(state.command_exit),
         "leader": state.cluster.leader,
         "nodes": [
             asdict(node) | {"pid": node.pid and pid_on_host(node.pid)}
@@ -69,6 +70,18 @@ def make_report(
             name: {"health": status.health, "reason": status.reason}
             for name, status in state.collectors.items()
         },
+    }
+
+
+def _command(ending: CommandExit | None) -> dict[str, Any] | None:
+    if ending is None:
+        return None
+    return {
+        "exit_status": ending.exit_status,
+        "signal": ending.signal or None,
+        "wall_seconds": ending.wall_seconds,
+        "user_seconds": ending.user_seconds,
+        "system_seconds": ending.system_seconds,
     }
 
 

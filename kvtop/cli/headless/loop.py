@@ -18,6 +18,7 @@ from kvtop.profile.scope import WHOLE_RUN
 from kvtop.session.base import Session
 from kvtop.state.run_state import RunState
 
+FLUSH_SECONDS_AFTER_SIGNAL = 1.0
 _POLL_SECONDS = 0.1
 _MIN_TEXT_INTERVAL_SECONDS = 1.0
 """Nobody reads more than one table per second. Scripts may ask for JSON more often."""
@@ -26,13 +27,25 @@ _MIN_TEXT_INTERVAL_SECONDS = 1.0
 async def print_reports(session: Session, config: Config) -> int:
     """Print the reports that the options ask for, and return the exit code."""
     if config.once:
-        await sample_for(session, config.duration or DEFAULT_ONCE_SECONDS)
-        await session.finish()
-        diagnosis = await session.final_diagnosis(WHOLE_RUN)
-        _print(make_report(session, WHOLE_RUN.window, diagnosis), config)
+        await _print_once(session, config)
     else:
         await _print_periodically(session, config)
     return report_missing_samples(session)
+
+
+async def _print_once(session: Session, config: Config) -> None:
+    """Report on the whole run. A command's run, which cannot be resumed, survives a signal."""
+    default_seconds = None if config.command else DEFAULT_ONCE_SECONDS
+    try:
+        await sample_for(session, config.duration or default_seconds)
+        await session.finish()
+        diagnosis = await session.final_diagnosis(WHOLE_RUN)
+    except asyncio.CancelledError:
+        if config.command:
+            await session.finish(FLUSH_SECONDS_AFTER_SIGNAL)
+            _print(make_report(session, WHOLE_RUN.window), config)
+        raise
+    _print(make_report(session, WHOLE_RUN.window, diagnosis), config)
 
 
 async def sample_for(
@@ -49,7 +62,7 @@ async def sample_for(
     started_at = time.monotonic()
     deadline = inf if seconds is None else started_at + seconds
     while not _is_over(session) and (remaining := deadline - time.monotonic()) > 0:
-        if session.recorder is not None and session.recorder.problem:
+        if _has_recording_failed(session):
             break
         show_progress(time.monotonic() - started_at)
         await asyncio.sleep(min(_POLL_SECONDS, remaining))
@@ -87,6 +100,13 @@ def _has_started(state: RunState) -> bool:
         data is not None or state.health(collector).health is Health.UNAVAILABLE
         for collector, data in first_data.items()
     )
+
+
+def _has_recording_failed(session: Session) -> bool:
+    """Return whether a failed recording ends the run. It is no reason to kill a command."""
+    if session.recorder is None or session.config.command:
+        return False
+    return bool(session.recorder.problem)
 
 
 def _is_over(session: Session) -> bool:

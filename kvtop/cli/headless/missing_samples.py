@@ -5,9 +5,11 @@ from __future__ import annotations
 import os
 import sys
 
+from kvtop.collectors.base import ALL_EXITED
 from kvtop.events import (
     EVENT_MODIFIERS,
     TASK_CLOCK,
+    Health,
     PipelineStats,
     StackIssueKind,
     is_cpu_time,
@@ -24,20 +26,28 @@ _MAX_MISSED_SAMPLES = 5
 
 
 def report_missing_samples(session: Session) -> int:
-    """If samples are missing although the targets ran, print why and return 1; otherwise 0."""
+    """If samples are missing although the targets ran, print why and return 1; otherwise 0.
+
+    A command that was too fast to be sampled has not failed, so its own exit status counts.
+    """
     state = session.state
     # perf starts before a command and keeps running after it. Only the time between counts.
     sampled_seconds = state.sampled_seconds(session.command_started_at, state.targets_exited_at)
     exited_early = session.ended and sampled_seconds < _MIN_SECONDS_TO_BE_IDLE
     is_nearly_empty = len(state.ring) < _MAX_MISSED_SAMPLES and not len(state.runtime_samples)
-    if exited_early and is_nearly_empty:
+    if exited_early and is_nearly_empty and not _has_perf_failed(state):
         print("kvtop: no samples: the program ended too soon.", file=sys.stderr)
-        return 1
+        return 0 if session.config.command else 1
     has_samples = state.ring.last_time is not None or state.runtime_samples.last_time is not None
     if has_samples or _idle_reason(state):
         return 0
     print(f"kvtop: no samples: {_failure_reason(state)}", file=sys.stderr)
     return 1
+
+
+def _has_perf_failed(state: RunState) -> bool:
+    status = state.health("perf_record")
+    return status.health is Health.UNAVAILABLE and status.reason != ALL_EXITED
 
 
 def reason_for_no_samples(state: RunState) -> str:

@@ -44,6 +44,7 @@ def format_report(report: _Json) -> str:
     lines = [
         f"{clock(report['time'])}  {report['target']}",
         *_diagnosis_lines(report),
+        *_command_lines(report["command"]),
         *map(_host_line, report["hosts"]),
         *_node_table(report["nodes"]),
         *_stress_lines(report["stress"]),
@@ -72,6 +73,17 @@ def _diagnosis_lines(report: _Json) -> Iterator[str]:
             yield from indented.wrap(f"Try: {finding['recommendation']}")
     if report["no_findings"]:
         yield report["no_findings"]
+
+
+def _command_lines(command: _Json | None) -> Iterator[str]:
+    if command is None:
+        return
+    wall, user, system = (
+        duration_text(command[f"{kind}_seconds"]) for kind in ("wall", "user", "system")
+    )
+    cause = f" ({command['signal']})" if command["signal"] else ""
+    status = f"exit status {command['exit_status']}{cause}"
+    yield f"ran {wall}, {status}; CPU time: {user} user, {system} system"
 
 
 def _host_line(host: _Json) -> str:

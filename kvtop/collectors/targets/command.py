@@ -2,6 +2,9 @@
 
 A launcher process is created first, and execs the program once perf has attached to it. The
 launcher is a separate interpreter, because a fork of kvtop would keep kvtop's pipes open.
+
+Under the UI, the program's output is captured. Without the UI it runs in the foreground, as under
+time(1): it inherits kvtop's descriptors, and is part of the same job of the terminal.
 """
 
 from __future__ import annotations
@@ -12,22 +15,28 @@ import os
 import re
 import shutil
 import signal
+import subprocess
 import sys
+import threading
 import time
 from collections import deque
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
+from resource import struct_rusage
+from typing import NamedTuple
 
 from kvtop.collectors.cluster.etcd_log import to_trace
 from kvtop.collectors.perf.unwinding import has_unwind_tables
 from kvtop.collectors.targets.attach import AttachError, program_names
-from kvtop.events import Emit, LogLine, Role, Target
+from kvtop.events import CommandExit, Emit, LogLine, Role, Target
 from kvtop.linux import gateway
 from kvtop.linux.output_files import open_for_append
-from kvtop.linux.scheduling import restore_priority
+from kvtop.linux.procfs import ProcStat, descendants, read_stat
+from kvtop.linux.scheduling import request_prompt_wakeups, restore_priority
 from kvtop.linux.subprocesses import big_pipe, read_to_end, wait_readable
+from kvtop.linux.terminal import has_controlling_terminal
 from kvtop.symbols.runtimes import is_runtime
 from kvtop.util import redact
 from kvtop.util.async_tasks import set_within
@@ -36,6 +45,7 @@ from kvtop.workload.etcd.traces import parse_trace
 from kvtop.workload.process import die_with_parent, signal_name
 
 _GRACE_SECONDS = 3.0
+_STDERR = 2
 _MAX_LINES_PER_READ = 50
 _LINES_KEPT = 1000
 _CHUNK_BYTES = 1 << 16
@@ -43,33 +53,55 @@ _MAX_CHUNKS_PER_READ = 16
 _PYTHON = re.compile(r"(^|/)(python|pypy)[\d.]*[a-z]*$")
 _PERF_OPTION = re.compile(r" -X ?perf(_jit)?( |$)")
 _LAUNCHER = """
-import os, signal, sys
-ready, gate, failed = map(int, sys.argv[1:4])
-for number in signal.SIGPIPE, signal.SIGXFSZ:
+import os, resource, signal, sys, time
+ready, gate, status = map(int, sys.argv[1:4])
+for number in signal.SIGPIPE, signal.SIGXFSZ, signal.SIGINT:
     signal.signal(number, signal.SIG_DFL)
 os.write(ready, b"r")
 os.close(ready)
 if os.read(gate, 1) != b"g":
     os._exit(127)
-for fd in gate, failed:
+for fd in gate, status:
     os.set_inheritable(fd, False)
+used = resource.getrusage(resource.RUSAGE_SELF)
+os.write(status, b"%f %f %f;" % (time.monotonic(), used.ru_utime, used.ru_stime))
 try:
     os.execv(sys.argv[4], sys.argv[5:])
 except OSError as error:
-    os.write(failed, str(error.errno).encode())
+    os.write(status, str(error.errno).encode())
     os._exit(127)
 """
-"""The launcher reports that it is ready, waits for a byte, and execs the program.
+"""The launcher reports that it is ready, waits for a byte, reports its `_Times`, and execs.
 
-Python ignores SIGPIPE and SIGXFSZ, which the program must not inherit.
+Python ignores SIGPIPE and SIGXFSZ, which the program must not inherit, and would print a traceback
+on Ctrl-C.
 """
+
+
+class _Times(NamedTuple):
+    """The monotonic clock, and the CPU seconds that the process had used by then."""
+
+    clock: float
+    user: float
+    system: float
 
 
 class Command:
     """Runs a program. Call `prepare`, then `start_program`, and finally always `stop`."""
 
-    def __init__(self, argv: Sequence[str], log: Path | None = None) -> None:
-        """Find the program and open its log. Raises AttachError if either fails."""
+    def __init__(
+        self,
+        argv: Sequence[str],
+        log: Path | None = None,
+        *,
+        foreground: bool = False,
+        stdout_to_stderr: bool = False,
+    ) -> None:
+        """Find the program and open its log. Raises AttachError if either fails.
+
+        A ``foreground`` program inherits kvtop's descriptors, except that a ``log`` takes its
+        output. ``stdout_to_stderr`` keeps it away from kvtop's standard output.
+        """
         self.argv = tuple(argv)
         self.name = safe_text(argv[0].rpartition("/")[2], 40)
         self.ended = asyncio.Event()
@@ -77,8 +109,12 @@ class Command:
         self.pid = 0
         self._program = _find_program(argv[0])
         self._stopped = False
-        self._reaping: asyncio.Task[None] | None = None
-        self._output = -1
+        self._foreground = foreground
+        self._stdout_to_stderr = stdout_to_stderr
+        self._process: subprocess.Popen[bytes] | None = None
+        self._times_at_exec: _Times | None = None
+        self._times_at_exit: _Times | None = None
+        self._output = self._writer = -1
         self._partial_line = b""
         self._secrets = redact.secret_values(argv)
         self._redacted_lines: deque[str] = deque(maxlen=_LINES_KEPT)
@@ -86,14 +122,14 @@ class Command:
         """Not redacted yet: most lines of a chatty program are dropped before anyone reads them."""
         self._log = log
         try:
-            if log is None:
+            if log is not None:
+                self._writer = open_for_append(log)
+            elif not foreground:
                 self._output, self._writer = big_pipe()
                 os.set_blocking(self._output, False)
-            else:
-                self._writer = open_for_append(log)
         except OSError as error:
             raise AttachError(f"cannot write {log}: {error.strerror}") from error
-        self._ready = self._start_pipe = self._failed = -1
+        self._ready = self._start_pipe = self._status = -1
 
     @property
     def label(self) -> str:
@@ -146,44 +182,68 @@ class Command:
         """Start the launcher, which waits for `start_program`. Raises AttachError."""
         self._ready, ready = os.pipe()
         gate, self._start_pipe = os.pipe()
-        self._failed, failed = os.pipe()
-        child_fds = ready, gate, failed
-        command = [sys.executable, "-I", "-S", "-c", _LAUNCHER, *map(str, child_fds)]
+        self._status, status = os.pipe()
+        child_fds = ready, gate, status
         try:
-            process = await asyncio.create_subprocess_exec(
-                *command,
-                self._program,
-                *self.argv,
-                stdin=asyncio.subprocess.DEVNULL,
-                stdout=self._writer,
-                stderr=self._writer,
-                pass_fds=child_fds,
-                start_new_session=True,
-                preexec_fn=partial(_prepare_launcher, os.getpid()),
-            )
+            self._process = self._spawn_launcher(child_fds)
         except OSError as error:
             raise AttachError(f"cannot start {self.name}: {error.strerror}") from error
         finally:
-            for fd in (*child_fds, self._writer):
-                os.close(fd)
+            _close(*child_fds, self._writer)
             self._writer = -1
-        self.pid = process.pid
-        self._reaping = asyncio.create_task(self._reap(process))
+        self.pid = self._process.pid
+        loop = asyncio.get_running_loop()
+        threading.Thread(target=self._reap, args=(loop,), name="command", daemon=True).start()
         # Once the launcher is ready it only waits, so none of its own work gets sampled.
         await wait_readable(self._ready)
         # Capture its credentials now: a short command may be gone when its files are read.
         gateway.context_of(self.pid)
 
-    async def _reap(self, process: asyncio.subprocess.Process) -> None:
-        self.returncode = await process.wait()
+    def _spawn_launcher(self, child_fds: tuple[int, ...]) -> subprocess.Popen[bytes]:
+        launcher = [sys.executable, "-I", "-S", "-c", _LAUNCHER, *map(str, child_fds)]
+        stdout = stderr = self._writer if self._writer >= 0 else None
+        if stdout is None and self._stdout_to_stderr:
+            stdout = _STDERR
+        # Only the terminal's foreground process group may read from it, and gets Ctrl-C and Ctrl-Z.
+        shares_job = self._foreground and has_controlling_terminal()
+        if signal.getsignal(signal.SIGCHLD) is signal.SIG_IGN:
+            # kvtop has inherited this, and the kernel would discard the exit status.
+            signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+        return subprocess.Popen(
+            [*launcher, self._program, *self.argv],
+            stdin=None if self._foreground else subprocess.DEVNULL,
+            stdout=stdout,
+            stderr=stderr,
+            pass_fds=(*child_fds, *_inherited_descriptors()) if self._foreground else child_fds,
+            start_new_session=not shares_job,
+            preexec_fn=partial(_prepare_launcher, os.getpid()),
+        )
+
+    def _reap(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Wait for the exit in a thread, so that a busy event loop does not add to the run time."""
+        restore_priority()
+        request_prompt_wakeups()
+        _, status, usage = os.wait4(self.pid, 0)
+        exited_at = time.monotonic()
+        with suppress(RuntimeError):  # The event loop has been closed.
+            loop.call_soon_threadsafe(self._note_exit, exited_at, status, usage)
+
+    def _note_exit(self, exited_at: float, status: int, usage: struct_rusage) -> None:
+        assert self._process is not None
+        self.returncode = self._process.returncode = os.waitstatus_to_exitcode(status)
+        self._times_at_exit = _Times(exited_at, usage.ru_utime, usage.ru_stime)
         self.ended.set()
 
     async def start_program(self) -> None:
         """Let the launcher exec the program. Raises AttachError if that fails."""
         with suppress(BrokenPipeError):
             os.write(self._start_pipe, b"g")
-        # The pipe is close-on-exec, so end of file without data means success.
-        if not (failure := await read_to_end(self._failed)):
+        # The pipe is close-on-exec, so end of file without an error number means success.
+        times, _, failure = (await read_to_end(self._status)).partition(b";")
+        if not times:
+            raise AttachError(f"cannot start {self.name}: its process was killed before it began")
+        self._times_at_exec = _Times(*map(float, times.split()))
+        if not failure:
             return
         number = int(failure)
         reason = os.strerror(number)
@@ -192,18 +252,33 @@ class Command:
         raise AttachError(f"cannot start {safe_text(self.argv[0], 80)}: {reason}")
 
     async def run(self, emit: Emit) -> None:
-        """Emit the program's output and its exit as log lines."""
+        """Emit the program's output as log lines, and its exit."""
         await asyncio.gather(self.follow(emit), self._report_exit(emit))
 
     async def _report_exit(self, emit: Emit) -> None:
         await self.ended.wait()
         level = "warning" if self.returncode else "info"
         emit(LogLine(time.monotonic(), self.label, level, self.describe_exit()))
+        if not self._stopped:
+            emit(self._exit_event())
+
+    def _exit_event(self) -> CommandExit:
+        start, end, code = self._times_at_exec, self._times_at_exit, self.returncode
+        assert start is not None and end is not None and code is not None
+        return CommandExit(
+            end.clock,
+            started_at=start.clock,
+            exit_status=code if code >= 0 else 128 - code,
+            # The launcher's own CPU time is not the program's.
+            user_seconds=max(0.0, end.user - start.user),
+            system_seconds=max(0.0, end.system - start.system),
+            signal="" if code >= 0 else signal_name(-code),
+        )
 
     async def follow(self, emit: Emit) -> None:
         """Emit the program's output as log lines, fast enough that it never blocks on the pipe."""
         if self._output < 0:
-            text = f"its output goes to {self._log}"
+            text = f"its output goes to {self._log or 'the standard streams of kvtop'}"
             emit(LogLine(time.monotonic(), self.name, "info", safe_text(text)))
             return
         while await wait_readable(self._output):
@@ -246,36 +321,79 @@ class Command:
         return f"{self.label} was killed by {signal_name(-code)}"
 
     async def stop(self) -> None:
-        """Terminate the program's process group, kill it if necessary, and close the pipes."""
-        self._stopped = self._stopped or not self.ended.is_set()
-        if self.pid and self._signal(signal.SIGTERM):
-            deadline = time.monotonic() + _GRACE_SECONDS
-            # Poll, because the group can outlive the program, and nothing signals its end.
-            while self._signal(0) and time.monotonic() < deadline:  # noqa: ASYNC110
-                await asyncio.sleep(0.02)
-            self._signal(signal.SIGKILL)
-            await set_within(self.ended, _GRACE_SECONDS)
-        if self._reaping is not None:
-            self._reaping.cancel()
+        """Terminate the program and its descendants, kill them if necessary, and close the pipes.
+
+        As under time(1), whatever a foreground program has left running at its exit is left alone.
+        """
+        has_exited = self.ended.is_set()
+        self._stopped = self._stopped or not has_exited
+        if self.pid and not (has_exited and self._foreground):
+            await self._terminate()
         if self._output >= 0:
             # Keep what the program wrote while it was shutting down.
             self._lines(_drain(self._output))
             self._lines(b"")
         # A launcher that is still waiting exits when these are closed.
-        for fd in (self._start_pipe, self._ready, self._failed, self._writer, self._output):
-            if fd >= 0:
-                os.close(fd)
-        self._start_pipe = self._ready = self._failed = self._writer = self._output = -1
+        _close(self._start_pipe, self._ready, self._status, self._writer, self._output)
+        self._start_pipe = self._ready = self._status = self._writer = self._output = -1
 
-    def _signal(self, number: int) -> bool:
-        """Signal the process group, and return False if it no longer exists."""
-        try:
-            os.killpg(self.pid, number)
-        except ProcessLookupError:
-            return False
-        except PermissionError:
-            pass
-        return True
+    async def _terminate(self) -> None:
+        family = _Family(self.pid, is_reaped=self.ended.is_set())
+        family.send(signal.SIGTERM)
+        deadline = time.monotonic() + _GRACE_SECONDS
+        # Poll, because descendants can outlive the program, and nothing signals their end.
+        while family.send(0) and time.monotonic() < deadline:  # noqa: ASYNC110
+            await asyncio.sleep(0.02)
+        family.send(signal.SIGKILL)
+        await set_within(self.ended, _GRACE_SECONDS)
+
+
+class _Family:
+    """A program, its descendants, and the members of its process group if it leads one."""
+
+    def __init__(self, pid: int, is_reaped: bool) -> None:
+        self._group = pid
+        # Listed once: they can no longer be found when their parents have exited.
+        pids = () if is_reaped else (pid, *descendants(pid))
+        self._processes = [stat for stat in map(read_stat, pids) if stat is not None]
+
+    def send(self, number: int) -> bool:
+        """Send a signal to each process once, and return whether there was any."""
+        has_members = False
+        with suppress(ProcessLookupError, PermissionError):
+            os.killpg(self._group, number)
+            has_members = True
+        for process in filter(_is_still_running, self._processes):
+            has_members = True
+            with suppress(ProcessLookupError, PermissionError):
+                if os.getpgid(process.pid) != self._group:
+                    os.kill(process.pid, number)
+        return has_members
+
+
+def _is_still_running(process: ProcStat) -> bool:
+    """Return whether a process has neither exited nor passed its PID on to another."""
+    now = read_stat(process.pid)
+    if now is None or now.ended:
+        return False
+    return now.started == process.started
+
+
+def _inherited_descriptors() -> list[int]:
+    """Return the descriptors above 2 that kvtop was given, as by ``<(...)`` or make's jobserver."""
+    inherited = []
+    for entry in Path("/proc/self/fd").iterdir():
+        fd = int(entry.name)
+        with suppress(OSError):  # The listing's own descriptor has been closed.
+            if fd > _STDERR and os.get_inheritable(fd):
+                inherited.append(fd)
+    return inherited
+
+
+def _close(*fds: int) -> None:
+    for fd in fds:
+        if fd >= 0:
+            os.close(fd)
 
 
 def _prepare_launcher(parent: int) -> None:

@@ -83,6 +83,13 @@ class TargetWatch:
             if self._alive != before:
                 self._report_changes(before, emit)
 
+    def report_exits(self, emit: Emit) -> None:
+        """Report the processes that have exited, without waiting for the next poll."""
+        before = dict(self._alive)
+        self._remove_exited()
+        if self._alive != before:
+            self._report_changes(before, emit)
+
     def _add(self, parents: dict[int, int | None]) -> None:
         for pid, parent in parents.items():
             if pid in self._alive:

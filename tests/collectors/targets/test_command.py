@@ -7,6 +7,7 @@ import os
 import shutil
 import signal
 import sys
+import time
 from pathlib import Path
 
 import psutil
@@ -14,8 +15,8 @@ import pytest
 
 from kvtop.collectors.targets.attach import AttachError
 from kvtop.collectors.targets.command import Command
-from kvtop.events import Event, LogLine
-from tests.collectors.helpers import compiled, until
+from kvtop.events import CommandExit, Event, LogLine
+from tests.collectors.helpers import compiled, of_kind, until
 
 
 async def run(*argv: str, log: Path | None = None) -> tuple[Command, list[Event]]:
@@ -58,6 +59,37 @@ async def test_output_becomes_log_lines_and_the_exit_code_is_reported() -> None:
     command, events = await run("sh", "-c", script)
     assert texts(events) == ["one", "two\\x1b[31m", "three"]
     assert command.describe_exit() == f"sh({command.pid}) exited with code 7"
+
+
+async def exit_of(*argv: str) -> tuple[CommandExit, float]:
+    """Run a command; return its exit, and the time at which it was allowed to start."""
+    command = Command(argv)
+    events: list[Event] = []
+    try:
+        await command.prepare()
+        released_at = time.monotonic()
+        await command.start_program()
+        await command.run(events.append)
+    finally:
+        await command.stop()
+    (ending,) = of_kind(events, CommandExit)
+    return ending, released_at
+
+
+async def test_the_run_time_begins_when_the_program_is_executed() -> None:
+    ending, released_at = await exit_of("sleep", "0.2")
+
+    assert ending.started_at >= released_at
+    assert ending.wall_seconds >= 0.2
+
+
+async def test_the_cpu_time_includes_children() -> None:
+    burn = "import time\nwhile time.process_time() < 0.3: pass"
+
+    ending, _ = await exit_of("sh", "-c", '"$0" -c "$1"; exit 3', sys.executable, burn)
+
+    assert ending.user_seconds + ending.system_seconds >= 0.29
+    assert (ending.exit_status, ending.signal) == (3, "")
 
 
 async def test_a_flood_of_output_does_not_block_the_program() -> None:

@@ -1,0 +1,130 @@
+"""Without the UI, ``kvtop -- COMMAND`` treats its command as time(1) does."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shlex
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from kvtop.linux.procfs import process_exists
+from kvtop.recording.reader import Recording
+from tests.collectors.helpers import KVTOP, kvtop, needs_perf
+from tests.e2e.terminal import Terminal
+
+pytestmark = [pytest.mark.e2e, needs_perf]
+
+NUMBERS = "".join(f"{number}\n" for number in range(5000))
+ASKS_AND_HANDLES_CTRL_C = """
+import sys, time
+try:
+    print("hello", input("name? "), flush=True)
+    while True:
+        time.sleep(0.1)
+except KeyboardInterrupt:
+    sys.exit(len(input("why? ")))
+"""
+
+
+def test_the_command_keeps_its_streams_and_its_exit_status() -> None:
+    result = kvtop("--once", "--", "sh", "-c", "cat; exit 3", stdin=None, input=NUMBERS)
+
+    assert (result.returncode, result.stdout) == (3, NUMBERS)
+    assert re.search(r"^ran [\d.]+ .?s, exit status 3; CPU time: ", result.stderr, re.MULTILINE)
+
+
+def test_json_is_alone_on_stdout_and_has_the_times_of_the_recording(tmp_path: Path) -> None:
+    file = tmp_path / "run.kvtop"
+
+    result = kvtop("--once", "--json", "-o", file, "--", "sh", "-c", "seq 0 4999; kill -TERM $$")
+
+    command = json.loads(result.stdout)["command"]
+    recorded = Recording.open(file).load_state().command_exit
+    assert result.stderr.startswith(NUMBERS)
+    assert result.returncode == command["exit_status"] == 128 + signal.SIGTERM
+    assert command["signal"] == "SIGTERM"
+    assert recorded is not None
+    assert recorded.wall_seconds == command["wall_seconds"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mode", [("--once",), ("run",)])
+def test_a_report_file_leaves_stdout_to_the_command(tmp_path: Path, mode: tuple[str]) -> None:
+    file = tmp_path / "report.json"
+    file.write_text("an earlier report")
+
+    result = kvtop(*mode, "--json", "--report", file, "--", "seq", "0", "4999")
+
+    assert (result.returncode, result.stdout) == (0, NUMBERS)
+    assert json.loads(file.read_text())["command"]["exit_status"] == 0
+
+
+def test_an_unwritable_report_file_is_refused_before_the_command_runs(tmp_path: Path) -> None:
+    result = kvtop("--report", tmp_path / "nowhere" / "report", "--", "echo", "started")
+
+    assert (result.returncode, result.stdout) == (2, "")
+    assert result.stderr.startswith("kvtop: --report ")
+
+
+@pytest.mark.slow
+def test_the_command_inherits_further_descriptors() -> None:
+    line = f"{shlex.join(KVTOP)} --once -- cat <(echo substituted)"
+
+    output = subprocess.check_output(["bash", "-c", line], text=True, timeout=120)
+
+    assert output == "substituted\n"
+
+
+@pytest.mark.slow
+def test_the_run_ends_with_the_command_and_leaves_its_daemon_alone() -> None:
+    result = kvtop("--once", "--", "sh", "-c", "sleep 300 >/dev/null 2>&1 & echo $!")
+
+    daemon = int(result.stdout)
+    assert process_exists(daemon)
+    os.kill(daemon, signal.SIGKILL)
+
+
+@pytest.mark.slow
+def test_sigterm_stops_the_command_and_a_report_still_follows() -> None:
+    command = [*KVTOP, "--once", "--json", "--", "sh", "-c", "sleep 2; echo $$; exec sleep 300"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
+        assert process.stderr is not None
+        pid = int(process.stderr.readline())
+        process.terminate()
+        output, _ = process.communicate(timeout=60)
+
+    assert process.returncode == 128 + signal.SIGTERM
+    assert json.loads(output)["command"] is None
+    assert not process_exists(pid)
+
+
+def test_the_command_reads_the_terminal_and_decides_what_ctrl_c_means(tmp_path: Path) -> None:
+    (tmp_path / "ask.py").write_text(ASKS_AND_HANDLES_CTRL_C)
+    with Terminal(["env", "PS1=ready> ", "sh", "-i"], 120, 60, tmp_path) as terminal:
+        terminal.wait_for("ready>")
+        line = shlex.join([*KVTOP, "--once", "--", sys.executable, "ask.py"])
+        terminal.keys(f"{line}; echo status=$?", "Enter")
+        terminal.wait_for(r"name\?")
+        terminal.keys("world", "Enter")
+        terminal.wait_for("hello world")
+        terminal.keys("C-c")
+        terminal.wait_for(r"why\?")
+        terminal.keys("bored", "Enter")
+        terminal.wait_for(r"exit status 5[\s\S]*status=5")
+
+
+@pytest.mark.slow
+def test_a_duration_ends_the_descendants_of_a_command_on_a_terminal(tmp_path: Path) -> None:
+    script = "sleep 300 & echo child=$!; wait"
+    command = [*KVTOP, "--once", "--duration", "2", "--", "sh", "-c", script]
+    with Terminal(command, 120, 60, tmp_path) as terminal:
+        child = int(terminal.wait_for(r"child=(\d+)\n")[1])
+
+        assert terminal.wait_exit() == 0
+        assert not process_exists(child)
