@@ -136,7 +136,7 @@ def open_input(arguments: argparse.Namespace, sink: SampleSink | None = None) ->
         matching = _matching_stacks(profile, arguments.only)
         _keep_stacks(profile, matching, f"--only {arguments.only.pattern!r}")
     if arguments.exclude is not None:
-        others = _stacks(profile) - _matching_stacks(profile, arguments.exclude)
+        others = profile.stacks - _matching_stacks(profile, arguments.exclude)
         _keep_stacks(profile, others, f"--exclude {arguments.exclude.pattern!r}")
     return profile
 
@@ -186,6 +186,7 @@ def _export_data(arguments: argparse.Namespace, formats: set[OutputFormat]) -> E
     if arguments.count_name:
         unit, factor = parse_unit(arguments.count_name)
         profile.meta = replace(profile.meta, unit=unit if factor == 1 else arguments.count_name)
+        profile.nanoseconds_by_thread = {}
     _print_notes(profile, formats)
     view = SvgView(
         inverted=arguments.inverted,
@@ -202,6 +203,8 @@ def _export_data(arguments: argparse.Namespace, formats: set[OutputFormat]) -> E
         start=profile.start,
         duration=profile.duration,
         period=profile.period,
+        samples=profile.sample_groups(arguments.split),
+        nanoseconds=profile.nanosecond_groups(arguments.split),
     )
 
 
@@ -214,17 +217,13 @@ def _print_notes(profile: Profile, formats: set[OutputFormat]) -> None:
         )
     unit, _ = split_unit(profile.meta.unit)
     if unit != SAMPLES_UNIT and OutputFormat.FOLDED in formats:
-        notes.append(f"the folded stacks count {unit}")  # That format cannot store a unit.
+        notes.append(f"the folded stacks count {unit}")  # Other tools assume samples.
     for note in notes:
         print(f"kvtop: {note}.", file=sys.stderr)
 
 
-def _stacks(profile: Profile) -> set[int]:
-    return {stack for counts in profile.counts_by_thread.values() for stack in counts}
-
-
 def _matching_stacks(profile: Profile, pattern: Pattern) -> set[int]:
-    table, stacks = profile.table, _stacks(profile)
+    table, stacks = profile.table, profile.stacks
     frames = {frame for stack in stacks for frame in table.frames(stack)}
     matching = {frame for frame in frames if pattern.search(table.frame(frame).symbol)}
     return {stack for stack in stacks if not matching.isdisjoint(table.frames(stack))}
@@ -233,11 +232,7 @@ def _matching_stacks(profile: Profile, pattern: Pattern) -> set[int]:
 def _keep_stacks(profile: Profile, kept: set[int], option: str) -> None:
     if not kept:
         raise UsageError(f"{option} leaves no stacks; change the pattern.")
-    profile.counts_by_thread = {
-        thread: remaining
-        for thread, counts in profile.counts_by_thread.items()
-        if (remaining := {stack: weight for stack, weight in counts.items() if stack in kept})
-    }
+    profile.keep_stacks(kept)
 
 
 def _timed_samples(profile: Profile, samples: list[StackSample]) -> SampleRing | None:
@@ -245,7 +240,7 @@ def _timed_samples(profile: Profile, samples: list[StackSample]) -> SampleRing |
     if not samples:
         return None
     ring = SampleRing(profile.table, inf, len(samples))
-    names, kept = profile.process_names, _stacks(profile)
+    names, kept = profile.process_names, profile.stacks
     for sample in samples:
         if sample.event == profile.meta.event and sample.stack in kept:
             ring.append(sample, f"{names[sample.pid]} ({sample.pid})", Role.OTHER)

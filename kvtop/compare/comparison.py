@@ -96,7 +96,7 @@ def _input_notes(pair: Pair) -> Iterator[str]:
 
 def _precision_notes(pair: Pair, normalizer: Normalizer) -> Iterator[str]:
     if not normalizer.has_counts:
-        yield f"the weights are {pair.runs[0].unit}, not sample counts, so their noise is unknown"
+        yield "the number of samples behind the weights is unknown, and so is their noise"
     elif not normalizer.has_repeats:
         yield "too few blocks: only sampling noise is known, not the program's own variation"
     elif pair.independent and min(map(len, pair.sides)) == 1:

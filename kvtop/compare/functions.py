@@ -23,7 +23,6 @@ from kvtop.compare.statistics import (
     pool,
     q_values,
 )
-from kvtop.formats.units import SAMPLES_UNIT
 from kvtop.profile.frames import Frame, FrameKind
 from kvtop.profile.hotspots import Hotspot, hotspots
 
@@ -208,6 +207,11 @@ class _Side:
     def no_samples(self) -> SampleCounts:
         return SampleCounts(0, [0] * len(self.blocks))
 
+    def count_samples(self, weights: SampleCounts) -> float:
+        """Return the number of samples behind a function's weights."""
+        blocks = zip(self.blocks, weights.per_block, strict=True)
+        return sum(weight * block.samples_per_weight for block, weight in blocks)
+
     def by_function(self, attribution: Attribution) -> dict[int, SampleCounts]:
         """Return the samples of each function, by frame ID."""
         is_self = attribution is Attribution.SELF
@@ -237,8 +241,8 @@ class Normalizer:
         self.before = self._make_side(pair.before, sample_weight=1.0)
         self.after = self._make_side(pair.after, sample_weight=pair.period_ratio or 1.0)
         self.sides = self.before, self.after
-        self.has_counts = all(run.unit == SAMPLES_UNIT for run in pair.runs if run.samples)
-        """Whether the weights are counts. The noise of other weights is unknown."""
+        self.has_counts = all(run.whole.samples_per_weight for run in pair.runs if run.samples)
+        """Whether the number of samples is known. Without it, sampling noise is unknown."""
         fewest_blocks = min(len(side.blocks) for side in self.sides)
         self.has_repeats = pair.independent or fewest_blocks >= MIN_BLOCKS
         """Whether there are enough runs or blocks to reveal more than counting noise."""
@@ -304,6 +308,7 @@ class Normalizer:
         for block, exposure, count in blocks[first_block:]:
             # The precision of a managed function depends on the runtime sampler, not on perf.
             scale = block.runtime_sample_ratio if is_managed else 1.0
+            scale *= block.samples_per_weight
             if exposure > 0:
                 observations.append(Observation(count * scale, exposure * scale))
         if observations and not self.has_repeats:
@@ -331,7 +336,7 @@ class Normalizer:
             self._observations(side, samples, self._is_managed([frame_id]), first_block)
             for side in self.sides
             for frame_id, samples in side.by_function(Attribution.SELF).items()
-            if sum(samples.per_block) >= _MIN_SAMPLES_PER_BLOCK * len(side.blocks)
+            if side.count_samples(samples) >= _MIN_SAMPLES_PER_BLOCK * len(side.blocks)
         ]
         return median_dispersion(functions, binomial=self.basis is Basis.SHARE)
 

@@ -9,8 +9,8 @@ from kvtop.compare.gate import MAX_UNSYMBOLIZED_SHARE
 from kvtop.compare.metrics import MIN_WAIT_SHARE, MetricChange
 from kvtop.compare.model import RUN_TIME, Pair, Run
 from kvtop.diagnosis.messages.phrases import function_location
-from kvtop.events import is_cpu_time
-from kvtop.formats.units import SAMPLES_UNIT
+from kvtop.formats.model import measures_cpu_time
+from kvtop.formats.units import NANOSECONDS_PER_UNIT, SAMPLES_UNIT
 from kvtop.util.formatting import span_text
 from kvtop.util.sanitize import safe_text
 
@@ -21,6 +21,8 @@ _NEARLY_LARGEST = 0.7
 """Changes of at least this fraction of the largest one are candidates for the headline."""
 _NOTEWORTHY_RUN_TIME_CHANGE = 0.1
 _SMALLEST_P_SHOWN = 0.001
+_MIN_UNTESTED_SHARE_CHANGE = 0.05
+"""Where noise is unknown, a smaller change of a share is not worth the first line."""
 
 
 def headline(comparison: Comparison) -> str:
@@ -68,6 +70,8 @@ def main_culprit(comparison: Comparison) -> FunctionChange | None:
 def _has_changed(function: FunctionChange, alpha: float) -> bool:
     if function.frame.symbol.startswith("["):  # a placeholder such as [unknown]
         return False
+    if function.total_time.p is None:
+        return _share_change(function) >= _MIN_UNTESTED_SHARE_CHANGE
     return function.self_time.significant(alpha) or function.total_time.significant(alpha)
 
 
@@ -100,16 +104,22 @@ def _describe_function(pair: Pair, function: FunctionChange) -> str:
     location = run.locations.get((frame.symbol, frame.object), frame)
     line = location.line or frame.line
     name = function_location(AppFunction(frame, location.file, line, 0.0, 0.0, 0, 0))
-    p = total.p or 0.0
-    p_text = f"p < {_SMALLEST_P_SHOWN}" if p < _SMALLEST_P_SHOWN else f"p = {p:.1g}"
     shares = f"{total.after_share:.0%} of {_profiled_quantity(run)}, was {total.before_share:.0%}"
-    return f"{name} uses {shares} ({p_text})"
+    return f"{name} uses {shares} ({_p_text(total.p)})"
+
+
+def _p_text(p: float | None) -> str:
+    if p is None:
+        return "noise unknown"
+    return f"p < {_SMALLEST_P_SHOWN}" if p < _SMALLEST_P_SHOWN else f"p = {p:.1g}"
 
 
 def _profiled_quantity(run: Run) -> str:
+    if run.unit in NANOSECONDS_PER_UNIT:
+        return "CPU time" if measures_cpu_time(run.event) else "the time"
     if run.unit != SAMPLES_UNIT:
         return f"the {safe_text(run.unit, 40)}"
-    if not run.event or is_cpu_time(run.event):
+    if not run.event or measures_cpu_time(run.event):
         return "CPU time"
     return safe_text(run.event, 40)
 

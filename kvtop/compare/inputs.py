@@ -35,6 +35,9 @@ from kvtop.profile.stacks import StackTable
 from kvtop.state.run_state import RunInfo, RunState
 from kvtop.util.sanitize import safe_text
 
+_MAX_PERIOD_SPREAD = 1.05
+"""Runs whose mean sampling periods differ by less than this factor have the same rate."""
+
 
 def open_pair(
     before_paths: Sequence[str], after_paths: Sequence[str], selection: Selection
@@ -44,7 +47,7 @@ def open_pair(
     before = [_load_run(path, table, selection) for path in before_paths]
     after = [_load_run(path, table, selection) for path in after_paths]
     runs = [*before, *after]
-    _convert_to_common_unit(runs)
+    _convert_to_common_unit(runs, needs_time=any(map(_has_mixed_rates, (before, after))))
 
     # Lines move between versions, so functions are matched without them.
     app_stacks = AppStacks(table)
@@ -85,9 +88,15 @@ def _hottest_lines(
     return lines
 
 
-def _convert_to_common_unit(runs: Sequence[Run]) -> None:
+def _has_mixed_rates(side: Sequence[Run]) -> bool:
+    """Return whether a sample stands for more time in some runs, so that counts do not add up."""
+    periods = [run.period for run in side if run.period and is_clock_event(run.event)]
+    return max(periods, default=0.0) > _MAX_PERIOD_SPREAD * min(periods, default=0.0)
+
+
+def _convert_to_common_unit(runs: Sequence[Run], needs_time: bool) -> None:
     units = {run.unit for run in runs if run.samples} or {SAMPLES_UNIT}
-    if common_unit(units) is None:
+    if needs_time or common_unit(units) is None:
         # Samples of a clock event can still be compared with a profile that measures time.
         for run in runs:
             if run.unit == SAMPLES_UNIT and run.period and is_clock_event(run.event):
@@ -134,6 +143,7 @@ def _load_run(path: str, table: StackTable, selection: Selection) -> Run:
         raise UsageError(f"--skip needs timestamps, which {shown_path} lacks; remove the option.")
     else:
         whole = Block(profile.duration, dict(profile.groups(Split.NONE).get("", {})))
+        whole.samples_per_weight = profile.sample_count / (whole.samples or 1)
         run = Run(Path(path).name, whole, [whole], [replace(whole)], notes=profile.notes)
 
     meta = profile.meta

@@ -72,6 +72,8 @@ class Block:
     """The share (0..1) of time in each thread state, or None if states were not recorded."""
     runtime_sample_ratio: float = 1.0
     """The number of runtime stack samples behind each perf sample in a managed function."""
+    samples_per_weight: float = 1.0
+    """The number of samples behind a weight of 1, or 0 if that is unknown."""
 
     @property
     def samples(self) -> int:
@@ -132,6 +134,7 @@ class Run:
         self.unit = unit
         for block in (self.whole, *self.stack_blocks):
             block.counts = {stack: round(weight * factor) for stack, weight in block.counts.items()}
+            block.samples_per_weight /= factor
 
     def remap(self, new_ids: Mapping[int, int]) -> None:
         """Replace the stack IDs."""
@@ -200,8 +203,6 @@ class Pair:
     @property
     def detectable_change(self) -> float:
         """The smallest change of a 25% share that is detected 4 times out of 5; 0 if unknown."""
-        if not self._counts_samples:
-            return 0.0
         before, after = map(self._effective_samples, self.sides)
         if not before or not after:
             return 0.0
@@ -236,7 +237,10 @@ class Pair:
 
     def _effective_samples(self, side: Sequence[Run]) -> float:
         blocks = self.stack_observations(side)
-        return sum(block.samples * block.runtime_sample_ratio for block in blocks)
+        return sum(
+            block.samples * block.samples_per_weight * block.runtime_sample_ratio
+            for block in blocks
+        )
 
 
 def _mean_period(side: Sequence[Run]) -> float:

@@ -2,6 +2,8 @@
 
 To preserve the kinds of frames, Python functions are written as perf names them
 (``py::name:/path``), and kernel functions get the ``_[k]`` suffix of stackcollapse-perf.pl.
+
+Weights are samples, unless a comment says otherwise: ``# weights in ns, from 990 samples``.
 """
 
 from __future__ import annotations
@@ -11,7 +13,7 @@ from collections.abc import Iterable, Mapping
 from math import isfinite
 
 from kvtop.formats.detect import AUSTIN_FULL_METRICS, FOLDED_WEIGHT
-from kvtop.formats.units import SAMPLES_UNIT
+from kvtop.formats.units import NANOSECONDS_PER_UNIT, SAMPLES_UNIT
 from kvtop.profile.frames import (
     NO_STACK,
     PYTHON_FILE,
@@ -32,6 +34,10 @@ _AUSTIN_FRAME = re.compile(rf"(?P<file>{PYTHON_FILE}):(?P<name>[^:]+):(?P<line>\
 _AUSTIN_FULL_SUFFIX = re.compile(f"{AUSTIN_FULL_METRICS}$")
 _AUSTIN_MODE = re.compile(r"# austin.*?\n# mode: (\w+)\n", re.DOTALL)
 _AUSTIN_UNITS = {"wall": "us", "cpu": "us", "full": "us", "memory": "bytes"}
+_TIME_HEADER = re.compile(
+    rf"^# weights in ({'|'.join(NANOSECONDS_PER_UNIT)})(?:, from (\d{{1,15}}) samples)?\r?$",
+    re.MULTILINE,
+)
 # A weight whose comma cannot be a thousands separator.
 _DECIMAL_COMMA_LINE = re.compile(r"^.+[ \t](0,\d+|\d+,(?!\d{3}$)\d+|\d{4,},\d+)$", re.MULTILINE)
 _WEIGHT_WITH_COMMA = re.compile(r"(?<=[ \t])(\d+),(\d+)$", re.MULTILINE)
@@ -62,6 +68,13 @@ def write_folded(
         f"{path or NO_STACK} {weights[path] if divisor == 1 else weights[path] / divisor}\n"
         for path in sorted(weights)
     )
+
+
+def time_header(unit: str, samples: int) -> str:
+    """Return the comment that keeps times from being read as samples; '' for any other unit."""
+    if unit not in NANOSECONDS_PER_UNIT:
+        return ""
+    return f"# weights in {unit}, from {samples} samples\n" if samples else f"# weights in {unit}\n"
 
 
 def write_folded_groups(groups: Groups, table: StackTable, divisor: int = 1) -> str:
@@ -171,9 +184,23 @@ def with_decimal_points(text: str) -> str:
 
 
 def unit_of(text: str) -> str:
-    """Return the unit of a file's weights: samples, unless austin's header says otherwise."""
+    """Return the unit of a file's weights: samples, unless a header says otherwise.
+
+    Raises ValueError if files with different units were concatenated.
+    """
+    units = sorted({unit for unit, _ in _TIME_HEADER.findall(text)})
+    if len(units) > 1:
+        raise ValueError(f"it mixes weights in {' and '.join(units)}: convert them to one unit")
+    if units:
+        return str(units[0])
     mode = _AUSTIN_MODE.match(text)
     return _AUSTIN_UNITS.get(mode[1], SAMPLES_UNIT) if mode else SAMPLES_UNIT
+
+
+def sample_count_of(text: str) -> int:
+    """Return the number of samples that a file's headers state; 0 unless all of them state one."""
+    counts = [int(samples or 0) for _, samples in _TIME_HEADER.findall(text)]
+    return sum(counts) if all(counts) else 0
 
 
 def _is_blank_or_comment(line: str) -> bool:

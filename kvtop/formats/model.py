@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Set
 from dataclasses import dataclass, field
 from enum import StrEnum
 from math import inf
 from typing import TYPE_CHECKING, NamedTuple
 
 from kvtop.config.settings import UsageError
-from kvtop.events import StackSample, pid_on_host
+from kvtop.events import ON_CPU, StackSample, is_cpu_time, pid_on_host
 from kvtop.formats.detect import Format
 from kvtop.formats.differences import is_difference, split_by_sign
 from kvtop.formats.svg.write import DEFAULT_VIEW, SvgMeta, SvgView
+from kvtop.formats.units import NANOSECONDS_PER_UNIT, SAMPLES_UNIT
 from kvtop.profile.ring import HOST_SEPARATOR, SampleRing, host_of
 from kvtop.profile.stacks import MAX_STACK_BYTES, StackTable
 from kvtop.profile.tree import Groups
@@ -23,6 +24,14 @@ if TYPE_CHECKING:
 
 SampleSink = Callable[[list[StackSample]], None]
 """Receives batches of timestamped samples, in file order, while a file is being read."""
+
+_MIN_SAMPLING_PERIOD_NS = 100_000
+"""That of 10 kHz. Real counts have rare stacks, so if no weight is smaller, they are periods."""
+
+
+def measures_cpu_time(event: str) -> bool:
+    """Return whether a perf event or a pprof sample type measures time on a CPU."""
+    return is_cpu_time(event) or event in (ON_CPU, "cpu")
 
 
 class ProfileError(UsageError):
@@ -90,6 +99,42 @@ class Profile:
     recording: Recording | None = None
     """Set, together with ``state``, if the file is a kvtop recording."""
     state: RunState | None = None
+    samples_by_thread: CountsByThread = field(default_factory=dict)
+    """The number of samples behind each weight, if the weights are times and the file has both."""
+    nanoseconds_by_thread: CountsByThread = field(default_factory=dict)
+    """The time that the samples stand for, if the weights are samples and the file has both."""
+
+    @property
+    def is_time(self) -> bool:
+        """Whether the weights are times."""
+        return self.meta.unit in NANOSECONDS_PER_UNIT
+
+    @property
+    def sample_count(self) -> int:
+        """The number of samples that determines the sampling error; 0 if it is unknown.
+
+        Where some samples stand for more time than others, this is Kish's effective sample size.
+        """
+        if self.meta.unit != SAMPLES_UNIT:
+            return self._effective_sample_size()
+        weights = [
+            weight for counts in self.counts_by_thread.values() for weight in counts.values()
+        ]
+        # Folded text has no unit, and databases and stackcollapse-perf.pl write periods into it.
+        are_periods = min(weights, default=0) >= _MIN_SAMPLING_PERIOD_NS
+        return 0 if are_periods else sum(weights)
+
+    @property
+    def stacks(self) -> set[int]:
+        """The IDs of all stacks that have a weight, samples or time."""
+        measures = self.counts_by_thread, self.samples_by_thread, self.nanoseconds_by_thread
+        return {stack for measure in measures for counts in measure.values() for stack in counts}
+
+    def keep_stacks(self, kept: Set[int]) -> None:
+        """Drop all other stacks."""
+        self.counts_by_thread = _only_stacks(self.counts_by_thread, kept)
+        self.samples_by_thread = _only_stacks(self.samples_by_thread, kept)
+        self.nanoseconds_by_thread = _only_stacks(self.nanoseconds_by_thread, kept)
 
     @property
     def process_names(self) -> dict[int, str]:
@@ -114,10 +159,31 @@ class Profile:
 
     def groups(self, split: Split) -> dict[str, dict[int, int]]:
         """Return the stack counts of each group, sorted by the group's name."""
+        return self._grouped(self.counts_by_thread, split)
+
+    def sample_groups(self, split: Split) -> dict[str, dict[int, int]]:
+        """Like `groups`, for ``samples_by_thread``."""
+        return self._grouped(self.samples_by_thread, split)
+
+    def nanosecond_groups(self, split: Split) -> dict[str, dict[int, int]]:
+        """Like `groups`, for ``nanoseconds_by_thread``."""
+        return self._grouped(self.nanoseconds_by_thread, split)
+
+    def _effective_sample_size(self) -> int:
+        total, variance = 0, 0.0
+        for thread, samples in self.samples_by_thread.items():
+            weights = self.counts_by_thread.get(thread, {})
+            for stack, count in samples.items():
+                if count > 0:
+                    total += weights.get(stack, 0)
+                    variance += weights.get(stack, 0) ** 2 / count
+        return round(total**2 / variance) if variance else 0
+
+    def _grouped(self, measure: CountsByThread, split: Split) -> dict[str, dict[int, int]]:
         groups: dict[str, dict[int, int]] = {}
         names = self._group_names(split)
-        for thread, counts in self.counts_by_thread.items():
-            group = groups.setdefault(names[thread], {})
+        for thread, counts in measure.items():
+            group = groups.setdefault(names.get(thread, thread.group(split)), {})
             for stack, weight in counts.items():
                 group[stack] = group.get(stack, 0) + weight
         return dict(sorted(groups.items()))
@@ -143,6 +209,14 @@ class Profile:
         return names
 
 
+def _only_stacks(measure: CountsByThread, kept: Set[int]) -> CountsByThread:
+    return {
+        thread: remaining
+        for thread, counts in measure.items()
+        if (remaining := {stack: weight for stack, weight in counts.items() if stack in kept})
+    }
+
+
 @dataclass(frozen=True, slots=True)
 class ExportData:
     """What a writer needs. ``start``, ``duration`` and ``period`` are as in `Profile`."""
@@ -156,6 +230,10 @@ class ExportData:
     start: float = 0.0
     duration: float = 0.0
     period: float = 0.0
+    samples: Groups = field(default_factory=dict)
+    """The number of samples behind each weight, if the weights are times and it is known."""
+    nanoseconds: Groups = field(default_factory=dict)
+    """The time that the samples stand for, if the weights are samples and it is known."""
 
 
 @dataclass(frozen=True, slots=True)

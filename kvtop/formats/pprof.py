@@ -10,22 +10,27 @@ from typing import NamedTuple
 
 from google.protobuf.message import DecodeError
 
+from kvtop.events import WALL_CLOCK
 from kvtop.formats import pprof_pb2
 from kvtop.formats.detect import GZIP_MAGIC
-from kvtop.formats.model import ExportData, Profile, Thread
+from kvtop.formats.model import ExportData, Profile, Thread, measures_cpu_time
 from kvtop.formats.streams import gunzipped
 from kvtop.formats.svg.write import SvgMeta
-from kvtop.formats.units import SAMPLES_UNIT, integer_weights
+from kvtop.formats.units import SAMPLES_UNIT, TIME_UNIT_NAMES, integer_weights, parse_unit
 from kvtop.profile.demangle import demangle
 from kvtop.profile.frames import UNKNOWN_SYMBOL, frame_from_source
 from kvtop.profile.scope import is_clock_event
 from kvtop.profile.stacks import StackTable
+from kvtop.profile.tree import Groups
 from kvtop.util.sanitize import safe_text
 from kvtop.util.user_regex import PatternError, UserPattern
 
 _GROUP_LABEL = "group"
 _GROUP_LABELS = (_GROUP_LABEL, "comm", "thread_comm", "thread name")
 """Sample labels that name a group, in order of preference. kvtop writes the first."""
+_SAMPLE_COUNT_TYPES = "samples", "sample"
+_TIME_TYPES = {"off-cpu": "off_cpu", "offcpu-time": "off_cpu", WALL_CLOCK: "wall"}
+"""The usual sample types of events. Pyroscope refuses a type that contains a hyphen."""
 _ARGUMENTS = re.compile(r"(?<!operator)\((?!anonymous namespace\)).*", re.DOTALL)
 # RE2 needs time proportional to the pattern's size times the name's length, and the CPU budget
 # cannot interrupt it. The patterns that pprof itself writes are shorter than 2,000 characters.
@@ -37,15 +42,54 @@ class InvalidPprofError(ValueError):
     """The file is not a pprof profile, is damaged, or lacks the requested sample type."""
 
 
+class _Column(NamedTuple):
+    """One sample type, and its value for each stack."""
+
+    type: str
+    unit: str
+    groups: Groups
+
+
 def write_pprof(data: ExportData) -> bytes:
     """Return the contents of a ``.pb.gz`` file. Samples of a named group get a ``group`` label."""
     writer = _Writer(data.table)
-    for group, counts in data.groups.items():
-        for stack, weight in counts.items():
-            writer.add_sample(group, stack, weight)
+    columns = _columns(data)
+    rows = dict.fromkeys(
+        (group, stack)
+        for column in columns
+        for group, counts in column.groups.items()
+        for stack in counts
+    )
+    for group, stack in rows:
+        values = [column.groups.get(group, {}).get(stack, 0) for column in columns]
+        writer.add_sample(group, stack, values)
     writer.add_mappings(default_name=data.meta.title or "kvtop")
-    writer.add_metadata(data)
+    writer.add_metadata(data, columns)
     return gzip.compress(writer.serialize(), compresslevel=6, mtime=0)
+
+
+def _columns(data: ExportData) -> list[_Column]:
+    """Return the sample counts and the time, as far as they are known.
+
+    Time comes last, so that pprof shows it. Only time can be summed over profiles that were sampled
+    at different rates.
+    """
+    meta = data.meta
+    if meta.unit == SAMPLES_UNIT:
+        samples = _Column(SAMPLES_UNIT, "count", data.groups)
+        if not data.nanoseconds:
+            return [samples]
+        return [samples, _Column(_time_type(meta.event), "nanoseconds", data.nanoseconds)]
+    if meta.unit not in TIME_UNIT_NAMES:
+        return [_Column(meta.event or meta.unit, meta.unit, data.groups)]
+    time = _Column(_time_type(meta.event), TIME_UNIT_NAMES[meta.unit], data.groups)
+    return [_Column(SAMPLES_UNIT, "count", data.samples), time] if data.samples else [time]
+
+
+def _time_type(event: str) -> str:
+    if measures_cpu_time(event):
+        return "cpu"
+    return _TIME_TYPES.get(event.partition(":")[0], event or "time")
 
 
 class _Writer:
@@ -58,9 +102,9 @@ class _Writer:
         self._location_ids: dict[int, int] = {}
         self._mapping_ids: dict[str, int] = {}
 
-    def add_sample(self, group: str, stack: int, weight: int) -> None:
+    def add_sample(self, group: str, stack: int, values: Sequence[int]) -> None:
         leaf_first = [self._location_id(frame) for frame in reversed(self._table.frames(stack))]
-        sample = self._message.sample.add(location_id=leaf_first, value=[weight])
+        sample = self._message.sample.add(location_id=leaf_first, value=values)
         if group:
             sample.label.add(key=self._string(_GROUP_LABEL), str=self._string(group))
 
@@ -70,23 +114,22 @@ class _Writer:
             filename = self._string(name)
             self._message.mapping.add(id=mapping_id, filename=filename, has_functions=True)
 
-    def add_metadata(self, data: ExportData) -> None:
+    def add_metadata(self, data: ExportData, columns: Sequence[_Column]) -> None:
         message, meta = self._message, data.meta
-        unit = self._string(meta.unit)
-        event = self._string(meta.event or meta.unit)
-        count = self._string("count")
-        if meta.unit == SAMPLES_UNIT:
-            message.sample_type.add(type=unit, unit=count)
-        else:
-            message.sample_type.add(type=event, unit=unit)
+        for column in columns:
+            message.sample_type.add(type=self._string(column.type), unit=self._string(column.unit))
         if meta.title:
             message.comment.append(self._string(meta.title))
         message.time_nanos = round(data.start * 1e9)
         message.duration_nanos = round(data.duration * 1e9)
         if period := round(data.period):
-            is_time = is_clock_event(meta.event)
-            message.period_type.type = event
-            message.period_type.unit = self._string("nanoseconds") if is_time else count
+            if columns[-1].unit == "nanoseconds":
+                event, unit = columns[-1].type, "nanoseconds"
+            else:
+                event = meta.event or meta.unit
+                unit = "nanoseconds" if is_clock_event(event) else "count"
+            message.period_type.type = self._string(event)
+            message.period_type.unit = self._string(unit)
             message.period = period
 
     def serialize(self) -> bytes:
@@ -128,6 +171,10 @@ def read_pprof(data: bytes, table: StackTable, event: str | None = None) -> Prof
         frame_filter = _FrameFilter(strings[message.drop_frames], strings[message.keep_frames])
         locations = _read_locations(message, strings, table, frame_filter)
         groups = _read_samples(message, strings, table, locations, index)
+        count_index = _index_of_sample_counts(types, unit)
+        samples = {}
+        if count_index is not None:
+            samples = _read_samples(message, strings, table, locations, count_index)
         comment = " ".join(strings[line] for line in message.comment)
     except (KeyError, IndexError, DecodeError) as error:
         raise InvalidPprofError("it is not a pprof profile, or is damaged") from error
@@ -136,7 +183,7 @@ def read_pprof(data: bytes, table: StackTable, event: str | None = None) -> Prof
             f"it has no sample type {safe_text(event, 80)!r}; choose from {', '.join(types)}"
         )
     shown_type = types[index]
-    if unit == "count" and shown_type not in ("sample", "samples"):
+    if unit == "count" and shown_type not in _SAMPLE_COUNT_TYPES:
         unit = shown_type
     counts_by_group, unit = integer_weights(groups, safe_text(unit))
     duration = message.duration_nanos / 1e9
@@ -154,7 +201,18 @@ def read_pprof(data: bytes, table: StackTable, event: str | None = None) -> Prof
         start=message.time_nanos / 1e9,
         duration=duration,
         period=message.period,
+        samples_by_thread={Thread(group): counts for group, counts in samples.items()},
     )
+
+
+def _index_of_sample_counts(types: Sequence[str], shown_unit: str) -> int | None:
+    """Return the sample type that counts the samples behind a time, if there is one.
+
+    The profile's period is no substitute, because servers that merge profiles make it up.
+    """
+    if parse_unit(shown_unit)[0] not in TIME_UNIT_NAMES:
+        return None
+    return next((index for index, name in enumerate(types) if name in _SAMPLE_COUNT_TYPES), None)
 
 
 def _decompress(data: bytes) -> bytes:

@@ -23,14 +23,20 @@ from kvtop.formats.detect import (
 )
 from kvtop.formats.differences import decreases_and_increases
 from kvtop.formats.firefox import read_firefox
-from kvtop.formats.folded import read_folded, split_difference, unit_of, with_decimal_points
+from kvtop.formats.folded import (
+    read_folded,
+    sample_count_of,
+    split_difference,
+    unit_of,
+    with_decimal_points,
+)
 from kvtop.formats.model import Profile, ProfileError, ReadOptions, SampleSink, Thread
 from kvtop.formats.pprof import read_pprof
 from kvtop.formats.speedscope import read_speedscope
 from kvtop.formats.streams import as_utf8, gunzipped, metered
 from kvtop.formats.svg.read import read_flamegraph_svg
 from kvtop.formats.svg.write import SvgMeta, read_svg
-from kvtop.formats.units import integer_weights
+from kvtop.formats.units import apportion, integer_weights
 from kvtop.profile.stacks import StackTable
 from kvtop.util import budget
 from kvtop.util.formatting import amount
@@ -211,7 +217,10 @@ def _read_folded(source: _Input, table: StackTable) -> Profile:
     if errors:
         # These are usually messages from the profiler. flamegraph.pl ignores them too.
         notes.append(f"{len(errors):,} of {len(lines):,} lines were skipped: {errors[0]}")
-    return Profile(table, SvgMeta("", unit=unit), {Thread(""): groups[""]}, notes)
+    profile = Profile(table, SvgMeta("", unit=unit), {Thread(""): groups[""]}, notes)
+    if samples := sample_count_of(text):
+        profile.samples_by_thread = apportion(profile.counts_by_thread, samples)
+    return profile
 
 
 def _read_folded_difference(

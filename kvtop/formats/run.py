@@ -13,12 +13,12 @@ from dataclasses import replace
 from math import inf, nextafter
 
 from kvtop.analysis.merge_stacks import merged_stacks
-from kvtop.events import TASKS, WALL_CLOCK, StackSample
+from kvtop.events import ON_CPU, TASKS, WALL_CLOCK, StackSample
 from kvtop.formats.model import Profile, ProfileError, ReadOptions, Thread
 from kvtop.formats.perf.samples import other_events_note, unit_of_event, unknown_event_error
 from kvtop.formats.svg.write import SvgMeta
 from kvtop.profile.ring import ALL_SAMPLES, Origin, SampleFilter, Weight
-from kvtop.profile.scope import shown_event
+from kvtop.profile.scope import is_clock_event, shown_event
 from kvtop.recording.meta import RecordingError
 from kvtop.recording.reader import Recording
 from kvtop.state.run_state import RunState
@@ -52,7 +52,7 @@ def read_run(path: str, options: ReadOptions) -> Profile:
         version=recording.meta.kvtop,
         unit=unit_of_event(event, options.weight_by_period),
     )
-    return Profile(
+    profile = Profile(
         state.table,
         meta,
         {_thread(state, origin): counts for origin, counts in counts_by_origin.items()},
@@ -63,6 +63,23 @@ def read_run(path: str, options: ReadOptions) -> Profile:
         recording=recording,
         state=state,
     )
+    periods_are_time = is_clock_event(event) or event in (ON_CPU, WALL_CLOCK)
+    if periods_are_time:
+        _add_other_measure(profile, state, selection, options)
+    return profile
+
+
+def _add_other_measure(
+    profile: Profile, state: RunState, selection: SampleFilter, options: ReadOptions
+) -> None:
+    """Add the time to a profile of samples, or the samples to a profile of time."""
+    other_options = replace(options, weight_by_period=not options.weight_by_period)
+    by_origin, _ = _stack_counts(state, profile.meta.event, selection, other_options)
+    by_thread = {_thread(state, origin): counts for origin, counts in by_origin.items()}
+    if options.weight_by_period:
+        profile.samples_by_thread = by_thread
+    else:
+        profile.nanoseconds_by_thread = by_thread
 
 
 def recorded_samples(profile: Profile, options: ReadOptions) -> list[StackSample]:

@@ -7,7 +7,13 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 from kvtop.formats.detect import MALFORMED_DATA_ERRORS, UNSUPPORTED_JSON_MESSAGE
-from kvtop.formats.units import SAMPLES_UNIT, common_unit, integer_weights, split_unit
+from kvtop.formats.units import (
+    SAMPLES_UNIT,
+    TIME_UNIT_NAMES,
+    common_unit,
+    integer_weights,
+    split_unit,
+)
 from kvtop.profile.frames import (
     Frame,
     is_python_file,
@@ -21,13 +27,7 @@ from kvtop.util.bounded import LimitError
 from kvtop.util.sanitize import safe_text
 
 SCHEMA = "https://www.speedscope.app/file-format-schema.json"
-_SPEEDSCOPE_UNITS = {
-    "ns": "nanoseconds",
-    "us": "microseconds",
-    "ms": "milliseconds",
-    "s": "seconds",
-    "bytes": "bytes",
-}
+_SPEEDSCOPE_UNITS = TIME_UNIT_NAMES | {"bytes": "bytes"}
 
 
 def write_speedscope(

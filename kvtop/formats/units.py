@@ -14,7 +14,9 @@ from typing import TypeVar
 
 NANOSECONDS_PER_UNIT = {"ns": 1, "us": 1_000, "ms": 1_000_000, "s": 1_000_000_000}
 SAMPLES_UNIT = "samples"
-"""The only unit for which sampling noise can be estimated; see `kvtop.profile.diff`."""
+"""Weights in any other unit need a separate count of samples to estimate their sampling noise."""
+TIME_UNIT_NAMES = {"ns": "nanoseconds", "us": "microseconds", "ms": "milliseconds", "s": "seconds"}
+"""How pprof and speedscope spell the units of time."""
 
 _NAMES_FOR_SAMPLES = ("", "none", "count", "counts", "sample", "samples")
 _SECONDS = re.compile(r"(n|nano|u|μ|micro|m|milli|)(?:s|secs?|seconds?)")
@@ -95,6 +97,23 @@ def _divisor_for(weights: list[float]) -> int:
             break
         divisor *= 1000
     return divisor
+
+
+def apportion(groups: Mapping[_Key, Mapping[int, float]], total: int) -> dict[_Key, dict[int, int]]:
+    """Scale positive weights to integers that add up to ``total``.
+
+    Each rounding error is carried over to the next stack. Stacks that get nothing are dropped.
+    """
+    weight_sum = sum(sum(weights.values()) for weights in groups.values()) or 1
+    scaled: dict[_Key, dict[int, int]] = {key: {} for key in groups}
+    weight_so_far, given = 0.0, 0
+    for key, weights in groups.items():
+        for stack, weight in weights.items():
+            weight_so_far += weight
+            if part := round(total * weight_so_far / weight_sum) - given:
+                scaled[key][stack] = part
+                given += part
+    return scaled
 
 
 def split_unit(unit: str) -> tuple[str, int]:

@@ -6,7 +6,7 @@ from enum import StrEnum
 
 from kvtop.formats.differences import decreases_and_increases, is_difference, split_by_sign
 from kvtop.formats.firefox import write_firefox, write_firefox_counts
-from kvtop.formats.folded import write_folded_diff, write_folded_groups
+from kvtop.formats.folded import time_header, write_folded_diff, write_folded_groups
 from kvtop.formats.model import ExportData
 from kvtop.formats.pprof import write_pprof
 from kvtop.formats.speedscope import write_speedscope
@@ -74,7 +74,9 @@ def _render_folded(data: ExportData) -> str:
     _, divisor = split_unit(data.meta.unit)
     if is_difference(data.groups):
         return write_folded_diff(*decreases_and_increases(data.groups), data.table, divisor)
-    return write_folded_groups(data.groups, data.table, divisor)
+    samples = sum(sum(counts.values()) for counts in data.samples.values())
+    header = time_header(data.meta.unit, samples)
+    return header + write_folded_groups(data.groups, data.table, divisor)
 
 
 def _render_speedscope(data: ExportData) -> str:

@@ -8,6 +8,8 @@ from kvtop import __version__
 from kvtop.diagnosis.diagnoser import Diagnoser
 from kvtop.diagnosis.model import Diagnosis
 from kvtop.diagnosis.profile_only import diagnose_profile
+from kvtop.formats.model import measures_cpu_time
+from kvtop.formats.units import SAMPLES_UNIT
 from kvtop.profile.scope import WHOLE_RUN
 from kvtop.profile.stacks import merge_counts
 from kvtop.report.blocks import Report, Section
@@ -75,12 +77,26 @@ def _diagnose(source: ReportInput) -> Diagnosis:
     if recorded is not None and recorded.state.activity.machine:
         return Diagnoser(recorded.state, is_final=True).diagnosis(WHOLE_RUN)
     # Other profiles, and old recordings, have only stacks.
-    return diagnose_profile(source.table, source.counts, source.unit)
+    return _diagnose_stacks(source, source.counts)
+
+
+def _diagnose_stacks(source: ReportInput, counts: dict[int, int]) -> Diagnosis:
+    profile = source.profile
+    if source.unit != SAMPLES_UNIT and not profile.is_time:
+        return Diagnosis(
+            pending=f"A diagnosis needs CPU samples or time, but this profile has {source.unit}"
+        )
+    if profile.is_difference:
+        return Diagnosis(pending="A diagnosis needs a whole profile, but this one is a difference")
+    if source.unit == SAMPLES_UNIT:
+        return diagnose_profile(source.table, counts, sum(counts.values()), is_cpu_time=True)
+    is_cpu_time = measures_cpu_time(profile.meta.event)
+    return diagnose_profile(source.table, counts, profile.sample_count or None, is_cpu_time)
 
 
 def _hotspot(source: ReportInput) -> str:
     counts = merge_counts(source.merged_groups().values())
-    findings = diagnose_profile(source.table, counts, source.unit).findings
+    findings = _diagnose_stacks(source, counts).findings
     return findings[0].headline if findings else ""
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
 
 from kvtop.analysis.merge_stacks import merged_stacks
@@ -37,7 +38,7 @@ class RecordedRun:
         return self.state.wall_time(self.start)
 
 
-@dataclass(slots=True)
+@dataclass
 class ReportInput:
     """The input of a report."""
 
@@ -59,6 +60,13 @@ class ReportInput:
     def unit(self) -> str:
         """The unit of the stack counts."""
         return self.profile.meta.unit
+
+    @cached_property
+    def samples_per_weight(self) -> float:
+        """The number of samples behind a weight of 1; 0 if the sampling error is unknown."""
+        if self.recorded is not None:
+            return 1.0
+        return self.profile.sample_count / (sum(self.counts.values()) or 1)
 
     @property
     def seconds(self) -> float:

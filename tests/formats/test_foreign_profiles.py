@@ -300,6 +300,7 @@ def export(profile: Profile, output_format: OutputFormat) -> bytes:
 
 def stacks_of(profile: Profile) -> list[Stack]:
     lines = export(profile, OutputFormat.FOLDED).decode().splitlines()
+    lines = [line for line in lines if not line.startswith("# weights in ")]
     return [(stack, float(weight)) for stack, _, weight in (line.rpartition(" ") for line in lines)]
 
 

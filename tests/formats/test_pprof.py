@@ -135,7 +135,8 @@ def test_weights_that_are_not_samples_have_their_event_and_unit() -> None:
         write_pprof(ExportData({"": counts}, table, SvgMeta("", event="off-cpu", unit="ms")))
     )
     (kind,) = off_cpu.sample_type
-    assert (off_cpu.string_table[kind.type], off_cpu.string_table[kind.unit]) == ("off-cpu", "ms")
+    strings = off_cpu.string_table
+    assert (strings[kind.type], strings[kind.unit]) == ("off_cpu", "milliseconds")
 
 
 def test_frames_keep_their_file_line_and_object() -> None:

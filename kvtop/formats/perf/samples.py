@@ -27,12 +27,19 @@ _PMU_EVENT = re.compile(r"[\w.-]+/(?![\w-]+=)([^/:]+)(?::(\w+))?/:?(\w*)")
 Hybrid CPUs have one performance monitoring unit per kind of core, and record each event on both.
 """
 
+_StackOfThread = tuple[str, int, int, int]
+"""A thread's name, PID and TID, and a stack ID."""
+
 
 @dataclass(slots=True)
 class EventTotals:
     """The aggregated samples of one event."""
 
     counts_by_thread: CountsByThread = field(default_factory=dict)
+    samples_by_thread: CountsByThread = field(default_factory=dict)
+    """Empty unless the weights are the nanoseconds of a clock event."""
+    nanoseconds_by_thread: CountsByThread = field(default_factory=dict)
+    """Empty unless the weights are the samples of a clock event."""
     samples: int = 0
     period_sum: int = 0
     period_square_sum: int = 0
@@ -135,16 +142,18 @@ class PerfSamples:
         totals.samples += len(samples)
         totals.period_sum += sum(periods)
         totals.period_square_sum += sum(period * period for period in periods)
-        keys = map(attrgetter("comm", "pid", "tid", "stack"), samples)
-        weights = Counter[tuple[str, int, int, int]]()
+        keys = list(map(attrgetter("comm", "pid", "tid", "stack"), samples))
+        counts, period_sums = Counter(keys), Counter[_StackOfThread]()
+        for key, period in zip(keys, periods, strict=True):
+            period_sums[key] += period
         if self._weighs_by_period(event):
-            for key, period in zip(keys, periods, strict=True):
-                weights[key] += period
+            _add_weights(totals.counts_by_thread, period_sums)
+            if is_clock_event(event):
+                _add_weights(totals.samples_by_thread, counts)
         else:
-            weights.update(keys)
-        for (comm, pid, tid, stack), weight in weights.items():
-            counts = totals.counts_by_thread.setdefault(Thread(comm, pid, tid), {})
-            counts[stack] = counts.get(stack, 0) + weight
+            _add_weights(totals.counts_by_thread, counts)
+            if is_clock_event(event):
+                _add_weights(totals.nanoseconds_by_thread, period_sums)
 
     def _merge_pmus(self, samples: Sequence[StackSample]) -> Sequence[StackSample]:
         """Give an event the same name on all PMUs, unless the user asked for a specific one."""
@@ -178,6 +187,12 @@ class PerfSamples:
         if self._weighs_by_period(event):
             return False
         return 0 < self.events[event].period_evenness < _MIN_PERIOD_EVENNESS
+
+
+def _add_weights(totals: CountsByThread, weights: Counter[_StackOfThread]) -> None:
+    for (comm, pid, tid, stack), weight in weights.items():
+        counts = totals.setdefault(Thread(comm, pid, tid), {})
+        counts[stack] = counts.get(stack, 0) + weight
 
 
 def unknown_event_error(wanted: str, events: Iterable[str]) -> ProfileError:

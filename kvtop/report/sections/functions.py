@@ -40,7 +40,7 @@ def hot_functions(source: ReportInput) -> list[Block]:
         "Self time includes the libraries, interpreter and kernel code that a function calls "
         "directly. Total time includes all its callees."
     )
-    if source.unit == SAMPLES_UNIT:
+    if source.samples_per_weight:
         note += " ± is the sampling error of self time, at 95% confidence."
     blocks: list[Block] = [Text(note, muted=True)]
     app_stacks = AppStacks(source.table)
@@ -105,24 +105,24 @@ def _counts_by_role(state: RunState) -> Groups:
 
 def _function_table(source: ReportInput, name: str, spots: Sequence[Hotspot], total: int) -> Table:
     """Return the top functions. ``total`` includes weight without a function, such as idle time."""
-    has_samples = source.unit == SAMPLES_UNIT
+    samples = total * source.samples_per_weight
     rows = []
     for spot in spots[:_MAX_FUNCTIONS]:
         if spot.self_weight < _MIN_FUNCTION_SHARE * total:
             break
         self_share, total_share = spot.self_weight / total, spot.total / total
-        if has_samples:
-            margin = _Z_95 * sqrt(self_share * (1 - self_share) / total)
+        if samples:
+            margin = _Z_95 * sqrt(self_share * (1 - self_share) / samples)
             values = [
                 f"±{100 * margin:.1f}",
                 percent_text(total_share),
-                integer_text(spot.self_weight),
+                integer_text(spot.self_weight * source.samples_per_weight),
             ]
         else:
             values = [percent_text(total_share), amount(spot.self_weight, source.unit)]
         frame = source.table.display_frame(spot.frame)
         rows.append([percent_text(self_share), *values, frame.symbol, _location(frame)])
-    headings = ("Self", "±", "Total", "Samples") if has_samples else ("Self", "Total", "Weight")
+    headings = ("Self", "±", "Total", "Samples") if samples else ("Self", "Total", "Weight")
     columns = number_columns(*headings) + code_columns("Function", "Location")
     return Table(columns, rows, f"{name}: {amount(total, source.unit)}")
 
